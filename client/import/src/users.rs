@@ -67,7 +67,9 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Users, Error> {
     let takes_all = sides.options.databases.is_empty();
     let all = sides.source.users().await?;
     let names = plan.schemas.iter().map(|schema| (schema.source.as_str(), schema.name.as_str()));
-    let logins = Logins::new(&all, &names.collect::<Vec<_>>(), takes_all);
+    // Metadata that is lost or outdated does not show that a user was dropped.
+    let recovers = matches!(&sides.source, Source::Files(files) if files.source.recovers_shards());
+    let logins = Logins::new(&all, &names.collect::<Vec<_>>(), takes_all && !recovers);
     check_replaced(sides, &logins).await?;
 
     let mut users = Vec::new();

@@ -264,6 +264,12 @@ impl Source {
         all
     }
 
+    /// Whether shards without metadata are read too. The metadata may then be lost or outdated.
+    #[must_use]
+    pub fn recovers_shards(&self) -> bool {
+        self.unknown == UnknownShards::Recover
+    }
+
     /// What the source is.
     #[must_use]
     pub fn kind(&self) -> Kind {

@@ -159,7 +159,7 @@ impl InfluxDirectories {
     pub(super) fn warn_of_missing_meta(&self) {
         if self.paths.wal.exists() {
             tell(&format!(
-                "warning: {} has files of an InfluxDB, which cannot be imported without {}. Mount that file, and run '{}'",
+                "warning: {} has files of an InfluxDB, but not its {}. Mount that file, and run '{}'. If the file is lost, add --recover-shards",
                 self.paths.wal.display(),
                 self.meta_file().display(),
                 self.command(Scope::Everything)
