@@ -2,7 +2,7 @@
 //! retries with exponential backoff.
 //!
 //! Invariants: all shards of a run share one rate limit, and a run does not speed up to compensate
-//! for a pause. Every step is retried for a bounded time.
+//! for a pause. Every step is retried for a bounded time after its last progress.
 
 use std::{
     fmt,
@@ -13,7 +13,7 @@ use std::{
 
 use quorate_client::{
     Client,
-    transport::backoff::{Backoff, Retries},
+    transport::backoff::{Backoff, Retries, TransferProgress},
 };
 use quorate_memory::MutexExt;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -66,7 +66,8 @@ pub struct Progress {
 pub enum Event<'a> {
     /// The run has advanced.
     Progress(Progress),
-    /// A step has failed for the first time, and will be tried again.
+    /// A step has failed, and will be tried again. While it keeps failing, the event is repeated
+    /// about every ten seconds.
     Retrying(&'a Error),
 }
 
@@ -75,7 +76,8 @@ pub enum Event<'a> {
 pub struct Transfer {
     /// The most bytes of files that are written or read per second. By default there is no limit.
     pub rate: Option<NonZeroU64>,
-    /// How long a step waits for nodes that it cannot do without. The default is one minute.
+    /// How long a step that makes no progress waits for nodes that it cannot do without. Its last
+    /// attempt may end later. The default is one minute.
     pub patience: Duration,
     /// Is called for each event, and must not block.
     pub on_event: Arc<dyn Fn(Event<'_>) + Send + Sync>,
@@ -155,8 +157,21 @@ impl Run {
         sleep_until(due).await;
     }
 
-    /// Repeats a step while it fails for a temporary reason, for at most [`Transfer::patience`].
-    pub(crate) async fn retry<T, E, F>(&self, mut step: impl FnMut() -> F) -> Result<T, Error>
+    /// Repeats a step while it fails for a temporary reason, for [`Transfer::patience`].
+    pub(crate) async fn retry<T, E, F>(&self, step: impl FnMut() -> F) -> Result<T, Error>
+    where
+        E: Into<Error>,
+        F: Future<Output = Result<T, E>>,
+    {
+        self.retry_transfer(&TransferProgress::default(), step).await
+    }
+
+    /// As [`Self::retry`], for a long step that reports to `progress`.
+    pub(crate) async fn retry_transfer<T, E, F>(
+        &self,
+        progress: &TransferProgress,
+        mut step: impl FnMut() -> F,
+    ) -> Result<T, Error>
     where
         E: Into<Error>,
         F: Future<Output = Result<T, E>>,
@@ -167,7 +182,7 @@ impl Run {
                 Ok(done) => return Ok(done),
                 Err(error) => error.into(),
             };
-            self.wait(&mut retries, error).await?;
+            self.wait(&mut retries, progress, error).await?;
         }
     }
 
@@ -183,13 +198,20 @@ impl Run {
     }
 
     /// Pauses before the next attempt, or returns the error if there is to be none.
-    pub(crate) async fn wait(&self, retries: &mut Retries, error: Error) -> Result<(), Error> {
+    pub(crate) async fn wait(
+        &self,
+        retries: &mut Retries,
+        progress: &TransferProgress,
+        error: Error,
+    ) -> Result<(), Error> {
         match &error {
             Error::Cluster(error) if error.retryable() => {}
             // A node that has just returned may still be filling its replica.
             Error::Differs { .. } => {}
             _ => return Err(error),
         }
+
+        retries.credit(progress);
         let announce = || (self.transfer.on_event)(Event::Retrying(&error));
         sleep(retries.failed(&*self.client.env().entropy, announce).ok_or(error)?).await;
         Ok(())
@@ -206,5 +228,8 @@ impl Run {
 }
 
 fn retries_within(patience: Duration) -> Retries {
-    Retries::new(Backoff::new(Duration::from_millis(100), Duration::from_secs(2)), patience)
+    Retries::starting_now(
+        Backoff::new(Duration::from_millis(100), Duration::from_secs(2)),
+        patience,
+    )
 }

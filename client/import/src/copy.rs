@@ -17,7 +17,7 @@ use std::{
     },
 };
 
-use quorate_client::{WriteError, WriteOptions, error::FailedRows};
+use quorate_client::{WriteError, WriteOptions, backoff::TransferProgress, error::FailedRows};
 use quorate_protocol::{batch::Batch, code::Code, id::Version};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -78,7 +78,9 @@ pub(crate) async fn copy(
     mode: Mode,
 ) -> Result<Counts, Error> {
     let shown = AtomicU64::new(shown);
+    let progress = TransferProgress::default();
     let advance = |read: u64| {
+        progress.reach(read);
         let read = read.min(portion.values);
         let before = shown.fetch_max(read, Ordering::Relaxed);
         sides.options.emit(Event::Advanced(read.saturating_sub(before)));
@@ -109,7 +111,7 @@ pub(crate) async fn copy(
         }
     };
 
-    let counts = sides.retry(attempt).await;
+    let counts = sides.retry_transfer(&progress, attempt).await;
     let counts = counts.map_err(|error| portion.table.explain(error))?;
     advance(portion.values);
     Ok(counts)

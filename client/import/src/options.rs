@@ -45,7 +45,7 @@ pub enum Event<'a> {
     /// Something was copied that needs a further step, or was only listed. The text may have
     /// several lines.
     Note(&'a str),
-    /// A request has failed, and is repeated.
+    /// A request has failed, and is repeated. The event recurs while the request keeps failing.
     Retrying(&'a Error),
 }
 

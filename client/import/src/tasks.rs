@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use quorate_client::{
     Client,
-    backoff::{Backoff, Retries},
+    backoff::{Backoff, Retries, TransferProgress},
 };
 use quorate_protocol::id::Version;
 use tokio::{sync::Semaphore, task::JoinSet, time::sleep};
@@ -99,7 +99,20 @@ impl Sides {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let retries = |patience| Retries::new(Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), patience);
+        self.retry_transfer(&TransferProgress::default(), attempt).await
+    }
+
+    /// As [`Self::retry`], for long attempts that report to `progress`.
+    pub(crate) async fn retry_transfer<T, F>(
+        &self,
+        progress: &TransferProgress,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let retries =
+            |patience| Retries::starting_now(Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), patience);
         let mut outages = retries(OUTAGE_RETRY_LIMIT);
         let mut refusals = retries(REFUSAL_RETRY_LIMIT);
         loop {
@@ -115,6 +128,8 @@ impl Sides {
                 Error::Statement(_) => &mut refusals,
                 _ => return Err(error),
             };
+
+            retries.credit(progress);
             let announce = || self.options.emit(Event::Retrying(&error));
             sleep(retries.failed(&*self.options.env.entropy, announce).ok_or(error)?).await;
         }

@@ -27,8 +27,8 @@ pub enum Event<'a> {
     Warning(&'a str),
     /// A line could not be parsed, or its point was refused or failed.
     Rejected(RejectedLine<'a>),
-    /// A batch failed and is sent again. This is reported once for each outage, however many
-    /// batches wait.
+    /// A batch failed and is sent again. This is reported once a minute during an outage, however
+    /// many batches wait.
     Retrying {
         /// The failure.
         error: &'a WriteError,

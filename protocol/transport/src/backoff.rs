@@ -4,9 +4,18 @@
 //! jitter keeps peers that lost the same node from reconnecting at the same moment (a thundering
 //! herd). This module does no I/O.
 
-use std::time::Duration;
+use std::{mem, sync::Mutex, time::Duration};
+
+use quorate_memory::MutexExt;
+use tokio::time::Instant;
 
 use crate::env::Entropy;
+
+/// How often [`Retries`] announces a failure that lasts.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
+/// One attempt uses at most this part of the patience. An attempt may rightly take longer than all
+/// of it, as the digest of a large shard does, and must still be repeated after a failure.
+const ATTEMPTS_IN_PATIENCE: u32 = 3;
 
 /// A delay that doubles with each failure.
 #[derive(Clone, Copy, Debug)]
@@ -50,40 +59,99 @@ impl Backoff {
     }
 }
 
-/// A backoff that gives up. Only the delays count against its patience, because an attempt may
-/// rightly take long.
+/// A backoff that gives up. Its delays count against its patience, and so does the time in which
+/// failed attempts have made no progress.
 #[derive(Clone, Copy, Debug)]
 pub struct Retries {
     backoff: Backoff,
     patience: Duration,
     waited: Duration,
+    /// When the present attempt began, or last moved data, if that is known.
+    idle_since: Option<Instant>,
+    announced: Option<Instant>,
 }
 
 impl Retries {
-    /// Allows attempts until the delays add up to `patience`.
+    /// Allows attempts until `patience` is used up. The first attempt does not count.
     #[must_use]
     pub const fn new(backoff: Backoff, patience: Duration) -> Self {
-        Self { backoff, patience, waited: Duration::ZERO }
+        Self { backoff, patience, waited: Duration::ZERO, idle_since: None, announced: None }
+    }
+
+    /// As [`Self::new`], for a first attempt that begins now, and counts too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn starting_now(backoff: Backoff, patience: Duration) -> Self {
+        Self { idle_since: Some(Instant::now()), ..Self::new(backoff, patience) }
+    }
+
+    /// Credits the attempt that has just ended with its progress. The time in which it moved data
+    /// does not count. If it came further than all earlier attempts, the patience starts again.
+    #[doc(hidden)]
+    pub fn credit(&mut self, progress: &TransferProgress) {
+        let mut reached = progress.0.locked();
+        self.idle_since = self.idle_since.max(reached.moved_at);
+        if mem::take(&mut reached.is_further) {
+            self.waited = Duration::ZERO;
+            self.backoff.reset();
+        }
     }
 
     /// Records a failure and returns the delay before the next attempt, or `None` if there is to be
-    /// none. It calls `announce` before the first retry.
+    /// none. It calls `announce` before the first retry, and then at most every ten seconds.
     pub fn failed(&mut self, entropy: &dyn Entropy, announce: impl FnOnce()) -> Option<Duration> {
+        let now = Instant::now();
+        let idle = self.idle_since.map_or(Duration::ZERO, |since| now.duration_since(since));
+        self.waited = self.waited.saturating_add(idle.min(self.patience / ATTEMPTS_IN_PATIENCE));
         if self.waited >= self.patience {
             return None;
         }
-        if self.waited.is_zero() {
+
+        if self.announced.is_none_or(|announced| now - announced >= ANNOUNCE_INTERVAL) {
+            self.announced = Some(now);
             announce();
         }
+
         let delay = self.backoff.failed(entropy);
         self.waited = self.waited.saturating_add(delay);
+        self.idle_since = now.checked_add(delay);
         Some(delay)
+    }
+}
+
+/// How far the attempts of one transfer have come, for [`Retries::credit`].
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct TransferProgress(Mutex<ReachedPosition>);
+
+#[derive(Debug, Default)]
+struct ReachedPosition {
+    furthest: u64,
+    /// Whether `furthest` has grown since the last credit.
+    is_further: bool,
+    moved_at: Option<Instant>,
+}
+
+impl TransferProgress {
+    /// Records that the present attempt has moved data, and has reached this position in the whole
+    /// transfer.
+    pub fn reach(&self, position: u64) {
+        let mut reached = self.0.locked();
+        reached.moved_at = Some(Instant::now());
+        if position > reached.furthest {
+            reached.furthest = position;
+            reached.is_further = true;
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::sleep;
+
     use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
 
     struct Fixed(u64);
 
@@ -118,5 +186,46 @@ mod tests {
         let delays: Vec<_> =
             std::iter::from_fn(|| retries.failed(&Fixed(0), || told += 1)).collect();
         assert_eq!((delays, told), ([1, 2, 4, 4].map(secs).to_vec(), 1));
+    }
+
+    /// Repeats an attempt that always fails, with a patience of a minute. Returns the numbers of
+    /// attempts and of announcements.
+    async fn exhaust(attempt: impl AsyncFn(u64, &TransferProgress)) -> (u64, u64) {
+        let pause = Duration::from_secs(4);
+        let mut retries = Retries::starting_now(Backoff::new(pause, pause), MINUTE);
+        let progress = TransferProgress::default();
+        let mut attempts = 0;
+        let mut announcements = 0;
+        loop {
+            attempts += 1;
+            attempt(attempts, &progress).await;
+            retries.credit(&progress);
+            match retries.failed(&Fixed(0), || announcements += 1) {
+                Some(delay) => sleep(delay).await,
+                None => return (attempts, announcements),
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_attempts_count_and_are_announced_again() {
+        assert_eq!(exhaust(async |_, _| sleep(MINUTE / 6).await).await, (6, 5));
+        assert_eq!(exhaust(async |_, _| ()).await, (31, 6));
+        assert_eq!(exhaust(async |_, _| sleep(MINUTE * 30).await).await, (3, 2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transfer_goes_on_while_it_comes_further_and_not_for_ever() {
+        let stalls_later_each_time = async |attempt: u64, progress: &TransferProgress| {
+            progress.reach(attempt.min(100));
+            sleep(MINUTE / 6).await;
+        };
+        assert_eq!(exhaust(stalls_later_each_time).await.0, 105);
+
+        let breaks_at_one_place = async |_, progress: &TransferProgress| {
+            sleep(MINUTE * 30).await;
+            progress.reach(1);
+        };
+        assert_eq!(exhaust(breaks_at_one_place).await.0, 31, "only the delays count");
     }
 }

@@ -11,7 +11,9 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use quorate_client::{admin::ImageDownload, read::StoredRows};
+use quorate_client::{
+    admin::ImageDownload, read::StoredRows, transport::backoff::TransferProgress,
+};
 use quorate_protocol::{
     aggregate::Windows,
     id::{NodeId, ShardId},
@@ -81,7 +83,7 @@ pub(super) async fn copy(
     let (saved, index) = target.directory.run(move |directory| load(directory, entry)).await?;
     let before = index.clone();
     let mut retries = run.retries_of_shard();
-    let mut copy = ShardCopy { run, target, shard, saved, index };
+    let mut copy = ShardCopy { run, target, shard, saved, index, progress: Default::default() };
 
     while let Some(owners) = Owners::of(&run.client, shard) {
         let (is_lost, unread) = match copy.attempt(&owners).await {
@@ -89,7 +91,7 @@ pub(super) async fn copy(
             Err(Error::Cluster(_)) if Owners::of(&run.client, shard).is_none() => break,
             // Waiting would not help, and the other shards must still be saved.
             Err(Error::Cluster(_)) if owners.are_too_few_sound().await => (true, None),
-            Err(error) => match run.wait(&mut retries, error).await {
+            Err(error) => match run.wait(&mut retries, &copy.progress, error).await {
                 Ok(()) => continue,
                 Err(Error::Cluster(error)) => (true, Some(error)),
                 Err(other) => return Err(other),
@@ -143,6 +145,8 @@ struct ShardCopy<'a> {
     saved: Saved,
     /// The files that the directory has for the shard.
     index: Index,
+    /// Its position is the bytes of the shard's files, with the one that is being written.
+    progress: TransferProgress,
 }
 
 impl ShardCopy<'_> {
@@ -211,10 +215,13 @@ impl ShardCopy<'_> {
         let Some(mut download) = download.filter(has_sum) else { return Ok(None) };
 
         let mut draft = self.target.directory.run(Directory::draft).await?;
+        let mut position = 0;
         while let Some(chunk) = download.next().await? {
             let bytes = chunk.len();
             draft = blocking(move || draft.write(&chunk).map(|()| draft)).await?;
             self.run.moved(bytes).await;
+            position += bytes as u64;
+            self.progress.reach(position);
         }
         let file = blocking(move || draft.publish(shard, Kind::Image)).await?;
         Ok(Some(Index::Image { file, sum, format: download.format() }))
@@ -230,7 +237,8 @@ impl ShardCopy<'_> {
         let digests: Vec<_> =
             owners.digests(grid).await?.into_iter().map(|(_, buckets)| buckets).collect();
         for times in plan::plan(&mut pieces, grid, &digests, owners.quorum()) {
-            pieces.extend(self.copy_piece(times, grid).await?);
+            let position = pieces.iter().map(|piece| piece.file.bytes).sum();
+            pieces.extend(self.copy_piece(times, grid, position).await?);
             self.index = Index::Rows(pieces.clone());
             self.save().await?;
         }
@@ -238,8 +246,14 @@ impl ShardCopy<'_> {
         Ok(())
     }
 
-    /// Writes the rows of these times to a file, unless there are none.
-    async fn copy_piece(&self, times: Range<i64>, grid: Windows) -> Result<Option<Piece>, Error> {
+    /// Writes the rows of these times to a file, unless there are none. `position` is the bytes of
+    /// the shard's other files.
+    async fn copy_piece(
+        &self,
+        times: Range<i64>,
+        grid: Windows,
+        mut position: u64,
+    ) -> Result<Option<Piece>, Error> {
         let shard = self.shard;
         let mut rows = self.run.client.stored_rows(shard, times)?.in_bundles();
         let mut file = RowsFile {
@@ -250,6 +264,8 @@ impl ShardCopy<'_> {
             let bytes;
             (bytes, file) = blocking(move || Ok((file.append(&batch)?, file))).await?;
             self.run.moved(bytes).await;
+            position += bytes as u64;
+            self.progress.reach(position);
         }
         blocking(move || file.publish(shard)).await
     }

@@ -8,7 +8,7 @@
 
 use std::{io::BufReader, sync::Arc};
 
-use quorate_client::{admin::RestoredShard, error::Code};
+use quorate_client::{admin::RestoredShard, error::Code, transport::backoff::TransferProgress};
 use quorate_protocol::id::ShardId;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -32,7 +32,9 @@ pub(super) async fn load(
 ) -> Result<ShardId, Error> {
     match index {
         Index::Image { file, format, .. } => {
-            run.retry(|| upload(run, directory, shard, *file, *format)).await?;
+            let progress = TransferProgress::default();
+            let attempt = || upload(run, directory, shard, *file, *format, &progress);
+            run.retry_transfer(&progress, attempt).await?;
         }
         Index::Rows(pieces) => {
             for piece in pieces {
@@ -50,6 +52,7 @@ async fn upload(
     shard: RestoredShard,
     content: Content,
     format: u32,
+    progress: &TransferProgress,
 ) -> Result<(), Error> {
     // A node of an earlier version may have joined since the restore was prepared.
     run.client.admin().check_shard_format(format, Some(shard.owner)).await?;
@@ -59,6 +62,7 @@ async fn upload(
 
     let mut source =
         (directory.run(move |directory| directory.open(name)).await?, Box::new(Xxh3::new()));
+    let mut position = 0;
     loop {
         let read = move |directory: &Arc<Directory>| {
             let (file, mut hash) = source;
@@ -81,6 +85,8 @@ async fn upload(
         let bytes = chunk.len();
         upload.write(chunk.into()).await?;
         run.moved(bytes).await;
+        position += bytes as u64;
+        progress.reach(position);
     }
 }
 

@@ -7,16 +7,14 @@
 //! the rest is sent again.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use quorate_client::{
     Client, Env, Receipt, WriteError, WriteOptions, backoff::Backoff, error::Blocked,
 };
+use quorate_memory::MutexExt;
 use quorate_protocol::{batch::Batch, code::Class};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -29,6 +27,8 @@ use crate::{
 /// The pause between two attempts starts at the first value, and doubles up to the second.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+/// How often a load reports an outage that lasts.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Decides how long failed batches are sent again. The batches of a load share clones of one
 /// policy.
@@ -40,8 +40,8 @@ pub(crate) struct RetryPolicy {
     observer: Observer,
     /// Cancelled when the load is interrupted, which ends all retries.
     pub(crate) stop: CancellationToken,
-    /// Whether an outage has been reported, and no batch has been written since.
-    reported: Arc<AtomicBool>,
+    /// When an outage was last reported, if no batch has been written since.
+    reported: Arc<Mutex<Option<Instant>>>,
 }
 
 /// The result of all attempts to write a batch.
@@ -81,7 +81,7 @@ impl RetryPolicy {
         loop {
             let error = match result {
                 Ok(receipt) => {
-                    self.reported.store(false, Ordering::Relaxed);
+                    *self.reported.locked() = None;
                     receipts.push(receipt);
                     return Sent { receipts, error: None };
                 }
@@ -111,9 +111,7 @@ impl RetryPolicy {
                 return Sent { receipts, error: Some(error) };
             }
 
-            if !self.reported.swap(true, Ordering::Relaxed) {
-                self.observer.emit(Event::Retrying { error: &error, limit: self.limit });
-            }
+            self.report(&error, until);
             tokio::select! {
                 () = self.stop.cancelled() => return Sent { receipts, error: Some(error) },
                 () = sleep_until(next) => {}
@@ -122,6 +120,24 @@ impl RetryPolicy {
             result = client.resend(database, batch, &error, options).await;
             receipts.push(*error.receipt);
         }
+    }
+
+    /// Reports an outage when it begins, and then from time to time, with the time that is left.
+    fn report(&self, error: &WriteError, until: Option<Instant>) {
+        let now = Instant::now();
+        let earlier = {
+            let mut reported = self.reported.locked();
+            if reported.is_some_and(|at| now - at < REPORT_INTERVAL) {
+                return;
+            }
+            reported.replace(now)
+        };
+
+        let limit = match (earlier, until) {
+            (Some(_), Some(until)) => Duration::from_secs((until - now).as_secs().max(1)),
+            _ => self.limit,
+        };
+        self.observer.emit(Event::Retrying { error, limit });
     }
 
     /// When retries that begin now must end; none if the limit is too large for the clock.
