@@ -36,7 +36,7 @@ pub use quorate_protocol::{
     pattern::PatternError,
     point::PointError,
 };
-use quorate_protocol::{code::Class, id::ShardId};
+use quorate_protocol::{code::Class, id::ShardId, text::counted};
 #[doc(inline)]
 pub use quorate_transport::translation::TranslationError;
 
@@ -89,7 +89,7 @@ pub enum Error {
         detail: String,
     },
     /// Too few owners of a shard answered for the read level.
-    #[error("shard {shard} has {answered} of {required} owners readable: {reason}")]
+    #[error("cannot read shard {shard}: {} answered, and {reason}", counted(answered, "replica"))]
     ReadLevel {
         /// The shard that could not be read.
         shard: ShardId,
@@ -99,7 +99,7 @@ pub enum Error {
         required: usize,
         /// Why the last owner that was asked did not answer. `Busy`, for example, is temporary.
         code: Code,
-        /// The same reason as text.
+        /// What the level needs, and why the other owners did not answer, as text.
         reason: String,
     },
     /// The client has been closed.

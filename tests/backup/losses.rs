@@ -1,9 +1,14 @@
 //! Backups of clusters that have lost data, or cannot read some of it.
 
-use std::{fs, num::NonZeroUsize, time::Duration};
+use std::{
+    fs,
+    num::NonZeroUsize,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use quorate_backup::{
-    BackupOptions, Error, RestoreOptions, Snapshot, Transfer, backup, list, prune, verify,
+    BackupOptions, Error, Event, RestoreOptions, Snapshot, Transfer, backup, list, prune, verify,
 };
 use quorate_client::{Client, RepairRange, admin::DeleteQuery};
 use quorate_protocol::{
@@ -154,6 +159,51 @@ fn one_lost_copy_of_three_is_no_loss_but_two_are() {
             accept(&client, shard).await.unwrap();
         }
         assert_eq!(back_up(&client, &dir).await.values, 40);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn without_a_majority_a_backup_and_a_restore_keep_saying_why_and_end_with_their_patience() {
+    simulated(async {
+        let mut cluster = Cluster::simulated_with(plan(3), 24).await;
+        let dir = TempDir::new().unwrap();
+        let client = cluster.client().await;
+        create_database(&client, DATABASE, 3).await;
+        put(&client, EPOCH, 0..2, 0).await;
+        back_up(&client, &dir).await;
+        cluster.stop(NodeId(2)).await;
+        cluster.stop(NodeId(3)).await;
+
+        for is_backup in [true, false] {
+            let warnings = Arc::new(Mutex::new(Vec::new()));
+            let recorded = Arc::clone(&warnings);
+            let on_event = move |event: Event<'_>| {
+                if let Event::Retrying(error) = event {
+                    recorded.lock().unwrap().push(error.to_string());
+                }
+            };
+            let transfer = Transfer { on_event: Arc::new(on_event), ..Transfer::default() };
+            let patience = transfer.patience;
+
+            let began = Instant::now();
+            let error = if is_backup {
+                let options = BackupOptions { database: None, transfer };
+                backup(&client, dir.path(), &options).await.unwrap_err()
+            } else {
+                let options = RestoreOptions { transfer, ..named("copy") };
+                restore(&client, dir.path(), options).await.unwrap_err()
+            };
+
+            let took = began.elapsed();
+            assert!((patience..patience * 5 / 4).contains(&took), "{took:?}: {error}");
+            let warnings = warnings.lock().unwrap().clone();
+            assert!(warnings.len() >= 4, "{warnings:?}");
+            assert!(
+                warnings.iter().all(|text| text.contains("n2") && text.contains("n3")),
+                "{warnings:?}"
+            );
+        }
         cluster.finish().await;
     });
 }

@@ -153,6 +153,28 @@ fn errors_advise_no_translation_for_a_node_that_has_answered() {
 }
 
 #[test]
+fn a_read_without_two_of_three_nodes_says_what_it_needs_and_who_is_missing() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 9_103).await;
+        let operator = cluster.client().await;
+        create_database(&operator, "db", 3).await;
+        uses_all_nodes(&operator).await;
+        cluster.stop(TWO).await;
+        cluster.stop(NodeId(3)).await;
+
+        let newcomer = cluster.client().await;
+        for client in [&operator, &newcomer] {
+            let rows = async { client.query(Query::all("db")).await?.next().await.transpose() };
+            let said = rows.await.map(drop).unwrap_err().to_string();
+            let facts = "cannot read shard 1: 1 replica answered, and quorum needs 2 (no answer \
+                         from n2 at 10.0.0.2:7100, n3 at 10.0.0.3:7100";
+            assert!(said.starts_with(facts) && !said.contains("::"), "{said}");
+        }
+        cluster.finish().await;
+    });
+}
+
+#[test]
 fn a_mistyped_table_is_refused_by_the_command_and_by_from_env() {
     real(async {
         let application = isolated(env!("CARGO_BIN_EXE_quorate-web-service-under-test"));

@@ -358,7 +358,7 @@ fn the_command_ends_with_1_when_it_could_not_read_all() {
             let output = timeout(TIME_LIMIT, child.wait_with_output()).await.unwrap().unwrap();
             let stderr = String::from_utf8(output.stderr).unwrap();
             assert_eq!(output.status.code(), Some(1), "{stderr}");
-            let why = "has 2 of 3 owners readable";
+            let why = "2 replicas answered, and consistency all needs 3";
             assert!(stderr.contains(why) && stderr.contains("not all rows"), "{stderr}");
             assert!(text.len() > 2_000 && text.len() < ROWS * 2_000, "{} bytes", text.len());
             cluster.restart(THREE).await;

@@ -2,9 +2,10 @@
 //! user can do.
 //!
 //! Invariants: a client cannot tell a dead node from an unreachable one, so all advice is
-//! conditional. It advises address translation only for a node that has never answered it. A client
-//! with a node's certificate is the gateway inside that node. It is never advised to translate
-//! addresses or to use HTTP, because it can do neither.
+//! conditional. It advises address translation only for a node that has never answered it, and
+//! names no Rust item, because commands print these texts. A client with a node's certificate is
+//! the gateway inside that node. It is never advised to translate addresses or to use HTTP, because
+//! it can do neither.
 
 use std::net::SocketAddr;
 
@@ -76,7 +77,18 @@ impl Core {
         if silent.is_empty() {
             return reason;
         }
+        format!("{reason}; {}", self.no_answer_from(&silent))
+    }
 
+    /// Names those of these nodes that have no connection, if there are any.
+    pub(crate) fn absent_among(&self, nodes: &[NodeId]) -> Option<String> {
+        let mut absent = self.pool.peers();
+        absent.retain(|peer| nodes.contains(&peer.node()) && peer.connection().is_none());
+        (!absent.is_empty()).then(|| self.no_answer_from(&absent))
+    }
+
+    /// Names these nodes with their addresses, and adds any advice on reaching them.
+    fn no_answer_from(&self, silent: &[PeerHandle]) -> String {
         let name = |peer: &PeerHandle| {
             let name =
                 format!("{} at {}", self.name_of(peer.node()), self.as_dialled(&peer.addr()));
@@ -93,17 +105,32 @@ impl Core {
             named = format!("{named} and {} more", silent.len() - MAX_NAMED_NODES);
         }
 
-        let reason = format!("{reason}; no answer from {named}");
+        let reason = format!("no answer from {named}");
         if self.pool.up().is_empty() {
             return format!("{reason}; {}", self.advice_for_all());
         }
-        let never_reached = silent.iter().filter(|peer| !peer.has_answered());
-        match never_reached.map(PeerHandle::addr).find(|addr| self.translated(addr).is_none()) {
-            Some(addr) if !self.pool.dialer().identity().is_node() => format!(
-                "{reason}; behind a NAT, use {VARIABLE}={addr}=HOST:PORT, --translate or ClientBuilder::translate"
-            ),
-            _ => reason,
+        let never_reached = silent.iter().filter(|peer| is_silent(peer) && !peer.has_answered());
+        match never_reached.map(PeerHandle::addr).find(|addr| self.may_be_behind_nat(addr)) {
+            Some(addr) => {
+                format!("{reason}; behind a NAT, use {VARIABLE}={addr}=HOST:PORT or --translate")
+            }
+            None => reason,
         }
+    }
+
+    /// Whether a translation could help to reach `addr`. It cannot if a seed on the same host has
+    /// answered at the address that it advertises.
+    fn may_be_behind_nat(&self, addr: &str) -> bool {
+        if self.pool.dialer().identity().is_node() || self.translated(addr).is_some() {
+            return false;
+        }
+
+        let answered = self.pool.peers().into_iter().filter(PeerHandle::has_answered);
+        !answered.map(|peer| peer.addr()).any(|other| {
+            host_of(&other) == host_of(addr)
+                && self.seeds.contains(&other)
+                && self.translated(&other).is_none()
+        })
     }
 
     /// Appends the translated address of `addr` to `reason`, because the translation may be why the
@@ -143,6 +170,10 @@ impl Core {
         let local = self.pool.dialer().local_beside(addr);
         local.map_or_else(|| addr.to_owned(), |local| format!("{addr} or {local}"))
     }
+}
+
+fn host_of(addr: &str) -> &str {
+    addr.rsplit_once(':').map_or(addr, |(host, _port)| host)
 }
 
 fn is_loopback(addr: &str) -> bool {

@@ -22,6 +22,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    consistency::Level,
     id::{MetaIndex, NodeId},
     map::ClusterMap,
     message::{ReadVitals, Recheck},
@@ -62,6 +63,11 @@ pub(super) struct Owners<R: Paged> {
 /// still succeed.
 pub(super) const fn needs_scan(error: &Error) -> bool {
     matches!(error, Error::ReadLevel { code: Code::Unsupported, .. })
+}
+
+/// Names a level as the subject of a sentence.
+fn level_name(level: Level) -> String {
+    if level == Level::Quorum { level.to_string() } else { format!("consistency {level}") }
 }
 
 impl<R: Paged> Owners<R> {
@@ -105,16 +111,7 @@ impl<R: Paged> Owners<R> {
             // The futures of the rare steps are boxed, because this function's future is created
             // for every series and must stay small.
             if !self.choose() && !self.follow_move() && !Box::pin(self.choose_or_wait()).await {
-                return Err(Error::ReadLevel {
-                    shard: self.shard.id,
-                    answered: self.sources.len(),
-                    required: self.shard.required(),
-                    code: if self.has_old_owner { Code::Unsupported } else { last.code },
-                    reason: match last.code {
-                        Code::Unavailable => self.shard.core.with_silent_nodes(last.reason),
-                        _ => last.reason,
-                    },
-                });
+                return Err(self.too_few_owners(last));
             }
 
             let (source, why) = match self.fill().await.and_then(|()| self.take(combine)) {
@@ -133,6 +130,26 @@ impl<R: Paged> Owners<R> {
                 self.dismiss(source, &why);
                 last = why.after(&last);
             }
+        }
+    }
+
+    /// The error of a read that has run out of owners. `last` is the latest failure.
+    fn too_few_owners(&self, last: OwnerFailure) -> Error {
+        let Shard { core, id, level, owners, .. } = &self.shard;
+        let required = self.shard.required();
+        // The read ends without waiting for the remaining owners, which may be down too.
+        let answered = self.sources.iter().filter(|pages| core.connection(pages.node()).is_some());
+
+        Error::ReadLevel {
+            shard: *id,
+            answered: answered.count(),
+            required,
+            code: if self.has_old_owner { Code::Unsupported } else { last.code },
+            reason: format!(
+                "{} needs {required} ({})",
+                level_name(*level),
+                last.explain(core, owners)
+            ),
         }
     }
 

@@ -199,7 +199,7 @@ impl<'a> Owners<'a> {
             answered: answers.len(),
             required: self.quorum(),
             code: lasting.first().copied().filter(|_| is_hopeless).unwrap_or(Code::Unavailable),
-            reason: joined(&errors),
+            reason: format!("quorum needs {} ({})", self.quorum(), joined(&errors)),
         })
     }
 }

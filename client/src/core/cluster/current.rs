@@ -61,6 +61,17 @@ impl Unconfirmed {
         Self { is_pending: false, reason }
     }
 
+    /// Names the members that do not answer. If none does, the reason says so already.
+    fn with_absent_members(mut self, core: &Core) -> Self {
+        let members: Vec<_> = core.topology.map().active_nodes().map(|node| node.id).collect();
+        if !core.pool.up().is_empty()
+            && let Some(absent) = core.absent_among(&members)
+        {
+            self.reason = format!("{}; {absent}", self.reason);
+        }
+        self
+    }
+
     pub(crate) fn error(&self, advice: &str) -> Error {
         let detail = format!("the cluster map may be out of date ({}){advice}", self.reason);
         Error::refused(Code::Unavailable, detail)
@@ -89,7 +100,7 @@ pub(crate) async fn confirm(
                 return Ok(());
             }
             if is_late {
-                return Err(unconfirmed);
+                return Err(unconfirmed.with_absent_members(core));
             }
             sleep(RETRY_PAUSE).await;
         }

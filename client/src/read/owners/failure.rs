@@ -24,6 +24,8 @@ pub(crate) struct OwnerFailure {
     /// The reason as text.
     pub(crate) reason: String,
     pub(super) outlook: Outlook,
+    /// Whether the reason says no more than that the owner has no connection.
+    is_only_down: bool,
 }
 
 /// Whether an owner that has failed may still answer.
@@ -96,7 +98,7 @@ impl OwnerRetries {
 
 impl OwnerFailure {
     const fn new(code: Code, reason: String, outlook: Outlook) -> Self {
-        Self { code, index: MetaIndex(0), reason, outlook }
+        Self { code, index: MetaIndex(0), reason, outlook, is_only_down: false }
     }
 
     /// The initial failure, before any owner was asked.
@@ -111,13 +113,14 @@ impl OwnerFailure {
 
     pub(crate) fn down(core: &Core, node: NodeId) -> Self {
         let name = core.name_of(node);
-        let reason = match core.refusal(&[node]) {
+        let refusal = core.refusal(&[node]);
+        let reason = match &refusal {
             // Report the refusal instead of "down", because the node may be up for other clients.
             Some(why) => format!("node {name}: {why}"),
             None => format!("node {name} is down"),
         };
         let outlook = if core.may_reconnect(node) { Outlook::Lost } else { Outlook::Hopeless };
-        Self::new(Code::Unavailable, reason, outlook)
+        Self { is_only_down: refusal.is_none(), ..Self::new(Code::Unavailable, reason, outlook) }
     }
 
     /// The owner speaks a protocol version that lacks the request.
@@ -133,8 +136,21 @@ impl OwnerFailure {
             && matches!(earlier.code, Code::Io | Code::NotReady | Code::StaleMeta)
         {
             self.reason = format!("{}; {}", earlier.reason, self.reason);
+            self.is_only_down = false;
         }
         self
+    }
+
+    /// The reason for the error of a read that this failure has ended. It also names the other
+    /// nodes that do not answer.
+    pub(super) fn explain(self, core: &Core, owners: &[NodeId]) -> String {
+        if self.code != Code::Unavailable {
+            return self.reason;
+        }
+        match core.absent_among(owners) {
+            Some(absent) if self.is_only_down => absent,
+            _ => core.with_silent_nodes(self.reason),
+        }
     }
 
     /// Counts the failure in a metric.
@@ -161,7 +177,7 @@ impl OwnerFailure {
             _ => Outlook::Hopeless,
         };
         let reason = format!("node {}: {error}", core.name_of(node));
-        Self { code: error.code(), index, reason, outlook }
+        Self { code: error.code(), index, reason, outlook, is_only_down: false }
     }
 
     /// The owner sent an answer that cannot be decoded.

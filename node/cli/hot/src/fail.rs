@@ -1,7 +1,10 @@
 //! Why a command failed, and its exit code.
 //!
-//! Invariant: an error is one line that says what to do next. A reader that closes our standard
-//! output has seen enough, so that is not an error.
+//! Invariant: an error is one line that says what to do next, which [`with_help_lines`] lays out
+//! when it is printed. A reader that closes our standard output has seen enough, so that is not an
+//! error.
+
+mod help;
 
 use std::{fmt, io};
 
@@ -9,6 +12,8 @@ use quorate_backup::Error as BackupError;
 use quorate_client::Error;
 use quorate_loader::{Error as LoaderError, LoadError};
 use quorate_protocol::code::Code;
+
+pub use self::help::{with_help_lines, without_help};
 
 /// The reason why a command did not do everything that it was asked to do.
 #[derive(Debug)]
@@ -58,7 +63,7 @@ impl From<Error> for Fail {
             _ if error.blocked().is_some() => None,
             Error::ReadLevel { code: Code::Busy, .. } => Some("try again in a moment"),
             Error::ReadLevel { required: 2.., .. } => Some(
-                "see 'quorate status'; --consistency one reads a single copy, which may lack points",
+                "see 'quorate status'; --consistency one reads a single replica, which may lack points",
             ),
             Error::ReadLevel { .. } => Some("see 'quorate status'"),
             Error::Refused { code: Code::Unavailable, detail }

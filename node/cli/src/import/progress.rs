@@ -10,12 +10,15 @@ use indicatif::{ProgressBar, ProgressDrawTarget};
 use quorate_import::{Event, ImportOptions, Phase};
 
 use crate::{
+    fail::without_help,
     progress::{Throttle, animate, short},
     table::grouped,
     tell,
 };
 
 const LINE_EVERY: Duration = Duration::from_secs(30);
+/// Tasks that wait for the same outage do not each get a line.
+const RETRY_LINE_EVERY: Duration = Duration::from_secs(10);
 
 /// The bar of one import.
 pub(super) struct Progress(ProgressBar);
@@ -33,12 +36,16 @@ impl Progress {
     pub(super) fn follow(&self, options: ImportOptions) -> ImportOptions {
         let bar = self.0.clone();
         let lines = Throttle::new(LINE_EVERY, LINE_EVERY);
+        let retry_lines = Throttle::new(Duration::ZERO, RETRY_LINE_EVERY);
         options.on_event(move |event| match event {
             Event::Began(phase, steps) => begin(&bar, phase, steps),
             Event::Advanced(steps) => advance(&bar, steps, &lines),
             Event::Warning(text) => bar.suspend(|| tell(&format!("warning: {text}"))),
             Event::Note(text) => bar.suspend(|| tell(&format!("note: {text}"))),
-            Event::Retrying(error) => bar.suspend(|| tell(&format!("{error}; trying again"))),
+            Event::Retrying(error) if retry_lines.allows() => {
+                let reason = without_help(&error.to_string());
+                bar.suspend(|| tell(&format!("{reason}; trying again")));
+            }
             _ => {}
         })
     }

@@ -13,7 +13,7 @@ use super::{Session, complete::Words, read};
 use crate::{
     confirm::{check_answer, question},
     connect::map_with,
-    fail::Fail,
+    fail::{Fail, with_help_lines},
     table::printable,
     tell,
 };
@@ -86,7 +86,9 @@ pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
             _ => run_until_interrupted(session, &line, &mut editor).await,
         };
         match done {
-            Err(Fail::Usage(text) | Fail::Failed(text)) => tell(&format!("quorate: {text}")),
+            Err(Fail::Usage(text) | Fail::Failed(text)) => {
+                tell(&format!("quorate: {}", with_help_lines(&text)))
+            }
             other => other?,
         }
     }

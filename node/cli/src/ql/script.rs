@@ -149,11 +149,11 @@ impl Insert {
             convert_integers: true,
             ..WriteOptions::at(context.level)
         };
-        client
-            .write(database, &self.batch(context.now)?, &options)
-            .await
-            .map(drop)
-            .map_err(Fail::failed)
+        match client.write(database, &self.batch(context.now)?, &options).await {
+            Ok(_) => Ok(()),
+            Err(error) if error.retryable() => Err(quorate_client::Error::from(error).into()),
+            Err(error) => Err(Fail::failed(error)),
+        }
     }
 }
 

@@ -16,6 +16,7 @@ use indicatif::ProgressBar;
 use quorate_loader::{Event, LoadOptions, RejectedLine};
 
 use crate::{
+    fail::{with_help_lines, without_help},
     progress::{animate, short},
     table::count,
     tell,
@@ -89,7 +90,7 @@ impl Console {
             Event::Rejected(line) if !self.has_rejects_file => self.show_rejected(line),
             Event::Retrying { error, limit } => {
                 let limit = format_duration(u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX));
-                self.tell(&format!("{error}; trying again for up to {limit}"));
+                self.tell(&with_help_lines(&format!("{error}; trying again for up to {limit}")));
             }
             Event::Trace { batch, failed, history } => {
                 let what = if failed { "failed" } else { "was slow" };
@@ -101,7 +102,8 @@ impl Console {
 
     fn show_rejected(&self, line: RejectedLine<'_>) {
         match self.rejected.fetch_add(1, Ordering::Relaxed) {
-            0..MAX_SHOWN => self.tell(&line.to_string()),
+            0 => self.tell(&with_help_lines(&line.to_string())),
+            1..MAX_SHOWN => self.tell(&without_help(&line.to_string())),
             MAX_SHOWN => {
                 self.tell(
                     "more lines were not written; --rejects FILE keeps them all, with reasons",

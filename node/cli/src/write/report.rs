@@ -162,7 +162,8 @@ pub(crate) fn verdict(tally: &Tally, rejects: Option<&Path>) -> Result<(), Fail>
         0 => "not written".to_owned(),
         in_doubt => format!("failed, of which {in_doubt} may or may not be stored"),
     };
-    Err(Fail::failed(format!("{lost} {outcome}; {advice}")))
+    let status = if tally.failed > 0 { "; see 'quorate status'" } else { "" };
+    Err(Fail::failed(format!("{lost} {outcome}; {advice}{status}")))
 }
 
 #[cfg(test)]
