@@ -14,6 +14,7 @@ use quorate_protocol::{
     map::Node,
     message::{Fence, RepairMode},
 };
+use quorate_status::{Snapshot, describe};
 use quorate_tests::harness::{
     cluster::Cluster,
     disk::Keep,
@@ -23,6 +24,7 @@ use quorate_tests::harness::{
     loaded::{DATABASE, Loaded, plan},
     net::Link,
     observe::{TIME_LIMIT, create_database, export, exports, wait_drained, wait_for, wait_healthy},
+    ql::notices,
     raw::Raw,
 };
 use tokio::time::{Instant, sleep, timeout};
@@ -442,6 +444,35 @@ fn a_node_says_when_nothing_older_than_a_map_is_under_way() {
         });
         assert_eq!(ask(MetaIndex(map.index.0 + 1)).await, Ok(()), "it comes in time");
         later.await.unwrap();
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_refill_that_waits_for_a_dead_node_names_it_and_promises_nothing() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(5, 2_470).await;
+        let client = cluster.client().await;
+        create_database(&client, DATABASE, 3).await;
+        let points: Vec<_> = (0..100).map(|writer| sample(writer, 0)).collect();
+        let all = WriteOptions::at(Level::All);
+        write(&client, DATABASE, &points, &all, &Ledger::new()).await.unwrap();
+
+        let dead = NodeId(5);
+        cluster.stop(dead).await;
+        cluster.stop(FOUR).await;
+        cluster.replace(FOUR).await;
+
+        for _ in 0..3 {
+            sleep(Duration::from_secs(5)).await;
+            let status = describe(&Snapshot::take(&client).await).to_string();
+            assert!(status.contains("waits for n5: start n5"), "{status}");
+            assert!(!status.contains("no action is needed"), "{status}");
+        }
+
+        cluster.restart(dead).await;
+        wait_healthy(&client, &cluster.ids()).await;
+        assert_eq!(notices(&client, "refill_waiting").await, "");
         cluster.finish().await;
     });
 }

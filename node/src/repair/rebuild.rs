@@ -142,13 +142,13 @@ pub(crate) async fn run_rebuilds(repairs: Arc<Repairs>) {
 
         let mut left = jobs.len();
         repairs.refill.left(left);
-        // The first shard that has too few owners, with the reason if one was up but failed.
+        // The first shard that has too few owners because one was up but failed, with the reason.
         let mut stuck = None;
         for job in jobs {
             let last = postponed.get(&job.key());
             if let Some(last) = last.filter(|last| Instant::now() < last.until) {
                 if let Some(why) = &last.why {
-                    stuck.get_or_insert((job.shard, Some(why.clone())));
+                    stuck.get_or_insert((job.shard, why.clone()));
                 }
                 continue;
             }
@@ -180,13 +180,11 @@ pub(crate) async fn run_rebuilds(repairs: Arc<Repairs>) {
                 }
                 // Without a reason, no comparison has failed: owners are only missing. That needs
                 // no backoff.
-                Err(RoundError::TooFewOwners { why: None, .. }) => {
-                    stuck.get_or_insert((job.shard, None));
-                }
+                Err(RoundError::TooFewOwners { why: None, .. }) => {}
                 Err(why @ RoundError::TooFewOwners { .. }) => {
                     let until = Instant::now() + backoff.step();
                     let why = why.to_string();
-                    stuck.get_or_insert((job.shard, Some(why.clone())));
+                    stuck.get_or_insert((job.shard, why.clone()));
                     postponed.insert(job.key(), Postponed { until, backoff, why: Some(why) });
                 }
                 Err(RoundError::OwnersChanged) => {}
@@ -284,6 +282,11 @@ fn pending_jobs(repairs: &Repairs, map: &ClusterMap) -> Vec<RebuildJob> {
         (map.move_of(work.shard).is_none_or(|running| !running.vouches), *start, work.shard)
     });
     all.into_iter().map(|(_, work)| work).collect()
+}
+
+/// The shards of [`pending_jobs`].
+pub(super) fn pending_shards(repairs: &Repairs, map: &ClusterMap) -> Vec<Shard> {
+    pending_jobs(repairs, map).into_iter().map(|job| job.place).collect()
 }
 
 /// Chooses the owner that reconciles a shard by collecting the rows of the other owners. Among the

@@ -1,26 +1,29 @@
 //! Tracks the progress of refills, for notices.
 //!
 //! Invariant: the notice follows the map, so it ends when the map says that the shards are whole,
-//! whichever node did the work. Its advice to give up data depends only on the current map and
-//! connections, never on an earlier attempt.
+//! whichever node did the work. Whether it names nodes that are down, or advises giving up data,
+//! depends only on the current map and connections, never on an earlier attempt.
 //!
 //! A *refill* fetches the data of shards that an owner lacks, for example after its disk was
 //! replaced. `rebuild.rs` does that work.
 
-use std::{sync::Mutex, time::Duration};
+use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
 use quorate_memory::MutexExt;
 use quorate_protocol::{
     id::{NodeId, ShardId},
-    map::ClusterMap,
+    map::{ClusterMap, Move, Shard},
     message::{Notice, Repaired},
 };
 use tokio::{sync::watch, time::Instant};
 
-use super::Repairs;
+use super::{Repairs, rebuild};
 use crate::notice::notice;
 
-/// How long owners may be down before the notice says that they may be lost.
+/// Most refills end before an operator could read a notice, and a node that has just started is
+/// still dialling the others.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
+/// How long attempts may fail before the notice says so.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 /// The share of a shard's work that is done once its rows have arrived. The final comparison is the
 /// rest.
@@ -45,71 +48,96 @@ struct RefillState {
     stuck: Option<Stuck>,
 }
 
-/// A shard for which too few sound owners took part in the last attempt.
+/// A shard for which the last attempt could not compare an owner that was up.
 #[derive(Clone, Debug)]
 struct Stuck {
     shard: ShardId,
-    /// Why an owner that was up could not be compared, if that was the cause.
-    why: Option<String>,
+    why: String,
     /// When the first and the latest of the consecutive attempts failed.
     since: Instant,
     until: Instant,
 }
 
 impl Stuck {
-    /// Whether too few sound copies are left, even if all owners are up.
-    fn is_lost(&self, map: &ClusterMap) -> bool {
-        map.shard(self.shard)
-            .is_some_and(|place| map.trusted(place.shard).count() <= map.may_lack(place.shard))
+    /// The notice for the operator, if the failure has lasted and the shard still needs its refill.
+    fn notice(&self, map: &ClusterMap) -> Option<Notice> {
+        let Self { shard, why, since, until } = self;
+        map.not_whole_of(*shard)?;
+
+        let minutes = since.elapsed().as_secs().div_ceil(60);
+        let detail = format!(
+            "shard {shard} cannot be refilled, and for {minutes} min {why}: see the log of that node, and stop it if its \
+             copy is beyond repair"
+        );
+        (*until - *since >= STUCK_AFTER).then(|| notice("refill_failing", false, detail))
+    }
+}
+
+/// A shard that cannot be refilled from the nodes that are up.
+struct BlockedShard<'a> {
+    shard: &'a Shard,
+    /// The nodes that are down, and whose copies count.
+    down: Vec<NodeId>,
+    /// Whether too few intact copies are left, even if all nodes are up.
+    is_lost: bool,
+}
+
+impl<'a> BlockedShard<'a> {
+    fn of(map: &ClusterMap, shard: &'a Shard, is_up: impl Fn(NodeId) -> bool) -> Option<Self> {
+        // A node that a move has just added or removed counts only together with a quorum of the
+        // owners, whether these are intact or not.
+        let mut sources: Vec<NodeId> = match map.move_of(shard.id).and_then(Move::voucher) {
+            Some(voucher) => shard.owners.iter().copied().chain([voucher]).collect(),
+            None => map.trusted(shard).collect(),
+        };
+        let is_lost = !map.is_enough(shard, &sources);
+
+        let down = sources.extract_if(.., |node| !is_up(*node)).collect();
+        (!map.is_enough(shard, &sources)).then_some(Self { shard, down, is_lost })
     }
 
-    /// The notice for the operator. There is none if the cause has passed, because the next attempt
-    /// will succeed.
-    fn notice(&self, map: &ClusterMap, is_up: impl Fn(NodeId) -> bool) -> Option<Notice> {
-        let shard = self.shard;
-        let minutes = self.since.elapsed().as_secs().div_ceil(60);
-
-        map.not_whole_of(shard)?;
-        let place = map.shard(shard)?.shard;
-        let sound = map.trusted(place).count();
-        let needed = map.may_lack(place) + 1;
-        let down = map.trusted(place).filter(|owner| !is_up(*owner));
-        let down: Vec<String> = down.map(|owner| map.name_of(owner)).collect();
-        let there = sound - down.len();
-        let down = down.join(" and ");
-
-        if sound < needed {
-            let first =
-                if down.is_empty() { String::new() } else { format!("start {down}, then ") };
-            let detail = format!(
-                "shard {shard} has lost copies: {sound} of the {needed} required intact copies \
-                 are left; {first}'quorate repair {shard} --accept-loss' continues with the \
-                 remaining data"
-            );
-            return Some(notice("copies_lost", false, detail));
-        }
-
-        if there < needed {
-            let detail = format!(
-                "shard {shard} cannot be refilled, and has waited {minutes} min for {down}: start {down}; start a node \
-                 whose disk is lost with an empty data directory, or use 'quorate node-ctl replace NAME --with NEW'"
-            );
-            return Some(notice("refill_waiting", false, detail));
-        }
+    fn loss_notice(&self, map: &ClusterMap) -> Notice {
+        let shard = self.shard.id;
+        let sound = map.trusted(self.shard).count();
+        let needed = map.may_lack(self.shard) + 1;
+        let down = names(map, self.down.iter().copied());
+        let first = if down.is_empty() { String::new() } else { format!("start {down}, then ") };
 
         let detail = format!(
-            "shard {shard} cannot be refilled, and for {minutes} min {}: see the log of that node, and stop it if its \
-             copy is beyond repair",
-            self.why.as_ref()?
+            "shard {shard} has lost copies: {sound} of the {needed} required intact copies \
+             are left; {first}'quorate repair {shard} --accept-loss' continues with the \
+             remaining data"
         );
-        Some(notice("refill_failing", false, detail))
+        notice("copies_lost", false, detail)
     }
+}
+
+/// Names all the nodes that these shards wait for.
+fn waiting_notice(map: &ClusterMap, blocked: &[BlockedShard<'_>]) -> Option<Notice> {
+    let first = blocked.first()?.shard.id;
+    let shards = match blocked.len() - 1 {
+        0 => format!("shard {first}"),
+        more => format!("shard {first} and {more} more"),
+    };
+    let down = names(map, blocked.iter().flat_map(|shard| shard.down.iter().copied()));
+
+    let detail = format!(
+        "the refill of {shards} waits for {down}: start {down}; start a node whose disk is lost \
+         with an empty data directory, or use 'quorate node-ctl replace NAME --with NEW'"
+    );
+    Some(notice("refill_waiting", false, detail))
+}
+
+fn names(map: &ClusterMap, nodes: impl Iterator<Item = NodeId>) -> String {
+    let nodes: BTreeSet<NodeId> = nodes.collect();
+    nodes.into_iter().map(|node| map.name_of(node)).collect::<Vec<_>>().join(" and ")
 }
 
 impl Repairs {
     /// Reports a refill, its progress, and what blocks it.
     pub(crate) fn refill_notice(&self) -> Option<Notice> {
-        self.refill.notice(&self.cx.routing.current().map, |node| self.cx.is_up(node))
+        let map = &self.cx.routing.current().map;
+        self.refill.notice(map, &rebuild::pending_shards(self, map), |node| self.cx.is_up(node))
     }
 }
 
@@ -156,8 +184,8 @@ impl Refill {
         });
     }
 
-    /// Records the shard that cannot be refilled now, and why. `None` means that all can.
-    pub(super) fn stuck(&self, why: Option<(ShardId, Option<String>)>) {
+    /// Records the shard whose owners are up and cannot be compared, if there is one, and why.
+    pub(super) fn stuck(&self, why: Option<(ShardId, String)>) {
         self.change(|state| {
             let until = Instant::now();
             let since = state.stuck.take().map_or(until, |stuck| stuck.since);
@@ -172,20 +200,32 @@ impl Refill {
         }
     }
 
-    fn notice(&self, map: &ClusterMap, is_up: impl Fn(NodeId) -> bool) -> Option<Notice> {
+    /// `pending` has the shards that this node still has to refill.
+    fn notice(
+        &self,
+        map: &ClusterMap,
+        pending: &[Shard],
+        is_up: impl Fn(NodeId) -> bool,
+    ) -> Option<Notice> {
         let state = self.state.locked().clone()?;
         let RefillState { since, shards, done, fetching, stuck } = state;
-        // Owners that are just starting are not lost. But if the map has too few intact copies,
-        // waiting cannot help.
-        let stuck =
-            stuck.filter(|stuck| stuck.until - stuck.since >= STUCK_AFTER || stuck.is_lost(map));
-        if let Some(notice) = stuck.and_then(|stuck| stuck.notice(map, is_up)) {
+
+        let blocked: Vec<_> =
+            pending.iter().filter_map(|shard| BlockedShard::of(map, shard, &is_up)).collect();
+        if let Some(lost) = blocked.iter().find(|shard| shard.is_lost) {
+            return Some(lost.loss_notice(map));
+        }
+
+        let took = since.elapsed();
+        if took < REPORT_AFTER {
+            return None;
+        }
+        if let Some(notice) = waiting_notice(map, &blocked).or_else(|| stuck?.notice(map)) {
             return Some(notice);
         }
 
         // Extrapolate the time left from the finished shards and the fetched part of the present
         // one.
-        let took = since.elapsed();
         let Repaired { bytes, rows, .. } = *self.progress.borrow();
         let megabytes = bytes as f64 / 1e6;
         let rate = megabytes / took.as_secs_f64().max(1.0);
@@ -202,8 +242,7 @@ impl Refill {
              action is needed, and 'quorate status --wait healthy' waits for the end",
             100.0 * done_share
         );
-        // Most refills end before an operator could read the notice.
-        (took >= Duration::from_secs(2)).then(|| notice("refilling", false, detail))
+        Some(notice("refilling", false, detail))
     }
 }
 
@@ -213,7 +252,7 @@ mod tests {
 
     use quorate_protocol::{
         id::{DatabaseId, Epoch, GroupId, PolicyId},
-        map::{Database, Group, Node, NodeState, NotWhole, Policy, Shard},
+        map::{Database, Group, Node, NodeState, NotWhole, Policy},
     };
     use tokio::time::advance;
 
@@ -262,20 +301,27 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn accepting_a_loss_is_advised_only_if_too_few_copies_are_left() {
         let refill = Refill::default();
-        let told =
-            |lacking, down| refill.notice(&map(lacking), |node| node != NodeId(down)).unwrap();
+        let told = |lacking, down| {
+            let map = map(lacking);
+            let pending = [map.shard(ShardId(7)).unwrap().shard.clone()];
+            refill.notice(&map, &pending, |node| node != NodeId(down)).unwrap()
+        };
         refill.left(1);
-        refill.stuck(Some((ShardId(7), None)));
         assert_eq!(told(&[2, 3], 0).kind, "copies_lost", "waiting cannot help");
-        advance(2 * STUCK_AFTER).await;
-        assert_eq!(told(&[3], 2).kind, "refilling", "one attempt long ago proves nothing");
-        refill.stuck(Some((ShardId(7), None)));
-        assert_eq!(told(&[3], 0).kind, "refilling", "the owner is back");
+
+        // No attempt has ended yet.
+        advance(REPORT_AFTER).await;
+        assert_eq!(told(&[3], 0).kind, "refilling", "the owners are up");
         let waits = told(&[3], 2).detail;
         assert!(waits.contains("start b") && !waits.contains("--accept-loss"), "{waits}");
         let lost = told(&[2, 3], 0).detail;
         assert!(lost.contains("'quorate repair 7 --accept-loss'"), "{lost}");
-        refill.stuck(Some((ShardId(7), Some("b is damaged".to_owned()))));
+
+        let fail = || refill.stuck(Some((ShardId(7), "b is damaged".to_owned())));
+        fail();
+        advance(2 * STUCK_AFTER).await;
+        assert_eq!(told(&[3], 0).kind, "refilling", "one attempt long ago proves nothing");
+        fail();
         let fails = told(&[3], 0).detail;
         assert!(fails.contains("b is damaged") && !fails.contains("--accept-loss"), "{fails}");
     }
@@ -284,7 +330,7 @@ mod tests {
     async fn it_tells_how_much_is_back_the_rate_and_the_time_left() {
         let refill = Refill::default();
         let tells = |words: &[&str]| {
-            let detail = refill.notice(&ClusterMap::default(), |_| true).unwrap().detail;
+            let detail = refill.notice(&ClusterMap::default(), &[], |_| true).unwrap().detail;
             assert!(words.iter().all(|word| detail.contains(word)), "{detail}");
         };
         let come = |rows| {
@@ -296,7 +342,7 @@ mod tests {
 
         refill.left(2);
         assert!(
-            refill.notice(&ClusterMap::default(), |_| true).is_none(),
+            refill.notice(&ClusterMap::default(), &[], |_| true).is_none(),
             "it may be over in a moment"
         );
         advance(Duration::from_secs(10)).await;
@@ -314,6 +360,6 @@ mod tests {
         come(50);
         tells(&["70 % done, 1 of 2 shards"]);
         refill.left(0);
-        assert!(refill.notice(&ClusterMap::default(), |_| true).is_none());
+        assert!(refill.notice(&ClusterMap::default(), &[], |_| true).is_none());
     }
 }
