@@ -26,13 +26,13 @@ pub(crate) mod withdrawal;
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_protocol::batch::EncodedBatch;
+use quorate_protocol::{batch::EncodedBatch, id::NodeId};
 use tokio::time::sleep;
 
 use crate::{
-    context::Context,
+    context::{Context, peer_health::Condition},
     data::DataDir,
-    handoff::Handoff,
+    handoff::{Expiry, Handoff, HintRecord},
     marks::Marks,
     meta::Gap,
     replica::Replicas,
@@ -176,18 +176,57 @@ pub(crate) async fn expire_hints(cx: Arc<Context>, handoff: Arc<Handoff>, marks:
         handoff.count_quarantines().await;
         timer.tick().await;
         let Some(now) = cx.clocks.trusted() else { continue };
-        match handoff.expire(now, &marks, time_range).await {
-            Ok(given_up) if given_up.expired + given_up.quarantined > 0 => {
-                tracing::warn!(
-                    given_up.expired,
-                    given_up.quarantined,
-                    "expired or quarantined hints that reached their age limit"
-                );
-            }
-            Ok(_) => {}
+        let repairable = |target, hint: &HintRecord| is_repairable(&cx, target, hint);
+        match handoff.expire_repairable(now, &repairable, &marks, time_range).await {
+            Ok(expiry) => log_expiry(expiry),
             Err(error) => tracing::warn!(%error, "cannot expire old hints"),
         }
     }
+}
+
+fn log_expiry(given_up: Expiry) {
+    if given_up.expired + given_up.quarantined > 0 {
+        tracing::warn!(
+            given_up.expired,
+            given_up.quarantined,
+            "expired or quarantined hints that reached their age limit"
+        );
+    }
+    if given_up.renewed > 0 {
+        tracing::warn!(
+            hints = given_up.renewed,
+            "keeping hints beyond their age limit, because no owner that is up is known to have their points"
+        );
+    }
+}
+
+/// Whether a repair could replace a hint: `target` owns its shard, and another owner that can have
+/// its points is intact and up.
+fn is_repairable(cx: &Context, target: NodeId, hint: &HintRecord) -> bool {
+    let snapshot = cx.routing.current();
+    let Some(place) = snapshot.shard(hint.shard) else { return false };
+    let is_source = |owner: &NodeId| {
+        *owner != target
+            && !snapshot.map.is_lacking(hint.shard, *owner)
+            && cx.is_up(*owner)
+            && cx.condition_of(*owner) < Condition::Withdrawn
+    };
+    if !place.owners.contains(&target) || !place.owners.iter().any(is_source) {
+        return false;
+    }
+
+    // An owner with a new disk counts as intact once it has been refilled, even from the target,
+    // which lacks the hint. So the hint may be the only copy if all other owners may have changed
+    // since it was written. With several other owners, that takes several losses and the target's
+    // return, so it is not assumed while the target is down, when moves are the likely changes.
+    let others = place.owners.len() - 1;
+    if others > 1 && !cx.is_up(target) {
+        return true;
+    }
+    let epochs_since =
+        |batch: EncodedBatch| place.epoch.0.saturating_sub(batch.header().part.epoch.0);
+    let changes = EncodedBatch::parse(hint.bytes.clone()).map_or(0, epochs_since);
+    (changes as usize) < others
 }
 
 /// The first and last point time of a hint.

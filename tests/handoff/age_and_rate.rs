@@ -86,6 +86,67 @@ fn old_hints_expire_while_appends_and_retries_go_on() {
 
 #[test]
 #[ignore = "slow"]
+fn hints_that_have_become_the_only_copy_outlive_their_age() {
+    simulated(async {
+        let plan = Plan::of(5).configured(|_, config| {
+            config.handoff.max_age_seconds = 20;
+            config.expiry_s = 1;
+        });
+        let mut cluster = Cluster::simulated_with(plan, 115).await;
+        let client = cluster.client().await;
+        let ledger = Ledger::new();
+        create_database(&client, "db", 2).await;
+        write(&client, "db", &[sample(0, 0)], &WriteOptions::at(Level::All), &ledger)
+            .await
+            .unwrap();
+
+        let map = client.map();
+        let (request, _) = encode(&map, "db", &[sample(0, 0)], Version(1));
+        let owners = &map.shard(request.shard).unwrap().shard.owners;
+        let [storing, away] = owners[..] else { panic!("{owners:?}") };
+        let mut up = cluster.ids();
+        up.retain(|node| *node != away);
+        cluster.stop(away).await;
+        cluster.wait_up(&client, &up).await;
+
+        let mut points: Vec<_> = (1..=20).map(|n| vec![sample(0, n)]).collect();
+        points.retain(|point| encode(&map, "db", point, Version(1)).0.shard == request.shard);
+        for point in &points {
+            write(&client, "db", point, &WriteOptions::at(Level::Any), &ledger).await.unwrap();
+        }
+        assert!(client.settle(TIME_LIMIT).await);
+        let held = queues(&client, &up).await.unwrap();
+        let mut holders: Vec<NodeId> = held.keys().map(|(holder, _)| *holder).collect();
+        holders.retain(|holder| *holder != storing);
+        assert!(!holders.is_empty(), "{held:?}");
+
+        cluster.stop(storing).await;
+        let successor = cluster.replace(storing).await;
+        sleep(Duration::from_secs(22)).await;
+
+        // The new disk is refilled from an owner that has not got the hints, and is then intact.
+        for holder in &holders {
+            cluster.stop(*holder).await;
+        }
+        cluster.restart(away).await;
+        wait_until("the refill", async || !client.map().is_lacking(request.shard, successor)).await;
+        cluster.stop(away).await;
+        for holder in &holders {
+            cluster.restart(*holder).await;
+        }
+        sleep(Duration::from_secs(22)).await;
+
+        cluster.restart(away).await;
+        wait_healthy(&client, &cluster.ids()).await;
+        let drained = wait_drained(&client, &cluster.ids()).await;
+        assert_eq!((drained.expired, drained.quarantined), (0, 0), "{drained:?}");
+        ledger.check(&exports(&client, "db", &[away]).await).assert_whole();
+        cluster.finish().await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts() {
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| {

@@ -11,9 +11,9 @@
 //! Where to start reading: `queue.rs` has the state that readers share, `reading.rs` and `pick.rs`
 //! hand hints out, and `log.rs` appends them. `record_outcome.rs` records how hints end, in
 //! `accounts.rs` and `undelivered.rs`, which `ledger.rs` stores. `open.rs` opens everything at the
-//! start. `space.rs` has the limits, and `shed.rs` gives space back. The operator's commands are in
-//! `inspect.rs`, `tally.rs`, `census.rs`, `verify.rs`, `retry.rs` and `discard.rs`, and in
-//! `stopped.rs` for a stopped node.
+//! start. `space.rs` has the limits, `shed.rs` gives space back, and `spare.rs` keeps the hints
+//! that must not expire. The operator's commands are in `inspect.rs`, `tally.rs`, `census.rs`,
+//! `verify.rs`, `retry.rs` and `discard.rs`, and in `stopped.rs` for a stopped node.
 
 mod accounts;
 mod census;
@@ -35,6 +35,7 @@ mod remaining;
 mod retry;
 mod shed;
 mod space;
+mod spare;
 mod stats;
 mod stopped;
 mod tally;

@@ -55,11 +55,18 @@ impl Deliveries {
         });
 
         let mut moved = 0;
-        for _ in 0..PASSES {
+        let mut passes_left = PASSES;
+        while passes_left > 0 {
+            let requeues = self.handoff.requeues();
             let pass = handover.pass().await;
             moved += pass.moved;
             if pass.pending > 0 {
                 return HandedOn { moved, pending: pass.pending };
+            }
+
+            // A hint that was requeued meanwhile has escaped the pass.
+            if self.handoff.requeues() == requeues {
+                passes_left -= 1;
             }
         }
         HandedOn { moved, pending: 0 }

@@ -4,17 +4,18 @@
 //! Invariant: a hint is dropped to free space only while an intact owner of its shard is up, from
 //! which repair can fetch the points instead.
 
-use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
+use std::{cmp::Reverse, sync::Arc, time::Duration};
 
-use quorate_protocol::{
-    cold::ColdSort,
-    id::{NodeId, ShardId},
-};
+use quorate_protocol::cold::ColdSort;
 use quorate_transport::backoff::Backoff;
 use tokio::time::Instant;
 
-use super::time_range;
-use crate::{context::Context, handoff::Handoff, marks::Marks};
+use super::{is_repairable, time_range};
+use crate::{
+    context::Context,
+    handoff::{Handoff, HintRecord},
+    marks::Marks,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// An attempt to free space may read all hints. After one that fails, the pause doubles from the
@@ -46,8 +47,8 @@ async fn shed(cx: &Context, handoff: &Handoff, marks: &Marks) {
     let mut targets = handoff.targets();
     targets.cold_sort_by_key(|target| Reverse(handoff.pending(*target)));
 
+    let repairable = |target, hint: &HintRecord| is_repairable(cx, target, hint);
     for target in targets {
-        let repairable = repairable_shards(cx, target);
         let name = cx.name_of(target);
         match handoff.shed(target, &repairable, marks, time_range).await {
             Ok(0) => {}
@@ -60,14 +61,4 @@ async fn shed(cx: &Context, handoff: &Handoff, marks: &Marks) {
             }
         }
     }
-}
-
-/// The shards of `target` that have another owner which is intact and up.
-fn repairable_shards(cx: &Context, target: NodeId) -> BTreeSet<ShardId> {
-    let snapshot = cx.routing.current();
-    let is_source = |owner: NodeId| owner != target && cx.is_up(owner);
-
-    let shards = snapshot.map.shards().map(|place| place.shard);
-    let owned = shards.filter(|shard| shard.owners.contains(&target));
-    owned.filter(|shard| snapshot.map.trusted(shard).any(is_source)).map(|shard| shard.id).collect()
 }

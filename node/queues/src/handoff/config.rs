@@ -22,7 +22,8 @@ pub struct HandoffConfig {
     pub max_total_bytes: u64,
     /// Age at which the node gives a hint up, in seconds. Default 604,800 (a week). A repair mark
     /// then says what the target lacks, and the nodes repair it. A hint that may be the only copy
-    /// of a write at level `any` goes to quarantine instead.
+    /// of a write at level `any` goes to quarantine instead. Any other stays for another term if no
+    /// intact owner of its shard is up.
     pub max_age_seconds: u64,
     /// Bytes of hints one sync may cover. Default: derived from `memory`.
     pub group_bytes: usize,

@@ -1,8 +1,10 @@
 //! Expires hints that are too old.
 //!
 //! Invariant: a hint counts as expired only after its repair mark is durable. The only copy of a
-//! write at level `any` is quarantined instead. Hints in flight are left to the delivery, except
-//! those that it has set aside. Expiry has its own timer, so that deliveries cannot delay it.
+//! write at level `any` is quarantined instead. Any other hint that cannot be spared begins a new
+//! term at the end of its queue, because its cause may pass by itself. Hints in flight are left to
+//! the delivery, except those that it has set aside. Expiry has its own timer, so that deliveries
+//! cannot delay it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use super::log::Item;
 use super::outcome::{QuarantineReason, Terminal};
 use super::queue::HintRecord;
 use super::reading::Want;
+use super::spare::{Repairable, can_spare};
 use super::{Handoff, HandoffError};
 use crate::marks::{Mark, MarkReason, Marks};
 
@@ -21,13 +24,15 @@ use crate::marks::{Mark, MarkReason, Marks};
 const STEP_RECORDS: usize = 256;
 const STEP_BYTES: usize = 4 << 20;
 
-/// The hints that one pass has given up.
+/// The hints that have reached the age limit in one pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Expiry {
     /// Hints replaced by repair marks.
     pub expired: u64,
     /// Hints moved to quarantine.
     pub quarantined: u64,
+    /// Hints that stay for another term, because no repair could replace them now.
+    pub renewed: u64,
 }
 
 impl Handoff {
@@ -43,6 +48,22 @@ impl Handoff {
         marks: &Marks,
         range_of: impl Fn(&[u8]) -> Option<(i64, i64)>,
     ) -> Result<Expiry, HandoffError> {
+        self.expire_repairable(now_ns, &|_, _| true, marks, range_of).await
+    }
+
+    /// As [`Self::expire`], but a hint expires only if `repairable` says that its target could get
+    /// its points from another owner.
+    ///
+    /// # Errors
+    /// As [`Self::expire`].
+    #[doc(hidden)]
+    pub async fn expire_repairable(
+        &self,
+        now_ns: u64,
+        repairable: &(dyn Fn(NodeId, &HintRecord) -> bool + Sync),
+        marks: &Marks,
+        range_of: impl Fn(&[u8]) -> Option<(i64, i64)>,
+    ) -> Result<Expiry, HandoffError> {
         let age = u64::try_from(self.config.max_age().as_nanos()).unwrap_or(u64::MAX);
         let before = Some(now_ns.saturating_sub(age));
         let want = Want { max_records: STEP_RECORDS, max_bytes: STEP_BYTES, before };
@@ -55,51 +76,84 @@ impl Handoff {
                     break;
                 }
 
-                let mut ends = Vec::with_capacity(records.len());
-                for record in &records {
-                    let terminal = if record.any_ack {
-                        Terminal::Quarantined(QuarantineReason::TooOld)
-                    } else {
-                        Terminal::Expired
-                    };
-                    ends.push((record.sequence, terminal));
-                }
+                let all: Vec<_> = records.iter().map(|record| record.sequence).collect();
+                let step = OldHints::sort(records, queue.target, now_ns, repairable);
+                expiry.expired += step.spare.len() as u64;
+                expiry.quarantined += step.only_copies.len() as u64;
+                expiry.renewed += step.renewed.len() as u64;
 
-                let marked = mark_all(queue.target, &records, marks, &range_of).await;
-                let booked = match marked {
-                    Ok(()) => self.complete_all(queue.target, ends).await,
-                    Err(error) => Err(error),
-                };
-                match booked {
-                    // An operator has dropped some of the hints meanwhile.
-                    Ok(()) | Err(HandoffError::NotPending { .. }) => {}
-                    Err(error) => {
-                        let all: Vec<_> = records.iter().map(|record| record.sequence).collect();
-                        self.put_back(queue.target, &all);
-                        return Err(error);
-                    }
+                if let Err(error) = self.end_old_hints(queue.target, step, marks, &range_of).await {
+                    self.put_back(queue.target, &all);
+                    return Err(error);
                 }
-
-                let kept = records.iter().filter(|record| record.any_ack).count() as u64;
-                expiry.quarantined += kept;
-                expiry.expired += records.len() as u64 - kept;
             }
         }
 
         self.submit(Item::Tidy, 0).await?;
         Ok(expiry)
     }
+
+    async fn end_old_hints(
+        &self,
+        target: NodeId,
+        hints: OldHints,
+        marks: &Marks,
+        range_of: &impl Fn(&[u8]) -> Option<(i64, i64)>,
+    ) -> Result<(), HandoffError> {
+        mark_all(target, &hints.spare, marks, range_of).await?;
+
+        let too_old = Terminal::Quarantined(QuarantineReason::TooOld);
+        let expired = hints.spare.iter().map(|hint| (hint.sequence, Terminal::Expired));
+        let quarantined = hints.only_copies.iter().map(|hint| (hint.sequence, too_old));
+        let ends = expired.chain(quarantined).collect();
+        match self.complete_all(target, ends).await {
+            // An operator has dropped some of the hints meanwhile.
+            Ok(()) | Err(HandoffError::NotPending { .. }) => {}
+            Err(error) => return Err(error),
+        }
+
+        self.requeue(target, hints.renewed).await
+    }
 }
 
-/// Adds one mark for each shard of the step, because each mark costs a sync.
-async fn mark_all(
+/// The hints of one step, by what becomes of them.
+#[derive(Default)]
+struct OldHints {
+    spare: Vec<HintRecord>,
+    only_copies: Vec<HintRecord>,
+    renewed: Vec<HintRecord>,
+}
+
+impl OldHints {
+    fn sort(
+        hints: Vec<HintRecord>,
+        target: NodeId,
+        now_ns: u64,
+        repairable: Repairable<'_>,
+    ) -> Self {
+        let mut sorted = Self::default();
+        for hint in hints {
+            if can_spare(&hint, target, repairable) {
+                sorted.spare.push(hint);
+            } else if hint.any_ack {
+                sorted.only_copies.push(hint);
+            } else {
+                sorted.renewed.push(HintRecord { appended_at: now_ns, ..hint });
+            }
+        }
+        sorted
+    }
+}
+
+/// Adds one mark for each shard of the hints, because each mark costs a sync.
+pub(super) async fn mark_all(
     owner: NodeId,
     records: &[HintRecord],
     marks: &Marks,
     range_of: &impl Fn(&[u8]) -> Option<(i64, i64)>,
 ) -> Result<(), HandoffError> {
     let mut ranges: BTreeMap<ShardId, (i64, i64)> = BTreeMap::new();
-    for record in records.iter().filter(|record| !record.any_ack) {
+    for record in records {
         let (from, to) = range_of(&record.bytes).unwrap_or((i64::MIN, i64::MAX));
         let range = ranges.entry(record.shard).or_insert((from, to));
         *range = (range.0.min(from), range.1.max(to));

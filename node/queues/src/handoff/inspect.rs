@@ -104,6 +104,19 @@ impl Look {
         Self { place, disk, executor }
     }
 
+    /// Lists the pending hints of one segment, whose sequences end before `until`.
+    pub(super) fn of_segment(
+        handoff: &Handoff,
+        queue: Arc<Queue>,
+        segment: &Segment,
+        until: u64,
+    ) -> Self {
+        let number = segment.header.number;
+        let at = Cursor { number, offset: header::LENGTH, sequence: segment.header.first_sequence };
+        let place = Position::Pending { queue, at, until };
+        Self { place, disk: Arc::clone(&handoff.disk), executor: handoff.executor }
+    }
+
     /// Reads the next hints, and maps them with `each` on the thread that reads the disk. The
     /// result is empty at the end.
     ///

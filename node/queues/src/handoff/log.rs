@@ -22,7 +22,7 @@ use super::census::Census;
 use super::ledger::Ledger;
 use super::outcome::Terminal;
 use super::quarantine::Quarantine;
-use super::queue::{ANY_ACK, Queue, QueueState, Segment};
+use super::queue::{ANY_ACK, HintRecord, Queue, QueueState, Segment};
 use super::retry::{Choice, Take, Taken};
 use super::{HandoffConfig, HandoffError};
 use crate::disk::{Disk, is_full};
@@ -63,6 +63,11 @@ pub(super) enum Item {
         hints: Vec<(Sequence, ShardId)>,
         terminal: Terminal,
     },
+    /// Move pending hints to the end of their queue.
+    Requeue {
+        target: NodeId,
+        hints: Vec<HintRecord>,
+    },
     /// Take hints out of a quarantine file.
     Take {
         target: NodeId,
@@ -95,6 +100,8 @@ pub(super) struct Shared {
     pub(super) share: AtomicU64,
     /// The bytes that the node wants to keep free. Without them, there is no share.
     pub(super) low_space_bytes: OnceLock<u64>,
+    /// How often hints were requeued; see `spare.rs`.
+    pub(super) requeues: AtomicU64,
 }
 
 impl Shared {
@@ -104,6 +111,7 @@ impl Shared {
             changed: watch::Sender::new(0),
             share: AtomicU64::new(u64::MAX),
             low_space_bytes: OnceLock::new(),
+            requeues: AtomicU64::new(0),
         }
     }
 
@@ -207,6 +215,10 @@ impl Log for HandoffLog {
                     touched.insert(target);
                     let done = self.discard(target, &hints, terminal);
                     done.map(|done| Taken { done, ..Taken::default() })
+                }
+                Item::Requeue { target, hints } => {
+                    touched.insert(target);
+                    self.requeue(target, hints).map(|()| Taken::default())
                 }
                 Item::Take { target, number, choice, take } => {
                     touched.insert(target);
@@ -383,7 +395,7 @@ impl HandoffLog {
     }
 
     /// The size of a new segment for a hint of this length.
-    fn segment_bytes_for(&self, length: usize, is_only_copy: bool) -> u64 {
+    pub(super) fn segment_bytes_for(&self, length: usize, is_only_copy: bool) -> u64 {
         let config = &self.config;
         let mut usual = config.segment_bytes.min(config.max_bytes).min(config.max_total_bytes);
         if !is_only_copy {
@@ -421,7 +433,11 @@ impl HandoffLog {
         space
     }
 
-    fn open_segment(&mut self, target: NodeId, capacity: u64) -> Result<(), HandoffError> {
+    pub(super) fn open_segment(
+        &mut self,
+        target: NodeId,
+        capacity: u64,
+    ) -> Result<(), HandoffError> {
         let disk = Arc::clone(&self.disk);
         let salt = self.salt;
         let result = self.tail(target)?.open_segment(&*disk, capacity, salt);
@@ -435,12 +451,12 @@ impl HandoffLog {
 
 impl Tail {
     /// Whether the open segment has room for a hint of this length.
-    fn fits(&self, length: usize) -> bool {
+    pub(super) fn fits(&self, length: usize) -> bool {
         self.writer.as_ref().is_some_and(|writer| writer.fits(length))
     }
 
     /// Adds a hint to the next flush. `index` is its position in the group.
-    fn push(&mut self, mut meta: RecordMeta, batch: &[u8], index: usize) {
+    pub(super) fn push(&mut self, mut meta: RecordMeta, batch: &[u8], index: usize) {
         let Some(writer) = self.writer.as_mut() else { return };
         meta.sequence = self.next_sequence;
         self.next_sequence += 1;

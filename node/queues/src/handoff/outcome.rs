@@ -36,7 +36,7 @@ pub enum QuarantineReason {
 pub enum DiscardReason {
     /// The hint's database, policy or shard was dropped.
     ShardGone,
-    /// The present owners of the shard have the hint, or a queue for them has.
+    /// The present owners of the shard have the hint, or a queue has a new record of it.
     Retargeted,
     /// The hint's target has left the cluster without a replacement.
     TargetGone,

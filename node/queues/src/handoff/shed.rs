@@ -1,41 +1,39 @@
 //! Gives disk space back when the hints exceed their share of the disk (see `space.rs`), because
 //! other data has grown since they were accepted.
 //!
-//! The oldest hints expire early, one segment at a time.
+//! The oldest hints expire early, one segment at a time. The hints of that segment which cannot be
+//! spared move to the end of the queue.
 //!
-//! Invariants: a hint ends only after its repair mark is durable. A segment stays whole if one of
-//! its hints may be the only copy of its points, because ending the others would free nothing.
+//! Invariants: a hint ends only after its repair mark or its new record is durable. A segment stays
+//! whole unless it can be removed, because ending some of its hints would free nothing. Memory is
+//! bounded by one segment.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use quorate_protocol::{
-    boxed,
-    id::{NodeId, Sequence, ShardId},
+use quorate_protocol::{boxed, id::NodeId};
+
+use super::{
+    Handoff, HandoffError, HintRecord, Look, Seen, Terminal,
+    expire::mark_all,
+    log::Item,
+    queue::Queue,
+    spare::{can_spare, stored_bytes},
 };
-
-use super::{Handoff, HandoffError, Seen, Terminal, log::Item};
-use crate::marks::{Mark, MarkReason, Marks};
+use crate::{marks::Marks, segment::header};
 
 /// The most hints whose ends are recorded at once.
 const STEP_RECORDS: usize = 4096;
+/// A segment is worth rewriting only if that frees at least this part of its content.
+const LEAST_GAIN_DIVISOR: u64 = 8;
 
 /// Returns the first and last point time of a batch, or `None` if the batch cannot be read.
 type TimeRange = fn(&[u8]) -> Option<(i64, i64)>;
 
-/// A pending hint without its batch.
-struct Listed {
-    sequence: Sequence,
-    shard: ShardId,
-    /// The times of its points. `None` means that the hint must stay.
-    times: Option<(i64, i64)>,
-}
-
-impl Listed {
-    fn of(seen: &Seen, range_of: TimeRange) -> Self {
-        let must_stay = seen.any_ack || seen.damaged;
-        let times = if must_stay { None } else { range_of(&seen.bytes) };
-        Self { sequence: seen.sequence, shard: seen.shard, times }
-    }
+/// The pending hints of one segment.
+struct SegmentHints {
+    hints: Vec<HintRecord>,
+    /// The bytes of all its records, including those that have ended.
+    used_bytes: u64,
 }
 
 impl Handoff {
@@ -49,8 +47,8 @@ impl Handoff {
     }
 
     /// Replaces the oldest hints for `target` with repair marks, until all queues together are
-    /// within their share. `repairable` has the shards that the target can get from another owner.
-    /// Returns the number of hints that have ended.
+    /// within their share. `repairable` says whether a target could get the points of a hint from
+    /// another owner. Returns the number of hints that have expired.
     ///
     /// # Errors
     /// The first failure. The hints that have ended before it stay ended.
@@ -59,66 +57,84 @@ impl Handoff {
     pub async fn shed(
         &self,
         target: NodeId,
-        repairable: &BTreeSet<ShardId>,
+        repairable: &(dyn Fn(NodeId, &HintRecord) -> bool + Sync),
         marks: &Marks,
         range_of: TimeRange,
     ) -> Result<u64, HandoffError> {
-        let Some(mut look) = self.look(target, false) else { return Ok(0) };
-        let mut listed: Vec<Listed> = Vec::new();
-        let mut ended = 0;
+        let Some(queue) = self.shared.queue(target) else { return Ok(0) };
+        let numbers: Vec<u64> =
+            queue.state().segments.iter().map(|segment| segment.header.number).collect();
+        let mut expired = 0;
+        let mut lacks_space = false;
 
-        for end in self.segment_ends(target) {
+        for number in numbers {
             if self.shared.disk_bytes() <= self.shared.share() {
                 break;
             }
 
-            // List all pending hints of this segment. The last page may reach into the next one.
-            while listed.last().is_none_or(|hint| hint.sequence < end) {
-                let page = look.next(move |seen| Listed::of(&seen, range_of)).await?;
-                if page.is_empty() {
-                    break;
-                }
-                listed.extend(page);
+            let Some(segment) = self.read_segment(&queue, number).await? else { continue };
+            let (spare, needed): (Vec<_>, Vec<_>) =
+                segment.hints.into_iter().partition(|hint| can_spare(hint, target, repairable));
+            let gain = segment.used_bytes.saturating_sub(stored_bytes(&needed));
+            if gain < segment.used_bytes / LEAST_GAIN_DIVISOR {
+                continue;
             }
-            let count = listed.partition_point(|hint| hint.sequence < end);
-            let segment: Vec<Listed> = listed.drain(..count).collect();
 
-            let may_end = |hint: &Listed| hint.times.is_some() && repairable.contains(&hint.shard);
-            if segment.iter().all(may_end) {
-                ended += self.replace_with_marks(target, &segment, marks).await?;
+            match self.requeue(target, needed).await {
+                Ok(()) => {
+                    expired += self.replace_with_marks(target, &spare, marks, range_of).await?
+                }
+                // A later segment may need less space, and free some for the next attempt.
+                Err(HandoffError::DiskFull) => lacks_space = true,
+                Err(error) => return Err(error),
             }
         }
 
         self.submit(Item::Tidy, 0).await?;
-        Ok(ended)
+        if lacks_space && expired == 0 {
+            return Err(HandoffError::DiskFull);
+        }
+        Ok(expired)
     }
 
-    /// For each segment of a queue, the sequence after its last hint.
-    fn segment_ends(&self, target: NodeId) -> Vec<Sequence> {
-        let Some(queue) = self.shared.queue(target) else { return Vec::new() };
-        let state = queue.state();
-        (0..state.segments.len()).map(|index| Sequence(state.sequences_end(index))).collect()
+    /// Returns `None` if the segment is gone, or has damaged hints. Those stay for the delivery,
+    /// which quarantines them.
+    async fn read_segment(
+        &self,
+        queue: &Arc<Queue>,
+        number: u64,
+    ) -> Result<Option<SegmentHints>, HandoffError> {
+        let (mut look, used_bytes) = {
+            let state = queue.state();
+            let Some(index) = state.index(number) else { return Ok(None) };
+            let segment = &state.segments[index];
+            let look =
+                Look::of_segment(self, Arc::clone(queue), segment, state.sequences_end(index));
+            (look, segment.end.saturating_sub(header::LENGTH))
+        };
+
+        let mut hints = Vec::new();
+        loop {
+            let page = look.next(intact_hint).await?;
+            if page.is_empty() {
+                return Ok(Some(SegmentHints { hints, used_bytes }));
+            }
+            for hint in page {
+                let Some(hint) = hint else { return Ok(None) };
+                hints.push(hint);
+            }
+        }
     }
 
-    /// Adds one repair mark for each shard of the hints, and then ends them as expired. Returns how
-    /// many have ended.
+    /// Adds repair marks for the hints, and then ends them as expired. Returns how many have ended.
     async fn replace_with_marks(
         &self,
         target: NodeId,
-        hints: &[Listed],
+        hints: &[HintRecord],
         marks: &Marks,
+        range_of: TimeRange,
     ) -> Result<u64, HandoffError> {
-        let mut ranges: BTreeMap<ShardId, (i64, i64)> = BTreeMap::new();
-        for hint in hints {
-            let (from, to) = hint.times.unwrap_or((i64::MIN, i64::MAX));
-            let (first, last) = ranges.entry(hint.shard).or_insert((from, to));
-            *first = from.min(*first);
-            *last = to.max(*last);
-        }
-        for (shard, (from, to)) in ranges {
-            let reason = MarkReason::HintExpired;
-            marks.add(Mark { shard, owner: target, reason, from, to }).await?;
-        }
+        mark_all(target, hints, marks, &range_of).await?;
 
         let mut ended = 0;
         for step in hints.chunks(STEP_RECORDS) {
@@ -128,4 +144,9 @@ impl Handoff {
         }
         Ok(ended)
     }
+}
+
+fn intact_hint(seen: Seen) -> Option<HintRecord> {
+    let Seen { sequence, shard, appended_at, any_ack, damaged, bytes, .. } = seen;
+    (!damaged).then_some(HintRecord { sequence, shard, appended_at, any_ack, bytes })
 }

@@ -217,7 +217,7 @@ async fn expired_hints_leave_marks_and_the_queue_goes_on() {
 
     assert_eq!(handoff.expire(age + SECOND, &marks, range).await.unwrap(), Expiry::default());
     let expiry = handoff.expire(age + 4 * SECOND + 1, &marks, range).await.unwrap();
-    assert_eq!(expiry, Expiry { expired: 3, quarantined: 1 });
+    assert_eq!(expiry, Expiry { expired: 3, quarantined: 1, renewed: 0 });
     let mark = marks.list()[1];
     let shards = marks.list().len();
     assert_eq!((mark.shard, mark.owner, mark.from, shards), (ShardId(1), TARGET, 21, 3));

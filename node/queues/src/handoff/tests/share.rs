@@ -44,7 +44,7 @@ impl Holder {
     }
 
     async fn shed(&self, repairable: &[ShardId]) -> u64 {
-        let repairable = repairable.iter().copied().collect();
+        let repairable = |_, hint: &HintRecord| repairable.contains(&hint.shard);
         let range_of =
             |batch: &[u8]| batch.first().map(|time| (i64::from(*time), i64::from(*time)));
         self.handoff.shed(TARGET, &repairable, &self.marks, range_of).await.unwrap()
@@ -113,4 +113,94 @@ async fn the_oldest_hints_become_marks_when_the_share_shrinks() {
     for time in (1..=100).filter(|time| !kept.contains(time)) {
         assert!((mark.from..=mark.to).contains(&i64::from(time)), "{time} is not in {mark:?}");
     }
+}
+
+/// A queue of 100 hints in which every segment has one that cannot be spared: an only copy, or a
+/// hint of a shard without another owner. Returns the batches of these.
+async fn fill_mixed(holder: &Holder) -> BTreeSet<Bytes> {
+    let mut needed = BTreeSet::new();
+    for time in 1..=100 {
+        holder.append(time, false).await.unwrap();
+
+        let batch = Bytes::from(vec![time; 8]);
+        let is_only_copy = time % 2 == 0;
+        let shard = if is_only_copy { SHARD } else { ShardId(2) };
+        holder.handoff.append(TARGET, shard, batch.clone(), is_only_copy, 7).await.unwrap();
+        needed.insert(batch);
+    }
+    needed
+}
+
+/// The batches of the small hints of [`fill_mixed`] that are pending, and unchanged.
+async fn small_hints(holder: &Holder) -> BTreeSet<Bytes> {
+    let mut pending = holder.handoff.peek(TARGET, usize::MAX, usize::MAX).await.unwrap();
+    pending.retain(|hint| hint.bytes.len() == 8);
+    for hint in &pending {
+        assert_eq!((hint.any_ack, hint.appended_at), (hint.bytes[0] % 2 == 0, 7));
+    }
+    pending.into_iter().map(|hint| hint.bytes).collect()
+}
+
+#[tokio::test]
+async fn a_few_needed_hints_pin_no_segment() {
+    let memory = MemoryDisk::new();
+    let holder = Holder::open(memory.clone(), config(), 2 << 30);
+    let needed = fill_mixed(&holder).await;
+    let before = holder.disk_bytes();
+
+    // The share is too small even for the needed hints.
+    holder.set_available(0).await;
+    assert_eq!(holder.shed(&[SHARD]).await, 100);
+    assert!(holder.disk_bytes() < before / 2, "{} of {before}", holder.disk_bytes());
+    assert_eq!(stats(&holder.handoff).pending, 100);
+
+    let accepted = stats(&holder.handoff).accepted;
+    assert_eq!(holder.shed(&[SHARD]).await, 0);
+    assert_eq!(stats(&holder.handoff).accepted, accepted, "the needed hints were written again");
+
+    let holder = Holder::open(memory.crash(Keep::Synced), config(), 0);
+    assert_eq!(small_hints(&holder).await, needed);
+}
+
+#[tokio::test]
+async fn no_crash_and_no_full_disk_loses_a_hint_that_is_requeued() {
+    for step in 0..60 {
+        let memory = MemoryDisk::new();
+        let disk = FaultDisk::new(Arc::new(memory.clone()));
+        let (handoff, _) = open_with(Arc::new(disk.clone()), config());
+        let holder = Holder { handoff, ..Holder::open(MemoryDisk::new(), config(), 0) };
+        let needed = fill_mixed(&holder).await;
+
+        holder.handoff.shared.share.store(0, std::sync::atomic::Ordering::Relaxed);
+        if step < 40 {
+            disk.stop_after(step);
+        } else {
+            disk.set_room(Some((step - 40) * 100));
+        }
+        let repairable = |_, hint: &HintRecord| hint.shard == SHARD;
+        let shed = holder.handoff.shed(TARGET, &repairable, &holder.marks, |_| None).await;
+        assert!(shed.is_err() || step >= 40, "step {step} has met no fault");
+
+        let holder = Holder::open(memory.crash(Keep::Synced), config(), 0);
+        assert_eq!(small_hints(&holder).await, needed, "step {step}");
+    }
+}
+
+#[tokio::test]
+async fn an_old_hint_stays_until_it_can_be_spared_and_holds_up_no_other() {
+    let holder = Holder::open(MemoryDisk::new(), config(), 0);
+    fill_mixed(&holder).await;
+    let term = config().max_age_seconds * SECOND + 10;
+    let expire = async |now, repairable: &[ShardId]| {
+        let repairable = |_, hint: &HintRecord| repairable.contains(&hint.shard);
+        holder.handoff.expire_repairable(now, &repairable, &holder.marks, |_| None).await.unwrap()
+    };
+
+    let first = expire(term, &[SHARD]).await;
+    assert_eq!(first, Expiry { expired: 100, quarantined: 50, renewed: 50 });
+    assert_eq!(stats(&holder.handoff).pending, 50);
+    assert_eq!(expire(term + SECOND, &[SHARD]).await, Expiry::default());
+
+    assert_eq!(expire(2 * term, &[ShardId(2)]).await.expired, 50);
+    assert_eq!(holder.marks.list().len(), 2);
 }
