@@ -1,8 +1,10 @@
 //! Limits the resources that peers use on a node.
 //!
 //! Invariants: a peer's use counts against its address until its certificate is known, and against
-//! its certificate from then on. Clients never delay the cluster's own nodes. Each
-//! [`crate::server::Server`] has its own `Limits`, which its sessions consult.
+//! its certificate from then on. Clients never delay the cluster's own nodes. Before the handshake,
+//! a node cannot tell a member from a client, so only the limits on handshakes apply there, and
+//! those on connections afterwards. Each [`crate::server::Server`] has its own `Limits`, which its
+//! sessions consult.
 
 mod address;
 mod config;
@@ -12,14 +14,14 @@ mod rate;
 mod window;
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex,
         atomic::{AtomicU32, Ordering},
     },
 };
 
-use quorate_certs::Identity;
+use quorate_certs::{Identity, Role};
 use quorate_memory::{MutexExt, Purpose, can_allocate};
 use tokio::time::Instant;
 
@@ -33,7 +35,7 @@ pub(crate) use logging::LogLimiter;
 pub(crate) use peer::{Held, Quota, Share};
 pub(crate) use window::{MIN_WINDOW, Window};
 
-/// From this many connections on, a new one is refused while the process is short of memory.
+/// From this many connections on, a new client is refused while the process is short of memory.
 const MANY_CONNECTIONS: u32 = 256;
 
 /// The decision on an incoming connection.
@@ -45,6 +47,41 @@ pub(crate) enum Verdict {
     Retry,
     /// Refuse the peer because of this limit.
     Refuse(&'static str),
+}
+
+/// The limit on connections that refuses a peer after its handshake.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(crate) enum ConnectionLimit {
+    #[error("the node is at its limit of connections (max_connections)")]
+    Node,
+    #[error("its address is at its limit of connections (address_connections)")]
+    Address,
+    #[error("its certificate has too many connections (peer_connections)")]
+    Certificate,
+    #[error("the node is too short of memory for more connections")]
+    Memory,
+}
+
+impl ConnectionLimit {
+    /// The label for the metric.
+    pub(crate) const fn label(self) -> &'static str {
+        match self {
+            Self::Node => "max_connections",
+            Self::Address => "address_connections",
+            Self::Certificate => "peer_connections",
+            Self::Memory => "memory",
+        }
+    }
+}
+
+/// The admitted connections of a server.
+#[derive(Debug)]
+pub(crate) struct ConnectionCounts {
+    pub(crate) all: u32,
+    /// The address that has the most, with their number.
+    pub(crate) fullest_address: Option<(IpAddr, u32)>,
+    /// The same for certificates, whose name has the form `client/NAME` or `node/NAME`.
+    pub(crate) fullest_certificate: Option<(String, usize)>,
 }
 
 /// All limits of a server, and their present use.
@@ -102,15 +139,9 @@ impl Limits {
         verdict
     }
 
-    /// Applies the node's limits, and then those of the address. An admitted connection is counted.
+    /// Applies the node's limits on handshakes, and then those of the address. A connection that
+    /// passes is counted.
     fn check_limits(self: &Arc<Self>, addr: SocketAddr, proven: bool, may_retry: bool) -> Verdict {
-        if self.connections() >= self.max_connections {
-            return Verdict::Refuse("max_connections");
-        }
-        if self.connections() >= MANY_CONNECTIONS && !can_allocate(Purpose::Write, MIN_WINDOW) {
-            return Verdict::Refuse("memory");
-        }
-
         let handshakes = self.handshakes.load(Ordering::Relaxed);
         if may_retry && handshakes >= self.config.retry_handshakes.min(self.max_handshakes) {
             return Verdict::Retry;
@@ -135,18 +166,54 @@ impl Limits {
             }
             // A peer that forges an address must not use up the quota of the address's real owner.
             Err(_) if may_retry => Verdict::Retry,
-            Err(Over::Connections) => Verdict::Refuse("address_connections"),
             Err(Over::Handshakes) => Verdict::Refuse("address_handshakes"),
             Err(Over::Rate) => Verdict::Refuse("address_handshakes_per_s"),
             Err(Over::Addresses) => Verdict::Refuse("addresses"),
         }
     }
 
-    /// The limits that a peer shares with other connections of its name. Returns `None` if the name
-    /// has too many connections.
-    pub(crate) fn share(&self, identity: &Identity) -> Option<Arc<Share>> {
+    /// Applies the limits on connections to a peer whose certificate is known. Returns the limits
+    /// that the peer shares with the other connections of its name, and its place.
+    ///
+    /// Nodes and admins count like all others, but only their own certificate's limit refuses them.
+    /// Applications can therefore never lock them out.
+    pub(crate) fn admit_peer(
+        self: &Arc<Self>,
+        identity: &Identity,
+        addr: SocketAddr,
+    ) -> Result<(Arc<Share>, AdmittedSlot), ConnectionLimit> {
         let kind = if identity.is_node() { "node" } else { "client" };
-        self.shares.enter(&format!("{kind}/{}", identity.name()))
+        let share = self.shares.enter(&format!("{kind}/{}", identity.name()));
+        let share = share.ok_or(ConnectionLimit::Certificate)?;
+
+        let key = Key::of(addr);
+        let mut addresses = self.addresses();
+        if !identity.permits(Role::Admin) {
+            let admitted = addresses.admitted();
+            if admitted >= self.max_connections {
+                return Err(ConnectionLimit::Node);
+            }
+            if addresses.admitted_from(key) >= self.config.address_connections {
+                return Err(ConnectionLimit::Address);
+            }
+            if admitted >= MANY_CONNECTIONS && !can_allocate(Purpose::Write, MIN_WINDOW) {
+                return Err(ConnectionLimit::Memory);
+            }
+        }
+
+        addresses.admit(key);
+        Ok((share, AdmittedSlot { limits: Arc::clone(self), key }))
+    }
+
+    /// Counts the connections as their limits do.
+    pub(crate) fn count_connections(&self) -> ConnectionCounts {
+        let fullest_certificate = self.shares.fullest();
+        let addresses = self.addresses();
+        ConnectionCounts {
+            all: addresses.admitted(),
+            fullest_address: addresses.fullest(),
+            fullest_certificate,
+        }
     }
 
     /// Takes windows for a client: up to `receive` bytes for its requests, and up to `send` for its
@@ -197,6 +264,19 @@ impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.limits.connections.fetch_sub(1, Ordering::Relaxed);
         self.limits.addresses().leave(self.key);
+    }
+}
+
+/// Counts one connection against the limits on connections, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct AdmittedSlot {
+    limits: Arc<Limits>,
+    key: Key,
+}
+
+impl Drop for AdmittedSlot {
+    fn drop(&mut self) {
+        self.limits.addresses().release(self.key);
     }
 }
 

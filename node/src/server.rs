@@ -1,9 +1,9 @@
 //! Accepts connections and runs a session for each.
 //!
-//! Invariants: connections and handshakes are limited ([`crate::limits`]). Beyond the limit a peer
-//! is refused at once, or must first prove its address. Every session belongs to the server's
-//! tracker, so that [`Server::shutdown`] leaves nothing behind. The log names each refused peer
-//! with its address and a reason. Requests go to the [`Service`].
+//! Invariants: connections and handshakes are limited ([`crate::limits`]). Beyond a limit on
+//! handshakes a peer is refused at once, or must first prove its address. Every session belongs to
+//! the server's tracker, so that [`Server::shutdown`] leaves nothing behind. The log names each
+//! refused peer with its address and a reason. Requests go to the [`Service`].
 
 use std::{
     fmt,

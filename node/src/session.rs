@@ -165,6 +165,7 @@ pub(crate) async fn run(
     credentials: watch::Receiver<Arc<Credentials>>,
     shared: Arc<Shared>,
 ) {
+    let _slot = greeted.slot;
     let windows = widen(&quic, &greeted.peer, &shared);
     let session = Arc::new(Session {
         author: peer_chain(&quic).iter().filter_map(Serial::of).collect(),

@@ -348,6 +348,7 @@ impl Node {
         core.membership.duplicates.set_away(is_away);
         let verdict = waiting::before_serving(&core.membership, &advertise, obstacle).await;
         let server = early_server.unwrap_or_else(serve);
+        core.limit_watch.follow_connections(server.limits());
         let node = Self { core, server, name, addr, port, certificates_changed: Arc::default() };
 
         if !matches!(verdict, Ok(Verdict::Continue)) {

@@ -8,18 +8,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_client::connection::{ConnectError, Dialer};
+use quorate_client::{
+    Client,
+    connection::{ConnectError, Dialer},
+};
 use quorate_node::config::NodeConfig;
-use quorate_protocol::{code::Close, message::Ping};
+use quorate_protocol::{code::Close, id::NodeId, message::Ping};
 use quorate_tests::harness::{
+    cluster::{Cluster, Plan},
     limit::{simulated, soak_or},
-    observe::{TIME_LIMIT, wait_until},
+    observe::{TIME_LIMIT, create_database, wait_healthy, wait_until},
 };
 use tokio::time::{Instant, sleep};
 
-use super::peers::{NODE, Scene, WITH_GATEWAY, works};
+use super::{
+    notices::expect_notice,
+    peers::{NODE, Scene, WITH_GATEWAY, works},
+};
 
-/// QUIC cannot say more before the handshake. The node's log and metrics name the setting.
+/// QUIC cannot say more when it refuses a handshake. The node's log and metrics name the setting.
 const AT_ITS_LIMIT: &str = "at its limit of connections";
 
 fn check_refusal(error: &ConnectError, told: &str) {
@@ -31,9 +38,11 @@ async fn dial(scene: &Scene, dialer: &Dialer) -> Result<(), ConnectError> {
     dialer.dial(&scene.cluster.seeds()[0], NODE).await.map(drop)
 }
 
-/// Opens `most` connections, from so many hosts and with so many certificates.
+/// Opens `most` connections, from so many hosts and with so many certificates. `told` is the
+/// setting that refuses the next one.
 async fn connections(scene: Scene, most: usize, hosts: usize, certificates: usize, told: &str) {
-    let dialer = |n| scene.dialer(n % hosts, scene.certificate(n % certificates));
+    let certificate = |n| scene.cluster.application_credentials(&format!("app{n}"));
+    let dialer = |n| scene.dialer(n % hosts, certificate(n % certificates));
     let dialers: Vec<_> = (0..hosts.max(certificates)).map(dialer).collect();
     let node = &scene.cluster.seeds()[0];
     let mut open = Vec::new();
@@ -46,7 +55,14 @@ async fn connections(scene: Scene, most: usize, hosts: usize, certificates: usiz
         sleep(Duration::from_millis(20)).await;
     }
     check_refusal(&dial(&scene, &dialers[0]).await.unwrap_err(), told);
+    expect_notice(&scene.client, "limit_connections", &["100 % full", told]).await;
     works(&scene.client).await;
+
+    // An admin and a node still get in, even from the same address.
+    for credentials in [scene.certificate(0), scene.cluster.node_credentials("n2")] {
+        dial(&scene, &scene.dialer(0, credentials)).await.unwrap();
+    }
+
     let ping = Ping {};
     let deadline = Instant::now() + TIME_LIMIT;
     let pings = open.iter().map(|connection| connection.request(&ping, Bytes::new(), deadline));
@@ -54,6 +70,7 @@ async fn connections(scene: Scene, most: usize, hosts: usize, certificates: usiz
     open.pop().unwrap().close(Close::Done, "");
     wait_until("a free place", async || dial(&scene, &dialers[0]).await.is_ok()).await;
     drop(open);
+    expect_notice(&scene.client, "limit_connections", &[]).await;
     scene.finish().await;
 }
 
@@ -70,7 +87,8 @@ fn a_certificate_has_256_connections() {
 #[ignore = "slow"]
 fn an_address_has_512_connections() {
     simulated(async {
-        connections(Scene::start(WITH_GATEWAY, |_| {}).await, 512, 1, 4, AT_ITS_LIMIT).await;
+        connections(Scene::start(WITH_GATEWAY, |_| {}).await, 512, 1, 4, "address_connections")
+            .await;
     });
 }
 
@@ -81,7 +99,42 @@ fn a_node_has_4096_connections() {
         let lower = move |config: &mut NodeConfig| config.transport.max_connections /= part;
         let scene = Scene::start(WITH_GATEWAY, lower).await;
         let most = 4_096 / part as usize - scene.used("connections");
-        connections(scene, most, 32, 32, AT_ITS_LIMIT).await;
+        connections(scene, most, 32, 32, "max_connections").await;
+    });
+}
+
+#[test]
+fn clients_at_the_limit_do_not_lock_a_restarted_node_out() {
+    simulated(async {
+        let plan = Plan::of(3).configured(|_, config| config.transport.max_connections = 8);
+        let mut cluster = Cluster::simulated_with(plan, 6_701).await;
+        let restarted = NodeId(3);
+
+        // Some applications get no connection, and keep dialling.
+        let mut applications = Vec::new();
+        for _ in 0..10 {
+            let builder = Client::builder().seeds(cluster.seeds()).env(cluster.client_env());
+            let credentials = cluster.application_credentials("app");
+            applications.push(builder.credentials(credentials).connect_lazy().unwrap());
+            sleep(Duration::from_millis(100)).await;
+        }
+        let connected = || applications.iter().filter(|client| client.up().contains(&NODE)).count();
+        let before = connected();
+        assert!(before < 8, "{before}");
+
+        cluster.stop(restarted).await;
+        wait_until("a client in the node's place", async || connected() > before).await;
+        cluster.restart(restarted).await;
+
+        let admin = cluster.client().await;
+        wait_healthy(&admin, &cluster.ids()).await;
+        create_database(&admin, "metrics", 3).await;
+        works(&cluster.gateway(restarted)).await;
+
+        for application in applications {
+            application.close().await;
+        }
+        cluster.finish().await;
     });
 }
 

@@ -1,5 +1,5 @@
-//! Limits the connections and handshakes of each remote IP address. These limits apply before the
-//! peer's certificate is known.
+//! Limits the handshakes of each remote IP address, before the peer's certificate is known, and
+//! counts the connections that were admitted afterwards.
 //!
 //! Invariants: peers that have passed QUIC's address validation count separately from packets that
 //! only claim the address, so spoofed packets cannot use up the quota of its real owner. The memory
@@ -39,7 +39,6 @@ impl Key {
 /// The limit that an address has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Over {
-    Connections,
     Handshakes,
     Rate,
     Addresses,
@@ -47,6 +46,7 @@ pub(super) enum Over {
 
 #[derive(Debug)]
 struct Counts {
+    /// The open connections, handshakes included.
     connections: u32,
     /// The number of handshakes in progress. Index 0 counts peers that have not passed QUIC's
     /// address validation, and index 1 those that have.
@@ -63,6 +63,9 @@ pub(super) struct Addresses {
     all: HashMap<Key, Counts>,
     /// When idle addresses were last removed from `all`.
     swept: Option<Instant>,
+    /// The admitted connections of each address that has any, and their sum.
+    admitted_by_key: HashMap<Key, u32>,
+    admitted: u32,
 }
 
 impl Addresses {
@@ -104,9 +107,6 @@ impl Addresses {
         counts.fill(rate, full, now);
 
         let which = usize::from(proven);
-        if counts.connections >= limits.address_connections {
-            return Err(Over::Connections);
-        }
         if counts.handshakes[which] >= limits.address_handshakes {
             return Err(Over::Handshakes);
         }
@@ -134,6 +134,36 @@ impl Addresses {
             counts.connections = counts.connections.saturating_sub(1);
         }
     }
+
+    /// Counts a connection that has passed the limits on connections.
+    pub(super) fn admit(&mut self, key: Key) {
+        self.admitted += 1;
+        *self.admitted_by_key.entry(key).or_default() += 1;
+    }
+
+    /// Records the end of a connection that [`Self::admit`] has counted.
+    pub(super) fn release(&mut self, key: Key) {
+        let Some(count) = self.admitted_by_key.get_mut(&key) else { return };
+        self.admitted -= 1;
+        *count -= 1;
+        if *count == 0 {
+            self.admitted_by_key.remove(&key);
+        }
+    }
+
+    pub(super) const fn admitted(&self) -> u32 {
+        self.admitted
+    }
+
+    pub(super) fn admitted_from(&self, key: Key) -> u32 {
+        self.admitted_by_key.get(&key).copied().unwrap_or(0)
+    }
+
+    /// The address with the most admitted connections, and their number.
+    pub(super) fn fullest(&self) -> Option<(IpAddr, u32)> {
+        let counts = self.admitted_by_key.iter().map(|(key, count)| (key.0, *count));
+        counts.max_by_key(|(address, count)| (*count, *address))
+    }
 }
 
 impl Counts {
@@ -157,7 +187,6 @@ mod tests {
 
     fn limits() -> LimitsConfig {
         LimitsConfig {
-            address_connections: 5,
             address_handshakes: 2,
             address_handshakes_per_s: 10,
             ..LimitsConfig::default()
@@ -181,8 +210,6 @@ mod tests {
         all.end_handshake(one, false);
         all.enter(one, true, &limits, now).unwrap();
         all.end_handshake(one, true);
-        assert_eq!(all.enter(one, true, &limits, now), Err(Over::Connections));
-        all.leave(one);
         all.enter(one, true, &limits, now).unwrap();
     }
 

@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 
 /// Limits on the resources that peers may use on a node: for each address until its peer has shown
 /// a certificate, for each certificate afterwards, and for all peers together. `[transport]` has
-/// the limits of a single connection. For nodes of the cluster, only the limits on connections and
-/// handshakes apply.
+/// the limits of a single connection. For nodes of the cluster, only `peer_connections` and the
+/// limits on handshakes apply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitsConfig {
-    /// Connections from one address at once, handshakes included. Default 512. The node refuses
-    /// further ones. The addresses of an IPv6 /64 network count as one. Raise this where many
-    /// clients share an address (NAT).
+    /// Connections from one address at once. Default 512. The node refuses further ones, except
+    /// those of members and admins. The addresses of an IPv6 /64 network count as one. Raise this
+    /// where many clients share an address (NAT).
     pub address_connections: u32,
     /// Handshakes from one address at once. Default 64. The node refuses further ones.
     pub address_handshakes: u32,

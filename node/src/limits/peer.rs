@@ -129,6 +129,14 @@ impl Shares {
         Some(share)
     }
 
+    /// The name with the most connections, and their number.
+    pub(super) fn fullest(&self) -> Option<(String, usize)> {
+        let shares = self.by_name.locked();
+        let (count, name) =
+            shares.iter().map(|(name, share)| (share.strong_count(), name)).max()?;
+        Some((name.clone(), count))
+    }
+
     /// The bytes in use for requests and for answers, and the number of queries.
     pub(super) fn taken(&self) -> [u64; 3] {
         [&self.requests, &self.answers, &self.queries]

@@ -27,12 +27,13 @@ use quorate_transport::{
 };
 
 use super::{Greeting, Peer, Shared};
-use crate::limits::Share;
+use crate::limits::{AdmittedSlot, ConnectionLimit, Share};
 
 /// A peer that may be served, and its first stream.
 pub(crate) struct Greeted {
     pub(super) peer: Peer,
     pub(super) share: Arc<Share>,
+    pub(super) slot: AdmittedSlot,
     pub(super) writer: FrameWriter,
     pub(super) reader: FrameReader,
     /// The source of its further streams.
@@ -65,8 +66,8 @@ pub(crate) enum Refused {
     Taken(String),
     #[error("{0}")]
     Closed(String),
-    #[error("{0} has too many connections (peer_connections)")]
-    TooManyConnections(String),
+    #[error("no connection for {who}: {limit}")]
+    TooManyConnections { who: String, limit: ConnectionLimit },
     #[error("{0} claims to be a node, but does not have a node's certificate")]
     Claim(String),
     #[error("{who} claims to be node {node}, which is '{name}'")]
@@ -89,7 +90,7 @@ impl Refused {
             Self::Taken(_) => Close::Superseded,
             // The peer did nothing wrong, and may dial again.
             Self::Closed(_) => Close::Done,
-            Self::TooManyConnections(_) => Close::Overloaded,
+            Self::TooManyConnections { .. } => Close::Overloaded,
             Self::Frame(_) | Self::Stream(_) => Close::Protocol,
         }
     }
@@ -104,7 +105,7 @@ impl Refused {
             | Self::Node { .. } => "stranger",
             Self::Taken(_) => "two_processes",
             Self::Closed(_) => "not_open",
-            Self::TooManyConnections(_) => "peer_connections",
+            Self::TooManyConnections { limit, .. } => limit.label(),
             Self::Frame(_) | Self::Stream(_) => "protocol",
         }
     }
@@ -134,8 +135,9 @@ pub(crate) async fn handshake(
 ) -> Result<Greeted, Refused> {
     let credentials = Arc::clone(&shared.credentials.borrow());
     let identity = credentials.verify_peer(&peer_chain(quic))?;
-    let share = shared.limits.share(&identity);
-    let share = share.ok_or_else(|| Refused::TooManyConnections(identity.to_string()))?;
+    let admitted = shared.limits.admit_peer(&identity, addr);
+    let (share, slot) = admitted
+        .map_err(|limit| Refused::TooManyConnections { who: identity.to_string(), limit })?;
 
     let (send, recv) = quic.accept_bi().await.map_err(StreamError::from)?;
     let (writer, reader) = stream.insert((FrameWriter::new(send), FrameReader::new(recv)));
@@ -200,7 +202,7 @@ pub(crate) async fn handshake(
 
     let (writer, reader) = stream.take().ok_or(StreamError::Ended)?;
     shared.service.seen(&peer);
-    Ok(Greeted { peer, share, writer, reader, acceptor })
+    Ok(Greeted { peer, share, slot, writer, reader, acceptor })
 }
 
 /// Refuses a peer of another cluster, one that expects another node, and a client that claims a

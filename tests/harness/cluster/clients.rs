@@ -52,6 +52,13 @@ impl Cluster {
         self.authority.issue_client_in_memory(name, roles, now()).unwrap()
     }
 
+    /// Credentials of a client that may write and read, and is no admin.
+    #[must_use]
+    pub fn application_credentials(&self, name: &str) -> Credentials {
+        let roles = [Role::Write, Role::Read].into_iter().collect();
+        self.authority.issue_client_in_memory(name, roles, now()).unwrap()
+    }
+
     /// Credentials of a node of this cluster, also of one that is no member yet.
     #[must_use]
     pub fn node_credentials(&self, name: &str) -> Credentials {

@@ -4,13 +4,17 @@
 //! and iterates over the names only if the map or the members' versions have changed. A limit whose
 //! use cannot be reduced is reported only while the use is growing.
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use quorate_memory::MutexExt;
 use quorate_protocol::{hello::MINOR, id::MetaIndex, map::ClusterMap, message::Notice};
 use tokio::time::Instant;
 
-use crate::{meta::NearlyFull, notice::notice, service::Core};
+use crate::{limits::Limits, meta::NearlyFull, notice::notice, service::Core};
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a count is considered to be growing after it has risen. That is longer than the period
@@ -21,6 +25,13 @@ const GROWTH_WINDOW: Duration = Duration::from_secs(25 * 3_600);
 #[derive(Default)]
 pub(crate) struct LimitWatch(Mutex<Measured>);
 
+impl LimitWatch {
+    /// Includes the connections of this server in later measurements.
+    pub(crate) fn follow_connections(&self, limits: Arc<Limits>) {
+        self.0.locked().server = Some(limits);
+    }
+}
+
 #[derive(Default)]
 struct Measured {
     at: Option<Instant>,
@@ -29,6 +40,7 @@ struct Measured {
     metadata: NearlyFull,
     own: NearlyFull,
     rises: Rises,
+    server: Option<Arc<Limits>>,
 }
 
 /// The counts that never fall, by the kind of their notice, and when this node last saw each of
@@ -75,6 +87,9 @@ impl Core {
             }
             known.own = self.nearly_full_groups(&map);
             self.check_metadata_file(&mut known.own);
+            if let Some(server) = known.server.clone() {
+                self.check_connections(&server, &mut known.own);
+            }
             known.at = Some(Instant::now());
         }
         let all = known.metadata.0.iter().chain(&known.own.0);
@@ -88,6 +103,30 @@ impl Core {
         found.check("limit_metadata_file", size(self.cx.meta.file_bytes()), limit, || {
             "bytes of the metadata's file".to_owned()
         });
+    }
+
+    fn check_connections(&self, server: &Limits, found: &mut NearlyFull) {
+        const KIND: &str = "limit_connections";
+        let counts = server.count_connections();
+        let config = &self.cx.config;
+
+        let remedy = "let applications write through gateways, or raise max_connections in \
+                      [transport] on all nodes";
+        let limit = (config.transport.max_connections as usize, remedy);
+        found.check(KIND, counts.all as usize, limit, || "connections of this node".to_owned());
+
+        if let Some((address, count)) = counts.fullest_address {
+            let remedy = "raise address_connections in [limits] on all nodes";
+            let limit = (config.limits.address_connections as usize, remedy);
+            found.check(KIND, count as usize, limit, || format!("connections from {address}"));
+        }
+
+        if let Some((name, count)) = counts.fullest_certificate {
+            let remedy = "give the programs certificates of their own, or raise peer_connections \
+                          in [limits] on all nodes";
+            let limit = (config.limits.peer_connections as usize, remedy);
+            found.check(KIND, count, limit, || format!("connections with the certificate {name}"));
+        }
     }
 
     /// Counts the series of the groups that have not ended. The others have stopped filling.

@@ -126,7 +126,8 @@ pub struct TransportConfig {
     /// UDP socket buffers in bytes, as far as the system allows. Default 4 MiB. With less than 1
     /// MiB, bursts may be lost.
     pub socket_buffer: u32,
-    /// Connections that a node keeps open at once. Default 4,096. It refuses further ones.
+    /// Connections that a node keeps open at once. Default 4,096. It refuses further ones, except
+    /// those of members and admins.
     pub max_connections: u32,
     /// Handshakes that a node has in progress at once. Default 256. It refuses further ones.
     pub max_handshakes: u32,
