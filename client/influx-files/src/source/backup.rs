@@ -12,6 +12,7 @@ use std::{
 
 use super::{
     files::{self, Child},
+    legacy,
     listing::{INTERNAL, Listing, LiveShard, UnknownShard, UnknownShards, dropped_shards},
     strays,
 };
@@ -29,6 +30,8 @@ pub(super) struct Claim {
 pub(super) struct Runs {
     pub(super) listing: Listing,
     pub(super) claims: Vec<Claim>,
+    /// The files that a run was still writing when it ended.
+    unfinished: Vec<PathBuf>,
     unknown: UnknownShards,
     is_gzip: bool,
     /// The file of the metadata in the listing.
@@ -42,6 +45,7 @@ impl Runs {
         Self {
             listing: Listing::default(),
             claims: Vec::new(),
+            unfinished: Vec::new(),
             unknown,
             is_gzip,
             newest: None,
@@ -76,10 +80,7 @@ impl Runs {
     /// Examines a file or directory that is no archive of a run.
     pub(super) fn add_other_file(&mut self, child: &Child) {
         if child.name.ends_with(".pending") && !strays::is_clutter(&child.name) {
-            self.listing.report.remark(format_args!(
-                "{} is left out, because its run of the backup has not finished",
-                child.path.display()
-            ));
+            self.unfinished.push(child.path.clone());
         } else {
             self.listing.unread.extend(strays::beside_backup(child));
         }
@@ -95,6 +96,8 @@ impl Runs {
         for claim in mem::take(&mut self.claims) {
             claims.entry(claim.shard).or_default().push(claim);
         }
+
+        self.add_unfinished(&claims);
 
         let mut has_several_runs = false;
         let mut with_single_shards = BTreeSet::new();
@@ -132,6 +135,36 @@ impl Runs {
         }
 
         Ok(self.listing)
+    }
+
+    /// An unfinished archive is only a temporary file if another run has saved its shard. Otherwise
+    /// it proves that the backup lacks that shard.
+    fn add_unfinished(&mut self, claims: &BTreeMap<u64, Vec<Claim>>) {
+        let live = LiveShard::all(&self.listing.meta);
+
+        for path in mem::take(&mut self.unfinished) {
+            let text = format!(
+                "{} is left out, because its run of the backup has not finished",
+                path.display()
+            );
+            let name = path.file_stem().and_then(|stem| stem.to_str());
+            let unsaved =
+                name.and_then(legacy::archive_shard).filter(|id| !claims.contains_key(id));
+            let shard = live.iter().find(|shard| Some(shard.id) == unsaved);
+
+            let left_out = |shard: &dyn fmt::Display| {
+                let way_out = "make the backup again, because it may lack further shards";
+                let text = format!("{text}, and no other run has {shard}; {way_out}");
+                Unread::new(Reason::Remains, text)
+            };
+            if let Some(shard) = shard {
+                self.listing.unread.push(shard.claim(left_out(shard)));
+            } else if unsaved.is_some() && self.newest.is_none() {
+                self.listing.unread.push(left_out(&"its shard"));
+            } else {
+                self.listing.report.remark(format_args!("{text}"));
+            }
+        }
     }
 
     fn add_live(&mut self, shard: &LiveShard, claims: &[Claim]) -> Result<(), Error> {

@@ -63,7 +63,12 @@ pub(super) fn list(directory: &Path, unknown: UnknownShards) -> Result<Listing, 
 }
 
 pub(super) fn is_archive_name(name: &str) -> bool {
-    parse_archive_name(name, Path::new(name)).is_some()
+    archive_shard(name).is_some()
+}
+
+/// The shard of an archive with a name such as `home.autogen.00012.00`.
+pub(super) fn archive_shard(name: &str) -> Option<u64> {
+    parse_archive_name(name, Path::new(name)).map(|(_, claim)| claim.shard)
 }
 
 /// Returns the run and the shard of an archive. The names of databases and policies may have dots,

@@ -10,7 +10,7 @@ use super::{
     tsm, unread,
     writer::{self, put},
 };
-use crate::{Error, Reason, Source, fuzzing};
+use crate::{Error, Reason, Source, UnknownShards, fuzzing};
 
 const SECOND_TSM: &str = "000000002-000000001.tsm";
 
@@ -176,6 +176,25 @@ fn the_runs_of_a_legacy_backup_are_ordered_by_their_numbers() {
         &remarks(&Source::open(backup.path()).unwrap()),
         &["several runs", "has not finished"],
     );
+}
+
+#[test]
+fn an_unfinished_archive_is_left_out_if_no_other_run_has_its_shard() {
+    let backup = TempDir::new().unwrap();
+    let meta = writer::meta("db", &[0..1000, 1000..2000]);
+    let header = [0x5959_0101, meta.len() as u64].map(u64::to_be_bytes);
+    put(&backup.path().join("meta.00"), &[header.as_flattened(), &meta, b"node"].concat());
+    put(&backup.path().join("db.autogen.00001.00"), &tar(&[(FIRST_TSM, values(0..5))]));
+    put(&backup.path().join("db.autogen.00002.00.pending"), b"");
+
+    let source = Source::open(backup.path()).unwrap();
+    assert_sentences(&unread(&source), &["no other run has shard 2"]);
+    assert_eq!(source.unread()[0].times, 1000..=1999);
+    assert_eq!(read(backup.path()).contents, one_key(integers(0..5, 1)));
+
+    fs::remove_file(backup.path().join("meta.00")).unwrap();
+    let source = Source::open_with(backup.path(), UnknownShards::Recover).unwrap();
+    assert!(unread(&source)[0].contains("no other run has its shard"));
 }
 
 #[test]
