@@ -32,12 +32,13 @@ pub(crate) fn find_open_file(
     if is_certain { None } else { search_processes(directories) }
 }
 
-/// Whether a lease or `/proc` can show this user that InfluxDB has the files open.
-pub(crate) fn is_visible(directories: &Directories) -> bool {
+/// Whether a lease or `/proc` can show this user that InfluxDB has the files open. `probe` is any
+/// one of those files.
+pub(crate) fn is_visible(probe: Option<&Path>) -> bool {
     // Only root may look at the descriptors of all processes.
     let sees_all_processes =
         entries(Path::new("/proc/1/fd")).any(|link| fs::read_link(link).is_ok());
-    sees_all_processes || platform::is_open_for_writing(&directories.meta.join("meta.db")).is_some()
+    sees_all_processes || probe.and_then(platform::is_open_for_writing).is_some()
 }
 
 fn newest_series_file(database: &Path) -> Option<PathBuf> {

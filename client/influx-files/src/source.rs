@@ -370,7 +370,9 @@ impl Source {
     #[must_use]
     pub fn can_see_server(&self) -> bool {
         match &self.location {
-            Location::Directory(directories) => running::is_visible(directories),
+            Location::Directory(_) => {
+                running::is_visible(self.files.first().map(|file| file.path.as_path()))
+            }
             Location::Portable { .. } | Location::Legacy(_) => true,
         }
     }

@@ -58,7 +58,15 @@ struct Lister<'a> {
 pub(super) fn list(directories: &Directories, unknown: UnknownShards) -> Result<Listing, Error> {
     let mut listing = Listing::default();
     let meta_path = directories.meta.join("meta.db");
-    let meta = listing.read_metadata(&meta_path, decode_meta, unknown)?;
+    let is_engine = files::resolve(&directories.data).ends_with("engine/data");
+    let meta = if is_engine && unknown == UnknownShards::Recover && !directories.meta.exists() {
+        listing.report.remark(format_args!(
+            "the directory engine of InfluxDB 2 has only points, so users, tokens, retentions and tasks are not copied"
+        ));
+        None
+    } else {
+        listing.read_metadata(&meta_path, decode_meta, unknown)?
+    };
     let has_meta = meta.is_some();
     listing.meta = meta.unwrap_or_default();
 

@@ -237,6 +237,20 @@ fn each_kind_of_source_is_recovered_without_its_metadata() {
 }
 
 #[test]
+fn the_engine_of_influxdb_2_is_not_said_to_lack_a_meta_db() {
+    let root = TempDir::new().unwrap();
+    let shard = |top: &str| root.path().join("engine").join(top).join("0123456789abcdef/autogen/1");
+    put(&shard("data").join(FIRST_TSM), &tsm(&one_key(integers([5], 1)), 10));
+    fs::create_dir_all(shard("wal")).unwrap();
+
+    let source = examine(root.path(), UnknownShards::Recover).unwrap();
+    assert_sentences(&remarks(&source), &["can return", "InfluxDB 2 has only points"]);
+
+    // The owner of the files sees a server just as well as where `meta.db` exists.
+    assert_eq!(source.can_see_server(), Server::new().open().unwrap().can_see_server());
+}
+
+#[test]
 fn a_shard_with_only_one_of_its_directories_is_named_with_its_times() {
     let server = Server::with_groups(&[0..10, 10..20, 20..30, 30..40]);
     for lost in ["data/db/autogen/2", "wal/db/autogen/3", "data/db/autogen/4", "wal/db/autogen/4"] {
