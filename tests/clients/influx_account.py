@@ -182,7 +182,10 @@ def the_recipe_for_influxdb_2_works(root: Path, gateway: str) -> None:
         done = quorate(*shlex.split(line.removesuffix(" &&").replace("home", "bucket").replace("30d", "0")))
         outputs.append((done.stdout + done.stderr).decode())
     assert re.search(f"{BUCKET} +autogen +door 0 .*{stamp(START)} +{stamp(START + 2 * WEEK + 2 * DAY)}", outputs[0]), outputs[0]
-    assert not any(secret in output for output in outputs)
+    assert not any(secret in output or "meta.db" in output for output in outputs), outputs
+
+    twin = quorate("token", "create", "twin", "--database", "bucket", "--secret-file", str(root / "telegraf.token"), code=1)
+    assert b"token telegraf has this secret" in twin.stderr, twin
 
     def write_status(token: str) -> int:
         request = urllib.request.Request(f"{gateway}/api/v2/write?org=any&bucket=bucket", b"new v=1 1", {"Authorization": f"Token {token}"})

@@ -41,7 +41,11 @@ pub(super) fn create(
         if **known == (Token { at_ns: known.at_ns, ..token }) {
             return Ok(Outcome::Done);
         }
-        let detail = format!("token {} exists: revoke it first, or take another name", known.name);
+        let detail = if known.name == wanted.name {
+            format!("token {} exists: revoke it first, or take another name", known.name)
+        } else {
+            format!("token {} has this secret: revoke it first, or take another secret", known.name)
+        };
         return Err(refuse(Code::AlreadyExists, detail));
     }
     if map.tokens.len() >= MAX_TOKENS {
