@@ -79,9 +79,24 @@ fn http_shortens_no_retention_to_minutes_if_that_deletes_points() {
             assert!(result.contains("at least 1h0m0s"), "{result}");
             assert!(result.contains("'quorate rp alter'"), "{result}");
         }
+        for duration in ["60m", "120m REPLICATION 1", "120m SHARD DURATION 1d"] {
+            let result = send(addr, &alter("old", duration)).await;
+            assert!(result.contains("greater than the shard duration"), "{result}");
+            assert!(result.contains("m means minutes"), "{result}");
+        }
         assert_eq!(policies(&client).await, before);
 
+        for create in [
+            "CREATE RETENTION POLICY half ON metrics DURATION 6m REPLICATION 1",
+            "CREATE DATABASE half WITH DURATION 6m",
+        ] {
+            let result = send(addr, create).await;
+            assert!(result.contains("for only 6m") && !result.contains("error"), "{result}");
+        }
+
+        run(addr, &alter("empty", "60m")).await;
         run(addr, &alter("empty", "12m")).await;
+        run(addr, &alter("old", "14400m")).await;
         run(addr, &alter("old", "1h")).await;
         ql(&client, &alter("old", "12m")).await;
         run(addr, &alter("old", "12m")).await;

@@ -75,6 +75,9 @@ pub struct Context {
     /// Collects the messages that a statement attaches to its answer.
     #[doc(hidden)]
     pub messages: Messages,
+    /// The retentions that the request writes in minutes, and so may mean as months.
+    #[doc(hidden)]
+    pub retentions_in_minutes: Vec<std::time::Duration>,
 }
 
 impl Default for Context {
@@ -90,6 +93,7 @@ impl Default for Context {
             owner: None,
             readable: Arc::new(|_| true),
             messages: Messages::default(),
+            retentions_in_minutes: Vec::new(),
         }
     }
 }
@@ -204,8 +208,8 @@ impl Engine {
         Self { deletes_in_policy: true, ..self }
     }
 
-    /// Makes `ALTER RETENTION POLICY` refuse to shorten a retention to under an hour, if the policy
-    /// has older groups.
+    /// Makes `ALTER RETENTION POLICY` refuse to shorten a retention to under an hour, or to minutes
+    /// that are shorter than its groups, if the policy has older groups.
     #[doc(hidden)]
     #[must_use]
     pub fn refusing_short_retentions(self) -> Self {
@@ -484,7 +488,8 @@ impl Engine {
             Statement::ShowUsers => only(catalog::users()),
             Statement::Manage(statement) => {
                 let _wait = self.wait_for_cluster();
-                manage::run(self.cluster()?, &statement, self.short_retentions).await?;
+                let in_minutes = &context.retentions_in_minutes;
+                manage::run(self.cluster()?, &statement, self.short_retentions, in_minutes).await?;
                 stream::empty().boxed()
             }
             Statement::Delete(statement) => {

@@ -35,6 +35,7 @@ pub(crate) async fn run(
     client: &Client,
     statement: &Manage,
     short_retentions: ShortRetentions,
+    in_minutes: &[Duration],
 ) -> Result<(), Error> {
     let admin = client.admin();
     let database = statement.database.as_str();
@@ -44,7 +45,7 @@ pub(crate) async fn run(
         }
         Action::CreatePolicy(change) => create_policy(client, database, change).await,
         Action::AlterPolicy(change) => {
-            alter_policy(client, database, change, short_retentions).await
+            alter_policy(client, database, change, short_retentions, in_minutes).await
         }
         Action::DropDatabase => dropped(admin.drop_database(database).await),
         // Here `autogen` never stands for the default policy, so that nothing is dropped under
@@ -252,6 +253,7 @@ async fn alter_policy(
     database: &str,
     change: &PolicyChange,
     short_retentions: ShortRetentions,
+    in_minutes: &[Duration],
 ) -> Result<(), Error> {
     let mut map = fresh_map(client).await?;
     if change.options.retention.is_some_and(|retention| !retention.is_zero()) {
@@ -260,7 +262,7 @@ async fn alter_policy(
         map = client.current_map(client.options().timeout).await?;
     }
     let policy = source::policy(source::database(&map, Some(database))?, Some(&change.name))?;
-    shortening::check(client, database, policy, change, short_retentions).await?;
+    shortening::check(client, database, policy, change, short_retentions, in_minutes).await?;
 
     let options = copies(&change.options);
     if options != PolicyOptions::default() {

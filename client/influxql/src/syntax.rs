@@ -22,6 +22,7 @@ pub(crate) mod duration;
 mod forms;
 mod lexer;
 mod meter;
+mod minutes;
 mod parser;
 mod pattern;
 mod print;
@@ -31,6 +32,7 @@ mod token;
 
 pub use self::{
     bound::{Bound, Parameter},
+    minutes::retentions_in_minutes,
     parser::{ParseError, parse, parse_commands, parse_measured},
     pattern::Pattern,
     print::Name,

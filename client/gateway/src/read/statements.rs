@@ -100,6 +100,7 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
         visible: Arc::new(move |database| caller.may_see(database)),
         readable: Arc::new(move |database| reader.may_read(database).is_ok()),
         shares_chunks: true,
+        retentions_in_minutes: retentions_in_minutes(&statements, parameters),
         ..Context::default()
     };
 
@@ -118,6 +119,21 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
         users: shared.access.user_updates(),
     };
     Ok((kind, Reply::new(shared.engine.clone(), context, statements, options, memory)))
+}
+
+/// Returns the retentions that a request writes in minutes, if it changes a policy.
+fn retentions_in_minutes(
+    statements: &[Command],
+    parameters: &Parameters,
+) -> Vec<std::time::Duration> {
+    let manages = |command: &Command| matches!(command, Command::Statement(Statement::Manage(_)));
+    if !statements.iter().any(manages) {
+        return Vec::new();
+    }
+
+    let values = parameters.get("params").unwrap_or("null");
+    let bound = quorate_influxql::Bound::read(values).unwrap_or_default();
+    quorate_influxql::retentions_in_minutes(parameters.get("q").unwrap_or_default(), &bound)
 }
 
 /// Whether a statement reads points or series, and so runs under the limits of queries. All others

@@ -1,6 +1,7 @@
-//! Guards against an `ALTER RETENTION POLICY` that deletes points by accident. Quorate accepts two
-//! forms that InfluxDB refuses: a retention under an hour, and `autogen` as an alias of the default
-//! policy. This file refuses them where they would delete points.
+//! Guards against an `ALTER RETENTION POLICY` that deletes points by accident. Quorate accepts
+//! three forms that InfluxDB refuses: a retention under an hour, a retention that is shorter than
+//! the shard groups, and `autogen` as an alias of the default policy. This file refuses them where
+//! they would delete points, the second one only if it is written in minutes.
 //!
 //! Invariant: a statement that shortens no retention is never refused here.
 
@@ -8,10 +9,15 @@ use std::time::Duration;
 
 use quorate_client::{Client, PolicyOptions, admin::Policy};
 
-use super::{INFLUXDB_MIN_DURATION, spec};
-use crate::{Name, ast::PolicyChange, error::Error, syntax::duration::short};
+use super::{INFLUXDB_MIN_DURATION, settings, spec};
+use crate::{
+    Name,
+    ast::{Action, Manage, PolicyChange},
+    error::Error,
+    syntax::duration::short,
+};
 
-/// Whether a statement may shorten a retention to under an hour, although the policy has older
+/// Whether a statement may shorten a retention to a few minutes, although the policy has older
 /// groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ShortRetentions {
@@ -28,13 +34,15 @@ pub(super) fn shorter_retention(policy: &Policy, options: &PolicyOptions) -> Opt
     is_shorter.then_some(duration)
 }
 
-/// Checks a change of `policy`, which the statement may have named by its alias.
+/// Checks a change of `policy`, which the statement may have named by its alias. `in_minutes` has
+/// the retentions that the request writes with the unit `m`.
 pub(super) async fn check(
     client: &Client,
     database: &str,
     policy: &Policy,
     change: &PolicyChange,
     short_retentions: ShortRetentions,
+    in_minutes: &[Duration],
 ) -> Result<(), Error> {
     let Some(retention_ns) = shorter_retention(policy, &change.options) else { return Ok(()) };
     let name = Name(&policy.name);
@@ -49,9 +57,17 @@ pub(super) async fn check(
     }
 
     let retention = Duration::from_nanos(retention_ns);
-    if short_retentions == ShortRetentions::Allowed || retention >= INFLUXDB_MIN_DURATION {
+    let new_groups = change.options.shard_duration.filter(|length| !length.is_zero());
+    let groups = new_groups.unwrap_or(Duration::from_nanos(policy.group_duration));
+    let limit = if short_retentions == ShortRetentions::Allowed {
         return Ok(());
-    }
+    } else if retention < INFLUXDB_MIN_DURATION {
+        "at least 1h0m0s"
+    } else if retention < groups && in_minutes.contains(&retention) {
+        "greater than the shard duration"
+    } else {
+        return Ok(());
+    };
 
     // Use the later of both clocks, because either may be behind, and the later one finds more
     // groups.
@@ -60,11 +76,29 @@ pub(super) async fn check(
     let horizon = i128::from(now_ns) - i128::from(retention_ns);
     if policy.groups.iter().any(|group| i128::from(group.start) < horizon) {
         return Err(Error::statement(format!(
-            "retention policy duration must be at least 1h0m0s, because {} would delete the older \
+            "retention policy duration must be {limit}, because {} would delete the older \
              points of {name} ON {database}; m means minutes, so write months as days, such as \
              365d; if you mean to delete them, use 'quorate rp alter' with --retention",
             short(retention)
         )));
     }
     Ok(())
+}
+
+/// Returns a warning for a statement that creates a policy with a retention under an hour.
+pub(super) fn warning(statement: &Manage, policy: &Policy) -> Option<String> {
+    let (_, options) = settings(&statement.action)?;
+    let retention = options.retention?;
+    let is_short = !retention.is_zero() && retention < INFLUXDB_MIN_DURATION;
+    if !is_short || matches!(statement.action, Action::AlterPolicy(_)) {
+        return None;
+    }
+
+    Some(format!(
+        "policy {:?} of database {:?} keeps its points for only {}; m means minutes, so if you \
+         mean months, use ALTER RETENTION POLICY with days, such as DURATION 180d",
+        policy.name,
+        statement.database,
+        short(retention)
+    ))
 }
