@@ -121,7 +121,7 @@ fn every_form_loads_back_without_a_change() {
 }
 
 #[test]
-fn a_result_warns_before_it_creates_text_fields() {
+fn a_result_warns_before_it_creates_fields() {
     real(async {
         let cluster = start_cluster(1).await;
         let file = cluster.root().join("table.csv");
@@ -130,7 +130,7 @@ fn a_result_warns_before_it_creates_text_fields() {
             let args = [&["write", "metrics", file.to_str().unwrap()], flags].concat();
             let ended = cluster.quorate(&args).await;
             assert_eq!(ended.code, Some(0), "{table}: {}", ended.stderr);
-            ended.stderr.matches("creates the text field").count()
+            ended.stderr.matches("which columns were tags").count()
         };
         let result = |name: &str| format!("name,tags,time,sensor,temp\n{name},,5,hall,20\n");
 
@@ -139,7 +139,9 @@ fn a_result_warns_before_it_creates_text_fields() {
         assert_eq!(warnings("name,time,sensor,temp\nb,5,hall,20\n", &[]).await, 1);
         assert_eq!(warnings(&result("c"), &["--tags", "sensor"]).await, 0);
         assert_eq!(warnings(&result("c"), &[]).await, 0, "the tag exists");
-        assert_eq!(warnings(&result("d"), &["--columns", "sensor=string"]).await, 0);
+        assert_eq!(warnings(&result("d"), &["--columns", "sensor=string,temp=float"]).await, 0);
+        assert_eq!(warnings("name,tags,time,id,kwh\ng,,5,101,0.5\n", &[]).await, 1);
+        assert_eq!(warnings("name,tags,time,id,kwh\nh,room=a,5,101,0.5\n", &[]).await, 1);
         assert_eq!(warnings("time,measurement,tags,s\n5,e,,on\n", &[]).await, 0, "it has all tags");
 
         // One option names all columns, and keeps those that were given.

@@ -117,8 +117,8 @@ impl StoredTags {
 }
 
 /// Warns of new fields that have the name of a tag, because InfluxQL then resolves that name to the
-/// field. After a deletion or in a new database, no series reveals the tags. So new string fields
-/// from a query result get a warning too.
+/// field. After a deletion or in a new database, no series reveals the tags. So new fields from a
+/// query result get a warning too.
 pub(crate) struct HiddenTags {
     stored: Arc<StoredTags>,
     policy: Option<String>,
@@ -146,7 +146,7 @@ impl HiddenTags {
         let schema = map.schema(database, policy.id);
         for measurement in parsed.batch.measurements() {
             let name = measurement.name();
-            let mut texts = Vec::new();
+            let mut unclear = Vec::new();
             for column in measurement.columns() {
                 let field: &[u8] = column.name();
                 if column.is_empty() || schema.field(name, field).is_some() {
@@ -157,14 +157,15 @@ impl HiddenTags {
                 escape_tag(&mut escaped, field);
                 if is_stored || measurement.has_tag(&escaped) {
                     self.warn(describe(&database.name, &policy.name, name, field));
-                } else if column.kind() == FieldType::String && may_be_tag(parsed, field) {
-                    texts.push(field);
+                } else if may_be_tag(parsed, field, column.kind()) {
+                    unclear.push((field, column.kind()));
                 }
             }
 
-            if !texts.is_empty() {
-                let options = declarations(given_tags(parsed), &texts);
-                self.warn(describe_texts(&database.name, &policy.name, name, &texts, &options));
+            if !unclear.is_empty() {
+                let options = declarations(given_tags(parsed), &unclear);
+                let fields: Vec<&[u8]> = unclear.iter().map(|(field, _)| *field).collect();
+                self.warn(describe_unclear(&database.name, &policy.name, name, &fields, &options));
             }
         }
         // Line protocol marks its tags itself, so a failed lookup affects only CSV.
@@ -186,8 +187,13 @@ impl HiddenTags {
     }
 }
 
-/// Whether a field of the batch comes from a column that may have been a tag.
-fn may_be_tag(parsed: &ParsedBatch, field: &[u8]) -> bool {
+/// Whether a field of the batch comes from a column that may have been a tag. Once `--tags` names
+/// some columns, only text is still in doubt.
+fn may_be_tag(parsed: &ParsedBatch, field: &[u8], kind: FieldType) -> bool {
+    if kind != FieldType::String && !given_tags(parsed).is_empty() {
+        return false;
+    }
+
     let mut forms = parsed.chunks.iter().map(|chunk| &chunk.form);
     forms.any(|form| matches!(form, Form::Rows(rows) if rows.may_be_tag(field)))
 }
@@ -201,24 +207,36 @@ fn given_tags(parsed: &ParsedBatch) -> &[String] {
     given.unwrap_or_default()
 }
 
-/// The options that declare some columns, either all as tags or all as text.
+/// The options that declare some columns, either as tags or all as fields.
 struct Declarations {
     as_tags: String,
-    as_text: String,
+    as_fields: String,
 }
 
 /// Builds the options that declare `columns`. The `--tags` option includes the `given` tags, so
 /// that it can replace the user's option.
-fn declarations(given: &[String], columns: &[&[u8]]) -> Declarations {
-    // A comma-separated list cannot hold a name with a comma.
-    let names = columns.iter().map(|column| {
-        shell::pasteable(column).filter(|name| !name.contains(',')).unwrap_or("COLUMN")
-    });
-    let tags: Vec<&str> = given.iter().map(String::as_str).chain(names.clone()).collect();
-    let texts: Vec<String> = names.map(|name| format!("{name}=string")).collect();
+///
+/// A column of text is more likely a tag than a column of numbers, so `--tags` names only the
+/// former. Without any text, it has a placeholder.
+fn declarations(given: &[String], columns: &[(&[u8], FieldType)]) -> Declarations {
+    let has_text = columns.iter().any(|(_, kind)| *kind == FieldType::String);
+    let mut tags: Vec<&str> = given.iter().map(String::as_str).collect();
+    let mut fields = Vec::new();
+    for (column, kind) in columns {
+        // A comma-separated list cannot hold a name with a comma.
+        let name = shell::pasteable(column).filter(|name| !name.contains(',')).unwrap_or("COLUMN");
+        if *kind == FieldType::String {
+            tags.push(name);
+        }
+        fields.push(format!("{name}={}", kind.name()));
+    }
+    if !has_text {
+        tags.push("COLUMN");
+    }
+
     Declarations {
         as_tags: shell::option("--tags", &tags.join(",")),
-        as_text: shell::option("--columns", &texts.join(",")),
+        as_fields: shell::option("--columns", &fields.join(",")),
     }
 }
 
@@ -233,15 +251,15 @@ fn describe(database: &str, policy: &str, measurement: &[u8], field: &[u8]) -> S
     )
 }
 
-/// Builds the warning about new string fields whose columns may have been tags.
-fn describe_texts(
+/// Builds the warning about new fields whose columns may have been tags.
+fn describe_unclear(
     database: &str,
     policy: &str,
     measurement: &[u8],
     fields: &[&[u8]],
     options: &Declarations,
 ) -> String {
-    let Declarations { as_tags, as_text } = options;
+    let Declarations { as_tags, as_fields } = options;
     let names: Vec<String> =
         fields.iter().map(|field| format!("{:?}", String::from_utf8_lossy(field))).collect();
     let (plural, field) = match fields {
@@ -249,10 +267,10 @@ fn describe_texts(
         _ => ("s", &b"FIELD"[..]),
     };
     format!(
-        "warning: this load creates the text field{plural} {} in {:?}, but a result does not say which columns were \
-         tags; to load them as tags, use '{as_tags}', without the columns that are text, because a field hides the tag \
-         of its name from queries until 'quorate drop-field {}' deletes the field with its values; if all are text, \
-         '{as_text}' says so",
+        "warning: this load creates the field{plural} {} in {:?}, but a result does not say which columns were \
+         tags; name all that were, also those with numbers, as in '{as_tags}', because a field hides the tag of its \
+         name from queries until 'quorate drop-field {}' deletes the field with its values; if all are fields, \
+         '{as_fields}' says so",
         names.join(", "),
         String::from_utf8_lossy(measurement),
         field_arguments(database, policy, measurement, field)

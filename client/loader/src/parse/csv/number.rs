@@ -116,13 +116,28 @@ pub(super) fn shows_comma(text: &str) -> bool {
     digits(&whole) && digits(decimals) && (decimals.len() != 3 || whole == "0" || whole.len() > 3)
 }
 
-/// Whether a text is a number with a currency, a percent sign or the parentheses of accountants,
-/// such as `($1,250)`.
+/// Whether a text is a number with a currency, a percent sign, the parentheses of accountants or a
+/// unit, such as `($1,250)` or `21.5 °C`.
 pub(super) fn is_decorated(text: &str, marks: DecimalMark) -> bool {
     let is_decoration = |c: char| "$¢£¥%‰°()".contains(c) || ('\u{20a0}'..='\u{20c0}').contains(&c);
-    let bare =
-        text.trim_matches(|c: char| is_decoration(c) || c.is_whitespace() || SIGNS.contains(&c));
-    text.contains(is_decoration) && matches!(number(bare, marks), Number::Is(_) | Number::Ambiguous)
+    let without_unit = strip_unit(text);
+    let bare = without_unit
+        .unwrap_or(text)
+        .trim_matches(|c: char| is_decoration(c) || c.is_whitespace() || SIGNS.contains(&c));
+
+    (without_unit.is_some() || text.contains(is_decoration))
+        && matches!(number(bare, marks), Number::Is(_) | Number::Ambiguous)
+}
+
+/// Returns the text before a unit, which is a last word such as `kWh`, `m³/h` or `%H`. A unit
+/// follows a space unless it begins with a symbol, because `3a` is more likely a name.
+fn strip_unit(text: &str) -> Option<&str> {
+    const MAX_UNIT_CHARS: usize = 8;
+    let start = text.find(|c: char| c.is_alphabetic() || "°%".contains(c))?;
+    let (before, unit) = text.split_at(start);
+    let is_apart = before.ends_with(char::is_whitespace) || unit.starts_with(['°', '%']);
+    let is_word = unit.chars().count() <= MAX_UNIT_CHARS && !unit.contains(char::is_whitespace);
+    (is_apart && is_word).then_some(before)
 }
 
 /// Whether a number is a code such as `00042`, whose zeros a float would not keep.

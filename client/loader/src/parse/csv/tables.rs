@@ -106,6 +106,17 @@ impl Tables {
     /// At the end of the input: the error message if no header was found.
     pub(crate) fn missing(&self) -> Option<String> {
         let first = self.first.as_ref().filter(|_| self.heading.table.is_none())?;
+
+        // pandas writes its index as a first column without a name.
+        let is_separator = |byte: &u8| self.separators().contains(byte);
+        if first.trim_start_matches("\"\"").as_bytes().first().is_some_and(is_separator) {
+            return Some(format!(
+                "no row is a header with a column for the time; if that is the first column, which \
+                 has no name, add --time ''; otherwise --time COLUMN names it; the first row is \
+                 {first:?}"
+            ));
+        }
+
         Some(format!(
             "no row is a header with a column for the time; --time COLUMN names that column, and \
              --header time,NAME,... names the columns of a table without a header; the first row \

@@ -319,3 +319,28 @@ fn numbers_that_become_text_get_one_warning() {
     );
     assert!(select(&mut tables, "2,$2,,$3,(4),5 %\n").notes.is_empty());
 }
+
+#[test]
+fn numbers_with_a_unit_get_the_warning_and_names_do_not() {
+    let warning = |cell: &str| {
+        let mut tables = tables(&["--measurement", "m"]);
+        select(&mut tables, &format!("time,v\n1,{cell}\n")).notes.concat()
+    };
+    for cell in ["21.5 °C", "-3°C", "300 W", "1.2 m³/h", "45%H", "12\u{a0}µs", "$1.5 K"] {
+        assert!(warning(cell).contains("Formatted data"), "{cell}");
+    }
+    for cell in ["3a", "12 Main Street", "room 4", "1.2.3 beta"] {
+        assert_eq!(warning(cell), "", "{cell}");
+    }
+}
+
+#[test]
+fn a_time_column_without_a_name_gets_its_option() {
+    let text = ",temp\n2024-01-01 00:00:00,21.5\n";
+    let mut unnamed = tables(&["--measurement", "m"]);
+    select(&mut unnamed, text);
+    assert!(unnamed.missing().unwrap().contains("add --time ''"));
+
+    let words = ["--measurement", "m", "--time", ""];
+    assert_eq!(points(&words, text), ["m temp=21.5 1704067200000000000"]);
+}
