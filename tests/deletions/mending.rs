@@ -1,12 +1,13 @@
-//! `quorate rewrite` and `quorate delete --where`. `model`, `rules`, `repeats` and `metrics` run
-//! their library on a simulated cluster. `commands` runs and kills the program, and `printed`
-//! follows its advice beside continuous queries and backups.
+//! `quorate rewrite` and `quorate delete --where`. `model`, `results`, `rules`, `repeats` and
+//! `metrics` run their library on a simulated cluster. `commands` runs and kills the program, and
+//! `printed` follows its advice beside continuous queries and backups.
 
 mod commands;
 mod metrics;
 mod model;
 mod printed;
 mod repeats;
+mod results;
 mod rules;
 
 use std::{path::PathBuf, sync::Mutex};

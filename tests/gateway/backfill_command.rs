@@ -63,7 +63,6 @@ fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
             assert!(said.contains(&format!("left out 1 result {words}")), "{said}");
         }
         assert!(code == Some(0) && said.contains("--overwrite"), "{said}");
-        assert!(said.contains("quorate export metrics"), "{said}");
         let (code, said) = backfill(&[], &["--overwrite", "--yes"]).await;
         assert!(code == Some(2) && said.contains("--from"), "{said}");
         let (code, said) = backfill(&RANGE, &["--overwrite"]).await;
@@ -74,15 +73,17 @@ fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
         assert!(listed.contains("did not overwrite a differing result"), "{listed}");
 
         ql(CHAIN).await;
-        let (code, mut said) = backfill(&RANGE, &["--overwrite", "--yes"]).await;
+        let (code, said) = backfill(&RANGE, &["--overwrite", "--yes"]).await;
         assert_eq!((code, means().await.as_str()), (Some(0), "1 2 3"), "{said}");
-        for name in ["daily", "weekly"] {
-            let (_, command) = said.split_once("too: quorate ").expect(&said);
-            let (command, _) = command.split_once(" --connect").expect(command);
-            assert!(command.contains(name), "{said}");
-            let words: Vec<&str> = command.split(' ').chain(["--yes"]).collect();
-            said = cluster.quorate(&words).await.stderr;
-        }
+        assert!(ql("SELECT v FROM weeks").await.trim_end().ends_with(",3"), "{said}");
+
+        let (_, undo) = said.split_once("to undo this:\n  quorate ").expect(&said);
+        let (undo, _) = undo.split_once(" --connect").expect(undo);
+        let said = cluster.quorate(&undo.split(' ').collect::<Vec<_>>()).await.stderr;
+        assert_eq!(means().await, "500 7", "{said}");
+        assert!(ql("SELECT v FROM weeks").await.trim_end().ends_with(",500"), "{said}");
+
+        let (_, said) = backfill(&RANGE, &["--overwrite", "--yes"]).await;
         assert!(ql("SELECT v FROM weeks").await.trim_end().ends_with(",3"), "{said}");
 
         // Equal values that somebody else has written become the query's own, so that late points
@@ -122,7 +123,8 @@ CREATE RETENTION POLICY long ON metrics DURATION INF REPLICATION 1;
 CREATE CONTINUOUS QUERY c ON metrics BEGIN SELECT sum(v) AS v INTO long.:MEASUREMENT FROM m, n GROUP BY time(1h), site END;
 CREATE CONTINUOUS QUERY sites ON metrics BEGIN SELECT max(v) AS v INTO by_site FROM long.m GROUP BY time(1d), * END;
 CREATE CONTINUOUS QUERY others ON metrics BEGIN SELECT max(v) AS v INTO of_n FROM long.n GROUP BY time(1d) END;
-SELECT sum(v) * 0 AS v INTO long.:MEASUREMENT FROM m, n GROUP BY site";
+SELECT sum(v) * 0 AS v INTO long.:MEASUREMENT FROM m, n GROUP BY site;
+SELECT v INTO by_site FROM long.m GROUP BY *";
 
 #[test]
 fn selectors_limit_the_results_that_are_overwritten_and_not_the_points_that_are_read() {
@@ -146,8 +148,9 @@ fn selectors_limit_the_results_that_are_overwritten_and_not_the_points_that_are_
         let said = backfill("--overwrite --yes --measurement m --tag site=a").await;
         let results = cluster.quorate(&["export", "metrics", "--rp", "long"]).await.stdout;
         assert_eq!(results, "m,site=a v=3 0\nm,site=b v=0 0\nn,site=a v=0 0\n", "{said}");
-        let named: Vec<&str> = said.lines().filter(|line| line.contains("builds on")).collect();
-        let [sites] = named[..] else { panic!("{said}") };
-        assert!(sites.starts_with("sites") && sites.contains("site=a"), "{said}");
+        let sites =
+            cluster.quorate(&["query", "metrics", "by_site", "--format", "lp"]).await.stdout;
+        assert_eq!(sites, "by_site,site=a v=3 0\nby_site,site=b v=0 0\n", "{said}");
+        assert!(said.contains("sites: 1 result would be") && !said.contains("others"), "{said}");
     });
 }

@@ -389,8 +389,6 @@ fn rp_names_the_queries_and_subscriptions_that_it_leaves_behind() {
             "{said}"
         );
         assert!(said.contains("quorate cq backfill m hourly --overwrite"), "{said}");
-        let save = said.find("quorate export m --rp year --from TIME --to TIME").expect(&said);
-        assert!(said[save..].contains("--overwrite") && said.contains("quorate write m"), "{said}");
         mend(&said).await;
         assert!(run(&["ql", "m", "SHOW CONTINUOUS QUERIES"]).await.contains("FROM m.long."));
         assert!(!run(&["rp", "alter", "m", "long", "--default"]).await.contains("warning"));

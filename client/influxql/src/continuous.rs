@@ -13,7 +13,7 @@
 //! - `pass` executes runs under the write rule.
 //! - `stride` chooses the runs of a backfill.
 //! - `selection` limits the results that a backfill writes.
-//! - `audit` reports how computed results compare with the stored ones.
+//! - `audit` reports computed results without writing them.
 //! - `saving` builds the commands that save results before they are overwritten.
 //!
 //! Invariant: this file and `rule`, `lineage`, `history` and `stride` do no I/O.
@@ -41,13 +41,16 @@ use quorate_protocol::{
     hlc::MAX_CLOCK_SKEW_NS,
     id::Version,
     map::{ClusterMap, Database, DeleteReason, Policy},
-    point::key::{SeriesName, series_key},
+    point::{
+        Value,
+        key::{SeriesName, series_key},
+    },
 };
 
 use self::lineage::{Lineage, Origin};
 #[doc(hidden)]
 pub use self::{
-    audit::{Compared, Finding, Removal},
+    audit::{AuditStep, Finding},
     losses::PRUNED_TAG,
     saving::Saving,
 };
@@ -216,27 +219,11 @@ impl Query {
             })
     }
 
-    /// Whether the results with this name depend on every point of their window, as a sum does and
-    /// a maximum does not.
+    /// Whether the query could give this value without any point, as with `fill(0)` or `count`.
     #[doc(hidden)]
     #[must_use]
-    pub fn counts_every_point(&self, result: &str) -> bool {
-        self.lineage.counts_every_point(result)
-    }
-
-    /// Whether the results with this name change when their window loses points, as a sum does and
-    /// a mean may not.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn shows_every_loss(&self, result: &str) -> bool {
-        self.lineage.shows_every_loss(result)
-    }
-
-    /// Whether the query reads a subquery, which may group by tags that the results lack.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn has_subquery(&self) -> bool {
-        self.lineage.has_subquery
+    pub fn may_be_filler(&self, value: &Value) -> bool {
+        value.as_f64().is_some_and(|number| number == 0.0 || Some(number) == self.lineage.filler)
     }
 
     /// Whether each result has this tag with the same value as its source series.
@@ -326,7 +313,9 @@ impl Query {
     }
 
     /// Returns the lowest version that has this query's mark and is at least `lowest`.
-    fn version_from(&self, lowest: u64) -> Version {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn version_from(&self, lowest: u64) -> Version {
         Version(lowest.saturating_add(self.mark.wrapping_sub(lowest) % (1 << MARK_BITS)))
     }
 }

@@ -21,19 +21,18 @@
 // - `apply` runs one of the procedures `relocate`, `overwrite` and `retype`. Those write with
 //   `transfer`, and delete with `records`.
 // - `followers` finds the affected continuous queries, and `impact` their affected results.
-//   `auditor` compares those results with their source: for the `baseline` before a change, and for
-//   the `review` after it. `backfills` builds the commands, and `chain` does the same for the
-//   queries that read the results of a backfill. `orphans` finds the results that have no source
-//   points left, and the `ledger` saves the findings of a review for later commands.
+//   `compare` pairs those results with what their points give: for `matching` before a change, and
+//   for `correction` after it. `kept` names the results that stay.
+// - `backfill` makes a run of `quorate cq backfill --overwrite`, and `evidence` decides what it
+//   may prune.
 // - `follow_up` finds the values that senders have written after a scaling. `selectors` builds the
 //   `--tag` options for some series, and `windows` is a set of times.
 mod apply;
-mod auditor;
-mod backfills;
-mod baseline;
-mod chain;
+mod backfill;
 mod checks;
+mod compare;
 mod convert;
+mod correction;
 mod evidence;
 mod feeders;
 mod follow_up;
@@ -41,9 +40,9 @@ mod followers;
 mod impact;
 mod job;
 mod journal;
-mod ledger;
+mod kept;
+mod matching;
 mod metrics;
-mod orphans;
 mod overwrite;
 mod pairs;
 mod plan;
@@ -54,7 +53,6 @@ mod records;
 mod relocate;
 mod repeat;
 mod retype;
-mod review;
 mod runs;
 mod scaled;
 mod selectors;
@@ -69,6 +67,7 @@ use std::{
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use chrono::{DateTime, SecondsFormat};
@@ -76,19 +75,19 @@ use quorate_client::Client;
 use quorate_protocol::{boxed, map::ClusterMap, shell};
 
 pub use self::{
-    backfills::{Backfill, Conversion, Remark},
-    chain::{Chain, Correction},
+    backfill::{Backfill, Overwritten},
     convert::Scale,
     follow_up::Rerun,
     followers::Followers,
     job::{Change, Choices, Job, OnConflict},
-    orphans::{Pruning, Spared},
+    kept::{Conversion, QueryReport, Remark},
     preview::{Example, Preview},
     runs::Roots,
     state::Counts,
 };
 use self::{
     journal::Journal,
+    matching::QueryPlan,
     repeat::Verdict,
     runs::SavedRun,
     state::{Stage, State},
@@ -96,6 +95,7 @@ use self::{
 
 const SECOND: i64 = 1_000_000_000;
 const MINUTE: i64 = 60 * SECOND;
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Why a mend does not begin or has stopped, and how to go on.
 #[derive(Debug, thiserror::Error)]
@@ -134,8 +134,8 @@ pub struct Mend<'a> {
     /// The reason why the other runs forbid this run. Only a dry run continues despite such a
     /// reason.
     refusal: Option<String>,
-    /// The cluster's time before the first change by this process.
-    changing_since: i64,
+    /// What happens to the results of continuous queries, once that is decided.
+    plans: Option<Arc<[QueryPlan]>>,
 }
 
 /// The result of a finished mend or undo: the values that it has not changed, and the commands to
@@ -150,17 +150,13 @@ pub struct Outcome {
     pub advice: Advice,
 }
 
-/// The commands that complete a mend, or that replace a mend which an obstacle has stopped.
+/// The effect of a mend on continuous queries, and the commands that complete it.
 #[derive(Clone, Debug, Default)]
 pub struct Advice {
     pub reruns: Vec<Rerun>,
     pub conversions: Vec<Conversion>,
-    /// The backfills come after the reruns and the conversions, and in this order.
-    pub backfills: Vec<Backfill>,
-    /// The results that the backfills leave as they are.
-    pub left_out: Vec<Remark>,
-    /// Warnings about results that the backfills write.
-    pub notes: Vec<Remark>,
+    /// Each query comes after those that feed it.
+    pub results: Vec<QueryReport>,
 }
 
 impl<'a> Mend<'a> {
@@ -177,7 +173,16 @@ impl<'a> Mend<'a> {
         let owner = owner(&*client.current_map(client.options().timeout).await?, &job.database)?;
 
         let root = roots.prepare()?;
-        let lock = journal::lock(&root)?;
+
+        let lock = loop {
+            match journal::try_lock(&root)? {
+                Some(lock) => break lock,
+                None if job.backfill.is_none() => return Err(journal::in_use(&root)),
+                // Scripts run backfills side by side, so those wait for their turn.
+                None => progress("waiting for another command that saves values", 0, 100),
+            }
+            tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+        };
         let others = runs::list(&root, &roots.usual)?;
 
         let state = State::new(owner, job, choices);
@@ -206,7 +211,7 @@ impl<'a> Mend<'a> {
             is_resumed: false,
             others,
             refusal,
-            changing_since: i64::MAX,
+            plans: None,
         })
     }
 
@@ -253,7 +258,7 @@ impl<'a> Mend<'a> {
             is_resumed: true,
             others,
             refusal: None,
-            changing_since: i64::MAX,
+            plans: None,
         })
     }
 
@@ -278,6 +283,11 @@ impl<'a> Mend<'a> {
     /// The saved values, by policy and measurement.
     pub fn counts(&self) -> &[Counts] {
         &self.state.counts
+    }
+
+    /// Whether the run has nothing to change or to undo.
+    pub fn is_empty(&self) -> bool {
+        self.state.counts.is_empty() && self.state.results.is_empty()
     }
 
     /// The command line that undoes this run.

@@ -51,7 +51,7 @@ Examples:
   quorate delete metrics --tag host=test1 --dry-run
   quorate delete metrics --measurement cpu --tag 'host=~^tmp-' --yes
   quorate delete metrics --measurement air --field co2 --from 2024-05-01 --to 2024-05-02
-  quorate delete home --measurement kWh --field value --where 'value > 6000'
+  quorate delete home --rp autogen --measurement kWh --field value --where 'value > 6000'
 
 Deleting needs the role admin. Points that are written afterwards are kept. Fields keep their types; see
 'quorate drop-field' and 'quorate drop-measurement'.

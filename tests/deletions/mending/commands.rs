@@ -126,7 +126,7 @@ fn a_command_that_is_killed_at_each_step_continues_and_its_printed_undo_works() 
 }
 
 #[test]
-fn a_command_shows_first_and_then_prints_its_backfill_and_its_undo() {
+fn a_command_shows_first_and_then_corrects_its_results_and_prints_its_undo() {
     real(async {
         let hour = 1_704_067_200_000_000_000_i64;
         let before = format!("{SERIES} t={TEXT},v=7000 {hour}\n{SERIES} v=1 {}\n", hour + 1);
@@ -135,11 +135,17 @@ fn a_command_shows_first_and_then_prints_its_backfill_and_its_undo() {
         let client = &shell.client;
         ql(client, "CREATE RETENTION POLICY long ON metrics DURATION INF REPLICATION 1").await;
         ql(client, r#"CREATE CONTINUOUS QUERY "it's" ON metrics BEGIN SELECT max(v) INTO long.top FROM "k W,h" GROUP BY time(1h) END"#).await;
+        ql(client, r#"SELECT max(v) INTO long.top FROM "k W,h" WHERE time < '2024-01-02' GROUP BY time(1h)"#).await;
 
         let shown = cluster.quorate(&shell.words("delete --where v>6000 --dry-run")).await.stdout;
-        for part in
-            ["v=7000", "(deleted)", "1 deletion record", "query \"it's\"", "past timestamps"]
-        {
+        for part in [
+            "v=7000",
+            "(deleted)",
+            "1 deletion record",
+            "query \"it's\"",
+            "1 result would be computed again",
+            "past timestamps",
+        ] {
             assert!(shown.contains(part), "{shown}");
         }
         let words = shell.words("delete --where v>6000 --from now-50y");
@@ -161,15 +167,16 @@ fn a_command_shows_first_and_then_prints_its_backfill_and_its_undo() {
         assert_eq!(shell.lines().await, before);
 
         let done = cluster.quorate(&words).await.stdout;
-        let [backfill, undo] =
+        let [undo] =
             done.lines().filter(|line| line.starts_with("  quorate ")).collect::<Vec<_>>()[..]
         else {
             panic!("{done}")
         };
         assert!(cluster.quorate(&words).await.stderr.contains("already ran"));
-        shell.paste(&format!("{backfill} --yes")).await;
+        assert!(done.contains("1 result computed again"), "{done}");
         assert_eq!(ql(client, "SELECT max FROM long.top").await, "1704067200 1.0");
         shell.paste(undo).await;
+        assert_eq!(ql(client, "SELECT max FROM long.top").await, "1704067200 7000.0");
         assert_eq!(shell.lines().await, before);
 
         ql(client, "CREATE DATABASE copy").await;

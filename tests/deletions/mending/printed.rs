@@ -123,15 +123,9 @@ impl User {
         self.story.tell(format!("$ {line}\n{stdout}{stderr}"));
         self.seen += &format!("{stdout}{stderr}");
 
-        let advised = stdout
-            .lines()
-            .filter(|line| line.starts_with("  quorate ") || line.starts_with("  test "));
-        let named = stderr.lines().filter_map(|line| {
-            let (_, command) =
-                line.split_once("to correct it too: ").or(line.split_once("will be replaced: "))?;
-            Some(command)
-        });
-        (ended.status.success(), advised.chain(named).map(str::to_owned).collect())
+        assert!(!stdout.contains("quorate cq backfill"), "{stdout}");
+        let advised = stdout.lines().filter(|line| line.starts_with("  quorate "));
+        (ended.status.success(), advised.map(str::to_owned).collect())
     }
 }
 
@@ -239,13 +233,18 @@ impl World {
                 let has_run = self.user.follow(&line, takes_back).await;
                 assert_eq!(has_run, !sensor.has_scaled_points);
                 sensor.has_scaled_points = true;
-                // If the points were scaled before, the advice scales the results that are still
-                // safe.
-                sensor.has_scaled_results |= policy.is_empty() && self.mean == "value";
+                sensor.has_scaled_results |= has_run && policy.is_empty() && self.mean == "value";
             }
             Action::ScaleResults if sensor.has_scaled_points => {
                 let line = format!("{rewrite} --rp hours --field {} --scale 0.001", self.mean);
-                assert!(!self.user.follow(&line, takes_back).await);
+
+                // After a rename or a restore, it is unclear which results are scaled, and the
+                // command asks for times.
+                if !self.user.follow(&line, takes_back).await {
+                    let older = format!("{line} --to {}", START * 1_000_000_000);
+                    let has_run = self.user.follow(&older, takes_back).await;
+                    assert_eq!(has_run, !sensor.has_scaled_results);
+                }
                 sensor.has_scaled_results = true;
             }
             Action::ScaleResults => {}

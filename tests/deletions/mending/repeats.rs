@@ -180,7 +180,7 @@ fn a_restored_database_is_scaled_only_if_its_backup_has_the_old_values() {
 }
 
 #[test]
-fn a_scaling_stops_at_the_results_that_a_query_has_recomputed_also_in_another_database() {
+fn a_scaling_skips_the_results_that_were_computed_again_also_in_another_database() {
     on_one_node(async |scene, none| {
         let client = &scene.client;
         ql(client, "CREATE DATABASE long").await;
@@ -195,25 +195,18 @@ fn a_scaling_stops_at_the_results_that_a_query_has_recomputed_also_in_another_da
         let of = |id: &str| Job { tags: vec![Condition::tag("id", id)], ..tenfold() };
         let results_of = |id: &str| Job { database: "long".into(), ..of(id) };
         scene.put("m,id=a v=1 1\nm,id=a v=2 3601\nm,id=b v=3 3601").await;
-        compute(0).await;
+        compute(3_600).await;
+        ql(client, "SELECT v INTO long.autogen.m FROM m WHERE time = 1s GROUP BY *").await;
         sleep(Duration::from_secs(2)).await;
         scene.mend(&of("a"), none).await.unwrap();
-        compute(3_600).await;
 
-        stops(scene.mend(&results_of("a"), none).await, "1 value came from a continuous query");
-        let advice = scene.dry_run(&results_of("a")).await.advice;
-        let [safe] = &advice.reruns[..] else { panic!("{advice:?}") };
-        let [rest] = &advice.backfills[..] else { panic!("{advice:?}") };
-        assert_eq!(rest.windows, 3_600 * SECOND..7_200 * SECOND);
-        let times = safe.times.clone();
-        scene
-            .mend(&Job { typed_times: times.clone(), times, ..results_of("a") }, none)
-            .await
-            .unwrap();
+        let notes = scene.dry_run(&results_of("a")).await.notes.concat();
+        assert!(notes.contains("1 value will not be scaled"), "{notes}");
+        scene.mend(&results_of("a"), none).await.unwrap();
         // The source of the other sensor was not scaled.
         scene.mend(&results_of("b"), none).await.unwrap();
         let results = ql(client, "SELECT v FROM long.autogen.m GROUP BY *").await;
-        assert_eq!(results, "a 0 10.0\na 3600 20.0\nb 3600 30.0");
+        assert_eq!(results, "a 1 10.0\na 3600 20.0\nb 3600 30.0");
     });
 }
 
@@ -225,7 +218,7 @@ async fn compute_results(scene: &Scene) {
     work.await.unwrap().run(true, |_| {}).await.unwrap();
 }
 
-/// Scales the point of the first hour, and computes its result again. Returns the job that scales
+/// Scales the point of the first hour, which computes its result again. Returns the job that scales
 /// all results.
 async fn scale_the_first_hour(scene: &Scene) -> Job {
     let select = "SELECT max(v) AS top INTO b.m FROM a.m GROUP BY time(1h), *";
@@ -236,20 +229,18 @@ async fn scale_the_first_hour(scene: &Scene) -> Job {
     let times = 0..3_600 * SECOND;
     let first_hour = Job { typed_times: times.clone(), times, ..tenfold() };
     scene.mend(&first_hour, Choices::default()).await.unwrap();
-    compute_results(scene).await;
     sleep(Duration::from_secs(2)).await;
     Job { field: Some("top".into()), ..tenfold() }
 }
 
 #[test]
-fn the_backfill_of_a_refusal_has_only_the_windows_of_scaled_points() {
-    on_one_node(async |scene, _| {
+fn a_scaling_of_results_skips_only_those_of_scaled_points_unless_it_is_repeated() {
+    on_one_node(async |scene, none| {
         let results = scale_the_first_hour(scene).await;
-        let preview = scene.dry_run(&results).await;
-        let [rest] = &preview.advice.backfills[..] else { panic!("{preview:?}") };
-        assert_eq!(rest.windows, 0..3_600 * SECOND);
-        let obstacles = preview.obstacles.join("\n");
-        assert!(obstacles.contains("did not come from scaled points"), "{obstacles}");
+        scene.mend(&results, none).await.unwrap();
+        assert_eq!(scene.lines("b").await, "m top=10 0\nm top=20 7200\n");
+        scene.mend(&results, Choices { again: Some(2), ..none }).await.unwrap();
+        assert_eq!(scene.lines("b").await, "m top=100 0\nm top=200 7200\n");
     });
 }
 
@@ -271,7 +262,6 @@ fn a_recomputed_result_is_known_without_its_query() {
 
         ql(client, "DROP CONTINUOUS QUERY c ON metrics").await;
         stops(scene.mend(&results, none).await, "1 value came from a continuous query");
-        assert!(scene.dry_run(&results).await.advice.backfills.is_empty());
     });
 }
 
@@ -290,13 +280,10 @@ fn a_recomputed_result_is_followed_through_renames() {
 }
 
 #[test]
-fn a_recomputed_result_outlasts_the_undo_of_a_scaling_until_its_backfill() {
+fn all_results_can_be_scaled_after_the_undo_of_a_scaling() {
     on_one_node(async |scene, none| {
         let results = scale_the_first_hour(scene).await;
         scene.undo(&|_, _, _| {}).await.unwrap();
-        stops(scene.mend(&results, none).await, "1 value came from a continuous query");
-        sleep(Duration::from_secs(2)).await;
-        compute_results(scene).await;
         scene.mend(&results, none).await.unwrap();
         assert_eq!(scene.lines("b").await, "m top=10 0\nm top=20 7200\n");
     });

@@ -301,7 +301,7 @@ fn an_undo_refuses_before_any_change_if_it_would_meet_a_changed_value() {
 }
 
 #[test]
-fn retention_drops_no_moved_value_and_limits_the_backfill() {
+fn retention_drops_no_moved_value_and_limits_the_new_results() {
     on_one_node(async |scene, none| {
         let now = scene.now();
         let client = &scene.client;
@@ -326,9 +326,10 @@ fn retention_drops_no_moved_value_and_limits_the_backfill() {
             ("m v=1 1\n", 2)
         );
 
-        let [daily] = &outcome.advice.backfills[..] else { panic!("{outcome:?}") };
-        assert_eq!((&*daily.name, daily.overwrites), ("daily", false));
-        assert_eq!(daily.windows, (now - 87_000) * SECOND..(now - 600) * SECOND);
+        // The first window has begun to expire.
+        let [daily] = &outcome.advice.results[..] else { panic!("{outcome:?}") };
+        assert_eq!((&*daily.name, daily.computed), ("daily", 1));
+        assert_eq!(scene.lines("b").await, format!("daily max=3 {}\n", now - 87_000));
         let mend = Mend::reopen(client, &scene.latest(), &[], none, &|_, _, _| {}).await.unwrap();
         let followers = mend.followers().await.unwrap();
         assert_eq!(followers.subscriptions, ["copy"]);

@@ -17,11 +17,6 @@ use crate::{
     syntax::additions::CASE,
 };
 
-/// The aggregates to which every point of a window contributes.
-const TOTALS: [&str; 5] = ["count", "integral", "mean", "stddev", "sum"];
-/// The aggregates among [`TOTALS`] that add their points up.
-const SUMS: [&str; 3] = ["count", "integral", "sum"];
-
 /// Looks up the value of a tag, and returns `None` if it is not known. A tag that a series lacks
 /// has the empty value.
 type Tags<'a> = &'a dyn Fn(&[u8]) -> Option<&'a [u8]>;
@@ -45,7 +40,7 @@ pub(super) struct Lineage {
     pub(super) origins: Vec<Origin>,
     columns: Vec<Field>,
     group_by: Vec<Expr>,
-    pub(super) has_subquery: bool,
+    has_subquery: bool,
     /// The number in `fill(0)` or the like.
     pub(super) filler: Option<f64>,
     /// Whether each result is written to a measurement with the name of its source, as with
@@ -117,30 +112,6 @@ impl Lineage {
     /// Whether a result may have a field with this name.
     pub(super) fn may_write(&self, field: &str) -> bool {
         self.columns.iter().any(|column| may_be_named(column, field))
-    }
-
-    /// Whether each column that may have this name is an aggregate to which every point
-    /// contributes.
-    pub(super) fn counts_every_point(&self, field: &str) -> bool {
-        self.calls_only(&TOTALS, field)
-    }
-
-    /// Whether each column that may have this name adds its points up.
-    pub(super) fn shows_every_loss(&self, field: &str) -> bool {
-        self.calls_only(&SUMS, field)
-    }
-
-    /// Whether each column that may have this name calls some of these aggregates, and no other
-    /// function.
-    fn calls_only(&self, totals: &[&str], field: &str) -> bool {
-        let is_total = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if totals.contains(&name.as_str()));
-        let is_selective = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if !totals.contains(&name.as_str()));
-        let named = self.columns.iter().filter(|column| may_be_named(column, field));
-        let inner = self.origins.iter().filter(|_| self.has_subquery);
-        let mut columns = named.chain(inner.flat_map(|origin| &origin.columns));
-        columns.all(|column| {
-            column.expr.find(&is_total).is_some() && column.expr.find(&is_selective).is_none()
-        })
     }
 
     /// Whether a result of this query may have a field that the query `other` reads.

@@ -35,8 +35,8 @@ const TOMBSTONE_LISTED_NS: i64 = 86_400_000_000_000;
 /// its look-back short. Each floor costs one more statement.
 pub(super) const MAX_FLOORS: usize = 16;
 
-/// An artificial tag, which marks the deletions of `quorate cq backfill --prune`. Their condition
-/// requires that a series lacks it.
+/// An artificial tag, which marks the deletions of results that have no points left. Their
+/// condition requires that a series lacks it.
 pub const PRUNED_TAG: &[u8] = b"_pruned";
 
 /// The deletions of the databases that a query reads and writes, by the name of the database.
@@ -142,7 +142,7 @@ fn overlaps(deletion: &Deletion, times: &Range<i64>) -> bool {
 /// Whether a deletion has pruned results that their source no longer yields. Like an overwrite,
 /// that corrects the results. So their query may write them again, and a query that reads them has
 /// lost nothing.
-pub(super) fn is_pruning(deletion: &Deletion) -> bool {
+fn is_pruning(deletion: &Deletion) -> bool {
     fn is_marked(condition: &Condition) -> bool {
         match condition {
             Condition::All(parts) => parts.iter().any(is_marked),
@@ -270,8 +270,15 @@ impl SeriesLosses<'_> {
     /// Whether the source of a field's result in this window may have lost points. `stored` is the
     /// version of the result.
     pub(super) fn is_incomplete(&self, window: &Range<i64>, field: &[u8], stored: Version) -> bool {
+        // A result that the query has computed since a deletion includes none of its points. The
+        // record of a lost shard has no version that could show that.
+        let is_settled = |deletion: &Deletion| {
+            self.all.query.has_marked(stored)
+                && stored > deletion.version
+                && !deletion.is_accepted_loss()
+        };
         self.has_unrecorded_loss(window, stored)
-            || self.source_deletions(window, field).next().is_some()
+            || !self.source_deletions(window, field).all(is_settled)
     }
 
     /// The times of all points on which the results of a window may depend.
@@ -291,7 +298,7 @@ impl SeriesLosses<'_> {
     }
 
     /// Whether the source of a window may have lost points without a deletion record.
-    pub(super) fn has_unrecorded_loss(&self, window: &Range<i64>, stored: Version) -> bool {
+    fn has_unrecorded_loss(&self, window: &Range<i64>, stored: Version) -> bool {
         let Losses { query, history, purpose, present, expiry, .. } = self.all;
         let own = query.schedule.source_range(window.clone(), false);
         let all = self.source_range(window);
@@ -312,7 +319,7 @@ impl SeriesLosses<'_> {
     }
 
     /// The deletions that may have taken points from the source of a field's result in this window.
-    pub(super) fn source_deletions(
+    fn source_deletions(
         &self,
         window: &Range<i64>,
         field: &[u8],
@@ -334,7 +341,7 @@ impl SeriesLosses<'_> {
     }
 
     /// Whether the results of this time may have gone with their shard group or policy.
-    pub(super) fn is_erased(&self, time: i64) -> bool {
+    fn is_erased(&self, time: i64) -> bool {
         self.all.history.erased.overlaps(&moment(time))
     }
 

@@ -4,7 +4,7 @@
 //! replace the results of some windows with results from the current source data.
 //!
 //! The same code has three other uses. A backfill of selected results follows the write rule. An
-//! audit only compares results, and writes nothing. An import computes the windows around the
+//! audit only reports results, and writes nothing. An import computes the windows around the
 //! switch from InfluxDB. It follows the write rule, except that it adopts imported results as the
 //! query's own, and recomputes deleted results.
 //!
@@ -25,7 +25,7 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use super::{
-    Computer, Executor, Finding, Outcome, Purpose, Query, Relations, Selection, Stride, Times,
+    AuditStep, Computer, Executor, Outcome, Purpose, Query, Relations, Selection, Stride, Times,
     selection::Filter, signed,
 };
 use crate::{Engine, Limits, error::Error};
@@ -143,8 +143,7 @@ impl Overwrite {
         self
     }
 
-    /// Computes the windows, and passes on how the results of each step compare with the stored
-    /// ones. It writes nothing.
+    /// Computes the first windows of `times`, which must begin with a window. It writes nothing.
     ///
     /// # Errors
     /// A run has failed as a whole.
@@ -153,20 +152,19 @@ impl Overwrite {
     /// Cancel safe. The call changes nothing.
     #[doc(hidden)]
     #[boxed]
-    pub async fn audit(
-        &self,
-        each: &mut (dyn FnMut(Vec<Finding>) + Send),
-    ) -> Result<Outcome, Error> {
-        let mut all = Outcome::default();
-        let mut done = self.times.start;
-        let mut stride = Stride::default();
-        while done < self.times.end {
-            let step = self.executor.next_step(&mut stride, (done..self.times.end, self.due)).await;
-            done = step.windows.end;
-            all.failures.extend(self.executor.preview(step).await?.failures);
-            each(self.executor.take_findings());
+    pub async fn audit(&self, stride: &mut Stride, times: Range<i64>) -> Result<AuditStep, Error> {
+        let computable = times.start.max(self.times.start)..times.end.min(self.times.end);
+        if computable.is_empty() {
+            return Ok(AuditStep { end: times.end, ..AuditStep::default() });
         }
-        Ok(all)
+
+        let step = self.executor.next_step(stride, (computable, self.due)).await;
+        let end = step.windows.end;
+        let outcome = self.executor.preview(step).await;
+
+        // The findings of a failed step are taken too, so that they do not show up in the next one.
+        let findings = self.executor.take_findings();
+        Ok(AuditStep { end, findings, outcome: outcome? })
     }
 
     /// Prepares to compute the windows under the write rule, as after a late point. A result that

@@ -159,6 +159,10 @@ pub(super) fn decide_write(purpose: Purpose, facts: ResultFacts) -> Verdict {
 }
 
 impl Verdict {
+    pub(super) const fn writes(self) -> bool {
+        matches!(self, Self::Add | Self::Replace)
+    }
+
     /// Increments the counter for this verdict in `tally`. `Keep` is not counted.
     pub(super) const fn add_to_tally(self, tally: &mut Tally) {
         let counter = match self {

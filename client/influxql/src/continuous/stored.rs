@@ -19,11 +19,11 @@ use quorate_protocol::{
     id::{DeletionId, Version},
     map::ClusterMap,
     message::TagMatch,
-    point::{Value, ValueRef, key::SeriesName},
+    point::{Value, key::SeriesName},
 };
 
 use super::{
-    Compared, Finding, Place, Purpose, Query, Removal,
+    Finding, Place, Purpose, Query,
     losses::{Losses, SeriesLosses},
     rule::{ResultFacts, StoredValue, Verdict, decide_write, is_same_value},
     signed,
@@ -48,13 +48,11 @@ pub(super) type Cells = BTreeMap<(i64, Bytes), Cell>;
 pub(super) struct Cell {
     value: Value,
     stored: Option<(Version, StoredValue)>,
-    /// Whether the stored value is the same number in another type.
-    is_converted: bool,
 }
 
 impl Cell {
     pub(super) const fn new(value: Value) -> Self {
-        Self { value, stored: None, is_converted: false }
+        Self { value, stored: None }
     }
 }
 
@@ -70,7 +68,7 @@ pub(super) struct Selected {
     rows: BTreeMap<(usize, u32), Tally>,
     /// Whether a result cannot be replaced, because its version is too far ahead.
     pub(super) is_blocked: bool,
-    /// The findings of an audit. An audit selects no result for writing.
+    /// The findings of an audit. An audit does not send the batch.
     pub(super) findings: Vec<Finding>,
 }
 
@@ -168,11 +166,7 @@ impl Comparison<'_> {
             for series in &*some {
                 let mut losses = self.losses_of(series);
                 losses.ignore_deletions(&conversions);
-                if self.audits {
-                    selected.findings.extend(self.findings(series, &losses));
-                } else {
-                    self.select_in(series, &losses, &windows, selected)?;
-                }
+                self.select_in(series, &losses, &windows, selected)?;
             }
         }
 
@@ -244,47 +238,6 @@ impl Comparison<'_> {
         Ok(false)
     }
 
-    /// Returns an audit's finding for each computed value of a series.
-    fn findings(&self, series: &Series, losses: &SeriesLosses<'_>) -> Vec<Finding> {
-        let (key, _, cells) = series;
-        let filler = self.query.lineage.filler;
-        let mut findings = Vec::with_capacity(cells.len());
-        for ((time, field), cell) in cells {
-            let window = self.query.schedule.window(*time);
-            let stored = cell.stored.map(|(version, stored)| Compared {
-                version,
-                is_equal: stored.equals_computed || cell.is_converted,
-                is_own: self.is_own(version),
-            });
-            let version = stored.map(|stored| stored.version).unwrap_or_default();
-            let is_rolled_back = cell
-                .stored
-                .is_some_and(|(_, stored)| stored.is_rolled_back && !stored.equals_computed);
-            let number = cell.value.as_f64();
-
-            findings.push(Finding {
-                series: key.clone(),
-                field: field.clone(),
-                kind: cell.value.field_type(),
-                number,
-                may_be_filler: number.is_some_and(|number| number == 0.0 || Some(number) == filler),
-                stored,
-                source_deletions: losses
-                    .source_deletions(&window, field)
-                    .map(Removal::of)
-                    .collect(),
-                has_other_loss: is_rolled_back || losses.has_unrecorded_loss(&window, version),
-                result_deletions: losses
-                    .result_deletions(&window, *time, field)
-                    .map(Removal::of)
-                    .collect(),
-                may_be_erased: losses.is_erased(*time),
-                window,
-            });
-        }
-        findings
-    }
-
     /// Reads the target, and records the stored value in each cell. For a query that cannot be
     /// computed twice, it returns the highest version of an earlier result in each window.
     async fn read_target(
@@ -339,7 +292,6 @@ impl Comparison<'_> {
                             version,
                             self.stored(time, version, is_same_value(&cell.value, value)),
                         ));
-                        cell.is_converted = is_converted(&cell.value, value);
                     }
                 }
             }
@@ -387,7 +339,7 @@ impl Comparison<'_> {
         windows: &BTreeMap<i64, Version>,
         selected: &mut Selected,
     ) -> Result<(), Error> {
-        let (_, name, cells) = series;
+        let (key, name, cells) = series;
         let schedule = &self.query.schedule;
 
         let decided: Vec<_> = cells
@@ -411,7 +363,7 @@ impl Comparison<'_> {
                     window_written_by_this_run: earlier
                         .map(|version| self.may_have_written(version)),
                 };
-                (*time, field, cell, decide_write(self.purpose, facts))
+                (*time, field, cell, facts)
             })
             .collect();
 
@@ -419,7 +371,8 @@ impl Comparison<'_> {
             let time = row[0].0;
             let mut values = Vec::new();
             let mut written = Tally::default();
-            for &(_, field, cell, mut verdict) in row {
+            for &(_, field, cell, facts) in row {
+                let mut verdict = decide_write(self.purpose, facts);
                 let stored = cell.stored.map(|(version, _)| version).unwrap_or_default();
                 // Rewrite an adopted result even if it is equal, so that the query may update it
                 // for late points.
@@ -427,12 +380,24 @@ impl Comparison<'_> {
                     verdict = Verdict::Replace;
                 }
 
+                if self.audits {
+                    selected.findings.push(Finding {
+                        series: key.clone(),
+                        field: field.clone(),
+                        time,
+                        value: cell.value.clone(),
+                        is_overwritten: verdict.writes(),
+                        follows_late_points: decide_write(Purpose::Again, facts).writes()
+                            && (cell.stored.is_none() || self.is_own(stored)),
+                    });
+                }
+
                 // No node would accept a version that is high enough to replace this value.
                 if verdict == Verdict::Replace && stored > self.latest {
                     selected.is_blocked = true;
                     continue;
                 }
-                let writes = matches!(verdict, Verdict::Add | Verdict::Replace);
+                let writes = verdict.writes();
                 verdict.add_to_tally(if writes { &mut written } else { &mut selected.left_out });
                 if writes {
                     if self.import.is_none() || self.adopts(stored) {
@@ -467,12 +432,6 @@ impl Comparison<'_> {
             .zip(times.max())
             .map_or(0..0, |(first, last)| window(first).start..window(last).end)
     }
-}
-
-/// Whether two values are the same number in different types.
-fn is_converted(computed: &Value, stored: ValueRef<'_>) -> bool {
-    computed.field_type() != stored.field_type()
-        && computed.as_f64().is_some_and(|number| Some(number) == stored.as_f64())
 }
 
 fn scan(place: &Place, times: Range<i64>) -> quorate_client::Query {

@@ -9,8 +9,8 @@
 use quorate_protocol::boxed;
 
 use super::{
-    Advice, Error, Mend, Outcome, Preview, Result, impact::Direction, job::Procedure, state::Stage,
-    stop,
+    Advice, Error, Mend, Outcome, Preview, QueryReport, Result, correction::Restored,
+    job::Procedure, matching::Direction, state::Stage, stop,
 };
 
 /// How far earlier processes got with a piece.
@@ -30,23 +30,37 @@ impl Mend<'_> {
     pub async fn begin(&mut self, preview: &Preview) -> Result<()> {
         preview.check()?;
         if self.state.stage == Stage::New {
-            self.save_baselines(Direction::Apply).await?;
-
-            // The cluster is checked again, because the user's confirmation and the baselines may
-            // have taken a long time.
+            // The cluster is checked again, because the user's confirmation may have taken a long
+            // time.
             self.check_cluster().await?;
-        }
 
-        let known = self.client.admin().definitions().await?;
-        self.changing_since = known.now_ns.cast_signed();
-        if self.state.stage == Stage::New {
-            self.state.began = Some(self.changing_since);
+            let known = self.client.admin().definitions().await?;
+            self.state.began = Some(known.now_ns.cast_signed());
             if self.job().scale().is_some() {
                 self.state.queries = known.queries().map(|query| query.text.clone()).collect();
             }
         }
+        self.start(Direction::Apply)
+    }
+
+    /// Stores all that a later process needs, before the first change.
+    pub(super) fn start(&mut self, direction: Direction) -> Result<()> {
         self.journal.seal(&self.state.pieces)?;
-        self.store(Stage::Applying)
+        self.journal.store_plans(direction, self.plans.as_deref().unwrap_or_default())?;
+        self.store(match direction {
+            Direction::Apply => Stage::Applying,
+            Direction::Undo => Stage::Undoing,
+        })
+    }
+
+    /// Stores that the run is finished or undone.
+    pub(super) async fn finish(&mut self, stage: Stage) -> Result<()> {
+        let now = Some(self.cluster_time().await?);
+        match stage {
+            Stage::Undone => self.state.undo_ended = now,
+            _ => self.state.ended = now,
+        }
+        self.store(stage)
     }
 
     /// Makes the changes, after [`Self::begin`]. The call may be cancelled at any moment.
@@ -106,13 +120,21 @@ impl Mend<'_> {
             Procedure::Retype(_) => 0,
         };
         let reruns = self.follow_ups().await?;
-        let advice = Advice { reruns, ..self.advice_for_results(Direction::Apply).await? };
-        self.store(Stage::Finished)?;
+        let advice = self.correct_results(Direction::Apply, &Restored::new()).await?;
+        let advice = Advice { reruns, ..advice };
+        self.finish(Stage::Finished).await?;
         Ok(Outcome { left, unwritten: self.state.unwritten, advice })
     }
 
+    /// Decides which results of continuous queries the undo computes again, and returns that.
+    #[boxed]
+    pub async fn plan_undo(&mut self) -> Result<Vec<QueryReport>> {
+        let impacts = self.saved_impacts(Direction::Undo).await?;
+        self.plan_results(Direction::Undo, impacts).await
+    }
+
     /// Refuses an undo that would damage later changes, would need too many deletion records, or
-    /// would stop half-way.
+    /// would stop half-way. It must follow [`Self::plan_undo`].
     #[boxed]
     pub async fn check_undo(&self) -> Result<()> {
         self.check_no_later_run()?;
@@ -129,6 +151,9 @@ impl Mend<'_> {
     /// Runs the checks that apply only before an undo begins. An interrupted undo has passed them
     /// already, and its own changes could make them fail.
     async fn check_start_of_undo(&self) -> Result<()> {
+        if self.job().backfill.is_some() {
+            return Ok(());
+        }
         self.check_cluster().await?;
 
         // The weight of a deletion record is its size, of which the cluster limits the total.
@@ -151,14 +176,12 @@ impl Mend<'_> {
     #[boxed]
     pub async fn undo(&mut self) -> Result<Outcome> {
         self.journal.seal(&self.state.pieces)?;
+        if self.plans.is_none() {
+            self.plan_undo().await?;
+        }
         self.check_undo().await?;
         if self.state.stage != Stage::Undoing {
-            self.save_baselines(Direction::Undo).await?;
-        }
-
-        self.changing_since = self.cluster_time().await?;
-        if self.state.stage != Stage::Undoing {
-            self.state.undo_began = Some(self.changing_since);
+            self.state.undo_began = Some(self.cluster_time().await?);
         }
 
         // During an undo, `done` counts down. A resumed undo starts again from the last piece.
@@ -166,7 +189,7 @@ impl Mend<'_> {
         self.state.undo_from = Some(pieces);
         self.state.done = pieces;
         self.state.unwritten = 0;
-        self.store(Stage::Undoing)?;
+        self.start(Direction::Undo)?;
         self.undo_pieces().await.map_err(|why| {
             Error(format!(
                 "{why}; up to {} values are not restored yet; repeat the same command to continue",
@@ -176,6 +199,9 @@ impl Mend<'_> {
     }
 
     async fn undo_pieces(&mut self) -> Result<Outcome> {
+        // The run has changed the results last, and they may be among its selected values.
+        let restored = self.restore_results().await?;
+
         let procedure = self.job().procedure();
         if let Procedure::Retype(kind) = procedure {
             self.drop_new_type(kind).await?;
@@ -193,12 +219,12 @@ impl Mend<'_> {
             self.store(Stage::Undoing)?;
         }
 
-        let advice = self.advice_for_results(Direction::Undo).await?;
-        self.store(Stage::Undone)?;
+        let advice = self.correct_results(Direction::Undo, &restored).await?;
+        self.finish(Stage::Undone).await?;
         Ok(Outcome { left: 0, unwritten: self.state.unwritten, advice })
     }
 
-    fn store(&mut self, stage: Stage) -> Result<()> {
+    pub(super) fn store(&mut self, stage: Stage) -> Result<()> {
         self.state.stage = stage;
         self.state.at = self.now();
         self.journal.store(&self.state)
@@ -208,8 +234,11 @@ impl Mend<'_> {
         self.state.pieces.iter().take(self.state.done).map(|piece| piece.values).sum()
     }
 
-    pub(super) fn saved_values(&self) -> u64 {
-        self.state.pieces.iter().map(|piece| piece.values).sum()
+    /// The number of saved old values. For a backfill, those are the results of its own query.
+    pub fn saved_values(&self) -> u64 {
+        let results = self.state.results.iter().filter(|piece| self.is_backfilled(piece.query));
+        let results = results.map(|piece| piece.old_values);
+        self.state.pieces.iter().map(|piece| piece.values).chain(results).sum()
     }
 
     /// Reports the beginning of a step to the progress callback.

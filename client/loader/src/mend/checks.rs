@@ -16,7 +16,12 @@ use quorate_protocol::{
     shell,
 };
 
-use super::{Mend, Preview, Result, points::Points, side::Side, stop};
+use super::{
+    Mend, Preview, Result,
+    points::{Points, Timed, Track},
+    side::Side,
+    stop,
+};
 
 /// The maximum number of health checks. They are repeated because a hint for a node that is up is
 /// delivered within moments.
@@ -210,15 +215,30 @@ impl Side<'_> {
         Ok(())
     }
 
+    /// Returns the values whose field has another type in this policy.
+    pub(super) fn with_other_types(self, points: &Points) -> Points {
+        let mut conflicting = Points::default();
+        for (track, values) in &points.tracks {
+            if self.other_type(track, &values[0]).is_some() {
+                conflicting.add(track.clone(), values.clone());
+            }
+        }
+        conflicting
+    }
+
     /// Finds a value whose field has another type in this policy. Returns the value as a line, and
     /// the name of the field's type.
     fn find_type_conflict(self, points: &Points) -> Option<(String, &'static str)> {
+        points.tracks.iter().find_map(|(track, values)| {
+            let kind = self.other_type(track, &values[0])?;
+            Some((track.show(&values[0]), kind))
+        })
+    }
+
+    fn other_type(self, track: &Track, timed: &Timed) -> Option<&'static str> {
         let map = self.client.map();
         let schema = map.schema_named(self.database, Some(self.policy))?;
-        points.tracks.iter().find_map(|(track, values)| {
-            let known = schema.field(&track.measurement(), &track.field)?;
-            let differs = known.kind != values[0].value.field_type();
-            differs.then(|| (track.show(&values[0]), known.kind.name()))
-        })
+        let known = schema.field(&track.measurement(), &track.field)?;
+        (known.kind != timed.value.field_type()).then(|| known.kind.name())
     }
 }

@@ -1,19 +1,14 @@
-//! Decides whether the source points of an *orphan* were deleted, so that it may be pruned. An
-//! orphan is a stored result of a continuous query whose window has no source points left. An empty
-//! window alone proves nothing: its points may have expired, may have been renamed, or may never
-//! have been in this source.
+//! Decides whether the source points of a stored result were deleted, so that
+//! `quorate cq backfill --prune` may delete it. An empty window alone proves nothing: its points
+//! may have expired, may have been renamed, or may never have been in this source.
 //!
-//! A *saved run* is an earlier `quorate rewrite` or `quorate delete --where`, and its *ledger* is
-//! the file that lists its effects on results. The run's application and its undo are one *phase*
-//! each.
-//!
-//! Invariant: the evidence is newer than the result. It is either the ledger of a run that has
-//! emptied the window, or a deletion record that has a time range and does not come from a saved
-//! run.
+//! Invariant: the evidence is a deletion record that is newer than the result, has a time range,
+//! and does not come from a saved `quorate rewrite` or `quorate delete --where`. Such a run has
+//! removed the results itself that matched their points.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-use quorate_client::Bytes;
+use quorate_client::{Bytes, Client};
 use quorate_influxql::continuous::{Place, Query, find};
 use quorate_protocol::{
     deletion::{Deletion, MEASUREMENT_KEY, Predicate},
@@ -22,14 +17,10 @@ use quorate_protocol::{
 };
 
 use super::{
-    Result,
-    auditor::Auditor,
-    followers::ClusterQuery,
-    ledger::Phase,
-    orphans::Orphan,
-    overlap,
+    Result, overlap,
     points::{Track, measurement_name},
-    windows::Windows,
+    runs::SavedRun,
+    state::Stage,
 };
 
 /// A deletion record of a query's source.
@@ -41,15 +32,16 @@ struct Record<'e> {
     kept_tags: Matcher,
     times: Range<i64>,
     version: Version,
-    /// The application or undo of a saved run that made this record, if any did.
-    phase: Option<&'e Phase>,
+    is_of_run: bool,
+    /// Whether a saved run that is still in effect may have made it as half of a rename.
+    may_be_rename: bool,
 }
 
 impl<'e> Record<'e> {
     /// Describes a deletion in `place` for one query. `stored` lists the measurements of that
     /// policy.
     fn of(
-        auditor: &'e Auditor<'_>,
+        runs: &[Arc<SavedRun>],
         query: &Query,
         place: &'e Place,
         stored: &[Bytes],
@@ -62,6 +54,15 @@ impl<'e> Record<'e> {
 
         // The records of a saved run always name their policy and their measurement.
         let is_narrow = predicate.policy.is_some() && predicate.measurement.is_some();
+        let mut makers = runs.iter().map(|run| &run.state).filter(|state| {
+            is_narrow
+                && state.job.backfill.is_none()
+                && state.may_have_deleted(deletion.at_ns.cast_signed())
+        });
+        let is_of_run = makers.clone().next().is_some();
+        let may_be_rename = makers.any(|state| {
+            state.job.change.is_some() && (state.stage != Stage::Undone || state.unwritten > 0)
+        });
 
         Some(Self {
             place,
@@ -70,7 +71,8 @@ impl<'e> Record<'e> {
             kept_tags: Matcher::new(&Condition::All(kept)).ok()?,
             times: predicate.from..predicate.to,
             version: deletion.version,
-            phase: auditor.phase_at(deletion.at_ns.cast_signed()).filter(|_| is_narrow),
+            is_of_run,
+            may_be_rename,
         })
     }
 
@@ -92,12 +94,9 @@ impl<'e> Record<'e> {
     }
 }
 
-/// The ledgers and deletion records that show which points the source of one query has lost.
+/// The deletion records that show which points the source of one query has lost.
 pub(super) struct Evidence<'e> {
-    defined: &'e ClusterQuery,
-    phases: &'e [Phase],
-    /// For each phase, the windows from which later phases have moved values out of the source.
-    moved_out_later: Vec<Windows>,
+    query: &'e Query,
     records: Vec<Record<'e>>,
     /// The positions of the records that concern each track.
     concerning: BTreeMap<Track, Vec<usize>>,
@@ -105,83 +104,50 @@ pub(super) struct Evidence<'e> {
 
 impl<'e> Evidence<'e> {
     pub(super) async fn collect(
-        auditor: &'e Auditor<'_>,
-        defined: &'e ClusterQuery,
+        client: &Client,
+        query: &'e Query,
         times: &Range<i64>,
+        runs: &[Arc<SavedRun>],
     ) -> Result<Self> {
-        let query = &defined.query;
-        let map = auditor.client.map();
+        let map = client.map();
         let sources: Vec<&Place> = query.sources().collect();
 
         let mut records = Vec::new();
         for place in sources {
             let Some((database, policy)) = find(&map, place) else { continue };
-            let deletions = auditor.client.admin().deletions(&database.name).await?;
+            let deletions = client.admin().deletions(&database.name).await?;
             let schema = map.schema(database, policy.id);
             let stored: Vec<Bytes> =
                 schema.measurements.iter().map(|own| own.name.clone()).collect();
             for deletion in &deletions {
                 let is_near = deletion.predicate().overlaps(policy.id, times.start, times.end);
                 if is_near && !deletion.is_accepted_loss() {
-                    records.extend(Record::of(auditor, query, place, &stored, deletion));
+                    records.extend(Record::of(runs, query, place, &stored, deletion));
                 }
             }
         }
-
-        let phases = &auditor.phases[..];
-        let mut moved_out_later = Vec::new();
-        for phase in phases {
-            let mut windows = Windows::default();
-            for later in phases.iter().filter(|other| other.began() > phase.began()) {
-                windows.extend(later.moved_out_windows(defined.id));
-            }
-            moved_out_later.push(windows);
-        }
-        Ok(Self { defined, phases, moved_out_later, records, concerning: BTreeMap::new() })
+        Ok(Self { query, records, concerning: BTreeMap::new() })
     }
 
-    /// Whether the last source points of an orphan were deleted, or now contribute to another
-    /// result.
-    pub(super) fn shows_emptied(&mut self, orphan: &Orphan<'_>) -> bool {
-        self.is_in_ledger(orphan) || self.is_in_record(orphan)
-    }
-
-    /// Whether the ledger of a saved run lists the orphan as emptied.
-    fn is_in_ledger(&self, orphan: &Orphan<'_>) -> bool {
-        let query = self.defined.id;
-        self.phases.iter().zip(&self.moved_out_later).any(|(phase, moved_out)| {
-            // The phase may have moved the values to another group. If they have left the source
-            // since, they may never have reached that group's result.
-            let is_stranded = moved_out.overlaps(&orphan.window)
-                && phase.has_regrouped(query, &orphan.track.series);
-            phase.has_emptied(query, orphan) && !is_stranded
-        })
-    }
-
-    /// Whether a deletion record with a time range, which is not from a saved run, has removed
-    /// source points of the orphan since it was written.
-    fn is_in_record(&mut self, orphan: &Orphan<'_>) -> bool {
-        let Self { defined, records, concerning, .. } = self;
-        let Orphan { track, window, version, .. } = orphan;
-        let positions = concerning.entry((*track).clone()).or_insert_with(|| {
-            (0..records.len()).filter(|at| records[*at].concerns(&defined.query, track)).collect()
+    /// Whether a deletion has removed source points of a result since it was written.
+    pub(super) fn shows_deletion(&mut self, track: &Track, time: i64, version: Version) -> bool {
+        let Self { query, records, concerning } = self;
+        let window = query.schedule.window(time);
+        let positions = concerning.entry(track.clone()).or_insert_with(|| {
+            (0..records.len()).filter(|at| records[*at].concerns(query, track)).collect()
         });
 
         let mut is_deleted = false;
         for record in positions.iter().map(|at| &records[*at]) {
-            if record.version < *version || overlap(&record.times, window).is_empty() {
+            if record.version < version || overlap(&record.times, &window).is_empty() {
                 continue;
             }
-
-            // The record of a saved run may be half of a rename, which rules out pruning. A record
-            // for all times does not show that this window had any points.
-            match record.phase {
-                Some(phase) if phase.may_have_moved(defined.id, &track.series, window) => {
-                    return false;
-                }
-                Some(_) => {}
-                None => is_deleted |= record.times != (i64::MIN..i64::MAX),
+            if record.may_be_rename {
+                return false;
             }
+
+            // A record for all times does not show that this window had any points.
+            is_deleted |= !record.is_of_run && record.times != (i64::MIN..i64::MAX);
         }
         is_deleted
     }

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use quorate_influxql::continuous::{Place, Query};
+use quorate_influxql::continuous::Place;
 
 use super::{
     followers::{ClusterQuery, in_feeding_order},
@@ -19,7 +19,7 @@ use super::{
 /// A continuous query that may have computed results from the values of a scaled database.
 pub(super) struct Feeder {
     pub(super) defined: Arc<ClusterQuery>,
-    /// Whether the query still writes those results, so that a backfill can compute them again.
+    /// Whether the query still writes those results.
     pub(super) is_present: bool,
     /// The name of the scaled database in the query's text, and its name now.
     written_name: String,
@@ -49,9 +49,7 @@ impl Feeder {
         // Add the queries that the run has recorded, unless they are listed already.
         for text in &run.state.queries {
             let is_listed = scaled == database && present.iter().any(|own| own.text == *text);
-            if !is_listed && let Ok(query) = Query::parse(text) {
-                let defined =
-                    ClusterQuery { id: 0, name: String::new(), text: text.clone(), query };
+            if !is_listed && let Some(defined) = ClusterQuery::parse(text) {
                 all.push(feeder(Arc::new(defined), false, scaled));
             }
         }

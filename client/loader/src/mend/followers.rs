@@ -9,18 +9,16 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use quorate_client::{Bytes, admin::Definitions};
-use quorate_influxql::continuous::{Place, Query};
+use quorate_influxql::continuous::{Place, Query, Relations};
 use quorate_protocol::{
     boxed,
     point::key::{SeriesName, series_key},
     ranges::Ranges,
 };
-use serde::{Deserialize, Serialize};
 
 use super::{
     Mend, Result,
     journal::SavedFile,
-    pairs,
     points::{Points, Timed, span},
 };
 
@@ -49,9 +47,28 @@ pub(super) struct ClusterQuery {
     pub(super) name: String,
     pub(super) text: String,
     pub(super) query: Query,
+    /// When the query was created or restored.
+    pub(super) created_at: i64,
+    /// Whether it always writes one row for each series and window.
+    pub(super) is_repeatable: bool,
+    /// Whether it reads its own results, directly or through other queries.
+    pub(super) reads_itself: bool,
 }
 
 impl ClusterQuery {
+    /// Parses a query that the cluster may no longer have.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        Some(Self {
+            id: 0,
+            name: String::new(),
+            text: text.to_owned(),
+            query: Query::parse(text).ok()?,
+            created_at: 0,
+            is_repeatable: true,
+            reads_itself: false,
+        })
+    }
+
     /// Returns the key of a stored result, reduced to the tags that the query keeps from its
     /// source.
     pub(super) fn project(&self, series: &[u8]) -> Bytes {
@@ -62,18 +79,24 @@ impl ClusterQuery {
 }
 
 /// Parses the continuous queries of a cluster, and returns each after the queries that feed it.
-pub(super) fn parse_queries(known: &Definitions) -> Vec<Arc<ClusterQuery>> {
+fn parse_queries(known: &Definitions) -> Vec<Arc<ClusterQuery>> {
     let parsed = known.queries().filter_map(|definition| {
-        let query = Query::parse(&definition.text).ok()?;
-        let name = definition.name.clone();
-        Some(Arc::new(ClusterQuery {
+        Some(ClusterQuery {
             id: definition.id,
-            name,
-            text: definition.text.clone(),
-            query,
-        }))
+            name: definition.name.clone(),
+            created_at: definition.at_ns.cast_signed(),
+            ..ClusterQuery::parse(&definition.text)?
+        })
     });
-    in_feeding_order(parsed.collect(), |defined| &defined.query)
+    let parsed: Vec<ClusterQuery> = parsed.collect();
+
+    let queries: Vec<&Query> = parsed.iter().map(|defined| &defined.query).collect();
+    let relations = Relations::of(&queries);
+    let related = parsed.into_iter().zip(relations).map(|(defined, relations)| {
+        let is_repeatable = relations.unrepeatable.is_none();
+        Arc::new(ClusterQuery { is_repeatable, reads_itself: relations.reads_itself, ..defined })
+    });
+    in_feeding_order(related.collect(), |defined| &defined.query)
 }
 
 /// Sorts queries topologically: each comes after the queries that feed it, unless they form a
@@ -96,9 +119,8 @@ pub(super) fn spans(values: &[Timed]) -> impl Iterator<Item = Range<i64>> {
 }
 
 /// A set of series of one policy, each with the time ranges in which it is affected.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default)]
 pub(super) struct Footprint {
-    #[serde(with = "pairs")]
     pub(super) series: BTreeMap<Bytes, Ranges>,
 }
 
@@ -107,12 +129,6 @@ impl Footprint {
         let ranges = self.series.entry(series).or_default();
         ranges.extend(times);
         ranges.coarsen(MAX_RANGES);
-    }
-
-    pub(super) fn absorb(&mut self, other: &Self) {
-        for (series, times) in &other.series {
-            self.add(series.clone(), times.as_slice().iter().cloned());
-        }
     }
 
     pub(super) fn add_points(&mut self, points: &Points) {
@@ -135,20 +151,6 @@ impl Footprint {
                 self.add(result.into(), times.map(|times| query.schedule.affected(times.clone())));
             }
         }
-    }
-
-    /// The results of `follower` that can depend on these results of `feeder`.
-    pub(super) fn followed(&self, feeder: &ClusterQuery, follower: &ClusterQuery) -> Self {
-        let mut results = Self::default();
-        if feeder.query.feeds(&follower.query) {
-            results.add_results(&follower.query, self, feeder.query.target(), None);
-        }
-        results
-    }
-
-    /// Whether the footprint includes a series at any of these times.
-    pub(super) fn has(&self, series: &Bytes, times: &Range<i64>) -> bool {
-        self.series.get(series).is_some_and(|own| own.overlaps(times))
     }
 }
 
@@ -201,11 +203,6 @@ impl Mend<'_> {
 
     pub(super) async fn queries(&self) -> Result<Vec<Arc<ClusterQuery>>> {
         Ok(parse_queries(&self.client.admin().definitions().await?))
-    }
-
-    /// Whether a query may read the saved values, under their old or their new names.
-    pub(super) fn is_read_by(&self, query: &Query) -> bool {
-        self.touched().iter().any(|side| side.is_read_by(query))
     }
 
     /// Returns the old and the new location of each measurement with saved values.

@@ -17,7 +17,7 @@ use quorate_protocol::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Error, Result, Scale,
+    Backfill, Error, Result, Scale,
     points::{Collector, Points, Track},
     stop,
 };
@@ -44,6 +44,9 @@ pub struct Job {
     /// of 0.1.7, which is resumed and undone without them.
     #[serde(default)]
     pub knows_metrics: bool,
+    /// If set, the job selects no values. It overwrites results of a continuous query in its times.
+    #[serde(default)]
+    pub backfill: Option<Backfill>,
 }
 
 /// What a rewrite changes.
@@ -108,6 +111,7 @@ impl Job {
             typed_times: i64::MIN..i64::MAX,
             change: None,
             knows_metrics: true,
+            backfill: None,
         }
     }
 

@@ -3,8 +3,8 @@
 //!
 //! Each run has a directory with its state, `state.json`, and three files of compressed line
 //! protocol, which `quorate write` can load too. The values are saved in *pieces*, each of which
-//! covers some series and times. If continuous queries read the values, further files have their
-//! baselines before the run and before its undo, and the ledgers of both.
+//! covers some series and times. If continuous queries read the values, two further files
+//! have their old and new results, and the run and its undo each have a file of plans.
 //!
 //! Invariants: the state refers only to bytes that are synced, and those bytes never change. A
 //! directory without a state belongs to a run that has changed nothing. Only one process at a time
@@ -19,32 +19,33 @@ use std::{
 };
 
 use quorate_client::Batch;
+use quorate_influxql::continuous::Place;
 use quorate_segment::disk::{self, Disk, SystemDisk};
 
 use super::{
     Error, Result,
-    baseline::Baseline,
-    impact::Direction,
-    ledger::Ledger,
+    matching::{Direction, QueryPlan},
     points::{Points, parse},
-    state::{Frame, Piece, State},
+    state::{Frame, Piece, ResultPiece, State},
 };
 use crate::state::lock::Lock;
 
 const STATE: &str = "state.json";
+const RESULT_FILES: [&str; 2] = ["results-before.lp.zst", "results-after.lp.zst"];
 
-const fn baselines_file(direction: Direction) -> &'static str {
+const fn plans_file(direction: Direction) -> &'static str {
     match direction {
-        Direction::Apply => "baselines.json",
-        Direction::Undo => "undo-baselines.json",
+        Direction::Apply => "plans.json",
+        Direction::Undo => "undo-plans.json",
     }
 }
 
-const fn ledger_file(direction: Direction) -> &'static str {
-    match direction {
-        Direction::Apply => "ledger.json",
-        Direction::Undo => "undo-ledger.json",
-    }
+/// Some results of a continuous query before and after a command. Unlike the values of a piece,
+/// they may belong to several measurements.
+#[derive(Default)]
+pub(super) struct ResultValues {
+    pub(super) old: Points,
+    pub(super) new: Points,
 }
 
 /// One of the three files in which a rewrite saves values. The fields of `SavedFiles` say what each
@@ -101,26 +102,34 @@ impl Files {
         read().map_err(failed("read", &path))
     }
 
-    /// Reads the saved baselines. An unreadable file is not an error, because missing baselines
-    /// only make the advice more conservative.
-    pub(super) fn baselines(&self, direction: Direction) -> Vec<Baseline> {
-        let bytes = fs::read(self.directory.join(baselines_file(direction))).unwrap_or_default();
-        serde_json::from_slice(&bytes).unwrap_or_default()
-    }
-
-    /// Reads the saved ledger. As with the baselines, an unreadable file is not an error.
-    pub(super) fn ledger(&self, direction: Direction) -> Option<Ledger> {
-        serde_json::from_slice(&fs::read(self.directory.join(ledger_file(direction))).ok()?).ok()
+    /// Reads the plans for the results of continuous queries, if the run has any.
+    pub(super) fn plans(&self, direction: Direction) -> Result<Option<Vec<QueryPlan>>> {
+        let path = self.directory.join(plans_file(direction));
+        let read = || match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            bytes => Ok(Some(serde_json::from_slice(&bytes?)?)),
+        };
+        read().map_err(failed("read", &path))
     }
 
     pub(super) fn load(&self, piece: &Piece) -> Result<SavedFiles<Saved>> {
-        self.for_each_file("read", |which, path| decode(&read_frame(path, piece, which)?))
+        self.for_each_file("read", |which, path| {
+            decode(&read_frame(path, &piece.frames[which as usize])?)
+        })
     }
 
     pub(super) fn load_file(&self, piece: &Piece, which: SavedFile) -> Result<Saved> {
-        let path = self.directory.join(which.file_name());
-        let frame = read_frame(&path, piece, which);
-        frame.and_then(|frame| decode(&frame)).map_err(failed("read", &path))
+        self.load_frame(which.file_name(), &piece.frames[which as usize])
+    }
+
+    pub(super) fn load_results(&self, piece: &ResultPiece) -> Result<ResultValues> {
+        let load = |at: usize| self.load_frame(RESULT_FILES[at], &piece.frames[at]);
+        Ok(ResultValues { old: load(0)?.points, new: load(1)?.points })
+    }
+
+    fn load_frame(&self, name: &str, frame: &Frame) -> Result<Saved> {
+        let path = self.directory.join(name);
+        read_frame(&path, frame).and_then(|frame| decode(&frame)).map_err(failed("read", &path))
     }
 
     /// Calls `work` for each of the three files, on two threads. Printing and parsing line protocol
@@ -162,7 +171,8 @@ impl Journal {
 
     pub(super) fn open(directory: &Path) -> Result<Self> {
         let directory = directory.canonicalize().map_err(failed("read", directory))?;
-        let lock = lock(disk::directory_of(&directory))?;
+        let root = disk::directory_of(&directory);
+        let lock = try_lock(root)?.ok_or_else(|| in_use(root))?;
         let files = Files { directory };
         // Check for the state file before `Self` exists. Dropping `Self` clears a directory without
         // a state file, and that must not happen to an unrelated directory.
@@ -190,32 +200,49 @@ impl Journal {
                 SavedFile::Replaced => (state.job.target_policy(policy), values.replaced),
             };
 
-            let mut frame = zstd::Encoder::new(Vec::new(), 1)?;
-            writeln!(frame, "# CONTEXT-DATABASE:{database}\n# CONTEXT-RETENTION-POLICY:{policy}")?;
-            frame.write_all(&points.to_lines())?;
-            let frame = frame.finish()?;
-
-            // A process that was killed while it saved values may have left bytes after the last
-            // recorded piece. They are cut off.
             let ends = state.pieces.iter().map(|piece| piece.frames[which as usize].bytes.end);
-            let start = ends.max().unwrap_or(0);
-            let mut file = File::options().append(true).create(true).open(path)?;
-            file.set_len(start)?;
-            file.write_all(&frame)?;
-            Ok(Frame {
-                bytes: start..start + frame.len() as u64,
-                checksum: crc32fast::hash(&frame),
-            })
+            append_frame(path, ends.max().unwrap_or(0), database, policy, points)
         });
 
         let SavedFiles { before, after, replaced } = frames.map_err(suggest_save_in)?;
         Ok(vec![before, after, replaced])
     }
 
+    /// Creates the three files for a run that has no values in them.
+    pub(super) fn create_files(&self, state: &State) -> Result<()> {
+        let none = Points::default();
+        self.append(state, "", &SavedFiles { before: &none, after: &none, replaced: &none })
+            .map(drop)
+    }
+
+    /// Appends results after the `last` piece of them, and makes them durable.
+    pub(super) fn append_results(
+        &self,
+        last: Option<&ResultPiece>,
+        place: &Place,
+        values: &ResultValues,
+    ) -> Result<[Frame; 2]> {
+        let (database, policy) = place;
+        let append = |at: usize, points| {
+            let path = self.files.directory.join(RESULT_FILES[at]);
+            let start = last.map_or(0, |piece| piece.frames[at].bytes.end);
+            let write = || {
+                let frame = append_frame(&path, start, database, policy, points)?;
+                File::open(&path)?.sync_all()?;
+                SystemDisk.sync_directory(&self.files.directory)?;
+                Ok(frame)
+            };
+            write().map_err(failed("write", &path))
+        };
+        Ok([append(0, &values.old)?, append(1, &values.new)?])
+    }
+
     /// Makes the files durable, and checks that all pieces can be read from them.
     pub(super) fn seal(&self, pieces: &[Piece]) -> Result<()> {
         self.files.for_each_file("read", |which, path| {
-            pieces.iter().try_for_each(|piece| read_frame(path, piece, which).map(drop))
+            pieces
+                .iter()
+                .try_for_each(|piece| read_frame(path, &piece.frames[which as usize]).map(drop))
         })?;
         self.files.for_each_file("write", |_, path| File::open(path)?.sync_all())?;
         let root = disk::directory_of(&self.files.directory);
@@ -238,22 +265,9 @@ impl Journal {
         store().map_err(failed("write", &path))
     }
 
-    pub(super) fn store_baselines(
-        &self,
-        direction: Direction,
-        baselines: &[Baseline],
-    ) -> Result<()> {
-        let path = self.files.directory.join(baselines_file(direction));
-        if baselines.is_empty() && !path.exists() {
-            return Ok(());
-        }
-        let store = || disk::replace(&SystemDisk, &path, &serde_json::to_vec(baselines)?);
-        store().map_err(failed("write", &path))
-    }
-
-    pub(super) fn store_ledger(&self, direction: Direction, ledger: &Ledger) -> Result<()> {
-        let path = self.files.directory.join(ledger_file(direction));
-        let store = || disk::replace(&SystemDisk, &path, &serde_json::to_vec(ledger)?);
+    pub(super) fn store_plans(&self, direction: Direction, plans: &[QueryPlan]) -> Result<()> {
+        let path = self.files.directory.join(plans_file(direction));
+        let store = || disk::replace(&SystemDisk, &path, &serde_json::to_vec(plans)?);
         store().map_err(failed("write", &path))
     }
 
@@ -265,7 +279,7 @@ impl Journal {
             for which in SavedFile::ALL {
                 let _ = fs::remove_file(self.files.directory.join(which.file_name()));
             }
-            let _ = fs::remove_file(self.files.directory.join(baselines_file(Direction::Apply)));
+            let _ = fs::remove_file(self.files.directory.join(plans_file(Direction::Apply)));
             let _ = fs::remove_dir(&self.files.directory);
         }
     }
@@ -277,11 +291,32 @@ impl Drop for Journal {
     }
 }
 
-pub(super) fn lock(root: &Path) -> Result<Lock> {
-    let lock = Lock::take(&root.join("mend")).map_err(failed("write", root))?;
-    lock.ok_or_else(|| {
-        Error(format!("another command is using {}; wait for it to end", root.display()))
-    })
+pub(super) fn try_lock(root: &Path) -> Result<Option<Lock>> {
+    Lock::take(&root.join("mend")).map_err(failed("write", root))
+}
+
+pub(super) fn in_use(root: &Path) -> Error {
+    Error(format!("another command is using {}; wait for it to end", root.display()))
+}
+
+/// Writes values to a file from the byte `start` on. A process that was killed while it saved
+/// values may have left bytes after that position, which are cut off.
+fn append_frame(
+    path: &Path,
+    start: u64,
+    database: &str,
+    policy: &str,
+    points: &Points,
+) -> io::Result<Frame> {
+    let mut frame = zstd::Encoder::new(Vec::new(), 1)?;
+    writeln!(frame, "# CONTEXT-DATABASE:{database}\n# CONTEXT-RETENTION-POLICY:{policy}")?;
+    frame.write_all(&points.to_lines())?;
+    let frame = frame.finish()?;
+
+    let mut file = File::options().append(true).create(true).open(path)?;
+    file.set_len(start)?;
+    file.write_all(&frame)?;
+    Ok(Frame { bytes: start..start + frame.len() as u64, checksum: crc32fast::hash(&frame) })
 }
 
 fn decode(frame: &[u8]) -> io::Result<Saved> {
@@ -289,8 +324,8 @@ fn decode(frame: &[u8]) -> io::Result<Saved> {
     Ok(Saved { points: Points::of_batches(&batches), batches })
 }
 
-fn read_frame(path: &Path, piece: &Piece, which: SavedFile) -> io::Result<Vec<u8>> {
-    let Frame { bytes, checksum } = &piece.frames[which as usize];
+fn read_frame(path: &Path, frame: &Frame) -> io::Result<Vec<u8>> {
+    let Frame { bytes, checksum } = frame;
     let mut frame = vec![0; bytes.end.saturating_sub(bytes.start) as usize];
     File::open(path)?.read_exact_at(&mut frame, bytes.start)?;
     if crc32fast::hash(&frame) != *checksum {

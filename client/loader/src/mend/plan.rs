@@ -90,10 +90,16 @@ impl Planner<'_> {
     /// Returns the new value for an old value, or `None` if it must be skipped.
     fn convert(&mut self, track: &Track, timed: &Timed) -> Option<Value> {
         let job = self.job;
+        let mut scale = job.scale();
         if let Some(trouble) = self.suspects.of(track, timed.time) {
             self.preview.note(trouble, track, timed);
-            if trouble != Trouble::Unclear && job.skips_scaled(self.choices) {
-                return None;
+            match (trouble, job.procedure()) {
+                // A change of type drops the field, so it must convert this value all the same.
+                (Trouble::Corrected, Procedure::Retype(_)) => scale = None,
+                (Trouble::Corrected, _) => return None,
+                (Trouble::Unclear, _) => {}
+                _ if job.skips_scaled(self.choices) => return None,
+                _ => {}
             }
         }
 
@@ -114,7 +120,7 @@ impl Planner<'_> {
 
         // The first attempt forbids rounding, so that the preview counts the inexact values even
         // with `--round`.
-        match convert(&timed.value, job.scale(), kind, false) {
+        match convert(&timed.value, scale, kind, false) {
             Ok(value) => Some(value),
             Err(ConversionError::Invalid) => {
                 self.preview.note(Trouble::Invalid, track, timed);
@@ -122,7 +128,7 @@ impl Planner<'_> {
             }
             Err(ConversionError::Inexact) => {
                 self.preview.note(Trouble::Inexact, track, timed);
-                convert(&timed.value, job.scale(), kind, self.choices.round).ok()
+                convert(&timed.value, scale, kind, self.choices.round).ok()
             }
         }
     }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Advice, Mend, OnConflict, Result,
+    Mend, OnConflict, QueryReport, Result,
     job::Procedure,
     points::{Timed, Track},
     repeat, stop,
@@ -26,8 +26,8 @@ pub struct Preview {
     pub notes: Vec<String>,
     /// The reasons why the mend must not begin. Each names the flag that resolves it.
     pub obstacles: Vec<String>,
-    /// The commands to run instead, if a continuous query has recomputed some of the values.
-    pub advice: Advice,
+    /// What happens to the results of continuous queries.
+    pub results: Vec<QueryReport>,
     /// The total size of the expected deletion records, in bytes.
     pub(super) weight: usize,
     pub(super) is_resumed: bool,
@@ -51,8 +51,10 @@ pub(super) enum Trouble {
     Scaled,
     /// An earlier run may have scaled it.
     Unclear,
-    /// A continuous query has computed it from scaled values.
+    /// It is a result that may have been computed from scaled values.
     Recomputed,
+    /// It is a result that its query, or a command for it, has computed from scaled values.
+    Corrected,
     /// The retention of the target would drop it.
     Expired,
     /// Its own policy has kept it beyond the retention, and accepts no write at its time.
@@ -102,6 +104,9 @@ impl Trouble {
             }
             Self::Recomputed => {
                 "came from a continuous query after an earlier command had scaled its source"
+            }
+            Self::Corrected => {
+                "will not be scaled, because their continuous query has computed them again from scaled points"
             }
             Self::Expired => "would be dropped by the retention of the target",
             Self::Outlived => "outlived the retention, and will expire under the old name",
@@ -185,11 +190,6 @@ impl Mend<'_> {
         }
     }
 
-    /// Whether the user has given a flag that resolves this problem.
-    pub(super) fn is_decided(&self, trouble: Trouble) -> bool {
-        self.remedies(trouble).iter().any(|remedy| remedy.is_given)
-    }
-
     /// Adds an obstacle if the saved values depend on flags that this command lacks or contradicts.
     pub(super) fn check_same_decisions(&self, preview: &mut Preview) -> Result<()> {
         let decisions = match &self.state.decisions {
@@ -271,7 +271,7 @@ impl Mend<'_> {
             }
             Trouble::Scaled | Trouble::Recomputed | Trouble::Unclear => vec![again],
             Trouble::Expired => vec![remedy("--skip-expired", skips, choices.skip_expired)],
-            Trouble::Outlived => Vec::new(),
+            Trouble::Outlived | Trouble::Corrected => Vec::new(),
             Trouble::Invalid => vec![skip_invalid],
             Trouble::Inexact => vec![remedy("--round", "rounds them", choices.round), skip_invalid],
             Trouble::Merged | Trouble::Taken => vec![

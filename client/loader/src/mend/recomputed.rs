@@ -1,5 +1,5 @@
 //! Finds the selected results that a continuous query has computed after an earlier run scaled its
-//! source, and suggests how to avoid them.
+//! source.
 //!
 //! Such a result is in the new unit already, so `quorate rewrite --scale` would scale it twice. A
 //! *scaling* is that earlier run, and a *move* is a later run that has renamed values. A *suspect*
@@ -19,14 +19,13 @@ use std::{
 
 use quorate_client::{Bytes, Query};
 use quorate_influxql::continuous::Place;
-use quorate_protocol::{message::TagMatch, point::key::SeriesName};
+use quorate_protocol::{id::Version, message::TagMatch, point::key::SeriesName};
 
 use super::{
-    Job, MINUTE, Mend, Preview, Rerun, Result, SECOND,
+    Job, MINUTE, Mend, Result, SECOND,
     feeders::Feeder,
     followers::{ClusterQuery, Footprint},
-    impact::Direction,
-    points::{Points, span},
+    points::Points,
     preview::Trouble,
     scaled::{Scaling, Suspects},
     side::{KEY_BYTES, Side},
@@ -68,12 +67,18 @@ pub(super) struct Derived {
     pending: i64,
     /// The problem that the preview reports for these results.
     trouble: Trouble,
-    /// Whether a backfill can compute the results again.
-    has_backfill: bool,
+    /// The lowest version of a result that is skipped without a flag if it has the query's mark.
+    corrected_from: Option<u64>,
 }
 
 impl Derived {
-    fn new(state: &State, feeder: &Feeder, column: &Column, results: &Footprint) -> Self {
+    fn new(
+        state: &State,
+        feeder: &Feeder,
+        column: &Column,
+        results: &Footprint,
+        again: u32,
+    ) -> Self {
         let defined = Arc::clone(&feeder.defined);
         let mut projected = Footprint::default();
         for (series, times) in &results.series {
@@ -82,9 +87,15 @@ impl Derived {
         // A run of 0.1.7 does not record when it began, so every result in its windows counts.
         let since = state.began.map_or(0, |began| (began - SECOND).max(0).cast_unsigned());
         let (until, pending) = match state.stage {
-            Stage::Undone => (state.at.max(0).cast_unsigned(), i64::MAX),
+            Stage::Undone => {
+                (state.undo_began.unwrap_or(state.at).max(0).cast_unsigned(), i64::MAX)
+            }
             _ => (u64::MAX, defined.query.schedule.pending_after(state.moment() - MINUTE)),
         };
+
+        // `--again=N` scales results once more, unless their points have had that scaling too.
+        let is_in_effect =
+            feeder.is_present && state.stage != Stage::Undone && state.again >= again;
         Self {
             defined,
             policy: column.policy().to_owned(),
@@ -92,29 +103,15 @@ impl Derived {
             versions: since..until,
             pending,
             trouble: Trouble::Recomputed,
-            has_backfill: feeder.is_present,
+            corrected_from: state.began.filter(|_| is_in_effect).map(i64::cast_unsigned),
         }
     }
-}
-
-/// The times of the values that the survey has seen in one policy.
-#[derive(Default)]
-struct SeenTimes {
-    /// The times of the first selected value, and of the first value that may be scaled already.
-    first: Option<i64>,
-    first_suspect: Option<i64>,
-    /// The time of the last selected value that is unrelated to any scaling.
-    last_unrelated: Option<i64>,
-    /// The selected values that a query computes from scaled values. The key is an index into
-    /// [`Results::derived`].
-    derived: BTreeMap<usize, Footprint>,
 }
 
 /// The results in the job's field that may come from scaled values.
 #[derive(Default)]
 pub(super) struct Results {
     pub(super) derived: Vec<Derived>,
-    seen: BTreeMap<String, SeenTimes>,
 }
 
 impl Mend<'_> {
@@ -145,10 +142,10 @@ impl Mend<'_> {
                     }
                 }
                 if column.is_selected_by(job) {
-                    derived.push(Derived::new(state, feeder, &column, &results));
+                    derived.push(Derived::new(state, feeder, &column, &results, self.state.again));
                 }
 
-                // After an undo, the backfills for a move have replaced these results or will.
+                // After an undo, the results of a move have been computed again.
                 if state.stage == Stage::Undone {
                     continue;
                 }
@@ -156,8 +153,8 @@ impl Mend<'_> {
                     if column.is_selected_by(job) {
                         derived.push(Derived {
                             trouble: Trouble::Unclear,
-                            has_backfill: false,
-                            ..Derived::new(state, feeder, &column, &moved)
+                            corrected_from: None,
+                            ..Derived::new(state, feeder, &column, &moved, self.state.again)
                         });
                     }
                 }
@@ -204,72 +201,6 @@ impl Mend<'_> {
         }
         results
     }
-
-    /// Suggests commands that replace a scaling which has selected recomputed results. They are the
-    /// same scaling for the times before those results, and backfills for the later results that
-    /// depend on scaled values.
-    pub(super) async fn suggest_alternatives(
-        &self,
-        results: &Results,
-        preview: &mut Preview,
-    ) -> Result<()> {
-        let times = &self.job().times;
-        let advice = &mut preview.advice;
-        let mut later_results = BTreeMap::<(&str, &str), (&ClusterQuery, Footprint)>::new();
-        for (policy, seen) in &results.seen {
-            // The values before the first suspect are safe to scale.
-            let end = seen.first_suspect.unwrap_or(times.end);
-            if seen.first.is_some_and(|first| first < end) {
-                let rerun = Rerun {
-                    policy: policy.clone(),
-                    times: times.start..end,
-                    tags: Vec::new(),
-                    skips_scaled: false,
-                };
-                // Policies with results are scaled first, because scaling their source makes the
-                // query recompute more of them.
-                let position = if seen.derived.is_empty() { advice.reruns.len() } else { 0 };
-                advice.reruns.insert(position, rerun);
-            }
-
-            if seen.last_unrelated.is_some_and(|last| last >= end) {
-                preview.obstacles.push(format!(
-                    "policy {policy:?} has later values that did not come from scaled points, and that the printed commands \
-                     leave as they are; if they need scaling too, select them with --tag, --from and --to, or add --skip-scaled"
-                ));
-            }
-
-            // From `end` on, backfills recompute the results instead.
-            for (index, selected) in &seen.derived {
-                let derived = &results.derived[*index];
-                if !derived.has_backfill {
-                    continue;
-                }
-
-                let defined = &*derived.defined;
-                let schedule = &defined.query.schedule;
-                let name = (defined.query.database(), defined.name.as_str());
-                let (_, rest) =
-                    later_results.entry(name).or_insert_with(|| (defined, Footprint::default()));
-
-                for (series, times) in &selected.series {
-                    let Some(last) = times.as_slice().last().filter(|last| last.end > end) else {
-                        continue;
-                    };
-                    let later = schedule.window(end).start..schedule.window(last.end - 1).end;
-                    if let Some(windows) = derived.results.series.get(series) {
-                        rest.add(series.clone(), windows.within(later));
-                    }
-                }
-            }
-        }
-
-        let auditor = self.auditor(Direction::Apply).await?;
-        for (defined, rest) in later_results.into_values() {
-            auditor.review_in_advance(defined, rest, advice).await?;
-        }
-        Ok(())
-    }
 }
 
 /// Returns every column, with its series and times, to which later runs have moved some of these
@@ -301,65 +232,24 @@ fn moved_results(
 }
 
 impl Results {
-    /// Adds the recomputed results of a piece to its suspects, and records the times that the
-    /// suggested commands need.
-    pub(super) async fn mark(
-        &mut self,
-        source: Side<'_>,
-        points: &Points,
-        suspects: &mut Suspects,
-    ) -> Result<()> {
-        if self.derived.iter().any(|derived| derived.policy == source.policy) {
-            self.find(source, points, suspects).await?;
-        }
-
-        let unrelated = self.last_unrelated(source.policy, points, suspects);
-        let seen = self.seen.entry(source.policy.to_owned()).or_default();
-        seen.last_unrelated = seen.last_unrelated.max(unrelated);
-
-        let all = suspects.verdicts.values().flatten();
-        let suspect_times = all.filter(|(_, verdict)| verdict.is_some()).map(|(time, _)| *time);
-        seen.first_suspect = suspect_times.chain(seen.first_suspect).min();
-        seen.first = seen.first.into_iter().chain([points.times().start]).min();
-        Ok(())
-    }
-
-    /// Returns the time of the last value that is not a suspect, and that no backfill for a scaling
-    /// would replace.
-    fn last_unrelated(&self, policy: &str, points: &Points, suspects: &Suspects) -> Option<i64> {
-        let mut last = None;
-        for (track, values) in &points.tracks {
-            let own = self.derived.iter().filter(|own| own.policy == policy && own.has_backfill);
-            let windows: Vec<_> = own
-                .filter_map(|own| own.results.series.get(&own.defined.project(&track.series)))
-                .collect();
-            let is_unrelated = |time: &i64| {
-                suspects.of(track, *time).is_none()
-                    && !windows.iter().any(|windows| windows.overlaps(&(*time..time + 1)))
-            };
-            last = last.max(values.iter().map(|timed| timed.time).rfind(is_unrelated));
-        }
-        last
-    }
-
     /// Marks the results that were written since a scaling of their source. Their versions are read
     /// after their values, so a result that the query replaces in between counts too.
-    async fn find(
-        &mut self,
+    pub(super) async fn mark(
+        &self,
         source: Side<'_>,
         points: &Points,
         suspects: &mut Suspects,
     ) -> Result<()> {
-        let versions = read_versions(source, points).await?;
-        let seen = self.seen.entry(source.policy.to_owned()).or_default();
+        let in_policy = || self.derived.iter().filter(|derived| derived.policy == source.policy);
+        if in_policy().next().is_none() {
+            return Ok(());
+        }
 
-        for (index, derived) in
-            self.derived.iter().enumerate().filter(|(_, derived)| derived.policy == source.policy)
-        {
+        let versions = read_versions(source, points).await?;
+        for derived in in_policy() {
             for (track, values) in &points.tracks {
                 let result = derived.defined.project(&track.series);
                 let Some(windows) = derived.results.series.get(&result) else { continue };
-                seen.derived.entry(index).or_default().add(result, std::iter::once(span(values)));
                 let verdicts = suspects.verdicts.entry(track.clone()).or_default();
 
                 for time in values.iter().map(|timed| timed.time) {
@@ -367,14 +257,24 @@ impl Results {
                     let is_later = time >= derived.pending
                         || version.is_none_or(|own| derived.versions.contains(own));
 
+                    let is_corrected =
+                        version.zip(derived.corrected_from).is_some_and(|(own, first)| {
+                            *own >= first && derived.defined.query.has_marked(Version(*own))
+                        });
+
                     // Whether an earlier verdict on this value stands.
                     let is_judged = match verdicts.get(&time) {
-                        // The value equals the saved old value of a run again.
-                        Some(None) => true,
+                        // `None` says that the value equals the saved old value of a run again.
+                        Some(None | Some(Trouble::Corrected)) => true,
                         Some(Some(_)) => derived.trouble == Trouble::Unclear,
                         None => false,
                     };
-                    if is_later && !is_judged && windows.overlaps(&(time..time + 1)) {
+                    if !windows.overlaps(&(time..time + 1)) {
+                        continue;
+                    }
+                    if is_corrected {
+                        verdicts.insert(time, Some(Trouble::Corrected));
+                    } else if is_later && !is_judged {
                         verdicts.insert(time, Some(derived.trouble));
                     }
                 }

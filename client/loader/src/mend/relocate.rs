@@ -43,7 +43,9 @@ impl Mend<'_> {
         let stored = source.read_stored(&to_delete).await?;
 
         // More values in the gaps than the survey saw mean that a sender writes past timestamps.
-        if !piece.is_recent && to_delete.between(&stored) > piece.between {
+        if !piece.is_recent
+            && to_delete.between(&self.without_planned(source, &stored)) > piece.between
+        {
             let first = to_delete.example().unwrap_or_default();
             self.check_change_is_kept(&format!(
                 "new values have arrived among those from {first} on"
@@ -59,7 +61,7 @@ impl Mend<'_> {
 
         // A killed process may have deleted some values, and others may have expired.
         let may_lack_before = if attempt == Attempt::First { source.horizon() } else { i64::MAX };
-        self.keep_only_stored(&mut to_delete, &stored, may_lack_before)?;
+        self.keep_only_stored(source, &mut to_delete, &stored, may_lack_before)?;
 
         // A metric's annotations stay in every row that keeps a value.
         let staying = stored.select(&to_delete, |_, to_delete| to_delete.is_none());
@@ -88,7 +90,7 @@ impl Mend<'_> {
         to_delete.absorb(stored.select(&to_delete, |found, new| {
             new.is_some_and(|new| *new != found.value && self.is_unchanged(&found.value, new))
         }));
-        self.keep_only_stored(&mut to_delete, &stored, i64::MAX)?;
+        self.keep_only_stored(target, &mut to_delete, &stored, i64::MAX)?;
         self.delete(target, piece, &to_delete, &stored).await?;
         Ok(unwritten.count() + not_restored.count())
     }
@@ -124,7 +126,7 @@ impl Mend<'_> {
             let changed = to_delete.select(&stored, |new, found| {
                 found.is_some_and(|found| !self.is_unchanged(found, &new.value))
             });
-            if let Some(line) = changed.example() {
+            if let Some(line) = self.without_planned(target, &changed).example() {
                 self.check_undo_keeps(&line)?;
             }
         }
@@ -161,7 +163,8 @@ impl Mend<'_> {
             self.job().at_targets(&before.select(&stored.source, |_, found| found.is_none()))?;
         let absent =
             after.select(&stored.target, |new, found| found.is_none() && new.time >= horizon);
-        let vanished = absent.select(&gone, |_, gone| gone.is_some()).example();
+        let vanished = absent.select(&gone, |_, gone| gone.is_some());
+        let vanished = self.without_planned(target, &vanished).example();
         if let Some(line) = vanished.filter(|_| !self.choices.keep_changed) {
             stop!(
                 "{line} is in neither its old place nor its new one, so another command has moved or deleted it; undo that \
@@ -175,6 +178,7 @@ impl Mend<'_> {
     /// change by another writer, unless its time is before `may_lack_before`.
     fn keep_only_stored(
         &self,
+        side: Side<'_>,
         to_delete: &mut Points,
         stored: &Points,
         may_lack_before: i64,
@@ -182,7 +186,7 @@ impl Mend<'_> {
         let missing = to_delete.missing_in(stored);
         let changed =
             missing.select(stored, |old, found| found.is_some() || old.time >= may_lack_before);
-        if let Some(line) = changed.example() {
+        if let Some(line) = self.without_planned(side, &changed).example() {
             self.check_change_is_kept(&format!("{line} has changed since it was saved"))?;
         }
         to_delete.subtract(&missing);

@@ -34,6 +34,11 @@ pub(super) fn decide(runs: &[Arc<SavedRun>], new: &State, choices: Choices) -> V
     if let Some(run) = same.clone().find(|run| run.state.stage == Stage::Applying) {
         return Verdict::Continue(run.files.directory.clone());
     }
+
+    // A backfill gives the same results however often it runs.
+    if job.backfill.is_some() {
+        return Verdict::Begin;
+    }
     if let Some(run) = own.clone().find(|run| blocks_job(&run.state, job)) {
         return Verdict::Refuse(format!(
             "a command for these values stopped half-way at {}; repeat it as it was typed, or run '{}'",

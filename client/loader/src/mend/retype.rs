@@ -16,14 +16,8 @@ use quorate_protocol::{code::Code, id::FieldId, map::Field, schema::FieldType};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Counts, Error, Mend, Result,
-    apply::Attempt,
-    job::Procedure,
-    journal::{SavedFile, SavedFiles},
-    points::Points,
-    state::Piece,
-    stop,
-    survey::Survey,
+    Counts, Error, Mend, Result, apply::Attempt, job::Procedure, journal::SavedFile, state::Piece,
+    stop, survey::Survey,
 };
 
 /// The minimum time for which a field is watched, to notice programs that write past timestamps.
@@ -129,10 +123,7 @@ impl Mend<'_> {
             ..Counts::default()
         });
         if !self.choices.dry_run {
-            // A run needs its files, even if they are empty.
-            let none = Points::default();
-            let values = SavedFiles { before: &none, after: &none, replaced: &none };
-            self.journal.append(&self.state, policy, &values)?;
+            self.journal.create_files(&self.state)?;
         }
         Ok(())
     }

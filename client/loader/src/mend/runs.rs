@@ -89,11 +89,6 @@ pub(super) fn around(directory: &Path, usual: &[PathBuf]) -> Vec<Arc<SavedRun>> 
     in_order(readable(&roots).filter(|run| run.files.directory != directory))
 }
 
-/// The readable runs below all known roots, in the order in which they began.
-pub(super) fn known(usual: &[PathBuf]) -> Vec<Arc<SavedRun>> {
-    in_order(readable(&known_roots(usual)))
-}
-
 /// The directory for a new run below `root`.
 pub(super) fn next_directory(root: &Path, runs: &[Arc<SavedRun>]) -> PathBuf {
     let directories = runs.iter().map(|run| run.files.directory.as_path());

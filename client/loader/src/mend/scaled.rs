@@ -411,7 +411,7 @@ impl Mend<'_> {
 
 impl Scalings {
     /// Classifies the selected values of a piece, which must have been read before.
-    pub(super) async fn suspects(&mut self, source: Side<'_>, points: &Points) -> Result<Suspects> {
+    pub(super) async fn suspects(&self, source: Side<'_>, points: &Points) -> Result<Suspects> {
         let mut suspects = Suspects::default();
         if self.runs.is_empty() || points.is_empty() {
             return Ok(suspects);

@@ -3,12 +3,16 @@
 //!
 //! Invariant: the states of all releases can be read. A field that 0.1.7 lacks has a default.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::ops::Range;
 
-use quorate_protocol::{id::FieldId, ranges::Ranges};
+use quorate_influxql::continuous::Place;
+use quorate_protocol::{
+    id::{FieldId, Version},
+    ranges::Ranges,
+};
 use serde::{Deserialize, Serialize};
 
-use super::{Choices, Job, job::Procedure, preview::Decisions};
+use super::{Choices, Job, MINUTE, job::Procedure, preview::Decisions, windows::Windows};
 
 /// How far a run has got. A `New` run has changed nothing, and its state is not stored yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,9 +55,14 @@ pub(super) struct State {
     /// The number of values in the selected series and times that a scaling in place leaves
     /// unchanged on purpose.
     pub(super) spared: u64,
-    /// The windows for which the run has suggested backfills, by the id of their continuous query.
+    /// The cluster's time after the last change of the run, and of its undo.
     #[serde(default)]
-    pub(super) overwritten: BTreeMap<u64, Ranges>,
+    pub(super) ended: Option<i64>,
+    #[serde(default)]
+    pub(super) undo_ended: Option<i64>,
+    /// The saved results of continuous queries, in the order in which they were written.
+    #[serde(default)]
+    pub(super) results: Vec<ResultPiece>,
     pub(super) counts: Vec<Counts>,
     pub(super) pieces: Vec<Piece>,
 }
@@ -74,7 +83,9 @@ impl State {
             undo_from: None,
             unwritten: 0,
             spared: 0,
-            overwritten: BTreeMap::new(),
+            ended: None,
+            undo_ended: None,
+            results: Vec::new(),
             counts: Vec::new(),
             pieces: Vec::new(),
         }
@@ -83,6 +94,16 @@ impl State {
     /// The time by which runs are ordered.
     pub(super) fn moment(&self) -> i64 {
         self.began.unwrap_or(self.at)
+    }
+
+    /// Whether the run or its undo may have made a deletion at this time of the cluster.
+    pub(super) fn may_have_deleted(&self, time: i64) -> bool {
+        // An interrupted process may have made deletions after it last stored the state.
+        let is_over = matches!(self.stage, Stage::Finished | Stage::Undone);
+        let last = if is_over { self.at + MINUTE } else { i64::MAX };
+        let applied = self.moment()..=self.ended.unwrap_or(last);
+        let undone = self.undo_began.map(|began| began..=self.undo_ended.unwrap_or(last));
+        applied.contains(&time) || undone.is_some_and(|times| times.contains(&time))
     }
 
     /// The pieces that the run may have changed.
@@ -125,6 +146,21 @@ pub(super) struct Piece {
     /// Its byte range in each file, in the order of [`SavedFile`](super::journal::SavedFile). A dry
     /// run has none.
     pub(super) frames: Vec<Frame>,
+}
+
+/// The old and the new results of a continuous query in some windows.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ResultPiece {
+    /// The id of the query.
+    pub(super) query: u64,
+    pub(super) place: Place,
+    pub(super) windows: Windows,
+    /// The version of the new results, if it is known beforehand.
+    pub(super) version: Version,
+    pub(super) old_values: u64,
+    pub(super) is_of_undo: bool,
+    /// Its byte ranges in the files of the old and of the new results.
+    pub(super) frames: [Frame; 2],
 }
 
 /// A byte range of a file, with its checksum. The state file stores it as a pair.

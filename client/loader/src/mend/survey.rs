@@ -26,8 +26,10 @@ use quorate_protocol::{
 use super::{
     Counts, Error, Example, Mend, Preview, Result,
     followers::spans,
+    impact::Impacts,
     job::Procedure,
     journal::SavedFiles,
+    matching::Direction,
     metrics::{self, Metrics},
     overlap,
     plan::{Plan, Planner},
@@ -68,6 +70,7 @@ struct Source {
 pub(super) struct Survey {
     pub(super) preview: Preview,
     scalings: Scalings,
+    impacts: Impacts,
 }
 
 /// The state of the survey of one retention policy, whose values are read in several pieces.
@@ -117,9 +120,10 @@ impl Mend<'_> {
 
         let procedure = self.job().procedure();
         if self.is_resumed && !matches!(procedure, Procedure::Retype(_)) {
-            return Ok(preview);
+            return self.with_saved_plans(preview).await;
         }
-        let mut survey = Survey { preview, scalings: self.scalings().await? };
+        let impacts = Impacts::new(self.queries().await?);
+        let mut survey = Survey { preview, scalings: self.scalings().await?, impacts };
 
         if let Procedure::Retype(kind) = procedure {
             self.survey_for_retype(kind, &mut survey).await?;
@@ -128,25 +132,31 @@ impl Mend<'_> {
                 self.survey_policy(&policy, &mut survey).await?;
             }
         }
-        let Survey { mut preview, scalings } = survey;
+        let Survey { mut preview, impacts, .. } = survey;
 
         if self.job().skips_scaled(self.choices) {
             self.state.spared +=
                 preview.count(Trouble::Scaled) + preview.count(Trouble::Recomputed);
         }
+        self.state.spared += preview.count(Trouble::Corrected);
         self.report_troubles(&mut preview);
-
-        // If a continuous query has computed some of the selected values from values that were
-        // already scaled, suggest commands that avoid those times. That is not possible for a
-        // change of type, which affects the whole field.
-        if preview.count(Trouble::Recomputed) > 0
-            && !self.is_decided(Trouble::Recomputed)
-            && !matches!(procedure, Procedure::Retype(_))
-        {
-            self.suggest_alternatives(&scalings.results, &mut preview).await?;
-        }
-
+        self.check_condition_spares_results(&impacts, &mut preview)?;
         self.check_deletion_capacity(&mut preview).await?;
+
+        if self.is_resumed {
+            return self.with_saved_plans(preview).await;
+        }
+        if self.choices.dry_run || preview.obstacles.is_empty() {
+            preview.results = self.plan_results(Direction::Apply, impacts).await?;
+        }
+        Ok(preview)
+    }
+
+    /// Continues with the plans for the results that an earlier process has made. A run of 0.1.9
+    /// has none, and gets them now.
+    async fn with_saved_plans(&mut self, mut preview: Preview) -> Result<Preview> {
+        let impacts = self.saved_impacts(Direction::Apply).await?;
+        preview.results = self.plan_results(Direction::Apply, impacts).await?;
         Ok(preview)
     }
 
@@ -325,6 +335,7 @@ impl Mend<'_> {
                 };
                 self.save_piece(&mut piece, &found, after, &tag_keys, &mut survey.preview)?;
 
+                survey.impacts.add_selected(self.job(), policy, &found.selected, None)?;
                 seen.extend(found.selected.series());
                 counts.values += piece.values;
                 counts

@@ -22,13 +22,13 @@ use super::{
 };
 
 /// How long a write is retried. This covers the loss of a node and an election.
-const WRITE_RETRY_LIMIT: Duration = Duration::from_secs(60);
+pub(super) const WRITE_RETRY_LIMIT: Duration = Duration::from_secs(60);
 
 /// The saved values that cannot be written.
 struct Blocked {
     values: Points,
     /// An example of a blocked value where another writer has changed the stored value. If there is
-    /// none, all blocked values have expired.
+    /// none, all blocked values have expired or will be computed again.
     changed: Option<String>,
 }
 
@@ -123,7 +123,8 @@ impl Mend<'_> {
             });
             values.add(track.clone(), blocked.cloned().collect());
         }
-        let changed = values.filter(&|_, time| time >= horizon).example();
+        let unexpired = values.filter(&|_, time| time >= horizon);
+        let changed = self.without_planned(side, &unexpired).example();
         Ok(Blocked { values, changed })
     }
 
@@ -147,7 +148,8 @@ impl Mend<'_> {
         try_join_all(writes).await.map_err(|error| self.write_failed(&error))?;
 
         self.step("verifying");
-        if let Some(line) = new.points.missing_in(&side.read_stored(&new.points).await?).example() {
+        let missing = new.points.missing_in(&side.read_stored(&new.points).await?);
+        if let Some(line) = self.without_planned(side, &missing).example() {
             stop!(
                 "{line} was written, but a read does not show it; \
                    stop the programs that write past timestamps"

@@ -34,8 +34,8 @@ impl Windows {
         self.0.iter().map(|(start, end)| *start..*end)
     }
 
-    pub(super) fn overlaps(&self, times: &Range<i64>) -> bool {
-        self.within(times.clone()).next().is_some()
+    pub(super) fn contains(&self, time: i64) -> bool {
+        self.0.range(..=time).next_back().is_some_and(|(_, end)| time < *end)
     }
 
     /// Returns the intersection of the set with `times`.
@@ -67,6 +67,14 @@ impl Extend<Range<i64>> for Windows {
         for range in ranges {
             self.add(range);
         }
+    }
+}
+
+impl FromIterator<Range<i64>> for Windows {
+    fn from_iter<I: IntoIterator<Item = Range<i64>>>(ranges: I) -> Self {
+        let mut windows = Self::default();
+        windows.extend(ranges);
+        windows
     }
 }
 

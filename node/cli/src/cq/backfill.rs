@@ -5,14 +5,15 @@
 //! without this command. `--overwrite` works in this process, so that nothing is replaced which the
 //! user has not just confirmed. So does a backfill with selectors, which the cluster cannot store.
 
-use std::{ops::Range, time::Duration};
+use std::{env, fmt::Display, fs, ops::Range, path::PathBuf, sync::Mutex, time::Duration};
 
 use clap::{Args, builder::NonEmptyStringValueParser};
 use futures_util::StreamExt;
 use indicatif::ProgressBar;
 use quorate_client::{Client, ClusterMap, admin::Definitions};
-use quorate_influxql::continuous::{Outcome, Overwrite, Query, Saving, Selection, find};
-use quorate_loader::mend::{Advice, Chain, Correction, Pruning, Spared};
+use quorate_influxql::continuous::{Outcome, Overwrite, Query, Selection, find};
+use quorate_loader::mend::{self, Advice, Choices, Job, Mend, Overwritten, Roots};
+use quorate_memory::MutexExt;
 use quorate_protocol::{
     definition::{ContinuousQuery, Edit, QueryState, Tally},
     message::TagMatch,
@@ -21,7 +22,10 @@ use quorate_protocol::{
 };
 use serde_json::json;
 
-use super::{NO_RUNNER, advice::ResultCommands};
+use super::{
+    NO_RUNNER,
+    advice::{Tense, add_results, conversion_command, result_lines, results},
+};
 use crate::{
     confirm::confirm,
     connect::{Connect, database, map_with},
@@ -56,7 +60,7 @@ pub(crate) struct Backfill {
     #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
     to: Option<Time>,
     /// Also write the results that a backfill leaves out; needs --from and --to, counts them first,
-    /// and asks
+    /// asks, and saves the old ones for an undo
     #[arg(long, requires_all = ["from", "to"])]
     overwrite: bool,
     /// With --overwrite, also delete the query's own results whose points were all deleted
@@ -72,6 +76,9 @@ pub(crate) struct Backfill {
     /// Write only this field of the results; may repeat
     #[arg(long, value_name = "F", value_parser = NonEmptyStringValueParser::new())]
     field: Vec<String>,
+    /// With --overwrite, save the old results below this directory [default: as 'quorate rewrite']
+    #[arg(long, value_name = "DIR", requires = "overwrite")]
+    save_in: Option<PathBuf>,
     /// Do not ask for confirmation of --overwrite
     #[arg(long)]
     yes: bool,
@@ -87,7 +94,9 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
     let query = query.ok_or_else(|| args.missing())?;
     let times = args.times(&known, query, &map)?;
 
-    let Report { tally, pruned, failure, advice } = if args.works_here() {
+    let Report { tally, pruned, failure, advice, undo } = if args.overwrite {
+        overwrite(client, args, query, times.clone()).await?
+    } else if args.works_here() {
         compute(client, args, &known, query, times.clone()).await?
     } else {
         have_computed(client, args, query.id, times.clone()).await?
@@ -103,7 +112,9 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
         });
         let database = &args.database;
         let name = &args.name;
-        out.json(&json!({"database": database, "name": name, "from": times.start, "to": times.end, "results": counts}))?;
+        let mut json = json!({"database": database, "name": name, "from": times.start, "to": times.end, "results": counts, "undo": undo});
+        add_results(&mut json, &advice.results);
+        out.json(&json)?;
     } else {
         let deleted = if args.prune { format!(", {pruned} deleted") } else { String::new() };
         let counts = tally.map(|tally| {
@@ -111,11 +122,21 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
         });
         let name = shell_word(&args.name);
         out.line(&format!("computed the past windows of {name}{}", counts.unwrap_or_default()))?;
+        for line in result_lines(&advice.results, Tense::Done) {
+            out.line(&line)?;
+        }
+        if let Some(undo) = &undo {
+            out.line(&format!("to undo this:\n  {undo}"))?;
+        }
     }
     out.flush()?;
 
-    args.explain(tally, query, known.now_ns);
-    name_followers(&advice, client);
+    args.explain(tally);
+    for conversion in advice.conversions.iter().map(conversion_command) {
+        tell(&format!(
+            "another query stores nothing until its results are converted: {conversion}"
+        ));
+    }
     warn_of_retention(query, &map, times.start, known.now_ns);
     failure.map_or(Ok(()), |why| Err(Fail::failed(why)))
 }
@@ -194,7 +215,7 @@ impl Backfill {
     }
 
     /// Says what was left out, and how to get it.
-    fn explain(&self, tally: Option<Tally>, query: &ContinuousQuery, now_ns: u64) {
+    fn explain(&self, tally: Option<Tally>) {
         let Some(Tally { incomplete, deleted, foreign, unrepeatable, .. }) = tally else {
             return tell(
                 "warning: what the backfill has left out is not known until all nodes and gateways are upgraded",
@@ -216,17 +237,12 @@ impl Backfill {
             }
         }
 
-        if incomplete + deleted + foreign > 0
-            && let Ok(query) = Query::parse(&query.text)
-        {
-            let times = "--from T --to T";
-            let connection = connection();
-            let Saving { save, load } = query.saving(times, &connection, now_ns);
-            let flags = format!("--overwrite {times}{connection}");
+        if incomplete + deleted + foreign > 0 {
+            let flags = format!("--overwrite --from T --to T{}", connection());
             let arguments = shell::arguments(&[&self.database, &self.name], &flags);
-            tell(&format!("to write them all the same, first save the stored results: {save}"));
-            tell(&format!("and then run: quorate cq backfill {arguments}"));
-            tell(&format!("to load them back: {load}"));
+            tell(&format!(
+                "to write them all the same, with an undo: quorate cq backfill {arguments}"
+            ));
         }
     }
 
@@ -235,18 +251,59 @@ impl Backfill {
         animate(&bar, template);
         bar
     }
+
+    /// The directories for the replaced results. A backfill also works for a user who has no
+    /// writable home.
+    fn roots(&self) -> Roots {
+        let usual = usual_roots();
+        let writable = || usual.iter().find(|root| fs::create_dir_all(root).is_ok()).cloned();
+        let temporary = || {
+            let user = rustix::process::getuid().as_raw();
+            env::temp_dir().join(format!("quorate-mends-{user}"))
+        };
+        let chosen = self.save_in.clone().or_else(writable).unwrap_or_else(temporary);
+        Roots { chosen, usual }
+    }
 }
 
-fn results(count: u64) -> String {
-    format!("{count} result{}", if count == 1 { "" } else { "s" })
+/// Shows the percentage of a step as a bar, or as a line now and then.
+struct Percentage<'a> {
+    args: &'a Backfill,
+    bar: Mutex<Option<ProgressBar>>,
+    lines: Throttle,
+}
+
+impl<'a> Percentage<'a> {
+    fn new(args: &'a Backfill) -> Self {
+        Self { args, bar: Mutex::default(), lines: Throttle::new(LINE_GAP, LINE_GAP) }
+    }
+
+    fn show(&self, step: &'static str, done: u64, total: u64) {
+        let percent = 100 * done / total.max(1);
+        let mut bar = self.bar.locked();
+        let bar = bar.get_or_insert_with(|| self.args.bar("{msg} {wide_bar} {pos}%"));
+        bar.set_message(step);
+        bar.set_position(percent);
+        if bar.is_hidden() && self.lines.allows() {
+            tell(&format!("{step}: {percent}%"));
+        }
+    }
+
+    /// Takes the bar away, so that text can follow.
+    fn ended<T>(&self, result: Result<T, impl Display>) -> Result<T, Fail> {
+        if let Some(bar) = self.bar.locked().take() {
+            bar.finish_and_clear();
+        }
+        result.map_err(|why| Fail::failed(why.to_string()))
+    }
 }
 
 /// Says which results `--prune` leaves, although their windows have no points.
-fn explain_spared(spared: Spared) {
+fn explain_spared(planned: &Overwritten) {
     for (count, why) in [
-        (spared.foreign, "that this query has not written"),
+        (planned.foreign, "that this query has not written"),
         (
-            spared.unexplained,
+            planned.unexplained,
             "whose points may have expired or moved, because nothing shows their deletion",
         ),
     ] {
@@ -256,26 +313,6 @@ fn explain_spared(spared: Spared) {
                 results(count)
             ));
         }
-    }
-}
-
-/// Prints the commands for the queries that read the results of this one.
-fn name_followers(advice: &Advice, client: &Client) {
-    let commands = ResultCommands::of(advice, client);
-    for conversion in &commands.conversions {
-        tell(&format!(
-            "another query stores nothing until its results are converted: {conversion}"
-        ));
-    }
-    for save in &commands.saves {
-        tell(&format!("to save the results of other queries that will be replaced: {save}"));
-    }
-    for (backfill, command) in advice.backfills.iter().zip(&commands.backfills) {
-        let name = shell_word(&backfill.name);
-        tell(&format!("{name} builds on these results; to correct it too: {command}"));
-    }
-    for remark in commands.remarks() {
-        tell(&remark);
     }
 }
 
@@ -296,6 +333,7 @@ fn warn_of_retention(query: &ContinuousQuery, map: &ClusterMap, from: i64, now_n
 }
 
 /// How a backfill has ended.
+#[derive(Default)]
 struct Report {
     /// What it has done, if that is known.
     tally: Option<Tally>,
@@ -303,11 +341,21 @@ struct Report {
     pruned: u64,
     /// Why some of its windows have failed.
     failure: Option<String>,
-    /// What the queries need that read its results.
+    /// What has happened to the queries that read its results.
     advice: Advice,
+    /// The command that undoes it.
+    undo: Option<String>,
 }
 
-/// Computes the windows in this process.
+impl Report {
+    fn of(Outcome { tally, failures }: Outcome) -> Self {
+        let failure =
+            failures.into_values().next().map(|why| format!("some windows have failed: {why}"));
+        Self { tally: Some(tally), failure, ..Self::default() }
+    }
+}
+
+/// Computes the selected results in this process, under the write rule.
 async fn compute(
     client: &Client,
     args: &Backfill,
@@ -316,80 +364,76 @@ async fn compute(
     times: Range<i64>,
 ) -> Result<Report, Fail> {
     args.check_selectors(query)?;
-    let selection = args.selection();
-    let work = if args.overwrite {
-        Overwrite::selected(client, known, query, times.clone(), &selection).await
-    } else {
-        Overwrite::plain(client, known, query, times.clone(), &selection).await
-    };
+    let work = Overwrite::plain(client, known, query, times, &args.selection()).await;
     let work = work.map_err(Fail::failed)?;
-    let run = async |writes, doing: &str| {
-        let bar = args.bar(&format!("{doing} {{wide_bar}} {{pos}}%"));
-        let lines = Throttle::new(LINE_GAP, LINE_GAP);
-        let show = |percent| {
-            bar.set_position(percent);
-            if bar.is_hidden() && lines.allows() {
-                tell(&format!("{doing}: {percent}%"));
-            }
-        };
-        let outcome = work.run(writes, show).await;
-        bar.finish_and_clear();
-        outcome.map_err(|why| {
-            Fail::failed(format!("{doing} has stopped: {why}; the same command starts it again"))
-        })
+
+    let percentage = Percentage::new(args);
+    let outcome = work.run(true, |percent| percentage.show("computing", percent, 100)).await;
+    let outcome = outcome
+        .map_err(|why| format!("computing has stopped: {why}; the same command starts it again"));
+    Ok(Report::of(percentage.ended(outcome)?))
+}
+
+/// Overwrites the selected results in this process, as a run that can be undone.
+async fn overwrite(
+    client: &Client,
+    args: &Backfill,
+    query: &ContinuousQuery,
+    times: Range<i64>,
+) -> Result<Report, Fail> {
+    args.check_selectors(query)?;
+    let Selection { measurements, tags, fields } = args.selection();
+    let typed = |time: Option<Time>| time.map_or(0, |time| time.resolve(0));
+    let job = Job {
+        times,
+        typed_times: typed(args.from)..typed(args.to),
+        backfill: Some(mend::Backfill {
+            query: query.id,
+            measurements,
+            tags,
+            fields,
+            prunes: args.prune,
+        }),
+        ..Job::all(&args.database)
     };
 
-    let correction = Correction { query: query.id, times, selection, overwrites: args.overwrite };
-    let pruning = if args.prune {
-        Pruning::find(client, &correction, &usual_roots()).await.map_err(Fail::failed)?
-    } else {
-        Pruning::default()
-    };
-    let pruned = pruning.count();
-    explain_spared(pruning.spared());
-
-    let mut writes = true;
-    if args.overwrite {
-        let Tally { added, replaced, .. } = run(false, "counting").await?.tally;
-        let deleted = if args.prune { format!(", delete {pruned}") } else { String::new() };
+    let percentage = Percentage::new(args);
+    let progress = |step, done, total| percentage.show(step, done, total);
+    let roots = args.roots();
+    let mut run =
+        percentage.ended(Mend::open(client, job, &roots, Choices::default(), &progress).await)?;
+    if !run.is_new() {
         tell(&format!(
-            "this would replace {}{deleted} and add {added}, from the points that the source has now; replaced values are gone for good",
-            results(replaced)
+            "continuing an unfinished run, whose old results are saved in {}",
+            run.directory().display()
         ));
-        // Without a confirmation nothing is written, not even a result that has changed since it
-        // was counted.
-        writes = added + replaced > 0;
-        if (writes || pruned > 0) && !args.yes {
-            confirm(&args.name)?;
-        }
     }
 
-    let lines = Throttle::new(LINE_GAP, LINE_GAP);
-    let progress = || {
-        if lines.allows() {
-            tell("comparing the results of the queries that build on these");
-        }
-    };
-    let chain = Chain::before(client, &correction, &pruning, &usual_roots(), &progress).await;
+    let planned = percentage.ended(run.survey_backfill().await)?;
+    explain_spared(&planned);
+    let Tally { added, replaced, .. } = planned.outcome.tally;
+    let deleted = if args.prune { format!(", delete {}", planned.pruned) } else { String::new() };
+    tell(&format!(
+        "this would replace {}{deleted} and add {added}, from the points that the source has now",
+        results(replaced)
+    ));
+    for line in result_lines(&planned.advice.results, Tense::Planned) {
+        tell(&line);
+    }
 
-    let Outcome { tally, failures } = run(writes, "computing").await?;
-    pruning.delete(client).await.map_err(|why| {
-        Fail::failed(format!("the results are computed, but pruning has stopped: {why}; the same command starts it again"))
-    })?;
+    // Without a confirmation nothing is written, not even a result that has changed since it was
+    // counted.
+    if planned.changes_nothing() && run.is_new() {
+        return Ok(Report::of(planned.outcome));
+    }
+    if !args.yes {
+        confirm(&args.name)?;
+    }
 
-    let advice = match chain {
-        Ok(chain) => chain.advice().await,
-        Err(error) => Err(error),
-    };
-    let advice = advice.unwrap_or_else(|why| {
-        tell(&format!(
-            "warning: the queries that build on these results could not be checked: {why}; the same command tries that again"
-        ));
-        Advice::default()
-    });
-    let failure =
-        failures.into_values().next().map(|why| format!("some windows have failed: {why}"));
-    Ok(Report { tally: Some(tally), pruned, failure, advice })
+    let Overwritten { outcome, pruned, advice, .. } =
+        percentage.ended(run.apply_backfill().await)?;
+    let undo = Some(run.undo_command() + &connection());
+    Ok(Report { pruned, advice, undo, ..Report::of(outcome) })
 }
 
 /// Asks the gateway for a backfill, and waits for it.
@@ -429,7 +473,7 @@ async fn have_computed(
                 )
             });
             let tally = state.map(|state| state.backfill.1);
-            return Ok(Report { tally, pruned: 0, failure, advice: Advice::default() });
+            return Ok(Report { tally, failure, ..Report::default() });
         }
 
         bar.set_position(

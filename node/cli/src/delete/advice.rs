@@ -5,56 +5,13 @@
 
 use std::env;
 
-use quorate_client::Client;
-use quorate_loader::mend::{Advice, Rerun};
+use quorate_loader::mend::Rerun;
 use quorate_protocol::name::shell_word;
-use serde_json::{Value, json};
 
 use crate::{
-    cq::advice::ResultCommands,
     query::tags::{option, tag_options},
     time::format_time,
 };
-
-/// An [`Advice`] as command lines.
-pub(super) struct Commands {
-    pub(super) reruns: Vec<String>,
-    results: ResultCommands,
-}
-
-impl Commands {
-    pub(super) fn of(advice: &Advice, client: &Client) -> Self {
-        Self {
-            reruns: advice.reruns.iter().map(rerun_command).collect(),
-            results: ResultCommands::of(advice, client),
-        }
-    }
-
-    pub(super) const fn is_empty(&self) -> bool {
-        self.reruns.is_empty()
-            && self.results.backfills.is_empty()
-            && self.results.left_out.is_empty()
-    }
-
-    /// The lines about the results of continuous queries. `heading` stands above their backfills.
-    pub(super) fn result_lines(&self, heading: &str) -> Vec<String> {
-        let results = &self.results;
-        let mut lines = Vec::new();
-        lines.extend(section(
-            "to convert the results of continuous queries, which store nothing until then:",
-            &results.conversions,
-        ));
-        lines.extend(section("to save the results that will be replaced:", &results.saves));
-        lines.extend(section(heading, &results.backfills));
-        lines.extend(results.remarks());
-        lines
-    }
-
-    pub(super) fn add_to(&self, json: &mut Value) {
-        json["rewrites"] = json!(self.reruns);
-        self.results.add_to(json);
-    }
-}
 
 /// Some commands below their heading, if there are any.
 pub(super) fn section(heading: &str, commands: &[String]) -> Option<String> {
@@ -66,7 +23,7 @@ fn arguments() -> impl Iterator<Item = String> {
 }
 
 /// This command line for other times of one policy.
-fn rerun_command(rerun: &Rerun) -> String {
+pub(super) fn rerun_command(rerun: &Rerun) -> String {
     let mut line = "quorate".to_owned();
     let mut words = arguments();
     let mut skips_scaled = rerun.skips_scaled;

@@ -23,11 +23,12 @@ use serde_json::{Value, json};
 
 use super::{
     Procedure, Selectors,
-    advice::{Commands, connection, section},
+    advice::{connection, rerun_command, section},
     check_names, check_slips, describe,
 };
 use crate::{
     confirm::confirm,
+    cq::advice::{Tense, add_results, conversion_command, result_lines},
     fail::Fail,
     host::Host,
     output::Output,
@@ -186,10 +187,12 @@ impl<'a> Command<'a> {
             let mut mend =
                 self.ended(Mend::reopen(client, directory, &usual, self.choices, &progress).await)?;
             let what = format!(
-                "restore values of {:?}, and remove those that were written for them",
+                "restore {} of {:?}, and remove those that were written for them",
+                if mend.job().backfill.is_some() { "results" } else { "values" },
                 mend.job().database
             );
             let mut preview = Preview::default();
+            preview.results = self.ended(mend.plan_undo().await)?;
             if self.choices.dry_run {
                 preview.obstacles.extend(mend.check_undo().await.err().map(|why| why.to_string()));
             }
@@ -232,18 +235,11 @@ impl<'a> Command<'a> {
     ) -> Result<Option<Value>, Fail> {
         let followers = self.ended(mend.followers().await)?;
         let text = in_words(mend, preview, &followers, what);
-        let mut json = as_json(mend, preview, &followers);
-        let instead = Commands::of(&preview.advice, mend.client());
+        let json = as_json(mend, preview, &followers);
 
-        let has_nothing_to_do = mend.counts().is_empty() && preview.obstacles.is_empty();
-        if self.choices.dry_run || has_nothing_to_do || !instead.is_empty() {
-            let mut lines = vec![text, "nothing was changed".to_owned()];
-            lines.extend(section("to scale only the times that are safe:", &instead.reruns));
-            lines.extend(
-                instead.result_lines("to compute the later results from their scaled source:"),
-            );
-            instead.add_to(&mut json);
-            self.print(&json, &lines)?;
+        let has_nothing_to_do = mend.is_empty() && preview.obstacles.is_empty();
+        if self.choices.dry_run || has_nothing_to_do {
+            self.print(&json, &[text, "nothing was changed".to_owned()])?;
             return self.ended(preview.check()).map(|()| None);
         }
 
@@ -269,7 +265,7 @@ impl<'a> Command<'a> {
     ) -> Result<(), Fail> {
         let Outcome { left, unwritten, .. } = *outcome;
         let values = |number: u64| count(number as usize, "value", "values");
-        let total: u64 = mend.counts().iter().map(|counts| counts.values).sum();
+        let total = mend.saved_values();
         let saved = mend.directory().to_string_lossy();
         let mut lines = vec![format!(
             "{verb} {}; a copy stays in {saved}",
@@ -291,15 +287,23 @@ impl<'a> Command<'a> {
             lines.push(format!("left {}, skipped or newly arrived{advice}", values(left)));
         }
 
-        let commands = Commands::of(&outcome.advice, mend.client());
+        let advice = &outcome.advice;
+        let reruns: Vec<String> = advice.reruns.iter().map(rerun_command).collect();
+        let conversions: Vec<String> = advice.conversions.iter().map(conversion_command).collect();
+        lines.extend(result_lines(&advice.results, Tense::Done));
         lines.extend(section(
             "to scale what senders have written since; if you correct them later, give that time as --to:",
-            &commands.reruns,
+            &reruns,
         ));
-        lines.extend(commands.result_lines("to correct the results of continuous queries:"));
+        lines.extend(section(
+            "to convert the results of continuous queries, which store nothing until then:",
+            &conversions,
+        ));
         lines.extend(section("to undo this:", undo.as_slice()));
 
-        commands.add_to(&mut json);
+        add_results(&mut json, &advice.results);
+        json["rewrites"] = json!(reruns);
+        json["conversions"] = json!(conversions);
         json["saved"] = json!(saved);
         json["undo"] = json!(undo);
         json["left"] = json!(left);
@@ -329,12 +333,17 @@ fn in_words(mend: &Mend<'_>, preview: &Preview, followers: &Followers, what: &st
             grouped(counts.values),
         ]);
     }
-    let is_empty = mend.counts().is_empty();
-    lines.push(if is_empty {
-        "there is no value to change".to_owned()
+    let is_empty = mend.is_empty();
+    if is_empty {
+        lines.push("there is no value to change".to_owned());
+    } else if mend.counts().is_empty() {
+        lines.push(format!(
+            "the backfill has saved {}",
+            count(mend.saved_values() as usize, "result", "results")
+        ));
     } else {
-        table.render().trim_end().to_owned()
-    });
+        lines.push(table.render().trim_end().to_owned());
+    }
 
     for example in &preview.examples {
         let after = example.after.as_deref().unwrap_or("(deleted)");
@@ -359,6 +368,7 @@ fn in_words(mend: &Mend<'_>, preview: &Preview, followers: &Followers, what: &st
         ));
     }
 
+    lines.extend(result_lines(&preview.results, Tense::Planned));
     lines.extend(preview.notes.iter().map(|note| format!("note: {note}")));
     if !is_empty {
         let warning = "programs that write past timestamps, such as imports and replayed buffers, must be \
@@ -376,9 +386,12 @@ fn as_json(mend: &Mend<'_>, preview: &Preview, followers: &Followers) -> Value {
         .examples
         .iter()
         .map(|example| json!({"before": example.before, "after": example.after}));
-    json!({
+    let mut json = json!({
         "counts": counts.collect::<Value>(), "examples": examples.collect::<Value>(), "records": preview.records,
         "notes": preview.notes, "obstacles": preview.obstacles, "subscriptions": followers.subscriptions,
         "queries": followers.readers, "writing_queries": followers.writers,
-    })
+        "rewrites": [], "conversions": [],
+    });
+    add_results(&mut json, &preview.results);
+    json
 }

@@ -24,10 +24,12 @@ Examples:
 The command saves the values before it changes them, and prints how to undo it. After an interruption, the
 same command continues. It needs the role admin. Programs that write past timestamps must be stopped first.
 
+Results of continuous queries that matched their points before are computed again. Others stay, and are listed.
+
 --json: counts, examples, records, notes, obstacles, queries, writing_queries, subscriptions, and the commands
-to run next, in this order: rewrites, conversions, saves and backfills. The commands in loads bring the saved
-results back, left_out names the results that stay, and notes_on_results those that are written
-with a caveat. Without --dry-run also saved, undo, left and unwritten.";
+to run next: rewrites and conversions. recomputed counts the results of each query, left_out names those that
+stay, and notes_on_results those that are computed from them. backfills, saves and loads are always empty.
+Without --dry-run also saved, undo, left and unwritten.";
 
 /// Rename, move, scale or convert stored values
 #[derive(Args, Debug)]
@@ -38,7 +40,8 @@ pub(crate) struct Rewrite {
     database: Option<String>,
     #[command(flatten)]
     selectors: Selectors,
-    /// Undo the rewrite, or the deletion with --where, whose old values are saved in this directory
+    /// Undo the rewrite, deletion with --where or backfill with --overwrite whose old values are
+    /// saved in this directory
     #[arg(long, value_name = "DIR", conflicts_with_all = [
         "database", "measurement", "field", "filter", "rp", "Scope", "Changes", "again", "save_in",
     ])]

@@ -10,7 +10,7 @@ use quorate_client::{Client, admin::Definitions};
 use quorate_influxql::{
     Owner,
     admin::{Admin, ContinuousQuery, SubscriptionName, without_login},
-    continuous::{Query, Saving},
+    continuous::Query,
 };
 use quorate_protocol::{
     definition::Subscription,
@@ -61,7 +61,7 @@ impl Followers {
                 )]);
             }
         };
-        let queries = known.queries().filter_map(|query| change.query(&query.text, known.now_ns));
+        let queries = known.queries().filter_map(|query| change.query(&query.text));
         let subscriptions =
             known.subscriptions().filter(|subscription| subscription.policy == change.old.id);
         Self(
@@ -92,7 +92,7 @@ impl Move<'_> {
     }
 
     /// The warning for a stored query, if that reads or writes the old policy.
-    fn query(&self, text: &str, now_ns: u64) -> Option<String> {
+    fn query(&self, text: &str) -> Option<String> {
         let old = &self.old.name;
         let new = self.new;
         let stored = ContinuousQuery::parse(text).ok()?;
@@ -131,18 +131,14 @@ impl Move<'_> {
         let command = self.command(&format!("{drop}; {moved}"));
         let times = "--from TIME --to TIME";
         let connection = connection();
-        let moved = Query::parse(&moved.to_string()).ok()?;
-        let Saving { save, load } = moved.saving(times, &connection, now_ns);
         let backfill =
             shell::arguments(&[database, name], &format!("--overwrite {times}{connection}"));
 
         Some(format!(
             "{subject}; to move it to '{new}'{}:{command}\n\
              That makes a new query, and late points change none of the old one's results. \
-             To take those over, for times whose source still has all points, save them and compute them again:\n  \
-             {save}\n  \
-             quorate cq backfill {backfill}\n\
-             To load the saved results back: {load}",
+             To take those over, for times whose source still has all points, compute them again, which can be undone:\n  \
+             quorate cq backfill {backfill}",
             owner.unwrap_or_default()
         ))
     }

@@ -1,8 +1,8 @@
-//! The printed commands beside results that their source no longer gives: after earlier deletions,
+//! The commands beside results that their source no longer gives: after earlier deletions,
 //! expiry and corrections by hand, with `fill(0)`, totals over series and a chain of queries.
 //!
-//! Invariant: such a result stays as it is. Every other result is what its query gives from the
-//! changed points.
+//! Invariant: a window with such a result stays as it is. Every other result is what its query
+//! gives from the changed points.
 
 mod sequels;
 
@@ -59,20 +59,6 @@ struct Place {
     tag: String,
     day: i64,
     column: usize,
-}
-
-impl Place {
-    /// Whether the source no longer gave this result before any command.
-    fn is_history(&self) -> bool {
-        match (self.day, self.query, self.tag.as_str()) {
-            // The voltage is the same in all points, so its mean has lost nothing.
-            (CUT, "meters", _) => self.column == 0,
-            (CUT, ..) | (RETIRED, "total", _) | (RETIRED, _, "shed" | "north") => true,
-            (CORRECTED, "total", _) => self.column == 0,
-            (HALF_CORRECTED, "meters", "flat") => self.column == 1,
-            _ => false,
-        }
-    }
 }
 
 type Results = BTreeMap<Place, String>;
@@ -197,14 +183,27 @@ impl Home {
         assert_eq!(self.ql("SELECT kwh FROM raw.copies").await, totals);
     }
 
-    /// Runs a command that changes values or their groups, and checks the results. Returns what it
-    /// has printed.
-    async fn correct(&mut self, line: &str, before: &Results) -> String {
+    /// Runs a command that changes these fields of the results with these tags, and checks all
+    /// results. Returns what it has printed.
+    async fn correct(&mut self, line: &str, tags: &[&str], columns: &[(&str, usize)]) -> String {
+        let before = self.stored().await;
+        let is_affected = |place: &Place| {
+            tags.contains(&place.tag.as_str()) && columns.contains(&(place.query, place.column))
+        };
+        let computed = self.computed().await;
+        let unmatched = before.iter().filter(|(place, value)| {
+            is_affected(place) && **value != "0.0" && computed.get(place) != Some(value)
+        });
+        let staying: Vec<_> = unmatched.map(|(place, _)| (place.query, place.day)).collect();
+        let follows =
+            |place: &Place| is_affected(place) && !staying.contains(&(place.query, place.day));
+
         let seen = self.run(line).await;
         let mut expected = before.clone();
-        expected.extend(self.computed().await.into_iter().filter(|(place, _)| !place.is_history()));
+        expected.retain(|place, _| !follows(place));
+        expected.extend(self.computed().await.into_iter().filter(|(place, _)| follows(place)));
         self.check(&expected).await;
-        assert!(seen.contains("had lost other points"), "{seen}");
+        assert!(seen.contains("did not match its points"), "{seen}");
         seen
     }
 }
@@ -216,7 +215,7 @@ fn printed<'a>(seen: &'a str, words: &str) -> &'a str {
 
 #[test]
 #[ignore = "slow"]
-fn the_printed_backfills_correct_what_has_changed_and_spare_all_history() {
+fn the_commands_correct_what_has_changed_and_spare_all_history() {
     for seed in 0..soak(1) as u64 {
         real(async {
             let mut home = Home::start(seed).await;
@@ -224,43 +223,38 @@ fn the_printed_backfills_correct_what_has_changed_and_spare_all_history() {
             let periods = home.ql("SELECT kwh FROM raw.periods").await;
             let rewrite = "quorate rewrite metrics --rp raw --measurement power";
 
-            for line in [
-                "quorate delete metrics --rp raw --measurement power --where 'kwh > 6000'",
-                &format!("{rewrite} --tag meter=garage --set-tag room=north"),
-            ] {
-                let seen = home.correct(line, &before).await;
+            let energy = [("meters", 0), ("rooms", 0), ("total", 0), ("total", 1)];
+            let flat = ["flat", "north", ""];
+
+            let spikes = "quorate delete metrics --rp raw --measurement power --where 'kwh > 6000'";
+            let regroup = format!("{rewrite} --tag meter=garage --set-tag room=north");
+            for (line, tags, columns) in
+                [(spikes, &flat[..], &energy[..]), (&regroup, &["north", "south"], &[("rooms", 0)])]
+            {
+                let seen = home.correct(line, tags, columns).await;
                 home.run(printed(&seen, "quorate rewrite --undo")).await;
                 home.check(&before).await;
             }
 
-            // Neither a new name of a field nor one of a meter replaces any result.
+            // The query does not read the new name of a field.
             let seen = home.run(&format!("{rewrite} --field volts --to-field voltage")).await;
-            assert!(!seen.contains("--overwrite"), "{seen}");
+            assert!(seen.contains("the query does not read"), "{seen}");
             home.check(&before).await;
             home.run(printed(&seen, "quorate rewrite --undo")).await;
 
-            let seen = home.run(&format!("{rewrite} --tag meter=well --set-tag meter=pump")).await;
-            assert!(!seen.contains("--overwrite"), "{seen}");
-            let mut before = before;
-            for (place, value) in before.clone() {
-                if place.tag == "well" && !place.is_history() {
-                    before.insert(Place { tag: "pump".to_owned(), ..place }, value);
-                }
-            }
+            let line = format!("{rewrite} --tag meter=well --set-tag meter=pump");
+            let seen =
+                home.correct(&line, &["well", "pump"], &[("meters", 0), ("meters", 1)]).await;
+            home.run(printed(&seen, "quorate rewrite --undo")).await;
             home.check(&before).await;
 
             // The earlier commands have left deletion records, but have lost no point.
             let line = format!("{rewrite} --tag meter=flat --field kwh --scale 10");
-            let seen = home.correct(&line, &before).await;
-            assert!(
-                seen.contains("corrected by hand") && seen.contains("begun to expire"),
-                "{seen}"
-            );
+            let seen = home.correct(&line, &flat, &energy).await;
+            assert!(seen.contains("begun to expire"), "{seen}");
             assert_eq!(home.ql("SELECT kwh FROM raw.periods").await, periods);
 
-            for load in seen.lines().filter(|line| line.starts_with("to load the saved")) {
-                home.run(printed(load, "quorate write")).await;
-            }
+            home.run(printed(&seen, "quorate rewrite --undo")).await;
             home.check(&before).await;
         });
     }
@@ -278,7 +272,7 @@ fn a_conversion_prints_that_of_its_results_and_their_query_goes_on() {
         let seen = home
             .run("quorate rewrite metrics --measurement heating --field value --as float")
             .await;
-        assert!(seen.contains("--field max --as float") && !seen.contains("backfill"), "{seen}");
+        assert!(seen.contains("--field max --as float") && !seen.contains("stay,"), "{seen}");
 
         // The drop that has converted the maxima is no deletion of results.
         put(&home.user.client, "raw", &format!("heating value=21.5 {}", DAY + 1)).await.unwrap();

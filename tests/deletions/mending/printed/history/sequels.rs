@@ -1,4 +1,4 @@
-//! The printed commands after earlier rewrites and deletions.
+//! The results of commands that follow earlier rewrites and deletions.
 //!
 //! Invariant: an earlier command keeps a result from being corrected only if it has taken points
 //! that belong into it.
@@ -25,25 +25,24 @@ impl Home {
         self.ql(&format!("SELECT * FROM long.{name} GROUP BY *")).await
     }
 
-    /// Runs some commands, and only then what they have advised.
-    async fn run_all_then_follow(&mut self, lines: &[&str]) -> String {
-        self.user.seen.clear();
-        let mut advised = Vec::new();
-        for line in lines {
-            let (has_run, commands) = self.user.enter(line).await;
-            assert!(has_run, "{line}");
-            advised.extend(commands.into_iter().filter(|command| !command.contains("--undo")));
-        }
+    /// Computes the first day again under the write rule, as a gateway does for a late point.
+    async fn count_late_points(&mut self, query: &str, measurement: &str) {
+        let selectors = format!("--measurement {measurement} --to 1970-01-02");
+        self.run(&format!("quorate cq backfill metrics {query} {selectors}")).await;
+    }
 
-        for command in advised {
-            assert!(self.user.follow(&command, false).await, "{command}");
+    /// Runs some commands. Returns what the last one has printed.
+    async fn run_all(&mut self, lines: &[&str]) -> String {
+        let mut seen = String::new();
+        for line in lines {
+            seen = self.run(line).await;
         }
-        self.user.seen.clone()
+        seen
     }
 }
 
 #[test]
-fn advice_that_has_not_run_follows_its_results_through_renames() {
+fn results_follow_a_scaling_and_a_deletion_through_renames() {
     real(async {
         let second_day = format!("power,meter=a,room=hall kwh=1 {}", DAY + 1);
         let mut home = home_with(&format!("{TWO_METERS}\n{SPIKE}\n{second_day}")).await;
@@ -54,14 +53,13 @@ fn advice_that_has_not_run_follows_its_results_through_renames() {
 
         let rename = |old, new| format!("{REWRITE} --tag meter={old} --set-tag meter={new}");
         let scale = format!("{REWRITE} --tag meter=a --field kwh --scale 2");
-        home.run_all_then_follow(&[&scale, &rename("a", "c")]).await;
+        home.run_all(&[&scale, &rename("a", "c")]).await;
         assert_eq!(home.results("power").await, "b 0 44.0\nc 0 18800.0\nc 86400 7.0");
 
         let delete = "quorate delete metrics --rp raw --measurement power --where 'kwh > 6000'";
-        let seen = home.run_all_then_follow(&[delete, &rename("c", "d"), &rename("d", "e")]).await;
+        home.run_all(&[delete, &rename("c", "d"), &rename("d", "e")]).await;
         assert_eq!(home.results("power").await, "b 0 44.0\ne 0 800.0\ne 86400 7.0");
         assert_eq!(home.results("house").await, "0 844.0\n86400 1.0");
-        assert!(seen.contains("for their old names"), "{seen}");
     });
 }
 
@@ -80,11 +78,10 @@ fn a_dropped_series_keeps_a_spike_only_where_a_loss_shows() {
 
         let seen = home.run(DELETE_SPIKES).await;
         assert_eq!(home.results("both").await, "0 2 400.0\n86400 3 9000.0");
-        assert!(printed(&seen, "left out the results of both").contains("from 1970-01-02"));
+        assert!(printed(&seen, "both: 2 results stay").contains("from 1970-01-02"));
 
         // A maximum alone cannot show the loss, but its spike is wrong in any case.
         assert_eq!(home.results("peak").await, "0 400.0\n86400 1.0");
-        assert!(seen.contains("note on the results of peak"), "{seen}");
     });
 }
 
@@ -98,10 +95,12 @@ fn a_rename_and_a_late_point_keep_no_result_from_a_scaling() {
 
         home.run(&format!("{REWRITE} --tag meter=a --set-tag meter=c")).await;
         put(&home.user.client, "raw", "power,meter=c,room=hall kwh=100 5").await.unwrap();
+        home.count_late_points("total", "total").await;
+        home.count_late_points("meters", "power").await;
         let seen = home.run(&format!("{REWRITE} --tag meter=c --field kwh --scale 2")).await;
         assert_eq!(home.results("total").await, "0 800.0 1044.0");
         assert_eq!(home.results("power").await, "b 0 44.0\nc 0 1000.0");
-        assert!(!seen.contains("left out"), "{seen}");
+        assert!(!seen.contains("because"), "{seen}");
     });
 }
 
@@ -121,12 +120,12 @@ fn a_rename_hides_no_earlier_loss() {
         home.run(&format!("{REWRITE} --tag meter=a --set-tag meter=c")).await;
         let seen = home.run(&format!("{REWRITE} --field kwh --scale 2")).await;
         assert_eq!(home.results("total").await, "0 7.0");
-        assert!(seen.contains("had lost other points"), "{seen}");
+        assert!(seen.contains("did not match its points"), "{seen}");
     });
 }
 
 #[test]
-fn a_maximum_keeps_a_sensor_that_was_moved_out_until_that_is_undone() {
+fn a_maximum_gets_a_sensor_back_that_was_moved_out() {
     real(async {
         let lines =
             format!("power,meter=a,room=hall kwh=4 1\npower,meter=b,room=hall kwh=44 1\n{SPIKE}");
@@ -135,8 +134,7 @@ fn a_maximum_keeps_a_sensor_that_was_moved_out_until_that_is_undone() {
 
         let moved = home.run(&format!("{REWRITE} --tag meter=b --to-measurement heating")).await;
         let seen = home.run(DELETE_SPIKES).await;
-        assert_eq!(home.results("peak").await, "0 9000.0");
-        assert!(seen.contains("left out the results of peak"), "{seen}");
+        assert_eq!(home.results("peak").await, "0 4.0");
 
         home.run(printed(&seen, "quorate rewrite --undo")).await;
         home.run(printed(&moved, "quorate rewrite --undo")).await;
@@ -167,14 +165,8 @@ fn the_undo_of_a_move_to_a_new_room_removes_its_results() {
         let seen = home.run(&format!("{REWRITE} --tag meter=b --set-tag room=attic")).await;
         check_rooms(&home, "attic 0 44.0\nhall 0 400.0", "0 444.0").await;
 
-        let seen = home.run(printed(&seen, "quorate rewrite --undo")).await;
+        home.run(printed(&seen, "quorate rewrite --undo")).await;
         check_rooms(&home, "hall 0 444.0", "0 444.0").await;
-
-        assert!(seen.contains("from the newest to the oldest"), "{seen}");
-        for load in seen.lines().rev().filter(|line| line.starts_with("to load the saved")) {
-            home.run(printed(load, "quorate write")).await;
-        }
-        check_rooms(&home, "attic 0 44.0\nhall 0 400.0", "0 444.0").await;
     });
 }
 
@@ -212,18 +204,23 @@ fn results_under_an_old_and_a_new_name_never_count_twice() {
 
         home.run(&format!("{REWRITE} --tag meter=b --set-tag meter=c")).await;
         let seen = home.run(&format!("{REWRITE} --tag meter=a --field kwh --scale 2")).await;
-        assert_eq!(home.results("house").await, "0 444.0");
-        assert!(seen.contains("both an old and a new name"), "{seen}");
+        assert_eq!(home.results("house").await, "0 844.0");
+        assert!(!seen.contains("because"), "{seen}");
+
+        // A script may still rename the results afterwards.
+        home.run("quorate rewrite metrics --measurement meters --tag meter=b --set-tag meter=c")
+            .await;
+        assert_eq!(home.results("meters").await, "a 0 800.0\nc 0 44.0");
     });
 }
 
 #[test]
-fn each_backfill_of_a_chain_is_printed_once() {
+fn each_query_of_a_chain_is_computed_once() {
     real(async {
         let mut home = home_with_rooms(TWO_METERS).await;
         let seen = home.run(&format!("{REWRITE} --field kwh --scale 2")).await;
         check_rooms(&home, "hall 0 888.0", "0 888.0").await;
-        assert_eq!(seen.matches("quorate cq backfill").count(), 3, "{seen}");
+        assert_eq!(seen.matches(": 1 result computed again").count(), 3, "{seen}");
     });
 }
 
@@ -286,21 +283,33 @@ fn a_prune_spares_the_values_of_other_writers() {
 }
 
 #[test]
-fn a_printed_prune_takes_no_later_rename_for_emptiness() {
+fn a_prune_takes_no_rename_for_emptiness() {
     real(async {
         let second_day =
             format!("power,room=hall kwh=1 {}\npower,room=hall kwh=9000 {}", DAY, DAY + 1);
         let mut home = home_with_rooms(&format!("{SPIKE}\n{second_day}")).await;
         let rename = format!("{REWRITE} --to-measurement energy");
-        let seen = home.run_all_then_follow(&[DELETE_SPIKES, &rename]).await;
-        check_rooms(&home, "hall 86400 9001.0", "86400 9001.0").await;
-        assert!(printed(&seen, "--prune").contains("--to 1970-01-02"), "{seen}");
+        home.run_all(&[DELETE_SPIKES, &rename, &prune("rooms")]).await;
+        check_rooms(&home, "hall 86400 1.0", "86400 1.0").await;
 
         let mut home = home_with_rooms(TWO_METERS).await;
         let regroup = format!("{REWRITE} --tag meter='a|b' --set-tag room=attic");
-        home.run_all_then_follow(&[&regroup, &format!("{REWRITE} --field kwh --to-field energy")])
-            .await;
+        home.run_all(&[&regroup, &format!("{REWRITE} --field kwh --to-field energy")]).await;
+        home.run(&prune("rooms")).await;
+        check_rooms(&home, "attic 0 444.0", "0 444.0").await;
+    });
+}
+
+#[test]
+fn a_prune_reaches_the_whole_chain_and_can_be_undone() {
+    real(async {
+        let mut home = home_with_rooms(&format!("{TWO_METERS}\npower,room=shed kwh=5 1")).await;
+        home.ql("DELETE FROM power WHERE room = 'shed' AND time < 1d").await;
+        let seen = home.run(&prune("rooms")).await;
         check_rooms(&home, "hall 0 444.0", "0 444.0").await;
+
+        home.run(printed(&seen, "quorate rewrite --undo")).await;
+        check_rooms(&home, "hall 0 444.0\nshed 0 5.0", "0 449.0").await;
     });
 }
 
@@ -332,11 +341,9 @@ fn a_meter_that_moves_for_some_time_leaves_its_old_room() {
         let day = |day| format!("power,meter=a,room=hall kwh=4 {}", day * DAY);
         let mut home = home_with_rooms(&[day(0), day(1)].join("\n")).await;
 
-        let seen = home
-            .run(&format!("{REWRITE} --tag room=hall --from 1970-01-02 --set-tag room=attic"))
+        home.run(&format!("{REWRITE} --tag room=hall --from 1970-01-02 --set-tag room=attic"))
             .await;
         check_rooms(&home, "attic 86400 4.0\nhall 0 4.0", "0 4.0\n86400 4.0").await;
-        assert!(seen.contains("does not remove the results that a backfill has added"), "{seen}");
     });
 }
 
@@ -348,8 +355,7 @@ fn a_scaling_reaches_a_total_through_a_rename_of_the_points() {
         home.daily("house", "sum(kwh) AS kwh", "long.meters", "").await;
 
         let scale = format!("{REWRITE} --tag meter=a --field kwh --scale 2");
-        home.run_all_then_follow(&[&scale, &format!("{REWRITE} --tag meter=a --set-tag meter=c")])
-            .await;
+        home.run_all(&[&scale, &format!("{REWRITE} --tag meter=a --set-tag meter=c")]).await;
         assert_eq!(home.results("house").await, "0 844.0");
 
         home.run(&format!("{REWRITE} --tag meter=b --set-tag meter=d --field kwh --scale 2")).await;
@@ -359,7 +365,7 @@ fn a_scaling_reaches_a_total_through_a_rename_of_the_points() {
 }
 
 #[test]
-fn an_equal_mean_gets_the_note_on_a_dropped_series() {
+fn an_equal_mean_is_computed_again_without_a_dropped_series() {
     real(async {
         let mut home = home_with("power,meter=a kwh=20 1\npower,meter=old kwh=20 1").await;
         home.daily("usual", "mean(kwh)", "power", "").await;
@@ -367,7 +373,7 @@ fn an_equal_mean_gets_the_note_on_a_dropped_series() {
 
         let seen = home.run(&format!("{REWRITE} --field kwh --scale 2")).await;
         assert_eq!(home.results("usual").await, "0 40.0");
-        assert!(seen.contains("note on the results of usual"), "{seen}");
+        assert!(seen.contains("usual: 1 result computed again"), "{seen}");
     });
 }
 
@@ -389,22 +395,24 @@ fn results_that_were_renamed_apart_from_their_points_follow_a_later_scaling() {
                 home.run(&rename(measurement)).await;
             }
             put(&home.user.client, "raw", "power,meter=c,room=hall kwh=100 5").await.unwrap();
+            let listed = "--from 0 --to 1970-01-02 --tag meter=c";
+            home.run(&format!("quorate cq backfill metrics meters --overwrite {listed}")).await;
             let seen = home.run(&format!("{REWRITE} --tag meter=c --field kwh --scale 2")).await;
 
             assert_eq!(home.results("meters").await, "b 0 44.0\nc 0 1000.0\nc 86400 7.0", "{seen}");
-            assert!(printed(&seen, "left out the results").contains("from 1970-01-02"), "{seen}");
+            assert!(printed(&seen, "1 result stays").contains("from 1970-01-02"), "{seen}");
         }
     });
 }
 
 #[test]
-fn a_total_keeps_values_that_move_twice_before_their_backfills() {
+fn a_total_keeps_values_that_move_twice() {
     real(async {
         let mut home =
             home_with_rooms("power,meter=a,room=hall kwh=400 1\npower,meter=b,room=shed kwh=44 1")
                 .await;
         let move_to = |room| format!("{REWRITE} --tag meter=a --set-tag room={room}");
-        home.run_all_then_follow(&[&move_to("atic"), &move_to("attic")]).await;
+        home.run_all(&[&move_to("atic"), &move_to("attic")]).await;
         check_rooms(&home, "attic 0 400.0\nshed 0 44.0", "0 444.0").await;
 
         let mut home = home_with(TWO_METERS).await;
@@ -412,26 +420,25 @@ fn a_total_keeps_values_that_move_twice_before_their_backfills() {
         home.daily("house", "sum(kwh) AS kwh", "long.meters", "").await;
         let rename = |old, new| format!("{REWRITE} --tag meter={old} --set-tag meter={new}");
         let scale = format!("{REWRITE} --tag meter=a --field kwh --scale 2");
-        home.run_all_then_follow(&[&scale, &rename("a", "c"), &rename("c", "e")]).await;
+        home.run_all(&[&scale, &rename("a", "c"), &rename("c", "e")]).await;
         assert_eq!(home.results("house").await, "0 844.0");
 
-        // After pure renames the first name keeps its result, so the total must not add the last.
-        home.run_all_then_follow(&[&rename("b", "d"), &rename("d", "f")]).await;
+        home.run_all(&[&rename("b", "d"), &rename("d", "f")]).await;
         assert_eq!(home.results("house").await, "0 844.0");
     });
 }
 
 #[test]
-fn a_rename_of_a_field_names_the_results_that_it_leaves_outdated() {
+fn the_results_of_a_wildcard_follow_the_name_of_their_field() {
     real(async {
         let mut home = home_with("power,meter=a kwh=4,volts=230 1").await;
         home.daily("meters", "sum(*)", "power", ", meter").await;
         let rename = |old, new| format!("{REWRITE} --field {old} --to-field {new}");
-        home.user.enter(&format!("{REWRITE} --field kwh --scale 2")).await;
+        let scale = format!("{REWRITE} --field kwh --scale 2");
 
-        let seen = home.run_all_then_follow(&[&rename("volts", "voltage")]).await;
-        assert!(!seen.contains("they stay outdated"), "{seen}");
-        let seen = home.run_all_then_follow(&[&rename("kwh", "energy")]).await;
-        assert!(seen.contains("they stay outdated"), "{seen}");
+        home.run_all(&[&scale, &rename("volts", "voltage"), &rename("kwh", "energy")]).await;
+        let results =
+            home.ql("SELECT sum_energy, sum_voltage, sum_kwh, sum_volts FROM long.meters").await;
+        assert_eq!(results, "0 8.0 230.0 - -");
     });
 }

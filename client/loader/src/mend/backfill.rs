@@ -1,0 +1,245 @@
+//! `quorate cq backfill --overwrite` as a run: it saves the results that it replaces, can be undone,
+//! and corrects the queries that read them.
+//!
+//! Invariants: a result is pruned only if its window is finished, has no expired points, and was
+//! just computed without a failure. The query itself must have written it, and there must be
+//! [evidence](super::evidence) that its points were deleted.
+
+use std::{ops::Range, sync::Arc};
+
+use quorate_influxql::continuous::{Outcome, Overwrite, Selection};
+use quorate_protocol::{boxed, id::Version, message::TagMatch};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Advice, Error, Mend, Result,
+    compare::{Chunk, Comparison, ResultFilter},
+    correction::Restored,
+    evidence::Evidence,
+    followers::ClusterQuery,
+    impact::Impacts,
+    journal::ResultValues,
+    kept::{KeptByReason, QueryReport, Reason},
+    matching::{Direction, open_from},
+    overlap,
+    side::Side,
+    state::Stage,
+    stop,
+};
+
+/// The results that a backfill overwrites, within the times of its job.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Backfill {
+    /// The id of the query.
+    pub query: u64,
+    /// The selected measurements, tags and fields, as in a [`Selection`].
+    pub measurements: Vec<String>,
+    pub tags: Vec<TagMatch>,
+    pub fields: Vec<String>,
+    /// Whether it also deletes the results whose points were all deleted.
+    pub prunes: bool,
+}
+
+impl Backfill {
+    fn selection(&self) -> Selection {
+        let Self { measurements, tags, fields, .. } = self.clone();
+        Selection { measurements, tags, fields }
+    }
+}
+
+/// What a backfill has done, or would do.
+#[derive(Debug, Default)]
+pub struct Overwritten {
+    pub outcome: Outcome,
+    /// The number of deleted results.
+    pub pruned: u64,
+    /// The results without points that `--prune` keeps, because the query has not written them.
+    pub foreign: u64,
+    /// Those that it keeps because nothing shows that their points were deleted.
+    pub unexplained: u64,
+    /// The effects on other results.
+    pub advice: Advice,
+}
+
+impl Overwritten {
+    pub const fn changes_nothing(&self) -> bool {
+        self.outcome.tally.added + self.outcome.tally.replaced + self.pruned == 0
+    }
+}
+
+/// Goes through the results that a backfill replaces, adds or prunes.
+struct BackfillPass<'a> {
+    defined: &'a ClusterQuery,
+    comparison: Comparison<'a>,
+    /// For `--prune`, the windows that may lose results, and the deletions in their source.
+    pruning: Option<(Range<i64>, Evidence<'a>)>,
+    summary: Overwritten,
+    kept: KeptByReason,
+}
+
+impl BackfillPass<'_> {
+    /// Returns the old and the new results of the next windows.
+    async fn next(&mut self, progress: &(dyn Fn(i64) + Sync)) -> Result<Option<ResultValues>> {
+        let Some(Chunk { windows, outcome, .. }) = self.comparison.next(progress).await? else {
+            return Ok(None);
+        };
+        if let Some(why) = outcome.failures.values().next().filter(|_| self.pruning.is_some()) {
+            stop!("--prune needs all selected results computed, and some have failed: {why}");
+        }
+        self.summary.outcome.tally += outcome.tally;
+        self.summary.outcome.failures.extend(outcome.failures);
+
+        let query = &self.defined.query;
+        let mut values = ResultValues::default();
+        for (start, results) in windows {
+            let adds = results.values().any(|pair| pair.stored.is_none() && pair.is_overwritten);
+
+            // A query that chooses its rows may have points for a result at another time.
+            let with_points = results.iter().filter(|(_, pair)| pair.computed.is_some());
+            let with_points: Vec<_> = with_points.map(|((track, _), _)| track.clone()).collect();
+
+            for ((track, time), pair) in results {
+                if pair.is_overwritten {
+                    values.add(&track, time, pair.stored.map(|stored| stored.value), pair.computed);
+                    continue;
+                }
+                let is_empty = with_points.binary_search(&track).is_err()
+                    && self.defined.project(&track.series) == track.series;
+                let Some(stored) = pair.stored.filter(|_| is_empty) else { continue };
+
+                match self.pruning.as_mut().filter(|(times, _)| times.contains(&start)) {
+                    Some(_) if !query.has_marked(stored.version) => self.summary.foreign += 1,
+                    Some((_, evidence)) => {
+                        if evidence.shows_deletion(&track, time, stored.version) {
+                            self.summary.pruned += 1;
+                            values.add(&track, time, Some(stored.value), None);
+                            continue;
+                        }
+                        self.summary.unexplained += 1;
+                    }
+                    None => {}
+                }
+
+                // The added results may have the same points under a new name.
+                if adds && !query.may_be_filler(&stored.value) {
+                    self.kept.entry(Reason::Emptied).or_default().add(query, &track, time);
+                }
+            }
+        }
+        Ok(Some(values))
+    }
+}
+
+impl<'a> Mend<'a> {
+    /// Whether this run is a backfill of the query with this id.
+    pub(super) fn is_backfilled(&self, query: u64) -> bool {
+        self.job().backfill.as_ref().is_some_and(|backfill| backfill.query == query)
+    }
+
+    /// Counts what the backfill would do, and plans the corrections of the queries that read its
+    /// results. It changes nothing.
+    #[boxed]
+    pub async fn survey_backfill(&mut self) -> Result<Overwritten> {
+        let (backfill, defined) = self.backfill().await?;
+        let mut impacts = Impacts::new(self.queries().await?);
+        let mut pass = self.backfill_pass(&backfill, &defined).await?;
+        while let Some(values) = pass.next(&|time| self.report_time("counting", time)).await? {
+            impacts.add_changed(defined.query.target(), &values.old);
+            impacts.add_changed(defined.query.target(), &values.new);
+        }
+
+        let mut summary = pass.summary;
+        summary.advice.results = self.plan_results(Direction::Apply, impacts).await?;
+        Ok(summary)
+    }
+
+    /// Runs the backfill, after [`Self::survey_backfill`]. The call may be cancelled at any moment.
+    #[boxed]
+    pub async fn apply_backfill(&mut self) -> Result<Overwritten> {
+        let began = self.cluster_time().await?;
+        self.state.began.get_or_insert(began);
+        self.journal.create_files(&self.state)?;
+        self.start(Direction::Apply)?;
+
+        self.overwrite_results().await.map_err(|why| {
+            Error(format!(
+                "{why}; the replaced results are saved; repeat the same command to continue, or \
+                 undo it with '{}'",
+                self.undo_command()
+            ))
+        })
+    }
+
+    async fn overwrite_results(&mut self) -> Result<Overwritten> {
+        let (backfill, defined) = self.backfill().await?;
+        let mut pass = self.backfill_pass(&backfill, &defined).await?;
+        while let Some(values) = pass.next(&|time| self.report_time("saving", time)).await? {
+            self.save_results(&defined, &values, Version::default())?;
+            self.remove_results(defined.query.target(), values.removed()).await?;
+        }
+
+        let known = self.client.admin().definitions().await?;
+        let Some(stored) = known.queries().find(|stored| stored.id == defined.id) else {
+            stop!("the query was dropped just now");
+        };
+        let times = self.job().times.clone();
+        let selection = backfill.selection();
+        let work = Overwrite::selected(self.client, &known, stored, times, &selection).await;
+        let work = work.map_err(|why| Error(why.to_string()))?;
+        let progress = self.progress;
+        let outcome = work.run(true, |percent| progress("computing", percent, 100)).await;
+        let outcome = outcome.map_err(|why| Error(why.to_string()))?;
+
+        let mut advice = self.correct_results(Direction::Apply, &Restored::new()).await?;
+        advice.results.insert(0, QueryReport::new(&defined, &pass.kept));
+        self.finish(Stage::Finished).await?;
+        Ok(Overwritten { outcome, advice, ..pass.summary })
+    }
+
+    async fn backfill(&self) -> Result<(Backfill, Arc<ClusterQuery>)> {
+        let Some(backfill) = self.job().backfill.clone() else { stop!("this is no backfill") };
+        let mut queries = self.queries().await?.into_iter();
+        let Some(defined) = queries.find(|defined| defined.id == backfill.query) else {
+            stop!("the query was dropped just now");
+        };
+        Ok((backfill, defined))
+    }
+
+    async fn backfill_pass<'p>(
+        &self,
+        backfill: &Backfill,
+        defined: &'p ClusterQuery,
+    ) -> Result<BackfillPass<'p>>
+    where
+        'a: 'p,
+    {
+        let query = &defined.query;
+        let now = self.cluster_time().await?;
+        let times = overlap(&self.job().times, &(i64::MIN..now));
+        let window = |time| query.schedule.window(time);
+        let windows = window(times.start).start..window(times.end.saturating_sub(1)).end;
+
+        let mut pruning = None;
+        if backfill.prunes {
+            let (database, policy) = query.target();
+            let horizon = Side { client: self.client, database, policy, field: None }.horizon();
+            let unexpired = query.first_unexpired(&self.client.map(), now).max(horizon);
+            let evidence = Evidence::collect(self.client, query, &windows, &self.others).await?;
+            pruning = Some((overlap(&times, &(unexpired..open_from(query, now))), evidence));
+        }
+
+        let filter = ResultFilter::selected(defined, backfill.selection());
+        let spans = if times.is_empty() { Vec::new() } else { vec![windows] };
+        let mut comparison = Comparison::new(self.client, filter, spans, false).await?;
+        comparison.includes_empty_windows = backfill.prunes;
+        let summary = Overwritten::default();
+        Ok(BackfillPass { defined, comparison, pruning, summary, kept: KeptByReason::new() })
+    }
+
+    /// Reports the percentage of the job's times that lies before `time`.
+    fn report_time(&self, step: &'static str, time: i64) {
+        let Range { start, end } = self.job().times;
+        let done = u128::from(time.clamp(start, end).abs_diff(start));
+        (self.progress)(step, (100 * done / u128::from(end.abs_diff(start)).max(1)) as u64, 100);
+    }
+}

@@ -1,0 +1,416 @@
+//! Computes the results that `matching` has planned again, after their points have changed. It also
+//! restores them for an undo.
+//!
+//! Invariants: the old and the new results are durable in the run's files before they are written.
+//! A correction depends only on its plan and on the cluster, so repeating it is harmless.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::try_join_all;
+use quorate_client::{Bytes, ClusterMap, WriteOptions};
+use quorate_influxql::continuous::{PRUNED_TAG, Place, Query};
+use quorate_protocol::{id::Version, point::Value};
+
+use super::{
+    Advice, Error, Mend, Result,
+    compare::{Comparison, ResultFilter, ResultPair, WindowResults},
+    convert::{convert, is_close},
+    followers::ClusterQuery,
+    impact::SeriesWindows,
+    journal::ResultValues,
+    kept::{Conversion, KeptByReason, QueryReport, Reason},
+    matching::{Direction, LATE_POINT_RANGE, QueryPlan, Upstream, open_from},
+    points::{Points, Timed, Track, measurement_name, parse},
+    side::Side,
+    state::{ResultPiece, Stage},
+    transfer::WRITE_RETRY_LIMIT,
+    windows::Windows,
+};
+
+/// The windows that an undo has restored from the files, by the id of their query.
+pub(super) type Restored = BTreeMap<u64, Windows>;
+
+impl ResultValues {
+    /// Adds one result. The results of a track must come in the order of their times.
+    pub(super) fn add(&mut self, track: &Track, time: i64, old: Option<Value>, new: Option<Value>) {
+        for (points, value) in [(&mut self.old, old), (&mut self.new, new)] {
+            if let Some(value) = value {
+                points.add(track.clone(), vec![Timed { time, value }]);
+            }
+        }
+    }
+
+    /// The old results that have no new value.
+    pub(super) fn removed(&self) -> Points {
+        self.old.select(&self.new, |_, new| new.is_none())
+    }
+}
+
+/// The correction of one query.
+struct Correction<'a> {
+    defined: &'a ClusterQuery,
+    plan: &'a QueryPlan,
+    /// The results that are computed from results that stay.
+    dependent: &'a SeriesWindows,
+    restored: &'a Windows,
+    /// Whether only another writer can have given a result a new version without the query's mark.
+    is_untouched: bool,
+    /// The starts of the first window that is open now, and of the first that has all its points.
+    open_from: i64,
+    unexpired_from: i64,
+    kept: KeptByReason,
+    conversions: Vec<Conversion>,
+}
+
+impl Correction<'_> {
+    /// Gives the computed values of a window the types of their fields. Returns false if that would
+    /// change a value.
+    fn adapt_types(&mut self, map: &ClusterMap, results: &mut WindowResults) -> bool {
+        let place = self.defined.query.target();
+        let (database, policy) = place;
+        let schema = map.schema_named(database, Some(policy)).unwrap_or_default();
+
+        let mut fits = true;
+        for ((track, _), pair) in results {
+            let Some(value) = &mut pair.computed else { continue };
+            let known = schema.field(&track.measurement(), &track.field);
+            let Some(known) = known.filter(|known| known.kind != value.field_type()) else {
+                continue;
+            };
+
+            let conversion = Conversion {
+                place: place.clone(),
+                measurement: measurement_name(&track.series),
+                field: String::from_utf8_lossy(&track.field).into_owned(),
+                kind: value.field_type(),
+            };
+            if !self.conversions.contains(&conversion) {
+                self.conversions.push(conversion);
+            }
+            match convert(value, None, known.kind, false) {
+                Ok(adapted) if is_close(&adapted, value) => *value = adapted,
+                _ => fits = false,
+            }
+        }
+        fits
+    }
+
+    /// Returns the reason why a window stays, if it does.
+    fn reason_to_keep(&self, start: i64, results: &WindowResults) -> Option<Reason> {
+        let Self { defined, plan, .. } = *self;
+        if !plan.matched.contains(start) {
+            return Some(plan.obstacle(defined, start).unwrap_or(Reason::Unmatched));
+        }
+        if start < self.unexpired_from {
+            return Some(Reason::Expiring);
+        }
+
+        // The plan has not compared this value of another writer.
+        let is_unchecked = |track: &Track, pair: &ResultPair| {
+            pair.stored.as_ref().is_some_and(|stored| {
+                let is_newer = stored.version.0 > plan.compared_at.unsigned_abs();
+                !defined.query.has_marked(stored.version)
+                    && ((self.is_untouched && is_newer) || !plan.fields.contains(&track.field))
+                    && !pair.matches(defined)
+            })
+        };
+        if results.iter().any(|((track, _), pair)| is_unchecked(track, pair)) {
+            return Some(Reason::Unmatched);
+        }
+
+        // If some of its source stays under the old name, a new result would lack that part.
+        let adds = results.values().any(|pair| pair.stored.is_none() && !pair.matches(defined));
+        let is_dependent = |(track, time): &(Track, i64)| self.dependent.has(&track.series, *time);
+        (adds && results.keys().any(is_dependent)).then_some(Reason::Partial)
+    }
+
+    fn keep(&mut self, reason: Reason, start: i64, results: &WindowResults) {
+        let is_unlisted = self.plan.unlisted.contains(start) && !self.plan.matched.contains(start);
+        if is_unlisted || self.restored.contains(start) {
+            return;
+        }
+
+        let kept = self.kept.entry(reason).or_default();
+        for ((track, time), pair) in results {
+            if pair.stored.is_some() && !pair.matches(self.defined) {
+                kept.add(&self.defined.query, track, *time);
+            }
+        }
+    }
+
+    /// Adds the old and the new results of a window to `values`. An equal result is written again
+    /// too, because only a result that is newer than the run's deletions follows late points.
+    fn replace(&self, start: i64, results: WindowResults, values: &mut ResultValues) {
+        if start >= self.open_from && results.values().all(|pair| pair.stored.is_none()) {
+            return;
+        }
+
+        let is_restored = self.restored.contains(start)
+            && results.values().all(|pair| pair.matches(self.defined));
+        for ((track, time), pair) in results {
+            let old = pair.stored.map(|stored| stored.value);
+            let is_equal = old
+                .as_ref()
+                .zip(pair.computed.as_ref())
+                .is_some_and(|(old, new)| is_close(old, new));
+            let new = if is_restored || is_equal { old.clone() } else { pair.computed };
+            values.add(&track, time, old, new);
+        }
+    }
+}
+
+impl Mend<'_> {
+    /// Corrects the results of all planned queries, each after those that feed it.
+    pub(super) async fn correct_results(
+        &mut self,
+        direction: Direction,
+        restored: &Restored,
+    ) -> Result<Advice> {
+        let plans = self.plans.clone().unwrap_or_default();
+        let queries = self.queries().await?;
+        let none = Windows::default();
+        let mut advice = Advice::default();
+        let mut upstream = Upstream::default();
+
+        for plan in plans.iter() {
+            let Some(defined) = queries.iter().find(|defined| defined.id == plan.query) else {
+                continue;
+            };
+            let query = &defined.query;
+            let now = self.cluster_time().await?;
+            let dependent = upstream.dependent(query);
+            let mut correction = Correction {
+                defined,
+                plan,
+                dependent: &dependent,
+                restored: restored.get(&plan.query).unwrap_or(&none),
+                is_untouched: direction == Direction::Apply && !self.writes_results_of(query),
+                open_from: open_from(query, now),
+                unexpired_from: query.first_unexpired(&*self.map().await?, now),
+                kept: KeptByReason::from([(Reason::Older, plan.older.clone())]),
+                conversions: Vec::new(),
+            };
+
+            let affected = plan.impact.results.windows();
+            let (computed, removed) = self.correct(&mut correction, &affected, false).await?;
+
+            // A gateway may have left out a late point that arrived meanwhile, because the result
+            // was not yet its own.
+            let Correction { mut kept, conversions, .. } = correction;
+            correction.kept = KeptByReason::new();
+            correction.conversions = Vec::new();
+            let recent = query.schedule.window(now - LATE_POINT_RANGE).start..i64::MAX;
+            self.correct(&mut correction, &plan.matched.within(recent).collect(), true).await?;
+
+            self.add_dependent(defined, &plan.impact, &dependent, &mut kept).await?;
+            advice.results.push(QueryReport {
+                computed,
+                removed,
+                ..QueryReport::new(defined, &kept)
+            });
+            advice.conversions.retain(|known| !conversions.contains(known));
+            advice.conversions.extend(conversions);
+            upstream.push(defined, kept);
+        }
+        Ok(advice)
+    }
+
+    /// Corrects some windows of one query. Returns how many results it has written, and how many it
+    /// has removed. With `skips_equal`, it leaves the windows alone whose results match.
+    async fn correct(
+        &mut self,
+        correction: &mut Correction<'_>,
+        windows: &Windows,
+        skips_equal: bool,
+    ) -> Result<(u64, u64)> {
+        let Correction { defined, plan, .. } = *correction;
+        let query = &defined.query;
+        let mut written = 0;
+        let mut removed = 0;
+        if windows.iter().next().is_none() {
+            return Ok((written, removed));
+        }
+
+        let filter = ResultFilter::affected(defined, &plan.impact, &plan.impact.results);
+        let mut comparison =
+            Comparison::new(self.client, filter, windows.iter().collect(), true).await?;
+        loop {
+            // The version is taken before the points are read, so a later run of the query wins.
+            let mut version = self
+                .version_above_deletions(query.sources().chain([query.target()]).collect())
+                .await?;
+            let Some(chunk) = comparison.next(&|_| self.step("computing")).await? else {
+                return Ok((written, removed));
+            };
+
+            let map = self.client.map();
+            let failure = chunk.outcome.failures.into_values().next().map(Reason::Failed);
+            let mut values = ResultValues::default();
+            for (start, mut results) in chunk.windows {
+                results.retain(|(track, _), pair| {
+                    failure.is_some()
+                        || pair.computed.is_some()
+                        || plan.fields.contains(&track.field)
+                });
+                let fits = correction.adapt_types(&map, &mut results);
+                let reason = failure.clone().or_else(|| correction.reason_to_keep(start, &results));
+                if let Some(reason) = reason.or((!fits).then_some(Reason::OtherType)) {
+                    correction.keep(reason, start, &results);
+                } else if !skips_equal || !results.values().all(|pair| pair.matches(defined)) {
+                    let stored = results.values().filter_map(|pair| pair.stored.as_ref());
+                    version = stored.fold(version, |highest, stored| highest.max(stored.version));
+                    correction.replace(start, results, &mut values);
+                }
+            }
+
+            let emptied = values.removed();
+            written += values.new.count();
+            removed += emptied.count();
+            let version = query.version_from(version.0 + 1);
+            self.save_results(defined, &values, version)?;
+            self.step("correcting");
+            self.write_results(query.target(), &values.new, version).await?;
+            self.remove_results(query.target(), emptied).await?;
+        }
+    }
+
+    /// Whether the job itself writes or deletes values among the results of a query.
+    fn writes_results_of(&self, query: &Query) -> bool {
+        self.touched().iter().any(|side| query.writes(&side.place, side.measurement, side.field))
+    }
+
+    /// Returns a version that is at least the present one, and that of every deletion in the
+    /// databases of these places.
+    async fn version_above_deletions(&self, places: Vec<&Place>) -> Result<Version> {
+        self.client.read_version_floor().await;
+        let map = self.map().await?;
+        let mut version = self.client.version_at(self.cluster_time().await?.unsigned_abs());
+        for database in map.databases.iter() {
+            if places.iter().any(|(name, _)| *name == database.name) {
+                version =
+                    version.max(self.client.admin().deletion_set(database, None).await?.version());
+            }
+        }
+        Ok(version)
+    }
+
+    /// Makes results durable in the run's files. The new ones will get this version.
+    pub(super) fn save_results(
+        &mut self,
+        defined: &ClusterQuery,
+        values: &ResultValues,
+        version: Version,
+    ) -> Result<()> {
+        if values.old.is_empty() && values.new.is_empty() {
+            return Ok(());
+        }
+
+        let mut windows = Windows::default();
+        for timed in values.old.tracks.values().chain(values.new.tracks.values()).flatten() {
+            if !windows.contains(timed.time) {
+                windows.add(defined.query.schedule.window(timed.time));
+            }
+        }
+
+        let place = defined.query.target().clone();
+        let frames = self.journal.append_results(self.state.results.last(), &place, values)?;
+        let is_of_undo = self.state.stage == Stage::Undoing;
+        self.state.results.push(ResultPiece {
+            query: defined.id,
+            place,
+            windows,
+            version,
+            old_values: values.old.count(),
+            is_of_undo,
+            frames,
+        });
+        self.store(self.state.stage)
+    }
+
+    async fn write_results(&self, place: &Place, results: &Points, version: Version) -> Result<()> {
+        let (database, policy) = place;
+        let options = WriteOptions::default().retention_policy(policy).retry_for(WRITE_RETRY_LIMIT);
+        let options = WriteOptions { version: Some(version), ..options };
+        let batches = parse(&results.to_lines())?;
+        let writes = batches.iter().map(|batch| self.client.write(database, batch, &options));
+        try_join_all(writes).await.map(drop).map_err(|error| Error(error.to_string()))
+    }
+
+    /// Deletes results with records that count as no loss, so their query may write them again.
+    pub(super) async fn remove_results(&self, place: &Place, results: Points) -> Result<()> {
+        let (database, policy) = place;
+        let side = Side { client: self.client, database, policy, field: None };
+        for mut to_delete in by_measurement(results) {
+            let stored = side.read_stored(&to_delete).await?;
+            to_delete.subtract(&to_delete.missing_in(&stored));
+            let records = side.records(&to_delete, &stored, false);
+            side.delete(records, &to_delete, Some(PRUNED_TAG), &|_| {}).await?;
+        }
+        Ok(())
+    }
+
+    /// Brings back the results that the run has replaced, in each window that nobody has changed
+    /// since. Returns those windows.
+    pub(super) async fn restore_results(&mut self) -> Result<Restored> {
+        let queries = self.queries().await?;
+        let mut restored = Restored::new();
+        for piece in self.state.results.iter().rev().filter(|piece| !piece.is_of_undo) {
+            self.step("restoring");
+            let (database, policy) = &piece.place;
+            if self.map().await?.schema_named(database, Some(policy)).is_none() {
+                continue;
+            }
+            let side = Side { client: self.client, database, policy, field: None };
+            let ResultValues { old, new } = self.journal.files.load_results(piece)?;
+            let mut stored = Points::default();
+            for saved in [&old, &new] {
+                for points in by_measurement(saved.filter(&|_, _| true)) {
+                    stored.absorb(
+                        side.read_stored(&points).await?.select(&points, |_, own| own.is_some()),
+                    );
+                }
+            }
+
+            // After an interruption, a result may have either its old or its new value.
+            let differs = |found: &Timed, saved: Option<&Value>| {
+                saved.is_none_or(|saved| !is_close(&found.value, saved))
+            };
+            let mut changed = stored.select(&old, differs).select(&new, differs);
+            let replaced = old.select(&new, |_, new| new.is_some());
+            changed.absorb(replaced.select(&stored, |_, found| found.is_none()));
+            changed.absorb(side.with_other_types(&old));
+
+            // Without its query, a result is its own unit.
+            let defined = queries.iter().find(|defined| defined.id == piece.query);
+            let window =
+                |time: i64| defined.map_or(time..time + 1, |own| own.query.schedule.window(time));
+            let mut skipped: Windows =
+                changed.tracks.values().flatten().map(|timed| window(timed.time)).collect();
+            skipped.add(i64::MIN..side.horizon());
+            let is_restored = |_: &Track, time| !skipped.contains(time);
+
+            // The old values get no mark, because they may be corrections by hand.
+            let present = self.version_above_deletions(vec![&piece.place]).await?;
+            let version = Version(present.0.max(piece.version.0) + 1);
+            self.write_results(&piece.place, &old.filter(&is_restored), version).await?;
+            stored.subtract(&old);
+            self.remove_results(&piece.place, stored.filter(&is_restored)).await?;
+
+            let windows = restored.entry(piece.query).or_default();
+            windows.extend(piece.windows.iter().flat_map(|times| skipped.gaps(times)));
+            if self.is_backfilled(piece.query) {
+                self.state.unwritten += old.filter(&|_, time| skipped.contains(time)).count();
+            }
+        }
+        Ok(restored)
+    }
+}
+
+/// Splits results, because a read or a deletion covers one measurement.
+fn by_measurement(results: Points) -> Vec<Points> {
+    let mut all = BTreeMap::<Bytes, Points>::new();
+    for (track, values) in results.tracks {
+        all.entry(track.measurement()).or_default().add(track, values);
+    }
+    all.into_values().collect()
+}

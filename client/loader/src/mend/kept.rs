@@ -1,0 +1,336 @@
+//! Names the results of a continuous query that a command leaves as they are.
+//!
+//! Invariant: a result that may be wrong after the command is named, unless the command's own
+//! selectors have changed it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use quorate_client::{Bytes, Query as Read};
+use quorate_influxql::continuous::{Place, Query, Selection};
+use quorate_protocol::{
+    schema::FieldType,
+    select::{Condition, Grid, Matcher},
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Error, Mend, Result,
+    compare::{ResultFilter, StoredResult},
+    evidence::tests_only_kept_tags,
+    followers::ClusterQuery,
+    impact::{ChangedField, Impact, SeriesWindows},
+    points::{Track, hull, measurement_name},
+    senders::EARLIEST_ROUNDED_WRITE,
+    side::Side,
+};
+
+/// Why a result is not computed again. Saved plans store the variants by name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Reason {
+    Unmatched,
+    Expiring,
+    Older,
+    MovedOut,
+    Partial,
+    ReadsItself,
+    OtherType,
+    Failed(String),
+    Emptied,
+    /// The result may be computed again, but from results that stay.
+    Dependent,
+}
+
+impl Reason {
+    fn description(&self) -> String {
+        let text = match self {
+            Self::Unmatched => "a result of the window did not match its points",
+            Self::Expiring => "the points of the window have begun to expire",
+            Self::Older => "the results are older than their points, or have none left",
+            Self::MovedOut => "points have moved to a place that the query does not read",
+            Self::Partial => "only a part of the window has the new name",
+            Self::ReadsItself => "the query reads its own results",
+            Self::OtherType => "the field of the results has another type",
+            Self::Failed(why) => return format!("the query fails: {why}"),
+            Self::Emptied => "the window now has other results, and no points for these",
+            Self::Dependent => "the source has results that stay",
+        };
+        text.to_owned()
+    }
+}
+
+/// Some stored results of one query.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct KeptResults {
+    pub(super) results: SeriesWindows,
+    fields: BTreeSet<String>,
+    count: u64,
+}
+
+impl KeptResults {
+    pub(super) fn add(&mut self, query: &Query, track: &Track, time: i64) {
+        self.results.add(&track.series, [query.schedule.window(time)]);
+        self.fields.insert(String::from_utf8_lossy(&track.field).into_owned());
+        self.count += 1;
+    }
+}
+
+pub(super) type KeptByReason = BTreeMap<Reason, KeptResults>;
+
+/// What a command does to the results of one continuous query.
+#[derive(Clone, Debug)]
+pub struct QueryReport {
+    pub database: String,
+    pub name: String,
+    /// The policy of the results.
+    pub policy: String,
+    /// The number of results that are computed again.
+    pub computed: u64,
+    /// The number of results that are removed, because they have no points left.
+    pub removed: u64,
+    pub remarks: Vec<Remark>,
+}
+
+/// The results of one query that may be wrong for one reason.
+#[derive(Clone, Debug)]
+pub struct Remark {
+    pub count: u64,
+    pub series: Vec<String>,
+    pub fields: Vec<String>,
+    pub windows: Vec<Range<i64>>,
+    pub why: String,
+    /// Whether the command has left them as they were.
+    pub stays: bool,
+}
+
+impl QueryReport {
+    pub(super) fn new(defined: &ClusterQuery, kept: &KeptByReason) -> Self {
+        let text = |key: &Bytes| String::from_utf8_lossy(key).into_owned();
+        let named = kept.iter().filter(|(_, kept)| kept.count > 0);
+        let remarks = named.map(|(reason, kept)| Remark {
+            count: kept.count,
+            series: kept.results.0.keys().map(text).collect(),
+            fields: kept.fields.iter().cloned().collect(),
+            windows: kept.results.windows().iter().collect(),
+            why: reason.description(),
+            stays: *reason != Reason::Dependent,
+        });
+
+        let (_, policy) = defined.query.target();
+        Self {
+            database: defined.query.database().to_owned(),
+            name: defined.name.clone(),
+            policy: policy.clone(),
+            computed: 0,
+            removed: 0,
+            remarks: remarks.collect(),
+        }
+    }
+}
+
+/// A field of results that must be converted to another type. Its query cannot store anything until
+/// then.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Conversion {
+    pub place: Place,
+    pub measurement: String,
+    pub field: String,
+    pub kind: FieldType,
+}
+
+/// Tests whether the selectors of a job change a result themselves.
+pub(super) struct OwnSelectors {
+    /// The measurements in the query's target in which the job has saved values.
+    measurements: BTreeSet<String>,
+    field: Option<String>,
+    tags: Matcher,
+    times: Range<i64>,
+}
+
+impl OwnSelectors {
+    pub(super) fn select(&self, track: &Track, time: i64) -> bool {
+        self.times.contains(&time)
+            && self.field.as_ref().is_none_or(|field| track.field == *field)
+            && self.measurements.contains(&measurement_name(&track.series))
+            && self.tags.decide(&track.series) == Some(true)
+    }
+
+    /// Whether they select a result together with all times of its window.
+    pub(super) fn select_whole(&self, query: &Query, track: &Track, time: i64) -> bool {
+        !self.measurements.is_empty()
+            && self.select(track, time)
+            && query.schedule.window(time).end <= self.times.end
+    }
+
+    pub(super) fn select_any(&self) -> bool {
+        !self.measurements.is_empty()
+    }
+}
+
+impl Mend<'_> {
+    pub(super) fn own_selectors(&self, query: &Query) -> Result<OwnSelectors> {
+        let job = self.job();
+        let tags = Matcher::new(&Condition::All(job.tags.clone()));
+
+        // A condition on values is not meant for results, and stops a command that it lets match.
+        let in_target = self
+            .counts()
+            .iter()
+            .filter(|counts| job.filter.is_none() && self.place(&counts.policy) == *query.target());
+        Ok(OwnSelectors {
+            measurements: in_target.map(|counts| counts.measurement.clone()).collect(),
+            field: job.field.clone(),
+            tags: tags.map_err(|why| Error(why.to_string()))?,
+            times: job.times.clone(),
+        })
+    }
+
+    /// Whether the job leaves all results of a query right, because it changes only types, or tags
+    /// that the query ignores.
+    fn is_irrelevant_to(&self, defined: &ClusterQuery) -> bool {
+        let job = self.job();
+        let is_ignored = |key: &String| {
+            !defined.query.keeps_tag(key.as_bytes()) && !defined.text.contains(key.as_str())
+        };
+        job.change.as_ref().is_some_and(|change| {
+            change.scale.is_none() && !job.leaves_field() && change.tags.keys().all(is_ignored)
+        })
+    }
+
+    /// Finds the stored results that the job would have affected if their points still existed.
+    pub(super) async fn results_without_points(
+        &self,
+        defined: &ClusterQuery,
+        impact: &Impact,
+        unexpired_from: i64,
+    ) -> Result<KeptResults> {
+        let job = self.job();
+        let query = &defined.query;
+        let mut older = KeptResults::default();
+        if self.is_irrelevant_to(defined) {
+            return Ok(older);
+        }
+
+        let kept_tags = job.tags.iter().filter(|tag| tests_only_kept_tags(tag, query));
+        let kept_tags: Vec<Condition> = kept_tags.cloned().collect();
+        let spans = self.spans_of_points(query, impact, &kept_tags).await?;
+
+        // If the job changes all points of a series of results, its other windows have none.
+        let is_direct = |input: &ChangedField| {
+            let mut all = self.counts().iter();
+            all.any(|own| {
+                self.place(&own.policy) == input.place && own.measurement == input.measurement
+            })
+        };
+        let changes_all_points = job.filter.is_none()
+            && kept_tags.len() == job.tags.len()
+            && self.state.spared == 0
+            && self.state.decisions.as_ref().is_some_and(BTreeMap::is_empty)
+            && impact.inputs.iter().all(is_direct);
+        let settled_until = self.now() + EARLIEST_ROUNDED_WRITE;
+
+        let tags =
+            Matcher::new(&Condition::All(kept_tags)).map_err(|why| Error(why.to_string()))?;
+        let selectors = self.own_selectors(query)?;
+        let mut visit = |track: &Track, time, stored: StoredResult| {
+            let series = defined.project(&track.series);
+            let window = query.schedule.window(time);
+            let is_in_gap = changes_all_points
+                && window.end < settled_until.min(job.times.end)
+                && impact.results.0.contains_key(&series);
+            let is_outside = spans.get(&series).is_none_or(|span| !span.contains(&time));
+            let has_no_points = (is_outside || is_in_gap) && !query.may_be_filler(&stored.value);
+
+            if (has_no_points || time < unexpired_from)
+                && !impact.results.has(&series, time)
+                && tags.decide(&series) == Some(true)
+                && !selectors.select_whole(query, track, time)
+            {
+                older.add(query, track, time);
+            }
+        };
+
+        let names = impact.inputs.iter().map(|input| query.result_measurement(&input.measurement));
+        let measurements = names.map(str::to_owned).collect();
+        let selection = Selection { measurements, ..Selection::default() };
+        let (database, policy) = query.target();
+        let horizon = Side { client: self.client, database, policy, field: None }.horizon();
+        let times = job.times.start.max(horizon)..job.times.end.min(self.now());
+        let mut filter = ResultFilter::selected(defined, selection).concerning(impact);
+        filter.read_stored(self.client, &times, &mut visit).await?;
+        Ok(older)
+    }
+
+    /// For each series of results, returns the windows from its first source point to its last one,
+    /// within the times of the job.
+    async fn spans_of_points(
+        &self,
+        query: &Query,
+        impact: &Impact,
+        tags: &[Condition],
+    ) -> Result<BTreeMap<Bytes, Range<i64>>> {
+        let times = &self.job().times;
+        let map = self.client.map();
+        let mut spans = BTreeMap::<Bytes, Range<i64>>::new();
+        for ChangedField { place, measurement, field } in &impact.inputs {
+            let (database, policy) = place;
+            let schema = map.schema_named(database, Some(policy)).unwrap_or_default();
+            if schema.measurement(measurement.as_bytes()).is_none() {
+                continue;
+            }
+
+            // The last window may have its points only after the times of the job.
+            let is_bounded = times.end < self.now();
+            let read = Read {
+                policy: Some(policy.clone()),
+                measurement: Some(measurement.clone().into()),
+                fields: field.iter().cloned().map(Bytes::from).collect(),
+                condition: tags.iter().cloned().reduce(Condition::and),
+                from: times.start,
+                to: if is_bounded { query.schedule.window(times.end).end } else { i64::MAX },
+                ..Read::all(database)
+            };
+            let mut stream = self.client.aggregate_by(read, Grid::WHOLE).await?;
+            while let Some(found) = stream.next().await.transpose()? {
+                let Some(result) = query.result_key(place, &found.key, None) else { continue };
+                let windows = found.fields.iter().flat_map(|field| &field.windows);
+                let all = windows.map(|(_, window)| window.first.0..window.last.0 + 1);
+                if let Some(span) = all.reduce(hull).map(|times| query.schedule.affected(times)) {
+                    let known = spans.entry(result.into()).or_insert_with(|| span.clone());
+                    *known = hull(known.clone(), span);
+                }
+            }
+        }
+        Ok(spans)
+    }
+
+    /// Adds the stored results to `kept` that are computed from results which stay, unless they are
+    /// named already.
+    pub(super) async fn add_dependent(
+        &self,
+        defined: &ClusterQuery,
+        impact: &Impact,
+        dependent: &SeriesWindows,
+        kept: &mut KeptByReason,
+    ) -> Result<()> {
+        let times = dependent.windows().iter().reduce(hull);
+        let Some(times) = times.filter(|_| !self.is_irrelevant_to(defined)) else { return Ok(()) };
+
+        let query = &defined.query;
+        let selectors = self.own_selectors(query)?;
+        let mut found = KeptResults::default();
+        let mut visit = |track: &Track, time, _| {
+            let is_named = kept.values().any(|named| named.results.has(&track.series, time));
+            if !is_named && !selectors.select_whole(query, track, time) {
+                found.add(query, track, time);
+            }
+        };
+        let mut filter = ResultFilter::affected(defined, impact, dependent);
+        filter.read_stored(self.client, &times, &mut visit).await?;
+
+        kept.insert(Reason::Dependent, found);
+        Ok(())
+    }
+}

@@ -1,0 +1,461 @@
+//! Decides before a change which results of continuous queries will be computed again after it.
+//!
+//! > A result that matched its points before the command is computed again after it. Any other
+//! > result stays, and is listed.
+//!
+//! The unit is a query's window, so that no value counts under both its old and its new name.
+//!
+//! Invariant: the plans of all queries are made, and are durable, before the first change.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use quorate_client::Bytes;
+use quorate_influxql::continuous::{Place, Query};
+use quorate_protocol::shell;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    MINUTE, Mend, Preview, Result,
+    compare::{Comparison, ResultFilter, ResultPair, WindowResults},
+    followers::ClusterQuery,
+    impact::{ChangedField, Impact, Impacts, SeriesWindows},
+    job::Procedure,
+    journal::SavedFile,
+    kept::{KeptByReason, KeptResults, OwnSelectors, QueryReport, Reason},
+    points::{Points, Track},
+    side::Side,
+    state::Stage,
+    windows::Windows,
+};
+
+/// For how long after its window a gateway counts a late point, by default.
+pub(super) const LATE_POINT_RANGE: i64 = 24 * 60 * MINUTE;
+
+/// Whether a run is applied or undone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Direction {
+    Apply,
+    Undo,
+}
+
+/// What happens to the affected results of one query.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct QueryPlan {
+    /// The id of the query.
+    pub(super) query: u64,
+    pub(super) target: Place,
+    /// The cluster's time when the results were compared.
+    pub(super) compared_at: i64,
+    pub(super) impact: Impact,
+    /// The windows that are computed again.
+    pub(super) matched: Windows,
+    /// The windows that need no remark, because the job's selectors change their results.
+    pub(super) unlisted: Windows,
+    /// The fields that the source gave. A stored value of another field is never removed, because
+    /// its name only resembles that of a result.
+    pub(super) fields: BTreeSet<Bytes>,
+    /// The start of the first window whose source had not begun to expire.
+    pub(super) unexpired_from: i64,
+    pub(super) older: KeptResults,
+}
+
+impl QueryPlan {
+    /// Returns the reason why a window stays, whatever its results are.
+    pub(super) fn obstacle(&self, defined: &ClusterQuery, start: i64) -> Option<Reason> {
+        if defined.reads_itself {
+            Some(Reason::ReadsItself)
+        } else if self.impact.moved_out.contains(start) {
+            Some(Reason::MovedOut)
+        } else {
+            (start < self.unexpired_from).then_some(Reason::Expiring)
+        }
+    }
+}
+
+/// The start of the first window that a scheduled run has yet to finish.
+pub(super) fn open_from(query: &Query, now: i64) -> i64 {
+    query.schedule.open_before(query.schedule.next_due(now))
+}
+
+/// The results that stay in the queries that were handled so far.
+#[derive(Default)]
+pub(super) struct Upstream(Vec<(Arc<ClusterQuery>, KeptByReason)>);
+
+impl Upstream {
+    pub(super) fn push(&mut self, defined: &Arc<ClusterQuery>, kept: KeptByReason) {
+        self.0.push((Arc::clone(defined), kept));
+    }
+
+    /// Returns the results of `query` that can depend on those results.
+    pub(super) fn dependent(&self, query: &Query) -> SeriesWindows {
+        let mut dependent = SeriesWindows::default();
+        for (feeder, kept) in self.0.iter().filter(|(feeder, _)| feeder.query.feeds(query)) {
+            for own in kept.values() {
+                dependent.add_dependent(query, feeder.query.target(), &own.results);
+            }
+        }
+        dependent
+    }
+}
+
+impl Mend<'_> {
+    /// Plans the corrections of all queries, unless an earlier process has done that. Returns what
+    /// they will do.
+    pub(super) async fn plan_results(
+        &mut self,
+        direction: Direction,
+        Impacts(mut open): Impacts,
+    ) -> Result<Vec<QueryReport>> {
+        let mut reports = Vec::new();
+        if let Some(plans) = self.saved_plans(direction)? {
+            self.plans = Some(plans.into());
+            return Ok(reports);
+        }
+
+        let of_run = match direction {
+            Direction::Apply => None,
+            Direction::Undo => self.journal.files.plans(Direction::Apply)?,
+        };
+        let backfilled = self.job().backfill.as_ref().map(|backfill| backfill.query);
+        let mut plans = Vec::new();
+        let mut upstream = Upstream::default();
+        open.reverse();
+        while let Some((defined, impact)) = open.pop() {
+            if impact.inputs.is_empty() || backfilled == Some(defined.id) {
+                continue;
+            }
+
+            let query = &defined.query;
+            let of_run = of_run.iter().flatten().find(|plan| plan.query == defined.id);
+            let mut plan = self.initial_plan(&defined, impact).await?;
+            let mut kept = KeptByReason::new();
+            let computed = self.find_matched(&defined, &mut plan, of_run, &mut kept).await?;
+            if direction == Direction::Apply && backfilled.is_none() {
+                let older =
+                    self.results_without_points(&defined, &plan.impact, plan.unexpired_from);
+                plan.older = older.await?;
+                kept.insert(Reason::Older, plan.older.clone());
+            }
+            self.add_dependent(&defined, &plan.impact, &upstream.dependent(query), &mut kept)
+                .await?;
+
+            for (follower, impact) in open.iter_mut().filter(|(own, _)| query.feeds(&own.query)) {
+                self.pass_on(query, &plan, &follower.query, impact);
+            }
+            reports.push(QueryReport { computed, ..QueryReport::new(&defined, &kept) });
+            upstream.push(&defined, kept);
+            plans.push(plan);
+        }
+
+        self.plans = Some(plans.into());
+        Ok(reports)
+    }
+
+    /// The plans of an earlier process. A run of 0.1.9 has none.
+    fn saved_plans(&self, direction: Direction) -> Result<Option<Vec<QueryPlan>>> {
+        match (direction, self.state.stage) {
+            (Direction::Apply, Stage::Applying) | (Direction::Undo, Stage::Undoing) => {
+                self.journal.files.plans(direction)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns the impacts of the values in the run's files.
+    pub(super) async fn saved_impacts(&self, direction: Direction) -> Result<Impacts> {
+        let mut impacts = Impacts::new(self.queries().await?);
+        if impacts.0.is_empty() || self.saved_plans(direction)?.is_some() {
+            return Ok(impacts);
+        }
+
+        // The state of an interrupted undo of 0.1.7 does not record how many pieces it began with.
+        let undone_since = (direction == Direction::Undo).then(|| self.state.moment());
+        let pieces = match undone_since.and(self.state.began) {
+            Some(_) => self.state.begun_pieces(),
+            None => &self.state.pieces,
+        };
+        for piece in pieces {
+            let before = self.journal.files.load_file(piece, SavedFile::Before)?;
+            impacts.add_selected(self.job(), &piece.policy, &before.points, undone_since)?;
+        }
+
+        for piece in self.state.results.iter().filter(|piece| self.is_backfilled(piece.query)) {
+            let values = self.journal.files.load_results(piece)?;
+            impacts.add_changed(&piece.place, &values.old);
+            impacts.add_changed(&piece.place, &values.new);
+        }
+        Ok(impacts)
+    }
+
+    async fn initial_plan(&self, defined: &ClusterQuery, mut impact: Impact) -> Result<QueryPlan> {
+        let query = &defined.query;
+        let now = self.cluster_time().await?;
+
+        // The target accepts no write before its horizon, and drops those results soon.
+        let (database, policy) = query.target();
+        let horizon = Side { client: self.client, database, policy, field: None }.horizon();
+        let writable = std::iter::once(horizon..i64::MAX).collect();
+        impact.results = impact.results.within(&writable);
+
+        Ok(QueryPlan {
+            query: defined.id,
+            target: query.target().clone(),
+            compared_at: now,
+            impact,
+            unexpired_from: query.first_unexpired(&*self.map().await?, now),
+            ..QueryPlan::default()
+        })
+    }
+
+    /// Compares the affected results with their points, and fills in the windows of `plan`. Returns
+    /// the number of results that will be computed again. An undo passes the plan of its run.
+    async fn find_matched(
+        &self,
+        defined: &ClusterQuery,
+        plan: &mut QueryPlan,
+        of_run: Option<&QueryPlan>,
+        kept: &mut KeptByReason,
+    ) -> Result<u64> {
+        let query = &defined.query;
+        let selectors = self.own_selectors(query)?;
+        let affected = plan.impact.results.windows();
+        let filter = ResultFilter::affected(defined, &plan.impact, &plan.impact.results);
+        let mut comparison =
+            Comparison::new(self.client, filter, affected.iter().collect(), true).await?;
+
+        let mut count = 0;
+        let mut staying = plan.impact.moved_out.clone();
+        staying.add(i64::MIN..if defined.reads_itself { i64::MAX } else { plan.unexpired_from });
+        let mut unlisted = Windows::default();
+        if let Some(of_run) = of_run {
+            // What the run has left as it was is right again after the undo.
+            unlisted.extend(of_run.unlisted.iter());
+            unlisted.add(i64::MIN..of_run.unexpired_from);
+        }
+
+        // The windows with a stored value in a field that the source has not given so far.
+        let mut strange = SeriesWindows::default();
+        let mut fields = of_run.map(|of_run| of_run.fields.clone()).unwrap_or_default();
+        while let Some(chunk) = comparison.next(&|_| self.step("computing")).await? {
+            let failure = chunk.outcome.failures.into_values().next().map(Reason::Failed);
+            if failure.is_some() {
+                staying.add(chunk.times);
+            }
+            let pairs = chunk.windows.values().flatten();
+            let computed = pairs.filter(|(_, pair)| pair.computed.is_some());
+            fields.extend(computed.map(|((track, _), _)| track.field.clone()));
+
+            for (start, mut results) in chunk.windows {
+                let window = query.schedule.window(start);
+                results.retain(|(track, _), _| {
+                    let is_known = failure.is_some() || fields.contains(&track.field);
+                    if !is_known {
+                        strange.add(&track.field, [window.clone()]);
+                    }
+                    is_known
+                });
+
+                let stored = || results.iter().filter(|(_, pair)| pair.stored.is_some());
+                let is_selected = stored().next().is_some()
+                    && stored()
+                        .all(|((track, time), _)| selectors.select_whole(query, track, *time));
+                if is_selected {
+                    unlisted.add(window.clone());
+                }
+
+                let reason = plan.obstacle(defined, start).or_else(|| failure.clone());
+                let is_matched = self.is_matched(defined, plan, of_run, start, &results)
+                    && !self.is_left_to_selectors(defined, plan, &selectors, &results);
+                if reason.is_none() && is_matched {
+                    count += stored().count() as u64;
+                    continue;
+                }
+
+                staying.add(window);
+                if !unlisted.contains(start) {
+                    let kept = kept.entry(reason.unwrap_or(Reason::Unmatched)).or_default();
+                    stored().for_each(|((track, time), _)| kept.add(query, track, *time));
+                }
+            }
+        }
+
+        for field in &fields {
+            staying.extend(strange.0.get(field).into_iter().flat_map(Windows::iter));
+        }
+        plan.matched = affected.iter().flat_map(|times| staying.gaps(times)).collect();
+        plan.unlisted = unlisted;
+        plan.fields = fields;
+        Ok(count)
+    }
+
+    /// Whether the results of a window count as matching their points.
+    fn is_matched(
+        &self,
+        defined: &ClusterQuery,
+        plan: &QueryPlan,
+        of_run: Option<&QueryPlan>,
+        start: i64,
+        results: &WindowResults,
+    ) -> bool {
+        let query = &defined.query;
+        let mut stored = results.values().filter_map(|pair| pair.stored.as_ref());
+        match of_run {
+            // An unfinished run may have changed the points, and not yet their results.
+            Some(of_run) if of_run.matched.contains(start) => {
+                if self.state.stage == Stage::Applying {
+                    return true;
+                }
+            }
+            // A correction by hand may have begun to match through the run. It still stays.
+            Some(of_run) if of_run.impact.results.0.values().any(|own| own.contains(start)) => {
+                let since = of_run.compared_at.unsigned_abs();
+                let mut versions = stored.clone().map(|stored| stored.version);
+                if !versions.any(|version| query.has_marked(version) && version.0 > since) {
+                    return false;
+                }
+            }
+            _ => {}
+        }
+
+        // The next scheduled run would overwrite an open window anyway.
+        if start >= open_from(query, plan.compared_at) {
+            return true;
+        }
+
+        // A result that lacks a recent late point is about to be corrected by its gateway.
+        let is_recent = query.schedule.window(start).end > plan.compared_at - LATE_POINT_RANGE;
+        let awaits_gateway = is_recent && stored.next().is_some();
+        let matches = |pair: &ResultPair| {
+            pair.matches(defined) || (awaits_gateway && pair.follows_late_points)
+        };
+        results.values().all(matches)
+    }
+
+    /// Whether the job's selectors take a result of a window to a name that the query does not
+    /// give it, or convert it. A computed result would then be a second one, or hinder the undo.
+    fn is_left_to_selectors(
+        &self,
+        defined: &ClusterQuery,
+        plan: &QueryPlan,
+        selectors: &OwnSelectors,
+        results: &WindowResults,
+    ) -> bool {
+        let job = self.job();
+        let leaves_query = |track: &Track, time| match job.procedure() {
+            Procedure::Overwrite => false,
+            Procedure::Retype(_) => true,
+            Procedure::Relocate => !job.target(track).is_ok_and(|target| {
+                plan.impact.results.has(&target.series, time)
+                    && plan.impact.concerns(&defined.query, &target.field)
+            }),
+        };
+        selectors.select_any()
+            && results.iter().any(|((track, time), pair)| {
+                pair.stored.is_some()
+                    && selectors.select(track, *time)
+                    && leaves_query(track, *time)
+            })
+    }
+
+    /// Adds the results that `plan` computes again to the impact on a query that reads them.
+    fn pass_on(&self, feeder: &Query, plan: &QueryPlan, follower: &Query, impact: &mut Impact) {
+        let place = feeder.target();
+        let (database, policy) = place;
+
+        // After a move, the results may have fields that the source has not given before.
+        let known = plan.fields.iter().map(|name| Some(String::from_utf8_lossy(name).into_owned()));
+        let fields: Vec<Option<String>> = if self.job().leaves_field() || plan.fields.is_empty() {
+            vec![None]
+        } else {
+            known.collect()
+        };
+
+        let mut is_read = false;
+        for input in &plan.impact.inputs {
+            let measurement = feeder.result_measurement(&input.measurement);
+            for field in &fields {
+                if follower.reads((database, policy), measurement, field.as_deref()) {
+                    is_read = true;
+                    impact.inputs.insert(ChangedField {
+                        place: place.clone(),
+                        measurement: measurement.to_owned(),
+                        field: field.clone(),
+                    });
+                }
+            }
+        }
+        if is_read {
+            let changed = plan.impact.results.within(&plan.matched);
+            impact.results.add_dependent(follower, place, &changed);
+        }
+    }
+
+    /// Returns the values that are no results which the command will compute again. A query may
+    /// replace such a result at any time, which is no reason to stop.
+    pub(super) fn without_planned(&self, side: Side<'_>, points: &Points) -> Points {
+        let plans = self.plans.iter().flat_map(|plans| plans.iter());
+        let place = (side.database.to_owned(), side.policy.to_owned());
+        let plans: Vec<&QueryPlan> = plans.filter(|plan| plan.target == place).collect();
+        points.filter(&|track, time| {
+            !plans.iter().any(|plan| {
+                plan.matched.contains(time)
+                    && plan.fields.contains(&track.field)
+                    && plan.impact.results.has(&track.series, time)
+            })
+        })
+    }
+
+    /// Adds an obstacle if the job's condition on values matches results of a query whose source
+    /// the job covers too. A limit for points means nothing for their sums.
+    pub(super) fn check_condition_spares_results(
+        &self,
+        queries: &Impacts,
+        preview: &mut Preview,
+    ) -> Result<()> {
+        let job = self.job();
+        let Some((filter, measurement)) = job.filter.as_ref().zip(job.measurement.as_ref()) else {
+            return Ok(());
+        };
+        let policies = self.policies()?;
+        let tested = filter.fields();
+
+        // Each query that reads covered values, directly or through others, with their policy.
+        let mut fed = Vec::<(&Query, &String)>::new();
+        for (defined, _) in &queries.0 {
+            let query = &defined.query;
+            let inherited = fed.iter().find(|(feeder, _)| feeder.feeds(query));
+            let source = inherited.map(|(_, policy)| *policy).or_else(|| {
+                let field = job.field.as_deref();
+                policies.iter().find(|own| query.reads((&job.database, own), measurement, field))
+            });
+            let Some(source) = source else { continue };
+            fed.push((query, source));
+
+            let (_, target) = query.target();
+            let is_written = |field: &[u8]| {
+                let field = String::from_utf8_lossy(field);
+                query.writes(&self.place(target), measurement, Some(&field))
+            };
+            let matches_results = self.counts().iter().any(|counts| counts.policy == *target)
+                && tested.iter().any(|field| is_written(field))
+                && job.field.as_ref().is_none_or(|field| is_written(field.as_bytes()));
+            if !matches_results || (source == target && job.field.is_some()) {
+                continue;
+            }
+
+            let way = if source == target {
+                "name the field to change with --field".to_owned()
+            } else {
+                let points = shell::option("--rp", source);
+                let results = shell::option("--rp", target);
+                format!("add {points} for the points, or {results} for the results")
+            };
+            let name = &defined.name;
+            preview.add_obstacle("results", format!(
+                "--where also matches results of the continuous query {name:?} in policy {target:?}, and a \
+                 limit for points may not fit their results; {way}"
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,493 @@
+//! Mends beside chains of continuous queries, against an oracle that computes each result from the
+//! whole true history. Commands and their undos are cut off at random steps.
+//!
+//! Invariants: each result equals that of the oracle, or a command has named its window. An undo
+//! gives exactly the earlier results.
+
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use quorate_client::{LineOptions, read::Condition};
+use quorate_gateway::{Gateway, GatewayConfig};
+use quorate_influxql::continuous::{Overwrite, Selection};
+use quorate_loader::mend::{Choices, Error, Job, Mend, Outcome, Progress};
+use quorate_tests::harness::{
+    cluster::Plan,
+    dice::{Dice, Story},
+    limit::{simulated, soak},
+    ql::{put, ql},
+};
+use tokio::{sync::Notify, time::sleep};
+
+use super::{SECOND, Scene, delete_where, on_one_node, rewrite, stops};
+
+const HOUR: i64 = 3_600;
+const DAY: i64 = 24 * HOUR;
+const SPIKE: u64 = 9_000;
+
+/// A query that sums `v`, into the measurement of its name.
+struct Sums {
+    name: &'static str,
+    source: &'static str,
+    window: i64,
+    tags: &'static [&'static str],
+}
+
+const QUERIES: [Sums; 4] = [
+    Sums { name: "hours", source: "a.m", window: HOUR, tags: &["id", "room"] },
+    Sums { name: "total", source: "a.m", window: HOUR, tags: &[] },
+    Sums { name: "rooms", source: "b.hours", window: DAY, tags: &["room"] },
+    Sums { name: "house", source: "b.rooms", window: DAY, tags: &[] },
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Scale,
+    ScaleAll,
+    Rename,
+    MoveToRoom,
+    MoveOut,
+    DeleteSpikes,
+    DropSeries,
+    LatePoint,
+}
+
+#[derive(Clone)]
+struct Reading {
+    id: String,
+    room: String,
+    time: i64,
+    value: u64,
+    /// Whether the source has lost it, although it belongs to the history.
+    is_lost: bool,
+}
+
+/// The results by query, window and tag values.
+type Results = BTreeMap<(&'static str, i64, String), u64>;
+
+struct World<'a> {
+    scene: &'a Scene,
+    dice: Dice,
+    story: Story,
+    history: Vec<Reading>,
+    /// The windows that commands have named, by query.
+    named: BTreeSet<(String, i64)>,
+    /// The number of commands so far.
+    commands: i64,
+}
+
+/// Computes all windows under the write rule, as a gateway does after late points.
+async fn compute_all(scene: &Scene) {
+    let known = scene.client.admin().definitions().await.unwrap();
+    for query in known.queries() {
+        let all = Selection::default();
+        let work = Overwrite::plain(&scene.client, &known, query, 0..2 * DAY * SECOND, &all);
+        work.await.unwrap().run(true, |_| {}).await.unwrap();
+    }
+}
+
+/// Runs a call, and cuts it off in one of its first steps. Returns its outcome if it ends before.
+async fn cut_off(
+    dice: &Dice,
+    call: impl AsyncFn(Progress<'_>) -> Result<Outcome, Error>,
+) -> Option<Outcome> {
+    let left = AtomicU64::new(1 + dice.below(30));
+    let reached = Notify::new();
+    let progress = |_, _, _| {
+        if left.fetch_sub(1, Ordering::Relaxed) == 1 {
+            reached.notify_one();
+        }
+    };
+    let cut = async {
+        reached.notified().await;
+        sleep(Duration::from_millis(dice.below(8))).await;
+    };
+    tokio::select! {
+        biased;
+        () = cut => None,
+        ended = call(&progress) => Some(ended.unwrap()),
+    }
+}
+
+impl<'a> World<'a> {
+    async fn start(scene: &'a Scene, seed: u64) -> Self {
+        let dice = Dice::new(seed);
+        let story = Story::new(seed);
+        let mut world =
+            Self { scene, dice, story, history: Vec::new(), named: BTreeSet::new(), commands: 0 };
+
+        for (id, room) in [("p", "hall"), ("q", "hall"), ("r", "shed"), ("s", "shed")] {
+            for hour in [0, 1, 2, 24, 25] {
+                for second in 0..world.dice.below(3) as i64 {
+                    world.write(id, room, hour * HOUR + second, 1 + world.dice.below(9)).await;
+                }
+            }
+            world.write(id, room, HOUR + 9, 5).await;
+            world.write(id, room, world.dice.one(&[7, DAY + 7]).unwrap(), SPIKE).await;
+        }
+
+        for Sums { name, source, window, tags } in QUERIES {
+            let tags: String = tags.iter().flat_map(|tag| [", ", tag]).collect();
+            let select = format!(
+                "SELECT sum(v) AS v INTO b.{name} FROM {source} GROUP BY time({window}s){tags}"
+            );
+            let create = format!("CREATE CONTINUOUS QUERY {name} ON metrics BEGIN {select} END");
+            ql(&scene.client, &create).await;
+        }
+        compute_all(scene).await;
+        world
+    }
+
+    async fn write(&mut self, id: &str, room: &str, time: i64, value: u64) {
+        self.scene.put(&format!("m,id={id},room={room} v={value} {time}")).await;
+        self.history.push(Reading {
+            id: id.into(),
+            room: room.into(),
+            time,
+            value,
+            is_lost: false,
+        });
+    }
+
+    fn expected(&self) -> Results {
+        let mut results = Results::new();
+        for Reading { id, room, time, value, .. } in &self.history {
+            for Sums { name, window, tags, .. } in QUERIES {
+                let values = tags.iter().map(|tag| if *tag == "id" { &id[..] } else { &room[..] });
+                let key = (name, time / window * window, values.collect::<Vec<_>>().join(" "));
+                *results.entry(key).or_default() += value;
+            }
+        }
+        results
+    }
+
+    async fn stored(&self) -> Results {
+        let mut results = Results::new();
+        for line in self.scene.lines("b").await.lines() {
+            let cells: Vec<&str> = line.split(' ').collect();
+            let mut parts = cells[0].split(',');
+            let measurement = parts.next().unwrap();
+            let name = QUERIES.iter().find(|query| query.name == measurement).unwrap().name;
+            let tags: Vec<&str> = parts.map(|tag| tag.split_once('=').unwrap().1).collect();
+            let key = (name, cells[2].parse().unwrap(), tags.join(" "));
+            results.insert(key, cells[1].strip_prefix("v=").unwrap().parse().unwrap());
+        }
+        results
+    }
+
+    async fn check(&self) {
+        let [mut stored, mut expected] = [self.stored().await, self.expected()];
+        for results in [&mut stored, &mut expected] {
+            results.retain(|(name, start, _), _| !self.named.contains(&((*name).into(), *start)));
+        }
+        assert_eq!(stored, expected);
+    }
+
+    /// Runs a job with interruptions, and undoes it if `is_undone`, perhaps before it has ended.
+    async fn run(&mut self, job: Job, is_undone: bool) {
+        // Each command is a new one, and may scale values again.
+        self.commands += 1;
+        let job = Job { typed_times: 0..self.commands, ..job };
+        let again = job.change.as_ref().and_then(|change| change.scale).map(|_| 1);
+        let choices = Choices { again, ..Choices::default() };
+        let before = self.stored().await;
+
+        let scene = self.scene;
+        let call = async |progress: Progress<'_>| scene.watched(&job, choices, progress).await;
+        let mut outcome = cut_off(&self.dice, &call).await;
+        let has_begun = scene.latest().join("state.json").exists();
+        if outcome.is_none() && !(is_undone && has_begun && self.dice.below(2) == 0) {
+            outcome = Some(call(&|_, _, _| {}).await.unwrap());
+        }
+
+        if is_undone {
+            let undo = async |progress: Progress<'_>| scene.undo(progress).await;
+            if cut_off(&self.dice, &undo).await.is_none() {
+                undo(&|_, _, _| {}).await.unwrap();
+            }
+            assert_eq!(self.stored().await, before);
+            return;
+        }
+
+        for report in outcome.unwrap().advice.results {
+            self.story.tell(format!("{report:?}"));
+            for times in report.remarks.into_iter().flat_map(|remark| remark.windows) {
+                let hours = (times.start / SECOND..times.end / SECOND).step_by(HOUR as usize);
+                self.named.extend(hours.map(|start| (report.name.clone(), start)));
+            }
+        }
+    }
+
+    async fn act(&mut self, action: Action, is_undone: bool) {
+        let present: Vec<&Reading> = self.history.iter().filter(|own| !own.is_lost).collect();
+        let Some(Reading { id, room, .. }) = self.dice.one(&present).cloned() else { return };
+        let has_spikes = present.iter().any(|own| own.value >= SPIKE);
+        let new = self.dice.letters(4);
+        self.story.tell(format!("{action:?} of {id}, as {new}; undone: {is_undone}"));
+
+        let of_sensor = |job| Job { tags: vec![Condition::tag("id", id.clone())], ..job };
+        let doubling = rewrite(Some("v"), |change| change.scale = "2".parse().ok());
+        let retag = |key: &str| {
+            of_sensor(rewrite(None, |change| {
+                change.tags = [(key.into(), Some(new.clone()))].into()
+            }))
+        };
+        let job = match action {
+            Action::Scale => of_sensor(doubling),
+            Action::ScaleAll => doubling,
+            Action::Rename => retag("id"),
+            Action::MoveToRoom => retag("room"),
+            Action::MoveOut => of_sensor(super::to_n()),
+            Action::DeleteSpikes if has_spikes => delete_where(None, "v > 6000"),
+            Action::DeleteSpikes => return,
+            Action::DropSeries => {
+                ql(&self.scene.client, &format!("DROP SERIES FROM m WHERE id = '{id}'")).await;
+                self.history.iter_mut().for_each(|own| own.is_lost |= own.id == id);
+                return self.check().await;
+            }
+            // After a loss, the write rule keeps late points out of a total.
+            Action::LatePoint if self.history.iter().any(|own| own.is_lost) => return,
+            Action::LatePoint => {
+                let hour = self.dice.one(&[0, 1, 2, 24, 25]).unwrap();
+                self.commands += 1;
+                self.write(&id, &room, hour * HOUR + 100 + self.commands, 3).await;
+                compute_all(self.scene).await;
+                return self.check().await;
+            }
+        };
+
+        self.run(job, is_undone).await;
+        if !is_undone {
+            for reading in &mut self.history {
+                match action {
+                    Action::ScaleAll => reading.value *= 2,
+                    _ if reading.id != id => {}
+                    Action::Scale => reading.value *= 2,
+                    Action::Rename => reading.id.clone_from(&new),
+                    Action::MoveToRoom => reading.room.clone_from(&new),
+                    Action::MoveOut => reading.is_lost = true,
+                    _ => {}
+                }
+            }
+            if action == Action::DeleteSpikes {
+                self.history.retain(|reading| reading.value < SPIKE);
+            }
+        }
+        self.check().await;
+
+        if self.history.iter().all(|reading| !reading.is_lost) {
+            assert_eq!(self.named, BTreeSet::new(), "all results matched their points");
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn each_result_follows_the_true_history_or_is_named() {
+    use Action::{
+        DeleteSpikes, DropSeries, LatePoint, MoveOut, MoveToRoom, Rename, Scale, ScaleAll,
+    };
+    let openings = [
+        [(Scale, false), (Rename, false)],
+        [(DropSeries, false), (DeleteSpikes, false)],
+        [(Rename, false), (LatePoint, false)],
+        [(MoveOut, false), (ScaleAll, false)],
+        [(MoveToRoom, true), (LatePoint, false)],
+    ];
+    let all = [Scale, ScaleAll, Rename, MoveToRoom, MoveOut, DeleteSpikes, DropSeries, LatePoint];
+
+    for (seed, opening) in (1..).zip((0..soak(1)).flat_map(|_| openings)) {
+        simulated(async {
+            let (cluster, scene) = Scene::start(Plan::of(1), seed).await;
+            let mut world = World::start(&scene, seed).await;
+            for (action, is_undone) in opening {
+                world.act(action, is_undone).await;
+            }
+            for _ in 0..4 {
+                world.act(world.dice.one(&all).unwrap(), world.dice.below(3) == 0).await;
+            }
+            cluster.finish().await;
+        });
+    }
+}
+
+async fn create(scene: &Scene, name: &str, select: &str) {
+    let create = format!("CREATE CONTINUOUS QUERY {name} ON metrics BEGIN {select} END");
+    ql(&scene.client, &create).await;
+    compute_all(scene).await;
+}
+
+fn rename(old: &str, new: &str) -> Job {
+    let job = rewrite(None, |change| change.tags = [("id".into(), Some(new.into()))].into());
+    Job { tags: vec![Condition::tag("id", old.to_owned())], ..job }
+}
+
+#[test]
+fn a_condition_that_matches_results_stops_until_a_policy_is_named() {
+    on_one_node(async |scene, none| {
+        let points =
+            format!("m v=4000 1\nm v=4000 2\nm v=9000 3\nm v=4000 {DAY}\nm v=3000 {}", DAY + 1);
+        scene.put(&points).await;
+        create(scene, "daily", "SELECT sum(v) AS v INTO b.m FROM a.m GROUP BY time(1d)").await;
+        let job = delete_where(Some("v"), "v > 6000");
+
+        stops(scene.mend(&job, none).await, "add --rp a for the points");
+        assert_eq!(scene.lines("b").await, format!("m v=17000 0\nm v=7000 {DAY}\n"));
+
+        let job = Job { policy: Some("a".into()), ..job };
+        assert_eq!(scene.dry_run(&job).await.results[0].computed, 1);
+        scene.mend(&job, none).await.unwrap();
+        assert_eq!(scene.lines("b").await, format!("m v=8000 0\nm v=7000 {DAY}\n"));
+    });
+}
+
+#[test]
+fn selected_results_change_exactly_once_and_come_back() {
+    let tenfold = rewrite(Some("v"), |change| change.scale = "10".parse().ok());
+    let first_point = Job { times: 0..2 * SECOND, ..tenfold.clone() };
+    let tagged = rewrite(None, |change| change.tags = [("k".into(), Some("1".into()))].into());
+    for (job, expected) in [
+        (tenfold, "m,id=x v=30 0\nm,id=x v=70 3600\n"),
+        (first_point, "m,id=x v=12 0\nm,id=x v=7 3600\n"),
+        (rename("x", "y"), "m,id=y v=3 0\nm,id=y v=7 3600\n"),
+        (tagged, "m,id=x,k=1 v=3 0\nm,id=x,k=1 v=7 3600\n"),
+    ] {
+        on_one_node(async |scene, none| {
+            scene.put("m,id=x v=1 1\nm,id=x v=2 2\nm,id=x v=4 3601").await;
+            create(scene, "c", "SELECT sum(v) AS v INTO b.m FROM a.m GROUP BY time(1h), id").await;
+            put(&scene.client, "b", "m,id=x v=7 3600").await.unwrap();
+            let before = scene.lines("b").await;
+
+            let outcome = scene.mend(&job, none).await.unwrap();
+            assert_eq!(scene.lines("b").await, expected);
+            assert!(outcome.advice.results[0].remarks.is_empty(), "{outcome:?}");
+            scene.undo(&|_, _, _| {}).await.unwrap();
+            assert_eq!(scene.lines("b").await, before);
+        });
+    }
+}
+
+#[test]
+fn an_undo_keeps_a_correction_by_hand_and_counts_a_late_point() {
+    on_one_node(async |scene, none| {
+        scene.put("m v=1 1\nm v=9000 2\nm v=2 3601\nm v=9000 3602").await;
+        create(scene, "c", "SELECT sum(v) AS s INTO b.sums FROM a.m GROUP BY time(1h)").await;
+        put(&scene.client, "b", "sums s=1 0").await.unwrap();
+
+        scene.mend(&delete_where(None, "v > 6000"), none).await.unwrap();
+        scene.put("m v=5 3603").await;
+        compute_all(scene).await;
+        assert_eq!(scene.lines("b").await, "sums s=1 0\nsums s=7 3600\n");
+
+        scene.undo(&|_, _, _| {}).await.unwrap();
+        assert_eq!(scene.lines("b").await, "sums s=1 0\nsums s=9007 3600\n");
+    });
+}
+
+#[test]
+fn a_run_without_saved_results_is_undone_by_the_same_rule() {
+    on_one_node(async |scene, none| {
+        scene.put("m,id=x v=1 1\nm,id=x v=2 3601").await;
+        scene.mend(&rename("x", "y"), none).await.unwrap();
+        std::fs::remove_file(scene.latest().join("plans.json")).unwrap();
+        create(scene, "c", "SELECT sum(v) AS s INTO b.sums FROM a.m GROUP BY time(1h), *").await;
+        put(&scene.client, "b", "sums,id=y s=7 3600").await.unwrap();
+
+        let outcome = scene.undo(&|_, _, _| {}).await.unwrap();
+        assert_eq!(scene.lines("b").await, "sums,id=x s=1 0\nsums,id=y s=7 3600\n");
+        assert_eq!(outcome.advice.results[0].remarks[0].count, 1);
+    });
+}
+
+#[test]
+fn a_day_that_has_begun_to_expire_stays_whole_under_its_old_name() {
+    on_one_node(async |scene, none| {
+        let client = &scene.client;
+        let hour = scene.now() / HOUR * HOUR;
+        let first = hour - 60 * HOUR;
+        let lines = (0..48).map(|at| format!("m,id=x v=1 {}\n", first + at * HOUR + 1));
+        scene.put(&lines.collect::<Vec<_>>().concat()).await;
+        let days = format!("time(1d, {}s)", first % DAY);
+        create(scene, "hourly", "SELECT sum(v) AS v INTO b.hours FROM a.m GROUP BY time(1h), *")
+            .await;
+        create(
+            scene,
+            "daily",
+            &format!("SELECT sum(v) AS v INTO b.days FROM b.hours GROUP BY {days}, *"),
+        )
+        .await;
+        let known = client.admin().definitions().await.unwrap();
+        for query in known.queries() {
+            let work = Overwrite::new(client, &known, query, first * SECOND..hour * SECOND);
+            work.await.unwrap().run(true, |_| {}).await.unwrap();
+        }
+        ql(client, "ALTER RETENTION POLICY a ON metrics DURATION 2d").await;
+
+        let outcome = scene.mend(&rename("x", "y"), none).await.unwrap();
+        let expected = format!("x {first} 24.0\ny {} 24.0", first + DAY);
+        assert_eq!(ql(client, "SELECT v FROM b.days GROUP BY *").await, expected);
+        for report in outcome.advice.results {
+            let mut windows = report.remarks.iter().flat_map(|remark| &remark.windows);
+            assert!(windows.any(|times| times.start == first * SECOND), "{report:?}");
+        }
+    });
+}
+
+#[test]
+fn a_live_sender_late_points_and_scheduled_runs_leave_right_results() {
+    on_one_node(async |scene, none| {
+        let client = &scene.client;
+        let config = GatewayConfig { open: true, ..GatewayConfig::default() };
+        let address = "127.0.0.1:0".parse().unwrap();
+        let gateway = Gateway::start(client.clone(), address, config).await.unwrap();
+        let selects = [("ids", "time(2s), id"), ("total", "time(2s)")];
+        for (name, groups) in selects {
+            let select = format!("SELECT sum(v) AS v INTO b.{name} FROM a.m GROUP BY {groups}");
+            let head = format!("CREATE CONTINUOUS QUERY {name} ON metrics RESAMPLE EVERY 1s");
+            ql(client, &format!("{head} BEGIN {select} END")).await;
+        }
+        sleep(Duration::from_secs(20)).await;
+
+        let first = scene.now() + 1;
+        let is_over = Cell::new(false);
+        let send = async {
+            while !is_over.get() {
+                let now = client.env().clock.wall_ns();
+                let late = now - 5 * SECOND.unsigned_abs();
+                let lines = format!("m,id=x v=1 {now}\nm,id=z v=10 {late}");
+                client.write_lines("metrics", lines, &LineOptions::default()).await.unwrap();
+                sleep(Duration::from_millis(330)).await;
+            }
+        };
+        let mend = async {
+            sleep(Duration::from_secs(12)).await;
+
+            // The pause lets the query run between the plan and the change.
+            let roots = scene.roots();
+            let opening = Mend::open(client, rename("x", "y"), &roots, none, &|_, _, _| {});
+            let mut mend = opening.await.unwrap();
+            let preview = mend.survey().await.unwrap();
+            sleep(Duration::from_secs(3)).await;
+            mend.begin(&preview).await.unwrap();
+            mend.apply().await.unwrap();
+
+            sleep(Duration::from_secs(4)).await;
+            is_over.set(true);
+        };
+        tokio::join!(send, mend);
+        sleep(Duration::from_secs(130)).await;
+
+        let times = format!("time >= {}s", first + 2);
+        for (name, groups) in selects {
+            let computed =
+                format!("SELECT sum(v) FROM a.m WHERE {times} GROUP BY {groups} fill(none)");
+            let stored = format!("SELECT v FROM b.{name} WHERE {times} GROUP BY *");
+            assert_eq!(ql(client, &stored).await, ql(client, &computed).await, "{name}");
+        }
+        gateway.close().await;
+    });
+}
