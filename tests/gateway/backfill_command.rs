@@ -73,7 +73,8 @@ fn a_backfill_names_what_it_leaves_out_and_overwrites_only_when_told() {
         assert!(listed.contains("did not overwrite a differing result"), "{listed}");
 
         ql(CHAIN).await;
-        let (code, said) = backfill(&RANGE, &["--overwrite", "--yes"]).await;
+        let save_in = format!("--save-in={}", cluster.root().display());
+        let (code, said) = backfill(&RANGE, &["--overwrite", "--yes", &save_in]).await;
         assert_eq!((code, means().await.as_str()), (Some(0), "1 2 3"), "{said}");
         assert!(ql("SELECT v FROM weeks").await.trim_end().ends_with(",3"), "{said}");
 

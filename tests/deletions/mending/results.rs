@@ -246,7 +246,9 @@ impl<'a> World<'a> {
             Action::DeleteSpikes => return,
             Action::DropSeries => {
                 ql(&self.scene.client, &format!("DROP SERIES FROM m WHERE id = '{id}'")).await;
-                self.history.iter_mut().for_each(|own| own.is_lost |= own.id == id);
+                for reading in &mut self.history {
+                    reading.is_lost |= reading.id == id;
+                }
                 return self.check().await;
             }
             // After a loss, the write rule keeps late points out of a total.
@@ -410,7 +412,7 @@ fn a_day_that_has_begun_to_expire_stays_whole_under_its_old_name() {
         let hour = scene.now() / HOUR * HOUR;
         let first = hour - 60 * HOUR;
         let lines = (0..48).map(|at| format!("m,id=x v=1 {}\n", first + at * HOUR + 1));
-        scene.put(&lines.collect::<Vec<_>>().concat()).await;
+        scene.put(&lines.collect::<String>()).await;
         let days = format!("time(1d, {}s)", first % DAY);
         create(scene, "hourly", "SELECT sum(v) AS v INTO b.hours FROM a.m GROUP BY time(1h), *")
             .await;

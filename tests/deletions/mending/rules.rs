@@ -14,7 +14,7 @@ use quorate_tests::harness::{
 };
 use tokio::time::sleep;
 
-use super::{SECOND, Scene, complete, delete_where, on_one_node, rewrite, stops, to_n, undoes_to};
+use super::{Scene, complete, delete_where, on_one_node, rewrite, stops, to_n, undoes_to};
 
 #[test]
 fn neighbours_share_a_record_that_spares_other_policies_and_further_tags() {

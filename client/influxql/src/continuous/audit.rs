@@ -1,5 +1,5 @@
-//! The findings of an *audit*. An audit is a dry run of a continuous query: it computes some windows
-//! as a backfill with `--overwrite` would, and writes nothing.
+//! The findings of an *audit*. An audit is a dry run of a continuous query: it computes some
+//! windows as a backfill with `--overwrite` would, and writes nothing.
 
 use bytes::Bytes;
 use quorate_protocol::point::Value;

@@ -1,5 +1,5 @@
-//! `quorate cq backfill --overwrite` as a run: it saves the results that it replaces, can be undone,
-//! and corrects the queries that read them.
+//! `quorate cq backfill --overwrite` as a run: it saves the results that it replaces, can be
+//! undone, and corrects the queries that read them.
 //!
 //! Invariants: a result is pruned only if its window is finished, has no expired points, and was
 //! just computed without a failure. The query itself must have written it, and there must be

@@ -4,7 +4,7 @@
 //! Invariants: the old and the new results are durable in the run's files before they are written.
 //! A correction depends only on its plan and on the cluster, so repeating it is harmless.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, mem::take};
 
 use futures_util::future::try_join_all;
 use quorate_client::{Bytes, ClusterMap, WriteOptions};
@@ -193,12 +193,11 @@ impl Mend<'_> {
 
             let affected = plan.impact.results.windows();
             let (computed, removed) = self.correct(&mut correction, &affected, false).await?;
+            let mut kept = take(&mut correction.kept);
+            let conversions = take(&mut correction.conversions);
 
             // A gateway may have left out a late point that arrived meanwhile, because the result
             // was not yet its own.
-            let Correction { mut kept, conversions, .. } = correction;
-            correction.kept = KeptByReason::new();
-            correction.conversions = Vec::new();
             let recent = query.schedule.window(now - LATE_POINT_RANGE).start..i64::MAX;
             self.correct(&mut correction, &plan.matched.within(recent).collect(), true).await?;
 
@@ -285,7 +284,7 @@ impl Mend<'_> {
         self.client.read_version_floor().await;
         let map = self.map().await?;
         let mut version = self.client.version_at(self.cluster_time().await?.unsigned_abs());
-        for database in map.databases.iter() {
+        for database in &map.databases {
             if places.iter().any(|(name, _)| *name == database.name) {
                 version =
                     version.max(self.client.admin().deletion_set(database, None).await?.version());

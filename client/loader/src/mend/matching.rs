@@ -274,7 +274,9 @@ impl Mend<'_> {
                 staying.add(window);
                 if !unlisted.contains(start) {
                     let kept = kept.entry(reason.unwrap_or(Reason::Unmatched)).or_default();
-                    stored().for_each(|((track, time), _)| kept.add(query, track, *time));
+                    for ((track, time), _) in stored() {
+                        kept.add(query, track, *time);
+                    }
                 }
             }
         }

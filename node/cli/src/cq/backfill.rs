@@ -76,7 +76,8 @@ pub(crate) struct Backfill {
     /// Write only this field of the results; may repeat
     #[arg(long, value_name = "F", value_parser = NonEmptyStringValueParser::new())]
     field: Vec<String>,
-    /// With --overwrite, save the old results below this directory [default: as 'quorate rewrite']
+    /// With --overwrite, save the old results below this directory [default: beside those of
+    /// 'quorate rewrite']
     #[arg(long, value_name = "DIR", requires = "overwrite")]
     save_in: Option<PathBuf>,
     /// Do not ask for confirmation of --overwrite
@@ -252,11 +253,14 @@ impl Backfill {
         bar
     }
 
-    /// The directories for the replaced results. A backfill also works for a user who has no
-    /// writable home.
+    /// The directories for the replaced results. Backfills have a root of their own, whose lock
+    /// keeps no rewrite out. They also work for a user who has no writable home.
     fn roots(&self) -> Roots {
         let usual = usual_roots();
-        let writable = || usual.iter().find(|root| fs::create_dir_all(root).is_ok()).cloned();
+        let writable = || {
+            let mut roots = usual.iter().map(|root| root.join("backfills"));
+            roots.find(|root| fs::create_dir_all(root).is_ok())
+        };
         let temporary = || {
             let user = rustix::process::getuid().as_raw();
             env::temp_dir().join(format!("quorate-mends-{user}"))
