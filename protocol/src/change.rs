@@ -338,7 +338,7 @@ pub enum Change {
     CreateToken {
         /// The token's name: 1 to 64 characters of `A-Z a-z 0-9 . _ -`.
         name: String,
-        /// The hash of its secret, which must have 256 random bits.
+        /// The hash of its secret, which should have 256 random bits.
         hash: TokenHash,
         /// Whether the token may create and drop databases, and read and write all of them.
         admin: bool,

@@ -3,8 +3,8 @@
 //! Nodes store the tokens beside their cluster map, and gateways check requests against them. A
 //! node shows a client only those rights of a token that the client has itself ([`Token::within`]).
 //!
-//! Invariants: only the holder of a token has its secret, which has 256 random bits. The cluster
-//! stores and sends only the secret's SHA-256.
+//! Invariants: only the holder of a token has its secret, which has 256 random bits unless its
+//! creator has given one. The cluster stores and sends only the secret's SHA-256.
 //!
 //! Gateways require authentication while the cluster has any token, so the last token must not
 //! vanish by accident. A token therefore stays when its last database is dropped, and then allows

@@ -20,7 +20,7 @@ mod worker;
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::Ordering},
     time::Duration,
 };
 
@@ -159,6 +159,7 @@ impl Pool {
             (member.node, member)
         });
         let nodes: BTreeMap<NodeId, Member> = nodes.collect();
+        self.dialer.peer_count.store(nodes.len(), Ordering::Relaxed);
 
         let gone = self.with(|peers| {
             let mut gone = Vec::new();

@@ -30,6 +30,9 @@ const MIN_TIMER_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_INITIAL_RTT: Duration = Duration::from_secs(60);
 /// A semaphore of a 32-bit machine can count this many requests.
 const MAX_REQUESTS: u32 = 1 << 24;
+/// With more peers than this, a node sends as many keep-alives in all as it would to this many.
+/// Otherwise the cost of an idle cluster would grow with the square of its size.
+const FEW_PEERS: u32 = 6;
 /// The longest pause between the keep-alives of a client. Linux forgets a UDP flow through a NAT
 /// after 30 s.
 const MAX_QUIET_PAUSE: Duration = Duration::from_secs(25);
@@ -56,7 +59,8 @@ pub struct TransportConfig {
     #[serde(with = "duration")]
     pub idle_timeout: Duration,
     /// How long a node waits on an idle connection to another node before it sends a sign of life.
-    /// Default 300 ms. It waits at most a third of `mute_after`.
+    /// Default 300 ms. It waits at most a third of `mute_after`. With more than six other nodes, it
+    /// waits longer in proportion, up to a third of `idle_timeout`.
     #[serde(with = "duration")]
     pub keep_alive: Duration,
     /// A connection is closed if its peer owes answers, and sends no packet at all for this long.
@@ -252,6 +256,26 @@ impl TransportConfig {
         Arc::new(self.bounded().settings(MTU_SEARCH_EVERY))
     }
 
+    /// The settings of a connection that a node dials if it has so many peers that it must space
+    /// its keep-alives out. The connection must be [quiet](crate::quiet), or the peer would send
+    /// them instead.
+    pub(crate) fn quic_among(&self, peers: usize) -> Option<Arc<quinn::TransportConfig>> {
+        let config = self.bounded();
+        let usual = config.keep_alive_pause();
+        let spaced = usual.saturating_mul(u32::try_from(peers).unwrap_or(u32::MAX)) / FEW_PEERS;
+        let pause = spaced.min(config.idle_timeout / 3);
+
+        (pause > usual).then(|| {
+            let mut quic = config.settings(MTU_SEARCH_EVERY);
+            quic.keep_alive_interval(Some(pause));
+            Arc::new(quic)
+        })
+    }
+
+    fn keep_alive_pause(&self) -> Duration {
+        self.keep_alive.min(self.mute_after / 3).max(MIN_TIMER_INTERVAL)
+    }
+
     /// The settings of a [quiet](crate::quiet) connection that a client dials.
     pub(crate) fn quiet_quic(&self) -> Arc<quinn::TransportConfig> {
         let config = self.bounded();
@@ -295,9 +319,7 @@ impl TransportConfig {
         let idle = quinn::IdleTimeout::try_from(self.idle_timeout).ok();
         let mut quic = quinn::TransportConfig::default();
         quic.max_idle_timeout(idle)
-            .keep_alive_interval(Some(
-                self.keep_alive.min(self.mute_after / 3).max(MIN_TIMER_INTERVAL),
-            ))
+            .keep_alive_interval(Some(self.keep_alive_pause()))
             .initial_rtt(self.initial_rtt)
             .max_concurrent_bidi_streams(streams.into())
             .max_concurrent_uni_streams(0u32.into())

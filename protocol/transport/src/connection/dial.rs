@@ -10,7 +10,7 @@ mod attempts;
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, Mutex, OnceLock, atomic::AtomicUsize},
     time::Duration,
 };
 
@@ -139,6 +139,8 @@ pub struct Dialer {
     successor: watch::Sender<Option<ClusterId>>,
     quickest_answer: Mutex<Option<Duration>>,
     pub(crate) rest: Rest,
+    /// The number of nodes that the pool keeps connected.
+    pub(crate) peer_count: AtomicUsize,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -166,6 +168,7 @@ impl Dialer {
             local_node: None,
             pauses: None,
             successor: watch::Sender::new(None),
+            peer_count: AtomicUsize::new(0),
             quickest_answer: Mutex::default(),
             rest: Rest::default(),
             tasks: TaskTracker::new(),
@@ -540,8 +543,8 @@ pub fn client_config(
     Ok(quic)
 }
 
-/// Whether a dialler asks other processes for [`quiet`] connections. Nodes do not, because they
-/// must hear of each other's restarts at once.
+/// Whether a dialler asks other processes for [`quiet`] connections. Nodes do so only in a large
+/// cluster, and still send frequent keep-alives, because they must soon hear of restarts.
 pub(super) fn is_quiet(own: &Identity) -> bool {
     !own.is_node()
 }

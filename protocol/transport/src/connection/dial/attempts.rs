@@ -10,7 +10,7 @@
 use std::{
     net::SocketAddr,
     pin::pin,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
 
@@ -174,6 +174,10 @@ impl Dialer {
             quic.transport_config(
                 TransportConfig { initial_rtt, ..self.config.clone() }.quiet_quic(),
             );
+        } else if !is_quiet(&self.identity())
+            && let Some(spaced) = self.config.quic_among(self.peer_count.load(Ordering::Relaxed))
+        {
+            quic.transport_config(spaced).initial_dst_cid_provider(Arc::new(quiet::first_id));
         }
         quic
     }
