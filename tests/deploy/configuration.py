@@ -103,6 +103,10 @@ class Configuration(unittest.TestCase):
         self.assertIn("cannot read influxdb.conf", self.refusal(**OPEN))
         self.file.write_text("[http]\n# auth-enabled = false\n")
         host.refuses(" ".join(START), "nobody could log in")
+        # InfluxDB ignores keys with underscores.
+        self.file.write_text("http_auth_enabled = false\n[http]\nauth-enabled = true\nauth_enabled = false\n")
+        host.refuses("timeout 30 " + " ".join(START), "nobody could log in")
+        self.assertIn("no effect: [http] auth_enabled, http_auth_enabled;", host.attempt(" ".join(START)).stderr)
 
         self.file.write_text(SECURE.replace("tls.key", "ca.crt") + "[[udp]]\nenabled = true\n[[opentsdb]]\nenabled = true\n")
         variables = {"INFLUXDB_CONFIG_PATH": "influxdb.conf", "INFLUXDB_HTTP_UNIX_SOCKET_ENABLED": "true"}

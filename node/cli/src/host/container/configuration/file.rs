@@ -73,7 +73,7 @@ pub(in crate::host::container) fn parse(text: &str) -> Result<Layer, String> {
                 add_sections(&mut layer, &name, vec![section]);
             }
             Value::Table(keys) => add_keys(&mut layer, &name, &format!("[{name}]"), keys),
-            value => add(&mut layer, &name, &name, value),
+            value => add(&mut layer, &escaped(&name), &name, value),
         }
     }
     Ok(layer)
@@ -98,8 +98,14 @@ fn add_sections(layer: &mut Layer, kind: &str, sections: Vec<Value>) {
 
 fn add_keys(layer: &mut Layer, section: &str, label: &str, keys: Table) {
     for (key, value) in keys {
-        add(layer, &format!("{section}_{key}"), &format!("{label} {key}"), value);
+        add(layer, &format!("{section}_{}", escaped(&key)), &format!("{label} {key}"), value);
     }
+}
+
+/// InfluxDB ignores a key such as `auth_enabled`, so it must not stand for the variable of
+/// `auth-enabled`.
+fn escaped(key: &str) -> String {
+    key.replace('_', "__")
 }
 
 fn add(layer: &mut Layer, name: &str, label: &str, value: Value) {
