@@ -169,6 +169,32 @@ class FirstImport(unittest.TestCase):
         self.assertEqual(ask(host, "SHOW GRANTS FOR sender", "admin:new"), [["home", "READ"]])
         self.assertCountEqual([name for name, _ in ask(host, "SHOW USERS", "admin:new")], ["admin", "sender", "own", "same"])
 
+    def test_a_replaced_user_keeps_its_other_grants_but_no_admin_rights_that_influxdb_denies(self) -> None:
+        host = self.host
+        influxd = start_influxd(host)
+        ask(host, "CREATE USER former WITH PASSWORD 'old' WITH ALL PRIVILEGES")
+        stop(influxd)
+        stop(self.serve())
+
+        influxd = start_influxd(host)
+        for statement in ["REVOKE ALL PRIVILEGES FROM former", "SET PASSWORD FOR sender = ''", "GRANT READ ON home TO sender"]:
+            ask(host, statement)
+        stop(influxd)
+        self.serve()
+        ask(host, "CREATE DATABASE own")
+        ask(host, "GRANT WRITE ON own TO sender")
+
+        command = "quorate import influx volume --mixed-types float --database home"
+        host.refuses(f"{command} --replace-user gone", "an import with --database drops none")
+        said = host.run(f"{command} --replace-user sender --dry-run 2>&1")
+        self.assertIn('"former" has other grants', said)
+        self.assertNotIn('"sender" has', said)
+
+        host.run(f"{command} --replace-user admin --replace-user former --replace-user sender")
+        self.assertCountEqual(ask(host, "SHOW USERS"), [["admin", True], ["former", False], ["sender", False]])
+        self.assertCountEqual(ask(host, "SHOW GRANTS FOR sender"), [["home", "READ"], ["own", "WRITE"]])
+        wait_until("the lock", lambda: not host.succeeds("curl -f -u sender:old localhost:8086/query -d q=SHOW+DATABASES"))
+
     def test_a_pending_import_begins_afresh_on_changed_files_unless_a_gateway_has_served(self) -> None:
         host = self.host
 

@@ -22,7 +22,8 @@ pub struct Logins {
     users: BTreeMap<String, Login>,
     /// The databases whose grants count, with their names in Quorate.
     pub(crate) databases: Vec<String>,
-    /// Whether all users and databases count. Otherwise admins and dropped users do not.
+    /// Whether all users and databases count. Otherwise InfluxDB's admins and dropped users do
+    /// not.
     pub(crate) is_whole: bool,
 }
 
@@ -136,8 +137,11 @@ impl Logins {
     }
 
     fn rights_differ(&self, login: &Login, user: &User, databases: &[Arc<Database>]) -> bool {
-        if login.is_admin || user.rights.admin {
-            return self.is_whole && login.is_admin != user.rights.admin;
+        if login.is_admin {
+            return self.is_whole && !user.rights.admin;
+        }
+        if user.rights.admin {
+            return true;
         }
 
         self.databases.iter().any(|name| {

@@ -14,7 +14,7 @@ use quorate_protocol::{
     code::Code,
     cold::ColdSort,
     definition::{Edit, PasswordHash},
-    grant::Access,
+    grant::{Access, granted},
     restore::Metadata,
 };
 use tokio::task::spawn_blocking;
@@ -114,9 +114,13 @@ async fn check_replaced(sides: &Sides, logins: &Logins) -> Result<(), Error> {
             None => options.imported_users.contains(name),
         };
         if !is_droppable {
+            let why = if logins.is_whole {
+                "Quorate has imported none; check the name"
+            } else {
+                "an import with --database drops none; leave that flag out"
+            };
             return Err(Error::Options(format!(
-                "--replace-user {name:?}: InfluxDB has no such user, and Quorate has none that an import of all \
-                 databases would take for dropped; check the name, or use DROP USER in 'quorate ql'"
+                "--replace-user {name:?}: InfluxDB has no such user, and {why}, or use DROP USER in 'quorate ql'"
             )));
         }
     }
@@ -134,7 +138,7 @@ pub(crate) async fn warn_of_differences(sides: &Sides, users: &Users) -> Result<
     if users.logins.is_empty() {
         return Ok(());
     }
-    let cluster = match export_metadata(sides).await {
+    let mut cluster = match export_metadata(sides).await {
         // Such a client changes no user either.
         Err(Error::Client(error))
             if [Code::Unauthorised, Code::Unsupported].contains(&error.code()) =>
@@ -143,6 +147,12 @@ pub(crate) async fn warn_of_differences(sides: &Sides, users: &Users) -> Result<
         }
         exported => exported?,
     };
+
+    // A dry run has not replaced these users, but the import will.
+    let replaced = &sides.options.replaced_users;
+    cluster.definitions.retain(|definition| {
+        definition.as_user().is_none_or(|user| !replaced.contains(&user.rights.name))
+    });
 
     let imported = &sides.options.imported_users;
     let lines = users.logins.differences(&cluster.definitions, &cluster.databases, imported);
@@ -257,31 +267,47 @@ async fn replace(sides: &Sides, users: &Users, name: &str) -> Result<(), Error> 
             .await;
     };
 
-    let known = sides.retry(|| async { Ok(sides.client.admin().definitions().await?) }).await?;
-    let exists = known.users().any(|present| present.rights.name == name);
-    let Some(password) = password_of(sides, user, false).await? else {
-        // Only a new user can be without a password.
-        let mut all = vec![drop];
-        all.extend(edits(user, true, None));
-        return apply(sides, &all, &format!("the user {name:?} has InfluxDB's grants now")).await;
+    let cluster = export_metadata(sides).await?;
+    let mut known = cluster.definitions.iter().filter_map(|definition| definition.as_user());
+    let present = known.find(|present| present.rights.name == name).map(|present| &present.rights);
+    let password = password_of(sides, user, false).await?;
+    let taken = if password.is_some() { "password and grants" } else { "grants" };
+    let note = format!("the user {name:?} has InfluxDB's {taken} now");
+    let Some(present) = present else {
+        return apply(sides, &edits(user, true, password), &note).await;
     };
 
-    let all = if exists {
-        // The password comes first, so that the old one never has the new rights.
-        let mut all = vec![Edit::SetPassword { name: own(), password }];
-        if users.logins.is_whole {
-            all.push(Edit::SetAdmin { name: own(), admin: user.admin });
+    // An import of selected databases makes nobody an admin, but the password of an ordinary user
+    // must not become that of one.
+    let admin = user.admin || (user.is_demoted && present.admin);
+    let mut all = Vec::new();
+    if let Some(password) = password {
+        // Neither password is ever an admin's unless it was one before.
+        if present.admin && !admin {
+            all.push(Edit::SetAdmin { name: own(), admin });
         }
-        for database in users.logins.databases.iter().cloned() {
-            let grant = user.grants.iter().find(|(granted, _)| *granted == database);
-            let added = grant.map_or(Access::NONE, |(_, access)| *access);
-            all.push(Edit::SetAccess { name: own(), database, removed: Access::ALL, added });
+        all.push(Edit::SetPassword { name: own(), password });
+        if admin && !present.admin {
+            all.push(Edit::SetAdmin { name: own(), admin });
         }
-        all
     } else {
-        edits(user, true, Some(password))
-    };
-    apply(sides, &all, &format!("the user {name:?} has InfluxDB's password and grants now")).await
+        // Only a new user can be without a password, so it needs its other grants again.
+        all.extend([drop, Edit::CreateUser { name: own(), password: None, admin }]);
+        for database in &cluster.databases {
+            let added = granted(&present.databases, database.id);
+            if !added.is_none() && !users.logins.databases.contains(&database.name) {
+                let database = database.name.clone();
+                all.push(Edit::SetAccess { name: own(), database, removed: Access::NONE, added });
+            }
+        }
+    }
+
+    for database in users.logins.databases.iter().cloned() {
+        let grant = user.grants.iter().find(|(granted, _)| *granted == database);
+        let added = grant.map_or(Access::NONE, |(_, access)| *access);
+        all.push(Edit::SetAccess { name: own(), database, removed: Access::ALL, added });
+    }
+    apply(sides, &all, &note).await
 }
 
 /// Applies edits that must succeed, and then says so.
