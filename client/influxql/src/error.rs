@@ -226,7 +226,8 @@ impl Limit {
     const fn advice(self) -> &'static str {
         match self {
             Self::Windows => {
-                "use longer windows, or a shorter range such as WHERE time > now() - 1h"
+                "use longer windows, or a shorter range such as WHERE time > now() - 1h; if most windows are \
+                 empty, fill(none) leaves those out"
             }
             Self::Series => "select fewer series by their tags in WHERE",
             Self::Rows => "add LIMIT, shorten the time range, or aggregate with GROUP BY time()",

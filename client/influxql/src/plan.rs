@@ -27,6 +27,7 @@ mod call_rows;
 mod columns;
 mod condition;
 mod dates;
+mod doubtful_clauses;
 mod empty_windows;
 mod expand;
 pub(crate) mod field_condition;

@@ -2,7 +2,7 @@
 //! the other calls. The series of two calls *partner* each other only if their `GROUP BY` tags are
 //! equal. One price without a `room` tag thus has no partner under `GROUP BY room`, and no value
 //! under `WHERE room = 'attic'`. Arithmetic with such a call is null everywhere, and the answer
-//! should say why.
+//! should say why. The same message carries the planner's doubts about a call's clauses.
 //!
 //! Invariant: the rows of the answer do not depend on anything here, and nothing here fails a
 //! statement.
@@ -137,9 +137,13 @@ impl Partners {
         }
 
         if sentences.is_empty() {
-            return first_alone.map(|facts| without_partner(facts, UNEQUAL_TAGS));
+            sentences.extend(first_alone.map(|facts| without_partner(facts, UNEQUAL_TAGS)));
         }
-        Some(sentences.join(". "))
+
+        let mut described = self.calls.iter().filter_map(|call| call.facts.as_ref());
+        let doubtful = described.find_map(|facts| Some((&facts.text, facts.doubt?)));
+        sentences.extend(doubtful.map(|(call, doubt)| shorten(format_args!("{call} {doubt}"))));
+        (!sentences.is_empty()).then(|| sentences.join(". "))
     }
 
     /// Whether a branch has rows, and so have branches with other clauses, but no branch with its
@@ -187,7 +191,7 @@ async fn why_no_value(facts: &CallFacts, source: &CallSource, run: &Run) -> Stri
     missing_tags(source, run).await.unwrap_or_else(|| {
         format!(
             "probably because {measurement} has no point that meets the conditions in this range and these series; with \
-             GROUP BY time(), fill(previous, 30d) in the call finds an earlier value"
+             GROUP BY time(), fill(previous, 30d) in the call finds an earlier value, and a longer duration looks further back"
         )
     })
 }

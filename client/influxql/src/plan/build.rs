@@ -220,6 +220,7 @@ impl Plan {
 
         let variables = need.beside;
         let source = self.call_source(&reading)?;
+        let doubt = reading.rows.and_then(|rows| rows.doubt(&demand.dimensions));
 
         let mut arguments = Variables::default();
         let mut reductions = Vec::new();
@@ -270,7 +271,8 @@ impl Plan {
             let shown = variables.iter().filter(|_| call.monthly.is_none());
             let roles = [call.role()].into_iter().chain(shown.map(|variable| variable.role));
             let kinds = roles.map(Role::kind).collect();
-            let facts = call.facts(source.as_ref()).filter(|_| demand.is_explained).map(Arc::new);
+            let facts =
+                call.facts(source.as_ref(), doubt).filter(|_| demand.is_explained).map(Arc::new);
             let pipeline = Pipeline { branch, output, steps, kinds, is_call: true, gaps, facts };
             pipelines.push((number, pipeline));
         }

@@ -46,6 +46,8 @@ pub(super) struct CallRows {
     /// The call's `OFFSET`.
     pub(super) shift: Option<Shift>,
     pub(super) ignored: IgnoredTags,
+    /// Whether `IGNORING` has dropped a condition of the statement.
+    pub(super) drops_condition: bool,
     pub(super) fill: Option<CallFill>,
 }
 
@@ -106,6 +108,7 @@ impl CallRows {
                 .map(|offset| Shift::new(offset, windows, clock.now))
                 .transpose()?,
             ignored: IgnoredTags::new(clauses.ignored_tags()),
+            drops_condition: false,
             fill: clauses.fill,
         })
     }
@@ -139,6 +142,8 @@ impl CallRows {
         allowance.hold(size_of_val(expansion.conditions))?;
 
         let kept = self.ignored.kept_conditions(expansion, statement)?;
+        self.drops_condition = kept.len() < expansion.conditions.len();
+
         let all = kept.into_iter().chain(&self.conditions);
         let resolved = all.map(|conjunct| absent::resolved(Arc::clone(conjunct), scope, allowance));
         self.conditions = resolved.collect::<Result<_, _>>()?;
@@ -159,7 +164,8 @@ fn other_scope(
     else {
         refuse!(
             "a call can have FROM only if the statement's FROM names one measurement, as in \
-             SELECT sum(kwh) * last(eur FROM price) FROM meter"
+             SELECT sum(kwh) * last(eur FROM price IGNORING room fill(previous, 30d)) FROM meter \
+             WHERE time > now() - 1d GROUP BY time(1h), room"
         );
     };
 

@@ -81,7 +81,7 @@ fn leaves_out_dates(select: &Select) -> bool {
         || select.subqueries().any(|inner| !has_calls(inner) && leaves_out_dates(inner))
 }
 
-fn tests_dates(condition: Option<&Expr>) -> bool {
+pub(super) fn tests_dates(condition: Option<&Expr>) -> bool {
     condition.is_some_and(|condition| condition.find(&Expr::is_date_part).is_some())
 }
 

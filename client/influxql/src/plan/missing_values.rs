@@ -82,13 +82,18 @@ impl Plan {
 }
 
 impl Call {
-    /// Describes the call, if it has clauses. `source` is that of its branch.
-    pub(super) fn facts(&self, source: Option<&Arc<CallSource>>) -> Option<CallFacts> {
+    /// Describes the call, if it has clauses. `source` and `doubt` are those of its branch.
+    pub(super) fn facts(
+        &self,
+        source: Option<&Arc<CallSource>>,
+        doubt: Option<&'static str>,
+    ) -> Option<CallFacts> {
         let is_missing = !matches!(self.argument.role, Role::Field(_));
         Some(CallFacts {
             text: self.text.clone()?,
             source: source.cloned(),
             missing_field: is_missing.then(|| self.argument.name.clone()),
+            doubt,
         })
     }
 }

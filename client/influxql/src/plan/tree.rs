@@ -64,8 +64,8 @@ pub(crate) struct BranchClauses {
     pub(crate) kept_dimensions: Option<Vec<usize>>,
 }
 
-/// What a message needs to know of a call with clauses, in case the call has no value or meets no
-/// other.
+/// What a message needs to know of a call with clauses, in case the call has no value, meets no
+/// other, or may mislead.
 #[derive(Debug)]
 pub(crate) struct CallFacts {
     /// The printed form of the call.
@@ -74,6 +74,8 @@ pub(crate) struct CallFacts {
     pub(crate) source: Option<Arc<CallSource>>,
     /// The call's argument, if that measurement has no such field.
     pub(crate) missing_field: Option<String>,
+    /// Why the call's values may mislead, as the end of a sentence that begins with the call.
+    pub(crate) doubt: Option<&'static str>,
 }
 
 /// The measurement in the `FROM` of a call, and the tags that the statement expects it to have.

@@ -166,6 +166,8 @@ async fn a_subquery_makes_empty_windows_only_if_they_can_have_a_value() {
     let text = total("coalesce(sum(kwh), 0)");
     let error = additions::run(&source, Limits::default(), &text).await.unwrap_err();
     assert!(matches!(error, Error::Limit { limit: Limit::Windows, .. }), "{error}");
+    assert!(error.to_string().contains("fill(none)"), "{error}");
+    assert_eq!(answer(&source, &text.replace("(10u)", "(10u) fill(none)")).await.0, "16.0");
 }
 
 #[tokio::test]
@@ -291,5 +293,73 @@ async fn a_message_names_the_call_without_a_value_and_the_cause() {
             rows.is_empty() && message.is_some_and(|message| message.contains(cause)),
             "{text}"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_price_that_the_statement_hides_by_its_date_gets_a_warning() {
+    let price = "last(eur FROM price fill(previous, 1m))";
+    // The price changes at second 0 of a minute.
+    let late = "date_part('second', time) >= 10";
+
+    let text = format!("SELECT sum(kwh) * {price} FROM meter WHERE {late} AND #");
+    let (rows, message) = answer(&household().await, &text).await;
+    assert_eq!(rows, "1.0; -; -; 2.0; 1.0; -");
+    assert!(message.is_some_and(|message| message.contains("misses a value")));
+
+    // Both remedies of the message bill the new price.
+    let costs = format!("SELECT sum(kwh) * {price} AS cost FROM meter WHERE #");
+    check(&[
+        (
+            &format!("SELECT sum(kwh WHERE {late}) * {price} FROM meter WHERE #"),
+            "1.0; -; -; 4.0; 2.0; -",
+        ),
+        (&format!("SELECT sum(cost) FROM ({costs}) WHERE {late}"), "7.0"),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn ignoring_without_an_effect_gets_a_warning() {
+    let source = household().await;
+    for text in [
+        "SELECT sum(kwh) / sum(kwh IGNORING rooms) FROM meter GROUP BY room",
+        "SELECT sum(kwh) / sum(kwh IGNORING Room) FROM meter WHERE room = 'hall'",
+        "SELECT sum(kwh) / sum(kwh IGNORING room) FROM meter",
+    ] {
+        let message = answer(&source, text).await.1.expect(text);
+        assert!(message.contains("is the same without IGNORING"), "{text}: {message}");
+    }
+
+    check(&[
+        ("SELECT sum(kwh) * last(eur FROM price IGNORING room) FROM meter", "8.0"),
+        (
+            "SELECT max(s) FROM (SELECT sum(kwh) / sum(kwh IGNORING room) AS s FROM meter) GROUP BY room",
+            "attic 0.1875; cellar 0.625; hall 0.1875",
+        ),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn advice_for_a_bill_gives_the_cost_of_each_room() {
+    let source = household().await;
+    let continuous = "CREATE CONTINUOUS QUERY c ON db BEGIN SELECT last(eur FROM price) INTO t \
+                      FROM meter GROUP BY time(1m) END";
+    let query = ContinuousQuery::parse(continuous).unwrap();
+
+    let mut errors = vec![Schedule::of(&query).err().unwrap().to_string()];
+    for text in ["SELECT kwh FROM meter JOIN price", "SELECT sum(eur FROM price) FROM meter, price"]
+    {
+        let error = additions::run(&source, Limits::default(), text).await.unwrap_err();
+        errors.push(error.to_string());
+    }
+
+    for error in errors {
+        let (_, advice) = error.rsplit_once("as in ").expect(&error);
+        // These windows begin after the first price, and have idle ones between them.
+        let recipe = advice.replace("time > now() - 1d GROUP BY time(1h)", "#");
+        let total = format!("SELECT sum(sum_last) FROM ({recipe}) GROUP BY room");
+        assert_eq!(answer(&source, &total).await.0, "attic 1.25; cellar 5.0; hall 0.75", "{error}");
     }
 }

@@ -309,7 +309,8 @@ impl Parser<'_, '_> {
             .take_while(|token| matches!(token.kind, Kind::Name | Kind::Keyword(Keyword::As)));
         words.any(|token| is_word(&token, "JOIN")).then_some(
             "instead of JOIN, name the other measurement in a call, as in \
-             SELECT sum(kwh) * last(eur FROM price) FROM meter WHERE time > now() - 1d GROUP BY time(1h)",
+             SELECT sum(kwh) * last(eur FROM price IGNORING room fill(previous, 30d)) FROM meter \
+             WHERE time > now() - 1d GROUP BY time(1h), room",
         )
     }
 

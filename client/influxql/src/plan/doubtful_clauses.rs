@@ -1,0 +1,40 @@
+//! Warns of clauses with which a call gives a plausible number that its author hardly means.
+//!
+//! Invariant: nothing here changes a row of the answer.
+
+use super::{call_rows::CallRows, dates::tests_dates};
+
+const SKIPPED_CHANGES: &str = "misses a value that was written at a time which date_part() in the statement's WHERE leaves \
+     out; move that condition into the other calls, as in sum(kwh WHERE date_part('hour', time) >= 6), or into an outer \
+     statement";
+
+const NOTHING_IGNORED: &str = "is the same without IGNORING, because the statement neither groups by those tags nor has a \
+     condition on them; check their spelling, or add them to GROUP BY";
+
+impl CallRows {
+    /// Returns why calls with these clauses may mislead in a statement with these `dimensions`.
+    pub(super) fn doubt(&self, dimensions: &[String]) -> Option<&'static str> {
+        if self.skips_changes() {
+            return Some(SKIPPED_CHANGES);
+        }
+        self.ignores_nothing(dimensions).then_some(NOTHING_IGNORED)
+    }
+
+    /// Whether the call repeats the values of another measurement, but the statement hides some of
+    /// them by their date. A price that has changed on Sunday would then not hold on Monday.
+    fn skips_changes(&self) -> bool {
+        let mut of_statement = self.conditions.iter().rev().skip(self.own_condition_count);
+        self.measurement.is_some()
+            && self.fill.is_some()
+            && of_statement.any(|conjunct| tests_dates(Some(&conjunct.expr)))
+    }
+
+    /// Whether the call has an `IGNORING` without any effect, which makes a share of the total 1.
+    /// With `FROM` that is harmless, as in the cost of all rooms together.
+    fn ignores_nothing(&self, dimensions: &[String]) -> bool {
+        self.measurement.is_none()
+            && !self.ignored.is_empty()
+            && !self.drops_condition
+            && !dimensions.iter().any(|tag| self.ignored.contains(tag))
+    }
+}
