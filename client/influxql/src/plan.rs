@@ -59,7 +59,7 @@ use quorate_client::Level;
 use quorate_protocol::{map::ClusterMap, select::Condition};
 
 pub(crate) use self::{
-    calendar::Months, call::least_windows, dates::check_integrals, grouping::grid, kinds::Kinds,
+    calendar::Months, call::least_windows, dates::check_date_parts, grouping::grid, kinds::Kinds,
     lookups::Lookups, lower::is_scalar, ranking::Ranking, resolve::Plan, shift::Shifting,
     time::is_time,
 };

@@ -140,7 +140,7 @@ impl Engine {
         let map = fresh_map(self.cluster()?).await?;
         let query = query.resolved(&map)?;
         let schedule = Schedule::of(&query)?;
-        plan::check_integrals(&query.select)?;
+        plan::check_date_parts(&query.select)?;
         let target = query
             .select
             .into

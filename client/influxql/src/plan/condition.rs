@@ -17,7 +17,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    lower::{constant, date_part, is_scalar, lower},
+    lower::{constant, date_part, is_scalar},
     refuse,
     scope::Role,
     tags::TagTest,
@@ -27,7 +27,6 @@ use crate::{
     SeriesFilter,
     ast::{Cast, Expr, Operator, Pattern},
     error::Error,
-    operator::Expression,
     syntax::Size,
     syntax::additions::INSTEAD_OF_NOT,
 };
@@ -92,18 +91,13 @@ fn check(expr: &Expr) -> Result<(), Error> {
     }
 }
 
-/// Checks a comparison with `date_part()` early. It is lowered again later, but only for sources
+/// Checks the calls of `date_part()` early. Lowering checks them too, but happens only for sources
 /// that exist.
 fn check_dates(expr: &Expr) -> Result<(), Error> {
-    if expr.find(&Expr::is_date_part).is_none() {
-        return Ok(());
+    match expr {
+        Expr::Call { arguments, .. } if expr.is_date_part() => date_part(arguments, None).map(drop),
+        _ => expr.children().try_for_each(check_dates),
     }
-
-    let mut leaf = |part: &Expr| match part {
-        Expr::Call { arguments, .. } if part.is_date_part() => date_part(arguments, None),
-        _ => Ok(Expression::Null),
-    };
-    lower(expr, &mut leaf).map(drop)
 }
 
 /// Checks that an expression is true or false.

@@ -1,7 +1,8 @@
 //! The rules for `date_part()` in comparisons, and in the conditions of `integral()`.
 //!
 //! Invariant: a text or a pattern that is compared with a part of a date stands for a number, as
-//! Grafana writes the values of variables. If it cannot be one, the statement is refused.
+//! Grafana writes the values of variables. If it cannot be one, the statement is refused. Only a
+//! stored continuous query still runs, and such a comparison is false in it.
 
 use quorate_protocol::point::Value;
 
@@ -26,39 +27,54 @@ pub(super) fn is_date_number(expr: &Expr) -> bool {
     }
 }
 
-/// Returns the number for a text that is compared with `date`.
-pub(super) fn compared_number(text: &str, date: &Expr) -> Result<Value, Error> {
-    let Some(number) = number(text) else {
-        refuse!("{date} cannot be compared with {}; {NUMBERS}", Expr::Text(text.to_owned()));
-    };
-    Ok(number)
-}
-
-/// Returns the pattern to test the digits of `date` with. A list of values is read as numbers, so
-/// that `/^(01|02)$/` finds what `= '01'` finds.
-pub(super) fn compared_pattern(pattern: &Pattern, date: &Expr) -> Result<Pattern, Error> {
-    match pattern.list() {
-        Some(list) => {
-            let numbers = list.texts().filter_map(|text| number(text)?.as_f64());
-            let numbers: Vec<_> = numbers.map(|number| number.to_string()).collect();
-            if !numbers.is_empty() {
-                return Ok(Pattern::of_values(numbers.iter().map(String::as_str)));
-            }
-        }
-        None if pattern.may_match_digits() => return Ok(pattern.clone()),
-        None => {}
-    }
-    refuse!("{date} can never match {}; {NUMBERS}", Expr::Regex(pattern.clone()))
-}
-
-fn number(text: &str) -> Option<Value> {
+/// Returns the number for a text that is compared with a part of a date, if it is one.
+pub(super) fn compared_number(text: &str) -> Option<Value> {
     let float = || text.parse().ok().filter(|float: &f64| float.is_finite()).map(Value::Float);
     text.parse().ok().map(Value::Integer).or_else(float)
 }
 
+/// Returns the pattern to test the digits of a part of a date with, unless it can never match. A
+/// list of values is read as numbers, so that `/^(01|02)$/` finds what `= '01'` finds.
+pub(super) fn compared_pattern(pattern: &Pattern) -> Option<Pattern> {
+    let Some(list) = pattern.list() else {
+        return pattern.may_match_digits().then(|| pattern.clone());
+    };
+
+    let numbers = list.texts().filter_map(|text| compared_number(text)?.as_f64());
+    let numbers: Vec<_> = numbers.map(|number| number.to_string()).collect();
+    (!numbers.is_empty()).then(|| Pattern::of_values(numbers.iter().map(String::as_str)))
+}
+
+/// Refuses the uses of `date_part()` that cannot give what their author means, in a statement or in
+/// its subqueries.
+pub(crate) fn check_date_parts(select: &Select) -> Result<(), Error> {
+    let comparison = select.find(&|expr| mismatched_sides(expr).is_some());
+    match comparison.and_then(mismatched_sides) {
+        Some((date, pattern @ Expr::Regex(_))) => {
+            refuse!("{date} can never match {pattern}; {NUMBERS}")
+        }
+        Some((date, text)) => refuse!("{date} cannot be compared with {text}; {NUMBERS}"),
+        None => check_integrals(select),
+    }
+}
+
+/// Returns the part of a date and the other side, if a comparison has a text or a pattern there
+/// that cannot be a number.
+fn mismatched_sides(expr: &Expr) -> Option<(&Expr, &Expr)> {
+    let Expr::Binary { op, left, right } = expr else { return None };
+    let is_mismatch = |(date, other): &(&Expr, &Expr)| match other {
+        Expr::Text(text) => is_date_number(date) && compared_number(text).is_none(),
+        Expr::Regex(pattern) => is_date_number(date) && compared_pattern(pattern).is_none(),
+        _ => false,
+    };
+
+    let orders = [(&**left, &**right), (&**right, &**left)];
+    orders.into_iter().filter(|_| op.compares()).find(is_mismatch)
+}
+
 /// Refuses an `integral()` whose points are chosen by `date_part()`, in a statement or in its
 /// subqueries. The integral would draw a line across the times that are left out, and count them.
-pub(crate) fn check_integrals(select: &Select) -> Result<(), Error> {
+fn check_integrals(select: &Select) -> Result<(), Error> {
     let has_gaps = leaves_out_dates(select);
     let bridges_gaps = |expr: &Expr| {
         matches!(expr, Expr::Call { name, .. } if name == "integral")

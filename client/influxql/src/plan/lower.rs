@@ -68,16 +68,12 @@ pub(super) fn lower(
         },
         Expr::Binary { op, left, right } => match &**right {
             Expr::Regex(pattern) if op.compares() => {
-                let reads_digits = is_date_number(left);
+                let of_digits = is_date_number(left).then(|| compared_pattern(pattern)).flatten();
                 Expression::Matches {
                     input: Box::new(lower(left, leaf)?),
-                    regex: if reads_digits {
-                        compared_pattern(pattern, left)?
-                    } else {
-                        pattern.clone()
-                    },
+                    reads_digits: of_digits.is_some(),
+                    regex: of_digits.unwrap_or_else(|| pattern.clone()),
                     negated: *op == Operator::MatchesNot,
-                    reads_digits,
                 }
             }
             _ if op.compares() => {
@@ -99,7 +95,7 @@ fn compared(
 ) -> Result<Expression, Error> {
     match side {
         Expr::Text(text) if is_date_number(other) => {
-            compared_number(text, other).map(Expression::Literal)
+            compared_number(text).map(Expression::Literal).map_or_else(|| lower(side, leaf), Ok)
         }
         _ => lower(side, leaf),
     }

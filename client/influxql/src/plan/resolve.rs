@@ -106,7 +106,7 @@ impl Plan {
     ) -> Result<Self, Error> {
         // A continuous query is checked when it is created, so that a stored one keeps running.
         if !select.is_continuous {
-            dates::check_integrals(select)?;
+            dates::check_date_parts(select)?;
         }
 
         let descending = select.order == Some(Order::Descending);

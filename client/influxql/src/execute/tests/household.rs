@@ -215,6 +215,33 @@ async fn a_continuous_query_makes_no_empty_windows_even_in_its_subqueries() {
 }
 
 #[tokio::test]
+async fn a_stored_continuous_query_runs_with_a_comparison_that_new_statements_may_not_have() {
+    for (column, condition, expected) in [
+        ("sum(kwh)", "date_part('dow', time) = 'Monday' OR kwh > 3", "10.0"),
+        ("sum(kwh)", "date_part('dow', time) =~ /^(Sat|Sun)$/ OR kwh > 3", "10.0"),
+        (
+            "sum(kwh) * CASE WHEN date_part('dow', time) = 'Sunday' THEN 0 ELSE 2 END",
+            "kwh > 3",
+            "20.0",
+        ),
+    ] {
+        let source = household().await;
+        let select =
+            format!("SELECT {column} AS x INTO t FROM meter WHERE {condition} GROUP BY time(1m)");
+        let error = additions::run(&source, Limits::default(), &select).await.unwrap_err();
+        assert!(error.to_string().contains("= 1 for Monday"), "{error}");
+
+        let text = format!("CREATE CONTINUOUS QUERY c ON db BEGIN {select} END");
+        let schedule = Schedule::of(&ContinuousQuery::parse(&text).unwrap()).unwrap();
+        let context = Context { database: Some("db".into()), ..Context::default() };
+        let engine = Engine::over(Arc::clone(&source) as _, Limits::default());
+        let run = engine.run(&schedule.statement(&(0..180 * SECOND)), &context);
+        run.try_collect::<Vec<_>>().await.expect(&select);
+        assert_eq!(answer(&source, "SELECT x FROM t").await.0, expected, "{select}");
+    }
+}
+
+#[tokio::test]
 async fn creating_a_continuous_query_warns_of_a_case_that_can_become_null() {
     let map = household().await.map();
     for (select, warns) in [
