@@ -244,7 +244,7 @@ class FirstImport(unittest.TestCase):
         message = host.attempt(
             " ".join(START), **variables, INFLUXDB_OPENTSDB_ENABLED="true", QUORATE_FIRST_START_IMPORT_SPACE="2GiB"
         ).stderr
-        self.assertRegex(message, "(?s)InfluxDB 2.*from-influxdb-2.md.*cannot import them yet.*OpenTSDB.*may need 2.0 GiB")
+        self.assertRegex(message, "(?s)InfluxDB 2.*from-influxdb-2.*cannot import them yet.*OpenTSDB.*may need 2.0 GiB")
 
         # One run of the health check outlasts the import.
         host.start(START, **variables)
