@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, Error, WriteOptions};
+use quorate_client::{Client, Error, WriteOptions, admin::Wish};
 use quorate_protocol::{change::Change, code::Code, id::NodeId, point::Point};
 use quorate_tests::harness::{
     cluster::Cluster,
@@ -178,30 +178,52 @@ fn who_leaves_votes_until_the_others_have_agreed_to_go_on_without_it() {
     }
 }
 
+/// The ways in which an operator takes a node's vote away.
+#[derive(Clone, Copy)]
+enum Farewell {
+    Leave,
+    Demotion,
+    Drain,
+}
+
+/// Returns as soon as the cluster reports that it is done.
+async fn take_vote(client: &Client, node: NodeId, farewell: Farewell) {
+    match farewell {
+        Farewell::Leave => {
+            client.change(Change::LeaveNode { node }).await.unwrap();
+        }
+        Farewell::Demotion => {
+            client.change(Change::SetVoting { node, votes: false }).await.unwrap();
+        }
+        Farewell::Drain => {
+            client.admin().wish(Wish::Drain { node, leave: true }).await.unwrap();
+            while !client.admin().moves(TIME_LIMIT).await.is_ok_and(|plan| plan.is_settled()) {
+                sleep(Duration::from_millis(1)).await;
+            }
+        }
+    }
+}
+
 /// The leader drops a vote only after the change that asks for it, and its own after a handover.
 #[test]
-fn a_node_may_be_stopped_as_soon_as_its_leave_or_demotion_has_succeeded() {
-    for round in 0..4 {
-        simulated(async {
-            let mut cluster = Cluster::simulated(2, 13_010 + round).await;
-            let client = cluster.client().await;
-            let lead = leader(&client, &cluster.ids()).await;
-            let other = if lead == ONE { TWO } else { ONE };
-            let node = if round % 2 == 0 { lead } else { other };
+fn a_node_may_be_stopped_as_soon_as_its_leave_demotion_or_drain_has_succeeded() {
+    for farewell in [Farewell::Leave, Farewell::Demotion, Farewell::Drain] {
+        for is_leader in [true, false] {
+            simulated(async move {
+                let mut cluster = Cluster::simulated(2, 13_010).await;
+                let client = cluster.client().await;
+                let lead = leader(&client, &cluster.ids()).await;
+                let node = if (lead == ONE) == is_leader { ONE } else { TWO };
 
-            let change = if round < 2 {
-                Change::LeaveNode { node }
-            } else {
-                Change::SetVoting { node, votes: false }
-            };
-            client.change(change).await.unwrap();
-            cluster.crash(node, Keep::Synced);
+                take_vote(&client, node, farewell).await;
+                cluster.crash(node, Keep::Synced);
 
-            wait_for("a change without that node", TIME_LIMIT, async || {
-                client.admin().create_database("alone").await.map_err(|error| error.to_string())
-            })
-            .await;
-            cluster.finish().await;
-        });
+                wait_for("a change without that node", TIME_LIMIT, async || {
+                    client.admin().create_database("alone").await.map_err(|why| why.to_string())
+                })
+                .await;
+                cluster.finish().await;
+            });
+        }
     }
 }

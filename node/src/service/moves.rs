@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     change::Change,
     code::Code,
-    map::{ClusterMap, ShardPlace, Wish},
+    map::{ClusterMap, Draining, ShardPlace, Wish},
     message::{Failure, ListMoves, MakeWish, MoveList, WishMade},
 };
 use tokio::time::Instant;
@@ -59,8 +59,15 @@ impl Core {
             map = meta::with_wish(&map, wish).map_or(map, Arc::new);
         }
         let index = map.index;
+
+        // An operator may stop a node once the plan is settled, so it counts as leaving for as long
+        // as it may have a vote.
+        let mut departing = self.cx.meta.members();
+        departing.retain(|node| map.node(*node).is_some_and(|node| !node.is_member()));
+
         let loads = self.moves.loads(&map, half_of(request.deadline_ms)).await;
-        let plan = self.moves.with_plan(map, loads, |plan| plan.report()).await?;
+        let mut plan = self.moves.with_plan(map, loads, |plan| plan.report()).await?;
+        plan.draining.extend(departing.into_iter().map(|node| Draining { node, leave: true }));
         Ok((MoveList { index }, self.cx.encoded(&plan)?))
     }
 
