@@ -325,7 +325,7 @@ async fn create(scene: &Scene, name: &str, select: &str) {
 
 fn rename(old: &str, new: &str) -> Job {
     let job = rewrite(None, |change| change.tags = [("id".into(), Some(new.into()))].into());
-    Job { tags: vec![Condition::tag("id", old.to_owned())], ..job }
+    Job { tags: vec![Condition::tag("id", old)], ..job }
 }
 
 #[test]

@@ -303,11 +303,12 @@ impl Mend<'_> {
         let mut stored = results.values().filter_map(|pair| pair.stored.as_ref());
         match of_run {
             // An unfinished run may have changed the points, and not yet their results.
-            Some(of_run) if of_run.matched.contains(start) => {
-                if self.state.stage == Stage::Applying {
-                    return true;
-                }
+            Some(of_run)
+                if of_run.matched.contains(start) && self.state.stage == Stage::Applying =>
+            {
+                return true;
             }
+            Some(of_run) if of_run.matched.contains(start) => {}
             // A correction by hand may have begun to match through the run. It still stays.
             Some(of_run) if of_run.impact.results.0.values().any(|own| own.contains(start)) => {
                 let since = of_run.compared_at.unsigned_abs();

@@ -324,7 +324,7 @@ fn numbers_that_become_text_get_one_warning() {
 fn numbers_with_a_unit_get_the_warning_and_names_do_not() {
     let warning = |cell: &str| {
         let mut tables = tables(&["--measurement", "m"]);
-        select(&mut tables, &format!("time,v\n1,{cell}\n")).notes.concat()
+        select(&mut tables, format!("time,v\n1,{cell}\n")).notes.concat()
     };
     for cell in ["21.5 °C", "-3°C", "300 W", "1.2 m³/h", "45%H", "12\u{a0}µs", "$1.5 K"] {
         assert!(warning(cell).contains("Formatted data"), "{cell}");
