@@ -15,6 +15,7 @@ use quorate_client::{LineOptions, read::Condition};
 use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_influxql::continuous::{Overwrite, Selection};
 use quorate_loader::mend::{Choices, Error, Job, Mend, Outcome, Progress};
+use quorate_protocol::schema::FieldType;
 use quorate_tests::harness::{
     cluster::Plan,
     dice::{Dice, Story},
@@ -369,6 +370,38 @@ fn selected_results_change_exactly_once_and_come_back() {
             assert!(outcome.advice.results[0].remarks.is_empty(), "{outcome:?}");
             scene.undo(&|_, _, _| {}).await.unwrap();
             assert_eq!(scene.lines("b").await, before);
+        });
+    }
+}
+
+#[test]
+fn a_chain_of_integers_is_converted_and_scaled_step_by_step() {
+    // Of the second set of points, one still gives an integer.
+    for (points, expected) in [
+        ("m v=1500i 1\nm v=250i 3601", "days v=1.75 0\nhours v=1.5 0\nhours v=0.25 3600\n"),
+        ("m v=2000i 1\nm v=250i 3601", "days v=2.25 0\nhours v=2 0\nhours v=0.25 3600\n"),
+    ] {
+        on_one_node(async |scene, none| {
+            scene.put(points).await;
+            let hourly = "SELECT max(v) AS v INTO b.hours FROM a.m GROUP BY time(1h)";
+            let daily = "SELECT sum(v) AS v INTO b.days FROM b.hours GROUP BY time(1d)";
+            create(scene, "hourly", hourly).await;
+            create(scene, "daily", daily).await;
+            sleep(Duration::from_secs(2)).await;
+
+            for measurement in ["m", "hours", "days"] {
+                let job = rewrite(Some("v"), |change| {
+                    change.scale = "0.001".parse().ok();
+                    change.kind = Some(FieldType::Float);
+                });
+                let job = Job { measurement: Some(measurement.into()), ..job };
+                scene.mend(&job, Choices { senders_stopped: true, ..none }).await.unwrap();
+            }
+
+            let stored = scene.lines("b").await;
+            let mut lines: Vec<&str> = stored.split_inclusive('\n').collect();
+            lines.sort_by_key(|line| line.starts_with("hours"));
+            assert_eq!(lines.concat(), expected);
         });
     }
 }

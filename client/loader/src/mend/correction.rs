@@ -60,17 +60,19 @@ struct Correction<'a> {
     unexpired_from: i64,
     kept: KeptByReason,
     conversions: Vec<Conversion>,
+    /// Whether all new results fit the types of their fields, once a type has differed.
+    all_fit: Option<bool>,
 }
 
 impl Correction<'_> {
-    /// Gives the computed values of a window the types of their fields. Returns false if that would
-    /// change a value.
-    fn adapt_types(&mut self, map: &ClusterMap, results: &mut WindowResults) -> bool {
+    /// Gives the computed values of a window the types of their fields. Returns whether that keeps
+    /// the values, or `None` if they have those types already.
+    fn adapt_types(&mut self, map: &ClusterMap, results: &mut WindowResults) -> Option<bool> {
         let place = self.defined.query.target();
         let (database, policy) = place;
         let schema = map.schema_named(database, Some(policy)).unwrap_or_default();
 
-        let mut fits = true;
+        let mut fits = None;
         for ((track, _), pair) in results {
             let Some(value) = &mut pair.computed else { continue };
             let known = schema.field(&track.measurement(), &track.field);
@@ -88,8 +90,11 @@ impl Correction<'_> {
                 self.conversions.push(conversion);
             }
             match convert(value, None, known.kind, false) {
-                Ok(adapted) if is_close(&adapted, value) => *value = adapted,
-                _ => fits = false,
+                Ok(adapted) if is_close(&adapted, value) => {
+                    *value = adapted;
+                    fits = fits.or(Some(true));
+                }
+                _ => fits = Some(false),
             }
         }
         fits
@@ -153,6 +158,12 @@ impl Correction<'_> {
                 .as_ref()
                 .zip(pair.computed.as_ref())
                 .is_some_and(|(old, new)| is_close(old, new));
+
+            // A new version would tell a later scaling that this result has the new unit.
+            if is_equal && self.dependent.has(&track.series, time) {
+                continue;
+            }
+
             let new = if is_restored || is_equal { old.clone() } else { pair.computed };
             values.add(&track, time, old, new);
         }
@@ -189,6 +200,7 @@ impl Mend<'_> {
                 unexpired_from: query.first_unexpired(&*self.map().await?, now),
                 kept: KeptByReason::from([(Reason::Older, plan.older.clone())]),
                 conversions: Vec::new(),
+                all_fit: None,
             };
 
             let affected = plan.impact.results.windows();
@@ -251,7 +263,10 @@ impl Mend<'_> {
                         || pair.computed.is_some()
                         || plan.fields.contains(&track.field)
                 });
-                let fits = correction.adapt_types(&map, &mut results);
+                let fits = match correction.adapt_types(&map, &mut results) {
+                    Some(true) => self.all_fit(correction).await?,
+                    fits => fits.is_none(),
+                };
                 let reason = failure.clone().or_else(|| correction.reason_to_keep(start, &results));
                 if let Some(reason) = reason.or((!fits).then_some(Reason::OtherType)) {
                     correction.keep(reason, start, &results);
@@ -271,6 +286,29 @@ impl Mend<'_> {
             self.write_results(query.target(), &values.new, version).await?;
             self.remove_results(query.target(), emptied).await?;
         }
+    }
+
+    /// Whether the fields can hold the new results of all matched windows. Otherwise none of
+    /// another type is stored, because those that fit by chance would give a field two units.
+    async fn all_fit(&self, correction: &mut Correction<'_>) -> Result<bool> {
+        if let Some(known) = correction.all_fit {
+            return Ok(known);
+        }
+
+        let Correction { defined, plan, .. } = *correction;
+        let filter = ResultFilter::affected(defined, &plan.impact, &plan.impact.results);
+        let mut comparison =
+            Comparison::new(self.client, filter, plan.matched.iter().collect(), true).await?;
+        let mut fits = true;
+        while fits && let Some(chunk) = comparison.next(&|_| self.step("computing")).await? {
+            let map = self.client.map();
+            for mut results in chunk.windows.into_values() {
+                fits &= correction.adapt_types(&map, &mut results) != Some(false);
+            }
+        }
+
+        correction.all_fit = Some(fits);
+        Ok(fits)
     }
 
     /// Whether the job itself writes or deletes values among the results of a query.

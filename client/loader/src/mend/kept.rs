@@ -52,7 +52,9 @@ impl Reason {
             Self::MovedOut => "points have moved to a place that the query does not read",
             Self::Partial => "only a part of the window has the new name",
             Self::ReadsItself => "the query reads its own results",
-            Self::OtherType => "the field of the results has another type",
+            Self::OtherType => {
+                "the type of the field cannot hold the new results, and a conversion alone will not compute them"
+            }
             Self::Failed(why) => return format!("the query fails: {why}"),
             Self::Emptied => "the window now has other results, and no points for these",
             Self::Dependent => "the source has results that stay",
