@@ -245,6 +245,20 @@ fn a_scaling_of_results_skips_only_those_of_scaled_points_unless_it_is_repeated(
 }
 
 #[test]
+fn a_move_with_a_factor_takes_recomputed_results_along_unscaled() {
+    on_one_node(async |scene, none| {
+        let mut results = scale_the_first_hour(scene).await;
+        results.change.as_mut().unwrap().measurement = Some("n".into());
+
+        scene.mend(&results, none).await.unwrap();
+        assert_eq!(scene.lines("b").await, "n top=10 0\nn top=20 7200\n");
+
+        scene.undo(&|_, _, _| {}).await.unwrap();
+        assert_eq!(scene.lines("b").await, "m top=10 0\nm top=2 7200\n");
+    });
+}
+
+#[test]
 fn a_recomputed_result_is_known_without_its_query() {
     on_one_node(async |scene, none| {
         let client = &scene.client;

@@ -94,9 +94,9 @@ impl Planner<'_> {
         if let Some(trouble) = self.suspects.of(track, timed.time) {
             self.preview.note(trouble, track, timed);
             match (trouble, job.procedure()) {
-                // A change of type drops the field, so it must convert this value all the same.
-                (Trouble::Corrected, Procedure::Retype(_)) => scale = None,
-                (Trouble::Corrected, _) => return None,
+                (Trouble::Corrected, Procedure::Overwrite) => return None,
+                // The value has the new unit already, but it still needs its new name or type.
+                (Trouble::Corrected, _) => scale = None,
                 (Trouble::Unclear, _) => {}
                 _ if job.skips_scaled(self.choices) => return None,
                 _ => {}
