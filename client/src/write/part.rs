@@ -215,6 +215,10 @@ fn begin(core: &Arc<Core>, part: Part, goal: Goal, share: Arc<Share>, caller: Ca
 /// The number of hint holders that level `any` needs: the configured number, or all live nodes if
 /// there are fewer.
 fn hint_goal(core: &Core, goal: Goal) -> usize {
+    // A write has more parts in a larger cluster, so a part must not look at every node needlessly.
+    if goal.level != Level::Any {
+        return goal.hint_copies;
+    }
     goal.hint_copies.min(core.live().len()).max(1)
 }
 
@@ -270,10 +274,9 @@ impl Collector {
             self.core.first_dials(Instant::now() + left / 2).await;
         }
 
-        let live = self.core.live();
         let passes = self.core.passes(&self.part.owners, self.goal.level);
         let up: Vec<bool> = passes.iter().map(Option::is_some).collect();
-        if !self.can_reach_level(&live, &up) {
+        if !self.can_reach_level(&up) {
             let down = up.iter().filter(|up| !**up).count();
             let detail = format!(
                 "{down} of {} owners of shard {} are down, consistency {}",
@@ -318,11 +321,11 @@ impl Collector {
     }
 
     /// Whether the level is reachable, given the nodes that are up before sending.
-    fn can_reach_level(&self, live: &[NodeId], up: &[bool]) -> bool {
+    fn can_reach_level(&self, up: &[bool]) -> bool {
         let up = up.iter().filter(|up| **up).count();
         match self.goal.level {
             _ if self.part.owners.is_empty() => false,
-            Level::Any => !live.is_empty(),
+            Level::Any => !self.core.live().is_empty(),
             level => up >= level.required(self.part.owners.len()),
         }
     }
