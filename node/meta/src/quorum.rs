@@ -57,9 +57,18 @@ pub(super) fn refusal(
         // This is the last voter. That is fine if another node is up, because it gets a vote first.
         let mut others = map.nodes.iter().filter(|other| other.state == NodeState::Active);
         let next = others.any(|other| other.id != node && up.contains(&other.id.0));
-        return (!next).then(|| {
-            format!("{} is the only voter that is up: start another node first", asked.name)
-        });
+        if next {
+            return None;
+        }
+
+        let mut demoted = map.nodes.iter().filter(|other| other.state == NodeState::NonVoter);
+        let remedy = match demoted.find(|other| up.contains(&other.id.0)) {
+            Some(other) => {
+                format!("run 'quorate node-ctl promote {}'", shell::operand(&other.name))
+            }
+            None => "start another node".to_owned(),
+        };
+        return Some(format!("{} is the only voter that is up: {remedy} first", asked.name));
     }
     if majority(&staying, up) {
         return None;
@@ -129,5 +138,7 @@ mod tests {
         assert_eq!(refused(&[A; 3], &[1, 2], 3, &[1]), None);
         assert_eq!(refused(&[A; 2], &[1], 1, &[1, 2]), None);
         assert!(refused(&[A; 2], &[1], 1, &[1]).is_some());
+        let why = refused(&[A, NodeState::NonVoter], &[1], 1, &[1, 2]).unwrap();
+        assert!(why.contains("'quorate node-ctl promote n2'"), "{why}");
     }
 }

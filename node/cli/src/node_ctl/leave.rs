@@ -14,7 +14,7 @@ mod released;
 use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
-use quorate_client::{Client, Env, Error, admin::Wish};
+use quorate_client::{Client, Env, Error, Level, admin::Wish};
 use quorate_protocol::{
     change::Change,
     code::{Class, Code},
@@ -61,6 +61,7 @@ this node has. The shards then continue with one copy fewer, until the cluster h
 The command is refused:
 - if the node is the only owner of a shard that could not be moved;
 - if a shard has no other owner that can fetch this node's points now. --yes skips that step;
+- if a shard would lose its quorum, because another of its owners is down. --yes accepts that;
 - for a moment, while another node that has left still needs this one. Try again;
 - while so many nodes are down that the rest could not agree on metadata. Remove those first.
 
@@ -128,6 +129,10 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
         )));
     }
 
+    if !args.yes {
+        check_quorums_remain(client, node).await?;
+    }
+
     let compare = !args.yes && !spread_on_released_nodes(client, node, &args.node).await?;
     let handed = hand_on::transfer(client, node, args.timeout).await.map_err(down)?;
     hand_on::check_none_left(handed, &args.node)?;
@@ -178,6 +183,34 @@ async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), S
     left.map_or(Ok(()), |why| {
         Err(format!("{why}; if the node stays, its drain continues until {stop}"))
     })
+}
+
+/// Refuses if a shard has its quorum only with this node, because another of its owners is down.
+async fn check_quorums_remain(client: &Client, node: NodeId) -> Result<(), Fail> {
+    let members = client.admin().cluster_status(STATUS_TIMEOUT).await?.members;
+    let is_up = |owner: &&NodeId| members.iter().any(|(id, answer)| id == *owner && answer.is_ok());
+    let needs_node = |owners: &&Vec<NodeId>| {
+        let up = owners.iter().filter(is_up).count();
+        owners.contains(&node)
+            && up >= Level::Quorum.required(owners.len())
+            && up <= Level::Quorum.required(owners.len() - 1)
+    };
+
+    let map = client.map();
+    let needing: Vec<_> =
+        map.shards().map(|place| &place.shard.owners).filter(needs_node).collect();
+    let Some(down) = needing.iter().copied().flatten().find(|owner| !is_up(owner)) else {
+        return Ok(());
+    };
+
+    let down = map.name_of(*down);
+    Err(Fail::failed(format!(
+        "{} would have no quorum without {}, because node {down} is down; start it, or remove it first with \
+         'quorate node-ctl remove {}'; --yes leaves anyway",
+        count(needing.len(), "shard", "shards"),
+        map.name_of(node),
+        shell::arguments(&[&down], "--yes")
+    )))
 }
 
 /// Does the copying from here if a member may be too old to do it. Returns whether it did.
