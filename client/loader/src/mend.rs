@@ -22,7 +22,8 @@
 //   `transfer`, and delete with `records`.
 // - `followers` finds the affected continuous queries, and `impact` their affected results.
 //   `compare` pairs those results with what their points give: for `matching` before a change, and
-//   for `correction` after it. `kept` names the results that stay.
+//   for `correction` after it. `kept` names the results that stay, and `deferred` stores those
+//   that had to wait for the conversion of their field.
 // - `backfill` makes a run of `quorate cq backfill --overwrite`, and `evidence` decides what it
 //   may prune.
 // - `follow_up` finds the values that senders have written after a scaling. `selectors` builds the
@@ -33,6 +34,7 @@ mod checks;
 mod compare;
 mod convert;
 mod correction;
+mod deferred;
 mod evidence;
 mod feeders;
 mod follow_up;

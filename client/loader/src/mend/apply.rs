@@ -120,8 +120,13 @@ impl Mend<'_> {
             Procedure::Retype(_) => 0,
         };
         let reruns = self.follow_ups().await?;
+        let mut results = match procedure {
+            Procedure::Retype(kind) => self.store_deferred(kind).await?,
+            _ => Vec::new(),
+        };
         let advice = self.correct_results(Direction::Apply, &Restored::new()).await?;
-        let advice = Advice { reruns, ..advice };
+        results.extend(advice.results);
+        let advice = Advice { reruns, results, conversions: advice.conversions };
         self.finish(Stage::Finished).await?;
         Ok(Outcome { left, unwritten: self.state.unwritten, advice })
     }

@@ -174,7 +174,7 @@ impl<'a> Mend<'a> {
         let (backfill, defined) = self.backfill().await?;
         let mut pass = self.backfill_pass(&backfill, &defined).await?;
         while let Some(values) = pass.next(&|time| self.report_time("saving", time)).await? {
-            self.save_results(&defined, &values, Version::default())?;
+            self.save_results(&defined, &values, Some(Version::default()))?;
             self.remove_results(defined.query.target(), values.removed()).await?;
         }
 

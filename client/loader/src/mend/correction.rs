@@ -4,12 +4,15 @@
 //! Invariants: the old and the new results are durable in the run's files before they are written.
 //! A correction depends only on its plan and on the cluster, so repeating it is harmless.
 
-use std::{collections::BTreeMap, mem::take};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem::take,
+};
 
 use futures_util::future::try_join_all;
 use quorate_client::{Bytes, ClusterMap, WriteOptions};
 use quorate_influxql::continuous::{PRUNED_TAG, Place, Query};
-use quorate_protocol::{id::Version, point::Value};
+use quorate_protocol::{id::Version, point::Value, schema::FieldType};
 
 use super::{
     Advice, Error, Mend, Result,
@@ -65,39 +68,58 @@ struct Correction<'a> {
 }
 
 impl Correction<'_> {
-    /// Gives the computed values of a window the types of their fields. Returns whether that keeps
-    /// the values, or `None` if they have those types already.
-    fn adapt_types(&mut self, map: &ClusterMap, results: &mut WindowResults) -> Option<bool> {
+    /// Takes the results of those fields out of a window whose type is not that of their computed
+    /// values, and notes the conversions of those fields.
+    fn take_other_types(&mut self, map: &ClusterMap, results: &mut WindowResults) -> WindowResults {
         let place = self.defined.query.target();
-        let (database, policy) = place;
-        let schema = map.schema_named(database, Some(policy)).unwrap_or_default();
-
-        let mut fits = None;
-        for ((track, _), pair) in results {
-            let Some(value) = &mut pair.computed else { continue };
-            let known = schema.field(&track.measurement(), &track.field);
-            let Some(known) = known.filter(|known| known.kind != value.field_type()) else {
+        let mut fields = BTreeSet::new();
+        for ((track, _), pair) in results.iter() {
+            let Some(kind) = pair.computed.as_ref().map(Value::field_type) else { continue };
+            if self.field_type(map, track).is_none_or(|known| known == kind) {
                 continue;
-            };
+            }
 
+            fields.insert((track.measurement(), track.field.clone()));
             let conversion = Conversion {
                 place: place.clone(),
                 measurement: measurement_name(&track.series),
                 field: String::from_utf8_lossy(&track.field).into_owned(),
-                kind: value.field_type(),
+                kind,
             };
             if !self.conversions.contains(&conversion) {
                 self.conversions.push(conversion);
             }
-            match convert(value, None, known.kind, false) {
-                Ok(adapted) if is_close(&adapted, value) => {
-                    *value = adapted;
-                    fits = fits.or(Some(true));
-                }
-                _ => fits = Some(false),
+        }
+        if fields.is_empty() {
+            return WindowResults::new();
+        }
+
+        let (others, rest) = take(results).into_iter().partition(|((track, _), _)| {
+            fields.contains(&(track.measurement(), track.field.clone()))
+        });
+        *results = rest;
+        others
+    }
+
+    fn field_type(&self, map: &ClusterMap, track: &Track) -> Option<FieldType> {
+        let (database, policy) = self.defined.query.target();
+        let schema = map.schema_named(database, Some(policy))?;
+        schema.field(&track.measurement(), &track.field).map(|field| field.kind)
+    }
+
+    /// Gives computed values the types of their fields. Returns whether that keeps all values.
+    fn adapt_types(&self, map: &ClusterMap, results: &mut WindowResults) -> bool {
+        for ((track, _), pair) in results {
+            let Some((value, kind)) = pair.computed.as_mut().zip(self.field_type(map, track))
+            else {
+                continue;
+            };
+            match convert(value, None, kind, false) {
+                Ok(adapted) if is_close(&adapted, value) => *value = adapted,
+                _ => return false,
             }
         }
-        fits
+        true
     }
 
     /// Returns the reason why a window stays, if it does.
@@ -164,7 +186,13 @@ impl Correction<'_> {
                 continue;
             }
 
-            let new = if is_restored || is_equal { old.clone() } else { pair.computed };
+            // A deferred result has another type than the stored one, and must keep it.
+            let is_deferred = old
+                .as_ref()
+                .zip(pair.computed.as_ref())
+                .is_some_and(|(old, new)| old.field_type() != new.field_type());
+            let keeps_old = (is_restored || is_equal) && !is_deferred;
+            let new = if keeps_old { old.clone() } else { pair.computed };
             values.add(&track, time, old, new);
         }
     }
@@ -246,10 +274,7 @@ impl Mend<'_> {
         let mut comparison =
             Comparison::new(self.client, filter, windows.iter().collect(), true).await?;
         loop {
-            // The version is taken before the points are read, so a later run of the query wins.
-            let mut version = self
-                .version_above_deletions(query.sources().chain([query.target()]).collect())
-                .await?;
+            let mut version = self.version_for_results(query).await?;
             let Some(chunk) = comparison.next(&|_| self.step("computing")).await? else {
                 return Ok((written, removed));
             };
@@ -257,35 +282,63 @@ impl Mend<'_> {
             let map = self.client.map();
             let failure = chunk.outcome.failures.into_values().next().map(Reason::Failed);
             let mut values = ResultValues::default();
+            let mut deferred = ResultValues::default();
             for (start, mut results) in chunk.windows {
                 results.retain(|(track, _), pair| {
                     failure.is_some()
                         || pair.computed.is_some()
                         || plan.fields.contains(&track.field)
                 });
-                let fits = match correction.adapt_types(&map, &mut results) {
-                    Some(true) => self.all_fit(correction).await?,
-                    fits => fits.is_none(),
-                };
                 let reason = failure.clone().or_else(|| correction.reason_to_keep(start, &results));
-                if let Some(reason) = reason.or((!fits).then_some(Reason::OtherType)) {
+                let mut others = correction.take_other_types(&map, &mut results);
+                if let Some(reason) = reason {
+                    results.append(&mut others);
                     correction.keep(reason, start, &results);
-                } else if !skips_equal || !results.values().all(|pair| pair.matches(defined)) {
+                    continue;
+                }
+
+                let fits = others.is_empty()
+                    || (self.all_fit(correction).await?
+                        && correction.adapt_types(&map, &mut others));
+                if fits {
+                    results.append(&mut others);
+                } else if !skips_equal {
+                    correction.keep(Reason::OtherType, start, &others);
+                    correction.replace(start, others, &mut deferred);
+                }
+
+                if !skips_equal || !results.values().all(|pair| pair.matches(defined)) {
                     let stored = results.values().filter_map(|pair| pair.stored.as_ref());
                     version = stored.fold(version, |highest, stored| highest.max(stored.version));
                     correction.replace(start, results, &mut values);
                 }
             }
 
-            let emptied = values.removed();
-            written += values.new.count();
-            removed += emptied.count();
-            let version = query.version_from(version.0 + 1);
-            self.save_results(defined, &values, version)?;
-            self.step("correcting");
-            self.write_results(query.target(), &values.new, version).await?;
-            self.remove_results(query.target(), emptied).await?;
+            self.save_results(defined, &deferred, None)?;
+            let (new, emptied) = self.replace_results(defined, &values, version).await?;
+            written += new;
+            removed += emptied;
         }
+    }
+
+    /// Saves results, and stores the new ones with the query's mark, above the version `highest`.
+    /// Returns how many it has written, and how many it has removed.
+    pub(super) async fn replace_results(
+        &mut self,
+        defined: &ClusterQuery,
+        values: &ResultValues,
+        highest: Version,
+    ) -> Result<(u64, u64)> {
+        let query = &defined.query;
+        let emptied = values.removed();
+        let counts = (values.new.count(), emptied.count());
+        let version = query.version_from(highest.0 + 1);
+
+        self.save_results(defined, values, Some(version))?;
+        self.step("correcting");
+        self.write_results(query.target(), &values.new, version).await?;
+        self.remove_results(query.target(), emptied).await?;
+        Ok(counts)
     }
 
     /// Whether the fields can hold the new results of all matched windows. Otherwise none of
@@ -303,7 +356,8 @@ impl Mend<'_> {
         while fits && let Some(chunk) = comparison.next(&|_| self.step("computing")).await? {
             let map = self.client.map();
             for mut results in chunk.windows.into_values() {
-                fits &= correction.adapt_types(&map, &mut results) != Some(false);
+                let mut others = correction.take_other_types(&map, &mut results);
+                fits &= correction.adapt_types(&map, &mut others);
             }
         }
 
@@ -312,8 +366,14 @@ impl Mend<'_> {
     }
 
     /// Whether the job itself writes or deletes values among the results of a query.
-    fn writes_results_of(&self, query: &Query) -> bool {
+    pub(super) fn writes_results_of(&self, query: &Query) -> bool {
         self.touched().iter().any(|side| query.writes(&side.place, side.measurement, side.field))
+    }
+
+    /// Returns the lowest version for new results. It must be taken before their points are read,
+    /// so that a later run of the query wins.
+    pub(super) async fn version_for_results(&self, query: &Query) -> Result<Version> {
+        self.version_above_deletions(query.sources().chain([query.target()]).collect()).await
     }
 
     /// Returns a version that is at least the present one, and that of every deletion in the
@@ -331,12 +391,13 @@ impl Mend<'_> {
         Ok(version)
     }
 
-    /// Makes results durable in the run's files. The new ones will get this version.
+    /// Makes results durable in the run's files. The new ones will get this version. Without one,
+    /// they are [deferred](super::deferred).
     pub(super) fn save_results(
         &mut self,
         defined: &ClusterQuery,
         values: &ResultValues,
-        version: Version,
+        version: Option<Version>,
     ) -> Result<()> {
         if values.old.is_empty() && values.new.is_empty() {
             return Ok(());
@@ -356,9 +417,10 @@ impl Mend<'_> {
             query: defined.id,
             place,
             windows,
-            version,
+            version: version.unwrap_or_default(),
             old_values: values.old.count(),
             is_of_undo,
+            is_deferred: version.is_none(),
             frames,
         });
         self.store(self.state.stage)
@@ -391,7 +453,8 @@ impl Mend<'_> {
     pub(super) async fn restore_results(&mut self) -> Result<Restored> {
         let queries = self.queries().await?;
         let mut restored = Restored::new();
-        for piece in self.state.results.iter().rev().filter(|piece| !piece.is_of_undo) {
+        let is_written = |piece: &&ResultPiece| !piece.is_of_undo && !piece.is_deferred;
+        for piece in self.state.results.iter().rev().filter(is_written) {
             self.step("restoring");
             let (database, policy) = &piece.place;
             if self.map().await?.schema_named(database, Some(policy)).is_none() {

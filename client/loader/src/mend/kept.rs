@@ -53,7 +53,7 @@ impl Reason {
             Self::Partial => "only a part of the window has the new name",
             Self::ReadsItself => "the query reads its own results",
             Self::OtherType => {
-                "the type of the field cannot hold the new results, and a conversion alone will not compute them"
+                "the type of the field cannot hold the new results, which its conversion will store"
             }
             Self::Failed(why) => return format!("the query fails: {why}"),
             Self::Emptied => "the window now has other results, and no points for these",

@@ -164,7 +164,9 @@ impl Mend<'_> {
     pub(super) async fn check_undo_of_retype(&self, kind: FieldType) -> Result<()> {
         for PolicyField { policy, field } in self.registered().await? {
             if field.kind == kind {
-                self.check_only_converted(&policy).await?;
+                // The undo restores these results before it drops the field.
+                let restored = self.count_stored_deferred(&policy).await?;
+                self.check_only_converted(&policy, restored).await?;
                 continue;
             }
             for piece in self.state.pieces.iter().filter(|piece| piece.policy == policy) {
@@ -180,7 +182,7 @@ impl Mend<'_> {
     pub(super) async fn drop_new_type(&self, kind: FieldType) -> Result<()> {
         for PolicyField { policy, field } in self.registered().await? {
             if field.kind == kind {
-                self.check_only_converted(&policy).await?;
+                self.check_only_converted(&policy, 0).await?;
                 self.drop_field(&policy).await?;
             }
         }
@@ -217,8 +219,9 @@ impl Mend<'_> {
         Ok(())
     }
 
-    async fn check_only_converted(&self, policy: &str) -> Result<()> {
+    async fn check_only_converted(&self, policy: &str, exempt: u64) -> Result<()> {
         let Difference { others, .. } = self.compare_field(policy, None, SavedFile::After).await?;
+        let others = others.saturating_sub(exempt);
         if others > 0 {
             stop!(
                 "the field has {others} newer values in policy {policy:?}, which a change of its type would delete; stop its senders, and \

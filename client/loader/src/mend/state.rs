@@ -159,6 +159,9 @@ pub(super) struct ResultPiece {
     pub(super) version: Version,
     pub(super) old_values: u64,
     pub(super) is_of_undo: bool,
+    /// Whether the new results were not written, and wait for the conversion of their field.
+    #[serde(default)]
+    pub(super) is_deferred: bool,
     /// Its byte ranges in the files of the old and of the new results.
     pub(super) frames: [Frame; 2],
 }

@@ -132,7 +132,7 @@ impl Mend<'_> {
                 self.survey_policy(&policy, &mut survey).await?;
             }
         }
-        let Survey { mut preview, impacts, .. } = survey;
+        let Survey { mut preview, mut impacts, .. } = survey;
 
         if self.job().skips_scaled(self.choices) {
             self.state.spared +=
@@ -147,7 +147,8 @@ impl Mend<'_> {
             return self.with_saved_plans(preview).await;
         }
         if self.choices.dry_run || preview.obstacles.is_empty() {
-            preview.results = self.plan_results(Direction::Apply, impacts).await?;
+            preview.results = self.plan_deferred(&mut impacts).await?;
+            preview.results.extend(self.plan_results(Direction::Apply, impacts).await?);
         }
         Ok(preview)
     }

@@ -4,6 +4,7 @@
 //! Invariant: a window with such a result stays as it is. Every other result is what its query
 //! gives from the changed points.
 
+mod conversions;
 mod sequels;
 
 use std::collections::BTreeMap;

@@ -14,14 +14,14 @@ const SPIKE: &str = "power,meter=a,room=hall kwh=9000 2";
 
 impl Home {
     /// Creates a daily query, whose results go to the measurement with its name.
-    async fn daily(&mut self, name: &str, columns: &str, source: &str, tags: &str) {
+    pub(super) async fn daily(&mut self, name: &str, columns: &str, source: &str, tags: &str) {
         let select =
             format!("SELECT {columns} INTO long.{name} FROM {source} GROUP BY time(1d){tags}");
         self.downsample(name, &select, 0).await;
     }
 
     /// The results of a query, as rows of tags, time and fields.
-    async fn results(&self, name: &str) -> String {
+    pub(super) async fn results(&self, name: &str) -> String {
         self.ql(&format!("SELECT * FROM long.{name} GROUP BY *")).await
     }
 
