@@ -25,8 +25,11 @@ use crate::{
 };
 
 /// How often the node checks whether its extent has changed. After a crash, no member knows of the
-/// writes of the last such interval.
+/// writes since its last report.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// With more other members than this, the node reports a changed extent to each one less often, in
+/// proportion. Under load, the reports would otherwise grow with the square of the cluster's size.
+const FEW_MEMBERS: u32 = 6;
 /// How long a member may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the node asks for the address of a missing member.
@@ -69,12 +72,15 @@ pub(crate) async fn run(membership: Arc<Membership>) {
         }
 
         let missing = is_any_member_missing(&membership.cx);
-        for connection in members(&membership.cx) {
+        let members = members(&membership.cx);
+        let count = u32::try_from(members.len()).unwrap_or(u32::MAX);
+        let report_pause = POLL_INTERVAL * count.max(FEW_MEMBERS) / FEW_MEMBERS;
+        for connection in members {
             let node = connection.node();
             let extent = membership.extent_for(node);
             let is_due = last_reports.get(&node).is_none_or(|last| {
                 last.connection != connection.stable_id()
-                    || (last.extent != extent && last.at.elapsed() >= POLL_INTERVAL)
+                    || (last.extent != extent && last.at.elapsed() >= report_pause)
                     || (missing && last.at.elapsed() >= ASK_INTERVAL)
             });
             if is_due {
