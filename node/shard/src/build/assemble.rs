@@ -45,6 +45,11 @@ const PACKED_ROWS: usize = 4096;
 pub(crate) const SOLO_ROWS: usize = 512;
 /// The maximum number of columns in a packed row group, unless a single series has more.
 const PACKED_COLUMNS: usize = 256;
+/// Each column has a slot in every row of a packed group, and each measurement has its own columns.
+/// So a group with this many rows takes no further columns once it has `SLOTS_PER_VALUE` slots for
+/// each value. Merges and reads would otherwise mostly pass over empty slots.
+const SPARSE_PACKED_ROWS: usize = 256;
+const SLOTS_PER_VALUE: usize = 8;
 /// With [`Assembler::by_weeks`], a solo group that has this many rows ends at the next end of a
 /// week.
 const WEEKLY_ROWS: usize = 1_000;
@@ -121,6 +126,7 @@ pub(crate) struct Assembler<S> {
     packed: Vec<Piece>,
     packed_rows: usize,
     packed_bytes: usize,
+    packed_values: usize,
     /// The field, type and name of each column of `packed`, ascending.
     heads: Vec<Head>,
     /// The number of the current packed group, counted from 1.
@@ -147,6 +153,7 @@ impl<S: Sink> Assembler<S> {
             packed: Vec::new(),
             packed_rows: 0,
             packed_bytes: 0,
+            packed_values: 0,
             heads: Vec::new(),
             group_number: 1,
             series: 0,
@@ -461,6 +468,7 @@ impl<S: Sink> Assembler<S> {
         if rows > PACKED_ROWS
             || columns > PACKED_COLUMNS
             || 8 * columns * rows > self.limits.bytes
+            || (new > 0 && self.is_packed_sparse())
             || self.packed_bytes + self.current_bytes > self.limits.bytes
         {
             self.flush(sources)?;
@@ -483,10 +491,18 @@ impl<S: Sink> Assembler<S> {
             return self.end(sources);
         }
 
+        let values = |piece: &Piece| sources.get(piece.source).values(&piece.rows);
+        self.packed_values += self.current.iter().map(values).sum::<usize>();
         self.packed.append(&mut self.current);
         self.packed_rows += std::mem::take(&mut self.current_rows);
         self.packed_bytes += std::mem::take(&mut self.current_bytes);
         Ok(())
+    }
+
+    /// Whether the packed group is large enough to end, and most of its slots are empty.
+    const fn is_packed_sparse(&self) -> bool {
+        self.packed_rows >= SPARSE_PACKED_ROWS
+            && self.heads.len() * self.packed_rows >= SLOTS_PER_VALUE * self.packed_values
     }
 
     /// Passes the packed group to the sink.
@@ -498,6 +514,7 @@ impl<S: Sink> Assembler<S> {
         let heads = std::mem::take(&mut self.heads);
         self.packed_rows = 0;
         self.packed_bytes = 0;
+        self.packed_values = 0;
         self.group_number += 1;
         self.put(sources, &pieces, &heads)
     }

@@ -205,6 +205,34 @@ fn series_from_two_blocks_of_many_measurements_still_share_their_groups() {
 }
 
 #[test]
+fn a_packed_group_ends_when_it_becomes_sparse() {
+    // 100 series of 20 rows each have the fields that `field_of` gives them.
+    let rows_of_groups = |field_of: fn(u32) -> u32| {
+        let mut sources = Sources::default();
+        let mut assembler = Assembler::new(Collected::default(), Limits::of(&Config::default()));
+        for series in 0..100 {
+            let times: Vec<i64> = (0..20).collect();
+            let column = Column {
+                field: FieldId(field_of(series)),
+                name: "v".into(),
+                present: Presence::all(20),
+                values: Values::Integer(times.clone()),
+            };
+            let rows = Rows { times, versions: vec![Version(1); 20], columns: vec![column] };
+            let source = sources.add(Source::of_rows(rows));
+            assembler.begin(&mut sources, SeriesId::from(series) + 1).unwrap();
+            assembler.add(&mut sources, source, 0..20).unwrap();
+        }
+        let groups = assembler.finish(&mut sources).unwrap().0;
+        groups.iter().map(|group| group.times.len()).collect::<Vec<_>>()
+    };
+
+    assert_eq!(rows_of_groups(|series| series), [260, 260, 260, 260, 260, 260, 260, 180]);
+    assert_eq!(rows_of_groups(|series| series / 10), [1_600, 400]);
+    assert_eq!(rows_of_groups(|series| series % 4), [2_000]);
+}
+
+#[test]
 fn a_long_series_is_cut_at_the_ends_of_weeks_into_groups_of_a_thousand_rows_or_more() {
     let lengths = |weekly: u32, weeks: u32| {
         let monday = group_bounds(0, WEEK).1;
