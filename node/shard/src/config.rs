@@ -3,6 +3,8 @@
 //! Invariant: the settings bound the memory of the store, and the methods here say how each budget
 //! is divided. The node's `NodeConfig::memory_parts` adds them up.
 
+use std::time::Duration;
+
 use documented::{Documented, DocumentedFields};
 use quorate_protocol::message::IMAGE_PIECE;
 use serde::{Deserialize, Serialize};
@@ -55,8 +57,9 @@ pub struct Config {
     /// Threads that one fold, merge or dense pass spreads its work over; default 0, which is one
     /// for every two CPU cores, and at most 8. More lets one shard take more writes.
     pub fold_threads: usize,
-    /// Age at which fresh data is due to be folded, in milliseconds; default 10,000. A shard that
-    /// gets very little data waits up to 60 times as long.
+    /// Age at which fresh data is due to be folded, in milliseconds. A shard with less than 256 KiB
+    /// waits up to 60 times as long. With the default of 0, a shard waits for `fold_bytes` or ten
+    /// minutes, and for 10 seconds while it is being read. Frequent folds take more CPU time.
     pub fold_age_ms: u64,
     /// Rows in a block of one series; default 8,192. More compresses better, but a read decodes
     /// whole columns of blocks.
@@ -176,7 +179,7 @@ impl Default for Config {
             fold_limit_bytes: 32 << 20,
             fold_cells: 8 << 20,
             fold_threads: 0,
-            fold_age_ms: 10_000,
+            fold_age_ms: 0,
             block_rows: 8192,
             block_bytes: 512 << 10,
             txn_bytes: 256 << 10,
@@ -214,6 +217,11 @@ impl Default for Config {
 }
 
 impl Config {
+    /// The interval at which the compaction scheduler looks for work, and its unit of age.
+    pub(crate) const fn tick(&self) -> Duration {
+        Duration::from_millis(if self.fold_age_ms == 0 { 10_000 } else { self.fold_age_ms })
+    }
+
     /// The memory of one thread of a fold or a compaction: a block of each run that it reads, and
     /// the blocks that it builds and encodes.
     #[doc(hidden)]

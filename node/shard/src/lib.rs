@@ -351,11 +351,11 @@ impl ShardStore {
         let slot = inner.slot_or_new(shard);
         let pushed = slot.as_ref().and_then(|slot| {
             let mut fresh = slot.fresh();
-            let was_too_small = fresh.paused_since(&inner.config).is_none();
-            let is_pushed = fresh.push(sequence, batch);
+            let was_too_small = !fresh.is_worth_a_fold(&inner.config);
+            let is_pushed = fresh.push(sequence, batch, &inner.config);
             // A shard with enough fresh data is folded when its writes pause. So once it has that
             // much, the scheduler must wake up to watch for the pause.
-            let became_worth_folding = was_too_small && fresh.paused_since(&inner.config).is_some();
+            let became_worth_folding = was_too_small && fresh.is_worth_a_fold(&inner.config);
             is_pushed.then(|| became_worth_folding || fresh.bytes() >= inner.config.fold_bytes)
         });
         // This must follow the push, because `applied_through` assumes that all records up to

@@ -1,5 +1,5 @@
 //! Schedules folds, merges, purges and dense passes on one pool of threads for all shards of a
-//! node. The scheduler measures ages in *ticks*, which come every `fold_age_ms`.
+//! node. The scheduler measures ages in *ticks*, which come every [`crate::Config::tick`].
 //!
 //! Invariants: folds go before merges, and merges before dense passes, but a shard with too many
 //! unmerged runs is merged before it is folded again. With two or more threads, one is always free
@@ -30,23 +30,18 @@ use quorate_protocol::id::{Sequence, ShardId};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use super::{
+    fold_timing::{self, FoldDelays},
     prune, purge,
     refusals::Kind,
-    trickle::Trickles,
     watchdog::{self, Watchdog},
 };
 use crate::{
     Inner,
-    config::Config,
     disk_watch::Call,
     error::ShardError,
     executor::{Executor, Worker},
     store::slot::Slot,
 };
-
-/// A shard with much fresh data is folded once its writes have paused for a tick divided by this.
-/// The node is not busy then, and the first read after a load would otherwise pay for the fold.
-const WRITE_PAUSE_DIVISOR: u32 = 20;
 
 /// A job for one shard.
 enum Job {
@@ -86,8 +81,8 @@ struct Plan {
     unmergeable: BTreeSet<ShardId>,
     /// The last accepted record at each of the last two ticks, the newer first.
     seen: [Sequence; 2],
-    /// The shards that get so little data that their folds are delayed.
-    trickles: Trickles,
+    /// How long the shards have collected rows for their next folds.
+    fold_delays: FoldDelays,
     /// The shard that was merged last. The round-robin search begins after it.
     turn: ShardId,
     /// The idle shards that wait for a dense pass.
@@ -100,8 +95,7 @@ struct Plan {
     refused: BTreeMap<(ShardId, Kind), Instant>,
     /// The shards whose folds are paused.
     resting_folds: BTreeMap<ShardId, Rest>,
-    /// The next time at which a shard with much fresh data becomes due for a fold, unless it gets
-    /// more writes.
+    /// The next time at which a shard's load counts as ended, unless it gets more writes.
     next_pause: Option<Instant>,
 }
 
@@ -152,7 +146,7 @@ pub(crate) fn start(store: &Arc<Inner>) {
     let mut plan = Plan::default();
     plan.seen[0] = store.accepted();
     let plan = Mutex::new(plan);
-    let idle = store.config.dense_idle_ms.div_ceil(tick_ms(&store.config));
+    let idle = u128::from(store.config.dense_idle_ms).div_ceil(store.config.tick().as_millis());
     let idle = u32::try_from(idle).unwrap_or(u32::MAX);
     let compactions = merges + spare;
     let pool = Arc::new(Pool { store: Arc::clone(store), merges, compactions, idle, plan });
@@ -211,7 +205,7 @@ async fn until_closed(pool: &Arc<Pool>, folds: &mut Worker, merges: &mut Worker)
 /// Updates the plan at each tick, and wakes a worker.
 async fn tick(pool: Arc<Pool>) {
     let store = &pool.store;
-    let mut ticks = interval(Duration::from_millis(tick_ms(&store.config)));
+    let mut ticks = interval(store.config.tick());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -236,10 +230,6 @@ async fn watch(pool: Arc<Pool>) {
     }
 }
 
-fn tick_ms(config: &Config) -> u64 {
-    config.fold_age_ms.max(1)
-}
-
 impl Pool {
     /// Finds the shards that need a purge or a dense pass, and ends the waits that have expired.
     fn tick(&self) {
@@ -256,7 +246,7 @@ impl Pool {
         unpurged.retain(|id, _| !plan.resting.contains_key(id));
         plan.unpurged = unpurged;
         plan.seen = [self.store.accepted(), plan.seen[0]];
-        plan.trickles.tick(&slots, self.store.budget.folded());
+        plan.fold_delays.tick(&slots, self.store.budget.folded(), &self.store.config);
         plan.failed.clear();
         // A shard reports only once that it is idle, so the plan remembers it until its dense pass
         // runs.
@@ -331,7 +321,6 @@ impl Pool {
         let held = || slots.iter().map(|slot| slot.fresh().bytes()).sum::<u64>();
         let share = if store.budget.is_short() { held() / count.max(1) } else { u64::MAX };
         let enough = share.min(store.config.fold_bytes);
-        let pause = Duration::from_millis(tick_ms(&store.config)) / WRITE_PAUSE_DIVISOR;
 
         let mut best: Option<(u64, &Arc<Slot>)> = None;
         plan.next_pause = None;
@@ -353,21 +342,22 @@ impl Pool {
                 continue;
             }
 
-            let (first, bytes, paused_since) = {
-                let fresh = slot.fresh();
-                (fresh.first(), fresh.bytes(), fresh.paused_since(&store.config))
-            };
-            let Some(first) = first else { continue };
+            let stored_series = slot.stored().series;
+            let fresh = slot.fresh();
+            let Some(first) = fresh.first() else { continue };
+            let bytes = fresh.bytes();
+            let load_ends = fresh.load_ends(&store.config);
+            let is_early = fold_timing::is_wanted_early(&fresh, stored_series, &store.config);
+            drop(fresh);
 
-            // A shard is folded if it has enough bytes, if its oldest batch has waited for a whole
-            // tick, or if its writes have paused. Of those shards, the one with the most bytes
-            // wins.
-            let pause_ends = paused_since.and_then(|since| since.checked_add(pause));
-            let has_paused = pause_ends.is_some_and(|end| end <= now);
+            // A shard is folded if it has enough bytes, if its oldest batch has waited long enough,
+            // or if its load has ended. Of those shards, the one with the most bytes wins.
+            let has_ended = load_ends.is_some_and(|end| end <= now);
             plan.next_pause =
-                pause_ends.filter(|_| !has_paused).into_iter().chain(plan.next_pause).min();
-            let is_due = first <= plan.seen[1] && !plan.trickles.holds(slot.id, bytes);
-            let worth = bytes >= enough || is_due || has_paused;
+                load_ends.filter(|_| !has_ended).into_iter().chain(plan.next_pause).min();
+            let is_due =
+                first <= plan.seen[1] && (is_early || !plan.fold_delays.is_delayed(slot.id));
+            let worth = bytes >= enough || is_due || has_ended;
             if worth && best.is_none_or(|(most, _)| bytes > most) {
                 best = Some((bytes, slot));
             }
@@ -393,7 +383,6 @@ impl Pool {
     /// Runs a job and records its outcome in the plan.
     fn run(&self, store: &Inner, job: Job) {
         let began = Instant::now();
-        let fresh_bytes = if let Job::Fold(slot) = &job { slot.fresh().bytes() } else { 0 };
 
         let (slot, done) = match &job {
             Job::Fold(slot) => (slot, store.fold(slot)),
@@ -420,8 +409,8 @@ impl Pool {
 
         let mut plan = self.plan.locked();
         plan.dense -= usize::from(matches!(job, Job::Purge(_) | Job::Dense(_)));
-        if more && fresh_bytes > 0 {
-            plan.trickles.folded(slot.id, fresh_bytes);
+        if more && matches!(job, Job::Fold(_)) {
+            plan.fold_delays.restart(slot.id);
         }
 
         if let Some(kind) = refused {

@@ -11,6 +11,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use quorate_memory::{Counter, MutexExt, Purpose, Share};
@@ -32,6 +33,14 @@ const EARLY_FOLD_DIVISOR: u64 = 8;
 /// A row counts as at least this many bytes, because a read has to process it however well it
 /// compresses.
 const ROW_BYTES: u64 = 32;
+/// A large load has ended once its writes have paused for a tick of the compaction scheduler
+/// divided by this.
+const LOAD_PAUSE_DIVISOR: u32 = 20;
+/// The pause must also be this many times as long as the recent gaps between writes, so that the
+/// wait for the next scrape does not look like the end of a load.
+const GAPS_IN_A_PAUSE: u32 = 4;
+/// A gap of more ticks than this separates two loads, and says nothing about the pace of either.
+const MAX_GAP_TICKS: u32 = 15;
 
 /// Whether batches of this total [weight](Entry::weight) may be folded before they are due.
 pub(crate) const fn is_worth_a_fold(config: &Config, weight: u64) -> bool {
@@ -212,8 +221,15 @@ pub(crate) struct Fresh {
     applied: Sequence,
     /// The sum of the entries' weights.
     weight: u64,
-    /// When the newest entry arrived.
-    pushed_at: Instant,
+    rows: u64,
+    /// When the newest entry arrived, if any has.
+    pushed_at: Option<Instant>,
+    /// The longest time before the arrival of an entry, since the last fold.
+    longest_gap: Duration,
+    /// The weight of the entries that the last fold took.
+    folded_weight: u64,
+    /// Whether a read has used entries since the last fold.
+    was_read: bool,
     /// Whether the shard was dropped, and so takes no more batches.
     gone: bool,
     budget: Arc<Budget>,
@@ -228,7 +244,11 @@ impl Fresh {
             bytes: 0,
             applied: Sequence(0),
             weight: 0,
-            pushed_at: Instant::now(),
+            rows: 0,
+            pushed_at: None,
+            longest_gap: Duration::ZERO,
+            folded_weight: 0,
+            was_read: false,
             gone: false,
             budget,
             index: Arc::default(),
@@ -236,7 +256,12 @@ impl Fresh {
     }
 
     /// Adds a batch, unless it is already here or folded. Returns false if the shard was dropped.
-    pub(crate) fn push(&mut self, sequence: Sequence, batch: EncodedBatch) -> bool {
+    pub(crate) fn push(
+        &mut self,
+        sequence: Sequence,
+        batch: EncodedBatch,
+        config: &Config,
+    ) -> bool {
         if self.gone {
             return false;
         }
@@ -249,11 +274,20 @@ impl Fresh {
             });
             self.bytes += entry.bytes();
             self.weight += entry.weight();
-            self.pushed_at = Instant::now();
+            self.rows += entry.rows();
+            self.note_arrival(config);
             self.budget.counter.add((entry.bytes() + ENTRY_BYTES) as usize);
             self.entries.push_back(entry);
         }
         true
+    }
+
+    fn note_arrival(&mut self, config: &Config) {
+        let now = Instant::now();
+        let gap = self.pushed_at.replace(now).map_or(Duration::ZERO, |before| now - before);
+        if gap <= config.tick().saturating_mul(MAX_GAP_TICKS) {
+            self.longest_gap = self.longest_gap.max(gap);
+        }
     }
 
     /// The oldest entries, up to `limit` bytes but at least one.
@@ -292,10 +326,32 @@ impl Fresh {
         early.filter(overlaps).map(Arc::clone).collect()
     }
 
-    /// When the newest entry arrived, or `None` if the entries are too small to be worth an early
-    /// fold.
-    pub(crate) fn paused_since(&self, config: &Config) -> Option<Instant> {
-        is_worth_a_fold(config, self.weight).then_some(self.pushed_at)
+    pub(crate) const fn is_worth_a_fold(&self, config: &Config) -> bool {
+        is_worth_a_fold(config, self.weight)
+    }
+
+    /// When the load that these entries belong to counts as ended, unless more entries arrive. The
+    /// node is not busy then, and the first read after the load would otherwise pay for the fold.
+    /// Returns `None` if the load is too small to be worth an early fold.
+    pub(crate) fn load_ends(&self, config: &Config) -> Option<Instant> {
+        let shortest_pause = if self.is_worth_a_fold(config) {
+            config.tick() / LOAD_PAUSE_DIVISOR
+        } else if is_worth_a_fold(config, self.folded_weight) {
+            config.tick()
+        } else {
+            return None;
+        };
+
+        let pause = shortest_pause.max(self.longest_gap.saturating_mul(GAPS_IN_A_PAUSE));
+        self.pushed_at?.checked_add(pause)
+    }
+
+    pub(crate) const fn note_read(&mut self) {
+        self.was_read = true;
+    }
+
+    pub(crate) const fn was_read(&self) -> bool {
+        self.was_read
     }
 
     pub(crate) fn index(&self) -> Arc<FreshIndex> {
@@ -306,15 +362,22 @@ impl Fresh {
     /// so that the caller can remove them from that too without delaying acknowledgements.
     pub(crate) fn folded(&mut self, through: Sequence) -> Arc<FreshIndex> {
         self.applied = self.applied.max(through);
+        let weight_before = self.weight;
         while let Some(first) = self.entries.front()
             && first.sequence <= through
         {
             let bytes = first.bytes();
             self.bytes -= bytes;
             self.weight -= first.weight();
+            self.rows -= first.rows();
             self.budget.fold(bytes + ENTRY_BYTES);
             self.entries.pop_front();
         }
+
+        self.folded_weight = weight_before - self.weight;
+        self.longest_gap = Duration::ZERO;
+        self.was_read = false;
+
         self.entries.shrink_to(2 * self.entries.len());
         if self.entries.is_empty() { std::mem::take(&mut self.index) } else { self.index() }
     }
@@ -327,6 +390,7 @@ impl Fresh {
         self.index = Arc::default();
         self.bytes = 0;
         self.weight = 0;
+        self.rows = 0;
         self.budget.fold(memory);
     }
 
@@ -336,6 +400,10 @@ impl Fresh {
 
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    pub(crate) const fn rows(&self) -> u64 {
+        self.rows
     }
 
     /// The bytes that the entries count for in the budget.

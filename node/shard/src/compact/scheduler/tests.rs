@@ -1,7 +1,13 @@
 //! The order in which the pool takes its jobs.
 
+use quorate_protocol::{
+    batch::{Batch, EncodedBatch, PartHeader, Selection, encode_part},
+    id::FieldId,
+    point::Point,
+};
+
 use super::*;
-use crate::{ShardStore, fault::Step, healing, tests::support::*};
+use crate::{Config, ScanFilter, ShardStore, fault::Step, healing, tests::support::*};
 
 fn pool(store: &ShardStore, idle: u32) -> Pool {
     Pool {
@@ -215,8 +221,8 @@ fn a_trickle_is_folded_seldom_however_seldom_it_is_written() {
 fn a_trickle_holds_up_neither_the_journal_of_a_busy_node_nor_a_dense_pass() {
     let busy = |store: &ShardStore| {
         let budget = &store.inner.budget;
-        std::mem::forget(budget.admit(8 << 20, 100).unwrap());
-        budget.fold(8 << 20);
+        std::mem::forget(budget.admit(32 << 20, 100).unwrap());
+        budget.fold(32 << 20);
     };
     for each_tick in [busy, |store: &ShardStore| store.set_over(SHARD)] {
         let steady: Vec<_> = (1..130).step_by(6).chain([130]).collect();
@@ -238,11 +244,117 @@ async fn much_is_folded_when_its_writes_pause_and_little_waits_for_its_age() {
             let cells: Vec<_> = (0..rows).map(|row| cell(1, 100 * time + row, 0, 1)).collect();
             journal.append(&store, shard, batch(shard, 1, &cells));
         }
-        sleep(Duration::from_millis(490)).await;
-        assert_eq!(folded(), [false, false]);
+        sleep(Duration::from_millis(100)).await;
     }
+    sleep(Duration::from_millis(390)).await;
+    assert_eq!(folded(), [false, false]);
     sleep(Duration::from_millis(20)).await;
     assert_eq!(folded(), [true, false]);
+}
+
+/// A shard that gets scrapes of 1,000 series, under a paused clock.
+struct ScrapedShard {
+    store: ShardStore,
+    pool: Pool,
+    journal: Journal,
+    second: i64,
+    /// The seconds at which the shard was folded.
+    folded_at: Vec<i64>,
+}
+
+impl ScrapedShard {
+    fn new(config: Config, dir: &std::path::Path) -> Self {
+        let store = open(config, dir);
+        let pool = pool(&store, u32::MAX);
+        Self { store, pool, journal: Journal::default(), second: 0, folded_at: Vec::new() }
+    }
+
+    /// Writes a scrape of about 300 KiB.
+    fn scrape(&mut self) {
+        let mut scrape = Batch::new();
+        for host in 0..1_000 {
+            let point = Point::builder("up").tag("host", format!("{host:0300}")).field("v", 1);
+            scrape.push(&point.at(self.second).unwrap());
+        }
+
+        let header = PartHeader { shard: SHARD, ..PartHeader::default() };
+        let id = |_: &[u8], _: &[u8], _| Some(FieldId(1));
+        let part = encode_part(&scrape, &header, Selection::All, &id).unwrap();
+        self.journal.append(&self.store, SHARD, EncodedBatch::parse(part).unwrap());
+    }
+
+    /// Lets the scheduler work for some seconds.
+    async fn wait(&mut self, seconds: i64) {
+        for _ in 0..seconds {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            self.second += 1;
+            if self.second % 10 == 0 {
+                self.pool.tick();
+            }
+
+            while let Some(job) = self.pool.next() {
+                if matches!(job, Job::Fold(_)) {
+                    self.folded_at.push(self.second);
+                }
+                self.pool.run(&self.store.inner, job);
+            }
+        }
+    }
+
+    /// Writes a scrape every 15 seconds.
+    async fn scrape_regularly(&mut self, scrapes: usize) {
+        for _ in 0..scrapes {
+            self.scrape();
+            self.wait(15).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn scrapes_are_folded_after_ten_minutes_or_by_size_and_soon_after_the_last() {
+    let dir = scratch();
+    let mut shard = ScrapedShard::new(Config::default(), dir.path());
+    shard.scrape_regularly(52).await;
+    assert_eq!(shard.folded_at, [20, 630], "the first fold stores the series");
+    shard.wait(60).await;
+    assert_eq!(shard.folded_at[2..], [825], "four gaps after the last scrape");
+
+    let dir = scratch();
+    let mut shard =
+        ScrapedShard::new(Config { fold_bytes: 4 << 20, ..Config::default() }, dir.path());
+    shard.scrape_regularly(31).await;
+    assert_eq!(shard.folded_at, [20, 226, 436], "14 scrapes are enough");
+
+    // The last scrape is too small for a fold of its own, but it ends a large load.
+    shard.wait(60).await;
+    assert_eq!(shard.folded_at[3..], [510]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_chosen_age_and_a_near_limit_of_series_end_the_delay() {
+    let chosen_age = Config { fold_age_ms: 10_000, ..Config::default() };
+    let near_limit = Config { max_series_per_database: 1_500, ..Config::default() };
+    for config in [chosen_age, near_limit] {
+        let dir = scratch();
+        let mut shard = ScrapedShard::new(config, dir.path());
+        shard.scrape_regularly(6).await;
+        assert_eq!(shard.folded_at, [20, 50, 80]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_ends_the_delay_of_one_fold() {
+    let dir = scratch();
+    let mut shard = ScrapedShard::new(Config::default(), dir.path());
+    shard.scrape_regularly(5).await;
+    assert_eq!(shard.folded_at, [20]);
+
+    let filter = ScanFilter { measurement: Some("up".into()), ..ScanFilter::default() };
+    let scan = shard.store.scan_begin(SHARD, filter).await.unwrap();
+    assert_eq!(scan.map(|series| series.unwrap().rows.len()).sum::<usize>(), 5_000);
+
+    shard.scrape_regularly(5).await;
+    assert_eq!(shard.folded_at, [20, 76]);
 }
 
 #[tokio::test(start_paused = true)]
