@@ -62,7 +62,7 @@ impl Walk {
     }
 }
 
-pub const WALKS: [Walk; 17] = [
+pub const WALKS: [Walk; 18] = [
     Walk { name: "shards", from: 3, to: 290, data: Data::Stored(shards), cases: SHARDS },
     Walk {
         name: "written-shards",
@@ -133,6 +133,14 @@ pub const WALKS: [Walk; 17] = [
         to: 6_000,
         data: Data::Fresh(|_| Box::new(std::iter::empty())),
         cases: LINES,
+    },
+    // The gateway's cache of series becomes full on the way, at 256 MiB.
+    Walk {
+        name: "remote-series",
+        from: 6_000,
+        to: 100_000,
+        data: Data::Fresh(|_| Box::new(std::iter::empty())),
+        cases: &[REMOTE_WRITE],
     },
 ];
 
@@ -471,8 +479,10 @@ const LINES: &[Case] = &[
             Ok(Request::Write(list(0..n, "", |at| wide_line("sparse", at..at + 1, n + at))))
         },
     },
-    Case {
-        name: "remote write",
-        request: |n| Ok(Request::RemoteWrite(prometheus::write(n, START + n)?)),
-    },
+    REMOTE_WRITE,
 ];
+
+const REMOTE_WRITE: Case = Case {
+    name: "remote write",
+    request: |n| Ok(Request::RemoteWrite(prometheus::write(n, START + n)?)),
+};

@@ -10,6 +10,7 @@
 #[macro_use]
 mod values;
 mod builder;
+mod checkpoint;
 pub mod codec;
 mod column;
 mod convert;
@@ -27,6 +28,8 @@ mod series;
 mod store;
 
 pub use builder::Batch;
+#[doc(hidden)]
+pub use checkpoint::SeriesCheckpoint;
 pub use column::Column;
 #[doc(hidden)]
 pub use convert::Conversions;

@@ -161,12 +161,13 @@ pub struct GatewayConfig {
     /// Bytes for the cache of series that Prometheus has sent, and as many for the cache of line
     /// protocol. The gateway need not parse the labels of a cached series again. Each cache may
     /// also use what the other leaves free. Default: derived from `memory`. A series takes about
-    /// 900 bytes in each copy; 0 turns the caches off. Series that were not sent for 30 s are
-    /// evicted.
+    /// 150 bytes and the text of its labels in each copy; 0 turns the caches off. A full cache of
+    /// Prometheus series keeps them, and learns no others until a quarter of them have ended. A
+    /// cache that is not used for 30 s is freed.
     pub known_series_bytes: u32,
     /// Copies of the cache of Prometheus series, which share `known_series_bytes`. A request uses
     /// one copy exclusively while its samples are encoded. Default 0: one for every two CPU cores,
-    /// at least one and at most four.
+    /// at least one and at most four, and fewer if the series do not fit.
     pub known_series_copies: u16,
     /// How long a request of Prometheus waits for a copy while others use them, in milliseconds.
     /// Default 50. After that it reads all of its labels, which takes three times the CPU time.

@@ -34,6 +34,7 @@ mod active_series;
 pub(crate) mod known_series;
 mod reasons;
 pub(crate) mod series_cache_memory;
+pub(crate) mod series_index;
 mod shared_writers;
 mod small_writes;
 pub(crate) mod spare_batches;

@@ -95,6 +95,12 @@ impl Batch {
         id as usize
     }
 
+    /// Removes all measurements but the first `count`.
+    pub(super) fn truncate_measurements(&mut self, count: usize) {
+        self.names.truncate(count);
+        self.measurements.truncate(count);
+    }
+
     /// The index of the measurement with this escaped name.
     pub(crate) fn find_measurement(&self, escaped: &[u8]) -> Option<usize> {
         self.names.find(escaped).map(|id| id as usize)

@@ -2,8 +2,7 @@
 //!
 //! Invariant: ids are given in order of first appearance, whatever the hash, so that equal input
 //! gives equal batches on every machine. The hash is fixed and only selects the slot in the table.
-//! Used by the batch builder for series keys, tag values, field names and measurements, and by the
-//! gateway for labels.
+//! Used by the batch builder for series keys, tag values, field names and measurements.
 
 /// A set of byte strings with dense ids from 0.
 #[derive(Clone, Debug, Default)]
@@ -69,6 +68,37 @@ impl Interner {
     #[must_use]
     pub fn approximate_bytes(&self) -> usize {
         self.bytes.len() + 8 * self.ends.len() + 8 * self.table.len()
+    }
+
+    /// Removes all strings but the first `count`. The time depends only on the removed ones.
+    pub(super) fn truncate(&mut self, count: usize) {
+        while self.len() > count {
+            let id = self.len() as u32 - 1;
+            self.free_slot(id);
+            self.bytes.truncate(self.bytes.len() - self.get(id).len());
+            self.ends.pop();
+        }
+    }
+
+    /// Removes an id from the table, with the backward shift deletion of linear probing.
+    fn free_slot(&mut self, id: u32) {
+        let mask = self.table.len() - 1;
+        let mut hole = hash(self.get(id)) as usize & mask;
+        while self.table[hole].1 != id + 1 {
+            hole = (hole + 1) & mask;
+        }
+
+        // A later entry moves into the hole if its search passes through there.
+        let mut place = (hole + 1) & mask;
+        while self.table[place].1 != 0 {
+            let first_tried = self.table[place].0 as usize;
+            if place.wrapping_sub(first_tried) & mask >= place.wrapping_sub(hole) & mask {
+                self.table[hole] = self.table[place];
+                hole = place;
+            }
+            place = (place + 1) & mask;
+        }
+        self.table[hole] = (0, 0);
     }
 
     fn probe(&self, string: &[u8], hash: u32) -> Result<u32, usize> {
@@ -189,6 +219,27 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn truncating_keeps_exactly_the_first_strings(
+            steps in prop::collection::vec((0..200_usize, 0..200_usize), 1..6)
+        ) {
+            let mut interner = Interner::default();
+            let mut model: Vec<String> = Vec::new();
+            for (step, (added, kept)) in steps.into_iter().enumerate() {
+                for at in 0..added {
+                    model.push(format!("{step}_{at}"));
+                    interner.intern(model[model.len() - 1].as_bytes());
+                }
+
+                interner.truncate(kept);
+                for (id, string) in model.iter().enumerate() {
+                    let expected = (id < kept).then_some(id as u32);
+                    prop_assert_eq!(interner.find(string.as_bytes()), expected);
+                }
+                model.truncate(kept);
+            }
+        }
+
         /// Uses strings of many lengths over a two-letter alphabet, so that many are equal or
         /// differ in only one byte.
         #[test]

@@ -72,6 +72,15 @@ pub(super) struct TagColumn {
     of_series: Vec<u32>,
 }
 
+/// The lengths of the lists of a [`SeriesTable`], to which it can be truncated later.
+#[derive(Clone, Debug)]
+pub(super) struct SeriesTableSize {
+    pub(super) series: usize,
+    keys: usize,
+    /// For each tag column, the number of its distinct values.
+    tag_values: Vec<usize>,
+}
+
 impl TagColumn {
     pub(super) fn of(&self, series: u32) -> Option<u32> {
         self.of_series.get(series as usize)?.checked_sub(1)
@@ -258,6 +267,35 @@ impl SeriesTable {
         if self.keys.intern(spelling).1 {
             self.key_series.push((series, is_plain(spelling)));
         }
+    }
+
+    pub(super) fn size(&self) -> SeriesTableSize {
+        let tag_values = self.tags.iter().map(|tag| tag.values.len()).collect();
+        SeriesTableSize { series: self.len(), keys: self.keys.len(), tag_values }
+    }
+
+    /// Removes what was added since the table had this size. Returns whether there was anything.
+    pub(super) fn truncate(&mut self, size: &SeriesTableSize) -> bool {
+        if self.keys.len() <= size.keys {
+            return false;
+        }
+
+        self.keys.truncate(size.keys);
+        self.key_series.truncate(size.keys);
+        self.series.truncate(size.series);
+        self.hashes.truncate(size.series);
+
+        // The shapes refer to tag columns by their indices.
+        if self.tags.len() > size.tag_values.len() {
+            self.tags.truncate(size.tag_values.len());
+            self.shape = Shape::default();
+            self.spelled = by_spelling::Shape::default();
+        }
+        for (tag, &values) in self.tags.iter_mut().zip(&size.tag_values) {
+            tag.values.truncate(values);
+            tag.of_series.truncate(size.series);
+        }
+        true
     }
 
     pub(super) fn approximate_bytes(&self) -> usize {

@@ -5,6 +5,7 @@
 //! of a batch stays proportional to the active series.
 
 use quorate_client::Batch;
+use quorate_protocol::batch::SeriesCheckpoint;
 
 /// A batch is checked once it has carried this many rows per series, on average.
 const ROWS_PER_SERIES: usize = 8;
@@ -21,12 +22,26 @@ impl ActiveSeries {
     /// Notes the rows of a batch. Returns false if more than a quarter of its series seem to have
     /// ended.
     pub(crate) fn is_current(&mut self, batch: &Batch) -> bool {
+        self.note_rows(batch, |at| batch.measurements()[at].series_count())
+    }
+
+    /// Like [`Self::is_current`], for a batch that keeps only the series of a checkpoint. The rows
+    /// of other series bring the check nearer too, so that a batch of dead series is replaced.
+    pub(crate) fn is_current_with(&mut self, batch: &Batch, kept: &SeriesCheckpoint) -> bool {
+        self.note_rows(batch, |at| kept.series_count(at))
+    }
+
+    /// `kept_series` gives the number of series that stay in the measurement with an index.
+    fn note_rows(&mut self, batch: &Batch, kept_series: impl Fn(usize) -> usize) -> bool {
         self.seen.resize_with(batch.measurements().len(), Vec::new);
         let mut series = 0;
-        for (seen, measurement) in self.seen.iter_mut().zip(batch.measurements()) {
-            seen.resize(measurement.series_count(), false);
+        for (at, (seen, measurement)) in self.seen.iter_mut().zip(batch.measurements()).enumerate()
+        {
+            seen.resize(kept_series(at), false);
             for (_, series, _) in measurement.rows() {
-                seen[series.index() as usize] = true;
+                if let Some(was_seen) = seen.get_mut(series.index() as usize) {
+                    *was_seen = true;
+                }
             }
             series += seen.len();
             self.rows += measurement.len();

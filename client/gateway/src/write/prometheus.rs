@@ -87,6 +87,7 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     mapping.intake.version = first.again;
     let deadline = shared.with_time_left(deadline);
     let written = pipeline::write(context, &to, &mut mapping, deadline).await;
+    mapping.lookups.report();
 
     if first.is_in_doubt {
         mapping.intake.rejected.note_earlier_doubt();
@@ -149,6 +150,7 @@ async fn write_known(
     // Only a very long request has anything left.
     let deadline = Instant::now() + shared.config.timeout();
     let written = pipeline::write(context, to, &mut mapping, deadline).await;
+    mapping.lookups.report();
     Ok(Some(answer(&mapping, version, written)))
 }
 

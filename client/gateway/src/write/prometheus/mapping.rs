@@ -22,7 +22,10 @@ use super::{
 use crate::{
     encoding::{escape, protobuf::Malformed},
     http::causes::Cause,
-    store::known_series::{CachedBatch, SeriesIndex, SeriesSlot},
+    store::{
+        known_series::CachedBatch,
+        series_index::{SeriesIndex, SeriesSlot},
+    },
     write::batching::{self, Batches, Intake},
 };
 
@@ -57,7 +60,28 @@ pub(super) struct Mapping<'a> {
     pub(super) histograms: usize,
     /// Exemplars of version 2.0, all of them dropped.
     pub(super) exemplars: usize,
+    pub(super) lookups: CacheLookups,
     pub(super) intake: Intake,
+}
+
+/// How many series of a request the cache knew, and what became of the others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct CacheLookups {
+    pub(super) hits: u64,
+    pub(super) learned: u64,
+    /// The series that were parsed without being learned, because the cache was full, busy or off.
+    pub(super) bypassed: u64,
+}
+
+impl CacheLookups {
+    /// Adds the counts to the metric.
+    pub(super) fn report(self) {
+        let outcomes = [("hit", self.hits), ("learned", self.learned), ("bypassed", self.bypassed)];
+        for (outcome, series) in outcomes.into_iter().filter(|(_, series)| *series > 0) {
+            metrics::counter!("quorate_gateway_series_cache_total", "outcome" => outcome)
+                .increment(series);
+        }
+    }
 }
 
 impl<'a> Mapping<'a> {
@@ -74,6 +98,7 @@ impl<'a> Mapping<'a> {
             lent: SeriesIndex::default(),
             histograms: 0,
             exemplars: 0,
+            lookups: CacheLookups::default(),
             intake: Intake::with(cached.batch),
         }
     }
@@ -83,39 +108,37 @@ impl<'a> Mapping<'a> {
         CachedBatch { batch: self.intake.take(), known: std::mem::take(&mut self.known) }
     }
 
-    /// The fast path: adds series as long as each is the expected series and has one storable
-    /// sample. Returns the first other series, or `None` if the batch is full or the request has
-    /// ended.
+    /// The fast path: adds series as long as each is cached, has labels of the expected length, and
+    /// has one storable sample. Returns the first other series, or `None` if the batch is full or
+    /// the request has ended.
     fn add_usual(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
-        let Self { message, spelled, known, intake, .. } = self;
+        let Self { message, spelled, known, lookups, intake, .. } = self;
         while !intake.is_full()
             && let Some(series) = message.next_series()?
         {
-            let expected = if spelled.is_none() { known.expected(series) } else { None };
-            let Some((slot, labels)) = expected else { return Ok(Some(series)) };
-            let sample = Sample::lone(&series[labels..]);
-            if sample.is_none_or(|sample| add(&mut intake.batch, slot, sample).is_err()) {
+            let length = known.expected_length().filter(|_| spelled.is_none());
+            if let Some((labels, rest)) = length.and_then(|length| series.split_at_checked(length))
+                && let Some(sample) = Sample::lone(rest)
+                && let Some(slot) = known.find(labels)
+                && add(&mut intake.batch, slot, sample).is_ok()
+            {
+                lookups.hits += 1;
+                intake.spend(batching::SERIES_COST + labels.len());
+                intake.count(1);
+            } else {
                 return Ok(Some(series));
             }
-            known.take_expected();
-            intake.spend(batching::SERIES_COST + labels);
-            intake.count(1);
         }
         Ok(None)
     }
 
     /// Makes a series the current series.
     fn begin(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
-        // Get the cache key of the series without parsing its labels, and test the cache's
-        // prediction of the next series.
-        let known = &self.known;
-        let (split, expected) = match &mut self.spelled {
-            Some(_) if !known.is_on() => (None, None),
-            Some(spelled) => (self.message.spell(message, spelled), known.expected(spelled)),
-            None => {
-                let expected = known.expected(message);
-                (Message::split(message, expected.map_or(0, |(_, labels)| labels)), expected)
-            }
+        // Get the cache key of the series without parsing its labels.
+        let split = match &mut self.spelled {
+            _ if !self.known.is_on() => None,
+            Some(spelled) => self.message.spell(message, spelled),
+            None => Message::split(message),
         };
 
         self.raw_labels = split.map(|(labels, _)| labels);
@@ -123,12 +146,9 @@ impl<'a> Mapping<'a> {
         self.slot = None;
         if let Some((labels, samples)) = split {
             let key = self.spelled.as_deref().unwrap_or(labels);
-            self.slot = if expected.is_some_and(|(_, length)| length == key.len()) {
-                self.known.take_expected()
-            } else {
-                self.known.find(key)
-            };
+            self.slot = self.known.find(key);
             if self.slot.is_some() {
+                self.lookups.hits += 1;
                 self.intake.spend(batching::SERIES_COST + key.len().max(labels.len()));
                 self.samples = samples;
                 self.unread = Some(labels);
@@ -163,7 +183,7 @@ impl<'a> Mapping<'a> {
 
     /// Adds samples of the series until there are no more or the batch is full.
     fn add_samples(&mut self) -> Result<(), Malformed> {
-        let Self { raw_labels, spelled, labels, samples, slot, known, intake, .. } = self;
+        let Self { raw_labels, spelled, labels, samples, slot, known, lookups, intake, .. } = self;
         let mut seen = 0;
         let mut refused = 0;
         let mut reason = None;
@@ -171,8 +191,13 @@ impl<'a> Mapping<'a> {
 
         if samples.peek().is_some() {
             let found = slot.map_or_else(|| find(&mut intake.batch, labels), Ok);
-            if let (None, Ok(found), Some(raw_labels)) = (&slot, &found, *raw_labels) {
-                known.learn(spelled.as_deref().unwrap_or(raw_labels), *found);
+            if let (None, Ok(found)) = (&slot, &found) {
+                let key = raw_labels.map(|raw_labels| spelled.as_deref().unwrap_or(raw_labels));
+                if key.is_some_and(|key| known.learn(key, *found)) {
+                    lookups.learned += 1;
+                } else {
+                    lookups.bypassed += 1;
+                }
             }
             *slot = found.as_ref().ok().copied();
             for sample in samples {
@@ -251,14 +276,14 @@ fn find(batch: &mut Batch, labels: &Labels<'_>) -> Result<SeriesSlot, PointError
     let series = escape::series(measurement, labels.pairs())?;
     check_key_len(measurement.series_key(series).len(), FIELD.len())?;
     let field = measurement.column(FIELD, FieldType::Float)?;
-    Ok(SeriesSlot { measurement: at, series, field })
+    Ok(SeriesSlot { measurement: at as u32, series, field })
 }
 
 #[inline]
 fn add(batch: &mut Batch, slot: SeriesSlot, sample: Sample) -> Result<(), PointError> {
     // A time that overflows saturates, and is then refused as out of range.
     let time = sample.time.saturating_mul(NS_PER_MS);
-    let measurement = batch.measurement_mut(slot.measurement);
+    let measurement = batch.measurement_mut(slot.measurement as usize);
     if !sample.value.is_finite() {
         return add_bits(measurement, slot, time, sample.value.to_bits());
     }

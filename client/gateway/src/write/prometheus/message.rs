@@ -87,10 +87,10 @@ impl<'a> Message<'a> {
     }
 
     /// Splits a series of 1.0 into its encoded labels and its samples. Returns `None` if it
-    /// contains anything else. Its first `known` bytes are known to be labels, and are not parsed.
+    /// contains anything else.
     #[inline]
-    pub(super) fn split(series: &'a [u8], known: usize) -> Option<(&'a [u8], Samples<'a>)> {
-        let mut fields = Fields::of(series.get(known..)?);
+    pub(super) fn split(series: &'a [u8]) -> Option<(&'a [u8], Samples<'a>)> {
+        let mut fields = Fields::of(series);
         let samples = loop {
             let here = fields;
             match fields.next()?.ok()? {

@@ -9,6 +9,7 @@ use super::{mapping::Mapping, message::Message, *};
 use crate::store::{known_series::KnownSeries, series_cache_memory::UNUSED_FOR};
 use crate::{encoding::protobuf::Malformed, write::batching::Batches};
 
+mod full_cache;
 mod messages;
 mod symbols;
 
@@ -290,7 +291,7 @@ fn what_is_learnt_is_bounded() {
         assert_eq!(read(&mut mapping).unwrap().lines.len(), 2_000);
         kept.keep(mapping.take_cached());
     }
-    assert!((2..30).contains(&forgotten), "{forgotten}");
+    assert!((2..10).contains(&forgotten), "{forgotten}");
     // A long request does not keep all of its series either.
     let body = request(0, 60_000);
     let mut mapping = Mapping::new(Message::read(Version::V1, &body), kept.take());

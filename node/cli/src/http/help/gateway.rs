@@ -99,6 +99,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Requests to the gateway, by endpoint and HTTP status.",
     ),
     (
+        "quorate_gateway_series_cache_total",
+        Counter,
+        "Series in remote write, by outcome: a cache hit, learned, or bypassed because the cache was full, busy or off.",
+    ),
+    (
         "quorate_gateway_subscription_dropped_total",
         Counter,
         "Batches that subscriptions have not forwarded.",

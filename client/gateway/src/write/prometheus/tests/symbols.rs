@@ -19,7 +19,7 @@ fn both_versions_find_the_series_that_either_has_left() {
     let mut mapping = Mapping::new(Message::read(Version::V2, &wire), cached);
     assert_eq!(read(&mut mapping), map(Version::V1, &plain));
     let series = Message::read(Version::V1, &plain).next_series().unwrap().unwrap();
-    let (labels, _) = Message::split(series, 0).unwrap();
+    let (labels, _) = Message::split(series).unwrap();
     assert!(mapping.take_cached().known.find(labels).is_some());
 }
 
