@@ -48,12 +48,17 @@ def labels_of(labels: dict[str, str]) -> bytes:
     return b"".join(message(1, message(1, key.encode()) + message(2, value.encode())) for key, value in sorted(labels.items()))
 
 
+def snappy_literal(body: bytes) -> bytes:
+    """A Snappy block that is one literal."""
+    return varint(len(body)) + b"\xf8" + (len(body) - 1).to_bytes(3, "little") + body
+
+
 def remote_writes(samples: Iterable[tuple[bytes, float, int]], size: int = 2_000) -> list[bytes]:
-    """Requests of `size` samples, each given as its labels, value and milliseconds. The Snappy block is one literal."""
+    """Requests of `size` samples, each given as its labels, value and milliseconds."""
     requests = []
     for batch in batches(samples, size):
         body = b"".join(message(1, it + message(2, struct.pack("<BdB", 9, value, 16) + varint(at))) for it, value, at in batch)
-        requests.append(varint(len(body)) + b"\xf8" + (len(body) - 1).to_bytes(3, "little") + body)
+        requests.append(snappy_literal(body))
     return requests
 
 
