@@ -3,4 +3,4 @@
 //! Invariant: nothing in here sleeps to wait for something; tests wait for conditions.
 
 pub mod harness;
-mod pages;
+mod manual_examples;

@@ -34,8 +34,8 @@ jobs:
             apt-get update
             apt-get install -y --no-install-recommends debootstrap e2fsprogs openssh-client python3 qemu-system-x86 systemd
             cargo build --locked --release
-            tests/power/make-guest /var/tmp/guest
-            tests/power/cuts.py target/release/quorate /var/tmp/guest'
+            tests/e2e/power/make-guest /var/tmp/guest
+            tests/e2e/power/cuts.py target/release/quorate /var/tmp/guest'
 
   advisories:
     runs-on: ubuntu-24.04
@@ -106,9 +106,9 @@ jobs:
         run: |
           sudo apt-get update && sudo apt-get install -y docker-registry qemu-user-static
           sudo env "PATH=$PATH" QUORATE=target/release/quorate QUORATE_ARM64=target/quorate-arm64 \
-            "QUORATE_OLD=$RUNNER_TEMP/released/target/release/quorate" tests/docker/run --weekly
+            "QUORATE_OLD=$RUNNER_TEMP/released/target/release/quorate" tests/e2e/docker/run --weekly
       - name: Follow the page on Kubernetes
         if: ${{ !cancelled() && steps.build.outcome == 'success' }}
         run: |
-          sudo env "PATH=$PATH" tests/kubernetes/install
-          sudo env "PATH=$PATH" "QUORATE_OLD=$RUNNER_TEMP/released/target/release/quorate" tests/kubernetes/check.py target/release/quorate
+          sudo env "PATH=$PATH" tests/e2e/kubernetes/install
+          sudo env "PATH=$PATH" "QUORATE_OLD=$RUNNER_TEMP/released/target/release/quorate" tests/e2e/kubernetes/check.py target/release/quorate

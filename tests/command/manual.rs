@@ -1,8 +1,8 @@
 //! Checks the manual against the program.
 //!
 //! Invariants: every command and flag that a page shows exists, a block of commands stops at its
-//! first failure, and every Rust example is compiled. `pages.rs` compiles the examples, and
-//! `.ci/links` checks the links.
+//! first failure, and every Rust example is compiled. `manual_examples.rs` compiles the examples,
+//! and `.ci/links` checks the links.
 
 use std::{
     collections::BTreeMap,
@@ -211,7 +211,7 @@ fn a_block_of_steps_in_the_manual_stops_at_its_first_failure() {
 
 #[test]
 fn every_rust_example_in_the_manual_is_compiled() {
-    let listed = include_str!("../pages.rs");
+    let listed = include_str!("../manual_examples.rs");
     let mut examples = 0;
     for Page { path, blocks, .. } in pages() {
         for (tag, _) in blocks {
@@ -219,7 +219,10 @@ fn every_rust_example_in_the_manual_is_compiled() {
             if tag.starts_with("rust") {
                 examples += 1;
                 assert!(!tag.contains("ignore"), "{path}: an example is marked `ignore`");
-                assert!(listed.contains(&format!("\"../{path}\"")), "add {path} to tests/pages.rs");
+                assert!(
+                    listed.contains(&format!("\"../{path}\"")),
+                    "add {path} to tests/manual_examples.rs"
+                );
             }
         }
     }

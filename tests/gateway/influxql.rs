@@ -1,5 +1,5 @@
-//! A gateway answers InfluxQL as InfluxDB does. `tests/influxql/README.md` describes the judge that
-//! compares them.
+//! A gateway answers InfluxQL as InfluxDB does. `tests/e2e/influxql/README.md` describes the
+//! judge that compares them.
 //!
 //! Invariant: a test passes only if the judge has run cases and all of them agree.
 
@@ -16,8 +16,8 @@ use tokio::{
 
 use super::process::{GatewayProcess, start_cluster};
 
-const JUDGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/influxql/judge.py");
-const FUNCTIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/influxql/functions.py");
+const JUDGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/influxql/judge.py");
+const FUNCTIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/e2e/influxql/functions.py");
 
 /// Lets both judges question the gateway of a new cluster.
 async fn judge(nodes: u64, arguments: &[&str]) {

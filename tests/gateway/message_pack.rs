@@ -1,7 +1,7 @@
 //! Answers in MessagePack, which the Python package and influxdb-java ask for.
 //!
-//! Invariant: the expected bytes are InfluxDB's. `tests/clients/influx_message_pack.py` compares
-//! with a running one.
+//! Invariant: the expected bytes are InfluxDB's. `tests/e2e/clients/influx_message_pack.py`
+//! compares with a running one.
 
 use quorate_gateway::{GatewayConfig, Limits};
 use quorate_tests::harness::limit::simulated;

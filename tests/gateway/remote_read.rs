@@ -1,4 +1,5 @@
-//! Prometheus remote read against real nodes. `tests/clients` does the same with a real Prometheus.
+//! Prometheus remote read against real nodes. `tests/e2e/clients` does the same with a real
+//! Prometheus.
 //!
 //! Invariant: the expected answer was recorded from a Prometheus that had the same samples in its
 //! own storage.

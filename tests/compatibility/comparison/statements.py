@@ -1,6 +1,6 @@
 """Generates InfluxQL about whatever a database holds, and compares the answers.
 
-Invariant: the judge of tests/influxql/ decides whether values are equal. Unlike InfluxDB and Quorate, two releases must also agree
+Invariant: the judge of tests/e2e/influxql/ decides whether values are equal. Unlike InfluxDB and Quorate, two releases must also agree
 in the columns that hold only nulls.
 """
 

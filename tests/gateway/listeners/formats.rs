@@ -1,7 +1,7 @@
 //! What becomes of Graphite's lines and collectd's packets, and which settings are refused.
 //!
-//! Invariant: the expected points are InfluxDB's. `tests/clients/collectd_daemon.py` compares with
-//! a running one.
+//! Invariant: the expected points are InfluxDB's. `tests/e2e/clients/collectd_daemon.py`
+//! compares with a running one.
 
 use quorate_gateway::{Gateway, GatewayConfig, fuzzing};
 use quorate_protocol::point::Point;

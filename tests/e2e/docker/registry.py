@@ -49,7 +49,7 @@ def serve(machine: Machine) -> Iterator[str]:
 
 def publish_base(machine: Machine, base: str) -> None:
     """Gives the builds one base for both architectures, as Debian's own image is."""
-    machine.run(f"{ROOT}/tests/docker/base-image arm64", seconds=BUILD_SECONDS)
+    machine.run(f"{ROOT}/tests/e2e/docker/base-image arm64", seconds=BUILD_SECONDS)
     # Docker 20.10 labels every imported image with its own architecture, so the files go through a build.
     machine.run(f"mkdir base && docker create --name {machine.name}-base {BASE}:arm64 && docker export {machine.name}-base > base/root.tar")
     machine.run(f"docker build --platform linux/arm64 --tag {base}:arm64 --file - base", "FROM scratch\nADD root.tar /\n")

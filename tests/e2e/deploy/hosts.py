@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 # Host number n has the address 10.0.0.n, and the n-th of these names.
 NAMES = ["n1", "n2", "n3", "n4"]
 # The hosts of the test that is running.

@@ -24,7 +24,7 @@ from quorate_bench.harness.process import FailedError, execute, retry
 from quorate_bench.loads.workload import Workload
 
 PKI = sandbox.WORK / "pki"
-CONFIGURATION = Path(__file__).resolve().parents[2] / "node/deploy/haproxy.cfg"
+CONFIGURATION = Path(__file__).resolve().parents[3] / "node/deploy/haproxy.cfg"
 FAULTS = {"sick": faults.hanging_syncs, "killed": faults.killed, "frozen": faults.frozen, "cut off": faults.black_hole}
 # Each statement, with whether HAProxy may send it twice.
 STATEMENTS = {

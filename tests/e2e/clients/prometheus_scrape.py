@@ -13,7 +13,7 @@ from pathlib import Path
 from gateway import Gateway
 from prometheus_server import PATIENCE_S, prometheus, samples
 
-PAGE = (Path(__file__).parents[2] / "docs/operating/monitoring.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/operating/monitoring.md").read_text()
 
 
 def main() -> None:

@@ -6,7 +6,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-DEPLOY = Path(__file__).parents[2] / "node" / "deploy"
+DEPLOY = Path(__file__).parents[3] / "node" / "deploy"
 
 
 def promtool(*args: str | Path) -> None:

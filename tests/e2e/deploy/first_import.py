@@ -1,4 +1,4 @@
-"""Starts the image's command as a process beside the files of a real influxd. `tests/docker/swap.py` changes the image itself.
+"""Starts the image's command as a process beside the files of a real influxd. `tests/e2e/docker/swap.py` changes the image itself.
 
 Invariant: the commands that the container prints are run as they stand, without their `docker exec`.
 """

@@ -1,4 +1,4 @@
-"""Runs the pods' command on hosts with the names of pods. `tests/kubernetes` does the same on a real Kubernetes, but takes much longer.
+"""Runs the pods' command on hosts with the names of pods. `tests/e2e/kubernetes` does the same on a real Kubernetes, but takes much longer.
 
 Invariant: there is never a second cluster, and whatever was written at quorum stays.
 """

@@ -1,4 +1,4 @@
-"""Runs the command of the image as a process, with its variables and volumes. `tests/docker/` runs the image itself.
+"""Runs the command of the image as a process, with its variables and volumes. `tests/e2e/docker/` runs the image itself.
 
 Invariant: the command, its directory and the health check are read from the Dockerfile. Only their paths are replaced.
 """

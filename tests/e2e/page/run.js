@@ -1,4 +1,4 @@
-// Tests the gateway's web page in headless Chromium, against a `quorate dev` of its own. `tests/clients/run page` runs it.
+// Tests the gateway's web page in headless Chromium, against a `quorate dev` of its own. `tests/e2e/clients/run page` runs it.
 //
 // Invariants: the scenes run in order and share one cluster. Any exception in the page, any dialog of the browser, any
 // breach of the content security policy and any request to another origin fails the scene. Nothing is left running.

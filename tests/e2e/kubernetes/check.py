@@ -316,10 +316,10 @@ def main() -> None:
     names = ["upgrading", *(part.__name__ for part in PARTS)]
     wanted = set(sys.argv[2:] or names)
     if len(sys.argv) < 2 or os.geteuid() or not wanted <= set(names):
-        sys.exit(f"usage, as root: tests/kubernetes/check.py PROGRAM [PART...]\nparts: {' '.join(names)}")
+        sys.exit(f"usage, as root: tests/e2e/kubernetes/check.py PROGRAM [PART...]\nparts: {' '.join(names)}")
     if "KUBERNETES_WORK" not in os.environ:
         for image, program in {OLD_IMAGE: os.environ.get("QUORATE_OLD", ""), IMAGE: sys.argv[1]}.items():
-            sh(f"{ROOT}/tests/docker/image {Path(program).resolve()} {image}")
+            sh(f"{ROOT}/tests/e2e/docker/image {Path(program).resolve()} {image}")
         sh(f"docker build --quiet --tag {PAUSE} -", 'FROM quorate-test-base\nENTRYPOINT ["sleep", "infinity"]\n')
     isolate()
     sh(f"mkdir node; cp -a {ROOT}/node/deploy node")

@@ -35,7 +35,7 @@ from machine import Machine, copy_image, free_port, tool
 from replay import BACKUP, SEGMENT_BYTES, Recording, replay
 
 CASES = ["record", "writes", "busy", "control", "replay"]
-UNIT = Path(__file__).resolve().parents[2] / "node/deploy/quorate.service"
+UNIT = Path(__file__).resolve().parents[3] / "node/deploy/quorate.service"
 # These make background work frequent. The two timeouts allow for emulation.
 QUICK = (
     "QUORATE__SHARD__FOLD_AGE_MS=1000 QUORATE__SHARD__DENSE_AFTER_MS=0 QUORATE__SHARD__DENSE_IDLE_MS=1000 QUORATE__HOUSEKEEPING_S=1 "

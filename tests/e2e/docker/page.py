@@ -6,7 +6,7 @@ Invariant: a check gets each command from the page, and `unclaimed` names those 
 import re
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 CONTAINERS, CHANGING = ROOT / "docs/operating/containers.md", ROOT / "docs/start/changing-the-image.md"
 
 
