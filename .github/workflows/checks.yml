@@ -18,8 +18,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v7
+      - uses: mamba-org/setup-micromamba@v3
       # The checks' builds and images take about 8 GB. With the Rust image and Debian's packages, that is too near to the 14 GB
       # of disk that a runner promises.
       - name: Remove toolchains that the checks do not use

@@ -14,7 +14,7 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: cargo run --locked --release -- demo
 
   client:
@@ -27,5 +27,5 @@ jobs:
     steps:
       # The tests read vectors from the specification, whose line ends must stay as they are.
       - run: git config --global core.autocrlf false
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: cargo test --locked --package quorate-client --all-features --lib

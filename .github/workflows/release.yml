@@ -19,7 +19,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - name: Check that the tag names the version
@@ -66,7 +66,7 @@ jobs:
     env:
       GH_TOKEN: ${{ github.token }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - name: Fetch the image from the release
         run: gh release download "$GITHUB_REF_NAME" --dir target/packages --pattern '*.image.tar.gz' --pattern SHA256SUMS
       - name: Push the image
