@@ -158,43 +158,63 @@ fn without_default(meaning: &str, default: &str) -> String {
     meaning
 }
 
-/// The manual's page of all settings.
-fn page() -> String {
-    let mut page = PAGE_HEAD.replace("docs/", "../");
-    let defaults = defaults().table().unwrap();
-    for section in sections() {
-        page += &match section.table {
-            "" => "
-## General
-"
-            .to_owned(),
-            table => format!(
-                "
-## `{table}`
+/// The table of these settings, each of which is a full name and a meaning.
+fn page_table(settings: &[&(String, String)], defaults: &Table) -> String {
+    let mut table = "\n| setting | default | meaning |\n|---|---|---|\n".to_owned();
+    for (name, meaning) in settings {
+        let default = at(defaults, name).map(|value| format!("`{}`", literal(value)));
+        // The page on memory has these sizes, together with the machine that they are for.
+        let is_derived = meaning.contains("derived from `memory`");
+        let default = if is_derived { Some("derived".to_owned()) } else { default };
+        let default = default.unwrap_or_default();
+        let meaning = without_default(meaning, &default).replace('|', r"\|");
+        table += &format!("| `{name}` | {default} | {meaning} |\n");
+    }
+    table
+}
 
-{}
-",
-                section.about
-            ),
+/// The manual's page of all settings: the common ones, and then the others by table.
+fn page() -> String {
+    let defaults = defaults().table().unwrap();
+    let sections = sections();
+    let mut page = PAGE_HEAD.replace("docs/", "../");
+
+    let all: Vec<_> = sections.iter().flat_map(|section| &section.settings).collect();
+    let common = COMMON.map(|wanted| *all.iter().find(|(name, _)| name == wanted).unwrap());
+    page += "\n## Common settings\n\nMost clusters need no others.\n";
+    page += &page_table(&common, &defaults);
+
+    for section in &sections {
+        let (common, rare): (Vec<&(String, String)>, Vec<&(String, String)>) =
+            section.settings.iter().partition(|(name, _)| COMMON.contains(&name.as_str()));
+
+        page += &match section.table {
+            "" => "\n## General\n".to_owned(),
+            table => format!("\n## `{table}`\n\n{}\n", section.about),
         };
-        page += "
-| setting | default | meaning |
-|---|---|---|
-";
-        for (name, meaning) in section.settings {
-            let default = at(&defaults, &name).map(|value| format!("`{}`", literal(value)));
-            // The page on memory has these sizes, together with the machine that they are for.
-            let is_derived = meaning.contains("derived from `memory`");
-            let default = if is_derived { Some("derived".to_owned()) } else { default };
-            let default = default.unwrap_or_default();
-            let meaning = without_default(&meaning, &default).replace('|', r"\|");
-            page += &format!(
-                "| `{name}` | {default} | {meaning} |
-"
-            );
+        // Other pages link to a table's heading, so its readers must learn what stands elsewhere.
+        if !section.table.is_empty() && !common.is_empty() {
+            let names: Vec<_> = common.iter().map(|(name, _)| format!("`{name}`")).collect();
+            let names = names.join(", ");
+            page += &format!("\nThe [common settings](#common-settings) include {names}.\n");
         }
+        page += &page_table(&rare, &defaults);
     }
     page
+}
+
+#[test]
+fn the_page_begins_with_the_common_settings_and_has_each_setting_once() {
+    let page = page();
+    let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
+    let mut listed: Vec<&str> = rows.map(|(name, _)| name).collect();
+    assert_eq!(listed[..COMMON.len()], COMMON);
+
+    let settings = sections().into_iter().flat_map(|section| section.settings);
+    let mut all: Vec<String> = settings.map(|(name, _)| name).collect();
+    listed.sort_unstable();
+    all.sort_unstable();
+    assert_eq!(listed, all);
 }
 
 #[test]
