@@ -411,10 +411,14 @@ fn completions_and_man_pages_cover_the_commands() {
         let complete = "source <(quorate completions bash); COMP_WORDS=(quorate dev --no); \
                         COMP_CWORD=2; _quorate quorate --no dev; echo ${COMPREPLY[@]}";
         assert_eq!(user.run(&format!("bash -c '{complete}'"), 0).await.stdout, "--nodes\n");
+        let complete = "source <(quorate completions bash); COMP_WORDS=(quorate db li); \
+                        COMP_CWORD=2; _quorate quorate li db; echo ${COMPREPLY[@]}";
+        assert_eq!(user.run(&format!("bash -c '{complete}'"), 0).await.stdout, "list\n");
 
         user.run("QUORATE_CERTS=private quorate man --dir pages", 0).await;
         let page = |name: &str| fs::read_to_string(user.path("pages").join(name));
         assert!(page("quorate.1").unwrap().contains("quorate\\-dev(1)"));
+        assert!(page("quorate.1").unwrap().contains("quorate\\-version(1)"));
         assert!(page("quorate-dev.1").unwrap().contains(".nf\nExamples:\n"));
         let create = page("quorate-db-create.1").unwrap();
         assert!(create.contains("replication") && !create.contains("private"), "{create}");

@@ -1,4 +1,5 @@
 //! The help is wrapped in each of the ways to get it, and keeps its stream, exit code and colours.
+//! The first help fits one screen, and the commands that a new user guesses lead somewhere.
 
 use std::process::{Command, Output, Stdio};
 
@@ -17,7 +18,7 @@ fn width_of_lists(help: &[u8]) -> usize {
     let mut widest = 0;
     for line in str::from_utf8(help).unwrap().lines().filter(|line| !line.is_empty()) {
         if !line.starts_with(' ') {
-            is_in_list = ["Commands:", "Arguments:", "Options:"].contains(&line);
+            is_in_list = ["Commands:", "More commands:", "Arguments:", "Options:"].contains(&line);
         } else if is_in_list {
             widest = widest.max(line.chars().count());
         }
@@ -66,4 +67,31 @@ fn colours_do_not_change_where_lines_end() {
 
     assert!(coloured.contains('\x1b') && !plain.contains('\x1b'));
     assert_eq!(coloured.lines().count(), plain.lines().count());
+}
+
+#[test]
+fn the_first_help_fits_one_screen_and_leads_to_the_help_of_the_other_commands() {
+    let help = String::from_utf8(quorate(&["--help"], &[]).stdout).unwrap();
+    assert!(help.lines().count() <= 40, "{help}");
+    assert!(help.contains("take-over") && help.contains("'quorate help COMMAND'"), "{help}");
+
+    let ended = quorate(&["help", "take-over"], &[]);
+    assert!(ended.status.success(), "{ended:?}");
+    assert_eq!(ended.stdout, quorate(&["take-over", "--help"], &[]).stdout);
+}
+
+#[test]
+fn the_subcommand_version_prints_the_same_as_the_flag() {
+    let ended = quorate(&["version"], &[]);
+    assert!(ended.status.success() && ended.stdout.starts_with(b"quorate "), "{ended:?}");
+    assert_eq!(ended, quorate(&["--version"], &[]));
+}
+
+#[test]
+fn node_ls_is_a_usage_error_that_names_node_ctl() {
+    let ended = quorate(&["node", "ls"], &[]);
+    assert_eq!(ended.status.code(), Some(2));
+
+    let text = String::from_utf8(ended.stderr).unwrap();
+    assert!(text.contains("'quorate node-ctl ls'"), "{text}");
 }

@@ -98,6 +98,9 @@ impl Help {
 
     /// The first subcommand or flag in `arguments` that does not exist.
     fn unknown(&mut self, arguments: &str) -> Option<String> {
+        // `help` takes the names of the other subcommands.
+        let arguments = arguments.strip_prefix("help ").unwrap_or(arguments);
+
         let mut subcommands = Vec::new();
         for word in arguments.split_whitespace() {
             let help = self.of(&subcommands);
@@ -107,10 +110,7 @@ impl Help {
                     return Some(flag.to_owned());
                 }
             } else if let Some((_, rest)) = help.split_once("\nCommands:\n") {
-                let mut listed =
-                    rest.lines().take_while(|line| line.is_empty() || line.starts_with(' '));
-                if listed.any(|line| is_entry(line) && line.split_whitespace().next() == Some(word))
-                {
+                if listed_subcommands(rest).contains(&word) {
                     subcommands.push(word.to_owned());
                 } else if !rest.contains("\nArguments:\n") {
                     return Some(word.to_owned());
@@ -119,6 +119,21 @@ impl Help {
         }
         None
     }
+}
+
+/// The subcommands in the part of a help that follows `Commands:`. The help of `quorate` itself has
+/// a second list, whose lines have a title and then several names.
+fn listed_subcommands(help: &str) -> Vec<&str> {
+    let described = help.lines().take_while(|line| line.is_empty() || line.starts_with(' '));
+    let entries = described.filter(|line| is_entry(line));
+    let mut names: Vec<_> = entries.filter_map(|line| line.split_whitespace().next()).collect();
+
+    let groups = help.lines().skip_while(|line| *line != "More commands:").skip(1);
+    for line in groups.take_while(|line| !line.is_empty()) {
+        let (_, group) = line.rsplit_once("  ").unwrap();
+        names.extend(group.split(", "));
+    }
+    names
 }
 
 /// Whether a line of help declares the flag, as in `  -h, --help` or
@@ -139,6 +154,8 @@ fn every_command_and_flag_in_the_manual_exists() {
     let mut help = Help::default();
     assert_eq!(help.unknown("db make metrics").as_deref(), Some("make"));
     assert_eq!(help.unknown("db create metrics --replica 3").as_deref(), Some("--replica"));
+    assert_eq!(help.unknown("help node-ctl make").as_deref(), Some("make"));
+    assert_eq!(help.unknown("access").as_deref(), Some("access"), "a title is no subcommand");
 
     let mut checked = 0;
     let mut wrong = Vec::new();

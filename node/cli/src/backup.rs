@@ -45,7 +45,7 @@ Examples:
 
 'quorate restore' restores a snapshot.";
 
-/// Back up a running cluster into a directory; list, verify or prune backups
+/// Back up a running cluster; list, verify or prune backups
 ///
 /// Each run adds a snapshot, which has every write that was acknowledged at quorum before the run
 /// began. It also has policies, field types, deletions, grants and the hashes of tokens. Only data

@@ -22,6 +22,7 @@ const NO_RUNNER: &str = "no gateway runs continuous queries; start one whose cer
 )]
 pub(crate) enum Cq {
     /// List the continuous queries with their lag and their last error
+    #[command(visible_alias = "list")]
     Ls(Connect),
     Backfill(Backfill),
 }

@@ -45,6 +45,7 @@ pub(crate) enum Db {
     /// Create a database
     Create(Create),
     /// List databases
+    #[command(visible_alias = "list")]
     Ls(Connect),
     /// Drop a database with everything in it
     Drop(Drop),

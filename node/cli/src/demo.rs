@@ -55,7 +55,7 @@ const SETUP: Setup<'_> = Setup {
     clients: &[("admin", &[Role::Admin]), ("live", &[Role::Write]), ("fleet", &[Role::Write])],
 };
 
-/// Start three nodes on this machine, kill one under load, and check every value
+/// Start three local nodes, kill one under load, and check every value
 #[derive(Args, Debug)]
 #[command(long_about = ABOUT, after_help = EXAMPLES)]
 pub(crate) struct Demo {
@@ -208,7 +208,7 @@ fn next_steps(dir: Option<&Path>, commands: &[String]) -> String {
         return "\nTry next:\n  \
                 quorate dev                  starts a node and a gateway for your own data\n  \
                 quorate demo --dir DIR       runs the demo again, and keeps its cluster\n  \
-                quorate --help               shows how to set up a cluster of your own\n  \
+                quorate init --help          shows how to set up a cluster of your own\n  \
                 quorate write --help         shows how to load line protocol or CSV\n"
             .to_owned();
     };

@@ -1,8 +1,8 @@
-//! Lays out the help: it lists the subcommands by task, because clap has only one list for them,
-//! and it wraps the text to the terminal.
+//! Lays out the help: it describes the common subcommands and names the others by task, because
+//! clap has only one list for them, and it wraps the text to the terminal.
 //!
-//! Invariant: every subcommand is in exactly one group. The lines keep clap's form, because scripts
-//! read them.
+//! Invariants: the help of `quorate` fits one screen, and lists every subcommand exactly once. The
+//! lines of the common subcommands keep clap's form, because scripts read them.
 
 mod wrap;
 
@@ -18,43 +18,63 @@ const MIN_WIDTH: usize = 40;
 /// A wider terminal gets the help at this width, because longer lines are hard to read.
 const MAX_WIDTH: usize = 100;
 
-#[rustfmt::skip]
+/// The subcommands that the help describes, in the order in which a new user needs them.
+const COMMON: &[&str] = &[
+    "dev", "demo", "write", "ql", "query", "db", "status", "init", "invite", "join", "backup",
+    "import",
+];
+
+/// The other subcommands, which the help only names.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Try Quorate", &["dev", "demo"]),
-    ("Set up hosts", &["init", "invite", "join", "reset", "take-over", "container", "pods"]),
-    ("Write and read", &["write", "query", "ql", "schema", "series"]),
-    ("Manage databases", &["db", "rp", "cq", "usage"]),
-    ("Fix and delete data", &["rewrite", "delete", "drop-field", "drop-measurement", "deletions"]),
-    ("Copy data in and out", &["backup", "restore", "import", "export"]),
-    ("Run a cluster", &["node", "gateway", "status", "node-ctl"]),
+    ("Run a cluster", &["node", "gateway", "node-ctl", "container", "pods", "reset", "take-over"]),
+    ("Manage databases", &["rp", "cq", "schema", "series", "usage"]),
+    ("Fix and delete", &["rewrite", "delete", "drop-field", "drop-measurement", "deletions"]),
+    ("Copy data", &["restore", "export"]),
     ("Control access", &["certs", "grant", "revoke", "grants", "token"]),
     ("Inspect and repair", &["shard", "hints", "repair", "bench"]),
-    ("Get help", &["completions", "man", "help"]),
+    ("Get help", &["help", "version", "completions", "man"]),
 ];
 
 /// Gives the top-level command its grouped help.
 pub(crate) fn grouped(command: Command) -> Command {
-    let styles = command.get_styles();
-    let header = *styles.get_header();
-    let literal = *styles.get_literal();
-    let names = GROUPS.iter().flat_map(|(_, names)| names.iter());
-    let width = names.map(|name| name.len()).max().unwrap_or(0);
+    let header = *command.get_styles().get_header();
+    let common = common_lines(&command);
+    let groups = group_lines(&command);
+
+    command.help_template(format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n\
+         {header}Commands:{header:#}\n{common}\n\
+         {header}More commands:{header:#}\n{groups}\n\
+         {header}Options:{header:#}\n{{options}}{{after-help}}"
+    ))
+}
+
+/// One line for each common subcommand, with its description.
+fn common_lines(root: &Command) -> String {
+    let literal = *root.get_styles().get_literal();
+    let width = COMMON.iter().map(|name| name.len()).max().unwrap_or(0);
+
     let line = |name: &&str| {
-        // Clap adds the subcommand `help` only while it parses.
-        let about = command.find_subcommand(name).and_then(Command::get_about);
-        let about = about.map_or("Print the help of a command".to_owned(), ToString::to_string);
+        let about = root.find_subcommand(name).and_then(Command::get_about);
+        let about = about.map(ToString::to_string).unwrap_or_default();
         // The padding stands outside the style, so that wrapping finds the description's column.
         let padding = " ".repeat(width - name.len());
         format!("  {literal}{name}{literal:#}{padding}  {about}\n")
     };
-    let groups = GROUPS.iter().map(|(title, names)| {
-        format!(" {header}{title}{header:#}\n{}", names.iter().map(line).collect::<String>())
-    });
-    let groups = groups.collect::<Vec<_>>().join("\n");
-    command.help_template(format!(
-        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{header}Commands:{header:#}\n{groups}\n\
-         {header}Options:{header:#}\n{{options}}{{after-help}}"
-    ))
+    COMMON.iter().map(line).collect()
+}
+
+/// One line for each group, with the names of its subcommands.
+fn group_lines(root: &Command) -> String {
+    let literal = *root.get_styles().get_literal();
+    let width = GROUPS.iter().map(|(title, _)| title.len()).max().unwrap_or(0);
+
+    let line = |(title, names): &(&str, &[&str])| {
+        let names: Vec<_> =
+            names.iter().map(|name| format!("{literal}{name}{literal:#}")).collect();
+        format!("  {title:width$}  {}\n", names.join(", "))
+    };
+    GROUPS.iter().map(line).collect()
 }
 
 /// Wraps the help, which clap returns as an error. Any other error stays as it is.
@@ -90,30 +110,57 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn the_help_lists_every_subcommand_once() {
-        let mut command = grouped(crate::Cli::command());
-        let help = command.render_help().to_string();
-        let is_entry = |line: &&str| line.starts_with("  ");
-        let entries = help.lines().take_while(|line| *line != "Options:").filter(is_entry);
-        let mut listed: Vec<_> =
-            entries.filter_map(|line| line.split_whitespace().next()).collect();
-        let mut all: Vec<_> = command.get_subcommands().map(Command::get_name).collect();
-        listed.sort_unstable();
-        all.sort_unstable();
-        assert_eq!(listed, all);
+    /// The help of `quorate` at 80 columns, without styles.
+    fn top_level_help() -> String {
+        let help = grouped(crate::Cli::command()).render_help().ansi().to_string();
+        StyledStr::from(wrap::wrap(&help, 80)).to_string()
+    }
+
+    /// The lines of the list that has this heading.
+    fn list<'a>(help: &'a str, heading: &str) -> Vec<&'a str> {
+        let below = help.lines().skip_while(|line| *line != heading).skip(1);
+        below.take_while(|line| !line.is_empty()).collect()
     }
 
     #[test]
-    fn all_descriptions_of_subcommands_begin_in_one_column() {
-        let help = grouped(crate::Cli::command()).render_help().ansi().to_string();
-        let wrapped = StyledStr::from(wrap::wrap(&help, 80)).to_string();
+    fn the_help_lists_every_subcommand_once() {
+        let help = top_level_help();
+        let mut listed = Vec::new();
+        for line in list(&help, "Commands:") {
+            listed.push(line.split_whitespace().next().unwrap());
+        }
+        for line in list(&help, "More commands:") {
+            let (_, names) = line.rsplit_once("  ").unwrap();
+            listed.extend(names.split(", "));
+        }
 
-        let list = wrapped.lines().take_while(|line| *line != "Options:");
-        let entries = list.filter(|line| line.starts_with("  "));
-        let columns: Vec<_> = entries.map(|line| line.rfind("  ")).collect();
-        assert!(columns.len() > 40, "{wrapped}");
-        assert!(columns.iter().all(|column| *column == columns[0]), "{wrapped}");
+        // Clap adds the subcommand `help` when it builds the command.
+        let mut root = crate::Cli::command();
+        root.build();
+        let mut all: Vec<_> = root.get_subcommands().map(Command::get_name).collect();
+
+        listed.sort_unstable();
+        all.sort_unstable();
+        assert_eq!(listed, all, "{help}");
+    }
+
+    #[test]
+    fn each_entry_takes_one_line_and_each_list_has_one_second_column() {
+        let help = top_level_help();
+        for (heading, entries) in [("Commands:", COMMON.len()), ("More commands:", GROUPS.len())] {
+            let lines = list(&help, heading);
+            assert_eq!(lines.len(), entries, "{help}");
+
+            let columns: Vec<_> = lines.iter().map(|line| line.rfind("  ")).collect();
+            assert!(columns.iter().all(|column| *column == columns[0]), "{help}");
+        }
+    }
+
+    #[test]
+    fn the_help_fits_one_screen() {
+        let help = top_level_help();
+        assert!(help.lines().count() <= 40, "{help}");
+        assert!(help.lines().all(|line| line.chars().count() <= 80), "{help}");
     }
 
     #[test]

@@ -30,6 +30,7 @@ A hint that its target refuses permanently is quarantined. Look at it, remove th
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Hints {
+    #[command(visible_alias = "list")]
     Ls(ls::LsArgs),
     Show(show::ShowArgs),
     Verify(verify::VerifyArgs),

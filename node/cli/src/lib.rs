@@ -54,6 +54,7 @@ mod stop;
 mod token;
 mod usage;
 mod verify_report;
+mod version;
 mod write;
 pub mod writers;
 
@@ -73,30 +74,8 @@ use quorate_protocol::hello::MINOR;
 use fail::Fail;
 use host::handover::Handover;
 
-const EXAMPLES: &str = "\
-Start a node on this machine; it prints what to try next:
-  quorate dev
-
-Watch three nodes survive a crash, in less than a minute:
-  quorate demo
-
-Set up a cluster of several hosts:
-  quorate init --advertise 10.0.0.1                     on the first
-  quorate invite n2 --advertise 10.0.0.2 > n2.invite    on the first, for each other host
-  quorate join n2.invite                                on that host
-
-Set up three nodes by hand on this machine:
-  quorate certs ca --dir pki
-  quorate certs node --dir pki --name n1          (and n2, n3)
-  quorate certs client --dir pki --name me --role admin
-  quorate node --data d1 --listen 127.0.0.1:7100 --certs pki/n1 --bootstrap
-  quorate node --data d2 --listen 127.0.0.1:7101 --certs pki/n2 --join 127.0.0.1:7100
-  quorate node --data d3 --listen 127.0.0.1:7102 --certs pki/n3 --join 127.0.0.1:7100
-  export QUORATE_CONNECT=127.0.0.1:7100 QUORATE_CERTS=pki/me
-  quorate status --wait healthy --members 3
-  quorate db create metrics
-  echo 'room,floor=2 temperature=21.5' | quorate write metrics
-  quorate ql metrics 'SELECT * FROM room'
+const NOTES: &str = "\
+Begin with 'quorate dev'. 'quorate help COMMAND' explains each command.
 
 Exit codes: 0 for success; 1 if something failed or was rejected or dropped; 2 for wrong usage.
 Output to a terminal has colours, unless NO_COLOR is set.";
@@ -106,7 +85,7 @@ static VERSION: LazyLock<String> =
 
 /// Quorate: a replicated time-series database.
 #[derive(Debug, Parser)]
-#[command(name = "quorate", version = VERSION.as_str(), after_help = EXAMPLES)]
+#[command(name = "quorate", version = VERSION.as_str(), after_help = NOTES)]
 struct Cli {
     /// Filter for the log on standard error, for example 'info' or 'quorate_node=debug' [env:
     /// RUST_LOG]
@@ -171,6 +150,8 @@ enum Command {
     Bench(bench::Bench),
     Completions(manual::Completions),
     Man(manual::Man),
+    /// Print the version
+    Version,
 }
 
 /// Runs the command line of this process.
@@ -186,7 +167,9 @@ pub fn main() -> ExitCode {
     let (cli, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => {
-            let error = help::wrapped(query::influxql::add_tip(error, &line));
+            let error = query::influxql::add_tip(error, &line);
+            let error = node_ctl::tip::add_tip(error, &line);
+            let error = help::wrapped(error);
             if !(error.use_stderr() && logging::tell_journald(&error.render().to_string())) {
                 // Help goes to standard output and is not an error, even if standard output is
                 // closed.
@@ -241,6 +224,7 @@ fn run(command: Command) -> Result<(), Fail> {
         Command::Certs(command) => certs::run(&command, &env),
         Command::Completions(command) => manual::completions(&command, Cli::command()),
         Command::Man(command) => manual::man(&command, Cli::command()),
+        Command::Version => version::run(&Cli::command()),
         Command::Dev(command) => block_on(dev::run(command, env)),
         Command::Demo(command) => block_on(demo::run(command, env)),
         Command::Init(command) => block_on(host::init::run(command, env)),
@@ -296,6 +280,24 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn list_is_accepted_wherever_ls_is() {
+        let mut commands = vec![Cli::command()];
+        let mut checked = 0;
+        while let Some(command) = commands.pop() {
+            if command.find_subcommand("ls").is_some() {
+                let found = command.find_subcommand("list").map(clap::Command::get_name);
+                assert_eq!(found, Some("ls"), "{}", command.get_name());
+                checked += 1;
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
+        assert!(checked >= 8, "only {checked} commands have 'ls'");
+
+        let cli = Cli::try_parse_from(["quorate", "db", "list"]).unwrap();
+        assert!(matches!(cli.command, Command::Db(db::Db::Ls(_))));
     }
 
     #[test]

@@ -13,6 +13,7 @@ pub(crate) mod plan;
 mod recover;
 mod remove;
 mod replace;
+pub(crate) mod tip;
 mod voting;
 mod zone;
 
@@ -45,6 +46,7 @@ start with an empty --data directory, a certificate with a new name, and --join.
 #[command(after_help = EXAMPLES)]
 pub(crate) enum NodeCtl {
     /// List the nodes of the cluster, and former ones
+    #[command(visible_alias = "list")]
     Ls(Connect),
     Drain(moves::Drain),
     Rebalance(moves::Rebalance),

@@ -54,6 +54,7 @@ In a duration, m is minutes and y is 365 days.";
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Rp {
+    #[command(visible_alias = "list")]
     Ls(ls::Ls),
     Create(create::Create),
     Alter(alter::Alter),

@@ -17,6 +17,7 @@ use super::{connect::Connect, fail::Fail};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Shard {
     /// List shards with their owners and sizes
+    #[command(visible_alias = "list")]
     Ls(Connect),
     Digest(digest::DigestArgs),
     Verify(verify::VerifyArgs),

@@ -42,6 +42,7 @@ const CLOSED: &str = "note: no token is left, so gateways refuse every sender; '
 pub(crate) enum Token {
     Create(create::Create),
     Grant(grant::Grant),
+    #[command(visible_alias = "list")]
     Ls(ls::Ls),
     Open(open::Open),
     Revoke(revoke::Revoke),
