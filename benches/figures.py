@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Measures the published figures, and writes the tables of benches/README.md and its plot.
+"""Measures the published figures, and writes the tables of benches/README.md, its plot, and the panels of benches/more.md.
 
     benches/figures.py [--tiny] WORKDIR [PART]...
 
 The parts are remote-write, prometheus, lines, disk, queries, panels and native; all of them take about 50 minutes. Needs `influxd` and
 `victoria-metrics`. Every finished part is saved in benches/results/figures.json, so the same command continues an interrupted one.
 Delete that file to begin anew. QUORATE_BIN names a directory with quorate, fleet, http_load and plots of this commit; otherwise they
-are built. With --tiny, the command only shows that it runs, and writes its results and a copy of the page into WORKDIR.
+are built. With --tiny, the command only shows that it runs, and writes its results and copies of the pages into WORKDIR.
 
 Invariant: all saved runs come from one commit, one kind of machine and one version of each peer.
 """
@@ -31,6 +31,7 @@ from quorate_bench.tables import Run
 HERE = Path(__file__).resolve().parent
 # What the command itself writes, and what it does not run.
 NOT_MEASURED = [":!*.md", ":!benches/results", ":!benches/quorate_bench/tables.py"]
+PAGES = ["README.md", "more.md"]
 PARTS = ["remote-write", "prometheus", "lines", "disk", "queries", "panels", "native"]
 PEERS = {"vm": ("victoria-metrics", "--version"), "influx": ("influxd", "version")}
 ROUNDS = 3
@@ -76,8 +77,8 @@ def measure(setup: Setup, part: str) -> list[Run]:
     return [native.measure(setup) for _ in range(ROUNDS)] if part == "native" else writes.measure(setup, part, ROUNDS)
 
 
-def write_tables(page: Path, saved: Run) -> None:
-    """Replaces only the text between the two comments around each table."""
+def write_tables(pages: list[Path], saved: Run) -> None:
+    """Replaces only the text between the two comments around each table, on the one page that has them."""
     runs = saved["runs"]
     titles = tables.TITLES | {name: f"{tables.TITLES[name]} {saved['setup'][name]}" for name in PEERS}
     parts = {
@@ -88,11 +89,16 @@ def write_tables(page: Path, saved: Run) -> None:
         **tables.panels(runs["panels"], titles),
         "native": tables.native(runs["native"]),
     }
-    text = page.read_text()
+    texts = {page: page.read_text() for page in pages}
     for name, part in parts.items():
-        text, found = re.subn(f"<!-- {name} -->.*?<!-- end -->", f"<!-- {name} -->\n{part}\n<!-- end -->", text, flags=re.DOTALL)
-        check(found == 1, f"{page} has no place for {name}")
-    page.write_text(text)
+        start, places = f"<!-- {name} -->", 0
+        for page, text in texts.items():
+            texts[page], found = re.subn(f"{start}.*?<!-- end -->", f"{start}\n{part}\n<!-- end -->", text, flags=re.DOTALL)
+            places += found
+        check(places == 1, f"the pages have {places} places for {name}, and need one")
+
+    for page, text in texts.items():
+        page.write_text(text)
 
 
 def draw(setup: Setup, runs: list[Run], into: Path) -> None:
@@ -134,8 +140,9 @@ def main(work: Path, parts: list[str], is_tiny: bool) -> None:
         print(f"the tables are written when these parts are measured too: {' '.join(missing)}")
         return
     if is_tiny:
-        shutil.copy(HERE / "README.md", home)
-    write_tables(home / "README.md", saved)
+        for page in PAGES:
+            shutil.copy(HERE / page, home)
+    write_tables([home / page for page in PAGES], saved)
     draw(setup, saved["runs"]["queries"], results.parent)
     print("wrote the tables; check the sentences around them, README.md and docs/operating/sizing.md")
 

@@ -1,4 +1,4 @@
-"""Makes tables in Markdown, and those of benches/README.md from the runs that `figures.py` saves.
+"""Makes tables in Markdown, and the published ones from the runs that `figures.py` saves.
 
 Invariant: every cell is the median of the runs. A table has the systems that were measured, under the titles that the caller gives.
 """
