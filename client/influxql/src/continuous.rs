@@ -11,6 +11,7 @@
 //! - `history` and `losses` track which data that source has lost.
 //! - `stored` reads the values that the target already has.
 //! - `pass` executes runs under the write rule.
+//! - `mode` says whether those runs serve a gateway, a backfill, an audit or an import.
 //! - `stride` chooses the runs of a backfill.
 //! - `selection` limits the results that a backfill writes.
 //! - `audit` reports computed results without writing them.
@@ -22,6 +23,7 @@ mod audit;
 mod history;
 mod lineage;
 mod losses;
+mod mode;
 mod overwrite;
 mod pass;
 mod rule;

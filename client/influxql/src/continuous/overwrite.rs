@@ -20,30 +20,16 @@ use quorate_client::{Client, admin::Definitions};
 use quorate_protocol::{
     boxed,
     definition::{ContinuousQuery, History},
-    id::Version,
 };
 use tokio::time::Instant;
 
 use super::{
     AuditStep, Computer, Executor, Outcome, Purpose, Query, Relations, Selection, Stride, Times,
-    selection::Filter, signed,
+    mode::{ComputeMode, IsImported},
+    selection::Filter,
+    signed,
 };
 use crate::{Engine, Limits, error::Error};
-
-/// Tests whether a version is that of an imported value.
-type IsImported = fn(Version) -> bool;
-
-/// Which results a computation may replace.
-enum Mode {
-    /// The results that a user has selected, whatever the write rule says.
-    Confirmed(Filter),
-    /// The selected results that the write rule allows.
-    Plain(Filter),
-    /// No results. The selected ones are only compared with the target.
-    Audit(Filter),
-    /// The results that the write rule allows, and imported ones.
-    Import(IsImported),
-}
 
 /// Some windows of a continuous query, to be computed in this process.
 pub struct Overwrite {
@@ -89,8 +75,9 @@ impl Overwrite {
         times: Range<i64>,
         selection: &Selection,
     ) -> Result<Self, Error> {
-        let mode = Mode::Confirmed(Filter::new(selection)?);
-        Self::of(client, known, query, times, stored_history(client, query).await, mode).await
+        let mode = ComputeMode::Backfill(Filter::new(selection)?);
+        let history = stored_history(client, query).await;
+        Self::of(client, known, query, times, history, mode, Purpose::Overwrite).await
     }
 
     /// Like [`Self::selected`], but under the write rule, as a gateway's backfill is.
@@ -109,8 +96,9 @@ impl Overwrite {
         times: Range<i64>,
         selection: &Selection,
     ) -> Result<Self, Error> {
-        let mode = Mode::Plain(Filter::new(selection)?);
-        Self::of(client, known, query, times, stored_history(client, query).await, mode).await
+        let mode = ComputeMode::Backfill(Filter::new(selection)?);
+        let history = stored_history(client, query).await;
+        Self::of(client, known, query, times, history, mode, Purpose::Again).await
     }
 
     /// Like [`Self::selected`], for [`Self::audit`].
@@ -129,8 +117,10 @@ impl Overwrite {
         times: Range<i64>,
         selection: &Selection,
     ) -> Result<Self, Error> {
-        let mode = Mode::Audit(Filter::new(selection)?);
-        Self::of(client, known, query, times, stored_history(client, query).await, mode).await
+        let mode =
+            ComputeMode::Audit { filter: Filter::new(selection)?, findings: Mutex::default() };
+        let history = stored_history(client, query).await;
+        Self::of(client, known, query, times, history, mode, Purpose::Overwrite).await
     }
 
     /// Also covers the windows before `end` that no run has reached yet. Only an audit may do that.
@@ -184,7 +174,8 @@ impl Overwrite {
         times: Range<i64>,
         (history, is_imported): (History, IsImported),
     ) -> Result<Self, Error> {
-        Self::of(client, known, query, times, history, Mode::Import(is_imported)).await
+        let mode = ComputeMode::Import(is_imported);
+        Self::of(client, known, query, times, history, mode, Purpose::Again).await
     }
 
     async fn of(
@@ -193,7 +184,8 @@ impl Overwrite {
         query: &ContinuousQuery,
         times: Range<i64>,
         history: History,
-        mode: Mode,
+        mode: ComputeMode,
+        purpose: Purpose,
     ) -> Result<Self, Error> {
         let own = Query::parse(&query.text)?;
         let now = signed(known.now_ns);
@@ -214,26 +206,7 @@ impl Overwrite {
         };
         let mut computer =
             Computer::new(client.clone(), Engine::new(client.clone(), Limits::default()), clock);
-
-        let purpose = match mode {
-            Mode::Confirmed(filter) => {
-                computer.filter = Some(filter);
-                Purpose::Overwrite
-            }
-            Mode::Plain(filter) => {
-                computer.filter = Some(filter);
-                Purpose::Again
-            }
-            Mode::Audit(filter) => {
-                computer.filter = Some(filter);
-                computer.findings = Some(Mutex::default());
-                Purpose::Overwrite
-            }
-            Mode::Import(is_imported) => {
-                computer.import = Some(is_imported);
-                Purpose::Again
-            }
-        };
+        computer.mode = mode;
 
         // Skip the time before the source's first shard group, and the future.
         let times = own.first_window(&client.map(), times.start)..times.end.min(now);

@@ -44,7 +44,7 @@ pub(super) use self::{cache::Cache, probe::Probe};
 use super::{
     FORECASTS, Finding, MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
     losses::{Losses, MAX_FLOORS, Present, Recorded, RunScope},
-    selection::Filter,
+    mode::ComputeMode,
     signed,
     stored::{Cell, Cells},
     stride::{Next, ProbeResult, Step, Stride},
@@ -82,14 +82,7 @@ pub struct Computer {
     deletions: Mutex<BTreeMap<String, (AsOf, Arc<Deletions>)>>,
     /// The cached users. They are fetched when a query with an owner first runs.
     users: tokio::sync::Mutex<Definitions>,
-    /// Set for an import: tests whether a version is that of an imported value. A run then adopts
-    /// such values, and writes deleted results again. It keeps results that were written after it
-    /// began, because a gateway runs the same query.
-    pub(super) import: Option<fn(Version) -> bool>,
-    /// Set for a backfill with selectors: only the results that pass this filter are written.
-    pub(super) filter: Option<Filter>,
-    /// Set for an audit: the findings that the audit has not taken yet.
-    pub(super) findings: Option<Mutex<Vec<Finding>>>,
+    pub(super) mode: ComputeMode,
 }
 
 impl Computer {
@@ -106,9 +99,7 @@ impl Computer {
             clock: Box::new(clock),
             deletions: Mutex::default(),
             users: tokio::sync::Mutex::default(),
-            import: None,
-            filter: None,
-            findings: None,
+            mode: ComputeMode::Gateway,
         }
     }
 
@@ -386,8 +377,8 @@ impl Executor {
 
     /// Takes the findings of the steps that were previewed for an audit.
     pub(super) fn take_findings(&self) -> Vec<Finding> {
-        let findings = self.computer.findings.as_ref();
-        findings.map(|findings| std::mem::take(&mut *findings.locked())).unwrap_or_default()
+        let ComputeMode::Audit { findings, .. } = &self.computer.mode else { return Vec::new() };
+        std::mem::take(&mut *findings.locked())
     }
 
     /// Executes `runs` one by one, and then `substeps` with shared reads and writes.
@@ -586,7 +577,7 @@ impl Pass {
         windows: &Range<i64>,
     ) -> Result<BTreeMap<Bytes, Cells>, Error> {
         let writable = self.writable(run, windows);
-        let filter = self.executor.computer.filter.as_ref();
+        let filter = self.executor.computer.mode.filter();
         let is_wanted = |point: &Point| {
             writable.contains(&point.time())
                 && filter.is_none_or(|filter| filter.has_series(point.key()))

@@ -25,6 +25,7 @@ use quorate_protocol::{
 use super::{
     Finding, Place, Purpose, Query,
     losses::{Losses, SeriesLosses},
+    mode::ComputeMode,
     rule::{ResultFacts, StoredValue, Verdict, decide_write, is_same_value},
     signed,
 };
@@ -105,10 +106,7 @@ pub(super) struct Comparison<'a> {
     pub(super) is_repeatable: bool,
     /// Whether the query reads its own results, directly or through other queries.
     pub(super) reads_itself: bool,
-    /// See [`Computer::import`](super::Computer::import).
-    pub(super) import: Option<fn(Version) -> bool>,
-    /// Whether the comparison is part of an audit.
-    pub(super) audits: bool,
+    pub(super) mode: &'a ComputeMode,
 }
 
 /// The key of a series, the same key parsed, and the computed values of the series.
@@ -308,11 +306,13 @@ impl Comparison<'_> {
     /// Whether the query adopts the value with this version as its own result. An overwrite adopts
     /// any value, and an import adopts the results of InfluxDB and of earlier queries.
     fn adopts(&self, version: Version) -> bool {
-        let is_result = |is_imported: fn(Version) -> bool| {
-            is_imported(version) || self.query.has_marked(version)
+        let is_earlier_result = match self.mode {
+            ComputeMode::Import(is_imported) => {
+                is_imported(version) || self.query.has_marked(version)
+            }
+            _ => false,
         };
-        (self.purpose == Purpose::Overwrite || self.import.is_some_and(is_result))
-            && !self.is_own(version)
+        (self.purpose == Purpose::Overwrite || is_earlier_result) && !self.is_own(version)
     }
 
     fn stored(&self, time: i64, version: Version, equals_computed: bool) -> StoredValue {
@@ -358,7 +358,7 @@ impl Comparison<'_> {
                         field,
                         stored.unwrap_or_default(),
                     ),
-                    may_be_deleted: self.import.is_none()
+                    may_be_deleted: !self.mode.is_import()
                         && losses.is_deleted(&window, *time, field),
                     window_written_by_this_run: earlier
                         .map(|version| self.may_have_written(version)),
@@ -380,7 +380,7 @@ impl Comparison<'_> {
                     verdict = Verdict::Replace;
                 }
 
-                if self.audits {
+                if self.mode.is_audit() {
                     selected.findings.push(Finding {
                         series: key.clone(),
                         field: field.clone(),
@@ -400,7 +400,7 @@ impl Comparison<'_> {
                 let writes = verdict.writes();
                 verdict.add_to_tally(if writes { &mut written } else { &mut selected.left_out });
                 if writes {
-                    if self.import.is_none() || self.adopts(stored) {
+                    if !self.mode.is_import() || self.adopts(stored) {
                         selected.replaced = selected.replaced.max(stored);
                     }
                     values.push((field, cell.value.clone()));

@@ -32,6 +32,7 @@ use crate::{
     continuous::{
         Purpose,
         losses::{Losses, RunScope},
+        mode::ComputeMode,
         signed,
         stored::{Cells, Comparison, Selected},
     },
@@ -170,8 +171,7 @@ impl Running {
             latest: Version(present.0.saturating_add(MAX_CLOCK_SKEW_NS)),
             is_repeatable: executor.has_stable_rows(),
             reads_itself,
-            import: computer.import,
-            audits: computer.findings.is_some(),
+            mode: &computer.mode,
         };
 
         let mut all: Vec<_> = all
@@ -191,7 +191,7 @@ impl Running {
             }
         }
 
-        if let Some(findings) = &computer.findings {
+        if let ComputeMode::Audit { findings, .. } = &computer.mode {
             findings.locked().append(&mut selected.findings);
         }
 
@@ -314,7 +314,7 @@ impl Source for Running {
         // A backfill may be limited to some target measurements. With `INTO :MEASUREMENT`, skip the
         // other source measurements, so that an error in one of them does not fail the backfill.
         let filter =
-            executor.computer.filter.as_ref().filter(|_| executor.query.measurement.is_none());
+            executor.computer.mode.filter().filter(|_| executor.query.measurement.is_none());
         filter.is_none_or(|filter| filter.has_measurement(measurement))
             && only.as_ref().is_none_or(|only| *only == String::from_utf8_lossy(measurement))
     }
