@@ -30,6 +30,47 @@ const QUICK_REMOVAL_MINOR: u16 = 6;
 /// The most changes that remove fields in a step for a watcher before `QUICK_REMOVAL_MINOR`.
 const MOST_FIELDS_GONE: usize = 16;
 
+/// Which steps a watcher can take, by its protocol version. A later generation takes every step
+/// that an earlier one takes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum WatcherGeneration {
+    /// The watcher knows neither schemas nor the changes that remove fields.
+    WithoutSchemas,
+    /// The watcher knows both, but is slow to apply many removals of fields.
+    SlowRemoval,
+    /// The watcher takes every step.
+    Current,
+}
+
+impl WatcherGeneration {
+    const fn of_minor(minor: u16) -> Self {
+        match minor {
+            0..SCHEMAS_MINOR => Self::WithoutSchemas,
+            SCHEMAS_MINOR..QUICK_REMOVAL_MINOR => Self::SlowRemoval,
+            QUICK_REMOVAL_MINOR.. => Self::Current,
+        }
+    }
+
+    /// The oldest generation that gets these changes as a step.
+    fn oldest_for(changes: &[MapChange]) -> Self {
+        // Count the removals from the field lists of databases, and from the own lists of policies.
+        let shared =
+            changes.iter().filter(|change| matches!(change, MapChange::FieldsGone { .. })).count();
+        let own = changes
+            .iter()
+            .filter(|change| matches!(change, MapChange::PolicyFieldsGone { .. }))
+            .count();
+
+        if shared.max(own) > MOST_FIELDS_GONE {
+            Self::Current
+        } else if shared > 0 {
+            Self::SlowRemoval
+        } else {
+            Self::WithoutSchemas
+        }
+    }
+}
+
 /// The updates that bring a watcher to a newer map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct News {
@@ -83,8 +124,8 @@ struct Step {
     without_schemas: Option<Bytes>,
     /// The clients whose grants this step changes.
     regranted: Vec<String>,
-    /// The minor version from which watchers get this step, and not the whole map.
-    minor: u16,
+    /// Watchers of an earlier generation get the whole map instead of this step.
+    oldest_watcher: WatcherGeneration,
 }
 
 impl Step {
@@ -94,22 +135,6 @@ impl Step {
 
     fn encoded_for(&self, has_schemas: bool) -> Bytes {
         self.without_schemas.as_ref().filter(|_| !has_schemas).unwrap_or(&self.encoded).clone()
-    }
-}
-
-/// The least minor version of a watcher that gets these changes as a step.
-fn minor_for(changes: &[MapChange]) -> u16 {
-    // Count the removals from the field lists of databases, and from the own lists of policies.
-    let shared =
-        changes.iter().filter(|change| matches!(change, MapChange::FieldsGone { .. })).count();
-    let own = changes
-        .iter()
-        .filter(|change| matches!(change, MapChange::PolicyFieldsGone { .. }))
-        .count();
-    match shared {
-        _ if shared.max(own) > MOST_FIELDS_GONE => QUICK_REMOVAL_MINOR,
-        0 => 0,
-        _ => SCHEMAS_MINOR,
     }
 }
 
@@ -154,7 +179,8 @@ impl MapHistory {
     pub(super) fn since_for(&self, after: MetaIndex, minor: u16) -> News {
         let mut recent = self.recent.locked();
         let map = Arc::clone(&recent.map);
-        let has_schemas = minor >= SCHEMAS_MINOR;
+        let watcher = WatcherGeneration::of_minor(minor);
+        let has_schemas = watcher != WatcherGeneration::WithoutSchemas;
         let mut news = News { index: map.index, map, has_schemas, ..News::default() };
         if after >= news.index {
             return news;
@@ -162,7 +188,7 @@ impl MapHistory {
 
         let first = recent.steps.partition_point(|step| step.from < after);
         let steps = recent.steps.range(first..);
-        let are_known = steps.clone().all(|step| step.minor <= minor);
+        let are_known = steps.clone().all(|step| step.oldest_watcher <= watcher);
         match steps.clone().next() {
             // A watcher without a map gets the whole one: it is never larger than all its steps.
             Some(step) if step.from == after && after.0 > 0 && are_known => {
@@ -188,14 +214,14 @@ impl Recent {
                 delta.changes.iter().filter_map(|change| change.client().map(str::to_owned));
             let regranted: Vec<String> = regranted.collect();
             delta.changes.retain(|change| !change.is_for_nodes());
-            let minor = minor_for(&delta.changes);
+            let oldest_watcher = WatcherGeneration::oldest_for(&delta.changes);
             let without_schemas = delta.changes.iter().any(MapChange::is_of_schema).then(|| {
                 let changes =
                     delta.changes.iter().filter(|change| !change.is_of_schema()).cloned().collect();
                 encode(&MapUpdate::Delta(MapDelta { changes, ..delta }))
             });
             let encoded = encode(&MapUpdate::Delta(delta));
-            let step = Step { from, index, encoded, without_schemas, regranted, minor };
+            let step = Step { from, index, encoded, without_schemas, regranted, oldest_watcher };
             self.bytes += step.bytes();
             self.steps.push_back(step);
         }
