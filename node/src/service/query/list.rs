@@ -12,7 +12,7 @@ use quorate_protocol::{
 
 use super::{
     EncodedCondition,
-    page::{Page, PageEntry, read_chunk_bytes},
+    page::{Framing, Page, PageEntry, read_chunk_bytes},
     stream::{Reading, class_of},
 };
 use crate::{
@@ -24,7 +24,7 @@ use crate::{
 impl PageEntry for Bytes {
     type Answer = Names;
 
-    const IS_JOINED: bool = true;
+    const FRAMING: Framing = Framing::Joined;
 
     fn key(&self) -> &Self {
         self

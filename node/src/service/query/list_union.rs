@@ -15,7 +15,7 @@ use tokio::task::coop::unconstrained;
 
 use super::{
     EncodedCondition,
-    page::{Page, PageEntry, read_chunk_bytes},
+    page::{Framing, Page, PageEntry, read_chunk_bytes},
     stream::{Reading, class_of},
 };
 use crate::{
@@ -30,7 +30,7 @@ pub(super) struct UnionName(Bytes);
 impl PageEntry for UnionName {
     type Answer = UnionNames;
 
-    const IS_JOINED: bool = true;
+    const FRAMING: Framing = Framing::Joined;
 
     fn key(&self) -> &Bytes {
         &self.0

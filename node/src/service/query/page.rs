@@ -5,7 +5,7 @@
 //! Invariants: a page ends between two series, never within one, so that the next page can continue
 //! after a series key. The exception is a page that reaches the request's limit on rows. No frame
 //! exceeds the protocol's size limit. Rows are split into blocks that fit. Other entries may
-//! continue in the next frame if the client concatenates the frames (`PageEntry::IS_JOINED`).
+//! continue in the next frame if the client concatenates the frames (`Framing::Joined`).
 
 use std::mem::take;
 
@@ -33,22 +33,31 @@ pub(super) fn read_chunk_bytes(limit: u32, rows: u32) -> usize {
     or_unlimited(limit).min(or_unlimited(rows).saturating_mul(ROW_BYTES)).max(MIN_READ_BYTES)
 }
 
+/// How the entries of an answer relate to its series and its frames.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Framing {
+    /// The client decodes each frame on its own, so a frame holds whole entries. A series may have
+    /// several entries.
+    Separate,
+    /// The client concatenates the payloads of all frames before it decodes them, so a frame can
+    /// end in the middle of an entry. Each series has one entry, so the answer can end after any.
+    Joined,
+}
+
 /// One item in the answer to a read, such as a block of rows. Each entry belongs to one series.
 pub(super) trait PageEntry {
     /// The message type that heads each frame of the answer. It has the number of entries in the
     /// frame.
     type Answer: Message + Send + Sync;
 
-    /// Whether each series has only one entry, and the client concatenates the payloads of all
-    /// frames before it decodes them. The answer can then end after any entry, and a frame can end
-    /// in the middle of an entry.
-    const IS_JOINED: bool = false;
+    /// How the client reads the frames of the answer.
+    const FRAMING: Framing = Framing::Separate;
 
     /// The key of the entry's series.
     fn key(&self) -> &Bytes;
 
     /// Converts a result of [`Self::key`] to the series key after which a read continues. It is
-    /// used only if `IS_JOINED` is true.
+    /// used only with [`Framing::Joined`].
     fn series(key: &Bytes) -> Bytes {
         Bytes::copy_from_slice(key)
     }
@@ -97,7 +106,7 @@ pub(super) struct Page {
     last: Bytes,
     last_time: Option<i64>,
     /// All series up to this key are complete, so a restarted read continues after it. For entries
-    /// with `IS_JOINED`, only [`Self::rewind`] updates it.
+    /// with [`Framing::Joined`], only [`Self::rewind`] updates it.
     after: Option<Bytes>,
     /// Whether the read has restarted, so that its next entries may repeat rows of the last series
     /// in the page.
@@ -137,7 +146,7 @@ impl Page {
     /// Prepares the page for a restart of the shard's read, which continues after the last complete
     /// series. Also frees the buffers that are not in use.
     pub(super) fn rewind<E: PageEntry>(&mut self) {
-        if E::IS_JOINED && !self.last.is_empty() {
+        if E::FRAMING == Framing::Joined && !self.last.is_empty() {
             self.after = Some(E::series(&take(&mut self.last)));
         }
         self.is_rewound = !self.last.is_empty();
@@ -172,7 +181,7 @@ impl Page {
         if self.rows == 0 {
             return Ok(Some(false));
         }
-        Ok((is_over || (E::IS_JOINED && self.left == 0)).then_some(is_over))
+        Ok((is_over || (E::FRAMING == Framing::Joined && self.left == 0)).then_some(is_over))
     }
 
     /// Ends an entry, which consists of the bytes appended since the last call. If the current
@@ -203,7 +212,7 @@ impl Page {
         let enters = self.left > 0;
         if enters {
             let before = std::mem::replace(&mut self.last, key.clone());
-            if !E::IS_JOINED && !before.is_empty() {
+            if E::FRAMING == Framing::Separate && !before.is_empty() {
                 self.after = Some(before);
             }
             self.is_rewound = false;
@@ -242,7 +251,7 @@ impl Page {
         let open = (all && !self.payload.is_empty()).then(|| self.seal());
         let mut frames = Vec::new();
         for (entries, mut payload) in take(&mut self.full).into_iter().chain(open) {
-            while E::IS_JOINED && payload.len() > MAX_PAYLOAD {
+            while E::FRAMING == Framing::Joined && payload.len() > MAX_PAYLOAD {
                 frames.push((E::answer(entries, false), payload.split_to(MAX_PAYLOAD)));
             }
             frames.push((E::answer(entries, false), payload));

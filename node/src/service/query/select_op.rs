@@ -16,7 +16,7 @@ use quorate_protocol::{
 
 use super::{
     EncodedCondition,
-    page::{Page, PageEntry, read_chunk_bytes},
+    page::{Framing, Page, PageEntry, read_chunk_bytes},
     stream::{Reading, class_of},
 };
 use crate::{
@@ -40,7 +40,7 @@ pub(super) struct Answer(Bytes);
 impl PageEntry for Answer {
     type Answer = Selected;
 
-    const IS_JOINED: bool = true;
+    const FRAMING: Framing = Framing::Joined;
 
     /// An answer begins with the key of its series, so it distinguishes the series as well as the
     /// key does.

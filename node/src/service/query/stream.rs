@@ -15,7 +15,7 @@ use bytes::Bytes;
 use quorate_protocol::{code::Code, message::Failure};
 use tokio::time::timeout;
 
-use super::page::{Page, PageEntry};
+use super::page::{Framing, Page, PageEntry};
 use crate::{
     limits,
     service::Core,
@@ -159,8 +159,8 @@ impl Core {
             let can_leave = R::CAN_CONTINUE || end.is_some();
             let must_leave = end.is_some() || (can_leave && !seat.may_stay());
             // Joined entries are sent at once, because the reader can process a partial frame.
-            let frames =
-                work.page.frames::<R::Entry>(end.is_none() && (R::Entry::IS_JOINED || must_leave));
+            let is_joined = R::Entry::FRAMING == Framing::Joined;
+            let frames = work.page.frames::<R::Entry>(end.is_none() && (is_joined || must_leave));
             let bytes =
                 work.page.bytes() + frames.iter().map(|(_, payload)| payload.len()).sum::<usize>();
             let bytes = bytes.saturating_sub(UNLEASED_BYTES);
