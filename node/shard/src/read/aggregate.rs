@@ -139,7 +139,7 @@ impl Rounds {
     /// window, because the next rows may belong to it.
     fn end_round(&mut self, is_last: bool, ready: &mut Ready<FieldWindows>) {
         self.partials = 0;
-        let Some(series) = &mut self.evaluating.series else { return };
+        let Some(series) = self.evaluating.series() else { return };
         let Content::Windows(mut fields) = series.drain() else { return };
 
         // `open` is the start of the latest window, which goes back into the evaluator.

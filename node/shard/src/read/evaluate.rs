@@ -48,7 +48,10 @@ impl Selecting {
         let page_bytes = Self::page_bytes(page_bytes);
         let scope = scope_of(&evaluator);
         let evaluating = Evaluating::new(evaluator);
-        let reduction = evaluating.reducer.as_deref().and_then(Reducer::reduction).map(Arc::new);
+        let reduction = match &evaluating.mode {
+            EvaluationMode::BySeries(_) => None,
+            EvaluationMode::Grouped(reducer) => reducer.reduction().map(Arc::new),
+        };
         let scope = Scope { after, page_bytes, encoded_condition, reduction, ..scope };
         let encoding = AnswerEncoder {
             evaluating,
@@ -173,54 +176,86 @@ fn scope_of(evaluator: &Evaluator) -> Scope {
 /// Feeds one series after another to an evaluator.
 pub(super) struct Evaluating {
     evaluator: Evaluator,
-    /// The current series.
-    pub(super) series: Option<SeriesEvaluator>,
-    /// If the output is grouped, this reducer takes all series, and `series` is not used.
-    reducer: Option<Box<Reducer>>,
+    mode: EvaluationMode,
+}
+
+/// Where the rows of a series go.
+#[allow(clippy::large_enum_variant, reason = "a box would cost an allocation for each series")]
+enum EvaluationMode {
+    /// Each series gets its own answer. This holds the evaluator of the current series, if any.
+    BySeries(Option<SeriesEvaluator>),
+    /// The output is grouped, and one reducer takes all series.
+    Grouped(Box<Reducer>),
 }
 
 impl Evaluating {
     pub(super) fn new(evaluator: Evaluator) -> Self {
-        Self { reducer: Reducer::new(&evaluator).map(Box::new), evaluator, series: None }
+        let mode = match Reducer::new(&evaluator) {
+            Some(reducer) => EvaluationMode::Grouped(Box::new(reducer)),
+            None => EvaluationMode::BySeries(None),
+        };
+        Self { evaluator, mode }
+    }
+
+    /// The evaluator of the current series. Grouped output has none.
+    pub(super) fn series(&mut self) -> Option<&mut SeriesEvaluator> {
+        match &mut self.mode {
+            EvaluationMode::BySeries(series) => series.as_mut(),
+            EvaluationMode::Grouped(_) => None,
+        }
+    }
+
+    /// The reducer, if the output is grouped.
+    fn reducer(&mut self) -> Option<&mut Reducer> {
+        match &mut self.mode {
+            EvaluationMode::BySeries(_) => None,
+            EvaluationMode::Grouped(reducer) => Some(reducer.as_mut()),
+        }
     }
 
     /// Begins a series, and returns whether summaries may replace its rows.
     pub(super) fn begin(&mut self, key: Bytes) -> bool {
-        if let Some(reducer) = &mut self.reducer {
-            return reducer.begin(key);
+        match &mut self.mode {
+            EvaluationMode::BySeries(series) => {
+                *series = self.evaluator.begin(key);
+                series.as_ref().is_some_and(SeriesEvaluator::takes_summaries)
+            }
+            EvaluationMode::Grouped(reducer) => reducer.begin(key),
         }
-        self.series = self.evaluator.begin(key);
-        self.series.as_ref().is_some_and(SeriesEvaluator::takes_summaries)
     }
 
     /// Adds a piece to the current series, and returns whether more are wanted.
     pub(super) fn push(&mut self, piece: Piece) -> bool {
-        if let Some(reducer) = &mut self.reducer {
-            match piece {
-                Piece::Rows(rows) => reducer.push(rows),
-                Piece::Summary(fields) => {
-                    for summary in &fields {
-                        reducer.push_summary(summary.field, &summary.name, &summary.partial);
+        match &mut self.mode {
+            EvaluationMode::BySeries(None) => false,
+            EvaluationMode::BySeries(Some(series)) => {
+                match piece {
+                    Piece::Rows(rows) => series.push(rows),
+                    Piece::Summary(fields) => {
+                        for FieldSummary { field, name, partial } in fields {
+                            series.push_summary(field, &name, partial);
+                        }
                     }
                 }
+                !series.is_done()
             }
-            return reducer.wants_rows();
-        }
-        let Some(series) = &mut self.series else { return false };
-        match piece {
-            Piece::Rows(rows) => series.push(rows),
-            Piece::Summary(fields) => {
-                for FieldSummary { field, name, partial } in fields {
-                    series.push_summary(field, &name, partial);
+            EvaluationMode::Grouped(reducer) => {
+                match piece {
+                    Piece::Rows(rows) => reducer.push(rows),
+                    Piece::Summary(fields) => {
+                        for summary in &fields {
+                            reducer.push_summary(summary.field, &summary.name, &summary.partial);
+                        }
+                    }
                 }
+                reducer.wants_rows()
             }
         }
-        !series.is_done()
     }
 
     /// Like [`Self::push`], for aggregates that an earlier read has computed and cached.
     fn replay(&mut self, recording: &Recording) -> bool {
-        self.reducer.as_mut().is_some_and(|reducer| {
+        self.reducer().is_some_and(|reducer| {
             reducer.replay(recording);
             reducer.wants_rows()
         })
@@ -272,44 +307,45 @@ impl Consumer for AnswerEncoder {
     }
 
     fn takes_bundles(&self) -> bool {
-        let Evaluating { reducer, series, .. } = &self.evaluating;
         self.backlog.is_empty()
-            && match reducer {
-                Some(reducer) => reducer.takes_bundles(),
-                None => series.as_ref().is_none_or(SeriesEvaluator::takes_bundles),
+            && match &self.evaluating.mode {
+                EvaluationMode::BySeries(series) => {
+                    series.as_ref().is_none_or(SeriesEvaluator::takes_bundles)
+                }
+                EvaluationMode::Grouped(reducer) => reducer.takes_bundles(),
             }
     }
 
     fn take_bundles(&mut self, bundles: Vec<Rows>, _: &mut Ready<Bytes>) -> bool {
-        match &mut self.evaluating {
-            Evaluating { reducer: Some(reducer), .. } => {
-                reducer.push_bundles(bundles);
-                reducer.wants_rows()
-            }
-            Evaluating { series: Some(series), .. } => {
+        match &mut self.evaluating.mode {
+            EvaluationMode::BySeries(None) => false,
+            EvaluationMode::BySeries(Some(series)) => {
                 series.push_bundles(bundles);
                 !series.is_done()
             }
-            Evaluating { .. } => false,
+            EvaluationMode::Grouped(reducer) => {
+                reducer.push_bundles(bundles);
+                reducer.wants_rows()
+            }
         }
     }
 
     fn take_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> Option<bool> {
-        match &mut self.evaluating {
+        match &mut self.evaluating.mode {
             _ if !self.backlog.is_empty() => None,
-            Evaluating { reducer: Some(reducer), .. } => {
-                // Decoding has checked the times, and gives a block its versions if one repeats.
-                reducer.push_ascending(rows, range).then(|| reducer.wants_rows())
-            }
-            Evaluating { series, .. } => {
+            EvaluationMode::BySeries(series) => {
                 let series = series.as_mut()?;
                 series.push_in_place(rows, range).then(|| !series.is_done())
+            }
+            EvaluationMode::Grouped(reducer) => {
+                // Decoding has checked the times, and gives a block its versions if one repeats.
+                reducer.push_ascending(rows, range).then(|| reducer.wants_rows())
             }
         }
     }
 
     fn reducer(&mut self) -> Option<&mut Reducer> {
-        self.evaluating.reducer.as_deref_mut()
+        self.evaluating.reducer()
     }
 
     fn take_recorded(&mut self, recording: Arc<Recording>) -> bool {
@@ -329,14 +365,14 @@ impl Consumer for AnswerEncoder {
     }
 
     fn finish(&mut self, ready: &mut Ready<Bytes>) {
-        if let Some(reducer) = &mut self.evaluating.reducer {
+        if let Some(reducer) = self.evaluating.reducer() {
             reducer.finish(&mut self.scratch);
             self.pass_on(ready);
         }
     }
 
     fn has_ended(&self) -> bool {
-        self.evaluating.reducer.as_ref().is_some_and(|reducer| reducer.has_ended())
+        matches!(&self.evaluating.mode, EvaluationMode::Grouped(reducer) if reducer.has_ended())
     }
 
     fn is_behind(&self) -> bool {
@@ -388,11 +424,13 @@ impl AnswerEncoder {
 
     /// Ends the current series, and passes on the output that this produces, if any.
     fn encode(&mut self, ready: &mut Ready<Bytes>) {
-        if let Some(reducer) = &mut self.evaluating.reducer {
-            reducer.end(&mut self.scratch);
-        } else if let Some(answer) = self.evaluating.series.take().and_then(SeriesEvaluator::finish)
-        {
-            answer.encode(&mut self.scratch);
+        match &mut self.evaluating.mode {
+            EvaluationMode::BySeries(series) => {
+                if let Some(answer) = series.take().and_then(SeriesEvaluator::finish) {
+                    answer.encode(&mut self.scratch);
+                }
+            }
+            EvaluationMode::Grouped(reducer) => reducer.end(&mut self.scratch),
         }
         self.pass_on(ready);
     }
