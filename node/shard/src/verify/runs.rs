@@ -26,12 +26,22 @@ pub(super) struct RunsCheck {
     /// The runs that were checked to their end.
     done: BTreeSet<u32>,
     current: Option<RunCheck>,
-    /// If set, only the blocks after this one are checked, and only in the runs that exist at the
-    /// first page.
-    behind: Option<BlockKey>,
-    /// With `behind`, the newest run that existed at the first page.
-    last_run: Option<u32>,
-    skips_values: bool,
+    coverage: RunsCoverage,
+}
+
+/// What a check of the live runs covers.
+#[derive(Default)]
+enum RunsCoverage {
+    #[default]
+    Everything,
+    /// Only the blocks after `block`, and only in the runs that exist at the first page.
+    Behind {
+        block: BlockKey,
+        /// The newest run that existed at the first page.
+        last_run: Option<u32>,
+    },
+    /// Everything but the encoding of the values.
+    WithoutValues,
 }
 
 /// The check of one run, with its totals so far.
@@ -59,12 +69,12 @@ impl RunsCheck {
     /// Continues an earlier check. Runs that are written later are left out: their rows have just
     /// been checked.
     pub(super) fn behind(block: BlockKey) -> Self {
-        Self { behind: Some(block), ..Self::default() }
+        Self { coverage: RunsCoverage::Behind { block, last_run: None }, ..Self::default() }
     }
 
     /// Checks everything but the encoding of the values.
     pub(super) fn without_values() -> Self {
-        Self { skips_values: true, ..Self::default() }
+        Self { coverage: RunsCoverage::WithoutValues, ..Self::default() }
     }
 
     /// The last block that was checked in the current run, if that run has shown no problem.
@@ -75,9 +85,10 @@ impl RunsCheck {
     /// The next live run to check, if any is left.
     fn next_run(&mut self, state: &StateRecord) -> Option<u32> {
         let newest = state.runs.last()?.id;
-        let last_run = &mut self.last_run;
-        let wanted =
-            self.behind.map_or(0..=u32::MAX, |behind| behind.run..=*last_run.get_or_insert(newest));
+        let wanted = match &mut self.coverage {
+            RunsCoverage::Everything | RunsCoverage::WithoutValues => 0..=u32::MAX,
+            RunsCoverage::Behind { block, last_run } => block.run..=*last_run.get_or_insert(newest),
+        };
         state
             .runs
             .iter()
@@ -103,15 +114,13 @@ impl RunsCheck {
                 let Some(run) = self.next_run(state) else {
                     return Ok(true);
                 };
-                let new = RunCheck {
-                    skips_values: self.skips_values,
-                    ..RunCheck::new(txn, tables, run)?
-                };
-                match self.behind.filter(|block| block.run == run) {
-                    Some(after) => {
-                        RunCheck { after: after.max(new.after), is_partial: true, ..new }
+                let new = RunCheck::new(txn, tables, run)?;
+                match self.coverage {
+                    RunsCoverage::Behind { block, .. } if block.run == run => {
+                        RunCheck { after: block.max(new.after), is_partial: true, ..new }
                     }
-                    None => new,
+                    RunsCoverage::WithoutValues => RunCheck { skips_values: true, ..new },
+                    RunsCoverage::Everything | RunsCoverage::Behind { .. } => new,
                 }
             }
         };
