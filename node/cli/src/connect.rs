@@ -87,15 +87,19 @@ pub(crate) struct Reached {
     pub(crate) host: Option<Host>,
 }
 
+/// Where the client certificate of a command comes from.
+enum CertificateSource {
+    Directory(PathBuf),
+    /// An invitation without its seeds.
+    Invitation(Invitation),
+}
+
 /// The cluster that a command uses, with its checked certificate.
 struct Target {
     host: Option<Host>,
     local_node: Option<LocalNode>,
     seeds: Vec<String>,
-    /// `None` for an invitation.
-    certs: Option<PathBuf>,
-    /// An invitation without its seeds.
-    invitation: Option<Invitation>,
+    certificate: CertificateSource,
     credentials: Credentials,
     translation: Translation,
 }
@@ -111,10 +115,9 @@ impl Target {
         }
         // A long command can outlive its certificate, so the client watches the directory or the
         // file.
-        match (self.certs, self.invitation) {
-            (Some(certs), _) => client.certificates(certs),
-            (None, Some(invitation)) => client.invitation(invitation),
-            (None, None) => client.credentials(self.credentials),
+        match self.certificate {
+            CertificateSource::Directory(certs) => client.certificates(certs),
+            CertificateSource::Invitation(invitation) => client.invitation(invitation),
         }
     }
 }
@@ -135,7 +138,8 @@ impl Connect {
             tell(&format!("warning: {soon}"));
         }
 
-        let has_invited_seeds = target.invitation.is_some() && self.seeds.connect.is_empty();
+        let is_invited = matches!(target.certificate, CertificateSource::Invitation(_));
+        let has_invited_seeds = is_invited && self.seeds.connect.is_empty();
         let client = match target.client(env, config).connect().await {
             Err(error) if has_invited_seeds => return Err(explain_invitation(error)),
             Err(error) if is_silent_http_port(&error) => {
@@ -166,8 +170,10 @@ impl Connect {
         env: &Env,
         database: &str,
     ) -> Result<(Client, Arc<ClusterMap>), Fail> {
-        let creates =
-            self.seeds.target(env)?.certs.as_deref().is_some_and(directory::owns_certificates);
+        let creates = match self.seeds.target(env)?.certificate {
+            CertificateSource::Directory(certs) => directory::owns_certificates(&certs),
+            CertificateSource::Invitation(_) => false,
+        };
         self.open_database(env, database, creates).await
     }
 
@@ -281,8 +287,7 @@ impl Seeds {
                 host: None,
                 local_node: None,
                 seeds,
-                certs: None,
-                invitation: Some(invitation),
+                certificate: CertificateSource::Invitation(invitation),
                 credentials,
                 translation,
             });
@@ -295,8 +300,7 @@ impl Seeds {
             host,
             local_node,
             seeds,
-            certs: Some(certs),
-            invitation: None,
+            certificate: CertificateSource::Directory(certs),
             credentials,
             translation,
         })
