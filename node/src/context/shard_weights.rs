@@ -24,7 +24,7 @@ pub(crate) struct Reported {
     /// The term and the reachable members at the time of the collection.
     pub(crate) lead: watch::Sender<Lead>,
     /// Asks for a collection before the next regular one.
-    pub(crate) wanted: Notify,
+    pub(crate) collect_now: Notify,
 }
 
 impl Reported {

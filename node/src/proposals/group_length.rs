@@ -57,7 +57,7 @@ pub(crate) fn lead(cx: &Context) -> Lead {
 async fn learn_sizes(cx: &Context, deadline: Instant) {
     let mut collected = cx.reported.lead.subscribe();
     if *collected.borrow() != lead(cx) {
-        cx.reported.wanted.notify_one();
+        cx.reported.collect_now.notify_one();
         let max_wait = SIZES_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
         let _ = timeout(max_wait, collected.wait_for(|collected| *collected == lead(cx))).await;
     }

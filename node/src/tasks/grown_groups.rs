@@ -49,12 +49,12 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
         tokio::select! {
             biased;
             () = timer.tick() => {}
-            () = cx.reported.wanted.notified() => {}
+            () = cx.reported.collect_now.notified() => {}
         }
 
         let lead = group_length::lead(&cx);
-        let mut wanted = reporters(&cx);
-        let own = wanted.remove(&cx.node).map_or_else(Weights::new, |own| {
+        let mut shards_by_reporter = reporters(&cx);
+        let own = shards_by_reporter.remove(&cx.node).map_or_else(Weights::new, |own| {
             let sizes = shards.sizes().into_iter();
             weights(
                 &cx,
@@ -66,7 +66,7 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
         let publish = |remote: &Weights| {
             cx.reported.replace(remote.clone().into_iter().chain(own.clone()).collect())
         };
-        if wanted.is_empty() {
+        if shards_by_reporter.is_empty() {
             remote = Weights::new();
             round = 0;
         } else {
@@ -74,7 +74,8 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
                 // Publish this node's own sizes before asking the other nodes, so that a slow node
                 // does not delay them.
                 publish(&remote);
-                let reports = wanted.into_iter().map(|(node, ids)| report(&cx, node, ids));
+                let reports =
+                    shards_by_reporter.into_iter().map(|(node, ids)| report(&cx, node, ids));
                 remote = join_all(reports).await.into_iter().flatten().flatten().collect();
             }
             round += 1;
@@ -90,18 +91,18 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
 /// unless this node is the Raft leader.
 fn reporters(cx: &Context) -> BTreeMap<NodeId, Vec<ShardId>> {
     let map = cx.meta.map();
-    let mut wanted = BTreeMap::<NodeId, Vec<ShardId>>::new();
+    let mut shards_by_reporter = BTreeMap::<NodeId, Vec<ShardId>>::new();
     if cx.meta.leads().is_none() {
-        return wanted;
+        return shards_by_reporter;
     }
     let growing = map.policies().filter(|policy| map.growth(policy) == Some(true));
     for shard in growing.flat_map(|policy| &policy.groups).flat_map(|group| &group.shards) {
         let owners = map.trusted(shard).filter(|owner| cx.is_up(*owner));
         if let Some(owner) = owners.min_by_key(|owner| (*owner != cx.node, *owner)) {
-            wanted.entry(owner).or_default().push(shard.id);
+            shards_by_reporter.entry(owner).or_default().push(shard.id);
         }
     }
-    wanted
+    shards_by_reporter
 }
 
 /// Asks `node` for the sizes of its shards, and returns the weight of each of `shards`. A weight is
@@ -141,15 +142,15 @@ pub(crate) async fn end_outdated(cx: Arc<Context>, shards: ShardStore) {
     let mut timer = cx.ticks().every(cx.config.housekeeping());
     let mut logged = None;
     let mut held = Watch::new(Cause::Outdated);
-    let mut wanted = Vec::new();
+    let mut early_ends = Vec::new();
     loop {
         timer.tick().await;
         let map = cx.meta.map();
         let leads = cx.meta.leads().is_some();
-        let before = std::mem::replace(&mut wanted, wanted_ends(&map, cx.clocks.now()));
-        held.update(&cx, &shards, &wanted).await;
+        let before = std::mem::replace(&mut early_ends, wanted_ends(&map, cx.clocks.now()));
+        held.update(&cx, &shards, &early_ends).await;
 
-        for &(id, at) in &wanted {
+        for &(id, at) in &early_ends {
             let Some((_, group)) = map.group(id) else { continue };
             // Normally the Raft leader ends a group. But a leader that runs release 0.1.6 overlooks
             // some groups, so another node steps in if the group still needs ending at its next

@@ -12,8 +12,10 @@ use crate::{
 const MEASURING_TIME: Duration = Duration::from_secs(1);
 /// About an encoded batch.
 const APPEND_BYTES: usize = 256 << 10;
-/// About what a lane writes at once, and how many are under way.
-const MESSAGE: (usize, usize) = (64 << 10, 32);
+/// About what a lane writes at once.
+const MESSAGE_BYTES: usize = 64 << 10;
+/// About how many such messages are under way.
+const MESSAGES_IN_FLIGHT: usize = 32;
 
 /// Bytes per second.
 #[derive(Clone, Copy, Debug)]
@@ -32,8 +34,8 @@ pub(super) async fn measure(dir: &Path, env: &Env) -> Result<Limit, Fail> {
     let append = append.map_err(Fail::failed)?.bytes_per_second();
     std::fs::remove_dir_all(&disk).map_err(Fail::failed)?;
     let link = Link::open(&dir.join("limit-pki"), env).await?;
-    let (size, in_flight) = MESSAGE;
-    let quic = link.measure(size, in_flight, MEASURING_TIME).await?.bytes_per_second();
+    let quic =
+        link.measure(MESSAGE_BYTES, MESSAGES_IN_FLIGHT, MEASURING_TIME).await?.bytes_per_second();
     link.close().await?;
     Ok(Limit { append, quic })
 }
