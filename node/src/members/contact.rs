@@ -14,7 +14,7 @@ use quorate_protocol::{
     id::{NodeId, ShardId},
     message::{Contact, Contacted, Extent, Place},
 };
-use quorate_transport::{connection::Connection, pool::PeerHandle};
+use quorate_transport::{config::FEW_PEERS, connection::Connection, pool::PeerHandle};
 use tokio::{task::JoinSet, time::Instant};
 
 use super::Membership;
@@ -27,9 +27,6 @@ use crate::{
 /// How often the node checks whether its extent has changed. After a crash, no member knows of the
 /// writes since its last report.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// With more other members than this, the node reports a changed extent to each one less often, in
-/// proportion. Under load, the reports would otherwise grow with the square of the cluster's size.
-const FEW_MEMBERS: u32 = 6;
 /// How long a member may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the node asks for the address of a missing member.
@@ -74,7 +71,9 @@ pub(crate) async fn run(membership: Arc<Membership>) {
         let missing = is_any_member_missing(&membership.cx);
         let members = members(&membership.cx);
         let count = u32::try_from(members.len()).unwrap_or(u32::MAX);
-        let report_pause = POLL_INTERVAL * count.max(FEW_MEMBERS) / FEW_MEMBERS;
+        // In a large cluster, each member hears of a changed extent less often. Under load, the
+        // reports would otherwise grow with the square of the cluster's size.
+        let report_pause = POLL_INTERVAL * count.max(FEW_PEERS) / FEW_PEERS;
         for connection in members {
             let node = connection.node();
             let extent = membership.extent_for(node);

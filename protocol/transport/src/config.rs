@@ -8,6 +8,8 @@ mod duration;
 mod transport;
 
 pub use certificates::CertificatesConfig;
+#[doc(hidden)]
+pub use transport::FEW_PEERS;
 pub use transport::TransportConfig;
 
 // These are unused. They stay for programs that were written against a release.

@@ -30,9 +30,10 @@ const MIN_TIMER_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_INITIAL_RTT: Duration = Duration::from_secs(60);
 /// A semaphore of a 32-bit machine can count this many requests.
 const MAX_REQUESTS: u32 = 1 << 24;
-/// With more peers than this, a node sends as many keep-alives in all as it would to this many.
-/// Otherwise the cost of an idle cluster would grow with the square of its size.
-const FEW_PEERS: u32 = 6;
+/// With more peers than this, a node sends as many periodic messages in all, such as keep-alives,
+/// as it would to this many. Otherwise their cost would grow with the square of the cluster's size.
+#[doc(hidden)]
+pub const FEW_PEERS: u32 = 6;
 /// The longest pause between the keep-alives of a client. Linux forgets a UDP flow through a NAT
 /// after 30 s.
 const MAX_QUIET_PAUSE: Duration = Duration::from_secs(25);
