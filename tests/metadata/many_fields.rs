@@ -44,7 +44,7 @@ fn the_limit_rises_once_every_member_is_upgraded() {
         create_database(&client, "metrics", 3).await;
         let refusal = put(&client, "default", &scrape(0..1_030)).await.unwrap_err();
         assert!(
-            refusal.contains("1024 fields, and 16384 once every node is upgraded"),
+            refusal.contains("1024 fields; upgrading every node allows 16384 fields"),
             "{refusal}"
         );
         assert_eq!(field_count(&client), 1_024);

@@ -39,7 +39,7 @@ fn the_limit_rises_once_every_member_is_upgraded() {
         create_database(&client, "metrics", 1).await;
         let refusal = fill(&client, 0..10_001).await.unwrap_err();
         assert!(
-            refusal.contains("10000 measurements, and 100000 once every node is upgraded"),
+            refusal.contains("10000 measurements; upgrading every node allows 100000 measurements"),
             "{refusal}"
         );
 

@@ -60,41 +60,51 @@ async fn submit_fields(
         let _ = submit(cx, request, Change::AllowManyMeasurements, deadline).await;
     }
 
-    // Each row says whether the limit is raised already, which command raises it, how the text of a
-    // refusal by this limit ends, and what the higher limit is.
+    // Each row says whether the limit is raised already, which command raises it, what the higher
+    // limit is, and what it counts.
     let limits = [
-        (map.allows_many_fields, Change::AllowManyFields, " fields", MAX_FIELDS),
+        (map.allows_many_fields, Change::AllowManyFields, MAX_FIELDS, "fields per measurement"),
         (
             map.allows_many_measurements,
             Change::AllowManyMeasurements,
-            " measurements",
             MAX_MEASUREMENTS,
+            "measurements per database",
         ),
     ];
     drop(map);
 
     let mut answer = submit(cx, request, change.clone(), deadline).await?;
-    for (is_raised, raise, noun, most) in limits {
-        let (Outcome::Partly { code: Code::LimitExceeded, detail }
-        | Outcome::Refused { code: Code::LimitExceeded, detail }) = &mut answer.0.outcome
-        else {
-            break;
-        };
-        if is_raised {
+    let mut after_upgrade = Vec::new();
+    for (is_raised, raise, most, unit) in limits {
+        if is_raised || limit_refusal(&mut answer.0.outcome).is_none() {
             continue;
         }
         match submit(cx, request, raise, deadline).await {
             Ok(_) => answer = submit(cx, request, change.clone(), deadline).await?,
-            // Some member is too old for the higher limit, so the refusal stands. If this limit has
-            // caused it, its text also says what an upgrade would allow. `Malformed` comes from a
-            // leader of an earlier release, which cannot even decode the command.
+            // Some member is too old for the higher limit, so the refusal stands. `Malformed` comes
+            // from a leader of an earlier release, which cannot even decode the command.
             Err(failure) if matches!(failure.code, Code::Unsupported | Code::Malformed) => {
-                if detail.ends_with(noun) {
-                    *detail = format!("{detail}, and {most} once every node is upgraded");
-                }
+                after_upgrade.push(format!("{most} {unit}"));
             }
             Err(failure) => return Err(failure),
         }
     }
+
+    // The code of a refusal does not say which limit has caused it, so the text names each limit
+    // that an upgrade would raise.
+    if let Some(detail) = limit_refusal(&mut answer.0.outcome)
+        && !after_upgrade.is_empty()
+    {
+        *detail = format!("{detail}; upgrading every node allows {}", after_upgrade.join(" and "));
+    }
     Ok(answer)
+}
+
+/// The text of the refusal, if a limit has refused the change or a part of it.
+fn limit_refusal(outcome: &mut Outcome) -> Option<&mut String> {
+    match outcome {
+        Outcome::Partly { code: Code::LimitExceeded, detail }
+        | Outcome::Refused { code: Code::LimitExceeded, detail } => Some(detail),
+        _ => None,
+    }
 }
