@@ -55,18 +55,14 @@ pub enum DataError {
         source: io::Error,
     },
     /// Another process has the directory open.
-    #[error("data directory {0} is in use by another process; stop it or choose another --data")]
+    #[error("data directory {0} is in use by another process")]
     Locked(PathBuf),
     /// The process lacks the permission to read and write a file in the directory.
-    #[error(
-        "not allowed to read and write {0}: the user who runs the node must own all of the data \
-         directory; run 'chown -R USER DIR'"
-    )]
+    #[error("not allowed to read and write {0}")]
     Denied(PathBuf),
     /// The directory belongs to another node.
     #[error(
-        "data directory {path} belongs to node {found:?}, this certificate is for {expected:?}; \
-         use that node's certificate or an empty directory"
+        "data directory {path} belongs to node {found:?}, this certificate is for {expected:?}"
     )]
     OtherNode {
         /// The directory.
@@ -78,8 +74,7 @@ pub enum DataError {
     },
     /// The directory belongs to another cluster.
     #[error(
-        "data directory {path} belongs to cluster {found:?}, this certificate is of {expected:?}; \
-         use a certificate of that cluster or an empty directory"
+        "data directory {path} belongs to cluster {found:?}, this certificate is of {expected:?}"
     )]
     OtherCluster {
         /// The directory.
@@ -90,10 +85,7 @@ pub enum DataError {
         expected: String,
     },
     /// The directory is a copy that would write into its original.
-    #[error(
-        "data directory {path} is a copy of {original}, and both would use {store}; put a copy of that \
-         store in its place, or rename {original} if this directory replaces it"
-    )]
+    #[error("data directory {path} is a copy of {original}, and both would use {store}")]
     Shared {
         /// The directory.
         path: PathBuf,
@@ -103,9 +95,7 @@ pub enum DataError {
         store: PathBuf,
     },
     /// A later version has written the directory.
-    #[error(
-        "data directory {path} has format {found}, this version knows {FORMAT}; upgrade quorate"
-    )]
+    #[error("data directory {path} has format {found}, this version knows {FORMAT}")]
     NewerFormat {
         /// The directory.
         path: PathBuf,
@@ -113,13 +103,38 @@ pub enum DataError {
         found: u32,
     },
     /// A small file cannot be read.
-    #[error("{path} cannot be read: {reason}; restart the node, which writes it again")]
+    #[error("{path} cannot be read: {reason}")]
     Damaged {
         /// The file.
         path: PathBuf,
         /// What is wrong.
         reason: String,
     },
+}
+
+impl DataError {
+    /// What the operator can do about the error, one remedy in each item.
+    #[must_use]
+    pub const fn advice(&self) -> &'static [&'static str] {
+        match self {
+            Self::Io { .. } => &[],
+            Self::Locked(_) => &["stop that process, or choose another --data"],
+            Self::Denied(_) => {
+                &["the user who runs the node must own all of the data directory: run 'chown -R \
+                 USER DIR'"]
+            }
+            Self::OtherNode { .. } => &["use that node's certificate or an empty directory"],
+            Self::OtherCluster { .. } => {
+                &["use a certificate of that cluster or an empty directory"]
+            }
+            Self::Shared { .. } => &[
+                "put a copy of that store in its place, or rename the original if this directory \
+                 replaces it",
+            ],
+            Self::NewerFormat { .. } => &["upgrade quorate"],
+            Self::Damaged { .. } => &["restart the node, which writes the file again"],
+        }
+    }
 }
 
 /// The node that a data directory belongs to.

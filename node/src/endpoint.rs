@@ -32,19 +32,19 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 #[non_exhaustive]
 pub enum BindError {
     /// Another process has the port.
-    #[error("{addr} is in use by another process; stop it or choose another --listen address")]
+    #[error("{addr} is in use by another process")]
     InUse {
         /// The address.
         addr: SocketAddr,
     },
     /// The machine does not have the address.
-    #[error("{addr} is not an address of this machine; check --listen")]
+    #[error("{addr} is not an address of this machine")]
     NotLocal {
         /// The address.
         addr: SocketAddr,
     },
     /// The process may not use the port.
-    #[error("not allowed to listen on {addr}; choose a port over 1023")]
+    #[error("not allowed to listen on {addr}")]
     Denied {
         /// The address.
         addr: SocketAddr,
@@ -60,6 +60,19 @@ pub enum BindError {
     /// The certificate cannot be used for QUIC.
     #[error("cannot use the certificate: {0}")]
     Tls(#[from] rustls::Error),
+}
+
+impl BindError {
+    /// What the operator can do about the error, one remedy in each item.
+    #[must_use]
+    pub const fn advice(&self) -> &'static [&'static str] {
+        match self {
+            Self::InUse { .. } => &["stop that process, or choose another --listen address"],
+            Self::NotLocal { .. } => &["check --listen"],
+            Self::Denied { .. } => &["choose a port over 1023"],
+            Self::Io { .. } | Self::Tls(_) => &[],
+        }
+    }
 }
 
 /// Opens the endpoint at `addr` (port 0: any). Must be called within a tokio runtime.

@@ -19,14 +19,15 @@ use tokio::time::Instant;
 const ONE: NodeId = NodeId(1);
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 
-/// The one line on which a failed start ends; logs may stand before it.
+/// Checks the error on which a failed start ends, with its lines of help. Logs may stand before it.
 #[track_caller]
 fn reason(ended: &Ended, words: &[&str]) {
     assert_eq!(ended.code, Some(1), "{}", ended.stderr);
-    let line = ended.stderr.lines().last().unwrap_or_default();
-    assert!(line.starts_with("quorate: "), "{}", ended.stderr);
+    let error = &ended.stderr[ended.stderr.rfind("quorate: ").unwrap_or_default()..];
+    assert!(error.starts_with("quorate: "), "{}", ended.stderr);
+    assert!(error.lines().skip(1).all(|line| line.starts_with("  help: ")), "{}", ended.stderr);
     for word in words {
-        assert!(line.contains(word), "no {word:?} in: {line}");
+        assert!(error.contains(word), "no {word:?} in: {error}");
     }
     let errors = ended.stderr.lines().filter(|line| line.starts_with("quorate: "));
     assert_eq!(errors.count(), 1, "{}", ended.stderr);

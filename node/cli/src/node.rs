@@ -287,7 +287,7 @@ async fn run_once(
     let node = tokio::select! {
         biased;
         () = stop.wanted() => return Ok(None),
-        started = start => started.map_err(Fail::failed)?,
+        started = start => started.map_err(|error| advised(&error, error.advice()))?,
     };
 
     if let Some(notice) = notice {
@@ -374,6 +374,11 @@ async fn run_once(
     broken.map_or(Ok(again.then_some(addresses)), |why| {
         Err(Fail::failed(format!("metadata has stopped on this node ({why}); start it again")))
     })
+}
+
+/// The failure for an error of the node's library, with a line of help for each of its remedies.
+pub(crate) fn advised(error: &dyn std::error::Error, advice: &[&str]) -> Fail {
+    advice.iter().fold(Fail::failed(error), Fail::help)
 }
 
 /// Prints the line that says that the node is ready.

@@ -182,11 +182,14 @@ async fn look_for_cluster(
             SearchResult::Member(living) => break living,
             _ if !members.had_others => return Ok(None),
             SearchResult::Silence if path.exists() => tracing::warn!(
+                help = format!(
+                    "start the other nodes, or mount this node's disk and restart it. Only if the \
+                     data of all its nodes is gone for good, stop this node and delete {file}; \
+                     after 'quorate init' or in a container, follow 'Starting afresh' in the \
+                     manual instead"
+                ),
                 "this node waits for a member of its cluster ({asked}), and will not bootstrap a \
-                 second cluster: start the other nodes, or mount this node's disk and restart it. \
-                 Only if the data of all its nodes is gone for good, stop this node and delete \
-                 {file}; after 'quorate init' or in a container, follow \"Starting afresh\" in \
-                 the manual instead"
+                 second cluster"
             ),
             _ => {
                 tracing::warn!("found no existing cluster at {asked}: bootstrapping a new one");
@@ -285,7 +288,7 @@ async fn rejoin_through(
             return Err(known);
         }
         if !std::mem::replace(&mut is_logged, true) {
-            tracing::error!("{known}");
+            tracing::error!(help = known.advice().join("; "), "{known}");
         }
         sleep(REFUSED_PAUSE).await;
     }

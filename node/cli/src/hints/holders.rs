@@ -123,7 +123,8 @@ pub(super) fn stopped(data: &Path) -> Result<(Stopped, DataDir), Fail> {
             root.display()
         )));
     }
-    let locked = DataDir::open(data, Arc::new(SystemDisk)).map_err(Fail::failed)?;
+    let locked = DataDir::open(data, Arc::new(SystemDisk))
+        .map_err(|error| crate::node::advised(&error, error.advice()))?;
     let found = Stopped::read(root.clone(), Arc::new(SystemDisk));
     let found =
         found.map_err(|error| Fail::failed(format!("cannot read {}: {error}", root.display())))?;

@@ -61,7 +61,7 @@ pub(super) async fn before_joining(
         Ok(stand_in) => Some(stand_in),
         // The node of an interrupted command still runs, and answers by itself.
         Err(BindError::InUse { .. }) => None,
-        Err(error) => return Err(Fail::failed(error)),
+        Err(error) => return Err(crate::node::advised(&error, error.advice())),
     };
 
     let checked =

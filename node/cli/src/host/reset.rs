@@ -81,7 +81,7 @@ pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
     let mut inventory = match Inventory::take(&data) {
         Err(DataError::Locked(_)) => return Err(host.still_runs()),
         Ok(_) if host.is_running() => return Err(host.still_runs()),
-        taken => taken.map_err(Fail::failed)?,
+        taken => taken.map_err(|error| crate::node::advised(&error, error.advice()))?,
     };
 
     let mut files = std::mem::take(&mut inventory.files);

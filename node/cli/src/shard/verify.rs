@@ -112,7 +112,8 @@ fn offline(data: &Path, args: &VerifyArgs) -> Result<(), Fail> {
             root.display()
         ))
     })?;
-    let _locked = DataDir::open(data, Arc::new(SystemDisk)).map_err(Fail::failed)?;
+    let _locked = DataDir::open(data, Arc::new(SystemDisk))
+        .map_err(|error| crate::node::advised(&error, error.advice()))?;
 
     let mut found = Vec::new();
     for entry in entries {

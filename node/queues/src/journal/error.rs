@@ -39,7 +39,7 @@ pub enum JournalError {
         limit: usize,
     },
     /// The journal is shutting down; nothing of this record was written.
-    #[error("the journal is closed; retry when the node is up again")]
+    #[error("the journal is closed, because the node is stopping")]
     Closed,
 }
 
@@ -78,9 +78,7 @@ pub enum JournalOpenError {
         source: io::Error,
     },
     /// The files belong to another node.
-    #[error(
-        "{path} belongs to node id {found}, not {expected}; give this node its own data directory"
-    )]
+    #[error("{path} belongs to node id {found}, not {expected}")]
     OtherNode {
         /// The segment file.
         path: PathBuf,
@@ -90,7 +88,7 @@ pub enum JournalOpenError {
         expected: NodeId,
     },
     /// The files are of a newer version of Quorate.
-    #[error("{path} has journal format {found}, newer than {known}; run a newer quorate")]
+    #[error("{path} has journal format {found}, newer than {known}")]
     NewerFormat {
         /// The segment file.
         path: PathBuf,
@@ -99,4 +97,16 @@ pub enum JournalOpenError {
         /// The newest version this program knows.
         known: u16,
     },
+}
+
+impl JournalOpenError {
+    /// What the operator can do about the error, one remedy in each item.
+    #[must_use]
+    pub const fn advice(&self) -> &'static [&'static str] {
+        match self {
+            Self::Io { .. } => &[],
+            Self::OtherNode { .. } => &["give this node its own data directory"],
+            Self::NewerFormat { .. } => &["run a newer quorate"],
+        }
+    }
 }

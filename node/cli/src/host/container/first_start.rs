@@ -86,7 +86,7 @@ pub(super) async fn run(
     let world = NodeEnv { env: shared.clone(), ..NodeEnv::system() };
     let node = Node::start(config, credentials, world, StartMode::Bootstrap)
         .await
-        .map_err(Fail::failed)?;
+        .map_err(|error| crate::node::advised(&error, error.advice()))?;
     let client = Client::builder().local_node(LocalNode::in_process(node.addr()));
     let client = client.certificates(host.certs()).env(shared).connect_lazy()?;
 

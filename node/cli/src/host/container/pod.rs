@@ -150,7 +150,8 @@ async fn try_to_join(
     // The operator may have begun again with another CA.
     if stand_in.as_ref().is_none_or(|(_, shown)| shown.chain() != credentials.chain()) {
         close(stand_in).await;
-        let started = StandIn::start(env, listen, credentials.clone()).map_err(Fail::failed)?;
+        let started = StandIn::start(env, listen, credentials.clone())
+            .map_err(|error| crate::node::advised(&error, error.advice()))?;
         *stand_in = Some((started, credentials.clone()));
     }
 
