@@ -63,7 +63,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} shards of {{ $labels.instance }} have fewer copies than their policy asks for."
-          description: Add a node, and keep the remaining owners up.
+          description: Add a node, and keep the remaining replicas up.
       - alert: QuorateHintsNotDelivered
         # Under load, a queue that is being delivered may never be empty.
         expr: quorate_hints_pending > 0 unless increase(quorate_hints_delivered_total[10m]) > 0
@@ -78,7 +78,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has had open repair marks for an hour."
-          description: A replica may lack points. `quorate status` shows which owner the repair waits for.
+          description: A replica may lack points. `quorate status` shows which node the repair waits for.
       - alert: QuorateVerificationOverdue
         # The timestamp is 0 until the first pass ends, so the start of the process counts too.
         expr: |

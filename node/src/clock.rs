@@ -193,8 +193,9 @@ impl Clocks {
             if self.own.steady_ns().saturating_sub(since) >= STARTUP_GRACE_NS {
                 let (unknown, members) = known.others.unknown();
                 problems.push(format!(
-                    "{name} does not know the clocks of {unknown} of {members} members, so no data expires; \
-                     start those that are down, or see 'quorate node-ctl leave --help'"
+                    "no data expires, because {name} cannot read the clocks of {unknown} of \
+                     {members} members; start those that are down, or see 'quorate node-ctl leave \
+                     --help'"
                 ));
             }
             return problems;
@@ -214,8 +215,8 @@ impl Clocks {
         } else if latest - earliest > tolerance {
             let by = format_span(latest - earliest);
             problems.push(format!(
-                "the clock of {name} and another member's are {by} apart, and no majority says \
-                 which is right; compare 'date -u' on each, and where it is wrong, {ADVICE}"
+                "the clocks of {name} and another member are {by} apart, and no majority confirms \
+                 either; compare 'date -u' on each, and where it is wrong, {ADVICE}"
             ));
         }
         problems

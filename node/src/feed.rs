@@ -273,9 +273,9 @@ impl Feeds {
         metrics::gauge!(FOLLOWERS).increment(1.0);
         let slot = FollowerSlot(Arc::clone(self), bytes);
         if count >= self.config.max_followers {
-            Err("this node has too many followers; raise its feed.max_followers")
+            Err("this node has too many subscribers; raise its feed.max_followers")
         } else if total > (self.config.total_bytes / 4 * 3).max(MIN_FOLLOWER_MEMORY) {
-            Err("this node has no memory for more followers; raise its `memory`")
+            Err("this node has no memory for more subscribers; raise its `memory`")
         } else {
             Ok(slot)
         }

@@ -185,9 +185,8 @@ impl Departure {
     /// Reports that this node cannot leave yet.
     pub(crate) fn leaving_notice(&self) -> Option<Notice> {
         self.is_vote_needed.load(Ordering::Relaxed).then(|| {
-            let detail = "this node has left, but the others have not yet agreed to continue without its \
-                 vote: start those that are down, or remove them with \
-                 'quorate node-ctl remove NODE --yes'";
+            let detail = "this node has left, but the others still need its vote: start those \
+                          that are down, or remove them with 'quorate node-ctl remove NODE --yes'";
             notice("left_awaited", false, detail)
         })
     }
@@ -209,8 +208,8 @@ pub(crate) async fn confirm_vote_is_dropped(
 
     timeout_at(deadline, dropped).await.map_err(|_| {
         let detail = format!(
-            "the change is made, but node {} still has its vote, because too few voters are up to drop it; \
-             stop no node, start those that are down, and ask again",
+            "the change is made, but node {} still has its vote, because too few voters are up: \
+             stop no node, start those that are down, and try again",
             cx.name_of(node)
         );
         cx.failure(Code::DeadlineExceeded, detail)

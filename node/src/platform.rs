@@ -20,8 +20,9 @@ pub(crate) fn warn_unless_linux() {
 
     WARNING.call_once(|| {
         tracing::warn!(
-            "this node is for development only; production needs Linux. On this system, a power \
-             cut can lose acknowledged data, and the node keeps no reserve for a full disk"
+            help = "use it for development only, and Linux for production",
+            "on this system, a power cut can lose acknowledged data, and the node keeps no \
+             reserve for a full disk"
         );
     });
 }

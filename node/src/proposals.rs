@@ -122,7 +122,7 @@ async fn check_all_answer(cx: &Context, group: GroupId) -> Result<(), Failure> {
     let needed =
         map.group(group).and_then(|(_, group)| group_end::needed_to_end(cx, &map, group, &silent));
     needed.map(|node| map.name_of(node)).map_or(Ok(()), |silent| {
-        let detail = format!("node {silent} does not answer; see 'quorate status'");
+        let detail = format!("node {silent} does not answer");
         Err(cx.failure(Code::NotReady, detail))
     })
 }
@@ -155,7 +155,8 @@ async fn forward(
 fn time_for(cx: &Context, change: &Change) -> Result<u64, Failure> {
     match change {
         Change::ExpireGroups { .. } | Change::PruneTombstones { .. } => {
-            let detail = "too few members' clocks are known to tell which data has expired";
+            let detail =
+                "too few members have reported their clocks to decide which data has expired";
             cx.clocks.trusted().ok_or_else(|| cx.failure(Code::NotReady, detail))
         }
         _ => Ok(cx.clocks.now()),
@@ -177,7 +178,7 @@ pub(crate) async fn ask_leader<R: Request + Clone>(
         // A leader answers before it hands over, and that answer may still be in flight.
         sleep(Duration::from_millis(2 * cx.config.meta.heartbeat_ms)).await;
         cx.meta.succeeded(leader).await;
-        cx.failure(Code::NoLeader, format!("{} no longer leads", cx.name_of(leader)))
+        cx.failure(Code::NoLeader, format!("{} is no longer the leader", cx.name_of(leader)))
     };
     tokio::select! {
         biased;

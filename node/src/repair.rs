@@ -200,7 +200,7 @@ async fn follow_repair(
     Ok((
         progress,
         postcard::from_bytes(&unheard)
-            .map_err(|_| ReconcileError::Malformed("it lists no owners"))?,
+            .map_err(|_| ReconcileError::Malformed("it lists no replicas"))?,
     ))
 }
 
@@ -247,7 +247,10 @@ impl Repairs {
     pub(crate) async fn fence(self: &Arc<Self>, index: MetaIndex) -> Result<Fenced, Failure> {
         let reached = self.cx.snapshot_for(index).await;
         reached.map_err(|code| {
-            self.cx.failure(code, format!("the map at index {index} has not arrived"))
+            self.cx.failure(
+                code,
+                format!("this node has not received the metadata of index {index} yet"),
+            )
         })?;
         self.replicas.fences.pass(index, || self.cx.routing.index()).await;
         // After a start, an old copy looks current until other members have answered.
@@ -258,7 +261,7 @@ impl Repairs {
         }
         if self.has_unreported_losses() {
             let detail =
-                "shards have lost their files on this node, and the cluster does not know it yet";
+                "this node has lost the files of some shards, and has not told the cluster yet";
             return Err(self.cx.failure(Code::NotReady, detail));
         }
         Ok(Fenced {})

@@ -65,7 +65,7 @@ impl Replicas {
         let replicas = Arc::clone(self);
         let work = move || replicas.ledger.save(&replicas.data, &replicas.shards);
         if let Ok(Err(error)) = self.executor.run(work).await {
-            tracing::debug!(%error, "the record of comparisons could not be saved");
+            tracing::debug!(%error, "cannot save the state of replica comparisons");
         }
     }
 }

@@ -284,7 +284,10 @@ async fn serve(
             // The endpoint sends the close; nothing is left to do here.
         }
         Err(_) => {
-            refuse("timeout", format_args!("no Hello within {limit:?}"));
+            refuse(
+                "timeout",
+                format_args!("the client did not begin the handshake within {limit:?}"),
+            );
             quic.close(close_code(Close::Protocol), b"no Hello in time");
         }
     }

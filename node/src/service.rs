@@ -199,7 +199,9 @@ impl Service for NodeService {
             tracing::warn!(
                 %node,
                 minor,
-                "a member is too old to run beside this version, so its replicas may not be compared: upgrade it now"
+                help = "upgrade that member now",
+                "a member is too old to run beside this version, so its replicas may not be \
+                 compared"
             );
         }
         if node != NodeId(0) && self.core.cx.meta.is_news(node, minor) {

@@ -542,7 +542,12 @@ impl Node {
     pub async fn fold(&self) {
         for shard in self.core.shards.shards() {
             if let Err(error) = self.core.shards.flush(shard).await {
-                tracing::warn!(%shard, %error, "cannot write the shard's fresh data into its file; the journal still has it");
+                tracing::warn!(
+                    %shard,
+                    %error,
+                    "cannot flush the shard's data from memory to its file; the journal still has \
+                     it"
+                );
             }
         }
     }

@@ -126,7 +126,11 @@ pub(crate) async fn follow_clocks(cx: &Context) {
 pub(crate) async fn save_trusted_time(cx: Arc<Context>, data: Arc<DataDir>) {
     loop {
         if let Err(error) = cx.clocks.save(&data, false).await {
-            tracing::warn!(%error, "cannot save the trusted time, by which data expires; check the disk; retrying");
+            tracing::warn!(
+                %error,
+                help = "check the disk",
+                "cannot save the time by which data expires; retrying"
+            );
             sleep(60 * CLOCK_POLL_INTERVAL).await;
         }
         cx.ticks().next(CLOCK_POLL_INTERVAL).await;
@@ -195,7 +199,8 @@ fn log_expiry(given_up: Expiry) {
     if given_up.renewed > 0 {
         tracing::warn!(
             hints = given_up.renewed,
-            "keeping hints beyond their age limit, because no owner that is up is known to have their points"
+            "keeping hints beyond their age limit, because no replica that is up is known to have \
+             their points"
         );
     }
 }

@@ -493,7 +493,7 @@ fn the_commands_say_what_holds_afterwards() {
         let (_, error) = admin(&["grant", "app", "none"], 1).await;
         assert!(error.contains("no database has this name"), "{error}");
         let (_, error) = admin(&["revoke", "eve", "mine"], 1).await;
-        assert!(error.contains("has no grants of its own"), "{error}");
+        assert!(error.contains("has only the rights of its certificate"), "{error}");
         admin(&["grant", "a b", "mine"], 2).await;
         admin(&["grant", "app"], 2).await;
         admin(&["revoke", "app", "mine", "--everything"], 2).await;

@@ -148,7 +148,7 @@ fn rights() -> [Count; 3] {
         Count {
             what: "databases of grants",
             size: size * named,
-            limit: Some((100_000, "100000 databases are granted")),
+            limit: Some((100_000, "100000 grants for single databases")),
             add: |n| grant(n % holders().0, Some(long(n / holders().0))),
             remove: Some(|| Step::Change(Change::ForgetGrants { client: short(2) })),
             taken: |metadata| metadata.grants.iter().map(|grants| grants.databases.len()).sum(),
@@ -156,7 +156,7 @@ fn rights() -> [Count; 3] {
         Count {
             what: "databases of tokens",
             size,
-            limit: Some((1_000, "tokens name 100000 databases")),
+            limit: Some((1_000, "100000 grants of tokens")),
             add: |n| match holders() {
                 (holders, named) if n < holders => token(n, Access::NONE, named),
                 (_, named) => Step::Change(Change::GrantToken {
@@ -188,7 +188,7 @@ fn tokens_grants_users_and_certificates_reach_their_limits_together() {
         Count {
             what: "entries of grants",
             size,
-            limit: Some((10_000, "10000 clients have grants")),
+            limit: Some((10_000, "10000 clients with grants")),
             add: |n| grant(n, None),
             remove: Some(|| Step::Change(Change::ForgetGrants { client: short(holders().0) })),
             taken: |metadata| metadata.grants.len(),

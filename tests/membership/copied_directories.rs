@@ -131,7 +131,7 @@ fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
         cluster.restart(THREE).await;
         let said = noticed(&client, "old_copy").await;
         assert!(said.iter().all(|(node, notice)| *node == THREE && notice.stops), "{said:?}");
-        let waits = noticed_with(&client, "old_copy", "upgrade those of an earlier version").await;
+        let waits = noticed_with(&client, "old_copy", "upgrade older ones").await;
         assert!(waits.contains("put that back"), "{waits}");
 
         // No read counts the old copy as complete, at any level and with any nodes up.

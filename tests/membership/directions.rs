@@ -126,7 +126,7 @@ fn a_node_whose_address_changes_under_its_connections_is_found_and_stops_no_writ
                 site.write(node).await.unwrap();
             }
             let notices = site.notices("address").await;
-            assert!(notices.contains("but at 10.0.0.99:7100"), "{notices}");
+            assert!(notices.contains("only at 10.0.0.99:7100"), "{notices}");
             let complaints = Snapshot::take(&site.operator).await.complaints().join("; ");
             assert!(complaints.contains(&format!("cannot reach n{moved} at")), "{complaints}");
             site.heals().await;

@@ -468,7 +468,7 @@ fn a_second_cluster_takes_no_writes_once_it_has_met_the_first() {
         })
         .await;
         assert_eq!(error.code(), Code::Unavailable);
-        assert!(error.to_string().contains("write there"), "{error}");
+        assert!(error.to_string().contains("write to the original one"), "{error}");
         let report = other.survey(Duration::from_secs(2)).await.unwrap();
         let notices = report.members[0].1.as_ref().unwrap().notices.clone().unwrap();
         let notice = notices.iter().find(|notice| notice.kind == "older_cluster").unwrap();
@@ -559,7 +559,7 @@ fn the_commands_that_a_second_cluster_names_bring_its_data_over() {
         }
         let said = wait_for("the commands", TIME_LIMIT, async || {
             let log = cluster.log(NodeId(1));
-            let line = log.lines().find_map(|line| line.split_once("brought its data over: '"));
+            let line = log.lines().find_map(|line| line.split_once("empty its data directory: '"));
             let commands = line.and_then(|(_, commands)| commands.split('\'').next());
             commands.map(str::to_owned).ok_or(log.clone())
         })

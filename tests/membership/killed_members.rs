@@ -110,7 +110,7 @@ fn a_kill_amid_joining_leaving_or_voting_leaves_one_state_behind() {
                 // The guest has become an owner, and cannot leave before the owners have agreed.
                 wait_for("the change", TIME_LIMIT, async || {
                     match client.change(change.clone()).await {
-                        Err(error) if error.to_string().contains("cannot be spared") => {
+                        Err(error) if error.to_string().contains("cannot leave yet") => {
                             Err(error.to_string())
                         }
                         done => Ok(done),

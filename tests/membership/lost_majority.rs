@@ -65,7 +65,7 @@ fn the_newest_survivor_goes_on_and_the_lost_nodes_join_it_with_their_data() {
             let ledger = Ledger::new();
             load(&client, &ledger, Level::Quorum, 1).await;
             let why = cluster.recover(&client).await.unwrap_err();
-            assert!(why.contains("nothing is lost"), "{why}");
+            assert!(why.contains("no recovery is needed"), "{why}");
 
             let (lost, left) = ids.split_at(ids.len() / 2 + 1);
             for id in lost {
@@ -154,7 +154,7 @@ fn the_command_gets_a_cluster_out_of_a_lost_majority() {
         load(&client, &ledger, Level::Quorum, 1).await;
         let refused = cluster.quorate(&["node-ctl", "recover", "--yes"]).await;
         assert_eq!(refused.code, Some(1), "{}", refused.stdout);
-        assert!(refused.stderr.contains("nothing is lost"), "{}", refused.stderr);
+        assert!(refused.stderr.contains("no recovery is needed"), "{}", refused.stderr);
 
         cluster.kill_all(&[ONE, TWO]).await;
         wait_for("a log line that says what to type", Duration::from_secs(30), async || {

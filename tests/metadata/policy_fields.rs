@@ -83,7 +83,7 @@ fn shared_fields_are_separated_once_all_members_are_upgraded_and_have_searched()
         assert_eq!(ql(&client, "SELECT mean, late FROM long.m").await, "1 1.5 -\n2 - true");
 
         let early = client.admin().drop_field_in_policy("metrics", "long", "m", "n").await;
-        assert!(early.unwrap_err().to_string().contains("still share their fields"));
+        assert!(early.unwrap_err().to_string().contains("has not yet separated the fields"));
 
         cluster.restart(ids[0]).await;
         wait_until("the end of the inventory", async || {

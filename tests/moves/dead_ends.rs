@@ -289,7 +289,7 @@ fn neither_votes_nor_the_removal_of_another_node_end_a_drain_silently() {
 
         // Without the vote of n2, too few voters would be up.
         operator.must("node-ctl drain n2 --leave").await;
-        let waits = operator.obstacle("a node that is to leave").await;
+        let waits = operator.obstacle("the removal of a node").await;
         operator.must(&commands(&waits)[0]).await;
         operator.must(DRAINED).await;
         assert_eq!(operator.client.map().active_nodes().count(), 1);

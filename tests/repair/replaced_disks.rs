@@ -255,7 +255,7 @@ fn one_lost_disk_and_one_node_that_is_down_wait_for_that_node() {
         sleep(Duration::from_secs(20)).await;
         // It takes writes, and answers no reads: it cannot have everything yet.
         let why = rows(&world.client, Some(new)).await.unwrap_err();
-        assert!(why.contains("has replaced a lost disk"), "{why}");
+        assert!(why.contains("is rebuilding its replica"), "{why}");
         world.cluster.restart(owners[1]).await;
         wait_healthy(&world.client, &world.cluster.ids()).await;
         world.check_quorum().await;
@@ -284,7 +284,7 @@ fn a_new_member_takes_the_place_of_a_dead_one() {
         let one = map.node(ONE).unwrap();
         let newcomer = map.node(new).unwrap();
         let refused = world.client.change(take(THREE, one)).await.unwrap_err().to_string();
-        assert!(refused.contains("both own shard"), "{refused}");
+        assert!(refused.contains("both have a replica of shard"), "{refused}");
         let outcome = world.client.change(take(THREE, newcomer)).await.unwrap();
         assert_eq!(outcome, Outcome::Node(new));
         world.check_quorum().await;

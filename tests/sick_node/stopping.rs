@@ -106,7 +106,7 @@ async fn one_node_of_three_amid_writes() {
     write_some(&client, 1, &ledger).await;
     node.wait_until_hung().await;
     let log = node.terminate(1).await;
-    assert!(log.contains("the stop is waiting for") && !log.contains(CRASHED), "{log}");
+    assert!(log.contains("the shutdown is waiting for") && !log.contains(CRASHED), "{log}");
     assert!(log.contains("cut short after 25s, while the process waits for the node"), "{log}");
 
     cluster.restart(ONE).await;

@@ -289,7 +289,7 @@ fn a_recovered_node_serves_at_once_and_keeps_from_the_lead_until_another_disk_st
         assert!(write_at(&scene.client, 0, Level::All).await);
         sleep(SECOND).await;
         assert!(!scene.is_withdrawn(TWO));
-        assert!(scene.health(TWO).contains("does not lead yet"), "{}", scene.health(TWO));
+        assert!(scene.health(TWO).contains("cannot be the leader yet"), "{}", scene.health(TWO));
         scene.cluster.spoil_disk(THREE, DiskFault::HungSyncs);
         sleep(5 * SECOND / 2).await;
         assert!(!scene.health(TWO).contains("disk_slow"), "{}", scene.health(TWO));

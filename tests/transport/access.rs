@@ -195,7 +195,7 @@ fn every_op_and_change_is_for_whom_the_specification_says_and_refused_before_any
                 assert_eq!((failure.code, called), expected, "{what}: {}", failure.detail);
                 // Whoever is refused learns what would do, on one line.
                 if !may {
-                    let words = ["role", "only nodes", "cannot be requested"];
+                    let words = ["role", "only nodes", "nodes join by themselves"];
                     assert!(words.iter().any(|word| failure.detail.contains(word)), "{what}");
                     assert!(!failure.detail.contains('\n'), "{what}");
                 }

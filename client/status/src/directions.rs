@@ -24,8 +24,8 @@ pub fn cannot_reach(diallers: &[String], name: &str, addr: &str, reason: Option<
     match reason {
         Some(reason) => format!("{who} cannot reach {name} on UDP port {port}: {reason}"),
         None => format!(
-            "{who} cannot reach {name} at {addr}: check that address, and let UDP port {port} in on that host, from every \
-             source port"
+            "{who} cannot reach {name} at {addr}: check that address, and open UDP port {port} on \
+             that host for every source port"
         ),
     }
 }

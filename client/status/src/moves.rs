@@ -65,7 +65,7 @@ impl Snapshot {
             } else {
                 let options = format!("--replication {wanted} --existing");
                 let arguments = shell::arguments(&[database, policy], &options);
-                format!("'quorate rp alter {arguments}' asks for them")
+                format!("'quorate rp alter {arguments}' adds them")
             };
             let shards = count(short().count(), "shard has", "shards have");
             all.push(format!("{shards} fewer copies than the policy wants ({remedy})"));

@@ -39,7 +39,9 @@ impl Severity {
 pub fn problems(status: &Snapshot) -> Vec<(Severity, String)> {
     let mut errors = Vec::new();
     if status.survey.leader().is_none() {
-        errors.push("there is no leader; more than half of the voting nodes must be up".to_owned());
+        errors.push(
+            "the cluster has no leader: more than half of the voting nodes must be up".to_owned(),
+        );
     }
     errors.extend(shards_where(status, |place| !status.replicas.sound(place.shard).1).map(
         |shards| {

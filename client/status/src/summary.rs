@@ -1,8 +1,8 @@
 //! Summarises a snapshot of the cluster for `quorate status`: the totals of each retention policy,
 //! the nodes' notices (their health warnings), and the queues of undelivered hints.
 //!
-//! Invariant: scripts parse these sentences in the output of `quorate status`, so their released
-//! wording must not change.
+//! Invariant: scripts parse these sentences in the output of `quorate status`, so the facts that
+//! they begin with keep their released wording.
 
 use std::collections::BTreeMap;
 
@@ -151,7 +151,8 @@ impl Snapshot {
         let text = count(replicas, "replica", "replicas");
         (replicas > 0).then(|| {
             format!(
-                "not compared yet: {text}; nodes do that by themselves, with each owner that is up"
+                "not compared yet: {text}; nodes do that by themselves, with each replica that is \
+                 up"
             )
         })
     }

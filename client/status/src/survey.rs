@@ -143,7 +143,7 @@ impl Survey {
 
         for (node, answer) in &survey.nodes {
             if answer.is_none() {
-                let unknown = || format!("node {} does not know it yet", map.name_of(asked));
+                let unknown = || format!("node {} does not know this node yet", map.name_of(asked));
                 survey.reasons.entry(*node).or_insert_with(unknown);
             }
         }
@@ -246,7 +246,8 @@ impl Survey {
         let names: Vec<_> = self.slow.iter().map(|node| self.name(*node)).collect();
         (!has_notice && !names.is_empty()).then(|| {
             format!(
-                "this client finds {} much slower than the other nodes, so it asks the others first: check the link and the disk",
+                "this client finds {} much slower than the other nodes, and now prefers those: \
+                 check the network link and the disk",
                 first_few(&names, 3)
             )
         })

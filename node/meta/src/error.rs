@@ -19,19 +19,19 @@ pub enum MetaError {
         what: &'static str,
     },
     /// The node has neither bootstrapped nor joined yet.
-    #[error("metadata has not started: bootstrap or join first")]
+    #[error("the metadata store has not started: bootstrap or join a cluster first")]
     NotStarted,
     /// Another node leads: ask that one.
-    #[error("the node at {} leads the metadata: ask it", leader.addr)]
+    #[error("the metadata leader is the node at {}: ask that node", leader.addr)]
     Forward {
         /// The leader.
         leader: Peer,
     },
     /// Nobody is known to lead at the moment.
-    #[error("no metadata leader known: try again")]
+    #[error("no metadata leader is known")]
     NoLeader,
     /// No answer in time; a change may still be applied.
-    #[error("no metadata answer within the deadline")]
+    #[error("the metadata request was not answered within the deadline")]
     Deadline,
     /// The encoded command is over the limit.
     #[error("metadata command of {bytes} bytes is over the limit of {limit}: split it")]
@@ -42,17 +42,15 @@ pub enum MetaError {
         limit: u32,
     },
     /// Members have said that they speak an earlier version, which does not know this change.
-    #[error(
-        "{nodes}: an earlier version, which does not know this change; upgrade every node first"
-    )]
+    #[error("this change needs a later version than the one on {nodes}: upgrade every node first")]
     Earlier {
         /// Their names.
         nodes: String,
     },
     /// It is not known yet whether members know this change.
     #[error(
-        "{nodes}: not heard from since this version was installed, and every member must know \
-         this change; start them, or remove those that are gone with 'quorate node-ctl remove'"
+        "every member must support this change, and {nodes} did not answer since the upgrade: \
+         start them, or remove those that are gone with 'quorate node-ctl remove'"
     )]
     Unheard {
         /// Their names.
@@ -89,7 +87,7 @@ pub enum MetaError {
         detail: String,
     },
     /// The disk is full or failing. Metadata resumes by itself when the disk recovers.
-    #[error("the metadata of this node waits for its disk: see 'quorate status'")]
+    #[error("this node cannot write its metadata until its disk recovers: see 'quorate status'")]
     Disk,
     /// The environment or its content failed.
     #[error("metadata store: {0}")]
@@ -144,7 +142,8 @@ pub enum StoreError {
     Directory(#[from] std::io::Error),
     /// A checksum or an invariant does not hold.
     #[error(
-        "corrupt {what}: restart the node, and it gets the metadata back from the other members"
+        "the metadata has a corrupt {what}: restart the node, which restores it from the other \
+         members"
     )]
     Corrupt {
         /// Which record.

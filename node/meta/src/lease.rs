@@ -78,7 +78,10 @@ async fn step_down_unless_confirmed(control: &RaftControl, heard: &Heard) {
         return;
     }
 
-    tracing::warn!("no majority of the voting nodes answers: this node no longer leads");
+    tracing::warn!(
+        "this node is no longer the metadata leader, because no majority of the voting nodes \
+         answers"
+    );
     // The library has no call for stepping down, but it steps down when it sees a higher term.
     let higher = Vote::new(before.current_term + 1, NOBODY);
     heard.isolate(true);

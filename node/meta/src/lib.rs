@@ -393,10 +393,10 @@ impl Meta {
     #[must_use]
     pub fn leaderless(&self) -> Option<&'static str> {
         let Some((_, raft)) = self.raft.get() else {
-            return Some("metadata has not started");
+            return Some("the metadata store has not started");
         };
         if self.stall.is_on() {
-            return Some("the metadata of this node waits for its disk");
+            return Some("this node cannot write its metadata until its disk recovers");
         }
         let metrics = raft.metrics();
         let metrics = metrics.borrow();
@@ -409,13 +409,13 @@ impl Meta {
         let silence_limit_ms = 2 * self.config.election_timeout_ms;
         if metrics.state != openraft::ServerState::Leader {
             let silent = self.heard.silence() >= Duration::from_millis(silence_limit_ms);
-            return silent.then_some("the last known leader has fallen silent");
+            return silent.then_some("the last known leader no longer answers");
         }
         if self.has_resigned() {
-            return Some("this node has given up the lead, and has not learnt of its successor");
+            return Some("this node has resigned as leader, and does not know its successor yet");
         }
         let answered = metrics.millis_since_quorum_ack.is_some_and(|ms| ms < silence_limit_ms);
-        (!answered).then_some("this node leads, and no majority answers it")
+        (!answered).then_some("this node is the leader, but no majority answers it")
     }
 
     /// Whether this node has led, or followed a leader, since it has started.

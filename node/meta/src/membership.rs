@@ -73,6 +73,24 @@ impl Step {
     const fn changes_voters(&self) -> bool {
         !matches!(self, Self::RemoveLearner(_) | Self::AddLearner(..) | Self::Wait)
     }
+
+    /// Says for the log what this step does.
+    fn describe(&self, map: &ClusterMap) -> String {
+        let name = |id: &u64| map.name_of(NodeId(*id));
+        match self {
+            Self::LeaveJoint(voters) | Self::Swap(voters) => {
+                let names: Vec<String> = voters.iter().map(name).collect();
+                format!("set the voters to {}", names.join(", "))
+            }
+            Self::HandOver => "transfer the leadership".to_owned(),
+            Self::RemoveVoter(id) => format!("remove voter {}", name(id)),
+            Self::Demote(id) => format!("demote {} to a learner", name(id)),
+            Self::RemoveLearner(id) => format!("remove learner {}", name(id)),
+            Self::AddLearner(id, addr) => format!("add {} at {addr} as a learner", name(id)),
+            Self::Promote(id) => format!("promote {} to a voter", name(id)),
+            Self::Wait => "wait".to_owned(),
+        }
+    }
 }
 
 /// The leader's view of how far each follower's log reaches, and of which members are up.
@@ -223,7 +241,7 @@ fn leave_joint(configs: &[BTreeSet<u64>], progress: &Progress) -> Step {
 enum StepError {
     #[error("no quorum answered in time")]
     TimedOut,
-    #[error("no other voter took the lead in time")]
+    #[error("no other voter became the leader in time")]
     NoSuccessor,
     #[error("{0}")]
     Raft(String),
@@ -354,7 +372,7 @@ pub(super) async fn reconcile(
             let (step, up) = decide(&control, &map).await;
             let step = step?;
             let now_map = Arc::clone(&map.borrow());
-            let what = format!("{step:?}");
+            let what = step.describe(&now_map);
             let result = match step {
                 Step::Wait => None,
                 step => Some(take(&control, &now_map, &up, step).await),

@@ -106,7 +106,7 @@ pub trait RaftTransport: Send + Sync + 'static {
     /// Asks `peer` to stand for election at once, which hands it to [`super::Meta::stand`], on
     /// behalf of the leader of `term`. The answer is empty.
     fn stand(&self, peer: Peer, _term: u64, _ttl: Duration) -> TransportFuture<'_> {
-        let unknown = format!("node {} cannot be asked to lead", peer.id);
+        let unknown = format!("node {} cannot be asked to become the leader", peer.id);
         Box::pin(async { Err(TransportError::Unreachable(unknown)) })
     }
 }

@@ -80,8 +80,8 @@ pub(super) fn refusal(
     let names = down.join(" and ");
     let are = if down.len() == 1 { "is" } else { "are" };
     Some(format!(
-        "{names} {are} down, and without {} too few voters would be up to agree on metadata; start \
-         {first} or remove it first: quorate node-ctl remove {}",
+        "{names} {are} down, and without {} too few voting nodes would be up: start {first}, or \
+         remove it first with 'quorate node-ctl remove {}'",
         asked.name,
         shell::arguments(&[first], "--yes")
     ))
@@ -114,7 +114,7 @@ mod tests {
     fn a_vote_is_kept_while_those_that_stay_have_no_majority_and_the_dead_node_is_named() {
         let why = refused(&[A; 3], &[1, 2, 3], 2, &[1, 2]).unwrap();
         assert!(why.starts_with("n3 is down"), "{why}");
-        assert!(why.ends_with("quorate node-ctl remove n3 --yes"), "{why}");
+        assert!(why.ends_with("'quorate node-ctl remove n3 --yes'"), "{why}");
         assert_eq!(refused(&[A; 3], &[1, 2, 3], 3, &[1, 2]), None, "the dead one");
         assert_eq!(refused(&[A; 3], &[1, 2, 3], 2, &[1, 2, 3]), None);
         assert_eq!(refused(&[A; 4], &[1, 2, 3, 4], 4, &[1, 2, 4]), None);

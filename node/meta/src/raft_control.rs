@@ -107,10 +107,12 @@ impl Meta {
         let up = control.up(spared).await;
         if spared(&up) {
             let ended = control.hand_over(&self.map(), &up).await;
-            tracing::info!(
-                ?ended,
-                "the metadata leader is stopping, and has tried to transfer its leadership"
-            );
+            let outcome = match ended {
+                handover::Handover::Done => "has transferred its leadership",
+                handover::Handover::Failed => "could not transfer its leadership in time",
+                handover::Handover::Impossible => "no other voter can take over",
+            };
+            tracing::info!("the metadata leader is stopping, and {outcome}");
         }
     }
 

@@ -58,9 +58,9 @@ pub fn if_gone_for_good(map: &ClusterMap, node: NodeId) -> String {
     };
 
     format!(
-        "If it is gone for good, so are the shards that only it had: {keep_off}delete the data that the lost shards are \
-         part of, on all nodes, with {}{more}, and then run {remove}. To keep the rest of that data, {start_empty} \
-         instead",
+        "If it is gone for good, so are the shards that only it had. To remove it, \
+         {keep_off}delete the data that includes those shards, on all nodes, with {}{more}, and \
+         then run {remove}. To keep the rest of that data, {start_empty} instead",
         commands.join(" and ")
     )
 }
@@ -76,8 +76,8 @@ pub(super) fn last_taker(map: &ClusterMap, change: &Change) -> Option<String> {
     let mut takers = map.active_nodes().filter(|member| !map.is_draining(member.id));
     let drained = map.wishes.draining.first().filter(|_| takers.all(|taker| taker.id == *node))?;
     Some(format!(
-        "all members but {} are being drained, so none could take shards: add a node, or end a drain with 'quorate \
-         node-ctl drain {}'",
+        "all members but {} are being drained, so no node could take its shards: add a node, or \
+         end a drain with 'quorate node-ctl drain {}'",
         map.name_of(*node),
         shell::arguments(&[&map.name_of(drained.node)], "--stop")
     ))

@@ -168,18 +168,19 @@ impl Stall {
             DiskStatus { waiting: 0, .. } => (
                 false,
                 format!(
-                    "the disk is full and metadata uses its reserve; free {mib} MiB or more for {dir}"
+                    "the disk is full, and the metadata store is using its reserved space: free \
+                     {mib} MiB or more for {dir}"
                 ),
             ),
             DiskStatus { full: true, .. } => (
                 true,
                 format!(
-                    "the disk is full and metadata waits; free {mib} MiB or more for {dir}, and it \
-                     goes on by itself"
+                    "the disk is full, so metadata cannot be written: free {mib} MiB or more for \
+                     {dir}, and the node continues by itself"
                 ),
             ),
             DiskStatus { cause, .. } => {
-                (true, format!("metadata waits for its disk ({cause}); check the disk of {dir}"))
+                (true, format!("metadata cannot be written ({cause}): check the disk of {dir}"))
             }
         };
         Some(Trouble { full: state.full || state.short, stops, detail })

@@ -123,8 +123,9 @@ impl Meta {
         let proposed = self.propose_accepted(change, deadline).await?;
         if proposed.outcome != Outcome::Node(FIRST_NODE) {
             // Earlier versions let others in before the founder.
-            let detail = "another node became the first member while this cluster was bootstrapped, so it \
-                          cannot begin; stop its nodes, empty their data directories, and start them again";
+            let detail = "another node became the first member during the bootstrap, so this \
+                          cluster cannot start: stop its nodes, empty their data directories, and \
+                          start them again";
             return Err(MetaError::Refused {
                 code: Code::AlreadyExists,
                 detail: detail.to_owned(),

@@ -223,7 +223,7 @@ fn apply_change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<O
         }
         // The log's decoder rejects unknown variants. So this arm is reached only if a variant was
         // added to the protocol but not to this match.
-        _ => Err(refuse(Code::Unsupported, "change is not implemented")),
+        _ => Err(refuse(Code::Unsupported, "this version does not implement the change")),
     }
 }
 
@@ -233,7 +233,7 @@ fn bootstrap(map: &mut ClusterMap, cluster: ClusterId, name: &str) -> Result<Out
         return Ok(Outcome::Done);
     }
     if map.cluster != ClusterId(0) {
-        return Err(refuse(Code::AlreadyExists, "bootstrapped already"));
+        return Err(refuse(Code::AlreadyExists, "the cluster is already bootstrapped"));
     }
     if cluster == ClusterId(0) {
         return Err(refuse(Code::Invalid, "cluster id 0"));
@@ -290,7 +290,7 @@ macro_rules! take_id {
             }
             None => Err($crate::state::refuse(
                 quorate_protocol::code::Code::LimitExceeded,
-                "no ids left",
+                "the cluster has no unused ids left",
             )),
         }
     }};

@@ -148,7 +148,7 @@ impl Store {
         match self.env.reserve(self.reserve) {
             Ok(()) => self.stall.set_short(false),
             Err(EnvError::Full { .. }) => self.stall.set_short(true),
-            Err(error) => tracing::debug!(%error, "no room was taken for later metadata"),
+            Err(error) => tracing::debug!(%error, "cannot reserve disk space for the metadata"),
         }
     }
 

@@ -129,7 +129,7 @@ fn majority_risk(map: &ClusterMap, votes: &Votes) -> Option<String> {
 
     let more = match commands.len().saturating_sub(NAMED_COMMANDS) {
         0 => String::new(),
-        more => format!(", and then the {more} more that this notice will name"),
+        more => format!(", and then {more} more commands, which this notice will name"),
     };
     commands.truncate(NAMED_COMMANDS);
     Some(format!(
@@ -259,7 +259,8 @@ fn describe_shards(shards: &[(ShardPlace<'_>, ShardRisk<'_>)]) -> Option<String>
     };
 
     Some(format!(
-        "the loss of one zone would cost the quorum of {}, such as shard {} with {} of its {} copies in zone {}: run '{command}'",
+        "the loss of one zone would leave {} without a quorum, such as shard {} with {} of its {} \
+         copies in zone {}: run '{command}'",
         counted(shards.len() as u64, "shard"),
         place.shard.id,
         risk.copies_in_zone,

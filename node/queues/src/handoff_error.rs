@@ -60,10 +60,10 @@ pub enum HandoffError {
         sequence: Sequence,
     },
     /// The queues are shutting down; nothing was stored.
-    #[error("the hint queues are closed; retry when the node is up again")]
+    #[error("the hint queues are closed, because the node is stopping")]
     Closed,
     /// The sender went away while its hint waited for room; nothing was stored.
-    #[error("the sender of a hint went away while the hint waited for the disk")]
+    #[error("the request was cancelled before its hint was written to disk")]
     Unwanted,
     /// The queues take their share of the disk, and the rest is for the node's own copies; nothing
     /// was stored.

@@ -371,7 +371,8 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<Key, Mark>, b
             Found::Damaged(damage) => {
                 tracing::warn!(
                     records = damage.records,
-                    "skipped damaged repair marks; check the disk"
+                    help = "check the disk",
+                    "skipped damaged repair marks"
                 );
                 is_damaged = true;
             }
@@ -379,7 +380,8 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<Key, Mark>, b
                 let is_cut = header.first_sequence > 1 && next <= LAST_REWRITTEN;
                 if is_cut {
                     tracing::warn!(
-                        "the file of repair marks is truncated, so some marks are lost; check the disk"
+                        help = "check the disk",
+                        "the file of repair marks is truncated, so some marks are lost"
                     );
                 }
                 return Ok((header.number, marks, is_damaged || is_cut));

@@ -40,8 +40,8 @@ pub enum ShardError {
         supported: u32,
     },
     /// The directory is damaged, or does not belong to a shard.
-    #[error("{} is not a usable shard directory ({why}); a running node restores a damaged shard from its other owners, \
-         and 'quorate status' shows the progress", path.display())]
+    #[error("{} is not a usable shard directory ({why}); a running node restores it from the \
+             other replicas, and 'quorate status' shows the progress", path.display())]
     BadDirectory {
         /// The directory.
         path: PathBuf,
@@ -62,12 +62,14 @@ pub enum ShardError {
     },
     /// Damaged data was removed from the shard during a read, which may therefore be incomplete.
     #[error(
-        "damaged data was removed from shard {0} during the read; read from another owner, or try again"
+        "damaged data was removed from shard {0} during the read; read from another replica, or \
+         try again"
     )]
     LostRows(ShardId),
     /// An ingest was given too many rows.
     #[error(
-        "rows of {bytes} bytes are too many for one ingest; send at most {limit} bytes at a time"
+        "{bytes} bytes of rows are too many for one bulk write; send at most {limit} bytes at a \
+         time"
     )]
     TooManyRows {
         /// The size of the rows in memory.
@@ -76,9 +78,7 @@ pub enum ShardError {
         limit: usize,
     },
     /// Merges are behind; ingests have to wait for them.
-    #[error(
-        "shard {0} has too many runs that are not merged yet; try again when merges have caught up"
-    )]
+    #[error("the compaction of shard {0} is behind; try again when it has caught up")]
     TooManyRuns(ShardId),
     /// The requested digest has too many buckets.
     #[error(
@@ -91,8 +91,8 @@ pub enum ShardError {
     /// A reader wants the rows of a point with their versions in one block, and they have too many
     /// cells for that.
     #[error(
-        "the fields of a point in shard {0} came in too many writes for this kind of read; \
-         upgrade the reader, or ask for fewer fields"
+        "a point in shard {0} was written in too many parts for this kind of read; upgrade the \
+         client, or ask for fewer fields"
     )]
     PointOfManyWrites(ShardId),
     /// A new block has failed the checks of a reader, so its run was not made live. The shard is
@@ -172,7 +172,7 @@ impl ShardError {
 #[non_exhaustive]
 pub enum AdmitError {
     /// Too much fresh data is waiting to be folded.
-    #[error("too much unfolded data; retry in {retry_after_ms} ms")]
+    #[error("too much data is waiting to be flushed to disk; retry in {retry_after_ms} ms")]
     Busy {
         /// How long to wait before a retry, in milliseconds.
         retry_after_ms: u32,

@@ -85,7 +85,8 @@ impl AntiEntropy {
             }
             if Instant::now() >= deadline || (!is_needed && self.repairs.hint_limit.covers(shard)) {
                 let detail = format!(
-                    "shard {shard}: this node has started, and is still comparing its copy with the other owners"
+                    "shard {shard}: this node has just started, and is still comparing its \
+                     replica with the others"
                 );
                 let failure = self.cx.failure(Code::NotReady, detail);
                 return Err(Failure { retry_after_ms: RETRY_MS, ..failure });
@@ -178,9 +179,10 @@ impl AntiEntropy {
         let (next, retry_after_ms) = if owners.iter().all(is_up) {
             ("it is being repaired", RETRY_MS)
         } else {
-            ("it is repaired once all owners are up", 0)
+            ("it is repaired once all replicas are up", 0)
         };
-        let detail = format!("shard {shard}: data of these times was damaged on this node; {next}");
+        let detail =
+            format!("shard {shard}: data in this time range was damaged on this node; {next}");
         Err(Failure { retry_after_ms, ..self.cx.failure(Code::Io, detail) })
     }
 

@@ -123,9 +123,17 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
                 Ok(Event::Compared(owner, job, result)) => rounds.compared(owner, &job, result),
                 Ok(Event::Pulled(_, _, Ok(()))) => {}
                 Ok(Event::Pulled(owner, shard, Err(reason))) => {
-                    tracing::debug!(%shard, %owner, reason, "an owner did not repair its copy");
+                    tracing::debug!(
+                        %shard,
+                        %owner,
+                        reason,
+                        "another node did not repair its replica"
+                    );
                 }
-                Err(error) => tracing::error!(%error, "a comparison has failed unexpectedly"),
+                Err(error) => tracing::error!(
+                    %error,
+                    "a comparison of replicas has failed unexpectedly"
+                ),
             },
             () = timer.tick() => rounds.plan_whole_shards(),
             () = anti_entropy.wake.notified() => {}
@@ -236,7 +244,11 @@ impl Rounds {
             Ok(answer) => answer,
             Err(error) => {
                 backlog.refuses = matches!(error, RequestError::Failure(_));
-                return tracing::debug!(%node, %error, "an owner did not tell its arrivals");
+                return tracing::debug!(
+                    %node,
+                    %error,
+                    "another node did not list its recent writes"
+                );
             }
         };
 
@@ -387,7 +399,12 @@ impl Rounds {
         let differing = match result {
             Ok(differing) => differing,
             Err(Incomplete { reason, is_theirs, .. }) => {
-                tracing::debug!(shard = %job.shard, %owner, reason, "a comparison has failed");
+                tracing::debug!(
+                    shard = %job.shard,
+                    %owner,
+                    reason,
+                    "a comparison of replicas has failed"
+                );
                 return backlog.failed(job.shard, reason, is_theirs);
             }
         };

@@ -51,9 +51,10 @@ impl PendingJump {
         let wait = format_span(self.wait_ns);
         let ending = if groups == 1 { "" } else { "s" };
         format!(
-            "the clock has jumped ahead by {by}, or the cluster was off for that long, so retention lags for \
-             another {wait} of running, and keeps {groups} expired shard group{ending}; if the clock is wrong, \
-             correct it before then; if it is right, wait, or run 'quorate node-ctl confirm-time'"
+            "the clock has jumped ahead by {by}, or the cluster was off that long, so retention \
+             keeps {groups} expired shard group{ending} for another {wait} of uptime. If the \
+             clock is wrong, correct it before then. Otherwise wait, or run 'quorate node-ctl \
+             confirm-time'"
         )
     }
 }
@@ -65,7 +66,8 @@ impl Clocks {
         let saved = data.read_json::<Trust>(FILE).unwrap_or_else(|error| {
             tracing::warn!(
                 %error,
-                "cannot read the saved trusted time; using the newest time in the metadata instead"
+                "cannot read the saved time by which data expires; using the newest time in the \
+                 metadata"
             );
             None
         });
@@ -73,7 +75,11 @@ impl Clocks {
             let trust = Trust::new(meta.newest_time()?);
             // Save the file at once, because this start may write a wrong time into the metadata.
             if let Err(error) = data.write_json(FILE, &trust) {
-                tracing::warn!(%error, "cannot save the trusted time, by which data expires; check the disk");
+                tracing::warn!(
+                    %error,
+                    help = "check the disk",
+                    "cannot save the time by which data expires"
+                );
             }
             Some(trust)
         });

@@ -33,7 +33,7 @@ impl Context {
                 let spoken = self.meta.check_spoken(self.node, CheckFormat::MINOR);
                 spoken.map_err(|error| refusal(error.code(), &error.to_string()))
             }
-            _ => Err(refusal(Code::Unsupported, "they are of a later version; upgrade every node")),
+            _ => Err(refusal(Code::Unsupported, "they need a later version; upgrade every node")),
         }
     }
 }

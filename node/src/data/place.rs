@@ -170,15 +170,16 @@ impl Twin {
 
         let cause = if self.is_displaced {
             format!(
-                "the node of {path} has moved to {}, where another process has served with a \
-                 copy of this directory. So this one serves nothing, even after that process has \
-                 ended. If the move was intended, stop this process, and disable its service",
+                "the node of {path} has moved to {}, where it has run with a copy of this \
+                 directory, so this directory no longer serves. If the move was intended, stop \
+                 this process, and disable its service",
                 self.addr
             )
         } else {
             format!(
-                "{path} is a copy of a node that was running elsewhere, so it serves nothing, even after that process has \
-                 ended. To try something, stop this copy, and follow \"Trying something on a copy\" in the manual"
+                "{path} is a copy of a node that was running elsewhere, so it does not serve, \
+                 even after that process ends. To experiment, stop this copy, and follow \"Trying \
+                 something on a copy\" in the manual"
             )
         };
 

@@ -96,10 +96,9 @@ impl Feeds {
             ));
         }
         if unique > MAX_FOLLOWED {
-            return Ok(cx.failure(
-                Code::LimitExceeded,
-                "a follower asks for too many shards; split the subscription",
-            ));
+            return Ok(
+                cx.failure(Code::LimitExceeded, "the subscription names too many shards; split it")
+            );
         }
 
         let mut changes = cx.routing.changes();

@@ -124,7 +124,7 @@ async fn retarget(
 ) -> Option<Terminal> {
     let shard = record.shard;
     let failed = |owner: NodeId, error: &dyn std::fmt::Display| {
-        tracing::warn!(%shard, %owner, %error, "a hint could not be passed to a new owner");
+        tracing::warn!(%shard, %owner, %error, "cannot pass a hint to the shard's new replica");
     };
 
     if owners.contains(&deliveries.cx.node) {

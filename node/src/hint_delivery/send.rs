@@ -135,7 +135,8 @@ pub(super) async fn finish(
         tracing::warn!(
             %target,
             refused,
-            "quarantined hints that were permanently refused; see 'quorate hints ls'"
+            help = "see 'quorate hints ls'",
+            "quarantined hints that were permanently refused"
         );
     }
     match deliveries.handoff.complete_all(target, ends).await {

@@ -194,8 +194,8 @@ impl Membership {
             let why = peer.astray()?;
             let node = map.node(peer.node())?;
             Some(format!(
-                "{} advertises {}, and is not reached there ({why}) but at {}: start it with \
-                 --advertise HOST:PORT, using an address that all nodes and clients can reach",
+                "{} advertises {}, but is not reachable there ({why}), only at {}: start it with \
+                 --advertise HOST:PORT, an address that all nodes and clients can reach",
                 node.name,
                 node.addr,
                 peer.addr(),
@@ -224,8 +224,8 @@ impl Membership {
         }
         let places: Vec<String> = peers.iter().map(PeerHandle::addr).collect();
         let detail = format!(
-            "no other member is found at {}: start them; if their addresses have changed, start this node with \
-             --join HOST:PORT of one of them",
+            "no other member answers at {}: start them, or if their addresses have changed, start \
+             this node with --join HOST:PORT",
             places.join(", ")
         );
         Some(notice("alone", false, detail))

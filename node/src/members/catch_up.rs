@@ -116,10 +116,10 @@ fn is_confirmed(own: NodeId, lead: &Standing, standings: &[Report]) -> bool {
 impl Membership {
     /// Reports that the metadata was lost, and what the node waits for.
     pub(crate) fn forgotten_notice(&self) -> Option<Notice> {
-        let detail = "the metadata of this node was damaged or missing; the node keeps its data, and does not vote \
-                      until it has the metadata back from the other members: start those that are down, or name one \
-                      with --join HOST:PORT. If the cluster has no other node, restore the data directory from a \
-                      backup, or move it away to start a new cluster";
+        let detail = "the metadata of this node was damaged or missing, so it keeps its data, but \
+                      does not vote until other members restore it. Start those that are down, or \
+                      name one with --join HOST:PORT. If there are none, restore the data \
+                      directory from a backup, or move it away to start a new cluster";
         let has_no_map = self.cx.meta.map().node(self.cx.node).is_none();
         self.cx.meta.has_forgotten().then(|| notice("metadata_lost", has_no_map, detail))
     }

@@ -176,7 +176,7 @@ pub(crate) async fn keep(membership: Arc<Membership>) {
             warned = true;
             // Only a founder without the setting `members` depends on the file.
             if membership.second_cluster.founder && membership.cx.config.members.is_none() {
-                tracing::warn!("{}", write_warning(&path, &error));
+                warn_of_failed_write(&path, &error);
             }
         }
         tokio::select! {
@@ -202,13 +202,14 @@ fn update(path: &Path, map: &ClusterMap, node: NodeId) -> io::Result<()> {
     }
 }
 
-fn write_warning(path: &Path, error: &io::Error) -> String {
-    format!(
-        "cannot write {}: {error}. If this node's data is lost, it may create a second cluster: \
-         start it with --bootstrap --join and the addresses of other members, or set cluster_file \
-         in its configuration to a writable file on another disk than its data",
+fn warn_of_failed_write(path: &Path, error: &io::Error) {
+    tracing::warn!(
+        %error,
+        help = "start the node with --bootstrap --join and the addresses of other members, or set \
+                cluster_file to a writable file on another disk than its data",
+        "cannot write {}, so this node may create a second cluster if its data is lost",
         path.display()
-    )
+    );
 }
 
 #[cfg(test)]

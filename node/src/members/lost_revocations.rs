@@ -87,8 +87,9 @@ impl Membership {
         let detail = match &*self.lost_revocations.stage.borrow() {
             Stage::Starting => return None,
             Stage::Waiting(why) => format!(
-                "certificates, tokens and users that only the lost nodes had revoked may still work, because this node \
-                 has not told the recovered cluster yet ({why}); it keeps trying, and 'quorate status' shows what is down"
+                "certificates, tokens and users that only the lost nodes had revoked may still \
+                 work, because revoking them again has failed ({why}); the node keeps trying, and \
+                 'quorate status' shows what is down"
             ),
             Stage::Committed(doubts) => doubts.clone()?,
         };

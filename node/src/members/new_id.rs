@@ -66,8 +66,8 @@ async fn request_new_id(
     instance: &mut Option<u128>,
 ) -> Result<NodeId, String> {
     if !membership.freshness.has_lost() {
-        let why = "other members have not answered yet: start those that are down, and upgrade those of an earlier \
-                   version";
+        let why = "other members have not answered yet: start those that are down, and upgrade \
+                   older ones";
         return Err(why.to_owned());
     }
     if let Some(other) = membership.duplicates.taken() {
@@ -76,7 +76,7 @@ async fn request_new_id(
 
     let map = membership.cx.meta.map();
     let own = map.node(membership.cx.node).filter(|own| own.is_member());
-    let own = own.ok_or("this node has not got the cluster's map yet")?;
+    let own = own.ok_or("this node has not received the cluster's metadata yet")?;
     let instance = match *instance {
         Some(drawn) => drawn,
         None => *instance.insert(next_instance(membership, &map).await?),
@@ -93,7 +93,7 @@ async fn request_new_id(
         Ok(proposed) => match proposed.outcome {
             Outcome::Node(node) => Ok(node),
             Outcome::Refused { detail, .. } => Err(detail),
-            other => Err(format!("the cluster answers {other:?}")),
+            _ => Err("the cluster has answered without a new id".to_owned()),
         },
         Err(failure) if failure.detail.is_empty() => Err(failure.code.to_string()),
         Err(failure) => Err(failure.detail),

@@ -123,7 +123,8 @@ impl Membership {
     ) -> Result<DialledBack, Failure> {
         let env = &self.cx.env;
         let config = &self.cx.config.transport;
-        let failed = |why: String| self.cx.failure(Code::Internal, format!("cannot dial: {why}"));
+        let failed =
+            |why: String| self.cx.failure(Code::Internal, format!("cannot connect: {why}"));
         let endpoint = env.client_endpoint(config).map_err(|why| failed(why.to_string()))?;
         let credentials = self.cx.pool.dialer().credentials();
         let dialer = Dialer::new(env.clone(), endpoint, credentials, config.clone());
@@ -167,8 +168,8 @@ impl Membership {
         let places: Vec<_> =
             unreached.map(|node| format!("{} at {}", node.name, node.addr)).collect();
         let detail = format!(
-            "the gateway of this node cannot reach members that are running: {}; check each \
-             address, and open its UDP port on that host for every source port",
+            "the gateway of this node cannot reach members that are up: {}; check each address, \
+             and open its UDP port on that host for every source port",
             places.join(", ")
         );
         (!places.is_empty()).then(|| notice("unreached", false, detail))

@@ -123,12 +123,12 @@ impl Membership {
         if self.cx.meta.has_forgotten() {
             return cannot_report(
                 self.cx.node,
-                "it has lost its metadata, and does not vote: stop it and ask again",
+                "it has lost its metadata, and does not vote: stop it and try again",
             );
         }
         if self.freshness.is_old() && !self.cx.pool.up().is_empty() {
             let why =
-                "its data directory is an old copy, which does not vote: stop it and ask again";
+                "its data directory is an old copy, which does not vote: stop it and try again";
             return cannot_report(self.cx.node, why);
         }
 
@@ -175,9 +175,9 @@ impl Membership {
         let lost: Vec<String> =
             voters.iter().filter(|voter| is_lost(voter)).map(|node| name(map, *node)).collect();
         let detail = format!(
-            "{} have been down for a long time, and without them the cluster cannot create \
-             databases, time ranges or fields: start them, or, if they are lost for good, run \
-             'quorate node-ctl recover'",
+            "{} have been down for a long time, so the cluster cannot create databases, shard \
+             groups or fields: start them, or, if they are lost for good, run 'quorate node-ctl \
+             recover'",
             lost.join(", ")
         );
         Some(notice("majority_lost", false, detail))
@@ -203,7 +203,9 @@ impl Membership {
 
 /// The state of a member's log, or the reason why it is unknown.
 async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Report {
-    let Some(peer) = peer else { return unanswered(node, "it is not dialled yet".to_owned()) };
+    let Some(peer) = peer else {
+        return unanswered(node, "no connection to it was tried yet".to_owned());
+    };
     match reach(&peer, deadline).await {
         Ok(connection) => standing_of(&connection, deadline).await,
         Err(why) => unanswered(node, why),
@@ -272,8 +274,8 @@ fn refusal_by_unlisted(members: &[Report], unlisted_nodes: &[(String, Report)]) 
         .find(|(_, report)| report.leader.is_some() || Some(end(report)) > newest)?;
     let has = if stranger.leader.is_some() { "a working majority" } else { "newer metadata" };
     Some(format!(
-        "{who} has {has}, and the node that was asked does not know it as a member, so its data directory is an \
-         old copy: see 'quorate status' with --connect and that address"
+        "the data directory of the node that was asked is an old copy: it does not know {who}, \
+         which has {has}; run 'quorate status' with --connect and that address"
     ))
 }
 
@@ -302,7 +304,7 @@ fn judge(standings: &[Report], map: &ClusterMap) -> (NodeId, Option<String>) {
         reported.clone().find_map(|report| Some((report.node, report.leader?)))
     {
         return refuse(format!(
-            "nothing is lost: {} leads, as {} says",
+            "no recovery is needed: {} is the leader, as {} reports",
             name(map, leader),
             name(map, node)
         ));
@@ -323,8 +325,8 @@ fn judge(standings: &[Report], map: &ClusterMap) -> (NodeId, Option<String>) {
     if newest.voters.iter().all(majority) {
         let up: Vec<NodeId> = alive.iter().copied().collect();
         return refuse(format!(
-            "{} are up, which is a majority of those that vote: they agree on a leader by themselves within \
-             seconds",
+            "{} are up, which is a majority of the voting nodes, so they will elect a leader \
+             within seconds",
             names(&up)
         ));
     }
@@ -365,7 +367,7 @@ mod tests {
         assert_eq!(judged(&[down(1), down(2), standing(3, 4, 9, three)]), (3, None));
         let (newest, why) = judged(&[down(1), standing(2, 4, 9, three), standing(3, 4, 8, three)]);
         assert_eq!(newest, 2);
-        assert!(why.unwrap().contains("by themselves"));
+        assert!(why.unwrap().contains("will elect a leader"));
         let five: &[&[u64]] = &[&[1, 2, 3, 4, 5]];
         let survivors = [standing(4, 3, 90, five), standing(5, 4, 8, five)];
         let all = [&[down(1), down(2), down(3)][..], &survivors].concat();

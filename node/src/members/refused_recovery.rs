@@ -54,9 +54,9 @@ impl Membership {
         let map = self.cx.meta.map();
         let Some(Node { name, id, .. }) = map.former_founder(hello.cluster) else { return Ok(()) };
         let why = format!(
-            "the node at {addr} belongs to a cluster that was recovered from an old data directory of {name} (id \
-             {id}, which was replaced or removed), and this cluster does not follow it; if this stays, export what \
-             was written to that node, stop it, empty its data directory, and start it with --join"
+            "the node at {addr} is refused, because its cluster was recovered from an old data \
+             directory of {name} (former id {id}). If this lasts, export what was written to that \
+             node, stop it, empty its data directory, and start it with --join"
         );
         *self.relatives.refused.locked() = Some((why.clone(), Instant::now()));
         Err(why)
@@ -85,8 +85,8 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
             continue;
         }
         tracing::warn!(
-            "this cluster was recovered from an old data directory, and the real one runs at {addr}; the node goes \
-             back to it with all its data"
+            "this cluster was recovered from an old data directory, so this node rejoins the \
+             original cluster at {addr} with all its data"
         );
         if let Err(error) = membership.rejoin_predecessor(map.cluster, addr).await {
             tracing::error!(%error, "cannot save the decision to rejoin the original cluster");

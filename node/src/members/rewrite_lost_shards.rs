@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, error::Error, fs, sync::Arc, time::Duration};
 use quorate_certs::Credentials;
 use quorate_protocol::{
     batch::Batch,
-    change::{Change, PolicySpec},
+    change::{Change, Outcome, PolicySpec},
     deletion::{Deletion, DeletionRequest},
     id::{ShardId, Version},
     map::{ClusterMap, ShardPlace},
@@ -113,8 +113,10 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
 impl Membership {
     /// Connects a client of this node's own cluster. The caller closes it.
     pub(crate) async fn connect_writer(&self) -> Result<Box<dyn Writer>, WriterError> {
-        let writers =
-            self.writers.as_ref().ok_or("the node has no client: run it with 'quorate node'")?;
+        let writers = self
+            .writers
+            .as_ref()
+            .ok_or("the node was started without a client: run it with 'quorate node'")?;
         let seeds = self.cx.meta.map().active_nodes().map(|node| node.addr.clone()).collect();
         writers.connect(seeds, self.cx.pool.dialer().credentials(), self.cx.env.clone()).await
     }
@@ -160,14 +162,14 @@ impl Membership {
         let kept = self.kept_shards();
         let names: Vec<String> = kept.iter().take(8).map(ToString::to_string).collect();
         let next = if self.writers.is_some() {
-            "the node writes them again by itself. If this stays, its log says why: 'quorate status' shows what \
-             is down"
+            "the node writes them again by itself. If this lasts, see its log, and 'quorate \
+             status' for nodes that are down"
         } else {
             "run it with 'quorate node', which writes them again"
         };
         let detail = format!(
-            "{} shards here ({}) hold writes that only the lost nodes had in their metadata; \
-             {next}",
+            "{} shards on this node ({}) hold writes, but were only in the metadata of the lost \
+             nodes; {next}",
             kept.len(),
             names.join(", ")
         );
@@ -208,7 +210,11 @@ async fn delete_again(membership: &Membership) -> Result<(), WriterError> {
             .await
             .map_err(|failure| failure.detail)?
             .outcome;
-        tracing::info!(?outcome, "a deletion that only lost nodes knew was proposed again");
+        let refusal = match &outcome {
+            Outcome::Refused { detail, .. } => Some(detail.as_str()),
+            _ => None,
+        };
+        tracing::info!(refusal, "proposed a deletion again that only the lost nodes had recorded");
     }
     Ok(())
 }

@@ -80,8 +80,8 @@ impl Membership {
     pub(crate) fn superseded(&self) -> Option<String> {
         self.second_cluster.older_member().map(|addr| {
             format!(
-                "this cluster was created although the one at {addr} already existed: write \
-                 there; see 'quorate status'"
+                "this is a second cluster, created by mistake: write to the original one at \
+                 {addr}, and see 'quorate status'"
             )
         })
     }
@@ -97,12 +97,13 @@ impl Membership {
         } else {
             let commands = commands.join("; ");
             format!(
-                "Stop it and empty its data directory once you have brought its data over: '{commands}'"
+                "Copy its data with the following commands, then stop it and empty its data \
+                 directory: '{commands}'"
             )
         };
         let detail = format!(
-            "this node founded a second cluster while the one that it belongs to is running at \
-             {addr}, and now refuses writes. {next}"
+            "this node refuses writes, because it founded a second cluster while its original one \
+             is running at {addr}. {next}"
         );
         Some(notice("older_cluster", true, detail))
     }

@@ -432,8 +432,9 @@ impl Membership {
             || (self.freshness.replaced && !self.cx.meta.has_been_led());
         is_replaced.then(|| {
             format!(
-                "the data directory of this node is an old copy, from when it had id {}; it joins again under a new \
-                 id when it reaches the other members: start those that are down, or name one with --join HOST:PORT",
+                "the data directory of this node is an old copy with the former id {}, so the \
+                 node must rejoin under a new id: start the members that are down, or name one \
+                 with --join HOST:PORT",
                 self.cx.node
             )
         })
@@ -463,7 +464,7 @@ impl Membership {
             return Ok(());
         }
         let detail = format!(
-            "shard {shard}: the data directory of this node is an old copy, which lacks points"
+            "shard {shard}: the data directory of this node is an old copy, so points are missing"
         );
         Err(self.cx.failure(Code::Io, detail))
     }
@@ -506,10 +507,9 @@ impl Membership {
             Some(why) => format!("which is delayed because {why}"),
         };
         let detail = format!(
-            "the data directory of {name} is an old copy: other members know of {missing} \
-             batches that it had and lacks now; it accepts writes, but does not vote and answers \
-             no reads until it has fetched the missing data, {next}; if its newest directory is \
-             still there, stop {name} and put that back"
+            "the data directory of {name} is an old copy that is missing {missing} batches. The \
+             node accepts writes, but neither votes nor answers reads until its rebuild, {next}. \
+             If its newest directory still exists, stop {name} and put that back"
         );
         Some(notice("old_copy", true, detail))
     }

@@ -114,8 +114,8 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
     while !membership.needs_restart() {
         match membership.join_successor(cluster, membership.cx.node).await {
             Ok(()) => tracing::warn!(
-                "this node's cluster has lost its majority and was recovered as {:032x}: the node joins that \
-                 one, with all data that it has",
+                "this node's cluster lost its majority and was recovered as {:032x}, which the \
+                 node now joins with all its data",
                 cluster.0
             ),
             Err(error) => {

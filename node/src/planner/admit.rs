@@ -92,7 +92,7 @@ impl Plan<'_> {
         // data.
         let must_heal = known.is_some_and(|known| !is_lost || !known.lacking.is_empty());
         let healing =
-            must_heal.then(|| "the owners of the shard are still being compared".to_owned());
+            must_heal.then(|| "the replicas of the shard are still being compared".to_owned());
         self.absence(planned).or(healing)
     }
 

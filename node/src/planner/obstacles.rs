@@ -92,8 +92,9 @@ impl Plan<'_> {
             let why = progress.get(&shard)?.waits_for.as_ref();
             let why = why.filter(|_| !explained.contains(&shard))?;
             Some(format!(
-                "the move of shard {shard} is tried again, because {why}. If that lasts, 'quorate repair {shard}' shows \
-                 which copy is at fault, and 'quorate node-ctl moves --cancel' ends all drains and the rebalance"
+                "the move of shard {shard} is being retried, because {why}. If this lasts, \
+                 'quorate repair {shard}' shows which replica is at fault, and 'quorate node-ctl \
+                 moves --cancel' ends all drains and the rebalance"
             ))
         })
     }
@@ -131,20 +132,21 @@ impl Plan<'_> {
                 let staying = first.map_or(0, |place| place.shard.owners.len().saturating_sub(1));
                 let fewer = (staying > 0).then(|| format!(", or {}", fewer_copies(staying)));
                 format!(
-                    "node {} cannot be drained, because no node in a suitable zone has room for {shards}: {}{}",
+                    "node {} cannot be drained, because no node in a suitable zone has space for \
+                     {shards}: {}{}",
                     map.name_of(node),
                     more_room(),
                     fewer.unwrap_or_default()
                 )
             }
             Obstacle::NoRoomForCopy { copies } => format!(
-                "no node has room for another copy of {shards}: {}, or {}",
+                "no node has space for another copy of {shards}: {}, or {}",
                 more_room(),
                 fewer_copies(copies)
             ),
             Obstacle::NoRoomForBalance(node) => format!(
-                "node {} takes no more shards for balance, because it keeps twice its low_space_bytes free: add a node, \
-                 or free some space on it, and then run 'quorate node-ctl rebalance'",
+                "the rebalance skips node {}, which must keep twice its low_space_bytes free: add \
+                 a node, or free some space on it, and then run 'quorate node-ctl rebalance'",
                 map.name_of(node)
             ),
             Obstacle::Uploading(node) => format!(
@@ -155,7 +157,7 @@ impl Plan<'_> {
             Obstacle::Silent(node) => {
                 let held = match ids {
                     [] if map.wishes.rebalance => "the rebalance",
-                    [] => "a node that is to leave",
+                    [] => "the removal of a node",
                     _ => &shards,
                 };
                 let name = map.name_of(node);

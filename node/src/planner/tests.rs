@@ -263,7 +263,7 @@ fn a_drain_that_can_never_finish_is_refused_with_the_reason() {
     world.grow(&["c", "a"]);
     world.disks.insert(NodeId(4), 10 * GIB);
     let why = world.drain(3).unwrap_err();
-    assert!(why.contains("no node in a suitable zone has room"), "{why}");
+    assert!(why.contains("no node in a suitable zone has space"), "{why}");
     world.disks.clear();
     world.silent.push(NodeId(4));
     world.drain(3).unwrap();
@@ -394,7 +394,7 @@ fn a_rebalance_that_moves_nothing_for_lack_of_room_says_so() {
     world.wish(Wish::Rebalance).unwrap();
     let lines = |world: &World| Plan::new(&world.map, &world.loads()).obstacle_lines();
     let said = lines(&world).concat();
-    assert!(said.contains("takes no more shards for balance"), "{said}");
+    assert!(said.contains("the rebalance skips node"), "{said}");
     assert!(Plan::new(&world.map, &world.loads()).has_balanced());
     world.disks.clear();
     world.settle();

@@ -74,9 +74,9 @@ impl Repairs {
         let Some((_, result)) = end else {
             let name = self.cx.name_of(node);
             let doing = waits_for.unwrap_or_else(|| {
-                format!("the other owners are still copying what only {name} has")
+                format!("the other replicas are still copying the points that only {name} has")
             });
-            let detail = format!("{doing}: {shards_done} of {shards} shards are done; ask again");
+            let detail = format!("{doing}: {shards_done} of {shards} shards are done");
             return Err((Code::NotReady, detail));
         };
         self.spreads.0.locked().remove(&node);
@@ -136,8 +136,9 @@ impl Repairs {
                 let name = map.name_of(node);
                 let shard = shard.id;
                 format!(
-                    "{name} may be the only node that has some points of shard {shard}: {why}. Start its other owners \
-                     ('quorate status') and ask again, or let the node leave anyway with 'quorate node-ctl leave {}'",
+                    "{name} may be the only node that has some points of shard {shard}: {why}. \
+                     Start the nodes with its other replicas, or force it with 'quorate node-ctl \
+                     leave {}'",
                     shell::arguments(&[&name], "--yes")
                 )
             })?;
@@ -216,7 +217,7 @@ impl Repairs {
         others: &[NodeId],
     ) -> Result<(), String> {
         if others.is_empty() {
-            return Err("no other owner of it is up".to_owned());
+            return Err("none of its other replicas is up".to_owned());
         }
         let task = Task {
             shard,

@@ -73,12 +73,12 @@ pub(super) async fn fetch(
                 %shard,
                 from = %source.connection.node(),
                 values = wanted,
-                "fetching what this replica is missing from another owner"
+                "fetching this replica's missing rows from another replica"
             );
             for (region, _) in found.fetch {
                 source.fetch(region).await?;
             }
-            tracing::info!(%shard, "fetched; comparing the copies again");
+            tracing::info!(%shard, "fetched the missing rows; comparing the replicas again");
             here = digest_here().await?;
             repairs.shards.close_unwritten(shard).await?;
         }

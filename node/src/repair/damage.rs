@@ -173,28 +173,29 @@ impl Repairs {
         let is_stopped = self.shards.damaged().contains(&shard);
         let remedy = if alone && owner == self.cx.node && self.shards.lacks(shard) && !is_stopped {
             format!(
-                "no other node has them: load them from an export with 'quorate write DB FILE'; reads of the shard fail, and \
-                 backups are incomplete, until 'quorate repair {shard} --accept-loss'"
+                "no other node has them: load them from an export with 'quorate write DB FILE'. \
+                 Reads of the shard fail, and backups are incomplete, until 'quorate repair \
+                 {shard} --accept-loss'"
             )
         } else if alone && !is_stopped && !self.shards.with_damaged_blocks().contains(&shard) {
-            "no other node has them: load them from an export with 'quorate write DB FILE'; backups are incomplete until \
-             'quorate repair --accept-loss'"
+            "no other node has them: load them from an export with 'quorate write DB FILE'. \
+             Backups are incomplete until 'quorate repair --accept-loss'"
                 .to_owned()
         } else if alone {
             "no other node has them: load them from an export with 'quorate write DB FILE'"
                 .to_owned()
         } else if owner == self.cx.node {
-            "they are restored from its other owners automatically once all of those are up"
+            "they are restored from its other replicas automatically once all of those are up"
                 .to_owned()
         } else {
-            "they are restored automatically once all owners are up".to_owned()
+            "they are restored automatically once all replicas are up".to_owned()
         };
 
         let others = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
         let owner = self.cx.name_of(owner);
         let detail = format!(
-            "data on this node's disk was damaged or missing: node {owner} may lack points of \
-             shard {shard}{others}; 'quorate hints ls --marks' lists the details; {remedy}"
+            "data on this node's disk was damaged or missing, so node {owner} may lack points of \
+             shard {shard}{others} (see 'quorate hints ls --marks'); {remedy}"
         );
         Some(notice("damaged", false, detail))
     }

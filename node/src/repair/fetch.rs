@@ -228,7 +228,7 @@ impl Remainder {
             return Ok(Vec::new());
         }
         let LastPiece { key, from, offset } =
-            last_piece(page)?.ok_or(ReconcileError::Malformed("a page without rows"))?;
+            last_piece(page)?.ok_or(ReconcileError::Malformed("it has a page without rows"))?;
         let hash = series_hash(&key);
         let region = self.region;
         let mut rest = vec![Self { region, after: Some(key) }];

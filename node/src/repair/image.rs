@@ -53,7 +53,11 @@ pub(super) async fn fill(
             Err(ReconcileError::Here(full)) if full.code == Code::DiskFull => {
                 return Err(ReconcileError::Here(full));
             }
-            Err(why) => tracing::info!(%shard, %why, "the file of a shard could not be copied"),
+            Err(why) => tracing::info!(
+                %shard,
+                %why,
+                "cannot copy the file of a shard from another replica"
+            ),
         }
     }
 

@@ -22,7 +22,7 @@ impl Repairs {
         self.ingest_page(shard, page).await.map_err(|error| match error {
             ReconcileError::Here(failure) => failure,
             ReconcileError::Full => {
-                self.cx.failure(Code::Busy, "the merges of the shard are behind")
+                self.cx.failure(Code::Busy, "the compaction of the shard is behind")
             }
             ReconcileError::Stopped(_) => self.cx.failure(Code::ShuttingDown, ""),
             _ => self.cx.failure(Code::Corrupt, format!("rows for shard {shard} cannot be read")),

@@ -70,7 +70,11 @@ async fn report_once(repairs: &Arc<Repairs>, losses: u64) {
                     break None;
                 }
                 Err(Failure { code, detail: why, .. }) => {
-                    tracing::debug!(%code, why, "the cluster does not know yet what is lost here");
+                    tracing::debug!(
+                        %code,
+                        why,
+                        "this node has not told the cluster about its lost shards yet"
+                    );
                 }
             }
         }

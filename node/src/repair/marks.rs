@@ -211,7 +211,7 @@ pub(super) async fn accept_own_loss(
     let key = (shard, cx.node, MarkReason::Damaged);
     if let Some(seen) = repairs.marks.seen().into_iter().find(|seen| seen.mark.key() == key) {
         repairs.marks.end(seen).await.map_err(|error| cx.failure(Code::Io, error.to_string()))?;
-        tracing::warn!(%shard, "an operator has accepted the loss of its points");
+        tracing::warn!(%shard, "an operator has accepted the loss of the shard's missing points");
     }
     // Reads must work again even if the mark covered only a part of the shard's time range.
     if shards.lacks(shard) {
@@ -285,7 +285,7 @@ async fn settle(repairs: &Arc<Repairs>, mark: &Mark, since: Version) -> Outcome 
             Err(why) => {
                 // An owner of an earlier version cannot be asked, and relies on hints.
                 waits |= owner == mark.owner && can_repair(&repairs.cx, owner);
-                tracing::debug!(shard = %mark.shard, %owner, %why, "a copy could not be repaired");
+                tracing::debug!(shard = %mark.shard, %owner, %why, "cannot repair a replica");
             }
         }
         if !waits && agree(repairs, mark, &place.owners, since).await {

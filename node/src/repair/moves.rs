@@ -206,7 +206,7 @@ async fn ended(repairs: &Repairs, known: &Move) {
 /// Fills the shard, and asks to count for its quorums. An error says what the move is waiting for.
 async fn advance(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
     if repairs.membership.freshness.is_old() {
-        return Err("the data directory of its new owner is an old copy".to_owned());
+        return Err("the data directory of the node that receives it is an old copy".to_owned());
     }
     if repairs.shards.lacks(known.shard) {
         // The owners have everything, so a copy that has lost data simply begins again.
@@ -241,7 +241,7 @@ async fn copy(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
     });
     // The owner that is being replaced goes first, because its share of the reads is about to fall.
     sources.cold_sort_by_key(|owner| Some(*owner) != known.from);
-    let mut why = "no owner that has the shard is up".to_owned();
+    let mut why = "no replica of the shard is up".to_owned();
     for source in &sources {
         match copy_from(repairs, known, *source).await {
             Ok(()) => return Ok(()),
@@ -342,7 +342,7 @@ fn check_owners(
     let map = Arc::clone(&repairs.cx.routing.current().map);
     let Some(shard) = map.shard(known.shard).map(|place| place.shard) else { return Ok(()) };
     if let Some(owner) = shard.owners.iter().find(|owner| map.is_lacking(shard.id, **owner)) {
-        return Err(format!("node {} is being refilled", map.name_of(*owner)));
+        return Err(format!("node {} is rebuilding", map.name_of(*owner)));
     }
     let (there, silent): (Vec<NodeId>, Vec<NodeId>) =
         shard.owners.iter().partition(|owner| answers(**owner));

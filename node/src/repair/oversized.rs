@@ -85,9 +85,9 @@ impl Repairs {
         let more = removed.len() - 1;
         let others = if more > 0 { format!(" (and {more} more)") } else { String::new() };
         let detail = format!(
-            "release 0.1.5 mistook a large block of shard {shard} for a damaged one, and moved \
-             it to {}{others}. Its points are missing unless another owner had them; write them \
-             again if so, and move the file out of the data directory",
+            "release 0.1.5 mistook a large block of shard {shard} for a damaged one, and moved it \
+             to {}{others}. If no other replica had its points, write them again. Then move the \
+             file out of the data directory",
             path.display()
         );
         Some(notice("oversized_quarantined", false, detail))

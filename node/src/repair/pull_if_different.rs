@@ -80,7 +80,7 @@ pub(crate) async fn include(
             %owner,
             lacking,
             rows,
-            "a comparison has pulled missing rows"
+            "fetched missing rows from another replica"
         );
         metrics::counter!("quorate_compare_pulled_rows_total").increment(rows);
     }

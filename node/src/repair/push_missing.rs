@@ -67,8 +67,8 @@ pub(crate) async fn before_leaving(repairs: &Arc<Repairs>) {
         tracing::warn!(
             shards = left.len(),
             first = %shard,
-            "could not hand some shards over to any owner; points that only this node has remain \
-             in its data directory"
+            "cannot hand some shards over to another replica; points that only this node has \
+             remain in its data directory"
         );
     }
 }

@@ -109,7 +109,7 @@ struct Postponed {
 /// Why an attempt to bring the replicas of a shard in sync has failed.
 #[derive(Debug, thiserror::Error)]
 enum RoundError {
-    #[error("its owners have changed")]
+    #[error("the shard's set of replicas has changed")]
     OwnersChanged,
     /// Too few owners with complete data are up, or too few of them could be reconciled. The field
     /// `there` is the number that took part, and `needed` is the required number.
@@ -118,8 +118,8 @@ enum RoundError {
     /// An operator has accepted losing the data of the owners that are down. But `owner` is up and
     /// cannot be compared, so going on would lose its data too.
     #[error(
-        "node {owner} is up, but its copy cannot be compared ({why}), so points that only it has \
-         would be lost: fix that, or stop the node if its copy is lost"
+        "node {owner} is up, but its replica cannot be compared ({why}), so its points could be \
+         lost: fix that, or stop the node if its replica is lost"
     )]
     LiveOwnerNotCompared { owner: String, why: String },
     #[error("{0}")]
@@ -189,7 +189,11 @@ pub(crate) async fn run_rebuilds(repairs: Arc<Repairs>) {
                 }
                 Err(RoundError::OwnersChanged) => {}
                 Err(why) => {
-                    tracing::debug!(shard = %job.shard, %why, "a shard is not whole yet");
+                    tracing::debug!(
+                        shard = %job.shard,
+                        %why,
+                        "a shard is not fully replicated yet"
+                    );
                     // The attempt may have read the whole shard before it failed, for example for
                     // lack of a leader.
                     let until = Instant::now() + backoff.step().min(MAX_FAILURE_BACKOFF);
@@ -342,7 +346,7 @@ impl Round<'_> {
             let node = self.map.name_of(former);
             let why = self.why.unwrap_or_default();
             return Err(RoundError::Failed(format!(
-                "the copy of node {node} cannot be compared{why}"
+                "the replica on node {node} cannot be compared{why}"
             )));
         }
 
@@ -353,7 +357,7 @@ impl Round<'_> {
             && !repairs.end_damage(damage).await
         {
             return Err(RoundError::Failed(
-                "the copy that stays is still being repaired".to_owned(),
+                "the remaining replica is still being repaired".to_owned(),
             ));
         }
 
@@ -378,7 +382,11 @@ impl Round<'_> {
                     });
                 }
                 Err(why) if owner == self.repairs.cx.node => return Err(RoundError::Failed(why)),
-                Err(why) => tracing::debug!(%owner, why, "an owner cannot vouch for anything"),
+                Err(why) => tracing::debug!(
+                    %owner,
+                    why,
+                    "a replica cannot confirm that it is complete"
+                ),
             }
         }
         self.require_enough(fenced)
@@ -415,7 +423,7 @@ impl Round<'_> {
         fetched.unwrap_or_else(|why| {
             // Fall back to comparing all times with one owner after another. That shows which owner
             // fails, and whether the remaining owners are enough.
-            tracing::debug!(%shard, %why, "owners could not be compared all at once");
+            tracing::debug!(%shard, %why, "cannot compare all replicas at once");
             std::iter::once(i64::MIN..i64::MAX).collect()
         })
     }
@@ -509,7 +517,7 @@ impl Round<'_> {
     /// the data of the owners that are down, this returns an error instead. Going on would also
     /// give up this owner's data.
     fn note_disagreement(&mut self, owner: NodeId, why: String) -> Result<(), RoundError> {
-        tracing::debug!(shard = %self.work.shard, %owner, why, "not compared");
+        tracing::debug!(shard = %self.work.shard, %owner, why, "cannot compare with a replica");
         if self.accepts_loss {
             return Err(RoundError::LiveOwnerNotCompared { owner: self.map.name_of(owner), why });
         }

@@ -53,9 +53,9 @@ pub(super) enum ReconcileError {
     Down,
     #[error("its disk has failed or hangs; see 'quorate status'")]
     Sick,
-    #[error("the repair waits for hints that have a rate limit")]
+    #[error("the repair waits for hints whose delivery is rate-limited")]
     Postponed,
-    #[error("it runs a version that cannot be compared with; upgrade it")]
+    #[error("its version is too old for comparing replicas; upgrade it")]
     Old,
     #[error("{0}")]
     There(#[from] RequestError),
@@ -69,7 +69,7 @@ pub(super) enum ReconcileError {
     Here(Failure),
     #[error("this node: {0}")]
     Stopped(#[from] Stopped),
-    #[error("this node: merges of the shard are so far behind that it accepts no more rows")]
+    #[error("this node accepts no more rows until the shard's compaction has caught up")]
     Full,
     #[error("some of its values are still missing after {MAX_ATTEMPTS} tries")]
     Lacking,
@@ -217,7 +217,7 @@ pub(super) async fn ask(
     let answer = source.connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER_BYTES);
     let (Compared { cells }, mut payload) = source.answer(answer).await??;
     if payload.len() != cells as usize * CELL_BYTES {
-        return Err(ReconcileError::Malformed("digests of another length"));
+        return Err(ReconcileError::Malformed("it has the wrong number of hashes"));
     }
     source.count(payload.len());
     let mut decoded = Vec::with_capacity(cells as usize);

@@ -66,8 +66,8 @@ impl Stuck {
 
         let minutes = since.elapsed().as_secs().div_ceil(60);
         let detail = format!(
-            "shard {shard} cannot be refilled, and for {minutes} min {why}: see the log of that node, and stop it if its \
-             copy is beyond repair"
+            "shard {shard} cannot be rebuilt, because for {minutes} min {why}: see the log of \
+             that node, and stop it if its replica is beyond repair"
         );
         (*until - *since >= STUCK_AFTER).then(|| notice("refill_failing", false, detail))
     }
@@ -122,8 +122,8 @@ fn waiting_notice(map: &ClusterMap, blocked: &[BlockedShard<'_>]) -> Option<Noti
     let down = names(map, blocked.iter().flat_map(|shard| shard.down.iter().copied()));
 
     let detail = format!(
-        "the refill of {shards} waits for {down}: start {down}; start a node whose disk is lost \
-         with an empty data directory, or use 'quorate node-ctl replace NAME --with NEW'"
+        "the rebuild of {shards} waits for {down}: start {down}. If a node's disk is lost, start \
+         it with an empty data directory, or use 'quorate node-ctl replace NAME --with NEW'"
     );
     Some(notice("refill_waiting", false, detail))
 }
@@ -237,9 +237,9 @@ impl Refill {
             _ => "the time left is not known yet".to_owned(),
         };
         let detail = format!(
-            "this node is fetching missing data from the other owners: {:.0} % done, {done} of \
-             {shards} shards are whole, {megabytes:.0} MB fetched at {rate:.0} MB/s, {left}; no \
-             action is needed, and 'quorate status --wait healthy' waits for the end",
+            "this node is rebuilding from the other replicas: {:.0} % done, {done} of {shards} \
+             shards in sync, {megabytes:.0} MB fetched at {rate:.0} MB/s, {left}; no action is \
+             needed, and 'quorate status --wait healthy' waits for the end",
             100.0 * done_share
         );
         Some(notice("refilling", false, detail))

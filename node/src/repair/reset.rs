@@ -66,7 +66,8 @@ async fn remove_blocks(repairs: &Repairs) {
             Ok(blocks) => tracing::warn!(
                 %shard,
                 blocks,
-                "damaged blocks were moved to quarantine; the shard gets their rows from its other owners"
+                "damaged blocks were moved to quarantine; the shard gets their rows from its \
+                 other replicas"
             ),
             Err(error) => {
                 tracing::warn!(%shard, %error, "cannot move the damaged blocks of a shard to quarantine")
@@ -89,7 +90,7 @@ async fn move_files(repairs: &Repairs) {
                 %shard,
                 aside = %aside.display(),
                 "moved the damaged files of a shard aside; its data will be restored from its \
-                 other owners"
+                 other replicas"
             ),
             Err(error) => {
                 tracing::debug!(%shard, %error, "damaged files could not be put aside");
@@ -200,7 +201,7 @@ impl Repairs {
         if is_over {
             tracing::info!(
                 shard = %mark.shard,
-                "a damaged copy was repaired from the only other one"
+                "repaired a damaged replica from the only other one"
             );
             self.mark_ended(&mark).await;
         }
@@ -229,7 +230,7 @@ impl Repairs {
             String::new()
         };
         let when = if self.shards.lacks(*shard) {
-            "its data is being restored from its other owners; once 'quorate status' no longer \
+            "its data is being restored from its other replicas; once 'quorate status' no longer \
              says 'damaged', delete them"
         } else {
             "it is repaired: delete them"

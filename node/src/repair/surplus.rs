@@ -48,8 +48,10 @@ impl Repairs {
         let (shard, why) = kept.first_key_value()?;
         let more =
             if kept.len() > 1 { format!(" (and {} more)", kept.len() - 1) } else { String::new() };
-        let detail =
-            format!("this node keeps its copy of shard {shard}{more}, which has moved: {why}");
+        let detail = format!(
+            "this node keeps its copy of shard {shard}{more}, although the shard has moved to \
+             another node: {why}"
+        );
         Some(notice("copy_kept", false, detail))
     }
 }
@@ -78,7 +80,7 @@ pub(crate) async fn run(repairs: Arc<Repairs>) {
                 && may_offer(&repairs, shard)
                 && let Err(why) = hand_over_and_delete(&repairs, shard).await
             {
-                tracing::info!(%shard, why, "a surplus copy is kept for now");
+                tracing::info!(%shard, why, "keeping the local copy of a moved shard for now");
                 pause.begin();
             }
         }
@@ -170,7 +172,7 @@ async fn own_again(
     propose(&repairs.cx, Change::BeginMoves { moves }).await.map_err(|failure| failure.detail)?;
     tracing::warn!(
         %shard,
-        "the only copy of a shard is damaged, so its former owner owns it again"
+        "the only replica of a moved shard is damaged, so the copy on its former node is used again"
     );
     Ok(())
 }

@@ -49,10 +49,11 @@ const MAX_RESULT_AGE: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum Unsound {
     #[error(
-        "the copy that stays on node {0} is damaged, and has to be repaired first; 'quorate status' shows how far that is"
+        "the remaining replica on node {0} is damaged, and must be repaired first; 'quorate \
+         status' shows the progress"
     )]
     Damaged(String),
-    #[error("the copy that stays on node {0} cannot be read: {1}")]
+    #[error("the remaining replica on node {0} cannot be read: {1}")]
     Unread(String, String),
 }
 
@@ -80,7 +81,7 @@ impl Verifications {
     pub(super) fn waits(&self, map: &ClusterMap) -> Vec<MoveProgress> {
         let wait = |((shard, ..), ended): (&Key, &watch::Receiver<Ended>)| {
             let why = match &*ended.borrow() {
-                None => "the copies that stay are being read".to_owned(),
+                None => "the remaining replicas are being verified".to_owned(),
                 Some((_, result)) => result.as_ref().err()?.to_string(),
             };
             let shard = *shard;

@@ -199,7 +199,10 @@ fn check_rows(
 ) -> Result<Option<CheckedRows>, Violation> {
     strip_rows(snapshot, shard, &mut rows);
     let Some((home, schema)) = home(snapshot, shard) else {
-        return Err(Violation { code: Code::ShardGone, rule: "the map lacks it".to_owned() });
+        return Err(Violation {
+            code: Code::ShardGone,
+            rule: "the shard is not in the metadata".to_owned(),
+        });
     };
 
     // The last measurement is cached, because consecutive series often share it.
@@ -208,7 +211,7 @@ fn check_rows(
     let mut highest = Version(0);
     for SeriesRows { key, rows } in &rows {
         if !key::is_series_key(key) {
-            let rule = format!("{} is not a series", key.escape_ascii());
+            let rule = format!("{} is not a valid series key", key.escape_ascii());
             return Err(Violation { code: Code::Corrupt, rule });
         }
         if series_hash(key) % home.shards.max(1) as u64 != home.index as u64 {

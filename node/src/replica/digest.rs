@@ -26,7 +26,7 @@ impl Replicas {
     /// The digests of the cells of a `Compare`, ascending by part and start.
     pub(crate) async fn compare_of(&self, request: Compare) -> Result<Vec<BucketDigest>, Failure> {
         if request.parts == 0 || request.slice.is_empty() {
-            return Err(self.cx.failure(Code::Invalid, "a comparison of no series"));
+            return Err(self.cx.failure(Code::Invalid, "the comparison covers no series"));
         }
         self.cx.held(request.shard, request.meta_index).await?;
         self.compare_copy(request).await

@@ -104,8 +104,8 @@ impl Replicas {
                 Some(listed) if listed == first => {}
                 Some(listed) => {
                     let rule = format!(
-                        "field '{}' of '{}' is {} in this retention policy, and {} in another one; a client of an earlier \
-                         version knows only the latter, so upgrade it",
+                        "field '{}' of '{}' is {} in this retention policy, and {} in another \
+                         one, which this client's version cannot handle; upgrade the client",
                         first.name.escape_ascii(),
                         measurement.escape_ascii(),
                         listed.kind.name(),

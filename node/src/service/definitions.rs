@@ -258,8 +258,9 @@ fn job_notices(map: &ClusterMap, now_ns: u64) -> Vec<Notice> {
     // that is later.
     let since = oldest.max(map.runs.turn.as_ref().map_or(0, |turn| turn.until_ns));
     let unattended = (now_ns.saturating_sub(since) > UNATTENDED_NS).then(|| {
-        let detail = "no gateway runs the continuous queries and subscriptions; start one in a node with --gateway, or one \
-                      whose certificate has the role admin, on a machine whose clock is right";
+        let detail = "no gateway runs the continuous queries and subscriptions: start a node with \
+                      --gateway, or a gateway with an admin certificate, on a machine whose clock \
+                      is right";
         notice("no_runner", false, detail)
     });
 

@@ -98,7 +98,7 @@ impl Core {
         }
 
         if let Some(why) = shortfall(map, request, &heard) {
-            let detail = format!("nothing was deleted, because {why}; see 'quorate status'");
+            let detail = format!("nothing was deleted, because {why}");
             return Err(self.cx.failure(Code::Unavailable, detail));
         }
         Ok(highest)
@@ -145,8 +145,8 @@ impl Core {
         while let Some(why) = shortfall(map, request, &fenced) {
             let Ok(Some(node)) = timeout_at(deadline, fences.next()).await else {
                 let detail = format!(
-                    "the deletion is recorded, but reads may still show its values, because {why}; repeat it when \
-                     'quorate status' shows these nodes as up"
+                    "the deletion is recorded, but reads may still show its values, because \
+                     {why}; repeat it when these nodes are up"
                 );
                 return Err(self.cx.failure(Code::DeadlineExceeded, detail));
             };
@@ -206,7 +206,7 @@ impl Core {
         let map = self.cx.map_at(request.meta_index).await?;
         if !allows(&map, &peer.identity, request.database, Access::WRITE) {
             let detail =
-                format!("the client is not granted to write to database {}", request.database);
+                format!("the client has no grant to write to database {}", request.database);
             return Err(self.cx.failure(Code::Unauthorised, detail));
         }
 
@@ -262,5 +262,9 @@ fn shortfall(
     let shard = affected.find(|shard| !meets_every_quorum(map, shard, nodes))?;
     let others = shard.owners.iter().filter(|owner| !nodes.contains(owner));
     let others: Vec<String> = others.map(|owner| map.name_of(*owner)).collect();
-    Some(format!("too few owners of shard {} answer (not {})", shard.id, others.join(", ")))
+    Some(format!(
+        "too few replicas of shard {} answer (no answer from {})",
+        shard.id,
+        others.join(", ")
+    ))
 }

@@ -208,8 +208,8 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
                 let level = work.cx.meta.level();
                 if minor < level {
                     let detail = format!(
-                        "this cluster uses features of minor version {level} of the protocol, \
-                         but the node speaks {minor}: install the version that the members run"
+                        "this cluster needs protocol 1.{level}, but the node speaks 1.{minor}: \
+                         install the version that the members run"
                     );
                     return Err(work.cx.failure(Code::Unsupported, detail));
                 }
@@ -305,7 +305,9 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
         RaftVote::OP => answer!(RaftVote, |_body| async move {
             work.membership.may_vote(asker, introduced).await?;
             if is_other {
-                return Err(work.cx.failure(Code::NotReady, "another process is this node"));
+                return Err(work
+                    .cx
+                    .failure(Code::NotReady, "another process is running as this node"));
             }
             Ok((RaftVoted {}, raft(&work, peer, RaftOp::Vote, &payload).await?))
         }),

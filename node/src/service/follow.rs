@@ -56,7 +56,7 @@ impl Core {
         let ended = tokio::select! {
             biased;
             ended = self.feeds.serve(&self.cx, request, &outlet, &mut subscriber) => ended,
-            () = stopping => Ok(self.cx.failure(Code::ShuttingDown, "follow another owner")),
+            () = stopping => Ok(self.cx.failure(Code::ShuttingDown, "use another replica")),
         };
         if let Ok(failure) = ended {
             reply.fail(failure).await;

@@ -80,7 +80,7 @@ impl Health {
 
     /// The health of a node that does not serve yet.
     pub fn starting() -> Self {
-        let detail = "the node is starting: it replays its journal, or waits to join";
+        let detail = "the node is starting: it is replaying its journal, or waiting to join";
         Self::of(vec![Problem::new("starting", detail)])
     }
 

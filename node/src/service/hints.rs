@@ -90,7 +90,13 @@ impl Core {
             taken = work => taken,
         };
         let taken = taken.map_err(|error| self.hint_failure(&error))?;
-        tracing::info!(target_node = %target, ?action, taken.done, "an operator changed hints");
+
+        let verb = match action {
+            HintAction::Retry => "retried",
+            HintAction::Drop => "dropped",
+            HintAction::DropQuarantined => "dropped quarantined",
+        };
+        tracing::info!(target_node = %target, taken.done, "an operator has {verb} hints");
         Ok(HintsDone { done: taken.done, any: taken.any, damaged: taken.damaged })
     }
 

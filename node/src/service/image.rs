@@ -129,7 +129,7 @@ impl Core {
     pub(super) async fn read_image(&self, request: ReadImage, mut reply: ReplySink) {
         let ReadImage { shard, stamp, offset, length } = request;
         if length > IMAGE_PIECE {
-            let detail = format!("a piece has at most {IMAGE_PIECE} bytes");
+            let detail = format!("a chunk of an upload has at most {IMAGE_PIECE} bytes");
             return reply.fail(self.cx.failure(Code::TooLarge, detail)).await;
         }
         // The semaphore is never closed.
@@ -168,7 +168,10 @@ impl Core {
         let number = self.cx.env.clock.wall_ns();
         let mut uploads = self.transfers.uploads.locked();
         if uploads.len() >= MAX_UPLOADS {
-            return Err(self.cx.failure(Code::Busy, format!("{MAX_UPLOADS} uploads are open")));
+            return Err(self.cx.failure(
+                Code::Busy,
+                format!("the limit of {MAX_UPLOADS} open uploads is reached"),
+            ));
         }
         uploads.insert(shard, Upload { number, incoming, used: Instant::now() });
 

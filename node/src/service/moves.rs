@@ -19,7 +19,7 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use super::Core;
-use crate::{meta, planner::Plan, repair::rebuild};
+use crate::{context::audit::describe, meta, planner::Plan, repair::rebuild};
 
 impl Core {
     /// Plans with the wish applied to a copy of the map, and refuses it if it can never be
@@ -42,7 +42,7 @@ impl Core {
         if !dry_run {
             index = rebuild::propose(&self.cx, Change::Wish { wish }).await?;
             tracing::info!(
-                ?wish,
+                request = describe::wish(&known, wish),
                 moves = plan.count,
                 plan.bytes,
                 "an operator has requested shard moves"

@@ -74,8 +74,8 @@ impl Core {
         let is_quorum = epoch.is_some() && newest.map.answers_quorums(shard, self.cx.node);
         if newest.map.is_lacking(shard, self.cx.node) && !is_quorum {
             let detail = format!(
-                "shard {shard}: this node is a new owner, has replaced a lost disk, or has lost \
-                 its files, and does not have everything yet"
+                "shard {shard}: this node is rebuilding its replica, which is new or has lost its \
+                 files"
             );
             return Err(self.cx.failure(Code::Io, detail));
         }
@@ -122,7 +122,7 @@ impl Core {
     /// Refuses a reader that names no epoch, if its map may have other owners of the shard.
     fn has_same_owners(&self, shard: ShardId, index: MetaIndex) -> Result<(), Failure> {
         if self.cx.routing.current().shard(shard).is_some_and(|place| index < place.epoch_since) {
-            let detail = format!("shard {shard} has other owners now; read again");
+            let detail = format!("shard {shard} has moved to other nodes; read again");
             // The reader's map is the outdated one, so retrying the same request would fail again.
             return Err(Failure { retry_after_ms: 0, ..self.cx.failure(Code::StaleMeta, detail) });
         }
@@ -143,7 +143,7 @@ impl Core {
         // confirmed.
         let newest = self.cx.snapshot_for(self.membership.forgotten_index()).await;
         let newest =
-            newest.map_err(|code| self.cx.failure(code, "this node's map is an old copy"))?;
+            newest.map_err(|code| self.cx.failure(code, "this node's metadata is an old copy"))?;
 
         let Some(place) = newest.shard(shard) else { return Ok(()) };
         let from = from.max(place.start);
@@ -160,9 +160,8 @@ impl Core {
                 && names.is_none_or(|(one, other)| one == other)
         };
         if later.any(|deletion| is_wanted(deletion.predicate())) {
-            let detail = format!(
-                "shard {shard}: values were deleted after this read got its map; read again"
-            );
+            let detail =
+                format!("shard {shard}: values were deleted after this read began; read again");
             return Err(self.cx.failure(Code::StaleEpoch, detail));
         }
         Ok(())
@@ -174,7 +173,11 @@ impl Core {
         let newest = self.cx.routing.current();
         match (epoch, newest.shard(shard)) {
             (Some(epoch), Some(place)) if place.epoch != epoch => {
-                let detail = format!("shard {shard} is in epoch {}, not {epoch}", place.epoch);
+                let detail = format!(
+                    "the replicas of shard {shard} have changed: its epoch is {}, and the request \
+                     has {epoch}",
+                    place.epoch
+                );
                 Err(self.cx.failure(Code::StaleEpoch, detail))
             }
             _ => Ok(()),

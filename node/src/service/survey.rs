@@ -28,7 +28,8 @@ const MAX_ANSWER_BYTES: usize = 64 << 20;
 /// The longest deadline of a survey, in milliseconds.
 const MAX_DEADLINE_MS: u32 = 60_000;
 /// The text that replaces a notice's details for a client that may not see them.
-const WITHHELD: &str = "only a client that may read all databases sees more; run 'quorate status' with such a certificate";
+const WITHHELD: &str =
+    "the details need a certificate that may read all databases: run 'quorate status' with one";
 
 impl Core {
     /// Returns the encoded reports of all members.
@@ -127,7 +128,7 @@ fn without_texts(member: Member) -> Member {
 
 /// Asks a member for its report. The error is the reason why there is none.
 async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Result<Member, String> {
-    let peer = peer.ok_or("it is not dialled yet")?;
+    let peer = peer.ok_or("no connection to it was tried yet")?;
     let connection = reach(&peer, deadline).await?;
     let left = deadline.saturating_duration_since(Instant::now());
     let deadline_ms = u32::try_from(left.as_millis()).unwrap_or(MAX_DEADLINE_MS);

@@ -182,7 +182,11 @@ impl Core {
         let heard = self.renewals.0.locked();
         let is_kept = renewing(&map).is_some() && heard.at.elapsed() < LEASE_DURATION;
         if is_kept || heard.asked.is_some_and(|at| at.elapsed() < LEASE_DURATION) {
-            return Err("a gateway of a later version takes the turn; upgrade this one".to_owned());
+            return Err(
+                "a gateway of a later version runs the continuous queries and subscriptions; \
+                 upgrade this one"
+                    .to_owned(),
+            );
         }
         Ok(())
     }

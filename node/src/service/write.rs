@@ -113,7 +113,9 @@ impl Core {
         }
         let unique: BTreeSet<NodeId> = request.hint_for.iter().copied().collect();
         if unique.len() != request.hint_for.len() {
-            return Err(self.cx.failure(Code::Malformed, "hint_for names a node twice"));
+            return Err(self
+                .cx
+                .failure(Code::Malformed, "the write asks for two hints for the same node"));
         }
 
         // A directory that was restored from a copy may have forgotten a deletion that it had

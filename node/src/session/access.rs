@@ -196,13 +196,13 @@ pub enum Denied {
     #[error("needs a certificate with role {0}; issue one with `quorate certs client --role {0}`")]
     Role(Role),
     /// Only nodes may ask.
-    #[error("only nodes may ask for this")]
+    #[error("only nodes may send this request")]
     NodesOnly,
     /// Only a node itself proposes this change.
-    #[error("this cannot be requested: nodes join by themselves")]
+    #[error("a client cannot add a node: nodes join by themselves")]
     Nobody,
     /// This version does not know the op.
-    #[error("op {0:#06x} is not known to this version")]
+    #[error("request type {0:#06x} is not known to this version")]
     Unknown(u16),
     /// The body cannot be read.
     #[error(transparent)]

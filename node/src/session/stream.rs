@@ -82,15 +82,17 @@ enum Broken {
     Stream(#[from] StreamError),
     #[error("request id {0} is already in use")]
     Reused(u64),
-    #[error("op {0:#06x} must fit in one frame")]
+    #[error("a request of type {0:#06x} must fit in one frame")]
     Split(u16),
     #[error("request of several frames is over {0} bytes (max_message)")]
     Large(u32),
-    #[error("more unanswered bytes than the credit of {0}")]
+    #[error("the client has more unanswered bytes than its flow-control window of {0}")]
     Credit(u32),
     #[error("a frame arrived too slowly: {0} (stall_ms)")]
     Stalled(StreamError),
-    #[error("no room for more requests in {0:?} (request_bytes, peer_request_bytes)")]
+    #[error(
+        "no memory became free for more requests within {0:?} (request_bytes, peer_request_bytes)"
+    )]
     Overloaded(std::time::Duration),
 }
 
@@ -260,8 +262,8 @@ impl Stream {
             let taken = self.session.share.requests.try_take(bytes);
             if taken.is_none() {
                 limits::busy("request_bytes");
-                let why =
-                    "no room for more requests (limits.peer_request_bytes, limits.request_bytes)";
+                let why = "no memory is free for more requests (limits.peer_request_bytes, \
+                           limits.request_bytes)";
                 self.busy(request.id, why).await;
                 return Ok(());
             }
@@ -373,7 +375,7 @@ impl Stream {
                 // effect, so the peer must see a lost connection and not a refusal.
                 () = gone.cancelled() => return open.abandon(),
                 () = cancel.cancelled() => failure(Code::Cancelled, ""),
-                () = work => failure(Code::Internal, "no answer was given"),
+                () = work => failure(Code::Internal, "the request got no answer"),
             };
             if !open.is_answered() {
                 open.fail(&last).await;

@@ -126,7 +126,11 @@ pub(super) async fn join_again(
                 if let Err(error) =
                     core.membership.join_successor(joined.cluster, joined.node).await
                 {
-                    tracing::error!(%error, "cannot save the new id of this node; restart it");
+                    tracing::error!(
+                        %error,
+                        help = "restart the node",
+                        "cannot save the new id of this node"
+                    );
                 }
                 return;
             }
@@ -212,7 +216,8 @@ impl Round<'_> {
 
         for (address, _) in fallbacks {
             let reason = format!(
-                "{address} is in another cluster than this node's, which still runs; to join the other one, delete {}",
+                "{address} is not in this node's cluster, which still runs; to join the other \
+                 one, delete {}",
                 self.file()
             );
             self.note(&address, FailureKind::Unusable, reason);
@@ -255,7 +260,8 @@ impl Round<'_> {
                 Standing::Fallback => answers.fallbacks.push((address, connection)),
                 Standing::Foreign => {
                     let reason = format!(
-                        "{address} is in another cluster than {} records; to join that one, name it with --join",
+                        "{address} is not in the cluster that {} records; to join the other one, \
+                         name it with --join",
                         self.file()
                     );
                     self.note(&address, FailureKind::Unusable, reason);

@@ -380,8 +380,8 @@ fn note_damage(losses: &Losses, recovery: &Recovery, had_journal: bool) {
     tracing::error!(
         records,
         segments,
-        "the journal was damaged; what is left of its lost records is in journal/quarantine, and this \
-         node's replicas that may lack points are marked for repair"
+        "the journal was damaged, so replicas that may lack points are marked for repair, and the \
+         damaged records are in journal/quarantine"
     );
     let described: u64 = recovery.damage.iter().map(|damage| damage.records).sum();
     if segments > 0 || described < records {

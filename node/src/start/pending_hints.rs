@@ -53,8 +53,8 @@ pub(super) fn check(data: &DataDir, cluster: ClusterId, handoff: &Handoff, losse
     for target in lost.keys() {
         tracing::error!(
             target_node = %target,
-            "hints that were queued for another node at the last stop are missing from the disk; \
-             that node's replicas will be marked for repair instead"
+            "queued hints for another node are missing from the disk, so that node's replicas \
+             will be marked for repair"
         );
         losses.note(Owner::At(*target), None, None);
     }

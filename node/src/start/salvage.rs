@@ -76,7 +76,7 @@ pub(super) fn identity(
     }
 
     tracing::warn!(
-        "identity.json cannot be used ({why}), and the metadata does not say which node this is; the node keeps \
+        "identity.json cannot be used ({why}), and the metadata cannot replace it; the node keeps \
          its data and joins its cluster under a new id"
     );
     Ok(identity.rejoining(journal))

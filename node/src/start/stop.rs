@@ -64,10 +64,18 @@ impl Node {
                 tracing::warn!(%error, "cannot save the list of hint queues; the next start will not notice a lost queue");
             }
             if let Err(error) = core.replicas.save_versions().await {
-                tracing::warn!(%error, "cannot save the highest version of the writes; check the disk");
+                tracing::warn!(
+                    %error,
+                    help = "check the disk",
+                    "cannot save the highest version of the writes"
+                );
             }
             if let Err(error) = cx.clocks.save(&core.data, true).await {
-                tracing::warn!(%error, "cannot save the trusted time, by which data expires; check the disk");
+                tracing::warn!(
+                    %error,
+                    help = "check the disk",
+                    "cannot save the time by which data expires"
+                );
             }
         })
         .await;
@@ -94,7 +102,7 @@ impl Node {
 async fn wait_for(component: &str, stop: impl Future) {
     let mut stop = pin!(stop);
     if timeout(WARN_AFTER, &mut stop).await.is_err() {
-        tracing::info!("the stop is waiting for {component}");
+        tracing::info!("the shutdown is waiting for {component}");
         stop.await;
     }
 }

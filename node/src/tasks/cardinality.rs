@@ -58,9 +58,10 @@ impl SeriesWatch {
                     database,
                     series,
                     limit,
-                    "the database has reached its limit of series, and this node refuses writes that \
-                     add more: look for a tag with too many values, or raise \
-                     max_series_per_database in [shard]"
+                    help = "look for a tag with too many values, or raise max_series_per_database \
+                            in [shard]",
+                    "the database has reached its limit of series, and this node refuses writes \
+                     that add more"
                 );
             }
         }

@@ -55,7 +55,11 @@ impl Checkpoints {
             match replicas.save_versions().await {
                 Ok(()) => self.saved = (folded, Instant::now()),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot save the highest version of the writes; check the disk")
+                    tracing::warn!(
+                        %error,
+                        help = "check the disk",
+                        "cannot save the highest version of the writes"
+                    )
                 }
             }
         }
@@ -65,7 +69,11 @@ impl Checkpoints {
         if (frees || journal.bound < last)
             && let Err(error) = replicas.journal.release(self.saved.0).await
         {
-            tracing::warn!(%error, "cannot release old journal segments, so the journal grows; check the disk");
+            tracing::warn!(
+                %error,
+                help = "check the disk",
+                "cannot release old journal segments, so the journal grows"
+            );
         }
 
         if trims && self.saved.0 == folded {

@@ -164,7 +164,8 @@ pub(crate) async fn end_outdated(cx: Arc<Context>, shards: ShardStore) {
                     tracing::info!(
                         group = %id,
                         end_ns,
-                        "a grown group ends early, because its policy or the cluster has changed"
+                        "an extended shard group ends early, because its policy or the cluster \
+                         has changed"
                     );
                     metrics::counter!("quorate_groups_ended_early_total").increment(1);
                 }
@@ -174,7 +175,8 @@ pub(crate) async fn end_outdated(cx: Arc<Context>, shards: ShardStore) {
                         tracing::warn!(
                             group = %id,
                             detail = failure.detail,
-                            "cannot yet end a grown shard group that no longer suits its policy or the cluster"
+                            "cannot yet end an extended shard group that no longer suits its \
+                             policy or the cluster"
                         );
                     }
                     // Do not try the remaining groups now. A member that does not respond would

@@ -200,7 +200,8 @@ impl Watch {
         let database = shell_word(&database.name);
         let policy = shell_word(&policy.name);
         Some(format!(
-            "group {} of {database}.{policy} should end because {why}, but {holder}{expiry}; {advice}",
+            "shard group {} of {database}.{policy} should end because {why}, but \
+             {holder}{expiry}; {advice}",
             group.id
         ))
     }

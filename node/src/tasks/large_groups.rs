@@ -139,7 +139,7 @@ impl LargeShard {
                     %shard,
                     bytes,
                     end_ns,
-                    "a large group ends early"
+                    "a large shard group ends early"
                 );
                 metrics::counter!("quorate_groups_ended_early_total").increment(1);
             }
@@ -150,7 +150,7 @@ impl LargeShard {
                     %shard,
                     bytes,
                     detail,
-                    "a large group cannot end yet"
+                    "a large shard group cannot end yet"
                 );
             }
             Ok(None) | Err(_) => {}

@@ -32,7 +32,7 @@ pub(crate) async fn watch(ticks: Ticks, present: impl Fn() -> Vec<Notice>) {
             gauge(notice).set(1.0);
         }
         for (kind, notice) in known.iter().filter(|(kind, _)| !now.contains_key(*kind)) {
-            tracing::info!(target: TARGET, kind, "the condition of this notice is over");
+            tracing::info!(target: TARGET, kind, "this notice is resolved");
             gauge(notice).set(0.0);
         }
         known = now;

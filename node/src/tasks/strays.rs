@@ -98,7 +98,10 @@ async fn move_strays(
     if !replicas.shards.remove_strays(shard, end).await? {
         return Err("the shard is busy or has damaged blocks".into());
     }
-    tracing::info!(%shard, "points after the end of a group were moved to their present groups");
+    tracing::info!(
+        %shard,
+        "moved points that lay after the end of their shard group to the right shard groups"
+    );
     Ok(())
 }
 

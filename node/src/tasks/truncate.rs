@@ -59,7 +59,7 @@ pub(crate) async fn answer(cx: Arc<Context>, replicas: Arc<Replicas>, handoff: A
         let groups = consents(&replicas, &handoff, &due).await;
         for chunk in groups.chunks(GROUPS_PER_COMMAND) {
             let change = Change::ConsentGroups { node: cx.node, groups: chunk.to_vec() };
-            match propose(&cx, change, "shard groups wait for this node to be truncated").await {
+            match propose(&cx, change, "agree to truncate shard groups").await {
                 // Until this node's own map has the answer, the loop would propose it again.
                 Some(index) => drop(cx.routing.reach(index, RETRY_PAUSE).await),
                 None => sleep(RETRY_PAUSE).await,
@@ -94,13 +94,15 @@ pub(crate) async fn reopen(cx: Arc<Context>) {
         }
 
         if groups > 0 {
-            let what = "shard groups could not be opened again";
+            let what = "reopen shard groups whose truncation was abandoned";
             if propose(&cx, Change::ReopenGroups { older_ns }, what).await.is_some() {
+                let names: Vec<String> = silent.iter().map(|node| map.name_of(*node)).collect();
                 tracing::warn!(
                     groups,
-                    nodes = ?silent,
-                    "gave up truncating shard groups, because some nodes did not answer; the \
-                     groups stay open: check these nodes, then repeat any 'quorate rp truncate'"
+                    nodes = names.join(", "),
+                    help = "check these nodes, then repeat any 'quorate rp truncate'",
+                    "gave up truncating shard groups, because some nodes did not answer, so the \
+                     groups stay open"
                 );
             }
         }
@@ -132,13 +134,17 @@ async fn answer_for_silent(cx: &Context, patience_ns: u64) {
     for (node, groups) in answers {
         for chunk in groups.chunks(GROUPS_PER_COMMAND) {
             let change = Change::ConsentGroups { node, groups: chunk.to_vec() };
-            if propose(cx, change, "shard groups could not end without a node").await.is_some() {
+            if propose(cx, change, "end shard groups without a node that does not answer")
+                .await
+                .is_some()
+            {
                 let groups = chunk.len();
                 let node = map.name_of(node);
                 tracing::info!(
                     groups,
                     node,
-                    "groups on a nearly full disk end without a silent node"
+                    "shard groups on a nearly full disk end without waiting for a node that does \
+                     not answer"
                 );
             }
         }

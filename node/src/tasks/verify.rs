@@ -103,8 +103,13 @@ fn count(shard: ShardId, result: Result<VerifyReport, ShardError>) {
     let result = match result.map(|report| report.problems.into_iter().next()) {
         Ok(None) => "intact",
         Ok(Some(problem)) => {
-            tracing::error!(%shard, %problem, "background verification found damage in a shard; the node repairs it from other \
-                 owners, if it has any; check the disk");
+            tracing::error!(
+                %shard,
+                %problem,
+                help = "check the disk",
+                "background verification found damage in a shard; the node repairs it from other \
+                 replicas, if it has any"
+            );
             "damaged"
         }
         Err(ShardError::Gone(_)) => return,

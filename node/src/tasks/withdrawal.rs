@@ -156,9 +156,9 @@ impl Withdrawal {
         let path = self.cx.config.data.display();
         if self.replicas.data.was_gone() {
             let detail = format!(
-                "{DATA_GONE}, so the node stores and reads no points: move it back to {path}, and the node continues by itself. \
-                 If it is elsewhere or lost for good, restart the node with its new path or an empty directory; see \"A data \
-                 directory is gone\" in the manual"
+                "{DATA_GONE}, so the node stores and reads no points. Move it back to {path}, or \
+                 restart the node with its new path or an empty directory (see \"A data directory \
+                 is gone\" in the manual)"
             );
             return Some(notice("data_gone", true, detail));
         }
@@ -166,7 +166,8 @@ impl Withdrawal {
         let Some(cause) = symptoms.cause() else {
             return self.cx.meta.has_resigned().then(|| {
                 let detail = format!(
-                    "the disk of this node has just recovered, so it serves again, but does not lead yet: check the disk of {path}"
+                    "the disk of this node has just recovered, so the node serves again, but \
+                     cannot be the leader yet: check the disk of {path}"
                 );
                 notice("disk_slow", false, detail)
             });

@@ -523,7 +523,7 @@ module.exports = {
     // The gateway makes no problem of these, although only the first is marked as information.
     const others = [
       notice("refilling", "free some space", { information: true }),
-      notice("copies", "keep their other owners"),
+      notice("copies", "keep their other replicas"),
       notice("unreached", "check each address"),
     ];
     const reporting = (notices) => (status) => {

@@ -122,7 +122,7 @@ fn an_address_of_its_cluster_file_leads_to_no_other_cluster() {
             let Err(error) = scene.world.start(&scene.machines[1], mode).await else {
                 panic!("it has started");
             };
-            let advice = format!("{} is in another cluster than", addr(3));
+            let advice = format!("{} is not in the cluster that", addr(3));
             assert!(error.to_string().contains(&advice), "{error}");
             assert_eq!(scene.nodes[0].map().nodes.len(), 1);
         }

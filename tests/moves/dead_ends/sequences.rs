@@ -184,7 +184,7 @@ impl Sequence {
 
             // No disk is damaged here, so a move that is tried again must succeed by itself.
             let mut lasting = plan.obstacles;
-            lasting.retain(|obstacle| !obstacle.contains("is tried again"));
+            lasting.retain(|obstacle| !obstacle.contains("is being retried"));
             if let Some(obstacle) =
                 self.dice.one(&lasting).filter(|_| since.elapsed() >= OPERATOR_REACTION_TIME)
             {

@@ -120,7 +120,7 @@ pub(super) fn edit(
             map.define(Definition::StatedCopies { database, policy });
         }
         Edit::RecordCertificate(certificate) => record(map, certificate.clone())?,
-        _ => return Err(refuse(Code::Unsupported, "edit is not implemented")),
+        _ => return Err(refuse(Code::Unsupported, "this version does not implement the edit")),
     }
     Ok(())
 }
@@ -131,7 +131,7 @@ fn record(map: &mut ClusterMap, mut new: Certificate) -> Result<(), Refusal> {
     if !is_serial || !(new.name.is_empty() || name::is_plain(&new.name)) {
         return Err(refuse(
             Code::Invalid,
-            "this is no serial number of 1 to 20 bytes, or no valid name",
+            "a certificate needs a serial number of 1 to 20 bytes and a valid name",
         ));
     }
     let known = map.definition(&DefinitionKey::Certificate(new.serial.clone()));
@@ -143,7 +143,8 @@ fn record(map: &mut ClusterMap, mut new: Certificate) -> Result<(), Refusal> {
         }
     } else if recorded.count() >= MAX_CERTIFICATES {
         let detail = format!(
-            "a cluster records {MAX_CERTIFICATES} certificates; revoke others with 'quorate certs revoke --dir'"
+            "a cluster records at most {MAX_CERTIFICATES} certificates: revoke further ones with \
+             'quorate certs revoke --dir'"
         );
         return Err(refuse(Code::LimitExceeded, detail));
     }
@@ -223,7 +224,12 @@ fn add(map: &mut ClusterMap, index: u64, now: u64, mut new: Definition) -> Resul
                 }
             }
         }
-        _ => return Err(refuse(Code::Invalid, "this is no query and no subscription")),
+        _ => {
+            return Err(refuse(
+                Code::Invalid,
+                "the definition is neither a continuous query nor a subscription",
+            ));
+        }
     };
 
     if !name::is_label(name) {

@@ -269,8 +269,8 @@ pub(super) fn way_out(map: &ClusterMap) -> String {
         .and_then(|set| map.database(set.database()))
         .map_or("DATABASE", |database| &database.name);
     format!(
-        "'quorate deletions {}' lists them, and a wider deletion, such as of a job's condition for all its past times, \
-         replaces those that it includes",
+        "'quorate deletions {}' lists them, and one wider deletion, such as the same condition \
+         for all past times, replaces those that it includes",
         shell::operand(name)
     )
 }

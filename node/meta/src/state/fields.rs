@@ -97,7 +97,8 @@ impl Room {
         if bytes > self.bytes {
             let most = MAX_NAME_BYTES >> 20;
             return exceeded(format!(
-                "the names of a cluster may take {most} MiB; drop measurements that you do not need"
+                "the measurement and field names of a cluster may take {most} MiB: drop \
+                 measurements that you do not need"
             ));
         }
         self.bytes -= bytes;

@@ -155,8 +155,9 @@ fn of_cluster(map: &ClusterMap) -> [Row; 10] {
     let drop_job = "remove some with DROP CONTINUOUS QUERY or DROP SUBSCRIPTION";
     let by_list =
         "further certificates work without a record, and 'quorate certs revoke --dir' revokes them";
-    let keep_ids = "beyond that, backups cannot be restored. Each dropped field that returns takes a new id, so \
-                    empty measurements with DELETE and a condition on time, which takes none";
+    let keep_ids = "beyond the limit, backups cannot be restored. Empty measurements with DELETE \
+                    and a condition on time, because a dropped field that is written again takes \
+                    a new id";
 
     [
         ("limit_tokens", "tokens", map.tokens.len(), (MAX_TOKENS, revoke)),

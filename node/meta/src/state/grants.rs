@@ -46,8 +46,8 @@ pub(super) fn revoke(
     let known = map.grants_of(client).map(|grants| grants.as_ref().clone());
     let none = || {
         let detail = format!(
-            "client {client} has no grants of its own, so its certificate decides: grant it what it \
-             shall keep, or revoke everything"
+            "client {client} has only the rights of its certificate: grant it the rights that it \
+             should keep, or revoke everything"
         );
         refuse(Code::Invalid, detail)
     };
@@ -79,15 +79,20 @@ pub(super) fn revoke(
             let mut grants = known.ok_or_else(none)?;
             if !grants.all.and(access).is_none() {
                 let detail = format!(
-                    "client {client} is granted all databases: grant it the ones it shall keep, then \
-                     revoke the grant for all"
+                    "client {client} has a grant for all databases: grant it those that it should \
+                     keep, then revoke the grant for all"
                 );
                 return Err(refuse(Code::Invalid, detail));
             }
             grants.set(database, grants.single(database).without(access));
             grants
         }
-        _ => return Err(refuse(Code::Unsupported, "scope is not implemented")),
+        _ => {
+            return Err(refuse(
+                Code::Unsupported,
+                "this version does not implement the scope of the grant",
+            ));
+        }
     };
 
     put(map, grants)
@@ -110,7 +115,7 @@ pub(super) fn gone(map: &mut ClusterMap, database: DatabaseId) {
 
 fn check(client: &str, access: Access) -> Result<(), Refusal> {
     if access.is_none() {
-        return Err(refuse(Code::Invalid, "neither read nor write"));
+        return Err(refuse(Code::Invalid, "the grant allows neither reading nor writing"));
     }
     check_client(client)
 }
@@ -128,13 +133,18 @@ fn database_id(map: &ClusterMap, name: &str) -> Result<DatabaseId, Refusal> {
 pub(super) fn put(map: &mut ClusterMap, grants: ClientGrants) -> Result<Outcome, Refusal> {
     let known = map.grants_of(&grants.client);
     if known.is_none() && map.grants.len() >= MAX_CLIENTS {
-        let detail = format!("{MAX_CLIENTS} clients have grants: forget some");
+        let detail = format!(
+            "the limit of {MAX_CLIENTS} clients with grants is reached: remove the grants of some"
+        );
         return Err(refuse(Code::LimitExceeded, detail));
     }
     let before = known.map_or(0, |grants| grants.databases.len());
     let all: usize = map.grants.iter().map(|grants| grants.databases.len()).sum();
     if grants.databases.len() > before && all - before + grants.databases.len() > MAX_GRANTS {
-        let detail = format!("{MAX_GRANTS} databases are granted: grant all, or revoke some");
+        let detail = format!(
+            "the limit of {MAX_GRANTS} grants for single databases is reached: grant all \
+             databases, or revoke some"
+        );
         return Err(refuse(Code::LimitExceeded, detail));
     }
     let at = map.grants.partition_point(|known| known.client < grants.client);

@@ -66,7 +66,10 @@ pub(super) fn create_within(
     }
     let placed = placed_owners(map, known.replication, index);
     if placed.is_empty() {
-        return Err(refuse(Code::NoNodes, "no data node can own a shard: add a node"));
+        return Err(refuse(
+            Code::NoNodes,
+            "no data node is available to store a shard: add a node",
+        ));
     }
 
     // Ids are taken from a copy, so that a refusal half-way changes nothing.

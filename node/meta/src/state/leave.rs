@@ -102,22 +102,22 @@ fn spare(map: &ClusterMap, id: NodeId) -> Result<(), Refusal> {
     let lacking: Vec<String> =
         lacking.iter().filter(|node| **node != id).map(|node| name(*node)).collect();
     let why = if lacking.is_empty() {
-        "owners have left it, and those that stay have not agreed yet".to_owned()
+        "has lost a replica, and the others are not in sync yet".to_owned()
     } else {
-        format!("{} still lacks what the others have", lacking.join(" and "))
+        format!("is rebuilding on {}", lacking.join(" and "))
     };
     let more = match needing.len() - 1 {
         0 => String::new(),
-        1 => ", and 1 more shard needs it".to_owned(),
-        more => format!(", and {more} more shards need it"),
+        1 => ", and 1 more shard is not fully replicated".to_owned(),
+        more => format!(", and {more} more shards are not fully replicated"),
     };
 
     let who = name(id);
     Err(refuse(
         Code::Invalid,
         format!(
-            "{who} cannot be spared: {} is not whole, {why}{more}. Keep its owners up and ask again in a moment; if the \
-             disk of {who} is lost, start {who} with an empty data directory: it is replaced then",
+            "{who} cannot leave yet: {} {why}{more}. Keep the other replicas up and try again. If \
+             the disk of {who} is lost, start {who} with an empty data directory instead",
             whole::name(first)
         ),
     ))
@@ -130,7 +130,8 @@ fn sole_owner(map: &ClusterMap, id: NodeId, only: &[String]) -> String {
     let named: Vec<&str> = only.iter().take(MAX_NAMED_SHARDS).map(String::as_str).collect();
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     format!(
-        "node {name} is the only owner of {}: {}{more}. While it runs, 'quorate node-ctl drain {}' moves them. {}",
+        "node {name} has the only replica of {}: {}{more}. While it runs, 'quorate node-ctl drain \
+         {}' moves them. {}",
         counted(only.len(), "shard"),
         named.join(", "),
         shell::operand(&name),

@@ -46,8 +46,8 @@ pub(super) fn add(
             return Err(refuse(
                 Code::AlreadyExists,
                 format!(
-                    "this data directory is an earlier one of node {name}, which had id {replaced} then and \
-                     has id {} now: stop one of the two",
+                    "this is an old data directory of node {name}, whose id has changed from \
+                     {replaced} to {}: stop one of the two processes",
                     known.id
                 ),
             ));
@@ -56,8 +56,8 @@ pub(super) fn add(
             return Err(refuse(
                 Code::AlreadyExists,
                 format!(
-                    "node {name} has another data directory: if that is lost, start the node again once all \
-                     members run this version"
+                    "node {name} is registered with another data directory: if that is lost, \
+                     start the node again once all members run this version"
                 ),
             ));
         }
@@ -101,7 +101,7 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, Refusa
         return Err(refuse(
             Code::Invalid,
             format!(
-                "node {0} owns shards: 'quorate node-ctl drain {1}' moves them",
+                "node {0} still has shards: 'quorate node-ctl drain {1}' moves them",
                 map.name_of(id),
                 shell::operand(&map.name_of(id))
             ),

@@ -108,7 +108,7 @@ fn begin(
     }
     check_unreserved(map, name)?;
     if next_field.0 > MAX_NEXT_FIELD {
-        return Err(refuse(Code::LimitExceeded, "the ids of the fields are too high"));
+        return Err(refuse(Code::LimitExceeded, "the field ids of the backup are too high"));
     }
 
     // From now on the leader gives shards the copies that they lack. Restored shards need that,
@@ -229,7 +229,7 @@ fn add_group(
         }
         _ => {
             let detail =
-                format!("the group from {start} to {end} is empty or overlaps another one");
+                format!("the shard group from {start} to {end} is empty or overlaps another one");
             Err(refuse(Code::Invalid, detail))
         }
     }
@@ -277,7 +277,7 @@ fn finish(
     if let Some(place) =
         map.shards().find(|place| due.contains(&place.database.id) && !has_rows(place.shard))
     {
-        return Err(refuse(Code::Invalid, format!("{} is not loaded", whole::name(&place))));
+        return Err(refuse(Code::Invalid, format!("{} is not restored yet", whole::name(&place))));
     }
 
     for id in &due {

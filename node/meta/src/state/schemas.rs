@@ -155,8 +155,8 @@ pub(super) fn check_separate(map: &ClusterMap, database: &Database) -> Result<()
     if database.policies.iter().all(|policy| is_known(policy.id)) {
         return Ok(());
     }
-    let detail = "nothing was dropped, because the policies of this database still share their fields after an upgrade; \
-                  try again later, and see 'quorate status' if this lasts";
+    let detail = "nothing was dropped, because the upgrade has not yet separated the fields of \
+                  this database's policies: try again later, or see 'quorate status'";
     Err(refuse(Code::Invalid, detail))
 }
 

@@ -42,14 +42,17 @@ pub(super) fn create(
             return Ok(Outcome::Done);
         }
         let detail = if known.name == wanted.name {
-            format!("token {} exists: revoke it first, or take another name", known.name)
+            format!("token {} exists: revoke it first, or choose another name", known.name)
         } else {
-            format!("token {} has this secret: revoke it first, or take another secret", known.name)
+            format!(
+                "token {} already has this secret: revoke it first, or choose another secret",
+                known.name
+            )
         };
         return Err(refuse(Code::AlreadyExists, detail));
     }
     if map.tokens.len() >= MAX_TOKENS {
-        let detail = format!("there are {MAX_TOKENS} tokens: revoke some");
+        let detail = format!("the limit of {MAX_TOKENS} tokens is reached: revoke some");
         return Err(refuse(Code::LimitExceeded, detail));
     }
     check_room(map, &token)?;
@@ -123,7 +126,7 @@ fn allow(
 ) -> Result<(), Refusal> {
     for (name, access) in databases {
         if access.is_none() {
-            return Err(refuse(Code::Invalid, "neither read nor write"));
+            return Err(refuse(Code::Invalid, "the token allows neither reading nor writing"));
         }
         let database = map.database_named(name).map(|database| database.id);
         let database =
@@ -140,7 +143,10 @@ fn check_room(map: &ClusterMap, token: &Token) -> Result<(), Refusal> {
     let others = map.tokens.iter().filter(|known| known.name != token.name);
     let named: usize = others.map(|known| known.databases.len()).sum();
     if named + token.databases.len() > MAX_GRANTS {
-        let detail = format!("tokens name {MAX_GRANTS} databases: allow all, or revoke some");
+        let detail = format!(
+            "the limit of {MAX_GRANTS} grants of tokens for single databases is reached: allow \
+             all databases, or revoke some"
+        );
         return Err(refuse(Code::LimitExceeded, detail));
     }
     Ok(())

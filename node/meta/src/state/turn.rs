@@ -150,7 +150,10 @@ fn is_defined(map: &ClusterMap, id: u64) -> bool {
 /// Refuses if a gateway other than `runner` has the turn.
 fn check_free(turn: Option<&Turn>, runner: u128) -> Result<(), Refusal> {
     turn.filter(|turn| turn.runner != runner).map_or(Ok(()), |other| {
-        Err(refuse(Code::AlreadyExists, format!("gateway {} has the turn", other.name)))
+        Err(refuse(
+            Code::AlreadyExists,
+            format!("gateway {} already runs the continuous queries and subscriptions", other.name),
+        ))
     })
 }
 
@@ -166,7 +169,10 @@ fn take(
         record.error.as_ref().is_some_and(|text| text.len() > Progress::MAX_ERROR)
     };
     if !name::is_label(name) || for_ns > Turn::MAX_NS || progress.iter().any(is_long) {
-        return Err(refuse(Code::Invalid, "the name, the turn or an error is too long"));
+        return Err(refuse(
+            Code::Invalid,
+            "the gateway's name, its lease or one of its error texts is too long",
+        ));
     }
     let mut runs = Arc::clone(&map.runs);
     let changed = Arc::make_mut(&mut runs);

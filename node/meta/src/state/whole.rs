@@ -157,7 +157,8 @@ fn refusal(
     let name = name(place);
     if shard.epoch != epoch {
         let detail = format!(
-            "{name} stays as it is: its owners have changed since epoch {epoch}, now it is {}; agree anew",
+            "{name} is not marked as in sync, because its replicas changed during the comparison \
+             (from epoch {epoch} to {}): compare them again",
             shard.epoch
         );
         return Some(refuse(Code::StaleEpoch, detail));
@@ -177,12 +178,13 @@ fn refusal(
 
     let detail = if confirmed {
         format!(
-            "{name} stays as it is: {present} of its owners have agreed, {majority} must; start the others"
+            "{name} is not marked as in sync: {present} replicas agree, and {majority} must; \
+             start the other nodes"
         )
     } else {
         format!(
-            "{name} stays as it is: {trusted} owners that lacked nothing have agreed, {needed} must; start the \
-             others, or confirm that what only lost disks had is lost"
+            "{name} is not marked as in sync: {trusted} complete replicas agree, and {needed} \
+             must; start the other nodes, or accept the loss"
         )
     };
     Some(refuse(Code::Invalid, detail))

@@ -62,7 +62,9 @@ fn check(map: &ClusterMap, wish: Wish) -> Result<(), Refusal> {
         Wish::Copies { policy, .. } if map.policies().all(|known| known.id != policy) => {
             Err(policies::no_policy())
         }
-        Wish::Copies { copies: 0, .. } => Err(refuse(Code::Invalid, "a shard needs a copy")),
+        Wish::Copies { copies: 0, .. } => {
+            Err(refuse(Code::Invalid, "a shard needs at least one copy"))
+        }
         Wish::Copies { copies, .. } if copies as usize > takers().count() => {
             let nodes = takers().count();
             let detail = format!(

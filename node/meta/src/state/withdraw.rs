@@ -44,7 +44,7 @@ pub struct Withdrawn {
 }
 
 pub(super) fn apply(map: &mut ClusterMap, lost: &LostAccess) -> Result<Outcome, Refusal> {
-    let detail = "this cluster has no record of a recovery from that one";
+    let detail = "this cluster has no record of a recovery from that cluster";
     let recovery = *map.recovery(lost.cluster).ok_or_else(|| refuse(Code::Invalid, detail))?;
     let mut done = Withdrawn::default();
     withdraw(map, &recovery, lost, &mut done);

@@ -85,8 +85,8 @@ fn read_slot(disk: &dyn Disk, path: &Path, owner: u64) -> io::Result<Option<Slot
                 if !accounts.take_exceptions(&record.payload) {
                     tracing::warn!(
                         owner,
-                        "cannot read the list of hints that were given up in the queue for node \
-                         {owner}; the node still knows how many there were, but not which"
+                        "cannot read the list of abandoned hints for node {owner}, so only their \
+                         number is known"
                     );
                 }
             }

@@ -261,7 +261,12 @@ impl Log for HandoffLog {
                 stored = tail.ledger.turn(&accounts);
             }
             if let Err(FlushError::Failed(error)) = stored {
-                tracing::warn!(%error, target_node = %tail.queue.target, "cannot sync the counters of a hint queue; check the disk");
+                tracing::warn!(
+                    %error,
+                    target_node = %tail.queue.target,
+                    help = "check the disk",
+                    "cannot sync the counters of a hint queue"
+                );
             }
         }
     }
@@ -336,7 +341,7 @@ impl HandoffLog {
             return Ok(());
         }
         if self.broken.contains(&target) {
-            let reason = "the queue could not be opened at the start";
+            let reason = "the hint queue could not be opened when the node started";
             return Err(HandoffError::Io(Arc::new(io::Error::other(reason))));
         }
         let directory = self.directory.join(target.to_string());
@@ -523,7 +528,12 @@ impl Tail {
             }
             Err(FlushError::Full) => HandoffError::DiskFull,
             Err(FlushError::Failed(error)) => {
-                tracing::error!(%error, target_node = %self.queue.target, "cannot write hints to a segment file; check the disk");
+                tracing::error!(
+                    %error,
+                    target_node = %self.queue.target,
+                    help = "check the disk",
+                    "cannot write hints to a segment file"
+                );
                 self.writer = None;
                 HandoffError::Io(Arc::new(error))
             }

@@ -127,7 +127,11 @@ impl HandoffLog {
         // Pending hints from `end` on were accepted, but are not on the disk. Report the loss now,
         // because readers end these hints only when they reach them, which may be days from now.
         if !accounts.pending_in(end..accounts.next()).is_empty() {
-            tracing::error!(target_node = %target, "the newest hints of a queue are missing from the disk; check the disk");
+            tracing::error!(
+                target_node = %target,
+                help = "check the disk",
+                "the newest hints of a queue are missing from the disk"
+            );
             self.losses.note(Owner::At(target), None, None);
         }
         if let Err(error) = quarantine::settle(&*disk, directory) {

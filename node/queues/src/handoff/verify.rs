@@ -133,7 +133,10 @@ pub(super) fn marks(disk: &dyn Disk, directory: &Path) -> QueueVerified {
         })?;
         report.records = walked.records;
         if strange > 0 {
-            problem(&mut report, format!("{}: {strange} marks of a later version", marks::FILE));
+            problem(
+                &mut report,
+                format!("{}: {strange} repair marks of a later version", marks::FILE),
+            );
         }
         Ok(())
     })();
@@ -307,7 +310,8 @@ fn books(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io::Resu
         let Some(current) = ledger::current(disk, &queue.directory, queue.target.0)? else {
             problem(
                 report,
-                "the accounts cannot be read, so the outcomes of earlier hints are unknown"
+                "the delivery statistics cannot be read, so it is unknown which earlier hints \
+                 were delivered"
                     .to_owned(),
             );
             break;
@@ -337,7 +341,7 @@ fn books(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io::Resu
             problem(report, text);
         }
         if current.contradictory {
-            problem(report, "the accounts record two outcomes for one hint".to_owned());
+            problem(report, "the delivery statistics record two outcomes for one hint".to_owned());
         }
         report.balanced = !current.contradictory;
         break;

@@ -91,7 +91,7 @@ impl BoundsFile {
         if self.written.is_some_and(is_due)
             && let Err(error) = self.write(disk, bounds, false)
         {
-            tracing::debug!(%error, "the bounds of the journal could not be written");
+            tracing::debug!(%error, "cannot save the journal's sync position");
         }
     }
 

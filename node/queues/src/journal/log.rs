@@ -270,7 +270,7 @@ impl JournalLog {
     pub(super) fn save_bounds(&mut self) -> bool {
         let Some(file) = &mut self.bounds_file else { return true };
         file.save(&*self.disk, self.bounds)
-            .inspect_err(|error| tracing::warn!(%error, "cannot save the file that records how far the journal is synced and released"))
+            .inspect_err(|error| tracing::warn!(%error, "cannot save the journal's sync position"))
             .is_ok()
     }
 
@@ -408,7 +408,11 @@ impl JournalLog {
             if let Err(error) = self.spares.give_back(&*self.disk, &segment.path, keep) {
                 // The next start finds the file again, and its records are applied already.
                 let path = segment.path.display();
-                tracing::warn!(%error, %path, "a released journal segment could not be removed");
+                tracing::warn!(
+                    %error,
+                    %path,
+                    "cannot remove a journal segment that is no longer needed"
+                );
             }
         }
     }

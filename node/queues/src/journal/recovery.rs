@@ -184,7 +184,10 @@ impl JournalLog {
             note_missing(recovery, self.next_number - 1, missing);
         } else if !missing.is_empty() && progress.last.is_some() {
             let records = missing.end - missing.start;
-            tracing::warn!(records, "a power cut has taken records that were not synced yet");
+            tracing::warn!(
+                records,
+                "journal records that were not synced yet were lost in a power cut"
+            );
             self.skip(&progress.ends)?;
         }
         Ok(())

@@ -43,7 +43,11 @@ impl Surplus {
             if let Err(error) = disk.remove(&path) {
                 // The next start finds the file again, as a spare.
                 let path = path.display();
-                tracing::warn!(%error, %path, "a released journal segment could not be removed");
+                tracing::warn!(
+                    %error,
+                    %path,
+                    "cannot remove a journal segment that is no longer needed"
+                );
             }
         }
     }

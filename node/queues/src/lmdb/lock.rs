@@ -82,8 +82,10 @@ fn warn_of_lock_files_on_disk(memory: &Path, error: &io::Error) {
     static WARNING: Once = Once::new();
     WARNING.call_once(|| {
         tracing::warn!(
-            "lock files are kept on the data disk, because {0} cannot be used ({error}). If a copy-on-write file \
-             system such as btrfs or ZFS fills up, the node can then die of SIGBUS. Make {0} a writable tmpfs",
+            %error,
+            help = format!("make {} a writable tmpfs", memory.display()),
+            "lock files are kept on the data disk, because {} cannot be used, so a full btrfs or \
+             ZFS can kill the node with SIGBUS",
             memory.display()
         );
     });

@@ -41,7 +41,7 @@ impl CursorError {
     /// the compaction must not drop the remaining blocks.
     pub(super) fn lacks_blocks(shard: &OpenShard) -> Self {
         let path = shard.path.clone();
-        let why = "a run lacks some of its blocks";
+        let why = "some blocks of a sorted run are missing";
         ShardError::BadDirectory { path, why }.into()
     }
 }

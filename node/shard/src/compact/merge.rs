@@ -304,7 +304,11 @@ fn pick(runs: &[Run], min_runs: usize, limit: u64) -> Vec<Run> {
 pub(crate) fn mark_run_damaged(work: Work<'_>, block: &StoredBlock) -> Result<(), ShardError> {
     let Work { store, slot, shard, .. } = work;
     let id: ShardId = slot.id;
-    tracing::error!(shard = %id, run = block.key.run, "found a damaged block; its run is left out of merges until the shard is repaired");
+    tracing::error!(
+        shard = %id,
+        run = block.key.run,
+        "found a damaged block; compactions skip its sorted run until the shard is repaired"
+    );
     report_damage(store, id, &shard.path, block.key, &block.bytes)?;
     let _writer = slot.lock_writes()?;
     let mut state = shard.state()?;

@@ -56,7 +56,7 @@ impl Inner {
         if let Some(reserve) = self.reserve.get()
             && let Err(error) = reserve.refill(self)
         {
-            tracing::debug!(%error, "the reserve for purges is incomplete");
+            tracing::debug!(%error, "cannot reserve disk space for removing deleted values");
         }
     }
 }
@@ -124,7 +124,7 @@ impl Reserve {
             // second name of a shard's file.
             let file = File::options().create(true).append(true).open(spare.join(name))?;
             if file.metadata()?.len() > 0 {
-                return Err(io::Error::other("a spare is not empty"));
+                return Err(io::Error::other("a preallocated spare file is not empty"));
             }
             lmdb::allocate(&file, 0, *bytes)?;
         }

@@ -297,7 +297,8 @@ fn stop(open: &OpenShards, losses: &Losses, slot: &Slot, error: &ShardError) -> 
 fn damage_advice(error: &ShardError, path: &Path) -> String {
     if directory::is_removed(path) {
         return format!(
-            "its directory {} is gone or empty; the shard starts empty, and gets its points from its other owners, if it has any",
+            "its directory {} is gone or empty, so the shard starts empty and is rebuilt from its \
+             other replicas, if it has any",
             path.display()
         );
     }
@@ -306,8 +307,9 @@ fn damage_advice(error: &ShardError, path: &Path) -> String {
         other => other.to_string(),
     };
     format!(
-        "its files are damaged ({why}); the node restores the shard by itself once all of its other owners are up. If \
-         the shard has no other owner, stop the node, move {} away, start it, and load a backup with 'quorate write'",
+        "its files are damaged ({why}); the node rebuilds the shard once all its other replicas \
+         are up. If it has none, stop the node, move {} away, start it, and load a backup with \
+         'quorate write'",
         path.display()
     )
 }

@@ -285,7 +285,11 @@ impl Slot {
         let cause = Arc::clone(poison.get_or_insert_with(|| cause.into()));
         self.is_poisoned.store(true, Ordering::Release);
         drop(poison);
-        tracing::error!(shard = %self.id, %cause, "the shard takes no writes, and no longer folds its fresh data into its file");
+        tracing::error!(
+            shard = %self.id,
+            %cause,
+            "the shard accepts no writes, and no longer flushes data from memory to its file"
+        );
         metrics::counter!("quorate_shard_poisoned_total").increment(1);
         ShardError::Poisoned { shard: self.id, cause }
     }

@@ -303,7 +303,7 @@ fn a_point_of_thousands_of_writes_costs_what_its_values_cost() {
         }
         assert!(table_bytes(&store, &[TableId::Runs]) < 60 * writes as usize);
         let whole_rows = scan_with(&store, SHARD, ScanFilter::default());
-        assert!(whole_rows.map_or_else(|why| why.contains("too many writes"), |_| writes < 2_900));
+        assert!(whole_rows.map_or_else(|why| why.contains("too many parts"), |_| writes < 2_900));
     }
 }
 

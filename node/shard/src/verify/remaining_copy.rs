@@ -36,7 +36,9 @@ impl ShardStore {
 
         if slot.has_damaged_blocks() {
             let mut report = VerifyReport::default();
-            report.problem(ProblemKind::Block, || "damaged blocks wait for their repair".into());
+            report.problem(ProblemKind::Block, || {
+                "it has damaged blocks that are not repaired yet".into()
+            });
             return Ok(report);
         }
 

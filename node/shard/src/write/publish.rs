@@ -108,7 +108,7 @@ fn write_blocks<'a>(
     // journal still has the batches.
     let sorted =
         gathered.sort(ids, threads, &|| work.yield_cpu()).map_err(|error| ShardError::Io {
-            what: "decode fresh rows of",
+            what: "decode the unflushed rows of",
             path: work.shard.path.clone(),
             source: io::Error::new(io::ErrorKind::InvalidData, error),
         })?;

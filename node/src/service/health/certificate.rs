@@ -30,16 +30,18 @@ fn expiry_notice(
     let ends = credentials.not_after();
     let name = credentials.identity().name();
     let renew = format!(
-        "renew it with 'quorate certs renew {}' where the CA is, and bring it here: no restart is \
-         needed",
+        "renew it with 'quorate certs renew {}' on the CA's host, and copy it here, which needs \
+         no restart",
         shell::option("--name", name)
     );
     if credentials.expires_soon(now, Duration::ZERO).is_some() {
-        let detail = format!("others refuse this node, its certificate ended on {ends}: {renew}");
+        let detail = format!(
+            "other nodes refuse this node, because its certificate expired on {ends}: {renew}"
+        );
         return Some(notice("certificate", true, detail));
     }
     credentials.expires_soon(now, warn_before)?;
-    let detail = format!("the certificate of this node ends on {ends}: {renew}");
+    let detail = format!("the certificate of this node expires on {ends}: {renew}");
     Some(notice("certificate", false, detail))
 }
 

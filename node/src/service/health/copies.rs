@@ -40,8 +40,9 @@ impl Core {
             )
         };
         let detail = format!(
-            "shards of this node with fewer copies than their policy wants: {shards}, such as shard {} with {} of \
-             {wanted}; keep their other owners ('quorate shard ls'), {remedy}",
+            "shards of this node with fewer copies than their policy wants: {shards}, such as \
+             shard {} with {} of {wanted}; keep their other replicas ('quorate shard ls'), \
+             {remedy}",
             first.shard.id,
             first.shard.owners.len(),
         );

@@ -45,10 +45,10 @@ impl Core {
         let (shard, cause) = failed.first()?;
         let others = others(failed.len());
         let detail = format!(
-            "deleted values cannot be removed from the file of shard {shard}{others}: {cause}. Reads do not show them, \
-             and the node keeps trying. A purge needs free space for the points that remain in the shard. If the disk is full, \
-             give up a whole shard group: 'quorate rp groups DB' lists them, and 'quorate rp delete-group DB GROUP' \
-             deletes all points of one and frees its space at once"
+            "deleted values stay in the file of shard {shard}{others}, though reads do not show \
+             them: {cause}. The node keeps trying, and needs free space for the shard's remaining \
+             points. If the disk is full, delete all points of one shard group: 'quorate rp \
+             groups DB' lists them, and 'quorate rp delete-group DB GROUP' frees the space at once"
         );
         Some(notice("purges_failing", false, detail))
     }
@@ -62,9 +62,9 @@ impl Core {
         let shard = shards.first()?;
         let others = others(shards.len());
         let detail = format!(
-            "shard {shard}{others} holds points after the end of its group, and this node moves them to their present \
-             groups. That needs a quorum of their owners, and room for a copy of the shard: start the nodes that \
-             'quorate status' shows as down; the log has the cause of each failure"
+            "shard {shard}{others} holds points after the end of its shard group, which this node \
+             is moving. That needs a quorum of replicas, and space for a copy of the shard: start \
+             the nodes that are down, and see the log for other causes"
         );
         Some(notice("stray_points", false, detail))
     }

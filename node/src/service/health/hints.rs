@@ -24,9 +24,9 @@ impl Core {
         let names: Vec<String> = full.iter().map(|(target, _)| map.name_of(*target)).collect();
         let names = names.join(" and ");
         let detail = format!(
-            "the hints for {names} have reached {limit}, so further writes leave repair marks instead. Writes continue \
-             while enough owners are up, and a node that returns gets the rest by repair. Bring {names} back into service, \
-             or replace a node that is gone for good"
+            "the hints for {names} have reached {limit}, so further missed writes will be \
+             repaired instead. Writes continue while enough replicas are up. Bring {names} back \
+             into service, or replace a node that is gone for good"
         );
         Some(notice("hints_full", false, detail))
     }
@@ -37,9 +37,9 @@ impl Core {
         let hints = counted(count.only_copies, "quarantined hint");
         let target = self.target_argument(*target);
         let detail = format!(
-            "{hints} for node {target} may be the only copy of points that were acknowledged at level any: 'quorate hints \
-             show {}' gives the reasons, and 'quorate hints retry {}' delivers the points once \
-             those are removed",
+            "{hints} for node {target} may be the only copy of points that were acknowledged at \
+             level any: 'quorate hints show {}' gives the causes, and once they are fixed, \
+             'quorate hints retry {}' delivers the points",
             shell::arguments(&[&target], "--quarantined"),
             shell::operand(&target)
         );

@@ -68,7 +68,7 @@ impl Core {
             .filter(|group| group.shards.iter().any(|shard| shard.owners.contains(&self.cx.node)));
         let node = map
             .name_of(own.find_map(|group| group_end::needed_to_end(&self.cx, map, group, &down))?);
-        Some(format!(". A group that grows here cannot end while node {node} is down: start it"))
+        Some(format!(". The current shard group cannot end while node {node} is down: start it"))
     }
 
     fn space_remedy(&self) -> String {
@@ -77,7 +77,8 @@ impl Core {
         let map = self.cx.meta.map();
         if map.is_nearly_full(self.cx.node) && map.nodes_with_room().next().is_some() {
             format!(
-                "new groups avoid this node, and 'quorate node-ctl rebalance' moves shards to nodes with room; or {LOCAL}{}",
+                "new shard groups avoid this node, and 'quorate node-ctl rebalance' moves shards \
+                 to nodes with free space; or {LOCAL}{}",
                 self.blocked_group_end(&map).unwrap_or_default()
             )
         } else {

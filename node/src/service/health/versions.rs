@@ -19,8 +19,8 @@ impl Core {
         let lead = self.cx.floor_lead()?;
         let until = date(self.cx.clocks.now().saturating_add(lead.saturating_mul(2)));
         let detail = format!(
-            "versions run ahead of the clock until {until}, because data was written at a later time than it shows now; \
-             until then, a write of a client or gateway up to 0.1.4 may lose against earlier writes and deletions: check \
+            "data was written at a later time than the clock shows now, so until {until}, earlier \
+             writes and deletions may override those of a client or gateway up to 0.1.4: check \
              the clock, and upgrade such clients"
         );
         Some(notice("versions_ahead", false, detail))
@@ -33,9 +33,9 @@ impl Core {
             let until = date(disputed.0);
             let name = self.cx.name_of(self.cx.node);
             let detail = format!(
-                "some values were written under a wrong clock that no majority confirms, so they cannot be overwritten, \
-                 deleted or repaired before {until}; upgrade all nodes, and if this stays, run 'quorate node-ctl \
-                 accept-versions {}'",
+                "some values were written under a wrong clock, so they cannot be overwritten, \
+                 deleted or repaired before {until}; upgrade all nodes, and if this lasts, run \
+                 'quorate node-ctl accept-versions {}'",
                 shell::operand(&name)
             );
             notice("versions_disputed", false, detail)

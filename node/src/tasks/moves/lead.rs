@@ -57,7 +57,7 @@ pub(crate) async fn run(shared: Arc<Moves>) {
         if !is_due || shared.cx.meta.role() != RaftRole::Leader {
             memory = Memory::default();
         } else if let Err(failure) = lead(&shared, &map, &mut memory).await {
-            tracing::debug!(why = failure.detail, "the moves were not brought up to date");
+            tracing::debug!(why = failure.detail, "cannot update the shard moves");
         }
         if is_due {
             sleep(PAUSE_PER_SHARD * u32::try_from(map.shards().count()).unwrap_or(u32::MAX)).await;
@@ -105,7 +105,7 @@ async fn lead(shared: &Moves, map: &Arc<ClusterMap>, memory: &mut Memory) -> Res
         propose(&shared.cx, Change::CancelMoves { shards: shards.to_vec() }).await?;
         tracing::info!(
             moves = shards.len(),
-            "moves that are stuck or no longer wanted are cancelled"
+            "cancelled shard moves that were stuck or no longer wanted"
         );
     }
 

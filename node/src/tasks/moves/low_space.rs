@@ -54,7 +54,7 @@ async fn update_room(shared: &Moves, free: u64) -> Result<(), Failure> {
         }
     } else if free >= enough {
         propose(&shared.cx, Change::SetRoom { node, has_room: true }).await?;
-        tracing::info!(free, "this node has room again, and gets new groups");
+        tracing::info!(free, "this node has free space again, and gets new shard groups");
     } else {
         end_growing_groups(shared, &map).await?;
     }
@@ -86,7 +86,7 @@ async fn end_growing_groups(shared: &Moves, map: &ClusterMap) -> Result<(), Fail
             tracing::info!(
                 group = %group.id,
                 end_ns,
-                "a group ends early, because this node is nearly full"
+                "a shard group ends early, because this node's disk is nearly full"
             );
             metrics::counter!("quorate_groups_ended_early_total").increment(1);
         }

@@ -98,7 +98,10 @@ async fn lead(cx: &Context) -> bool {
         let is_due = !successors.is_empty() && cx.meta.leads().is_some();
         if is_due && cx.meta.hand_over_to(&successors).await {
             let cause = if slow_disk { "disk" } else { "link" };
-            tracing::warn!(cause, "this node is far slower than the others, and no longer leads");
+            tracing::warn!(
+                cause,
+                "this node is far slower than the others, so it is no longer the metadata leader"
+            );
             metrics::counter!("quorate_meta_slow_handovers_total", "cause" => cause).increment(1);
             return true;
         }

@@ -97,7 +97,7 @@ fn a_name_goes_on_with_an_empty_disk_under_a_new_id() {
     assert_eq!(cluster.apply(add_node("n2", 20)), Outcome::Node(NodeId(4)));
     assert_eq!(cluster.shard().epoch, after.epoch);
     let why = cluster.says(add_node("n2", 2));
-    assert!(why.contains("node n2, which had id 2 then and has id 4 now"), "{why}");
+    assert!(why.contains("node n2, whose id has changed from 2 to 4"), "{why}");
     assert!(cluster.says(replace(2, 21)).contains("n2 was replaced already: its id is 4 now"));
 
     // That disk is lost too.
@@ -217,7 +217,10 @@ fn shards_that_cannot_be_whole_hold_up_no_others() {
         panic!()
     };
     assert_eq!(code, Code::StaleEpoch);
-    assert!(detail.starts_with(&format!("db.default shard {other} stays as it is")), "{detail}");
+    assert!(
+        detail.starts_with(&format!("db.default shard {other} is not marked as in sync")),
+        "{detail}"
+    );
     assert_eq!(cluster.map.not_whole.len(), 1);
     // What is gone lacks nothing.
     cluster.apply(Change::DropDatabase { name: "db".to_owned() });
@@ -231,10 +234,7 @@ fn who_leaves_is_counted_until_the_others_have_agreed() {
     assert_eq!(cluster.apply(leave(3)), Outcome::Done);
     assert_eq!(cluster.shard().epoch, Epoch(before.0 + 1));
     let why = cluster.says(leave(2));
-    assert!(
-        why.starts_with("n2 cannot be spared: db.default shard 1 is not whole, owners have left"),
-        "{why}"
-    );
+    assert!(why.starts_with("n2 cannot leave yet: db.default shard 1 has lost a replica"), "{why}");
     assert_eq!(cluster.refused(Change::LeaveNode { node: NodeId(2) }), Code::Invalid);
     assert!(matches!(cluster.agree(&[1], false), Outcome::Refused { .. }));
     assert_eq!(cluster.agree(&[1, 2], false), Outcome::Done);
@@ -249,7 +249,7 @@ fn nobody_leaves_whom_a_shard_that_is_not_whole_needs() {
     let mut cluster = owned_by(3);
     cluster.apply(replace(1, 10));
     let why = cluster.says(leave(2));
-    assert!(why.contains("n1 still lacks what the others have"), "{why}");
+    assert!(why.contains("is rebuilding on n1"), "{why}");
     assert_eq!(cluster.apply(leave(4)), Outcome::Done, "the only one that lacks anything");
 
     let mut cluster = owned_by(5);
@@ -266,7 +266,7 @@ fn nobody_leaves_whom_a_shard_that_is_not_whole_needs() {
     cluster.apply(replace(1, 10));
     assert_eq!(cluster.map.sole_shards(NodeId(2)).count(), 1);
     assert_eq!(cluster.map.sole_shards(NodeId(4)).count(), 0);
-    assert!(cluster.says(leave(2)).contains("is the only owner of 1 shard:"));
+    assert!(cluster.says(leave(2)).contains("has the only replica of 1 shard:"));
 }
 
 #[test]
