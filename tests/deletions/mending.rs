@@ -158,6 +158,6 @@ fn delete_where(field: Option<&str>, condition: &str) -> Job {
 
 #[track_caller]
 fn stops(ended: Result<Outcome, Error>, words: &str) {
-    let said = ended.unwrap_err().to_string();
+    let said = ended.unwrap_err().with_advice();
     assert!(said.contains(words), "{said}");
 }

@@ -1,6 +1,6 @@
 //! The errors of backups, restores and the maintenance of a backup directory.
 //!
-//! Invariant: a message names the cause, and the remedy if there is one.
+//! Invariant: a message states the facts, and [`Error::advice`] has the remedies.
 
 use std::{
     io,
@@ -29,7 +29,7 @@ pub enum Error {
     #[error(transparent)]
     Cluster(#[from] quorate_client::Error),
     /// The file system has returned an error.
-    #[error("{}: {source}{}", path.display(), advice(source))]
+    #[error("{}: {source}", path.display())]
     Io {
         /// The file or directory.
         path: PathBuf,
@@ -37,16 +37,16 @@ pub enum Error {
         source: io::Error,
     },
     /// A file is damaged or missing.
-    #[error("{0}; 'quorate backup verify' shows which snapshots are intact")]
+    #[error("{0}")]
     Damaged(#[from] Damage),
     /// A later version has written the file.
-    #[error("{} was written by a later version of Quorate; upgrade this program", .0.display())]
+    #[error("{} was written by a later version of Quorate", .0.display())]
     Newer(PathBuf),
     /// A member of the cluster cannot read the files of shards that the snapshot has. Nothing was
     /// changed.
     #[error(
-        "the snapshot has shards of format {format}, which the cluster cannot read ({cause}); nothing was changed; \
-         restore again once all nodes are upgraded"
+        "the snapshot has shards of format {format}, which the cluster cannot read ({cause}), so \
+         nothing was changed"
     )]
     NeedsUpgrade {
         /// The format of those files.
@@ -55,16 +55,16 @@ pub enum Error {
         cause: Box<quorate_client::Error>,
     },
     /// The directory is not a backup, and is not empty.
-    #[error("{} has other files and is not a backup; name a new or empty directory", .0.display())]
+    #[error("{} has other files and is not a backup", .0.display())]
     Foreign(PathBuf),
     /// The directory belongs to another cluster.
-    #[error("{} has the backups of another cluster; name a new or empty directory", .0.display())]
+    #[error("{} has the backups of another cluster", .0.display())]
     OtherCluster(PathBuf),
     /// The directory does not exist, or is not a backup.
-    #[error("{} is not a backup; name the directory that 'quorate backup' has written", .0.display())]
+    #[error("{} is not a backup", .0.display())]
     NoBackup(PathBuf),
     /// Another process is using the directory.
-    #[error("{} is in use by {by}; try again when that has ended", path.display())]
+    #[error("{} is in use by {by}", path.display())]
     InUse {
         /// The directory.
         path: PathBuf,
@@ -72,7 +72,7 @@ pub enum Error {
         by: &'static str,
     },
     /// The requested snapshot does not exist.
-    #[error("{} has no {wanted}; 'quorate backup ls' lists its snapshots", path.display())]
+    #[error("{} has no {wanted}", path.display())]
     NoSnapshot {
         /// The directory.
         path: PathBuf,
@@ -80,19 +80,13 @@ pub enum Error {
         wanted: String,
     },
     /// The cluster does not have the database that is to be backed up.
-    #[error("database {0:?} not found; 'quorate db ls' lists databases")]
+    #[error("database {0:?} not found")]
     NoDatabase(String),
     /// A restore would overwrite this database.
-    #[error(
-        "database {0:?} exists, and a restore never overwrites one; restore it beside that one with --database and \
-         --as. If you drop it first instead, you lose all points that were written since the snapshot"
-    )]
+    #[error("database {0:?} exists, and a restore never overwrites one")]
     Exists(String),
     /// An unfinished restore of other data has reserved the name of a database.
-    #[error(
-        "database {name:?} is being restored from another snapshot; continue with that --snapshot, or give it up with \
-         'quorate db drop {}'", shell::operand(.working_name)
-    )]
+    #[error("database {name:?} is being restored from another snapshot")]
     Reserved {
         /// The name that is reserved.
         name: String,
@@ -101,14 +95,12 @@ pub enum Error {
     },
     /// This many restored shards still lack replicas, and their owners have stopped making
     /// progress.
-    #[error(
-        "{0} restored shards still lack replicas; see 'quorate status', and run the restore again to continue"
-    )]
+    #[error("{0} restored shards still lack replicas")]
     Unreplicated(usize),
     /// A restored replica does not have the digest that the snapshot records.
     #[error(
-        "node {node} has {found} values of shard {shard}, and their digest is not that of the {expected} values in the \
-         snapshot; drop the unfinished database that 'quorate db ls' shows, and restore again"
+        "node {node} has {found} values of shard {shard}, and their digest is not that of the \
+         {expected} values in the snapshot"
     )]
     Differs {
         /// The shard, by its id in the new database.
@@ -126,15 +118,14 @@ pub enum Error {
     Incomplete(Box<Snapshot>),
     /// This file stands in for a lock, and a running or killed process has created it.
     #[error(
-        "{} says that a backup or a prune is running, on a file system without locks; try again when that has ended, or \
-         delete the file if it was interrupted",
+        "{} says that a backup or a prune is running, on a file system without locks",
         .0.display()
     )]
     Held(PathBuf),
     /// The file system cannot make files durable.
     #[error(
-        "the file system of {} cannot sync files ({source}), so a crash could destroy a finished snapshot; back up into \
-         another file system, and copy the directory there",
+        "the file system of {} cannot sync files ({source}), so a crash could destroy a finished \
+         snapshot",
         path.display()
     )]
     NoSync {
@@ -148,28 +139,76 @@ pub enum Error {
     Stopped,
 }
 
+const SEE_STATUS: &str = "'quorate status' shows the state of the nodes";
+
 fn why_incomplete(snapshot: &Snapshot) -> String {
     match snapshot.lost.iter().find_map(|lost| Some((lost.shard, lost.unread.as_ref()?))) {
-        Some((shard, why)) => format!(
-            "shard {shard} could not be read ({why}); the other shards are saved; see 'quorate status', and run the \
-             backup again"
-        ),
-        None => "the cluster has lost points; see 'quorate status', and restore them from an earlier snapshot; backups \
-                 are complete again after 'quorate repair SHARD --accept-loss'"
-            .to_owned(),
+        Some((shard, why)) => {
+            format!("shard {shard} could not be read ({why}), but the other shards are saved")
+        }
+        None => "the cluster has lost points".to_owned(),
     }
 }
 
-fn advice(error: &io::Error) -> &'static str {
-    match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "; free some space, for example with 'quorate backup prune', and run the backup again to continue"
-        }
-        _ => "",
-    }
+fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 impl Error {
+    /// What the user can do about this error, with one remedy in each entry. A wrapped error of the
+    /// client has [its own](quorate_client::Error::advice).
+    #[must_use]
+    pub fn advice(&self) -> Vec<String> {
+        let advice: &[&str] = match self {
+            Self::Io { source, .. } if is_disk_full(source) => {
+                &["free some space, for example with 'quorate backup prune', and run the backup \
+                     again to continue"]
+            }
+            Self::Cluster(_) | Self::Io { .. } | Self::Stopped => &[],
+            Self::Damaged(_) => &["'quorate backup verify' shows which snapshots are intact"],
+            Self::Newer(_) => &["upgrade this program"],
+            Self::NeedsUpgrade { .. } => &["restore again once all nodes are upgraded"],
+            Self::Foreign(_) | Self::OtherCluster(_) => &["name a new or empty directory"],
+            Self::NoBackup(_) => &["name the directory that 'quorate backup' has written"],
+            Self::InUse { .. } => &["try again when that has ended"],
+            Self::NoSnapshot { .. } => &["'quorate backup ls' lists the snapshots"],
+            Self::NoDatabase(_) => &["'quorate db ls' lists databases"],
+            Self::Exists(_) => &[
+                "restore the database beside the existing one with --database and --as",
+                "if you drop it first instead, you lose all points that were written since the \
+                 snapshot",
+            ],
+            Self::Reserved { working_name, .. } => {
+                let working_name = shell::operand(working_name);
+                return vec![
+                    "continue with that --snapshot".to_owned(),
+                    format!("or give that restore up with 'quorate db drop {working_name}'"),
+                ];
+            }
+            Self::Unreplicated(_) => &[SEE_STATUS, "run the restore again to continue"],
+            Self::Differs { .. } => {
+                &["drop the unfinished database that 'quorate db ls' shows, and restore again"]
+            }
+            Self::Incomplete(snapshot)
+                if snapshot.lost.iter().any(|lost| lost.unread.is_some()) =>
+            {
+                &[SEE_STATUS, "run the backup again"]
+            }
+            Self::Incomplete(_) => &[
+                SEE_STATUS,
+                "restore the lost points from an earlier snapshot",
+                "backups are complete again after 'quorate repair SHARD --accept-loss'",
+            ],
+            Self::Held(_) => {
+                &["try again when that has ended, or delete the file if it was interrupted"]
+            }
+            Self::NoSync { .. } => {
+                &["back up into another file system, and copy the directory there"]
+            }
+        };
+        advice.iter().copied().map(str::to_owned).collect()
+    }
+
     /// Adds the path to an error of the file system.
     pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> Self {
         move |source| Self::Io { path: path.to_owned(), source }

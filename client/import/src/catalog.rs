@@ -156,8 +156,8 @@ pub(crate) fn warn_of_write_limits(
     limits: &str,
 ) {
     options.emit(Event::Warning(&format!(
-        "in database {database:?}, policy {policy:?} has {limits}, which the import leaves out; in \
-         Quorate, only the retention and the nodes' setting future_limit_s limit the times of new \
-         points"
+        "in database {database:?}, policy {policy:?} has {limits}, which the import leaves out. \
+         In Quorate, only the retention and the nodes' setting future_limit_s limit the times of \
+         new points"
     )));
 }

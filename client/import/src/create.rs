@@ -84,9 +84,9 @@ pub(crate) fn retention_overrun_note(
     let weeks = most_weeks(policy);
     (grows && policy.duration > 0 && weeks * WEEK > spec.group_duration.max(WEEK)).then(|| {
         format!(
-            "in database {database:?}, points of policy {:?} may outlive its retention by up to {weeks} weeks, which is longer than \
-             in InfluxDB, because small shard groups grow; to limit that to one week, {first}run \
-             'quorate rp alter {}' before the points are copied",
+            "in database {database:?}, points of policy {:?} may outlive its retention by up to \
+             {weeks} weeks, which is longer than in InfluxDB, because small shard groups grow. To \
+             limit that to one week, {first}run 'quorate rp alter {}' before the points are copied",
             spec.name,
             shell::arguments(&[database, &spec.name], "--shard-duration 7d")
         )

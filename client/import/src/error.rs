@@ -33,22 +33,16 @@ pub enum Error {
     #[error("no complete answer from InfluxDB: {0}")]
     Connection(String),
     /// InfluxDB wants other credentials.
-    #[error(
-        "InfluxDB denies access: {0}; set INFLUX_USERNAME and INFLUX_PASSWORD to a user who may \
-         read the databases"
-    )]
+    #[error("InfluxDB denies access: {0}")]
     Denied(String),
     /// InfluxDB answered a statement with an error.
     #[error("InfluxDB refuses a query: {0}")]
     Statement(String),
     /// The server does not answer as InfluxDB 1.4 or later does.
-    #[error(
-        "{0}; the URL must be that of the HTTP API of InfluxDB 1.4 or a later 1.x, such as \
-         http://localhost:8086"
-    )]
+    #[error("{0}")]
     Unexpected(String),
     /// InfluxDB has no database of the chosen name that the user may read.
-    #[error("InfluxDB shows no database {name:?}; it shows {known:?}")]
+    #[error("InfluxDB shows no database {name:?} (it shows {})", listed(known))]
     DatabaseNotFound {
         /// The chosen name.
         name: String,
@@ -56,13 +50,13 @@ pub enum Error {
         known: Vec<String>,
     },
     /// A field got another type in InfluxDB after the check.
-    #[error("{0} got another type in InfluxDB during the import; run the import again")]
+    #[error("{0} got another type in InfluxDB during the import")]
     TypeChanged(String),
     /// The cluster cannot hold all measurements or fields. No point was copied.
-    #[error("{0}; --exclude MEASUREMENT leaves a measurement out")]
+    #[error("{0}")]
     Limit(String),
     /// The state file cannot be read or written.
-    #[error("cannot use the state file {}: {source}; choose another with --state", path.display())]
+    #[error("cannot use the state file {}: {source}", path.display())]
     State {
         /// The file.
         path: PathBuf,
@@ -89,15 +83,45 @@ impl From<quorate_client::Error> for Error {
     }
 }
 
+fn listed(names: &[String]) -> String {
+    if names.is_empty() {
+        return "none".to_owned();
+    }
+    names.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ")
+}
+
 impl Error {
+    /// What the user can do about this error, with one remedy in each entry. A wrapped error of the
+    /// client has [its own](quorate_client::Error::advice), each [`Problem`] has its remedy, and
+    /// the text of [`Self::Options`] names the option that corrects it.
+    #[must_use]
+    pub fn advice(&self) -> Vec<String> {
+        let advice = match self {
+            Self::Denied(_) => {
+                "set INFLUX_USERNAME and INFLUX_PASSWORD to a user who may read the databases"
+            }
+            Self::Statement(_) => {
+                "change InfluxDB's limits if it names one, or leave the measurement out with \
+                 --exclude"
+            }
+            Self::Unexpected(_) => {
+                "the URL must be that of the HTTP API of InfluxDB 1.4 or a later 1.x, such as \
+                 http://localhost:8086"
+            }
+            Self::TypeChanged(_) => "run the import again",
+            Self::Limit(_) => "--exclude MEASUREMENT leaves a measurement out",
+            Self::State { .. } => "choose another file with --state",
+            Self::Files(error) => return error.advice(),
+            _ => return Vec::new(),
+        };
+        vec![advice.to_owned()]
+    }
+
     /// Adds the measurement to an error of InfluxDB about one of its queries.
     pub(crate) fn reading(self, database: &str, source: impl fmt::Display) -> Self {
         let reading = format!("reading {}.{source}", quote(database));
         match self {
-            Self::Statement(message) => Self::Statement(format!(
-                "{message} ({reading}); change InfluxDB's limits if it names one, or leave the \
-                 measurement out with --exclude"
-            )),
+            Self::Statement(message) => Self::Statement(format!("{message} ({reading})")),
             Self::Connection(why) => Self::Connection(format!("{why} ({reading})")),
             Self::Unexpected(why) => Self::Unexpected(format!("{why} ({reading})")),
             other => other,

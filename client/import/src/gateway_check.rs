@@ -28,8 +28,8 @@ pub(crate) fn check(
                 && sides.options.rename.is_none() =>
         {
             return Err(Error::Options(format!(
-                "{url} is a gateway of this Quorate cluster, not InfluxDB, so nothing was copied or \
-                 checked; if the gateway has taken InfluxDB's port, name InfluxDB's new port"
+                "{url} is a gateway of this Quorate cluster, not InfluxDB, so nothing was copied \
+                 or checked. If the gateway has taken InfluxDB's port, name InfluxDB's new port"
             )));
         }
         Ok(answer) => {
@@ -43,8 +43,9 @@ pub(crate) fn check(
 
     if is_gateway {
         sides.options.emit(Event::Warning(&format!(
-            "{url} is a gateway of Quorate, so this run says nothing about what an InfluxDB has; if \
-             the gateway has taken InfluxDB's port, run the import again with InfluxDB's new port"
+            "{url} is a gateway of Quorate, so this run says nothing about what an InfluxDB has. \
+             If the gateway has taken InfluxDB's port, run the import again with InfluxDB's new \
+             port"
         )));
     }
     Ok(is_gateway)

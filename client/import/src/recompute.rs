@@ -96,8 +96,8 @@ impl Recomputation<'_> {
             if start > windows.start {
                 let from = date(windows.start);
                 sides.options.emit(Event::Warning(&format!(
-                    "{query} cannot compute the window of InfluxDB's last point again, because its \
-                     points have begun to expire; if senders kept writing, its results from \
+                    "{query} cannot compute the window of InfluxDB's last point again, because \
+                     its points have begun to expire. If senders kept writing, its results from \
                      {from} on may not include all points"
                 )));
             }

@@ -185,8 +185,9 @@ async fn check_passwords(sides: &Sides, users: &mut [User]) -> Result<(), Error>
     }
     if !older.is_empty() {
         sides.options.emit(Event::Warning(&format!(
-            "the users stay locked, because these nodes are down or older than 0.1.9, and may not be \
-             able to verify InfluxDB's passwords: {}; upgrade or start them, and run the import again",
+            "the users stay locked, because these nodes are down or older than 0.1.9, and may not \
+             be able to verify InfluxDB's passwords: {}. Upgrade or start them, and run the \
+             import again",
             older.join(", ")
         )));
         for user in users {

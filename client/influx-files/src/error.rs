@@ -10,12 +10,12 @@ use std::{
 /// An error names all older sources only if there are at most this many.
 const MAX_NAMED_SOURCES: usize = 7;
 
-/// Why reading has failed. Each message names the cause and what to do.
+/// Why reading has failed. A message states the facts, and [`Error::advice`] has the remedies.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// A file or directory of the source cannot be read.
-    #[error("cannot read {}: {source}. {}", path.display(), advice(source))]
+    #[error("cannot read {}: {source}", path.display())]
     Io {
         /// The file or directory.
         path: PathBuf,
@@ -24,7 +24,7 @@ pub enum Error {
     },
     /// The temporary file cannot be created, written or read.
     #[error(
-        "cannot use a temporary file in {}: {source}. Make sure that this directory is writable and has free space",
+        "cannot use a temporary file in {}: {source}",
         path.display()
     )]
     Scratch {
@@ -35,7 +35,7 @@ pub enum Error {
     },
     /// InfluxDB is using the directory.
     #[error(
-        "InfluxDB is still running: a process has {} open for writing. Stop InfluxDB and try again, or import from its URL",
+        "InfluxDB is still running: a process has {} open for writing",
         path.display()
     )]
     Running {
@@ -44,7 +44,7 @@ pub enum Error {
     },
     /// The files differ from those that were listed at first.
     #[error(
-        "{} has changed during the import, so the copy is not final. Stop InfluxDB, or whatever else writes there, and try again",
+        "{} has changed during the import, so the copy is not final",
         path.display()
     )]
     Changed {
@@ -55,7 +55,7 @@ pub enum Error {
     #[error("the reading of InfluxDB's files was stopped")]
     Stopped,
     /// The path holds neither a data directory nor a backup.
-    #[error("{} is not a directory or backup of InfluxDB 1.x. {}", path.display(), redirect(instead.as_deref()))]
+    #[error("{} is not a directory or backup of InfluxDB 1.x", path.display())]
     Unrecognised {
         /// The path that was given.
         path: PathBuf,
@@ -63,7 +63,7 @@ pub enum Error {
         instead: Option<PathBuf>,
     },
     /// The path holds several sources, such as one backup for each night.
-    #[error("{} has {} directories or backups of InfluxDB. {}", path.display(), sources.len(), choose(sources))]
+    #[error("{} has {} directories or backups of InfluxDB{}", path.display(), sources.len(), ages(sources))]
     SeveralSources {
         /// The path that was given.
         path: PathBuf,
@@ -71,7 +71,7 @@ pub enum Error {
         sources: Vec<PathBuf>,
     },
     /// The path holds the files of InfluxDB 2 or 3.
-    #[error("{} has the files of InfluxDB {version}, and not those of 1.x. {}", path.display(), other_way(*version))]
+    #[error("{} has the files of InfluxDB {version}, and not those of 1.x", path.display())]
     OtherVersion {
         /// The path that was given.
         path: PathBuf,
@@ -80,8 +80,7 @@ pub enum Error {
     },
     /// The metadata lists shards, but their `data` or `wal` directory does not exist.
     #[error(
-        "InfluxDB's {role} directory {} does not exist, so values would be missing. If it is configured or mounted elsewhere, name that \
-         place. If it is lost for good, name an empty directory",
+        "InfluxDB's {role} directory {} does not exist, so values would be missing",
         path.display()
     )]
     MissingDirectory {
@@ -92,7 +91,8 @@ pub enum Error {
     },
     /// A shard has its TSM files below `wal`, or its WAL below `data`.
     #[error(
-        "the data directory {} has WAL files, or the wal directory {} has TSM files, so the two seem to be swapped. Name each in its place",
+        "the data directory {} has WAL files, or the wal directory {} has TSM files, so the two \
+         seem to be swapped",
         data.display(),
         wal.display()
     )]
@@ -104,7 +104,7 @@ pub enum Error {
     },
     /// The metadata or a manifest is damaged.
     #[error(
-        "{} is damaged: {reason}. Use another copy of it, or import the shards without it with --recover-shards",
+        "{} is damaged: {reason}",
         path.display()
     )]
     Metadata {
@@ -115,8 +115,7 @@ pub enum Error {
     },
     /// The metadata or the manifest does not exist.
     #[error(
-        "InfluxDB's metadata {} does not exist. Copy or name that file too, or import the shards without it with \
-         --recover-shards",
+        "InfluxDB's metadata {} does not exist",
         path.display()
     )]
     NoMetadata {
@@ -125,7 +124,7 @@ pub enum Error {
     },
     /// One directory has the backups of several servers, whose shard ids mean different things.
     #[error(
-        "{} and {} are backups of different servers. Move each backup into a directory of its own",
+        "{} and {} are backups of different servers",
         first.display(),
         second.display()
     )]
@@ -138,6 +137,54 @@ pub enum Error {
 }
 
 impl Error {
+    /// What the user can do about this error, with one remedy in each entry.
+    #[must_use]
+    pub fn advice(&self) -> Vec<String> {
+        const RECOVER: &str = "or import the shards without it with --recover-shards";
+
+        let advice: &[&str] = match self {
+            Self::Io { source, .. } => return vec![io_advice(source).to_owned()],
+            Self::Scratch { .. } => {
+                &["make sure that this directory is writable and has free space"]
+            }
+            Self::Running { .. } => &["stop InfluxDB and try again, or import from its URL"],
+            Self::Changed { .. } => {
+                &["stop InfluxDB, or whatever else writes there, and try again"]
+            }
+            Self::Stopped => &[],
+            Self::Unrecognised { instead: Some(path), .. } => {
+                return vec![format!("give the path {} instead", path.display())];
+            }
+            Self::Unrecognised { instead: None, .. } => &[
+                "give the directory that has meta/meta.db, data and wal, or the directory that \
+                 'influxd backup' has written",
+                "if meta, data and wal lie apart, name each of them",
+            ],
+            Self::SeveralSources { .. } => &[
+                "give the path of one directory or backup",
+                "if each has only a part of the history, import them all, from old to new",
+            ],
+            Self::OtherVersion { version: 2, .. } => &[
+                "an import with --recover-shards reads the shards in its directory engine, as \
+                 docs/start/from-influxdb-2.md describes",
+                "or start that InfluxDB, or load a backup into one with 'influx restore', and \
+                 import from its URL, with a token as the password",
+            ],
+            Self::OtherVersion { .. } => {
+                &["export its points as line protocol, and load them with 'quorate write'"]
+            }
+            Self::MissingDirectory { .. } => &[
+                "if the directory is configured or mounted elsewhere, name that place",
+                "if it is lost for good, name an empty directory",
+            ],
+            Self::SwappedDirectories { .. } => &["name each directory in its place"],
+            Self::Metadata { .. } => &["use another copy of that file", RECOVER],
+            Self::NoMetadata { .. } => &["copy or name that file too", RECOVER],
+            Self::MixedBackups { .. } => &["move each backup into a directory of its own"],
+        };
+        advice.iter().copied().map(str::to_owned).collect()
+    }
+
     pub(crate) fn io(path: &Path, source: io::Error) -> Self {
         Self::Io { path: path.to_owned(), source }
     }
@@ -167,25 +214,19 @@ pub(crate) fn poll(stop: &AtomicBool) -> Result<(), Error> {
     if stop.load(Ordering::Relaxed) { Err(Error::Stopped) } else { Ok(()) }
 }
 
-fn advice(error: &io::Error) -> &'static str {
+fn io_advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            "Only the owner of InfluxDB's files can read them, so run the import as that user or as root"
+            "only the owner of InfluxDB's files can read them, so run the import as that user or \
+             as root"
         }
-        io::ErrorKind::NotFound => "Check the path, and that all files were copied",
-        _ => "Check the disk, and try again",
+        io::ErrorKind::NotFound => "check the path, and that all files were copied",
+        _ => "check the disk, and try again",
     }
 }
 
-fn redirect(instead: Option<&Path>) -> String {
-    match instead {
-        Some(path) => format!("Give the path {} instead", path.display()),
-        None => "Give the directory that has meta/meta.db, data and wal, or the directory that 'influxd backup' has written. If those three \
-                 lie apart, name each of them".to_owned(),
-    }
-}
-
-fn choose(sources: &[PathBuf]) -> String {
+/// Names the newest source and those before it, as the end of a sentence.
+fn ages(sources: &[PathBuf]) -> String {
     let names: Vec<_> = sources.iter().map(|source| source.display().to_string()).collect();
     let Some((newest, older)) = names.split_last() else { return String::new() };
 
@@ -193,19 +234,5 @@ fn choose(sources: &[PathBuf]) -> String {
         [oldest, ..] if older.len() > MAX_NAMED_SOURCES => format!("the oldest is {oldest}"),
         _ => format!("before it come {}", older.join(", ")),
     };
-    format!(
-        "The newest is {newest}, and {others}. Give the path of one. If each has only a part of the history, import them all, \
-         from old to new"
-    )
-}
-
-fn other_way(version: u8) -> &'static str {
-    match version {
-        2 => {
-            "An import with --recover-shards reads the shards in its directory engine, as docs/start/from-influxdb-2.md describes. \
-             Or start that InfluxDB, or load a backup into one with 'influx restore', and import from its URL, with a token as the \
-             password"
-        }
-        _ => "Export its points as line protocol, and load them with 'quorate write'",
-    }
+    format!(": the newest is {newest}, and {others}")
 }

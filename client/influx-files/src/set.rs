@@ -339,8 +339,8 @@ impl<'a> Opener<'a> {
             let table = &mut self.tables[*number];
             table.spans = Vec::new();
             self.report.damage(format_args!(
-                "{} is damaged, so all values of {} are left out; to get them together with the points that were deleted there, import a \
-                 copy of the files without that tombstone",
+                "{} is damaged, so all values of {} are left out. To get them together with the \
+                 points that were deleted there, import a copy of the files without that tombstone",
                 tombstone.name, table.name
             ));
         }

@@ -178,8 +178,8 @@ impl Source {
         listing.unknown.retain(|shard| shard.owner.database != INTERNAL && !shard.files.is_empty());
         if unknown == UnknownShards::Recover {
             listing.report.warn(format_args!(
-                "shards that no metadata knows are imported too, so data that was dropped in InfluxDB can return; a policy \
-                 that the metadata lacks gets no retention"
+                "shards that no metadata lists are imported too, so data that was dropped in \
+                 InfluxDB can return. A policy that the metadata lacks gets no retention"
             ));
         }
 

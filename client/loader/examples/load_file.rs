@@ -28,6 +28,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let ended = loader.load(&client).await;
     client.close().await;
 
+    if let Err(error) = &ended {
+        error.cause.advice().iter().for_each(|advice| eprintln!("help: {advice}"));
+    }
     let tally = ended.map_err(|error| error.to_string())?.tally;
     println!("{} points written", tally.points);
     if tally.is_complete() { Ok(()) } else { Err("some lines were not written".into()) }

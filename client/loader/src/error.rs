@@ -53,14 +53,10 @@ pub enum Error {
         source: io::Error,
     },
     /// Another load is using this state file.
-    #[error("{} is in use by another load; wait for it, or give another --state", .0.display())]
+    #[error("{} is in use by another load", .0.display())]
     StateInUse(PathBuf),
     /// The state file belongs to a load with another input or other options.
-    #[error(
-        "{reason}; {} is the state of a load of {input} into {database}: \
-         repeat that load's command line, or choose another --state",
-        path.display()
-    )]
+    #[error("{} is the state of a load of {input} into {database}, but {reason}", path.display())]
     StateMismatch {
         /// The state file.
         path: PathBuf,
@@ -72,7 +68,7 @@ pub enum Error {
         database: String,
     },
     /// The database does not exist.
-    #[error("database {0:?} not found; create it before the load")]
+    #[error("database {0:?} not found")]
     DatabaseNotFound(String),
     /// The database or a policy cannot be created.
     #[error("--create failed: {0}")]
@@ -107,6 +103,22 @@ pub enum Error {
 }
 
 impl Error {
+    /// What the user can do about this error, with one remedy in each entry. A wrapped error of the
+    /// client has [its own](quorate_client::Error::advice), and the texts of [`Self::Options`] and
+    /// [`Self::Content`] name the option that corrects them.
+    #[must_use]
+    pub fn advice(&self) -> Vec<String> {
+        let advice: &[&str] = match self {
+            Self::StateInUse(_) => &["wait for the other load, or give another --state"],
+            Self::StateMismatch { .. } => {
+                &["repeat that load's command line, or choose another --state"]
+            }
+            Self::DatabaseNotFound(_) => &["create the database before the load"],
+            _ => &[],
+        };
+        advice.iter().copied().map(str::to_owned).collect()
+    }
+
     pub(crate) fn read(path: &Path, source: io::Error) -> Self {
         Self::Read { name: path.display().to_string(), source }
     }

@@ -35,6 +35,7 @@ mod compare;
 mod convert;
 mod correction;
 mod deferred;
+mod error;
 mod evidence;
 mod feeders;
 mod follow_up;
@@ -79,6 +80,7 @@ use quorate_protocol::{boxed, map::ClusterMap, shell};
 pub use self::{
     backfill::{Backfill, Overwritten},
     convert::Scale,
+    error::Error,
     follow_up::Rerun,
     followers::Followers,
     job::{Change, Choices, Job, OnConflict},
@@ -99,22 +101,11 @@ const SECOND: i64 = 1_000_000_000;
 const MINUTE: i64 = 60 * SECOND;
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Why a mend does not begin or has stopped, and how to go on.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Error(String);
-
-impl From<quorate_client::Error> for Error {
-    fn from(error: quorate_client::Error) -> Self {
-        Self(error.to_string())
-    }
-}
-
 type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Returns from the function with an `Error` that has this formatted message.
 macro_rules! stop {
-    ($($text:tt)*) => { return Err($crate::mend::Error(format!($($text)*))) };
+    ($($text:tt)*) => { return Err($crate::mend::Error::new(format!($($text)*))) };
 }
 use stop;
 
@@ -135,7 +126,7 @@ pub struct Mend<'a> {
     others: Vec<Arc<SavedRun>>,
     /// The reason why the other runs forbid this run. Only a dry run continues despite such a
     /// reason.
-    refusal: Option<String>,
+    refusal: Option<Error>,
     /// What happens to the results of continuous queries, once that is decided.
     plans: Option<Arc<[QueryPlan]>>,
 }
@@ -191,13 +182,17 @@ impl<'a> Mend<'a> {
         let refusal = match repeat::decide(&others, &state, choices) {
             Verdict::Begin => None,
             Verdict::Refuse(why) if choices.dry_run => Some(why),
-            Verdict::Refuse(why) => return Err(Error(why)),
+            Verdict::Refuse(why) => return Err(why),
             Verdict::Continue(directory) => {
                 drop(lock);
                 let mend = Self::resume(client, &directory, others, choices, progress)?;
                 // Another process may have continued the run while no lock was held.
                 if mend.state.stage != Stage::Applying {
-                    stop!("another command has just used {}; try again", directory.display());
+                    return Err(Error::new(format!(
+                        "another command has just used {}",
+                        directory.display()
+                    ))
+                    .help("run the command again"));
                 }
                 return Ok(mend);
             }
@@ -230,12 +225,14 @@ impl<'a> Mend<'a> {
         let mut mend = Self::resume(client, directory, Vec::new(), choices, progress)?;
         let database = &mend.job().database;
         if mend.state.owner != owner(&*mend.map().await?, database)? {
-            stop!(
-                "this was saved from another cluster, or from an earlier database {database:?}; check --connect"
-            );
+            return Err(Error::new(format!(
+                "these values were saved from another cluster, or from an earlier database \
+                 {database:?}"
+            ))
+            .help("check --connect"));
         }
         if mend.state.stage == Stage::Undone {
-            stop!("this was already undone at {}", date(mend.state.at));
+            stop!("this run was already undone at {}", date(mend.state.at));
         }
         mend.others = runs::around(mend.directory(), usual);
         Ok(mend)
@@ -314,7 +311,8 @@ impl<'a> Mend<'a> {
 /// databases of the same name.
 fn owner(map: &ClusterMap, database: &str) -> Result<String> {
     let Some(found) = map.database_named(database) else {
-        stop!("there is no database {database:?}; 'quorate db ls' lists the databases")
+        return Err(Error::new(format!("there is no database {database:?}"))
+            .help("'quorate db ls' lists the databases"));
     };
     Ok(format!("{:x}-{}", map.cluster.0, found.id.0))
 }

@@ -179,8 +179,9 @@ impl Rejects {
             && chunks.iter().all(|chunk| chunk.source.is_none())
         {
             self.warn(
-                "--mixed-types loads the lines in which a field has another type; a field keeps the type that it has now, \
-                 so load into a new database if that type is the wrong one",
+                "--mixed-types loads the lines in which a field has another type. A field keeps \
+                 the type that it has now, so load into a new database if that type is the wrong \
+                 one",
             );
         }
 

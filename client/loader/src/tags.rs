@@ -173,8 +173,9 @@ impl HiddenTags {
             && parsed.chunks.iter().any(|chunk| matches!(chunk.form, Form::Rows(_)))
         {
             self.warn(format!(
-                "warning: the tags of the database cannot be read ({failure}), so new columns become fields unless \
-                 --tags names them; a field hides a tag of the same name until 'quorate drop-field' removes it"
+                "warning: the tags of the database cannot be read ({failure}), so new columns \
+                 become fields unless --tags names them. A field hides a tag of the same name \
+                 until 'quorate drop-field' removes it"
             ));
         }
     }
@@ -243,8 +244,9 @@ fn declarations(given: &[String], columns: &[(&[u8], FieldType)]) -> Declaration
 /// Builds the warning about a new field that has the name of a tag.
 fn describe(database: &str, policy: &str, measurement: &[u8], field: &[u8]) -> String {
     format!(
-        "warning: this load creates the field {:?} in {:?}, which has a tag of that name; queries that name the tag \
-         will get the field instead, until 'quorate drop-field {}' deletes the field with its values",
+        "warning: this load creates the field {:?} in {:?}, which has a tag of that name. Queries \
+         that name the tag will get the field instead, until 'quorate drop-field {}' deletes the \
+         field with its values",
         String::from_utf8_lossy(field),
         String::from_utf8_lossy(measurement),
         field_arguments(database, policy, measurement, field)
@@ -267,10 +269,10 @@ fn describe_unclear(
         _ => ("s", &b"FIELD"[..]),
     };
     format!(
-        "warning: this load creates the field{plural} {} in {:?}, but a result does not say which columns were \
-         tags; name all that were, also those with numbers, as in '{as_tags}', because a field hides the tag of its \
-         name from queries until 'quorate drop-field {}' deletes the field with its values; if all are fields, \
-         '{as_fields}' says so",
+        "warning: this load creates the field{plural} {} in {:?}, but a result does not say which \
+         columns were tags. Name all that were, also those with numbers, as in '{as_tags}'. A \
+         field hides the tag of its name from queries until 'quorate drop-field {}' deletes the \
+         field with its values. If all are fields, '{as_fields}' says so",
         names.join(", "),
         String::from_utf8_lossy(measurement),
         field_arguments(database, policy, measurement, field)

@@ -290,7 +290,7 @@ fn an_undo_refuses_before_any_change_if_it_would_meet_a_changed_value() {
             let reopen =
                 |choices| Mend::reopen(&scene.client, &directory, &[], choices, &|_, _, _| {});
             let refusal = reopen(none).await.unwrap().check_undo().await.unwrap_err();
-            assert!(refusal.to_string().contains("--keep-changed"), "{refusal}");
+            assert!(refusal.with_advice().contains("--keep-changed"), "{refusal}");
             stops(scene.undo(&|_, _, _| {}).await, "--keep-changed");
             assert_eq!(scene.lines("a").await, changed);
 
@@ -372,7 +372,7 @@ fn a_dry_run_shows_all_obstacles_and_its_preview() {
             (rename, &["--on-conflict", "--as integer"]),
         ] {
             let preview = scene.dry_run(&job).await;
-            let said = preview.check().unwrap_err().to_string();
+            let said = preview.check().unwrap_err().with_advice();
             assert!(flags.iter().all(|flag| said.contains(flag)), "{said}");
             assert!(!preview.examples.is_empty());
         }

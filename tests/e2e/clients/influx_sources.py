@@ -365,7 +365,7 @@ def a_member_that_is_down_keeps_the_users_locked(volume: Path, directory: Path) 
             quorate("status", "--wait", "healthy", "--members", "3", *connect)
 
         said = quorate("import", "influx", str(volume), "--passwords", "--exclude", "temp", *connect).stderr
-        assert re.search(rb"stay locked.*: absent;", said), said
+        assert re.search(rb"stay locked.*: absent\. ", said), said
         assert b"grafana" in quorate("ql", "SHOW USERS", *connect).stdout
         assert login_status(f"http://{first['gateway']}", "", "") == 200
 

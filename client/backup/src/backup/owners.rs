@@ -9,7 +9,7 @@ use std::{ops::Range, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_client::{
-    Client, Error, Level,
+    Advice, Client, Error, Level,
     admin::{BucketDigest, DigestRange},
     error::Code,
 };
@@ -182,7 +182,7 @@ impl<'a> Owners<'a> {
         }
 
         if Self::of(self.client, *id).is_none_or(|now| now.shard.epoch != *epoch) {
-            let detail = format!("the owners of shard {id} have changed");
+            let detail = format!("the replicas of shard {id} have changed");
             return Err(Error::Refused { code: Code::StaleEpoch, detail });
         }
         if answers.len() >= self.quorum() {
@@ -194,22 +194,24 @@ impl<'a> Owners<'a> {
         let is_final = |code: &Code| matches!(code, Code::Unsupported | Code::Unauthorised);
         let lasting = errors.iter().map(Error::code).filter(is_final).collect::<Vec<_>>();
         let is_hopeless = owners.len() - lasting.len() < self.quorum();
+        let facts = format!("quorum needs {} ({})", self.quorum(), joined(&errors));
         Err(Error::ReadLevel {
             shard: *id,
             answered: answers.len(),
             required: self.quorum(),
             code: lasting.first().copied().filter(|_| is_hopeless).unwrap_or(Code::Unavailable),
-            reason: format!("quorum needs {} ({})", self.quorum(), joined(&errors)),
+            reason: Advice::attach(&facts, errors.iter().flat_map(Error::advice)),
         })
     }
 }
 
-/// Joins the errors of several owners. A clause that they share, such as advice, appears only at
-/// its last occurrence.
+/// Joins the errors of several owners. An error that they share appears once.
 fn joined(errors: &[Error]) -> String {
-    let texts: Vec<_> = errors.iter().map(Error::to_string).collect();
-    let clauses: Vec<_> = texts.iter().flat_map(|text| text.split("; ")).collect();
-    let last =
-        clauses.iter().enumerate().filter(|(at, clause)| !clauses[at + 1..].contains(clause));
-    last.map(|(_, clause)| *clause).collect::<Vec<_>>().join("; ")
+    let mut texts = Vec::new();
+    for text in errors.iter().map(Error::to_string) {
+        if !texts.contains(&text) {
+            texts.push(text);
+        }
+    }
+    texts.join(", ")
 }

@@ -110,7 +110,7 @@ async fn compare(run: &Run, shard: ShardId, stored: &Stored) -> Result<Compared,
     }
 
     if replicas == 0 {
-        return Err(refused(Code::Unavailable, "has no owner that is up").into());
+        return Err(refused(Code::Unavailable, "has no replica that is up").into());
     }
     let missing = (place.policy.replication as usize).saturating_sub(replicas);
     Ok(Compared { values: expected.values, replicas, missing })

@@ -76,8 +76,8 @@ pub(crate) async fn read(
     // At a container's first start, this check was already made as the owner of the files.
     if !options.is_first_start && !files.source.can_see_server() {
         options.emit(Event::Warning(
-            "this user cannot see whether InfluxDB is running on these files; make sure that it is \
-             stopped, because the import notices only the writes that arrive while it runs",
+            "this user cannot see whether InfluxDB is running on these files. Make sure that it \
+             is stopped, because the import notices only the writes that arrive while it runs",
         ));
     }
 

@@ -121,12 +121,13 @@ async fn shard_groups(influx: &Influx, options: &ImportOptions) -> Result<Option
     let warning = match listed_groups(influx).await {
         Err(Error::Denied(_)) => {
             "this user is not an admin of InfluxDB, so InfluxDB may have databases that it does \
-             not show; the import also needs more queries to find the shards, and sees no users \
+             not show. The import also needs more queries to find the shards, and sees no users \
              or listeners"
         }
         Err(error) if error.is_not_implemented() => {
-            "this server answers as InfluxDB 2 does, so the import sees only the buckets that are mapped to a \
-             database and that the token may read, and copies no users or tasks; check the retentions afterwards"
+            "this server answers as InfluxDB 2 does, so the import sees only the buckets that are \
+             mapped to a database and that the token may read. It copies no users or tasks, so \
+             check the retentions afterwards"
         }
         groups => return groups.map(Some),
     };

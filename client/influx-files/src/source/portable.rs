@@ -139,8 +139,8 @@ fn add_unnamed(child: &Child, runs: &mut Runs, unknown: UnknownShards) {
             return;
         }
         Some(_) => format!(
-            "{path} is left out, because no finished run of the backup lists it; if its manifest is lost, an import with \
-             --recover-shards copies it"
+            "{path} is left out, because no finished run of the backup lists it. If its manifest \
+             is lost, an import with --recover-shards copies it"
         ),
         None if legacy::is_archive_name(&child.name) => format!(
             "{path} belongs to a legacy backup, which is left out; to import it, move its files into a directory of their own"

@@ -138,12 +138,13 @@ fn describe(child: &Child) -> Unread {
 
     let text = match original.filter(|name| FileNumber::parse(name, ".tsm").is_some()) {
         Some(name) => format!(
-            "{path} is left out, because InfluxDB has set it aside as damaged, which it also does with a sound file when it \
-             runs out of memory; to try it, import a copy of the directory in which that file has the name {name}"
+            "{path} is left out, because InfluxDB has set it aside as damaged, which it also does \
+             with an intact file when it runs out of memory. To try it, import a copy of the \
+             directory in which that file has the name {name}"
         ),
         None => format!(
-            "{path} is left out, because InfluxDB keeps no such file there; if it has values, import a copy in which it has \
-             its original name and place"
+            "{path} is left out, because InfluxDB keeps no such file there. If it has values, \
+             import a copy in which it has its original name and place"
         ),
     };
     Unread::new(Reason::Remains, text)

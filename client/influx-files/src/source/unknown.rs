@@ -30,12 +30,14 @@ impl UnknownShard {
         let path = self.path.display();
         let text = match &self.live_times {
             None => format!(
-                "{path} is left out, because InfluxDB's metadata does not list its shard for that database; the metadata \
-                 may be older or newer than the files, and an import with --recover-shards copies them"
+                "{path} is left out, because InfluxDB's metadata does not list its shard for that \
+                 database. The metadata may be older or newer than the files, and an import with \
+                 --recover-shards copies them"
             ),
             Some(times) => format!(
-                "{path} has values outside the times of its shard group ({}), which are left out; the metadata may be newer \
-                 than those values, and an import with --recover-shards copies them into the database of that path",
+                "{path} has values outside the times of its shard group ({}), which are left out. \
+                 The metadata may be newer than those values, and an import with --recover-shards \
+                 copies them into the database of that path",
                 Period(times.clone())
             ),
         };

@@ -61,7 +61,7 @@ fn of_several_backups_the_newest_is_named() {
     }
 
     let said = Source::open(root.path()).unwrap_err().to_string();
-    let newest = format!("The newest is {},", root.path().join("night-599").display());
+    let newest = format!("the newest is {},", root.path().join("night-599").display());
     assert!(said.contains("has 600 ") && said.contains(&newest), "{said}");
 }
 

@@ -70,11 +70,13 @@ impl Mend<'_> {
             stop!("the run has not begun");
         }
         self.apply_pieces().await.map_err(|why| {
-            Error(format!(
-                "{why}; at least {} of {} values are done, and all are saved; \
-                 repeat the same command to continue, or undo it with '{}'",
+            why.with_progress(format!(
+                "at least {} of {} values are done, and all are saved",
                 self.applied_values(),
-                self.saved_values(),
+                self.saved_values()
+            ))
+            .help(format!(
+                "repeat the same command to continue, or undo it with '{}'",
                 self.undo_command()
             ))
         })
@@ -165,10 +167,8 @@ impl Mend<'_> {
         let needed = self.state.begun_pieces().iter().map(|piece| piece.undo_weight).sum();
         let capacity = self.deletion_capacity().await?;
         if needed > capacity {
-            stop!(
-                "{}; 'quorate write' loads the old values from before.lp.zst in any case",
-                self.capacity_message(needed, capacity)
-            );
+            let advice = "'quorate write' loads the old values from before.lp.zst in any case";
+            return Err(self.capacity_error(needed, capacity).help(advice));
         }
         if self.job().procedure() == Procedure::Relocate {
             self.check_undo_of_relocation().await?;
@@ -196,10 +196,11 @@ impl Mend<'_> {
         self.state.unwritten = 0;
         self.start(Direction::Undo)?;
         self.undo_pieces().await.map_err(|why| {
-            Error(format!(
-                "{why}; up to {} values are not restored yet; repeat the same command to continue",
+            why.with_progress(format!(
+                "up to {} values are not restored yet",
                 self.applied_values()
             ))
+            .help("repeat the same command to continue")
         })
     }
 

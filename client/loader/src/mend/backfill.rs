@@ -162,9 +162,8 @@ impl<'a> Mend<'a> {
         self.start(Direction::Apply)?;
 
         self.overwrite_results().await.map_err(|why| {
-            Error(format!(
-                "{why}; the replaced results are saved; repeat the same command to continue, or \
-                 undo it with '{}'",
+            why.with_progress("the replaced results are saved").help(format!(
+                "repeat the same command to continue, or undo it with '{}'",
                 self.undo_command()
             ))
         })
@@ -185,10 +184,10 @@ impl<'a> Mend<'a> {
         let times = self.job().times.clone();
         let selection = backfill.selection();
         let work = Overwrite::selected(self.client, &known, stored, times, &selection).await;
-        let work = work.map_err(|why| Error(why.to_string()))?;
+        let work = work.map_err(Error::new)?;
         let progress = self.progress;
         let outcome = work.run(true, |percent| progress("computing", percent, 100)).await;
-        let outcome = outcome.map_err(|why| Error(why.to_string()))?;
+        let outcome = outcome.map_err(Error::new)?;
 
         let mut advice = self.correct_results(Direction::Apply, &Restored::new()).await?;
         advice.results.insert(0, QueryReport::new(&defined, &pass.kept));
@@ -197,7 +196,9 @@ impl<'a> Mend<'a> {
     }
 
     async fn backfill(&self) -> Result<(Backfill, Arc<ClusterQuery>)> {
-        let Some(backfill) = self.job().backfill.clone() else { stop!("this is no backfill") };
+        let Some(backfill) = self.job().backfill.clone() else {
+            stop!("the saved run is not a backfill")
+        };
         let mut queries = self.queries().await?.into_iter();
         let Some(defined) = queries.find(|defined| defined.id == backfill.query) else {
             stop!("the query was dropped just now");

@@ -17,7 +17,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    Mend, Preview, Result,
+    Error, Mend, Preview, Result,
     points::{Points, Timed, Track},
     side::Side,
     stop,
@@ -39,10 +39,10 @@ impl Mend<'_> {
         let Some(named) = &job.policy else { return Ok(all) };
         for name in [named, job.target_policy(named)] {
             if !all.iter().any(|known| known == name) {
-                stop!(
-                    "there is no policy {name:?}; 'quorate rp ls {}' lists the policies",
+                return Err(Error::new(format!("there is no policy {name:?}")).help(format!(
+                    "'quorate rp ls {}' lists the policies",
                     shell::operand(&job.database)
-                );
+                )));
             }
         }
         Ok(vec![named.clone()])
@@ -66,21 +66,21 @@ impl Mend<'_> {
     pub(super) async fn check_cluster(&self) -> Result<()> {
         self.check_role().await?;
         if let Some(why) = self.replica_obstacle().await? {
-            stop!("stopped before any change: {why}");
+            return Err(Error::before_any_change(&[why], false));
         }
         Ok(())
     }
 
     /// Returns an obstacle if a replica of an affected shard may lack values in every health check.
-    pub(super) async fn replica_obstacle(&self) -> Result<Option<String>> {
+    pub(super) async fn replica_obstacle(&self) -> Result<Option<Error>> {
         for _ in 1..MAX_HEALTH_CHECKS {
             if self.lagging_replica().await?.is_none() {
                 return Ok(None);
             }
             tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
         }
-        let advice = "try again when 'quorate status' shows all copies as sound";
-        Ok(self.lagging_replica().await?.map(|why| format!("{why}; {advice}")))
+        let advice = "try again when 'quorate status' shows all replicas in sync";
+        Ok(self.lagging_replica().await?.map(|why| Error::new(why).help(advice)))
     }
 
     /// Returns the reason why a replica of a source or target shard may lack values, if there is
@@ -119,7 +119,7 @@ impl Mend<'_> {
                     None => continue,
                 };
                 let name = map.name_of(*owner);
-                return Ok(Some(format!("{name}, an owner of shard {}, {state}", shard.id)));
+                return Ok(Some(format!("{name}, a replica of shard {}, {state}", shard.id)));
             }
         }
         Ok(None)
@@ -134,9 +134,10 @@ impl Mend<'_> {
         let capacity = self.deletion_capacity().await?;
         let undo_weight: usize = self.state.pieces.iter().map(|piece| piece.undo_weight).sum();
         if preview.weight > capacity {
-            preview.obstacles.push(self.capacity_message(preview.weight, capacity));
+            preview.obstacles.push(self.capacity_error(preview.weight, capacity));
         } else if preview.weight + undo_weight > capacity {
-            let note = "--undo will not work, because it would need more deletion records than there is room for";
+            let note = "--undo will not work, because the cluster has no capacity for the deletion \
+                 records that it would need";
             preview.notes.push(note.to_owned());
         }
         Ok(())
@@ -166,14 +167,17 @@ impl Mend<'_> {
         Ok(own.min(all))
     }
 
-    pub(super) fn capacity_message(&self, needed: usize, capacity: usize) -> String {
-        format!(
-            "the deletion records need {} KiB, and {} KiB are free; select fewer values, or replace the records that \
-             'quorate deletions {}' lists by a wider deletion",
+    pub(super) fn capacity_error(&self, needed: usize, capacity: usize) -> Error {
+        Error::new(format!(
+            "the deletion records need {} KiB, and {} KiB are free",
             needed.div_ceil(1024),
-            capacity / 1024,
+            capacity / 1024
+        ))
+        .help("select fewer values")
+        .help(format!(
+            "or replace the records that 'quorate deletions {}' lists by a wider deletion",
             shell::operand(&self.job().database)
-        )
+        ))
     }
 }
 
@@ -185,9 +189,8 @@ impl Side<'_> {
                 .and(check_key_len(track.series.len(), track.field.len()))
             {
                 let line = track.show(&values[0]);
-                let why = format!(
-                    "{line} cannot be written: {why}; select other values, or choose other names"
-                );
+                let why = Error::new(format!("{line} cannot be written: {why}"))
+                    .help("select other values, or choose other names");
                 return preview.add_obstacle("names", why);
             }
         }
@@ -196,9 +199,10 @@ impl Side<'_> {
     /// Adds an obstacle for values whose field has another type in this policy.
     pub(super) fn check_types(self, points: &Points, preview: &mut Preview) {
         if let Some((line, kind)) = self.find_type_conflict(points) {
-            let why = format!(
-                "{line} does not fit the target, where that field has the type {kind}; rewrite it with --field and --as {kind}"
-            );
+            let why = Error::new(format!(
+                "{line} does not fit the target, where that field has the type {kind}"
+            ))
+            .help(format!("rewrite the field with --field and --as {kind}"));
             preview.add_obstacle("types", why);
         }
     }
@@ -206,11 +210,12 @@ impl Side<'_> {
     /// Refuses an undo if the type of a field now differs from that of its saved values.
     pub(super) fn check_old_types(self, points: &Points) -> Result<()> {
         if let Some((line, kind)) = self.find_type_conflict(points) {
-            stop!(
+            return Err(Error::new(format!(
                 "{line} cannot be restored, because its field has the type {kind} now in policy \
-                 {:?}; first give the field its old type, with 'quorate rewrite' and --as",
+                 {:?}",
                 self.policy
-            );
+            ))
+            .help("first give the field its old type, with 'quorate rewrite' and --as"));
         }
         Ok(())
     }

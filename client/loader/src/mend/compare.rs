@@ -214,7 +214,7 @@ impl<'a> Comparison<'a> {
 
         let times = spans.last().map_or(0, |first| first.start)..end;
         let audit = Overwrite::for_audit(client, &known, stored, times, &filter.selection).await;
-        let mut audit = audit.map_err(|why| Error(why.to_string()))?;
+        let mut audit = audit.map_err(Error::new)?;
         if includes_open {
             audit = audit.ahead_of_schedule(end);
         }
@@ -282,7 +282,7 @@ impl<'a> Comparison<'a> {
                     step.outcome.failures.insert(String::new(), error.to_string());
                     return Ok(step);
                 }
-                Err(error) if attempts == MAX_ATTEMPTS => return Err(Error(error.to_string())),
+                Err(error) if attempts == MAX_ATTEMPTS => return Err(Error::new(error)),
                 Err(_) => attempts += 1,
             }
             tokio::time::sleep(RETRY_DELAY).await;

@@ -432,7 +432,7 @@ impl Mend<'_> {
         let options = WriteOptions { version: Some(version), ..options };
         let batches = parse(&results.to_lines())?;
         let writes = batches.iter().map(|batch| self.client.write(database, batch, &options));
-        try_join_all(writes).await.map(drop).map_err(|error| Error(error.to_string()))
+        try_join_all(writes).await.map(drop).map_err(|error| Error::of_write(&error))
     }
 
     /// Deletes results with records that count as no loss, so their query may write them again.

@@ -173,25 +173,30 @@ impl Job {
         let is_whole =
             self.tags.is_empty() && self.filter.is_none() && self.times == (i64::MIN..i64::MAX);
         match self.procedure() {
-            Procedure::Overwrite if change.scale.is_none() => stop!(
-                "this changes nothing; give --to-measurement, --to-field, --to-rp, --set-tag, --remove-tag, --scale or --as"
-            ),
-            Procedure::Retype(_) if !is_whole || !change.tags.is_empty() => stop!(
-                "a type changes only for a whole field; leave out the options for tags, times and values, or add --to-field"
-            ),
+            Procedure::Overwrite if change.scale.is_none() => {
+                return Err(Error::new("this command changes nothing").help(
+                    "give --to-measurement, --to-field, --to-rp, --set-tag, --remove-tag, --scale \
+                     or --as",
+                ));
+            }
+            Procedure::Retype(_) if !is_whole || !change.tags.is_empty() => {
+                return Err(Error::new("a type changes only for a whole field")
+                    .help("leave out the options for tags, times and values, or add --to-field"));
+            }
             _ => {}
         }
 
         let set = change.tags.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
         if set.clone().map(|(key, _)| key).chain(&change.field).any(|name| name == "time") {
-            stop!("queries cannot read a tag or field that is named \"time\"; choose another name");
+            return Err(Error::new("queries cannot read a tag or field that is named \"time\"")
+                .help("choose another name"));
         }
 
         // Building a sample point checks the new names by the rules for any write.
         let point = Point::builder(change.measurement.as_deref().unwrap_or("m"));
         let point = set.fold(point, |point, (key, value)| point.tag(key, value));
         let point = point.field(change.field.as_deref().unwrap_or("f"), true).at(0);
-        point.map(drop).map_err(|why| Error(format!("a new name is not valid: {why}")))
+        point.map(drop).map_err(|why| Error::new(format!("a new name is not valid: {why}")))
     }
 
     /// Whether two jobs come from equivalent commands, regardless of when they were typed and of
@@ -260,7 +265,8 @@ impl Job {
         }
         series_key(name, &tags).map(Bytes::from).map_err(|why| {
             let key = String::from_utf8_lossy(key);
-            Error(format!("series {key:?} cannot be renamed: {why}; leave it out with --not-tag"))
+            Error::new(format!("series {key:?} cannot be renamed: {why}"))
+                .help("leave the series out with --not-tag")
         })
     }
 

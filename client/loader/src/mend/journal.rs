@@ -296,7 +296,8 @@ pub(super) fn try_lock(root: &Path) -> Result<Option<Lock>> {
 }
 
 pub(super) fn in_use(root: &Path) -> Error {
-    Error(format!("another command is using {}; wait for it to end", root.display()))
+    Error::new(format!("another command is using {}", root.display()))
+        .help("wait for that command to end")
 }
 
 /// Writes values to a file from the byte `start` on. A process that was killed while it saved
@@ -335,9 +336,9 @@ fn read_frame(path: &Path, frame: &Frame) -> io::Result<Vec<u8>> {
 }
 
 pub(super) fn suggest_save_in(error: Error) -> Error {
-    Error(format!("{error}; --save-in names another place for the saved values"))
+    error.help("--save-in names another place for the saved values")
 }
 
 pub(super) fn failed(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> Error {
-    move |error| Error(format!("cannot {verb} {}: {error}", path.display()))
+    move |error| Error::new(format!("cannot {verb} {}: {error}", path.display()))
 }

@@ -57,7 +57,9 @@ impl Reason {
             }
             Self::Failed(why) => return format!("the query fails: {why}"),
             Self::Emptied => "the window now has other results, and no points for these",
-            Self::Dependent => "the source has results that stay",
+            Self::Dependent => {
+                "they are computed from results of another query that were not computed again"
+            }
         };
         text.to_owned()
     }
@@ -184,7 +186,7 @@ impl Mend<'_> {
         Ok(OwnSelectors {
             measurements: in_target.map(|counts| counts.measurement.clone()).collect(),
             field: job.field.clone(),
-            tags: tags.map_err(|why| Error(why.to_string()))?,
+            tags: tags.map_err(Error::new)?,
             times: job.times.clone(),
         })
     }
@@ -233,8 +235,7 @@ impl Mend<'_> {
             && impact.inputs.iter().all(is_direct);
         let settled_until = self.now() + EARLIEST_ROUNDED_WRITE;
 
-        let tags =
-            Matcher::new(&Condition::All(kept_tags)).map_err(|why| Error(why.to_string()))?;
+        let tags = Matcher::new(&Condition::All(kept_tags)).map_err(Error::new)?;
         let selectors = self.own_selectors(query)?;
         let mut visit = |track: &Track, time, stored: StoredResult| {
             let series = defined.project(&track.series);

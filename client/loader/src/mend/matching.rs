@@ -15,7 +15,7 @@ use quorate_protocol::shell;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    MINUTE, Mend, Preview, Result,
+    Error, MINUTE, Mend, Preview, Result,
     compare::{Comparison, ResultFilter, ResultPair, WindowResults},
     followers::ClusterQuery,
     impact::{ChangedField, Impact, Impacts, SeriesWindows},
@@ -454,10 +454,14 @@ impl Mend<'_> {
                 format!("add {points} for the points, or {results} for the results")
             };
             let name = &defined.name;
-            preview.add_obstacle("results", format!(
-                "--where also matches results of the continuous query {name:?} in policy {target:?}, and a \
-                 limit for points may not fit their results; {way}"
-            ));
+            preview.add_obstacle(
+                "results",
+                Error::new(format!(
+                    "--where also matches results of the continuous query {name:?} in policy \
+                     {target:?}, and a limit for points may not fit their results"
+                ))
+                .help(way),
+            );
         }
         Ok(())
     }

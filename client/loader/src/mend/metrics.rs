@@ -19,7 +19,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    Job, Mend, Preview, Result,
+    Error, Job, Mend, Preview, Result,
     points::{Points, Track, hull},
     survey::{PieceValues, Series},
 };
@@ -143,10 +143,12 @@ pub(super) fn check_temporality(
         let mut shared = times.iter().filter(|time| taken.has(&target, **time));
         if job.leaves_series(policy, series) && shared.any(|time| own.at(*time) != theirs.at(*time))
         {
-            let why = format!(
-                "{:?} and its target have points at the same times, of which only one is a delta of OTLP; leave those times out",
+            let why = Error::new(format!(
+                "{:?} and its target have points at the same times, of which only one is a delta \
+                 of OTLP",
                 String::from_utf8_lossy(series)
-            );
+            ))
+            .help("leave those times out");
             preview.add_obstacle("temporality", why);
         }
     }
@@ -229,10 +231,12 @@ impl Mend<'_> {
         let mut markers = samples.into_iter().chain(ends);
         if job.filter.is_some() {
             if let Some(series) = markers.find(|series| keys.contains(&series.key)) {
-                let why = format!(
-                    "{:?} has staleness markers or samples that are not finite, which --where cannot select; select by tags and times",
+                let why = Error::new(format!(
+                    "{:?} has staleness markers or samples that are not finite, which --where \
+                     cannot select",
                     String::from_utf8_lossy(&series.key)
-                );
+                ))
+                .help("select by tags and times");
                 preview.add_obstacle("markers and --where", why);
             }
         } else if job.field.is_some() && job.target_field() == job.field.as_deref() {
@@ -301,17 +305,24 @@ impl Mend<'_> {
         if matches!(change.tags.get(NAME_TAG), Some(Some(_)))
             && named.clone().any(|key| job.target_series(key).is_ok_and(|new| !has_own_name(&new)))
         {
-            preview.add_obstacle("name", format!(
-                "the name of a Prometheus metric is its measurement; rename it with --to-measurement, which also sets {NAME_TAG}"
-            ));
+            preview.add_obstacle(
+                "name",
+                Error::new("the name of a Prometheus metric is its measurement").help(format!(
+                    "rename the metric with --to-measurement, which also sets {NAME_TAG}"
+                )),
+            );
         }
 
         let converts = change.scale.is_some() || change.kind.is_some();
         if converts && job.field.as_deref() == Some(SAMPLE_BITS) && named.clone().next().is_some() {
-            preview.add_obstacle("bits", format!(
-                "{SAMPLE_BITS} holds the bits of Prometheus's samples that are not finite, which \
-                 cannot be scaled or converted; select --field {SAMPLE}"
-            ));
+            preview.add_obstacle(
+                "bits",
+                Error::new(format!(
+                    "{SAMPLE_BITS} holds the bits of Prometheus's samples that are not finite, \
+                     which cannot be scaled or converted"
+                ))
+                .help(format!("select --field {SAMPLE}")),
+            );
         }
 
         if job.field.as_deref() == Some(SAMPLE) && job.scale().is_some_and(|by| by.is_negative()) {
@@ -321,10 +332,15 @@ impl Mend<'_> {
             let is_infinite = is(f64::INFINITY).or(is(f64::NEG_INFINITY));
             let infinite = self.series_with(policy, SAMPLE_BITS, Some(is_infinite)).await?;
             if let Some(series) = infinite.iter().find(|series| has_name_tag(&series.key)) {
-                preview.add_obstacle("infinite", format!(
-                    "{:?} has infinite samples, which a negative factor would leave with the wrong sign; leave it out with --not-tag",
-                    String::from_utf8_lossy(&series.key)
-                ));
+                preview.add_obstacle(
+                    "infinite",
+                    Error::new(format!(
+                        "{:?} has infinite samples, which a negative factor would leave with the \
+                         wrong sign",
+                        String::from_utf8_lossy(&series.key)
+                    ))
+                    .help("leave the series out with --not-tag"),
+                );
             }
         }
         Ok(())
@@ -344,10 +360,15 @@ impl Mend<'_> {
         }
         let deltas = self.series_with(policy, DELTA.field, None).await?;
         if let Some(series) = deltas.iter().find(|series| keys.contains(&series.key)) {
-            preview.add_obstacle("delta", format!(
-                "{:?} has deltas of OTLP, which are added up only in the fields gauge, count, sum and the buckets; leave out --to-field",
-                String::from_utf8_lossy(&series.key)
-            ));
+            preview.add_obstacle(
+                "delta",
+                Error::new(format!(
+                    "{:?} has deltas of OTLP, which are added up only in the fields gauge, count, \
+                     sum and the buckets",
+                    String::from_utf8_lossy(&series.key)
+                ))
+                .help("leave out --to-field"),
+            );
         }
         Ok(())
     }
@@ -358,11 +379,15 @@ fn check_marked_samples(job: &Job, key: &Bytes, preview: &mut Preview) {
     let loses_name =
         has_own_name(key) && job.target_series(key).is_ok_and(|new| !has_name_tag(&new));
     if loses_name || job.target_field() != job.field.as_deref() {
-        preview.add_obstacle("markers", format!(
-            "{:?} has staleness markers or samples that are not finite, which Prometheus gets only for the field {SAMPLE} of a series \
-             with {NAME_TAG}; rename a metric with --to-measurement",
-            String::from_utf8_lossy(key)
-        ));
+        preview.add_obstacle(
+            "markers",
+            Error::new(format!(
+                "{:?} has staleness markers or samples that are not finite, which Prometheus gets \
+                 only for the field {SAMPLE} of a series with {NAME_TAG}",
+                String::from_utf8_lossy(key)
+            ))
+            .help("rename a metric with --to-measurement"),
+        );
     }
 }
 

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Mend, OnConflict, QueryReport, Result,
+    Error, Mend, OnConflict, QueryReport, Result,
     job::Procedure,
     points::{Timed, Track},
-    repeat, stop,
+    repeat,
 };
 
 /// The findings of a survey, apart from the [`Counts`](super::Counts).
@@ -25,7 +25,7 @@ pub struct Preview {
     /// Notes that the user should read before confirming.
     pub notes: Vec<String>,
     /// The reasons why the mend must not begin. Each names the flag that resolves it.
-    pub obstacles: Vec<String>,
+    pub obstacles: Vec<Error>,
     /// What happens to the results of continuous queries.
     pub results: Vec<QueryReport>,
     /// The total size of the expected deletion records, in bytes.
@@ -134,7 +134,7 @@ impl Preview {
     }
 
     /// Adds an obstacle, unless an obstacle of the same kind is listed already.
-    pub(super) fn add_obstacle(&mut self, kind: &'static str, why: String) {
+    pub(super) fn add_obstacle(&mut self, kind: &'static str, why: Error) {
         if self.kinds.insert(kind) {
             self.obstacles.push(why);
         }
@@ -143,8 +143,7 @@ impl Preview {
     /// Fails if there are obstacles.
     pub fn check(&self) -> Result<()> {
         if !self.obstacles.is_empty() {
-            let further = if self.is_resumed { "further " } else { "" };
-            stop!("stopped before any {further}change: {}", self.obstacles.join("; and "));
+            return Err(Error::before_any_change(&self.obstacles, self.is_resumed));
         }
         Ok(())
     }
@@ -171,8 +170,7 @@ impl Mend<'_> {
                 continue;
             }
 
-            let offers: Vec<String> = remedies.iter().map(Remedy::offer).collect();
-            let mut range = String::new();
+            let mut obstacle = Error::new(found);
             if matches!(trouble, Trouble::Scaled | Trouble::Unclear | Trouble::Recomputed) {
                 let way = match self.job().procedure() {
                     Procedure::Retype(_) => {
@@ -180,13 +178,12 @@ impl Mend<'_> {
                     }
                     _ => "choose other times with --from and --to",
                 };
-                range = format!(
-                    "they lie from {} to {}, so {way}, or else ",
-                    exact_date(*first),
-                    exact_date(*last)
-                );
+                let first = exact_date(*first);
+                let last = exact_date(*last);
+                obstacle =
+                    obstacle.help(format!("those values lie from {first} to {last}, so {way}"));
             }
-            preview.obstacles.push(format!("{found}; {range}{}", offers.join(", and ")));
+            preview.obstacles.push(remedies.iter().map(Remedy::offer).fold(obstacle, Error::help));
         }
     }
 
@@ -205,12 +202,14 @@ impl Mend<'_> {
         }
         if !lacking.is_empty() {
             let flags: Vec<String> = lacking.into_iter().collect();
-            preview.obstacles.push(format!(
-                "this run was begun with {}; continue with the same choice, or undo the run \
-                 with '{}' and begin again",
-                flags.join(" and "),
-                self.undo_command()
-            ));
+            preview.obstacles.push(
+                Error::new(format!("this run was begun with {}", flags.join(" and "))).help(
+                    format!(
+                        "continue with the same choice, or undo the run with '{}' and begin again",
+                        self.undo_command()
+                    ),
+                ),
+            );
         }
         Ok(())
     }

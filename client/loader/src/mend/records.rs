@@ -26,10 +26,9 @@ use quorate_protocol::{
 };
 
 use super::{
-    Result,
+    Error, Result,
     points::{Points, Timed},
     side::{PIECE_BYTES, Side, portions, scan},
-    stop,
 };
 
 /// With up to this many series, the time range of each deletion record ends with the last value to
@@ -178,10 +177,8 @@ impl Side<'_> {
                     count += covered.count();
                 }
                 Some(line) if series.len() == 1 => {
-                    stop!(
-                        "a sender has just written {line}; \
-                           stop the programs that write past timestamps"
-                    )
+                    return Err(Error::new(format!("a sender has just written {line}"))
+                        .help("stop the programs that write past timestamps"));
                 }
                 _ => {
                     // The condition also matches other values, or too many to check. Try each half

@@ -9,8 +9,8 @@
 //! read back.
 
 use super::{
-    Mend, Result, apply::Attempt, journal::SavedFiles, metrics::annotations_of, points::Points,
-    side::Side, state::Piece, stop,
+    Error, Mend, Result, apply::Attempt, journal::SavedFiles, metrics::annotations_of,
+    points::Points, side::Side, state::Piece,
 };
 
 /// The values that the cluster stores now in the source and in the target of a piece.
@@ -166,10 +166,12 @@ impl Mend<'_> {
         let vanished = absent.select(&gone, |_, gone| gone.is_some());
         let vanished = self.without_planned(target, &vanished).example();
         if let Some(line) = vanished.filter(|_| !self.choices.keep_changed) {
-            stop!(
-                "{line} is in neither its old place nor its new one, so another command has moved or deleted it; undo that \
-                 command first, or add --keep-changed to write the saved values all the same"
-            );
+            return Err(Error::new(format!(
+                "{line} is in neither its old place nor its new one, so another command has moved \
+                 or deleted it"
+            ))
+            .help("undo that command first")
+            .help("or add --keep-changed to write the saved values all the same"));
         }
         Ok(stored)
     }

@@ -9,7 +9,7 @@
 use std::{path::PathBuf, sync::Arc};
 
 use super::{
-    Choices, Job, date,
+    Choices, Error, Job, date,
     job::Procedure,
     runs::SavedRun,
     state::{Stage, State},
@@ -20,7 +20,7 @@ pub(super) enum Verdict {
     Begin,
     /// The command resumes the run in this directory.
     Continue(PathBuf),
-    Refuse(String),
+    Refuse(Error),
 }
 
 /// Decides whether the `new` run may begin, given all saved runs.
@@ -40,11 +40,13 @@ pub(super) fn decide(runs: &[Arc<SavedRun>], new: &State, choices: Choices) -> V
         return Verdict::Begin;
     }
     if let Some(run) = own.clone().find(|run| blocks_job(&run.state, job)) {
-        return Verdict::Refuse(format!(
-            "a command for these values stopped half-way at {}; repeat it as it was typed, or run '{}'",
-            date(run.state.at),
-            run.undo_command()
-        ));
+        return Verdict::Refuse(
+            Error::new(format!(
+                "a command for these values stopped half-way at {}",
+                date(run.state.at)
+            ))
+            .help(format!("repeat that command as it was typed, or run '{}'", run.undo_command())),
+        );
     }
 
     // `--again=N` numbers each further run, so its command line is as safe to repeat as that of the
@@ -69,21 +71,19 @@ pub(super) fn decide(runs: &[Arc<SavedRun>], new: &State, choices: Choices) -> V
         } else {
             "--again runs it".to_owned()
         };
-        return Verdict::Refuse(format!(
-            "this command already ran, at {}; {flag} once more, and '{}' undoes it",
-            date(run.state.at),
-            run.undo_command()
-        ));
+        return Verdict::Refuse(
+            Error::new(format!("this command already ran, at {}", date(run.state.at)))
+                .help(format!("{flag} once more, and '{}' undoes it", run.undo_command())),
+        );
     }
 
     if is_too_high {
-        let why = "this command has not run yet, or was undone; leave out --again";
-        return Verdict::Refuse(why.to_owned());
+        let why = Error::new("this command has not run yet, or was undone");
+        return Verdict::Refuse(why.help("leave out --again"));
     }
     if choices.skip_scaled && !runs.iter().any(|run| run.state.job.scale() == job.scale()) {
-        let why = "--skip-scaled finds no saved run that has scaled by this factor; \
-                   name the directory of that run with --save-in";
-        return Verdict::Refuse(why.to_owned());
+        let why = Error::new("--skip-scaled finds no saved run that has scaled by this factor");
+        return Verdict::Refuse(why.help("name the directory of that run with --save-in"));
     }
     Verdict::Begin
 }

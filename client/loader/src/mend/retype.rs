@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     Counts, Error, Mend, Result, apply::Attempt, job::Procedure, journal::SavedFile, state::Piece,
-    stop, survey::Survey,
+    survey::Survey,
 };
 
 /// The minimum time for which a field is watched, to notice programs that write past timestamps.
@@ -54,7 +54,8 @@ impl Mend<'_> {
             } else if self.is_new() {
                 let found = format!("the field already has that type in policy {policy:?}");
                 if self.job().scale().is_some() {
-                    let why = format!("{found}; leave out --as, or choose a policy with --rp");
+                    let why =
+                        Error::new(found).help("leave out --as, or choose a policy with --rp");
                     survey.preview.obstacles.push(why);
                 } else {
                     survey.preview.notes.push(found);
@@ -86,9 +87,11 @@ impl Mend<'_> {
         if self.count(self.job().query(policy)).await? != count
             || self.field_in(&*self.map().await?, policy) != Some(field)
         {
-            survey.preview.add_obstacle("written", format!(
-                "the field is being written in policy {policy:?}; stop or correct its senders, and repeat the command"
-            ));
+            survey.preview.add_obstacle(
+                "written",
+                Error::new(format!("the field is being written in policy {policy:?}"))
+                    .help("stop or correct the field's senders, and repeat the command"),
+            );
         }
         if self.state.counts.len() == known_counts {
             self.note_empty_field(policy, field)?;
@@ -137,9 +140,10 @@ impl Mend<'_> {
             }
             let difference = self.compare_field(&policy, Some(field.id), SavedFile::Before).await?;
             if difference.missing + difference.others > 0 {
-                stop!(
-                    "the field has changed in policy {policy:?} since it was saved; stop or correct its senders"
-                );
+                return Err(Error::new(format!(
+                    "the field has changed in policy {policy:?} since it was saved"
+                ))
+                .help("stop or correct the field's senders"));
             }
             self.drop_field(&policy).await?;
         }
@@ -223,10 +227,14 @@ impl Mend<'_> {
         let Difference { others, .. } = self.compare_field(policy, None, SavedFile::After).await?;
         let others = others.saturating_sub(exempt);
         if others > 0 {
-            stop!(
-                "the field has {others} newer values in policy {policy:?}, which a change of its type would delete; stop its senders, and \
-                 move those values away with 'quorate rewrite', --from and --to-field"
-            );
+            return Err(Error::new(format!(
+                "the field has {others} newer values in policy {policy:?}, which a change of its \
+                 type would delete"
+            ))
+            .help(
+                "stop the field's senders, and move those values away with 'quorate rewrite', \
+                 --from and --to-field",
+            ));
         }
         Ok(())
     }
@@ -262,11 +270,12 @@ impl Mend<'_> {
     /// Turns a failed write into a message for the user.
     pub(super) fn write_failed(&self, error: &WriteError) -> Error {
         let is_conflict = error.failed.iter().any(|failed| failed.code == Code::TypeConflict);
-        Error(match self.job().procedure() {
-            // The usual advice for a type conflict is another conversion, which would be refused
-            // until this run has finished.
-            Procedure::Retype(_) if is_conflict => "a sender has registered the dropped type again; stop or correct it, and leave its values as they are".to_owned(),
-            _ => error.to_string(),
-        })
+        match self.job().procedure() {
+            Procedure::Retype(_) if is_conflict => {
+                Error::new("a sender has registered the dropped type again")
+                    .help("stop or correct that sender, and leave its values as they are")
+            }
+            _ => Error::of_write(error),
+        }
     }
 }

@@ -19,11 +19,11 @@ use quorate_segment::disk::{self, Disk, SystemDisk};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Mend, Result, date,
+    Error, Mend, Result, date,
     journal::{Files, failed, suggest_save_in},
     points::{Outline, Points},
     state::{Piece, Stage, State},
-    stop, undo_command,
+    undo_command,
 };
 
 /// The prefix of the name of a symbolic link to another root.
@@ -217,11 +217,11 @@ impl Mend<'_> {
                 let bounds = outline(&theirs);
                 for (piece, _) in outlines.iter().filter(|(_, own)| own.meets(&bounds)) {
                     if let Some(line) = shared_value(&own_changes(piece)?, &theirs) {
-                        stop!(
-                            "a later command, at {}, has changed the same values, such as {line}; undo it first, with '{}'",
-                            date(run.state.moment()),
-                            run.undo_command()
-                        );
+                        return Err(Error::new(format!(
+                            "a later command, at {}, has changed the same values, such as {line}",
+                            date(run.state.moment())
+                        ))
+                        .help(format!("undo it first, with '{}'", run.undo_command())));
                     }
                 }
             }

@@ -137,7 +137,7 @@ impl Move {
         let is_near = run.state.stage != Stage::Undone && job.database == database;
         Ok(Self {
             run: Arc::clone(run),
-            tags: tags.map_err(|why| Error(why.to_string()))?,
+            tags: tags.map_err(Error::new)?,
             link: if is_near { Link::Indirect } else { Link::Remote },
         })
     }

@@ -16,7 +16,7 @@ use std::{
 use quorate_client::{Bytes, Query};
 use quorate_protocol::select::Grid;
 
-use super::{MINUTE, Mend, Preview, Result, SECOND, date, points::Points, survey::Series};
+use super::{Error, MINUTE, Mend, Preview, Result, SECOND, date, points::Points, survey::Series};
 
 const HOUR: i64 = 60 * MINUTE;
 /// The range of timestamps that live senders may write, relative to the present. A sender may lag,
@@ -104,10 +104,17 @@ impl Mend<'_> {
         while let Some((key, rows)) = stream.next().await.transpose()? {
             if rows.versions.iter().any(|version| version.0.saturating_add_signed(MINUTE) > present)
             {
-                preview.add_obstacle("written", format!(
-                    "the field is being written, such as in series {:?}; stop or correct its senders, and repeat the command after a minute",
-                    String::from_utf8_lossy(&key)
-                ));
+                preview.add_obstacle(
+                    "written",
+                    Error::new(format!(
+                        "the field is being written, such as in series {:?}",
+                        String::from_utf8_lossy(&key)
+                    ))
+                    .help(
+                        "stop or correct the field's senders, and repeat the command after a \
+                         minute",
+                    ),
+                );
                 break;
             }
         }
@@ -122,13 +129,17 @@ impl Mend<'_> {
             // The mean interval between the values of the series.
             let gap = (last - times.start) / (values.cast_signed() - 1).max(1);
             if gap > 0 && last + 2 * gap > now + LIVE_WRITE_RANGE.start {
-                preview.add_obstacle("due", format!(
-                    "series {:?} gets a value about every {} s, the last for {}, and a sender of the old type would lose its \
-                     next ones; stop or correct the field's senders, and add --senders-stopped",
-                    String::from_utf8_lossy(&key),
-                    (gap / SECOND).max(1),
-                    date(last)
-                ));
+                preview.add_obstacle(
+                    "due",
+                    Error::new(format!(
+                        "series {:?} gets a value about every {} s, the last for {}, and a sender \
+                         of the old type would lose its next ones",
+                        String::from_utf8_lossy(&key),
+                        (gap / SECOND).max(1),
+                        date(last)
+                    ))
+                    .help("stop or correct the field's senders, and add --senders-stopped"),
+                );
                 break;
             }
         }

@@ -40,7 +40,6 @@ use super::{
     senders::{LIVE_WRITE_RANGE, Unsettled},
     side::{KEY_BYTES, PIECE_BYTES, Side, scan},
     state::Piece,
-    stop,
 };
 
 /// The number of values that should be read and saved at a time, as one piece.
@@ -180,10 +179,11 @@ impl Mend<'_> {
             // also kept, and is about as long.
             bytes += size_of::<Source>() + 2 * found.key.len();
             if bytes > LIST_BYTES {
-                stop!(
-                    "this selects more than {} series; select fewer at a time, with --tag",
+                return Err(Error::new(format!(
+                    "this command selects more than {} series",
                     all.len()
-                );
+                ))
+                .help("select fewer series at a time, with --tag"));
             }
             let windows = found.fields.iter().flat_map(|field| &field.windows);
             let values = windows.clone().map(|(_, window)| window.count).sum();
@@ -213,7 +213,7 @@ impl Mend<'_> {
         let mut sources = Vec::new();
         for series in all {
             match job.target_series(&series.key) {
-                Err(why) => preview.add_obstacle("series key", why.to_string()),
+                Err(why) => preview.add_obstacle("series key", why),
                 Ok(target) if target != series.key || !job.moves_only_series(policy) => {
                     sources.push(Source { series, target });
                 }
@@ -221,9 +221,9 @@ impl Mend<'_> {
                 // again, it could not tell the two apart.
                 Ok(_) if job.scale().is_some() => {
                     let key = String::from_utf8_lossy(&series.key);
-                    let why = format!(
-                        "{key:?} is both a source and the target of --scale; leave it out with --not-tag"
-                    );
+                    let why =
+                        Error::new(format!("{key:?} is both a source and the target of --scale"))
+                            .help("leave the series out with --not-tag");
                     preview.add_obstacle("own target", why);
                 }
                 Ok(_) => {}
@@ -387,7 +387,7 @@ impl Mend<'_> {
         // A single timestamp cannot be split further, so it gets no limit.
         let limit = if times.start + 1 < times.end { PIECE_BYTES } else { usize::MAX };
         let filter = job.filter.as_ref().map(Matcher::new).transpose();
-        let filter = filter.map_err(|why| Error(why.to_string()))?;
+        let filter = filter.map_err(Error::new)?;
         let reads_rows = scope.metrics.reads_whole_rows;
 
         // Besides the selected field, read the fields that the filter or a metric needs.

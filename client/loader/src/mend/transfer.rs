@@ -13,12 +13,11 @@ use quorate_client::WriteOptions;
 use quorate_protocol::point::Value;
 
 use super::{
-    Mend, Result,
+    Error, Mend, Result,
     convert::is_close,
     journal::Saved,
     points::{Points, parse},
     side::Side,
-    stop,
 };
 
 /// How long a write is retried. This covers the loss of a node and an election.
@@ -81,10 +80,12 @@ impl Mend<'_> {
     /// `--keep-changed`.
     pub(super) fn check_undo_keeps(&self, what: &str) -> Result<()> {
         if !self.choices.keep_changed {
-            stop!(
-                "{what} has changed since the run, by a backfill or another writer; add --keep-changed to leave such \
-                 values as they are now, and to undo all others"
-            );
+            return Err(Error::new(format!(
+                "{what} has changed since the run, by a backfill or another writer"
+            ))
+            .help(
+                "add --keep-changed to leave such values as they are now, and to undo all others",
+            ));
         }
         Ok(())
     }
@@ -150,10 +151,8 @@ impl Mend<'_> {
         self.step("verifying");
         let missing = new.points.missing_in(&side.read_stored(&new.points).await?);
         if let Some(line) = self.without_planned(side, &missing).example() {
-            stop!(
-                "{line} was written, but a read does not show it; \
-                   stop the programs that write past timestamps"
-            );
+            return Err(Error::new(format!("{line} was written, but a read does not show it"))
+                .help("stop the programs that write past timestamps"));
         }
         Ok(())
     }
@@ -167,10 +166,10 @@ impl Mend<'_> {
     /// Fails because of a change by another writer, unless the user has chosen `--keep-changed`.
     pub(super) fn check_change_is_kept(&self, change: &str) -> Result<()> {
         if !self.choices.keep_changed {
-            stop!(
-                "{change}; stop the programs that write past timestamps, and add --keep-changed \
-                 to leave such values as they are now"
-            );
+            return Err(Error::new(change).help(
+                "stop the programs that write past timestamps, and add --keep-changed to leave \
+                 such values as they are now",
+            ));
         }
         Ok(())
     }

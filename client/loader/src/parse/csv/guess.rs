@@ -133,9 +133,9 @@ fn describe_decorated(columns: &[(String, String)]) -> Option<String> {
         format!(" (likewise {})", others.join(", "))
     };
     Some(format!(
-        "warning: column {name:?} has numbers such as {example:?}, and is stored as text{also}; to compute with them, \
-         write them as plain numbers such as -87.5 (in Grafana, turn off \"Formatted data\" before the download), \
-         or confirm text with {}",
+        "warning: column {name:?} has numbers such as {example:?}, and is stored as text{also}. \
+         To compute with them, write them as plain numbers such as -87.5 (in Grafana, turn off \
+         \"Formatted data\" before the download), or confirm text with {}",
         declare(name, "string")
     ))
 }

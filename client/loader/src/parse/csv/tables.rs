@@ -111,16 +111,16 @@ impl Tables {
         let is_separator = |byte: &u8| self.separators().contains(byte);
         if first.trim_start_matches("\"\"").as_bytes().first().is_some_and(is_separator) {
             return Some(format!(
-                "no row is a header with a column for the time; if that is the first column, which \
-                 has no name, add --time ''; otherwise --time COLUMN names it; the first row is \
-                 {first:?}"
+                "no row is a header with a column for the time (the first row is {first:?}). If \
+                 that is the first column, which has no name, add --time ''. Otherwise --time \
+                 COLUMN names it"
             ));
         }
 
         Some(format!(
-            "no row is a header with a column for the time; --time COLUMN names that column, and \
-             --header time,NAME,... names the columns of a table without a header; the first row \
-             is {first:?}"
+            "no row is a header with a column for the time (the first row is {first:?}). --time \
+             COLUMN names that column, and --header time,NAME,... names the columns of a table \
+             without a header"
         ))
     }
 

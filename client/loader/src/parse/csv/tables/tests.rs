@@ -312,7 +312,7 @@ fn numbers_that_become_text_get_one_warning() {
     let text = "time,code,phone,unit price,gain,late\n1,$1,(030) 123,$252,(87.5),\n";
     let notes = select(&mut tables, text).notes.concat();
     let expected =
-        r#""unit price" has numbers such as "$252", and is stored as text (likewise "gain");"#;
+        r#""unit price" has numbers such as "$252", and is stored as text (likewise "gain")."#;
     assert!(
         notes.contains(expected) && notes.ends_with(r#"--columns "unit price"=string"#),
         "{notes}"
