@@ -40,7 +40,8 @@ async fn in_vain(cluster: &Processes, state: &str) -> String {
     let ended = cluster.quorate(&["status", "--wait", state, "--timeout", "1s"]).await;
     assert_eq!((ended.code, &ended.stdout[..]), (Some(1), ""), "{ended:?}");
     assert!(ended.stderr.starts_with("quorate: gave up after 1s: "), "{}", ended.stderr);
-    assert_eq!(ended.stderr.lines().count(), 1, "{}", ended.stderr);
+    let advice: Vec<&str> = ended.stderr.lines().skip(1).collect();
+    assert_eq!(advice, ["  help: 'quorate status' shows the state of the nodes"]);
     ended.stderr
 }
 

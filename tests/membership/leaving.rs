@@ -361,7 +361,7 @@ fn node_ctl_lets_nodes_leave_and_says_what_to_do_otherwise() {
             assert!(ended.stdout.contains(says), "{words:?}: {}", ended.stdout);
         };
 
-        refused(&cluster, &["node-ctl", "leave", "n3", "--yes"], "only owner of 1 shard;").await;
+        refused(&cluster, &["node-ctl", "leave", "n3", "--yes"], "only replica of 1 shard\n").await;
         client.change(Change::DropDatabase { name: "single".to_owned() }).await.unwrap();
         refused(&cluster, &["node-ctl", "remove", "n3"], "--yes").await;
         refused(&cluster, &["node-ctl", "remove", "n3", "--yes"], "node-ctl leave n3").await;

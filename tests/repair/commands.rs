@@ -109,7 +109,10 @@ fn a_repair_that_is_interrupted_is_finished_by_the_nodes() {
         let ended = command.wait_with_output().await.unwrap();
         let said = String::from_utf8_lossy(&ended.stderr);
         assert_eq!(ended.status.code(), Some(1), "{said}");
-        assert!(said.contains("interrupted") && said.contains("continue by themselves"), "{said}");
+        assert!(
+            said.contains("interrupted, but the nodes repair") && said.contains("by themselves"),
+            "{said}"
+        );
         for node in cluster.ids() {
             wait_for("the end of the marks", TIME_LIMIT, async || {
                 let marks =

@@ -277,7 +277,7 @@ fn a_digest_advises_a_repair_when_no_hints_are_pending() {
         client.close().await;
         let ended = cluster.quorate(&["shard", "digest", DATABASE]).await;
         assert_eq!(ended.code, Some(1), "{ended:?}");
-        assert!(ended.stderr.contains("'quorate repair db' makes them equal"), "{ended:?}");
+        assert!(ended.stderr.contains("'quorate repair db' makes the replicas equal"), "{ended:?}");
         assert!(!ended.stderr.contains("hints"), "{ended:?}");
     });
 }

@@ -406,6 +406,7 @@ fn the_directories_that_0_1_4_has_left_after_a_fast_clock_heal() {
         delete_all(&client).await;
         wins(&client, 80).await;
         let accepted = cluster.quorate(&["node-ctl", "accept-versions", "n1", "--yes"]).await;
-        assert_eq!(accepted.stdout, "n1 has no disputed versions\n", "{}", accepted.stderr);
+        let expected = "n1 has no values with versions from the future, so nothing was changed\n";
+        assert_eq!(accepted.stdout, expected, "{}", accepted.stderr);
     });
 }

@@ -28,7 +28,7 @@ use crate::{
     host::handover::NodeUser,
     output::Output,
     table::{bytes, count, counted},
-    tell,
+    tell, tell_with_help,
     time::format_time,
 };
 
@@ -125,18 +125,21 @@ pub(crate) fn explain(error: Error) -> Fail {
     }
 
     let Some(node_user) = NodeUser::of_container() else {
-        return Fail::failed(format!(
-            "{error}; run the command as the owner of the backup's directory, or give that to the user {} with 'chown -R'",
-            user.as_raw()
-        ));
+        return Fail::failed(error)
+            .help("run the command as the owner of the backup's directory")
+            .help(format!("or give the directory to the user {} with 'chown -R'", user.as_raw()));
     };
     let words = env::args_os().skip(1).map(|word| shell_word(&word.to_string_lossy()).into_owned());
-    Fail::failed(format!(
-        "{error}; a backup by root gives its directory to the node's user {}, and so does 'chown -R' outside the \
-         container. To run this command as root, use 'docker exec -u 0 CONTAINER quorate {}'",
-        node_user.uid,
-        words.collect::<Vec<_>>().join(" ")
-    ))
+    Fail::failed(error)
+        .help(format!(
+            "a backup by root gives its directory to the node's user {}, and so does 'chown -R' \
+             outside the container",
+            node_user.uid
+        ))
+        .help(format!(
+            "to run this command as root, use 'docker exec -u 0 CONTAINER quorate {}'",
+            words.collect::<Vec<_>>().join(" ")
+        ))
 }
 
 fn report(snapshot: &Snapshot, seconds: f64, json: bool) -> Result<(), Fail> {
@@ -179,10 +182,10 @@ pub(crate) fn warn_of_lost<'a>(number: u64, lost: impl IntoIterator<Item = &'a L
     }
     if let more @ 1.. = lost.count() {
         let more = count(more, "more shard", "more shards");
-        tell(&format!(
-            "warning: the snapshot may also lack points of {more}; 'quorate backup ls DIR --json' \
-            lists all"
-        ));
+        tell_with_help(
+            &format!("warning: the snapshot may also lack points of {more}"),
+            &["'quorate backup ls DIR --json' lists all incomplete shards"],
+        );
     }
 }
 

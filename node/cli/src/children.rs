@@ -274,7 +274,13 @@ fn not_ready(name: &str, status: Option<ExitStatus>, log: &Path) -> String {
         None => "was not ready in time".to_owned(),
     };
     let text = fs::read_to_string(log).unwrap_or_default();
-    let last = text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("nothing");
+
+    // The advice of an error follows its facts, on lines of its own.
+    let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
+    let last = match lines.iter().rposition(|line| !line.starts_with("  help: ")) {
+        Some(facts) => lines[facts..].join("\n"),
+        None => "nothing".to_owned(),
+    };
     format!("node {name} {how}; its log {} ends with: {last}", log.display())
 }
 

@@ -7,7 +7,8 @@ use crate::fail::Fail;
 /// Goes on only if this word is typed.
 pub(crate) fn confirm(word: &str) -> Result<(), Fail> {
     if !std::io::stdin().is_terminal() {
-        return Err(Fail::failed("nothing was changed; confirm with --yes"));
+        return Err(Fail::failed("nothing was changed, because there is no terminal to ask on")
+            .help("confirm with --yes"));
     }
     eprint!("{}", question(word));
     // Nobody would see the question.

@@ -29,7 +29,7 @@ use crate::{
     dev::directory,
     fail::{Fail, with_advice},
     host::Host,
-    tell,
+    tell, tell_with_help,
 };
 
 pub(crate) const CONNECT_VARIABLE: &str = "QUORATE_CONNECT";
@@ -154,11 +154,13 @@ impl Connect {
             return Err(refusal);
         }
         if let foreign @ [_, ..] = client.admin().foreign_seeds() {
-            tell(&format!(
-                "warning: {} belongs to another cluster of the same name and is not used; 'quorate status \
-                 --connect' with that address alone tells more",
-                foreign.join(",")
-            ));
+            tell_with_help(
+                &format!(
+                    "warning: {} belongs to another cluster of the same name and is not used",
+                    foreign.join(",")
+                ),
+                &["'quorate status --connect' with that address alone tells more"],
+            );
         }
         Ok(client)
     }
@@ -240,8 +242,8 @@ impl Seeds {
 
         let members: Vec<&str> = map.active_nodes().map(|node| node.addr.as_str()).collect();
         tracing::warn!(
-            "the nodes at {} have left the cluster, and this process was given no others, so it would not find the cluster \
-             again after a restart; start it with --connect {} next time",
+            "the nodes at {} have left the cluster, so this process would not find it after a \
+             restart. Start it with --connect {} next time",
             seeds.join(","),
             members.join(",")
         );
@@ -308,19 +310,17 @@ impl Seeds {
 
     fn given(&self) -> Result<Reached, Fail> {
         if self.connect.is_empty() {
-            return Err(Fail::usage(
-                "no cluster given: use --connect HOST:PORT or set QUORATE_CONNECT; for the cluster \
-                 of 'quorate dev', omit --certs and unset QUORATE_CERTS",
-            ));
+            return Err(Fail::usage("no cluster given")
+                .help("use --connect HOST:PORT or set QUORATE_CONNECT")
+                .help("for the cluster of 'quorate dev', omit --certs and unset QUORATE_CERTS"));
         }
         if let Some(bad) = self.connect.iter().find(|seed| !is_host_port(seed)) {
             return Err(Fail::usage(format!("--connect {bad:?} is not HOST:PORT")));
         }
         let Some(certs) = &self.certs else {
-            return Err(Fail::usage(
-                "no client certificate given: use --certs DIR or set QUORATE_CERTS; 'quorate certs \
-                 client' creates one",
-            ));
+            return Err(Fail::usage("no client certificate given")
+                .help("use --certs DIR or set QUORATE_CERTS")
+                .help("'quorate certs client' creates a certificate"));
         };
         Ok(Reached { seeds: self.connect.clone(), certs: certs.clone(), ..Reached::default() })
     }
@@ -334,9 +334,12 @@ fn local_cluster() -> Result<Reached, Fail> {
     let Some(cluster) = dev else {
         return host.cluster()?.ok_or_else(|| {
             Fail::usage(
-                "no cluster given, and 'quorate dev' is not running in its default directory: start \
-                 'quorate dev', or name a cluster with --connect HOST:PORT and --certs DIR (or \
-                 QUORATE_CONNECT and QUORATE_CERTS), with --invite FILE, or with QUORATE_DIR",
+                "no cluster given, and 'quorate dev' is not running in its default directory",
+            )
+            .help("start 'quorate dev'")
+            .help(
+                "or name a cluster with --connect HOST:PORT and --certs DIR (or QUORATE_CONNECT \
+                 and QUORATE_CERTS), with --invite FILE, or with QUORATE_DIR",
             )
         });
     };
@@ -404,10 +407,9 @@ pub(crate) async fn map_with(client: &Client, database: &str) -> Result<Arc<Clus
 
 /// The failure for a database that the map lacks.
 fn not_found(database: &str) -> Fail {
-    Fail::failed(format!(
-        "database {database:?} not found; 'quorate db ls' lists databases, 'quorate db create' \
-         makes one"
-    ))
+    Fail::failed(format!("database {database:?} not found"))
+        .help("'quorate db ls' lists databases")
+        .help("'quorate db create' makes a database")
 }
 
 /// Looks up the names of a read in the map. At quorum and all, a name counts as missing only in a

@@ -10,10 +10,12 @@ use serde_json::Value;
 
 use self::backfill::Backfill;
 use crate::{
-    connect::Connect, fail::Fail, output::Output, table::Table, tell, time::format_duration,
+    connect::Connect, fail::Fail, output::Output, table::Table, tell, tell_with_help,
+    time::format_duration,
 };
 
-const NO_RUNNER: &str = "no gateway runs continuous queries; start one whose certificate has the role admin, and whose clock is right";
+const NO_RUNNER: &str = "no gateway runs continuous queries, which needs one whose certificate has \
+                         the role admin, and whose clock is right";
 
 /// Show continuous queries, and backfill them
 #[derive(Debug, Subcommand)]
@@ -47,7 +49,10 @@ async fn list(client: &Client, json: bool) -> Result<(), Fail> {
         return out.flush();
     }
     if queries.is_empty() {
-        tell("there are no continuous queries; 'quorate cq --help' shows how to create one");
+        tell_with_help(
+            "there are no continuous queries",
+            &["'quorate cq --help' shows how to create a continuous query"],
+        );
         return Ok(());
     }
 
@@ -86,10 +91,13 @@ async fn list(client: &Client, json: bool) -> Result<(), Fail> {
             tell(&format!("warning: {name} of {database} fails: {error}"));
         }
         if let Some(why) = query["why_left_alone"].as_str() {
-            tell(&format!(
-                "{name} of {database} did not overwrite a differing result, most recently because \
-                 {why}; 'quorate cq backfill --help' shows how to overwrite it"
-            ));
+            tell_with_help(
+                &format!(
+                    "{name} of {database} did not overwrite a differing result, most recently \
+                     because {why}"
+                ),
+                &["'quorate cq backfill --help' shows how to overwrite such a result"],
+            );
         }
         if let Some(warning) = query["warnings"][0].as_str() {
             tell(&format!("warning: {name} of {database}: {warning}"));

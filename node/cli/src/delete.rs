@@ -32,7 +32,7 @@ pub(crate) use self::{
     advice::connection,
     drop::{DropField, DropMeasurement, drop_field, drop_measurement},
     list::{Deletions, list},
-    mend::usual_roots,
+    mend::{explain_mend, usual_roots},
     rewrite::{Rewrite, rewrite},
 };
 use crate::{
@@ -149,7 +149,8 @@ pub(crate) async fn run(args: Delete, env: Env) -> Result<(), Fail> {
     }
     if saving.is_given() {
         return Err(Fail::usage(
-            "--save-in, --again and --keep-changed need --where; other deletions save nothing",
+            "--save-in, --again and --keep-changed need --where, because other deletions save \
+             nothing",
         ));
     }
     let mut query = selectors.query(database, env.clock.wall_ns())?;
@@ -179,9 +180,9 @@ impl Procedure {
     fn check_not_everything(&self, selectors: &Selectors, verb: &str) -> Result<(), Fail> {
         let is_everything = selectors.measurement.is_none() && selectors.scope.is_everything();
         if is_everything && !self.dry_run && !self.yes && !std::io::stdin().is_terminal() {
-            return Err(Fail::usage(format!(
-                "this would {verb} every point; select some with --measurement, --tag, --from or --to, or confirm with --yes"
-            )));
+            return Err(Fail::usage(format!("this would {verb} every point"))
+                .help("select some points with --measurement, --tag, --from or --to")
+                .help("or confirm with --yes"));
         }
         Ok(())
     }
@@ -223,9 +224,8 @@ impl Procedure {
             }
 
             // A deletion without a match still covers writes below quorum, which the read may not
-            // have seen. Its error has its own advice, and the usual advice about levels does not
-            // apply.
-            let deleted = work(client).await.map_err(Fail::failed)?;
+            // have seen.
+            let deleted = work(client).await?;
             self.show_done(&query.database, Some(deleted), matched, &what)?;
             full_disks::warn(client).await;
             Ok(())
@@ -259,7 +259,10 @@ impl Procedure {
         } else if !matched {
             out.line(&format!("nothing matches; the command looked for {what}"))?;
             if deleted.is_some() {
-                out.line("the deletion is still recorded, to cover points in hints and spools")?;
+                out.line(
+                    "the deletion is still recorded, so that it covers points that are on their \
+                     way in hints or in writers' spools",
+                )?;
             }
         } else {
             out.line(&format!("deleted {what}"))?;
@@ -280,8 +283,11 @@ fn check_names(map: &ClusterMap, query: &DeleteQuery) -> Result<(), Fail> {
     match query.field.as_ref().filter(|field| found.field(field).is_none()) {
         None => Ok(()),
         Some(field) => Err(Fail::failed(format!(
-            "measurement {name:?} has no field {:?}; 'quorate schema {}' lists what there is",
-            String::from_utf8_lossy(field),
+            "measurement {name:?} has no field {:?}",
+            String::from_utf8_lossy(field)
+        ))
+        .help(format!(
+            "'quorate schema {}' lists the measurements and fields",
             shell::operand(database)
         ))),
     }
@@ -289,15 +295,16 @@ fn check_names(map: &ClusterMap, query: &DeleteQuery) -> Result<(), Fail> {
 
 /// Refuses tags and a start that the user cannot have meant.
 async fn check_slips(client: &Client, query: &DeleteQuery, start: Option<i64>) -> Result<(), Fail> {
-    query.check_tag_keys(client).await.map_err(Fail::failed)?;
+    query.check_tag_keys(client).await?;
     if let Some(start) = start
-        && query.reaches_from_epoch_beyond_1970(client).await.map_err(Fail::failed)?
+        && query.reaches_from_epoch_beyond_1970(client).await?
     {
         return Err(Fail::failed(format!(
-            "--from {start} counts nanoseconds and means {}, so all later points would be deleted; write a date \
-             (2024-01-01), RFC 3339 (2024-01-01T12:00:00Z) or now-1h, or add --to 1971-01-01 to delete only the points of 1970",
+            "--from {start} counts nanoseconds and means {}, so all later points would be deleted",
             format_time(start)
-        )));
+        ))
+        .help("write a date (2024-01-01), RFC 3339 (2024-01-01T12:00:00Z) or now-1h")
+        .help("or add --to 1971-01-01 to delete only the points of 1970"));
     }
     Ok(())
 }

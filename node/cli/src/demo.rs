@@ -174,14 +174,12 @@ async fn connect(cluster: &Cluster, name: &str, env: &Env) -> Result<Client, Fai
 /// files with others.
 fn own_directory(dir: &Path) -> Result<PathBuf, Fail> {
     let failed = |error: io::Error| {
-        Fail::failed(format!("cannot use {}: {error}; choose another --dir", dir.display()))
+        Fail::failed(format!("cannot use {}: {error}", dir.display())).help("choose another --dir")
     };
     fs::create_dir_all(dir).map_err(failed)?;
     if fs::read_dir(dir).map_err(failed)?.next().is_some() {
-        return Err(Fail::usage(format!(
-            "{} is not empty; choose a new or empty directory",
-            dir.display()
-        )));
+        return Err(Fail::usage(format!("{} is not empty", dir.display()))
+            .help("choose a new or empty directory"));
     }
     // The path is made absolute, because it appears in the command lines that the demo prints.
     dir.canonicalize().map_err(failed)
@@ -191,7 +189,7 @@ fn temporary_directory(env: &Env) -> Result<PathBuf, Fail> {
     let name = format!("quorate-demo-{:016x}", env.entropy.next_u64());
     let dir = std::env::temp_dir().join(name);
     fs::create_dir(&dir).map_err(|error| {
-        Fail::failed(format!("cannot make {}: {error}; choose a --dir", dir.display()))
+        Fail::failed(format!("cannot make {}: {error}", dir.display())).help("choose a --dir")
     })?;
     Ok(dir)
 }

@@ -164,13 +164,14 @@ async fn start_gateway(
     env: &Env,
 ) -> Result<(Gateway, Client, Http), Fail> {
     // The recorder comes before the client, so that it counts from the beginning.
-    let metrics = Http::start(None, HttpConfig::default()).await.map_err(Fail::failed)?;
+    let metrics = Http::start(None, HttpConfig::default()).await?;
     let client_config = ClientConfig { close_timeout: CLOSE_TIMEOUT, ..config.client_config() };
     let client = Client::builder().seeds(cluster.seeds()).certificates(dir.admin_certs());
     let client = client.config(client_config).env(env.clone()).connect().await?;
     wait_for_leader(&client, cluster.members.len()).await.map_err(|why| {
         let dir = dir.path().display();
-        Fail::failed(format!("the cluster is not ready: {why}; see the nodes' logs in {dir}"))
+        Fail::failed(format!("the cluster is not ready: {why}"))
+            .help(format!("see the nodes' logs in {dir}"))
     })?;
     metrics.watch(Subject::Gateway(client.clone(), config.consistency));
     let listen = port.local_addr().map_err(Fail::failed)?;
@@ -244,16 +245,20 @@ async fn supervise(
 /// Explains an error of the gateway in terms of this command's flags.
 fn explain(error: GatewayError) -> Fail {
     match error {
-        GatewayError::Bind { addr, source } => Fail::failed(format!(
-            "cannot listen on {addr}: {source}; choose another address with --listen, such as \
-             --listen 127.0.0.1:{}",
-            addr.port().checked_add(1).filter(|port| *port > 1024).unwrap_or(8086)
-        )),
-        GatewayError::Unprotected(addr) => Fail::usage(format!(
-            "other machines can reach --listen {addr}; add --open to let all of them read and \
-             write without TLS and without tokens, or keep 127.0.0.1 and run 'quorate gateway \
-             --tls-cert' beside it"
-        )),
+        GatewayError::Bind { addr, source } => {
+            Fail::failed(format!("cannot listen on {addr}: {source}")).help(format!(
+                "choose another address with --listen, such as --listen 127.0.0.1:{}",
+                addr.port().checked_add(1).filter(|port| *port > 1024).unwrap_or(8086)
+            ))
+        }
+        GatewayError::Unprotected(addr) => {
+            Fail::usage(format!("other machines can reach --listen {addr}"))
+                .help(
+                    "add --open to let all other machines read and write without TLS and without \
+                     tokens",
+                )
+                .help("or keep 127.0.0.1 and run 'quorate gateway --tls-cert' beside it")
+        }
         other => Fail::failed(other),
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct Export {
     /// The retention policy [default: the database's default one]
     #[arg(long, value_name = "POLICY")]
     rp: Option<String>,
-    /// How many owners of each shard must be read: one, quorum or all
+    /// How many replicas of each shard must be read: one, quorum or all
     #[arg(long, value_name = "L", default_value = "quorum", conflicts_with = "node")]
     consistency: Level,
     /// Read only the copy of this node
@@ -54,7 +54,8 @@ pub(crate) struct Export {
 /// Resolves the name or id of a node.
 pub(crate) fn node_id(map: &ClusterMap, text: &str) -> Result<NodeId, Fail> {
     map.node_named(text).map(|node| node.id).ok_or_else(|| {
-        Fail::failed(format!("there is no node {text:?}; 'quorate node-ctl ls' lists the nodes"))
+        Fail::failed(format!("there is no node {text:?}"))
+            .help("'quorate node-ctl ls' lists the nodes")
     })
 }
 

@@ -25,8 +25,8 @@ pub(crate) fn limit_connections(config: &mut GatewayConfig) {
     if allowed < wanted {
         let limit = limit.unwrap_or_default();
         tracing::warn!(
-            "this process may open {limit} files, so the gateway accepts {allowed} connections and not {wanted} \
-             (max_connections); raise the limit with 'ulimit -n', or LimitNOFILE= of systemd"
+            "this process may open {limit} files, so the gateway accepts {allowed} connections \
+             and not {wanted} (max_connections). Raise 'ulimit -n', or systemd's LimitNOFILE="
         );
     }
 }

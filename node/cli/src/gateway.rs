@@ -224,7 +224,7 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
     let stop = Stop::within(limit, args.serving.exit_with_stdin)?;
 
     // The metrics recorder starts before the client, so that it counts from the beginning.
-    let http = Http::start(args.http, HttpConfig::default()).await.map_err(Fail::failed)?;
+    let http = Http::start(args.http, HttpConfig::default()).await?;
     let client = args.cluster.open_lazy(&env, config.client_config())?;
     http.watch(Subject::Gateway(client.clone(), config.consistency));
     let is_tls = config.tls_cert.is_some();
@@ -294,9 +294,11 @@ async fn serve(
 fn refused(error: GatewayError) -> Fail {
     match error {
         GatewayError::Unprotected(addr) => Fail::usage(format!(
-            "--listen {addr}: other machines reach this address, and without TLS anyone on the network path \
-             could read data and tokens; add --tls-cert FILE --tls-key FILE, or --plain to allow it"
-        )),
+            "--listen {addr}: other machines reach this address, and without TLS anyone on the \
+             network path could read data and tokens"
+        ))
+        .help("add --tls-cert FILE --tls-key FILE")
+        .help("or add --plain to allow connections without TLS"),
         GatewayError::Contradiction(why) => Fail::usage(why),
         wrong @ GatewayError::Setting { .. } => Fail::usage(wrong),
         other => Fail::failed(other),

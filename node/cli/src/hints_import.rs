@@ -92,10 +92,8 @@ fn parse_node(text: &str) -> Result<(u64, String), String> {
 pub(crate) async fn run(args: Import, env: Env) -> Result<(), Fail> {
     let found = files::find(&args.legacy).map_err(|error| cannot_read(&args.legacy, &error))?;
     if found.queues.is_empty() {
-        return Err(Fail::failed(format!(
-            "{} has no hint segments; give the directory 'hh' of InfluxDB 0.11, or one in it",
-            args.legacy.display()
-        )));
+        return Err(Fail::failed(format!("{} has no hint segments", args.legacy.display()))
+            .help("give the directory 'hh' of InfluxDB 0.11, or one in it"));
     }
     if args.dry_run {
         return import(&args, &found, None, &env).await;
@@ -157,9 +155,10 @@ fn cannot_read(path: &Path, error: &std::io::Error) -> Fail {
 /// Refuses a name that no node has, because a typing mistake is more likely than a removed node.
 fn check_names(names: &[(u64, String)], map: &ClusterMap) -> Result<(), Fail> {
     match names.iter().find(|(_, name)| !map.nodes.iter().any(|node| node.name == *name)) {
-        Some((id, name)) => Err(Fail::usage(format!(
-            "--node-map {id}={name}: there is no node {name:?}; 'quorate status' lists them"
-        ))),
+        Some((id, name)) => {
+            Err(Fail::usage(format!("--node-map {id}={name}: there is no node {name:?}"))
+                .help("'quorate status' lists the nodes"))
+        }
         None => Ok(()),
     }
 }

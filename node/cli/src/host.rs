@@ -169,7 +169,7 @@ impl Host {
                 Err(unusable(file)(error))
             }
             _ if file.is_symlink() => {
-                Err(Fail::failed(format!("{} is a link; remove it", file.display())))
+                Err(Fail::failed(format!("{} is a link", file.display())).help("remove the link"))
             }
             _ => self.give_to_owner(file),
         }
@@ -236,10 +236,9 @@ impl Host {
         match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                Err(Fail::usage(format!(
-                    "this user may not read {}; use sudo, or name a cluster with --invite FILE, or with --connect and --certs",
-                    file.display()
-                )))
+                Err(Fail::usage(format!("this user may not read {}", file.display()))
+                    .help("use sudo")
+                    .help("or name a cluster with --invite FILE, or with --connect and --certs"))
             }
             read => read.map(Some).map_err(unusable(&file)),
         }
@@ -268,14 +267,12 @@ impl Host {
     fn lock_directory(&self) -> Result<File, Fail> {
         let lock = File::open(&self.dir).map_err(|error| {
             let is_closed = error.kind() == io::ErrorKind::PermissionDenied;
-            let advice = if is_closed { "; use sudo" } else { "" };
-            Fail::failed(format!("cannot use {}: {error}{advice}", self.dir.display()))
+            let fail = Fail::failed(format!("cannot use {}: {error}", self.dir.display()));
+            if is_closed { fail.help("use sudo") } else { fail }
         })?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|error| {
-            Fail::failed(format!(
-                "another command is setting up {} ({error}); wait for it",
-                self.dir.display()
-            ))
+            Fail::failed(format!("another command is setting up {} ({error})", self.dir.display()))
+                .help("wait for that command to end")
         })?;
         Ok(lock)
     }
@@ -293,10 +290,10 @@ impl Host {
         self.adopt(&data, moved::Choice::Unmade)?;
         let record = self.record()?;
         if Inventory::left(&data) {
-            return Err(Fail::failed(format!(
-                "the node of this host has left its cluster, and its name cannot be used again; {}",
-                self.afresh()
-            )));
+            return Err(Fail::failed(
+                "the node of this host has left its cluster, and its name cannot be used again",
+            )
+            .help(self.afresh()));
         }
         if record.is_some() {
             return Ok((lock, record));
@@ -315,11 +312,14 @@ impl Host {
         match files.find(|file| file.exists()) {
             None => Ok((lock, None)),
             Some(file) => Err(Fail::failed(format!(
-                "{} exists and may belong to another node, so nothing was changed; start that node as before, move it away, \
-                 or choose another directory with --dir; {}",
-                file.display(),
-                self.afresh()
-            ))),
+                "{} exists and may belong to another node, so nothing was changed",
+                file.display()
+            ))
+            .help(
+                "start that node as before, move its files away, or choose another directory with \
+                 --dir",
+            )
+            .help(self.afresh())),
         }
     }
 
@@ -344,17 +344,23 @@ impl Host {
             // waits for it too.
             if self.is_named && fs::read_dir(&self.dir).is_ok_and(|mut all| all.next().is_none()) {
                 return Err(Fail::failed(format!(
-                    "{DIR_VARIABLE} names {}, which has no node yet; if a container is setting it up, its log says what it \
-                     waits for; otherwise run 'quorate init' or 'quorate join', or unset the variable",
+                    "{DIR_VARIABLE} names {}, which has no node yet",
                     self.dir.display()
+                ))
+                .help("if a container is setting the node up, its log says what it waits for")
+                .help(format!(
+                    "otherwise run 'quorate init' or 'quorate join', or unset {DIR_VARIABLE}"
                 )));
             }
-            let absent = format!(
-                "{DIR_VARIABLE} names {}, which neither 'quorate init' nor 'quorate join' has set up; \
-                 unset it to use the cluster of 'quorate dev'",
+            if !self.is_named {
+                return Ok(None);
+            }
+            return Err(Fail::usage(format!(
+                "{DIR_VARIABLE} names {}, which neither 'quorate init' nor 'quorate join' has set \
+                 up",
                 self.dir.display()
-            );
-            return if self.is_named { Err(Fail::usage(absent)) } else { Ok(None) };
+            ))
+            .help(format!("unset {DIR_VARIABLE} to use the cluster of 'quorate dev'")));
         };
         // Once the node has listed its members, even none, the addresses of its invitation may be
         // those of another cluster.

@@ -44,10 +44,20 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Why HTTP is not served.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HttpError {
-    #[error("cannot serve HTTP on {addr}: {source}; choose another --http")]
+    #[error("cannot serve HTTP on {addr}: {source}")]
     Bind { addr: SocketAddr, source: std::io::Error },
     #[error("cannot collect metrics: {0}")]
     Recorder(String),
+}
+
+impl From<HttpError> for Fail {
+    fn from(error: HttpError) -> Self {
+        let fail = Self::failed(&error);
+        match error {
+            HttpError::Bind { .. } => fail.help("choose another --http"),
+            HttpError::Recorder(_) => fail,
+        }
+    }
 }
 
 /// The metrics and the health that requests are answered from.
@@ -87,10 +97,11 @@ pub(crate) fn check(addr: SocketAddr) -> Result<(), Fail> {
         return Ok(());
     }
     Err(Fail::usage(format!(
-        "--http {addr} would show this process to anyone who reaches that address, without TLS and \
-         without authentication; use 127.0.0.1:{}, and let other machines read /metrics through a gateway, or a proxy with TLS",
-        addr.port()
-    )))
+        "--http {addr} would show this process to anyone who reaches that address, without TLS \
+         and without authentication"
+    ))
+    .help(format!("use 127.0.0.1:{}", addr.port()))
+    .help("let other machines read /metrics through a gateway, or a proxy with TLS"))
 }
 
 /// A server; it stops when this is dropped.

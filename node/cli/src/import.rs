@@ -242,7 +242,7 @@ pub(crate) async fn run(Import::Influx(args): Import, env: Env) -> Result<(), Fa
         let stop = stop_signal(false)?;
         tokio::select! {
             ended = args.import(source, client, &env) => ended,
-            () = stop => Err(Fail::failed(format!("interrupted; {}", report::RESUMES))),
+            () = stop => Err(Fail::failed("interrupted").help(report::RESUMES)),
         }
     };
     args.connect.with(&env, import).await

@@ -63,7 +63,7 @@ use std::{future::Future, process::ExitCode, sync::LazyLock};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_cli_base::{
     allocator, fail, fields, legacy,
-    logging::{self, tell},
+    logging::{self, tell, tell_with_help},
     output, piece, runtime, style, table, time,
 };
 #[doc(hidden)]

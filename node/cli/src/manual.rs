@@ -75,7 +75,7 @@ pub(crate) fn man(args: &Man, root: Command) -> Result<(), Fail> {
     let dir = args.dir.display();
     let pages = fs::create_dir_all(&args.dir).and_then(|()| write_pages(&root, &args.dir));
     let pages = pages.map_err(|error| {
-        Fail::failed(format!("cannot write to {dir}: {error}; choose another --dir"))
+        Fail::failed(format!("cannot write to {dir}: {error}")).help("choose another --dir")
     })?;
     let mut out = Output::new();
     out.line(&format!("wrote {pages} man pages to {dir}"))?;

@@ -56,7 +56,7 @@ impl TryFrom<ByteSize> for Size {
         }
         let least = format_size(LEAST);
         Err(format!(
-            "{bytes} bytes is not a valid memory limit; give at least {least}, as in \"256MiB\""
+            "{bytes} bytes is not a valid memory limit: give at least {least}, as in \"256MiB\""
         ))
     }
 }
@@ -154,8 +154,9 @@ impl Memory {
         tracing::info!("memory: {total}, {}; of that, {parts}", self.origin(bytes));
         if let Some(machine) = self.machine.filter(|machine| bytes > machine.bytes) {
             tracing::warn!(
-                "the process may take {total} of memory, but {machine}, so the system may kill it; lower `memory` \
-                 and the budgets that the configuration file names, or provide more memory"
+                "the process may take {total} of memory, but {machine}, so the system may kill \
+                 it. Lower `memory` and the budgets that the configuration file names, or provide \
+                 more memory"
             );
         }
         Limit { bytes, machine: self.machine, release: allocator::release }.install();

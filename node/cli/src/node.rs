@@ -136,9 +136,8 @@ impl NodeArgs {
             && self.serving.config.is_none()
             && !self.serving.print_config
         {
-            return Err(Fail::usage(format!(
-                "{flag} is missing; give it, or --config FILE, or set {name}"
-            )));
+            return Err(Fail::usage(format!("{flag} is missing"))
+                .help(format!("give that flag, or --config FILE, or set {name}")));
         }
 
         let memory = Memory::new(self.serving.memory, machine);
@@ -165,11 +164,8 @@ impl NodeArgs {
             }
         }
         if config.listen.ip().is_unspecified() && config.advertise.is_none() {
-            return Err(Fail::usage(format!(
-                "--listen {} is a wildcard address; use --advertise HOST:PORT to say where others \
-                 reach this node",
-                config.listen
-            )));
+            return Err(Fail::usage(format!("--listen {} is a wildcard address", config.listen))
+                .help("use --advertise HOST:PORT to say where others reach this node"));
         }
 
         if self.bootstrap && !self.join.is_empty() {
@@ -233,7 +229,7 @@ async fn serve(args: &NodeArgs, mut settings: Settings, mut hangups: Signal) -> 
     let mut http = None;
     if settings.node.http.is_some() || settings.hosted.gateway.is_some() {
         let limits = settings.node.http_limits.clone();
-        http = Some(Http::start(settings.node.http, limits).await.map_err(Fail::failed)?);
+        http = Some(Http::start(settings.node.http, limits).await?);
     }
     let mut is_first = true;
     while let Some(again) =
@@ -355,7 +351,7 @@ async fn run_once(
     }
 
     if again && copies::held_back(&settings.node.data).is_some() {
-        tracing::info!("closing the stores, because this directory is held back");
+        tracing::info!("closing the stores, because another process serves as this node");
     } else if again {
         tracing::info!("starting again");
     } else {
@@ -372,7 +368,8 @@ async fn run_once(
     node.shutdown().await;
 
     broken.map_or(Ok(again.then_some(addresses)), |why| {
-        Err(Fail::failed(format!("metadata has stopped on this node ({why}); start it again")))
+        Err(Fail::failed(format!("the metadata store of this node has stopped ({why})"))
+            .help("start the node again"))
     })
 }
 

@@ -64,7 +64,7 @@ pub(crate) struct Ql {
     /// for deletions]
     #[arg(long, value_name = "POLICY")]
     rp: Option<String>,
-    /// How many owners of each shard must be read: one, quorum or all
+    /// How many replicas of each shard must be read: one, quorum or all
     #[arg(long, value_name = "L", default_value = "quorum")]
     consistency: Level,
     /// The values of bound parameters, as a JSON object
@@ -193,9 +193,9 @@ fn input() -> Result<String, Fail> {
     let length =
         read.map_err(|error| Fail::failed(format!("cannot read standard input: {error}")))?;
     if length as u64 > MAX_INPUT {
-        return Err(Fail::usage(
-            "standard input has more than 16 MiB; 'quorate write' loads points",
-        ));
+        return Err(
+            Fail::usage("standard input has more than 16 MiB").help("'quorate write' loads points")
+        );
     }
     let text = String::from_utf8(text::clean(&bytes).into_owned());
     text.map_err(|error| Fail::usage(format!("standard input is not UTF-8 or UTF-16: {error}")))

@@ -171,11 +171,12 @@ fn wanted_fields(args: &QueryArgs, measurement: &Measurement) -> Result<Vec<Byte
     let mut fields = Vec::new();
     for name in &args.field {
         let field = measurement.field(name.as_bytes()).ok_or_else(|| {
-            Fail::failed(format!(
-                "measurement {:?} has no field {name:?}; 'quorate schema {}' lists what there is",
-                args.measurement,
-                shell::operand(&args.database)
-            ))
+            Fail::failed(format!("measurement {:?} has no field {name:?}", args.measurement)).help(
+                format!(
+                    "'quorate schema {}' lists the measurements and fields",
+                    shell::operand(&args.database)
+                ),
+            )
         })?;
         if args.agg.is_some_and(|aggregate| aggregate.result(field.kind).is_none()) {
             return Err(Fail::usage(format!(

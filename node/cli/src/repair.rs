@@ -32,18 +32,18 @@ use crate::{
 const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 
 const ABOUT: &str = "\
-Each owner of a shard compares its copy with those of the other owners and fetches the points that it
+Each replica of a shard compares itself with the other replicas and fetches the points that it
 lacks. Nothing is deleted, so you can run this at any time, during writes, and repeatedly. Nodes also
-repair known gaps by themselves ('quorate hints ls --marks'). The owners read every
+repair known gaps by themselves ('quorate hints ls --marks'). The replicas read every
 value for this command, so a copy with a damaged block is reported and never counts as equal.
 
   quorate repair                      everything
   quorate repair metrics --from now-1d
-  quorate repair 7 --dry-run          only show what the owners of shard 7 lack
+  quorate repair 7 --dry-run          only show what the replicas of shard 7 lack
   quorate repair 7 --accept-loss      copies were lost with their disks, and 'quorate status' says so
 
 After Ctrl-C the nodes finish the repair by themselves.
-Exit code 1: some owners could not be compared; each is listed with the reason.";
+Exit code 1: some replicas could not be compared; each is listed with the reason.";
 
 /// Make the copies of shards equal: each owner fetches what it lacks
 #[derive(Args, Debug)]
@@ -129,8 +129,8 @@ async fn accept(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
     let shards = wanted(&map, args.target.as_deref(), None, range.from, range.to)?;
     if !args.yes {
         eprintln!(
-            "So many owners have lost their disks that acknowledged writes may be gone. First start every node that \
-             can still be started.\nThis gives up all points that no running owner has, in {}.",
+            "So many replicas have lost their disks that acknowledged writes may be gone. First start every node that \
+             can still be started.\nThis gives up all points that no running replica has, in {}.",
             count(shards.len(), "shard", "shards")
         );
         confirm("accept")?;
@@ -160,9 +160,10 @@ async fn accept(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
     bar.finish_and_clear();
     match why.filter(|_| failed > 0) {
         Some(why) => Err(Fail::failed(format!(
-            "{} cannot continue yet: {why}; see 'quorate status'",
+            "{} cannot continue yet: {why}",
             count(failed, "shard", "shards")
-        ))),
+        ))
+        .help("'quorate status' shows the state of the nodes")),
         None => {
             let mut out = Output::new();
             out.line("all shards continue with the copies that are left")?;
@@ -173,7 +174,8 @@ async fn accept(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
 
 fn node(map: &ClusterMap, name: &str) -> Result<NodeId, Fail> {
     map.node_named(name).map(|node| node.id).ok_or_else(|| {
-        Fail::failed(format!("there is no node {name:?}; 'quorate node-ctl ls' lists them"))
+        Fail::failed(format!("there is no node {name:?}"))
+            .help("'quorate node-ctl ls' lists the nodes")
     })
 }
 
@@ -240,13 +242,13 @@ async fn interrupted(client: &Client, rest: &[Wanted], range: RepairRange) -> Re
     if failed > 0 {
         let copies = count(failed, "copy", "copies");
         return Err(Fail::failed(format!(
-            "interrupted; the owners of {shards} continue by themselves, except for {copies} whose node did not \
-             answer: run the command again when all nodes are up"
-        )));
+            "interrupted, but the nodes repair {shards} by themselves, except for {copies} whose \
+             node did not answer"
+        ))
+        .help("run the command again when all nodes are up"));
     }
-    Err(Fail::failed(format!(
-        "interrupted; the owners of {shards} continue by themselves; 'quorate hints ls --marks' shows what is left"
-    )))
+    Err(Fail::failed(format!("interrupted, but the nodes repair {shards} by themselves"))
+        .help("'quorate hints ls --marks' shows what is left"))
 }
 
 /// A progress bar over this many shards. It is hidden unless standard error is a terminal.
@@ -379,10 +381,9 @@ impl<'a> Report<'a> {
             format!("  {pair} ({}): {why}", count(*shards, "shard", "shards"))
         });
         let lines: Vec<String> = lines.collect();
-        Err(Fail::failed(format!(
-            "these could not be compared; see 'quorate status', then run the command again:\n{}",
-            lines.join("\n")
-        )))
+        Err(Fail::failed(format!("these replicas could not be compared:\n{}", lines.join("\n")))
+            .help("'quorate status' shows the state of the nodes")
+            .help("run the command again when all nodes are up"))
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
     fail::Fail,
     output::Output,
     table::{bytes, count, counted, first_few, grouped},
-    tell,
+    tell, tell_with_help,
     time::{format_duration, format_time},
 };
 
@@ -101,14 +101,16 @@ fn announce(restore: &Restore, args: &RestoreArgs) -> Result<(), Fail> {
     let lost: Vec<_> = snapshot.lost.iter().filter(|loss| is_wanted(&loss.database)).collect();
     if !lost.is_empty() {
         warn_of_lost(snapshot.number, lost);
-        tell(
-            "note: an earlier snapshot may have those points; 'quorate backup ls' lists them, and --snapshot chooses one",
+        tell_with_help(
+            "note: an earlier snapshot may have those points",
+            &["'quorate backup ls' lists the snapshots, and --snapshot chooses one"],
         );
     }
     if restore.omits_grants() {
-        tell(
-            "note: tokens and users get no rights in the restored databases, because this cluster is not new; \
-             --with-grants gives the existing ones the rights that they had there",
+        tell_with_help(
+            "note: tokens and users get no rights in the restored databases, because this cluster \
+             is not new",
+            &["--with-grants gives the existing tokens and users the rights that they had there"],
         );
     }
     let expiring = restore.expiring();
@@ -139,14 +141,18 @@ fn warning(expiring: &Expiring) -> String {
 fn report(restored: &Restored, snapshot: u64, seconds: f64, json: bool) -> Result<(), Fail> {
     if restored.missing_replicas > 0 {
         let missing = count(restored.missing_replicas, "replica", "replicas");
-        tell(&format!(
-            "warning: the policies want {missing} more than the nodes that are up can hold; see 'quorate status'"
-        ));
+        tell_with_help(
+            &format!(
+                "warning: the policies want {missing} more than the nodes that are up can hold"
+            ),
+            &["'quorate status' shows the state of the nodes"],
+        );
     }
     if restored.inexact_shards > 0 {
         let shards = count(restored.inexact_shards, "shard", "shards");
         tell(&format!(
-            "note: deletions changed {shards} during the backup; those replicas were compared with each other"
+            "note: deletions changed {shards} during the backup, so their replicas were compared \
+             with each other, and not with the snapshot"
         ));
     }
 

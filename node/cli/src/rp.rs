@@ -115,10 +115,8 @@ pub(crate) fn describe(
 fn policy<'m>(map: &'m ClusterMap, database: &str, name: Option<&str>) -> Result<&'m Policy, Fail> {
     connect::database(map, database)?.policy_named(name).ok_or_else(|| {
         let name = name.unwrap_or("the default one");
-        Fail::failed(format!(
-            "database {database:?} has no policy {name:?}; 'quorate rp ls {}' lists them",
-            shell::operand(database)
-        ))
+        Fail::failed(format!("database {database:?} has no policy {name:?}"))
+            .help(format!("'quorate rp ls {}' lists the policies", shell::operand(database)))
     })
 }
 

@@ -24,7 +24,8 @@ pub(crate) fn from_env(name: &str) -> Result<Option<String>, Fail> {
     let mut bytes = match (get(name), get(&format!("{name}_FILE"))) {
         (None, None) => return Ok(None),
         (Some(_), Some(_)) => {
-            return Err(Fail::usage(format!("both {name} and {name}_FILE are set; unset one")));
+            return Err(Fail::usage(format!("both {name} and {name}_FILE are set"))
+                .help("unset one of the two"));
         }
         (Some(value), None) => value.into_encoded_bytes(),
         (None, Some(file)) => {

@@ -16,7 +16,7 @@ use super::{connect::Connect, fail::Fail};
 /// List shards, compare their copies, and check or convert their files
 #[derive(Debug, Subcommand)]
 pub(crate) enum Shard {
-    /// List shards with their owners and sizes
+    /// List shards with their replicas and sizes
     #[command(visible_alias = "list")]
     Ls(Connect),
     Digest(digest::DigestArgs),

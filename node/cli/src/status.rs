@@ -48,7 +48,7 @@ another node is asked too.
   hints      writes that one node keeps for another node that has missed them
   behind     replicas with pending hints, or with repair marks that say they
              lack data
-  sound      replicas that are readable, are not behind, and were compared with
+  in sync    replicas that are readable, are not behind, and were compared with
              others
 
 --wait exits with 0 when the cluster has reached the state. After --timeout it exits
@@ -60,7 +60,7 @@ with 1 and says what was missing.
               --members waits for it.
   replicated  The cluster is healthy, and each shard has the copies that its
               policy wants.
-  drained     No hint is pending, and the running owners have repaired what
+  drained     No hint is pending, and the running replicas have repaired what
               their repair marks named at that moment. Each node of
               'quorate node-ctl drain' is empty, or has left if it was to leave.";
 
@@ -104,9 +104,9 @@ add keys. While a node is down, values that only the node itself knows are null.
               behind: hints for the replica are pending, or repair marks say
                 that it lacks something, or hints of unknown shard are pending
                 for its node
-              compared: false while it is not compared yet with the owners that
-                are up
-              proved: when it was last proved to have what all other owners have
+              compared: false while it is not compared yet with the replicas
+                that are up
+              proved: when it was last proved to have what all the others have
                 (ns since 1970), or null
   moves       as in 'quorate node-ctl moves --json', or null if no node can list
               them

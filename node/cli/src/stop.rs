@@ -78,8 +78,8 @@ impl Stop {
         // The log may be what hangs.
         let _ = thread::Builder::new().spawn(move || {
             tracing::error!(
-                "the stop is cut short after {limit:?}, while the process waits for {awaited}; this counts as a \
-                 crash: check the disk before you start it again"
+                "the stop is cut short after {limit:?}, while the process waits for {awaited}. \
+                 This counts as a crash, so check the disk before the next start"
             );
         });
         thread::sleep(LAST_LINE);

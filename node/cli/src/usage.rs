@@ -18,7 +18,7 @@ use crate::{
     output::Output,
     style::HEADING,
     table::{Table, bytes, count, cut},
-    tell,
+    tell, tell_with_help,
 };
 
 const EXAMPLES: &str = "\
@@ -78,7 +78,7 @@ async fn show_databases(client: &Client, args: &Usage) -> Result<(), Fail> {
         None => client.admin().databases().await?,
     };
     if names.is_empty() {
-        tell("note: there are no databases; 'quorate db create' makes one");
+        tell_with_help("note: there are no databases", &["'quorate db create' makes a database"]);
     }
 
     let mut out = Output::new();

@@ -99,9 +99,8 @@ impl Findings {
             found => {
                 let found =
                     count(usize::try_from(found).unwrap_or(usize::MAX), "problem", "problems");
-                Err(Fail::failed(format!(
-                    "{found}; keep the other owners up until the damage is repaired"
-                )))
+                Err(Fail::failed(found)
+                    .help("keep the other replicas up until the damage is repaired"))
             }
         }
     }

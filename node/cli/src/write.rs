@@ -31,7 +31,7 @@ use super::{
     output::Output,
     signals::Signals,
     table::printable_lines,
-    tell,
+    tell, tell_with_help,
     time::{parse_duration, parse_positive},
 };
 
@@ -228,7 +228,10 @@ pub(crate) async fn run(args: Write, env: Env) -> Result<(), Fail> {
     let loader = Loader::open(args.source(), &options)?;
     if let Some((report, path)) = loader.finished().zip(args.state.as_ref()) {
         let path = path.display();
-        tell(&format!("{path}: this load is finished; remove that file to load it again"));
+        tell_with_help(
+            &format!("{path}: this load is finished"),
+            &["remove that file to load the input again"],
+        );
         return args.conclude(&report);
     }
 

@@ -53,7 +53,7 @@ class Afresh(unittest.TestCase):
         n1.run("quorate status --wait healthy --members 3; quorate db create d; echo 'm v=1 1' | quorate write d --consistency all")
         n3.kill()
         n3.refuses("quorate reset --yes", "holds points, and its node has not left")
-        self.assertRegex(n3.attempt("quorate init --advertise n3").stderr, r"^(?!.*reset).*has points that may exist nowhere else")
+        self.assertRegex(n3.attempt("quorate init --advertise n3").stderr, r"(?s)^(?!.*reset).*has points that may exist nowhere else")
         n1.run("echo 'm v=2 2' | quorate write d")
         wait_until("a hint", lambda: "n3" in n1.attempt("quorate hints ls").stdout)
         for host in [n1, n2]:

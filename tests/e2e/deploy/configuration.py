@@ -71,7 +71,7 @@ class Configuration(unittest.TestCase):
         self.file.write_bytes(("\ufeff" + SECURE).replace("\n", "\r\n").encode())
         self.serve(**ADMIN)
         self.assert_secure()
-        self.assertIn("no effect: [data] index-version;", host.log())
+        self.assertIn("no effect: [data] index-version\n", host.log())
         self.assertEqual(notices(host), {})
         host.run("bash -c 'echo m v=1 1 > /dev/udp/127.0.0.1/8089'")
         wait_until("the datagram", lambda: host.run("quorate export sensors") == "m v=1 1\n")
@@ -106,7 +106,7 @@ class Configuration(unittest.TestCase):
         # InfluxDB ignores keys with underscores.
         self.file.write_text("http_auth_enabled = false\n[http]\nauth-enabled = true\nauth_enabled = false\n")
         host.refuses("timeout 30 " + " ".join(START), "nobody could log in")
-        self.assertIn("no effect: [http] auth_enabled, http_auth_enabled;", host.attempt(" ".join(START)).stderr)
+        self.assertIn("no effect: [http] auth_enabled, http_auth_enabled\n", host.attempt(" ".join(START)).stderr)
 
         self.file.write_text(SECURE.replace("tls.key", "ca.crt") + "[[udp]]\nenabled = true\n[[opentsdb]]\nenabled = true\n")
         variables = {"INFLUXDB_CONFIG_PATH": "influxdb.conf", "INFLUXDB_HTTP_UNIX_SOCKET_ENABLED": "true"}

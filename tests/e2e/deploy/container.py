@@ -145,7 +145,7 @@ class Container(unittest.TestCase):
             host.refuses(" ".join(command), f"INFLUXDB_{name}", **variables | {f"INFLUXDB_{name}": value})
         process = host.start(command, **variables)
         wait_healthy(host, process)
-        self.assertIn("no effect: INFLUXDB_GRAPHITE_1_ENABLED;", host.log())
+        self.assertIn("no effect: INFLUXDB_GRAPHITE_1_ENABLED\n", host.log())
         for number, address in enumerate(["127.0.0.1", "::1"]):
             host.run(f"bash -c 'echo m v=1 {number} > /dev/udp/{address}/8089'")
             for protocol in ["tcp", "udp"]:

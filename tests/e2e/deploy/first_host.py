@@ -24,8 +24,8 @@ class FirstHost(unittest.TestCase):
         n1.kill()
 
         # The gateway runs on, and says how its next start finds the cluster.
-        wait_until("the warning", lambda: "have left the cluster, and" in n4.log())
-        [flag] = re.findall(r"start it with (--connect \S+)", n4.log())
+        wait_until("the warning", lambda: "have left the cluster, so" in n4.log())
+        [flag] = re.findall(r"Start it with (--connect \S+)", n4.log())
         gateway.kill()
         n4.refuses("quorate export d --invite app", "--connect HOST:PORT")
         self.assertEqual(n4.run(f"quorate export d --invite app {flag}"), "m v=1 1\n")

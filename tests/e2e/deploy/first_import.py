@@ -233,7 +233,7 @@ class FirstImport(unittest.TestCase):
         stop(process)
         change("DROP MEASUREMENT mixed")
         self.serve(**OPEN)
-        self.assertIn("a gateway has served", host.log())
+        self.assertIn("clients may have used this node meanwhile", host.log())
         self.assertEqual(ask(host, "SELECT v FROM served"), [[1, 1]])
 
     def test_the_directories_of_the_file_are_imported_and_those_of_influxdb_2_are_named(self) -> None:

@@ -138,7 +138,7 @@ class Pods(unittest.TestCase):
         first.begin("no other pod answers as a member")
         order = first.start(["sh", "-c", first.named(FOUND)])
         wait_until("the refusal", lambda: "a silent pod may have the data" in first.log())
-        self.assertIn("remove its invitation from the Secret; the silent ones are: db-1, db-2", first.log())
+        self.assertIn("remove its invitation from the Secret. The silent ones are: db-1, db-2", first.log())
         self.assertEqual(list(first.dir.iterdir()), [])
         running = [pod.begin() for pod in [second, third]]
         self.assertEqual(order.wait(90), 0)

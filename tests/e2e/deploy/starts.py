@@ -52,7 +52,7 @@ class Starts(unittest.TestCase):
         host = Host(self, "n1")
         (host.home / "mounts").write_text(f"22 1 8:1 / / rw - ext4 /dev/sda1 rw\n23 22 0:40 / {host.home} rw - nfs4 nas:/db rw\n")
         on_nfs = "mount --bind mounts /proc/$$/mountinfo; exec quorate container"
-        host.refuses(on_nfs, "network file system (nfs4), which can corrupt a database; mount a volume", **OPEN)
+        host.refuses(on_nfs, "network file system (nfs4), which can corrupt a database\n  help: mount a volume", **OPEN)
         self.assertFalse(host.dir.exists())
         for script in ["exec quorate container", on_nfs]:
             process = serve(host, script, **OPEN)

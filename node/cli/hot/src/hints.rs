@@ -60,10 +60,10 @@ impl Lines {
         self.out.flush()?;
         match self.damaged {
             0 => Ok(()),
-            damaged => Err(Fail::failed(format!(
-                "{} damaged; 'quorate shard digest' tells whether owners differ",
-                count(damaged, "hint is", "hints are")
-            ))),
+            damaged => {
+                Err(Fail::failed(format!("{} damaged", count(damaged, "hint is", "hints are")))
+                    .help("'quorate shard digest' tells whether the replicas differ"))
+            }
         }
     }
 }

@@ -111,3 +111,13 @@ pub fn tell(line: &str) {
     // If standard error is closed, there is nowhere to report that.
     let _ = Lines(level).write_all(format!("{line}\n").as_bytes());
 }
+
+/// Like [`tell`], with a `help:` line for each piece of advice.
+pub fn tell_with_help(line: &str, advice: &[&str]) {
+    let mut text = line.to_owned();
+    for help in advice {
+        text.push_str("\n  help: ");
+        text.push_str(help);
+    }
+    tell(&text);
+}

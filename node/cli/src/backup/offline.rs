@@ -110,21 +110,21 @@ fn verify(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
     let verified = verified.map_err(explain)?;
     let printed = if json { out.json(&verdict(&verified)) } else { describe(&verified, out) };
     if !verified.damage.is_empty() {
-        return Err(Fail::failed(
-            "the backup is damaged; fetch these files from another copy of it, or delete them and back up again, which \
-             copies what the cluster still has",
-        ));
+        return Err(Fail::failed("the backup is damaged")
+            .help("fetch the damaged files from another copy of the backup")
+            .help("or delete them and back up again, which copies what the cluster still has"));
     }
     if verified.intact.is_empty() {
-        return Err(Fail::failed(
-            "no backup into this directory has finished; run it again to continue",
-        ));
+        return Err(Fail::failed("no backup into this directory has finished")
+            .help("run the backup again to continue"));
     }
     match verified.intact.last().filter(|newest| verified.incomplete.contains(newest)) {
         Some(newest) => Err(Fail::failed(format!(
-            "snapshot {newest}, the newest, is incomplete, because shards had lost points or could not be read; see \
-             'quorate backup ls' and 'quorate status'"
-        ))),
+            "snapshot {newest}, the newest, is incomplete, because shards had lost points or \
+             could not be read"
+        ))
+        .help("'quorate backup ls' lists the snapshots")
+        .help("'quorate status' shows the state of the nodes")),
         None => printed,
     }
 }
@@ -165,13 +165,13 @@ fn prune(
     dry_run: bool,
     out: &mut Output,
 ) -> Result<(), Fail> {
-    let pruned = quorate_backup::prune(&location.dir, keep, dry_run).map_err(|error| match error {
-        Error::Damaged(damage) => Fail::failed(format!(
-            "{damage}, so nothing was removed; 'quorate backup verify' names the broken snapshots; to give them \
-             up, delete their files in snapshots/"
-        )),
-        other => explain(other),
-    })?;
+    let pruned =
+        quorate_backup::prune(&location.dir, keep, dry_run).map_err(|error| match error {
+            Error::Damaged(damage) => Fail::failed(format!("{damage}, so nothing was removed"))
+                .help("'quorate backup verify' names the broken snapshots")
+                .help("to give the broken snapshots up, delete their files in snapshots/"),
+            other => explain(other),
+        })?;
     for number in &pruned.last_complete {
         tell(&format!("note: snapshot {number} stays, because the later ones are incomplete"));
     }

@@ -99,7 +99,7 @@ pub(super) fn run(args: &Limits, env: &Env) -> Result<(), Fail> {
 }
 
 fn advise(dir: &Path, error: &io::Error) -> Fail {
-    Fail::failed(format!("cannot measure {}: {error}; choose another --dir", dir.display()))
+    Fail::failed(format!("cannot measure {}: {error}", dir.display())).help("choose another --dir")
 }
 
 fn measure(args: &Limits, env: &Env, dir: &Path) -> Result<Figures, Fail> {

@@ -260,9 +260,9 @@ pub(super) async fn run(args: &Write, env: &Env) -> Result<(), Fail> {
             Some(nodes) => {
                 Scene::start(args.dir.as_deref(), nodes, args.spread(), args.fault, env).await
             }
-            None if args.fault != Fault::None => {
-                Err(Fail::usage("--fault needs --nodes: it kills only what it has started"))
-            }
+            None if args.fault != Fault::None => Err(Fail::usage(
+                "--fault needs --nodes, because the benchmark kills only nodes that it has started",
+            )),
             None => Scene::connect(&args.connect, args.spread(), env).await,
         }
     };

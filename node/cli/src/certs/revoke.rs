@@ -21,7 +21,7 @@ use quorate_protocol::{
 };
 use serde_json::json;
 
-use crate::{connect::Connect, fail::Fail, host::Host, output::Output, tell};
+use crate::{connect::Connect, fail::Fail, host::Host, output::Output, tell, tell_with_help};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -100,9 +100,8 @@ async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fai
             .chain(renewed.first().and_then(|certificate| Serial::parse(&certificate.serial)))
             .collect();
         if serials.is_empty() && known.is_admin {
-            return Err(Fail::failed(format!(
-                "the cluster knows no certificate of {name:?}; give the --serial that 'quorate certs show' prints"
-            )));
+            return Err(Fail::failed(format!("the cluster knows no certificate of {name:?}"))
+                .help("give the --serial that 'quorate certs show' prints"));
         }
         wanted.extend(serials.into_iter().map(|serial| (serial, name.as_str())));
     }
@@ -116,9 +115,10 @@ async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fai
     }
     if wanted.keys().any(|serial| serial.is_among(own.chain())) {
         return Err(Fail::failed(format!(
-            "this command acts as {}, and would lock itself out; run it on another host, or with another --invite",
+            "this command acts as {}, and would lock itself out",
             own.identity()
-        )));
+        ))
+        .help("run the command on another host, or with another --invite"));
     }
 
     for (serial, name) in &wanted {
@@ -139,10 +139,13 @@ async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fai
 
     for node in client.map().active_nodes().filter(|node| args.name.contains(&node.name)) {
         let name = &node.name;
-        tell(&format!(
-            "note: {name} is still a member; invite it again, or run 'quorate node-ctl remove {}'",
-            shell::operand(name)
-        ));
+        tell_with_help(
+            &format!("note: {name} is still a member of the cluster"),
+            &[&format!(
+                "invite it again, or run 'quorate node-ctl remove {}'",
+                shell::operand(name)
+            )],
+        );
     }
     for certificate in known.certificates().filter(|certificate| !certificate.is_revoked) {
         let other = &certificate.name;
@@ -206,8 +209,8 @@ fn report(
     if !args.name.is_empty() {
         let keeper = if args.dir.is_some() { "the CA's directory" } else { "the cluster" };
         out.line(&format!(
-            "{keeper} knows of no other certificate of {}; if there is one, it stays valid until you give the --serial that \
-             'quorate certs show' prints",
+            "{keeper} knows of no other certificate of {}. Any other one stays valid until you \
+             give the --serial that 'quorate certs show' prints",
             args.name.join(" or ")
         ))?;
     }

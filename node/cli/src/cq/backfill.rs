@@ -5,7 +5,7 @@
 //! without this command. `--overwrite` works in this process, so that nothing is replaced which the
 //! user has not just confirmed. So does a backfill with selectors, which the cluster cannot store.
 
-use std::{env, fmt::Display, fs, ops::Range, path::PathBuf, sync::Mutex, time::Duration};
+use std::{env, fs, ops::Range, path::PathBuf, sync::Mutex, time::Duration};
 
 use clap::{Args, builder::NonEmptyStringValueParser};
 use futures_util::StreamExt;
@@ -29,12 +29,12 @@ use super::{
 use crate::{
     confirm::confirm,
     connect::{Connect, database, map_with},
-    delete::{connection, usual_roots},
+    delete::{connection, explain_mend, usual_roots},
     fail::Fail,
     output::Output,
     progress::{Throttle, animate},
     query::tags::parse_tag,
-    tell,
+    tell, tell_with_help,
     time::{Time, parse_time},
 };
 
@@ -162,31 +162,29 @@ impl Backfill {
         let query = Query::parse(&query.text).map_err(Fail::failed)?;
         let is_foreign = |name: &&String| !query.writes(query.target(), name, None);
         if let Some(name) = self.measurement.iter().find(is_foreign) {
-            return Err(Fail::failed(format!(
-                "this query writes no measurement {name:?}; --measurement selects a measurement \
-                 of the results, not of the source"
-            )));
+            return Err(Fail::failed(format!("this query writes no measurement {name:?}"))
+                .help("--measurement selects a measurement of the results, not of the source"));
         }
         if let Some(field) = self.field.iter().find(|field| !query.may_write_field(field)) {
-            return Err(Fail::failed(format!(
-                "this query writes no field {field:?}; --field selects a field of the results, not \
-                 of the source"
-            )));
+            return Err(Fail::failed(format!("this query writes no field {field:?}"))
+                .help("--field selects a field of the results, not of the source"));
         }
         if let Some(tag) = self.tag.iter().find(|tag| !query.keeps_tag(&tag.key)) {
             return Err(Fail::failed(format!(
-                "this query does not group by {:?}; --tag selects results, and not the points of the source, so leave it out",
+                "this query does not group by {:?}",
                 String::from_utf8_lossy(&tag.key)
-            )));
+            ))
+            .help(
+                "leave --tag out, because it selects results, and not the points of the source",
+            ));
         }
         Ok(())
     }
 
     fn missing(&self) -> Fail {
         let Self { database, name, .. } = self;
-        Fail::failed(format!(
-            "database {database:?} has no continuous query {name:?}; 'quorate cq ls' lists them"
-        ))
+        Fail::failed(format!("database {database:?} has no continuous query {name:?}"))
+            .help("'quorate cq ls' lists the continuous queries")
     }
 
     fn times(
@@ -219,7 +217,8 @@ impl Backfill {
     fn explain(&self, tally: Option<Tally>) {
         let Some(Tally { incomplete, deleted, foreign, unrepeatable, .. }) = tally else {
             return tell(
-                "warning: what the backfill has left out is not known until all nodes and gateways are upgraded",
+                "warning: the backfill cannot report skipped results until all nodes and gateways \
+                 are upgraded",
             );
         };
 
@@ -294,11 +293,16 @@ impl<'a> Percentage<'a> {
     }
 
     /// Takes the bar away, so that text can follow.
-    fn ended<T>(&self, result: Result<T, impl Display>) -> Result<T, Fail> {
+    fn clear(&self) {
         if let Some(bar) = self.bar.locked().take() {
             bar.finish_and_clear();
         }
-        result.map_err(|why| Fail::failed(why.to_string()))
+    }
+
+    /// Takes the bar away after a step, and words the step's error.
+    fn ended<T>(&self, result: Result<T, mend::Error>) -> Result<T, Fail> {
+        self.clear();
+        result.map_err(|error| explain_mend(&error))
     }
 }
 
@@ -312,10 +316,10 @@ fn explain_spared(planned: &Overwritten) {
         ),
     ] {
         if count > 0 {
-            tell(&format!(
-                "--prune keeps {} {why}; 'quorate delete' removes results",
-                results(count)
-            ));
+            tell_with_help(
+                &format!("--prune keeps {} {why}", results(count)),
+                &["'quorate delete' removes results"],
+            );
         }
     }
 }
@@ -373,9 +377,13 @@ async fn compute(
 
     let percentage = Percentage::new(args);
     let outcome = work.run(true, |percent| percentage.show("computing", percent, 100)).await;
-    let outcome = outcome
-        .map_err(|why| format!("computing has stopped: {why}; the same command starts it again"));
-    Ok(Report::of(percentage.ended(outcome)?))
+    percentage.clear();
+
+    let outcome = outcome.map_err(|why| {
+        Fail::failed(format!("computing has stopped: {why}"))
+            .help("the same command starts the computation again")
+    })?;
+    Ok(Report::of(outcome))
 }
 
 /// Overwrites the selected results in this process, as a run that can be undone.

@@ -72,14 +72,15 @@ pub(super) fn check_policy(map: &ClusterMap, query: &DeleteQuery) -> Result<(), 
     match map.schema_named(&query.database, Some(policy)) {
         Some(schema) if schema.field(measurement, field).is_some() => Ok(()),
         Some(_) => Err(Fail::failed(format!(
-            "measurement {:?} has no field {:?} in policy {policy:?}; 'quorate schema {}' lists what there is",
+            "measurement {:?} has no field {:?} in policy {policy:?}",
             String::from_utf8_lossy(measurement),
-            String::from_utf8_lossy(field),
+            String::from_utf8_lossy(field)
+        ))
+        .help(format!(
+            "'quorate schema {}' lists the measurements and fields",
             shell::arguments(&[database], &shell::option("--rp", policy))
         ))),
-        None => Err(Fail::failed(format!(
-            "there is no policy {policy:?}; 'quorate rp ls {}' lists the policies",
-            shell::operand(database)
-        ))),
+        None => Err(Fail::failed(format!("there is no policy {policy:?}"))
+            .help(format!("'quorate rp ls {}' lists the policies", shell::operand(database)))),
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_client::Client;
 use tokio::time::timeout;
 
-use crate::tell;
+use crate::tell_with_help;
 
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -24,11 +24,18 @@ pub(crate) async fn warn(client: &Client) {
         }
     }
     if !full.is_empty() {
-        tell(&format!(
-            "warning: the disk is full on {}, so shards that keep some points may not shrink yet. 'quorate status' names \
-             the shards that wait. 'quorate rp delete-group DB GROUP' deletes all points of a shard group and needs no free space, \
-             and 'quorate rp groups DB' lists the groups",
-            full.join(", ")
-        ));
+        tell_with_help(
+            &format!(
+                "warning: the disk is full on {}, so shards that keep some points may not shrink \
+                 yet",
+                full.join(", ")
+            ),
+            &[
+                "'quorate status' names the shards that wait",
+                "'quorate rp delete-group DB GROUP' deletes all points of a shard group and needs \
+                 no free space",
+                "'quorate rp groups DB' lists the shard groups",
+            ],
+        );
     }
 }

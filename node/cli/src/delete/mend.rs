@@ -16,7 +16,7 @@ use std::{
 use clap::Args;
 use indicatif::ProgressBar;
 use quorate_client::{Client, Env, read::Condition};
-use quorate_loader::mend::{Change, Choices, Followers, Job, Mend, Outcome, Preview, Roots};
+use quorate_loader::mend::{Change, Choices, Error, Followers, Job, Mend, Outcome, Preview, Roots};
 use quorate_memory::MutexExt;
 use rustix::fs::{Access, access};
 use serde_json::{Value, json};
@@ -34,7 +34,7 @@ use crate::{
     output::Output,
     progress::{Throttle, animate},
     table::{Table, count, grouped},
-    tell,
+    tell, tell_with_help,
 };
 
 /// The time between two lines of progress where there is no bar.
@@ -168,11 +168,13 @@ impl<'a> Command<'a> {
 
             self.ended(mend.begin(&preview).await)?;
             let undo = mend.undo_command() + &connection();
-            tell(&format!(
-                "the old values are saved in {}; after an interruption, the same command \
-                 continues; to undo the change, run: {undo}",
-                mend.directory().display()
-            ));
+            tell_with_help(
+                &format!("the old values are saved in {}", mend.directory().display()),
+                &[
+                    "after an interruption, the same command continues",
+                    &format!("to undo the change, run: {undo}"),
+                ],
+            );
             let outcome = self.ended(mend.apply().await)?;
             self.show_done(&mend, done, &outcome, shown, Some(undo))
         };
@@ -194,7 +196,7 @@ impl<'a> Command<'a> {
             let mut preview = Preview::default();
             preview.results = self.ended(mend.plan_undo().await)?;
             if self.choices.dry_run {
-                preview.obstacles.extend(mend.check_undo().await.err().map(|why| why.to_string()));
+                preview.obstacles.extend(mend.check_undo().await.err());
             }
             let Some(shown) = self.ask(&mend, &preview, &what).await? else {
                 return Ok(());
@@ -221,9 +223,9 @@ impl<'a> Command<'a> {
     }
 
     /// Takes the bar away, so that text can follow.
-    fn ended<T>(&self, result: Result<T, quorate_loader::mend::Error>) -> Result<T, Fail> {
+    fn ended<T>(&self, result: Result<T, Error>) -> Result<T, Fail> {
         self.bar.finish_and_clear();
-        result.map_err(Fail::failed)
+        result.map_err(|error| explain_mend(&error))
     }
 
     /// Shows what would happen. If the command goes on, returns the same as JSON.
@@ -378,6 +380,11 @@ fn in_words(mend: &Mend<'_>, preview: &Preview, followers: &Followers, what: &st
     lines.join("\n")
 }
 
+/// The failure of a rewrite, a deletion with `--where` or a backfill, with its advice.
+pub(crate) fn explain_mend(error: &Error) -> Fail {
+    error.advice().iter().fold(Fail::failed(error), Fail::help)
+}
+
 fn as_json(mend: &Mend<'_>, preview: &Preview, followers: &Followers) -> Value {
     let counts = mend.counts().iter().map(|counts| {
         json!({"policy": counts.policy, "measurement": counts.measurement, "series": counts.series, "values": counts.values})
@@ -386,9 +393,10 @@ fn as_json(mend: &Mend<'_>, preview: &Preview, followers: &Followers) -> Value {
         .examples
         .iter()
         .map(|example| json!({"before": example.before, "after": example.after}));
+    let obstacles: Vec<String> = preview.obstacles.iter().map(Error::with_advice).collect();
     let mut json = json!({
         "counts": counts.collect::<Value>(), "examples": examples.collect::<Value>(), "records": preview.records,
-        "notes": preview.notes, "obstacles": preview.obstacles, "subscriptions": followers.subscriptions,
+        "notes": preview.notes, "obstacles": obstacles, "subscriptions": followers.subscriptions,
         "queries": followers.readers, "writing_queries": followers.writers,
         "rewrites": [], "conversions": [],
     });

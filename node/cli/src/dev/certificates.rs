@@ -32,9 +32,8 @@ pub(super) fn ensure(pki: &Path, nodes: usize, now: UnixTime) -> Result<(), Fail
     extend();
     issue_missing(pki, nodes, now).map(|()| extend()).map_err(|error| {
         let pki = pki.display();
-        Fail::failed(format!(
-            "cannot create certificates: {error}; if you delete {pki}, the next start creates new \
-             ones and keeps the data"
+        Fail::failed(format!("cannot create certificates: {error}")).help(format!(
+            "if you delete {pki}, the next start creates new ones and keeps the data"
         ))
     })
 }

@@ -57,12 +57,14 @@ impl DevDir {
         let Some(path) = chosen.or(default.as_deref()) else {
             return Err(Fail::usage(
                 "there is no default directory, because neither HOME nor XDG_DATA_HOME is an \
-                 absolute path; choose a directory with --dir",
-            ));
+                 absolute path",
+            )
+            .help("choose a directory with --dir"));
         };
 
         let unusable = |error: io::Error| {
-            Fail::failed(format!("cannot use {}: {error}; choose another --dir", path.display()))
+            Fail::failed(format!("cannot use {}: {error}", path.display()))
+                .help("choose another --dir")
         };
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(unusable)?;
         let real = path.canonicalize().map_err(unusable)?;
@@ -74,10 +76,10 @@ impl DevDir {
         }
         if let Some(name) = foreign_file(&real).map_err(unusable)? {
             return Err(Fail::usage(format!(
-                "{} contains files that 'quorate dev' did not create, such as {name:?}; choose a \
-                 new or empty directory with --dir",
+                "{} contains files that 'quorate dev' did not create, such as {name:?}",
                 path.display()
-            )));
+            ))
+            .help("choose a new or empty directory with --dir"));
         }
 
         let mut options = File::options();
@@ -119,10 +121,8 @@ impl DevDir {
         match saved {
             Ok(SavedNodes { nodes }) => Ok(nodes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(Fail::failed(format!(
-                "cannot read {}: {error}; delete that file, which only records the nodes' ports",
-                file.display()
-            ))),
+            Err(error) => Err(Fail::failed(format!("cannot read {}: {error}", file.display()))
+                .help("delete that file, which only records the nodes' ports")),
         }
     }
 
@@ -163,9 +163,8 @@ pub(crate) fn find_running() -> Result<Option<RunningCluster>, Fail> {
     let mut text = String::new();
     let Some(seeds) = lock.read_to_string(&mut text).ok().and_then(|_| text.strip_suffix('\n'))
     else {
-        return Err(Fail::failed(
-            "'quorate dev' is still starting; 'quorate status --wait healthy' waits for it",
-        ));
+        return Err(Fail::failed("'quorate dev' is still starting")
+            .help("'quorate status --wait healthy' waits until it is ready"));
     };
     let seeds = seeds.split(',').map(str::to_owned).collect();
     Ok(Some(RunningCluster { seeds, certs: dir.join(PKI).join(ADMIN), dir }))
@@ -191,17 +190,18 @@ fn check_private(dir: &Path) -> Result<(), Fail> {
         fs::metadata(dir).map_err(|error| Fail::failed(format!("cannot use {shown}: {error}")))?;
     if found.uid() != geteuid().as_raw() {
         return Err(Fail::usage(format!(
-            "{shown} belongs to another user (uid {}), so it is not used; run the command as that \
-             user, or set XDG_DATA_HOME to a directory of your own",
+            "{shown} belongs to another user (uid {}), so it is not used",
             found.uid()
-        )));
+        ))
+        .help("run the command as that user")
+        .help("or set XDG_DATA_HOME to a directory of your own"));
     }
     if found.mode() & 0o077 != 0 {
         return Err(Fail::usage(format!(
-            "other users have access to {shown} (mode {:04o}), so it is not used; run 'chmod 700 \
-             {shown}'",
+            "other users have access to {shown} (mode {:04o}), so it is not used",
             found.mode() & 0o777
-        )));
+        ))
+        .help(format!("run 'chmod 700 {shown}'")));
     }
     Ok(())
 }
@@ -226,9 +226,7 @@ fn already_running(dir: &Path, lock: &File) -> Fail {
     let pid = lock_holder(lock).and_then(|lock| lock.pid);
     let process =
         pid.map_or_else(String::new, |pid| format!(" (process {})", pid.as_raw_nonzero()));
-    Fail::failed(format!(
-        "'quorate dev' is already running in {}{process}; use it or stop it, or start a second \
-         cluster with another --dir and --listen",
-        dir.display()
-    ))
+    Fail::failed(format!("'quorate dev' is already running in {}{process}", dir.display()))
+        .help("use the running cluster, or stop it")
+        .help("or start a second cluster with another --dir and --listen")
 }

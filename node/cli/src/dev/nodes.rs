@@ -46,9 +46,10 @@ pub(super) fn plan(
     if count < existing {
         return Err(Fail::usage(format!(
             "the cluster in {} has {existing} nodes, and --nodes {count} would leave out some of \
-             its data; omit --nodes, or start a new cluster with another --dir",
+             its data",
             dir.path().display()
-        )));
+        ))
+        .help("omit --nodes, or start a new cluster with another --dir"));
     }
     let ports = (FIRST_PORT..).take(count).skip(addresses.len());
     addresses.extend(ports.map(|port| loopback(if usual_ports { port } else { 0 })));
@@ -124,9 +125,8 @@ async fn wait_until_unlocked(data: &Path) -> Result<(), Fail> {
     while matches!(DataDir::open(data, Arc::new(SystemDisk)), Err(DataError::Locked(_))) {
         if Instant::now() >= deadline {
             let data = data.display();
-            return Err(Fail::failed(format!(
-                "another process uses {data}; stop it (its id is in {data}/LOCK) and try again"
-            )));
+            return Err(Fail::failed(format!("another process uses {data}"))
+                .help(format!("stop that process (its id is in {data}/LOCK) and try again")));
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -55,10 +55,12 @@ pub(crate) struct DropArgs {
 
 pub(super) async fn run(args: DropArgs, env: Env) -> Result<(), Fail> {
     if !args.yes {
-        return Err(Fail::usage(
-            "dropped hints are lost: look at them with 'quorate hints show', save their points with \
-             'quorate hints export', then confirm with --yes",
-        ));
+        return Err(Fail::usage("dropped hints are lost")
+            .help(
+                "'quorate hints show' shows the hints, and 'quorate hints export' saves their \
+                 points",
+            )
+            .help("confirm with --yes"));
     }
     args.connect.with(&env, async |client| drop(client, &args).await).await
 }
@@ -100,15 +102,14 @@ async fn drop(client: &Client, args: &DropArgs) -> Result<(), Fail> {
     };
     if any > 0 {
         return Err(Fail::failed(format!(
-            "{}: they may be the only copy of writes at level 'any'; --force-any drops them too",
+            "{}: they may be the only copy of writes at level 'any'",
             hints(any)
-        )));
+        ))
+        .help("--force-any drops such hints too"));
     }
     if damaged > 0 {
-        return Err(Fail::failed(format!(
-            "{}: they cannot be read; see 'quorate hints verify'",
-            hints(damaged)
-        )));
+        return Err(Fail::failed(format!("{}: they cannot be read", hints(damaged)))
+            .help("'quorate hints verify' shows the damage"));
     }
 
     holders.complete()

@@ -49,7 +49,9 @@ pub(crate) struct ExportArgs {
 
 pub(super) async fn run(args: ExportArgs, env: Env) -> Result<(), Fail> {
     if args.connect.json {
-        return Err(Fail::usage("points are exported as line protocol only; leave --json out"));
+        return Err(
+            Fail::usage("points are exported as line protocol only").help("leave --json out")
+        );
     }
     if args.data.is_some() {
         return offline(&args).await;

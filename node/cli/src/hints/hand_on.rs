@@ -28,7 +28,7 @@ const REMEDY: &str = "start the nodes that are down, or free some space on the o
 
 const ABOUT: &str = "\
 Use this before a node leaves for good. The node gives the hints that it keeps to nodes that are up,
-first to the owners of their shards. If no node has space for a hint, an owner gets its points and a repair
+first to the replicas of their shards. If no node has space for a hint, a replica gets its points and a repair
 mark instead. Hints whose target is up are delivered meanwhile:
   quorate hints hand-on n3
 
@@ -87,9 +87,9 @@ pub(crate) fn check_none_left(handed: HandedOn, name: &str) -> Result<(), Fail> 
         return Ok(());
     }
     let hints = counted(handed.pending, "hint");
-    Err(Fail::failed(format!(
-        "--timeout has passed, and {name} still has {hints}. Run this command again; if no node takes the hints, {REMEDY}"
-    )))
+    Err(Fail::failed(format!("--timeout has passed, and {name} still has {hints}"))
+        .help("run this command again")
+        .help(format!("if no node takes the hints, {REMEDY}")))
 }
 
 async fn show_progress(client: &Client, node: NodeId) -> Infallible {

@@ -88,7 +88,7 @@ impl Holders {
         }
         let down = down.join(", ");
         Err(Fail::failed(format!(
-            "no answer from {down}; the hints that are kept there are not included"
+            "no answer from {down}, so the hints that are kept there are not included"
         )))
     }
 }
@@ -106,9 +106,9 @@ fn target_id(map: &ClusterMap, text: &str) -> Result<NodeId, Fail> {
 /// resolved.
 pub(super) fn stopped_target(text: &str) -> Result<NodeId, Fail> {
     text.parse().map(NodeId).map_err(|_| {
-        Fail::usage(format!(
-            "{text:?} is not a node id; a data directory does not know the names of other nodes"
-        ))
+        Fail::usage(format!("{text:?} is not a node id")).help(
+            "give the node's id, because a data directory does not know the names of other nodes",
+        )
     })
 }
 
@@ -118,10 +118,8 @@ pub(super) fn stopped(data: &Path) -> Result<(Stopped, DataDir), Fail> {
     // first.
     let root = data.join("handoff");
     if let Err(error) = std::fs::metadata(&root) {
-        return Err(Fail::failed(format!(
-            "cannot read {}: {error}; --data must be the data directory of a node",
-            root.display()
-        )));
+        return Err(Fail::failed(format!("cannot read {}: {error}", root.display()))
+            .help("--data must be the data directory of a node"));
     }
     let locked = DataDir::open(data, Arc::new(SystemDisk))
         .map_err(|error| crate::node::advised(&error, error.advice()))?;

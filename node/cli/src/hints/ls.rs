@@ -20,10 +20,10 @@ use crate::{
 use quorate_node::handoff::MarkReason;
 
 const ABOUT: &str = "\
-A repair mark says that an owner may lack points of a shard between two times. A mark is set when a hint
+A repair mark says that a replica may lack points of a shard between two times. A mark is set when a hint
 is too old or refused, when a copy is given up, when data is damaged, or when 'quorate repair' is
-interrupted. Nodes repair marked shards by themselves, within seconds once all owners of the shard are
-up. The mark ends when all owners hold the same points.
+interrupted. Nodes repair marked shards by themselves, within seconds once all replicas of the shard are
+up. The mark ends when all replicas hold the same points.
 
   quorate hints ls --marks
   quorate hints ls --marks --json | jq 'select(.owner_name == \"n3\")'";
@@ -55,7 +55,7 @@ pub(super) async fn run(args: LsArgs, env: Env) -> Result<(), Fail> {
     let down = survey.nodes.iter().filter(|(_, answer)| answer.is_none());
     let down: Vec<String> = down.map(|(id, _)| survey.name(*id)).collect();
     let what = if args.marks { "marks" } else { "queues" };
-    Err(Fail::failed(format!("no answer from {}; its {what} are not listed", down.join(", "))))
+    Err(Fail::failed(format!("no answer from {}, so its {what} are not listed", down.join(", "))))
 }
 
 fn list_queues(survey: &Survey, json: bool) -> Result<(), Fail> {
@@ -156,7 +156,7 @@ async fn marks(client: &Client, survey: &Survey) -> Result<Vec<(NodeId, MarkInfo
 
 fn list_marks(survey: &Survey, marks: &[(NodeId, MarkInfo)], json: bool) -> Result<(), Fail> {
     let mut out = Output::new();
-    let mut table = Table::new(&[">shard", "owner", "reason", "from", "to", "on"]);
+    let mut table = Table::new(&[">shard", "replica", "reason", "from", "to", "on"]);
 
     for (node, mark) in marks {
         let reason = MarkReason::from_code(mark.reason.into());

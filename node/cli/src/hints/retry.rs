@@ -74,9 +74,9 @@ async fn retry(client: &Client, args: &RetryArgs) -> Result<(), Fail> {
 
     match failed {
         Some(error) if error.code() == Code::QueueFull => {
-            return Err(Fail::failed(format!(
-                "{error}; the hints that fit into the queue are pending again; repeat this command \
-                 when {} has received them",
+            return Err(Fail::failed(error).help(format!(
+                "the hints that fit into the queue are pending again, so repeat this command when \
+                 {} has received them",
                 args.target
             )));
         }
@@ -85,10 +85,12 @@ async fn retry(client: &Client, args: &RetryArgs) -> Result<(), Fail> {
     }
     if damaged > 0 {
         let damaged = count(usize::try_from(damaged).unwrap_or(usize::MAX), "hint is", "hints are");
-        return Err(Fail::failed(format!(
-            "{damaged} damaged and stay in quarantine; 'quorate hints drop {}' removes them",
-            shell::arguments(&[&args.target], "--quarantined")
-        )));
+        return Err(Fail::failed(format!("{damaged} damaged and stay in quarantine")).help(
+            format!(
+                "'quorate hints drop {}' removes the damaged hints",
+                shell::arguments(&[&args.target], "--quarantined")
+            ),
+        ));
     }
 
     holders.complete()

@@ -71,7 +71,7 @@ async fn show(client: &Client, args: &ShowArgs) -> Result<(), Fail> {
                 out.flush()?;
                 let on = holders.name(holder);
                 let to = holders.name(target);
-                tell(&format!("there are more on {on} for {to}; --limit 0 shows all"));
+                tell(&format!("{on} has more hints for {to}, and --limit 0 shows all"));
                 break;
             }
             shown += 1;

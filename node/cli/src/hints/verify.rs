@@ -28,7 +28,7 @@ changes nothing, and deliveries go on.
   quorate hints verify                             all nodes
   quorate hints verify --data /var/lib/quorate     a stopped node
 
-The column 'books' says whether accepted = delivered + pending + quarantined + expired + discarded.
+The column 'counters' says whether accepted = delivered + pending + quarantined + expired + discarded.
 A torn tail (an incomplete last record) is normal after a crash: that hint was never accepted.
 Foreign files are ignored.
 
@@ -143,7 +143,7 @@ fn add(
         grouped(queue.damaged),
         grouped(queue.unknown),
         if queue.torn { "torn" } else { "whole" }.to_owned(),
-        if queue.balanced { "balance" } else { "wrong" }.to_owned(),
+        if queue.balanced { "ok" } else { "wrong" }.to_owned(),
     ];
     findings.entry(&line, row)
 }
@@ -158,9 +158,9 @@ const HEADER: [&str; 10] = [
     ">damaged",
     ">unknown",
     "tail",
-    "books",
+    "counters",
 ];
 
 /// The advice for damage. Another owner has the points that a damaged hint would have delivered.
-const ADVICE: &str = "unreadable hints are quarantined when their delivery is due; their target gets \
-    the points from other owners, if there are any";
+const ADVICE: &str = "unreadable hints are quarantined when their delivery is due; their target gets the points \
+     from other replicas, if there are any";

@@ -89,15 +89,16 @@ impl Advertised {
             }
             Some(IpAddr::V4(_)) => Ok(Ipv4Addr::UNSPECIFIED.into()),
             Some(IpAddr::V6(_)) => Ok(Ipv6Addr::UNSPECIFIED.into()),
-            None if found.is_empty() => Err(Fail::failed(format!(
-                "the name {} does not resolve on this host; correct it, add it to DNS or to /etc/hosts on all hosts, or \
-                 advertise an IP address",
-                self.host
-            ))),
-            None => Err(Fail::failed(format!(
-                "{} is not an address of this host; if others reach it there through NAT, add --listen 0.0.0.0:{}",
-                self.host, self.port
-            ))),
+            None if found.is_empty() => {
+                Err(Fail::failed(format!("the name {} does not resolve on this host", self.host))
+                    .help("correct the name, or add it to DNS or to /etc/hosts on all hosts")
+                    .help("or advertise an IP address"))
+            }
+            None => Err(Fail::failed(format!("{} is not an address of this host", self.host))
+                .help(format!(
+                    "if others reach this host there through NAT, add --listen 0.0.0.0:{}",
+                    self.port
+                ))),
         }
     }
 }
@@ -138,11 +139,12 @@ impl Place {
             if present == advertised.address() {
                 return Ok(None);
             }
-            return Err(Fail::failed(format!(
-                "the node of this host has the address {present}; to change that, edit advertise in {} and restart it; {}",
-                host.config().display(),
-                host.afresh()
-            )));
+            return Err(Fail::failed(format!("the node of this host has the address {present}"))
+                .help(format!(
+                    "to change the address, edit advertise in {} and restart the node",
+                    host.config().display()
+                ))
+                .help(host.afresh()));
         }
 
         let listen = self
@@ -151,11 +153,13 @@ impl Place {
         let gateway = self.gateway.unwrap_or_else(|| (listen.ip(), GATEWAY_PORT).into());
 
         UdpSocket::bind(listen).map_err(|error| {
-            Fail::failed(format!("cannot listen on {listen}: {error}; stop what runs there, or advertise another port"))
+            Fail::failed(format!("cannot listen on {listen}: {error}"))
+                .help("stop the program that uses the port, or advertise another port")
         })?;
         TcpListener::bind(gateway).map_err(|error| {
             let other = SocketAddr::new(gateway.ip(), gateway.port().wrapping_add(1));
-            Fail::failed(format!("cannot listen on {gateway}: {error}; if InfluxDB still runs there, add --gateway {other}"))
+            Fail::failed(format!("cannot listen on {gateway}: {error}"))
+                .help(format!("if InfluxDB still runs there, add --gateway {other}"))
         })?;
 
         let mut text = format!(

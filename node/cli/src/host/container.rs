@@ -57,7 +57,7 @@ use crate::{
     memory::Memory,
     node::settings::{self, Settings},
     stop::{Stop, USUAL_LIMIT},
-    tell,
+    tell, tell_with_help,
 };
 
 /// How long a new node waits for the file of its invitation.
@@ -174,9 +174,10 @@ pub(crate) async fn run(args: Container, env: Env) -> Result<(), Fail> {
         // The first process of a container ignores the signals that it does not handle.
         let stop = Stop::within(USUAL_LIMIT, false)?;
         for flag in &args.ignored {
-            tell(&format!(
-                "warning: InfluxDB's {flag} has no effect; variables such as QUORATE__MEMORY change settings"
-            ));
+            tell_with_help(
+                &format!("warning: InfluxDB's {flag} has no effect"),
+                &["variables such as QUORATE__MEMORY change settings"],
+            );
         }
         let variables = Variables::read(&args, &host)?;
         let mut import = FirstImport::new(&host, &variables)?;
@@ -267,7 +268,8 @@ async fn wait_for_invitation(file: &Path) -> Result<(), Fail> {
     while file.parent().is_some_and(Path::is_dir) && matches!(file.try_exists(), Ok(false)) {
         let file = file.display();
         let why = format!(
-            "{file} does not exist; make it with 'quorate invite NAME --advertise HOST' on the node that has the CA"
+            "the invitation {file} does not exist. Make it with 'quorate invite NAME --advertise \
+             HOST' on the node that has the CA"
         );
         patience.pause(&why).await?;
     }

@@ -23,7 +23,7 @@ use super::{
     Host,
     container::volume::{UID_VARIABLE, give, walk},
 };
-use crate::tell;
+use crate::tell_with_help;
 
 /// The node's user and group.
 #[derive(Clone, Copy)]
@@ -61,11 +61,14 @@ impl NodeUser {
             if is_wanted(found) { give(path, found, self.uid, self.gid) } else { Ok(()) }
         };
         if let Err((path, error)) = walk(path, &visit) {
-            tell(&format!(
-                "warning: root cannot give {} to the node's user {}: {error}; do that from outside the container",
-                path.display(),
-                self.uid
-            ));
+            tell_with_help(
+                &format!(
+                    "warning: root cannot give {} to the node's user {}: {error}",
+                    path.display(),
+                    self.uid
+                ),
+                &["change the owner from outside the container"],
+            );
         }
     }
 }

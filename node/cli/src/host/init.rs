@@ -70,7 +70,8 @@ pub(crate) fn check_cluster_name(name: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "Go and Java refuse the certificates of a cluster named {name:?}; use a dot only between other characters"
+        "Go and Java refuse the certificates of a cluster named {name:?}, so use a dot only \
+         between other characters"
     ))
 }
 
@@ -110,21 +111,24 @@ pub(super) fn founder(host: &Host, earlier: Option<Record>, name: &str) -> Resul
     match earlier.filter(|record| {
         host.has_run() || record.is_finished || (!record.seeds.is_empty() && host.certs().exists())
     }) {
-        Some(Record { name, .. }) if !host.has_run() => Err(Fail::failed(format!(
-            "this host was set up as node {name}, whose data is gone; to return to its cluster, invite it again and run 'quorate \
-             join FILE --replace'; {}",
-            host.afresh()
-        ))),
-        None if name == ADMIN => {
-            Err(Fail::usage("the first admin is called admin; choose another --name"))
+        Some(Record { name, .. }) if !host.has_run() => {
+            Err(Fail::failed(format!("this host was set up as node {name}, whose data is gone"))
+                .help(
+                    "to return to its cluster, invite the host again and run 'quorate join FILE \
+                     --replace'",
+                )
+                .help(host.afresh()))
         }
+        None if name == ADMIN => Err(Fail::usage("the name admin is reserved for the first admin")
+            .help("choose another --name")),
         None => Ok(Record { name: name.to_owned(), ..Record::default() }),
         Some(record) if record.seeds.is_empty() && record.name == name => Ok(record),
         Some(record) => Err(Fail::failed(format!(
-            "this host is node {} of a cluster, so nothing was changed; see 'quorate status'; {}",
-            record.name,
-            host.afresh()
-        ))),
+            "this host is node {} of a cluster, so nothing was changed",
+            record.name
+        ))
+        .help("'quorate status' shows the state of the nodes")
+        .help(host.afresh())),
     }
 }
 

@@ -13,7 +13,7 @@ use rustix::fs::{FileType, Mode, fchmod, fstat};
 use serde_json::json;
 
 use super::{Host, addresses::Advertised, init::plain_name, lasting, loopback};
-use crate::{certs::roles, connect::Connect, fail::Fail, output::Output, tell};
+use crate::{certs::roles, connect::Connect, fail::Fail, output::Output, tell, tell_with_help};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -59,11 +59,15 @@ pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
     let own = args.connect.seeds.check(&env)?;
     let pki = args.ca.clone().map_or_else(|| Host::from_env().map(|host| host.pki()), Ok)?;
     if !pki.join(CA_KEY).exists() {
-        return Err(Fail::failed(format!(
-            "the CA's key is not in {}; run this on the host of 'quorate init', or name a copy of its directory 'pki' with \
-             --ca DIR. If that host is gone and you have no copy, add a second CA; see \"If the first host is lost\" in the manual",
-            pki.display()
-        )));
+        return Err(Fail::failed(format!("the CA's key is not in {}", pki.display()))
+            .help(
+                "run this on the host of 'quorate init', or name a copy of its directory 'pki' \
+                 with --ca DIR",
+            )
+            .help(
+                "if that host is gone and you have no copy, add a second CA: see \"If the first \
+                 host is lost\" in the manual",
+            ));
     }
 
     let ca = Authority::open(&pki, lasting()).map_err(Fail::failed)?;
@@ -81,10 +85,8 @@ pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
             .active_nodes()
             .find(|node| Some(&node.addr) == advertise.as_ref() && node.name != *name)
         {
-            return Err(Fail::failed(format!(
-                "{} is the address of {}; give the new host's address in --advertise",
-                other.addr, other.name
-            )));
+            return Err(Fail::failed(format!("{} is the address of {}", other.addr, other.name))
+                .help("give the new host's address in --advertise"));
         }
 
         let seeds: Vec<_> = map.active_nodes().map(|node| node.addr.clone()).collect();
@@ -93,19 +95,21 @@ pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
         let mut invitation = ca.invite(&pki, name, (bearer, &sans), now).map_err(Fail::failed)?;
         if args.client && seeds.len() == 1 {
             let only = &seeds[0];
-            tell(&format!(
-                "note: the cluster has one node, so this invitation works only while {only} answers; if you add hosts, make it again"
-            ));
+            tell_with_help(
+                &format!(
+                    "note: the cluster has one node, so this invitation works only while {only} \
+                     answers"
+                ),
+                &["if you add hosts, make the invitation again"],
+            );
         }
         invitation.seeds = seeds;
         invitation.advertise = advertise;
 
         let credentials = invitation.credentials(now).map_err(Fail::failed)?;
         own.still_accepts(credentials.chain()).map_err(|_| {
-            Fail::failed(format!(
-                "the cluster does not trust the CA in {}; name the cluster's own CA with --ca",
-                pki.display()
-            ))
+            Fail::failed(format!("the cluster does not trust the CA in {}", pki.display()))
+                .help("name the cluster's own CA with --ca")
         })?;
 
         // A new certificate may be what a cluster without a leader needs, so this must not stop the

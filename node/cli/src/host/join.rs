@@ -101,9 +101,9 @@ impl Invited {
         let Some(advertised) =
             invitation.advertise.as_deref().and_then(|address| Advertised::parse(address).ok())
         else {
-            return Err(Fail::failed(format!(
-                "this invitation is for the client {name}; make one for a host with 'quorate invite NAME --advertise HOST'"
-            )));
+            return Err(Fail::failed(format!("this invitation is for the client {name}")).help(
+                "make an invitation for a host with 'quorate invite NAME --advertise HOST'",
+            ));
         };
         Ok(Self { invitation, name, advertised, listen: None })
     }
@@ -131,7 +131,7 @@ impl Invited {
     /// Gives the host the certificate of this invitation.
     pub(super) fn install(&self, host: &Host) -> Result<(), Fail> {
         self.invitation.install(&host.certs()).map_err(|error| match error {
-            IssueError::OtherAuthority(_) => Fail::failed(format!("{error}; {}", host.afresh())),
+            IssueError::OtherAuthority(_) => Fail::failed(error).help(host.afresh()),
             other => Fail::failed(other),
         })
     }
@@ -158,11 +158,11 @@ impl Invited {
             earlier.unwrap_or_else(|| Record { name: self.name.clone(), ..Record::default() });
         if record.name != self.name {
             return Err(Fail::failed(format!(
-                "this host is node {} of a cluster, and the invitation is for {}; nothing was changed; {}",
-                record.name,
-                self.name,
-                host.afresh()
-            )));
+                "this host is node {} of a cluster, and the invitation is for {}, so nothing was \
+                 changed",
+                record.name, self.name
+            ))
+            .help(host.afresh()));
         }
 
         let mut invitation = self.invitation.clone();
@@ -221,7 +221,8 @@ impl Invited {
         let stand_in = StandIn::start(env, self.listen?, self.credentials(env).ok()?).ok()?;
         let time = Duration::from_secs(NodeConfig::default().found_after_s);
         tell(&format!(
-            "note: the nodes of the invitation do not let this host in; listening for {time:?} for members that look for {}",
+            "note: the nodes of the invitation do not let this host in, so it listens for \
+             {time:?} for members that look for {}",
             self.name
         ));
 
@@ -234,11 +235,16 @@ impl Invited {
         if !replace {
             let current = client.current_map(ClientConfig::default().connect_timeout).await;
             current.map_err(|error| {
-                Fail::failed(format!(
-                    "{error}; a node joins only while more than half of the members are up, so start those that are \
-                     down. If they are gone for good, run 'quorate node-ctl recover' on a member. If this host takes the \
-                     place of one of them, add --replace"
-                ))
+                Fail::from(error)
+                    .help(
+                        "a node joins only while more than half of the members are up, so start \
+                         those that are down",
+                    )
+                    .help(
+                        "if those members are gone for good, run 'quorate node-ctl recover' on a \
+                         member",
+                    )
+                    .help("if this host takes the place of one of them, add --replace")
             })?;
         }
         let map = client.map();
@@ -249,13 +255,15 @@ impl Invited {
                 Ok(())
             }
             Some(node) => Err(Fail::failed(format!(
-                "{name} is already a member, at {}, and an invitation is for one host; invite this host under another name, \
-                 or add --replace if the data of {name} is gone for good",
+                "{name} is already a member, at {}, and an invitation is for one host",
                 node.addr
-            ))),
+            ))
+            .help("invite this host under another name")
+            .help(format!("or add --replace if the data of {name} is gone for good"))),
             None if map.nodes.iter().any(|node| node.name == *name) => Err(Fail::failed(format!(
-                "{name} is a former member, whose name cannot be used again; invite this host under another name"
-            ))),
+                "{name} is a former member, whose name cannot be used again"
+            ))
+            .help("invite this host under another name")),
             None => Ok(()),
         }
     }

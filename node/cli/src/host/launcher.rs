@@ -74,10 +74,11 @@ fn started(origin: &Host) -> Result<Option<Host>, Fail> {
     let dir = origin.dir.display();
     if let Some(copy) = named.iter().find(|host| !is_same(&host.dir, &origin.dir)) {
         return Err(Fail::failed(format!(
-            "{} is a copy of {dir}, and its script 'run' still names the files of {dir}, so it is unclear which node is meant; \
-             start that one with {PLAIN_START}, which also corrects its script",
+            "{} is a copy of {dir}, and its script 'run' still names the files of {dir}, so it is \
+             unclear which node is meant",
             copy.dir.display()
-        )));
+        ))
+        .help(format!("start the copy with {PLAIN_START}, which also corrects its script")));
     }
     if is_host(&origin.dir) {
         tell(&format!("note: this is the node of {dir}; start a copy of it with {PLAIN_START}"));

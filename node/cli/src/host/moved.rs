@@ -202,10 +202,12 @@ impl Host {
             (store.as_path(), "put a copy of that store in its place".to_owned())
         };
         Err(Fail::failed(format!(
-            "{dir} is a copy of {origin}, and both would use the data in {}, so nothing was changed; {remedy}; if {dir} takes \
-             the place of {origin}, rename {origin}",
+            "{dir} is a copy of {origin}, and both would use the data in {}, so nothing was \
+             changed",
             store.display()
-        )))
+        ))
+        .help(remedy)
+        .help(format!("if {dir} takes the place of {origin}, rename {origin}")))
     }
 
     /// Refuses a copy whose origin has later writes. Under 0.1.6 or earlier, the copy's own node
@@ -221,10 +223,14 @@ impl Host {
         let newer = script::quoted(&newer);
         let data = script::quoted(data);
         Err(Fail::failed(format!(
-            "{data} is a copy of {newer}, which has later writes, so nothing was changed. Up to 0.1.6, the node of a copy wrote \
-             into its original. To continue with the newer data, stop its node, and run 'mv -T {data} {data}.old && cp -aT {newer} \
-             {data}'. To continue without those writes, run 'quorate take-over {dir}'"
-        )))
+            "{data} is a copy of {newer}, which has later writes, so nothing was changed"
+        ))
+        .help("up to 0.1.6, the node of a copy wrote into its original")
+        .help(format!(
+            "to continue with the newer data, stop its node, and run 'mv -T {data} {data}.old && \
+             cp -aT {newer} {data}'"
+        ))
+        .help(format!("to continue without those writes, run 'quorate take-over {dir}'")))
     }
 
     /// Rewrites `node.toml`, `run` and the recorded place for this directory. `data` is the

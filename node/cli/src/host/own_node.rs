@@ -37,10 +37,13 @@ impl Host {
         let own = self.dir.display();
         if let Some(other) = self.stand_in() {
             let other = other.display();
-            return self.refuse(format!(
-                "the node of {own} is not running, and this command would reach that of {other}, which has the same address and \
-                 other data; stop that node and start this one, or set {DIR_VARIABLE}={other}"
-            ));
+            return self.refuse(
+                Fail::failed(format!(
+                    "the node of {own} is not running, and this command would reach that of \
+                     {other}, which has the same address and other data"
+                ))
+                .help(format!("stop that node and start this one, or set {DIR_VARIABLE}={other}")),
+            );
         }
         if purpose == Purpose::Start {
             return Ok(());
@@ -49,14 +52,17 @@ impl Host {
         self.check_namespace()?;
         let data = self.data();
         if let Some(why) = copies::held_back(&data) {
-            return self.refuse(why);
+            return self.refuse(Fail::failed(why));
         }
 
         match copies::copied_from(&data).or_else(|| self.original()) {
-            Some(original) => self.refuse(format!(
-                "{own} is a copy of {original}, and its node has not served here, so this command could reach the original's \
-                 cluster; start the node of this directory, and see its log"
-            )),
+            Some(original) => self.refuse(
+                Fail::failed(format!(
+                    "{own} is a copy of {original}, and its node has not served here, so this \
+                     command could reach the original's cluster"
+                ))
+                .help("start the node of this directory, and see its log"),
+            ),
             None => Ok(()),
         }
     }
@@ -75,23 +81,22 @@ impl Host {
             return Ok(());
         }
 
-        self.refuse(format!(
-            "the process at {} is not that of {}, but has the same identity, so one directory is a copy of the other; nothing \
-             was changed. Stop one of the two nodes, and start the other",
+        let facts = format!(
+            "the process at {} is not that of {}, but has the same identity, so one directory is \
+             a copy of the other, and nothing was changed",
             peer.addr(),
             self.dir.display()
-        ))
+        );
+        self.refuse(Fail::failed(facts).help("stop one of the two nodes, and start the other"))
     }
 
     /// Refuses the command, unless the node runs with other data than that which has given the
     /// reason.
-    fn refuse(&self, why: String) -> Result<(), Fail> {
+    fn refuse(&self, refusal: Fail) -> Result<(), Fail> {
         if self.runs_without(&self.data()) {
             return Ok(());
         }
 
-        Err(Fail::failed(format!(
-            "{why}. To reach that cluster on purpose, name it with --connect and --certs"
-        )))
+        Err(refusal.help("to reach that cluster on purpose, name it with --connect and --certs"))
     }
 }

@@ -72,9 +72,8 @@ async fn found(args: Found, env: &Env) -> Result<String, Fail> {
 
     let first = all.first_pod().map_err(Fail::failed)?;
     if !all.is_own(first) {
-        return Err(Fail::failed(format!(
-            "only the first pod founds the cluster; run this in {first}"
-        )));
+        return Err(Fail::failed("only the first pod founds the cluster")
+            .help(format!("run this in {first}")));
     }
 
     let mut patience = Patience::new(TIME_LIMIT);
@@ -87,8 +86,9 @@ async fn found(args: Found, env: &Env) -> Result<String, Fail> {
         let silent = answers.iter().filter(|(_, answer)| answer.silence().is_some());
         let names: Vec<&str> = silent.flat_map(|(address, _)| all.names_at(address)).collect();
         let why = format!(
-            "a silent pod may have the data of a cluster, so none is founded until all invited pods answer ({why}). If a pod \
-             is gone because the cluster has shrunk, remove its invitation from the Secret; the silent ones are: {}",
+            "no cluster is founded until all invited pods answer ({why}), because a silent pod \
+             may have the data of one. If a pod is gone because the cluster has shrunk, remove \
+             its invitation from the Secret. The silent ones are: {}",
             names.join(", ")
         );
         patience.pause(&why).await?;

@@ -15,7 +15,7 @@ use quorate_status::{STATUS_TIMEOUT, Survey, cannot_reach};
 use tokio::time::{Instant, sleep};
 
 use super::Host;
-use crate::{fail::Fail, tell};
+use crate::{fail::Fail, tell, tell_with_help};
 
 /// For how long a direction may fail before the node has joined, and afterwards.
 const TIMEOUT_BEFORE_JOIN: Duration = Duration::from_secs(6);
@@ -70,7 +70,7 @@ pub(super) async fn before_joining(
         stand_in.close().await;
     }
     checked.map_err(|why| {
-        Fail::failed(format!("{why}; {name} has not joined, so repeat this command afterwards"))
+        Fail::failed(why).help(format!("{name} has not joined, so repeat this command afterwards"))
     })?;
 
     let map = client.map();
@@ -78,10 +78,16 @@ pub(super) async fn before_joining(
     let is_old =
         |node: &&Node| admin.minor_version(node.id).is_some_and(|minor| minor < Relay::MINOR);
     for Node { name: old, .. } in map.active_nodes().filter(is_old) {
-        tell(&format!(
-            "warning: {old} runs an earlier version, and cannot check that it reaches {name} at {advertised}; a firewall on \
-             this host must let that UDP port in from every source port, or writes through {old} may fail"
-        ));
+        tell_with_help(
+            &format!(
+                "warning: {old} runs an earlier version, and cannot check that it reaches {name} \
+                 at {advertised}"
+            ),
+            &[&format!(
+                "a firewall on this host must let that UDP port in from every source port, or \
+                 writes through {old} may fail"
+            )],
+        );
     }
     Ok(())
 }
@@ -144,6 +150,7 @@ pub(super) async fn after_joining(client: &Client, name: &str) -> Result<(), Fai
     }
     tell(&format!("note: waiting until {name} and all members reach each other"));
     insist(TIMEOUT_AFTER_JOIN, check).await.map_err(|why| {
-        Fail::failed(format!("{name} is a member, but {why}; then see 'quorate status'"))
+        Fail::failed(format!("{name} is a member, but {why}"))
+            .help("'quorate status' shows which nodes reach each other")
     })
 }

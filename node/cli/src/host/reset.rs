@@ -31,7 +31,7 @@ use crate::{
     memory::Memory,
     node::{directories::has_identity, settings},
     output::Output,
-    tell,
+    tell, tell_with_help,
 };
 
 const EXAMPLES: &str = "\
@@ -99,9 +99,8 @@ pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
     files.own.append(&mut inventory.last);
     files.own.sort_by_key(|path| (path.ends_with(RECORD), path.ends_with("node.toml")));
     files.check_deletable().map_err(|error| {
-        Fail::failed(format!(
-            "this user cannot change {error}, so nothing was deleted; correct that, or run this command as root"
-        ))
+        Fail::failed(format!("this user cannot change {error}, so nothing was deleted"))
+            .help("correct the permissions, or run this command as root")
     })?;
 
     // The directories may lie inside each other.
@@ -129,7 +128,8 @@ pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
 
     first_import::mark_reset(&host)?;
     files.delete().map_err(|error| {
-        Fail::failed(format!("cannot delete {error}; correct that, and repeat this command"))
+        Fail::failed(format!("cannot delete {error}"))
+            .help("remove the cause, and repeat this command")
     })?;
     // A directory stays if it has other files, or if a disk is mounted on it.
     let of_cluster = cluster_file.parent().filter(|_| host.is_system());
@@ -168,12 +168,17 @@ fn warn(host: &Host, inventory: &Inventory, files: &Files, name: &str) {
     }
     let key = host.pki().join(CA_KEY);
     if key.exists() && files.own.iter().any(|path| key.starts_with(path)) {
-        tell(&format!(
-            "warning: this deletes the CA's key, {}, without which nobody can be invited to its cluster; if that cluster \
-             goes on, copy {} to a safe place first",
-            key.display(),
-            host.pki().display()
-        ));
+        tell_with_help(
+            &format!(
+                "warning: this deletes the CA's key, {}, without which nobody can be invited to \
+                 its cluster",
+                key.display()
+            ),
+            &[&format!(
+                "if that cluster goes on, copy {} to a safe place first",
+                host.pki().display()
+            )],
+        );
     }
 }
 
@@ -183,14 +188,16 @@ impl Host {
         let data = self.data();
         if Inventory::may_hold_writes(&data) {
             return format!(
-                "{} has points that may exist nowhere else, so keep it; --dir sets up another node in a directory of its own",
+                "{} has points that may exist nowhere else, so keep it: --dir sets up another \
+                 node in a directory of its own",
                 data.display()
             );
         }
         let was_started = self.record().ok().flatten().is_some_and(|record| record.is_finished);
         if !has_identity(&data) && (was_started || self.cluster_file().exists()) {
             return format!(
-                "if the disk of {} exists but is not mounted, mount it; if its data is gone for good, see \"Starting afresh\" in the manual",
+                "if the disk of {} exists but is not mounted, mount it, and if its data is gone \
+                 for good, see \"Starting afresh\" in the manual",
                 data.display()
             );
         }
@@ -264,13 +271,13 @@ impl Host {
     fn still_runs(&self) -> Fail {
         let pid = self.dir.join("node.pid");
         let stop = if self.is_system() {
-            "it with 'systemctl stop quorate'".to_owned()
+            "the node with 'systemctl stop quorate'".to_owned()
         } else if pid.exists() {
-            format!("it with 'kill $(cat {})'", shell_word(&pid.to_string_lossy()))
+            format!("the node with 'kill $(cat {})'", shell_word(&pid.to_string_lossy()))
         } else {
-            "its process or container".to_owned()
+            "the node's process or container".to_owned()
         };
-        Fail::failed(format!("the node is running, so nothing was deleted; stop {stop}"))
+        Fail::failed("the node is running, so nothing was deleted").help(format!("stop {stop}"))
     }
 
     /// Finds a node that does not hold the lock of the data directory: one that is starting, or has

@@ -64,23 +64,22 @@ pub(super) fn publish_ca(directory: &Path) -> Result<(), Fail> {
 impl Host {
     /// Refuses to set up the system's directory where its service could not be started.
     pub(super) fn check_service(&self) -> Result<(), Fail> {
-        let obstacle = if !self.is_system() {
+        let refusal = if !self.is_system() {
             return Ok(());
         } else if !Path::new("/run/systemd/system").exists() {
-            "systemd does not run here; use"
+            Fail::failed("systemd does not run here")
         } else if !rustix::process::geteuid().is_root() {
-            "only root can set up the service; use sudo, or"
+            Fail::failed("only root can set up the service").help("use sudo")
         } else if tool("systemctl", &["cat", "quorate"])
             .and_then(|()| tool("id", &["quorate"]))
             .is_err()
         {
-            "the unit quorate.service or the user quorate is missing; install the package, or use"
+            Fail::failed("the unit quorate.service or the user quorate is missing")
+                .help("install the package")
         } else {
             return Ok(());
         };
-        Err(Fail::failed(format!(
-            "{obstacle} --dir DIR to keep everything in a directory of your own"
-        )))
+        Err(refusal.help("use --dir DIR to keep everything in a directory of your own"))
     }
 
     /// Starts the node unless it runs, and returns when it and its gateway work.
@@ -136,10 +135,8 @@ impl Host {
             ended = serves => ended,
         };
         ended.map_err(|why| {
-            Fail::failed(format!(
-                "{} is not ready: {why}; see {log}, and then repeat this command",
-                record.name
-            ))
+            Fail::failed(format!("{} is not ready: {why}", record.name))
+                .help(format!("see {log}, and then repeat this command"))
         })?;
 
         // The process that has answered may be the original of this directory.
@@ -251,11 +248,12 @@ pub(super) async fn wait_for_member(client: &Client, record: &Record) -> Result<
         let missing = match node.and_then(|node| survey.answer(node.id)) {
             None if is_alone => "it does not answer yet, and may still be starting",
             None => {
-                "it does not answer as a member yet; UDP must be open between all nodes, in both directions"
+                "it does not answer as a member yet (UDP must be open between all nodes, in both \
+                 directions)"
             }
             Some(status) if status.leader.is_none() && is_alone => "it is still starting",
             Some(status) if status.leader.is_none() => {
-                "it sees no leader; more than half of the nodes must be up"
+                "it sees no leader (more than half of the nodes must be up)"
             }
             Some(_) if survey.joining.contains(name) => "it is catching up with the metadata",
             Some(_) => {

@@ -44,9 +44,10 @@ pub(crate) fn run(args: &TakeOver) -> Result<(), Fail> {
     let data = args.data.clone().unwrap_or_else(|| host.data());
     if !has_identity(&data) {
         return Err(Fail::failed(format!(
-            "{} has no data of a node that this user can see; name the copy with --dir or --data, or use sudo",
+            "{} has no data of a node that this user can see",
             data.display()
-        )));
+        ))
+        .help("name the copy with --dir or --data, or use sudo"));
     }
     if args.data.is_none() {
         host.adopt(&data, Choice::OwnData)?;

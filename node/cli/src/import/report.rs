@@ -10,10 +10,10 @@ use quorate_protocol::shell;
 use serde_json::{Value, json};
 
 use crate::{
-    fail::{Fail, advice, with_advice},
+    fail::{Fail, advice},
     output::Output,
     table::{Table, count, grouped, round},
-    tell,
+    tell, tell_with_help,
     time::format_time,
 };
 
@@ -103,12 +103,14 @@ pub(super) fn tell_how_to_keep_expired(report: &Report, is_dry_run: bool) {
 
     let first = if is_dry_run { "import with --schema-only, " } else { "" };
     for ((database, policy), count) in expired {
-        tell(&format!(
-            "note: {database}.{policy} has {} beyond its retention; to keep all its points for \
-             ever, {first}run 'quorate rp alter {}', and then run the import again",
-            values(count),
-            shell::arguments(&[database, policy], "--retention 0")
-        ));
+        tell_with_help(
+            &format!("note: {database}.{policy} has {} beyond its retention", values(count)),
+            &[&format!(
+                "to keep all its points for ever, {first}run 'quorate rp alter {}', and then run \
+                 the import again",
+                shell::arguments(&[database, policy], "--retention 0")
+            )],
+        );
     }
 }
 
@@ -180,8 +182,9 @@ pub(super) fn verdict(report: &Report) -> Result<(), Fail> {
     for MeasurementReport { database, policy, measurement, counts, .. } in &report.measurements {
         if counts.missing > 0 {
             let why = counts.refusal.as_deref().unwrap_or(
-                "run the import again; if that does not help, --fix-names may have joined two \
-                 series, or InfluxDB's queries may hide values that an import of its directory finds",
+                "run the import again. If that does not help, --fix-names may have joined two \
+                 series, or InfluxDB's queries may hide values that an import of its directory \
+                 finds",
             );
             let missing = values(counts.missing);
             tell(&format!(
@@ -220,7 +223,8 @@ fn tell_obstacles(report: &Report) {
     }
     if report.account.as_ref().is_some_and(|account| account.has_remains) {
         tell(
-            "note: if the files that InfluxDB does not show either are old remains, --accept-remains accepts that they are left out",
+            "note: InfluxDB does not show some of these files either. If they are old remains, \
+             --accept-remains accepts that they are left out",
         );
     }
 }
@@ -252,8 +256,13 @@ pub(super) fn failure(error: Error, json: bool, next: Option<&str>) -> Fail {
     match error {
         Error::Options(text) => Fail::Usage(text),
         Error::Client(error) => (*error).into(),
-        other => Fail::Failed(with_advice(&other.to_string(), next)),
+        other => next.into_iter().fold(with_own_advice(&other), Fail::help),
     }
+}
+
+/// The failure with the facts of an error and the advice of the import.
+pub(super) fn with_own_advice(error: &Error) -> Fail {
+    error.advice().into_iter().fold(Fail::failed(error), Fail::help)
 }
 
 /// Prints the problems of each kind, followed by their remedy.

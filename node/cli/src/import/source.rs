@@ -100,26 +100,26 @@ impl SourceArgs {
 /// Adds what the command knows: its flags, its other kind of source, and the files that other
 /// commands read.
 fn explain(error: Error) -> Fail {
+    let fail = super::report::with_own_advice(&error);
     match &error {
         Error::Files(FileError::MissingDirectory { role, .. }) => {
-            Fail::failed(format!("{error}. The flag for that is --{role}-dir"))
+            fail.help(format!("--{role}-dir names the {role} directory"))
         }
         Error::Files(FileError::NoMetadata { path }) if path.ends_with("meta.db") => {
-            Fail::failed(format!("{error}. If it is elsewhere, name its directory with --meta-dir"))
+            fail.help("if meta.db is elsewhere, name its directory with --meta-dir")
         }
         Error::Files(FileError::Unrecognised { path, instead: None }) if path.is_file() => {
-            Fail::foreign(path).unwrap_or_else(|| Fail::failed(&error))
+            Fail::foreign(path).unwrap_or(fail)
         }
         Error::Files(FileError::Io { path, source })
             if source.kind() == ErrorKind::NotFound && path.components().count() == 1 =>
         {
-            Fail::usage(format!(
-                "{} does not exist; name InfluxDB's directory or a backup, or the URL of a running \
-                 InfluxDB, such as http://localhost:8086",
-                path.display()
-            ))
+            Fail::usage(format!("{} does not exist", path.display())).help(
+                "name InfluxDB's directory or a backup, or the URL of a running InfluxDB, such as \
+                 http://localhost:8086",
+            )
         }
-        _ => Fail::failed(error),
+        _ => fail,
     }
 }
 

@@ -67,7 +67,7 @@ pub(crate) fn check_disk(data: &Path, advice: &str) -> Result<Option<Notice>, Fa
         data.display()
     );
     if !has_identity(data) {
-        return Err(Fail::failed(format!("{why}; {advice}")));
+        return Err(Fail::failed(why).help(advice));
     }
     let detail = format!("{why}: stop the node, and move its files to a local disk");
     Ok(Some(Notice { kind: "network_disk".to_owned(), detail, stops: false }))

@@ -122,10 +122,11 @@ pub(crate) fn local_address(listener: SocketAddr) -> SocketAddr {
 fn refused(error: GatewayError) -> Fail {
     match error {
         GatewayError::Unprotected(addr) => Fail::usage(format!(
-            "--gateway {addr}: other machines reach this address, and without TLS anyone on the network path \
-             could read data and tokens; set gateway_settings.tls_cert in the configuration file, or gateway_settings.plain = \
-             true to allow it"
-        )),
+            "--gateway {addr}: other machines reach this address, and without TLS anyone on the \
+             network path could read data and tokens"
+        ))
+        .help("set gateway_settings.tls_cert in the configuration file")
+        .help("or set gateway_settings.plain = true to allow connections without TLS"),
         GatewayError::Contradiction(why) => Fail::usage(format!("gateway_settings: {why}")),
         wrong @ GatewayError::Setting { .. } => Fail::usage(format!("gateway_settings.{wrong}")),
         other => Fail::failed(format!("gateway: {other}")),

@@ -38,7 +38,10 @@ pub(super) async fn run(args: AcceptVersions, env: Env) -> Result<(), Fail> {
         confirm(name)?;
     }
     let accepted = args.connect.with(&env, async |client| {
-        let unknown = || Fail::failed(format!("no member is named {name}; see 'quorate status'"));
+        let unknown = || {
+            Fail::failed(format!("no member is named {name}"))
+                .help("'quorate status' lists the members")
+        };
         let node = client.map().member_named(name).ok_or_else(unknown)?.id;
         Ok(client.admin().accept_versions(node).await?)
     });
@@ -49,7 +52,9 @@ pub(super) async fn run(args: AcceptVersions, env: Env) -> Result<(), Fail> {
     } else if accepted.is_some() {
         out.line(&format!("later writes and deletions now win over all values of {name}"))?;
     } else {
-        out.line(&format!("{name} has no disputed versions"))?;
+        out.line(&format!(
+            "{name} has no values with versions from the future, so nothing was changed"
+        ))?;
     }
     out.flush()
 }

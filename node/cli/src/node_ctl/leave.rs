@@ -54,14 +54,14 @@ gives the hints that it keeps to other nodes, and stops for good:
 
 Once the command has succeeded, the cluster works without the node.
 
-If the other nodes cannot take the shards, or not within --timeout, the remaining owners fetch what only
+If the other nodes cannot take the shards, or not within --timeout, the remaining replicas fetch what only
 this node has. The shards then continue with one copy fewer, until the cluster has replaced that copy.
 'quorate node-ctl drain n3 --leave' has no time limit, and never leaves a shard with fewer copies.
 
 The command is refused:
-- if the node is the only owner of a shard that could not be moved;
-- if a shard has no other owner that can fetch this node's points now. --yes skips that step;
-- if a shard would lose its quorum, because another of its owners is down. --yes accepts that;
+- if the node has the only replica of a shard that could not be moved;
+- if a shard has no other replica that can fetch this node's points now. --yes skips that step;
+- if a shard would lose its quorum, because another of its replicas is down. --yes accepts that;
 - for a moment, while another node that has left still needs this one. Try again;
 - while so many nodes are down that the rest could not agree on metadata. Remove those first.
 
@@ -105,9 +105,9 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
     }
 
     let down = |error: Error| {
-        Fail::failed(format!(
-            "{error}; a node must be up to leave. Remove a dead one with 'quorate node-ctl remove'"
-        ))
+        Fail::from(error)
+            .help("a node must be up to leave")
+            .help("remove a dead node with 'quorate node-ctl remove'")
     };
     client.admin().node_status(node, STATUS_TIMEOUT).await.map_err(down)?;
 
@@ -121,12 +121,15 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
     let only = client.map().sole_shards(node).count();
     if only > 0 {
         let only = count(only, "shard", "shards");
-        return Err(Fail::failed(format!(
-            "node {0} is the only owner of {only}; 'quorate node-ctl drain {1}' moves \
-             them, and 'quorate rp alter DB POLICY --replication 2 --existing' copies them",
-            args.node,
-            shell::arguments(&[&args.node], "--leave")
-        )));
+        return Err(Fail::failed(format!("node {} has the only replica of {only}", args.node))
+            .help(format!(
+                "'quorate node-ctl drain {}' moves those shards",
+                shell::arguments(&[&args.node], "--leave")
+            ))
+            .help(
+                "'quorate rp alter DB POLICY --replication 2 --existing' copies them to a second \
+                 node",
+            ));
     }
 
     if !args.yes {
@@ -205,12 +208,15 @@ async fn check_quorums_remain(client: &Client, node: NodeId) -> Result<(), Fail>
 
     let down = map.name_of(*down);
     Err(Fail::failed(format!(
-        "{} would have no quorum without {}, because node {down} is down; start it, or remove it first with \
-         'quorate node-ctl remove {}'; --yes leaves anyway",
+        "{} would have no quorum without {}, because node {down} is down",
         count(needing.len(), "shard", "shards"),
-        map.name_of(node),
+        map.name_of(node)
+    ))
+    .help(format!(
+        "start {down}, or remove it first with 'quorate node-ctl remove {}'",
         shell::arguments(&[&down], "--yes")
-    )))
+    ))
+    .help("--yes leaves anyway"))
 }
 
 /// Does the copying from here if a member may be too old to do it. Returns whether it did.
@@ -268,7 +274,9 @@ async fn wait_until_vote_is_dropped(client: &Client, node: NodeId) -> Result<(),
     let deadline = Instant::now() + VOTE_TIMEOUT;
     let mut spinner = Spinner::new();
     while Instant::now() < deadline {
-        spinner.waits_for(&format!("the other voters have yet to drop the vote of {name}"));
+        spinner.waits_for(&format!(
+            "the other voters have not yet agreed to continue without the vote of {name}"
+        ));
         match leave_at_once(client, node).await {
             Err(error) if error.code().class() != Class::Never => sleep(RETRY_PAUSE).await,
             result => return Ok(result?),
@@ -276,9 +284,12 @@ async fn wait_until_vote_is_dropped(client: &Client, node: NodeId) -> Result<(),
     }
 
     Err(Fail::failed(format!(
-        "node {name} is no longer a member, but the others have not yet agreed to continue without its vote; \
-         stop no node, start those that 'quorate status' shows as down, and run this command again"
-    )))
+        "node {name} is no longer a member, but the others have not yet agreed to continue \
+         without its vote"
+    ))
+    .help(
+        "stop no node, start those that 'quorate status' shows as down, and run this command again",
+    ))
 }
 
 /// Takes a node out of the cluster, and waits briefly for the new owners of its shards, so that the

@@ -21,10 +21,11 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
             NodeState::Removed => "removed",
             NodeState::NonVoter => "non-voter",
         };
-        let state = match (node.state, answer) {
-            (NodeState::Removed, _) => "",
-            (_, Some(_)) => "alive",
-            (_, None) => "down",
+        // Scripts compare the released value in JSON, so it differs from the table's word.
+        let (state, json_state) = match (node.state, answer) {
+            (NodeState::Removed, _) => ("", ""),
+            (_, Some(_)) => ("up", "alive"),
+            (_, None) => ("down", "down"),
         };
         let role = answer.map(|answer| answer.role.name());
 
@@ -35,7 +36,7 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
                 "addr": node.addr,
                 "zone": node.zone,
                 "member": member,
-                "state": state,
+                "state": json_state,
                 "role": role,
             }))?;
             continue;

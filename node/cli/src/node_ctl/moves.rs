@@ -45,9 +45,9 @@ with role admin.";
 
 const MOVES: &str = "\
 A move has up to three steps:
-  filling     the new owner copies the shard, and does not count yet
-  counting    the new owner takes writes, and fetches what it still lacks
-  releasing   the old owner keeps its copy until the others are proved to have
+  filling     the new replica copies the shard, and does not count yet
+  counting    the new replica takes writes, and fetches what it still lacks
+  releasing   the old node keeps its copy until the others are proved to have
               everything in it
 
 Missing copies come first, then drains, then balance. --cancel loses no data: finished moves stay, and
@@ -63,7 +63,7 @@ pub(crate) struct Drain {
     /// Let the node leave the cluster for good once it is empty
     #[arg(long)]
     leave: bool,
-    /// End the drain, and let the node own shards again
+    /// End the drain, and let the node get shards again
     #[arg(long, conflicts_with = "leave")]
     stop: bool,
     #[command(flatten)]
@@ -107,7 +107,7 @@ struct Request {
 pub(super) async fn drain(args: Drain, env: Env) -> Result<(), Fail> {
     let Drain { node: name, leave, stop, request: Request { dry_run, connect } } = &args;
     let done = match (stop, leave) {
-        (true, _) => format!("node {name} may own shards again"),
+        (true, _) => format!("node {name} may get shards again"),
         (_, true) => format!("node {name} is being drained, and leaves once it is empty"),
         _ => format!("node {name} is being drained, and gets no shards until 'drain --stop'"),
     };

@@ -21,7 +21,7 @@ use crate::{confirm::confirm, connect::Connect, fail::Fail, output::Output, tabl
 
 const ABOUT: &str = "\
 Use this when more than half of the voting nodes are lost for good. Without a majority, the others can
-create no databases, time ranges or fields. The node with the newest metadata then continues alone, and
+create no databases, shard groups or fields. The node with the newest metadata then continues alone, and
 the others join it.
 
   1. Start every node that can still be started. If a majority of the voting
@@ -75,7 +75,7 @@ async fn recover(
     let map = client.map();
     let (status_report, standings) = client.admin().recovery_status(ANSWER_TIMEOUT).await?;
     if let Some(why) = status_report.refused {
-        return Err(Fail::failed(format!("{why}; nothing was changed")));
+        return Err(Fail::failed(format!("nothing was changed: {why}")));
     }
     if !args.yes {
         eprint!("{}", summary(&map, &standings, status_report.newest));
@@ -83,7 +83,7 @@ async fn recover(
     }
     let begun = client.admin().recover(status_report.newest, ANSWER_TIMEOUT).await?;
     if let Some(why) = begun.refused {
-        return Err(Fail::failed(format!("{why}; nothing was changed")));
+        return Err(Fail::failed(format!("nothing was changed: {why}")));
     }
     wait_until_leader(client, status_report.newest).await?;
     Ok((map, status_report.newest, begun.cluster))
@@ -99,9 +99,10 @@ async fn wait_until_leader(client: &Client, node: NodeId) -> Result<(), Fail> {
         }
         if Instant::now() >= end {
             return Err(Fail::failed(format!(
-                "node {} was told to take over, but does not lead yet; see its log and 'quorate status'",
+                "node {} was told to take over, but does not lead yet",
                 client.map().name_of(node)
-            )));
+            ))
+            .help("see that node's log and 'quorate status'"));
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -11,8 +11,8 @@ use serde_json::json;
 use crate::{connect::Connect, export::node_id, fail::Fail, output::Output};
 
 const ABOUT: &str = "\
-Use this for a dead node that does not come back. Its shards continue with their other owners, who also
-get the hints that other nodes keep for it. Each shard gets a new owner, if another member is up:
+Use this for a dead node that does not come back. Its shards continue with their other replicas, which also
+get the hints that other nodes keep for it. Each shard gets a new replica, if another member is up:
   quorate node-ctl remove n3 --yes
 
 Data that only this node had is lost: writes that it alone acknowledged (level 'one'), and the hints on its
@@ -25,7 +25,7 @@ Programs that know only this node's address cannot connect after their next star
 addresses of other members, or a new invitation.
 
 The command is refused:
-- if the node is the only owner of a shard. The message says how to give that shard up;
+- if the node has the only replica of a shard. The message says how to give that shard up;
 - while the node answers. Use 'quorate node-ctl leave' then;
 - for a moment, while another node that has left still needs this one. Try again.
 
@@ -48,9 +48,10 @@ pub(crate) struct Remove {
 pub(super) async fn run(args: Remove, env: Env) -> Result<(), Fail> {
     if !args.yes {
         return Err(Fail::usage(format!(
-            "removing {} is final, and the data that only it has is lost; confirm with --yes",
+            "removing {} is final, and the data that only it has is lost",
             args.node
-        )));
+        ))
+        .help("confirm with --yes"));
     }
     let node = args.connect.with(&env, async |client| remove(client, &args).await).await?;
     let mut out = Output::new();
@@ -65,10 +66,8 @@ pub(super) async fn run(args: Remove, env: Env) -> Result<(), Fail> {
 async fn remove(client: &Client, args: &Remove) -> Result<NodeId, Fail> {
     let node = node_id(&client.map(), &args.node)?;
     if client.admin().node_status(node, STATUS_TIMEOUT).await.is_ok() {
-        return Err(Fail::failed(format!(
-            "node {0} is still running; use 'quorate node-ctl leave {1}', which first moves its \
-             hints to other nodes",
-            args.node,
+        return Err(Fail::failed(format!("node {} is still running", args.node)).help(format!(
+            "use 'quorate node-ctl leave {}', which first moves its hints to other nodes",
             shell::operand(&args.node)
         )));
     }

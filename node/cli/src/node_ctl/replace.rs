@@ -17,8 +17,8 @@ Use this for a dead node whose shards go to a new node with another name. Start 
   quorate node --data d7 --listen HOST:PORT --certs pki/n7 --join HOST:PORT
   quorate node-ctl replace n3 --with n7
 
-The new node takes writes at once and copies the data from the other owners; 'quorate status --wait
-healthy' waits until it has everything. It must not own any of these shards yet.
+The new node takes writes at once and copies the data from the other replicas; 'quorate status --wait
+healthy' waits until it has everything. It must not hold any of these shards yet.
 
 A node that only lost its disk needs no command: start it with its usual command line and an empty
 --data directory. Needs a certificate with role admin.";
@@ -44,7 +44,8 @@ pub(super) async fn run(args: Replace, env: Env) -> Result<(), Fail> {
         out.json(&json!({ "replaced": old, "with": new }))?;
     } else {
         out.line(&format!(
-            "{} has taken over the shards of {} and copies them from the other owners; 'quorate status' shows the progress",
+            "{} has taken over the shards of {} and copies them from the other replicas. 'quorate \
+             status' shows the progress",
             args.with, args.node
         ))?;
     }
@@ -56,10 +57,8 @@ async fn replace(client: &Client, args: &Replace) -> Result<(NodeId, NodeId), Fa
     let old = node_id(&map, &args.node)?;
     let new = node_id(&map, &args.with)?;
     let Some(node) = map.node(new).filter(|node| old != new && node.is_member()) else {
-        return Err(Fail::failed(format!(
-            "{} cannot take the place of {}: start a new node and name that one",
-            args.with, args.node
-        )));
+        return Err(Fail::failed(format!("{} cannot take the place of {}", args.with, args.node))
+            .help("start a new node and name that one"));
     };
     let change = Change::Replace {
         old,

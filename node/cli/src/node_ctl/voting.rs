@@ -29,7 +29,7 @@ pub(super) async fn run(args: Voting, votes: bool, env: Env) -> Result<(), Fail>
         out.json(&json!({ "node": node, "votes": votes }))?;
     } else if votes {
         out.line(&format!(
-            "node {} may vote; it does once it has caught up and a place is free",
+            "node {} may vote, and does once it has caught up and a seat among the voters is free",
             args.node
         ))?;
     } else {

@@ -32,7 +32,7 @@ pub(super) struct Insert {
 pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
     let steps = steps(text, bound)?;
     if steps.is_empty() {
-        return Err(Fail::usage("there is no statement; try 'SHOW MEASUREMENTS'"));
+        return Err(Fail::usage("there is no statement").help("try 'SHOW MEASUREMENTS'"));
     }
     Ok(steps)
 }
@@ -152,7 +152,7 @@ impl Insert {
         match client.write(database, &self.batch(context.now)?, &options).await {
             Ok(_) => Ok(()),
             Err(error) if error.retryable() => Err(quorate_client::Error::from(error).into()),
-            Err(error) => Err(Fail::failed(error)),
+            Err(error) => Err(error.advice().into_iter().fold(Fail::failed(&error), Fail::help)),
         }
     }
 }

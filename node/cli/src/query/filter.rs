@@ -72,7 +72,7 @@ impl Scope {
 pub(crate) struct Filter {
     #[command(flatten)]
     pub(super) scope: Scope,
-    /// How many owners of each shard must be read: one, quorum or all
+    /// How many replicas of each shard must be read: one, quorum or all
     #[arg(long, value_name = "L", default_value = "quorum")]
     consistency: Level,
     /// The retention policy [default: the database's default one]
@@ -128,9 +128,11 @@ pub(crate) fn measurement<'m>(
     name: &str,
 ) -> Result<&'m Measurement, Fail> {
     schema.measurement(name.as_bytes()).ok_or_else(|| {
-        Fail::failed(format!(
-            "nothing was ever written to measurement {name:?}, or it was dropped; 'quorate schema {}' lists what there is", shell::operand(db)
-        ))
+        Fail::failed(format!("nothing was ever written to measurement {name:?}, or it was dropped"))
+            .help(format!(
+                "'quorate schema {}' lists the measurements and fields",
+                shell::operand(db)
+            ))
     })
 }
 

@@ -122,8 +122,9 @@ async fn apply(client: &Client, args: &Alter, changes: Vec<Change>) -> Result<()
             .is_none_or(|retention| retention == 0 || RETENTIONS.contains(&retention));
         if is_auto && is_valid && !client.admin().let_groups_grow(old.id).await? {
             return Err(Fail::failed(
-                "groups can grow only when every node runs 0.1.6 or later; 'quorate status' shows the versions",
-            ));
+                "shard groups can grow only when every node runs 0.1.6 or later",
+            )
+            .help("'quorate status' shows the versions"));
         }
         let followers = if args.default {
             Followers::of_default(client, database(&map, &args.database)?, &old.name).await

@@ -32,9 +32,10 @@ pub(crate) struct DeleteGroup {
 pub(super) async fn run(args: DeleteGroup, env: Env) -> Result<(), Fail> {
     if !args.yes {
         return Err(Fail::usage(format!(
-            "deleting group {} deletes every point in it; confirm with --yes",
+            "deleting group {} deletes every point in it",
             args.group
-        )));
+        ))
+        .help("confirm with --yes"));
     }
     args.connect.with(&env, async |client| delete(&args, client).await).await?;
     let mut out = Output::new();
@@ -54,8 +55,11 @@ async fn delete(args: &DeleteGroup, client: &Client) -> Result<(), Fail> {
         policies.iter().flat_map(|policy| &policy.groups).find(|live| live.id == group)
     else {
         return Err(Fail::failed(format!(
-            "database {:?} has no shard group {group}; 'quorate rp groups {}' lists them",
-            args.database,
+            "database {:?} has no shard group {group}",
+            args.database
+        ))
+        .help(format!(
+            "'quorate rp groups {}' lists the shard groups",
             shell::operand(&args.database)
         )));
     };

@@ -29,9 +29,10 @@ pub(crate) struct Drop {
 pub(super) async fn run(args: Drop, env: Env) -> Result<(), Fail> {
     if !args.yes {
         return Err(Fail::usage(format!(
-            "dropping {} deletes everything that was written to it; confirm with --yes",
+            "dropping {} deletes everything that was written to it",
             args.name
-        )));
+        ))
+        .help("confirm with --yes"));
     }
     let database = args.database.clone();
     let name = args.name.clone();

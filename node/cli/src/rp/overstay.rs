@@ -14,7 +14,7 @@ use quorate_protocol::{
     shell,
 };
 
-use crate::{table::counted, tell, time::format_time};
+use crate::{table::counted, tell_with_help, time::format_time};
 
 /// How long the nodes may take to find the points after the wanted end of a group.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,11 +26,16 @@ pub(crate) async fn tell_of_growth(client: &Client, database: &str, name: &str) 
     let Ok(policy) = super::policy(&map, database, Some(name)) else { return };
     let weeks = most_weeks(policy);
     if policy.duration > 0 && weeks > 1 && super::grows(policy, &client.admin().growth().await) {
-        tell(&format!(
-            "note: small shard groups grow and expire whole, so points may outlive the retention by up to {weeks} weeks; \
-             'quorate rp alter {}' limits that to one week for new points, as in InfluxDB",
-            shell::arguments(&[database, name], "--shard-duration 7d")
-        ));
+        tell_with_help(
+            &format!(
+                "note: small shard groups grow and expire whole, so points may outlive the \
+                 retention by up to {weeks} weeks"
+            ),
+            &[&format!(
+                "'quorate rp alter {}' limits that to one week for new points, as in InfluxDB",
+                shell::arguments(&[database, name], "--shard-duration 7d")
+            )],
+        );
     }
 }
 
@@ -57,7 +62,7 @@ pub(super) async fn end_groups(
 
         let Ok(points) = last_points(&client, database, &settings.name, wanted..group.end).await
         else {
-            said += &format!("; group {id} may end sooner once its owners answer");
+            said += &format!("; group {id} may end sooner once its replicas answer");
             continue;
         };
 
@@ -133,8 +138,8 @@ pub(super) fn describe(database: &str, policy: &Policy, now: i64) -> String {
     let days = counted(days, "day");
     let options = format!("{} --to {to}", shell::option("--rp", &policy.name));
     format!(
-        "; grown groups expire whole, so points stay up to {days} longer, and the oldest until {until}; \
-         'quorate delete {}' removes those beyond the retention now",
+        "; shard groups of several weeks expire whole, so points stay up to {days} longer, and \
+         the oldest until {until}; 'quorate delete {}' removes those beyond the retention now",
         shell::arguments(&[database], &options)
     )
 }

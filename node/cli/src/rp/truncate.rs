@@ -132,9 +132,11 @@ async fn truncate(args: &Truncate, env: &Env, client: &Client) -> Result<(), Fai
     }
     failed.retain(|node| *node != NodeId(0));
     Err(Fail::failed(format!(
-        "not all groups were truncated: no answer from {}; see 'quorate status', then try again",
+        "not all groups were truncated: no answer from {}",
         names(&failed, &map)
-    )))
+    ))
+    .help("'quorate status' shows the state of the nodes")
+    .help("try again when all nodes are up"))
 }
 
 /// Reads the outcome for one group from the map.

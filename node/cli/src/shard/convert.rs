@@ -33,11 +33,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const LOG_GAP: Duration = Duration::from_secs(10);
 
 const ABOUT: &str = "\
-Shards that were finished before an upgrade keep their format. This command has each owner rewrite its
+Shards that were finished before an upgrade keep their format. This command has each node rewrite its
 copy in the newest one, which is smaller. Reads and writes go on, and a node compares the new file with
 the old one before it deletes that. Shards that are not finished are converted by themselves later.
 
-  quorate shard convert               all shards, on all of their owners
+  quorate shard convert               all replicas of all shards
   quorate shard convert metrics
   quorate shard convert 7 --json
 
@@ -95,9 +95,9 @@ async fn convert_all(client: &Client, args: &ConvertArgs) -> Result<(), Fail> {
         return Ok(());
     }
     let left = count(tally.left.len(), "copy was", "copies were");
-    Err(Fail::failed(format!(
-        "{left} not converted; see 'quorate status', and run 'quorate shard convert' again"
-    )))
+    Err(Fail::failed(format!("{left} not converted"))
+        .help("'quorate status' shows the state of the nodes")
+        .help("run 'quorate shard convert' again"))
 }
 
 /// The outcome on each owner of a shard. A shard that has expired meanwhile has none.

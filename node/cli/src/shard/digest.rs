@@ -37,19 +37,19 @@ const DIGITS: usize = 8;
 
 const ABOUT: &str = "\
 A digest is a number computed from all values that a node holds in a range of time. Replicas with the
-same values have the same digest, however the values arrived and are stored. Every owner answers for
-the values written until --up-to, so that writes in progress make no difference. If owners differ, the
+same values have the same digest, however the values arrived and are stored. Every replica answers for
+the values written until --up-to, so that writes in progress make no difference. If replicas differ, the
 command asks them again for two seconds before it reports them.
 
-The owners read every value, so the command also fails for a copy with a damaged block. It does not use
+The replicas read every value, so the command also fails for a copy with a damaged block. It does not use
 the digests that finished shards store for the comparisons that nodes make by themselves.
 
   quorate shard digest metrics                       one line per shard
   quorate shard digest metrics --bucket 1h --from now-1d
   quorate shard digest 7 --bucket 10m --json
 
-Exit code 1: owners differ, or one did not answer. The error says whether hints are pending, which
-make the owners equal by themselves, or 'quorate repair' is needed.";
+Exit code 1: replicas differ, or one did not answer. The error says whether hints are pending, which
+make the replicas equal by themselves, or 'quorate repair' is needed.";
 
 /// Compare the copies of shards by digests
 #[derive(Args, Debug)]
@@ -123,7 +123,7 @@ async fn compare(client: &Client, args: &DigestArgs, mut range: DigestRange) -> 
         buckets => {
             let buckets = count(buckets, "bucket", "buckets");
             let advice = advice(client, &unequal, args).await;
-            Err(Fail::failed(format!("owners differ in {buckets}; {advice}")))
+            Err(Fail::failed(format!("replicas differ in {buckets}")).help(advice))
         }
     }
 }
@@ -141,10 +141,11 @@ async fn advice(client: &Client, unequal: &[&Wanted], args: &DigestArgs) -> Stri
         lacking.hints > 0 && unequal.iter().any(is_for)
     };
     if reports.flat_map(|report| report.lacking).any(is_awaited) {
-        return "hints are pending: 'quorate status --wait drained' waits for them, 'quorate hints ls' shows them"
+        return "hints are pending: 'quorate status --wait drained' waits for them, and 'quorate \
+             hints ls' shows them"
             .to_owned();
     }
-    format!("'quorate repair {}' makes them equal", shell::operand(&args.target))
+    format!("'quorate repair {}' makes the replicas equal", shell::operand(&args.target))
 }
 
 /// The selected policy of a database: the one that `--rp` names, or the default. None if the target
@@ -154,11 +155,11 @@ fn policy(map: &ClusterMap, args: &DigestArgs) -> Result<Option<PolicyId>, Fail>
     match database.policy_named(args.rp.as_deref()) {
         Some(policy) => Ok(Some(policy.id)),
         None => Err(Fail::failed(format!(
-            "database {:?} has no policy {:?}; 'quorate rp ls {}' lists them",
+            "database {:?} has no policy {:?}",
             args.target,
-            args.rp.as_deref().unwrap_or_default(),
-            shell::operand(&args.target)
-        ))),
+            args.rp.as_deref().unwrap_or_default()
+        ))
+        .help(format!("'quorate rp ls {}' lists the policies", shell::operand(&args.target)))),
     }
 }
 
@@ -322,9 +323,10 @@ impl<'a> Report<'a> {
         self.out.flush()?;
         if let Some((node, why)) = self.errors.first_key_value() {
             return Err(Fail::failed(format!(
-                "{} could not be asked: {why}; see 'quorate status'",
+                "{} could not be asked: {why}",
                 name_of(self.map, *node)
-            )));
+            ))
+            .help("'quorate status' shows the state of the nodes"));
         }
         Ok(self.differing)
     }

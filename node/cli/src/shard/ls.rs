@@ -16,7 +16,8 @@ use crate::{
 
 /// Scripts read columns by position, so new columns go at the end.
 const HEADER: [&str; 10] = [
-    ">id", "database", "policy", "from", "owners", ">series", ">runs", ">size", "state", ">proved",
+    ">id", "database", "policy", "from", "replicas", ">series", ">runs", ">size", "state",
+    ">proved",
 ];
 
 /// The age of a moment, in its largest whole unit.

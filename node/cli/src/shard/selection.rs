@@ -62,9 +62,8 @@ fn target(map: &ClusterMap, name: &str, policy: Option<PolicyId>) -> Result<Targ
     let number = name.parse().ok().map(ShardId);
     let shard = number.filter(|number| map.shards().any(|place| place.shard.id == *number));
     shard.map(Target::Shard).ok_or_else(|| {
-        Fail::failed(format!(
-            "{name:?} is neither a database nor a shard; 'quorate shard ls' lists both"
-        ))
+        Fail::failed(format!("{name:?} is neither a database nor a shard"))
+            .help("'quorate shard ls' lists the shards with their databases")
     })
 }
 

@@ -39,12 +39,12 @@ Reads all stored data of the shards and checks it: checksums, the order of rows,
 blocks, the tables of series and the index of tags. A running node repairs the damage that is found;
 with --data, nothing is changed.
 
-  quorate shard verify                             all shards, on all of their owners
+  quorate shard verify                             all replicas of all shards
   quorate shard verify 7 8 --json
   quorate shard verify --data /var/lib/quorate     a stopped node
 
 It needs a certificate with role admin, or the data directory. Exit code 1: there are problems, or
-something could not be read. Reads of a damaged block are answered by the other owners.";
+something could not be read. Reads of a damaged block are answered by the other replicas.";
 
 /// Check all stored data of shards
 #[derive(Args, Debug)]
@@ -78,7 +78,8 @@ async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
     shards.sort_unstable();
     let unknown = args.shards.iter().find(|id| !shards.iter().any(|(shard, _)| shard.0 == **id));
     if let Some(unknown) = unknown {
-        return Err(Fail::failed(format!("there is no shard {unknown}; see 'quorate shard ls'")));
+        return Err(Fail::failed(format!("there is no shard {unknown}"))
+            .help("'quorate shard ls' lists the shards"));
     }
 
     let steps = shards.iter().map(|(_, owners)| owners.len()).sum();
@@ -107,10 +108,8 @@ async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
 fn offline(data: &Path, args: &VerifyArgs) -> Result<(), Fail> {
     let root = data.join("shards");
     let entries = std::fs::read_dir(&root).map_err(|error| {
-        Fail::failed(format!(
-            "cannot read {}: {error}; --data must be the data directory of a node",
-            root.display()
-        ))
+        Fail::failed(format!("cannot read {}: {error}", root.display()))
+            .help("--data must be the data directory of a node")
     })?;
     let _locked = DataDir::open(data, Arc::new(SystemDisk))
         .map_err(|error| crate::node::advised(&error, error.advice()))?;
@@ -192,5 +191,5 @@ const HEADER: [&str; 9] =
     [">shard", "node", ">series", ">runs", ">blocks", ">size", ">rows", ">values", ">problems"];
 
 /// The advice for damage. The only remedy is a sound owner that still has the points.
-const ADVICE: &str = "the running node repairs the shard by itself once its other owners are up; 'quorate \
-                      repair SHARD' compares the copies afterwards";
+const ADVICE: &str = "the running node repairs the shard by itself once its other replicas are up; 'quorate repair \
+     SHARD' compares the copies afterwards";

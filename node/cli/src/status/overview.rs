@@ -206,7 +206,7 @@ fn policy_section(status: &Snapshot) -> Section {
 
 fn shard_section(status: &Snapshot) -> Section {
     let entries = status.unsound_shards().into_iter().map(|line| (PLAIN, line)).collect();
-    let header = Some("shards with replicas that are not sound".to_owned());
+    let header = Some("shards with replicas that are not in sync".to_owned());
     Section { header, ..Section::new(entries, ("shard", "shards")) }
 }
 
@@ -225,7 +225,7 @@ fn footer(status: &Snapshot, columns: usize) -> Vec<Line> {
     let sum =
         |of: fn(&PolicyTotals) -> u64| policies.iter().map(|(_, totals)| of(totals)).sum::<u64>();
     let totals = format!(
-        "{} of {} up; {}, {}; {} of {} sound",
+        "{} of {} up; {}, {}; {} of {} in sync",
         survey.answers().count(),
         count(survey.nodes.len(), "node", "nodes"),
         count(survey.map.databases.len(), "database", "databases"),

@@ -37,7 +37,7 @@ pub(super) fn node_table<'a>(
         let state = match answer {
             None => "down",
             Some(answer) if answer.poisoned => "poisoned",
-            Some(_) => "alive",
+            Some(_) => "up",
         };
         table.row([
             node.id.to_string(),
@@ -144,9 +144,9 @@ pub(super) fn policy_table(policies: &[(PolicyName<'_>, PolicyTotals)]) -> Table
         ">groups",
         ">shards",
         ">replicas",
-        ">sound",
+        ">in sync",
         ">behind",
-        ">without quorum",
+        ">no quorum",
     ]);
     for ((database, policy), totals) in policies {
         table.row([

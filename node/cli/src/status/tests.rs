@@ -144,10 +144,10 @@ fn no_line_is_wider_than_a_terminal() {
     assert!(wide.is_empty(), "{wide:?} in\n{text}");
     for part in [
         "cluster 'production-east', leader storage-1\n",
-        " 2  storage-2  192.168.100.2:7100  rack-12  alive  follower     1  0.1.0\n",
+        " 2  storage-2  192.168.100.2:7100  rack-12  up     follower     1  0.1.0\n",
         " 5  storage-5  192.168.100.5:7100  rack-12  down\n",
         "  storage-5: node 5 at 192.168.100.5:7100 does not answer",
-        "telemetry  ninety_days      20      40       120     94      25               1\n",
+        "telemetry  ninety_days      20      40       120       94      25          1\n",
         "  shard 2 (telemetry.ninety_days): storage-4 damaged, storage-5 down\n",
         "  and 15 more: see 'quorate shard ls'\n",
         "storage-2  storage-4  1,000,000            0  5.0 GiB  2023-11-14T22:13:20Z\n",
@@ -171,7 +171,7 @@ fn a_replica_that_lacks_something_is_not_sound_and_the_cluster_is_healthy() {
     status.replicas.add(NodeId(5), Vec::new(), &[]);
     let text = report(&status);
     for part in [
-        "telemetry  ninety_days       1       2         6      4       2               0\n",
+        "telemetry  ninety_days       1       2         6        4       2          0\n",
         "  shard 4 (telemetry.ninety_days): storage-5 behind by up to 1,000,003 other hi…\n",
         "  shard 5 (telemetry.ninety_days): storage-1 behind by 2,001 hints, 2 marks\n",
     ] {
@@ -297,7 +297,7 @@ fn problems_come_first_and_200_databases_fit_on_one_screen() {
     assert!(after("address").contains("storage-5") && after("policy").starts_with("db200"));
     for part in [
         " more policies\n",
-        "4 of 5 nodes up; 200 databases, 200 shards; 599 of 600 replicas sound\n",
+        "4 of 5 nodes up; 200 databases, 200 shards; 599 of 600 replicas in sync\n",
         "'quorate status --all' shows everything",
     ] {
         assert!(text.contains(part), "{part:?} not in\n{text}");

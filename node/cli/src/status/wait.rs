@@ -79,7 +79,8 @@ pub(super) async fn run(wait: Wait, args: &Status, env: &Env) -> Result<(), Fail
         return show(&status, args, &mut Output::new());
     }
     let limit = format_duration(args.timeout);
-    Err(Fail::failed(format!("gave up after {limit}: {missing}; see 'quorate status'")))
+    Err(Fail::failed(format!("gave up after {limit}: {missing}"))
+        .help("'quorate status' shows the state of the nodes"))
 }
 
 /// Asks until the state is reached. `missing` keeps the latest reason why it is not, for the error

@@ -92,9 +92,9 @@ pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
         let map = client.map();
         match rights.databases.iter().find(|(name, _)| map.database_named(name).is_none()) {
             Some((absent, _)) if error.code() == Code::DatabaseNotFound => {
-                Err(Fail::failed(format!(
-                    "database {absent:?} not found; 'quorate db ls' lists databases, and 'quorate db create' makes one"
-                )))
+                Err(Fail::failed(format!("database {absent:?} not found"))
+                    .help("'quorate db ls' lists databases")
+                    .help("'quorate db create' makes a database"))
             }
             _ => Err(Fail::from(error)),
         }
@@ -152,10 +152,8 @@ fn read_secret(path: &Path) -> Result<String, Fail> {
     let mut bytes = Vec::new();
     file.take(4 * MAX_SECRET_BYTES as u64).read_to_end(&mut bytes).map_err(unreadable)?;
     parse_secret(&bytes).map_err(|why| {
-        Fail::usage(format!(
-            "the secret in {} {why}; without --secret-file, the command generates one",
-            path.display()
-        ))
+        Fail::usage(format!("the secret in {} {why}", path.display()))
+            .help("without --secret-file, the command generates a secret")
     })
 }
 

@@ -132,8 +132,9 @@ pub(super) fn check_types(report: &Report) -> Result<(), Fail> {
     }
     let fields = count(report.type_conflicts.len(), "field has", "fields have");
     Err(Fail::failed(format!(
-        "{fields} several types, so a load into a new database would reject lines; {REMEDY}"
-    )))
+        "{fields} several types, so a load into a new database would reject lines"
+    ))
+    .help(REMEDY))
 }
 
 fn wrong_unit(unit: Precision, first: i64, last: i64) -> String {
@@ -150,20 +151,26 @@ pub(crate) fn verdict(tally: &Tally, rejects: Option<&Path>) -> Result<(), Fail>
         return Ok(());
     }
     let lost = count(tally.rejected + tally.dropped + tally.failed, "line", "lines");
-    let advice = match rejects {
-        // Dropped points would be dropped again, so they are not in the rejects file.
-        _ if tally.rejected + tally.failed == 0 => {
-            "the policy does not keep data that old".to_owned()
-        }
-        Some(path) => format!("lines and reasons are in {}", path.display()),
-        None => "--rejects FILE keeps lines and reasons".to_owned(),
-    };
     let outcome = match tally.in_doubt {
         0 => "not written".to_owned(),
         in_doubt => format!("failed, of which {in_doubt} may or may not be stored"),
     };
-    let status = if tally.failed > 0 { "; see 'quorate status'" } else { "" };
-    Err(Fail::failed(format!("{lost} {outcome}; {advice}{status}")))
+    let facts = format!("{lost} {outcome}");
+
+    let fail = match rejects {
+        // Dropped points would be dropped again, so they are not in the rejects file.
+        _ if tally.rejected + tally.failed == 0 => {
+            Fail::failed(format!("{facts}, because the policy does not keep data that old"))
+        }
+        Some(path) => {
+            Fail::failed(facts).help(format!("lines and reasons are in {}", path.display()))
+        }
+        None => Fail::failed(facts).help("--rejects FILE keeps lines and reasons"),
+    };
+    if tally.failed > 0 {
+        return Err(fail.help("'quorate status' shows the state of the nodes"));
+    }
+    Err(fail)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use serde_json::{Map, Number, Value, json};
 use super::{csv::Csv, series_table::SeriesTable, zone::Zone};
 use crate::{
     fail::Fail,
-    logging::tell,
+    logging::tell_with_help,
     output::Output,
     piece::Series,
     table::{cut, printable},
@@ -99,11 +99,13 @@ impl Formatter {
     /// it.
     fn warn(&mut self) {
         if let Some(text) = self.csv.formula.as_ref().filter(|_| !self.has_warned) {
-            tell(&format!(
-                "warning: a spreadsheet may run text such as {:?} as a formula; --spreadsheet \
-                 prevents that",
-                cut(text, 40)
-            ));
+            tell_with_help(
+                &format!(
+                    "warning: a spreadsheet may run text such as {:?} as a formula",
+                    cut(text, 40)
+                ),
+                &["--spreadsheet prevents that, with an apostrophe before such text"],
+            );
             self.has_warned = true;
         }
     }

@@ -16,7 +16,7 @@ use quorate_protocol::batch::Values;
 use super::format::plain;
 use crate::{
     fail::Fail,
-    logging::tell,
+    logging::tell_with_help,
     output::Output,
     table::{Table, cut, printable},
 };
@@ -168,9 +168,10 @@ impl Printer {
         if let Some(text) = texts.find(|text| is_formula(text)) {
             self.has_warned = true;
             let text = cut(&text, 40);
-            tell(&format!(
-                "warning: a spreadsheet may run text such as {text:?} as a formula; --spreadsheet prevents that"
-            ));
+            tell_with_help(
+                &format!("warning: a spreadsheet may run text such as {text:?} as a formula"),
+                &["--spreadsheet prevents that, with an apostrophe before such text"],
+            );
         }
     }
 }

@@ -97,7 +97,8 @@ impl Scene {
 
         let parent = dir.map_or_else(std::env::temp_dir, Path::to_path_buf);
         let cannot = |error| {
-            Fail::failed(format!("cannot use {}: {error}; choose another --dir", parent.display()))
+            Fail::failed(format!("cannot use {}: {error}", parent.display()))
+                .help("choose another --dir")
         };
         let parent = parent.canonicalize().map_err(cannot)?;
         let path = parent.join(format!("quorate-bench-{:016x}", env.entropy.next_u64()));
@@ -262,10 +263,9 @@ impl Scene {
         {
             // The database does not exist if its creation has failed.
             Err(error) if self.client.map().database_named(name).is_some() => {
-                Err(Fail::failed(format!(
-                    "the database {name} was not dropped: {error}; run 'quorate db drop {}'",
-                    shell::operand(name)
-                )))
+                Err(Fail::from(error)
+                    .context(format!("the database {name} was not dropped"))
+                    .help(format!("run 'quorate db drop {}'", shell::operand(name))))
             }
             _ => Ok(()),
         }

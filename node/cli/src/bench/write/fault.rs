@@ -119,7 +119,7 @@ pub(super) async fn after(
     }
 
     if !scene.client.settle(DELIVERY_TIMEOUT).await {
-        return Err(Fail::failed("copies are still under way after the load"));
+        return Err(Fail::failed("some replicas have not received all writes after the load"));
     }
     // The hints for a member that was down from the start would never arrive.
     if fault == Fault::None && !scene.are_all_up() {

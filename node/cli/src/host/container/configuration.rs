@@ -220,7 +220,7 @@ fn counts(name: &str, setting: &Setting) -> bool {
 /// Reads the value of a setting that is true or false.
 pub(super) fn switch(name: &str, value: &str) -> Result<bool, Fail> {
     keys::boolean(value).ok_or_else(|| {
-        Fail::usage(format!("{name} is {:?}; set it to true or false", value.to_lowercase()))
+        Fail::usage(format!("{name} is {:?}", value.to_lowercase())).help("set it to true or false")
     })
 }
 

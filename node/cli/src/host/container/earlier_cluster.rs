@@ -16,12 +16,19 @@ use tokio::{net::UdpSocket, time::timeout};
 use crate::{
     fail::Fail,
     host::{addresses::Advertised, join::Invited, pods::invitations::in_directory, write},
-    tell,
+    tell, tell_with_help,
 };
 
-const RETURN: &str = "If its volume exists but is not mounted, mount it. If the volume is lost, make an invitation for this node on \
-                      another one, and start this container with 'container --join FILE --replace'; see \"A lost volume\" in \
-                      the manual's page on containers";
+/// The failure of a node without data that must not found a cluster, with its ways back.
+fn refusal(facts: &str) -> Fail {
+    Fail::failed(facts)
+        .help("if the node's volume exists but is not mounted, mount it")
+        .help(
+            "if the volume is lost, make an invitation for this node on another one, and start \
+             this container with 'container --join FILE --replace'",
+        )
+        .help("see \"A lost volume\" in the manual's page on containers")
+}
 
 /// The invitation with which the node at this address returns. It is `None` if the directory has
 /// invited no other node.
@@ -47,11 +54,12 @@ pub(super) fn invitation(
         dir.display(),
         others.join(", ")
     );
-    let anew = "To create a new cluster, delete the invitations and the volumes of those nodes";
-    let Some(mut own) = own else { return Err(Fail::failed(format!("{found}. {RETURN}. {anew}"))) };
-    tell(&format!(
-        "warning: {found}, and returns to that cluster. More than half of its nodes must be up. {anew}"
-    ));
+    let anew = "to create a new cluster, delete the invitations and the volumes of those nodes";
+    let Some(mut own) = own else { return Err(refusal(&found).help(anew)) };
+    tell_with_help(
+        &format!("warning: {found}, and returns to that cluster"),
+        &["more than half of that cluster's nodes must be up", anew],
+    );
     own.seeds = others;
     Invited::of(own, env).map(Some)
 }
@@ -88,10 +96,12 @@ pub(super) async fn listen(
         Some(_) => "delete the volumes of all nodes",
         None => "stop the nodes and clients of the old one",
     };
-    Err(Fail::failed(format!(
+    let facts = format!(
         "this node has no data, but {heard} as a member of an existing cluster, so it does not \
-         create a second one. {RETURN}. To create a new cluster, {anew}, or set QUORATE__FOUND_AFTER_S=0"
-    )))
+         create a second one"
+    );
+    Err(refusal(&facts)
+        .help(format!("to create a new cluster, {anew}, or set QUORATE__FOUND_AFTER_S=0")))
 }
 
 /// The IP address from which the first packet arrives within this time.

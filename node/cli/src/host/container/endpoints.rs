@@ -107,8 +107,9 @@ impl Endpoints {
         let user = geteuid().as_raw();
         Some(match Gateway::check_at(gateway.gateway.as_ref()?, &settings).err()? {
             GatewayError::Tls(error) => format!(
-                "HTTPS is on, but {error}; mount the certificate and its key as PEM files that the user {user} may read, \
-                 for example after 'chown {user} FILE' outside the container"
+                "HTTPS is on, but {error}. Mount the certificate and its key as PEM files that \
+                 the user {user} may read, for example after 'chown {user} FILE' outside the \
+                 container"
             ),
             error => format!("the gateway cannot start: {error}"),
         })

@@ -53,7 +53,7 @@ use crate::{
     host::{Host, write},
     http::{Http, Subject},
     table::bytes,
-    tell,
+    tell, tell_with_help,
 };
 
 /// The variable that turns the import off.
@@ -148,11 +148,12 @@ impl FirstImport {
         match self.ledger.as_ref().map(|ledger| ledger.stage) {
             // Only a release without the import can have finished the first start meanwhile.
             Some(Stage::Pending) if is_finished => self.record_abandoned(Vec::new()),
-            Some(Stage::Pending) if joins(args) => Err(Fail::failed(format!(
-                "this node has not finished the import of InfluxDB's files, so it cannot join a cluster; start it as before \
-                 to finish that, or delete {} to discard it",
-                self.host.dir.display()
-            ))),
+            Some(Stage::Pending) if joins(args) => Err(Fail::failed(
+                "this node has not finished the import of InfluxDB's files, so it cannot join a \
+                 cluster",
+            )
+            .help("start the node as before to finish the import")
+            .help(format!("or delete {} to discard the import", self.host.dir.display()))),
             Some(Stage::Pending) if !is_on => {
                 self.task = Task::Abandon;
                 Ok(())
@@ -182,13 +183,21 @@ impl FirstImport {
     /// Says why the files are not imported, and names the command that imports them.
     fn decline(&self, why: &str) -> Result<(), Fail> {
         if self.directories.exist() {
-            tell(&format!(
-                "warning: {} has the files of an InfluxDB, which this start neither imports nor changes, because {why}. To \
-                 copy their points and users, stop InfluxDB and run '{}'; with --passwords, the users keep their passwords. \
-                 If InfluxDB must keep running, give that command its URL instead of the path",
-                self.directories,
-                self.directories.command(Scope::Everything)
-            ));
+            tell_with_help(
+                &format!(
+                    "warning: {} has the files of an InfluxDB, which this start neither imports \
+                     nor changes, because {why}",
+                    self.directories
+                ),
+                &[
+                    &format!(
+                        "to copy their points and users, stop InfluxDB and run '{}'",
+                        self.directories.command(Scope::Everything)
+                    ),
+                    "with --passwords, the users keep their passwords",
+                    "if InfluxDB must keep running, give that command its URL instead of the path",
+                ],
+            );
         }
         Ok(())
     }
@@ -197,11 +206,15 @@ impl FirstImport {
     async fn check(&mut self, args: &Container, variables: &Variables) -> Result<(), Fail> {
         let survey = self.reader.survey().await?;
         if self.ledger.is_none() && matches!(survey, Survey::Running) {
-            tell(&format!(
-                "warning: {} has the files of an InfluxDB that is running, so this start neither imports nor changes them. \
-                 To copy its points, run 'quorate import influx URL' in this container, with InfluxDB's address as URL",
-                self.directories
-            ));
+            tell_with_help(
+                &format!(
+                    "warning: {} has the files of an InfluxDB that is running, so this start \
+                     neither imports nor changes them",
+                    self.directories
+                ),
+                &["to copy its points, run 'quorate import influx URL' in this container, with \
+                     InfluxDB's address as URL"],
+            );
             return Ok(());
         }
 
@@ -237,9 +250,9 @@ impl FirstImport {
         }
         let command = self.directories.command(Scope::From(ledger.newer_from_s));
         let text = format!(
-            "InfluxDB has written to {} since the import, and Quorate lacks those points. The command below copies them; \
-             without --from, it also finds points with earlier times. Points and users that were deleted in Quorate can \
-             return with it. Run '{command}'",
+            "InfluxDB has written to {} since the import, and Quorate lacks those points. The \
+             command below copies them. Without --from, it also finds points with earlier times. \
+             Points and users that were deleted in Quorate can return with it. Run '{command}'",
             self.directories
         );
         notices::raise(&self.host, Kind::Newer, &text)?;
@@ -274,8 +287,7 @@ impl FirstImport {
 
     /// Serves `/ready` during the first start, so that the health check waits for its end.
     pub(super) async fn serve_progress(&self, config: &NodeConfig) -> Result<Http, Fail> {
-        let http =
-            Http::start(config.http, config.http_limits.clone()).await.map_err(Fail::failed)?;
+        let http = Http::start(config.http, config.http_limits.clone()).await?;
         if self.is_due() {
             http.watch(Subject::Importing(Arc::clone(&self.progress)));
         }
@@ -385,10 +397,14 @@ impl FirstImport {
     /// Warns the user of a closed gateway who has never chosen that.
     pub(super) fn warn_of_passwords(&self, service: &Service) {
         if self.is_used_volume() && !service.is_open && !service.has_chosen_logins {
-            tell(&format!(
-                "warning: senders and dashboards now need their passwords, although InfluxDB may have checked none. \
-                 {AUTHENTICATION} decides whether Quorate checks them, and setting it ends this warning"
-            ));
+            tell_with_help(
+                "warning: senders and dashboards now need their passwords, although InfluxDB may \
+                 have checked none",
+                &[&format!(
+                    "{AUTHENTICATION} decides whether Quorate checks passwords, and setting it \
+                     ends this warning"
+                )],
+            );
         }
     }
 

@@ -277,8 +277,6 @@ async fn run_script(
     if ql.status().await.map_err(Fail::failed)?.success() {
         return Ok(());
     }
-    Err(Fail::failed(format!(
-        "{} has failed; correct it, and the next start runs it again",
-        script.display()
-    )))
+    Err(Fail::failed(format!("{} has failed", script.display()))
+        .help("correct the script, and the next start runs it again"))
 }

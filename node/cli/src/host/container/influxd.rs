@@ -43,7 +43,8 @@ fn translate(line: Vec<OsString>) -> Result<Vec<OsString>, Fail> {
     if let Some((theirs, ours)) =
         OTHERS.iter().find(|(command, _)| first.is_some_and(|word| word == command))
     {
-        return Err(Fail::usage(format!("there is no 'influxd {theirs}'; use 'quorate {ours}'")));
+        return Err(Fail::usage(format!("there is no 'influxd {theirs}'"))
+            .help(format!("use 'quorate {ours}'")));
     }
     words.next_if(|word| word == "run");
     let mut line = vec!["quorate".into(), "container".into()];

@@ -56,8 +56,9 @@ impl Listeners {
 
             let key = if kind == "graphite" { "udp_read_buffer" } else { "read_buffer" };
             if let Some(Setting { label, value, .. }) = config.take_in(section, key)? {
-                let wrong =
-                    |_| Fail::usage(format!("{label} is {value:?}; set it to a number of bytes"));
+                let wrong = |_| {
+                    Fail::usage(format!("{label} is {value:?}")).help("set it to a number of bytes")
+                };
                 read_buffer = read_buffer.max(Some(value.parse::<u32>().map_err(wrong)?));
             }
         }
@@ -93,9 +94,9 @@ impl Listeners {
             if let Some(Setting { label, value, .. }) = level.filter(|level| level.value != "none")
             {
                 self.differences.push(format!(
-                    "{label} is {value:?}, but Quorate checks no signatures and drops encrypted packets, so this listener \
-                     stays off; to use it, let only your senders reach the port, give them the SecurityLevel Sign or None, \
-                     and set that key to none"
+                    "{label} is {value:?}, but Quorate checks no signatures and drops encrypted \
+                     packets, so this listener stays off. To use it, let only your senders reach \
+                     the port, give them the SecurityLevel Sign or None, and set that key to none"
                 ));
             } else if chosen.is_some() {
                 self.differences.push(format!(

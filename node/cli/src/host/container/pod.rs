@@ -41,10 +41,12 @@ pub(super) async fn prepare(
     env: &Env,
 ) -> Result<Record, Fail> {
     if Inventory::left(&host.data()) {
-        return Err(Fail::failed(
-            "the node of this pod has left its cluster; scale the StatefulSet down, and delete the pod's volume claim. With a \
-             new volume and a new invitation from 'quorate pods invite', the pod can join again",
-        ));
+        return Err(Fail::failed("the node of this pod has left its cluster")
+            .help("scale the StatefulSet down, and delete the pod's volume claim")
+            .help(
+                "with a new volume and a new invitation from 'quorate pods invite', the pod can \
+                 join again",
+            ));
     }
 
     let mut patience = Patience::new(Duration::MAX);
@@ -179,10 +181,12 @@ async fn try_to_join(
         // An old map could lack that a name has left.
         let map = client.current_map(ClientConfig::default().connect_timeout).await;
         let map = map.map_err(|error| {
-            Fail::failed(format!(
-                "{error}; a pod joins only while more than half of the members are up. If their data is gone for good, run \
-                 'quorate node-ctl recover' in a pod that has its data"
-            ))
+            Fail::from(error)
+                .help("a pod joins only while more than half of the members are up")
+                .help(
+                    "if the members' data is gone for good, run 'quorate node-ctl recover' in a \
+                     pod that has its data",
+                )
         })?;
         // The first start ends by recording the founder's certificate.
         if client.admin().definitions().await?.certificates().next().is_none() {

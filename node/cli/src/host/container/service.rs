@@ -16,7 +16,7 @@ use super::{
     last_start::{FOLLOWS, History, LastStart},
     volume,
 };
-use crate::{fail::Fail, host::Host, node::hosted::Hosted, tell};
+use crate::{fail::Fail, host::Host, node::hosted::Hosted, tell, tell_with_help};
 
 /// The variable that accepts the needed keys which Quorate does not follow.
 const ACCEPT: &str = "QUORATE_ACCEPT_CONFIG_DIFFERENCES";
@@ -146,9 +146,10 @@ impl Service {
         // The note is of no use if Quorate's own variable keeps the gateway closed anyway.
         if is_on == Some(false) && !is_open && endpoints.gateway(true)?.gateway_settings.open {
             remarks.push(format!(
-                "auth-enabled is false in {}, but the gateway checks passwords, because the file alone does not end \
-                 that. To let everybody who reaches the port do everything, add the line {AUTHENTICATION}=false to the \
-                 service's environment; to keep the passwords, set that variable to true",
+                "auth-enabled is false in {}, but the gateway checks passwords, because the file \
+                 alone cannot turn that off. To let everybody who reaches the port do everything, \
+                 add the line {AUTHENTICATION}=false to the service's environment. To keep the \
+                 passwords, set that variable to true",
                 path.display()
             ));
         }
@@ -175,10 +176,13 @@ impl Service {
 
         let unused = config.unused(|name| is_known(name) || name == file::PATH_VARIABLE);
         if !unused.is_empty() {
-            tell(&format!(
-                "warning: these settings of InfluxDB have no effect: {}; see 'quorate container --help'",
-                unused.join(", ")
-            ));
+            tell_with_help(
+                &format!(
+                    "warning: these settings of InfluxDB have no effect: {}",
+                    unused.join(", ")
+                ),
+                &["see 'quorate container --help'"],
+            );
         }
         Ok(service)
     }
@@ -274,9 +278,10 @@ fn as_released(
     if gateway.as_ref() != Some(&present) {
         let asked = gateway.map_or("other settings".to_owned(), |gateway| describe(&gateway));
         remarks.push(format!(
-            "InfluxDB's configuration asks for {asked}, but this volume has served under version 0.1.9 or earlier, which \
-             ignored that, so it keeps {}. To follow the configuration, add the line {ADOPT}=true to the service's \
-             environment; to go on as before, set that variable to false",
+            "InfluxDB's configuration asks for {asked}, but this volume has served under version \
+             0.1.9 or earlier, which ignored that, so it keeps {}. To follow the configuration, \
+             add the line {ADOPT}=true to the service's environment. To go on as before, set that \
+             variable to false",
             describe(&present)
         ));
     }

@@ -9,7 +9,7 @@ use std::env;
 use quorate_client::Access;
 
 use super::{Container, configuration::keys::AUTHENTICATION, service::Service};
-use crate::{fail::Fail, host::Host, secret, tell};
+use crate::{fail::Fail, host::Host, secret, tell, tell_with_help};
 
 const DATABASE: &str = "INFLUXDB_DB";
 /// The variables of each user's name and password, and its rights in the database. The admin comes
@@ -70,10 +70,15 @@ impl Variables {
             if has_line_break && secret::is_set(name) {
                 let user = env::var(name).unwrap_or_else(|_| "its user".to_owned());
                 let user = user.trim_end();
-                tell(&format!(
-                    "note: the line break at the end of {password} is not part of the password. Versions up to 0.1.6 \
-                     stored it, so if {user} cannot log in, run SET PASSWORD in 'quorate ql'"
-                ));
+                tell_with_help(
+                    &format!(
+                        "note: the line break at the end of {password} is not part of the password"
+                    ),
+                    &[&format!(
+                        "versions up to 0.1.6 stored the line break, so if {user} cannot log in, \
+                         run SET PASSWORD in 'quorate ql'"
+                    )],
+                );
             }
         }
 
@@ -94,17 +99,21 @@ impl Variables {
     /// Says why this start creates nothing that the variables name.
     pub(super) fn note_that_they_are_unused(&self, why: &str) {
         if self.has_users || secret::is_set(DATABASE) {
-            tell(&format!(
-                "note: {why}, so {DATABASE} and the variables of users and passwords change nothing; use CREATE DATABASE, \
-                 CREATE USER or SET PASSWORD in 'quorate ql'"
-            ));
+            tell_with_help(
+                &format!(
+                    "note: {why}, so {DATABASE} and the variables of users and passwords change \
+                     nothing"
+                ),
+                &["use CREATE DATABASE, CREATE USER or SET PASSWORD in 'quorate ql'"],
+            );
         }
     }
 }
 
 pub(super) fn nobody_can_log_in() -> Fail {
-    Fail::usage(format!(
-        "there is no user and no token, so nobody could log in; set INFLUXDB_ADMIN_USER and INFLUXDB_ADMIN_PASSWORD, or set \
-         {AUTHENTICATION}=false to let everybody who reaches the port do everything"
-    ))
+    Fail::usage("there is no user and no token, so nobody could log in")
+        .help("set INFLUXDB_ADMIN_USER and INFLUXDB_ADMIN_PASSWORD")
+        .help(format!(
+            "or set {AUTHENTICATION}=false to let everybody who reaches the port do everything"
+        ))
 }

@@ -83,11 +83,10 @@ pub(super) fn hand_over(dir: &Path, uid: u32) -> Result<(), Fail> {
     let volume = dir.parent().unwrap_or(dir);
     let opened = || let_pass(volume, uid).map_err(|error| (volume.to_owned(), error));
     given.and_then(|()| opened()).map_err(|(path, error)| {
-        Fail::failed(format!(
-            "root cannot give {} to the user {uid}: {error}; mount the volume for writing, and give it to that user from \
-             outside the container",
-            path.display()
-        ))
+        Fail::failed(format!("root cannot give {} to the user {uid}: {error}", path.display()))
+            .help(
+                "mount the volume for writing, and give it to that user from outside the container",
+            )
     })
 }
 
@@ -132,7 +131,7 @@ pub(super) fn check(host: &Host) -> Result<(), Fail> {
         geteuid().as_raw(),
         host.dir.display()
     );
-    Err(Fail::failed(format!("{what}; {}", advice.unwrap_or(&as_root))))
+    Err(Fail::failed(what).help(advice.unwrap_or(&as_root)))
 }
 
 /// Checks that a new node's data is on a local disk.

@@ -111,8 +111,8 @@ impl Invitations {
 
     fn invite_it(&self, why: &str) -> Fail {
         let pod = &self.pod;
-        Fail::failed(format!(
-            "{why}; run 'quorate pods invite' for {pod}, and update the Secret of the invitations"
+        Fail::failed(why).help(format!(
+            "run 'quorate pods invite' for {pod}, and update the Secret of the invitations"
         ))
     }
 
@@ -139,9 +139,10 @@ impl Invitations {
         let name = &member.name;
         self.own().find(|invited| invited.name == *name).ok_or_else(|| {
             Fail::failed(format!(
-                "the member {name} has the address of this pod, but its invitation is missing; put it back into the Secret, or \
-                 run 'quorate node-ctl remove {name} --yes'"
+                "the member {name} has the address of this pod, but its invitation is missing"
             ))
+            .help("put the invitation back into the Secret")
+            .help(format!("or run 'quorate node-ctl remove {name} --yes'"))
         })
     }
 
@@ -172,9 +173,13 @@ impl Invitations {
         match found {
             Ok(found) if found == start => Ok(()),
             Ok(_) => Err(Fail::failed(format!(
-                "another process answers at {address}, so this pod does not join or replace a member; if its invitations are \
-                 those of another cluster, run 'quorate pods invite' with a new directory, and replace the Secrets here"
-            ))),
+                "another process answers at {address}, so this pod does not join or replace a \
+                 member"
+            ))
+            .help(
+                "if the pod's invitations are those of another cluster, run 'quorate pods invite' \
+                 with a new directory, and replace the Secrets here",
+            )),
             Err(error) => Err(Fail::failed(format!(
                 "this pod joins once it reaches itself at its host name, which may not be in DNS yet ({error})"
             ))),

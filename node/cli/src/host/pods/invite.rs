@@ -123,10 +123,10 @@ impl Set<'_> {
         };
         if let Some(other) = seeds.iter().find(|address| !is_own(address)) {
             return Err(Fail::usage(format!(
-                "{other} is not a pod of the StatefulSet {} in the namespace {}; correct the names, or use another directory \
-                 for another cluster",
+                "{other} is not a pod of the StatefulSet {} in the namespace {}",
                 self.name, self.namespace
-            )));
+            ))
+            .help("correct the names, or use another directory for another cluster"));
         }
         seeds.sort();
         seeds.dedup();
@@ -251,10 +251,8 @@ pub(super) fn run(args: &Invite, env: &Env) -> Result<String, Fail> {
     let earlier = in_directory(&out)?;
     let mut pods = args.pods.iter().map(String::as_str).chain(earlier.iter().filter_map(pod_of));
     let Some(name) = pods.find_map(set_of) else {
-        return Err(Fail::usage(format!(
-            "{} has no invitations of pods; name the cluster's directory of secrets, or the pods of a new cluster",
-            args.dir.display()
-        )));
+        return Err(Fail::usage(format!("{} has no invitations of pods", args.dir.display()))
+            .help("name the cluster's directory of secrets, or the pods of a new cluster"));
     };
     let set = Set { name, namespace: &args.namespace };
     let seeds = set.seeds(&earlier, &args.pods)?;
@@ -262,10 +260,11 @@ pub(super) fn run(args: &Invite, env: &Env) -> Result<String, Fail> {
     let is_new = earlier.is_empty() && !pki.join(CA_CERT).exists();
     if is_new && !args.pods.iter().any(|pod| is_first(pod)) {
         return Err(Fail::failed(format!(
-            "the cluster's directory of secrets is missing: {} has no CA, so nothing was made; put the directory of the first \
-             'quorate pods invite' there. Only a new cluster gets a new CA, together with {name}-0",
+            "the cluster's directory of secrets is missing: {} has no CA, so nothing was made",
             args.dir.display()
-        )));
+        ))
+        .help("put the directory of the first 'quorate pods invite' there")
+        .help(format!("only a new cluster gets a new CA, together with {name}-0")));
     }
     DirBuilder::new().recursive(true).mode(0o700).create(&out).map_err(unusable(&out))?;
     let now = env.unix_time();

@@ -32,9 +32,12 @@ fn mismatch(address: &str) -> Option<String> {
 pub(super) fn check_invitation(address: &str) -> Result<(), Fail> {
     let Some(mismatch) = mismatch(address) else { return Ok(()) };
     Err(Fail::failed(format!(
-        "the invitation of this pod {mismatch}, so it neither joins nor creates a cluster; run 'quorate pods invite' with a new directory \
-         and this pod's namespace, and replace the Secrets here with its files"
-    )))
+        "the invitation of this pod {mismatch}, so it neither joins nor creates a cluster"
+    ))
+    .help(
+        "run 'quorate pods invite' with a new directory and this pod's namespace, and replace the \
+         Secrets here with its files",
+    ))
 }
 
 impl Host {
@@ -49,9 +52,10 @@ impl Host {
             return Ok(());
         };
         Err(Fail::failed(format!(
-            "the node in this pod's volume {mismatch}, so it serves nothing here; run the volume in its own namespace, or start \
-             a new cluster with empty volumes here and restore a backup into it"
-        )))
+            "the node in this pod's volume {mismatch}, so it serves nothing here"
+        ))
+        .help("run the volume in its own namespace")
+        .help("or start a new cluster with empty volumes here and restore a backup into it"))
     }
 }
 

@@ -22,12 +22,13 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_client_budget_wait_seconds",
         Histogram,
-        "Time that parts of writes waited because the budget was full.",
+        "Time that per-shard parts of writes waited because the client's memory budget was full.",
     ),
     (
         "quorate_client_budget_waits_total",
         Counter,
-        "Parts of writes that found the budget full, by whether they were admitted in time.",
+        "Per-shard parts of writes that found the client's memory budget full, by whether they \
+         were admitted in time.",
     ),
     (
         "quorate_client_converted_values_total",
@@ -42,17 +43,19 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_client_copies_let_go_total",
         Counter,
-        "Copies to slow owners that were given up after the write had reached its level, by the limit that was full, or because the owner was sick when the client closed.",
+        "Copies to slow replicas that were given up after the write had reached its level, by the \
+         limit that was full, or because the replica was failing when the client closed.",
     ),
     (
         "quorate_client_copies_total",
         Counter,
-        "Copies for owners by outcome: stored, buffered, refused, failed, lost, hinted or marked. One copy may have several outcomes in turn.",
+        "Copies for replicas by outcome: stored, buffered, refused, failed, lost, hinted or \
+         marked. One copy may have several outcomes in turn.",
     ),
     (
         "quorate_client_copy_retries_total",
         Counter,
-        "Times that a copy was sent again because its owner had answered busy.",
+        "Times that a copy was sent again because its replica had answered busy.",
     ),
     (
         "quorate_client_credit_waits_total",
@@ -117,19 +120,19 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_client_query_compared_series_total",
         Counter,
-        "Series whose answers a query compared, by whether the owners agreed or differed.",
+        "Series whose answers a query compared, by whether the replicas agreed or differed.",
     ),
     (
         "quorate_client_query_fallbacks_total",
         Counter,
-        "Reads of a shard that the client evaluated itself, because the owners were too old.",
+        "Reads of a shard that the client evaluated itself, because the replicas were too old.",
     ),
     (
         "quorate_client_query_owners_given_up_total",
         Counter,
-        "Owners that failed during a query and were replaced by others, by error code.",
+        "Replicas that failed during a query and were replaced by others, by error code.",
     ),
-    ("quorate_client_query_pages_total", Counter, "Pages that queries requested from owners."),
+    ("quorate_client_query_pages_total", Counter, "Pages that queries requested from replicas."),
     (
         "quorate_client_reads_total",
         Counter,
@@ -145,7 +148,8 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_client_rerouted_total",
         Counter,
-        "Times that rows of a write were routed again because their shard group or its owners had changed.",
+        "Times that rows of a write were routed again because their shard group or its replicas \
+         had changed.",
     ),
     (
         "quorate_client_sick_nodes_total",

@@ -26,7 +26,8 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_compare_hurried_total",
         Counter,
-        "Times that another owner has asked for normal priority, because a read waits for its comparison.",
+        "Times that another replica has asked this node to compare a shard sooner, because a read \
+         waits for that.",
     ),
     (
         "quorate_compare_pending_shards",
@@ -36,12 +37,13 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_compare_proved_timestamp_seconds",
         Gauge,
-        "When a shard was last proved to have what all its other owners have; 0 if not since the start.",
+        "When a shard was last verified to be in sync with all its other replicas; 0 if not since \
+         the start.",
     ),
     (
         "quorate_compare_pulled_rows_total",
         Counter,
-        "Rows that comparisons have pulled from other owners.",
+        "Rows that comparisons have pulled from other replicas.",
     ),
     (
         "quorate_compare_rounds_total",
@@ -51,7 +53,7 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_compare_values_total",
         Counter,
-        "Comparisons of a shard with one other owner by values, by cause and outcome.",
+        "Comparisons of a shard with one other replica by values, by cause and outcome.",
     ),
     (
         "quorate_deletions",
@@ -80,7 +82,11 @@ pub(super) const METRICS: &[Metric] = &[
         "The current duration of a small sync; 0 if there was none for ten seconds.",
     ),
     ("quorate_feed_followers", Gauge, "Subscriptions that follow shards of this node."),
-    ("quorate_feed_kept_bytes", Gauge, "Bytes of batches that are kept for followers."),
+    (
+        "quorate_feed_kept_bytes",
+        Gauge,
+        "Bytes of batches that are kept for followers (clients that subscribe to writes).",
+    ),
     (
         "quorate_feed_missed_batches_total",
         Counter,
@@ -149,7 +155,7 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_marks_open",
         Gauge,
-        "Repair marks on this node; each says that an owner may lack points of a shard.",
+        "Repair marks on this node; each says that a replica may lack points of a shard.",
     ),
     ("quorate_memory_limit_bytes", Gauge, "The anonymous memory that this process may use."),
     (
@@ -189,12 +195,13 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_moves_copied_bytes_total",
         Counter,
-        "Bytes that this node has fetched before it became an owner.",
+        "Bytes that this node has fetched before it became a replica.",
     ),
     (
         "quorate_moves_offered_bytes_total",
         Counter,
-        "Bytes of rows that this node sent to owners that lacked them, before it gave up its copy.",
+        "Bytes of rows that this node sent to replicas that lacked them, before it gave up its \
+         copy.",
     ),
     (
         "quorate_moves_surplus_shards",

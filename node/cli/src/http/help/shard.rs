@@ -21,14 +21,27 @@ pub(super) const METRICS: &[Metric] = &[
         "Dense passes: final rewrites of shards whose time range is over.",
     ),
     ("quorate_shard_digested_values_total", Counter, "Values that were read to compare copies."),
-    ("quorate_shard_failed_folds_total", Counter, "Folds that failed; the node tries them again."),
+    (
+        "quorate_shard_failed_folds_total",
+        Counter,
+        "Folds (flushes from memory to a shard's file) that failed; the node tries them again.",
+    ),
     (
         "quorate_shard_fold_rests_total",
         Counter,
-        "Times that the folds of a shard paused to let healing or pruning run, by cause. Writes may slow down meanwhile.",
+        "Times that the folds (flushes) of a shard paused for a repair or a compaction, by cause. \
+         Writes may slow down meanwhile.",
     ),
-    ("quorate_shard_folds_total", Counter, "Folds of fresh batches into sorted runs."),
-    ("quorate_shard_fresh_bytes", Gauge, "Bytes of batches in memory that wait to be folded."),
+    (
+        "quorate_shard_folds_total",
+        Counter,
+        "Folds: flushes of recent batches from memory into sorted runs.",
+    ),
+    (
+        "quorate_shard_fresh_bytes",
+        Gauge,
+        "Bytes of batches in memory that wait to be folded (flushed) into shard files.",
+    ),
     (
         "quorate_shard_healing_jobs_total",
         Counter,
@@ -48,9 +61,9 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_shard_ingests_total",
         Counter,
-        "Runs written from rows that another owner sent for repair.",
+        "Runs written from rows that another replica sent for repair.",
     ),
-    ("quorate_shard_merges_total", Counter, "Merges of runs."),
+    ("quorate_shard_merges_total", Counter, "Merges (compactions) of sorted runs."),
     (
         "quorate_shard_name_cache_bytes",
         Gauge,
@@ -91,7 +104,7 @@ pub(super) const METRICS: &[Metric] = &[
     (
         "quorate_shard_slowed_writes_total",
         Counter,
-        "Live writes that waited because folds were behind.",
+        "Live writes that waited because folds (flushes to shard files) were behind.",
     ),
     (
         "quorate_shard_verifications_total",

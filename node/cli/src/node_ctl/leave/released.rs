@@ -39,9 +39,13 @@ pub(super) async fn spread(
         if let Err(why) = fetch(client, shard, node, &others, &bar).await {
             bar.finish_and_clear();
             return Err(Fail::failed(format!(
-                "{name} may be the only node that has some points of shard {shard}: {why}. Start its other owners \
-                 ('quorate status') and run this command again, or use --yes to let the node leave anyway"
-            )));
+                "{name} may be the only node that has some points of shard {shard}: {why}"
+            ))
+            .help(
+                "start the shard's other replicas ('quorate status' shows them) and run this \
+                 command again",
+            )
+            .help("or use --yes to let the node leave anyway"));
         }
         bar.inc(1);
     }
@@ -69,7 +73,7 @@ async fn fetch(
     bar: &ProgressBar,
 ) -> Result<(), String> {
     if others.is_empty() {
-        return Err("no other owner of it is up".to_owned());
+        return Err("no other replica of the shard is up".to_owned());
     }
 
     let range = RepairRange { with: Some(from), ..RepairRange::default() };

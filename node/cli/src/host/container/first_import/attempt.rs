@@ -62,8 +62,9 @@ impl Attempt {
 
         if Ledger::load(host)?.is_some_and(|ledger| ledger.has_served) {
             tell(
-                "warning: InfluxDB's files have changed since the import began. It continues, because a gateway has served \
-                 meanwhile, so Quorate may keep points and users that InfluxDB has deleted",
+                "warning: InfluxDB's files have changed since the import began, so Quorate may \
+                 keep points and users that InfluxDB has deleted. The import continues, because \
+                 clients may have used this node meanwhile",
             );
             return Ok(earlier);
         }
@@ -115,8 +116,8 @@ impl Attempt {
         let databases = &self.databases & &present.databases;
         let users = &self.users & &present.users;
         tell(&format!(
-            "note: InfluxDB's files have changed since the import began, so it begins afresh, and discards what it has \
-             created: the databases {} and the users {}",
+            "note: InfluxDB's files have changed since the import began, so it begins afresh. It \
+             discards the databases {} and the users {}, which it has created",
             listed(&databases),
             listed(&users)
         ));

@@ -127,8 +127,8 @@ impl Findings {
 
         let dir = host.dir.display();
         self.obstacles.push(format!(
-            "Quorate keeps its data in {dir}, which would be lost with this container; mount a volume there, and declare it \
-             at the end of a Compose file"
+            "Quorate keeps its data in {dir}, which would be lost with this container. Mount a \
+             volume there, and declare it at the end of a Compose file"
         ));
         self.mount = Some(format!("quorate:{dir}"));
         // Docker gives a new volume to root if the image lacks its directory.
@@ -148,8 +148,8 @@ impl Findings {
         let data = host.data();
         if let Some(free) = free_bytes(&data).filter(|free| *free < needed) {
             self.obstacles.push(format!(
-                "the import may need {} of free space, and the disk of {} has {}; enlarge it, remove files (but not \
-                 InfluxDB's), or set {SPACE} to a lower estimate",
+                "the import may need {} of free space, and the disk of {} has {}. Enlarge it, \
+                 remove files (but not InfluxDB's), or set {SPACE} to a lower estimate",
                 bytes(needed),
                 data.display(),
                 bytes(free)
@@ -191,12 +191,13 @@ impl Findings {
         }
 
         let remark = if !variables.has_users {
-            "InfluxDB had no admin, so it checked no passwords, but Quorate does unless it is told otherwise; the line below \
-             lets everybody who reaches the port do everything, as before. To require logins instead, set INFLUXDB_ADMIN_USER \
-             and INFLUXDB_ADMIN_PASSWORD"
+            "InfluxDB had no admin, so it checked no passwords, but Quorate does unless it is \
+             told otherwise. The line below lets everybody who reaches the port do everything, as \
+             before. To require logins instead, set INFLUXDB_ADMIN_USER and \
+             INFLUXDB_ADMIN_PASSWORD"
         } else if !self.obstacles.is_empty() {
-            "InfluxDB had no admin, so it checked no passwords; the line below keeps it so. Leave that line out if all senders \
-             and dashboards have the passwords of your variables"
+            "InfluxDB had no admin, so it checked no passwords. The line below keeps it so. Leave \
+             that line out if all senders and dashboards have the passwords of your variables"
         } else {
             return;
         };

@@ -24,7 +24,7 @@ use crate::{
             volume,
         },
     },
-    tell,
+    tell, tell_with_help,
     time::format_time,
 };
 
@@ -145,11 +145,14 @@ impl InfluxDirectories {
                 place.join(name).try_exists().unwrap_or(place == Path::new(VOLUME_OF_VERSION_2))
             };
             if has("influxd.bolt") || has("engine/data") {
-                tell(&format!(
-                    "warning: {} has the files of InfluxDB 2, which are not imported, and stay unchanged; the manual has \
-                     the steps in docs/start/from-influxdb-2.md",
-                    place.display()
-                ));
+                tell_with_help(
+                    &format!(
+                        "warning: {} has the files of InfluxDB 2, which are not imported, and \
+                         stay unchanged",
+                        place.display()
+                    ),
+                    &["the manual has the steps in docs/start/from-influxdb-2.md"],
+                );
                 return;
             }
         }

@@ -242,9 +242,8 @@ impl Reader {
 fn broken(error: io::Error) -> Fail {
     match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
-            Fail::failed(
-                "the process that reads InfluxDB's files has ended; if the log gives no cause, give the container more memory",
-            )
+            Fail::failed("the process that reads InfluxDB's files has ended")
+                .help("if the log gives no cause, give the container more memory")
         }
         _ => Fail::failed(format!("cannot use the process that reads InfluxDB's files: {error}")),
     }

@@ -108,13 +108,14 @@ fn refusal(error: &FileError) -> Survey {
         return Survey::Denied(path.display().to_string());
     }
 
-    let [_, data, wal] = VARIABLES;
-    Survey::Unusable(match error {
-        FileError::MissingDirectory { .. } => {
-            format!("{error}. The variables for that are {data} and {wal}")
-        }
-        _ => error.to_string(),
-    })
+    // The survey travels to the container's main process as text.
+    let mut clauses = vec![error.to_string()];
+    clauses.extend(error.advice());
+    if matches!(error, FileError::MissingDirectory { .. }) {
+        let [_, data, wal] = VARIABLES;
+        clauses.push(format!("the variables for that are {data} and {wal}"));
+    }
+    Survey::Unusable(clauses.join("; "))
 }
 
 /// Only the owner of the files can see that InfluxDB has them open, because root in a container
@@ -193,7 +194,8 @@ async fn import(
     events: &Arc<Mutex<Events>>,
     env: &Env,
 ) -> Result<Outcome, Fail> {
-    let source = Source::open_directories(&directories.paths).map_err(Fail::failed)?;
+    let source =
+        Source::open_directories(&directories.paths).map_err(|error| explain(error.into()))?;
     let files = listing(&source, directories);
     tell(&format!(
         "note: importing InfluxDB's files in {directories}, which have {} of values; the gateway opens afterwards",
@@ -242,6 +244,10 @@ fn explain(error: Error) -> Fail {
             let texts: Vec<_> = problems.into_iter().map(|problem| problem.text).collect();
             Fail::failed(texts.join("; "))
         }
-        other => Fail::failed(other),
+        Error::Client(error) => (*error).into(),
+        Error::Write(error) => {
+            Fail::from(quorate_client::Error::from(error)).context("Quorate did not store a batch")
+        }
+        other => other.advice().into_iter().fold(Fail::failed(&other), Fail::help),
     }
 }
