@@ -154,6 +154,23 @@ enum Command {
     Version,
 }
 
+/// Parses a command line. `backup list` is no alias of `backup ls`, because it backs up into a
+/// directory named `list`. It means `ls` only where that reading fails, as in `backup list DIR`.
+fn parse_line(line: &[std::ffi::OsString]) -> Result<clap::ArgMatches, clap::Error> {
+    let parse = |line| help::grouped(Cli::command()).try_get_matches_from(line);
+    let error = match parse(line) {
+        Ok(matches) => return Ok(matches),
+        Err(error) => error,
+    };
+
+    let Some(at) = line.windows(2).position(|words| words == ["backup", "list"]) else {
+        return Err(error);
+    };
+    let mut with_ls = line.to_vec();
+    with_ls[at + 1] = "ls".into();
+    parse(&with_ls).map_err(|_| error)
+}
+
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     allocator::prepare();
@@ -162,7 +179,7 @@ pub fn main() -> ExitCode {
         Err(fail) => return exit_code(Err(fail)),
     };
 
-    let matches = help::grouped(Cli::command()).try_get_matches_from(&line);
+    let matches = parse_line(&line);
     let parsed = matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
     let (cli, matches) = match parsed {
         Ok(parsed) => parsed,
@@ -287,17 +304,29 @@ mod tests {
         let mut commands = vec![Cli::command()];
         let mut checked = 0;
         while let Some(command) = commands.pop() {
-            if command.find_subcommand("ls").is_some() {
+            if command.find_subcommand("ls").is_some() && command.get_name() != "backup" {
                 let found = command.find_subcommand("list").map(clap::Command::get_name);
                 assert_eq!(found, Some("ls"), "{}", command.get_name());
                 checked += 1;
             }
             commands.extend(command.get_subcommands().cloned());
         }
-        assert!(checked >= 8, "only {checked} commands have 'ls'");
+        assert!(checked >= 7, "only {checked} commands have 'ls'");
 
         let cli = Cli::try_parse_from(["quorate", "db", "list"]).unwrap();
         assert!(matches!(cli.command, Command::Db(db::Db::Ls(_))));
+    }
+
+    #[test]
+    fn backup_list_lists_only_if_a_directory_follows() {
+        let subcommand = |line: &str| {
+            let words: Vec<_> = line.split(' ').map(Into::into).collect();
+            let matches = parse_line(&words).unwrap();
+            matches.subcommand_matches("backup").unwrap().subcommand_name().map(str::to_owned)
+        };
+
+        assert_eq!(subcommand("quorate backup list /backup").as_deref(), Some("ls"));
+        assert_eq!(subcommand("quorate backup list --connect 127.0.0.1:1 --certs pki"), None);
     }
 
     #[test]

@@ -23,7 +23,6 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub(super) enum Upkeep {
     /// List the snapshots of a backup
-    #[command(visible_alias = "list")]
     Ls(Location),
     /// Check every file of a backup against its checksum
     Verify(Location),
