@@ -3,7 +3,7 @@
 
     benches/figures.py [--tiny] WORKDIR [PART]...
 
-The parts are remote-write, prometheus, lines, disk, queries, panels and native; all of them take about 50 minutes. Needs `influxd` and
+The parts are scrapes, remote-write, prometheus, lines, disk, queries, panels and native; all of them take about 50 minutes. Needs `influxd` and
 `victoria-metrics`. Every finished part is saved in benches/results/figures.json, so the same command continues an interrupted one.
 Delete that file to begin anew. QUORATE_BIN names a directory with quorate, fleet, http_load and plots of this commit; otherwise they
 are built. With --tiny, the command only shows that it runs, and writes its results and copies of the pages into WORKDIR.
@@ -32,7 +32,7 @@ HERE = Path(__file__).resolve().parent
 # What the command itself writes, and what it does not run.
 NOT_MEASURED = [":!*.md", ":!benches/results", ":!benches/quorate_bench/tables.py"]
 PAGES = ["README.md", "more.md"]
-PARTS = ["remote-write", "prometheus", "lines", "disk", "queries", "panels", "native"]
+PARTS = ["scrapes", "remote-write", "prometheus", "lines", "disk", "queries", "panels", "native"]
 PEERS = {"vm": ("victoria-metrics", "--version"), "influx": ("influxd", "version")}
 ROUNDS = 3
 
@@ -72,6 +72,8 @@ def measure(setup: Setup, part: str) -> list[Run]:
         return queries.measure(setup, ["http", "finished", *PEERS], ROUNDS)
     if part == "panels":
         return panels.measure(setup, list(panels.PARTS), [*NODES, *PEERS], ROUNDS)
+    if part == "scrapes":
+        return remote_write.measure_paced(setup, ["http", "vm"])
     if part == "remote-write":
         return remote_write.measure(setup, ["http", "vm"], ROUNDS)
     return [native.measure(setup) for _ in range(ROUNDS)] if part == "native" else writes.measure(setup, part, ROUNDS)
@@ -84,6 +86,7 @@ def write_tables(pages: list[Path], saved: Run) -> None:
     parts = {
         "setup": "The figures are of commit {commit}, on {machine}.".format(**saved["setup"]),
         **{part: tables.writes(part, runs[part], titles) for part in writes.PARTS},
+        "scrapes": tables.remote_write(runs["scrapes"], titles),
         "remote-write": tables.remote_write(runs["remote-write"], titles),
         **tables.queries(runs["queries"], titles),
         **tables.panels(runs["panels"], titles),
