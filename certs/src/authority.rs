@@ -469,7 +469,7 @@ pub enum IssueError {
         max: usize,
     },
     /// Dates that X.509 cannot express, or none at all.
-    #[error("no certificate can last from {} to {}: choose another validity", .0.not_before, .0.not_after)]
+    #[error("no certificate can last from {} to {}; help: choose another validity", .0.not_before, .0.not_after)]
     Validity(Validity),
     /// A file that is no request, or not one that can be granted.
     #[error("{} cannot be signed: {why}", file.display())]
@@ -480,7 +480,7 @@ pub enum IssueError {
         why: String,
     },
     /// The CA may not sign at this time.
-    #[error("the CA of '{cluster}' is valid from {} to {}: check the clock, or make a new CA with 'quorate certs ca'", validity.not_before, validity.not_after)]
+    #[error("the CA of '{cluster}' is valid from {} to {}; help: check the clock, or make a new CA with 'quorate certs ca'", validity.not_before, validity.not_after)]
     OutOfTime {
         /// The CA's cluster.
         cluster: String,
@@ -489,9 +489,9 @@ pub enum IssueError {
     },
     /// A rollover cannot begin, or has not begun.
     #[error("{}", if *.cas > 1 {
-        "a rollover is under way: end it with 'quorate certs rollover --finish' first"
+        "a rollover is under way; help: end it with 'quorate certs rollover --finish' first"
     } else {
-        "there is no rollover to finish: 'quorate certs rollover' begins one"
+        "there is no rollover to finish; help: 'quorate certs rollover' begins one"
     })]
     Rollover {
         /// How many CAs are trusted.
@@ -499,7 +499,7 @@ pub enum IssueError {
     },
     /// A rollover cannot end.
     #[error(
-        "the old CA is still needed by {names}: first renew these certificates with \
+        "the old CA is still needed by {names}; help: first renew these certificates with \
          'quorate certs renew', and copy them to the machines that use them"
     )]
     StillOld {
@@ -507,19 +507,19 @@ pub enum IssueError {
         names: String,
     },
     /// The certificate for a request would be written beside a different key.
-    #[error("{} is the key of another certificate, not of this request: renew that certificate \
+    #[error("{} is the key of another certificate, not of this request; help: renew that certificate \
         with 'quorate certs renew', or remove the key and sign again", .0.display())]
     OtherKey(PathBuf),
     /// The directory of an invitation has the certificate of another cluster.
-    #[error("{} belongs to another CA than the invitation; use another directory", .0.display())]
+    #[error("{} belongs to another CA than the invitation; help: use another directory", .0.display())]
     OtherAuthority(PathBuf),
     /// An invitation would take the name of another kind of holder, or of one whose key is in the
     /// CA's directory.
-    #[error("{} has another certificate of this name; choose another name", .0.display())]
+    #[error("{} has another certificate of this name; help: choose another name", .0.display())]
     NameTaken(PathBuf),
     /// A certificate that would be renewed for the key that it was revoked with.
     #[error(
-        "the certificate of '{0}' is revoked, and its key is not here: make a new key where \
+        "the certificate of '{0}' is revoked, and its key is not here; help: make a new key where \
          it is used, with 'quorate certs request --force', and sign that request"
     )]
     Revoked(String),

@@ -189,20 +189,20 @@ pub enum InvitationError {
     },
     /// An invitation was given as the name of a file.
     #[error(
-        "an invitation is a secret, and other users can read a command line; save it in a file, and give the name of that file"
+        "an invitation is a secret, and other users can read a command line; help: save it in a file, and give the name of that file"
     )]
     InPlaceOfFile,
     /// The text is something else.
     #[error(
-        "this is no invitation; save the output of 'quorate invite', which is one line that begins with '{PREFIX}'"
+        "this is no invitation; help: save the output of 'quorate invite', which is one line that begins with '{PREFIX}'"
     )]
     Foreign,
     /// The text was cut or changed.
-    #[error("the invitation was cut or changed; copy all of it again")]
+    #[error("the invitation was cut or changed; help: copy all of it again")]
     Damaged,
     /// Peers would refuse its certificate.
     #[error(
-        "the invitation cannot be used ({}); check this machine's clock, or make another with 'quorate invite'",
+        "the invitation cannot be used ({}); help: check this machine's clock, or make another with 'quorate invite'",
         with_dates(.0)
     )]
     NotAccepted(#[from] rustls::Error),

@@ -297,25 +297,31 @@ fn option(flag: &str, value: impl ToString) -> String {
 }
 
 fn leaf_hint(dir: &Path, files: &[PathBuf; 3]) -> String {
-    if dir.join(CA_KEY).exists() {
-        let dir = dir.display();
-        return format!(
+    hint_for_other_files(dir).unwrap_or_else(|| {
+        let force = if files.iter().any(|file| file.exists()) { " --force" } else { "" };
+        format!("run 'quorate certs node {}{force}' (or 'certs client')", dir_and_name(dir))
+    })
+}
+
+/// The remedy for a missing file, if the other files in `dir` show that no new certificate is
+/// needed.
+fn hint_for_other_files(dir: &Path) -> Option<String> {
+    let has = |name: &str| dir.join(name).exists();
+    let name = dir.file_name().unwrap_or_default().display();
+    let dir = dir.display();
+
+    if has(CA_KEY) {
+        return Some(format!(
             "{dir} is the CA's own directory: use the directory of a node or client, {dir}/NAME"
-        );
+        ));
     }
-    let [ca, certificate, key] = files;
-    if key.exists() && dir.join("tls.csr").exists() {
-        let name = dir.file_name().unwrap_or_default().display();
-        let dir = dir.display();
-        return format!(
+    if has(LEAF_KEY) && has("tls.csr") {
+        return Some(format!(
             "sign {dir}/tls.csr with 'quorate certs sign', and copy {name}/tls.crt and {name}/ca.crt from the CA's directory into {dir}"
-        );
+        ));
     }
-    if certificate.exists() && !ca.exists() {
-        return "copy ca.crt from the CA's directory, or from any node".to_owned();
-    }
-    let force = if files.iter().any(|file| file.exists()) { " --force" } else { "" };
-    format!("run 'quorate certs node {}{force}' (or 'certs client')", dir_and_name(dir))
+    (has(LEAF_CERT) && !has(CA_CERT))
+        .then(|| "copy ca.crt from the CA's directory, or from any node".to_owned())
 }
 
 fn remake_hint(dir: &Path, identity: &Identity) -> String {
@@ -338,12 +344,13 @@ fn remake_hint(dir: &Path, identity: &Identity) -> String {
     }
 }
 
-/// Why certificates cannot be used. Each message is one line and says what to do.
+/// Why certificates cannot be used. Each message is one line, with its remedy after `help:`. The
+/// client and the command show that part separately.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError {
     /// A file is not there.
-    #[error("missing {}: {hint}", file.display())]
+    #[error("missing {}; help: {hint}", file.display())]
     Missing {
         /// The path of the file.
         file: PathBuf,
@@ -359,7 +366,7 @@ pub enum LoadError {
         source: io::Error,
     },
     /// A file does not have the expected content.
-    #[error("{} cannot be used: {why}; restore it or make it again with 'quorate certs'", file.display())]
+    #[error("{} cannot be used: {why}; help: restore it or make it again with 'quorate certs'", file.display())]
     Damaged {
         /// The path of the file.
         file: PathBuf,
@@ -367,7 +374,7 @@ pub enum LoadError {
         why: String,
     },
     /// Key and certificate were not made together.
-    #[error("{} is not the key of {}: {hint}", key.display(), cert.display())]
+    #[error("{} is not the key of {}; help: {hint}", key.display(), cert.display())]
     KeyMismatch {
         /// The key.
         key: PathBuf,
@@ -377,7 +384,7 @@ pub enum LoadError {
         hint: String,
     },
     /// The certificate was signed by a different CA.
-    #[error("{} was not signed by the CA in {}: take both from the same 'quorate certs' directory", cert.display(), ca.display())]
+    #[error("{} was not signed by the CA in {}; help: take both from the same 'quorate certs' directory", cert.display(), ca.display())]
     OtherAuthority {
         /// The certificate.
         cert: PathBuf,
@@ -385,7 +392,7 @@ pub enum LoadError {
         ca: PathBuf,
     },
     /// The CA and the certificate belong to different clusters.
-    #[error("{} is the CA of cluster '{cluster}', but the certificate beside it is {identity}: take both from the same 'quorate certs' directory", file.display())]
+    #[error("{} is the CA of cluster '{cluster}', but the certificate beside it is {identity}; help: take both from the same 'quorate certs' directory", file.display())]
     OtherCluster {
         /// The CA's file.
         file: PathBuf,
@@ -395,13 +402,13 @@ pub enum LoadError {
         identity: Identity,
     },
     /// The CA's file holds a certificate that is not allowed to sign other certificates.
-    #[error("{} is not a CA certificate: copy ca.crt from the CA's directory", file.display())]
+    #[error("{} is not a CA certificate; help: copy ca.crt from the CA's directory", file.display())]
     NotAnAuthority {
         /// The path of the file.
         file: PathBuf,
     },
     /// The certificate has expired.
-    #[error("{} expired on {not_after}: check this machine's clock, or {hint}", file.display())]
+    #[error("{} expired on {not_after}; help: check this machine's clock, or {hint}", file.display())]
     Expired {
         /// The path of the file.
         file: PathBuf,
@@ -411,7 +418,7 @@ pub enum LoadError {
         hint: String,
     },
     /// The certificate was revoked.
-    #[error("{} was revoked: {hint}", file.display())]
+    #[error("{} was revoked; help: {hint}", file.display())]
     Revoked {
         /// The path of the file.
         file: PathBuf,
@@ -427,7 +434,7 @@ pub enum LoadError {
         source: Box<crate::InvitationError>,
     },
     /// The certificate in use was replaced by that of another holder.
-    #[error("{} is for {is}, but this process is {was}: restart it to use the new identity", file.display())]
+    #[error("{} is for {is}, but this process is {was}; help: restart it to use the new identity", file.display())]
     OtherHolder {
         /// The path of the file.
         file: PathBuf,
@@ -438,14 +445,14 @@ pub enum LoadError {
     },
     /// The invitation in use was replaced by a new one, which trusts none of the CAs of the old
     /// one.
-    #[error("{} is from another CA than the invitation in use, and may be for another cluster: restart this process to use it", file.display())]
+    #[error("{} is from another CA than the invitation in use, and may be for another cluster; help: restart this process to use it", file.display())]
     OtherInviter {
         /// The path of the file.
         file: PathBuf,
     },
     /// The certificate is not valid yet, which more likely means a wrong clock than a wrong
     /// certificate.
-    #[error("{} is valid only from {not_before}, and here it is {now}: set this machine's clock", file.display())]
+    #[error("{} is valid only from {not_before}, and here it is {now}; help: set this machine's clock", file.display())]
     NotYetValid {
         /// The path of the file.
         file: PathBuf,
@@ -455,7 +462,7 @@ pub enum LoadError {
         now: Moment,
     },
     /// The certificate does not name a valid identity.
-    #[error("{}: {source}; make it with 'quorate certs'", file.display())]
+    #[error("{}: {source}; help: make it with 'quorate certs'", file.display())]
     Identity {
         /// The path of the file.
         file: PathBuf,
@@ -464,7 +471,7 @@ pub enum LoadError {
     },
     /// Peers would refuse the certificate for a reason that no other variant covers, such as a
     /// missing key usage.
-    #[error("peers would not accept {}: {source}; {hint}", file.display())]
+    #[error("peers would not accept {}: {source}; help: {hint}", file.display())]
     NotAccepted {
         /// The path of the file.
         file: PathBuf,
@@ -473,6 +480,20 @@ pub enum LoadError {
         /// Advice on how to fix the problem.
         hint: String,
     },
+}
+
+impl LoadError {
+    /// Replaces the advice to make the certificate of a node by that for a client.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_client(mut self) -> Self {
+        if let Self::Missing { file, hint } = &mut self
+            && file.parent().and_then(hint_for_other_files).is_none()
+        {
+            "give the directory that 'quorate certs client' makes".clone_into(hint);
+        }
+        self
+    }
 }
 
 #[cfg(test)]

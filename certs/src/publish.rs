@@ -47,7 +47,7 @@ impl<'a> NewFile<'a> {
 #[non_exhaustive]
 pub enum PublishError {
     /// A file of that name is there.
-    #[error("{} already exists: --force replaces it", .0.display())]
+    #[error("{} already exists; help: --force replaces it", .0.display())]
     Exists(PathBuf),
     /// The file system returned an error.
     #[error("cannot write {}: {source}", file.display())]

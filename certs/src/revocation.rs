@@ -81,7 +81,7 @@ impl fmt::Display for Serial {
 /// The refusal to revoke the serial number of a trusted CA.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "{0} is the serial number of a CA, and revoking it would lock nobody out; nothing was revoked. Give the first serial \
+    "{0} is the serial number of a CA, and revoking it would lock nobody out, so nothing was revoked; help: give the first serial \
      that 'quorate certs show' prints for the holder's directory, or replace the CA with 'quorate certs rollover'"
 )]
 pub struct IsAuthority(pub Serial);

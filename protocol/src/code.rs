@@ -101,7 +101,7 @@ codes! {
     /// The node is stopping.
     ShuttingDown = 13, RetryElsewhere, "node is shutting down";
     /// A failed sync stopped this node's writes until it is restarted.
-    Poisoned = 14, RetryElsewhere, "storage has stopped after a failed sync or damage; 'quorate status' says what to do";
+    Poisoned = 14, RetryElsewhere, "storage has stopped after a failed sync or damage";
     /// No space left on the node's disk.
     DiskFull = 15, RetryElsewhere, "disk full";
     /// The node's disk failed.
@@ -112,7 +112,7 @@ codes! {
     /// fetch that map in time.
     StaleMeta = 20, RefreshMeta, "metadata out of date";
     /// The node does not own the shard.
-    NotOwner = 21, RefreshMeta, "node does not own the shard";
+    NotOwner = 21, RefreshMeta, "node has no replica of the shard";
     /// The shard's owners have changed since the epoch of the request.
     StaleEpoch = 22, RefreshMeta, "shard epoch out of date";
     /// The shard, its policy or its database has been dropped.
@@ -122,7 +122,7 @@ codes! {
     /// The node has not finished starting or joining.
     NotReady = 25, Retry, "node is not ready";
     /// Too few of a shard's owners are up for the level that was asked for.
-    Unavailable = 26, RetryElsewhere, "not enough owners are up";
+    Unavailable = 26, RetryElsewhere, "not enough replicas are up";
     /// The shard's group is being truncated (ended earlier), and the batch's times may end up after
     /// its new end.
     GroupClosing = 27, Retry, "shard group is being truncated";

@@ -31,7 +31,7 @@ pub mod flags {
 #[non_exhaustive]
 pub enum FrameError {
     /// The length field is over the limit.
-    #[error("frame of {length} bytes is larger than the limit of {limit}; split the request")]
+    #[error("frame of {length} bytes is larger than the limit of {limit} for one request")]
     TooLarge {
         /// Claimed length in bytes.
         length: u32,
@@ -50,13 +50,13 @@ pub enum FrameError {
     #[error("header or body cannot be read: {0}")]
     Postcard(#[from] postcard::Error),
     /// A critical flag this version does not know.
-    #[error("unknown critical flags {0:#04x}; the peer speaks a later version")]
+    #[error("a frame has the unknown critical flags {0:#04x}, so the peer speaks a later version")]
     CriticalFlags(u8),
     /// The stream ended inside a frame.
     #[error("stream ended inside a frame")]
     Truncated,
     /// The frame has another op than the expected one.
-    #[error("expected op {expected:#06x}, got {found:#06x}")]
+    #[error("expected a message of type {expected:#06x}, got {found:#06x}")]
     Op {
         /// The op this side waited for.
         expected: u16,

@@ -2,7 +2,7 @@
 //!
 //! Invariant: clients and nodes both compile patterns here, so a pattern that compiles for a client
 //! compiles on every node of this version. Matching takes time in proportion to the value. A
-//! pattern that is long, or large once its repetitions are unfolded, is refused.
+//! pattern that is long, or large once its repetitions are expanded, is refused.
 
 use regex::bytes::{Regex, RegexBuilder};
 
@@ -28,7 +28,7 @@ pub enum PatternError {
         bytes: usize,
     },
     /// The compiled pattern would be too large, as that of `(a{100}){100}` is.
-    #[error("{pattern:?} is too large once its repetitions are unfolded")]
+    #[error("{pattern:?} is too large once its repetitions are expanded")]
     TooLarge {
         /// The pattern.
         pattern: String,

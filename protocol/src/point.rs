@@ -36,7 +36,7 @@ pub const MAX_STRING_LEN: usize = 1 << 20;
 #[non_exhaustive]
 pub enum PointError {
     /// A point needs at least one field.
-    #[error("the point has no fields; give it at least one")]
+    #[error("the point has no fields, and needs at least one")]
     NoFields,
     /// A measurement, tag key, tag value or field name is empty.
     #[error("empty {0}")]

@@ -143,10 +143,16 @@ impl<'a> Unfinished<'a> {
     /// restore.
     #[must_use]
     pub fn advice(&self) -> String {
+        format!("database {} is being restored; {}", self.name, self.remedy())
+    }
+
+    /// How to finish or give up the restore.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn remedy(&self) -> String {
         format!(
-            "database {} is being restored; if that was interrupted, run the same 'quorate restore' again, or give it \
-             up with 'quorate db drop {}'",
-            self.name,
+            "if that was interrupted, run the same 'quorate restore' again, or give it up with \
+             'quorate db drop {}'",
             shell::operand(&self.working_name())
         )
     }

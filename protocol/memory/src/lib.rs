@@ -123,7 +123,15 @@ pub fn release() {
 /// the machine has more to give. It begins with "; ", and is empty in a process without a limit.
 #[must_use]
 pub fn advice() -> String {
-    Limit::installed().map(|limit| format!("; {}", limit.advice())).unwrap_or_default()
+    describe_limit().map(|limit| format!("; {limit}")).unwrap_or_default()
+}
+
+/// Names the setting `memory`, and says whether the machine has more to give. Returns `None` in a
+/// process without a limit.
+#[doc(hidden)]
+#[must_use]
+pub fn describe_limit() -> Option<String> {
+    Limit::installed().map(|limit| limit.advice())
 }
 
 /// An amount of memory in a form that the setting accepts: in whole MiB, or in whole GiB from 10

@@ -68,7 +68,7 @@ pub enum SubmitError {
     #[error("closed")]
     Closed,
     /// The committer died; whether the item was committed is unknown.
-    #[error("the committing thread died")]
+    #[error("the thread that writes the log has died")]
     Died,
 }
 

@@ -29,7 +29,7 @@ pub enum Function {
 /// The sum of a window does not fit the field's type. For floats, this means that the sum
 /// overflowed at some point during the addition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the {function:?} of {count} values exceeds the type {}; ask for shorter windows", .kind.name())]
+#[error("the {function:?} of {count} values exceeds the type {}, so it needs shorter windows", .kind.name())]
 pub struct SumOverflow {
     /// The function that was being computed.
     pub function: Function,

@@ -44,7 +44,10 @@ pub enum EncodeError {
     #[error("no row is left to write")]
     Empty,
     /// More rows, cells or key bytes than a part may have.
-    #[error("the part has {rows} rows, {cells} cells and {key_bytes} bytes of keys; split it")]
+    #[error(
+        "a write to one shard is too large, with {rows} rows, {cells} values and {key_bytes} \
+         bytes of keys"
+    )]
     TooLarge {
         /// The rows, at most [`MAX_ROWS`].
         rows: usize,

@@ -57,19 +57,19 @@ pub struct BatchHeader {
 #[non_exhaustive]
 pub enum DecodeError {
     /// The bytes end too early.
-    #[error("the batch ends too early; it was cut off or is damaged")]
+    #[error("the batch ends too early, so it was cut off or is damaged")]
     Truncated,
     /// The bytes do not begin with the magic number of a batch.
     #[error("this is not a batch")]
     BadMagic,
     /// A format this build does not know.
-    #[error("batch format {0} is not known here; upgrade this node or client")]
+    #[error("batch format {0} needs an upgrade of this node or client")]
     UnknownFormat(u16),
     /// Flag bits that are not defined.
-    #[error("batch flags {0:#06x} are not known here; upgrade this node or client")]
+    #[error("batch flags {0:#06x} need an upgrade of this node or client")]
     UnknownFlags(u16),
     /// The checksum does not match.
-    #[error("the checksum does not match; the batch is damaged")]
+    #[error("the checksum does not match, so the batch is damaged")]
     BadChecksum,
     /// A rule of the format is broken.
     #[error("the batch breaks a rule of its format: {0}")]

@@ -217,7 +217,7 @@ pub enum UpdateError {
     #[error("map update cannot be read: {0}")]
     Encoding(#[from] postcard::Error),
     /// The delta does not start at the map's index, so some updates are missing.
-    #[error("map is at index {have}, the delta starts at {from}")]
+    #[error("the cluster map is at index {have}, but its update starts at {from}")]
     Gap {
         /// The map's index.
         have: MetaIndex,
@@ -225,7 +225,7 @@ pub enum UpdateError {
         from: MetaIndex,
     },
     /// The delta refers to something that the map does not have.
-    #[error("map has no {0} that the delta refers to")]
+    #[error("an update refers to a {0} that the cluster map does not have")]
     Unknown(&'static str),
 }
 

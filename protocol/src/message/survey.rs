@@ -199,7 +199,7 @@ impl Member {
         let (shards, more) = read("list of shards", &self.shards)?;
         let comparisons = if more.is_empty() { None } else { Some(read("comparisons", more)?.0) };
 
-        let (lacking, more) = read("list of what others lack", &self.lacking)?;
+        let (lacking, more) = read("list of pending repairs", &self.lacking)?;
         let (pending_bytes, more) =
             if more.is_empty() { (Vec::new(), more) } else { read("pending bytes", more)? };
         let in_quarantine =

@@ -29,10 +29,10 @@ const FORMAT: u8 = 1;
 #[non_exhaustive]
 pub enum BlockError {
     /// A format this build does not know.
-    #[error("row block format {0} is not known here; upgrade this node or client")]
+    #[error("row block format {0} needs an upgrade of this node or client")]
     UnknownFormat(u8),
     /// The block is damaged or truncated, or breaks a rule of the format.
-    #[error("row block: {0}")]
+    #[error("a block of rows is malformed: {0}")]
     Format(#[from] DecodeError),
 }
 

@@ -83,7 +83,7 @@ impl Pauses {
         if gap > self.limit {
             tracing::debug!(
                 ?gap,
-                "this process did not run for a while, and dials its peers again"
+                "this process was suspended for a while, and reconnects to its peers"
             );
             self.resumed.send_replace(Some(now));
         }

@@ -34,7 +34,7 @@ pub struct Translation(Option<Arc<Function>>);
 /// Why a table of addresses cannot be used.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{fault}; write ADVERTISED=REACHABLE once for each node, as in '10.0.0.1:7100=localhost:7101,10.0.0.2:7100=localhost:7102'"
+    "{fault}; help: write ADVERTISED=REACHABLE once for each node, as in '10.0.0.1:7100=localhost:7101,10.0.0.2:7100=localhost:7102'"
 )]
 pub struct TranslationError {
     fault: String,

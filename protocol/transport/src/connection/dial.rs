@@ -610,8 +610,10 @@ fn check(
     let addr = addr.to_owned();
     // This side could not decode messages of a higher minor version than its own.
     if welcome.minor > local.minor {
-        let detail =
-            format!("it chose minor version {}, we speak up to {}", welcome.minor, local.minor);
+        let detail = format!(
+            "it chose minor version {} of the protocol, and we speak only up to {}",
+            welcome.minor, local.minor
+        );
         return Err((Close::Protocol, ConnectError::Garbled { addr, detail }));
     }
     if !local.is_ours(welcome.cluster) {

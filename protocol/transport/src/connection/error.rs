@@ -1,10 +1,10 @@
 //! Errors of dials, connections and requests.
 //!
 //! Invariants: the variant and its code decide whether a request may have taken effect;
-//! [`RequestError::NotSent`] and definite failures have no effect. Each message is one line and
-//! says what to do. No code parses the messages.
+//! [`RequestError::NotSent`] and definite failures have no effect. Each message is one line.
+//! The message of a failed dial ends with its remedy, because nodes write it to their logs.
 
-use std::{io, time::Duration};
+use std::{fmt, io, time::Duration};
 
 use quinn::ConnectionError;
 use quorate_protocol::{
@@ -19,7 +19,6 @@ use quorate_protocol::{
 #[non_exhaustive]
 pub enum ConnectError {
     /// The address is not `HOST:PORT`, or its host name does not resolve.
-    #[error("cannot resolve '{addr}': {source}; give HOST:PORT of a node")]
     Resolve {
         /// The address to dial.
         addr: String,
@@ -27,7 +26,6 @@ pub enum ConnectError {
         source: io::Error,
     },
     /// Nothing answered.
-    #[error("no answer from {addr} within {after:?}; is the node running and UDP let through?")]
     Unreachable {
         /// The dialled address.
         addr: String,
@@ -35,9 +33,6 @@ pub enum ConnectError {
         after: Duration,
     },
     /// The node's certificate is not valid for us.
-    #[error(
-        "we do not accept the certificate of {addr}: {}; {}", alert_text(*.alert), untrusted_advice(*.alert)
-    )]
     Untrusted {
         /// The dialled address.
         addr: String,
@@ -45,10 +40,6 @@ pub enum ConnectError {
         alert: u8,
     },
     /// The node does not accept our certificate.
-    #[error(
-        "{addr} does not accept our certificate: {}; {}issue one with `quorate certs` from the CA of \
-         the node's cluster", alert_text(*.alert), clock_advice(*.alert)
-    )]
     CertificateRefused {
         /// The dialled address.
         addr: String,
@@ -56,19 +47,16 @@ pub enum ConnectError {
         alert: u8,
     },
     /// No common major version.
-    #[error("{addr} does not speak this protocol's major version; upgrade the older side")]
     Protocol {
         /// The dialled address.
         addr: String,
     },
     /// No common minor version.
-    #[error("{addr} refused this protocol's minor version; upgrade the older side")]
     Version {
         /// The dialled address.
         addr: String,
     },
     /// The peer belongs to another cluster.
-    #[error("{addr} belongs to another cluster: {detail}")]
     WrongCluster {
         /// The dialled address.
         addr: String,
@@ -77,7 +65,6 @@ pub enum ConnectError {
     },
     /// Another process with this node's identity answers at the address, or is known to the node
     /// that answers.
-    #[error("{addr}: {detail}")]
     Taken {
         /// The dialled address.
         addr: String,
@@ -85,9 +72,6 @@ pub enum ConnectError {
         detail: String,
     },
     /// The address leads to another node.
-    #[error(
-        "{addr} is not the node with id {expected}: {detail}; is its address in the metadata out of date?"
-    )]
     WrongNode {
         /// The dialled address.
         addr: String,
@@ -97,7 +81,6 @@ pub enum ConnectError {
         detail: String,
     },
     /// The certificate is valid, but does not permit this connection.
-    #[error("{addr} cannot be used: {detail}")]
     Unauthorised {
         /// The dialled address.
         addr: String,
@@ -105,7 +88,6 @@ pub enum ConnectError {
         detail: String,
     },
     /// The node accepts no connections at the moment.
-    #[error("{addr} takes no connection now ({code:?}): {reason}; retry later")]
     Refused {
         /// The dialled address.
         addr: String,
@@ -115,7 +97,6 @@ pub enum ConnectError {
         reason: String,
     },
     /// The peer's first message violated the protocol.
-    #[error("{addr} broke the protocol: {detail}")]
     Garbled {
         /// The dialled address.
         addr: String,
@@ -123,7 +104,6 @@ pub enum ConnectError {
         detail: String,
     },
     /// The connection broke during the handshake.
-    #[error("connection to {addr} broke during the handshake: {detail}")]
     Broken {
         /// The dialled address.
         addr: String,
@@ -131,7 +111,6 @@ pub enum ConnectError {
         detail: String,
     },
     /// This side cannot dial: it is shutting down, or its own certificate cannot be used.
-    #[error("cannot dial {addr}: {detail}")]
     Local {
         /// The address to dial.
         addr: String,
@@ -140,7 +119,75 @@ pub enum ConnectError {
     },
 }
 
+impl fmt::Display for ConnectError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.facts())?;
+        self.remedy().map_or(Ok(()), |remedy| write!(f, "; {remedy}"))
+    }
+}
+
 impl ConnectError {
+    /// The message without its remedy.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn facts(&self) -> String {
+        match self {
+            Self::Resolve { addr, source } => format!("cannot resolve '{addr}': {source}"),
+            Self::Unreachable { addr, after } => format!("no answer from {addr} within {after:?}"),
+            Self::Untrusted { addr, alert } => {
+                format!("we do not accept the certificate of {addr}: {}", alert_text(*alert))
+            }
+            Self::CertificateRefused { addr, alert } => {
+                format!("{addr} does not accept our certificate: {}", alert_text(*alert))
+            }
+            Self::Protocol { addr } => {
+                format!("{addr} does not speak this protocol's major version")
+            }
+            Self::Version { addr } => format!("{addr} refused this protocol's minor version"),
+            Self::WrongCluster { addr, detail } => {
+                format!("{addr} belongs to another cluster: {detail}")
+            }
+            Self::Taken { addr, detail } => format!("{addr}: {detail}"),
+            Self::WrongNode { addr, expected, detail } => {
+                format!("{addr} is not the node with id {expected}: {detail}")
+            }
+            Self::Unauthorised { addr, detail } => format!("{addr} cannot be used: {detail}"),
+            Self::Refused { addr, reason, .. } => {
+                format!("{addr} takes no connection now: {reason}")
+            }
+            Self::Garbled { addr, detail } => format!("{addr} broke the protocol: {detail}"),
+            Self::Broken { addr, detail } => {
+                format!("connection to {addr} broke during the handshake: {detail}")
+            }
+            Self::Local { addr, detail } => format!("cannot dial {addr}: {detail}"),
+        }
+    }
+
+    /// What an operator can do about the failure.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn remedy(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::Resolve { .. } => "give HOST:PORT of a node",
+            Self::Unreachable { .. } => "is the node running and UDP let through?",
+            Self::Untrusted { alert: OUT_OF_DATE, .. } => {
+                "check this machine's clock, or renew the node's certificate"
+            }
+            Self::Untrusted { .. } => "check that ca.crt here is the one of the node's cluster",
+            Self::CertificateRefused { alert: OUT_OF_DATE, .. } => {
+                "check the clocks of this machine and of the node, or issue one with \
+                 `quorate certs` from the CA of the node's cluster"
+            }
+            Self::CertificateRefused { .. } => {
+                "issue one with `quorate certs` from the CA of the node's cluster"
+            }
+            Self::Protocol { .. } | Self::Version { .. } => "upgrade the older side",
+            Self::WrongNode { .. } => "is its address in the metadata out of date?",
+            Self::Refused { .. } => "retry later",
+            _ => return None,
+        })
+    }
+
     /// Whether a later dial can succeed without a change of configuration.
     #[must_use]
     pub const fn retryable(&self) -> bool {
@@ -191,20 +238,6 @@ impl ConnectError {
     }
 }
 
-const fn untrusted_advice(alert: u8) -> &'static str {
-    match alert {
-        OUT_OF_DATE => "check this machine's clock, or renew the node's certificate",
-        _ => "check that ca.crt here is the one of the node's cluster",
-    }
-}
-
-const fn clock_advice(alert: u8) -> &'static str {
-    match alert {
-        OUT_OF_DATE => "check the clocks of this machine and of the node, or ",
-        _ => "",
-    }
-}
-
 const OUT_OF_DATE: u8 = 45;
 const NO_APPLICATION_PROTOCOL: u8 = 120;
 const CONNECTION_REFUSED: u64 = 2;
@@ -251,7 +284,7 @@ pub enum Lost {
     #[error("the connection timed out")]
     TimedOut,
     /// The peer closed the connection.
-    #[error("closed by the peer ({code:?}): {reason}")]
+    #[error("{}", closing_text(*code, reason))]
     Closed {
         /// The peer's code.
         code: Close,
@@ -261,7 +294,7 @@ pub enum Lost {
     /// The peer does not know the connection any more. It has restarted, or its close frame was
     /// lost.
     #[error(
-        "the peer has forgotten the connection; its log says whether it closed the connection or restarted"
+        "the peer has forgotten the connection, so it has restarted or has closed the connection"
     )]
     Reset,
     /// The peer broke the protocol.
@@ -271,8 +304,16 @@ pub enum Lost {
     #[error("the transport failed: {0}")]
     Transport(String),
     /// This side closed the connection.
-    #[error("closed by this side")]
+    #[error("this side has closed the connection")]
     Local,
+}
+
+fn closing_text(code: Close, reason: &str) -> String {
+    match (code, reason) {
+        (Close::Shutdown, _) => "it has shut down".to_owned(),
+        (_, "") => "it has closed the connection".to_owned(),
+        (_, reason) => format!("it has closed the connection: {reason}"),
+    }
 }
 
 impl From<&ConnectionError> for Lost {
@@ -295,10 +336,10 @@ impl From<&ConnectionError> for Lost {
 #[non_exhaustive]
 pub enum NotSent {
     /// The deadline passed while the request waited for a slot or for credit.
-    #[error("no room on the connection before the deadline")]
+    #[error("the connection had too many requests in flight until the deadline")]
     Deadline,
     /// No slot or too little credit is free.
-    #[error("no room on the connection")]
+    #[error("the connection has too many requests in flight")]
     Full,
     /// The payload exceeds the peer's limit for one request.
     #[error("{bytes} bytes of payload are over the peer's limit of {limit}")]
@@ -338,6 +379,21 @@ pub enum RequestError {
 }
 
 impl RequestError {
+    /// The message for a request to the node with this name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn describe(&self, node: &str) -> String {
+        match self {
+            Self::Lost(Lost::Closed { code: Close::Shutdown, .. })
+            | Self::NotSent(NotSent::Disconnected(Lost::Closed {
+                code: Close::Shutdown, ..
+            })) => {
+                format!("node {node} has shut down")
+            }
+            other => format!("node {node}: {other}"),
+        }
+    }
+
     /// The registered code of this error.
     #[must_use]
     pub const fn code(&self) -> Code {

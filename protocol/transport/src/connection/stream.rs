@@ -92,7 +92,7 @@ impl Connection {
     ) -> Result<Frames, RequestError> {
         if credited(op) {
             return Err(RequestError::NotSent(NotSent::Invalid(
-                "credit is for lanes: use `request`".into(),
+                "a request that needs flow-control credit must be sent with `request`".into(),
             )));
         }
 

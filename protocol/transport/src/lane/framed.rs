@@ -43,16 +43,16 @@ pub enum StreamError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// The peer answered a request that was never sent or was already answered.
-    #[error("answer to request {0}, which is not open")]
+    #[error("the peer answered request {0}, which is not in flight")]
     UnexpectedId(u64),
     /// The peer ended a stream that this side still needs.
     #[error("the peer ended the stream")]
     Ended,
     /// The peer reset the stream or stopped reading it.
-    #[error("the peer gave the stream up with code {0}")]
+    #[error("the peer aborted the stream with code {0}")]
     GivenUp(VarInt),
     /// The peer fell below the minimum [`Pace`] in the middle of a transfer.
-    #[error("less than {bytes} bytes in {within:?}")]
+    #[error("the transfer has stalled: less than {bytes} bytes in {within:?}")]
     Stalled {
         /// See [`Pace`].
         bytes: usize,

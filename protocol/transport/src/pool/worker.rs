@@ -257,7 +257,7 @@ async fn follow_map(
                     return new;
                 }
                 Err(error) => {
-                    tracing::debug!(node = %shared.label(), "not where the map says: {error}");
+                    tracing::debug!(node = %shared.label(), "the node does not answer at its address in the cluster map: {error}");
                     shared.set_mapped_error(Some(Arc::new(error)));
                 }
             }

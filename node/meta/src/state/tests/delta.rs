@@ -224,7 +224,7 @@ fn news_that_do_not_follow_are_refused() {
     let gap = apply_updates(a, &encode(b, c)).unwrap_err();
     assert_eq!(
         gap.to_string(),
-        format!("map is at index {}, the delta starts at {}", a.index, b.index)
+        format!("the cluster map is at index {}, but its update starts at {}", a.index, b.index)
     );
     assert!(apply_updates(b, &encode(a, c)).is_err(), "it is from before");
     let mut cut = encode(b, c);

@@ -227,8 +227,8 @@ impl Dialer {
         let limit = stretch(limit, first_answer);
         timeout_at(begun + limit, handshake).await.unwrap_or_else(|_| {
             let detail = format!(
-                "the node answered, but did not finish within {limit:.1?}; it is overloaded, or the link is too slow \
-                 or loses too many packets"
+                "the node answered, but did not finish within {limit:.1?}, so it is overloaded, \
+                 or the link is slow or loses packets"
             );
             Err(ConnectError::Broken { addr: addr.into(), detail })
         })
