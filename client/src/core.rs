@@ -62,7 +62,10 @@ use self::{
     versions::Versions,
 };
 pub(crate) use self::{hedge::Asking, ranking::Rank, read_order::ReadOrder};
-use crate::{config::ClientConfig, error::Error};
+use crate::{
+    config::ClientConfig,
+    error::{Advice, Error},
+};
 
 pub(crate) struct Core {
     pub(crate) env: Env,
@@ -229,7 +232,7 @@ impl Core {
     }
 
     fn unreached(&self) -> Error {
-        let silent = || format!("no answer; {}", self.advice_for_all());
+        let silent = || Advice::attach("no answer", self.advice_for_all());
         let failure = || self.with_expiry(self.last_failure().unwrap_or_else(silent));
         let reason = self.lockout().unwrap_or_else(failure);
         let seeds =

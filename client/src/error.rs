@@ -11,13 +11,18 @@
 //! | false | `Some` | Stop, and keep the data. The client is closed or locked out; see [`Blocked`]. |
 //! | false | `None` | The call, its data or the cluster has to change first. The [`Code`] says what. |
 //!
+//! The message of an error states facts, and `advice()` returns its remedies as [`Advice`]. `{:#}`
+//! and `{:?}` print both on one line, so a `main` that returns the error shows what to do.
+//!
 //! Every error of this module that a call returns converts into [`Error`], so one function can
 //! write and read with `?`.
 
 // Invariant: the files of this module import only data types, never the code that makes calls.
 
+mod advice;
 mod blocked;
 mod converged;
+pub(crate) mod detail;
 mod lines;
 mod query;
 mod row;
@@ -42,6 +47,7 @@ pub use quorate_transport::translation::TranslationError;
 
 use self::blocked::{CLIENT_CLOSED, Reason};
 pub use self::{
+    advice::Advice,
     blocked::Blocked,
     converged::{Lacking, NotConverged},
     lines::LinesError,
@@ -61,8 +67,8 @@ pub use crate::certainty::Certainty;
 /// The code of [`Error::Unreachable`].
 const UNREACHABLE: Code = Code::DeadlineExceeded;
 
-/// Why a call failed. Writes have errors of their own, which convert into this one. `{:?}` prints
-/// the same line as `{}`; `{:#?}` adds the code.
+/// Why a call failed. Writes have errors of their own, which convert into this one. `{}` prints
+/// the facts, `{:#}` and `{:?}` add the [advice](Self::advice), and `{:#?}` adds the code.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -73,23 +79,23 @@ pub enum Error {
     #[error(transparent)]
     Query(#[from] QueryError),
     /// No node answered, or none accepted the client; [`Self::blocked`] tells the two apart.
-    #[error("no node reachable at {seeds}: {reason}")]
+    #[error(fmt = write_unreachable)]
     Unreachable {
         /// The seeds, or the node, that the client tried to reach.
         seeds: String,
-        /// Why the last attempt failed.
+        /// Why the last attempt failed. Advice may follow.
         reason: String,
     },
     /// A node, or the client itself, refused the call.
-    #[error("{}", Reason(*code, detail))]
+    #[error(fmt = write_refused)]
     Refused {
         /// The code of the refusal.
         code: Code,
-        /// The reason in one line of text.
+        /// The reason in one line of text. Advice may follow.
         detail: String,
     },
     /// Too few owners of a shard answered for the read level.
-    #[error("cannot read shard {shard}: {} answered, and {reason}", counted(answered, "replica"))]
+    #[error(fmt = write_read_level)]
     ReadLevel {
         /// The shard that could not be read.
         shard: ShardId,
@@ -99,7 +105,7 @@ pub enum Error {
         required: usize,
         /// Why the last owner that was asked did not answer. `Busy`, for example, is temporary.
         code: Code,
-        /// What the level needs, and why the other owners did not answer, as text.
+        /// What the level needs, and why the other owners did not answer. Advice may follow.
         reason: String,
     },
     /// The client has been closed.
@@ -140,6 +146,29 @@ pub enum Error {
     Sum(#[from] SumOverflow),
 }
 
+fn write_unreachable(seeds: &str, reason: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    write!(f, "no node reachable at {seeds}: {}", detail::facts(reason))?;
+    detail::finish(f, || detail::attached(reason))
+}
+
+fn write_refused(code: &Code, text: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    write!(f, "{}", Reason(*code, text))?;
+    detail::finish(f, || detail::refusal_advice(*code, text))
+}
+
+fn write_read_level(
+    shard: &ShardId,
+    answered: &usize,
+    required: &usize,
+    code: &Code,
+    reason: &str,
+    f: &mut fmt::Formatter<'_>,
+) -> fmt::Result {
+    let replicas = counted(answered, "replica");
+    write!(f, "cannot read shard {shard}: {replicas} answered, and {}", detail::facts(reason))?;
+    detail::finish(f, || detail::read_advice(*required, *code, reason))
+}
+
 impl From<TranslationError> for Error {
     fn from(error: TranslationError) -> Self {
         Self::Setup(error.into())
@@ -149,22 +178,23 @@ impl From<TranslationError> for Error {
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !f.alternate() {
-            return fmt::Display::fmt(self, f);
+            return write!(f, "{self:#}");
         }
         f.debug_struct("Error")
             .field("code", &self.code())
             .field("retryable", &self.retryable())
             .field("text", &format_args!("{self}"))
+            .field("advice", &self.advice())
             .finish()
     }
 }
 
-/// Implements `{:?}` as `{}`, so that a `main` that returns the error prints a readable line.
+/// Implements `{:?}` as `{:#}`, so that a `main` that returns the error prints facts and advice.
 macro_rules! debug_is_display {
     ($($error:ty),*) => {$(
         impl fmt::Debug for $error {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                fmt::Display::fmt(self, f)
+                write!(f, "{self:#}")
             }
         }
     )*};
@@ -189,7 +219,7 @@ impl Error {
             Self::Unreachable { reason, .. } if Blocked::of(UNREACHABLE, &reason).is_some() => {
                 (UNREACHABLE, reason)
             }
-            other => (other.code(), other.to_string()),
+            other => (other.code(), format!("{other:#}")),
         }
     }
 
@@ -233,6 +263,25 @@ impl Error {
         }
     }
 
+    /// What may remedy the failure, with the most likely remedy first. The list can be empty.
+    #[must_use]
+    pub fn advice(&self) -> Vec<Advice> {
+        match self {
+            Self::Unreachable { reason, .. } => detail::attached(reason),
+            Self::Refused { code, detail: text } => detail::refusal_advice(*code, text),
+            Self::ReadLevel { required, code, reason, .. } => {
+                detail::read_advice(*required, *code, reason)
+            }
+            Self::Setup(error) => error.advice(),
+            Self::Row(error) => error.advice(),
+            Self::Write(write) | Self::Lines(LinesError { write, .. }) => write.advice(),
+            Self::NotConverged(error) => error.advice(),
+            Self::Push(push) | Self::GivenUp(GivenUp { last: push, .. }) => push.advice(),
+            Self::Spool(error) => error.advice(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Why the client can make no call at all, if that is the cause.
     #[must_use]
     pub fn blocked(&self) -> Option<Blocked> {
@@ -259,9 +308,55 @@ mod tests {
     use crate::receipt::Receipt;
 
     #[test]
+    fn a_read_states_facts_and_gives_the_least_likely_remedy_last() {
+        let translate = Advice::TranslateAddress("n2:7100".to_owned());
+        let error = Error::ReadLevel {
+            shard: ShardId(1),
+            answered: 1,
+            required: 2,
+            code: Code::Unavailable,
+            reason: Advice::attach("quorum needs 2 (no answer from n2)", [translate.clone()]),
+        };
+
+        let facts =
+            "cannot read shard 1: 1 replica answered, and quorum needs 2 (no answer from n2)";
+        assert_eq!(error.to_string(), facts);
+        assert_eq!(error.advice(), [Advice::CheckNodes, Advice::ReadOneReplica, translate]);
+        assert_eq!(Advice::detach(&format!("{error:#}")), (facts, error.advice()));
+    }
+
+    #[test]
+    fn only_a_write_is_advised_to_lower_its_level() {
+        let push = PushError::definite(Code::Unavailable, "2 of 3 replicas are down");
+        assert_eq!(push.advice(), [Advice::CheckNodes, Advice::LowerConsistency]);
+
+        let deletion = Error::refused(Code::Unavailable, "the cluster map may be out of date");
+        assert_eq!(deletion.advice(), [Advice::CheckNodes]);
+    }
+
+    #[test]
+    fn a_fault_of_the_client_does_not_blame_the_nodes() {
+        assert!(PushError::closed().advice().is_empty());
+        assert!(matches!(Error::runtime_stopped().advice()[..], [Advice::Other(_)]));
+
+        let spool = detail::with_remedy("the spool is full", "raise max_bytes");
+        let full = PushError::definite(Code::DiskFull, &spool);
+        assert_eq!(full.advice(), [Advice::other("raise max_bytes")]);
+    }
+
+    #[test]
+    fn a_missing_leader_is_named_once() {
+        let error = Error::refused(Code::NoLeader, "no metadata leader known: try again");
+        assert_eq!(error.to_string().matches("no metadata leader").count(), 1, "{error}");
+        assert_eq!(error.advice(), [Advice::CheckNodes, Advice::RestoreMajority]);
+    }
+
+    #[test]
     fn debug_prints_one_readable_line() {
-        let error = Error::refused(Code::DatabaseNotFound, "\"x\"; create it");
-        assert_eq!(format!("{error:?}"), "database not found: \"x\"; create it");
+        let text = Advice::attach("\"x\"", [Advice::CreateDatabase("x".to_owned())]);
+        let error = Error::refused(Code::DatabaseNotFound, text);
+        assert_eq!(error.to_string(), "database not found: \"x\"");
+        assert_eq!(format!("{error:?}"), "database not found: \"x\"; help: create the database x");
         assert!(format!("{error:#?}").contains("code: DatabaseNotFound"));
 
         let owner = NodeId(1);
@@ -283,7 +378,7 @@ mod tests {
             &PointError::NoFields,
         ];
         for error in others {
-            assert_eq!(format!("{error:?}"), error.to_string());
+            assert_eq!(format!("{error:?}"), format!("{error:#}"));
         }
 
         let rows: Vec<RowId> = (0..20_000).map(|row| RowId { measurement: 1, row }).collect();
@@ -300,7 +395,9 @@ mod tests {
             follows_partial_write: false,
         });
         let error = WriteError { receipt, failed };
-        assert_eq!(format!("{error:?}"), "nothing was written: 20000 rows failed; busy");
+        let facts = "nothing was written: 20000 rows failed; busy";
+        assert_eq!(error.to_string(), facts);
+        assert_eq!(format!("{error:?}"), format!("{facts}; help: try again in a moment"));
         let all = format!("{error:#?}");
         assert!(all.contains("rows: 20000 (1/0, 1/1, 1/2, ...)") && all.len() < 1_000, "{all}");
     }

@@ -129,7 +129,7 @@ pub use crate::released::*;
 pub use crate::{
     client::{Client, ClientBuilder},
     config::WriteOptions,
-    error::Error,
+    error::{Advice, Error},
     read::{FromRow, Query},
     to_point::ToPoint,
     writer::Writer,

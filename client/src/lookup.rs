@@ -10,20 +10,19 @@ use quorate_protocol::{
     restore::Unfinished,
 };
 
-use crate::error::Error;
+use crate::error::{Error, detail::with_remedy};
 
 pub(crate) fn database<'m>(map: &'m ClusterMap, name: &str) -> Result<&'m Database, Error> {
-    map.database_named(name).ok_or_else(|| {
-        let detail = format!("{name:?}; 'quorate db ls' lists the databases");
-        Error::refused(Code::DatabaseNotFound, detail)
-    })
+    let missing = || Error::refused(Code::DatabaseNotFound, format!("{name:?}"));
+    map.database_named(name).ok_or_else(missing)
 }
 
 /// Fails if the database is being restored from a backup, and so must not be written to or deleted
 /// from. The client checks this itself, because nodes of earlier releases do not.
 pub(crate) fn check_changeable(database: &Database) -> Result<(), Error> {
-    Unfinished::of(database)
-        .map_or(Ok(()), |unfinished| Err(Error::refused(Code::Invalid, unfinished.advice())))
+    let Some(unfinished) = Unfinished::of(database) else { return Ok(()) };
+    let facts = format!("database {} is being restored", unfinished.name);
+    Err(Error::refused(Code::Invalid, with_remedy(&facts, &unfinished.remedy())))
 }
 
 /// The policy with this name, or the default policy.

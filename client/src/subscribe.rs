@@ -401,10 +401,7 @@ async fn start(
     core.first_dials(deadline).await;
 
     let map = core.topology.map();
-    let found = map.database_named(database).ok_or_else(|| {
-        let detail = format!("{database:?}; 'quorate db ls' lists the databases");
-        Error::refused(Code::DatabaseNotFound, detail)
-    })?;
+    let found = crate::lookup::database(&map, database)?;
     let policy = found.policy_named(policy).ok_or_else(|| {
         let detail = format!("{policy:?} in database {database:?}");
         Error::refused(Code::PolicyNotFound, detail)

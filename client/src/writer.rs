@@ -71,7 +71,7 @@ use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
     core::Core,
-    error::{RowId, SpoolError},
+    error::{RowId, SpoolError, detail::with_remedy},
     spool::{Owner, Replay, Spool, SpoolStats, Store},
     write::target::Target,
 };
@@ -500,5 +500,6 @@ impl Drop for Shared {
 }
 
 fn full() -> PushError {
-    PushError::definite(Code::Busy, "the writer's budget is full; wait or raise budget_bytes")
+    let detail = with_remedy("the writer's budget is full", "wait or raise budget_bytes");
+    PushError::definite(Code::Busy, &detail)
 }

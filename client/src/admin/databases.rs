@@ -17,7 +17,10 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use super::Admin;
-use crate::{core::cluster, error::Error};
+use crate::{
+    core::cluster,
+    error::{Error, detail::with_remedy},
+};
 
 /// The name of the policy that a new database gets. `quorate db create` uses the same name.
 const FIRST_POLICY: &str = "autogen";
@@ -314,11 +317,9 @@ impl Admin<'_> {
 fn mismatch(database: &str, policy: &Policy, differs: &str) -> Error {
     let name = &policy.name;
     let words = shell::arguments(&[database, name], "");
-    let detail = format!(
-        "in policy {name:?} of database {database:?} {differs}; 'quorate rp alter {words}' changes it, or \
-         Admin::alter_policy"
-    );
-    Error::refused(Code::AlreadyExists, detail)
+    let facts = format!("in policy {name:?} of database {database:?} {differs}");
+    let remedy = format!("'quorate rp alter {words}' changes it, or Admin::alter_policy");
+    Error::refused(Code::AlreadyExists, with_remedy(&facts, &remedy))
 }
 
 #[cfg(test)]

@@ -18,7 +18,10 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use super::Admin;
-use crate::{error::Error, lookup};
+use crate::{
+    error::{Advice, Error, detail::edit_facts},
+    lookup,
+};
 
 /// Limits the obsolete entries in a cached set of deletions. An update normally fetches only new
 /// deletions, so the cache keeps deletions that the cluster has forgotten. The whole set is fetched
@@ -313,13 +316,14 @@ fn extended(mut set: Arc<Deletions>, new: Vec<Deletion>) -> Result<Arc<Deletions
     inserted.map(|()| set).map_err(|why| Error::refused(Code::Malformed, why.to_string()))
 }
 
-/// Adds advice to the error of a failed deletion.
+/// Adds to the error of a failed deletion what it means for the deletion.
 fn explain(error: Error) -> Error {
-    let advice = match error.code() {
-        Code::Unsupported => "this deletion needs all nodes upgraded",
-        _ if error.retryable() => "the deletion may not have taken effect, so try again",
+    let (outcome, advice) = match error.code() {
+        Code::Unsupported => ("this deletion needs all nodes upgraded", Advice::UpgradeNodes),
+        _ if error.retryable() => ("the deletion may not have taken effect", Advice::TryAgain),
         _ => return error,
     };
     let (code, detail) = error.into_reason();
-    Error::refused(code, format!("{detail}; {advice}"))
+    let detail = edit_facts(&detail, |facts| format!("{facts}; {outcome}"));
+    Error::refused(code, Advice::attach(&detail, [advice]))
 }

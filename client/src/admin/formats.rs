@@ -70,7 +70,7 @@ impl Admin<'_> {
         let connection = self.core.dialled_connection(node, deadline).await?;
         if connection.welcome().minor < CheckFormat::MINOR {
             let node = self.core.name_of(node);
-            let detail = format!("node {node} knows only format 1 of shards; upgrade it");
+            let detail = format!("node {node} knows only format 1 of shards, and needs an upgrade");
             return Err(Error::refused(Code::Unsupported, detail));
         }
         Ok(())

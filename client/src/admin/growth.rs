@@ -51,7 +51,7 @@ impl Admin<'_> {
     pub async fn growth(self) -> BTreeMap<PolicyId, bool> {
         let mut known = Definitions::default();
         if let Err(error) = self.update_definitions(&mut known, REQUEST_TIMEOUT).await {
-            tracing::debug!(%error, "no node has said which policies grow");
+            tracing::debug!(%error, "cannot find out which policies have shard groups that grow");
         }
         let map = self.core.topology.map();
         let of = |policy: &Policy| {
@@ -75,7 +75,7 @@ impl Admin<'_> {
         for groups in planned.chunks(MAX_NEW_GROUPS) {
             let change = Change::CreateGrownGroups { policy, groups: groups.to_vec() };
             if let Err(error) = self.change_metadata(change).await {
-                tracing::debug!(%error, "the groups of a load could not be made in advance");
+                tracing::debug!(%error, "cannot create the shard groups of a load in advance");
                 return;
             }
         }

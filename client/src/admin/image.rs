@@ -186,7 +186,7 @@ impl Admin<'_> {
         let connection = self.core.dialled_connection(node, deadline).await?;
         if connection.welcome().minor < DescribeImage::MINOR {
             let node = self.core.name_of(node);
-            let detail = format!("node {node} runs an earlier version; upgrade it");
+            let detail = format!("node {node} runs an earlier version, and needs an upgrade");
             return Err(Error::refused(Code::Unsupported, detail));
         }
         Ok(connection)
@@ -206,7 +206,8 @@ fn take_frame(entries: &mut &[(Bytes, Bytes)]) -> Result<Bytes, Error> {
         *entries = rest;
     }
     if payload.is_empty() {
-        let detail = format!("a block of rows has more than {MAX_PAYLOAD} bytes; split it");
+        let detail =
+            format!("a block of rows exceeds the limit of {MAX_PAYLOAD} bytes for one block");
         return Err(Error::refused(Code::TooLarge, detail));
     }
     Ok(payload.freeze())

@@ -70,7 +70,7 @@ impl<'a> Admin<'a> {
     pub async fn stalled(self, node: NodeId) -> Error {
         self.core.stalled(node, || Rank::Well).await;
         let name = self.core.name_of(node);
-        Error::refused(Code::Unavailable, format!("node {name} has stalled; see 'quorate status'"))
+        Error::refused(Code::Unavailable, format!("node {name} has stalled"))
     }
 
     /// Puts the owners of a shard into the order in which this client's reads ask them.

@@ -81,7 +81,7 @@ async fn ask(
 ) -> Result<(Recovery, Vec<Standing>), Error> {
     let node = admin.core.name_of(connection.node());
     if connection.welcome().minor < RECOVERY_MINOR {
-        let detail = format!("node {node} runs an earlier version: upgrade it first");
+        let detail = format!("node {node} runs an earlier version, and needs an upgrade first");
         return Err(Error::refused(Code::Unsupported, detail));
     }
     let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);

@@ -117,7 +117,8 @@ impl Admin<'_> {
         let deadline = Instant::now() + SILENCE_TIMEOUT;
         let connection = core.dialled_connection(node, deadline).await?;
         if connection.welcome().minor < Repair::MINOR {
-            let detail = format!("node {name} runs a version that cannot repair; upgrade it");
+            let detail =
+                format!("node {name} runs a version that cannot repair, and needs an upgrade");
             return Err(Error::refused(Code::Unsupported, detail));
         }
 

@@ -33,7 +33,11 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::Admin;
-use crate::{concurrent::concurrently, core::cluster, error::Error};
+use crate::{
+    concurrent::concurrently,
+    core::cluster,
+    error::{Error, detail::with_remedy},
+};
 
 /// A long list, such as of fields or shard groups, is sent in several metadata commands of about
 /// this many bytes each. By default, nodes accept commands four times as large.
@@ -158,8 +162,7 @@ impl Admin<'_> {
             self.core.pool.up().iter().find(|connection| connection.welcome().minor < minor)
         {
             let node = self.core.name_of(earlier.node());
-            let detail =
-                format!("node {node} runs an earlier version than the backup needs; upgrade it");
+            let detail = format!("node {node} runs an earlier version than the backup needs");
             return Err(Error::refused(Code::Unsupported, detail));
         }
 
@@ -311,8 +314,8 @@ impl Admin<'_> {
                         shell::operand(&database.name)
                     ),
                 };
-                let detail = format!("shard {} has lost its only copy; {advice}", shard.id);
-                return Err(Error::refused(Code::ShardGone, detail));
+                let facts = format!("shard {} has lost its only copy", shard.id);
+                return Err(Error::refused(Code::ShardGone, with_remedy(&facts, &advice)));
             }
 
             let may_grow = policy.missing_copies(shard) > 0
@@ -327,8 +330,9 @@ impl Admin<'_> {
 
         match waiting.first().filter(|_| waiting.len() == count) {
             Some((shard, why, database)) => {
-                let detail = format!(
-                    "restored shard {shard} waits{why}, or give the restore up with 'quorate db drop {database}'"
+                let detail = with_remedy(
+                    &format!("restored shard {shard} waits{why}"),
+                    &format!("or give the restore up with 'quorate db drop {database}'"),
                 );
                 Err(Error::refused(Code::Unavailable, detail))
             }
@@ -528,7 +532,7 @@ impl Admin<'_> {
 }
 
 fn changed() -> Error {
-    let detail = "the database was dropped or changed during its restore; see 'quorate db ls'";
+    let detail = "the database was dropped or changed during its restore";
     Error::refused(Code::DatabaseNotFound, detail)
 }
 
@@ -550,13 +554,13 @@ fn stall_reason(
     next: Option<&PlannedMove>,
 ) -> Option<String> {
     if let Some(node) = shard.owners.iter().find(|owner| !up.contains(owner)) {
-        return Some(format!(" for node {}; start that node", map.name_of(*node)));
+        return Some(with_remedy(&format!(" for node {}", map.name_of(*node)), "start that node"));
     }
     // A move does not begin while an owner is still fetching the shard's data. That wait is normal,
     // so it is not reported.
     let why =
         next.filter(|planned| planned.step.is_some() || lacking.is_empty())?.waits_for.as_ref()?;
-    Some(format!(": {why}; do what 'quorate node-ctl moves' says"))
+    Some(with_remedy(&format!(": {why}"), "do what 'quorate node-ctl moves' says"))
 }
 
 /// Chooses the nodes that may receive restored shards. Nodes that are being drained are left out,

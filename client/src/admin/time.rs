@@ -18,7 +18,10 @@ use quorate_protocol::{
 use tokio::time::{Instant, timeout_at};
 
 use super::Admin;
-use crate::{config::deadline_in, error::Error};
+use crate::{
+    config::deadline_in,
+    error::{Error, detail::with_remedy},
+};
 
 /// When an operator confirms the time, the cluster's clocks may be this much later than the stated
 /// time, in ns. Nodes accept a clock jump of this size without confirmation anyway.
@@ -68,7 +71,10 @@ impl Admin<'_> {
         let time = self.confirm_up_to(now_ns.saturating_add(LEEWAY_NS)).await?;
         self.core.forget_trusted_time();
         if time.trusted_ns < time.now_ns {
-            let detail = "the cluster's time is more than an hour after the confirmed one; check the clocks of the nodes";
+            let detail = with_remedy(
+                "the cluster's time is more than an hour after the confirmed one",
+                "check the clocks of the nodes",
+            );
             return Err(Error::refused(Code::Invalid, detail));
         }
         Ok(time)
@@ -121,8 +127,7 @@ impl Admin<'_> {
         }
         let half = asked.len() / 2;
         let mut answers = Vec::new();
-        let mut failure =
-            Error::refused(Code::Unavailable, "too few nodes answer; see 'quorate status'");
+        let mut failure = Error::refused(Code::Unavailable, "too few nodes answer");
         while let Ok(Some(answer)) = timeout_at(deadline, asked.next()).await {
             match answer {
                 Ok(answer) => answers.push(answer),

@@ -20,7 +20,7 @@ use quorate_protocol::{
 use quorate_transport::env::Env;
 
 use super::Admin;
-use crate::error::Error;
+use crate::error::{Error, detail::with_remedy};
 
 /// The prefix of every secret, so that people and scanners recognise a leaked secret.
 const PREFIX: &str = "quorate_";
@@ -195,8 +195,10 @@ impl Admin<'_> {
         self.core.pool.wake();
         let news = self.tokens_if_changed(0, timeout).await?;
         if news.tokens.is_some_and(|tokens| !tokens.is_empty()) {
-            let detail =
-                "gateways require a token as long as any token exists; revoke all tokens first";
+            let detail = with_remedy(
+                "gateways require a token as long as any token exists",
+                "revoke all tokens first",
+            );
             return Err(Error::refused(Code::Invalid, detail));
         }
         match self.change_metadata(Change::RevokeToken { name: LOCK.to_owned() }).await {
@@ -258,7 +260,7 @@ impl Admin<'_> {
 pub(super) fn explain_old_node(error: Error) -> Error {
     match error.code() {
         Code::Malformed => {
-            let detail = "a node runs an earlier version, which does not know this command: upgrade all nodes";
+            let detail = "a node runs an earlier version, which does not know this command";
             Error::refused(Code::Unsupported, detail)
         }
         _ => error,

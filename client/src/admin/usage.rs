@@ -200,7 +200,7 @@ impl Admin<'_> {
             let down: Vec<String> = down.into_iter().map(|node| self.core.name_of(node)).collect();
             (
                 shard.id,
-                Wanted { owners, reason: format!("its owners are down: {}", down.join(", ")) },
+                Wanted { owners, reason: format!("its replicas are down: {}", down.join(", ")) },
             )
         };
         shards.iter().map(wanted).collect()
@@ -211,7 +211,7 @@ impl Admin<'_> {
         self.core.dialled_connection(node, Instant::now() + LIVENESS_TIMEOUT).await?;
         let name = self.core.name_of(node);
         if self.is_of_earlier_release(node) {
-            let detail = format!("node {name} is of an earlier release; upgrade it");
+            let detail = format!("node {name} is of an earlier release, and needs an upgrade");
             return Err(Error::refused(Code::Unsupported, detail));
         }
         let (Measured {}, payload) = self.exchange(node, request, MEASURE_TIMEOUT).await?;

@@ -19,7 +19,7 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::Error;
+use crate::error::{Error, detail::with_remedy};
 
 /// A Tokio runtime on its own thread. Dropping this value ends the thread.
 pub(super) struct Runtime {
@@ -30,11 +30,9 @@ pub(super) struct Runtime {
 impl Runtime {
     pub(super) fn start() -> Result<Self, Error> {
         Self::spawn().map_err(|error| {
-            let detail = format!(
-                "cannot start the client's background thread: {error}; check this process's limits on threads and \
-                 open files"
-            );
-            Error::refused(Code::Io, detail)
+            let facts = format!("cannot start the client's background thread: {error}");
+            let remedy = "check this process's limits on threads and open files";
+            Error::refused(Code::Io, with_remedy(&facts, remedy))
         })
     }
 

@@ -358,7 +358,7 @@ mod tests {
 
     async fn refusal(builder: ClientBuilder) -> String {
         match builder.connect().await {
-            Err(Error::Setup(why)) => why.to_string(),
+            Err(Error::Setup(why)) => format!("{why:#}"),
             other => panic!("{other:?}"),
         }
     }

@@ -152,8 +152,8 @@ impl Client {
             let bytes = self.admin().usage().budget_bytes;
             tracing::warn!(
                 bytes,
-                "closing the client: gave up the copies that were still in \
-                flight after close_timeout"
+                "closing the client: gave up the writes to replicas that had not finished within \
+                 close_timeout"
             );
         }
         self.core.cancel.cancel();

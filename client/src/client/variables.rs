@@ -60,7 +60,7 @@ mod tests {
             variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into())
         };
         match ClientBuilder::new().variables(get) {
-            Err(why) => why.to_string(),
+            Err(why) => format!("{why:#}"),
             Ok(builder) => builder.connect().await.unwrap_err().to_string(),
         }
     }
@@ -68,7 +68,10 @@ mod tests {
     #[tokio::test]
     async fn a_missing_or_wrong_variable_is_reported_by_its_name() {
         let unset = refusal(&[(CERTS, "pki/app")]).await;
-        assert!(unset.starts_with("QUORATE_CONNECT is not set; set it to HOST:PORT"), "{unset}");
+        assert!(
+            unset.starts_with("QUORATE_CONNECT is not set; help: set it to HOST:PORT"),
+            "{unset}"
+        );
         let empty = refusal(&[(CONNECT, "n1:7101"), (CERTS, "")]).await;
         assert!(empty.starts_with("QUORATE_CERTS is not set"), "{empty}");
         let bad = refusal(&[(CONNECT, "n1:7101, n2"), (CERTS, "/nowhere/at/all")]).await;

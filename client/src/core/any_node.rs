@@ -249,7 +249,7 @@ impl Core {
         let node = self.name_of(connection.node());
         Error::refused(
             Code::Unsupported,
-            format!("node {node} runs an earlier version; upgrade it"),
+            format!("node {node} runs an earlier version, and needs an upgrade"),
         )
     }
 }

@@ -102,7 +102,8 @@ impl Core {
             let ahead = Duration::from_nanos(renewal.highest.0.saturating_sub(renewal.top.0));
             tracing::warn!(
                 ?ahead,
-                "this machine's clock was ahead and has been set back; points that wait get new versions, and keep their times"
+                "this machine's clock was ahead and has been set back, so waiting points get new \
+                 versions, and keep their times"
             );
             for spool in spools {
                 spool.renew(renewal).await;

@@ -56,7 +56,7 @@ impl Greeter for ClientGreeter {
             None => Ok(()),
             Some(founder) => Err(format!(
                 "it was recovered from an old data directory of {} (id {}, which was replaced or removed), and this \
-                 client does not follow it; see 'quorate status'",
+                 client does not follow it",
                 founder.name, founder.id
             )),
         }

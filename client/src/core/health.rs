@@ -173,7 +173,7 @@ impl Core {
         }
         connection.ok_or_else(|| Error::Unreachable {
             seeds: format!("node {}", self.name_of(node)),
-            reason: self.with_silent_nodes("down".to_owned()),
+            reason: self.with_silent_nodes("it is down".to_owned()),
         })
     }
 
@@ -246,7 +246,7 @@ impl Core {
 fn refusal(peer: &PeerHandle) -> Option<String> {
     match peer.state() {
         PeerState::Down { reason: DownReason::Connect(error), .. } if !error.retryable() => {
-            Some(error.to_string())
+            Some(super::silence::dial_failure(&error))
         }
         PeerState::Down { reason: DownReason::Lost(lost), .. } => {
             let refused = matches!(lost, Lost::Closed { code: Close::Unauthorised, .. });

@@ -16,8 +16,8 @@ use quorate_transport::{
 use rustls_pki_types::CertificateDer;
 use tokio::time::Instant;
 
-use super::Core;
-use crate::error::locked_out;
+use super::{Core, silence::dial_failure};
+use crate::error::{detail, locked_out};
 
 /// After the client's certificate has changed, refusals are ignored for this long, because they may
 /// be about the old one.
@@ -59,9 +59,9 @@ impl Core {
             return reason;
         }
 
-        format!(
-            "{reason}; by this machine's clock, the client's certificate expired on {not_after}, so renew it"
-        )
+        let facts =
+            format!("by this machine's clock, the client's certificate expired on {not_after}");
+        detail::join(&reason, &detail::with_remedy(&facts, "renew the client's certificate"))
     }
 
     /// Whether the client's certificate has changed so recently that the refusals may be about the
@@ -94,7 +94,7 @@ fn lasting_refusal(peer: &PeerHandle) -> Option<String> {
                 | ConnectError::Version { .. } => true,
                 _ => false,
             };
-            lasts.then(|| error.to_string())
+            lasts.then(|| dial_failure(&error))
         }
         DownReason::Lost(lost @ Lost::Closed { code: Close::Unauthorised, .. }) => {
             Some(lost.to_string())

@@ -281,7 +281,12 @@ impl Core {
             metrics::counter!("quorate_client_sick_nodes_total").increment(1);
             tracing::info!("node {name} is much slower than the others, and is asked last");
         } else {
-            tracing::debug!(?before, ?rank, "node {name} has another rank");
+            tracing::debug!(
+                ?before,
+                ?rank,
+                "the health of node {name} has changed, and with it the order in which nodes are \
+                 asked"
+            );
         }
     }
 

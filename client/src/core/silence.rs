@@ -3,9 +3,8 @@
 //!
 //! Invariants: a client cannot tell a dead node from an unreachable one, so all advice is
 //! conditional. It advises address translation only for a node that has never answered it, and
-//! names no Rust item, because commands print these texts. A client with a node's certificate is
-//! the gateway inside that node. It is never advised to translate addresses or to use HTTP, because
-//! it can do neither.
+//! attaches all advice as values. A client with a node's certificate is the gateway inside that
+//! node. It is never advised to translate addresses or to use HTTP, because it can do neither.
 
 use std::net::SocketAddr;
 
@@ -17,6 +16,7 @@ use quorate_transport::{
 };
 
 use super::Core;
+use crate::error::{Advice, detail};
 
 /// The most nodes that one error names.
 const MAX_NAMED_NODES: usize = 5;
@@ -33,24 +33,32 @@ impl Core {
                 && self.pool.up().is_empty()
             {
                 let addr = self.as_dialled(&addr);
-                let advice = self.advice_for_all();
-                return Some(format!("no answer from {addr} within {after:?}; {advice}"));
+                let facts = format!("no answer from {addr} within {after:?}");
+                return Some(Advice::attach(&facts, self.advice_for_all()));
             }
-            Some(self.with_translation(reason.to_string(), &addr))
+
+            let reason = match &reason {
+                DownReason::Connect(error) => dial_failure(error),
+                other => other.to_string(),
+            };
+            Some(self.with_translation(reason, &addr))
         })
     }
 
     /// The advice to give when no node answers at all.
-    pub(super) fn advice_for_all(&self) -> String {
-        let advice = "is a node running there? If so, UDP may be blocked";
+    pub(super) fn advice_for_all(&self) -> Vec<Advice> {
+        let mut advice = vec![Advice::CheckUdp];
         if self.pool.dialer().identity().is_node() {
-            return advice.to_owned();
+            return advice;
         }
-        let advice = format!("{advice}, in which case use HTTP to a gateway");
-        let may_need_translation =
-            |seed: &String| !is_loopback(seed) && self.translated(seed).is_none();
-        if !self.has_any_answered() && self.seeds.iter().any(may_need_translation) {
-            return format!("{advice}; behind a NAT, see --translate or {VARIABLE}");
+
+        advice.push(Advice::UseGateway);
+        let untranslated =
+            self.seeds.iter().find(|seed| !is_loopback(seed) && self.translated(seed).is_none());
+        if let Some(seed) = untranslated
+            && !self.has_any_answered()
+        {
+            advice.push(Advice::TranslateAddress(seed.clone()));
         }
         advice
     }
@@ -67,7 +75,7 @@ impl Core {
         }
         Some(self.last_failure().unwrap_or_else(|| {
             let seeds: Vec<_> = self.seeds.iter().map(|seed| self.as_dialled(seed)).collect();
-            format!("no answer from {}; {}", seeds.join(", "), self.advice_for_all())
+            Advice::attach(&format!("no answer from {}", seeds.join(", ")), self.advice_for_all())
         }))
     }
 
@@ -77,7 +85,7 @@ impl Core {
         if silent.is_empty() {
             return reason;
         }
-        format!("{reason}; {}", self.no_answer_from(&silent))
+        detail::join(&reason, &self.no_answer_from(&silent))
     }
 
     /// Names those of these nodes that have no connection, if there are any.
@@ -107,15 +115,11 @@ impl Core {
 
         let reason = format!("no answer from {named}");
         if self.pool.up().is_empty() {
-            return format!("{reason}; {}", self.advice_for_all());
+            return Advice::attach(&reason, self.advice_for_all());
         }
         let never_reached = silent.iter().filter(|peer| is_silent(peer) && !peer.has_answered());
-        match never_reached.map(PeerHandle::addr).find(|addr| self.may_be_behind_nat(addr)) {
-            Some(addr) => {
-                format!("{reason}; behind a NAT, use {VARIABLE}={addr}=HOST:PORT or --translate")
-            }
-            None => reason,
-        }
+        let hidden = never_reached.map(PeerHandle::addr).find(|addr| self.may_be_behind_nat(addr));
+        Advice::attach(&reason, hidden.map(Advice::TranslateAddress))
     }
 
     /// Whether a translation could help to reach `addr`. It cannot if a seed on the same host has
@@ -137,7 +141,9 @@ impl Core {
     /// dial failed.
     pub(super) fn with_translation(&self, reason: String, addr: &str) -> String {
         match self.translated(addr) {
-            Some(to) => format!("{reason} ({addr} is translated to {to})"),
+            Some(to) => detail::edit_facts(&reason, |facts| {
+                format!("{facts} ({addr} is translated to {to})")
+            }),
             None => reason,
         }
     }
@@ -170,6 +176,11 @@ impl Core {
         let local = self.pool.dialer().local_beside(addr);
         local.map_or_else(|| addr.to_owned(), |local| format!("{addr} or {local}"))
     }
+}
+
+/// The detail for a failed dial.
+pub(super) fn dial_failure(error: &ConnectError) -> String {
+    Advice::attach(&error.facts(), error.remedy().map(Advice::other))
 }
 
 fn host_of(addr: &str) -> &str {

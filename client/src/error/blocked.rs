@@ -8,10 +8,12 @@ use std::fmt;
 
 use quorate_protocol::code::{Class, Code};
 
+use super::detail::facts;
+
 pub(crate) const CLIENT_CLOSED: &str = "the client is closed";
 pub(crate) const WRITER_CLOSED: &str = "the writer is closed";
-pub(crate) const RUNTIME_STOPPED: &str = "the runtime was stopped that ran this client or writer; create a new \
-    one in a Tokio runtime that lives as long as it does";
+pub(crate) const RUNTIME_STOPPED: &str = "the runtime was stopped that ran this client or writer; \
+    help: create a new one in a Tokio runtime that lives as long as it does";
 const LOCKED_OUT: &str = "the client is locked out: ";
 
 /// Why a client or a writer can make no call at all. Such an error is not retryable, but nothing is
@@ -33,7 +35,7 @@ impl Blocked {
     pub(crate) fn of(code: Code, detail: &str) -> Option<Self> {
         let closed = [CLIENT_CLOSED, WRITER_CLOSED, RUNTIME_STOPPED];
         match code {
-            Code::ShuttingDown if closed.iter().any(|words| detail.starts_with(words)) => {
+            Code::ShuttingDown if closed.iter().any(|words| detail.starts_with(facts(words))) => {
                 Some(Self::Closed)
             }
             Code::Unavailable | Code::DeadlineExceeded if detail.starts_with(LOCKED_OUT) => {
@@ -57,16 +59,19 @@ pub(super) fn may_be_stored(code: Code, detail: &str) -> bool {
     (has_moved || code.class() != Class::Never) && Blocked::of(code, detail).is_none()
 }
 
-/// Prints a code and its detail. If the client is closed or locked out, the code is left out,
-/// because the code's text would wrongly blame the nodes.
+/// Prints a code and the facts of its detail. If the client is closed or locked out, the code is
+/// left out, because the code's text would wrongly blame the nodes.
 pub(super) struct Reason<'a>(pub(super) Code, pub(super) &'a str);
 
 impl fmt::Display for Reason<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            Self(code, "") => write!(f, "{code}"),
-            Self(code, detail) if Blocked::of(code, detail).is_some() => f.write_str(detail),
-            Self(code, detail) => write!(f, "{code}: {detail}"),
+        let Self(code, detail) = *self;
+        match facts(detail) {
+            "" => write!(f, "{code}"),
+            facts if Blocked::of(code, detail).is_some() => f.write_str(facts),
+            // The detail from a node usually repeats the text of this code.
+            facts if code == Code::NoLeader => write!(f, "the metadata is unavailable: {facts}"),
+            facts => write!(f, "{code}: {facts}"),
         }
     }
 }

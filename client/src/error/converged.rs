@@ -10,6 +10,8 @@ use quorate_protocol::{
     map::ClusterMap,
 };
 
+use super::{advice::Advice, detail};
+
 /// Why an owner does not have its copy. [`Self::pending`] says whether the copy may still arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -83,49 +85,54 @@ impl Lacking {
         )
     }
 
+    fn advice(self) -> Vec<Advice> {
+        let remedy = match self {
+            Self::Quarantined { .. } => "see 'quorate hints show', then retry or drop the hint",
+            Self::Discarded { .. } => "send the batch again if it is still wanted",
+            Self::Expired { .. } | Self::Marked { .. } => {
+                "send the batch again, or wait for repair"
+            }
+            Self::HolderGone { .. } | Self::Abandoned => "send the batch again",
+            _ => return Vec::new(),
+        };
+        vec![Advice::other(remedy)]
+    }
+
     fn describe(self, name: &dyn Fn(NodeId) -> String) -> String {
         match self {
-            Self::Quarantined { holder } => format!(
-                "node {} has quarantined its hint; see 'quorate hints show', then retry or drop it",
-                name(holder)
-            ),
-            Self::Discarded { holder } => format!(
-                "its hint on node {} was dropped; send the batch again if it is still wanted",
-                name(holder)
-            ),
-            Self::Expired { holder } => format!(
-                "its hint on node {} has expired; send the batch again, or wait for repair",
-                name(holder)
-            ),
+            Self::Quarantined { holder } => {
+                format!("node {} has quarantined its hint", name(holder))
+            }
+            Self::Discarded { holder } => format!("its hint on node {} was dropped", name(holder)),
+            Self::Expired { holder } => format!("its hint on node {} has expired", name(holder)),
             Self::Marked { holder } => format!(
-                "node {} has only marked it for repair; send the batch again, or wait for repair",
+                "node {} kept no hint, and has only noted that the shard needs a repair",
                 name(holder)
             ),
-            Self::HolderGone { holder } => format!(
-                "the holder of its hint, node {}, is no longer a member; send the batch again",
-                name(holder)
-            ),
+            Self::HolderGone { holder } => {
+                format!("node {}, which kept its hint, is no longer a member", name(holder))
+            }
             Self::Waiting { holder } => format!("its hint still waits on node {}", name(holder)),
             Self::OnItsWay { holder } => {
-                format!("its hint left node {} for another one", name(holder))
+                format!("node {} has passed its hint on to another node", name(holder))
             }
             Self::HolderSilent { holder } => {
                 format!("node {}, which keeps its hint, does not answer", name(holder))
             }
-            Self::Refused => "it was refused there, or never sent".to_owned(),
+            Self::Refused => "the write was refused there, or never sent".to_owned(),
             Self::Abandoned => {
-                "the client gave it up, or was closed or lost its runtime; send the batch again"
-                    .to_owned()
+                "the client gave the write up, or was closed or lost its runtime".to_owned()
             }
-            Self::UnderWay => "it is still under way".to_owned(),
-            Self::NewOwner => "it became an owner after the write".to_owned(),
+            Self::UnderWay => "the client is still sending the write".to_owned(),
+            Self::NewOwner => "the node became a replica after the write".to_owned(),
         }
     }
 }
 
 impl fmt::Display for Lacking {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.describe(&|node| ClusterMap::default().name_of(node)))
+        f.write_str(&self.describe(&|node| ClusterMap::default().name_of(node)))?;
+        detail::finish(f, || self.advice())
     }
 }
 
@@ -133,8 +140,7 @@ impl std::error::Error for Lacking {}
 
 /// An owner does not have its copy of a part. `{}` refers to nodes by id, and [`Self::describe`] by
 /// name.
-#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{}", self.describe(&ClusterMap::default()))]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct NotConverged {
     /// The owner that lacks the copy.
     pub owner: NodeId,
@@ -144,13 +150,28 @@ pub struct NotConverged {
     pub reason: Lacking,
 }
 
+impl fmt::Display for NotConverged {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.describe(&ClusterMap::default()))?;
+        detail::finish(f, || self.advice())
+    }
+}
+
+impl std::error::Error for NotConverged {}
+
 impl NotConverged {
+    /// What may bring the copy to its owner. The list is empty if waiting is enough.
+    #[must_use]
+    pub fn advice(&self) -> Vec<Advice> {
+        self.reason.advice()
+    }
+
     /// The message of this error, with the names that the nodes have in `map`, usually
     /// [`Client::map`](crate::Client::map).
     #[must_use]
     pub fn describe(&self, map: &ClusterMap) -> String {
         let owner = map.name_of(self.owner);
         let reason = self.reason.describe(&|node| map.name_of(node));
-        format!("node {owner} lacks its copy for shard {}: {reason}", self.shard)
+        format!("node {owner} does not have the write to shard {}: {reason}", self.shard)
     }
 }

@@ -6,7 +6,7 @@ use std::fmt;
 
 use quorate_protocol::{batch::Batch, line::LineError};
 
-use super::write::WriteError;
+use super::{advice::Advice, detail, write::WriteError};
 
 /// Some of the valid lines did not reach their level.
 pub struct LinesError {
@@ -20,21 +20,30 @@ pub struct LinesError {
     pub rejected: Vec<LineError>,
 }
 
+impl LinesError {
+    /// What may remedy the failure of the valid lines.
+    #[must_use]
+    pub fn advice(&self) -> Vec<Advice> {
+        self.write.advice()
+    }
+}
+
 impl fmt::Display for LinesError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.write)?;
         match self.rejected.first() {
-            Some(only) if self.rejected.len() == 1 => write!(f, "; 1 line rejected: {only}"),
-            Some(first) => write!(f, "; {} lines rejected, first {first}", self.rejected.len()),
-            None => Ok(()),
+            Some(only) if self.rejected.len() == 1 => write!(f, "; 1 line rejected: {only}")?,
+            Some(first) => write!(f, "; {} lines rejected, first {first}", self.rejected.len())?,
+            None => {}
         }
+        detail::finish(f, || self.advice())
     }
 }
 
 impl fmt::Debug for LinesError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !f.alternate() {
-            return fmt::Display::fmt(self, f);
+            return write!(f, "{self:#}");
         }
         f.debug_struct("LinesError")
             .field("write", &self.write)

@@ -23,7 +23,7 @@ pub enum QueryError {
     },
     /// A condition on a tag has values and a pattern.
     #[error(
-        "the condition on tag {key:?} has both values and a pattern; split it into two conditions"
+        "the condition on tag {key:?} has both values and a pattern, which need two conditions"
     )]
     ValuesAndPattern {
         /// The tag's key.
@@ -38,7 +38,9 @@ pub enum QueryError {
         reason: PatternError,
     },
     /// The range of times is empty.
-    #[error("the time range from {from} to {to} is empty; its start must be before its end")]
+    #[error(
+        "the time range from {from} to {to} is empty, because its start must be before its end"
+    )]
     EmptyRange {
         /// The first time, in ns.
         from: i64,
@@ -46,11 +48,11 @@ pub enum QueryError {
         to: i64,
     },
     /// The limit is 0 rows.
-    #[error("a limit of 0 rows would return nothing; give a larger limit, or none")]
+    #[error("a limit of 0 rows would return nothing, so a limit must be at least 1")]
     ZeroLimit,
     /// Names, values and patterns do not fit into a request.
     #[error(
-        "names, values and patterns take {bytes} bytes, at most {MAX_QUERY_BYTES} fit; split the query"
+        "names, values and patterns take {bytes} bytes, and one query holds at most {MAX_QUERY_BYTES}"
     )]
     TooLarge {
         /// Their total size, in bytes.
@@ -60,6 +62,6 @@ pub enum QueryError {
     #[error(transparent)]
     Selection(#[from] SelectionError),
     /// The query of an aggregate or a list has an option that applies to rows only.
-    #[error("{0} applies only to rows; leave it out of an aggregate or a list")]
+    #[error("{0} applies only to rows, and not to an aggregate or a list")]
     OnlyForRows(&'static str),
 }

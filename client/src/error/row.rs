@@ -3,6 +3,10 @@
 //! Invariant: the error names the series, the time, and the tag or field, so that the stored value
 //! can be found.
 
+use std::fmt;
+
+use super::{advice::Advice, detail};
+
 /// The way in which a row does not fit a type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -19,9 +23,8 @@ pub enum RowErrorKind {
     InvalidTime,
 }
 
-/// A row does not fit the type that it is read as. `{:?}` prints the same line as `{}`.
-#[derive(Clone, PartialEq, Eq, thiserror::Error)]
-#[error("row of {series} at time {time}: {detail}")]
+/// A row does not fit the type that it is read as. `{:#}` and `{:?}` add the advice.
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RowError {
     /// The way in which the row does not fit.
@@ -32,6 +35,23 @@ pub struct RowError {
     pub series: String,
     /// The time of the row, in ns since the Unix epoch.
     pub time: i64,
-    /// The reason in one line of text.
+    /// The reason in one line of text. Advice may follow.
     pub detail: String,
 }
+
+impl RowError {
+    /// How the type could be changed to fit the row.
+    #[must_use]
+    pub fn advice(&self) -> Vec<Advice> {
+        detail::attached(&self.detail)
+    }
+}
+
+impl fmt::Display for RowError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "row of {} at time {}: {}", self.series, self.time, detail::facts(&self.detail))?;
+        detail::finish(f, || self.advice())
+    }
+}
+
+impl std::error::Error for RowError {}

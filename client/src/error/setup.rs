@@ -2,38 +2,31 @@
 //!
 //! Invariant: nothing has been dialled when this error is returned.
 
-use quorate_certs::LoadError;
+use std::fmt;
+
+use quorate_certs::{InvitationError, LoadError};
 use quorate_transport::translation::TranslationError;
 
-/// Why a client cannot be created.
-#[derive(thiserror::Error)]
+use super::{advice::Advice, detail};
+
+/// Why a client cannot be created. `{:#}` and `{:?}` add the advice.
 #[non_exhaustive]
 pub enum SetupError {
     /// No seed was given.
-    #[error("no node to begin with; give at least one seed, HOST:PORT")]
     NoSeeds,
     /// A seed is not `HOST:PORT`.
-    #[error("seed {0:?} is not HOST:PORT, such as 'n1.example:7100' or '[::1]:7100'")]
     BadSeed(String),
     /// Neither a directory of certificates nor credentials were given.
-    #[error("no certificate; give the directory that 'quorate certs client' makes")]
     NoCertificates,
     /// The certificates cannot be used.
-    #[error(transparent)]
-    Certificates(#[from] LoadError),
+    Certificates(LoadError),
     /// The invitation cannot be used.
-    #[error(transparent)]
-    Invitation(#[from] quorate_certs::InvitationError),
+    Invitation(InvitationError),
     /// The budget is 0 bytes.
-    #[error("budget_bytes is 0; nothing could be written, 64 MiB is the default")]
     NoBudget,
     /// There is no Tokio runtime.
-    #[error(
-        "a client needs a Tokio runtime; connect within one, such as in a function under #[tokio::main]"
-    )]
     NoRuntime,
     /// An environment variable is missing or cannot be used.
-    #[error("{name} {fault}; set it to {wanted}")]
     Variable {
         /// The name of the variable.
         name: &'static str,
@@ -43,19 +36,74 @@ pub enum SetupError {
         wanted: &'static str,
     },
     /// The table of translated addresses cannot be used.
-    #[error(transparent)]
-    Translation(#[from] TranslationError),
+    Translation(TranslationError),
 }
 
 impl SetupError {
-    /// Converts an error from loading a client's certificate directory. The default advice for a
-    /// missing file is meant for nodes, so it is replaced.
-    pub(crate) fn of_directory(mut error: LoadError) -> Self {
-        if let LoadError::Missing { hint, .. } = &mut error
-            && hint.contains("certs node")
-        {
-            "give the directory that 'quorate certs client' makes".clone_into(hint);
+    /// How to correct the setting.
+    #[must_use]
+    pub fn advice(&self) -> Vec<Advice> {
+        detail::attached(&self.detail())
+    }
+
+    /// Converts an error from loading a client's certificate directory.
+    pub(crate) fn of_directory(error: LoadError) -> Self {
+        Self::Certificates(error.for_client())
+    }
+
+    /// The facts and their advice. The errors of certificates have this form already.
+    fn detail(&self) -> String {
+        let advised = detail::with_remedy;
+        match self {
+            Self::NoSeeds => advised("the client has no seed", "give at least one seed, HOST:PORT"),
+            Self::BadSeed(seed) => {
+                format!("seed {seed:?} is not HOST:PORT, such as 'n1.example:7100' or '[::1]:7100'")
+            }
+            Self::NoCertificates => advised(
+                "the client has no certificate",
+                "give the directory that 'quorate certs client' makes",
+            ),
+            Self::Certificates(error) => error.to_string(),
+            Self::Invitation(error) => error.to_string(),
+            Self::NoBudget => advised(
+                "budget_bytes is 0, so nothing could be written",
+                "raise it, for example to the default of 64 MiB",
+            ),
+            Self::NoRuntime => advised(
+                "a client needs a Tokio runtime",
+                "connect within one, such as in a function under #[tokio::main]",
+            ),
+            Self::Variable { name, fault, wanted } => {
+                advised(&format!("{name} {fault}"), &format!("set it to {wanted}"))
+            }
+            Self::Translation(error) => error.to_string(),
         }
+    }
+}
+
+impl fmt::Display for SetupError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(detail::facts(&self.detail()))?;
+        detail::finish(f, || self.advice())
+    }
+}
+
+impl std::error::Error for SetupError {}
+
+impl From<LoadError> for SetupError {
+    fn from(error: LoadError) -> Self {
         Self::Certificates(error)
+    }
+}
+
+impl From<InvitationError> for SetupError {
+    fn from(error: InvitationError) -> Self {
+        Self::Invitation(error)
+    }
+}
+
+impl From<TranslationError> for SetupError {
+    fn from(error: TranslationError) -> Self {
+        Self::Translation(error)
     }
 }

@@ -3,14 +3,14 @@
 //!
 //! Invariant: the spool's points are unchanged when this error is returned.
 
-use std::{io, path::PathBuf};
+use std::{fmt, io, path::PathBuf};
+
+use super::{advice::Advice, detail};
 
 /// Why a directory cannot be used as a writer's spool. No point in it was changed.
-#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum SpoolError {
     /// Another writer is using the directory.
-    #[error("spool {folder} is in use by {}", holder_and_advice(*.process))]
     InUse {
         /// The directory.
         folder: PathBuf,
@@ -18,7 +18,6 @@ pub enum SpoolError {
         process: Option<u32>,
     },
     /// The spool belongs to another database or cluster.
-    #[error("spool {folder} is for {found}, this writer for {expected}; use another directory")]
     OtherOwner {
         /// The directory.
         folder: PathBuf,
@@ -28,18 +27,11 @@ pub enum SpoolError {
         expected: String,
     },
     /// The spool was written by a later version.
-    #[error("spool {0} was written by a later version; upgrade quorate-client")]
     Newer(PathBuf),
     /// The file that names the spool's database and cluster is missing or damaged.
-    #[error(
-        "spool {0} has points, but its file 'identity' is missing or damaged; put it back, or use another directory"
-    )]
     NoIdentity(PathBuf),
     /// The disk has too little free space for even a small spool. A spool that already has points
     /// is opened anyway, so that they can be sent.
-    #[error(
-        "spool {folder} has no room: its disk has {free} bytes free, and it needs {needed}; free some, or use another disk"
-    )]
     NoRoom {
         /// The directory.
         folder: PathBuf,
@@ -49,27 +41,76 @@ pub enum SpoolError {
         needed: u64,
     },
     /// A file operation failed.
-    #[error("cannot use spool {folder}: {source}")]
     Io {
         /// The directory.
         folder: PathBuf,
         /// The error of the operating system.
-        // The message already includes this error. Writing the name as `r#source` stops thiserror
-        // from also returning it from `source()`. Otherwise a program that prints the chain of
-        // causes would print it twice.
-        r#source: io::Error,
+        source: io::Error,
     },
 }
 
-/// Names the process that holds a spool, and says how to get the spool.
-fn holder_and_advice(process: Option<u32>) -> String {
-    let advice = "give each writer a directory of its own";
+impl SpoolError {
+    /// How to get a directory that can be used.
+    #[must_use]
+    pub fn advice(&self) -> Vec<Advice> {
+        const OWN_DIRECTORY: &str = "give each writer a directory of its own";
+        const AWAIT_CLOSE: &str = "await 'close' of the earlier writer, because a dropped writer \
+                                   frees its directory only later";
+
+        let remedies: &[&str] = match self {
+            Self::InUse { process, .. } if *process == Some(std::process::id()) => {
+                &[AWAIT_CLOSE, OWN_DIRECTORY]
+            }
+            Self::InUse { .. } => &[OWN_DIRECTORY],
+            Self::OtherOwner { .. } => &["use another directory"],
+            Self::Newer(_) => &["upgrade quorate-client"],
+            Self::NoIdentity(_) => &["put the file back, or use another directory"],
+            Self::NoRoom { .. } => &["free some space, or use another disk"],
+            Self::Io { .. } => &[],
+        };
+        remedies.iter().map(|remedy| Advice::other(*remedy)).collect()
+    }
+}
+
+impl fmt::Display for SpoolError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InUse { folder, process } => {
+                write!(f, "spool {} is in use by {}", folder.display(), holder(*process))
+            }
+            Self::OtherOwner { folder, found, expected } => {
+                write!(f, "spool {} is for {found}, this writer for {expected}", folder.display())
+            }
+            Self::Newer(folder) => {
+                write!(f, "spool {} was written by a later version", folder.display())
+            }
+            Self::NoIdentity(folder) => write!(
+                f,
+                "spool {} has points, but its file 'identity' is missing or damaged",
+                folder.display()
+            ),
+            Self::NoRoom { folder, free, needed } => write!(
+                f,
+                "spool {} has no room: its disk has {free} bytes free, and it needs {needed}",
+                folder.display()
+            ),
+            Self::Io { folder, source } => {
+                write!(f, "cannot use spool {}: {source}", folder.display())
+            }
+        }?;
+        detail::finish(f, || self.advice())
+    }
+}
+
+// The message already includes the error of the operating system. If `source()` returned it too, a
+// program that prints the chain of causes would print it twice.
+impl std::error::Error for SpoolError {}
+
+/// Names the process that holds a spool.
+fn holder(process: Option<u32>) -> String {
     match process {
-        Some(id) if id == std::process::id() => format!(
-            "process {id}; that is this process, so await 'close' of the earlier writer, because a dropped \
-             writer frees its directory only later, or {advice}"
-        ),
-        Some(id) => format!("process {id}; {advice}"),
-        None => format!("another process; {advice}"),
+        Some(id) if id == std::process::id() => format!("process {id}, which is this process"),
+        Some(id) => format!("process {id}"),
+        None => "another process".to_owned(),
     }
 }

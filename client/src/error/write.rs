@@ -5,10 +5,17 @@
 
 use std::fmt;
 
-use quorate_protocol::{code::Code, id::ShardId, text::counted};
+use quorate_protocol::{code::Code, consistency::Level, id::ShardId, text::counted};
 
-use super::blocked::{Blocked, Reason, may_be_stored};
+use super::{
+    advice::{Advice, distinct},
+    blocked::{Blocked, Reason, may_be_stored},
+    detail,
+};
 use crate::{certainty::Certainty, history::WriteHistory, receipt::Receipt};
+
+/// The most reasons that the message of a write names.
+const MAX_SHOWN_REASONS: usize = 3;
 
 /// Identifies a row of the batch that was given to `write`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,8 +37,23 @@ pub struct FailedRows {
     pub code: Code,
     /// Whether the rows may still end up stored, by this attempt or by an earlier one.
     pub certainty: Certainty,
-    /// The reason in one line of text.
+    /// The reason in one line of text. Advice may follow.
     pub detail: String,
+}
+
+impl FailedRows {
+    /// What may remedy the failure of these rows.
+    #[must_use]
+    pub fn advice(&self) -> Vec<Advice> {
+        detail::write_advice(self.code, &self.detail)
+    }
+}
+
+impl fmt::Display for FailedRows {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", Reason(self.code, &self.detail))?;
+        detail::finish(f, || self.advice())
+    }
 }
 
 impl fmt::Debug for FailedRows {
@@ -82,8 +104,8 @@ impl WriteErrorKind {
     }
 }
 
-/// A write of which some rows did not reach their consistency level. `{:?}` prints the same line as
-/// `{}`, so that a `main` that returns the error is readable. `{:#?}` prints everything.
+/// A write of which some rows did not reach their consistency level. `{:#}` and `{:?}` add the
+/// advice to its line, so that a `main` that returns it is readable. `{:#?}` prints everything.
 pub struct WriteError {
     /// The state of every part, including the parts that reached their level.
     pub receipt: Box<Receipt>,
@@ -134,6 +156,18 @@ impl WriteError {
             && self.failed.iter().any(|rows| may_be_stored(rows.code, &rows.detail))
     }
 
+    /// What may remedy the failures that the message names. [`FailedRows::advice`] has the advice
+    /// for any other.
+    #[must_use]
+    pub fn advice(&self) -> Vec<Advice> {
+        let shown = self.failed.iter().take(MAX_SHOWN_REASONS);
+        let mut advice = distinct(shown.flat_map(FailedRows::advice));
+        if self.receipt.level == Level::Any {
+            advice.retain(|advice| *advice != Advice::LowerConsistency);
+        }
+        advice
+    }
+
     /// Why the client can write nothing at all, if rows have failed for that reason.
     #[must_use]
     pub fn blocked(&self) -> Option<Blocked> {
@@ -150,20 +184,20 @@ impl fmt::Display for WriteError {
             WriteErrorKind::Indefinite => "may or may not have been written",
         };
         write!(f, "{what}: {} failed", counted(rows, "row"))?;
-        for failed in self.failed.iter().take(3) {
-            write!(f, "; {}", Reason(failed.code, &failed.detail))?;
+        for failed in self.failed.iter().take(MAX_SHOWN_REASONS) {
+            write!(f, "; {failed}")?;
         }
-        if self.failed.len() > 3 {
-            write!(f, "; and {} more reasons", self.failed.len() - 3)?;
+        if self.failed.len() > MAX_SHOWN_REASONS {
+            write!(f, "; and {} more reasons", self.failed.len() - MAX_SHOWN_REASONS)?;
         }
-        Ok(())
+        detail::finish(f, || self.advice())
     }
 }
 
 impl fmt::Debug for WriteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !f.alternate() {
-            return fmt::Display::fmt(self, f);
+            return write!(f, "{self:#}");
         }
         f.debug_struct("WriteError")
             .field("kind", &self.kind())

@@ -6,13 +6,16 @@ use std::{fmt, sync::Arc};
 
 use quorate_protocol::{code::Code, id::Version};
 
-use super::blocked::{Blocked, RUNTIME_STOPPED, Reason, WRITER_CLOSED, may_be_stored};
+use super::{
+    advice::Advice,
+    blocked::{Blocked, RUNTIME_STOPPED, Reason, WRITER_CLOSED, may_be_stored},
+    detail,
+};
 use crate::certainty::Certainty;
 
-/// Why a point did not reach its level. `{:?}` prints the same line as `{}`; `{:#?}` prints
+/// Why a point did not reach its level. `{:#}` and `{:?}` add the advice, and `{:#?}` prints
 /// everything.
-#[derive(Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}", Reason(*code, detail))]
+#[derive(Clone, PartialEq, Eq)]
 pub struct PushError {
     /// The code of the failure.
     pub code: Code,
@@ -20,14 +23,23 @@ pub struct PushError {
     pub certainty: Certainty,
     /// The version with which the point was sent, if it was sent.
     pub version: Option<Version>,
-    /// The reason in one line of text.
+    /// The reason in one line of text. Advice may follow.
     pub detail: Arc<str>,
 }
+
+impl fmt::Display for PushError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", Reason(self.code, &self.detail))?;
+        detail::finish(f, || self.advice())
+    }
+}
+
+impl std::error::Error for PushError {}
 
 impl fmt::Debug for PushError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !f.alternate() {
-            return fmt::Display::fmt(self, f);
+            return write!(f, "{self:#}");
         }
         f.debug_struct("PushError")
             .field("code", &self.code)
@@ -63,6 +75,12 @@ impl PushError {
         may_be_stored(self.code, &self.detail)
     }
 
+    /// What may remedy the failure.
+    #[must_use]
+    pub fn advice(&self) -> Vec<Advice> {
+        detail::write_advice(self.code, &self.detail)
+    }
+
     /// Why the writer can write nothing at all, if that is the cause.
     #[must_use]
     pub fn blocked(&self) -> Option<Blocked> {
@@ -70,9 +88,8 @@ impl PushError {
     }
 }
 
-/// The points that a writer has given up. `{:?}` prints the same line as `{}`.
-#[derive(Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{points} of {pushed} points were given up; the last one because of: {last}")]
+/// The points that a writer has given up. `{:#}` and `{:?}` add the advice.
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GivenUp {
     /// How many points have failed since the writer was created.
@@ -82,3 +99,21 @@ pub struct GivenUp {
     /// Why the last point failed.
     pub last: PushError,
 }
+
+impl GivenUp {
+    /// What may remedy the failure of the last point.
+    #[must_use]
+    pub fn advice(&self) -> Vec<Advice> {
+        self.last.advice()
+    }
+}
+
+impl fmt::Display for GivenUp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { points, pushed, last } = self;
+        write!(f, "{points} of {pushed} points were given up, the last one because of: {last}")?;
+        detail::finish(f, || self.advice())
+    }
+}
+
+impl std::error::Error for GivenUp {}

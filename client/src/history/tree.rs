@@ -140,7 +140,7 @@ impl Step {
             Self::Reached => f.write_str("level reached"),
             Self::Missed { code, certainty } => {
                 let what = match certainty {
-                    Certainty::Definite => "it is nowhere",
+                    Certainty::Definite => "it is not stored",
                     Certainty::Indefinite => "it may be stored",
                 };
                 write!(f, "level missed: {code}; {what}")
@@ -162,7 +162,7 @@ impl Step {
                 }
             }
             Self::Refused { code, detail } => {
-                write!(f, "refused for good: {code}")?;
+                write!(f, "refused permanently: {code}")?;
                 if detail.is_empty() { Ok(()) } else { write!(f, ": {detail}") }
             }
             Self::HintAsked { holder, why, with_copy } => {
@@ -179,8 +179,8 @@ impl Step {
             Self::HintRefused { holder, code } => {
                 write!(f, "node {} keeps no hint: {code}", names.name_of(*holder))
             }
-            Self::NoHolder => f.write_str("no live node keeps a hint"),
-            Self::LetGo => f.write_str("let go: other writes need its memory"),
+            Self::NoHolder => f.write_str("no node that is up keeps a hint"),
+            Self::LetGo => f.write_str("given up: other writes need its memory"),
             Self::MarkAsked => f.write_str("too slow: asked for a repair mark"),
             Self::Marked { holder } => {
                 write!(f, "node {} has marked it for repair", names.name_of(*holder))

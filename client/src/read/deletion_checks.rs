@@ -15,7 +15,12 @@ use quorate_protocol::{
 };
 
 use super::Query;
-use crate::{Client, admin::DeleteQuery, error::Error, lookup};
+use crate::{
+    Client,
+    admin::DeleteQuery,
+    error::{Error, detail::with_remedy},
+    lookup,
+};
 
 const DAY: i64 = 86_400_000_000_000;
 
@@ -84,11 +89,11 @@ impl DeleteQuery {
         let map = client.current_map(client.core.config.connect_timeout).await?;
         let database = lookup::database(&map, &self.database)?;
 
-        let refuse = |text: String| Err(Error::refused(Code::Invalid, text));
         let advice = format!(
             "'quorate ql {}' lists the tags",
             shell::arguments(&[&self.database, "SHOW TAG KEYS"], "")
         );
+        let refuse = |text: String| Err(Error::refused(Code::Invalid, with_remedy(&text, &advice)));
 
         for (key, selects_absent) in keys {
             let is_tag = async |measurement: Option<&Bytes>| {
@@ -107,16 +112,16 @@ impl DeleteQuery {
                 // measurement's series merely because they lack the tag.
                 if !is_tag(if selects_absent { Some(&measurement.name) } else { own }).await? {
                     let measurement = String::from_utf8_lossy(&measurement.name);
-                    return refuse(format!(
-                        "{name:?} is a field of {measurement:?}, and not a tag; to select by its value, give the command \
-                         --measurement and --where; {advice}"
+                    return refuse(with_remedy(
+                        &format!("{name:?} is a field of {measurement:?}, and not a tag"),
+                        "to select by its value, give the command --measurement and --where",
                     ));
                 }
             }
 
             if selects_absent && !is_tag(own).await? && self.selects_series(client).await? {
                 return refuse(format!(
-                    "no series has the tag {name:?}, so its condition holds for all of them; {advice}"
+                    "no series has the tag {name:?}, so its condition holds for all of them"
                 ));
             }
         }

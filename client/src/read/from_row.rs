@@ -137,7 +137,7 @@ mod tests {
         let key = b"door,house=a";
         let text = ValueRef::String(&[b'x'; 999]);
         for (row, kind, reason) in [
-            (row(b"door", 7, &[ONE]), MissingTag, r#"no tag "house"; read it as an Option"#),
+            (row(b"door", 7, &[ONE]), MissingTag, r#"no tag "house"; help: read it as an Option"#),
             (row(b"door", 7, &[ONE, ("house", text)]), MissingTag, "it is a field"),
             (
                 row(b"door,floor=top,house=a", 7, &[ONE]),
@@ -145,18 +145,18 @@ mod tests {
                 r#""top", which cannot be parsed as u8"#,
             ),
             (row(b"door,house=\xff", 7, &[ONE]), InvalidTag, "is not UTF-8"),
-            (row(key, 7, &[("m", text)]), MissingField, r#"no field "n"; the row has ["m"]"#),
+            (row(key, 7, &[("m", text)]), MissingField, r#"no field "n", and the row has ["m"]"#),
             (row(b"door,house=a,n=1", 7, &[("m", text)]), MissingField, "it is a tag"),
             (
                 row(key, 7, &[("n", ValueRef::Integer(256))]),
                 InvalidField,
-                "256; expected an integer that fits u8",
+                "256, but the type expects an integer that fits u8",
             ),
-            (row(key, 7, &[("n", text)]), InvalidField, r#"xx"...; expected"#),
+            (row(key, 7, &[("n", text)]), InvalidField, r#"xx"..., but the type expects"#),
             (row(key, -1, &[ONE]), InvalidTime, "before 1970"),
         ] {
             let error = Door::from_row(&row).unwrap_err();
-            assert!(error.kind == kind && error.to_string().contains(reason), "{error}");
+            assert!(error.kind == kind && format!("{error:#}").contains(reason), "{error:#}");
         }
     }
 }

@@ -35,7 +35,10 @@ use self::{
     pages::{Paged, Pages},
 };
 use super::{gather::Gathering, plan::Shard, series::Paging};
-use crate::{core::Rank, error::Error};
+use crate::{
+    core::Rank,
+    error::{Error, detail::edit_facts},
+};
 
 /// Combines the owners' entries for one series into one result. The entry is `None` for an owner
 /// that lacks the series. If an entry cannot be decoded, the error has that entry's index in the
@@ -145,11 +148,9 @@ impl<R: Paged> Owners<R> {
             answered: answered.count(),
             required,
             code: if self.has_old_owner { Code::Unsupported } else { last.code },
-            reason: format!(
-                "{} needs {required} ({})",
-                level_name(*level),
-                last.explain(core, owners)
-            ),
+            reason: edit_facts(&last.explain(core, owners), |why| {
+                format!("{} needs {required} ({why})", level_name(*level))
+            }),
         }
     }
 
@@ -206,7 +207,7 @@ impl<R: Paged> Owners<R> {
             }
             let shard = self.shard.id;
             let _wait =
-                self.shard.run.wait(|| format!("an owner of shard {shard} to become readable"));
+                self.shard.run.wait(|| format!("a replica of shard {shard} to become readable"));
             let Some(node) = self.retries.next(&self.shard.core).await else { return false };
             self.unused.push(node);
         }

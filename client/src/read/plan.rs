@@ -146,7 +146,7 @@ fn policy<'m>(map: &'m ClusterMap, query: &Query) -> Result<&'m Policy, Error> {
         && !map.node(node).is_some_and(Node::is_member)
     {
         let node = map.name_of(node);
-        let detail = format!("node {node} is no member; 'quorate node-ctl ls' lists the nodes");
+        let detail = format!("node {node} is no member of the cluster");
         return Err(Error::refused(Code::NodeNotFound, detail));
     }
     Ok(policy)

@@ -82,8 +82,7 @@ async fn prepare(core: &Core, query: &Query, run: &Run) -> Result<Option<Error>,
     let _confirming = run.wait(|| WAIT_FOR_MAJORITY.to_owned());
     let confirmed =
         confirm(core, timeout, core.config.meta_timeout, |map| covers(map, query)).await;
-    let advice = ", so the read could miss points; --consistency one reads what is known";
-    match confirmed.err().map(|unconfirmed| unconfirmed.error(advice)) {
+    match confirmed.err().map(|unconfirmed| unconfirmed.read_error()) {
         // The cached map lacks the database or policy, but it may be out of date. So report that no
         // majority has confirmed the map, instead of "not found".
         Some(error) if groups(&core.topology.map(), query).is_none() => Err(error),

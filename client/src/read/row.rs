@@ -14,7 +14,7 @@ use quorate_protocol::{
 };
 
 use super::{tags::Tags, value::FromValue};
-use crate::error::{RowError, RowErrorKind};
+use crate::error::{RowError, RowErrorKind, detail::with_remedy};
 
 /// The number of characters of a value that an error message shows.
 const MAX_SHOWN_CHARS: usize = 60;
@@ -131,7 +131,7 @@ impl Row {
     /// If the time is before 1970.
     pub fn unsigned_time(&self) -> Result<u64, RowError> {
         u64::try_from(self.time()).map_err(|_| {
-            let detail = "the time is before 1970; read it as i64 or SystemTime".to_owned();
+            let detail = with_remedy("the time is before 1970", "read it as i64 or SystemTime");
             self.error(RowErrorKind::InvalidTime, "time", detail)
         })
     }
@@ -162,7 +162,7 @@ impl Row {
             self.error(
                 RowErrorKind::MissingTag,
                 name,
-                format!("there is no tag {name:?}; {advice}"),
+                with_remedy(&format!("there is no tag {name:?}"), advice),
             )
         })
     }
@@ -226,17 +226,13 @@ impl Row {
     /// If the row lacks the field, or its value does not fit the type.
     pub fn get<T: FromValue>(&self, name: &str) -> Result<T, RowError> {
         self.get_optional(name)?.ok_or_else(|| {
-            let advice = if self.tag(name).is_some() {
-                "it is a tag, so read it as one".to_owned()
-            } else {
-                let names: Vec<_> = self.fields().map(|(name, _)| name).collect();
-                format!("the row has {names:?}; read it as an Option if some rows lack it")
+            let names: Vec<_> = self.fields().map(|(name, _)| name).collect();
+            let facts = format!("there is no field {name:?}, and the row has {names:?}");
+            let advice = match self.tag(name) {
+                Some(_) => "it is a tag, so read it as one",
+                None => "read it as an Option if some rows lack it",
             };
-            self.error(
-                RowErrorKind::MissingField,
-                name,
-                format!("there is no field {name:?}; {advice}"),
-            )
+            self.error(RowErrorKind::MissingField, name, with_remedy(&facts, advice))
         })
     }
 
@@ -249,8 +245,10 @@ impl Row {
         T::from_value(value).map(Some).ok_or_else(|| {
             let kind = value.field_type().name();
             let value = shown(value);
-            let detail =
-                format!("field {name:?} has the {kind} value {value}; expected {}", T::EXPECTED);
+            let detail = format!(
+                "field {name:?} has the {kind} value {value}, but the type expects {}",
+                T::EXPECTED
+            );
             self.error(RowErrorKind::InvalidField, name, detail)
         })
     }

@@ -163,7 +163,7 @@ impl Deadline {
         let oldest = self.0.waits.locked().open.values().next().cloned();
         let Some((what, since)) = oldest else {
             return format!(
-                "{late}; it was waiting for the application to take its results, or was computing or writing them"
+                "{late}; it was computing its results, or waiting for the application to take them"
             );
         };
         let waited = format!("{late}; it had waited {} ms for", since.elapsed().as_millis());

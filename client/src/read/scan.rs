@@ -147,7 +147,7 @@ fn bundled(copies: &[Option<&Blocks>]) -> Pieces {
 fn in_steps(parts: Vec<Rows>, keeps_versions: bool) -> Pieces {
     if sparse::are_sparse(&parts) {
         let steps: Option<_> = sparse::join(sparse::bundles(parts), keeps_versions).collect();
-        let why = "the fields of a point came in too many writes to be read with their versions";
+        let why = "a point was stored by too many separate writes to be read with its versions";
         return steps.ok_or((0, DecodeError::TooLarge(why).into()));
     }
     let step = |rows: Rows| if keeps_versions { rows } else { rows.collapse() };

@@ -154,7 +154,7 @@ impl Registry {
         let Some(error) = error else { return };
         self.lost.counter().increment(points);
         if !was_losing {
-            tracing::warn!(points, "the metrics recorder lost points of a report: {error}");
+            tracing::warn!(points, "the metrics recorder lost points of a report: {error:#}");
         }
     }
 }

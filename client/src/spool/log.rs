@@ -22,18 +22,18 @@ use super::{
     room::Room,
 };
 
-/// Why points could not be spooled.
+/// Why points could not be spooled. The message becomes the detail of an error, with its advice.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum KeepError {
     /// The spool has reached `max_bytes`.
-    #[error("the spool {} is full: {bytes} of {limit} bytes; raise max_bytes, or free what is in 'refused'", .directory.display())]
+    #[error("the spool {} is full: {bytes} of {limit} bytes; help: raise max_bytes, or free what is in 'refused'", .directory.display())]
     Full { directory: PathBuf, bytes: u64, limit: u64 },
     /// The file system has too little free space.
-    #[error("too little space on the disk of the spool {}; free some, for example in 'refused'", .0.display())]
+    #[error("too little space on the disk of the spool {}; help: free some, for example in 'refused'", .0.display())]
     DiskFull(PathBuf),
     /// The disk has failed. Unlike after the other errors, the record may be on disk, and the next
     /// process may send it.
-    #[error("the spool {} cannot be written: {}", .0.display(), .1)]
+    #[error("the spool {} cannot be written: {}; help: check the disk of the spool", .0.display(), .1)]
     Io(PathBuf, Arc<io::Error>),
     /// The spool is closed.
     #[error("the spool is closed")]
@@ -323,7 +323,7 @@ impl SpoolLog {
         if let Some(first) = first
             && let Err(error) = self.directory.note(&first.header, floor)
         {
-            tracing::debug!(%error, "how far a spool was sent is not noted");
+            tracing::debug!(%error, "cannot record how much of a spool was sent");
         }
     }
 
@@ -335,7 +335,7 @@ impl SpoolLog {
         let file = path.to_string_lossy();
         let arguments = shell::arguments(&[&self.directory.database, &file], "");
         tracing::warn!(
-            "the cluster refuses points of a spool; they are in {file} with the reasons: once \
+            "the cluster refuses points of a spool, which {file} lists with the reasons. Once \
              those are fixed, 'quorate write {arguments}' writes them"
         );
         Ok(())

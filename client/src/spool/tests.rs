@@ -330,12 +330,12 @@ async fn only_its_owner_may_use_a_directory() {
     drop(store);
     let refusal = |owner: &Owner| {
         let spool = Spool::at(DIRECTORY).files(Arc::new(memory.clone()), Executor::Inline);
-        Store::open(&spool, owner, 7).map(|_| ()).unwrap_err().to_string()
+        format!("{:#}", Store::open(&spool, owner, 7).map(|_| ()).unwrap_err())
     };
     assert_eq!(
         refusal(&owner("other")),
         "spool /spool is for database db of cluster tested, \
-         this writer for database other of cluster tested; use another directory"
+         this writer for database other of cluster tested; help: use another directory"
     );
     let elsewhere = Owner { cluster: "a\nb".to_owned(), ..owner("db") };
     assert!(refusal(&elsewhere).contains("for database db of cluster a\\nb;"));

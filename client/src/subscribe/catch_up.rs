@@ -29,7 +29,12 @@ use crate::error::Error;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) async fn run(shared: Arc<Shared>, deadline: Instant) -> Result<(), Error> {
-    let late = |_| Error::refused(Code::DeadlineExceeded, "the last batches have not come in time");
+    let late = |_| {
+        Error::refused(
+            Code::DeadlineExceeded,
+            "the newest batches of the subscription have not arrived in time",
+        )
+    };
     timeout_at(deadline, Box::pin(wait(&shared, deadline))).await.map_err(late)?
 }
 
@@ -69,7 +74,7 @@ async fn wait(shared: &Shared, deadline: Instant) -> Result<(), Error> {
 
     match silent {
         Some(id) => {
-            Err(Error::refused(Code::Unavailable, format!("no owner of shard {id} answers")))
+            Err(Error::refused(Code::Unavailable, format!("no replica of shard {id} answers")))
         }
         None => Ok(()),
     }

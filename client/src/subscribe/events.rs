@@ -60,7 +60,7 @@ impl fmt::Display for GapReason {
         f.write_str(match self {
             Self::Slow => "the subscriber did not keep up",
             Self::Unknown => {
-                "the subscription switched to another owner, which cannot list all \
+                "the subscription switched to another replica, which cannot list all \
                 batches that it has stored"
             }
         })

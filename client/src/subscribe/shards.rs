@@ -383,7 +383,7 @@ impl Shards {
             let never = why.clone().filter(|failed| failed.code.class() == Class::Never);
             waits.all_refuse |= never.count() == shard.owners.len();
             let last = why.next_back().map(|failed| (failed.code, failed.detail.clone()));
-            let nobody = || (Code::Unavailable, format!("no owner of shard {id} is up"));
+            let nobody = || (Code::Unavailable, format!("no replica of shard {id} is up"));
             waits.refused = Some(last.unwrap_or_else(nobody));
         }
         any.then_some(waits)

@@ -26,7 +26,10 @@ use tokio::{
 };
 
 use super::{Shared, StoredBatch, catch_up::positions, forwarding, shards::Wanted};
-use crate::connection::{Connection, NotSent, RequestError};
+use crate::{
+    connection::{Connection, NotSent, RequestError},
+    error::Advice,
+};
 
 /// Follows a node until the subscription ends.
 pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Receiver<Wanted>) {
@@ -47,7 +50,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
             }
             let Err(why) = follow_node(&shared, node, &now).await else { return };
 
-            tracing::debug!(node = shared.core.name_of(node), %why, "its shards are followed elsewhere");
+            tracing::debug!(node = shared.core.name_of(node), %why, "the subscription switches to other replicas for the shards of this node");
             let reason = why.of(&shared.core.name_of(node));
             let until = shared.shards.locked().failed(node, why.code(), reason, Instant::now());
             shared.changed.notify_one();
@@ -105,11 +108,15 @@ impl FollowError {
     fn of(&self, node: &str) -> String {
         match (self, self.code()) {
             (_, Code::Unsupported) => {
-                format!("node {node} does not support subscriptions yet; upgrade it")
+                format!("node {node} does not support subscriptions yet")
             }
-            (Self::Request(RequestError::NotSent(NotSent::Full)), _) => format!(
-                "node {node} runs an earlier version, which takes no more subscriptions of this client; upgrade it"
-            ),
+            (Self::Request(RequestError::NotSent(NotSent::Full)), _) => {
+                let facts = format!(
+                    "node {node} runs an earlier version, which takes no more subscriptions of \
+                     this client"
+                );
+                Advice::attach(&facts, [Advice::UpgradeNodes])
+            }
             _ => format!("node {node}: {self}"),
         }
     }

@@ -20,7 +20,6 @@ use quorate_protocol::{
     code::Code,
     id::{DatabaseId, MetaIndex, PolicyId, Version},
     map::{ClusterMap, Database, Policy},
-    shell,
 };
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -39,7 +38,7 @@ use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
     core::{Core, cluster, field_claims::Claim, versions::Ticket},
-    error::{Certainty, Error, FailedRows, RowId, WriteError},
+    error::{Advice, Certainty, Error, FailedRows, RowId, WriteError},
     history::{Notes, Step},
     receipt::{Dropped, Receipt},
 };
@@ -495,11 +494,8 @@ fn find_policy(
     policy: Option<&str>,
 ) -> Result<(DatabaseId, PolicyId), Error> {
     let found: &Database = map.database_named(database).ok_or_else(|| {
-        let detail = format!(
-            "{database:?}; create it with 'quorate db create {}'",
-            shell::operand(database)
-        );
-        Error::refused(Code::DatabaseNotFound, detail)
+        let advice = Advice::CreateDatabase(database.to_owned());
+        Error::refused(Code::DatabaseNotFound, Advice::attach(&format!("{database:?}"), [advice]))
     })?;
     crate::lookup::check_changeable(found)?;
     let policy: &Policy = found.policy_named(policy).ok_or_else(|| {

@@ -32,7 +32,7 @@ use tracing::Span;
 use self::message::{Refusal, write};
 pub(crate) use self::{
     event::Event,
-    message::{advice, carry, mark},
+    message::{carry, mark, refusal_detail},
 };
 use crate::{
     core::Core,
@@ -270,10 +270,9 @@ impl CopyTask {
                             Some(Code::Io | Code::Internal | Code::Unknown(_))
                         ),
                         index: meta_index,
-                        detail: format!(
-                            "node {}{}",
-                            self.core.name_of(self.owner),
-                            advice(answer.error)
+                        detail: refusal_detail(
+                            &format!("node {}", self.core.name_of(self.owner)),
+                            answer.error,
                         ),
                     },
                     Ok(Written { copy: None, .. }) => {
@@ -482,7 +481,7 @@ impl CopyTask {
     /// shard was dropped, its group was ended early, or another owner refused the part because of
     /// the limit on series, which a hint must not bypass.
     async fn refused(&self, code: Code, index: MetaIndex) {
-        let detail = format!("shard {}{}", self.part.shard, advice(Some(code)));
+        let detail = refusal_detail(&format!("shard {}", self.part.shard), Some(code));
         self.send(Event::Refused { owner: self.index, code, index, detail }).await;
     }
 

@@ -27,7 +27,10 @@ use super::{
     route::{Selection, ShardRows},
     rows::{narrow, row_ids, split},
 };
-use crate::core::versions::{Reported, ResendVersions};
+use crate::{
+    core::versions::{Reported, ResendVersions},
+    error::detail::with_remedy,
+};
 
 /// The bytes of budget charged for each task of a part. Without this charge, small parts would use
 /// several times their budgeted memory. The figure was measured in a release build with 10,000
@@ -91,7 +94,7 @@ impl Call<'_> {
                         } else {
                             // All rows have the same series and time, so they form one row on the
                             // wire.
-                            let detail = "the rows of one series and time are together too large for one frame";
+                            let detail = "the rows of one series and time are together too large for one request";
                             self.fail(row_ids(&selection), Code::TooLarge, detail.to_owned());
                         }
                         continue;
@@ -115,8 +118,9 @@ impl Call<'_> {
 
                 let tasks = 1 + shard.owners.len();
                 let Some(share) = self.reserve(bytes.len() + tasks * TASK_BYTES).await else {
-                    let detail = "the client's budget is full; wait or raise budget_bytes";
-                    self.fail(row_ids(&selection), Code::Busy, detail.to_owned());
+                    let detail =
+                        with_remedy("the client's budget is full", "wait or raise budget_bytes");
+                    self.fail(row_ids(&selection), Code::Busy, detail);
                     continue;
                 };
                 if has_conversions {

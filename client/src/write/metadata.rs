@@ -40,7 +40,7 @@ use crate::{
         cluster,
         metadata_requests::{MissingItem, OtherRequest},
     },
-    error::{Error, RowId},
+    error::{Error, RowId, detail::with_remedy},
     history::Step as Note,
     write::route::Selection,
 };
@@ -420,9 +420,13 @@ impl Missing {
         let database = map.database(self.database)?;
         let policy = database.policy(self.policy)?;
         let arguments = shell::arguments(&[&database.name, &policy.name], "--shard-duration D");
-        Some(format!(
-            "the times of this write need {groups} new shard groups. If the times are right, send it again, or first \
-             make groups longer with 'quorate rp alter {arguments}'"
+        let remedy = format!(
+            "if the times are right, send it again, or first make groups longer with \
+             'quorate rp alter {arguments}'"
+        );
+        Some(with_remedy(
+            &format!("the times of this write need {groups} new shard groups"),
+            &remedy,
         ))
     }
 

@@ -15,7 +15,10 @@ use super::{
 };
 use crate::{
     core::versions::{ResendVersions, Resends, Ticket},
-    error::{Certainty, FailedRows, RUNTIME_STOPPED, RowId, WriteError},
+    error::{
+        Certainty, FailedRows, RUNTIME_STOPPED, RowId, WriteError,
+        detail::{edit_facts, with_remedy},
+    },
     history::{Notes, Step},
     receipt::{Dropped, PartReceipt, Receipt},
 };
@@ -145,8 +148,10 @@ impl Outcomes {
             shard: Some(receipt.shard),
             code: Code::StaleMeta,
             certainty: Certainty::Indefinite,
-            detail: "a deletion covers some of these rows; send them again to learn which"
-                .to_owned(),
+            detail: with_remedy(
+                "a deletion covers some of these rows",
+                "send them again to learn which",
+            ),
         };
         self.parts.push((PartReceipt { reached: false, ..receipt }, Some(failed)));
     }
@@ -187,7 +192,7 @@ impl Outcomes {
                 matches!(failed.code, Code::DeadlineExceeded | Code::Busy)
             };
             if let Some(first) = first.filter(is_late) {
-                first.detail = format!("{}: {cause}", first.detail);
+                first.detail = edit_facts(&first.detail, |facts| format!("{facts}: {cause}"));
             }
         }
 

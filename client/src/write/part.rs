@@ -51,7 +51,7 @@ use crate::{
         backlog::BacklogEntry,
         versions::{Reported, Ticket},
     },
-    error::Certainty,
+    error::{Certainty, detail::edit_facts},
     history::{Notes, Step},
     pool::Pass,
     receipt::{CopyState, OwnerCopy, PartReceipt, copy_progress::Record},
@@ -279,7 +279,7 @@ impl Collector {
         if !self.can_reach_level(&up) {
             let down = up.iter().filter(|up| !**up).count();
             let detail = format!(
-                "{down} of {} owners of shard {} are down, consistency {}",
+                "{down} of {} replicas of shard {} are down, consistency {}",
                 up.len(),
                 self.part.shard,
                 self.goal.level
@@ -422,7 +422,7 @@ impl Collector {
                 Err(_) => {
                     if self.failure.is_none() {
                         let detail = format!(
-                            "{} of {} owners answered in time, consistency {}",
+                            "{} of {} replicas answered in time, consistency {}",
                             self.tracker.stored(),
                             self.states.len(),
                             self.goal.level
@@ -611,7 +611,9 @@ impl Collector {
             let (code, mut detail) = failure.unwrap_or((Code::Unavailable, String::new()));
             if self.goal.level == Level::Any && code == Code::Unavailable && self.has_met_full_queue
             {
-                detail.push_str(", and the hint queues of the other nodes are full");
+                detail = edit_facts(&detail, |facts| {
+                    format!("{facts}, and the hint queues of the other nodes are full")
+                });
             }
             let moved = self.moved.filter(|_| certainty == Certainty::Definite);
             let refused = self.part.refused(code, self.goal.level);

@@ -31,7 +31,7 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{Call, copy::advice, part::Part, selection};
+use super::{Call, copy::refusal_detail, part::Part, selection};
 use crate::{
     error::{FailedRows, RowId},
     receipt::PartReceipt,
@@ -157,7 +157,7 @@ impl Call<'_> {
         if Instant::now() >= self.goal.deadline {
             let rows = mem::take(waiting).concat();
             let detail = "nodes have refused some rows, and no time was left to send the others \
-                          without them; send these rows again";
+                          without them";
             self.fail(rows, Code::DeadlineExceeded, detail.to_owned());
             return false;
         }
@@ -187,7 +187,8 @@ impl Call<'_> {
         for (verdicts, rows) in groups {
             if let Some(&(node, fault)) = verdicts.get(refused.decisive - 1) {
                 let code = if fault == Fault::Time { Code::FutureTime } else { Code::SeriesLimit };
-                let detail = format!("node {}{}", self.core.name_of(node), advice(Some(code)));
+                let detail =
+                    refusal_detail(&format!("node {}", self.core.name_of(node)), Some(code));
                 at_fault.push(FailedRows { rows, code, detail, ..failed.clone() });
             } else if is_divided {
                 self.outcomes.pieces.push(rows);

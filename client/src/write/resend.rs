@@ -24,7 +24,7 @@ use super::{Call, Full, rows::with_duplicates, selection};
 use crate::{
     config::WriteOptions,
     core::Core,
-    error::{Certainty, FailedRows, RowId, WriteError, WriteErrorKind},
+    error::{Certainty, FailedRows, RowId, WriteError, WriteErrorKind, detail::with_remedy},
     receipt::Receipt,
 };
 
@@ -41,8 +41,9 @@ pub(crate) async fn resend(
     let follows_partial_write = failed.kind() == WriteErrorKind::Partial;
     if let Some(strange) = failed.rows().find(|row| !has(batch, *row)) {
         let RowId { measurement, row } = strange;
-        let detail = format!(
-            "row {row} of measurement {measurement} is not in this batch; resend the one that failed"
+        let detail = with_remedy(
+            &format!("row {row} of measurement {measurement} is not in this batch"),
+            "resend the one that failed",
         );
         let receipt = Receipt {
             version,

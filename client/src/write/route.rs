@@ -24,7 +24,7 @@ use quorate_protocol::{
 
 use super::{TypeConflict, dropped_fields::Drops, new_fields::choose, rows::with_duplicates};
 use crate::{
-    error::{Certainty, FailedRows, RowId},
+    error::{Certainty, FailedRows, RowId, detail::with_remedy},
     receipt::Dropped,
 };
 
@@ -181,7 +181,7 @@ fn fates(
                     given: column.kind(),
                 };
                 let advice = conflict.advice_for_sender(rules.convert_integers);
-                let detail = format!("{}; {advice}", conflict.describe());
+                let detail = with_remedy(&conflict.describe(), &advice);
                 router.refuse(rows, Code::TypeConflict, detail);
             }
             Some(_) => {}

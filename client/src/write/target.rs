@@ -9,14 +9,14 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use quorate_protocol::{batch::Batch, code::Code, map::ClusterMap, shell};
+use quorate_protocol::{batch::Batch, code::Code, map::ClusterMap};
 
 use super::{Call, Full, route::Selection};
 use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
     core::{Core, cluster, versions::Ticket},
-    error::{Error, WriteError},
+    error::{Advice, Error, WriteError},
     receipt::Receipt,
 };
 
@@ -77,10 +77,8 @@ impl Call<'_> {
             // Report `DatabaseNotFound`, because with that code a spool keeps its points until an
             // operator has created the database.
             Err(error) => {
-                let detail = format!(
-                    "{name:?}, and this writer cannot create it ({error}); create it with 'quorate db create {}'",
-                    shell::operand(name)
-                );
+                let facts = format!("{name:?}, and this writer cannot create it ({error})");
+                let detail = Advice::attach(&facts, [Advice::CreateDatabase(name.to_owned())]);
                 return Err(Error::refused(Code::DatabaseNotFound, detail));
             }
         }

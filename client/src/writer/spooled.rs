@@ -24,7 +24,7 @@ use super::{
     stats::Counters,
 };
 use crate::{
-    error::Certainty,
+    error::{Certainty, detail::join},
     spool::{Entry, Store, is_permanent_refusal},
     write::{route::Selection, selection},
 };
@@ -145,7 +145,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
                         Certainty::Definite => "the cluster has not taken the point",
                         Certainty::Indefinite => "the cluster may or may not have the point",
                     };
-                    let detail = format!("{why}; {outcome}: {error}");
+                    let detail = join(&why.to_string(), &format!("{outcome}: {error:#}"));
                     let is_doubtful = why.code() == Code::Io;
                     let certainty =
                         if is_doubtful { Certainty::Indefinite } else { error.certainty };
@@ -175,14 +175,14 @@ async fn set_aside(
     let policy = shared.config.options.retention_policy.as_deref();
     // Sort by row, so that the reasons have the same order as the lines of the record.
     refused.cold_sort_by_key(|(push, _)| push.row);
-    let reasons: Vec<String> = refused.iter().map(|(_, error)| error.to_string()).collect();
+    let reasons: Vec<String> = refused.iter().map(|(_, error)| format!("{error:#}")).collect();
     let rows = rows_of(batch, refused.iter().map(|(push, _)| push));
     let entry = Entry::new(batch, &rows, version, policy).refused(&reasons);
 
     if let Err(why) = store.keep(entry, ticket, None).await {
         for (_, error) in &mut refused {
             error.certainty = Certainty::Indefinite;
-            error.detail = format!("{}; the point is not saved: {why}", error.detail).into();
+            error.detail = join(&error.detail, &format!("the point is not saved: {why}")).into();
         }
     }
     fail(shared, refused);

@@ -26,7 +26,7 @@ use crate::{
     concurrent::concurrently,
     config::FOREVER,
     core::{Asking, Core},
-    error::Error,
+    error::{Advice, Error, detail},
 };
 
 /// The longest time that one attempt gives a node to bring its map up to date.
@@ -52,7 +52,7 @@ pub(crate) async fn current_map(core: &Core, timeout: Duration) -> Result<Arc<Cl
     let timeout = timeout.min(FOREVER);
     core.reached(Instant::now() + timeout).await?;
     let confirmed = confirm(core, timeout, timeout, |_| false).await;
-    confirmed.map_err(|unconfirmed| unconfirmed.error(""))?;
+    confirmed.map_err(|unconfirmed| unconfirmed.error())?;
     Ok(core.topology.map())
 }
 
@@ -67,14 +67,23 @@ impl Unconfirmed {
         if !core.pool.up().is_empty()
             && let Some(absent) = core.absent_among(&members)
         {
-            self.reason = format!("{}; {absent}", self.reason);
+            self.reason = detail::join(&self.reason, &absent);
         }
         self
     }
 
-    pub(crate) fn error(&self, advice: &str) -> Error {
-        let detail = format!("the cluster map may be out of date ({}){advice}", self.reason);
-        Error::refused(Code::Unavailable, detail)
+    fn error(&self) -> Error {
+        let out_of_date = |why: &str| format!("the cluster map may be out of date ({why})");
+        Error::refused(Code::Unavailable, detail::edit_facts(&self.reason, out_of_date))
+    }
+
+    /// The error of a read that may miss shards of a newer map.
+    pub(crate) fn read_error(&self) -> Error {
+        let (why, advice) = Advice::detach(&self.reason);
+        let facts =
+            format!("the cluster map may be out of date ({why}), so the read could miss points");
+        let advice = [Advice::ReadOneReplica].into_iter().chain(advice);
+        Error::refused(Code::Unavailable, Advice::attach(&facts, advice))
     }
 }
 
@@ -176,7 +185,7 @@ async fn sync(
             if continues && core.topology.reach(synced.index, deadline).await.is_some() {
                 return Ok(());
             }
-            (true, "its map has not arrived".to_owned())
+            (true, "its cluster map has not arrived in time".to_owned())
         }
         Err(RequestError::Failure(failure)) => {
             // The node could not confirm its map, but that map is newer than the client's, so fetch

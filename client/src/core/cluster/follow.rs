@@ -210,14 +210,14 @@ enum WatchError {
     Request(#[from] RequestError),
     #[error(transparent)]
     Map(#[from] MapError),
-    #[error("the map is over {0} bytes (max_message)")]
+    #[error("the cluster map is larger than {0} bytes (max_message)")]
     TooLarge(usize),
 }
 
 impl WatchError {
     fn report(&self) {
         metrics::counter!("quorate_client_map_watch_lost_total").increment(1);
-        tracing::debug!(why = %self, "the cluster map is followed elsewhere");
+        tracing::debug!(why = %self, "switching to another node for updates of the cluster map");
     }
 }
 
@@ -255,7 +255,7 @@ pub(crate) fn take(core: &Core, connection: &Connection, updates: &[u8]) {
         return;
     }
     if let Err(why) = core.topology.update(&core.pool, connection.own_identity(), updates) {
-        tracing::debug!(%why, "an answer's map updates are not used");
+        tracing::debug!(%why, "ignoring the updates of the cluster map in an answer");
     }
 }
 
@@ -286,6 +286,7 @@ pub(crate) async fn propose(
     if let Outcome::Refused { code, detail } = proposed.outcome {
         return Err(Error::Refused { code, detail });
     }
-    let late = || Error::refused(Code::NoLeader, "no node has sent the changed map in time");
+    let late =
+        || Error::refused(Code::NoLeader, "no node has sent the changed cluster map in time");
     core.topology.reach(proposed.index, deadline).await.map(|_| proposed).ok_or_else(late)
 }

@@ -172,8 +172,8 @@ impl Core {
         let goes_back = (index < before).then_some(reloads);
         if self.topology.replace(&self.pool, own, map, goes_back) && goes_back.is_some() {
             tracing::warn!(
-                "the cluster's metadata has gone back from index {before} to {index}, as it does after a restore; this \
-                 client continues with the restored map"
+                "the cluster's metadata has gone back from index {before} to {index}, as it does \
+                 after a restore, and this client follows it"
             );
         }
         self.lineage.add(connection);

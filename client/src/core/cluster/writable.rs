@@ -10,12 +10,12 @@ use quorate_protocol::{
     map::{ClusterMap, NodeState, Shard},
 };
 
-use crate::core::Core;
+use crate::{core::Core, error::Advice};
 
 /// Returns the reason why writes at this level would fail now, if there is one.
 pub(crate) fn cannot_write(core: &Core, level: Level) -> Option<String> {
     if let Err(closed) = core.check_open() {
-        return Some(closed.to_string());
+        return Some(format!("{closed:#}"));
     }
 
     let map = core.topology.map();
@@ -38,7 +38,8 @@ pub(crate) fn cannot_write(core: &Core, level: Level) -> Option<String> {
         format!("{} {state}", node.name)
     });
     let others = others.collect::<Vec<_>>().join(", ");
-    Some(format!("writes at consistency {level} fail: {others}; see 'quorate status'"))
+    let facts = format!("writes at consistency {level} fail: {others}");
+    Some(Advice::attach(&facts, [Advice::CheckNodes]))
 }
 
 /// Whether writes can succeed if only the nodes in `able` accept them. If those nodes are a

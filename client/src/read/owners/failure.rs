@@ -13,7 +13,7 @@ use quorate_protocol::{
 use quorate_transport::connection::{NotSent, RequestError};
 use tokio::time::Instant;
 
-use crate::core::Core;
+use crate::{core::Core, error::detail};
 
 /// Why a read stopped using an owner. If no other owner is left, this becomes the error of the
 /// query.
@@ -103,7 +103,7 @@ impl OwnerFailure {
 
     /// The initial failure, before any owner was asked.
     pub(crate) fn no_owner() -> Self {
-        Self::new(Code::Unavailable, "no owner is up".into(), Outlook::Hopeless)
+        Self::new(Code::Unavailable, "no replica is up".into(), Outlook::Hopeless)
     }
 
     pub(crate) fn stalled(core: &Core, node: NodeId) -> Self {
@@ -135,7 +135,7 @@ impl OwnerFailure {
         if self.code == Code::Unavailable
             && matches!(earlier.code, Code::Io | Code::NotReady | Code::StaleMeta)
         {
-            self.reason = format!("{}; {}", earlier.reason, self.reason);
+            self.reason = detail::join(&earlier.reason, &self.reason);
             self.is_only_down = false;
         }
         self
@@ -176,7 +176,7 @@ impl OwnerFailure {
             }) => Outlook::Deferred(Duration::from_millis((*pause).into())),
             _ => Outlook::Hopeless,
         };
-        let reason = format!("node {}: {error}", core.name_of(node));
+        let reason = error.describe(&core.name_of(node));
         Self { code: error.code(), index, reason, outlook, is_only_down: false }
     }
 

@@ -344,7 +344,7 @@ impl<R: Paged> Pages<R> {
         let arrival = match &mut self.state {
             State::Arriving(fetch) => {
                 let arrival = fetch.parts.recv().await;
-                arrival.unwrap_or_else(|| Err(self.unreadable("a page that is lost")))
+                arrival.unwrap_or_else(|| Err(self.unreadable("a page of results that was lost")))
             }
             State::Gathered(section) => {
                 let Ok(section) = section.await else {

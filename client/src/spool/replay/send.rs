@@ -85,7 +85,7 @@ impl Sender {
         if self.has_warned.swap(false, Ordering::Relaxed) {
             tracing::info!(
                 db = self.target.database,
-                "the cluster has everything that was spooled"
+                "the cluster has stored all points of the spool"
             );
         }
     }

@@ -22,6 +22,7 @@ use super::{Carry, FullNode, Placed};
 use crate::{
     connection::{NotSent, RequestError},
     core::Core,
+    error::Advice,
     history::Step,
     pool::PeerHandle,
     write::part::{Goal, Part},
@@ -32,15 +33,14 @@ const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 const MARKS: &str = "quorate_client_marks_total";
 const HINTS: &str = "quorate_client_hints_total";
 
-/// The advice to append to the message of a refusal.
-pub(crate) const fn advice(code: Option<Code>) -> &'static str {
-    match code {
-        Some(Code::SeriesLimit) => {
-            ": use fewer tag values, or raise max_series_per_database on its nodes"
-        }
-        Some(Code::ClockSkew) => ": set this machine's clock, or those of the nodes",
-        _ => "",
-    }
+/// The detail of a refusal by `place`, which is a node or a shard.
+pub(crate) fn refusal_detail(place: &str, code: Option<Code>) -> String {
+    let advice = match code {
+        Some(Code::SeriesLimit) => Some(Advice::ReduceSeries),
+        Some(Code::ClockSkew) => Some(Advice::SetClock),
+        _ => None,
+    };
+    Advice::attach(place, advice)
 }
 
 /// Asks `holders` in turn to store a repair mark for `owner`, and returns the first node that does.
@@ -88,14 +88,14 @@ pub(super) struct Refusal {
 
 impl Refusal {
     pub(super) fn internal(node: &str) -> Self {
-        let detail = format!("node {node} answered without saying what became of the copy");
+        let detail = format!("node {node} answered without saying whether it has stored the write");
         let code = Code::Internal;
         let index = MetaIndex(0);
         Self { code, retry_after: Duration::ZERO, sent: true, index, detail }
     }
 
     fn from_request(node: &str, error: RequestError) -> Self {
-        let detail = format!("node {node}: {error}");
+        let detail = error.describe(node);
         let (code, retry_after_ms) = match &error {
             RequestError::Failure(failure) => (failure.code, failure.retry_after_ms),
             // Any loss of the connection means that the node is down. A disk error would arrive as

@@ -152,7 +152,7 @@ fn a_conflict_blames_the_sender_first_and_names_a_conversion_only_where_it_fits(
     let mut database = database(0);
     let batch = batch(&[("a", "f", Value::from("unavailable"), 5)]);
     let text = &run(&database, &batch, 1).refused[0].detail;
-    assert!(text.contains("; correct the sender") && !text.contains("quorate"), "{text}");
+    assert!(text.contains("; help: correct the sender") && !text.contains("quorate"), "{text}");
 
     database.name = "-db".to_owned();
     let field = Field { id: FieldId(1), name: "$(f)".into(), kind: FieldType::Integer };
