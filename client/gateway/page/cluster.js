@@ -88,7 +88,7 @@ function show(status) {
   section("nodes", nodes, status.nodes.map(nodeRow), "There are no nodes.");
   showMoves(status);
   showQueries(status);
-  const policies = ["Database", "Policy", "Sound replicas", ">Shards", ">Behind", ">Without quorum"];
+  const policies = ["Database", "Policy", "Replicas in sync", ">Shards", ">Behind", ">Without quorum"];
   section(
     "policies",
     policies,
@@ -184,7 +184,7 @@ function figures({ cluster: name, nodes, leader, policies, hints, problems }) {
     ),
     figure("Nodes up", `${up} of ${nodes.length}`, leading ? `${leading.name} leads` : "no leader"),
     figure(
-      "Sound replicas",
+      "Replicas in sync",
       `${brief(sum("sound"))} of ${brief(sum("replicas"))}`,
       `in ${count(sum("shards"), "shard")}`,
     ),

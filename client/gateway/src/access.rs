@@ -54,19 +54,20 @@ use crate::{
 /// Requests that come before the first tokens get a temporary refusal.
 const TOKEN_FETCH_WAIT: Duration = Duration::from_secs(2);
 
-const NO_TOKENS: &str = "authorization failed: the cluster has no tokens yet, so only programs on the gateway's own \
-                         machine are served; make a token with 'quorate token create NAME --database DB', or start \
-                         the gateway with --open";
+const NO_TOKENS: &str = "authorization failed: the cluster has no tokens yet, so the gateway \
+    serves only its own machine. Make a token with 'quorate token create NAME --database DB', or \
+    start the gateway with --open";
 
-const FOREIGN_HOST: &str = "authorization failed: the cluster has no tokens yet, and a web page could have sent a GET \
-                            with this Host; use 127.0.0.1 or localhost in the URL, send a POST, add the name to the \
-                            gateway's setting allowed_hosts, or make a token with 'quorate token create'";
+const FOREIGN_HOST: &str = "authorization failed: the cluster has no tokens yet, and a web page \
+    could have sent a GET with this Host. Use 127.0.0.1 or localhost in the URL, or send a POST. \
+    You can also add the name to the gateway's setting allowed_hosts, or make a token with \
+    'quorate token create'";
 
-const FOREIGN_PAGE: &str = "authorization failed: without a token, a browser may do this only from the gateway's own \
-                            page, opened as localhost, 127.0.0.1 or a name in the gateway's setting allowed_hosts; \
-                            a reverse proxy must pass the browser's Host header on with its port, in nginx with \
-                            'proxy_set_header Host $http_host'; other pages need a token, and a gateway without \
-                            --open";
+const FOREIGN_PAGE: &str = "authorization failed: without a token, a browser may do this only \
+    from the gateway's own page, opened as localhost, 127.0.0.1 or a name in the gateway's \
+    setting allowed_hosts. A reverse proxy must pass the browser's Host header on with its port, \
+    in nginx with 'proxy_set_header Host $http_host'. Other pages need a token, and a gateway \
+    without --open";
 
 /// Authenticates and authorises requests.
 pub(crate) struct Access {
@@ -197,7 +198,7 @@ impl Access {
         }
 
         let Some(known) = self.known.borrow().clone() else {
-            let text = "no node has said yet which tokens there are; send it again";
+            let text = "the gateway has not loaded the tokens from the cluster yet; send it again";
             return Err(Refusal::temporary(text));
         };
         if !known.any {

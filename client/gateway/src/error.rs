@@ -20,8 +20,8 @@ pub enum GatewayError {
     },
     /// Other machines would send without TLS.
     #[error(
-        "other machines reach {0}, and without TLS everybody on the way could read data and tokens; set tls_cert and \
-         tls_key, or plain = true to allow it"
+        "other machines reach {0}, and without TLS everybody on the way could read data and \
+         tokens. Set tls_cert and tls_key, or plain = true to allow it"
     )]
     Unprotected(SocketAddr),
     /// Two settings contradict each other.

@@ -3,13 +3,14 @@
 //! - `head` reads long request heads, and `unencoded` finds URLs with characters that hyper would
 //!   reject. `parameters` parses URLs and forms, and `body` reads bodies.
 //! - `endpoint` lists the endpoints. `answer` builds responses, `content` streams large ones, and
-//!   `refusal` defines the error responses.
+//!   `refusal` defines the error responses, whose remedies `advice` words.
 //! - `memory_budget` bounds the memory of requests, and `connection_memory` the memory of
 //!   connections. `timeouts` limits how slow a client may be.
 //! - `causes` classifies the points that a write has lost, for the operator.
 //!
 //! Invariant: nothing here sends a request to the cluster.
 
+pub(crate) mod advice;
 pub(crate) mod answer;
 pub(crate) mod body;
 pub(crate) mod causes;

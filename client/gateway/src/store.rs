@@ -25,6 +25,7 @@ use crate::{
     access::audit::Author,
     config::GatewayConfig,
     http::{
+        advice::explain,
         causes::Cause,
         refusal::{Refusal, is_permanent},
     },
@@ -286,10 +287,7 @@ fn reason(
 ) -> reasons::Reason {
     let map = client.map();
     let own = point.and_then(|point| reasons::of(code, point, Target { map: &map, to }));
-    own.unwrap_or_else(|| match detail {
-        "" => code.to_string().into(),
-        detail => format!("{code}: {detail}").into(),
-    })
+    own.unwrap_or_else(|| reasons::Reason::of_cluster(code, detail))
 }
 
 /// Looks up a destination in a map. `autogen` means the default policy, unless a policy has that
@@ -353,7 +351,7 @@ fn is_small(batch: &Batch, points: u32) -> bool {
 }
 
 fn refused(error: &Error) -> Refusal {
-    Refusal::of(error.code(), error.to_string())
+    Refusal::of_client(error)
 }
 
 /// Returns an error if any of the failed rows may still succeed.
@@ -361,10 +359,7 @@ pub(crate) fn check_permanent(error: &WriteError) -> Result<(), Refusal> {
     let Some(failed) = error.failed.iter().find(|failed| !is_permanent(failed.code)) else {
         return Ok(());
     };
-    let text = match failed.detail.as_str() {
-        "" => failed.code.to_string(),
-        detail => format!("{}: {detail}", failed.code),
-    };
+    let text = explain(failed, &failed.advice());
     Err(unavailable(text, error.kind() != WriteErrorKind::Definite))
 }
 

@@ -287,8 +287,8 @@ impl Query {
             (policy.duration > 0 && kept < needed).then(|| {
                 format!(
                     "the source policy {:?} keeps points for {}, but the query needs them for {}, \
-                     so its results are partial; \
-                     lengthen the policy with ALTER RETENTION POLICY, or read the results of a query with shorter windows",
+                     so its results are partial. Lengthen the policy with ALTER RETENTION POLICY, \
+                     or read the results of a query with shorter windows",
                     policy.name,
                     short(kept),
                     short(needed),

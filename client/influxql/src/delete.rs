@@ -138,8 +138,9 @@ fn check_policy(database: &Database, policy: &str, kind: DeleteKind) -> Result<(
     database.policy_named(Some(policy)).ok_or_else(|| Error::PolicyNotFound(policy.to_owned()))?;
     if kind == DeleteKind::Measurement {
         return Err(Error::statement(format!(
-            "DROP MEASUREMENT applies to all retention policies, but {policy:?} is chosen; DELETE FROM empties the \
-             measurement in that policy alone, and 'quorate drop-measurement' drops it in all"
+            "DROP MEASUREMENT applies to all retention policies, but {policy:?} is chosen. DELETE \
+             FROM empties the measurement in that policy alone, and 'quorate drop-measurement' \
+             drops it in all"
         )));
     }
     Ok(())
@@ -151,9 +152,10 @@ async fn check_start(client: &Client, checked: &Checked, time: &Expr) -> Result<
     for query in checked.queries() {
         if query.reaches_from_epoch_beyond_1970(client).await? {
             return Err(Error::statement(format!(
-                "the time {time} counts nanoseconds from the start of 1970, so all later points would be deleted; write a \
-                 date in single quotes ('2024-01-01'), a number with its unit (1704067200s) or now() - 1h, or add \
-                 AND time < '1971-01-01' to delete only the points of 1970"
+                "the time {time} counts nanoseconds from the start of 1970, so all later points \
+                 would be deleted. Write a date in single quotes ('2024-01-01'), a number with \
+                 its unit (1704067200s) or now() - 1h. Or add AND time < '1971-01-01' to delete \
+                 only the points of 1970"
             )));
         }
     }

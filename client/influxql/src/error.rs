@@ -3,12 +3,15 @@
 //! Invariant: the text of an error is safe to show to the author of the statement. Where clients of
 //! InfluxDB match on a text, such as `database not found`, the text begins with the same words.
 
-use quorate_client::error::{Blocked, Code, RowError, WriteError};
+use std::fmt;
+
+use quorate_client::error::{Advice, Blocked, Code, RowError, WriteError};
 
 use crate::{syntax::ParseError, written::Written};
 
 /// Why a statement has failed. Rows that came before the error are correct, but incomplete. `?`
-/// converts this into the client's [`Error`](quorate_client::Error).
+/// converts this into the client's [`Error`](quorate_client::Error). `{}` prints the facts, and
+/// `{:#}` adds the [advice](Self::advice).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -25,7 +28,7 @@ pub enum Error {
     #[error("retention policy not found: {0}")]
     PolicyNotFound(String),
     /// The statement needs more than one of the [`Limits`](crate::Limits) allows.
-    #[error("{} (limit {} = {most}); {}{}", .limit.cause(), .limit.setting(), .limit.advice(), .limit.more_memory())]
+    #[error(fmt = write_limit)]
     Limit {
         /// Which limit it is.
         limit: Limit,
@@ -39,19 +42,17 @@ pub enum Error {
     #[error(transparent)]
     Write(#[from] WriteError),
     /// This many points of one batch of `INTO` were too old for the target's retention policy.
-    #[error(
-        "partial write: points beyond retention policy dropped={0}; INTO has stopped there, so limit its time range to what the target keeps"
-    )]
+    #[error(fmt = write_beyond_retention)]
     BeyondRetention(usize),
     /// The task that ran the statement has ended before the statement did.
-    #[error("the query was interrupted, so its answer is incomplete; send it again")]
+    #[error(fmt = write_interrupted)]
     Interrupted,
     /// A row of the answer does not fit the type that it is read as.
     #[error(transparent)]
     Row(#[from] RowError),
     /// A `SELECT INTO` has failed after it has written rows, or may have. After any other error, it
     /// has written none.
-    #[error("{cause}; {written}")]
+    #[error(fmt = write_unfinished)]
     #[non_exhaustive]
     Unfinished {
         /// Why it has failed.
@@ -62,6 +63,50 @@ pub enum Error {
     /// The retention policy that a statement creates exists with other settings.
     #[error("{0}")]
     PolicyConflict(String),
+}
+
+const LIMIT_TIME_RANGE: &str = "limit its time range to what the target keeps";
+const SEND_AGAIN: &str = "send it again";
+
+fn write_limit(limit: &Limit, most: &u64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let facts = format!("{} (limit {} = {most})", limit.cause(), limit.setting());
+    write_advised(f, &facts, limit.advice())
+}
+
+fn write_beyond_retention(points: &usize, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let facts = format!(
+        "partial write: points beyond retention policy dropped={points}; INTO has stopped there"
+    );
+    write_advised(f, &facts, remedy(LIMIT_TIME_RANGE))
+}
+
+fn write_interrupted(f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    write_advised(f, "the query was interrupted, so its answer is incomplete", remedy(SEND_AGAIN))
+}
+
+fn write_unfinished(cause: &Error, written: &Written, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    write_advised(f, &format!("{cause}; {written}"), unfinished_advice(cause, written))
+}
+
+/// Writes the facts, and for `{:#}` also the advice.
+fn write_advised(f: &mut fmt::Formatter<'_>, facts: &str, advice: Vec<Advice>) -> fmt::Result {
+    if f.alternate() { f.write_str(&Advice::attach(facts, advice)) } else { f.write_str(facts) }
+}
+
+fn remedy(text: &str) -> Vec<Advice> {
+    vec![Advice::Other(text.to_owned())]
+}
+
+fn unfinished_advice(cause: &Error, written: &Written) -> Vec<Advice> {
+    if !written.reads_target {
+        return cause.advice();
+    }
+
+    // The advice of the cause is left out, because following it means running the statement again.
+    remedy(
+        "find those rows first, and change the others with 'quorate rewrite', which is safe to \
+         repeat",
+    )
 }
 
 impl From<ParseError> for Error {
@@ -77,7 +122,7 @@ impl From<ParseError> for quorate_client::Error {
 }
 
 impl From<Error> for quorate_client::Error {
-    /// Keeps whether the error is retryable.
+    /// Keeps the advice, and whether the error is retryable.
     fn from(error: Error) -> Self {
         let code = error.code();
         let detail = match error {
@@ -85,7 +130,7 @@ impl From<Error> for quorate_client::Error {
             Error::Write(error) => return error.into(),
             Error::Row(error) => return error.into(),
             Error::DatabaseNotFound(name) | Error::PolicyNotFound(name) => name,
-            other => other.to_string(),
+            other => format!("{other:#}"),
         };
         Self::Refused { code, detail }
     }
@@ -141,6 +186,22 @@ impl Error {
             Self::Write(error) => error.retryable(),
             Self::Interrupted => true,
             Self::Unfinished { cause, written } => !written.reads_target && cause.retryable(),
+        }
+    }
+
+    /// What may remedy the failure. The list is empty for an error in the statement itself, whose
+    /// text shows how to write it.
+    #[must_use]
+    pub fn advice(&self) -> Vec<Advice> {
+        match self {
+            Self::Limit { limit, .. } => limit.advice(),
+            Self::Cluster(error) => error.advice(),
+            Self::Write(error) => error.advice(),
+            Self::Row(error) => error.advice(),
+            Self::BeyondRetention(_) => remedy(LIMIT_TIME_RANGE),
+            Self::Interrupted => remedy(SEND_AGAIN),
+            Self::Unfinished { cause, written } => unfinished_advice(cause, written),
+            _ => Vec::new(),
         }
     }
 
@@ -216,14 +277,16 @@ impl Limit {
         }
     }
 
-    /// Returns advice on the machine's memory if the limit is derived from it, and otherwise an
-    /// empty string.
-    fn more_memory(self) -> String {
-        let is_derived = matches!(self, Self::Memory | Self::TotalMemory | Self::Waiting);
-        if is_derived { quorate_memory::advice() } else { String::new() }
+    fn advice(self) -> Vec<Advice> {
+        let mut advice = remedy(self.remedy());
+        // These limits are derived from the memory of the process.
+        if matches!(self, Self::Memory | Self::TotalMemory | Self::Waiting) {
+            advice.extend(quorate_memory::describe_limit().map(Advice::Other));
+        }
+        advice
     }
 
-    const fn advice(self) -> &'static str {
+    const fn remedy(self) -> &'static str {
         match self {
             Self::Windows => {
                 "use longer windows, or a shorter range such as WHERE time > now() - 1h; if most windows are \

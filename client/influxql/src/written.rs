@@ -40,8 +40,8 @@ impl fmt::Display for Written {
         }
         if self.reads_target {
             f.write_str(
-                "; its target is also its source, so do not run it again, or those rows may be changed twice; \
-                 find them first, and change the others with 'quorate rewrite', which is safe to repeat",
+                "; its target is also its source, so do not run it again, or those rows may be \
+                 changed twice",
             )?;
         }
         Ok(())

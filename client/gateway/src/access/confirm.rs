@@ -12,10 +12,11 @@ use std::{sync::Arc, time::Duration};
 use quorate_client::{Client, Code, Error, admin::Definitions};
 
 use super::{Access, Caller, token_cache::TokenCache};
-use crate::http::refusal::Refusal;
+use crate::http::{advice::explain, refusal::Refusal};
 
-const NO_ADMIN: &str = "authorization failed: this gateway's certificate lacks the role admin, so it cannot drop, delete \
-                        or create continuous queries for a user; send the statement to a gateway inside a node";
+const NO_ADMIN: &str = "authorization failed: this gateway's certificate lacks the role admin, \
+    which dropping, deleting and creating continuous queries need. Send the statement to a \
+    gateway inside a node";
 
 impl Access {
     /// Returns the caller with its rights according to the newest metadata. Refuses a caller that
@@ -37,7 +38,8 @@ impl Access {
             // A cluster that contains a node of an earlier version cannot have tokens.
             Err(error) if error.code() == Code::Unsupported => Ok(caller.clone()),
             Err(error) => Err(Refusal::temporary(format!(
-                "the cluster cannot confirm the sender's rights ({error}); send it again"
+                "the cluster cannot confirm the sender's rights ({}); send it again",
+                explain(&error, &error.advice())
             ))),
         }
     }

@@ -35,7 +35,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{credentials::Login, token_cache::Account};
-use crate::http::refusal::Refusal;
+use crate::http::{advice::explain, refusal::Refusal};
 
 /// An address may try this many different wrong passwords at once, and then one per
 /// [`ATTEMPT_INTERVAL`].
@@ -199,11 +199,11 @@ async fn ask(client: Client, login: Login, index: MetaIndex) -> NodeVerdict {
     // The request names the client's map. A node with an older map could deny a password that has
     // just been set.
     if timeout(CHECK_TIMEOUT, client.watch().wait_for(|map| map.index >= index)).await.is_err() {
-        return Err("the gateway's cluster map is behind".to_owned());
+        return Err("the gateway has not received the newest cluster map".to_owned());
     }
     metrics::counter!("quorate_gateway_password_checks_total").increment(1);
     let checked = client.admin().check_password(&login.user, &login.secret, CHECK_TIMEOUT).await;
-    checked.map_err(|error| error.to_string())
+    checked.map_err(|error| explain(&error, &error.advice()))
 }
 
 impl Checker {

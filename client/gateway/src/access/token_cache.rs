@@ -154,7 +154,8 @@ pub(super) async fn follow(client: Client, publish: watch::Sender<Option<TokenCa
                 publish.send_replace(Some(TokenCache::default()));
             }
             Err(error) if !replace(&mut failing, true) => {
-                tracing::warn!(%error, "cannot refresh the tokens; the known tokens stay valid");
+                let error = format!("{error:#}");
+                tracing::warn!(%error, "cannot refresh the tokens, so the known tokens stay valid");
             }
             Err(_) => {}
         }

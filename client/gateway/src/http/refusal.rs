@@ -6,10 +6,13 @@
 //! of a client library did.
 
 use hyper::StatusCode;
-use quorate_client::Code;
+use quorate_client::{Code, Error};
 use quorate_influxql::Error as QueryError;
 
-use super::causes::{Cause, Tallies};
+use super::{
+    advice::{explain, explain_query},
+    causes::{Cause, Tallies},
+};
 
 /// The value of `Retry-After` in a temporary refusal.
 const RETRY_AFTER_SECONDS: u32 = 2;
@@ -119,9 +122,14 @@ impl Refusal {
         }
     }
 
+    /// The client has returned this error.
+    pub(crate) fn of_client(error: &Error) -> Self {
+        Self::of(error.code(), explain(error, &error.advice()))
+    }
+
     /// A query failed.
     pub(crate) fn of_query(error: &QueryError) -> Self {
-        let text = error.to_string();
+        let text = explain_query(error);
         match error {
             _ if error.may_pass() => Self::temporary(text),
             QueryError::DatabaseNotFound(_) | QueryError::PolicyNotFound(_) => Self::missing(text),

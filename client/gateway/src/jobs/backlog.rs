@@ -28,6 +28,7 @@ use quorate_protocol::{
 use tokio::sync::{Notify, watch};
 
 use super::{query::Done, saturating_i64, truncated_error};
+use crate::http::advice::explain_job;
 
 /// The most measurements whose failed windows are tracked separately.
 const MAX_FAILED_MEASUREMENTS: usize = 16;
@@ -216,8 +217,9 @@ impl Job {
     ) -> bool {
         let mut backlog = self.backlog.locked();
         let was_failing = backlog.error().is_some();
+        let temporary = outcome.as_ref().err().filter(|error| error.may_pass());
         backlog.temporary =
-            outcome.as_ref().err().filter(|error| error.may_pass()).map(truncated_error);
+            temporary.map(|error| truncated_error(&explain_job(error, error.advice())));
         let is_final = backlog.temporary.is_none();
 
         // Forget the old failure of these windows. If they have failed again, they are added back
@@ -236,7 +238,7 @@ impl Job {
         let failures = match outcome {
             Ok(outcome) => outcome.failures.clone(),
             Err(error) if is_final => {
-                [(only.unwrap_or_default().to_owned(), error.to_string())].into()
+                [(only.unwrap_or_default().to_owned(), explain_job(error, error.advice()))].into()
             }
             Err(_) => BTreeMap::new(),
         };

@@ -50,8 +50,9 @@ impl Clock {
         if is_wrong && !before.is_some_and(|reading| reading.is_wrong) {
             tracing::warn!(
                 by = ?Duration::from_secs(error / 1_000_000_000),
-                "this machine's clock differs from the cluster's, so this gateway leaves continuous queries and \
-                 subscriptions to others; set the clock, for example with 'chronyc makestep'"
+                "this machine's clock differs from the cluster's, so this gateway runs no \
+                 continuous queries or subscriptions. Set the clock, for example with 'chronyc \
+                 makestep'"
             );
         }
         before.is_some() && expected.abs_diff(cluster_ns) > MAX_CLOCK_SKEW_NS

@@ -65,7 +65,8 @@ const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 const SUBSCRIPTIONS_OFF: &str = "the setting `subscriptions` is off on the gateway that forwards writes; turn it on, or use DROP SUBSCRIPTION";
-const NO_MEMORY: &str = "the gateway that forwards writes has no memory for it; raise its `memory`, or drop other subscriptions";
+const NO_MEMORY: &str = "the gateway that forwards writes has no memory for this subscription; \
+    raise its `memory`, or drop other subscriptions";
 
 /// The names of a database and of its policy.
 type PolicyName = (String, String);

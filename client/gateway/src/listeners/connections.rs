@@ -63,8 +63,10 @@ pub(super) async fn serve(
     } else {
         "raise `memory`"
     };
-    let full =
-        format!("it serves {max_connections} connections, and has closed a further one; {advice}");
+    let full = format!(
+        "the listener is at its limit of {max_connections} connections, and has closed a \
+            further one; {advice}"
+    );
 
     let mut open = JoinSet::new();
     let mut waiting = Vec::new();
@@ -164,7 +166,7 @@ async fn read(stream: &TcpStream, sender: IpAddr, inlet: &Inlet, for_lines: &Mem
                     Loss::Busy,
                     1,
                     sender,
-                    "unfinished lines have no memory left; raise `memory`",
+                    "there is no memory left to buffer unfinished lines; raise `memory`",
                 );
             }
         }

@@ -22,8 +22,9 @@ use super::{
 const DROP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The least space that a datagram takes in the kernel's buffer in addition to its bytes.
 const KERNEL_OVERHEAD_BYTES: usize = 256;
-const OVERFLOW: &str = "the kernel had no room for datagrams of this or other senders; if the cluster is taking writes, raise \
-                        udp_read_buffer_bytes and the system's net.core.rmem_max";
+const OVERFLOW: &str = "the kernel dropped datagrams of this or other senders, because its buffer \
+    was full. If the cluster is taking writes, raise udp_read_buffer_bytes and the system's \
+    net.core.rmem_max";
 
 /// Binds a socket that asks for a receive buffer of `buffer_bytes`. With 0, it keeps the system's
 /// default.

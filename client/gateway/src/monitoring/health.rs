@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The reason why writes fail until the gateway has received the list of tokens.
-pub(crate) const STARTING: &str = "no node has said yet which tokens there are";
+pub(crate) const STARTING: &str = "the gateway has not loaded the tokens from the cluster yet";
 
 /// Confirms that the gateway runs. With `verbose`, the answer includes the version.
 pub(crate) fn ping(parameters: &Parameters) -> Answer {

@@ -72,8 +72,9 @@ pub(crate) fn of_metrics(
         // Naming a database would not help a caller who has the right in none.
         caller.may_use_any(needed)?;
         return Err(Refusal::invalid(format!(
-            "no database: add ?db=NAME to the URL, which some SDKs drop, or send the header X-Quorate-Database, or use a \
-             token that may {} only one database, or set `database` in the settings of the gateway",
+            "no database: add ?db=NAME to the URL. If your SDK drops that, send the header \
+             X-Quorate-Database, use a token that may {} only one database, or set `database` in \
+             the settings of the gateway",
             if needed.write { "write to" } else { "read" }
         )));
     };

@@ -52,7 +52,7 @@ impl Usages {
 
         let begun = Instant::now();
         let usage = client.admin().database_usage(&database.name).await;
-        let usage = usage.map_err(|error| Refusal::of(error.code(), error.to_string()))?;
+        let usage = usage.map_err(|error| Refusal::of_client(&error))?;
         let mut object = describe(&usage, MAX_MEASUREMENTS, MAX_TAGS);
         object["gaps"] = gaps(&usage).into();
         object["measured"] =

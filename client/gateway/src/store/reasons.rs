@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use quorate_client::{
-    ClusterMap, Code, Point,
+    Advice, ClusterMap, Code, Point,
     error::Certainty,
     protocol::map::Schema,
     protocol::{point::key::SeriesName, schema::FieldType},
@@ -12,7 +12,10 @@ use quorate_client::{
 };
 
 use super::Destination;
-use crate::http::causes::{Cause, Tallies};
+use crate::http::{
+    advice::worded,
+    causes::{Cause, Tallies},
+};
 
 /// The most reasons that a response lists. Further ones are only counted.
 const MAX_REASONS: usize = 20;
@@ -37,6 +40,15 @@ pub(crate) struct Reason {
     /// The advice for the sender. A response puts it after all reasons, so that clients still find
     /// the phrases that they know.
     advice: Option<String>,
+}
+
+impl Reason {
+    /// The reason as the client has given it.
+    pub(super) fn of_cluster(code: Code, detail: &str) -> Self {
+        let (facts, advice) = Advice::detach(detail);
+        let text = if facts.is_empty() { code.to_string() } else { format!("{code}: {facts}") };
+        Self { text, advice: worded(&advice) }
+    }
 }
 
 impl From<String> for Reason {
@@ -179,8 +191,10 @@ pub(crate) struct Rejected {
     reasons: Vec<String>,
     /// The number of further reasons that did not fit into `reasons`.
     unlisted: usize,
-    /// The distinct advice for the first type conflicts, in order of appearance.
+    /// The distinct advice for the first reasons, in order of appearance.
     advice: Vec<String>,
+    /// The advice for the reason that `tallies` quotes for a cause, if that reason has any.
+    tally_advice: Vec<(Cause, String)>,
     /// The number of points that are older than their policy's retention, and whether all of them
     /// may have been sent in another unit.
     old: usize,
@@ -226,6 +240,9 @@ impl Rejected {
         self.points += points;
         if self.reasons.len() < MAX_REASONS || !self.tallies.has(cause) {
             let Reason { text, advice } = reason().into();
+            if let Some(advice) = advice.as_ref().filter(|_| !self.tallies.has(cause)) {
+                self.tally_advice.push((cause, advice.clone()));
+            }
             self.tallies.add(cause, points, || text.clone());
             self.note(text);
             if let Some(advice) = advice {
@@ -290,6 +307,11 @@ impl Rejected {
         for advice in other.advice {
             self.advise(advice);
         }
+        for (cause, advice) in other.tally_advice {
+            if !self.tallies.has(cause) {
+                self.tally_advice.push((cause, advice));
+            }
+        }
         for tally in other.tallies.0 {
             self.tallies.add(tally.cause, tally.points, || tally.why);
         }
@@ -299,14 +321,12 @@ impl Rejected {
     pub(crate) fn losses(&self) -> Tallies {
         let mut losses = self.tallies.clone();
         for tally in &mut losses.0 {
-            match tally.cause {
-                Cause::Expired if self.old_is_early => tally.why.push_str(UNIT_HINT),
-                Cause::TypeConflict if tally.why.starts_with(Code::TypeConflict.text()) => {
-                    if let Some(advice) = self.advice.first() {
-                        tally.why += &format!("; {advice}");
-                    }
-                }
-                _ => {}
+            if tally.cause == Cause::Expired && self.old_is_early {
+                tally.why.push_str(UNIT_HINT);
+            }
+            let advised = self.tally_advice.iter().find(|(cause, _)| *cause == tally.cause);
+            if let Some((_, advice)) = advised {
+                tally.why += &format!("; {advice}");
             }
         }
         losses
@@ -408,6 +428,20 @@ mod tests {
         let found: Vec<_> =
             losses.0.iter().map(|tally| (tally.points, tally.why.as_str())).collect();
         assert_eq!(found, [(101, "first"), (1, "deleted")]);
+    }
+
+    #[test]
+    fn a_loss_has_the_advice_of_the_reason_that_it_quotes() {
+        let advised = || Reason { text: "second".to_owned(), advice: Some("convert".to_owned()) };
+        let mut batch = Rejected::default();
+        batch.refuse(Cause::TypeConflict, 1, advised);
+        assert_eq!(batch.losses().0[0].why, "second; convert");
+
+        let mut all = Rejected::default();
+        all.refuse(Cause::TypeConflict, 1, || "first".to_owned());
+        all.join(batch);
+        assert_eq!(all.losses().0[0].why, "first");
+        assert_eq!(all.hint(), "; convert");
     }
 
     #[test]

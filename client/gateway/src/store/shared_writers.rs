@@ -15,6 +15,7 @@ use super::{
 use crate::{
     config::GatewayConfig,
     http::{
+        advice::explain,
         causes::Cause,
         refusal::{Refusal, is_permanent},
     },
@@ -77,7 +78,7 @@ pub(super) async fn push(
     let points: Vec<Point> = batch.points().collect();
     let pending =
         timeout_at(deadline, writer.push_together(&points)).await.map_err(|_| timed_out())?;
-    let pending = pending.map_err(|error| Refusal::temporary(error.to_string()))?;
+    let pending = pending.map_err(|error| Refusal::temporary(explain(&error, &error.advice())))?;
 
     let mut result = Ok(());
     let mut over = pin!(sleep_until(deadline));
@@ -99,7 +100,7 @@ pub(super) async fn push(
             }
             Some(Err(error)) => {
                 is_in_doubt |= error.certainty != Certainty::Definite;
-                result = Err(unavailable(error.to_string(), is_in_doubt));
+                result = Err(unavailable(explain(&error, &error.advice()), is_in_doubt));
             }
             None => result = Err(timed_out()),
         }

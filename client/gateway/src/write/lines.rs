@@ -353,8 +353,10 @@ fn reason(reason: Reason) -> String {
         Reason::TimeOutOfRange => {
             "time outside range -9223372036854775806 - 9223372036854775806".to_owned()
         }
-        // The text after a semicolon is advice that applies only to files.
-        other => other.to_string().split(';').next().unwrap_or_default().to_owned(),
+        // The messages of these reasons go on with advice that applies only to files.
+        Reason::InvalidTagFormat | Reason::BackslashInTag => "invalid tag format".to_owned(),
+        Reason::InvalidBoolean => "invalid boolean".to_owned(),
+        other => other.to_string(),
     }
 }
 

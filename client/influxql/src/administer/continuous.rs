@@ -155,7 +155,7 @@ impl Engine {
         {
             return Err(Error::statement(format!(
                 "the target policy {:?} keeps points for no longer than one window lasts, so it \
-                 would keep no result; lengthen its retention, or write into another policy",
+                 would keep no result. Lengthen its retention, or write into another policy",
                 policy.name
             )));
         }

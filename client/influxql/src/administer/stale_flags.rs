@@ -16,8 +16,9 @@ use crate::{
 pub(super) fn warning(select: &Select) -> Option<String> {
     let case = in_select(select)?;
     Some(shorten(format_args!(
-        "{case} can be null, and a null is not stored, so an old value stays if a late point changes the \
-         outcome; give the CASE an ELSE with a value, as in CASE WHEN mean(t) > 30 THEN 1 ELSE 0 END"
+        "{case} can be null, and a null is not stored, so an old value stays if a late point \
+         changes the outcome. Give the CASE an ELSE with a value, as in CASE WHEN mean(t) > 30 \
+         THEN 1 ELSE 0 END"
     )))
 }
 

@@ -547,8 +547,11 @@ impl Pass {
     fn fail(&self, measurement: Option<&[u8]>, why: &dyn std::fmt::Display) {
         let failures = &mut self.outcome.locked().failures;
         let name = measurement.map(String::from_utf8_lossy).unwrap_or_default();
-        let text =
-            if name.is_empty() { why.to_string() } else { format!("measurement {name:?}: {why}") };
+        let text = if name.is_empty() {
+            format!("{why:#}")
+        } else {
+            format!("measurement {name:?}: {why:#}")
+        };
         let name =
             if failures.len() < MAX_NAMED_FAILURES { name.into_owned() } else { String::new() };
         failures.entry(name).or_insert(text);

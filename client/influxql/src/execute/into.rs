@@ -205,8 +205,9 @@ fn check_exact(plan: &Plan, measurements: &BTreeSet<Bytes>) -> Result<(), Error>
         return Ok(());
     };
     Err(Error::statement(format!(
-        "INTO cannot copy the field {field:?} exactly: it has the type {} in {:?}, and another type in another source; \
-         copy each source separately, as INTO :MEASUREMENT does, or name the fields with a type, as in {field:?}::float",
+        "INTO cannot copy the field {field:?} exactly: it has the type {} in {:?}, and another \
+         type in another source. Copy each source separately, as INTO :MEASUREMENT does, or name \
+         the fields with a type, as in {field:?}::float",
         kind.name(),
         text(measurement),
     )))

@@ -190,8 +190,9 @@ async fn why_no_value(facts: &CallFacts, source: &CallSource, run: &Run) -> Stri
 
     missing_tags(source, run).await.unwrap_or_else(|| {
         format!(
-            "probably because {measurement} has no point that meets the conditions in this range and these series; with \
-             GROUP BY time(), fill(previous, 30d) in the call finds an earlier value, and a longer duration looks further back"
+            "probably because {measurement} has no point that meets the conditions in this range \
+             and these series. With GROUP BY time(), fill(previous, 30d) in the call finds an \
+             earlier value, and a longer duration looks further back"
         )
     })
 }

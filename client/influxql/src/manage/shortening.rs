@@ -76,9 +76,9 @@ pub(super) async fn check(
     let horizon = i128::from(now_ns) - i128::from(retention_ns);
     if policy.groups.iter().any(|group| i128::from(group.start) < horizon) {
         return Err(Error::statement(format!(
-            "retention policy duration must be {limit}, because {} would delete the older \
-             points of {name} ON {database}; m means minutes, so write months as days, such as \
-             365d; if you mean to delete them, use 'quorate rp alter' with --retention",
+            "retention policy duration must be {limit}, because {} would delete the older points \
+             of {name} ON {database}. The unit m means minutes, so write months as days, such as \
+             365d. If you mean to delete them, use 'quorate rp alter' with --retention",
             short(retention)
         )));
     }
@@ -95,8 +95,8 @@ pub(super) fn warning(statement: &Manage, policy: &Policy) -> Option<String> {
     }
 
     Some(format!(
-        "policy {:?} of database {:?} keeps its points for only {}; m means minutes, so if you \
-         mean months, use ALTER RETENTION POLICY with days, such as DURATION 180d",
+        "policy {:?} of database {:?} keeps its points for only {}. The unit m means minutes, so \
+         if you mean months, use ALTER RETENTION POLICY with days, such as DURATION 180d",
         policy.name,
         statement.database,
         short(retention)

@@ -83,9 +83,10 @@ fn check_integrals(select: &Select) -> Result<(), Error> {
 
     if let Some(call) = select.fields.iter().find_map(|field| field.expr.find(&bridges_gaps)) {
         refuse!(
-            "{call} would also count the times that date_part() leaves out, because it draws a line across them; \
-             filter a subquery of hours, as in SELECT sum(wh) FROM (SELECT integral(w, 1h) AS wh FROM power \
-             GROUP BY time(1h)) WHERE time > now() - 1d AND (date_part('hour', time) >= 22 OR date_part('hour', time) < 6)"
+            "{call} would also count the times that date_part() leaves out, because it \
+             interpolates across them. Filter a subquery of hours, as in SELECT sum(wh) FROM \
+             (SELECT integral(w, 1h) AS wh FROM power GROUP BY time(1h)) WHERE time > now() - 1d \
+             AND (date_part('hour', time) >= 22 OR date_part('hour', time) < 6)"
         );
     }
     select.subqueries().try_for_each(check_integrals)

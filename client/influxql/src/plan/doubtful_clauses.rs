@@ -4,9 +4,9 @@
 
 use super::{call_rows::CallRows, dates::tests_dates};
 
-const SKIPPED_CHANGES: &str = "misses a value that was written at a time which date_part() in the statement's WHERE leaves \
-     out; move that condition into the other calls, as in sum(kwh WHERE date_part('hour', time) >= 6), or into an outer \
-     statement";
+const SKIPPED_CHANGES: &str = "misses a value that was written at a time which date_part() in the \
+    statement's WHERE leaves out. Move that condition into the other calls, as in sum(kwh WHERE \
+    date_part('hour', time) >= 6), or into an outer statement";
 
 const NOTHING_IGNORED: &str = "is the same without IGNORING, because the statement neither groups by those tags nor has a \
      condition on them; check their spelling, or add them to GROUP BY";

@@ -66,9 +66,9 @@ impl IgnoredTags {
             };
             if let Some(other) = conjunct.expr.find(&is_other) {
                 refuse!(
-                    "IGNORING cannot drop the condition {}, which joins {tag} with {other}; test them in \
-                     separate conditions with AND between them, or move the condition into the other calls, as in \
-                     sum(kwh WHERE room = 'attic' OR kwh > 1)",
+                    "IGNORING cannot drop the condition {}, which joins {tag} with {other}. Test \
+                     them in separate conditions with AND between them, or move the condition \
+                     into the other calls, as in sum(kwh WHERE room = 'attic' OR kwh > 1)",
                     conjunct.expr
                 );
             }

@@ -18,8 +18,9 @@ use super::{
 };
 use crate::{ast::Expr, error::Error, operator::Expression};
 
-const ONLY_IGNORING: &str = "the statement has no series, because a call with IGNORING makes none; add a call without it, \
-     as in sum(kwh) / sum(kwh IGNORING room), or take the tag out of WHERE and GROUP BY instead";
+const ONLY_IGNORING: &str = "the statement has no series, because a call with IGNORING makes \
+    none. Add a call without it, as in sum(kwh) / sum(kwh IGNORING room), or take the tag out of \
+    WHERE and GROUP BY instead";
 
 const ONLY_TAGS: &str = "the statement has no rows, because its CASE or coalesce() reads no field; select a field beside it, \
      or count with a condition in the call, as in count(ms WHERE status = '500')";

@@ -33,7 +33,7 @@ use super::{
     PolicyName, QUEUE_POLL_INTERVAL, Target, bookmarks::Bookmark, handover::Recent,
     report::Incident,
 };
-use crate::jobs::queue::Full;
+use crate::{http::advice::explain_job, jobs::queue::Full};
 
 /// The delay before following a policy is retried, and the time between two checks for an
 /// interruption. It is also how long the follower waits for a queue that makes no progress.
@@ -259,7 +259,9 @@ impl Policy {
     /// Shows in the status of every subscription why the policy cannot be followed. `None` clears
     /// that error.
     fn interruption(&self, why: Option<&Error>) {
-        let why = why.map(|why| format!("the writes cannot be followed: {why}"));
+        let why = why.map(|why| {
+            format!("cannot receive the writes to forward: {}", explain_job(why, why.advice()))
+        });
         for target in self.targets.locked().iter() {
             target.report.interruption(why.clone());
         }

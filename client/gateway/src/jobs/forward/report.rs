@@ -35,18 +35,19 @@ impl Incident {
     pub(super) const fn text(self) -> &'static str {
         match self {
             Self::Gap => {
-                "there was a gap in following the writes, as after a repair or a node's restart, so some may not have been \
-                 forwarded; they are stored, and a query can read them"
+                "some writes may not have been forwarded, because of a gap such as a repair or a \
+                 node's restart. They are stored, and a query can read them"
             }
             Self::Takeover => {
-                "another gateway took over without knowing how far the writes were forwarded, as after a crash of all nodes or \
-                 with a slow destination, so some may not have been; they are stored, and a query can read them"
+                "some writes may not have been forwarded, because another gateway took over \
+                 without knowing the last position. They are stored, and a query can read them"
             }
             Self::Behind => {
                 "the gateway has not kept up with the writes; give it more CPU time or more `memory`"
             }
             Self::Memory => {
-                "the queues of the gateway had no memory left; raise its `memory`, or make the destinations faster"
+                "the gateway's queues of writes to forward had no memory left; raise its \
+                 `memory`, or make the destinations faster"
             }
         }
     }

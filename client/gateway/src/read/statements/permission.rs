@@ -111,7 +111,7 @@ pub(super) fn check_method(
     }
     if redirects(statement) {
         return Err(Refusal::needs_post(
-            "a policy that takes the place of the default one needs a POST request; send it again with POST",
+            "a policy that replaces the default one needs a POST request; send it again with POST",
         ));
     }
     Ok(())

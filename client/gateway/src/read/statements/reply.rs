@@ -39,7 +39,7 @@ use crate::{
         UserUpdates,
         audit::{Author, Entry},
     },
-    http::{content::HELD_BYTES, refusal::Refusal},
+    http::{advice::explain_query, content::HELD_BYTES, refusal::Refusal},
     read::query_metrics::metered,
 };
 
@@ -165,7 +165,8 @@ impl Reply {
             }
         } else if may_be_too_much && let Err(error) = held.set(bytes) {
             let text = format!(
-                "the answer is too large to hold as MessagePack, so ask with chunked=true, or for JSON: {error}"
+                "the answer is too large to hold as MessagePack, so ask with chunked=true, or for JSON: {}",
+                explain_query(&error)
             );
             let may_pass = error.may_pass() && !self.has_written;
             return Err(if may_pass { Refusal::temporary(text) } else { Refusal::invalid(text) });

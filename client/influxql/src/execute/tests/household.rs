@@ -166,7 +166,8 @@ async fn a_subquery_makes_empty_windows_only_if_they_can_have_a_value() {
     let text = total("coalesce(sum(kwh), 0)");
     let error = additions::run(&source, Limits::default(), &text).await.unwrap_err();
     assert!(matches!(error, Error::Limit { limit: Limit::Windows, .. }), "{error}");
-    assert!(error.to_string().contains("fill(none)"), "{error}");
+    assert!(format!("{error:#}").contains("fill(none)"), "{error:#}");
+    assert!(!error.to_string().contains("fill(none)") && error.advice().len() == 1, "{error}");
     assert_eq!(answer(&source, &text.replace("(10u)", "(10u) fill(none)")).await.0, "16.0");
 }
 

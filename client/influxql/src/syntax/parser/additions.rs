@@ -332,9 +332,10 @@ fn instead_of_ordering_rows(key: &Expr, descending: bool) -> String {
         ("bottom", "min", "ASC", "least")
     };
     format!(
-        "only ORDER BY time supported at this time for rows; for a field of numbers, \
-         SELECT {selector}({key}, 5) FROM … gives the {end} values, and SELECT {extreme}({key}) FROM … \
-         GROUP BY * ORDER BY {extreme}({key}) {direction} SLIMIT 5 gives the series that have them"
+        "only ORDER BY time supported at this time for rows. For a field of numbers, SELECT \
+         {selector}({key}, 5) FROM … gives the {end} values, and SELECT {extreme}({key}) FROM … \
+         GROUP BY * ORDER BY {extreme}({key}) {direction} SLIMIT 5 gives the series that have \
+         them"
     )
 }
 
