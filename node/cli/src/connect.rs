@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{
     dev::directory,
-    fail::{Fail, with_advice},
+    fail::{Fail, in_one_line},
     host::Host,
     tell, tell_with_help,
 };
@@ -143,7 +143,7 @@ impl Connect {
         let client = match target.client(env, config).connect().await {
             Err(error) if has_invited_seeds => return Err(explain_invitation(error)),
             Err(error) if is_silent_http_port(&error) => {
-                return Err(Fail::failed(describe(&error)));
+                return Err(Fail::from(error).help(HTTP_PORT_ADVICE));
             }
             connected => connected?,
         };
@@ -360,16 +360,18 @@ fn is_former(map: &ClusterMap, address: &str) -> bool {
 pub(crate) fn explain_invitation(error: Error) -> Fail {
     match error {
         // This includes a lockout, which is also what another cluster at those addresses causes.
-        Error::Unreachable { .. } => {
-            Fail::failed(format!("{}; {SEEDS_MAY_BE_GONE}", describe(&error)))
+        Error::Unreachable { .. } if is_silent_http_port(&error) => {
+            Fail::from(error).help(HTTP_PORT_ADVICE).help(SEEDS_MAY_BE_GONE)
         }
+        Error::Unreachable { .. } => Fail::from(error).help(SEEDS_MAY_BE_GONE),
         other => other.into(),
     }
 }
 
 /// The text of a failure to connect, with advice if an address seems to be that of a gateway.
 pub(crate) fn describe(error: &Error) -> String {
-    with_advice(&error.to_string(), is_silent_http_port(error).then_some(HTTP_PORT_ADVICE))
+    let line = in_one_line(&format!("{error:#}"));
+    if is_silent_http_port(error) { format!("{line}; {HTTP_PORT_ADVICE}") } else { line }
 }
 
 /// Whether no node was reached, and one of the addresses has the usual port of a gateway. A lockout
@@ -434,10 +436,9 @@ pub(crate) async fn resolve<T>(
     }
     let current = client.current_map(ClientConfig::default().connect_timeout).await;
     match (look(), current) {
-        (Err(Fail::Failed(_)), Err(doubt)) => Err(Fail::failed(format!(
-            "{doubt}, and it lacks a name that this query uses; --consistency one reads with the \
-             metadata that is known; see 'quorate status'"
-        ))),
+        (Err(Fail::Failed(_)), Err(doubt)) => Err(Fail::from(doubt)
+            .map_facts(|doubt| format!("{doubt}, and it lacks a name that this query uses"))
+            .help("--consistency one reads with the metadata that is known")),
         (found, _) => found,
     }
 }

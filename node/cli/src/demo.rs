@@ -82,9 +82,11 @@ pub(crate) async fn run(args: Demo, env: Env) -> Result<(), Fail> {
         None => temporary_directory(&env)?,
     };
     let ended = perform(&args, &dir, &env, pin!(stop)).await;
-    if let Err(Fail::Failed(text)) = ended {
+    if let Err(fail @ Fail::Failed(_)) = ended {
         let dir = dir.display();
-        return Err(Fail::Failed(format!("{text}; data and the nodes' logs are in {dir}")));
+        return Err(
+            fail.map_facts(|facts| format!("{facts}; data and the nodes' logs are in {dir}"))
+        );
     }
     if args.dir.is_none() {
         remove(&dir);

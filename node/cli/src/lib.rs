@@ -230,7 +230,7 @@ fn exit_code(ended: Result<(), Fail>) -> ExitCode {
         Err(Fail::Failed(text)) => (1, text),
         Err(Fail::Usage(text)) => (2, text),
     };
-    tell(&format!("quorate: {}", fail::with_help_lines(&text)));
+    tell(&format!("quorate: {text}"));
     ExitCode::from(code)
 }
 

@@ -23,13 +23,7 @@ use quorate_protocol::{consistency::Level, text};
 use serde_json::Value;
 
 use self::script::{Step, read};
-use crate::{
-    confirm::confirm,
-    connect::Connect,
-    delete::full_disks,
-    fail::{Fail, with_advice},
-    tell,
-};
+use crate::{confirm::confirm, connect::Connect, delete::full_disks, fail::Fail, tell};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -267,11 +261,12 @@ impl Session {
             };
 
             if let Err(mut fail) = self.agree(statement, &mut confirm).await {
-                if let Fail::Failed(text) = &mut fail {
-                    if number > 0 {
-                        *text =
-                            format!("statement {}: {text}; those before it have run", number + 1);
-                    }
+                if number > 0 && matches!(fail, Fail::Failed(_)) {
+                    fail = fail.map_facts(|facts| {
+                        format!("statement {}: {facts}; those before it have run", number + 1)
+                    });
+                }
+                if let Fail::Failed(text) = &fail {
                     printer.end_statement(Some(&Error::statement(text.clone())))?;
                 }
                 printer.finish()?;
@@ -298,10 +293,8 @@ impl Session {
                 } else {
                     ""
                 };
-                return Err(match explain(error, had_rows) {
-                    Fail::Failed(text) => Fail::Failed(text + note + earlier),
-                    other => other,
-                });
+                let fail = explain(error, had_rows);
+                return Err(fail.map_facts(|facts| format!("{facts}{note}{earlier}")));
             }
 
             has_written |= statement.has_into();
@@ -347,15 +340,11 @@ fn explain(error: Error, had_rows: bool) -> Fail {
         Error::Limit { .. } => Some("--set changes the limit"),
         _ => None,
     };
-    let fail = match error {
-        Error::Cluster(error) => Fail::from(error),
-        other => Fail::Failed(with_advice(&other.to_string(), advice)),
-    };
-    match fail {
-        Fail::Failed(text) if had_rows => {
-            Fail::Failed(format!("not all rows could be read: {text}"))
-        }
-        other => other,
+    let fail = Fail::facts_of(&error).advise(error.advice()).help_all(advice.map(str::to_owned));
+    if had_rows {
+        fail.map_facts(|facts| format!("not all rows could be read: {facts}"))
+    } else {
+        fail
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use quorate_client::{Code, Env, Error};
 
-use crate::fail::{Fail, with_advice};
+use crate::fail::Fail;
 
 /// Timeout for reading the list of tokens.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,9 +61,7 @@ pub(crate) async fn run(command: Token, env: Env) -> Result<(), Fail> {
 /// Converts an error. If the token is unknown, the message says how to list tokens.
 fn fail(error: Error) -> Fail {
     match error.code() {
-        Code::Invalid => {
-            Fail::failed(with_advice(&error.to_string(), Some("'quorate token ls' lists them")))
-        }
+        Code::Invalid => Fail::from(error).help("'quorate token ls' lists them"),
         _ => error.into(),
     }
 }

@@ -1,19 +1,17 @@
 //! Why a command failed, and its exit code.
 //!
-//! Invariant: an error is one line that says what to do next, which [`with_help_lines`] lays out
-//! when it is printed. A reader that closes our standard output has seen enough, so that is not an
-//! error.
+//! Invariant: the text of a failure is its facts, and then a `help:` line for each remedy. A reader
+//! that closes our standard output has seen enough, so that is not an error.
 
 mod help;
 
 use std::{fmt, io};
 
 use quorate_backup::Error as BackupError;
-use quorate_client::Error;
+use quorate_client::{Advice, Error};
 use quorate_loader::{Error as LoaderError, LoadError};
-use quorate_protocol::code::Code;
 
-pub use self::help::{with_help_lines, without_help};
+pub use self::help::{in_one_line, with_help_lines, without_help};
 
 /// The reason why a command did not do everything that it was asked to do.
 #[derive(Debug)]
@@ -29,14 +27,60 @@ pub enum Fail {
 }
 
 impl Fail {
-    /// A failure with this message.
-    pub fn failed(text: impl fmt::Display) -> Self {
-        Self::Failed(text.to_string())
+    /// A failure with these facts. An error of the client also brings its advice.
+    pub fn failed(facts: impl fmt::Display) -> Self {
+        Self::Failed(with_help_lines(&format!("{facts:#}")))
     }
 
     /// A mistake on the command line.
-    pub fn usage(text: impl fmt::Display) -> Self {
-        Self::Usage(text.to_string())
+    pub fn usage(facts: impl fmt::Display) -> Self {
+        Self::Usage(with_help_lines(&format!("{facts:#}")))
+    }
+
+    /// Adds a remedy on a line of its own, unless the failure has that line already.
+    #[must_use]
+    pub fn help(mut self, remedy: impl fmt::Display) -> Self {
+        if let Self::Failed(text) | Self::Usage(text) = &mut self {
+            help::add_line(text, &remedy.to_string());
+        }
+        self
+    }
+
+    /// Adds each of these remedies.
+    #[must_use]
+    pub fn help_all(self, remedies: impl IntoIterator<Item = String>) -> Self {
+        remedies.into_iter().fold(self, Self::help)
+    }
+
+    /// Adds the advice of the client library, worded as flags and commands.
+    #[must_use]
+    pub fn advise(self, advice: impl IntoIterator<Item = Advice>) -> Self {
+        self.help_all(advice.into_iter().map(|advice| help::word(&advice)))
+    }
+
+    /// Like [`Self::advise`], for a command that has no `--consistency`, and that says itself how
+    /// to try again.
+    #[must_use]
+    pub fn advise_on_cluster(self, mut advice: Vec<Advice>) -> Self {
+        advice.retain(|advice| {
+            !matches!(advice, Advice::ReadOneReplica | Advice::LowerConsistency | Advice::TryAgain)
+        });
+        self.advise(advice)
+    }
+
+    /// Replaces the facts, and keeps the lines of help below them.
+    #[must_use]
+    pub fn map_facts(mut self, edit: impl FnOnce(&str) -> String) -> Self {
+        if let Self::Failed(text) | Self::Usage(text) = &mut self {
+            let (facts, lines) = help::split(text);
+            *text = edit(facts) + lines;
+        }
+        self
+    }
+
+    /// The facts of an error, on one line and without any advice.
+    pub fn facts_of(error: &impl fmt::Display) -> Self {
+        Self::Failed(error.to_string().replace(['\n', '\r'], " "))
     }
 
     /// The failure for a path with InfluxDB's own files or Parquet, if it has those.
@@ -57,109 +101,122 @@ impl Fail {
 
 impl From<Error> for Fail {
     fn from(error: Error) -> Self {
-        let advice = match &error {
-            // The text of this error includes its own advice.
-            Error::Unreachable { .. } => None,
-            _ if error.blocked().is_some() => None,
-            Error::ReadLevel { code: Code::Busy, .. } => Some("try again in a moment"),
-            Error::ReadLevel { required: 2.., .. } => Some(
-                "see 'quorate status'; --consistency one reads a single replica, which may lack points",
-            ),
-            Error::ReadLevel { .. } => Some("see 'quorate status'"),
-            Error::Refused { code: Code::Unavailable, detail }
-                if detail.contains("--consistency") =>
-            {
-                Some("see 'quorate status'")
-            }
-            other => advice(other.code()),
-        };
-        Self::Failed(with_advice(&error.to_string(), advice))
+        Self::facts_of(&error).advise(error.advice())
     }
 }
 
 impl From<BackupError> for Fail {
     fn from(error: BackupError) -> Self {
-        match error {
-            // The usual advice for a read names --consistency, which these commands do not have.
-            BackupError::Cluster(error) if error.retryable() => Self::Failed(with_advice(
-                &error.to_string(),
-                Some("see 'quorate status', and run the same command again to continue"),
-            )),
-            BackupError::Cluster(error @ Error::ReadLevel { .. }) => Self::failed(error),
-            BackupError::Cluster(error) => error.into(),
-            BackupError::NoBackup(ref path) => {
-                Self::foreign(path).unwrap_or_else(|| Self::failed(&error))
-            }
-            other => Self::failed(other),
+        if let BackupError::NoBackup(path) = &error
+            && let Some(foreign) = Self::foreign(path)
+        {
+            return foreign;
+        }
+
+        match &error {
+            BackupError::Cluster(cause) if cause.retryable() => Self::facts_of(cause)
+                .advise([Advice::CheckNodes])
+                .advise_on_cluster(cause.advice())
+                .help("run the same command again to continue"),
+            BackupError::Cluster(cause) => Self::facts_of(cause).advise_on_cluster(cause.advice()),
+            _ => Self::failed(&error).help_all(error.advice()),
         }
     }
 }
 
 impl From<LoaderError> for Fail {
     fn from(error: LoaderError) -> Self {
-        match error {
+        let own = error.advice();
+        let fail = match error {
             LoaderError::Options(text) => Self::Usage(text),
-            LoaderError::Output(error) => Self::output(error),
+            LoaderError::Output(error) => return Self::output(error),
             LoaderError::Client(error) => (*error).into(),
+            LoaderError::Create(ref cause) => Self::facts_of(&error).advise(cause.advice()),
+            LoaderError::Stopped { ref source, .. } => {
+                Self::facts_of(&error).advise(source.advice())
+            }
             other => Self::failed(other),
-        }
+        };
+        fail.help_all(own)
     }
 }
 
 impl From<LoadError> for Fail {
     /// Adds how far the load came, or how to continue it.
     fn from(LoadError { cause, report, .. }: LoadError) -> Self {
-        let advice = match cause {
-            LoaderError::Content { .. } if report.tally.points == 0 => return cause.into(),
+        match cause {
+            LoaderError::Content { .. } if report.tally.points == 0 => cause.into(),
             LoaderError::Read { ref source, .. } if source.kind() == io::ErrorKind::Unsupported => {
-                return cause.into();
+                cause.into()
             }
             LoaderError::Content { .. } | LoaderError::Read { .. } => {
-                &format!("the lines before line {} were read and sent", report.next_line)
+                let line = report.next_line;
+                Self::from(cause).map_facts(|facts| {
+                    format!("{facts}; the lines before line {line} were read and sent")
+                })
             }
-            LoaderError::Interrupted { .. } if report.state.is_none() => {
-                "with --state FILE, a load can continue where it was interrupted"
-            }
+            LoaderError::Interrupted { .. } if report.state.is_none() => Self::from(cause)
+                .help("with --state FILE, a load can continue where it was interrupted"),
             LoaderError::Interrupted { .. } | LoaderError::Stopped { .. } => {
-                "run the same command again to continue from there"
+                Self::from(cause).help("run the same command again to continue from there")
             }
-            _ => return cause.into(),
-        };
-        Self::failed(format!("{cause}; {advice}"))
+            _ => cause.into(),
+        }
     }
 }
 
-/// Puts the text on one line, and appends the advice if there is any.
-pub fn with_advice(text: &str, advice: Option<&str>) -> String {
-    let text = text.replace(['\n', '\r'], " ");
-    match advice {
-        Some(advice) => format!("{text}; {advice}"),
-        None => text,
-    }
-}
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{code::Code, id::ShardId};
 
-/// The next step that a user can take after an error with this code.
-pub fn advice(code: Code) -> Option<&'static str> {
-    Some(match code {
-        Code::DatabaseNotFound => {
-            "'quorate db ls' lists databases, 'quorate db create NAME' makes one"
+    use super::*;
+
+    fn text(fail: impl Into<Fail>) -> String {
+        let (Fail::Failed(text) | Fail::Usage(text)) = fail.into() else { panic!("no text") };
+        text
+    }
+
+    fn unreadable_shard() -> Error {
+        let translate = Advice::TranslateAddress("n2:7100".to_owned());
+        Error::ReadLevel {
+            shard: ShardId(1),
+            answered: 1,
+            required: 2,
+            code: Code::Unavailable,
+            reason: Advice::attach("quorum needs 2 (no answer from n2)", [translate]),
         }
-        Code::PolicyNotFound => "'quorate rp ls DB' lists the database's policies",
-        Code::Unavailable => {
-            "see 'quorate status'; a lower --consistency needs fewer owners to be up"
+    }
+
+    #[test]
+    fn the_status_comes_first_and_a_translation_last() {
+        let expected = [
+            "cannot read shard 1: 1 replica answered, and quorum needs 2 (no answer from n2)",
+            "  help: 'quorate status' shows the state of the nodes",
+            "  help: --consistency one reads a single replica, which may lack points",
+            "  help: behind a NAT, use QUORATE_TRANSLATE=n2:7100=HOST:PORT or --translate",
+        ];
+        assert_eq!(text(unreadable_shard()), expected.join("\n"));
+        assert_eq!(text(Fail::failed(unreadable_shard())), expected.join("\n"));
+    }
+
+    #[test]
+    fn a_command_that_cannot_choose_a_level_is_not_told_to() {
+        let detail = "the cluster map may be out of date".to_owned();
+        let deletion = text(Error::Refused { code: Code::Unavailable, detail });
+        let backup = text(BackupError::Cluster(unreadable_shard()));
+
+        for text in [&deletion, &backup] {
+            assert!(text.contains("'quorate status'") && !text.contains("--consistency"), "{text}");
         }
-        Code::NoLeader => {
-            "more than half of the nodes must be up to change metadata; see 'quorate status'"
-        }
-        Code::DeadlineExceeded | Code::NotReady | Code::ShuttingDown => {
-            "see 'quorate status' and try again"
-        }
-        Code::TypeConflict => "'quorate schema DB' shows the types of the fields",
-        Code::SeriesLimit => {
-            "'quorate usage' shows which tags make the series; use fewer tag values, or raise max_series_per_database in [shard] on the nodes"
-        }
-        Code::ClockSkew => "set this machine's clock",
-        Code::Poisoned | Code::Io | Code::DiskFull => "look at that node's log and disk",
-        _ => return None,
-    })
+        assert!(backup.ends_with("help: run the same command again to continue"), "{backup}");
+    }
+
+    #[test]
+    fn help_stays_below_the_facts_and_is_not_repeated() {
+        let fail = Fail::usage("a").help("x").help("y").help("x");
+        let text = text(fail.map_facts(|facts| format!("{facts}, and b")));
+        assert_eq!(text, "a, and b\n  help: x\n  help: y");
+        assert_eq!(in_one_line(&text), "a, and b; x; y");
+        assert_eq!(without_help(&text), "a, and b");
+    }
 }

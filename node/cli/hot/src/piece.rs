@@ -9,10 +9,7 @@ use futures_util::future::BoxFuture;
 use quorate_client::RowStream;
 use quorate_protocol::{batch::Column, point::text};
 
-use super::{
-    fail::{Fail, with_advice},
-    fields::FieldNames,
-};
+use super::{fail::Fail, fields::FieldNames};
 
 /// Some rows of one series.
 #[derive(Clone, Debug, Default)]
@@ -38,7 +35,7 @@ impl Series {
                 column.name = names.get(column.field).ok_or_else(|| {
                     let text =
                         format!("field {} is in the data but not in the schema", column.field);
-                    Fail::Failed(with_advice(&text, Some("see 'quorate status' and try again")))
+                    Fail::failed(text).help("see 'quorate status' and try again")
                 })?;
             }
         }

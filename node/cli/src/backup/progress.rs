@@ -9,7 +9,6 @@ use indicatif::ProgressBar;
 use quorate_backup::{Event, Phase, Progress, Transfer};
 
 use crate::{
-    fail::without_help,
     progress::{Throttle, animate},
     table::bytes,
     tell,
@@ -40,8 +39,7 @@ impl Meter {
         let on_event = move |event: Event<'_>| match event {
             Event::Progress(progress) => meter.show(progress),
             Event::Retrying(error) if meter.retry_lines.allows() => {
-                let reason = without_help(&error.to_string());
-                meter.bar.suspend(|| tell(&format!("warning: {reason}; trying again")));
+                meter.bar.suspend(|| tell(&format!("warning: {error}; trying again")));
             }
             _ => {}
         };

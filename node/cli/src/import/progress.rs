@@ -10,7 +10,6 @@ use indicatif::{ProgressBar, ProgressDrawTarget};
 use quorate_import::{Event, ImportOptions, Phase};
 
 use crate::{
-    fail::without_help,
     progress::{Throttle, animate, short},
     table::grouped,
     tell,
@@ -43,8 +42,7 @@ impl Progress {
             Event::Warning(text) => bar.suspend(|| tell(&format!("warning: {text}"))),
             Event::Note(text) => bar.suspend(|| tell(&format!("note: {text}"))),
             Event::Retrying(error) if retry_lines.allows() => {
-                let reason = without_help(&error.to_string());
-                bar.suspend(|| tell(&format!("{reason}; trying again")));
+                bar.suspend(|| tell(&format!("{error}; trying again")));
             }
             _ => {}
         })

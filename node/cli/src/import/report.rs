@@ -10,7 +10,7 @@ use quorate_protocol::shell;
 use serde_json::{Value, json};
 
 use crate::{
-    fail::{Fail, advice},
+    fail::Fail,
     output::Output,
     table::{Table, count, grouped, round},
     tell, tell_with_help,
@@ -249,13 +249,16 @@ pub(super) fn failure(error: Error, json: bool, next: Option<&str>) -> Fail {
             list(problems, json);
             None
         }
-        Error::Write(error) => advice(error.code()).or(next),
+        Error::Write(error) if error.retryable() || error.advice().is_empty() => next,
         Error::Connection(_) | Error::Statement(_) => next,
         _ => None,
     };
     match error {
         Error::Options(text) => Fail::Usage(text),
         Error::Client(error) => (*error).into(),
+        Error::Write(ref cause) => {
+            with_own_advice(&error).advise(cause.advice()).help_all(next.map(str::to_owned))
+        }
         other => next.into_iter().fold(with_own_advice(&other), Fail::help),
     }
 }

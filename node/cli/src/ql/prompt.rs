@@ -13,7 +13,7 @@ use super::{Session, complete::Words, read};
 use crate::{
     confirm::{check_answer, question},
     connect::map_with,
-    fail::{Fail, with_help_lines},
+    fail::Fail,
     table::printable,
     tell,
 };
@@ -86,9 +86,7 @@ pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
             _ => run_until_interrupted(session, &line, &mut editor).await,
         };
         match done {
-            Err(Fail::Usage(text) | Fail::Failed(text)) => {
-                tell(&format!("quorate: {}", with_help_lines(&text)))
-            }
+            Err(Fail::Usage(text) | Fail::Failed(text)) => tell(&format!("quorate: {text}")),
             other => other?,
         }
     }

@@ -26,10 +26,8 @@ fn looks_like_statement(text: &str) -> bool {
 /// Adds the advice to the failure for an unknown name, as in `quorate query DB 'SELECT …'`.
 pub(super) fn explain(fail: Fail, database: &str, measurement: &str) -> Fail {
     match fail {
-        Fail::Failed(text)
-            if looks_like_statement(database) || looks_like_statement(measurement) =>
-        {
-            Fail::Failed(format!("{text}; {ADVICE}"))
+        Fail::Failed(_) if looks_like_statement(database) || looks_like_statement(measurement) => {
+            fail.help(ADVICE)
         }
         other => other,
     }

@@ -13,7 +13,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Snapshot, Status, show};
 use crate::{
-    fail::Fail, output::Output, progress::Reminder, table::first_few, time::format_duration,
+    fail::{Fail, in_one_line},
+    output::Output,
+    progress::Reminder,
+    table::first_few,
+    time::format_duration,
 };
 
 /// Time between two snapshots.
@@ -95,8 +99,10 @@ async fn reach(
     let client = loop {
         match args.connect.open(env).await {
             Ok(client) => break client,
-            Err(Fail::Failed(text)) => *missing = text,
-            Err(Fail::Usage(text)) if Instant::now() < dev_deadline => *missing = text,
+            Err(Fail::Failed(text)) => *missing = in_one_line(&text),
+            Err(Fail::Usage(text)) if Instant::now() < dev_deadline => {
+                *missing = in_one_line(&text)
+            }
             Err(other) => return Err(other),
         }
         sleep(POLL_INTERVAL).await;

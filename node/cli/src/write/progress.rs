@@ -13,6 +13,7 @@ use std::{
 };
 
 use indicatif::ProgressBar;
+use quorate_client::Advice;
 use quorate_loader::{Event, LoadOptions, RejectedLine};
 
 use crate::{
@@ -90,7 +91,8 @@ impl Console {
             Event::Rejected(line) if !self.has_rejects_file => self.show_rejected(line),
             Event::Retrying { error, limit } => {
                 let limit = format_duration(u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX));
-                self.tell(&with_help_lines(&format!("{error}; trying again for up to {limit}")));
+                let facts = format!("{error}; trying again for up to {limit}");
+                self.tell(&with_help_lines(&Advice::attach(&facts, error.advice())));
             }
             Event::Trace { batch, failed, history } => {
                 let what = if failed { "failed" } else { "was slow" };
