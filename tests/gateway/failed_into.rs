@@ -90,7 +90,7 @@ fn a_limit_a_deadline_and_a_kill_give_the_count_and_warn_of_a_second_run() {
 
             let error = ended.unwrap_err();
             let Error::Unfinished { written, .. } = error else { panic!("{error}") };
-            let said = error.to_string();
+            let said = format!("{error:#}");
             let stored = written.rows + written.uncertain_rows;
             assert!(said.contains(cause) && written.rows.min(written.uncertain_rows) > 0, "{said}");
             let count = format!("SELECT count({field}) FROM m, long.m");

@@ -54,7 +54,7 @@ pub(super) fn assert_blocked(errors: &[Error], blocked: Blocked, words: &str) {
         let text = error.to_string();
         assert_eq!((error.retryable(), error.blocked()), (false, Some(blocked)), "{call}: {text}");
         let blames =
-            ["are down", "shutting down", "owners", "deadline"].map(|words| text.contains(words));
+            ["are down", "shutting down", "replicas", "deadline"].map(|words| text.contains(words));
         assert!(text.contains(words) && !blames.contains(&true), "{call}: {text}");
     }
 }
@@ -133,7 +133,7 @@ fn a_foreign_ca_is_not_retryable_but_an_outage_is() {
         let early = Client::builder().seeds(cluster.seeds()).env(env).credentials(credentials);
         let error = early.connect().await.unwrap_err();
         assert!(error.retryable() && error.to_string().contains("not valid yet"), "{error}");
-        assert!(error.to_string().contains("this machine's clock"), "{error}");
+        assert!(format!("{error:#}").contains("this machine's clock"), "{error:#}");
 
         cluster.stop(NodeId(1)).await;
         for (call, error) in failures(&client).await.iter().enumerate() {
@@ -167,7 +167,9 @@ fn reports_print_a_cause_once_and_a_client_gets_advice_for_a_client() {
     assert!(error.to_string().ends_with(": broken") && error.source().is_none(), "{error}");
     let directory = tempfile::tempdir().unwrap();
     let builder = Client::builder().seed("127.0.0.1:1").certificates(directory.path().join("app"));
-    let text = builder.connect_lazy().unwrap_err().to_string();
+    let error = builder.connect_lazy().unwrap_err();
+    assert!(!error.to_string().contains("quorate certs"), "{error}");
+    let text = format!("{error:#}");
     assert!(text.contains("certs client") && !text.contains("certs node"), "{text}");
 }
 
@@ -195,7 +197,7 @@ fn an_unsigned_member_is_told_how_to_be_signed() {
         client.write_lines("db", line, &LineOptions::default()).await.unwrap();
 
         let writer = client.writer("db", client.writer_config());
-        let text = writer.write(&Unsigned { status: 404 }).await.unwrap_err().to_string();
+        let text = format!("{:#}", writer.write(&Unsigned { status: 404 }).await.unwrap_err());
         assert!(text.contains("#[point(signed)]") && !text.contains("drop-field"), "{text}");
 
         writer.write(&Signed { status: 404, length: Some(7) }).await.unwrap();

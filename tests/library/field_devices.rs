@@ -188,7 +188,7 @@ fn a_device_that_starts_before_its_certificate_spools_and_connects_when_its_cloc
             let clock = Skewed::new(Env::system().clock, -2 * 86_400_000);
             let env = Env { clock: Arc::new(clock.clone()), ..Env::system() };
             let builder = builder.seeds(cluster.seeds()).env(env);
-            let error = builder.clone().connect().await.unwrap_err().to_string();
+            let error = format!("{:#}", builder.clone().connect().await.unwrap_err());
             assert!(error.contains("this machine's clock"), "{error}");
 
             let client = builder.connect_lazy().unwrap();

@@ -469,8 +469,9 @@ fn one_writer_at_a_time_has_a_directory() {
         let refused = client.spooled_writer("db", Spool::at(&directory)).unwrap_err();
         let own = std::process::id();
         assert!(matches!(refused, SpoolError::InUse { process: Some(id), .. } if id == own));
-        assert!(refused.to_string().contains(&format!("a/spool is in use by process {own};")));
-        assert!(refused.to_string().contains("await 'close' of the earlier writer"), "{refused}");
+        assert!(refused.to_string().contains(&format!("a/spool is in use by process {own},")));
+        let advice = refused.advice()[0].to_string();
+        assert!(advice.contains("await 'close' of the earlier writer"), "{advice}");
         writer.write(&sample(0, 0)).await.unwrap();
         writer.close().await;
         let refused = client.spooled_writer("other", Spool::at(&directory)).unwrap_err();

@@ -3,7 +3,7 @@
 use std::{net::Ipv4Addr, process::Stdio};
 
 use quorate_client::{
-    Client, ClientBuilder, Error, Level, Query, WriteOptions, config::Translation,
+    Advice, Client, ClientBuilder, Error, Level, Query, WriteOptions, config::Translation,
 };
 use quorate_protocol::id::NodeId;
 use quorate_status::Snapshot;
@@ -48,7 +48,7 @@ async fn read(client: &Client) -> Result<(), Error> {
 async fn fails_with(client: &Client, words: &[&str]) {
     wait_for("the errors", TIME_LIMIT, async || {
         for ended in [write(client).await, read(client).await] {
-            let said = ended.expect_err("node 2 is not reached").to_string();
+            let said = format!("{:#}", ended.expect_err("node 2 is not reached"));
             if !words.iter().all(|word| said.contains(word)) {
                 return Err(said);
             }
@@ -72,8 +72,10 @@ fn a_node_at_another_address_is_named_and_is_reached_by_a_translation() {
         uses_all_nodes(&operator).await;
         cluster.net().readdress(host(TWO), Ipv4Addr::new(10, 0, 0, 99));
 
-        let said = builder(&mut cluster, "10.0.0.2:7100").connect().await.unwrap_err().to_string();
-        assert!(said.contains("UDP may be blocked") && said.contains("HTTP"), "{said}");
+        let translate = Advice::TranslateAddress("10.0.0.2:7100".to_owned());
+        let error = builder(&mut cluster, "10.0.0.2:7100").connect().await.unwrap_err();
+        assert_eq!(error.advice(), [Advice::CheckUdp, Advice::UseGateway, translate.clone()]);
+        assert!(!error.to_string().contains("UDP"), "{error}");
 
         // A short timeout ends before the first dial does.
         let lazy = builder(&mut cluster, "10.0.0.2:7100").connect_lazy().unwrap();
@@ -83,19 +85,17 @@ fn a_node_at_another_address_is_named_and_is_reached_by_a_translation() {
             let query = quorate_influxql::InfluxQl::influxql(&hurried, "db", text);
             errors.push(query.execute().await.unwrap_err().into());
         }
-        for said in errors.iter().map(Error::to_string) {
-            let words = [
-                "for a connection to the cluster; no answer from 10.0.0.2:7100",
-                "UDP",
-                "--translate",
-            ];
-            assert!(words.iter().all(|word| said.contains(word)), "{said}");
+        for error in errors {
+            let facts = "for a connection to the cluster; no answer from 10.0.0.2:7100";
+            assert!(error.to_string().contains(facts), "{error}");
+            let advice = error.advice();
+            assert!(advice.contains(&Advice::CheckUdp) && advice.contains(&translate), "{error:#}");
         }
         lazy.close().await;
 
         let plain = builder(&mut cluster, "10.0.0.1:7100").connect().await.unwrap();
-        let advice = "QUORATE_TRANSLATE=10.0.0.2:7100=HOST:PORT";
-        fails_with(&plain, &["no answer from n2 at 10.0.0.2:7100;", advice]).await;
+        let advice = translate.to_string();
+        fails_with(&plain, &["no answer from n2 at 10.0.0.2:7100", &advice]).await;
         plain.close().await;
 
         for (table, said) in [
@@ -135,8 +135,8 @@ fn errors_advise_no_translation_for_a_node_that_has_answered() {
         // Only this client loses the way to the node, so the status reports a failing direction.
         cluster.net().partition(cluster.last_client_host(), host(TWO));
         fails_with(&client, &["no answer from n2 at 10.0.0.2:7100"]).await;
-        advises_nothing(&write(&client).await.unwrap_err().to_string());
-        advises_nothing(&read(&client).await.unwrap_err().to_string());
+        advises_nothing(&format!("{:#}", write(&client).await.unwrap_err()));
+        advises_nothing(&format!("{:#}", read(&client).await.unwrap_err()));
         let unreached = Snapshot::take(&client).await.survey.unreached().concat();
         assert!(unreached.contains("this client cannot reach n2"), "{unreached}");
         advises_nothing(&unreached);
@@ -145,8 +145,8 @@ fn errors_advise_no_translation_for_a_node_that_has_answered() {
             cluster.isolate(node);
         }
         fails_with(&client, &["UDP may be blocked"]).await;
-        advises_nothing(&write(&client).await.unwrap_err().to_string());
-        advises_nothing(&read(&client).await.unwrap_err().to_string());
+        advises_nothing(&format!("{:#}", write(&client).await.unwrap_err()));
+        advises_nothing(&format!("{:#}", read(&client).await.unwrap_err()));
         cluster.net().heal_all();
         cluster.finish().await;
     });
@@ -165,7 +165,9 @@ fn a_read_without_two_of_three_nodes_says_what_it_needs_and_who_is_missing() {
         let newcomer = cluster.client().await;
         for client in [&operator, &newcomer] {
             let rows = async { client.query(Query::all("db")).await?.next().await.transpose() };
-            let said = rows.await.map(drop).unwrap_err().to_string();
+            let error = rows.await.map(drop).unwrap_err();
+            assert!(error.advice().starts_with(&[Advice::CheckNodes, Advice::ReadOneReplica]));
+            let said = error.to_string();
             let facts = "cannot read shard 1: 1 replica answered, and quorum needs 2 (no answer \
                          from n2 at 10.0.0.2:7100, n3 at 10.0.0.3:7100";
             assert!(said.starts_with(facts) && !said.contains("::"), "{said}");

@@ -123,7 +123,7 @@ fn a_row_that_does_not_fit_is_named_and_costs_no_other_row() {
         let [Err(large), Err(Error::Row(missing)), Ok(good)] = &disks[..] else {
             panic!("{disks:?}")
         };
-        let reason = "field \"used\" has the integer value 300; expected an integer that fits u8";
+        let reason = "field \"used\" has the integer value 300, but the type expects an integer that fits u8";
         assert_eq!(large.to_string(), format!("row of sda,host=a at time {EPOCH}: {reason}"));
         assert!(!large.retryable());
         assert_eq!(
@@ -170,8 +170,11 @@ fn an_operator_sees_a_missing_node_by_its_name_and_streams_its_hints() {
 
         let lacks = client.converged(&receipts[0], Duration::from_secs(1)).await.unwrap_err();
         let named = lacks.describe(&client.map());
-        assert!(named.starts_with("node n3 lacks") && named.contains("waits on node n"), "{named}");
-        assert!(lacks.to_string().starts_with("node with id 3 lacks"), "{lacks}");
+        assert!(
+            named.starts_with("node n3 does not have") && named.contains("waits on node n"),
+            "{named}"
+        );
+        assert!(lacks.to_string().starts_with("node with id 3 does not have"), "{lacks}");
         let error = admin.node_status(down, Duration::from_secs(1)).await.unwrap_err();
         assert!(error.to_string().contains("node n3"), "{error}");
         cluster.finish().await;

@@ -218,10 +218,10 @@ fn an_unfinished_restore_takes_no_changes_and_tells_a_drain_what_to_do() {
         let group = before.policies[0].groups[0].id;
 
         let mut refusals = refusals_of_nodes(&mut operator, &before).await;
-        refusals.push(operator.put(&working, "v", EPOCH).await.unwrap_err().to_string());
+        refusals.push(format!("{:#}", operator.put(&working, "v", EPOCH).await.unwrap_err()));
         let deleted = client.admin().delete(&DeleteQuery::all(&working)).await.unwrap_err();
         assert_eq!(deleted.code(), Code::Invalid);
-        refusals.push(deleted.to_string());
+        refusals.push(format!("{deleted:#}"));
         for command in [
             format!("rp delete-group {working} {group} --yes"),
             format!("rp alter {working} default --retention 1h --yes"),

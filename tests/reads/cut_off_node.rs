@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, Code, Error, Level, NodeId, Point, Query, WriteOptions};
+use quorate_client::{Advice, Client, Code, Error, Level, NodeId, Point, Query, WriteOptions};
 use quorate_protocol::hello::MINOR;
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
@@ -127,7 +127,7 @@ fn without_a_majority_only_reads_that_could_miss_a_group_fail() {
         ] {
             let error = count(&client, query).await.unwrap_err();
             assert!(
-                error.retryable() && error.to_string().contains("--consistency one"),
+                error.retryable() && error.advice().contains(&Advice::ReadOneReplica),
                 "{error}"
             );
         }

@@ -209,7 +209,7 @@ fn an_unknown_database_is_refused_definitely() {
             (error.kind(), error.code()),
             (WriteErrorKind::Definite, Code::DatabaseNotFound)
         );
-        assert!(error.to_string().contains("quorate db create"), "{error}");
+        assert_eq!(error.advice(), [quorate_client::Advice::CreateDatabase("nowhere".to_owned())]);
         assert!(!error.retryable() && !error.to_string().contains('\n'), "{error}");
         cluster.finish().await;
     });

@@ -48,7 +48,10 @@ fn refused(result: Result<impl std::fmt::Debug, WriteError>, rows: usize) {
     assert_eq!(error.code(), Code::SeriesLimit, "{error}");
     assert!(error.failed.iter().all(|failed| failed.certainty == Certainty::Definite), "{error:?}");
     assert_eq!(error.failed.iter().map(|failed| failed.rows.len()).sum::<usize>(), rows);
-    assert!(!error.retryable() && error.to_string().contains("max_series_per_database"), "{error}");
+    assert!(
+        !error.retryable() && format!("{error:#}").contains("max_series_per_database"),
+        "{error:#}"
+    );
 }
 
 #[test]

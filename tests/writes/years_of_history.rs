@@ -135,7 +135,7 @@ fn a_write_that_runs_out_of_time_for_its_groups_names_them_as_the_cause() {
         let short = WriteOptions { timeout: 2 * begun.elapsed(), ..WriteOptions::default() };
         let error = write(&client, "db", &days(), &short, &ledger).await.unwrap_err();
         assert_eq!(error.code(), Code::DeadlineExceeded, "{error}");
-        let text = error.to_string();
+        let text = format!("{error:#}");
         assert!(
             text.contains("398 new shard groups") && text.contains("--shard-duration"),
             "{text}"

@@ -280,7 +280,7 @@ fn a_gap_in_following_is_not_blamed_on_the_destination() {
 
         wait_until("a notice", async || !notices(&client, "subscription").await.is_empty()).await;
         let text = notices(&client, "subscription").await;
-        assert!(text.contains("a gap in following"), "{text}");
+        assert!(text.contains("because of a gap"), "{text}");
         assert!(!text.contains("dropped") && !text.contains("destination"), "{text}");
         cluster.finish().await;
     });

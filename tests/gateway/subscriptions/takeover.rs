@@ -318,7 +318,7 @@ fn a_backlog_that_the_nodes_could_not_keep_is_a_notice() {
         };
         let stored = scene.write_during(10, faults).await;
         assert!(!scene.missing(&stored).is_empty() && losses(&gauges) > 0);
-        assert!(scene.notice().await.contains("a gap in following"));
+        assert!(scene.notice().await.contains("because of a gap"));
         scene.finish().await;
     });
 }

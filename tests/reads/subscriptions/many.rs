@@ -77,7 +77,7 @@ fn an_earlier_node_takes_fewer_subscriptions_and_the_error_says_so() {
             subscriptions.push(client.subscribe("db", None).await.unwrap());
         }
         let refused = client.subscribe("db", None).await.unwrap_err();
-        assert!(refused.to_string().contains("upgrade it"), "{refused}");
+        assert!(refused.advice().contains(&quorate_client::Advice::UpgradeNodes), "{refused:#}");
         subscriptions.pop();
         subscriptions.push(client.subscribe("db", None).await.unwrap());
         requests_work(&client, "db").await;
