@@ -9,8 +9,8 @@
 use quorate_protocol::boxed;
 
 use super::{
-    Advice, Error, Mend, Outcome, Preview, QueryReport, Result, correction::Restored,
-    job::Procedure, matching::Direction, state::Stage, stop,
+    Advice, Mend, Outcome, Preview, QueryReport, Result, correction::Restored, job::Procedure,
+    matching::Direction, state::Stage, stop,
 };
 
 /// How far earlier processes got with a piece.

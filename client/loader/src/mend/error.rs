@@ -8,7 +8,7 @@ use std::fmt;
 use quorate_client::{Advice, WriteError};
 
 /// Why a mend does not begin or has stopped, and how to go on.
-#[derive(Clone, Debug, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{facts}")]
 pub struct Error {
     facts: String,

@@ -264,7 +264,7 @@ impl Scene {
             // The database does not exist if its creation has failed.
             Err(error) if self.client.map().database_named(name).is_some() => {
                 Err(Fail::from(error)
-                    .context(format!("the database {name} was not dropped"))
+                    .map_facts(|facts| format!("the database {name} was not dropped: {facts}"))
                     .help(format!("run 'quorate db drop {}'", shell::operand(name))))
             }
             _ => Ok(()),

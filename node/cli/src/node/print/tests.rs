@@ -185,7 +185,7 @@ fn page() -> String {
     page += &page_table(&common, &defaults);
 
     for section in &sections {
-        let (common, rare): (Vec<&(String, String)>, Vec<&(String, String)>) =
+        let (common, rare): (Vec<&_>, Vec<&_>) =
             section.settings.iter().partition(|(name, _)| COMMON.contains(&name.as_str()));
 
         page += &match section.table {

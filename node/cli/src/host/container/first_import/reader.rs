@@ -245,9 +245,8 @@ fn explain(error: Error) -> Fail {
             Fail::failed(texts.join("; "))
         }
         Error::Client(error) => (*error).into(),
-        Error::Write(error) => {
-            Fail::from(quorate_client::Error::from(error)).context("Quorate did not store a batch")
-        }
+        Error::Write(error) => Fail::from(quorate_client::Error::from(error))
+            .map_facts(|facts| format!("Quorate did not store a batch: {facts}")),
         other => other.advice().into_iter().fold(Fail::failed(&other), Fail::help),
     }
 }
