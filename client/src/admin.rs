@@ -82,7 +82,7 @@ pub use self::{
 };
 use crate::{
     config::deadline_in,
-    core::{Core, cluster},
+    core::{ClientCore, cluster},
     error::Error,
 };
 
@@ -93,11 +93,11 @@ const MAX_ANSWER: usize = 64 << 20;
 /// handle. Calls that change the cluster need a certificate with the role `admin`.
 #[derive(Clone, Copy)]
 pub struct Admin<'a> {
-    core: &'a Core,
+    core: &'a ClientCore,
 }
 
 impl<'a> Admin<'a> {
-    pub(crate) const fn new(core: &'a Core) -> Self {
+    pub(crate) const fn new(core: &'a ClientCore) -> Self {
         Self { core }
     }
 

@@ -51,7 +51,7 @@ use std::{fmt, future::poll_fn, ops::Range, pin::Pin, sync::Arc, time::Duration}
 
 use futures_core::Stream;
 
-use self::runtime::Runtime;
+use self::runtime::BackgroundRuntime;
 pub use self::writer::{Pending, Writer};
 use crate::{
     Batch, ClientBuilder, Error, Level, Query, WriteOptions,
@@ -69,16 +69,16 @@ use crate::{
 ///
 /// Each method has the guarantees of the method with the same name on [`crate::Client`].
 #[derive(Clone)]
-pub struct Client(Arc<Inner>, crate::Client);
+pub struct Client(Arc<ClientWithRuntime>, crate::Client);
 
 /// The async client, and the runtime that it runs on. Dropping this value closes the client before
 /// it stops the runtime, so that points which writers have accepted are still sent.
-struct Inner {
+struct ClientWithRuntime {
     client: crate::Client,
-    runtime: Runtime,
+    runtime: BackgroundRuntime,
 }
 
-impl Drop for Inner {
+impl Drop for ClientWithRuntime {
     fn drop(&mut self) {
         self.runtime.block_on(self.client.close());
     }
@@ -90,9 +90,9 @@ impl Client {
     /// # Errors
     /// As [`ClientBuilder::connect`]. Also fails if the system cannot start a thread.
     pub fn connect(builder: ClientBuilder) -> Result<Self, Error> {
-        let runtime = Runtime::start()?;
+        let runtime = BackgroundRuntime::start()?;
         let client = runtime.block_on(builder.connect())?;
-        Ok(Self(Arc::new(Inner { client: client.clone(), runtime }), client))
+        Ok(Self(Arc::new(ClientWithRuntime { client: client.clone(), runtime }), client))
     }
 
     /// Returns at once and connects in the background, so that a program can start while its
@@ -101,9 +101,9 @@ impl Client {
     /// # Errors
     /// As [`ClientBuilder::connect_lazy`]. Also fails if the system cannot start a thread.
     pub fn connect_lazy(builder: ClientBuilder) -> Result<Self, Error> {
-        let runtime = Runtime::start()?;
+        let runtime = BackgroundRuntime::start()?;
         let client = runtime.enter(|| builder.connect_lazy())?;
-        Ok(Self(Arc::new(Inner { client: client.clone(), runtime }), client))
+        Ok(Self(Arc::new(ClientWithRuntime { client: client.clone(), runtime }), client))
     }
 
     /// Connects to the cluster that the variables of [`crate::Client::from_env`] name.

@@ -25,13 +25,13 @@ use tokio_util::sync::DropGuard;
 pub use self::builder::ClientBuilder;
 use crate::{
     admin::Admin,
-    core::{Core, cluster},
+    core::{ClientCore, cluster},
     error::Error,
     read::{
         self, StoredRows,
         run::{TimeLimit, WAIT_FOR_MAJORITY},
     },
-    writer::Writers,
+    writer::WriterRegistry,
 };
 
 /// A handle to a cluster. Clones are cheap, and share connections, the write budget and background
@@ -66,13 +66,13 @@ use crate::{
 /// at once.
 #[derive(Clone)]
 pub struct Client {
-    pub(crate) core: Arc<Core>,
+    pub(crate) core: Arc<ClientCore>,
     /// Cancels the background tasks when its last holder is dropped, without waiting for them.
     pub(crate) alive: Arc<DropGuard>,
-    writers: Arc<Writers>,
+    writers: Arc<WriterRegistry>,
     /// The memory limit of each read in bytes, if [`Self::with_read_bytes`] has set one.
     read_bytes: Option<usize>,
-    keys: Arc<read::Keys>,
+    keys: Arc<read::KeyRestriction>,
     read_time: TimeLimit,
 }
 

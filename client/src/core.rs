@@ -1,9 +1,9 @@
 //! The state that all calls of a client share: connections, the map, versions, the write budget and
 //! the tasks. Everything that keeps the map is in `cluster`.
 //!
-//! Invariant: a call that needs a node or the map waits for [`Core::reached`] first. The client may
-//! have started before its cluster, and its connections may have died while its process was
-//! suspended.
+//! Invariant: a call that needs a node or the map waits for [`ClientCore::reached`] first. The
+//! client may have started before its cluster, and its connections may have died while its process
+//! was suspended.
 
 mod any_node;
 pub(crate) mod backlog;
@@ -46,41 +46,43 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
-    backlog::Backlog,
+    backlog::SlowReplicaBacklog,
     clock_check::ClockCheck,
-    cluster::{confirmations::Confirmations, lineage::Lineage, topology::Topology},
+    cluster::{
+        confirmations::MapConfirmations, lineage::VerifiedMapLineage, topology::CachedTopology,
+    },
     connection_check::ClientGreeter,
     digest_seed::DigestSeed,
     field_claims::FieldClaims,
-    lockout::Lockout,
+    lockout::LockoutDetector,
     metadata_requests::MetadataRequests,
-    probes::Probes,
-    refusals::Refusals,
-    stamps::Stamps,
-    subscribers::Subscribers,
+    probes::HealthProber,
+    refusals::RecentDiskRefusals,
+    stamps::TimestampSource,
+    subscribers::SubscriptionUpkeep,
     trusted_time::TrustedTime,
-    versions::Versions,
+    versions::VersionAssigner,
 };
-pub(crate) use self::{hedge::Asking, ranking::Rank, read_order::ReadOrder};
+pub(crate) use self::{hedge::HedgeOptions, ranking::HealthRank, read_order::ReadOrder};
 use crate::{
     config::ClientConfig,
     error::{Advice, Error},
 };
 
-pub(crate) struct Core {
+pub(crate) struct ClientCore {
     pub(crate) env: Env,
     pub(crate) config: ClientConfig,
     pub(crate) pool: Pool,
-    pub(crate) topology: Arc<Topology>,
+    pub(crate) topology: Arc<CachedTopology>,
     /// The node processes whose maps are known to continue the client's map, and not to come from a
     /// restore of older metadata. The client applies map updates only from these processes.
-    lineage: Lineage,
+    lineage: VerifiedMapLineage,
     /// Lets concurrent calls share one check with a majority that the client's map is current.
-    confirmations: Confirmations,
+    confirmations: MapConfirmations,
     /// A weak reference to this state, so that a method with only `&self` can spawn a task that
     /// owns it.
     this: Weak<Self>,
-    lockout: Lockout,
+    lockout: LockoutDetector,
     /// The seed addresses, as the application gave them.
     pub(crate) seeds: Vec<String>,
     /// The seeds that belong to another cluster.
@@ -91,8 +93,8 @@ pub(crate) struct Core {
     /// The types that pending writes want for new fields. If they disagree, the earliest write
     /// decides the type.
     pub(crate) field_claims: FieldClaims,
-    pub(crate) versions: Arc<Versions>,
-    stamps: Stamps,
+    pub(crate) versions: Arc<VersionAssigner>,
+    stamps: TimestampSource,
     pub(crate) digest_seed: DigestSeed,
     clock_check: ClockCheck,
     trusted_time: TrustedTime,
@@ -100,16 +102,16 @@ pub(crate) struct Core {
     /// flight.
     pub(crate) budget: Arc<Semaphore>,
     /// Tracks the parts that hold budget while they wait for slow owners.
-    pub(crate) backlog: Arc<Backlog>,
+    pub(crate) backlog: Arc<SlowReplicaBacklog>,
     /// A reserve beyond the budget, in bytes. Small writes use it while large writes fill the
     /// budget.
     pub(crate) spare: Arc<Semaphore>,
     /// Nodes that have recently refused a write because of their disks.
-    pub(crate) refusals: Refusals,
+    pub(crate) refusals: RecentDiskRefusals,
     /// The ranking of the nodes by health, and the state of the probes that maintain it.
-    probes: Probes,
+    probes: HealthProber,
     /// Shares pings and map fetches among all subscriptions of this client.
-    pub(crate) subscribers: Subscribers,
+    pub(crate) subscribers: SubscriptionUpkeep,
     /// Set when a point or a copy was lost and the application may not know of it.
     pub(crate) gave_up: AtomicBool,
     /// Set when the runtime has dropped the client's tasks while the client was open.
@@ -120,7 +122,7 @@ pub(crate) struct Core {
     pub(crate) cancel: CancellationToken,
 }
 
-impl Core {
+impl ClientCore {
     /// Creates the state of a client, and starts to dial its seeds.
     pub(crate) fn new(dialer: Dialer, seeds: Vec<String>, config: ClientConfig) -> Arc<Self> {
         Arc::new_cyclic(|core| Self::assemble(core.clone(), dialer, seeds, config))
@@ -133,8 +135,9 @@ impl Core {
         config: ClientConfig,
     ) -> Self {
         let env = dialer.env().clone();
-        let versions = Arc::new(Versions::new(Arc::clone(&env.clock), config.max_clock_skew));
-        let topology = Arc::new(Topology::new());
+        let versions =
+            Arc::new(VersionAssigner::new(Arc::clone(&env.clock), config.max_clock_skew));
+        let topology = Arc::new(CachedTopology::new());
         let greeter = ClientGreeter {
             versions: Arc::clone(&versions),
             topology: Arc::clone(&topology),
@@ -148,24 +151,24 @@ impl Core {
 
         Self {
             budget: Arc::new(Semaphore::new(config.budget_bytes)),
-            backlog: Arc::new(Backlog::new(&config)),
-            lockout: Lockout::new(pool.dialer()),
+            backlog: Arc::new(SlowReplicaBacklog::new(&config)),
+            lockout: LockoutDetector::new(pool.dialer()),
             env,
             pool,
             topology,
-            lineage: Lineage::default(),
-            confirmations: Confirmations::default(),
+            lineage: VerifiedMapLineage::default(),
+            confirmations: MapConfirmations::default(),
             this: core,
             seeds,
             foreign_seeds: OnceLock::new(),
             metadata_requests: MetadataRequests::default(),
             field_claims: FieldClaims::default(),
             spare: Arc::new(Semaphore::new(config.spare_bytes() as usize)),
-            refusals: Refusals::default(),
-            probes: Probes::default(),
-            subscribers: Subscribers::default(),
+            refusals: RecentDiskRefusals::default(),
+            probes: HealthProber::default(),
+            subscribers: SubscriptionUpkeep::default(),
             versions,
-            stamps: Stamps::default(),
+            stamps: TimestampSource::default(),
             digest_seed: DigestSeed::default(),
             clock_check: ClockCheck::default(),
             trusted_time: TrustedTime::default(),

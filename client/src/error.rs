@@ -45,7 +45,7 @@ use quorate_protocol::{code::Class, id::ShardId, text::counted};
 #[doc(inline)]
 pub use quorate_transport::translation::TranslationError;
 
-use self::blocked::{CLIENT_CLOSED, Reason};
+use self::blocked::{CLIENT_CLOSED, CodeWithDetail};
 pub use self::{
     advice::Advice,
     blocked::Blocked,
@@ -152,7 +152,7 @@ fn write_unreachable(seeds: &str, reason: &str, f: &mut fmt::Formatter<'_>) -> f
 }
 
 fn write_refused(code: &Code, text: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    write!(f, "{}", Reason(*code, text))?;
+    write!(f, "{}", CodeWithDetail(*code, text))?;
     detail::finish(f, || detail::refusal_advice(*code, text))
 }
 

@@ -209,7 +209,7 @@ pub struct HistoryEntry {
 }
 
 #[derive(Debug, Default)]
-struct Entries {
+struct HistoryBuffer {
     entries: Vec<HistoryEntry>,
     bytes: usize,
     left_out: usize,
@@ -217,7 +217,7 @@ struct Entries {
 }
 
 #[derive(Debug)]
-struct Recorder {
+struct WriteHistoryState {
     database: String,
     level: Level,
     rows: usize,
@@ -225,34 +225,34 @@ struct Recorder {
     names: ClusterMap,
     started: Instant,
     most_bytes: usize,
-    kept: Mutex<Entries>,
+    buffer: Mutex<HistoryBuffer>,
 }
 
 /// The history of one write, in order of time. It grows as long as the client works on the write;
 /// printed, it is a tree of parts and owners.
 #[derive(Clone, Debug)]
-pub struct WriteHistory(Arc<Recorder>);
+pub struct WriteHistory(Arc<WriteHistoryState>);
 
 impl WriteHistory {
     /// Returns the steps that were recorded so far.
     #[must_use]
     pub fn entries(&self) -> Vec<HistoryEntry> {
-        self.0.kept.locked().entries.clone()
+        self.0.buffer.locked().entries.clone()
     }
 
     /// The number of steps that did not fit into `history_bytes`.
     #[must_use]
     pub fn left_out(&self) -> usize {
-        self.0.kept.locked().left_out
+        self.0.buffer.locked().left_out
     }
 
     /// The time from the start of the write until it returned to its caller. `None` before that, or
     /// if that step did not fit into the history.
     #[must_use]
     pub fn took(&self) -> Option<Duration> {
-        let kept = self.0.kept.locked();
+        let buffer = self.0.buffer.locked();
         let returned = |entry: &&HistoryEntry| matches!(entry.step, Step::Returned { .. });
-        kept.entries.iter().find(returned).map(|entry| entry.at)
+        buffer.entries.iter().find(returned).map(|entry| entry.at)
     }
 }
 
@@ -267,12 +267,12 @@ impl Eq for WriteHistory {}
 
 /// Records the steps of a write or of one part. It does nothing if no history was requested.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Notes {
-    recorder: Option<Arc<Recorder>>,
+pub(crate) struct HistoryRecorder {
+    recorder: Option<Arc<WriteHistoryState>>,
     part: Option<u32>,
 }
 
-impl Notes {
+impl HistoryRecorder {
     /// Starts a history of at most `most_bytes` bytes, or no history for 0.
     pub(crate) fn new(
         most_bytes: usize,
@@ -282,14 +282,14 @@ impl Notes {
     ) -> Self {
         let recorder = (most_bytes > 0).then(|| {
             let (rows, map) = rows_and_map();
-            Arc::new(Recorder {
+            Arc::new(WriteHistoryState {
                 database: database.to_owned(),
                 level,
                 rows,
                 names: ClusterMap { nodes: map.nodes.clone(), ..ClusterMap::default() },
                 started: Instant::now(),
                 most_bytes,
-                kept: Mutex::default(),
+                buffer: Mutex::default(),
             })
         });
         Self { recorder, part: None }
@@ -298,9 +298,9 @@ impl Notes {
     /// Returns a handle that records the steps of the write's next part, in the same log.
     pub(crate) fn part(&self) -> Self {
         let number = self.recorder.as_ref().map(|recorder| {
-            let mut kept = recorder.kept.locked();
-            kept.parts += 1;
-            kept.parts - 1
+            let mut buffer = recorder.buffer.locked();
+            buffer.parts += 1;
+            buffer.parts - 1
         });
         Self { recorder: self.recorder.clone(), part: number }
     }
@@ -321,13 +321,13 @@ impl Notes {
         let Some(step) = step() else { return };
         let at = recorder.started.elapsed();
         let bytes = step.bytes();
-        let mut kept = recorder.kept.locked();
-        if kept.bytes + bytes > recorder.most_bytes {
-            kept.left_out += 1;
+        let mut buffer = recorder.buffer.locked();
+        if buffer.bytes + bytes > recorder.most_bytes {
+            buffer.left_out += 1;
             return;
         }
-        kept.bytes += bytes;
-        kept.entries.push(HistoryEntry { at, part: self.part, owner, step });
+        buffer.bytes += bytes;
+        buffer.entries.push(HistoryEntry { at, part: self.part, owner, step });
     }
 
     /// The recorded steps, for the write's receipt. Returns `None` if the caller did not ask for
@@ -343,7 +343,7 @@ mod tests {
 
     #[test]
     fn nothing_is_made_for_nobody() {
-        let notes = Notes::new(0, "db", Level::One, || panic!("counted"));
+        let notes = HistoryRecorder::new(0, "db", Level::One, || panic!("counted"));
         notes.add(|| panic!("made"));
         notes.part().of(NodeId(1), || panic!("made"));
         assert!(notes.history().is_none());
@@ -352,7 +352,7 @@ mod tests {
     #[test]
     fn what_does_not_fit_is_counted() {
         let most = 10 * size_of::<HistoryEntry>();
-        let notes = Notes::new(most, "db", Level::One, || (1, Arc::default()));
+        let notes = HistoryRecorder::new(most, "db", Level::One, || (1, Arc::default()));
         for _ in 0..8 {
             notes.add(|| Step::MapAsked);
         }

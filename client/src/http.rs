@@ -40,7 +40,11 @@ impl Trust {
         Some(Self { connector: Arc::new(foreign::client_config(trusted)?).into(), advice })
     }
 
-    async fn secure(&self, host: &str, stream: TcpStream) -> Result<Box<dyn Stream>, HttpError> {
+    async fn secure(
+        &self,
+        host: &str,
+        stream: TcpStream,
+    ) -> Result<Box<dyn TcpOrTlsStream>, HttpError> {
         let secured = self.connector.connect(ServerName::try_from(host.to_owned())?, stream).await;
         Ok(Box::new(secured.map_err(|error| {
             match error.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -55,9 +59,9 @@ impl Trust {
 }
 
 /// A TCP or TLS stream as a trait object, so that hyper's client is compiled only once.
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+trait TcpOrTlsStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> TcpOrTlsStream for T {}
 
 /// An HTTP/1.1 connection. Dropping it closes the connection, so it must outlive the bodies of its
 /// responses.

@@ -14,10 +14,10 @@ use quorate_protocol::{
 
 use crate::{
     config::{WriteOptions, setters},
-    core::Core,
+    core::ClientCore,
     error::LinesError,
     receipt::Receipt,
-    write::{Full, write},
+    write::{WhenBudgetFull, write},
 };
 
 /// How line protocol is parsed and written.
@@ -70,7 +70,7 @@ pub struct LinesReceipt {
 /// Parses a text, and writes its valid lines as one batch.
 #[boxed]
 pub(crate) async fn write_lines(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     database: &str,
     text: &[u8],
     options: &LineOptions,
@@ -80,7 +80,7 @@ pub(crate) async fn write_lines(
     let mut batch = Batch::new();
     let line::Outcome { lines, errors: rejected, .. } = line::parse_into(&mut batch, text, read);
     metrics::counter!("quorate_client_rejected_lines_total").increment(rejected.len() as u64);
-    match write(core, database, &batch, None, &options.write, Full::Wait).await {
+    match write(core, database, &batch, None, &options.write, WhenBudgetFull::Wait).await {
         Ok(receipt) => Ok(LinesReceipt { receipt, lines, rejected }),
         Err(write) => Err(LinesError { write, batch: Box::new(batch), lines, rejected }),
     }

@@ -108,7 +108,7 @@ pub use self::{
     typed::TypedStream,
     value::FromValue,
 };
-use self::{owners::budget::Budget, prepare::prepared, query::compile, run::TimeLimit};
+use self::{owners::budget::PageBudget, prepare::prepared, query::compile, run::TimeLimit};
 pub(crate) use self::{preview::preview_delete, reduce::reduce};
 #[doc(hidden)]
 pub use self::{
@@ -116,18 +116,18 @@ pub use self::{
     serialize::PlainValue,
 };
 use crate::{
-    core::Core,
+    core::ClientCore,
     error::{Error, QueryError},
 };
 
 /// The range of sensible memory limits for this query, in bytes.
-pub(crate) fn useful_bytes(core: &Core, query: &Query) -> RangeInclusive<usize> {
-    Budget::useful(plan::replicas(&core.topology.map(), query), core.config.query_bytes)
+pub(crate) fn useful_bytes(core: &ClientCore, query: &Query) -> RangeInclusive<usize> {
+    PageBudget::useful(plan::replicas(&core.topology.map(), query), core.config.query_bytes)
 }
 
 /// Restricts the reads of a client handle to certain series, or to the names after a given one.
 #[derive(Clone, Default)]
-pub(crate) struct Keys {
+pub(crate) struct KeyRestriction {
     /// The series whose rows and windows are read; empty for all.
     pub(crate) series: Vec<Bytes>,
     /// If set, a list of names (such as measurements or tag values) has only the names that sort
@@ -135,7 +135,7 @@ pub(crate) struct Keys {
     pub(crate) names_after: Option<Bytes>,
 }
 
-impl Keys {
+impl KeyRestriction {
     fn compile(&self, query: &Query, output: Output) -> Result<Evaluator, QueryError> {
         compile(Selection { series: self.series.clone(), ..query.selection(output) }, 0)
     }
@@ -144,10 +144,10 @@ impl Keys {
 /// Reads rows. In this function and the following ones, `bytes` limits the total memory of the
 /// read. If it is `None`, the client's settings apply.
 pub(crate) async fn query(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     query: &Query,
     bytes: Option<usize>,
-    keys: &Keys,
+    keys: &KeyRestriction,
     time: &TimeLimit,
 ) -> Result<RowStream, Error> {
     let evaluator = match query.check_rows()? {
@@ -158,12 +158,12 @@ pub(crate) async fn query(
         None if bytes.is_some() => Some(compile(query.selection(query.output()), 0)?),
         evaluator => evaluator,
     };
-    let start = |outset| rows::start(core, query, evaluator.as_ref(), bytes, outset);
+    let start = |preparation| rows::start(core, query, evaluator.as_ref(), bytes, preparation);
     prepared(core, query, "rows", time, bytes, start).await
 }
 
 pub(crate) async fn query_versions(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     query: &Query,
     time: &TimeLimit,
 ) -> Result<RowStream, Error> {
@@ -171,30 +171,31 @@ pub(crate) async fn query_versions(
         let detail = "versions are read only by measurement, tags, fields and times";
         return Err(Error::refused(quorate_protocol::code::Code::Invalid, detail));
     }
-    let start = |outset| rows::scanned(core, query, scan::Scanned::versioned, outset);
+    let start =
+        |preparation| rows::scanned(core, query, scan::ShardScanReader::versioned, preparation);
     prepared(core, query, "rows", time, None, start).await
 }
 
 pub(crate) async fn aggregate(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     query: &Query,
     grid: Grid,
     bytes: Option<usize>,
-    keys: &Keys,
+    keys: &KeyRestriction,
     time: &TimeLimit,
 ) -> Result<WindowStream, Error> {
     query.check_without_rows()?;
     let evaluator = keys.compile(query, Output::Windows(grid))?;
-    let start = |outset| aggregate::start(core, query, &evaluator, bytes, outset);
+    let start = |preparation| aggregate::start(core, query, &evaluator, bytes, preparation);
     prepared(core, query, "windows", time, bytes, start).await
 }
 
 pub(crate) async fn list(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     query: &Query,
     listed: &Listed,
     bytes: Option<usize>,
-    keys: &Keys,
+    keys: &KeyRestriction,
     time: &TimeLimit,
 ) -> Result<NameStream, Error> {
     query.check_without_rows()?;
@@ -205,6 +206,7 @@ pub(crate) async fn list(
     let all_rows = Selection { measurement, condition, ..Selection::default() };
     let evaluator = compile(all_rows, query::encoded_bytes(listed))?;
     let after = keys.names_after.as_ref();
-    let start = |outset| names::start(core, query, &evaluator, listed, after, bytes, outset);
+    let start =
+        |preparation| names::start(core, query, &evaluator, listed, after, bytes, preparation);
     prepared(core, query, "names", time, bytes, start).await
 }

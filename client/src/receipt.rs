@@ -231,7 +231,7 @@ impl fmt::Debug for Receipt {
 
 #[cfg(test)]
 mod tests {
-    use super::{copy_progress::Record, *};
+    use super::{copy_progress::ProgressPublisher, *};
 
     #[test]
     fn a_receipt_is_one_line() {
@@ -245,7 +245,7 @@ mod tests {
             rows: 10,
             reached,
             copies: vec![stored(1), stored(2), OwnerCopy { owner: NodeId(3), state: hinted }],
-            tracker: Record::new(3).tracker(0, 0),
+            tracker: ProgressPublisher::new(3).tracker(0, 0),
             resend: None,
         };
         let mut receipt = Receipt {

@@ -65,13 +65,13 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, SharedString, U
 use quorate_protocol::boxed;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use self::registry::Registry;
+use self::registry::MetricRegistry;
 use crate::{Writer, config::FOREVER, error::PushError};
 
 /// Aggregates metrics in memory, and writes them through a [`Writer`]. Clones share their metrics.
 /// Needs the feature `recorder`.
 #[derive(Clone)]
-pub struct Recorder(Arc<Registry>);
+pub struct Recorder(Arc<MetricRegistry>);
 
 /// Collects the settings of a [`Recorder`]. Needs the feature `recorder`.
 #[derive(Clone, Debug)]
@@ -102,7 +102,7 @@ impl RecorderBuilder {
     /// `metrics::with_local_recorder`, or to wrap it in another recorder.
     #[must_use]
     pub fn build(self) -> Recorder {
-        Recorder(Arc::new(Registry::new(self.tags, self.max_series)))
+        Recorder(Arc::new(MetricRegistry::new(self.tags, self.max_series)))
     }
 
     /// Creates the recorder and installs it as the global recorder of the process.

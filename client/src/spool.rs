@@ -65,11 +65,11 @@ use quorate_segment::{
 };
 
 pub(crate) use self::{
-    directory::Owner,
-    entry::Entry,
+    directory::SpoolOwner,
+    entry::SpoolEntry,
     refusal::is_permanent_refusal,
-    replay::Replay,
-    store::{Found, Store},
+    replay::SpoolReplay,
+    store::{RecoveredSpool, SpoolStore},
 };
 #[doc(hidden)]
 pub use crate::error::SpoolError;

@@ -121,11 +121,14 @@ pub use self::{
     batch::StoredBatch,
     events::{Event, Gap, GapReason},
 };
-use self::{deduplicate::Seen, events::Events, filter::Filter, forwarding::Kind, shards::Shards};
+use self::{
+    deduplicate::SeenBatches, events::SubscriberEventQueue, filter::MeasurementFilter,
+    forwarding::SubscriptionKind, shards::SubscribedShards,
+};
 use crate::{
     Client,
     config::{bound, deadline_in, setters},
-    core::{Core, cluster},
+    core::{ClientCore, cluster},
     error::Error,
 };
 
@@ -209,7 +212,7 @@ impl SubscribeOptions {
 pub struct Group {
     client: Client,
     options: SubscribeOptions,
-    seen: Seen,
+    seen: SeenBatches,
 }
 
 impl Group {
@@ -217,7 +220,7 @@ impl Group {
     #[must_use]
     pub fn new(client: &Client, mut options: SubscribeOptions) -> Self {
         bound([&mut options.patience, &mut options.start_timeout]);
-        Self { client: client.clone(), seen: Seen::new(options.remembered), options }
+        Self { client: client.clone(), seen: SeenBatches::new(options.remembered), options }
     }
 
     /// Starts a subscription to a policy with the options of this group. See [`Client::subscribe`].
@@ -233,7 +236,7 @@ impl Group {
         database: &str,
         policy: Option<&str>,
     ) -> Result<Subscription, Error> {
-        start(self, database, policy, Kind::Plain).await
+        start(self, database, policy, SubscriptionKind::Plain).await
     }
 }
 
@@ -244,7 +247,7 @@ impl Group {
 /// Cancel safe. No event is lost or repeated if a wait for it is cancelled.
 #[derive(Debug)]
 pub struct Subscription {
-    shared: Arc<Shared>,
+    shared: Arc<SharedSubscriptionState>,
     _alive: Arc<DropGuard>,
     _ends: DropGuard,
 }
@@ -342,17 +345,17 @@ impl Stream for Subscription {
 }
 
 /// The state that the tasks of a subscription share.
-struct Shared {
-    core: Arc<Core>,
+struct SharedSubscriptionState {
+    core: Arc<ClientCore>,
     database: DatabaseId,
     policy: PolicyId,
     /// The names of the database and the policy.
     names: (String, String),
     options: SubscribeOptions,
-    filter: Filter,
+    filter: MeasurementFilter,
     is_forwarding: bool,
-    shards: Mutex<Shards>,
-    events: Mutex<Events>,
+    shards: Mutex<SubscribedShards>,
+    events: Mutex<SubscriberEventQueue>,
     /// Notified when the subscription must choose again which owner sends the batches of each
     /// shard.
     changed: Notify,
@@ -365,7 +368,7 @@ struct Shared {
     held: Notify,
 }
 
-impl Shared {
+impl SharedSubscriptionState {
     /// Ends the subscription after the events that are already buffered.
     fn end(&self, why: Option<Error>) {
         self.events.locked().end(why);
@@ -380,7 +383,7 @@ impl Shared {
     }
 }
 
-impl std::fmt::Debug for Shared {
+impl std::fmt::Debug for SharedSubscriptionState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Shared").field("policy", &self.policy).finish_non_exhaustive()
     }
@@ -391,7 +394,7 @@ async fn start(
     group: &Group,
     database: &str,
     policy: Option<&str>,
-    kind: Kind<'_>,
+    kind: SubscriptionKind<'_>,
 ) -> Result<Subscription, Error> {
     let core = &group.client.core;
     let options = group.options.clone();
@@ -407,24 +410,24 @@ async fn start(
         Error::refused(Code::PolicyNotFound, detail)
     })?;
 
-    let mut shards = Shards::new(&options, group.seen.join());
+    let mut shards = SubscribedShards::new(&options, group.seen.join());
     let mut limit = options.buffer_bytes;
-    if let Kind::Forwarding(position) = kind {
+    if let SubscriptionKind::Forwarding(position) = kind {
         shards.forward_from(position);
         // A forwarding subscription never drops batches. If its consumer is too slow, it stops
         // taking batches from the nodes instead.
         limit = usize::MAX;
     }
 
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(SharedSubscriptionState {
         core: Arc::clone(core),
         database: found.id,
         policy: policy.id,
         names: (found.name.clone(), policy.name.clone()),
-        is_forwarding: matches!(kind, Kind::Forwarding(_)),
+        is_forwarding: matches!(kind, SubscriptionKind::Forwarding(_)),
         shards: Mutex::new(shards),
-        events: Mutex::new(Events::new(limit)),
-        filter: Filter::of(&options.measurements),
+        events: Mutex::new(SubscriberEventQueue::new(limit)),
+        filter: MeasurementFilter::of(&options.measurements),
         options,
         changed: Notify::new(),
         progress: Notify::new(),
@@ -438,22 +441,22 @@ async fn start(
         _alive: Arc::clone(&group.client.alive),
         _ends: stop.clone().drop_guard(),
     };
-    core.spawn_cold(run(Running(Arc::clone(&shared)), stop));
+    core.spawn_cold(run(SubscriptionTaskGuard(Arc::clone(&shared)), stop));
     begun(&shared, deadline).await?;
     shared.shards.locked().begun();
     Ok(subscription)
 }
 
 /// Fetches the map. Subscriptions that do so at the same time share a request.
-async fn refresh(core: &Core, deadline: Instant) {
+async fn refresh(core: &ClientCore, deadline: Instant) {
     core.subscribers.coalesced(Box::pin(cluster::refresh(core, deadline)), deadline).await;
 }
 
 /// Ends a subscription with an error if a stopping runtime drops its task. It has no effect after
 /// any other end.
-struct Running(Arc<Shared>);
+struct SubscriptionTaskGuard(Arc<SharedSubscriptionState>);
 
-impl Drop for Running {
+impl Drop for SubscriptionTaskGuard {
     fn drop(&mut self) {
         let Self(shared) = self;
         let is_closed = shared.core.cancel.is_cancelled() && !shared.core.has_lost_runtime();
@@ -461,8 +464,8 @@ impl Drop for Running {
     }
 }
 
-async fn run(running: Running, stop: CancellationToken) {
-    let Running(shared) = &running;
+async fn run(running: SubscriptionTaskGuard, stop: CancellationToken) {
+    let SubscriptionTaskGuard(shared) = &running;
     let _pings = shared.core.keep_pinging(shared.options.silence);
     tokio::select! {
         biased;
@@ -477,7 +480,7 @@ async fn run(running: Running, stop: CancellationToken) {
 }
 
 /// Waits until every shard is followed.
-async fn begun(shared: &Shared, deadline: Instant) -> Result<(), Error> {
+async fn begun(shared: &SharedSubscriptionState, deadline: Instant) -> Result<(), Error> {
     loop {
         let progress = shared.progress.notified();
         let Some(waits) = shared.shards.locked().waits(|node| shared.core.is_live(node)) else {

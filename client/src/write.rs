@@ -65,12 +65,12 @@ pub use quorate_protocol::{
     point::{Point, PointBuilder, Value, time::unix_ns},
 };
 
-use self::call::Call;
+use self::call::WriteCoordinator;
 #[doc(hidden)]
 pub use self::conflict::TypeConflict;
 pub use self::sent::Sent;
 pub(crate) use self::{
-    call::{Full, interrupted, write},
+    call::{WhenBudgetFull, interrupted, write},
     converged::converged,
     resend::resend,
     rows::selection,

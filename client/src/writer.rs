@@ -35,7 +35,7 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use close::Writers;
+pub(crate) use close::WriterRegistry;
 pub use config::WriterConfig;
 use futures_util::FutureExt;
 use quorate_memory::MutexExt;
@@ -57,23 +57,23 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 pub use writable::Writable;
 
 use self::{
-    key::Key,
-    open::{Delay, linger, open},
-    send::{Points, Push},
+    key::BatchingKey,
+    open::{SendDelayGuard, linger, open},
+    send::{BatchedPoints, PendingPush},
     shard_queue::ShardQueue,
-    spooled::Stall,
-    state::{Job, ShardQueues},
-    stats::Counters,
+    spooled::ClusterStall,
+    state::{BatchSendJob, ShardQueues},
+    stats::WriterCounters,
 };
 #[doc(hidden)]
 pub use crate::error::{GivenUp, PushError};
 use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
-    core::Core,
+    core::ClientCore,
     error::{RowId, SpoolError, detail::with_remedy},
-    spool::{Owner, Replay, Spool, SpoolStats, Store},
-    write::target::Target,
+    spool::{Spool, SpoolOwner, SpoolReplay, SpoolStats, SpoolStore},
+    write::target::TargetDatabase,
 };
 
 /// Memory that a point takes in addition to its own bytes: its row, its result channel and its
@@ -111,7 +111,7 @@ const OVERHEAD: usize = 256;
 /// is then no longer sent, so keep a spooled writer until you close it or its client.
 #[derive(Clone)]
 pub struct Writer {
-    shared: Arc<Shared>,
+    shared: Arc<SharedWriterState>,
     /// Counts the clones. The count of `shared` cannot, because it includes the batches in flight.
     #[cfg(feature = "blocking")]
     clones: Arc<()>,
@@ -150,26 +150,26 @@ impl Future for Pending {
 }
 
 /// The state that all handles and all batches of a writer share.
-struct Shared {
-    core: Arc<Core>,
+struct SharedWriterState {
+    core: Arc<ClientCore>,
     /// Keeps the background tasks of the client running.
     _alive: Arc<DropGuard>,
-    target: Arc<Target>,
+    target: Arc<TargetDatabase>,
     config: WriterConfig,
     /// The memory budget, with one permit for each byte of points that the writer can still accept.
     budget: Arc<Semaphore>,
     state: Mutex<ShardQueues>,
-    counters: Counters,
+    counters: WriterCounters,
     closed_at: OnceLock<Instant>,
     /// The spool, if the writer has one.
-    store: Option<Arc<Store>>,
-    stall: Stall,
+    store: Option<Arc<SpoolStore>>,
+    stall: ClusterStall,
     runtime: Handle,
     /// Set when `runtime` has dropped a task of this writer. That runtime need not be the client's.
     has_lost_runtime: AtomicBool,
 }
 
-impl Writers {
+impl WriterRegistry {
     /// Creates a writer. With `create`, the writer creates its database if the cluster lacks it.
     pub(crate) fn open(
         &self,
@@ -177,7 +177,7 @@ impl Writers {
         create: Option<PolicyOptions>,
         config: WriterConfig,
     ) -> Writer {
-        self.start(Arc::new(Target::new(&self.core, database, create)), config, None)
+        self.start(Arc::new(TargetDatabase::new(&self.core, database, create)), config, None)
     }
 
     /// Creates a writer with a spool, and starts to send the points that the spool already has.
@@ -188,36 +188,38 @@ impl Writers {
     ) -> Result<Writer, SpoolError> {
         let core = &self.core;
         let cluster = core.pool.dialer().identity().cluster;
-        let owner = Owner { cluster, database: database.clone() };
-        let (store, found) = Store::open(&spool, &owner, core.env.entropy.next_u64())?;
-        let store = core.attach_spool(store, &found);
+        let owner = SpoolOwner { cluster, database: database.clone() };
+        let (store, recovered) = SpoolStore::open(&spool, &owner, core.env.entropy.next_u64())?;
+        let store = core.attach_spool(store, &recovered);
         let config = spool.writer;
         let options =
             WriteOptions { retry_for: Duration::ZERO, history_bytes: 0, ..config.options.clone() };
-        let target = Arc::new(Target::new(core, database, spool.create_database));
-        core.spawn_cold(Replay::new(Arc::clone(&target), options, Arc::clone(&store), found).run());
+        let target = Arc::new(TargetDatabase::new(core, database, spool.create_database));
+        core.spawn_cold(
+            SpoolReplay::new(Arc::clone(&target), options, Arc::clone(&store), recovered).run(),
+        );
         Ok(self.start(target, config, Some(store)))
     }
 
     fn start(
         &self,
-        target: Arc<Target>,
+        target: Arc<TargetDatabase>,
         config: WriterConfig,
-        store: Option<Arc<Store>>,
+        store: Option<Arc<SpoolStore>>,
     ) -> Writer {
         let config = config.bounded();
         let budget = config.budget_bytes.clamp(1, Semaphore::MAX_PERMITS);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedWriterState {
             core: Arc::clone(&self.core),
             _alive: Arc::clone(&self.alive),
             target,
             config,
             budget: Arc::new(Semaphore::new(budget)),
             state: Mutex::default(),
-            counters: Counters::default(),
+            counters: WriterCounters::default(),
             closed_at: OnceLock::new(),
             store,
-            stall: Stall::new(),
+            stall: ClusterStall::new(),
             runtime: Handle::current(),
             has_lost_runtime: AtomicBool::new(false),
         });
@@ -227,7 +229,7 @@ impl Writers {
 }
 
 impl Writer {
-    fn new(shared: Arc<Shared>) -> Self {
+    fn new(shared: Arc<SharedWriterState>) -> Self {
         Self {
             shared,
             #[cfg(feature = "blocking")]
@@ -355,16 +357,16 @@ impl fmt::Debug for Writer {
 type NewPoint<'p> = (&'p Point, oneshot::Sender<Result<Pushed, PushError>>, OwnedSemaphorePermit);
 
 /// The work that remains, outside the lock, after points were added to a batch.
-struct Added {
+struct AfterPushWork {
     count: usize,
-    jobs: Vec<Job>,
+    jobs: Vec<BatchSendJob>,
     must_open: bool,
     /// Set if the batch is new and needs a timer for how long it may wait for more points. It has
     /// the batch's key, its number, and a token that is cancelled when the batch has finished.
-    waiting: Option<(Key, u64, CancellationToken)>,
+    waiting: Option<(BatchingKey, u64, CancellationToken)>,
 }
 
-impl Shared {
+impl SharedWriterState {
     /// A point's share of the budget. It never exceeds the whole budget, so that a huge point does
     /// not wait forever.
     fn cost(&self, point: &Point) -> u32 {
@@ -405,35 +407,48 @@ impl Shared {
     fn enqueue<'p>(
         self: &Arc<Self>,
         state: &mut ShardQueues,
-        key: Key,
+        key: BatchingKey,
         begun: Instant,
         new_points: impl ExactSizeIterator<Item = NewPoint<'p>>,
-    ) -> Added {
-        let new = || Points::new(Batch::new(), self.core.versions.begin_batch(), begun);
+    ) -> AfterPushWork {
+        let new = || BatchedPoints::new(Batch::new(), self.core.versions.begin_batch(), begun);
         let count = new_points.len();
         let (points, number) = state.fill(key, count, new);
         for (point, done, share) in new_points {
             let (measurement, row) = points.batch.push_row(point);
             let row = RowId { measurement: measurement as u32, row };
-            points.pushes.push(Push { row, time: point.time(), done, share, is_doubtful: false });
+            points.pushes.push(PendingPush {
+                row,
+                time: point.time(),
+                done,
+                share,
+                is_doubtful: false,
+            });
         }
         state.filled(key, self.config.max_rows);
         let jobs = state.send(self, key);
         let must_open = state.must_open();
         let waiting = number.filter(|number| state.is_filling(key, *number));
         let waiting = waiting.and_then(|number| Some((key, number, state.end(key, number)?)));
-        Added { count, jobs, must_open, waiting }
+        AfterPushWork { count, jobs, must_open, waiting }
     }
 
-    fn finish_adding(self: &Arc<Self>, Added { count, jobs, must_open, waiting }: Added) {
+    fn finish_adding(
+        self: &Arc<Self>,
+        AfterPushWork { count, jobs, must_open, waiting }: AfterPushWork,
+    ) {
         self.start(jobs);
         if must_open {
-            self.spawn(open(Delay::new(self)));
+            self.spawn(open(SendDelayGuard::new(self)));
         }
         if let Some((key, number, end)) = waiting {
-            self.spawn(linger(Delay::new(self), key, number, end));
+            self.spawn(linger(SendDelayGuard::new(self), key, number, end));
         }
-        Counters::add(&self.counters.pushed, "quorate_client_writer_points_total", count as u64);
+        WriterCounters::add(
+            &self.counters.pushed,
+            "quorate_client_writer_points_total",
+            count as u64,
+        );
     }
 
     /// The error for a push into a writer that takes no more points.
@@ -463,7 +478,7 @@ impl Shared {
         self.core.note_loss();
         let stats = self.counters.snapshot();
         let name = "quorate_client_writer_given_up_points_total";
-        if Counters::add(&self.counters.given_up, name, points) == 0 {
+        if WriterCounters::add(&self.counters.given_up, name, points) == 0 {
             // Every batch in flight gets here, but only the first logs the warning.
             let points = stats.in_flight();
             tracing::warn!(
@@ -476,7 +491,7 @@ impl Shared {
 
     /// Spawns a task per batch. The caller must not hold the state lock: a stopped runtime drops
     /// the task at once, and dropping it takes that lock.
-    fn start(&self, jobs: Vec<Job>) {
+    fn start(&self, jobs: Vec<BatchSendJob>) {
         for (slot, points) in jobs {
             match &self.store {
                 Some(store) => self.spawn(spooled::send(slot, points, Arc::clone(store))),
@@ -491,7 +506,7 @@ impl Shared {
     }
 }
 
-impl Drop for Shared {
+impl Drop for SharedWriterState {
     fn drop(&mut self) {
         if let Some(store) = &self.store {
             store.stop();

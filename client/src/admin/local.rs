@@ -10,7 +10,7 @@ use quorate_transport::{
 };
 
 use super::Admin;
-use crate::{core::Rank, error::Error};
+use crate::{core::HealthRank, error::Error};
 
 /// A client's connection to one node.
 #[derive(Clone, Debug)]
@@ -68,7 +68,7 @@ impl<'a> Admin<'a> {
     #[doc(hidden)]
     #[boxed]
     pub async fn stalled(self, node: NodeId) -> Error {
-        self.core.stalled(node, || Rank::Well).await;
+        self.core.stalled(node, || HealthRank::Well).await;
         let name = self.core.name_of(node);
         Error::refused(Code::Unavailable, format!("node {name} has stalled"))
     }

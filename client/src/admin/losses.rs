@@ -21,16 +21,16 @@ use crate::config::deadline_in;
 /// A `ReportLoss` request with an extra flag, which says that the gateway refused a write instead
 /// of losing it. Nodes up to version 0.1.5 ignore the flag.
 #[derive(Serialize, Deserialize)]
-struct Flagged {
+struct FlaggedLossReport {
     report: ReportLoss,
     is_refusal: bool,
 }
 
-impl Message for Flagged {
+impl Message for FlaggedLossReport {
     const OP: u16 = ReportLoss::OP;
 }
 
-impl Request for Flagged {
+impl Request for FlaggedLossReport {
     type Reply = LossReported;
 }
 
@@ -41,7 +41,7 @@ impl Admin<'_> {
     #[doc(hidden)]
     #[boxed]
     pub async fn report_loss(self, report: &ReportLoss, is_refusal: bool, timeout: Duration) {
-        let report = &Flagged { report: report.clone(), is_refusal };
+        let report = &FlaggedLossReport { report: report.clone(), is_refusal };
         let mut nodes = self.core.pool.up();
         nodes.retain(|node| node.welcome().minor >= ReportLoss::MINOR);
         let deadline = deadline_in(timeout);

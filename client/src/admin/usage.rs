@@ -89,7 +89,7 @@ pub struct MeasurementUsage {
 }
 
 /// A shard that is still to be measured.
-struct Wanted {
+struct UnmeasuredShard {
     /// The owners that were not asked yet, the best one last.
     owners: Vec<NodeId>,
     /// Why the shard is not measured so far.
@@ -184,7 +184,7 @@ impl Admin<'_> {
 
     /// Decides in which order the live owners of each shard are asked. The shard's id breaks ties,
     /// which spreads the work.
-    fn plan(self, shards: &[&Shard], report: &ClusterReport) -> BTreeMap<ShardId, Wanted> {
+    fn plan(self, shards: &[&Shard], report: &ClusterReport) -> BTreeMap<ShardId, UnmeasuredShard> {
         let members = report.members.iter().filter_map(|(_, member)| member.as_ref().ok());
         let lacking = members.flat_map(|member| &member.lacking);
         let behind: BTreeSet<_> = lacking.map(|replica| (replica.shard, replica.owner)).collect();
@@ -200,7 +200,10 @@ impl Admin<'_> {
             let down: Vec<String> = down.into_iter().map(|node| self.core.name_of(node)).collect();
             (
                 shard.id,
-                Wanted { owners, reason: format!("its replicas are down: {}", down.join(", ")) },
+                UnmeasuredShard {
+                    owners,
+                    reason: format!("its replicas are down: {}", down.join(", ")),
+                },
             )
         };
         shards.iter().map(wanted).collect()
@@ -246,7 +249,7 @@ impl Admin<'_> {
 /// Builds the requests to the next owner of each unmeasured shard, ordered so that they alternate
 /// between the nodes.
 fn next_requests(
-    wanted: &mut BTreeMap<ShardId, Wanted>,
+    wanted: &mut BTreeMap<ShardId, UnmeasuredShard>,
     meta_index: MetaIndex,
 ) -> Vec<(NodeId, Measure)> {
     let mut by_node: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
@@ -267,7 +270,7 @@ fn next_requests(
 /// Removes the shards that a node has measured from `wanted`, and returns their disk usage. A shard
 /// that the node could not measure stays in `wanted`, with the reason.
 fn settle(
-    wanted: &mut BTreeMap<ShardId, Wanted>,
+    wanted: &mut BTreeMap<ShardId, UnmeasuredShard>,
     asked: &[ShardId],
     answer: Result<Measures, Error>,
 ) -> Result<Footprint, Error> {

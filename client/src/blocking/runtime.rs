@@ -22,12 +22,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::error::{Error, detail::with_remedy};
 
 /// A Tokio runtime on its own thread. Dropping this value ends the thread.
-pub(super) struct Runtime {
+pub(super) struct BackgroundRuntime {
     handle: Handle,
     _stop: DropGuard,
 }
 
-impl Runtime {
+impl BackgroundRuntime {
     pub(super) fn start() -> Result<Self, Error> {
         Self::spawn().map_err(|error| {
             let facts = format!("cannot start the client's background thread: {error}");

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     config::{ClientConfig, Translation, TransportConfig, WriteOptions},
-    core::{Core, cluster},
+    core::{ClientCore, cluster},
     error::{Error, SetupError},
 };
 
@@ -322,8 +322,11 @@ fn open(
     let dialer = Dialer::new(env, endpoint, credentials, config.transport.clone());
     let dialer = dialer.map_err(|error| unreachable(error.to_string()))?;
     let config = config.transport(dialer.config().clone());
-    let core =
-        Core::new(dialer.with_translation(translation).with_local_node(local_node), seeds, config);
+    let core = ClientCore::new(
+        dialer.with_translation(translation).with_local_node(local_node),
+        seeds,
+        config,
+    );
     core.watch_runtime();
     core.spawn_cold(cluster::run(Arc::clone(&core)));
     Ok(Client::new(core))
@@ -331,7 +334,11 @@ fn open(
 
 /// Reloads the certificates from their directory until the client is closed. Invalid files never
 /// stop the client. `loaded_at` is set if the certificates were out of date at the start.
-async fn reload_certificates(core: Arc<Core>, mut directory: Folder, loaded_at: Option<LoadedAt>) {
+async fn reload_certificates(
+    core: Arc<ClientCore>,
+    mut directory: Folder,
+    loaded_at: Option<LoadedAt>,
+) {
     let apply = |new| core.pool.dialer().set_credentials(new);
     let config = &core.config.certificates;
     let follow =

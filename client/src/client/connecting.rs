@@ -14,17 +14,17 @@ use tokio::time::Instant;
 use super::{Client, ClientBuilder};
 use crate::{
     config::deadline_in,
-    core::Core,
+    core::ClientCore,
     error::Error,
     read::run::{TimeLimit, WAIT_FOR_CONNECTION},
-    writer::Writers,
+    writer::WriterRegistry,
 };
 
 /// # Connecting
 impl Client {
-    pub(super) fn new(core: Arc<Core>) -> Self {
+    pub(super) fn new(core: Arc<ClientCore>) -> Self {
         let alive = Arc::new(core.cancel.clone().drop_guard());
-        let writers = Arc::new(Writers::new(Arc::clone(&core), Arc::clone(&alive)));
+        let writers = Arc::new(WriterRegistry::new(Arc::clone(&core), Arc::clone(&alive)));
         Self {
             core,
             alive,

@@ -12,7 +12,7 @@ use quorate_certs::{Folder, InvitationError, LoadError, UnixTime, validity::Mome
 use rustls::CertificateError::{ExpiredContext, NotValidYetContext};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use crate::core::Core;
+use crate::core::ClientCore;
 
 /// The interval at which the clock is checked.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -105,7 +105,11 @@ pub(super) fn load<T, E: OutOfDate>(
 /// Waits until the clock is within the validity of the credentials, and then reads the certificate
 /// directory again. The directory may have another CA certificate, which is valid now but was not
 /// when the credentials were loaded. Returns `None` if the credentials are replaced first.
-pub(super) async fn reopen(core: &Core, directory: &Path, loaded_at: LoadedAt) -> Option<Folder> {
+pub(super) async fn reopen(
+    core: &ClientCore,
+    directory: &Path,
+    loaded_at: LoadedAt,
+) -> Option<Folder> {
     let dialer = core.pool.dialer();
     let first = dialer.credentials();
     let is_out_of_date = || match loaded_at {

@@ -287,14 +287,15 @@ impl Client {
     /// versions.
     #[must_use]
     pub fn with_series(&self, series: Vec<bytes::Bytes>) -> Self {
-        let keys = read::Keys { series, names_after: self.keys.names_after.clone() };
+        let keys = read::KeyRestriction { series, names_after: self.keys.names_after.clone() };
         Self { keys: Arc::new(keys), ..self.clone() }
     }
 
     /// Returns a clone whose `list` calls return only the names that sort after `after`.
     #[must_use]
     pub fn with_names_after(&self, after: bytes::Bytes) -> Self {
-        let keys = read::Keys { series: self.keys.series.clone(), names_after: Some(after) };
+        let keys =
+            read::KeyRestriction { series: self.keys.series.clone(), names_after: Some(after) };
         Self { keys: Arc::new(keys), ..self.clone() }
     }
 

@@ -15,7 +15,7 @@ use crate::{
     lines::{self, LineOptions, LinesReceipt},
     receipt::Receipt,
     spool::Spool,
-    write::{self, Full, Sent},
+    write::{self, Sent, WhenBudgetFull},
     writer::{Writer, WriterConfig},
 };
 
@@ -55,7 +55,7 @@ impl Client {
         batch: &Batch,
         options: &WriteOptions,
     ) -> Result<Receipt, WriteError> {
-        write::write(&self.core, database, batch, None, options, Full::Wait).await
+        write::write(&self.core, database, batch, None, options, WhenBudgetFull::Wait).await
     }
 
     /// The default write options of this client.
@@ -81,7 +81,7 @@ impl Client {
         batch: &Batch,
         options: &WriteOptions,
     ) -> Result<Receipt, WriteError> {
-        write::write(&self.core, database, batch, None, options, Full::Refuse).await
+        write::write(&self.core, database, batch, None, options, WhenBudgetFull::Refuse).await
     }
 
     /// Writes the valid lines of a text in line protocol, and reports the invalid ones with line,

@@ -1,4 +1,4 @@
-//! Sends a request that any node can answer, through [`Core::first_answer`].
+//! Sends a request that any node can answer, through [`ClientCore::first_answer`].
 //!
 //! Grants, tokens and deletions are read this way, because they are not part of the client's copy
 //! of the map.
@@ -20,21 +20,24 @@ use quorate_protocol::{
 use quorate_transport::connection::{Connection, Lost, Reply, RequestError};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Asking, Core, Rank, hedge::RETRY_PAUSE, probes::read_vitals, ranking::Finding};
+use super::{
+    ClientCore, HealthRank, HedgeOptions, hedge::RETRY_PAUSE, probes::read_vitals,
+    ranking::ProbeFinding,
+};
 use crate::{config::deadline_in, error::Error};
 
 /// A reply, and the connection on which it arrived.
-type Answered<R> = (Arc<Connection>, Reply<R>);
+type ReplyOnConnection<R> = (Arc<Connection>, Reply<R>);
 
 /// Why a request to one node has failed.
-struct Missed {
+struct NodeRequestFailure {
     error: Error,
     /// Whether the node stopped responding after it was sent the request. It may then still apply
     /// the request.
     is_silent: bool,
 }
 
-impl Core {
+impl ClientCore {
     /// Sends the request that `request` builds from the client's map index. Any node may answer,
     /// unless its minor protocol version is below `minor`.
     ///
@@ -65,8 +68,8 @@ impl Core {
             async move { self.exchange(&connection, &request, Bytes::new(), deadline).await }
         };
 
-        let asking = Asking { minor, is_large: true, ..Asking::until(deadline) };
-        let answer = self.first_answer(asking, attempt, |error| {
+        let options = HedgeOptions { minor, is_large: true, ..HedgeOptions::until(deadline) };
+        let answer = self.first_answer(options, attempt, |error| {
             last = Some(match error {
                 RequestError::Failure(failure) => Error::refused(failure.code, failure.detail),
                 other => Error::refused(other.code(), other.to_string()),
@@ -92,17 +95,17 @@ impl Core {
         request: impl Fn(MetaIndex, u32) -> R + Sync,
         payload: Bytes,
         deadline: Instant,
-    ) -> Result<Answered<R>, Error> {
+    ) -> Result<ReplyOnConnection<R>, Error> {
         self.pool.wake();
         let mut last = None;
         let attempt = |connection| self.attempt(connection, minor, &request, &payload, deadline);
-        let asking = Asking {
+        let options = HedgeOptions {
             persists: true,
             is_heavy: R::OP == CheckPassword::OP,
-            ..Asking::until(deadline)
+            ..HedgeOptions::until(deadline)
         };
-        let answer = self.first_answer(asking, attempt, |missed: Missed| {
-            last.insert(missed.error).code().class() != Class::Never
+        let answer = self.first_answer(options, attempt, |failure: NodeRequestFailure| {
+            last.insert(failure.error).code().class() != Class::Never
         });
         let answer = answer.await;
         answer.ok_or_else(|| self.unanswered(last))
@@ -118,7 +121,7 @@ impl Core {
         request: impl Fn(MetaIndex, u32) -> R,
         payload: Bytes,
         deadline: Instant,
-    ) -> Result<Answered<R>, Error> {
+    ) -> Result<ReplyOnConnection<R>, Error> {
         self.pool.wake();
         let mut last = None;
         let mut tried = Vec::new();
@@ -128,16 +131,18 @@ impl Core {
                 tried.push(node);
                 match self.attempt(connection, minor, &request, &payload, deadline).await {
                     Ok(answered) => return Ok(answered),
-                    Err(Missed { error, is_silent: true }) => {
+                    Err(NodeRequestFailure { error, is_silent: true }) => {
                         let (code, why) = error.into_reason();
                         let node = self.name_of(node);
                         let detail = format!("node {node} may still apply the change: {why}");
                         return Err(Error::refused(code, detail));
                     }
-                    Err(Missed { error, .. }) if error.code().class() == Class::Never => {
+                    Err(NodeRequestFailure { error, .. })
+                        if error.code().class() == Class::Never =>
+                    {
                         return Err(error);
                     }
-                    Err(Missed { error, .. }) => last = Some(error),
+                    Err(NodeRequestFailure { error, .. }) => last = Some(error),
                 }
             }
 
@@ -155,19 +160,19 @@ impl Core {
         tried: &mut Vec<NodeId>,
         deadline: Instant,
     ) -> Option<Arc<Connection>> {
-        let mut unwell: Vec<(Finding, Arc<Connection>)> = Vec::new();
+        let mut unwell: Vec<(ProbeFinding, Arc<Connection>)> = Vec::new();
         let attempt = |connection: Arc<Connection>| async move {
             let vitals = read_vitals(&connection, deadline).await.ok_or(None)?;
-            let finding = Finding { vitals, ..Finding::default() };
-            match finding.rank(&Finding::default()) {
-                Rank::Well => Ok(connection),
+            let finding = ProbeFinding { vitals, ..ProbeFinding::default() };
+            match finding.rank(&ProbeFinding::default()) {
+                HealthRank::Well => Ok(connection),
                 _ => Err(Some((finding, connection))),
             }
         };
 
         if !tried.is_empty() {
-            let asking = Asking { except: tried, ..Asking::until(deadline) };
-            let other = self.first_answer(asking, attempt, |_| true);
+            let options = HedgeOptions { except: tried, ..HedgeOptions::until(deadline) };
+            let other = self.first_answer(options, attempt, |_| true);
             let end = deadline.min(Instant::now() + self.patience());
             if let Ok(Some(connection)) = timeout_at(end, other).await {
                 return Some(connection);
@@ -178,7 +183,7 @@ impl Core {
         // Stop once more than half of the nodes have turned out unhealthy. The remaining ones are
         // not worth waiting for.
         let half = self.ranked().len() / 2;
-        let well = self.first_answer(Asking::until(deadline), attempt, |found| {
+        let well = self.first_answer(HedgeOptions::until(deadline), attempt, |found| {
             unwell.extend(found);
             unwell.len() <= half
         });
@@ -196,9 +201,9 @@ impl Core {
         request: &impl Fn(MetaIndex, u32) -> R,
         payload: &Bytes,
         deadline: Instant,
-    ) -> Result<Answered<R>, Missed> {
+    ) -> Result<ReplyOnConnection<R>, NodeRequestFailure> {
         if connection.welcome().minor < minor {
-            return Err(Missed { error: self.too_old(&connection), is_silent: false });
+            return Err(NodeRequestFailure { error: self.too_old(&connection), is_silent: false });
         }
 
         let left = deadline.saturating_duration_since(Instant::now()).as_millis();
@@ -220,7 +225,7 @@ impl Core {
             }
             error => Error::refused(Code::NoLeader, error.to_string()),
         };
-        Err(Missed { error, is_silent })
+        Err(NodeRequestFailure { error, is_silent })
     }
 
     async fn exchange<R: Request>(

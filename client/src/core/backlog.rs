@@ -35,17 +35,17 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::state::BacklogState;
-use super::{Core, Rank};
+use super::{ClientCore, HealthRank};
 use crate::config::ClientConfig;
 
 /// Tracks the parts that hold a share of the client's write budget while they wait for slow owners.
 #[derive(Debug)]
-pub(crate) struct Backlog {
+pub(crate) struct SlowReplicaBacklog {
     slow_after: Duration,
     state: Mutex<BacklogState>,
 }
 
-impl Backlog {
+impl SlowReplicaBacklog {
     pub(crate) fn new(config: &ClientConfig) -> Self {
         // A node that sends nothing for `mute_after` counts as down, and its copies become hints.
         // Wait twice as long before calling an owner slow, so that a dead owner gets a hint and not
@@ -74,10 +74,10 @@ impl Backlog {
 
     /// Registers that a write needs `bytes` of the budget, until the guard is dropped. To free that
     /// many bytes, tells parts to stop waiting for slow owners.
-    pub(crate) fn want(&self, bytes: usize) -> Wanted<'_> {
+    pub(crate) fn want(&self, bytes: usize) -> BudgetDemandGuard<'_> {
         self.with(|state| state.wanted += bytes);
         self.make_room();
-        Wanted { backlog: self, bytes }
+        BudgetDemandGuard { backlog: self, bytes }
     }
 
     /// Frees budget by telling parts to stop waiting for slow owners, as far as that is needed and
@@ -90,7 +90,7 @@ impl Backlog {
     }
 }
 
-impl Core {
+impl ClientCore {
     /// Turns the copies that wait for slow or stalled owners into repair marks, so that they do not
     /// delay closing the client. Never returns.
     pub(crate) async fn release_slow_copies(&self) {
@@ -100,7 +100,7 @@ impl Core {
             for node in &late {
                 self.suspect(*node);
             }
-            late.retain(|node| matches!(self.rank(*node), Rank::Slow | Rank::Stalled));
+            late.retain(|node| matches!(self.rank(*node), HealthRank::Slow | HealthRank::Stalled));
             for token in self.backlog.with(|state| state.leave_behind(&late)) {
                 token.cancel();
             }
@@ -109,11 +109,11 @@ impl Core {
     }
 }
 
-/// A part's registration with the `Backlog`, which tracks the parts that wait for owners. It lives
-/// as long as the part has its share of the write budget.
+/// A part's registration with the `SlowReplicaBacklog`, which tracks the parts that wait for
+/// owners. It lives as long as the part has its share of the write budget.
 #[derive(Debug)]
 pub(crate) struct BacklogEntry {
-    backlog: Arc<Backlog>,
+    backlog: Arc<SlowReplicaBacklog>,
     id: u64,
 }
 
@@ -139,22 +139,22 @@ impl Drop for BacklogEntry {
 
 /// A guard that registers a copy as waiting for its owner, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Waiting<'a> {
-    backlog: &'a Backlog,
+pub(crate) struct PendingCopyGuard<'a> {
+    backlog: &'a SlowReplicaBacklog,
     part: u64,
     owner: NodeId,
     let_go: CancellationToken,
 }
 
-impl Backlog {
+impl SlowReplicaBacklog {
     /// Registers a copy of this part that waits for its owner.
-    pub(crate) fn wait(&self, part: u64, owner: NodeId) -> Waiting<'_> {
+    pub(crate) fn wait(&self, part: u64, owner: NodeId) -> PendingCopyGuard<'_> {
         let let_go = self.with(|state| state.wait(part, owner));
-        Waiting { backlog: self, part, owner, let_go }
+        PendingCopyGuard { backlog: self, part, owner, let_go }
     }
 }
 
-impl Waiting<'_> {
+impl PendingCopyGuard<'_> {
     /// Returns when the copy must stop waiting, because the client gives it up to free memory or to
     /// close.
     pub(crate) async fn let_go(&self) {
@@ -167,7 +167,7 @@ impl Waiting<'_> {
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for PendingCopyGuard<'_> {
     fn drop(&mut self) {
         self.backlog.with(|state| state.end(self.part, self.owner, Instant::now()));
     }
@@ -175,12 +175,12 @@ impl Drop for Waiting<'_> {
 
 /// A guard that registers how many bytes of the budget a write is waiting for.
 #[derive(Debug)]
-pub(crate) struct Wanted<'a> {
-    backlog: &'a Backlog,
+pub(crate) struct BudgetDemandGuard<'a> {
+    backlog: &'a SlowReplicaBacklog,
     bytes: usize,
 }
 
-impl Drop for Wanted<'_> {
+impl Drop for BudgetDemandGuard<'_> {
     fn drop(&mut self) {
         self.backlog.with(|state| state.wanted -= self.bytes);
     }

@@ -21,8 +21,8 @@ use quorate_protocol::message::ReadTimes;
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Asking, Core};
-use crate::spool::{Found, Store};
+use super::{ClientCore, HedgeOptions};
+use crate::spool::{RecoveredSpool, SpoolStore};
 
 /// The timeout for reading the cluster's time.
 const READ_TIME_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,16 +34,20 @@ pub(super) struct ClockCheck {
     /// True while versions are being replaced, until the writers' spools have saved the replacement
     /// on disk.
     is_renewing: AtomicBool,
-    spools: Mutex<Vec<Weak<Store>>>,
+    spools: Mutex<Vec<Weak<SpoolStore>>>,
 }
 
-impl Core {
+impl ClientCore {
     /// Registers a spool that has just been opened. Writes that begin from now on get higher
     /// versions than the points that it already contains, however high those versions are.
-    pub(crate) fn attach_spool(&self, mut store: Store, found: &Found) -> Arc<Store> {
+    pub(crate) fn attach_spool(
+        &self,
+        mut store: SpoolStore,
+        recovered: &RecoveredSpool,
+    ) -> Arc<SpoolStore> {
         let mut spools = self.clock_check.spools.locked();
-        let first_ticket = self.versions.inherit(found.versions.clone(), found.count());
-        store.number_from(first_ticket, found);
+        let first_ticket = self.versions.inherit(recovered.versions.clone(), recovered.count());
+        store.number_from(first_ticket, recovered);
         let store = Arc::new(store);
         spools.retain(|spool| spool.strong_count() > 0);
         spools.push(Arc::downgrade(&store));
@@ -81,11 +85,12 @@ impl Core {
         let newest = self.pool.up().iter().map(|connection| connection.welcome().minor).max();
         let Some(newest) = newest else { return false };
         let deadline = Instant::now() + READ_TIME_TIMEOUT;
-        let asking = Asking { minor: newest.min(ReadTimes::MINOR), ..Asking::until(deadline) };
+        let options =
+            HedgeOptions { minor: newest.min(ReadTimes::MINOR), ..HedgeOptions::until(deadline) };
         let attempt = |connection: Arc<Connection>| async move {
             self.versions.read(&connection, deadline).await.map(drop).ok_or(())
         };
-        self.first_answer(asking, attempt, |()| true).await.is_some()
+        self.first_answer(options, attempt, |()| true).await.is_some()
     }
 
     async fn renew_versions(&self) {

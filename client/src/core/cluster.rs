@@ -26,10 +26,10 @@ pub(crate) use self::{
     follow::{propose, refresh},
     writable::cannot_write,
 };
-use super::Core;
+use super::ClientCore;
 
 /// Finds the cluster, however long that takes, and follows its map until the client is closed.
-pub(crate) async fn run(core: Arc<Core>) {
+pub(crate) async fn run(core: Arc<ClientCore>) {
     tokio::select! {
         biased;
         () = core.cancel.cancelled() => return,

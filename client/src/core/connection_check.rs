@@ -16,7 +16,7 @@ use quorate_transport::{
     env::BoxFuture,
 };
 
-use super::{Core, cluster::topology::Topology, versions::Versions};
+use super::{ClientCore, cluster::topology::CachedTopology, versions::VersionAssigner};
 
 /// How long after choosing its cluster the client waits for its first map. It needs the map to
 /// judge a node which claims that the cluster was recovered from a lost majority. After this time,
@@ -24,9 +24,9 @@ use super::{Core, cluster::topology::Topology, versions::Versions};
 const FIRST_MAP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct ClientGreeter {
-    pub(super) versions: Arc<Versions>,
-    pub(super) topology: Arc<Topology>,
-    pub(super) core: Weak<Core>,
+    pub(super) versions: Arc<VersionAssigner>,
+    pub(super) topology: Arc<CachedTopology>,
+    pub(super) core: Weak<ClientCore>,
 }
 
 impl Greeter for ClientGreeter {

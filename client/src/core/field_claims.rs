@@ -23,23 +23,23 @@ use super::metadata_requests::MissingItem;
 /// The sort key that decides which write may choose a field's type first. It consists of the
 /// write's ticket (its number among the client's writes), its version, and a counter that breaks
 /// ties. A write without a ticket is a resend of an earlier write, so it sorts first.
-type Turn = (Option<u64>, Version, u64);
+type ClaimPriority = (Option<u64>, Version, u64);
 
-type Claims = BTreeMap<(MissingItem, FieldType, Turn), watch::Receiver<()>>;
+type ClaimsByField = BTreeMap<(MissingItem, FieldType, ClaimPriority), watch::Receiver<()>>;
 
 /// The types that this client's writes want for new fields, while those fields are not in the
 /// cluster map yet.
 #[derive(Debug, Default)]
 pub(crate) struct FieldClaims {
-    claims: Mutex<Claims>,
+    claims: Mutex<ClaimsByField>,
     count: AtomicU64,
 }
 
 /// The new fields of one write, with the types that it wants for them.
 #[derive(Debug)]
-pub(crate) struct Claim<'a> {
+pub(crate) struct FieldTypeClaim<'a> {
     all: &'a FieldClaims,
-    turn: Turn,
+    priority: ClaimPriority,
     fields: Vec<(MissingItem, FieldType)>,
     _over: watch::Sender<()>,
 }
@@ -50,17 +50,17 @@ impl FieldClaims {
         ticket: Option<u64>,
         version: Version,
         fields: Vec<(MissingItem, FieldType)>,
-    ) -> Claim<'_> {
-        let turn = (ticket, version, self.count.fetch_add(1, Ordering::Relaxed));
+    ) -> FieldTypeClaim<'_> {
+        let priority = (ticket, version, self.count.fetch_add(1, Ordering::Relaxed));
         let (over, end) = watch::channel(());
         let entries =
-            fields.iter().map(|(field, kind)| ((field.clone(), *kind, turn), end.clone()));
+            fields.iter().map(|(field, kind)| ((field.clone(), *kind, priority), end.clone()));
         self.claims.locked().extend(entries);
-        Claim { all: self, turn, fields, _over: over }
+        FieldTypeClaim { all: self, priority, fields, _over: over }
     }
 }
 
-impl Claim<'_> {
+impl FieldTypeClaim<'_> {
     /// Waits until no earlier write has another type for one of these fields. Returns whether there
     /// was such a write.
     pub(crate) async fn wait_for_conflicting_claims(&self) -> bool {
@@ -78,18 +78,18 @@ impl Claim<'_> {
         let claims = self.all.claims.locked();
         let mut others = (0..=u8::MAX).map_while(FieldType::from_u8).filter(|kind| *kind != own);
         others.find_map(|kind| {
-            let key = |turn: Turn| (field.clone(), kind, turn);
-            let mut earlier = claims.range(key((None, Version(0), 0))..key(self.turn));
+            let key = |priority: ClaimPriority| (field.clone(), kind, priority);
+            let mut earlier = claims.range(key((None, Version(0), 0))..key(self.priority));
             earlier.next().map(|(_, end)| end.clone())
         })
     }
 }
 
-impl Drop for Claim<'_> {
+impl Drop for FieldTypeClaim<'_> {
     fn drop(&mut self) {
         let mut claims = self.all.claims.locked();
         for (field, kind) in self.fields.drain(..) {
-            claims.remove(&(field, kind, self.turn));
+            claims.remove(&(field, kind, self.priority));
         }
     }
 }
@@ -108,8 +108,9 @@ mod tests {
             let field = MissingItem::Field(PolicyId(1), "m".into(), name.into());
             all.claim(Some(ticket), Version(1), vec![(field, kind)])
         };
-        let is_free =
-            |claim: &Claim<'_>| claim.wait_for_conflicting_claims().now_or_never().is_some();
+        let is_free = |claim: &FieldTypeClaim<'_>| {
+            claim.wait_for_conflicting_claims().now_or_never().is_some()
+        };
         let late = claim(4, "a", FieldType::String);
         let first = claim(1, "a", FieldType::Float);
         let same = claim(2, "a", FieldType::Float);

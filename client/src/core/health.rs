@@ -1,8 +1,8 @@
 //! Tells writes and reads which nodes are live.
 //!
-//! Invariants: nothing here dials. Calls wait for the first dial of a node ([`Core::first_dials`]),
-//! so that a node which was never tried does not count as down. A node that has failed recently
-//! counts as down if other nodes suffice, and as live if they do not.
+//! Invariants: nothing here dials. Calls wait for the first dial of a node
+//! ([`ClientCore::first_dials`]), so that a node which was never tried does not count as down. A
+//! node that has failed recently counts as down if other nodes suffice, and as live if they do not.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,10 +13,10 @@ use quorate_transport::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::{Core, Rank};
+use super::{ClientCore, HealthRank};
 use crate::error::Error;
 
-impl Core {
+impl ClientCore {
     /// The nodes with a connection, by id.
     pub(crate) fn live(&self) -> Vec<NodeId> {
         if self.has_lost_runtime() {
@@ -33,10 +33,10 @@ impl Core {
 
     /// Returns the node's rank, which decides the order in which nodes are asked. If recent
     /// failures have tripped the node's circuit breaker, the node ranks no better than `Doubted`.
-    pub(crate) fn rank(&self, node: NodeId) -> Rank {
+    pub(crate) fn rank(&self, node: NodeId) -> HealthRank {
         let peer = self.pool.peer(node).filter(|peer| peer.connection().is_some());
-        let Some(peer) = peer else { return Rank::Down };
-        let best = if peer.trust() == Trust::Full { Rank::Well } else { Rank::Doubted };
+        let Some(peer) = peer else { return HealthRank::Down };
+        let best = if peer.trust() == Trust::Full { HealthRank::Well } else { HealthRank::Doubted };
         best.max(self.probes.with(|ranking| ranking.rank(node)))
     }
 
@@ -72,7 +72,7 @@ impl Core {
     }
 
     fn is_healthy(&self, node: NodeId) -> bool {
-        self.rank(node) == Rank::Well
+        self.rank(node) == HealthRank::Well
     }
 
     /// Asks each owner's circuit breaker for permission to send a part; `None` means that the owner

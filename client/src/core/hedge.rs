@@ -16,7 +16,7 @@ use quorate_protocol::id::NodeId;
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::{Core, Rank, probes::next_check};
+use super::{ClientCore, HealthRank, probes::next_check};
 
 /// The pause after a failure, in a call that tries until its deadline.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -26,7 +26,7 @@ const ARRIVING_BYTES: u64 = 1_000;
 
 /// The options of a hedged call: which nodes it may ask, and for how long.
 #[derive(Clone, Copy)]
-pub(crate) struct Asking<'a> {
+pub(crate) struct HedgeOptions<'a> {
     /// The deadline of the call. Each attempt must enforce it itself.
     pub(crate) deadline: Instant,
     /// Nodes of an earlier minor version are not asked.
@@ -42,7 +42,7 @@ pub(crate) struct Asking<'a> {
     pub(crate) is_heavy: bool,
 }
 
-impl Asking<'_> {
+impl HedgeOptions<'_> {
     /// Asks each node at most once for a small answer.
     pub(crate) const fn until(deadline: Instant) -> Self {
         Self { deadline, minor: 0, except: &[], persists: false, is_large: false, is_heavy: false }
@@ -50,21 +50,21 @@ impl Asking<'_> {
 }
 
 /// How a hedged call proceeds after one of its attempts has ended.
-enum Verdict {
+enum HedgeDecision {
     Answered,
     TryAnother,
     GiveUp,
 }
 
 /// Begins an attempt on a connection.
-type Attempt<'a> = dyn Fn(Arc<Connection>) -> BoxFuture<'a, Verdict> + Sync + 'a;
+type HedgedAttemptFn<'a> = dyn Fn(Arc<Connection>) -> BoxFuture<'a, HedgeDecision> + Sync + 'a;
 
-impl Core {
+impl ClientCore {
     /// Runs `attempt` as a hedged request, and returns the first success. `failed` gets each
     /// failure, and returns whether to keep trying.
     pub(crate) async fn first_answer<T: Send, E, F: Future<Output = Result<T, E>> + Send>(
         &self,
-        asking: Asking<'_>,
+        options: HedgeOptions<'_>,
         attempt: impl Fn(Arc<Connection>) -> F + Sync,
         failed: impl FnMut(E) -> bool + Send,
     ) -> Option<T> {
@@ -75,24 +75,24 @@ impl Core {
             match ended {
                 Ok(success) => {
                     *answer = Some(success);
-                    Verdict::Answered
+                    HedgeDecision::Answered
                 }
                 Err(error) => {
                     if failed(error) {
-                        Verdict::TryAnother
+                        HedgeDecision::TryAnother
                     } else {
-                        Verdict::GiveUp
+                        HedgeDecision::GiveUp
                     }
                 }
             }
         };
-        self.hedge(asking, &|connection| attempt(connection).map(&to_verdict).boxed()).await;
+        self.hedge(options, &|connection| attempt(connection).map(&to_verdict).boxed()).await;
         ignore_poison(state.into_inner()).0
     }
 
     /// Makes attempts until one ends the call, or no node is left. This function is not generic, so
     /// that it is compiled once for all requests.
-    async fn hedge(&self, asking: Asking<'_>, attempt: &Attempt<'_>) {
+    async fn hedge(&self, options: HedgeOptions<'_>, attempt: &HedgedAttemptFn<'_>) {
         let mut attempts = FuturesUnordered::new();
         let mut changes = self.pool.changes();
         // `open` has the attempts in progress, oldest first. `tried` has the nodes that failed,
@@ -103,8 +103,9 @@ impl Core {
 
         loop {
             changes.mark_unchanged();
-            let is_over = asking.persists && !tried.is_empty() && Instant::now() >= asking.deadline;
-            let next = self.next_node(asking, &open, &tried).filter(|_| !is_over);
+            let is_over =
+                options.persists && !tried.is_empty() && Instant::now() >= options.deadline;
+            let next = self.next_node(options, &open, &tried).filter(|_| !is_over);
             let has_next = next.is_some();
             if let Some(connection) = next.filter(|_| due.is_some_and(|at| at <= Instant::now())) {
                 self.note_request();
@@ -116,16 +117,16 @@ impl Core {
                 continue;
             }
 
-            let waits = asking.persists && Instant::now() + RETRY_PAUSE < asking.deadline;
+            let waits = options.persists && Instant::now() + RETRY_PAUSE < options.deadline;
             if open.is_empty() && !waits {
                 return;
             }
             let turn = async {
                 match (due, open.last()) {
                     (None, Some((connection, begun))) => {
-                        self.overdue(connection, *begun, asking, !tried.is_empty()).await
+                        self.overdue(connection, *begun, options, !tried.is_empty()).await
                     }
-                    (due, _) => sleep_until(due.unwrap_or(asking.deadline)).await,
+                    (due, _) => sleep_until(due.unwrap_or(options.deadline)).await,
                 }
             };
             let (node, verdict) = tokio::select! {
@@ -136,44 +137,45 @@ impl Core {
                     continue;
                 }
                 Ok(()) = changes.changed(), if !has_next => continue,
-                () = sleep_until(asking.deadline), if open.is_empty() => return,
+                () = sleep_until(options.deadline), if open.is_empty() => return,
             };
 
             let Some(position) = open.iter().position(|(asked, _)| asked.node() == node) else {
                 return;
             };
             match verdict {
-                Verdict::Answered => {
+                HedgeDecision::Answered => {
                     for (slower, _) in &open[..position] {
                         self.doubt(slower.node());
                     }
                     return;
                 }
-                Verdict::GiveUp => return,
-                Verdict::TryAnother => {}
+                HedgeDecision::GiveUp => return,
+                HedgeDecision::TryAnother => {}
             }
 
             open.remove(position);
             tried.retain(|other| *other != node);
             tried.push(node);
-            due = Some(Instant::now() + if asking.persists { RETRY_PAUSE } else { Duration::ZERO });
+            due =
+                Some(Instant::now() + if options.persists { RETRY_PAUSE } else { Duration::ZERO });
         }
     }
 
     /// Picks the best-ranked node that was not asked yet, or else the node whose failure is oldest.
     fn next_node(
         &self,
-        asking: Asking<'_>,
+        options: HedgeOptions<'_>,
         open: &[(Arc<Connection>, Instant)],
         tried: &[NodeId],
     ) -> Option<Arc<Connection>> {
         let mut able = self.ranked();
         able.retain(|connection| {
-            connection.welcome().minor >= asking.minor
-                && !asking.except.contains(&connection.node())
+            connection.welcome().minor >= options.minor
+                && !options.except.contains(&connection.node())
         });
         able.retain(|connection| open.iter().all(|(asked, _)| asked.node() != connection.node()));
-        able.retain(|connection| asking.persists || !tried.contains(&connection.node()));
+        able.retain(|connection| options.persists || !tried.contains(&connection.node()));
         able.into_iter()
             .min_by_key(|connection| tried.iter().position(|node| *node == connection.node()))
     }
@@ -185,13 +187,13 @@ impl Core {
         &self,
         connection: &Connection,
         begun: Instant,
-        asking: Asking<'_>,
+        options: HedgeOptions<'_>,
         has_failed: bool,
     ) {
-        let received = || if asking.is_large { connection.traffic().received_bytes } else { 0 };
+        let received = || if options.is_large { connection.traffic().received_bytes } else { 0 };
         let node = connection.node();
         let mut seen = received();
-        let halfway = begun + asking.deadline.saturating_duration_since(begun) / 2;
+        let halfway = begun + options.deadline.saturating_duration_since(begun) / 2;
         let mut check_at = begun + self.patience();
         let mut is_arriving = false;
 
@@ -206,11 +208,11 @@ impl Core {
             }
 
             let is_due = self.probes.with(|ranking| {
-                ranking.rank(node) >= Rank::Slow
+                ranking.rank(node) >= HealthRank::Slow
                     || (!is_arriving
                         && (has_failed
                             || now >= halfway
-                            || (!asking.is_heavy && ranking.try_hedge(node, now))))
+                            || (!options.is_heavy && ranking.try_hedge(node, now))))
             });
             if is_due {
                 return metrics::counter!("quorate_client_hedges_total").increment(1);

@@ -16,7 +16,7 @@ use quorate_transport::{
 use rustls_pki_types::CertificateDer;
 use tokio::time::Instant;
 
-use super::{Core, silence::dial_failure};
+use super::{ClientCore, silence::dial_failure};
 use crate::error::{detail, locked_out};
 
 /// After the client's certificate has changed, refusals are ignored for this long, because they may
@@ -27,9 +27,9 @@ const CERTIFICATE_EXPIRED_ALERT: u8 = 45;
 
 /// The certificate that the client had when nodes last refused it, and the end of the grace period
 /// after a change of certificate. Refusals are ignored until that time.
-pub(super) struct Lockout(Mutex<(Option<CertificateDer<'static>>, Instant)>);
+pub(super) struct LockoutDetector(Mutex<(Option<CertificateDer<'static>>, Instant)>);
 
-impl Lockout {
+impl LockoutDetector {
     pub(super) fn new(dialer: &Dialer) -> Self {
         Self(Mutex::new((certificate(dialer), Instant::now())))
     }
@@ -39,7 +39,7 @@ fn certificate(dialer: &Dialer) -> Option<CertificateDer<'static>> {
     dialer.credentials().chain().first().cloned()
 }
 
-impl Core {
+impl ClientCore {
     /// Returns the error text for calls if the client is locked out, and `None` otherwise.
     pub(super) fn lockout(&self) -> Option<String> {
         let peers = if self.topology.is_known() { self.pool.peers() } else { self.pool.seeds() };

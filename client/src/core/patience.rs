@@ -8,10 +8,10 @@ use std::time::Duration;
 use quorate_transport::patience::stretch;
 use tokio::time::Instant;
 
-use super::Core;
+use super::ClientCore;
 use crate::error::Error;
 
-impl Core {
+impl ClientCore {
     /// Scales `wait` to the round-trip time of the nearest node.
     pub(crate) fn stretched(&self, wait: Duration) -> Duration {
         let nearest = self.pool.up().iter().map(|connection| connection.rtt()).min();

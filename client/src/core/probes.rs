@@ -26,8 +26,8 @@ use tokio::{
 };
 
 use super::{
-    Core,
-    ranking::{Finding, Rank, Ranking, median, tolerated},
+    ClientCore,
+    ranking::{HealthRank, HealthRanking, ProbeFinding, median, tolerated},
 };
 
 /// An answer is late after this many round trips, and after [`MIN_PATIENCE`] at the earliest.
@@ -41,15 +41,15 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 /// The ranking of the nodes by health, and the notifications between callers and the task that
 /// probes the nodes.
 #[derive(Default)]
-pub(super) struct Probes {
-    ranking: Mutex<Ranking>,
+pub(super) struct HealthProber {
+    ranking: Mutex<HealthRanking>,
     wanted: Notify,
     /// Wakes all waiting callers when a rank has changed.
     pub(super) changed: Notify,
 }
 
-impl Probes {
-    pub(super) fn with<T>(&self, act: impl FnOnce(&mut Ranking) -> T) -> T {
+impl HealthProber {
+    pub(super) fn with<T>(&self, act: impl FnOnce(&mut HealthRanking) -> T) -> T {
         let mut ranking = self.ranking.locked();
         let result = act(&mut ranking);
         if !ranking.wanted.is_empty() {
@@ -59,7 +59,7 @@ impl Probes {
     }
 }
 
-impl Core {
+impl ClientCore {
     /// The time after which an answer is late.
     pub(crate) fn patience(&self) -> Duration {
         MIN_PATIENCE.max(self.round_trip() * ROUND_TRIPS)
@@ -79,7 +79,7 @@ impl Core {
     /// Counts a read that goes to another node, because a probe has found the first one stalled.
     pub(crate) fn note_detour(&self) {
         metrics::counter!("quorate_client_hedges_total").increment(1);
-        self.probes.with(Ranking::spend_probe);
+        self.probes.with(HealthRanking::spend_probe);
     }
 
     /// Lowers the node's rank to `Doubted` if this error code shows that it lags.
@@ -92,7 +92,7 @@ impl Core {
     /// Lowers the node's rank to `Doubted`, so that healthy nodes are asked first, until a probe
     /// finds it healthy.
     pub(crate) fn doubt(&self, node: NodeId) {
-        self.rerank(node, |ranking| ranking.demote(node, Rank::Doubted, Instant::now()));
+        self.rerank(node, |ranking| ranking.demote(node, HealthRank::Doubted, Instant::now()));
     }
 
     /// Requests a probe of a node whose answer is late, unless the node was probed just now.
@@ -114,19 +114,19 @@ impl Core {
     /// Waits until the node is ranked as stalled, and healthier nodes could answer in its place.
     /// Run this concurrently with a request to the node. `replacement` returns the worst rank among
     /// the nodes that would take over.
-    pub(crate) async fn stalled(&self, node: NodeId, replacement: impl Fn() -> Rank) {
+    pub(crate) async fn stalled(&self, node: NodeId, replacement: impl Fn() -> HealthRank) {
         let begun = Instant::now();
         let mut check_at = begun + MIN_PATIENCE;
         loop {
             let changed = self.probes.changed.notified();
-            if self.rank(node) == Rank::Stalled && replacement() < Rank::Stalled {
+            if self.rank(node) == HealthRank::Stalled && replacement() < HealthRank::Stalled {
                 return;
             }
             if timeout_at(check_at, changed).await.is_err() {
                 // Request a probe even if the nodes that could replace this one are stalled too. If
                 // the probe finds this node unhealthy, all nodes are probed next, which shows
                 // whether the replacements have recovered.
-                if begun.elapsed() >= self.patience() && replacement() < Rank::Down {
+                if begun.elapsed() >= self.patience() && replacement() < HealthRank::Down {
                     self.suspect(node);
                 }
                 check_at = next_check(begun);
@@ -136,7 +136,7 @@ impl Core {
 
     /// Waits until the node's rank gets worse.
     pub(crate) async fn demoted(&self, node: NodeId) {
-        let mut best = Rank::Down;
+        let mut best = HealthRank::Down;
         loop {
             let changed = self.probes.changed.notified();
             let rank = self.probes.with(|ranking| ranking.rank(node));
@@ -190,15 +190,15 @@ impl Core {
         let Some(connection) = up.iter().find(|connection| connection.node() == node) else {
             return;
         };
-        let usual = Finding { took: self.round_trip(), ..Finding::default() };
+        let usual = ProbeFinding { took: self.round_trip(), ..ProbeFinding::default() };
         let mut index = self.topology.map().index;
         let before = connection.traffic();
         match self.probe(connection, before, Instant::now() + tolerated(usual.took)).await {
-            Some((_, finding)) if finding.rank(&usual) == Rank::Well => {
+            Some((_, finding)) if finding.rank(&usual) == HealthRank::Well => {
                 self.probes.with(|ranking| ranking.round_trip = finding.took);
                 if finding.vitals.meta_index >= index {
                     self.probes.with(|ranking| ranking.cleared(node, Instant::now()));
-                    return self.promote(node, Rank::Well);
+                    return self.promote(node, HealthRank::Well);
                 }
                 sleep(FOLLOWER_LAG + usual.took).await;
             }
@@ -234,20 +234,20 @@ impl Core {
         let mut end = begun + COMPARISON_TIMEOUT;
         while let Ok(Some(answer)) = timeout_at(end, probes.next()).await {
             found.extend(answer);
-            end =
-                Finding::usual(&found, up.len()).map_or(end, |usual| begun + tolerated(usual.took));
+            end = ProbeFinding::usual(&found, up.len())
+                .map_or(end, |usual| begun + tolerated(usual.took));
         }
 
-        let Some(mut usual) = Finding::usual(&found, up.len()) else { return };
+        let Some(mut usual) = ProbeFinding::usual(&found, up.len()) else { return };
         usual.vitals.meta_index = index.min(usual.vitals.meta_index);
         self.probes.with(|ranking| ranking.round_trip = usual.took);
         let own = found.iter().find(|(node, _)| *node == suspect);
-        let rank = own.map_or(Rank::Stalled, |(_, finding)| finding.rank(&usual));
+        let rank = own.map_or(HealthRank::Stalled, |(_, finding)| finding.rank(&usual));
         for (node, finding) in &found {
             // Postpone this node's next probe only if the suspected node has turned out healthy
             // too. While one node is unhealthy, the client must notice quickly if a second one
             // stalls.
-            if rank == Rank::Well && finding.rank(&usual) == Rank::Well {
+            if rank == HealthRank::Well && finding.rank(&usual) == HealthRank::Well {
                 self.probes.with(|ranking| ranking.cleared(*node, Instant::now()));
             }
             self.promote(*node, finding.rank(&usual));
@@ -262,11 +262,11 @@ impl Core {
         self.rerank(suspect, |ranking| ranking.demote(suspect, rank, Instant::now()));
     }
 
-    fn promote(&self, node: NodeId, rank: Rank) {
+    fn promote(&self, node: NodeId, rank: HealthRank) {
         self.rerank(node, |ranking| ranking.promote(node, rank, Instant::now()));
     }
 
-    fn rerank(&self, node: NodeId, change: impl FnOnce(&mut Ranking)) {
+    fn rerank(&self, node: NodeId, change: impl FnOnce(&mut HealthRanking)) {
         let (before, rank) = self.probes.with(|ranking| {
             let before = ranking.rank(node);
             change(ranking);
@@ -277,7 +277,7 @@ impl Core {
         }
         self.probes.changed.notify_waiters();
         let name = self.name_of(node);
-        if before < Rank::Slow && rank >= Rank::Slow {
+        if before < HealthRank::Slow && rank >= HealthRank::Slow {
             metrics::counter!("quorate_client_sick_nodes_total").increment(1);
             tracing::info!("node {name} is much slower than the others, and is asked last");
         } else {
@@ -295,9 +295,9 @@ impl Core {
         connection: &Connection,
         before: NodeTraffic,
         deadline: Instant,
-    ) -> Option<(NodeId, Finding)> {
+    ) -> Option<(NodeId, ProbeFinding)> {
         metrics::counter!("quorate_client_probes_total").increment(1);
-        self.probes.with(Ranking::spend_probe);
+        self.probes.with(HealthRanking::spend_probe);
         let begun = Instant::now();
         let vitals = read_vitals(connection, deadline).await;
         let node = connection.node();
@@ -306,7 +306,7 @@ impl Core {
         let downloaded = downloaded(&before, &traffic);
         let losses = self.probes.with(|ranking| ranking.losses(&traffic));
         tracing::trace!(%node, ?took, downloaded, ?losses, ?vitals, "probed");
-        Some((node, Finding { took, downloaded, losses, vitals: vitals? }))
+        Some((node, ProbeFinding { took, downloaded, losses, vitals: vitals? }))
     }
 }
 

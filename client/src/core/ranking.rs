@@ -52,7 +52,7 @@ const MEGABYTE: u64 = 1_000_000;
 
 /// The health of a node as this client sees it. Nodes are asked in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Rank {
+pub(crate) enum HealthRank {
     Well,
     /// The node was slower than a hedged request, has missed a deadline, has had a stale map, or is
     /// recovering.
@@ -67,30 +67,30 @@ pub(crate) enum Rank {
 
 /// The result of one probe.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Finding {
+pub(super) struct ProbeFinding {
     pub(super) took: Duration,
     /// The bytes that the connection downloaded during the probe.
     pub(super) downloaded: u64,
-    pub(super) losses: Losses,
+    pub(super) losses: PacketLosses,
     pub(super) vitals: Vitals,
 }
 
 /// The packets that a connection has lost, and the bytes that it has carried in the same period.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Losses {
+pub(super) struct PacketLosses {
     packets: u64,
     bytes: u64,
 }
 
-impl Losses {
+impl PacketLosses {
     fn rate(self) -> u64 {
         self.packets * MEGABYTE / self.bytes.max(1)
     }
 }
 
-impl Finding {
+impl ProbeFinding {
     /// Ranks the probed node against `usual`, the finding for a typical node.
-    pub(super) fn rank(&self, usual: &Self) -> Rank {
+    pub(super) fn rank(&self, usual: &Self) -> HealthRank {
         let exceeds = |ms: fn(&Vitals) -> u32| {
             let [own, usual] =
                 [self, usual].map(|finding| Duration::from_millis(ms(&finding.vitals).into()));
@@ -116,13 +116,13 @@ impl Finding {
             || is_lossy
             || exceeds(|vitals| vitals.blocked_read_ms)
         {
-            Rank::Stalled
+            HealthRank::Stalled
         } else if exceeds(|vitals| vitals.sync_ms)
             || self.vitals.meta_index < usual.vitals.meta_index
         {
-            Rank::Slow
+            HealthRank::Slow
         } else {
-            Rank::Well
+            HealthRank::Well
         }
     }
 
@@ -136,7 +136,7 @@ impl Finding {
             blocked_read_ms: median(all().map(|finding| finding.vitals.blocked_read_ms), asked)?,
             ..Vitals::default()
         };
-        let losses = Losses {
+        let losses = PacketLosses {
             packets: median(all().map(|finding| finding.losses.rate()), asked)?,
             bytes: MEGABYTE,
         };
@@ -187,8 +187,8 @@ impl TokenBucket {
 }
 
 #[derive(Debug)]
-struct Demotion {
-    rank: Rank,
+struct NodeDemotion {
+    rank: HealthRank,
     /// The pause before the next probe. It began at `since`.
     pause: Duration,
     since: Instant,
@@ -196,7 +196,7 @@ struct Demotion {
 
 /// The outcome of comparing a node with the other nodes.
 #[derive(Debug, Default)]
-struct Comparison {
+struct LatencyComparison {
     /// The id of the connection over which the last comparison was made.
     connection: u64,
     /// When probes last found the node stalled while the client was downloading from it. That
@@ -206,12 +206,12 @@ struct Comparison {
 
 /// The client's record of each node's health, with the rate limits for probes and hedges.
 #[derive(Debug, Default)]
-pub(super) struct Ranking {
-    demoted: BTreeMap<NodeId, Demotion>,
+pub(super) struct HealthRanking {
+    demoted: BTreeMap<NodeId, NodeDemotion>,
     /// When each node was last probed, and when a request to it was last hedged.
     probed: BTreeMap<NodeId, Instant>,
     hedged: BTreeMap<NodeId, Instant>,
-    comparisons: BTreeMap<NodeId, Comparison>,
+    comparisons: BTreeMap<NodeId, LatencyComparison>,
     /// For each node, the traffic counters from which its packet losses are measured.
     counted_from: BTreeMap<NodeId, NodeTraffic>,
     probes: TokenBucket,
@@ -223,9 +223,9 @@ pub(super) struct Ranking {
     pub(super) round_trip: Duration,
 }
 
-impl Ranking {
-    pub(super) fn rank(&self, node: NodeId) -> Rank {
-        self.demoted.get(&node).map_or(Rank::Well, |demotion| demotion.rank)
+impl HealthRanking {
+    pub(super) fn rank(&self, node: NodeId) -> HealthRank {
+        self.demoted.get(&node).map_or(HealthRank::Well, |demotion| demotion.rank)
     }
 
     /// Counts an ordinary request, and schedules the probes that are due. An idle client therefore
@@ -246,8 +246,8 @@ impl Ranking {
     /// connection that showed it. This method must not trigger a probe. A link with low bandwidth
     /// looks healthy while it is idle, so the probe would wrongly restore the node's rank.
     pub(super) fn sick(&self, now: Instant) -> Vec<(NodeId, u64)> {
-        let is_sick = |demotion: &Demotion| {
-            demotion.rank >= Rank::Slow && now - demotion.since < 2 * LONGEST_PAUSE
+        let is_sick = |demotion: &NodeDemotion| {
+            demotion.rank >= HealthRank::Slow && now - demotion.since < 2 * LONGEST_PAUSE
         };
         let all = self.comparisons.iter().map(|(node, comparison)| (*node, comparison.connection));
         all.filter(|(node, _)| self.demoted.get(node).is_some_and(is_sick)).collect()
@@ -282,9 +282,9 @@ impl Ranking {
     }
 
     /// Lowers the node to this rank, unless its rank is already as bad.
-    pub(super) fn demote(&mut self, node: NodeId, rank: Rank, now: Instant) {
+    pub(super) fn demote(&mut self, node: NodeId, rank: HealthRank, now: Instant) {
         if rank > self.rank(node) {
-            self.demoted.insert(node, Demotion { rank, pause: FIRST_PAUSE, since: now });
+            self.demoted.insert(node, NodeDemotion { rank, pause: FIRST_PAUSE, since: now });
         }
     }
 
@@ -295,13 +295,13 @@ impl Ranking {
         &mut self,
         node: NodeId,
         connection: u64,
-        rank: Rank,
+        rank: HealthRank,
         downloaded: u64,
         now: Instant,
     ) {
         let comparison = self.comparisons.entry(node).or_default();
         comparison.connection = connection;
-        if rank == Rank::Stalled && u128::from(downloaded) >= MIN_DOWNLOAD_BYTES {
+        if rank == HealthRank::Stalled && u128::from(downloaded) >= MIN_DOWNLOAD_BYTES {
             comparison.narrow = Some(now);
         }
     }
@@ -314,26 +314,26 @@ impl Ranking {
     /// Improves the rank of a node after a better probe. A slow or stalled node only rises to
     /// `Doubted`, until the next probe. A node behind a link with low bandwidth stays `Doubted` for
     /// longer, because such a link passes every probe while it is idle.
-    pub(super) fn promote(&mut self, node: NodeId, found: Rank, now: Instant) {
+    pub(super) fn promote(&mut self, node: NodeId, found: HealthRank, now: Instant) {
         let rank = self.rank(node);
         let narrow = self.comparisons.get(&node).and_then(|comparison| comparison.narrow);
         let is_narrow = narrow.is_some_and(|at| now - at < LONGEST_PAUSE);
-        let found = if is_narrow { found.max(Rank::Doubted) } else { found };
+        let found = if is_narrow { found.max(HealthRank::Doubted) } else { found };
         if found < rank {
             self.demoted.remove(&node);
-            if rank > Rank::Doubted {
-                self.demote(node, found.max(Rank::Doubted), now);
+            if rank > HealthRank::Doubted {
+                self.demote(node, found.max(HealthRank::Doubted), now);
             }
         }
     }
 
     /// Returns a connection's recent packet losses, given its current counters.
-    pub(super) fn losses(&self, now: &NodeTraffic) -> Losses {
+    pub(super) fn losses(&self, now: &NodeTraffic) -> PacketLosses {
         let from =
             self.counted_from.get(&now.node).filter(|start| start.connection == now.connection);
         let since =
             |count: fn(&NodeTraffic) -> u64| count(now).saturating_sub(from.map_or(0, count));
-        Losses {
+        PacketLosses {
             packets: since(|traffic| traffic.lost_packets),
             bytes: since(|traffic| traffic.sent_bytes + traffic.received_bytes),
         }
@@ -342,7 +342,7 @@ impl Ranking {
     /// Restarts the count of losses after a probe, if the node is stalled or the connection has
     /// carried enough traffic to measure its loss rate.
     pub(super) fn forget_losses(&mut self, now: NodeTraffic) {
-        if self.rank(now.node) == Rank::Stalled || self.losses(&now).bytes > MEGABYTE / 4 {
+        if self.rank(now.node) == HealthRank::Stalled || self.losses(&now).bytes > MEGABYTE / 4 {
             self.counted_from.insert(now.node, now);
         }
     }

@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 use quorate_protocol::{cold::ColdSort, id::NodeId, map::ClusterMap};
 use quorate_transport::connection::Connection;
 
-use super::{Core, Rank};
+use super::{ClientCore, HealthRank};
 
 /// A node is farther than another if its round trip exceeds twice the other's by this much. Smaller
 /// differences are noise, and following them would only spoil the nodes' caches.
@@ -24,33 +24,33 @@ const REROUTED_FACTOR: u32 = 4;
 #[derive(Clone)]
 pub(crate) struct ReadOrder {
     /// The distance of each connected node when the read began, ascending by id.
-    distances: Arc<[(NodeId, Distance)]>,
+    distances: Arc<[(NodeId, NodeDistance)]>,
     /// The owners that have failed in this read, the latest last.
     failed: Vec<NodeId>,
 }
 
 /// How far a node is from this client. The fields compare in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Distance {
+struct NodeDistance {
     is_other_process: bool,
     is_other_zone: bool,
     /// Nodes with similar round trips share a tier, and the nearest have tier 0.
     tier: usize,
 }
 
-impl Distance {
+impl NodeDistance {
     /// The distance of a node that had no connection when the read began.
     const UNKNOWN: Self = Self { is_other_process: true, is_other_zone: true, tier: usize::MAX };
 }
 
 /// What a connection tells about the distance of its node.
-struct Route {
+struct RouteToNode {
     node: NodeId,
     is_own_node: bool,
     round_trip: Duration,
 }
 
-impl Route {
+impl RouteToNode {
     fn of(connection: &Connection) -> Self {
         // The shortest round trip is the distance, whereas the smoothed one grows with the load.
         // But the shortest never notices that a route has become longer.
@@ -60,12 +60,12 @@ impl Route {
 }
 
 impl ReadOrder {
-    pub(crate) fn new(core: &Core, map: &ClusterMap) -> Self {
+    pub(crate) fn new(core: &ClientCore, map: &ClusterMap) -> Self {
         let connections = map.active_nodes().filter_map(|node| core.connection(node.id));
-        Self::over(connections.map(|connection| Route::of(&connection)).collect(), map)
+        Self::over(connections.map(|connection| RouteToNode::of(&connection)).collect(), map)
     }
 
-    fn over(mut routes: Vec<Route>, map: &ClusterMap) -> Self {
+    fn over(mut routes: Vec<RouteToNode>, map: &ClusterMap) -> Self {
         let zone_of = |node: NodeId| map.node(node)?.zone.as_deref();
         let own_node = routes.iter().find(|route| route.is_own_node);
         let own_zone = own_node.and_then(|route| zone_of(route.node));
@@ -86,7 +86,7 @@ impl ReadOrder {
 
             let is_other_process = !route.is_own_node;
             let is_other_zone = own_zone.is_none() || zone_of(route.node) != own_zone;
-            distances.push((route.node, Distance { is_other_process, is_other_zone, tier }));
+            distances.push((route.node, NodeDistance { is_other_process, is_other_zone, tier }));
         }
 
         distances.cold_sort();
@@ -94,7 +94,7 @@ impl ReadOrder {
     }
 
     /// Sorts owners so that the one to ask first comes first. `rank` gives the health of a node.
-    pub(crate) fn sort(&self, owners: &mut [NodeId], mut rank: impl FnMut(NodeId) -> Rank) {
+    pub(crate) fn sort(&self, owners: &mut [NodeId], mut rank: impl FnMut(NodeId) -> HealthRank) {
         owners.sort_by_cached_key(|owner| {
             let failure = self.failed.iter().position(|failed| failed == owner);
             (rank(*owner), failure, self.distance(*owner))
@@ -108,9 +108,9 @@ impl ReadOrder {
         self.failed.push(owner);
     }
 
-    fn distance(&self, node: NodeId) -> Distance {
+    fn distance(&self, node: NodeId) -> NodeDistance {
         let found = self.distances.binary_search_by_key(&node, |(known, _)| *known);
-        found.map_or(Distance::UNKNOWN, |at| self.distances[at].1)
+        found.map_or(NodeDistance::UNKNOWN, |at| self.distances[at].1)
     }
 }
 
@@ -134,14 +134,16 @@ mod tests {
                 instance: u128::from(id),
             });
             let round_trip = Duration::from_micros(*micros);
-            routes.push(Route { node: NodeId(id), is_own_node: own == Some(id), round_trip });
+            routes.push(RouteToNode { node: NodeId(id), is_own_node: own == Some(id), round_trip });
         }
         ReadOrder::over(routes, &map)
     }
 
     fn sorted(order: &ReadOrder, owners: &[u64], sick: Option<u64>) -> Vec<u64> {
         let mut owners: Vec<NodeId> = owners.iter().copied().map(NodeId).collect();
-        let rank = |node: NodeId| if sick == Some(node.0) { Rank::Doubted } else { Rank::Well };
+        let rank = |node: NodeId| {
+            if sick == Some(node.0) { HealthRank::Doubted } else { HealthRank::Well }
+        };
         order.sort(&mut owners, rank);
         owners.iter().map(|owner| owner.0).collect()
     }

@@ -15,9 +15,9 @@ const REFUSAL_LIFETIME: Duration = Duration::from_secs(10);
 
 /// When each node last reported that it cannot store anything.
 #[derive(Default)]
-pub(crate) struct Refusals(Mutex<BTreeMap<NodeId, Instant>>);
+pub(crate) struct RecentDiskRefusals(Mutex<BTreeMap<NodeId, Instant>>);
 
-impl Refusals {
+impl RecentDiskRefusals {
     /// Records a node's refusal of a copy, if the code points to a disk problem.
     pub(crate) fn note(&self, node: NodeId, code: Code) {
         if matches!(code, Code::DiskFull | Code::Poisoned) {

@@ -7,11 +7,11 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use super::Core;
+use super::ClientCore;
 use crate::error::Error;
 
 /// Closes the client if it is dropped while the client is open. Only a stopping runtime does that.
-struct RuntimeGuard(Arc<Core>);
+struct RuntimeGuard(Arc<ClientCore>);
 
 impl Drop for RuntimeGuard {
     fn drop(&mut self) {
@@ -28,7 +28,7 @@ impl Drop for RuntimeGuard {
     }
 }
 
-impl Core {
+impl ClientCore {
     /// Starts a task that does nothing but to notice the end of the current runtime.
     pub(crate) fn watch_runtime(self: &Arc<Self>) {
         // The guard exists before the task runs, because a runtime may stop without ever polling

@@ -15,13 +15,13 @@ use quorate_transport::{
     translation::VARIABLE,
 };
 
-use super::Core;
+use super::ClientCore;
 use crate::error::{Advice, detail};
 
 /// The most nodes that one error names.
 const MAX_NAMED_NODES: usize = 5;
 
-impl Core {
+impl ClientCore {
     /// The reason why a seed or node is down, for the error of a call that found no connection.
     pub(crate) fn last_failure(&self) -> Option<String> {
         let mut peers = self.pool.seeds().into_iter().chain(self.pool.peers());

@@ -14,10 +14,10 @@ use quorate_transport::env::Clock;
 
 /// The source of a client's timestamps.
 #[derive(Default)]
-pub(crate) struct Stamps(Mutex<Option<Issued>>);
+pub(crate) struct TimestampSource(Mutex<Option<IssuedTimestamps>>);
 
 /// What the stamps so far have used, in nanoseconds since the Unix epoch.
-struct Issued {
+struct IssuedTimestamps {
     last_reading: u64,
     last_stamp: u64,
     /// From the earliest reading to the latest stamp.
@@ -28,7 +28,7 @@ struct Issued {
     before_set_back: Option<(RangeInclusive<u64>, u64)>,
 }
 
-impl Stamps {
+impl TimestampSource {
     /// Returns the present time in nanoseconds since the Unix epoch, as a stamp that differs from
     /// the earlier ones.
     pub(crate) fn next(&self, clock: &dyn Clock) -> i64 {
@@ -39,13 +39,13 @@ impl Stamps {
 
         let stamp = match &mut *issued {
             Some(issued) => issued.next(reading),
-            None => issued.insert(Issued::first(reading)).last_stamp,
+            None => issued.insert(IssuedTimestamps::first(reading)).last_stamp,
         };
         i64::try_from(stamp).unwrap_or(i64::MAX)
     }
 }
 
-impl Issued {
+impl IssuedTimestamps {
     const fn first(reading: u64) -> Self {
         Self {
             last_reading: reading,
@@ -93,7 +93,7 @@ mod tests {
     }
 
     fn stamps(readings: &[u64]) -> Vec<i64> {
-        let stamps = Stamps::default();
+        let stamps = TimestampSource::default();
         readings.iter().map(|reading| stamps.next(&Reading(*reading))).collect()
     }
 

@@ -18,13 +18,13 @@ use quorate_protocol::message::Ping;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::DropGuard;
 
-use super::Core;
+use super::ClientCore;
 
 /// The least time between two pings.
 const MIN_PING_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
-pub(crate) struct Subscribers {
+pub(crate) struct SubscriptionUpkeep {
     /// The tasks that send pings, keyed by their interval.
     pingers: Mutex<BTreeMap<Duration, Weak<DropGuard>>>,
     /// The number of map fetches that have begun.
@@ -33,7 +33,7 @@ pub(crate) struct Subscribers {
     ended: tokio::sync::Mutex<u64>,
 }
 
-impl Subscribers {
+impl SubscriptionUpkeep {
     /// Runs `fetch`, which fetches the cluster map, so that concurrent callers share the work. The
     /// fetch is skipped if another caller's fetch has both started and finished since this call
     /// began.
@@ -48,7 +48,7 @@ impl Subscribers {
     }
 }
 
-impl Core {
+impl ClientCore {
     /// Pings all live nodes until the guard is dropped. The transport closes the connection to a
     /// node that does not answer. Nodes that own no subscribed shard are pinged too, because the
     /// client may get its map updates from one of them.

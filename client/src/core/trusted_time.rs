@@ -16,7 +16,7 @@ use quorate_protocol::message::{ReadClock, ReadTimes};
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Asking, Core};
+use super::{ClientCore, HedgeOptions};
 
 /// The timeout for reading the trusted time.
 const READ_TIME_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,7 +32,7 @@ pub(super) struct TrustedTime {
     reading: Mutex<Option<(u64, u64)>>,
 }
 
-impl Core {
+impl ClientCore {
     /// The time by which the cluster expires data, in ns since the Unix epoch. Returns `None` if no
     /// node has ever reported it.
     pub(crate) async fn trusted_time(&self, deadline: Instant) -> Option<u64> {
@@ -61,13 +61,14 @@ impl Core {
         else {
             return;
         };
-        let asking = Asking { minor: newest.min(ReadTimes::MINOR), ..Asking::until(deadline) };
+        let options =
+            HedgeOptions { minor: newest.min(ReadTimes::MINOR), ..HedgeOptions::until(deadline) };
         let attempt = |connection: Arc<Connection>| async move {
             let asked = self.env.clock.steady_ns();
             let time = self.ask_trusted_time(&connection, deadline).await;
             time.filter(|time| *time > 0).map(|time| (time, asked)).ok_or(())
         };
-        if let Some(reading) = self.first_answer(asking, attempt, |()| true).await {
+        if let Some(reading) = self.first_answer(options, attempt, |()| true).await {
             *self.trusted_time.reading.locked() = Some(reading);
         }
     }

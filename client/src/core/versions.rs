@@ -46,12 +46,12 @@ use quorate_protocol::{
 use quorate_transport::{connection::Connection, env::Clock};
 use tokio::time::Instant;
 
-use self::{order::Order, reading::Reading};
 pub(crate) use self::{
     order::ShardVersions,
-    renewal::Renewal,
-    resends::{ResendVersions, Resends},
+    renewal::VersionRenewal,
+    resends::{ResendVersionTable, ResendVersions},
 };
+use self::{order::WriteOrder, reading::ClusterTimeReading};
 use crate::error::WriteError;
 
 /// How far a version may be ahead of the clock, in ns, without the write telling its owners so.
@@ -63,12 +63,12 @@ const SLIGHTLY_AHEAD_NS: u64 = 5_000_000;
 const READING_LIFETIME_NS: u64 = 10_000_000_000;
 
 /// The version source of one client.
-pub(crate) struct Versions {
+pub(crate) struct VersionAssigner {
     wall: Arc<dyn Clock>,
-    order: Mutex<Order>,
+    order: Mutex<WriteOrder>,
     /// How far a version may be ahead of the cluster's time, in ns.
     skew: u64,
-    reading: Mutex<Option<Reading>>,
+    reading: Mutex<Option<ClusterTimeReading>>,
     /// The cluster's floor (its high-water mark of versions), extrapolated back to the moment when
     /// the monotonic clock showed 0. The value is 0 if the floor was not ahead of the clocks when
     /// it was last read.
@@ -76,12 +76,12 @@ pub(crate) struct Versions {
     /// Whether a write has failed because its version was far ahead of the wall clock, since the
     /// client last asked a node for the cluster's time.
     was_refused: AtomicBool,
-    pub(crate) resends: Resends,
+    pub(crate) resends: ResendVersionTable,
 }
 
 /// The versions of other writes that nodes have reported in their answers to one part.
 #[derive(Debug, Default)]
-pub(crate) struct Reported {
+pub(crate) struct ReportedVersions {
     ahead: AtomicU64,
     /// The highest version that nodes of an older release have reported. Newer nodes report only
     /// versions that were ahead of the clock of the client that wrote them. The highest of those is
@@ -89,7 +89,7 @@ pub(crate) struct Reported {
     highest: AtomicU64,
 }
 
-impl Reported {
+impl ReportedVersions {
     /// Records the versions in one answer. A node before minor version 4 reports no `ahead`.
     pub(crate) fn add(&self, highest: Version, ahead: Option<Version>) {
         match ahead {
@@ -101,14 +101,14 @@ impl Reported {
 
 /// A write's position in the order of its client's writes. The ticket lives from the start of the
 /// write until its caller has the result.
-pub(crate) struct Ticket {
-    versions: Arc<Versions>,
+pub(crate) struct WriteOrderTicket {
+    versions: Arc<VersionAssigner>,
     number: u64,
     /// Whether a deletion covers some rows of the write, and an attempt could not find out which.
     has_covered_rows: AtomicBool,
 }
 
-impl Ticket {
+impl WriteOrderTicket {
     /// The ticket's number. Within one client, a higher number means a higher version.
     pub(crate) const fn number(&self) -> u64 {
         self.number
@@ -142,7 +142,12 @@ impl Ticket {
     /// Returns the final version of the write's rows in one shard, after they have reached their
     /// level with the version `sent`. If the final version is higher, they must be sent again with
     /// it.
-    pub(crate) fn settle(&self, shard: ShardId, sent: Version, reported: &Reported) -> Version {
+    pub(crate) fn settle(
+        &self,
+        shard: ShardId,
+        sent: Version,
+        reported: &ReportedVersions,
+    ) -> Version {
         let versions = &self.versions;
         let mut earlier = Version(reported.ahead.load(Ordering::Relaxed));
         let highest = Version(reported.highest.load(Ordering::Relaxed));
@@ -207,28 +212,28 @@ fn may_rise(error: &WriteError) -> bool {
     error.failed.iter().all(|failed| failed.code != Code::Deleted)
 }
 
-impl Drop for Ticket {
+impl Drop for WriteOrderTicket {
     fn drop(&mut self) {
         self.versions.order.locked().end(self.number);
     }
 }
 
-impl Versions {
+impl VersionAssigner {
     pub(crate) fn new(wall: Arc<dyn Clock>, max_clock_skew: Duration) -> Self {
         let skew = u64::try_from(max_clock_skew.as_nanos()).unwrap_or(u64::MAX);
         Self {
             wall,
-            order: Mutex::new(Order::new(skew)),
+            order: Mutex::new(WriteOrder::new(skew)),
             skew,
             reading: Mutex::new(None),
             floor_origin: AtomicU64::new(0),
             was_refused: AtomicBool::new(false),
-            resends: Resends::default(),
+            resends: ResendVersionTable::default(),
         }
     }
 
     /// The last reading of the cluster's time, with its age in ns.
-    fn last_reading(&self) -> Option<(Reading, u64)> {
+    fn last_reading(&self) -> Option<(ClusterTimeReading, u64)> {
         let reading = (*self.reading.locked())?;
         Some((reading, self.wall.steady_ns().saturating_sub(reading.asked)))
     }
@@ -260,8 +265,8 @@ impl Versions {
     /// Reads and stores a node's view of the cluster's time. Returns the median of the nodes'
     /// clocks.
     pub(super) async fn read(&self, connection: &Connection, deadline: Instant) -> Option<u64> {
-        let reading = Reading::ask(connection, &*self.wall, deadline).await?;
-        let Reading { median, floor, asked, .. } = reading;
+        let reading = ClusterTimeReading::ask(connection, &*self.wall, deadline).await?;
+        let ClusterTimeReading { median, floor, asked, .. } = reading;
         let wall = self.wall.wall_ns();
         *self.reading.locked() = Some(reading);
         let origin = if floor > wall.min(median) { floor.saturating_sub(asked / 2) } else { 0 };
@@ -297,7 +302,7 @@ impl Versions {
     }
 
     /// Replaces the versions that are too far ahead of both the wall clock and the cluster's time.
-    pub(super) fn renew(&self) -> Option<Renewal> {
+    pub(super) fn renew(&self) -> Option<VersionRenewal> {
         let wall = self.wall.wall_ns();
         let cluster = self.read_time(u64::MAX)?;
         self.order.locked().renew(wall.max(cluster), self.at(wall.min(cluster)))
@@ -311,19 +316,23 @@ impl Versions {
     }
 
     /// Registers a write that begins now.
-    pub(crate) fn begin(self: &Arc<Self>) -> Ticket {
+    pub(crate) fn begin(self: &Arc<Self>) -> WriteOrderTicket {
         self.ticket(false)
     }
 
     /// Registers a writer's batch, which can still receive more points.
-    pub(crate) fn begin_batch(self: &Arc<Self>) -> Ticket {
+    pub(crate) fn begin_batch(self: &Arc<Self>) -> WriteOrderTicket {
         self.ticket(true)
     }
 
-    fn ticket(self: &Arc<Self>, is_batch: bool) -> Ticket {
+    fn ticket(self: &Arc<Self>, is_batch: bool) -> WriteOrderTicket {
         let wall = self.at(self.wall.wall_ns());
         let number = self.order.locked().begin(wall, is_batch);
-        Ticket { versions: Arc::clone(self), number, has_covered_rows: AtomicBool::new(false) }
+        WriteOrderTicket {
+            versions: Arc::clone(self),
+            number,
+            has_covered_rows: AtomicBool::new(false),
+        }
     }
 
     /// How long it takes the clock to reach a version.

@@ -61,9 +61,9 @@ pub(super) fn may_be_stored(code: Code, detail: &str) -> bool {
 
 /// Prints a code and the facts of its detail. If the client is closed or locked out, the code is
 /// left out, because the code's text would wrongly blame the nodes.
-pub(super) struct Reason<'a>(pub(super) Code, pub(super) &'a str);
+pub(super) struct CodeWithDetail<'a>(pub(super) Code, pub(super) &'a str);
 
-impl fmt::Display for Reason<'_> {
+impl fmt::Display for CodeWithDetail<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(code, detail) = *self;
         match facts(detail) {

@@ -9,7 +9,7 @@ use quorate_protocol::{code::Code, consistency::Level, id::ShardId, text::counte
 
 use super::{
     advice::{Advice, distinct},
-    blocked::{Blocked, Reason, may_be_stored},
+    blocked::{Blocked, CodeWithDetail, may_be_stored},
     detail,
 };
 use crate::{certainty::Certainty, history::WriteHistory, receipt::Receipt};
@@ -51,7 +51,7 @@ impl FailedRows {
 
 impl fmt::Display for FailedRows {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", Reason(self.code, &self.detail))?;
+        write!(f, "{}", CodeWithDetail(self.code, &self.detail))?;
         detail::finish(f, || self.advice())
     }
 }

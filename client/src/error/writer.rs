@@ -8,7 +8,7 @@ use quorate_protocol::{code::Code, id::Version};
 
 use super::{
     advice::Advice,
-    blocked::{Blocked, RUNTIME_STOPPED, Reason, WRITER_CLOSED, may_be_stored},
+    blocked::{Blocked, CodeWithDetail, RUNTIME_STOPPED, WRITER_CLOSED, may_be_stored},
     detail,
 };
 use crate::certainty::Certainty;
@@ -29,7 +29,7 @@ pub struct PushError {
 
 impl fmt::Display for PushError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", Reason(self.code, &self.detail))?;
+        write!(f, "{}", CodeWithDetail(self.code, &self.detail))?;
         detail::finish(f, || self.advice())
     }
 }

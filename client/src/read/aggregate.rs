@@ -21,14 +21,14 @@ use quorate_protocol::{
 };
 
 use super::{
-    outlet::{Items, Join},
-    prepare::Outset,
+    outlet::{ResultReceiver, SeriesJoin},
+    prepare::ReadPreparation,
     pushdown,
     query::Query,
     series::merged,
     tags::Tags,
 };
-use crate::{core::Core, error::Error};
+use crate::{core::ClientCore, error::Error};
 
 /// The result of an aggregate: windows, in order of series key and time. It is a [`Stream`].
 ///
@@ -37,7 +37,7 @@ use crate::{core::Core, error::Error};
 /// stops the read.
 #[derive(Debug)]
 pub struct WindowStream {
-    items: Items<Vec<FieldWindows>>,
+    receiver: ResultReceiver<Vec<FieldWindows>>,
 }
 
 /// Consecutive windows of one series. Later items for the same series have later times.
@@ -52,14 +52,16 @@ pub struct SeriesWindows {
 
 /// Starts to aggregate the rows of a query.
 pub(super) fn start(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     query: &Query,
     evaluator: &Evaluator,
     bytes: Option<usize>,
-    outset: Outset,
+    preparation: ReadPreparation,
 ) -> Result<WindowStream, Error> {
-    let reading = pushdown::reading(core, query, evaluator, bytes)?;
-    Ok(WindowStream { items: merged(core, query, reading, OpenWindows::default(), outset) })
+    let read_plan = pushdown::reading(core, query, evaluator, bytes)?;
+    Ok(WindowStream {
+        receiver: merged(core, query, read_plan, OpenWindows::default(), preparation),
+    })
 }
 
 impl WindowStream {
@@ -77,7 +79,7 @@ impl Stream for WindowStream {
     type Item = Result<SeriesWindows, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.items.poll_next(context).map_ok(|(key, fields)| SeriesWindows { key, fields })
+        self.receiver.poll_next(context).map_ok(|(key, fields)| SeriesWindows { key, fields })
     }
 }
 
@@ -126,7 +128,7 @@ impl OpenWindows {
     }
 }
 
-impl Join for OpenWindows {
+impl SeriesJoin for OpenWindows {
     type Piece = Content;
     type Item = Vec<FieldWindows>;
 

@@ -22,10 +22,10 @@ use tracing::Instrument;
 
 use super::{
     owners::pages::{STREAM_TIMEOUT, joined, piece},
-    plan::{OtherOwners, Shard},
-    run::Run,
+    plan::{OtherOwners, ShardReadPlan},
+    run::ReadContext,
 };
-use crate::core::{Core, Rank};
+use crate::core::{ClientCore, HealthRank};
 
 /// The minimum number of shards for which a query sends each node one batched request, instead of
 /// one request for each shard. With fewer shards, separate requests are faster, because a long
@@ -33,33 +33,33 @@ use crate::core::{Core, Rank};
 pub(super) const MIN_GATHERED_SHARDS: usize = 4;
 
 /// One shard's portion of a node's answer to a batched request.
-pub(super) struct Section {
+pub(super) struct ShardSection {
     pub(super) entries: Bytes,
     pub(super) is_complete: bool,
 }
 
 /// A shard to ask about, and the channel that receives its section of the answer.
-type Wanted = ((ShardId, Option<Epoch>), oneshot::Sender<Section>);
+type QueuedShardRequest = ((ShardId, Option<Epoch>), oneshot::Sender<ShardSection>);
 
 /// The batched requests that ask the same question about many shards. Dropping this cancels them.
-pub(super) struct Gathering {
-    core: Arc<Core>,
-    run: Run,
+pub(super) struct ShardRequestBatcher {
+    core: Arc<ClientCore>,
+    read_context: ReadContext,
     meta_index: MetaIndex,
     question: Question,
     limit: u32,
     cut: Option<u32>,
-    unsent: BTreeMap<NodeId, (Vec<Wanted>, BTreeSet<OtherOwners>)>,
+    unsent: BTreeMap<NodeId, (Vec<QueuedShardRequest>, BTreeSet<OtherOwners>)>,
     requests: Vec<AbortOnDropHandle<Option<()>>>,
 }
 
-impl Gathering {
+impl ShardRequestBatcher {
     /// Creates an empty set of batched requests. `shard` may be any shard of the query, and
     /// supplies the map index and the memory limits.
-    pub(super) fn new(shard: &Shard, question: Question) -> Self {
+    pub(super) fn new(shard: &ShardReadPlan, question: Question) -> Self {
         Self {
             core: Arc::clone(&shard.core),
-            run: shard.run.clone(),
+            read_context: shard.read_context.clone(),
             meta_index: shard.index,
             question,
             limit: shard.budget.first(),
@@ -70,7 +70,11 @@ impl Gathering {
     }
 
     /// Adds a shard to the next request to one of its owners.
-    pub(super) fn enlist(&mut self, shard: &Shard, node: NodeId) -> oneshot::Receiver<Section> {
+    pub(super) fn enlist(
+        &mut self,
+        shard: &ShardReadPlan,
+        node: NodeId,
+    ) -> oneshot::Receiver<ShardSection> {
         let (sender, receiver) = oneshot::channel();
         let (wanted, others) = self.unsent.entry(node).or_default();
         wanted.push(((shard.id, shard.epoch), sender));
@@ -89,17 +93,21 @@ impl Gathering {
                 let core = Arc::clone(&self.core);
                 let others = others.clone();
                 let cut = self.cut;
-                let run = self.run.clone();
-                let span = self.run.page_span(node);
+                let read_context = self.read_context.clone();
+                let span = self.read_context.page_span(node);
                 let count = request.shards.len();
                 let outer = span.record("shards", count).clone();
 
                 let fetch = async move {
-                    let _wait = run.wait(|| {
+                    let _wait = read_context.wait(|| {
                         format!("node {} to answer for {count} of its shards", core.name_of(node))
                     });
                     let replacement = || {
-                        others.iter().map(|owners| owners.rank(&core)).min().unwrap_or(Rank::Down)
+                        others
+                            .iter()
+                            .map(|owners| owners.rank(&core))
+                            .min()
+                            .unwrap_or(HealthRank::Down)
                     };
                     let done: Option<()> = tokio::select! {
                         biased;
@@ -120,11 +128,11 @@ impl Gathering {
 /// Sends one batched request. As each shard's section of the answer arrives, passes it to that
 /// shard's channel in `senders`.
 async fn fetch(
-    core: &Core,
+    core: &ClientCore,
     node: NodeId,
     request: Gather,
     cut: Option<u32>,
-    senders: Vec<oneshot::Sender<Section>>,
+    senders: Vec<oneshot::Sender<ShardSection>>,
 ) -> Option<()> {
     let since = match &request.question {
         Question::Select { selection, .. } => selection.minor(),
@@ -152,7 +160,8 @@ async fn fetch(
             let kind = entries.try_get_u8().ok()?;
             if matches!(kind, Gathered::PARTIAL | Gathered::COMPLETE) {
                 // Ignore a failed send: the reader may have switched to another owner meanwhile.
-                let _ = sender.send(Section { entries, is_complete: kind == Gathered::COMPLETE });
+                let _ =
+                    sender.send(ShardSection { entries, is_complete: kind == Gathered::COMPLETE });
             }
         }
     }

@@ -27,22 +27,22 @@ use tokio::task::coop::consume_budget;
 
 use super::{
     gather::MIN_GATHERED_SHARDS,
-    outlet::{Items, Join, Outlet},
+    outlet::{ResultReceiver, ResultSender, SeriesJoin},
     owners::{
-        Owners,
-        budget::Budget,
-        fetch::Page,
+        QuorumReader,
+        budget::PageBudget,
+        fetch::PageParameters,
         needs_scan,
-        pages::{Paged, piece},
+        pages::{PagedRequest, piece},
         union,
     },
-    plan::{Shard, plan},
-    prepare::Outset,
+    plan::{ShardReadPlan, plan},
+    prepare::ReadPreparation,
     query::Query,
     scan,
-    series::{Merge, Paging, Reader, Reading, Strategy, merged},
+    series::{PageScheduling, QueryReadPlan, ReadStrategy, ShardMerge, ShardSeriesReader, merged},
 };
-use crate::{core::Core, error::Error};
+use crate::{core::ClientCore, error::Error};
 
 /// The result of [`Client::series`](crate::Client::series) or
 /// [`Client::list`](crate::Client::list): names in ascending order of their bytes, each once. It is
@@ -53,7 +53,7 @@ use crate::{core::Core, error::Error};
 /// stops the read.
 #[derive(Debug)]
 pub struct NameStream {
-    items: Items<()>,
+    receiver: ResultReceiver<()>,
 }
 
 impl NameStream {
@@ -71,22 +71,22 @@ impl Stream for NameStream {
     type Item = Result<Bytes, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.items.poll_next(context).map_ok(|(name, ())| name)
+        self.receiver.poll_next(context).map_ok(|(name, ())| name)
     }
 }
 
 /// Starts to list the names of the series that `evaluator` selects, in the shards of a query.
 pub(super) fn start(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     query: &Query,
     evaluator: &Evaluator,
     listed: &Listed,
     after: Option<&Bytes>,
     bytes: Option<usize>,
-    outset: Outset,
+    preparation: ReadPreparation,
 ) -> Result<NameStream, Error> {
     let budget = |owners| {
-        Budget::within(bytes, core.config.query_bytes, owners, false).for_limit(query.limit)
+        PageBudget::within(bytes, core.config.query_bytes, owners, false).for_limit(query.limit)
     };
     let mut shards = plan(core, query, budget)?;
     for shard in &mut shards {
@@ -114,33 +114,37 @@ pub(super) fn start(
     });
 
     let list = Arc::clone(&request);
-    let open = move |shard| Listing {
+    let open = move |shard| ShardNameReader {
         evaluator: evaluator.clone(),
         request: Arc::clone(&request),
-        index: Owners::new(shard, Arc::clone(&request), None),
+        index: QuorumReader::new(shard, Arc::clone(&request), None),
         scan: None,
     };
 
-    let by_shard = Reading { shards, outline: None, first_pages, open };
-    let reading = UnionsFirst { list, by_shard };
-    Ok(NameStream { items: merged(core, query, reading, Distinct::default(), outset) })
+    let by_shard = QueryReadPlan { shards, outline: None, first_pages, open };
+    let read_plan = UnionsFirst { list, by_shard };
+    Ok(NameStream {
+        receiver: merged(core, query, read_plan, NameDeduplicator::default(), preparation),
+    })
 }
 
 /// Lists names by asking each node for the union of the names in all its shards. If that fails, it
 /// requests the remaining names shard by shard.
 struct UnionsFirst<F> {
     list: Arc<List>,
-    by_shard: Reading<F>,
+    by_shard: QueryReadPlan<F>,
 }
 
-impl<F: FnMut(Shard) -> Listing + Send + 'static> Strategy<Distinct> for UnionsFirst<F> {
-    fn shards(&mut self) -> &mut [Shard] {
+impl<F: FnMut(ShardReadPlan) -> ShardNameReader + Send + 'static> ReadStrategy<NameDeduplicator>
+    for UnionsFirst<F>
+{
+    fn shards(&mut self) -> &mut [ShardReadPlan] {
         &mut self.by_shard.shards
     }
 
     async fn read_into(
         mut self,
-        outlet: &mut Outlet<Distinct>,
+        results: &mut ResultSender<NameDeduplicator>,
         limit: Option<usize>,
     ) -> Result<(), Error> {
         let shards = &mut self.by_shard.shards;
@@ -148,27 +152,31 @@ impl<F: FnMut(Shard) -> Listing + Send + 'static> Strategy<Distinct> for UnionsF
         // unions, and a list of series keys is long and seldom requested again, so it would only
         // evict more useful lists.
         let uses_unions = shards.len() >= MIN_GATHERED_SHARDS && self.list.listed != Listed::Series;
-        if uses_unions && read_unions(shards, &self.list, outlet).await {
+        if uses_unions && read_unions(shards, &self.list, results).await {
             metrics::counter!("quorate_client_reads_total", "way" => "unions").increment(1);
             return Ok(());
         }
-        self.by_shard.read_into(outlet, limit).await
+        self.by_shard.read_into(results, limit).await
     }
 }
 
 /// Asks each node for the union of the names in its shards, and merges the answers into `outlet`.
 /// Returns whether the whole list was delivered. If not, each of the `shards` is set to continue
 /// after the last delivered name.
-async fn read_unions(shards: &mut [Shard], list: &List, outlet: &mut Outlet<Distinct>) -> bool {
+async fn read_unions(
+    shards: &mut [ShardReadPlan],
+    list: &List,
+    results: &mut ResultSender<NameDeduplicator>,
+) -> bool {
     let mut excluded = Vec::new();
     loop {
         let failed = Arc::new(OnceLock::new());
         let Some(readers) = union::readers(shards, list, &excluded, &failed) else { return false };
         let readers: Vec<_> = readers.into_iter().map(|reader| (Bytes::new(), reader)).collect();
-        if Merge::new(readers, None).run(outlet).await.is_ok() {
+        if ShardMerge::new(readers, None).run(results).await.is_ok() {
             return true;
         }
-        if let Some(last) = &outlet.join().last {
+        if let Some(last) = &results.join().last {
             for shard in shards.iter_mut() {
                 shard.after = Some(last.clone());
             }
@@ -179,16 +187,16 @@ async fn read_unions(shards: &mut [Shard], list: &List, outlet: &mut Outlet<Dist
 }
 
 /// Reads the names of one shard.
-struct Listing {
+struct ShardNameReader {
     evaluator: Evaluator,
     request: Arc<List>,
-    index: Owners<List>,
+    index: QuorumReader<List>,
     /// The fallback for owners that are too old to list names from their index. It holds a scan of
     /// the shard's rows, and the names that the scan has found and that were not delivered yet.
-    scan: Option<(Owners<Scan>, BTreeSet<Bytes>)>,
+    scan: Option<(QuorumReader<Scan>, BTreeSet<Bytes>)>,
 }
 
-impl Listing {
+impl ShardNameReader {
     async fn next_scanned(&mut self) -> Result<Option<Bytes>, Error> {
         let Self { evaluator, request, index, scan: scanned } = self;
         let listed = &request.listed;
@@ -215,15 +223,16 @@ impl Listing {
     }
 }
 
-/// A `Combine` function that ignores the owners' entries, for reads that need only the key.
+/// A `CombineReplicasFn` function that ignores the owners' entries, for reads that need only the
+/// key.
 fn presence<E, F>(_: &[Option<&E>]) -> Result<(), F> {
     Ok(())
 }
 
-impl Reader for Listing {
+impl ShardSeriesReader for ShardNameReader {
     type Piece = ();
 
-    fn paging(&mut self) -> &mut dyn Paging {
+    fn paging(&mut self) -> &mut dyn PageScheduling {
         match &mut self.scan {
             Some((owners, _)) => owners,
             None => &mut self.index,
@@ -245,13 +254,13 @@ impl Reader for Listing {
     }
 }
 
-impl Paged for List {
+impl PagedRequest for List {
     type Entry = Bytes;
 
     const SINCE: u16 = Self::MINOR;
     const HAS_WHOLE_ENTRIES: bool = true;
 
-    fn for_page(&self, page: &Page) -> Self {
+    fn for_page(&self, page: &PageParameters) -> Self {
         let shard = page.shard;
         let meta_index = page.index;
         let after = page.after.clone();
@@ -274,12 +283,12 @@ impl Paged for List {
 
 /// Delivers a name once, however many shards have it.
 #[derive(Default)]
-struct Distinct {
+struct NameDeduplicator {
     /// The name that was delivered last.
     last: Option<Bytes>,
 }
 
-impl Join for Distinct {
+impl SeriesJoin for NameDeduplicator {
     type Piece = ();
     type Item = ();
 

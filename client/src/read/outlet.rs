@@ -25,8 +25,8 @@ use tokio::{
     time::Instant,
 };
 
-use super::{query::Query, run::Run};
-use crate::{core::Core, error::Error};
+use super::{query::Query, run::ReadContext};
+use crate::{core::ClientCore, error::Error};
 
 /// Merged series are passed to the application in batches. A batch is sent once its series take
 /// this many bytes of memory.
@@ -40,7 +40,7 @@ const TIME_SLICE: Duration = Duration::from_millis(2);
 
 /// Combines the data that several shards return for one series into the items of a result stream.
 /// Each shard returns its data in one or more pieces. No item is empty.
-pub(super) trait Join: Send + 'static {
+pub(super) trait SeriesJoin: Send + 'static {
     type Piece: Send + 'static;
     type Item: Send + 'static;
 
@@ -60,13 +60,13 @@ pub(super) trait Join: Send + 'static {
 
 /// A message to the application's stream: a batch of series, and the permit that counts its bytes
 /// against `read_ahead_bytes`. `Ok(None)` marks the regular end of the stream.
-type Message<T> = Result<Option<(Vec<(Bytes, T)>, Option<OwnedSemaphorePermit>)>, Error>;
+type ResultMessage<T> = Result<Option<(Vec<(Bytes, T)>, Option<OwnedSemaphorePermit>)>, Error>;
 
 /// The future that merges the shards, for a read in which the application's stream polls that
 /// future and no separate task runs it. The mutex is never locked. It only keeps the stream `Sync`.
-struct Driven(Mutex<BoxFuture<'static, ()>>);
+struct InlineMergeFuture(Mutex<BoxFuture<'static, ()>>);
 
-impl std::fmt::Debug for Driven {
+impl std::fmt::Debug for InlineMergeFuture {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Driven").finish_non_exhaustive()
     }
@@ -74,21 +74,21 @@ impl std::fmt::Debug for Driven {
 
 /// The receiving end of the merged series.
 #[derive(Debug)]
-pub(crate) struct Items<T> {
-    receiver: mpsc::Receiver<Message<T>>,
-    merge: Option<Driven>,
+pub(crate) struct ResultReceiver<T> {
+    receiver: mpsc::Receiver<ResultMessage<T>>,
+    merge: Option<InlineMergeFuture>,
     batch: vec::IntoIter<(Bytes, T)>,
     /// Whether the stream has returned its end or an error.
     ended: bool,
     /// When the application resumed after its last yield; `None` until the next poll.
     running_since: Option<Instant>,
-    run: Run,
+    read_context: ReadContext,
     /// The client, which knows why a merge has ended without a result.
-    core: Weak<Core>,
+    core: Weak<ClientCore>,
 }
 
-impl<T> Items<T> {
-    fn new(receiver: mpsc::Receiver<Message<T>>) -> Self {
+impl<T> ResultReceiver<T> {
+    fn new(receiver: mpsc::Receiver<ResultMessage<T>>) -> Self {
         let batch = Vec::new().into_iter();
         Self {
             receiver,
@@ -96,16 +96,16 @@ impl<T> Items<T> {
             batch,
             ended: false,
             running_since: None,
-            run: Run::default(),
+            read_context: ReadContext::default(),
             core: Weak::new(),
         }
     }
 
     /// Ties this stream to its client and its read. When it ends, it records its outcome in the
     /// tracing span of `run`.
-    pub(super) fn belong_to(&mut self, core: &Arc<Core>, run: Run) {
+    pub(super) fn belong_to(&mut self, core: &Arc<ClientCore>, read_context: ReadContext) {
         self.core = Arc::downgrade(core);
-        self.run = run;
+        self.read_context = read_context;
     }
 
     /// The error of a stream whose merge was dropped. If the client is open, the runtime of the
@@ -118,12 +118,12 @@ impl<T> Items<T> {
     /// Makes this stream poll `merge`, the future that produces its series, whenever no series is
     /// buffered. `merge` is also polled once now, so that it sends its first requests to the nodes.
     pub(super) fn drive(&mut self, merge: impl Future<Output = ()> + Send + 'static) {
-        self.merge = Some(Driven(Mutex::new(Box::pin(merge))));
+        self.merge = Some(InlineMergeFuture(Mutex::new(Box::pin(merge))));
         self.poll_merge(&mut Context::from_waker(Waker::noop()));
     }
 
     fn poll_merge(&mut self, context: &mut Context<'_>) {
-        self.merge.take_if(|Driven(merge)| {
+        self.merge.take_if(|InlineMergeFuture(merge)| {
             ignore_poison(merge.get_mut()).as_mut().poll(context).is_ready()
         });
     }
@@ -167,15 +167,15 @@ impl<T> Items<T> {
             }
         };
         self.ended = true;
-        take(&mut self.run).end(last.as_ref().and_then(|result| result.as_ref().err()));
+        take(&mut self.read_context).end(last.as_ref().and_then(|result| result.as_ref().err()));
         Poll::Ready(last)
     }
 }
 
 /// The sending end of the merged series.
-pub(super) struct Outlet<J: Join> {
+pub(super) struct ResultSender<J: SeriesJoin> {
     join: J,
-    sender: mpsc::Sender<Message<J::Item>>,
+    sender: mpsc::Sender<ResultMessage<J::Item>>,
     headroom: Arc<Semaphore>,
     most_bytes: usize,
     batch: Vec<(Bytes, J::Item)>,
@@ -190,13 +190,13 @@ pub(super) struct Outlet<J: Join> {
     sent: usize,
 }
 
-impl<J: Join> Outlet<J> {
+impl<J: SeriesJoin> ResultSender<J> {
     /// Creates the sending and the receiving end for a query. At most `bytes` are buffered between
     /// them.
-    pub(super) fn new(join: J, query: &Query, bytes: usize) -> (Self, Items<J::Item>) {
+    pub(super) fn new(join: J, query: &Query, bytes: usize) -> (Self, ResultReceiver<J::Item>) {
         let (sender, receiver) = mpsc::channel(READ_AHEAD);
         let most_bytes = bytes.clamp(1, u32::MAX as usize);
-        let outlet = Self {
+        let results = Self {
             join,
             sender,
             headroom: Arc::new(Semaphore::new(most_bytes)),
@@ -208,7 +208,7 @@ impl<J: Join> Outlet<J> {
             per_series: query.limit_per_series.unwrap_or(usize::MAX),
             sent: 0,
         };
-        (outlet, Items::new(receiver))
+        (results, ResultReceiver::new(receiver))
     }
 
     /// Returns when the application has dropped the stream.
@@ -305,19 +305,20 @@ mod tests {
     use super::*;
     use crate::read::rows::JoinRows;
 
-    async fn next<T>(items: &mut Items<T>) -> Option<Result<(Bytes, T), Error>> {
+    async fn next<T>(items: &mut ResultReceiver<T>) -> Option<Result<(Bytes, T), Error>> {
         poll_fn(|context| items.poll_next(context)).await
     }
 
     /// Returns an outlet that has received one row for each of `series` series.
-    async fn filled(series: usize) -> (Outlet<JoinRows>, Items<Rows>) {
+    async fn filled(series: usize) -> (ResultSender<JoinRows>, ResultReceiver<Rows>) {
         let query = Query::all("db");
-        let (mut outlet, items) = Outlet::new(JoinRows::new(&query).unwrap(), &query, 1 << 20);
+        let (mut results, items) =
+            ResultSender::new(JoinRows::new(&query).unwrap(), &query, 1 << 20);
         for _ in 0..series {
             let rows = Rows { times: vec![0], versions: vec![Version(1)], columns: Vec::new() };
-            outlet.add(&Bytes::from_static(b"m"), Content::Rows(rows)).await;
+            results.add(&Bytes::from_static(b"m"), Content::Rows(rows)).await;
         }
-        (outlet, items)
+        (results, items)
     }
 
     #[tokio::test]
@@ -325,8 +326,8 @@ mod tests {
         let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
         let heard = tokio::spawn(async move { socket.recv(&mut [0]).await });
-        let (outlet, mut items) = filled(64).await;
-        outlet.finish(Ok(())).await;
+        let (results, mut items) = filled(64).await;
+        results.finish(Ok(())).await;
         std::net::UdpSocket::bind("127.0.0.1:0").unwrap().send_to(&[1], address).unwrap();
         while let Some(Ok(_)) = next(&mut items).await {
             std::thread::sleep(TIME_SLICE);
@@ -336,16 +337,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_that_breaks_off_does_not_pass_as_whole() {
-        let (mut outlet, mut items) = filled(1).await;
+        let (mut results, mut items) = filled(1).await;
         // The merge waits, so the series leaves although its batch is not full.
-        outlet.during(pin!(yield_now())).await;
-        drop(outlet);
+        results.during(pin!(yield_now())).await;
+        drop(results);
         assert!(matches!(next(&mut items).await, Some(Ok(_))));
         assert!(matches!(next(&mut items).await, Some(Err(Error::Closed))));
         assert!(next(&mut items).await.is_none());
 
-        let (outlet, mut items) = filled(0).await;
-        outlet.finish(Ok(())).await;
+        let (results, mut items) = filled(0).await;
+        results.finish(Ok(())).await;
         assert!(next(&mut items).await.is_none(), "this one is whole");
         assert!(next(&mut items).await.is_none());
     }

@@ -31,28 +31,28 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use self::{
-    failure::{Outlook, OwnerFailure, OwnerRetries},
-    pages::{Paged, Pages},
+    failure::{OwnerFailure, OwnerRetries, RetryOutlook},
+    pages::{PagedRequest, ReplicaPager},
 };
-use super::{gather::Gathering, plan::Shard, series::Paging};
+use super::{gather::ShardRequestBatcher, plan::ShardReadPlan, series::PageScheduling};
 use crate::{
-    core::Rank,
+    core::HealthRank,
     error::{Error, detail::edit_facts},
 };
 
 /// Combines the owners' entries for one series into one result. The entry is `None` for an owner
 /// that lacks the series. If an entry cannot be decoded, the error has that entry's index in the
 /// slice.
-pub(super) type Combine<E, T> = fn(&[Option<&E>]) -> Result<T, (usize, BlockError)>;
+pub(super) type CombineReplicasFn<E, T> = fn(&[Option<&E>]) -> Result<T, (usize, BlockError)>;
 
 /// Reads the answers of a shard's owners to one request, series by series.
-pub(super) struct Owners<R: Paged> {
-    shard: Shard,
+pub(super) struct QuorumReader<R: PagedRequest> {
+    shard: ShardReadPlan,
     request: Arc<R>,
     /// Owners that were not tried yet.
     unused: Vec<NodeId>,
     /// The answers that are being read, one for each chosen owner.
-    sources: Vec<Pages<R>>,
+    sources: Vec<ReplicaPager<R>>,
     last_key: Option<Bytes>,
     retries: OwnerRetries,
     /// Whether an owner was skipped because its version does not support the request.
@@ -73,10 +73,10 @@ fn level_name(level: Level) -> String {
     if level == Level::Quorum { level.to_string() } else { format!("consistency {level}") }
 }
 
-impl<R: Paged> Owners<R> {
+impl<R: PagedRequest> QuorumReader<R> {
     /// Starts a read of the series after `after`. If `after` is `None`, `shard.after` is used
     /// instead.
-    pub(super) fn new(mut shard: Shard, request: Arc<R>, after: Option<Bytes>) -> Self {
+    pub(super) fn new(mut shard: ShardReadPlan, request: Arc<R>, after: Option<Bytes>) -> Self {
         let after = after.or(shard.after.take());
         Self {
             unused: shard.owners.clone(),
@@ -91,7 +91,7 @@ impl<R: Paged> Owners<R> {
     }
 
     /// The shard as this read last saw it: with its newest epoch, and the owners that have failed.
-    pub(super) const fn shard(&self) -> &Shard {
+    pub(super) const fn shard(&self) -> &ShardReadPlan {
         &self.shard
     }
 
@@ -103,7 +103,7 @@ impl<R: Paged> Owners<R> {
     /// Returns the next series key with the combined entries of the owners, or `None` at the end.
     pub(super) async fn next<T>(
         &mut self,
-        combine: Combine<R::Entry, T>,
+        combine: CombineReplicasFn<R::Entry, T>,
     ) -> Result<Option<(Bytes, T)>, Error> {
         // `last` is the latest failure of an owner, which explains the error if too few are left.
         let mut last = OwnerFailure::no_owner();
@@ -138,7 +138,7 @@ impl<R: Paged> Owners<R> {
 
     /// The error of a read that has run out of owners. `last` is the latest failure.
     fn too_few_owners(&self, last: OwnerFailure) -> Error {
-        let Shard { core, id, level, owners, .. } = &self.shard;
+        let ShardReadPlan { core, id, level, owners, .. } = &self.shard;
         let required = self.shard.required();
         // The read ends without waiting for the remaining owners, which may be down too.
         let answered = self.sources.iter().filter(|pages| core.connection(pages.node()).is_some());
@@ -190,7 +190,8 @@ impl<R: Paged> Owners<R> {
             self.shard.order.sort(&mut self.unused, |node| self.shard.core.rank(node));
             let node = self.unused.remove(0);
             let request = Arc::clone(&self.request);
-            let pages = Pages::new(&self.shard, node, request, self.last_key.as_ref(), self.grace);
+            let pages =
+                ReplicaPager::new(&self.shard, node, request, self.last_key.as_ref(), self.grace);
             self.sources.push(pages.beside(&self.sources));
         }
         self.sources.len() >= required
@@ -206,8 +207,10 @@ impl<R: Paged> Owners<R> {
                 return false;
             }
             let shard = self.shard.id;
-            let _wait =
-                self.shard.run.wait(|| format!("a replica of shard {shard} to become readable"));
+            let _wait = self
+                .shard
+                .read_context
+                .wait(|| format!("a replica of shard {shard} to become readable"));
             let Some(node) = self.retries.next(&self.shard.core).await else { return false };
             self.unused.push(node);
         }
@@ -219,7 +222,7 @@ impl<R: Paged> Owners<R> {
     async fn fill(&mut self) -> Result<(), (usize, OwnerFailure)> {
         // Send the request to every owner before awaiting the first answer, so that the owners work
         // concurrently.
-        self.sources.iter_mut().for_each(Pages::ask);
+        self.sources.iter_mut().for_each(ReplicaPager::ask);
         for (source, pages) in self.sources.iter_mut().enumerate() {
             pages.fill().await.map_err(|why| (source, why))?;
         }
@@ -229,7 +232,7 @@ impl<R: Paged> Owners<R> {
     /// Combines the owners' entries for the lowest series key, and consumes them.
     fn take<T>(
         &mut self,
-        combine: Combine<R::Entry, T>,
+        combine: CombineReplicasFn<R::Entry, T>,
     ) -> Result<Option<(Bytes, T)>, (usize, OwnerFailure)> {
         let heads = self.sources.iter().map(|pages| pages.entries().front());
         let Some(key) = heads.clone().flatten().map(R::key).min() else { return Ok(None) };
@@ -254,7 +257,7 @@ impl<R: Paged> Owners<R> {
         let core = &self.shard.core;
         if why.code == Code::Unsupported {
             self.has_old_owner = true;
-        } else if why.outlook == Outlook::Stalled {
+        } else if why.outlook == RetryOutlook::Stalled {
             why.count();
             core.note_detour();
             self.grace = core.patience().max(self.grace * 2);
@@ -270,8 +273,8 @@ impl<R: Paged> Owners<R> {
             self.retries.note(core, node, why);
             // The owner has asked for a later retry, as it does during a repair. If no healthy
             // owner is left to replace it, the read depends on that repair.
-            if matches!(why.outlook, Outlook::Deferred(_))
-                && self.unused.iter().all(|other| core.rank(*other) >= Rank::Stalled)
+            if matches!(why.outlook, RetryOutlook::Deferred(_))
+                && self.unused.iter().all(|other| core.rank(*other) >= HealthRank::Stalled)
             {
                 self.demand_repair(node);
             }
@@ -281,7 +284,7 @@ impl<R: Paged> Owners<R> {
     /// Tells an owner that this read depends on it, so that it repairs the shard without its usual
     /// rate limit.
     fn demand_repair(&self, node: NodeId) {
-        let Shard { core, id: shard, index: meta_index, .. } = self.shard.clone();
+        let ShardReadPlan { core, id: shard, index: meta_index, .. } = self.shard.clone();
         let connection = core
             .connection(node)
             .filter(|connection| connection.welcome().minor >= ReadVitals::MINOR);
@@ -299,7 +302,7 @@ impl<R: Paged> Owners<R> {
     async fn restart_with_newer_map(&mut self, index: MetaIndex) -> bool {
         let core = &self.shard.core;
         let deadline = Instant::now() + core.config.connect_timeout;
-        let _wait = self.shard.run.wait(|| "a newer cluster map".to_owned());
+        let _wait = self.shard.read_context.wait(|| "a newer cluster map".to_owned());
         let map = core.topology.reach(index, deadline).await;
         map.is_some_and(|map| self.restart(&map))
     }
@@ -323,15 +326,16 @@ impl<R: Paged> Owners<R> {
         let index = map.index;
         let owners = now.owners.clone();
         let epoch = self.shard.epoch.map(|_| now.epoch);
-        let shard = Shard { index, owners, epoch, has_equal_copies: false, ..self.shard.clone() };
+        let shard =
+            ShardReadPlan { index, owners, epoch, has_equal_copies: false, ..self.shard.clone() };
         *self = Self::new(shard, Arc::clone(&self.request), self.last_key.take());
         self.choose();
         true
     }
 }
 
-impl<R: Paged> Paging for Owners<R> {
-    fn enlist(&mut self, gathering: &mut Gathering) {
+impl<R: PagedRequest> PageScheduling for QuorumReader<R> {
+    fn enlist(&mut self, batcher: &mut ShardRequestBatcher) {
         // A batched request always starts at the first series, so a read that has already begun
         // cannot join one.
         if self.last_key.is_some() {
@@ -339,21 +343,21 @@ impl<R: Paged> Paging for Owners<R> {
         }
         self.choose();
         for pages in &mut self.sources {
-            pages.begin_with(gathering.enlist(&self.shard, pages.node()));
+            pages.begin_with(batcher.enlist(&self.shard, pages.node()));
         }
     }
 
     fn ask(&mut self) {
         self.choose();
-        self.sources.iter_mut().for_each(Pages::ask);
+        self.sources.iter_mut().for_each(ReplicaPager::ask);
     }
 
     fn ask_ahead(&mut self) -> bool {
-        self.sources.iter_mut().all(Pages::ask_ahead)
+        self.sources.iter_mut().all(ReplicaPager::ask_ahead)
     }
 
     fn runs_out(&mut self) -> Option<Bytes> {
-        self.sources.iter_mut().filter_map(Pages::runs_out).min()
+        self.sources.iter_mut().filter_map(ReplicaPager::runs_out).min()
     }
 
     fn end(&mut self) {

@@ -12,20 +12,20 @@ use quorate_protocol::{
     map::{ClusterMap, Group, Node, Policy},
 };
 
-use super::{owners::budget::Budget, query::Query, run::Run};
+use super::{owners::budget::PageBudget, query::Query, run::ReadContext};
 use crate::{
-    core::{Core, Rank, ReadOrder},
+    core::{ClientCore, HealthRank, ReadOrder},
     error::Error,
     lookup,
 };
 
 /// A shard that may hold rows of a query, with everything that is needed to read it.
 #[derive(Clone)]
-pub(super) struct Shard {
-    pub(super) core: Arc<Core>,
-    pub(super) budget: Budget,
+pub(super) struct ShardReadPlan {
+    pub(super) core: Arc<ClientCore>,
+    pub(super) budget: PageBudget,
     /// The read that this shard belongs to, once the read has started.
-    pub(super) run: Run,
+    pub(super) read_context: ReadContext,
     pub(super) id: ShardId,
     /// The index of the map that names these owners.
     pub(super) index: MetaIndex,
@@ -48,7 +48,7 @@ pub(super) struct Shard {
     pub(super) has_equal_copies: bool,
 }
 
-impl Shard {
+impl ShardReadPlan {
     /// The number of owners that must answer for this shard.
     pub(super) fn required(&self) -> usize {
         if self.has_equal_copies { 1 } else { self.level.required(self.owners.len()) }
@@ -71,21 +71,22 @@ pub(super) struct OtherOwners {
 impl OtherOwners {
     /// The worst rank among the owners that a read would use, if it chose the required number of
     /// owners, healthiest first. The result is `Down` if there are too few owners.
-    pub(super) fn rank(&self, core: &Core) -> Rank {
+    pub(super) fn rank(&self, core: &ClientCore) -> HealthRank {
         let ranks = self.nodes.iter().map(|node| core.rank(*node));
-        let suffices =
-            |worst: &Rank| ranks.clone().filter(|rank| rank <= worst).count() >= self.required;
-        ranks.clone().filter(suffices).min().unwrap_or(Rank::Down)
+        let suffices = |worst: &HealthRank| {
+            ranks.clone().filter(|rank| rank <= worst).count() >= self.required
+        };
+        ranks.clone().filter(suffices).min().unwrap_or(HealthRank::Down)
     }
 }
 
 /// The shards of a query, in order of time. `budget` creates the memory budget that they share,
 /// given the number of owners that are read at once.
 pub(super) fn plan(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     query: &Query,
-    budget: impl FnOnce(usize) -> Budget,
-) -> Result<Vec<Shard>, Error> {
+    budget: impl FnOnce(usize) -> PageBudget,
+) -> Result<Vec<ShardReadPlan>, Error> {
     let map = core.topology.map();
     let now = core.env.clock.wall_ns().cast_signed();
     let shards = groups(policy(&map, query)?, query)
@@ -97,10 +98,10 @@ pub(super) fn plan(
 
     let order = ReadOrder::new(core, &map);
     let mut planned = Vec::with_capacity(shards.clone().count());
-    planned.extend(shards.map(|(shard, has_ended)| Shard {
+    planned.extend(shards.map(|(shard, has_ended)| ShardReadPlan {
         core: Arc::clone(core),
         budget: budget.clone(),
-        run: Run::default(),
+        read_context: ReadContext::default(),
         id: shard.id,
         index: map.index,
         owners: query.node.map_or_else(|| shard.owners.clone(), |node| vec![node]),
@@ -125,7 +126,7 @@ pub(super) fn replicas(map: &ClusterMap, query: &Query) -> usize {
 }
 
 /// Whether the client is connected to all owners of a query's shards, as this map has them.
-pub(super) fn is_connected(core: &Core, map: &ClusterMap, query: &Query) -> bool {
+pub(super) fn is_connected(core: &ClientCore, map: &ClusterMap, query: &Query) -> bool {
     let Ok(policy) = policy(map, query) else { return false };
     let live = core.live();
     let shards = groups(policy, query).flat_map(|group| &group.shards);

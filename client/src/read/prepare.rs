@@ -20,19 +20,19 @@ use tracing::Instrument;
 use super::{
     plan::is_connected,
     query::Query,
-    run::{Run, TimeLimit, WAIT_FOR_CONNECTION, WAIT_FOR_MAJORITY},
+    run::{ReadContext, TimeLimit, WAIT_FOR_CONNECTION, WAIT_FOR_MAJORITY},
 };
 use crate::{
     core::{
-        Core,
+        ClientCore,
         cluster::{self, current::confirm},
     },
     error::Error,
 };
 
 /// The state with which a read starts.
-pub(super) struct Outset {
-    pub(super) run: Run,
+pub(super) struct ReadPreparation {
+    pub(super) read_context: ReadContext,
     /// The error with which the read must fail. It is set if no majority has confirmed the client's
     /// map, and that map may lack shards of the query.
     pub(super) unconfirmed: Option<Error>,
@@ -41,37 +41,42 @@ pub(super) struct Outset {
 /// Starts a read with an up-to-date map. `start` plans the read with the current map, and may be
 /// called twice.
 pub(super) async fn prepared<S>(
-    core: &Core,
+    core: &ClientCore,
     query: &Query,
     kind: &'static str,
     time: &TimeLimit,
     bytes: Option<usize>,
-    start: impl Fn(Outset) -> Result<S, Error>,
+    start: impl Fn(ReadPreparation) -> Result<S, Error>,
 ) -> Result<S, Error> {
-    let run = time.begin(query, kind, bytes);
-    let outset = |unconfirmed| Outset { run: run.clone(), unconfirmed };
+    let read_context = time.begin(query, kind, bytes);
+    let outset = |unconfirmed| ReadPreparation { read_context: read_context.clone(), unconfirmed };
     let map = core.topology.map();
     let mut connections = core.pool.changes();
     connections.mark_unchanged();
     // Start the read before the map is confirmed, but only if all owners are connected. Otherwise
     // the read could fail for lack of a node that is still being dialled.
     let early = if is_connected(core, &map, query) { start(outset(None)).ok() } else { None };
-    let preparing = pin!(prepare(core, query, &run).instrument(run.span()));
-    let unconfirmed = run.bound(preparing).await.inspect_err(|error| run.end(Some(error)))?;
+    let preparing = pin!(prepare(core, query, &read_context).instrument(read_context.span()));
+    let unconfirmed =
+        read_context.bound(preparing).await.inspect_err(|error| read_context.end(Some(error)))?;
     metrics::counter!("quorate_client_queries_total", "kind" => kind).increment(1);
     let holds = unconfirmed.is_none()
         && Arc::ptr_eq(&map, &core.topology.map())
         && connections.has_changed().is_ok_and(|has_changed| !has_changed);
     let started = early.filter(|_| holds).map_or_else(|| start(outset(unconfirmed)), Ok);
-    started.inspect_err(|error| run.end(Some(error)))
+    started.inspect_err(|error| read_context.end(Some(error)))
 }
 
 /// Brings the map up to date for a read. Returns `Some(error)` if the map may lack shards of the
 /// query; the read must then end with that error.
-async fn prepare(core: &Core, query: &Query, run: &Run) -> Result<Option<Error>, Error> {
+async fn prepare(
+    core: &ClientCore,
+    query: &Query,
+    read_context: &ReadContext,
+) -> Result<Option<Error>, Error> {
     let timeout = core.config.connect_timeout;
     let deadline = Instant::now() + timeout;
-    let connecting = run.wait(|| WAIT_FOR_CONNECTION.to_owned());
+    let connecting = read_context.wait(|| WAIT_FOR_CONNECTION.to_owned());
     core.reached(deadline).await?;
     if query.node.is_some() || matches!(query.level, Level::Any | Level::One) {
         cluster::refresh(core, deadline).await;
@@ -79,7 +84,7 @@ async fn prepare(core: &Core, query: &Query, run: &Run) -> Result<Option<Error>,
         return Ok(None);
     }
     drop(connecting);
-    let _confirming = run.wait(|| WAIT_FOR_MAJORITY.to_owned());
+    let _confirming = read_context.wait(|| WAIT_FOR_MAJORITY.to_owned());
     let confirmed =
         confirm(core, timeout, core.config.meta_timeout, |map| covers(map, query)).await;
     match confirmed.err().map(|unconfirmed| unconfirmed.read_error()) {

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     admin::DeleteQuery,
-    core::{Core, cluster::current::current_map},
+    core::{ClientCore, cluster::current::current_map},
     error::Error,
     lookup,
 };
@@ -38,14 +38,14 @@ pub struct Affected {
 }
 
 pub(crate) async fn preview_delete(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     deletion: &DeleteQuery,
     time: &TimeLimit,
 ) -> Result<Vec<Affected>, Error> {
     let time = time.shared();
-    let run = time.begin_quietly();
+    let read_context = time.begin_quietly();
     let confirming = time.wait(WAIT_FOR_MAJORITY);
-    let reads = run.bound(pin!(queries(core, deletion))).await?;
+    let reads = read_context.bound(pin!(queries(core, deletion))).await?;
     drop(confirming);
     let mut affected = Vec::new();
     for query in reads {
@@ -58,7 +58,10 @@ pub(crate) async fn preview_delete(
 }
 
 /// The reads that select the values of a deletion, one for each policy.
-pub(super) async fn queries(core: &Arc<Core>, deletion: &DeleteQuery) -> Result<Vec<Query>, Error> {
+pub(super) async fn queries(
+    core: &Arc<ClientCore>,
+    deletion: &DeleteQuery,
+) -> Result<Vec<Query>, Error> {
     let predicate = deletion.predicate()?;
     let map = current_map(core, core.config.connect_timeout).await?;
     let database = lookup::database(&map, &deletion.database)?;
@@ -79,13 +82,14 @@ pub(super) async fn queries(core: &Arc<Core>, deletion: &DeleteQuery) -> Result<
 
 /// Counts the series and the values that a query selects, by measurement.
 async fn count(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     query: &Query,
     time: &TimeLimit,
 ) -> Result<BTreeMap<Bytes, (u64, u64)>, Error> {
     let mut counts = BTreeMap::<Bytes, (u64, u64)>::new();
     let mut stream =
-        super::aggregate(core, query, Grid::WHOLE, None, &super::Keys::default(), time).await?;
+        super::aggregate(core, query, Grid::WHOLE, None, &super::KeyRestriction::default(), time)
+            .await?;
     // The whole time range is a single window, so the stream yields each series exactly once.
     while let Some(found) = stream.next().await.transpose()? {
         let name = unescape_measurement(measurement_of(&found.key));

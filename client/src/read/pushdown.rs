@@ -30,95 +30,103 @@ use quorate_protocol::{
 use tokio::task::coop::consume_budget;
 
 use self::{
-    compare::{Compared, Comparison},
+    compare::{ComparingReader, ComparisonContext},
     second_pieces::SecondPieces,
 };
 use super::{
     gather::MIN_GATHERED_SHARDS,
     outline,
     owners::{
-        Owners,
-        budget::Budget,
-        fetch::Page,
+        QuorumReader,
+        budget::PageBudget,
+        fetch::PageParameters,
         needs_scan,
-        pages::{Paged, piece},
+        pages::{PagedRequest, piece},
     },
-    plan::{Shard, plan},
+    plan::{ShardReadPlan, plan},
     query::Query,
     scan,
-    series::{Paging, Reader, Reading},
+    series::{PageScheduling, QueryReadPlan, ShardSeriesReader},
 };
 use crate::{
-    core::Core,
+    core::ClientCore,
     error::{Error, QueryError},
 };
 
 /// Plans to read the shards of a query. They are ordered by time, with the newest first if the
 /// evaluator reads series newest first.
 pub(super) fn reading(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     query: &Query,
     evaluator: &Evaluator,
     bytes: Option<usize>,
-) -> Result<Reading<impl FnMut(Shard) -> Selecting + Send + use<>>, Error> {
+) -> Result<QueryReadPlan<impl FnMut(ShardReadPlan) -> PushdownReader + Send + use<>>, Error> {
     let has_windows = matches!(evaluator.selection().output, Output::Windows(_));
     let budget = |owners| {
-        Budget::within(bytes, core.config.query_bytes, owners, has_windows).for_limit(query.limit)
+        PageBudget::within(bytes, core.config.query_bytes, owners, has_windows)
+            .for_limit(query.limit)
     };
     let mut shards = plan(core, query, budget)?;
     if evaluator.reads_newest_first() {
         shards.reverse();
     }
-    let comparison = Comparison::new(core, &shards, evaluator.clone());
+    let comparison = ComparisonContext::new(core, &shards, evaluator.clone());
     let first_pages = (shards.len() >= MIN_GATHERED_SHARDS).then(|| Question::Select {
         selection: evaluator.selection().clone(),
         digest: comparison.request.digest,
     });
-    let open = move |shard| Selecting::new(shard, comparison.clone(), None);
-    Ok(Reading { outline: outline::question(query, &shards), shards, first_pages, open })
+    let open = move |shard| PushdownReader::new(shard, comparison.clone(), None);
+    Ok(QueryReadPlan { outline: outline::question(query, &shards), shards, first_pages, open })
 }
 
 /// Reads the results that a shard's owners have computed for a query, series by series. If a node
 /// has returned only the first piece of a long series, this also fetches the remaining pieces.
-pub(super) struct Selecting {
-    all: Answers,
+pub(super) struct PushdownReader {
+    all: ShardAnswerReader,
     /// How to read the remaining times of the last series, if its answer was cut.
-    rest: Option<Rest>,
+    rest: Option<SeriesRemainder>,
     second_pieces: Option<Box<SecondPieces>>,
 }
 
-enum Rest {
-    Alone(Box<Answers>),
+enum SeriesRemainder {
+    Alone(Box<ShardAnswerReader>),
     /// The rest of this series, with this key and time range, is fetched by a request that covers
     /// several long series.
     Shared(Bytes, Range<i64>),
 }
 
-impl Selecting {
+impl PushdownReader {
     /// Starts to read the shard at the series after `after`, or at the first series.
-    fn new(shard: Shard, comparison: Comparison, after: Option<Bytes>) -> Self {
-        Self { all: Answers::new(shard, comparison, after), rest: None, second_pieces: None }
+    fn new(shard: ShardReadPlan, comparison: ComparisonContext, after: Option<Bytes>) -> Self {
+        Self {
+            all: ShardAnswerReader::new(shard, comparison, after),
+            rest: None,
+            second_pieces: None,
+        }
     }
 
     /// Decides how to read the rest of a series after its first piece. Returns `None` if the series
     /// is complete.
-    async fn rest_of(&mut self, first: &SeriesAnswer) -> Result<Option<Rest>, QueryError> {
+    async fn rest_of(
+        &mut self,
+        first: &SeriesAnswer,
+    ) -> Result<Option<SeriesRemainder>, QueryError> {
         self.second_pieces.take_if(|pieces| !pieces.reaches(&first.key));
         let Some(times) = first.rest.clone() else { return Ok(None) };
         if self.second_pieces.is_none() {
             self.second_pieces = Box::pin(SecondPieces::ask(&mut self.all, first)).await?;
         }
         if self.second_pieces.as_ref().is_some_and(|pieces| pieces.has(&first.key, &times)) {
-            return Ok(Some(Rest::Shared(first.key.clone(), times)));
+            return Ok(Some(SeriesRemainder::Shared(first.key.clone(), times)));
         }
-        Ok(self.all.continuation(first)?.map(Rest::Alone))
+        Ok(self.all.continuation(first)?.map(SeriesRemainder::Alone))
     }
 }
 
-impl Reader for Selecting {
+impl ShardSeriesReader for PushdownReader {
     type Piece = Content;
 
-    fn paging(&mut self) -> &mut dyn Paging {
+    fn paging(&mut self) -> &mut dyn PageScheduling {
         self.all.paging()
     }
 
@@ -134,10 +142,10 @@ impl Reader for Selecting {
         loop {
             let mut rest = self.rest.take();
             let answer = match (&mut rest, &mut self.second_pieces) {
-                (Some(Rest::Shared(key, times)), Some(pieces)) => {
+                (Some(SeriesRemainder::Shared(key, times)), Some(pieces)) => {
                     Box::pin(pieces.take(key, times.clone())).await?
                 }
-                (Some(Rest::Alone(answers)), _) => Box::pin(answers.next()).await?,
+                (Some(SeriesRemainder::Alone(answers)), _) => Box::pin(answers.next()).await?,
                 _ => self.all.next().await?,
             };
             let Some(answer) = answer else {
@@ -148,8 +156,12 @@ impl Reader for Selecting {
                 continue;
             };
             self.rest = match rest {
-                Some(Rest::Alone(answers)) => answers.continuation(&answer)?.map(Rest::Alone),
-                Some(Rest::Shared(..)) => self.all.continuation(&answer)?.map(Rest::Alone),
+                Some(SeriesRemainder::Alone(answers)) => {
+                    answers.continuation(&answer)?.map(SeriesRemainder::Alone)
+                }
+                Some(SeriesRemainder::Shared(..)) => {
+                    self.all.continuation(&answer)?.map(SeriesRemainder::Alone)
+                }
                 None => self.rest_of(&answer).await?,
             };
             return Ok(Some((answer.key, answer.content)));
@@ -158,63 +170,69 @@ impl Reader for Selecting {
 }
 
 /// Reads a shard's results for a query, with one answer for each matching series.
-struct Answers {
-    comparison: Comparison,
-    source: Source,
+struct ShardAnswerReader {
+    comparison: ComparisonContext,
+    source: EvaluationSite,
     /// The key of the last series that was delivered.
     last_key: Option<Bytes>,
 }
 
-enum Source {
-    Pushed(Box<Compared>),
-    Scanned(Box<Owners<Scan>>),
+enum EvaluationSite {
+    Pushed(Box<ComparingReader>),
+    Scanned(Box<QuorumReader<Scan>>),
 }
 
-impl Answers {
-    fn new(shard: Shard, comparison: Comparison, after: Option<Bytes>) -> Self {
+impl ShardAnswerReader {
+    fn new(shard: ShardReadPlan, comparison: ComparisonContext, after: Option<Bytes>) -> Self {
         let after = after.or_else(|| shard.after.clone());
-        let compared = Compared::new(shard, comparison.clone(), after.clone());
-        Self { comparison, source: Source::Pushed(Box::new(compared)), last_key: after }
+        let compared = ComparingReader::new(shard, comparison.clone(), after.clone());
+        Self { comparison, source: EvaluationSite::Pushed(Box::new(compared)), last_key: after }
     }
 
-    fn paging(&mut self) -> &mut dyn Paging {
+    fn paging(&mut self) -> &mut dyn PageScheduling {
         match &mut self.source {
-            Source::Pushed(compared) => &mut compared.owners,
-            Source::Scanned(owners) => &mut **owners,
+            EvaluationSite::Pushed(compared) => &mut compared.owners,
+            EvaluationSite::Scanned(owners) => &mut **owners,
         }
     }
 
-    fn shard(&self) -> Shard {
+    fn shard(&self) -> ShardReadPlan {
         match &self.source {
-            Source::Pushed(compared) => compared.owners.shard().clone(),
-            Source::Scanned(owners) => owners.shard().clone(),
+            EvaluationSite::Pushed(compared) => compared.owners.shard().clone(),
+            EvaluationSite::Scanned(owners) => owners.shard().clone(),
         }
     }
 
     async fn next(&mut self) -> Result<Option<SeriesAnswer>, Error> {
         loop {
             let next = match &mut self.source {
-                Source::Pushed(compared) => match compared.next().await {
+                EvaluationSite::Pushed(compared) => match compared.next().await {
                     Err(error) if needs_scan(&error) => {
                         let after = self.last_key.clone();
                         let owners =
                             scan::for_evaluator(self.shard(), &self.comparison.evaluator, after);
-                        self.source = Source::Scanned(Box::new(owners));
+                        self.source = EvaluationSite::Scanned(Box::new(owners));
                         continue;
                     }
                     next => next?,
                 },
-                Source::Scanned(owners) => owners.next(scan::merge).await?.map(|(key, rows)| {
-                    // Do not cut the answer into pieces, because the whole series is in memory
-                    // already.
-                    let series =
-                        self.comparison.evaluator.clone().cut_after(usize::MAX).begin(key.clone());
-                    let answer = series.and_then(|mut series| {
-                        series.push(rows);
-                        series.finish()
-                    });
-                    (key, answer)
-                }),
+                EvaluationSite::Scanned(owners) => {
+                    owners.next(scan::merge).await?.map(|(key, rows)| {
+                        // Do not cut the answer into pieces, because the whole series is in memory
+                        // already.
+                        let series = self
+                            .comparison
+                            .evaluator
+                            .clone()
+                            .cut_after(usize::MAX)
+                            .begin(key.clone());
+                        let answer = series.and_then(|mut series| {
+                            series.push(rows);
+                            series.finish()
+                        });
+                        (key, answer)
+                    })
+                }
             };
 
             let Some((key, answer)) = next else { return Ok(None) };
@@ -250,7 +268,7 @@ impl Answers {
         let shard = self.shard();
         let has_room = shard.budget.is_at_front();
         let budget = shard.budget.at_front();
-        let mut rest = Box::new(Self::new(Shard { budget, ..shard }, comparison, None));
+        let mut rest = Box::new(Self::new(ShardReadPlan { budget, ..shard }, comparison, None));
         // Send the request now only if the memory budget allows it. Otherwise it is sent when the
         // merge of the shards needs this shard's next piece of the series.
         if has_room {
@@ -285,7 +303,7 @@ fn request(selection: Selection, digest: Option<u64>) -> Arc<Select> {
     Arc::new(Select { shard, meta_index, selection, digest, after: None, limit: 0 })
 }
 
-impl Paged for Select {
+impl PagedRequest for Select {
     type Entry = EncodedAnswer;
 
     const SINCE: u16 = Self::MINOR;
@@ -296,7 +314,7 @@ impl Paged for Select {
         self.selection.minor()
     }
 
-    fn for_page(&self, page: &Page) -> Self {
+    fn for_page(&self, page: &PageParameters) -> Self {
         let mut selection = self.selection.clone();
         if let Some(grouping) = &mut selection.grouping {
             grouping.only_digests = page.only_confirms;

@@ -22,14 +22,14 @@ use quorate_protocol::{
 
 use super::{
     SeriesWindows,
-    outlet::{Items, Join},
+    outlet::{ResultReceiver, SeriesJoin},
     prepare::prepared,
     pushdown::groups,
     query::{Query, compile},
     run::TimeLimit,
     series::merged,
 };
-use crate::{core::Core, error::Error};
+use crate::{core::ClientCore, error::Error};
 
 /// The result of [`Client::reduce`](crate::Client::reduce). It is a [`Stream`].
 ///
@@ -41,7 +41,7 @@ use crate::{core::Core, error::Error};
 /// stops the read.
 #[derive(Debug)]
 pub struct ReducedStream {
-    items: Items<Reduced>,
+    receiver: ResultReceiver<Reduced>,
 }
 
 /// A partial aggregate. The caller merges the partial aggregates that have the same group and
@@ -60,7 +60,7 @@ pub enum Reduced {
 }
 
 pub(crate) async fn reduce(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     query: Query,
     grouping: Grouping,
     bytes: Option<usize>,
@@ -73,18 +73,19 @@ pub(crate) async fn reduce(
     let query = Query { pick: None, limit: None, limit_per_series: None, ..query };
     query.check_without_rows()?;
     let by_series = compile(query.selection(by_series), 0)?;
-    let start = |outset| {
-        let reading = groups::reading(core, &query, &grouping, &by_series, bytes)?;
+    let start = |preparation| {
+        let read_plan = groups::reading(core, &query, &grouping, &by_series, bytes)?;
         // With too little memory for all shards, the read visits them a few at a time, and may stop
         // and resume at any series. A table of aggregates covers many series and cannot be split
         // there. So such a read aggregates each series separately.
-        if reading.shards.first().is_some_and(|shard| shard.budget.sweeping().is_some()) {
-            let reading = super::pushdown::reading(core, &query, &by_series, bytes)?;
-            let items = merged(core, &query, reading, Unjoined(groups::piece), outset);
-            return Ok(ReducedStream { items });
+        if read_plan.shards.first().is_some_and(|shard| shard.budget.sweeping().is_some()) {
+            let read_plan = super::pushdown::reading(core, &query, &by_series, bytes)?;
+            let receiver =
+                merged(core, &query, read_plan, PassThroughJoin(groups::piece), preparation);
+            return Ok(ReducedStream { receiver });
         }
-        let join = Unjoined(|_, piece| Some(piece));
-        Ok(ReducedStream { items: merged(core, &query, reading, join, outset) })
+        let join = PassThroughJoin(|_, piece| Some(piece));
+        Ok(ReducedStream { receiver: merged(core, &query, read_plan, join, preparation) })
     };
     prepared(core, &query, "windows", time, bytes, start).await
 }
@@ -104,15 +105,15 @@ impl Stream for ReducedStream {
     type Item = Result<(Bytes, Reduced), Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.items.poll_next(context)
+        self.receiver.poll_next(context)
     }
 }
 
-/// An implementation of `Join` that does not combine the shards' results for a series. It only
-/// converts each result with the wrapped function, and passes it on.
-struct Unjoined<P>(fn(&Bytes, P) -> Option<Reduced>);
+/// An implementation of `SeriesJoin` that does not combine the shards' results for a series. It
+/// only converts each result with the wrapped function, and passes it on.
+struct PassThroughJoin<P>(fn(&Bytes, P) -> Option<Reduced>);
 
-impl<P: Send + 'static> Join for Unjoined<P> {
+impl<P: Send + 'static> SeriesJoin for PassThroughJoin<P> {
     type Piece = P;
     type Item = Reduced;
 

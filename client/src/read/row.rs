@@ -20,7 +20,7 @@ use crate::error::{RowError, RowErrorKind, detail::with_remedy};
 const MAX_SHOWN_CHARS: usize = 60;
 
 #[derive(Debug)]
-struct SeriesRows {
+struct TaggedSeriesRows {
     key: Bytes,
     tags: Tags,
     rows: Rows,
@@ -40,14 +40,14 @@ struct SeriesRows {
 /// A row implements [`Serialize`](#impl-Serialize-for-Row), so that a web service can pass it on.
 #[derive(Clone)]
 pub struct Row {
-    series: Arc<SeriesRows>,
+    series: Arc<TaggedSeriesRows>,
     index: usize,
 }
 
 /// The rows of one series, in order of time. [`Row::split`] returns this iterator.
 #[derive(Clone, Debug)]
 pub struct RowIter {
-    series: Arc<SeriesRows>,
+    series: Arc<TaggedSeriesRows>,
     indexes: Range<usize>,
 }
 
@@ -98,7 +98,10 @@ impl Row {
     fn rows_of(key: Bytes, rows: Rows, is_mixed: bool, has_times: bool) -> RowIter {
         let tags = Tags::parse(&key);
         let indexes = 0..rows.len();
-        RowIter { series: Arc::new(SeriesRows { key, tags, rows, is_mixed, has_times }), indexes }
+        RowIter {
+            series: Arc::new(TaggedSeriesRows { key, tags, rows, is_mixed, has_times }),
+            indexes,
+        }
     }
 
     /// The canonical key of the series, such as `cpu,host=a`.

@@ -28,18 +28,18 @@ use quorate_protocol::{
 };
 
 use super::{
-    outlet::{Items, Join},
+    outlet::{ResultReceiver, SeriesJoin},
     outline,
-    owners::{Owners, budget::Budget},
+    owners::{QuorumReader, budget::PageBudget},
     plan::plan,
-    prepare::Outset,
+    prepare::ReadPreparation,
     pushdown,
     query::Query,
     scan,
-    series::{Reader, Reading, merged},
+    series::{QueryReadPlan, ShardSeriesReader, merged},
 };
 use crate::{
-    core::Core,
+    core::ClientCore,
     error::{Error, QueryError},
 };
 
@@ -53,7 +53,7 @@ use crate::{
 /// stops the read.
 #[derive(Debug)]
 pub struct RowStream {
-    items: Items<Rows>,
+    receiver: ResultReceiver<Rows>,
 }
 
 impl RowStream {
@@ -70,7 +70,7 @@ impl RowStream {
 
     /// Yields to the runtime if the application has been reading for a long time.
     pub(super) fn poll_yield(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        self.items.poll_yield(context)
+        self.receiver.poll_yield(context)
     }
 }
 
@@ -78,39 +78,39 @@ impl Stream for RowStream {
     type Item = Result<(Bytes, Rows), Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.items.poll_next(context)
+        self.receiver.poll_next(context)
     }
 }
 
 /// Starts a query. Without an `evaluator`, the query is a plain scan.
 pub(super) fn start(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     query: &Query,
     evaluator: Option<&Evaluator>,
     bytes: Option<usize>,
-    outset: Outset,
+    preparation: ReadPreparation,
 ) -> Result<RowStream, Error> {
     let Some(evaluator) = evaluator else {
-        return scanned(core, query, scan::Scanned::collapsed, outset);
+        return scanned(core, query, scan::ShardScanReader::collapsed, preparation);
     };
     let join = JoinRows::new(query)?;
-    let reading = pushdown::reading(core, query, evaluator, bytes)?;
-    Ok(RowStream { items: merged(core, query, reading, join, outset) })
+    let read_plan = pushdown::reading(core, query, evaluator, bytes)?;
+    Ok(RowStream { receiver: merged(core, query, read_plan, join, preparation) })
 }
 
 /// Starts a plain scan. `reader` creates the reader for each shard.
-pub(super) fn scanned<R: Reader<Piece = Content>>(
-    core: &Arc<Core>,
+pub(super) fn scanned<R: ShardSeriesReader<Piece = Content>>(
+    core: &Arc<ClientCore>,
     query: &Query,
-    reader: fn(Owners<Scan>) -> R,
-    outset: Outset,
+    reader: fn(QuorumReader<Scan>) -> R,
+    preparation: ReadPreparation,
 ) -> Result<RowStream, Error> {
-    let shards = plan(core, query, |owners| Budget::new(core.config.query_bytes, owners))?;
+    let shards = plan(core, query, |owners| PageBudget::new(core.config.query_bytes, owners))?;
     let outline = outline::question(query, &shards);
     let scanned = query.clone();
     let open = move |shard| reader(scan::of_query(shard, &scanned));
-    let reading = Reading { shards, outline, first_pages: None, open };
-    Ok(RowStream { items: merged(core, query, reading, JoinRows::new(query)?, outset) })
+    let read_plan = QueryReadPlan { shards, outline, first_pages: None, open };
+    Ok(RowStream { receiver: merged(core, query, read_plan, JoinRows::new(query)?, preparation) })
 }
 
 /// Joins the rows of a series from several shards. If the query has a selector (`Query::pick`),
@@ -143,7 +143,7 @@ fn rows_of(content: Content) -> Option<Rows> {
     }
 }
 
-impl Join for JoinRows {
+impl SeriesJoin for JoinRows {
     type Piece = Content;
     type Item = Rows;
 

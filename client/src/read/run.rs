@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{Level, Span, field::Empty};
 
 use super::query::Query;
-use crate::{config::deadline_in, core::Core, error::Error, spans::if_traced};
+use crate::{config::deadline_in, core::ClientCore, error::Error, spans::if_traced};
 
 /// Descriptions of what a read waits for while it brings the map up to date. A timeout error quotes
 /// them.
@@ -34,7 +34,7 @@ pub(crate) enum TimeLimit {
     #[default]
     None,
     /// Each read gets this timeout.
-    Each(Duration, Weak<Core>),
+    Each(Duration, Weak<ClientCore>),
     /// The reads are steps of one query, and share its deadline.
     Shared(Deadline),
 }
@@ -62,7 +62,12 @@ impl TimeLimit {
 
     /// Begins a read. If the read has its own memory limit (`bytes`), it is one of many steps of a
     /// larger query, so its tracing span has the level debug instead of info.
-    pub(super) fn begin(&self, query: &Query, kind: &'static str, bytes: Option<usize>) -> Run {
+    pub(super) fn begin(
+        &self,
+        query: &Query,
+        kind: &'static str,
+        bytes: Option<usize>,
+    ) -> ReadContext {
         macro_rules! read_span {
             ($level:expr) => {
                 tracing::span!(
@@ -82,12 +87,12 @@ impl TimeLimit {
         } else {
             if_traced(|| read_span!(Level::INFO))
         };
-        Run::new(span, self.deadline())
+        ReadContext::new(span, self.deadline())
     }
 
     /// Begins work that has no span of its own.
-    pub(super) fn begin_quietly(&self) -> Run {
-        Run::new(Span::none(), self.deadline())
+    pub(super) fn begin_quietly(&self) -> ReadContext {
+        ReadContext::new(Span::none(), self.deadline())
     }
 }
 
@@ -95,15 +100,15 @@ impl TimeLimit {
 /// both.
 #[doc(hidden)]
 #[derive(Clone, Debug)]
-pub struct Deadline(Arc<Timed>);
+pub struct Deadline(Arc<ReadDeadlineState>);
 
 #[derive(Debug)]
-struct Timed {
+struct ReadDeadlineState {
     timeout: Duration,
     at: Instant,
-    waits: Mutex<Waits>,
+    waits: Mutex<PendingWaits>,
     /// The client that runs the query. It knows which nodes do not answer, for the error text.
-    core: OnceLock<Weak<Core>>,
+    core: OnceLock<Weak<ClientCore>>,
     /// The message of the timeout error. The first read that times out builds it from `waits`, and
     /// stores it for the other reads. They could not build the same message, because a read's
     /// entries leave `waits` when it ends.
@@ -111,7 +116,7 @@ struct Timed {
 }
 
 #[derive(Debug, Default)]
-struct Waits {
+struct PendingWaits {
     begun: u64,
     /// The description and start time of each wait in progress, oldest first.
     open: BTreeMap<u64, (String, Instant)>,
@@ -137,11 +142,11 @@ impl Deadline {
         let at = deadline_in(timeout);
         let core = OnceLock::new();
         let reason = OnceLock::new();
-        Self(Arc::new(Timed { timeout, at, waits: Mutex::default(), core, reason }))
+        Self(Arc::new(ReadDeadlineState { timeout, at, waits: Mutex::default(), core, reason }))
     }
 
     /// Attaches the client that runs the query, so that the error can name unresponsive nodes.
-    pub(crate) fn of(self, core: Weak<Core>) -> Self {
+    pub(crate) fn of(self, core: Weak<ClientCore>) -> Self {
         self.0.core.get_or_init(|| core);
         self
     }
@@ -188,17 +193,17 @@ impl Deadline {
 /// The deadline and the span of one read, from the call to the end of its stream. Every task of the
 /// read has a clone.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Run(Option<Arc<Running>>);
+pub(super) struct ReadContext(Option<Arc<ReadContextState>>);
 
 #[derive(Debug)]
-struct Running {
+struct ReadContextState {
     span: Span,
     deadline: Option<Deadline>,
     began: Instant,
     has_ended: AtomicBool,
 }
 
-impl Running {
+impl ReadContextState {
     fn end(&self, outcome: &'static str) {
         if !self.has_ended.swap(true, Relaxed) {
             let took = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -207,20 +212,20 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for ReadContextState {
     fn drop(&mut self) {
         self.end("dropped");
     }
 }
 
-impl Run {
+impl ReadContext {
     fn new(span: Span, deadline: Option<Deadline>) -> Self {
         if span.is_disabled() && deadline.is_none() {
             return Self(None);
         }
         let began = Instant::now();
         let has_ended = AtomicBool::new(false);
-        Self(Some(Arc::new(Running { span, deadline, began, has_ended })))
+        Self(Some(Arc::new(ReadContextState { span, deadline, began, has_ended })))
     }
 
     fn deadline(&self) -> Option<&Deadline> {

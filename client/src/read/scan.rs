@@ -22,20 +22,20 @@ use quorate_protocol::{
 
 use super::{
     owners::{
-        Owners,
-        fetch::Page,
-        pages::{Paged, piece},
+        QuorumReader,
+        fetch::PageParameters,
+        pages::{PagedRequest, piece},
     },
-    plan::Shard,
+    plan::ShardReadPlan,
     pushdown::kept,
     query::Query,
-    series::{Paging, Reader},
+    series::{PageScheduling, ShardSeriesReader},
 };
 use crate::error::Error;
 
 /// Scans a shard for a query that only filters by measurement, tags, fields and time, so that
 /// nothing has to be computed.
-pub(super) fn of_query(shard: Shard, query: &Query) -> Owners<Scan> {
+pub(super) fn of_query(shard: ShardReadPlan, query: &Query) -> QuorumReader<Scan> {
     let request = Scan {
         shard: shard.id,
         meta_index: shard.index,
@@ -48,16 +48,16 @@ pub(super) fn of_query(shard: Shard, query: &Query) -> Owners<Scan> {
         limit: 0,
         rows: query.limit.map_or(0, |rows| u32::try_from(rows).unwrap_or(u32::MAX)),
     };
-    Owners::new(shard, Arc::new(request), None)
+    QuorumReader::new(shard, Arc::new(request), None)
 }
 
 /// Scans a shard whose owners are too old to evaluate a selection. Fetches all rows that
 /// `evaluator` needs from the series after `after`, and possibly series that it does not need.
 pub(super) fn for_evaluator(
-    shard: Shard,
+    shard: ShardReadPlan,
     evaluator: &Evaluator,
     after: Option<Bytes>,
-) -> Owners<Scan> {
+) -> QuorumReader<Scan> {
     metrics::counter!("quorate_client_query_fallbacks_total").increment(1);
     let selection = evaluator.selection();
     let (measurement, tags) = match &selection.series[..] {
@@ -85,7 +85,7 @@ pub(super) fn for_evaluator(
         limit: 0,
         rows: 0,
     };
-    Owners::new(shard, Arc::new(request), after)
+    QuorumReader::new(shard, Arc::new(request), after)
 }
 
 /// Extracts the tag conditions that a scan can express and that every row matching `condition`
@@ -105,34 +105,34 @@ fn implied_tags(condition: &Condition) -> Vec<TagMatch> {
 
 /// One owner's rows of a series, still encoded.
 #[derive(PartialEq, Eq)]
-pub(super) struct Blocks {
+pub(super) struct EncodedSeriesRows {
     key: Bytes,
     blocks: Vec<Bytes>,
 }
 
 /// Merges the owners' rows of a series into one row for each time.
-pub(super) fn merge(copies: &[Option<&Blocks>]) -> Result<Rows, (usize, BlockError)> {
+pub(super) fn merge(copies: &[Option<&EncodedSeriesRows>]) -> Result<Rows, (usize, BlockError)> {
     collapsed(copies).map(Rows::merge)
 }
 
 /// The rows of a series in one or more pieces. An error has the index of the owner whose rows
 /// cannot be used.
-type Pieces = Result<Vec<Rows>, (usize, BlockError)>;
+type MergedRowsResult = Result<Vec<Rows>, (usize, BlockError)>;
 
 /// Merges the owners' copies into one row for each time.
-fn collapsed(copies: &[Option<&Blocks>]) -> Pieces {
+fn collapsed(copies: &[Option<&EncodedSeriesRows>]) -> MergedRowsResult {
     decode(copies).and_then(|parts| in_steps(parts, false))
 }
 
 /// Merges the owners' copies into one row for each time and version.
-fn versioned(copies: &[Option<&Blocks>]) -> Pieces {
+fn versioned(copies: &[Option<&EncodedSeriesRows>]) -> MergedRowsResult {
     decode(copies).and_then(|parts| in_steps(parts, true))
 }
 
 /// Merges the owners' copies of a series into one row for each time and version. The result is
 /// split by fields if most rows lack most fields, or if a merged point might not fit into a frame.
 /// Each piece, called a *bundle*, then has some of the fields, and only the rows with those fields.
-fn bundled(copies: &[Option<&Blocks>]) -> Pieces {
+fn bundled(copies: &[Option<&EncodedSeriesRows>]) -> MergedRowsResult {
     let parts = decode(copies)?;
     let overlap = |two: &[Rows]| two[0].times.last() >= two[1].times.first();
     let is_large = || parts.iter().map(Rows::approximate_bytes).sum::<usize>() > MAX_PAYLOAD / 2;
@@ -144,7 +144,7 @@ fn bundled(copies: &[Option<&Blocks>]) -> Pieces {
 
 /// Merges the decoded blocks of a series. The result has several pieces only if the rows have very
 /// different fields.
-fn in_steps(parts: Vec<Rows>, keeps_versions: bool) -> Pieces {
+fn in_steps(parts: Vec<Rows>, keeps_versions: bool) -> MergedRowsResult {
     if sparse::are_sparse(&parts) {
         let steps: Option<_> = sparse::join(sparse::bundles(parts), keeps_versions).collect();
         let why = "a point was stored by too many separate writes to be read with its versions";
@@ -158,7 +158,7 @@ fn in_steps(parts: Vec<Rows>, keeps_versions: bool) -> Pieces {
     Ok(steps)
 }
 
-fn decode(copies: &[Option<&Blocks>]) -> Pieces {
+fn decode(copies: &[Option<&EncodedSeriesRows>]) -> MergedRowsResult {
     let mut parts = Vec::new();
     let mut distinct = 0;
     for (source, copy) in copies.iter().enumerate() {
@@ -204,13 +204,13 @@ fn keep_newest_ids(parts: &mut [Rows]) {
     }
 }
 
-impl Paged for Scan {
-    type Entry = Blocks;
+impl PagedRequest for Scan {
+    type Entry = EncodedSeriesRows;
 
     const SINCE: u16 = 0;
     const HAS_WHOLE_ENTRIES: bool = false;
 
-    fn for_page(&self, page: &Page) -> Self {
+    fn for_page(&self, page: &PageParameters) -> Self {
         let shard = page.shard;
         let meta_index = page.index;
         let after = page.after.clone();
@@ -221,38 +221,42 @@ impl Paged for Scan {
         reply.complete
     }
 
-    fn take(&self, payload: &mut Bytes, entries: &mut VecDeque<Blocks>) -> Result<(), String> {
+    fn take(
+        &self,
+        payload: &mut Bytes,
+        entries: &mut VecDeque<EncodedSeriesRows>,
+    ) -> Result<(), String> {
         while !payload.is_empty() {
             let (key, block) =
                 piece(payload).zip(piece(payload)).ok_or("rows that cannot be read")?;
             match entries.back_mut() {
                 Some(last) if last.key == key => last.blocks.push(block),
-                _ => entries.push_back(Blocks { key, blocks: vec![block] }),
+                _ => entries.push_back(EncodedSeriesRows { key, blocks: vec![block] }),
             }
         }
         Ok(())
     }
 
-    fn key(entry: &Blocks) -> &Bytes {
+    fn key(entry: &EncodedSeriesRows) -> &Bytes {
         &entry.key
     }
 }
 
 /// Reads a shard with a scan, and yields the merged rows series by series.
-pub(super) struct Scanned {
-    pub(super) owners: Owners<Scan>,
-    merge: fn(&[Option<&Blocks>]) -> Pieces,
+pub(super) struct ShardScanReader {
+    pub(super) owners: QuorumReader<Scan>,
+    merge: fn(&[Option<&EncodedSeriesRows>]) -> MergedRowsResult,
     /// The key of the current series. `steps` has its pieces that were not delivered yet.
     key: Bytes,
     steps: std::vec::IntoIter<Rows>,
 }
 
-impl Scanned {
-    pub(super) fn collapsed(owners: Owners<Scan>) -> Self {
+impl ShardScanReader {
+    pub(super) fn collapsed(owners: QuorumReader<Scan>) -> Self {
         Self { owners, merge: collapsed, key: Bytes::new(), steps: Vec::new().into_iter() }
     }
 
-    pub(super) fn versioned(owners: Owners<Scan>) -> Self {
+    pub(super) fn versioned(owners: QuorumReader<Scan>) -> Self {
         Self { merge: versioned, ..Self::collapsed(owners) }
     }
 
@@ -278,10 +282,10 @@ impl Scanned {
     }
 }
 
-impl Reader for Scanned {
+impl ShardSeriesReader for ShardScanReader {
     type Piece = Content;
 
-    fn paging(&mut self) -> &mut dyn Paging {
+    fn paging(&mut self) -> &mut dyn PageScheduling {
         &mut self.owners
     }
 

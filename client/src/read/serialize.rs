@@ -40,9 +40,9 @@ impl Serialize for PlainValue<'_> {
 }
 
 /// A map that is serialised in the order of its entries.
-struct Map<'a, V>(Vec<(Cow<'a, str>, V)>);
+struct SerializeInOrder<'a, V>(Vec<(Cow<'a, str>, V)>);
 
-impl<'a, V> Map<'a, V> {
+impl<'a, V> SerializeInOrder<'a, V> {
     /// Sorts the entries by name, and keeps the first of each name.
     fn sorted(mut entries: Vec<(Cow<'a, str>, V)>) -> Self {
         entries.sort_by(|one, other| one.0.cmp(&other.0));
@@ -51,7 +51,7 @@ impl<'a, V> Map<'a, V> {
     }
 }
 
-impl<V: Serialize> Serialize for Map<'_, V> {
+impl<V: Serialize> Serialize for SerializeInOrder<'_, V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().map(|(name, value)| (&**name, value)))
     }
@@ -84,9 +84,9 @@ fn measurement(tags: &Tags) -> Cow<'_, str> {
     }
 }
 
-fn tag_map(tags: &Tags) -> Map<'_, Cow<'_, str>> {
+fn tag_map(tags: &Tags) -> SerializeInOrder<'_, Cow<'_, str>> {
     let owned = |bytes: &[u8]| Cow::Owned(spelled(bytes).into_owned());
-    Map::sorted(match tags.binary() {
+    SerializeInOrder::sorted(match tags.binary() {
         Some(name) => name.tags.iter().map(|(name, value)| (owned(name), owned(value))).collect(),
         None => tags
             .iter()
@@ -120,18 +120,18 @@ impl Serialize for Row {
         let mut fields: Vec<_> =
             self.cells().map(|(name, value)| (spelled(name), PlainValue(value))).collect();
         // A field with several types has one column for each type, and at most one of them has a
-        // value in this row. Sort the values before the nulls, because `Map::sorted` keeps only the
-        // first entry of each name.
+        // value in this row. Sort the values before the nulls, because `SerializeInOrder::sorted`
+        // keeps only the first entry of each name.
         fields.sort_by_key(|(_, value)| value.0.is_none());
         let mut row = serializer.serialize_struct("Row", 3 + usize::from(self.has_time()))?;
         row.serialize_field("measurement", &measurement(self.tags()))?;
         if self.has_time() {
-            row.serialize_field("time", &Time(self.time()))?;
+            row.serialize_field("time", &SerializeUtcTime(self.time()))?;
         } else {
             row.skip_field("time")?;
         }
         row.serialize_field("tags", &tag_map(self.tags()))?;
-        row.serialize_field("fields", &Map::sorted(fields))?;
+        row.serialize_field("fields", &SerializeInOrder::sorted(fields))?;
         row.end()
     }
 }
@@ -176,25 +176,31 @@ impl Serialize for SeriesWindows {
         let mut series = serializer.serialize_struct("SeriesWindows", 3)?;
         series.serialize_field("measurement", &measurement(&tags))?;
         series.serialize_field("tags", &tag_map(&tags))?;
-        series.serialize_field("fields", &self.fields.iter().map(Field).collect::<Vec<_>>())?;
+        series.serialize_field(
+            "fields",
+            &self.fields.iter().map(SerializeField).collect::<Vec<_>>(),
+        )?;
         series.end()
     }
 }
 
-struct Field<'a>(&'a FieldWindows);
+struct SerializeField<'a>(&'a FieldWindows);
 
-impl Serialize for Field<'_> {
+impl Serialize for SerializeField<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut field = serializer.serialize_struct("Field", 2)?;
         field.serialize_field("name", &spelled(&self.0.name))?;
-        field.serialize_field("windows", &self.0.windows.iter().map(Window).collect::<Vec<_>>())?;
+        field.serialize_field(
+            "windows",
+            &self.0.windows.iter().map(SerializeWindow).collect::<Vec<_>>(),
+        )?;
         field.end()
     }
 }
 
-struct Window<'a>(&'a (i64, Partial));
+struct SerializeWindow<'a>(&'a (i64, Partial));
 
-impl Serialize for Window<'_> {
+impl Serialize for SerializeWindow<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         const FUNCTIONS: [(&str, Function); 7] = [
             ("count", Function::Count),
@@ -207,7 +213,7 @@ impl Serialize for Window<'_> {
         ];
         let (start, partial) = self.0;
         let mut window = serializer.serialize_struct("Window", 1 + FUNCTIONS.len())?;
-        window.serialize_field("time", &Time(*start))?;
+        window.serialize_field("time", &SerializeUtcTime(*start))?;
         for (name, function) in FUNCTIONS {
             let value = partial.result(function).ok().flatten();
             window.serialize_field(name, &PlainValue(value.as_ref().map(Value::as_ref)))?;
@@ -291,9 +297,9 @@ impl Serialize for Error {
 }
 
 /// A time in ns, which is serialised as text in UTC.
-struct Time(i64);
+struct SerializeUtcTime(i64);
 
-impl Serialize for Time {
+impl Serialize for SerializeUtcTime {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let time =
             OffsetDateTime::from_unix_timestamp_nanos(self.0.into()).map_err(S::Error::custom)?;

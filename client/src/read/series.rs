@@ -19,24 +19,24 @@ use tokio::task::coop::consume_budget;
 use tracing::Instrument;
 
 use super::{
-    gather::{Gathering, MIN_GATHERED_SHARDS},
-    outlet::{BATCH_BYTES, Items, Join, Outlet},
+    gather::{MIN_GATHERED_SHARDS, ShardRequestBatcher},
+    outlet::{BATCH_BYTES, ResultReceiver, ResultSender, SeriesJoin},
     outline,
-    plan::Shard,
-    prepare::Outset,
+    plan::ShardReadPlan,
+    prepare::ReadPreparation,
     query::Query,
     sweep,
 };
-use crate::{core::Core, error::Error};
+use crate::{core::ClientCore, error::Error};
 
 /// The merge starts to read shards only when it needs them, several at a time. Each such wave of
 /// shards is larger than the previous wave by this factor.
 const WAVE_GROWTH_FACTOR: usize = 4;
 
 /// Controls when the pages of a shard are fetched.
-pub(super) trait Paging {
+pub(super) trait PageScheduling {
     /// Adds this shard's first pages to a batched request for many shards.
-    fn enlist(&mut self, gathering: &mut Gathering);
+    fn enlist(&mut self, batcher: &mut ShardRequestBatcher);
 
     /// Starts to read, without waiting.
     fn ask(&mut self);
@@ -53,11 +53,11 @@ pub(super) trait Paging {
 }
 
 /// Reads one shard, series by series.
-pub(super) trait Reader: Send + 'static {
+pub(super) trait ShardSeriesReader: Send + 'static {
     /// Some or all of the shard's data of one series.
     type Piece: Send + 'static;
 
-    fn paging(&mut self) -> &mut dyn Paging;
+    fn paging(&mut self) -> &mut dyn PageScheduling;
 
     /// Returns the next series, or the next piece of the same series, or `None` at the end of the
     /// shard.
@@ -76,9 +76,9 @@ pub(super) trait Reader: Send + 'static {
 }
 
 /// The shards of a query, and how to read each of them.
-pub(super) struct Reading<F> {
+pub(super) struct QueryReadPlan<F> {
     /// The shards, in the order in which the pieces of a series are delivered.
-    pub(super) shards: Vec<Shard>,
+    pub(super) shards: Vec<ShardReadPlan>,
     /// A request for a summary of each shard, such as a lower bound for its series keys (see the
     /// module `outline`). It is set if the summaries may let the read skip shards or owners.
     pub(super) outline: Option<Question>,
@@ -90,30 +90,33 @@ pub(super) struct Reading<F> {
 }
 
 /// A way to read all shards of a query.
-pub(super) trait Strategy<J: Join>: Send + 'static {
-    fn shards(&mut self) -> &mut [Shard];
+pub(super) trait ReadStrategy<J: SeriesJoin>: Send + 'static {
+    fn shards(&mut self) -> &mut [ShardReadPlan];
 
     /// Reads until the shards end or the outlet takes no more. `limit` is the query's limit.
     fn read_into(
         self,
-        outlet: &mut Outlet<J>,
+        results: &mut ResultSender<J>,
         limit: Option<usize>,
     ) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
-impl<R: Reader, J: Join<Piece = R::Piece>, F: FnMut(Shard) -> R + Send + 'static> Strategy<J>
-    for Reading<F>
+impl<
+    R: ShardSeriesReader,
+    J: SeriesJoin<Piece = R::Piece>,
+    F: FnMut(ShardReadPlan) -> R + Send + 'static,
+> ReadStrategy<J> for QueryReadPlan<F>
 {
-    fn shards(&mut self) -> &mut [Shard] {
+    fn shards(&mut self) -> &mut [ShardReadPlan] {
         &mut self.shards
     }
 
     fn read_into(
         self,
-        outlet: &mut Outlet<J>,
+        results: &mut ResultSender<J>,
         limit: Option<usize>,
     ) -> impl Future<Output = Result<(), Error>> + Send {
-        read_all(self, limit, outlet)
+        read_all(self, limit, results)
     }
 }
 
@@ -121,36 +124,36 @@ impl<R: Reader, J: Join<Piece = R::Piece>, F: FnMut(Shard) -> R + Send + 'static
 /// set if the client's map may lack shards of the query. In that case the stream returns no items,
 /// only that error. If reading a shard fails as well, the stream returns the shard's error instead,
 /// because it is more specific.
-pub(super) fn merged<J: Join>(
-    core: &Arc<Core>,
+pub(super) fn merged<J: SeriesJoin>(
+    core: &Arc<ClientCore>,
     query: &Query,
-    mut reading: impl Strategy<J>,
+    mut read_plan: impl ReadStrategy<J>,
     join: J,
-    Outset { run, unconfirmed }: Outset,
-) -> Items<J::Item> {
-    let span = run.span();
-    let shards = reading.shards();
+    ReadPreparation { read_context, unconfirmed }: ReadPreparation,
+) -> ResultReceiver<J::Item> {
+    let span = read_context.span();
+    let shards = read_plan.shards();
     span.record("shards", shards.len());
     for shard in shards.iter_mut() {
-        shard.run = run.clone();
+        shard.read_context = read_context.clone();
     }
 
     let own = shards.first().and_then(|shard| shard.budget.read_ahead());
     let read_ahead = own.map_or(core.config.read_ahead_bytes, |bytes| bytes.min(BATCH_BYTES));
-    let (mut outlet, mut items) = Outlet::new(join, query, read_ahead);
-    items.belong_to(core, run.clone());
+    let (mut results, mut receiver) = ResultSender::new(join, query, read_ahead);
+    receiver.belong_to(core, read_context.clone());
     if unconfirmed.is_some() {
-        outlet.close();
+        results.close();
     }
 
     let cancel = core.cancel.clone();
-    let abandoned = outlet.abandoned();
+    let abandoned = results.abandoned();
     let limit = query.limit;
     let work = async move {
         // The merge is dropped at the end of this statement, so a read that has timed out holds no
         // resources while its error waits for the application.
-        let result = run.bound(pin!(reading.read_into(&mut outlet, limit))).await;
-        outlet.finish(result.and(unconfirmed.map_or(Ok(()), Err))).await;
+        let result = read_context.bound(pin!(read_plan.read_into(&mut results, limit))).await;
+        results.finish(result.and(unconfirmed.map_or(Ok(()), Err))).await;
     };
     let work = async move {
         tokio::select! {
@@ -166,32 +169,33 @@ pub(super) fn merged<J: Join>(
     // from staying in one CPU's cache than from a second thread. So the application's stream polls
     // the merge, and no task is spawned.
     match own {
-        Some(_) => items.drive(work),
+        Some(_) => receiver.drive(work),
         None => drop(core.tasks.spawn(work)),
     }
-    items
+    receiver
 }
 
 /// Reads all shards of a query, and sends their series to `outlet`. The shards are merged all at
 /// once if the memory suffices, and otherwise visited a few at a time.
-async fn read_all<R: Reader, J: Join<Piece = R::Piece>>(
-    reading: Reading<impl FnMut(Shard) -> R + Send + 'static>,
+async fn read_all<R: ShardSeriesReader, J: SeriesJoin<Piece = R::Piece>>(
+    read_plan: QueryReadPlan<impl FnMut(ShardReadPlan) -> R + Send + 'static>,
     limit: Option<usize>,
-    outlet: &mut Outlet<J>,
+    results: &mut ResultSender<J>,
 ) -> Result<(), Error> {
-    let Reading { mut shards, outline, first_pages, mut open } = reading;
+    let QueryReadPlan { mut shards, outline, first_pages, mut open } = read_plan;
     let sweeping = shards.first().and_then(|shard| shard.budget.sweeping());
     let way = if sweeping.is_some() { "sweeps" } else { "merge" };
     metrics::counter!("quorate_client_reads_total", "way" => way).increment(1);
     if let Some(size) = sweeping {
-        return Box::pin(sweep::run(shards, first_pages, open, size, limit, outlet)).await;
+        return Box::pin(sweep::run(shards, first_pages, open, size, limit, results)).await;
     }
     if let Some(question) = outline {
         shards = outline::refine(shards, question).await;
     }
-    let gathering = shards.first().zip(first_pages).map(|(shard, ask)| Gathering::new(shard, ask));
+    let batcher =
+        shards.first().zip(first_pages).map(|(shard, ask)| ShardRequestBatcher::new(shard, ask));
     let readers = shards.into_iter().map(|shard| (shard.floor.clone(), open(shard)));
-    Merge::new(readers.collect(), gathering).run(outlet).await
+    ShardMerge::new(readers.collect(), batcher).run(results).await
 }
 
 /// The shards that will need another page, ordered by the series key at which they need it.
@@ -201,7 +205,7 @@ struct ReadAhead(BinaryHeap<Reverse<(Bytes, usize)>>);
 impl ReadAhead {
     /// Queues the shard at `index` for reading ahead, if its reader has just received a page and
     /// will need another.
-    fn note(&mut self, reader: &mut impl Reader, index: usize) {
+    fn note(&mut self, reader: &mut impl ShardSeriesReader, index: usize) {
         if let Some(last) = reader.paging().runs_out() {
             self.0.push(Reverse((last, index)));
         }
@@ -209,7 +213,7 @@ impl ReadAhead {
 
     /// Fetches further pages in advance, as far as the memory budget allows. It begins with the
     /// shards that will need their next page soonest.
-    fn ask(&mut self, readers: &mut [impl Reader]) {
+    fn ask(&mut self, readers: &mut [impl ShardSeriesReader]) {
         while let Some(Reverse((_, index))) = self.0.peek()
             && readers[*index].paging().ask_ahead()
         {
@@ -219,58 +223,58 @@ impl ReadAhead {
 }
 
 /// The sort key of a piece in the merge: its series key, and the index of its shard.
-type Place = (Bytes, usize);
+type MergeSortKey = (Bytes, usize);
 
 /// The state of a merge.
-pub(super) struct Merge<R: Reader> {
+pub(super) struct ShardMerge<R: ShardSeriesReader> {
     readers: Vec<R>,
     /// The next piece of each shard that was started.
     heads: Vec<Option<R::Piece>>,
     /// The sort keys of the pieces in `heads`, as a min-heap.
-    next: BinaryHeap<Reverse<Place>>,
+    next: BinaryHeap<Reverse<MergeSortKey>>,
     /// A lower bound for the sort key of each shard that was not started, in descending order.
-    unstarted: Vec<Place>,
+    unstarted: Vec<MergeSortKey>,
     /// The number of shards that are started next.
     wave: usize,
-    gathering: Option<Gathering>,
+    batcher: Option<ShardRequestBatcher>,
     ahead: ReadAhead,
 }
 
-impl<R: Reader> Merge<R> {
+impl<R: ShardSeriesReader> ShardMerge<R> {
     /// Creates a merge. Each reader comes with a lower bound for its series keys.
-    pub(super) fn new(readers: Vec<(Bytes, R)>, gathering: Option<Gathering>) -> Self {
+    pub(super) fn new(readers: Vec<(Bytes, R)>, batcher: Option<ShardRequestBatcher>) -> Self {
         let (floors, readers): (Vec<_>, Vec<_>) = readers.into_iter().unzip();
         let wave = floors.iter().filter(|floor| floor.is_empty()).count().max(1);
         let mut unstarted: Vec<_> = floors.into_iter().zip(0..).collect();
         unstarted.sort_unstable_by(|one, other| other.cmp(one));
         let heads = readers.iter().map(|_| None).collect();
         let next = BinaryHeap::new();
-        Self { readers, heads, next, unstarted, wave, gathering, ahead: ReadAhead::default() }
+        Self { readers, heads, next, unstarted, wave, batcher, ahead: ReadAhead::default() }
     }
 
     /// Merges the shards by series key, until they end or the outlet takes no more.
-    pub(super) async fn run<J: Join<Piece = R::Piece>>(
+    pub(super) async fn run<J: SeriesJoin<Piece = R::Piece>>(
         mut self,
-        outlet: &mut Outlet<J>,
+        results: &mut ResultSender<J>,
     ) -> Result<(), Error> {
         self.start_due().await?;
-        while !outlet.is_closed()
+        while !results.is_closed()
             && let Some(Reverse((key, index))) = self.next.pop()
         {
             self.ahead.ask(&mut self.readers);
             if let Some(piece) = self.heads[index].take() {
-                outlet.add(&key, piece).await;
+                results.add(&key, piece).await;
             }
             // The limit is reached, so the remaining series are not read.
-            if outlet.is_closed() {
+            if results.is_closed() {
                 break;
             }
-            outlet.during(pin!(self.advance(index, &key))).await?;
+            results.during(pin!(self.advance(index, &key))).await?;
             if self.is_due() {
-                outlet.during(pin!(self.start_due())).await?;
+                results.during(pin!(self.start_due())).await?;
             }
             if self.next.peek().is_none_or(|Reverse((next, _))| *next != key) {
-                outlet.end(&key).await;
+                results.end(&key).await;
             }
             // Yield now and then. Series without a result never block, and a page may hold very
             // many of them.
@@ -281,7 +285,8 @@ impl<R: Reader> Merge<R> {
 
     /// Whether a shard that was not started yet may have the next piece in the merge order.
     fn is_due(&self) -> bool {
-        let is_first = |floor: &Place| self.next.peek().is_none_or(|Reverse(next)| floor < next);
+        let is_first =
+            |floor: &MergeSortKey| self.next.peek().is_none_or(|Reverse(next)| floor < next);
         self.unstarted.last().is_some_and(is_first)
     }
 
@@ -292,13 +297,13 @@ impl<R: Reader> Merge<R> {
             let mut wave = self.unstarted.split_off(self.unstarted.len().saturating_sub(self.wave));
             wave.reverse();
             self.wave = self.wave.saturating_mul(WAVE_GROWTH_FACTOR);
-            if let Some(gathering) =
-                self.gathering.as_mut().filter(|_| wave.len() >= MIN_GATHERED_SHARDS)
+            if let Some(batcher) =
+                self.batcher.as_mut().filter(|_| wave.len() >= MIN_GATHERED_SHARDS)
             {
                 for (_, index) in &wave {
-                    self.readers[*index].paging().enlist(gathering);
+                    self.readers[*index].paging().enlist(batcher);
                 }
-                gathering.send();
+                batcher.send();
             }
             for (_, index) in &wave {
                 self.readers[*index].paging().ask();
@@ -352,8 +357,8 @@ mod tests {
         asked: Arc<Mutex<Vec<usize>>>,
     }
 
-    impl Paging for FakeReader {
-        fn enlist(&mut self, _: &mut Gathering) {}
+    impl PageScheduling for FakeReader {
+        fn enlist(&mut self, _: &mut ShardRequestBatcher) {}
 
         fn ask(&mut self) {}
 
@@ -375,10 +380,10 @@ mod tests {
         fn end(&mut self) {}
     }
 
-    impl Reader for FakeReader {
+    impl ShardSeriesReader for FakeReader {
         type Piece = Content;
 
-        fn paging(&mut self) -> &mut dyn Paging {
+        fn paging(&mut self) -> &mut dyn PageScheduling {
             self
         }
 
@@ -438,11 +443,12 @@ mod tests {
         let readers = shards.iter().enumerate();
         let readers = readers.map(|(at, (floor, pages))| (Bytes::from(*floor), fake(at, pages)));
         let query = Query { limit: Some(limit), ..Query::all("db") };
-        let (mut outlet, mut items) = Outlet::new(JoinRows::new(&query).unwrap(), &query, 1 << 20);
-        let whole = Merge::new(readers.collect(), None).run(&mut outlet).await.is_ok();
-        outlet.finish(Ok(())).await;
+        let (mut results, mut receiver) =
+            ResultSender::new(JoinRows::new(&query).unwrap(), &query, 1 << 20);
+        let whole = ShardMerge::new(readers.collect(), None).run(&mut results).await.is_ok();
+        results.finish(Ok(())).await;
         let mut keys = Vec::new();
-        while let Some(Ok((key, _))) = poll_fn(|context| items.poll_next(context)).await {
+        while let Some(Ok((key, _))) = poll_fn(|context| receiver.poll_next(context)).await {
             keys.push(String::from_utf8_lossy(&key).into_owned());
         }
         let asked = asked.locked().clone();

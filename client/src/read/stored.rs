@@ -11,15 +11,15 @@ use quorate_protocol::{boxed, code::Code, consistency::Level, id::ShardId, rows:
 use tokio_util::sync::ReusableBoxFuture;
 
 use super::{
-    owners::budget::Budget,
-    plan::Shard,
+    owners::budget::PageBudget,
+    plan::ShardReadPlan,
     query::Query,
-    run::{Run, TimeLimit},
-    scan::{Scanned, of_query},
-    series::Paging,
+    run::{ReadContext, TimeLimit},
+    scan::{ShardScanReader, of_query},
+    series::PageScheduling,
 };
 use crate::{
-    core::{Core, ReadOrder},
+    core::{ClientCore, ReadOrder},
     error::Error,
 };
 
@@ -31,19 +31,19 @@ const PAGE_BYTES: usize = 8 << 20;
 /// [`Client::stored_rows`](crate::Client::stored_rows).
 pub struct StoredRows {
     shard: ShardId,
-    core: Arc<Core>,
-    run: Run,
+    core: Arc<ClientCore>,
+    read_context: ReadContext,
     /// The scan, while no read of a series is in progress.
-    idle: Option<Scanned>,
+    idle: Option<ShardScanReader>,
     /// The future that owns the scan while a series is being read. It is kept here so that a
     /// cancelled call of `next` does not drop it. Starting the read over would use up the limited
     /// retries for failed owners.
-    step: ReusableBoxFuture<'static, Step>,
+    step: ReusableBoxFuture<'static, ScanStepOutput>,
 }
 
-type Step = (Scanned, Result<Option<(Bytes, Rows)>, Error>);
+type ScanStepOutput = (ShardScanReader, Result<Option<(Bytes, Rows)>, Error>);
 
-async fn step(mut scanned: Scanned) -> Step {
+async fn step(mut scanned: ShardScanReader) -> ScanStepOutput {
     scanned.owners.ask_ahead();
     let next = scanned.next().await;
     (scanned, next)
@@ -51,7 +51,7 @@ async fn step(mut scanned: Scanned) -> Step {
 
 impl StoredRows {
     pub(crate) fn new(
-        core: &Arc<Core>,
+        core: &Arc<ClientCore>,
         id: ShardId,
         times: Range<i64>,
         time: &TimeLimit,
@@ -62,18 +62,18 @@ impl StoredRows {
         let gone = || Error::refused(Code::ShardGone, format!("shard {id}"));
         let place = core.topology.shards.find(&map, id).ok_or_else(gone)?;
         let mut owners = place.shard.owners.clone();
-        let budget = Budget::new(PAGE_BYTES, Level::Quorum.required(owners.len()));
+        let budget = PageBudget::new(PAGE_BYTES, Level::Quorum.required(owners.len()));
 
         // Different shards begin with different owners, so that all nodes share the work.
         let first = (id.0 as usize).checked_rem(owners.len()).unwrap_or(0);
         owners.rotate_left(first);
 
         let query = Query { from: times.start, to: times.end, ..Query::all(&*place.database.name) };
-        let run = time.begin(&query, "stored", Some(PAGE_BYTES));
-        let shard = Shard {
+        let read_context = time.begin(&query, "stored", Some(PAGE_BYTES));
+        let shard = ShardReadPlan {
             core: Arc::clone(core),
             budget,
-            run: run.clone(),
+            read_context: read_context.clone(),
             id,
             index: map.index,
             owners,
@@ -87,11 +87,11 @@ impl StoredRows {
             has_equal_copies: false,
         };
 
-        let idle = Some(Scanned::versioned(of_query(shard, &query)));
+        let idle = Some(ShardScanReader::versioned(of_query(shard, &query)));
         Ok(Self {
             shard: id,
             core: Arc::clone(core),
-            run,
+            read_context,
             idle,
             step: ReusableBoxFuture::new(pending()),
         })
@@ -103,7 +103,7 @@ impl StoredRows {
     #[doc(hidden)]
     #[must_use]
     pub fn in_bundles(self) -> Self {
-        Self { idle: self.idle.map(Scanned::in_bundles), ..self }
+        Self { idle: self.idle.map(ShardScanReader::in_bundles), ..self }
     }
 
     /// Returns the next series key with all of its rows, or `None` after the last. Keys ascend. A
@@ -123,7 +123,7 @@ impl StoredRows {
         if let Some(scanned) = self.idle.take() {
             self.step.set(step(scanned));
         }
-        let stepped = self.run.bound((&mut self.step).map(Ok)).await;
+        let stepped = self.read_context.bound((&mut self.step).map(Ok)).await;
         if stepped.is_err() {
             // A read that has timed out stops its requests and frees its pages, even if the
             // application keeps this value.
@@ -134,7 +134,7 @@ impl StoredRows {
             next
         });
         if !matches!(next, Ok(Some(_))) {
-            self.run.end(next.as_ref().err());
+            self.read_context.end(next.as_ref().err());
         }
         next
     }

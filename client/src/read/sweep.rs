@@ -18,11 +18,11 @@ use quorate_protocol::message::Question;
 use tokio::task::coop::consume_budget;
 
 use super::{
-    gather::Gathering,
-    outlet::{Join, Outlet},
-    owners::budget::Sweeping,
-    plan::Shard,
-    series::Reader,
+    gather::ShardRequestBatcher,
+    outlet::{ResultSender, SeriesJoin},
+    owners::budget::MultiPassLimits,
+    plan::ShardReadPlan,
+    series::ShardSeriesReader,
 };
 use crate::error::Error;
 
@@ -30,7 +30,7 @@ use crate::error::Error;
 const SERIES_BYTES: usize = 192;
 
 /// The series that the current pass over the shards has buffered so far.
-struct Kept<P> {
+struct BufferedSeries<P> {
     /// The buffered data of each series, and the bytes of memory that the series takes.
     series: BTreeMap<Bytes, (Vec<P>, usize)>,
     bytes: usize,
@@ -39,15 +39,15 @@ struct Kept<P> {
 }
 
 /// Reads the shards until they end or the outlet takes no more. `limit` is the query's limit.
-pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
-    mut shards: Vec<Shard>,
+pub(super) async fn run<R: ShardSeriesReader, J: SeriesJoin<Piece = R::Piece>>(
+    mut shards: Vec<ShardReadPlan>,
     first_pages: Option<Question>,
-    mut open: impl FnMut(Shard) -> R,
-    size: Sweeping,
+    mut open: impl FnMut(ShardReadPlan) -> R,
+    size: MultiPassLimits,
     limit: Option<usize>,
-    outlet: &mut Outlet<J>,
+    results: &mut ResultSender<J>,
 ) -> Result<(), Error> {
-    let required = shards.iter().map(Shard::required).max().unwrap_or(1);
+    let required = shards.iter().map(ShardReadPlan::required).max().unwrap_or(1);
     let together = (size.owners / required.max(1)).max(1);
     let mut front: Option<Bytes> = None;
     // An estimate of how many series fit into the buffer. Without this estimate, the first shards
@@ -55,18 +55,18 @@ pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
     let mut fitting = usize::MAX;
 
     loop {
-        let mut kept = Kept { series: BTreeMap::new(), bytes: 0, end: None };
+        let mut buffered = BufferedSeries { series: BTreeMap::new(), bytes: 0, end: None };
         let mut has_front = false;
         let mut has_more = Vec::with_capacity(shards.len());
         for some in shards.chunks(together) {
             let mut readers: Vec<_> = some.iter().cloned().map(&mut open).collect();
-            let mut gathering =
-                first_pages.clone().map(|question| Gathering::new(&some[0], question));
-            if let Some(gathering) = &mut gathering {
+            let mut batcher =
+                first_pages.clone().map(|question| ShardRequestBatcher::new(&some[0], question));
+            if let Some(batcher) = &mut batcher {
                 for reader in &mut readers {
-                    reader.paging().enlist(gathering);
+                    reader.paging().enlist(batcher);
                 }
-                gathering.send();
+                batcher.send();
             }
             for reader in &mut readers {
                 reader.paging().ask();
@@ -75,7 +75,7 @@ pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
             for mut reader in readers {
                 let mut has_later = false;
                 loop {
-                    let read = outlet.during(pin!(reader.read())).await?;
+                    let read = results.during(pin!(reader.read())).await?;
                     let Some((key, piece)) = read else { break };
                     consume_budget().await;
 
@@ -85,42 +85,43 @@ pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
                     if let Some(front) = front.as_ref().filter(|front| key <= **front) {
                         if key == *front {
                             has_front = true;
-                            outlet.add(&key, piece).await;
+                            results.add(&key, piece).await;
                         }
-                        if outlet.is_closed() {
+                        if results.is_closed() {
                             return Ok(());
                         }
                         continue;
                     }
 
                     has_later = true;
-                    if kept.end.as_ref().is_some_and(|end| key >= *end) {
+                    if buffered.end.as_ref().is_some_and(|end| key >= *end) {
                         break;
                     }
-                    kept.add(&reader, key, piece);
-                    kept.trim(size.kept_bytes, limit.unwrap_or(usize::MAX).min(fitting));
+                    buffered.add(&reader, key, piece);
+                    buffered.trim(size.kept_bytes, limit.unwrap_or(usize::MAX).min(fitting));
                 }
                 has_more.push(has_later);
             }
         }
 
         if let Some(front) = front.as_ref().filter(|_| has_front) {
-            outlet.end(front).await;
+            results.end(front).await;
         }
-        fitting = (kept.series.len().saturating_mul(size.kept_bytes) / kept.bytes.max(1)).max(1);
-        let after = kept.series.keys().next_back().cloned().or(front);
-        for (key, (pieces, _)) in kept.series {
+        fitting =
+            (buffered.series.len().saturating_mul(size.kept_bytes) / buffered.bytes.max(1)).max(1);
+        let after = buffered.series.keys().next_back().cloned().or(front);
+        for (key, (pieces, _)) in buffered.series {
             for piece in pieces {
-                outlet.add(&key, piece).await;
+                results.add(&key, piece).await;
             }
-            outlet.end(&key).await;
+            results.end(&key).await;
             consume_budget().await;
         }
 
-        if kept.end.is_none() || outlet.is_closed() {
+        if buffered.end.is_none() || results.is_closed() {
             return Ok(());
         }
-        front = kept.end;
+        front = buffered.end;
         let mut has_more = has_more.into_iter();
         shards.retain(|_| has_more.next() == Some(true));
         if after.is_some() {
@@ -131,8 +132,8 @@ pub(super) async fn run<R: Reader, J: Join<Piece = R::Piece>>(
     }
 }
 
-impl<P> Kept<P> {
-    fn add<R: Reader<Piece = P>>(&mut self, reader: &R, key: Bytes, piece: P) {
+impl<P> BufferedSeries<P> {
+    fn add<R: ShardSeriesReader<Piece = P>>(&mut self, reader: &R, key: Bytes, piece: P) {
         let (pieces, bytes) = self.series.entry(key.clone()).or_default();
         // Only the last piece can change, so measure only that one and any new piece.
         let unchanged = pieces.len().saturating_sub(1);

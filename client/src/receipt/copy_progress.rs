@@ -1,7 +1,7 @@
 //! Tracks the copies of a part after the write has returned.
 //!
 //! The task that counts a part's acknowledgements (its *collector*) writes the progress into a
-//! `Record`, and each receipt of the part reads it.
+//! `ProgressPublisher`, and each receipt of the part reads it.
 //!
 //! Invariants: a record contains only what nodes have answered, and never loses information. It
 //! lives while its part is in flight, which the client's budget bounds, or while the application
@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 /// The progress of one owner's copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Progress {
+pub(crate) struct ReplicaWriteProgress {
     /// The owner has stored the copy.
     pub(crate) held: bool,
     /// The owner refused the copy, or no node will keep a hint of it.
@@ -28,16 +28,16 @@ pub(crate) struct Progress {
 /// The writing side of the copies' progress. The part's task drops it when every copy has finished
 /// or was given up.
 #[derive(Debug)]
-pub(crate) struct Record(watch::Sender<Vec<Progress>>);
+pub(crate) struct ProgressPublisher(watch::Sender<Vec<ReplicaWriteProgress>>);
 
-impl Record {
+impl ProgressPublisher {
     /// Creates a record for this number of owners.
     pub(crate) fn new(owners: usize) -> Self {
-        Self(watch::Sender::new(vec![Progress::default(); owners]))
+        Self(watch::Sender::new(vec![ReplicaWriteProgress::default(); owners]))
     }
 
     /// Updates the progress of the owner with this index.
-    pub(crate) fn note(&self, owner: usize, change: impl FnOnce(&mut Progress)) {
+    pub(crate) fn note(&self, owner: usize, change: impl FnOnce(&mut ReplicaWriteProgress)) {
         self.0.send_modify(|copies| copies.get_mut(owner).map_or((), change));
     }
 
@@ -49,7 +49,7 @@ impl Record {
 /// The reading side of the copies' progress, which each receipt holds.
 #[derive(Clone, Debug)]
 pub(crate) struct CopyTracker {
-    copies: watch::Receiver<Vec<Progress>>,
+    copies: watch::Receiver<Vec<ReplicaWriteProgress>>,
     /// The part's first time, in ns.
     pub(crate) from: i64,
     /// The part's last time, in ns.
@@ -59,7 +59,7 @@ pub(crate) struct CopyTracker {
 impl CopyTracker {
     /// Returns the progress of the owner with this index, and whether the client still works on
     /// that copy.
-    pub(crate) fn copy(&self, owner: usize) -> (Progress, bool) {
+    pub(crate) fn copy(&self, owner: usize) -> (ReplicaWriteProgress, bool) {
         // Check whether the sender is gone before reading the progress. If it is gone, the progress
         // that is read next is final. In the opposite order, a last update could be missed.
         let working = self.copies.has_changed().is_ok();

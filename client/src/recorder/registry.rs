@@ -21,21 +21,21 @@ use std::{
 use metrics::{Key, Label};
 use quorate_memory::ignore_poison;
 
-use super::series::Series;
+use super::series::RecordedMetric;
 use crate::{Point, error::PushError};
 
 /// One millisecond, in ns. The points of the metrics get timestamps in whole milliseconds, which
 /// compress better than nanoseconds.
 const MILLISECOND: i64 = 1_000_000;
 
-pub(super) struct Registry {
+pub(super) struct MetricRegistry {
     tags: BTreeMap<String, String>,
     max_series: usize,
-    index: RwLock<Index>,
+    index: RwLock<MetricSeriesIndex>,
     /// The recorder's own counters: uses of metrics that were ignored because of `max_series`, and
     /// points that could not be written. They do not count against `max_series`.
-    refused: Arc<Series>,
-    lost: Arc<Series>,
+    refused: Arc<RecordedMetric>,
+    lost: Arc<RecordedMetric>,
     has_warned_of_limit: AtomicBool,
     /// Whether the last write of the metrics lost points. If several writes in a row lose points,
     /// only the first logs a warning.
@@ -44,17 +44,17 @@ pub(super) struct Registry {
 }
 
 #[derive(Default)]
-struct Index {
+struct MetricSeriesIndex {
     /// The series by the keys that the application uses.
-    by_key: HashMap<Key, Arc<Series>>,
+    by_key: HashMap<Key, Arc<RecordedMetric>>,
     /// The series by the name and tags with which they are written, including the recorder's common
     /// tags.
-    by_tags: HashMap<Key, Arc<Series>>,
+    by_tags: HashMap<Key, Arc<RecordedMetric>>,
 }
 
-impl Index {
+impl MetricSeriesIndex {
     /// Returns the series for `key`, and creates it if it is new.
-    fn by_tags(&mut self, key: &Key, common: &BTreeMap<String, String>) -> Arc<Series> {
+    fn by_tags(&mut self, key: &Key, common: &BTreeMap<String, String>) -> Arc<RecordedMetric> {
         let common = common.iter().map(|(key, value)| (key.as_str(), value.as_str()));
         let labels = key.labels().map(|label| (label.key(), label.value()));
         let mut tags = BTreeMap::new();
@@ -63,13 +63,13 @@ impl Index {
             tags.into_iter().map(|(key, value)| Label::new(key.to_owned(), value.to_owned()));
         let key = Key::from_parts(key.name().to_owned(), tags.collect::<Vec<_>>());
         let entry = self.by_tags.entry(key);
-        Arc::clone(entry.or_insert_with_key(|key| Arc::new(Series::new(key.clone()))))
+        Arc::clone(entry.or_insert_with_key(|key| Arc::new(RecordedMetric::new(key.clone()))))
     }
 }
 
-impl Registry {
+impl MetricRegistry {
     pub(super) fn new(tags: BTreeMap<String, String>, max_series: usize) -> Self {
-        let mut index = Index::default();
+        let mut index = MetricSeriesIndex::default();
         Self {
             refused: index.by_tags(&Key::from_name("quorate_recorder_refused_total"), &tags),
             lost: index.by_tags(&Key::from_name("quorate_recorder_lost_points_total"), &tags),
@@ -83,7 +83,7 @@ impl Registry {
     }
 
     /// Returns the series for `key`, or `None` if it is new and the registry is full.
-    pub(super) fn series(&self, key: &Key) -> Option<Arc<Series>> {
+    pub(super) fn series(&self, key: &Key) -> Option<Arc<RecordedMetric>> {
         let index = ignore_poison(self.index.read());
         if let Some(series) = index.by_key.get(key) {
             return Some(Arc::clone(series));
@@ -99,7 +99,7 @@ impl Registry {
         series
     }
 
-    fn insert(&self, key: &Key) -> Option<Arc<Series>> {
+    fn insert(&self, key: &Key) -> Option<Arc<RecordedMetric>> {
         let mut index = ignore_poison(self.index.write());
         if index.by_key.len() >= self.max_series {
             // Another thread has taken the last slot, possibly for the same key.
@@ -126,7 +126,7 @@ impl Registry {
     /// current time, in ns since the Unix epoch.
     pub(super) fn take_points(&self, now: i64) -> Vec<Result<Point, PushError>> {
         let index = ignore_poison(self.index.read());
-        let all: Vec<Arc<Series>> = index.by_tags.values().cloned().collect();
+        let all: Vec<Arc<RecordedMetric>> = index.by_tags.values().cloned().collect();
         drop(index);
         let time = self.report_time(now);
         all.iter().filter_map(|series| series.take_point(time)).collect()

@@ -20,16 +20,16 @@ use crate::error::PushError;
 
 const PERCENTILES: [(&str, f64); 4] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p999", 0.999)];
 
-pub(super) struct Series {
+pub(super) struct RecordedMetric {
     /// The measurement and all tags.
     key: Key,
     counter: OnceLock<Arc<AtomicU64>>,
     /// The gauge's value, as the bits of an `f64`.
     gauge: OnceLock<Arc<AtomicU64>>,
-    histogram: OnceLock<Arc<Samples>>,
+    histogram: OnceLock<Arc<HistogramSketch>>,
 }
 
-impl Series {
+impl RecordedMetric {
     pub(super) const fn new(key: Key) -> Self {
         Self { key, counter: OnceLock::new(), gauge: OnceLock::new(), histogram: OnceLock::new() }
     }
@@ -74,9 +74,9 @@ fn float(name: &'static str, value: f64) -> Option<(&'static str, Value)> {
 /// `DDSketch`. With the default settings, its quantiles have an error of 1 %, and it has at most
 /// 2,048 bins each for positive and negative values.
 #[derive(Default)]
-struct Samples(Mutex<DDSketch>);
+struct HistogramSketch(Mutex<DDSketch>);
 
-impl Samples {
+impl HistogramSketch {
     /// Returns the summary of the samples as fields, and starts a new interval.
     fn take(&self) -> Vec<(&'static str, Value)> {
         let sketch = std::mem::take(&mut *self.0.locked());
@@ -94,7 +94,7 @@ impl Samples {
     }
 }
 
-impl HistogramFn for Samples {
+impl HistogramFn for HistogramSketch {
     fn record(&self, value: f64) {
         if value.is_finite() {
             self.0.locked().add(value);

@@ -20,8 +20,8 @@ use tokio::sync::{Notify, oneshot};
 
 use super::{
     SpoolStats,
-    directory::Directory,
-    entry::{Entry, Totals, place_of},
+    directory::SpoolDirectory,
+    entry::{SpoolEntry, SpoolTotals, place_of},
 };
 
 /// After this many failed reads, the rest of a segment is skipped.
@@ -29,7 +29,7 @@ const READ_ATTEMPTS: u32 = 3;
 
 /// A file of records.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Segment {
+pub(super) struct SpoolSegment {
     pub(super) header: Header,
     /// The offset up to which the file is synced.
     pub(super) end: u64,
@@ -40,25 +40,25 @@ pub(super) struct Segment {
 /// Learns that the cluster has stored the points of a record. A writer may spool points while its
 /// own attempt to send them is still in flight. If the channel closes without a message, the spool
 /// must send the points itself.
-pub(crate) type Written = oneshot::Receiver<()>;
+pub(crate) type DirectWriteAck = oneshot::Receiver<()>;
 
 /// The spool's segments and counters. `SpoolLog` updates them as it appends records. The task that
 /// sends records to the cluster reads them through this type.
 #[derive(Debug)]
-pub(super) struct Catalog {
-    state: Mutex<Contents>,
+pub(super) struct SpoolCatalog {
+    state: Mutex<SpoolCatalogState>,
     /// Notified when new records become readable.
     pub(super) more: Notify,
 }
 
 #[derive(Debug)]
-struct Contents {
-    segments: VecDeque<Segment>,
+struct SpoolCatalogState {
+    segments: VecDeque<SpoolSegment>,
     /// The sequence after the last synced record.
     next_sequence: u64,
     /// The records whose points the writer is also sending to the cluster itself, by sequence
     /// number.
-    in_flight: BTreeMap<u64, Written>,
+    in_flight: BTreeMap<u64, DirectWriteAck>,
     /// The running total of points, up to the last synced record.
     points: u64,
     /// The running total of points, up to the last record that was read.
@@ -74,7 +74,7 @@ struct Contents {
 
 /// The position at which reading continues.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Cursor {
+pub(super) struct SpoolCursor {
     number: u64,
     offset: u64,
     /// The sequence of the next expected record.
@@ -85,12 +85,12 @@ pub(super) struct Cursor {
     pub(super) failures: u32,
 }
 
-impl Cursor {
+impl SpoolCursor {
     pub(super) const fn new(floor: u64) -> Self {
         Self { number: 0, offset: header::LENGTH, sequence: 0, floor, failures: 0 }
     }
 
-    const fn at(self, segment: &Segment) -> Self {
+    const fn at(self, segment: &SpoolSegment) -> Self {
         let Header { number, first_sequence: sequence, .. } = segment.header;
         Self { number, offset: header::LENGTH, sequence, failures: 0, ..self }
     }
@@ -101,12 +101,17 @@ impl Cursor {
 pub(super) struct StoredEntry {
     pub(super) sequence: u64,
     pub(super) place: u64,
-    pub(super) entry: Entry,
+    pub(super) entry: SpoolEntry,
 }
 
-impl Catalog {
-    pub(super) fn new(segments: Vec<Segment>, next_sequence: u64, points: u64, aside: u64) -> Self {
-        let state = Contents {
+impl SpoolCatalog {
+    pub(super) fn new(
+        segments: Vec<SpoolSegment>,
+        next_sequence: u64,
+        points: u64,
+        aside: u64,
+    ) -> Self {
+        let state = SpoolCatalogState {
             segments: segments.into(),
             next_sequence,
             in_flight: BTreeMap::new(),
@@ -145,7 +150,7 @@ impl Catalog {
 
     /// Adds the segment that takes the next records.
     pub(super) fn add(&self, header: Header) {
-        self.state.locked().segments.push_back(Segment {
+        self.state.locked().segments.push_back(SpoolSegment {
             header,
             end: header::LENGTH,
             damaged: false,
@@ -157,15 +162,15 @@ impl Catalog {
         &self,
         end: u64,
         next_sequence: u64,
-        sum: Totals,
-        in_flight: impl Iterator<Item = (u64, Written)>,
+        totals: SpoolTotals,
+        in_flight: impl Iterator<Item = (u64, DirectWriteAck)>,
     ) {
         let mut state = self.state.locked();
         if let Some(last) = state.segments.back_mut() {
             last.end = end;
         }
         state.next_sequence = next_sequence;
-        state.points = sum.points;
+        state.points = totals.points;
         state.in_flight.extend(in_flight);
         drop(state);
         self.more.notify_one();
@@ -173,7 +178,7 @@ impl Catalog {
 
     /// Removes the segments whose records all lie before `floor`. Returns them, and the first
     /// remaining segment.
-    pub(super) fn release(&self, floor: u64) -> (Vec<Segment>, Option<Segment>) {
+    pub(super) fn release(&self, floor: u64) -> (Vec<SpoolSegment>, Option<SpoolSegment>) {
         let mut state = self.state.locked();
         let mut gone = Vec::new();
         while state.sequences_end(0).is_some_and(|end| end <= floor) {
@@ -194,7 +199,7 @@ impl Catalog {
 
     /// Takes the receiver for the result of the writer's own attempt to send this record's points,
     /// if there is such an attempt.
-    pub(super) fn in_flight(&self, sequence: u64) -> Option<Written> {
+    pub(super) fn in_flight(&self, sequence: u64) -> Option<DirectWriteAck> {
         self.state.locked().in_flight.remove(&sequence)
     }
 
@@ -210,8 +215,8 @@ impl Catalog {
     /// is available.
     pub(super) fn read(
         &self,
-        directory: &Directory,
-        cursor: &mut Cursor,
+        directory: &SpoolDirectory,
+        cursor: &mut SpoolCursor,
         limit: usize,
     ) -> Vec<StoredEntry> {
         let mut stored = Vec::new();
@@ -257,8 +262,8 @@ impl Catalog {
                     cursor.failures = 0;
                 }
                 match read {
-                    Ok(Ended::Paused) => break,
-                    Ok(Ended::Over) => {}
+                    Ok(SegmentReadEnd::Paused) => break,
+                    Ok(SegmentReadEnd::Over) => {}
                     Err(error) => {
                         cursor.failures += 1;
                         tracing::error!(%error, path = %path.display(), "cannot read a file of the spool; check the disk");
@@ -279,7 +284,7 @@ impl Catalog {
                 break;
             }
             let number = segment.header.number + 1;
-            *cursor = Cursor { number, offset: header::LENGTH, failures: 0, ..*cursor };
+            *cursor = SpoolCursor { number, offset: header::LENGTH, failures: 0, ..*cursor };
         }
 
         let mut state = self.state.locked();
@@ -296,18 +301,18 @@ impl Catalog {
     fn read_segment(
         &self,
         file: &dyn DiskFile,
-        segment: &Segment,
+        segment: &SpoolSegment,
         end: u64,
-        cursor: &mut Cursor,
+        cursor: &mut SpoolCursor,
         mut take: impl FnMut(StoredEntry) -> bool,
-    ) -> io::Result<Ended> {
+    ) -> io::Result<SegmentReadEnd> {
         let offset = cursor.offset;
         let sequence = cursor.sequence;
         let mut reader = Reader::within(file, &segment.header, offset, segment.end, sequence);
         loop {
             // Only leftovers of a failed append can follow the last record.
             if cursor.sequence >= end {
-                return Ok(Ended::Over);
+                return Ok(SegmentReadEnd::Over);
             }
 
             let found = reader.next_found()?;
@@ -321,13 +326,13 @@ impl Catalog {
                     continue;
                 }
                 // Leftovers of a failed append are ignored.
-                Found::Record(_) | Found::End { .. } => return Ok(Ended::Over),
+                Found::Record(_) | Found::End { .. } => return Ok(SegmentReadEnd::Over),
             };
 
             cursor.offset = reader.position();
             cursor.sequence = reader.next_sequence();
             let sequence = record.meta.sequence;
-            let Some((entry, before)) = Entry::decode(&record.payload) else {
+            let Some((entry, before)) = SpoolEntry::decode(&record.payload) else {
                 self.lost(segment, 1);
                 continue;
             };
@@ -338,13 +343,13 @@ impl Catalog {
             state.out += if has_ended { 0 } else { u64::from(entry.points) };
             drop(state);
             if !has_ended && !take(StoredEntry { sequence, place: place_of(&record.meta), entry }) {
-                return Ok(Ended::Paused);
+                return Ok(SegmentReadEnd::Paused);
             }
         }
     }
 
     /// Reports unreadable records, and marks their segment as damaged.
-    fn lost(&self, segment: &Segment, records: u64) {
+    fn lost(&self, segment: &SpoolSegment, records: u64) {
         let number = segment.header.number;
         tracing::error!(
             segment = number,
@@ -360,14 +365,14 @@ impl Catalog {
 }
 
 /// How reading a segment has ended.
-enum Ended {
+enum SegmentReadEnd {
     /// The caller has enough records; the segment may have more.
     Paused,
     /// The segment has no more records, at least for now.
     Over,
 }
 
-impl Contents {
+impl SpoolCatalogState {
     /// Returns the sequence number that follows the last record of the segment at `index`.
     fn sequences_end(&self, index: usize) -> Option<u64> {
         self.segments.get(index)?;

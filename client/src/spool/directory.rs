@@ -25,9 +25,9 @@ use quorate_segment::{
 
 use super::{
     SpoolError,
-    catalog::Segment,
-    entry::{Entry, Totals, place_of},
-    renewals::Renewals,
+    catalog::SpoolSegment,
+    entry::{SpoolEntry, SpoolTotals, place_of},
+    renewals::SpoolRenewals,
 };
 
 /// The format version of the directory.
@@ -54,7 +54,7 @@ const MAX_RENEWED: usize = 16 << 20;
 
 /// The location of a spool, and the file system that it uses.
 #[derive(Clone, Debug)]
-pub(super) struct Directory {
+pub(super) struct SpoolDirectory {
     pub(super) path: PathBuf,
     /// The database that the spool writes to.
     pub(super) database: String,
@@ -66,7 +66,7 @@ pub(super) struct Directory {
 
 /// The cluster and database that a spool belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Owner {
+pub(crate) struct SpoolOwner {
     /// The cluster's name in the client's certificate.
     pub(crate) cluster: String,
     pub(crate) database: String,
@@ -74,15 +74,15 @@ pub(crate) struct Owner {
 
 /// The contents of a directory at the time of opening.
 #[derive(Debug)]
-pub(super) struct Opened {
+pub(super) struct OpenedSpoolFiles {
     pub(super) lock: Option<Lock>,
-    pub(super) segments: Vec<Segment>,
+    pub(super) segments: Vec<SpoolSegment>,
     pub(super) next_number: u64,
     pub(super) next_sequence: u64,
     /// The running totals over all records that the spool has ever had.
-    pub(super) sum: Totals,
-    pub(super) last: Last,
-    pub(super) renewals: Renewals,
+    pub(super) totals: SpoolTotals,
+    pub(super) last: LastSpoolRecord,
+    pub(super) renewals: SpoolRenewals,
     /// The sequence number of the first record that may still need sending, according to the file
     /// `sent`.
     pub(super) floor: u64,
@@ -95,17 +95,21 @@ pub(super) struct Opened {
 /// The place and version of the last record. A *place* is a record's position in the order of the
 /// spool's writes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Last {
+pub(super) struct LastSpoolRecord {
     pub(super) place: u64,
     pub(super) version: Version,
     /// The highest position of any record in the order of the spool's writes.
     pub(super) highest_place: u64,
 }
 
-impl Directory {
+impl SpoolDirectory {
     /// Locks the directory, checks that it belongs to the cluster and database in `owner`, and
     /// lists its contents. `max_bytes` is the size limit of the spool.
-    pub(super) fn open(&self, owner: &Owner, max_bytes: u64) -> Result<Opened, SpoolError> {
+    pub(super) fn open(
+        &self,
+        owner: &SpoolOwner,
+        max_bytes: u64,
+    ) -> Result<OpenedSpoolFiles, SpoolError> {
         let failed = |source| SpoolError::Io { folder: self.path.clone(), source };
         self.disk.create_directory(&self.path).map_err(failed)?;
         let lock = self.is_system_disk.then(|| Lock::take(&self.path.join("LOCK")));
@@ -123,16 +127,16 @@ impl Directory {
         self.list(lock, max_bytes)
     }
 
-    fn list(&self, lock: Option<Lock>, max_bytes: u64) -> Result<Opened, SpoolError> {
+    fn list(&self, lock: Option<Lock>, max_bytes: u64) -> Result<OpenedSpoolFiles, SpoolError> {
         let failed = |source| SpoolError::Io { folder: self.path.clone(), source };
-        let mut opened = Opened {
+        let mut opened = OpenedSpoolFiles {
             lock,
             segments: Vec::new(),
             next_number: 1,
             next_sequence: 1,
-            sum: Totals::default(),
-            last: Last::default(),
-            renewals: Renewals::default(),
+            totals: SpoolTotals::default(),
+            last: LastSpoolRecord::default(),
+            renewals: SpoolRenewals::default(),
             floor: 0,
             aside: 0,
             next_refused: 1,
@@ -154,7 +158,7 @@ impl Directory {
         self.find_last(&mut opened).map_err(failed)?;
         opened.next_refused = self.open_refused().map_err(failed)?;
         opened.aside = self.aside().map_err(failed)?;
-        opened.renewals = self.renewals(opened.sum.points > 0).map_err(failed)?;
+        opened.renewals = self.renewals(opened.totals.points > 0).map_err(failed)?;
         Ok(opened)
     }
 
@@ -162,27 +166,29 @@ impl Directory {
     /// corrections. If the spool has no records, this removes the file instead. The file identifies
     /// records by number, and an empty spool starts its numbering again, so the file would match
     /// the wrong records.
-    fn renewals(&self, has_records: bool) -> io::Result<Renewals> {
+    fn renewals(&self, has_records: bool) -> io::Result<SpoolRenewals> {
         let path = self.path.join(RENEWED);
         let bytes = match self.disk.open(&path, Open::Read) {
             Ok(file) => read_bytes(&*file, MAX_RENEWED)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Renewals::default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(SpoolRenewals::default());
+            }
             Err(error) => return Err(error),
         };
         if !has_records {
             // No sync is needed here, because the directory is synced before the next record is
             // acknowledged.
-            return self.disk.remove(&path).map(|()| Renewals::default());
+            return self.disk.remove(&path).map(|()| SpoolRenewals::default());
         }
-        Ok(Renewals::decode(&bytes).unwrap_or_else(|| {
+        Ok(SpoolRenewals::decode(&bytes).unwrap_or_else(|| {
             tracing::error!(file = %path.display(), "a file of a spool is damaged; the spooled points may overwrite newer values");
-            Renewals::default()
+            SpoolRenewals::default()
         }))
     }
 
     /// Durably replaces the file `renewed`, which says how the versions of records were replaced
     /// after clock corrections.
-    pub(super) fn save_renewals(&self, renewals: &Renewals) -> io::Result<()> {
+    pub(super) fn save_renewals(&self, renewals: &SpoolRenewals) -> io::Result<()> {
         disk::replace(&*self.disk, &self.path.join(RENEWED), &renewals.encode())
     }
 
@@ -243,7 +249,12 @@ impl Directory {
 
     /// Adds a segment if its header is valid. Removes a blank segment, and sets a damaged segment
     /// aside.
-    fn add(&self, number: u64, path: &Path, opened: &mut Opened) -> Result<(), SpoolError> {
+    fn add(
+        &self,
+        number: u64,
+        path: &Path,
+        opened: &mut OpenedSpoolFiles,
+    ) -> Result<(), SpoolError> {
         let failed = |source| SpoolError::Io { folder: self.path.clone(), source };
         let file = self.disk.open(path, Open::Read).map_err(failed)?;
         match Header::read(&*file).map_err(failed)? {
@@ -251,7 +262,7 @@ impl Directory {
                 if (header.kind, header.owner, header.number) == (Kind::Journal, 0, number) =>
             {
                 let end = file.length().map_err(failed)?;
-                opened.segments.push(Segment { header, end, damaged: false });
+                opened.segments.push(SpoolSegment { header, end, damaged: false });
             }
             Parsed::Newer(_) => return Err(SpoolError::Newer(self.path.clone())),
             // The previous process ended while it was creating this file.
@@ -263,7 +274,7 @@ impl Directory {
 
     /// Finds the end of the last segment, makes its records durable, and cleans up a write that a
     /// crash left unfinished.
-    fn settle(&self, opened: &mut Opened, max_bytes: u64) -> io::Result<()> {
+    fn settle(&self, opened: &mut OpenedSpoolFiles, max_bytes: u64) -> io::Result<()> {
         let Some(last) = opened.segments.last_mut() else { return Ok(()) };
         let disk = &*self.disk;
         let directory = &self.path;
@@ -285,7 +296,7 @@ impl Directory {
         opened.next_number += 1;
         match self.write_segment(header, &intact) {
             Ok(end) => {
-                opened.segments.push(Segment { header, end, damaged: false });
+                opened.segments.push(SpoolSegment { header, end, damaged: false });
                 opened.next_sequence += intact.len() as u64;
                 Ok(())
             }
@@ -317,11 +328,11 @@ impl Directory {
 
     /// Reads segments from the newest backwards until one has a record. That record gives the
     /// totals of the spool.
-    fn find_last(&self, opened: &mut Opened) -> io::Result<()> {
-        for Segment { header, .. } in opened.segments.iter().rev() {
+    fn find_last(&self, opened: &mut OpenedSpoolFiles) -> io::Result<()> {
+        for SpoolSegment { header, .. } in opened.segments.iter().rev() {
             let file = self.disk.open(&self.path.join(name::of(header.number)), Open::Read)?;
             if let Some(last) = last_of(&*file, header)? {
-                (opened.sum, opened.last) = last;
+                (opened.totals, opened.last) = last;
                 break;
             }
         }
@@ -330,7 +341,7 @@ impl Directory {
 
     /// Reads from the file `sent` the sequence number of the first record that may still need
     /// sending. Returns 0 if the file is missing or refers to none of these segments.
-    fn floor(&self, segments: &[Segment]) -> u64 {
+    fn floor(&self, segments: &[SpoolSegment]) -> u64 {
         let read = || {
             let mut bytes = [0; SENT_FILE_BYTES];
             let count =
@@ -379,7 +390,7 @@ impl Directory {
 
     /// Writes the cluster and database in `owner` to a new spool's `identity` file, or checks that
     /// an existing spool has the same ones.
-    fn claim(&self, owner: &Owner) -> Result<(), SpoolError> {
+    fn claim(&self, owner: &SpoolOwner) -> Result<(), SpoolError> {
         let failed = |source| SpoolError::Io { folder: self.path.clone(), source };
         let path = self.path.join("identity");
         let text = owner.text();
@@ -417,7 +428,7 @@ impl Directory {
         match (format, cluster, database) {
             (Some(_), Some(cluster), Some(database)) => Err(SpoolError::OtherOwner {
                 folder: directory,
-                found: Owner { cluster, database }.to_string(),
+                found: SpoolOwner { cluster, database }.to_string(),
                 expected: owner.escaped().to_string(),
             }),
             _ => Err(SpoolError::NoIdentity(directory)),
@@ -425,7 +436,7 @@ impl Directory {
     }
 }
 
-impl Owner {
+impl SpoolOwner {
     fn escaped(&self) -> Self {
         let escape = |name: &str| name.escape_debug().to_string();
         Self { cluster: escape(&self.cluster), database: escape(&self.database) }
@@ -437,7 +448,7 @@ impl Owner {
     }
 }
 
-impl std::fmt::Display for Owner {
+impl std::fmt::Display for SpoolOwner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "database {} of cluster {}", self.database, self.cluster)
     }
@@ -457,7 +468,10 @@ fn read_bytes(file: &dyn DiskFile, most: usize) -> io::Result<Vec<u8>> {
 
 /// Reads a segment's last readable record, and returns the running totals including it, with its
 /// version and its position in the order of writes. Returns `None` if no record is readable.
-fn last_of(file: &dyn DiskFile, header: &Header) -> io::Result<Option<(Totals, Last)>> {
+fn last_of(
+    file: &dyn DiskFile,
+    header: &Header,
+) -> io::Result<Option<(SpoolTotals, LastSpoolRecord)>> {
     let mut reader = Reader::new(file, header)?;
     let mut last = None;
     loop {
@@ -468,11 +482,11 @@ fn last_of(file: &dyn DiskFile, header: &Header) -> io::Result<Option<(Totals, L
         }
     }
     Ok(last.and_then(|record| {
-        let (entry, before) = Entry::decode(&record.payload)?;
+        let (entry, before) = SpoolEntry::decode(&record.payload)?;
         let place = place_of(&record.meta);
         let version = entry.version;
         let highest_place = record.meta.shard.max(place);
-        Some((before.with(&entry), Last { place, version, highest_place }))
+        Some((before.with(&entry), LastSpoolRecord { place, version, highest_place }))
     }))
 }
 

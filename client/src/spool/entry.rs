@@ -17,14 +17,14 @@ use quorate_protocol::{
 use quorate_segment::RecordMeta;
 
 use super::reasons;
-use crate::write::route::Selection;
+use crate::write::route::RowSelection;
 
 /// The size of the fixed fields before the name of the policy, in bytes.
 const HEAD_BYTES: usize = 30;
 
 /// Points that were pushed together.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub(crate) struct SpoolEntry {
     /// The version of all points in the entry.
     pub(super) version: Version,
     /// `None` means the database's default policy.
@@ -47,13 +47,13 @@ pub(super) fn place_of(meta: &RecordMeta) -> u64 {
 
 /// Running totals over all records of a spool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Totals {
+pub(super) struct SpoolTotals {
     pub(super) highest: Version,
     pub(super) points: u64,
 }
 
-impl Totals {
-    pub(super) fn with(self, entry: &Entry) -> Self {
+impl SpoolTotals {
+    pub(super) fn with(self, entry: &SpoolEntry) -> Self {
         Self {
             highest: self.highest.max(entry.version),
             points: self.points.saturating_add(u64::from(entry.points)),
@@ -61,11 +61,11 @@ impl Totals {
     }
 }
 
-impl Entry {
+impl SpoolEntry {
     /// Creates an entry from these rows of a batch. Each row must have a field.
     pub(crate) fn new(
         batch: &Batch,
-        rows: &Selection,
+        rows: &RowSelection,
         version: Version,
         policy: Option<&str>,
     ) -> Self {
@@ -100,7 +100,7 @@ impl Entry {
     }
 
     /// Encodes the payload of the record. `before` holds the totals of all earlier records.
-    pub(super) fn encode(&self, before: Totals) -> Vec<u8> {
+    pub(super) fn encode(&self, before: SpoolTotals) -> Vec<u8> {
         let policy = self.policy.as_deref().unwrap_or_default().as_bytes();
         let mut out = Vec::with_capacity(self.encoded_len());
         out.extend_from_slice(&self.version.0.to_le_bytes());
@@ -117,11 +117,11 @@ impl Entry {
     }
 
     /// Decodes a payload, or returns `None` if it is malformed.
-    pub(super) fn decode(payload: &Bytes) -> Option<(Self, Totals)> {
+    pub(super) fn decode(payload: &Bytes) -> Option<(Self, SpoolTotals)> {
         let mut rest: &[u8] = payload;
         let version = Version(u64::from_le_bytes(take(&mut rest)?));
         let highest = Version(u64::from_le_bytes(take(&mut rest)?));
-        let before = Totals { highest, points: u64::from_le_bytes(take(&mut rest)?) };
+        let before = SpoolTotals { highest, points: u64::from_le_bytes(take(&mut rest)?) };
         let points = u32::from_le_bytes(take(&mut rest)?);
         let length = usize::from(u16::from_le_bytes(take(&mut rest)?));
         let (policy, text) = rest.split_at_checked(length)?;
@@ -146,7 +146,7 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
 }
 
 /// Appends these rows as canonical lines, and returns their number.
-fn write_rows(out: &mut Vec<u8>, batch: &Batch, rows: &Selection) -> u32 {
+fn write_rows(out: &mut Vec<u8>, batch: &Batch, rows: &RowSelection) -> u32 {
     let mut written = 0;
     for (measurement, rows) in batch.measurements().iter().zip(rows) {
         let mut columns: Vec<&FieldColumn> = measurement.columns().iter().collect();
@@ -175,7 +175,7 @@ mod tests {
 
     use super::*;
 
-    fn all(batch: &Batch) -> Selection {
+    fn all(batch: &Batch) -> RowSelection {
         batch.measurements().iter().map(|of| (0..of.len() as u32).collect()).collect()
     }
 
@@ -204,21 +204,21 @@ mod tests {
             batch.push(&Point::builder("n").field("z", 0.5).at(n).unwrap());
         }
 
-        let entry = Entry::new(&batch, &all(&batch), Version(7), Some("weekly"));
+        let entry = SpoolEntry::new(&batch, &all(&batch), Version(7), Some("weekly"));
         assert_eq!(entry.points, 15);
-        let before = Totals { highest: Version(9), points: 3 };
+        let before = SpoolTotals { highest: Version(9), points: 3 };
         let payload = Bytes::from(entry.encode(before));
         assert_eq!(payload.len(), entry.encoded_len());
-        assert_eq!(Entry::decode(&payload), Some((entry.clone(), before)));
+        assert_eq!(SpoolEntry::decode(&payload), Some((entry.clone(), before)));
 
         let (again, errors) = entry.batch();
         assert!(errors.is_empty(), "{errors:?}");
         assert_eq!(again.rows(), 15);
         assert_eq!(lines_of(&again), entry.lines);
-        assert_eq!(before.with(&entry), Totals { highest: Version(9), points: 18 });
+        assert_eq!(before.with(&entry), SpoolTotals { highest: Version(9), points: 18 });
 
         for length in 0..HEAD_BYTES + "weekly".len() {
-            assert_eq!(Entry::decode(&payload.slice(..length)), None, "{length}");
+            assert_eq!(SpoolEntry::decode(&payload.slice(..length)), None, "{length}");
         }
     }
 
@@ -228,16 +228,17 @@ mod tests {
         for n in 0..3 {
             batch.push(&Point::builder("refused").field("v", "a\n# b").at(n).unwrap());
         }
-        let plain = Entry::new(&batch, &all(&batch), Version(7), None);
-        let (decoded, _) = Entry::decode(&plain.encode(Totals::default()).into()).unwrap();
+        let plain = SpoolEntry::new(&batch, &all(&batch), Version(7), None);
+        let (decoded, _) =
+            SpoolEntry::decode(&plain.encode(SpoolTotals::default()).into()).unwrap();
         assert_eq!(decoded.reasons(), None);
 
         let entry = plain.refused(&["one \"\nline", "", "one \"\nline"].map(str::to_owned));
-        let payload = Bytes::from(entry.encode(Totals::default()));
+        let payload = Bytes::from(entry.encode(SpoolTotals::default()));
         assert_eq!(payload.len(), entry.encoded_len());
         assert_eq!(entry.refusal, "refused\n# 0 1 0\n# one ' line\n# \n");
 
-        let (decoded, _) = Entry::decode(&payload).unwrap();
+        let (decoded, _) = SpoolEntry::decode(&payload).unwrap();
         assert_eq!(decoded, entry);
         assert_eq!(
             decoded.reasons().unwrap(),
@@ -246,7 +247,7 @@ mod tests {
 
         // An earlier release takes everything behind the policy for lines, and sends no record that
         // has an invalid one.
-        let misread = Entry { lines: payload.slice(HEAD_BYTES..), ..entry };
+        let misread = SpoolEntry { lines: payload.slice(HEAD_BYTES..), ..entry };
         let (_, errors) = misread.batch();
         assert!(!errors.is_empty());
     }
@@ -258,7 +259,7 @@ mod tests {
             let name = if n % 2 == 0 { "a" } else { "b" };
             batch.push(&Point::builder(name).field("v", n).at(n).unwrap());
         }
-        let entry = Entry::new(&batch, &vec![vec![1, 2], vec![0]], Version(1), None);
+        let entry = SpoolEntry::new(&batch, &vec![vec![1, 2], vec![0]], Version(1), None);
         assert_eq!(entry.lines, "a v=2i 2\na v=4i 4\nb v=1i 1\n");
         assert_eq!(entry.points, 3);
     }

@@ -5,12 +5,12 @@
 
 use bytes::Bytes;
 
-use super::Entry;
+use super::SpoolEntry;
 
 /// Decodes the payload of a record, parses its lines, and encodes it again.
 #[must_use]
 pub fn record(payload: &Bytes) -> Option<Vec<u8>> {
-    let (entry, before) = Entry::decode(payload)?;
+    let (entry, before) = SpoolEntry::decode(payload)?;
     drop((entry.batch(), before.with(&entry)));
     Some(entry.encode(before))
 }

@@ -15,11 +15,11 @@ use quorate_segment::{
 };
 
 use super::{
-    catalog::{Catalog, Written},
-    directory::{Directory, Opened},
-    entry::{Entry, Totals},
-    renewals::Renewals,
-    room::Room,
+    catalog::{DirectWriteAck, SpoolCatalog},
+    directory::{OpenedSpoolFiles, SpoolDirectory},
+    entry::{SpoolEntry, SpoolTotals},
+    renewals::SpoolRenewals,
+    room::SpoolDiskSpace,
 };
 
 /// Why points could not be spooled. The message becomes the detail of an error, with its advice.
@@ -52,31 +52,31 @@ impl KeepError {
 }
 
 /// A request to the log.
-pub(super) enum Item {
+pub(super) enum SpoolLogRequest {
     /// Appends these points. If the writer is also sending them directly, `in_flight` reports
     /// whether that succeeded.
-    Keep { entry: Entry, place: u64, in_flight: Option<Written> },
+    Keep { entry: SpoolEntry, place: u64, in_flight: Option<DirectWriteAck> },
     /// Reports that the records before this sequence number need no more sending, and may be
     /// removed.
     Ended(u64),
     /// Saves these lines in `refused/`.
     Refused(Vec<u8>),
     /// Saves the file that says how the versions of records were replaced after clock corrections.
-    Renewed(Renewals),
+    Renewed(SpoolRenewals),
 }
 
 /// A record that is not synced yet.
-struct Pushed {
+struct UnsyncedRecord {
     /// The record's index in the commit group.
     index: usize,
     sequence: u64,
-    before: Totals,
-    in_flight: Option<Written>,
+    before: SpoolTotals,
+    in_flight: Option<DirectWriteAck>,
 }
 
 pub(super) struct SpoolLog {
-    directory: Arc<Directory>,
-    catalog: Arc<Catalog>,
+    directory: Arc<SpoolDirectory>,
+    catalog: Arc<SpoolCatalog>,
     max_bytes: u64,
     salt: u64,
     /// The writer of the current segment, or `None` until there is something to append.
@@ -87,34 +87,34 @@ pub(super) struct SpoolLog {
     next_number: u64,
     next_sequence: u64,
     next_refused: u64,
-    sum: Totals,
+    totals: SpoolTotals,
     /// Keeps the directory locked for as long as the log exists.
     _lock: Option<Lock>,
 }
 
 impl Log for SpoolLog {
-    type Item = Item;
+    type Item = SpoolLogRequest;
     type Output = Result<(), KeepError>;
 
-    fn commit(&mut self, group: Vec<Item>) -> Vec<Self::Output> {
+    fn commit(&mut self, group: Vec<SpoolLogRequest>) -> Vec<Self::Output> {
         let mut outputs: Vec<Self::Output> = Vec::with_capacity(group.len());
         let mut pushed = Vec::new();
         let mut ended = None;
         for (index, item) in group.into_iter().enumerate() {
             let output = match item {
-                Item::Keep { entry, place, in_flight } => {
+                SpoolLogRequest::Keep { entry, place, in_flight } => {
                     let room = self.make_room(&entry, &mut pushed, &mut outputs);
                     let record = room.and_then(|()| {
                         self.push(index, &entry, place, in_flight).ok_or(KeepError::Closed)
                     });
                     record.map(|record| pushed.push(record))
                 }
-                Item::Ended(floor) => {
+                SpoolLogRequest::Ended(floor) => {
                     ended = ended.max(Some(floor));
                     Ok(())
                 }
-                Item::Refused(text) => self.keep_refused(&text),
-                Item::Renewed(renewals) => {
+                SpoolLogRequest::Refused(text) => self.keep_refused(&text),
+                SpoolLogRequest::Renewed(renewals) => {
                     self.directory.save_renewals(&renewals).map_err(|error| self.failed(error))
                 }
             };
@@ -147,13 +147,15 @@ impl Log for SpoolLog {
 
 impl SpoolLog {
     pub(super) fn new(
-        directory: Arc<Directory>,
-        catalog: Arc<Catalog>,
-        opened: Opened,
+        directory: Arc<SpoolDirectory>,
+        catalog: Arc<SpoolCatalog>,
+        opened: OpenedSpoolFiles,
         max_bytes: u64,
         salt: u64,
     ) -> Self {
-        let Opened { lock, next_number, next_sequence, next_refused, sum, last, .. } = opened;
+        let OpenedSpoolFiles {
+            lock, next_number, next_sequence, next_refused, totals, last, ..
+        } = opened;
         Self {
             directory,
             catalog,
@@ -165,7 +167,7 @@ impl SpoolLog {
             next_number,
             next_sequence,
             next_refused,
-            sum,
+            totals,
             _lock: lock,
         }
     }
@@ -186,8 +188,8 @@ impl SpoolLog {
     /// Makes sure that there is a segment to append to, and enough space for one more record.
     fn make_room(
         &mut self,
-        entry: &Entry,
-        pushed: &mut Vec<Pushed>,
+        entry: &SpoolEntry,
+        pushed: &mut Vec<UnsyncedRecord>,
         outputs: &mut [<Self as Log>::Output],
     ) -> Result<(), KeepError> {
         let waiting = self.writer.as_ref().map_or(0, |writer| writer.pushed() as u64);
@@ -218,7 +220,7 @@ impl SpoolLog {
         self.flush(pushed, outputs);
         let free = self.directory.free();
         let used = self.catalog.used();
-        let segment = Room { max_bytes: self.max_bytes, free, used }.next_segment();
+        let segment = SpoolDiskSpace { max_bytes: self.max_bytes, free, used }.next_segment();
         let segment = segment.ok_or_else(|| KeepError::DiskFull(self.directory.path.clone()))?;
         self.segment_bytes = segment;
         self.begin_segment().map_err(|error| self.failed(error))
@@ -240,7 +242,7 @@ impl SpoolLog {
             capacity: 0,
             salt: proof::salt(self.salt),
         };
-        let Directory { path, disk, .. } = &*self.directory;
+        let SpoolDirectory { path, disk, .. } = &*self.directory;
         let writer = Writer::create(&**disk, &path.join(name::of(number)), header)?;
         disk.sync_directory(path)?;
         self.catalog.add(header);
@@ -251,24 +253,24 @@ impl SpoolLog {
     fn push(
         &mut self,
         index: usize,
-        entry: &Entry,
+        entry: &SpoolEntry,
         place: u64,
-        in_flight: Option<Written>,
-    ) -> Option<Pushed> {
+        in_flight: Option<DirectWriteAck>,
+    ) -> Option<UnsyncedRecord> {
         let writer = self.writer.as_mut()?;
         let sequence = self.next_sequence;
-        let before = self.sum;
+        let before = self.totals;
         self.highest_place = self.highest_place.max(place);
         let meta = RecordMeta { sequence, shard: self.highest_place, stamp: place, flags: 0 };
         writer.push(&meta, &entry.encode(before));
         self.next_sequence += 1;
-        self.sum = before.with(entry);
-        Some(Pushed { index, sequence, before, in_flight })
+        self.totals = before.with(entry);
+        Some(UnsyncedRecord { index, sequence, before, in_flight })
     }
 
     /// Syncs the pushed records and makes them readable. On failure, sets the error as their
     /// output.
-    fn flush(&mut self, pushed: &mut Vec<Pushed>, outputs: &mut [<Self as Log>::Output]) {
+    fn flush(&mut self, pushed: &mut Vec<UnsyncedRecord>, outputs: &mut [<Self as Log>::Output]) {
         let Some(writer) = self.writer.as_mut() else { return };
         let Some(first) = pushed.first() else { return };
         let sequence = first.sequence;
@@ -277,7 +279,7 @@ impl SpoolLog {
             Ok(()) => {
                 let in_flight = pushed.drain(..);
                 let in_flight = in_flight.filter_map(|one| Some((one.sequence, one.in_flight?)));
-                self.catalog.synced(writer.position(), self.next_sequence, self.sum, in_flight);
+                self.catalog.synced(writer.position(), self.next_sequence, self.totals, in_flight);
                 return;
             }
             Err(FlushError::Full) => KeepError::DiskFull(self.directory.path.clone()),
@@ -291,8 +293,8 @@ impl SpoolLog {
         // totals, so that the next records reuse the numbers. After an I/O error, those records go
         // into a new file.
         self.next_sequence = sequence;
-        self.sum = before;
-        for Pushed { index, .. } in pushed.drain(..) {
+        self.totals = before;
+        for UnsyncedRecord { index, .. } in pushed.drain(..) {
             if let Some(output) = outputs.get_mut(index) {
                 *output = Err(error.clone());
             }
@@ -307,7 +309,7 @@ impl SpoolLog {
             if self.writer.as_ref().is_some_and(|writer| writer.header().number == number) {
                 self.writer = None;
             }
-            let Directory { path, disk, .. } = &*self.directory;
+            let SpoolDirectory { path, disk, .. } = &*self.directory;
             let removed = if segment.damaged {
                 self.catalog.kept(segment.end);
                 self.directory.keep_damaged(number)

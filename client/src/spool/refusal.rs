@@ -7,10 +7,10 @@
 
 use quorate_protocol::code::Code;
 
-use crate::{lookup::check_changeable, write::target::Target};
+use crate::{lookup::check_changeable, write::target::TargetDatabase};
 
 /// Whether points that have failed with this code are refused permanently.
-pub(crate) fn is_permanent_refusal(code: Code, target: &Target) -> bool {
+pub(crate) fn is_permanent_refusal(code: Code, target: &TargetDatabase) -> bool {
     match code {
         // A database refuses all points as invalid while it is being restored, which is only
         // temporary.

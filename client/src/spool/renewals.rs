@@ -9,19 +9,19 @@
 use quorate_protocol::id::Version;
 use quorate_segment::record;
 
-use crate::core::versions::Renewal;
+use crate::core::versions::VersionRenewal;
 
-/// The encoded size of one `Renewal`, in bytes.
+/// The encoded size of one `VersionRenewal`, in bytes.
 const RENEWAL_BYTES: usize = 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Renewals(Vec<Renewal>);
+pub(super) struct SpoolRenewals(Vec<VersionRenewal>);
 
-impl Renewals {
+impl SpoolRenewals {
     /// Adds the rule that replaces versions after one clock correction. If the spool is empty, the
     /// older rules are dropped first. Only the most recent of them is kept, because a record that
     /// is being appended right now may need it.
-    pub(super) fn add(&mut self, renewal: Renewal, is_empty: bool) {
+    pub(super) fn add(&mut self, renewal: VersionRenewal, is_empty: bool) {
         if is_empty {
             self.0.drain(..self.0.len().saturating_sub(1));
         }
@@ -36,7 +36,7 @@ impl Renewals {
     /// The spool's highest version after all clock corrections. `recorded` is the highest version
     /// as stored on disk, and `last` is the corrected version of the last record.
     pub(super) fn highest(&self, recorded: Version, last: Version) -> Version {
-        let after = |highest, renewal: &Renewal| {
+        let after = |highest, renewal: &VersionRenewal| {
             if renewal.covers(highest) { renewal.top } else { highest }
         };
         self.0.iter().fold(recorded, after).max(last)
@@ -71,7 +71,7 @@ impl Renewals {
             let highest = version(1)?;
             let end = number(2)?;
             let top = version(3)?;
-            Some(Renewal { limit, highest, end, top })
+            Some(VersionRenewal { limit, highest, end, top })
         };
         body.chunks(RENEWAL_BYTES).map(renewal).collect::<Option<_>>().map(Self)
     }

@@ -23,14 +23,14 @@ use tokio::{
 use tokio_util::sync::DropGuard;
 
 use self::{
-    refused::Refusals,
-    send::{Delivery, Sender, send},
+    refused::UnsavedRefusals,
+    send::{RecordDelivery, SpoolRecordSender, send},
 };
 use super::{
-    catalog::{Cursor, StoredEntry},
-    store::{Found, Store},
+    catalog::{SpoolCursor, StoredEntry},
+    store::{RecoveredSpool, SpoolStore},
 };
-use crate::{config::WriteOptions, write::target::Target};
+use crate::{config::WriteOptions, write::target::TargetDatabase};
 
 /// Maximum number of records in flight.
 const MAX_IN_FLIGHT: usize = 64;
@@ -40,26 +40,26 @@ const MAX_BYTES: usize = 8 << 20;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The background task that sends a spool's records to the cluster.
-pub(crate) struct Replay {
-    sender: Arc<Sender>,
-    cursor: Cursor,
+pub(crate) struct SpoolReplay {
+    sender: Arc<SpoolRecordSender>,
+    cursor: SpoolCursor,
     ready: VecDeque<StoredEntry>,
     /// The sequence numbers of the records that were read from the spool, and whose delivery has
     /// not finished yet.
     open: BTreeSet<u64>,
-    /// The sequence number of the oldest unfinished record, as last reported to the `Store`, which
-    /// may remove all earlier records.
+    /// The sequence number of the oldest unfinished record, as last reported to the `SpoolStore`,
+    /// which may remove all earlier records.
     floor: u64,
-    in_flight: JoinSet<Delivery>,
+    in_flight: JoinSet<RecordDelivery>,
     /// For each record in flight, its position in the order of writes, and its sequence number in
     /// the spool.
     sending: BTreeSet<(u64, u64)>,
     /// Records whose points the cluster has refused while an earlier record is still in flight.
     /// They wait here for that record, so that refused lines are saved in their original order.
-    early: BTreeMap<(u64, u64), Delivery>,
+    early: BTreeMap<(u64, u64), RecordDelivery>,
     /// Bytes of lines in flight and in `early`.
     bytes: usize,
-    refusals: Refusals,
+    refusals: UnsavedRefusals,
     /// Whether this task must stop sending, because a record could not be sent while the writer was
     /// closing.
     is_over: bool,
@@ -67,25 +67,25 @@ pub(crate) struct Replay {
     _drained: DropGuard,
 }
 
-impl Replay {
+impl SpoolReplay {
     pub(crate) fn new(
-        target: Arc<Target>,
+        target: Arc<TargetDatabase>,
         options: WriteOptions,
-        store: Arc<Store>,
-        found: Found,
+        store: Arc<SpoolStore>,
+        recovered: RecoveredSpool,
     ) -> Self {
         let _drained = store.drained.clone().drop_guard();
         Self {
-            sender: Arc::new(Sender::new(target, options, store)),
-            cursor: found.cursor,
-            open: found.first.iter().map(|stored| stored.sequence).collect(),
-            ready: found.first.into(),
+            sender: Arc::new(SpoolRecordSender::new(target, options, store)),
+            cursor: recovered.cursor,
+            open: recovered.first.iter().map(|stored| stored.sequence).collect(),
+            ready: recovered.first.into(),
             floor: 0,
             in_flight: JoinSet::new(),
             sending: BTreeSet::new(),
             early: BTreeMap::new(),
             bytes: 0,
-            refusals: Refusals::default(),
+            refusals: UnsavedRefusals::default(),
             is_over: false,
             _drained,
         }
@@ -154,7 +154,7 @@ impl Replay {
     }
 
     /// Handles the result of sending one record.
-    async fn note(&mut self, sent: Delivery) {
+    async fn note(&mut self, sent: RecordDelivery) {
         let key = (sent.place, sent.sequence);
         // A record that was given up stays in the spool, and so do the later ones. The next writer
         // saves their refused points, so they must keep waiting here, or they would be saved once
@@ -183,8 +183,8 @@ impl Replay {
     }
 
     /// Marks these records as finished, so that the store can remove them.
-    async fn end(&mut self, records: impl IntoIterator<Item = Delivery>) {
-        for Delivery { sequence, points, refused, .. } in records {
+    async fn end(&mut self, records: impl IntoIterator<Item = RecordDelivery>) {
+        for RecordDelivery { sequence, points, refused, .. } in records {
             self.open.remove(&sequence);
             self.sender.store.catalog.ended(points, refused.points);
             let sent = points.saturating_sub(refused.points);

@@ -20,7 +20,7 @@ const MIN_FREE_BYTES: u64 = 256 << 10;
 
 /// A snapshot of a spool's size, its size limit and the free space of its disk.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Room {
+pub(super) struct SpoolDiskSpace {
     pub(super) max_bytes: u64,
     /// Free bytes of the disk. Unknown free space counts as enough.
     pub(super) free: u64,
@@ -28,7 +28,7 @@ pub(super) struct Room {
     pub(super) used: u64,
 }
 
-impl Room {
+impl SpoolDiskSpace {
     /// On a small disk, the spool takes one half of the space and leaves the other free.
     const fn half(self) -> u64 {
         self.free.saturating_add(self.used) / 2

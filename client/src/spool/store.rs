@@ -1,8 +1,9 @@
 //! An open spool, which is a writer's queue on disk. The writer appends points to it, and a
 //! background task (the *replay*) reads them and sends them to the cluster.
 //!
-//! Invariants: points that [`Store::keep`] has accepted are sent by this process, or by the next
-//! process that opens the spool. The directory is unlocked once [`Store::finish`] has returned.
+//! Invariants: points that [`SpoolStore::keep`] has accepted are sent by this process, or by the
+//! next process that opens the spool. The directory is unlocked once [`SpoolStore::finish`] has
+//! returned.
 
 use std::{
     io,
@@ -19,14 +20,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Spool, SpoolError, SpoolStats,
-    catalog::{Catalog, Cursor, StoredEntry, Written},
-    directory::{Directory, Owner},
-    entry::Entry,
-    log::{Item, KeepError, SpoolLog},
-    renewals::Renewals,
-    room::Room,
+    catalog::{DirectWriteAck, SpoolCatalog, SpoolCursor, StoredEntry},
+    directory::{SpoolDirectory, SpoolOwner},
+    entry::SpoolEntry,
+    log::{KeepError, SpoolLog, SpoolLogRequest},
+    renewals::SpoolRenewals,
+    room::SpoolDiskSpace,
 };
-use crate::core::versions::Renewal;
+use crate::core::versions::VersionRenewal;
 
 /// The limits of group commit. `group_bytes` is the amount that one sync covers, which the last
 /// record may exceed. `queue_bytes` is the amount that may wait for a sync.
@@ -39,15 +40,15 @@ const READ_BYTES: usize = 1 << 20;
 const MAX_REORDERING: u64 = 1_000_000;
 
 /// An open spool.
-pub(crate) struct Store {
-    directory: Arc<Directory>,
-    pub(super) catalog: Arc<Catalog>,
+pub(crate) struct SpoolStore {
+    directory: Arc<SpoolDirectory>,
+    pub(super) catalog: Arc<SpoolCatalog>,
     committer: Committer<SpoolLog>,
     /// The offset between two numberings of writes, given as the two numbers of one write. The
     /// first is its number in this client (its ticket). The second is its number in the spool (its
     /// place), which survives restarts.
     origin: (u64, u64),
-    renewals: Mutex<Renewals>,
+    renewals: Mutex<SpoolRenewals>,
     /// How long the cluster may take before points go to the disk.
     pub(crate) cluster_timeout: Duration,
     close_timeout: Duration,
@@ -61,16 +62,16 @@ pub(crate) struct Store {
 }
 
 /// The state of a spool at the time of opening.
-pub(crate) struct Found {
+pub(crate) struct RecoveredSpool {
     /// The range of the spooled points' versions, from the first record's version to the highest.
     pub(crate) versions: RangeInclusive<Version>,
     /// The range of positions that the spooled records may have in the order of the spool's writes.
     places: Range<u64>,
-    pub(super) cursor: Cursor,
+    pub(super) cursor: SpoolCursor,
     pub(super) first: Vec<StoredEntry>,
 }
 
-impl Found {
+impl RecoveredSpool {
     /// How many write numbers the client must reserve for the records that are already in the
     /// spool, so that its new writes are ordered after them.
     pub(crate) const fn count(&self) -> u64 {
@@ -80,17 +81,21 @@ impl Found {
 
 /// Checks that a newly opened spool has space for more points. Fails if the spool is empty and its
 /// disk has too little free space. In all other cases, a lack of space only logs a warning.
-fn check_room(spool: &Spool, directory: &Directory, catalog: &Catalog) -> Result<(), SpoolError> {
+fn check_room(
+    spool: &Spool,
+    directory: &SpoolDirectory,
+    catalog: &SpoolCatalog,
+) -> Result<(), SpoolError> {
     let max_bytes = spool.max_bytes;
     let free = directory.free();
     let SpoolStats { points, bytes, .. } = catalog.stats();
-    let room = Room { max_bytes, free, used: catalog.used() };
-    if points == 0 && free.saturating_add(room.used) < room.least() {
+    let space = SpoolDiskSpace { max_bytes, free, used: catalog.used() };
+    if points == 0 && free.saturating_add(space.used) < space.least() {
         let folder = spool.directory.clone();
-        let needed = room.least();
+        let needed = space.least();
         return Err(SpoolError::NoRoom { folder, free, needed });
     }
-    if room.next_segment().is_none() || max_bytes.saturating_sub(bytes) < 1 << 10 {
+    if space.next_segment().is_none() || max_bytes.saturating_sub(bytes) < 1 << 10 {
         let directory = spool.directory.display();
         tracing::warn!(
             %directory, bytes, max_bytes, free,
@@ -100,14 +105,14 @@ fn check_room(spool: &Spool, directory: &Directory, catalog: &Catalog) -> Result
     Ok(())
 }
 
-impl Store {
+impl SpoolStore {
     /// Opens and locks the directory, and reads its last segment.
     pub(crate) fn open(
         spool: &Spool,
-        owner: &Owner,
+        owner: &SpoolOwner,
         salt: u64,
-    ) -> Result<(Self, Found), SpoolError> {
-        let directory = Arc::new(Directory {
+    ) -> Result<(Self, RecoveredSpool), SpoolError> {
+        let directory = Arc::new(SpoolDirectory {
             path: spool.directory.clone(),
             database: owner.database.clone(),
             disk: Arc::clone(&spool.disk),
@@ -116,19 +121,20 @@ impl Store {
         });
         let mut opened = directory.open(owner, spool.max_bytes)?;
         let segments = std::mem::take(&mut opened.segments);
-        let catalog = Catalog::new(segments, opened.next_sequence, opened.sum.points, opened.aside);
+        let catalog =
+            SpoolCatalog::new(segments, opened.next_sequence, opened.totals.points, opened.aside);
         let catalog = Arc::new(catalog);
 
         // Read the first record now. It stores how many points came before it, which is needed to
         // count the points that are still in the spool.
-        let mut cursor = Cursor::new(opened.floor);
+        let mut cursor = SpoolCursor::new(opened.floor);
         let first = catalog.read(&directory, &mut cursor, 1);
         check_room(spool, &directory, &catalog)?;
 
         let renewals = std::mem::take(&mut opened.renewals);
         let last = opened.last;
         let highest =
-            renewals.highest(opened.sum.highest, renewals.version(last.place, last.version));
+            renewals.highest(opened.totals.highest, renewals.version(last.place, last.version));
         let lowest =
             first.first().map(|record| renewals.version(record.place, record.entry.version));
         let end = last.highest_place.max(renewals.last_place()).saturating_add(1);
@@ -158,14 +164,14 @@ impl Store {
             drained: CancellationToken::new(),
         };
         store.publish();
-        Ok((store, Found { versions, places, cursor, first }))
+        Ok((store, RecoveredSpool { versions, places, cursor, first }))
     }
 
     /// Aligns the client's numbering of writes (tickets) with the spool's numbering (places).
     /// `ticket` is the first of the numbers that the client has reserved for the records in
-    /// `found`.
-    pub(crate) const fn number_from(&mut self, ticket: u64, found: &Found) {
-        self.origin = (ticket, found.places.start);
+    /// `recovered`.
+    pub(crate) const fn number_from(&mut self, ticket: u64, recovered: &RecoveredSpool) {
+        self.origin = (ticket, recovered.places.start);
     }
 
     /// Converts a write's number in this client to its number in the spool, which survives
@@ -181,14 +187,14 @@ impl Store {
 
     /// Replaces the versions of the spooled records after a clock correction, as the client has
     /// done for its other writes. Returns when the replacement is synced to disk.
-    pub(crate) async fn renew(&self, renewal: Renewal) {
+    pub(crate) async fn renew(&self, renewal: VersionRenewal) {
         let is_empty = self.stats().points == 0;
         let all = {
             let mut all = self.renewals.locked();
-            all.add(Renewal { end: self.place(renewal.end), ..renewal }, is_empty);
+            all.add(VersionRenewal { end: self.place(renewal.end), ..renewal }, is_empty);
             all.clone()
         };
-        match self.submit(Item::Renewed(all), 0).await {
+        match self.submit(SpoolLogRequest::Renewed(all), 0).await {
             Ok(()) | Err(KeepError::Closed) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot save the new versions of spooled points; after a \
@@ -202,28 +208,29 @@ impl Store {
     /// them, or if the entry is marked as refused.
     pub(crate) async fn keep(
         &self,
-        entry: Entry,
+        entry: SpoolEntry,
         ticket: u64,
-        in_flight: Option<Written>,
+        in_flight: Option<DirectWriteAck>,
     ) -> Result<(), KeepError> {
         let bytes = entry.encoded_len();
-        self.submit(Item::Keep { entry, place: self.place(ticket), in_flight }, bytes).await
+        self.submit(SpoolLogRequest::Keep { entry, place: self.place(ticket), in_flight }, bytes)
+            .await
     }
 
     /// Reports that all records before this sequence are finished, so that their segments can be
     /// removed.
     pub(super) async fn ended(&self, floor: u64) {
         // If this fails, the next writer sends the records again, which is harmless.
-        let _ = self.submit(Item::Ended(floor), 0).await;
+        let _ = self.submit(SpoolLogRequest::Ended(floor), 0).await;
     }
 
     /// Saves lines that the cluster has refused permanently.
     pub(super) async fn keep_refused(&self, text: Vec<u8>) -> Result<(), KeepError> {
         let bytes = text.len();
-        self.submit(Item::Refused(text), bytes).await
+        self.submit(SpoolLogRequest::Refused(text), bytes).await
     }
 
-    async fn submit(&self, item: Item, bytes: usize) -> Result<(), KeepError> {
+    async fn submit(&self, item: SpoolLogRequest, bytes: usize) -> Result<(), KeepError> {
         let done = self.committer.submit(item, bytes).await;
         self.publish();
 
@@ -238,7 +245,7 @@ impl Store {
     }
 
     /// Reads the next records. The result is empty if none are available yet.
-    pub(super) async fn read(&self, mut cursor: Cursor) -> (Cursor, Vec<StoredEntry>) {
+    pub(super) async fn read(&self, mut cursor: SpoolCursor) -> (SpoolCursor, Vec<StoredEntry>) {
         let catalog = Arc::clone(&self.catalog);
         let directory = Arc::clone(&self.directory);
         let before = cursor;

@@ -19,36 +19,36 @@ use quorate_segment::{
 };
 
 use super::{
-    Entry, Executor, Owner, Spool, SpoolError, Store,
-    catalog::{Cursor, StoredEntry},
-    entry::Totals,
+    Executor, Spool, SpoolEntry, SpoolError, SpoolOwner, SpoolStore,
+    catalog::{SpoolCursor, StoredEntry},
+    entry::SpoolTotals,
     log::KeepError,
-    store::Found,
+    store::RecoveredSpool,
 };
-use crate::core::versions::Renewal;
+use crate::core::versions::VersionRenewal;
 
 const DIRECTORY: &str = "/spool";
 /// Gives each simulated process its own salt, because two processes may use the same segment
 /// number.
 static SALT: AtomicU64 = AtomicU64::new(1);
 
-fn owner(database: &str) -> Owner {
-    Owner { cluster: "tested".to_owned(), database: database.to_owned() }
+fn owner(database: &str) -> SpoolOwner {
+    SpoolOwner { cluster: "tested".to_owned(), database: database.to_owned() }
 }
 
 /// Opens a spool whose size limit is so small that a segment holds about ten points.
-fn open(disk: impl Disk + 'static) -> Result<(Store, Found), SpoolError> {
+fn open(disk: impl Disk + 'static) -> Result<(SpoolStore, RecoveredSpool), SpoolError> {
     let spool = Spool::at(DIRECTORY).files(Arc::new(disk), Executor::Inline).max_bytes(32 << 10);
-    Store::open(&spool, &owner("db"), SALT.fetch_add(1, Ordering::Relaxed))
+    SpoolStore::open(&spool, &owner("db"), SALT.fetch_add(1, Ordering::Relaxed))
 }
 
-fn entry(n: i64) -> Entry {
+fn entry(n: i64) -> SpoolEntry {
     let mut batch = Batch::new();
     batch.push(&Point::builder("m").tag("some", "tag").field("v", n).at(n).unwrap());
-    Entry::new(&batch, &vec![vec![0]], Version(n.unsigned_abs()), None)
+    SpoolEntry::new(&batch, &vec![vec![0]], Version(n.unsigned_abs()), None)
 }
 
-fn number(entry: &Entry) -> i64 {
+fn number(entry: &SpoolEntry) -> i64 {
     let n = i64::try_from(entry.version.0).unwrap();
     assert_eq!(entry.lines, format!("m,some=tag v={n}i {n}\n"), "altered points came back");
     n
@@ -56,16 +56,16 @@ fn number(entry: &Entry) -> i64 {
 
 /// Reads records from a spool in the way that the replay does.
 struct Reading {
-    cursor: Cursor,
+    cursor: SpoolCursor,
     ready: VecDeque<StoredEntry>,
 }
 
 impl Reading {
-    fn new(found: Found) -> Self {
-        Self { cursor: found.cursor, ready: found.first.into() }
+    fn new(recovered: RecoveredSpool) -> Self {
+        Self { cursor: recovered.cursor, ready: recovered.first.into() }
     }
 
-    async fn next(&mut self, store: &Store) -> Option<i64> {
+    async fn next(&mut self, store: &SpoolStore) -> Option<i64> {
         if self.ready.is_empty() {
             let (cursor, stored) = store.read(self.cursor).await;
             self.cursor = cursor;
@@ -77,12 +77,12 @@ impl Reading {
     }
 
     /// Finishes all records that were read.
-    async fn end(&self, store: &Store) {
+    async fn end(&self, store: &SpoolStore) {
         let next = self.ready.front().map_or(self.cursor.sequence, |next| next.sequence);
         store.ended(next).await;
     }
 
-    async fn rest(mut self, store: &Store) -> Vec<i64> {
+    async fn rest(mut self, store: &SpoolStore) -> Vec<i64> {
         let mut all = Vec::new();
         while let Some(n) = self.next(store).await {
             all.push(n);
@@ -102,8 +102,8 @@ struct Book {
 
 /// A process that spools these points and sends some, until it is killed.
 async fn live(disk: &FaultDisk, numbers: Range<i64>, book: &mut Book) {
-    let Ok((store, found)) = open(disk.clone()) else { return };
-    let mut reading = Reading::new(found);
+    let Ok((store, recovered)) = open(disk.clone()) else { return };
+    let mut reading = Reading::new(recovered);
     for n in numbers {
         book.pushed.insert(n);
         if store.keep(entry(n), 0, None).await.is_ok() {
@@ -139,9 +139,9 @@ async fn killed_at_every_step_it_has_what_was_told_to_be_spooled() {
                 memory = memory.crash(keep);
             }
 
-            let (store, found) = open(memory.clone()).unwrap();
+            let (store, recovered) = open(memory.clone()).unwrap();
             let waiting = store.stats().points;
-            let rest = Reading::new(found).rest(&store).await;
+            let rest = Reading::new(recovered).rest(&store).await;
             let at = format!("step {step}, {keep:?}");
             assert_eq!(waiting, rest.len() as u64, "{at}");
             let rest: BTreeSet<i64> = rest.into_iter().collect();
@@ -170,17 +170,17 @@ async fn a_damaged_record_costs_itself_and_its_file_is_kept() {
     let at = bytes.windows(6).position(|word| word == b" v=5i ").unwrap();
     bytes[at + 3] ^= 1;
     memory.replace(&first, bytes);
-    let (store, found) = open(memory.clone()).unwrap();
-    let rest = Reading::new(found).rest(&store).await;
+    let (store, recovered) = open(memory.clone()).unwrap();
+    let rest = Reading::new(recovered).rest(&store).await;
     assert_eq!(rest, (1..=40).filter(|n| *n != 5).collect::<Vec<_>>());
     assert_eq!((store.stats().damaged, store.stats().points), (1, 0));
     assert_eq!(files(&memory), ["damaged-00000000000000000001"]);
     // The leftover file counts towards the spool's size, but has no other effect.
     drop(store);
-    let (store, found) = open(memory.clone()).unwrap();
+    let (store, recovered) = open(memory.clone()).unwrap();
     assert!(store.stats().bytes > 500);
     store.keep(entry(41), 0, None).await.unwrap();
-    assert_eq!(Reading::new(found).rest(&store).await, [41]);
+    assert_eq!(Reading::new(recovered).rest(&store).await, [41]);
 }
 
 #[tokio::test]
@@ -205,11 +205,11 @@ async fn an_unfinished_group_is_no_damage_and_its_intact_records_are_sent() {
     let Parsed::Header(header) = Header::read(&*file).unwrap() else { panic!("no header") };
     let end = Tail::read(&*file, &header, 0).unwrap().end;
     let mut writer = Writer::resume(file, header, end);
-    let mut sum = Totals::default().with(&entry(1));
+    let mut totals = SpoolTotals::default().with(&entry(1));
     for n in 2..=30_i64 {
         let meta = RecordMeta { sequence: n.unsigned_abs(), ..RecordMeta::default() };
-        writer.push(&meta, &entry(n).encode(sum));
-        sum = sum.with(&entry(n));
+        writer.push(&meta, &entry(n).encode(totals));
+        totals = totals.with(&entry(n));
     }
     writer.write().unwrap();
 
@@ -219,8 +219,8 @@ async fn an_unfinished_group_is_no_damage_and_its_intact_records_are_sent() {
         let first = open(cut.clone()).unwrap();
         let later = open(cut.crash(Keep::Synced)).unwrap();
         let mut sent = Vec::new();
-        for (store, found) in [first, later] {
-            sent.push(Reading::new(found).rest(&store).await);
+        for (store, recovered) in [first, later] {
+            sent.push(Reading::new(recovered).rest(&store).await);
             assert_eq!((store.stats().points, store.stats().damaged), (0, 0), "seed {seed}");
         }
 
@@ -238,7 +238,7 @@ async fn an_unfinished_group_is_no_damage_and_its_intact_records_are_sent() {
 
 #[tokio::test]
 async fn a_full_spool_refuses_by_name_and_takes_more_when_something_was_sent() {
-    let (store, found) = open(MemoryDisk::new()).unwrap();
+    let (store, recovered) = open(MemoryDisk::new()).unwrap();
     let mut kept = 0;
     let refused = loop {
         match store.keep(entry(kept + 1), 0, None).await {
@@ -250,7 +250,7 @@ async fn a_full_spool_refuses_by_name_and_takes_more_when_something_was_sent() {
     assert!(kept > 100, "{kept}");
     assert_eq!(refused.code(), Code::Busy);
     assert!(refused.to_string().contains("/spool is full"), "{refused}");
-    assert_eq!(Reading::new(found).rest(&store).await.len() as i64, kept);
+    assert_eq!(Reading::new(recovered).rest(&store).await.len() as i64, kept);
     assert_eq!(store.stats().bytes, 0, "everything was sent");
     store.keep(entry(1), 0, None).await.unwrap();
 }
@@ -272,8 +272,8 @@ async fn no_room_and_failures_of_the_disk_are_told_and_take_nothing_along() {
     store.keep(entry(5), 0, None).await.unwrap();
     assert_eq!(files(&memory).len(), 2, "a file was used after a failed sync");
     for keep in [Keep::All, Keep::Synced, Keep::Last(60)] {
-        let (store, found) = open(memory.crash(keep)).unwrap();
-        assert_eq!(Reading::new(found).rest(&store).await, [1, 3, 5], "{keep:?}");
+        let (store, recovered) = open(memory.crash(keep)).unwrap();
+        assert_eq!(Reading::new(recovered).rest(&store).await, [1, 3, 5], "{keep:?}");
         assert_eq!(store.stats().damaged, 0, "{keep:?}");
     }
 }
@@ -310,12 +310,12 @@ async fn new_versions_follow_the_tickets_and_outlive_a_power_cut() {
     let limit = Version(100);
     let highest = Version(9_001);
     let top = Version(50);
-    store.renew(Renewal { limit, highest, end: 3, top }).await;
+    store.renew(VersionRenewal { limit, highest, end: 3, top }).await;
     store.keep(entry(51), 3, None).await.unwrap();
     let versions = async |memory: MemoryDisk| {
-        let (store, found) = open(memory).unwrap();
-        let all = found.first.into_iter().chain(store.read(found.cursor).await.1);
-        (all.map(|stored| store.version(&stored).0).collect::<Vec<_>>(), found.versions.end().0)
+        let (store, recovered) = open(memory).unwrap();
+        let all = recovered.first.into_iter().chain(store.read(recovered.cursor).await.1);
+        (all.map(|stored| store.version(&stored).0).collect::<Vec<_>>(), recovered.versions.end().0)
     };
     assert_eq!(versions(memory.crash(Keep::Synced)).await, (vec![10, 49, 48, 51], 51));
     memory.replace(&Path::new(DIRECTORY).join("renewed"), vec![1; 36]);
@@ -328,16 +328,16 @@ async fn only_its_owner_may_use_a_directory() {
     let (store, _) = open(memory.clone()).unwrap();
     store.keep(entry(1), 0, None).await.unwrap();
     drop(store);
-    let refusal = |owner: &Owner| {
+    let refusal = |owner: &SpoolOwner| {
         let spool = Spool::at(DIRECTORY).files(Arc::new(memory.clone()), Executor::Inline);
-        format!("{:#}", Store::open(&spool, owner, 7).map(|_| ()).unwrap_err())
+        format!("{:#}", SpoolStore::open(&spool, owner, 7).map(|_| ()).unwrap_err())
     };
     assert_eq!(
         refusal(&owner("other")),
         "spool /spool is for database db of cluster tested, \
          this writer for database other of cluster tested; help: use another directory"
     );
-    let elsewhere = Owner { cluster: "a\nb".to_owned(), ..owner("db") };
+    let elsewhere = SpoolOwner { cluster: "a\nb".to_owned(), ..owner("db") };
     assert!(refusal(&elsewhere).contains("for database db of cluster a\\nb;"));
     let identity = Path::new(DIRECTORY).join("identity");
     let text = memory.content(&identity).unwrap();

@@ -14,11 +14,11 @@ use quorate_segment::{
 };
 
 use super::{
-    Executor, Owner, Spool, Store,
+    Executor, Spool, SpoolOwner, SpoolStore,
     directory::{note, noted},
-    entry::{Entry, Totals},
+    entry::{SpoolEntry, SpoolTotals},
 };
-use crate::core::versions::Renewal;
+use crate::core::versions::VersionRenewal;
 
 #[path = "../../../protocol/tests/spec/mod.rs"]
 mod spec;
@@ -31,18 +31,18 @@ fn header_of(bytes: &[u8]) -> Header {
 }
 
 /// Builds the record that these lines of a vector describe: its metadata, then its points.
-fn record_of(about: &str, lines: &[&str]) -> (u64, Entry, Totals) {
+fn record_of(about: &str, lines: &[&str]) -> (u64, SpoolEntry, SpoolTotals) {
     let numbers = spec::numbers(about);
     let [sequence, version, highest, before, points] = numbers[..] else { panic!("{about}") };
     let policy = about.split_once("policy=").unwrap().1;
-    let entry = Entry {
+    let entry = SpoolEntry {
         version: Version(version),
         policy: (policy != "-").then(|| policy.to_owned()),
         points: u32::try_from(points).unwrap(),
         refusal: bytes::Bytes::new(),
         lines: lines.iter().map(|line| format!("{line}\n")).collect::<String>().into(),
     };
-    (sequence, entry, Totals { highest: Version(highest), points: before })
+    (sequence, entry, SpoolTotals { highest: Version(highest), points: before })
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn records_are_written_and_read_as_specified() {
         let mut reader = Reader::new(&*file, &header).unwrap();
         let mut found = Vec::new();
         while let Found::Record(record) = reader.next_found().unwrap() {
-            let (entry, before) = Entry::decode(&record.payload).unwrap();
+            let (entry, before) = SpoolEntry::decode(&record.payload).unwrap();
             found.push((record.meta.sequence, entry, before));
         }
         assert_eq!(found, expected, "{}", vector.name);
@@ -91,8 +91,8 @@ async fn a_spool_of_an_earlier_release_opens_and_can_get_new_versions() {
     disk.replace(Path::new("/s/identity"), b"quorate spool 1\ncluster c\ndatabase d\n".to_vec());
     disk.replace(Path::new("/s/00000000000000000003"), bytes);
     let spool = Spool::at("/s").files(Arc::new(disk), Executor::Inline);
-    let owner = Owner { cluster: "c".to_owned(), database: "d".to_owned() };
-    let (mut store, found) = Store::open(&spool, &owner, 1).unwrap();
+    let owner = SpoolOwner { cluster: "c".to_owned(), database: "d".to_owned() };
+    let (mut store, found) = SpoolStore::open(&spool, &owner, 1).unwrap();
     store.number_from(7, &found);
     let highest = *found.versions.end();
     let end = 7 + found.count();
@@ -101,7 +101,7 @@ async fn a_spool_of_an_earlier_release_opens_and_can_get_new_versions() {
     records.extend(store.read(found.cursor).await.1);
     let versions = || records.iter().map(|stored| store.version(stored).0).collect::<Vec<_>>();
     assert_eq!(versions(), [highest.0, highest.0 - 5]);
-    store.renew(Renewal { limit: Version(1_000), highest, end, top: Version(100) }).await;
+    store.renew(VersionRenewal { limit: Version(1_000), highest, end, top: Version(100) }).await;
     assert_eq!(versions(), [98, 99]);
 }
 

@@ -20,7 +20,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Shared, shards::Wanted, stream};
+use super::{SharedSubscriptionState, shards::RequestedShards, stream};
 use crate::error::Error;
 
 /// A lower bound for `SubscribeOptions::patience`, used only to time the checks for overdue
@@ -29,11 +29,11 @@ use crate::error::Error;
 const MIN_LAG_TIMEOUT: Duration = Duration::from_millis(40);
 
 /// Runs until the policy is dropped.
-pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
+pub(super) async fn run(shared: &Arc<SharedSubscriptionState>, stop: &CancellationToken) {
     let core = &shared.core;
     let mut maps = core.topology.watch();
     let mut peers = core.pool.changes();
-    let mut nodes: BTreeMap<NodeId, watch::Sender<Wanted>> = BTreeMap::new();
+    let mut nodes: BTreeMap<NodeId, watch::Sender<RequestedShards>> = BTreeMap::new();
     let mut reloads = core.topology.watch_reloads();
     let mut last = None;
 
@@ -56,23 +56,23 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
             shared.shards.locked().restart();
         }
 
-        let (mut wanted, again) = match plan(shared, &map) {
+        let (mut requested, again) = match plan(shared, &map) {
             Ok(plan) => plan,
             Err(gone) => return shared.end(Some(gone)),
         };
         for (node, sender) in &nodes {
-            let wanted = wanted.remove(node).unwrap_or_default();
+            let requested = requested.remove(node).unwrap_or_default();
             sender.send_if_modified(|last| {
-                let other = *last != wanted || reloaded.is_some();
+                let other = *last != requested || reloaded.is_some();
                 if other {
-                    *last = wanted;
+                    *last = requested;
                 }
                 other
             });
         }
 
-        for (node, wanted) in wanted {
-            let (sender, receiver) = watch::channel(wanted);
+        for (node, requested) in requested {
+            let (sender, receiver) = watch::channel(requested);
             nodes.insert(node, sender);
             let follow = stream::run(Arc::clone(shared), node, receiver);
             let stop = stop.clone();
@@ -112,14 +112,17 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
 
 /// Finds the subscription's database. Successive maps share the same `Arc` as long as the database
 /// does not change.
-fn database_of<'m>(shared: &Shared, map: &'m ClusterMap) -> Option<&'m Arc<Database>> {
+fn database_of<'m>(
+    shared: &SharedSubscriptionState,
+    map: &'m ClusterMap,
+) -> Option<&'m Arc<Database>> {
     let at = map.databases.binary_search_by_key(&shared.database, |database| database.id).ok()?;
     map.databases.get(at)
 }
 
 /// The shards of the subscription's policy.
 pub(super) fn shards_of<'m>(
-    shared: &Shared,
+    shared: &SharedSubscriptionState,
     map: &'m ClusterMap,
 ) -> Result<impl Iterator<Item = &'m Shard> + use<'m>, Error> {
     // After a restore, the ids may stand for another database or policy.
@@ -133,9 +136,9 @@ pub(super) fn shards_of<'m>(
     Ok(policy.groups.iter().flat_map(|group| &group.shards))
 }
 
-type Plan = (BTreeMap<NodeId, Wanted>, Option<Instant>);
+type ShardAssignment = (BTreeMap<NodeId, RequestedShards>, Option<Instant>);
 
-fn plan(shared: &Shared, map: &ClusterMap) -> Result<Plan, Error> {
+fn plan(shared: &SharedSubscriptionState, map: &ClusterMap) -> Result<ShardAssignment, Error> {
     let shards = shards_of(shared, map)?.map(|shard| (shard.id, &shard.owners[..]));
     Ok(shared.shards.locked().plan(shards, |node| shared.core.is_live(node), Instant::now()))
 }

@@ -9,7 +9,7 @@ use quorate_protocol::{
     rows::Rows,
 };
 
-use super::filter::Filter;
+use super::filter::MeasurementFilter;
 
 /// A batch that an owner has stored: some or all of the rows that one write sent to one shard.
 /// [`Self::series`] and [`Self::lines`] apply the subscription's measurement filter;
@@ -19,7 +19,7 @@ pub struct StoredBatch {
     pub(super) encoded: EncodedBatch,
     pub(super) node: NodeId,
     pub(super) sequence: Sequence,
-    pub(super) filter: Filter,
+    pub(super) filter: MeasurementFilter,
 }
 
 impl StoredBatch {

@@ -21,14 +21,17 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Shared, assign, refresh};
+use super::{SharedSubscriptionState, assign, refresh};
 use crate::error::Error;
 
 /// How often a catch-up checks whether the subscription has received all batches that the owners
 /// had stored when the catch-up began.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) async fn run(shared: Arc<Shared>, deadline: Instant) -> Result<(), Error> {
+pub(super) async fn run(
+    shared: Arc<SharedSubscriptionState>,
+    deadline: Instant,
+) -> Result<(), Error> {
     let late = |_| {
         Error::refused(
             Code::DeadlineExceeded,
@@ -38,7 +41,7 @@ pub(super) async fn run(shared: Arc<Shared>, deadline: Instant) -> Result<(), Er
     timeout_at(deadline, Box::pin(wait(&shared, deadline))).await.map_err(late)?
 }
 
-async fn wait(shared: &Shared, deadline: Instant) -> Result<(), Error> {
+async fn wait(shared: &SharedSubscriptionState, deadline: Instant) -> Result<(), Error> {
     shared.core.check_open()?;
 
     refresh(&shared.core, deadline).await;
@@ -83,7 +86,7 @@ async fn wait(shared: &Shared, deadline: Instant) -> Result<(), Error> {
 /// Asks one node how far its journal reaches for each shard, as the sequence number of the last
 /// record. Shards for which the node does not answer are left out.
 pub(super) async fn positions(
-    shared: &Shared,
+    shared: &SharedSubscriptionState,
     node: NodeId,
     meta_index: MetaIndex,
     shards: &[FollowShard],

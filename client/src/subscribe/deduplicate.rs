@@ -23,22 +23,22 @@ const ALL: u32 = u32::MAX;
 
 /// Identifies a batch across its owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Name {
+pub(super) struct ReceivedBatchName {
     batch: BatchId,
     checksum: u32,
     length: u32,
-    /// The subscription that has received the batch. It is set only in the entries of `Set`, which
-    /// several subscriptions share, and is 0 elsewhere.
+    /// The subscription that has received the batch. It is set only in the entries of
+    /// `ReceivedBatchSet`, which several subscriptions share, and is 0 elsewhere.
     member: u32,
 }
 
-impl From<&Followed> for Name {
+impl From<&Followed> for ReceivedBatchName {
     fn from(notice: &Followed) -> Self {
         Self { batch: notice.batch, checksum: notice.checksum, length: notice.length, member: 0 }
     }
 }
 
-impl From<BatchName> for Name {
+impl From<BatchName> for ReceivedBatchName {
     fn from(BatchName { batch, checksum, length }: BatchName) -> Self {
         Self { batch, checksum, length, member: 0 }
     }
@@ -47,22 +47,28 @@ impl From<BatchName> for Name {
 /// The batches that one subscription has already received. It is a view into a set that several
 /// subscriptions may share.
 #[derive(Debug)]
-pub(super) struct Seen {
-    set: Arc<Mutex<Set>>,
+pub(super) struct SeenBatches {
+    set: Arc<Mutex<ReceivedBatchSet>>,
     member: u32,
 }
 
 #[derive(Debug, Default)]
-struct Set {
-    names: HashSet<Name>,
-    order: VecDeque<Name>,
+struct ReceivedBatchSet {
+    names: HashSet<ReceivedBatchName>,
+    order: VecDeque<ReceivedBatchName>,
     limit: usize,
     members: u32,
 }
 
-impl Seen {
+impl SeenBatches {
     pub(super) fn new(limit: usize) -> Self {
-        Self { set: Arc::new(Mutex::new(Set { limit: limit.max(1), ..Set::default() })), member: 0 }
+        Self {
+            set: Arc::new(Mutex::new(ReceivedBatchSet {
+                limit: limit.max(1),
+                ..ReceivedBatchSet::default()
+            })),
+            member: 0,
+        }
     }
 
     /// Creates the view for another subscription, which has seen no batch yet.
@@ -78,10 +84,11 @@ impl Seen {
     }
 
     /// Remembers a batch, and returns whether it is new.
-    pub(super) fn insert(&mut self, name: Name) -> bool {
+    pub(super) fn insert(&mut self, name: ReceivedBatchName) -> bool {
         let mut set = self.set.locked();
-        let name = Name { member: self.member, ..name };
-        if set.names.contains(&Name { member: ALL, ..name }) || !set.names.insert(name) {
+        let name = ReceivedBatchName { member: self.member, ..name };
+        if set.names.contains(&ReceivedBatchName { member: ALL, ..name }) || !set.names.insert(name)
+        {
             return false;
         }
         set.order.push_back(name);
@@ -93,9 +100,11 @@ impl Seen {
         true
     }
 
-    pub(super) fn contains(&self, name: &Name) -> bool {
+    pub(super) fn contains(&self, name: &ReceivedBatchName) -> bool {
         let set = self.set.locked();
-        [self.member, ALL].into_iter().any(|member| set.names.contains(&Name { member, ..*name }))
+        [self.member, ALL]
+            .into_iter()
+            .any(|member| set.names.contains(&ReceivedBatchName { member, ..*name }))
     }
 }
 
@@ -103,7 +112,7 @@ impl Seen {
 mod tests {
     use super::*;
 
-    fn name(batch: u128, checksum: u32) -> Name {
+    fn name(batch: u128, checksum: u32) -> ReceivedBatchName {
         let notice = Followed {
             batch: BatchId(batch),
             checksum,
@@ -115,12 +124,12 @@ mod tests {
             gap: false,
             ended: None,
         };
-        Name::from(&notice)
+        ReceivedBatchName::from(&notice)
     }
 
     #[test]
     fn the_last_names_are_remembered_and_parts_with_one_id_are_told_apart() {
-        let mut seen = Seen::new(3);
+        let mut seen = SeenBatches::new(3);
         assert!(seen.insert(name(1, 1)) && seen.insert(name(1, 2)) && seen.insert(name(2, 1)));
         assert!(!seen.insert(name(1, 1)) && !seen.insert(name(1, 2)));
         assert!(seen.insert(name(3, 1)) && !seen.contains(&name(1, 1)));

@@ -68,7 +68,7 @@ impl fmt::Display for GapReason {
 }
 
 /// Missed batches of a shard that have not been reported yet.
-struct Lost {
+struct UnreportedGap {
     slow: u64,
     unknown: bool,
     /// A time range that covers all rows of the missed batches.
@@ -80,7 +80,7 @@ fn widen(times: &mut Range<i64>, more: &Range<i64>) {
     *times = times.start.min(more.start)..times.end.max(more.end);
 }
 
-impl Lost {
+impl UnreportedGap {
     fn gaps(&self, shard: ShardId) -> impl Iterator<Item = Gap> {
         let unknown = Gap { shard, reason: GapReason::Unknown, missed: None };
         let slow = Gap { shard, reason: GapReason::Slow, missed: Some(self.slow) };
@@ -90,7 +90,7 @@ impl Lost {
 }
 
 /// The bounded queue of events that wait for the consumer.
-pub(super) struct Events {
+pub(super) struct SubscriberEventQueue {
     waiting: VecDeque<Event>,
     /// The times of each gap in `waiting`.
     gap_times: VecDeque<Range<i64>>,
@@ -99,7 +99,7 @@ pub(super) struct Events {
     missing: BTreeMap<ShardId, Range<i64>>,
     bytes: usize,
     limit: usize,
-    lost: BTreeMap<ShardId, Lost>,
+    lost: BTreeMap<ShardId, UnreportedGap>,
     /// `Some` once the subscription has ended. It holds the error, if any, until the consumer takes
     /// it.
     end: Option<Option<Error>>,
@@ -107,7 +107,7 @@ pub(super) struct Events {
     pub(super) consumer: Option<Waker>,
 }
 
-impl Events {
+impl SubscriberEventQueue {
     pub(super) const fn new(limit: usize) -> Self {
         Self {
             waiting: VecDeque::new(),
@@ -154,8 +154,8 @@ impl Events {
         }
     }
 
-    fn lose(&mut self, shard: ShardId, times: Range<i64>) -> &mut Lost {
-        let new = Lost { slow: 0, unknown: false, times: times.clone() };
+    fn lose(&mut self, shard: ShardId, times: Range<i64>) -> &mut UnreportedGap {
+        let new = UnreportedGap { slow: 0, unknown: false, times: times.clone() };
         let lost = self.lost.entry(shard).or_insert(new);
         widen(&mut lost.times, &times);
         lost

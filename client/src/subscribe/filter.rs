@@ -11,9 +11,9 @@ use quorate_protocol::{batch::EncodedBatch, point::key::escape_measurement};
 
 /// Escaped measurement names, or `None` for all measurements. Clones are cheap.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Filter(Option<Arc<[Bytes]>>);
+pub(super) struct MeasurementFilter(Option<Arc<[Bytes]>>);
 
-impl Filter {
+impl MeasurementFilter {
     /// Creates a filter from unescaped names. An empty list matches all measurements.
     pub(super) fn of(names: &[Bytes]) -> Self {
         let escape = |name: &Bytes| {
@@ -55,7 +55,7 @@ mod tests {
         let bytes = encode_part(&batch, &header, Selection::All, &|_, _, _| Some(FieldId(1)));
         let wanted: Vec<Bytes> = wanted.iter().map(|name| Bytes::from(*name)).collect();
         let encoded = EncodedBatch::parse(bytes.unwrap()).unwrap();
-        let filter = Filter::of(&wanted);
+        let filter = MeasurementFilter::of(&wanted);
         StoredBatch { encoded, node: NodeId(1), sequence: Sequence(1), filter }
     }
 

@@ -23,7 +23,9 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{Group, Shared, StoredBatch, Subscription, catch_up, start, stream::times_of};
+use super::{
+    Group, SharedSubscriptionState, StoredBatch, Subscription, catch_up, start, stream::times_of,
+};
 use crate::error::Error;
 
 /// The minimum interval between two deliveries of the batches that were held back for ordering. It
@@ -41,7 +43,7 @@ pub type Position = Vec<(NodeId, ShardPosition)>;
 
 /// The kind of a subscription. A forwarding subscription may resume from a position.
 #[derive(Clone, Copy)]
-pub(super) enum Kind<'a> {
+pub(super) enum SubscriptionKind<'a> {
     Plain,
     Forwarding(Option<&'a [(NodeId, ShardPosition)]>),
 }
@@ -56,7 +58,7 @@ impl Group {
         (database, policy): (&str, &str),
         from: Option<&[(NodeId, ShardPosition)]>,
     ) -> Result<Subscription, Error> {
-        start(self, database, Some(policy), Kind::Forwarding(from)).await
+        start(self, database, Some(policy), SubscriptionKind::Forwarding(from)).await
     }
 
     /// Makes all subscriptions of this group skip these batches, for as long as the group remembers
@@ -85,12 +87,12 @@ impl Subscription {
 /// Runs the background work of a forwarding subscription, and never returns. It delivers the
 /// batches that were held back for ordering. It also checks whether batches of some owner may have
 /// been missed, and then reports a gap or catches up.
-pub(super) async fn run(shared: &Arc<Shared>) {
+pub(super) async fn run(shared: &Arc<SharedSubscriptionState>) {
     tokio::join!(release_in_time(shared), watch_owners(shared));
 }
 
 /// Sleeps until a batch that was held back for ordering is due, releases it, and repeats that.
-async fn release_in_time(shared: &Shared) {
+async fn release_in_time(shared: &SharedSubscriptionState) {
     loop {
         let next = shared.shards.locked().next_release();
         match next {
@@ -104,7 +106,7 @@ async fn release_in_time(shared: &Shared) {
 /// Passes the batches that were held back for ordering to the consumer's queue, once their wait is
 /// over. Further batches are passed on early if the held batches would otherwise take more than
 /// half of the buffer.
-pub(super) fn release(shared: &Shared) {
+pub(super) fn release(shared: &SharedSubscriptionState) {
     let mut shards = shared.shards.locked();
     let batches = shards.release(Instant::now(), shared.options.buffer_bytes / 2);
     if !batches.is_empty() {
@@ -116,7 +118,7 @@ pub(super) fn release(shared: &Shared) {
 }
 
 /// In a forwarding subscription, waits until the consumer has drained most of the buffer.
-pub(super) async fn wait_for_consumer(shared: &Shared) {
+pub(super) async fn wait_for_consumer(shared: &SharedSubscriptionState) {
     while shared.is_forwarding && shared.events.locked().bytes() > shared.options.buffer_bytes / 4 {
         // Record the wait, so that it does not count as lag of an owner.
         shared.shards.locked().pause(Instant::now());
@@ -126,7 +128,7 @@ pub(super) async fn wait_for_consumer(shared: &Shared) {
 
 /// Regularly reports a gap for each shard in which batches of every live owner may have been
 /// missed, and then attempts a proof for the owners that are still unproven.
-async fn watch_owners(shared: &Arc<Shared>) {
+async fn watch_owners(shared: &Arc<SharedSubscriptionState>) {
     loop {
         sleep(PROOF_INTERVAL).await;
         let has_unproven = {

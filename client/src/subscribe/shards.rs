@@ -28,10 +28,10 @@ use quorate_protocol::{
 use quorate_transport::backoff::Backoff;
 use tokio::time::{Duration, Instant};
 
-use self::order::Held;
+use self::order::ReorderBuffer;
 use super::{
     Gap, GapReason, SubscribeOptions,
-    deduplicate::{Name, Seen},
+    deduplicate::{ReceivedBatchName, SeenBatches},
 };
 use crate::error::Error;
 
@@ -40,12 +40,12 @@ const LAST_PAUSE: Duration = Duration::from_secs(5);
 
 /// The shards to request from a node. The flag is true if the node is the shard's source, which
 /// sends whole batches instead of only announcing them.
-pub(super) type Wanted = Vec<(ShardId, bool)>;
+pub(super) type RequestedShards = Vec<(ShardId, bool)>;
 
-pub(super) struct Shards {
-    shards: BTreeMap<ShardId, Shard>,
-    failed: BTreeMap<NodeId, Failed>,
-    seen: Seen,
+pub(super) struct SubscribedShards {
+    shards: BTreeMap<ShardId, SubscribedShard>,
+    failed: BTreeMap<NodeId, FailedNodeBackoff>,
+    seen: SeenBatches,
     pending: usize,
     lag_timeout: Duration,
     /// Whether the subscription is still waiting to follow all of its initial shards.
@@ -54,16 +54,16 @@ pub(super) struct Shards {
     planned: bool,
     /// The batches that are held back to be delivered in order. Only a forwarding subscription has
     /// these.
-    held: Option<Held>,
+    reorder_buffer: Option<ReorderBuffer>,
     /// When the subscription last stopped taking batches from an owner because the consumer was too
     /// slow. Only the time since then counts when the subscription decides whether an owner lags.
     paused: Option<Instant>,
 }
 
 #[derive(Default)]
-struct Shard {
+struct SubscribedShard {
     source: Option<NodeId>,
-    owners: BTreeMap<NodeId, Owner>,
+    owners: BTreeMap<NodeId, FollowedReplica>,
     /// Whether the shard was created during the subscription, which then follows it from its first
     /// batch.
     is_new: bool,
@@ -71,21 +71,21 @@ struct Shard {
 
 /// The subscription's state for one owner of one shard.
 #[derive(Default)]
-struct Owner {
+struct FollowedReplica {
     /// The journal position up to which the consumer has every batch or was told of a gap. `None`
     /// until the owner's first answer.
     floor: Option<Sequence>,
     /// The batches after `floor` that this owner has announced, and whose content has not been
     /// delivered yet. Each entry has the batch's journal position, its identifier, the time of the
     /// announcement, and its version.
-    pending: VecDeque<(Sequence, Name, Instant, Version)>,
+    pending: VecDeque<(Sequence, ReceivedBatchName, Instant, Version)>,
     unproven: bool,
     /// Whether the running catch-up will clear `unproven` if it succeeds. (`unproven` says that
     /// batches of this owner may have been missed.) If a new reason for `unproven` arises during
     /// the catch-up, this flag is reset, because the catch-up does not cover that reason.
     on_trial: bool,
-    /// Whether the last call of `Shards::plan` assigned the shard to this owner, because it was up
-    /// and had not just failed.
+    /// Whether the last call of `SubscribedShards::plan` assigned the shard to this owner, because
+    /// it was up and had not just failed.
     usable: bool,
     /// Whether the owner has started to answer the current request.
     begun: bool,
@@ -95,7 +95,7 @@ struct Owner {
 }
 
 /// A failed node, which is not asked again before `until`.
-struct Failed {
+struct FailedNodeBackoff {
     until: Instant,
     backoff: Backoff,
     code: Code,
@@ -104,7 +104,7 @@ struct Failed {
 
 /// The actions that the caller must take after one answer from a node.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Actions {
+pub(super) struct AnswerActions {
     /// A gap to report before the batch.
     pub(super) gap: Option<Gap>,
     /// Whether the batch is new, and must be delivered.
@@ -130,7 +130,7 @@ impl StartStatus {
     }
 }
 
-impl Owner {
+impl FollowedReplica {
     /// Whether the subscription may have missed batches of this owner, which the owner will neither
     /// send nor announce.
     const fn is_late(&self, from_start: bool) -> bool {
@@ -146,7 +146,7 @@ impl Owner {
         *self = Self { floor: Some(Sequence(0)), unproven: true, ..Self::default() };
     }
 
-    fn drop_seen(&mut self, seen: &Seen) {
+    fn drop_seen(&mut self, seen: &SeenBatches) {
         while let Some((sequence, name, ..)) = self.pending.front()
             && seen.contains(name)
         {
@@ -171,8 +171,8 @@ impl Owner {
     }
 }
 
-impl Shards {
-    pub(super) fn new(options: &SubscribeOptions, seen: Seen) -> Self {
+impl SubscribedShards {
+    pub(super) fn new(options: &SubscribeOptions, seen: SeenBatches) -> Self {
         Self {
             shards: BTreeMap::new(),
             failed: BTreeMap::new(),
@@ -181,7 +181,7 @@ impl Shards {
             lag_timeout: options.patience,
             starting: true,
             planned: false,
-            held: None,
+            reorder_buffer: None,
             paused: None,
         }
     }
@@ -193,18 +193,19 @@ impl Shards {
         shards: impl Iterator<Item = (ShardId, &'m [NodeId])>,
         up: impl Fn(NodeId) -> bool,
         now: Instant,
-    ) -> (BTreeMap<NodeId, Wanted>, Option<Instant>) {
+    ) -> (BTreeMap<NodeId, RequestedShards>, Option<Instant>) {
         self.planned = true;
         let mut before = std::mem::take(&mut self.shards);
-        let mut wanted: BTreeMap<NodeId, Wanted> = BTreeMap::new();
+        let mut requested: BTreeMap<NodeId, RequestedShards> = BTreeMap::new();
         let usable = |node: &NodeId| {
             up(*node) && self.failed.get(node).is_none_or(|failed| failed.until <= now)
         };
 
         for (id, owners) in shards {
-            let mut shard = before
-                .remove(&id)
-                .unwrap_or_else(|| Shard { is_new: !self.starting, ..Shard::default() });
+            let mut shard = before.remove(&id).unwrap_or_else(|| SubscribedShard {
+                is_new: !self.starting,
+                ..SubscribedShard::default()
+            });
             shard.owners.retain(|node, _| owners.contains(node));
             for node in owners {
                 shard.owners.entry(*node).or_default().usable = usable(node);
@@ -235,20 +236,24 @@ impl Shards {
             }
 
             for node in owners.iter().filter(|node| usable(node)) {
-                wanted.entry(*node).or_default().push((id, shard.source == Some(*node)));
+                requested.entry(*node).or_default().push((id, shard.source == Some(*node)));
             }
             self.shards.insert(id, shard);
         }
 
         let again =
             self.failed.values().map(|failure| failure.until).filter(|until| *until > now).min();
-        (wanted, again)
+        (requested, again)
     }
 
     /// Builds the request to a node.
-    pub(super) fn request(&mut self, node: NodeId, wanted: &Wanted) -> Vec<FollowShard> {
-        let mut request = Vec::with_capacity(wanted.len());
-        for (id, whole) in wanted {
+    pub(super) fn request(
+        &mut self,
+        node: NodeId,
+        requested: &RequestedShards,
+    ) -> Vec<FollowShard> {
+        let mut request = Vec::with_capacity(requested.len());
+        for (id, whole) in requested {
             let Some(shard) = self.shards.get_mut(id) else { continue };
             let Some(owner) = shard.owners.get_mut(&node) else { continue };
             // Forget the batches that this node has announced so far, because it announces them
@@ -278,16 +283,16 @@ impl Shards {
         notice: &Followed,
         body: bool,
         now: Instant,
-    ) -> Actions {
-        let mut taken = Actions::default();
-        let Some(shard) = self.shards.get_mut(&notice.shard) else { return taken };
+    ) -> AnswerActions {
+        let mut actions = AnswerActions::default();
+        let Some(shard) = self.shards.get_mut(&notice.shard) else { return actions };
         let from_start = self.starting || shard.is_new;
-        let Some(owner) = shard.owners.get_mut(&node) else { return taken };
+        let Some(owner) = shard.owners.get_mut(&node) else { return actions };
         if notice.ended.is_some() {
             // The node has stopped serving this shard. The map will show the same change, so no
             // action is needed here.
             owner.begun = false;
-            return taken;
+            return actions;
         }
 
         if notice.length == 0 {
@@ -302,39 +307,39 @@ impl Shards {
             // subscription always reports them now. A forwarding subscription does so only after
             // the owner's first frame, because a later frame without a batch means that rows have
             // entered the shard in another way, such as a repair. For the first frame, it lets
-            // `Shards::gaps` decide later.
-            let is_due = self.held.is_none() || owner.begun;
+            // `SubscribedShards::gaps` decide later.
+            let is_due = self.reorder_buffer.is_none() || owner.begun;
             owner.floor = owner.floor.max(Some(notice.sequence));
             owner.begun = true;
-            taken.begun = true;
+            actions.begun = true;
             self.failed.remove(&node);
             if owner.whole && owner.unproven && is_due {
-                taken.gap =
+                actions.gap =
                     Some(Gap { shard: notice.shard, reason: GapReason::Unknown, missed: None });
                 // This gap also covers the batches that other owners may have had until now.
                 for owner in shard.owners.values_mut() {
                     owner.unproven = false;
                 }
             }
-            return taken;
+            return actions;
         }
 
         if notice.missed > 0 {
             if !owner.whole {
-                taken.again = true;
-                return taken;
+                actions.again = true;
+                return actions;
             }
             let missed = Some(notice.missed);
-            taken.gap = Some(Gap { shard: notice.shard, reason: GapReason::Slow, missed });
+            actions.gap = Some(Gap { shard: notice.shard, reason: GapReason::Slow, missed });
         }
 
-        let name = Name::from(notice);
-        if owner.whole && body && self.held.is_some() {
+        let name = ReceivedBatchName::from(notice);
+        if owner.whole && body && self.reorder_buffer.is_some() {
             // A forwarding subscription holds the batch back for ordering. So do not mark it as
-            // seen yet: `Shards::release` does that when it delivers the batch.
-            taken.deliver = !self.seen.contains(&name);
+            // seen yet: `SubscribedShards::release` does that when it delivers the batch.
+            actions.deliver = !self.seen.contains(&name);
         } else if owner.whole {
-            taken.deliver = self.seen.insert(name) && body;
+            actions.deliver = self.seen.insert(name) && body;
         }
 
         owner.pending.push_back((notice.sequence, name, now, notice.version));
@@ -342,7 +347,7 @@ impl Shards {
             owner.drop_seen(&self.seen);
             owner.limit(self.pending);
         }
-        taken
+        actions
     }
 
     /// Records that a request to a node has failed, and returns when that node may be asked again.
@@ -356,7 +361,7 @@ impl Shards {
         let last = self.failed.get(&node).map(|failed| failed.backoff);
         let mut backoff = last.unwrap_or(Backoff::new(FIRST_PAUSE, LAST_PAUSE));
         let until = now + backoff.step();
-        self.failed.insert(node, Failed { until, backoff, code, detail });
+        self.failed.insert(node, FailedNodeBackoff { until, backoff, code, detail });
         for shard in self.shards.values_mut() {
             if let Some(owner) = shard.owners.get_mut(&node) {
                 owner.begun = false;

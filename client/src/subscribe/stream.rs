@@ -25,17 +25,23 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{Shared, StoredBatch, catch_up::positions, forwarding, shards::Wanted};
+use super::{
+    SharedSubscriptionState, StoredBatch, catch_up::positions, forwarding, shards::RequestedShards,
+};
 use crate::{
     connection::{Connection, NotSent, RequestError},
     error::Advice,
 };
 
 /// Follows a node until the subscription ends.
-pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Receiver<Wanted>) {
+pub(super) async fn run(
+    shared: Arc<SharedSubscriptionState>,
+    node: NodeId,
+    mut requested: watch::Receiver<RequestedShards>,
+) {
     let mut checked = shared.core.topology.reloads();
     loop {
-        let now = wanted.borrow_and_update().clone();
+        let now = requested.borrow_and_update().clone();
         let following = async {
             if now.is_empty() {
                 return std::future::pending().await;
@@ -62,7 +68,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
 
         tokio::select! {
             biased;
-            changed = wanted.changed() => if changed.is_err() { return },
+            changed = requested.changed() => if changed.is_err() { return },
             () = following => {}
         }
     }
@@ -70,11 +76,15 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
 
 /// Detects shards whose journal position on a node has gone back, as after a restore. Returns
 /// whether the node has answered.
-async fn check_journal(shared: &Shared, node: NodeId, wanted: &Wanted) -> bool {
+async fn check_journal(
+    shared: &SharedSubscriptionState,
+    node: NodeId,
+    requested: &RequestedShards,
+) -> bool {
     let core = &shared.core;
     let mut has_answered = false;
     let deadline = Instant::now() + core.config.connect_timeout;
-    for shards in wanted.chunks(MAX_FOLLOWED) {
+    for shards in requested.chunks(MAX_FOLLOWED) {
         let names = |&(shard, _): &(ShardId, bool)| FollowShard {
             shard,
             after: None,
@@ -132,14 +142,14 @@ impl FollowError {
 
 /// Processes the answers of a node, and returns when the request must be sent again.
 async fn follow_node(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedSubscriptionState>,
     node: NodeId,
-    wanted: &Wanted,
+    requested: &RequestedShards,
 ) -> Result<(), FollowError> {
     let core = &shared.core;
     let connection = core.connection(node).ok_or(FollowError::Down)?;
     let meta_index = core.topology.map().index;
-    let shards = shared.shards.locked().request(node, wanted);
+    let shards = shared.shards.locked().request(node, requested);
     let calls = shards.chunks(MAX_FOLLOWED).map(|shards| {
         Box::pin(listen(shared, &connection, node, Follow { meta_index, shards: shards.to_vec() }))
     });
@@ -147,14 +157,14 @@ async fn follow_node(
     drop(shards);
     if calls.is_empty() {
         // The node no longer owns any of the wanted shards, so wait until the `assign` task changes
-        // `wanted`.
+        // `requested`.
         return std::future::pending().await;
     }
     select_all(calls).await.0
 }
 
 async fn listen(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedSubscriptionState>,
     connection: &Connection,
     node: NodeId,
     request: Follow,
@@ -183,7 +193,7 @@ async fn listen(
 
 /// Processes one answer, and returns whether the request must be sent again.
 fn take(
-    shared: &Shared,
+    shared: &SharedSubscriptionState,
     node: NodeId,
     notice: &Followed,
     body: &[u8],
@@ -235,13 +245,13 @@ fn take(
 }
 
 /// The time range of a shard's group, or all times if the client's map does not have the shard yet.
-pub(super) fn times_of(shared: &Shared, shard: ShardId) -> Range<i64> {
+pub(super) fn times_of(shared: &SharedSubscriptionState, shard: ShardId) -> Range<i64> {
     let map = shared.core.topology.map();
     map.shard(shard).map_or(i64::MIN..i64::MAX, |place| place.group.start..place.group.end)
 }
 
 fn parse(
-    shared: &Shared,
+    shared: &SharedSubscriptionState,
     node: NodeId,
     notice: &Followed,
     body: Bytes,

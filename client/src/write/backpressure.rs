@@ -9,21 +9,21 @@ use std::pin::pin;
 
 use tokio::time::{Instant, timeout};
 
-use super::{Call, Full};
-use crate::{history::Step, write::budget::Share};
+use super::{WhenBudgetFull, WriteCoordinator};
+use crate::{history::Step, write::budget::BudgetReservation};
 
-impl Call<'_> {
+impl WriteCoordinator<'_> {
     /// Reserves `bytes` of the budget. Returns `None` if they do not become free in time.
-    pub(super) async fn reserve(&self, bytes: usize) -> Option<Share> {
+    pub(super) async fn reserve(&self, bytes: usize) -> Option<BudgetReservation> {
         let budget = &self.core.budget;
         let bytes = u32::try_from(bytes.min(self.core.config.budget_bytes)).unwrap_or(u32::MAX);
-        if let Some(share) = Share::at_once(budget, bytes) {
-            return Some(share);
+        if let Some(reservation) = BudgetReservation::at_once(budget, bytes) {
+            return Some(reservation);
         }
         if bytes <= self.core.config.spare_bytes() / 4
-            && let Some(share) = Share::at_once(&self.core.spare, bytes)
+            && let Some(reservation) = BudgetReservation::at_once(&self.core.spare, bytes)
         {
-            return Some(share);
+            return Some(reservation);
         }
 
         let begun = Instant::now();
@@ -31,25 +31,26 @@ impl Call<'_> {
         // Register that this write is waiting. The client then frees budget by giving up other
         // writes' copies for slow owners.
         let _wanted = backlog.want(bytes as usize);
-        let share = match self.full {
-            Full::Refuse => None,
-            Full::Wait => {
-                let mut headroom = pin!(Share::by(budget, bytes, self.goal.deadline));
+        let reservation = match self.when_full {
+            WhenBudgetFull::Refuse => None,
+            WhenBudgetFull::Wait => {
+                let mut headroom =
+                    pin!(BudgetReservation::by(budget, bytes, self.requirements.deadline));
                 loop {
                     match timeout(backlog.pause(), &mut headroom).await {
-                        Ok(share) => break share,
+                        Ok(reservation) => break reservation,
                         Err(_) => backlog.make_room(),
                     }
                 }
             }
         };
 
-        let outcome = if share.is_some() { "found" } else { "refused" };
+        let outcome = if reservation.is_some() { "found" } else { "refused" };
         metrics::counter!("quorate_client_budget_waits_total", "outcome" => outcome).increment(1);
         let took = begun.elapsed();
-        let found = share.is_some();
+        let found = reservation.is_some();
         metrics::histogram!("quorate_client_budget_wait_seconds").record(took);
-        self.notes.add(|| Step::RoomAwaited { took, found });
-        share
+        self.recorder.add(|| Step::RoomAwaited { took, found });
+        reservation
     }
 }

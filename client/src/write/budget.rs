@@ -1,7 +1,7 @@
 //! Reserves bytes in the client's write budget, which limits the memory of encoded parts in flight.
 //!
-//! Invariant: a [`Share`] reserves its bytes until it is dropped. A write takes a share for each
-//! part, and holds it until the part's last copy has finished.
+//! Invariant: a [`BudgetReservation`] reserves its bytes until it is dropped. A write takes a share
+//! for each part, and holds it until the part's last copy has finished.
 
 use std::sync::Arc;
 
@@ -15,12 +15,12 @@ const USED_BYTES_METRIC: &str = "quorate_client_budget_used_bytes";
 
 /// A reservation of bytes in the budget.
 #[derive(Debug)]
-pub(crate) struct Share {
+pub(crate) struct BudgetReservation {
     _permit: OwnedSemaphorePermit,
     bytes: u32,
 }
 
-impl Share {
+impl BudgetReservation {
     fn new(permit: OwnedSemaphorePermit, bytes: u32) -> Self {
         metrics::gauge!(USED_BYTES_METRIC).increment(f64::from(bytes));
         Self { _permit: permit, bytes }
@@ -44,7 +44,7 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for BudgetReservation {
     fn drop(&mut self) {
         metrics::gauge!(USED_BYTES_METRIC).decrement(f64::from(self.bytes));
     }

@@ -25,27 +25,27 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::{
-    dropped_fields::Drops,
-    metadata::Rest,
-    outcomes::Outcomes,
-    part::Goal,
-    report::Report,
-    retry::Retries,
-    route::{FieldRules, Routed, Selection, route},
+    dropped_fields::DroppedNames,
+    metadata::RowsAwaitingMetadata,
+    outcomes::WriteOutcomes,
+    part::WriteRequirements,
+    report::WriteTelemetry,
+    retry::WriteRetries,
+    route::{FieldRules, RoutedRows, RowSelection, route},
     rows::{all_rows, row_ids, selection},
 };
 use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
-    core::{Core, cluster, field_claims::Claim, versions::Ticket},
+    core::{ClientCore, cluster, field_claims::FieldTypeClaim, versions::WriteOrderTicket},
     error::{Advice, Certainty, Error, FailedRows, RowId, WriteError},
-    history::{Notes, Step},
+    history::{HistoryRecorder, Step},
     receipt::{Dropped, Receipt},
 };
 
 /// The behaviour of a write when the client's budget is full.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Full {
+pub(crate) enum WhenBudgetFull {
     /// Waits for free budget until the deadline.
     Wait,
     /// Fails at once.
@@ -54,21 +54,23 @@ pub(crate) enum Full {
 
 /// Writes a batch, or only the selected rows. The write gets its version here.
 pub(crate) async fn write(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     database: &str,
     batch: &Batch,
-    only: Option<&Selection>,
+    only: Option<&RowSelection>,
     options: &WriteOptions,
-    full: Full,
+    when_full: WhenBudgetFull,
 ) -> Result<Receipt, WriteError> {
-    Call::new(core, database, batch, only, options, full).reported(database, only, options).await
+    WriteCoordinator::new(core, database, batch, only, options, when_full)
+        .reported(database, only, options)
+        .await
 }
 
 /// The error of a write that was dropped because its client was closed.
 pub(crate) fn interrupted(
-    core: &Core,
+    core: &ClientCore,
     batch: &Batch,
-    only: Option<&Selection>,
+    only: Option<&RowSelection>,
     options: &WriteOptions,
     certainty: Certainty,
 ) -> WriteError {
@@ -87,17 +89,17 @@ pub(crate) fn interrupted(
     WriteError { receipt: Box::new(receipt), failed }
 }
 
-fn count_rows(batch: &Batch, only: Option<&Selection>) -> usize {
+fn count_rows(batch: &Batch, only: Option<&RowSelection>) -> usize {
     only.map_or_else(|| batch.rows(), |only| only.iter().map(Vec::len).sum())
 }
 
-pub(super) struct Call<'a> {
-    pub(super) core: &'a Arc<Core>,
+pub(super) struct WriteCoordinator<'a> {
+    pub(super) core: &'a Arc<ClientCore>,
     pub(super) batch: &'a Batch,
     /// The consistency level and the deadline of the current attempt.
-    pub(super) goal: Goal,
-    pub(super) retries: Retries,
-    pub(super) full: Full,
+    pub(super) requirements: WriteRequirements,
+    pub(super) retries: WriteRetries,
+    pub(super) when_full: WhenBudgetFull,
     /// If set, the write creates a missing database with these settings.
     pub(super) create: Option<&'a PolicyOptions>,
     pub(super) started: Instant,
@@ -109,46 +111,46 @@ pub(super) struct Call<'a> {
     pub(super) latest_time: u64,
     /// The write's position in the order of the client's writes. It is `None` if the caller
     /// supplied the version.
-    pub(super) ticket: Option<Arc<Ticket>>,
+    pub(super) ticket: Option<Arc<WriteOrderTicket>>,
     /// Whether the write ends with this call, which makes its versions final. It is false for a
     /// `Writer`, which retries a batch with further calls that share one `ticket`.
     pub(super) ends_ticket: bool,
     /// The dropped fields whose values this write leaves out.
-    pub(super) drops: Drops,
+    pub(super) drops: DroppedNames,
     convert_integers: bool,
     /// A guard that announces the types that this write wants for its new fields, until the fields
     /// are registered. A later write of this client that wants different types for those fields
     /// waits until the guard is dropped.
-    pub(super) claim: Option<Claim<'a>>,
-    pub(super) notes: Notes,
-    pub(super) outcomes: Outcomes,
+    pub(super) claim: Option<FieldTypeClaim<'a>>,
+    pub(super) recorder: HistoryRecorder,
+    pub(super) outcomes: WriteOutcomes,
 }
 
-impl<'a> Call<'a> {
+impl<'a> WriteCoordinator<'a> {
     pub(super) fn new(
-        core: &'a Arc<Core>,
+        core: &'a Arc<ClientCore>,
         database: &str,
         batch: &'a Batch,
-        only: Option<&Selection>,
+        only: Option<&RowSelection>,
         options: &WriteOptions,
-        full: Full,
+        when_full: WhenBudgetFull,
     ) -> Self {
         let started = Instant::now();
         let level = options.consistency;
-        let retries = Retries::new(options, started, core.pool.dialer().resumed());
+        let retries = WriteRetries::new(options, started, core.pool.dialer().resumed());
         let deadline = retries.deadline(started);
 
         Self {
             core,
             batch,
-            goal: Goal {
+            requirements: WriteRequirements {
                 level,
                 hint_copies: options.effective_hint_copies(),
                 deadline,
                 least_version: Version(0),
             },
             retries,
-            full,
+            when_full,
             create: None,
             started,
             version: options.version.unwrap_or(Version(0)),
@@ -156,13 +158,13 @@ impl<'a> Call<'a> {
             latest_time: core.env.clock.wall_ns(),
             ticket: options.version.is_none().then(|| Arc::new(core.versions.begin())),
             ends_ticket: true,
-            drops: Drops::default(),
+            drops: DroppedNames::default(),
             convert_integers: options.convert_integers,
             claim: None,
-            notes: Notes::new(options.history_bytes, database, level, || {
+            recorder: HistoryRecorder::new(options.history_bytes, database, level, || {
                 (count_rows(batch, only), core.topology.map())
             }),
-            outcomes: Outcomes::default(),
+            outcomes: WriteOutcomes::default(),
         }
     }
 
@@ -170,13 +172,14 @@ impl<'a> Call<'a> {
     pub(super) async fn reported(
         self,
         database: &str,
-        only: Option<&Selection>,
+        only: Option<&RowSelection>,
         options: &WriteOptions,
     ) -> Result<Receipt, WriteError> {
-        let report = Report::begin(database, count_rows(self.batch, only), options.consistency);
+        let telemetry =
+            WriteTelemetry::begin(database, count_rows(self.batch, only), options.consistency);
         let run = self.run(database, options.retention_policy.as_deref(), only);
-        let result = run.instrument(report.span.clone()).await;
-        report.end(&result);
+        let result = run.instrument(telemetry.span.clone()).await;
+        telemetry.end(&result);
         result
     }
 
@@ -184,7 +187,7 @@ impl<'a> Call<'a> {
         mut self,
         database: &str,
         policy: Option<&str>,
-        only: Option<&Selection>,
+        only: Option<&RowSelection>,
     ) -> Result<Receipt, WriteError> {
         let mut index = self.attempt(database, policy, only).await;
         while let Some(rows) = self.wait_for_retry().await {
@@ -197,8 +200,8 @@ impl<'a> Call<'a> {
             ticket,
             resends,
             index,
-            self.goal.level,
-            &self.notes,
+            self.requirements.level,
+            &self.recorder,
         );
         if let Err(error) = &mut result {
             self.retries.doubt(&mut error.failed);
@@ -212,7 +215,7 @@ impl<'a> Call<'a> {
         &mut self,
         database: &str,
         policy: Option<&str>,
-        only: Option<&Selection>,
+        only: Option<&RowSelection>,
     ) -> MetaIndex {
         let Some((mut map, database, policy)) = self.start(database, policy, only).await else {
             return self.core.topology.map().index;
@@ -240,10 +243,10 @@ impl<'a> Call<'a> {
         map: &ClusterMap,
         database: DatabaseId,
         policy: PolicyId,
-        rows: &Selection,
+        rows: &RowSelection,
     ) {
         metrics::counter!("quorate_client_rerouted_total").increment(1);
-        self.notes.add(|| Step::Rerouted { index: map.index });
+        self.recorder.add(|| Step::Rerouted { index: map.index });
         self.send_all(map, database, policy, Some(rows)).await;
     }
 
@@ -253,7 +256,7 @@ impl<'a> Call<'a> {
         &mut self,
         database: &str,
         policy: Option<&str>,
-        only: Option<&Selection>,
+        only: Option<&RowSelection>,
     ) -> Option<(Arc<ClusterMap>, DatabaseId, PolicyId)> {
         match self.resolve(database, policy).await {
             Ok((map, database, policy)) => {
@@ -277,13 +280,13 @@ impl<'a> Call<'a> {
         database: &str,
         policy: Option<&str>,
     ) -> Result<(Arc<ClusterMap>, DatabaseId, PolicyId), Error> {
-        self.core.reached(self.goal.deadline).await?;
+        self.core.reached(self.requirements.deadline).await?;
         let map = self.core.topology.map();
         if let Ok((database, policy)) = find_policy(&map, database, policy) {
             return Ok((map, database, policy));
         }
-        self.notes.add(|| Step::MapAsked);
-        cluster::refresh(self.core, self.goal.deadline).await;
+        self.recorder.add(|| Step::MapAsked);
+        cluster::refresh(self.core, self.requirements.deadline).await;
         let map = self.core.topology.map();
         if map.index == MetaIndex(0) {
             let why = self.core.last_failure();
@@ -302,13 +305,13 @@ impl<'a> Call<'a> {
         map: &ClusterMap,
         database: DatabaseId,
         policy: PolicyId,
-        only: Option<&Selection>,
+        only: Option<&RowSelection>,
     ) {
-        let (rest, conflicts) = self.send_ready(map, database, policy, only).await;
-        let rest = self.check_drops(database, policy, rest, conflicts).await;
-        if let Some(rest) = rest.filter(|rest| rest.count() > 0) {
+        let (awaiting, conflicts) = self.send_ready(map, database, policy, only).await;
+        let awaiting = self.check_drops(database, policy, awaiting, conflicts).await;
+        if let Some(awaiting) = awaiting.filter(|awaiting| awaiting.count() > 0) {
             // Box this rare path, so that the future of every write stays small.
-            Box::pin(self.complete_all(rest)).await;
+            Box::pin(self.complete_all(awaiting)).await;
         }
         self.claim = None;
     }
@@ -320,18 +323,19 @@ impl<'a> Call<'a> {
         map: &ClusterMap,
         database: DatabaseId,
         policy: PolicyId,
-        only: Option<&Selection>,
-    ) -> Rest {
-        let (rest, conflicts) = self.send_ready(map, database, policy, only).await;
+        only: Option<&RowSelection>,
+    ) -> RowsAwaitingMetadata {
+        let (awaiting, conflicts) = self.send_ready(map, database, policy, only).await;
         if conflicts.is_empty() {
-            return rest;
+            return awaiting;
         }
         self.refuse(conflicts);
         // A valid row is held back if a refused row has the same series and time. The refused rows
         // have now failed, so route the remaining rows again.
-        let (rest, conflicts) = self.send_ready(map, database, policy, Some(&rest.rows)).await;
+        let (awaiting, conflicts) =
+            self.send_ready(map, database, policy, Some(&awaiting.rows)).await;
         self.refuse(conflicts);
-        rest
+        awaiting
     }
 
     /// Sends the rows whose fields and groups this map has. Returns the rows that lack metadata,
@@ -341,8 +345,8 @@ impl<'a> Call<'a> {
         map: &ClusterMap,
         database: DatabaseId,
         policy: PolicyId,
-        only: Option<&Selection>,
-    ) -> (Rest, Vec<FailedRows>) {
+        only: Option<&RowSelection>,
+    ) -> (RowsAwaitingMetadata, Vec<FailedRows>) {
         let mut routed = self.stamp_and_route(map, database, policy, only).await;
         if routed.dropped.is_some() {
             // Expired rows are dropped without being sent, so no node would notice if this
@@ -355,7 +359,7 @@ impl<'a> Call<'a> {
             }
         }
 
-        let Routed {
+        let RoutedRows {
             shards,
             has_conversions,
             waiting,
@@ -371,7 +375,7 @@ impl<'a> Call<'a> {
             Dropped::join(&mut self.outcomes.dropped, dropped);
         }
         self.send(map, database, policy, shards, has_conversions).await;
-        (Rest::new(waiting, held, database, policy, new_fields, new_times), refused)
+        (RowsAwaitingMetadata::new(waiting, held, database, policy, new_fields, new_times), refused)
     }
 
     /// Waits a limited time until the client has tried once to connect to each node. Returns
@@ -380,7 +384,7 @@ impl<'a> Call<'a> {
         let begun = Instant::now();
         let all_tried = self.core.first_dials(self.halfway_deadline()).await;
         let took = begun.elapsed();
-        self.notes.note(None, || (!took.is_zero()).then_some(Step::NodesAwaited { took }));
+        self.recorder.note(None, || (!took.is_zero()).then_some(Step::NodesAwaited { took }));
         all_tried
     }
 
@@ -392,8 +396,8 @@ impl<'a> Call<'a> {
         map: &ClusterMap,
         database: DatabaseId,
         policy: PolicyId,
-        only: Option<&Selection>,
-    ) -> Routed {
+        only: Option<&RowSelection>,
+    ) -> RoutedRows {
         let all_tried = self.first_dials().await;
         self.core.check_versions(self.halfway_deadline()).await;
         self.take_version();
@@ -409,12 +413,12 @@ impl<'a> Call<'a> {
             let owners: Vec<_> = routed.shards.iter().map(|shard| shard.owners.clone()).collect();
             self.core.heard(&owners, self.halfway_deadline()).await;
         }
-        self.version = self.ticket.as_deref().map_or(self.version, Ticket::send);
+        self.version = self.ticket.as_deref().map_or(self.version, WriteOrderTicket::send);
         routed
     }
 
     fn take_version(&mut self) {
-        if let Some(version) = self.ticket.as_deref().map(Ticket::version) {
+        if let Some(version) = self.ticket.as_deref().map(WriteOrderTicket::version) {
             // A write that was sent keeps its version, unless a clock correction has replaced it
             // with a lower one.
             self.version = if self.stamped { version.min(self.version) } else { version };
@@ -425,7 +429,7 @@ impl<'a> Call<'a> {
     /// leaves enough time to write to the other nodes.
     pub(super) fn halfway_deadline(&self) -> Instant {
         let now = Instant::now();
-        now + self.goal.deadline.saturating_duration_since(now) / 2
+        now + self.requirements.deadline.saturating_duration_since(now) / 2
     }
 
     fn route(
@@ -433,11 +437,14 @@ impl<'a> Call<'a> {
         map: &ClusterMap,
         database: DatabaseId,
         policy: PolicyId,
-        only: Option<&Selection>,
-    ) -> Routed {
+        only: Option<&RowSelection>,
+    ) -> RoutedRows {
         let found = map.database(database).and_then(|db| Some((db, db.policy(policy)?)));
         let Some((database, policy)) = found else {
-            return Routed { waiting: only.cloned().unwrap_or_default(), ..Routed::default() };
+            return RoutedRows {
+                waiting: only.cloned().unwrap_or_default(),
+                ..RoutedRows::default()
+            };
         };
         let schema = map.schema(database, policy.id);
         let rules = FieldRules { drops: &self.drops, convert_integers: self.convert_integers };
@@ -450,7 +457,7 @@ impl<'a> Call<'a> {
 
     fn refuse(&mut self, refused: Vec<FailedRows>) {
         for FailedRows { rows, code, .. } in &refused {
-            self.notes.add(|| Step::RowsRefused { rows: rows.len(), code: *code });
+            self.recorder.add(|| Step::RowsRefused { rows: rows.len(), code: *code });
         }
         self.outcomes.failed.extend(refused);
     }
@@ -472,11 +479,11 @@ impl<'a> Call<'a> {
     ) -> Arc<ClusterMap> {
         loop {
             let (moved, Some(index)) = self.outcomes.collect().await else { return map };
-            let newer = self.core.topology.reach(index, self.goal.deadline).await;
+            let newer = self.core.topology.reach(index, self.requirements.deadline).await;
             let exists = |map: &Arc<ClusterMap>| {
                 map.database(database).is_some_and(|database| database.policy(policy).is_some())
             };
-            let in_time = Instant::now() < self.goal.deadline;
+            let in_time = Instant::now() < self.requirements.deadline;
             let Some(newer) = newer.filter(|newer| in_time && exists(newer)) else {
                 self.outcomes.give_up(moved);
                 return map;

@@ -22,7 +22,7 @@ use crate::{
     admin::{Admin, DigestRange},
     concurrent::concurrently,
     config::deadline_in,
-    core::Core,
+    core::ClientCore,
     error::{Lacking, NotConverged},
     receipt::{PartReceipt, Receipt},
 };
@@ -45,7 +45,7 @@ enum CopyStatus {
 
 /// Waits until every owner has every part of a write.
 pub(crate) async fn converged(
-    core: &Core,
+    core: &ClientCore,
     receipt: &Receipt,
     timeout: Duration,
 ) -> Result<(), NotConverged> {
@@ -87,7 +87,7 @@ pub(crate) async fn converged(
 
 /// The nodes that must have a part: its owners in the newest map, or its original owners if the
 /// shard is gone.
-fn owners<'p>(core: &Core, part: &'p PartReceipt) -> Vec<(&'p PartReceipt, NodeId)> {
+fn owners<'p>(core: &ClientCore, part: &'p PartReceipt) -> Vec<(&'p PartReceipt, NodeId)> {
     let map = core.topology.map();
     let sent = || part.copies.iter().map(|copy| copy.owner).collect();
     let owners: Vec<NodeId> =
@@ -95,7 +95,12 @@ fn owners<'p>(core: &Core, part: &'p PartReceipt) -> Vec<(&'p PartReceipt, NodeI
     owners.into_iter().map(|owner| (part, owner)).collect()
 }
 
-async fn check(core: &Core, part: &PartReceipt, owner: NodeId, deadline: Instant) -> CopyStatus {
+async fn check(
+    core: &ClientCore,
+    part: &PartReceipt,
+    owner: NodeId,
+    deadline: Instant,
+) -> CopyStatus {
     let Some(at) = part.copies.iter().position(|copy| copy.owner == owner) else {
         return compare(core, part, owner, Lacking::NewOwner, deadline).await;
     };
@@ -135,7 +140,7 @@ async fn check(core: &Core, part: &PartReceipt, owner: NodeId, deadline: Instant
 
 /// Asks the holder of a hint whether it has delivered the hint.
 async fn follow(
-    core: &Core,
+    core: &ClientCore,
     part: &PartReceipt,
     owner: NodeId,
     holder: NodeId,
@@ -170,7 +175,7 @@ async fn follow(
 /// Compares the owner's digest over the part's time range with the digest of an owner that has the
 /// part.
 async fn compare(
-    core: &Core,
+    core: &ClientCore,
     part: &PartReceipt,
     owner: NodeId,
     otherwise: Lacking,

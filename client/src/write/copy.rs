@@ -29,19 +29,19 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
-use self::message::{Refusal, write};
+use self::message::{WriteMessageRefusal, write};
 pub(crate) use self::{
-    event::Event,
+    event::ReplicaWriteEvent,
     message::{carry, mark, refusal_detail},
 };
 use crate::{
-    core::Core,
+    core::ClientCore,
     history::Step,
     pool::Pass,
     receipt::copy_progress::CopyTracker,
     write::{
         hint_gate::HintInFlight,
-        part::{Goal, Part, hopeless},
+        part::{OutgoingPart, WriteRequirements, hopeless},
     },
 };
 
@@ -57,7 +57,7 @@ const LONGEST_WITHDRAWN_PAUSE: Duration = Duration::from_secs(1);
 
 /// A node's final answer to a hint.
 #[derive(Debug)]
-pub(crate) enum Placed {
+pub(crate) enum HintPlacement {
     Kept {
         holder: NodeId,
         sequence: Sequence,
@@ -84,25 +84,26 @@ pub(crate) struct FullNode {
 /// `done` receives the carrier's answer. If the carrier does not take the hint and another node
 /// should be tried, `done` is dropped without an answer.
 #[derive(Debug)]
-pub(crate) struct Carry {
+pub(crate) struct PiggybackedHint {
     pub(crate) target: NodeId,
-    pub(crate) done: oneshot::Sender<Placed>,
+    pub(crate) done: oneshot::Sender<HintPlacement>,
     pub(crate) under_way: HintInFlight,
     /// Why the owner needs a hint. This is recorded in the write's optional step-by-step log.
     pub(crate) why: Code,
 }
 
 pub(crate) struct CopyTask {
-    pub(crate) core: Arc<Core>,
-    pub(crate) part: Arc<Part>,
-    pub(crate) goal: Goal,
-    /// The part's id in the client's `Backlog`, which decides when to stop waiting for slow owners.
+    pub(crate) core: Arc<ClientCore>,
+    pub(crate) part: Arc<OutgoingPart>,
+    pub(crate) requirements: WriteRequirements,
+    /// The part's id in the client's `SlowReplicaBacklog`, which decides when to stop waiting for
+    /// slow owners.
     pub(crate) backlog_id: u64,
     /// The progress of all copies of the part.
-    pub(crate) record: CopyTracker,
+    pub(crate) progress: CopyTracker,
     pub(crate) index: usize,
     pub(crate) owner: NodeId,
-    pub(crate) events: mpsc::Sender<Event>,
+    pub(crate) events: mpsc::Sender<ReplicaWriteEvent>,
     /// Cancelled once the part's outcome no longer depends on any copy.
     pub(crate) decided: CancellationToken,
     /// The tracing span that records the outcome of the copy.
@@ -110,7 +111,7 @@ pub(crate) struct CopyTask {
 }
 
 /// Whether an owner is sent its copy at once.
-pub(crate) enum Admission {
+pub(crate) enum ReplicaAdmission {
     /// The owner's circuit breaker admits the copy.
     Admitted(Pass),
     /// The owner gets a hint, and the collector may still ask it if the level depends on it.
@@ -120,7 +121,7 @@ pub(crate) enum Admission {
 }
 
 /// How an attempt to store on the owner ended.
-enum Attempt {
+enum ReplicaWriteOutcome {
     /// The copy was stored, or refused permanently.
     Ended,
     /// The owner is down or cannot store at present, so the copy needs a hint.
@@ -135,12 +136,12 @@ impl CopyTask {
     /// for this owner that are piggybacked on other copies.
     pub(crate) async fn run(
         self,
-        admission: Admission,
-        carry: Vec<Carry>,
-        waits: Vec<oneshot::Receiver<Placed>>,
+        admission: ReplicaAdmission,
+        piggybacked: Vec<PiggybackedHint>,
+        waits: Vec<oneshot::Receiver<HintPlacement>>,
     ) {
-        self.store_or_fall_back(admission, carry, waits).await;
-        self.send(Event::Ended { owner: self.index }).await;
+        self.store_or_fall_back(admission, piggybacked, waits).await;
+        self.send(ReplicaWriteEvent::Ended { owner: self.index }).await;
     }
 
     /// Places hints for an owner that has refused the direct copy.
@@ -162,24 +163,26 @@ impl CopyTask {
     async fn report_down(&self) {
         let detail = format!("node {} is down", self.core.name_of(self.owner));
         let code = Code::Unavailable;
-        self.send(Event::Failed { owner: self.index, sent: false, code, detail }).await;
+        self.send(ReplicaWriteEvent::Failed { owner: self.index, sent: false, code, detail }).await;
     }
 
     async fn store_or_fall_back(
         &self,
-        admission: Admission,
-        carry: Vec<Carry>,
-        waits: Vec<oneshot::Receiver<Placed>>,
+        admission: ReplicaAdmission,
+        piggybacked: Vec<PiggybackedHint>,
+        waits: Vec<oneshot::Receiver<HintPlacement>>,
     ) {
         let mut why = Code::Unavailable;
         match admission {
-            Admission::Admitted(pass) => match self.wait_for_owner(pass, carry).await {
-                Attempt::Ended => return,
-                Attempt::Slow(why) => return self.mark(why).await,
-                Attempt::Down(code) => why = code,
-            },
-            Admission::Standby => {}
-            Admission::Down => self.report_down().await,
+            ReplicaAdmission::Admitted(pass) => {
+                match self.wait_for_owner(pass, piggybacked).await {
+                    ReplicaWriteOutcome::Ended => return,
+                    ReplicaWriteOutcome::Slow(why) => return self.mark(why).await,
+                    ReplicaWriteOutcome::Down(code) => why = code,
+                }
+            }
+            ReplicaAdmission::Standby => {}
+            ReplicaAdmission::Down => self.report_down().await,
         }
 
         let mut holders = Vec::new();
@@ -187,14 +190,17 @@ impl CopyTask {
         let mut full = None;
         for wait in waits {
             match wait.await {
-                Ok(Placed::Kept { holder, sequence }) => {
+                Ok(HintPlacement::Kept { holder, sequence }) => {
                     holders.push(holder);
-                    self.send(Event::Hinted { owner: self.index, holder, sequence }).await;
+                    self.send(ReplicaWriteEvent::Hinted { owner: self.index, holder, sequence })
+                        .await;
                 }
-                Ok(Placed::NoSpace(node)) => full = Some(node),
-                Ok(Placed::Refused { code: Code::GroupClosing | Code::ClockSkew, .. }) | Err(_) => {
-                }
-                Ok(Placed::Refused { code, index }) => refused = Some((code, index)),
+                Ok(HintPlacement::NoSpace(node)) => full = Some(node),
+                Ok(HintPlacement::Refused {
+                    code: Code::GroupClosing | Code::ClockSkew, ..
+                })
+                | Err(_) => {}
+                Ok(HintPlacement::Refused { code, index }) => refused = Some((code, index)),
             }
         }
 
@@ -211,75 +217,88 @@ impl CopyTask {
 
     /// Sends the copy with [`Self::store`], and returns how the attempt ended. It stops waiting for
     /// the owner early if other writes need the copy's share of the memory budget.
-    async fn wait_for_owner(&self, pass: Pass, mut carry: Vec<Carry>) -> Attempt {
+    async fn wait_for_owner(
+        &self,
+        pass: Pass,
+        mut piggybacked: Vec<PiggybackedHint>,
+    ) -> ReplicaWriteOutcome {
         let waiting = self.core.backlog.wait(self.backlog_id, self.owner);
         let attempt = tokio::select! {
             biased;
-            attempt = self.store(Some(pass), &mut carry, self.goal) => Some(attempt),
+            attempt = self.store(Some(pass), &mut piggybacked, self.requirements) => Some(attempt),
             () = waiting.let_go() => None,
         };
         match attempt {
-            Some(Attempt::Ended) => {
+            Some(ReplicaWriteOutcome::Ended) => {
                 waiting.answered();
-                Attempt::Ended
+                ReplicaWriteOutcome::Ended
             }
             Some(other) => other,
             None => {
                 // The abandoned message may also have carried hints for other owners. Record that
                 // those hints may be on disk, and then drop them, so that the tasks of those owners
                 // try another node.
-                for carry in carry.iter() {
-                    carry.under_way.placed();
+                for piggybacked in piggybacked.iter() {
+                    piggybacked.under_way.placed();
                 }
-                drop(carry);
-                self.send(Event::LetGo { owner: self.index }).await;
-                Attempt::Slow(Code::Busy)
+                drop(piggybacked);
+                self.send(ReplicaWriteEvent::LetGo { owner: self.index }).await;
+                ReplicaWriteOutcome::Slow(Code::Busy)
             }
         }
     }
 
     /// Sends the copy, and retries while the owner answers with a temporary refusal, until the
-    /// deadline of `goal`.
-    async fn store(&self, pass: Option<Pass>, carry: &mut Vec<Carry>, goal: Goal) -> Attempt {
+    /// deadline of `requirements`.
+    async fn store(
+        &self,
+        pass: Option<Pass>,
+        piggybacked: &mut Vec<PiggybackedHint>,
+        requirements: WriteRequirements,
+    ) -> ReplicaWriteOutcome {
         let mut pauses = Backoff::new(WITHDRAWN_PAUSE, LONGEST_WITHDRAWN_PAUSE);
         loop {
-            let error =
-                match write(&self.core, &self.part, self.extended(goal), self.owner, true, carry)
-                    .await
-                {
-                    Ok(Written {
-                        copy: Some(Answer { error: None, sequence, .. }),
-                        buffered,
-                        ..
-                    }) => {
-                        let owner = self.index;
-                        self.part.gate.keep_open();
-                        if let Some(pass) = pass {
-                            pass.worked();
-                        }
-                        self.send(Event::Stored { owner, sequence, buffered }).await;
-                        return Attempt::Ended;
+            let error = match write(
+                &self.core,
+                &self.part,
+                self.extended(requirements),
+                self.owner,
+                true,
+                piggybacked,
+            )
+            .await
+            {
+                Ok(Written {
+                    copy: Some(Answer { error: None, sequence, .. }), buffered, ..
+                }) => {
+                    let owner = self.index;
+                    self.part.gate.keep_open();
+                    if let Some(pass) = pass {
+                        pass.worked();
                     }
-                    Ok(Written { copy: Some(answer), meta_index, .. }) => Refusal {
-                        code: answer.error.unwrap_or(Code::Internal),
-                        retry_after: Duration::from_millis(answer.retry_after_ms.into()),
-                        // After a failed sync the record may still be on disk, and an unknown code
-                        // from a newer node may mean anything.
-                        sent: matches!(
-                            answer.error,
-                            Some(Code::Io | Code::Internal | Code::Unknown(_))
-                        ),
-                        index: meta_index,
-                        detail: refusal_detail(
-                            &format!("node {}", self.core.name_of(self.owner)),
-                            answer.error,
-                        ),
-                    },
-                    Ok(Written { copy: None, .. }) => {
-                        Refusal::internal(&self.core.name_of(self.owner))
-                    }
-                    Err(refusal) => refusal,
-                };
+                    self.send(ReplicaWriteEvent::Stored { owner, sequence, buffered }).await;
+                    return ReplicaWriteOutcome::Ended;
+                }
+                Ok(Written { copy: Some(answer), meta_index, .. }) => WriteMessageRefusal {
+                    code: answer.error.unwrap_or(Code::Internal),
+                    retry_after: Duration::from_millis(answer.retry_after_ms.into()),
+                    // After a failed sync the record may still be on disk, and an unknown code
+                    // from a newer node may mean anything.
+                    sent: matches!(
+                        answer.error,
+                        Some(Code::Io | Code::Internal | Code::Unknown(_))
+                    ),
+                    index: meta_index,
+                    detail: refusal_detail(
+                        &format!("node {}", self.core.name_of(self.owner)),
+                        answer.error,
+                    ),
+                },
+                Ok(Written { copy: None, .. }) => {
+                    WriteMessageRefusal::internal(&self.core.name_of(self.owner))
+                }
+                Err(refusal) => refusal,
+            };
 
             if error.sent {
                 self.part.gate.keep_open();
@@ -294,42 +313,42 @@ impl CopyTask {
             if is_over {
                 // Drop the hints that travelled with this copy before reporting the refusal. While
                 // they count as in flight, the part's failure could not be reported as definite.
-                carry.clear();
+                piggybacked.clear();
                 if let Some(pass) = pass {
                     pass.worked();
                 }
-                self.send(Event::Refused {
+                self.send(ReplicaWriteEvent::Refused {
                     owner: self.index,
                     code: error.code,
                     index: error.index,
                     detail: error.detail,
                 })
                 .await;
-                return Attempt::Ended;
+                return ReplicaWriteOutcome::Ended;
             }
 
             let again =
                 !error.sent && matches!(error.code.class(), Class::Retry | Class::RefreshMeta);
             let pause = error.retry_after.max(RETRY_PAUSE);
-            if again && Instant::now() + pause < goal.deadline {
+            if again && Instant::now() + pause < requirements.deadline {
                 metrics::counter!("quorate_client_copy_retries_total").increment(1);
-                self.part.notes.of(self.owner, || Step::NotNow { code: error.code, pause });
+                self.part.recorder.of(self.owner, || Step::NotNow { code: error.code, pause });
                 sleep(pause).await;
                 continue;
             }
 
-            carry.clear();
+            piggybacked.clear();
             // An `Io` error for a part that was not written means that the node has stopped taking
             // writes because its disk is unhealthy. The node may be back at any moment.
             let is_withdrawn = error.code == Code::Io && !error.sent;
             if is_withdrawn {
                 self.core.doubt(self.owner);
                 let pause = pauses.step().max(error.retry_after);
-                if Instant::now() + pause < goal.deadline
+                if Instant::now() + pause < requirements.deadline
                     && timeout(pause, self.decided.cancelled()).await.is_err()
                 {
                     metrics::counter!("quorate_client_copy_retries_total").increment(1);
-                    self.part.notes.of(self.owner, || Step::NotNow { code: error.code, pause });
+                    self.part.recorder.of(self.owner, || Step::NotNow { code: error.code, pause });
                     continue;
                 }
             }
@@ -342,14 +361,18 @@ impl CopyTask {
                 pass.failed();
             }
             let slow = again || error.code == Code::DeadlineExceeded;
-            self.send(Event::Failed {
+            self.send(ReplicaWriteEvent::Failed {
                 owner: self.index,
                 sent: error.sent,
                 code: error.code,
                 detail: error.detail,
             })
             .await;
-            return if slow { Attempt::Slow(error.code) } else { Attempt::Down(error.code) };
+            return if slow {
+                ReplicaWriteOutcome::Slow(error.code)
+            } else {
+                ReplicaWriteOutcome::Down(error.code)
+            };
         }
     }
 
@@ -360,7 +383,7 @@ impl CopyTask {
         loop {
             self.core.redialled(self.background_goal().deadline).await;
             let candidates = self.candidates(&holders);
-            let wanted = self.goal.hint_copies.saturating_sub(holders.len());
+            let wanted = self.requirements.hint_copies.saturating_sub(holders.len());
             if wanted == 0 || (candidates.is_empty() && !holders.is_empty()) {
                 return;
             }
@@ -371,25 +394,38 @@ impl CopyTask {
             let mut too_early = None;
             // The first candidates may be full, so keep asking until there are enough holders.
             for node in candidates {
-                if holders.len() >= self.goal.hint_copies || self.core.cancel.is_cancelled() {
+                if holders.len() >= self.requirements.hint_copies || self.core.cancel.is_cancelled()
+                {
                     break;
                 }
 
                 let Some(under_way) = self.part.gate.enter() else { return };
                 let (done, wait) = oneshot::channel();
-                let mut carry = vec![Carry { target: self.owner, done, under_way, why }];
-                let _ =
-                    write(&self.core, &self.part, self.background_goal(), node, false, &mut carry)
-                        .await;
-                drop(carry);
+                let mut piggybacked =
+                    vec![PiggybackedHint { target: self.owner, done, under_way, why }];
+                let _ = write(
+                    &self.core,
+                    &self.part,
+                    self.background_goal(),
+                    node,
+                    false,
+                    &mut piggybacked,
+                )
+                .await;
+                drop(piggybacked);
 
                 match wait.await {
-                    Ok(Placed::Kept { holder, sequence }) => {
+                    Ok(HintPlacement::Kept { holder, sequence }) => {
                         holders.push(holder);
                         placed = true;
-                        self.send(Event::Hinted { owner: self.index, holder, sequence }).await;
+                        self.send(ReplicaWriteEvent::Hinted {
+                            owner: self.index,
+                            holder,
+                            sequence,
+                        })
+                        .await;
                     }
-                    Ok(Placed::NoSpace(full)) => {
+                    Ok(HintPlacement::NoSpace(full)) => {
                         if self.mark_instead_of_hint(full).await {
                             return;
                         }
@@ -398,14 +434,16 @@ impl CopyTask {
                     // The shard group is being ended early, and its new end time is not agreed yet.
                     // Retry, because it will soon be known whether the part still belongs to the
                     // group.
-                    Ok(Placed::Refused { code: Code::GroupClosing, .. }) => closing = true,
+                    Ok(HintPlacement::Refused { code: Code::GroupClosing, .. }) => closing = true,
                     // This node finds the part's version too far in the future. But its own clock
                     // may be wrong, so try the other nodes.
-                    Ok(Placed::Refused { code: Code::ClockSkew, index }) => too_early = Some(index),
-                    Ok(Placed::Refused { code, index }) if holders.is_empty() => {
+                    Ok(HintPlacement::Refused { code: Code::ClockSkew, index }) => {
+                        too_early = Some(index)
+                    }
+                    Ok(HintPlacement::Refused { code, index }) if holders.is_empty() => {
                         return self.refused(code, index).await;
                     }
-                    Ok(Placed::Refused { .. }) => return,
+                    Ok(HintPlacement::Refused { .. }) => return,
                     Err(_) => {}
                 }
             }
@@ -422,7 +460,7 @@ impl CopyTask {
             }
 
             if !closing {
-                self.send(Event::NoHolder { owner: self.index, is_full }).await;
+                self.send(ReplicaWriteEvent::NoHolder { owner: self.index, is_full }).await;
             }
             if self.part.gate.closed() || self.is_owner_gone() {
                 return;
@@ -438,7 +476,7 @@ impl CopyTask {
             if self.core.is_live(self.owner)
                 && matches!(
                     self.store(None, &mut Vec::new(), self.background_goal()).await,
-                    Attempt::Ended
+                    ReplicaWriteOutcome::Ended
                 )
             {
                 return;
@@ -449,15 +487,15 @@ impl CopyTask {
     /// Whether no node has taken the copy for `abandon_after`. The timer restarts when the process
     /// resumes from a suspension.
     fn is_overdue(&self) -> bool {
-        self.core.or_resumed(self.goal.deadline).elapsed() >= self.core.config.abandon_after
+        self.core.or_resumed(self.requirements.deadline).elapsed() >= self.core.config.abandon_after
     }
 
     fn abandon(&self) {
         metrics::counter!("quorate_client_copies_abandoned_total").increment(1);
-        self.part.notes.of(self.owner, || Step::Abandoned);
+        self.part.recorder.of(self.owner, || Step::Abandoned);
         // Report a loss only if some owner has the part. Otherwise the write has failed, and its
         // caller already knows.
-        if (0..self.part.owners.len()).any(|owner| self.record.copy(owner).0.held) {
+        if (0..self.part.owners.len()).any(|owner| self.progress.copy(owner).0.held) {
             self.core.note_loss();
         }
     }
@@ -482,7 +520,7 @@ impl CopyTask {
     /// the limit on series, which a hint must not bypass.
     async fn refused(&self, code: Code, index: MetaIndex) {
         let detail = refusal_detail(&format!("shard {}", self.part.shard), Some(code));
-        self.send(Event::Refused { owner: self.index, code, index, detail }).await;
+        self.send(ReplicaWriteEvent::Refused { owner: self.index, code, index, detail }).await;
     }
 
     /// Leaves a repair mark for this owner on a co-owner. Falls back to a hint if no co-owner takes
@@ -495,10 +533,10 @@ impl CopyTask {
         let others = part.owners.iter().copied().enumerate().filter(|(at, _)| *at != self.index);
         let mut others: Vec<(usize, NodeId)> = others.collect();
         // Prefer co-owners that have the part, because repair reads it from the holder of the mark.
-        others.cold_sort_by_key(|(at, _)| !self.record.copy(*at).0.held);
+        others.cold_sort_by_key(|(at, _)| !self.progress.copy(*at).0.held);
         let others: Vec<NodeId> = others.into_iter().map(|(_, node)| node).collect();
         if let Some(holder) = mark(&self.core, part, self.owner, &others).await {
-            return self.send(Event::Marked { owner: self.index, holder }).await;
+            return self.send(ReplicaWriteEvent::Marked { owner: self.index, holder }).await;
         }
         self.hint(Vec::new(), why).await;
     }
@@ -518,7 +556,7 @@ impl CopyTask {
             sources.push(full.node);
         }
         for (at, owner) in self.part.owners.iter().enumerate() {
-            if self.record.copy(at).0.held && !sources.contains(owner) {
+            if self.progress.copy(at).0.held && !sources.contains(owner) {
                 sources.push(*owner);
             }
         }
@@ -528,7 +566,7 @@ impl CopyTask {
         let Some(holder) = mark(&self.core, &self.part, self.owner, &sources).await else {
             return false;
         };
-        self.send(Event::Marked { owner: self.index, holder }).await;
+        self.send(ReplicaWriteEvent::Marked { owner: self.index, holder }).await;
         true
     }
 
@@ -545,25 +583,25 @@ impl CopyTask {
     /// Extends the deadline of one attempt until the transport has had time to detect a dead
     /// connection. A dead owner then gets a hint, and is not mistaken for a slow owner, which gets
     /// a repair mark. The write's caller does not wait for the extra time.
-    fn extended(&self, goal: Goal) -> Goal {
+    fn extended(&self, requirements: WriteRequirements) -> WriteRequirements {
         let rtt =
             self.core.connection(self.owner).map(|connection| connection.rtt()).unwrap_or_default();
         let usual = self.core.config.transport.mute_after;
         let idle = self.core.config.transport.idle_timeout;
         let known = Instant::now() + stretch(usual, rtt).min(idle.max(usual)) * 2;
-        Goal { deadline: goal.deadline.max(known), ..goal }
+        WriteRequirements { deadline: requirements.deadline.max(known), ..requirements }
     }
 
     /// Returns the goal with a deadline at least five seconds from now, for work that continues
     /// after the caller's deadline.
-    fn background_goal(&self) -> Goal {
-        Goal {
-            deadline: self.goal.deadline.max(Instant::now() + Duration::from_secs(5)),
-            ..self.goal
+    fn background_goal(&self) -> WriteRequirements {
+        WriteRequirements {
+            deadline: self.requirements.deadline.max(Instant::now() + Duration::from_secs(5)),
+            ..self.requirements
         }
     }
 
-    async fn send(&self, event: Event) {
+    async fn send(&self, event: ReplicaWriteEvent) {
         if let Some(outcome) = event.outcome() {
             self.span.record("outcome", outcome);
             metrics::counter!("quorate_client_copies_total", "outcome" => outcome).increment(1);

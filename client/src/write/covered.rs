@@ -30,7 +30,7 @@ use quorate_protocol::{
     map::ClusterMap,
 };
 
-use super::{Call, outcomes::Reached, route::Selection, rows::row_ids};
+use super::{WriteCoordinator, outcomes::AcknowledgedPart, route::RowSelection, rows::row_ids};
 use crate::{
     error::{Certainty, FailedRows, RowId},
     receipt::{CopyState, OwnerCopy, PartReceipt},
@@ -42,11 +42,11 @@ pub(super) const REASON: &str = "the write is older than the deletion, so the va
 
 /// Collects the rows of one part that nodes report as covered by a deletion.
 #[derive(Debug, Default)]
-pub(crate) struct Coverage(Mutex<(CoveredRows, MetaIndex)>);
+pub(crate) struct CoveredRowsCollector(Mutex<(CoveredRows, MetaIndex)>);
 
 /// A part in which a deletion covers some rows.
 #[derive(Debug)]
-pub(crate) struct Covered {
+pub(crate) struct CoveredPart {
     part: Bytes,
     rows: CoveredRows,
     /// The index of a map that has the deletions.
@@ -55,7 +55,7 @@ pub(crate) struct Covered {
 
 /// The rows of a batch that nodes have reported as covered by a deletion.
 #[derive(Default)]
-struct Named {
+struct CoveredBatchRows {
     deleted: BTreeSet<RowId>,
     /// Rows that must be sent again, because their measurement was encoded with the id of a field
     /// that has since been dropped. The deletion may cover only that old id, so the rows may
@@ -63,7 +63,7 @@ struct Named {
     retired: BTreeSet<RowId>,
 }
 
-impl Coverage {
+impl CoveredRowsCollector {
     /// Records the payload of a node's answer, and the index of that node's map.
     pub(super) fn add(&self, payload: &[u8], index: MetaIndex) {
         if !payload.is_empty() {
@@ -75,29 +75,29 @@ impl Coverage {
 
     /// Takes the covered rows that nodes have reported so far for the encoded `part`. Returns
     /// `None` if there are none.
-    pub(super) fn take(&self, part: &Bytes) -> Option<Covered> {
+    pub(super) fn take(&self, part: &Bytes) -> Option<CoveredPart> {
         let (rows, index) = mem::take(&mut *self.0.locked());
-        (!rows.is_empty()).then(|| Covered { part: part.clone(), rows, index })
+        (!rows.is_empty()).then(|| CoveredPart { part: part.clone(), rows, index })
     }
 }
 
-impl Call<'_> {
+impl WriteCoordinator<'_> {
     /// Records the results of parts that have reached the level although a deletion covers some
     /// rows. Returns the rows that must be sent again, because one of their fields was dropped or
     /// because they need a new version.
     pub(super) async fn settle_covered(&mut self) -> Vec<RowId> {
         let mut again = Vec::new();
         for part in mem::take(&mut self.outcomes.covered) {
-            let named = match &part.covered {
+            let covered_rows = match &part.covered {
                 Some(covered) => self.named_rows(&part.rows, covered).await,
-                None => Some(Named::default()),
+                None => Some(CoveredBatchRows::default()),
             };
-            let Some(Named { mut deleted, mut retired }) = named else {
+            let Some(CoveredBatchRows { mut deleted, mut retired }) = covered_rows else {
                 self.outcomes.doubt(part, self.ticket.as_deref());
                 continue;
             };
 
-            let Reached { mut receipt, rows, dropped, needs_version, .. } = part;
+            let AcknowledgedPart { mut receipt, rows, dropped, needs_version, .. } = part;
             deleted.extend(dropped.into_iter().filter(|row| !retired.contains(row)));
             if needs_version {
                 retired.extend(row_ids(&rows).into_iter().filter(|row| !deleted.contains(row)));
@@ -126,8 +126,12 @@ impl Call<'_> {
 
     /// Finds which of a part's `rows` the nodes have reported as covered. Returns `None` if the map
     /// with the deletions does not arrive in time.
-    async fn named_rows(&self, rows: &Selection, covered: &Covered) -> Option<Named> {
-        let map = self.core.topology.reach(covered.index, self.goal.deadline).await?;
+    async fn named_rows(
+        &self,
+        rows: &RowSelection,
+        covered: &CoveredPart,
+    ) -> Option<CoveredBatchRows> {
+        let map = self.core.topology.reach(covered.index, self.requirements.deadline).await?;
         let part = EncodedBatch::parse(covered.part.clone()).ok()?.decode().ok()?;
         let places: HashSet<(&[u8], i64)> =
             covered.rows.rows(&part).map(|(series, time)| (&series.key[..], time)).collect();
@@ -136,11 +140,12 @@ impl Call<'_> {
             .iter()
             .filter(|measurement| has_retired_field(measurement, &part, &map));
         let stale: BTreeSet<&[u8]> = stale.map(|measurement| &measurement.name[..]).collect();
-        let mut named = Named::default();
+        let mut covered_rows = CoveredBatchRows::default();
         let mut sent = row_ids(rows).into_iter().peekable();
         for (at, measurement) in (0_u32..).zip(self.batch.measurements()) {
             let is_stale = stale.contains(&measurement.name()[..]);
-            let found = if is_stale { &mut named.retired } else { &mut named.deleted };
+            let found =
+                if is_stale { &mut covered_rows.retired } else { &mut covered_rows.deleted };
             for (row, series, time) in measurement.rows() {
                 let row = sent.next_if_eq(&RowId { measurement: at, row: row.index() });
                 found.extend(
@@ -148,7 +153,7 @@ impl Call<'_> {
                 );
             }
         }
-        Some(named)
+        Some(covered_rows)
     }
 }
 

@@ -20,9 +20,9 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use super::{
-    Call,
-    metadata::Rest,
-    route::Selection,
+    WriteCoordinator,
+    metadata::RowsAwaitingMetadata,
+    route::RowSelection,
     rows::{row_ids, with_duplicates},
     selection,
 };
@@ -37,9 +37,9 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 /// The measurements and fields that were dropped at or after the version of a write. `None` stands
 /// for all names.
 #[derive(Debug, Default)]
-pub(crate) struct Drops(BTreeSet<(Option<Bytes>, Option<Bytes>)>);
+pub(crate) struct DroppedNames(BTreeSet<(Option<Bytes>, Option<Bytes>)>);
 
-impl Drops {
+impl DroppedNames {
     /// Reads the answer to [`ListDrops`] for a write to this policy. The answer has two lists: the
     /// names dropped in the whole database, and those dropped in single policies. Nodes of earlier
     /// releases send only the first list.
@@ -65,7 +65,7 @@ impl Drops {
     /// Returns the selected rows that have a value of a dropped field, plus the rows with the same
     /// series and time, ascending. Rows with the same series and time must fail together. If only
     /// the earlier one failed, resending it could overwrite the values of the later one.
-    pub(super) fn rows(&self, batch: &Batch, selection: &Selection) -> Vec<RowId> {
+    pub(super) fn rows(&self, batch: &Batch, selection: &RowSelection) -> Vec<RowId> {
         let mut rows = BTreeSet::new();
         for ((at, measurement), selected) in (0_u32..).zip(batch.measurements()).zip(selection) {
             let columns = measurement.columns().iter();
@@ -80,16 +80,16 @@ impl Drops {
     }
 }
 
-impl Call<'_> {
+impl WriteCoordinator<'_> {
     /// Routes the rows with unknown or conflicting fields again, if a dropped field may change
     /// their outcome. Returns the rows that still wait for metadata, or `None` if all have failed.
     pub(super) async fn check_drops(
         &mut self,
         database: DatabaseId,
         policy: PolicyId,
-        rest: Rest,
+        rest: RowsAwaitingMetadata,
         conflicts: Vec<FailedRows>,
-    ) -> Option<Rest> {
+    ) -> Option<RowsAwaitingMetadata> {
         if conflicts.is_empty() && !rest.lacks_fields() {
             return Some(rest);
         }
@@ -123,20 +123,24 @@ impl Call<'_> {
         }
     }
 
-    async fn list_drops(&self, database: DatabaseId, policy: PolicyId) -> Result<Drops, Error> {
+    async fn list_drops(
+        &self,
+        database: DatabaseId,
+        policy: PolicyId,
+    ) -> Result<DroppedNames, Error> {
         // A write whose version is not fixed yet will be newer than all drops.
         if !self.stamped {
-            return Ok(Drops::default());
+            return Ok(DroppedNames::default());
         }
         let version = self.version;
-        let deadline = self.goal.deadline;
+        let deadline = self.requirements.deadline;
         let request = |meta_index, _| ListDrops { database, version, meta_index };
         match self.core.ask_until(Delete::MINOR, request, Bytes::new(), deadline).await {
-            Ok((_, (_, list))) => Drops::decode(&list, policy)
+            Ok((_, (_, list))) => DroppedNames::decode(&list, policy)
                 .map_err(|why| Error::refused(Code::Internal, why.to_string())),
             // The node is too old to list dropped fields. No field can be dropped while the cluster
             // has such a node, so the list is empty.
-            Err(error) if error.code() == Code::Unsupported => Ok(Drops::default()),
+            Err(error) if error.code() == Code::Unsupported => Ok(DroppedNames::default()),
             Err(error) => Err(error),
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! Invariants: each part is encoded once, fits into a frame, and has its share of the budget before
 //! it starts. Every row ends in a started part or fails definitely. This module extends
-//! [`super::Call`].
+//! [`super::WriteCoordinator`].
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -17,18 +17,18 @@ use quorate_protocol::{
 };
 
 use super::{
-    Call,
-    covered::{self, Coverage},
-    dropped_fields::Drops,
-    hint_gate::Gate,
-    outcomes::Started,
-    part::{self, Part},
-    refused::Refusals,
-    route::{Selection, ShardRows},
+    WriteCoordinator,
+    covered::{self, CoveredRowsCollector},
+    dropped_fields::DroppedNames,
+    hint_gate::HintGate,
+    outcomes::StartedPart,
+    part::{self, OutgoingPart},
+    refused::RefusedRowsCollector,
+    route::{RowSelection, ShardRows},
     rows::{narrow, row_ids, split},
 };
 use crate::{
-    core::versions::{Reported, ResendVersions},
+    core::versions::{ReportedVersions, ResendVersions},
     error::detail::with_remedy,
 };
 
@@ -37,7 +37,7 @@ use crate::{
 /// parts in flight.
 const TASK_BYTES: usize = 2 << 10;
 
-impl Call<'_> {
+impl WriteCoordinator<'_> {
     /// Encodes and starts the parts of these shards.
     pub(super) async fn send(
         &mut self,
@@ -59,11 +59,11 @@ impl Call<'_> {
 
         for shard in shards {
             let mut version = self.version;
-            let mut goal = self.goal;
+            let mut requirements = self.requirements;
             match &self.outcomes.resend {
                 Some(ResendVersions::AtOnce(all)) => version = all.of(Some(shard.shard)),
                 Some(ResendVersions::IfUncovered(all)) => {
-                    goal.least_version = all.of(Some(shard.shard));
+                    requirements.least_version = all.of(Some(shard.shard));
                 }
                 None => {}
             }
@@ -117,7 +117,7 @@ impl Call<'_> {
                 };
 
                 let tasks = 1 + shard.owners.len();
-                let Some(share) = self.reserve(bytes.len() + tasks * TASK_BYTES).await else {
+                let Some(reservation) = self.reserve(bytes.len() + tasks * TASK_BYTES).await else {
                     let detail =
                         with_remedy("the client's budget is full", "wait or raise budget_bytes");
                     self.fail(row_ids(&selection), Code::Busy, detail);
@@ -129,7 +129,7 @@ impl Call<'_> {
                 }
 
                 let (from, to) = time_range(&bytes);
-                let part = Part {
+                let part = OutgoingPart {
                     batch: header.batch,
                     version,
                     is_ahead: self.core.versions.is_ahead(version),
@@ -143,17 +143,18 @@ impl Call<'_> {
                     to,
                     renewed: false,
                     is_stored: false.into(),
-                    gate: Gate::default(),
-                    coverage: Coverage::default(),
-                    refusals: Refusals::default(),
-                    reported: Reported::default(),
-                    notes: self.notes.part(),
+                    gate: HintGate::default(),
+                    coverage: CoveredRowsCollector::default(),
+                    refusals: RefusedRowsCollector::default(),
+                    reported: ReportedVersions::default(),
+                    recorder: self.recorder.part(),
                 };
 
-                let result = part::start(self.core, part, goal, share, self.ticket.clone());
+                let result =
+                    part::start(self.core, part, requirements, reservation, self.ticket.clone());
                 let shard = shard.shard;
                 let dropped = self.drops.rows(self.batch, &selection);
-                self.outcomes.started.push(Started { shard, rows: selection, dropped, result });
+                self.outcomes.started.push(StartedPart { shard, rows: selection, dropped, result });
             }
         }
     }
@@ -163,9 +164,9 @@ fn encode(
     batch: &Batch,
     conversions: &Conversions,
     header: &PartHeader,
-    selection: &Selection,
+    selection: &RowSelection,
     schema: Schema<'_>,
-    drops: &Drops,
+    drops: &DroppedNames,
 ) -> Result<Bytes, EncodeError> {
     let selection = batch::Selection::Rows(selection);
     encode_converted_part(batch, conversions, header, selection, &|measurement, field, kind| {

@@ -24,13 +24,13 @@ struct GateState {
 
 /// The gate that all copies of one part must pass before they place a hint.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Gate(Arc<Mutex<GateState>>);
+pub(crate) struct HintGate(Arc<Mutex<GateState>>);
 
 /// Counts a hint as in flight until it is dropped.
 #[derive(Debug)]
-pub(crate) struct HintInFlight(Gate);
+pub(crate) struct HintInFlight(HintGate);
 
-impl Gate {
+impl HintGate {
     /// Returns permission to place a hint, or `None` if the gate is closed.
     pub(crate) fn enter(&self) -> Option<HintInFlight> {
         let mut state = self.0.locked();
@@ -77,7 +77,7 @@ impl HintInFlight {
 
 impl Drop for HintInFlight {
     fn drop(&mut self) {
-        let Self(Gate(state)) = &*self;
+        let Self(HintGate(state)) = &*self;
         state.locked().under_way -= 1;
     }
 }
@@ -88,14 +88,14 @@ mod tests {
 
     #[test]
     fn it_closes_only_when_no_hint_can_appear() {
-        let gate = Gate::default();
+        let gate = HintGate::default();
         let hint = gate.enter();
         assert!(hint.is_some() && !gate.close() && !gate.closed());
         drop(hint);
         assert!(gate.close() && gate.closed());
         assert!(gate.enter().is_none());
 
-        let gate = Gate::default();
+        let gate = HintGate::default();
         if let Some(hint) = gate.enter() {
             hint.placed();
         }

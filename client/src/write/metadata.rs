@@ -32,7 +32,7 @@ use quorate_protocol::{
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Call,
+    WriteCoordinator,
     rows::{by_time, row_ids, selection},
 };
 use crate::{
@@ -42,7 +42,7 @@ use crate::{
     },
     error::{Error, RowId, detail::with_remedy},
     history::Step as Note,
-    write::route::Selection,
+    write::route::RowSelection,
 };
 
 /// The maximum bytes of new field names in one command. This is far below a node's limit, because
@@ -54,16 +54,16 @@ const STEP_BYTES: usize = 64 << 10;
 const MIN_WAIT: Duration = Duration::from_millis(250);
 
 /// Rows that cannot be sent yet, and their missing metadata.
-pub(super) struct Rest {
-    pub(super) rows: Selection,
+pub(super) struct RowsAwaitingMetadata {
+    pub(super) rows: RowSelection,
     /// The rows that wait only because another waiting or refused row has the same series and time.
     /// The list is in ascending order.
     held: Vec<RowId>,
-    lacks: Missing,
+    missing: MissingMetadata,
 }
 
 /// Fields and shard groups that the map lacks.
-struct Missing {
+struct MissingMetadata {
     database: DatabaseId,
     policy: PolicyId,
     fields: VecDeque<NewField>,
@@ -73,22 +73,22 @@ struct Missing {
 
 /// The fields and groups to request next.
 #[derive(Default)]
-struct Step {
+struct MetadataToCreate {
     fields: Vec<NewField>,
     times: Vec<i64>,
 }
 
 /// Why a field or group was not created.
-type Refusal = (Code, String);
+type CreationRefusal = (Code, String);
 
 /// The reasons why fields or groups were not created, if any.
 #[derive(Debug, Default)]
 struct NotCreated {
-    fields: Option<Refusal>,
-    groups: Option<Refusal>,
+    fields: Option<CreationRefusal>,
+    groups: Option<CreationRefusal>,
 }
 
-impl Call<'_> {
+impl WriteCoordinator<'_> {
     /// Announces the types that this batch wants for fields that the policy lacks, so that the
     /// client's later writes wait for it.
     pub(super) fn claim_fields(&mut self, schema: Schema<'_>, policy: PolicyId) {
@@ -117,49 +117,49 @@ impl Call<'_> {
             .unwrap_or(true)
         {
             let took = begun.elapsed();
-            self.notes.add(|| Note::MetaAwaited { took });
+            self.recorder.add(|| Note::MetaAwaited { took });
             count("awaited", begun);
         }
     }
 
     /// Creates the metadata that these rows need, and sends or fails all of them. The loop ends
     /// because each further round has fewer rows.
-    pub(super) async fn complete_all(&mut self, mut rest: Rest) {
+    pub(super) async fn complete_all(&mut self, mut awaiting: RowsAwaitingMetadata) {
         self.wait_for_earlier_claims().await;
-        while rest.count() > 0 {
-            let rows = rest.count();
-            let mut not_created = self.complete(&mut rest).await;
+        while awaiting.count() > 0 {
+            let rows = awaiting.count();
+            let mut not_created = self.complete(&mut awaiting).await;
             if let Some((code, detail)) = not_created.groups.take() {
                 let map = self.core.topology.map();
-                let has_group = |time| !rest.lacks.lacks_group(&map, time);
-                let (others, groupless) = by_time(self.batch, &rest.rows, has_group);
+                let has_group = |time| !awaiting.missing.lacks_group(&map, time);
+                let (others, groupless) = by_time(self.batch, &awaiting.rows, has_group);
                 self.fail(row_ids(&groupless), code, detail);
-                let database = rest.lacks.database;
-                let policy = rest.lacks.policy;
-                rest = self.send_known(&map, database, policy, Some(&others)).await;
+                let database = awaiting.missing.database;
+                let policy = awaiting.missing.policy;
+                awaiting = self.send_known(&map, database, policy, Some(&others)).await;
                 // A shard group could not be created, so the remaining fields have not been
                 // requested yet. Discard any permanent refusal of earlier fields. Otherwise it
                 // would also fail the rows that need only the remaining fields.
                 not_created.fields.take_if(|(code, _)| code.class() == Class::Never);
             }
-            if not_created.fields.is_some() || rest.count() >= rows {
-                return self.give_up(rest, not_created.fields).await;
+            if not_created.fields.is_some() || awaiting.count() >= rows {
+                return self.give_up(awaiting, not_created.fields).await;
             }
         }
     }
 
-    /// Creates the metadata that `rest` needs, and sends the rows that become ready. Returns the
-    /// reasons why some of it was not created. Afterwards `rest` holds the unsent rows and the
-    /// metadata that they still lack.
-    async fn complete(&mut self, rest: &mut Rest) -> NotCreated {
+    /// Creates the metadata that `awaiting` needs, and sends the rows that become ready. Returns
+    /// the reasons why some of it was not created. Afterwards `awaiting` holds the unsent rows and
+    /// the metadata that they still lack.
+    async fn complete(&mut self, awaiting: &mut RowsAwaitingMetadata) -> NotCreated {
         let core = self.core;
-        let database = rest.lacks.database;
-        let policy = rest.lacks.policy;
-        let mut step = Step::default();
+        let database = awaiting.missing.database;
+        let policy = awaiting.missing.policy;
+        let mut step = MetadataToCreate::default();
         let mut not_created = NotCreated::default();
-        let mut lacked = rest.lacks.len();
+        let mut lacked = awaiting.missing.len();
         if self.outcomes.many_groups.is_none() {
-            self.outcomes.many_groups = rest.lacks.many_groups(&core.topology.map());
+            self.outcomes.many_groups = awaiting.missing.many_groups(&core.topology.map());
         }
         // The number of items that were missing when this write last waited for another write's
         // request.
@@ -167,32 +167,35 @@ impl Call<'_> {
         let now = i64::try_from(self.latest_time).unwrap_or(i64::MAX);
 
         loop {
-            let is_outdated =
-                rest.lacks.fill(&mut step, &core.topology.map(), now) && not_created.is_empty();
-            let left = rest.lacks.len() + step.len();
+            let is_outdated = awaiting.missing.fill(&mut step, &core.topology.map(), now)
+                && not_created.is_empty();
+            let left = awaiting.missing.len() + step.len();
             if is_outdated || left * 2 <= lacked {
                 lacked = left;
                 let map = core.topology.map();
-                let unsent = self.send_known(&map, database, policy, Some(&rest.rows)).await;
+                let unsent = self.send_known(&map, database, policy, Some(&awaiting.rows)).await;
                 if is_outdated && unsent.count() > 0 {
                     // Another write has registered a field with a different type, so start over
                     // with the fields that the remaining rows need now.
-                    *rest = unsent;
-                    step = Step::default();
-                    lacked = rest.lacks.len();
+                    *awaiting = unsent;
+                    step = MetadataToCreate::default();
+                    lacked = awaiting.missing.len();
                     heard = usize::MAX;
                     continue;
                 }
                 if is_outdated || left == 0 {
-                    *rest = unsent;
+                    *awaiting = unsent;
                     return not_created;
                 }
-                rest.rows = unsent.rows;
-                rest.held = unsent.held;
+                awaiting.rows = unsent.rows;
+                awaiting.held = unsent.held;
             }
 
             let question = if left < heard {
-                match core.metadata_requests.begin(rest.lacks.names(&step, &core.topology.map())) {
+                match core
+                    .metadata_requests
+                    .begin(awaiting.missing.names(&step, &core.topology.map()))
+                {
                     Ok(question) => Some(question),
                     Err(asked) => {
                         heard = left;
@@ -204,7 +207,7 @@ impl Call<'_> {
                 None
             };
 
-            let left_out = self.ask(&mut rest.lacks, mem::take(&mut step)).await;
+            let left_out = self.ask(&mut awaiting.missing, mem::take(&mut step)).await;
             drop(question);
             not_created.join(left_out);
         }
@@ -212,17 +215,21 @@ impl Call<'_> {
 
     /// Fails the rows that still lack metadata. `fields` says why new fields were not registered,
     /// and becomes the error of the rows whose shard group exists.
-    async fn give_up(&mut self, mut rest: Rest, fields: Option<Refusal>) {
+    async fn give_up(
+        &mut self,
+        mut awaiting: RowsAwaitingMetadata,
+        fields: Option<CreationRefusal>,
+    ) {
         let map = self.core.topology.map();
         // Some valid rows were held back, because they have the same series and time as a row that
         // lacks a field. Send them only if that field was refused permanently. After any other
         // error, a spool would resend the failed row later with the same version, and the later of
         // the two rows might not win.
         if let Some((Code::LimitExceeded | Code::Invalid | Code::TooLarge, _)) = fields {
-            self.release_held(&mut rest, &map).await;
+            self.release_held(&mut awaiting, &map).await;
         }
-        let has_group = |time| !rest.lacks.lacks_group(&map, time);
-        let (others, groupless) = by_time(self.batch, &rest.rows, has_group);
+        let has_group = |time| !awaiting.missing.lacks_group(&map, time);
+        let (others, groupless) = by_time(self.batch, &awaiting.rows, has_group);
         for (rows, refusal) in [(groupless, None), (others, fields)] {
             // If there is no refusal, the metadata was created and then dropped again.
             let (code, detail) = refusal.unwrap_or_else(|| {
@@ -235,14 +242,16 @@ impl Call<'_> {
 
     /// Sends the rows that were only waiting for other rows, after the fields of those other rows
     /// were refused permanently.
-    async fn release_held(&mut self, rest: &mut Rest, map: &ClusterMap) {
-        let (held, mut left): (Vec<_>, Vec<_>) =
-            row_ids(&rest.rows).into_iter().partition(|row| rest.held.binary_search(row).is_ok());
+    async fn release_held(&mut self, awaiting: &mut RowsAwaitingMetadata, map: &ClusterMap) {
+        let (held, mut left): (Vec<_>, Vec<_>) = row_ids(&awaiting.rows)
+            .into_iter()
+            .partition(|row| awaiting.held.binary_search(row).is_ok());
         let held = selection(self.batch, held.iter());
-        let unsent =
-            self.send_known(map, rest.lacks.database, rest.lacks.policy, Some(&held)).await;
+        let unsent = self
+            .send_known(map, awaiting.missing.database, awaiting.missing.policy, Some(&held))
+            .await;
         left.extend(row_ids(&unsent.rows));
-        rest.rows = selection(self.batch, left.iter());
+        awaiting.rows = selection(self.batch, left.iter());
     }
 
     /// Waits for another write's request, for at most half of the remaining time.
@@ -251,7 +260,7 @@ impl Call<'_> {
         // After a timeout, this write sends its own request.
         let _ = timeout_at(self.halfway_deadline(), asked.over()).await;
         let took = begun.elapsed();
-        self.notes.add(|| Note::MetaAwaited { took });
+        self.recorder.add(|| Note::MetaAwaited { took });
         count("awaited", begun);
     }
 
@@ -259,29 +268,29 @@ impl Call<'_> {
     /// some were not created. If the command for groups fails, the write requests no further
     /// groups, and likewise for fields. If any group was not created, the write requests no further
     /// fields either.
-    async fn ask(&self, lacks: &mut Missing, step: Step) -> NotCreated {
-        let Step { fields, times } = step;
+    async fn ask(&self, missing: &mut MissingMetadata, step: MetadataToCreate) -> NotCreated {
+        let MetadataToCreate { fields, times } = step;
         let counts = (fields.len(), times.len());
-        self.notes.add(|| Note::MetaAsked { fields: counts.0, groups: counts.1 });
+        self.recorder.add(|| Note::MetaAsked { fields: counts.0, groups: counts.1 });
         let begun = Instant::now();
 
         let mut not_created = NotCreated::default();
         if !times.is_empty() {
-            let change = Change::CreateGroups { policy: lacks.policy, times };
+            let change = Change::CreateGroups { policy: missing.policy, times };
             match self.propose(change).await {
                 Ok(Proposed { outcome: Outcome::Partly { code, detail }, .. }) => {
                     not_created.groups = Some((code, detail));
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    lacks.times.clear();
+                    missing.times.clear();
                     not_created.groups = Some(self.why_no_groups(error, begun));
                 }
             }
         }
 
         if let Some((code, detail)) = &not_created.groups {
-            lacks.fields.clear();
+            missing.fields.clear();
             // After a temporary failure, also fail the other rows that need new fields. The rows of
             // the missing groups may be retried, and the earliest row must decide a field's type,
             // so later rows must not register the field first. `NoNodes` is the exception, because
@@ -290,16 +299,17 @@ impl Call<'_> {
                 not_created.fields = Some((*code, detail.clone()));
             }
         } else if !fields.is_empty()
-            && let Err(refusal) =
-                self.register(lacks.database, lacks.policy, fields, &mut not_created.fields).await
+            && let Err(refusal) = self
+                .register(missing.database, missing.policy, fields, &mut not_created.fields)
+                .await
         {
-            lacks.fields.clear();
+            missing.fields.clear();
             note(&mut not_created.fields, refusal);
         }
 
         let refused =
             not_created.fields.as_ref().or(not_created.groups.as_ref()).map(|(code, _)| *code);
-        self.notes.add(|| Note::MetaAnswered { refused });
+        self.recorder.add(|| Note::MetaAnswered { refused });
         count(if refused.is_none() { "done" } else { "refused" }, begun);
         not_created
     }
@@ -307,10 +317,10 @@ impl Call<'_> {
     /// Returns the error to report for a command that was sent at `asked` and created no shard
     /// groups. A timeout normally suggests that Raft has no leader. But if earlier commands used up
     /// most of the write's time, the error says instead that the write needs too many groups.
-    fn why_no_groups(&self, error: Error, asked: Instant) -> Refusal {
-        let had = self.goal.deadline.saturating_duration_since(asked);
+    fn why_no_groups(&self, error: Error, asked: Instant) -> CreationRefusal {
+        let had = self.requirements.deadline.saturating_duration_since(asked);
         let was_short = had < (asked - self.started).max(MIN_WAIT);
-        let is_over = Instant::now() + MIN_WAIT >= self.goal.deadline;
+        let is_over = Instant::now() + MIN_WAIT >= self.requirements.deadline;
         if self.outcomes.many_groups.is_some() && error.retryable() && was_short && is_over {
             return (
                 Code::DeadlineExceeded,
@@ -327,8 +337,8 @@ impl Call<'_> {
         database: DatabaseId,
         policy: PolicyId,
         fields: Vec<NewField>,
-        left_out: &mut Option<Refusal>,
-    ) -> Result<(), Refusal> {
+        left_out: &mut Option<CreationRefusal>,
+    ) -> Result<(), CreationRefusal> {
         let mut commands = vec![fields];
         while let Some(mut fields) = commands.pop() {
             let change = Change::register_fields(
@@ -353,7 +363,8 @@ impl Call<'_> {
     }
 
     pub(super) async fn propose(&self, change: Change) -> Result<Proposed, Error> {
-        let deadline = self.goal.deadline.min(Instant::now() + self.core.config.meta_timeout);
+        let deadline =
+            self.requirements.deadline.min(Instant::now() + self.core.config.meta_timeout);
         cluster::propose(self.core, change, deadline).await
     }
 }
@@ -377,17 +388,17 @@ impl NotCreated {
 /// Stores a refusal in `told`, which keeps the single error with which all waiting rows will fail.
 /// The first refusal is kept, except that a retryable refusal replaces a permanent one. A permanent
 /// error would make the caller discard all those rows, although some may succeed on a retry.
-fn note(told: &mut Option<Refusal>, refusal: Refusal) {
-    let stays = |(code, _): &Refusal| code.class() == Class::Never;
+fn note(told: &mut Option<CreationRefusal>, refusal: CreationRefusal) {
+    let stays = |(code, _): &CreationRefusal| code.class() == Class::Never;
     if told.as_ref().is_none_or(|told| stays(told) && !stays(&refusal)) {
         *told = Some(refusal);
     }
 }
 
-impl Rest {
+impl RowsAwaitingMetadata {
     /// Pairs these rows with the fields and group times that they lack.
     pub(super) fn new(
-        rows: Selection,
+        rows: RowSelection,
         held: Vec<RowId>,
         database: DatabaseId,
         policy: PolicyId,
@@ -396,11 +407,11 @@ impl Rest {
     ) -> Self {
         let fields = fields.into();
         let times = times.into();
-        Self { rows, held, lacks: Missing { database, policy, fields, times } }
+        Self { rows, held, missing: MissingMetadata { database, policy, fields, times } }
     }
 
     pub(super) fn lacks_fields(&self) -> bool {
-        self.count() > 0 && !self.lacks.fields.is_empty()
+        self.count() > 0 && !self.missing.fields.is_empty()
     }
 
     pub(super) fn count(&self) -> usize {
@@ -408,7 +419,7 @@ impl Rest {
     }
 }
 
-impl Missing {
+impl MissingMetadata {
     fn len(&self) -> usize {
         self.fields.len() + self.times.len()
     }
@@ -444,7 +455,7 @@ impl Missing {
     /// Updates `step`, the fields and groups to request next. Removes those that the map now has,
     /// and adds more, up to the limits of one command. Returns whether the map has one of the
     /// fields with a different type than this write wants.
-    fn fill(&mut self, step: &mut Step, map: &ClusterMap, now: i64) -> bool {
+    fn fill(&mut self, step: &mut MetadataToCreate, map: &ClusterMap, now: i64) -> bool {
         step.times.retain(|time| self.lacks_group(map, *time));
         while step.times.len() < MAX_NEW_GROUPS
             && let Some(time) = self.times.pop_front()
@@ -483,7 +494,7 @@ impl Missing {
     }
 
     /// Returns the items of a step as keys that identify identical requests from other writes.
-    fn names(&self, step: &Step, map: &ClusterMap) -> Vec<MissingItem> {
+    fn names(&self, step: &MetadataToCreate, map: &ClusterMap) -> Vec<MissingItem> {
         let field = |new: &NewField| {
             MissingItem::Field(self.policy, new.measurement.clone(), new.field.clone())
         };
@@ -494,7 +505,7 @@ impl Missing {
     }
 }
 
-impl Step {
+impl MetadataToCreate {
     fn len(&self) -> usize {
         self.fields.len() + self.times.len()
     }

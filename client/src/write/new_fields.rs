@@ -21,13 +21,13 @@ use quorate_protocol::{
 
 /// Why a row with a new field cannot be stored, regardless of the other rows in its batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fault {
+pub(super) enum NewFieldFault {
     TwoTypes,
     TooManyFields,
     TooLarge,
 }
 
-impl Fault {
+impl NewFieldFault {
     pub(super) fn reason(self) -> (Code, String) {
         match self {
             Self::TwoTypes => {
@@ -45,9 +45,9 @@ impl Fault {
 
 /// The fields to register, in the order of their rows, and the rows to refuse, ascending.
 #[derive(Debug, Default)]
-pub(super) struct Choice {
+pub(super) struct NewFieldChoice {
     pub(super) fields: Vec<NewField>,
-    pub(super) refused: BTreeMap<Fault, Vec<usize>>,
+    pub(super) refused: BTreeMap<NewFieldFault, Vec<usize>>,
 }
 
 /// Chooses which of the `new` columns to register, for a measurement that already has `known`
@@ -60,14 +60,14 @@ pub(super) fn choose(
     known: usize,
     mut counts: Vec<bool>,
     convert_integers: bool,
-) -> Choice {
-    let mut choice = Choice::default();
+) -> NewFieldChoice {
+    let mut choice = NewFieldChoice::default();
     let room = MAX_FIELDS.saturating_sub(known);
     let row_refs: Vec<RowRef> = measurement.rows().map(|(row, ..)| row).collect();
     for (row, bytes) in string_bytes(measurement, &row_refs).into_iter().enumerate() {
         if counts[row] && bytes > MAX_PAYLOAD {
             counts[row] = false;
-            choice.refused.entry(Fault::TooLarge).or_default().push(row);
+            choice.refused.entry(NewFieldFault::TooLarge).or_default().push(row);
         }
     }
 
@@ -104,9 +104,9 @@ pub(super) fn choose(
         let names: HashSet<&[u8]> = own.iter().map(|column| &new[*column].name()[..]).collect();
         let has_conflict = names.iter().any(|name| chosen.contains_key(name));
         if names.len() < own.len() {
-            choice.refused.entry(Fault::TwoTypes).or_default().push(row);
+            choice.refused.entry(NewFieldFault::TwoTypes).or_default().push(row);
         } else if own.len() > room {
-            choice.refused.entry(Fault::TooManyFields).or_default().push(row);
+            choice.refused.entry(NewFieldFault::TooManyFields).or_default().push(row);
         } else if !has_conflict && chosen.len() + own.len() <= room {
             for column in &own {
                 chosen.insert(new[*column].name(), new[*column].kind());
@@ -157,10 +157,10 @@ mod tests {
     }
 
     /// Runs `choose` with all columns new, for a measurement that can take `room` more fields.
-    fn choice(batch: &Batch, room: usize) -> (String, Vec<(Fault, Vec<usize>)>) {
+    fn choice(batch: &Batch, room: usize) -> (String, Vec<(NewFieldFault, Vec<usize>)>) {
         let measurement = &batch.measurements()[0];
         let new: Vec<_> = measurement.columns().iter().collect();
-        let Choice { fields, refused } =
+        let NewFieldChoice { fields, refused } =
             choose(measurement, &new, MAX_FIELDS - room, vec![true; measurement.len()], false);
         let text = |field: &NewField| {
             format!("{} {}", String::from_utf8_lossy(&field.field), field.kind.name())
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn a_row_beyond_the_limit_leaves_the_room_to_later_ones() {
         let batch = batch("m a=1,b=1,c=1 1\nm d=1 2\nm e=1,f=1 3\nm g=1 4");
-        let refused = vec![(Fault::TooManyFields, vec![0])];
+        let refused = vec![(NewFieldFault::TooManyFields, vec![0])];
         assert_eq!(choice(&batch, 2), ("d float, g float".to_owned(), refused));
     }
 
@@ -197,7 +197,7 @@ mod tests {
         measurement.set_float(both, float, 1.0).unwrap();
         measurement.set_integer(both, integer, 1).unwrap();
         measurement.set_integer(last, integer, 1).unwrap();
-        let refused = vec![(Fault::TwoTypes, vec![1]), (Fault::TooLarge, vec![0])];
+        let refused = vec![(NewFieldFault::TwoTypes, vec![1]), (NewFieldFault::TooLarge, vec![0])];
         assert_eq!(choice(&batch, 9), ("a integer".to_owned(), refused));
     }
 }

@@ -11,53 +11,54 @@ use quorate_protocol::{
 use tokio::sync::oneshot;
 
 use super::{
-    covered::Covered, part::PartResult, refused::Refused, route::Selection, rows::row_ids,
+    covered::CoveredPart, part::PartResult, refused::RefusedPart, route::RowSelection,
+    rows::row_ids,
 };
 use crate::{
-    core::versions::{ResendVersions, Resends, Ticket},
+    core::versions::{ResendVersionTable, ResendVersions, WriteOrderTicket},
     error::{
         Certainty, FailedRows, RUNTIME_STOPPED, RowId, WriteError,
         detail::{edit_facts, with_remedy},
     },
-    history::{Notes, Step},
+    history::{HistoryRecorder, Step},
     receipt::{Dropped, PartReceipt, Receipt},
 };
 
 /// The write's record of a part in flight, with the positions of the part's rows in the batch. The
 /// positions are kept here and not in the part, because the part may outlive the write and its
 /// batch.
-pub(super) struct Started {
+pub(super) struct StartedPart {
     pub(super) shard: ShardId,
-    pub(super) rows: Selection,
+    pub(super) rows: RowSelection,
     /// The rows whose values of dropped fields were left out.
     pub(super) dropped: Vec<RowId>,
     pub(super) result: oneshot::Receiver<PartResult>,
 }
 
 /// A part that has reached its consistency level, although a deletion covers some of its values.
-pub(super) struct Reached {
+pub(super) struct AcknowledgedPart {
     pub(super) receipt: PartReceipt,
-    pub(super) rows: Selection,
+    pub(super) rows: RowSelection,
     pub(super) dropped: Vec<RowId>,
-    pub(super) covered: Option<Covered>,
+    pub(super) covered: Option<CoveredPart>,
     /// Whether the rows that are not covered must be sent again, to get a new version.
     pub(super) needs_version: bool,
 }
 
 /// Parts that no node has stored, because their group changed after they were routed.
-type Moved = Vec<(PartReceipt, FailedRows)>;
+type MisroutedParts = Vec<(PartReceipt, FailedRows)>;
 
 #[derive(Default)]
-pub(super) struct Outcomes {
-    pub(super) started: Vec<Started>,
+pub(super) struct WriteOutcomes {
+    pub(super) started: Vec<StartedPart>,
     /// Finished parts, each with its failure if it missed the level.
     pub(super) parts: Vec<(PartReceipt, Option<FailedRows>)>,
     /// Finished parts with rows that a deletion covers. Those rows have yet to be located in the
     /// batch.
-    pub(super) covered: Vec<Reached>,
+    pub(super) covered: Vec<AcknowledgedPart>,
     /// Parts that nodes refused because of some rows. The valid rows have yet to be separated from
     /// the invalid ones.
-    pub(super) refused: Vec<(PartReceipt, FailedRows, Box<Refused>)>,
+    pub(super) refused: Vec<(PartReceipt, FailedRows, Box<RefusedPart>)>,
     /// Subsets of the refused parts that wait to be sent again. Each subset is sent separately.
     pub(super) pieces: Vec<Vec<RowId>>,
     /// Rows that failed before they were put into a part, or separately from the other rows of
@@ -75,17 +76,17 @@ pub(super) struct Outcomes {
     pub(super) many_groups: Option<String>,
 }
 
-impl Outcomes {
+impl WriteOutcomes {
     pub(super) fn has_failures(&self) -> bool {
         !self.failed.is_empty() || self.parts.iter().any(|(_, why)| why.is_some())
     }
 
     /// Waits for every started part. Returns the parts whose shard group has changed, so that their
     /// rows may be routed again. Also returns the lowest map index that has all those changes.
-    pub(super) async fn collect(&mut self) -> (Moved, Option<MetaIndex>) {
+    pub(super) async fn collect(&mut self) -> (MisroutedParts, Option<MetaIndex>) {
         let mut moved = Vec::new();
         let mut newest = None;
-        for Started { shard, rows, dropped, result } in std::mem::take(&mut self.started) {
+        for StartedPart { shard, rows, dropped, result } in std::mem::take(&mut self.started) {
             // A part's task always sends its result, unless its runtime drops it.
             let Ok(PartResult { receipt, failure, covered, version, needs_version }) = result.await
             else {
@@ -102,7 +103,13 @@ impl Outcomes {
             let Some(failure) = failure else {
                 self.highest = self.highest.max(Some(version));
                 if covered.is_some() || !dropped.is_empty() {
-                    self.covered.push(Reached { receipt, rows, dropped, covered, needs_version });
+                    self.covered.push(AcknowledgedPart {
+                        receipt,
+                        rows,
+                        dropped,
+                        covered,
+                        needs_version,
+                    });
                 } else {
                     self.parts.push((receipt, None));
                 }
@@ -129,7 +136,7 @@ impl Outcomes {
     }
 
     /// Records parts as failed, instead of sending their rows again.
-    pub(super) fn give_up(&mut self, moved: Moved) {
+    pub(super) fn give_up(&mut self, moved: MisroutedParts) {
         self.parts.extend(moved.into_iter().map(|(part, failed)| (part, Some(failed))));
     }
 
@@ -137,8 +144,8 @@ impl Outcomes {
     /// resend can find out.
     pub(super) fn doubt(
         &mut self,
-        Reached { receipt, rows, .. }: Reached,
-        ticket: Option<&Ticket>,
+        AcknowledgedPart { receipt, rows, .. }: AcknowledgedPart,
+        ticket: Option<&WriteOrderTicket>,
     ) {
         if let Some(ticket) = ticket {
             ticket.note_covered_rows();
@@ -161,11 +168,11 @@ impl Outcomes {
     pub(super) fn finish(
         self,
         version: Version,
-        ticket: Option<&Ticket>,
-        resends: &Resends,
+        ticket: Option<&WriteOrderTicket>,
+        resends: &ResendVersionTable,
         meta_index: MetaIndex,
         level: Level,
-        notes: &Notes,
+        recorder: &HistoryRecorder,
     ) -> Result<Receipt, WriteError> {
         let Self {
             parts: ended,
@@ -196,8 +203,8 @@ impl Outcomes {
             }
         }
 
-        notes.add(|| Step::Returned { reached: failed.is_empty() });
-        let history = notes.history();
+        recorder.add(|| Step::Returned { reached: failed.is_empty() });
+        let history = recorder.history();
         let receipt =
             Receipt { version, meta_index, level, parts, dropped, history, follows_partial_write };
         if failed.is_empty() {

@@ -47,27 +47,27 @@ use tracing::{Instrument, Span, field::Empty};
 use self::standby::StandbyOwners;
 use crate::{
     core::{
-        Core,
+        ClientCore,
         backlog::BacklogEntry,
-        versions::{Reported, Ticket},
+        versions::{ReportedVersions, WriteOrderTicket},
     },
     error::{Certainty, detail::edit_facts},
-    history::{Notes, Step},
+    history::{HistoryRecorder, Step},
     pool::Pass,
-    receipt::{CopyState, OwnerCopy, PartReceipt, copy_progress::Record},
+    receipt::{CopyState, OwnerCopy, PartReceipt, copy_progress::ProgressPublisher},
     write::{
-        budget::Share,
-        copy::{Admission, Carry, CopyTask, Event},
-        covered::{Coverage, Covered},
-        hint_gate::Gate,
+        budget::BudgetReservation,
+        copy::{CopyTask, PiggybackedHint, ReplicaAdmission, ReplicaWriteEvent},
+        covered::{CoveredPart, CoveredRowsCollector},
+        hint_gate::HintGate,
         redirect::renewed,
-        refused::{Refusals, Refused},
+        refused::{RefusedPart, RefusedRowsCollector},
     },
 };
 
 /// The encoded rows of one shard.
 #[derive(Debug)]
-pub(crate) struct Part {
+pub(crate) struct OutgoingPart {
     pub(crate) batch: BatchId,
     pub(crate) version: Version,
     /// Whether the part's version is ahead of the client's clock. The owners are told so, and
@@ -88,18 +88,18 @@ pub(crate) struct Part {
     /// Set once an owner has stored the part. From then on, no hint is its only copy.
     pub(crate) is_stored: AtomicBool,
     /// Whether hints may still be placed.
-    pub(crate) gate: Gate,
+    pub(crate) gate: HintGate,
     /// The rows that nodes have so far reported as covered by a deletion.
-    pub(crate) coverage: Coverage,
+    pub(crate) coverage: CoveredRowsCollector,
     /// The rows that nodes have so far reported as the reason for refusing the part.
-    pub(crate) refusals: Refusals,
+    pub(crate) refusals: RefusedRowsCollector,
     /// The versions of other writes that nodes have reported so far.
-    pub(crate) reported: Reported,
+    pub(crate) reported: ReportedVersions,
     /// Records the part's steps if the caller asked for a step-by-step log of the write.
-    pub(crate) notes: Notes,
+    pub(crate) recorder: HistoryRecorder,
 }
 
-impl Part {
+impl OutgoingPart {
     /// Copies the part for another attempt, without this attempt's answers and its record of hints.
     pub(super) fn again(&self) -> Self {
         Self {
@@ -107,27 +107,27 @@ impl Part {
             bytes: self.bytes.clone(),
             renewed: true,
             is_stored: AtomicBool::new(false),
-            gate: Gate::default(),
-            coverage: Coverage::default(),
-            refusals: Refusals::default(),
-            reported: Reported::default(),
-            notes: self.notes.clone(),
+            gate: HintGate::default(),
+            coverage: CoveredRowsCollector::default(),
+            refusals: RefusedRowsCollector::default(),
+            reported: ReportedVersions::default(),
+            recorder: self.recorder.clone(),
             ..*self
         }
     }
 }
 
 /// The write that waits for a part's result.
-struct Caller {
+struct WaitingWrite {
     answer: oneshot::Sender<PartResult>,
     /// The write's position among the client's writes, through which its version can be raised. It
     /// is `None` if the caller supplied the version.
-    ticket: Option<Arc<Ticket>>,
+    ticket: Option<Arc<WriteOrderTicket>>,
 }
 
 /// The consistency level, number of hint copies and deadline that the write must meet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Goal {
+pub(crate) struct WriteRequirements {
     pub(crate) level: Level,
     pub(crate) hint_copies: usize,
     pub(crate) deadline: Instant,
@@ -147,7 +147,7 @@ pub(crate) struct PartFailure {
     pub(crate) moved: Option<MetaIndex>,
     /// The nodes' refusals, if they concern only some rows, so that the other rows may succeed
     /// alone.
-    pub(crate) refused: Option<Box<Refused>>,
+    pub(crate) refused: Option<Box<RefusedPart>>,
 }
 
 /// The result of one part, which the collector sends to the waiting write.
@@ -155,7 +155,7 @@ pub(crate) struct PartFailure {
 pub(crate) struct PartResult {
     pub(crate) receipt: PartReceipt,
     pub(crate) failure: Option<PartFailure>,
-    pub(crate) covered: Option<Covered>,
+    pub(crate) covered: Option<CoveredPart>,
     pub(crate) version: Version,
     /// Whether the part needed a higher version to win over an earlier write, but could not get one
     /// because a deletion covers some of its rows. The rows that are not covered must then be sent
@@ -166,28 +166,34 @@ pub(crate) struct PartResult {
 /// Starts to send a part. The result arrives when the level is reached or has become impossible, or
 /// at the deadline. The share of the client's budget is held until the part's last copy has ended.
 pub(crate) fn start(
-    core: &Arc<Core>,
-    part: Part,
-    goal: Goal,
-    share: Share,
-    ticket: Option<Arc<Ticket>>,
+    core: &Arc<ClientCore>,
+    part: OutgoingPart,
+    requirements: WriteRequirements,
+    reservation: BudgetReservation,
+    ticket: Option<Arc<WriteOrderTicket>>,
 ) -> oneshot::Receiver<PartResult> {
     let (answer, result) = oneshot::channel();
-    begin(core, part, goal, Arc::new(share), Caller { answer, ticket });
+    begin(core, part, requirements, Arc::new(reservation), WaitingWrite { answer, ticket });
     result
 }
 
-fn begin(core: &Arc<Core>, part: Part, goal: Goal, share: Arc<Share>, caller: Caller) {
+fn begin(
+    core: &Arc<ClientCore>,
+    part: OutgoingPart,
+    requirements: WriteRequirements,
+    reservation: Arc<BudgetReservation>,
+    caller: WaitingWrite,
+) {
     let shard = part.shard;
     let rows = part.rows;
     let bytes = part.bytes.len();
-    part.notes.add(|| Step::Started { shard, rows, bytes });
-    let task = Collector {
+    part.recorder.add(|| Step::Started { shard, rows, bytes });
+    let task = AckCollector {
         core: Arc::clone(core),
-        tracker: Tracker::new(goal.level, part.owners.len(), hint_goal(core, goal)),
-        backlog_entry: core.backlog.enter(shard, share.bytes()),
+        tracker: Tracker::new(requirements.level, part.owners.len(), hint_goal(core, requirements)),
+        backlog_entry: core.backlog.enter(shard, reservation.bytes()),
         states: vec![CopyState::Outstanding; part.owners.len()],
-        record: Record::new(part.owners.len()),
+        progress: ProgressPublisher::new(part.owners.len()),
         standby: None,
         holders: BTreeSet::new(),
         alone: Vec::new(),
@@ -203,8 +209,8 @@ fn begin(core: &Arc<Core>, part: Part, goal: Goal, share: Arc<Share>, caller: Ca
         caller: Some(caller),
         span: tracing::debug_span!("part", %shard, rows, bytes, outcome = Empty),
         part: Arc::new(part),
-        goal,
-        share,
+        requirements,
+        reservation,
     };
 
     let span = task.span.clone();
@@ -214,23 +220,23 @@ fn begin(core: &Arc<Core>, part: Part, goal: Goal, share: Arc<Share>, caller: Ca
 
 /// The number of hint holders that level `any` needs: the configured number, or all live nodes if
 /// there are fewer.
-fn hint_goal(core: &Core, goal: Goal) -> usize {
+fn hint_goal(core: &ClientCore, requirements: WriteRequirements) -> usize {
     // A write has more parts in a larger cluster, so a part must not look at every node needlessly.
-    if goal.level != Level::Any {
-        return goal.hint_copies;
+    if requirements.level != Level::Any {
+        return requirements.hint_copies;
     }
-    goal.hint_copies.min(core.live().len()).max(1)
+    requirements.hint_copies.min(core.live().len()).max(1)
 }
 
-struct Collector {
-    core: Arc<Core>,
-    part: Arc<Part>,
+struct AckCollector {
+    core: Arc<ClientCore>,
+    part: Arc<OutgoingPart>,
     backlog_entry: BacklogEntry,
-    goal: Goal,
+    requirements: WriteRequirements,
     tracker: Tracker,
     states: Vec<CopyState>,
     /// The progress of the copies, for receipts that were already returned.
-    record: Record,
+    progress: ProgressPublisher,
     /// The owners that are asked only if the level turns out to depend on them.
     standby: Option<StandbyOwners>,
     /// Nodes that keep a hint of this part for any owner.
@@ -260,21 +266,21 @@ struct Collector {
     /// because their disks are unhealthy.
     decided: CancellationToken,
     /// The waiting write. It is `None` once it has its result, or another attempt has taken over.
-    caller: Option<Caller>,
+    caller: Option<WaitingWrite>,
     span: Span,
     /// The part's share of the write budget, held until the last copy has ended.
-    share: Arc<Share>,
+    reservation: Arc<BudgetReservation>,
 }
 
-impl Collector {
+impl AckCollector {
     async fn run(mut self) {
         if self.part.renewed {
             // Wait for the first dials, because the client may never have connected to a new owner.
-            let left = self.goal.deadline.saturating_duration_since(Instant::now());
+            let left = self.requirements.deadline.saturating_duration_since(Instant::now());
             self.core.first_dials(Instant::now() + left / 2).await;
         }
 
-        let passes = self.core.passes(&self.part.owners, self.goal.level);
+        let passes = self.core.passes(&self.part.owners, self.requirements.level);
         let up: Vec<bool> = passes.iter().map(Option::is_some).collect();
         if !self.can_reach_level(&up) {
             let down = up.iter().filter(|up| !**up).count();
@@ -282,7 +288,7 @@ impl Collector {
                 "{down} of {} replicas of shard {} are down, consistency {}",
                 up.len(),
                 self.part.shard,
-                self.goal.level
+                self.requirements.level
             );
             // The owners may be up and refuse only this client.
             let detail = match self.core.refusal(&self.part.owners) {
@@ -292,7 +298,7 @@ impl Collector {
             self.failure = Some((Code::Unavailable, detail));
             self.states.fill(CopyState::Refused);
             for owner in 0..self.states.len() {
-                self.record.note(owner, |copy| copy.refused = true);
+                self.progress.note(owner, |copy| copy.refused = true);
             }
             let sent = self.part.renewed;
             return self.reply(if sent { Certainty::Indefinite } else { Certainty::Definite });
@@ -323,7 +329,7 @@ impl Collector {
     /// Whether the level is reachable, given the nodes that are up before sending.
     fn can_reach_level(&self, up: &[bool]) -> bool {
         let up = up.iter().filter(|up| **up).count();
-        match self.goal.level {
+        match self.requirements.level {
             _ if self.part.owners.is_empty() => false,
             Level::Any => !self.core.live().is_empty(),
             level => up >= level.required(self.part.owners.len()),
@@ -332,7 +338,7 @@ impl Collector {
 
     /// Spawns one task per owner. The hints for owners that are down are piggybacked on the copies
     /// for live owners. If no owner is up, they go to other live nodes in separate messages.
-    fn spawn_copies(&mut self, passes: Vec<Option<Pass>>) -> mpsc::Receiver<Event> {
+    fn spawn_copies(&mut self, passes: Vec<Option<Pass>>) -> mpsc::Receiver<ReplicaWriteEvent> {
         let owners = &self.part.owners;
         let (sender, events) = mpsc::channel(owners.len() * 4 + 4);
 
@@ -341,12 +347,12 @@ impl Collector {
         let mut carriers: Vec<NodeId> =
             owners.iter().zip(&up).filter(|(_, up)| **up).map(|(owner, _)| *owner).collect();
         if carriers.is_empty() {
-            carriers = self.core.holders(self.goal.hint_copies);
+            carriers = self.core.holders(self.requirements.hint_copies);
         }
 
-        let mut carried: Vec<(NodeId, Vec<Carry>)> =
+        let mut carried: Vec<(NodeId, Vec<PiggybackedHint>)> =
             carriers.iter().map(|node| (*node, Vec::new())).collect();
-        let copies = self.goal.hint_copies.min(carried.len());
+        let copies = self.requirements.hint_copies.min(carried.len());
         let mut waits: Vec<Vec<_>> = owners.iter().map(|_| Vec::new()).collect();
         let start = (self.part.batch.0 % carried.len().max(1) as u128) as usize;
         for (index, owner) in owners.iter().enumerate().filter(|(index, _)| !up[*index]) {
@@ -358,46 +364,52 @@ impl Collector {
                 // been sent yet.
                 let Some(under_way) = self.part.gate.enter() else { continue };
                 let (done, wait) = oneshot::channel();
-                let carry = Carry { target: *owner, done, under_way, why: Code::Unavailable };
-                carried[slot].1.push(carry);
+                let piggybacked =
+                    PiggybackedHint { target: *owner, done, under_way, why: Code::Unavailable };
+                carried[slot].1.push(piggybacked);
                 waits[index].push(wait);
             }
         }
 
         for (index, (owner, pass)) in owners.iter().zip(passes).enumerate() {
             let position = carried.iter().position(|(node, _)| node == owner);
-            let carry = position.map(|at| std::mem::take(&mut carried[at].1)).unwrap_or_default();
+            let piggybacked =
+                position.map(|at| std::mem::take(&mut carried[at].1)).unwrap_or_default();
             let span = tracing::debug_span!("copy", %owner, outcome = Empty);
             let task = self.copy(index, sender.clone(), span.clone());
             let waits = std::mem::take(&mut waits[index]);
             let is_standby = self.standby.as_ref().is_some_and(|standby| standby.contains(index));
             let admission = match pass {
-                Some(pass) => Admission::Admitted(pass),
-                None if is_standby => Admission::Standby,
-                None => Admission::Down,
+                Some(pass) => ReplicaAdmission::Admitted(pass),
+                None if is_standby => ReplicaAdmission::Standby,
+                None => ReplicaAdmission::Down,
             };
-            self.core.tasks.spawn(Box::pin(task.run(admission, carry, waits)).instrument(span));
+            self.core
+                .tasks
+                .spawn(Box::pin(task.run(admission, piggybacked, waits)).instrument(span));
         }
 
-        for (node, carry) in carried.into_iter().filter(|(_, carry)| !carry.is_empty()) {
+        for (node, piggybacked) in
+            carried.into_iter().filter(|(_, piggybacked)| !piggybacked.is_empty())
+        {
             let core = Arc::clone(&self.core);
             let part = Arc::clone(&self.part);
-            let goal = self.goal;
+            let requirements = self.requirements;
             self.core.spawn_cold(async move {
-                crate::write::copy::carry(core, part, goal, node, carry).await
+                crate::write::copy::carry(core, part, requirements, node, piggybacked).await
             });
         }
         events
     }
 
-    fn copy(&self, index: usize, events: mpsc::Sender<Event>, span: Span) -> CopyTask {
+    fn copy(&self, index: usize, events: mpsc::Sender<ReplicaWriteEvent>, span: Span) -> CopyTask {
         CopyTask {
             span,
             core: Arc::clone(&self.core),
             part: Arc::clone(&self.part),
-            goal: self.goal,
+            requirements: self.requirements,
             backlog_id: self.backlog_entry.id(),
-            record: self.record.tracker(self.part.from, self.part.to),
+            progress: self.progress.tracker(self.part.from, self.part.to),
             index,
             owner: self.part.owners[index],
             events,
@@ -407,7 +419,10 @@ impl Collector {
 
     /// Waits for the next event. At the deadline, answers the caller with the current state and
     /// keeps waiting.
-    async fn next(&mut self, events: &mut mpsc::Receiver<Event>) -> Option<Event> {
+    async fn next(
+        &mut self,
+        events: &mut mpsc::Receiver<ReplicaWriteEvent>,
+    ) -> Option<ReplicaWriteEvent> {
         if let Some(standby) = &self.standby {
             match timeout_at(standby.due, events.recv()).await {
                 Ok(event) => return event,
@@ -416,7 +431,10 @@ impl Collector {
         }
 
         if self.caller.is_some() {
-            let until = self.unanimous.unwrap_or(self.goal.deadline).min(self.goal.deadline);
+            let until = self
+                .unanimous
+                .unwrap_or(self.requirements.deadline)
+                .min(self.requirements.deadline);
             match timeout_at(until, events.recv()).await {
                 Ok(event) => return event,
                 Err(_) => {
@@ -425,7 +443,7 @@ impl Collector {
                             "{} of {} replicas answered in time, consistency {}",
                             self.tracker.stored(),
                             self.states.len(),
-                            self.goal.level
+                            self.requirements.level
                         );
                         self.failure = Some((Code::DeadlineExceeded, detail));
                     }
@@ -436,21 +454,21 @@ impl Collector {
         events.recv().await
     }
 
-    fn note(&mut self, event: Event) {
+    fn note(&mut self, event: ReplicaWriteEvent) {
         let owner = self.part.owners.get(event.owner()).copied();
-        self.part.notes.note(owner, || event.step());
+        self.part.recorder.note(owner, || event.step());
 
         match event {
-            Event::Stored { owner, sequence, buffered } => {
+            ReplicaWriteEvent::Stored { owner, sequence, buffered } => {
                 self.states[owner] = if buffered {
                     CopyState::Buffered { sequence }
                 } else {
                     CopyState::Stored { sequence }
                 };
-                self.record.note(owner, |copy| copy.held = true);
+                self.progress.note(owner, |copy| copy.held = true);
                 self.tracker.copy(owner, Copy::Stored);
             }
-            Event::Failed { owner, sent, code, detail } => {
+            ReplicaWriteEvent::Failed { owner, sent, code, detail } => {
                 let copy = if sent { Copy::Lost } else { Copy::Refused };
                 self.tracker.copy(owner, copy);
                 // An owner with an unhealthy disk answers `Io`, and is retried until the part is
@@ -460,7 +478,7 @@ impl Collector {
                     self.failure = Some((code, detail));
                 }
             }
-            Event::Refused { owner, code, index, detail } => {
+            ReplicaWriteEvent::Refused { owner, code, index, detail } => {
                 self.states[owner] = CopyState::Refused;
                 let takes_hint =
                     matches!(code, Code::ClockSkew | Code::FutureTime | Code::StaleEpoch);
@@ -468,7 +486,7 @@ impl Collector {
                     // The owner may still get a hint, so its copy is not recorded as refused yet.
                     self.by_hint.insert(owner, code);
                 } else {
-                    self.record.note(owner, |copy| copy.refused = true);
+                    self.progress.note(owner, |copy| copy.refused = true);
                 }
 
                 self.tracker.copy(owner, Copy::Refused);
@@ -485,35 +503,37 @@ impl Collector {
                 }
                 self.failure = Some((code, detail));
             }
-            Event::Hinted { owner, holder, sequence } => {
+            ReplicaWriteEvent::Hinted { owner, holder, sequence } => {
                 if !self.states[owner].held() {
                     self.states[owner] = CopyState::Hinted { holder, sequence };
                 }
-                self.record.note(owner, |copy| copy.hints.push((holder, sequence)));
+                self.progress.note(owner, |copy| copy.hints.push((holder, sequence)));
                 if self.holders.insert(holder) {
                     self.tracker.hinted();
                 }
                 // Recompute the number of holders needed, because a node that has fallen silent can
                 // no longer be one.
-                self.tracker.hints_suffice(hint_goal(&self.core, self.goal));
+                self.tracker.hints_suffice(hint_goal(&self.core, self.requirements));
             }
-            Event::Marked { owner, holder } => {
+            ReplicaWriteEvent::Marked { owner, holder } => {
                 // If another node already keeps a hint, report the hint rather than the mark.
                 if !matches!(self.states[owner], CopyState::Hinted { .. }) {
                     self.states[owner] = CopyState::Marked { holder };
                 }
-                self.record.note(owner, |copy| copy.marked = Some(holder));
+                self.progress.note(owner, |copy| copy.marked = Some(holder));
             }
             // The owner may still store the copy, but the level was reached without it.
-            Event::LetGo { owner } => {
+            ReplicaWriteEvent::LetGo { owner } => {
                 self.tracker.copy(owner, Copy::Lost);
             }
-            Event::NoHolder { owner, is_full } => {
+            ReplicaWriteEvent::NoHolder { owner, is_full } => {
                 self.has_met_full_queue |= is_full;
                 self.hopeless.insert(owner);
             }
-            Event::Ended { owner } if self.by_hint.contains_key(&owner) => {}
-            Event::Ended { owner } => self.record.note(owner, |copy| copy.ended = true),
+            ReplicaWriteEvent::Ended { owner } if self.by_hint.contains_key(&owner) => {}
+            ReplicaWriteEvent::Ended { owner } => {
+                self.progress.note(owner, |copy| copy.ended = true)
+            }
         }
 
         if self.hopeless.len() == self.states.len() {
@@ -568,15 +588,15 @@ impl Collector {
     /// Sends the part to the shard's new owners if it was refused because the owners have changed.
     /// The new attempt then answers the caller.
     fn redirect_to_new_owners(&mut self) -> bool {
-        if !self.outdated || self.caller.is_none() || Instant::now() >= self.goal.deadline {
+        if !self.outdated || self.caller.is_none() || Instant::now() >= self.requirements.deadline {
             return false;
         }
         let Some(part) = renewed(&self.part, &self.core.topology.map()) else { return false };
         let Some(caller) = self.caller.take() else { return false };
         metrics::counter!("quorate_client_rerouted_total").increment(1);
-        part.notes.add(|| Step::Rerouted { index: part.meta_index });
+        part.recorder.add(|| Step::Rerouted { index: part.meta_index });
         self.part.gate.hand_over();
-        begin(&self.core, part, self.goal, Arc::clone(&self.share), caller);
+        begin(&self.core, part, self.requirements, Arc::clone(&self.reservation), caller);
         true
     }
 
@@ -609,18 +629,20 @@ impl Collector {
             let of_all = self.refusal.take().filter(|_| certainty == Certainty::Definite);
             let failure = of_all.or_else(|| self.failure.clone());
             let (code, mut detail) = failure.unwrap_or((Code::Unavailable, String::new()));
-            if self.goal.level == Level::Any && code == Code::Unavailable && self.has_met_full_queue
+            if self.requirements.level == Level::Any
+                && code == Code::Unavailable
+                && self.has_met_full_queue
             {
                 detail = edit_facts(&detail, |facts| {
                     format!("{facts}, and the hint queues of the other nodes are full")
                 });
             }
             let moved = self.moved.filter(|_| certainty == Certainty::Definite);
-            let refused = self.part.refused(code, self.goal.level);
+            let refused = self.part.refused(code, self.requirements.level);
             PartFailure { code, certainty, detail, moved, refused }
         });
 
-        self.part.notes.add(|| match &failure {
+        self.part.recorder.add(|| match &failure {
             None => Step::Reached,
             Some(failure) => Step::Missed { code: failure.code, certainty: failure.certainty },
         });
@@ -635,7 +657,7 @@ impl Collector {
             copies: copies
                 .map(|(owner, state)| OwnerCopy { owner: *owner, state: *state })
                 .collect(),
-            tracker: self.record.tracker(self.part.from, self.part.to),
+            tracker: self.progress.tracker(self.part.from, self.part.to),
             resend: None,
         };
         self.answer(caller, PartResult { receipt, failure, covered, version, needs_version });

@@ -7,17 +7,17 @@
 
 use quorate_protocol::map::ClusterMap;
 
-use crate::write::part::Part;
+use crate::write::part::OutgoingPart;
 
 /// Returns the part addressed to the shard's owners in this map, or `None` if the epoch is
 /// unchanged or the shard is gone.
-pub(super) fn renewed(part: &Part, map: &ClusterMap) -> Option<Part> {
+pub(super) fn renewed(part: &OutgoingPart, map: &ClusterMap) -> Option<OutgoingPart> {
     let shard = map.shard(part.shard)?.shard;
     if shard.epoch == part.epoch {
         return None;
     }
     let owners = shard.owners.clone();
-    Some(Part { epoch: shard.epoch, meta_index: map.index, owners, ..part.again() })
+    Some(OutgoingPart { epoch: shard.epoch, meta_index: map.index, owners, ..part.again() })
 }
 
 #[cfg(test)]
@@ -30,9 +30,11 @@ mod tests {
 
     use super::*;
     use crate::{
-        core::versions::Reported,
-        history::Notes,
-        write::{covered::Coverage, hint_gate::Gate, refused::Refusals},
+        core::versions::ReportedVersions,
+        history::HistoryRecorder,
+        write::{
+            covered::CoveredRowsCollector, hint_gate::HintGate, refused::RefusedRowsCollector,
+        },
     };
 
     fn map(epoch: u32, owners: &[u64]) -> ClusterMap {
@@ -62,7 +64,7 @@ mod tests {
 
     #[test]
     fn the_same_bytes_go_to_the_owners_of_the_next_epoch() {
-        let part = Part {
+        let part = OutgoingPart {
             batch: BatchId(7),
             version: Version(3),
             is_ahead: false,
@@ -76,11 +78,11 @@ mod tests {
             to: 0,
             renewed: false,
             is_stored: false.into(),
-            gate: Gate::default(),
-            coverage: Coverage::default(),
-            refusals: Refusals::default(),
-            reported: Reported::default(),
-            notes: Notes::default(),
+            gate: HintGate::default(),
+            coverage: CoveredRowsCollector::default(),
+            refusals: RefusedRowsCollector::default(),
+            reported: ReportedVersions::default(),
+            recorder: HistoryRecorder::default(),
         };
         assert!(renewed(&part, &map(1, &[1, 2])).is_none());
         assert!(renewed(&part, &ClusterMap::default()).is_none(), "the shard is gone");

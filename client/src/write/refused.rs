@@ -31,7 +31,7 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{Call, copy::refusal_detail, part::Part, selection};
+use super::{WriteCoordinator, copy::refusal_detail, part::OutgoingPart, selection};
 use crate::{
     error::{FailedRows, RowId},
     receipt::PartReceipt,
@@ -42,11 +42,11 @@ use crate::{
 const PIECES_AT_ONCE: usize = 64;
 
 /// The hash of a row's series, and its time.
-type Place = (u64, i64);
+type SeriesHashAndTime = (u64, i64);
 
 /// The reason why a node refuses a row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Fault {
+enum RowRefusalCause {
     Time,
     Series,
 }
@@ -54,11 +54,11 @@ enum Fault {
 /// Collects the nodes that refuse one part because of some of its rows, and the rows that each node
 /// reports.
 #[derive(Debug, Default)]
-pub(crate) struct Refusals(Mutex<BTreeMap<NodeId, Option<RefusedRows>>>);
+pub(crate) struct RefusedRowsCollector(Mutex<BTreeMap<NodeId, Option<RefusedRows>>>);
 
 /// A part that has missed its level because of some of its rows.
 #[derive(Debug)]
-pub(crate) struct Refused {
+pub(crate) struct RefusedPart {
     part: Bytes,
     named: Vec<(NodeId, RefusedRows)>,
     /// The number of nodes that must refuse a row before that row is known to be at fault. With
@@ -66,7 +66,7 @@ pub(crate) struct Refused {
     decisive: usize,
 }
 
-impl Part {
+impl OutgoingPart {
     /// Records the rows that a node's answer reports as covered by a deletion or as refused.
     pub(super) fn note_rows(&self, node: NodeId, written: &Written, payload: &[u8]) {
         let mut covered = payload;
@@ -82,7 +82,7 @@ impl Part {
 
     /// Takes the nodes' refusals, if the part has failed with a code that may apply to only some of
     /// its rows.
-    pub(super) fn refused(&self, code: Code, level: Level) -> Option<Box<Refused>> {
+    pub(super) fn refused(&self, code: Code, level: Level) -> Option<Box<RefusedPart>> {
         if !RefusedRows::explain(code) {
             return None;
         }
@@ -90,19 +90,19 @@ impl Part {
         let spare = self.owners.len().saturating_sub(level.required(self.owners.len()));
         let decisive = nodes.len().clamp(1, spare + 1);
         let named = nodes.into_iter().filter_map(|(node, rows)| Some((node, rows?))).collect();
-        Some(Box::new(Refused { part: self.bytes.clone(), named, decisive }))
+        Some(Box::new(RefusedPart { part: self.bytes.clone(), named, decisive }))
     }
 }
 
-impl Refused {
+impl RefusedPart {
     /// Groups rows by which nodes refuse them, and why. Each owner enforces the limit on series
     /// separately, so different owners may refuse different rows. Two such rows may each reach the
     /// level alone, but not together in one part.
     fn by_verdicts(
         &self,
         rows: Vec<RowId>,
-        place: impl Fn(&RowId) -> Place,
-    ) -> BTreeMap<Vec<(NodeId, Fault)>, Vec<RowId>> {
+        place: impl Fn(&RowId) -> SeriesHashAndTime,
+    ) -> BTreeMap<Vec<(NodeId, RowRefusalCause)>, Vec<RowId>> {
         let part = EncodedBatch::parse_verified(self.part.clone()).and_then(|part| part.decode());
         let mut new_series = HashSet::new();
         let series = part
@@ -118,9 +118,9 @@ impl Refused {
             let (series, time) = place(&row);
             let verdicts = self.named.iter().filter_map(|(node, named)| {
                 if time > named.latest_time {
-                    return Some((*node, Fault::Time));
+                    return Some((*node, RowRefusalCause::Time));
                 }
-                new_series.contains(&(*node, series)).then_some((*node, Fault::Series))
+                new_series.contains(&(*node, series)).then_some((*node, RowRefusalCause::Series))
             });
             groups.entry(verdicts.collect()).or_default().push(row);
         }
@@ -128,7 +128,7 @@ impl Refused {
     }
 }
 
-impl Call<'_> {
+impl WriteCoordinator<'_> {
     /// Splits the refused parts into pieces, and sends the next pieces. Returns whether there was
     /// any piece to send.
     pub(super) async fn send_pieces(
@@ -138,7 +138,7 @@ impl Call<'_> {
         policy: PolicyId,
     ) -> bool {
         if !self.outcomes.refused.is_empty() {
-            let of = |measurement: &MeasurementBuilder| -> Vec<Place> {
+            let of = |measurement: &MeasurementBuilder| -> Vec<SeriesHashAndTime> {
                 measurement
                     .rows()
                     .map(|(_, series, time)| (measurement.series_hash(series), time))
@@ -154,7 +154,7 @@ impl Call<'_> {
         if waiting.is_empty() {
             return false;
         }
-        if Instant::now() >= self.goal.deadline {
+        if Instant::now() >= self.requirements.deadline {
             let rows = mem::take(waiting).concat();
             let detail = "nodes have refused some rows, and no time was left to send the others \
                           without them";
@@ -175,8 +175,8 @@ impl Call<'_> {
         &mut self,
         receipt: PartReceipt,
         mut failed: FailedRows,
-        refused: &Refused,
-        places: &[Vec<Place>],
+        refused: &RefusedPart,
+        places: &[Vec<SeriesHashAndTime>],
     ) {
         let place = |row: &RowId| places[row.measurement as usize][row.row as usize];
         self.retries.note_doubt(&failed);
@@ -186,7 +186,11 @@ impl Call<'_> {
         let mut at_fault = Vec::new();
         for (verdicts, rows) in groups {
             if let Some(&(node, fault)) = verdicts.get(refused.decisive - 1) {
-                let code = if fault == Fault::Time { Code::FutureTime } else { Code::SeriesLimit };
+                let code = if fault == RowRefusalCause::Time {
+                    Code::FutureTime
+                } else {
+                    Code::SeriesLimit
+                };
                 let detail =
                     refusal_detail(&format!("node {}", self.core.name_of(node)), Some(code));
                 at_fault.push(FailedRows { rows, code, detail, ..failed.clone() });
@@ -209,7 +213,11 @@ impl Call<'_> {
 
 /// Splits rows in half by series or by time, whichever `code` is about. Returns `None` if they all
 /// have the same series or time.
-fn halves(rows: &[RowId], code: Code, place: impl Fn(&RowId) -> Place) -> Option<[Vec<RowId>; 2]> {
+fn halves(
+    rows: &[RowId],
+    code: Code,
+    place: impl Fn(&RowId) -> SeriesHashAndTime,
+) -> Option<[Vec<RowId>; 2]> {
     let key = |row: &RowId| match place(row) {
         (series, _) if code == Code::SeriesLimit => series.cast_signed(),
         (_, time) => time,

@@ -10,13 +10,13 @@ use crate::{
     spans::if_traced,
 };
 
-pub(super) struct Report {
+pub(super) struct WriteTelemetry {
     pub(super) span: Span,
     level: &'static str,
     started: Instant,
 }
 
-impl Report {
+impl WriteTelemetry {
     pub(super) fn begin(database: &str, rows: usize, level: Level) -> Self {
         let level = level.name();
         let span = if_traced(|| {

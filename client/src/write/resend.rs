@@ -20,10 +20,10 @@ use quorate_protocol::{
     code::{Class, Code},
 };
 
-use super::{Call, Full, rows::with_duplicates, selection};
+use super::{WhenBudgetFull, WriteCoordinator, rows::with_duplicates, selection};
 use crate::{
     config::WriteOptions,
-    core::Core,
+    core::ClientCore,
     error::{Certainty, FailedRows, RowId, WriteError, WriteErrorKind, detail::with_remedy},
     receipt::Receipt,
 };
@@ -31,7 +31,7 @@ use crate::{
 /// Sends the failed rows of a write again, with the versions that are recorded in the write's
 /// error.
 pub(crate) async fn resend(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     database: &str,
     batch: &Batch,
     failed: &WriteError,
@@ -69,19 +69,20 @@ pub(crate) async fn resend(
     let rows: Vec<RowId> = failed.rows().filter(|row| !kept.contains(row)).collect();
     let only = selection(batch, rows.iter());
     let options = WriteOptions { version: Some(version), ..options.clone() };
-    let mut call = Call::new(core, database, batch, Some(&only), &options, Full::Wait);
-    call.outcomes.resend = core.versions.resends.of(&failed.receipt);
-    call.outcomes.follows_partial_write = follows_partial_write;
+    let mut coordinator =
+        WriteCoordinator::new(core, database, batch, Some(&only), &options, WhenBudgetFull::Wait);
+    coordinator.outcomes.resend = core.versions.resends.of(&failed.receipt);
+    coordinator.outcomes.follows_partial_write = follows_partial_write;
 
     for failure in &failed.failed {
-        call.retries.note_doubt(failure);
+        coordinator.retries.note_doubt(failure);
         let rows: Vec<_> = failure.rows.iter().copied().filter(|row| kept.contains(row)).collect();
         if !rows.is_empty() {
-            call.outcomes.failed.push(FailedRows { rows, ..failure.clone() });
+            coordinator.outcomes.failed.push(FailedRows { rows, ..failure.clone() });
         }
     }
 
-    call.reported(database, Some(&only), &options).await
+    coordinator.reported(database, Some(&only), &options).await
 }
 
 /// Returns the rows that a resend must leave out. These are permanently refused rows that share

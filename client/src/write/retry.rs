@@ -4,14 +4,14 @@
 //! Invariants: only rows with a retryable error are sent again, with the version of the first
 //! attempt. A row that an earlier attempt may have stored is never reported as definitely failed. A
 //! write without `retry_for` is retried only if the client's process was suspended during its
-//! attempt, and only within its original deadline. This module extends [`super::Call`].
+//! attempt, and only within its original deadline. This module extends [`super::WriteCoordinator`].
 
 use std::{collections::HashSet, mem, time::Duration};
 
 use quorate_protocol::code::{Class, Code};
 use tokio::time::{Instant, sleep_until};
 
-use super::{Call, Full, route::Selection, selection};
+use super::{WhenBudgetFull, WriteCoordinator, route::RowSelection, selection};
 use crate::{
     backoff::Backoff,
     config::{FOREVER, WriteOptions},
@@ -24,7 +24,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The retry state of a write: its time limits, and the rows that earlier attempts may have stored.
-pub(super) struct Retries {
+pub(super) struct WriteRetries {
     /// The timeout of one attempt.
     timeout: Duration,
     /// The deadline of all attempts, or `None` if there is only one attempt.
@@ -37,7 +37,7 @@ pub(super) struct Retries {
     pub(super) doubtful: HashSet<RowId>,
 }
 
-impl Retries {
+impl WriteRetries {
     pub(super) fn new(options: &WriteOptions, started: Instant, resumed: Option<Instant>) -> Self {
         let until =
             (!options.retry_for.is_zero()).then(|| started + options.retry_for.min(FOREVER));
@@ -78,16 +78,16 @@ impl Retries {
     }
 }
 
-impl Call<'_> {
+impl WriteCoordinator<'_> {
     /// Waits for the backoff and returns the rows to retry. Returns `None` if no row is retryable
     /// or no time is left.
-    pub(super) async fn wait_for_retry(&mut self) -> Option<Selection> {
+    pub(super) async fn wait_for_retry(&mut self) -> Option<RowSelection> {
         if !self.outcomes.has_failures() || self.core.cancel.is_cancelled() {
             return None;
         }
         let resumed = self.core.pool.dialer().resumed();
         let was_paused = mem::replace(&mut self.retries.resumed, resumed) != resumed;
-        let until = self.retries.until.or(was_paused.then_some(self.goal.deadline))?;
+        let until = self.retries.until.or(was_paused.then_some(self.requirements.deadline))?;
         let next = Instant::now() + self.retries.backoff.failed(&*self.core.env.entropy);
         if next >= until {
             return None;
@@ -102,7 +102,7 @@ impl Call<'_> {
             () = self.core.cancel.cancelled() => {}
             () = sleep_until(next) => {}
         }
-        self.goal.deadline = self.retries.deadline(Instant::now()).min(until);
+        self.requirements.deadline = self.retries.deadline(Instant::now()).min(until);
         Some(selection(self.batch, rows.iter()))
     }
 
@@ -112,7 +112,9 @@ impl Call<'_> {
         // `try_write` must fail at once if the client's memory budget is full, so do not retry the
         // rows that failed for that reason.
         let no_room = |failed: &FailedRows| {
-            self.full == Full::Refuse && failed.shard.is_none() && failed.code == Code::Busy
+            self.when_full == WhenBudgetFull::Refuse
+                && failed.shard.is_none()
+                && failed.code == Code::Busy
         };
         let may_succeed =
             |failed: &FailedRows| failed.code.class() != Class::Never && !no_room(failed);

@@ -22,14 +22,16 @@ use quorate_protocol::{
     map::{Database, Group, Policy, Schema},
 };
 
-use super::{TypeConflict, dropped_fields::Drops, new_fields::choose, rows::with_duplicates};
+use super::{
+    TypeConflict, dropped_fields::DroppedNames, new_fields::choose, rows::with_duplicates,
+};
 use crate::{
     error::{Certainty, FailedRows, RowId, detail::with_remedy},
     receipt::Dropped,
 };
 
 /// Row positions per measurement, ascending.
-pub(crate) type Selection = Vec<Vec<u32>>;
+pub(crate) type RowSelection = Vec<Vec<u32>>;
 
 /// Rows of one shard.
 #[derive(Debug)]
@@ -37,18 +39,18 @@ pub(crate) struct ShardRows {
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
     pub(crate) owners: Vec<NodeId>,
-    pub(crate) selection: Selection,
+    pub(crate) selection: RowSelection,
 }
 
 /// The result of routing: the rows of each shard, and the rows that are waiting, refused or
 /// dropped.
 #[derive(Debug, Default)]
-pub(crate) struct Routed {
+pub(crate) struct RoutedRows {
     pub(crate) shards: Vec<ShardRows>,
     /// Whether some integers must be converted to the types of their fields.
     pub(crate) has_conversions: bool,
     /// Rows that need fields or groups the map does not have.
-    pub(crate) waiting: Selection,
+    pub(crate) waiting: RowSelection,
     /// Valid rows that must wait because of another row with the same series and time. That other
     /// row either needs a new field or is refused. The list is in ascending order.
     pub(crate) held: Vec<RowId>,
@@ -61,7 +63,7 @@ pub(crate) struct Routed {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum RowDisposition {
     Go,
     Wait,
     Refused,
@@ -71,7 +73,7 @@ enum Fate {
 #[derive(Clone, Copy)]
 pub(crate) struct FieldRules<'a> {
     /// Rows are routed as if they had no values of these fields.
-    pub(crate) drops: &'a Drops,
+    pub(crate) drops: &'a DroppedNames,
     /// Whether an integer is accepted for a field of another numeric type, if that type can
     /// represent it exactly.
     pub(crate) convert_integers: bool,
@@ -85,10 +87,10 @@ pub(crate) fn route(
     batch: &Batch,
     now_ns: u64,
     rules: FieldRules<'_>,
-    only: Option<&Selection>,
-) -> Routed {
+    only: Option<&RowSelection>,
+) -> RoutedRows {
     let measurements = batch.measurements().len();
-    let mut router = Router {
+    let mut router = RowRouter {
         policy,
         horizon: i128::from(now_ns) - i128::from(policy.duration),
         groups: Vec::new(),
@@ -97,15 +99,15 @@ pub(crate) fn route(
         missing: HashMap::new(),
         gap: (0, 0),
         measurements,
-        out: Routed { waiting: vec![Vec::new(); measurements], ..Routed::default() },
+        out: RoutedRows { waiting: vec![Vec::new(); measurements], ..RoutedRows::default() },
     };
 
     // Skip empty measurements, which a reused batch keeps from its earlier rows.
     for (index, measurement) in
         batch.measurements().iter().enumerate().filter(|(_, measurement)| !measurement.is_empty())
     {
-        let fates = fates(database, schema, measurement, index, rules, only, &mut router);
-        if fates.is_none() && only.is_none() && router.all_rows(index, measurement) {
+        let dispositions = fates(database, schema, measurement, index, rules, only, &mut router);
+        if dispositions.is_none() && only.is_none() && router.all_rows(index, measurement) {
             continue;
         }
 
@@ -116,8 +118,10 @@ pub(crate) fn route(
             {
                 continue;
             }
-            let fate = fates.as_ref().map_or(Fate::Go, |fates| fates[row as usize]);
-            router.row(index, row, measurement.series_hash(series), time, fate);
+            let disposition = dispositions
+                .as_ref()
+                .map_or(RowDisposition::Go, |dispositions| dispositions[row as usize]);
+            router.row(index, row, measurement.series_hash(series), time, disposition);
         }
     }
 
@@ -134,23 +138,23 @@ fn fates(
     measurement: &MeasurementBuilder,
     index: usize,
     rules: FieldRules<'_>,
-    only: Option<&Selection>,
-    router: &mut Router<'_>,
-) -> Option<Vec<Fate>> {
+    only: Option<&RowSelection>,
+    router: &mut RowRouter<'_>,
+) -> Option<Vec<RowDisposition>> {
     let known = schema.measurement(measurement.name());
     let is_wanted =
         |row: usize| only.is_none_or(|only| only[index].binary_search(&(row as u32)).is_ok());
     let id = |row: usize| RowId { measurement: index as u32, row: row as u32 };
 
     let mut new = Vec::new();
-    let mut fates: Option<Vec<Fate>> = None;
+    let mut dispositions: Option<Vec<RowDisposition>> = None;
     let columns = measurement.columns().iter().filter(|column| !column.is_empty());
     for column in columns.filter(|column| !rules.drops.has(measurement.name(), column.name())) {
         let field = known.and_then(|known| known.field(column.name()));
-        let fate = match field {
+        let disposition = match field {
             Some(field) if field.kind == column.kind() => continue,
-            Some(_) => Fate::Refused,
-            None => Fate::Wait,
+            Some(_) => RowDisposition::Refused,
+            None => RowDisposition::Wait,
         };
 
         let target = field.filter(|_| rules.convert_integers).map(|field| field.kind);
@@ -160,12 +164,13 @@ fn fates(
                 router.out.has_conversions = true;
                 continue;
             }
-            let fates = fates.get_or_insert_with(|| vec![Fate::Go; measurement.len()]);
-            if fates[row] == Fate::Refused {
+            let dispositions =
+                dispositions.get_or_insert_with(|| vec![RowDisposition::Go; measurement.len()]);
+            if dispositions[row] == RowDisposition::Refused {
                 continue;
             }
-            fates[row] = fate;
-            if fate == Fate::Refused && is_wanted(row) {
+            dispositions[row] = disposition;
+            if disposition == RowDisposition::Refused && is_wanted(row) {
                 rows.push(id(row));
             }
         }
@@ -189,41 +194,42 @@ fn fates(
         }
     }
 
-    let mut fates = fates?;
+    let mut dispositions = dispositions?;
     if !new.is_empty() {
         let waits = measurement.rows().enumerate().map(|(row, (.., time))| {
-            fates[row] == Fate::Wait && is_wanted(row) && !router.is_dropped(time)
+            dispositions[row] == RowDisposition::Wait && is_wanted(row) && !router.is_dropped(time)
         });
         let known = known.map_or(0, |known| known.fields.len());
         let choice = choose(measurement, &new, known, waits.collect(), rules.convert_integers);
         router.out.new_fields.extend(choice.fields);
         for (fault, rows) in choice.refused {
             for row in &rows {
-                fates[*row] = Fate::Refused;
+                dispositions[*row] = RowDisposition::Refused;
             }
             let (code, detail) = fault.reason();
             router.refuse(rows.into_iter().map(id).collect(), code, detail);
         }
     }
 
-    if fates.contains(&Fate::Go) {
-        let waiting = (0..fates.len()).filter(|row| fates[*row] != Fate::Go && is_wanted(*row));
+    if dispositions.contains(&RowDisposition::Go) {
+        let waiting = (0..dispositions.len())
+            .filter(|row| dispositions[*row] != RowDisposition::Go && is_wanted(*row));
         for row in with_duplicates(measurement, waiting) {
-            if fates[row] == Fate::Go {
-                fates[row] = Fate::Wait;
+            if dispositions[row] == RowDisposition::Go {
+                dispositions[row] = RowDisposition::Wait;
                 router.out.held.push(id(row));
             }
         }
     }
-    Some(fates)
+    Some(dispositions)
 }
 
-struct Router<'a> {
+struct RowRouter<'a> {
     policy: &'a Policy,
     /// Rows before this time are dropped as expired, if the policy has a duration.
     horizon: i128,
     /// The groups that rows go to.
-    groups: Vec<Target<'a>>,
+    groups: Vec<DestinationGroup<'a>>,
     /// The index of each group in `groups`.
     by_id: HashMap<GroupId, usize>,
     /// The index of the previous row's group, which is usually also the next row's group.
@@ -235,17 +241,17 @@ struct Router<'a> {
     /// update is skipped.
     gap: (i64, i64),
     measurements: usize,
-    out: Routed,
+    out: RoutedRows,
 }
 
 /// A group that rows go to.
-struct Target<'a> {
+struct DestinationGroup<'a> {
     group: &'a Group,
-    /// The index in [`Routed::shards`] of each shard of the group that has rows.
+    /// The index in [`RoutedRows::shards`] of each shard of the group that has rows.
     shards: Vec<Option<usize>>,
 }
 
-impl Router<'_> {
+impl RowRouter<'_> {
     /// Routes all rows of a measurement at once, if they fall into one group that has one shard.
     fn all_rows(&mut self, index: usize, measurement: &MeasurementBuilder) -> bool {
         let widen = |(first, last): (i64, i64), time: i64| (first.min(time), last.max(time));
@@ -273,8 +279,15 @@ impl Router<'_> {
         self.policy.duration > 0 && i128::from(time) < self.horizon
     }
 
-    fn row(&mut self, measurement: usize, row: u32, hash: u64, time: i64, fate: Fate) {
-        if fate == Fate::Refused {
+    fn row(
+        &mut self,
+        measurement: usize,
+        row: u32,
+        hash: u64,
+        time: i64,
+        disposition: RowDisposition,
+    ) {
+        if disposition == RowDisposition::Refused {
             return;
         }
         if self.is_dropped(time) {
@@ -287,7 +300,7 @@ impl Router<'_> {
             *earliest = time.min(*earliest);
             self.gap = (*earliest, end);
         }
-        if known && fate == Fate::Go {
+        if known && disposition == RowDisposition::Go {
             let at = self.shard(hash);
             self.out.shards[at].selection[measurement].push(row);
         } else {
@@ -297,23 +310,24 @@ impl Router<'_> {
 
     /// Points `last` at the group of this time, and returns whether that group exists.
     fn find(&mut self, time: i64) -> bool {
-        let same = |target: &Target<'_>| (target.group.start..target.group.end).contains(&time);
+        let same =
+            |target: &DestinationGroup<'_>| (target.group.start..target.group.end).contains(&time);
         if self.groups.get(self.last).is_some_and(same) {
             return true;
         }
         let Some(group) = self.policy.group_at(time) else { return false };
         self.last = *self.by_id.entry(group.id).or_insert_with(|| {
             let shards = vec![None; group.shards.len().max(1)];
-            self.groups.push(Target { group, shards });
+            self.groups.push(DestinationGroup { group, shards });
             self.groups.len() - 1
         });
         true
     }
 
     /// Finds the shard for a series hash in the shard group `self.last`, and returns its index in
-    /// [`Routed::shards`].
+    /// [`RoutedRows::shards`].
     fn shard(&mut self, hash: u64) -> usize {
-        let Target { group, shards } = &mut self.groups[self.last];
+        let DestinationGroup { group, shards } = &mut self.groups[self.last];
         // The remainder is below the number of shards, so it fits into a usize.
         let index = (hash % shards.len() as u64) as usize;
         *shards[index].get_or_insert_with(|| {

@@ -10,7 +10,7 @@ use std::{
 
 use quorate_protocol::batch::{Batch, MeasurementBuilder};
 
-use crate::{error::RowId, write::route::Selection};
+use crate::{error::RowId, write::route::RowSelection};
 
 /// A part with at most this many fields of one measurement is never split because of its number of
 /// fields.
@@ -24,7 +24,7 @@ const CELLS_PER_VALUE: usize = 8;
 ///
 /// A part has a cell for each of its rows and fields. If thousands of rows each have a field of
 /// their own, a single part would cost the client and the nodes the square of that number.
-pub(super) fn narrow(batch: &Batch, selection: Selection) -> Vec<Selection> {
+pub(super) fn narrow(batch: &Batch, selection: RowSelection) -> Vec<RowSelection> {
     let mut pieces = vec![selection];
     for (index, measurement) in batch.measurements().iter().enumerate() {
         if pieces[0][index].is_empty() || !is_sparse(measurement) {
@@ -99,7 +99,7 @@ fn by_fields(measurement: &MeasurementBuilder, mut rows: Vec<u32>) -> Vec<Vec<u3
 
 /// Cuts a selection into pieces of at most `limit` rows, but never between two rows of the same
 /// series and time, since the later of those must win within one part.
-pub(super) fn split(batch: &Batch, selection: Selection, limit: usize) -> Vec<Selection> {
+pub(super) fn split(batch: &Batch, selection: RowSelection, limit: usize) -> Vec<RowSelection> {
     let total: usize = selection.iter().map(Vec::len).sum();
     if total <= limit {
         return vec![selection];
@@ -149,9 +149,9 @@ pub(super) fn with_duplicates(
 /// Partitions a selection into the rows whose time passes a test, and the other rows.
 pub(super) fn by_time(
     batch: &Batch,
-    selection: &Selection,
+    selection: &RowSelection,
     passes: impl Fn(i64) -> bool,
-) -> (Selection, Selection) {
+) -> (RowSelection, RowSelection) {
     let of = |(measurement, rows): (&MeasurementBuilder, &Vec<u32>)| -> (Vec<u32>, Vec<u32>) {
         let times: Vec<i64> = measurement.rows().map(|(_, _, time)| time).collect();
         rows.iter().copied().partition(|row| passes(times[*row as usize]))
@@ -159,7 +159,7 @@ pub(super) fn by_time(
     batch.measurements().iter().zip(selection).map(of).unzip()
 }
 
-pub(super) fn row_ids(selection: &Selection) -> Vec<RowId> {
+pub(super) fn row_ids(selection: &RowSelection) -> Vec<RowId> {
     let of = |(measurement, rows): (u32, &Vec<u32>)| {
         let rows = rows.clone();
         rows.into_iter().map(move |row| RowId { measurement, row })
@@ -168,7 +168,7 @@ pub(super) fn row_ids(selection: &Selection) -> Vec<RowId> {
 }
 
 /// Builds a selection from these row ids.
-pub(crate) fn selection<'r>(batch: &Batch, rows: impl Iterator<Item = &'r RowId>) -> Selection {
+pub(crate) fn selection<'r>(batch: &Batch, rows: impl Iterator<Item = &'r RowId>) -> RowSelection {
     let mut selection = vec![Vec::new(); batch.measurements().len()];
     for row in rows {
         if let Some(of) = selection.get_mut(row.measurement as usize) {

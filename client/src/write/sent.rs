@@ -14,15 +14,15 @@ use quorate_protocol::{
 };
 use tracing::Instrument;
 
-use super::{Call, Full, outcomes::Outcomes, report::Report};
+use super::{WhenBudgetFull, WriteCoordinator, outcomes::WriteOutcomes, report::WriteTelemetry};
 use crate::{
     config::WriteOptions,
     core::{
-        Core,
-        versions::{Ticket, Versions},
+        ClientCore,
+        versions::{VersionAssigner, WriteOrderTicket},
     },
     error::WriteError,
-    history::Notes,
+    history::HistoryRecorder,
     receipt::Receipt,
 };
 
@@ -31,31 +31,32 @@ use crate::{
 #[must_use = "only its outcome says whether the rows are stored"]
 pub struct Sent {
     version: Version,
-    ticket: Option<Arc<Ticket>>,
-    versions: Arc<Versions>,
+    ticket: Option<Arc<WriteOrderTicket>>,
+    versions: Arc<VersionAssigner>,
     meta_index: MetaIndex,
     level: Level,
-    notes: Notes,
-    outcomes: Outcomes,
-    report: Report,
+    recorder: HistoryRecorder,
+    outcomes: WriteOutcomes,
+    telemetry: WriteTelemetry,
 }
 
 /// Starts a write, and returns as soon as its rows are on their way.
 pub(crate) async fn send(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     database: &str,
     batch: &Batch,
     options: &WriteOptions,
 ) -> Sent {
     let level = options.consistency;
-    let report = Report::begin(database, batch.rows(), level);
-    let mut call = Call::new(core, database, batch, None, options, Full::Wait);
-    let start = call.start(database, options.retention_policy.as_deref(), None);
-    let started = start.instrument(report.span.clone()).await;
+    let telemetry = WriteTelemetry::begin(database, batch.rows(), level);
+    let mut coordinator =
+        WriteCoordinator::new(core, database, batch, None, options, WhenBudgetFull::Wait);
+    let start = coordinator.start(database, options.retention_policy.as_deref(), None);
+    let started = start.instrument(telemetry.span.clone()).await;
     let meta_index = started.map_or_else(|| core.topology.map(), |(map, ..)| map).index;
-    let Call { version, ticket, notes, outcomes, .. } = call;
+    let WriteCoordinator { version, ticket, recorder, outcomes, .. } = coordinator;
     let versions = Arc::clone(&core.versions);
-    Sent { version, ticket, versions, meta_index, level, notes, outcomes, report }
+    Sent { version, ticket, versions, meta_index, level, recorder, outcomes, telemetry }
 }
 
 impl Sent {
@@ -100,9 +101,9 @@ impl Sent {
             resends,
             self.meta_index,
             self.level,
-            &self.notes,
+            &self.recorder,
         );
-        self.report.end(&result);
+        self.telemetry.end(&result);
         result
     }
 }

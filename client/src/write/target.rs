@@ -11,25 +11,29 @@ use std::sync::{
 
 use quorate_protocol::{batch::Batch, code::Code, map::ClusterMap};
 
-use super::{Call, Full, route::Selection};
+use super::{WhenBudgetFull, WriteCoordinator, route::RowSelection};
 use crate::{
     admin::PolicyOptions,
     config::WriteOptions,
-    core::{Core, cluster, versions::Ticket},
+    core::{ClientCore, cluster, versions::WriteOrderTicket},
     error::{Advice, Error, WriteError},
     receipt::Receipt,
 };
 
-pub(crate) struct Target {
-    pub(crate) core: Arc<Core>,
+pub(crate) struct TargetDatabase {
+    pub(crate) core: Arc<ClientCore>,
     pub(crate) database: String,
     /// The settings with which the database is created if it is missing.
     create: Option<PolicyOptions>,
     was_found: AtomicBool,
 }
 
-impl Target {
-    pub(crate) fn new(core: &Arc<Core>, database: String, create: Option<PolicyOptions>) -> Self {
+impl TargetDatabase {
+    pub(crate) fn new(
+        core: &Arc<ClientCore>,
+        database: String,
+        create: Option<PolicyOptions>,
+    ) -> Self {
         Self { core: Arc::clone(core), database, create, was_found: AtomicBool::new(false) }
     }
 
@@ -39,16 +43,23 @@ impl Target {
     pub(crate) async fn write(
         &self,
         batch: &Batch,
-        only: Option<&Selection>,
+        only: Option<&RowSelection>,
         options: &WriteOptions,
-        ticket: Option<&Arc<Ticket>>,
+        ticket: Option<&Arc<WriteOrderTicket>>,
     ) -> Result<Receipt, WriteError> {
-        let mut call = Call::new(&self.core, &self.database, batch, only, options, Full::Wait);
+        let mut coordinator = WriteCoordinator::new(
+            &self.core,
+            &self.database,
+            batch,
+            only,
+            options,
+            WhenBudgetFull::Wait,
+        );
         let create = self.create.as_ref().filter(|_| !self.was_found.load(Ordering::Relaxed));
-        call.create = create;
-        call.ticket = ticket.cloned();
-        call.ends_ticket = false;
-        let result = call.reported(&self.database, only, options).await;
+        coordinator.create = create;
+        coordinator.ticket = ticket.cloned();
+        coordinator.ends_ticket = false;
+        let result = coordinator.reported(&self.database, only, options).await;
         if create.is_some() && self.core.topology.map().database_named(&self.database).is_some() {
             self.was_found.store(true, Ordering::Relaxed);
         }
@@ -56,7 +67,7 @@ impl Target {
     }
 }
 
-impl Call<'_> {
+impl WriteCoordinator<'_> {
     /// Creates the database if `map` lacks it and this write may create it. Returns the map to
     /// continue with.
     pub(super) async fn create_database(
@@ -71,7 +82,7 @@ impl Call<'_> {
             Ok(_) => {}
             // Another client has just created the database with other settings.
             Err(error) if error.code() == Code::AlreadyExists => {
-                cluster::refresh(self.core, self.goal.deadline).await;
+                cluster::refresh(self.core, self.requirements.deadline).await;
             }
             Err(error) if error.retryable() || error.blocked().is_some() => return Err(error),
             // Report `DatabaseNotFound`, because with that code a spool keeps its points until an

@@ -14,9 +14,9 @@ use quorate_protocol::boxed;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 
-use super::{Shared, Writer};
+use super::{SharedWriterState, Writer};
 use crate::{
-    core::Core,
+    core::ClientCore,
     error::{GivenUp, PushError},
 };
 
@@ -82,26 +82,26 @@ impl Writer {
 }
 
 /// Creates the writers of a client, and keeps a list of them.
-pub(crate) struct Writers {
-    pub(super) core: Arc<Core>,
+pub(crate) struct WriterRegistry {
+    pub(super) core: Arc<ClientCore>,
     pub(super) alive: Arc<DropGuard>,
-    all: Mutex<Vec<Weak<Shared>>>,
+    all: Mutex<Vec<Weak<SharedWriterState>>>,
 }
 
-impl Writers {
+impl WriterRegistry {
     /// Every writer holds a clone of `alive`, so the client's tasks run as long as any writer does.
-    pub(crate) fn new(core: Arc<Core>, alive: Arc<DropGuard>) -> Self {
+    pub(crate) fn new(core: Arc<ClientCore>, alive: Arc<DropGuard>) -> Self {
         Self { core, alive, all: Mutex::default() }
     }
 
-    pub(super) fn add(&self, writer: &Arc<Shared>) {
+    pub(super) fn add(&self, writer: &Arc<SharedWriterState>) {
         let mut all = self.all.locked();
         all.retain(|writer| writer.strong_count() > 0);
         all.push(Arc::downgrade(writer));
     }
 
     /// Makes every writer refuse further points and send its queued points.
-    pub(crate) fn close(&self) -> Closing {
+    pub(crate) fn close(&self) -> ClosingWriters {
         let alive = self.all.locked().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
         let writers: Vec<Writer> = alive.into_iter().map(Writer::new).collect();
         for writer in &writers {
@@ -109,14 +109,14 @@ impl Writers {
             writer.refuse_pushes();
             writer.send_all();
         }
-        Closing(writers)
+        ClosingWriters(writers)
     }
 }
 
 /// The writers of a client that is being closed.
-pub(crate) struct Closing(Vec<Writer>);
+pub(crate) struct ClosingWriters(Vec<Writer>);
 
-impl Closing {
+impl ClosingWriters {
     /// Waits until every point has a result, and the spools have sent as many points as they can.
     pub(crate) async fn flush(&self) {
         for writer in &self.0 {

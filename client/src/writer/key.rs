@@ -14,7 +14,7 @@ use quorate_protocol::{
 
 /// The property that all points of a batch have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Key {
+pub(super) enum BatchingKey {
     /// The points go to this shard.
     Shard(ShardId),
     /// The points go to this shard, and have fields that are not registered yet.
@@ -26,7 +26,7 @@ pub(super) enum Key {
     Unknown,
 }
 
-impl Key {
+impl BatchingKey {
     /// Whether the points can be written without a change of metadata.
     pub(super) const fn is_known(self) -> bool {
         matches!(self, Self::Shard(_))

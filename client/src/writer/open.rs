@@ -11,17 +11,17 @@ use quorate_memory::MutexExt;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Shared, key::Key, state::Opened};
+use super::{SharedWriterState, key::BatchingKey, state::WriterReadiness};
 
 /// A guard for a task that holds batches back. If it is dropped before the delay is over, the
 /// runtime has stopped. No batch could ever be sent then, so the writer gives up all points.
-pub(super) struct Delay {
-    shared: Arc<Shared>,
+pub(super) struct SendDelayGuard {
+    shared: Arc<SharedWriterState>,
     is_over: bool,
 }
 
-impl Delay {
-    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+impl SendDelayGuard {
+    pub(super) fn new(shared: &Arc<SharedWriterState>) -> Self {
         Self { shared: Arc::clone(shared), is_over: false }
     }
 
@@ -30,7 +30,7 @@ impl Delay {
     }
 }
 
-impl Drop for Delay {
+impl Drop for SendDelayGuard {
     fn drop(&mut self) {
         if !self.is_over {
             self.shared.give_up(0);
@@ -40,7 +40,7 @@ impl Drop for Delay {
 
 /// Releases the first batches once the nodes have reported the highest versions that they accepted.
 /// A client that is already connected has these versions, and does not wait.
-pub(super) async fn open(delay: Delay) {
+pub(super) async fn open(delay: SendDelayGuard) {
     let shared = &delay.shared;
     let core = &shared.core;
     let timeout = shared.config.options.timeout / 2;
@@ -68,7 +68,7 @@ pub(super) async fn open(delay: Delay) {
 
     let jobs = {
         let mut state = shared.state.locked();
-        state.opened = Opened::Yes;
+        state.readiness = WriterReadiness::Yes;
         state.send_ready(shared)
     };
     shared.start(jobs);
@@ -77,7 +77,12 @@ pub(super) async fn open(delay: Delay) {
 
 /// Sends a batch when its linger time is over or the client closes, unless the batch has already
 /// finished.
-pub(super) async fn linger(delay: Delay, key: Key, number: u64, end: CancellationToken) {
+pub(super) async fn linger(
+    delay: SendDelayGuard,
+    key: BatchingKey,
+    number: u64,
+    end: CancellationToken,
+) {
     let shared = &delay.shared;
     tokio::select! {
         biased;

@@ -14,32 +14,32 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{PushError, Pushed, Shared, key::Key, stats::Counters};
+use super::{PushError, Pushed, SharedWriterState, key::BatchingKey, stats::WriterCounters};
 use crate::{
     backoff::Backoff,
     config::WriteOptions,
-    core::versions::Ticket,
+    core::versions::WriteOrderTicket,
     error::{Certainty, FailedRows, RowId, WriteError},
     receipt::Receipt,
-    write::{interrupted, route::Selection, selection},
+    write::{interrupted, route::RowSelection, selection},
 };
 
 /// Longest wait between attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Points of one shard that are written together.
-pub(super) struct Points {
+pub(super) struct BatchedPoints {
     pub(super) batch: Batch,
-    pub(super) pushes: Vec<Push>,
+    pub(super) pushes: Vec<PendingPush>,
     /// The batch's position in the order of the client's writes, which decides the version of its
     /// points.
-    pub(super) ticket: Ticket,
+    pub(super) ticket: WriteOrderTicket,
     /// When the first point was pushed.
     pub(super) begun: Instant,
 }
 
 /// A point that waits for its outcome.
-pub(super) struct Push {
+pub(super) struct PendingPush {
     pub(super) row: RowId,
     pub(super) time: i64,
     pub(super) done: oneshot::Sender<Result<Pushed, PushError>>,
@@ -49,8 +49,8 @@ pub(super) struct Push {
     pub(super) is_doubtful: bool,
 }
 
-impl Points {
-    pub(super) const fn new(batch: Batch, ticket: Ticket, begun: Instant) -> Self {
+impl BatchedPoints {
+    pub(super) const fn new(batch: Batch, ticket: WriteOrderTicket, begun: Instant) -> Self {
         Self { batch, pushes: Vec::new(), ticket, begun }
     }
 }
@@ -58,18 +58,23 @@ impl Points {
 /// A batch's in-flight slot in its shard queue. If it is dropped before the batch has finished, the
 /// runtime has stopped or a task has panicked. No waiting batch could be sent then, so the writer
 /// gives up all points.
-pub(super) struct Slot {
-    pub(super) shared: Arc<Shared>,
-    pub(super) key: Key,
+pub(super) struct InFlightSlot {
+    pub(super) shared: Arc<SharedWriterState>,
+    pub(super) key: BatchingKey,
     number: u64,
     /// The number of points in the batch that have no result yet.
     pub(super) waiting: usize,
     ended: bool,
 }
 
-impl Slot {
+impl InFlightSlot {
     /// Creates the slot for a batch of `waiting` points.
-    pub(super) const fn new(shared: Arc<Shared>, key: Key, number: u64, waiting: usize) -> Self {
+    pub(super) const fn new(
+        shared: Arc<SharedWriterState>,
+        key: BatchingKey,
+        number: u64,
+        waiting: usize,
+    ) -> Self {
         Self { shared, key, number, waiting, ended: false }
     }
 
@@ -80,7 +85,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for InFlightSlot {
     fn drop(&mut self) {
         if !self.ended {
             self.shared.give_up(self.waiting);
@@ -89,13 +94,13 @@ impl Drop for Slot {
 }
 
 /// Writes these points, and retries those with a retryable error.
-pub(super) async fn send(mut slot: Slot, points: Points) {
+pub(super) async fn send(mut slot: InFlightSlot, points: BatchedPoints) {
     write(&mut slot, points).await;
     slot.end();
 }
 
-async fn write(slot: &mut Slot, points: Points) {
-    let Points { batch, mut pushes, ticket, begun } = points;
+async fn write(slot: &mut InFlightSlot, points: BatchedPoints) {
+    let BatchedPoints { batch, mut pushes, ticket, begun } = points;
     let version = ticket.send();
     let ticket = Arc::new(ticket);
     let shared = Arc::clone(&slot.shared);
@@ -113,8 +118,8 @@ async fn write(slot: &mut Slot, points: Points) {
     };
 
     let mut backoff = Backoff::new(config.backoff, BACKOFF_MAX);
-    let mut only: Option<Selection> = None;
-    Counters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
+    let mut only: Option<RowSelection> = None;
+    WriterCounters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
     for attempts in 1.. {
         let left = until().saturating_duration_since(Instant::now());
         let options = attempt_options(&shared, version, left);
@@ -141,7 +146,11 @@ async fn write(slot: &mut Slot, points: Points) {
         pushes = failed.into_iter().map(|(push, _)| push).collect();
         only = Some(selection(&batch, pushes.iter().map(|push| &push.row)));
         let rows = pushes.len() as u64;
-        Counters::add(&shared.counters.retries, "quorate_client_writer_retried_points_total", rows);
+        WriterCounters::add(
+            &shared.counters.retries,
+            "quorate_client_writer_retried_points_total",
+            rows,
+        );
         tokio::select! {
             biased;
             // If the client is closed, stop waiting. The next attempt then fails at once.
@@ -153,11 +162,11 @@ async fn write(slot: &mut Slot, points: Points) {
 
 /// One attempt to write a batch, or these rows of it. It ends at once when the client is closed.
 pub(super) async fn attempt(
-    shared: &Shared,
+    shared: &SharedWriterState,
     batch: &Batch,
-    only: Option<&Selection>,
+    only: Option<&RowSelection>,
     options: &WriteOptions,
-    ticket: &Arc<Ticket>,
+    ticket: &Arc<WriteOrderTicket>,
 ) -> Result<Receipt, WriteError> {
     let core = &shared.core;
     // Nothing is sent if the client is closed already.
@@ -171,7 +180,7 @@ pub(super) async fn attempt(
 /// Finalises the version of a batch that was sent with `version`, and returns the version to report
 /// for its failed points.
 pub(super) fn version_for_resend(
-    ticket: &Ticket,
+    ticket: &WriteOrderTicket,
     result: &Result<Receipt, WriteError>,
     version: Version,
 ) -> Version {
@@ -179,7 +188,11 @@ pub(super) fn version_for_resend(
 }
 
 /// The options for one attempt, when the time `left` remains for all attempts.
-pub(super) fn attempt_options(shared: &Shared, version: Version, left: Duration) -> WriteOptions {
+pub(super) fn attempt_options(
+    shared: &SharedWriterState,
+    version: Version,
+    left: Duration,
+) -> WriteOptions {
     let options = &shared.config.options;
     WriteOptions {
         timeout: options.timeout.min(left),
@@ -192,17 +205,17 @@ pub(super) fn attempt_options(shared: &Shared, version: Version, left: Duration)
 /// Reports the result of one attempt to the tasks that pushed the points. A failed point for which
 /// `goes_on` returns true gets no result yet, and is returned so that it can be retried.
 pub(super) fn resolve(
-    shared: &Shared,
-    pushes: Vec<Push>,
+    shared: &SharedWriterState,
+    pushes: Vec<PendingPush>,
     result: &Result<Receipt, WriteError>,
     version: Version,
     goes_on: impl Fn(&PushError) -> bool,
-) -> Vec<(Push, PushError)> {
+) -> Vec<(PendingPush, PushError)> {
     let (receipt, failed) = match result {
         Ok(receipt) => (receipt, &[][..]),
         Err(error) => (error.receipt.as_ref(), &error.failed[..]),
     };
-    let failed = Failures::of(failed);
+    let failed = FailuresByRow::of(failed);
 
     let mut left = Vec::new();
     let mut refused = Vec::new();
@@ -237,14 +250,14 @@ pub(super) fn resolve(
     }
 
     let counters = &shared.counters;
-    Counters::add(&counters.written, "quorate_client_writer_written_points_total", written);
-    Counters::add(&counters.dropped, "quorate_client_writer_dropped_points_total", dropped);
+    WriterCounters::add(&counters.written, "quorate_client_writer_written_points_total", written);
+    WriterCounters::add(&counters.dropped, "quorate_client_writer_dropped_points_total", dropped);
     fail(shared, refused);
     left
 }
 
 /// Resolves these pushes with their errors.
-pub(super) fn fail(shared: &Shared, failed: Vec<(Push, PushError)>) {
+pub(super) fn fail(shared: &SharedWriterState, failed: Vec<(PendingPush, PushError)>) {
     let lost = failed.len() as u64;
     let Some((_, last)) = failed.last() else { return };
     let is_closed = {
@@ -252,7 +265,7 @@ pub(super) fn fail(shared: &Shared, failed: Vec<(Push, PushError)>) {
         state.last_failure = Some(last.clone());
         state.closed_with_client
     };
-    Counters::add(&shared.counters.failed, "quorate_client_writer_failed_points_total", lost);
+    WriterCounters::add(&shared.counters.failed, "quorate_client_writer_failed_points_total", lost);
     for (push, error) in failed {
         let is_unobserved = push.done.send(Err(error)).is_err();
         if is_unobserved || is_closed {
@@ -262,13 +275,13 @@ pub(super) fn fail(shared: &Shared, failed: Vec<(Push, PushError)>) {
 }
 
 /// The failures of one attempt, by row.
-struct Failures<'a> {
+struct FailuresByRow<'a> {
     all: &'a [FailedRows],
     by_row: HashMap<RowId, usize>,
     details: Vec<Arc<str>>,
 }
 
-impl<'a> Failures<'a> {
+impl<'a> FailuresByRow<'a> {
     fn of(all: &'a [FailedRows]) -> Self {
         let rows =
             (0..).zip(all).flat_map(|(at, failed)| failed.rows.iter().map(move |r| (*r, at)));

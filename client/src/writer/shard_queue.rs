@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 
 /// A batch that has not been sent yet.
 #[derive(Debug)]
-struct Filling<B> {
+struct UnsentBatch<B> {
     /// Identifies the batch within its shard queue.
     number: u64,
     batch: B,
@@ -23,8 +23,8 @@ struct Filling<B> {
 /// The batches of one shard.
 #[derive(Debug)]
 pub(super) struct ShardQueue<B> {
-    full: VecDeque<Filling<B>>,
-    filling: Option<Filling<B>>,
+    full: VecDeque<UnsentBatch<B>>,
+    filling: Option<UnsentBatch<B>>,
     in_flight: usize,
     /// The number of batches that may be in flight beyond the limit, because they were closed
     /// early. That happens when the client makes a write outside the writer, such as
@@ -48,7 +48,7 @@ impl<B> ShardQueue<B> {
             self.last
         });
         let number = self.last;
-        let filling = self.filling.get_or_insert_with(|| Filling {
+        let filling = self.filling.get_or_insert_with(|| UnsentBatch {
             number,
             batch: new(),
             rows: 0,
@@ -121,7 +121,7 @@ impl<B> ShardQueue<B> {
 
     /// Whether the batch with this number, or any batch if `number` is `None`, still takes rows.
     pub(super) fn is_filling(&self, number: Option<u64>) -> bool {
-        let named = |filling: &Filling<B>| number.is_none_or(|number| filling.number == number);
+        let named = |filling: &UnsentBatch<B>| number.is_none_or(|number| filling.number == number);
         self.filling.as_ref().is_some_and(named)
     }
 

@@ -19,25 +19,25 @@ use tokio::{
 };
 
 use super::{
-    PushError, Pushed, Shared,
-    send::{Points, Push, Slot, attempt, attempt_options, fail, resolve},
-    stats::Counters,
+    PushError, Pushed, SharedWriterState,
+    send::{BatchedPoints, InFlightSlot, PendingPush, attempt, attempt_options, fail, resolve},
+    stats::WriterCounters,
 };
 use crate::{
     error::{Certainty, detail::join},
-    spool::{Entry, Store, is_permanent_refusal},
-    write::{route::Selection, selection},
+    spool::{SpoolEntry, SpoolStore, is_permanent_refusal},
+    write::{route::RowSelection, selection},
 };
 
 /// Tracks whether a batch has timed out waiting for the cluster. During such a stall, later batches
 /// are spooled at once. One of them at a time is also sent directly, to detect when the cluster is
 /// back.
-pub(super) struct Stall {
+pub(super) struct ClusterStall {
     is_on: AtomicBool,
     probe: Semaphore,
 }
 
-impl Stall {
+impl ClusterStall {
     pub(super) const fn new() -> Self {
         Self { is_on: AtomicBool::new(false), probe: Semaphore::const_new(1) }
     }
@@ -48,20 +48,20 @@ impl Stall {
 
     /// Whether the writer is stalled. The stall ends when the spool is empty, which proves that the
     /// cluster has recovered.
-    fn is_on(&self, store: &Store) -> bool {
+    fn is_on(&self, store: &SpoolStore) -> bool {
         self.is_on.load(Ordering::Relaxed) && store.stats().points > 0
     }
 }
 
 /// Writes these points, and spools those that do not reach their level in time.
-pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
-    let Points { batch, mut pushes, ticket, begun } = points;
+pub(super) async fn send(mut slot: InFlightSlot, points: BatchedPoints, store: Arc<SpoolStore>) {
+    let BatchedPoints { batch, mut pushes, ticket, begun } = points;
     let version = ticket.send();
     let ticket = Arc::new(ticket);
     let shared = Arc::clone(&slot.shared);
     let options = attempt_options(&shared, version, shared.config.options.timeout);
     let policy = options.retention_policy.as_deref();
-    Counters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
+    WriterCounters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
 
     let core = &shared.core;
     let stall = &shared.stall;
@@ -87,7 +87,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
             // The attempt in flight and the spool must give the points the same version.
             let version = ticket.hand_over(slot.key.shard());
             let (written, in_flight) = oneshot::channel();
-            let entry = Entry::new(&batch, &rows_of(&batch, pushes.iter()), version, policy);
+            let entry = SpoolEntry::new(&batch, &rows_of(&batch, pushes.iter()), version, policy);
             let kept = store.keep(entry, ticket.number(), Some(in_flight)).await;
             if kept.is_ok() {
                 let shares = spooled(&shared, pushes, version);
@@ -135,12 +135,15 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
         let raised = raised.unwrap_or_else(|| ticket.hand_over(slot.key.shard()));
         let version = if ticket.has_covered_rows() { version.min(raised) } else { raised };
         let rows = rows_of(&batch, failed.iter().map(|(push, _)| push));
-        match store.keep(Entry::new(&batch, &rows, version, policy), ticket.number(), None).await {
+        match store
+            .keep(SpoolEntry::new(&batch, &rows, version, policy), ticket.number(), None)
+            .await
+        {
             Ok(()) => {
                 spooled(&shared, failed.into_iter().map(|(push, _)| push), version);
             }
             Err(why) => {
-                let both = |(push, error): (Push, PushError)| {
+                let both = |(push, error): (PendingPush, PushError)| {
                     let outcome = match error.certainty {
                         Certainty::Definite => "the cluster has not taken the point",
                         Certainty::Indefinite => "the cluster may or may not have the point",
@@ -165,19 +168,19 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
 /// that is synced. Neither this process nor a later one sends them. The spool moves them to
 /// `refused/` together with other refused points.
 async fn set_aside(
-    shared: &Shared,
-    store: &Store,
+    shared: &SharedWriterState,
+    store: &SpoolStore,
     batch: &Batch,
     version: Version,
     ticket: u64,
-    mut refused: Vec<(Push, PushError)>,
+    mut refused: Vec<(PendingPush, PushError)>,
 ) {
     let policy = shared.config.options.retention_policy.as_deref();
     // Sort by row, so that the reasons have the same order as the lines of the record.
     refused.cold_sort_by_key(|(push, _)| push.row);
     let reasons: Vec<String> = refused.iter().map(|(_, error)| format!("{error:#}")).collect();
     let rows = rows_of(batch, refused.iter().map(|(push, _)| push));
-    let entry = Entry::new(batch, &rows, version, policy).refused(&reasons);
+    let entry = SpoolEntry::new(batch, &rows, version, policy).refused(&reasons);
 
     if let Err(why) = store.keep(entry, ticket, None).await {
         for (_, error) in &mut refused {
@@ -188,14 +191,14 @@ async fn set_aside(
     fail(shared, refused);
 }
 
-fn rows_of<'p>(batch: &Batch, pushes: impl Iterator<Item = &'p Push>) -> Selection {
+fn rows_of<'p>(batch: &Batch, pushes: impl Iterator<Item = &'p PendingPush>) -> RowSelection {
     selection(batch, pushes.map(|push| &push.row))
 }
 
 /// Resolves these pushes as spooled, and returns their shares of the budget.
 fn spooled(
-    shared: &Shared,
-    pushes: impl IntoIterator<Item = Push>,
+    shared: &SharedWriterState,
+    pushes: impl IntoIterator<Item = PendingPush>,
     version: Version,
 ) -> Vec<OwnedSemaphorePermit> {
     let resolved = pushes.into_iter().map(|push| {
@@ -205,6 +208,6 @@ fn spooled(
     let shares: Vec<_> = resolved.collect();
     let count = shares.len() as u64;
     let name = "quorate_client_writer_spooled_points_total";
-    Counters::add(&shared.counters.spooled, name, count);
+    WriterCounters::add(&shared.counters.spooled, name, count);
     shares
 }

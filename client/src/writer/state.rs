@@ -26,24 +26,24 @@ use quorate_protocol::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    PushError, Shared, Writer,
-    key::Key,
-    send::{Points, Slot},
+    PushError, SharedWriterState, Writer,
+    key::BatchingKey,
+    send::{BatchedPoints, InFlightSlot},
     shard_queue::ShardQueue,
 };
 
 /// A batch that is ready to be sent.
-pub(super) type Job = (Slot, Points);
+pub(super) type BatchSendJob = (InFlightSlot, BatchedPoints);
 
 /// A map with a fixed hasher, so that batches leave in the same order in every run of a simulation.
-type Map<K, V> = HashMap<K, V, BuildHasherDefault<DefaultHasher>>;
+type DeterministicMap<K, V> = HashMap<K, V, BuildHasherDefault<DefaultHasher>>;
 
 /// Pushes the last points of a background task, just before the writer closes.
 type CloseHook = Box<dyn FnOnce(&Writer) + Send>;
 
 /// Whether the writer has finished waiting for the nodes, so that batches may be sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Opened {
+pub(super) enum WriterReadiness {
     /// No point has been pushed yet.
     #[default]
     No,
@@ -54,12 +54,12 @@ pub(super) enum Opened {
 
 #[derive(Default)]
 pub(super) struct ShardQueues {
-    shard_queues: Map<Key, ShardQueue<Points>>,
+    shard_queues: DeterministicMap<BatchingKey, ShardQueue<BatchedPoints>>,
     /// One token per unfinished batch, cancelled when the batch finishes.
-    ends: Map<(Key, u64), CancellationToken>,
+    ends: DeterministicMap<(BatchingKey, u64), CancellationToken>,
     /// The policy by which points are currently grouped.
     policy: Option<Arc<Policy>>,
-    pub(super) opened: Opened,
+    pub(super) readiness: WriterReadiness,
     pub(super) closed: bool,
     /// Whether the client is closing. `Client::close` then reports points that fail.
     pub(super) closed_with_client: bool,
@@ -71,9 +71,9 @@ impl ShardQueues {
     /// Returns true on the first call only. That caller must start the task that waits for the
     /// nodes before the first batches are sent.
     pub(super) fn must_open(&mut self) -> bool {
-        let must = self.opened == Opened::No;
+        let must = self.readiness == WriterReadiness::No;
         if must {
-            self.opened = Opened::Soon;
+            self.readiness = WriterReadiness::Soon;
         }
         must
     }
@@ -92,7 +92,7 @@ impl ShardQueues {
         policy: Option<&str>,
         point: &Point,
         hash: u64,
-    ) -> Key {
+    ) -> BatchingKey {
         let database = map.database_named(database);
         let policy = database.and_then(|known| known.shared_policy(policy));
         let same = match (&self.policy, policy) {
@@ -105,8 +105,8 @@ impl ShardQueues {
             self.policy = policy.cloned();
         }
         let both = database.zip(policy);
-        both.map_or(Key::Unknown, |(database, policy)| {
-            Key::of(map.schema(database, policy.id), policy, point, hash)
+        both.map_or(BatchingKey::Unknown, |(database, policy)| {
+            BatchingKey::of(map.schema(database, policy.id), policy, point, hash)
         })
     }
 
@@ -114,10 +114,10 @@ impl ShardQueues {
     /// number if `new` has just created it.
     pub(super) fn fill(
         &mut self,
-        key: Key,
+        key: BatchingKey,
         rows: usize,
-        new: impl FnOnce() -> Points,
-    ) -> (&mut Points, Option<u64>) {
+        new: impl FnOnce() -> BatchedPoints,
+    ) -> (&mut BatchedPoints, Option<u64>) {
         if let Some(shard_queue) = self.shard_queues.get_mut(&key)
             && let Some(points) = shard_queue.filling()
         {
@@ -142,19 +142,19 @@ impl ShardQueues {
     }
 
     /// Closes the shard queue's current batch if it has reached `max_rows`.
-    pub(super) fn filled(&mut self, key: Key, max_rows: usize) {
+    pub(super) fn filled(&mut self, key: BatchingKey, max_rows: usize) {
         if let Some(shard_queue) = self.shard_queues.get_mut(&key) {
             shard_queue.filled(max_rows);
         }
     }
 
     /// Whether this batch still takes points.
-    pub(super) fn is_filling(&self, key: Key, number: u64) -> bool {
+    pub(super) fn is_filling(&self, key: BatchingKey, number: u64) -> bool {
         self.shard_queues.get(&key).is_some_and(|shard_queue| shard_queue.is_filling(Some(number)))
     }
 
     /// Ends the linger time of a batch.
-    pub(super) fn due(&mut self, key: Key, number: u64) {
+    pub(super) fn due(&mut self, key: BatchingKey, number: u64) {
         if let Some(shard_queue) = self.shard_queues.get_mut(&key) {
             shard_queue.due(Some(number));
         }
@@ -162,13 +162,17 @@ impl ShardQueues {
 
     /// Takes the batches of a shard queue that may be sent now.
     #[must_use]
-    pub(super) fn send(&mut self, shared: &Arc<Shared>, key: Key) -> Vec<Job> {
-        if self.opened != Opened::Yes {
+    pub(super) fn send(
+        &mut self,
+        shared: &Arc<SharedWriterState>,
+        key: BatchingKey,
+    ) -> Vec<BatchSendJob> {
+        if self.readiness != WriterReadiness::Yes {
             return Vec::new();
         }
         let Some(shard_queue) = self.shard_queues.get_mut(&key) else { return Vec::new() };
         let next = || shard_queue.send(shared.config.in_flight);
-        let slot = |number, waiting| Slot::new(Arc::clone(shared), key, number, waiting);
+        let slot = |number, waiting| InFlightSlot::new(Arc::clone(shared), key, number, waiting);
         std::iter::from_fn(next)
             .map(|(number, points)| (slot(number, points.pushes.len()), points))
             .collect()
@@ -176,7 +180,7 @@ impl ShardQueues {
 
     /// Ends the linger time of all batches, and takes those that may be sent now.
     #[must_use]
-    pub(super) fn send_all(&mut self, shared: &Arc<Shared>) -> Vec<Job> {
+    pub(super) fn send_all(&mut self, shared: &Arc<SharedWriterState>) -> Vec<BatchSendJob> {
         for shard_queue in self.shard_queues.values_mut() {
             shard_queue.due(None);
         }
@@ -185,14 +189,19 @@ impl ShardQueues {
 
     /// Takes the batches of all shard queues that may be sent now.
     #[must_use]
-    pub(super) fn send_ready(&mut self, shared: &Arc<Shared>) -> Vec<Job> {
-        let keys: Vec<Key> = self.shard_queues.keys().copied().collect();
+    pub(super) fn send_ready(&mut self, shared: &Arc<SharedWriterState>) -> Vec<BatchSendJob> {
+        let keys: Vec<BatchingKey> = self.shard_queues.keys().copied().collect();
         keys.into_iter().flat_map(|key| self.send(shared, key)).collect()
     }
 
     /// Records that a batch has finished, and takes the batches that may be sent in its slot.
     #[must_use]
-    pub(super) fn sent(&mut self, shared: &Arc<Shared>, key: Key, number: u64) -> Vec<Job> {
+    pub(super) fn sent(
+        &mut self,
+        shared: &Arc<SharedWriterState>,
+        key: BatchingKey,
+        number: u64,
+    ) -> Vec<BatchSendJob> {
         if let Some(end) = self.ends.remove(&(key, number)) {
             end.cancel();
         }
@@ -206,7 +215,7 @@ impl ShardQueues {
     }
 
     /// The token that is cancelled when this batch finishes.
-    pub(super) fn end(&self, key: Key, number: u64) -> Option<CancellationToken> {
+    pub(super) fn end(&self, key: BatchingKey, number: u64) -> Option<CancellationToken> {
         self.ends.get(&(key, number)).cloned()
     }
 
@@ -218,7 +227,7 @@ impl ShardQueues {
     /// Closes the writer and takes all waiting batches. The caller must release the lock before it
     /// drops them.
     #[must_use]
-    pub(super) fn give_up(&mut self) -> Map<Key, ShardQueue<Points>> {
+    pub(super) fn give_up(&mut self) -> DeterministicMap<BatchingKey, ShardQueue<BatchedPoints>> {
         self.closed = true;
         for end in std::mem::take(&mut self.ends).into_values() {
             end.cancel();
@@ -241,7 +250,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::core::versions::Versions;
+    use crate::core::versions::VersionAssigner;
 
     const HOUR: i64 = 3_600_000_000_000;
 
@@ -283,14 +292,14 @@ mod tests {
         Point::builder("m").field(field, 1.0).at(time).unwrap()
     }
 
-    fn versions() -> Arc<Versions> {
+    fn versions() -> Arc<VersionAssigner> {
         struct Stopped;
         impl Clock for Stopped {
             fn wall_ns(&self) -> u64 {
                 1_000
             }
         }
-        Arc::new(Versions::new(Arc::new(Stopped), Duration::from_secs(60)))
+        Arc::new(VersionAssigner::new(Arc::new(Stopped), Duration::from_secs(60)))
     }
 
     /// Adds a point as the writer does, and returns its key and version.
@@ -298,10 +307,10 @@ mod tests {
         state: &mut ShardQueues,
         map: &ClusterMap,
         point: &Point,
-        clock: &Arc<Versions>,
-    ) -> (Key, u64) {
+        clock: &Arc<VersionAssigner>,
+    ) -> (BatchingKey, u64) {
         let key = state.key(map, "db", None, point, 0);
-        let new = || Points::new(Batch::new(), clock.begin_batch(), Instant::now());
+        let new = || BatchedPoints::new(Batch::new(), clock.begin_batch(), Instant::now());
         let (points, _) = state.fill(key, 1, new);
         (key, points.ticket.version().0)
     }
@@ -310,15 +319,15 @@ mod tests {
     fn what_needs_metadata_travels_alone() {
         let map = map(&[(7, 0)], &["a"]);
         let key = |point: &Point| ShardQueues::default().key(&map, "db", None, point, 0);
-        assert_eq!(key(&point("a", 5)), Key::Shard(ShardId(7)));
-        assert_eq!(key(&point("b", 5)), Key::Fields(ShardId(7)));
+        assert_eq!(key(&point("a", 5)), BatchingKey::Shard(ShardId(7)));
+        assert_eq!(key(&point("b", 5)), BatchingKey::Fields(ShardId(7)));
         // One command creates groups for 32 hours. The ranges are aligned so that this one starts
         // 16 hours before 1970.
-        assert_eq!(key(&point("a", HOUR + 5)), Key::Groups(-16 * HOUR));
-        assert_eq!(key(&point("b", 15 * HOUR)), Key::Groups(-16 * HOUR));
-        assert_eq!(key(&point("b", 16 * HOUR)), Key::Groups(16 * HOUR));
+        assert_eq!(key(&point("a", HOUR + 5)), BatchingKey::Groups(-16 * HOUR));
+        assert_eq!(key(&point("b", 15 * HOUR)), BatchingKey::Groups(-16 * HOUR));
+        assert_eq!(key(&point("b", 16 * HOUR)), BatchingKey::Groups(16 * HOUR));
         let elsewhere = ShardQueues::default().key(&map, "other", None, &point("a", 5), 0);
-        assert_eq!(elsewhere, Key::Unknown);
+        assert_eq!(elsewhere, BatchingKey::Unknown);
     }
 
     #[tokio::test]

@@ -37,7 +37,7 @@ impl WriterStats {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Counters {
+pub(super) struct WriterCounters {
     pub(super) pushed: AtomicU64,
     pub(super) written: AtomicU64,
     pub(super) spooled: AtomicU64,
@@ -49,7 +49,7 @@ pub(super) struct Counters {
     pub(super) retries: AtomicU64,
 }
 
-impl Counters {
+impl WriterCounters {
     /// Adds to a counter and to the metric `name`, and returns the counter's previous value.
     pub(super) fn add(counter: &AtomicU64, name: &'static str, count: u64) -> u64 {
         metrics::counter!(name).increment(count);

@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{NewPoint, Pending, PushError, Writer, full, key::Key};
+use super::{NewPoint, Pending, PushError, Writer, full, key::BatchingKey};
 
 impl Writer {
     /// Queues either all of these points or none of them, and returns a `Pending` for each, in the
@@ -46,7 +46,7 @@ impl Writer {
             })
             .collect();
 
-        let mut batches = BTreeMap::<Key, Vec<NewPoint<'_>>>::new();
+        let mut batches = BTreeMap::<BatchingKey, Vec<NewPoint<'_>>>::new();
         let mut results = Vec::new();
         for key in keys.iter().filter(|key| !key.is_known()) {
             batches.entry(*key).or_default();
@@ -57,7 +57,7 @@ impl Writer {
             // so that they share one version.
             let key = key
                 .shard()
-                .map(Key::Fields)
+                .map(BatchingKey::Fields)
                 .filter(|fields_key| batches.contains_key(fields_key))
                 .unwrap_or(key);
             let bytes = shares.num_permits().min(shared.cost(point) as usize);

@@ -9,7 +9,7 @@
 //!   released. `nodes` has the total size of these parts for each node that they wait for.
 //! - Ids grow with time, so the oldest parts come first.
 //!
-//! [`super::Backlog`] holds the lock around this state.
+//! [`super::SlowReplicaBacklog`] holds the lock around this state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 #[derive(Debug)]
-struct Part {
+struct BackloggedPart {
     shard: ShardId,
     bytes: usize,
     started: Instant,
@@ -34,7 +34,7 @@ struct Part {
 
 /// The parts that wait for one owner of one shard.
 #[derive(Debug, Default)]
-struct Owner {
+struct ReplicaBacklog {
     /// Whether the owner counts as slow, for example because its last answer took longer than
     /// `slow_after`.
     slow: bool,
@@ -51,9 +51,9 @@ pub(super) struct BacklogState {
     leaving: usize,
     /// The bytes of budget that blocked writes are waiting for.
     pub(super) wanted: usize,
-    parts: BTreeMap<u64, Part>,
+    parts: BTreeMap<u64, BackloggedPart>,
     ready: BTreeSet<u64>,
-    owners: BTreeMap<(NodeId, ShardId), Owner>,
+    owners: BTreeMap<(NodeId, ShardId), ReplicaBacklog>,
     nodes: BTreeMap<NodeId, usize>,
 }
 
@@ -77,7 +77,7 @@ impl BacklogState {
     pub(super) fn enter(&mut self, shard: ShardId, bytes: usize, started: Instant) -> u64 {
         self.last += 1;
         self.held += bytes;
-        let part = Part {
+        let part = BackloggedPart {
             shard,
             bytes,
             started,
@@ -190,7 +190,7 @@ impl BacklogState {
     /// Gives up the remaining copies of the parts that have reached their level and wait only for
     /// owners in `sick`. Returns the tokens that cancel the waits of those copies.
     pub(super) fn leave_behind(&mut self, sick: &BTreeSet<NodeId>) -> Vec<CancellationToken> {
-        let is_held = |part: &Part| part.waits.iter().all(|owner| sick.contains(owner));
+        let is_held = |part: &BackloggedPart| part.waits.iter().all(|owner| sick.contains(owner));
         let mut held = self.ready.clone();
         held.retain(|id| self.parts.get(id).is_some_and(is_held));
         held.into_iter().filter_map(|id| self.release(id, "sick")).collect()
@@ -204,7 +204,7 @@ impl BacklogState {
 
     /// Whether this copy has waited so long for its owner that the client may give it up and leave
     /// a repair mark.
-    fn is_over(&self, id: u64, part: &Part, owner: NodeId, now: Instant) -> bool {
+    fn is_over(&self, id: u64, part: &BackloggedPart, owner: NodeId, now: Instant) -> bool {
         let Some(of_owner) = self.owners.get(&(owner, part.shard)) else { return false };
         let is_oldest = of_owner.parts.first() == Some(&id);
         now - part.started > self.slow_after || (of_owner.slow && !is_oldest)

@@ -12,37 +12,37 @@ use std::{sync::Mutex, time::Duration};
 use quorate_memory::MutexExt;
 use tokio::{sync::watch, time::timeout};
 
-use super::current::Unconfirmed;
+use super::current::UnconfirmedReason;
 
 /// The longest time that a call waits for the running checks of the map to finish, before the next
 /// check starts anyway. Without a limit, that wait would add a whole round trip on a slow link.
 const MAX_GATHER_DELAY: Duration = Duration::from_millis(5);
 
-type Outcome = Result<(), Unconfirmed>;
+type ConfirmationResult = Result<(), UnconfirmedReason>;
 /// A shared check that the client's map is current, before that check has begun. It consists of the
 /// check's time limit, and the channel that will carry its result.
-type Waiting = (Duration, watch::Receiver<Option<Outcome>>);
+type QueuedConfirmation = (Duration, watch::Receiver<Option<ConfirmationResult>>);
 
 /// The confirmations of one client: those that are running, and the one that calls can still join.
 #[derive(Default)]
-pub(crate) struct Confirmations {
+pub(crate) struct MapConfirmations {
     /// The number of confirmations under way.
     running: watch::Sender<usize>,
     /// The shared confirmation that has not begun yet, if there is one.
-    next: Mutex<Option<Waiting>>,
+    next: Mutex<Option<QueuedConfirmation>>,
 }
 
 /// A guard that counts one check of the client's map as running, until the guard is dropped.
-pub(super) struct Running<'a>(&'a Confirmations);
+pub(super) struct RunningConfirmation<'a>(&'a MapConfirmations);
 
 /// Sends the result of a shared check of the client's map to the calls that wait for it. If this
 /// sender is dropped without a result, each of those calls runs a check of its own.
-pub(super) struct Next(watch::Sender<Option<Outcome>>);
+pub(super) struct ConfirmationSender(watch::Sender<Option<ConfirmationResult>>);
 
-impl Confirmations {
-    fn begin(&self) -> Running<'_> {
+impl MapConfirmations {
+    fn begin(&self) -> RunningConfirmation<'_> {
         self.running.send_modify(|running| *running += 1);
-        Running(self)
+        RunningConfirmation(self)
     }
 
     /// Joins the next shared check that the client's map is current, and returns its result. Only
@@ -54,8 +54,8 @@ impl Confirmations {
     pub(super) async fn share(
         &self,
         limit: Duration,
-        spawn: impl FnOnce(Next),
-    ) -> Result<Outcome, Running<'_>> {
+        spawn: impl FnOnce(ConfirmationSender),
+    ) -> Result<ConfirmationResult, RunningConfirmation<'_>> {
         let (mut result, next) = {
             let mut waiting = self.next.locked();
             // `has_changed` fails if the sender was dropped. That check will never run, so it
@@ -69,7 +69,7 @@ impl Confirmations {
                 None if is_running => {
                     let (next, result) = watch::channel(None);
                     *waiting = Some((limit, result.clone()));
-                    (result, Some(Next(next)))
+                    (result, Some(ConfirmationSender(next)))
                 }
                 // Either no check is running or waiting, or the waiting one has another time limit.
                 _ => return Err(self.begin()),
@@ -87,7 +87,11 @@ impl Confirmations {
     /// Runs `confirmation`, a check that the client's map is current, and sends its result to all
     /// calls that share it. It first waits briefly, so that more calls can join. The future must do
     /// nothing before it is polled.
-    pub(super) async fn run(&self, next: Next, confirmation: impl Future<Output = Outcome>) {
+    pub(super) async fn run(
+        &self,
+        next: ConfirmationSender,
+        confirmation: impl Future<Output = ConfirmationResult>,
+    ) {
         let mut running = self.running.subscribe();
         let _ = timeout(MAX_GATHER_DELAY, running.wait_for(|running| *running == 0)).await;
         let _running = self.begin();
@@ -97,7 +101,7 @@ impl Confirmations {
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for RunningConfirmation<'_> {
     fn drop(&mut self) {
         self.0.running.send_modify(|running| *running -= 1);
     }
@@ -117,7 +121,7 @@ mod tests {
     /// Makes a call at each of these times, with confirmations that take `takes`. Returns when each
     /// confirmation began, and when each call ended. All times are in ms.
     async fn calls(times: &[u64], takes: u64) -> (Vec<u128>, Vec<u128>) {
-        let all = Arc::new(Confirmations::default());
+        let all = Arc::new(MapConfirmations::default());
         let start = Instant::now();
         let begun = Arc::new(Mutex::new(Vec::new()));
         let mut calls = JoinSet::new();
@@ -130,7 +134,7 @@ mod tests {
                 async move {
                     begun.lock().unwrap().push(start.elapsed().as_millis());
                     sleep(Duration::from_millis(takes)).await;
-                    Outcome::Ok(())
+                    ConfirmationResult::Ok(())
                 }
             };
 
@@ -138,7 +142,7 @@ mod tests {
                 sleep(Duration::from_millis(time)).await;
                 let owned = Arc::clone(&all);
                 let confirmation = confirm();
-                let spawn = move |next: Next| {
+                let spawn = move |next: ConfirmationSender| {
                     tokio::spawn(async move { owned.run(next, confirmation).await });
                 };
                 if let Err(_running) = all.share(Duration::from_secs(2), spawn).await {
@@ -165,7 +169,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_confirms_alone_if_the_shared_confirmation_is_dropped() {
-        let all = Confirmations::default();
+        let all = MapConfirmations::default();
         let limit = Duration::from_secs(2);
         let _first = all.begin();
         for _ in 0..2 {

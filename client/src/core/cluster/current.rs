@@ -21,11 +21,11 @@ use quorate_transport::{
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{confirmations::Next, follow};
+use super::{confirmations::ConfirmationSender, follow};
 use crate::{
     concurrent::concurrently,
     config::FOREVER,
-    core::{Asking, Core},
+    core::{ClientCore, HedgeOptions},
     error::{Advice, Error, detail},
 };
 
@@ -40,7 +40,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The reason why a map could not be confirmed as current.
 #[derive(Clone)]
-pub(crate) struct Unconfirmed {
+pub(crate) struct UnconfirmedReason {
     /// Whether a majority of the nodes has answered, but has metadata changes that have not reached
     /// the client yet. Delivering those changes needs a Raft leader.
     is_pending: bool,
@@ -48,7 +48,10 @@ pub(crate) struct Unconfirmed {
 }
 
 /// Returns a map that has every change of metadata which was complete before this call.
-pub(crate) async fn current_map(core: &Core, timeout: Duration) -> Result<Arc<ClusterMap>, Error> {
+pub(crate) async fn current_map(
+    core: &ClientCore,
+    timeout: Duration,
+) -> Result<Arc<ClusterMap>, Error> {
     let timeout = timeout.min(FOREVER);
     core.reached(Instant::now() + timeout).await?;
     let confirmed = confirm(core, timeout, timeout, |_| false).await;
@@ -56,13 +59,13 @@ pub(crate) async fn current_map(core: &Core, timeout: Duration) -> Result<Arc<Cl
     Ok(core.topology.map())
 }
 
-impl Unconfirmed {
+impl UnconfirmedReason {
     fn new(reason: String) -> Self {
         Self { is_pending: false, reason }
     }
 
     /// Names the members that do not answer. If none does, the reason says so already.
-    fn with_absent_members(mut self, core: &Core) -> Self {
+    fn with_absent_members(mut self, core: &ClientCore) -> Self {
         let members: Vec<_> = core.topology.map().active_nodes().map(|node| node.id).collect();
         if !core.pool.up().is_empty()
             && let Some(absent) = core.absent_among(&members)
@@ -91,11 +94,11 @@ impl Unconfirmed {
 /// `suffices` returns true is accepted too. The call waits up to `timeout` for a majority, or up to
 /// `election` if the majority must first elect a leader.
 pub(crate) async fn confirm(
-    core: &Core,
+    core: &ClientCore,
     timeout: Duration,
     election: Duration,
     suffices: impl Fn(&ClusterMap) -> bool,
-) -> Result<(), Unconfirmed> {
+) -> Result<(), UnconfirmedReason> {
     let begun = Instant::now();
     let mut asked = core.pool.up().len();
     let (mut confirmed, _) =
@@ -120,9 +123,9 @@ pub(crate) async fn confirm(
 }
 
 /// Makes an [`attempt`] that begins after this call, and that concurrent calls may share.
-async fn shared_attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
+async fn shared_attempt(core: &ClientCore, timeout: Duration) -> Result<(), UnconfirmedReason> {
     let timeout = timeout.min(MAX_ATTEMPT_TIME);
-    let spawn = move |next: Next| {
+    let spawn = move |next: ConfirmationSender| {
         let Some(owned) = core.this.upgrade() else { return };
         core.spawn_cold(async move {
             let shared = owned.confirmations.run(next, attempt(&owned, timeout));
@@ -137,17 +140,19 @@ async fn shared_attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirme
 }
 
 /// Makes one attempt to confirm the map, asking each node at most once.
-async fn attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
+async fn attempt(core: &ClientCore, timeout: Duration) -> Result<(), UnconfirmedReason> {
     let timeout = timeout.clamp(MIN_ATTEMPT_TIME, MAX_ATTEMPT_TIME);
     let end = Instant::now() + timeout;
-    let asking =
-        Asking { minor: MetaSync::MINOR, ..Asking::until(end + core.stretched(ANSWER_GRACE)) };
+    let options = HedgeOptions {
+        minor: MetaSync::MINOR,
+        ..HedgeOptions::until(end + core.stretched(ANSWER_GRACE))
+    };
     let ask = |connection| async move {
         sync(core, &connection, end.saturating_duration_since(Instant::now()).max(MIN_ATTEMPT_TIME))
             .await
     };
-    let mut worst: Option<Unconfirmed> = None;
-    let confirmed = core.first_answer(asking, ask, |unconfirmed| {
+    let mut worst: Option<UnconfirmedReason> = None;
+    let confirmed = core.first_answer(options, ask, |unconfirmed| {
         worst = worst.take().filter(|earlier| earlier.is_pending).or(Some(unconfirmed));
         true
     });
@@ -155,7 +160,7 @@ async fn attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
         return Ok(());
     }
     let nobody = || core.last_failure().unwrap_or_else(|| "no node is up".to_owned());
-    let worst = worst.unwrap_or_else(|| Unconfirmed::new(nobody()));
+    let worst = worst.unwrap_or_else(|| UnconfirmedReason::new(nobody()));
     let up = core.pool.up();
     if up.iter().any(|connection| connection.welcome().minor < MetaSync::MINOR) && !worst.is_pending
     {
@@ -166,10 +171,10 @@ async fn attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
 
 /// Asks one node to confirm its map, and applies that map.
 async fn sync(
-    core: &Core,
+    core: &ClientCore,
     connection: &Arc<Connection>,
     timeout: Duration,
-) -> Result<(), Unconfirmed> {
+) -> Result<(), UnconfirmedReason> {
     let deadline = Instant::now() + timeout + stretch(ANSWER_GRACE, connection.rtt());
     let before = core.topology.map().index;
     let (is_pending, reason) = match ask(core, connection, timeout, deadline).await {
@@ -201,7 +206,7 @@ async fn sync(
     };
 
     core.doubt(connection.node());
-    Err(Unconfirmed {
+    Err(UnconfirmedReason {
         is_pending,
         reason: format!("node {}: {reason}", core.name_of(connection.node())),
     })
@@ -211,7 +216,7 @@ async fn sync(
 /// The first request goes over a long-lived stream that many requests share. That is cheaper than a
 /// new stream, but cannot carry a large map.
 async fn ask(
-    core: &Core,
+    core: &ClientCore,
     connection: &Arc<Connection>,
     timeout: Duration,
     deadline: Instant,
@@ -231,10 +236,10 @@ async fn ask(
 /// has acknowledged a write has the write's shard group in its map. So the result lacks that group
 /// only if none of those owners answers.
 async fn newest_of_majority(
-    core: &Core,
+    core: &ClientCore,
     up: &[Arc<Connection>],
     mut deadline: Instant,
-) -> Result<(), Unconfirmed> {
+) -> Result<(), UnconfirmedReason> {
     let asked = up.iter().map(|connection| async move {
         Some((connection.node(), follow::fetch(core, connection, deadline).await?))
     });
@@ -256,5 +261,5 @@ async fn newest_of_majority(
     if is_majority(&answers) && core.topology.reach(newest, deadline).await.is_some() {
         return Ok(());
     }
-    Err(Unconfirmed::new("no majority of the voting nodes answers".to_owned()))
+    Err(UnconfirmedReason::new("no majority of the voting nodes answers".to_owned()))
 }

@@ -6,7 +6,8 @@
 //! - A write waits for the stream only if it needs a newer map.
 //! - An update that does not apply to the cached map is dropped and requested again.
 //! - Updates are applied only from a node whose map is known to continue the cached map
-//!   ([`Core::continues`]). That may not be so after the cluster was restored to an earlier state.
+//!   ([`ClientCore::continues`]). That may not be so after the cluster was restored to an earlier
+//!   state.
 //! - After the client's certificate has changed to another identity, the client fetches the whole
 //!   map again, because the new identity may see other databases.
 
@@ -27,7 +28,7 @@ use tokio::time::{Instant, sleep};
 
 use super::topology::MapError;
 use crate::{
-    core::{Asking, Core},
+    core::{ClientCore, HedgeOptions},
     error::Error,
 };
 
@@ -40,7 +41,7 @@ const MAX_LAG: Duration = Duration::from_millis(500);
 const STABLE_STREAM: Duration = Duration::from_secs(5);
 
 /// Follows the map until the client is closed.
-pub(crate) async fn follow(core: Arc<Core>) {
+pub(crate) async fn follow(core: Arc<ClientCore>) {
     let mut offset = usize::from(core.env.entropy.next_u64() as u16);
     let mut changes = core.pool.changes();
     let mut tried = Vec::new();
@@ -73,7 +74,7 @@ pub(crate) async fn follow(core: Arc<Core>) {
 
 /// Fetches the first map from a seed, preferring the seeds that have announced the highest map
 /// index.
-async fn first_map(core: &Core) {
+async fn first_map(core: &ClientCore) {
     let seeds = core.pool.up();
     let newest = seeds.iter().map(|seed| seed.welcome().meta_index).max();
     for seed in seeds.into_iter().filter(|seed| Some(seed.welcome().meta_index) < newest) {
@@ -81,17 +82,24 @@ async fn first_map(core: &Core) {
     }
     let deadline = Instant::now() + core.stretched(core.config.connect_timeout);
     let attempt = |connection| async move { receive(core, &connection).await };
-    let asked =
-        core.first_answer(Asking { is_large: true, ..Asking::until(deadline) }, attempt, |why| {
+    let asked = core.first_answer(
+        HedgeOptions { is_large: true, ..HedgeOptions::until(deadline) },
+        attempt,
+        |why| {
             why.report();
             true
-        });
+        },
+    );
     asked.await;
 }
 
 /// Picks the node to watch: the best-ranked node that was not tried yet. Each client begins with a
 /// random `offset`, to spread watchers across nodes.
-fn next_to_watch(core: &Core, offset: usize, tried: &mut Vec<NodeId>) -> Option<Arc<Connection>> {
+fn next_to_watch(
+    core: &ClientCore,
+    offset: usize,
+    tried: &mut Vec<NodeId>,
+) -> Option<Arc<Connection>> {
     let mut up = core.pool.up();
     up.retain(|connection| core.continues(connection));
     if up.iter().all(|connection| tried.contains(&connection.node())) {
@@ -104,7 +112,7 @@ fn next_to_watch(core: &Core, offset: usize, tried: &mut Vec<NodeId>) -> Option<
 }
 
 /// Watches the map on one node, until the stream ends or the node falls behind the others.
-async fn listen(core: &Core, connection: &Arc<Connection>) {
+async fn listen(core: &ClientCore, connection: &Arc<Connection>) {
     // The stream sends changes to the current map, so it must end if that map is replaced as a
     // whole.
     let mut reloads = core.topology.watch_reloads();
@@ -121,8 +129,8 @@ async fn listen(core: &Core, connection: &Arc<Connection>) {
     // a newer map index, and the node does not deliver that map within `MAX_LAG`.
     let behind = async {
         loop {
-            // Read the map before locking `wanted`. `Topology::replace` locks the map and then
-            // `wanted`, so taking the two locks in the opposite order here could deadlock.
+            // Read the map before locking `wanted`. `CachedTopology::replace` locks the map and
+            // then `wanted`, so taking the two locks in the opposite order here could deadlock.
             let index = core.topology.map().index;
             if wanted.wait_for(|wanted| *wanted > index).await.is_err() {
                 return;
@@ -150,7 +158,7 @@ async fn listen(core: &Core, connection: &Arc<Connection>) {
 /// Returns when the client's certificate was renewed, and most connections use the new one. The
 /// caller then ends its stream of map updates, which would otherwise keep the `old` connection
 /// open.
-async fn certificate_renewed(core: &Core, old: &Connection) {
+async fn certificate_renewed(core: &ClientCore, old: &Connection) {
     core.pool.dialer().replaced(old.own()).await;
     let mut changes = core.pool.changes();
     let is_renewed = |up: &[Arc<Connection>]| {
@@ -164,7 +172,7 @@ async fn certificate_renewed(core: &Core, old: &Connection) {
 }
 
 /// Applies the map updates of one node until its stream ends.
-async fn receive(core: &Core, connection: &Arc<Connection>) -> Result<(), WatchError> {
+async fn receive(core: &ClientCore, connection: &Arc<Connection>) -> Result<(), WatchError> {
     let is_first = core.topology.map().index.0 == 0;
     let request = MetaWatch { after: core.topology.map_of(connection.own_identity()).index };
     // The first map comes from a seed and lists the nodes. End the stream after it, so that the
@@ -222,7 +230,7 @@ impl WatchError {
 }
 
 /// Asks any node for a newer map.
-pub(crate) async fn refresh(core: &Core, deadline: Instant) {
+pub(crate) async fn refresh(core: &ClientCore, deadline: Instant) {
     let attempt = |connection: Arc<Connection>| async move {
         let known = core.topology.map().index;
         if fetch(core, &connection, deadline).await.ok_or(())? < known {
@@ -230,13 +238,13 @@ pub(crate) async fn refresh(core: &Core, deadline: Instant) {
         }
         Ok(())
     };
-    core.first_answer(Asking::until(deadline), attempt, |()| Instant::now() < deadline).await;
+    core.first_answer(HedgeOptions::until(deadline), attempt, |()| Instant::now() < deadline).await;
 }
 
 /// Fetches the map of this node if it is newer. Returns the node's map index if the node has
 /// answered.
 pub(crate) async fn fetch(
-    core: &Core,
+    core: &ClientCore,
     connection: &Arc<Connection>,
     deadline: Instant,
 ) -> Option<MetaIndex> {
@@ -250,7 +258,7 @@ pub(crate) async fn fetch(
 
 /// Applies the map updates in a reply. Updates that do not apply are ignored, because the map
 /// stream delivers them too.
-pub(crate) fn take(core: &Core, connection: &Connection, updates: &[u8]) {
+pub(crate) fn take(core: &ClientCore, connection: &Connection, updates: &[u8]) {
     if !core.topology.is_own(connection.own_identity()) || !core.continues(connection) {
         return;
     }
@@ -261,7 +269,7 @@ pub(crate) fn take(core: &Core, connection: &Connection, updates: &[u8]) {
 
 /// Proposes a change of metadata until it is applied or refused, or the deadline has passed.
 pub(crate) async fn propose(
-    core: &Core,
+    core: &ClientCore,
     change: Change,
     deadline: Instant,
 ) -> Result<Proposed, Error> {

@@ -29,7 +29,7 @@ use quorate_protocol::{
 use quorate_transport::connection::{Connection, RequestError};
 use tokio::time::{Instant, sleep};
 
-use crate::{concurrent::concurrently, core::Core};
+use crate::{concurrent::concurrently, core::ClientCore};
 
 /// How long a node that is behind the client gets to confirm its map, in ms.
 const CONFIRM_MS: u32 = 500;
@@ -41,9 +41,9 @@ const NO_UPDATES: MetaIndex = MetaIndex(u64::MAX);
 /// For each node, the id of the process whose map is known to continue the client's map, and not to
 /// come from a restore of older metadata.
 #[derive(Default)]
-pub(crate) struct Lineage(Mutex<BTreeMap<NodeId, u128>>);
+pub(crate) struct VerifiedMapLineage(Mutex<BTreeMap<NodeId, u128>>);
 
-impl Lineage {
+impl VerifiedMapLineage {
     fn has(&self, connection: &Connection) -> bool {
         self.0.locked().get(&connection.node()) == Some(&process(connection))
     }
@@ -61,7 +61,7 @@ fn process(connection: &Connection) -> u128 {
         .map_or_else(|| connection.stable_id().into(), |introduction| introduction.start)
 }
 
-impl Core {
+impl ClientCore {
     /// Whether this node's map is known to continue the client's map, so that its updates may be
     /// applied. That may not be so after the cluster was restored to an earlier state.
     pub(crate) fn continues(&self, connection: &Connection) -> bool {

@@ -28,11 +28,11 @@ use quorate_transport::{
 };
 use tokio::time::{Instant, sleep_until};
 
-use crate::core::Core;
+use crate::core::ClientCore;
 
 /// The state of a seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Seed {
+enum SeedDialState {
     /// The first dial of the seed is still in progress.
     Dialled,
     /// The seed does not answer.
@@ -41,7 +41,7 @@ enum Seed {
     Of(ClusterId),
 }
 
-impl From<Option<PeerHandle>> for Seed {
+impl From<Option<PeerHandle>> for SeedDialState {
     fn from(seed: Option<PeerHandle>) -> Self {
         let Some(seed) = seed else { return Self::Down };
         match (seed.connection(), seed.state()) {
@@ -54,22 +54,22 @@ impl From<Option<PeerHandle>> for Seed {
 
 /// Returns the cluster to join as soon as further answers cannot change the choice. With `late`,
 /// decides by the answers so far.
-fn choose(seeds: &[Seed], late: bool) -> Option<ClusterId> {
-    let votes = |cluster| seeds.iter().filter(|seed| **seed == Seed::Of(cluster)).count();
+fn choose(seeds: &[SeedDialState], late: bool) -> Option<ClusterId> {
+    let votes = |cluster| seeds.iter().filter(|seed| **seed == SeedDialState::Of(cluster)).count();
     let mut best: Option<(ClusterId, usize)> = None;
     for seed in seeds {
-        if let Seed::Of(cluster) = *seed
+        if let SeedDialState::Of(cluster) = *seed
             && best.is_none_or(|(_, most)| votes(cluster) > most)
         {
             best = Some((cluster, votes(cluster)));
         }
     }
     let (cluster, most) = best?;
-    let clear = most * 2 > seeds.len() || !seeds.contains(&Seed::Dialled);
+    let clear = most * 2 > seeds.len() || !seeds.contains(&SeedDialState::Dialled);
     // A cluster that was recovered after losing its majority has a new id. Prefer it to the old
     // cluster however few seeds it has, because the old cluster's nodes will join it.
     let newest = seeds.iter().fold(cluster, |newest, seed| match *seed {
-        Seed::Of(other) if newest.kin(other) == Kin::Successor => other,
+        SeedDialState::Of(other) if newest.kin(other) == Kin::Successor => other,
         _ => newest,
     });
     (clear || late).then_some(newest)
@@ -78,7 +78,7 @@ fn choose(seeds: &[Seed], late: bool) -> Option<ClusterId> {
 /// Whether `cluster` is an invalid recovery of an older cluster. A recovery starts from one node's
 /// data, and is invalid if the older cluster has replaced or removed that node. Asks the seeds that
 /// still belong to the older cluster.
-async fn is_disowned(core: &Core, cluster: ClusterId) -> bool {
+async fn is_disowned(core: &ClientCore, cluster: ClusterId) -> bool {
     // Leave the other half of the connect timeout for fetching the client's first map.
     let deadline = Instant::now() + core.config.connect_timeout / 2;
     let request = MetaGet { after: MetaIndex(0) };
@@ -98,7 +98,7 @@ async fn is_disowned(core: &Core, cluster: ClusterId) -> bool {
 }
 
 /// Waits until it is clear which cluster the seeds lead to, and binds the client to that cluster.
-pub(crate) async fn find(core: &Core) {
+pub(crate) async fn find(core: &ClientCore) {
     let seeds = &core.seeds;
     let mut changes = core.pool.changes();
     let mut deadline = None;
@@ -106,10 +106,10 @@ pub(crate) async fn find(core: &Core) {
     let cluster = loop {
         changes.mark_unchanged();
         let state = |seed: &String| match core.pool.seed_at(seed).into() {
-            Seed::Of(cluster) if refused.contains(&cluster) => Seed::Down,
+            SeedDialState::Of(cluster) if refused.contains(&cluster) => SeedDialState::Down,
             state => state,
         };
-        let known: Vec<Seed> = seeds.iter().map(state).collect();
+        let known: Vec<SeedDialState> = seeds.iter().map(state).collect();
         let late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
 
         if let Some(cluster) = choose(&known, late) {
@@ -122,7 +122,7 @@ pub(crate) async fn find(core: &Core) {
 
         // A dead node never answers a dial. So once one seed has answered, the others get only a
         // short time.
-        if known.iter().any(|seed| matches!(seed, Seed::Of(_))) {
+        if known.iter().any(|seed| matches!(seed, SeedDialState::Of(_))) {
             deadline.get_or_insert(Instant::now() + core.stretched(core.config.settle));
         } else {
             deadline = None;
@@ -167,12 +167,12 @@ mod tests {
 
     #[test]
     fn the_cluster_of_most_seeds_is_taken_as_soon_as_that_is_clear() {
-        let a = Seed::Of(ClusterId(1));
-        let b = Seed::Of(ClusterId(2));
+        let a = SeedDialState::Of(ClusterId(1));
+        let b = SeedDialState::Of(ClusterId(2));
         let one = Some(ClusterId(1));
         let two = Some(ClusterId(2));
-        let dialled = Seed::Dialled;
-        let down = Seed::Down;
+        let dialled = SeedDialState::Dialled;
+        let down = SeedDialState::Down;
         assert_eq!(choose(&[a], false), one);
         assert_eq!(choose(&[a, dialled, dialled], false), None);
         assert_eq!(choose(&[a, dialled, dialled], true), one);
@@ -190,10 +190,10 @@ mod tests {
     fn a_recovered_cluster_is_taken_before_the_lost_one() {
         let lost = ClusterId(0x0123_4567_89ab_cdef_0011_3210_fedc_ba98);
         let next = lost.successor(1_800_000_000, 7);
-        let old = Seed::Of(lost);
-        let new = Seed::Of(next);
+        let old = SeedDialState::Of(lost);
+        let new = SeedDialState::Of(next);
         assert_eq!(choose(&[old, old, new], false), Some(next));
         assert_eq!(choose(&[new, old], false), Some(next));
-        assert_eq!(choose(&[old, old, Seed::Down], false), Some(lost));
+        assert_eq!(choose(&[old, old, SeedDialState::Down], false), Some(lost));
     }
 }

@@ -14,9 +14,9 @@ use quorate_protocol::{
 /// An index from each shard's id to its database, policy and group start, which never change. It is
 /// built on first use.
 #[derive(Default)]
-pub(crate) struct ShardFinder(Mutex<HashMap<ShardId, Address>>);
+pub(crate) struct ShardFinder(Mutex<HashMap<ShardId, ShardGroupLocator>>);
 
-type Address = (DatabaseId, PolicyId, i64);
+type ShardGroupLocator = (DatabaseId, PolicyId, i64);
 
 impl ShardFinder {
     pub(crate) fn find<'m>(&self, map: &'m ClusterMap, id: ShardId) -> Option<ShardPlace<'m>> {
@@ -33,7 +33,7 @@ impl ShardFinder {
     }
 }
 
-fn shard_at(map: &ClusterMap, address: Address, id: ShardId) -> Option<ShardPlace<'_>> {
+fn shard_at(map: &ClusterMap, address: ShardGroupLocator, id: ShardId) -> Option<ShardPlace<'_>> {
     let (database, policy, start) = address;
     let database = map.database(database)?;
     let policy = database.policy(policy)?;

@@ -30,7 +30,7 @@ pub(crate) enum MapError {
 }
 
 /// The cached map, and the highest map index that any node or receipt has mentioned (`wanted`).
-pub(crate) struct Topology {
+pub(crate) struct CachedTopology {
     map: watch::Sender<Arc<ClusterMap>>,
     pub(crate) wanted: watch::Sender<MetaIndex>,
     /// How often [`Self::replace`] has replaced the map. It changes under the lock of `map`.
@@ -43,7 +43,7 @@ pub(crate) struct Topology {
     pub(crate) shards: ShardFinder,
 }
 
-impl Topology {
+impl CachedTopology {
     pub(crate) fn new() -> Self {
         Self {
             map: watch::Sender::new(Arc::new(ClusterMap::default())),

@@ -10,10 +10,10 @@ use quorate_protocol::{
     map::{ClusterMap, NodeState, Shard},
 };
 
-use crate::{core::Core, error::Advice};
+use crate::{core::ClientCore, error::Advice};
 
 /// Returns the reason why writes at this level would fail now, if there is one.
-pub(crate) fn cannot_write(core: &Core, level: Level) -> Option<String> {
+pub(crate) fn cannot_write(core: &ClientCore, level: Level) -> Option<String> {
     if let Err(closed) = core.check_open() {
         return Some(format!("{closed:#}"));
     }

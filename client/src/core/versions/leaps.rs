@@ -2,9 +2,9 @@
 //! when the clock jumps ahead. After the clock is corrected, the client uses the leaps to find the
 //! last version before the jump.
 //!
-//! Invariant: forgetting a leap only makes [`Leaps::split`] return a higher version and an earlier
-//! ticket (a write's number among the client's writes). Both results are only bounds, so that is
-//! safe.
+//! Invariant: forgetting a leap only makes [`VersionLeaps::split`] return a higher version and an
+//! earlier ticket (a write's number among the client's writes). Both results are only bounds, so
+//! that is safe.
 
 use quorate_protocol::id::Version;
 
@@ -17,22 +17,22 @@ const MAX_LEAPS: usize = 16;
 /// A jump in the client's versions. No version lies between `from` and `to`, and all writes with a
 /// number below `ticket` have versions of at most `from`.
 #[derive(Clone, Copy)]
-pub(super) struct Leap {
+pub(super) struct VersionLeap {
     pub(super) from: Version,
     pub(super) to: Version,
     pub(super) ticket: u64,
 }
 
-impl Leap {
+impl VersionLeap {
     const fn length(&self) -> u64 {
         self.to.0.saturating_sub(self.from.0)
     }
 }
 
 /// The recorded leaps, in ascending order.
-pub(super) struct Leaps(Vec<Leap>);
+pub(super) struct VersionLeaps(Vec<VersionLeap>);
 
-impl Leaps {
+impl VersionLeaps {
     pub(super) const fn new() -> Self {
         Self(Vec::new())
     }
@@ -40,7 +40,7 @@ impl Leaps {
     /// Records the step from the client's previous version to the version of a new write. A
     /// correction of the clock never replaces versions up to `binding`. So of the recorded steps up
     /// to `binding`, only the last is kept.
-    pub(super) fn note(&mut self, leap: Leap, binding: Version) {
+    pub(super) fn note(&mut self, leap: VersionLeap, binding: Version) {
         let leaps = &mut self.0;
         // Skip a short step if a step above `binding` is already recorded. Otherwise record it,
         // because an occasional entry limits how many writes must be considered for a new version

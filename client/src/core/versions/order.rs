@@ -16,8 +16,8 @@ use quorate_protocol::{
 };
 
 use super::{
-    leaps::{Leap, Leaps},
-    renewal::Renewal,
+    leaps::{VersionLeap, VersionLeaps},
+    renewal::VersionRenewal,
 };
 
 /// A client counts as idle if it has neither issued nor adopted a version for this many ns.
@@ -49,21 +49,21 @@ impl ShardVersions {
 }
 
 /// A write whose caller has no result yet.
-struct Open {
+struct UnfinishedWrite {
     versions: ShardVersions,
     was_idle: bool,
 }
 
-pub(super) struct Order {
+pub(super) struct WriteOrder {
     clock: HybridClock,
     /// The highest version that was adopted from elsewhere.
     adopted: Version,
     /// A correction of the clock never replaces a version up to this one. Nodes have reported such
     /// versions, or the client has issued them to exceed a reported version.
     binding: Version,
-    leaps: Leaps,
+    leaps: VersionLeaps,
     skew: u64,
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<u64, UnfinishedWrite>,
     tickets: u64,
     /// The ticket (write number) that follows the ticket of the latest write that was sent.
     first_unsent: u64,
@@ -75,14 +75,14 @@ pub(super) struct Order {
     finished: BTreeMap<Option<ShardId>, u64>,
 }
 
-impl Order {
+impl WriteOrder {
     /// Creates an empty order that adopts reported versions if they are at most `skew` ns ahead.
     pub(super) const fn new(skew: u64) -> Self {
         Self {
             clock: HybridClock::new(skew),
             adopted: Version(0),
             binding: Version(0),
-            leaps: Leaps::new(),
+            leaps: VersionLeaps::new(),
             skew,
             open: BTreeMap::new(),
             tickets: 0,
@@ -106,10 +106,10 @@ impl Order {
         let from = self.clock.last();
         let ticket = self.tickets;
         let version = self.clock.next(wall);
-        self.leaps.note(Leap { from, to: version, ticket }, self.binding);
+        self.leaps.note(VersionLeap { from, to: version, ticket }, self.binding);
         self.tickets += 1;
         let versions = ShardVersions { highest: version, pins: Vec::new() };
-        self.open.insert(ticket, Open { versions, was_idle });
+        self.open.insert(ticket, UnfinishedWrite { versions, was_idle });
         ticket
     }
 
@@ -121,7 +121,8 @@ impl Order {
         let from = self.clock.last();
         self.tickets = ticket.saturating_add(count);
         if *versions.end() > from {
-            self.leaps.note(Leap { from, to: from.max(*versions.start()), ticket }, self.binding);
+            self.leaps
+                .note(VersionLeap { from, to: from.max(*versions.start()), ticket }, self.binding);
             self.clock.next(versions.end().0);
         }
         ticket
@@ -149,7 +150,7 @@ impl Order {
     /// Replaces the versions that are so far ahead that no node can have accepted them by the time
     /// `latest`. The new versions lie just below the time `earliest`. They lie higher if that is
     /// needed to exceed a version that is kept. Returns `None` if there is nothing to replace.
-    pub(super) fn renew(&mut self, latest: u64, earliest: u64) -> Option<Renewal> {
+    pub(super) fn renew(&mut self, latest: u64, earliest: u64) -> Option<VersionRenewal> {
         let limit = self.limit(latest);
         let highest = self.clock.last();
         let end = self.tickets;
@@ -159,15 +160,15 @@ impl Order {
         let (floor, first) = self.leaps.split(limit);
         let above = floor.max(self.binding).0.saturating_add(1);
         let top = Version(above.saturating_add(end - first).max(earliest));
-        let renewal = Renewal { limit, highest, end, top };
-        for (ticket, Open { versions, .. }) in &mut self.open {
+        let renewal = VersionRenewal { limit, highest, end, top };
+        for (ticket, UnfinishedWrite { versions, .. }) in &mut self.open {
             let pins = versions.pins.iter_mut().map(|(_, version)| version);
             for version in pins.chain([&mut versions.highest]) {
                 *version = renewal.apply(*ticket, *version);
             }
         }
         self.clock = HybridClock::new(self.skew);
-        self.leaps = Leaps::new();
+        self.leaps = VersionLeaps::new();
         self.binding = top;
         self.clock.next(top.0);
         Some(renewal)
@@ -264,7 +265,7 @@ impl Order {
         if !self.observe(above, wall) {
             return;
         }
-        for (ticket, Open { versions, .. }) in self.open.range_mut(first..) {
+        for (ticket, UnfinishedWrite { versions, .. }) in self.open.range_mut(first..) {
             if versions.highest > above {
                 return;
             }
@@ -294,8 +295,8 @@ mod tests {
     const AHEAD: Version = Version(5_000);
     const SHARDS: [ShardId; 2] = [ShardId(1), ShardId(2)];
 
-    fn with_writes<const N: usize>() -> (Order, [u64; N]) {
-        let mut order = Order::new(SECOND);
+    fn with_writes<const N: usize>() -> (WriteOrder, [u64; N]) {
+        let mut order = WriteOrder::new(SECOND);
         let tickets = [(); N].map(|()| order.begin(WALL, false));
         (order, tickets)
     }
@@ -333,7 +334,7 @@ mod tests {
 
     #[test]
     fn a_batch_that_takes_a_point_moves_behind_what_was_written_meanwhile() {
-        let mut order = Order::new(SECOND);
+        let mut order = WriteOrder::new(SECOND);
         let batch = order.begin(WALL, true);
         assert_eq!(order.refresh(batch, WALL + FRESH_VERSION_NS), batch);
         order.observe(AHEAD, WALL);
@@ -351,7 +352,7 @@ mod tests {
 
     #[test]
     fn a_corrected_clock_returns_to_the_time_and_stays_above_what_was_accepted() {
-        let mut order = Order::new(60 * SECOND);
+        let mut order = WriteOrder::new(60 * SECOND);
         let now = 10 * HOUR;
         let early = order.begin(now, false);
         let wrong = [0, 1].map(|step| order.begin(now + 2 * HOUR + step * SECOND, false));
@@ -372,7 +373,7 @@ mod tests {
         fn whatever_the_clock_does_versions_follow_the_tickets_and_credible_ones_stay(
             steps in prop::collection::vec((0..8_u8, 0..6_usize, 0..3_usize), 1..120),
         ) {
-            let mut order = Order::new(60 * SECOND);
+            let mut order = WriteOrder::new(60 * SECOND);
             let mut now = 100 * HOUR;
             let mut given: Vec<(u64, Version)> = Vec::new();
             for (step, offset, pause) in steps {
@@ -403,7 +404,7 @@ mod tests {
         fn final_versions_never_change_and_follow_the_tickets_in_each_shard(
             steps in prop::collection::vec((0..5_u8, 0..8_usize, 0..2_usize, 0..40_u64), 1..60),
         ) {
-            let mut order = Order::new(SECOND);
+            let mut order = WriteOrder::new(SECOND);
             let mut open = Vec::new();
             let mut finals = [BTreeMap::new(), BTreeMap::new()];
             for (step, which, shard, lead) in steps {

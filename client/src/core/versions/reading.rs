@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// The times that one node has reported, in ns.
 #[derive(Clone, Copy)]
-pub(super) struct Reading {
+pub(super) struct ClusterTimeReading {
     pub(super) median: u64,
     /// The cluster's floor (its high-water mark of versions), or 0 if the node has none.
     pub(super) floor: u64,
@@ -25,7 +25,7 @@ pub(super) struct Reading {
     pub(super) asked: u64,
 }
 
-impl Reading {
+impl ClusterTimeReading {
     pub(super) async fn ask(
         node: &Connection,
         clock: &dyn Clock,

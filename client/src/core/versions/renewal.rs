@@ -10,7 +10,7 @@ use quorate_protocol::id::Version;
 
 /// One replacement of versions that were too far ahead, after the clock was corrected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Renewal {
+pub(crate) struct VersionRenewal {
     /// No node can have accepted a version above this one.
     pub(crate) limit: Version,
     /// The highest version that the client had issued.
@@ -22,7 +22,7 @@ pub(crate) struct Renewal {
     pub(crate) top: Version,
 }
 
-impl Renewal {
+impl VersionRenewal {
     /// Whether this renewal replaces the version.
     pub(crate) fn covers(&self, version: Version) -> bool {
         self.limit < version && version <= self.highest

@@ -33,9 +33,9 @@ pub(crate) enum ResendVersions {
 
 /// The resend versions of failed writes that have no part, keyed by the version in their receipts.
 #[derive(Default)]
-pub(crate) struct Resends(Mutex<BTreeMap<Version, ResendVersions>>);
+pub(crate) struct ResendVersionTable(Mutex<BTreeMap<Version, ResendVersions>>);
 
-impl Resends {
+impl ResendVersionTable {
     pub(crate) fn keep(&self, receipt: &mut Receipt, versions: ResendVersions) {
         if let Some(first) = receipt.parts.first_mut() {
             first.resend = Some(Box::new(versions));
@@ -61,12 +61,12 @@ mod tests {
     use quorate_protocol::{consistency::Level, id::MetaIndex};
 
     use super::*;
-    use crate::core::versions::order::Order;
+    use crate::core::versions::order::WriteOrder;
 
     #[test]
     fn a_write_that_has_sent_nothing_keeps_its_versions_and_gets_no_part() {
-        let resends = Resends::default();
-        let mut order = Order::new(0);
+        let resends = ResendVersionTable::default();
+        let mut order = WriteOrder::new(0);
         let ticket = order.begin(1, false);
         let versions = ResendVersions::AtOnce(order.versions(ticket).unwrap());
         let receipt = |version: usize| Receipt {

@@ -13,7 +13,7 @@
 //!   limit is `query_bytes`, but always allows one page for each owner, and one more for every
 //!   sixteen owners.
 //! - Pages are fetched in the order in which they were requested.
-//! - All [`Pages`](super::pages::Pages) of a query share one budget.
+//! - All [`ReplicaPager`](super::pages::ReplicaPager) of a query share one budget.
 
 use std::{
     ops::RangeInclusive,
@@ -58,7 +58,7 @@ const SWEEP_BYTES_PER_REPLICA: usize = 256;
 /// The limits of a read that has too little memory to read all its shards at once. Such a read runs
 /// in *sweeps*: passes over the shards that visit a few at a time.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sweeping {
+pub(crate) struct MultiPassLimits {
     /// The number of owners that are read at once.
     pub(crate) owners: usize,
     /// The bytes for series that are buffered until the remaining shards have been visited.
@@ -67,8 +67,8 @@ pub(crate) struct Sweeping {
 
 /// The memory budget of one query for the owners' answers, which arrive in pages.
 #[derive(Clone, Debug)]
-pub(crate) struct Budget {
-    size: Size,
+pub(crate) struct PageBudget {
+    size: PageSizing,
     /// Bytes of an owner's first page, if the query has a limit.
     few: Option<u32>,
     /// Whether this budget is for fetching the rest of the long series that the application is
@@ -80,10 +80,10 @@ pub(crate) struct Budget {
 }
 
 #[derive(Clone, Debug)]
-enum Size {
+enum PageSizing {
     /// Every page of a scan may have this many bytes.
     Pages(usize),
-    Own(Arc<MemoryLimit>),
+    Own(Arc<WholeQueryLimit>),
 }
 
 /// A memory limit for the whole query.
@@ -93,7 +93,7 @@ enum Size {
 /// series. An eighth of the limit is for results that wait for the application. The rest is for the
 /// series that is being delivered, of which about four pieces are in flight at once.
 #[derive(Debug)]
-struct MemoryLimit {
+struct WholeQueryLimit {
     bytes: usize,
     /// Whether the query returns aggregated windows. Decoded windows take four times their encoded
     /// size, so the nodes are asked to cut a series into smaller pieces.
@@ -108,7 +108,7 @@ struct MemoryLimit {
     covers_read_ahead: bool,
 }
 
-impl MemoryLimit {
+impl WholeQueryLimit {
     fn live(&self) -> usize {
         self.owners.saturating_sub(self.ended.load(Relaxed)).max(1)
     }
@@ -128,7 +128,7 @@ impl MemoryLimit {
     }
 }
 
-impl Budget {
+impl PageBudget {
     /// The budget of a scan that reads from `owners` owners at once, and has `bytes` for their
     /// pages.
     pub(crate) fn new(bytes: usize, owners: usize) -> Self {
@@ -137,10 +137,10 @@ impl Budget {
         let page = (bytes / owners / 2).clamp(PAGE_BYTES.start, PAGE_BYTES.end);
         let left = bytes.saturating_sub(page.saturating_mul(owners)) / page;
         let ahead = left.max(owners / 16).min(owners);
-        Self::of(Size::Pages(page), ahead)
+        Self::of(PageSizing::Pages(page), ahead)
     }
 
-    fn of(size: Size, ahead: usize) -> Self {
+    fn of(size: PageSizing, ahead: usize) -> Self {
         let [ahead, permits] =
             [ahead, MAX_CONCURRENT_PAGES].map(|count| Arc::new(Semaphore::new(count)));
         Self { size, few: None, is_for_front: false, ahead, permits }
@@ -165,8 +165,9 @@ impl Budget {
             (bytes, owners)
         };
         let ended = AtomicUsize::new(0);
-        let size = MemoryLimit { bytes, has_windows, owners, ended, is_swept, covers_read_ahead };
-        Self::of(Size::Own(Arc::new(size)), owners.div_ceil(2))
+        let size =
+            WholeQueryLimit { bytes, has_windows, owners, ended, is_swept, covers_read_ahead };
+        Self::of(PageSizing::Own(Arc::new(size)), owners.div_ceil(2))
     }
 
     /// Returns a new budget with the same memory, divided among `answers` concurrent answers.
@@ -193,13 +194,13 @@ impl Budget {
 
     /// The limits for reading the shards a few at a time, or `None` if there is enough memory to
     /// read all at once.
-    pub(crate) fn sweeping(&self) -> Option<Sweeping> {
+    pub(crate) fn sweeping(&self) -> Option<MultiPassLimits> {
         let own = self.own().filter(|own| own.is_swept)?;
-        Some(Sweeping { owners: own.owners, kept_bytes: own.bytes })
+        Some(MultiPassLimits { owners: own.owners, kept_bytes: own.bytes })
     }
 
-    fn own(&self) -> Option<&MemoryLimit> {
-        if let Size::Own(own) = &self.size { Some(own) } else { None }
+    fn own(&self) -> Option<&WholeQueryLimit> {
+        if let PageSizing::Own(own) = &self.size { Some(own) } else { None }
     }
 
     /// Gives the memory of finished owners to the remaining ones. Often many shards finish
@@ -215,8 +216,8 @@ impl Budget {
         // A page of tiny entries takes four times its encoded size in memory. Pages have at most 8
         // MiB, so the casts are lossless.
         match &self.size {
-            Size::Pages(bytes) => *bytes as u32,
-            Size::Own(own) => (own.share() / 6).min(PAGE_BYTES.end) as u32,
+            PageSizing::Pages(bytes) => *bytes as u32,
+            PageSizing::Own(own) => (own.share() / 6).min(PAGE_BYTES.end) as u32,
         }
     }
 
@@ -307,24 +308,24 @@ mod tests {
     #[test]
     fn pages_and_what_is_ahead_fit_into_what_a_query_may_have() {
         for (bytes, owners) in [(64 << 20, 1), (64 << 20, 2), (64 << 20, 40), (64 << 20, 128)] {
-            let budget = Budget::new(bytes, owners);
+            let budget = PageBudget::new(bytes, owners);
             let pages = owners + budget.ahead.available_permits();
             assert!(budget.page() as usize * pages <= bytes, "{owners}: {budget:?}");
             assert!(budget.ahead.available_permits() >= owners.min(6), "{owners}: {budget:?}");
         }
         // Pages have a minimum size, so memory grows with the number of owners.
         for owners in [300, 3_000] {
-            let budget = Budget::new(64 << 20, owners);
+            let budget = PageBudget::new(64 << 20, owners);
             assert_eq!(budget.page(), 256 << 10);
             assert_eq!(budget.ahead.available_permits(), owners / 16);
         }
-        assert_eq!(Budget::new(1, 2).ahead.available_permits(), 0);
+        assert_eq!(PageBudget::new(1, 2).ahead.available_permits(), 0);
     }
 
     #[test]
     fn owners_that_have_ended_leave_their_memory_to_the_others() {
-        let within = |owners| Budget::within(Some(8 << 20), 0, owners, false);
-        let sizes = |budget: &Budget| {
+        let within = |owners| PageBudget::within(Some(8 << 20), 0, owners, false);
+        let sizes = |budget: &PageBudget| {
             let ahead: Vec<_> = std::iter::from_fn(|| budget.try_reserve()).collect();
             (budget.next(1), budget.cut(), ahead.len())
         };
@@ -338,28 +339,30 @@ mod tests {
 
     #[test]
     fn a_read_of_many_shards_opens_as_many_as_its_size_allows() {
-        let least = |owners| *Budget::useful(owners, 64 << 20).start();
+        let least = |owners| *PageBudget::useful(owners, 64 << 20).start();
         let open = |bytes, owners| {
-            Budget::within(Some(bytes), 0, owners, false).sweeping().map(|sweeping| sweeping.owners)
+            PageBudget::within(Some(bytes), 0, owners, false)
+                .sweeping()
+                .map(|sweeping| sweeping.owners)
         };
         assert!(
             least(10_000) < 7 << 20
-                && size_of::<crate::read::plan::Shard>() + 32 <= SWEEP_BYTES_PER_REPLICA
+                && size_of::<crate::read::plan::ShardReadPlan>() + 32 <= SWEEP_BYTES_PER_REPLICA
         );
         assert_eq!([open(0, 128), open(0, 129), open(0, 10_000)], [None, Some(37), Some(37)]);
         assert_eq!([open(64 << 20, 1_000), open(64 << 20, 10_000)], [None, Some(128)]);
-        let by_default = Budget::within(None, 64 << 20, 10_000, false);
+        let by_default = PageBudget::within(None, 64 << 20, 10_000, false);
         assert_eq!(by_default.sweeping().map(|sweeping| sweeping.owners), Some(128));
     }
 
     #[test]
     fn a_query_with_a_small_limit_starts_with_a_small_page() {
-        let budget = Budget::new(64 << 20, 2).for_limit(Some(2));
+        let budget = PageBudget::new(64 << 20, 2).for_limit(Some(2));
         let mut sizes = vec![budget.first()];
         while let Some(last) = sizes.last().filter(|last| !budget.is_full(**last as usize)) {
             sizes.push(budget.next(*last));
         }
         assert_eq!(sizes, [4, 16, 64, 256, 1024, 4096, 8192].map(|kib| kib << 10));
-        assert_eq!(Budget::new(1, 2).for_limit(None).first(), 256 << 10);
+        assert_eq!(PageBudget::new(1, 2).for_limit(None).first(), 256 << 10);
     }
 }

@@ -13,7 +13,7 @@ use quorate_protocol::{
 use quorate_transport::connection::{NotSent, RequestError};
 use tokio::time::Instant;
 
-use crate::{core::Core, error::detail};
+use crate::{core::ClientCore, error::detail};
 
 /// Why a read stopped using an owner. If no other owner is left, this becomes the error of the
 /// query.
@@ -23,14 +23,14 @@ pub(crate) struct OwnerFailure {
     pub(crate) index: MetaIndex,
     /// The reason as text.
     pub(crate) reason: String,
-    pub(super) outlook: Outlook,
+    pub(super) outlook: RetryOutlook,
     /// Whether the reason says no more than that the owner has no connection.
     is_only_down: bool,
 }
 
 /// Whether an owner that has failed may still answer.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outlook {
+pub(super) enum RetryOutlook {
     Hopeless,
     /// The connection was lost. The owner may answer on a new one.
     Lost,
@@ -61,10 +61,12 @@ pub(crate) struct OwnerRetries {
 
 impl OwnerRetries {
     /// Records a failed owner.
-    pub(crate) fn note(&mut self, core: &Core, node: NodeId, why: &OwnerFailure) {
+    pub(crate) fn note(&mut self, core: &ClientCore, node: NodeId, why: &OwnerFailure) {
         match why.outlook {
-            Outlook::Deferred(pause) => self.deferred.push_back((node, Instant::now() + pause)),
-            Outlook::Lost if self.lost.iter().all(|(known, _)| *known != node) => {
+            RetryOutlook::Deferred(pause) => {
+                self.deferred.push_back((node, Instant::now() + pause))
+            }
+            RetryOutlook::Lost if self.lost.iter().all(|(known, _)| *known != node) => {
                 self.lost.push((node, Instant::now() + core.config.connect_timeout));
             }
             _ => {}
@@ -79,7 +81,7 @@ impl OwnerRetries {
     }
 
     /// Waits for the next owner whose pause is over, or that has a connection again.
-    pub(crate) async fn next(&mut self, core: &Core) -> Option<NodeId> {
+    pub(crate) async fn next(&mut self, core: &ClientCore) -> Option<NodeId> {
         if let Some((node, at)) = self.deferred.pop_front()
             && at < *self.deadline.get_or_insert_with(|| Instant::now() + MAX_DEFERRAL)
         {
@@ -97,21 +99,21 @@ impl OwnerRetries {
 }
 
 impl OwnerFailure {
-    const fn new(code: Code, reason: String, outlook: Outlook) -> Self {
+    const fn new(code: Code, reason: String, outlook: RetryOutlook) -> Self {
         Self { code, index: MetaIndex(0), reason, outlook, is_only_down: false }
     }
 
     /// The initial failure, before any owner was asked.
     pub(crate) fn no_owner() -> Self {
-        Self::new(Code::Unavailable, "no replica is up".into(), Outlook::Hopeless)
+        Self::new(Code::Unavailable, "no replica is up".into(), RetryOutlook::Hopeless)
     }
 
-    pub(crate) fn stalled(core: &Core, node: NodeId) -> Self {
+    pub(crate) fn stalled(core: &ClientCore, node: NodeId) -> Self {
         let reason = format!("node {} has stalled", core.name_of(node));
-        Self::new(Code::Unavailable, reason, Outlook::Stalled)
+        Self::new(Code::Unavailable, reason, RetryOutlook::Stalled)
     }
 
-    pub(crate) fn down(core: &Core, node: NodeId) -> Self {
+    pub(crate) fn down(core: &ClientCore, node: NodeId) -> Self {
         let name = core.name_of(node);
         let refusal = core.refusal(&[node]);
         let reason = match &refusal {
@@ -119,14 +121,15 @@ impl OwnerFailure {
             Some(why) => format!("node {name}: {why}"),
             None => format!("node {name} is down"),
         };
-        let outlook = if core.may_reconnect(node) { Outlook::Lost } else { Outlook::Hopeless };
+        let outlook =
+            if core.may_reconnect(node) { RetryOutlook::Lost } else { RetryOutlook::Hopeless };
         Self { is_only_down: refusal.is_none(), ..Self::new(Code::Unavailable, reason, outlook) }
     }
 
     /// The owner speaks a protocol version that lacks the request.
-    pub(crate) fn too_old(core: &Core, node: NodeId) -> Self {
+    pub(crate) fn too_old(core: &ClientCore, node: NodeId) -> Self {
         let reason = format!("node {} is too old for this request", core.name_of(node));
-        Self::new(Code::Unsupported, reason, Outlook::Hopeless)
+        Self::new(Code::Unsupported, reason, RetryOutlook::Hopeless)
     }
 
     /// Adds the reason of an `earlier` failure to this one, so that an owner that is down does not
@@ -143,7 +146,7 @@ impl OwnerFailure {
 
     /// The reason for the error of a read that this failure has ended. It also names the other
     /// nodes that do not answer.
-    pub(super) fn explain(self, core: &Core, owners: &[NodeId]) -> String {
+    pub(super) fn explain(self, core: &ClientCore, owners: &[NodeId]) -> String {
         if self.code != Code::Unavailable {
             return self.reason;
         }
@@ -159,30 +162,30 @@ impl OwnerFailure {
             .increment(1);
     }
 
-    pub(crate) fn failed(core: &Core, node: NodeId, error: &RequestError) -> Self {
+    pub(crate) fn failed(core: &ClientCore, node: NodeId, error: &RequestError) -> Self {
         let index = match error {
             RequestError::Failure(failure) => failure.meta_index,
             _ => MetaIndex(0),
         };
         let outlook = match error {
             RequestError::Lost(_) | RequestError::NotSent(NotSent::Disconnected(_)) => {
-                Outlook::Lost
+                RetryOutlook::Lost
             }
-            _ if error.code() == Code::ShuttingDown => Outlook::Lost,
+            _ if error.code() == Code::ShuttingDown => RetryOutlook::Lost,
             RequestError::Failure(Failure {
                 code: Code::NotReady | Code::Io | Code::StaleMeta,
                 retry_after_ms: pause @ 1..,
                 ..
-            }) => Outlook::Deferred(Duration::from_millis((*pause).into())),
-            _ => Outlook::Hopeless,
+            }) => RetryOutlook::Deferred(Duration::from_millis((*pause).into())),
+            _ => RetryOutlook::Hopeless,
         };
         let reason = error.describe(&core.name_of(node));
         Self { code: error.code(), index, reason, outlook, is_only_down: false }
     }
 
     /// The owner sent an answer that cannot be decoded.
-    pub(crate) fn unreadable(core: &Core, node: NodeId, what: impl fmt::Display) -> Self {
+    pub(crate) fn unreadable(core: &ClientCore, node: NodeId, what: impl fmt::Display) -> Self {
         let reason = format!("node {} sent {what}", core.name_of(node));
-        Self::new(Code::Internal, reason, Outlook::Hopeless)
+        Self::new(Code::Internal, reason, RetryOutlook::Hopeless)
     }
 }

@@ -18,13 +18,15 @@ use tokio::{sync::mpsc, time::Instant};
 
 use super::{
     failure::OwnerFailure,
-    pages::{Arrival, CUT_OFF, End, Paged, Part, STREAM_TIMEOUT, joined},
+    pages::{
+        CUT_OFF, FragmentResult, PageCompletion, PageFragment, PagedRequest, STREAM_TIMEOUT, joined,
+    },
 };
-use crate::core::Core;
+use crate::core::ClientCore;
 
 /// The parameters in which the request for one page differs from the other requests of its query.
 #[derive(Clone)]
-pub(in crate::read) struct Page {
+pub(in crate::read) struct PageParameters {
     pub(in crate::read) shard: ShardId,
     pub(in crate::read) index: MetaIndex,
     /// The series after which the page begins; `None` for the first page.
@@ -46,12 +48,12 @@ pub(in crate::read) struct Page {
 /// Fetches one page of an owner's answer. Entries that are complete before the page ends are sent
 /// to `parts` as they arrive, and the remaining entries are returned. A page ends between two
 /// series, or at the query's limit.
-pub(super) async fn fetch<R: Paged>(
-    core: &Core,
+pub(super) async fn fetch<R: PagedRequest>(
+    core: &ClientCore,
     request: &R,
-    mut page: Page,
-    parts: &mpsc::UnboundedSender<Arrival<R::Entry>>,
-) -> Arrival<R::Entry> {
+    mut page: PageParameters,
+    parts: &mpsc::UnboundedSender<FragmentResult<R::Entry>>,
+) -> FragmentResult<R::Entry> {
     let node = page.node;
     let size = page.bytes;
     let connection = core.connection(node).ok_or_else(|| OwnerFailure::down(core, node))?;
@@ -61,7 +63,7 @@ pub(super) async fn fetch<R: Paged>(
 
     let failed = |error| OwnerFailure::failed(core, node, &error);
     let unreadable = |what: &str| OwnerFailure::unreadable(core, node, what);
-    let mut end = End::default();
+    let mut end = PageCompletion::default();
     let mut slowness = None;
     let mut place = None;
 
@@ -88,7 +90,7 @@ pub(super) async fn fetch<R: Paged>(
                 },
             };
             let Some((reply, payload)) = frame.map_err(failed)? else {
-                let last = Part { entries, end: Some(end) };
+                let last = PageFragment { entries, end: Some(end) };
                 return if unread.is_empty() { Ok(last) } else { Err(unreadable(CUT_OFF)) };
             };
 
@@ -101,29 +103,32 @@ pub(super) async fn fetch<R: Paged>(
                 slowness = now;
             }
 
-            end = End { bytes: end.bytes + payload.len(), is_complete: R::is_complete(&reply) };
+            end = PageCompletion {
+                bytes: end.bytes + payload.len(),
+                is_complete: R::is_complete(&reply),
+            };
             unread = joined(unread, payload);
             request.take(&mut unread, &mut entries).map_err(|what| unreadable(&what))?;
             let last = entries.back().filter(|_| R::HAS_WHOLE_ENTRIES && !end.is_complete);
             if let Some(last) = last {
                 page.after = Some(R::key(last).clone());
-                let _ = parts.send(Ok(Part { entries: take(&mut entries), end: None }));
+                let _ = parts.send(Ok(PageFragment { entries: take(&mut entries), end: None }));
             }
         };
 
         drop((stream, entries, unread));
         if !R::HAS_WHOLE_ENTRIES {
-            end = End::default();
+            end = PageCompletion::default();
         }
         page.bytes = size.saturating_sub(u32::try_from(end.bytes).unwrap_or(u32::MAX)).max(1);
         place = Some(connection.slow_place(slow).await);
     }
 }
 
-async fn open<R: Paged>(
+async fn open<R: PagedRequest>(
     connection: &Arc<Connection>,
     request: &R,
-    page: &Page,
+    page: &PageParameters,
 ) -> Result<ReplyStream<R>, RequestError> {
     metrics::counter!("quorate_client_query_pages_total").increment(1);
     let request = request.for_page(page);

@@ -6,8 +6,8 @@
 //! application is reading another shard. Any number of shards can therefore be read together.
 //! Complete entries can be read while the rest of their page is still on its way. The next page is
 //! fetched while the current one is read, if the query's memory budget allows it. A failure is
-//! reported only after the entries before it have been read. Dropping [`Pages`] cancels the node's
-//! work.
+//! reported only after the entries before it have been read. Dropping [`ReplicaPager`] cancels the
+//! node's work.
 
 use std::{collections::VecDeque, mem::replace, sync::Arc, time::Duration};
 
@@ -18,16 +18,16 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, field::display};
 
 use super::{
-    budget::Budget,
+    budget::PageBudget,
     failure::OwnerFailure,
-    fetch::{Page, fetch},
+    fetch::{PageParameters, fetch},
 };
 use crate::{
-    core::{Core, Rank},
+    core::{ClientCore, HealthRank},
     read::{
-        gather::Section,
-        plan::{OtherOwners, Shard},
-        run::Run,
+        gather::ShardSection,
+        plan::{OtherOwners, ShardReadPlan},
+        run::ReadContext,
     },
 };
 
@@ -36,7 +36,7 @@ use crate::{
 pub(in crate::read) const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request whose answer comes in pages.
-pub(in crate::read) trait Paged:
+pub(in crate::read) trait PagedRequest:
     Request<Reply: Send> + Clone + Send + Sync + 'static
 {
     /// The data of one series in a page.
@@ -55,7 +55,7 @@ pub(in crate::read) trait Paged:
     }
 
     /// The request for one page of one shard.
-    fn for_page(&self, page: &Page) -> Self;
+    fn for_page(&self, page: &PageParameters) -> Self;
 
     /// Whether this is the last page.
     fn is_complete(reply: &Self::Reply) -> bool;
@@ -92,54 +92,54 @@ pub(in crate::read) fn joined(unread: Bytes, payload: Bytes) -> Bytes {
 }
 
 /// Consecutive entries of a page.
-pub(super) struct Part<E> {
+pub(super) struct PageFragment<E> {
     pub(super) entries: VecDeque<E>,
     /// How the page has ended. It is `None` while more entries of the page are still to come.
-    pub(super) end: Option<End>,
+    pub(super) end: Option<PageCompletion>,
 }
 
 /// How a page has ended.
 #[derive(Clone, Copy, Default)]
-pub(super) struct End {
+pub(super) struct PageCompletion {
     pub(super) bytes: usize,
     pub(super) is_complete: bool,
 }
 
-pub(super) type Arrival<E> = Result<Part<E>, OwnerFailure>;
+pub(super) type FragmentResult<E> = Result<PageFragment<E>, OwnerFailure>;
 
 /// A page that is being fetched. The channel is unbounded, but never holds more than the one page.
-struct Fetch<E> {
-    parts: mpsc::UnboundedReceiver<Arrival<E>>,
+struct PageFetch<E> {
+    parts: mpsc::UnboundedReceiver<FragmentResult<E>>,
     _task: AbortOnDropHandle<()>,
 }
 
 /// The progress of fetching an owner's answer.
-enum State<E> {
+enum PageFetchState<E> {
     /// The next page has not been requested. `is_full` says whether it is worth reading ahead.
     Idle {
         is_full: bool,
     },
     /// The first page will arrive in a batched request for many shards.
-    Gathered(oneshot::Receiver<Section>),
+    Gathered(oneshot::Receiver<ShardSection>),
     /// The next page is read ahead.
     Ahead {
-        fetch: Fetch<E>,
+        fetch: PageFetch<E>,
         _room: OwnedSemaphorePermit,
     },
     /// The current page is still arriving.
-    Arriving(Fetch<E>),
+    Arriving(PageFetch<E>),
     Failed(OwnerFailure),
     Ended,
 }
 
 /// Reads one owner's answer, page by page.
-pub(in crate::read) struct Pages<R: Paged> {
-    core: Arc<Core>,
-    budget: Budget,
-    run: Run,
+pub(in crate::read) struct ReplicaPager<R: PagedRequest> {
+    core: Arc<ClientCore>,
+    budget: PageBudget,
+    read_context: ReadContext,
     request: Arc<R>,
     /// The request for the next page. Its sizes are still those of the previous page.
-    page: Page,
+    page: PageParameters,
     /// For each shard of the request, the owners that could replace this one.
     others: Vec<OtherOwners>,
     /// The minimum time to wait for a page from this owner before switching to another owner. It
@@ -149,23 +149,23 @@ pub(in crate::read) struct Pages<R: Paged> {
     has_page: bool,
     /// The unread entries of the current page.
     entries: VecDeque<R::Entry>,
-    state: State<R::Entry>,
+    state: PageFetchState<R::Entry>,
     /// The last series key received so far in a page that is still arriving.
     newest: Option<Bytes>,
     /// The last series key of a full page, kept until [`Self::runs_out`] takes it.
     last: Option<Bytes>,
 }
 
-impl<R: Paged> Pages<R> {
+impl<R: PagedRequest> ReplicaPager<R> {
     /// Starts to read `node`'s answer at the series after `after`, or at the first series.
     pub(super) fn new(
-        shard: &Shard,
+        shard: &ShardReadPlan,
         node: NodeId,
         request: Arc<R>,
         after: Option<&Bytes>,
         grace: Duration,
     ) -> Self {
-        let page = Page {
+        let page = PageParameters {
             shard: shard.id,
             index: shard.index,
             after: after.cloned(),
@@ -180,14 +180,14 @@ impl<R: Paged> Pages<R> {
         Self {
             core: Arc::clone(&shard.core),
             budget: shard.budget.clone(),
-            run: shard.run.clone(),
+            read_context: shard.read_context.clone(),
             request,
             page,
             others: vec![shard.without(node)],
             grace,
             has_page: false,
             entries: VecDeque::new(),
-            state: State::Idle { is_full: false },
+            state: PageFetchState::Idle { is_full: false },
             newest: None,
             last: None,
         }
@@ -207,16 +207,16 @@ impl<R: Paged> Pages<R> {
 
     /// Takes the first page from the answer to a batched request. If that answer fails, the page is
     /// requested separately.
-    pub(super) fn begin_with(&mut self, section: oneshot::Receiver<Section>) {
-        self.state = State::Gathered(section);
+    pub(super) fn begin_with(&mut self, section: oneshot::Receiver<ShardSection>) {
+        self.state = PageFetchState::Gathered(section);
     }
 
     /// Turns to the next page if the current one is used up.
     pub(super) fn ask(&mut self) {
         if self.entries.is_empty() {
-            self.state = match replace(&mut self.state, State::Ended) {
-                State::Idle { .. } => State::Arriving(self.fetch()),
-                State::Ahead { fetch, .. } => State::Arriving(fetch),
+            self.state = match replace(&mut self.state, PageFetchState::Ended) {
+                PageFetchState::Idle { .. } => PageFetchState::Arriving(self.fetch()),
+                PageFetchState::Ahead { fetch, .. } => PageFetchState::Arriving(fetch),
                 other => other,
             };
         }
@@ -225,9 +225,9 @@ impl<R: Paged> Pages<R> {
     /// Starts to fetch the next page before the current one is used up. Returns false if the budget
     /// does not allow it now.
     pub(super) fn ask_ahead(&mut self) -> bool {
-        if matches!(self.state, State::Idle { is_full: true }) {
+        if matches!(self.state, PageFetchState::Idle { is_full: true }) {
             let Some(headroom) = self.budget.try_reserve() else { return false };
-            self.state = State::Ahead { fetch: self.fetch(), _room: headroom };
+            self.state = PageFetchState::Ahead { fetch: self.fetch(), _room: headroom };
         }
         true
     }
@@ -235,7 +235,7 @@ impl<R: Paged> Pages<R> {
     /// Returns the series key after which the next page will be needed, if a page of the maximum
     /// size has arrived. The key is returned only once for each page.
     pub(super) fn runs_out(&mut self) -> Option<Bytes> {
-        while let State::Arriving(fetch) = &mut self.state
+        while let PageFetchState::Arriving(fetch) = &mut self.state
             && let Ok(arrival) = fetch.parts.try_recv()
         {
             self.add(arrival);
@@ -247,8 +247,8 @@ impl<R: Paged> Pages<R> {
     pub(super) async fn fill(&mut self) -> Result<(), OwnerFailure> {
         while self.entries.is_empty() && !self.is_last() {
             self.ask();
-            match replace(&mut self.state, State::Idle { is_full: false }) {
-                State::Failed(why) => return Err(why),
+            match replace(&mut self.state, PageFetchState::Idle { is_full: false }) {
+                PageFetchState::Failed(why) => return Err(why),
                 other => self.state = other,
             }
             self.receive().await;
@@ -258,7 +258,7 @@ impl<R: Paged> Pages<R> {
 
     /// Waits until the current page has arrived whole, or has failed.
     pub(super) async fn complete(&mut self) {
-        while matches!(self.state, State::Arriving(_)) {
+        while matches!(self.state, PageFetchState::Arriving(_)) {
             self.receive().await;
         }
     }
@@ -270,7 +270,7 @@ impl<R: Paged> Pages<R> {
 
     /// Whether the owner's answer has arrived completely.
     pub(super) const fn is_last(&self) -> bool {
-        matches!(self.state, State::Ended)
+        matches!(self.state, PageFetchState::Ended)
     }
 
     /// Moves past the next entry, if it has this key.
@@ -289,7 +289,7 @@ impl<R: Paged> Pages<R> {
         OwnerFailure::unreadable(&self.core, self.page.node, what)
     }
 
-    fn fetch(&mut self) -> Fetch<R::Entry> {
+    fn fetch(&mut self) -> PageFetch<R::Entry> {
         // Choose the sizes only now, because each shard that finishes leaves more of the query's
         // memory to the others.
         if self.has_page {
@@ -305,28 +305,29 @@ impl<R: Paged> Pages<R> {
         let others = self.others.clone();
         let grace = self.grace;
         let (sender, parts) = mpsc::unbounded_channel();
-        let run = self.run.clone();
-        let span = self.run.page_span(node);
+        let read_context = self.read_context.clone();
+        let span = self.read_context.page_span(node);
         let shard = page.shard;
         let outer = span.record("shard", display(shard)).clone();
 
         let work = async move {
             let _permit = budget.permit().await;
-            let _wait =
-                run.wait(|| format!("node {} to answer for shard {shard}", core.name_of(node)));
+            let _wait = read_context
+                .wait(|| format!("node {} to answer for shard {shard}", core.name_of(node)));
             let stalled = async {
                 if !grace.is_zero() {
                     tokio::time::sleep(grace).await;
                 }
-                let replacement =
-                    || others.iter().map(|owners| owners.rank(&core)).min().unwrap_or(Rank::Down);
+                let replacement = || {
+                    others.iter().map(|owners| owners.rank(&core)).min().unwrap_or(HealthRank::Down)
+                };
                 core.stalled(node, replacement).await;
             };
 
             // This task must detect a stalled owner itself. The reader of the pages cannot, because
             // it may be waiting for another shard, whose fetch in turn waits for the permit that
             // this task holds.
-            let last: Arrival<R::Entry> = tokio::select! {
+            let last: FragmentResult<R::Entry> = tokio::select! {
                 biased;
                 () = stalled => Err(OwnerFailure::stalled(&core, node)),
                 last = fetch(&core, &*request, page, &sender) => last,
@@ -336,19 +337,19 @@ impl<R: Paged> Pages<R> {
         };
 
         let task = self.core.tasks.spawn(work.instrument(outer));
-        Fetch { parts, _task: AbortOnDropHandle::new(task) }
+        PageFetch { parts, _task: AbortOnDropHandle::new(task) }
     }
 
     /// Waits for the next part of the current page.
     async fn receive(&mut self) {
         let arrival = match &mut self.state {
-            State::Arriving(fetch) => {
+            PageFetchState::Arriving(fetch) => {
                 let arrival = fetch.parts.recv().await;
                 arrival.unwrap_or_else(|| Err(self.unreadable("a page of results that was lost")))
             }
-            State::Gathered(section) => {
+            PageFetchState::Gathered(section) => {
                 let Ok(section) = section.await else {
-                    self.state = State::Idle { is_full: false };
+                    self.state = PageFetchState::Idle { is_full: false };
                     return;
                 };
                 self.part_of(section)
@@ -361,20 +362,26 @@ impl<R: Paged> Pages<R> {
     /// Parses this shard's section of the answer to a request for many shards, and treats it as the
     /// first page. The page is recorded with the size that was requested, even if the section is
     /// shorter.
-    fn part_of(&self, Section { entries: mut payload, is_complete }: Section) -> Arrival<R::Entry> {
+    fn part_of(
+        &self,
+        ShardSection { entries: mut payload, is_complete }: ShardSection,
+    ) -> FragmentResult<R::Entry> {
         let mut entries = VecDeque::new();
         self.request.take(&mut payload, &mut entries).map_err(|what| self.unreadable(what))?;
         if !payload.is_empty() {
             return Err(self.unreadable(CUT_OFF));
         }
-        Ok(Part { entries, end: Some(End { bytes: self.page.bytes as usize, is_complete }) })
+        Ok(PageFragment {
+            entries,
+            end: Some(PageCompletion { bytes: self.page.bytes as usize, is_complete }),
+        })
     }
 
-    fn add(&mut self, arrival: Arrival<R::Entry>) {
-        let Part { mut entries, end } = match arrival {
+    fn add(&mut self, arrival: FragmentResult<R::Entry>) {
+        let PageFragment { mut entries, end } = match arrival {
             Ok(part) => part,
             Err(why) => {
-                self.state = State::Failed(why);
+                self.state = PageFetchState::Failed(why);
                 return;
             }
         };
@@ -384,10 +391,10 @@ impl<R: Paged> Pages<R> {
         } else {
             self.entries.append(&mut entries);
         }
-        let Some(End { bytes, is_complete }) = end else { return };
+        let Some(PageCompletion { bytes, is_complete }) = end else { return };
         self.state = match self.newest.take() {
-            _ if is_complete => State::Ended,
-            None => State::Failed(self.unreadable("an empty page")),
+            _ if is_complete => PageFetchState::Ended,
+            None => PageFetchState::Failed(self.unreadable("an empty page")),
             Some(last) => {
                 // Copy the key, because a slice would keep its whole frame in memory.
                 let last = Bytes::copy_from_slice(&last);
@@ -395,7 +402,7 @@ impl<R: Paged> Pages<R> {
                 self.has_page = true;
                 let is_full = self.budget.is_full(bytes);
                 self.last = is_full.then_some(last);
-                State::Idle { is_full }
+                PageFetchState::Idle { is_full }
             }
         };
     }

@@ -20,25 +20,25 @@ use quorate_protocol::{
 };
 
 use super::{
-    failure::Outlook,
-    fetch::Page,
-    pages::{Paged, Pages, piece},
+    failure::RetryOutlook,
+    fetch::PageParameters,
+    pages::{PagedRequest, ReplicaPager, piece},
 };
 use crate::{
     error::Error,
     read::{
-        gather::Gathering,
-        plan::Shard,
-        series::{Paging, Reader},
+        gather::ShardRequestBatcher,
+        plan::ShardReadPlan,
+        series::{PageScheduling, ShardSeriesReader},
     },
 };
 
 /// Reads from one node the union of the names in some of its shards.
 pub(in crate::read) struct UnionReader {
-    pages: Pages<ListUnion>,
+    pages: ReplicaPager<ListUnion>,
     /// The first shard of the request. Its `budget` is the memory budget that the requests to all
     /// nodes share.
-    shard: Shard,
+    shard: ShardReadPlan,
     failed: Arc<OnceLock<NodeId>>,
 }
 
@@ -46,7 +46,7 @@ pub(in crate::read) struct UnionReader {
 /// reader asks one of the `excluded` nodes. The first reader that fails stores its node in
 /// `failed`. Returns `None` if the shards must be read one by one.
 pub(in crate::read) fn readers(
-    shards: &[Shard],
+    shards: &[ShardReadPlan],
     list: &List,
     excluded: &[NodeId],
     failed: &Arc<OnceLock<NodeId>>,
@@ -60,7 +60,7 @@ pub(in crate::read) fn readers(
     let mut readers = Vec::new();
     for (node, some) in requests {
         // The request itself lists the epoch of each shard, so no epoch is appended to it.
-        let shard = Shard { budget: budget.clone(), epoch: None, ..some[0].clone() };
+        let shard = ShardReadPlan { budget: budget.clone(), epoch: None, ..some[0].clone() };
         let request = Arc::new(ListUnion {
             meta_index: shard.index,
             shards: some.iter().map(|shard| (shard.id, shard.epoch)).collect(),
@@ -72,7 +72,7 @@ pub(in crate::read) fn readers(
         });
 
         let others: BTreeSet<_> = some.iter().map(|shard| shard.without(node)).collect();
-        let pages = Pages::new(&shard, node, request, shard.after.as_ref(), Duration::ZERO)
+        let pages = ReplicaPager::new(&shard, node, request, shard.after.as_ref(), Duration::ZERO)
             .with_others(others.into_iter().collect());
         readers.push(UnionReader { pages, shard, failed: Arc::clone(failed) });
     }
@@ -82,12 +82,12 @@ pub(in crate::read) fn readers(
 /// Assigns each shard to as many of its preferred owners as the level requires. Returns `None` if
 /// there are too few, or if one of them is down or too old.
 fn assign<'s>(
-    shards: &'s [Shard],
+    shards: &'s [ShardReadPlan],
     excluded: &[NodeId],
-) -> Option<BTreeMap<NodeId, Vec<&'s Shard>>> {
+) -> Option<BTreeMap<NodeId, Vec<&'s ShardReadPlan>>> {
     let core = &shards.first()?.core;
     let mut ranks = BTreeMap::new();
-    let mut assigned = BTreeMap::<NodeId, Vec<&Shard>>::new();
+    let mut assigned = BTreeMap::<NodeId, Vec<&ShardReadPlan>>::new();
     let mut owners: Vec<NodeId> = Vec::new();
     for shard in shards {
         owners.clone_from(&shard.owners);
@@ -104,10 +104,10 @@ fn assign<'s>(
     assigned.keys().all(knows_op).then_some(assigned)
 }
 
-impl Reader for UnionReader {
+impl ShardSeriesReader for UnionReader {
     type Piece = ();
 
-    fn paging(&mut self) -> &mut dyn Paging {
+    fn paging(&mut self) -> &mut dyn PageScheduling {
         self
     }
 
@@ -119,7 +119,7 @@ impl Reader for UnionReader {
         if let Err(why) = self.pages.fill().await {
             let node = self.pages.node();
             why.count();
-            if why.outlook == Outlook::Stalled {
+            if why.outlook == RetryOutlook::Stalled {
                 self.shard.core.note_detour();
             } else {
                 self.shard.core.note_failure(node, why.code);
@@ -135,9 +135,9 @@ impl Reader for UnionReader {
     }
 }
 
-impl Paging for UnionReader {
+impl PageScheduling for UnionReader {
     /// Does nothing, because a union already covers many shards in one request.
-    fn enlist(&mut self, _: &mut Gathering) {}
+    fn enlist(&mut self, _: &mut ShardRequestBatcher) {}
 
     fn ask(&mut self) {
         self.pages.ask();
@@ -156,13 +156,13 @@ impl Paging for UnionReader {
     }
 }
 
-impl Paged for ListUnion {
+impl PagedRequest for ListUnion {
     type Entry = Bytes;
 
     const SINCE: u16 = Self::MINOR;
     const HAS_WHOLE_ENTRIES: bool = true;
 
-    fn for_page(&self, page: &Page) -> Self {
+    fn for_page(&self, page: &PageParameters) -> Self {
         Self { after: page.after.clone(), limit: page.bytes, ..self.clone() }
     }
 

@@ -15,16 +15,16 @@ use quorate_protocol::{
     select::{EncodedAnswer, Evaluator, SeriesAnswer},
 };
 
-use super::{request, versions::Batch};
+use super::{request, versions::DisputedSeriesFetch};
 use crate::{
-    core::Core,
+    core::ClientCore,
     error::Error,
-    read::{owners::Owners, plan::Shard},
+    read::{owners::QuorumReader, plan::ShardReadPlan},
 };
 
 /// The state that all shards of a query share to compare the owners' answers.
 #[derive(Clone)]
-pub(super) struct Comparison {
+pub(super) struct ComparisonContext {
     pub(super) evaluator: Evaluator,
     /// The request to the owners. It has a seed for digests if any shard is read from several
     /// owners.
@@ -33,8 +33,8 @@ pub(super) struct Comparison {
     pub(super) differed: Counter,
 }
 
-impl Comparison {
-    pub(super) fn new(core: &Core, shards: &[Shard], evaluator: Evaluator) -> Self {
+impl ComparisonContext {
+    pub(super) fn new(core: &ClientCore, shards: &[ShardReadPlan], evaluator: Evaluator) -> Self {
         let compares = shards.iter().any(|shard| shard.required() > 1);
         let seed = compares.then(|| core.digest_seed.current(&core.env));
         let count = |owners: &'static str| match seed {
@@ -53,17 +53,21 @@ impl Comparison {
 }
 
 /// The answers of a shard's owners, checked against each other.
-pub(super) struct Compared {
-    pub(super) owners: Owners<Select>,
-    comparison: Comparison,
+pub(super) struct ComparingReader {
+    pub(super) owners: QuorumReader<Select>,
+    comparison: ComparisonContext,
     /// The request that prefetches the stored rows of several upcoming series on which the owners
     /// disagree.
-    batch: Option<Box<Batch>>,
+    batch: Option<Box<DisputedSeriesFetch>>,
 }
 
-impl Compared {
-    pub(super) fn new(shard: Shard, comparison: Comparison, after: Option<Bytes>) -> Self {
-        let owners = Owners::new(shard, Arc::clone(&comparison.request), after);
+impl ComparingReader {
+    pub(super) fn new(
+        shard: ShardReadPlan,
+        comparison: ComparisonContext,
+        after: Option<Bytes>,
+    ) -> Self {
+        let owners = QuorumReader::new(shard, Arc::clone(&comparison.request), after);
         Self { owners, comparison, batch: None }
     }
 
@@ -91,10 +95,14 @@ impl Compared {
     /// Requests the rows of a series together with those of the later series that are known to
     /// differ. During heavy writing, most series differ in their newest points, and one request
     /// each would cost too many round trips.
-    fn batch_from(&self, key: &Bytes) -> Batch {
+    fn batch_from(&self, key: &Bytes) -> DisputedSeriesFetch {
         let ahead = self.owners.ahead().filter(|(_, answers)| agreed(answers).is_none());
         let keys = std::iter::once(key).chain(ahead.map(|(key, _)| key));
-        Batch::new(self.owners.shard().clone(), self.comparison.evaluator.clone(), keys)
+        DisputedSeriesFetch::new(
+            self.owners.shard().clone(),
+            self.comparison.evaluator.clone(),
+            keys,
+        )
     }
 }
 

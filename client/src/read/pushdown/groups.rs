@@ -32,18 +32,18 @@ use quorate_protocol::{
 };
 use tokio::task::coop::consume_budget;
 
-use super::{Selecting, compare::Comparison, request};
+use super::{PushdownReader, compare::ComparisonContext, request};
 use crate::{
-    core::Core,
+    core::ClientCore,
     error::{Error, MAX_QUERY_BYTES},
     read::{
         Reduced, SeriesWindows,
         gather::MIN_GATHERED_SHARDS,
         outline,
-        owners::{Owners, budget::Budget, needs_scan},
-        plan::{Shard, plan},
+        owners::{QuorumReader, budget::PageBudget, needs_scan},
+        plan::{ShardReadPlan, plan},
         query::{Query, compile, encoded_bytes},
-        series::{Paging, Reader, Reading},
+        series::{PageScheduling, QueryReadPlan, ShardSeriesReader},
     },
 };
 
@@ -59,15 +59,16 @@ const DECODED_SIZE_FACTOR: u32 = 4;
 /// Plans to read the shards of a query. The owners aggregate many series into one table where they
 /// can. Where they cannot, `by_series` aggregates each series separately.
 pub(in crate::read) fn reading(
-    core: &Arc<Core>,
+    core: &Arc<ClientCore>,
     query: &Query,
     grouping: &Grouping,
     by_series: &Evaluator,
     bytes: Option<usize>,
-) -> Result<Reading<impl FnMut(Shard) -> Reducing + Send + use<>>, Error> {
-    let shards =
-        plan(core, query, |owners| Budget::within(bytes, core.config.query_bytes, owners, true))?;
-    let by_series = Comparison::new(core, &shards, by_series.clone());
+) -> Result<QueryReadPlan<impl FnMut(ShardReadPlan) -> GroupByReader + Send + use<>>, Error> {
+    let shards = plan(core, query, |owners| {
+        PageBudget::within(bytes, core.config.query_bytes, owners, true)
+    })?;
+    let by_series = ComparisonContext::new(core, &shards, by_series.clone());
 
     // Choose the maximum size of a table of aggregates once, now. A shard's share of the memory
     // grows during the read, but the owners' tables can be compared only if all owners end them at
@@ -86,30 +87,34 @@ pub(in crate::read) fn reading(
         Question::Select { selection: selection.clone(), digest: *digest }
     });
 
-    let shared = Arc::new(Shared { grouping, by_series, tables });
+    let context = Arc::new(GroupByContext { grouping, by_series, tables });
     let times = query.from..query.to;
-    let open = move |shard: Shard| Reducing {
-        shared: Arc::clone(&shared),
+    let open = move |shard: ShardReadPlan| GroupByReader {
+        context: Arc::clone(&context),
         place: shard.floor.clone(),
         times: times.clone(),
         later: Vec::new(),
         width: u64::MAX,
-        source: match &shared.tables {
-            Some(request) => {
-                Source::Tables(Box::new(Owners::new(shard, Arc::clone(request), None)))
+        source: match &context.tables {
+            Some(request) => AggregateSource::Tables(Box::new(QuorumReader::new(
+                shard,
+                Arc::clone(request),
+                None,
+            ))),
+            None => {
+                AggregateSource::Series(PushdownReader::new(shard, context.by_series.clone(), None))
             }
-            None => Source::Series(Selecting::new(shard, shared.by_series.clone(), None)),
         },
         series: 0,
         corrections: VecDeque::new(),
     };
-    Ok(Reading { outline: outline::question(query, &shards), shards, first_pages, open })
+    Ok(QueryReadPlan { outline: outline::question(query, &shards), shards, first_pages, open })
 }
 
 /// The state that all shards of a query share.
-struct Shared {
+struct GroupByContext {
     grouping: Grouping,
-    by_series: Comparison,
+    by_series: ComparisonContext,
     /// The request for tables, unless it would be too large.
     tables: Option<Arc<Select>>,
 }
@@ -117,35 +122,35 @@ struct Shared {
 /// Reads the aggregates of one shard, as tables with one cell for each group of series and time
 /// window. Cells on which the owners disagree are emptied. Their data is read again series by
 /// series, and is returned after the table.
-pub(in crate::read) struct Reducing {
-    shared: Arc<Shared>,
-    source: Source,
+pub(in crate::read) struct GroupByReader {
+    context: Arc<GroupByContext>,
+    source: AggregateSource,
     /// The series key by which the most recent table is ordered when the results of all shards are
     /// merged. None of that table's series sorts before this key.
     place: Bytes,
     /// The time range that is being read. `later` is a stack of the time ranges that remain, with
     /// the next one on top.
     times: Range<i64>,
-    later: Vec<Span>,
+    later: Vec<UnreadTimeRange>,
     /// The length of the next time range to request, in ns. It is halved when a range has too many
     /// windows for one table, and grows when a range fits.
     width: u64,
     /// The number of series in the tables read so far for this time range.
     series: u64,
-    corrections: VecDeque<Correction>,
+    corrections: VecDeque<DisputedCellsRead>,
 }
 
 /// A time range of a shard that is still to be read, for the series after the key `after`.
 #[derive(Clone)]
-struct Span {
-    shard: Shard,
+struct UnreadTimeRange {
+    shard: ShardReadPlan,
     times: Range<i64>,
     after: Option<Bytes>,
     /// The number of series that were already read for this time range, up to the key `after`.
     series: u64,
 }
 
-impl Span {
+impl UnreadTimeRange {
     /// The part of `times` that lies within the time range of the shard's shard group.
     fn used(&self) -> Option<Range<i64>> {
         let map = self.shard.core.topology.map();
@@ -154,15 +159,15 @@ impl Span {
     }
 }
 
-enum Source {
-    Tables(Box<Owners<Select>>),
-    Series(Selecting),
+enum AggregateSource {
+    Tables(Box<QuorumReader<Select>>),
+    Series(PushdownReader),
 }
 
 /// A second read, series by series, for the cells of a table of aggregates on which the owners
 /// disagree. It covers one time range, and the series that belong to `groups`.
-struct Correction {
-    reader: Selecting,
+struct DisputedCellsRead {
+    reader: PushdownReader,
     /// The last series of the table.
     last: Bytes,
     groups: BTreeSet<Bytes>,
@@ -171,7 +176,7 @@ struct Correction {
 
 /// One owner's table of aggregates, and the cells on which another owner disagrees. A cell is
 /// identified by the start of its window and the key of its group of series.
-type Compared = (Table, Vec<(i64, Bytes)>);
+type ComparedTable = (Table, Vec<(i64, Bytes)>);
 
 /// The reason why the owners' answers cannot be used as a table.
 enum NoTable {
@@ -179,13 +184,13 @@ enum NoTable {
     OtherSeries,
 }
 
-impl Reader for Reducing {
+impl ShardSeriesReader for GroupByReader {
     type Piece = Reduced;
 
-    fn paging(&mut self) -> &mut dyn Paging {
+    fn paging(&mut self) -> &mut dyn PageScheduling {
         match &mut self.source {
-            Source::Tables(owners) => &mut **owners,
-            Source::Series(reader) => reader.paging(),
+            AggregateSource::Tables(owners) => &mut **owners,
+            AggregateSource::Series(reader) => reader.paging(),
         }
     }
 
@@ -205,8 +210,8 @@ impl Reader for Reducing {
 
         loop {
             let owners = match &mut self.source {
-                Source::Tables(owners) => owners,
-                Source::Series(reader) => {
+                AggregateSource::Tables(owners) => owners,
+                AggregateSource::Series(reader) => {
                     let Some((key, content)) = Box::pin(reader.read()).await? else {
                         let Some(span) = self.later.pop() else { return Ok(None) };
                         self.read_series(span)?;
@@ -229,22 +234,26 @@ impl Reader for Reducing {
                     Some(span) => self.read_on(span)?,
                     None => return Ok(None),
                 },
-                Ok(Some((last, Ok((table, differences))))) if table.fits(&self.shared.grouping) => {
+                Ok(Some((last, Ok((table, differences)))))
+                    if table.fits(&self.context.grouping) =>
+                {
                     let table = self.corrected(table, differences, shard, after.as_ref(), &last)?;
                     let place = after.unwrap_or_default().max(self.place.clone());
                     return Ok(Some((self.reach(place), Reduced::Groups(table))));
                 }
                 Ok(Some((_, Err(NoTable::Declined)))) => {
-                    self.halve(Span { shard, times, after, series: self.series })?;
+                    self.halve(UnreadTimeRange { shard, times, after, series: self.series })?;
                 }
                 Err(error) if !needs_scan(&error) => return Err(error),
-                _ => self.read_series(Span { shard, times, after, series: self.series })?,
+                _ => {
+                    self.read_series(UnreadTimeRange { shard, times, after, series: self.series })?
+                }
             }
         }
     }
 }
 
-impl Reducing {
+impl GroupByReader {
     /// Returns the sort key that a result for the series `key` gets when the results of all shards
     /// are merged. A higher sort key tells the caller that all earlier series are complete. So the
     /// sort key advances to `key` only while the shard's last time range is being read, and
@@ -259,7 +268,7 @@ impl Reducing {
     /// Splits a time range that had too many windows for one table, and reads its earlier half
     /// next. A range that lies within one window cannot be split, and is read series by series
     /// instead.
-    fn halve(&mut self, whole: Span) -> Result<(), Error> {
+    fn halve(&mut self, whole: UnreadTimeRange) -> Result<(), Error> {
         self.width = whole.used().map_or(0, |used| used.end.abs_diff(used.start) / 2);
         match self.cut(&whole) {
             Some(middle) => self.read_before(middle, whole),
@@ -270,7 +279,7 @@ impl Reducing {
     /// Starts to read the next time range, after the previous one has fitted into its tables. The
     /// new range is a quarter longer than the previous one, or four times as long if the previous
     /// one had no series.
-    fn read_on(&mut self, rest: Span) -> Result<(), Error> {
+    fn read_on(&mut self, rest: UnreadTimeRange) -> Result<(), Error> {
         let more = if self.series == 0 { self.width.saturating_mul(3) } else { self.width / 4 };
         self.width = self.width.saturating_add(more.max(1));
         match self.cut(&rest) {
@@ -281,38 +290,44 @@ impl Reducing {
 
     /// Finds where to split a time range: at a window boundary about `self.width` ns after its
     /// start. Returns `None` if that boundary is not inside the range.
-    fn cut(&self, span: &Span) -> Option<i64> {
+    fn cut(&self, span: &UnreadTimeRange) -> Option<i64> {
         let used = span.used()?;
         let (before, after) =
-            self.shared.grouping.grid.bounds(used.start.checked_add_unsigned(self.width)?);
+            self.context.grouping.grid.bounds(used.start.checked_add_unsigned(self.width)?);
         [before, after].into_iter().find(|at| used.start < *at && *at < used.end)
     }
 
     /// Reads the part of a span before `end` next, and keeps the rest for later.
-    fn read_before(&mut self, end: i64, whole: Span) -> Result<(), Error> {
+    fn read_before(&mut self, end: i64, whole: UnreadTimeRange) -> Result<(), Error> {
         match self.later.last_mut().filter(|next| next.after == whole.after) {
             Some(next) => next.times.start = end,
-            None => self.later.push(Span { times: end..whole.times.end, ..whole.clone() }),
+            None => {
+                self.later.push(UnreadTimeRange { times: end..whole.times.end, ..whole.clone() })
+            }
         }
-        self.read_tables(Span { times: whole.times.start..end, ..whole })
+        self.read_tables(UnreadTimeRange { times: whole.times.start..end, ..whole })
     }
 
-    fn read_tables(&mut self, span: Span) -> Result<(), Error> {
-        let Some(whole) = &self.shared.tables else { return self.read_series(span) };
-        let Span { shard, times, after, series } = span;
+    fn read_tables(&mut self, span: UnreadTimeRange) -> Result<(), Error> {
+        let Some(whole) = &self.context.tables else { return self.read_series(span) };
+        let UnreadTimeRange { shard, times, after, series } = span;
         let selection = Selection { from: times.start, to: times.end, ..whole.selection.clone() };
-        let owners = Owners::new(shard, request(selection, whole.digest), after);
-        self.source = Source::Tables(Box::new(owners));
+        let owners = QuorumReader::new(shard, request(selection, whole.digest), after);
+        self.source = AggregateSource::Tables(Box::new(owners));
         self.times = times;
         self.series = series;
         Ok(())
     }
 
-    fn read_series(&mut self, Span { shard, times, after, .. }: Span) -> Result<(), Error> {
-        let by_series = &self.shared.by_series;
+    fn read_series(
+        &mut self,
+        UnreadTimeRange { shard, times, after, .. }: UnreadTimeRange,
+    ) -> Result<(), Error> {
+        let by_series = &self.context.by_series;
         let whole = by_series.evaluator.selection().clone();
         let evaluator = compile(Selection { from: times.start, to: times.end, ..whole }, 0)?;
-        self.source = Source::Series(Selecting::new(shard, by_series.with(evaluator), after));
+        self.source =
+            AggregateSource::Series(PushdownReader::new(shard, by_series.with(evaluator), after));
         Ok(())
     }
 
@@ -322,11 +337,11 @@ impl Reducing {
         &mut self,
         mut table: Table,
         differences: Vec<(i64, Bytes)>,
-        shard: Shard,
+        shard: ShardReadPlan,
         after: Option<&Bytes>,
         last: &Bytes,
     ) -> Result<Table, Error> {
-        let Shared { grouping, by_series, .. } = &*self.shared;
+        let GroupByContext { grouping, by_series, .. } = &*self.context;
         if differences.is_empty() {
             by_series.agreed.increment(table.series);
         }
@@ -349,11 +364,11 @@ impl Reducing {
             let evaluator = compile(selection, 0)
                 .or_else(|_| compile(Selection { from, to, ..whole.clone() }, 0))?;
 
-            let shard = Shard { budget: budget.clone(), ..shard.clone() };
-            let reader = Selecting::new(shard, by_series.with(evaluator), after.cloned());
+            let shard = ShardReadPlan { budget: budget.clone(), ..shard.clone() };
+            let reader = PushdownReader::new(shard, by_series.with(evaluator), after.cloned());
             let last = last.clone();
             let grouper = Grouper::new(&grouping.tags);
-            self.corrections.push_back(Correction { reader, last, groups, grouper });
+            self.corrections.push_back(DisputedCellsRead { reader, last, groups, grouper });
         }
 
         self.series = self.series.saturating_add(table.series);
@@ -362,7 +377,7 @@ impl Reducing {
     }
 }
 
-impl Correction {
+impl DisputedCellsRead {
     async fn next(&mut self) -> Result<Option<Reduced>, Error> {
         while let Some((key, content)) =
             self.reader.read().await?.filter(|(key, _)| *key <= self.last)
@@ -398,7 +413,7 @@ pub(in crate::read) fn piece(key: &Bytes, content: Content) -> Option<Reduced> {
 /// compared.
 fn compare(
     entries: &[Option<&EncodedAnswer>],
-) -> Result<Result<Compared, NoTable>, (usize, BlockError)> {
+) -> Result<Result<ComparedTable, NoTable>, (usize, BlockError)> {
     let Some(entries) = entries.iter().copied().collect::<Option<Vec<_>>>() else {
         return Ok(Err(NoTable::OtherSeries));
     };

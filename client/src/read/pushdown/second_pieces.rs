@@ -15,7 +15,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use quorate_protocol::select::{Condition, Content, Evaluator, Output, Selection, SeriesAnswer};
 
-use super::{Answers, Source};
+use super::{EvaluationSite, ShardAnswerReader};
 use crate::{
     error::{Error, MAX_QUERY_BYTES, QueryError},
     read::query::encoded_bytes,
@@ -40,7 +40,7 @@ pub(super) struct SecondPieces {
     keys: Vec<Bytes>,
     /// The time range that is read. It includes the remaining times of every series.
     times: Range<i64>,
-    answers: Answers,
+    answers: ShardAnswerReader,
     /// A series that has arrived before it was needed.
     early: Option<SeriesAnswer>,
 }
@@ -50,7 +50,7 @@ impl SecondPieces {
     /// the same page of the answer whose first pieces end at about the same time. Returns `None` if
     /// there are too few such series.
     pub(super) async fn ask(
-        all: &mut Answers,
+        all: &mut ShardAnswerReader,
         first: &SeriesAnswer,
     ) -> Result<Option<Box<Self>>, QueryError> {
         let evaluator = &all.comparison.evaluator;
@@ -58,7 +58,7 @@ impl SecondPieces {
         let matcher = evaluator.matcher();
         let Output::Rows { limit: 0, .. } = &whole.output else { return Ok(None) };
         let Content::Rows(rows) = &first.content else { return Ok(None) };
-        let Source::Pushed(compared) = &mut all.source else { return Ok(None) };
+        let EvaluationSite::Pushed(compared) = &mut all.source else { return Ok(None) };
 
         // The request for several series is sent without a condition. So it can include only series
         // whose tags alone satisfy the query's condition, which means that all their rows match.
@@ -103,7 +103,7 @@ impl SecondPieces {
         }
 
         let comparison = all.comparison.with(Evaluator::new(selection)?);
-        let mut answers = Answers::new(all.shard(), comparison, None);
+        let mut answers = ShardAnswerReader::new(all.shard(), comparison, None);
         answers.paging().ask();
         Ok(Some(Box::new(Self { keys, times, answers, early: None })))
     }

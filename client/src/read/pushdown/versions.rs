@@ -22,7 +22,7 @@ use tokio::task::yield_now;
 use super::request;
 use crate::{
     error::{Error, MAX_QUERY_BYTES},
-    read::{owners::Owners, plan::Shard, query::encoded_bytes, scan::merge_copies},
+    read::{owners::QuorumReader, plan::ShardReadPlan, query::encoded_bytes, scan::merge_copies},
 };
 
 /// The minimum number of timestamps in the first request for a series, if the query may need only a
@@ -32,27 +32,27 @@ const FIRST_PIECE_TIMES: u64 = 16;
 const KEY_OVERHEAD: usize = 3;
 
 /// The rows of several series, fetched with one request to each owner.
-pub(super) struct Batch {
+pub(super) struct DisputedSeriesFetch {
     evaluator: Evaluator,
     /// The series, in ascending order.
     keys: Vec<Bytes>,
-    owners: Owners<Select>,
+    owners: QuorumReader<Select>,
     /// A series that has arrived before it was needed.
-    early: Option<(Bytes, Piece)>,
+    early: Option<(Bytes, MergedSeriesChunk)>,
 }
 
 /// The merged rows of a series, and the time range in which some owner has further rows.
 #[derive(Default)]
-struct Piece {
+struct MergedSeriesChunk {
     rows: Rows,
     rest: Option<Range<i64>>,
 }
 
-impl Batch {
+impl DisputedSeriesFetch {
     /// Creates the request for the rows of several series. It covers the first of the ascending
     /// `keys`, and as many further keys as fit into a request.
     pub(super) fn new<'a>(
-        shard: Shard,
+        shard: ShardReadPlan,
         evaluator: Evaluator,
         keys: impl Iterator<Item = &'a Bytes>,
     ) -> Self {
@@ -74,7 +74,7 @@ impl Batch {
             Some(cut) => evaluator.cut_after(cut as usize),
             None => evaluator,
         };
-        let owners = Owners::new(shard, request(selection, None), None);
+        let owners = QuorumReader::new(shard, request(selection, None), None);
         Self { evaluator, keys, owners, early: None }
     }
 
@@ -109,8 +109,8 @@ impl Batch {
                 ..versions(&self.evaluator, limit)
             };
             let shard = self.owners.shard();
-            let shard = Shard { budget: shard.budget.at_front(), ..shard.clone() };
-            let mut owners = Owners::new(shard, request(rest, None), None);
+            let shard = ShardReadPlan { budget: shard.budget.at_front(), ..shard.clone() };
+            let mut owners = QuorumReader::new(shard, request(rest, None), None);
             piece = owners.next(merge).await?.map(|(_, piece)| piece).unwrap_or_default();
         }
         push(&self.evaluator, &mut series, piece.rows).await;
@@ -120,7 +120,7 @@ impl Batch {
     /// Skips ahead to a series, and returns the first piece of its rows, which may be empty. If the
     /// read has switched to other owners meanwhile, some requested series may no longer be needed,
     /// or may have no rows.
-    async fn first_piece(&mut self, key: &Bytes) -> Result<Piece, Error> {
+    async fn first_piece(&mut self, key: &Bytes) -> Result<MergedSeriesChunk, Error> {
         while self.early.as_ref().is_none_or(|(early, _)| early < key) {
             let Some(next) = self.owners.next(merge).await? else { break };
             self.early = Some(next);
@@ -169,7 +169,7 @@ fn first_limit(evaluator: &Evaluator) -> u64 {
     }
 }
 
-fn merge(copies: &[Option<&EncodedAnswer>]) -> Result<Piece, (usize, BlockError)> {
+fn merge(copies: &[Option<&EncodedAnswer>]) -> Result<MergedSeriesChunk, (usize, BlockError)> {
     let mut parts = Vec::with_capacity(copies.len());
     for (source, copy) in copies.iter().enumerate() {
         let answer =
@@ -180,5 +180,5 @@ fn merge(copies: &[Option<&EncodedAnswer>]) -> Result<Piece, (usize, BlockError)
     }
     let rests = copies.iter().flatten().filter_map(|copy| copy.rest.clone());
     let rest = rests.reduce(|one, other| one.start.min(other.start)..one.end.max(other.end));
-    Ok(Piece { rows: merge_copies(parts), rest })
+    Ok(MergedSeriesChunk { rows: merge_copies(parts), rest })
 }

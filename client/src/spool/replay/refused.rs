@@ -19,10 +19,10 @@ use quorate_protocol::{batch::Batch, cold::ColdSort};
 use quorate_segment::record;
 use tokio::time::Instant;
 
-use super::send::Delivery;
+use super::send::RecordDelivery;
 use crate::{
     error::RowId,
-    spool::{entry::Entry, reasons::comment},
+    spool::{entry::SpoolEntry, reasons::comment},
 };
 
 /// How long refused lines wait for more lines to share their file.
@@ -39,7 +39,7 @@ const DISK_BLOCK_BYTES: usize = 4 << 10;
 const MIXED: &str = "for the reasons above, in their order, because they share series and times";
 
 /// A refused line.
-struct Line {
+struct RefusedSpoolLine {
     reason: Arc<str>,
     /// The hash of the line's series, and its time.
     point: (u64, i64),
@@ -48,21 +48,21 @@ struct Line {
 
 /// The refused points of a record.
 #[derive(Default)]
-pub(super) struct Refused {
+pub(super) struct RefusedSpoolPoints {
     /// A prefix for the reasons that names the record's policy. It is empty for the default policy.
     policy: String,
     /// The refused lines, in their order in the record.
-    lines: Vec<Line>,
+    lines: Vec<RefusedSpoolLine>,
     pub(super) points: u32,
     /// The size of the record on disk.
     record: usize,
 }
 
-impl Refused {
+impl RefusedSpoolPoints {
     /// Collects the rows of a record's batch for which `reason_of` returns a reason. It is called
     /// once for each row, in order.
     pub(super) fn rows(
-        entry: &Entry,
+        entry: &SpoolEntry,
         batch: &Batch,
         mut reason_of: impl FnMut(RowId) -> Option<Arc<str>>,
     ) -> Self {
@@ -73,19 +73,20 @@ impl Refused {
                 let mut text = point.to_line();
                 text.push(b'\n');
                 text.shrink_to_fit();
-                lines.push(Line { reason, point: (series, time), text });
+                lines.push(RefusedSpoolLine { reason, point: (series, time), text });
             }
         }
         Self::new(entry, lines.len() as u32, lines)
     }
 
     /// Refuses all lines of a record that cannot be parsed.
-    pub(super) fn whole(entry: &Entry, reason: &str) -> Self {
-        let line = Line { reason: reason.into(), point: (0, 0), text: entry.lines.to_vec() };
+    pub(super) fn whole(entry: &SpoolEntry, reason: &str) -> Self {
+        let line =
+            RefusedSpoolLine { reason: reason.into(), point: (0, 0), text: entry.lines.to_vec() };
         Self::new(entry, entry.points, vec![line])
     }
 
-    fn new(entry: &Entry, points: u32, lines: Vec<Line>) -> Self {
+    fn new(entry: &SpoolEntry, points: u32, lines: Vec<RefusedSpoolLine>) -> Self {
         let policy = entry.policy.as_ref().map(|policy| format!("in policy {policy}: "));
         let record = record::total(entry.encoded_len() as u64) as usize;
         Self { policy: policy.unwrap_or_default(), lines, points, record }
@@ -100,14 +101,14 @@ impl Refused {
 
 /// Records whose refused points have not been saved in a file yet.
 #[derive(Default)]
-pub(super) struct Refusals {
-    records: Vec<Delivery>,
+pub(super) struct UnsavedRefusals {
+    records: Vec<RecordDelivery>,
     bytes: usize,
     due: Option<Instant>,
 }
 
-impl Refusals {
-    pub(super) fn add(&mut self, sent: Delivery) {
+impl UnsavedRefusals {
+    pub(super) fn add(&mut self, sent: RecordDelivery) {
         self.bytes += sent.refused.bytes();
         self.records.push(sent);
         let now = Instant::now();
@@ -134,9 +135,9 @@ impl Refusals {
     /// different reasons, they are truncated.
     pub(super) fn lines(&self) -> Vec<u8> {
         // Restore the order of the pushes, because records are appended and answered in any order.
-        let mut records: Vec<&Delivery> = self.records.iter().collect();
+        let mut records: Vec<&RecordDelivery> = self.records.iter().collect();
         records.cold_sort_by_key(|sent| (sent.place, sent.sequence));
-        let mut lines = Vec::<(&str, &Line)>::new();
+        let mut lines = Vec::<(&str, &RefusedSpoolLine)>::new();
         let mut room = DISK_BLOCK_BYTES;
         for refused in records.into_iter().map(|sent| &sent.refused) {
             room += refused.record;
@@ -173,7 +174,7 @@ impl Refusals {
     }
 
     /// Takes the records whose lines have been saved.
-    pub(super) fn take(&mut self) -> Vec<Delivery> {
+    pub(super) fn take(&mut self) -> Vec<RecordDelivery> {
         std::mem::take(self).records
     }
 
@@ -190,16 +191,16 @@ mod tests {
     use super::*;
 
     /// A record with these lines, which are refused for these reasons.
-    fn refused(place: u64, policy: Option<&str>, lines: &str, reasons: &[&str]) -> Delivery {
+    fn refused(place: u64, policy: Option<&str>, lines: &str, reasons: &[&str]) -> RecordDelivery {
         let mut batch = Batch::new();
         let mut reasons = reasons.iter().copied().cycle();
         line::parse_into(&mut batch, lines.as_bytes(), line::Options::default());
         let rows = vec![(0..batch.rows() as u32).collect::<Vec<_>>()];
-        let entry = Entry::new(&batch, &rows, Version(1), policy);
-        let refused = Refused::rows(&entry, &batch, |_| reasons.next().map(Arc::from));
+        let entry = SpoolEntry::new(&batch, &rows, Version(1), policy);
+        let refused = RefusedSpoolPoints::rows(&entry, &batch, |_| reasons.next().map(Arc::from));
         let points = entry.points;
         let bytes = entry.lines.len();
-        Delivery { sequence: 1, place, points, bytes, has_ended: true, refused }
+        RecordDelivery { sequence: 1, place, points, bytes, has_ended: true, refused }
     }
 
     fn points(text: &[u8]) -> usize {
@@ -211,7 +212,7 @@ mod tests {
 
     #[test]
     fn reasons_hide_no_lines() {
-        let mut refusals = Refusals::default();
+        let mut refusals = UnsavedRefusals::default();
         let reasons = ["field \"a=\" of \"b,=\\", "two\nlines=\"", "x=1,y=\"\\"];
         refusals.add(refused(1, Some("a policy"), "m v=1 1\nm v=2 2\nm v=3 3", &reasons));
         assert_eq!(points(&refusals.lines()), 3);
@@ -219,7 +220,7 @@ mod tests {
 
     #[test]
     fn lines_of_one_series_and_time_keep_their_order_whatever_their_reasons() {
-        let mut refusals = Refusals::default();
+        let mut refusals = UnsavedRefusals::default();
         refusals.add(refused(2, None, "m v=3 1\nm v=5 2", &["a"]));
         refusals.add(refused(1, None, "m v=1 1\nm v=4 2\nm v=2 1", &["b", "a", "a"]));
         let text = format!("# a\nm v=4 2\nm v=5 2\n# b\n# {MIXED}\nm v=1 1\nm v=2 1\nm v=3 1\n");
@@ -229,7 +230,7 @@ mod tests {
     #[test]
     fn the_file_takes_no_more_room_than_its_records() {
         for different in [false, true] {
-            let mut refusals = Refusals::default();
+            let mut refusals = UnsavedRefusals::default();
             for n in 0..1_000 {
                 let reason = format!("{} {}", if different { n } else { 0 }, "é".repeat(99));
                 let lines = format!("m,n={n} v=1 1\nm,n={n} v=2 2");

@@ -19,15 +19,15 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::refused::Refused;
+use super::refused::RefusedSpoolPoints;
 use crate::{
     backoff::Backoff,
     config::WriteOptions,
-    core::Core,
+    core::ClientCore,
     error::{FailedRows, RowId, WriteError},
     receipt::Receipt,
-    spool::{catalog::StoredEntry, is_permanent_refusal, store::Store},
-    write::{route::Selection, selection, target::Target},
+    spool::{catalog::StoredEntry, is_permanent_refusal, store::SpoolStore},
+    write::{route::RowSelection, selection, target::TargetDatabase},
 };
 
 /// Delay before the first retry. It doubles with each failure.
@@ -39,11 +39,11 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// State that all records in flight share.
-pub(super) struct Sender {
-    target: Arc<Target>,
+pub(super) struct SpoolRecordSender {
+    target: Arc<TargetDatabase>,
     /// The write options. Each record supplies its own version and policy.
     options: WriteOptions,
-    pub(super) store: Arc<Store>,
+    pub(super) store: Arc<SpoolStore>,
     /// The shared backoff. Only the record that holds this lock may retry.
     permit: Mutex<Backoff>,
     /// The number of successful attempts, by any record.
@@ -53,7 +53,7 @@ pub(super) struct Sender {
 }
 
 /// The result of sending a record.
-pub(super) struct Delivery {
+pub(super) struct RecordDelivery {
     pub(super) sequence: u64,
     pub(super) place: u64,
     pub(super) points: u32,
@@ -61,11 +61,15 @@ pub(super) struct Delivery {
     pub(super) bytes: usize,
     /// Whether the record may be removed from the spool.
     pub(super) has_ended: bool,
-    pub(super) refused: Refused,
+    pub(super) refused: RefusedSpoolPoints,
 }
 
-impl Sender {
-    pub(super) fn new(target: Arc<Target>, options: WriteOptions, store: Arc<Store>) -> Self {
+impl SpoolRecordSender {
+    pub(super) fn new(
+        target: Arc<TargetDatabase>,
+        options: WriteOptions,
+        store: Arc<SpoolStore>,
+    ) -> Self {
         Self {
             target,
             options,
@@ -76,7 +80,7 @@ impl Sender {
         }
     }
 
-    pub(super) fn core(&self) -> &Arc<Core> {
+    pub(super) fn core(&self) -> &Arc<ClientCore> {
         &self.target.core
     }
 
@@ -94,7 +98,7 @@ impl Sender {
         &self,
         stored: &StoredEntry,
         batch: &Batch,
-        only: Option<&Selection>,
+        only: Option<&RowSelection>,
     ) -> Result<Receipt, WriteError> {
         self.core().check_versions(Instant::now() + CLOCK_TIMEOUT).await;
         let options = WriteOptions {
@@ -142,14 +146,20 @@ impl Sender {
 
 /// Sends a record until it succeeds or is refused permanently. Stops early if the writer is
 /// closing.
-pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
+pub(super) async fn send(sender: Arc<SpoolRecordSender>, stored: StoredEntry) -> RecordDelivery {
     let sequence = stored.sequence;
     let place = stored.place;
     let entry = &stored.entry;
     let points = entry.points;
     let bytes = entry.lines.len();
-    let mut sent =
-        Delivery { sequence, place, points, bytes, has_ended: true, refused: Refused::default() };
+    let mut sent = RecordDelivery {
+        sequence,
+        place,
+        points,
+        bytes,
+        has_ended: true,
+        refused: RefusedSpoolPoints::default(),
+    };
     if let Some(in_flight) = sender.store.catalog.in_flight(sequence)
         && in_flight.await.is_ok()
     {
@@ -158,17 +168,17 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
 
     let (batch, errors) = entry.batch();
     if let Some(error) = errors.first() {
-        sent.refused = Refused::whole(entry, &error.to_string());
+        sent.refused = RefusedSpoolPoints::whole(entry, &error.to_string());
         return sent;
     }
     if let Some(reasons) = entry.reasons() {
         let mut reasons = reasons.into_iter();
-        sent.refused = Refused::rows(entry, &batch, |_| reasons.next());
+        sent.refused = RefusedSpoolPoints::rows(entry, &batch, |_| reasons.next());
         return sent;
     }
 
     let mut reasons = BTreeMap::<RowId, Arc<str>>::new();
-    let mut only: Option<Selection> = None;
+    let mut only: Option<RowSelection> = None;
     let mut permit: Option<MutexGuard<'_, Backoff>> = None;
     loop {
         let successes = sender.successes.load(Ordering::Relaxed);
@@ -196,7 +206,7 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
 
         let Some(why) = again.first() else {
             if !reasons.is_empty() {
-                sent.refused = Refused::rows(entry, &batch, |row| reasons.remove(&row));
+                sent.refused = RefusedSpoolPoints::rows(entry, &batch, |row| reasons.remove(&row));
             }
             sender.successes.fetch_add(1, Ordering::Relaxed);
             if let Some(permit) = &mut permit {

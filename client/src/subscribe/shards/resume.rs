@@ -16,10 +16,10 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{Held, Owner, Shard, Shards};
+use super::{FollowedReplica, ReorderBuffer, SubscribedShard, SubscribedShards};
 use crate::subscribe::{Gap, GapReason};
 
-impl Shard {
+impl SubscribedShard {
     /// Whether catching up with the owners would prove that no batch of this shard was missed. That
     /// requires that all owners are answering, and that the subscription has certainly missed
     /// nothing from at least one of them.
@@ -30,7 +30,7 @@ impl Shard {
     }
 }
 
-impl Shards {
+impl SubscribedShards {
     /// Makes this a forwarding subscription. If `position` is given, the subscription resumes from
     /// there in each owner's journal. Shards that `position` does not list count as new, and are
     /// followed from their first batch.
@@ -38,11 +38,14 @@ impl Shards {
         &mut self,
         position: Option<&[(NodeId, ShardPosition)]>,
     ) {
-        self.held = Some(Held::default());
+        self.reorder_buffer = Some(ReorderBuffer::default());
         self.starting = position.is_none();
         for (node, at) in position.unwrap_or_default() {
-            let owner =
-                Owner { floor: Some(at.sequence), unproven: !at.is_proven, ..Owner::default() };
+            let owner = FollowedReplica {
+                floor: Some(at.sequence),
+                unproven: !at.is_proven,
+                ..FollowedReplica::default()
+            };
             self.shards.entry(at.shard).or_default().owners.insert(*node, owner);
         }
     }

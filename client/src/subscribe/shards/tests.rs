@@ -11,18 +11,18 @@ const THREE: NodeId = NodeId(3);
 const OWNERS: [NodeId; 3] = [ONE, TWO, THREE];
 
 /// Plans a subscription to one shard with these nodes up, and builds the requests.
-fn plan(shards: &mut Shards, up: &[NodeId]) -> BTreeMap<NodeId, Wanted> {
+fn plan(shards: &mut SubscribedShards, up: &[NodeId]) -> BTreeMap<NodeId, RequestedShards> {
     let list = [(SHARD, &OWNERS[..])];
-    let (wanted, _) = shards.plan(list.into_iter(), |node| up.contains(&node), Instant::now());
-    for (node, wanted) in &wanted {
-        shards.request(*node, wanted);
+    let (requested, _) = shards.plan(list.into_iter(), |node| up.contains(&node), Instant::now());
+    for (node, requested) in &requested {
+        shards.request(*node, requested);
     }
-    wanted
+    requested
 }
 
-fn source(wanted: &BTreeMap<NodeId, Wanted>) -> NodeId {
-    let whole = |wanted: &Wanted| wanted.contains(&(SHARD, true));
-    *wanted.iter().find(|(_, wanted)| whole(wanted)).unwrap().0
+fn source(requested: &BTreeMap<NodeId, RequestedShards>) -> NodeId {
+    let whole = |requested: &RequestedShards| requested.contains(&(SHARD, true));
+    *requested.iter().find(|(_, requested)| whole(requested)).unwrap().0
 }
 
 fn notice(sequence: u64, batch: u128) -> Followed {
@@ -40,18 +40,18 @@ fn notice(sequence: u64, batch: u128) -> Followed {
 }
 
 /// The position after which a request to this node would start.
-fn asks(shards: &mut Shards, node: NodeId) -> Option<u64> {
+fn asks(shards: &mut SubscribedShards, node: NodeId) -> Option<u64> {
     let request = shards.request(node, &vec![(SHARD, true)]);
     request[0].after.map(|after| after.0)
 }
 
-fn limited(pending: usize) -> Shards {
+fn limited(pending: usize) -> SubscribedShards {
     let options = SubscribeOptions { pending, ..SubscribeOptions::default() };
-    Shards::new(&options, Seen::new(1 << 16))
+    SubscribedShards::new(&options, SeenBatches::new(1 << 16))
 }
 
 /// All owners have started, after positions 10, 20 and 30. The first owner is the source.
-fn begun(pending: usize) -> Shards {
+fn begun(pending: usize) -> SubscribedShards {
     let mut shards = limited(pending);
     assert_eq!(source(&plan(&mut shards, &OWNERS)), ONE);
     assert!(shards.waits(|_| true).is_some());
@@ -73,11 +73,11 @@ fn the_next_owner_is_asked_for_what_the_first_has_not_sent() {
     assert!(shards.take(ONE, &notice(11, 1), true, Instant::now()).deliver);
     assert!(shards.take(ONE, &notice(12, 3), true, Instant::now()).deliver);
     assert!(!shards.take(ONE, &notice(13, 3), true, Instant::now()).deliver, "it came twice");
-    let wanted = plan(&mut shards, &[TWO, THREE]);
-    assert_eq!((source(&wanted), asks(&mut shards, TWO)), (TWO, Some(21)));
+    let requested = plan(&mut shards, &[TWO, THREE]);
+    assert_eq!((source(&requested), asks(&mut shards, TWO)), (TWO, Some(21)));
     assert_eq!(
         shards.take(TWO, &notice(21, 0), false, Instant::now()),
-        Actions { begun: true, ..Actions::default() }
+        AnswerActions { begun: true, ..AnswerActions::default() }
     );
     assert!(shards.take(TWO, &notice(22, 2), true, Instant::now()).deliver);
     assert!(!shards.take(TWO, &notice(23, 3), true, Instant::now()).deliver);
@@ -141,7 +141,7 @@ fn who_has_what_does_not_come_in_time_sends_it() {
     let now = Instant::now();
     let patience = shards.lag_timeout;
     let later = |ms| now + patience + Duration::from_millis(ms);
-    let sends = |shards: &mut Shards, at| {
+    let sends = |shards: &mut SubscribedShards, at| {
         let list = [(SHARD, &OWNERS[..])];
         source(&shards.plan(list.into_iter(), |_| true, at).0)
     };
@@ -161,8 +161,8 @@ fn a_new_shard_is_asked_for_from_its_beginning() {
     let mut shards = begun(100);
     let new = ShardId(7);
     let list = [(SHARD, &OWNERS[..]), (new, &OWNERS[..])];
-    let (wanted, _) = shards.plan(list.into_iter(), |_| true, Instant::now());
-    let request = shards.request(TWO, &wanted[&TWO]);
+    let (requested, _) = shards.plan(list.into_iter(), |_| true, Instant::now());
+    let request = shards.request(TWO, &requested[&TWO]);
     let asked = request.iter().find(|asked| asked.shard == new).unwrap();
     assert_eq!((asked.after, asked.bodies), (Some(Sequence(0)), Bodies::All));
     let late = Followed { shard: new, gap: true, ..notice(50, 0) };
@@ -174,9 +174,9 @@ fn names_that_were_left_out_are_asked_for_again_and_batches_are_a_gap() {
     let mut shards = begun(100);
     let missed = |batch| Followed { missed: 2, ..notice(40, batch) };
     assert!(shards.take(TWO, &missed(9), false, Instant::now()).again);
-    let taken = shards.take(ONE, &missed(9), true, Instant::now());
+    let actions = shards.take(ONE, &missed(9), true, Instant::now());
     let gap = Gap { shard: SHARD, reason: GapReason::Slow, missed: Some(2) };
-    assert_eq!((taken.gap, taken.deliver), (Some(gap), true));
+    assert_eq!((actions.gap, actions.deliver), (Some(gap), true));
 }
 
 #[test]
@@ -187,12 +187,12 @@ fn a_node_that_fails_is_left_alone_for_longer_each_time() {
     for _ in 0..9 {
         shards.failed(ONE, Code::Busy, String::new(), now);
         let list = [(SHARD, &OWNERS[..])];
-        let (wanted, again) = shards.plan(list.into_iter(), |_| true, now);
-        assert!(!wanted.contains_key(&ONE) && source(&wanted) != ONE);
+        let (requested, again) = shards.plan(list.into_iter(), |_| true, now);
+        assert!(!requested.contains_key(&ONE) && source(&requested) != ONE);
         pauses.push((again.unwrap() - now).as_millis());
         now = again.unwrap();
-        let (wanted, again) = shards.plan(list.into_iter(), |_| true, now);
-        assert!(wanted.contains_key(&ONE) && again.is_none());
+        let (requested, again) = shards.plan(list.into_iter(), |_| true, now);
+        assert!(requested.contains_key(&ONE) && again.is_none());
     }
     assert_eq!(pauses, [50, 100, 200, 400, 800, 1600, 3200, 5000, 5000]);
     shards.take(ONE, &notice(10, 0), false, Instant::now());
@@ -229,7 +229,7 @@ fn forwarding_has_a_gap_only_when_no_followed_owner_is_proven() {
         assert!(shards.gaps().is_empty() && shards.begin_proof());
         shards
     };
-    let gaps_without_the_first = |shards: &mut Shards| {
+    let gaps_without_the_first = |shards: &mut SubscribedShards| {
         plan(shards, &[TWO, THREE]);
         shards.take(TWO, &notice(20, 0), false, Instant::now());
         shards.gaps().len()

@@ -10,7 +10,7 @@ use crate::history::Step;
 
 /// A report on one owner's copy or hint. `owner` is an index into the part's list of owners.
 #[derive(Debug)]
-pub(crate) enum Event {
+pub(crate) enum ReplicaWriteEvent {
     Stored {
         owner: usize,
         sequence: Sequence,
@@ -57,7 +57,7 @@ pub(crate) enum Event {
     },
 }
 
-impl Event {
+impl ReplicaWriteEvent {
     /// The index of the owner that the event is about.
     pub(crate) const fn owner(&self) -> usize {
         match self {

@@ -1,9 +1,9 @@
 //! Sends the requests that deliver a part to a node. A write request can carry the node's own copy,
 //! hints for other owners, or both. A separate request leaves a repair mark.
 //!
-//! Invariant: if a hint may be on a node's disk, even though its answer was lost, the part's `Gate`
-//! records that before any task learns the hint's result. The gate then keeps the write from being
-//! reported as definitely failed.
+//! Invariant: if a hint may be on a node's disk, even though its answer was lost, the part's
+//! `HintGate` records that before any task learns the hint's result. The gate then keeps the write
+//! from being reported as definitely failed.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -18,14 +18,14 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{Carry, FullNode, Placed};
+use super::{FullNode, HintPlacement, PiggybackedHint};
 use crate::{
     connection::{NotSent, RequestError},
-    core::Core,
+    core::ClientCore,
     error::Advice,
     history::Step,
     pool::PeerHandle,
-    write::part::{Goal, Part},
+    write::part::{OutgoingPart, WriteRequirements},
 };
 
 /// Timeout for one node to store a repair mark.
@@ -45,12 +45,12 @@ pub(crate) fn refusal_detail(place: &str, code: Option<Code>) -> String {
 
 /// Asks `holders` in turn to store a repair mark for `owner`, and returns the first node that does.
 pub(crate) async fn mark(
-    core: &Core,
-    part: &Part,
+    core: &ClientCore,
+    part: &OutgoingPart,
     owner: NodeId,
     holders: &[NodeId],
 ) -> Option<NodeId> {
-    part.notes.of(owner, || Step::MarkAsked);
+    part.recorder.of(owner, || Step::MarkAsked);
     let request = Mark { shard: part.shard, owner, from: part.from, to: part.to };
     for holder in holders {
         let Some(connection) = core.connection(*holder) else { continue };
@@ -67,17 +67,17 @@ pub(crate) async fn mark(
 
 /// Sends hints without a copy, to a node that is not an owner.
 pub(crate) async fn carry(
-    core: Arc<Core>,
-    part: Arc<Part>,
-    goal: Goal,
+    core: Arc<ClientCore>,
+    part: Arc<OutgoingPart>,
+    requirements: WriteRequirements,
     node: NodeId,
-    mut carry: Vec<Carry>,
+    mut piggybacked: Vec<PiggybackedHint>,
 ) {
-    let _ = write(&core, &part, goal, node, false, &mut carry).await;
+    let _ = write(&core, &part, requirements, node, false, &mut piggybacked).await;
 }
 
 /// Why a write message failed.
-pub(super) struct Refusal {
+pub(super) struct WriteMessageRefusal {
     pub(super) code: Code,
     pub(super) retry_after: Duration,
     pub(super) sent: bool,
@@ -86,7 +86,7 @@ pub(super) struct Refusal {
     pub(super) detail: String,
 }
 
-impl Refusal {
+impl WriteMessageRefusal {
     pub(super) fn internal(node: &str) -> Self {
         let detail = format!("node {node} answered without saying whether it has stored the write");
         let code = Code::Internal;
@@ -115,21 +115,21 @@ impl Refusal {
 /// own copy. If the node's answer for a hint is final, the hint is removed from `carry` and its
 /// result is reported.
 pub(super) async fn write(
-    core: &Core,
-    part: &Part,
-    goal: Goal,
+    core: &ClientCore,
+    part: &OutgoingPart,
+    requirements: WriteRequirements,
     node: NodeId,
     store: bool,
-    carry: &mut Vec<Carry>,
-) -> Result<Written, Refusal> {
+    piggybacked: &mut Vec<PiggybackedHint>,
+) -> Result<Written, WriteMessageRefusal> {
     let peer = core.pool.peer(node);
     let Some(connection) = peer.as_ref().and_then(PeerHandle::connection) else {
         let detail = format!("node {} is down", core.name_of(node));
         let code = Code::Unavailable;
-        for carry in carry.iter() {
-            hint_refused(part, carry.target, node, code);
+        for piggybacked in piggybacked.iter() {
+            hint_refused(part, piggybacked.target, node, code);
         }
-        return Err(Refusal {
+        return Err(WriteMessageRefusal {
             code,
             retry_after: Duration::ZERO,
             sent: false,
@@ -139,26 +139,26 @@ pub(super) async fn write(
     };
 
     if store {
-        part.notes.of(node, || Step::Sent { hints: carry.len() });
+        part.recorder.of(node, || Step::Sent { hints: piggybacked.len() });
     }
-    for Carry { target, why, .. } in carry.iter() {
-        part.notes.of(*target, || Step::HintAsked { holder: node, why: *why, with_copy: store });
+    for PiggybackedHint { target, why, .. } in piggybacked.iter() {
+        part.recorder.of(*target, || Step::HintAsked { holder: node, why: *why, with_copy: store });
     }
 
-    let left = goal.deadline.saturating_duration_since(Instant::now());
+    let left = requirements.deadline.saturating_duration_since(Instant::now());
     let request = Write {
         shard: part.shard,
         epoch: part.epoch,
         meta_index: part.meta_index,
         deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
         store,
-        any: goal.level == Level::Any && !part.is_stored.load(Ordering::Relaxed),
-        hint_for: carry.iter().map(|carry| carry.target).collect(),
+        any: requirements.level == Level::Any && !part.is_stored.load(Ordering::Relaxed),
+        hint_for: piggybacked.iter().map(|piggybacked| piggybacked.target).collect(),
     };
 
     core.note_request();
     let bytes = part.bytes.clone();
-    let deadline = goal.deadline;
+    let deadline = requirements.deadline;
     let reply = if connection.welcome().minor >= OrderedWrite::MINOR {
         let request = OrderedWrite { write: request, is_ahead: part.is_ahead };
         let reply = connection.request(&request, bytes, deadline).await;
@@ -173,11 +173,11 @@ pub(super) async fn write(
             // An unreadable answer means that this connection can no longer be trusted.
             peer.evict(&connection);
         }
-        let refusal = Refusal::from_request(&core.name_of(node), error);
-        for carry in carry.iter() {
-            hint_refused(part, carry.target, node, refusal.code);
+        let refusal = WriteMessageRefusal::from_request(&core.name_of(node), error);
+        for piggybacked in piggybacked.iter() {
+            hint_refused(part, piggybacked.target, node, refusal.code);
             if refusal.sent {
-                carry.under_way.placed();
+                piggybacked.under_way.placed();
             }
         }
         refusal
@@ -192,19 +192,22 @@ pub(super) async fn write(
     part.is_stored.fetch_or(has_stored, Ordering::Relaxed);
 
     for HintAnswer { target, answer } in &written.hints {
-        let Some(at) = carry.iter().position(|carry| carry.target == *target) else { continue };
+        let Some(at) = piggybacked.iter().position(|piggybacked| piggybacked.target == *target)
+        else {
+            continue;
+        };
         match answer.error {
             Some(code) => hint_refused(part, *target, node, code),
             None => metrics::counter!(HINTS, "outcome" => "kept").increment(1),
         }
         match answer.error {
             None => {
-                let Carry { done, under_way, .. } = carry.swap_remove(at);
+                let PiggybackedHint { done, under_way, .. } = piggybacked.swap_remove(at);
                 // Record that the hint is on disk before sending its result. The same node may have
                 // refused its own copy. If the part's task saw only that refusal, it could wrongly
                 // report that nothing was stored.
                 under_way.placed();
-                let _ = done.send(Placed::Kept { holder: node, sequence: answer.sequence });
+                let _ = done.send(HintPlacement::Kept { holder: node, sequence: answer.sequence });
             }
             Some(
                 code @ (Code::ShardGone
@@ -213,18 +216,22 @@ pub(super) async fn write(
                 | Code::GroupClosing
                 | Code::ClockSkew),
             ) => {
-                let refused = Placed::Refused { code, index: written.meta_index };
-                let _ = carry.swap_remove(at).done.send(refused);
+                let refused = HintPlacement::Refused { code, index: written.meta_index };
+                let _ = piggybacked.swap_remove(at).done.send(refused);
             }
             // The node has no space for the hint. Report that only if the node has stored its own
             // copy, or was not asked to. If its copy has failed too, the hint is sent again with
             // the next attempt.
             Some(Code::QueueFull | Code::DiskFull | Code::TooLarge) if has_stored || !store => {
-                let _ =
-                    carry.swap_remove(at).done.send(Placed::NoSpace(FullNode { node, has_stored }));
+                let _ = piggybacked
+                    .swap_remove(at)
+                    .done
+                    .send(HintPlacement::NoSpace(FullNode { node, has_stored }));
             }
             // After a failed sync the hint may still be on disk.
-            Some(Code::Io | Code::Internal | Code::Unknown(_)) => carry[at].under_way.placed(),
+            Some(Code::Io | Code::Internal | Code::Unknown(_)) => {
+                piggybacked[at].under_way.placed()
+            }
             Some(_) => {}
         }
     }
@@ -232,7 +239,7 @@ pub(super) async fn write(
     Ok(written)
 }
 
-fn hint_refused(part: &Part, target: NodeId, holder: NodeId, code: Code) {
+fn hint_refused(part: &OutgoingPart, target: NodeId, holder: NodeId, code: Code) {
     metrics::counter!(HINTS, "outcome" => "refused").increment(1);
-    part.notes.of(target, || Step::HintRefused { holder, code });
+    part.recorder.of(target, || Step::HintRefused { holder, code });
 }

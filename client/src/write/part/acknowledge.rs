@@ -11,41 +11,41 @@ use std::sync::Arc;
 use quorate_protocol::{batch::EncodedBatch, code::Code, id::Version};
 use tokio::time::sleep;
 
-use super::{Caller, Collector, Part, PartResult, begin};
+use super::{AckCollector, OutgoingPart, PartResult, WaitingWrite, begin};
 use crate::history::Step;
 
-impl Collector {
+impl AckCollector {
     /// The version that the part must have, now that it has reached its level.
-    pub(super) fn final_version(&self, caller: &Caller) -> Version {
-        let Part { shard, version, reported, .. } = &*self.part;
-        let given = self.goal.least_version.max(*version);
+    pub(super) fn final_version(&self, caller: &WaitingWrite) -> Version {
+        let OutgoingPart { shard, version, reported, .. } = &*self.part;
+        let given = self.requirements.least_version.max(*version);
         caller.ticket.as_ref().map_or(given, |ticket| ticket.settle(*shard, *version, reported))
     }
 
     /// The same rows with another version.
-    pub(super) fn with_version(&self, version: Version) -> Option<Part> {
+    pub(super) fn with_version(&self, version: Version) -> Option<OutgoingPart> {
         let batch = self.core.next_batch_id();
         let encoded = EncodedBatch::parse_verified(self.part.bytes.clone()).ok()?;
         let bytes = encoded.with_version(batch, version);
         let is_ahead = self.core.versions.is_ahead(version);
-        Some(Part { batch, version, is_ahead, bytes, ..self.part.again() })
+        Some(OutgoingPart { batch, version, is_ahead, bytes, ..self.part.again() })
     }
 
     /// Starts a new attempt with `part`, which [`Self::with_version`] has given a new version. The
     /// new attempt answers the caller. The current attempt places no more hints, because copies
     /// with the old version are no longer needed.
-    pub(super) fn send_with_version(&self, part: Part, caller: Caller) {
+    pub(super) fn send_with_version(&self, part: OutgoingPart, caller: WaitingWrite) {
         metrics::counter!("quorate_client_new_versions_total").increment(1);
-        part.notes.add(|| Step::NewVersion { version: part.version });
+        part.recorder.add(|| Step::NewVersion { version: part.version });
         self.part.gate.hand_over();
-        begin(&self.core, part, self.goal, Arc::clone(&self.share), caller);
+        begin(&self.core, part, self.requirements, Arc::clone(&self.reservation), caller);
     }
 
     /// Sends the result to the caller. If the part's version is slightly ahead of the clock, this
     /// first waits until the clock has reached that version. Without the wait, a later write could
     /// get a lower version and lose, because owners warn later writes only of versions that are far
     /// ahead.
-    pub(super) fn answer(&self, caller: Caller, result: PartResult) {
+    pub(super) fn answer(&self, caller: WaitingWrite, result: PartResult) {
         let versions = &self.core.versions;
         if result.failure.as_ref().is_some_and(|failure| failure.code == Code::ClockSkew) {
             versions.note_refused(self.part.version);

@@ -6,10 +6,10 @@
 use quorate_protocol::{consistency::Verdict, id::NodeId};
 use tokio::sync::mpsc;
 
-use super::Collector;
+use super::AckCollector;
 use crate::receipt::CopyState;
 
-impl Collector {
+impl AckCollector {
     /// Places hints for owners that refused the part because of their clock or the epoch, if the
     /// level was reached and another owner stored the part. Such an owner still needs the part: its
     /// clock is wrong or unverified, or its map is of another epoch. Neither check applies to
@@ -29,7 +29,7 @@ impl Collector {
                 tokio::join!(hint, note);
             }
             let hinted = matches!(self.states[owner], CopyState::Hinted { .. });
-            self.record.note(owner, |copy| {
+            self.progress.note(owner, |copy| {
                 copy.refused = !copy.held && !hinted;
                 copy.ended = true;
             });

@@ -11,14 +11,14 @@ use quorate_protocol::consistency::{Copy, Level, Verdict};
 use tokio::{sync::mpsc, time::Instant};
 use tracing::{Instrument, field::Empty};
 
-use super::Collector;
-use crate::{receipt::CopyState, write::copy::Event};
+use super::AckCollector;
+use crate::{receipt::CopyState, write::copy::ReplicaWriteEvent};
 
 /// The connected owners of a part that have not been sent their copies.
 pub(super) struct StandbyOwners {
     /// Their indexes among the part's owners.
     owners: Vec<usize>,
-    events: mpsc::Sender<Event>,
+    events: mpsc::Sender<ReplicaWriteEvent>,
     /// When they are asked at the latest, because another owner may hang instead of failing.
     pub(super) due: Instant,
 }
@@ -29,15 +29,15 @@ impl StandbyOwners {
     }
 }
 
-impl Collector {
+impl AckCollector {
     /// Finds the connected owners that have no pass. `has_pass` has an entry for each owner.
     pub(super) fn find_standby(
         &self,
         has_pass: &[bool],
-        events: &mpsc::Sender<Event>,
+        events: &mpsc::Sender<ReplicaWriteEvent>,
     ) -> Option<StandbyOwners> {
         // At this level, the hint of such an owner serves as well as its copy.
-        if self.goal.level == Level::Any {
+        if self.requirements.level == Level::Any {
             return None;
         }
         let is_held_back = |at: &usize| !has_pass[*at] && self.core.is_live(self.part.owners[*at]);
@@ -47,7 +47,7 @@ impl Collector {
         }
 
         let now = Instant::now();
-        let due = now + self.goal.deadline.saturating_duration_since(now) / 2;
+        let due = now + self.requirements.deadline.saturating_duration_since(now) / 2;
         Some(StandbyOwners { owners, events: events.clone(), due })
     }
 

@@ -51,18 +51,18 @@ fn batch(points: &[(&str, &str, Value, i64)]) -> Batch {
     batch
 }
 
-fn strict(drops: &Drops) -> FieldRules<'_> {
+fn strict(drops: &DroppedNames) -> FieldRules<'_> {
     FieldRules { drops, convert_integers: false }
 }
 
-fn run(database: &Database, batch: &Batch, now_ns: u64) -> Routed {
+fn run(database: &Database, batch: &Batch, now_ns: u64) -> RoutedRows {
     route(
         database,
         database.schema(),
         &database.policies[0],
         batch,
         now_ns,
-        strict(&Drops::default()),
+        strict(&DroppedNames::default()),
         None,
     )
 }
@@ -76,7 +76,7 @@ fn rows_that_are_routed_at_once_go_where_each_would_go() {
     for (first, second) in times.iter().flat_map(|first| times.map(|second| (*first, second))) {
         let value = || Value::Float(1.0);
         let batch = batch(&[("a", "f", value(), first), ("b", "f", value(), second)]);
-        let routed = |only: Option<&Selection>| {
+        let routed = |only: Option<&RowSelection>| {
             let now_ns = HOUR as u64 + 10;
             format!(
                 "{:?}",
@@ -86,7 +86,7 @@ fn rows_that_are_routed_at_once_go_where_each_would_go() {
                     &database.policies[0],
                     &batch,
                     now_ns,
-                    strict(&Drops::default()),
+                    strict(&DroppedNames::default()),
                     only
                 )
             )
@@ -133,7 +133,7 @@ fn a_row_that_is_refused_dropped_or_not_selected_asks_for_no_field() {
         &database.policies[0],
         &batch,
         150,
-        strict(&Drops::default()),
+        strict(&DroppedNames::default()),
         Some(&only),
     );
     let new = NewField { measurement: "m".into(), field: "g".into(), kind: FieldType::Float };
@@ -246,7 +246,7 @@ fn a_second_pass_routes_only_what_waited() {
         policy,
         &batch,
         1,
-        strict(&Drops::default()),
+        strict(&DroppedNames::default()),
         Some(&only),
     );
     let sent: Vec<u32> = routed.shards.iter().flat_map(|s| s.selection[0].clone()).collect();
