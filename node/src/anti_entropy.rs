@@ -35,35 +35,35 @@ use quorate_protocol::{
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Notify, time::Instant};
 
-use self::backlog::Backlog;
+use self::backlog::ComparisonBacklog;
 use crate::{
-    arrivals::Ledger,
-    context::Context,
+    arrivals::ArrivalLedger,
+    context::NodeContext,
     handoff::Handoff,
     repair::{
-        Repairs,
-        hint_limit::{self, Held},
+        RepairService,
+        hint_limit::{self, HintBacklog},
     },
-    replica::Replicas,
+    replica::LocalReplicas,
     shard::ShardStore,
 };
 
 /// The state of anti-entropy on this node.
 pub(crate) struct AntiEntropy {
-    cx: Arc<Context>,
+    cx: Arc<NodeContext>,
     /// The log of what has entered each shard, and this node's cursors into the logs of its
     /// co-owners.
-    ledger: Arc<Ledger>,
+    ledger: Arc<ArrivalLedger>,
     shards: ShardStore,
     /// Compares values and pulls the missing rows.
-    repairs: Arc<Repairs>,
+    repairs: Arc<RepairService>,
     /// The hint queues. When a co-owner asks for this node's recent writes, the answer also reports
     /// the hints that are queued for that co-owner. The co-owner then waits for those hints instead
     /// of pulling the same rows.
     handoff: Arc<Handoff>,
     started: Instant,
     /// The comparisons that are still to be done with each co-owner.
-    backlogs: Mutex<BTreeMap<NodeId, Backlog>>,
+    backlogs: Mutex<BTreeMap<NodeId, ComparisonBacklog>>,
     /// Wakes the task in [`rounds`] when a read is waiting for a comparison.
     wake: Notify,
     /// When this node last told each co-owner that a read is waiting for the two to compare their
@@ -75,7 +75,11 @@ pub(crate) struct AntiEntropy {
 }
 
 impl AntiEntropy {
-    pub(crate) fn new(replicas: &Replicas, repairs: Arc<Repairs>, handoff: Arc<Handoff>) -> Self {
+    pub(crate) fn new(
+        replicas: &LocalReplicas,
+        repairs: Arc<RepairService>,
+        handoff: Arc<Handoff>,
+    ) -> Self {
         Self {
             cx: Arc::clone(&replicas.cx),
             ledger: Arc::clone(&replicas.ledger),
@@ -93,7 +97,7 @@ impl AntiEntropy {
 
 /// Whether anti-entropy runs on this node. It is off if `compare_s` is 0, or if a simulation makes
 /// the node act as a release without it.
-fn is_enabled(cx: &Context) -> bool {
+fn is_enabled(cx: &NodeContext) -> bool {
     cx.config.compare_s > 0 && cx.pool.dialer().local().minor >= Arrivals::MINOR
 }
 
@@ -102,7 +106,7 @@ fn is_enabled(cx: &Context) -> bool {
 #[derive(Debug, Serialize, Deserialize)]
 struct HintReport {
     /// The hints that the answering node holds for the asking node.
-    held: Held,
+    held: HintBacklog,
     /// The shards for which the answering node is itself still waiting for rate-limited hints. Only
     /// shards that appear in the same answer are named.
     awaited: BTreeSet<ShardId>,
@@ -135,7 +139,7 @@ pub(crate) fn answer(
         let (bytes, shards) = anti_entropy.handoff.remaining(asker);
         let listed = list.iter().map(|(shard, _)| *shard);
         let report = HintReport {
-            held: Held { rate_limit: limit.own_limit(), bytes, shards },
+            held: HintBacklog { rate_limit: limit.own_limit(), bytes, shards },
             awaited: listed.filter(|shard| limit.pacing(*shard).is_none()).collect(),
         };
         payload = postcard::to_extend(&report, payload).map_err(malformed)?;

@@ -34,13 +34,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::log::{History, Log};
+use self::log::{ArrivalHistory, ArrivalLog};
 use crate::{
     data::{DataDir, DataError},
     shard::{Progress, ShardStore},
 };
 
-pub(crate) use self::log::Extent;
+pub(crate) use self::log::WriteExtent;
 
 /// The name of the ledger's file in the data directory.
 const FILE: &str = "compared";
@@ -48,15 +48,15 @@ const FORMAT: u32 = 1;
 /// How far the counter that numbers the log entries jumps ahead at each start. Other nodes may have
 /// seen numbers that were not saved before a crash, and those must not be used again.
 const POSITIONS_SKIPPED_AT_START: u64 = 1 << 30;
-/// The maximum length of `Cursor::waiting`, the list of a cursor's advances that cannot be saved
-/// until the shard is folded.
+/// The maximum length of `PeerLogCursor::waiting`, the list of a cursor's advances that cannot be
+/// saved until the shard is folded.
 const MAX_UNFOLDED_POSITIONS: usize = 8;
 
 /// Entries from the logs of received writes, by shard. Shards without entries are left out.
 pub(crate) type ShardArrivals = Vec<(ShardId, Vec<Arrival>)>;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Saved {
+struct SavedLedger {
     format: u32,
     cluster: u128,
     position: u64,
@@ -70,23 +70,23 @@ struct Saved {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct SavedShard {
-    stamp: Stamp,
+    stamp: ShardChangeStamp,
     due_ms: u64,
-    history: History,
+    history: ArrivalHistory,
     cursors: Vec<(NodeId, u64)>,
 }
 
 /// Shows whether a shard's file has changed. It consists of the sequence number of the last folded
 /// journal record, and the shard's stored size in bytes. Every fold and every repair changes one of
 /// the two.
-type Stamp = (Sequence, u64);
+type ShardChangeStamp = (Sequence, u64);
 
-const fn stamp(progress: Progress) -> Stamp {
+const fn stamp(progress: Progress) -> ShardChangeStamp {
     (progress.folded, progress.bytes)
 }
 
 #[derive(Debug, Default)]
-struct Cursor {
+struct PeerLogCursor {
     /// The position in the other owner's log up to which this node has all data in the shard's
     /// file. It stays valid even if the journal is lost.
     folded: u64,
@@ -96,15 +96,15 @@ struct Cursor {
 }
 
 #[derive(Debug, Default)]
-struct Shard {
-    log: Log,
-    cursors: BTreeMap<NodeId, Cursor>,
+struct ShardLedger {
+    log: ArrivalLog,
+    cursors: BTreeMap<NodeId, PeerLogCursor>,
     /// When the whole shard is next compared with the other owners, in ms since the Unix epoch. 0
     /// if that is not scheduled yet.
     due_ms: u64,
     /// The shard's last folded record and stored size, according to the ledger file that was read
     /// when the node started.
-    stamp_at_start: Stamp,
+    stamp_at_start: ShardChangeStamp,
 }
 
 #[derive(Debug, Default)]
@@ -119,11 +119,11 @@ struct LedgerState {
     /// Whether the ledger has unsaved changes that a restart could not recover from the journal, so
     /// that it should be saved soon.
     is_urgent: bool,
-    shards: BTreeMap<ShardId, Shard>,
+    shards: BTreeMap<ShardId, ShardLedger>,
 }
 
 impl LedgerState {
-    fn note(&mut self, shard: ShardId, extent: Extent, hash: Option<u64>) {
+    fn note(&mut self, shard: ShardId, extent: WriteExtent, hash: Option<u64>) {
         self.position += 1;
         let log = &mut self.shards.entry(shard).or_default().log;
         log.note(self.position, extent, hash, Instant::now());
@@ -132,7 +132,7 @@ impl LedgerState {
 
 /// Describes the current content of the ledger's file.
 #[derive(Debug, Default)]
-struct Written {
+struct LedgerFileState {
     hash: u64,
     repairing: bool,
 }
@@ -140,23 +140,23 @@ struct Written {
 /// The logs of the writes that have entered each shard, and how far this node has compared the logs
 /// of the other owners. Anti-entropy uses both to compare only recent writes.
 #[derive(Debug)]
-pub(crate) struct Ledger {
+pub(crate) struct ArrivalLedger {
     cluster: ClusterId,
     state: Mutex<LedgerState>,
     /// This lock is held from taking a snapshot of `state` until that snapshot is written, so that
     /// an older snapshot never replaces a newer one.
-    written: Mutex<Written>,
+    written: Mutex<LedgerFileState>,
 }
 
 /// A guard for a repair that is writing rows. Dropping it adds the time range of those rows to the
 /// shard's log, whether they were stored or not.
-pub(crate) struct Repairing<'a> {
-    ledger: &'a Ledger,
+pub(crate) struct RepairWriteGuard<'a> {
+    ledger: &'a ArrivalLedger,
     shard: ShardId,
-    extent: Extent,
+    extent: WriteExtent,
 }
 
-impl Drop for Repairing<'_> {
+impl Drop for RepairWriteGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.ledger.state.locked();
         state.note(self.shard, self.extent, None);
@@ -165,7 +165,7 @@ impl Drop for Repairing<'_> {
     }
 }
 
-impl Ledger {
+impl ArrivalLedger {
     /// Loads the ledger from its file. The caller must then pass each replayed journal record to
     /// [`Self::note`], and finally call [`Self::replayed`].
     pub(crate) fn open(data: &DataDir, cluster: ClusterId, wall_ns: u64) -> Self {
@@ -173,11 +173,12 @@ impl Ledger {
         let saved = bytes.and_then(|bytes| decode(&bytes));
         let saved = saved.filter(|saved| saved.format == FORMAT && saved.cluster == cluster.0);
         let has_gap = saved.as_ref().is_none_or(|saved| saved.repairing);
-        let Saved { position, through, shards, .. } = saved.unwrap_or_default();
+        let SavedLedger { position, through, shards, .. } = saved.unwrap_or_default();
         let shard = |SavedShard { stamp, due_ms, history, cursors }| {
-            let cursor = |(node, folded)| (node, Cursor { folded, ..Cursor::default() });
+            let cursor =
+                |(node, folded)| (node, PeerLogCursor { folded, ..PeerLogCursor::default() });
             let cursors = Vec::into_iter(cursors).map(cursor).collect();
-            Shard { log: Log::of(history), cursors, due_ms, stamp_at_start: stamp }
+            ShardLedger { log: ArrivalLog::of(history), cursors, due_ms, stamp_at_start: stamp }
         };
         let state = LedgerState {
             // `position` numbers the log entries, and must never repeat a number that other nodes
@@ -198,7 +199,7 @@ impl Ledger {
     pub(crate) fn note(&self, shard: ShardId, sequence: Sequence, batch: &EncodedBatch) {
         let header = batch.header();
         let to = header.max_time.saturating_add(1);
-        let extent = Extent { from: header.min_time, to, highest: header.part.version };
+        let extent = WriteExtent { from: header.min_time, to, highest: header.part.version };
         // Hashing only the header is enough, because it has the batch's id and the checksum of its
         // rows.
         let hash = batch.bytes().get(..HEADER_LEN).map(xxh3_64);
@@ -239,7 +240,7 @@ impl Ledger {
             }
         }
         for id in unknown {
-            state.note(id, Extent::ALL, None);
+            state.note(id, WriteExtent::ALL, None);
         }
     }
 
@@ -252,12 +253,12 @@ impl Ledger {
         from: i64,
         last: i64,
         highest: Version,
-    ) -> (Repairing<'_>, bool) {
+    ) -> (RepairWriteGuard<'_>, bool) {
         self.state.locked().repairs += 1;
-        let extent = Extent { from, to: last.saturating_add(1), highest };
+        let extent = WriteExtent { from, to: last.saturating_add(1), highest };
         // A save that is under way may have missed this repair.
         let is_known = self.written.try_lock().is_ok_and(|written| written.repairing);
-        (Repairing { ledger: self, shard, extent }, !is_known)
+        (RepairWriteGuard { ledger: self, shard, extent }, !is_known)
     }
 
     /// Returns the position of the newest log entry, and the entries that follow `cursors` in each
@@ -307,7 +308,7 @@ impl Ledger {
     /// writes.
     pub(crate) fn cursors(&self, node: NodeId) -> BTreeMap<ShardId, u64> {
         let state = self.state.locked();
-        let latest = |(id, shard): (&ShardId, &Shard)| {
+        let latest = |(id, shard): (&ShardId, &ShardLedger)| {
             let cursor = shard.cursors.get(&node)?;
             Some((*id, cursor.waiting.back().map_or(cursor.folded, |(position, _)| *position)))
         };
@@ -385,25 +386,25 @@ impl Ledger {
         if hash != written.hash {
             // If the write fails, the disk may have the old or the new content, so forget what is
             // known about the file.
-            *written = Written::default();
+            *written = LedgerFileState::default();
             data.replace(&data.join(FILE), &[&hash.to_le_bytes()[..], &body].concat())
                 .inspect_err(|_| self.state.locked().is_urgent = true)?;
-            *written = Written { hash, repairing: saved.repairing };
+            *written = LedgerFileState { hash, repairing: saved.repairing };
         }
         Ok(())
     }
 
     /// Builds the content of the file. Each cursor first advances to the latest position whose data
     /// is folded.
-    fn snapshot(&self, store: &ShardStore) -> Saved {
+    fn snapshot(&self, store: &ShardStore) -> SavedLedger {
         // Read the state of the shards' files before the logs. The saved logs then cover at least
         // all data in the saved state of each shard.
-        let stamps: BTreeMap<ShardId, Stamp> =
+        let stamps: BTreeMap<ShardId, ShardChangeStamp> =
             store.shards().into_iter().map(|id| (id, stamp(store.progress(id)))).collect();
 
         let mut state = self.state.locked();
         state.is_urgent = false;
-        let saved = |(id, shard): (&ShardId, &mut Shard)| {
+        let saved = |(id, shard): (&ShardId, &mut ShardLedger)| {
             let stamp = stamps.get(id).copied().unwrap_or_default();
             let cursors = shard.cursors.iter_mut().map(|(node, cursor)| {
                 while let Some((position, _)) =
@@ -419,7 +420,7 @@ impl Ledger {
             (*id, SavedShard { stamp, due_ms: shard.due_ms, history, cursors })
         };
 
-        Saved {
+        SavedLedger {
             format: FORMAT,
             cluster: self.cluster.0,
             position: state.position,
@@ -430,7 +431,7 @@ impl Ledger {
     }
 }
 
-fn decode(bytes: &[u8]) -> Option<Saved> {
+fn decode(bytes: &[u8]) -> Option<SavedLedger> {
     let (hash, body) = bytes.split_first_chunk()?;
     (u64::from_le_bytes(*hash) == xxh3_64(body)).then(|| postcard::from_bytes(body).ok())?
 }

@@ -28,9 +28,9 @@ use quorate_protocol::id::NodeId;
 use quorate_transport::env::Clock;
 
 use self::{
-    floor::Floor,
-    median::{Median, Others},
-    trusted::Trusted,
+    floor::VersionFloor,
+    median::{MedianBounds, PeerClockTimes},
+    trusted::TrustedClock,
 };
 
 /// How long after its start a node may take to find the other members, or to have its clock set,
@@ -38,28 +38,28 @@ use self::{
 const STARTUP_GRACE_NS: u64 = 15 * 1_000_000_000;
 
 /// The members' clocks as this node knows them.
-pub(crate) struct Clocks {
+pub(crate) struct ClusterClock {
     own: Arc<dyn Clock>,
-    readings: Mutex<Readings>,
-    known: ArcSwap<Estimate>,
-    trusted: Trusted,
-    pub(crate) floor: Floor,
+    readings: Mutex<PeerClocks>,
+    known: ArcSwap<ClockEstimate>,
+    trusted_clock: TrustedClock,
+    pub(crate) floor: VersionFloor,
 }
 
 /// The last readings of the other members' clocks.
-type Readings = BTreeMap<NodeId, PeerClock>;
+type PeerClocks = BTreeMap<NodeId, PeerClock>;
 
 /// The last answer of one member.
 #[derive(Clone, Copy, Debug)]
 enum PeerClock {
     /// The member speaks minor version 0, and cannot report its clock.
     Unsupported,
-    Clock(Reading),
+    Clock(ClockReading),
 }
 
 /// A clock that was read.
 #[derive(Clone, Copy, Debug)]
-struct Reading {
+struct ClockReading {
     wall_ns: u64,
     /// The member's trusted time, or 0 if it has not reported one.
     trusted_ns: u64,
@@ -73,8 +73,8 @@ struct Reading {
 
 /// A snapshot of the other clocks, which is used until they are read again.
 #[derive(Debug)]
-struct Estimate {
-    others: Others,
+struct ClockEstimate {
+    others: PeerClockTimes,
     /// The time of the estimate, by the steady clock.
     at_ns: u64,
     error_ns: u64,
@@ -82,20 +82,20 @@ struct Estimate {
     unknown_since: Option<u64>,
 }
 
-impl Clocks {
+impl ClusterClock {
     pub(crate) fn new(own: Arc<dyn Clock>) -> Self {
         let at_ns = own.steady_ns();
-        let trusted = Trusted::new(&*own);
+        let trusted_clock = TrustedClock::new(&*own);
         // There may be other members, so one unknown clock is assumed.
-        let others = Others::new(Vec::new(), 1);
+        let others = PeerClockTimes::new(Vec::new(), 1);
         let unknown_since = Some(at_ns);
-        let known = Estimate { others, at_ns, error_ns: 0, unknown_since };
+        let known = ClockEstimate { others, at_ns, error_ns: 0, unknown_since };
         Self {
-            floor: Floor::new(Arc::clone(&own)),
+            floor: VersionFloor::new(Arc::clone(&own)),
             own,
             readings: Mutex::default(),
             known: ArcSwap::from_pointee(known),
-            trusted,
+            trusted_clock,
         }
     }
 
@@ -118,12 +118,12 @@ impl Clocks {
     }
 
     /// The time in ns since the estimate was made.
-    fn since(&self, known: &Estimate) -> u64 {
+    fn since(&self, known: &ClockEstimate) -> u64 {
         self.own.steady_ns().saturating_sub(known.at_ns)
     }
 
     /// Returns this node's wall clock, and the bounds of the median at that moment.
-    fn median(&self, known: &Estimate) -> (u64, Median) {
+    fn median(&self, known: &ClockEstimate) -> (u64, MedianBounds) {
         let own = self.own.wall_ns();
         (own, known.others.median(own, self.since(known)))
     }
@@ -167,12 +167,12 @@ impl Clocks {
             }
         }
 
-        let others = Others::new(clocks, unknown);
+        let others = PeerClockTimes::new(clocks, unknown);
         let is_known = others.median(wall, 0).earliest.is_some();
         let unknown_since = self.known.load().unknown_since.unwrap_or(at_ns);
         let unknown_since = (!is_known).then_some(unknown_since);
         drop(peers);
-        self.known.store(Arc::new(Estimate { others, at_ns, error_ns, unknown_since }));
+        self.known.store(Arc::new(ClockEstimate { others, at_ns, error_ns, unknown_since }));
 
         let ahead = i128::from(wall) - i128::from(self.now());
         metrics::gauge!("quorate_clock_offset_seconds").set(ahead as f64 / 1e9);

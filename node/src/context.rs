@@ -33,11 +33,11 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    clock::Clocks,
+    clock::ClusterClock,
     config::NodeConfig,
     disk_watch::DiskWatch,
     meta::{Meta, MetaError, links::Links},
-    routing::{RoutingTable, Snapshot},
+    routing::{RoutingSnapshot, RoutingTable},
 };
 
 /// How long a node that is behind waits for its own map before it answers `StaleMeta`.
@@ -47,13 +47,13 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const OLDEST_NODE_MINOR: u16 = 5;
 
 /// The state that all modules of a node share.
-pub(crate) struct Context {
+pub(crate) struct NodeContext {
     pub(crate) config: NodeConfig,
     pub(crate) env: Env,
     pub(crate) node: NodeId,
     pub(crate) cluster: ClusterId,
     /// The cluster's time, by which versions, retention and the age of hints are checked.
-    pub(crate) clocks: Arc<Clocks>,
+    pub(crate) clocks: Arc<ClusterClock>,
     /// When the last complete round of asking the members for their version floor began. The lock
     /// is held during a round.
     pub(crate) floor_asked: tokio::sync::Mutex<Option<Instant>>,
@@ -64,14 +64,14 @@ pub(crate) struct Context {
     pub(crate) links: Arc<Links>,
     pub(crate) disk: DiskWatch,
     pub(crate) peer_health: peer_health::PeerHealth,
-    pub(crate) reported: shard_weights::Reported,
+    pub(crate) shard_weights: shard_weights::ReportedWeights,
     pub(crate) held_groups: held_groups::HeldGroups,
     pub(crate) tasks: TaskTracker,
     /// Cancelled when the node stops.
     pub(crate) cancel: CancellationToken,
 }
 
-impl Context {
+impl NodeContext {
     /// Whether the map lists a node as a former member.
     pub(crate) fn has_left(&self, node: NodeId) -> bool {
         self.routing.current().map.node(node).is_some_and(|node| !node.is_member())
@@ -117,7 +117,10 @@ impl Context {
     }
 
     /// The map at or beyond `index`. A node that cannot store newer maps does not wait for one.
-    pub(crate) async fn snapshot_for(&self, index: MetaIndex) -> Result<Arc<Snapshot>, Code> {
+    pub(crate) async fn snapshot_for(
+        &self,
+        index: MetaIndex,
+    ) -> Result<Arc<RoutingSnapshot>, Code> {
         if self.routing.index() < index && self.meta.map().index < index && self.meta.is_stuck() {
             return Err(Code::StaleMeta);
         }

@@ -32,7 +32,7 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-pub(crate) use self::succession::Succession;
+pub(crate) use self::succession::PendingSuccession;
 use crate::{
     disk::{Disk, Open},
     disk_watch::DiskWatch,
@@ -139,7 +139,7 @@ impl DataError {
 
 /// The node that a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct NodeIdentity {
     format: u32,
     pub(crate) cluster_name: String,
     pub(crate) name: String,
@@ -153,7 +153,7 @@ pub(crate) struct Identity {
     pub(crate) founder: bool,
     /// The succession that the next start must carry out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) succession: Option<Succession>,
+    pub(crate) succession: Option<PendingSuccession>,
     /// The addresses of the other members at the node's last succession.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) members: Vec<String>,
@@ -177,7 +177,7 @@ pub(crate) struct Identity {
     pub(crate) rejoins: bool,
 }
 
-impl Identity {
+impl NodeIdentity {
     pub(crate) fn new(cluster_name: String, name: String, instance: u128) -> Self {
         Self {
             format: FORMAT,
@@ -268,9 +268,9 @@ pub struct DataDir {
     watch: DiskWatch,
     /// Held while the identity is read and replaced.
     identity_guard: Mutex<()>,
-    background: background::Background,
-    settled: overwrite::Settled,
-    presence: Option<std::sync::Arc<presence::Presence>>,
+    background: background::BackgroundIo,
+    settled: overwrite::DurableFileNames,
+    presence: Option<std::sync::Arc<presence::DirectoryPresence>>,
     lock: Lock,
 }
 
@@ -326,27 +326,27 @@ impl DataDir {
         &self,
         cluster: &str,
         name: &str,
-    ) -> Result<Option<Identity>, DataError> {
+    ) -> Result<Option<NodeIdentity>, DataError> {
         let path = self.join("identity.json");
         let Some(bytes) = self.read(&path)? else { return Ok(None) };
         let damaged = |reason: String| DataError::Damaged { path: path.clone(), reason };
 
         #[derive(Deserialize)]
-        struct Format {
+        struct IdentityFormat {
             format: u32,
         }
-        let Format { format } =
+        let IdentityFormat { format } =
             serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
         // A later format may have another checksum. So the checksum is checked only if one flipped
         // bit could explain the number.
         let may_be_flipped = (format ^ FORMAT).is_power_of_two();
         if format > FORMAT
-            && (!may_be_flipped || checksummed_json::decode::<Format>(&bytes).is_ok())
+            && (!may_be_flipped || checksummed_json::decode::<IdentityFormat>(&bytes).is_ok())
         {
             return Err(DataError::NewerFormat { path: self.path.clone(), found: format });
         }
 
-        let mut identity: Identity =
+        let mut identity: NodeIdentity =
             checksummed_json::decode(&bytes).map_err(|error| damaged(error.to_string()))?;
 
         // An identity without an id was left by a node that no cluster admitted, so any node may
@@ -362,7 +362,7 @@ impl DataDir {
     /// Refuses an identity that has another node name or cluster name.
     pub(crate) fn check_owner(
         &self,
-        identity: &Identity,
+        identity: &NodeIdentity,
         cluster: &str,
         name: &str,
     ) -> Result<(), DataError> {
@@ -383,7 +383,7 @@ impl DataDir {
         Ok(())
     }
 
-    pub(crate) fn save_identity(&self, identity: &Identity) -> Result<(), DataError> {
+    pub(crate) fn save_identity(&self, identity: &NodeIdentity) -> Result<(), DataError> {
         self.write_json("identity.json", identity)
     }
 
@@ -422,7 +422,7 @@ impl DataDir {
 
     /// The instance for the node's next id, if one was drawn.
     pub(crate) fn wanted_instance(&self) -> Result<Option<u128>, DataError> {
-        let identity: Option<Identity> = self.read_json("identity.json")?;
+        let identity: Option<NodeIdentity> = self.read_json("identity.json")?;
         let next = identity.and_then(|identity| identity.next_instance);
         Ok(next.and_then(|next| u128::from_str_radix(&next, 16).ok()))
     }
@@ -430,14 +430,14 @@ impl DataDir {
     /// Changes the stored identity.
     pub(crate) fn update_identity(
         &self,
-        change: impl FnOnce(&mut Identity),
+        change: impl FnOnce(&mut NodeIdentity),
     ) -> Result<(), DataError> {
         let _guard = self.identity_guard.locked();
         let path = self.join("identity.json");
         let damaged = |reason: String| DataError::Damaged { path: path.clone(), reason };
         let bytes = self.read(&path)?.unwrap_or_default();
         let identity = checksummed_json::decode(&bytes);
-        let mut identity: Identity = identity.map_err(|error| damaged(error.to_string()))?;
+        let mut identity: NodeIdentity = identity.map_err(|error| damaged(error.to_string()))?;
         change(&mut identity);
         self.save_identity(&identity)
     }

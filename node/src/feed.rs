@@ -31,10 +31,10 @@ use quorate_protocol::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-use self::ring::{Entry, Ring, Start};
+use self::ring::{BatchRing, FeedEntry, FeedStart};
 use crate::{config::FeedConfig, shard::ShardStore};
 
-pub(crate) use self::answer::{Disconnected, Follower, Outlet};
+pub(crate) use self::answer::{FeedFlowControl, FeedFollower, FollowerDisconnected};
 
 const FOLLOWERS: &str = "quorate_feed_followers";
 const BYTES: &str = "quorate_feed_kept_bytes";
@@ -47,10 +47,10 @@ const MIN_FOLLOWER_MEMORY: u64 = 1 << 20;
 /// node's memory grow.
 const MAX_OLD_BYTES: u64 = 8 << 20;
 
-type ByShard = HashMap<ShardId, Arc<Feed>>;
+type ByShard = HashMap<ShardId, Arc<ShardFeed>>;
 
 /// The feeds of a node.
-pub(crate) struct Feeds {
+pub(crate) struct ChangeFeeds {
     config: FeedConfig,
     shards: ShardStore,
     by_shard: RwLock<ByShard>,
@@ -61,7 +61,7 @@ pub(crate) struct Feeds {
     /// `keep_ms` have passed.
     aging: Mutex<(Instant, Sequence)>,
     /// The feeds that have received a batch since the last sync.
-    unsynced: Mutex<Vec<Arc<Feed>>>,
+    unsynced: Mutex<Vec<Arc<ShardFeed>>>,
     /// The last synced record of the journal.
     durable: AtomicU64,
     /// Damage may have destroyed records up to this one.
@@ -77,14 +77,14 @@ pub(crate) struct Feeds {
 }
 
 /// The feed of one shard.
-struct Feed {
-    inner: Mutex<Inner>,
+struct ShardFeed {
+    inner: Mutex<ShardFeedState>,
 }
 
-struct Inner {
-    ring: Ring,
+struct ShardFeedState {
+    ring: BatchRing,
     /// Each follower, with the index of this shard among its `dirty` flags.
-    followers: Vec<(Arc<Wake>, usize)>,
+    followers: Vec<(Arc<FollowerWaker>, usize)>,
     unsynced: bool,
     /// How often the shard has ingested rows without a batch.
     added: u64,
@@ -94,27 +94,27 @@ struct Inner {
 
 /// Wakes one follower.
 #[derive(Debug, Default)]
-struct Wake {
+struct FollowerWaker {
     notify: Notify,
     /// For each of the follower's shards, whether it has something new.
     dirty: Vec<AtomicBool>,
 }
 
-impl Inner {
+impl ShardFeedState {
     /// Wakes all followers.
     fn wake(&self) {
-        for (wake, index) in &self.followers {
-            if let Some(dirty) = wake.dirty.get(*index) {
+        for (waker, index) in &self.followers {
+            if let Some(dirty) = waker.dirty.get(*index) {
                 dirty.store(true, Ordering::Release);
             }
-            wake.notify.notify_one();
+            waker.notify.notify_one();
         }
     }
 }
 
 /// One of the `max_followers` slots of a node, and the follower's bytes, held until it is dropped.
 #[derive(Debug)]
-pub(crate) struct FollowerSlot(Arc<Feeds>, u64);
+pub(crate) struct FollowerSlot(Arc<ChangeFeeds>, u64);
 
 impl Drop for FollowerSlot {
     fn drop(&mut self) {
@@ -125,25 +125,25 @@ impl Drop for FollowerSlot {
 }
 
 /// A follower's membership in one feed, which ends when this is dropped.
-struct Joined {
-    feed: Arc<Feed>,
-    wake: Arc<Wake>,
-    start: Start,
-    /// See [`Inner::added`].
+struct FeedMembership {
+    feed: Arc<ShardFeed>,
+    waker: Arc<FollowerWaker>,
+    start: FeedStart,
+    /// See [`ShardFeedState::added`].
     added: u64,
 }
 
-impl Drop for Joined {
+impl Drop for FeedMembership {
     fn drop(&mut self) {
         let mut inner = self.feed.inner.locked();
-        inner.followers.retain(|(wake, _)| !Arc::ptr_eq(wake, &self.wake));
+        inner.followers.retain(|(waker, _)| !Arc::ptr_eq(waker, &self.waker));
         if inner.followers.is_empty() {
             inner.idle = Instant::now();
         }
     }
 }
 
-impl Feeds {
+impl ChangeFeeds {
     pub(crate) fn new(config: FeedConfig, shards: ShardStore) -> Arc<Self> {
         Arc::new(Self {
             config,
@@ -169,7 +169,7 @@ impl Feeds {
         ignore_poison(self.by_shard.write())
     }
 
-    fn feed(&self, shard: ShardId) -> Option<Arc<Feed>> {
+    fn feed(&self, shard: ShardId) -> Option<Arc<ShardFeed>> {
         self.by_shard().get(&shard).cloned()
     }
 
@@ -184,7 +184,7 @@ impl Feeds {
         let Some(feed) = self.feed(shard) else { return };
         let Some(batch) = batch() else { return };
         let mut inner = feed.inner.locked();
-        let entry = Entry { sequence, batch };
+        let entry = FeedEntry { sequence, batch };
         let bytes = entry.cost();
         inner.ring.push(entry);
         if !std::mem::replace(&mut inner.unsynced, true) {
@@ -286,14 +286,14 @@ impl Feeds {
         &self,
         shard: ShardId,
         after: Option<Sequence>,
-        wake: &Arc<Wake>,
+        waker: &Arc<FollowerWaker>,
         index: usize,
-    ) -> Joined {
+    ) -> FeedMembership {
         let _guard = self.kept.locked();
         let durable = self.durable();
         let feed = self.feed(shard).unwrap_or_else(|| self.create_feed(shard));
         let mut inner = feed.inner.locked();
-        inner.followers.push((Arc::clone(wake), index));
+        inner.followers.push((Arc::clone(waker), index));
         let mut start = inner.ring.start(after);
         let added = inner.added;
         drop(inner);
@@ -309,15 +309,15 @@ impl Feeds {
                 start.sequence = start.sequence.max(Sequence(last.0 + 1));
             }
         }
-        Joined { feed, wake: Arc::clone(wake), start, added }
+        FeedMembership { feed, waker: Arc::clone(waker), start, added }
     }
 
     /// Creates a feed, beginning with the batches that the store has not folded yet.
-    fn create_feed(&self, shard: ShardId) -> Arc<Feed> {
+    fn create_feed(&self, shard: ShardId) -> Arc<ShardFeed> {
         let share = self.config.shard_bytes.min(trimmed(self.config.total_bytes));
-        let feed = Arc::new(Feed {
-            inner: Mutex::new(Inner {
-                ring: Ring::new(Sequence(0), share),
+        let feed = Arc::new(ShardFeed {
+            inner: Mutex::new(ShardFeedState {
+                ring: BatchRing::new(Sequence(0), share),
                 followers: Vec::new(),
                 unsynced: false,
                 added: 0,
@@ -328,9 +328,9 @@ impl Feeds {
         // From here on the sink adds to the feed, and earlier batches are in the store. Reading
         // them takes time, so the feed is not locked meanwhile.
         let (begins, kept) = self.shards.unfolded(shard);
-        let mut ring = Ring::new(begins, share);
+        let mut ring = BatchRing::new(begins, share);
         for (sequence, batch) in kept {
-            ring.push(Entry { sequence, batch });
+            ring.push(FeedEntry { sequence, batch });
         }
         ring.distrust(Sequence(self.distrusted.load(Ordering::Relaxed)));
         let bytes = ring.bytes();
@@ -360,7 +360,7 @@ impl Feeds {
     pub(crate) fn tidy(&self) {
         let keep = Duration::from_millis(self.config.keep_ms);
         let kept = self.kept.locked();
-        let unused = |(shard, feed): (&ShardId, &Arc<Feed>)| {
+        let unused = |(shard, feed): (&ShardId, &Arc<ShardFeed>)| {
             let inner = feed.inner.locked();
             let is_unused = inner.followers.is_empty() && !kept.contains(shard);
             (is_unused && inner.idle.elapsed() >= keep).then_some(*shard)
@@ -398,7 +398,7 @@ const fn trimmed(limit: u64) -> u64 {
     limit - limit / 8
 }
 
-impl std::fmt::Debug for Feeds {
+impl std::fmt::Debug for ChangeFeeds {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Feeds").field("durable", &self.durable()).finish_non_exhaustive()
     }

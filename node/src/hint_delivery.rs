@@ -47,34 +47,34 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use self::{deferred::Aside, pace::Pace, send::Sent};
+use self::{deferred::DeferredHints, pace::DeliveryPacer, send::HintSendOutcome};
 use crate::{
-    context::Context,
+    context::NodeContext,
     handoff::{DrainConfig, Handoff, HintRecord},
-    members::Membership,
-    replica::Replicas,
+    members::ClusterMembership,
+    replica::LocalReplicas,
 };
 
 /// How many hints are sent to test whether a busy shard accepts writes again.
 const PROBE_HINTS: usize = 16;
 
 /// The state that the delivery tasks of all targets share.
-pub(crate) struct Deliveries {
-    cx: Arc<Context>,
+pub(crate) struct HintDeliveries {
+    cx: Arc<NodeContext>,
     handoff: Arc<Handoff>,
     /// Stores a hint locally if this node has since become an owner of its shard.
-    replicas: Arc<Replicas>,
+    replicas: Arc<LocalReplicas>,
     /// Provides a client of the cluster. If a hint's shard can no longer take its rows, that client
     /// sends the rows as a new write.
-    membership: Arc<Membership>,
+    membership: Arc<ClusterMembership>,
     config: watch::Sender<DrainConfig>,
 }
 
-impl Deliveries {
+impl HintDeliveries {
     pub(crate) fn new(
-        replicas: Arc<Replicas>,
+        replicas: Arc<LocalReplicas>,
         handoff: Arc<Handoff>,
-        membership: Arc<Membership>,
+        membership: Arc<ClusterMembership>,
     ) -> Self {
         let cx = Arc::clone(&replicas.cx);
         Self {
@@ -102,14 +102,14 @@ impl Deliveries {
 }
 
 /// Spawns one delivery task for every target node that has a hint queue.
-pub(crate) async fn run(deliveries: Arc<Deliveries>) {
+pub(crate) async fn run(deliveries: Arc<HintDeliveries>) {
     let mut running: BTreeMap<NodeId, ()> = BTreeMap::new();
     let mut tasks = JoinSet::new();
     let mut changes = deliveries.handoff.changed();
     loop {
         for target in deliveries.handoff.targets() {
             if running.insert(target, ()).is_none() {
-                tasks.spawn(Delivery::new(Arc::clone(&deliveries), target).run().boxed());
+                tasks.spawn(DeliveryTask::new(Arc::clone(&deliveries), target).run().boxed());
             }
         }
         if changes.changed().await.is_err() {
@@ -119,14 +119,14 @@ pub(crate) async fn run(deliveries: Arc<Deliveries>) {
 }
 
 /// The task that delivers the queued hints of one target node.
-struct Delivery {
-    deliveries: Arc<Deliveries>,
+struct DeliveryTask {
+    deliveries: Arc<HintDeliveries>,
     target: NodeId,
     config: watch::Receiver<DrainConfig>,
     /// Limits the rate of sending, and lowers it while the target is busy.
-    pace: Pace,
+    pacer: DeliveryPacer,
     /// The hints that are skipped for now, because their shard is busy on the target.
-    aside: Aside,
+    deferred: DeferredHints,
     /// The backoff between failed attempts. It is created at the first failure, so that it uses the
     /// settings of that moment.
     backoff: Option<Backoff>,
@@ -147,15 +147,15 @@ enum DeliveryEnd {
     Failed,
 }
 
-impl Delivery {
-    fn new(deliveries: Arc<Deliveries>, target: NodeId) -> Self {
+impl DeliveryTask {
+    fn new(deliveries: Arc<HintDeliveries>, target: NodeId) -> Self {
         let config = deliveries.config.subscribe();
         let mut maps = deliveries.cx.routing.changes();
         // Treat the current map as changed, so that the queue is checked against it at once.
         maps.mark_changed();
         Self {
-            pace: Pace::new(config.clone()),
-            aside: Aside::default(),
+            pacer: DeliveryPacer::new(config.clone()),
+            deferred: DeferredHints::default(),
             backoff: None,
             maps,
             hints: deliveries.handoff.changed(),
@@ -181,7 +181,7 @@ impl Delivery {
             }
             let Some(connection) = self.wait_for_target().await else { continue };
             let end = self.deliver(&connection).await;
-            self.aside.clear();
+            self.deferred.clear();
             match end {
                 DeliveryEnd::Empty => self.backoff = None,
                 DeliveryEnd::Failed => {
@@ -278,13 +278,13 @@ impl Delivery {
 
             while !failed
                 && in_flight.len() < config.window.max(1)
-                && self.aside.count() < config.aside_records.max(1)
+                && self.deferred.count() < config.aside_records.max(1)
             {
                 match self.next_records(&config).await {
                     Some(records) if records.is_empty() => break,
                     Some(records) => {
                         let bytes = records.iter().map(|record| record.bytes.len()).sum();
-                        self.pace.take(bytes).await;
+                        self.pacer.take(bytes).await;
                         let deliveries = Arc::clone(&self.deliveries);
                         let connection = Arc::clone(connection);
                         let target = self.target;
@@ -298,15 +298,15 @@ impl Delivery {
 
             // Wait for an answer. While hints are set aside, also wake for their retry, or for new
             // hints.
-            let has_deferred = !failed && self.aside.count() > 0;
+            let has_deferred = !failed && self.deferred.count() > 0;
             if in_flight.is_empty() && !has_deferred {
                 break;
             }
-            let due = self.aside.next_due();
+            let due = self.deferred.next_due();
             tokio::select! {
                 biased;
                 Some(sent) = in_flight.join_next() => {
-                    failed |= self.handle_answer(sent.unwrap_or_else(|_| Sent { stop: true, ..Sent::default() }));
+                    failed |= self.handle_answer(sent.unwrap_or_else(|_| HintSendOutcome { stop: true, ..HintSendOutcome::default() }));
                 }
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if has_deferred && due.is_some() => {}
                 changed = self.hints.changed(), if has_deferred => failed |= changed.is_err(),
@@ -319,7 +319,7 @@ impl Delivery {
     /// Returns an empty list if there are none, and `None` after a failure on this node.
     async fn next_records(&mut self, config: &DrainConfig) -> Option<Vec<HintRecord>> {
         loop {
-            let bytes = self.pace.message_bytes(config.message_bytes);
+            let bytes = self.pacer.message_bytes(config.message_bytes);
             let records = self.deliveries.handoff.peek(self.target, config.records(), bytes).await;
             let records = match records {
                 Ok(records) if records.is_empty() => return Some(records),
@@ -330,23 +330,23 @@ impl Delivery {
                 }
             };
 
-            let sorted = retarget::sort(&self.deliveries, self.target, records).await?;
-            for shard in sorted.ended {
+            let triaged = retarget::sort(&self.deliveries, self.target, records).await?;
+            for shard in triaged.ended {
                 self.resume_shard(shard);
             }
 
-            let mut left = sorted.left;
+            let mut left = triaged.left;
             let mut held = Vec::new();
             left.retain(|record| {
-                let holds = self.aside.holds(record.shard);
+                let holds = self.deferred.holds(record.shard);
                 if holds {
-                    self.aside.add(record.shard, record.sequence);
+                    self.deferred.add(record.shard, record.sequence);
                     held.push(record.sequence);
                 }
                 !holds
             });
             self.deliveries.handoff.set_aside(self.target, &held);
-            if !left.is_empty() || self.aside.count() >= config.aside_records.max(1) {
+            if !left.is_empty() || self.deferred.count() >= config.aside_records.max(1) {
                 return Some(left);
             }
         }
@@ -355,17 +355,17 @@ impl Delivery {
     /// Tests whether busy shards accept hints again. For each shard whose backoff has passed, a few
     /// of the hints that were set aside go back into the queue, to be sent.
     fn retry_busy_shards(&mut self, now: Instant) {
-        if self.aside.next_due().is_none_or(|due| due > now) {
+        if self.deferred.next_due().is_none_or(|due| due > now) {
             return;
         }
         // Forget the hints that have left the queue while they were set aside, because they expired
         // or an operator dropped them.
         self.deliveries.handoff.look_aside(self.target, |count, is_left| {
-            if count != self.aside.count() {
-                self.aside.retain(is_left);
+            if count != self.deferred.count() {
+                self.deferred.retain(is_left);
             }
         });
-        let due = self.aside.due(now, PROBE_HINTS);
+        let due = self.deferred.due(now, PROBE_HINTS);
         if !due.is_empty() {
             self.deliveries.handoff.resume(self.target, &due);
         }
@@ -373,10 +373,10 @@ impl Delivery {
 
     /// Applies the target's answer to one message: adjusts the rate, and sets hints aside or
     /// resumes them. Returns true if the delivery must stop.
-    fn handle_answer(&mut self, sent: Sent) -> bool {
-        self.pace.answered(sent.bytes);
+    fn handle_answer(&mut self, sent: HintSendOutcome) -> bool {
+        self.pacer.answered(sent.bytes);
         if sent.refused.values().any(|refused| refused.busy) {
-            self.pace.busy();
+            self.pacer.busy();
         }
         // Any accepted hint resets the backoff, even if the target keeps refusing others.
         if !sent.taken.is_empty() {
@@ -384,7 +384,7 @@ impl Delivery {
         }
         for (shard, refused) in sent.refused {
             self.deliveries.handoff.set_aside(self.target, &refused.sequences);
-            self.aside.refused(shard, refused, Instant::now());
+            self.deferred.refused(shard, refused, Instant::now());
         }
         // A shard that has accepted a hint has capacity again, even if it refused other hints of
         // the same message.
@@ -397,7 +397,7 @@ impl Delivery {
     /// Puts a shard's hints back into the queue, after they were set aside because the shard was
     /// busy.
     fn resume_shard(&mut self, shard: ShardId) {
-        let sequences = self.aside.taken(shard);
+        let sequences = self.deferred.taken(shard);
         if !sequences.is_empty() {
             self.deliveries.handoff.resume(self.target, &sequences);
         }
@@ -406,7 +406,7 @@ impl Delivery {
 
 /// Waits until a node is up, and returns its connection. Returns `None` if the connection pool does
 /// not know the node, so that the caller checks the map again.
-async fn wait_until_up(cx: &Context, target: NodeId) -> Option<Arc<Connection>> {
+async fn wait_until_up(cx: &NodeContext, target: NodeId) -> Option<Arc<Connection>> {
     match cx.pool.peer(target) {
         Some(peer) => peer.wait_up().await,
         // The target has left the map, or is not in it yet. The pool follows the map, so wait for

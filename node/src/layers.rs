@@ -46,8 +46,8 @@ fn assert_only_in(modules: &[&str], code: &str) {
 /// A method needs no import, so a module could otherwise call into a higher layer unseen.
 #[test]
 fn the_core_and_the_context_have_their_methods_in_their_own_layers() {
-    assert_only_in(&["service", "start"], "impl Core {");
-    assert_only_in(&["context"], "impl Context {");
+    assert_only_in(&["service", "start"], "impl NodeServices {");
+    assert_only_in(&["context"], "impl NodeContext {");
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn the_context_proposes_nothing() {
 fn all_lasting_tasks_come_from_the_layer_of_background_work() {
     let spawn =
         sources().into_iter().find(|source| source.path.ends_with("start/spawn.rs")).unwrap();
-    let code = spawn.code.replace("service::Core,", "");
+    let code = spawn.code.replace("service::NodeServices,", "");
     let at = |module| ORDER.iter().position(|layer| *layer == module).unwrap();
     let mut others = imports(&code, 2);
     others.retain(|module| !ORDER[at("tasks")..=at("members")].contains(module));

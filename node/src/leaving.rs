@@ -35,13 +35,13 @@ use tokio::{
 };
 
 use crate::{
-    context::Context,
+    context::NodeContext,
     data::DataDir,
-    hint_delivery::Deliveries,
-    members::{Membership, new_id},
+    hint_delivery::HintDeliveries,
+    members::{ClusterMembership, new_id},
     meta::raft::HANDOVER,
     notice::notice,
-    repair::{Repairs, marks, push_missing},
+    repair::{RepairService, marks, push_missing},
 };
 
 /// How often a removed node checks whether its vote still counts, and retries handing its hints on.
@@ -50,25 +50,25 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const VOTE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The state of this node's departure from the cluster, and the handles that it uses.
-pub(crate) struct Departure {
-    cx: Arc<Context>,
+pub(crate) struct NodeDeparture {
+    cx: Arc<NodeContext>,
     data: Arc<DataDir>,
-    membership: Arc<Membership>,
-    deliveries: Arc<Deliveries>,
-    repairs: Arc<Repairs>,
+    membership: Arc<ClusterMembership>,
+    deliveries: Arc<HintDeliveries>,
+    repairs: Arc<RepairService>,
     /// Set when the node has left and has nothing more to hand on.
     pub(crate) left: watch::Sender<bool>,
     /// Set while the node is removed, but the others still need its vote.
     is_vote_needed: AtomicBool,
 }
 
-impl Departure {
+impl NodeDeparture {
     pub(crate) fn new(
-        cx: Arc<Context>,
+        cx: Arc<NodeContext>,
         data: Arc<DataDir>,
-        membership: Arc<Membership>,
-        deliveries: Arc<Deliveries>,
-        repairs: Arc<Repairs>,
+        membership: Arc<ClusterMembership>,
+        deliveries: Arc<HintDeliveries>,
+        repairs: Arc<RepairService>,
     ) -> Self {
         let left = watch::Sender::new(false);
         let is_vote_needed = AtomicBool::new(false);
@@ -77,7 +77,7 @@ impl Departure {
 }
 
 /// Waits until this node is removed from the cluster, and then carries out its departure.
-pub(crate) async fn run(departure: Arc<Departure>) {
+pub(crate) async fn run(departure: Arc<NodeDeparture>) {
     let config = departure.cx.config.leaving.clone();
     let mut timer = departure.cx.ticks().every(Duration::from_millis(config.ask_ms.max(1)));
     let mut maps = departure.cx.routing.changes();
@@ -143,7 +143,7 @@ pub(crate) async fn run(departure: Arc<Departure>) {
 }
 
 /// The id under which this node continues, or `None` if it leaves.
-async fn next_id(departure: &Departure, pause: Duration) -> Option<NodeId> {
+async fn next_id(departure: &NodeDeparture, pause: Duration) -> Option<NodeId> {
     loop {
         if let Some(node) = new_id::next_id(&departure.membership).await {
             return Some(node);
@@ -163,7 +163,7 @@ fn is_removed(map: &ClusterMap, node: NodeId) -> bool {
 }
 
 /// Waits until the other members no longer need this node's vote.
-async fn wait_until_vote_is_dropped(departure: &Departure, timeout: Duration) {
+async fn wait_until_vote_is_dropped(departure: &NodeDeparture, timeout: Duration) {
     let mut until = Instant::now() + timeout;
     loop {
         match vote_counts(&departure.cx).await {
@@ -181,7 +181,7 @@ async fn wait_until_vote_is_dropped(departure: &Departure, timeout: Duration) {
     }
 }
 
-impl Departure {
+impl NodeDeparture {
     /// Reports that this node cannot leave yet.
     pub(crate) fn leaving_notice(&self) -> Option<Notice> {
         self.is_vote_needed.load(Ordering::Relaxed).then(|| {
@@ -195,7 +195,7 @@ impl Departure {
 /// Waits until a node has lost the vote that the change at `index` takes away. The leader drops a
 /// vote only after that change, and until then the others may need the node for their majority.
 pub(crate) async fn confirm_vote_is_dropped(
-    cx: &Context,
+    cx: &NodeContext,
     node: NodeId,
     index: MetaIndex,
     deadline: Instant,
@@ -217,7 +217,7 @@ pub(crate) async fn confirm_vote_is_dropped(
 }
 
 /// Whether the committed voters lack this node, or a later change has let it vote again.
-async fn has_lost_vote(cx: &Context, node: NodeId, index: MetaIndex) -> bool {
+async fn has_lost_vote(cx: &NodeContext, node: NodeId, index: MetaIndex) -> bool {
     let map = cx.meta.map();
     let is_current = map.index >= index;
     if is_current && map.node(node).is_some_and(|node| node.state == NodeState::Active) {
@@ -232,7 +232,7 @@ async fn has_lost_vote(cx: &Context, node: NodeId, index: MetaIndex) -> bool {
 }
 
 /// Whether this node is a voter by its own configuration, which may not be committed.
-fn is_voter(cx: &Context) -> bool {
+fn is_voter(cx: &NodeContext) -> bool {
     let role = cx.meta.role();
     let votes = matches!(role, RaftRole::Leader | RaftRole::Follower);
     votes && cx.meta.members().contains(&cx.node)
@@ -240,7 +240,7 @@ fn is_voter(cx: &Context) -> bool {
 
 /// Whether this node is a voter in the committed configuration. Returns `None` if only nodes of an
 /// earlier release can be asked.
-async fn vote_counts(cx: &Context) -> Option<bool> {
+async fn vote_counts(cx: &NodeContext) -> Option<bool> {
     let without = |voters: Option<Vec<NodeId>>| voters.is_some_and(|all| !all.contains(&cx.node));
     if without(cx.meta.voters().await) {
         return Some(false);
@@ -264,7 +264,7 @@ async fn vote_counts(cx: &Context) -> Option<bool> {
 }
 
 /// Installs a peer's map if it says that this node has left. Other maps arrive through Raft.
-async fn ask_for_removal(cx: &Context) {
+async fn ask_for_removal(cx: &NodeContext) {
     for connection in cx.pool.up() {
         let request = MetaGet { after: cx.routing.index() };
         let deadline = Instant::now() + Duration::from_millis(cx.config.leaving.answer_ms);

@@ -3,8 +3,8 @@
 //! Invariants: a peer's use counts against its address until its certificate is known, and against
 //! its certificate from then on. Clients never delay the cluster's own nodes. Before the handshake,
 //! a node cannot tell a member from a client, so only the limits on handshakes apply there, and
-//! those on connections afterwards. Each [`crate::server::Server`] has its own `Limits`, which its
-//! sessions consult.
+//! those on connections afterwards. Each [`crate::server::Server`] has its own `ServerLimits`,
+//! which its sessions consult.
 
 mod address;
 mod config;
@@ -26,23 +26,23 @@ use quorate_memory::{MutexExt, Purpose, can_allocate};
 use tokio::time::Instant;
 
 use self::{
-    address::{Addresses, Key, Over},
-    peer::Shares,
-    window::Windows,
+    address::{AddressKey, AddressLimiter, ExceededLimit},
+    peer::QuotaRegistry,
+    window::FlowWindowPool,
 };
 pub use config::LimitsConfig;
 pub(crate) use logging::LogLimiter;
-pub(crate) use peer::{Held, Quota, Share};
-pub(crate) use window::{MIN_WINDOW, Window};
+pub(crate) use peer::{CertificateQuotas, PeerQuota, QuotaPermit};
+pub(crate) use window::{FlowWindowLease, MIN_WINDOW};
 
 /// From this many connections on, a new client is refused while the process is short of memory.
 const MANY_CONNECTIONS: u32 = 256;
 
 /// The decision on an incoming connection.
 #[derive(Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum ConnectionVerdict {
     /// Continue with the handshake.
-    Enter(Handshake),
+    Enter(HandshakePermit),
     /// Make the peer prove its address.
     Retry,
     /// Refuse the peer because of this limit.
@@ -86,25 +86,25 @@ pub(crate) struct ConnectionCounts {
 
 /// All limits of a server, and their present use.
 #[derive(Debug)]
-pub(crate) struct Limits {
+pub(crate) struct ServerLimits {
     pub(crate) config: LimitsConfig,
     /// The limits on connections and handshakes, from `[transport]`.
     max_connections: u32,
     max_handshakes: u32,
     connections: AtomicU32,
     handshakes: AtomicU32,
-    addresses: Mutex<Addresses>,
-    shares: Shares,
-    received: Arc<Windows>,
-    sent: Arc<Windows>,
+    addresses: Mutex<AddressLimiter>,
+    shares: QuotaRegistry,
+    received: Arc<FlowWindowPool>,
+    sent: Arc<FlowWindowPool>,
     pub(crate) log: LogLimiter,
 }
 
-impl Limits {
+impl ServerLimits {
     pub(crate) fn new(config: LimitsConfig, max_connections: u32, max_handshakes: u32) -> Self {
-        let windows = || Arc::new(Windows::new(config.window_bytes.into()));
+        let windows = || Arc::new(FlowWindowPool::new(config.window_bytes.into()));
         Self {
-            shares: Shares::new(&config),
+            shares: QuotaRegistry::new(&config),
             received: windows(),
             sent: windows(),
             max_connections,
@@ -129,46 +129,53 @@ impl Limits {
         addr: SocketAddr,
         proven: bool,
         may_retry: bool,
-    ) -> Verdict {
+    ) -> ConnectionVerdict {
         let verdict = self.check_limits(addr, proven, may_retry);
         match &verdict {
-            Verdict::Enter(_) => {}
-            Verdict::Retry => metrics::counter!("quorate_session_retries_total").increment(1),
-            Verdict::Refuse(limit) => refused(limit),
+            ConnectionVerdict::Enter(_) => {}
+            ConnectionVerdict::Retry => {
+                metrics::counter!("quorate_session_retries_total").increment(1)
+            }
+            ConnectionVerdict::Refuse(limit) => refused(limit),
         }
         verdict
     }
 
     /// Applies the node's limits on handshakes, and then those of the address. A connection that
     /// passes is counted.
-    fn check_limits(self: &Arc<Self>, addr: SocketAddr, proven: bool, may_retry: bool) -> Verdict {
+    fn check_limits(
+        self: &Arc<Self>,
+        addr: SocketAddr,
+        proven: bool,
+        may_retry: bool,
+    ) -> ConnectionVerdict {
         let handshakes = self.handshakes.load(Ordering::Relaxed);
         if may_retry && handshakes >= self.config.retry_handshakes.min(self.max_handshakes) {
-            return Verdict::Retry;
+            return ConnectionVerdict::Retry;
         }
         if handshakes >= self.max_handshakes {
-            return Verdict::Refuse("max_handshakes");
+            return ConnectionVerdict::Refuse("max_handshakes");
         }
 
-        let key = Key::of(addr);
+        let key = AddressKey::of(addr);
         let entered = self.addresses().enter(key, proven, &self.config, Instant::now());
         match entered {
             // Only one task accepts connections, so the counts have not changed since the check.
             Ok(()) => {
                 self.connections.fetch_add(1, Ordering::Relaxed);
                 self.handshakes.fetch_add(1, Ordering::Relaxed);
-                Verdict::Enter(Handshake {
-                    slot: Some(ConnectionSlot { limits: Arc::clone(self), key }),
+                ConnectionVerdict::Enter(HandshakePermit {
+                    slot: Some(CountedConnection { limits: Arc::clone(self), key }),
                     limits: Arc::clone(self),
                     key,
                     proven,
                 })
             }
             // A peer that forges an address must not use up the quota of the address's real owner.
-            Err(_) if may_retry => Verdict::Retry,
-            Err(Over::Handshakes) => Verdict::Refuse("address_handshakes"),
-            Err(Over::Rate) => Verdict::Refuse("address_handshakes_per_s"),
-            Err(Over::Addresses) => Verdict::Refuse("addresses"),
+            Err(_) if may_retry => ConnectionVerdict::Retry,
+            Err(ExceededLimit::Handshakes) => ConnectionVerdict::Refuse("address_handshakes"),
+            Err(ExceededLimit::Rate) => ConnectionVerdict::Refuse("address_handshakes_per_s"),
+            Err(ExceededLimit::Addresses) => ConnectionVerdict::Refuse("addresses"),
         }
     }
 
@@ -181,12 +188,12 @@ impl Limits {
         self: &Arc<Self>,
         identity: &Identity,
         addr: SocketAddr,
-    ) -> Result<(Arc<Share>, AdmittedSlot), ConnectionLimit> {
+    ) -> Result<(Arc<CertificateQuotas>, AdmittedSlot), ConnectionLimit> {
         let kind = if identity.is_node() { "node" } else { "client" };
-        let share = self.shares.enter(&format!("{kind}/{}", identity.name()));
-        let share = share.ok_or(ConnectionLimit::Certificate)?;
+        let quotas = self.shares.enter(&format!("{kind}/{}", identity.name()));
+        let quotas = quotas.ok_or(ConnectionLimit::Certificate)?;
 
-        let key = Key::of(addr);
+        let key = AddressKey::of(addr);
         let mut addresses = self.addresses();
         if !identity.permits(Role::Admin) {
             let admitted = addresses.admitted();
@@ -202,7 +209,7 @@ impl Limits {
         }
 
         addresses.admit(key);
-        Ok((share, AdmittedSlot { limits: Arc::clone(self), key }))
+        Ok((quotas, AdmittedSlot { limits: Arc::clone(self), key }))
     }
 
     /// Counts the connections as their limits do.
@@ -218,7 +225,7 @@ impl Limits {
 
     /// Takes windows for a client: up to `receive` bytes for its requests, and up to `send` for its
     /// answers.
-    pub(crate) fn windows(&self, receive: u64, send: u64) -> (Window, Window) {
+    pub(crate) fn windows(&self, receive: u64, send: u64) -> (FlowWindowLease, FlowWindowLease) {
         (self.received.open(receive), self.sent.open(send))
     }
 
@@ -233,7 +240,7 @@ impl Limits {
         set("quorate_session_request_bytes", requests as f64);
     }
 
-    fn addresses(&self) -> std::sync::MutexGuard<'_, Addresses> {
+    fn addresses(&self) -> std::sync::MutexGuard<'_, AddressLimiter> {
         self.addresses.locked()
     }
 }
@@ -255,12 +262,12 @@ pub(crate) fn busy(limit: &'static str) {
 
 /// Counts one connection, in total and for its address, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct ConnectionSlot {
-    limits: Arc<Limits>,
-    key: Key,
+pub(crate) struct CountedConnection {
+    limits: Arc<ServerLimits>,
+    key: AddressKey,
 }
 
-impl Drop for ConnectionSlot {
+impl Drop for CountedConnection {
     fn drop(&mut self) {
         self.limits.connections.fetch_sub(1, Ordering::Relaxed);
         self.limits.addresses().leave(self.key);
@@ -270,8 +277,8 @@ impl Drop for ConnectionSlot {
 /// Counts one connection against the limits on connections, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct AdmittedSlot {
-    limits: Arc<Limits>,
-    key: Key,
+    limits: Arc<ServerLimits>,
+    key: AddressKey,
 }
 
 impl Drop for AdmittedSlot {
@@ -282,21 +289,21 @@ impl Drop for AdmittedSlot {
 
 /// A handshake in progress; dropped when it is over.
 #[derive(Debug)]
-pub(crate) struct Handshake {
-    limits: Arc<Limits>,
-    key: Key,
+pub(crate) struct HandshakePermit {
+    limits: Arc<ServerLimits>,
+    key: AddressKey,
     proven: bool,
-    slot: Option<ConnectionSlot>,
+    slot: Option<CountedConnection>,
 }
 
-impl Handshake {
+impl HandshakePermit {
     /// Takes the connection's slot, which outlasts the handshake.
-    pub(crate) fn slot(&mut self) -> Option<ConnectionSlot> {
+    pub(crate) fn slot(&mut self) -> Option<CountedConnection> {
         self.slot.take()
     }
 }
 
-impl Drop for Handshake {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
         self.limits.handshakes.fetch_sub(1, Ordering::Relaxed);
         self.limits.addresses().end_handshake(self.key, self.proven);

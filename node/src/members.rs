@@ -41,42 +41,42 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use self::{
-    duplicates::Duplicates, joiners::Joiners, lost_revocations::LostRevocations,
-    probes::HostedGateway, refused_recovery::Relatives, rewrite_lost_shards::Writers,
-    second_cluster::SecondCluster, stale_directory::Freshness,
+    duplicates::DuplicateTracker, joiners::JoiningNodes, lost_revocations::LostRevocations,
+    probes::HostedGateway, refused_recovery::RelatedClusterNodes, rewrite_lost_shards::Writers,
+    second_cluster::SecondCluster, stale_directory::DirectoryFreshness,
 };
-use crate::{context::Context, data::DataDir, feed::Feeds, shard::ShardStore};
+use crate::{context::NodeContext, data::DataDir, feed::ChangeFeeds, shard::ShardStore};
 
 /// The node's state about its own membership and that of other nodes, with the handles that
 /// maintain it.
-pub(crate) struct Membership {
-    cx: Arc<Context>,
+pub(crate) struct ClusterMembership {
+    cx: Arc<NodeContext>,
     data: Arc<DataDir>,
     /// Provides the last synced record of the journal, which this node reports to the other
     /// members.
-    feeds: Arc<Feeds>,
+    feeds: Arc<ChangeFeeds>,
     /// [`rewrite_lost_shards`] reads shards, and writes their rows again through `writers`.
     shards: ShardStore,
     writers: Option<Arc<dyn Writers>>,
-    pub(crate) freshness: Freshness,
-    pub(crate) duplicates: Duplicates,
-    pub(crate) joiners: Joiners,
+    pub(crate) freshness: DirectoryFreshness,
+    pub(crate) duplicates: DuplicateTracker,
+    pub(crate) joiners: JoiningNodes,
     pub(crate) gateway: HostedGateway,
     second_cluster: SecondCluster,
-    relatives: Relatives,
+    related_nodes: RelatedClusterNodes,
     lost_revocations: LostRevocations,
     /// Set when the node must restart, because it continues in another cluster or under a new id.
     pub(crate) restart_needed: watch::Sender<bool>,
 }
 
-impl Membership {
+impl ClusterMembership {
     pub(crate) fn new(
-        cx: Arc<Context>,
+        cx: Arc<NodeContext>,
         data: Arc<DataDir>,
-        feeds: Arc<Feeds>,
+        feeds: Arc<ChangeFeeds>,
         shards: ShardStore,
         writers: Option<Arc<dyn Writers>>,
-        freshness: Freshness,
+        freshness: DirectoryFreshness,
         second_cluster: SecondCluster,
     ) -> Self {
         Self {
@@ -86,11 +86,11 @@ impl Membership {
             shards,
             writers,
             freshness,
-            duplicates: Duplicates::default(),
-            joiners: Joiners::default(),
+            duplicates: DuplicateTracker::default(),
+            joiners: JoiningNodes::default(),
             gateway: HostedGateway::default(),
             second_cluster,
-            relatives: Relatives::default(),
+            related_nodes: RelatedClusterNodes::default(),
             lost_revocations: LostRevocations::default(),
             restart_needed: watch::Sender::new(false),
         }

@@ -28,14 +28,14 @@ use quorate_protocol::{
     restore::{Unfinished, is_loaded},
 };
 
-use self::layout::{Host, Layout};
+use self::layout::{PlannedLayout, PlannedNode};
 
 /// The reports of the members that have answered.
 pub type Loads = BTreeMap<NodeId, Load>;
 
 /// A move of a plan.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Planned<'m> {
+pub(crate) struct ShardMove<'m> {
     place: ShardPlace<'m>,
     from: Option<NodeId>,
     to: Option<NodeId>,
@@ -48,7 +48,7 @@ pub(crate) struct Planned<'m> {
 /// Why a shard cannot get the owners that it should have, or an operator's request (a *wish*)
 /// cannot be fulfilled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Obstacle {
+enum PlacementObstacle {
     /// Every other node that accepts shards already has a copy of a shard of this drained node.
     TooFewNodes(NodeId),
     /// No node has space for a shard of this drained node, at least not in a zone that keeps the
@@ -73,12 +73,12 @@ enum Obstacle {
 pub struct Plan<'m> {
     map: &'m ClusterMap,
     loads: &'m Loads,
-    running: Vec<Planned<'m>>,
+    running: Vec<ShardMove<'m>>,
     /// The moves that have not begun, the most urgent first. A shard may have several, which run in
     /// this order.
-    planned: Vec<Planned<'m>>,
+    planned: Vec<ShardMove<'m>>,
     /// The shards for which an obstacle has prevented a move from being planned.
-    obstacles: BTreeMap<Obstacle, Vec<ShardId>>,
+    obstacles: BTreeMap<PlacementObstacle, Vec<ShardId>>,
     nodes: Vec<NodeForecast>,
     /// Whether the running moves already make the nodes as even as a rebalance promises, and all
     /// planned moves only improve the balance.
@@ -89,7 +89,7 @@ impl<'m> Plan<'m> {
     /// Plans all moves. The time is about linear in the number of shards times the number of nodes.
     #[must_use]
     pub fn new(map: &'m ClusterMap, loads: &'m Loads) -> Self {
-        let mut layout = Layout::new(map, loads);
+        let mut layout = PlannedLayout::new(map, loads);
         let mut obstacles = copies::plan(map, &mut layout);
         // A silent member may have the only copy whose size matters, and its free space is unknown.
         let balances = map.wishes.rebalance && layout.hosts.iter().all(|host| !host.is_silent);
@@ -99,10 +99,10 @@ impl<'m> Plan<'m> {
             && layout.planned.is_empty()
             && let Some(node) = balance::without_room(&mut layout)
         {
-            obstacles.insert(Obstacle::NoRoomForBalance(node), Vec::new());
+            obstacles.insert(PlacementObstacle::NoRoomForBalance(node), Vec::new());
         }
-        let nodes = layout.hosts.iter().map(Host::forecast).collect();
-        let Layout { running, planned, .. } = layout;
+        let nodes = layout.hosts.iter().map(PlannedNode::forecast).collect();
+        let PlannedLayout { running, planned, .. } = layout;
         Self { map, loads, running, planned, obstacles, nodes, only_refines }
     }
 

@@ -25,7 +25,7 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::context::{Context, audit};
+use crate::context::{NodeContext, audit};
 use crate::{disk_watch::SUSPECT, meta::MetaError};
 
 /// How long a member may take to answer before a group is ended.
@@ -33,7 +33,7 @@ const VITALS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Proposes a change on behalf of this node itself.
 pub(crate) async fn propose(
-    cx: &Context,
+    cx: &NodeContext,
     change: Change,
     deadline_ms: u32,
 ) -> Result<Proposed, Failure> {
@@ -51,7 +51,7 @@ pub(crate) async fn propose(
 /// Proposes a change, or forwards it. A forwarded change also returns the leader's map updates
 /// since `request.after`.
 pub(crate) async fn submit(
-    cx: &Context,
+    cx: &NodeContext,
     request: Propose,
     change: Change,
     deadline: Instant,
@@ -99,7 +99,7 @@ pub(crate) async fn submit(
 
 /// Fails unless the members that a truncation needs answer now. Otherwise the truncation would
 /// block writes until it is abandoned.
-async fn check_all_answer(cx: &Context, group: GroupId) -> Result<(), Failure> {
+async fn check_all_answer(cx: &NodeContext, group: GroupId) -> Result<(), Failure> {
     let map = cx.meta.map();
     let deadline = Instant::now() + VITALS_TIMEOUT;
     let members: Vec<_> = map
@@ -129,7 +129,7 @@ async fn check_all_answer(cx: &Context, group: GroupId) -> Result<(), Failure> {
 
 /// Asks the leader to propose a change.
 async fn forward(
-    cx: &Context,
+    cx: &NodeContext,
     request: Propose,
     change: &Change,
     leader: NodeId,
@@ -152,7 +152,7 @@ async fn forward(
 }
 
 /// The time at which a change is applied. A change that deletes by age gets the trusted time.
-fn time_for(cx: &Context, change: &Change) -> Result<u64, Failure> {
+fn time_for(cx: &NodeContext, change: &Change) -> Result<u64, Failure> {
     match change {
         Change::ExpireGroups { .. } | Change::PruneTombstones { .. } => {
             let detail =
@@ -166,7 +166,7 @@ fn time_for(cx: &Context, change: &Change) -> Result<u64, Failure> {
 /// Forwards a request to the leader, with its author. Fails with `NoLeader` once another node
 /// leads.
 pub(crate) async fn ask_leader<R: Request + Clone>(
-    cx: &Context,
+    cx: &NodeContext,
     leader: NodeId,
     request: &R,
     payload: Bytes,
@@ -188,7 +188,7 @@ pub(crate) async fn ask_leader<R: Request + Clone>(
 }
 
 async fn send_to_leader<R: Request + Clone>(
-    cx: &Context,
+    cx: &NodeContext,
     leader: NodeId,
     request: &R,
     payload: Bytes,

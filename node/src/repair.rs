@@ -72,20 +72,20 @@ use tokio::{
 };
 
 use self::{
-    before_leaving::Handovers,
-    hint_limit::{HintLimit, Pacing},
-    moves::Fills,
-    narrow::Region,
+    before_leaving::RowHandovers,
+    hint_limit::{HintLimit, RepairPacing},
+    moves::IncomingMoves,
+    narrow::ShardRegion,
     reconcile::ReconcileError,
-    refill::Refill,
-    surplus::Kept,
-    verify_remaining::Verifications,
+    refill::RefillTracker,
+    surplus::KeptSurplusCopies,
+    verify_remaining::CopyVerifications,
 };
 use crate::{
-    context::{Context, peer_health::Condition},
+    context::{NodeContext, peer_health::PeerCondition},
     marks::{Mark, MarkReason, Marks},
-    members::Membership,
-    replica::{Replicas, pace::Pace},
+    members::ClusterMembership,
+    replica::{LocalReplicas, pace::TransferPacer},
     shard::ShardStore,
 };
 
@@ -97,7 +97,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One repair: the time range of a shard to compare, and whether to fetch the missing rows.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Task {
+pub(crate) struct RepairTask {
     pub(crate) shard: ShardId,
     /// The first time, in ns.
     pub(crate) from: i64,
@@ -108,32 +108,32 @@ pub(crate) struct Task {
     /// The owner to compare with, rather than all others.
     pub(crate) with: Option<NodeId>,
     pub(crate) dry_run: bool,
-    pub(crate) pacing: Pacing,
+    pub(crate) pacing: RepairPacing,
 }
 
 /// Owners whose copies could not be compared, and why.
 pub(crate) type FailedOwners = Vec<(NodeId, String)>;
 
 /// The repairs of a node, and the handles that they use.
-pub(crate) struct Repairs {
-    cx: Arc<Context>,
-    replicas: Arc<Replicas>,
+pub(crate) struct RepairService {
+    cx: Arc<NodeContext>,
+    replicas: Arc<LocalReplicas>,
     shards: ShardStore,
     marks: Arc<Marks>,
     /// Knows whether this node's data directory is an old copy, in which case its data proves
     /// nothing.
-    membership: Arc<Membership>,
+    membership: Arc<ClusterMembership>,
     /// Limits the repairs that run at once.
     permits: Semaphore,
     /// One additional slot for a repair that runs at the rate limit of hints.
     limited_permit: Semaphore,
     pub(crate) hint_limit: HintLimit,
-    pub(crate) pace: Pace,
-    refill: Refill,
-    fills: Fills,
-    spreads: Handovers,
-    verifications: Verifications,
-    kept: Kept,
+    pub(crate) pacer: TransferPacer,
+    refill: RefillTracker,
+    incoming_moves: IncomingMoves,
+    spreads: RowHandovers,
+    verifications: CopyVerifications,
+    kept: KeptSurplusCopies,
     /// The number of losses of shard files that the cluster knows of, or need not know of. All
     /// losses that were found at the start count as one.
     reported_losses: AtomicU64,
@@ -142,18 +142,18 @@ pub(crate) struct Repairs {
 /// Asks another owner to repair its copy, and waits for the end. Returns its progress, and the
 /// owners that it could not compare with.
 pub(crate) async fn ask_for_repair(
-    cx: &Context,
+    cx: &NodeContext,
     owner: NodeId,
-    task: Task,
+    task: RepairTask,
 ) -> Result<(Repaired, FailedOwners), String> {
     request_repair(cx, owner, task).await.map_err(|error| error.to_string())
 }
 
 /// As [`ask_for_repair`], with an error that tells a postponed repair from a failed one.
 async fn request_repair(
-    cx: &Context,
+    cx: &NodeContext,
     owner: NodeId,
-    task: Task,
+    task: RepairTask,
 ) -> Result<(Repaired, FailedOwners), ReconcileError> {
     let connection = cx.connection(owner).ok_or(ReconcileError::Down)?;
     if connection.welcome().minor < Repair::MINOR {
@@ -162,15 +162,17 @@ async fn request_repair(
     // An owner whose disk hangs keeps reporting progress, so the idle timeout alone would never
     // fire.
     let repaired = follow_repair(cx, &connection, task);
-    cx.unless_peer_is(Condition::Withdrawn, owner, repaired).await.ok_or(ReconcileError::Sick)?
+    cx.unless_peer_is(PeerCondition::Withdrawn, owner, repaired)
+        .await
+        .ok_or(ReconcileError::Sick)?
 }
 
 /// Sends a `Repair` request, and reads its progress frames until the stream ends. The last frame is
 /// the result.
 async fn follow_repair(
-    cx: &Context,
+    cx: &NodeContext,
     connection: &Arc<Connection>,
-    task: Task,
+    task: RepairTask,
 ) -> Result<(Repaired, FailedOwners), ReconcileError> {
     let request = Repair {
         shard: task.shard,
@@ -183,7 +185,7 @@ async fn follow_repair(
     };
 
     let deadline = Instant::now() + IDLE_TIMEOUT;
-    let can_wait = task.pacing != Pacing::Exempt;
+    let can_wait = task.pacing != RepairPacing::Exempt;
     let mut stream = if connection.welcome().minor >= hint_limit::MINOR {
         connection.open_stream_with(&request, &can_wait, deadline).await?
     } else {
@@ -204,12 +206,12 @@ async fn follow_repair(
     ))
 }
 
-impl Repairs {
+impl RepairService {
     pub(crate) fn new(
-        replicas: Arc<Replicas>,
+        replicas: Arc<LocalReplicas>,
         marks: Arc<Marks>,
-        membership: Arc<Membership>,
-        pace: Pace,
+        membership: Arc<ClusterMembership>,
+        pacer: TransferPacer,
         hint_limit: HintLimit,
     ) -> Self {
         Self {
@@ -221,12 +223,12 @@ impl Repairs {
             permits: Semaphore::new(MAX_CONCURRENT),
             limited_permit: Semaphore::new(1),
             hint_limit,
-            pace,
-            refill: Refill::default(),
-            fills: Fills::default(),
-            spreads: Handovers::default(),
-            verifications: Verifications::default(),
-            kept: Kept::default(),
+            pacer,
+            refill: RefillTracker::default(),
+            incoming_moves: IncomingMoves::default(),
+            spreads: RowHandovers::default(),
+            verifications: CopyVerifications::default(),
+            kept: KeptSurplusCopies::default(),
             reported_losses: AtomicU64::new(0),
         }
     }
@@ -274,16 +276,18 @@ impl Repairs {
     /// `Busy` if the task is not exempt from the rate limit of hints, and has to wait for them.
     pub(crate) async fn pull_missing(
         self: &Arc<Self>,
-        mut task: Task,
+        mut task: RepairTask,
         progress: &watch::Sender<Repaired>,
     ) -> Result<FailedOwners, Failure> {
         let postponed = || self.cx.failure(Code::Busy, ReconcileError::Postponed.to_string());
-        if task.pacing != Pacing::Exempt {
+        if task.pacing != RepairPacing::Exempt {
             task.pacing = self.hint_limit.pacing(task.shard).ok_or_else(postponed)?;
         }
         let _permit = match task.pacing {
-            Pacing::Limited => Some(self.limited_permit.try_acquire().map_err(|_| postponed())?),
-            Pacing::Exempt | Pacing::Full => self.take_permit().await,
+            RepairPacing::Limited => {
+                Some(self.limited_permit.try_acquire().map_err(|_| postponed())?)
+            }
+            RepairPacing::Exempt | RepairPacing::Full => self.take_permit().await,
         };
 
         self.cx.owned(task.shard, self.cx.routing.index()).await?;
@@ -298,7 +302,7 @@ impl Repairs {
             return Ok(unheard);
         }
 
-        let region = Region { from, to, slice: Slice::ALL };
+        let region = ShardRegion { from, to, slice: Slice::ALL };
         // A former owner is used only if the task names it.
         let former = task.with.filter(|with| snapshot.map.releasing(task.shard) == Some(*with));
         let others =

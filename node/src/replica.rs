@@ -1,7 +1,7 @@
 //! This node's copies of shards: the checks that data must pass to enter them, and their digests.
 //!
-//! Invariant: live writes, delivered hints and repaired rows all enter through [`Replicas`]. So
-//! each of them is checked against the map and its deletions, counted for truncations, and
+//! Invariant: live writes, delivered hints and repaired rows all enter through [`LocalReplicas`].
+//! So each of them is checked against the map and its deletions, counted for truncations, and
 //! reflected in the highest version.
 //!
 //! [`check`] validates content. [`store`] appends batches, [`repair_rows`] ingests the rows of a
@@ -28,10 +28,13 @@ pub(crate) mod versions;
 
 use std::{sync::Arc, time::Duration};
 
-use self::{check::Checks, fence::Fences, latest_times::Accepted, versions::Versions};
+use self::{
+    check::PartChecker, fence::WriteFences, latest_times::LatestAcceptedTimes,
+    versions::VersionWatermarks,
+};
 use crate::{
-    arrivals::Ledger, context::Context, data::DataDir, executor::Executor, feed::Feeds,
-    journal::Journal, shard::ShardStore,
+    arrivals::ArrivalLedger, context::NodeContext, data::DataDir, executor::Executor,
+    feed::ChangeFeeds, journal::Journal, shard::ShardStore,
 };
 
 /// How often the ledger and the versions are saved while a start could recover them from the
@@ -39,26 +42,26 @@ use crate::{
 pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The entry point for all data that this node stores in its shards.
-pub(crate) struct Replicas {
-    pub(crate) cx: Arc<Context>,
+pub(crate) struct LocalReplicas {
+    pub(crate) cx: Arc<NodeContext>,
     /// The data directory, in which `ledger` is saved.
     pub(crate) data: Arc<DataDir>,
     pub(crate) shards: ShardStore,
     pub(crate) journal: Journal,
-    pub(crate) feeds: Arc<Feeds>,
-    pub(crate) ledger: Arc<Ledger>,
-    pub(crate) checks: Checks,
+    pub(crate) feeds: Arc<ChangeFeeds>,
+    pub(crate) ledger: Arc<ArrivalLedger>,
+    pub(crate) checker: PartChecker,
     /// The latest accepted timestamps of each shard, before which its group must not end.
-    pub(crate) accepted: Accepted,
-    pub(crate) fences: Fences,
+    pub(crate) accepted: LatestAcceptedTimes,
+    pub(crate) fences: WriteFences,
     /// Counts the hints, repaired rows and shard files in progress, as `fences` counts live writes.
     /// Only the search for unused fields waits for them.
-    pub(crate) passed_on: Fences,
+    pub(crate) passed_on: WriteFences,
     pub(crate) executor: Executor,
-    pub(crate) versions: Versions,
+    pub(crate) versions: VersionWatermarks,
 }
 
-impl Replicas {
+impl LocalReplicas {
     /// Saves the ledger if it has changed. A failure loses no data: the node only compares more
     /// after its next start.
     pub(crate) async fn save_ledger(self: &Arc<Self>) {

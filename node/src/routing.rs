@@ -46,7 +46,7 @@ pub(crate) struct ShardRoute {
 
 /// One map and its shards by id.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Snapshot {
+pub(crate) struct RoutingSnapshot {
     pub(crate) map: Arc<ClusterMap>,
     /// The highest version of any deletion.
     pub(crate) deleted: Version,
@@ -54,7 +54,7 @@ pub(crate) struct Snapshot {
     shards: Arc<HashMap<ShardId, Arc<ShardRoute>>>,
 }
 
-impl Snapshot {
+impl RoutingSnapshot {
     /// Builds the snapshot of another map from this one and the differences.
     fn follow(&self, map: Arc<ClusterMap>, node: NodeId) -> Self {
         let mut shards = Arc::clone(&self.shards);
@@ -121,7 +121,7 @@ fn only_deletes(old: &ClusterMap, new: &ClusterMap) -> bool {
 #[derive(Debug)]
 pub(crate) struct RoutingTable {
     node: NodeId,
-    current: ArcSwap<Snapshot>,
+    current: ArcSwap<RoutingSnapshot>,
     /// Held while the next snapshot is built.
     guard: Mutex<()>,
     index: watch::Sender<MetaIndex>,
@@ -157,7 +157,7 @@ impl RoutingTable {
         }
     }
 
-    pub(crate) fn current(&self) -> Arc<Snapshot> {
+    pub(crate) fn current(&self) -> Arc<RoutingSnapshot> {
         self.current.load_full()
     }
 
@@ -177,7 +177,11 @@ impl RoutingTable {
     }
 
     /// Waits for a snapshot at or beyond `index`. Returns `None` if none arrives within `timeout`.
-    pub(crate) async fn reach(&self, index: MetaIndex, timeout: Duration) -> Option<Arc<Snapshot>> {
+    pub(crate) async fn reach(
+        &self,
+        index: MetaIndex,
+        timeout: Duration,
+    ) -> Option<Arc<RoutingSnapshot>> {
         let mut watch = self.index.subscribe();
         let reached = watch.wait_for(|current| *current >= index);
         timeout_at(Instant::now() + timeout, reached).await.ok()?.ok()?;

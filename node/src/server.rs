@@ -33,8 +33,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     endpoint,
-    limits::{self, Handshake, Limits, LimitsConfig, Verdict},
-    session::{self, Shared},
+    limits::{self, ConnectionVerdict, HandshakePermit, LimitsConfig, ServerLimits},
+    session::{self, SharedServerState},
 };
 
 pub use crate::session::{Greeting, Service};
@@ -42,7 +42,7 @@ pub use crate::session::{Greeting, Service};
 /// A running server; dropping it stops it without waiting.
 pub struct Server {
     endpoint: quinn::Endpoint,
-    shared: Arc<Shared>,
+    shared: Arc<SharedServerState>,
     tasks: TaskTracker,
     /// Held while the node derives new credentials from those in use, so that no change undoes
     /// another.
@@ -70,8 +70,9 @@ impl Server {
         limits: LimitsConfig,
         service: Arc<dyn Service>,
     ) -> Self {
-        let limits = Limits::new(limits, config.max_connections, config.max_handshakes.max(1));
-        let shared = Arc::new(Shared {
+        let limits =
+            ServerLimits::new(limits, config.max_connections, config.max_handshakes.max(1));
+        let shared = Arc::new(SharedServerState {
             service,
             config: config.bounded(),
             credentials: watch::Sender::new(Arc::new(credentials.clone())),
@@ -113,7 +114,7 @@ impl Server {
     }
 
     /// The limits for peers, and their present use.
-    pub(crate) fn limits(&self) -> Arc<Limits> {
+    pub(crate) fn limits(&self) -> Arc<ServerLimits> {
         Arc::clone(&self.shared.limits)
     }
 
@@ -154,7 +155,7 @@ impl fmt::Debug for Server {
 /// address tokens.
 fn configure(
     endpoint: &quinn::Endpoint,
-    shared: &Shared,
+    shared: &SharedServerState,
     credentials: &Credentials,
 ) -> Result<(), rustls::Error> {
     let mut server = endpoint::server_config(credentials, &shared.config)?;
@@ -200,7 +201,7 @@ async fn secure(
 
 /// Admits or refuses incoming connections until the server stops, and spawns a task for each
 /// admitted one.
-async fn accept(endpoint: quinn::Endpoint, shared: Arc<Shared>, tasks: TaskTracker) {
+async fn accept(endpoint: quinn::Endpoint, shared: Arc<SharedServerState>, tasks: TaskTracker) {
     loop {
         let incoming = tokio::select! {
             biased;
@@ -212,12 +213,12 @@ async fn accept(endpoint: quinn::Endpoint, shared: Arc<Shared>, tasks: TaskTrack
         let proven = incoming.remote_address_validated();
         let may_retry = incoming.may_retry();
         match shared.limits.admit_connection(remote, proven, may_retry) {
-            Verdict::Enter(handshake) => {
+            ConnectionVerdict::Enter(handshake) => {
                 tasks.spawn(serve(incoming, remote, Arc::clone(&shared), handshake).boxed());
             }
             // This fails only for peers that may not be asked to retry.
-            Verdict::Retry => drop(incoming.retry()),
-            Verdict::Refuse(limit) => {
+            ConnectionVerdict::Retry => drop(incoming.retry()),
+            ConnectionVerdict::Refuse(limit) => {
                 incoming.refuse();
                 let line = format_args!("refused client from {remote}: at the limit ({limit})");
                 shared.limits.log.warn(line);
@@ -230,8 +231,8 @@ async fn accept(endpoint: quinn::Endpoint, shared: Arc<Shared>, tasks: TaskTrack
 async fn serve(
     incoming: Incoming,
     remote: SocketAddr,
-    shared: Arc<Shared>,
-    mut handshake: Handshake,
+    shared: Arc<SharedServerState>,
+    mut handshake: HandshakePermit,
 ) {
     let _slot = handshake.slot();
     let limit = shared.config.connect_timeout;

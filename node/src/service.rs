@@ -46,56 +46,56 @@ use quorate_transport::env::BoxFuture;
 
 use crate::{
     anti_entropy::AntiEntropy,
-    context::Context,
+    context::NodeContext,
     data::DataDir,
-    feed::Feeds,
+    feed::ChangeFeeds,
     handoff::Handoff,
-    hint_delivery::Deliveries,
-    leaving::Departure,
+    hint_delivery::HintDeliveries,
+    leaving::NodeDeparture,
     marks,
-    members::{Membership, addresses, duplicates},
-    repair::Repairs,
-    replica::{Replicas, hint_admission::Intake},
+    members::{ClusterMembership, addresses, duplicates},
+    repair::RepairService,
+    replica::{LocalReplicas, hint_admission::HintAdmission},
     server::{Greeting, Service},
     session::{Peer, ReplySink},
     shard::ShardStore,
     tasks::{
-        forgetting::Forgetting, moves::Moves, schemas::Schemas, space_trend::SpaceTrend,
-        withdrawal::Withdrawal,
+        forgetting::FieldGc, moves::MoveCoordinator, schemas::InventoryService,
+        space_trend::SpaceTrend, withdrawal::DiskHealthMonitor,
     },
 };
 
 /// All components of a running node. Only two modules see them all: `start`, which builds this
 /// struct, and `service`, which uses it to answer requests.
-pub(crate) struct Core {
-    pub(crate) cx: Arc<Context>,
+pub(crate) struct NodeServices {
+    pub(crate) cx: Arc<NodeContext>,
     pub(crate) shards: ShardStore,
     pub(crate) handoff: Arc<Handoff>,
     pub(crate) marks: Arc<marks::Marks>,
-    pub(crate) feeds: Arc<Feeds>,
-    pub(crate) intake: Arc<Intake>,
-    pub(crate) replicas: Arc<Replicas>,
-    pub(crate) membership: Arc<Membership>,
-    pub(crate) deliveries: Arc<Deliveries>,
-    pub(crate) repairs: Arc<Repairs>,
+    pub(crate) feeds: Arc<ChangeFeeds>,
+    pub(crate) hint_admission: Arc<HintAdmission>,
+    pub(crate) replicas: Arc<LocalReplicas>,
+    pub(crate) membership: Arc<ClusterMembership>,
+    pub(crate) deliveries: Arc<HintDeliveries>,
+    pub(crate) repairs: Arc<RepairService>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
-    pub(crate) departure: Arc<Departure>,
-    pub(crate) moves: Arc<Moves>,
-    pub(crate) schemas: Arc<Schemas>,
-    pub(crate) forgetting: Arc<Forgetting>,
-    pub(crate) withdrawal: Arc<Withdrawal>,
+    pub(crate) departure: Arc<NodeDeparture>,
+    pub(crate) moves: Arc<MoveCoordinator>,
+    pub(crate) schemas: Arc<InventoryService>,
+    pub(crate) field_gc: Arc<FieldGc>,
+    pub(crate) disk_health: Arc<DiskHealthMonitor>,
     pub(crate) space_trend: Arc<SpaceTrend>,
-    pub(crate) transfers: image::Transfers,
+    pub(crate) transfers: image::ImageTransfers,
     pub(crate) limit_watch: health::limits::LimitWatch,
-    pub(crate) reports: reports::Reports,
+    pub(crate) reports: reports::GatewayLossReports,
     /// Problems with the machine, as reported by the program that hosts this node. Operators see
     /// them as notices (health warnings).
     pub(crate) host_notices: std::sync::Mutex<Vec<quorate_protocol::message::Notice>>,
     /// Limits how many requests for disk usage run at once.
-    pub(crate) usage_permits: query::usage::Permits,
+    pub(crate) usage_permits: query::usage::MeasurePermits,
     /// Tracks the renewals of a gateway's lease. That lease gives one gateway at a time the right
     /// to run the continuous queries and subscriptions.
-    pub(crate) renewals: turn::Renewals,
+    pub(crate) renewals: turn::LeaseRenewals,
     /// This lock is held while a password is hashed, so that logins use at most one CPU core.
     pub(crate) password_hashing: Arc<tokio::sync::Mutex<()>>,
     /// The data directory. It must be the last field, so that its lock is released only after the
@@ -105,40 +105,40 @@ pub(crate) struct Core {
 
 /// Answers the requests of all sessions.
 pub(crate) struct NodeService {
-    core: Arc<Core>,
+    services: Arc<NodeServices>,
 }
 
 impl NodeService {
-    pub(crate) fn new(core: Arc<Core>) -> Self {
-        Self { core }
+    pub(crate) fn new(services: Arc<NodeServices>) -> Self {
+        Self { services }
     }
 }
 
 impl Service for NodeService {
     fn greeting(&self) -> Greeting {
         Greeting {
-            minor: self.core.cx.pool.dialer().local().minor,
-            cluster: self.core.cx.cluster,
-            node: self.core.cx.node,
-            meta_index: self.core.cx.routing.index(),
-            highest_version: self.core.replicas.highest_version(),
+            minor: self.services.cx.pool.dialer().local().minor,
+            cluster: self.services.cx.cluster,
+            node: self.services.cx.node,
+            meta_index: self.services.cx.routing.index(),
+            highest_version: self.services.replicas.highest_version(),
         }
     }
 
     fn vitals(&self, asker: NodeId) -> Option<Vitals> {
-        Some(self.core.withdrawal.vitals(asker))
+        Some(self.services.disk_health.vitals(asker))
     }
 
     fn name_of(&self, node: NodeId) -> Option<String> {
-        self.core.cx.routing.current().map.node(node).map(|node| node.name.clone())
+        self.services.cx.routing.current().map.node(node).map(|node| node.name.clone())
     }
 
     fn introduction(&self) -> Arc<Introduction> {
-        self.core.cx.pool.dialer().introduction()
+        self.services.cx.pool.dialer().introduction()
     }
 
     fn admit<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(duplicates::admit(&self.core.membership, peer))
+        Box::pin(duplicates::admit(&self.services.membership, peer))
     }
 
     fn dismissed(&self, peer: &Peer) -> BoxFuture<'static, String> {
@@ -146,8 +146,8 @@ impl Service for NodeService {
         let Some(start) = start.filter(|_| peer.node != NodeId(0)) else {
             return Box::pin(std::future::pending());
         };
-        let core = Arc::clone(&self.core);
-        Box::pin(async move { core.membership.duplicates.dismissed(start).await })
+        let services = Arc::clone(&self.services);
+        Box::pin(async move { services.membership.duplicates.dismissed(start).await })
     }
 
     fn stepped_back(&self, peer: &Peer) -> BoxFuture<'static, String> {
@@ -155,12 +155,12 @@ impl Service for NodeService {
             return Box::pin(std::future::pending());
         }
 
-        let core = Arc::clone(&self.core);
-        Box::pin(async move { core.membership.duplicates.until_taken().await })
+        let services = Arc::clone(&self.services);
+        Box::pin(async move { services.membership.duplicates.until_taken().await })
     }
 
     fn met(&self, cluster: ClusterId) {
-        self.core.cx.pool.dialer().met(cluster);
+        self.services.cx.pool.dialer().met(cluster);
     }
 
     fn knock<'a>(
@@ -171,17 +171,17 @@ impl Service for NodeService {
     ) -> BoxFuture<'a, Result<(), String>> {
         // Refuse members while this process is a duplicate, so that they do not mistake it for the
         // node.
-        if let Some(why) = self.core.membership.duplicates.taken()
+        if let Some(why) = self.services.membership.duplicates.taken()
             && hello.node != NodeId(0)
         {
             return Box::pin(std::future::ready(Err(why)));
         }
 
-        self.core.membership.note_foreign_dial(identity, hello, addr);
+        self.services.membership.note_foreign_dial(identity, hello, addr);
         let mut verdict = Ok(());
         if identity.is_node() {
-            addresses::call_back(&self.core.cx, hello, addr);
-            verdict = self.core.membership.check_related_cluster(hello, addr);
+            addresses::call_back(&self.services.cx, hello, addr);
+            verdict = self.services.membership.check_related_cluster(hello, addr);
         }
         Box::pin(std::future::ready(verdict))
     }
@@ -190,12 +190,12 @@ impl Service for NodeService {
     /// usually learns that a peer has restarted: the peer dials this node before this node's next
     /// attempt to dial the peer is due.
     fn seen(&self, peer: &Peer) {
-        addresses::seen(&self.core.cx, peer);
+        addresses::seen(&self.services.cx, peer);
         let node = peer.node;
         let minor = peer.minor;
         // A member that runs too old a release is still served, because refusing it could cost the
         // cluster its Raft majority.
-        if node != NodeId(0) && self.core.cx.is_too_old(minor) {
+        if node != NodeId(0) && self.services.cx.is_too_old(minor) {
             tracing::warn!(
                 %node,
                 minor,
@@ -204,49 +204,49 @@ impl Service for NodeService {
                  compared"
             );
         }
-        if node != NodeId(0) && self.core.cx.meta.is_news(node, minor) {
-            let core = Arc::clone(&self.core);
-            self.core
+        if node != NodeId(0) && self.services.cx.meta.is_news(node, minor) {
+            let services = Arc::clone(&self.services);
+            self.services
                 .cx
                 .tasks
-                .spawn(async move { core.cx.meta.note_minor(node, minor).await }.boxed());
+                .spawn(async move { services.cx.meta.note_minor(node, minor).await }.boxed());
         }
     }
 
     fn connected(&self, node: NodeId, from: SocketAddr) {
-        addresses::connected(&self.core.cx, node, from);
+        addresses::connected(&self.services.cx, node, from);
     }
 
     fn call(&self, peer: Arc<Peer>, request: Frame, reply: ReplySink) -> BoxFuture<'static, ()> {
-        let core = Arc::clone(&self.core);
+        let services = Arc::clone(&self.services);
         // A `Follow` request subscribes to a shard, and thousands may stay open at once. They get a
         // small future of their own, because the future for all other requests is as large as the
         // largest op needs.
         if request.op == Follow::OP {
             return Box::pin(async move {
-                if let Some(refused) = Box::pin(refusal_for(&core, &peer, &request)).await {
+                if let Some(refused) = Box::pin(refusal_for(&services, &peer, &request)).await {
                     return reply.fail(refused).await;
                 }
                 let body = request.message::<Follow>();
                 // The frame is dropped early, because it would keep the whole receive buffer alive.
                 drop(request);
                 match body {
-                    Ok(body) => core.follow(&peer, body, reply).await,
-                    Err(error) => reply.fail(malformed(&core, &error)).await,
+                    Ok(body) => services.follow(&peer, body, reply).await,
+                    Err(error) => reply.fail(malformed(&services, &error)).await,
                 }
             });
         }
 
         Box::pin(async move {
-            if let Some(refused) = refusal_for(&core, &peer, &request).await {
+            if let Some(refused) = refusal_for(&services, &peer, &request).await {
                 return reply.fail(refused).await;
             }
             // Decodes a request, and calls a handler that streams its reply in many frames.
             macro_rules! stream {
                 ($request:ty, $answer:ident $(, $peer:expr)?) => {
                     match request.message::<$request>() {
-                        Ok(body) => core.$answer($($peer,)? body, reply).await,
-                        Err(error) => reply.fail(malformed(&core, &error)).await,
+                        Ok(body) => services.$answer($($peer,)? body, reply).await,
+                        Err(error) => reply.fail(malformed(&services, &error)).await,
                     }
                 };
             }
@@ -255,8 +255,8 @@ impl Service for NodeService {
             macro_rules! stream_in_epoch {
                 ($request:ty, $answer:ident) => {
                     match request.message_with_more::<$request, Epoch>() {
-                        Ok((body, epoch)) => core.$answer(body, epoch, peer.minor, reply).await,
-                        Err(error) => reply.fail(malformed(&core, &error)).await,
+                        Ok((body, epoch)) => services.$answer(body, epoch, peer.minor, reply).await,
+                        Err(error) => reply.fail(malformed(&services, &error)).await,
                     }
                 };
             }
@@ -269,10 +269,10 @@ impl Service for NodeService {
                     match request.message::<$request>() {
                         Ok(body) => {
                             let shard = body.shard;
-                            let answer = core.$answer(body, reply);
-                            core.repairs.on_behalf_of(peer.node, shard, answer).await
+                            let answer = services.$answer(body, reply);
+                            services.repairs.on_behalf_of(peer.node, shard, answer).await
                         }
-                        Err(error) => reply.fail(malformed(&core, &error)).await,
+                        Err(error) => reply.fail(malformed(&services, &error)).await,
                     }
                 };
             }
@@ -282,17 +282,17 @@ impl Service for NodeService {
                 Select::OP => {
                     return match query::select_op::decode(&request) {
                         Ok((body, epoch, cut)) => {
-                            core.select(body, epoch, cut, peer.minor, reply).await
+                            services.select(body, epoch, cut, peer.minor, reply).await
                         }
-                        Err(error) => reply.fail(malformed(&core, &error)).await,
+                        Err(error) => reply.fail(malformed(&services, &error)).await,
                     };
                 }
                 List::OP => return stream_in_epoch!(List, names),
                 ListUnion::OP => return stream!(ListUnion, list_union, &peer),
                 Gather::OP => {
                     return match request.message_with_more::<Gather, u32>() {
-                        Ok((body, cut)) => core.gather(&peer, body, cut, reply).await,
-                        Err(error) => reply.fail(malformed(&core, &error)).await,
+                        Ok((body, cut)) => services.gather(&peer, body, cut, reply).await,
+                        Err(error) => reply.fail(malformed(&services, &error)).await,
                     };
                 }
                 Measure::OP => return stream!(Measure, measure),
@@ -303,25 +303,26 @@ impl Service for NodeService {
                     return match request.message_with_more::<Pull, bool>() {
                         Ok((body, compress)) => {
                             let shard = body.shard;
-                            let answer = core.pull(body, compress == Some(true), peer.minor, reply);
-                            core.repairs.on_behalf_of(peer.node, shard, answer).await
+                            let answer =
+                                services.pull(body, compress == Some(true), peer.minor, reply);
+                            services.repairs.on_behalf_of(peer.node, shard, answer).await
                         }
-                        Err(error) => reply.fail(malformed(&core, &error)).await,
+                        Err(error) => reply.fail(malformed(&services, &error)).await,
                     };
                 }
                 ReadImage::OP => return stream_for_repair!(ReadImage, read_image),
                 Hints::OP => return stream!(Hints, hints),
                 Repair::OP => {
                     return match request.message_with_more::<Repair, bool>() {
-                        Ok((body, can_wait)) => core.repair(&peer, body, can_wait, reply).await,
-                        Err(error) => reply.fail(malformed(&core, &error)).await,
+                        Ok((body, can_wait)) => services.repair(&peer, body, can_wait, reply).await,
+                        Err(error) => reply.fail(malformed(&services, &error)).await,
                     };
                 }
                 MetaWatch::OP => return stream!(MetaWatch, meta_watch, &peer),
                 _ => {}
             }
 
-            match dispatch::dispatch(core, &peer, request).await {
+            match dispatch::dispatch(services, &peer, request).await {
                 Ok(frame) => reply.send_frame(frame).await,
                 Err(failure) => reply.fail(failure).await,
             }
@@ -331,36 +332,36 @@ impl Service for NodeService {
 
 /// Runs the checks that apply to every request. Returns the failure to reply with if the request
 /// must be refused.
-async fn refusal_for(core: &Core, peer: &Peer, request: &Frame) -> Option<Failure> {
-    if core.membership.needs_restart() {
+async fn refusal_for(services: &NodeServices, peer: &Peer, request: &Frame) -> Option<Failure> {
+    if services.membership.needs_restart() {
         let detail = "this node is restarting; its log says why";
-        return Some(core.cx.failure(Code::ShuttingDown, detail));
+        return Some(services.cx.failure(Code::ShuttingDown, detail));
     }
-    if let Some(refused) = core.withdrawal.refused_by_disk(request.op) {
+    if let Some(refused) = services.disk_health.refused_by_disk(request.op) {
         return Some(refused);
     }
-    let refused = core.refused_by_grants(peer, request).await;
-    if let Some(refused) = refused.or_else(|| core.refused_by_types(peer, request)) {
+    let refused = services.refused_by_grants(peer, request).await;
+    if let Some(refused) = refused.or_else(|| services.refused_by_types(peer, request)) {
         return Some(refused);
     }
     // A duplicate process still reports its state to clients. It must not answer members, because
     // its answer to a ping would tell them that it serves.
-    if core.membership.duplicates.is_taken()
+    if services.membership.duplicates.is_taken()
         && (peer.node != NodeId(0)
             || !matches!(request.op, Ping::OP | Status::OP | Survey::OP | Probe::OP))
     {
-        let why = core.membership.duplicates.taken().unwrap_or_default();
-        return Some(core.cx.failure(Code::NotReady, why));
+        let why = services.membership.duplicates.taken().unwrap_or_default();
+        return Some(services.cx.failure(Code::NotReady, why));
     }
     // A node that was restored from an old copy must not hand out its map. A client with that map
     // would silently miss all shards that were created later.
     if matches!(request.op, MetaGet::OP | MetaSync::OP | MetaWatch::OP) {
-        return core.membership.replaced().map(|why| core.cx.failure(Code::NotReady, why));
+        return services.membership.replaced().map(|why| services.cx.failure(Code::NotReady, why));
     }
     None
 }
 
 /// Builds the failure for a request that cannot be decoded.
-fn malformed(core: &Core, error: &FrameError) -> Failure {
-    core.cx.failure(Code::Malformed, error.to_string())
+fn malformed(services: &NodeServices, error: &FrameError) -> Failure {
+    services.cx.failure(Code::Malformed, error.to_string())
 }

@@ -41,14 +41,14 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    limits::{self, MIN_WINDOW, Share, Window},
+    limits::{self, CertificateQuotas, FlowWindowLease, MIN_WINDOW},
     meta::Author,
 };
 
 pub use access::{CHANGES, Denied, Grant, OPS, Rule, Who, allowed, rule};
-pub(crate) use handshake::{Greeted, handshake, has_left, refusal};
+pub(crate) use handshake::{AdmittedPeer, handshake, has_left, refusal};
 pub use reply::{Gone, ReplySink, failure};
-pub(crate) use service::Shared;
+pub(crate) use service::SharedServerState;
 pub use service::{Greeting, Service};
 
 pub use crate::peer::Peer;
@@ -67,18 +67,18 @@ pub(crate) const CLOSE_GRACE: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of one peer's connection, which all of its streams share.
-struct Session {
+struct PeerSession {
     quic: quinn::Connection,
     peer: Arc<Peer>,
     /// The serial numbers of the peer's certificates. They identify who has made the requests of
     /// this session.
     author: Author,
-    shared: Arc<Shared>,
+    shared: Arc<SharedServerState>,
     /// The limits that this session shares with other connections of the same certificate.
-    share: Arc<Share>,
+    quotas: Arc<CertificateQuotas>,
     /// The memory reserved for the QUIC receive and send windows of a client. `None` if the peer is
     /// a node.
-    _windows: Option<(Window, Window)>,
+    _windows: Option<(FlowWindowLease, FlowWindowLease)>,
     /// The time of the last request, in milliseconds since `begun`.
     asked_ms: AtomicU64,
     begun: Instant,
@@ -104,7 +104,7 @@ struct Session {
     end: CancellationToken,
 }
 
-impl Session {
+impl PeerSession {
     /// Closes the connection because its peer broke the rules.
     fn violated(&self, code: Close, why: &'static str, reason: &str) {
         if self.quic.close_reason().is_none() {
@@ -161,20 +161,20 @@ impl Session {
 /// revocation is missed.
 pub(crate) async fn run(
     quic: quinn::Connection,
-    greeted: Greeted,
+    admitted: AdmittedPeer,
     credentials: watch::Receiver<Arc<Credentials>>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedServerState>,
 ) {
-    let _slot = greeted.slot;
-    let windows = widen(&quic, &greeted.peer, &shared);
-    let session = Arc::new(Session {
+    let _slot = admitted.slot;
+    let windows = widen(&quic, &admitted.peer, &shared);
+    let session = Arc::new(PeerSession {
         author: peer_chain(&quic).iter().filter_map(Serial::of).collect(),
         quic,
-        share: greeted.share,
+        quotas: admitted.quotas,
         _windows: windows,
         asked_ms: AtomicU64::new(0),
         begun: Instant::now(),
-        peer: Arc::new(greeted.peer),
+        peer: Arc::new(admitted.peer),
         open: AtomicUsize::new(0),
         followers: AtomicUsize::new(0),
         bytes: AtomicU64::new(0),
@@ -187,8 +187,8 @@ pub(crate) async fn run(
     });
 
     tracing::debug!("session with {}", session.peer);
-    stream::spawn(&session, greeted.writer, greeted.reader);
-    let mut acceptor = greeted.acceptor;
+    stream::spawn(&session, admitted.writer, admitted.reader);
+    let mut acceptor = admitted.acceptor;
 
     // Serve until something ends the session. Only a stop of the node lets running requests finish.
     let stopping = tokio::select! {
@@ -258,7 +258,10 @@ pub(crate) async fn run(
 
 /// Waits until the node loads new credentials that no longer accept the peer's certificate, for
 /// example because it was revoked. Returns the reason.
-async fn refused(session: &Session, mut credentials: watch::Receiver<Arc<Credentials>>) -> String {
+async fn refused(
+    session: &PeerSession,
+    mut credentials: watch::Receiver<Arc<Credentials>>,
+) -> String {
     let chain = peer_chain(&session.quic);
     loop {
         if credentials.changed().await.is_err() {
@@ -273,7 +276,11 @@ async fn refused(session: &Session, mut credentials: watch::Receiver<Arc<Credent
 
 /// Enlarges the QUIC flow-control windows once a peer is authenticated. A node gets the largest
 /// windows. A client gets a share of the memory that is set aside for the windows of all clients.
-fn widen(quic: &quinn::Connection, peer: &Peer, shared: &Shared) -> Option<(Window, Window)> {
+fn widen(
+    quic: &quinn::Connection,
+    peer: &Peer,
+    shared: &SharedServerState,
+) -> Option<(FlowWindowLease, FlowWindowLease)> {
     let config = &shared.config;
     let receive = config.receive_window();
     let send = u64::from(config.send_window);
@@ -289,11 +296,11 @@ fn widen(quic: &quinn::Connection, peer: &Peer, shared: &Shared) -> Option<(Wind
 }
 
 /// Accepts the peer's new streams until the connection is closed.
-async fn accept(session: &Arc<Session>, acceptor: &mut Acceptor) -> quinn::ConnectionError {
+async fn accept(session: &Arc<PeerSession>, acceptor: &mut Acceptor) -> quinn::ConnectionError {
     loop {
         match acceptor.accept().await {
             Ok((writer, reader)) => {
-                if session.is_counted() && session.share.streams.wait().await {
+                if session.is_counted() && session.quotas.streams.wait().await {
                     limits::busy("peer_streams_per_s");
                 }
                 stream::spawn(session, writer, reader);

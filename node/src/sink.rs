@@ -13,8 +13,8 @@ use quorate_protocol::{
 };
 
 use crate::{
-    arrivals::Ledger,
-    feed::Feeds,
+    arrivals::ArrivalLedger,
+    feed::ChangeFeeds,
     journal::{Committed, Sink},
     losses::Owner,
     shard::ShardStore,
@@ -22,12 +22,16 @@ use crate::{
 
 pub(crate) struct ShardSink {
     shards: ShardStore,
-    feeds: Arc<Feeds>,
-    ledger: Arc<Ledger>,
+    feeds: Arc<ChangeFeeds>,
+    ledger: Arc<ArrivalLedger>,
 }
 
 impl ShardSink {
-    pub(crate) const fn new(shards: ShardStore, feeds: Arc<Feeds>, ledger: Arc<Ledger>) -> Self {
+    pub(crate) const fn new(
+        shards: ShardStore,
+        feeds: Arc<ChangeFeeds>,
+        ledger: Arc<ArrivalLedger>,
+    ) -> Self {
         Self { shards, feeds, ledger }
     }
 

@@ -55,8 +55,8 @@ use self::{
 };
 use crate::{
     config::NodeConfig,
-    context::Context,
-    data::{DataDir, Identity, place::Place},
+    context::NodeContext,
+    data::{DataDir, NodeIdentity, place::DirectoryLocation},
     disk::Disk,
     disk_watch::DiskFault,
     endpoint::{self, BindError, Port, ResetKey},
@@ -64,13 +64,13 @@ use crate::{
         addresses,
         duplicates::{
             self, probe,
-            waiting::{self, Newcomer, Obstacle, Verdict},
+            waiting::{self, Obstacle, StartVerdict, StartingProcess},
         },
         rewrite_lost_shards::Writers,
     },
     meta::NewNode,
     server::Server,
-    service::{Core, NodeService, health::View},
+    service::{NodeService, NodeServices, health::View},
 };
 
 pub use self::{error::StartError, stand_in::StandIn};
@@ -130,7 +130,7 @@ impl NodeEnv {
 
 /// A running node.
 pub struct Node {
-    pub(crate) core: Arc<Core>,
+    pub(crate) services: Arc<NodeServices>,
     pub(crate) server: Arc<Server>,
     name: String,
     addr: SocketAddr,
@@ -291,9 +291,9 @@ impl Node {
         // Two signs of a copy: the advertised address is not the one listened on (`is_elsewhere`),
         // or the directory is not where it last served (`is_away`).
         let is_elsewhere = probe::is_elsewhere(&world.env, addr, &advertise).await;
-        let place = Place::of(&config.data).map_err(|error| data.failed(error))?;
+        let place = DirectoryLocation::of(&config.data).map_err(|error| data.failed(error))?;
         let place = place.advertising(&advertise, is_elsewhere);
-        let recorded = Place::recorded(&config.data);
+        let recorded = DirectoryLocation::recorded(&config.data);
         let is_away =
             !is_outside && recorded.as_ref().is_some_and(|recorded| place.is_away_from(recorded));
         // Serve early in two cases. Other nodes without a cluster may be waiting to hear that this
@@ -304,14 +304,14 @@ impl Node {
         // Wait for any other process of this node, enter a cluster if necessary, and open the
         // stores.
         let opened = async {
-            let newcomer = Newcomer {
+            let starting = StartingProcess {
                 data: &config.data,
                 dialer: &dialer,
                 ids: Local { minor, cluster: identity.cluster(), node: identity.node },
                 elsewhere: is_elsewhere.then_some(advertise.as_str()),
                 is_away,
             };
-            if waiting::before_opening(newcomer, obstacle).await? == Verdict::StartAgain {
+            if waiting::before_opening(starting, obstacle).await? == StartVerdict::StartAgain {
                 return Ok(None);
             }
 
@@ -328,8 +328,8 @@ impl Node {
             open(config, world, data, &identity, pool, has_forgotten).await.map(Some)
         };
 
-        let core = match opened.await {
-            Ok(Some(core)) => core,
+        let services = match opened.await {
+            Ok(Some(services)) => services,
             unopened => {
                 if let Some(server) = early_server {
                     server.shutdown().await;
@@ -341,46 +341,47 @@ impl Node {
 
         // This ends the tasks if the start is cancelled. Otherwise they would hold the directory
         // and the port for ever.
-        let unfinished = core.cx.cancel.clone().drop_guard();
-        core.cx.meta.note_minor(core.cx.node, minor).await;
-        addresses::add_fallback_addresses(&core.membership, extra_addresses, &identity.members);
-        core.membership.hold_elections();
-        core.membership.duplicates.set_away(is_away);
-        let verdict = waiting::before_serving(&core.membership, &advertise, obstacle).await;
+        let unfinished = services.cx.cancel.clone().drop_guard();
+        services.cx.meta.note_minor(services.cx.node, minor).await;
+        addresses::add_fallback_addresses(&services.membership, extra_addresses, &identity.members);
+        services.membership.hold_elections();
+        services.membership.duplicates.set_away(is_away);
+        let verdict = waiting::before_serving(&services.membership, &advertise, obstacle).await;
         let server = early_server.unwrap_or_else(serve);
-        core.limit_watch.follow_connections(server.limits());
-        let node = Self { core, server, name, addr, port, certificates_changed: Arc::default() };
+        services.limit_watch.follow_connections(server.limits());
+        let node =
+            Self { services, server, name, addr, port, certificates_changed: Arc::default() };
 
-        if !matches!(verdict, Ok(Verdict::Continue)) {
+        if !matches!(verdict, Ok(StartVerdict::Continue)) {
             // Close the connections first. A stop would otherwise report this directory's extent to
             // the members.
-            node.core.cx.pool.shutdown().await;
+            node.services.cx.pool.shutdown().await;
             node.shutdown().await;
             return Ok(verdict.map(|_| None)?);
         }
 
         if recorded.as_ref() != Some(&place)
-            && let Err(error) = place.save(&node.core.cx.config.data)
+            && let Err(error) = place.save(&node.services.cx.config.data)
         {
             tracing::warn!(%error, "cannot record the location of the data directory");
         }
-        certificates::follow_revocations(&node.core.cx, &node.server);
-        spawn_tasks(&node.core);
-        if let Err(error) = become_member(&node.core, &identity, &advertise).await {
+        certificates::follow_revocations(&node.services.cx, &node.server);
+        spawn_tasks(&node.services);
+        if let Err(error) = become_member(&node.services, &identity, &advertise).await {
             node.shutdown().await;
             return Err(error);
         }
 
         // The node answers requests from here on.
         unfinished.disarm();
-        startup.open(NodeService::new(Arc::clone(&node.core)));
-        let has_no_map = node.core.cx.meta.map().node(identity.node).is_none();
-        if !rejoin_addresses.is_empty() && has_no_map && !node.core.cx.meta.has_forgotten() {
-            let core = Arc::clone(&node.core);
-            node.core
+        startup.open(NodeService::new(Arc::clone(&node.services)));
+        let has_no_map = node.services.cx.meta.map().node(identity.node).is_none();
+        if !rejoin_addresses.is_empty() && has_no_map && !node.services.cx.meta.has_forgotten() {
+            let services = Arc::clone(&node.services);
+            node.services
                 .cx
                 .tasks
-                .spawn(join_again(core, identity, advertise, rejoin_addresses).boxed());
+                .spawn(join_again(services, identity, advertise, rejoin_addresses).boxed());
         }
         Ok(Some(node))
     }
@@ -388,7 +389,7 @@ impl Node {
     /// The node's id.
     #[must_use]
     pub fn id(&self) -> NodeId {
-        self.core.cx.node
+        self.services.cx.node
     }
 
     /// The node's name.
@@ -407,7 +408,7 @@ impl Node {
     /// down. It does not start again.
     #[boxed]
     pub async fn left(&self) {
-        let mut left = self.core.departure.left.subscribe();
+        let mut left = self.services.departure.left.subscribe();
         // The node holds the sender, so the channel cannot close.
         let _ = left.wait_for(|left| *left).await;
     }
@@ -418,7 +419,7 @@ impl Node {
     /// again as a member on the same files and at the same address. It answers nothing until then.
     #[boxed]
     pub async fn outlived(&self) {
-        let mut outlived = self.core.membership.restart_needed.subscribe();
+        let mut outlived = self.services.membership.restart_needed.subscribe();
         // The node holds the sender, so the channel cannot close.
         let _ = outlived.wait_for(|outlived| *outlived).await;
     }
@@ -428,7 +429,7 @@ impl Node {
     #[doc(hidden)]
     #[boxed]
     pub async fn superseded(&self) {
-        self.core.membership.duplicates.until_taken().await;
+        self.services.membership.duplicates.until_taken().await;
     }
 
     /// Waits until no member refuses this process any more. A process that was refused serves only
@@ -436,7 +437,7 @@ impl Node {
     #[doc(hidden)]
     #[boxed]
     pub async fn reinstated(&self) {
-        self.core.membership.duplicates.until_not_refused().await;
+        self.services.membership.duplicates.until_not_refused().await;
     }
 
     /// Waits until this process has failed in a way that a restart may cure, and returns the
@@ -446,8 +447,8 @@ impl Node {
     pub async fn broken(&self) -> String {
         loop {
             sleep(POLL_INTERVAL).await;
-            let Context { meta, env, .. } = &*self.core.cx;
-            let data = &self.core.data;
+            let NodeContext { meta, env, .. } = &*self.services.cx;
+            let data = &self.services.data;
             let now = env.clock.wall_ns();
             if let Some(why) = meta.failure().filter(|_| meta.restart_helps())
                 && let Ok(true) =
@@ -465,14 +466,14 @@ impl Node {
         &self,
         peers: impl Fn(NodeId) -> Option<PeerHandle> + Send + Sync + 'static,
     ) {
-        self.core.membership.gateway.set(Arc::new(peers));
+        self.services.membership.gateway.set(Arc::new(peers));
     }
 
     /// Lets the node report the nodes that the gateway in its process has found slow. `slow_nodes`
     /// returns them.
     #[doc(hidden)]
     pub fn report_slow_nodes(&self, slow_nodes: impl Fn() -> Vec<NodeId> + Send + Sync + 'static) {
-        self.core.membership.gateway.set_slow_nodes(Arc::new(slow_nodes));
+        self.services.membership.gateway.set_slow_nodes(Arc::new(slow_nodes));
     }
 
     /// Adds a notice about the machine, which lasts until it is ended. It replaces one of the same
@@ -480,68 +481,71 @@ impl Node {
     #[doc(hidden)]
     pub fn report_host(&self, notice: Notice) {
         self.end_host_notice(&notice.kind);
-        self.core.host_notices.locked().push(notice);
+        self.services.host_notices.locked().push(notice);
     }
 
     /// Ends a notice of [`Self::report_host`].
     #[doc(hidden)]
     pub fn end_host_notice(&self, kind: &str) {
-        self.core.host_notices.locked().retain(|notice| notice.kind != kind);
+        self.services.host_notices.locked().retain(|notice| notice.kind != kind);
     }
 
     /// A handle for health checks and metrics, which may outlive the node.
     #[doc(hidden)]
     #[must_use]
     pub fn view(&self) -> View {
-        View { core: Arc::downgrade(&self.core), limits: Arc::downgrade(&self.server.limits()) }
+        View {
+            services: Arc::downgrade(&self.services),
+            limits: Arc::downgrade(&self.server.limits()),
+        }
     }
 
     /// Applies the settings that can change while the node runs, which are those of `[drain]`.
     /// Returns the names of the other settings that differ, which need a restart.
     pub fn reload(&self, config: &NodeConfig) -> Vec<String> {
-        self.core.deliveries.reconfigure(&config.drain);
-        self.core.cx.config.differences(config)
+        self.services.deliveries.reconfigure(&config.drain);
+        self.services.cx.config.differences(config)
     }
 
     /// The term in which this node leads the metadata group, if it does; for tests of elections.
     #[must_use]
     pub fn leads(&self) -> Option<u64> {
-        self.core.cx.meta.leads()
+        self.services.cx.meta.leads()
     }
 
     /// The node's map, with the parts that clients do not get; for tests of moves.
     #[doc(hidden)]
     #[must_use]
     pub fn map(&self) -> Arc<ClusterMap> {
-        self.core.cx.meta.map()
+        self.services.cx.meta.map()
     }
 
     /// Members that this node has dialled, and the minor version agreed on with each; for tests of
     /// versions side by side.
     #[must_use]
     pub fn minors(&self) -> Vec<(NodeId, u16)> {
-        let up = self.core.cx.pool.up();
+        let up = self.services.cx.pool.up();
         up.iter().map(|connection| (connection.node(), connection.welcome().minor)).collect()
     }
 
     /// Bytes of batches that are kept for followers; for tests of what they cost.
     #[must_use]
     pub fn followed_bytes(&self) -> u64 {
-        self.core.feeds.kept_bytes()
+        self.services.feeds.kept_bytes()
     }
 
     /// Bytes of the seats that reads have taken; for tests that none is left behind.
     #[doc(hidden)]
     #[must_use]
     pub fn seated_bytes(&self) -> usize {
-        self.core.shards.seated_bytes()
+        self.services.shards.seated_bytes()
     }
 
     /// Folds all fresh batches into LMDB now; for tests of stored data.
     #[boxed]
     pub async fn fold(&self) {
-        for shard in self.core.shards.shards() {
-            if let Err(error) = self.core.shards.flush(shard).await {
+        for shard in self.services.shards.shards() {
+            if let Err(error) = self.services.shards.flush(shard).await {
                 tracing::warn!(
                     %shard,
                     %error,
@@ -555,43 +559,50 @@ impl Node {
     /// Begins or ends a simulated fault of the disk. The next start has a healthy disk.
     #[doc(hidden)]
     pub fn set_disk_fault(&self, fault: Option<DiskFault>) {
-        self.core.cx.disk.set_fault(fault);
+        self.services.cx.disk.set_fault(fault);
     }
 
     /// Trusts the median of the clocks, and returns whether the node knows one; for simulations.
     #[doc(hidden)]
     #[boxed]
     pub async fn confirm_time(&self) -> bool {
-        self.core.confirm_time(ConfirmTime { up_to_ns: u64::MAX }).await.is_ok()
+        self.services.confirm_time(ConfirmTime { up_to_ns: u64::MAX }).await.is_ok()
     }
 }
 
 /// Starts the metadata: the founder creates the cluster, and any other node starts as a member.
 async fn become_member(
-    core: &Arc<Core>,
-    identity: &Identity,
+    services: &Arc<NodeServices>,
+    identity: &NodeIdentity,
     advertise: &str,
 ) -> Result<(), StartError> {
-    if identity.founder && core.cx.meta.identity()?.is_none() && !core.cx.meta.has_forgotten() {
+    if identity.founder
+        && services.cx.meta.identity()?.is_none()
+        && !services.cx.meta.has_forgotten()
+    {
         let me = NewNode {
             name: identity.name.clone(),
             addr: advertise.to_owned(),
-            zone: core.cx.config.zone.clone(),
+            zone: services.cx.config.zone.clone(),
             instance: identity.instance(),
         };
         let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
-        core.cx.meta.bootstrap(identity.cluster(), &identity.cluster_name, me, deadline).await?;
+        services
+            .cx
+            .meta
+            .bootstrap(identity.cluster(), &identity.cluster_name, me, deadline)
+            .await?;
     } else {
-        core.cx.meta.start(identity.node).await?;
+        services.cx.meta.start(identity.node).await?;
     }
     if identity.fresh {
         // This is saved before the node answers, because from then on the cluster may count on its
         // metadata.
-        core.data.run(|data| data.update_identity(|identity| identity.fresh = false)).await?;
-    } else if let Err(error) = core.data.run(DataDir::add_identity_checksum).await {
+        services.data.run(|data| data.update_identity(|identity| identity.fresh = false)).await?;
+    } else if let Err(error) = services.data.run(DataDir::add_identity_checksum).await {
         tracing::warn!(%error, "cannot add a checksum to identity.json");
     }
-    let membership = Arc::clone(&core.membership);
-    core.cx.spawn(duplicates::announce_until_taken(membership, advertise.to_owned()));
+    let membership = Arc::clone(&services.membership);
+    services.cx.spawn(duplicates::announce_until_taken(membership, advertise.to_owned()));
     Ok(())
 }

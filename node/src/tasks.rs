@@ -30,17 +30,17 @@ use quorate_protocol::{batch::EncodedBatch, id::NodeId};
 use tokio::time::sleep;
 
 use crate::{
-    context::{Context, peer_health::Condition},
+    context::{NodeContext, peer_health::PeerCondition},
     data::DataDir,
     handoff::{Expiry, Handoff, HintRecord},
     marks::Marks,
     meta::Gap,
-    replica::Replicas,
+    replica::LocalReplicas,
     shard::{
         FORMAT, ShardStore,
         retention::{self, LiveShards},
     },
-    tasks::{cardinality::SeriesWatch, checkpoint::Checkpoints},
+    tasks::{cardinality::SeriesWatch, checkpoint::JournalCheckpointer},
 };
 
 /// How often the node checks whether Raft's group still has a member that has left.
@@ -49,7 +49,7 @@ const LEFT_MEMBER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Installs every new map of the metadata, for requests and for the connections to members.
-pub(crate) async fn follow_map(cx: Arc<Context>) {
+pub(crate) async fn follow_map(cx: Arc<NodeContext>) {
     let mut watch = cx.meta.watch();
     loop {
         let map = Arc::clone(&watch.borrow_and_update());
@@ -66,7 +66,7 @@ pub(crate) async fn follow_map(cx: Arc<Context>) {
 
 /// Tells the store which format it may begin to write: before this function returns, and then
 /// whenever the members or their versions change.
-pub(crate) fn follow_format(cx: Arc<Context>, shards: ShardStore) -> impl Future<Output = ()> {
+pub(crate) fn follow_format(cx: Arc<NodeContext>, shards: ShardStore) -> impl Future<Output = ()> {
     let mut maps = cx.meta.watch();
     let mut spoken = cx.meta.watch_spoken();
     let allow = move || shards.allow_format(cx.check_format(FORMAT).map_or(1, |()| FORMAT));
@@ -85,7 +85,7 @@ pub(crate) fn follow_format(cx: Arc<Context>, shards: ShardStore) -> impl Future
 
 /// Keeps a feed for each shard whose writes are forwarded, so that a gateway finds them even if it
 /// follows the shard late.
-pub(crate) async fn follow_subscriptions(replicas: Arc<Replicas>) {
+pub(crate) async fn follow_subscriptions(replicas: Arc<LocalReplicas>) {
     let mut changes = replicas.cx.routing.changes();
     loop {
         let map = Arc::clone(&replicas.cx.routing.current().map);
@@ -109,7 +109,7 @@ pub(crate) async fn follow_subscriptions(replicas: Arc<Replicas>) {
 }
 
 /// Reads the other members' clocks over each new connection, and then every `clock_check_s`.
-pub(crate) async fn follow_clocks(cx: &Context) {
+pub(crate) async fn follow_clocks(cx: &NodeContext) {
     let mut changes = cx.pool.changes();
     loop {
         changes.mark_unchanged();
@@ -123,7 +123,7 @@ pub(crate) async fn follow_clocks(cx: &Context) {
 }
 
 /// Keeps the file of the trusted time current.
-pub(crate) async fn save_trusted_time(cx: Arc<Context>, data: Arc<DataDir>) {
+pub(crate) async fn save_trusted_time(cx: Arc<NodeContext>, data: Arc<DataDir>) {
     loop {
         if let Err(error) = cx.clocks.save(&data, false).await {
             tracing::warn!(
@@ -138,7 +138,7 @@ pub(crate) async fn save_trusted_time(cx: Arc<Context>, data: Arc<DataDir>) {
 }
 
 /// Keeps the version floor up to date, and checks the highest version against it.
-pub(crate) async fn follow_floor(replicas: Arc<Replicas>) {
+pub(crate) async fn follow_floor(replicas: Arc<LocalReplicas>) {
     loop {
         replicas.cx.ticks().next(CLOCK_POLL_INTERVAL).await;
         replicas.review_versions().await;
@@ -146,7 +146,7 @@ pub(crate) async fn follow_floor(replicas: Arc<Replicas>) {
 }
 
 /// Tells the store which shards' time ranges are over, so that they get their dense pass.
-fn mark_finished_shards(replicas: &Replicas) {
+fn mark_finished_shards(replicas: &LocalReplicas) {
     let after = i64::try_from(replicas.cx.config.shard.dense_after_ms).unwrap_or(i64::MAX);
     let Some(now) = replicas.cx.clocks.earliest() else { return };
     let now = i64::try_from(now).unwrap_or(i64::MAX);
@@ -158,9 +158,9 @@ fn mark_finished_shards(replicas: &Replicas) {
 }
 
 /// Frees what the journal no longer needs, and drops the shards that the map no longer has.
-pub(crate) async fn housekeeping(replicas: Arc<Replicas>) {
+pub(crate) async fn housekeeping(replicas: Arc<LocalReplicas>) {
     let mut timer = replicas.cx.ticks().every(replicas.cx.config.housekeeping());
-    let mut checkpoints = Checkpoints::new();
+    let mut checkpoints = JournalCheckpointer::new();
     let mut series = SeriesWatch::default();
     loop {
         timer.tick().await;
@@ -174,7 +174,7 @@ pub(crate) async fn housekeeping(replicas: Arc<Replicas>) {
 
 /// Expires old hints, and counts those in quarantine. It has its own timer, so that no delivery can
 /// delay it.
-pub(crate) async fn expire_hints(cx: Arc<Context>, handoff: Arc<Handoff>, marks: Arc<Marks>) {
+pub(crate) async fn expire_hints(cx: Arc<NodeContext>, handoff: Arc<Handoff>, marks: Arc<Marks>) {
     let mut timer = cx.ticks().every(cx.config.expiry());
     loop {
         handoff.count_quarantines().await;
@@ -207,14 +207,14 @@ fn log_expiry(given_up: Expiry) {
 
 /// Whether a repair could replace a hint: `target` owns its shard, and another owner that can have
 /// its points is intact and up.
-fn is_repairable(cx: &Context, target: NodeId, hint: &HintRecord) -> bool {
+fn is_repairable(cx: &NodeContext, target: NodeId, hint: &HintRecord) -> bool {
     let snapshot = cx.routing.current();
     let Some(place) = snapshot.shard(hint.shard) else { return false };
     let is_source = |owner: &NodeId| {
         *owner != target
             && !snapshot.map.is_lacking(hint.shard, *owner)
             && cx.is_up(*owner)
-            && cx.condition_of(*owner) < Condition::Withdrawn
+            && cx.condition_of(*owner) < PeerCondition::Withdrawn
     };
     if !place.owners.contains(&target) || !place.owners.iter().any(is_source) {
         return false;
@@ -241,7 +241,7 @@ fn time_range(bytes: &[u8]) -> Option<(i64, i64)> {
 }
 
 /// Drops the shards that the map has known and no longer has.
-async fn drop_dead_shards(replicas: &Replicas) {
+async fn drop_dead_shards(replicas: &LocalReplicas) {
     let snapshot = replicas.cx.routing.current();
     if snapshot.map.index.0 == 0 {
         return;

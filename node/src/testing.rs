@@ -44,9 +44,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use self::{directory::Directory, member::Member, threads::Threads};
+use self::{directory::LockedTempDir, member::TestMember, threads::ClusterRuntime};
 use crate::{
-    service::Core,
+    service::NodeServices,
     start::{StartError, StartMode},
 };
 
@@ -119,11 +119,11 @@ impl fmt::Debug for ClusterError {
 /// A running cluster. Dropping it ends the nodes at once and removes their files.
 pub struct Cluster {
     /// This field is dropped first, because the nodes have files in the directory.
-    threads: Threads,
-    members: Vec<Arc<Member>>,
+    threads: ClusterRuntime,
+    members: Vec<Arc<TestMember>>,
     credentials: Credentials,
     certificates: PathBuf,
-    _directory: Directory,
+    _directory: LockedTempDir,
 }
 
 /// Starts this many nodes, and returns when they are one cluster. Each node then votes on metadata
@@ -139,7 +139,7 @@ pub async fn start(nodes: u64) -> Result<Cluster, ClusterError> {
     }
 
     crate::platform::prepare_test_process();
-    let threads = Threads::start()?;
+    let threads = ClusterRuntime::start()?;
     let (directory, identities) = threads.run(async move { identities(nodes) }).await??;
     let cluster = Cluster {
         threads,
@@ -215,7 +215,7 @@ impl Cluster {
         self.threads.run(async move { member.start(StartMode::Restart).await.map(drop) }).await?
     }
 
-    fn member(&self, node: u64) -> Result<Arc<Member>, ClusterError> {
+    fn member(&self, node: u64) -> Result<Arc<TestMember>, ClusterError> {
         let found = self.members.iter().find(|member| member.number() == node);
         let nodes = self.members.len() as u64;
         found.cloned().ok_or(ClusterError::NoSuchNode { node, nodes })
@@ -229,21 +229,21 @@ impl fmt::Debug for Cluster {
 }
 
 /// The nodes and the client of a cluster.
-struct Identities {
-    members: Vec<Member>,
+struct TestIdentities {
+    members: Vec<TestMember>,
     credentials: Credentials,
     certificates: PathBuf,
 }
 
 /// Makes a directory, and certificates for all nodes and a client.
-fn identities(nodes: u64) -> Result<(Directory, Identities), ClusterError> {
-    let directory = Directory::new()?;
+fn identities(nodes: u64) -> Result<(LockedTempDir, TestIdentities), ClusterError> {
+    let directory = LockedTempDir::new()?;
     let now = UnixTime::now();
     let authority = Authority::ephemeral(NAME, Config::default(), now)?;
     let members = (1..=nodes).map(|number| {
         let name = format!("n{number}");
         let credentials = authority.issue_node_in_memory(&name, &["127.0.0.1".to_owned()], now)?;
-        Ok(Member::new(number, directory.path().join(name), credentials))
+        Ok(TestMember::new(number, directory.path().join(name), credentials))
     });
     let members = members.collect::<Result<_, IssueError>>()?;
     let roles: Roles = Role::GRANTABLE.into_iter().collect();
@@ -255,11 +255,11 @@ fn identities(nodes: u64) -> Result<(Directory, Identities), ClusterError> {
         Existing::Refuse,
     )?;
     let credentials = authority.issue_client_in_memory(CLIENT, roles, now)?;
-    Ok((directory, Identities { members, credentials, certificates }))
+    Ok((directory, TestIdentities { members, credentials, certificates }))
 }
 
 /// Lets the first node found the cluster and the others join it. Returns when they are one cluster.
-async fn found(members: Vec<Arc<Member>>) -> Result<(), ClusterError> {
+async fn found(members: Vec<Arc<TestMember>>) -> Result<(), ClusterError> {
     let mut members = members.into_iter();
     let first = members.next().ok_or(ClusterError::NoNodes)?;
     let founder = first.start(StartMode::Bootstrap).await?;
@@ -297,14 +297,14 @@ async fn found(members: Vec<Arc<Member>>) -> Result<(), ClusterError> {
 }
 
 /// The reason why the nodes are not one cluster yet, if there is one.
-fn missing(cores: &[Arc<Core>]) -> Option<String> {
-    let Some(leader) = cores.iter().find(|core| core.cx.meta.leads().is_some()) else {
+fn missing(cores: &[Arc<NodeServices>]) -> Option<String> {
+    let Some(leader) = cores.iter().find(|services| services.cx.meta.leads().is_some()) else {
         return Some("no node leads".to_owned());
     };
     if let Some(node) = leader.cx.meta.unsettled().first() {
         return Some(format!("node {node} has no vote yet"));
     }
     let index = leader.cx.meta.map().index;
-    let behind = cores.iter().find(|core| core.cx.routing.index() < index)?;
+    let behind = cores.iter().find(|services| services.cx.routing.index() < index)?;
     Some(format!("node {} does not know all others yet", behind.cx.node))
 }

@@ -45,11 +45,11 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(120);
 const JOIN_GAP_NS: u64 = 60_000_000_000;
 
 /// A half-open range of time, in ns.
-pub(super) type Times = (i64, i64);
+pub(super) type HalfOpenTimes = (i64, i64);
 
 /// Why a shard is compared, most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Cause {
+pub(super) enum ComparisonCause {
     /// This node has started. It may have lost writes that it acknowledged, so reads at quorum
     /// wait.
     OwnStart,
@@ -59,7 +59,7 @@ pub(super) enum Cause {
     Routine,
 }
 
-impl Cause {
+impl ComparisonCause {
     /// The label of metrics.
     pub(super) const fn name(self) -> &'static str {
         match self {
@@ -85,7 +85,7 @@ pub(super) struct PendingComparison {
     arrivals: Vec<Arrival>,
     /// The position to which the cursor moves once the arrivals are compared.
     next_cursor: u64,
-    cause: Cause,
+    cause: ComparisonCause,
     /// Arrivals that begin at this position or earlier are from before the start.
     start_position: u64,
     is_whole: bool,
@@ -101,7 +101,7 @@ impl PendingComparison {
         Self {
             arrivals: Vec::new(),
             next_cursor: 0,
-            cause: Cause::Routine,
+            cause: ComparisonCause::Routine,
             start_position: 0,
             is_whole: false,
             has_waiting_read: false,
@@ -124,7 +124,7 @@ impl PendingComparison {
     fn is_ready(&self, expects_hints: bool) -> bool {
         let head_start = match self.cause {
             _ if !expects_hints => Duration::ZERO,
-            Cause::Routine => HINTS_FIRST,
+            ComparisonCause::Routine => HINTS_FIRST,
             _ if self.has_waiting_read => HINTS_FIRST_FOR_READ,
             _ => HINTS_FIRST_AFTER_START,
         };
@@ -138,11 +138,11 @@ impl PendingComparison {
 
 /// One comparison of values.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Job {
+pub(super) struct ComparisonJob {
     pub(super) shard: ShardId,
-    pub(super) cause: Cause,
+    pub(super) cause: ComparisonCause,
     pub(super) is_whole: bool,
-    pub(super) ranges: Vec<Times>,
+    pub(super) ranges: Vec<HalfOpenTimes>,
     /// The highest version to compare. Later versions may still be in flight, and belong to later
     /// arrivals.
     pub(super) up_to: Version,
@@ -154,7 +154,7 @@ pub(super) struct Job {
 
 /// The outstanding comparisons with one co-owner.
 #[derive(Debug, Default)]
-pub(super) struct Backlog {
+pub(super) struct ComparisonBacklog {
     /// The process of the co-owner that has answered last; none before the first answer since this
     /// node started.
     pub(super) process: Option<u128>,
@@ -173,7 +173,7 @@ pub(super) struct Backlog {
     pending: BTreeMap<ShardId, PendingComparison>,
 }
 
-impl Backlog {
+impl ComparisonBacklog {
     /// Merges the unmatched arrivals of an answer into the backlog. Returns the cursors that have
     /// moved.
     pub(super) fn take(
@@ -186,8 +186,8 @@ impl Backlog {
         // The first answer follows this node's own start. Another process means that the co-owner
         // has restarted.
         let started = match self.process.replace(process) {
-            None => Some(Cause::OwnStart),
-            Some(before) => (before != process).then_some(Cause::PeerStart),
+            None => Some(ComparisonCause::OwnStart),
+            Some(before) => (before != process).then_some(ComparisonCause::PeerStart),
         };
 
         let mut before = std::mem::take(&mut self.pending);
@@ -222,7 +222,7 @@ impl Backlog {
 
             arrivals.retain(is_settled);
             if !arrivals.iter().any(|arrival| arrival.first <= comparison.start_position) {
-                comparison.cause = Cause::Routine;
+                comparison.cause = ComparisonCause::Routine;
             }
             comparison.arrivals = arrivals;
             if comparison.arrivals.is_empty() && comparison.next_cursor > *cursor {
@@ -238,7 +238,7 @@ impl Backlog {
         let whole = before.into_iter().filter(|(_, comparison)| comparison.is_whole);
         let only_whole = |comparison| PendingComparison {
             arrivals: Vec::new(),
-            cause: Cause::Routine,
+            cause: ComparisonCause::Routine,
             next_cursor: 0,
             ..comparison
         };
@@ -271,7 +271,7 @@ impl Backlog {
             || self
                 .pending
                 .get(&shard)
-                .is_some_and(|comparison| comparison.cause == Cause::OwnStart)
+                .is_some_and(|comparison| comparison.cause == ComparisonCause::OwnStart)
     }
 
     /// The most urgent comparison that may begin now. `may` gets the shard, the cause, and whether
@@ -279,18 +279,22 @@ impl Backlog {
     pub(super) fn next(
         &self,
         expects_hints: bool,
-        may: impl Fn(ShardId, Cause, bool) -> bool,
-    ) -> Option<Job> {
+        may: impl Fn(ShardId, ComparisonCause, bool) -> bool,
+    ) -> Option<ComparisonJob> {
         let ready =
             self.pending.iter().filter(|(_, comparison)| comparison.is_ready(expects_hints));
         let ready = ready.filter(|(id, comparison)| {
-            comparison.cause != Cause::Routine || !self.awaited.contains(id)
+            comparison.cause != ComparisonCause::Routine || !self.awaited.contains(id)
         });
 
         // Arrivals are compared by themselves first, so that they never wait for a whole shard's
         // turn.
         let ready = ready.map(|(id, comparison)| {
-            (id, comparison, comparison.arrivals.is_empty() && comparison.cause == Cause::Routine)
+            (
+                id,
+                comparison,
+                comparison.arrivals.is_empty() && comparison.cause == ComparisonCause::Routine,
+            )
         });
         let ready =
             ready.filter(|(id, comparison, is_whole)| may(**id, comparison.cause, *is_whole));
@@ -302,7 +306,8 @@ impl Backlog {
             comparison.arrivals.iter().map(|arrival| arrival.highest).max().unwrap_or_default();
         // After a start, all versions are compared. A limit would hide a lost value that a later
         // write has overwritten on the co-owner only.
-        let up_to = if comparison.cause == Cause::Routine { highest } else { Version(u64::MAX) };
+        let up_to =
+            if comparison.cause == ComparisonCause::Routine { highest } else { Version(u64::MAX) };
         let ranges =
             if is_whole { vec![(i64::MIN, i64::MAX)] } else { ranges(&comparison.arrivals) };
 
@@ -310,11 +315,20 @@ impl Backlog {
         let next_cursor = comparison.next_cursor;
         let position = self.position;
         let process = self.process?;
-        Some(Job { shard: *shard, cause, is_whole, ranges, up_to, next_cursor, position, process })
+        Some(ComparisonJob {
+            shard: *shard,
+            cause,
+            is_whole,
+            ranges,
+            up_to,
+            next_cursor,
+            position,
+            process,
+        })
     }
 
     /// Takes note of a comparison that has succeeded. Returns the shard's cursor if it has moved.
-    pub(super) fn done(&mut self, job: &Job) -> Option<u64> {
+    pub(super) fn done(&mut self, job: &ComparisonJob) -> Option<u64> {
         // If the co-owner has restarted, its log positions may refer to other data.
         if self.process != Some(job.process) {
             return None;
@@ -324,7 +338,7 @@ impl Backlog {
                 .arrivals
                 .retain(|arrival| arrival.last > job.position && arrival.age_ms >= SETTLE_MS);
             comparison.is_whole &= !job.is_whole;
-            comparison.cause = Cause::Routine;
+            comparison.cause = ComparisonCause::Routine;
             comparison.start_position = 0;
             comparison.has_waiting_read = false;
             comparison.last_failure = None;
@@ -352,7 +366,7 @@ impl Backlog {
     }
 
     /// Whether a read of these times has to wait. If so, the shard is compared before the others.
-    pub(super) fn holds_up(&mut self, shard: ShardId, times: Times) -> bool {
+    pub(super) fn holds_up(&mut self, shard: ShardId, times: HalfOpenTimes) -> bool {
         let (from, to) = times;
         if self.process.is_none() {
             return !self.refuses;
@@ -360,7 +374,8 @@ impl Backlog {
         let Some(comparison) = self.pending.get_mut(&shard) else { return false };
         let overlaps =
             comparison.arrivals.iter().any(|arrival| arrival.from < to && from < arrival.to);
-        let waits = comparison.cause == Cause::OwnStart && overlaps && !comparison.is_excused();
+        let waits =
+            comparison.cause == ComparisonCause::OwnStart && overlaps && !comparison.is_excused();
         comparison.has_waiting_read |= waits;
         waits && !self.refuses
     }
@@ -372,7 +387,9 @@ impl Backlog {
             let is_overdue = !comparison.arrivals.is_empty()
                 && comparison.since.elapsed() >= OVERDUE_AFTER
                 && !self.awaited.contains(&shard);
-            comparison.cause != Cause::Routine || comparison.last_failure.is_some() || is_overdue
+            comparison.cause != ComparisonCause::Routine
+                || comparison.last_failure.is_some()
+                || is_overdue
         };
         self.pending
             .get(&shard)
@@ -394,8 +411,9 @@ impl Backlog {
 
 /// At most four ranges that cover the arrivals. Each range costs a pass over all series, so only
 /// wide gaps separate them.
-fn ranges(arrivals: &[Arrival]) -> Vec<Times> {
-    let mut all: Vec<Times> = arrivals.iter().map(|arrival| (arrival.from, arrival.to)).collect();
+fn ranges(arrivals: &[Arrival]) -> Vec<HalfOpenTimes> {
+    let mut all: Vec<HalfOpenTimes> =
+        arrivals.iter().map(|arrival| (arrival.from, arrival.to)).collect();
     all.cold_sort();
     let end = all.iter().map(|(_, to)| *to).max().unwrap_or_default();
 

@@ -25,8 +25,8 @@ use quorate_protocol::{
 use quorate_transport::pool::PeerState;
 use tokio::time::{Instant, sleep};
 
-use super::{AntiEntropy, backlog::Times, is_enabled, rounds::comparable};
-use crate::{context::peer_health::Condition, notice::notice, repair::hint_limit};
+use super::{AntiEntropy, backlog::HalfOpenTimes, is_enabled, rounds::comparable};
+use crate::{context::peer_health::PeerCondition, notice::notice, repair::hint_limit};
 
 /// For this long after the node's start, a member counts as possibly up while the first attempt to
 /// connect to it is still running. Connecting takes half of this time if the first packet is lost.
@@ -49,7 +49,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(60);
 /// the member is connected, supports comparisons, and its condition is no worse than `worst`. Just
 /// after this node's start, the condition is ignored, and a member that is still being dialled
 /// counts too.
-pub(super) fn is_awaited(anti_entropy: &AntiEntropy, node: NodeId, worst: Condition) -> bool {
+pub(super) fn is_awaited(anti_entropy: &AntiEntropy, node: NodeId, worst: PeerCondition) -> bool {
     let is_dialling = || {
         anti_entropy
             .cx
@@ -70,7 +70,7 @@ impl AntiEntropy {
     pub(crate) async fn counts_for_quorum(
         &self,
         shard: ShardId,
-        times: Times,
+        times: HalfOpenTimes,
         reader_minor: u16,
     ) -> Result<(), Failure> {
         let wait =
@@ -134,7 +134,7 @@ impl AntiEntropy {
     /// sees. A reader that needs this replica all the same sends `Recheck`.
     fn has_quorum_elsewhere(&self, shard: ShardId) -> bool {
         let others = self.co_owners(shard);
-        let well = others.iter().filter(|owner| is_awaited(self, **owner, Condition::Well));
+        let well = others.iter().filter(|owner| is_awaited(self, **owner, PeerCondition::Well));
         well.count() >= Level::Quorum.required(others.len() + 1)
     }
 
@@ -145,7 +145,7 @@ impl AntiEntropy {
     }
 
     /// Whether a read of `times` must still wait for the comparison that follows this node's start.
-    fn is_uncompared(&self, shard: ShardId, times: Times) -> bool {
+    fn is_uncompared(&self, shard: ShardId, times: HalfOpenTimes) -> bool {
         // An owner that is still fetching the shard is not compared yet. No quorum relies on its
         // older rows until it has them all, so the read need not wait.
         if !is_enabled(&self.cx) || self.cx.routing.current().map.is_lacking(shard, self.cx.node) {
@@ -159,12 +159,12 @@ impl AntiEntropy {
         // The read also waits for an owner that is fetching lost data again, because that owner
         // acknowledges writes. And it waits for a slow owner, which may have the only other copy of
         // a write that this node's data directory has lost.
-        owners.iter().any(|owner| is_awaited(self, *owner, Condition::Slow))
+        owners.iter().any(|owner| is_awaited(self, *owner, PeerCondition::Slow))
     }
 
     /// Fails if this replica has known damage in the time range. If the shard has no other owner,
     /// the check passes, so that the node answers with the data that it has.
-    fn is_undamaged(&self, shard: ShardId, times: Times) -> Result<(), Failure> {
+    fn is_undamaged(&self, shard: ShardId, times: HalfOpenTimes) -> Result<(), Failure> {
         let (from, to) = times;
         if !self.repairs.has_damage(shard, from, to) {
             return Ok(());
@@ -174,7 +174,7 @@ impl AntiEntropy {
             return Ok(());
         }
         let is_up = |owner: &NodeId| {
-            self.cx.is_up(*owner) && self.cx.condition_of(*owner) < Condition::Withdrawn
+            self.cx.is_up(*owner) && self.cx.condition_of(*owner) < PeerCondition::Withdrawn
         };
         let (next, retry_after_ms) = if owners.iter().all(is_up) {
             ("it is being repaired", RETRY_MS)

@@ -32,15 +32,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     AntiEntropy, HintReport,
-    backlog::{Cause, Job},
+    backlog::{ComparisonCause, ComparisonJob},
     is_enabled,
     readiness::is_awaited,
 };
 use crate::{
     arrivals::ShardArrivals,
-    context::{Context, peer_health::Condition},
-    repair::{self, Task, hint_limit::Pacing, pull_if_different::Incomplete},
-    routing::Snapshot,
+    context::{NodeContext, peer_health::PeerCondition},
+    repair::{self, RepairTask, hint_limit::RepairPacing, pull_if_different::IncompleteComparison},
+    routing::RoutingSnapshot,
 };
 
 /// How often the task looks for work without an event.
@@ -71,14 +71,14 @@ const MAX_DUE_PER_ROUND: usize = 32;
 /// be on their way.
 const IN_FLIGHT_NS: u64 = 60_000_000_000;
 
-type Answer = (ArrivalList, ShardArrivals, Option<HintReport>);
+type ArrivalsAnswer = (ArrivalList, ShardArrivals, Option<HintReport>);
 /// The kind of a comparison: its cause, whether it covers the whole shard, and its speed.
-type Kind = (Cause, bool, Pacing);
+type ComparisonKind = (ComparisonCause, bool, RepairPacing);
 
-enum Event {
-    Answered(Arc<Connection>, Result<Answer, RequestError>),
+enum AntiEntropyEvent {
+    Answered(Arc<Connection>, Result<ArrivalsAnswer, RequestError>),
     /// A comparison has ended. Its result lists the times at which the copies differed.
-    Compared(NodeId, Job, Result<Vec<Task>, Incomplete>),
+    Compared(NodeId, ComparisonJob, Result<Vec<RepairTask>, IncompleteComparison>),
     /// A co-owner has answered the request to pull from this node.
     Pulled(NodeId, ShardId, Result<(), String>),
 }
@@ -91,12 +91,12 @@ struct LastRequest {
     has_failed: bool,
 }
 
-struct Rounds {
+struct ComparisonScheduler {
     anti_entropy: Arc<AntiEntropy>,
-    running: JoinSet<Event>,
+    running: JoinSet<AntiEntropyEvent>,
     asked: BTreeMap<NodeId, LastRequest>,
     /// The running comparisons, by shard and co-owner. Cancelling the token restarts a comparison.
-    comparing: BTreeMap<(ShardId, NodeId), (Kind, CancellationToken)>,
+    comparing: BTreeMap<(ShardId, NodeId), (ComparisonKind, CancellationToken)>,
     planned: Instant,
 }
 
@@ -107,7 +107,7 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
     }
     let mut timer = anti_entropy.cx.ticks().every(POLL_INTERVAL);
     let mut changes = anti_entropy.cx.pool.changes();
-    let mut rounds = Rounds {
+    let mut scheduler = ComparisonScheduler {
         anti_entropy: Arc::clone(&anti_entropy),
         running: JoinSet::new(),
         asked: BTreeMap::new(),
@@ -118,11 +118,11 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
     loop {
         tokio::select! {
             biased;
-            Some(event) = rounds.running.join_next() => match event {
-                Ok(Event::Answered(connection, answer)) => rounds.answered(&connection, answer),
-                Ok(Event::Compared(owner, job, result)) => rounds.compared(owner, &job, result),
-                Ok(Event::Pulled(_, _, Ok(()))) => {}
-                Ok(Event::Pulled(owner, shard, Err(reason))) => {
+            Some(event) = scheduler.running.join_next() => match event {
+                Ok(AntiEntropyEvent::Answered(connection, answer)) => scheduler.answered(&connection, answer),
+                Ok(AntiEntropyEvent::Compared(owner, job, result)) => scheduler.compared(owner, &job, result),
+                Ok(AntiEntropyEvent::Pulled(_, _, Ok(()))) => {}
+                Ok(AntiEntropyEvent::Pulled(owner, shard, Err(reason))) => {
                     tracing::debug!(
                         %shard,
                         %owner,
@@ -135,19 +135,19 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
                     "a comparison of replicas has failed unexpectedly"
                 ),
             },
-            () = timer.tick() => rounds.plan_whole_shards(),
+            () = timer.tick() => scheduler.plan_whole_shards(),
             () = anti_entropy.wake.notified() => {}
             changed = changes.changed() => if changed.is_err() { return },
         }
 
-        rounds.ask();
-        rounds.compare();
+        scheduler.ask();
+        scheduler.compare();
     }
 }
 
 /// The connection to a member that can be compared with. A member before protocol 1.3 keeps no log
 /// of arrivals.
-pub(super) fn comparable(cx: &Context, node: NodeId) -> Option<Arc<Connection>> {
+pub(super) fn comparable(cx: &NodeContext, node: NodeId) -> Option<Arc<Connection>> {
     let connection = cx.pool.peer(node)?.connection()?;
     (connection.welcome().minor >= Arrivals::MINOR).then_some(connection)
 }
@@ -158,14 +158,14 @@ fn process(connection: &Connection) -> u128 {
 }
 
 /// Whether both nodes own a shard, or may by a map that this node does not have yet.
-fn is_shared(snapshot: &Snapshot, shard: ShardId, nodes: [NodeId; 2]) -> bool {
+fn is_shared(snapshot: &RoutingSnapshot, shard: ShardId, nodes: [NodeId; 2]) -> bool {
     match snapshot.shard(shard) {
         Some(place) => nodes.iter().all(|node| place.owners.contains(node)),
         None => shard.0 >= snapshot.map.next.shard,
     }
 }
 
-impl Rounds {
+impl ComparisonScheduler {
     fn now_ms(&self) -> u64 {
         self.anti_entropy.cx.clocks.now() / 1_000_000
     }
@@ -222,7 +222,7 @@ impl Rounds {
             self.running.spawn(
                 async move {
                     let answer = arrivals(&anti_entropy, &connection, cursors).await;
-                    Event::Answered(connection, answer)
+                    AntiEntropyEvent::Answered(connection, answer)
                 }
                 .boxed(),
             );
@@ -230,7 +230,7 @@ impl Rounds {
     }
 
     /// Merges a co-owner's answer into its backlog, without the arrivals that this node has too.
-    fn answered(&mut self, connection: &Connection, answer: Result<Answer, RequestError>) {
+    fn answered(&mut self, connection: &Connection, answer: Result<ArrivalsAnswer, RequestError>) {
         let anti_entropy = &self.anti_entropy;
         let node = connection.node();
         if let Some(asked) = self.asked.get_mut(&node) {
@@ -300,11 +300,14 @@ impl Rounds {
             self.running.spawn(
                 async move {
                     let comparison = compare(&anti_entropy, &connection, &job, pacing);
-                    let again =
-                        Incomplete { reason: String::new(), is_theirs: false, is_postponed: true };
+                    let again = IncompleteComparison {
+                        reason: String::new(),
+                        is_theirs: false,
+                        is_postponed: true,
+                    };
                     let result =
                         outdated.run_until_cancelled(comparison).await.unwrap_or(Err(again));
-                    Event::Compared(connection.node(), job, result)
+                    AntiEntropyEvent::Compared(connection.node(), job, result)
                 }
                 .boxed(),
             );
@@ -312,7 +315,7 @@ impl Rounds {
     }
 
     /// The best comparison that may begin now, with the connection to its co-owner.
-    fn next_job(&self) -> Option<(Arc<Connection>, Job)> {
+    fn next_job(&self) -> Option<(Arc<Connection>, ComparisonJob)> {
         let anti_entropy = &self.anti_entropy;
         let backlogs = anti_entropy.backlogs.locked();
         if backlogs.values().all(|backlog| backlog.pending().is_empty()) {
@@ -322,10 +325,11 @@ impl Rounds {
         // A member that has not answered yet may have hints too.
         let expects_hints = anti_entropy.cx.pool.peers().iter().any(|peer| {
             let backlog = backlogs.get(&peer.node());
-            let has_hints = |backlog: &super::Backlog| {
+            let has_hints = |backlog: &super::ComparisonBacklog| {
                 backlog.has_hints || (backlog.process.is_none() && !backlog.refuses)
             };
-            backlog.is_none_or(has_hints) && is_awaited(anti_entropy, peer.node(), Condition::Well)
+            backlog.is_none_or(has_hints)
+                && is_awaited(anti_entropy, peer.node(), PeerCondition::Well)
         });
 
         let snapshot = anti_entropy.cx.routing.current();
@@ -347,7 +351,7 @@ impl Rounds {
                 snapshot.shard(shard).is_some()
                     && is_shared(&snapshot, shard, [anti_entropy.cx.node, *node])
                     && !is_lacking(anti_entropy.cx.node)
-                    && (cause == Cause::OwnStart || !is_lacking(*node))
+                    && (cause == ComparisonCause::OwnStart || !is_lacking(*node))
                     && anti_entropy.repairs.hint_limit.pacing(shard).is_some_and(has_slot)
             };
             let is_answered = backlog.process == Some(process(&connection));
@@ -364,7 +368,13 @@ impl Rounds {
 
     /// Whether a comparison may run beside those in progress. A comparison with a sick co-owner
     /// takes no slot from those with healthy ones, and runs only while no other of its kind does.
-    fn has_slot(&self, shard: ShardId, owner: NodeId, kind: Kind, sick: &BTreeSet<NodeId>) -> bool {
+    fn has_slot(
+        &self,
+        shard: ShardId,
+        owner: NodeId,
+        kind: ComparisonKind,
+        sick: &BTreeSet<NodeId>,
+    ) -> bool {
         let is_sick = sick.contains(&owner);
         let mut running =
             self.comparing.iter().filter(|((_, node), _)| is_sick || !sick.contains(node));
@@ -375,12 +385,17 @@ impl Rounds {
 
     /// Records the end of a comparison. A success advances the cursor, and a failure delays the
     /// next attempt.
-    fn compared(&mut self, owner: NodeId, job: &Job, result: Result<Vec<Task>, Incomplete>) {
+    fn compared(
+        &mut self,
+        owner: NodeId,
+        job: &ComparisonJob,
+        result: Result<Vec<RepairTask>, IncompleteComparison>,
+    ) {
         self.comparing.remove(&(job.shard, owner));
         if result.as_ref().is_err_and(|incomplete| incomplete.is_postponed) {
             return;
         }
-        if result.is_ok() && job.cause == Cause::OwnStart {
+        if result.is_ok() && job.cause == ComparisonCause::OwnStart {
             // Restart the other comparisons of this shard. Reads also wait for the one with a slow
             // co-owner, which would otherwise keep pulling the rows that have just arrived.
             let overtaken = self.comparing.iter().filter(|((shard, _), _)| *shard == job.shard);
@@ -398,7 +413,7 @@ impl Rounds {
         let backlog = backlogs.entry(owner).or_default();
         let differing = match result {
             Ok(differing) => differing,
-            Err(Incomplete { reason, is_theirs, .. }) => {
+            Err(IncompleteComparison { reason, is_theirs, .. }) => {
                 tracing::debug!(
                     shard = %job.shard,
                     %owner,
@@ -415,11 +430,11 @@ impl Rounds {
         if job.is_whole || connection.is_none() {
             for task in differing {
                 let cx = Arc::clone(&self.anti_entropy.cx);
-                let task = Task { with: Some(cx.node), ..task };
+                let task = RepairTask { with: Some(cx.node), ..task };
                 self.running.spawn(
                     async move {
                         let result = repair::ask_for_repair(&cx, owner, task).await;
-                        Event::Pulled(owner, task.shard, result.map(drop))
+                        AntiEntropyEvent::Pulled(owner, task.shard, result.map(drop))
                     }
                     .boxed(),
                 );
@@ -475,7 +490,7 @@ async fn arrivals(
     anti_entropy: &AntiEntropy,
     connection: &Arc<Connection>,
     cursors: BTreeMap<ShardId, u64>,
-) -> Result<Answer, RequestError> {
+) -> Result<ArrivalsAnswer, RequestError> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     // A map travels as a list of pairs.
     let payload =
@@ -489,7 +504,7 @@ async fn arrivals(
     Ok((head, list, report.transpose().map_err(unreadable)?))
 }
 
-fn malformed(cx: &Context, error: &postcard::Error) -> RequestError {
+fn malformed(cx: &NodeContext, error: &postcard::Error) -> RequestError {
     RequestError::Failure(cx.failure(Code::Malformed, error.to_string()))
 }
 
@@ -498,20 +513,21 @@ fn malformed(cx: &Context, error: &postcard::Error) -> RequestError {
 async fn compare(
     anti_entropy: &Arc<AntiEntropy>,
     connection: &Connection,
-    job: &Job,
-    pacing: Pacing,
-) -> Result<Vec<Task>, Incomplete> {
+    job: &ComparisonJob,
+    pacing: RepairPacing,
+) -> Result<Vec<RepairTask>, IncompleteComparison> {
     let settled = Version(anti_entropy.cx.version_now().0.saturating_sub(IN_FLIGHT_NS));
     let up_to = if job.is_whole { job.up_to.max(settled) } else { job.up_to };
     // Reads wait for the comparisons after a start, and missing writes are due within minutes. So
     // only the comparison of a whole shard queues behind repairs.
-    let queues = job.is_whole && pacing != Pacing::Limited;
+    let queues = job.is_whole && pacing != RepairPacing::Limited;
     let _permit = if queues { Some(anti_entropy.repairs.take_permit().await) } else { None };
 
     let mut differing = Vec::new();
     let mut unreadable = None;
     for (from, to) in job.ranges.iter().copied() {
-        let task = Task { shard: job.shard, from, to, up_to, with: None, dry_run: false, pacing };
+        let task =
+            RepairTask { shard: job.shard, from, to, up_to, with: None, dry_run: false, pacing };
         match repair::pull_if_different::include(&anti_entropy.repairs, connection.node(), task)
             .await
         {

@@ -24,14 +24,14 @@ const MAX_RANGES: usize = 4;
 
 /// The time range and the highest version of the rows of a batch or a repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Extent {
+pub(crate) struct WriteExtent {
     pub(super) from: i64,
     /// The exclusive end of the time range.
     pub(super) to: i64,
     pub(super) highest: Version,
 }
 
-impl Extent {
+impl WriteExtent {
     /// Covers all rows that a shard may hold.
     pub(crate) const ALL: Self = Self { from: i64::MIN, to: i64::MAX, highest: Version(u64::MAX) };
 
@@ -50,10 +50,10 @@ impl Extent {
 
 /// An entry that still has its sum of hashes. It covers the writes from position `first` to `last`.
 #[derive(Clone, Debug)]
-struct Recent {
+struct RecentArrival {
     first: u64,
     last: u64,
-    extent: Extent,
+    extent: WriteExtent,
     /// The times within the extent that have rows.
     times: Ranges,
     /// The sum of the batches' hashes, or 0 for rows that came without a batch.
@@ -61,7 +61,7 @@ struct Recent {
     changed: Instant,
 }
 
-impl Recent {
+impl RecentArrival {
     /// Whether a batch of this version belongs in this entry.
     const fn has_batches_like(&self, version: Version) -> bool {
         self.sum != 0 && self.extent.highest.0 >> INTERVAL_BITS == version.0 >> INTERVAL_BITS
@@ -70,22 +70,22 @@ impl Recent {
 
 /// An entry without a sum of hashes. It covers writes up to position `last`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Old {
+struct MergedArrival {
     last: u64,
-    extent: Extent,
+    extent: WriteExtent,
     /// The entry stands for 2 to the power of this many recent ones.
     level: u8,
 }
 
 /// The entries without sums, oldest first. This is also the form in which a whole log is stored.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct History(Vec<Old>);
+pub(super) struct ArrivalHistory(Vec<MergedArrival>);
 
-impl History {
+impl ArrivalHistory {
     /// Adds an entry. Whenever three entries have the same level, the older two are merged. So a
     /// reader gets at most about twice as much as has arrived after its cursor.
-    fn push(&mut self, &Recent { last, extent, .. }: &Recent) {
-        self.0.push(Old { last, extent, level: 0 });
+    fn push(&mut self, &RecentArrival { last, extent, .. }: &RecentArrival) {
+        self.0.push(MergedArrival { last, extent, level: 0 });
         let mut newest = self.0.len() - 1;
         while newest >= 2 && self.0[newest - 2].level == self.0[newest].level {
             let oldest = self.0.remove(newest - 2);
@@ -99,27 +99,33 @@ impl History {
 
 /// The log of one shard.
 #[derive(Debug, Default)]
-pub(super) struct Log {
-    history: History,
+pub(super) struct ArrivalLog {
+    history: ArrivalHistory,
     /// In the order of their last positions.
-    recent: VecDeque<Recent>,
+    recent: VecDeque<RecentArrival>,
 }
 
-impl Log {
-    pub(super) const fn of(history: History) -> Self {
+impl ArrivalLog {
+    pub(super) const fn of(history: ArrivalHistory) -> Self {
         Self { history, recent: VecDeque::new() }
     }
 
     /// Logs a write. `hash` is the hash of a batch's header, or `None` for other rows. `position`
     /// must be higher than all earlier ones.
-    pub(super) fn note(&mut self, position: u64, extent: Extent, hash: Option<u64>, now: Instant) {
+    pub(super) fn note(
+        &mut self,
+        position: u64,
+        extent: WriteExtent,
+        hash: Option<u64>,
+        now: Instant,
+    ) {
         let sum = hash.unwrap_or(0);
         let times = Ranges::default();
         let mut entry =
-            Recent { first: position, last: position, extent, times, sum, changed: now };
+            RecentArrival { first: position, last: position, extent, times, sum, changed: now };
 
         // A batch joins the entry of its interval of versions, which then moves to the back.
-        let same = |known: &Recent| sum != 0 && known.has_batches_like(extent.highest);
+        let same = |known: &RecentArrival| sum != 0 && known.has_batches_like(extent.highest);
         if let Some(known) = self.recent.iter().rposition(same).and_then(|i| self.recent.remove(i))
         {
             entry.first = known.first;
@@ -174,7 +180,7 @@ impl Log {
     }
 
     /// The whole log without its sums.
-    pub(super) fn history(&self) -> History {
+    pub(super) fn history(&self) -> ArrivalHistory {
         let mut history = self.history.clone();
         for recent in &self.recent {
             history.push(recent);
@@ -185,12 +191,14 @@ impl Log {
     /// Merges all entries into one. That is enough for a finished shard, which is compared as a
     /// whole by its stored digest.
     pub(super) fn collapse(&mut self) {
-        let join = |older: Old, newer: Old| Old {
+        let join = |older: MergedArrival, newer: MergedArrival| MergedArrival {
             last: newer.last,
             extent: older.extent.join(newer.extent),
             level: older.level,
         };
-        *self = Self::of(History(self.history().0.into_iter().reduce(join).into_iter().collect()));
+        *self = Self::of(ArrivalHistory(
+            self.history().0.into_iter().reduce(join).into_iter().collect(),
+        ));
     }
 }
 
@@ -200,12 +208,12 @@ mod tests {
 
     use super::*;
 
-    fn batch(interval: u64, time: i64) -> Extent {
-        Extent { from: time, to: time + 1, highest: Version(interval << INTERVAL_BITS) }
+    fn batch(interval: u64, time: i64) -> WriteExtent {
+        WriteExtent { from: time, to: time + 1, highest: Version(interval << INTERVAL_BITS) }
     }
 
-    fn log_of(batches: impl IntoIterator<Item = (u64, i64)>) -> Log {
-        let mut log = Log::default();
+    fn log_of(batches: impl IntoIterator<Item = (u64, i64)>) -> ArrivalLog {
+        let mut log = ArrivalLog::default();
         let now = Instant::now();
         for (position, (interval, time)) in (1..).zip(batches) {
             let hash = xxhash_rust::xxh3::xxh3_64(&time.to_le_bytes());
@@ -217,7 +225,7 @@ mod tests {
     #[test]
     fn the_same_batches_match_in_any_order_and_a_missing_one_does_not() {
         let theirs = log_of([(1, 10), (1, 11), (2, 12), (2, 13)]).since(0, Instant::now());
-        let unmatched = |own: Log| -> Vec<(i64, i64)> {
+        let unmatched = |own: ArrivalLog| -> Vec<(i64, i64)> {
             theirs
                 .iter()
                 .filter(|arrival| !own.has(arrival))
@@ -226,7 +234,7 @@ mod tests {
         };
         assert_eq!(unmatched(log_of([(2, 13), (1, 11), (2, 12), (1, 10)])), []);
         assert_eq!(unmatched(log_of([(1, 10), (1, 11), (2, 13)])), [(12, 14)]);
-        let restarted = Log::of(log_of([(1, 10), (1, 11), (2, 12), (2, 13)]).history());
+        let restarted = ArrivalLog::of(log_of([(1, 10), (1, 11), (2, 12), (2, 13)]).history());
         assert_eq!(unmatched(restarted).len(), 2, "sums do not outlive the process");
     }
 
@@ -234,7 +242,7 @@ mod tests {
     fn a_week_of_writing_is_a_small_log_that_stays_precise_for_late_cursors() {
         let history = log_of((0..300_000_u64).map(|n| (n, n.cast_signed()))).history();
         assert!(history.0.len() <= 40, "{}", history.0.len());
-        let log = Log::of(history);
+        let log = ArrivalLog::of(history);
         for behind in [1, 10, 1_000, 50_000] {
             let entries = log.since(300_000 - behind, Instant::now());
             let covered: u64 =
@@ -253,7 +261,7 @@ mod tests {
             let mut log = log_of(batches.clone());
             match form {
                 0 => log.collapse(),
-                1 => log = Log::of(log.history()),
+                1 => log = ArrivalLog::of(log.history()),
                 _ => {}
             }
             let entries = log.since(cursor as u64, Instant::now());

@@ -14,10 +14,10 @@ use quorate_protocol::{
 use quorate_transport::{connection::Connection, pool::Pool};
 use tokio::{task::JoinSet, time::Instant};
 
-use super::{Clocks, PeerClock, Reading};
+use super::{ClockReading, ClusterClock, PeerClock};
 use crate::meta::Meta;
 
-impl Clocks {
+impl ClusterClock {
     /// Reads the clocks whose last reading is older than `every`, and computes the median again.
     /// `own` is this node.
     pub(crate) async fn read_peers(
@@ -84,8 +84,13 @@ impl Clocks {
         let Ok((wall_ns, trusted_ns)) = answer else { return };
         let error_ns = self.own.steady_ns().saturating_sub(asked_ns) / 2;
         let at_ns = asked_ns + error_ns;
-        let reading =
-            Reading { wall_ns, trusted_ns, at_ns, error_ns, connection: connection.stable_id() };
+        let reading = ClockReading {
+            wall_ns,
+            trusted_ns,
+            at_ns,
+            error_ns,
+            connection: connection.stable_id(),
+        };
         self.record(connection.node(), PeerClock::Clock(reading));
     }
 }

@@ -27,13 +27,13 @@ const LONGEST_STEP_NS: u64 = 10_000_000_000;
 const HIGHEST_NS: u64 = u64::MAX - 50 * 365 * 86_400 * 1_000_000_000;
 
 /// This node's version floor.
-pub(crate) struct Floor {
+pub(crate) struct VersionFloor {
     clock: Arc<dyn Clock>,
-    state: Mutex<State>,
+    state: Mutex<FloorState>,
 }
 
 #[derive(Default)]
-struct State {
+struct FloorState {
     /// The floor, or 0 if the node has none yet.
     floor_ns: u64,
     /// The reading of the steady clock at which `floor_ns` was computed.
@@ -50,7 +50,7 @@ struct State {
     may_begin: bool,
 }
 
-impl State {
+impl FloorState {
     /// Raises an existing floor. A first floor is set only once all members support floors.
     fn raise(&mut self, to_ns: u64) {
         if self.may_begin || self.floor_ns > 0 {
@@ -73,13 +73,13 @@ impl State {
     }
 }
 
-impl Floor {
+impl VersionFloor {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
         Self { clock, state: Mutex::default() }
     }
 
     /// The state, advanced to the present.
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, FloorState> {
         let mut state = self.state.locked();
         let now_ns = self.clock.steady_ns();
         if state.floor_ns > 0 {

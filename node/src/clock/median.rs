@@ -3,14 +3,14 @@
 //! The module is pure.
 //!
 //! Invariants: while more than half of all clocks are correct, the median lies between two correct
-//! clocks. A clock that moves forward never moves the median back. [`Median::earliest`] and
-//! [`Median::latest`] are valid bounds for any values of the unknown clocks. With an even number of
-//! members, the two middle clocks are the two bounds. So nothing is deleted or refused because of a
-//! clock that half of the members contradict.
+//! clocks. A clock that moves forward never moves the median back. [`MedianBounds::earliest`] and
+//! [`MedianBounds::latest`] are valid bounds for any values of the unknown clocks. With an even
+//! number of members, the two middle clocks are the two bounds. So nothing is deleted or refused
+//! because of a clock that half of the members contradict.
 
 /// The other members' clocks at one moment.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Others {
+pub(super) struct PeerClockTimes {
     /// The known clocks, ascending, in ns since the Unix epoch.
     clocks: Vec<u64>,
     /// The number of unknown clocks.
@@ -19,14 +19,14 @@ pub(super) struct Others {
 
 /// The bounds of the median.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Median {
+pub(super) struct MedianBounds {
     /// The lower bound, or `None` if too many clocks are unknown.
     pub(super) earliest: Option<u64>,
     /// The upper bound, or `None` if too many clocks are unknown.
     pub(super) latest: Option<u64>,
 }
 
-impl Others {
+impl PeerClockTimes {
     pub(super) fn new(mut clocks: Vec<u64>, unknown: usize) -> Self {
         clocks.sort_unstable();
         Self { clocks, unknown }
@@ -43,12 +43,12 @@ impl Others {
 
     /// The median when this node's clock reads `own`, and `elapsed_ns` have passed since the other
     /// clocks were recorded.
-    pub(super) fn median(&self, own: u64, elapsed_ns: u64) -> Median {
+    pub(super) fn median(&self, own: u64, elapsed_ns: u64) -> MedianBounds {
         let members = self.members();
         // Unknown clocks sort before all others for the lower bound, and after them for the upper
         // bound.
         let earliest = ((members - 1) / 2).checked_sub(self.unknown);
-        Median {
+        MedianBounds {
             earliest: earliest.and_then(|rank| self.at(rank, own, elapsed_ns)),
             latest: self.at(members / 2, own, elapsed_ns),
         }
@@ -80,15 +80,15 @@ mod tests {
         (all[(all.len() - 1) / 2], all[all.len() / 2])
     }
 
-    fn told(own: u64, others: &[u64], unknown: usize) -> Median {
-        Others::new(others.to_vec(), unknown).median(own, 0)
+    fn told(own: u64, others: &[u64], unknown: usize) -> MedianBounds {
+        PeerClockTimes::new(others.to_vec(), unknown).median(own, 0)
     }
 
     #[test]
     fn one_of_three_and_two_of_five_move_nothing() {
         let month = 30 * 24 * 3600;
         let now = 100 * month;
-        let known = |at| Median { earliest: Some(at), latest: Some(at) };
+        let known = |at| MedianBounds { earliest: Some(at), latest: Some(at) };
         assert_eq!(told(now + month, &[now, now + 1], 0), known(now + 1), "this node is wrong");
         assert_eq!(told(now, &[now + month, now - month], 0), known(now), "both others, apart");
         let two = [now + month, now + 2 * month, now + 1, now + 2];
@@ -98,13 +98,17 @@ mod tests {
     #[test]
     fn in_doubt_nothing_is_over_and_nothing_too_early() {
         // Two members: nobody can tell who is right.
-        assert_eq!(told(100, &[220], 0), Median { earliest: Some(100), latest: Some(220) });
+        assert_eq!(told(100, &[220], 0), MedianBounds { earliest: Some(100), latest: Some(220) });
         // One of three has never been heard: it may agree with either.
-        assert_eq!(told(100, &[220], 1), Median { earliest: Some(100), latest: Some(220) });
+        assert_eq!(told(100, &[220], 1), MedianBounds { earliest: Some(100), latest: Some(220) });
         // Two of three: they decide.
-        assert_eq!(told(100, &[], 2), Median { earliest: None, latest: None });
-        assert_eq!(told(100, &[], 0), Median { earliest: Some(100), latest: Some(100) }, "alone");
-        assert_eq!(Others::new(vec![7, 90], 3).highest(80, 5), 95);
+        assert_eq!(told(100, &[], 2), MedianBounds { earliest: None, latest: None });
+        assert_eq!(
+            told(100, &[], 0),
+            MedianBounds { earliest: Some(100), latest: Some(100) },
+            "alone"
+        );
+        assert_eq!(PeerClockTimes::new(vec![7, 90], 3).highest(80, 5), 95);
     }
 
     proptest! {
@@ -114,7 +118,7 @@ mod tests {
             others in prop::collection::vec(0..1000_u64, 0..7),
         ) {
             let (low, high) = middle([&others[..], &[own]].concat());
-            let all = Median { earliest: Some(low), latest: Some(high) };
+            let all = MedianBounds { earliest: Some(low), latest: Some(high) };
             prop_assert_eq!(told(own, &others, 0), all);
         }
 
@@ -166,7 +170,7 @@ mod tests {
             others in prop::collection::vec(0..1000_u64, 0..7),
             elapsed_ns in 0..1000_u64,
         ) {
-            let others = Others::new(others, 0);
+            let others = PeerClockTimes::new(others, 0);
             let now = others.median(own, 0);
             let then = others.median(own + elapsed_ns, elapsed_ns);
             prop_assert_eq!(then.earliest, now.earliest.map(|at| at + elapsed_ns));

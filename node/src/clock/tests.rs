@@ -37,16 +37,16 @@ impl Hands {
     }
 }
 
-fn clocks() -> (Arc<Hands>, Clocks) {
+fn clocks() -> (Arc<Hands>, ClusterClock) {
     let hands = Arc::new(Hands::default());
     hands.pass(NOW);
-    (Arc::clone(&hands), Clocks::new(hands))
+    (Arc::clone(&hands), ClusterClock::new(hands))
 }
 
 /// Another member's clock is so much ahead of what is right.
-fn tell(clocks: &Clocks, node: u64, wall_ns: u64) {
+fn tell(clocks: &ClusterClock, node: u64, wall_ns: u64) {
     let at_ns = clocks.own.steady_ns();
-    let reading = Reading { wall_ns, trusted_ns: 0, at_ns, error_ns: 0, connection: 1 };
+    let reading = ClockReading { wall_ns, trusted_ns: 0, at_ns, error_ns: 0, connection: 1 };
     clocks.record(NodeId(node), PeerClock::Clock(reading));
 }
 
@@ -142,7 +142,7 @@ fn nothing_expires_by_a_clock_that_has_lost_its_setting_and_people_are_told_afte
     let hands = Arc::new(Hands::default());
     let right = trust::RELEASE_NS + DAY;
     hands.set(right);
-    let clocks = Clocks::new(hands.clone());
+    let clocks = ClusterClock::new(hands.clone());
     clocks.judge_by(&[]);
     clocks.advance_trust(0);
     hands.set(DAY);

@@ -29,10 +29,10 @@ pub(super) const RELEASE_NS: u64 = 20_788 * 24 * 60 * MINUTE_NS;
 /// The trusted time, and the jumps that are not trusted yet. This is also the content of the saved
 /// file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Trust {
+pub(super) struct TrustedTimeState {
     time_ns: u64,
     /// Ascending by time.
-    jumps: Vec<Jump>,
+    jumps: Vec<UntrustedJump>,
     /// Whether the median has fallen behind the trusted time, and has not jumped since. Such a
     /// median does not count against the jumps. Otherwise a machine that starts with the same old
     /// date every morning would never finish a waiting period.
@@ -41,14 +41,14 @@ pub(super) struct Trust {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Jump {
+struct UntrustedJump {
     /// The current time if this jump was correct.
     time_ns: u64,
     /// How long the median has been at least that late.
     held_ns: u64,
 }
 
-impl Trust {
+impl TrustedTimeState {
     pub(super) const fn new(time_ns: u64) -> Self {
         Self { time_ns, jumps: Vec::new(), is_behind: false }
     }
@@ -112,7 +112,7 @@ impl Trust {
         let last = self.jumps.last_mut().map_or(&mut self.time_ns, |jump| &mut jump.time_ns);
         if is_jump(*last, earliest) {
             self.jumps.truncate(MAX_JUMPS - 1);
-            self.jumps.push(Jump { time_ns: earliest, held_ns: 0 });
+            self.jumps.push(UntrustedJump { time_ns: earliest, held_ns: 0 });
         } else {
             *last = earliest.max(*last);
         }
@@ -146,7 +146,7 @@ mod tests {
     const WRONG: u64 = NOW + 1_000 * DAY;
 
     /// Starts a node whose clock says `from`, and runs it for `ns`. Returns the trusted time.
-    fn run(trust: &mut Trust, from: u64, ns: u64) -> u64 {
+    fn run(trust: &mut TrustedTimeState, from: u64, ns: u64) -> u64 {
         trust.advance(0, Some((from, from)));
         for minute in 1..=ns / MINUTE_NS {
             let median = from + minute * MINUTE_NS;
@@ -159,15 +159,18 @@ mod tests {
 
     #[test]
     fn an_hour_is_believed_at_once_and_more_after_a_day() {
-        assert_eq!(run(&mut Trust::new(NOW), NOW + HOUR, 0), NOW + HOUR);
+        assert_eq!(run(&mut TrustedTimeState::new(NOW), NOW + HOUR, 0), NOW + HOUR);
         let late = NOW + HOUR + 1;
-        assert_eq!(run(&mut Trust::new(NOW), late, DAY - MINUTE_NS), NOW + DAY - MINUTE_NS);
-        assert_eq!(run(&mut Trust::new(NOW), late, DAY), late + DAY);
+        assert_eq!(
+            run(&mut TrustedTimeState::new(NOW), late, DAY - MINUTE_NS),
+            NOW + DAY - MINUTE_NS
+        );
+        assert_eq!(run(&mut TrustedTimeState::new(NOW), late, DAY), late + DAY);
     }
 
     #[test]
     fn a_further_jump_neither_restarts_nor_shares_the_wait() {
-        let mut trust = Trust::new(NOW);
+        let mut trust = TrustedTimeState::new(NOW);
         run(&mut trust, NOW + 9 * DAY, 23 * HOUR);
         assert_eq!(run(&mut trust, WRONG, HOUR), NOW + 10 * DAY);
         assert_eq!(trust.wait_ns(), Some(23 * HOUR));
@@ -176,7 +179,7 @@ mod tests {
     #[test]
     fn a_correction_ends_the_wait_and_the_belief() {
         for hours in [23, 25] {
-            let mut trust = Trust::new(NOW);
+            let mut trust = TrustedTimeState::new(NOW);
             let right = NOW + hours * HOUR;
             run(&mut trust, WRONG, hours * HOUR);
             assert_eq!((run(&mut trust, right, 0), trust.wait_ns()), (right, None));
@@ -187,7 +190,7 @@ mod tests {
     #[test]
     fn only_a_time_before_the_release_is_no_correction() {
         for (start, wait) in [(0, None), (RELEASE_NS - HOUR, None), (RELEASE_NS, Some(DAY))] {
-            let mut trust = Trust::new(NOW);
+            let mut trust = TrustedTimeState::new(NOW);
             run(&mut trust, start, MINUTE_NS);
             let time = run(&mut trust, NOW + HOUR, 0);
             assert_eq!((time == NOW + HOUR, trust.wait_ns()), (wait.is_none(), wait), "{start}");
@@ -196,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_start_in_1970_protects_no_wrong_time_from_its_correction() {
-        let mut trust = Trust::new(WRONG);
+        let mut trust = TrustedTimeState::new(WRONG);
         run(&mut trust, 0, MINUTE_NS);
         assert_eq!(run(&mut trust, NOW, 0), NOW);
         run(&mut trust, 0, MINUTE_NS);
@@ -207,7 +210,7 @@ mod tests {
     fn a_machine_that_is_off_every_night_keeps_up_also_if_it_starts_in_1970() {
         for (daily, lag) in [(8 * HOUR, 3 * DAY), (20 * MINUTE_NS, 120 * DAY)] {
             for start in [None, Some(0), Some(RELEASE_NS)] {
-                let mut trust = Trust::new(NOW);
+                let mut trust = TrustedTimeState::new(NOW);
                 let mut reached = NOW;
                 for morning in (1..400).map(|day| NOW + day * DAY) {
                     if let Some(start) = start {
@@ -222,7 +225,7 @@ mod tests {
 
     #[test]
     fn a_disputed_median_an_unknown_one_and_a_suspension_finish_no_wait() {
-        let mut trust = Trust::new(NOW);
+        let mut trust = TrustedTimeState::new(NOW);
         run(&mut trust, WRONG, 0);
         for hour in 1..=48 {
             trust.advance(HOUR, (hour % 2 == 0).then_some((0, WRONG + hour * HOUR)));

@@ -11,7 +11,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::cold::ColdSort;
 use quorate_transport::env::Clock;
 
-use super::{Clocks, PeerClock, format_span, trust::Trust};
+use super::{ClusterClock, PeerClock, format_span, trust::TrustedTimeState};
 use crate::{
     data::{DataDir, DataError},
     meta::Meta,
@@ -19,17 +19,17 @@ use crate::{
 
 const FILE: &str = "time";
 
-pub(super) struct Trusted {
+pub(super) struct TrustedClock {
     /// This node's wall clock and steady clock at its start.
     started: (u64, u64),
     /// The state, and the reading of the steady clock at which it was computed. A new node has none
     /// until it knows the median.
-    state: Mutex<Option<(Trust, u64)>>,
+    state: Mutex<Option<(TrustedTimeState, u64)>>,
     /// The state that this process has saved last. The lock keeps the writes of the file in order.
-    saved: tokio::sync::Mutex<Option<Trust>>,
+    saved: tokio::sync::Mutex<Option<TrustedTimeState>>,
 }
 
-impl Trusted {
+impl TrustedClock {
     pub(super) fn new(own: &dyn Clock) -> Self {
         let started = (own.wall_ns(), own.steady_ns());
         Self { started, state: Mutex::default(), saved: tokio::sync::Mutex::default() }
@@ -59,11 +59,11 @@ impl PendingJump {
     }
 }
 
-impl Clocks {
+impl ClusterClock {
     /// Continues from the saved time, or else from the newest time of the metadata. This call
     /// blocks.
     pub(crate) fn resume(&self, data: &DataDir, meta: &Meta) {
-        let saved = data.read_json::<Trust>(FILE).unwrap_or_else(|error| {
+        let saved = data.read_json::<TrustedTimeState>(FILE).unwrap_or_else(|error| {
             tracing::warn!(
                 %error,
                 "cannot read the saved time by which data expires; using the newest time in the \
@@ -72,7 +72,7 @@ impl Clocks {
             None
         });
         let trust = saved.or_else(|| {
-            let trust = Trust::new(meta.newest_time()?);
+            let trust = TrustedTimeState::new(meta.newest_time()?);
             // Save the file at once, because this start may write a wrong time into the metadata.
             if let Err(error) = data.write_json(FILE, &trust) {
                 tracing::warn!(
@@ -83,16 +83,16 @@ impl Clocks {
             }
             Some(trust)
         });
-        if let Ok(mut saved) = self.trusted.saved.try_lock() {
+        if let Ok(mut saved) = self.trusted_clock.saved.try_lock() {
             saved.clone_from(&trust);
         }
-        *self.trusted.state.locked() = trust.map(|trust| (trust, self.own.steady_ns()));
+        *self.trusted_clock.state.locked() = trust.map(|trust| (trust, self.own.steady_ns()));
     }
 
     /// Saves the trusted time if the file is outdated, or in any case if `is_forced`.
     pub(crate) async fn save(&self, data: &Arc<DataDir>, is_forced: bool) -> Result<(), DataError> {
-        let mut saved = self.trusted.saved.lock().await;
-        let Some((trust, _)) = self.trusted.state.locked().clone() else { return Ok(()) };
+        let mut saved = self.trusted_clock.saved.lock().await;
+        let Some((trust, _)) = self.trusted_clock.state.locked().clone() else { return Ok(()) };
         if is_forced || saved.as_ref().is_none_or(|saved| trust.needs_saving(saved)) {
             *saved =
                 Some(data.run(move |data| data.update_json(FILE, &trust).map(|()| trust)).await?);
@@ -108,7 +108,11 @@ impl Clocks {
 
     /// Whether this median shows that the clocks were reset.
     pub(super) fn is_unset(&self, median_ns: u64) -> bool {
-        self.trusted.state.locked().as_ref().is_some_and(|(trust, _)| trust.is_unset(median_ns))
+        self.trusted_clock
+            .state
+            .locked()
+            .as_ref()
+            .is_some_and(|(trust, _)| trust.is_unset(median_ns))
     }
 
     /// Like [`Self::latest`], but returns the previously trusted time if the clocks were reset.
@@ -119,7 +123,7 @@ impl Clocks {
 
     /// For how long this node has run, in ns.
     pub(super) fn uptime_ns(&self) -> u64 {
-        self.own.steady_ns().saturating_sub(self.trusted.started.1)
+        self.own.steady_ns().saturating_sub(self.trusted_clock.started.1)
     }
 
     /// The trusted time for clients and members. Without a median, this node's best estimate bounds
@@ -131,13 +135,13 @@ impl Clocks {
     /// The trusted time, extrapolated to the present and capped at `limit`.
     fn trusted_up_to(&self, limit: u64) -> Option<u64> {
         let (time_ns, at_ns) =
-            self.trusted.state.locked().as_ref().map(|(trust, at)| (trust.time_ns(), *at))?;
+            self.trusted_clock.state.locked().as_ref().map(|(trust, at)| (trust.time_ns(), *at))?;
         Some(limit.min(time_ns.saturating_add(self.own.steady_ns().saturating_sub(at_ns))))
     }
 
     /// The jump that is not trusted yet, if there is one.
     pub(crate) fn doubt(&self) -> Option<PendingJump> {
-        let wait_ns = self.trusted.state.locked().as_ref()?.0.wait_ns()?;
+        let wait_ns = self.trusted_clock.state.locked().as_ref()?.0.wait_ns()?;
         let median_ns = self.earliest()?;
         let trusted_ns = self.trusted_up_to(median_ns)?;
         (trusted_ns < median_ns).then_some(PendingJump { median_ns, trusted_ns, wait_ns })
@@ -146,7 +150,7 @@ impl Clocks {
     /// Trusts the median, unless it is later than `up_to_ns`.
     pub(crate) fn confirm(&self, up_to_ns: u64) {
         if let Some(median) = self.earliest().filter(|median| *median <= up_to_ns)
-            && let Some((trust, _)) = &mut *self.trusted.state.locked()
+            && let Some((trust, _)) = &mut *self.trusted_clock.state.locked()
         {
             trust.believe(median);
         }
@@ -155,7 +159,7 @@ impl Clocks {
     /// Advances the trusted time with the newest estimate of the median. `others` is the number of
     /// other members.
     pub(super) fn advance_trust(&self, others: usize) {
-        let mut state = self.trusted.state.locked();
+        let mut state = self.trusted_clock.state.locked();
         let now_ns = self.own.steady_ns();
         let (_, median) = self.median(&self.known.load());
         let bounds = median.earliest.zip(median.latest);
@@ -164,8 +168,8 @@ impl Clocks {
             // A node that joins during a waiting period must not cut it short, so it begins with
             // the earliest trusted time of its peers.
             let (time_ns, at_ns) =
-                reported.first().map_or(self.trusted.started, |told_ns| (*told_ns, now_ns));
-            *state = Some((Trust::new(time_ns), at_ns));
+                reported.first().map_or(self.trusted_clock.started, |told_ns| (*told_ns, now_ns));
+            *state = Some((TrustedTimeState::new(time_ns), at_ns));
         }
 
         let Some((trust, at_ns)) = &mut *state else { return };

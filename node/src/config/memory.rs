@@ -21,28 +21,28 @@ const CELL_BYTES: u64 = 17;
 
 /// A component's budget in KiB, for a node of each of the [`SIZES`]. Budgets do not grow in
 /// proportion, because even the smallest node needs memory for a whole frame and a whole block.
-type Plan = [u64; 3];
+type BudgetByNodeSize = [u64; 3];
 
-const SIZES: Plan = [49_152, 122_880, 692_224];
-const READS: Plan = [8_800, 22_100, 124_600];
-const FRESH: Plan = [6_144, 20_480, 131_072];
-const FOLDS: Plan = [4_608, 14_336, 138_240];
-const COMPACTION: Plan = [8_192, 32_768, 57_344];
-const SERIES_IDS: Plan = [1_536, 3_072, 57_344];
-const CHECKED_SERIES: Plan = [400, 1_024, 8_192];
-const OPEN_SHARDS: Plan = [2_560, 4_200, 16_384];
-const REQUESTS: Plan = [4_400, 5_120, 24_576];
-const ANSWERS: Plan = [4_200, 4_200, 12_288];
-const WINDOWS: Plan = [2_048, 4_096, 20_480];
-const HINTS: Plan = [1_600, 2_240, 8_192];
+const SIZES: BudgetByNodeSize = [49_152, 122_880, 692_224];
+const READS: BudgetByNodeSize = [8_800, 22_100, 124_600];
+const FRESH: BudgetByNodeSize = [6_144, 20_480, 131_072];
+const FOLDS: BudgetByNodeSize = [4_608, 14_336, 138_240];
+const COMPACTION: BudgetByNodeSize = [8_192, 32_768, 57_344];
+const SERIES_IDS: BudgetByNodeSize = [1_536, 3_072, 57_344];
+const CHECKED_SERIES: BudgetByNodeSize = [400, 1_024, 8_192];
+const OPEN_SHARDS: BudgetByNodeSize = [2_560, 4_200, 16_384];
+const REQUESTS: BudgetByNodeSize = [4_400, 5_120, 24_576];
+const ANSWERS: BudgetByNodeSize = [4_200, 4_200, 12_288];
+const WINDOWS: BudgetByNodeSize = [2_048, 4_096, 20_480];
+const HINTS: BudgetByNodeSize = [1_600, 2_240, 8_192];
 /// The last size holds 30 seconds of 10,000 points a second, which a gateway needs to take over
 /// after another one has died.
-const FEEDS: Plan = [1_024, 3_072, 61_440];
-const REPAIRS: Plan = [3_200, 6_144, 32_000];
+const FEEDS: BudgetByNodeSize = [1_024, 3_072, 61_440];
+const REPAIRS: BudgetByNodeSize = [3_200, 6_144, 32_000];
 
 /// A component's budget in a node with `bytes` of memory. It is interpolated linearly between the
 /// nearest sizes, and scaled in proportion outside them.
-fn budget(plan: Plan, bytes: u64) -> u64 {
+fn budget(plan: BudgetByNodeSize, bytes: u64) -> u64 {
     let point = |at: usize| (u128::from(SIZES[at] * KIB), u128::from(plan[at] * KIB));
     let ((from, least), (to, most)) = match SIZES.iter().position(|size| bytes < size * KIB) {
         Some(0) => ((0, 0), point(0)),

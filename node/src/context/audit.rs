@@ -19,14 +19,14 @@ use quorate_protocol::{
 use crate::peer::Peer;
 
 /// A request that is under way. Dropping it writes its line.
-pub(crate) struct Entry<'a> {
+pub(crate) struct AuditEntry<'a> {
     /// `None` if the request needs no line.
     action: Option<String>,
     peer: &'a Peer,
     outcome: Cow<'static, str>,
 }
 
-impl<'a> Entry<'a> {
+impl<'a> AuditEntry<'a> {
     pub(crate) fn begin(peer: &'a Peer, action: Option<String>) -> Self {
         Self { action, peer, outcome: "unknown: the request was abandoned".into() }
     }
@@ -53,7 +53,7 @@ impl<'a> Entry<'a> {
     }
 }
 
-impl Drop for Entry<'_> {
+impl Drop for AuditEntry<'_> {
     fn drop(&mut self) {
         if let Some(action) = &self.action {
             write(action, self.peer.identity.name(), &self.peer.addr.to_string(), &self.outcome);

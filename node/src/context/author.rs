@@ -18,7 +18,7 @@ use quorate_transport::connection::Connection;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
-use super::Context;
+use super::NodeContext;
 use crate::meta::Author;
 
 /// The minor version from which a leader reads the serial numbers that are appended to a request.
@@ -27,16 +27,16 @@ const MINOR: u16 = 5;
 /// A request with the serial numbers of its author's certificates appended. Earlier releases ignore
 /// them.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Forwarded<R> {
+pub(crate) struct ForwardedRequest<R> {
     request: R,
     serials: Vec<Vec<u8>>,
 }
 
-impl<R: Request> Message for Forwarded<R> {
+impl<R: Request> Message for ForwardedRequest<R> {
     const OP: u16 = R::OP;
 }
 
-impl<R: Request> Request for Forwarded<R> {
+impl<R: Request> Request for ForwardedRequest<R> {
     type Reply = R::Reply;
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn of_request(peer: &Author, request: &Frame) -> Author {
     peer.serials().iter().cloned().chain(more.iter().map(|bytes| Serial::new(bytes))).collect()
 }
 
-impl Context {
+impl NodeContext {
     /// Fails if this node's metadata or its `ca.crl` has revoked a certificate of the current
     /// author.
     pub(crate) fn check_author(&self) -> Result<(), Failure> {
@@ -70,7 +70,7 @@ impl Context {
         leader: &Arc<Connection>,
         request: R,
         deadline: Instant,
-    ) -> Result<Forwarded<R>, Failure> {
+    ) -> Result<ForwardedRequest<R>, Failure> {
         let minor = leader.welcome().minor;
         let mut serials = Vec::new();
         match Author::current() {
@@ -84,7 +84,7 @@ impl Context {
             }
             _ => {}
         }
-        Ok(Forwarded { request, serials })
+        Ok(ForwardedRequest { request, serials })
     }
 
     /// Waits until this node has applied all entries that the leader has now.

@@ -13,7 +13,7 @@ use quorate_protocol::{
     message::{CheckFormat, Failure},
 };
 
-use super::Context;
+use super::NodeContext;
 use crate::shard::FORMAT;
 
 /// The newest format of shards that a peer of this minor version can read.
@@ -21,7 +21,7 @@ pub(crate) const fn known_to(minor: u16) -> u32 {
     if minor >= CheckFormat::MINOR { FORMAT } else { 1 }
 }
 
-impl Context {
+impl NodeContext {
     /// Fails unless every member can read shards of this format.
     pub(crate) fn check_format(&self, format: u32) -> Result<(), Failure> {
         let refusal = |code, why: &str| {

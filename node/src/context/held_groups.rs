@@ -10,17 +10,17 @@ use crate::notice::notice;
 
 /// Why a group should end early.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Cause {
+pub(crate) enum EarlyEndCause {
     Outdated,
     Large,
 }
 
 /// The description of each group that cannot end because it holds a point in the future.
 #[derive(Default)]
-pub(crate) struct HeldGroups(Mutex<BTreeMap<Cause, BTreeMap<GroupId, String>>>);
+pub(crate) struct HeldGroups(Mutex<BTreeMap<EarlyEndCause, BTreeMap<GroupId, String>>>);
 
 impl HeldGroups {
-    pub(crate) fn replace(&self, cause: Cause, texts: BTreeMap<GroupId, String>) {
+    pub(crate) fn replace(&self, cause: EarlyEndCause, texts: BTreeMap<GroupId, String>) {
         self.0.locked().insert(cause, texts);
     }
 

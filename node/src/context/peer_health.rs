@@ -21,7 +21,7 @@ use quorate_protocol::{
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep};
 
-use super::Context;
+use super::NodeContext;
 
 /// The shortest pause between two probes of a peer.
 const PROBE_INTERVAL: Duration = Duration::from_millis(400);
@@ -39,7 +39,7 @@ const HUNG_READ_MS: u32 = 10_000;
 
 /// The condition of a connected member, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Condition {
+pub(crate) enum PeerCondition {
     Well,
     /// Its link or its disk is much slower than that of another member, but its requests may still
     /// complete.
@@ -52,11 +52,11 @@ pub(crate) enum Condition {
 
 /// The latest probes of all peers.
 #[derive(Clone, Default)]
-pub(crate) struct PeerHealth(Arc<Mutex<BTreeMap<NodeId, Probes>>>);
+pub(crate) struct PeerHealth(Arc<Mutex<BTreeMap<NodeId, PeerProbes>>>);
 
 /// The probes over one connection.
 #[derive(Default)]
-struct Probes {
+struct PeerProbes {
     connection: u64,
     open_since: Option<Instant>,
     ended: Option<Instant>,
@@ -65,7 +65,7 @@ struct Probes {
     vitals: Vitals,
 }
 
-impl Probes {
+impl PeerProbes {
     /// The duration of the last probe, or of the running one if that is longer.
     fn latest(&self) -> Duration {
         self.open_since.map_or(self.took[0], |since| since.elapsed().max(self.took[0]))
@@ -90,30 +90,32 @@ impl Probes {
     }
 }
 
-impl Context {
+impl NodeContext {
     /// The condition of a member, as far as it is known. The call also starts the probes that are
     /// due, so callers poll it.
-    pub(crate) fn condition_of(&self, node: NodeId) -> Condition {
+    pub(crate) fn condition_of(&self, node: NodeId) -> PeerCondition {
         let mut all = self.peer_health.0.locked();
         self.probe_peers(&mut all);
         match all.get(&node) {
-            Some(peer) if peer.vitals.blocked_read_ms >= HUNG_READ_MS => Condition::Hung,
-            Some(peer) if peer.vitals.is_withdrawn => Condition::Withdrawn,
-            Some(peer) if all.values().any(|other| peer.is_slower_than(other)) => Condition::Slow,
-            _ => Condition::Well,
+            Some(peer) if peer.vitals.blocked_read_ms >= HUNG_READ_MS => PeerCondition::Hung,
+            Some(peer) if peer.vitals.is_withdrawn => PeerCondition::Withdrawn,
+            Some(peer) if all.values().any(|other| peer.is_slower_than(other)) => {
+                PeerCondition::Slow
+            }
+            _ => PeerCondition::Well,
         }
     }
 
     /// Whether a member is connected, but known to be slow, withdrawn or hung.
     pub(crate) fn is_sick(&self, node: NodeId) -> bool {
-        self.condition_of(node) > Condition::Well
+        self.condition_of(node) > PeerCondition::Well
     }
 
     /// Waits for a member's answer. Gives up, and returns `None`, once the member is in `condition`
     /// or worse.
     pub(crate) async fn unless_peer_is<T>(
         &self,
-        condition: Condition,
+        condition: PeerCondition,
         node: NodeId,
         answer: impl Future<Output = T>,
     ) -> Option<T> {
@@ -131,7 +133,7 @@ impl Context {
     }
 
     /// Discards outdated probes, and starts those that are due.
-    fn probe_peers(&self, all: &mut BTreeMap<NodeId, Probes>) {
+    fn probe_peers(&self, all: &mut BTreeMap<NodeId, PeerProbes>) {
         all.retain(|node, probes| {
             let is_same = |connection: Arc<Connection>| connection.stable_id() == probes.connection;
             self.connection(*node).is_some_and(is_same) && !probes.is_idle_for(MAX_ANSWER_AGE)

@@ -11,24 +11,24 @@ use quorate_protocol::{
 use tokio::sync::{Notify, watch};
 
 /// The term in which this node leads, and the members that it reaches.
-pub(crate) type Lead = Option<(u64, Vec<NodeId>)>;
+pub(crate) type LeaderReach = Option<(u64, Vec<NodeId>)>;
 
 /// The size of each shard in bytes, or more for one with many series.
-pub(crate) type Weights = BTreeMap<ShardId, u64>;
+pub(crate) type ShardWeights = BTreeMap<ShardId, u64>;
 
 /// The last reported shard sizes of the policies whose groups may grow longer. Only the leader
 /// collects them.
 #[derive(Default)]
-pub(crate) struct Reported {
-    weights: Mutex<Weights>,
+pub(crate) struct ReportedWeights {
+    weights: Mutex<ShardWeights>,
     /// The term and the reachable members at the time of the collection.
-    pub(crate) lead: watch::Sender<Lead>,
+    pub(crate) lead: watch::Sender<LeaderReach>,
     /// Asks for a collection before the next regular one.
     pub(crate) collect_now: Notify,
 }
 
-impl Reported {
-    pub(crate) fn replace(&self, weights: Weights) {
+impl ReportedWeights {
+    pub(crate) fn replace(&self, weights: ShardWeights) {
         *self.weights.locked() = weights;
     }
 

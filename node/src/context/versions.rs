@@ -19,12 +19,12 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::Context;
+use super::NodeContext;
 
 /// How long a request whose version is too far ahead waits for the floors of the other members.
 const FLOOR_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl Context {
+impl NodeContext {
     /// The version that a client with a correct clock would assign now.
     pub(crate) fn version_now(&self) -> Version {
         Version(self.clocks.now().max(self.clocks.floor.now()))

@@ -15,7 +15,7 @@ use crate::executor::{Executor, Worker};
 
 /// The state for running blocking I/O on the directory's files.
 #[derive(Debug, Default)]
-pub(super) struct Background {
+pub(super) struct BackgroundIo {
     executor: Executor,
     running: TaskTracker,
     free_bytes: Mutex<Option<u64>>,

@@ -17,7 +17,7 @@ const SECTOR: usize = 512;
 
 /// The files whose last update by this process has succeeded. The directory entry of any other file
 /// may not be durable yet.
-pub(super) type Settled = Mutex<BTreeSet<&'static str>>;
+pub(super) type DurableFileNames = Mutex<BTreeSet<&'static str>>;
 
 impl DataDir {
     /// Like [`Self::write_json`], but in place where that is safe. Calls for one file must not

@@ -38,7 +38,7 @@ const STORE_DEPTH: usize = 3;
 /// Where a data directory is, and how its node is dialled there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Place {
+pub(crate) struct DirectoryLocation {
     /// The canonical path.
     pub(crate) path: String,
     /// The directory's inode. Different container volumes are mounted at the same path, so only the
@@ -51,7 +51,7 @@ pub(crate) struct Place {
     is_advertised_elsewhere: bool,
 }
 
-impl Place {
+impl DirectoryLocation {
     /// The current location of a data directory. The fields for the advertised address are left
     /// empty.
     pub(crate) fn of(data: &Path) -> io::Result<Self> {
@@ -105,7 +105,7 @@ impl Place {
 /// gives way to that process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Twin {
+pub(crate) struct DuplicateProcess {
     /// The address at which that process is expected.
     pub(crate) addr: String,
     /// Whether this directory has served at its location, and the node has since moved to another
@@ -113,7 +113,7 @@ pub(crate) struct Twin {
     pub(crate) is_displaced: bool,
 }
 
-impl Twin {
+impl DuplicateProcess {
     /// Reads `twin.json`, which exists if this data directory has given way to another process of
     /// the same node. A damaged file still returns `Some`, with an empty address, so that the
     /// directory keeps serving nothing.
@@ -235,7 +235,7 @@ impl DataDir {
     /// Fails if this data directory is a copy that shares files with its original, for example
     /// through a link. The node would otherwise write into the original.
     pub(crate) fn check_unshared(&self) -> Result<(), DataError> {
-        let Some(recorded) = Place::recorded(&self.path) else { return Ok(()) };
+        let Some(recorded) = DirectoryLocation::recorded(&self.path) else { return Ok(()) };
         let original = PathBuf::from(recorded.path);
         if is_same_file(&self.path, &original) || !original.join("identity.json").exists() {
             return Ok(());
@@ -264,9 +264,11 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let data = root.path().join("data");
         fs::create_dir(&data).unwrap();
-        let place = |addr, is_elsewhere| Place::of(&data).unwrap().advertising(addr, is_elsewhere);
+        let place = |addr, is_elsewhere| {
+            DirectoryLocation::of(&data).unwrap().advertising(addr, is_elsewhere)
+        };
         place("n1:1", false).save(&data).unwrap();
-        let recorded = Place::recorded(&data).unwrap();
+        let recorded = DirectoryLocation::recorded(&data).unwrap();
         assert!(!place("n1:1", false).is_away_from(&recorded));
         assert!(place("n1:2", false).is_away_from(&recorded));
         assert!(place("n1:1", true).is_away_from(&recorded), "the clone of a machine");
@@ -275,7 +277,9 @@ mod tests {
         fs::rename(&data, root.path().join("old")).unwrap();
         fs::create_dir(&data).unwrap();
         assert!(place("n1:1", false).is_away_from(&recorded), "another volume at the same path");
-        assert!(Place::of(&root.path().join("old")).unwrap().is_same_directory(&recorded));
+        assert!(
+            DirectoryLocation::of(&root.path().join("old")).unwrap().is_same_directory(&recorded)
+        );
     }
 
     #[test]
@@ -288,7 +292,7 @@ mod tests {
                 for file in ["identity.json", "journal", "shards/7/dense/data.mdb"] {
                     fs::write(data.join(file), "").unwrap();
                 }
-                Place::of(&original).unwrap().save(data).unwrap();
+                DirectoryLocation::of(&original).unwrap().save(data).unwrap();
             }
             let check = |data| DataDir::open(data, Arc::new(SystemDisk)).unwrap().check_unshared();
             check(&copy).unwrap();

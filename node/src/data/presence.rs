@@ -28,7 +28,7 @@ type FileId = (u64, u64);
 
 /// The directory that a node has opened.
 #[derive(Debug)]
-pub(crate) struct Presence {
+pub(crate) struct DirectoryPresence {
     path: PathBuf,
     directory: FileId,
     lock: FileId,
@@ -43,7 +43,7 @@ fn is_missing(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-impl Presence {
+impl DirectoryPresence {
     /// Whether the directory is certainly gone now. Other errors are left to the disk watch.
     fn is_gone(&self) -> bool {
         let lacks = |name| file_id(&self.path.join(name)).is_err_and(|error| is_missing(&error));
@@ -63,7 +63,7 @@ impl Presence {
     }
 }
 
-impl Precondition for Presence {
+impl Precondition for DirectoryPresence {
     fn check(&self) -> io::Result<()> {
         if !self.was_gone.load(Ordering::Relaxed) && !self.is_gone() {
             return Ok(());
@@ -77,7 +77,7 @@ impl DataDir {
     /// Begins to watch the directory, which must have its stores by now.
     pub(crate) fn watch_presence(&mut self) -> Result<(), DataError> {
         let lock = self.lock.file().metadata().map_err(|error| self.failed(error))?;
-        let presence = Arc::new(Presence {
+        let presence = Arc::new(DirectoryPresence {
             path: self.path.clone(),
             directory: file_id(&self.path).map_err(|error| self.failed(error))?,
             lock: (lock.dev(), lock.ino()),
@@ -88,7 +88,7 @@ impl DataDir {
         Ok(())
     }
 
-    pub(crate) fn presence(&self) -> Option<Arc<Presence>> {
+    pub(crate) fn presence(&self) -> Option<Arc<DirectoryPresence>> {
         self.presence.clone()
     }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The step that the node's next start takes first. It is a part of `identity.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Succession {
+pub(crate) struct PendingSuccession {
     /// The cluster to belong to, in hexadecimal.
     pub(crate) cluster: String,
     /// Whether that cluster continues from this node's metadata. Otherwise the node fetches the
@@ -21,7 +21,7 @@ pub(crate) struct Succession {
     pub(crate) is_old: bool,
 }
 
-impl Succession {
+impl PendingSuccession {
     pub(crate) fn to(cluster: ClusterId, node: NodeId) -> Self {
         Self { cluster: format!("{:032x}", cluster.0), recovers: false, node, is_old: false }
     }

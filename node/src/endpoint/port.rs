@@ -59,7 +59,7 @@ impl Port {
     /// frames.
     pub(crate) fn cut_off(endpoint: &quinn::Endpoint) -> io::Result<()> {
         // An endpoint keeps its socket and the one before that.
-        let nowhere: Arc<dyn AsyncUdpSocket> = Arc::new(Nowhere);
+        let nowhere: Arc<dyn AsyncUdpSocket> = Arc::new(NullSocket);
         endpoint.rebind_abstract(Arc::clone(&nowhere))?;
         endpoint.rebind_abstract(nowhere)
     }
@@ -67,9 +67,9 @@ impl Port {
 
 /// A socket that drops every datagram and never receives one.
 #[derive(Debug)]
-struct Nowhere;
+struct NullSocket;
 
-impl AsyncUdpSocket for Nowhere {
+impl AsyncUdpSocket for NullSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Box::pin(Self)
     }
@@ -92,7 +92,7 @@ impl AsyncUdpSocket for Nowhere {
     }
 }
 
-impl UdpPoller for Nowhere {
+impl UdpPoller for NullSocket {
     fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -22,8 +22,8 @@ use quorate_protocol::{
 };
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
-use super::{Feeds, Joined, Wake, ring::Entry};
-use crate::{context::Context, routing::Snapshot};
+use super::{ChangeFeeds, FeedMembership, FollowerWaker, ring::FeedEntry};
+use crate::{context::NodeContext, routing::RoutingSnapshot};
 
 /// The most batches of one shard that are sent before other shards get their turn.
 const BATCHES_IN_A_ROW: usize = 16;
@@ -36,7 +36,7 @@ const MISSED: &str = "quorate_feed_missed_batches_total";
 struct FollowedShard {
     wanted: FollowShard,
     /// `None` once the shard can no longer be followed.
-    joined: Option<Joined>,
+    membership: Option<FeedMembership>,
     cursor: u64,
     /// The number of missed batches that the follower has not been told of yet.
     missed: u64,
@@ -45,12 +45,12 @@ struct FollowedShard {
 }
 
 /// A batch in flight, and its share of `send_bytes`.
-struct Sending {
+struct InFlightFeedBatch {
     batch: Bytes,
     _share: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for Sending {
+impl AsRef<[u8]> for InFlightFeedBatch {
     fn as_ref(&self) -> &[u8] {
         &self.batch
     }
@@ -59,13 +59,13 @@ impl AsRef<[u8]> for Sending {
 /// The state that the followers on one stream share. The lock gives them turns to send, and the
 /// semaphore holds the free share of `send_bytes`.
 #[derive(Default)]
-pub(crate) struct Outlet(Mutex<Option<Arc<Semaphore>>>);
+pub(crate) struct FeedFlowControl(Mutex<Option<Arc<Semaphore>>>);
 
 /// The connection to a follower has ended.
-pub(crate) struct Disconnected;
+pub(crate) struct FollowerDisconnected;
 
 /// The receiver of a feed.
-pub(crate) trait Follower: Send + Sync {
+pub(crate) trait FeedFollower: Send + Sync {
     /// Whether the follower may read a database, by the grants in this map.
     fn may_read(&self, map: &ClusterMap, database: DatabaseId) -> bool;
 
@@ -74,19 +74,19 @@ pub(crate) trait Follower: Send + Sync {
         &mut self,
         frame: &Followed,
         body: Bytes,
-    ) -> impl Future<Output = Result<(), Disconnected>> + Send;
+    ) -> impl Future<Output = Result<(), FollowerDisconnected>> + Send;
 }
 
-impl Feeds {
+impl ChangeFeeds {
     /// Sends the batches of the wanted shards as they are synced. Returns the failure that ends the
     /// answer.
     pub(crate) async fn serve(
         &self,
-        cx: &Context,
+        cx: &NodeContext,
         request: Follow,
-        outlet: &Outlet,
-        follower: &mut impl Follower,
-    ) -> Result<Failure, Disconnected> {
+        flow_control: &FeedFlowControl,
+        follower: &mut impl FeedFollower,
+    ) -> Result<Failure, FollowerDisconnected> {
         let unique =
             request.shards.iter().map(|position| position.shard).collect::<HashSet<_>>().len();
         if unique != request.shards.len() || unique == 0 {
@@ -109,13 +109,13 @@ impl Feeds {
         // Join each feed, and send its starting position. All shards begin dirty, so that each is
         // read once.
         let dirty = request.shards.iter().map(|_| true.into()).collect();
-        let wake = Arc::new(Wake { dirty, ..Wake::default() });
+        let waker = Arc::new(FollowerWaker { dirty, ..FollowerWaker::default() });
         let mut shards = Vec::with_capacity(request.shards.len());
         for (index, wanted) in request.shards.into_iter().enumerate() {
-            let joined = may_follow(cx.node, &snapshot, follower, wanted.shard)
+            let membership = may_follow(cx.node, &snapshot, follower, wanted.shard)
                 .is_ok()
-                .then(|| self.join(wanted.shard, wanted.after, &wake, index));
-            if let Some(Joined { start, .. }) = &joined {
+                .then(|| self.join(wanted.shard, wanted.after, &waker, index));
+            if let Some(FeedMembership { start, .. }) = &membership {
                 let beginning = Followed {
                     sequence: start.sequence,
                     gap: start.gap,
@@ -123,9 +123,9 @@ impl Feeds {
                 };
                 follower.send(&beginning, Bytes::new()).await?;
             }
-            let cursor = joined.as_ref().map_or(0, |joined| joined.start.cursor);
-            let added = joined.as_ref().map_or(0, |joined| joined.added);
-            shards.push(FollowedShard { wanted, joined, cursor, missed: 0, added });
+            let cursor = membership.as_ref().map_or(0, |membership| membership.start.cursor);
+            let added = membership.as_ref().map_or(0, |membership| membership.added);
+            shards.push(FollowedShard { wanted, membership, cursor, missed: 0, added });
         }
         drop(snapshot);
 
@@ -141,7 +141,7 @@ impl Feeds {
                 let Err(code) = may_follow(cx.node, &snapshot, follower, id) else { continue };
                 last = Some(code);
                 if ended_shards.insert(id) {
-                    shard.joined = None;
+                    shard.membership = None;
                     if code == Code::ShardGone {
                         self.remove(id);
                     }
@@ -157,23 +157,23 @@ impl Feeds {
 
             // This loop runs until the map changes.
             while !changes.has_changed().unwrap_or(true) {
-                for (shard, dirty) in shards.iter_mut().zip(&wake.dirty) {
+                for (shard, dirty) in shards.iter_mut().zip(&waker.dirty) {
                     if dirty.swap(false, Ordering::AcqRel) {
-                        let more = self.send_shard(shard, outlet, follower).await?;
+                        let more = self.send_shard(shard, flow_control, follower).await?;
                         dirty.fetch_or(more, Ordering::AcqRel);
                     }
                 }
-                if wake.dirty.iter().any(|dirty| dirty.load(Ordering::Acquire)) {
+                if waker.dirty.iter().any(|dirty| dirty.load(Ordering::Acquire)) {
                     continue;
                 }
                 tokio::select! {
                     biased;
                     changed = changes.changed() => {
                         // The channel closes only when the node stops.
-                        changed.map_err(|_| Disconnected)?;
+                        changed.map_err(|_| FollowerDisconnected)?;
                         break;
                     }
-                    () = wake.notify.notified() => {}
+                    () = waker.notify.notified() => {}
                 }
             }
         }
@@ -183,20 +183,20 @@ impl Feeds {
     async fn send_shard(
         &self,
         shard: &mut FollowedShard,
-        outlet: &Outlet,
-        follower: &mut impl Follower,
-    ) -> Result<bool, Disconnected> {
+        flow_control: &FeedFlowControl,
+        follower: &mut impl FeedFollower,
+    ) -> Result<bool, FollowerDisconnected> {
         // A follower that waits for its turn holds no batch.
-        let mut permits = outlet.0.lock().await;
+        let mut permits = flow_control.0.lock().await;
         let budget =
             &*permits.get_or_insert_with(|| Arc::new(Semaphore::new(self.send_bytes() as usize)));
 
         for _ in 0..BATCHES_IN_A_ROW {
-            let Some(joined) = &shard.joined else { return Ok(false) };
+            let Some(membership) = &shard.membership else { return Ok(false) };
             let durable = self.durable();
             // `None` means that the shard has ingested rows since the follower was last told.
             let next = {
-                let inner = joined.feed.inner.locked();
+                let inner = membership.feed.inner.locked();
                 let is_unchanged = std::mem::replace(&mut shard.added, inner.added) == inner.added;
                 is_unchanged.then(|| {
                     let (missed, entry) = inner.ring.next(&mut shard.cursor, durable);
@@ -212,12 +212,12 @@ impl Feeds {
 
             shard.missed += missed;
             metrics::counter!(MISSED).increment(missed);
-            let Some(Entry { sequence, batch }) = entry else { return Ok(false) };
+            let Some(FeedEntry { sequence, batch }) = entry else { return Ok(false) };
 
             let has_body = match shard.wanted.bodies {
                 Bodies::None => false,
                 Bodies::All => true,
-                Bodies::New => sequence > joined.start.last,
+                Bodies::New => sequence > membership.start.last,
             };
             let missed = std::mem::take(&mut shard.missed);
             let frame = Followed { missed, ..batch_frame(sequence, &batch) };
@@ -241,11 +241,16 @@ impl Feeds {
 }
 
 /// Wraps a batch so that it holds its share of `send_bytes` until its last reference is dropped.
-async fn share(budget: &Arc<Semaphore>, all: u32, batch: Bytes) -> Result<Bytes, Disconnected> {
+async fn share(
+    budget: &Arc<Semaphore>,
+    all: u32,
+    batch: Bytes,
+) -> Result<Bytes, FollowerDisconnected> {
     // A batch that is larger than the limit waits until it is alone.
     let wanted = u32::try_from(batch.len()).unwrap_or(u32::MAX).min(all);
-    let share = Arc::clone(budget).acquire_many_owned(wanted).await.map_err(|_| Disconnected)?;
-    Ok(Bytes::from_owner(Sending { batch, _share: share }))
+    let share =
+        Arc::clone(budget).acquire_many_owned(wanted).await.map_err(|_| FollowerDisconnected)?;
+    Ok(Bytes::from_owner(InFlightFeedBatch { batch, _share: share }))
 }
 
 fn empty_frame(shard: ShardId) -> Followed {
@@ -278,8 +283,8 @@ fn batch_frame(sequence: Sequence, batch: &EncodedBatch) -> Followed {
 /// Checks that a follower may follow a shard on this node.
 fn may_follow(
     node: NodeId,
-    snapshot: &Snapshot,
-    follower: &impl Follower,
+    snapshot: &RoutingSnapshot,
+    follower: &impl FeedFollower,
     shard: ShardId,
 ) -> Result<(), Code> {
     let place = snapshot.shard(shard).ok_or(Code::ShardGone)?;

@@ -13,12 +13,12 @@ const ENTRY_OVERHEAD_BYTES: u64 = 192;
 
 /// A batch and its sequence in the journal.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
+pub(super) struct FeedEntry {
     pub(super) sequence: Sequence,
     pub(super) batch: EncodedBatch,
 }
 
-impl Entry {
+impl FeedEntry {
     pub(super) fn cost(&self) -> u64 {
         self.batch.bytes().len() as u64 + ENTRY_OVERHEAD_BYTES
     }
@@ -26,7 +26,7 @@ impl Entry {
 
 /// Where a reader begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Start {
+pub(super) struct FeedStart {
     /// The reader's next entry, counted from the ring's first entry ever.
     pub(super) cursor: u64,
     /// The reader gets every record after this one.
@@ -38,8 +38,8 @@ pub(super) struct Start {
 }
 
 #[derive(Debug)]
-pub(super) struct Ring {
-    entries: VecDeque<Entry>,
+pub(super) struct BatchRing {
+    entries: VecDeque<FeedEntry>,
     /// The number of entries that were evicted.
     evicted: u64,
     bytes: u64,
@@ -47,14 +47,14 @@ pub(super) struct Ring {
     begins: Sequence,
 }
 
-impl Ring {
+impl BatchRing {
     /// An empty ring for the records after `begins`.
     pub(super) const fn new(begins: Sequence, limit: u64) -> Self {
         Self { entries: VecDeque::new(), evicted: 0, bytes: 0, limit, begins }
     }
 
     /// Adds a batch, unless it is here already.
-    pub(super) fn push(&mut self, entry: Entry) {
+    pub(super) fn push(&mut self, entry: FeedEntry) {
         if entry.sequence > self.last() {
             self.bytes += entry.cost();
             self.entries.push_back(entry);
@@ -124,16 +124,16 @@ impl Ring {
     }
 
     /// The start of a reader that wants the records after `after`, or only future records.
-    pub(super) fn start(&self, after: Option<Sequence>) -> Start {
+    pub(super) fn start(&self, after: Option<Sequence>) -> FeedStart {
         let last = self.last();
         let sequence = after.unwrap_or(last).max(self.begins);
         let read = self.entries.partition_point(|entry| entry.sequence <= sequence);
         let gap = after.is_some_and(|after| after < self.begins);
-        Start { cursor: self.evicted + read as u64, sequence, last, gap }
+        FeedStart { cursor: self.evicted + read as u64, sequence, last, gap }
     }
 
     /// Returns the number of entries that a reader has missed, and its next entry up to `durable`.
-    pub(super) fn next(&self, cursor: &mut u64, durable: Sequence) -> (u64, Option<&Entry>) {
+    pub(super) fn next(&self, cursor: &mut u64, durable: Sequence) -> (u64, Option<&FeedEntry>) {
         let missed = self.evicted.saturating_sub(*cursor);
         *cursor += missed;
         // The number of entries in memory fits into `usize`.
@@ -149,11 +149,11 @@ mod tests {
     use super::*;
     use crate::feed::tests::batch;
 
-    fn entry(sequence: u64) -> Entry {
-        Entry { sequence: Sequence(sequence), batch: batch(1, sequence) }
+    fn entry(sequence: u64) -> FeedEntry {
+        FeedEntry { sequence: Sequence(sequence), batch: batch(1, sequence) }
     }
 
-    fn read(ring: &Ring, cursor: &mut u64) -> (u64, Vec<u64>) {
+    fn read(ring: &BatchRing, cursor: &mut u64) -> (u64, Vec<u64>) {
         let mut missed = 0;
         let mut found = Vec::new();
         loop {
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn what_went_before_it_was_read_is_counted_for_each_reader() {
         let cost = entry(1).cost();
-        let mut ring = Ring::new(Sequence(10), cost * 3);
+        let mut ring = BatchRing::new(Sequence(10), cost * 3);
         let mut slow = ring.start(None).cursor;
         let mut quick = ring.start(None).cursor;
         for sequence in 11..=18 {
@@ -187,8 +187,8 @@ mod tests {
 
     #[test]
     fn a_gap_is_said_unless_everything_behind_the_place_is_here() {
-        let mut ring = Ring::new(Sequence(10), entry(1).cost() * 2);
-        let gap = |ring: &Ring, after| ring.start(Some(Sequence(after))).gap;
+        let mut ring = BatchRing::new(Sequence(10), entry(1).cost() * 2);
+        let gap = |ring: &BatchRing, after| ring.start(Some(Sequence(after))).gap;
         assert!(gap(&ring, 9) && !gap(&ring, 10) && !ring.start(None).gap);
         for sequence in [12, 15, 20] {
             ring.push(entry(sequence));
@@ -204,11 +204,11 @@ mod tests {
     #[test]
     fn what_was_there_before_comes_first_unless_some_of_the_rest_is_gone() {
         let cost = entry(1).cost();
-        let mut before = Ring::new(Sequence(3), cost * 10);
+        let mut before = BatchRing::new(Sequence(3), cost * 10);
         for sequence in [4, 5] {
             before.push(entry(sequence));
         }
-        let mut since = Ring::new(Sequence(0), cost * 2);
+        let mut since = BatchRing::new(Sequence(0), cost * 2);
         for sequence in [5, 6] {
             since.push(entry(sequence));
         }
@@ -217,17 +217,17 @@ mod tests {
         let mut cursor = start.cursor;
         assert_eq!((start.gap, read(&since, &mut cursor)), (false, (0, vec![4, 5, 6])));
 
-        let mut since = Ring::new(Sequence(0), cost * 2);
+        let mut since = BatchRing::new(Sequence(0), cost * 2);
         for sequence in [5, 6, 7] {
             since.push(entry(sequence));
         }
-        since.begin_with(Ring::new(Sequence(3), cost * 10));
+        since.begin_with(BatchRing::new(Sequence(3), cost * 10));
         assert!(since.start(Some(Sequence(3))).gap && !since.start(Some(Sequence(5))).gap);
     }
 
     #[test]
     fn only_old_entries_expire_and_some_of_them_stay() {
-        let mut ring = Ring::new(Sequence(0), 1 << 20);
+        let mut ring = BatchRing::new(Sequence(0), 1 << 20);
         for sequence in 1..=9 {
             ring.push(entry(sequence));
         }
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn nothing_is_read_before_it_is_durable() {
-        let mut ring = Ring::new(Sequence(0), 1 << 20);
+        let mut ring = BatchRing::new(Sequence(0), 1 << 20);
         let mut cursor = ring.start(None).cursor;
         ring.push(entry(5));
         assert!(ring.next(&mut cursor, Sequence(4)).1.is_none());

@@ -24,7 +24,7 @@ pub(super) fn batch(shard: u64, version: u64) -> EncodedBatch {
 }
 
 struct World {
-    feeds: Arc<Feeds>,
+    feeds: Arc<ChangeFeeds>,
     _dir: tempfile::TempDir,
 }
 
@@ -32,7 +32,7 @@ impl World {
     fn new(config: FeedConfig) -> Self {
         let dir = tempfile::TempDir::new().unwrap();
         let shards = ShardStore::open(Config::default(), dir.path(), Executor::Inline).unwrap();
-        Self { feeds: Feeds::new(config, shards), _dir: dir }
+        Self { feeds: ChangeFeeds::new(config, shards), _dir: dir }
     }
 
     /// What the sink does with a record that is synced.
@@ -49,14 +49,15 @@ impl World {
         self.feeds.push(id, place, || Some(batch));
     }
 
-    fn join(&self, shard: u64, after: Option<u64>) -> Joined {
-        let wake = Arc::new(Wake { dirty: vec![false.into()], ..Wake::default() });
-        self.feeds.join(ShardId(shard), after.map(Sequence), &wake, 0)
+    fn join(&self, shard: u64, after: Option<u64>) -> FeedMembership {
+        let waker =
+            Arc::new(FollowerWaker { dirty: vec![false.into()], ..FollowerWaker::default() });
+        self.feeds.join(ShardId(shard), after.map(Sequence), &waker, 0)
     }
 
-    fn read(&self, joined: &Joined, cursor: &mut u64) -> Vec<u64> {
+    fn read(&self, membership: &FeedMembership, cursor: &mut u64) -> Vec<u64> {
         let mut found = Vec::new();
-        let inner = joined.feed.inner.locked();
+        let inner = membership.feed.inner.locked();
         while let (_, Some(entry)) = inner.ring.next(cursor, self.feeds.durable()) {
             found.push(entry.sequence.0);
         }
@@ -70,12 +71,12 @@ async fn a_feed_that_begins_late_finds_what_is_not_folded_and_says_if_that_is_no
     world.store(7, 3);
     world.store(8, 4);
     world.store(7, 5);
-    let joined = world.join(7, Some(0));
-    assert_eq!((joined.start.gap, joined.start.last), (false, Sequence(5)));
-    let mut cursor = joined.start.cursor;
-    assert_eq!(world.read(&joined, &mut cursor), [3, 5]);
+    let membership = world.join(7, Some(0));
+    assert_eq!((membership.start.gap, membership.start.last), (false, Sequence(5)));
+    let mut cursor = membership.start.cursor;
+    assert_eq!(world.read(&membership, &mut cursor), [3, 5]);
     world.store(7, 6);
-    assert_eq!(world.read(&joined, &mut cursor), [6]);
+    assert_eq!(world.read(&membership, &mut cursor), [6]);
     // Folded: who begins now cannot have it, who was there before still can.
     world.feeds.shards.flush(ShardId(7)).await.unwrap();
     world.feeds.shards.flush(ShardId(8)).await.unwrap();
@@ -90,14 +91,14 @@ async fn a_feed_that_begins_late_finds_what_is_not_folded_and_says_if_that_is_no
 #[tokio::test(start_paused = true)]
 async fn nothing_is_told_before_its_sync_and_then_its_followers_are_woken() {
     let world = World::new(FeedConfig::default());
-    let joined = world.join(7, None);
-    let mut cursor = joined.start.cursor;
-    let dirty = &joined.wake.dirty[0];
+    let membership = world.join(7, None);
+    let mut cursor = membership.start.cursor;
+    let dirty = &membership.waker.dirty[0];
     world.write(7, 1);
-    assert!(world.read(&joined, &mut cursor).is_empty() && !dirty.load(Ordering::Relaxed));
+    assert!(world.read(&membership, &mut cursor).is_empty() && !dirty.load(Ordering::Relaxed));
     world.feeds.synced(Sequence(1));
     assert!(dirty.load(Ordering::Relaxed));
-    assert_eq!(world.read(&joined, &mut cursor), [1]);
+    assert_eq!(world.read(&membership, &mut cursor), [1]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -114,9 +115,9 @@ async fn all_feeds_keep_no_more_than_they_may_and_nothing_when_nobody_follows() 
     let world = World::new(config);
 
     let mut sequence = 0;
-    let mut joined = Vec::new();
+    let mut membership = Vec::new();
     for shard in 1..=8 {
-        joined.push(world.join(shard, None));
+        membership.push(world.join(shard, None));
         for _ in 0..30 {
             sequence += 1;
             world.store(shard, sequence);
@@ -124,10 +125,10 @@ async fn all_feeds_keep_no_more_than_they_may_and_nothing_when_nobody_follows() 
         assert!(world.feeds.kept_bytes() <= one * total, "{}", world.feeds.kept_bytes());
     }
     assert!(world.feeds.kept_bytes() >= one * total / 8 * 7);
-    let kept = |at: usize| joined[at].feed.inner.locked().ring.bytes() / one;
+    let kept = |at: usize| membership[at].feed.inner.locked().ring.bytes() / one;
     assert_eq!((kept(0), kept(7)), (0, 20), "the oldest batches make room for the newest");
 
-    drop(joined);
+    drop(membership);
     world.feeds.tidy();
     assert!(world.feeds.kept_bytes() > 0);
     tokio::time::advance(keep).await;
@@ -148,10 +149,10 @@ async fn who_follows_a_shard_or_comes_back_to_it_hears_of_rows_without_a_batch()
     let world = World::new(FeedConfig::default());
     world.store(7, 3);
     world.store(8, 4);
-    let joined = world.join(7, None);
+    let membership = world.join(7, None);
     let heard = || {
-        let added = joined.feed.inner.locked().added;
-        (joined.wake.dirty[0].swap(false, Ordering::Relaxed), added - joined.added)
+        let added = membership.feed.inner.locked().added;
+        (membership.waker.dirty[0].swap(false, Ordering::Relaxed), added - membership.added)
     };
 
     world.feeds.added(ShardId(8));
@@ -171,10 +172,10 @@ async fn who_follows_a_shard_or_comes_back_to_it_hears_of_rows_without_a_batch()
 
     // The batches that are still to be read arrive despite the gap.
     world.store(7, 6);
-    let joined = world.join(7, Some(3));
-    assert_eq!((joined.start.gap, joined.start.sequence), (true, Sequence(3)));
-    let mut cursor = joined.start.cursor;
-    assert_eq!(world.read(&joined, &mut cursor), [6]);
+    let membership = world.join(7, Some(3));
+    assert_eq!((membership.start.gap, membership.start.sequence), (true, Sequence(3)));
+    let mut cursor = membership.start.cursor;
+    assert_eq!(world.read(&membership, &mut cursor), [6]);
 
     // The gap is also reported if the shard had no follower at the time.
     assert!(world.join(8, Some(4)).start.gap);

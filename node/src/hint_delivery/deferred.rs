@@ -21,7 +21,7 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
-struct Waiting {
+struct DeferredShard {
     until: Instant,
     /// Whether some of the shard's hints are in flight.
     is_probing: bool,
@@ -31,7 +31,7 @@ struct Waiting {
 
 /// The hints of one shard that the target cannot accept now.
 #[derive(Debug, Default)]
-pub(super) struct Refused {
+pub(super) struct RefusedHints {
     pub(super) sequences: Vec<Sequence>,
     /// The pause that the target asks for.
     pub(super) retry_after: Duration,
@@ -41,13 +41,13 @@ pub(super) struct Refused {
 
 /// The hints that a delivery has set aside, by shard.
 #[derive(Debug, Default)]
-pub(super) struct Aside {
-    shards: BTreeMap<ShardId, Waiting>,
+pub(super) struct DeferredHints {
+    shards: BTreeMap<ShardId, DeferredShard>,
     /// The number of hints of all shards.
     count: usize,
 }
 
-impl Aside {
+impl DeferredHints {
     /// The number of hints that are set aside.
     pub(super) const fn count(&self) -> usize {
         self.count
@@ -69,8 +69,8 @@ impl Aside {
 
     /// Sets refused hints aside. The shard waits as long as the target asks for, and longer after
     /// repeated refusals that concern this shard alone.
-    pub(super) fn refused(&mut self, shard: ShardId, refused: Refused, now: Instant) {
-        let waiting = self.shards.entry(shard).or_insert_with(|| Waiting {
+    pub(super) fn refused(&mut self, shard: ShardId, refused: RefusedHints, now: Instant) {
+        let waiting = self.shards.entry(shard).or_insert_with(|| DeferredShard {
             until: now,
             is_probing: true,
             backoff: Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1),
@@ -144,89 +144,93 @@ mod tests {
         range.map(Sequence).collect()
     }
 
-    fn refused(range: std::ops::Range<u64>, retry_after: Duration) -> Refused {
-        Refused { sequences: sequences(range), retry_after, busy: false }
+    fn refused(range: std::ops::Range<u64>, retry_after: Duration) -> RefusedHints {
+        RefusedHints { sequences: sequences(range), retry_after, busy: false }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_refused_shard_is_tried_with_a_few_and_freed_when_one_was_taken() {
-        let mut aside = Aside::default();
+        let mut deferred = DeferredHints::default();
         let now = Instant::now();
-        assert!(!aside.holds(A));
-        aside.refused(A, refused(3..5, Duration::ZERO), now);
+        assert!(!deferred.holds(A));
+        deferred.refused(A, refused(3..5, Duration::ZERO), now);
 
         // A second message was on its way already.
-        aside.refused(A, refused(1..3, Duration::ZERO), now);
-        assert!(aside.holds(A) && !aside.holds(B));
+        deferred.refused(A, refused(1..3, Duration::ZERO), now);
+        assert!(deferred.holds(A) && !deferred.holds(B));
         for sequence in sequences(5..10) {
-            aside.add(A, sequence);
+            deferred.add(A, sequence);
         }
-        assert_eq!(aside.count(), 9);
+        assert_eq!(deferred.count(), 9);
 
-        let due = aside.next_due().unwrap();
+        let due = deferred.next_due().unwrap();
         assert_eq!(due, now + BACKOFF_RANGE.0);
-        assert!(aside.due(now, 2).is_empty());
-        assert_eq!(aside.due(due, 2), sequences(1..3), "the oldest are tried first");
-        assert!(!aside.holds(A), "those that are tried must pass");
-        assert_eq!(aside.next_due(), Some(due + PROBE_TIMEOUT));
+        assert!(deferred.due(now, 2).is_empty());
+        assert_eq!(deferred.due(due, 2), sequences(1..3), "the oldest are tried first");
+        assert!(!deferred.holds(A), "those that are tried must pass");
+        assert_eq!(deferred.next_due(), Some(due + PROBE_TIMEOUT));
 
         // Refused again: twice as long, or as long as the node asks for.
-        aside.refused(A, refused(1..3, Duration::ZERO), due);
-        assert_eq!(aside.next_due(), Some(due + 2 * BACKOFF_RANGE.0));
-        let due = aside.next_due().unwrap();
-        assert_eq!(aside.due(due, 1), sequences(1..2));
-        aside.refused(A, refused(1..2, Duration::from_secs(60)), due);
+        deferred.refused(A, refused(1..3, Duration::ZERO), due);
+        assert_eq!(deferred.next_due(), Some(due + 2 * BACKOFF_RANGE.0));
+        let due = deferred.next_due().unwrap();
+        assert_eq!(deferred.due(due, 1), sequences(1..2));
+        deferred.refused(A, refused(1..2, Duration::from_secs(60)), due);
         let due = due + Duration::from_secs(60);
-        assert_eq!(aside.next_due(), Some(due));
-        assert_eq!(aside.due(due, 1), sequences(1..2));
+        assert_eq!(deferred.next_due(), Some(due));
+        assert_eq!(deferred.due(due, 1), sequences(1..2));
 
-        assert_eq!(aside.taken(A), sequences(2..10));
-        assert_eq!((aside.count(), aside.holds(A)), (0, false));
-        assert!(aside.taken(A).is_empty());
+        assert_eq!(deferred.taken(A), sequences(2..10));
+        assert_eq!((deferred.count(), deferred.holds(A)), (0, false));
+        assert!(deferred.taken(A).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn shards_are_waited_for_apart() {
-        let mut aside = Aside::default();
+        let mut deferred = DeferredHints::default();
         let now = Instant::now();
-        aside.refused(A, refused(1..2, Duration::from_secs(9)), now);
-        aside.refused(B, refused(2..3, Duration::from_secs(1)), now);
-        assert_eq!(aside.due(now + Duration::from_secs(1), 9), sequences(2..3));
-        assert_eq!(aside.next_due(), Some(now + Duration::from_secs(9)));
-        aside.clear();
-        assert_eq!((aside.count(), aside.next_due()), (0, None));
+        deferred.refused(A, refused(1..2, Duration::from_secs(9)), now);
+        deferred.refused(B, refused(2..3, Duration::from_secs(1)), now);
+        assert_eq!(deferred.due(now + Duration::from_secs(1), 9), sequences(2..3));
+        assert_eq!(deferred.next_due(), Some(now + Duration::from_secs(9)));
+        deferred.clear();
+        assert_eq!((deferred.count(), deferred.next_due()), (0, None));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_busy_node_is_waited_for_as_long_as_it_asks_for_and_no_longer() {
-        let mut aside = Aside::default();
+        let mut deferred = DeferredHints::default();
         let mut now = Instant::now();
         for _ in 0..9 {
-            let busy = Refused { busy: true, ..refused(1..2, Duration::from_millis(70)) };
-            aside.refused(A, busy, now);
-            let due = aside.next_due().unwrap();
+            let busy = RefusedHints { busy: true, ..refused(1..2, Duration::from_millis(70)) };
+            deferred.refused(A, busy, now);
+            let due = deferred.next_due().unwrap();
             assert_eq!(due, now + Duration::from_millis(70));
-            assert_eq!(aside.due(due, 1), sequences(1..2));
+            assert_eq!(deferred.due(due, 1), sequences(1..2));
             now = due;
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_has_ended_meanwhile_holds_nothing_up() {
-        let mut aside = Aside::default();
+        let mut deferred = DeferredHints::default();
         let now = Instant::now();
-        aside.refused(A, refused(1..30, Duration::ZERO), now);
-        aside.refused(B, refused(30..33, Duration::ZERO), now);
-        aside.retain(|sequence| sequence.0 < 30 && sequence.0 != 2);
-        assert_eq!(aside.count(), 28);
+        deferred.refused(A, refused(1..30, Duration::ZERO), now);
+        deferred.refused(B, refused(30..33, Duration::ZERO), now);
+        deferred.retain(|sequence| sequence.0 < 30 && sequence.0 != 2);
+        assert_eq!(deferred.count(), 28);
         let due = now + BACKOFF_RANGE.0;
-        assert_eq!(aside.due(due, 2), [Sequence(1), Sequence(3)]);
+        assert_eq!(deferred.due(due, 2), [Sequence(1), Sequence(3)]);
         // Those that are tried have ended too, and nobody answers: others are tried.
-        assert!(aside.due(due + PROBE_TIMEOUT / 2, 2).is_empty());
-        assert_eq!(aside.next_due(), Some(due + PROBE_TIMEOUT), "the other shard has nothing left");
-        assert_eq!(aside.due(due + PROBE_TIMEOUT, 2), sequences(4..6));
-        aside.retain(|_| false);
-        assert!(aside.due(due + 2 * PROBE_TIMEOUT, 2).is_empty());
-        assert_eq!((aside.count(), aside.next_due()), (0, None));
+        assert!(deferred.due(due + PROBE_TIMEOUT / 2, 2).is_empty());
+        assert_eq!(
+            deferred.next_due(),
+            Some(due + PROBE_TIMEOUT),
+            "the other shard has nothing left"
+        );
+        assert_eq!(deferred.due(due + PROBE_TIMEOUT, 2), sequences(4..6));
+        deferred.retain(|_| false);
+        assert!(deferred.due(due + 2 * PROBE_TIMEOUT, 2).is_empty());
+        assert_eq!((deferred.count(), deferred.next_due()), (0, None));
     }
 }

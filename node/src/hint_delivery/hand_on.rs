@@ -28,9 +28,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Deliveries, retarget, send::finish};
+use super::{HintDeliveries, retarget, send::finish};
 use crate::{
-    context::{Context, peer_health::Condition},
+    context::{NodeContext, peer_health::PeerCondition},
     handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
 };
 
@@ -43,12 +43,12 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A pass may move hints to the queues of new owners, so a second one follows.
 const PASSES: usize = 2;
 
-impl Deliveries {
+impl HintDeliveries {
     /// Hands the hints that this node has now to other nodes, until none of them is left or the
     /// deadline has passed. Later hints are ignored, because under a steady load the queues would
     /// never be empty.
     pub(crate) async fn hand_on(self: &Arc<Self>, request: HandOn) -> HandedOn {
-        let handover = Arc::new(Handover {
+        let handover = Arc::new(HintHandover {
             deliveries: Arc::clone(self),
             deadline: Instant::now() + Duration::from_millis(request.deadline_ms.into()),
             full: Mutex::default(),
@@ -74,8 +74,8 @@ impl Deliveries {
 }
 
 /// The state of one `HandOn` request.
-struct Handover {
-    deliveries: Arc<Deliveries>,
+struct HintHandover {
+    deliveries: Arc<HintDeliveries>,
     deadline: Instant,
     /// The queues on other nodes that were full, by holder and target. No more hints are offered to
     /// them.
@@ -83,15 +83,15 @@ struct Handover {
 }
 
 /// A holder's answer to a hint.
-enum Offer {
+enum OfferOutcome {
     /// The hint can be removed from this node, with this outcome.
     Ended(Terminal),
     NoSpace,
     NotTaken,
 }
 
-impl Handover {
-    fn cx(&self) -> &Context {
+impl HintHandover {
+    fn cx(&self) -> &NodeContext {
         &self.deliveries.cx
     }
 
@@ -143,9 +143,9 @@ impl Handover {
         }
 
         let mut moved = 0;
-        if let Some(sorted) = retarget::sort(deliveries, target, records).await {
+        if let Some(triaged) = retarget::sort(deliveries, target, records).await {
             let mut under_way = JoinSet::new();
-            for record in sorted.left {
+            for record in triaged.left {
                 let handover = Arc::clone(self);
                 under_way.spawn(async move {
                     let end = handover.give(target, &record).await?;
@@ -173,9 +173,9 @@ impl Handover {
         let mut lacks_space = false;
         for holder in &holders {
             match self.offer(holder, target, record, &batch).await {
-                Offer::Ended(end) => return Some(end),
-                Offer::NoSpace => lacks_space = true,
-                Offer::NotTaken => {}
+                OfferOutcome::Ended(end) => return Some(end),
+                OfferOutcome::NoSpace => lacks_space = true,
+                OfferOutcome::NotTaken => {}
             }
         }
         if !lacks_space {
@@ -201,12 +201,12 @@ impl Handover {
         target: NodeId,
         record: &HintRecord,
         batch: &EncodedBatch,
-    ) -> Offer {
+    ) -> OfferOutcome {
         // A hint that is the only copy of its points may be accepted by a queue that is full for
         // other hints.
         let queue = (holder.node(), target);
         if !record.any_ack && self.full.locked().contains(&queue) {
-            return Offer::NoSpace;
+            return OfferOutcome::NoSpace;
         }
 
         let part = batch.header().part;
@@ -226,23 +226,25 @@ impl Handover {
             Some(Err(RequestError::Failure(failure)))
                 if matches!(failure.code, Code::Corrupt | Code::TypeConflict) =>
             {
-                return Offer::Ended(quarantined(failure.code));
+                return OfferOutcome::Ended(quarantined(failure.code));
             }
-            Some(Err(_)) | None => return Offer::NotTaken,
+            Some(Err(_)) | None => return OfferOutcome::NotTaken,
         };
 
-        let Some(hint) = written.hints.first() else { return Offer::NotTaken };
+        let Some(hint) = written.hints.first() else { return OfferOutcome::NotTaken };
         match hint.answer.error {
-            None => Offer::Ended(Terminal::Discarded(DiscardReason::Retargeted)),
-            Some(Code::ShardGone) => Offer::Ended(Terminal::Discarded(DiscardReason::ShardGone)),
+            None => OfferOutcome::Ended(Terminal::Discarded(DiscardReason::Retargeted)),
+            Some(Code::ShardGone) => {
+                OfferOutcome::Ended(Terminal::Discarded(DiscardReason::ShardGone))
+            }
             // No owner will ever accept the hint, so it is kept for an operator.
-            Some(code @ Code::OutOfGroup) => Offer::Ended(quarantined(code)),
+            Some(code @ Code::OutOfGroup) => OfferOutcome::Ended(quarantined(code)),
             Some(Code::QueueFull | Code::DiskFull) => {
                 self.full.locked().insert(queue);
-                Offer::NoSpace
+                OfferOutcome::NoSpace
             }
-            Some(Code::TooLarge) => Offer::NoSpace,
-            Some(_) => Offer::NotTaken,
+            Some(Code::TooLarge) => OfferOutcome::NoSpace,
+            Some(_) => OfferOutcome::NotTaken,
         }
     }
 
@@ -282,7 +284,8 @@ impl Handover {
         payload: Bytes,
     ) -> Option<Result<R::Reply, RequestError>> {
         let answer = node.request(request, payload, self.deadline);
-        let answer = self.cx().unless_peer_is(Condition::Withdrawn, node.node(), answer).await?;
+        let answer =
+            self.cx().unless_peer_is(PeerCondition::Withdrawn, node.node(), answer).await?;
         Some(answer.map(|(reply, _)| reply))
     }
 }
@@ -293,7 +296,7 @@ const fn quarantined(code: Code) -> Terminal {
 
 /// The connections to the nodes that may hold a hint. The owners of its shard come first, because
 /// they have its data. Sick nodes come last.
-fn holders(cx: &Context, target: NodeId, record: &HintRecord) -> Vec<Arc<Connection>> {
+fn holders(cx: &NodeContext, target: NodeId, record: &HintRecord) -> Vec<Arc<Connection>> {
     let snapshot = cx.routing.current();
     let owners = snapshot.shard(record.shard).map(|place| place.owners.clone()).unwrap_or_default();
     let mut nodes: Vec<NodeId> = snapshot.map.active_nodes().map(|node| node.id).collect();

@@ -34,7 +34,7 @@ const UNLIMITED_RATE: f64 = 1e11;
 
 /// The rate of one delivery.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct DeliveryPacer {
     config: watch::Receiver<DrainConfig>,
     limit: u64,
     floor: u64,
@@ -48,10 +48,10 @@ pub(super) struct Pace {
     busy: Option<Instant>,
 }
 
-impl Pace {
+impl DeliveryPacer {
     pub(super) fn new(config: watch::Receiver<DrainConfig>) -> Self {
         let now = Instant::now();
-        let mut pace = Self {
+        let mut pacer = Self {
             config,
             limit: 0,
             floor: 0,
@@ -61,8 +61,8 @@ impl Pace {
             before: (Duration::ZERO, 0),
             busy: None,
         };
-        pace.read();
-        pace
+        pacer.read();
+        pacer
     }
 
     /// Copies the limit and the lowest rate from the settings.
@@ -177,19 +177,19 @@ impl Pace {
 mod tests {
     use super::*;
 
-    fn pace(rate_limit: u64) -> (watch::Sender<DrainConfig>, Pace) {
+    fn pace(rate_limit: u64) -> (watch::Sender<DrainConfig>, DeliveryPacer) {
         let config = DrainConfig { rate_limit, rate_floor: 1_000, ..DrainConfig::default() };
         let (sender, receiver) = watch::channel(config);
-        (sender, Pace::new(receiver))
+        (sender, DeliveryPacer::new(receiver))
     }
 
     /// Bytes that pass in each of some seconds, in messages of different sizes.
-    async fn seconds(pace: &mut Pace, count: usize, ceiling: usize) -> Vec<usize> {
+    async fn seconds(pacer: &mut DeliveryPacer, count: usize, ceiling: usize) -> Vec<usize> {
         let start = Instant::now();
         let mut passed = vec![0; count];
         for step in 0.. {
-            let bytes = pace.message_bytes(ceiling) * (1 + step % 3) / 3 + 1;
-            pace.take(bytes).await;
+            let bytes = pacer.message_bytes(ceiling) * (1 + step % 3) / 3 + 1;
+            pacer.take(bytes).await;
             match passed.get_mut(start.elapsed().as_secs() as usize) {
                 Some(second) => *second += bytes,
                 None => break,
@@ -207,79 +207,79 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_limit_is_kept_over_every_second() {
         for rate in [1_000, 50_000, 64_000_000] {
-            let (_sender, mut pace) = pace(rate);
+            let (_sender, mut pacer) = pace(rate);
             // The first second has the burst in it.
-            near(&seconds(&mut pace, 6, 512 << 10).await[1..], rate as usize);
+            near(&seconds(&mut pacer, 6, 512 << 10).await[1..], rate as usize);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_changed_limit_counts_at_once() {
-        let (sender, mut pace) = pace(1_000);
-        seconds(&mut pace, 2, 1 << 20).await;
+        let (sender, mut pacer) = pace(1_000);
+        seconds(&mut pacer, 2, 1 << 20).await;
         // A message that would keep the delivery for an hour.
-        pace.take(3_600_000).await;
+        pacer.take(3_600_000).await;
         let start = Instant::now();
         let change = async {
             tokio::time::sleep(Duration::from_millis(500)).await;
             sender.send_modify(|config| config.rate_limit = 100_000_000);
         };
-        tokio::join!(change, pace.take(1));
+        tokio::join!(change, pacer.take(1));
         assert!(start.elapsed() < Duration::from_millis(600), "{:?}", start.elapsed());
-        near(&seconds(&mut pace, 4, 1 << 20).await[1..], 100_000_000);
+        near(&seconds(&mut pacer, 4, 1 << 20).await[1..], 100_000_000);
         sender.send_modify(|config| config.rate_limit = 20_000);
         // What had passed before is paid for at the old rate.
-        near(&seconds(&mut pace, 4, 1 << 20).await[1..], 20_000);
+        near(&seconds(&mut pacer, 4, 1 << 20).await[1..], 20_000);
         sender.send_modify(|config| config.rate_limit = 0);
         let start = Instant::now();
-        pace.take(1).await;
-        pace.take(usize::MAX).await;
+        pacer.take(1).await;
+        pacer.take(usize::MAX).await;
         assert!(start.elapsed() < Duration::from_secs(1));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_busy_target_slows_it_down_to_the_floor_and_it_recovers() {
-        let (_sender, mut pace) = pace(1_000_000);
+        let (_sender, mut pacer) = pace(1_000_000);
         for _ in 0..30 {
-            pace.busy();
+            pacer.busy();
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
-        assert_eq!(pace.rate(), Some(1_000.0));
+        assert_eq!(pacer.rate(), Some(1_000.0));
         let mut before = 1_000.0;
         for _ in 0..30 {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
-            pace.answered(1);
-            let now = pace.rate().unwrap();
+            pacer.answered(1);
+            let now = pacer.rate().unwrap();
             assert!(now >= before && now <= before * INCREASE_FACTOR + 1.0, "{before} {now}");
             before = now;
         }
-        assert_eq!(pace.rate(), Some(1_000_000.0));
+        assert_eq!(pacer.rate(), Some(1_000_000.0));
     }
 
     /// A target that takes 1 MB per second and can keep another megabyte for later.
     #[tokio::test(start_paused = true)]
     async fn a_busy_target_is_sent_what_it_takes() {
         for limit in [0, 20_000_000] {
-            let (_sender, mut pace) = pace(limit);
+            let (_sender, mut pacer) = pace(limit);
             let start = Instant::now();
             let mut kept = 0.0_f64;
             let mut at = Instant::now();
             let mut taken = 0_usize;
             let mut refused = 0_usize;
             while start.elapsed() < Duration::from_secs(20) {
-                let bytes = pace.message_bytes(50_000);
-                pace.take(bytes).await;
+                let bytes = pacer.message_bytes(50_000);
+                pacer.take(bytes).await;
                 tokio::time::sleep(Duration::from_millis(2)).await;
                 kept = (kept - at.elapsed().as_secs_f64() * 1e6).max(0.0);
                 at = Instant::now();
                 if kept + bytes as f64 > 1e6 {
-                    pace.busy();
+                    pacer.busy();
                     refused += bytes;
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 } else {
                     kept += bytes as f64;
                     taken += bytes;
-                    pace.answered(bytes);
+                    pacer.answered(bytes);
                 }
             }
             assert!(taken >= 18_000_000, "{taken} of 20 MB, limit {limit}");

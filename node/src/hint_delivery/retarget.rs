@@ -14,18 +14,18 @@ use quorate_protocol::{
     id::{NodeId, ShardId},
 };
 
-use super::{Deliveries, send::finish, strays};
+use super::{HintDeliveries, send::finish, strays};
 use crate::{
     handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
-    routing::Snapshot,
+    routing::RoutingSnapshot,
 };
 
-fn is_member(snapshot: &Snapshot, node: NodeId) -> bool {
+fn is_member(snapshot: &RoutingSnapshot, node: NodeId) -> bool {
     snapshot.map.active_nodes().any(|member| member.id == node)
 }
 
 /// The live shards that a member owns, and so can get hints for.
-pub(super) fn owned(snapshot: &Snapshot, node: NodeId) -> BTreeSet<ShardId> {
+pub(super) fn owned(snapshot: &RoutingSnapshot, node: NodeId) -> BTreeSet<ShardId> {
     if !is_member(snapshot, node) {
         return BTreeSet::new();
     }
@@ -35,7 +35,7 @@ pub(super) fn owned(snapshot: &Snapshot, node: NodeId) -> BTreeSet<ShardId> {
 
 /// Where a hint goes.
 #[derive(Debug)]
-enum Destination {
+enum HintDestination {
     /// The hint is for the target, or this node cannot tell.
     Deliver,
     /// The hint's shard is gone.
@@ -44,23 +44,23 @@ enum Destination {
     Retarget(EncodedBatch, Vec<NodeId>),
 }
 
-fn destination(snapshot: &Snapshot, target: NodeId, record: &HintRecord) -> Destination {
+fn destination(snapshot: &RoutingSnapshot, target: NodeId, record: &HintRecord) -> HintDestination {
     let place = snapshot.shard(record.shard);
     if place.is_some_and(|place| place.owners.contains(&target)) && is_member(snapshot, target) {
-        return Destination::Deliver;
+        return HintDestination::Deliver;
     }
     match EncodedBatch::parse(record.bytes.clone()) {
         Ok(batch) if batch.header().part.meta_index <= snapshot.map.index => match place {
-            Some(place) => Destination::Retarget(batch, place.owners.clone()),
-            None => Destination::Gone,
+            Some(place) => HintDestination::Retarget(batch, place.owners.clone()),
+            None => HintDestination::Gone,
         },
         // This node's map is behind, or the hint is invalid and the target will refuse it.
-        _ => Destination::Deliver,
+        _ => HintDestination::Deliver,
     }
 }
 
 /// The result of [`sort`].
-pub(super) struct Sorted {
+pub(super) struct TriagedHints {
     /// The hints that are still for the target.
     pub(super) left: Vec<HintRecord>,
     /// The shards of the hints that were dropped or redirected.
@@ -70,30 +70,31 @@ pub(super) struct Sorted {
 /// Drops or redirects the hints that `target` no longer needs, and returns the others. Returns
 /// `None` if some could not be handled now.
 pub(super) async fn sort(
-    deliveries: &Deliveries,
+    deliveries: &HintDeliveries,
     target: NodeId,
     records: Vec<HintRecord>,
-) -> Option<Sorted> {
+) -> Option<TriagedHints> {
     let snapshot = deliveries.cx.routing.current();
     let gaps = deliveries.cx.meta.gaps();
     let is_lost = |shard: ShardId| gaps.iter().any(|gap| gap.shards().contains(&shard.0));
 
-    let mut sorted = Sorted { left: Vec::with_capacity(records.len()), ended: BTreeSet::new() };
+    let mut triaged =
+        TriagedHints { left: Vec::with_capacity(records.len()), ended: BTreeSet::new() };
     let mut ends = Vec::new();
     let mut is_complete = true;
     for record in &records {
         let end = match destination(&snapshot, target, record) {
-            Destination::Deliver => {
-                sorted.left.push(record.clone());
+            HintDestination::Deliver => {
+                triaged.left.push(record.clone());
                 continue;
             }
             // The write was acknowledged by nodes whose metadata was lost, so this hint may be its
             // only copy.
-            Destination::Gone if is_lost(record.shard) => {
+            HintDestination::Gone if is_lost(record.shard) => {
                 Terminal::Quarantined(QuarantineReason::Refused(Code::ShardGone.number()))
             }
-            Destination::Gone => Terminal::Discarded(DiscardReason::ShardGone),
-            Destination::Retarget(batch, owners) => {
+            HintDestination::Gone => Terminal::Discarded(DiscardReason::ShardGone),
+            HintDestination::Retarget(batch, owners) => {
                 match retarget(deliveries, &owners, record, &batch).await {
                     Some(end) => end,
                     // The following hints may belong to a shard without this problem.
@@ -104,20 +105,20 @@ pub(super) async fn sort(
                 }
             }
         };
-        sorted.ended.insert(record.shard);
+        triaged.ended.insert(record.shard);
         ends.push((record.sequence, end));
     }
 
     strays::save(deliveries, &records, &mut ends).await;
     // The finished hints are recorded even if others failed.
-    (finish(deliveries, target, ends).await && is_complete).then_some(sorted)
+    (finish(deliveries, target, ends).await && is_complete).then_some(triaged)
 }
 
 /// Makes a hint durable for every current owner of its shard. Returns the hint's outcome, or `None`
 /// if that is not possible for some owner now. This node is handled first, because if it refuses
 /// the hint permanently, the others would too.
 async fn retarget(
-    deliveries: &Deliveries,
+    deliveries: &HintDeliveries,
     owners: &[NodeId],
     record: &HintRecord,
     batch: &EncodedBatch,
@@ -224,9 +225,9 @@ mod tests {
         let routing = RoutingTable::new(NodeId(1));
         routing.install(Arc::new(map));
         match destination(&routing.current(), TARGET, record) {
-            Destination::Deliver => "deliver".to_owned(),
-            Destination::Gone => "gone".to_owned(),
-            Destination::Retarget(_, owners) => format!("{owners:?}"),
+            HintDestination::Deliver => "deliver".to_owned(),
+            HintDestination::Gone => "gone".to_owned(),
+            HintDestination::Retarget(_, owners) => format!("{owners:?}"),
         }
     }
 

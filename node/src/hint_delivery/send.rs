@@ -19,23 +19,23 @@ use quorate_protocol::{
 use quorate_transport::connection::Connection;
 use tokio::time::Instant;
 
-use super::{Deliveries, deferred::Refused, strays};
+use super::{HintDeliveries, deferred::RefusedHints, strays};
 use crate::handoff::{DiscardReason, HandoffError, HintRecord, QuarantineReason, Terminal};
 
 /// The result of one message.
 #[derive(Debug, Default)]
-pub(super) struct Sent {
+pub(super) struct HintSendOutcome {
     /// The bytes of the hints that were delivered, discarded or quarantined.
     pub(super) bytes: usize,
     /// The shards of those hints.
     pub(super) taken: BTreeSet<ShardId>,
     /// Hints of shards that the target cannot take now.
-    pub(super) refused: BTreeMap<ShardId, Refused>,
+    pub(super) refused: BTreeMap<ShardId, RefusedHints>,
     /// Whether the target accepts no hints now, for any shard.
     pub(super) stop: bool,
 }
 
-impl Sent {
+impl HintSendOutcome {
     /// The result of a message without a usable answer.
     fn lost() -> Self {
         Self { stop: true, ..Self::default() }
@@ -43,7 +43,7 @@ impl Sent {
 }
 
 /// The meaning of the answer to one hint.
-enum Verdict {
+enum HintVerdict {
     Ended(Terminal),
     /// The shard cannot accept the hint now.
     Retry {
@@ -56,12 +56,12 @@ enum Verdict {
 
 /// Sends one message of records, and saves the final outcomes among the answers.
 pub(super) async fn send(
-    deliveries: Arc<Deliveries>,
+    deliveries: Arc<HintDeliveries>,
     connection: Arc<Connection>,
     target: NodeId,
     records: Vec<HintRecord>,
     timeout_ms: u32,
-) -> Sent {
+) -> HintSendOutcome {
     let request = Deliver {
         meta_index: deliveries.cx.routing.index(),
         deadline_ms: timeout_ms,
@@ -75,29 +75,29 @@ pub(super) async fn send(
     let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
     let answers = match connection.request(&request, join(&records), deadline).await {
         Ok((delivered, _)) if delivered.answers.len() == records.len() => delivered.answers,
-        Ok(_) => return Sent::lost(),
+        Ok(_) => return HintSendOutcome::lost(),
         Err(error) => {
             tracing::debug!(%target, %error, "hints not delivered");
-            return Sent::lost();
+            return HintSendOutcome::lost();
         }
     };
 
-    let mut sent = Sent::default();
+    let mut sent = HintSendOutcome::default();
     let mut ends = Vec::with_capacity(records.len());
     for (record, answer) in records.iter().zip(answers) {
         match verdict(answer) {
-            Verdict::Ended(terminal) => {
+            HintVerdict::Ended(terminal) => {
                 ends.push((record.sequence, terminal));
                 sent.taken.insert(record.shard);
                 sent.bytes += record.bytes.len();
             }
-            Verdict::Retry { after, busy } => {
+            HintVerdict::Retry { after, busy } => {
                 let refused = sent.refused.entry(record.shard).or_default();
                 refused.sequences.push(record.sequence);
                 refused.retry_after = refused.retry_after.max(after);
                 refused.busy |= busy;
             }
-            Verdict::Stop => sent.stop = true,
+            HintVerdict::Stop => sent.stop = true,
         }
     }
 
@@ -108,24 +108,24 @@ pub(super) async fn send(
     sent
 }
 
-fn verdict(answer: Answer) -> Verdict {
+fn verdict(answer: Answer) -> HintVerdict {
     let after = Duration::from_millis(answer.retry_after_ms.into());
     match answer.error {
-        None => Verdict::Ended(Terminal::Delivered),
-        Some(Code::ShardGone) => Verdict::Ended(Terminal::Discarded(DiscardReason::ShardGone)),
+        None => HintVerdict::Ended(Terminal::Delivered),
+        Some(Code::ShardGone) => HintVerdict::Ended(Terminal::Discarded(DiscardReason::ShardGone)),
         // The target is no longer an owner, or not yet. The two maps will agree soon.
-        Some(Code::NotOwner) => Verdict::Retry { after, busy: false },
+        Some(Code::NotOwner) => HintVerdict::Retry { after, busy: false },
         Some(code) if code.class() == Class::Never => {
-            Verdict::Ended(Terminal::Quarantined(QuarantineReason::Refused(code.number())))
+            HintVerdict::Ended(Terminal::Quarantined(QuarantineReason::Refused(code.number())))
         }
-        Some(Code::DiskFull | Code::ShuttingDown) => Verdict::Stop,
-        Some(code) => Verdict::Retry { after, busy: code == Code::Busy },
+        Some(Code::DiskFull | Code::ShuttingDown) => HintVerdict::Stop,
+        Some(code) => HintVerdict::Retry { after, busy: code == Code::Busy },
     }
 }
 
 /// Saves the final outcomes of hints in their queue. Returns false if that failed.
 pub(super) async fn finish(
-    deliveries: &Deliveries,
+    deliveries: &HintDeliveries,
     target: NodeId,
     ends: Vec<(Sequence, Terminal)>,
 ) -> bool {

@@ -7,7 +7,7 @@
 
 use quorate_protocol::{batch::EncodedBatch, code::Code, id::Sequence, map::ClusterMap};
 
-use super::Deliveries;
+use super::HintDeliveries;
 use crate::{
     handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
     members::rewrite_lost_shards::{Writer, WriterError},
@@ -17,7 +17,7 @@ use crate::{
 /// Writes the rows of the records that were refused with `OutOfGroup` again, as new writes, and
 /// updates their outcomes in `ends`.
 pub(super) async fn save(
-    deliveries: &Deliveries,
+    deliveries: &HintDeliveries,
     records: &[HintRecord],
     ends: &mut [(Sequence, Terminal)],
 ) {
@@ -54,7 +54,7 @@ pub(super) async fn save(
 
 /// Writes the rows of one hint through `client`, into the groups that now cover their times.
 async fn write(
-    deliveries: &Deliveries,
+    deliveries: &HintDeliveries,
     client: &dyn Writer,
     map: &ClusterMap,
     record: &HintRecord,

@@ -3,7 +3,7 @@
 //!
 //! Invariants: peers that have passed QUIC's address validation count separately from packets that
 //! only claim the address, so spoofed packets cannot use up the quota of its real owner. The memory
-//! for addresses is bounded. [`super::Limits`] calls this module for every handshake.
+//! for addresses is bounded. [`super::ServerLimits`] calls this module for every handshake.
 
 use std::{
     collections::HashMap,
@@ -22,9 +22,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The unit to which the limits apply: an IPv4 address, or an IPv6 /64 network, because one
 /// customer usually has a whole /64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Key(IpAddr);
+pub(super) struct AddressKey(IpAddr);
 
-impl Key {
+impl AddressKey {
     pub(super) fn of(addr: SocketAddr) -> Self {
         match addr.ip().to_canonical() {
             IpAddr::V6(ip) => {
@@ -38,14 +38,14 @@ impl Key {
 
 /// The limit that an address has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Over {
+pub(super) enum ExceededLimit {
     Handshakes,
     Rate,
     Addresses,
 }
 
 #[derive(Debug)]
-struct Counts {
+struct AddressUsage {
     /// The open connections, handshakes included.
     connections: u32,
     /// The number of handshakes in progress. Index 0 counts peers that have not passed QUIC's
@@ -59,25 +59,25 @@ struct Counts {
 
 /// The numbers of connections and handshakes of each remote IP address.
 #[derive(Debug, Default)]
-pub(super) struct Addresses {
-    all: HashMap<Key, Counts>,
+pub(super) struct AddressLimiter {
+    all: HashMap<AddressKey, AddressUsage>,
     /// When idle addresses were last removed from `all`.
     swept: Option<Instant>,
     /// The admitted connections of each address that has any, and their sum.
-    admitted_by_key: HashMap<Key, u32>,
+    admitted_by_key: HashMap<AddressKey, u32>,
     admitted: u32,
 }
 
-impl Addresses {
+impl AddressLimiter {
     /// Counts a new connection that begins its handshake, or returns the limit that refuses it.
     /// `proven` says whether the peer has passed QUIC's address validation.
     pub(super) fn enter(
         &mut self,
-        key: Key,
+        key: AddressKey,
         proven: bool,
         limits: &LimitsConfig,
         now: Instant,
-    ) -> Result<(), Over> {
+    ) -> Result<(), ExceededLimit> {
         let rate = limits.address_handshakes_per_s;
         let burst = u64::from(rate) * u64::from(limits.address_burst.max(1));
         let full = burst.saturating_mul(1_000_000);
@@ -94,11 +94,11 @@ impl Addresses {
                 });
             }
             if self.all.len() >= max_addresses {
-                return Err(Over::Addresses);
+                return Err(ExceededLimit::Addresses);
             }
         }
 
-        let counts = self.all.entry(key).or_insert(Counts {
+        let counts = self.all.entry(key).or_insert(AddressUsage {
             connections: 0,
             handshakes: [0; 2],
             tokens: [full; 2],
@@ -108,10 +108,10 @@ impl Addresses {
 
         let which = usize::from(proven);
         if counts.handshakes[which] >= limits.address_handshakes {
-            return Err(Over::Handshakes);
+            return Err(ExceededLimit::Handshakes);
         }
         if rate > 0 {
-            let left = counts.tokens[which].checked_sub(1_000_000).ok_or(Over::Rate)?;
+            let left = counts.tokens[which].checked_sub(1_000_000).ok_or(ExceededLimit::Rate)?;
             counts.tokens[which] = left;
         }
 
@@ -121,7 +121,7 @@ impl Addresses {
     }
 
     /// Records the end of a handshake, successful or not.
-    pub(super) fn end_handshake(&mut self, key: Key, proven: bool) {
+    pub(super) fn end_handshake(&mut self, key: AddressKey, proven: bool) {
         if let Some(counts) = self.all.get_mut(&key) {
             let handshakes = &mut counts.handshakes[usize::from(proven)];
             *handshakes = handshakes.saturating_sub(1);
@@ -129,20 +129,20 @@ impl Addresses {
     }
 
     /// Records the end of a connection.
-    pub(super) fn leave(&mut self, key: Key) {
+    pub(super) fn leave(&mut self, key: AddressKey) {
         if let Some(counts) = self.all.get_mut(&key) {
             counts.connections = counts.connections.saturating_sub(1);
         }
     }
 
     /// Counts a connection that has passed the limits on connections.
-    pub(super) fn admit(&mut self, key: Key) {
+    pub(super) fn admit(&mut self, key: AddressKey) {
         self.admitted += 1;
         *self.admitted_by_key.entry(key).or_default() += 1;
     }
 
     /// Records the end of a connection that [`Self::admit`] has counted.
-    pub(super) fn release(&mut self, key: Key) {
+    pub(super) fn release(&mut self, key: AddressKey) {
         let Some(count) = self.admitted_by_key.get_mut(&key) else { return };
         self.admitted -= 1;
         *count -= 1;
@@ -155,7 +155,7 @@ impl Addresses {
         self.admitted
     }
 
-    pub(super) fn admitted_from(&self, key: Key) -> u32 {
+    pub(super) fn admitted_from(&self, key: AddressKey) -> u32 {
         self.admitted_by_key.get(&key).copied().unwrap_or(0)
     }
 
@@ -166,7 +166,7 @@ impl Addresses {
     }
 }
 
-impl Counts {
+impl AddressUsage {
     /// Refills both token buckets, by `rate` tokens for each microsecond and up to `full`.
     fn fill(&mut self, rate: u32, full: u64, now: Instant) {
         let micros = u64::try_from((now - self.filled).as_micros()).unwrap_or(u64::MAX);
@@ -181,8 +181,8 @@ impl Counts {
 mod tests {
     use super::*;
 
-    fn key(text: &str) -> Key {
-        Key::of(text.parse().unwrap())
+    fn key(text: &str) -> AddressKey {
+        AddressKey::of(text.parse().unwrap())
     }
 
     fn limits() -> LimitsConfig {
@@ -195,14 +195,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn forged_handshakes_take_nothing_from_who_has_proven_the_address() {
-        let mut all = Addresses::default();
+        let mut all = AddressLimiter::default();
         let limits = limits();
         let now = Instant::now();
         let one = key("10.0.0.1:5");
         for _ in 0..2 {
             all.enter(one, false, &limits, now).unwrap();
         }
-        assert_eq!(all.enter(one, false, &limits, now), Err(Over::Handshakes));
+        assert_eq!(all.enter(one, false, &limits, now), Err(ExceededLimit::Handshakes));
         all.enter(one, true, &limits, now).unwrap();
         all.enter(key("10.0.0.2:5"), false, &limits, now).unwrap();
         all.end_handshake(one, false);
@@ -216,7 +216,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_rate_is_kept_and_comes_back() {
         let limits = LimitsConfig { address_burst: 3, ..limits() };
-        let mut all = Addresses::default();
+        let mut all = AddressLimiter::default();
         let mut now = Instant::now();
         let one = key("[2001:db8::1]:5");
         let mut begin = |now| {
@@ -230,12 +230,12 @@ mod tests {
         for _ in 0..30 {
             begin(now).unwrap();
         }
-        assert_eq!(begin(now), Err(Over::Rate));
+        assert_eq!(begin(now), Err(ExceededLimit::Rate));
         now += Duration::from_millis(99);
-        assert_eq!(begin(now), Err(Over::Rate));
+        assert_eq!(begin(now), Err(ExceededLimit::Rate));
         now += Duration::from_millis(1);
         begin(now).unwrap();
-        assert_eq!(begin(now), Err(Over::Rate));
+        assert_eq!(begin(now), Err(ExceededLimit::Rate));
     }
 
     #[test]
@@ -248,12 +248,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_is_remembered_is_bounded() {
         let limits = LimitsConfig { addresses: 1_000, ..limits() };
-        let mut all = Addresses::default();
+        let mut all = AddressLimiter::default();
         let mut now = Instant::now();
-        let key = |n: u32| Key(IpAddr::V4(n.into()));
+        let key = |n: u32| AddressKey(IpAddr::V4(n.into()));
         for n in 0..2_000 {
             let entered = all.enter(key(n), false, &limits, now);
-            assert_eq!(entered, if n < 1_000 { Ok(()) } else { Err(Over::Addresses) });
+            assert_eq!(entered, if n < 1_000 { Ok(()) } else { Err(ExceededLimit::Addresses) });
             if entered.is_ok() {
                 all.leave(key(n));
             }

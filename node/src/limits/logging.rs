@@ -14,11 +14,11 @@ const LOG_WINDOW: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct LogLimiter {
     max_lines: u32,
-    state: Mutex<Budget>,
+    state: Mutex<LogLineBudget>,
 }
 
 #[derive(Debug, Default)]
-struct Budget {
+struct LogLineBudget {
     since: Option<Instant>,
     lines: u32,
     left_out: u64,

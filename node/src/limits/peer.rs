@@ -3,8 +3,8 @@
 //!
 //! Invariants: memory is reserved before it is used, and for a whole frame at once, so that a frame
 //! which has begun to arrive can always be received completely. A certificate that uses up its
-//! share does not affect the others. A session's reservation is released when its [`Held`] is
-//! dropped.
+//! share does not affect the others. A session's reservation is released when its [`QuotaPermit`]
+//! is dropped.
 
 use std::{
     collections::HashMap,
@@ -14,28 +14,28 @@ use std::{
 use quorate_memory::MutexExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::rate::Rate;
+use super::rate::AsyncRateLimiter;
 
 /// A reservation in both the peer's limit and the total limit.
-pub(crate) type Held = (OwnedSemaphorePermit, OwnedSemaphorePermit);
+pub(crate) type QuotaPermit = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 /// The quota for one resource: a peer's limit within the total limit.
 #[derive(Clone, Debug)]
-pub(crate) struct Quota {
+pub(crate) struct PeerQuota {
     own: Arc<Semaphore>,
     all: Arc<Semaphore>,
     /// The most that can be taken at once.
     max_amount: u32,
 }
 
-impl Quota {
+impl PeerQuota {
     fn new(own: u32, all: &Arc<Semaphore>, total: u32) -> Self {
         let own = own.min(total);
         Self { own: Arc::new(Semaphore::new(own as usize)), all: Arc::clone(all), max_amount: own }
     }
 
     /// Waits until `amount` is available, and reserves it. The future may be dropped.
-    pub(crate) async fn take(&self, amount: usize) -> Option<Held> {
+    pub(crate) async fn take(&self, amount: usize) -> Option<QuotaPermit> {
         let amount = self.amount(amount);
         // The semaphores are never closed.
         let own = Arc::clone(&self.own).acquire_many_owned(amount).await.ok()?;
@@ -44,7 +44,7 @@ impl Quota {
     }
 
     /// Reserves `amount` if it is available now.
-    pub(crate) fn try_take(&self, amount: usize) -> Option<Held> {
+    pub(crate) fn try_take(&self, amount: usize) -> Option<QuotaPermit> {
         let amount = self.amount(amount);
         let own = Arc::clone(&self.own).try_acquire_many_owned(amount).ok()?;
         let all = Arc::clone(&self.all).try_acquire_many_owned(amount).ok()?;
@@ -59,26 +59,26 @@ impl Quota {
 
 /// The limits that the connections of one certificate share.
 #[derive(Debug)]
-pub(crate) struct Share {
+pub(crate) struct CertificateQuotas {
     /// The number of unanswered requests.
-    pub(crate) open: Quota,
+    pub(crate) open: PeerQuota,
     /// The bytes of requests that are being received or are unanswered.
-    pub(crate) requests: Quota,
+    pub(crate) requests: PeerQuota,
     /// The bytes of answers that wait to be sent.
-    pub(crate) answers: Quota,
+    pub(crate) answers: PeerQuota,
     /// The queries in progress.
-    pub(crate) queries: Quota,
+    pub(crate) queries: PeerQuota,
     /// The rate of new streams.
-    pub(crate) streams: Rate,
+    pub(crate) streams: AsyncRateLimiter,
     /// The rate of requests.
-    pub(crate) asked: Rate,
+    pub(crate) asked: AsyncRateLimiter,
 }
 
 /// The shares of all certificates.
 #[derive(Debug)]
-pub(super) struct Shares {
-    by_name: Mutex<HashMap<String, Weak<Share>>>,
-    /// The node's total of each resource in `Share`: its semaphore, and its size.
+pub(super) struct QuotaRegistry {
+    by_name: Mutex<HashMap<String, Weak<CertificateQuotas>>>,
+    /// The node's total of each resource in `CertificateQuotas`: its semaphore, and its size.
     open: (Arc<Semaphore>, u32),
     requests: (Arc<Semaphore>, u32),
     answers: (Arc<Semaphore>, u32),
@@ -86,7 +86,7 @@ pub(super) struct Shares {
     limits: super::LimitsConfig,
 }
 
-impl Shares {
+impl QuotaRegistry {
     pub(super) fn new(limits: &super::LimitsConfig) -> Self {
         let frame = quorate_protocol::frame::MAX_FRAME + 4;
         let pool = |amount: u32| (Arc::new(Semaphore::new(amount as usize)), amount);
@@ -107,33 +107,33 @@ impl Shares {
 
     /// Counts one more connection with this certificate's name. Returns `None` if the name has too
     /// many.
-    pub(super) fn enter(&self, name: &str) -> Option<Arc<Share>> {
+    pub(super) fn enter(&self, name: &str) -> Option<Arc<CertificateQuotas>> {
         let mut shares = self.by_name.locked();
-        if let Some(share) = shares.get(name).and_then(Weak::upgrade) {
+        if let Some(quotas) = shares.get(name).and_then(Weak::upgrade) {
             // The map holds one reference, and each session holds another.
-            let connections = Arc::strong_count(&share) - 1;
-            return (connections < self.limits.peer_connections as usize).then_some(share);
+            let connections = Arc::strong_count(&quotas) - 1;
+            return (connections < self.limits.peer_connections as usize).then_some(quotas);
         }
         // The number of connections bounds this sweep.
-        shares.retain(|_, share| share.strong_count() > 0);
-        let headroom = |own, (all, total): &(Arc<Semaphore>, u32)| Quota::new(own, all, *total);
-        let share = Arc::new(Share {
+        shares.retain(|_, quotas| quotas.strong_count() > 0);
+        let headroom = |own, (all, total): &(Arc<Semaphore>, u32)| PeerQuota::new(own, all, *total);
+        let quotas = Arc::new(CertificateQuotas {
             open: headroom(self.limits.peer_requests, &self.open),
             requests: headroom(self.limits.peer_request_bytes, &self.requests),
             answers: headroom(self.limits.peer_answer_bytes, &self.answers),
             queries: headroom(self.limits.peer_queries, &self.queries),
-            streams: Rate::per_second(self.limits.peer_streams_per_s),
-            asked: Rate::per_second(self.limits.peer_requests_per_s),
+            streams: AsyncRateLimiter::per_second(self.limits.peer_streams_per_s),
+            asked: AsyncRateLimiter::per_second(self.limits.peer_requests_per_s),
         });
-        shares.insert(name.to_owned(), Arc::downgrade(&share));
-        Some(share)
+        shares.insert(name.to_owned(), Arc::downgrade(&quotas));
+        Some(quotas)
     }
 
     /// The name with the most connections, and their number.
     pub(super) fn fullest(&self) -> Option<(String, usize)> {
         let shares = self.by_name.locked();
         let (count, name) =
-            shares.iter().map(|(name, share)| (share.strong_count(), name)).max()?;
+            shares.iter().map(|(name, quotas)| (quotas.strong_count(), name)).max()?;
         Some((name.clone(), count))
     }
 
@@ -157,7 +157,7 @@ mod tests {
             peer_request_bytes: 8 << 20,
             ..LimitsConfig::default()
         };
-        let shares = Shares::new(&limits);
+        let shares = QuotaRegistry::new(&limits);
         let greedy = shares.enter("greedy").unwrap();
         let again = shares.enter("greedy").unwrap();
         assert!(shares.enter("greedy").is_none());

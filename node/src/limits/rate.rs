@@ -10,12 +10,12 @@ use quorate_transport::rate_limit::RateLimiter;
 use tokio::time::{Instant, sleep_until};
 
 #[derive(Debug)]
-pub(crate) struct Rate {
+pub(crate) struct AsyncRateLimiter {
     per_second: u32,
     limiter: Mutex<RateLimiter>,
 }
 
-impl Rate {
+impl AsyncRateLimiter {
     /// A rate of 0 means no limit.
     pub(crate) fn per_second(per_second: u32) -> Self {
         // One caller passes beyond the burst, so that a second's worth may come at once.
@@ -45,7 +45,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_seconds_worth_comes_at_once_and_the_rest_in_time() {
-        let rate = Rate::per_second(10);
+        let rate = AsyncRateLimiter::per_second(10);
         let begun = Instant::now();
         for n in 0..10 {
             assert!(!rate.wait().await, "{n}");
@@ -63,6 +63,6 @@ mod tests {
             assert!(!rate.wait().await);
         }
         assert!(rate.wait().await, "an hour of rest is worth no more than a second");
-        assert!(!Rate::per_second(0).wait().await);
+        assert!(!AsyncRateLimiter::per_second(0).wait().await);
     }
 }

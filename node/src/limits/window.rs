@@ -19,22 +19,22 @@ const POOL_DIVISOR: u64 = 16;
 
 /// A pool of windows, in bytes.
 #[derive(Debug)]
-pub(crate) struct Windows(AtomicU64);
+pub(crate) struct FlowWindowPool(AtomicU64);
 
 /// A window from the pool, which is returned when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Window {
-    pool: Arc<Windows>,
+pub(crate) struct FlowWindowLease {
+    pool: Arc<FlowWindowPool>,
     taken: u64,
 }
 
-impl Windows {
+impl FlowWindowPool {
     pub(crate) const fn new(bytes: u64) -> Self {
         Self(AtomicU64::new(bytes))
     }
 
     /// A window of `want` bytes at most.
-    pub(crate) fn open(self: &Arc<Self>, want: u64) -> Window {
+    pub(crate) fn open(self: &Arc<Self>, want: u64) -> FlowWindowLease {
         let mut left = self.0.load(Ordering::Relaxed);
         loop {
             let taken = (left / POOL_DIVISOR).min(want);
@@ -47,20 +47,20 @@ impl Windows {
                 Ordering::Relaxed,
             );
             match swap {
-                Ok(_) => return Window { pool: Arc::clone(self), taken },
+                Ok(_) => return FlowWindowLease { pool: Arc::clone(self), taken },
                 Err(now) => left = now,
             }
         }
     }
 }
 
-impl Window {
+impl FlowWindowLease {
     pub(crate) fn bytes(&self) -> u64 {
         self.taken.max(MIN_WINDOW)
     }
 }
 
-impl Drop for Window {
+impl Drop for FlowWindowLease {
     fn drop(&mut self) {
         self.pool.0.fetch_add(self.taken, Ordering::Relaxed);
     }
@@ -73,12 +73,12 @@ mod tests {
     #[test]
     fn the_pool_is_never_exceeded_and_comes_back() {
         let total = 512 << 20;
-        let pool = Arc::new(Windows::new(total));
-        let windows: Vec<Window> = (0..4096).map(|_| pool.open(64 << 20)).collect();
+        let pool = Arc::new(FlowWindowPool::new(total));
+        let windows: Vec<FlowWindowLease> = (0..4096).map(|_| pool.open(64 << 20)).collect();
         assert_eq!(windows[0].bytes(), 32 << 20);
         assert_eq!(windows[4095].bytes(), MIN_WINDOW);
         let beyond = windows.iter().filter(|window| window.taken == 0).count() as u64;
-        let sum: u64 = windows.iter().map(Window::bytes).sum();
+        let sum: u64 = windows.iter().map(FlowWindowLease::bytes).sum();
         assert!(sum <= total + beyond * MIN_WINDOW, "{sum}");
         drop(windows);
         assert_eq!(pool.0.load(Ordering::Relaxed), total);

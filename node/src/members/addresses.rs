@@ -23,8 +23,8 @@ use quorate_transport::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Membership;
-use crate::{context::Context, notice::notice, peer::Peer, proposals};
+use super::ClusterMembership;
+use crate::{context::NodeContext, notice::notice, peer::Peer, proposals};
 
 /// The pause between attempts to announce this node's address. It doubles after each successful
 /// attempt.
@@ -42,7 +42,7 @@ const ALONE_AFTER: Duration = Duration::from_secs(10);
 /// dials these addresses as seeds, and a member that answers brings the map. A node whose map is
 /// lost or old also tries the addresses in its identity (`former`) and in its cluster file.
 pub(crate) fn add_fallback_addresses(
-    membership: &Membership,
+    membership: &ClusterMembership,
     named: Vec<String>,
     former: &[String],
 ) {
@@ -61,7 +61,7 @@ pub(crate) fn add_fallback_addresses(
 
 /// Dials a member back if it knows more about the cluster than this node. That is so if this node
 /// has lost its metadata, or if the member expects a later node id at this address.
-pub(crate) fn call_back(cx: &Context, hello: &Hello, addr: SocketAddr) {
+pub(crate) fn call_back(cx: &NodeContext, hello: &Hello, addr: SocketAddr) {
     let is_stranger = hello.node != NodeId(0) && cx.pool.peer(hello.node).is_none();
     let knows_more = cx.meta.has_forgotten() || hello.expect > cx.node;
     if hello.cluster == cx.cluster && is_stranger && knows_more {
@@ -70,7 +70,7 @@ pub(crate) fn call_back(cx: &Context, hello: &Hello, addr: SocketAddr) {
 }
 
 /// Keeps this node's address in the map for as long as the node runs.
-pub(crate) async fn announce(cx: Arc<Context>, addr: String) {
+pub(crate) async fn announce(cx: Arc<NodeContext>, addr: String) {
     let mut watch = cx.meta.watch();
     let mut changes = cx.pool.changes();
     // A zone that an operator sets later stays until the node is started with another zone.
@@ -118,7 +118,11 @@ fn map_has_address(map: &ClusterMap, node: NodeId, addr: &str, zone: Option<&Str
 }
 
 /// Proposes this node's address: to the leader, or else through any member that reaches the leader.
-async fn propose(cx: &Context, addr: &str, zone: Option<&String>) -> Result<MetaIndex, Failure> {
+async fn propose(
+    cx: &NodeContext,
+    addr: &str,
+    zone: Option<&String>,
+) -> Result<MetaIndex, Failure> {
     let known = cx.meta.map().node(cx.node).and_then(|node| node.zone.clone());
     let change =
         Change::UpdateNode { node: cx.node, addr: addr.to_owned(), zone: zone.cloned().or(known) };
@@ -143,7 +147,7 @@ async fn propose(cx: &Context, addr: &str, zone: Option<&String>) -> Result<Meta
 
 /// Dials a peer at the address that it announces, and at its source address, because nodes dial
 /// from the port that they serve on.
-pub(crate) fn seen(cx: &Context, peer: &Peer) {
+pub(crate) fn seen(cx: &NodeContext, peer: &Peer) {
     let Some(handle) = cx.pool.peer(peer.node) else { return };
     add_peer_addresses(&handle, peer);
     handle.nudge();
@@ -152,7 +156,7 @@ pub(crate) fn seen(cx: &Context, peer: &Peer) {
 /// Records that a member has an open connection to this node, and the source address of its
 /// packets. That connection survives a change of the member's address, while this node's own
 /// connection to the member does not.
-pub(crate) fn connected(cx: &Context, member: NodeId, from: SocketAddr) {
+pub(crate) fn connected(cx: &NodeContext, member: NodeId, from: SocketAddr) {
     let Some(handle) = cx.pool.peer(member) else { return };
     cx.links.note_incoming(member);
     if handle.connection().is_none() {
@@ -186,7 +190,7 @@ fn certificate_refusal(peer: &PeerHandle) -> Option<String> {
     }
 }
 
-impl Membership {
+impl ClusterMembership {
     /// Reports a member that is not reachable at its address in the map.
     pub(crate) fn address_notice(&self) -> Option<Notice> {
         let map = &self.cx.routing.current().map;

@@ -20,8 +20,8 @@ use quorate_protocol::{
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep};
 
-use super::{Membership, log_order::Report};
-use crate::{context::Context, members::recovery::standing_of, notice::notice};
+use super::{ClusterMembership, log_order::RaftLogReport};
+use crate::{context::NodeContext, members::recovery::standing_of, notice::notice};
 
 /// How often the node checks the leader's log.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,7 +33,7 @@ fn deadline() -> Instant {
 }
 
 /// Runs until the node leads or has caught up.
-pub(crate) async fn run(membership: Arc<Membership>) {
+pub(crate) async fn run(membership: Arc<ClusterMembership>) {
     // Each holds the leader and this node's last log index at that moment. A log that is behind,
     // and has not moved between two checks, is stuck. It gets one no-op for that position.
     let mut last_check = None;
@@ -84,7 +84,7 @@ pub(crate) async fn run(membership: Arc<Membership>) {
 }
 
 /// Asks the leader to append a no-op command. Returns whether it did.
-async fn propose_noop(cx: &Context, leader: &Arc<Connection>) -> bool {
+async fn propose_noop(cx: &NodeContext, leader: &Arc<Connection>) -> bool {
     let Ok(change) = Change::PrecreateGroups { wanted: Vec::new() }.encode() else { return false };
     let request =
         Propose { deadline_ms: ANSWER_TIMEOUT_MS, forwarded: false, after: cx.routing.index() };
@@ -96,7 +96,7 @@ async fn propose_noop(cx: &Context, leader: &Arc<Connection>) -> bool {
 /// committed other entries. In each list of voters, the other voters that follow the leader must be
 /// at least half of the list. It is also enough that each other voter follows the leader or reports
 /// a failure, such as a lost log, because then no better log exists.
-fn is_confirmed(own: NodeId, lead: &Standing, standings: &[Report]) -> bool {
+fn is_confirmed(own: NodeId, lead: &Standing, standings: &[RaftLogReport]) -> bool {
     let report_of = |voter: &NodeId| {
         standings.iter().find(|standing| standing.node == *voter && standing.alive)
     };
@@ -113,7 +113,7 @@ fn is_confirmed(own: NodeId, lead: &Standing, standings: &[Report]) -> bool {
     follows(&lead.node) && lead.voters.iter().all(confirms)
 }
 
-impl Membership {
+impl ClusterMembership {
     /// Reports that the metadata was lost, and what the node waits for.
     pub(crate) fn forgotten_notice(&self) -> Option<Notice> {
         let detail = "the metadata of this node was damaged or missing, so it keeps its data, but \
@@ -136,7 +136,7 @@ mod tests {
         let lost = |node| Standing { failure: Some("lost".to_owned()), ..up(node) };
         let all = following.iter().map(follower).chain(without_a_log.iter().map(lost));
         let lead = Standing { voters: vec![(1..=voters).map(NodeId).collect()], ..up(&2) };
-        is_confirmed(NodeId(1), &lead, &all.map(Report::from).collect::<Vec<_>>())
+        is_confirmed(NodeId(1), &lead, &all.map(RaftLogReport::from).collect::<Vec<_>>())
     }
 
     #[test]

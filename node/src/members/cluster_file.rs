@@ -19,10 +19,10 @@ use quorate_protocol::{
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::Membership;
+use super::ClusterMembership;
 use crate::{
     config::NodeConfig,
-    data::{Identity, checksummed_json},
+    data::{NodeIdentity, checksummed_json},
     disk::{self, SystemDisk},
 };
 
@@ -49,7 +49,7 @@ pub(crate) struct ClusterFile {
     #[serde(default)]
     ids: Vec<NodeId>,
     /// The other members of the node's present cluster.
-    pub(crate) members: Vec<Member>,
+    pub(crate) members: Vec<RecordedMember>,
     /// Which of `clusters` is the present one. Releases up to 0.1.8 have not recorded it.
     #[serde(default)]
     present: Option<String>,
@@ -60,14 +60,14 @@ pub(crate) struct ClusterFile {
 
 /// Another node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Member {
+pub(crate) struct RecordedMember {
     pub(crate) name: String,
     pub(crate) addr: String,
 }
 
 /// Why the file cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unread {
+pub(crate) enum ClusterFileError {
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("{0}")]
@@ -78,7 +78,11 @@ pub(crate) enum Unread {
 
 impl ClusterFile {
     /// Reads the file. Returns `None` if it is missing or belongs to another node.
-    pub(crate) fn read(path: &Path, cluster: &str, node: &str) -> Result<Option<Self>, Unread> {
+    pub(crate) fn read(
+        path: &Path,
+        cluster: &str,
+        node: &str,
+    ) -> Result<Option<Self>, ClusterFileError> {
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -86,13 +90,13 @@ impl ClusterFile {
         };
         let file: Self = checksummed_json::decode(&bytes)?;
         if file.format > FORMAT {
-            return Err(Unread::Format(file.format));
+            return Err(ClusterFileError::Format(file.format));
         }
         Ok((file.cluster_name == cluster && file.node == node).then_some(file))
     }
 
     /// The file of a node, if it has one that can be read.
-    pub(crate) fn of_node(config: &NodeConfig, identity: &Identity) -> Option<Self> {
+    pub(crate) fn of_node(config: &NodeConfig, identity: &NodeIdentity) -> Option<Self> {
         Self::read(config.cluster_file.as_ref()?, &identity.cluster_name, &identity.name).ok()?
     }
 
@@ -113,7 +117,7 @@ impl ClusterFile {
         }
 
         let others = map.nodes.iter().filter(|other| other.id != node && other.is_member());
-        let members = others.map(|o| Member { name: o.name.clone(), addr: o.addr.clone() });
+        let members = others.map(|o| RecordedMember { name: o.name.clone(), addr: o.addr.clone() });
         let former = map.nodes.iter().filter(|other| !other.is_member());
         Some(Self {
             about: ABOUT.to_owned(),
@@ -163,7 +167,7 @@ fn hex(cluster: ClusterId) -> String {
 }
 
 /// Keeps the file in line with the map for as long as the node runs.
-pub(crate) async fn keep(membership: Arc<Membership>) {
+pub(crate) async fn keep(membership: Arc<ClusterMembership>) {
     let Some(path) = membership.cx.config.cluster_file.clone() else { return };
     let mut watch = membership.cx.meta.watch();
     let mut warned = false;

@@ -17,9 +17,9 @@ use quorate_protocol::{
 use quorate_transport::{config::FEW_PEERS, connection::Connection, pool::PeerHandle};
 use tokio::{task::JoinSet, time::Instant};
 
-use super::Membership;
+use super::ClusterMembership;
 use crate::{
-    context::Context,
+    context::NodeContext,
     members::{addresses, directions},
     peer::Peer,
 };
@@ -42,7 +42,7 @@ struct LastReport {
 }
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(membership: Arc<Membership>) {
+pub(crate) async fn run(membership: Arc<ClusterMembership>) {
     let mut timer = membership.cx.ticks().every(POLL_INTERVAL);
     let mut changes = membership.cx.pool.changes();
     let mut last_reports: BTreeMap<NodeId, LastReport> = BTreeMap::new();
@@ -95,7 +95,7 @@ pub(crate) async fn run(membership: Arc<Membership>) {
 }
 
 /// Reports this node's extent to all members once more, before the node stops.
-pub(crate) async fn farewell(membership: &Membership) {
+pub(crate) async fn farewell(membership: &ClusterMembership) {
     let mut asked = JoinSet::new();
     for connection in members(&membership.cx) {
         let extent = membership.extent_for(connection.node());
@@ -105,7 +105,7 @@ pub(crate) async fn farewell(membership: &Membership) {
 }
 
 /// One connection to each member that supports `Contact`.
-fn members(cx: &Context) -> Vec<Arc<Connection>> {
+fn members(cx: &NodeContext) -> Vec<Arc<Connection>> {
     let mut members: BTreeMap<NodeId, Arc<Connection>> = BTreeMap::new();
     for connection in cx.pool.up() {
         let node = connection.node();
@@ -118,7 +118,7 @@ fn members(cx: &Context) -> Vec<Arc<Connection>> {
 
 /// Whether another member is not connected or refuses this node as its leader, or this node does
 /// not know the members yet.
-fn is_any_member_missing(cx: &Context) -> bool {
+fn is_any_member_missing(cx: &NodeContext) -> bool {
     let has_no_map = cx.meta.map().node(cx.node).is_none();
     let is_missed =
         |peer: &PeerHandle| peer.connection().is_none() || cx.links.is_refused_by(peer.node());
@@ -137,7 +137,7 @@ async fn send_report(
 
 /// Takes the addresses of missing members from an answer, and records what its sender reaches and
 /// what it remembers of this directory.
-fn handle_answer(membership: &Membership, connection: &Connection, answer: &Contacted) {
+fn handle_answer(membership: &ClusterMembership, connection: &Connection, answer: &Contacted) {
     let member = connection.node();
     for place in answer.places.iter().filter(|place| place.node != membership.cx.node) {
         if let Some(peer) =
@@ -150,7 +150,7 @@ fn handle_answer(membership: &Membership, connection: &Connection, answer: &Cont
     membership.record_opinion(member, connection.identity().name(), answer);
 }
 
-impl Membership {
+impl ClusterMembership {
     /// Answers a member's `Contact` message.
     pub(crate) fn contact(&self, peer: &Peer, contact: Contact) -> Contacted {
         if let Some(handle) = self.cx.pool.peer(peer.node) {

@@ -22,13 +22,13 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::Membership;
+use super::ClusterMembership;
 
 /// The pause before a member is asked again. A new leader may have replaced the end of its log
 /// meanwhile.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-impl Membership {
+impl ClusterMembership {
     /// The end of this node's metadata log. Fails if other nodes may not rely on it.
     pub(crate) async fn meta_log(&self) -> Result<MetaLogEnd, Failure> {
         self.await_freshness().await;

@@ -17,13 +17,13 @@ use quorate_transport::pool::PeerHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    context::Context,
+    context::NodeContext,
     meta::{RaftOp, raft},
     peer::Peer,
 };
 
 /// Whether these members and this node are a majority of the voters.
-fn is_majority_with(cx: &Context, members: Vec<NodeId>) -> bool {
+fn is_majority_with(cx: &NodeContext, members: Vec<NodeId>) -> bool {
     cx.meta
         .position()
         .is_ok_and(|position| position.is_majority(members.into_iter().chain([cx.node])))
@@ -31,7 +31,7 @@ fn is_majority_with(cx: &Context, members: Vec<NodeId>) -> bool {
 
 /// Refuses a Raft message from a member that this node cannot dial, so that the other members elect
 /// a leader that they can dial.
-pub(crate) async fn check_dialable(cx: &Context, peer: &Peer) -> Result<(), Failure> {
+pub(crate) async fn check_dialable(cx: &NodeContext, peer: &Peer) -> Result<(), Failure> {
     let missed = cx.pool.peer(peer.node).and_then(|peer| peer.missed());
     // A dial may be under way.
     if missed.is_none_or(|missed| missed <= cx.config.transport.connect_timeout) {
@@ -53,12 +53,16 @@ pub(crate) async fn check_dialable(cx: &Context, peer: &Peer) -> Result<(), Fail
 }
 
 /// Allows this node to use relays while a majority answers its appends directly.
-pub(super) fn allow_relays(cx: &Context) {
+pub(super) fn allow_relays(cx: &NodeContext) {
     cx.links.allow_relays(|followers| !followers.is_empty() && is_majority_with(cx, followers));
 }
 
 /// Forwards a leader's message, and returns the payload of the answer.
-pub(crate) async fn relay(cx: &Context, request: Relay, payload: Bytes) -> Result<Bytes, Failure> {
+pub(crate) async fn relay(
+    cx: &NodeContext,
+    request: Relay,
+    payload: Bytes,
+) -> Result<Bytes, Failure> {
     let failed = |why: String| {
         cx.failure(Code::Unavailable, format!("node {}: {why}", cx.name_of(request.to)))
     };

@@ -43,8 +43,8 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Membership, addresses};
-use crate::{context::Context, notice::notice, peer::Peer};
+use super::{ClusterMembership, addresses};
+use crate::{context::NodeContext, notice::notice, peer::Peer};
 
 /// How long the known process may take to answer a ping before a second process is admitted. If it
 /// answers later, the second process is dismissed.
@@ -59,7 +59,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// This node's knowledge of processes that claim to be the same node.
 #[derive(Debug, Default)]
-pub(crate) struct Duplicates {
+pub(crate) struct DuplicateTracker {
     /// The ids of processes that were admitted and then dismissed, with the reasons and the times.
     dismissed: watch::Sender<BTreeMap<u128, (String, Instant)>>,
     /// The last refusal of a process, for each node.
@@ -75,7 +75,7 @@ pub(crate) struct Duplicates {
     is_away: AtomicBool,
 }
 
-impl Duplicates {
+impl DuplicateTracker {
     /// Whether another process acts as this node.
     pub(crate) fn is_taken(&self) -> bool {
         self.is_taken.load(Ordering::Relaxed)
@@ -182,7 +182,7 @@ fn serving_addr(why: &str) -> Option<&str> {
 
 /// Admits a node, unless another process of the same node answers and prevails. The error is the
 /// reason.
-pub(crate) async fn admit(membership: &Arc<Membership>, peer: &Peer) -> Result<(), String> {
+pub(crate) async fn admit(membership: &Arc<ClusterMembership>, peer: &Peer) -> Result<(), String> {
     let Some(theirs) = peer.introduction.as_ref().filter(|_| peer.node != NodeId(0)) else {
         return Ok(());
     };
@@ -274,7 +274,7 @@ pub(crate) async fn answers_late(connection: Arc<Connection>) -> bool {
 }
 
 /// Whether this node is already connected to a different process of the peer's node.
-pub(crate) fn is_other(cx: &Context, peer: &Peer) -> bool {
+pub(crate) fn is_other(cx: &NodeContext, peer: &Peer) -> bool {
     let connection = cx.connection(peer.node);
     let known = connection.as_ref().and_then(|connection| connection.introduction());
     let theirs = peer.introduction.as_ref();
@@ -308,7 +308,7 @@ fn dismissal_in(lost: Lost) -> Option<String> {
 
 /// Stops this process from acting as the node once a member refuses it. The node restarts when the
 /// refusal has ended, or when its directory has recorded the other process.
-pub(crate) async fn watch(membership: Arc<Membership>) {
+pub(crate) async fn watch(membership: Arc<ClusterMembership>) {
     let why = tokio::select! {
         biased;
         why = first_refusal(&membership.cx) => why,
@@ -321,12 +321,12 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
 
     let report = |why: &str| duplicates.set_taken(why);
     let outcome = refused::wait(&membership, why, None, &report).await;
-    duplicates.has_refusal_ended.send_replace(outcome == refused::Outcome::Ended);
+    duplicates.has_refusal_ended.send_replace(outcome == refused::RefusalOutcome::Ended);
     membership.restart_needed.send_replace(true);
 }
 
 /// Waits until a member refuses this process as a duplicate, and returns the reason.
-async fn first_refusal(cx: &Context) -> String {
+async fn first_refusal(cx: &NodeContext) -> String {
     let mut changes = cx.pool.changes();
     loop {
         if let Some(why) = refusal_by_peers(&cx.pool.peers()) {
@@ -339,7 +339,7 @@ async fn first_refusal(cx: &Context) -> String {
 }
 
 /// Clears `is_away` once the node has served at the new location of its directory.
-async fn settle(membership: &Membership) -> Infallible {
+async fn settle(membership: &ClusterMembership) -> Infallible {
     let cx = &membership.cx;
     let has_majority = || cx.pool.up().len() + 1 > cx.meta.map().active_nodes().count() / 2;
 
@@ -358,7 +358,7 @@ async fn settle(membership: &Membership) -> Infallible {
 
 /// Keeps the node's address in the map until a member refuses this process. If a refused process
 /// continued, it would overwrite the address of the process that serves.
-pub(crate) async fn announce_until_taken(membership: Arc<Membership>, addr: String) {
+pub(crate) async fn announce_until_taken(membership: Arc<ClusterMembership>, addr: String) {
     tokio::select! {
         biased;
         _ = membership.duplicates.until_taken() => {}
@@ -366,10 +366,10 @@ pub(crate) async fn announce_until_taken(membership: Arc<Membership>, addr: Stri
     }
 }
 
-impl Membership {
+impl ClusterMembership {
     /// Keeps the node from campaigning while its data directory is an old copy, its metadata is
-    /// lost, or it is a duplicate. [`Membership::may_vote`] decides on votes in the first two
-    /// cases, and a duplicate answers no vote requests.
+    /// lost, or it is a duplicate. [`ClusterMembership::may_vote`] decides on votes in the first
+    /// two cases, and a duplicate answers no vote requests.
     pub(crate) fn hold_elections(&self) {
         self.cx.meta.hold_elections(self.has_forgotten() || self.duplicates.is_taken());
     }

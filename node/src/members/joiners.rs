@@ -15,16 +15,16 @@ use quorate_memory::MutexExt;
 use quorate_protocol::id::NodeId;
 use tokio::time::Instant;
 
-use super::Membership;
+use super::ClusterMembership;
 
 /// How long a node counts as joining after its last request. It repeats the request much sooner.
 const REQUEST_EXPIRY: Duration = Duration::from_secs(10);
 
 /// The time of the last request of each joining node, by name.
 #[derive(Debug, Default)]
-pub(crate) struct Joiners(Mutex<BTreeMap<String, Instant>>);
+pub(crate) struct JoiningNodes(Mutex<BTreeMap<String, Instant>>);
 
-impl Joiners {
+impl JoiningNodes {
     /// Records that a node with this name asks to join.
     pub(crate) fn asks(&self, name: &str) {
         let mut asking = self.0.locked();
@@ -41,7 +41,7 @@ impl Joiners {
     }
 }
 
-impl Membership {
+impl ClusterMembership {
     /// The names of the nodes that are still joining, as far as this node knows.
     pub(crate) fn joining(&self) -> Vec<String> {
         let map = self.cx.meta.map();

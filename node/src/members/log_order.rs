@@ -13,12 +13,12 @@ use quorate_protocol::{id::NodeId, message::Standing};
 /// A member's report of how up to date its metadata log is. `author` is the leader that wrote the
 /// last log entry, if the member has reported that.
 #[derive(Clone, Debug)]
-pub(super) struct Report {
+pub(super) struct RaftLogReport {
     pub(super) standing: Standing,
     pub(super) author: Option<NodeId>,
 }
 
-impl Deref for Report {
+impl Deref for RaftLogReport {
     type Target = Standing;
 
     fn deref(&self) -> &Standing {
@@ -26,13 +26,13 @@ impl Deref for Report {
     }
 }
 
-impl From<Standing> for Report {
+impl From<Standing> for RaftLogReport {
     fn from(standing: Standing) -> Self {
         Self { standing, author: None }
     }
 }
 
-impl Report {
+impl RaftLogReport {
     /// The sort key of this member's log: a newer log has a greater key. `all` must hold every
     /// report that is being compared, including this one. The key leaves out the leader's id if any
     /// report of the same term lacks it.
@@ -52,19 +52,19 @@ impl Report {
 
 /// Encodes the reports as the payload of a `Recovery` message. The leaders' ids come in a second
 /// list at the end, which earlier releases ignore.
-pub(super) fn encode(reports: &[Report]) -> postcard::Result<Vec<u8>> {
+pub(super) fn encode(reports: &[RaftLogReport]) -> postcard::Result<Vec<u8>> {
     let (standings, authors): (Vec<&Standing>, Vec<Option<NodeId>>) =
         reports.iter().map(|report| (&report.standing, report.author)).unzip();
     postcard::to_stdvec(&(standings, authors))
 }
 
 /// Decodes the report of `node` from the payload of a `Recovery` message.
-pub(super) fn decode(payload: &[u8], node: NodeId) -> Option<Report> {
+pub(super) fn decode(payload: &[u8], node: NodeId) -> Option<RaftLogReport> {
     let (standings, rest): (Vec<Standing>, _) = postcard::take_from_bytes(payload).ok()?;
     let authors: Vec<Option<NodeId>> = postcard::from_bytes(rest).unwrap_or_default();
     let (at, standing) =
         standings.into_iter().enumerate().find(|(_, standing)| standing.node == node)?;
-    Some(Report { standing, author: authors.get(at).copied().flatten() })
+    Some(RaftLogReport { standing, author: authors.get(at).copied().flatten() })
 }
 
 #[cfg(test)]
@@ -73,9 +73,9 @@ mod tests {
 
     use super::*;
 
-    fn report(term: u64, author: u64, last: u64) -> Report {
+    fn report(term: u64, author: u64, last: u64) -> RaftLogReport {
         let standing = Standing { node: NodeId(7), term, last, ..Standing::default() };
-        Report { standing, author: Some(NodeId(author)) }
+        RaftLogReport { standing, author: Some(NodeId(author)) }
     }
 
     #[test]

@@ -35,9 +35,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Membership, succession::FORMER};
+use super::{ClusterMembership, succession::FORMER};
 use crate::{
-    context::Context,
+    context::NodeContext,
     data::DataDir,
     disk::{self, SystemDisk},
     meta::{Former, Withdrawn, withdraw},
@@ -65,13 +65,13 @@ const MAX_QUOTED_DOUBTS: usize = 3;
 /// metadata.
 #[derive(Debug, Default)]
 pub(crate) struct LostRevocations {
-    stage: watch::Sender<Stage>,
+    stage: watch::Sender<RevocationStage>,
     /// The addresses of the members, once they have said that this node is no longer one of them.
     refused_by: OnceLock<Vec<String>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-enum Stage {
+enum RevocationStage {
     #[default]
     Starting,
     /// Revocations may still be missing, for this reason.
@@ -81,17 +81,17 @@ enum Stage {
     Committed(Option<String>),
 }
 
-impl Membership {
+impl ClusterMembership {
     /// Reports revocations that are not in force yet, or that an operator must decide on.
     pub(crate) fn revocations_notice(&self) -> Option<Notice> {
         let detail = match &*self.lost_revocations.stage.borrow() {
-            Stage::Starting => return None,
-            Stage::Waiting(why) => format!(
+            RevocationStage::Starting => return None,
+            RevocationStage::Waiting(why) => format!(
                 "certificates, tokens and users that only the lost nodes had revoked may still \
                  work, because revoking them again has failed ({why}); the node keeps trying, and \
                  'quorate status' shows what is down"
             ),
-            Stage::Committed(doubts) => doubts.clone()?,
+            RevocationStage::Committed(doubts) => doubts.clone()?,
         };
         Some(notice("lost_revocations", false, detail))
     }
@@ -110,13 +110,13 @@ impl Membership {
         self.note_refused_join(&addresses);
         let mut stage = self.lost_revocations.stage.subscribe();
         // The wait cannot fail, because the channel's sender lives as long as `self`.
-        let _ = stage.wait_for(|stage| matches!(stage, Stage::Committed(_))).await;
+        let _ = stage.wait_for(|stage| matches!(stage, RevocationStage::Committed(_))).await;
     }
 }
 
 /// Gives the recovered cluster the revocations from this node's old metadata. Then keeps the notice
 /// about undecided cases up to date, until an operator has deleted the files that list them.
-pub(crate) async fn run(membership: Arc<Membership>) {
+pub(crate) async fn run(membership: Arc<ClusterMembership>) {
     let stage = &membership.lost_revocations.stage;
     let unsettled = membership.data.run(|data| {
         Ok(former_directories(data)
@@ -129,7 +129,7 @@ pub(crate) async fn run(membership: Arc<Membership>) {
 
     for directory in &unsettled {
         while let Err(why) = settle(&membership, directory).await {
-            stage.send_replace(Stage::Waiting(why));
+            stage.send_replace(RevocationStage::Waiting(why));
             sleep(RETRY_PAUSE).await;
         }
     }
@@ -142,7 +142,7 @@ pub(crate) async fn run(membership: Arc<Membership>) {
         });
         let Ok(doubts) = doubts.await else { return };
         let is_over = doubts.is_none();
-        stage.send_replace(Stage::Committed(doubts));
+        stage.send_replace(RevocationStage::Committed(doubts));
         if is_over {
             return;
         }
@@ -177,7 +177,7 @@ fn undecided_notice(file: &Path) -> Option<String> {
 
 /// Gives the recovered cluster the revocations from one directory of old metadata, and marks that
 /// directory as done.
-async fn settle(membership: &Membership, directory: &Path) -> Result<(), String> {
+async fn settle(membership: &ClusterMembership, directory: &Path) -> Result<(), String> {
     let path = directory.to_owned();
     let former = membership.data.run(move |_| Ok(Former::read(&path))).await;
     let doubts = match former.map_err(|error| error.to_string())? {
@@ -212,7 +212,7 @@ fn record(directory: &Path, doubts: &[String]) -> Result<(), String> {
 /// Repeats the revocations of the old metadata `former` in the recovered cluster. Returns a
 /// description of each case that an operator must decide on.
 async fn repeat_revocations(
-    membership: &Membership,
+    membership: &ClusterMembership,
     former: &Former,
 ) -> Result<Vec<String>, String> {
     let cx = &membership.cx;
@@ -249,7 +249,7 @@ async fn repeat_revocations(
 /// back, so it does not matter which of the two maps is newer. Returns a description of each
 /// revocation that the cluster has refused.
 async fn revoke_certificates(
-    membership: &Membership,
+    membership: &ClusterMembership,
     former: &ClusterMap,
 ) -> Result<Vec<String>, String> {
     let cx = &membership.cx;
@@ -289,7 +289,7 @@ async fn revoke_certificates(
 /// the map, and proposed only if it removes something. Returns the cases that an operator must
 /// decide on.
 async fn limit_access(
-    membership: &Membership,
+    membership: &ClusterMembership,
     former: &Former,
     recovery: &Recovered,
 ) -> Result<Vec<String>, String> {
@@ -318,7 +318,7 @@ async fn limit_access(
 /// cluster gave them. This is used when no record says whether the old or the current rights are
 /// newer. That happens after a recovery with nodes of an earlier version, and after two separate
 /// recoveries of one cluster.
-fn differences(cx: &Context, map: &ClusterMap, former: &Former) -> Vec<String> {
+fn differences(cx: &NodeContext, map: &ClusterMap, former: &Former) -> Vec<String> {
     let gap = cx.meta.gaps().into_iter().find(|gap| gap.cluster == former.map.cluster);
     // An old map from before the recovered one has no revocations that the recovery lacks.
     if gap.as_ref().is_some_and(|gap| is_behind(former.map.next, gap.from)) {
@@ -365,7 +365,7 @@ const fn recovered_at_ns(cluster: ClusterId) -> u64 {
 
 /// Commits a change. Returns the reason if the cluster refuses it for good, and fails if another
 /// attempt may succeed.
-async fn commit(membership: &Membership, change: Change) -> Result<Option<String>, String> {
+async fn commit(membership: &ClusterMembership, change: Change) -> Result<Option<String>, String> {
     let cx = &membership.cx;
     let refused_by = membership.lost_revocations.refused_by.get();
     let is_member = refused_by.is_none();
@@ -394,7 +394,7 @@ async fn commit(membership: &Membership, change: Change) -> Result<Option<String
 /// Proposes a change to one member after another, as a client would. This is for a node that was
 /// removed, and so knows no leader.
 async fn ask_members(
-    cx: &Context,
+    cx: &NodeContext,
     addresses: &[String],
     change: &Change,
 ) -> Result<Proposed, Failure> {

@@ -32,7 +32,7 @@ use quorate_protocol::{
 use quorate_transport::connection::RequestError;
 use tokio::time::{Instant, sleep};
 
-use super::Membership;
+use super::ClusterMembership;
 use crate::proposals;
 
 /// The pause before the node asks the cluster again, or retries a failed write of its identity.
@@ -41,7 +41,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const COMMAND_MS: u32 = 10_000;
 
 /// Waits until this directory is known to be old, and then asks for a new id until it gets one.
-pub(crate) async fn ask(membership: Arc<Membership>) {
+pub(crate) async fn ask(membership: Arc<ClusterMembership>) {
     let mut instance = None;
     loop {
         membership.freshness.became_old().await;
@@ -62,7 +62,7 @@ pub(crate) async fn ask(membership: Arc<Membership>) {
 /// Asks the cluster to replace this node with a new id. The error says why that is not possible
 /// yet.
 async fn request_new_id(
-    membership: &Membership,
+    membership: &ClusterMembership,
     instance: &mut Option<u128>,
 ) -> Result<NodeId, String> {
     if !membership.freshness.has_lost() {
@@ -101,7 +101,10 @@ async fn request_new_id(
 }
 
 /// The instance number for the node's next id. It is drawn and saved on first use.
-async fn next_instance(membership: &Membership, map: &Arc<ClusterMap>) -> Result<u128, String> {
+async fn next_instance(
+    membership: &ClusterMembership,
+    map: &Arc<ClusterMap>,
+) -> Result<u128, String> {
     let map = Arc::clone(map);
     let env = membership.cx.env.clone();
     let drawn = membership.data.run(move |data| data.next_instance(&map, || env.next_u128()));
@@ -114,7 +117,7 @@ async fn next_instance(membership: &Membership, map: &Arc<ClusterMap>) -> Result
 /// # Errors
 ///
 /// Returns the reason if this cannot be decided yet.
-pub(crate) async fn take_back(membership: &Membership) -> Result<Option<NodeId>, String> {
+pub(crate) async fn take_back(membership: &ClusterMembership) -> Result<Option<NodeId>, String> {
     let map = Arc::clone(&membership.cx.routing.current().map);
     let holder = map.node(membership.cx.node).and_then(|own| map.member_named(&own.name));
     let Some(holder) = holder else { return Ok(None) };
@@ -150,7 +153,7 @@ pub(crate) async fn take_back(membership: &Membership) -> Result<Option<NodeId>,
 }
 
 /// The node's new id, if it has asked for one and the map has it.
-pub(crate) async fn next_id(membership: &Membership) -> Option<NodeId> {
+pub(crate) async fn next_id(membership: &ClusterMembership) -> Option<NodeId> {
     let instance = loop {
         match membership.data.run(|data| data.wanted_instance()).await {
             Ok(instance) => break instance?,
@@ -169,7 +172,7 @@ pub(crate) async fn next_id(membership: &Membership) -> Option<NodeId> {
 }
 
 /// Records the new id for the next start, and stops answering requests.
-pub(crate) async fn switch_to(membership: &Membership, node: NodeId) {
+pub(crate) async fn switch_to(membership: &ClusterMembership, node: NodeId) {
     while let Err(error) = membership.adopt_new_id(node).await {
         tracing::error!(%error, "cannot save the new id of this node; retrying");
         sleep(RETRY_PAUSE).await;

@@ -14,7 +14,7 @@ use quorate_protocol::{
 use quorate_transport::connection::Dialer;
 use tokio::time::Instant;
 
-use crate::context::Context;
+use crate::context::NodeContext;
 
 /// How long the node may take to send its map.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Returns the map of the node at `addr`, or `known` if that is at least as new. Returns `None` if
 /// the node does not answer.
 pub(super) async fn newer_at(
-    cx: &Context,
+    cx: &NodeContext,
     addr: &str,
     known: &Arc<ClusterMap>,
 ) -> Option<Arc<ClusterMap>> {

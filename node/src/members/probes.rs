@@ -27,7 +27,7 @@ use quorate_transport::{
 };
 use tokio::time::Instant;
 
-use super::Membership;
+use super::ClusterMembership;
 use crate::{notice::notice, peer::Peer};
 
 /// The longest time that members get to answer a probe.
@@ -41,7 +41,7 @@ const MAX_FAILURES: usize = 64;
 const UNREACHED_AFTER: Duration = Duration::from_secs(15);
 
 /// Returns the handle that a gateway's client has for a node.
-pub(crate) type Peers = Arc<dyn Fn(NodeId) -> Option<PeerHandle> + Send + Sync>;
+pub(crate) type GatewayPeerLookup = Arc<dyn Fn(NodeId) -> Option<PeerHandle> + Send + Sync>;
 
 /// Returns the nodes that a gateway's client asks last.
 pub(crate) type SlowNodes = Arc<dyn Fn() -> Vec<NodeId> + Send + Sync>;
@@ -49,12 +49,12 @@ pub(crate) type SlowNodes = Arc<dyn Fn() -> Vec<NodeId> + Send + Sync>;
 /// The gateway in this node's process, if there is one.
 #[derive(Default)]
 pub(crate) struct HostedGateway {
-    peers: Mutex<Option<Peers>>,
+    peers: Mutex<Option<GatewayPeerLookup>>,
     slow_nodes: Mutex<Option<SlowNodes>>,
 }
 
 impl HostedGateway {
-    pub(crate) fn set(&self, peers: Peers) {
+    pub(crate) fn set(&self, peers: GatewayPeerLookup) {
         *self.peers.locked() = Some(peers);
     }
 
@@ -62,7 +62,7 @@ impl HostedGateway {
         *self.slow_nodes.locked() = Some(slow_nodes);
     }
 
-    fn peers(&self) -> Option<Peers> {
+    fn peers(&self) -> Option<GatewayPeerLookup> {
         self.peers.locked().clone()
     }
 
@@ -72,7 +72,7 @@ impl HostedGateway {
     }
 }
 
-impl Membership {
+impl ClusterMembership {
     /// Tries to reach the members that the request names, or forwards the request to the node that
     /// should try.
     pub(crate) async fn probe(&self, request: Probe) -> Result<Probed, Failure> {
@@ -82,7 +82,7 @@ impl Membership {
             return self.forward(request, deadline + FORWARD_GRACE).await;
         }
         let pool = Arc::clone(&self.cx.pool);
-        let own: Peers = Arc::new(move |node| pool.peer(node));
+        let own: GatewayPeerLookup = Arc::new(move |node| pool.peer(node));
         let gateway = self.gateway.peers();
         let map = self.cx.meta.map();
         // Only members in the map are probed, which bounds the work. A member that this node does
@@ -179,7 +179,7 @@ impl Membership {
 /// Tries to reach `node` through `peers`. Returns the failure, or `None` if it was reached.
 async fn attempt(
     node: NodeId,
-    peers: Peers,
+    peers: GatewayPeerLookup,
     by_gateway: bool,
     deadline: Instant,
 ) -> Option<Unreached> {

@@ -30,11 +30,11 @@ use tokio::{
 };
 
 use super::{
-    Membership,
-    log_order::{self, Report},
+    ClusterMembership,
+    log_order::{self, RaftLogReport},
 };
 use crate::{
-    context::{Context, reach},
+    context::{NodeContext, reach},
     notice::notice,
 };
 
@@ -45,7 +45,7 @@ const MAX_DEADLINE_MS: u32 = 60_000;
 /// How long a candidate may take to report the voters.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 
-impl Membership {
+impl ClusterMembership {
     /// Answers `Recover`: reports the logs of the members, and begins a recovery if that is
     /// requested and allowed.
     pub(crate) async fn recover(
@@ -88,7 +88,11 @@ impl Membership {
 
     /// Finds the nodes of this cluster that answer at a known address but are not members in `map`.
     /// Returns their names and the state of their logs.
-    async fn unlisted_nodes(&self, map: &ClusterMap, deadline: Instant) -> Vec<(String, Report)> {
+    async fn unlisted_nodes(
+        &self,
+        map: &ClusterMap,
+        deadline: Instant,
+    ) -> Vec<(String, RaftLogReport)> {
         let mut addresses: BTreeSet<String> =
             self.freshness.places(Vec::new()).into_iter().collect();
         addresses.extend(
@@ -119,7 +123,7 @@ impl Membership {
     }
 
     /// The state of this node's own metadata log.
-    fn standing(&self) -> Report {
+    fn standing(&self) -> RaftLogReport {
         if self.cx.meta.has_forgotten() {
             return cannot_report(
                 self.cx.node,
@@ -135,7 +139,7 @@ impl Membership {
         let leader = self.cx.meta.leader().filter(|_| self.cx.meta.leaderless().is_none());
         let leader = leader.map(|peer| peer.id);
         match self.cx.meta.end() {
-            Some(end) => Report {
+            Some(end) => RaftLogReport {
                 author: Some(end.author),
                 standing: Standing {
                     node: self.cx.node,
@@ -202,7 +206,7 @@ impl Membership {
 }
 
 /// The state of a member's log, or the reason why it is unknown.
-async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Report {
+async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> RaftLogReport {
     let Some(peer) = peer else {
         return unanswered(node, "no connection to it was tried yet".to_owned());
     };
@@ -213,7 +217,7 @@ async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Repor
 }
 
 /// The state of the log at the other end of a connection, or the reason why it is unknown.
-pub(super) async fn standing_of(connection: &Arc<Connection>, deadline: Instant) -> Report {
+pub(super) async fn standing_of(connection: &Arc<Connection>, deadline: Instant) -> RaftLogReport {
     let node = connection.node();
     if connection.welcome().minor < MIN_MINOR {
         return cannot_report(node, "it runs an earlier version: upgrade it first");
@@ -232,7 +236,7 @@ pub(super) async fn standing_of(connection: &Arc<Connection>, deadline: Instant)
 
 /// Whether `other` and this node are the only voters, both by the newest configuration that `other`
 /// has and by the newest that it knows to be committed.
-pub(super) async fn are_all_voters(cx: &Context, other: NodeId) -> bool {
+pub(super) async fn are_all_voters(cx: &NodeContext, other: NodeId) -> bool {
     let deadline = Instant::now() + ANSWER_TIMEOUT;
     let two = if other < cx.node { [other, cx.node] } else { [cx.node, other] };
     // A node without a map has connections, but no peers.
@@ -249,12 +253,12 @@ pub(super) async fn are_all_voters(cx: &Context, other: NodeId) -> bool {
 }
 
 /// The report for a member that is up but cannot report its log.
-fn cannot_report(node: NodeId, why: &str) -> Report {
+fn cannot_report(node: NodeId, why: &str) -> RaftLogReport {
     Standing { node, alive: true, failure: Some(why.to_owned()), ..Standing::default() }.into()
 }
 
 /// The report for a member that does not answer.
-fn unanswered(node: NodeId, why: String) -> Report {
+fn unanswered(node: NodeId, why: String) -> RaftLogReport {
     Standing { node, failure: Some(why), ..Standing::default() }.into()
 }
 
@@ -264,8 +268,11 @@ fn name(map: &ClusterMap, node: NodeId) -> String {
 
 /// Returns the reason for a refusal if a node outside this node's map has a leader or newer
 /// metadata.
-fn refusal_by_unlisted(members: &[Report], unlisted_nodes: &[(String, Report)]) -> Option<String> {
-    let end = |report: &Report| {
+fn refusal_by_unlisted(
+    members: &[RaftLogReport],
+    unlisted_nodes: &[(String, RaftLogReport)],
+) -> Option<String> {
+    let end = |report: &RaftLogReport| {
         report.rank(members.iter().chain(unlisted_nodes.iter().map(|(_, report)| report)))
     };
     let newest = members.iter().map(end).max();
@@ -281,7 +288,7 @@ fn refusal_by_unlisted(members: &[Report], unlisted_nodes: &[(String, Report)]) 
 
 /// Returns the node with the newest metadata, and the reason for refusing a recovery if there is
 /// one.
-fn judge(standings: &[Report], map: &ClusterMap) -> (NodeId, Option<String>) {
+fn judge(standings: &[RaftLogReport], map: &ClusterMap) -> (NodeId, Option<String>) {
     let names = |nodes: &[NodeId]| {
         let names: Vec<String> = nodes.iter().map(|node| name(map, *node)).collect();
         names.join(", ")
@@ -338,7 +345,7 @@ fn judge(standings: &[Report], map: &ClusterMap) -> (NodeId, Option<String>) {
 mod tests {
     use super::*;
 
-    fn standing(node: u64, term: u64, last: u64, voters: &[&[u64]]) -> Report {
+    fn standing(node: u64, term: u64, last: u64, voters: &[&[u64]]) -> RaftLogReport {
         let of = |ids: &&[u64]| ids.iter().copied().map(NodeId).collect();
         Standing {
             node: NodeId(node),
@@ -352,11 +359,11 @@ mod tests {
         .into()
     }
 
-    fn down(node: u64) -> Report {
+    fn down(node: u64) -> RaftLogReport {
         unanswered(NodeId(node), "no answer".to_owned())
     }
 
-    fn judged(standings: &[Report]) -> (u64, Option<String>) {
+    fn judged(standings: &[RaftLogReport]) -> (u64, Option<String>) {
         let (newest, refused) = judge(standings, &ClusterMap::default());
         (newest.0, refused)
     }
@@ -377,12 +384,12 @@ mod tests {
     #[test]
     fn the_second_leader_of_a_term_outweighs_a_longer_log_of_the_first() {
         let five: &[&[u64]] = &[&[1, 2, 3, 4, 5]];
-        let by = |author, report| Report { author: Some(NodeId(author)), ..report };
+        let by = |author, report| RaftLogReport { author: Some(NodeId(author)), ..report };
         let first = by(1, standing(1, 4, 90, five));
         let second = by(2, standing(5, 4, 8, five));
         let all = [first.clone(), down(2), down(3), down(4), second.clone()];
         assert_eq!(judged(&all), (5, None));
-        let stranger = |report: &Report| [("n9".to_owned(), report.clone())];
+        let stranger = |report: &RaftLogReport| [("n9".to_owned(), report.clone())];
         assert!(
             refusal_by_unlisted(&all[..1], &stranger(&second)).unwrap().contains("newer metadata")
         );

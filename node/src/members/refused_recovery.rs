@@ -23,8 +23,8 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{Membership, peer_map};
-use crate::{context::Context, notice::notice};
+use super::{ClusterMembership, peer_map};
+use crate::{context::NodeContext, notice::notice};
 
 /// How long a refused node counts as running after its last dial. It dials every few seconds.
 const REFUSAL_EXPIRY: Duration = Duration::from_secs(20);
@@ -33,14 +33,14 @@ const ASK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The nodes of related clusters that have dialled this one.
 #[derive(Debug, Default)]
-pub(crate) struct Relatives {
+pub(crate) struct RelatedClusterNodes {
     /// The reason and the time of the last refusal of a successor.
     refused: Mutex<Option<(String, Instant)>>,
     /// The address of a predecessor's node that has not been asked yet.
     predecessor: Mutex<Option<SocketAddr>>,
 }
 
-impl Membership {
+impl ClusterMembership {
     /// Notes the cluster of a node that dials this one. Refuses the node if a former member has
     /// founded its cluster.
     pub(crate) fn check_related_cluster(
@@ -49,7 +49,7 @@ impl Membership {
         addr: SocketAddr,
     ) -> Result<(), String> {
         if self.cx.cluster.kin(hello.cluster) == Kin::Predecessor {
-            *self.relatives.predecessor.locked() = Some(addr);
+            *self.related_nodes.predecessor.locked() = Some(addr);
         }
         let map = self.cx.meta.map();
         let Some(Node { name, id, .. }) = map.former_founder(hello.cluster) else { return Ok(()) };
@@ -58,23 +58,23 @@ impl Membership {
              directory of {name} (former id {id}). If this lasts, export what was written to that \
              node, stop it, empty its data directory, and start it with --join"
         );
-        *self.relatives.refused.locked() = Some((why.clone(), Instant::now()));
+        *self.related_nodes.refused.locked() = Some((why.clone(), Instant::now()));
         Err(why)
     }
 
     /// Reports that a refused successor still runs.
     pub(crate) fn refused_recovery_notice(&self) -> Option<Notice> {
-        let (why, at) = self.relatives.refused.locked().clone()?;
+        let (why, at) = self.related_nodes.refused.locked().clone()?;
         (at.elapsed() < REFUSAL_EXPIRY).then(|| notice("refused_recovery", false, why))
     }
 }
 
 /// Asks the predecessors that dial this node whether they refuse its cluster, and goes back to the
 /// first that does.
-pub(crate) async fn watch(membership: Arc<Membership>) {
+pub(crate) async fn watch(membership: Arc<ClusterMembership>) {
     while !membership.needs_restart() {
         membership.cx.ticks().next(ASK_INTERVAL).await;
-        let Some(addr) = membership.relatives.predecessor.locked().take() else { continue };
+        let Some(addr) = membership.related_nodes.predecessor.locked().take() else { continue };
         let map = peer_map::newer_at(&membership.cx, &addr.to_string(), &Arc::default()).await;
         let Some(map) = map else { continue };
         let is_known = map.node(membership.cx.node).is_some();
@@ -95,7 +95,7 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
 }
 
 /// Whether this cluster has assigned any id, other than a node's, since its recovery.
-fn has_created_something(cx: &Context) -> bool {
+fn has_created_something(cx: &NodeContext) -> bool {
     let next = cx.meta.map().next;
     cx.meta.gaps().last().is_some_and(|gap| gap.to != NextIds { node: gap.to.node, ..next })
 }

@@ -29,7 +29,7 @@ use quorate_protocol::{
 use quorate_transport::env::{BoxFuture, Env};
 use tokio::time::sleep;
 
-use super::Membership;
+use super::ClusterMembership;
 use crate::{
     members::succession::FORMER,
     meta::{Gap, former_map},
@@ -75,7 +75,7 @@ pub trait Writer: Send + Sync {
 }
 
 /// Runs for as long as the node does.
-pub(crate) async fn watch(membership: Arc<Membership>) {
+pub(crate) async fn watch(membership: Arc<ClusterMembership>) {
     while let Err(error) = delete_again(&membership).await {
         tracing::warn!(
             %error,
@@ -110,7 +110,7 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
     }
 }
 
-impl Membership {
+impl ClusterMembership {
     /// Connects a client of this node's own cluster. The caller closes it.
     pub(crate) async fn connect_writer(&self) -> Result<Box<dyn Writer>, WriterError> {
         let writers = self
@@ -178,7 +178,7 @@ impl Membership {
 }
 
 /// The maps that this node had in earlier clusters.
-async fn former_maps(membership: &Membership) -> Result<Vec<ClusterMap>, WriterError> {
+async fn former_maps(membership: &ClusterMembership) -> Result<Vec<ClusterMap>, WriterError> {
     let path = membership.data.join(FORMER);
     let read = move || -> Result<Vec<ClusterMap>, WriterError> {
         fs::read_dir(path)?.map(|directory| Ok(former_map(&directory?.path())?)).collect()
@@ -188,7 +188,7 @@ async fn former_maps(membership: &Membership) -> Result<Vec<ClusterMap>, WriterE
 
 /// Records the deletions of lost clusters that the recovered one lacks. A dropped field keeps the
 /// type that it has now, because the recovered cluster may have acknowledged later values of it.
-async fn delete_again(membership: &Membership) -> Result<(), WriterError> {
+async fn delete_again(membership: &ClusterMembership) -> Result<(), WriterError> {
     if !membership.data.run(|data| Ok(data.join(FORMER).exists())).await? {
         return Ok(());
     }
@@ -233,7 +233,7 @@ fn is_missing(map: &ClusterMap, deletion: &Deletion) -> bool {
 }
 
 /// Writes the shards in `kept` into the recovered cluster, through a client of its own.
-async fn adopt(membership: &Membership, kept: &[ShardId]) -> Result<(), WriterError> {
+async fn adopt(membership: &ClusterMembership, kept: &[ShardId]) -> Result<(), WriterError> {
     let former = former_maps(membership).await?;
     let client = membership.connect_writer().await?;
     let adopted = write_all(membership, &*client, &former, kept).await;
@@ -244,7 +244,7 @@ async fn adopt(membership: &Membership, kept: &[ShardId]) -> Result<(), WriterEr
 /// Writes the rows of each shard again and drops the shard. A shard whose policy was dropped is not
 /// written.
 async fn write_all(
-    membership: &Membership,
+    membership: &ClusterMembership,
     client: &dyn Writer,
     former: &[ClusterMap],
     kept: &[ShardId],
@@ -295,7 +295,7 @@ async fn ensure_policy(
 
 /// Writes the rows of a shard of the map `former`, each with its version.
 async fn write(
-    membership: &Membership,
+    membership: &ClusterMembership,
     client: &dyn Writer,
     former: &ClusterMap,
     place: &ShardPlace<'_>,

@@ -21,7 +21,7 @@ use quorate_protocol::{
     succession::Kin,
 };
 
-use super::Membership;
+use super::ClusterMembership;
 use crate::{members::cluster_file::ClusterFile, notice::notice};
 
 /// This node's knowledge of an older cluster.
@@ -61,7 +61,7 @@ impl SecondCluster {
     }
 }
 
-impl Membership {
+impl ClusterMembership {
     /// Notes that a member of another cluster has dialled this node, if that shows an older
     /// cluster.
     pub(crate) fn note_foreign_dial(&self, who: &Identity, hello: &Hello, addr: SocketAddr) {

@@ -42,7 +42,7 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use super::Membership;
+use super::ClusterMembership;
 use crate::{
     data::DataDir,
     members::{cluster_file::ClusterFile, recovery},
@@ -62,7 +62,7 @@ const STARTUP_WAIT: Duration = Duration::from_secs(2);
 
 /// The content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Saved {
+struct SavedExtents {
     /// The id of the members' cluster, in hexadecimal.
     cluster: String,
     /// The largest known extent of each member.
@@ -88,14 +88,14 @@ struct LostData {
 
 /// What one member remembers of this node's directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Opinion {
+struct RememberedExtent {
     known: Option<Extent>,
     next_shard: ShardId,
 }
 
 /// The judgement of a directory by the members' opinions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum FreshnessVerdict {
     Newest,
     /// The directory is old, unless the members that have not answered yet were restored with it.
     Old,
@@ -105,7 +105,7 @@ enum Verdict {
 
 /// The judgement of this node's data directory, and the extents of the other members.
 #[derive(Debug)]
-pub(crate) struct Freshness {
+pub(crate) struct DirectoryFreshness {
     node: NodeId,
     /// Whether the cluster file says that a later id has replaced this one.
     replaced: bool,
@@ -117,23 +117,27 @@ pub(crate) struct Freshness {
     since: Instant,
     /// The end of the journal when the directory was opened.
     opened: Sequence,
-    saved: Mutex<Saved>,
+    saved: Mutex<SavedExtents>,
     /// Since when `saved` has differed from the file.
     dirty_since: Mutex<Option<Instant>>,
     /// Wakes the task that writes the file, so that it writes at once.
     urgent: Notify,
-    opinions: watch::Sender<BTreeMap<NodeId, Opinion>>,
+    opinions: watch::Sender<BTreeMap<NodeId, RememberedExtent>>,
     /// The extent in the first opinion of each member since this node started, by the member's
     /// name.
     first_known: Mutex<BTreeMap<String, Option<Extent>>>,
-    verdict: watch::Sender<Verdict>,
+    verdict: watch::Sender<FreshnessVerdict>,
     /// Why the node has no new id yet, if its directory is old.
     wait_reason: Mutex<Option<String>>,
 }
 
 /// Judges a directory with the extent `own` by the extents that other members remember, in a
 /// cluster of `members` nodes.
-fn judge(own: Extent, known: impl Iterator<Item = Option<Extent>>, members: usize) -> Verdict {
+fn judge(
+    own: Extent,
+    known: impl Iterator<Item = Option<Extent>>,
+    members: usize,
+) -> FreshnessVerdict {
     // The node itself counts as a member that has answered and agrees.
     let mut newer = 0;
     let mut agree = 1;
@@ -150,15 +154,15 @@ fn judge(own: Extent, known: impl Iterator<Item = Option<Extent>>, members: usiz
     let half = members / 2;
     let silent = members.saturating_sub(answered);
     if newer == 0 || agree > half {
-        Verdict::Newest
+        FreshnessVerdict::Newest
     } else if agree + silent > half {
-        Verdict::Old
+        FreshnessVerdict::Old
     } else {
-        Verdict::CertainlyOld
+        FreshnessVerdict::CertainlyOld
     }
 }
 
-impl Freshness {
+impl DirectoryFreshness {
     /// Reads the file. The extents of another cluster's members are dropped.
     pub(crate) fn open(
         data: &DataDir,
@@ -170,26 +174,27 @@ impl Freshness {
         let replaced = remembered.is_some_and(|file| file.has_replaced(node, cluster));
         let cluster = format!("{:032x}", cluster.0);
         let mut was_old = false;
-        let mut saved = match data.read_json::<Saved>(FILE) {
+        let mut saved = match data.read_json::<SavedExtents>(FILE) {
             Ok(Some(saved)) if saved.cluster == cluster => saved,
             Ok(before) => {
                 was_old = before.is_some_and(|before| before.lacks.is_some());
-                Saved { cluster, ..Saved::default() }
+                SavedExtents { cluster, ..SavedExtents::default() }
             }
             Err(error) => {
                 tracing::warn!(
                     %error,
                     "cannot read the saved state of the other members; starting without it"
                 );
-                Saved { cluster, ..Saved::default() }
+                SavedExtents { cluster, ..SavedExtents::default() }
             }
         };
         saved.lacks = saved.lacks.filter(|lacks| lacks.node == node);
         Self { replaced, was_old, opened, ..Self::of(node, saved) }
     }
 
-    fn of(node: NodeId, saved: Saved) -> Self {
-        let before = if saved.lacks.is_some() { Verdict::Old } else { Verdict::Newest };
+    fn of(node: NodeId, saved: SavedExtents) -> Self {
+        let before =
+            if saved.lacks.is_some() { FreshnessVerdict::Old } else { FreshnessVerdict::Newest };
         Self {
             node,
             replaced: false,
@@ -209,19 +214,20 @@ impl Freshness {
 
     /// Whether this directory is an old one.
     pub(crate) fn is_old(&self) -> bool {
-        *self.verdict.borrow() != Verdict::Newest
+        *self.verdict.borrow() != FreshnessVerdict::Newest
     }
 
     /// Waits until it is known that this directory is an old one.
     pub(crate) async fn became_old(&self) {
         // `self` holds the sender, so the channel cannot close.
-        let _ = self.verdict.subscribe().wait_for(|verdict| *verdict != Verdict::Newest).await;
+        let _ =
+            self.verdict.subscribe().wait_for(|verdict| *verdict != FreshnessVerdict::Newest).await;
     }
 
     /// Whether it is certain that this directory has lost writes, whatever the remaining members
     /// answer.
     pub(crate) fn has_lost(&self) -> bool {
-        self.lacking().is_some() && *self.verdict.borrow() == Verdict::CertainlyOld
+        self.lacking().is_some() && *self.verdict.borrow() == FreshnessVerdict::CertainlyOld
     }
 
     /// Takes note that the cluster has given this node's name to a later id.
@@ -238,8 +244,10 @@ impl Freshness {
         // the two.
         let earlier =
             |(first, known): (Extent, _)| if first.covers(&known) { known } else { first };
-        let opinion =
-            Opinion { known: first.zip(answer.known).map(earlier), next_shard: answer.next_shard };
+        let opinion = RememberedExtent {
+            known: first.zip(answer.known).map(earlier),
+            next_shard: answer.next_shard,
+        };
         self.opinions.send_modify(|all| {
             all.entry(member).or_insert(opinion);
         });
@@ -281,8 +289,8 @@ impl Freshness {
 
 /// Saves the file for as long as the node runs. This is a separate task, so that no `Contact`
 /// message waits for the disk.
-pub(crate) async fn keep_saved(membership: Arc<Membership>) {
-    let Freshness { dirty_since, urgent, .. } = &membership.freshness;
+pub(crate) async fn keep_saved(membership: Arc<ClusterMembership>) {
+    let DirectoryFreshness { dirty_since, urgent, .. } = &membership.freshness;
     loop {
         let since = *dirty_since.locked();
         let due = since.unwrap_or_else(Instant::now) + WRITE_AFTER;
@@ -293,7 +301,7 @@ pub(crate) async fn keep_saved(membership: Arc<Membership>) {
     }
 }
 
-impl Membership {
+impl ClusterMembership {
     /// The extent of this node's directory. For an old directory, the journal counts only up to the
     /// restore.
     pub(crate) fn extent(&self) -> Extent {
@@ -349,7 +357,7 @@ impl Membership {
         opinions.retain(|member, _| map.node(*member).is_none_or(Node::is_member));
         let known = opinions.values().map(|opinion| opinion.known);
         let verdict = judge(own, known.clone(), map.active_nodes().count());
-        let is_old = verdict != Verdict::Newest;
+        let is_old = verdict != FreshnessVerdict::Newest;
         let heard = opinions.values().filter(|opinion| opinion.known.is_some()).count();
 
         // Until a member has given an opinion, the saved verdict counts.
@@ -384,7 +392,7 @@ impl Membership {
             was = std::mem::replace(now, verdict);
             was != verdict
         });
-        if (was != Verdict::Newest) != is_old {
+        if (was != FreshnessVerdict::Newest) != is_old {
             self.hold_elections();
         }
     }
@@ -525,23 +533,27 @@ mod tests {
         Extent { journal: Sequence(journal), meta_index: MetaIndex(1) }
     }
 
-    fn verdict(own: u64, known: &[Option<u64>], members: usize) -> Verdict {
+    fn verdict(own: u64, known: &[Option<u64>], members: usize) -> FreshnessVerdict {
         judge(extent(own), known.iter().map(|known| known.map(extent)), members)
     }
 
     fn is_old(own: u64, known: &[Option<u64>], members: usize) -> bool {
-        verdict(own, known, members) != Verdict::Newest
+        verdict(own, known, members) != FreshnessVerdict::Newest
     }
 
     #[test]
     fn what_silent_members_may_say_is_waited_for_only_if_it_matters() {
-        assert_eq!(verdict(5, &[Some(9)], 3), Verdict::Old, "the other may be as old");
-        assert_eq!(verdict(5, &[Some(9), Some(9)], 3), Verdict::CertainlyOld);
-        assert_eq!(verdict(5, &[Some(9), None], 3), Verdict::CertainlyOld, "it has never met it");
-        assert_eq!(verdict(5, &[Some(9)], 2), Verdict::CertainlyOld);
-        assert_eq!(verdict(5, &[Some(9), Some(9)], 5), Verdict::Old);
-        assert_eq!(verdict(5, &[Some(9), Some(9), Some(9)], 5), Verdict::CertainlyOld);
-        assert_eq!(verdict(5, &[Some(9), Some(9), Some(5)], 4), Verdict::CertainlyOld);
+        assert_eq!(verdict(5, &[Some(9)], 3), FreshnessVerdict::Old, "the other may be as old");
+        assert_eq!(verdict(5, &[Some(9), Some(9)], 3), FreshnessVerdict::CertainlyOld);
+        assert_eq!(
+            verdict(5, &[Some(9), None], 3),
+            FreshnessVerdict::CertainlyOld,
+            "it has never met it"
+        );
+        assert_eq!(verdict(5, &[Some(9)], 2), FreshnessVerdict::CertainlyOld);
+        assert_eq!(verdict(5, &[Some(9), Some(9)], 5), FreshnessVerdict::Old);
+        assert_eq!(verdict(5, &[Some(9), Some(9), Some(9)], 5), FreshnessVerdict::CertainlyOld);
+        assert_eq!(verdict(5, &[Some(9), Some(9), Some(5)], 4), FreshnessVerdict::CertainlyOld);
     }
 
     #[test]
@@ -566,7 +578,7 @@ mod tests {
         for (first, later, counted) in
             [(None, 9, None), (Some(5), 9, Some(5)), (Some(5), 3, Some(3))]
         {
-            let freshness = Freshness::of(NodeId(1), Saved::default());
+            let freshness = DirectoryFreshness::of(NodeId(1), SavedExtents::default());
             for (id, known) in [(4, first), (5, Some(later))] {
                 let known = known.map(extent);
                 let next_shard = ShardId(1);
@@ -582,7 +594,7 @@ mod tests {
 
     #[test]
     fn the_furthest_extent_is_remembered_and_told() {
-        let freshness = Freshness::of(NodeId(1), Saved::default());
+        let freshness = DirectoryFreshness::of(NodeId(1), SavedExtents::default());
         let node = NodeId(3);
         assert_eq!(freshness.remember(node, extent(7)), None);
         assert!(freshness.dirty_since.locked().take().is_some());

@@ -14,20 +14,20 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use quorate_protocol::id::{ClusterId, NodeId};
 use tokio::time::sleep;
 
-use super::Membership;
-use crate::data::{DataError, Succession};
+use super::ClusterMembership;
+use crate::data::{DataError, PendingSuccession};
 
 /// The pause before the node tries again to save a decision.
 const SAVE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The directory that keeps the node's metadata from earlier clusters.
 pub(crate) const FORMER: &str = "former";
 
-impl Membership {
+impl ClusterMembership {
     /// Saves the decision that this node founds the successor `cluster` alone, and stops answering
     /// requests.
     pub(crate) async fn found_successor(&self, cluster: ClusterId) -> Result<(), DataError> {
         self.save_succession(
-            Succession { recovers: true, ..Succession::to(cluster, self.cx.node) },
+            PendingSuccession { recovers: true, ..PendingSuccession::to(cluster, self.cx.node) },
             None,
         )
         .await
@@ -40,7 +40,7 @@ impl Membership {
         cluster: ClusterId,
         node: NodeId,
     ) -> Result<(), DataError> {
-        self.save_succession(Succession::to(cluster, node), None).await
+        self.save_succession(PendingSuccession::to(cluster, node), None).await
     }
 
     /// Saves the decision that this node returns to the predecessor `cluster`, which has a node at
@@ -50,14 +50,14 @@ impl Membership {
         cluster: ClusterId,
         addr: SocketAddr,
     ) -> Result<(), DataError> {
-        self.save_succession(Succession::to(cluster, self.cx.node), Some(addr)).await
+        self.save_succession(PendingSuccession::to(cluster, self.cx.node), Some(addr)).await
     }
 
     /// Saves the decision that this node, whose directory is an old copy, continues in the same
     /// cluster under the id `node`, and stops answering requests.
     pub(crate) async fn adopt_new_id(&self, node: NodeId) -> Result<(), DataError> {
         self.save_succession(
-            Succession { is_old: true, ..Succession::to(self.cx.cluster, node) },
+            PendingSuccession { is_old: true, ..PendingSuccession::to(self.cx.cluster, node) },
             None,
         )
         .await
@@ -68,7 +68,7 @@ impl Membership {
     /// looks for members.
     async fn save_succession(
         &self,
-        succession: Succession,
+        succession: PendingSuccession,
         extra_addr: Option<SocketAddr>,
     ) -> Result<(), DataError> {
         // Use the routing map, because a node that was replaced gets its newest map from a peer,
@@ -102,7 +102,7 @@ impl Membership {
 
 /// Follows the first successor cluster that this node hears of, unless a former member has founded
 /// it ([`super::refused_recovery`]).
-pub(crate) async fn watch(membership: Arc<Membership>) {
+pub(crate) async fn watch(membership: Arc<ClusterMembership>) {
     let mut successor = membership.cx.pool.dialer().successor();
     let is_legitimate = |successor: &Option<ClusterId>| {
         successor.is_some_and(|cluster| membership.cx.meta.map().former_founder(cluster).is_none())

@@ -13,7 +13,7 @@ use quorate_protocol::{
     restore::Unfinished,
 };
 
-use super::{Plan, Planned};
+use super::{Plan, ShardMove};
 
 /// The moves that a node takes part in at a time.
 const MAX_MOVES_PER_NODE: u64 = 2;
@@ -25,10 +25,10 @@ const MIN_SLOT_BYTES: u64 = FULL_SLOT_BYTES / 4;
 
 /// The slots in use on each node, as bytes for each reason of a move.
 #[derive(Default)]
-struct Slots(BTreeMap<(NodeId, MoveReason), u64>);
+struct MoveSlots(BTreeMap<(NodeId, MoveReason), u64>);
 
-impl Slots {
-    fn take(&mut self, planned: &Planned<'_>) {
+impl MoveSlots {
+    fn take(&mut self, planned: &ShardMove<'_>) {
         for node in planned.from.into_iter().chain(planned.to) {
             *self.0.entry((node, planned.reason)).or_default() +=
                 planned.bytes.clamp(MIN_SLOT_BYTES, FULL_SLOT_BYTES);
@@ -36,7 +36,7 @@ impl Slots {
     }
 
     /// Whether both nodes of a move have a slot left. Only moves that are at least as urgent count.
-    fn is_free(&self, planned: &Planned<'_>) -> bool {
+    fn is_free(&self, planned: &ShardMove<'_>) -> bool {
         planned.from.into_iter().chain(planned.to).all(|node| {
             let as_urgent = self.0.range((node, MoveReason::LostCopy)..=(node, planned.reason));
             as_urgent.map(|(_, bytes)| bytes).sum::<u64>() < MAX_MOVES_PER_NODE * FULL_SLOT_BYTES
@@ -47,7 +47,7 @@ impl Slots {
 impl Plan<'_> {
     /// The moves that may begin now. The caller must fence the owners of those that count at once.
     pub(crate) fn next_moves(&self) -> Vec<NewMove> {
-        let mut slots = Slots::default();
+        let mut slots = MoveSlots::default();
         let advancing =
             self.running.iter().filter(|running| self.silent_participant(running).is_none());
         for running in advancing {
@@ -59,7 +59,7 @@ impl Plan<'_> {
             self.map.moves.iter().map(|running| running.shard).collect();
         let mut next = Vec::new();
         for planned in &self.planned {
-            let Planned { place, from, to, reason, .. } = *planned;
+            let ShardMove { place, from, to, reason, .. } = *planned;
             let counts_at_once = self.counts_at_once(planned);
             if moving.insert(place.shard.id)
                 && (counts_at_once || slots.is_free(planned))
@@ -77,7 +77,7 @@ impl Plan<'_> {
     /// Whether the new owner counts for quorums from the start of the move. That is so for a shard
     /// that has just lost an owner, so that new writes get all their copies. It is also so for a
     /// shard that is being restored, which has no readers yet.
-    fn counts_at_once(&self, planned: &Planned<'_>) -> bool {
+    fn counts_at_once(&self, planned: &ShardMove<'_>) -> bool {
         let place = planned.place;
         let has_lost = self.map.not_whole_of(place.shard.id).is_some_and(|known| known.gone > 0);
         planned.reason == MoveReason::LostCopy
@@ -85,7 +85,7 @@ impl Plan<'_> {
     }
 
     /// The reason why a move cannot begin, apart from a lack of slots.
-    pub(super) fn delay(&self, planned: &Planned<'_>) -> Option<String> {
+    pub(super) fn delay(&self, planned: &ShardMove<'_>) -> Option<String> {
         let known = self.map.not_whole_of(planned.place.shard.id);
         let is_lost = planned.reason == MoveReason::LostCopy;
         // A shard that is not whole may only replace a lost copy, and only while no owner lacks
@@ -97,13 +97,17 @@ impl Plan<'_> {
     }
 
     /// The reason why a running move cannot advance.
-    pub(super) fn hold_up(&self, running: &Planned<'_>, progress: &Progress<'_>) -> Option<String> {
+    pub(super) fn hold_up(
+        &self,
+        running: &ShardMove<'_>,
+        progress: &ProgressByShard<'_>,
+    ) -> Option<String> {
         let reported = || progress.get(&running.place.shard.id)?.waits_for.clone();
         self.absence(running).or_else(reported)
     }
 
     /// The message that names a silent node which the move needs, if there is one.
-    fn absence(&self, planned: &Planned<'_>) -> Option<String> {
+    fn absence(&self, planned: &ShardMove<'_>) -> Option<String> {
         Some(format!(
             "node {} does not answer",
             self.map.name_of(self.silent_participant(planned)?)
@@ -113,7 +117,7 @@ impl Plan<'_> {
     /// A node that a move needs and that does not answer. While an owner is silent, only a lost
     /// copy may be replaced, because an additional owner raises the quorum, and the shard could
     /// then accept no writes.
-    pub(super) fn silent_participant(&self, planned: &Planned<'_>) -> Option<NodeId> {
+    pub(super) fn silent_participant(&self, planned: &ShardMove<'_>) -> Option<NodeId> {
         let shard = planned.place.shard;
         let is_silent = |node: &NodeId| !self.loads.contains_key(node);
         let heard: Vec<NodeId> =
@@ -124,7 +128,7 @@ impl Plan<'_> {
         planned.to.into_iter().chain(planned.from).chain(owners).find(is_silent)
     }
 
-    pub(super) fn progress(&self) -> Progress<'_> {
+    pub(super) fn progress(&self) -> ProgressByShard<'_> {
         self.loads
             .values()
             .flat_map(|load| &load.moves)
@@ -137,7 +141,7 @@ impl Plan<'_> {
     /// one more owner than usual.
     pub(crate) fn stuck_moves(&self) -> Vec<ShardId> {
         let progress = self.progress();
-        let is_stuck = |running: &&Planned<'_>| {
+        let is_stuck = |running: &&ShardMove<'_>| {
             let load = running.to.and_then(|to| self.loads.get(&to));
             match self.map.move_of(running.place.shard.id).map(|known| known.step) {
                 Some(MoveStep::Filling) => load.is_none_or(|load| {
@@ -155,7 +159,7 @@ impl Plan<'_> {
 }
 
 /// The progress of each move that a member has reported.
-pub(super) type Progress<'l> = BTreeMap<ShardId, &'l MoveProgress>;
+pub(super) type ProgressByShard<'l> = BTreeMap<ShardId, &'l MoveProgress>;
 
 /// The moves that no wish asks for any more. A move whose new owner already counts for quorums has
 /// finished copying, so it continues.

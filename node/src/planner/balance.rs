@@ -5,14 +5,14 @@
 //! fuller node to an emptier one and narrows the gap between them, so a rebalance ends if the sizes
 //! stay as they are. The work is linear in the shards for each pair of nodes.
 //!
-//! Nodes and shards are named by their positions in the `Layout`. A *pass* visits all pairs of
-//! nodes with one rule, which limits the size of the next shard to move between them.
+//! Nodes and shards are named by their positions in the `PlannedLayout`. A *pass* visits all pairs
+//! of nodes with one rule, which limits the size of the next shard to move between them.
 
 use std::cmp::Reverse;
 
 use quorate_protocol::{cold::ColdSort, id::NodeId, map::MoveReason};
 
-use super::layout::Layout;
+use super::layout::PlannedLayout;
 
 /// Two nodes count as even if their bytes differ by at most the mean divided by this. That is far
 /// less than the promised 10 %, because the copies of a shard differ in size, and so do zones.
@@ -26,35 +26,35 @@ const MAX_NARROWING_ROUNDS: usize = 3;
 
 /// Plans a rebalance. Returns whether the plan only refines a layout that is already as even as
 /// promised.
-pub(super) fn rebalance(layout: &mut Layout<'_>) -> bool {
+pub(super) fn rebalance(layout: &mut PlannedLayout<'_>) -> bool {
     spread_over_zones(layout);
-    let is_even = layout.planned.is_empty() && Balance::new(layout).keeps_promise();
+    let is_even = layout.planned.is_empty() && Rebalancer::new(layout).keeps_promise();
     // A move that takes a node past the mean is partly wasted, so such moves come only after all
     // others.
-    Balance::new(layout).pass(Balance::up_to_mean);
+    Rebalancer::new(layout).pass(Rebalancer::up_to_mean);
     for _ in 0..MAX_NARROWING_ROUNDS {
         let before = layout.planned.len();
-        Balance::new(layout).pass(Balance::narrowing);
+        Rebalancer::new(layout).pass(Rebalancer::narrowing);
         if layout.planned.len() == before {
             break;
         }
     }
     let before = layout.planned.len();
-    Balance::new(layout).pass(Balance::for_room);
+    Rebalancer::new(layout).pass(Rebalancer::for_room);
     is_even && layout.planned.len() == before
 }
 
 /// The emptiest node, if a rebalance leaves the nodes uneven because that node has no more free
 /// space.
-pub(super) fn without_room(layout: &mut Layout<'_>) -> Option<NodeId> {
-    let balance = Balance::new(layout);
-    let hosts = &balance.layout.hosts;
-    let emptiest = balance.hosts.iter().copied().min_by_key(|host| hosts[*host].bytes)?;
-    let lacks_room = balance.spare(emptiest) < balance.largest_shard();
-    (lacks_room && !balance.keeps_promise()).then(|| hosts[emptiest].node.id)
+pub(super) fn without_room(layout: &mut PlannedLayout<'_>) -> Option<NodeId> {
+    let rebalancer = Rebalancer::new(layout);
+    let hosts = &rebalancer.layout.hosts;
+    let emptiest = rebalancer.hosts.iter().copied().min_by_key(|host| hosts[*host].bytes)?;
+    let lacks_room = rebalancer.spare(emptiest) < rebalancer.largest_shard();
+    (lacks_room && !rebalancer.keeps_promise()).then(|| hosts[emptiest].node.id)
 }
 
-fn spread_over_zones(layout: &mut Layout<'_>) {
+fn spread_over_zones(layout: &mut PlannedLayout<'_>) {
     for planned in 0..layout.shards.len() {
         while let Some((from, to)) = better_zone(layout, planned) {
             layout.plan(planned, Some(from), Some(to), MoveReason::Balance);
@@ -64,7 +64,7 @@ fn spread_over_zones(layout: &mut Layout<'_>) {
 
 /// Finds an owner that shares its zone with other owners, and a node in a zone with fewer owners
 /// that could replace it.
-fn better_zone(layout: &Layout<'_>, planned: usize) -> Option<(usize, usize)> {
+fn better_zone(layout: &PlannedLayout<'_>, planned: usize) -> Option<(usize, usize)> {
     let crowding = |owner: &usize| layout.in_zone(planned, *owner, Some(*owner));
     let crowded = layout.shards[planned].owners.iter().copied().filter(|owner| crowding(owner) > 0);
     let from = crowded.max_by_key(|owner| (crowding(owner), layout.hosts[*owner].bytes))?;
@@ -76,10 +76,10 @@ fn better_zone(layout: &Layout<'_>, planned: usize) -> Option<(usize, usize)> {
 }
 
 /// The size of the largest shard that may move from one node to another, and why it would move.
-type Limit = (u64, MoveReason);
+type MoveSizeLimit = (u64, MoveReason);
 
-struct Balance<'l, 'm> {
-    layout: &'l mut Layout<'m>,
+struct Rebalancer<'l, 'm> {
+    layout: &'l mut PlannedLayout<'m>,
     /// The nodes that are not being drained.
     hosts: Vec<usize>,
     /// For each node, the shards that it owned before this pass with their sizes, largest first.
@@ -87,8 +87,8 @@ struct Balance<'l, 'm> {
     mean: u64,
 }
 
-impl<'l, 'm> Balance<'l, 'm> {
-    fn new(layout: &'l mut Layout<'m>) -> Self {
+impl<'l, 'm> Rebalancer<'l, 'm> {
+    fn new(layout: &'l mut PlannedLayout<'m>) -> Self {
         let all = 0..layout.hosts.len();
         let hosts: Vec<usize> = all.filter(|host| !layout.hosts[*host].is_draining).collect();
         let mut owned = vec![Vec::new(); layout.hosts.len()];
@@ -122,7 +122,7 @@ impl<'l, 'm> Balance<'l, 'm> {
 
     /// Visits all pairs of nodes, the fullest and the emptiest first, and moves the shards that
     /// `limit` allows.
-    fn pass(&mut self, limit: fn(&Self, usize, usize) -> Limit) {
+    fn pass(&mut self, limit: fn(&Self, usize, usize) -> MoveSizeLimit) {
         let mut order = self.hosts.clone();
         order.cold_sort_by_key(|host| self.layout.hosts[*host].bytes);
         for &from in order.iter().rev() {
@@ -134,7 +134,7 @@ impl<'l, 'm> Balance<'l, 'm> {
 
     /// Moves shards from one node to another, always the largest that `limit` allows, until none is
     /// left that fits.
-    fn give(&mut self, from: usize, to: usize, limit: fn(&Self, usize, usize) -> Limit) {
+    fn give(&mut self, from: usize, to: usize, limit: fn(&Self, usize, usize) -> MoveSizeLimit) {
         let mut next = 0;
         loop {
             let (max_bytes, reason) = limit(self, from, to);
@@ -170,14 +170,14 @@ impl<'l, 'm> Balance<'l, 'm> {
     }
 
     /// The rule of the first pass: a move takes neither node past the mean.
-    fn up_to_mean(&self, from: usize, to: usize) -> Limit {
+    fn up_to_mean(&self, from: usize, to: usize) -> MoveSizeLimit {
         let above = self.layout.hosts[from].bytes.saturating_sub(self.mean);
         let below = self.mean.saturating_sub(self.layout.hosts[to].bytes);
         (above.min(below).min(self.gap(from, to)).min(self.spare(to)), MoveReason::Balance)
     }
 
     /// Once the nodes differ by no more than one shard, a move must not reverse their order.
-    fn narrowing(&self, from: usize, to: usize) -> Limit {
+    fn narrowing(&self, from: usize, to: usize) -> MoveSizeLimit {
         let largest = self.owned[from].first().map_or(0, |(bytes, _)| *bytes);
         let gap = self.gap(from, to);
         let max_bytes = if gap > largest { largest } else { gap / 2 };
@@ -186,7 +186,7 @@ impl<'l, 'm> Balance<'l, 'm> {
 
     /// The rule of the last pass: a node that is short of its reserve gives away whatever fits on
     /// the other.
-    fn for_room(&self, from: usize, to: usize) -> Limit {
+    fn for_room(&self, from: usize, to: usize) -> MoveSizeLimit {
         let host = &self.layout.hosts[from];
         let is_full = host.free_bytes_after().is_some_and(|free| free < host.reserved_bytes);
         (if is_full { self.spare(to) } else { 0 }, MoveReason::Room)

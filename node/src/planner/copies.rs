@@ -12,19 +12,22 @@ use quorate_protocol::{
     map::{ClusterMap, MoveReason},
 };
 
-use super::{Obstacle, is_uploading, layout::Layout, wanted};
+use super::{PlacementObstacle, is_uploading, layout::PlannedLayout, wanted};
 
 /// Plans the moves, and returns the shards that each obstacle blocks.
-pub(super) fn plan(map: &ClusterMap, layout: &mut Layout<'_>) -> BTreeMap<Obstacle, Vec<ShardId>> {
+pub(super) fn plan(
+    map: &ClusterMap,
+    layout: &mut PlannedLayout<'_>,
+) -> BTreeMap<PlacementObstacle, Vec<ShardId>> {
     // Each entry has the position of a shard whose owners must change, and its wanted number of
     // copies.
     let mut due: Vec<(usize, usize)> = Vec::new();
-    let mut obstacles: BTreeMap<Obstacle, Vec<ShardId>> = BTreeMap::new();
+    let mut obstacles: BTreeMap<PlacementObstacle, Vec<ShardId>> = BTreeMap::new();
     for (at, planned) in layout.shards.iter().enumerate() {
         let drained =
             planned.owners.iter().map(|owner| &layout.hosts[*owner]).find(|host| host.is_draining);
         if let Some(host) = drained.filter(|_| is_uploading(&planned.place)) {
-            let obstacle = Obstacle::Uploading(host.node.id);
+            let obstacle = PlacementObstacle::Uploading(host.node.id);
             obstacles.entry(obstacle).or_default().push(planned.place.shard.id);
         }
         let is_drained = drained.is_some();
@@ -54,7 +57,11 @@ pub(super) fn plan(map: &ClusterMap, layout: &mut Layout<'_>) -> BTreeMap<Obstac
 }
 
 /// Adds copies, as far as there are nodes for them.
-fn add_missing(layout: &mut Layout<'_>, planned: usize, wanted: usize) -> Result<(), Obstacle> {
+fn add_missing(
+    layout: &mut PlannedLayout<'_>,
+    planned: usize,
+    wanted: usize,
+) -> Result<(), PlacementObstacle> {
     while layout.shards[planned].owners.len() < wanted
         && layout.candidates(planned).next().is_some()
     {
@@ -65,15 +72,19 @@ fn add_missing(layout: &mut Layout<'_>, planned: usize, wanted: usize) -> Result
         };
         let with_space = layout.candidates(planned).filter(|to| layout.has_room(*to, planned));
         let copies = layout.shards[planned].owners.len();
-        let to = with_space.min_by_key(rank).ok_or(Obstacle::NoRoomForCopy { copies })?;
+        let to = with_space.min_by_key(rank).ok_or(PlacementObstacle::NoRoomForCopy { copies })?;
         layout.plan(planned, None, Some(to), MoveReason::LostCopy);
     }
     Ok(())
 }
 
 /// Replaces the owners that are being drained.
-fn drain(layout: &mut Layout<'_>, planned: usize, wanted: usize) -> Result<(), Obstacle> {
-    let drained = |layout: &Layout<'_>| {
+fn drain(
+    layout: &mut PlannedLayout<'_>,
+    planned: usize,
+    wanted: usize,
+) -> Result<(), PlacementObstacle> {
+    let drained = |layout: &PlannedLayout<'_>| {
         layout.shards[planned].owners.iter().copied().find(|owner| layout.hosts[*owner].is_draining)
     };
     while let Some(from) = drained(layout) {
@@ -85,10 +96,18 @@ fn drain(layout: &mut Layout<'_>, planned: usize, wanted: usize) -> Result<(), O
 }
 
 /// The node that takes the place of a drained owner.
-fn successor(layout: &Layout<'_>, planned: usize, from: usize) -> Result<usize, Obstacle> {
+fn successor(
+    layout: &PlannedLayout<'_>,
+    planned: usize,
+    from: usize,
+) -> Result<usize, PlacementObstacle> {
     let node = layout.hosts[from].node.id;
     let in_zone = |host: usize| layout.in_zone(planned, host, Some(from));
-    let best = layout.candidates(planned).map(in_zone).min().ok_or(Obstacle::TooFewNodes(node))?;
+    let best = layout
+        .candidates(planned)
+        .map(in_zone)
+        .min()
+        .ok_or(PlacementObstacle::TooFewNodes(node))?;
     // The zone may be as crowded as the drained owner's, or as the best candidate's if that is
     // worse.
     let worst = best.max(in_zone(from));
@@ -99,13 +118,17 @@ fn successor(layout: &Layout<'_>, planned: usize, from: usize) -> Result<usize, 
     };
     let fit = layout.candidates(planned).filter(|to| in_zone(*to) <= worst);
     let with_space = fit.filter(|to| layout.has_room(*to, planned));
-    with_space.min_by_key(rank).ok_or(Obstacle::NoRoomForDrain(node))
+    with_space.min_by_key(rank).ok_or(PlacementObstacle::NoRoomForDrain(node))
 }
 
 /// Removes the copies that an operator no longer wants: first in crowded zones, then on the fullest
 /// nodes.
 #[allow(clippy::unnecessary_wraps, reason = "all steps have one type")]
-fn trim(layout: &mut Layout<'_>, planned: usize, wanted: usize) -> Result<(), Obstacle> {
+fn trim(
+    layout: &mut PlannedLayout<'_>,
+    planned: usize,
+    wanted: usize,
+) -> Result<(), PlacementObstacle> {
     for _ in wanted..layout.shards[planned].owners.len() {
         let rank = |from: &usize| (layout.in_zone(planned, *from, None), layout.hosts[*from].bytes);
         let from = layout.shards[planned].owners.iter().copied().max_by_key(rank);

@@ -13,10 +13,10 @@ use quorate_protocol::{
     message::NodeForecast,
 };
 
-use super::{Loads, Planned};
+use super::{Loads, ShardMove};
 
 /// A member of the cluster, as the planner models it.
-pub(super) struct Host<'m> {
+pub(super) struct PlannedNode<'m> {
     pub(super) node: &'m Node,
     /// Equal for the members of a zone. A member without a zone is a zone of its own.
     zone: usize,
@@ -36,7 +36,7 @@ pub(super) struct Host<'m> {
     freed: u64,
 }
 
-impl Host<'_> {
+impl PlannedNode<'_> {
     pub(super) fn free_bytes_after(&self) -> Option<u64> {
         self.free_bytes.map(|free| free.saturating_add(self.freed).saturating_sub(self.added))
     }
@@ -68,16 +68,16 @@ pub(super) struct PlannedShard<'m> {
     first_of_group: usize,
 }
 
-pub(super) struct Layout<'m> {
-    pub(super) hosts: Vec<Host<'m>>,
+pub(super) struct PlannedLayout<'m> {
+    pub(super) hosts: Vec<PlannedNode<'m>>,
     pub(super) shards: Vec<PlannedShard<'m>>,
     /// The moves that have begun.
-    pub(super) running: Vec<Planned<'m>>,
+    pub(super) running: Vec<ShardMove<'m>>,
     /// The moves that were planned, in their order.
-    pub(super) planned: Vec<Planned<'m>>,
+    pub(super) planned: Vec<ShardMove<'m>>,
 }
 
-impl<'m> Layout<'m> {
+impl<'m> PlannedLayout<'m> {
     pub(super) fn new(map: &'m ClusterMap, loads: &Loads) -> Self {
         let hosts = hosts(map, loads);
         let mut layout =
@@ -129,7 +129,7 @@ impl<'m> Layout<'m> {
                 _ => copied.get(&place.shard.id).map_or(0, |copied| bytes.min(*copied)),
             };
             self.shift(at, source, target, bytes - copied_bytes);
-            self.running.push(Planned { place, from, to, reason, bytes, copied_bytes });
+            self.running.push(ShardMove { place, from, to, reason, bytes, copied_bytes });
         }
     }
 
@@ -150,7 +150,7 @@ impl<'m> Layout<'m> {
         let id = |host: Option<usize>| host.map(|host| self.hosts[host].node.id);
         let from = id(from);
         let to = id(to);
-        self.planned.push(Planned { place, from, to, reason, bytes, copied_bytes: 0 });
+        self.planned.push(ShardMove { place, from, to, reason, bytes, copied_bytes: 0 });
     }
 
     /// Applies the part of a move that has not happened yet to the model. `missing` is the number
@@ -202,14 +202,14 @@ impl<'m> Layout<'m> {
     }
 }
 
-fn hosts<'m>(map: &'m ClusterMap, loads: &Loads) -> Vec<Host<'m>> {
+fn hosts<'m>(map: &'m ClusterMap, loads: &Loads) -> Vec<PlannedNode<'m>> {
     let host = |(at, node): (usize, &'m Node)| {
         let load = loads.get(&node.id);
         let free_bytes = load.and_then(|load| load.free_bytes);
         let reserved_bytes = load.map_or(0, |load| load.reserved_bytes);
         let room = free_bytes.map_or(u64::MAX, |free| free.saturating_sub(reserved_bytes));
         let is_near = |other: &Node| other.zone.is_some() && other.zone == node.zone;
-        Host {
+        PlannedNode {
             node,
             // A zone is numbered by the position of its first member.
             zone: map.active_nodes().position(is_near).unwrap_or(at),

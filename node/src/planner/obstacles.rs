@@ -17,7 +17,7 @@ use quorate_protocol::{
     shell,
 };
 
-use super::{Obstacle, Plan, Planned, admit};
+use super::{PlacementObstacle, Plan, ShardMove, admit};
 use crate::meta::{if_gone_for_good, unfinished_restore};
 
 /// The most shards or nodes that a message names.
@@ -38,7 +38,7 @@ impl Plan<'_> {
             all.entry(obstacle).or_default();
         }
 
-        let line = |(obstacle, mut shards): (Obstacle, Vec<ShardId>)| {
+        let line = |(obstacle, mut shards): (PlacementObstacle, Vec<ShardId>)| {
             shards.cold_sort();
             shards.dedup();
             let text = self.explain(obstacle, &shards);
@@ -52,39 +52,42 @@ impl Plan<'_> {
     }
 
     /// The obstacle that blocks a move until an operator acts, if there is one.
-    fn obstacle_of(&self, planned: &Planned<'_>) -> Option<Obstacle> {
+    fn obstacle_of(&self, planned: &ShardMove<'_>) -> Option<PlacementObstacle> {
         if let Some(node) = self.silent_participant(planned) {
-            return Some(Obstacle::Silent(node));
+            return Some(PlacementObstacle::Silent(node));
         }
         let shard = planned.place.shard;
         let known = self.map.not_whole_of(shard.id)?;
         if let Some(node) = known.lacking.iter().find(|node| !self.loads.contains_key(node)) {
-            return Some(Obstacle::Silent(*node));
+            return Some(PlacementObstacle::Silent(*node));
         }
         let members: Vec<NodeId> = self.map.active_nodes().map(|node| node.id).collect();
-        (!self.map.is_enough(shard, &members)).then_some(Obstacle::CopiesLost)
+        (!self.map.is_enough(shard, &members)).then_some(PlacementObstacle::CopiesLost)
     }
 
     /// The obstacles to a rebalance, or to the departure of a node that is already drained.
-    fn obstacles_without_shards(&self) -> Vec<Obstacle> {
+    fn obstacles_without_shards(&self) -> Vec<PlacementObstacle> {
         let votes = |node| self.map.node(node).is_some_and(|node| node.state == NodeState::Active);
         let mut obstacles = Vec::new();
         let mut is_leaving = false;
         for node in admit::emptied_nodes(self.map) {
             is_leaving = true;
             if self.map.active_nodes().all(|other| other.id == node || !votes(other.id)) {
-                obstacles.push(Obstacle::LastVoter(node));
+                obstacles.push(PlacementObstacle::LastVoter(node));
             }
         }
         // The leader removes a node only while most of the other voters are up.
         let is_needed = |node: &NodeId| self.map.wishes.rebalance || (is_leaving && votes(*node));
-        obstacles.extend(self.silent_members().filter(is_needed).map(Obstacle::Silent));
+        obstacles.extend(self.silent_members().filter(is_needed).map(PlacementObstacle::Silent));
         obstacles
     }
 
     /// A line for the first move that fails for a reason which only its nodes know, such as a
     /// damaged copy.
-    fn failing_move(&self, explained: &BTreeMap<Obstacle, Vec<ShardId>>) -> Option<String> {
+    fn failing_move(
+        &self,
+        explained: &BTreeMap<PlacementObstacle, Vec<ShardId>>,
+    ) -> Option<String> {
         let progress = self.progress();
         let explained: BTreeSet<_> = explained.values().flatten().collect();
         let mut shards = self.running.iter().map(|running| running.place.shard.id);
@@ -100,7 +103,7 @@ impl Plan<'_> {
     }
 
     /// The message for an obstacle that blocks the shards `ids`, with its remedy.
-    fn explain(&self, obstacle: Obstacle, ids: &[ShardId]) -> String {
+    fn explain(&self, obstacle: PlacementObstacle, ids: &[ShardId]) -> String {
         let map = self.map;
         let shards = name(ids);
         let first = ids.first().and_then(|shard| map.shard(*shard));
@@ -122,13 +125,13 @@ impl Plan<'_> {
         };
 
         match obstacle {
-            Obstacle::TooFewNodes(node) => format!(
+            PlacementObstacle::TooFewNodes(node) => format!(
                 "node {} cannot be drained, because too few other nodes are left for the copies of {shards}: add a \
                  node, or {}",
                 map.name_of(node),
                 fewer_copies(usize::MAX)
             ),
-            Obstacle::NoRoomForDrain(node) => {
+            PlacementObstacle::NoRoomForDrain(node) => {
                 let staying = first.map_or(0, |place| place.shard.owners.len().saturating_sub(1));
                 let fewer = (staying > 0).then(|| format!(", or {}", fewer_copies(staying)));
                 format!(
@@ -139,22 +142,22 @@ impl Plan<'_> {
                     fewer.unwrap_or_default()
                 )
             }
-            Obstacle::NoRoomForCopy { copies } => format!(
+            PlacementObstacle::NoRoomForCopy { copies } => format!(
                 "no node has space for another copy of {shards}: {}, or {}",
                 more_room(),
                 fewer_copies(copies)
             ),
-            Obstacle::NoRoomForBalance(node) => format!(
+            PlacementObstacle::NoRoomForBalance(node) => format!(
                 "the rebalance skips node {}, which must keep twice its low_space_bytes free: add \
                  a node, or free some space on it, and then run 'quorate node-ctl rebalance'",
                 map.name_of(node)
             ),
-            Obstacle::Uploading(node) => format!(
+            PlacementObstacle::Uploading(node) => format!(
                 "the drain of node {} waits for {shards}, because {}",
                 map.name_of(node),
                 restore.unwrap_or_default()
             ),
-            Obstacle::Silent(node) => {
+            PlacementObstacle::Silent(node) => {
                 let held = match ids {
                     [] if map.wishes.rebalance => "the rebalance",
                     [] => "the removal of a node",
@@ -164,7 +167,7 @@ impl Plan<'_> {
                 let remedy = if_gone_for_good(map, node);
                 format!("node {name} does not answer, which holds up {held}: start it. {remedy}")
             }
-            Obstacle::CopiesLost => {
+            PlacementObstacle::CopiesLost => {
                 let remedy = restore.unwrap_or_else(|| {
                     let shard = first.map(|place| place.shard.id.to_string()).unwrap_or_default();
                     format!(
@@ -174,7 +177,7 @@ impl Plan<'_> {
                 });
                 format!("{shards} cannot move, because too many copies were lost: {remedy}")
             }
-            Obstacle::LastVoter(node) => format!(
+            PlacementObstacle::LastVoter(node) => format!(
                 "node {} cannot leave, because no other node may vote: run 'quorate node-ctl promote {}'",
                 map.name_of(node),
                 shell::operand(receivers().next().map_or("NODE", |other| &other.name))
@@ -196,8 +199,11 @@ impl Plan<'_> {
             let mut shards = shards.clone();
             match (wish, obstacle) {
                 // A further drain may also remove the node that an earlier drain relies on.
-                (Wish::Drain { .. }, Obstacle::TooFewNodes(_) | Obstacle::NoRoomForDrain(_)) => {}
-                (Wish::Copies { policy, .. }, Obstacle::NoRoomForCopy { .. }) => {
+                (
+                    Wish::Drain { .. },
+                    PlacementObstacle::TooFewNodes(_) | PlacementObstacle::NoRoomForDrain(_),
+                ) => {}
+                (Wish::Copies { policy, .. }, PlacementObstacle::NoRoomForCopy { .. }) => {
                     let own = self.map.shards().filter(|place| place.policy.id == policy);
                     let own: BTreeSet<ShardId> = own.map(|place| place.shard.id).collect();
                     shards.retain(|shard| own.contains(shard));
@@ -209,7 +215,7 @@ impl Plan<'_> {
     }
 }
 
-impl Obstacle {
+impl PlacementObstacle {
     /// The node whose drain this obstacle holds up, if it belongs to one drain.
     const fn drained(self) -> Option<NodeId> {
         match self {

@@ -9,7 +9,7 @@ use quorate_protocol::{
     message::{Load, MovePlan, PlannedMove},
 };
 
-use super::{Plan, Planned, admit::Progress};
+use super::{Plan, ShardMove, admit::ProgressByShard};
 
 /// The rate at which a node is assumed to receive shards until a move has measured it, in bytes per
 /// second.
@@ -56,7 +56,7 @@ impl Plan<'_> {
         };
         let rate = self.loads.values().map(rate_of).max().filter(|rate| *rate > 0);
 
-        let wait = |planned: &Planned<'_>| {
+        let wait = |planned: &ShardMove<'_>| {
             self.delay(planned).or_else(|| self.hold_up(planned, &progress))
         };
         let planned = self.planned.iter().map(|planned| describe(planned, wait(planned)));
@@ -76,14 +76,18 @@ impl Plan<'_> {
         }
     }
 
-    fn describe_running(&self, running: &Planned<'_>, progress: &Progress<'_>) -> PlannedMove {
+    fn describe_running(
+        &self,
+        running: &ShardMove<'_>,
+        progress: &ProgressByShard<'_>,
+    ) -> PlannedMove {
         let step = self.map.move_of(running.place.shard.id).map(|known| known.step);
         PlannedMove { step, ..describe(running, self.hold_up(running, progress)) }
     }
 }
 
-fn describe(planned: &Planned<'_>, waits_for: Option<String>) -> PlannedMove {
-    let Planned { place, from, to, reason, bytes, copied_bytes } = *planned;
+fn describe(planned: &ShardMove<'_>, waits_for: Option<String>) -> PlannedMove {
+    let ShardMove { place, from, to, reason, bytes, copied_bytes } = *planned;
     let shard = place.shard.id;
     PlannedMove { shard, from, to, reason, step: None, bytes, copied_bytes, waits_for }
 }

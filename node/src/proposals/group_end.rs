@@ -10,7 +10,7 @@ use quorate_protocol::{
     map::{ClusterMap, Group, Shard},
 };
 
-use crate::context::Context;
+use crate::context::NodeContext;
 
 /// From this minor version on, a node moves the points and hints that it holds after the end of a
 /// group.
@@ -18,7 +18,7 @@ const STRAYS_MINOR: u16 = 4;
 
 /// Returns one of the `silent` members whose answer is needed to end the group, if there is one.
 pub(crate) fn needed_to_end(
-    cx: &Context,
+    cx: &NodeContext,
     map: &ClusterMap,
     group: &Group,
     silent: &[NodeId],

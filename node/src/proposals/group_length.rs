@@ -20,8 +20,8 @@ use tokio::time::{Instant, timeout};
 use crate::{
     config::NodeConfig,
     context::{
-        Context,
-        shard_weights::{Lead, Reported},
+        NodeContext,
+        shard_weights::{LeaderReach, ReportedWeights},
     },
 };
 
@@ -46,7 +46,7 @@ pub(crate) fn weight(config: &NodeConfig, bytes: u64, series: u64) -> u64 {
 
 /// The term and the members that are up, if this node leads. Collected sizes count as current while
 /// this is unchanged.
-pub(crate) fn lead(cx: &Context) -> Lead {
+pub(crate) fn lead(cx: &NodeContext) -> LeaderReach {
     let term = cx.meta.leads()?;
     let map = cx.meta.map();
     Some((term, map.active_nodes().map(|node| node.id).filter(|id| cx.is_up(*id)).collect()))
@@ -54,10 +54,10 @@ pub(crate) fn lead(cx: &Context) -> Lead {
 
 /// Requests a collection of the shard sizes, and waits briefly for it, if they are unknown after a
 /// start or an election.
-async fn learn_sizes(cx: &Context, deadline: Instant) {
-    let mut collected = cx.reported.lead.subscribe();
+async fn learn_sizes(cx: &NodeContext, deadline: Instant) {
+    let mut collected = cx.shard_weights.lead.subscribe();
     if *collected.borrow() != lead(cx) {
-        cx.reported.collect_now.notify_one();
+        cx.shard_weights.collect_now.notify_one();
         let max_wait = SIZES_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
         let _ = timeout(max_wait, collected.wait_for(|collected| *collected == lead(cx))).await;
     }
@@ -65,7 +65,7 @@ async fn learn_sizes(cx: &Context, deadline: Instant) {
 
 /// Proposes longer groups for the times that a change asks for, before that change. This node must
 /// be the leader.
-pub(super) async fn grow_before(cx: &Context, change: &Change, deadline: Instant) {
+pub(super) async fn grow_before(cx: &NodeContext, change: &Change, deadline: Instant) {
     let asked: Vec<(PolicyId, Vec<i64>)> = match change {
         Change::CreateGroups { policy, times } if times.len() <= MAX_NEW_GROUPS => {
             vec![(*policy, times.clone())]
@@ -90,12 +90,12 @@ pub(super) async fn grow_before(cx: &Context, change: &Change, deadline: Instant
     }
 }
 
-fn grown_groups(cx: &Context, policy: PolicyId, times: &[i64]) -> Vec<GrownGroup> {
+fn grown_groups(cx: &NodeContext, policy: PolicyId, times: &[i64]) -> Vec<GrownGroup> {
     let map = cx.meta.map();
     let Some(policy) = map.growing_policy(policy) else { return Vec::new() };
     let now = i64::try_from(cx.clocks.now()).unwrap_or(i64::MAX);
     let limit = limit(&cx.config);
-    times.iter().filter_map(|time| grown(policy, *time, now, &cx.reported, limit)).collect()
+    times.iter().filter_map(|time| grown(policy, *time, now, &cx.shard_weights, limit)).collect()
 }
 
 /// The group to create for a time that has none, if it should be longer than a week. It is twice as
@@ -105,7 +105,7 @@ fn grown(
     policy: &Policy,
     time: i64,
     now: i64,
-    reported: &Reported,
+    shard_weights: &ReportedWeights,
     limit: u64,
 ) -> Option<GrownGroup> {
     if policy.group_at(time).is_some() {
@@ -126,7 +126,7 @@ fn grown(
     for group in samples.iter().chain(after) {
         // A group that has ended early may have received most of its data in its last hour, so its
         // mean rate is meaningless.
-        let weight = reported.of(group).filter(|weight| *weight < limit / 4 * 3)?;
+        let weight = shard_weights.of(group).filter(|weight| *weight < limit / 4 * 3)?;
         // The length in which this group's write rate would fill half of the limit.
         let fitting = u128::from(span(group)) * u128::from(limit / 2) / u128::from(weight.max(1));
         weeks = weeks.min(u64::try_from(fitting / u128::from(WEEK)).unwrap_or(u64::MAX));
@@ -148,7 +148,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::context::shard_weights::Weights;
+    use crate::context::shard_weights::ShardWeights;
 
     const LIMIT: u64 = 6_400;
 
@@ -156,7 +156,7 @@ mod tests {
     /// their weight.
     fn weeks(groups: &[(i64, i64, Option<u64>)], now: i64) -> Option<(u64, u64)> {
         let week = WEEK.cast_signed();
-        let mut weights = Weights::new();
+        let mut weights = ShardWeights::new();
         let mut known = Vec::new();
         for (&(first, weeks, weight), id) in groups.iter().zip(1..) {
             weights.extend(weight.map(|weight| (ShardId(id), weight)));
@@ -174,9 +174,9 @@ mod tests {
             groups: known,
             deleted: Vec::new(),
         };
-        let reported = Reported::default();
-        reported.replace(weights);
-        let grown = grown(&policy, 100 * week, now * week, &reported, LIMIT);
+        let shard_weights = ReportedWeights::default();
+        shard_weights.replace(weights);
+        let grown = grown(&policy, 100 * week, now * week, &shard_weights, LIMIT);
         grown.map(|growth| (growth.weeks_before, growth.weeks_after))
     }
 

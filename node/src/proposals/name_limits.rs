@@ -19,7 +19,7 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use super::submit;
-use crate::context::Context;
+use crate::context::NodeContext;
 
 /// Once the names take this many bytes, the cluster enables the limit on their total size, even if
 /// it has reached no other limit.
@@ -29,7 +29,7 @@ const BOUNDED_FROM: usize = MAX_NAME_BYTES / 32;
 /// again. Only the outcome shows that reliably, because other commands may add fields at the same
 /// time.
 pub(crate) async fn submit_raising_limits(
-    cx: &Context,
+    cx: &NodeContext,
     request: Propose,
     change: Change,
     deadline: Instant,
@@ -49,7 +49,7 @@ pub(crate) async fn submit_raising_limits(
 /// Submits a change that adds fields. While a limit refuses it, raises the next limit that is still
 /// low, and submits the change again.
 async fn submit_fields(
-    cx: &Context,
+    cx: &NodeContext,
     request: Propose,
     change: Change,
     deadline: Instant,

@@ -6,10 +6,10 @@
 use quorate_protocol::{deletion::Deletion, map::ShardPlace, message::Failure};
 
 use super::rebuild::propose;
-use crate::context::Context;
+use crate::context::NodeContext;
 
 /// Records the loss, unless the cluster has no query whose results it could spoil.
-pub(super) async fn record(cx: &Context, place: &ShardPlace<'_>) -> Result<(), Failure> {
+pub(super) async fn record(cx: &NodeContext, place: &ShardPlace<'_>) -> Result<(), Failure> {
     if !cx.meta.map().definitions.iter().any(|definition| definition.as_query().is_some()) {
         return Ok(());
     }

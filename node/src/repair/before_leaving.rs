@@ -29,7 +29,10 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{Repairs, Task, ask_for_repair, hint_limit::Pacing, verify_remaining::Unsound};
+use super::{
+    RepairService, RepairTask, ask_for_repair, hint_limit::RepairPacing,
+    verify_remaining::CopyNotIntact,
+};
 use crate::{context::reach, members::duplicates::answers_late};
 
 /// How often the other owners of a shard are asked, and the pause in between.
@@ -44,7 +47,7 @@ const MAX_RESULT_AGE: Duration = Duration::from_secs(30);
 
 /// The progress of copying a leaving node's rows to the other owners.
 #[derive(Clone, Debug, Default)]
-struct Progress {
+struct RowHandoverProgress {
     shards_done: usize,
     shards: usize,
     /// The reason why the work is waiting, if it is.
@@ -55,9 +58,9 @@ struct Progress {
 
 /// The running handovers, and those whose result has not been collected, by leaving node.
 #[derive(Debug, Default)]
-pub(super) struct Handovers(Mutex<BTreeMap<NodeId, watch::Receiver<Progress>>>);
+pub(super) struct RowHandovers(Mutex<BTreeMap<NodeId, watch::Receiver<RowHandoverProgress>>>);
 
-impl Repairs {
+impl RepairService {
     /// Returns once other owners have all rows of a node that wants to leave.
     ///
     /// # Errors
@@ -70,7 +73,7 @@ impl Repairs {
     ) -> Result<(), (Code, String)> {
         let mut progress = self.begin_spread(node);
         let _ = timeout_at(deadline, progress.wait_for(|progress| progress.end.is_some())).await;
-        let Progress { shards_done, shards, waits_for, end } = progress.borrow().clone();
+        let RowHandoverProgress { shards_done, shards, waits_for, end } = progress.borrow().clone();
         let Some((_, result)) = end else {
             let name = self.cx.name_of(node);
             let doing = waits_for.unwrap_or_else(|| {
@@ -84,13 +87,13 @@ impl Repairs {
     }
 
     /// Begins the work, unless it is running or has a recent result.
-    fn begin_spread(self: &Arc<Self>, node: NodeId) -> watch::Receiver<Progress> {
+    fn begin_spread(self: &Arc<Self>, node: NodeId) -> watch::Receiver<RowHandoverProgress> {
         let mut spreads = self.spreads.0.locked();
         spreads.retain(|_, progress| {
             progress.borrow().end.as_ref().is_none_or(|(at, _)| at.elapsed() < MAX_RESULT_AGE)
         });
         let begin = || {
-            let (progress, seen) = watch::channel(Progress::default());
+            let (progress, seen) = watch::channel(RowHandoverProgress::default());
             let repairs = Arc::clone(self);
             self.cx.spawn(async move {
                 let result = repairs.spread_all(node, &progress).await;
@@ -106,7 +109,7 @@ impl Repairs {
     async fn spread_all(
         self: &Arc<Self>,
         node: NodeId,
-        progress: &watch::Sender<Progress>,
+        progress: &watch::Sender<RowHandoverProgress>,
     ) -> Result<(), String> {
         let map = self.cx.meta.map();
         let own =
@@ -153,7 +156,7 @@ impl Repairs {
         self: &Arc<Self>,
         shard: ShardId,
         others: &[NodeId],
-        progress: &watch::Sender<Progress>,
+        progress: &watch::Sender<RowHandoverProgress>,
     ) -> Result<Vec<NodeId>, String> {
         let checks = others.iter().map(|owner| self.await_sound(shard, *owner, progress));
         let results = join_all(checks.collect::<Vec<_>>()).await;
@@ -163,7 +166,7 @@ impl Repairs {
         for (owner, result) in others.iter().zip(results) {
             match result {
                 Ok(()) => sound.push(*owner),
-                Err(why @ Unsound::Damaged(_)) => return Err(why.to_string()),
+                Err(why @ CopyNotIntact::Damaged(_)) => return Err(why.to_string()),
                 Err(why) => unread = Some(why.to_string()),
             }
         }
@@ -176,12 +179,12 @@ impl Repairs {
         self: &Arc<Self>,
         shard: ShardId,
         owner: NodeId,
-        progress: &watch::Sender<Progress>,
-    ) -> Result<(), Unsound> {
+        progress: &watch::Sender<RowHandoverProgress>,
+    ) -> Result<(), CopyNotIntact> {
         let damage = match self.check_copy(shard, owner).await {
             // A shard that was dropped meanwhile needs no copy.
             _ if self.cx.meta.map().shard(shard).is_none() => return Ok(()),
-            Err(damage @ Unsound::Damaged(_)) => damage,
+            Err(damage @ CopyNotIntact::Damaged(_)) => damage,
             other => return other,
         };
         progress.send_modify(|progress| {
@@ -219,14 +222,14 @@ impl Repairs {
         if others.is_empty() {
             return Err("none of its other replicas is up".to_owned());
         }
-        let task = Task {
+        let task = RepairTask {
             shard,
             from: i64::MIN,
             to: i64::MAX,
             up_to: Version(u64::MAX),
             with: Some(from),
             dry_run: false,
-            pacing: Pacing::Exempt,
+            pacing: RepairPacing::Exempt,
         };
 
         let mut why = String::new();
@@ -250,7 +253,7 @@ impl Repairs {
     }
 
     /// Runs a repair on an owner, which may be this node.
-    async fn pull_on(self: &Arc<Self>, owner: NodeId, task: Task) -> Result<(), String> {
+    async fn pull_on(self: &Arc<Self>, owner: NodeId, task: RepairTask) -> Result<(), String> {
         let unheard = if owner == self.cx.node {
             let progress = watch::Sender::new(Repaired::default());
             self.pull_missing(task, &progress).await.map_err(|failure| failure.detail)?

@@ -22,9 +22,9 @@ use quorate_protocol::{
 use tokio::sync::watch;
 
 use super::{
-    Repairs,
-    fetch::Source,
-    narrow::{Grid, Region},
+    RepairService,
+    fetch::SourceReplica,
+    narrow::{RegionGrid, ShardRegion},
     reconcile::{ReconcileError, ask, count_values, digests},
 };
 use crate::shard::BucketDigest;
@@ -36,20 +36,20 @@ const MAX_RANGES: usize = 4;
 /// Fetches from the owner with the most values. Returns the time ranges in which the owners may
 /// still differ.
 pub(super) async fn fetch(
-    repairs: &Arc<Repairs>,
+    repairs: &Arc<RepairService>,
     shard: ShardId,
     others: &[NodeId],
     progress: &watch::Sender<Repaired>,
 ) -> Result<Vec<Range<i64>>, ReconcileError> {
     let _permit = repairs.take_permit().await;
-    let sources = others.iter().map(|owner| Source::reach(repairs, *owner, shard, progress));
+    let sources = others.iter().map(|owner| SourceReplica::reach(repairs, *owner, shard, progress));
     let sources = try_join_all(sources).await?;
     let own = repairs.replicas.span(Span { shard, meta_index: repairs.cx.routing.index() }).await;
     let spans = sources.iter().map(|source| source.span);
     let Spanned { from, to, .. } = spans.fold(own.map_err(ReconcileError::Here)?, Spanned::join);
     let Some(first) = sources.first().filter(|_| from < to) else { return Ok(Vec::new()) };
 
-    let grid = Grid::over_times(Region { from, to, slice: Slice::ALL });
+    let grid = RegionGrid::over_times(ShardRegion { from, to, slice: Slice::ALL });
     let request = digests(first, grid.region, grid.bucket, grid.parts, Version(u64::MAX));
     let digest_here =
         || async { repairs.replicas.compare_of(request).await.map_err(ReconcileError::Here) };
@@ -88,7 +88,7 @@ pub(super) async fn fetch(
 }
 
 /// Ranges that cover every cell in which any two of the copies differ, ascending.
-fn differing(grid: &Grid, copies: &[Vec<BucketDigest>]) -> Vec<Range<i64>> {
+fn differing(grid: &RegionGrid, copies: &[Vec<BucketDigest>]) -> Vec<Range<i64>> {
     // Count the copies that have each digest. A cell differs unless all copies have the same one.
     let mut holders: BTreeMap<(i64, u64, u128), usize> = BTreeMap::new();
     for cell in copies.iter().flatten() {
@@ -122,7 +122,7 @@ mod tests {
             changes in prop::collection::btree_map(0..256_usize, (0..3_usize, any::<bool>()), 0..12),
         ) {
             let from = Windows::new(10).bounds(0).0;
-            let grid = Grid::over_times(Region { from, to: from + 2_560, slice: Slice::ALL });
+            let grid = RegionGrid::over_times(ShardRegion { from, to: from + 2_560, slice: Slice::ALL });
             let start = |at: usize| from + 10 * at as i64;
             let cell = |at| BucketDigest { part: 0, start: start(at), cells: 5, digest: 7 };
             let mut copies = vec![(0..256).map(cell).collect::<Vec<_>>(); 3];

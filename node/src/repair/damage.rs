@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use quorate_protocol::{id::ShardId, message::Notice, text::counted};
 use tokio::time::sleep;
 
-use super::Repairs;
+use super::RepairService;
 use crate::{
     losses::{Owner, Range},
     marks::{Mark, MarkReason},
@@ -22,7 +22,7 @@ use crate::{
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// The result of marking one loss.
-enum Marking {
+enum MarkingOutcome {
     /// The loss has its marks, or needs none.
     Done,
     /// The map does not have the shard yet.
@@ -32,7 +32,7 @@ enum Marking {
 }
 
 /// Turns losses into marks for as long as the node runs.
-pub(crate) async fn keep_marks(repairs: Arc<Repairs>) {
+pub(crate) async fn keep_marks(repairs: Arc<RepairService>) {
     let mut maps = repairs.cx.routing.changes();
     loop {
         maps.borrow_and_update();
@@ -41,15 +41,15 @@ pub(crate) async fn keep_marks(repairs: Arc<Repairs>) {
         let waiting = repairs.shards.losses().waiting().clone();
         for ((who, shard), range) in waiting {
             match mark_loss(&repairs, who, shard, range).await {
-                Marking::Done => {
+                MarkingOutcome::Done => {
                     let mut waiting = repairs.shards.losses().waiting();
                     // The loss may have grown meanwhile.
                     if waiting.get(&(who, shard)) == Some(&range) {
                         waiting.remove(&(who, shard));
                     }
                 }
-                Marking::Unknown => unknown = true,
-                Marking::Failed => failed = true,
+                MarkingOutcome::Unknown => unknown = true,
+                MarkingOutcome::Failed => failed = true,
             }
         }
         tokio::select! {
@@ -62,11 +62,16 @@ pub(crate) async fn keep_marks(repairs: Arc<Repairs>) {
 }
 
 /// Writes the marks for one loss. Without `shard`, the loss may concern any shard of that owner.
-async fn mark_loss(repairs: &Repairs, who: Owner, shard: Option<ShardId>, range: Range) -> Marking {
-    let Some(marks) = marks_for(repairs, who, shard, range) else { return Marking::Unknown };
+async fn mark_loss(
+    repairs: &RepairService,
+    who: Owner,
+    shard: Option<ShardId>,
+    range: Range,
+) -> MarkingOutcome {
+    let Some(marks) = marks_for(repairs, who, shard, range) else { return MarkingOutcome::Unknown };
     // If the data directory is gone, its files may still come back, and a mark would then be wrong.
     if !marks.is_empty() && repairs.replicas.data.is_gone().await {
-        return Marking::Failed;
+        return MarkingOutcome::Failed;
     }
     for mark in marks {
         if let Err(error) = repairs.marks.add(mark).await {
@@ -77,15 +82,15 @@ async fn mark_loss(repairs: &Repairs, who: Owner, shard: Option<ShardId>, range:
                 %error,
                 "cannot write a repair mark for lost data; retrying"
             );
-            return Marking::Failed;
+            return MarkingOutcome::Failed;
         }
     }
-    Marking::Done
+    MarkingOutcome::Done
 }
 
 /// The marks that a loss needs. Returns `None` if the map cannot tell yet.
 fn marks_for(
-    repairs: &Repairs,
+    repairs: &RepairService,
     who: Owner,
     shard: Option<ShardId>,
     range: Range,
@@ -118,7 +123,7 @@ fn marks_for(
     Some(marks)
 }
 
-impl Repairs {
+impl RepairService {
     /// The marks of this node, including those that it could not write yet. If its data directory
     /// is gone, all of its shards count as marked.
     pub(crate) fn marks_with_unwritten(&self) -> Vec<Mark> {

@@ -24,8 +24,11 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Repairs, compressed, hint_limit::Pacing, narrow::Region, reconcile::ReconcileError};
-use crate::{context::peer_health::Condition, shard::SeriesRows};
+use super::{
+    RepairService, compressed, hint_limit::RepairPacing, narrow::ShardRegion,
+    reconcile::ReconcileError,
+};
+use crate::{context::peer_health::PeerCondition, shard::SeriesRows};
 
 /// How long the other owner may be silent while it sends rows.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,8 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MERGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The other owner from which a repair pulls rows.
-pub(super) struct Source<'a> {
-    pub(super) repairs: &'a Arc<Repairs>,
+pub(super) struct SourceReplica<'a> {
+    pub(super) repairs: &'a Arc<RepairService>,
     pub(super) connection: Arc<Connection>,
     pub(super) shard: ShardId,
     /// The time range of the owner's copy when it was first asked.
@@ -44,15 +47,15 @@ pub(super) struct Source<'a> {
     pub(super) progress: &'a watch::Sender<Repaired>,
     /// Payload bytes of a page.
     pub(super) page_bytes: u32,
-    pub(super) pacing: Pacing,
+    pub(super) pacing: RepairPacing,
 }
 
 /// The payloads of frames, none of them empty.
-pub(super) type Page = VecDeque<Bytes>;
+pub(super) type FetchedPage = VecDeque<Bytes>;
 
 /// Rows that are still to be fetched: the series of a region, or those after a key.
-struct Remainder {
-    region: Region,
+struct UnfetchedRows {
+    region: ShardRegion,
     after: Option<Bytes>,
 }
 
@@ -67,7 +70,7 @@ enum PageEnd {
     Within,
 }
 
-impl Source<'_> {
+impl SourceReplica<'_> {
     /// Waits for an answer of the owner, but gives up if its reads hang, because other repairs need
     /// this repair's permit.
     pub(super) async fn answer<T>(
@@ -77,7 +80,7 @@ impl Source<'_> {
         let owner = self.connection.node();
         self.repairs
             .cx
-            .unless_peer_is(Condition::Hung, owner, answer)
+            .unless_peer_is(PeerCondition::Hung, owner, answer)
             .await
             .ok_or(ReconcileError::Sick)
     }
@@ -90,18 +93,18 @@ impl Source<'_> {
 
     /// Ingests all rows that the source has in a region. Returns the number of rows left out
     /// because they are ahead of this node's clock.
-    pub(super) async fn fetch(&self, region: Region) -> Result<u64, ReconcileError> {
+    pub(super) async fn fetch(&self, region: ShardRegion) -> Result<u64, ReconcileError> {
         let _claim = self.repairs.shards.claim(self.shard);
-        let mut open = vec![Remainder { region, after: None }];
-        let mut run = Run::new(self.repairs.cx.config.shard.repair_run_bytes());
-        let mut page = Page::new();
+        let mut open = vec![UnfetchedRows { region, after: None }];
+        let mut run = IngestRun::new(self.repairs.cx.config.shard.repair_run_bytes());
+        let mut page = FetchedPage::new();
         let mut early = 0;
         let mut outcome = Ok(());
         while outcome.is_ok()
             && let Some(stretch) = open.pop()
         {
             // Receive the next page while the previous one is ingested.
-            let mut next = Page::new();
+            let mut next = FetchedPage::new();
             let coming = async { Ok(self.page(&stretch, &mut next).await) };
             let (end, left_out) = tokio::try_join!(coming, self.ingest_rows(page, &mut run))?;
             early += left_out;
@@ -120,10 +123,10 @@ impl Source<'_> {
     /// whole.
     async fn page(
         &self,
-        stretch: &Remainder,
-        frames: &mut Page,
+        stretch: &UnfetchedRows,
+        frames: &mut FetchedPage,
     ) -> Result<PageEnd, ReconcileError> {
-        let Region { from, to, slice } = stretch.region;
+        let ShardRegion { from, to, slice } = stretch.region;
         let allowed = self.repairs.hint_limit.admit(self.shard, self.pacing).await?;
         let request = Pull {
             shard: self.shard,
@@ -170,7 +173,11 @@ impl Source<'_> {
 
     /// Adds the rows of a page to a run, and ingests the run whenever it is full. Returns the
     /// number of rows left out.
-    async fn ingest_rows(&self, mut page: Page, run: &mut Run) -> Result<u64, ReconcileError> {
+    async fn ingest_rows(
+        &self,
+        mut page: FetchedPage,
+        run: &mut IngestRun,
+    ) -> Result<u64, ReconcileError> {
         let mut early = 0;
         while !page.is_empty() {
             let shards = &self.repairs.shards;
@@ -206,7 +213,7 @@ impl Source<'_> {
     }
 }
 
-impl Repairs {
+impl RepairService {
     /// Waits while the merges of a shard are too far behind.
     pub(super) async fn wait_for_merges(&self, shard: ShardId) -> Result<(), ReconcileError> {
         let until = Instant::now() + MERGE_TIMEOUT;
@@ -220,10 +227,10 @@ impl Repairs {
     }
 }
 
-impl Remainder {
+impl UnfetchedRows {
     /// The rows that remain to be fetched after a page. If the page ends within a series, its last
     /// piece is dropped, and fetched again.
-    fn rest(self, end: PageEnd, page: &mut Page) -> Result<Vec<Self>, ReconcileError> {
+    fn rest(self, end: PageEnd, page: &mut FetchedPage) -> Result<Vec<Self>, ReconcileError> {
         if matches!(end, PageEnd::Complete) {
             return Ok(Vec::new());
         }
@@ -235,7 +242,8 @@ impl Remainder {
         if matches!(end, PageEnd::Within) {
             // The pieces of a series may overlap, but they ascend by their first times. So no
             // earlier row is still to come.
-            let region = Region { from, to: region.to, slice: Slice { first: hash, last: hash } };
+            let region =
+                ShardRegion { from, to: region.to, slice: Slice { first: hash, last: hash } };
             rest.push(Self { region, after: None });
             let frame = page.pop_back().filter(|_| offset > 0);
             page.extend(frame.map(|frame| frame.slice(..offset)));
@@ -245,13 +253,13 @@ impl Remainder {
 }
 
 /// A run of rows that are ingested together.
-pub(super) struct Run {
+pub(super) struct IngestRun {
     pub(super) rows: Vec<SeriesRows>,
     bytes: usize,
     limit: usize,
 }
 
-impl Run {
+impl IngestRun {
     /// An empty run that is full at `limit` bytes.
     pub(super) const fn new(limit: usize) -> Self {
         Self { rows: Vec::new(), bytes: 0, limit }
@@ -263,7 +271,10 @@ impl Run {
 
     /// Decodes rows of a page until a run is full, and returns that run. Returns no rows if the
     /// page ends first.
-    pub(super) fn fill(&mut self, page: &mut Page) -> Result<Vec<SeriesRows>, ReconcileError> {
+    pub(super) fn fill(
+        &mut self,
+        page: &mut FetchedPage,
+    ) -> Result<Vec<SeriesRows>, ReconcileError> {
         while let Some(frame) = page.front_mut() {
             let (key, block) = entry(frame)?;
             if frame.is_empty() {
@@ -298,7 +309,7 @@ struct LastPiece {
 }
 
 /// Finds the last entry of a page, by walking through its last frame.
-fn last_piece(page: &Page) -> Result<Option<LastPiece>, ReconcileError> {
+fn last_piece(page: &FetchedPage) -> Result<Option<LastPiece>, ReconcileError> {
     let Some(frame) = page.back() else { return Ok(None) };
     let mut rest = frame.clone();
     loop {

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep};
 
 use super::reconcile::ReconcileError;
 use crate::{
-    context::Context, handoff::DrainConfig, hint_delivery::Deliveries,
-    replica::hint_admission::Intake,
+    context::NodeContext, handoff::DrainConfig, hint_delivery::HintDeliveries,
+    replica::hint_admission::HintAdmission,
 };
 
 /// The minor version from which holders report their queues, and readers and repairs say whether
@@ -45,7 +45,7 @@ const PAGES_PER_SECOND: u64 = 4;
 
 /// The hints that a holder has queued for a target. This is part of the answer to `Arrivals`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Held {
+pub(crate) struct HintBacklog {
     /// In bytes per second; 0 for no limit.
     pub(crate) rate_limit: u64,
     pub(crate) bytes: u64,
@@ -55,7 +55,7 @@ pub(crate) struct Held {
 
 /// How the limit applies to one repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pacing {
+pub(crate) enum RepairPacing {
     /// The limit does not apply, because the repair has limits of its own: it refills, moves or
     /// fixes a copy, or an operator has asked for it.
     Exempt,
@@ -68,17 +68,17 @@ pub(crate) enum Pacing {
 
 /// The restriction that hints put on the repairs of a shard. The strictest one sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Demand {
+enum RepairRestriction {
     Wait,
     /// At most this many bytes per second.
     Rate(u64),
 }
 
 /// The last answer of a member.
-struct Report {
+struct HolderReport {
     connection: u64,
     /// The member's queue, if the rate limit is slowing its delivery.
-    limited: Option<Held>,
+    limited: Option<HintBacklog>,
     /// Since when the queue has held less than the limit allows in one second.
     short_since: Option<Instant>,
     /// This node's own limit at that time.
@@ -86,8 +86,8 @@ struct Report {
 }
 
 #[derive(Default)]
-struct State {
-    reports: BTreeMap<NodeId, Report>,
+struct HintLimitState {
+    reports: BTreeMap<NodeId, HolderReport>,
     /// Until when a read needs each shard.
     needed: BTreeMap<ShardId, Instant>,
     /// The shards that a limited repair is working on.
@@ -98,24 +98,28 @@ struct State {
 
 /// The state that decides how the rate limit of hints applies to repairs.
 pub(crate) struct HintLimit {
-    cx: Arc<Context>,
-    intake: Arc<Intake>,
-    deliveries: Arc<Deliveries>,
-    state: Mutex<State>,
+    cx: Arc<NodeContext>,
+    hint_admission: Arc<HintAdmission>,
+    deliveries: Arc<HintDeliveries>,
+    state: Mutex<HintLimitState>,
 }
 
 /// Keeps other limited repairs off a shard until it is dropped.
-pub(super) struct Claim<'a>(&'a HintLimit, ShardId);
+pub(super) struct LimitedRepairClaim<'a>(&'a HintLimit, ShardId);
 
-impl Drop for Claim<'_> {
+impl Drop for LimitedRepairClaim<'_> {
     fn drop(&mut self) {
         self.0.state.locked().claimed.remove(&self.1);
     }
 }
 
 impl HintLimit {
-    pub(crate) fn new(cx: Arc<Context>, intake: Arc<Intake>, deliveries: Arc<Deliveries>) -> Self {
-        Self { cx, intake, deliveries, state: Mutex::default() }
+    pub(crate) fn new(
+        cx: Arc<NodeContext>,
+        hint_admission: Arc<HintAdmission>,
+        deliveries: Arc<HintDeliveries>,
+    ) -> Self {
+        Self { cx, hint_admission, deliveries, state: Mutex::default() }
     }
 
     /// The limit of this node's own deliveries.
@@ -131,11 +135,11 @@ impl HintLimit {
     }
 
     /// Records a member's answer. An earlier release reports only the number of its hints.
-    pub(crate) fn heard(&self, connection: &Connection, hints: u64, held: Option<Held>) {
-        let assumed = |rate_limit| Held { rate_limit, bytes: u64::MAX, shards: None };
-        let held = held.or_else(|| self.assumed_limit().map(assumed));
-        let held = held.filter(|held| hints > 0 && held.rate_limit > 0);
-        let is_long = held.as_ref().is_some_and(|held| held.bytes > held.rate_limit);
+    pub(crate) fn heard(&self, connection: &Connection, hints: u64, backlog: Option<HintBacklog>) {
+        let assumed = |rate_limit| HintBacklog { rate_limit, bytes: u64::MAX, shards: None };
+        let backlog = backlog.or_else(|| self.assumed_limit().map(assumed));
+        let backlog = backlog.filter(|backlog| hints > 0 && backlog.rate_limit > 0);
+        let is_long = backlog.as_ref().is_some_and(|backlog| backlog.bytes > backlog.rate_limit);
 
         let node = connection.node();
         let own_limit = self.own_limit();
@@ -146,15 +150,15 @@ impl HintLimit {
         let short_since = before.map(|before| before.short_since.unwrap_or_else(Instant::now));
         let is_ending = short_since.is_some_and(|since| since.elapsed() < DRAIN_GRACE);
         let connection = connection.stable_id();
-        let limited = held.filter(|_| is_long || is_ending);
-        state.reports.insert(node, Report { connection, limited, short_since, own_limit });
+        let limited = backlog.filter(|_| is_long || is_ending);
+        state.reports.insert(node, HolderReport { connection, limited, short_since, own_limit });
     }
 
     /// How long a holder's delivery will take at its limit, as of its last answer.
     pub(crate) fn time_left(&self, holder: NodeId) -> Duration {
         let state = self.state.locked();
-        let held = state.reports.get(&holder).and_then(|report| report.limited.as_ref());
-        held.map_or(Duration::ZERO, |held| time_for(held.bytes, held.rate_limit))
+        let backlog = state.reports.get(&holder).and_then(|report| report.limited.as_ref());
+        backlog.map_or(Duration::ZERO, |backlog| time_for(backlog.bytes, backlog.rate_limit))
     }
 
     /// Lifts the limit of a shard for a moment, because a read cannot do without this replica.
@@ -171,23 +175,23 @@ impl HintLimit {
     }
 
     /// How a repair of the shard may run; `None` while it has to wait for hints.
-    pub(crate) fn pacing(&self, shard: ShardId) -> Option<Pacing> {
+    pub(crate) fn pacing(&self, shard: ShardId) -> Option<RepairPacing> {
         match self.demand_on_repairs(shard) {
-            None => Some(Pacing::Full),
-            Some(Demand::Rate(_)) => Some(Pacing::Limited),
-            Some(Demand::Wait) => None,
+            None => Some(RepairPacing::Full),
+            Some(RepairRestriction::Rate(_)) => Some(RepairPacing::Limited),
+            Some(RepairRestriction::Wait) => None,
         }
     }
 
     /// Like `demand`, but `None` while a read has lifted the limit of the shard.
-    fn demand_on_repairs(&self, shard: ShardId) -> Option<Demand> {
+    fn demand_on_repairs(&self, shard: ShardId) -> Option<RepairRestriction> {
         let is_needed =
             self.state.locked().needed.get(&shard).is_some_and(|until| *until > Instant::now());
         self.demand(shard).filter(|_| !is_needed)
     }
 
     /// The strictest restriction that any other member's hints put on the shard.
-    fn demand(&self, shard: ShardId) -> Option<Demand> {
+    fn demand(&self, shard: ShardId) -> Option<RepairRestriction> {
         let snapshot = self.cx.routing.current();
         let state = self.state.locked();
         let others = snapshot.map.active_nodes().filter(|node| node.id != self.cx.node);
@@ -196,37 +200,48 @@ impl HintLimit {
 
     /// The restriction from one member: wait while its limited hints for the shard arrive, and keep
     /// to its limit while they do not.
-    fn demand_of(&self, member: NodeId, report: Option<&Report>, shard: ShardId) -> Option<Demand> {
+    fn demand_of(
+        &self,
+        member: NodeId,
+        report: Option<&HolderReport>,
+        shard: ShardId,
+    ) -> Option<RepairRestriction> {
         let connection = self.cx.connection(member).map(|connection| connection.stable_id());
         let Some(current) = report.filter(|report| Some(report.connection) == connection) else {
             // A member that has not answered may hold any hints. The settings of a dead member
             // cannot be changed, so a change of this node's limit overrides that member's last
             // report.
             let last = report.filter(|report| report.own_limit == self.own_limit());
-            let limit = last.and_then(|last| last.limited.as_ref()).map(|held| held.rate_limit);
-            return limit.or_else(|| self.assumed_limit()).map(Demand::Rate);
+            let limit =
+                last.and_then(|last| last.limited.as_ref()).map(|backlog| backlog.rate_limit);
+            return limit.or_else(|| self.assumed_limit()).map(RepairRestriction::Rate);
         };
 
-        let has_shard = |held: &&Held| held.shards.as_ref().is_none_or(|all| all.contains(&shard));
+        let has_shard =
+            |backlog: &&HintBacklog| backlog.shards.as_ref().is_none_or(|all| all.contains(&shard));
         let limit = current.limited.as_ref().filter(has_shard)?.rate_limit;
         let is_recent = |(at, bytes): (Instant, u32)| {
             at.elapsed() < time_for(bytes.into(), limit) + DELIVERY_GRACE
         };
-        let arrives = self.intake.last_delivery(member).is_some_and(is_recent);
-        Some(if arrives { Demand::Wait } else { Demand::Rate(limit) })
+        let arrives = self.hint_admission.last_delivery(member).is_some_and(is_recent);
+        Some(if arrives { RepairRestriction::Wait } else { RepairRestriction::Rate(limit) })
     }
 
     /// Makes the limited repairs of a shard take turns. Otherwise a mark and a comparison would
     /// pull the same rows in parallel.
-    pub(super) async fn claim(&self, shard: ShardId, pacing: Pacing) -> Option<Claim<'_>> {
-        if pacing != Pacing::Limited {
+    pub(super) async fn claim(
+        &self,
+        shard: ShardId,
+        pacing: RepairPacing,
+    ) -> Option<LimitedRepairClaim<'_>> {
+        if pacing != RepairPacing::Limited {
             return None;
         }
         // A repair that a read needs does not wait, because the other one may be pulling from a
         // sick owner.
         while self.demand_on_repairs(shard).is_some() {
             if self.state.locked().claimed.insert(shard) {
-                return Some(Claim(self, shard));
+                return Some(LimitedRepairClaim(self, shard));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -238,15 +253,15 @@ impl HintLimit {
     pub(super) async fn admit(
         &self,
         shard: ShardId,
-        pacing: Pacing,
+        pacing: RepairPacing,
     ) -> Result<u32, ReconcileError> {
-        if pacing == Pacing::Exempt {
+        if pacing == RepairPacing::Exempt {
             return Ok(u32::MAX);
         }
         loop {
             let rate = match self.demand_on_repairs(shard) {
                 None => return Ok(u32::MAX),
-                Some(Demand::Rate(rate)) if pacing == Pacing::Limited => rate,
+                Some(RepairRestriction::Rate(rate)) if pacing == RepairPacing::Limited => rate,
                 Some(_) => return Err(ReconcileError::Postponed),
             };
             let wait = self.state.locked().limiter.map_or(Duration::ZERO, |(limiter, used_at)| {
@@ -263,9 +278,9 @@ impl HintLimit {
     }
 
     /// Counts the bytes that a repair has received against the limit.
-    pub(super) fn charge(&self, shard: ShardId, pacing: Pacing, bytes: usize) {
-        if pacing == Pacing::Limited
-            && let Some(Demand::Rate(rate)) = self.demand_on_repairs(shard)
+    pub(super) fn charge(&self, shard: ShardId, pacing: RepairPacing, bytes: usize) {
+        if pacing == RepairPacing::Limited
+            && let Some(RepairRestriction::Rate(rate)) = self.demand_on_repairs(shard)
         {
             let mut state = self.state.locked();
             let now = Instant::now();

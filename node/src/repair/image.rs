@@ -21,9 +21,9 @@ use quorate_transport::image::Download;
 use tokio::sync::watch;
 
 use super::{
-    Repairs,
-    fetch::Source,
-    narrow::Region,
+    RepairService,
+    fetch::SourceReplica,
+    narrow::ShardRegion,
     reconcile::{ReconcileError, ask, digests},
 };
 use crate::shard::Incoming;
@@ -32,7 +32,7 @@ use crate::shard::Incoming;
 /// Returns whether the shard is now finished on this node, with the same values as on all of
 /// `others`.
 pub(super) async fn fill(
-    repairs: &Arc<Repairs>,
+    repairs: &Arc<RepairService>,
     shard: ShardId,
     others: &[NodeId],
     progress: &watch::Sender<Repaired>,
@@ -42,7 +42,7 @@ pub(super) async fn fill(
         return Ok(false);
     }
 
-    let sources = others.iter().map(|owner| Source::reach(repairs, *owner, shard, progress));
+    let sources = others.iter().map(|owner| SourceReplica::reach(repairs, *owner, shard, progress));
     let sources = &try_join_all(sources).await?;
     let Some(first) = sources.first() else { return Ok(false) };
     for source in sources {
@@ -68,8 +68,8 @@ pub(super) async fn fill(
 
 /// Copies the source's file. Returns false if the source has no file in a format that all members
 /// can read, or if this node already has stored rows.
-async fn copy(source: &Source<'_>) -> Result<bool, ReconcileError> {
-    let Source { repairs, shard, .. } = *source;
+async fn copy(source: &SourceReplica<'_>) -> Result<bool, ReconcileError> {
+    let SourceReplica { repairs, shard, .. } = *source;
     if repairs.shards.has_runs(shard) {
         return Ok(false);
     }
@@ -98,7 +98,7 @@ async fn copy(source: &Source<'_>) -> Result<bool, ReconcileError> {
     Ok(true)
 }
 
-impl Repairs {
+impl RepairService {
     /// Writes a piece of a file that this node receives. The writes are throttled while clients
     /// write.
     pub(crate) async fn store_piece(
@@ -107,7 +107,7 @@ impl Repairs {
         mut offset: u64,
         piece: Bytes,
     ) -> Result<(), Failure> {
-        let mut chunks = self.pace.chunks(piece);
+        let mut chunks = self.pacer.chunks(piece);
         loop {
             let (chunk, is_last) = chunks.next().await;
             let bytes = chunk.len() as u64;
@@ -123,8 +123,11 @@ impl Repairs {
 }
 
 /// Compares the digests of whole copies, which finished shards have stored.
-async fn are_equal(any: &Source<'_>, sources: &[Source<'_>]) -> Result<bool, ReconcileError> {
-    let region = Region { from: i64::MIN, to: i64::MAX, slice: Slice::ALL };
+async fn are_equal(
+    any: &SourceReplica<'_>,
+    sources: &[SourceReplica<'_>],
+) -> Result<bool, ReconcileError> {
+    let region = ShardRegion { from: i64::MIN, to: i64::MAX, slice: Slice::ALL };
     let request = digests(any, region, 0, 1, Version(u64::MAX));
     let here = any.repairs.replicas.compare_of(request).await.map_err(ReconcileError::Here)?;
     for source in sources {

@@ -8,17 +8,17 @@ use bytes::Bytes;
 use quorate_protocol::{code::Code, id::ShardId, message::Failure};
 
 use super::{
-    Repairs,
-    fetch::{Page, Run},
+    RepairService,
+    fetch::{FetchedPage, IngestRun},
     reconcile::ReconcileError,
 };
 use crate::shard::SeriesRows;
 
-impl Repairs {
+impl RepairService {
     /// Ingests the entries of a frame, run by run. Some of them may be stored after a failure.
     pub(crate) async fn ingest(&self, shard: ShardId, payload: Bytes) -> Result<(), Failure> {
         let _permit = self.take_permit().await;
-        let page = Page::from_iter(Some(payload).filter(|payload| !payload.is_empty()));
+        let page = FetchedPage::from_iter(Some(payload).filter(|payload| !payload.is_empty()));
         self.ingest_page(shard, page).await.map_err(|error| match error {
             ReconcileError::Here(failure) => failure,
             ReconcileError::Full => {
@@ -29,8 +29,12 @@ impl Repairs {
         })
     }
 
-    async fn ingest_page(&self, shard: ShardId, mut page: Page) -> Result<(), ReconcileError> {
-        let mut run = Run::new(self.cx.config.shard.repair_run_bytes());
+    async fn ingest_page(
+        &self,
+        shard: ShardId,
+        mut page: FetchedPage,
+    ) -> Result<(), ReconcileError> {
+        let mut run = IngestRun::new(self.cx.config.shard.repair_run_bytes());
         while !page.is_empty() {
             let full;
             (full, run, page) =

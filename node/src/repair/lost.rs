@@ -19,8 +19,8 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{Repairs, rebuild::propose};
-use crate::routing::Snapshot;
+use super::{RepairService, rebuild::propose};
+use crate::routing::RoutingSnapshot;
 
 /// The pause before a report is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const UNHEARD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tells the cluster of each loss, for as long as the node runs.
-pub(crate) async fn report(repairs: Arc<Repairs>) {
+pub(crate) async fn report(repairs: Arc<RepairService>) {
     let mut later = repairs.shards.lost();
     loop {
         // The losses that were found at the start count as one. A later loss restarts the report.
@@ -46,7 +46,7 @@ pub(crate) async fn report(repairs: Arc<Repairs>) {
 }
 
 /// Reports the first `losses` losses, and then records the shards that become whole again.
-async fn report_once(repairs: &Arc<Repairs>, losses: u64) {
+async fn report_once(repairs: &Arc<RepairService>, losses: u64) {
     let begun = Instant::now();
     let index = loop {
         let snapshot = repairs.cx.routing.current();
@@ -90,7 +90,7 @@ async fn report_once(repairs: &Arc<Repairs>, losses: u64) {
 
 /// The shards that have lost data on this node and have other owners. A former owner reports too,
 /// until it is released.
-fn lost(repairs: &Repairs, snapshot: &Snapshot) -> Vec<ShardId> {
+fn lost(repairs: &RepairService, snapshot: &RoutingSnapshot) -> Vec<ShardId> {
     let mut lost = repairs.shards.lacking();
     lost.retain(|shard| match snapshot.shard(*shard) {
         Some(place) => {
@@ -105,7 +105,7 @@ fn lost(repairs: &Repairs, snapshot: &Snapshot) -> Vec<ShardId> {
 
 /// Waits for the map at `index`. From then on, marks each lost shard as refilled once the map says
 /// that it is whole.
-async fn follow(repairs: &Repairs, index: MetaIndex, losses: u64) {
+async fn follow(repairs: &RepairService, index: MetaIndex, losses: u64) {
     let mut maps = repairs.cx.routing.changes();
     // The context holds the sender, so the channel cannot close.
     let _ = maps.wait_for(|current| *current >= index).await;
@@ -150,7 +150,7 @@ async fn follow(repairs: &Repairs, index: MetaIndex, losses: u64) {
     }
 }
 
-impl Repairs {
+impl RepairService {
     /// Whether shards have lost their files here, and the cluster does not know it yet.
     pub(crate) fn has_unreported_losses(&self) -> bool {
         let later = *self.shards.lost().borrow();

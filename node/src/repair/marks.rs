@@ -35,9 +35,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Repairs, Task, hint_limit::Pacing, reconcile::ReconcileError, request_repair};
+use super::{
+    RepairService, RepairTask, hint_limit::RepairPacing, reconcile::ReconcileError, request_repair,
+};
 use crate::{
-    context::{Context, peer_health::Condition},
+    context::{NodeContext, peer_health::PeerCondition},
     marks::{Mark, MarkReason, SeenMark},
 };
 
@@ -53,7 +55,7 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 const ANSWER_BYTES: usize = 1024;
 
 /// The last attempt to end a mark.
-struct Attempt {
+struct MarkAttempt {
     /// The mark's count of additions at that time.
     added: u64,
     /// The owners that were up.
@@ -68,7 +70,7 @@ struct Attempt {
 
 /// How an attempt has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+enum MarkAttemptOutcome {
     /// The mark may end.
     Settled,
     Unsettled,
@@ -77,7 +79,7 @@ enum Outcome {
 }
 
 /// Processes marks for as long as the node runs.
-pub(crate) async fn work_off(repairs: Arc<Repairs>) {
+pub(crate) async fn work_off(repairs: Arc<RepairService>) {
     let mut owners = BTreeSet::new();
     let mut running = FuturesUnordered::new();
     loop {
@@ -95,8 +97,8 @@ pub(crate) async fn work_off(repairs: Arc<Repairs>) {
 }
 
 /// Processes the marks of one owner, until none is left.
-async fn work_off_for(repairs: Arc<Repairs>, owner: NodeId) {
-    let mut tried: BTreeMap<(ShardId, NodeId, MarkReason), Attempt> = BTreeMap::new();
+async fn work_off_for(repairs: Arc<RepairService>, owner: NodeId) {
+    let mut tried: BTreeMap<(ShardId, NodeId, MarkReason), MarkAttempt> = BTreeMap::new();
     loop {
         sleep(POLL_INTERVAL).await;
         let mut marks = repairs.marks.seen();
@@ -134,16 +136,19 @@ async fn work_off_for(repairs: Arc<Repairs>, owner: NodeId) {
             let known = last.filter(|last| last.added == seen.added);
             let since = known.map_or_else(|| repairs.cx.highest_credible(), |last| last.since);
             let outcome = settle(&repairs, &seen.mark, since).await;
-            if outcome == Outcome::Settled && !needs_rebuild(&repairs, &seen.mark) {
+            if outcome == MarkAttemptOutcome::Settled && !needs_rebuild(&repairs, &seen.mark) {
                 end(&repairs, seen).await;
             } else {
-                let pause =
-                    if outcome == Outcome::Postponed { MIN_BACKOFF } else { backoff.step() };
+                let pause = if outcome == MarkAttemptOutcome::Postponed {
+                    MIN_BACKOFF
+                } else {
+                    backoff.step()
+                };
                 let added = seen.added;
                 let next = Instant::now() + pause;
                 tried.insert(
                     seen.mark.key(),
-                    Attempt { added, up, next, backoff, since, awaits_rebuild },
+                    MarkAttempt { added, up, next, backoff, since, awaits_rebuild },
                 );
             }
         }
@@ -152,7 +157,7 @@ async fn work_off_for(repairs: Arc<Repairs>, owner: NodeId) {
 
 /// Whether the map lists the marked owner as lacking data, or will once the cluster knows of its
 /// loss. Equal copies are then not enough to end the mark, and [`super::rebuild`] must run first.
-fn needs_rebuild(repairs: &Repairs, mark: &Mark) -> bool {
+fn needs_rebuild(repairs: &RepairService, mark: &Mark) -> bool {
     // This is read before the map, because the map has the losses by the time that they count as
     // reported.
     let is_unreported = mark.owner == repairs.cx.node
@@ -163,7 +168,7 @@ fn needs_rebuild(repairs: &Repairs, mark: &Mark) -> bool {
 
 /// Whether [`super::rebuild`] is refilling the marked owner. It does so only while enough intact
 /// owners are up.
-fn is_being_rebuilt(cx: &Context, mark: &Mark, up: &[NodeId]) -> bool {
+fn is_being_rebuilt(cx: &NodeContext, mark: &Mark, up: &[NodeId]) -> bool {
     let map = Arc::clone(&cx.routing.current().map);
     let is_enough = |place: ShardPlace<'_>| {
         let sound = map.trusted(place.shard).filter(|owner| up.contains(owner)).count();
@@ -173,14 +178,15 @@ fn is_being_rebuilt(cx: &Context, mark: &Mark, up: &[NodeId]) -> bool {
 }
 
 /// The owners of a shard that are up, and can store rows.
-fn up(cx: &Context, shard: ShardId) -> Vec<NodeId> {
+fn up(cx: &NodeContext, shard: ShardId) -> Vec<NodeId> {
     let snapshot = cx.routing.current();
-    let is_up = |owner: &NodeId| cx.is_up(*owner) && cx.condition_of(*owner) < Condition::Withdrawn;
+    let is_up =
+        |owner: &NodeId| cx.is_up(*owner) && cx.condition_of(*owner) < PeerCondition::Withdrawn;
     let place = snapshot.shard(shard);
     place.map(|place| place.owners.iter().copied().filter(is_up).collect()).unwrap_or_default()
 }
 
-async fn end(repairs: &Repairs, seen: SeenMark) {
+async fn end(repairs: &RepairService, seen: SeenMark) {
     let Mark { shard, owner, .. } = seen.mark;
     match repairs.marks.end(seen).await {
         Ok(()) => {
@@ -197,7 +203,7 @@ async fn end(repairs: &Repairs, seen: SeenMark) {
 
 /// Ends an only owner's mark about its own damage, because an operator has accepted the loss.
 pub(super) async fn accept_own_loss(
-    repairs: &Repairs,
+    repairs: &RepairService,
     shard: ShardId,
 ) -> Result<(), message::Failure> {
     let cx = &repairs.cx;
@@ -221,7 +227,7 @@ pub(super) async fn accept_own_loss(
 }
 
 /// Gives the marks of a leaving node to other members. Returns whether none is left.
-pub(crate) async fn hand_on(repairs: &Repairs) -> bool {
+pub(crate) async fn hand_on(repairs: &RepairService) -> bool {
     let mut left = false;
     for seen in repairs.marks.seen() {
         let Mark { shard, owner, from, to, .. } = seen.mark;
@@ -253,23 +259,23 @@ fn may_drop_mark(answers: &[Option<Code>]) -> bool {
 }
 
 /// Asks the owners to repair the marked times until they agree.
-async fn settle(repairs: &Arc<Repairs>, mark: &Mark, since: Version) -> Outcome {
+async fn settle(repairs: &Arc<RepairService>, mark: &Mark, since: Version) -> MarkAttemptOutcome {
     let snapshot = repairs.cx.routing.current();
     // A node that rebuilds its metadata sees maps from before it joined.
     if snapshot.map.node(repairs.cx.node).is_none() {
-        return Outcome::Unsettled;
+        return MarkAttemptOutcome::Unsettled;
     }
     let Some(place) = snapshot.shard(mark.shard) else {
         let is_gone = mark.shard.0 < snapshot.map.next.shard;
-        return if is_gone { Outcome::Settled } else { Outcome::Unsettled };
+        return if is_gone { MarkAttemptOutcome::Settled } else { MarkAttemptOutcome::Unsettled };
     };
     if !place.owners.contains(&mark.owner) {
-        return Outcome::Settled;
+        return MarkAttemptOutcome::Settled;
     }
 
     let up = up(&repairs.cx, mark.shard);
     if place.owners.len() < 2 || !up.contains(&mark.owner) {
-        return Outcome::Unsettled;
+        return MarkAttemptOutcome::Unsettled;
     }
 
     // A slow owner is not waited for. Its own comparisons fetch the rows that it lacks.
@@ -281,7 +287,9 @@ async fn settle(repairs: &Arc<Repairs>, mark: &Mark, since: Version) -> Outcome 
     for owner in std::iter::once(mark.owner).chain(others) {
         match repair(repairs, owner, mark).await {
             Ok(done) => waits |= owner == mark.owner && done.early > 0,
-            Err(why) if owner == mark.owner && is_busy(&why) => return Outcome::Postponed,
+            Err(why) if owner == mark.owner && is_busy(&why) => {
+                return MarkAttemptOutcome::Postponed;
+            }
             Err(why) => {
                 // An owner of an earlier version cannot be asked, and relies on hints.
                 waits |= owner == mark.owner && can_repair(&repairs.cx, owner);
@@ -289,10 +297,10 @@ async fn settle(repairs: &Arc<Repairs>, mark: &Mark, since: Version) -> Outcome 
             }
         }
         if !waits && agree(repairs, mark, &place.owners, since).await {
-            return Outcome::Settled;
+            return MarkAttemptOutcome::Settled;
         }
     }
-    Outcome::Unsettled
+    MarkAttemptOutcome::Unsettled
 }
 
 fn is_busy(error: &ReconcileError) -> bool {
@@ -304,14 +312,14 @@ fn is_busy(error: &ReconcileError) -> bool {
 }
 
 /// Whether an owner runs a version that repairs its copy when it is asked to.
-fn can_repair(cx: &Context, owner: NodeId) -> bool {
+fn can_repair(cx: &NodeContext, owner: NodeId) -> bool {
     let connection = cx.connection(owner);
     owner == cx.node
         || connection.is_none_or(|connection| connection.welcome().minor >= message::Repair::MINOR)
 }
 
 /// Whether all owners of a marked shard have the same digest for the marked times.
-async fn agree(repairs: &Repairs, mark: &Mark, owners: &[NodeId], up_to: Version) -> bool {
+async fn agree(repairs: &RepairService, mark: &Mark, owners: &[NodeId], up_to: Version) -> bool {
     let request = Digest {
         shard: mark.shard,
         meta_index: repairs.cx.routing.index(),
@@ -331,32 +339,32 @@ async fn agree(repairs: &Repairs, mark: &Mark, owners: &[NodeId], up_to: Version
     true
 }
 
-async fn digest(repairs: &Repairs, owner: NodeId, request: Digest) -> Option<Bytes> {
+async fn digest(repairs: &RepairService, owner: NodeId, request: Digest) -> Option<Bytes> {
     if owner == repairs.cx.node {
         return repairs.replicas.digest_of(request).await.ok();
     }
     let connection = repairs.cx.pool.peer(owner)?.connection()?;
     let deadline = Instant::now() + DIGEST_TIMEOUT;
     let answer = connection.exchange(&request, Bytes::new(), deadline, ANSWER_BYTES);
-    let answer = repairs.cx.unless_peer_is(Condition::Hung, owner, answer).await?;
+    let answer = repairs.cx.unless_peer_is(PeerCondition::Hung, owner, answer).await?;
     answer.ok().map(|(Digested { .. }, payload)| payload)
 }
 
 /// Asks an owner to repair the marked times of its copy. Returns its final progress.
 async fn repair(
-    repairs: &Arc<Repairs>,
+    repairs: &Arc<RepairService>,
     owner: NodeId,
     mark: &Mark,
 ) -> Result<Repaired, ReconcileError> {
     let is_exempt = matches!(mark.reason, MarkReason::Damaged | MarkReason::Asked);
-    let task = Task {
+    let task = RepairTask {
         shard: mark.shard,
         from: mark.from,
         to: mark.to.saturating_add(1),
         up_to: Version(u64::MAX),
         with: None,
         dry_run: false,
-        pacing: if is_exempt { Pacing::Exempt } else { Pacing::Full },
+        pacing: if is_exempt { RepairPacing::Exempt } else { RepairPacing::Full },
     };
     if owner != repairs.cx.node {
         return request_repair(&repairs.cx, owner, task).await.map(|(done, _)| done);

@@ -31,8 +31,8 @@ use tokio::{
 };
 
 use super::{
-    Repairs, bulk, image,
-    pause::Pause,
+    RepairService, bulk, image,
+    pause::BackoffTimer,
     rebuild::{fence, propose},
     reconcile::ReconcileError,
 };
@@ -52,14 +52,14 @@ const MAX_PASSES: u32 = 4;
 
 /// The state of the moves that this node drives.
 #[derive(Debug, Default)]
-pub(super) struct Fills {
-    by_shard: Mutex<BTreeMap<ShardId, Fill>>,
+pub(super) struct IncomingMoves {
+    by_shard: Mutex<BTreeMap<ShardId, IncomingMove>>,
     /// Held by the move that pulls rows.
     rows: AsyncMutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct Fill {
+struct IncomingMove {
     /// Distinguishes this move from an earlier one of the same shard.
     since_ns: u64,
     progress: watch::Sender<Repaired>,
@@ -68,21 +68,21 @@ struct Fill {
     copying_since: Option<Instant>,
     /// When the last complete copy ended.
     filled: Option<Instant>,
-    pause: Pause,
+    pause: BackoffTimer,
     waits_for: Option<String>,
     /// When `waits_for` expires, unless something clears it earlier.
     waits_until: Option<Instant>,
 }
 
-impl Fills {
+impl IncomingMoves {
     /// Calls `change` with the state of a move. The state is reset at each step of the move.
-    fn with<T>(&self, known: &Move, change: impl FnOnce(&mut Fill) -> T) -> T {
-        let mut fills = self.by_shard.locked();
-        let fill = fills.entry(known.shard).or_default();
-        if fill.since_ns != known.since_ns {
-            *fill = Fill { since_ns: known.since_ns, ..Fill::default() };
+    fn with<T>(&self, known: &Move, change: impl FnOnce(&mut IncomingMove) -> T) -> T {
+        let mut incoming_moves = self.by_shard.locked();
+        let incoming = incoming_moves.entry(known.shard).or_default();
+        if incoming.since_ns != known.since_ns {
+            *incoming = IncomingMove { since_ns: known.since_ns, ..IncomingMove::default() };
         }
-        change(fill)
+        change(incoming)
     }
 
     /// Records why a round of [`super::rebuild`] has failed, if its shard is being moved. The
@@ -92,44 +92,48 @@ impl Fills {
         if let Some(known) = map.move_of(shard) {
             let until =
                 (known.step != MoveStep::Filling).then(|| Instant::now() + pause + FAILURE_WINDOW);
-            self.with(known, |fill| {
-                fill.waits_for = Some(why);
-                fill.waits_until = until;
+            self.with(known, |incoming| {
+                incoming.waits_for = Some(why);
+                incoming.waits_until = until;
             });
         }
     }
 }
 
-impl Repairs {
+impl RepairService {
     /// The progress of the moves that this node drives, or is about to begin as the leader.
     pub(crate) fn move_progress(&self) -> Vec<MoveProgress> {
         let snapshot = self.cx.routing.current();
-        let fills = self.fills.by_shard.locked();
-        let report = |(shard, fill): (&ShardId, &Fill)| {
-            snapshot.map.move_of(*shard).filter(|known| known.since_ns == fill.since_ns)?;
-            let copied_bytes = fill.progress.borrow().bytes;
-            let took = fill.copied_for
-                + fill.copying_since.map_or(Duration::ZERO, |since| since.elapsed());
+        let incoming_moves = self.incoming_moves.by_shard.locked();
+        let report = |(shard, incoming): (&ShardId, &IncomingMove)| {
+            snapshot.map.move_of(*shard).filter(|known| known.since_ns == incoming.since_ns)?;
+            let copied_bytes = incoming.progress.borrow().bytes;
+            let took = incoming.copied_for
+                + incoming.copying_since.map_or(Duration::ZERO, |since| since.elapsed());
             let bytes_per_second = (copied_bytes as f64 / took.as_secs_f64().max(1.0)) as u64;
-            let is_current = fill.waits_until.is_none_or(|until| Instant::now() < until);
-            let waits_for = fill.waits_for.clone().filter(|_| is_current);
+            let is_current = incoming.waits_until.is_none_or(|until| Instant::now() < until);
+            let waits_for = incoming.waits_for.clone().filter(|_| is_current);
             Some(MoveProgress { shard: *shard, copied_bytes, bytes_per_second, waits_for })
         };
-        fills.iter().filter_map(report).chain(self.verifications.waits(&snapshot.map)).collect()
+        incoming_moves
+            .iter()
+            .filter_map(report)
+            .chain(self.verifications.waits(&snapshot.map))
+            .collect()
     }
 }
 
 /// Drives the moves to this node for as long as it runs.
-pub(crate) async fn run(repairs: Arc<Repairs>) {
+pub(crate) async fn run(repairs: Arc<RepairService>) {
     tokio::join!(biased; observe(&repairs), fill_all(&repairs));
 }
 
 /// Keeps the gauges and the list of moves in step with the map.
-async fn observe(repairs: &Repairs) {
+async fn observe(repairs: &RepairService) {
     let mut maps = repairs.cx.routing.changes();
     loop {
         let map = Arc::clone(&repairs.cx.routing.current().map);
-        repairs.fills.by_shard.locked().retain(|shard, _| map.move_of(*shard).is_some());
+        repairs.incoming_moves.by_shard.locked().retain(|shard, _| map.move_of(*shard).is_some());
         for step in [MoveStep::Filling, MoveStep::Counting, MoveStep::Releasing] {
             let count = map.moves.iter().filter(|known| known.step == step).count();
             metrics::gauge!("quorate_moves", "step" => step.name()).set(count as f64);
@@ -141,7 +145,7 @@ async fn observe(repairs: &Repairs) {
 }
 
 /// Runs the moves that are filling this node, the most urgent first and a few at a time.
-async fn fill_all(repairs: &Arc<Repairs>) {
+async fn fill_all(repairs: &Arc<RepairService>) {
     let mut maps = repairs.cx.routing.changes();
     let mut running = FuturesUnordered::new();
     // `active` has the shards with a running attempt. `tried` has those that must wait for the next
@@ -159,7 +163,7 @@ async fn fill_all(repairs: &Arc<Repairs>) {
         for known in &due {
             if active.len() < MAX_CONCURRENT
                 && !tried.contains(&known.shard)
-                && repairs.fills.with(known, |fill| fill.pause.is_over())
+                && repairs.incoming_moves.with(known, |incoming| incoming.pause.is_over())
                 && active.insert(known.shard)
             {
                 running.push(attempt(repairs, *known));
@@ -181,19 +185,19 @@ async fn fill_all(repairs: &Arc<Repairs>) {
 }
 
 /// Advances a move until it has to wait or is over. Returns its shard.
-async fn attempt(repairs: &Arc<Repairs>, known: Move) -> ShardId {
+async fn attempt(repairs: &Arc<RepairService>, known: Move) -> ShardId {
     tokio::select! {
         biased;
         () = ended(repairs, &known) => {}
         result = repairs.on_behalf_of(repairs.cx.node, known.shard, advance(repairs, &known)) => {
-            repairs.fills.with(&known, |fill| fill.waits_for = result.err());
+            repairs.incoming_moves.with(&known, |incoming| incoming.waits_for = result.err());
         }
     }
     known.shard
 }
 
 /// Returns when a move is past its first step, or was cancelled.
-async fn ended(repairs: &Repairs, known: &Move) {
+async fn ended(repairs: &RepairService, known: &Move) {
     let is_filling = || {
         let snapshot = repairs.cx.routing.current();
         let now = snapshot.map.move_at(known.shard, MoveStep::Filling);
@@ -204,7 +208,7 @@ async fn ended(repairs: &Repairs, known: &Move) {
 }
 
 /// Fills the shard, and asks to count for its quorums. An error says what the move is waiting for.
-async fn advance(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
+async fn advance(repairs: &Arc<RepairService>, known: &Move) -> Result<(), String> {
     if repairs.membership.freshness.is_old() {
         return Err("the data directory of the node that receives it is an old copy".to_owned());
     }
@@ -215,25 +219,25 @@ async fn advance(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
         let last = repairs.shards.last_record(known.shard);
         let is_filling = move || cx.routing.current().map.filling(shard) == Some(cx.node);
         repairs.shards.forget(shard, last, is_filling).await.map_err(|error| error.to_string())?;
-        repairs.fills.with(known, |fill| fill.filled = None);
+        repairs.incoming_moves.with(known, |incoming| incoming.filled = None);
     }
 
     // Copy again only if the last copy is too old, and the owners that the next step needs are up.
-    let filled = repairs.fills.with(known, |fill| fill.filled);
+    let filled = repairs.incoming_moves.with(known, |incoming| incoming.filled);
     if filled.is_some() {
         check_owners(repairs, known, |owner| repairs.cx.is_up(owner))?;
     }
     if filled.is_none_or(|at| at.elapsed() > MAX_LAG) {
-        repairs.fills.with(known, |fill| fill.waits_for = None);
+        repairs.incoming_moves.with(known, |incoming| incoming.waits_for = None);
         copy(repairs, known).await?;
     }
     count(repairs, known)
         .await
-        .inspect_err(|_| repairs.fills.with(known, |fill| fill.pause.begin()))
+        .inspect_err(|_| repairs.incoming_moves.with(known, |incoming| incoming.pause.begin()))
 }
 
 /// Copies the shard from the first owner that can supply it.
-async fn copy(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
+async fn copy(repairs: &Arc<RepairService>, known: &Move) -> Result<(), String> {
     let snapshot = repairs.cx.routing.current();
     let mut sources = snapshot.shard(known.shard).map_or(Vec::new(), |place| place.owners.clone());
     sources.retain(|source| {
@@ -258,7 +262,7 @@ async fn copy(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
     }
     if !sources.is_empty() {
         tracing::info!(shard = %known.shard, why, "a shard could not be copied yet");
-        repairs.fills.with(known, |fill| fill.pause.begin());
+        repairs.incoming_moves.with(known, |incoming| incoming.pause.begin());
     }
     Err(why)
 }
@@ -266,14 +270,14 @@ async fn copy(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
 /// Copies the file of a finished shard. Otherwise pulls the rows in passes, until a pass is so
 /// short that few writes have arrived meanwhile.
 async fn copy_from(
-    repairs: &Arc<Repairs>,
+    repairs: &Arc<RepairService>,
     known: &Move,
     source: NodeId,
 ) -> Result<(), ReconcileError> {
-    let progress = repairs.fills.with(known, |fill| fill.progress.clone());
+    let progress = repairs.incoming_moves.with(known, |incoming| incoming.progress.clone());
     let from = [source];
     if !measured(repairs, known, image::fill(repairs, known.shard, &from, &progress)).await? {
-        let _rows_guard = repairs.fills.rows.lock().await;
+        let _rows_guard = repairs.incoming_moves.rows.lock().await;
         for _ in 0..MAX_PASSES {
             let began = Instant::now();
             let pass = bulk::fetch(repairs, known.shard, &from, &progress);
@@ -282,10 +286,10 @@ async fn copy_from(
             }
         }
     }
-    let (bytes, ms) = repairs.fills.with(known, |fill| {
-        fill.filled = Some(Instant::now());
-        fill.pause = Pause::default();
-        (fill.progress.borrow().bytes, fill.copied_for.as_millis() as u64)
+    let (bytes, ms) = repairs.incoming_moves.with(known, |incoming| {
+        incoming.filled = Some(Instant::now());
+        incoming.pause = BackoffTimer::default();
+        (incoming.progress.borrow().bytes, incoming.copied_for.as_millis() as u64)
     });
     tracing::info!(
         shard = %known.shard,
@@ -298,24 +302,24 @@ async fn copy_from(
 }
 
 /// Adds the time and the bytes of one pass to those of its move.
-async fn measured<T>(repairs: &Repairs, known: &Move, pass: impl Future<Output = T>) -> T {
+async fn measured<T>(repairs: &RepairService, known: &Move, pass: impl Future<Output = T>) -> T {
     let began = Instant::now();
-    let before = repairs.fills.with(known, |fill| {
-        fill.copying_since = Some(began);
-        fill.progress.borrow().bytes
+    let before = repairs.incoming_moves.with(known, |incoming| {
+        incoming.copying_since = Some(began);
+        incoming.progress.borrow().bytes
     });
     let result = pass.await;
-    let after = repairs.fills.with(known, |fill| {
-        fill.copied_for += began.elapsed();
-        fill.copying_since = None;
-        fill.progress.borrow().bytes
+    let after = repairs.incoming_moves.with(known, |incoming| {
+        incoming.copied_for += began.elapsed();
+        incoming.copying_since = None;
+        incoming.progress.borrow().bytes
     });
     metrics::counter!("quorate_moves_copied_bytes_total").increment(after.saturating_sub(before));
     result
 }
 
 /// Fences the owners, and asks the cluster to make this node one of them.
-async fn count(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
+async fn count(repairs: &Arc<RepairService>, known: &Move) -> Result<(), String> {
     let snapshot = repairs.cx.routing.current();
     let Some(place) = snapshot.shard(known.shard) else { return Ok(()) };
     let index = snapshot.map.index;
@@ -335,7 +339,7 @@ async fn count(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
 /// Checks that enough owners answer. An additional owner makes the quorum larger, so only the
 /// replacement of a lost copy continues while some owners are silent.
 fn check_owners(
-    repairs: &Repairs,
+    repairs: &RepairService,
     known: &Move,
     answers: impl Fn(NodeId) -> bool,
 ) -> Result<(), String> {

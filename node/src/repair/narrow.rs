@@ -31,7 +31,7 @@ const DENSE_DIVISOR: u64 = 32;
 
 /// A time range and a slice of the series of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Region {
+pub(super) struct ShardRegion {
     /// The first time, in ns.
     pub(super) from: i64,
     /// The exclusive end of the time range, in ns.
@@ -41,8 +41,8 @@ pub(super) struct Region {
 
 /// A region and how it is divided.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Grid {
-    pub(super) region: Region,
+pub(super) struct RegionGrid {
+    pub(super) region: ShardRegion,
     /// Length of a cell in time, in ns.
     pub(super) bucket: u64,
     /// The number of slices.
@@ -51,18 +51,18 @@ pub(super) struct Grid {
 
 /// The result of comparing one region.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Differences {
+pub(super) struct RegionDifferences {
     /// The regions to fetch, each with the number of values that the other copy has there.
-    pub(super) fetch: Vec<Cell>,
+    pub(super) fetch: Vec<CountedRegion>,
     /// The regions to compare more finely.
-    pub(super) divide: Vec<Region>,
+    pub(super) divide: Vec<ShardRegion>,
     /// Values of the other copy that this one does not have, in the cells that are fetched.
     pub(super) lacking: u64,
 }
 
-impl Grid {
+impl RegionGrid {
     /// Divides a region into about `FAN_OUT` ranges of time, and up to as many slices.
-    pub(super) fn over(region: Region) -> Self {
+    pub(super) fn over(region: ShardRegion) -> Self {
         let span = region.to.abs_diff(region.from);
         let width = (region.slice.last - region.slice.first).saturating_add(1);
         let parts = u32::try_from(width.min(FAN_OUT.into())).unwrap_or(FAN_OUT);
@@ -70,7 +70,7 @@ impl Grid {
     }
 
     /// A grid with as many cells as [`Self::over`], but divided by time only.
-    pub(super) fn over_times(region: Region) -> Self {
+    pub(super) fn over_times(region: ShardRegion) -> Self {
         let span = region.to.abs_diff(region.from);
         Self { region, bucket: span.div_ceil((FAN_OUT * FAN_OUT).into()).max(1), parts: 1 }
     }
@@ -80,15 +80,19 @@ impl Grid {
     }
 
     /// The part of the region that a cell covers.
-    pub(super) fn cell(&self, part: u32, start: i64) -> Option<Region> {
+    pub(super) fn cell(&self, part: u32, start: i64) -> Option<ShardRegion> {
         let (_, end) = Windows::new(self.bucket).bounds(start);
-        let Region { from, to, slice } = self.region;
+        let ShardRegion { from, to, slice } = self.region;
         let slice = slice.part(part, self.parts)?;
-        Some(Region { from: start.max(from), to: end.min(to), slice })
+        Some(ShardRegion { from: start.max(from), to: end.min(to), slice })
     }
 
     /// Compares the digests of this copy with those of another.
-    pub(super) fn compare(&self, here: &[BucketDigest], there: &[BucketDigest]) -> Differences {
+    pub(super) fn compare(
+        &self,
+        here: &[BucketDigest],
+        there: &[BucketDigest],
+    ) -> RegionDifferences {
         // A cell of which this copy has at most half, or that cannot be divided, is `missing` and
         // is fetched whole. Other unequal cells are `differing`.
         let known: BTreeMap<_, _> =
@@ -111,11 +115,11 @@ impl Grid {
         }
 
         // Split the differing cells into `small` ones, to fetch, and `large` ones, to divide.
-        let lacking_in = |region: &Region| -> u64 {
+        let lacking_in = |region: &ShardRegion| -> u64 {
             let within = differing.iter().filter(|(cell, ..)| region.includes(cell));
             within.map(|(.., lacking_in)| lacking_in).sum()
         };
-        let cells: Vec<Cell> =
+        let cells: Vec<CountedRegion> =
             differing.iter().map(|(region, values, _)| (*region, *values)).collect();
         let is_scattered = cells.len() >= MIN_SCATTERED_CELLS.max(there.len() * 3 / 4);
         let values: u64 = cells.iter().map(|(_, values)| values).sum();
@@ -140,13 +144,13 @@ impl Grid {
 
         lacking += small.iter().map(|(region, _)| lacking_in(region)).sum::<u64>();
         missing.extend(small);
-        let regions = |all: Vec<Cell>| all.into_iter().map(|(region, _)| region).collect();
+        let regions = |all: Vec<CountedRegion>| all.into_iter().map(|(region, _)| region).collect();
 
         // Each fetch costs a round trip and a commit, so times at which the other copy is empty do
         // not split a fetch.
         let filled: BTreeSet<i64> = there.iter().map(|cell| cell.start).collect();
         let is_empty = |from, to| from <= to && filled.range(from..to).next().is_none();
-        Differences {
+        RegionDifferences {
             fetch: along_times(along_slices(missing), is_empty),
             divide: regions(large),
             lacking,
@@ -155,7 +159,7 @@ impl Grid {
 
     /// The ways to join neighbouring cells in one direction. A way that gives the whole region
     /// again is left out, because narrowing would not end.
-    fn joined(&self, cells: &[Cell]) -> impl Iterator<Item = Vec<Cell>> + use<> {
+    fn joined(&self, cells: &[CountedRegion]) -> impl Iterator<Item = Vec<CountedRegion>> + use<> {
         let whole = self.region;
         let ways =
             [along_slices(cells.to_vec()), along_times(cells.to_vec(), |end, next| end == next)];
@@ -164,7 +168,7 @@ impl Grid {
 }
 
 /// The spread between the largest and the smallest share that this copy lacks of a region.
-fn unevenness(regions: &[Cell], lacking: impl Fn(&Region) -> u64) -> f64 {
+fn unevenness(regions: &[CountedRegion], lacking: impl Fn(&ShardRegion) -> u64) -> f64 {
     let shares = regions.iter().map(|(region, values)| lacking(region) as f64 / *values as f64);
     let (least, most) =
         shares.fold((1.0, 0.0), |(least, most), share| (share.min(least), share.max(most)));
@@ -178,7 +182,7 @@ fn lacks(here: u64, there: u64) -> u64 {
     if here > there { 0 } else { (there - here).max(1) }
 }
 
-impl Region {
+impl ShardRegion {
     /// The part of this region in which a copy has rows, if there is one.
     pub(super) fn within(self, span: Spanned) -> Option<Self> {
         let from = self.from.max(span.from);
@@ -195,10 +199,10 @@ impl Region {
 }
 
 /// A region, and how many values the other copy has there.
-pub(super) type Cell = (Region, u64);
+pub(super) type CountedRegion = (ShardRegion, u64);
 
 /// Joins cells that have the same times and adjacent slices of series.
-fn along_slices(mut cells: Vec<Cell>) -> Vec<Cell> {
+fn along_slices(mut cells: Vec<CountedRegion>) -> Vec<CountedRegion> {
     cells.cold_sort_by_key(|(cell, _)| (cell.from, cell.to, cell.slice.first));
     cells.dedup_by(|(next, values), (last, all)| {
         let joins = (next.from, next.to) == (last.from, last.to)
@@ -214,7 +218,10 @@ fn along_slices(mut cells: Vec<Cell>) -> Vec<Cell> {
 
 /// Joins cells of the same series where `may_join` accepts the end of one and the beginning of the
 /// next.
-fn along_times(mut cells: Vec<Cell>, may_join: impl Fn(i64, i64) -> bool) -> Vec<Cell> {
+fn along_times(
+    mut cells: Vec<CountedRegion>,
+    may_join: impl Fn(i64, i64) -> bool,
+) -> Vec<CountedRegion> {
     cells.cold_sort_by_key(|(cell, _)| (cell.slice.first, cell.slice.last, cell.from));
     cells.dedup_by(|(next, values), (last, all)| {
         let joins = next.slice == last.slice && may_join(last.to, next.from);

@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 use quorate_protocol::message::Notice;
 use tokio::time::{sleep, timeout};
 
-use super::Repairs;
+use super::RepairService;
 use crate::{
     data::DataDir,
     marks::{MarkReason, SeenMark},
@@ -26,7 +26,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Builds the task, which runs for as long as the node does. Call this before anything adds to the
 /// marks.
-pub(crate) fn task(repairs: Arc<Repairs>, data: &DataDir) -> impl Future<Output = ()> + use<> {
+pub(crate) fn task(
+    repairs: Arc<RepairService>,
+    data: &DataDir,
+) -> impl Future<Output = ()> + use<> {
     let mut marks = repairs.marks.seen();
     marks.retain(|stored| {
         stored.mark.owner == repairs.cx.node && stored.mark.reason == MarkReason::Damaged
@@ -59,7 +62,7 @@ fn has_lost_records(data: &DataDir) -> bool {
 }
 
 /// Ends a mark if this node is the shard's only owner, and retries until that is saved.
-async fn end(repairs: &Repairs, seen: SeenMark) {
+async fn end(repairs: &RepairService, seen: SeenMark) {
     let cx = &repairs.cx;
     let shard = seen.mark.shard;
     if cx.routing.current().shard(shard).is_none_or(|place| place.owners != [cx.node]) {
@@ -77,7 +80,7 @@ async fn end(repairs: &Repairs, seen: SeenMark) {
     }
 }
 
-impl Repairs {
+impl RepairService {
     /// Reports oversized blocks that are only in quarantine, until an operator takes them away.
     pub(crate) fn oversized_notice(&self) -> Option<Notice> {
         let removed = self.shards.removed_oversized();

@@ -12,18 +12,18 @@ const MAX_PAUSE: Duration = Duration::from_secs(15);
 
 /// A backoff timer. The default value has seen no failure, and is not waiting.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pause {
+pub(super) struct BackoffTimer {
     until: Option<Instant>,
     lengths: Backoff,
 }
 
-impl Default for Pause {
+impl Default for BackoffTimer {
     fn default() -> Self {
         Self { until: None, lengths: Backoff::new(MIN_PAUSE, MAX_PAUSE) }
     }
 }
 
-impl Pause {
+impl BackoffTimer {
     pub(super) fn begin(&mut self) {
         self.until = Some(Instant::now() + self.lengths.step());
     }

@@ -12,10 +12,10 @@ use quorate_protocol::{
     map::{ClusterMap, MoveReason, NotWhole},
 };
 
-use super::Repairs;
+use super::RepairService;
 use crate::shard::healing;
 
-impl Repairs {
+impl RepairService {
     /// Runs work on a shard for the node `asker`, which may be this one. The work counts as healing
     /// if either node is replacing a lost copy of that shard.
     pub(crate) fn on_behalf_of<F: Future>(

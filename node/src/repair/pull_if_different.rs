@@ -15,15 +15,15 @@ use quorate_protocol::{
 use tokio::sync::watch;
 
 use super::{
-    Repairs, Task,
-    fetch::Source,
-    narrow::Region,
+    RepairService, RepairTask,
+    fetch::SourceReplica,
+    narrow::ShardRegion,
     reconcile::{self, ReconcileError},
 };
 
 /// Why a comparison did not reach its end.
 #[derive(Debug)]
-pub(crate) struct Incomplete {
+pub(crate) struct IncompleteComparison {
     pub(crate) reason: String,
     /// Whether the other owner cannot provide its rows, because they are damaged there or their
     /// versions are ahead of this node's clock.
@@ -32,7 +32,7 @@ pub(crate) struct Incomplete {
     pub(crate) is_postponed: bool,
 }
 
-impl From<ReconcileError> for Incomplete {
+impl From<ReconcileError> for IncompleteComparison {
     fn from(error: ReconcileError) -> Self {
         let is_theirs = match &error {
             ReconcileError::There(error) => matches!(error.code(), Code::Io | Code::Poisoned),
@@ -48,22 +48,22 @@ impl From<ReconcileError> for Incomplete {
 /// differed, returns the task, narrowed to the shard's time range, because the other owner may lack
 /// rows too.
 pub(crate) async fn include(
-    repairs: &Arc<Repairs>,
+    repairs: &Arc<RepairService>,
     owner: NodeId,
-    task: Task,
-) -> Result<Option<Task>, Incomplete> {
+    task: RepairTask,
+) -> Result<Option<RepairTask>, IncompleteComparison> {
     let Some((start, end)) =
         repairs.cx.routing.current().shard(task.shard).map(|place| (place.start, place.end))
     else {
         return Ok(None);
     };
-    let region = Region { from: task.from, to: task.to, slice: Slice::ALL };
+    let region = ShardRegion { from: task.from, to: task.to, slice: Slice::ALL };
     let Some(region) = region.within(Spanned { from: start, to: end, rows: 0 }) else {
         return Ok(None);
     };
 
     let (progress, seen) = watch::channel(Repaired::default());
-    let source = Source::reach(repairs, owner, task.shard, &progress).await?;
+    let source = SourceReplica::reach(repairs, owner, task.shard, &progress).await?;
     // A bucket of 0 and one part ask for a single digest of the whole region.
     let request = reconcile::digests(&source, region, 0, 1, task.up_to);
     let here = async { repairs.replicas.compare_of(request).await.map_err(ReconcileError::Here) };
@@ -84,5 +84,5 @@ pub(crate) async fn include(
         );
         metrics::counter!("quorate_compare_pulled_rows_total").increment(rows);
     }
-    Ok(Some(Task { from: region.from, to: region.to, ..task }))
+    Ok(Some(RepairTask { from: region.from, to: region.to, ..task }))
 }

@@ -21,9 +21,9 @@ use quorate_transport::image::exchange_patiently;
 use tokio::{sync::watch, time::sleep};
 
 use super::{
-    Repairs,
-    fetch::Source,
-    narrow::{Grid, Region},
+    RepairService,
+    fetch::SourceReplica,
+    narrow::{RegionGrid, ShardRegion},
     reconcile::{ReconcileError, ask, digests},
 };
 use crate::shard::{BUNDLES_MINOR, ScanError, ScanFilter, ScanItem, SeriesRows};
@@ -37,7 +37,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Offers all live shards of this removed node to their owners, until one owner of each has
 /// accepted the rows.
-pub(crate) async fn before_leaving(repairs: &Arc<Repairs>) {
+pub(crate) async fn before_leaving(repairs: &Arc<RepairService>) {
     let mut left = repairs.shards.shards();
     for attempt in 0..MAX_ATTEMPTS {
         if attempt > 0 && !left.is_empty() {
@@ -75,7 +75,7 @@ pub(crate) async fn before_leaving(repairs: &Arc<Repairs>) {
 
 /// Sends `owner` all rows of this node's copy that it lacks.
 pub(super) async fn push_missing(
-    repairs: &Arc<Repairs>,
+    repairs: &Arc<RepairService>,
     shard: ShardId,
     owner: NodeId,
 ) -> Result<(), ReconcileError> {
@@ -85,10 +85,12 @@ pub(super) async fn push_missing(
         return Ok(());
     };
     let span = repairs.shards.span(shard).await.unwrap_or(Spanned::UNKNOWN);
-    let Some(region) = (Region { from, to, slice: Slice::ALL }).within(span) else { return Ok(()) };
+    let Some(region) = (ShardRegion { from, to, slice: Slice::ALL }).within(span) else {
+        return Ok(());
+    };
 
     let progress = watch::Sender::new(Repaired::default());
-    let target = Source::reach(repairs, owner, shard, &progress).await?;
+    let target = SourceReplica::reach(repairs, owner, shard, &progress).await?;
     if target.connection.welcome().minor < DescribeImage::MINOR {
         return Err(ReconcileError::Old);
     }
@@ -105,10 +107,10 @@ pub(super) async fn push_missing(
 
     // Compare the whole shard first, which is cheap for a finished shard because it has stored that
     // digest.
-    let (here, there) = both(Region { from, to, ..region }, 0, 1).await?;
+    let (here, there) = both(ShardRegion { from, to, ..region }, 0, 1).await?;
     let mut open = if here == there { Vec::new() } else { vec![region] };
     while let Some(region) = open.pop() {
-        let grid = Grid::over(region);
+        let grid = RegionGrid::over(region);
         let (here, there) = both(region, grid.bucket, grid.parts).await?;
         // The sides are swapped, to find what the owner lacks.
         let found = grid.compare(&there, &here);
@@ -121,9 +123,9 @@ pub(super) async fn push_missing(
 }
 
 /// Sends all rows of a region, frame by frame.
-async fn send(target: &Source<'_>, region: Region) -> Result<(), ReconcileError> {
-    let Region { from, to, slice } = region;
-    let Source { repairs, shard, .. } = *target;
+async fn send(target: &SourceReplica<'_>, region: ShardRegion) -> Result<(), ReconcileError> {
+    let ShardRegion { from, to, slice } = region;
+    let SourceReplica { repairs, shard, .. } = *target;
     let failed = |error: ScanError| ReconcileError::Here(repairs.replicas.scan_failure(&error));
     let takes_bundles = target.connection.welcome().minor >= BUNDLES_MINOR;
     let filter = ScanFilter { from, to, slice, takes_bundles, ..ScanFilter::default() };
@@ -149,7 +151,7 @@ async fn send(target: &Source<'_>, region: Region) -> Result<(), ReconcileError>
 }
 
 /// Sends one frame of rows for the owner to store.
-async fn ingest(target: &Source<'_>, rows: Bytes) -> Result<(), ReconcileError> {
+async fn ingest(target: &SourceReplica<'_>, rows: Bytes) -> Result<(), ReconcileError> {
     let request = Ingest { shard: target.shard, meta_index: target.repairs.cx.routing.index() };
     let bytes = rows.len() as u64;
     exchange_patiently(&target.connection, &request, rows, INGEST_TIMEOUT).await?;

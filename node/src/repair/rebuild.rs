@@ -39,9 +39,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Repairs, Task, ask_for_repair, bulk, hint_limit::Pacing, image};
+use super::{RepairService, RepairTask, ask_for_repair, bulk, hint_limit::RepairPacing, image};
 use crate::{
-    context::{Context, reach},
+    context::{NodeContext, reach},
     marks::{Mark, MarkReason},
     proposals,
 };
@@ -80,7 +80,7 @@ impl RebuildJob {
         (self.shard, self.epoch)
     }
 
-    fn of(repairs: &Repairs, map: &ClusterMap, place: &ShardPlace<'_>) -> Self {
+    fn of(repairs: &RepairService, map: &ClusterMap, place: &ShardPlace<'_>) -> Self {
         let others = place.shard.owners.iter().copied().filter(|owner| *owner != repairs.cx.node);
         Self {
             shard: place.shard.id,
@@ -93,12 +93,12 @@ impl RebuildJob {
 }
 
 /// The node from which the shard is being moved away, if that node is up.
-fn leaving_owner(repairs: &Repairs, map: &ClusterMap, shard: ShardId) -> Option<NodeId> {
+fn leaving_owner(repairs: &RepairService, map: &ClusterMap, shard: ShardId) -> Option<NodeId> {
     map.releasing(shard).filter(|node| repairs.cx.is_up(*node))
 }
 
 /// The retry state of a shard whose replicas could not be brought in sync at the last attempt.
-struct Postponed {
+struct RebuildRetry {
     until: Instant,
     backoff: Backoff,
     /// The reason to show to operators, if the attempt failed because the owners could not be
@@ -128,9 +128,9 @@ enum RoundError {
 
 /// The background task that brings the replicas of incomplete shards back in sync. It runs until
 /// the node stops.
-pub(crate) async fn run_rebuilds(repairs: Arc<Repairs>) {
+pub(crate) async fn run_rebuilds(repairs: Arc<RepairService>) {
     let mut maps = repairs.cx.routing.changes();
-    let mut postponed: BTreeMap<(ShardId, Epoch), Postponed> = BTreeMap::new();
+    let mut postponed: BTreeMap<(ShardId, Epoch), RebuildRetry> = BTreeMap::new();
     loop {
         maps.borrow_and_update();
         let map = Arc::clone(&repairs.cx.routing.current().map);
@@ -154,7 +154,7 @@ pub(crate) async fn run_rebuilds(repairs: Arc<Repairs>) {
             }
 
             let progress = repairs.refill.progress();
-            let round = Round {
+            let attempt = RebuildAttempt {
                 repairs: &repairs,
                 map: &map,
                 work: &job,
@@ -162,7 +162,7 @@ pub(crate) async fn run_rebuilds(repairs: Arc<Repairs>) {
                 accepts_loss: false,
                 why: None,
             };
-            let result = repairs.on_behalf_of(repairs.cx.node, job.shard, round.run()).await;
+            let result = repairs.on_behalf_of(repairs.cx.node, job.shard, attempt.run()).await;
 
             let mut backoff =
                 last.map_or(Backoff::new(RETRY_PAUSE, MAX_DISAGREE_BACKOFF), |last| last.backoff);
@@ -170,7 +170,7 @@ pub(crate) async fn run_rebuilds(repairs: Arc<Repairs>) {
                 why @ (RoundError::TooFewOwners { why: Some(_), .. } | RoundError::Failed(_)),
             ) = &result
             {
-                repairs.fills.note_wait(&map, job.shard, why.to_string(), backoff.peek());
+                repairs.incoming_moves.note_wait(&map, job.shard, why.to_string(), backoff.peek());
             }
 
             match result {
@@ -185,7 +185,7 @@ pub(crate) async fn run_rebuilds(repairs: Arc<Repairs>) {
                     let until = Instant::now() + backoff.step();
                     let why = why.to_string();
                     stuck.get_or_insert((job.shard, why.clone()));
-                    postponed.insert(job.key(), Postponed { until, backoff, why: Some(why) });
+                    postponed.insert(job.key(), RebuildRetry { until, backoff, why: Some(why) });
                 }
                 Err(RoundError::OwnersChanged) => {}
                 Err(why) => {
@@ -197,7 +197,7 @@ pub(crate) async fn run_rebuilds(repairs: Arc<Repairs>) {
                     // The attempt may have read the whole shard before it failed, for example for
                     // lack of a leader.
                     let until = Instant::now() + backoff.step().min(MAX_FAILURE_BACKOFF);
-                    postponed.insert(job.key(), Postponed { until, backoff, why: None });
+                    postponed.insert(job.key(), RebuildRetry { until, backoff, why: None });
                 }
             }
         }
@@ -218,7 +218,7 @@ pub(crate) async fn run_rebuilds(repairs: Arc<Repairs>) {
 /// no more re-replication, even if that loses acknowledged writes. An operator asks for this after
 /// giving up on the owners that are down. It fails if an owner is up but cannot be compared.
 pub(crate) async fn accept(
-    repairs: &Arc<Repairs>,
+    repairs: &Arc<RepairService>,
     shard: ShardId,
     progress: &watch::Sender<Repaired>,
 ) -> Result<(), Failure> {
@@ -249,8 +249,9 @@ pub(crate) async fn accept(
         let _ = reach(&peer, Instant::now() + REACH_TIMEOUT).await;
     }
 
-    let round = Round { repairs, map: &map, work: &work, progress, accepts_loss: true, why: None };
-    round
+    let attempt =
+        RebuildAttempt { repairs, map: &map, work: &work, progress, accepts_loss: true, why: None };
+    attempt
         .run()
         .await
         .map_err(|why| repairs.cx.failure(Code::NotReady, format!("shard {shard}: {why}")))
@@ -258,7 +259,7 @@ pub(crate) async fn accept(
 
 /// Lists the shards whose replicas this node must bring in sync. Shards in the middle of a move
 /// come first, and the others follow from the oldest to the newest.
-fn pending_jobs(repairs: &Repairs, map: &ClusterMap) -> Vec<RebuildJob> {
+fn pending_jobs(repairs: &RepairService, map: &ClusterMap) -> Vec<RebuildJob> {
     if (map.not_whole.is_empty() && map.moves.is_empty()) || repairs.membership.freshness.is_old() {
         return Vec::new();
     }
@@ -289,7 +290,7 @@ fn pending_jobs(repairs: &Repairs, map: &ClusterMap) -> Vec<RebuildJob> {
 }
 
 /// The shards of [`pending_jobs`].
-pub(super) fn pending_shards(repairs: &Repairs, map: &ClusterMap) -> Vec<Shard> {
+pub(super) fn pending_shards(repairs: &RepairService, map: &ClusterMap) -> Vec<Shard> {
     pending_jobs(repairs, map).into_iter().map(|job| job.place).collect()
 }
 
@@ -302,8 +303,8 @@ fn gatherer(map: &ClusterMap, place: &ShardPlace<'_>, up: &[NodeId]) -> Option<N
 }
 
 /// One attempt to bring the replicas of a shard in sync.
-struct Round<'a> {
-    repairs: &'a Arc<Repairs>,
+struct RebuildAttempt<'a> {
+    repairs: &'a Arc<RepairService>,
     map: &'a ClusterMap,
     work: &'a RebuildJob,
     progress: &'a watch::Sender<Repaired>,
@@ -314,7 +315,7 @@ struct Round<'a> {
     why: Option<String>,
 }
 
-impl Round<'_> {
+impl RebuildAttempt<'_> {
     /// Pulls the rows of the other owners, lets those owners pull from this node, and records in
     /// the metadata that the replicas agree.
     async fn run(mut self) -> Result<(), RoundError> {
@@ -487,8 +488,8 @@ impl Round<'_> {
     }
 
     /// Builds the repair task that pulls the rows of a time range from the node `with`.
-    fn task(&self, with: NodeId, times: &Range<i64>) -> Task {
-        Task {
+    fn task(&self, with: NodeId, times: &Range<i64>) -> RepairTask {
+        RepairTask {
             shard: self.work.shard,
             from: times.start,
             to: times.end,
@@ -497,7 +498,7 @@ impl Round<'_> {
             up_to: Version(u64::MAX),
             with: Some(with),
             dry_run: false,
-            pacing: Pacing::Exempt,
+            pacing: RepairPacing::Exempt,
         }
     }
 
@@ -529,7 +530,7 @@ impl Round<'_> {
 /// Fences one owner: waits until it has finished all writes that it admitted under maps older than
 /// `index`.
 pub(crate) async fn fence(
-    repairs: &Arc<Repairs>,
+    repairs: &Arc<RepairService>,
     owner: NodeId,
     index: MetaIndex,
 ) -> Result<(), String> {
@@ -547,7 +548,7 @@ pub(crate) async fn fence(
 }
 
 /// Proposes a change of the metadata. Returns the index of the first map that includes it.
-pub(crate) async fn propose(cx: &Context, change: Change) -> Result<MetaIndex, Failure> {
+pub(crate) async fn propose(cx: &NodeContext, change: Change) -> Result<MetaIndex, Failure> {
     let proposed = proposals::propose(cx, change, PROPOSE_TIMEOUT_MS).await?;
     match proposed.outcome {
         Outcome::Refused { code, detail } | Outcome::Partly { code, detail } => {

@@ -26,12 +26,12 @@ use quorate_transport::connection::RequestError;
 use tokio::{sync::watch, time::Instant};
 
 use super::{
-    IDLE_TIMEOUT, Repairs, Task,
-    fetch::Source,
-    hint_limit::Pacing,
-    narrow::{Grid, Region},
+    IDLE_TIMEOUT, RepairService, RepairTask,
+    fetch::SourceReplica,
+    hint_limit::RepairPacing,
+    narrow::{RegionGrid, ShardRegion},
 };
-use crate::{context::peer_health::Condition, executor::Stopped, shard::BucketDigest};
+use crate::{context::peer_health::PeerCondition, executor::Stopped, shard::BucketDigest};
 
 /// The base timeout of one request for digests. It is long because the other owner reads the whole
 /// region.
@@ -83,26 +83,26 @@ pub(super) enum ReconcileError {
 /// Makes this node's copy of a region include the rows of `owner`: compares both copies, narrows
 /// down where they differ, and fetches those rows.
 pub(super) async fn reconcile(
-    repairs: &Arc<Repairs>,
+    repairs: &Arc<RepairService>,
     owner: NodeId,
-    task: Task,
-    region: Region,
+    task: RepairTask,
+    region: ShardRegion,
     progress: &watch::Sender<Repaired>,
 ) -> Result<(), ReconcileError> {
     let _claim = repairs.hint_limit.claim(task.shard, task.pacing).await;
-    let source = Source::reach(repairs, owner, task.shard, progress).await?;
-    let source = Source { pacing: task.pacing, ..source };
+    let source = SourceReplica::reach(repairs, owner, task.shard, progress).await?;
+    let source = SourceReplica { pacing: task.pacing, ..source };
     match region.within(source.span) {
         Some(region) => reconcile_with(&source, task, region).await,
         None => Ok(()),
     }
 }
 
-impl<'a> Source<'a> {
+impl<'a> SourceReplica<'a> {
     /// Prepares another owner as a source of rows: checks its connection and version, and asks for
     /// the time range that its copy covers.
     pub(super) async fn reach(
-        repairs: &'a Arc<Repairs>,
+        repairs: &'a Arc<RepairService>,
         owner: NodeId,
         shard: ShardId,
         progress: &'a watch::Sender<Repaired>,
@@ -116,28 +116,36 @@ impl<'a> Source<'a> {
                 let request = Span { shard, meta_index: repairs.cx.routing.index() };
                 let span =
                     connection.request(&request, Bytes::new(), Instant::now() + IDLE_TIMEOUT);
-                let span = repairs.cx.unless_peer_is(Condition::Hung, owner, span).await;
+                let span = repairs.cx.unless_peer_is(PeerCondition::Hung, owner, span).await;
                 span.ok_or(ReconcileError::Sick)??.0
             }
         };
         let page_bytes = repairs.cx.config.shard.repair_page_bytes();
-        Ok(Self { repairs, connection, shard, span, progress, page_bytes, pacing: Pacing::Exempt })
+        Ok(Self {
+            repairs,
+            connection,
+            shard,
+            span,
+            progress,
+            page_bytes,
+            pacing: RepairPacing::Exempt,
+        })
     }
 }
 
 /// Divides a region into a grid of cells by time and series, and compares the digests of each cell
 /// with the other owner's. A cell that differs is either fetched, or subdivided and compared again.
 async fn reconcile_with(
-    source: &Source<'_>,
-    task: Task,
-    region: Region,
+    source: &SourceReplica<'_>,
+    task: RepairTask,
+    region: ShardRegion,
 ) -> Result<(), ReconcileError> {
     let mut pending = vec![region];
     let mut is_first_pass = true;
     let mut future_rows = 0;
     while let Some(region) = pending.pop() {
         source.repairs.hint_limit.admit(source.shard, source.pacing).await?;
-        let grid = Grid::over(region);
+        let grid = RegionGrid::over(region);
         let request = digests(source, region, grid.bucket, grid.parts, task.up_to);
         let local = async {
             source.repairs.replicas.compare_of(request).await.map_err(ReconcileError::Here)
@@ -166,7 +174,11 @@ async fn reconcile_with(
 /// Fetches the rows of a region from the other owner. It tries again until this node has `expected`
 /// values in the region, or as many as the other owner has by now. Returns the number of rows that
 /// were skipped because their versions are ahead of this node's clock.
-async fn fetch(source: &Source<'_>, region: Region, expected: u64) -> Result<u64, ReconcileError> {
+async fn fetch(
+    source: &SourceReplica<'_>,
+    region: ShardRegion,
+    expected: u64,
+) -> Result<u64, ReconcileError> {
     // Count values of all versions, because a newer write may have replaced a value since the
     // comparison.
     let request = || digests(source, region, 0, 1, Version(u64::MAX));
@@ -195,13 +207,13 @@ pub(super) fn count_values(cells: &[BucketDigest]) -> u64 {
 /// Builds the request for the digests of a region, divided into time buckets of `bucket` ns and
 /// into `parts` slices of series. Versions above `up_to` are left out.
 pub(super) fn digests(
-    source: &Source<'_>,
-    region: Region,
+    source: &SourceReplica<'_>,
+    region: ShardRegion,
     bucket: u64,
     parts: u32,
     up_to: Version,
 ) -> Compare {
-    let Region { from, to, slice } = region;
+    let ShardRegion { from, to, slice } = region;
     let shard = source.shard;
     let meta_index = source.repairs.cx.routing.index();
     Compare { shard, meta_index, from, to, bucket, up_to, slice, parts }
@@ -209,7 +221,7 @@ pub(super) fn digests(
 
 /// Asks the other owner for the digests of a region.
 pub(super) async fn ask(
-    source: &Source<'_>,
+    source: &SourceReplica<'_>,
     request: Compare,
 ) -> Result<Vec<BucketDigest>, ReconcileError> {
     let deadline =

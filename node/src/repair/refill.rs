@@ -17,7 +17,7 @@ use quorate_protocol::{
 };
 use tokio::{sync::watch, time::Instant};
 
-use super::{Repairs, rebuild};
+use super::{RepairService, rebuild};
 use crate::notice::notice;
 
 /// Most refills end before an operator could read a notice, and a node that has just started is
@@ -31,7 +31,7 @@ const FETCH_SHARE: f64 = 0.8;
 
 /// The progress of the present refill.
 #[derive(Debug)]
-pub(crate) struct Refill {
+pub(crate) struct RefillTracker {
     progress: watch::Sender<Repaired>,
     state: Mutex<Option<RefillState>>,
 }
@@ -45,12 +45,12 @@ struct RefillState {
     /// For the shard that is being fetched: the rows fetched before it, and an estimate of the rows
     /// that it needs.
     fetching: Option<(u64, f64)>,
-    stuck: Option<Stuck>,
+    stuck: Option<StuckShard>,
 }
 
 /// A shard for which the last attempt could not compare an owner that was up.
 #[derive(Clone, Debug)]
-struct Stuck {
+struct StuckShard {
     shard: ShardId,
     why: String,
     /// When the first and the latest of the consecutive attempts failed.
@@ -58,7 +58,7 @@ struct Stuck {
     until: Instant,
 }
 
-impl Stuck {
+impl StuckShard {
     /// The notice for the operator, if the failure has lasted and the shard still needs its refill.
     fn notice(&self, map: &ClusterMap) -> Option<Notice> {
         let Self { shard, why, since, until } = self;
@@ -133,7 +133,7 @@ fn names(map: &ClusterMap, nodes: impl Iterator<Item = NodeId>) -> String {
     nodes.into_iter().map(|node| map.name_of(node)).collect::<Vec<_>>().join(" and ")
 }
 
-impl Repairs {
+impl RepairService {
     /// Reports a refill, its progress, and what blocks it.
     pub(crate) fn refill_notice(&self) -> Option<Notice> {
         let map = &self.cx.routing.current().map;
@@ -141,13 +141,13 @@ impl Repairs {
     }
 }
 
-impl Default for Refill {
+impl Default for RefillTracker {
     fn default() -> Self {
         Self { progress: watch::channel(Repaired::default()).0, state: Mutex::new(None) }
     }
 }
 
-impl Refill {
+impl RefillTracker {
     pub(super) const fn progress(&self) -> &watch::Sender<Repaired> {
         &self.progress
     }
@@ -189,7 +189,7 @@ impl Refill {
         self.change(|state| {
             let until = Instant::now();
             let since = state.stuck.take().map_or(until, |stuck| stuck.since);
-            state.stuck = why.map(|(shard, why)| Stuck { shard, why, since, until });
+            state.stuck = why.map(|(shard, why)| StuckShard { shard, why, since, until });
         });
     }
 
@@ -300,7 +300,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn accepting_a_loss_is_advised_only_if_too_few_copies_are_left() {
-        let refill = Refill::default();
+        let refill = RefillTracker::default();
         let told = |lacking, down| {
             let map = map(lacking);
             let pending = [map.shard(ShardId(7)).unwrap().shard.clone()];
@@ -328,7 +328,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn it_tells_how_much_is_back_the_rate_and_the_time_left() {
-        let refill = Refill::default();
+        let refill = RefillTracker::default();
         let tells = |words: &[&str]| {
             let detail = refill.notice(&ClusterMap::default(), &[], |_| true).unwrap().detail;
             assert!(words.iter().all(|word| detail.contains(word)), "{detail}");

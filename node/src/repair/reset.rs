@@ -19,9 +19,9 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::Repairs;
+use super::RepairService;
 use crate::{
-    context::Context,
+    context::NodeContext,
     marks::{Mark, MarkReason, SeenMark},
     notice::notice,
 };
@@ -38,7 +38,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_BYTES: usize = 1024;
 
 /// Moves damaged files and blocks away for as long as the node runs.
-pub(crate) async fn run(repairs: Arc<Repairs>) {
+pub(crate) async fn run(repairs: Arc<RepairService>) {
     loop {
         move_files(&repairs).await;
         remove_blocks(&repairs).await;
@@ -53,7 +53,7 @@ pub(crate) async fn run(repairs: Arc<Repairs>) {
 }
 
 /// Moves damaged blocks to quarantine, for each shard that another owner can read.
-async fn remove_blocks(repairs: &Repairs) {
+async fn remove_blocks(repairs: &RepairService) {
     let shards = repairs.shards.with_damaged_blocks();
     if !shards.is_empty() {
         sleep(BLOCK_REMOVAL_DELAY).await;
@@ -77,7 +77,7 @@ async fn remove_blocks(repairs: &Repairs) {
 }
 
 /// Moves the files of each damaged shard aside, if another owner can read that shard.
-async fn move_files(repairs: &Repairs) {
+async fn move_files(repairs: &RepairService) {
     for shard in repairs.shards.damaged() {
         if matches!(repairs.shards.reset_removed(shard).await, Ok(true)) {
             continue;
@@ -101,7 +101,7 @@ async fn move_files(repairs: &Repairs) {
 
 /// Whether a shard has other owners, all of them confirm that they own it, and one of them can read
 /// its copy.
-async fn has_readable_other_copy(cx: &Context, shard: ShardId) -> bool {
+async fn has_readable_other_copy(cx: &NodeContext, shard: ShardId) -> bool {
     let snapshot = cx.routing.current();
     let Some(place) = snapshot.shard(shard) else { return false };
     // The range is as short as possible, because only the kind of answer matters.
@@ -139,7 +139,7 @@ async fn has_readable_other_copy(cx: &Context, shard: ShardId) -> bool {
     can_read
 }
 
-impl Repairs {
+impl RepairService {
     /// Refuses a read of a shard that was reset, until it is refilled or its loss is accepted.
     pub(crate) fn check_readable(&self, shard: ShardId, owners: &[NodeId]) -> Result<(), Failure> {
         if !self.shards.lacks(shard) {

@@ -25,13 +25,13 @@ use quorate_protocol::{
 use tokio::time::timeout;
 
 use super::{
-    Repairs,
-    pause::Pause,
+    RepairService,
+    pause::BackoffTimer,
     push_missing::push_missing,
     rebuild::{fence, propose},
-    verify_remaining::Unsound,
+    verify_remaining::CopyNotIntact,
 };
-use crate::{context::Context, notice::notice, routing::Snapshot};
+use crate::{context::NodeContext, notice::notice, routing::RoutingSnapshot};
 
 /// How soon the node retries copies that it could not delete, and how often it looks for surplus
 /// copies while the map does not change.
@@ -40,9 +40,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The surplus copies that are kept because an owner's copy is damaged, each with that reason.
 #[derive(Debug, Default)]
-pub(super) struct Kept(Mutex<BTreeMap<ShardId, String>>);
+pub(super) struct KeptSurplusCopies(Mutex<BTreeMap<ShardId, String>>);
 
-impl Repairs {
+impl RepairService {
     pub(crate) fn kept_copy_notice(&self) -> Option<Notice> {
         let kept = self.kept.0.locked();
         let (shard, why) = kept.first_key_value()?;
@@ -57,9 +57,9 @@ impl Repairs {
 }
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(repairs: Arc<Repairs>) {
+pub(crate) async fn run(repairs: Arc<RepairService>) {
     let mut maps = repairs.cx.routing.layout_changes();
-    let mut pauses = BTreeMap::<ShardId, Pause>::new();
+    let mut pauses = BTreeMap::<ShardId, BackoffTimer>::new();
     // Whether the map is known to be at least as new as the start of this process.
     let mut is_current = false;
     loop {
@@ -93,7 +93,7 @@ pub(crate) async fn run(repairs: Arc<Repairs>) {
 }
 
 /// Whether the shard is live, and this member neither owns it nor takes part in its move.
-fn is_surplus(cx: &Context, shard: ShardId) -> bool {
+fn is_surplus(cx: &NodeContext, shard: ShardId) -> bool {
     let snapshot = cx.routing.current();
     snapshot.shard(shard).is_some()
         && !snapshot.holds(shard, cx.node)
@@ -102,7 +102,7 @@ fn is_surplus(cx: &Context, shard: ShardId) -> bool {
 
 /// Proposes a no-op, and waits for its map. That map includes every command that was committed
 /// before.
-async fn catch_up(cx: &Context) -> bool {
+async fn catch_up(cx: &NodeContext) -> bool {
     let nothing = Change::Whole { shards: Vec::new(), agreed: Vec::new(), confirmed: false };
     match propose(cx, nothing).await {
         Ok(index) => cx.snapshot_for(index).await.is_ok(),
@@ -113,7 +113,7 @@ async fn catch_up(cx: &Context) -> bool {
 /// Whether the copy may be offered to the owners: all of them are up, and none is being refilled or
 /// restored. The copy must have no rows after the end of its group, because an offer would leave
 /// them out.
-fn may_offer(repairs: &Repairs, shard: ShardId) -> bool {
+fn may_offer(repairs: &RepairService, shard: ShardId) -> bool {
     let snapshot = repairs.cx.routing.current();
     let is_ready = |owner| repairs.cx.is_up(owner) && !snapshot.map.is_lacking(shard, owner);
     is_surplus(&repairs.cx, shard)
@@ -127,13 +127,13 @@ fn may_offer(repairs: &Repairs, shard: ShardId) -> bool {
 
 /// Has the owners verify their copies, pushes the rows that they lack, and then deletes this copy.
 /// The error says why the copy stays.
-async fn hand_over_and_delete(repairs: &Arc<Repairs>, shard: ShardId) -> Result<(), String> {
+async fn hand_over_and_delete(repairs: &Arc<RepairService>, shard: ShardId) -> Result<(), String> {
     let snapshot = repairs.cx.routing.current();
     let last = repairs.shards.last_record(shard);
     let Some(place) = snapshot.shard(shard) else { return Ok(()) };
 
     let read = repairs.verify_copies(shard, &place.owners).await;
-    if let Err(why @ Unsound::Damaged(_)) = &read {
+    if let Err(why @ CopyNotIntact::Damaged(_)) = &read {
         repairs.kept.0.locked().insert(shard, why.to_string());
         if let [only] = place.owners[..] {
             own_again(repairs, &snapshot, shard, only).await?;
@@ -158,8 +158,8 @@ async fn hand_over_and_delete(repairs: &Arc<Repairs>, shard: ShardId) -> Result<
 /// Makes this node an owner again, because a sole owner cannot be repaired, and no reader uses a
 /// surplus copy.
 async fn own_again(
-    repairs: &Arc<Repairs>,
-    snapshot: &Snapshot,
+    repairs: &Arc<RepairService>,
+    snapshot: &RoutingSnapshot,
     shard: ShardId,
     only: NodeId,
 ) -> Result<(), String> {

@@ -30,7 +30,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{Repairs, rebuild::fence};
+use super::{RepairService, rebuild::fence};
 use crate::marks::MarkReason;
 
 /// How long an owner may take to read its copy. It reads at a low priority, and a shard may have
@@ -47,7 +47,7 @@ const MAX_RESULT_AGE: Duration = Duration::from_secs(5);
 
 /// Why a copy does not count as intact.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(super) enum Unsound {
+pub(super) enum CopyNotIntact {
     #[error(
         "the remaining replica on node {0} is damaged, and must be repaired first; 'quorate \
          status' shows the progress"
@@ -58,18 +58,22 @@ pub(super) enum Unsound {
 }
 
 /// When a verification ended, and its result.
-type Ended = Option<(Instant, Result<(), Unsound>)>;
+type VerificationEnd = Option<(Instant, Result<(), CopyNotIntact>)>;
 
 /// The verifications for the moves that the leader wants to begin, by shard, epoch and the owner
 /// that is to be removed.
 #[derive(Debug, Default)]
-pub(super) struct Verifications(Mutex<BTreeMap<Key, watch::Receiver<Ended>>>);
+pub(super) struct CopyVerifications(
+    Mutex<BTreeMap<VerificationKey, watch::Receiver<VerificationEnd>>>,
+);
 
-type Key = (ShardId, Epoch, NodeId);
+type VerificationKey = (ShardId, Epoch, NodeId);
 
-impl Verifications {
+impl CopyVerifications {
     /// The verifications that are running or recent.
-    fn current(&self) -> MutexGuard<'_, BTreeMap<Key, watch::Receiver<Ended>>> {
+    fn current(
+        &self,
+    ) -> MutexGuard<'_, BTreeMap<VerificationKey, watch::Receiver<VerificationEnd>>> {
         let mut all = self.0.locked();
         all.retain(|_, verification| {
             verification.borrow().as_ref().is_none_or(|(at, _)| at.elapsed() < MAX_RESULT_AGE)
@@ -79,7 +83,7 @@ impl Verifications {
 
     /// Reports the planned moves that are waiting for a verification.
     pub(super) fn waits(&self, map: &ClusterMap) -> Vec<MoveProgress> {
-        let wait = |((shard, ..), ended): (&Key, &watch::Receiver<Ended>)| {
+        let wait = |((shard, ..), ended): (&VerificationKey, &watch::Receiver<VerificationEnd>)| {
             let why = match &*ended.borrow() {
                 None => "the remaining replicas are being verified".to_owned(),
                 Some((_, result)) => result.as_ref().err()?.to_string(),
@@ -93,22 +97,24 @@ impl Verifications {
     }
 }
 
-impl Repairs {
+impl RepairService {
     /// Asks these owners to verify their copies, all at once. Damage is reported before other
     /// failures.
     pub(super) async fn verify_copies(
         &self,
         shard: ShardId,
         owners: &[NodeId],
-    ) -> Result<(), Unsound> {
+    ) -> Result<(), CopyNotIntact> {
         let verifications: Vec<_> =
             owners.iter().map(|owner| self.read_copy(shard, *owner)).collect();
         let failures = join_all(verifications).await.into_iter().filter_map(Result::err);
-        failures.min_by_key(|failure| matches!(failure, Unsound::Unread(..))).map_or(Ok(()), Err)
+        failures
+            .min_by_key(|failure| matches!(failure, CopyNotIntact::Unread(..)))
+            .map_or(Ok(()), Err)
     }
 
     /// Has one owner, which may be this node, read and verify its whole copy.
-    async fn read_copy(&self, shard: ShardId, owner: NodeId) -> Result<(), Unsound> {
+    async fn read_copy(&self, shard: ShardId, owner: NodeId) -> Result<(), CopyNotIntact> {
         let name = self.cx.name_of(owner);
         let found = if owner == self.cx.node {
             let report = self.shards.prove(shard).await;
@@ -131,8 +137,8 @@ impl Repairs {
         match found {
             // The number is that of the problems found.
             Ok(0) => Ok(()),
-            Ok(_) | Err((Code::Io | Code::Poisoned, _)) => Err(Unsound::Damaged(name)),
-            Err((_, why)) => Err(Unsound::Unread(name, why)),
+            Ok(_) | Err((Code::Io | Code::Poisoned, _)) => Err(CopyNotIntact::Damaged(name)),
+            Err((_, why)) => Err(CopyNotIntact::Unread(name, why)),
         }
     }
 
@@ -142,11 +148,11 @@ impl Repairs {
         self: &Arc<Self>,
         shard: ShardId,
         owner: NodeId,
-    ) -> Result<(), Unsound> {
+    ) -> Result<(), CopyNotIntact> {
         self.read_copy(shard, owner).await?;
-        let unread = |why| Unsound::Unread(self.cx.name_of(owner), why);
+        let unread = |why| CopyNotIntact::Unread(self.cx.name_of(owner), why);
         if self.is_marked_damaged(shard, owner).await.map_err(unread)? {
-            return Err(Unsound::Damaged(self.cx.name_of(owner)));
+            return Err(CopyNotIntact::Damaged(self.cx.name_of(owner)));
         }
         // An owner refuses the fence if its directory is an old copy, or if it has not reported a
         // loss yet.
@@ -195,7 +201,11 @@ impl Repairs {
 
     /// Starts to check the copies that stay, unless that is running or has a recent result. Returns
     /// a receiver for the result.
-    fn begin_verification(self: &Arc<Self>, map: &ClusterMap, key: Key) -> watch::Receiver<Ended> {
+    fn begin_verification(
+        self: &Arc<Self>,
+        map: &ClusterMap,
+        key: VerificationKey,
+    ) -> watch::Receiver<VerificationEnd> {
         let begin = || {
             let (shard, _, from) = key;
             let mut staying =

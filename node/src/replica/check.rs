@@ -22,7 +22,7 @@ use quorate_protocol::{
 };
 use tokio::sync::Semaphore;
 
-use crate::{executor::Executor, routing::Snapshot, shard::SeriesRows};
+use crate::{executor::Executor, routing::RoutingSnapshot, shard::SeriesRows};
 
 /// Parts with more rows are checked on another thread, so that they delay no other request.
 const MAX_INLINE_ROWS: u32 = 50_000;
@@ -41,7 +41,7 @@ impl std::ops::Deref for CheckedPart {
 
 /// The result of checking a part.
 #[derive(Debug)]
-pub(crate) struct Checked {
+pub(crate) struct PartCheckOutcome {
     /// The values to store, or `None` if deletions cover all of them.
     pub(crate) kept: Option<CheckedPart>,
     pub(crate) covered: CoveredRows,
@@ -59,14 +59,14 @@ pub(crate) struct CheckedRows {
 
 /// The code of a refusal, and the rule that the data breaks.
 #[derive(Clone, Debug)]
-pub(crate) struct Violation {
+pub(crate) struct RuleViolation {
     pub(crate) code: Code,
     pub(crate) rule: String,
 }
 
 /// Runs the checks, and caches the series that have passed them.
 #[derive(Debug)]
-pub(crate) struct Checks {
+pub(crate) struct PartChecker {
     known: ArcSwap<KnownSeries>,
     known_bytes: usize,
     /// Limits the rows of the large parts that are checked at once, because a check decodes their
@@ -75,7 +75,7 @@ pub(crate) struct Checks {
     executor: Executor,
 }
 
-impl Checks {
+impl PartChecker {
     pub(crate) fn new(known_bytes: usize, executor: Executor) -> Self {
         let known = ArcSwap::from_pointee(KnownSeries::new(known_bytes));
         Self { known, known_bytes, rows: Semaphore::new(MAX_ROWS), executor }
@@ -89,9 +89,9 @@ impl Checks {
     /// Checks a part.
     pub(crate) async fn check_part(
         &self,
-        snapshot: &Arc<Snapshot>,
+        snapshot: &Arc<RoutingSnapshot>,
         batch: EncodedBatch,
-    ) -> Result<Checked, Violation> {
+    ) -> Result<PartCheckOutcome, RuleViolation> {
         if batch.header().rows <= MAX_INLINE_ROWS {
             return check(snapshot, batch, &self.known.load());
         }
@@ -101,28 +101,28 @@ impl Checks {
         let known = self.known.load_full();
         let checked = self.executor.run(move || check(&snapshot, batch, &known)).await;
         checked.unwrap_or_else(|stopped| {
-            Err(Violation { code: Code::ShuttingDown, rule: stopped.to_string() })
+            Err(RuleViolation { code: Code::ShuttingDown, rule: stopped.to_string() })
         })
     }
 
     /// Checks rows for a shard. Returns `None` if there are no rows.
     pub(crate) async fn check_rows(
         &self,
-        snapshot: &Arc<Snapshot>,
+        snapshot: &Arc<RoutingSnapshot>,
         shard: ShardId,
         rows: Vec<SeriesRows>,
-    ) -> Result<Option<CheckedRows>, Violation> {
+    ) -> Result<Option<CheckedRows>, RuleViolation> {
         let snapshot = Arc::clone(snapshot);
         let checked = self.executor.run(move || check_rows(&snapshot, shard, rows)).await;
         checked.unwrap_or_else(|stopped| {
-            Err(Violation { code: Code::ShuttingDown, rule: stopped.to_string() })
+            Err(RuleViolation { code: Code::ShuttingDown, rule: stopped.to_string() })
         })
     }
 }
 
 /// Where a shard belongs (its database and its position in the group), and the fields that its
 /// policy lists. Returns `None` if the map lacks the shard.
-pub(super) fn home(snapshot: &Snapshot, shard: ShardId) -> Option<(Home<'_>, Schema<'_>)> {
+pub(super) fn home(snapshot: &RoutingSnapshot, shard: ShardId) -> Option<(Home<'_>, Schema<'_>)> {
     let place = snapshot.shard(shard)?;
     let database = snapshot.map.database(place.database)?;
     let schema = snapshot
@@ -134,10 +134,10 @@ pub(super) fn home(snapshot: &Snapshot, shard: ShardId) -> Option<(Home<'_>, Sch
 
 /// Validates a part against the map, and removes the values that deletions cover.
 fn check(
-    snapshot: &Snapshot,
+    snapshot: &RoutingSnapshot,
     batch: EncodedBatch,
     known: &KnownSeries,
-) -> Result<Checked, Violation> {
+) -> Result<PartCheckOutcome, RuleViolation> {
     let part = batch.header().part;
     // The caller decides whether a shard that the map lacks is gone or not known yet.
     let home = home(snapshot, part.shard);
@@ -154,7 +154,7 @@ fn check(
     let Stripped { kept, covered } = match deletions {
         Some(deletions) => deletions
             .strip(batch)
-            .map_err(|error| Violation { code: Code::Corrupt, rule: error.to_string() })?,
+            .map_err(|error| RuleViolation { code: Code::Corrupt, rule: error.to_string() })?,
         None => Stripped { kept: Some(batch), covered: CoveredRows::default() },
     };
 
@@ -166,7 +166,9 @@ fn check(
             kept.as_ref().map_or(Ok(()), |kept| kept.check_with(home, known))
         }
     };
-    let Err(error) = verdict else { return Ok(Checked { kept: kept.map(CheckedPart), covered }) };
+    let Err(error) = verdict else {
+        return Ok(PartCheckOutcome { kept: kept.map(CheckedPart), covered });
+    };
 
     let fits_database = |kept: &EncodedBatch| kept.check(home.map(|(home, _)| home), known).is_ok();
     let code = match &error {
@@ -179,11 +181,11 @@ fn check(
         PartError::OtherType { .. } => Code::TypeConflict,
         _ => Code::Corrupt,
     };
-    Err(Violation { code, rule: error.to_string() })
+    Err(RuleViolation { code, rule: error.to_string() })
 }
 
 /// Removes the values that deletions cover from rows for a shard.
-pub(super) fn strip_rows(snapshot: &Snapshot, shard: ShardId, rows: &mut Vec<SeriesRows>) {
+pub(super) fn strip_rows(snapshot: &RoutingSnapshot, shard: ShardId, rows: &mut Vec<SeriesRows>) {
     let Some(place) = snapshot.shard(shard) else { return };
     let Some(deletions) = snapshot.map.deletions_of(place.database) else { return };
     rows.retain_mut(|SeriesRows { key, rows }| {
@@ -193,13 +195,13 @@ pub(super) fn strip_rows(snapshot: &Snapshot, shard: ShardId, rows: &mut Vec<Ser
 }
 
 fn check_rows(
-    snapshot: &Snapshot,
+    snapshot: &RoutingSnapshot,
     shard: ShardId,
     mut rows: Vec<SeriesRows>,
-) -> Result<Option<CheckedRows>, Violation> {
+) -> Result<Option<CheckedRows>, RuleViolation> {
     strip_rows(snapshot, shard, &mut rows);
     let Some((home, schema)) = home(snapshot, shard) else {
-        return Err(Violation {
+        return Err(RuleViolation {
             code: Code::ShardGone,
             rule: "the shard is not in the metadata".to_owned(),
         });
@@ -212,7 +214,7 @@ fn check_rows(
     for SeriesRows { key, rows } in &rows {
         if !key::is_series_key(key) {
             let rule = format!("{} is not a valid series key", key.escape_ascii());
-            return Err(Violation { code: Code::Corrupt, rule });
+            return Err(RuleViolation { code: Code::Corrupt, rule });
         }
         if series_hash(key) % home.shards.max(1) as u64 != home.index as u64 {
             return Err(violation(&PartError::OtherShard(key.clone())));
@@ -238,13 +240,13 @@ fn check_rows(
 
 /// Converts an error in repaired rows. Rows do not name the map that they were written with, so an
 /// unknown field may mean that this node's map is outdated.
-fn violation(error: &PartError) -> Violation {
+fn violation(error: &PartError) -> RuleViolation {
     let code = match error {
         PartError::Unregistered { .. } => Code::StaleMeta,
         PartError::OtherType { .. } => Code::TypeConflict,
         _ => Code::Corrupt,
     };
-    Violation { code, rule: error.to_string() }
+    RuleViolation { code, rule: error.to_string() }
 }
 
 /// Checks a column against the registered field of its name.

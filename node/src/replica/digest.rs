@@ -12,10 +12,10 @@ use quorate_protocol::{
     message::{Compare, Digest, Failure, Span, Spanned},
 };
 
-use super::Replicas;
+use super::LocalReplicas;
 use crate::shard::{BucketDigest, DigestFilter};
 
-impl Replicas {
+impl LocalReplicas {
     /// The range of times in which a shard has rows. If the shard cannot be read, this is all
     /// times, and the comparison reports the error.
     pub(crate) async fn span(&self, request: Span) -> Result<Spanned, Failure> {

@@ -5,10 +5,10 @@
 
 use quorate_protocol::{code::Code, message::Failure};
 
-use super::Replicas;
+use super::LocalReplicas;
 use crate::shard::{EnvError, ScanError, ShardError};
 
-impl Replicas {
+impl LocalReplicas {
     /// The failure for a scan that has met an error or damaged data.
     pub(crate) fn scan_failure(&self, error: &ScanError) -> Failure {
         match error {

@@ -16,13 +16,13 @@ use tokio::sync::Notify;
 /// Counts the writes in progress in two groups, called sides: those that began before the last
 /// fence, and those that began after it.
 #[derive(Debug, Default)]
-struct Sides {
+struct InFlightWriteCounts {
     under_way: [u64; 2],
     /// The side that counts the next write.
     current: usize,
 }
 
-impl Sides {
+impl InFlightWriteCounts {
     fn enter(&mut self) -> usize {
         self.under_way[self.current] += 1;
         self.current
@@ -53,8 +53,8 @@ impl Sides {
 
 /// This node's writes in progress, and the last fence that has passed.
 #[derive(Debug, Default)]
-pub(crate) struct Fences {
-    sides: Mutex<Sides>,
+pub(crate) struct WriteFences {
+    counts: Mutex<InFlightWriteCounts>,
     ended: Notify,
     /// All writes that were admitted under a map before this index have ended. A fence holds this
     /// lock while it waits, so only one fence waits at a time.
@@ -64,14 +64,14 @@ pub(crate) struct Fences {
 /// Counts a write as in progress until it is dropped.
 #[derive(Debug)]
 pub(crate) struct UnderWay<'f> {
-    fences: &'f Fences,
+    fences: &'f WriteFences,
     side: usize,
 }
 
-impl Fences {
+impl WriteFences {
     /// Registers a write. The write must not have read a map yet.
     pub(crate) fn enter(&self) -> UnderWay<'_> {
-        UnderWay { fences: self, side: self.sides.locked().enter() }
+        UnderWay { fences: self, side: self.counts.locked().enter() }
     }
 
     /// Waits until all writes that were admitted under a map before `index` have ended. `installed`
@@ -84,13 +84,13 @@ impl Fences {
         // This is read before the sides switch, so every write on the new side sees this map.
         let installed = installed();
         let old = loop {
-            if let Some(old) = self.sides.locked().flip() {
+            if let Some(old) = self.counts.locked().flip() {
                 break old;
             }
             // An earlier fence was cancelled, and its side still has writes.
             self.ended.notified().await;
         };
-        while !self.sides.locked().has_ended(old) {
+        while !self.counts.locked().has_ended(old) {
             self.ended.notified().await;
         }
         *passed = installed;
@@ -99,7 +99,7 @@ impl Fences {
 
 impl Drop for UnderWay<'_> {
     fn drop(&mut self) {
-        let was_last = self.fences.sides.locked().leave(self.side);
+        let was_last = self.fences.counts.locked().leave(self.side);
         if was_last {
             // The permit is kept for a fence that is about to wait. At most one fence waits.
             self.fences.ended.notify_one();
@@ -121,13 +121,13 @@ mod tests {
         timeout(TEST_TIMEOUT, fence).await.is_ok()
     }
 
-    fn pass(fences: &Fences, index: u64) -> impl Future<Output = ()> + '_ {
+    fn pass(fences: &WriteFences, index: u64) -> impl Future<Output = ()> + '_ {
         fences.pass(MetaIndex(index), move || MetaIndex(index))
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_fence_waits_for_what_came_before_it_and_for_nothing_else() {
-        let fences = Fences::default();
+        let fences = WriteFences::default();
         assert!(ends(pass(&fences, 1)).await, "nothing is under way");
         let one = fences.enter();
         let two = fences.enter();
@@ -146,7 +146,7 @@ mod tests {
     /// A fence must not switch sides while an abandoned fence has left writes on the other side.
     #[tokio::test(start_paused = true)]
     async fn a_fence_that_was_given_up_lets_nothing_slip_through() {
-        let fences = Fences::default();
+        let fences = WriteFences::default();
         let old = fences.enter();
         assert!(!ends(pass(&fences, 1)).await);
         assert!(!ends(pass(&fences, 2)).await, "nothing is under way on the other side");
@@ -165,7 +165,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_fences_at_once_need_one_wait() {
-        let fences = Fences::default();
+        let fences = WriteFences::default();
         let old = fences.enter();
         let all = async { tokio::join!(pass(&fences, 5), pass(&fences, 4), pass(&fences, 5)) };
         tokio::pin!(all);

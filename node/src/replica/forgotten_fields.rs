@@ -25,11 +25,11 @@ use quorate_protocol::{
 };
 
 use super::{
-    Replicas,
-    check::{Checked, Violation, home, strip_rows},
+    LocalReplicas,
+    check::{PartCheckOutcome, RuleViolation, home, strip_rows},
     unlisted_fields::COMMAND_MS,
 };
-use crate::{proposals, routing::Snapshot, shard::SeriesRows};
+use crate::{proposals, routing::RoutingSnapshot, shard::SeriesRows};
 
 /// The code that refuses a late part if one of its fields now has another type, or exceeds the
 /// limit on fields. After this code every released client routes its rows again, and then fails
@@ -38,28 +38,28 @@ pub(crate) const ROUTE_AGAIN: Code = Code::OutOfGroup;
 
 /// The result of renumbering a late part: the part with current field ids, or the fields that must
 /// be registered first.
-enum Renumbering {
+enum RenumberOutcome {
     Renumbered(Stripped),
     Unlisted(Vec<NewField>),
 }
 
 /// The marked fields of a shard's policy, ascending.
-pub(super) fn marked(snapshot: &Snapshot, shard: ShardId) -> &[FieldId] {
+pub(super) fn marked(snapshot: &RoutingSnapshot, shard: ShardId) -> &[FieldId] {
     let state = &snapshot.map.forgetting;
     let is_concerned = !state.marked.is_empty()
         && snapshot.shard(shard).is_some_and(|place| place.policy == state.policy);
     if is_concerned { &state.marked[..] } else { &[] }
 }
 
-impl Replicas {
+impl LocalReplicas {
     /// Checks a part, and makes sure that its policy lists its fields and keeps them.
     pub(crate) async fn check_part(
         &self,
-        snapshot: &Arc<Snapshot>,
+        snapshot: &Arc<RoutingSnapshot>,
         batch: EncodedBatch,
-    ) -> Result<Checked, Violation> {
+    ) -> Result<PartCheckOutcome, RuleViolation> {
         let part = batch.header().part;
-        let mut newer = None::<Arc<Snapshot>>;
+        let mut newer = None::<Arc<RoutingSnapshot>>;
         let is_late = || part.meta_index < self.cx.routing.current().map.forgetting.forgot_at;
         loop {
             // If the part uses marked fields, their marks are removed, and the check repeats with
@@ -87,7 +87,7 @@ impl Replicas {
     /// its values again with the newest map.
     pub(super) async fn keep_fields(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &RoutingSnapshot,
         shard: ShardId,
         mut fields: Vec<FieldId>,
     ) -> Result<bool, Failure> {
@@ -103,22 +103,22 @@ impl Replicas {
     }
 
     /// Replaces the field ids of a late part with the current ones, and checks the part.
-    async fn check_late(&self, batch: &EncodedBatch) -> Result<Checked, Violation> {
+    async fn check_late(&self, batch: &EncodedBatch) -> Result<PartCheckOutcome, RuleViolation> {
         loop {
             let snapshot = self.cx.routing.current();
             let map = Arc::clone(&snapshot);
             let part = batch.clone();
             let late = self.executor.run(move || renumber(&map, part)).await.map_err(stopped)??;
             match late {
-                Renumbering::Unlisted(fields) => {
+                RenumberOutcome::Unlisted(fields) => {
                     self.register_again(&snapshot, batch.header().part.shard, fields).await?;
                 }
-                Renumbering::Renumbered(Stripped { kept: None, covered }) => {
-                    return Ok(Checked { kept: None, covered });
+                RenumberOutcome::Renumbered(Stripped { kept: None, covered }) => {
+                    return Ok(PartCheckOutcome { kept: None, covered });
                 }
-                Renumbering::Renumbered(Stripped { kept: Some(kept), covered }) => {
-                    let kept = self.checks.check_part(&snapshot, kept).await?.kept;
-                    return Ok(Checked { kept, covered });
+                RenumberOutcome::Renumbered(Stripped { kept: Some(kept), covered }) => {
+                    let kept = self.checker.check_part(&snapshot, kept).await?.kept;
+                    return Ok(PartCheckOutcome { kept, covered });
                 }
             }
         }
@@ -128,17 +128,17 @@ impl Replicas {
     /// `ROUTE_AGAIN`.
     async fn register_again(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &RoutingSnapshot,
         shard: ShardId,
         fields: Vec<NewField>,
-    ) -> Result<(), Violation> {
+    ) -> Result<(), RuleViolation> {
         let Some(place) = snapshot.shard(shard) else { return Ok(()) };
         for new in &fields {
             check_new_field(&new.measurement, &new.field).map_err(corrupt)?;
         }
         match self.register_fields(place.database, place.policy, fields).await {
             Err(Failure { code: Code::LimitExceeded, detail, .. }) => {
-                Err(Violation { code: ROUTE_AGAIN, rule: detail })
+                Err(RuleViolation { code: ROUTE_AGAIN, rule: detail })
             }
             other => other.map(drop).map_err(failed),
         }
@@ -150,7 +150,7 @@ impl Replicas {
         &self,
         shard: ShardId,
         rows: &[SeriesRows],
-    ) -> Result<Arc<Snapshot>, Violation> {
+    ) -> Result<Arc<RoutingSnapshot>, RuleViolation> {
         let snapshot = self.cx.routing.current();
         if !marked(&snapshot, shard).is_empty() {
             let fields: Vec<_> = columns_of(rows).into_keys().collect();
@@ -176,7 +176,7 @@ impl Replicas {
         // is at least as new as that one.
         let fields = forgotten_in(&snapshot, shard, rows);
         let registered = self.register_again(&snapshot, shard, fields).await;
-        registered.map_err(|Violation { code, rule }| self.cx.failure(code, rule))?;
+        registered.map_err(|RuleViolation { code, rule }| self.cx.failure(code, rule))?;
         renumber_rows(&self.cx.routing.current(), shard, rows);
         Ok(())
     }
@@ -184,7 +184,10 @@ impl Replicas {
 
 /// Removes the deleted values of a late part, and encodes it with the current field ids. If some of
 /// its fields are not listed, returns those instead.
-fn renumber(snapshot: &Snapshot, batch: EncodedBatch) -> Result<Renumbering, Violation> {
+fn renumber(
+    snapshot: &RoutingSnapshot,
+    batch: EncodedBatch,
+) -> Result<RenumberOutcome, RuleViolation> {
     let map = &snapshot.map;
     let found = home(snapshot, batch.header().part.shard);
     // The values of a retired id must not return under another one.
@@ -192,8 +195,8 @@ fn renumber(snapshot: &Snapshot, batch: EncodedBatch) -> Result<Renumbering, Vio
         Some(deletions) => deletions.strip(batch).map_err(corrupt)?,
         None => Stripped { kept: Some(batch), covered: CoveredRows::default() },
     };
-    let Some((_, schema)) = found else { return Ok(Renumbering::Renumbered(stripped)) };
-    let Some(kept) = &stripped.kept else { return Ok(Renumbering::Renumbered(stripped)) };
+    let Some((_, schema)) = found else { return Ok(RenumberOutcome::Renumbered(stripped)) };
+    let Some(kept) = &stripped.kept else { return Ok(RenumberOutcome::Renumbered(stripped)) };
 
     let decoded = kept.decode().map_err(corrupt)?;
     let mut unlisted = Vec::new();
@@ -209,19 +212,20 @@ fn renumber(snapshot: &Snapshot, batch: EncodedBatch) -> Result<Renumbering, Vio
                     let name = listed.name.escape_ascii();
                     let kind = listed.kind.name();
                     let rule = format!("field '{name}' is now {kind}");
-                    return Err(Violation { code: ROUTE_AGAIN, rule });
+                    return Err(RuleViolation { code: ROUTE_AGAIN, rule });
                 }
             }
         }
     }
     if !unlisted.is_empty() {
-        return Ok(Renumbering::Unlisted(unlisted));
+        return Ok(RenumberOutcome::Unlisted(unlisted));
     }
 
     let bytes = decoded.renumbered(schema, map.index);
-    let bytes = bytes.map_err(|error| Violation { code: ROUTE_AGAIN, rule: error.to_string() })?;
+    let bytes =
+        bytes.map_err(|error| RuleViolation { code: ROUTE_AGAIN, rule: error.to_string() })?;
     let kept = Some(EncodedBatch::parse(bytes).map_err(corrupt)?);
-    Ok(Renumbering::Renumbered(Stripped { kept, covered: stripped.covered }))
+    Ok(RenumberOutcome::Renumbered(Stripped { kept, covered: stripped.covered }))
 }
 
 /// One column of each field of some rows, with the name of its measurement.
@@ -237,7 +241,7 @@ pub(super) fn columns_of(rows: &[SeriesRows]) -> BTreeMap<FieldId, (Bytes, &Colu
 }
 
 /// The fields of `rows` whose ids were once assigned, but are no longer listed.
-fn forgotten_in(snapshot: &Snapshot, shard: ShardId, rows: &[SeriesRows]) -> Vec<NewField> {
+fn forgotten_in(snapshot: &RoutingSnapshot, shard: ShardId, rows: &[SeriesRows]) -> Vec<NewField> {
     let has_forgotten = snapshot.map.forgetting.forgot_at > MetaIndex(0);
     let Some((_, schema)) = home(snapshot, shard).filter(|_| has_forgotten) else {
         return Vec::new();
@@ -251,7 +255,7 @@ fn forgotten_in(snapshot: &Snapshot, shard: ShardId, rows: &[SeriesRows]) -> Vec
 
 /// Gives each column the current id of its field name. A column that cannot get that id is refused
 /// later, when the rows are checked.
-fn renumber_rows(snapshot: &Snapshot, shard: ShardId, rows: &mut Vec<SeriesRows>) {
+fn renumber_rows(snapshot: &RoutingSnapshot, shard: ShardId, rows: &mut Vec<SeriesRows>) {
     strip_rows(snapshot, shard, rows);
     let Some((_, schema)) = home(snapshot, shard) else { return };
     for SeriesRows { key, rows } in rows {
@@ -274,14 +278,14 @@ fn new_field(measurement: Bytes, column: &Column) -> NewField {
     NewField { measurement, field: column.name.clone(), kind: column.kind() }
 }
 
-fn failed(Failure { code, detail, .. }: Failure) -> Violation {
-    Violation { code, rule: detail }
+fn failed(Failure { code, detail, .. }: Failure) -> RuleViolation {
+    RuleViolation { code, rule: detail }
 }
 
-fn corrupt(error: impl ToString) -> Violation {
-    Violation { code: Code::Corrupt, rule: error.to_string() }
+fn corrupt(error: impl ToString) -> RuleViolation {
+    RuleViolation { code: Code::Corrupt, rule: error.to_string() }
 }
 
-fn stopped(error: impl ToString) -> Violation {
-    Violation { code: Code::ShuttingDown, rule: error.to_string() }
+fn stopped(error: impl ToString) -> RuleViolation {
+    RuleViolation { code: Code::ShuttingDown, rule: error.to_string() }
 }

@@ -14,9 +14,9 @@ use quorate_protocol::id::Version;
 
 /// The highest version that was ahead of the clocks, tracked so that a session's own versions can
 /// be left out.
-pub(crate) struct VersionsAhead(Mutex<Highest>);
+pub(crate) struct VersionsAhead(Mutex<HighestVersion>);
 
-struct Highest {
+struct HighestVersion {
     version: Version,
     /// The session that wrote `version`, if it came in a live write.
     session: Option<u64>,
@@ -28,12 +28,12 @@ impl VersionsAhead {
     /// A node that has just started cannot tell which of its versions were ahead, so it begins with
     /// the `highest` of all.
     pub(crate) const fn new(highest: Version) -> Self {
-        Self(Mutex::new(Highest { version: highest, session: None, of_others: highest }))
+        Self(Mutex::new(HighestVersion { version: highest, session: None, of_others: highest }))
     }
 
     /// Resets to a lower version, because the highest one is disputed.
     pub(crate) fn reset(&self, version: Version) {
-        *self.0.locked() = Highest { version, session: None, of_others: version };
+        *self.0.locked() = HighestVersion { version, session: None, of_others: version };
     }
 
     /// Records a version that is ahead.

@@ -34,9 +34,9 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 const BYTES_GAUGE: &str = "quorate_deliveries_bytes";
 
 /// The state of admission control: the two limits, and whether clients are writing.
-pub(crate) struct Intake {
-    received: Limit,
-    stored: Limit,
+pub(crate) struct HintAdmission {
+    received: ByteSemaphore,
+    stored: ByteSemaphore,
     pause_percent: u32,
     start: Instant,
     /// Milliseconds from `start` to the end of the time for which clients count as writing.
@@ -45,12 +45,12 @@ pub(crate) struct Intake {
     deliveries: Mutex<BTreeMap<NodeId, (Instant, u32)>>,
 }
 
-struct Limit {
+struct ByteSemaphore {
     max_bytes: u32,
     available: Arc<Semaphore>,
 }
 
-impl Limit {
+impl ByteSemaphore {
     fn new(max_bytes: u32) -> Self {
         let max_bytes = max_bytes.max(1);
         Self { max_bytes, available: Arc::new(Semaphore::new(max_bytes as usize)) }
@@ -58,23 +58,23 @@ impl Limit {
 }
 
 /// The share of `hint_receive_bytes` that one message holds until it is dropped.
-pub(crate) struct Received {
+pub(crate) struct HintReceivePermit {
     bytes: u32,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Drop for Received {
+impl Drop for HintReceivePermit {
     fn drop(&mut self) {
         metrics::gauge!(BYTES_GAUGE).decrement(self.bytes);
     }
 }
 
-impl Intake {
+impl HintAdmission {
     pub(crate) fn new(config: &NodeConfig) -> Self {
         metrics::gauge!(BYTES_GAUGE).set(0);
         Self {
-            received: Limit::new(config.hint_receive_bytes),
-            stored: Limit::new(config.hint_store_bytes),
+            received: ByteSemaphore::new(config.hint_receive_bytes),
+            stored: ByteSemaphore::new(config.hint_store_bytes),
             pause_percent: config.hint_pause_percent,
             start: Instant::now(),
             live_until: AtomicU64::new(0),
@@ -109,23 +109,23 @@ impl Intake {
     }
 
     /// Reserves memory for hints that have arrived. Returns `None` at the limit.
-    pub(crate) fn receive(&self, bytes: u32) -> Option<Received> {
+    pub(crate) fn receive(&self, bytes: u32) -> Option<HintReceivePermit> {
         let limit = &self.received;
         let permit =
             Arc::clone(&limit.available).try_acquire_many_owned(bytes.min(limit.max_bytes)).ok()?;
         metrics::gauge!(BYTES_GAUGE).increment(bytes);
-        Some(Received { bytes, _permit: permit })
+        Some(HintReceivePermit { bytes, _permit: permit })
     }
 
     /// Waits for capacity in the journal's queue, in the order of arrival.
-    pub(crate) async fn store(&self, bytes: u32) -> Option<Stored> {
+    pub(crate) async fn store(&self, bytes: u32) -> Option<HintStorePermit> {
         let limit = &self.stored;
         // The semaphore is never closed.
         let permit = Arc::clone(&limit.available)
             .acquire_many_owned(bytes.min(limit.max_bytes))
             .await
             .ok()?;
-        Some(Stored { permit, since: Instant::now() })
+        Some(HintStorePermit { permit, since: Instant::now() })
     }
 
     /// The pause after a message that took `used` to store. There is none unless clients are
@@ -138,7 +138,7 @@ impl Intake {
     }
 
     /// Releases the capacity for the next message, at once or after a pause.
-    pub(crate) fn done(&self, stored: Stored) {
+    pub(crate) fn done(&self, stored: HintStorePermit) {
         let pause = self.pause(stored.since.elapsed());
         if !pause.is_zero() {
             tokio::spawn(
@@ -152,8 +152,9 @@ impl Intake {
     }
 }
 
-/// A share of `hint_store_bytes`, which is returned when it is dropped, or by [`Intake::done`].
-pub(crate) struct Stored {
+/// A share of `hint_store_bytes`, which is returned when it is dropped, or by
+/// [`HintAdmission::done`].
+pub(crate) struct HintStorePermit {
     permit: OwnedSemaphorePermit,
     since: Instant,
 }
@@ -166,41 +167,41 @@ mod tests {
     async fn what_is_received_is_limited_in_total_and_what_is_stored_takes_turns() {
         let config =
             NodeConfig { hint_receive_bytes: 100, hint_store_bytes: 40, ..NodeConfig::default() };
-        let intake = Intake::new(&config);
-        let first = intake.receive(60).unwrap();
-        assert!(intake.receive(41).is_none());
-        let second = intake.receive(40).unwrap();
-        assert!(intake.receive(1).is_none());
+        let hint_admission = HintAdmission::new(&config);
+        let first = hint_admission.receive(60).unwrap();
+        assert!(hint_admission.receive(41).is_none());
+        let second = hint_admission.receive(40).unwrap();
+        assert!(hint_admission.receive(1).is_none());
         drop(first);
-        assert!(intake.receive(60).is_some());
+        assert!(hint_admission.receive(60).is_some());
         drop(second);
         // As large as it may be: alone.
-        let large = intake.receive(4_000).unwrap();
-        assert!(intake.receive(1).is_none());
+        let large = hint_admission.receive(4_000).unwrap();
+        assert!(hint_admission.receive(1).is_none());
         drop(large);
-        let permit = intake.store(30).await.unwrap();
+        let permit = hint_admission.store(30).await.unwrap();
         let wait = Duration::from_secs(1);
-        assert!(tokio::time::timeout(wait, intake.store(11)).await.is_err());
-        let small = intake.store(10).await.unwrap();
+        assert!(tokio::time::timeout(wait, hint_admission.store(11)).await.is_err());
+        let small = hint_admission.store(10).await.unwrap();
         drop((permit, small));
-        assert!(intake.store(4_000).await.is_some());
+        assert!(hint_admission.store(4_000).await.is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn hints_rest_while_clients_write_and_only_then() {
         let config =
             NodeConfig { hint_store_bytes: 40, hint_pause_percent: 200, ..NodeConfig::default() };
-        let intake = Intake::new(&config);
+        let hint_admission = HintAdmission::new(&config);
         let waited = async || {
-            let stored = intake.store(40).await.unwrap();
+            let stored = hint_admission.store(40).await.unwrap();
             sleep(Duration::from_millis(10)).await;
-            intake.done(stored);
+            hint_admission.done(stored);
             let begun = Instant::now();
-            drop(intake.store(40).await.unwrap());
+            drop(hint_admission.store(40).await.unwrap());
             begun.elapsed()
         };
         assert_eq!(waited().await, Duration::ZERO);
-        intake.live();
+        hint_admission.live();
         assert_eq!(waited().await, Duration::from_millis(20));
         sleep(LIVE_WRITE_WINDOW).await;
         assert_eq!(waited().await, Duration::ZERO);

@@ -16,13 +16,13 @@ use quorate_protocol::{
 };
 use tokio::time::sleep;
 
-use super::{Replicas, forgotten_fields::marked};
+use super::{LocalReplicas, forgotten_fields::marked};
 use crate::{
-    routing::Snapshot,
+    routing::RoutingSnapshot,
     shard::{ImageHome, Incoming, healing},
 };
 
-impl Replicas {
+impl LocalReplicas {
     /// Reserves disk space for a file of `bytes`. Returns `None` if the shard already has stored
     /// rows.
     pub(crate) async fn receive_image(
@@ -102,7 +102,7 @@ impl Replicas {
 }
 
 /// The constraints that the map puts on the rows of a live shard.
-fn home(snapshot: &Snapshot, shard: ShardId) -> Option<ImageHome> {
+fn home(snapshot: &RoutingSnapshot, shard: ShardId) -> Option<ImageHome> {
     let place = snapshot.shard(shard)?;
     let database = snapshot.map.database(place.database)?;
 

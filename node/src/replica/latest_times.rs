@@ -17,10 +17,12 @@ use quorate_protocol::id::ShardId;
 
 /// The times of each shard. The hasher is fixed, so that simulations are repeatable.
 #[derive(Debug, Default)]
-pub(crate) struct Accepted(DashMap<ShardId, Times, BuildHasherDefault<DefaultHasher>>);
+pub(crate) struct LatestAcceptedTimes(
+    DashMap<ShardId, AcceptedShardTimes, BuildHasherDefault<DefaultHasher>>,
+);
 
 #[derive(Debug, Default)]
-struct Times {
+struct AcceptedShardTimes {
     /// The latest timestamp of each write in progress.
     open: Vec<i64>,
     /// The latest timestamp of the writes that have ended.
@@ -31,21 +33,21 @@ struct Times {
 
 /// A write in progress. If it is dropped without [`Self::end`], its time counts until the node
 /// stops.
-pub(crate) struct Note<'a> {
-    accepted: &'a Accepted,
+pub(crate) struct AcceptedTimeGuard<'a> {
+    accepted: &'a LatestAcceptedTimes,
     shard: ShardId,
     time: i64,
     has_ended: bool,
 }
 
-impl Note<'_> {
+impl AcceptedTimeGuard<'_> {
     /// Records that the points are now visible in a store, or never will be.
     pub(crate) fn end(mut self) {
         self.has_ended = true;
     }
 }
 
-impl Drop for Note<'_> {
+impl Drop for AcceptedTimeGuard<'_> {
     fn drop(&mut self) {
         let Some(mut times) = self.accepted.0.get_mut(&self.shard) else { return };
         if let Some(at) = times.open.iter().position(|time| *time == self.time) {
@@ -56,11 +58,11 @@ impl Drop for Note<'_> {
     }
 }
 
-impl Accepted {
+impl LatestAcceptedTimes {
     /// Notes that this node is about to store points with timestamps up to `time`.
-    pub(crate) fn note(&self, shard: ShardId, time: i64) -> Note<'_> {
+    pub(crate) fn note(&self, shard: ShardId, time: i64) -> AcceptedTimeGuard<'_> {
         self.0.entry(shard).or_default().open.push(time);
-        Note { accepted: self, shard, time, has_ended: false }
+        AcceptedTimeGuard { accepted: self, shard, time, has_ended: false }
     }
 
     /// Notes the time, and then calls `check`, which checks the write against the newest map.
@@ -69,7 +71,7 @@ impl Accepted {
         shard: ShardId,
         time: i64,
         check: impl FnOnce() -> Result<(), E>,
-    ) -> Result<Note<'_>, E> {
+    ) -> Result<AcceptedTimeGuard<'_>, E> {
         let mut note = self.note(shard, time);
         let allowed = check();
         note.has_ended = allowed.is_err();
@@ -104,23 +106,23 @@ mod tests {
     #[test]
     fn nothing_is_accepted_behind_the_back_of_an_answer() {
         const SHARD: ShardId = ShardId(1);
-        let accepted = Accepted::default();
+        let accepted = LatestAcceptedTimes::default();
         let mut answer = None;
         let taken = accepted.accept(SHARD, 9, || {
             // The map that is looked at is still the old one, and the answer comes right behind it.
             answer = accepted.latest(SHARD);
             Ok::<_, ()>(())
         });
-        assert_eq!((taken.map(Note::end), answer), (Ok(()), Some(9)));
+        assert_eq!((taken.map(AcceptedTimeGuard::end), answer), (Ok(()), Some(9)));
         assert_eq!(
-            accepted.accept(SHARD, 10, || Err("the map says no")).map(Note::end),
+            accepted.accept(SHARD, 10, || Err("the map says no")).map(AcceptedTimeGuard::end),
             Err("the map says no")
         );
     }
 
     #[test]
     fn only_writes_that_have_ended_are_forgotten() {
-        let accepted = Accepted::default();
+        let accepted = LatestAcceptedTimes::default();
         let shard = ShardId(1);
         drop(accepted.note(shard, 3));
         let open = accepted.note(shard, 5);
@@ -135,7 +137,7 @@ mod tests {
 
     #[test]
     fn the_latest_time_stays_until_its_shard_is_gone() {
-        let accepted = Accepted::default();
+        let accepted = LatestAcceptedTimes::default();
         assert_eq!(accepted.latest(ShardId(1)), None);
         for time in [-5, 7, 3] {
             accepted.note(ShardId(1), time);

@@ -17,47 +17,47 @@ use quorate_memory::MutexExt;
 use quorate_transport::rate_limit::RateLimiter;
 use tokio::time::{Instant, sleep_until};
 
-use super::hint_admission::Intake;
+use super::hint_admission::HintAdmission;
 
 /// The size of a chunk. It equals the default size of a fold's transaction, which is also kept
 /// small so that it does not delay the journal.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The rate limit that all file transfers of this node share.
-pub(crate) struct Pace {
+pub(crate) struct TransferPacer {
     /// Knows whether clients are writing.
-    intake: Arc<Intake>,
+    hint_admission: Arc<HintAdmission>,
     /// 0 means no limit.
     bytes_per_s: u64,
     limiter: Mutex<RateLimiter>,
 }
 
 /// Yields one piece of a file in chunks, each at its scheduled time.
-pub(crate) struct Chunks {
+pub(crate) struct PacedChunks {
     rest: Bytes,
     /// When the next chunk is due, and the interval between chunks. `None` if the piece is not
     /// throttled, and so is a single chunk.
     schedule: Option<(Instant, Duration)>,
 }
 
-impl Pace {
-    pub(crate) fn new(intake: Arc<Intake>, bytes_per_s: u64) -> Self {
-        Self { intake, bytes_per_s, limiter: Mutex::new(RateLimiter::new(Duration::ZERO)) }
+impl TransferPacer {
+    pub(crate) fn new(hint_admission: Arc<HintAdmission>, bytes_per_s: u64) -> Self {
+        Self { hint_admission, bytes_per_s, limiter: Mutex::new(RateLimiter::new(Duration::ZERO)) }
     }
 
     /// Schedules the chunks of `piece` after those of all earlier pieces.
-    pub(crate) fn chunks(&self, piece: Bytes) -> Chunks {
-        let schedule = (self.bytes_per_s > 0 && self.intake.is_live()).then(|| {
+    pub(crate) fn chunks(&self, piece: Bytes) -> PacedChunks {
+        let schedule = (self.bytes_per_s > 0 && self.hint_admission.is_live()).then(|| {
             let rate = self.bytes_per_s as f64;
             let mut limiter = self.limiter.locked();
             let first_at = limiter.reserve(piece.len(), rate, Instant::now());
             (first_at, Duration::from_secs_f64(CHUNK_BYTES as f64 / rate))
         });
-        Chunks { rest: piece, schedule }
+        PacedChunks { rest: piece, schedule }
     }
 }
 
-impl Chunks {
+impl PacedChunks {
     pub(crate) const fn is_paced(&self) -> bool {
         self.schedule.is_some()
     }

@@ -15,25 +15,25 @@ use quorate_protocol::{
 };
 
 use super::{
-    Replicas,
-    check::{CheckedRows, Violation},
-    store::{Refusal, check_time_range},
+    LocalReplicas,
+    check::{CheckedRows, RuleViolation},
+    store::{BatchRefusal, check_time_range},
 };
 use crate::{
-    routing::{ShardRoute, Snapshot},
+    routing::{RoutingSnapshot, ShardRoute},
     shard::{SeriesRows, ShardError, healing},
 };
 
 /// The size of ingested rows, including those that the shard had already.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Taken {
+pub(crate) struct IngestedSize {
     /// The number of rows. Each version of a row counts.
     pub(crate) rows: u64,
     /// Their size in memory, in bytes.
     pub(crate) bytes: u64,
 }
 
-impl Taken {
+impl IngestedSize {
     fn of(rows: &[SeriesRows]) -> Self {
         let mut count = 0;
         let mut bytes = 0;
@@ -45,14 +45,14 @@ impl Taken {
     }
 }
 
-impl Replicas {
+impl LocalReplicas {
     /// Ingests at most [`crate::shard::MAX_INGEST_BYTES`] of rows, in any order, durably.
     /// `ClockSkew` means that some rows are from the future, and will be accepted later.
     pub(crate) async fn ingest_rows(
         self: &Arc<Self>,
         shard: ShardId,
         rows: Vec<SeriesRows>,
-    ) -> Result<Taken, Failure> {
+    ) -> Result<IngestedSize, Failure> {
         let replicas = Arc::clone(self);
         let take = async move { replicas.take_rows(shard, rows).await };
         let done = self.cx.tasks.spawn(healing::scope(healing::is_healing(), take)).await;
@@ -64,24 +64,24 @@ impl Replicas {
         self: &Arc<Self>,
         shard: ShardId,
         rows: Vec<SeriesRows>,
-    ) -> Result<Taken, Failure> {
+    ) -> Result<IngestedSize, Failure> {
         let _under_way = self.passed_on.enter();
         let snapshot = self.cx.routing.current();
         owned(&snapshot, self.cx.node, shard)
             .map_err(|refusal| self.refuse_rows(shard, refusal))?;
 
         let checked = match self.admit_fields_of(shard, &rows).await {
-            Ok(listing) => self.checks.check_rows(&listing, shard, rows).await,
+            Ok(listing) => self.checker.check_rows(&listing, shard, rows).await,
             Err(violation) => Err(violation),
         };
-        let checked = checked.map_err(|Violation { code, rule }| {
+        let checked = checked.map_err(|RuleViolation { code, rule }| {
             self.cx.failure(code, format!("rows for shard {shard}: {rule}"))
         })?;
         let Some(CheckedRows { rows, times: (first, last), highest }) = checked else {
-            return Ok(Taken::default());
+            return Ok(IngestedSize::default());
         };
 
-        let taken = Taken::of(&rows);
+        let taken = IngestedSize::of(&rows);
         // No reader depends on a replica that is still being filled, so it must not use up the disk
         // space that live writes need.
         if snapshot.map.filling(shard) == Some(self.cx.node) {
@@ -92,7 +92,11 @@ impl Replicas {
             .map(|()| taken)
     }
 
-    fn refuse_rows(&self, shard: ShardId, Refusal { code, retry_after_ms }: Refusal) -> Failure {
+    fn refuse_rows(
+        &self,
+        shard: ShardId,
+        BatchRefusal { code, retry_after_ms }: BatchRefusal,
+    ) -> Failure {
         let why =
             if code == Code::ClockSkew { " are from the future; check the clocks" } else { "" };
         Failure { retry_after_ms, ..self.cx.failure(code, format!("rows for shard {shard}{why}")) }
@@ -151,22 +155,26 @@ impl Replicas {
 
 /// Whether rows between two times may enter a shard of a node.
 fn may_enter(
-    snapshot: &Snapshot,
+    snapshot: &RoutingSnapshot,
     node: NodeId,
     shard: ShardId,
     first: i64,
     last: i64,
-) -> Result<(), Refusal> {
+) -> Result<(), BatchRefusal> {
     check_time_range(owned(snapshot, node, shard)?, first, last)
 }
 
 /// Checks that a version is not from the future.
-fn check_not_future(highest: Version, credible: Version) -> Result<(), Refusal> {
+fn check_not_future(highest: Version, credible: Version) -> Result<(), BatchRefusal> {
     if highest > credible { Err(Code::ClockSkew.into()) } else { Ok(()) }
 }
 
 /// The route of a live shard that this node owns, or that is being moved to it.
-fn owned(snapshot: &Snapshot, node: NodeId, shard: ShardId) -> Result<&ShardRoute, Refusal> {
+fn owned(
+    snapshot: &RoutingSnapshot,
+    node: NodeId,
+    shard: ShardId,
+) -> Result<&ShardRoute, BatchRefusal> {
     let place = snapshot.shard(shard).ok_or_else(|| {
         if shard.0 >= snapshot.map.next.shard { Code::StaleMeta } else { Code::ShardGone }
     })?;

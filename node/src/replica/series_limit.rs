@@ -7,17 +7,17 @@
 
 use quorate_protocol::{batch::EncodedBatch, code::Code, id::ShardId, message::RefusedRows};
 
-use super::Replicas;
+use super::LocalReplicas;
 use crate::{
-    routing::Snapshot,
+    routing::RoutingSnapshot,
     shard::{LookupError, ShardStore},
 };
 
-impl Replicas {
+impl LocalReplicas {
     /// Returns the refusal for a live write that would exceed the limit in a shard of this node.
     pub(crate) async fn refuses_series(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &RoutingSnapshot,
         batch: &EncodedBatch,
     ) -> Option<Code> {
         if !self.is_at_limit(snapshot, batch.header().part.shard) {
@@ -39,7 +39,7 @@ impl Replicas {
     /// Lists the rows that caused a part to be refused, so that its sender can resend the others.
     pub(crate) async fn refused_rows(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &RoutingSnapshot,
         batch: EncodedBatch,
     ) -> RefusedRows {
         let latest_time = self.cx.future_limit();
@@ -52,7 +52,7 @@ impl Replicas {
 
     /// Whether this node owns the shard, and its shards of that group together have reached the
     /// limit.
-    fn is_at_limit(&self, snapshot: &Snapshot, shard: ShardId) -> bool {
+    fn is_at_limit(&self, snapshot: &RoutingSnapshot, shard: ShardId) -> bool {
         let limit = self.cx.config.shard.max_series_per_database;
         snapshot.shard(shard).is_some_and(|place| {
             place.owners.contains(&self.cx.node) && sum(&self.shards, &place.local_shards) >= limit

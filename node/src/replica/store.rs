@@ -18,12 +18,12 @@ use quorate_protocol::{
 };
 
 use super::{
-    Replicas,
-    check::{CheckedPart, Violation},
+    LocalReplicas,
+    check::{CheckedPart, RuleViolation},
 };
 use crate::{
     journal::{Appended, JournalError},
-    routing::{ShardRoute, Snapshot},
+    routing::{RoutingSnapshot, ShardRoute},
     shard::AdmitError,
 };
 
@@ -33,12 +33,12 @@ const CLOSING_RETRY_MS: u32 = 100;
 
 /// Why a batch was refused.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct BatchRefusal {
     pub(crate) code: Code,
     pub(crate) retry_after_ms: u32,
 }
 
-impl From<Code> for Refusal {
+impl From<Code> for BatchRefusal {
     fn from(code: Code) -> Self {
         Self { code, retry_after_ms: 0 }
     }
@@ -47,7 +47,7 @@ impl From<Code> for Refusal {
 /// Where a batch comes from: a client's live write, or a delivered hint. Only live writes are
 /// checked against the clock.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum BatchOrigin {
     Live {
         /// `Some` if the batch must be refused because it would exceed the limit on the number of
         /// series. It holds the error code to answer with.
@@ -59,28 +59,28 @@ pub(crate) enum Origin {
     Hint,
 }
 
-impl Replicas {
+impl LocalReplicas {
     /// Checks that this node may store the batch, reserves memory for it, and appends it to the
     /// journal.
     pub(crate) async fn store(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &RoutingSnapshot,
         batch: CheckedPart,
-        origin: Origin,
-    ) -> Result<Appended, Refusal> {
+        origin: BatchOrigin,
+    ) -> Result<Appended, BatchRefusal> {
         let header = batch.header();
         let part = header.part;
 
         // The epoch is checked before ownership, because released clients look up the shard's new
         // owners only after a `StaleEpoch`.
-        if let Origin::Live { epoch, .. } = origin
+        if let BatchOrigin::Live { epoch, .. } = origin
             && snapshot.shard(part.shard).is_some_and(|place| place.epoch != epoch)
             && !self.cx.has_left(self.cx.node)
         {
             return Err(Code::StaleEpoch.into());
         }
         self.check_ownership(snapshot, header)?;
-        if let Origin::Live { refused, .. } = origin {
+        if let BatchOrigin::Live { refused, .. } = origin {
             self.check_not_ahead(header)?;
             if let Some(code) = refused {
                 return Err(code.into());
@@ -91,12 +91,12 @@ impl Replicas {
         // Reserve memory in the shard store. The reservation is held until the journal has handed
         // the batch to the store.
         let reservation = match origin {
-            Origin::Live { .. } => self.shards.admit_live(part.shard, size).await,
-            Origin::Hint => self.shards.admit_hint(part.shard, size),
+            BatchOrigin::Live { .. } => self.shards.admit_live(part.shard, size).await,
+            BatchOrigin::Hint => self.shards.admit_hint(part.shard, size),
         };
         let _reservation = reservation.map_err(|error| match error {
             AdmitError::Busy { retry_after_ms } | AdmitError::Unread { retry_after_ms, .. } => {
-                Refusal { code: Code::Busy, retry_after_ms }
+                BatchRefusal { code: Code::Busy, retry_after_ms }
             }
             AdmitError::Stalled { is_full: true, .. } => Code::DiskFull.into(),
             AdmitError::Stalled { .. } => Code::Io.into(),
@@ -118,16 +118,16 @@ impl Replicas {
         // appending the batch. Once appended, the batch may be deleted from the journal at any
         // time, and the node must still know its version then.
         match origin {
-            Origin::Live { .. } => self.saw_version(part.version),
-            Origin::Hint => self.saw_passed_on(part.version),
+            BatchOrigin::Live { .. } => self.saw_version(part.version),
+            BatchOrigin::Hint => self.saw_passed_on(part.version),
         }
 
         self.cx.disk.simulate_sync().await;
         let appended = match origin {
-            Origin::Live { .. } => self.journal.append(part.shard, bytes).await,
+            BatchOrigin::Live { .. } => self.journal.append(part.shard, bytes).await,
             // A hint is always synced to disk, because the node that sent it deletes its copy once
             // this node answers.
-            Origin::Hint => self.journal.append_durable(part.shard, bytes).await,
+            BatchOrigin::Hint => self.journal.append_durable(part.shard, bytes).await,
         };
 
         // If it is unknown whether the batch reached the journal, its latest timestamp stays
@@ -135,7 +135,7 @@ impl Replicas {
         if appended.as_ref().err().is_none_or(JournalError::definite) {
             recorded_time.end();
         }
-        appended.map_err(|error| Refusal {
+        appended.map_err(|error| BatchRefusal {
             code: error.code(),
             retry_after_ms: match error {
                 JournalError::Busy { retry_after_ms } => retry_after_ms,
@@ -150,12 +150,12 @@ impl Replicas {
     ///
     /// If the hint is refused permanently, this node logs which rule it violates. The sender cannot
     /// log that, because it receives only the error code before it quarantines the hint.
-    pub(crate) async fn take_hint(&self, batch: EncodedBatch) -> Result<Sequence, Refusal> {
+    pub(crate) async fn take_hint(&self, batch: EncodedBatch) -> Result<Sequence, BatchRefusal> {
         let _in_flight = self.passed_on.enter();
         let snapshot = &self.cx.routing.current();
         let part = batch.header().part;
         let checked = self.check_part(snapshot, batch).await;
-        let checked = checked.map_err(|Violation { code, rule }| {
+        let checked = checked.map_err(|RuleViolation { code, rule }| {
             if code.class() == Class::Never {
                 let shard = part.shard;
                 let version = part.version;
@@ -164,7 +164,7 @@ impl Replicas {
             code
         })?;
         let Some(batch) = checked.kept else { return Ok(Sequence(0)) };
-        Ok(self.store(snapshot, batch, Origin::Hint).await?.sequence)
+        Ok(self.store(snapshot, batch, BatchOrigin::Hint).await?.sequence)
     }
 
     /// Checks that neither the version nor the times of a live write are too far ahead of the
@@ -180,7 +180,11 @@ impl Replicas {
     }
 
     /// Checks that this node owns the batch's shard, and that the batch belongs there.
-    fn check_ownership(&self, snapshot: &Snapshot, header: &BatchHeader) -> Result<(), Refusal> {
+    fn check_ownership(
+        &self,
+        snapshot: &RoutingSnapshot,
+        header: &BatchHeader,
+    ) -> Result<(), BatchRefusal> {
         let part = header.part;
         let place = snapshot
             .shard(part.shard)
@@ -197,12 +201,16 @@ impl Replicas {
 
 /// Checks that the times `first..=last` lie within the shard's group. While the group is being
 /// truncated, they must also lie before the proposed end.
-pub(crate) fn check_time_range(place: &ShardRoute, first: i64, last: i64) -> Result<(), Refusal> {
+pub(crate) fn check_time_range(
+    place: &ShardRoute,
+    first: i64,
+    last: i64,
+) -> Result<(), BatchRefusal> {
     if first < place.start || last >= place.end {
         return Err(Code::OutOfGroup.into());
     }
     if place.closing.is_some_and(|at| last >= at) {
-        return Err(Refusal { code: Code::GroupClosing, retry_after_ms: CLOSING_RETRY_MS });
+        return Err(BatchRefusal { code: Code::GroupClosing, retry_after_ms: CLOSING_RETRY_MS });
     }
     Ok(())
 }
@@ -213,7 +221,7 @@ pub(crate) fn check_time_range(place: &ShardRoute, first: i64, last: i64) -> Res
 /// `batch_index` is the index of the map that the batch was encoded with, so that map had the
 /// shard. The map index in the request cannot be used instead, because a node that delivers a hint
 /// may have an outdated map too.
-pub(crate) fn missing_shard_code(snapshot: &Snapshot, batch_index: MetaIndex) -> Code {
+pub(crate) fn missing_shard_code(snapshot: &RoutingSnapshot, batch_index: MetaIndex) -> Code {
     if snapshot.map.index >= batch_index { Code::ShardGone } else { Code::StaleMeta }
 }
 

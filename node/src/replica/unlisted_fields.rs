@@ -19,22 +19,22 @@ use quorate_protocol::{
 };
 
 use super::{
-    Replicas,
-    check::{Checked, Violation},
+    LocalReplicas,
+    check::{PartCheckOutcome, RuleViolation},
     forgotten_fields::columns_of,
 };
-use crate::{proposals, routing::Snapshot, shard::SeriesRows};
+use crate::{proposals, routing::RoutingSnapshot, shard::SeriesRows};
 
 pub(super) const COMMAND_MS: u32 = 5_000;
 
-impl Replicas {
+impl LocalReplicas {
     /// Checks a part, after registering the fields that only its policy lacks.
     pub(super) async fn check_listed(
         &self,
-        snapshot: &Arc<Snapshot>,
+        snapshot: &Arc<RoutingSnapshot>,
         batch: EncodedBatch,
-    ) -> Result<Checked, Violation> {
-        let violation = match self.checks.check_part(snapshot, batch.clone()).await {
+    ) -> Result<PartCheckOutcome, RuleViolation> {
+        let violation = match self.checker.check_part(snapshot, batch.clone()).await {
             Err(violation) if violation.code == Code::StaleMeta => violation,
             other => return other,
         };
@@ -49,7 +49,7 @@ impl Replicas {
                 measurement.columns.iter().map(|column| (measurement.name.clone(), column)),
             );
         }
-        self.checks.check_part(&self.list_fields(shard, columns).await?, batch).await
+        self.checker.check_part(&self.list_fields(shard, columns).await?, batch).await
     }
 
     /// Registers the fields of rows that only their policy lacks, and returns a map that has them.
@@ -57,7 +57,7 @@ impl Replicas {
         &self,
         shard: ShardId,
         rows: &[SeriesRows],
-    ) -> Result<Arc<Snapshot>, Violation> {
+    ) -> Result<Arc<RoutingSnapshot>, RuleViolation> {
         self.list_fields(shard, columns_of(rows).into_values().collect()).await
     }
 
@@ -67,7 +67,7 @@ impl Replicas {
         &self,
         shard: ShardId,
         columns: Vec<(Bytes, &Column)>,
-    ) -> Result<Arc<Snapshot>, Violation> {
+    ) -> Result<Arc<RoutingSnapshot>, RuleViolation> {
         let snapshot = self.cx.routing.current();
         let map = &snapshot.map;
         let own = snapshot.shard(shard).and_then(|place| map.policy_schema(place.policy));
@@ -111,13 +111,13 @@ impl Replicas {
                         listed.kind.name(),
                         first.kind.name(),
                     );
-                    return Err(Violation { code: Code::TypeConflict, rule });
+                    return Err(RuleViolation { code: Code::TypeConflict, rule });
                 }
             }
         }
 
         let registered = self.register_fields(own.database, own.policy, unlisted).await;
-        registered.map_err(|Failure { code, detail, .. }| Violation { code, rule: detail })
+        registered.map_err(|Failure { code, detail, .. }| RuleViolation { code, rule: detail })
     }
 
     /// Registers fields in a policy, and returns a map that has them.
@@ -126,7 +126,7 @@ impl Replicas {
         database: DatabaseId,
         policy: PolicyId,
         wanted: Vec<NewField>,
-    ) -> Result<Arc<Snapshot>, Failure> {
+    ) -> Result<Arc<RoutingSnapshot>, Failure> {
         let mut index = self.cx.routing.index();
         for fields in NewField::in_commands(wanted) {
             let proposed = proposals::propose(

@@ -23,9 +23,9 @@ use std::{
 use quorate_memory::MutexExt;
 use quorate_protocol::{code::Code, id::Version, message::Failure};
 
-use super::{Replicas, SAVE_INTERVAL, highest_version::VersionsAhead};
+use super::{LocalReplicas, SAVE_INTERVAL, highest_version::VersionsAhead};
 use crate::{
-    context::Context,
+    context::NodeContext,
     data::{DataError, VersionRecord},
 };
 
@@ -33,7 +33,7 @@ use crate::{
 const UNSAVED_NS: u64 = SAVE_INTERVAL.as_nanos() as u64;
 
 /// The highest versions that this node has seen.
-pub(crate) struct Versions {
+pub(crate) struct VersionWatermarks {
     highest: AtomicU64,
     disputed: AtomicU64,
     ahead: VersionsAhead,
@@ -44,11 +44,11 @@ pub(crate) struct Versions {
     saved: tokio::sync::Mutex<VersionRecord>,
 }
 
-impl Versions {
+impl VersionWatermarks {
     /// Restores the state after a start. `found` is the highest version in the stores, and
     /// `credible` is the highest one that is known to be valid.
     pub(crate) fn resume(
-        cx: &Context,
+        cx: &NodeContext,
         saved: VersionRecord,
         credible: Version,
         found: Version,
@@ -84,15 +84,15 @@ impl Versions {
 
 /// Whether the floor alone allows the highest version. It does not if the node had no median of the
 /// clocks, and relied on its own clock.
-fn is_covered(cx: &Context, record: VersionRecord) -> bool {
+fn is_covered(cx: &NodeContext, record: VersionRecord) -> bool {
     record.version.0 <= record.floor_ns.saturating_add(cx.config.max_clock_skew_ns())
 }
 
-impl Replicas {
+impl LocalReplicas {
     /// The highest version of a batch this node has accepted. Deletions count too, so that clients
     /// move past them.
     pub(crate) fn highest_version(&self) -> Version {
-        let Versions { highest, disputed, .. } = &self.versions;
+        let VersionWatermarks { highest, disputed, .. } = &self.versions;
         let deleted = self.cx.routing.current().deleted;
         if deleted.0 > highest.load(Ordering::Relaxed) {
             self.saw_version(deleted);
@@ -113,7 +113,7 @@ impl Replicas {
 
     /// Records a version that this node stores.
     pub(crate) fn saw_version(&self, version: Version) {
-        let Versions { highest, disputed, .. } = &self.versions;
+        let VersionWatermarks { highest, disputed, .. } = &self.versions;
         let kept = if self.cx.admit_version(version) { highest } else { disputed };
         kept.fetch_max(version.0, Ordering::Relaxed);
     }
@@ -167,7 +167,7 @@ impl Replicas {
     /// Disputes the highest version if the other members do not confirm it.
     pub(crate) async fn review_versions(&self) {
         let cx = &self.cx;
-        let Versions { highest, disputed, ahead, .. } = &self.versions;
+        let VersionWatermarks { highest, disputed, ahead, .. } = &self.versions;
         cx.judge_floor();
         cx.learn_floor_for(self.highest_version()).await;
         let is_known = cx.clocks.earliest().is_some() && cx.clocks.floor.is_known();

@@ -22,9 +22,9 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::Core;
+use super::NodeServices;
 use crate::{
-    context::Context,
+    context::NodeContext,
     leaving,
     members::duplicates,
     meta::{MetaError, SCHEMAS_MINOR, revoked_by},
@@ -67,7 +67,11 @@ impl LostVote {
         (!request.forwarded).then_some(Self { node, deadline })
     }
 
-    pub(super) async fn confirm(self, cx: &Context, proposed: &Proposed) -> Result<(), Failure> {
+    pub(super) async fn confirm(
+        self,
+        cx: &NodeContext,
+        proposed: &Proposed,
+    ) -> Result<(), Failure> {
         if proposed.outcome != Outcome::Done {
             return Ok(());
         }
@@ -75,7 +79,7 @@ impl LostVote {
     }
 }
 
-impl Core {
+impl NodeServices {
     /// Proposes a change, or has the leader propose it, on behalf of a peer.
     pub(crate) async fn propose(
         &self,

@@ -4,10 +4,10 @@
 
 use quorate_protocol::message::{Conversion, ConvertShard, Failure, ShardConverted};
 
-use super::Core;
+use super::NodeServices;
 use crate::shard::{self, FORMAT};
 
-impl Core {
+impl NodeServices {
     pub(super) async fn convert(&self, request: ConvertShard) -> Result<ShardConverted, Failure> {
         self.cx.owned(request.shard, request.meta_index).await?;
         self.cx.check_format(FORMAT)?;

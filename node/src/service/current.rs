@@ -12,7 +12,7 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep_until};
 
-use super::Core;
+use super::NodeServices;
 use crate::{members::current_map::RETRY_PAUSE, session::Peer};
 
 /// How long a node that may be behind tries to catch up before it hands out its map anyway.
@@ -20,7 +20,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest time that a [`MetaSync`] may wait.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Core {
+impl NodeServices {
     /// Answers with a map that has every change which was committed before the request came.
     pub(crate) async fn meta_sync(
         &self,

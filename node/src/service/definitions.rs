@@ -28,7 +28,7 @@ use quorate_protocol::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Core, grants::allows};
+use super::{NodeServices, grants::allows};
 use crate::{meta::limits, notice::notice, session::Peer};
 
 /// How long the continuous queries and subscriptions may be without a gateway that runs them before
@@ -39,7 +39,7 @@ const DROPPED_NS: u64 = 600_000_000_000;
 /// The longest key that bcrypt takes, in bytes.
 const BCRYPT_MAX_KEY: usize = 72;
 
-impl Core {
+impl NodeServices {
     /// Answers with the progress of the continuous queries and subscriptions, followed by the
     /// definitions that the peer may see. The definitions are left out if the peer has the same
     /// list already.

@@ -25,7 +25,7 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Core, grants::allows};
+use super::{NodeServices, grants::allows};
 use crate::{
     meta::MetaError, repair::rebuild, routing::quorums::meets_every_quorum, session::Peer,
 };
@@ -39,7 +39,7 @@ const STRAGGLER_GRACE: Duration = Duration::from_millis(200);
 /// The pause before a member that has failed a fence is asked again.
 const FENCE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-impl Core {
+impl NodeServices {
     /// Deletes values. A request that is recorded already only waits for the owners again.
     pub(crate) async fn delete(&self, body: Delete, payload: &[u8]) -> Result<Deleted, Failure> {
         // The last tenth of the time is reserved for the answer, which says how far the deletion

@@ -27,37 +27,41 @@ use quorate_protocol::{
     },
 };
 
-use super::{Core, change::LostVote, malformed};
+use super::{NodeServices, change::LostVote, malformed};
 use crate::{
     anti_entropy,
-    context::audit::{self, Entry, describe},
+    context::audit::{self, AuditEntry, describe},
     members::{directions, duplicates},
     meta::RaftOp,
     session::Peer,
 };
 
 /// The encoded reply to a request, or why the request has failed.
-type Answer = Result<Result<Frame, FrameError>, Failure>;
+type DispatchResult = Result<Result<Frame, FrameError>, Failure>;
 
 /// Answers the ops that have a single reply. An op that changes the cluster is written to the audit
-/// log here, through an [`Entry`].
-pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answer {
+/// log here, through an [`AuditEntry`].
+pub(super) async fn dispatch(
+    services: Arc<NodeServices>,
+    peer: &Peer,
+    frame: Frame,
+) -> DispatchResult {
     // Decodes the request as `$body`, awaits `$work`, and encodes its reply.
     macro_rules! answer {
         ($request:ty, |$body:ident| $work:expr) => {
             match frame.message::<$request>() {
                 Ok($body) => encode::<$request>($work.await),
-                Err(error) => Err(malformed(&core, &error)),
+                Err(error) => Err(malformed(&services, &error)),
             }
         };
     }
 
-    let work = Arc::clone(&core);
+    let work = Arc::clone(&services);
     let payload = frame.payload.clone();
     let asker = peer.node;
     let introduced = peer.introduction.is_some();
     // Whether a vote is requested by a second process of a node that is connected already.
-    let is_other = frame.op == RaftVote::OP && duplicates::is_other(&core.cx, peer);
+    let is_other = frame.op == RaftVote::OP && duplicates::is_other(&services.cx, peer);
 
     match frame.op {
         Ping::OP => answer!(Ping, |_ping| async move { Ok((Pong {}, Bytes::new())) }),
@@ -69,7 +73,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
         ReadTimes::OP => answer!(ReadTimes, |_body| async move { Ok(bare(work.read_times())) }),
         ConfirmTime::OP => answer!(ConfirmTime, |body| async move {
             let action = (body.up_to_ns > 0).then(|| "confirm the time".to_owned());
-            let entry = Entry::begin(peer, action);
+            let entry = AuditEntry::begin(peer, action);
             entry
                 .end_if(work.confirm_time(body).await, |confirmed| {
                     confirmed.trusted_ns == confirmed.median_ns
@@ -77,21 +81,21 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
                 .map(bare)
         }),
         AcceptVersions::OP => answer!(AcceptVersions, |_body| async move {
-            let entry = Entry::begin(peer, Some("accept disputed versions".to_owned()));
+            let entry = AuditEntry::begin(peer, Some("accept disputed versions".to_owned()));
             entry
                 .end_if(work.accept_versions().await, |accepted| accepted.version.is_some())
                 .map(bare)
         }),
         ReportLoss::OP => match frame.message_with_more::<ReportLoss, bool>() {
             Ok((body, is_refusal)) => {
-                core.reports.add(peer.identity.name(), &body, is_refusal == Some(true));
+                services.reports.add(peer.identity.name(), &body, is_refusal == Some(true));
                 encode::<ReportLoss>(Ok(bare(LossReported {})))
             }
-            Err(error) => Err(malformed(&core, &error)),
+            Err(error) => Err(malformed(&services, &error)),
         },
         Write::OP => match frame.message_with_more::<Write, bool>() {
             Ok((body, is_ahead)) => {
-                let write = core.live_write(peer, body, is_ahead, payload);
+                let write = services.live_write(peer, body, is_ahead, payload);
                 match is_ahead {
                     Some(_) => encode::<OrderedWrite>(write.await),
                     None => encode::<Write>(
@@ -99,7 +103,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
                     ),
                 }
             }
-            Err(error) => Err(malformed(&core, &error)),
+            Err(error) => Err(malformed(&services, &error)),
         },
         Deliver::OP => answer!(Deliver, |body| async move {
             let task = Arc::clone(&work);
@@ -141,7 +145,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
             // is trusted to claim that.
             let is_logged = body.forwarded && peer.identity.is_node();
             let action = describe::change(&work.cx.meta.map(), &change).filter(|_| !is_logged);
-            let entry = Entry::begin(peer, action);
+            let entry = AuditEntry::begin(peer, action);
             let lost_vote = LostVote::of(&body, &change);
             let answer = work.propose(peer, body, change).await;
             let answer = entry.end_if(answer, |(proposed, _)| audit::is_accepted(proposed))?;
@@ -154,7 +158,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
         Delete::OP => answer!(Delete, |body| async move {
             let request = postcard::from_bytes(&payload).ok();
             let action = request.map(|request| describe::deletion(&work.cx.meta.map(), &request));
-            let entry = Entry::begin(peer, action);
+            let entry = AuditEntry::begin(peer, action);
             Ok((entry.end(work.delete(body, &payload).await)?, Bytes::new()))
         }),
         ListDeletions::OP => {
@@ -169,7 +173,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
         }),
         MakeWish::OP => answer!(MakeWish, |body| async move {
             let action = (!body.dry_run).then(|| describe::wish(&work.cx.meta.map(), body.wish));
-            Entry::begin(peer, action).end(work.make_wish(body).await)
+            AuditEntry::begin(peer, action).end(work.make_wish(body).await)
         }),
         ListMoves::OP => answer!(ListMoves, |body| work.move_list(body)),
         ReadLoad::OP => answer!(ReadLoad, |_body| async move {
@@ -219,7 +223,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
                         .failure(Code::Unauthorised, "only members may forward a join"));
                 }
                 let action = describe::join(&work.cx.meta.map(), &name, &body);
-                let entry = Entry::begin(peer, action);
+                let entry = AuditEntry::begin(peer, action);
                 Ok((entry.end(work.join(name, minor, body).await)?, Bytes::new()))
             })
         }
@@ -236,7 +240,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
         }),
         HintsDo::OP => answer!(HintsDo, |body| async move {
             let task = Arc::clone(&work);
-            let entry = Entry::begin(peer, describe::hints(&work.cx.meta.map(), &body));
+            let entry = AuditEntry::begin(peer, describe::hints(&work.cx.meta.map(), &body));
             let done = work.cx.tasks.spawn(async move { task.hints_do(body).await }).await;
             let broken = |_| Err(work.cx.failure(Code::Internal, "the request's task failed"));
             Ok((entry.end_if(done.unwrap_or_else(broken), |hints| hints.done > 0)?, Bytes::new()))
@@ -264,7 +268,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
             })
         }
         SearchFields::OP => {
-            answer!(SearchFields, |body| Box::pin(work.forgetting.search_fields(body, payload)))
+            answer!(SearchFields, |body| Box::pin(work.field_gc.search_fields(body, payload)))
         }
         Span::OP => {
             answer!(Span, |body| async move { Ok((work.replicas.span(body).await?, Bytes::new())) })
@@ -284,7 +288,8 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
         Recover::OP => answer!(Recover, |body| async move {
             let task = Arc::clone(&work);
             let action = "recover from the loss of a majority, as a new cluster".to_owned();
-            let entry = Entry::begin(peer, (body.step == RecoverStep::Begin).then_some(action));
+            let entry =
+                AuditEntry::begin(peer, (body.step == RecoverStep::Begin).then_some(action));
             let done =
                 work.cx.tasks.spawn(async move { task.membership.recover(body).await }).await;
             let broken = |_| Err(work.cx.failure(Code::Internal, "the request's task failed"));
@@ -300,7 +305,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
                 && !work.cx.meta.members().contains(&peer.node) =>
         {
             let detail = format!("node {} has left the cluster", peer.identity.name());
-            Err(core.cx.failure(Code::Unauthorised, detail))
+            Err(services.cx.failure(Code::Unauthorised, detail))
         }
         RaftVote::OP => answer!(RaftVote, |_body| async move {
             work.membership.may_vote(asker, introduced).await?;
@@ -329,7 +334,7 @@ pub(super) async fn dispatch(core: Arc<Core>, peer: &Peer, frame: Frame) -> Answ
         RaftVoters::OP => answer!(RaftVoters, |_body| async move {
             Ok((RaftVoting { voters: work.cx.meta.voters().await }, Bytes::new()))
         }),
-        op => Err(core.cx.failure(Code::Unsupported, format!("op {op:#06x}"))),
+        op => Err(services.cx.failure(Code::Unsupported, format!("op {op:#06x}"))),
     }
 }
 
@@ -340,25 +345,30 @@ const fn bare<T>(message: T) -> (T, Bytes) {
 
 /// Encodes a reply. It does not send it, so that the code for sending is compiled once, and not for
 /// each op.
-fn encode<R: Request>(result: Result<(R::Reply, Bytes), Failure>) -> Answer {
+fn encode<R: Request>(result: Result<(R::Reply, Bytes), Failure>) -> DispatchResult {
     result.map(|(message, payload)| Frame::new(0, &message, payload))
 }
 
 /// Waits for a task that changes something. Dropping this future leaves the task running.
 pub(super) async fn finish<T>(
-    core: &Core,
+    services: &NodeServices,
     task: tokio::task::JoinHandle<Result<T, Failure>>,
 ) -> Result<(T, Bytes), Failure> {
     match task.await {
         Ok(Ok(reply)) => Ok((reply, Bytes::new())),
         Ok(Err(failure)) => Err(failure),
-        Err(_) => Err(core.cx.failure(Code::Internal, "the request's task failed")),
+        Err(_) => Err(services.cx.failure(Code::Internal, "the request's task failed")),
     }
 }
 
 /// Passes a message to this node's Raft, unless it is refused because its sender cannot be dialled.
-async fn raft(core: &Core, peer: &Peer, op: RaftOp, payload: &[u8]) -> Result<Bytes, Failure> {
-    directions::check_dialable(&core.cx, peer).await?;
-    let answered = core.cx.meta.serve(op, payload).await;
-    answered.map_err(|error| core.cx.failure(error.code(), error.to_string()))
+async fn raft(
+    services: &NodeServices,
+    peer: &Peer,
+    op: RaftOp,
+    payload: &[u8],
+) -> Result<Bytes, Failure> {
+    directions::check_dialable(&services.cx, peer).await?;
+    let answered = services.cx.meta.serve(op, payload).await;
+    answered.map_err(|error| services.cx.failure(error.code(), error.to_string()))
 }

@@ -15,30 +15,30 @@ use quorate_protocol::{
     message::{Follow, Followed},
 };
 
-use super::{Core, grants};
+use super::{NodeServices, grants};
 use crate::{
-    feed::{Disconnected, Follower},
+    feed::{FeedFollower, FollowerDisconnected},
     peer::Peer,
     session::ReplySink,
 };
 
 /// A client that has subscribed to new writes, and the reply stream on which it receives them.
-struct Subscriber<'a> {
+struct FeedSubscriber<'a> {
     peer: &'a Peer,
     reply: &'a mut ReplySink,
 }
 
-impl Follower for Subscriber<'_> {
+impl FeedFollower for FeedSubscriber<'_> {
     fn may_read(&self, map: &ClusterMap, database: DatabaseId) -> bool {
         grants::allows(map, &self.peer.identity, database, Access::READ)
     }
 
-    async fn send(&mut self, frame: &Followed, body: Bytes) -> Result<(), Disconnected> {
-        self.reply.more(frame, body).await.map_err(|_| Disconnected)
+    async fn send(&mut self, frame: &Followed, body: Bytes) -> Result<(), FollowerDisconnected> {
+        self.reply.more(frame, body).await.map_err(|_| FollowerDisconnected)
     }
 }
 
-impl Core {
+impl NodeServices {
     /// Streams the new batches of the requested shards to a client, until the client disconnects,
     /// the shards are gone, or this node stops.
     pub(super) async fn follow(&self, peer: &Peer, request: Follow, mut reply: ReplySink) {
@@ -51,11 +51,11 @@ impl Core {
             }
         }
         let stopping = reply.stopping();
-        let outlet = reply.outlet();
-        let mut subscriber = Subscriber { peer, reply: &mut reply };
+        let flow_control = reply.outlet();
+        let mut subscriber = FeedSubscriber { peer, reply: &mut reply };
         let ended = tokio::select! {
             biased;
-            ended = self.feeds.serve(&self.cx, request, &outlet, &mut subscriber) => ended,
+            ended = self.feeds.serve(&self.cx, request, &flow_control, &mut subscriber) => ended,
             () = stopping => Ok(self.cx.failure(Code::ShuttingDown, "use another replica")),
         };
         if let Ok(failure) = ended {

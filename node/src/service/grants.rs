@@ -24,11 +24,11 @@ use quorate_protocol::{
     shell,
 };
 
-use super::Core;
+use super::NodeServices;
 use crate::{
     disk_watch::Call,
     meta::{News, SCHEMAS_MINOR, limits, visible},
-    routing::Snapshot,
+    routing::RoutingSnapshot,
     session::{Denied, Grant, Peer, Rule, Who, count_denied, rule},
 };
 
@@ -36,13 +36,13 @@ use crate::{
 pub(super) const OTHER_TYPES: &str = "a field has another type in this retention policy than in another one, which this client's version cannot handle; upgrade it";
 
 /// The data that a request touches.
-struct Scope {
+struct RequestScope {
     /// The index of the map that the request was made with.
     index: MetaIndex,
-    target: Target,
+    target: RequestTarget,
 }
 
-enum Target {
+enum RequestTarget {
     Shards(Vec<ShardId>),
     Policy(PolicyId),
     Database(DatabaseId),
@@ -59,7 +59,7 @@ pub(crate) fn allows(
     limits(map, identity).is_none_or(|limits| limits.access(database).covers(access))
 }
 
-impl Core {
+impl NodeServices {
     /// Returns the refusal if grants forbid a request that the peer's certificate allows.
     pub(crate) async fn refused_by_grants(&self, peer: &Peer, request: &Frame) -> Option<Failure> {
         if peer.identity.permits(Role::Admin) {
@@ -86,7 +86,8 @@ impl Core {
             Err(code) => return Some(self.cx.failure(code, "")),
         };
 
-        let everything = matches!(touches.target, Target::Everything) && !limits.all.covers(access);
+        let everything =
+            matches!(touches.target, RequestTarget::Everything) && !limits.all.covers(access);
         let place = match database {
             None if everything => "all databases".to_owned(),
             None => return None,
@@ -120,7 +121,8 @@ impl Core {
         {
             return None;
         }
-        let Target::Shards(shards) = touches(rule(request).ok()?, request).ok()??.target else {
+        let RequestTarget::Shards(shards) = touches(rule(request).ok()?, request).ok()??.target
+        else {
             return None;
         };
         let snapshot = self.cx.routing.current();
@@ -167,8 +169,9 @@ fn access(rule: &Rule) -> Option<Access> {
 }
 
 /// The data that a request touches, if its rule requires a grant.
-fn touches(rule: &Rule, request: &Frame) -> Result<Option<Scope>, Denied> {
-    let shards = |index, shards: Vec<ShardId>| Scope { index, target: Target::Shards(shards) };
+fn touches(rule: &Rule, request: &Frame) -> Result<Option<RequestScope>, Denied> {
+    let shards =
+        |index, shards: Vec<ShardId>| RequestScope { index, target: RequestTarget::Shards(shards) };
     Ok(Some(match (rule.grant, request.op) {
         (Grant::None, _) => return Ok(None),
         (_, Write::OP) => {
@@ -222,31 +225,33 @@ fn touches(rule: &Rule, request: &Frame) -> Result<Option<Scope>, Denied> {
         (_, Propose::OP) => {
             let target = match Change::decode(&request.payload).map_err(FrameError::from)? {
                 Change::CreateGroups { policy, .. } | Change::CreateGrownGroups { policy, .. } => {
-                    Target::Policy(policy)
+                    RequestTarget::Policy(policy)
                 }
                 Change::RegisterFields { database, .. }
-                | Change::RegisterPolicyFields { database, .. } => Target::Database(database),
-                _ => Target::Everything,
+                | Change::RegisterPolicyFields { database, .. } => {
+                    RequestTarget::Database(database)
+                }
+                _ => RequestTarget::Everything,
             };
             // The requester's index is not waited for, because the leader decides and may know more
             // than this node.
-            Scope { index: MetaIndex(0), target }
+            RequestScope { index: MetaIndex(0), target }
         }
         // Ops for hints, and any op that is not listed above, need a grant for all databases.
-        _ => Scope { index: MetaIndex(0), target: Target::Everything },
+        _ => RequestScope { index: MetaIndex(0), target: RequestTarget::Everything },
     }))
 }
 
 /// The databases that a request touches. Dropped ones are left out, because the op's own handler
 /// refuses them.
-fn databases(snapshot: &Snapshot, target: &Target) -> Result<Vec<DatabaseId>, Code> {
+fn databases(snapshot: &RoutingSnapshot, target: &RequestTarget) -> Result<Vec<DatabaseId>, Code> {
     let map = &snapshot.map;
     match target {
-        Target::Everything => Ok(Vec::new()),
-        Target::Database(id) if map.next.database <= id.0 => Err(Code::StaleMeta),
-        Target::Database(id) => Ok(vec![*id]),
-        Target::Policy(id) if map.next.policy <= id.0 => Err(Code::StaleMeta),
-        Target::Policy(id) => {
+        RequestTarget::Everything => Ok(Vec::new()),
+        RequestTarget::Database(id) if map.next.database <= id.0 => Err(Code::StaleMeta),
+        RequestTarget::Database(id) => Ok(vec![*id]),
+        RequestTarget::Policy(id) if map.next.policy <= id.0 => Err(Code::StaleMeta),
+        RequestTarget::Policy(id) => {
             let mut databases = map.databases.iter();
             Ok(databases
                 .find(|database| database.policy(*id).is_some())
@@ -254,7 +259,7 @@ fn databases(snapshot: &Snapshot, target: &Target) -> Result<Vec<DatabaseId>, Co
                 .into_iter()
                 .collect())
         }
-        Target::Shards(shards) => {
+        RequestTarget::Shards(shards) => {
             let mut found = Vec::with_capacity(shards.len());
             for shard in shards {
                 match snapshot.shard(*shard) {

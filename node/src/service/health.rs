@@ -22,8 +22,8 @@ use quorate_protocol::{
 };
 use serde::Serialize;
 
-use super::Core;
-use crate::limits::Limits;
+use super::NodeServices;
+use crate::limits::ServerLimits;
 
 /// The health of a node.
 #[derive(Clone, Debug, Serialize)]
@@ -35,21 +35,21 @@ pub struct Health {
     meta_index: Option<MetaIndex>,
     version: &'static str,
     /// The problems that keep the node from working.
-    reasons: Vec<Problem>,
+    reasons: Vec<HealthProblem>,
     /// The problems that need an operator while the node still works.
-    warnings: Vec<Problem>,
+    warnings: Vec<HealthProblem>,
     /// The notices that ask nothing of an operator.
-    information: Vec<Problem>,
+    information: Vec<HealthProblem>,
 }
 
 /// One problem of a node, with a name for programs and a text for people.
 #[derive(Clone, Debug, Serialize)]
-struct Problem {
+struct HealthProblem {
     reason: String,
     detail: String,
 }
 
-impl Problem {
+impl HealthProblem {
     fn new(reason: &str, detail: impl Into<String>) -> Self {
         Self { reason: reason.to_owned(), detail: detail.into() }
     }
@@ -81,29 +81,29 @@ impl Health {
     /// The health of a node that does not serve yet.
     pub fn starting() -> Self {
         let detail = "the node is starting: it is replaying its journal, or waiting to join";
-        Self::of(vec![Problem::new("starting", detail)])
+        Self::of(vec![HealthProblem::new("starting", detail)])
     }
 
     /// The health of a node whose start waits because of another process of that node.
     #[doc(hidden)]
     pub fn held_back(why: String) -> Self {
-        Self::of(vec![Problem::new("two_processes", why)])
+        Self::of(vec![HealthProblem::new("two_processes", why)])
     }
 
     /// The health of a container that imports InfluxDB's files before it serves.
     #[doc(hidden)]
     pub fn importing(progress: &str) -> Self {
         let detail = format!("importing InfluxDB's files: {progress}");
-        Self::of(vec![Problem::new("importing", detail)])
+        Self::of(vec![HealthProblem::new("importing", detail)])
     }
 
     /// The health of a node that no longer serves.
     pub fn stopping() -> Self {
-        Self::of(vec![Problem::new("stopping", "the node is stopping")])
+        Self::of(vec![HealthProblem::new("stopping", "the node is stopping")])
     }
 
     /// A health with these problems and without the details of a node.
-    fn of(reasons: Vec<Problem>) -> Self {
+    fn of(reasons: Vec<HealthProblem>) -> Self {
         Self {
             status: if reasons.is_empty() { "ok" } else { "unavailable" },
             node: None,
@@ -120,8 +120,8 @@ impl Health {
 
 /// A handle for health checks and metrics, which does not keep the node open.
 pub struct View {
-    pub(crate) core: Weak<Core>,
-    pub(crate) limits: Weak<Limits>,
+    pub(crate) services: Weak<NodeServices>,
+    pub(crate) limits: Weak<ServerLimits>,
 }
 
 impl View {
@@ -129,27 +129,27 @@ impl View {
     /// this node does not own.
     #[doc(hidden)]
     pub fn is_gone(&self, label: &str, value: &str) -> bool {
-        let Some(core) = self.core.upgrade() else { return false };
-        let snapshot = core.cx.routing.current();
+        let Some(services) = self.services.upgrade() else { return false };
+        let snapshot = services.cx.routing.current();
         match (label, value.parse::<u64>()) {
             ("database", _) => snapshot.map.database_named(value).is_none(),
-            ("target", Ok(id)) => core.cx.has_left(NodeId(id)),
+            ("target", Ok(id)) => services.cx.has_left(NodeId(id)),
             ("shard", Ok(id)) => snapshot
                 .shard(ShardId(id))
-                .is_none_or(|place| !place.owners.contains(&core.cx.node)),
+                .is_none_or(|place| !place.owners.contains(&services.cx.node)),
             _ => false,
         }
     }
 
     /// The node's present health.
     pub fn health(&self) -> Health {
-        self.core.upgrade().map_or_else(Health::stopping, |core| core.health())
+        self.services.upgrade().map_or_else(Health::stopping, |services| services.health())
     }
 
     /// The cause for which the node has withdrawn, if it has. It contains no path, so it may be
     /// shown to any client.
     pub fn withdrawn_for(&self) -> Option<&'static str> {
-        self.core.upgrade()?.withdrawal.withdrawn_for()
+        self.services.upgrade()?.disk_health.withdrawn_for()
     }
 
     /// Sets the gauges whose values change without an event.
@@ -157,45 +157,48 @@ impl View {
         if let Some(limits) = self.limits.upgrade() {
             limits.publish();
         }
-        let Some(core) = self.core.upgrade() else { return };
+        let Some(services) = self.services.upgrade() else { return };
 
         let set = |name: &'static str, value: f64| metrics::gauge!(name).set(value);
-        let log = core.cx.meta.log();
-        set("quorate_node_healthy", f64::from(u8::from(core.health().is_ok())));
-        set("quorate_meta_has_leader", f64::from(u8::from(core.cx.meta.leaderless().is_none())));
-        set("quorate_meta_term", core.cx.meta.term() as f64);
+        let log = services.cx.meta.log();
+        set("quorate_node_healthy", f64::from(u8::from(services.health().is_ok())));
+        set(
+            "quorate_meta_has_leader",
+            f64::from(u8::from(services.cx.meta.leaderless().is_none())),
+        );
+        set("quorate_meta_term", services.cx.meta.term() as f64);
         set("quorate_meta_log_index", log.last as f64);
         set("quorate_meta_applied_index", log.applied as f64);
 
-        let expires = core.cx.pool.dialer().credentials().not_after();
+        let expires = services.cx.pool.dialer().credentials().not_after();
         set("quorate_tls_certificate_expiry_timestamp_seconds", expires.0 as f64);
-        set("quorate_clock_median_seconds", core.cx.clocks.now() as f64 / 1e9);
+        set("quorate_clock_median_seconds", services.cx.clocks.now() as f64 / 1e9);
 
-        let times = core.cx.disk.times();
+        let times = services.cx.disk.times();
         set("quorate_disk_sync_seconds", times.sync.as_secs_f64());
         set("quorate_disk_oldest_sync_seconds", times.small.max(times.bulk).as_secs_f64());
         set("quorate_disk_blocked_read_seconds", times.blocked_read.as_secs_f64());
-        set("quorate_node_withdrawn", f64::from(u8::from(core.withdrawal.is_on())));
+        set("quorate_node_withdrawn", f64::from(u8::from(services.disk_health.is_on())));
 
-        core.feeds.publish();
-        core.anti_entropy.publish_comparisons();
-        set("quorate_shard_fresh_bytes", core.shards.stats().fresh_bytes as f64);
-        let run_bytes: u64 = core.shards.sizes().iter().map(|size| size.bytes).sum();
+        services.feeds.publish();
+        services.anti_entropy.publish_comparisons();
+        set("quorate_shard_fresh_bytes", services.shards.stats().fresh_bytes as f64);
+        let run_bytes: u64 = services.shards.sizes().iter().map(|size| size.bytes).sum();
         set("quorate_shard_run_bytes", run_bytes as f64);
-        set("quorate_shard_copies_missing", core.under_replicated_shards() as f64);
-        set("quorate_marks_open", core.marks.list().len() as f64);
-        for (target, count) in core.handoff.in_quarantine() {
+        set("quorate_shard_copies_missing", services.under_replicated_shards() as f64);
+        set("quorate_marks_open", services.marks.list().len() as f64);
+        for (target, count) in services.handoff.in_quarantine() {
             let gauge =
                 metrics::gauge!("quorate_hints_in_quarantine", "target" => target.to_string());
             gauge.set(count.hints as f64);
         }
-        if let Some(free) = core.free_bytes() {
+        if let Some(free) = services.free_bytes() {
             set("quorate_disk_free_bytes", free as f64);
         }
     }
 }
 
-impl Core {
+impl NodeServices {
     /// This node's present health.
     pub(crate) fn health(&self) -> Health {
         if self.cx.cancel.is_cancelled() {
@@ -207,7 +210,8 @@ impl Core {
         let (informs, warns): (Vec<Notice>, Vec<Notice>) =
             others.into_iter().partition(Notice::is_information);
         let to_problems = |notices: Vec<Notice>| {
-            let problem = |notice: Notice| Problem { reason: notice.kind, detail: notice.detail };
+            let problem =
+                |notice: Notice| HealthProblem { reason: notice.kind, detail: notice.detail };
             notices.into_iter().map(problem).collect::<Vec<_>>()
         };
 
@@ -215,9 +219,9 @@ impl Core {
         let leaderless = self.cx.meta.leaderless();
         let leader = self.cx.meta.leader().filter(|_| leaderless.is_none());
         if let Some(why) =
-            leaderless.filter(|_| self.cx.meta.failure().is_none() && !self.withdrawal.is_on())
+            leaderless.filter(|_| self.cx.meta.failure().is_none() && !self.disk_health.is_on())
         {
-            reasons.insert(0, Problem::new("no_leader", why));
+            reasons.insert(0, HealthProblem::new("no_leader", why));
         }
         Health {
             node: Some(self.cx.node),

@@ -14,7 +14,7 @@ use quorate_protocol::{
 };
 use serde::Serialize;
 
-use super::Core;
+use super::NodeServices;
 use crate::{
     handoff::{Choice, HandoffError, Seen},
     marks::Mark,
@@ -32,7 +32,7 @@ struct HintEntry {
     batch: Bytes,
 }
 
-impl Core {
+impl NodeServices {
     /// Lists hints.
     pub(crate) async fn hints(&self, request: Hints, mut reply: ReplySink) {
         let Some(mut look) = self.handoff.look(request.target, request.quarantined) else {

@@ -33,7 +33,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::Core;
+use super::NodeServices;
 use crate::{
     context::formats::known_to,
     meta::{SCHEMAS_MINOR, unfinished_restore},
@@ -54,19 +54,19 @@ const PURGE_WAIT: Duration = Duration::from_secs(10);
 const BYTES_COUNTER: &str = "quorate_image_bytes_total";
 
 /// The transfers of images in which this node takes part.
-pub(crate) struct Transfers {
+pub(crate) struct ImageTransfers {
     /// Limits the pieces that were read and are not handed to their connections yet.
     pieces: Semaphore,
-    uploads: Mutex<BTreeMap<ShardId, Upload>>,
+    uploads: Mutex<BTreeMap<ShardId, RunningUpload>>,
 }
 
-struct Upload {
+struct RunningUpload {
     number: u64,
     incoming: Arc<Incoming>,
     used: Instant,
 }
 
-impl Transfers {
+impl ImageTransfers {
     pub(crate) fn new(pieces: usize) -> Self {
         Self { pieces: Semaphore::new(pieces), uploads: Mutex::default() }
     }
@@ -80,7 +80,12 @@ impl Transfers {
     }
 
     /// Forgets an upload if `is_over` holds for it. Returns whether it remains.
-    fn end_if(&self, shard: ShardId, number: u64, is_over: impl Fn(&Upload) -> bool) -> bool {
+    fn end_if(
+        &self,
+        shard: ShardId,
+        number: u64,
+        is_over: impl Fn(&RunningUpload) -> bool,
+    ) -> bool {
         let mut uploads = self.uploads.locked();
         match uploads.get(&shard).filter(|upload| upload.number == number).map(is_over) {
             Some(true) => uploads.remove(&shard).is_none(),
@@ -90,16 +95,16 @@ impl Transfers {
     }
 }
 
-type Answer<R> = Result<(R, Bytes), Failure>;
+type ImageOpResult<R> = Result<(R, Bytes), Failure>;
 
-impl Core {
+impl NodeServices {
     /// Describes the shard's image, if it has one in a format that the peer can read. A format
     /// after the first is named in the payload.
     pub(super) async fn describe_image(
         &self,
         request: DescribeImage,
         minor: u16,
-    ) -> Answer<ImageDescribed> {
+    ) -> ImageOpResult<ImageDescribed> {
         self.cx.held(request.shard, request.meta_index).await?;
         let format = async || {
             Some(self.shards.format(request.shard).await)
@@ -135,7 +140,7 @@ impl Core {
         // The semaphore is never closed.
         let _permit = self.transfers.pieces.acquire().await;
         let mut chunks = match self.shards.read_image(shard, stamp, (offset, length)).await {
-            Ok(piece) => self.repairs.pace.chunks(piece),
+            Ok(piece) => self.repairs.pacer.chunks(piece),
             Err(error) => return reply.fail(self.replicas.shard_failure(&error)).await,
         };
         metrics::counter!(BYTES_COUNTER, "way" => "out").increment(length.into());
@@ -155,7 +160,7 @@ impl Core {
     pub(super) async fn begin_upload(
         self: &Arc<Self>,
         request: BeginUpload,
-    ) -> Answer<UploadBegun> {
+    ) -> ImageOpResult<UploadBegun> {
         let BeginUpload { shard, meta_index, bytes } = request;
         self.cx.owned(shard, meta_index).await?;
         // Delete the file of an interrupted upload first, because the new one needs its space.
@@ -173,16 +178,16 @@ impl Core {
                 format!("the limit of {MAX_UPLOADS} open uploads is reached"),
             ));
         }
-        uploads.insert(shard, Upload { number, incoming, used: Instant::now() });
+        uploads.insert(shard, RunningUpload { number, incoming, used: Instant::now() });
 
         // This task deletes the upload if it is abandoned, or its shard is dropped.
-        let core = Arc::clone(self);
+        let services = Arc::clone(self);
         self.cx.spawn(async move {
-            let is_over = |upload: &Upload| {
+            let is_over = |upload: &RunningUpload| {
                 upload.used.elapsed() >= UPLOAD_IDLE_TIMEOUT
-                    || core.cx.routing.current().shard(shard).is_none()
+                    || services.cx.routing.current().shard(shard).is_none()
             };
-            while core.transfers.end_if(shard, number, is_over) {
+            while services.transfers.end_if(shard, number, is_over) {
                 sleep(UPLOAD_IDLE_TIMEOUT / 10).await;
             }
         });
@@ -193,7 +198,7 @@ impl Core {
         &self,
         request: WriteImage,
         piece: Bytes,
-    ) -> Answer<ImageWritten> {
+    ) -> ImageOpResult<ImageWritten> {
         let incoming = self.upload(request.shard, request.upload)?;
         let bytes = piece.len();
         self.repairs.store_piece(&incoming, request.offset, piece).await?;
@@ -201,7 +206,10 @@ impl Core {
         Ok((ImageWritten {}, Bytes::new()))
     }
 
-    pub(super) async fn install_image(&self, request: InstallImage) -> Answer<ImageInstalled> {
+    pub(super) async fn install_image(
+        &self,
+        request: InstallImage,
+    ) -> ImageOpResult<ImageInstalled> {
         let incoming = self.upload(request.shard, request.upload)?;
         self.transfers.end_if(request.shard, request.upload, |_| true);
         self.replicas.install_image(incoming, request.checksum).await?;
@@ -219,7 +227,7 @@ impl Core {
         })
     }
 
-    pub(super) async fn ingest(&self, request: Ingest, rows: Bytes) -> Answer<Ingested> {
+    pub(super) async fn ingest(&self, request: Ingest, rows: Bytes) -> ImageOpResult<Ingested> {
         self.cx.owned(request.shard, request.meta_index).await?;
         self.repairs.ingest(request.shard, rows).await?;
         Ok((Ingested {}, Bytes::new()))
@@ -229,7 +237,7 @@ impl Core {
         &self,
         request: MetaExport,
         minor: u16,
-    ) -> Answer<MetaExported> {
+    ) -> ImageOpResult<MetaExported> {
         let snapshot = self.cx.snapshot_for(request.meta_index).await;
         snapshot.map_err(|code| self.cx.failure(code, ""))?;
         // The snapshot is replaced only when the map's index changes, which the progress of

@@ -18,10 +18,10 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::Core;
+use super::NodeServices;
 use crate::{context::audit::describe, meta, planner::Plan, repair::rebuild};
 
-impl Core {
+impl NodeServices {
     /// Plans with the wish applied to a copy of the map, and refuses it if it can never be
     /// fulfilled. Otherwise records it, unless this is a dry run, and returns the plan.
     pub(crate) async fn make_wish(&self, request: MakeWish) -> Result<(WishMade, Bytes), Failure> {

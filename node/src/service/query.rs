@@ -34,7 +34,7 @@ use quorate_protocol::{
     select::Condition,
 };
 
-use super::Core;
+use super::NodeServices;
 use crate::{
     disk_watch::Call,
     meta::unfinished_restore,
@@ -45,7 +45,7 @@ use crate::{
 /// time range.
 type ReadScope<'a> = (Option<&'a [u8]>, i64, i64);
 
-impl Core {
+impl NodeServices {
     /// Refuses a read unless this node owns the shard, and its copy is not known to lack points.
     async fn readable(&self, shard: ShardId, index: MetaIndex) -> Result<(), Failure> {
         let _waiting = self.cx.disk.begin(Call::Admission);

@@ -13,11 +13,11 @@ use quorate_protocol::{
 };
 use tokio::{sync::watch, time::sleep};
 
-use super::Core;
+use super::NodeServices;
 use crate::{
     repair::{
-        FailedOwners, Task,
-        hint_limit::{self, Pacing},
+        FailedOwners, RepairTask,
+        hint_limit::{self, RepairPacing},
         rebuild,
     },
     session::{Peer, ReplySink},
@@ -26,7 +26,7 @@ use crate::{
 /// How often the requester is sent the progress of a repair.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Core {
+impl NodeServices {
     /// Answers [`Recheck`], with which a reader says that it needs this replica. The node that
     /// receives it from a reader forwards it to the other owners.
     pub(crate) async fn recheck(
@@ -68,23 +68,24 @@ impl Core {
         }
 
         let with = Some(with).filter(|with| *with != NodeId(0));
-        let pacing = if can_wait == Some(true) { Pacing::Full } else { Pacing::Exempt };
-        let task = Task { shard, from, to, up_to, with, dry_run: mode == RepairMode::Look, pacing };
+        let pacing = if can_wait == Some(true) { RepairPacing::Full } else { RepairPacing::Exempt };
+        let task =
+            RepairTask { shard, from, to, up_to, with, dry_run: mode == RepairMode::Look, pacing };
 
         let (progress, seen) = watch::channel(Repaired::default());
-        let core = Arc::clone(self);
+        let services = Arc::clone(self);
         let work = async move {
-            let cancelled = core.cx.cancel.clone();
+            let cancelled = services.cx.cancel.clone();
             let work = async {
                 if mode == RepairMode::Accept {
-                    let accepted = rebuild::accept(&core.repairs, shard, &progress).await;
+                    let accepted = rebuild::accept(&services.repairs, shard, &progress).await;
                     return accepted.map(|()| FailedOwners::new());
                 }
-                core.repairs.pull_missing(task, &progress).await
+                services.repairs.pull_missing(task, &progress).await
             };
             tokio::select! {
                 biased;
-                () = cancelled.cancelled() => Err(core.cx.failure(Code::ShuttingDown, "")),
+                () = cancelled.cancelled() => Err(services.cx.failure(Code::ShuttingDown, "")),
                 done = work => done,
             }
         };

@@ -19,9 +19,9 @@ use crate::notice::notice;
 const MAX_REPORTS: usize = 16;
 
 #[derive(Default)]
-pub(crate) struct Reports(Mutex<Vec<Report>>);
+pub(crate) struct GatewayLossReports(Mutex<Vec<GatewayLossReport>>);
 
-struct Report {
+struct GatewayLossReport {
     /// The name of the reporter's certificate, and the number that it has chosen.
     source: (String, u64),
     until: Instant,
@@ -29,7 +29,7 @@ struct Report {
     detail: String,
 }
 
-impl Reports {
+impl GatewayLossReports {
     /// Stores a report, which replaces the earlier one from the same source.
     pub(super) fn add(&self, reporter: &str, report: &ReportLoss, is_refusal: bool) {
         let kind = if is_refusal { "write_refused" } else { "listener_loss" };
@@ -41,7 +41,7 @@ impl Reports {
 
         let mut all = self.0.locked();
         all.retain(|report| report.source != source);
-        all.push(Report { source, until: Instant::now() + time, kind, detail });
+        all.push(GatewayLossReport { source, until: Instant::now() + time, kind, detail });
         all.cold_sort_by_key(|report| std::cmp::Reverse(report.until));
         all.truncate(MAX_REPORTS);
     }
@@ -49,8 +49,9 @@ impl Reports {
     pub(super) fn notices(&self) -> Vec<Notice> {
         let all = self.0.locked();
         let present = all.iter().filter(|report| report.until > Instant::now());
-        let text =
-            |report: &Report| format!("gateway \"{}\" reports: {}", report.source.0, report.detail);
+        let text = |report: &GatewayLossReport| {
+            format!("gateway \"{}\" reports: {}", report.source.0, report.detail)
+        };
         present.map(|report| notice(report.kind, false, text(report))).collect()
     }
 }
@@ -66,7 +67,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn reports_are_bounded_and_harmless_on_a_terminal() {
-        let reports = Reports::default();
+        let reports = GatewayLossReports::default();
         let detail = "\x1b\n\u{202e}".repeat(5_000);
         for source in (0..40).chain([39]) {
             reports.add(

@@ -7,10 +7,10 @@ use quorate_protocol::{
     message::{NodeStatus, QueueStatus, ShardState},
 };
 
-use super::Core;
+use super::NodeServices;
 use crate::handoff::QueueStats;
 
-impl Core {
+impl NodeServices {
     pub(crate) async fn status(&self) -> NodeStatus {
         self.status_with_queues(&self.handoff.stats_soon().await)
     }

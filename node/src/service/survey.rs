@@ -20,7 +20,7 @@ use quorate_protocol::{
 use quorate_transport::pool::PeerHandle;
 use tokio::{task::JoinSet, time::Instant};
 
-use super::{Core, health::memory::memory_use};
+use super::{NodeServices, health::memory::memory_use};
 use crate::{context::reach, meta::limits};
 
 /// The largest answer of one member, in bytes. A list of its shards has the same limit.
@@ -31,7 +31,7 @@ const MAX_DEADLINE_MS: u32 = 60_000;
 const WITHHELD: &str =
     "the details need a certificate that may read all databases: run 'quorate status' with one";
 
-impl Core {
+impl NodeServices {
     /// Returns the encoded reports of all members.
     pub(crate) async fn survey(
         self: &Arc<Self>,

@@ -17,10 +17,10 @@ use quorate_protocol::{
     },
 };
 
-use super::Core;
+use super::NodeServices;
 use crate::notice::notice;
 
-impl Core {
+impl NodeServices {
     /// Answers `ReadTimes`.
     pub(crate) fn read_times(&self) -> TimesRead {
         let clocks = &self.cx.clocks;

@@ -26,13 +26,13 @@ use quorate_protocol::{
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Core;
+use super::NodeServices;
 use crate::{meta::limits, proposals, session::Peer};
 
 /// How long a revocation waits for the newest map.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Core {
+impl NodeServices {
     /// Lists the tokens that a peer may know. The body of the answer is empty if the peer has the
     /// same list already.
     pub(crate) async fn token_list(

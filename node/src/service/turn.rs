@@ -31,7 +31,7 @@ use quorate_protocol::{
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Core;
+use super::NodeServices;
 use crate::{data::DataDir, notice::notice};
 
 const LEASE_DURATION: Duration = Duration::from_nanos(KeepTurn::LEASE_NS);
@@ -41,7 +41,7 @@ const MAX_RANGES: usize = 64;
 const FILE: &str = "handover";
 
 /// The renewals that this node has received from gateways since it started.
-pub(crate) struct Renewals(Mutex<RenewalState>);
+pub(crate) struct LeaseRenewals(Mutex<RenewalState>);
 
 struct RenewalState {
     /// The gateway that has renewed its turn last, or 0.
@@ -56,7 +56,7 @@ struct RenewalState {
     asked: Option<Instant>,
 }
 
-impl Renewals {
+impl LeaseRenewals {
     /// Loads the handover of a clean stop. The file is deleted, because it would be outdated after
     /// a crash. If it cannot be read, the next gateway reports a gap.
     pub(crate) fn open(data: &DataDir) -> Self {
@@ -107,7 +107,7 @@ fn renewing(map: &ClusterMap) -> Option<u128> {
     (runner != 0 && runner == map.checkpoint.runner).then_some(runner)
 }
 
-impl Core {
+impl NodeServices {
     /// The newest map, with the turn and the progress as this node has last heard of them.
     pub(super) fn map_with_renewals(&self) -> ClusterMap {
         let mut map = ClusterMap::clone(&self.cx.meta.map());

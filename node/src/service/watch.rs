@@ -16,7 +16,7 @@ use quorate_protocol::{
 };
 use tokio::time::sleep;
 
-use super::Core;
+use super::NodeServices;
 use crate::session::{Gone, Peer, ReplySink};
 
 const WATCHERS: &str = "quorate_meta_watchers";
@@ -25,7 +25,7 @@ const SENT_BYTES: &str = "quorate_meta_news_bytes_total";
 /// a row.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-impl Core {
+impl NodeServices {
     /// Returns the updates since the requester's map.
     pub(crate) async fn meta_get(&self, peer: &Peer, request: MetaGet) -> (MetaState, Bytes) {
         self.catch_up_for(peer).await;
@@ -36,7 +36,7 @@ impl Core {
     /// Streams the updates of the map until the watcher disconnects, or this node stops or has no
     /// leader.
     pub(crate) async fn meta_watch(&self, peer: &Peer, request: MetaWatch, mut reply: ReplySink) {
-        let _watching = Watching::new();
+        let _watching = WatcherGuard::new();
         let stopping = reply.stopping();
 
         // End the watch if this node has no leader. The other nodes may have a majority, and an
@@ -61,7 +61,7 @@ impl Core {
                 self.cx.meta.resigned().await;
                 // A node whose disk has recovered keeps up with the map, although it does not lead
                 // yet.
-                if self.withdrawal.is_sick() {
+                if self.disk_health.is_sick() {
                     break;
                 }
                 sleep(LEADER_CHECK_INTERVAL).await;
@@ -129,9 +129,9 @@ async fn send(
 }
 
 /// Counts a watcher for as long as it lives.
-struct Watching(metrics::Gauge);
+struct WatcherGuard(metrics::Gauge);
 
-impl Watching {
+impl WatcherGuard {
     fn new() -> Self {
         let gauge = metrics::gauge!(WATCHERS);
         gauge.increment(1.0);
@@ -139,7 +139,7 @@ impl Watching {
     }
 }
 
-impl Drop for Watching {
+impl Drop for WatcherGuard {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }

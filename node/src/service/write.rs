@@ -24,16 +24,16 @@ use quorate_transport::pool::PeerState;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::{Core, dispatch::finish};
+use super::{NodeServices, dispatch::finish};
 use crate::{
     marks::{self, MarkReason},
     meta::unfinished_restore,
     replica::{
-        check::{Checked, CheckedPart},
+        check::{CheckedPart, PartCheckOutcome},
         forgotten_fields::ROUTE_AGAIN,
-        store::{Origin, Refusal, check_time_range, missing_shard_code},
+        store::{BatchOrigin, BatchRefusal, check_time_range, missing_shard_code},
     },
-    routing::Snapshot,
+    routing::RoutingSnapshot,
     session::Peer,
 };
 
@@ -50,7 +50,7 @@ const DELIVERIES: &str = "quorate_write_deliveries_total";
 const MARKS: &str = "quorate_write_marks_total";
 
 /// Builds the answer to one copy, hint or mark, and counts its outcome under `metric`.
-fn answer(metric: &'static str, result: Result<Sequence, Refusal>) -> Answer {
+fn answer(metric: &'static str, result: Result<Sequence, BatchRefusal>) -> Answer {
     let outcome = result.as_ref().map_or_else(|refusal| refusal.code.text(), |_| "ok");
     metrics::counter!(metric, "outcome" => outcome).increment(1);
     match result {
@@ -63,7 +63,7 @@ fn answer(metric: &'static str, result: Result<Sequence, Refusal>) -> Answer {
     }
 }
 
-impl Core {
+impl NodeServices {
     /// Stores a client's batch, and lists its deleted and refused rows. `is_ahead` says whether the
     /// client knows its version to be ahead of the clock, if its minor version can express that.
     /// The work continues if the client disconnects. Hints then stop waiting for space in their
@@ -78,13 +78,13 @@ impl Core {
         if let Some(why) = self.membership.superseded().or_else(|| self.membership.replaced()) {
             return Err(self.cx.failure(Code::Unavailable, why));
         }
-        let core = Arc::clone(self);
+        let services = Arc::clone(self);
         let session = peer.session;
         let minor = peer.minor;
         let gone = CancellationToken::new();
         let _waiting = gone.clone().drop_guard();
         let write =
-            async move { core.write(session, minor, request, is_ahead, payload, &gone).await };
+            async move { services.write(session, minor, request, is_ahead, payload, &gone).await };
         // The state of a write is large, and spawning would copy it several times.
         let task = self.cx.tasks.spawn(write.boxed());
         finish(self, task).await.map(|(answer, _)| answer)
@@ -146,7 +146,7 @@ impl Core {
             let written = self.uniform_answer(&request, Some(ROUTE_AGAIN));
             return Ok((OrderedWritten { written, ahead }, Bytes::new()));
         }
-        let Checked { kept, covered } =
+        let PartCheckOutcome { kept, covered } =
             checked.map_err(|violation| self.cx.failure(violation.code, violation.rule))?;
         let mut written = match kept {
             Some(batch) => self.write_checked(&request, &snapshot, batch, gone).await,
@@ -184,7 +184,7 @@ impl Core {
     /// Adopts the other owners' highest versions while this node lacks the shard. The successor of
     /// a lost disk counts for writes before it has the shard. Together with an owner that missed a
     /// write, it would form a quorum that does not know that write's version.
-    async fn learn_versions_of_owners(&self, snapshot: &Snapshot, shard: ShardId) {
+    async fn learn_versions_of_owners(&self, snapshot: &RoutingSnapshot, shard: ShardId) {
         let is_lacking = snapshot.map.is_lacking(shard, self.cx.node);
         let Some(place) = is_lacking.then(|| snapshot.shard(shard)).flatten() else { return };
         let deadline = Instant::now() + FIRST_DIAL_TIMEOUT;
@@ -205,7 +205,7 @@ impl Core {
     async fn write_checked(
         &self,
         request: &Write,
-        snapshot: &Snapshot,
+        snapshot: &RoutingSnapshot,
         batch: CheckedPart,
         gone: &CancellationToken,
     ) -> Written {
@@ -214,8 +214,8 @@ impl Core {
             if !request.store {
                 return (None, false);
             }
-            self.intake.live();
-            let origin = Origin::Live { refused, epoch: request.epoch };
+            self.hint_admission.live();
+            let origin = BatchOrigin::Live { refused, epoch: request.epoch };
             let stored = self.replicas.store(snapshot, batch.clone(), origin).await;
             let buffered = stored.as_ref().is_ok_and(|appended| appended.buffered);
             (Some(answer(COPIES, stored.map(|appended| appended.sequence))), buffered)
@@ -259,7 +259,7 @@ impl Core {
     /// stored before may expire.
     async fn hint_as_only_copies(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &RoutingSnapshot,
         batch: &CheckedPart,
         hints: &mut [HintAnswer],
         gone: &CancellationToken,
@@ -303,27 +303,30 @@ impl Core {
 
         // No frame has 4 GiB.
         let total = u32::try_from(total).map_err(|_| Code::Malformed)?;
-        let Some(_received) = self.intake.receive(total) else {
-            let busy =
-                Refusal { code: Code::Busy, retry_after_ms: self.cx.config.shard.busy_retry_ms };
+        let Some(_received) = self.hint_admission.receive(total) else {
+            let busy = BatchRefusal {
+                code: Code::Busy,
+                retry_after_ms: self.cx.config.shard.busy_retry_ms,
+            };
             let answers = request.items.iter().map(|_| answer(DELIVERIES, Err(busy))).collect();
             return Ok(Delivered { answers });
         };
 
         self.cx.snapshot_for(request.meta_index).await?;
-        let stored = self.intake.store(total).await;
+        let stored = self.hint_admission.store(total).await;
         // All records are appended before the first is awaited, so that they share a sync.
         let mut stores = Vec::with_capacity(request.items.len());
         for item in &request.items {
             let bytes = payload.split_to(item.length as usize);
-            let core = Arc::clone(self);
+            let services = Arc::clone(self);
             let shard = item.shard;
             stores.push(self.cx.tasks.spawn(async move {
-                let batch = EncodedBatch::parse(bytes).map_err(|_| Refusal::from(Code::Corrupt))?;
+                let batch =
+                    EncodedBatch::parse(bytes).map_err(|_| BatchRefusal::from(Code::Corrupt))?;
                 if batch.header().part.shard != shard {
-                    return Err(Refusal::from(Code::Corrupt));
+                    return Err(BatchRefusal::from(Code::Corrupt));
                 }
-                core.replicas.take_hint(batch).await
+                services.replicas.take_hint(batch).await
             }));
         }
 
@@ -333,10 +336,10 @@ impl Core {
         }
 
         if answers.iter().any(|answer| answer.error.is_none()) {
-            self.intake.note_delivery(holder, total);
+            self.hint_admission.note_delivery(holder, total);
         }
         if let Some(stored) = stored {
-            self.intake.done(stored);
+            self.hint_admission.done(stored);
         }
         Ok(Delivered { answers })
     }
@@ -405,12 +408,12 @@ impl Core {
     /// Appends the batch to the hint queue for `target`, and returns its sequence number there.
     async fn hint(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &RoutingSnapshot,
         target: NodeId,
         batch: &CheckedPart,
         is_only_copy: bool,
         gone: &CancellationToken,
-    ) -> Result<Sequence, Refusal> {
+    ) -> Result<Sequence, BatchRefusal> {
         let shard = batch.header().part.shard;
         self.may_hint(snapshot, target, batch)?;
         // The target accepts a hint with any version, and the client relies on no node having a
@@ -435,16 +438,16 @@ impl Core {
         if matches!(appended, Ok(_) | Err(Code::QueueFull | Code::DiskFull | Code::TooLarge)) {
             note.end();
         }
-        appended.map_err(Refusal::from)
+        appended.map_err(BatchRefusal::from)
     }
 
     /// Checks that this node may keep a batch as a hint for `target`.
     fn may_hint(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &RoutingSnapshot,
         target: NodeId,
         batch: &EncodedBatch,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), BatchRefusal> {
         let shard = batch.header().part.shard;
         let resolved = batch.header().part.meta_index;
         let place = snapshot.shard(shard).ok_or_else(|| missing_shard_code(snapshot, resolved))?;

@@ -26,13 +26,13 @@ use quorate_transport::{
     },
 };
 
-use super::{Greeting, Peer, Shared};
-use crate::limits::{AdmittedSlot, ConnectionLimit, Share};
+use super::{Greeting, Peer, SharedServerState};
+use crate::limits::{AdmittedSlot, CertificateQuotas, ConnectionLimit};
 
 /// A peer that may be served, and its first stream.
-pub(crate) struct Greeted {
+pub(crate) struct AdmittedPeer {
     pub(super) peer: Peer,
-    pub(super) share: Arc<Share>,
+    pub(super) quotas: Arc<CertificateQuotas>,
     pub(super) slot: AdmittedSlot,
     pub(super) writer: FrameWriter,
     pub(super) reader: FrameReader,
@@ -42,7 +42,7 @@ pub(crate) struct Greeted {
 
 /// Why a peer is not served.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Refused {
+pub(crate) enum HandshakeRefusal {
     #[error(transparent)]
     Certificate(#[from] PeerError),
     #[error(
@@ -78,7 +78,7 @@ pub(crate) enum Refused {
     Stream(#[from] StreamError),
 }
 
-impl Refused {
+impl HandshakeRefusal {
     fn code(&self) -> Close {
         match self {
             Self::Certificate(PeerError::OtherCluster { .. })
@@ -128,23 +128,25 @@ impl Refused {
 /// instead of the reason.
 pub(crate) async fn handshake(
     quic: &quinn::Connection,
-    shared: &Shared,
+    shared: &SharedServerState,
     addr: SocketAddr,
     session: u64,
     stream: &mut Option<(FrameWriter, FrameReader)>,
-) -> Result<Greeted, Refused> {
+) -> Result<AdmittedPeer, HandshakeRefusal> {
     let credentials = Arc::clone(&shared.credentials.borrow());
     let identity = credentials.verify_peer(&peer_chain(quic))?;
     let admitted = shared.limits.admit_peer(&identity, addr);
-    let (share, slot) = admitted
-        .map_err(|limit| Refused::TooManyConnections { who: identity.to_string(), limit })?;
+    let (quotas, slot) = admitted.map_err(|limit| HandshakeRefusal::TooManyConnections {
+        who: identity.to_string(),
+        limit,
+    })?;
 
     let (send, recv) = quic.accept_bi().await.map_err(StreamError::from)?;
     let (writer, reader) = stream.insert((FrameWriter::new(send), FrameReader::new(recv)));
     let first = reader.next().await?.ok_or(StreamError::Ended)?;
     let hello: Hello = first.message()?;
 
-    shared.service.knock(&identity, &hello, addr).await.map_err(Refused::Closed)?;
+    shared.service.knock(&identity, &hello, addr).await.map_err(HandshakeRefusal::Closed)?;
     let ours = shared.service.greeting();
     let minor = hello.minor.min(ours.minor);
     let introduced = minor >= INTRODUCED;
@@ -168,10 +170,10 @@ pub(crate) async fn handshake(
         && name != peer.identity.name()
     {
         let who = peer.identity.to_string();
-        return Err(Refused::Name { who, node: peer.node, name });
+        return Err(HandshakeRefusal::Name { who, node: peer.node, name });
     }
     if !outdated {
-        shared.service.admit(&peer).await.map_err(Refused::Taken)?;
+        shared.service.admit(&peer).await.map_err(HandshakeRefusal::Taken)?;
     }
 
     let welcome = Welcome {
@@ -202,12 +204,12 @@ pub(crate) async fn handshake(
 
     let (writer, reader) = stream.take().ok_or(StreamError::Ended)?;
     shared.service.seen(&peer);
-    Ok(Greeted { peer, share, slot, writer, reader, acceptor })
+    Ok(AdmittedPeer { peer, quotas, slot, writer, reader, acceptor })
 }
 
 /// Refuses a peer of another cluster, one that expects another node, and a client that claims a
 /// node id.
-fn check(hello: &Hello, ours: &Greeting, peer: &Peer) -> Result<(), Refused> {
+fn check(hello: &Hello, ours: &Greeting, peer: &Peer) -> Result<(), HandshakeRefusal> {
     let who = || peer.identity.to_string();
     let unknown = ClusterId(0);
     if hello.cluster != ours.cluster && hello.cluster != unknown && ours.cluster != unknown {
@@ -215,16 +217,16 @@ fn check(hello: &Hello, ours: &Greeting, peer: &Peer) -> Result<(), Refused> {
         let theirs = hello.cluster.0;
         let ours = ours.cluster.0;
         return Err(match ClusterId(ours).kin(hello.cluster) {
-            Kin::Predecessor => Refused::Outdated { who, theirs, ours },
-            Kin::Successor => Refused::Newer { who, theirs, ours },
-            Kin::Same | Kin::Stranger => Refused::Cluster { who, theirs, ours },
+            Kin::Predecessor => HandshakeRefusal::Outdated { who, theirs, ours },
+            Kin::Successor => HandshakeRefusal::Newer { who, theirs, ours },
+            Kin::Same | Kin::Stranger => HandshakeRefusal::Cluster { who, theirs, ours },
         });
     }
     if hello.expect != NodeId(0) && hello.expect != ours.node {
-        return Err(Refused::Node { who: who(), expected: hello.expect, ours: ours.node });
+        return Err(HandshakeRefusal::Node { who: who(), expected: hello.expect, ours: ours.node });
     }
     if hello.node != NodeId(0) && !peer.identity.is_node() {
-        return Err(Refused::Claim(who()));
+        return Err(HandshakeRefusal::Claim(who()));
     }
     Ok(())
 }

@@ -22,17 +22,17 @@ use quorate_protocol::{
 use tokio::sync::mpsc;
 
 use super::{
-    Session,
+    PeerSession,
     reply::{Gone, failure},
 };
 use crate::{
-    feed::{FollowerSlot, Outlet},
-    limits::{self, Held},
+    feed::{FeedFlowControl, FollowerSlot},
+    limits::{self, QuotaPermit},
 };
 
 /// Why a request is not admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Overloaded {
+pub(super) enum OverloadReason {
     /// The peer has too many open requests, or too many bytes outside of its credit. It may retry.
     /// The text names the limit.
     Requests(&'static str),
@@ -41,12 +41,12 @@ pub(super) enum Overloaded {
 }
 
 /// A frame on its way to a stream's writer, with the quota that it holds.
-pub(super) struct Answer {
+pub(super) struct OutgoingFrame {
     pub(super) frame: Frame,
-    pub(super) _held: Option<Held>,
+    pub(super) _held: Option<QuotaPermit>,
 }
 
-impl From<Frame> for Answer {
+impl From<Frame> for OutgoingFrame {
     fn from(frame: Frame) -> Self {
         Self { frame, _held: None }
     }
@@ -54,39 +54,39 @@ impl From<Frame> for Answer {
 
 /// A request from its admission to its final frame. Its *shares* are what it holds of the peer's
 /// quotas.
-pub(super) struct Open {
-    session: Arc<Session>,
+pub(super) struct OpenRequest {
+    session: Arc<PeerSession>,
     id: u64,
     /// The payload bytes that count against the connection's credit. The next field has those that
     /// are limited separately.
     bytes: u64,
     others: u64,
-    answers: mpsc::Sender<Answer>,
+    answers: mpsc::Sender<OutgoingFrame>,
     /// Whether the answers count against the peer's limit. The frames of endless streams do not,
     /// because they are shared with other peers and bounded at their source. Of a node's requests,
     /// only reads count, because they come from its gateway.
     counted: bool,
     /// The shares of the limits that the request holds.
-    held: Mutex<(Option<Held>, Option<Held>)>,
+    held: Mutex<(Option<QuotaPermit>, Option<QuotaPermit>)>,
     /// The request's permit from its peer's quota of queries.
-    permit: Mutex<Option<Held>>,
+    permit: Mutex<Option<QuotaPermit>>,
     /// The slot that the request holds instead of its shares, once it has become a follower.
     follower: Mutex<Option<FollowerSlot>>,
     /// The outlet of its stream, if its answer is endless.
-    pub(super) outlet: Option<Arc<Outlet>>,
+    pub(super) flow_control: Option<Arc<FeedFlowControl>>,
     closed: AtomicBool,
     answered: AtomicBool,
 }
 
-impl Open {
+impl OpenRequest {
     /// Reserves quota for a request.
     pub(super) fn admit(
-        session: &Arc<Session>,
+        session: &Arc<PeerSession>,
         request: &Frame,
-        held: Option<Held>,
-        answers: mpsc::Sender<Answer>,
-        outlet: &Arc<Outlet>,
-    ) -> Result<Arc<Self>, Overloaded> {
+        held: Option<QuotaPermit>,
+        answers: mpsc::Sender<OutgoingFrame>,
+        flow_control: &Arc<FeedFlowControl>,
+    ) -> Result<Arc<Self>, OverloadReason> {
         let config = &session.shared.config;
         let length = request.payload.len() as u64;
         let (bytes, others) = match Nature::of(request.op).map(|nature| nature.payload) {
@@ -96,7 +96,7 @@ impl Open {
         };
 
         let counted = !session.peer.identity.is_node();
-        let slot = if counted { session.share.open.try_take(1) } else { None };
+        let slot = if counted { session.quotas.open.try_take(1) } else { None };
         let is_over_quota = counted && slot.is_none();
 
         // Count the request first. If it is refused below, dropping `open` takes the counts back.
@@ -113,7 +113,7 @@ impl Open {
             held: Mutex::new((held, slot)),
             permit: Mutex::default(),
             follower: Mutex::default(),
-            outlet: is_endless(request.op).then(|| Arc::clone(outlet)),
+            flow_control: is_endless(request.op).then(|| Arc::clone(flow_control)),
             answers,
             closed: AtomicBool::new(false),
             answered: AtomicBool::new(false),
@@ -121,15 +121,17 @@ impl Open {
 
         let credit = u64::from(config.granted_credit());
         let refused = if total > credit {
-            Overloaded::Credit
+            OverloadReason::Credit
         } else if all_others > credit {
-            Overloaded::Requests("too many bytes are open on this connection (transport.credit)")
+            OverloadReason::Requests(
+                "too many bytes are open on this connection (transport.credit)",
+            )
         } else if count > config.max_requests.max(1) as usize {
-            Overloaded::Requests(
+            OverloadReason::Requests(
                 "too many requests are open on this connection (transport.max_requests)",
             )
         } else if is_over_quota {
-            Overloaded::Requests(
+            OverloadReason::Requests(
                 "this certificate or all clients have too many open requests (limits.peer_requests, limits.requests)",
             )
         } else {
@@ -159,17 +161,17 @@ impl Open {
 
     pub(super) async fn send(&self, frame: Frame) -> Result<(), Gone> {
         let held = self.reserve(&frame).await;
-        self.answers.send(Answer { frame, _held: held }).await.map_err(|_| Gone)
+        self.answers.send(OutgoingFrame { frame, _held: held }).await.map_err(|_| Gone)
     }
 
     /// Reserves quota for an answer. Quota is freed when earlier answers are read, or when their
     /// peers are disconnected for not reading them.
-    async fn reserve(&self, frame: &Frame) -> Option<Held> {
+    async fn reserve(&self, frame: &Frame) -> Option<QuotaPermit> {
         let bytes = frame.payload.len();
         if !self.counted || bytes == 0 {
             return None;
         }
-        let headroom = &self.session.share.answers;
+        let headroom = &self.session.quotas.answers;
         if let Some(held) = headroom.try_take(bytes) {
             return Some(held);
         }
@@ -186,7 +188,7 @@ impl Open {
         self.close();
         // An error means that the stream is gone, so no requester is waiting.
         if let Ok(slot) = slot {
-            slot.send(Answer { frame, _held: held });
+            slot.send(OutgoingFrame { frame, _held: held });
         }
         self.answered.store(true, Ordering::Relaxed);
     }
@@ -208,7 +210,7 @@ impl Open {
     }
 
     /// Stores the request's permit from the quota of queries, or releases it with `None`.
-    pub(super) fn set_permit(&self, permit: Option<Held>) {
+    pub(super) fn set_permit(&self, permit: Option<QuotaPermit>) {
         *self.permit.locked() = permit;
     }
 
@@ -241,7 +243,7 @@ impl Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenRequest {
     fn drop(&mut self) {
         self.close();
         if self.is_answered() {
@@ -262,7 +264,7 @@ impl Drop for Open {
     }
 }
 
-impl std::fmt::Debug for Open {
+impl std::fmt::Debug for OpenRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Open").field("id", &self.id).finish_non_exhaustive()
     }

@@ -16,8 +16,8 @@ use quorate_protocol::{
 };
 use serde::Serialize;
 
-use super::open::Open;
-use crate::feed::{FollowerSlot, Outlet};
+use super::open::OpenRequest;
+use crate::feed::{FeedFlowControl, FollowerSlot};
 
 /// The requester has disconnected or cancelled the request, so no more work is needed for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,7 +27,7 @@ pub struct Gone;
 /// The handle through which a request is answered.
 #[derive(Debug)]
 pub struct ReplySink {
-    open: Arc<Open>,
+    request: Arc<OpenRequest>,
 }
 
 /// A failure with this code and text, and nothing else.
@@ -37,8 +37,8 @@ pub fn failure(code: Code, detail: impl Into<String>) -> Failure {
 }
 
 impl ReplySink {
-    pub(super) const fn new(open: Arc<Open>) -> Self {
-        Self { open }
+    pub(super) const fn new(request: Arc<OpenRequest>) -> Self {
+        Self { request }
     }
 
     /// Sends one frame of an answer that has more frames. It waits while the requester does not
@@ -57,13 +57,14 @@ impl ReplySink {
         appendix: &T,
         payload: Bytes,
     ) -> Result<(), Gone> {
-        let frame = self.open.frame(message, payload).and_then(|frame| frame.with_more(appendix));
+        let frame =
+            self.request.frame(message, payload).and_then(|frame| frame.with_more(appendix));
         self.more_frame(frame).await
     }
 
     async fn more_frame(&self, frame: Result<Frame, FrameError>) -> Result<(), Gone> {
         match frame {
-            Ok(frame) => self.open.send(frame.with_flags(flags::MORE)).await,
+            Ok(frame) => self.request.send(frame.with_flags(flags::MORE)).await,
             Err(error) => {
                 self.broken(&error).await;
                 Err(Gone)
@@ -84,15 +85,15 @@ impl ReplySink {
             while frame.payload.len() > MAX_PAYLOAD {
                 let piece = Frame { payload: frame.payload.split_to(MAX_PAYLOAD), ..frame.clone() };
                 if self
-                    .open
-                    .send(self.open.addressed(piece)?.with_flags(flags::MORE))
+                    .request
+                    .send(self.request.addressed(piece)?.with_flags(flags::MORE))
                     .await
                     .is_err()
                 {
                     return Ok(());
                 }
             }
-            self.open.finish(self.open.addressed(frame)?).await;
+            self.request.finish(self.request.addressed(frame)?).await;
             Ok(())
         };
         if let Err(error) = sent.await {
@@ -102,39 +103,39 @@ impl ReplySink {
 
     /// Waits until the node takes no more requests. An endless answer should end then.
     pub fn stopping(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        self.open.stopping()
+        self.request.stopping()
     }
 
     /// Lets the peer's next query begin, although this one continues. The caller must limit such
     /// queries itself.
     pub(crate) fn release_permit(&self) {
-        self.open.set_permit(None);
+        self.request.set_permit(None);
     }
 
     /// Exchanges the request's quota for the slot of a follower, which is held until the last
     /// frame.
     pub(crate) fn stay_open(&self, slot: FollowerSlot) {
-        self.open.stay_open(slot);
+        self.request.stay_open(slot);
     }
 
     /// The state that this answer shares with the other endless answers on its stream.
-    pub(crate) fn outlet(&self) -> Arc<Outlet> {
-        self.open.outlet.clone().unwrap_or_default()
+    pub(crate) fn outlet(&self) -> Arc<FeedFlowControl> {
+        self.request.flow_control.clone().unwrap_or_default()
     }
 
     /// Whether the requester is a client, and not a node.
     pub(crate) fn is_for_client(&self) -> bool {
-        self.open.is_for_client()
+        self.request.is_for_client()
     }
 
     /// Sends a failure.
     pub async fn fail(self, failure: Failure) {
-        self.open.fail(&failure).await;
+        self.request.fail(&failure).await;
     }
 
     /// Ends the request with a failure, because its answer cannot be encoded.
     async fn broken(&self, error: &FrameError) {
         let failure = failure(Code::Internal, format!("answer cannot be encoded: {error}"));
-        self.open.fail(&failure).await;
+        self.request.fail(&failure).await;
     }
 }

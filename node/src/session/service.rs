@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::ReplySink;
-use crate::{limits::Limits, peer::Peer};
+use crate::{limits::ServerLimits, peer::Peer};
 
 /// The facts that a node states in `Welcome`. The server asks for them again for every connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,7 +127,7 @@ pub trait Service: Send + Sync + 'static {
 }
 
 /// The state that all sessions share.
-pub(crate) struct Shared {
+pub(crate) struct SharedServerState {
     pub(crate) service: Arc<dyn Service>,
     pub(crate) config: TransportConfig,
     /// Sessions watch the credentials, so that a revoked peer is disconnected.
@@ -137,6 +137,6 @@ pub(crate) struct Shared {
     pub(crate) quiet: watch::Sender<Option<Arc<quinn::ServerConfig>>>,
     /// Cancelled when the node stops, after which sessions accept no new requests.
     pub(crate) stop: CancellationToken,
-    pub(crate) limits: Arc<Limits>,
+    pub(crate) limits: Arc<ServerLimits>,
     pub(crate) last_session: AtomicU64,
 }

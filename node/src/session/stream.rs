@@ -22,20 +22,20 @@ use tokio::{sync::mpsc, time::timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ReplySink, Session, access, count_denied,
-    open::{Answer, Open, Overloaded},
+    PeerSession, ReplySink, access, count_denied,
+    open::{OpenRequest, OutgoingFrame, OverloadReason},
     reply::failure,
 };
 use crate::{
     context::author,
-    feed::Outlet,
-    limits::{self, Held, Quota},
+    feed::FeedFlowControl,
+    limits::{self, PeerQuota, QuotaPermit},
 };
 
 /// The maximum number of answers that wait to be written to one stream.
 const MAX_QUEUED_ANSWERS: usize = 64;
-/// The size of `Stream::running` above which the requests that have ended are first removed from
-/// it.
+/// The size of `RequestStream::running` above which the requests that have ended are first removed
+/// from it.
 const SWEEP_THRESHOLD: usize = 64;
 /// How long a peer that has too many unanswered requests is told to wait before it retries, in
 /// milliseconds.
@@ -43,15 +43,15 @@ const BUSY_RETRY_MS: u32 = 20;
 
 /// Spawns the two tasks that serve a stream. One reads its requests, and the other writes their
 /// answers.
-pub(super) fn spawn(session: &Arc<Session>, writer: FrameWriter, reader: FrameReader) {
+pub(super) fn spawn(session: &Arc<PeerSession>, writer: FrameWriter, reader: FrameReader) {
     let (answers, queued) = mpsc::channel(MAX_QUEUED_ANSWERS);
     let gone = session.end.child_token();
     let (class, chosen) = tokio::sync::oneshot::channel();
     session.streams.spawn(write(Arc::clone(session), writer, queued, gone.clone(), chosen));
-    let mut stream = Stream {
+    let mut stream = RequestStream {
         session: Arc::clone(session),
         answers,
-        outlet: Arc::default(),
+        flow_control: Arc::default(),
         gone,
         running: BTreeMap::new(),
         sweep_at: SWEEP_THRESHOLD,
@@ -77,7 +77,7 @@ pub(super) fn spawn(session: &Arc<Session>, writer: FrameWriter, reader: FrameRe
 
 /// The errors that make the node stop reading a stream.
 #[derive(Debug, thiserror::Error)]
-enum Broken {
+enum RequestStreamError {
     #[error(transparent)]
     Stream(#[from] StreamError),
     #[error("request id {0} is already in use")]
@@ -98,25 +98,25 @@ enum Broken {
 
 /// If the error is the peer's fault, returns the code and the reason with which to close the
 /// connection.
-const fn blame(error: &Broken) -> Option<(Close, &'static str)> {
+const fn blame(error: &RequestStreamError) -> Option<(Close, &'static str)> {
     match error {
-        Broken::Stream(stream) if !stream.is_violation() => None,
-        Broken::Credit(_) => Some((Close::Overloaded, "credit")),
-        Broken::Stalled(_) => Some((Close::Overloaded, "stalled")),
-        Broken::Overloaded(_) => Some((Close::Overloaded, "request_bytes")),
+        RequestStreamError::Stream(stream) if !stream.is_violation() => None,
+        RequestStreamError::Credit(_) => Some((Close::Overloaded, "credit")),
+        RequestStreamError::Stalled(_) => Some((Close::Overloaded, "stalled")),
+        RequestStreamError::Overloaded(_) => Some((Close::Overloaded, "request_bytes")),
         _ => Some((Close::Protocol, "protocol")),
     }
 }
 
-struct Stream {
-    session: Arc<Session>,
-    answers: mpsc::Sender<Answer>,
-    outlet: Arc<Outlet>,
+struct RequestStream {
+    session: Arc<PeerSession>,
+    answers: mpsc::Sender<OutgoingFrame>,
+    flow_control: Arc<FeedFlowControl>,
     /// Cancelled when the peer no longer wants the answers.
     gone: CancellationToken,
     /// The requests of this stream by id, so that the peer can cancel them. Requests that have
     /// ended are removed only from time to time.
-    running: BTreeMap<u64, (CancellationToken, std::sync::Weak<Open>)>,
+    running: BTreeMap<u64, (CancellationToken, std::sync::Weak<OpenRequest>)>,
     /// The size of `running` above which the requests that have ended are removed from it.
     sweep_at: usize,
     /// The request that is still arriving in several frames: its first frame, and its payload so
@@ -127,9 +127,9 @@ struct Stream {
     class: Option<tokio::sync::oneshot::Sender<Class>>,
 }
 
-impl Stream {
+impl RequestStream {
     /// Reads and admits requests until the peer ends the stream, or the session ends.
-    async fn read(&mut self, mut reader: FrameReader) -> Result<(), Broken> {
+    async fn read(&mut self, mut reader: FrameReader) -> Result<(), RequestStreamError> {
         loop {
             let end = self.session.end.clone();
             let frame = tokio::select! {
@@ -165,7 +165,7 @@ impl Stream {
     async fn next(
         &self,
         reader: &mut FrameReader,
-    ) -> Result<Option<(Frame, Option<Held>)>, Broken> {
+    ) -> Result<Option<(Frame, Option<QuotaPermit>)>, RequestStreamError> {
         let mut held = None;
         let pace = pace(&self.session);
         let mut progress = pace.begin();
@@ -194,32 +194,36 @@ impl Stream {
             }
             match timeout_at(progress.until(), reader.fill()).await {
                 Ok(came) => progress.moved(came?),
-                Err(_) => return Err(Broken::Stalled(progress.stalled())),
+                Err(_) => return Err(RequestStreamError::Stalled(progress.stalled())),
             }
         }
     }
 
     /// Reserves `bytes` of the peer's memory quota for a frame. If the quota is used up, this waits
     /// up to `limit` for other requests to be answered, which frees their memory.
-    async fn reserve(&self, bytes: usize, limit: std::time::Duration) -> Result<Held, Broken> {
-        let headroom = &self.session.share.requests;
+    async fn reserve(
+        &self,
+        bytes: usize,
+        limit: std::time::Duration,
+    ) -> Result<QuotaPermit, RequestStreamError> {
+        let headroom = &self.session.quotas.requests;
         if let Some(held) = headroom.try_take(bytes) {
             return Ok(held);
         }
         limits::busy("request_bytes");
         let taken = tokio::time::timeout(limit, headroom.take(bytes)).await;
-        taken.ok().flatten().ok_or(Broken::Overloaded(limit))
+        taken.ok().flatten().ok_or(RequestStreamError::Overloaded(limit))
     }
 
     /// Reassembles a request that may span several frames. Returns the request once its last frame
     /// has arrived.
-    fn join(&mut self, frame: Frame) -> Result<Option<Frame>, Broken> {
+    fn join(&mut self, frame: Frame) -> Result<Option<Frame>, RequestStreamError> {
         let Some((first, whole)) = &mut self.partial else {
             if !frame.more() {
                 return Ok(Some(frame));
             }
             if !is_long(frame.op) || !self.session.peer.identity.is_node() {
-                return Err(Broken::Split(frame.op));
+                return Err(RequestStreamError::Split(frame.op));
             }
             let whole = BytesMut::from(&frame.payload[..]);
             self.partial = Some((frame, whole));
@@ -227,11 +231,11 @@ impl Stream {
         };
 
         if frame.id != first.id || frame.op != first.op {
-            return Err(Broken::Split(first.op));
+            return Err(RequestStreamError::Split(first.op));
         }
         let limit = self.session.shared.config.max_message;
         if whole.len() + frame.payload.len() > limit as usize {
-            return Err(Broken::Large(limit));
+            return Err(RequestStreamError::Large(limit));
         }
         whole.extend_from_slice(&frame.payload);
         if frame.more() {
@@ -245,9 +249,13 @@ impl Stream {
     }
 
     /// Starts the work on a request, or sends the refusal.
-    async fn admit(&mut self, mut request: Frame, held: Option<Held>) -> Result<(), Broken> {
+    async fn admit(
+        &mut self,
+        mut request: Frame,
+        held: Option<QuotaPermit>,
+    ) -> Result<(), RequestStreamError> {
         self.session.asked();
-        if self.session.is_counted() && self.session.share.asked.wait().await {
+        if self.session.is_counted() && self.session.quotas.asked.wait().await {
             limits::busy("peer_requests_per_s");
         }
 
@@ -259,7 +267,7 @@ impl Stream {
             None
         } else if held.is_none() {
             // The frame arrived in one piece, so no memory was reserved for it yet.
-            let taken = self.session.share.requests.try_take(bytes);
+            let taken = self.session.quotas.requests.try_take(bytes);
             if taken.is_none() {
                 limits::busy("request_bytes");
                 let why = "no memory is free for more requests (limits.peer_request_bytes, \
@@ -282,7 +290,7 @@ impl Stream {
         }
         let reused = self.running.get(&request.id);
         if reused.is_some_and(|(_, open)| open.upgrade().is_some_and(|open| !open.is_answered())) {
-            return Err(Broken::Reused(request.id));
+            return Err(RequestStreamError::Reused(request.id));
         }
 
         // `ReadVitals` asks about this node's health, including whether its disk hangs. Answer it
@@ -295,19 +303,24 @@ impl Stream {
             return Ok(());
         }
 
-        let open =
-            match Open::admit(&self.session, &request, held, self.answers.clone(), &self.outlet) {
-                Ok(open) => open,
-                Err(Overloaded::Credit) => {
-                    let granted = self.session.shared.config.granted_credit();
-                    return Err(Broken::Credit(granted));
-                }
-                Err(Overloaded::Requests(why)) => {
-                    limits::busy("requests");
-                    self.busy(request.id, why).await;
-                    return Ok(());
-                }
-            };
+        let open = match OpenRequest::admit(
+            &self.session,
+            &request,
+            held,
+            self.answers.clone(),
+            &self.flow_control,
+        ) {
+            Ok(open) => open,
+            Err(OverloadReason::Credit) => {
+                let granted = self.session.shared.config.granted_credit();
+                return Err(RequestStreamError::Credit(granted));
+            }
+            Err(OverloadReason::Requests(why)) => {
+                limits::busy("requests");
+                self.busy(request.id, why).await;
+                return Ok(());
+            }
+        };
 
         if request.op == Ping::OP {
             if let Ok(frame) = open.frame(&Pong {}, Bytes::new()) {
@@ -349,14 +362,14 @@ impl Stream {
     }
 
     /// Spawns the handler of an admitted request. A client's query first waits for a permit.
-    fn start(&mut self, request: Frame, open: Arc<Open>) {
+    fn start(&mut self, request: Frame, open: Arc<OpenRequest>) {
         let cancel = CancellationToken::new();
         let gone = self.gone.clone();
         self.running.insert(request.id, (cancel.clone(), Arc::downgrade(&open)));
         let session = &self.session;
         let sink = ReplySink::new(Arc::clone(&open));
         let permit = (is_query(request.op) && self.session.is_counted())
-            .then(|| session.share.queries.clone());
+            .then(|| session.quotas.queries.clone());
 
         let author = author::of_request(&session.author, &request);
         let work = session.shared.service.call(Arc::clone(&session.peer), request, sink);
@@ -385,7 +398,7 @@ impl Stream {
 }
 
 /// Waits for a permit from the quota that limits the number of concurrent queries.
-async fn permit_of(queries: &Quota) -> Option<Held> {
+async fn permit_of(queries: &PeerQuota) -> Option<QuotaPermit> {
     if let Some(permit) = queries.try_take(1) {
         return Some(permit);
     }
@@ -394,16 +407,16 @@ async fn permit_of(queries: &Quota) -> Option<Held> {
 }
 
 /// The least speed at which a peer must send or read a frame, or else counts as stalled.
-fn pace(session: &Session) -> Pace {
+fn pace(session: &PeerSession) -> Pace {
     let limits = &session.shared.limits.config;
     Pace { bytes: limits.stall_bytes.max(1) as usize, within: limits.stall() }
 }
 
 /// Writes answers until the stream has no more, or the peer stops reading.
 async fn write(
-    session: Arc<Session>,
+    session: Arc<PeerSession>,
     mut writer: FrameWriter,
-    mut queued: mpsc::Receiver<Answer>,
+    mut queued: mpsc::Receiver<OutgoingFrame>,
     gone: CancellationToken,
     class: tokio::sync::oneshot::Receiver<Class>,
 ) {
@@ -417,7 +430,7 @@ async fn write(
             if let Some(Ok(class)) = class.take().map(|mut class| class.try_recv()) {
                 writer.set_priority(class.priority());
             }
-            frames.extend(answers.iter().map(|answer: &Answer| answer.frame.clone()));
+            frames.extend(answers.iter().map(|answer: &OutgoingFrame| answer.frame.clone()));
             if let Err(error) = writer.write_over(&frames, pace, Some(&session.quic)).await {
                 if matches!(error, StreamError::Stalled { .. }) {
                     let reason = format!("answers are not being read: {error} (stall_ms)");

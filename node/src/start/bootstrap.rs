@@ -25,11 +25,11 @@ use tokio::{
 
 use super::{
     StartError, StartMode,
-    contacts::Contacts,
+    contacts::JoinContacts,
     join::{JoinFailure, join, join_until},
     startup_service::StartupService,
 };
-use crate::{config::NodeConfig, data::Identity, members::cluster_file::ClusterFile};
+use crate::{config::NodeConfig, data::NodeIdentity, members::cluster_file::ClusterFile};
 
 /// Pause between dials of a member that does not answer.
 const DIAL_PAUSE: Duration = Duration::from_millis(200);
@@ -52,14 +52,14 @@ enum SearchResult {
 
 /// The members that a node asks before it founds a cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Members {
+struct KnownMembers {
     addresses: Vec<String>,
     /// Whether the node's last cluster had other members, as far as it knows.
     had_others: bool,
 }
 
-impl Members {
-    fn of(config: &NodeConfig, identity: &Identity) -> Self {
+impl KnownMembers {
+    fn of(config: &NodeConfig, identity: &NodeIdentity) -> Self {
         let mut members = Self::default();
         if let Some(path) = &config.cluster_file {
             match ClusterFile::read(path, &identity.cluster_name, &identity.name) {
@@ -91,7 +91,7 @@ pub(super) async fn enter(
     config: &NodeConfig,
     dialer: &Arc<Dialer>,
     startup: &StartupService,
-    identity: &mut Identity,
+    identity: &mut NodeIdentity,
     advertise: &str,
     mode: StartMode,
 ) -> Result<(), StartError> {
@@ -103,7 +103,7 @@ pub(super) async fn enter(
             look_for_cluster(config, dialer, startup, identity, advertise).await?
         }
         StartMode::Join(addresses) => {
-            let contacts = Contacts::new(config, identity, addresses, Some(startup));
+            let contacts = JoinContacts::new(config, identity, addresses, Some(startup));
             Some(join(config, dialer, identity, advertise, &contacts).await?)
         }
         StartMode::Restart => return Err(StartError::NoCluster),
@@ -125,11 +125,11 @@ async fn rejoin(
     config: &NodeConfig,
     dialer: &Arc<Dialer>,
     startup: &StartupService,
-    identity: &Identity,
+    identity: &NodeIdentity,
     advertise: &str,
     mode: StartMode,
 ) -> Result<Joined, StartError> {
-    let mut through = Members::of(config, identity).addresses;
+    let mut through = KnownMembers::of(config, identity).addresses;
     let mut named = config.member_addresses();
     if let StartMode::Join(addresses) = mode {
         through.extend_from_slice(&addresses);
@@ -155,11 +155,11 @@ async fn look_for_cluster(
     config: &NodeConfig,
     dialer: &Arc<Dialer>,
     startup: &StartupService,
-    identity: &Identity,
+    identity: &NodeIdentity,
     advertise: &str,
 ) -> Result<Option<Joined>, StartError> {
-    let members = Members::of(config, identity);
-    if members == Members::default() {
+    let members = KnownMembers::of(config, identity);
+    if members == KnownMembers::default() {
         return Ok(None);
     }
 
@@ -261,14 +261,14 @@ async fn rejoin_through(
     config: &NodeConfig,
     dialer: &Dialer,
     startup: &StartupService,
-    identity: &Identity,
+    identity: &NodeIdentity,
     advertise: &str,
     mut named: Vec<String>,
     member: String,
 ) -> Result<Joined, StartError> {
     // The address that has answered goes first.
     named.sort_by_key(|address| *address != member);
-    let contacts = Contacts::new(config, identity, named, Some(startup));
+    let contacts = JoinContacts::new(config, identity, named, Some(startup));
 
     let deadline = Instant::now() + config.join_timeout();
     let mut is_logged = false;

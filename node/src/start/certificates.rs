@@ -12,7 +12,7 @@ use quorate_memory::MutexExt;
 use quorate_transport::certificates::follow;
 
 use super::Node;
-use crate::{context::Context, server::Server};
+use crate::{context::NodeContext, server::Server};
 
 impl Node {
     /// Uses these credentials from now on, for incoming and outgoing connections. Connections with
@@ -22,16 +22,16 @@ impl Node {
     /// # Errors
     /// If the TLS library cannot use the credentials. The old ones then stay.
     pub fn set_credentials(&self, credentials: Credentials) -> Result<(), rustls::Error> {
-        replace_credentials(&self.core.cx, &self.server, credentials)
+        replace_credentials(&self.services.cx, &self.server, credentials)
     }
 
     /// Follows the directory that the credentials came from, until the node is shut down. Call it
     /// once.
     pub fn follow_certificates(&self, directory: Folder) {
-        let cx = Arc::clone(&self.core.cx);
+        let cx = Arc::clone(&self.services.cx);
         let server = Arc::clone(&self.server);
         let changed = Arc::clone(&self.certificates_changed);
-        self.core.cx.spawn(async move {
+        self.services.cx.spawn(async move {
             let config = &cx.config.certificates;
             let env = &cx.env;
             let new = |credentials| replace_credentials(&cx, &server, credentials);
@@ -46,7 +46,7 @@ impl Node {
 }
 
 /// Refuses the certificates that the metadata has revoked, now and until the node is shut down.
-pub(super) fn follow_revocations(cx: &Arc<Context>, server: &Arc<Server>) {
+pub(super) fn follow_revocations(cx: &Arc<NodeContext>, server: &Arc<Server>) {
     let mut maps = cx.meta.watch();
     let context = Arc::clone(cx);
     let server = Arc::clone(server);
@@ -68,7 +68,7 @@ pub(super) fn follow_revocations(cx: &Arc<Context>, server: &Arc<Server>) {
 }
 
 fn replace_credentials(
-    cx: &Context,
+    cx: &NodeContext,
     server: &Server,
     credentials: Credentials,
 ) -> Result<(), rustls::Error> {
@@ -76,7 +76,11 @@ fn replace_credentials(
 }
 
 /// Adds the revocations of the metadata to new credentials, or to those in use.
-fn update(cx: &Context, server: &Server, new: Option<Credentials>) -> Result<(), rustls::Error> {
+fn update(
+    cx: &NodeContext,
+    server: &Server,
+    new: Option<Credentials>,
+) -> Result<(), rustls::Error> {
     let _guard = server.renewal.locked();
     let map = cx.meta.map();
     let revoked = map.definitions.iter().filter_map(|definition| {

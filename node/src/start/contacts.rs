@@ -11,10 +11,10 @@
 use quorate_protocol::id::ClusterId;
 
 use super::startup_service::StartupService;
-use crate::{config::NodeConfig, data::Identity, members::cluster_file::ClusterFile};
+use crate::{config::NodeConfig, data::NodeIdentity, members::cluster_file::ClusterFile};
 
 /// The addresses that a node asks.
-pub(super) struct Contacts<'a> {
+pub(super) struct JoinContacts<'a> {
     /// The addresses of the command line or the configuration.
     named: Vec<String>,
     file: Option<ClusterFile>,
@@ -22,9 +22,9 @@ pub(super) struct Contacts<'a> {
     startup: Option<&'a StartupService>,
 }
 
-/// How a node regards the cluster that has answered at one of [`Contacts::known`].
+/// How a node regards the cluster that has answered at one of [`JoinContacts::known`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum ClusterRelation {
     /// It is the node's own cluster, or the node has no record of one.
     Own,
     /// It is another cluster, which the node joins only if its own is gone or refuses it for good.
@@ -33,10 +33,10 @@ pub(super) enum Standing {
     Foreign,
 }
 
-impl<'a> Contacts<'a> {
+impl<'a> JoinContacts<'a> {
     pub(super) fn new(
         config: &NodeConfig,
-        identity: &Identity,
+        identity: &NodeIdentity,
         named: Vec<String>,
         startup: Option<&'a StartupService>,
     ) -> Self {
@@ -76,13 +76,13 @@ impl<'a> Contacts<'a> {
     }
 
     /// How the node regards `cluster`, which has answered at `address`.
-    pub(super) fn standing(&self, address: &str, cluster: ClusterId) -> Standing {
+    pub(super) fn standing(&self, address: &str, cluster: ClusterId) -> ClusterRelation {
         if self.file.as_ref().is_none_or(|file| file.records(cluster)) {
-            Standing::Own
+            ClusterRelation::Own
         } else if self.is_named(address) || self.dialled_by().as_deref() == Some(address) {
-            Standing::Fallback
+            ClusterRelation::Fallback
         } else {
-            Standing::Foreign
+            ClusterRelation::Foreign
         }
     }
 

@@ -27,9 +27,9 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     StartError,
-    contacts::{Contacts, Standing},
+    contacts::{ClusterRelation, JoinContacts},
 };
-use crate::{config::NodeConfig, data::Identity, service::Core};
+use crate::{config::NodeConfig, data::NodeIdentity, service::NodeServices};
 
 /// Pause between attempts to join.
 const JOIN_PAUSE: Duration = Duration::from_millis(300);
@@ -51,9 +51,9 @@ pub(super) struct JoinFailure {
 pub(super) async fn join(
     config: &NodeConfig,
     dialer: &Dialer,
-    identity: &Identity,
+    identity: &NodeIdentity,
     advertise: &str,
-    contacts: &Contacts<'_>,
+    contacts: &JoinContacts<'_>,
 ) -> Result<Joined, StartError> {
     let deadline = Instant::now() + config.join_timeout();
     let joined = join_until(config, dialer, identity, advertise, contacts, deadline).await;
@@ -72,20 +72,27 @@ pub(super) async fn join(
 pub(super) async fn join_until(
     config: &NodeConfig,
     dialer: &Dialer,
-    identity: &Identity,
+    identity: &NodeIdentity,
     advertise: &str,
-    contacts: &Contacts<'_>,
+    contacts: &JoinContacts<'_>,
     deadline: Instant,
 ) -> Result<Joined, JoinFailure> {
     loop {
-        let mut round =
-            Round { config, dialer, identity, advertise, contacts, deadline, failures: Vec::new() };
-        if let Some(joined) = round.ask_all().await {
+        let mut attempt = JoinAttempt {
+            config,
+            dialer,
+            identity,
+            advertise,
+            contacts,
+            deadline,
+            failures: Vec::new(),
+        };
+        if let Some(joined) = attempt.ask_all().await {
             return Ok(joined);
         }
 
-        let unjoined = round.unjoined();
-        if round.is_final() || Instant::now() + JOIN_PAUSE >= deadline {
+        let unjoined = attempt.unjoined();
+        if attempt.is_final() || Instant::now() + JOIN_PAUSE >= deadline {
             return Err(unjoined);
         }
 
@@ -102,29 +109,29 @@ pub(super) async fn join_until(
 /// - The cluster has recovered from a lost majority, and only the lost members knew that the node
 ///   had joined. The node then gets another id, and continues under that.
 pub(super) async fn join_again(
-    core: Arc<Core>,
-    identity: Identity,
+    services: Arc<NodeServices>,
+    identity: NodeIdentity,
     addr: String,
     through: Vec<String>,
 ) {
-    let contacts = Contacts::new(&core.cx.config, &identity, through, None);
-    let mut watch = core.cx.meta.watch();
+    let contacts = JoinContacts::new(&services.cx.config, &identity, through, None);
+    let mut watch = services.cx.meta.watch();
     loop {
-        let config = &core.cx.config;
-        let dialer = core.cx.pool.dialer();
+        let config = &services.cx.config;
+        let dialer = services.cx.pool.dialer();
         let deadline = Instant::now() + config.join_timeout();
         let joined = tokio::select! {
             biased;
-            () = core.cx.cancel.cancelled() => return,
-            found = watch.wait_for(|map| map.node(core.cx.node).is_some()) => return drop(found),
+            () = services.cx.cancel.cancelled() => return,
+            found = watch.wait_for(|map| map.node(services.cx.node).is_some()) => return drop(found),
             joined = join_until(config, dialer, &identity, &addr, &contacts, deadline) => joined,
         };
 
         match joined {
-            Ok(joined) if joined.node == core.cx.node => return,
+            Ok(joined) if joined.node == services.cx.node => return,
             Ok(joined) => {
                 if let Err(error) =
-                    core.membership.join_successor(joined.cluster, joined.node).await
+                    services.membership.join_successor(joined.cluster, joined.node).await
                 {
                     tracing::error!(
                         %error,
@@ -136,7 +143,7 @@ pub(super) async fn join_again(
             }
             Err(JoinFailure { reason, refused }) => {
                 if refused == Some(Code::AlreadyExists) {
-                    core.membership.note_refused_join(&contacts.all());
+                    services.membership.note_refused_join(&contacts.all());
                 }
                 let error = StartError::Join { addresses: contacts.all().join(","), reason };
                 tracing::warn!(%error, "cannot join the cluster yet; waiting for its members to contact this node");
@@ -145,7 +152,7 @@ pub(super) async fn join_again(
 
         tokio::select! {
             biased;
-            () = core.cx.cancel.cancelled() => return,
+            () = services.cx.cancel.cancelled() => return,
             () = sleep(REJOIN_PAUSE) => {}
         }
     }
@@ -169,17 +176,17 @@ enum FailureKind {
 }
 
 /// One pass over all addresses.
-struct Round<'a> {
+struct JoinAttempt<'a> {
     config: &'a NodeConfig,
     dialer: &'a Dialer,
-    identity: &'a Identity,
+    identity: &'a NodeIdentity,
     advertise: &'a str,
-    contacts: &'a Contacts<'a>,
+    contacts: &'a JoinContacts<'a>,
     deadline: Instant,
     failures: Vec<AddressFailure>,
 }
 
-impl Round<'_> {
+impl JoinAttempt<'_> {
     /// Asks the addresses that the operator has chosen, then the node's own cluster, and last any
     /// other cluster that it may join.
     async fn ask_all(&mut self) -> Option<Joined> {
@@ -205,7 +212,7 @@ impl Round<'_> {
             }
         }
 
-        let Answers { own, fallbacks } = self.dial_known(chosen_cluster).await;
+        let AnsweringClusters { own, fallbacks } = self.dial_known(chosen_cluster).await;
         if let Some(joined) = self.ask_cluster(&own).await {
             return Some(joined);
         }
@@ -227,12 +234,12 @@ impl Round<'_> {
 
     /// Dials the known addresses all at once, because most members of a large cluster may be down.
     /// If a cluster has answered at a chosen address, only its members count.
-    async fn dial_known(&mut self, chosen_cluster: Option<ClusterId>) -> Answers {
+    async fn dial_known(&mut self, chosen_cluster: Option<ClusterId>) -> AnsweringClusters {
         let addresses = self.contacts.known();
         let dialer = self.dialer;
         let dials = join_all(addresses.iter().map(|address| dialer.dial(address, NodeId(0)))).await;
 
-        let mut answers = Answers::default();
+        let mut answers = AnsweringClusters::default();
         for (address, dialled) in addresses.into_iter().zip(dials) {
             let connection = match dialled {
                 Ok(connection) => connection,
@@ -256,9 +263,9 @@ impl Round<'_> {
             }
 
             match self.contacts.standing(&address, cluster) {
-                Standing::Own => answers.own.push((address, connection)),
-                Standing::Fallback => answers.fallbacks.push((address, connection)),
-                Standing::Foreign => {
+                ClusterRelation::Own => answers.own.push((address, connection)),
+                ClusterRelation::Fallback => answers.fallbacks.push((address, connection)),
+                ClusterRelation::Foreign => {
                     let reason = format!(
                         "{address} is not in the cluster that {} records; to join the other one, \
                          name it with --join",
@@ -364,9 +371,10 @@ impl Round<'_> {
     }
 }
 
-/// The connections to the known addresses at which a cluster has answered, by its [`Standing`].
+/// The connections to the known addresses at which a cluster has answered, by its
+/// [`ClusterRelation`].
 #[derive(Default)]
-struct Answers {
+struct AnsweringClusters {
     own: Vec<(String, Arc<Connection>)>,
     fallbacks: Vec<(String, Arc<Connection>)>,
 }

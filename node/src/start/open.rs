@@ -13,34 +13,37 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{NodeEnv, StartError, exit_history, pending_hints, succession};
 use crate::{
     anti_entropy::AntiEntropy,
-    arrivals::Ledger,
-    clock::Clocks,
+    arrivals::ArrivalLedger,
+    clock::ClusterClock,
     config::NodeConfig,
-    context::Context,
-    data::{DataDir, Identity},
+    context::NodeContext,
+    data::{DataDir, NodeIdentity},
     executor::Executor,
-    feed::Feeds,
+    feed::ChangeFeeds,
     handoff::Handoff,
-    hint_delivery::Deliveries,
+    hint_delivery::HintDeliveries,
     journal::{BoundsFile, Journal, JournalHome, Recovery},
-    leaving::Departure,
+    leaving::NodeDeparture,
     losses::{Losses, Owner},
     marks::{self, MarkReason, Marks},
     members::{
-        Membership, cluster_file::ClusterFile, second_cluster::SecondCluster,
-        stale_directory::Freshness,
+        ClusterMembership, cluster_file::ClusterFile, second_cluster::SecondCluster,
+        stale_directory::DirectoryFreshness,
     },
     meta::{Meta, links::Links, raft::Lanes},
-    repair::{Repairs, hint_limit::HintLimit},
+    repair::{RepairService, hint_limit::HintLimit},
     replica::{
-        Replicas, check::Checks, fence::Fences, hint_admission::Intake, latest_times::Accepted,
-        pace::Pace, versions::Versions,
+        LocalReplicas, check::PartChecker, fence::WriteFences, hint_admission::HintAdmission,
+        latest_times::LatestAcceptedTimes, pace::TransferPacer, versions::VersionWatermarks,
     },
     routing::RoutingTable,
-    service::{Core, image::Transfers},
+    service::{NodeServices, image::ImageTransfers},
     shard::{DeletionSource, ShardDeletions, ShardGone, ShardStore},
     sink::ShardSink,
-    tasks::{forgetting::Forgetting, moves::Moves, schemas::Schemas, withdrawal::Withdrawal},
+    tasks::{
+        forgetting::FieldGc, moves::MoveCoordinator, schemas::InventoryService,
+        withdrawal::DiskHealthMonitor,
+    },
 };
 
 /// Opens all stores in the data directory, and builds the node's components from them.
@@ -50,10 +53,10 @@ pub(super) async fn open(
     config: NodeConfig,
     node_env: NodeEnv,
     mut data: DataDir,
-    identity: &Identity,
+    identity: &NodeIdentity,
     pool: Arc<Pool>,
     lost_metadata: bool,
-) -> Result<Arc<Core>, StartError> {
+) -> Result<Arc<NodeServices>, StartError> {
     let executor = if node_env.inline { Executor::Inline } else { Executor::Thread };
     let key = node_env.env.entropy.next_u64();
     let crashed_repeatedly = exit_history::begin(&data, node_env.env.clock.wall_ns());
@@ -83,8 +86,9 @@ pub(super) async fn open(
         applied: shards.found_applied(),
         durability: config.durability,
     };
-    let feeds = Feeds::new(config.feed.clone(), shards.clone());
-    let ledger = Arc::new(Ledger::open(&data, identity.cluster(), node_env.env.clock.wall_ns()));
+    let feeds = ChangeFeeds::new(config.feed.clone(), shards.clone());
+    let ledger =
+        Arc::new(ArrivalLedger::open(&data, identity.cluster(), node_env.env.clock.wall_ns()));
     let sink = Arc::new(ShardSink::new(shards.clone(), Arc::clone(&feeds), Arc::clone(&ledger)));
     let saved_versions = data.versions()?;
 
@@ -172,7 +176,7 @@ pub(super) async fn open(
     tracing::info!(queues = report.queues, pending = report.pending, "hint queues opened");
     highest_version = handoff.highest_version(highest_version, version_limit);
 
-    let clocks = Arc::new(Clocks::new(Arc::clone(&node_env.env.clock)));
+    let clocks = Arc::new(ClusterClock::new(Arc::clone(&node_env.env.clock)));
     let raft_clocks = Arc::clone(&clocks);
     let stored_cluster_file = ClusterFile::of_node(&config, identity);
     let links = Arc::new(Links::default());
@@ -201,7 +205,7 @@ pub(super) async fn open(
     }
 
     succession::complete(&data, &meta, identity).await?;
-    let freshness = Freshness::open(
+    let freshness = DirectoryFreshness::open(
         &data,
         identity.cluster(),
         identity.node,
@@ -219,7 +223,7 @@ pub(super) async fn open(
     let data = data.share(executor);
     let handoff = Arc::new(handoff);
     let marks = Arc::new(marks);
-    let cx = Arc::new(Context {
+    let cx = Arc::new(NodeContext {
         config,
         env: node_env.env,
         node: identity.node,
@@ -232,14 +236,14 @@ pub(super) async fn open(
         links,
         disk: data.watch().clone(),
         peer_health: Default::default(),
-        reported: Default::default(),
+        shard_weights: Default::default(),
         held_groups: Default::default(),
         tasks: TaskTracker::new(),
         cancel: CancellationToken::new(),
     });
     shards.apply_deletions(deletion_source(&cx));
 
-    let membership = Membership::new(
+    let membership = ClusterMembership::new(
         Arc::clone(&cx),
         Arc::clone(&data),
         Arc::clone(&feeds),
@@ -248,18 +252,18 @@ pub(super) async fn open(
         freshness,
         SecondCluster::new(identity.founder, stored_cluster_file),
     );
-    let replicas = Replicas {
-        versions: Versions::resume(&cx, saved_versions, highest_version, highest_stored),
-        checks: Checks::new(cx.config.shard.checked_series_bytes, executor),
+    let replicas = LocalReplicas {
+        versions: VersionWatermarks::resume(&cx, saved_versions, highest_version, highest_stored),
+        checker: PartChecker::new(cx.config.shard.checked_series_bytes, executor),
         cx,
         data,
         shards,
         journal,
         feeds,
         ledger,
-        accepted: Accepted::default(),
-        fences: Fences::default(),
-        passed_on: Fences::default(),
+        accepted: LatestAcceptedTimes::default(),
+        fences: WriteFences::default(),
+        passed_on: WriteFences::default(),
         executor,
     };
     Ok(Arc::new(assemble(Arc::new(replicas), Arc::new(membership), handoff, marks)))
@@ -267,7 +271,7 @@ pub(super) async fn open(
 
 /// Returns the callback with which the shard store looks up a shard's deletions in the node's
 /// newest map.
-fn deletion_source(cx: &Arc<Context>) -> DeletionSource {
+fn deletion_source(cx: &Arc<NodeContext>) -> DeletionSource {
     // Hold only a weak reference, so that a surviving clone of the store does not keep the metadata
     // of a stopped node open.
     let cx = Arc::downgrade(cx);
@@ -293,33 +297,33 @@ fn deletion_source(cx: &Arc<Context>) -> DeletionSource {
 
 /// Builds hint delivery, repair and the other higher-level components on top of the opened stores.
 fn assemble(
-    replicas: Arc<Replicas>,
-    membership: Arc<Membership>,
+    replicas: Arc<LocalReplicas>,
+    membership: Arc<ClusterMembership>,
     handoff: Arc<Handoff>,
     marks: Arc<Marks>,
-) -> Core {
+) -> NodeServices {
     let cx = Arc::clone(&replicas.cx);
     let data = Arc::clone(&replicas.data);
-    let transfers = Transfers::new(cx.config.shard.image_pieces());
-    let intake = Arc::new(Intake::new(&cx.config));
+    let transfers = ImageTransfers::new(cx.config.shard.image_pieces());
+    let hint_admission = Arc::new(HintAdmission::new(&cx.config));
 
-    let deliveries = Arc::new(Deliveries::new(
+    let deliveries = Arc::new(HintDeliveries::new(
         Arc::clone(&replicas),
         Arc::clone(&handoff),
         Arc::clone(&membership),
     ));
 
-    let pace = Pace::new(Arc::clone(&intake), cx.config.transfer_bytes_per_s);
-    let repairs = Arc::new(Repairs::new(
+    let pacer = TransferPacer::new(Arc::clone(&hint_admission), cx.config.transfer_bytes_per_s);
+    let repairs = Arc::new(RepairService::new(
         Arc::clone(&replicas),
         Arc::clone(&marks),
         Arc::clone(&membership),
-        pace,
-        HintLimit::new(Arc::clone(&cx), Arc::clone(&intake), Arc::clone(&deliveries)),
+        pacer,
+        HintLimit::new(Arc::clone(&cx), Arc::clone(&hint_admission), Arc::clone(&deliveries)),
     ));
 
     let anti_entropy = AntiEntropy::new(&replicas, Arc::clone(&repairs), Arc::clone(&handoff));
-    let departure = Departure::new(
+    let departure = NodeDeparture::new(
         Arc::clone(&cx),
         Arc::clone(&data),
         Arc::clone(&membership),
@@ -327,21 +331,21 @@ fn assemble(
         Arc::clone(&repairs),
     );
 
-    Core {
+    NodeServices {
         cx,
         shards: replicas.shards.clone(),
-        moves: Arc::new(Moves::new(&replicas, Arc::clone(&repairs))),
-        schemas: Arc::new(Schemas::new(&replicas, Arc::clone(&repairs), Arc::clone(&handoff))),
-        forgetting: Arc::new(Forgetting::new(
+        moves: Arc::new(MoveCoordinator::new(&replicas, Arc::clone(&repairs))),
+        schemas: Arc::new(InventoryService::new(
             &replicas,
             Arc::clone(&repairs),
             Arc::clone(&handoff),
         )),
-        withdrawal: Arc::new(Withdrawal::new(&replicas)),
+        field_gc: Arc::new(FieldGc::new(&replicas, Arc::clone(&repairs), Arc::clone(&handoff))),
+        disk_health: Arc::new(DiskHealthMonitor::new(&replicas)),
         handoff,
         marks,
         feeds: Arc::clone(&replicas.feeds),
-        intake,
+        hint_admission,
         replicas,
         membership,
         deliveries,
@@ -350,7 +354,7 @@ fn assemble(
         departure: Arc::new(departure),
         space_trend: Arc::default(),
         limit_watch: Default::default(),
-        renewals: crate::service::turn::Renewals::open(&data),
+        renewals: crate::service::turn::LeaseRenewals::open(&data),
         password_hashing: Arc::default(),
         reports: Default::default(),
         host_notices: Default::default(),

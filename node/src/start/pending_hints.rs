@@ -19,7 +19,7 @@ use crate::{
 const FILE: &str = "queues.json";
 
 #[derive(Serialize, Deserialize)]
-struct Record {
+struct PendingHintsRecord {
     /// The id of the targets' cluster, in hexadecimal.
     cluster: String,
     /// How many hints each of the queues has ever accepted. That number never falls, even under a
@@ -33,7 +33,10 @@ pub(super) fn save(data: &DataDir, cluster: ClusterId, handoff: &Handoff) -> Res
     let accepted: BTreeMap<_, _> =
         waiting.map(|(target, queue)| (target, queue.accepted)).collect();
     if !accepted.is_empty() {
-        data.write_json(FILE, &Record { cluster: format!("{:032x}", cluster.0), accepted })
+        data.write_json(
+            FILE,
+            &PendingHintsRecord { cluster: format!("{:032x}", cluster.0), accepted },
+        )
     } else if data.read(&data.join(FILE))?.is_some() {
         data.remove(FILE)
     } else {
@@ -43,7 +46,7 @@ pub(super) fn save(data: &DataDir, cluster: ClusterId, handoff: &Handoff) -> Res
 
 /// Notes a loss for each recorded queue that is missing, or was rolled back. This call blocks.
 pub(super) fn check(data: &DataDir, cluster: ClusterId, handoff: &Handoff, losses: &Losses) {
-    let Ok(Some(record)) = data.read_json::<Record>(FILE) else { return };
+    let Ok(Some(record)) = data.read_json::<PendingHintsRecord>(FILE) else { return };
     let is_own = record.cluster == format!("{:032x}", cluster.0);
     let mut lost = record.accepted;
     let found = handoff.stats();

@@ -19,7 +19,7 @@ use tokio::{task::JoinSet, time::timeout};
 use super::{NodeEnv, StartError, bootstrap::ask, succession::put_aside};
 use crate::{
     config::NodeConfig,
-    data::{DataDir, DataError, Identity},
+    data::{DataDir, DataError, NodeIdentity},
     disk::{Disk, Open},
     members::cluster_file::ClusterFile,
     meta::{self, Intact, MetaError, StoreError, Stored},
@@ -47,7 +47,7 @@ pub(super) fn identity(
     world: &NodeEnv,
     cluster: &str,
     name: &str,
-) -> Result<Identity, StartError> {
+) -> Result<NodeIdentity, StartError> {
     let why = match data.identity(cluster, name) {
         Ok(Some(identity)) => return Ok(identity),
         Ok(None) => "it is missing".to_owned(),
@@ -61,13 +61,13 @@ pub(super) fn identity(
         && let Some(own) = intact.map.node(intact.node)
     {
         tracing::warn!("identity.json cannot be used ({why}); it is rebuilt from the metadata");
-        let identity = Identity::of_member(&intact.map, own, journal);
+        let identity = NodeIdentity::of_member(&intact.map, own, journal);
         data.check_owner(&identity, cluster, name)?;
         data.save_identity(&identity)?;
         return Ok(identity);
     }
 
-    let identity = Identity::new(cluster.to_owned(), name.to_owned(), world.env.next_u128());
+    let identity = NodeIdentity::new(cluster.to_owned(), name.to_owned(), world.env.next_u128());
     let has_shards = fs::read_dir(data.join("shards")).is_ok_and(|mut all| {
         all.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == "reserve"))
     });
@@ -107,7 +107,7 @@ fn journal_owner(data: &DataDir, disk: &dyn Disk) -> Result<Option<NodeId>, Data
 pub(super) async fn metadata(
     config: &NodeConfig,
     data: &DataDir,
-    identity: &Identity,
+    identity: &NodeIdentity,
     dialer: &Arc<Dialer>,
 ) -> Result<bool, StartError> {
     let why = match inspect(data)? {
@@ -144,7 +144,7 @@ pub(super) async fn metadata(
 ///
 /// Two cases do not count: a node that recovers a cluster begins with the metadata of the lost one,
 /// and the map of a node that catches up with a recovered cluster has no cluster id yet.
-fn is_of_another_cluster(stored: &Intact, identity: &Identity) -> bool {
+fn is_of_another_cluster(stored: &Intact, identity: &NodeIdentity) -> bool {
     identity.succession.is_none()
         && ![ClusterId(0), identity.cluster()].contains(&stored.map.cluster)
 }
@@ -154,7 +154,7 @@ fn is_of_another_cluster(stored: &Intact, identity: &Identity) -> bool {
 /// first asks the unknown members that its cluster file names.
 async fn has_grown(
     config: &NodeConfig,
-    identity: &Identity,
+    identity: &NodeIdentity,
     stored: &Intact,
     dialer: &Arc<Dialer>,
 ) -> bool {

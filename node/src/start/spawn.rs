@@ -12,7 +12,7 @@ use crate::{
         rewrite_lost_shards, stale_directory, succession,
     },
     repair,
-    service::Core,
+    service::NodeServices,
     tasks::{
         self, checksums, forgetting, grown_groups, large_groups, lifecycle, moves, notices,
         schemas, truncate, verify, withdrawal,
@@ -20,26 +20,27 @@ use crate::{
 };
 
 /// Starts everything that runs for as long as the node does.
-pub(super) fn spawn_tasks(core: &Arc<Core>) {
-    let Core { cx, shards, handoff, marks, replicas, membership, repairs, .. } = &**core;
+pub(super) fn spawn_tasks(services: &Arc<NodeServices>) {
+    let NodeServices { cx, shards, handoff, marks, replicas, membership, repairs, .. } =
+        &**services;
     cx.spawn(tasks::follow_map(Arc::clone(cx)));
     cx.spawn(tasks::follow_format(Arc::clone(cx), shards.clone()));
-    cx.spawn(ask_members(Arc::clone(core)));
+    cx.spawn(ask_members(Arc::clone(services)));
     cx.spawn(stale_directory::keep_saved(Arc::clone(membership)));
     cx.spawn(tasks::directory::watch(
         Arc::clone(cx),
-        Arc::clone(&core.data),
+        Arc::clone(&services.data),
         Arc::clone(membership),
     ));
 
-    cx.spawn(tasks::save_trusted_time(Arc::clone(cx), Arc::clone(&core.data)));
+    cx.spawn(tasks::save_trusted_time(Arc::clone(cx), Arc::clone(&services.data)));
     cx.spawn(tasks::follow_floor(Arc::clone(replicas)));
     cx.spawn(tasks::follow_subscriptions(Arc::clone(replicas)));
     cx.spawn(tasks::housekeeping(Arc::clone(replicas)));
     cx.spawn(tasks::expire_hints(Arc::clone(cx), Arc::clone(handoff), Arc::clone(marks)));
     cx.spawn(tasks::hint_space::run(Arc::clone(cx), Arc::clone(handoff), Arc::clone(marks)));
 
-    cx.spawn(repair::oversized::task(Arc::clone(repairs), &core.data));
+    cx.spawn(repair::oversized::task(Arc::clone(repairs), &services.data));
     cx.spawn(repair::damage::keep_marks(Arc::clone(repairs)));
     cx.spawn(repair::marks::work_off(Arc::clone(repairs)));
     cx.spawn(repair::reset::run(Arc::clone(repairs)));
@@ -51,10 +52,10 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
 
     let synced = Arc::clone(replicas);
     cx.spawn(async move { synced.journal.keep_synced().await });
-    let watched = Arc::clone(core);
+    let watched = Arc::clone(services);
     cx.spawn(notices::watch(cx.ticks(), move || watched.notices()));
-    cx.spawn(hint_delivery::run(Arc::clone(&core.deliveries)));
-    cx.spawn(leaving::run(Arc::clone(&core.departure)));
+    cx.spawn(hint_delivery::run(Arc::clone(&services.deliveries)));
+    cx.spawn(leaving::run(Arc::clone(&services.departure)));
 
     cx.spawn(duplicates::watch(Arc::clone(membership)));
     cx.spawn(succession::watch(Arc::clone(membership)));
@@ -74,17 +75,17 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(grown_groups::collect_sizes(Arc::clone(cx), shards.clone()));
     cx.spawn(grown_groups::end_outdated(Arc::clone(cx), shards.clone()));
 
-    cx.spawn(moves::lead::run(Arc::clone(&core.moves)));
+    cx.spawn(moves::lead::run(Arc::clone(&services.moves)));
     cx.spawn(moves::inherit_drains::run(Arc::clone(cx), Arc::clone(membership)));
-    cx.spawn(moves::low_space::run(Arc::clone(&core.moves), Arc::clone(&core.space_trend)));
+    cx.spawn(moves::low_space::run(Arc::clone(&services.moves), Arc::clone(&services.space_trend)));
 
     cx.spawn(verify::run(Arc::clone(cx), shards.clone()));
-    cx.spawn(schemas::run(Arc::clone(&core.schemas)));
-    cx.spawn(forgetting::run(Arc::clone(&core.forgetting)));
+    cx.spawn(schemas::run(Arc::clone(&services.schemas)));
+    cx.spawn(forgetting::run(Arc::clone(&services.field_gc)));
 
     cx.spawn(cx.disk.clone().run());
-    cx.spawn(withdrawal::run(Arc::clone(&core.withdrawal)));
-    cx.spawn(withdrawal::probe::run(Arc::clone(&core.withdrawal)));
+    cx.spawn(withdrawal::run(Arc::clone(&services.disk_health)));
+    cx.spawn(withdrawal::probe::run(Arc::clone(&services.disk_health)));
     cx.spawn(withdrawal::slow_leader::run(Arc::clone(cx)));
 
     shards.keep_reserve();
@@ -94,9 +95,9 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
 /// Runs the three loops that a new connection wakes. They share one task, so that their requests
 /// always go out in the same order. Separate tasks would wake in a random order, and a simulation
 /// would not be repeatable.
-async fn ask_members(core: Arc<Core>) {
-    let clocks = tasks::follow_clocks(&core.cx);
-    let contacts = contact::run(Arc::clone(&core.membership));
-    let comparisons = anti_entropy::rounds::run(Arc::clone(&core.anti_entropy));
+async fn ask_members(services: Arc<NodeServices>) {
+    let clocks = tasks::follow_clocks(&services.cx);
+    let contacts = contact::run(Arc::clone(&services.membership));
+    let comparisons = anti_entropy::rounds::run(Arc::clone(&services.anti_entropy));
     tokio::join!(biased; clocks, contacts, comparisons);
 }

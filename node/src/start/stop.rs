@@ -35,11 +35,11 @@ impl Node {
     }
 
     async fn stop_components(self) {
-        let core = &self.core;
-        let cx = &self.core.cx;
+        let services = &self.services;
+        let cx = &self.services.cx;
         wait_for("another leader", cx.meta.hand_over()).await;
         wait_for("running requests", self.server.shutdown()).await;
-        contact::farewell(&core.membership).await;
+        contact::farewell(&services.membership).await;
 
         cx.cancel.cancel();
         cx.tasks.close();
@@ -47,30 +47,30 @@ impl Node {
         wait_for("writes and background tasks", cx.tasks.wait()).await;
         cx.pool.shutdown().await;
 
-        wait_for("the hint queues", core.handoff.close()).await;
-        wait_for("the repair marks", core.marks.close()).await;
-        wait_for("the journal", core.replicas.journal.close()).await;
+        wait_for("the hint queues", services.handoff.close()).await;
+        wait_for("the repair marks", services.marks.close()).await;
+        wait_for("the journal", services.replicas.journal.close()).await;
 
         // Closing the shards can take long, and the process may be killed meanwhile. So the small
         // state files are saved first.
         wait_for("the files of the data directory", async {
-            core.data.settle().await;
-            core.membership.save_extents().await;
-            core.save_handover().await;
+            services.data.settle().await;
+            services.membership.save_extents().await;
+            services.save_handover().await;
             let cluster = cx.cluster;
-            let handoff = Arc::clone(&core.handoff);
-            let saved = core.data.run(move |data| pending_hints::save(data, cluster, &handoff));
+            let handoff = Arc::clone(&services.handoff);
+            let saved = services.data.run(move |data| pending_hints::save(data, cluster, &handoff));
             if let Err(error) = saved.await {
                 tracing::warn!(%error, "cannot save the list of hint queues; the next start will not notice a lost queue");
             }
-            if let Err(error) = core.replicas.save_versions().await {
+            if let Err(error) = services.replicas.save_versions().await {
                 tracing::warn!(
                     %error,
                     help = "check the disk",
                     "cannot save the highest version of the writes"
                 );
             }
-            if let Err(error) = cx.clocks.save(&core.data, true).await {
+            if let Err(error) = cx.clocks.save(&services.data, true).await {
                 tracing::warn!(
                     %error,
                     help = "check the disk",
@@ -80,10 +80,10 @@ impl Node {
         })
         .await;
 
-        wait_for("the shards", core.shards.close()).await;
-        wait_for("the record of comparisons", core.replicas.save_ledger()).await;
+        wait_for("the shards", services.shards.close()).await;
+        wait_for("the record of comparisons", services.replicas.save_ledger()).await;
         wait_for("the record of the stop", async {
-            if let Err(error) = core.data.run(exit_history::end).await {
+            if let Err(error) = services.data.run(exit_history::end).await {
                 tracing::warn!(
                     %error,
                     "cannot record the clean stop; the next start will treat it as a crash"
@@ -93,7 +93,7 @@ impl Node {
         .await;
 
         let endpoint = cx.pool.dialer().endpoint().clone();
-        drop((self.core, self.server));
+        drop((self.services, self.server));
         self.port.release(endpoint).await;
     }
 }

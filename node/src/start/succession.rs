@@ -11,14 +11,14 @@ use quorate_protocol::succession::Kin;
 
 use super::{StartError, salvage};
 use crate::{
-    data::{DataDir, Identity},
+    data::{DataDir, NodeIdentity},
     disk::{self, SystemDisk},
     members::succession::FORMER,
     meta::{Meta, Stored},
 };
 
 /// Carries out the recorded succession, except for the step that needs open metadata.
-pub(super) fn begin(data: &DataDir, identity: &mut Identity) -> Result<(), StartError> {
+pub(super) fn begin(data: &DataDir, identity: &mut NodeIdentity) -> Result<(), StartError> {
     let Some(succession) = identity.succession.clone() else { return Ok(()) };
     if succession.recovers && !matches!(salvage::inspect(data)?, Stored::Intact(_)) {
         // Abandon the recovery, because the new cluster would begin without metadata. No peer has
@@ -57,7 +57,7 @@ pub(super) fn begin(data: &DataDir, identity: &mut Identity) -> Result<(), Start
 pub(super) async fn complete(
     data: &DataDir,
     meta: &Meta,
-    identity: &Identity,
+    identity: &NodeIdentity,
 ) -> Result<(), StartError> {
     if identity.succession.is_none() {
         return Ok(());

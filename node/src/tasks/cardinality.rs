@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::id::GroupId;
 
-use crate::{context::Context, shard::ShardStore};
+use crate::{context::NodeContext, shard::ShardStore};
 
 /// The metric for the number of series of a database: in its largest group, counting the shards
 /// that this node owns.
@@ -23,7 +23,7 @@ pub(crate) struct SeriesWatch {
 
 impl SeriesWatch {
     /// Sets the metric and tells the log when a database reaches the limit.
-    pub(crate) fn note(&mut self, cx: &Context, shards: &ShardStore) {
+    pub(crate) fn note(&mut self, cx: &NodeContext, shards: &ShardStore) {
         let snapshot = cx.routing.current();
         // Sum this node's series by group. A database counts with its largest group.
         let mut groups: BTreeMap<GroupId, (&str, u64)> = BTreeMap::new();

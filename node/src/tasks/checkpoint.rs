@@ -13,10 +13,10 @@ use std::sync::Arc;
 use quorate_protocol::id::Sequence;
 use tokio::time::Instant;
 
-use crate::replica::{Replicas, SAVE_INTERVAL};
+use crate::replica::{LocalReplicas, SAVE_INTERVAL};
 
 /// The state of checkpointing.
-pub(super) struct Checkpoints {
+pub(super) struct JournalCheckpointer {
     /// The record up to which everything was folded at the last save, and the time of that save.
     saved: (Sequence, Instant),
     /// The journal's last record, and since when it has been folded.
@@ -25,7 +25,7 @@ pub(super) struct Checkpoints {
     trimmed: Option<Sequence>,
 }
 
-impl Checkpoints {
+impl JournalCheckpointer {
     pub(super) fn new() -> Self {
         let start = (Sequence(0), Instant::now());
         Self { saved: start, idle: start, trimmed: None }
@@ -33,7 +33,7 @@ impl Checkpoints {
 
     /// Releases folded segments, and trims the journal and the cache of checked series when they
     /// are idle.
-    pub(super) async fn advance(&mut self, replicas: &Arc<Replicas>) {
+    pub(super) async fn advance(&mut self, replicas: &Arc<LocalReplicas>) {
         let folded = replicas.shards.applied_through();
         let journal = replicas.journal.stats();
         let last = journal.last_sequence;
@@ -79,7 +79,7 @@ impl Checkpoints {
         if trims && self.saved.0 == folded {
             // The journal itself logs any error of the disk.
             let _ = replicas.journal.trim(folded).await;
-            replicas.checks.forget();
+            replicas.checker.forget();
             self.trimmed = Some(last);
         }
     }

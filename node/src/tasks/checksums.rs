@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 
-use crate::{context::Context, shard::ShardStore};
+use crate::{context::NodeContext, shard::ShardStore};
 
 /// The minor version that introduced the checksum of a shard's tables.
 const MINOR: u16 = 3;
@@ -17,7 +17,7 @@ const MINOR: u16 = 3;
 const ROUND_PAUSE: Duration = Duration::from_secs(10);
 
 /// Runs for as long as the node does.
-pub(crate) async fn keep(cx: Arc<Context>, shards: ShardStore) {
+pub(crate) async fn keep(cx: Arc<NodeContext>, shards: ShardStore) {
     loop {
         sleep(ROUND_PAUSE).await;
         let migrate = cx.meta.all_speak(&cx.routing.current().map, MINOR);

@@ -5,7 +5,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{context::Context, data::DataDir, disk_watch::Precondition, members::Membership};
+use crate::{
+    context::NodeContext, data::DataDir, disk_watch::Precondition, members::ClusterMembership,
+};
 
 /// How often the node measures its free space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -14,7 +16,11 @@ const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLLS_PER_PRESENCE_CHECK: u64 = 5;
 
 /// Runs until the directory was gone and has come back.
-pub(crate) async fn watch(cx: Arc<Context>, data: Arc<DataDir>, membership: Arc<Membership>) {
+pub(crate) async fn watch(
+    cx: Arc<NodeContext>,
+    data: Arc<DataDir>,
+    membership: Arc<ClusterMembership>,
+) {
     let mut meter = data.space_meter();
     let mut was_back = false;
     for poll in 1_u64.. {

@@ -29,13 +29,13 @@ use quorate_protocol::{
 use quorate_transport::image::exchange_patiently;
 use tokio::time::sleep;
 
-use self::search::Sightings;
+use self::search::FieldSightings;
 use crate::{
-    context::Context,
+    context::NodeContext,
     handoff::Handoff,
     meta::may_forget,
-    repair::{Repairs, rebuild::propose},
-    replica::Replicas,
+    repair::{RepairService, rebuild::propose},
+    replica::LocalReplicas,
 };
 
 /// How long a new field may take to get its first value. A slower write costs one more command.
@@ -46,16 +46,16 @@ const MAX_FIELDS_PER_ROUND: usize = 4_096;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The state of the garbage collection of fields.
-pub(crate) struct Forgetting {
-    cx: Arc<Context>,
-    replicas: Arc<Replicas>,
-    repairs: Arc<Repairs>,
+pub(crate) struct FieldGc {
+    cx: Arc<NodeContext>,
+    replicas: Arc<LocalReplicas>,
+    repairs: Arc<RepairService>,
     handoff: Arc<Handoff>,
-    sightings: Sightings,
+    sightings: FieldSightings,
 }
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(forgetting: Arc<Forgetting>) {
+pub(crate) async fn run(forgetting: Arc<FieldGc>) {
     let cx = &forgetting.cx;
     // The policies that this process has searched, each with the last group that had expired by
     // then.
@@ -134,10 +134,10 @@ fn candidates(map: &ClusterMap, database: &Database, policy: PolicyId) -> Vec<Fi
     map.schema(database, policy).fields().chain(unlisted).map(|(_, field)| field.id).collect()
 }
 
-impl Forgetting {
+impl FieldGc {
     pub(crate) fn new(
-        replicas: &Arc<Replicas>,
-        repairs: Arc<Repairs>,
+        replicas: &Arc<LocalReplicas>,
+        repairs: Arc<RepairService>,
         handoff: Arc<Handoff>,
     ) -> Self {
         Self {
@@ -145,7 +145,7 @@ impl Forgetting {
             replicas: Arc::clone(replicas),
             repairs,
             handoff,
-            sightings: Sightings::default(),
+            sightings: FieldSightings::default(),
         }
     }
 

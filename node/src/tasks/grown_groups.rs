@@ -25,9 +25,9 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{held_groups::Watch, large_groups};
+use super::{held_groups::HeldGroupNotice, large_groups};
 use crate::{
-    context::{Context, held_groups::Cause, shard_weights::Weights},
+    context::{NodeContext, held_groups::EarlyEndCause, shard_weights::ShardWeights},
     meta::placed_owners,
     proposals::group_length::{self, weight},
     shard::ShardStore,
@@ -41,20 +41,20 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Collects the sizes of shards at regular intervals. The Raft leader uses them to decide how many
 /// weeks a new shard group may span.
-pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
+pub(crate) async fn collect_sizes(cx: Arc<NodeContext>, shards: ShardStore) {
     let mut timer = cx.ticks().every(cx.config.housekeeping());
-    let mut remote = Weights::new();
+    let mut remote = ShardWeights::new();
     let mut round = 0_u64;
     loop {
         tokio::select! {
             biased;
             () = timer.tick() => {}
-            () = cx.reported.collect_now.notified() => {}
+            () = cx.shard_weights.collect_now.notified() => {}
         }
 
         let lead = group_length::lead(&cx);
         let mut shards_by_reporter = reporters(&cx);
-        let own = shards_by_reporter.remove(&cx.node).map_or_else(Weights::new, |own| {
+        let own = shards_by_reporter.remove(&cx.node).map_or_else(ShardWeights::new, |own| {
             let sizes = shards.sizes().into_iter();
             weights(
                 &cx,
@@ -63,14 +63,14 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
             )
         });
 
-        let publish = |remote: &Weights| {
-            cx.reported.replace(remote.clone().into_iter().chain(own.clone()).collect())
+        let publish = |remote: &ShardWeights| {
+            cx.shard_weights.replace(remote.clone().into_iter().chain(own.clone()).collect())
         };
         if shards_by_reporter.is_empty() {
-            remote = Weights::new();
+            remote = ShardWeights::new();
             round = 0;
         } else {
-            if round.is_multiple_of(REMOTE_ROUNDS) || *cx.reported.lead.borrow() != lead {
+            if round.is_multiple_of(REMOTE_ROUNDS) || *cx.shard_weights.lead.borrow() != lead {
                 // Publish this node's own sizes before asking the other nodes, so that a slow node
                 // does not delay them.
                 publish(&remote);
@@ -82,14 +82,14 @@ pub(crate) async fn collect_sizes(cx: Arc<Context>, shards: ShardStore) {
         }
 
         publish(&remote);
-        cx.reported.lead.send_replace(lead);
+        cx.shard_weights.lead.send_replace(lead);
     }
 }
 
 /// Chooses the owner that reports the size of each shard, preferring this node, and returns the
 /// shards by owner. It covers the policies whose groups may span several weeks. The result is empty
 /// unless this node is the Raft leader.
-fn reporters(cx: &Context) -> BTreeMap<NodeId, Vec<ShardId>> {
+fn reporters(cx: &NodeContext) -> BTreeMap<NodeId, Vec<ShardId>> {
     let map = cx.meta.map();
     let mut shards_by_reporter = BTreeMap::<NodeId, Vec<ShardId>>::new();
     if cx.meta.leads().is_none() {
@@ -108,7 +108,7 @@ fn reporters(cx: &Context) -> BTreeMap<NodeId, Vec<ShardId>> {
 /// Asks `node` for the sizes of its shards, and returns the weight of each of `shards`. A weight is
 /// a size in bytes that also accounts for the number of series. Returns `None` if the node does not
 /// answer.
-async fn report(cx: &Context, node: NodeId, shards: Vec<ShardId>) -> Option<Weights> {
+async fn report(cx: &NodeContext, node: NodeId, shards: Vec<ShardId>) -> Option<ShardWeights> {
     let deadline = Instant::now() + ANSWER_TIMEOUT;
     let max_bytes = cx.config.transport.max_message as usize;
     let connection = cx.connection(node)?;
@@ -125,11 +125,11 @@ async fn report(cx: &Context, node: NodeId, shards: Vec<ShardId>) -> Option<Weig
 /// many series. `sizes` has the id, bytes and number of series of every shard that is stored on the
 /// owner. An empty shard has no files, so it is missing from `sizes` and gets the weight 0.
 fn weights(
-    cx: &Context,
+    cx: &NodeContext,
     shards: Vec<ShardId>,
     sizes: impl Iterator<Item = (ShardId, u64, u64)>,
-) -> Weights {
-    let mut weights: Weights = shards.into_iter().map(|shard| (shard, 0)).collect();
+) -> ShardWeights {
+    let mut weights: ShardWeights = shards.into_iter().map(|shard| (shard, 0)).collect();
     for (shard, bytes, series) in sizes {
         weights.entry(shard).and_modify(|known| *known = weight(&cx.config, bytes, series));
     }
@@ -138,17 +138,17 @@ fn weights(
 
 /// Ends shard groups of several weeks early in two cases. Either the group is longer than its
 /// policy now allows, or a new group would get better owners, for example because nodes were added.
-pub(crate) async fn end_outdated(cx: Arc<Context>, shards: ShardStore) {
+pub(crate) async fn end_outdated(cx: Arc<NodeContext>, shards: ShardStore) {
     let mut timer = cx.ticks().every(cx.config.housekeeping());
     let mut logged = None;
-    let mut held = Watch::new(Cause::Outdated);
+    let mut notice = HeldGroupNotice::new(EarlyEndCause::Outdated);
     let mut early_ends = Vec::new();
     loop {
         timer.tick().await;
         let map = cx.meta.map();
         let leads = cx.meta.leads().is_some();
         let before = std::mem::replace(&mut early_ends, wanted_ends(&map, cx.clocks.now()));
-        held.update(&cx, &shards, &early_ends).await;
+        notice.update(&cx, &shards, &early_ends).await;
 
         for &(id, at) in &early_ends {
             let Some((_, group)) = map.group(id) else { continue };

@@ -22,7 +22,7 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use crate::{
-    context::{Context, held_groups::Cause},
+    context::{NodeContext, held_groups::EarlyEndCause},
     shard::{ScanFilter, ShardStore},
 };
 
@@ -53,7 +53,7 @@ fn last_deletion(map: &ClusterMap, shard: ShardId, from: i64) -> Option<u64> {
 
 /// Folds the fresh rows at or after `from` if some of them may be deleted. Until they are folded,
 /// deleted rows still delay the end of a group.
-pub(super) async fn fold_deleted(cx: &Context, shards: &ShardStore, shard: ShardId, from: i64) {
+pub(super) async fn fold_deleted(cx: &NodeContext, shards: &ShardStore, shard: ShardId, from: i64) {
     if shards.latest_known(shard) >= Some(from)
         && last_deletion(&cx.meta.map(), shard, from).is_some()
     {
@@ -64,7 +64,7 @@ pub(super) async fn fold_deleted(cx: &Context, shards: &ShardStore, shard: Shard
 
 /// Whether a group could not end because of its last point, and another attempt would probably fail
 /// too.
-pub(super) async fn is_still_held(cx: &Context, shards: &ShardStore, group: &Group) -> bool {
+pub(super) async fn is_still_held(cx: &NodeContext, shards: &ShardStore, group: &Group) -> bool {
     let Some(last) = kept(group) else { return false };
     let map = cx.meta.map();
     let point = group.end.saturating_sub(1);
@@ -98,7 +98,7 @@ pub(super) async fn is_still_held(cx: &Context, shards: &ShardStore, group: &Gro
 }
 
 /// The last search of a shard, with the shard's latest time and deletion as they were then.
-struct Search {
+struct FuturePointSearch {
     at: Instant,
     latest: Option<i64>,
     deleted: Option<u64>,
@@ -106,20 +106,20 @@ struct Search {
 }
 
 /// Keeps the notice up to date for the groups that should end for one cause.
-pub(super) struct Watch {
-    cause: Cause,
-    searches: BTreeMap<ShardId, Search>,
+pub(super) struct HeldGroupNotice {
+    cause: EarlyEndCause,
+    searches: BTreeMap<ShardId, FuturePointSearch>,
 }
 
-impl Watch {
-    pub(super) const fn new(cause: Cause) -> Self {
+impl HeldGroupNotice {
+    pub(super) const fn new(cause: EarlyEndCause) -> Self {
         Self { cause, searches: BTreeMap::new() }
     }
 
     /// Reports which of the `wanted` groups cannot end at the requested time.
     pub(super) async fn update(
         &mut self,
-        cx: &Context,
+        cx: &NodeContext,
         shards: &ShardStore,
         wanted: &[(GroupId, i64)],
     ) {
@@ -138,7 +138,7 @@ impl Watch {
                 let deleted = last_deletion(&map, shard, from);
                 // A search is reused unless there was a deletion. It must also be recent, or still
                 // describe the shard.
-                let is_current = |last: &Search| {
+                let is_current = |last: &FuturePointSearch| {
                     let are_ahead =
                         last.found.as_ref().is_none_or(|found| *found.times.start() >= from);
                     last.deleted == deleted
@@ -150,7 +150,7 @@ impl Watch {
                 } else {
                     fold_deleted(cx, shards, shard, from).await;
                     let found = search(shards, shard, from).await;
-                    Search { at: Instant::now(), latest, deleted, found }
+                    FuturePointSearch { at: Instant::now(), latest, deleted, found }
                 };
                 self.searches.insert(shard, search);
             }
@@ -187,8 +187,8 @@ impl Watch {
         }
 
         let why = match self.cause {
-            Cause::Outdated => "its policy or the cluster has changed",
-            Cause::Large => "it is large",
+            EarlyEndCause::Outdated => "its policy or the cluster has changed",
+            EarlyEndCause::Large => "it is large",
         };
         let expiry = match policy.duration {
             0 => String::new(),

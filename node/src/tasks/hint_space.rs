@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::{is_repairable, time_range};
 use crate::{
-    context::Context,
+    context::NodeContext,
     handoff::{Handoff, HintRecord},
     marks::Marks,
 };
@@ -24,7 +24,7 @@ const FIRST_PAUSE: Duration = Duration::from_secs(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(cx: Arc<Context>, handoff: Arc<Handoff>, marks: Arc<Marks>) {
+pub(crate) async fn run(cx: Arc<NodeContext>, handoff: Arc<Handoff>, marks: Arc<Marks>) {
     let mut pauses = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
     let mut next_attempt = Instant::now();
     loop {
@@ -43,7 +43,7 @@ pub(crate) async fn run(cx: Arc<Context>, handoff: Arc<Handoff>, marks: Arc<Mark
 }
 
 /// Replaces old hints with repair marks, beginning with the longest queue.
-async fn shed(cx: &Context, handoff: &Handoff, marks: &Marks) {
+async fn shed(cx: &NodeContext, handoff: &Handoff, marks: &Marks) {
     let mut targets = handoff.targets();
     targets.cold_sort_by_key(|target| Reverse(handoff.pending(*target)));
 

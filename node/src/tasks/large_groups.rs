@@ -27,10 +27,10 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     grown_groups::first_ends,
-    held_groups::{RETRY_NS, Watch, is_still_held},
+    held_groups::{HeldGroupNotice, RETRY_NS, is_still_held},
 };
 use crate::{
-    context::{Context, held_groups::Cause},
+    context::{NodeContext, held_groups::EarlyEndCause},
     proposals::{self, group_length},
     shard::{ShardSize, ShardStore},
 };
@@ -46,7 +46,7 @@ const MIN_MARGIN_NS: i64 = 60_000_000_000;
 
 /// The latest timestamp in a shard, and the moment when the node first saw that timestamp.
 #[derive(Clone, Copy)]
-struct Latest {
+struct LatestTimestamp {
     time: i64,
     seen: Instant,
 }
@@ -56,13 +56,13 @@ struct LargeShard {
     /// The sequence number of the shard's last journal record at the previous check. If it is
     /// unchanged, the shard is not opened again.
     last: Sequence,
-    latest: Option<Latest>,
+    latest: Option<LatestTimestamp>,
     /// Whether a warning was already logged that the shard's group could not be ended.
     logged: bool,
 }
 
 /// Watches the sizes of this node's shards for as long as the node runs.
-pub(crate) async fn end_early(cx: Arc<Context>, shards: ShardStore) {
+pub(crate) async fn end_early(cx: Arc<NodeContext>, shards: ShardStore) {
     let limit = cx.config.large_shard_bytes;
     if limit == 0 {
         return;
@@ -70,7 +70,7 @@ pub(crate) async fn end_early(cx: Arc<Context>, shards: ShardStore) {
 
     let mut timer = cx.ticks().every(cx.config.housekeeping());
     let mut known: BTreeMap<ShardId, LargeShard> = BTreeMap::new();
-    let mut held = Watch::new(Cause::Large);
+    let mut notice = HeldGroupNotice::new(EarlyEndCause::Large);
     loop {
         timer.tick().await;
         let mut before = std::mem::take(&mut known);
@@ -106,19 +106,25 @@ pub(crate) async fn end_early(cx: Arc<Context>, shards: ShardStore) {
             }
         }
 
-        held.update(&cx, &shards, &present).await;
+        notice.update(&cx, &shards, &present).await;
     }
 }
 
 impl LargeShard {
     /// Tries to end the group of a large shard that is still being written. The new end is not
     /// before `earliest`.
-    async fn examine(&mut self, cx: &Context, shards: &ShardStore, size: ShardSize, earliest: i64) {
+    async fn examine(
+        &mut self,
+        cx: &NodeContext,
+        shards: &ShardStore,
+        size: ShardSize,
+        earliest: i64,
+    ) {
         let Ok(Some(time)) = shards.latest(size.shard).await else { return };
         if self.latest.is_some_and(|latest| latest.time == time) {
             return;
         }
-        let latest = Latest { time, seen: Instant::now() };
+        let latest = LatestTimestamp { time, seen: Instant::now() };
         // Go on only if the latest timestamp has advanced. It can also go back, when points are
         // deleted.
         let Some(earlier) = self.latest.replace(latest).filter(|earlier| earlier.time < time)
@@ -160,14 +166,14 @@ impl LargeShard {
 
 /// Returns twice the time for which a proposal to end a group early may stay undecided. The factor
 /// is a safety margin.
-const fn longest_truncation(cx: &Context) -> Duration {
+const fn longest_truncation(cx: &NodeContext) -> Duration {
     Duration::from_nanos(cx.config.truncate_patience_ns().saturating_mul(2))
 }
 
 /// Estimates how far the shard's latest timestamp will advance within `period`, in ns, from two
 /// observations. This can be much more than `period`, because a backfill writes old data faster
 /// than real time.
-fn margin(earlier: Latest, latest: Latest, period: Duration) -> i64 {
+fn margin(earlier: LatestTimestamp, latest: LatestTimestamp, period: Duration) -> i64 {
     let elapsed = (latest.seen - earlier.seen).as_nanos().max(1);
     let advance = u128::from(latest.time.abs_diff(earlier.time)) * period.as_nanos() / elapsed;
     i64::try_from(advance).unwrap_or(i64::MAX).max(MIN_MARGIN_NS)
@@ -199,7 +205,7 @@ pub(crate) fn may_end(group: &Group, now_ns: u64) -> bool {
 /// Proposes to end `group` at the time `at`, and waits for the decision. Returns the group's new
 /// end, or `None` if the group is unchanged.
 pub(crate) async fn end(
-    cx: &Context,
+    cx: &NodeContext,
     shards: &ShardStore,
     group: &Group,
     at: i64,
@@ -231,9 +237,9 @@ mod tests {
 
     #[test]
     fn the_margin_is_a_minute_unless_the_points_advance_faster() {
-        let earlier = Latest { time: -MINUTE, seen: Instant::now() };
+        let earlier = LatestTimestamp { time: -MINUTE, seen: Instant::now() };
         let after = |time| {
-            let latest = Latest { time, seen: earlier.seen + Duration::from_secs(5) };
+            let latest = LatestTimestamp { time, seen: earlier.seen + Duration::from_secs(5) };
             margin(earlier, latest, Duration::from_secs(20))
         };
         assert_eq!(after(1 - MINUTE), MINUTE);

@@ -19,7 +19,7 @@ use quorate_protocol::{
     message::RaftRole,
 };
 
-use crate::{context::Context, proposals, shard::ShardStore};
+use crate::{context::NodeContext, proposals, shard::ShardStore};
 
 /// The timeout of one command, in ms.
 const TIMEOUT_MS: u32 = 10_000;
@@ -28,7 +28,7 @@ const TIMEOUT_MS: u32 = 10_000;
 const MIN_TOMBSTONE_AGE_FOR_QUERIES_NS: u64 = 86_400_000_000_000;
 
 /// Proposes the deletion of expired groups and old tombstones.
-pub(crate) async fn expire(cx: Arc<Context>) {
+pub(crate) async fn expire(cx: Arc<NodeContext>) {
     let mut timer = cx.ticks().every(cx.config.retention_check());
     let grace_ns = cx.config.retention_grace_ns();
     loop {
@@ -54,7 +54,7 @@ pub(crate) async fn expire(cx: Arc<Context>) {
 }
 
 /// Proposes the groups that will be needed soon.
-pub(crate) async fn precreate(cx: Arc<Context>, shards: ShardStore) {
+pub(crate) async fn precreate(cx: Arc<NodeContext>, shards: ShardStore) {
     let mut timer = cx.ticks().every(cx.config.precreate_check());
     loop {
         timer.tick().await;
@@ -69,7 +69,7 @@ pub(crate) async fn precreate(cx: Arc<Context>, shards: ShardStore) {
 }
 
 /// Proposes a change. The next tick retries after a failure.
-async fn ask(cx: &Context, change: Change) {
+async fn ask(cx: &NodeContext, change: Change) {
     if let Err(failure) = proposals::propose(cx, change, TIMEOUT_MS).await {
         let code = failure.code;
         let detail = failure.detail;

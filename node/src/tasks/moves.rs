@@ -23,10 +23,10 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use crate::{
-    context::Context,
+    context::NodeContext,
     planner::{Loads, Plan},
-    repair::Repairs,
-    replica::Replicas,
+    repair::RepairService,
+    replica::LocalReplicas,
 };
 
 /// A member that takes longer to report its load counts as silent.
@@ -35,14 +35,14 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_LOAD_BYTES: usize = 64 << 20;
 
 /// The state that the tasks and the ops of moves share.
-pub(crate) struct Moves {
-    cx: Arc<Context>,
-    replicas: Arc<Replicas>,
-    repairs: Arc<Repairs>,
+pub(crate) struct MoveCoordinator {
+    cx: Arc<NodeContext>,
+    replicas: Arc<LocalReplicas>,
+    repairs: Arc<RepairService>,
 }
 
-impl Moves {
-    pub(crate) fn new(replicas: &Arc<Replicas>, repairs: Arc<Repairs>) -> Self {
+impl MoveCoordinator {
+    pub(crate) fn new(replicas: &Arc<LocalReplicas>, repairs: Arc<RepairService>) -> Self {
         Self { cx: Arc::clone(&replicas.cx), replicas: Arc::clone(replicas), repairs }
     }
 

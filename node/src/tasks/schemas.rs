@@ -24,12 +24,12 @@ use quorate_protocol::{
 use tokio::time::sleep;
 
 use crate::{
-    context::Context,
+    context::NodeContext,
     handoff::Handoff,
     meta::SCHEMAS_MINOR,
     notice::notice,
-    repair::{Repairs, rebuild::propose},
-    replica::Replicas,
+    repair::{RepairService, rebuild::propose},
+    replica::LocalReplicas,
 };
 
 /// The pause between two checks while there is work.
@@ -41,15 +41,15 @@ const NOTICE_AFTER_NS: u64 = 300_000_000_000;
 type StoredFields = BTreeMap<(ShardId, Epoch), BTreeSet<FieldId>>;
 
 /// The handles that the inventory of fields uses.
-pub(crate) struct Schemas {
-    cx: Arc<Context>,
-    replicas: Arc<Replicas>,
-    repairs: Arc<Repairs>,
+pub(crate) struct InventoryService {
+    cx: Arc<NodeContext>,
+    replicas: Arc<LocalReplicas>,
+    repairs: Arc<RepairService>,
     handoff: Arc<Handoff>,
 }
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(schemas: Arc<Schemas>) {
+pub(crate) async fn run(schemas: Arc<InventoryService>) {
     let mut maps = schemas.cx.meta.watch();
     let mut found = StoredFields::new();
     loop {
@@ -85,10 +85,10 @@ fn inventories(map: &ClusterMap) -> impl Iterator<Item = (&PolicySchema, &FieldI
     map.schemas.iter().filter_map(|schema| Some((&**schema, schema.inventory.as_ref()?)))
 }
 
-impl Schemas {
+impl InventoryService {
     pub(crate) fn new(
-        replicas: &Arc<Replicas>,
-        repairs: Arc<Repairs>,
+        replicas: &Arc<LocalReplicas>,
+        repairs: Arc<RepairService>,
         handoff: Arc<Handoff>,
     ) -> Self {
         Self { cx: Arc::clone(&replicas.cx), replicas: Arc::clone(replicas), repairs, handoff }

@@ -21,10 +21,10 @@ use tokio::time::sleep;
 
 use crate::{
     members::{
-        Membership,
+        ClusterMembership,
         rewrite_lost_shards::{Writer, WriterError},
     },
-    replica::Replicas,
+    replica::LocalReplicas,
     shard::ScanFilter,
 };
 
@@ -33,7 +33,7 @@ const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(replicas: Arc<Replicas>, membership: Arc<Membership>) {
+pub(crate) async fn run(replicas: Arc<LocalReplicas>, membership: Arc<ClusterMembership>) {
     let routing = &replicas.cx.routing;
     let shards = &replicas.shards;
     let mut maps = routing.layout_changes();
@@ -79,8 +79,8 @@ pub(crate) async fn run(replicas: Arc<Replicas>, membership: Arc<Membership>) {
 
 /// Moves all rows at or after `end` out of a shard.
 async fn move_strays(
-    replicas: &Replicas,
-    membership: &Membership,
+    replicas: &LocalReplicas,
+    membership: &ClusterMembership,
     map: &ClusterMap,
     shard: ShardId,
     end: i64,
@@ -107,8 +107,8 @@ async fn move_strays(
 
 /// Writes the stray rows again. It connects a client only if some of them are not deleted.
 async fn write(
-    replicas: &Replicas,
-    membership: &Membership,
+    replicas: &LocalReplicas,
+    membership: &ClusterMembership,
     map: &ClusterMap,
     place: &ShardPlace<'_>,
     client: &mut Option<Box<dyn Writer>>,

@@ -27,10 +27,10 @@ use tokio::time::sleep;
 
 use super::held_groups::fold_deleted;
 use crate::{
-    context::Context,
+    context::NodeContext,
     handoff::{Handoff, HandoffError, Seen},
     proposals::{self, group_end},
-    replica::Replicas,
+    replica::LocalReplicas,
 };
 
 /// The timeout of one command, in ms.
@@ -43,7 +43,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const GROUPS_PER_COMMAND: usize = 1_000;
 
 /// Answers for every group that is being truncated.
-pub(crate) async fn answer(cx: Arc<Context>, replicas: Arc<Replicas>, handoff: Arc<Handoff>) {
+pub(crate) async fn answer(
+    cx: Arc<NodeContext>,
+    replicas: Arc<LocalReplicas>,
+    handoff: Arc<Handoff>,
+) {
     let mut maps = cx.routing.layout_changes();
     loop {
         maps.borrow_and_update();
@@ -69,7 +73,7 @@ pub(crate) async fn answer(cx: Arc<Context>, replicas: Arc<Replicas>, handoff: A
 }
 
 /// Finishes or cancels the truncations that some member does not answer.
-pub(crate) async fn reopen(cx: Arc<Context>) {
+pub(crate) async fn reopen(cx: Arc<NodeContext>) {
     let mut timer = cx.ticks().every(POLL_INTERVAL);
     let older_ns = cx.config.truncate_patience_ns();
     loop {
@@ -111,7 +115,7 @@ pub(crate) async fn reopen(cx: Arc<Context>) {
 
 /// Answers on behalf of the members that a group can end without, if they are down or half of the
 /// timeout has passed.
-async fn answer_for_silent(cx: &Context, patience_ns: u64) {
+async fn answer_for_silent(cx: &NodeContext, patience_ns: u64) {
     let map = cx.meta.map();
     let now = cx.clocks.now();
     let mut answers: BTreeMap<NodeId, Vec<Consent>> = BTreeMap::new();
@@ -152,7 +156,7 @@ async fn answer_for_silent(cx: &Context, patience_ns: u64) {
 }
 
 /// Proposes a change. Returns its index if it was applied.
-async fn propose(cx: &Context, change: Change, what: &'static str) -> Option<MetaIndex> {
+async fn propose(cx: &NodeContext, change: Change, what: &'static str) -> Option<MetaIndex> {
     match proposals::propose(cx, change, TIMEOUT_MS).await {
         Ok(proposed) => Some(proposed.index),
         Err(failure) => {
@@ -177,7 +181,11 @@ fn unanswered(map: &ClusterMap, node: NodeId) -> Vec<Arc<Group>> {
 }
 
 /// This node's answers for these groups: the latest time that it has accepted for each.
-async fn consents(replicas: &Replicas, handoff: &Handoff, groups: &[Arc<Group>]) -> Vec<Consent> {
+async fn consents(
+    replicas: &LocalReplicas,
+    handoff: &Handoff,
+    groups: &[Arc<Group>],
+) -> Vec<Consent> {
     let shards = groups.iter().flat_map(|group| group.shards.iter().map(|shard| shard.id));
     let shards: BTreeSet<ShardId> = shards.collect();
     for shard in &shards {

@@ -12,7 +12,7 @@ use quorate_protocol::id::ShardId;
 use tokio::time::sleep;
 
 use crate::{
-    context::Context,
+    context::NodeContext,
     shard::{Checkpoint, Pass, ShardCheck, ShardError, ShardStore, VerifyReport},
 };
 
@@ -21,7 +21,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(cx: Arc<Context>, shards: ShardStore) {
+pub(crate) async fn run(cx: Arc<NodeContext>, shards: ShardStore) {
     let interval = Duration::from_secs(cx.config.shard.verify_interval_s);
     if interval.is_zero() {
         return;
@@ -56,7 +56,7 @@ pub(crate) async fn run(cx: Arc<Context>, shards: ShardStore) {
 
 /// Waits until the next pass is due. A clock that was set back by more than an interval makes a
 /// pass due too.
-async fn wait_until_due(cx: &Context, began_ns: u64, interval: Duration) {
+async fn wait_until_due(cx: &NodeContext, began_ns: u64, interval: Duration) {
     loop {
         let passed = Duration::from_nanos(cx.clocks.now().abs_diff(began_ns));
         match interval.checked_sub(passed).filter(|left| !left.is_zero()) {
@@ -68,7 +68,7 @@ async fn wait_until_due(cx: &Context, began_ns: u64, interval: Duration) {
 
 /// Verifies one shard from `checkpoint` on. The check is ended even if reading fails.
 async fn verify(
-    cx: &Context,
+    cx: &NodeContext,
     shards: &ShardStore,
     pass: Pass,
     checkpoint: Checkpoint,
@@ -81,7 +81,7 @@ async fn verify(
 
 /// Reads the shard page by page at the configured rate, and saves the checkpoint after each page.
 async fn read_slowly(
-    cx: &Context,
+    cx: &NodeContext,
     shards: &ShardStore,
     pass: Pass,
     check: &mut ShardCheck,

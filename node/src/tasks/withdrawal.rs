@@ -40,11 +40,11 @@ use quorate_protocol::{
 use tokio::time::{Instant, sleep};
 
 use self::{
-    diagnosis::{Diagnosis, Symptoms},
-    probe::Probe,
+    diagnosis::{DiskDiagnosis, DiskSymptoms},
+    probe::DiskSyncProbe,
 };
 use crate::{
-    context::Context, disk_watch::SUSPECT, notice::notice, replica::Replicas,
+    context::NodeContext, disk_watch::SUSPECT, notice::notice, replica::LocalReplicas,
     routing::quorums::meets_every_quorum,
 };
 
@@ -64,26 +64,26 @@ const RETRY_MS: u32 = 200;
 const DATA_GONE: &str = "the data directory of this node was renamed or emptied";
 
 /// This node's findings about its disk.
-pub(crate) struct Withdrawal {
-    cx: Arc<Context>,
-    replicas: Arc<Replicas>,
-    verdict: Mutex<Verdict>,
-    probe: Probe,
+pub(crate) struct DiskHealthMonitor {
+    cx: Arc<NodeContext>,
+    replicas: Arc<LocalReplicas>,
+    verdict: Mutex<DiskVerdict>,
+    probe: DiskSyncProbe,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Verdict {
-    symptoms: Symptoms,
+struct DiskVerdict {
+    symptoms: DiskSymptoms,
     is_withdrawn: bool,
 }
 
-impl Withdrawal {
-    pub(crate) fn new(replicas: &Arc<Replicas>) -> Self {
+impl DiskHealthMonitor {
+    pub(crate) fn new(replicas: &Arc<LocalReplicas>) -> Self {
         Self {
             cx: Arc::clone(&replicas.cx),
             replicas: Arc::clone(replicas),
             verdict: Mutex::default(),
-            probe: Probe::default(),
+            probe: DiskSyncProbe::default(),
         }
     }
 
@@ -124,7 +124,7 @@ impl Withdrawal {
             return Some(Failure { retry_after_ms: RETRY_MS, ..failure });
         }
 
-        let Verdict { symptoms, is_withdrawn } = *self.verdict.locked();
+        let DiskVerdict { symptoms, is_withdrawn } = *self.verdict.locked();
         let cause = symptoms.cause()?;
         // The verdict may be a round old, and the disk may have recovered since.
         let times = self.cx.disk.times();
@@ -152,7 +152,7 @@ impl Withdrawal {
     /// Reports a missing data directory, a withdrawal, or a stall during which the node keeps
     /// serving. A failed disk also causes a notice of the affected store.
     pub(crate) fn notice(&self) -> Option<Notice> {
-        let Verdict { symptoms, is_withdrawn } = *self.verdict.locked();
+        let DiskVerdict { symptoms, is_withdrawn } = *self.verdict.locked();
         let path = self.cx.config.data.display();
         if self.replicas.data.was_gone() {
             let detail = format!(
@@ -210,7 +210,7 @@ impl Withdrawal {
 
     /// Resigns or withdraws as far as the members in `well` can take over this node's work, or
     /// returns to service.
-    fn update_verdict(&self, symptoms: Symptoms, stays_resigned: bool, well: BTreeSet<NodeId>) {
+    fn update_verdict(&self, symptoms: DiskSymptoms, stays_resigned: bool, well: BTreeSet<NodeId>) {
         let cx = Arc::clone(&self.cx);
         let map = self.cx.meta.map();
         let is_dispensable = symptoms.cause().is_some() && is_majority(&cx, &well);
@@ -221,7 +221,7 @@ impl Withdrawal {
             map.shards().map(|place| place.shard).filter(|shard| shard.owners.contains(&cx.node));
         let is_withdrawn =
             is_dispensable && own.all(|shard| meets_every_quorum(&map, shard, &with_room));
-        *self.verdict.locked() = Verdict { symptoms, is_withdrawn };
+        *self.verdict.locked() = DiskVerdict { symptoms, is_withdrawn };
 
         let has_led = cx.meta.leads().is_some();
         cx.meta.set_resigned(resigns, is_withdrawn);
@@ -235,31 +235,31 @@ impl Withdrawal {
 }
 
 /// Judges the disk for as long as the node runs.
-pub(crate) async fn run(withdrawal: Arc<Withdrawal>) {
-    let mut diagnosis = Diagnosis::default();
+pub(crate) async fn run(disk_health: Arc<DiskHealthMonitor>) {
+    let mut diagnosis = DiskDiagnosis::default();
     // From when on this node may rely on each member.
     let mut trusted_from: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
-        let times = withdrawal.cx.disk.times();
-        let symptoms = diagnosis.update(&times, withdrawal.has_failed(), Instant::now());
+        let times = disk_health.cx.disk.times();
+        let symptoms = diagnosis.update(&times, disk_health.has_failed(), Instant::now());
         // A small sync distinguishes a long compaction from a hung disk, and shows when a stall is
         // over.
         if symptoms.syncs_stall || times.bulk >= 2 * SUSPECT {
-            withdrawal.probe.request();
+            disk_health.probe.request();
         }
 
         let is_well = symptoms.cause().is_none();
         let is_cooling_down =
-            is_well && diagnosis.is_shaky(Instant::now()) && withdrawal.cx.meta.has_resigned();
+            is_well && diagnosis.is_shaky(Instant::now()) && disk_health.cx.meta.has_resigned();
         if is_well && !is_cooling_down && times.small.max(times.read) < SUSPECT {
             trusted_from.clear();
-            withdrawal.update_verdict(symptoms, false, BTreeSet::new());
-            withdrawal.cx.ticks().next(HEALTHY_INTERVAL).await;
+            disk_health.update_verdict(symptoms, false, BTreeSet::new());
+            disk_health.cx.ticks().next(HEALTHY_INTERVAL).await;
             continue;
         }
 
         // The disk is sick, suspect or cooling down, so find the members that could stand in.
-        let answers = vitals_of_others(&withdrawal.cx, VITALS_TIMEOUT).await;
+        let answers = vitals_of_others(&disk_health.cx, VITALS_TIMEOUT).await;
         let mut well = BTreeSet::new();
         let now = Instant::now();
         let others = answers.len();
@@ -277,7 +277,7 @@ pub(crate) async fn run(withdrawal: Arc<Withdrawal>) {
         // A fault of any other member ends the resignation early. Otherwise disks that stall in
         // turn could leave no node that may lead.
         let stays_resigned = is_cooling_down && well.len() == others;
-        withdrawal.update_verdict(symptoms, stays_resigned, well);
+        disk_health.update_verdict(symptoms, stays_resigned, well);
         sleep(SICK_INTERVAL).await;
     }
 }
@@ -310,12 +310,12 @@ fn can_stand_in(other: &Vitals, needs_reads: bool) -> bool {
     !other.is_withdrawn && Duration::from_millis(other.sync_ms.max(read_ms).into()) < SUSPECT
 }
 
-fn is_majority(cx: &Context, nodes: &BTreeSet<NodeId>) -> bool {
+fn is_majority(cx: &NodeContext, nodes: &BTreeSet<NodeId>) -> bool {
     cx.meta.position().is_ok_and(|position| position.is_majority(nodes.iter().copied()))
 }
 
 /// All other members, each with its vitals if it answers within `limit`.
-async fn vitals_of_others(cx: &Context, limit: Duration) -> Vec<(NodeId, Option<Vitals>)> {
+async fn vitals_of_others(cx: &NodeContext, limit: Duration) -> Vec<(NodeId, Option<Vitals>)> {
     let map = cx.meta.map();
     let deadline = Instant::now() + limit;
     let others: Vec<_> =

@@ -28,13 +28,13 @@ const PREFIX: &str = "quorate-testing-";
 const REMOVE_ATTEMPTS: usize = 20;
 const REMOVE_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-pub(super) struct Directory {
+pub(super) struct LockedTempDir {
     path: PathBuf,
     /// Closing this handle releases the lock.
     _lock: File,
 }
 
-impl Directory {
+impl LockedTempDir {
     /// Creates a temporary directory, and removes those that earlier processes left behind.
     pub(super) fn new() -> Result<Self, ClusterError> {
         let parent = env::temp_dir();
@@ -59,7 +59,7 @@ impl Directory {
     }
 }
 
-impl Drop for Directory {
+impl Drop for LockedTempDir {
     fn drop(&mut self) {
         for _ in 0..REMOVE_ATTEMPTS {
             match fs::remove_dir_all(&self.path) {
@@ -118,7 +118,7 @@ mod tests {
         let other = parent.path().join("quorate-test-other");
         fs::create_dir(&other).unwrap();
 
-        let owned = Directory::within(parent.path()).unwrap();
+        let owned = LockedTempDir::within(parent.path()).unwrap();
         fs::write(owned.path().join("file"), "content").unwrap();
         remove_abandoned(parent.path());
         assert!(!left.exists(), "it was left behind");

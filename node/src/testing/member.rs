@@ -18,21 +18,21 @@ use super::ClusterError;
 use crate::{
     config::{JournalConfig, MetaConfig, NodeConfig},
     endpoint::Port,
-    service::Core,
+    service::NodeServices,
     start::{Node, NodeEnv, StartMode},
 };
 
-pub(super) struct Member {
+pub(super) struct TestMember {
     number: u64,
     data: PathBuf,
     credentials: Credentials,
     /// The node's address, from its first start on.
     addr: OnceLock<SocketAddr>,
-    state: Mutex<Process>,
+    state: Mutex<MemberRunState>,
 }
 
 #[derive(Default)]
-struct Process {
+struct MemberRunState {
     running: Option<Node>,
     /// The task that closes the files of a killed node.
     dying: Option<JoinHandle<()>>,
@@ -40,7 +40,7 @@ struct Process {
     port: Option<UdpSocket>,
 }
 
-impl Member {
+impl TestMember {
     pub(super) fn new(number: u64, data: PathBuf, credentials: Credentials) -> Self {
         Self { number, data, credentials, addr: OnceLock::new(), state: Mutex::default() }
     }
@@ -53,10 +53,10 @@ impl Member {
         self.addr.get().copied()
     }
 
-    pub(super) async fn start(&self, mode: StartMode) -> Result<Arc<Core>, ClusterError> {
+    pub(super) async fn start(&self, mode: StartMode) -> Result<Arc<NodeServices>, ClusterError> {
         let state = &mut *self.state.lock().await;
         if let Some(node) = &state.running {
-            return Ok(Arc::clone(&node.core));
+            return Ok(Arc::clone(&node.services));
         }
         if let Some(dying) = state.dying.take() {
             dying.await.map_err(io::Error::from)?;
@@ -68,9 +68,9 @@ impl Member {
         let started = Node::start(config, credentials, NodeEnv::system(), mode).await;
         let node = started.map_err(failed)?;
         self.addr.get_or_init(|| node.addr());
-        let core = Arc::clone(&node.core);
+        let services = Arc::clone(&node.services);
         state.running = Some(node);
-        Ok(core)
+        Ok(services)
     }
 
     pub(super) async fn stop(&self) {
@@ -85,7 +85,7 @@ impl Member {
         let mut state = self.state.lock().await;
         let Some(node) = state.running.take() else { return Ok(()) };
         // The node is cut off first, so peers cannot tell that it is still closing its files.
-        let cut_off = Port::cut_off(node.core.cx.pool.dialer().endpoint());
+        let cut_off = Port::cut_off(node.services.cx.pool.dialer().endpoint());
         state.dying = Some(tokio::spawn(node.shutdown()));
         cut_off
     }

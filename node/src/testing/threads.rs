@@ -12,7 +12,7 @@ const WORKERS: usize = 2;
 /// How long blocking work may take to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct Threads {
+pub(super) struct ClusterRuntime {
     runtime: Handle,
     /// Dropping this sender ends the threads.
     alive: Option<mpsc::Sender<()>>,
@@ -20,7 +20,7 @@ pub(super) struct Threads {
     owner: Option<thread::JoinHandle<()>>,
 }
 
-impl Threads {
+impl ClusterRuntime {
     pub(super) fn start() -> io::Result<Self> {
         let (started, runtime) = mpsc::channel();
         let (alive, end) = mpsc::channel::<()>();
@@ -51,7 +51,7 @@ impl Threads {
     }
 }
 
-impl Drop for Threads {
+impl Drop for ClusterRuntime {
     fn drop(&mut self) {
         self.alive = None;
         if let Some(owner) = self.owner.take() {

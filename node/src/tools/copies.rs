@@ -10,8 +10,8 @@ use quorate_protocol::id::NodeId;
 
 use crate::{
     data::{
-        Identity, checksummed_json,
-        place::{self, Place, Twin},
+        NodeIdentity, checksummed_json,
+        place::{self, DirectoryLocation, DuplicateProcess},
     },
     disk::{Disk, Open, SystemDisk},
     segment::{
@@ -21,7 +21,7 @@ use crate::{
     },
 };
 
-fn identity(data: &Path) -> Option<Identity> {
+fn identity(data: &Path) -> Option<NodeIdentity> {
     checksummed_json::decode(&fs::read(data.join("identity.json")).ok()?).ok()
 }
 
@@ -44,30 +44,30 @@ pub fn last_process(data: &Path) -> Option<LastProcess> {
 /// The path of the directory from which this one was copied, unless its node has served here since.
 #[must_use]
 pub fn copied_from(data: &Path) -> Option<String> {
-    let recorded = Place::recorded(data).filter(|_| identity(data).is_some())?;
-    let is_copy = !Place::of(data).ok()?.is_same_directory(&recorded);
+    let recorded = DirectoryLocation::recorded(data).filter(|_| identity(data).is_some())?;
+    let is_copy = !DirectoryLocation::of(data).ok()?.is_same_directory(&recorded);
     is_copy.then_some(recorded.path)
 }
 
 /// Records the original of a copy, if the release that wrote the copy recorded no location.
 pub fn note_original(data: &Path, original: &Path) -> io::Result<()> {
-    if identity(data).is_none() || Place::recorded(data).is_some() {
+    if identity(data).is_none() || DirectoryLocation::recorded(data).is_some() {
         return Ok(());
     }
-    Place::named(original).save(data)
+    DirectoryLocation::named(original).save(data)
 }
 
 /// If the directory has recorded another process of its node (a twin), the message that says why it
 /// serves nothing and what to do.
 #[must_use]
 pub fn held_back(data: &Path) -> Option<String> {
-    Twin::remembered(data).map(|twin| twin.advice(data))
+    DuplicateProcess::remembered(data).map(|duplicate| duplicate.advice(data))
 }
 
 /// Deletes the directory's record of its twin, and lets a process that waits there start again.
 /// Returns whether there was a record.
 pub fn forget_twin(data: &Path) -> io::Result<bool> {
-    Twin::release(data)
+    DuplicateProcess::release(data)
 }
 
 /// Whether `other` is a directory of the same node whose journal has gone further than that of

@@ -16,7 +16,7 @@ use quorate_segment::lock::{Lock, Sharing};
 use super::files::{Files, Owner, entries, final_name};
 use crate::{
     data::{
-        DataError, Identity, checksummed_json,
+        DataError, NodeIdentity, checksummed_json,
         place::{PLACE_FILE, RELEASE_FILE, TWIN_FILE},
     },
     disk::{Disk, Open, SystemDisk},
@@ -105,7 +105,7 @@ impl Inventory {
     #[must_use]
     pub fn left(data: &Path) -> bool {
         let bytes = fs::read(data.join(IDENTITY)).unwrap_or_default();
-        checksummed_json::decode(&bytes).is_ok_and(|identity: Identity| identity.left)
+        checksummed_json::decode(&bytes).is_ok_and(|identity: NodeIdentity| identity.left)
     }
 
     /// Whether a node would use this entry of its data directory.

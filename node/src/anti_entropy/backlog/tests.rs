@@ -3,7 +3,7 @@
 use super::*;
 
 const SHARD: ShardId = ShardId(7);
-const ALWAYS: Times = (i64::MIN, i64::MAX);
+const ALWAYS: HalfOpenTimes = (i64::MIN, i64::MAX);
 
 fn arrival(position: u64, time: i64, age_ms: u32) -> Arrival {
     let highest = Version(position);
@@ -11,8 +11,8 @@ fn arrival(position: u64, time: i64, age_ms: u32) -> Arrival {
 }
 
 /// A backlog whose first answer had nothing to compare.
-fn running() -> Backlog {
-    let mut backlog = Backlog::default();
+fn running() -> ComparisonBacklog {
+    let mut backlog = ComparisonBacklog::default();
     assert_eq!(backlog.take(1, 10, vec![(SHARD, Vec::new())], 1_000), [(SHARD, 10)]);
     backlog
 }
@@ -36,7 +36,7 @@ async fn a_batch_on_its_way_holds_the_cursor_and_is_compared_only_when_it_is_old
 
 #[tokio::test(start_paused = true)]
 async fn after_a_start_reads_of_uncompared_times_wait_unless_the_other_copy_is_unreadable() {
-    let mut backlog = Backlog::default();
+    let mut backlog = ComparisonBacklog::default();
     assert!(backlog.holds_up(SHARD, ALWAYS), "the co-owner has not answered yet");
     backlog.take(1, 20, vec![(SHARD, vec![arrival(15, 5, 0)])], 1_000);
     assert!(backlog.holds_up(SHARD, (5, 6)) && backlog.is_pending(SHARD));
@@ -52,7 +52,7 @@ async fn after_a_start_reads_of_uncompared_times_wait_unless_the_other_copy_is_u
 
     tokio::time::advance(EXCUSED_AT).await;
     let job = backlog.next(false, |_, _, _| true).unwrap();
-    assert_eq!((job.cause, job.up_to), (Cause::OwnStart, Version(u64::MAX)));
+    assert_eq!((job.cause, job.up_to), (ComparisonCause::OwnStart, Version(u64::MAX)));
     assert_eq!(backlog.done(&job), Some(20));
     assert!(!backlog.is_pending(SHARD));
 }

@@ -20,7 +20,7 @@ use quorate_transport::{
 use tokio::time::timeout;
 
 use super::{WAITING, duplicate_message};
-use crate::context::Context;
+use crate::context::NodeContext;
 
 /// How long a name may take to resolve, and an address to send its first answer.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -86,7 +86,7 @@ pub(super) async fn other_process(own: &Dialer, ids: Local, addr: &str) -> Optio
 
 /// Checks whether another process serves under this node's id at a former address of the node. If
 /// so, returns the message that names both processes.
-pub(super) async fn at_former_address(cx: &Context, addr: &str) -> Option<String> {
+pub(super) async fn at_former_address(cx: &NodeContext, addr: &str) -> Option<String> {
     let dialer = cx.pool.dialer();
     let found = other_process(dialer, dialer.local(), addr).await?;
 

@@ -23,12 +23,12 @@ use super::{
     WAITING, dismissal_in,
     probe::at_former_address,
     refusal_in, serving_addr,
-    waiting::{POLL_INTERVAL, Reminder},
+    waiting::{POLL_INTERVAL, ReminderTimer},
 };
 use crate::{
-    context::Context,
-    data::{DataError, place::Twin},
-    members::{Membership, peer_map},
+    context::NodeContext,
+    data::{DataError, place::DuplicateProcess},
+    members::{ClusterMembership, peer_map},
 };
 
 /// How long an admitted process waits for a dismissal, which follows if the other process answers
@@ -40,7 +40,7 @@ const HEAD_START: Duration = Duration::from_secs(3);
 
 /// The addresses by which a refusal is judged.
 #[derive(Clone, Copy, Debug)]
-struct Addresses<'a> {
+struct RefusalAddresses<'a> {
     /// The address that this process advertises.
     own: &'a str,
     /// The address of the process that serves.
@@ -51,7 +51,7 @@ struct Addresses<'a> {
     mapped: Option<&'a str>,
 }
 
-impl Addresses<'_> {
+impl RefusalAddresses<'_> {
     /// Whether the map names this process, and not the other one.
     fn is_preferred(&self) -> bool {
         self.mapped == Some(self.own) && self.other != self.mapped
@@ -76,14 +76,14 @@ impl Addresses<'_> {
 }
 
 /// What a member answers to a dial of this process.
-enum Answer {
+enum DialAnswer {
     Admitted,
     Refused(String),
 }
 
 /// Why a refused process stops waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum RefusalOutcome {
     /// The refusal lasts, and the directory remembers the other process.
     Remembered,
     /// No member refuses the process any more.
@@ -97,11 +97,11 @@ pub(super) enum Outcome {
 /// refusal, and `report` is called with each later reason. `former` is the address at which the
 /// other process has answered, or `None` if a member has reported that process.
 pub(super) async fn wait(
-    membership: &Membership,
+    membership: &ClusterMembership,
     mut why: String,
     former: Option<&str>,
     report: &(dyn Fn(&str) + Sync),
-) -> Outcome {
+) -> RefusalOutcome {
     let cx = &membership.cx;
     let own_addr = cx.pool.dialer().introduction().addr.clone();
     let own_map = cx.meta.map();
@@ -111,7 +111,7 @@ pub(super) async fn wait(
     // refusal clears it.
     let mut needs_admission = former.is_none();
     let mut last_refusal = Instant::now();
-    let mut reminder = Reminder::default();
+    let mut reminder = ReminderTimer::default();
     loop {
         introduce_anew(cx);
         let mut is_refused = false;
@@ -127,7 +127,7 @@ pub(super) async fn wait(
             let has_map = map.is_some();
             newest_map = map.unwrap_or(newest_map);
 
-            let Answer::Refused(reason) = answer else {
+            let DialAnswer::Refused(reason) = answer else {
                 is_admitted = true;
                 continue;
             };
@@ -140,7 +140,7 @@ pub(super) async fn wait(
                 match remember(membership, other).await {
                     Ok(()) => {
                         tracing::error!("{why}");
-                        return Outcome::Remembered;
+                        return RefusalOutcome::Remembered;
                     }
                     Err(error) => {
                         tracing::error!(
@@ -165,7 +165,7 @@ pub(super) async fn wait(
         } else if !needs_admission {
             let is_preferred = addresses(cx, &own_addr, &why, &own_map, &newest_map).is_preferred();
             if is_preferred || last_refusal.elapsed() >= HEAD_START {
-                return Outcome::Ended;
+                return RefusalOutcome::Ended;
             }
         }
 
@@ -178,14 +178,14 @@ pub(super) async fn wait(
 }
 
 fn addresses<'a>(
-    cx: &Context,
+    cx: &NodeContext,
     own: &'a str,
     why: &'a str,
     own_map: &'a ClusterMap,
     newest_map: &'a ClusterMap,
-) -> Addresses<'a> {
+) -> RefusalAddresses<'a> {
     let addr_in = |map: &'a ClusterMap| map.node(cx.node).map(|node| node.addr.as_str());
-    Addresses {
+    RefusalAddresses {
         own,
         other: serving_addr(why),
         recorded: addr_in(own_map),
@@ -195,7 +195,7 @@ fn addresses<'a>(
 
 /// Announces that this process waits, under a new id. A member repeats the dismissal of an id
 /// without another ping, so only a new id shows whether the other process still answers.
-fn introduce_anew(cx: &Context) {
+fn introduce_anew(cx: &NodeContext) {
     let dialer = cx.pool.dialer();
     let addr = dialer.introduction().addr.clone();
     dialer.set_introduction(Introduction { addr, start: cx.env.next_u128(), since_ms: WAITING });
@@ -203,16 +203,16 @@ fn introduce_anew(cx: &Context) {
 
 /// Dials a member. Returns its address with its answer, or `None` if the dial says nothing about
 /// the other process.
-async fn ask(cx: &Context, member: &PeerHandle) -> Option<(String, Answer)> {
+async fn ask(cx: &NodeContext, member: &PeerHandle) -> Option<(String, DialAnswer)> {
     let addr = member.addr();
     let connection = match cx.pool.dialer().dial(&addr, member.node()).await {
         Ok(connection) => connection,
-        Err(error) => return Some((addr, Answer::Refused(refusal_in(&error)?))),
+        Err(error) => return Some((addr, DialAnswer::Refused(refusal_in(&error)?))),
     };
 
     let answer = match timeout(DISMISSAL_TIMEOUT, connection.closed()).await {
-        Ok(lost) => Answer::Refused(dismissal_in(lost)?),
-        Err(_) => Answer::Admitted,
+        Ok(lost) => DialAnswer::Refused(dismissal_in(lost)?),
+        Err(_) => DialAnswer::Admitted,
     };
     connection.close(Close::Done, "");
 
@@ -220,10 +220,11 @@ async fn ask(cx: &Context, member: &PeerHandle) -> Option<(String, Answer)> {
 }
 
 /// Records in the data directory that another process serves as this node, at `addr`.
-pub(super) async fn remember(membership: &Membership, addr: &str) -> Result<(), DataError> {
-    let twin = Twin { addr: addr.to_owned(), is_displaced: !membership.duplicates.is_away() };
+pub(super) async fn remember(membership: &ClusterMembership, addr: &str) -> Result<(), DataError> {
+    let duplicate =
+        DuplicateProcess { addr: addr.to_owned(), is_displaced: !membership.duplicates.is_away() };
     let path = membership.cx.config.data.clone();
-    membership.data.run(move |data| twin.save(&path).map_err(|error| data.failed(error))).await
+    membership.data.run(move |data| duplicate.save(&path).map_err(|error| data.failed(error))).await
 }
 
 #[cfg(test)]
@@ -236,8 +237,8 @@ mod tests {
         recorded: &'a str,
         other: &'a str,
         mapped: &'a str,
-    ) -> Addresses<'a> {
-        Addresses { own, other: Some(other), recorded: Some(recorded), mapped: Some(mapped) }
+    ) -> RefusalAddresses<'a> {
+        RefusalAddresses { own, other: Some(other), recorded: Some(recorded), mapped: Some(mapped) }
     }
 
     #[test]

@@ -28,9 +28,9 @@ use super::{
     refusal_by_peers, refused, set_serving,
 };
 use crate::{
-    context::Context,
-    data::{DataError, place::Twin},
-    members::Membership,
+    context::NodeContext,
+    data::{DataError, place::DuplicateProcess},
+    members::ClusterMembership,
 };
 
 /// How often a waiting process checks again, and how often it logs.
@@ -60,7 +60,7 @@ impl Obstacle {
 
 /// How a start continues after a check for another process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum StartVerdict {
     Continue,
     /// The process has waited, or its directory remembers a twin now. It must close everything and
     /// start again.
@@ -69,7 +69,7 @@ pub(crate) enum Verdict {
 
 /// A process that has not opened its stores yet.
 #[derive(Clone, Copy)]
-pub(crate) struct Newcomer<'a> {
+pub(crate) struct StartingProcess<'a> {
     pub(crate) data: &'a Path,
     pub(crate) dialer: &'a Dialer,
     /// The ids in its identity, which are 0 in an empty directory.
@@ -82,9 +82,9 @@ pub(crate) struct Newcomer<'a> {
 
 /// Limits how often a log message is repeated.
 #[derive(Default)]
-pub(super) struct Reminder(Option<Instant>);
+pub(super) struct ReminderTimer(Option<Instant>);
 
-impl Reminder {
+impl ReminderTimer {
     pub(super) fn is_due(&mut self) -> bool {
         let is_due = self.0.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if is_due {
@@ -97,27 +97,27 @@ impl Reminder {
 /// Waits while the directory remembers a twin, or another process of the node answers at its
 /// advertised address.
 pub(crate) async fn before_opening(
-    newcomer: Newcomer<'_>,
+    starting: StartingProcess<'_>,
     obstacle: &Obstacle,
-) -> Result<Verdict, DataError> {
-    let Newcomer { data, dialer, ids, elsewhere, is_away } = newcomer;
+) -> Result<StartVerdict, DataError> {
+    let StartingProcess { data, dialer, ids, elsewhere, is_away } = starting;
     let failed = |source| DataError::Io { path: data.to_owned(), source };
 
     if ids.node == NodeId(0) {
         // The directory was emptied, and is no copy any more.
-        Twin::forget(data).map_err(failed)?;
+        DuplicateProcess::forget(data).map_err(failed)?;
     }
 
     // The signal is cleared before the twin is read. So a release at any moment either removes the
     // twin first, or leaves its signal for `until_released`.
-    Twin::clear_release(data);
-    if let Some(twin) = Twin::remembered(data) {
-        until_released(&newcomer, &twin, obstacle).await;
-        return Ok(Verdict::StartAgain);
+    DuplicateProcess::clear_release(data);
+    if let Some(duplicate) = DuplicateProcess::remembered(data) {
+        until_released(&starting, &duplicate, obstacle).await;
+        return Ok(StartVerdict::StartAgain);
     }
 
-    let mut verdict = Verdict::Continue;
-    let mut reminder = Reminder::default();
+    let mut verdict = StartVerdict::Continue;
+    let mut reminder = ReminderTimer::default();
     while let Some(addr) = elsewhere
         && let Some(found) = other_process(dialer, ids, addr).await
     {
@@ -127,11 +127,13 @@ pub(crate) async fn before_opening(
         }
 
         if is_away {
-            Twin { addr: addr.to_owned(), is_displaced: false }.save(data).map_err(failed)?;
-            return Ok(Verdict::StartAgain);
+            DuplicateProcess { addr: addr.to_owned(), is_displaced: false }
+                .save(data)
+                .map_err(failed)?;
+            return Ok(StartVerdict::StartAgain);
         }
 
-        verdict = Verdict::StartAgain;
+        verdict = StartVerdict::StartAgain;
         sleep(POLL_INTERVAL).await;
     }
 
@@ -140,27 +142,31 @@ pub(crate) async fn before_opening(
 }
 
 /// Waits until an operator lets the directory take over.
-async fn until_released(newcomer: &Newcomer<'_>, twin: &Twin, obstacle: &Obstacle) {
-    let advice = twin.advice(newcomer.data);
+async fn until_released(
+    starting: &StartingProcess<'_>,
+    duplicate: &DuplicateProcess,
+    obstacle: &Obstacle,
+) {
+    let advice = duplicate.advice(starting.data);
     obstacle.set(&advice);
 
-    let mut reminder = Reminder::default();
+    let mut reminder = ReminderTimer::default();
     loop {
         if reminder.is_due() {
             tracing::error!("{advice}");
             // The dial keeps the other process reporting its notice about this one.
-            other_process(newcomer.dialer, newcomer.ids, &twin.addr).await;
+            other_process(starting.dialer, starting.ids, &duplicate.addr).await;
         }
 
         sleep(POLL_INTERVAL).await;
-        if Twin::is_released(newcomer.data) {
+        if DuplicateProcess::is_released(starting.data) {
             return obstacle.clear();
         }
     }
 }
 
 /// The first sign of another process of this node, with the message that names both.
-enum Sign {
+enum DuplicateEvidence {
     /// It has answered at the address in this node's map.
     Answer(String),
     /// A member has refused this process.
@@ -171,14 +177,14 @@ enum Sign {
 /// that returns at its old address does not wait, because [`before_opening`] has checked that
 /// address.
 pub(crate) async fn before_serving(
-    membership: &Membership,
+    membership: &ClusterMembership,
     addr: &str,
     obstacle: &Obstacle,
-) -> Result<Verdict, DataError> {
+) -> Result<StartVerdict, DataError> {
     let cx = &membership.cx;
     let map = cx.meta.map();
     let Some(own) = map.node(cx.node).filter(|own| own.addr != addr) else {
-        return Ok(Verdict::Continue);
+        return Ok(StartVerdict::Continue);
     };
 
     set_serving(cx.pool.dialer(), false);
@@ -186,10 +192,10 @@ pub(crate) async fn before_serving(
     let (why, former) = match first_sign(cx, &own.addr).await {
         None => {
             set_serving(cx.pool.dialer(), true);
-            return Ok(Verdict::Continue);
+            return Ok(StartVerdict::Continue);
         }
-        Some(Sign::Answer(why)) => (why, Some(own.addr.as_str())),
-        Some(Sign::Refusal(why)) => (why, None),
+        Some(DuplicateEvidence::Answer(why)) => (why, Some(own.addr.as_str())),
+        Some(DuplicateEvidence::Refusal(why)) => (why, None),
     };
 
     obstacle.set(&why);
@@ -200,12 +206,12 @@ pub(crate) async fn before_serving(
         refused::wait(membership, why, former, &|why| obstacle.set(why)).await;
     }
 
-    Ok(Verdict::StartAgain)
+    Ok(StartVerdict::StartAgain)
 }
 
 /// Asks the members and the node's `former` address. Returns `None` once a member admits this
 /// process, or all are silent.
-async fn first_sign(cx: &Context, former: &str) -> Option<Sign> {
+async fn first_sign(cx: &NodeContext, former: &str) -> Option<DuplicateEvidence> {
     let is_introduced = |peer: &PeerHandle| {
         peer.connection().is_some_and(|connection| connection.welcome().minor >= INTRODUCED)
     };
@@ -217,7 +223,7 @@ async fn first_sign(cx: &Context, former: &str) -> Option<Sign> {
     loop {
         let peers = cx.pool.peers();
         if let Some(why) = refusal_by_peers(&peers) {
-            return Some(Sign::Refusal(why));
+            return Some(DuplicateEvidence::Refusal(why));
         }
         if peers.iter().any(is_introduced) {
             return None;
@@ -226,7 +232,7 @@ async fn first_sign(cx: &Context, former: &str) -> Option<Sign> {
         tokio::select! {
             biased;
             found = &mut probe, if is_probing => match found {
-                Some(why) => return Some(Sign::Answer(why)),
+                Some(why) => return Some(DuplicateEvidence::Answer(why)),
                 None => is_probing = false,
             },
             Ok(()) = changes.changed() => {}

@@ -19,7 +19,7 @@ fn many_short_series_are_more_than_one_run() {
         key: number.to_string().into(),
         rows: Rows { times: vec![0], versions: vec![Version(1)], columns: Vec::new() },
     };
-    let mut run = Run::new(Config::default().repair_run_bytes());
+    let mut run = IngestRun::new(Config::default().repair_run_bytes());
     let mut runs = Vec::new();
     for number in 0..70_000 {
         runs.extend(run.add(series(number)));
@@ -35,10 +35,10 @@ async fn pages_bring_each_row_once_also_of_a_series_that_is_larger() {
     const MANY: i64 = 50_000;
     let dir = tempfile::tempdir().unwrap();
     let (node, connection, dialer) = started(dir.path()).await;
-    let core = &node.core;
+    let services = &node.services;
     let mut map = map(node.id(), 1_000, None);
     Arc::make_mut(&mut map.policy_mut(PolicyId(1)).unwrap().groups[0]).end = START + MANY;
-    core.cx.routing.install(map.into());
+    services.cx.routing.install(map.into());
     let keys = (0..).map(|number| Bytes::from(format!("m,t={number}")));
     let keys = keys.filter(|key| series_hash(key).is_multiple_of(2)).take(40);
     let mut all: Vec<SeriesRows> = keys.flat_map(|key| rows(key, &[START, START + 9], 7)).collect();
@@ -49,19 +49,19 @@ async fn pages_bring_each_row_once_also_of_a_series_that_is_larger() {
     all[20] = rows(key, &times, 7).remove(0);
     all[20].rows.columns[0].values = Values::Integer(noise);
     let count = 39 * 2 + MANY as u64;
-    assert_eq!(core.replicas.ingest_rows(OWN, all).await.unwrap().rows, count);
+    assert_eq!(services.replicas.ingest_rows(OWN, all).await.unwrap().rows, count);
 
     let (progress, seen) = watch::channel(Repaired::default());
-    let source = Source {
-        repairs: &core.repairs,
+    let source = SourceReplica {
+        repairs: &services.repairs,
         connection,
         shard: OWN,
         span: Spanned::UNKNOWN,
         progress: &progress,
         page_bytes: 500,
-        pacing: Pacing::Exempt,
+        pacing: RepairPacing::Exempt,
     };
-    let region = Region { from: START, to: START + MANY, slice: Slice::ALL };
+    let region = ShardRegion { from: START, to: START + MANY, slice: Slice::ALL };
     assert_eq!(source.fetch(region).await.unwrap(), 0);
     let done = *seen.borrow();
     assert!(done.bytes > 8 * MANY as u64, "the series fits into a frame: {done:?}");
@@ -76,11 +76,12 @@ async fn what_has_come_is_kept_when_the_connection_breaks() {
     const SERIES: usize = 400;
     let dir = tempfile::tempdir().unwrap();
     let (node, connection, dialer) = started(dir.path()).await;
-    let core = &node.core;
-    core.cx.routing.install(map(node.id(), 1_000, None).into());
+    let services = &node.services;
+    services.cx.routing.install(map(node.id(), 1_000, None).into());
     let keys = (0..).map(|number| Bytes::from(format!("m,t={number}")));
     let keys = keys.filter(|key| series_hash(key).is_multiple_of(2)).take(SERIES);
-    core.replicas
+    services
+        .replicas
         .ingest_rows(OWN, keys.flat_map(|key| rows(key, &[START], 7)).collect())
         .await
         .unwrap();
@@ -88,16 +89,16 @@ async fn what_has_come_is_kept_when_the_connection_breaks() {
     let (progress, mut seen) = watch::channel(Repaired::default());
     let span = Spanned::UNKNOWN;
     let progress = &progress;
-    let source = Source {
-        repairs: &core.repairs,
+    let source = SourceReplica {
+        repairs: &services.repairs,
         connection,
         shard: OWN,
         span,
         progress,
         page_bytes: 100,
-        pacing: Pacing::Exempt,
+        pacing: RepairPacing::Exempt,
     };
-    let region = Region { from: START, to: START + 1, slice: Slice::ALL };
+    let region = ShardRegion { from: START, to: START + 1, slice: Slice::ALL };
     let (fetched, ()) = tokio::join!(source.fetch(region), async {
         drop(seen.wait_for(|so_far| so_far.bytes > 0).await);
         source.connection.close(Close::Done, "");
@@ -114,12 +115,13 @@ async fn what_has_come_is_kept_when_the_connection_breaks() {
 async fn what_short_series_have_in_common_does_not_come_with_each() {
     let dir = tempfile::tempdir().unwrap();
     let (node, connection, dialer) = started(dir.path()).await;
-    let core = &node.core;
-    core.cx.routing.install(map(node.id(), 1_000, None).into());
+    let services = &node.services;
+    services.cx.routing.install(map(node.id(), 1_000, None).into());
     let common = "m,arch=x64,datacenter=eu-central-1a,os=Ubuntu16.10,region=eu-central-1";
     let keys = (0..).map(|number| Bytes::from(format!("{common},t={number}")));
     let keys = keys.filter(|key| series_hash(key).is_multiple_of(2)).take(400);
-    core.replicas
+    services
+        .replicas
         .ingest_rows(OWN, keys.flat_map(|key| rows(key, &[START], 7)).collect())
         .await
         .unwrap();
@@ -127,16 +129,16 @@ async fn what_short_series_have_in_common_does_not_come_with_each() {
     let (progress, seen) = watch::channel(Repaired::default());
     let span = Spanned::UNKNOWN;
     let progress = &progress;
-    let source = Source {
-        repairs: &core.repairs,
+    let source = SourceReplica {
+        repairs: &services.repairs,
         connection,
         shard: OWN,
         span,
         progress,
         page_bytes: 10_000,
-        pacing: Pacing::Exempt,
+        pacing: RepairPacing::Exempt,
     };
-    source.fetch(Region { from: START, to: START + 1, slice: Slice::ALL }).await.unwrap();
+    source.fetch(ShardRegion { from: START, to: START + 1, slice: Slice::ALL }).await.unwrap();
     let done = *seen.borrow();
     assert!(done.rows == 400 && done.bytes < 400 * common.len() as u64 / 2, "{done:?}");
     drop(source);

@@ -8,7 +8,7 @@ use super::*;
 /// One value: its series' hash and its time.
 type Copy = BTreeSet<(u64, i64)>;
 
-fn digests(copy: &Copy, grid: &Grid) -> Vec<BucketDigest> {
+fn digests(copy: &Copy, grid: &RegionGrid) -> Vec<BucketDigest> {
     let mut cells: BTreeMap<(u32, i64), (u64, u128)> = BTreeMap::new();
     for (hash, time) in copy.iter().filter(|value| is_in(&grid.region, value)) {
         let part = grid.region.slice.part_of(*hash, grid.parts).unwrap();
@@ -21,21 +21,21 @@ fn digests(copy: &Copy, grid: &Grid) -> Vec<BucketDigest> {
     cells.into_iter().map(digest).collect()
 }
 
-fn is_in(region: &Region, value: &(u64, i64)) -> bool {
+fn is_in(region: &ShardRegion, value: &(u64, i64)) -> bool {
     let (hash, time) = value;
     region.slice.contains(*hash) && region.from <= *time && *time < region.to
 }
 
 /// Narrows down and fetches until nothing is left to be looked at; how many values came, and
 /// comparisons.
-fn repair(here: &mut Copy, there: &Copy, region: Region) -> (usize, usize) {
+fn repair(here: &mut Copy, there: &Copy, region: ShardRegion) -> (usize, usize) {
     let mut open = vec![region];
     let mut fetched = 0;
     let mut compared = 0;
     while let Some(region) = open.pop() {
         compared += 1;
         assert!(compared < 10_000, "narrowing does not end");
-        let grid = Grid::over(region);
+        let grid = RegionGrid::over(region);
         let found = grid.compare(&digests(here, &grid), &digests(there, &grid));
         open.extend(found.divide);
         for (region, values) in found.fetch {
@@ -50,7 +50,7 @@ fn repair(here: &mut Copy, there: &Copy, region: Region) -> (usize, usize) {
 }
 
 const WEEK: i64 = 7 * 24 * 3_600 * 1_000_000_000;
-const ALL: Region = Region { from: 0, to: WEEK, slice: Slice::ALL };
+const ALL: ShardRegion = ShardRegion { from: 0, to: WEEK, slice: Slice::ALL };
 
 /// Values of so many series at so many times, a regular load.
 fn regular(series: u64, times: i64) -> Copy {
@@ -98,7 +98,7 @@ fn differences_in_every_cell_take_few_comparisons() {
     assert_eq!(here, there);
     // Few of them are worth finding, and dividing the times would never find them.
     let mut here = without(50);
-    let grid = Grid::over(ALL);
+    let grid = RegionGrid::over(ALL);
     let divide = grid.compare(&digests(&here, &grid), &digests(&there, &grid)).divide;
     assert!(divide.iter().all(|region| (region.from, region.to) == (0, WEEK)), "{divide:?}");
     let (fetched, _) = repair(&mut here, &there, ALL);
@@ -110,7 +110,7 @@ fn who_has_more_lacks_nothing() {
     let more = regular(20, 100);
     let mut less = more.clone();
     less.pop_first();
-    let grid = Grid::over(ALL);
+    let grid = RegionGrid::over(ALL);
     let lacking = |here: &Copy, there: &Copy| {
         grid.compare(&digests(here, &grid), &digests(there, &grid)).lacking
     };
@@ -126,7 +126,11 @@ fn what_has_one_time_or_one_series_is_narrowed_down_too() {
     assert_eq!(here, there);
     let there: Copy = (0..40_000).map(|time| (9, time)).collect();
     let mut here: Copy = there.iter().copied().filter(|(_, time)| *time != 123).collect();
-    repair(&mut here, &there, Region { from: 0, to: 40_000, slice: Slice { first: 9, last: 9 } });
+    repair(
+        &mut here,
+        &there,
+        ShardRegion { from: 0, to: 40_000, slice: Slice { first: 9, last: 9 } },
+    );
     assert_eq!(here, there);
 }
 
@@ -146,7 +150,7 @@ proptest! {
         };
         let mut here = copy(1);
         let there = copy(2);
-        let region = Region { from: -50_000, to: 50_000, slice: Slice::ALL };
+        let region = ShardRegion { from: -50_000, to: 50_000, slice: Slice::ALL };
         repair(&mut here, &there, region);
         prop_assert!(here.is_superset(&there));
     }
@@ -155,7 +159,7 @@ proptest! {
 #[test]
 fn sparse_times_are_fetched_at_once_up_to_those_that_are_equal() {
     let from = Windows::new(10).bounds(0).0;
-    let grid = Grid::over_times(Region { from, to: from + 2_560, slice: Slice::ALL });
+    let grid = RegionGrid::over_times(ShardRegion { from, to: from + 2_560, slice: Slice::ALL });
     let cell = |at: i64| BucketDigest { part: 0, start: from + 50 * at, cells: 2, digest: 7 };
     let there: Vec<BucketDigest> = (0..50).map(cell).collect();
     let fetched = |here: &[BucketDigest]| -> Vec<(i64, i64, u64)> {

@@ -19,7 +19,7 @@ use crate::{
     endpoint,
     replica::repair_rows::tests::{OWN, START, map, rows, started},
     server::{Greeting, Server, Service},
-    service::Core,
+    service::NodeServices,
     session::{Peer, ReplySink},
 };
 
@@ -27,7 +27,7 @@ const FORGETFUL: NodeId = NodeId(9);
 
 /// Answers as a node does, but says so many times that there are no rows.
 struct Forgetful {
-    core: Arc<Core>,
+    services: Arc<NodeServices>,
     left: AtomicU32,
 }
 
@@ -37,7 +37,7 @@ impl Service for Forgetful {
     }
 
     fn call(&self, _: Arc<Peer>, request: Frame, reply: ReplySink) -> BoxFuture<'static, ()> {
-        let core = Arc::clone(&self.core);
+        let services = Arc::clone(&self.services);
         let left = self.left.load(Ordering::Relaxed);
         if request.op == Pull::OP {
             self.left.store(left.saturating_sub(1), Ordering::Relaxed);
@@ -48,8 +48,8 @@ impl Service for Forgetful {
                     let nothing = Pulled { entries: 0, complete: true };
                     reply.send(&nothing, Bytes::new()).await;
                 }
-                Pull::OP => core.pull(request.message().unwrap(), false, 6, reply).await,
-                _ => core.compare(request.message().unwrap(), reply).await,
+                Pull::OP => services.pull(request.message().unwrap(), false, 6, reply).await,
+                _ => services.compare(request.message().unwrap(), reply).await,
             }
         })
     }
@@ -61,12 +61,16 @@ async fn what_was_fetched_is_compared_again() {
     let (full, _, _first) = started(dirs[0].path()).await;
     let (empty, _, _second) = started(dirs[1].path()).await;
     for node in [&full, &empty] {
-        node.core.cx.routing.install(map(node.id(), 1_000, None).into());
+        node.services.cx.routing.install(map(node.id(), 1_000, None).into());
     }
 
     let key = (0..).map(|number| Bytes::from(format!("m,t={number}")));
     let key = key.into_iter().find(|key| series_hash(key).is_multiple_of(2));
-    full.core.replicas.ingest_rows(OWN, rows(key.unwrap(), &[START, START + 1], 7)).await.unwrap();
+    full.services
+        .replicas
+        .ingest_rows(OWN, rows(key.unwrap(), &[START, START + 1], 7))
+        .await
+        .unwrap();
 
     let authority = Authority::ephemeral("c", Default::default(), UnixTime::now()).unwrap();
     let sans = ["127.0.0.1".to_owned()];
@@ -75,7 +79,8 @@ async fn what_was_fetched_is_compared_again() {
     let config = TransportConfig::default();
     let any = ([127, 0, 0, 1], 0).into();
     let (at, _port) = endpoint::bind(&env, any, &credentials("n9"), &config).unwrap();
-    let forgetful = Forgetful { core: Arc::clone(&full.core), left: AtomicU32::new(MAX_ATTEMPTS) };
+    let forgetful =
+        Forgetful { services: Arc::clone(&full.services), left: AtomicU32::new(MAX_ATTEMPTS) };
     let server = Server::start(at, credentials("n9"), config.clone(), Arc::new(forgetful));
     let from = env.endpoint(any, None, &config).unwrap();
     let dialer = Dialer::new(env, from, credentials("n8"), config).unwrap();
@@ -83,24 +88,31 @@ async fn what_was_fetched_is_compared_again() {
     let connection = dialer.dial(&addr, FORGETFUL).await.unwrap();
 
     let (progress, seen) = watch::channel(Repaired::default());
-    let repairs = &empty.core.repairs;
+    let repairs = &empty.services.repairs;
 
-    let source = Source {
+    let source = SourceReplica {
         repairs,
         connection,
         shard: OWN,
         span: Spanned::UNKNOWN,
         progress: &progress,
         page_bytes: 4 << 20,
-        pacing: Pacing::Exempt,
+        pacing: RepairPacing::Exempt,
     };
 
-    let region = Region { from: START, to: START + 9, slice: Slice::ALL };
+    let region = ShardRegion { from: START, to: START + 9, slice: Slice::ALL };
     let from = region.from;
     let to = region.to;
     let up_to = Version(u64::MAX);
-    let task =
-        Task { shard: OWN, from, to, up_to, with: None, dry_run: false, pacing: Pacing::Exempt };
+    let task = RepairTask {
+        shard: OWN,
+        from,
+        to,
+        up_to,
+        with: None,
+        dry_run: false,
+        pacing: RepairPacing::Exempt,
+    };
 
     let lacking = reconcile_with(&source, task, region).await;
     assert!(matches!(lacking, Err(ReconcileError::Lacking)), "{lacking:?}");

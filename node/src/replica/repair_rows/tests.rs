@@ -122,14 +122,14 @@ pub(crate) async fn started(data: &Path) -> (Node, Arc<Connection>, Dialer) {
 async fn rows_enter_a_shard_only_where_a_write_might_and_other_owners_can_ask_for_them() {
     let dir = tempfile::tempdir().unwrap();
     let (node, connection, dialer) = started(dir.path()).await;
-    let core = &node.core;
-    core.cx.routing.install(map(node.id(), 1_000, None).into());
+    let services = &node.services;
+    services.cx.routing.install(map(node.id(), 1_000, None).into());
     let take = async |shard, rows| {
-        core.replicas.ingest_rows(shard, rows).await.map_err(|failure| failure.code)
+        services.replicas.ingest_rows(shard, rows).await.map_err(|failure| failure.code)
     };
 
     let good = rows(key(true), &[START, END - 1], 7);
-    let now = core.cx.clocks.latest();
+    let now = services.cx.clocks.latest();
     for (shard, refused, code) in [
         (OTHER, rows(key(false), &[START], 7), Code::NotOwner),
         (GONE, good.clone(), Code::ShardGone),
@@ -153,8 +153,10 @@ async fn rows_enter_a_shard_only_where_a_write_might_and_other_owners_can_ask_fo
     ] {
         assert_eq!(take(shard, refused).await, Err(code), "{shard}");
     }
-    assert!(core.shards.shards().is_empty() && core.replicas.accepted.latest(OWN).is_none());
-    assert_eq!(take(OWN, Vec::new()).await, Ok(Taken::default()));
+    assert!(
+        services.shards.shards().is_empty() && services.replicas.accepted.latest(OWN).is_none()
+    );
+    assert_eq!(take(OWN, Vec::new()).await, Ok(IngestedSize::default()));
 
     let deadline = Instant::now() + Duration::from_secs(30);
     let wanted = FollowShard { shard: OWN, after: None, bodies: Bodies::All };
@@ -164,15 +166,15 @@ async fn rows_enter_a_shard_only_where_a_write_might_and_other_owners_can_ask_fo
     assert!(!beginning.gap);
 
     let taken = take(OWN, good.clone()).await.unwrap();
-    assert_eq!(taken, Taken { rows: 2, bytes: good[0].approximate_bytes() as u64 });
+    assert_eq!(taken, IngestedSize { rows: 2, bytes: good[0].approximate_bytes() as u64 });
     let told = timeout_at(deadline, following.next()).await.expect("silence");
     let (told, _) = told.unwrap().unwrap();
     assert_eq!((told.shard, told.gap, told.length, told.sequence), (OWN, true, 0, Sequence(0)));
     drop(following);
     // An answer to a truncation counts it.
-    assert_eq!(core.replicas.accepted.latest(OWN), Some(END - 1));
-    assert!(core.replicas.highest_version() >= Version(7));
-    core.cx.routing.install(map(node.id(), 1_001, Some(1_500)).into());
+    assert_eq!(services.replicas.accepted.latest(OWN), Some(END - 1));
+    assert!(services.replicas.highest_version() >= Version(7));
+    services.cx.routing.install(map(node.id(), 1_001, Some(1_500)).into());
     assert_eq!(take(OWN, rows(key(true), &[1_500], 7)).await, Err(Code::GroupClosing));
     take(OWN, rows(key(true), &[1_499], 7)).await.unwrap();
 
@@ -191,15 +193,15 @@ async fn rows_enter_a_shard_only_where_a_write_might_and_other_owners_can_ask_fo
     };
     let asked = connection.exchange(&compare, Bytes::new(), deadline, 1 << 20).await;
     let (Compared { cells }, payload) = asked.unwrap();
-    let found = core.replicas.compare_of(compare).await.unwrap();
+    let found = services.replicas.compare_of(compare).await.unwrap();
     assert_eq!((cells as usize, payload.len()), (found.len(), 36 * found.len()));
     assert_eq!(found.iter().map(|cell| cell.cells).sum::<u64>(), 3);
     let part = Slice::ALL.part_of(series_hash(&key(true)), 4).unwrap();
     assert!(found.len() == 2 && found.iter().all(|cell| cell.part == part), "{found:?}");
     compare.slice = slice(&key(false));
-    assert!(core.replicas.compare_of(compare).await.unwrap().is_empty());
+    assert!(services.replicas.compare_of(compare).await.unwrap().is_empty());
     compare.parts = 0;
-    assert_eq!(core.replicas.compare_of(compare).await.unwrap_err().code, Code::Invalid);
+    assert_eq!(services.replicas.compare_of(compare).await.unwrap_err().code, Code::Invalid);
 
     for (key, count) in [(key(true), 1), (key(false), 0)] {
         let slice = slice(&key);

@@ -31,14 +31,16 @@ fn what_a_row_says_of_grants_is_found_in_its_request() {
         let touched = touches(rule, &request).unwrap().map(|touches| touches.target);
         match rule.grant {
             Grant::None => assert!(touched.is_none(), "{}", rule.name),
-            Grant::All => assert!(matches!(touched, Some(Target::Everything)), "{}", rule.name),
+            Grant::All => {
+                assert!(matches!(touched, Some(RequestTarget::Everything)), "{}", rule.name)
+            }
             Grant::Shard => {
-                let Some(Target::Shards(shards)) = touched else { panic!("{}", rule.name) };
+                let Some(RequestTarget::Shards(shards)) = touched else { panic!("{}", rule.name) };
                 assert!(shards.contains(&ShardId(7)), "{}: {shards:?}", rule.name);
             }
             Grant::Database => match touched {
-                Some(Target::Policy(id)) => assert_eq!(id, PolicyId(1)),
-                Some(Target::Database(id)) => assert_eq!(id, DatabaseId(1)),
+                Some(RequestTarget::Policy(id)) => assert_eq!(id, PolicyId(1)),
+                Some(RequestTarget::Database(id)) => assert_eq!(id, DatabaseId(1)),
                 _ => panic!("{}", rule.name),
             },
         }

@@ -8,9 +8,9 @@ use std::time::Duration;
 use quorate_certs::{Credentials, UnixTime};
 use quorate_protocol::{message::Notice, shell};
 
-use crate::{notice::notice, service::Core};
+use crate::{notice::notice, service::NodeServices};
 
-impl Core {
+impl NodeServices {
     /// Reports that this node's certificate has expired, or expires soon.
     pub(crate) fn certificate_notice(&self) -> Option<Notice> {
         let credentials = self.cx.pool.dialer().credentials();

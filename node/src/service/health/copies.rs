@@ -5,9 +5,9 @@
 
 use quorate_protocol::{map::ShardPlace, message::Notice, shell};
 
-use crate::{notice::notice, service::Core};
+use crate::{notice::notice, service::NodeServices};
 
-impl Core {
+impl NodeServices {
     /// The number of this node's shards that have too few copies.
     pub(crate) fn under_replicated_shards(&self) -> usize {
         let map = &self.cx.routing.current().map;

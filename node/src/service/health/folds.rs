@@ -6,9 +6,9 @@
 
 use quorate_protocol::{message::Notice, text::counted};
 
-use crate::{notice::notice, service::Core};
+use crate::{notice::notice, service::NodeServices};
 
-impl Core {
+impl NodeServices {
     pub(crate) fn folds_notice(&self) -> Option<Notice> {
         let stalled = self.shards.stalled();
         let first = stalled.first()?;

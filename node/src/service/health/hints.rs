@@ -6,9 +6,9 @@
 
 use quorate_protocol::{id::NodeId, message::Notice, shell, text::counted};
 
-use crate::{handoff::HandoffError, notice::notice, service::Core};
+use crate::{handoff::HandoffError, notice::notice, service::NodeServices};
 
-impl Core {
+impl NodeServices {
     pub(crate) fn full_queues_notice(&self) -> Option<Notice> {
         let mut full = self.handoff.full_queues();
         let needs_hints =

@@ -14,7 +14,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{hello::MINOR, id::MetaIndex, map::ClusterMap, message::Notice};
 use tokio::time::Instant;
 
-use crate::{limits::Limits, meta::NearlyFull, notice::notice, service::Core};
+use crate::{limits::ServerLimits, meta::NearlyFull, notice::notice, service::NodeServices};
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a count is considered to be growing after it has risen. That is longer than the period
@@ -23,32 +23,32 @@ const GROWTH_WINDOW: Duration = Duration::from_secs(25 * 3_600);
 
 /// The last measurement.
 #[derive(Default)]
-pub(crate) struct LimitWatch(Mutex<Measured>);
+pub(crate) struct LimitWatch(Mutex<MeasuredLimits>);
 
 impl LimitWatch {
     /// Includes the connections of this server in later measurements.
-    pub(crate) fn follow_connections(&self, limits: Arc<Limits>) {
+    pub(crate) fn follow_connections(&self, limits: Arc<ServerLimits>) {
         self.0.locked().server = Some(limits);
     }
 }
 
 #[derive(Default)]
-struct Measured {
+struct MeasuredLimits {
     at: Option<Instant>,
     /// The index of the map, and the highest minor version that all its members spoke.
     basis: (MetaIndex, Option<u16>),
     metadata: NearlyFull,
     own: NearlyFull,
-    rises: Rises,
-    server: Option<Arc<Limits>>,
+    rises: CountRises,
+    server: Option<Arc<ServerLimits>>,
 }
 
 /// The counts that never fall, by the kind of their notice, and when this node last saw each of
 /// them rise.
 #[derive(Default)]
-struct Rises(BTreeMap<&'static str, (usize, Option<Instant>)>);
+struct CountRises(BTreeMap<&'static str, (usize, Option<Instant>)>);
 
-impl Rises {
+impl CountRises {
     fn measure(&mut self, map: &ClusterMap) {
         // The step from no map to the first map does not count as a rise.
         if map.index.0 > 0 {
@@ -72,7 +72,7 @@ impl Rises {
     }
 }
 
-impl Core {
+impl NodeServices {
     /// One notice for each kind of limit that is nearly full.
     pub(super) fn limit_notices(&self) -> Vec<Notice> {
         let mut known = self.limit_watch.0.locked();
@@ -105,7 +105,7 @@ impl Core {
         });
     }
 
-    fn check_connections(&self, server: &Limits, found: &mut NearlyFull) {
+    fn check_connections(&self, server: &ServerLimits, found: &mut NearlyFull) {
         const KIND: &str = "limit_connections";
         let counts = server.count_connections();
         let config = &self.cx.config;
@@ -162,7 +162,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_count_that_never_falls_is_reported_only_while_it_rises() {
-        let mut rises = Rises::default();
+        let mut rises = CountRises::default();
         let half = GROWTH_WINDOW / 2;
         for (count, is_stable) in [(8, true), (9, false), (9, false), (9, true), (10, false)] {
             tokio::time::advance(half).await;

@@ -2,19 +2,19 @@
 //! `quorate status`, `/health`, the metrics and the log.
 //!
 //! Invariants: every notice comes from memory at once, and says what to do. Each subject provides
-//! its own notices; [`Core::notices`] is the list.
+//! its own notices; [`NodeServices::notices`] is the list.
 
 use quorate_memory::MutexExt;
 use quorate_protocol::message::Notice;
 
 use super::memory::memory_notice;
-use crate::{notice::notice, service::Core};
+use crate::{notice::notice, service::NodeServices};
 
-impl Core {
+impl NodeServices {
     /// All present notices.
     pub(crate) fn notices(&self) -> Vec<Notice> {
         let mut all = Vec::new();
-        all.extend(self.withdrawal.notice());
+        all.extend(self.disk_health.notice());
         all.extend(self.metadata_notice());
         all.extend(self.repairs.stopped_shards_notice());
         all.extend(self.repairs.damage_notice());

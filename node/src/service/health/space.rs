@@ -5,12 +5,12 @@
 
 use quorate_protocol::{id::NodeId, map::ClusterMap, message::Notice};
 
-use crate::{notice::notice, proposals::group_end, service::Core};
+use crate::{notice::notice, proposals::group_end, service::NodeServices};
 
 /// The node warns if its disk will be full within this many days.
 const DAYS_AHEAD: u64 = 7;
 
-impl Core {
+impl NodeServices {
     /// The free bytes on the disk at the last measurement, or `None` if the system does not report
     /// them.
     pub(crate) fn free_bytes(&self) -> Option<u64> {

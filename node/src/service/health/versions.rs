@@ -6,14 +6,14 @@
 use quorate_certs::validity::Moment;
 use quorate_protocol::{message::Notice, shell};
 
-use crate::{notice::notice, service::Core};
+use crate::{notice::notice, service::NodeServices};
 
 /// Rounds a time up to a minute, so that all nodes tend to give the same text.
 fn date(ns: u64) -> Moment {
     Moment(ns.div_ceil(60_000_000_000).cast_signed() * 60)
 }
 
-impl Core {
+impl NodeServices {
     /// Reports that the version floor is ahead of the clocks.
     pub(crate) fn floor_notice(&self) -> Option<Notice> {
         let lead = self.cx.floor_lead()?;

@@ -10,12 +10,12 @@ use quorate_protocol::{
 
 use super::{
     EncodedCondition,
-    page::{Page, PageEntry, read_chunk_bytes},
-    stream::Reading,
+    page::{PageBuilder, PageEntry, read_chunk_bytes},
+    stream::PageSource,
     tag_filters,
 };
 use crate::{
-    service::Core,
+    service::NodeServices,
     session::ReplySink,
     shard::{AggregateFilter, AggregateItem, Aggregation, Class, ScanFilter, TimeSlice},
 };
@@ -27,7 +27,7 @@ impl PageEntry for FieldWindows {
         &self.key
     }
 
-    fn put(&self, page: &mut Page) {
+    fn put(&self, page: &mut PageBuilder) {
         page.encoded(|bytes| self.encode(bytes));
         page.end_entry();
     }
@@ -37,7 +37,7 @@ impl PageEntry for FieldWindows {
     }
 }
 
-impl Reading for Aggregation {
+impl PageSource for Aggregation {
     type Entry = FieldWindows;
 
     /// The entries of a series come in rounds, whose boundaries depend on how its rows are stored.
@@ -53,7 +53,7 @@ impl Reading for Aggregation {
     }
 }
 
-impl Core {
+impl NodeServices {
     /// Streams the answer to an aggregate.
     pub(crate) async fn aggregate(&self, request: Aggregate, reply: ReplySink) {
         let Aggregate {
@@ -88,6 +88,6 @@ impl Core {
             let scan = ScanFilter { tags: tag_filters(&tags)?, after, ..filter.clone() };
             Ok(Aggregation::begin(access.clone(), AggregateFilter { scan, windows }))
         };
-        self.stream(seat, Page::new(after, limit, 0), begin, reply).await;
+        self.stream(seat, PageBuilder::new(after, limit, 0), begin, reply).await;
     }
 }

@@ -6,12 +6,12 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_protocol::message::{Compare, Compared};
 
-use crate::{service::Core, session::ReplySink, shard::BucketDigest};
+use crate::{service::NodeServices, session::ReplySink, shard::BucketDigest};
 
 /// Bytes of a cell in an answer.
 const CELL_BYTES: usize = 36;
 
-impl Core {
+impl NodeServices {
     /// Sends the digests of all cells.
     pub(crate) async fn compare(&self, request: Compare, reply: ReplySink) {
         match self.replicas.compare_of(request).await {

@@ -8,9 +8,9 @@ use quorate_protocol::{
     message::{Digest, Digested},
 };
 
-use crate::{replica::digest, service::Core, session::ReplySink, shard::Class};
+use crate::{replica::digest, service::NodeServices, session::ReplySink, shard::Class};
 
-impl Core {
+impl NodeServices {
     /// Sends the digests of all buckets. If the asker names an epoch, they must count for a quorum,
     /// as a read would.
     pub(crate) async fn digest(

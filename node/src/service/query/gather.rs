@@ -22,7 +22,7 @@ use tokio::task::coop::unconstrained;
 
 use super::{EncodedCondition, page::read_chunk_bytes};
 use crate::{
-    service::Core,
+    service::NodeServices,
     session::{Peer, ReplySink},
     shard::{Class, FirstPage, FirstPages, Lease, Selecting, Wanted},
 };
@@ -41,12 +41,12 @@ struct CheckedRequest {
     minor: u16,
     measurement: Option<Bytes>,
     times: Range<i64>,
-    form: Form,
+    mode: GatherMode,
     /// The memory of the compiled condition.
     _lease: Lease,
 }
 
-enum Form {
+enum GatherMode {
     Pages(Arc<FirstPages>),
     Outlines { digest: bool },
 }
@@ -64,7 +64,7 @@ impl CheckedRequest {
         let pages = |wanted, answer_bytes| {
             let encoded_condition = encoded.bytes;
             let time_slices = 0.into();
-            Form::Pages(Arc::new(FirstPages {
+            GatherMode::Pages(Arc::new(FirstPages {
                 wanted,
                 encoded_condition,
                 page_bytes,
@@ -73,7 +73,7 @@ impl CheckedRequest {
             }))
         };
 
-        let (measurement, times, form) = match request.question {
+        let (measurement, times, mode) = match request.question {
             Question::Select { selection, digest } => {
                 let name = selection.measurement.clone();
                 let times = selection.from..selection.to;
@@ -91,14 +91,14 @@ impl CheckedRequest {
                 )
             }
             Question::Outline { measurement, from, to, digest } => {
-                (measurement, from..to, Form::Outlines { digest })
+                (measurement, from..to, GatherMode::Outlines { digest })
             }
         };
-        Ok(Self { meta_index: request.meta_index, minor, measurement, times, form, _lease: lease })
+        Ok(Self { meta_index: request.meta_index, minor, measurement, times, mode, _lease: lease })
     }
 }
 
-impl Core {
+impl NodeServices {
     /// Streams a section for each shard of the request.
     pub(crate) async fn gather(
         &self,
@@ -122,7 +122,7 @@ impl Core {
 
         // Outlines come from memory, so they are not worth splitting into frames.
         let shards_per_frame =
-            if let Form::Pages(_) = checked.form { SHARDS_PER_FRAME } else { usize::MAX };
+            if let GatherMode::Pages(_) = checked.mode { SHARDS_PER_FRAME } else { usize::MAX };
         let frames: Vec<_> =
             shards.chunks(shards_per_frame).map(|chunk| self.sections(&checked, chunk)).collect();
         let mut left = frames.len();
@@ -199,18 +199,18 @@ impl Core {
         let mut pages = Vec::new().into_iter();
         let mut digests = Vec::new().into_iter();
         let mut lease = None;
-        match &checked.form {
+        match &checked.mode {
             _ if with_rows.is_empty() => {}
-            Form::Pages(request) => {
+            GatherMode::Pages(request) => {
                 let found = self.shards.first_pages(&with_rows, request).await;
                 pages = found.0.into_iter();
                 lease = Some(found.1);
             }
-            Form::Outlines { digest: true } => {
+            GatherMode::Outlines { digest: true } => {
                 digests =
                     self.shards.stored_digests(with_rows).await.unwrap_or_default().into_iter();
             }
-            Form::Outlines { digest: false } => {}
+            GatherMode::Outlines { digest: false } => {}
         }
 
         // A shard may have moved away while its read waited for a thread, and would then look
@@ -221,10 +221,10 @@ impl Core {
             let is_owned =
                 newest.shard(*shard).is_some_and(|place| place.owners.contains(&self.cx.node));
             let whole = |entries| FirstPage { entries, is_complete: true };
-            let page = first.and_then(|first| match (first, &checked.form) {
+            let page = first.and_then(|first| match (first, &checked.mode) {
                 (None, _) => Some(whole(Vec::new())),
-                (Some(_), Form::Pages(_)) => pages.next().flatten(),
-                (Some(key), Form::Outlines { .. }) => {
+                (Some(_), GatherMode::Pages(_)) => pages.next().flatten(),
+                (Some(key), GatherMode::Outlines { .. }) => {
                     let digest =
                         digests.next().flatten().map(|digest| digest.to_le_bytes().to_vec().into());
                     Some(whole([key].into_iter().chain(digest).collect()))

@@ -12,11 +12,11 @@ use quorate_protocol::{
 
 use super::{
     EncodedCondition,
-    page::{Framing, Page, PageEntry, read_chunk_bytes},
-    stream::{Reading, class_of},
+    page::{Framing, PageBuilder, PageEntry, read_chunk_bytes},
+    stream::{PageSource, class_of},
 };
 use crate::{
-    service::Core,
+    service::NodeServices,
     session::ReplySink,
     shard::{Listing, ScanError, TimeSlice},
 };
@@ -30,7 +30,7 @@ impl PageEntry for Bytes {
         self
     }
 
-    fn put(&self, page: &mut Page) {
+    fn put(&self, page: &mut PageBuilder) {
         page.piece(self);
         page.end_entry();
     }
@@ -40,7 +40,7 @@ impl PageEntry for Bytes {
     }
 }
 
-impl Reading for Listing {
+impl PageSource for Listing {
     type Entry = Bytes;
 
     fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<Bytes, ScanError>> {
@@ -52,7 +52,7 @@ impl Reading for Listing {
     }
 }
 
-impl Core {
+impl NodeServices {
     /// Streams a list of names. If the reader names an epoch, the shard must be in that epoch.
     pub(crate) async fn names(
         &self,
@@ -80,6 +80,6 @@ impl Core {
             let series = (measurement.clone(), condition, Some(encoded.bytes.clone()));
             Ok(Listing::begin(access.clone(), series, listed.clone(), after, bytes))
         };
-        self.stream(seat, Page::new(after, limit, 0), begin, reply).await;
+        self.stream(seat, PageBuilder::new(after, limit, 0), begin, reply).await;
     }
 }

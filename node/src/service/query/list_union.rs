@@ -15,11 +15,11 @@ use tokio::task::coop::unconstrained;
 
 use super::{
     EncodedCondition,
-    page::{Framing, Page, PageEntry, read_chunk_bytes},
-    stream::{Reading, class_of},
+    page::{Framing, PageBuilder, PageEntry, read_chunk_bytes},
+    stream::{PageSource, class_of},
 };
 use crate::{
-    service::Core,
+    service::NodeServices,
     session::{Peer, ReplySink},
     shard::{Access, ListQuestion, ScanError, TimeSlice, UnionListing},
 };
@@ -36,7 +36,7 @@ impl PageEntry for UnionName {
         &self.0
     }
 
-    fn put(&self, page: &mut Page) {
+    fn put(&self, page: &mut PageBuilder) {
         self.0.put(page);
     }
 
@@ -45,7 +45,7 @@ impl PageEntry for UnionName {
     }
 }
 
-impl Reading for UnionListing {
+impl PageSource for UnionListing {
     type Entry = UnionName;
 
     fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<UnionName, ScanError>> {
@@ -57,7 +57,7 @@ impl Reading for UnionListing {
     }
 }
 
-impl Core {
+impl NodeServices {
     /// Streams a page of the union of the shards' names.
     pub(crate) async fn list_union(&self, peer: &Peer, request: ListUnion, reply: ReplySink) {
         let shards = match self.admit_union(&request, peer.minor).await {
@@ -79,7 +79,7 @@ impl Core {
             UnionListing::begin(&shards, &question, condition, after, page_bytes)
                 .ok_or_else(|| "a request must name at least one shard".to_owned())
         };
-        self.stream(seat, Page::new(after, limit, 0), begin, reply).await;
+        self.stream(seat, PageBuilder::new(after, limit, 0), begin, reply).await;
     }
 
     /// Admits a read of each shard. `minor` is the reader's minor version.

@@ -73,8 +73,9 @@ pub(super) trait PageEntry {
         true
     }
 
-    /// Encodes the entry into `page`, and calls [`Page::end_entry`] wherever a frame may end.
-    fn put(&self, page: &mut Page);
+    /// Encodes the entry into `page`, and calls [`PageBuilder::end_entry`] wherever a frame may
+    /// end.
+    fn put(&self, page: &mut PageBuilder);
 
     /// Truncates the entry to its first `max_rows` rows, if this kind of entry can be truncated.
     /// Returns the number of rows kept, where rows with the same time count as one. Returns 0 for
@@ -89,7 +90,7 @@ pub(super) trait PageEntry {
 
 /// Builds a page, which is the answer to one read request for a shard. It holds the frames that are
 /// not sent yet, and tracks how many more bytes and rows the request allows.
-pub(super) struct Page {
+pub(super) struct PageBuilder {
     /// The full frames, each with the number of its entries.
     full: Vec<(u32, Bytes)>,
     /// The number of entries in the frame that is being filled. The next field is that frame's
@@ -114,7 +115,7 @@ pub(super) struct Page {
     compresses: bool,
 }
 
-impl Page {
+impl PageBuilder {
     /// Creates an empty page for the series after the key `after`. The page takes about `limit`
     /// payload bytes, and at most `rows` rows. For both, 0 means no limit.
     pub(super) fn new(after: Option<Bytes>, limit: u32, rows: u32) -> Self {
@@ -292,7 +293,7 @@ mod tests {
         };
         let columns = (1..=5).map(column).collect();
         let parts = vec![Rows { times: vec![1], versions: vec![Version(1)], columns }];
-        let mut page = Page::new(None, 0, 0);
+        let mut page = PageBuilder::new(None, 0, 0);
         page.add(vec![Ok(SeriesParts { key: "a".into(), parts })], true).unwrap();
         let frames = page.frames::<SeriesParts>(true);
         assert_eq!(frames.iter().map(|(head, _)| head.entries).sum::<u32>(), 5);
@@ -309,11 +310,11 @@ mod tests {
                 parts: vec![Rows { times, versions, columns: Vec::new() }],
             })
         };
-        let mut whole = Page::new(None, 0, 0);
+        let mut whole = PageBuilder::new(None, 0, 0);
         let all = vec![rows("a", &[1]), rows("c", &[1, 2]), rows("c", &[3]), rows("d", &[1])];
         assert_eq!(whole.add(all, true).unwrap(), Some(true));
 
-        let mut page = Page::new(None, 0, 0);
+        let mut page = PageBuilder::new(None, 0, 0);
         assert_eq!(page.add(vec![rows("a", &[1]), rows("c", &[1, 2])], false).unwrap(), None);
         page.rewind::<SeriesParts>();
         assert_eq!(page.after(), Some("a".into()));

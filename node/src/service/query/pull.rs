@@ -10,20 +10,20 @@ use quorate_protocol::{
     rows::cut::Size,
 };
 
-use super::page::{Page, PageEntry};
+use super::page::{PageBuilder, PageEntry};
 use crate::{
-    service::Core,
+    service::NodeServices,
     session::ReplySink,
     shard::{BUNDLES_MINOR, RepairScan, ScanFilter, SeriesRows},
 };
 
 /// Some rows of a series, encoded as blocks that fit into frames.
-pub(super) struct Piece {
+pub(super) struct PulledBlocks {
     key: Bytes,
     blocks: Vec<Vec<u8>>,
 }
 
-impl Piece {
+impl PulledBlocks {
     fn of(SeriesRows { key, rows }: SeriesRows) -> Self {
         let mut blocks = Vec::new();
         rows.for_each_piece(Size::FRAME, |rows| {
@@ -35,14 +35,14 @@ impl Piece {
     }
 }
 
-impl PageEntry for Piece {
+impl PageEntry for PulledBlocks {
     type Answer = Pulled;
 
     fn key(&self) -> &Bytes {
         &self.key
     }
 
-    fn put(&self, page: &mut Page) {
+    fn put(&self, page: &mut PageBuilder) {
         // Each block becomes an entry of its own, which repeats the series key.
         for block in &self.blocks {
             page.piece(&self.key);
@@ -56,7 +56,7 @@ impl PageEntry for Piece {
     }
 }
 
-impl Core {
+impl NodeServices {
     /// Streams the answer to a pull. Unlike a client's read, it does not wait for a *seat*, which
     /// is a reservation of memory. `minor` is the minor protocol version of the requesting node.
     pub(crate) async fn pull(
@@ -67,7 +67,7 @@ impl Core {
         mut reply: ReplySink,
     ) {
         // The page has a limit in bytes, and none in rows.
-        let mut page = Page::new(None, request.limit, 0).compressed(compresses);
+        let mut page = PageBuilder::new(None, request.limit, 0).compressed(compresses);
         let mut scan = match self.begin_pull(request, minor >= BUNDLES_MINOR).await {
             Ok(scan) => scan,
             Err(failure) => return reply.fail(failure).await,
@@ -75,7 +75,7 @@ impl Core {
 
         let complete = loop {
             let pieces;
-            (scan, pieces) = match scan.page(|item| item.map(Piece::of)).await {
+            (scan, pieces) = match scan.page(|item| item.map(PulledBlocks::of)).await {
                 Ok(next) => next,
                 Err(error) => return reply.fail(self.replicas.shard_failure(&error)).await,
             };
@@ -83,7 +83,7 @@ impl Core {
             // `end` holds `None` while the page can take more. After that, it says whether the page
             // has reached the end of the scan. Only full frames are sent inside the loop.
             let end = page.add(pieces, is_over);
-            for (answer, payload) in page.frames::<Piece>(false) {
+            for (answer, payload) in page.frames::<PulledBlocks>(false) {
                 if reply.more(&answer, payload).await.is_err() {
                     return;
                 }
@@ -95,7 +95,7 @@ impl Core {
             }
         };
 
-        let (last, payload) = page.last::<Piece>(complete);
+        let (last, payload) = page.last::<PulledBlocks>(complete);
         reply.send(&last, payload).await;
     }
 

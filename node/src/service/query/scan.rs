@@ -9,12 +9,12 @@ use quorate_protocol::{
 
 use super::{
     EncodedCondition,
-    page::{Page, PageEntry, read_chunk_bytes},
-    stream::{Reading, class_of},
+    page::{PageBuilder, PageEntry, read_chunk_bytes},
+    stream::{PageSource, class_of},
     tag_filters,
 };
 use crate::{
-    service::Core,
+    service::NodeServices,
     session::ReplySink,
     shard::{self, BUNDLES_MINOR, ScanError, ScanFilter, SeriesParts, TimeSlice},
 };
@@ -35,7 +35,7 @@ impl PageEntry for SeriesParts {
         !self.parts.is_empty()
     }
 
-    fn put(&self, page: &mut Page) {
+    fn put(&self, page: &mut PageBuilder) {
         for part in &self.parts {
             part.for_each_piece(Size::FRAME, |rows| {
                 page.piece(&self.key);
@@ -61,7 +61,7 @@ impl PageEntry for SeriesParts {
     }
 }
 
-impl Reading for shard::Scan {
+impl PageSource for shard::Scan {
     type Entry = SeriesParts;
 
     fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<SeriesParts, ScanError>> {
@@ -73,7 +73,7 @@ impl Reading for shard::Scan {
     }
 }
 
-impl Core {
+impl NodeServices {
     /// Streams the answer to a scan. If the reader names an epoch, the shard must be in that epoch.
     pub(crate) async fn scan(
         &self,
@@ -110,6 +110,6 @@ impl Core {
             let filter = ScanFilter { tags: tag_filters(&tags)?, after, ..filter.clone() };
             Ok(shard::Scan::begin(access.clone(), filter, condition.bytes.clone()))
         };
-        self.stream(seat, Page::new(after, limit, rows), begin, reply).await;
+        self.stream(seat, PageBuilder::new(after, limit, rows), begin, reply).await;
     }
 }

@@ -16,11 +16,11 @@ use quorate_protocol::{
 
 use super::{
     EncodedCondition,
-    page::{Framing, Page, PageEntry, read_chunk_bytes},
-    stream::{Reading, class_of},
+    page::{Framing, PageBuilder, PageEntry, read_chunk_bytes},
+    stream::{PageSource, class_of},
 };
 use crate::{
-    service::Core,
+    service::NodeServices,
     session::ReplySink,
     shard::{ScanError, Selecting, TimeSlice},
 };
@@ -35,9 +35,9 @@ pub(crate) fn decode(frame: &Frame) -> Result<(Select, Option<Epoch>, Option<u32
 }
 
 /// The encoded answer for one series.
-pub(super) struct Answer(Bytes);
+pub(super) struct SelectEntry(Bytes);
 
-impl PageEntry for Answer {
+impl PageEntry for SelectEntry {
     type Answer = Selected;
 
     const FRAMING: Framing = Framing::Joined;
@@ -55,7 +55,7 @@ impl PageEntry for Answer {
             .unwrap_or_default()
     }
 
-    fn put(&self, page: &mut Page) {
+    fn put(&self, page: &mut PageBuilder) {
         page.piece(&self.0);
         page.end_entry();
     }
@@ -65,11 +65,11 @@ impl PageEntry for Answer {
     }
 }
 
-impl Reading for Selecting {
-    type Entry = Answer;
+impl PageSource for Selecting {
+    type Entry = SelectEntry;
 
-    fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<Answer, ScanError>> {
-        self.page(time_slice).into_iter().map(|answer| answer.map(Answer)).collect()
+    fn next(&mut self, time_slice: TimeSlice) -> Vec<Result<SelectEntry, ScanError>> {
+        self.page(time_slice).into_iter().map(|answer| answer.map(SelectEntry)).collect()
     }
 
     fn is_over(&self) -> bool {
@@ -77,7 +77,7 @@ impl Reading for Selecting {
     }
 }
 
-impl Core {
+impl NodeServices {
     /// Streams the answer to a selection. If the reader names an epoch, the shard must be in that
     /// epoch.
     pub(crate) async fn select(
@@ -111,6 +111,6 @@ impl Core {
                 (evaluator.with_digest(digest).cut_after(cut), Some(encoded.bytes.clone()));
             Ok(Selecting::begin(access.clone(), evaluator, after, bytes))
         };
-        self.stream(seat, Page::new(after, limit, 0), begin, reply).await;
+        self.stream(seat, PageBuilder::new(after, limit, 0), begin, reply).await;
     }
 }

@@ -15,10 +15,10 @@ use bytes::Bytes;
 use quorate_protocol::{code::Code, message::Failure};
 use tokio::time::timeout;
 
-use super::page::{Framing, Page, PageEntry};
+use super::page::{Framing, PageBuilder, PageEntry};
 use crate::{
     limits,
-    service::Core,
+    service::NodeServices,
     session::{Gone, ReplySink},
     shard::{Class, Lease, ScanError, Seat, TimeSlice},
 };
@@ -29,7 +29,7 @@ const SEAT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const UNLEASED_BYTES: usize = 16 << 10;
 
 /// A read that the store performs page by page.
-pub(super) trait Reading: Send + 'static {
+pub(super) trait PageSource: Send + 'static {
     type Entry: PageEntry;
 
     /// Whether the read can begin again after any entry.
@@ -48,44 +48,44 @@ pub(super) const fn class_of(after: Option<&Bytes>) -> Class {
 }
 
 /// Why a read has ended early.
-enum Ended {
+enum ReadAbort {
     Gone,
     Failed(Failure),
 }
 
-impl From<Gone> for Ended {
+impl From<Gone> for ReadAbort {
     fn from(_: Gone) -> Self {
         Self::Gone
     }
 }
 
 /// Why a time slice has failed.
-enum Failed {
+enum TimeSliceError {
     Invalid(String),
     Scan(ScanError),
 }
 
 /// The state of a read, which moves to the worker thread for each time slice.
-struct Work<R> {
+struct StreamedRead<R> {
     /// `None` before the first time slice in a seat.
     reading: Option<R>,
-    page: Page,
+    page: PageBuilder,
 }
 
-impl<R: Reading> Work<R> {
+impl<R: PageSource> StreamedRead<R> {
     /// Adds the results of one time slice to the page. If the page has ended, this returns whether
     /// the read has ended too.
     fn advance(
         &mut self,
         begin: &impl Fn(Option<Bytes>) -> Result<R, String>,
         time_slice: TimeSlice,
-    ) -> Result<Option<bool>, Failed> {
+    ) -> Result<Option<bool>, TimeSliceError> {
         let reading = match &mut self.reading {
             Some(reading) => reading,
-            none => none.insert(begin(self.page.after()).map_err(Failed::Invalid)?),
+            none => none.insert(begin(self.page.after()).map_err(TimeSliceError::Invalid)?),
         };
         let entries = reading.next(time_slice);
-        self.page.add(entries, reading.is_over()).map_err(Failed::Scan)
+        self.page.add(entries, reading.is_over()).map_err(TimeSliceError::Scan)
     }
 
     /// Drops the state of the read, and gives its seat back.
@@ -97,38 +97,38 @@ impl<R: Reading> Work<R> {
     }
 }
 
-impl Core {
+impl NodeServices {
     /// Streams one page of a read. `begin` starts the read after a key, or returns why the request
     /// is invalid. It runs on a blocking thread, because it compiles the condition.
-    pub(super) async fn stream<R: Reading>(
+    pub(super) async fn stream<R: PageSource>(
         &self,
         seat: Seat,
-        page: Page,
+        page: PageBuilder,
         begin: impl Fn(Option<Bytes>) -> Result<R, String> + Send + Sync + 'static,
         mut reply: ReplySink,
     ) {
         let mut seat = seat;
         let mut unsent = self.shards.lease();
-        let work = Box::new(Work { reading: None, page });
+        let work = Box::new(StreamedRead { reading: None, page });
         match self.work(work, Arc::new(begin), &mut seat, &mut unsent, &mut reply).await {
             Ok((last, payload)) => reply.send(&last, payload).await,
-            Err(Ended::Failed(failure)) => {
+            Err(ReadAbort::Failed(failure)) => {
                 seat.leave();
                 reply.fail(failure).await;
             }
-            Err(Ended::Gone) => {}
+            Err(ReadAbort::Gone) => {}
         }
     }
 
     /// Sends all frames but the last one, and returns that.
-    async fn work<R: Reading>(
+    async fn work<R: PageSource>(
         &self,
-        mut work: Box<Work<R>>,
+        mut work: Box<StreamedRead<R>>,
         begin: Arc<impl Fn(Option<Bytes>) -> Result<R, String> + Send + Sync + 'static>,
         seat: &mut Seat,
         unsent: &mut Lease,
         reply: &mut ReplySink,
-    ) -> Result<(<R::Entry as PageEntry>::Answer, Bytes), Ended> {
+    ) -> Result<(<R::Entry as PageEntry>::Answer, Bytes), ReadAbort> {
         let mut announced_class = Class::Quick;
         loop {
             if !seat.is_taken() && !seat.try_take() {
@@ -148,10 +148,12 @@ impl Core {
             let end;
             (work, end) = time_slice
                 .await
-                .map_err(|error| Ended::Failed(self.replicas.shard_failure(&error)))?;
+                .map_err(|error| ReadAbort::Failed(self.replicas.shard_failure(&error)))?;
             let end = end.map_err(|failed| match failed {
-                Failed::Invalid(why) => self.ended(Code::Invalid, why),
-                Failed::Scan(error) => Ended::Failed(self.replicas.scan_failure(&error)),
+                TimeSliceError::Invalid(why) => self.ended(Code::Invalid, why),
+                TimeSliceError::Scan(error) => {
+                    ReadAbort::Failed(self.replicas.scan_failure(&error))
+                }
             })?;
 
             // A read gives up its seat when its page has ended, or when it may not stay and can
@@ -198,8 +200,8 @@ impl Core {
         }
     }
 
-    fn ended(&self, code: Code, detail: String) -> Ended {
-        Ended::Failed(self.cx.failure(code, detail))
+    fn ended(&self, code: Code, detail: String) -> ReadAbort {
+        ReadAbort::Failed(self.cx.failure(code, detail))
     }
 }
 

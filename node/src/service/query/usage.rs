@@ -1,8 +1,8 @@
 //! Answers `Measure`: reports which data takes up the disk space of some shards.
 //!
 //! Invariants: a shard that cannot be read does not fail the others. The node works for at most
-//! [`Permits::MAX_CONCURRENT`] such requests, which bounds their memory and leaves CPU cores for
-//! writes. The node sends heartbeats while the requester waits.
+//! [`MeasurePermits::MAX_CONCURRENT`] such requests, which bounds their memory and leaves CPU cores
+//! for writes. The node sends heartbeats while the requester waits.
 
 use std::{pin::pin, time::Duration};
 
@@ -16,25 +16,25 @@ use quorate_protocol::{
 };
 use tokio::{sync::Semaphore, time::timeout};
 
-use crate::{service::Core, session::ReplySink};
+use crate::{service::NodeServices, session::ReplySink};
 
 /// How often an empty frame shows that the node is still working.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The permits of requests that measure shards.
-pub(crate) struct Permits(Semaphore);
+pub(crate) struct MeasurePermits(Semaphore);
 
-impl Permits {
+impl MeasurePermits {
     const MAX_CONCURRENT: usize = 2;
 }
 
-impl Default for Permits {
+impl Default for MeasurePermits {
     fn default() -> Self {
         Self(Semaphore::new(Self::MAX_CONCURRENT))
     }
 }
 
-impl Core {
+impl NodeServices {
     /// Streams the footprint of some shards.
     pub(crate) async fn measure(&self, request: Measure, mut reply: ReplySink) {
         let mut work = pin!(self.encoded_measures(request));

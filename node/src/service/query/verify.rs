@@ -7,12 +7,12 @@ use quorate_protocol::{
     message::{Failure, ShardProblem, Verified, Verify},
 };
 
-use crate::{service::Core, shard::VerifyReport};
+use crate::{service::NodeServices, shard::VerifyReport};
 
 /// The longest description of a problem, in bytes. A hundred of them fit into a header.
 const MAX_DETAIL_BYTES: usize = 400;
 
-impl Core {
+impl NodeServices {
     /// Verifies a shard that this node owns. `asker` is 0 for a client, which always gets a new
     /// verification.
     pub(crate) async fn verify(&self, asker: NodeId, request: Verify) -> Result<Verified, Failure> {

@@ -19,24 +19,24 @@ use quorate_protocol::{
 };
 use tokio::{sync::Mutex, time::Instant};
 
-use super::Forgetting;
+use super::FieldGc;
 
 /// How long the map of a fence may take to reach this node's disk.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The results of the searches since the start. One search runs at a time.
-pub(super) type Sightings = Mutex<BTreeMap<PolicyId, Seen>>;
+pub(super) type FieldSightings = Mutex<BTreeMap<PolicyId, PolicySightings>>;
 
 /// The results for one policy.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct PolicySightings {
     /// The start of the latest group that had each field.
     fields: BTreeMap<FieldId, i64>,
     /// The shards that were read, each with the state of its arrivals before the read.
     shards: BTreeMap<ShardId, (Sequence, u64)>,
 }
 
-impl Forgetting {
+impl FieldGc {
     pub(crate) async fn search_fields(
         &self,
         request: SearchFields,

@@ -13,14 +13,14 @@ use quorate_protocol::{
 use tokio::time::{Instant, sleep};
 
 use super::ANSWER_TIMEOUT;
-use crate::{context::Context, members::Membership, repair::rebuild::propose};
+use crate::{context::NodeContext, members::ClusterMembership, repair::rebuild::propose};
 
 /// The pause after a failure. Followers also wait this long so that the leader can go first,
 /// although it may run a release that does not repeat drains.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(cx: Arc<Context>, membership: Arc<Membership>) {
+pub(crate) async fn run(cx: Arc<NodeContext>, membership: Arc<ClusterMembership>) {
     let mut maps = cx.meta.watch();
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
@@ -41,7 +41,7 @@ pub(crate) async fn run(cx: Arc<Context>, membership: Arc<Membership>) {
 }
 
 /// Catches up with the map, and proposes each drain that a new id should continue.
-async fn ask(cx: &Context, membership: &Membership) -> Result<(), Failure> {
+async fn ask(cx: &NodeContext, membership: &ClusterMembership) -> Result<(), Failure> {
     membership.catch_up(Instant::now() + ANSWER_TIMEOUT).await?;
     let map = cx.meta.map();
     for wish in cx.meta.inherited_drains(&map) {

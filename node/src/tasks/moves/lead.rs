@@ -1,11 +1,11 @@
 //! The leader's role in moves: it begins them, cancels them, and ends the wishes that are
 //! fulfilled.
 //!
-//! Invariants: the leader's [`Memory`] only limits how long it waits, so a new leader continues
-//! from the map. A new owner counts towards quorums immediately only after so many of the present
-//! owners have answered a fence that no majority of an earlier epoch is left. Otherwise a node that
-//! has left and an owner with an old map could answer a read at quorum, and miss a write that only
-//! the other owner and the new one have.
+//! Invariants: the leader's [`PlanCarryover`] only limits how long it waits, so a new leader
+//! continues from the map. A new owner counts towards quorums immediately only after so many of the
+//! present owners have answered a fence that no majority of an earlier epoch is left. Otherwise a
+//! node that has left and an owner with an old map could answer a read at quorum, and miss a write
+//! that only the other owner and the new one have.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{ANSWER_TIMEOUT, Moves};
+use super::{ANSWER_TIMEOUT, MoveCoordinator};
 use crate::{
     planner::{self, Plan, admit},
     repair::rebuild::{fence, propose},
@@ -40,23 +40,23 @@ const MOVES_PER_COMMAND: usize = 1_000;
 
 /// The state that the leader keeps from one plan to the next.
 #[derive(Default)]
-struct Memory {
+struct PlanCarryover {
     stuck_since: BTreeMap<ShardId, Instant>,
     /// See [`Plan::limit_rebalance`].
     foreseen: Option<usize>,
 }
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(shared: Arc<Moves>) {
+pub(crate) async fn run(shared: Arc<MoveCoordinator>) {
     let mut maps = shared.cx.routing.layout_changes();
-    let mut memory = Memory::default();
+    let mut carryover = PlanCarryover::default();
     loop {
         maps.borrow_and_update();
         let map = Arc::clone(&shared.cx.routing.current().map);
         let is_due = planner::is_due(&map);
         if !is_due || shared.cx.meta.role() != RaftRole::Leader {
-            memory = Memory::default();
-        } else if let Err(failure) = lead(&shared, &map, &mut memory).await {
+            carryover = PlanCarryover::default();
+        } else if let Err(failure) = lead(&shared, &map, &mut carryover).await {
             tracing::debug!(why = failure.detail, "cannot update the shard moves");
         }
         if is_due {
@@ -78,15 +78,19 @@ fn differs(a: &ClusterMap, b: &ClusterMap) -> bool {
 
 /// Plans once and acts on the plan: cancels stuck and unwanted moves, begins the next ones, ends a
 /// finished rebalance, and lets one drained node leave.
-async fn lead(shared: &Moves, map: &Arc<ClusterMap>, memory: &mut Memory) -> Result<(), Failure> {
+async fn lead(
+    shared: &MoveCoordinator,
+    map: &Arc<ClusterMap>,
+    carryover: &mut PlanCarryover,
+) -> Result<(), Failure> {
     let loads = shared.loads(map, Instant::now() + ANSWER_TIMEOUT).await;
-    let left = memory.foreseen;
+    let left = carryover.foreseen;
     let decide = move |mut plan: Plan<'_>| {
         (plan.limit_rebalance(left), plan.next_moves(), plan.stuck_moves(), plan.has_balanced())
     };
     let (left, next, stuck, has_balanced) =
         shared.with_plan(Arc::clone(map), loads, decide).await?;
-    let Memory { stuck_since, foreseen } = memory;
+    let PlanCarryover { stuck_since, foreseen } = carryover;
     *foreseen = left;
 
     // A move keeps its time only while it stays stuck.
@@ -135,7 +139,11 @@ async fn lead(shared: &Moves, map: &Arc<ClusterMap>, memory: &mut Memory) -> Res
 }
 
 /// Leaves out the moves that would count at once although too few owners have answered a fence.
-async fn after_fence(shared: &Moves, map: &ClusterMap, mut moves: Vec<NewMove>) -> Vec<NewMove> {
+async fn after_fence(
+    shared: &MoveCoordinator,
+    map: &ClusterMap,
+    mut moves: Vec<NewMove>,
+) -> Vec<NewMove> {
     if !moves.iter().any(|new| new.counts_at_once) {
         return moves;
     }

@@ -19,7 +19,7 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::{ANSWER_TIMEOUT, Moves};
+use super::{ANSWER_TIMEOUT, MoveCoordinator};
 use crate::{
     repair::rebuild::propose,
     tasks::{large_groups, space_trend::SpaceTrend},
@@ -28,7 +28,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(shared: Arc<Moves>, trend: Arc<SpaceTrend>) {
+pub(crate) async fn run(shared: Arc<MoveCoordinator>, trend: Arc<SpaceTrend>) {
     loop {
         shared.cx.ticks().next(POLL_INTERVAL).await;
         let Some(free) = shared.replicas.data.free_bytes() else { continue };
@@ -41,7 +41,7 @@ pub(crate) async fn run(shared: Arc<Moves>, trend: Arc<SpaceTrend>) {
 
 /// Records in the map that this node is nearly full, or has room again. While it stays full, ends
 /// the groups that grow on it.
-async fn update_room(shared: &Moves, free: u64) -> Result<(), Failure> {
+async fn update_room(shared: &MoveCoordinator, free: u64) -> Result<(), Failure> {
     let map = shared.cx.meta.map();
     let node = shared.cx.node;
     let low = shared.cx.config.low_space_bytes;
@@ -62,7 +62,7 @@ async fn update_room(shared: &Moves, free: u64) -> Result<(), Failure> {
 }
 
 /// Whether some policy has a choice of owners, and another member has room.
-async fn would_be_avoided(shared: &Moves, map: &ClusterMap) -> bool {
+async fn would_be_avoided(shared: &MoveCoordinator, map: &ClusterMap) -> bool {
     let members = map.active_nodes().count();
     let has_choice = map.policies().any(|policy| (policy.replication as usize) < members);
     let has_room = |load: &Load| load.free_bytes.is_none_or(|free| free >= load.reserved_bytes);
@@ -72,7 +72,7 @@ async fn would_be_avoided(shared: &Moves, map: &ClusterMap) -> bool {
 }
 
 /// Tries to end each group of `wanted_ends`, and returns the first failure.
-async fn end_growing_groups(shared: &Moves, map: &ClusterMap) -> Result<(), Failure> {
+async fn end_growing_groups(shared: &MoveCoordinator, map: &ClusterMap) -> Result<(), Failure> {
     let sizes = shared.replicas.shards.sizes().into_iter();
     let written = sizes.filter(|size| size.fresh_bytes > 0).map(|size| size.shard).collect();
     let now_ns = shared.cx.clocks.now();

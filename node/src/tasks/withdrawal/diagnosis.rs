@@ -21,13 +21,13 @@ const RELAPSE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The current faults of the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Symptoms {
+pub(super) struct DiskSymptoms {
     pub(super) has_failed: bool,
     pub(super) syncs_stall: bool,
     pub(super) reads_stall: bool,
 }
 
-impl Symptoms {
+impl DiskSymptoms {
     /// The worst symptom in words, if there is one.
     pub(super) const fn cause(self) -> Option<&'static str> {
         match self {
@@ -40,20 +40,20 @@ impl Symptoms {
 }
 
 #[derive(Default)]
-pub(super) struct Diagnosis {
-    symptoms: Symptoms,
+pub(super) struct DiskDiagnosis {
+    symptoms: DiskSymptoms,
     cooldown: Duration,
     /// When the cooldown will end if the disk stays healthy, or when the last one ended.
     ends: Option<Instant>,
 }
 
-impl Diagnosis {
+impl DiskDiagnosis {
     /// Returns the symptoms that the present latencies show, and starts or extends the cooldown.
-    pub(super) fn update(&mut self, times: &Times, has_failed: bool, now: Instant) -> Symptoms {
+    pub(super) fn update(&mut self, times: &Times, has_failed: bool, now: Instant) -> DiskSymptoms {
         let stalls = |has_stalled: bool, wait: Duration| {
             wait >= if has_stalled { SUSPECT } else { STALL_THRESHOLD }
         };
-        self.symptoms = Symptoms {
+        self.symptoms = DiskSymptoms {
             has_failed,
             syncs_stall: stalls(self.symptoms.syncs_stall, times.sync),
             reads_stall: stalls(self.symptoms.reads_stall, times.read),
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_stalls_again_and_again_stays_shaky_but_is_sick_only_during_its_stalls() {
-        let mut diagnosis = Diagnosis::default();
+        let mut diagnosis = DiskDiagnosis::default();
         let start = Instant::now();
         let mut states: Vec<_> = (0..600)
             .map(|second| {
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_stall_begins_at_a_longer_wait_than_it_ends_at() {
-        let mut diagnosis = Diagnosis::default();
+        let mut diagnosis = DiskDiagnosis::default();
         let now = Instant::now();
         let states = [SUSPECT, STALL_THRESHOLD, SUSPECT, SUSPECT / 2, SUSPECT].map(|read| {
             diagnosis.update(&Times { read, ..Times::default() }, false, now).reads_stall

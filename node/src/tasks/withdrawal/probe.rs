@@ -14,7 +14,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::Withdrawal;
+use super::DiskHealthMonitor;
 use crate::disk::Open;
 
 /// The name of the file in the data directory that a probe writes and syncs. It exists only during
@@ -28,12 +28,12 @@ const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const COMPARISON_GAP: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct Probe {
+pub(super) struct DiskSyncProbe {
     wanted: Notify,
     compared: Mutex<Option<Instant>>,
 }
 
-impl Probe {
+impl DiskSyncProbe {
     pub(super) fn request(&self) {
         self.wanted.notify_one();
     }
@@ -50,12 +50,12 @@ impl Probe {
 }
 
 /// Probes on request, for as long as the node runs.
-pub(crate) async fn run(withdrawal: Arc<Withdrawal>) {
+pub(crate) async fn run(disk_health: Arc<DiskHealthMonitor>) {
     loop {
-        withdrawal.probe.wanted.notified().await;
-        withdrawal.cx.disk.simulate_sync().await;
-        let disk = withdrawal.replicas.data.disk();
-        let path = withdrawal.replicas.data.join(FILE);
+        disk_health.probe.wanted.notified().await;
+        disk_health.cx.disk.simulate_sync().await;
+        let disk = disk_health.replicas.data.disk();
+        let path = disk_health.replicas.data.join(FILE);
         let probe = move || {
             let file = disk.open(&path, Open::Create)?;
             let synced = file.write_at(0, b"\n").and_then(|()| file.sync_data());
@@ -63,7 +63,7 @@ pub(crate) async fn run(withdrawal: Arc<Withdrawal>) {
         };
         // The disk watchdog times the sync, so the result is not needed here. An error is only
         // logged, because the stores report a full or failing disk when they use it.
-        if let Ok(Err(error)) = withdrawal.replicas.executor.run(probe).await {
+        if let Ok(Err(error)) = disk_health.replicas.executor.run(probe).await {
             tracing::debug!(%error, "the disk could not be probed");
         }
         sleep(MIN_PROBE_INTERVAL).await;

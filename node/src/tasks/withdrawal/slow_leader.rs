@@ -14,7 +14,7 @@ use quorate_transport::backoff::Backoff;
 use tokio::time::{Instant, sleep};
 
 use super::{is_majority, vitals_of_others};
-use crate::context::Context;
+use crate::context::NodeContext;
 
 /// The time between two checks on a leader, and on any other node.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,9 +35,9 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(3_600);
 
 /// How long the disk or the link has been slow recently, as a leaky bucket.
 #[derive(Default)]
-struct Slowness(Duration);
+struct SlownessBucket(Duration);
 
-impl Slowness {
+impl SlownessBucket {
     /// Adds `passed` as slow or normal time, and returns whether the limit is reached.
     fn count(&mut self, passed: Duration, is_slow: bool) -> bool {
         self.0 = if is_slow {
@@ -50,7 +50,7 @@ impl Slowness {
 }
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(cx: Arc<Context>) {
+pub(crate) async fn run(cx: Arc<NodeContext>) {
     let mut tenure = Backoff::new(MIN_HANDOVER_INTERVAL, LONGEST_PAUSE);
     loop {
         let began = Instant::now();
@@ -65,13 +65,13 @@ pub(crate) async fn run(cx: Arc<Context>) {
 }
 
 /// Watches this node for as long as it leads. Returns whether it has handed over.
-async fn lead(cx: &Context) -> bool {
+async fn lead(cx: &NodeContext) -> bool {
     // The Raft library sends a heartbeat every one and a half intervals, and waits one interval for
     // the answer.
     let overdue =
         Duration::from_millis(cx.config.meta.heartbeat_ms).max(LEADER_CHECK_INTERVAL) * 5 / 2;
-    let mut disk = Slowness::default();
-    let mut link = Slowness::default();
+    let mut disk = SlownessBucket::default();
+    let mut link = SlownessBucket::default();
     let mut pauses = Backoff::new(LEADER_CHECK_INTERVAL, LONGEST_PAUSE);
     let mut next = Instant::now();
     let mut known = (false, false, 0);
@@ -111,7 +111,7 @@ async fn lead(cx: &Context) -> bool {
 }
 
 /// The members that could commit quickly without this node.
-async fn successors(cx: &Context, slow_disk: bool) -> BTreeSet<NodeId> {
+async fn successors(cx: &NodeContext, slow_disk: bool) -> BTreeSet<NodeId> {
     if slow_disk {
         // The first request only makes each member probe its disk.
         vitals_of_others(cx, ANSWER_TIMEOUT).await;
@@ -136,7 +136,11 @@ async fn successors(cx: &Context, slow_disk: bool) -> BTreeSet<NodeId> {
 }
 
 /// The members of `to` that answer `from` quickly, including `from` itself.
-async fn quickly_reached(cx: &Context, from: NodeId, to: &[NodeId]) -> Option<BTreeSet<NodeId>> {
+async fn quickly_reached(
+    cx: &NodeContext,
+    from: NodeId,
+    to: &[NodeId],
+) -> Option<BTreeSet<NodeId>> {
     let request =
         Probe { from, forwarded: true, deadline_ms: MAX_SUCCESSOR_LATENCY_MS, to: to.to_vec() };
     let connection = cx.connection(from)?;
