@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quorate_protocol::id::ShardId;
 
 #[derive(Debug, Default)]
-pub(super) struct Counters {
+pub(super) struct StoreCounters {
     quarantined_batches: AtomicU64,
     bad_blocks: AtomicU64,
 }
 
-impl Counters {
+impl StoreCounters {
     pub(super) fn quarantine_batch(&self) {
         self.quarantined_batches.fetch_add(1, Ordering::Relaxed);
         metrics::counter!("quorate_shard_quarantined_batches_total").increment(1);

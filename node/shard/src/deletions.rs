@@ -30,7 +30,9 @@ use quorate_protocol::{
     rows::Rows,
 };
 
-use super::{Inner, ShardGone, ShardStore, format::summary::PurgeMark, store::slot::Slot};
+use super::{
+    ShardGone, ShardStore, StoreState, format::summary::PurgeMark, store::slot::ShardStateSlot,
+};
 
 /// Finds the deletions of a shard's database, if it has any. It fails for a shard that is no longer
 /// in the map, because the deletions of such a shard may be forgotten.
@@ -200,7 +202,7 @@ impl ShardStore {
     /// each with the cause.
     pub fn failed_purges(&self) -> Vec<(ShardId, String)> {
         let slots = self.inner.slots_snapshot();
-        let cause = |slot: &Slot| {
+        let cause = |slot: &ShardStateSlot| {
             if slot.has_damaged_blocks() {
                 Some("it has damaged blocks, which must be repaired first".to_owned())
             } else {
@@ -212,7 +214,7 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     /// The deletions of a shard's database, if it has any.
     pub(super) fn deletions(&self, shard: ShardId) -> Result<Option<ShardDeletions>, ShardGone> {
         let mut found = self.deletion_source.get().map_or(Ok(None), |source| source(shard))?;
@@ -229,7 +231,11 @@ impl Inner {
     /// The deletions that a new run with rows up to the time `latest` must leave out. The caller
     /// holds the shard's write lock. After a start the map may be behind the mark, which then falls
     /// back to the last deletion that the run respects.
-    pub(super) fn deletions_for_run(&self, slot: &Slot, latest: i64) -> Option<ShardDeletions> {
+    pub(super) fn deletions_for_run(
+        &self,
+        slot: &ShardStateSlot,
+        latest: i64,
+    ) -> Option<ShardDeletions> {
         let shard = slot.id;
         slot.note_begun(latest);
         // Take the lock before reading the map, so that no read confirms the mark against a newer

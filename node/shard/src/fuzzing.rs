@@ -7,8 +7,8 @@
 use quorate_protocol::id::Version;
 
 use super::format::{
-    block::{MAX_CELLS, VersionTable, View, version_page},
-    packed::{PREFIX, Page},
+    block::{BlockView, MAX_CELLS, VersionTable, version_page},
+    packed::{PREFIX, PackedPage},
 };
 
 /// Decodes some bytes as a version table, as both kinds of pages and as a block. Returns the number
@@ -16,9 +16,9 @@ use super::format::{
 #[must_use]
 pub fn block(bytes: &[u8]) -> Option<usize> {
     drop(VersionTable::decode(bytes));
-    drop(Page::decode_content(&PREFIX, bytes.get(4..).unwrap_or_default()));
-    let _ = version_page::Page::decode(bytes).map(|page| page.find(Version(5)));
-    let view = View::parse(bytes).ok()?.within(MAX_CELLS).ok()?;
+    drop(PackedPage::decode_content(&PREFIX, bytes.get(4..).unwrap_or_default()));
+    let _ = version_page::VersionPage::decode(bytes).map(|page| page.find(Version(5)));
+    let view = BlockView::parse(bytes).ok()?.within(MAX_CELLS).ok()?;
     drop((view.presence(), view.end_row(view.time_range().0, &|_| true)));
     let table = VersionTable::new([5, 6, 9].map(Version).into());
     view.groups(Some(&table).into()).ok().map(|_| view.rows())

@@ -25,7 +25,7 @@ use std::{
 use quorate_memory::MutexExt;
 use quorate_protocol::id::ShardId;
 
-use super::{Config, Inner, ShardStore};
+use super::{Config, ShardStore, StoreState};
 
 /// The largest share, in percent. Without time for folds, the node would take no writes at all.
 const MAX_PERCENT: u32 = 90;
@@ -56,7 +56,7 @@ pub fn is_healing() -> bool {
 
 /// Tracks the CPU time that healing has got lately, and the shards that it is writing.
 #[derive(Debug)]
-pub(super) struct Share {
+pub(super) struct HealingTimeShare {
     percent: u32,
     /// The CPU time by which healing jobs have fallen short of their share, in ns. It is negative
     /// if they have had more.
@@ -68,7 +68,7 @@ pub(super) struct Share {
 /// Until it is dropped, a claim tells the scheduler that healing needs the write lock of a shard
 /// repeatedly.
 pub struct Claim<'a> {
-    store: &'a Inner,
+    store: &'a StoreState,
     shard: ShardId,
 }
 
@@ -99,7 +99,7 @@ impl ThreadTimes {
     }
 }
 
-impl Share {
+impl HealingTimeShare {
     pub(super) fn new(config: &Config) -> Self {
         let percent = config.heal_percent.min(MAX_PERCENT);
         Self { percent, owed_ns: AtomicI64::new(0), claims: Mutex::default() }
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn jobs_get_their_share_of_a_processor_that_low_priority_would_deny_them() {
         for heal_percent in [25, 50, 75] {
-            let share = Share::new(&Config { heal_percent, ..tiny() });
+            let share = HealingTimeShare::new(&Config { heal_percent, ..tiny() });
             let mut all = 0;
             // An idle time before the flood must not count against the repair.
             share.record(ThreadTimes { ran: 60_000 * MS, waited: 0 });
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn a_long_wait_earns_normal_priority_only_for_seconds() {
-        let share = Share::new(&tiny());
+        let share = HealingTimeShare::new(&tiny());
         share.record(ThreadTimes { ran: 0, waited: 3_600_000 * MS });
         share.record(ThreadTimes { ran: 3_000 * MS, waited: 0 });
         assert!(share.is_owed());

@@ -26,8 +26,8 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 pub use self::receive::{ImageHome, Incoming};
 use super::{
-    DigestFilter, Inner, ScanError, ShardError, ShardStore, VerifyReport,
-    format::directory::io_error, store::slot::Slot, verify::image::BlockCheck,
+    DigestFilter, ScanError, ShardError, ShardStore, StoreState, VerifyReport,
+    format::directory::io_error, store::slot::ShardStateSlot, verify::image::BlockCheck,
 };
 use crate::lmdb;
 
@@ -109,10 +109,13 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     /// The stamp and the highest version of a shard's file, if it has a dense run and all rows of
     /// the shard.
-    fn finished_file(&self, slot: &Slot) -> Result<Option<(ImageStamp, Version)>, ShardError> {
+    fn finished_file(
+        &self,
+        slot: &ShardStateSlot,
+    ) -> Result<Option<(ImageStamp, Version)>, ShardError> {
         if let Some(poisoned) = slot.poisoned() {
             return Err(poisoned);
         }
@@ -135,7 +138,7 @@ impl Inner {
     /// Checks a shard's file as its receiver will, so that no backup keeps a file that cannot be
     /// restored. Damaged tables are an error. The shard is pinned anew for each page, so that a
     /// compaction can replace the file.
-    fn check_blocks(&self, slot: &Slot) -> Result<VerifyReport, ShardError> {
+    fn check_blocks(&self, slot: &ShardStateSlot) -> Result<VerifyReport, ShardError> {
         let pin = || self.open.pin(slot.id)?.ok_or(ShardError::Gone(slot.id));
         let tables = pin()?.check_for_image();
         tables.map_err(|error| self.stop_if_damaged(slot, error))?;

@@ -113,13 +113,13 @@ mod verify;
 mod write;
 
 use self::{
-    compact::{reserve::Reserve, scheduler},
-    counters::Counters,
+    compact::{reserve::DiskReserve, scheduler},
+    counters::StoreCounters,
     fault::Probe,
-    healing::Share,
+    healing::HealingTimeShare,
     read::{memory::ReadMemory, repair_worker::RepairThreads},
-    store::{pool::OpenShards, slot::Slot},
-    write::{fold, fresh::Budget, memory::FoldMemory, stall::Stalls},
+    store::{pool::OpenShards, slot::ShardStateSlot},
+    write::{fold, fresh::MemtableBudget, memory::FoldMemory, stall::FoldStalls},
 };
 
 #[doc(hidden)]
@@ -167,11 +167,11 @@ pub const CONFIG_SOURCE: &str = include_str!("config.rs");
 #[derive(Clone)]
 #[doc(hidden)]
 pub struct ShardStore {
-    inner: Arc<Inner>,
+    inner: Arc<StoreState>,
 }
 
 /// The state that all modules of the store share.
-struct Inner {
+struct StoreState {
     config: Config,
     executor: Executor,
     disk: DiskWatch,
@@ -180,25 +180,25 @@ struct Inner {
     /// The pool of shards whose files are open.
     open: OpenShards,
     /// The in-memory state (slot) of every shard, whether or not its files are open.
-    slots: Slots,
+    slots: SlotsByShard,
     /// The entries of `slots` for the shards that were not dropped, sorted by id. The list is
     /// cached so that the scheduler does not sort all shards each time it looks for work. Each
     /// change of `slots` clears the cache.
-    sorted_slots: Mutex<Option<Arc<[Arc<Slot>]>>>,
+    sorted_slots: Mutex<Option<Arc<[Arc<ShardStateSlot>]>>>,
     /// The memory budget for the fresh batches of all shards.
-    budget: Arc<Budget>,
+    budget: Arc<MemtableBudget>,
     read_memory: OnceLock<ReadMemory>,
     fold_memory: FoldMemory,
     /// Limits the number of concurrent verifications.
     verification_permits: Arc<Semaphore>,
     /// The shards whose folds fail or hang.
-    stalls: Stalls,
+    stalls: FoldStalls,
     repair_threads: RepairThreads,
     /// Tracks the share of time that is guaranteed to the repair of lost copies.
-    healing_share: Share,
-    counters: Counters,
+    healing_share: HealingTimeShare,
+    counters: StoreCounters,
     /// Preallocated disk space that lets a purge empty a shard while the disk is full.
-    reserve: OnceLock<Reserve>,
+    reserve: OnceLock<DiskReserve>,
     deletion_source: OnceLock<DeletionSource>,
     /// The unreadable or quarantined data for which the node has not scheduled a repair yet.
     losses: Losses,
@@ -220,7 +220,7 @@ struct Inner {
     max_block_cells: AtomicUsize,
     /// Tracks the blocks that were found to have too many cells, so that the node can act on them.
     /// Release 0.1.5 wrote such blocks.
-    oversized: damage::oversized::Findings,
+    oversized: damage::oversized::OversizedFindings,
     /// The highest sequence number that any shard had folded when the store was opened.
     found_applied: Sequence,
     /// Publishes the sequence number up to which the journal may delete its records.
@@ -231,24 +231,24 @@ struct Inner {
     tasks: TaskTracker,
 }
 
-/// The entry of a shard in [`Slots`].
+/// The entry of a shard in [`SlotsByShard`].
 enum SlotEntry {
     /// The shard exists, and this is its state in memory.
-    Live(Arc<Slot>),
+    Live(Arc<ShardStateSlot>),
     /// The shard was dropped since the store was opened, so late records for it are refused.
     Dropped,
 }
 
 /// The in-memory state of each shard, by id. The hasher is fixed, so that simulations with the same
 /// seed behave the same.
-type Slots = DashMap<ShardId, SlotEntry, BuildHasherDefault<DefaultHasher>>;
+type SlotsByShard = DashMap<ShardId, SlotEntry, BuildHasherDefault<DefaultHasher>>;
 
 impl ShardStore {
     /// Returns the number of poisoned shards, which take no writes after a failed sync or damage.
     /// Also returns the error of the poisoned shard with the lowest id.
     pub fn stopped(&self) -> Option<(usize, ShardError)> {
         let slots = self.inner.slots_snapshot();
-        let mut stopped: Vec<&Arc<Slot>> =
+        let mut stopped: Vec<&Arc<ShardStateSlot>> =
             slots.iter().filter(|slot| slot.poisoned().is_some()).collect();
         stopped.cold_sort_by_key(|slot| slot.id);
         Some((stopped.len(), stopped.first()?.poisoned()?))
@@ -409,7 +409,7 @@ impl ShardStore {
     /// Fails if a batch could not be written to a run. The batch then stays in memory.
     #[boxed]
     pub async fn flush(&self, shard: ShardId) -> Result<(), ShardError> {
-        self.repeat_step(shard, Inner::fold).await
+        self.repeat_step(shard, StoreState::fold).await
     }
 
     /// Merges runs of the shard until no size tier (a class of runs of similar size) has enough
@@ -419,14 +419,14 @@ impl ShardStore {
     /// Fails if a merge fails. The runs that were to be merged then stay in use.
     #[boxed]
     pub async fn settle(&self, shard: ShardId) -> Result<(), ShardError> {
-        self.repeat_step(shard, Inner::merge_now).await
+        self.repeat_step(shard, StoreState::merge_now).await
     }
 
     /// Runs `step` on the shard repeatedly, on the blocking executor, until it returns false.
     async fn repeat_step(
         &self,
         shard: ShardId,
-        step: fn(&Inner, &Slot) -> Result<bool, ShardError>,
+        step: fn(&StoreState, &ShardStateSlot) -> Result<bool, ShardError>,
     ) -> Result<(), ShardError> {
         let inner = Arc::clone(&self.inner);
         let Some(slot) = inner.slot(shard) else { return Ok(()) };
@@ -465,7 +465,7 @@ impl ShardStore {
     #[must_use]
     pub fn sizes(&self) -> Vec<ShardSize> {
         let slots = self.inner.slots_snapshot();
-        let size = |slot: &Arc<Slot>| {
+        let size = |slot: &Arc<ShardStateSlot>| {
             let stored = slot.stored();
             ShardSize {
                 shard: slot.id,
@@ -515,7 +515,7 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     /// Runs the blocking work of a read while the disk watchdog times it.
     async fn run_read<T: Send + 'static>(
         &self,
@@ -524,7 +524,7 @@ impl Inner {
         self.disk.read(self.executor, work).await
     }
 
-    fn slot(&self, shard: ShardId) -> Option<Arc<Slot>> {
+    fn slot(&self, shard: ShardId) -> Option<Arc<ShardStateSlot>> {
         match self.slots.get(&shard).as_deref() {
             Some(SlotEntry::Live(slot)) => Some(Arc::clone(slot)),
             Some(SlotEntry::Dropped) | None => None,
@@ -537,11 +537,11 @@ impl Inner {
 
     /// Returns the shard's slot, and creates it if the shard is new. Returns `None` if the shard
     /// was dropped.
-    fn slot_or_new(&self, shard: ShardId) -> Option<Arc<Slot>> {
+    fn slot_or_new(&self, shard: ShardId) -> Option<Arc<ShardStateSlot>> {
         if let Some(slot) = self.slot(shard) {
             return Some(slot);
         }
-        let new_slot = || Slot::new(shard, Arc::clone(&self.budget));
+        let new_slot = || ShardStateSlot::new(shard, Arc::clone(&self.budget));
         let entry =
             self.slots.entry(shard).or_insert_with(|| SlotEntry::Live(Arc::new(new_slot())));
         let slot = match &*entry {
@@ -559,12 +559,12 @@ impl Inner {
         *self.sorted_slots.locked() = None;
     }
 
-    fn slots_snapshot(&self) -> Arc<[Arc<Slot>]> {
+    fn slots_snapshot(&self) -> Arc<[Arc<ShardStateSlot>]> {
         let mut sorted_slots = self.sorted_slots.locked();
         Arc::clone(sorted_slots.get_or_insert_with(|| self.collect_sorted_slots().into()))
     }
 
-    fn collect_sorted_slots(&self) -> Vec<Arc<Slot>> {
+    fn collect_sorted_slots(&self) -> Vec<Arc<ShardStateSlot>> {
         let live = self.slots.iter().filter_map(|entry| match &*entry {
             SlotEntry::Live(slot) => Some(Arc::clone(slot)),
             SlotEntry::Dropped => None,
@@ -601,12 +601,12 @@ impl Inner {
         });
     }
 
-    fn fold(&self, slot: &Slot) -> Result<bool, ShardError> {
+    fn fold(&self, slot: &ShardStateSlot) -> Result<bool, ShardError> {
         let _running = self.disk.begin(Call::Bulk);
         self.stalls.watch(slot.id, || self.try_fold(slot))
     }
 
-    fn try_fold(&self, slot: &Slot) -> Result<bool, ShardError> {
+    fn try_fold(&self, slot: &ShardStateSlot) -> Result<bool, ShardError> {
         if self.recover_unread(slot)? {
             self.publish_released();
             return Ok(true);

@@ -17,7 +17,9 @@ use quorate_protocol::{
     select::Condition,
 };
 
-use super::{Inner, ShardDeletions, ShardError, ShardStore, compact::purge, store::slot::Slot};
+use super::{
+    ShardDeletions, ShardError, ShardStore, StoreState, compact::purge, store::slot::ShardStateSlot,
+};
 
 impl ShardStore {
     /// Whether a shard is known to have stored rows at or after `end`. It does no I/O.
@@ -53,9 +55,9 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     /// Folds the shard until no stray row is left in memory, and updates its cached latest time.
-    fn store_strays(&self, slot: &Slot, end: i64) -> Result<(), ShardError> {
+    fn store_strays(&self, slot: &ShardStateSlot, end: i64) -> Result<(), ShardError> {
         let was_open = self.open.is_open(slot.id);
         while (slot.is_unread() || has_fresh_strays(slot, end)) && self.fold(slot)? {}
         let writer = slot.lock_writes()?;
@@ -69,12 +71,12 @@ impl Inner {
 }
 
 /// Whether the latest time of the shard's stored rows is unknown.
-fn is_unknown(slot: &Slot) -> bool {
+fn is_unknown(slot: &ShardStateSlot) -> bool {
     let stored = slot.stored();
     slot.is_unread() || (stored.runs > 0 && stored.latest.is_none())
 }
 
-fn has_fresh_strays(slot: &Slot, end: i64) -> bool {
+fn has_fresh_strays(slot: &ShardStateSlot, end: i64) -> bool {
     !slot.fresh().within(end, i64::MAX, Sequence(u64::MAX)).is_empty()
 }
 

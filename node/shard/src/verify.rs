@@ -26,7 +26,7 @@ use self::{
 };
 use super::{
     ShardStore,
-    build::work::Work,
+    build::work::WriteJob,
     error::ShardError,
     format::{checksum, directory, index::set::IdSet, state},
     store::handle::ShardEnv,
@@ -57,18 +57,18 @@ pub struct Verification {
     unread: Option<u64>,
     /// The `OpenShard::opening` number for which `progress` is valid.
     opening: Option<u64>,
-    progress: Progress,
+    progress: VerifyProgress,
 }
 
 /// The current phase of a verification, and its findings so far.
 #[derive(Default)]
-struct Progress {
+struct VerifyProgress {
     report: VerifyReport,
-    phase: Phase,
+    phase: VerifyPhase,
 }
 
 /// The phases of a verification, in their order.
-enum Phase {
+enum VerifyPhase {
     /// Checks the blocks of the live runs.
     Runs(RunsCheck),
     /// Counts the blocks of other runs.
@@ -76,7 +76,7 @@ enum Phase {
     /// Checks that each series is in all tables of series.
     Ids(IdsCheck),
     /// Checks the table of hashes. It carries the results of `Ids` on to `Index`.
-    Series(SeriesCheck, IdSet, tables::Postings),
+    Series(SeriesCheck, IdSet, tables::PostingsDigest),
     /// Checks the tag index.
     Index(IndexCheck),
     /// Compares the tables with their checksum.
@@ -84,13 +84,13 @@ enum Phase {
     Done,
 }
 
-impl Default for Phase {
+impl Default for VerifyPhase {
     fn default() -> Self {
         Self::Runs(RunsCheck::default())
     }
 }
 
-impl Progress {
+impl VerifyProgress {
     /// Checks one more page, and returns whether the verification is over. `is_building` recognises
     /// runs that are being written.
     fn step(
@@ -103,54 +103,56 @@ impl Progress {
         let next = env.read_long(|txn, tables| -> Result<_, ShardError> {
             let wrap = |error| env.wrap(error);
             Ok(match phase {
-                Phase::Runs(check) => match state::read(txn, tables).map_err(wrap)? {
+                VerifyPhase::Runs(check) => match state::read(txn, tables).map_err(wrap)? {
                     Some(state) => {
                         let done = check.page(txn, tables, &state, report).map_err(wrap)?;
-                        done.then(|| Phase::Garbage(GarbageCheck::default()))
+                        done.then(|| VerifyPhase::Garbage(GarbageCheck::default()))
                     }
                     None => {
                         report.problem(ProblemKind::State, || "it cannot be read".into());
-                        Some(Phase::Ids(IdsCheck::default()))
+                        Some(VerifyPhase::Ids(IdsCheck::default()))
                     }
                 },
-                Phase::Garbage(check) => {
+                VerifyPhase::Garbage(check) => {
                     let state = state::read(txn, tables).map_err(wrap)?.unwrap_or_default();
                     let is_kept = |run| state.is_live(run) || is_building(run);
                     let done = check.page(txn, tables, &is_kept, report).map_err(wrap)?;
-                    done.then(|| Phase::Ids(IdsCheck::default()))
+                    done.then(|| VerifyPhase::Ids(IdsCheck::default()))
                 }
-                Phase::Ids(check) => {
+                VerifyPhase::Ids(check) => {
                     let done = check.page(txn, tables, report).map_err(wrap)?;
-                    done.map(|(ids, postings)| Phase::Series(SeriesCheck::default(), ids, postings))
+                    done.map(|(ids, postings)| {
+                        VerifyPhase::Series(SeriesCheck::default(), ids, postings)
+                    })
                 }
-                Phase::Series(check, ids, postings) => {
+                VerifyPhase::Series(check, ids, postings) => {
                     let done = check.page(txn, tables, report).map_err(wrap)?;
                     let ids = std::mem::take(ids);
                     let postings = *postings;
                     if done {
-                        Some(Phase::Index(IndexCheck::new(ids, postings)))
+                        Some(VerifyPhase::Index(IndexCheck::new(ids, postings)))
                     } else {
                         let check = std::mem::take(check);
-                        Some(Phase::Series(check, ids, postings))
+                        Some(VerifyPhase::Series(check, ids, postings))
                     }
                 }
-                Phase::Index(check) => {
-                    check.page(txn, tables, report).map_err(wrap)?.then_some(Phase::Checksum)
+                VerifyPhase::Index(check) => {
+                    check.page(txn, tables, report).map_err(wrap)?.then_some(VerifyPhase::Checksum)
                 }
-                Phase::Checksum => {
+                VerifyPhase::Checksum => {
                     if checksum::matches(txn, tables).map_err(wrap)? == Some(false) {
                         report.problem(ProblemKind::Checksum, || precheck::MISMATCH.into());
                     }
-                    Some(Phase::Done)
+                    Some(VerifyPhase::Done)
                 }
-                Phase::Done => None,
+                VerifyPhase::Done => None,
             })
         })?;
 
         if let Some(next) = next {
             self.phase = next;
         }
-        Ok(matches!(self.phase, Phase::Done))
+        Ok(matches!(self.phase, VerifyPhase::Done))
     }
 }
 
@@ -172,7 +174,7 @@ impl Verification {
         // Begin again if the file may have been replaced since the last step. A failed audit is
         // repeated by the next step.
         if self.opening.replace(opening) != Some(opening) {
-            self.progress = Progress::default();
+            self.progress = VerifyProgress::default();
             shard.audit().inspect_err(|_| self.opening = None)?;
         }
         let done = self.progress.step(&shard.env, &|run| shard.is_building(run))?;
@@ -248,7 +250,7 @@ impl ShardStore {
     }
 
     fn verifying(&self, shard: ShardId) -> Verification {
-        Verification { shard, unread: Some(0), opening: None, progress: Progress::default() }
+        Verification { shard, unread: Some(0), opening: None, progress: VerifyProgress::default() }
     }
 
     /// Begins the asynchronous form of [`Self::verify`].
@@ -281,10 +283,10 @@ impl ShardStore {
 
 /// Verifies the shard that a compaction is working on. No other compaction can change its runs
 /// meanwhile.
-pub(crate) fn is_intact(work: Work<'_>) -> Result<bool, ShardError> {
+pub(crate) fn is_intact(work: WriteJob<'_>) -> Result<bool, ShardError> {
     read_through(&work.shard.path, 0, u64::MAX)?;
     work.shard.audit()?;
-    let mut progress = Progress::default();
+    let mut progress = VerifyProgress::default();
     while !progress.step(&work.shard.env, &|run| work.shard.is_building(run))? {
         work.check_cancelled()?;
         work.yield_cpu();
@@ -311,7 +313,7 @@ pub fn verify_dir(path: &Path) -> Result<VerifyReport, ShardError> {
     };
     read_through(path, 0, u64::MAX)?;
     audit.check_large(|_| true)?;
-    let mut progress = Progress::default();
+    let mut progress = VerifyProgress::default();
     while !progress.step(&env, &|_| false)? {}
     Ok(progress.report)
 }

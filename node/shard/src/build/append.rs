@@ -4,24 +4,24 @@
 
 use heed::{PutFlags, RwTxn};
 
-use super::work::Work;
+use super::work::WriteJob;
 use crate::{
     error::ShardError,
     fault::Step,
-    format::checksum::{Sum, TableId},
-    store::handle::Tables,
+    format::checksum::{TableChecksum, TableId},
+    store::handle::ShardTables,
 };
 
 /// Stores new entries in a table. An entry that does not sort last is inserted instead of appended,
 /// which happens if a fold has added a later run during a merge.
 pub(crate) fn append<'a>(
     txn: &mut RwTxn<'_>,
-    tables: &Tables,
+    tables: &ShardTables,
     id: TableId,
     entries: impl Iterator<Item = (&'a [u8], &'a [u8])>,
 ) -> heed::Result<()> {
     let table = tables.get(id);
-    let mut change = Sum::default();
+    let mut change = TableChecksum::default();
     let stored = table.last(txn)?.map(|(key, _)| key.to_vec()).unwrap_or_default();
     let mut last = &stored[..];
     for (key, value) in entries {
@@ -35,17 +35,17 @@ pub(crate) fn append<'a>(
 
 /// Fills the tables of a *draft*, the new file that a dense pass or a purge writes. It uses as few
 /// transactions as their size limit allows, because each transaction leaves free pages in the file.
-pub(crate) struct Appender<'a> {
-    work: Work<'a>,
+pub(crate) struct TableAppender<'a> {
+    job: WriteJob<'a>,
     /// The table, key and value of each entry that is not committed yet.
     entries: Vec<(TableId, Vec<u8>, Vec<u8>)>,
     /// The memory that `entries` takes.
     bytes: usize,
 }
 
-impl<'a> Appender<'a> {
-    pub(crate) const fn new(work: Work<'a>) -> Self {
-        Self { work, entries: Vec::new(), bytes: 0 }
+impl<'a> TableAppender<'a> {
+    pub(crate) const fn new(job: WriteJob<'a>) -> Self {
+        Self { job, entries: Vec::new(), bytes: 0 }
     }
 
     /// Adds an entry, and commits the waiting entries once they fill a transaction.
@@ -57,18 +57,18 @@ impl<'a> Appender<'a> {
     ) -> Result<(), ShardError> {
         self.bytes += key.len() + value.len() + size_of::<(TableId, Vec<u8>, Vec<u8>)>();
         self.entries.push((table, key, value));
-        if self.bytes < self.work.shard.config.txn_bytes {
+        if self.bytes < self.job.shard.config.txn_bytes {
             return Ok(());
         }
-        self.work.check_cancelled()?;
-        self.work.commit(Step::Commit, |txn, tables| self.store_rest(txn, tables))?;
+        self.job.check_cancelled()?;
+        self.job.commit(Step::Commit, |txn, tables| self.store_rest(txn, tables))?;
         self.entries = Vec::new();
         self.bytes = 0;
-        self.work.at(Step::Committed)
+        self.job.at(Step::Committed)
     }
 
     /// Stores the entries that are not committed yet.
-    pub(crate) fn store_rest(&self, txn: &mut RwTxn<'_>, tables: &Tables) -> heed::Result<()> {
+    pub(crate) fn store_rest(&self, txn: &mut RwTxn<'_>, tables: &ShardTables) -> heed::Result<()> {
         for table in [TableId::Series, TableId::Ids, TableId::Keys, TableId::Index] {
             let own = self.entries.iter().filter(|entry| entry.0 == table);
             append(txn, tables, table, own.map(|(_, key, value)| (&key[..], &value[..])))?;

@@ -10,7 +10,7 @@
 //! row groups. A series either lies within one packed group, or has only solo groups. At most one
 //! packed group and two solo groups wait in memory. A solo series whose rows turn out to be sparse
 //! continues in bundles, if the sink takes them. Groups are cut by running totals, so only a group
-//! with a single time exceeds its [`Limits`].
+//! with a single time exceeds its [`RowGroupLimits`].
 
 use std::ops::Range;
 
@@ -25,15 +25,15 @@ use quorate_protocol::{
 };
 
 use super::{
-    source::{Source, Sources, group_size},
+    source::{RowSource, RowSourceTable, group_size},
     sparse::{self, SparseSeries},
-    splice::{self, Head, add_heads, missing_columns},
+    splice::{self, SourceColumnHead, add_heads, missing_columns},
 };
 use crate::{
     config::Config,
     error::ShardError,
     format::{
-        block::{MAX_CELLS, MAX_ROWS, RowGroup, Span},
+        block::{MAX_CELLS, MAX_ROWS, RowGroup, SeriesSpan},
         series::SeriesId,
     },
 };
@@ -50,12 +50,12 @@ const PACKED_COLUMNS: usize = 256;
 /// each value. Merges and reads would otherwise mostly pass over empty slots.
 const SPARSE_PACKED_ROWS: usize = 256;
 const SLOTS_PER_VALUE: usize = 8;
-/// With [`Assembler::by_weeks`], a solo group that has this many rows ends at the next end of a
-/// week.
+/// With [`RowGroupAssembler::by_weeks`], a solo group that has this many rows ends at the next end
+/// of a week.
 const WEEKLY_ROWS: usize = 1_000;
 
-/// Receives the row groups of an [`Assembler`].
-pub(crate) trait Sink {
+/// Receives the row groups of a [`RowGroupAssembler`].
+pub(crate) trait RowGroupSink {
     /// Takes the next row group.
     fn put(&mut self, group: RowGroup) -> Result<(), ShardError>;
 
@@ -83,14 +83,14 @@ pub(crate) struct EncodedGroup {
 
 /// The maximum size of a row group.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
+pub(crate) struct RowGroupLimits {
     /// The number of rows in a group of one series.
     pub(crate) rows: usize,
     /// The approximate size when decoded, in bytes.
     pub(crate) bytes: usize,
 }
 
-impl Limits {
+impl RowGroupLimits {
     pub(crate) fn new(rows: usize, bytes: usize) -> Self {
         Self { rows: rows.clamp(1, MAX_ROWS / 2), bytes: bytes.clamp(1, 4 * MAX_CELLS) }
     }
@@ -111,30 +111,30 @@ impl Limits {
 
 /// A range of rows of one series in a source, which waits to be copied into a row group.
 #[derive(Clone, Debug)]
-struct Piece {
+struct QueuedPiece {
     series: SeriesId,
     source: u32,
     rows: Range<u32>,
 }
 
 /// Cuts the rows of successive series into row groups.
-pub(crate) struct Assembler<S> {
+pub(crate) struct RowGroupAssembler<S> {
     pub(crate) sink: S,
-    limits: Limits,
+    limits: RowGroupLimits,
     by_weeks: bool,
     /// The complete small series that wait for the next packed group.
-    packed: Vec<Piece>,
+    packed: Vec<QueuedPiece>,
     packed_rows: usize,
     packed_bytes: usize,
     packed_values: usize,
     /// The field, type and name of each column of `packed`, ascending.
-    heads: Vec<Head>,
+    heads: Vec<SourceColumnHead>,
     /// The number of the current packed group, counted from 1.
     group_number: u64,
     /// The current series, or 0 before the first.
     series: SeriesId,
     /// The rows of the current series that are in no row group yet.
-    current: Vec<Piece>,
+    current: Vec<QueuedPiece>,
     current_rows: usize,
     current_bytes: usize,
     /// Whether the current series has row groups of its own.
@@ -144,8 +144,8 @@ pub(crate) struct Assembler<S> {
     sparse: Option<SparseSeries>,
 }
 
-impl<S: Sink> Assembler<S> {
-    pub(crate) const fn new(sink: S, limits: Limits) -> Self {
+impl<S: RowGroupSink> RowGroupAssembler<S> {
+    pub(crate) const fn new(sink: S, limits: RowGroupLimits) -> Self {
         Self {
             sink,
             limits,
@@ -175,7 +175,7 @@ impl<S: Sink> Assembler<S> {
     /// Begins the next series.
     pub(crate) fn begin(
         &mut self,
-        sources: &mut Sources,
+        sources: &mut RowSourceTable,
         series: SeriesId,
     ) -> Result<(), ShardError> {
         self.end(sources)?;
@@ -186,7 +186,7 @@ impl<S: Sink> Assembler<S> {
     /// Appends a range of rows from the source with the number `source` to the current series.
     pub(crate) fn add(
         &mut self,
-        sources: &mut Sources,
+        sources: &mut RowSourceTable,
         source: u32,
         mut rows: Range<u32>,
     ) -> Result<(), ShardError> {
@@ -200,7 +200,7 @@ impl<S: Sink> Assembler<S> {
         if !self.solo && sources.get(source).is_sparse(&rows) {
             let narrow = sources.get(source).rows(rows.clone());
             let count = rows.end - rows.start;
-            let narrow = sources.add(Source::of_rows(narrow));
+            let narrow = sources.add(RowSource::of_rows(narrow));
             let added = self.add(sources, narrow, 0..count);
             sources.retire(narrow);
             return added;
@@ -222,7 +222,7 @@ impl<S: Sink> Assembler<S> {
     /// Appends rows that fit into one group, and passes on the solo groups that are complete.
     fn add_piece(
         &mut self,
-        sources: &mut Sources,
+        sources: &mut RowSourceTable,
         source: u32,
         rows: Range<u32>,
     ) -> Result<(), ShardError> {
@@ -234,7 +234,7 @@ impl<S: Sink> Assembler<S> {
         sources.hold(source);
         self.current_rows += rows.len();
         self.current_bytes += sources.get(source).size(&rows).bytes;
-        self.current.push(Piece { series: self.series, source, rows });
+        self.current.push(QueuedPiece { series: self.series, source, rows });
 
         // The series is too large to share a group. The waiting packed group has earlier series, so
         // it must reach the sink first.
@@ -259,7 +259,7 @@ impl<S: Sink> Assembler<S> {
     /// Merges sets of rows that overlap in time, and appends the result to the current series.
     pub(crate) fn add_merged(
         &mut self,
-        sources: &mut Sources,
+        sources: &mut RowSourceTable,
         row_sets: Vec<Rows>,
     ) -> Result<(), ShardError> {
         // A series with few cells is smaller in a packed block, which describes each field only
@@ -291,7 +291,7 @@ impl<S: Sink> Assembler<S> {
         for merged in Rows::merge_in_steps(row_sets) {
             // Merging never adds rows, and the rows that were read are counted in u32.
             let len = merged.len() as u32;
-            let source = sources.add(Source::of_rows(merged));
+            let source = sources.add(RowSource::of_rows(merged));
             self.add(sources, source, 0..len)?;
             sources.retire(source);
         }
@@ -300,7 +300,7 @@ impl<S: Sink> Assembler<S> {
 
     /// Switches to bundles if the waiting rows of a solo series are sparse, and returns whether it
     /// did.
-    fn turns_sparse(&mut self, sources: &mut Sources) -> bool {
+    fn turns_sparse(&mut self, sources: &mut RowSourceTable) -> bool {
         let mut heads = Vec::new();
         let mut last = None;
         for source in self.current.iter().map(|piece| sources.get(piece.source)) {
@@ -320,9 +320,9 @@ impl<S: Sink> Assembler<S> {
     }
 
     /// Switches the current series to bundles, and moves its waiting rows into `sparse`.
-    fn begin_sparse(&mut self, sources: &mut Sources) {
+    fn begin_sparse(&mut self, sources: &mut RowSourceTable) {
         let sparse = self.sparse.insert(SparseSeries::default());
-        for Piece { source, rows, .. } in self.current.drain(..) {
+        for QueuedPiece { source, rows, .. } in self.current.drain(..) {
             sparse.add(sources.get(source).borrowed(), rows.start as usize..rows.end as usize);
             sources.release(source);
         }
@@ -347,7 +347,7 @@ impl<S: Sink> Assembler<S> {
     /// Appends an encoded row group to the current series.
     pub(crate) fn add_encoded(
         &mut self,
-        sources: &mut Sources,
+        sources: &mut RowSourceTable,
         block: EncodedGroup,
     ) -> Result<(), ShardError> {
         if !self.solo {
@@ -359,17 +359,17 @@ impl<S: Sink> Assembler<S> {
     }
 
     /// Passes all waiting rows to the sink.
-    pub(crate) fn finish(mut self, sources: &mut Sources) -> Result<S, ShardError> {
+    pub(crate) fn finish(mut self, sources: &mut RowSourceTable) -> Result<S, ShardError> {
         self.end(sources)?;
         self.flush(sources)?;
         Ok(self.sink)
     }
 
     /// Passes all waiting rows of a solo series to the sink.
-    fn put_rest(&mut self, sources: &mut Sources) -> Result<(), ShardError> {
+    fn put_rest(&mut self, sources: &mut RowSourceTable) -> Result<(), ShardError> {
         while self.current_rows > 0 && !self.turns_sparse(sources) {
             // Two groups of half the size are better than a full group and a tiny one.
-            let Limits { rows, bytes } = self.limits;
+            let RowGroupLimits { rows, bytes } = self.limits;
             let groups = self.current_rows.div_ceil(rows).max(self.current_bytes.div_ceil(bytes));
             let rows = self.current_rows.div_ceil(groups);
             self.put_solo(sources, Size { rows, ..self.limits.size() })?;
@@ -380,7 +380,7 @@ impl<S: Sink> Assembler<S> {
     }
 
     /// The number of waiting rows up to the first end of a week that has enough rows on both sides.
-    fn rows_to_end_of_week(&self, sources: &Sources) -> Option<usize> {
+    fn rows_to_end_of_week(&self, sources: &RowSourceTable) -> Option<usize> {
         let pieces =
             || self.current.iter().map(|piece| (sources.get(piece.source), piece.rows.clone()));
         let mut times = pieces()
@@ -392,7 +392,11 @@ impl<S: Sink> Assembler<S> {
 
     /// Passes the first rows of the current series to the sink as one group. The group has all rows
     /// of as many timestamps as fit, and of at least one.
-    fn put_solo(&mut self, sources: &mut Sources, mut limit: Size) -> Result<(), ShardError> {
+    fn put_solo(
+        &mut self,
+        sources: &mut RowSourceTable,
+        mut limit: Size,
+    ) -> Result<(), ShardError> {
         if self.by_weeks
             && let Some(rows) = self.rows_to_end_of_week(sources)
         {
@@ -432,14 +436,14 @@ impl<S: Sink> Assembler<S> {
             whole_pieces += 1;
         }
 
-        let mut pieces: Vec<Piece> = self.current.drain(..whole_pieces).collect();
+        let mut pieces: Vec<QueuedPiece> = self.current.drain(..whole_pieces).collect();
         if let (Some(end), Some(rest)) = (cut, self.current.first_mut()) {
             sources.hold(rest.source);
-            pieces.push(Piece { rows: rest.rows.start..end, ..rest.clone() });
+            pieces.push(QueuedPiece { rows: rest.rows.start..end, ..rest.clone() });
             rest.rows.start = end;
         }
 
-        let bytes = |piece: &Piece| sources.get(piece.source).size(&piece.rows).bytes;
+        let bytes = |piece: &QueuedPiece| sources.get(piece.source).size(&piece.rows).bytes;
         self.current_bytes -= pieces.iter().map(bytes).sum::<usize>();
         self.current_rows -= pieces.iter().map(|piece| piece.rows.len()).sum::<usize>();
         self.put(sources, &pieces, &heads)
@@ -447,7 +451,7 @@ impl<S: Sink> Assembler<S> {
 
     /// Ends the current series. A solo series goes to the sink, and a small one joins the packed
     /// group.
-    fn end(&mut self, sources: &mut Sources) -> Result<(), ShardError> {
+    fn end(&mut self, sources: &mut RowSourceTable) -> Result<(), ShardError> {
         if self.solo {
             self.put_rest(sources)?;
             self.solo = false;
@@ -491,7 +495,7 @@ impl<S: Sink> Assembler<S> {
             return self.end(sources);
         }
 
-        let values = |piece: &Piece| sources.get(piece.source).values(&piece.rows);
+        let values = |piece: &QueuedPiece| sources.get(piece.source).values(&piece.rows);
         self.packed_values += self.current.iter().map(values).sum::<usize>();
         self.packed.append(&mut self.current);
         self.packed_rows += std::mem::take(&mut self.current_rows);
@@ -506,7 +510,7 @@ impl<S: Sink> Assembler<S> {
     }
 
     /// Passes the packed group to the sink.
-    fn flush(&mut self, sources: &mut Sources) -> Result<(), ShardError> {
+    fn flush(&mut self, sources: &mut RowSourceTable) -> Result<(), ShardError> {
         if self.packed.is_empty() {
             return Ok(());
         }
@@ -521,9 +525,9 @@ impl<S: Sink> Assembler<S> {
 
     fn put(
         &mut self,
-        sources: &mut Sources,
-        pieces: &[Piece],
-        heads: &[Head],
+        sources: &mut RowSourceTable,
+        pieces: &[QueuedPiece],
+        heads: &[SourceColumnHead],
     ) -> Result<(), ShardError> {
         let group = build(sources, pieces, heads);
         for piece in pieces {
@@ -534,12 +538,12 @@ impl<S: Sink> Assembler<S> {
 }
 
 /// Copies the pieces into one row group.
-fn build(sources: &Sources, pieces: &[Piece], heads: &[Head]) -> RowGroup {
+fn build(sources: &RowSourceTable, pieces: &[QueuedPiece], heads: &[SourceColumnHead]) -> RowGroup {
     // List each source once, and refer to it by its position in that list.
     let mut order: Vec<u32> = pieces.iter().map(|piece| piece.source).collect();
     order.sort_unstable();
     order.dedup();
-    let used: Vec<&Source> = order.iter().map(|number| sources.get(*number)).collect();
+    let used: Vec<&RowSource> = order.iter().map(|number| sources.get(*number)).collect();
     let ranges = pieces.iter().map(|piece| {
         // The search always succeeds, because `order` was made from the same pieces.
         let at = order.partition_point(|number| *number < piece.source);
@@ -550,14 +554,16 @@ fn build(sources: &Sources, pieces: &[Piece], heads: &[Head]) -> RowGroup {
 }
 
 /// The range of rows that each series has in the row group that is built from `pieces`.
-fn spans(pieces: &[Piece]) -> Vec<Span> {
+fn spans(pieces: &[QueuedPiece]) -> Vec<SeriesSpan> {
     let mut spans = Vec::new();
     let mut start = 0;
     for of_series in pieces.chunk_by(|a, b| a.series == b.series) {
         // A row group has far fewer rows than fit into u32.
         let rows: u32 = of_series.iter().map(|piece| piece.rows.end - piece.rows.start).sum();
         spans.extend(
-            of_series.first().map(|piece| Span { series: piece.series, rows: start..start + rows }),
+            of_series
+                .first()
+                .map(|piece| SeriesSpan { series: piece.series, rows: start..start + rows }),
         );
         start += rows;
     }

@@ -1,5 +1,6 @@
-//! *Sources* hold the decoded rows from which the row groups of a new run are copied. `Sources`
-//! gives each one a number, and counts the *pieces* (ranges of its rows) that wait to be copied.
+//! *Sources* hold the decoded rows from which the row groups of a new run are copied.
+//! `RowSourceTable` gives each one a number, and counts the *pieces* (ranges of its rows) that wait
+//! to be copied.
 //!
 //! Invariant: a source is freed only when none of its pieces waits for a row group, and it is
 //! *retired*, which means that no further pieces will be taken from it.
@@ -13,13 +14,13 @@ use quorate_protocol::{
     rows::{Rows, RowsRef, cut::Size, sparse::FEW_FIELDS},
 };
 
-use super::splice::{Head, Splice, add_heads, is_layout};
+use super::splice::{SourceColumnHead, SplicePlan, add_heads, is_layout};
 use crate::format::block::RowGroup;
 
 /// Rows of one or more series, column by column: joined measurements of batches, a decoded block,
 /// or merged rows.
 #[derive(Debug)]
-pub(crate) struct Source {
+pub(crate) struct RowSource {
     pub(crate) times: Vec<i64>,
     pub(crate) versions: Vec<Version>,
     /// The columns, ascending by (field, type).
@@ -45,7 +46,7 @@ pub(super) const fn group_size(rows: usize, columns: usize, text: usize) -> Size
     Size { rows, cells: rows * columns, bytes: rows * (16 + 8 * columns) + text }
 }
 
-impl Source {
+impl RowSource {
     fn new(times: Vec<i64>, versions: Vec<Version>, mut columns: Vec<Column>) -> Self {
         let order = |column: &Column| (column.field, column.kind());
         if !columns.is_sorted_by_key(order) {
@@ -78,7 +79,7 @@ impl Source {
     /// Copies some ranges of rows into a new source, in the given order.
     pub(crate) fn select(&self, ranges: &[Range<u32>]) -> Self {
         let selected = ranges.iter().map(|rows| (0, rows.start as usize..rows.end as usize));
-        let splice = Splice::new(selected.collect(), 1);
+        let splice = SplicePlan::new(selected.collect(), 1);
         let column = |column: &Column| Column {
             field: column.field,
             name: column.name.clone(),
@@ -204,7 +205,7 @@ impl Source {
     }
 }
 
-/// Changes ranges to the positions that their rows have in the result of [`Source::select`].
+/// Changes ranges to the positions that their rows have in the result of [`RowSource::select`].
 pub(crate) fn make_contiguous<'a>(ranges: impl Iterator<Item = &'a mut Range<u32>>) {
     let mut start = 0;
     for range in ranges {
@@ -221,7 +222,7 @@ const RECENT_LAYOUTS: usize = 8;
 /// A source, with the state of its use by one assembler.
 #[derive(Clone, Debug)]
 struct SourceEntry {
-    source: Arc<Source>,
+    source: Arc<RowSource>,
     /// The number of the last packed group to which its columns were added.
     counted_for: u64,
     /// The number of its pieces that wait for a row group.
@@ -232,19 +233,19 @@ struct SourceEntry {
 
 /// Sources by number. A clone shares their rows, for an assembler on another thread.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Sources {
+pub(crate) struct RowSourceTable {
     slots: Vec<Option<SourceEntry>>,
     /// The empty positions in `slots`, whose numbers are reused.
     free: Vec<u32>,
     /// The columns of the most recent layouts, with the newest last.
-    recent: VecDeque<(u32, Vec<Head>)>,
+    recent: VecDeque<(u32, Vec<SourceColumnHead>)>,
     /// The last layout number that was assigned.
     layouts: u32,
 }
 
-impl Sources {
+impl RowSourceTable {
     /// Stores a source, and returns its number.
-    pub(crate) fn add(&mut self, mut source: Source) -> u32 {
+    pub(crate) fn add(&mut self, mut source: RowSource) -> u32 {
         source.layout = self.layout(&source);
         let source =
             SourceEntry { source: Arc::new(source), counted_for: 0, uses: 0, retired: false };
@@ -258,7 +259,7 @@ impl Sources {
 
     /// The source with a number from [`Self::add`]. It must still be in use.
     #[expect(clippy::expect_used, reason = "the invariant of the file")]
-    pub(crate) fn get(&self, number: u32) -> &Source {
+    pub(crate) fn get(&self, number: u32) -> &RowSource {
         &self.slots[number as usize].as_ref().expect("a source stays while it is used").source
     }
 
@@ -297,7 +298,7 @@ impl Sources {
 
     /// The layout number for the source's columns. It is a new number unless a recent source had
     /// the same columns.
-    fn layout(&mut self, source: &Source) -> u32 {
+    fn layout(&mut self, source: &RowSource) -> u32 {
         let known = self.recent.iter().rev().find(|(_, heads)| is_layout(heads, source));
         if let Some((layout, _)) = known {
             return *layout;

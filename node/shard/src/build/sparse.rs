@@ -15,13 +15,13 @@ use quorate_protocol::rows::{
 };
 
 use super::{
-    assemble::{Limits, Sink},
+    assemble::{RowGroupLimits, RowGroupSink},
     source::{group_size, string_bytes},
 };
 use crate::{
     error::ShardError,
     format::{
-        block::{MAX_ROWS, RowGroup, Span},
+        block::{MAX_ROWS, RowGroup, SeriesSpan},
         series::SeriesId,
     },
 };
@@ -31,7 +31,7 @@ use crate::{
 const VALUES_PER_ROW: usize = 4;
 
 /// The maximum total size of the bundles in one block.
-pub(super) fn limit(limits: Limits) -> Size {
+pub(super) fn limit(limits: RowGroupLimits) -> Size {
     let values = (VALUES_PER_ROW * limits.rows).min(MAX_ROWS);
     Size { rows: values, cells: values, bytes: limits.bytes }
 }
@@ -56,9 +56,9 @@ impl SparseSeries {
     pub(super) fn put(
         &mut self,
         series: SeriesId,
-        limits: Limits,
+        limits: RowGroupLimits,
         are_last: bool,
-        sink: &mut impl Sink,
+        sink: &mut impl RowGroupSink,
     ) -> Result<(), ShardError> {
         let limit = limit(limits);
         let values = self.fields.values();
@@ -86,5 +86,10 @@ impl SparseSeries {
 
 fn group_of(series: SeriesId, Rows { times, versions, columns }: Rows) -> RowGroup {
     // A block has far fewer rows than fit into u32.
-    RowGroup { spans: vec![Span { series, rows: 0..times.len() as u32 }], times, versions, columns }
+    RowGroup {
+        spans: vec![SeriesSpan { series, rows: 0..times.len() as u32 }],
+        times,
+        versions,
+        columns,
+    }
 }

@@ -14,41 +14,41 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-use super::source::Source;
+use super::source::RowSource;
 
 /// The field, type and name of a column.
 #[derive(Clone, Debug)]
-pub(crate) struct Head {
+pub(crate) struct SourceColumnHead {
     field: FieldId,
     kind: FieldType,
     name: Bytes,
 }
 
-impl Head {
+impl SourceColumnHead {
     const fn key(&self) -> (FieldId, FieldType) {
         (self.field, self.kind)
     }
 }
 
-fn find(heads: &[Head], column: &Column) -> Result<usize, usize> {
-    heads.binary_search_by_key(&(column.field, column.kind()), Head::key)
+fn find(heads: &[SourceColumnHead], column: &Column) -> Result<usize, usize> {
+    heads.binary_search_by_key(&(column.field, column.kind()), SourceColumnHead::key)
 }
 
 /// Whether `source` has exactly the columns that `heads` describes, in the same order.
-pub(crate) fn is_layout(heads: &[Head], source: &Source) -> bool {
-    let same = |(head, column): (&Head, &Column)| {
+pub(crate) fn is_layout(heads: &[SourceColumnHead], source: &RowSource) -> bool {
+    let same = |(head, column): (&SourceColumnHead, &Column)| {
         head.key() == (column.field, column.kind()) && head.name == column.name
     };
     heads.len() == source.columns.len() && heads.iter().zip(&source.columns).all(same)
 }
 
 /// The number of a source's columns that `heads` lacks.
-pub(crate) fn missing_columns(heads: &[Head], source: &Source) -> usize {
+pub(crate) fn missing_columns(heads: &[SourceColumnHead], source: &RowSource) -> usize {
     source.columns.iter().filter(|column| find(heads, column).is_err()).count()
 }
 
 /// Adds the columns of a source to `heads`.
-pub(crate) fn add_heads(heads: &mut Vec<Head>, source: &Source) {
+pub(crate) fn add_heads(heads: &mut Vec<SourceColumnHead>, source: &RowSource) {
     for column in &source.columns {
         match find(heads, column) {
             // A field has only one name. Taking the smallest just keeps the result independent of
@@ -58,7 +58,7 @@ pub(crate) fn add_heads(heads: &mut Vec<Head>, source: &Source) {
             Err(at) => {
                 let field = column.field;
                 let kind = column.kind();
-                heads.insert(at, Head { field, kind, name: column.name.clone() });
+                heads.insert(at, SourceColumnHead { field, kind, name: column.name.clone() });
             }
         }
     }
@@ -70,11 +70,11 @@ pub(crate) fn add_heads(heads: &mut Vec<Head>, source: &Source) {
 /// `heads` must list every column of the sources, as [`add_heads`] collects them. A column that has
 /// no value in the copied rows is left out.
 pub(crate) fn rows<'a>(
-    sources: &[&'a Source],
+    sources: &[&'a RowSource],
     ranges: Vec<(u32, Range<usize>)>,
-    heads: &[Head],
+    heads: &[SourceColumnHead],
 ) -> Rows {
-    let splice = Splice::new(ranges, sources.len());
+    let splice = SplicePlan::new(ranges, sources.len());
     let times: Vec<_> = sources.iter().map(|source| Some(source.times.as_slice())).collect();
     let versions: Vec<_> = sources.iter().map(|source| Some(source.versions.as_slice())).collect();
     let mut rows = Rows {
@@ -87,7 +87,7 @@ pub(crate) fn rows<'a>(
         // Remember the column's index in the previous source, which often has the same layout.
         let mut layout = 0;
         let mut at = None;
-        let find = |source: &&'a Source| {
+        let find = |source: &&'a RowSource| {
             if layout == 0 || source.layout != layout {
                 let key = |column: &Column| (column.field, column.kind());
                 at = source.columns.binary_search_by_key(&head.key(), key).ok();
@@ -113,7 +113,7 @@ pub(crate) fn rows<'a>(
 const MIN_STAGED_SOURCES: usize = 8;
 
 /// A plan for concatenating ranges of rows from several sources.
-pub(crate) struct Splice {
+pub(crate) struct SplicePlan {
     /// The ranges of rows to copy, in order. Each comes with the index of its source in the `from`
     /// argument of [`Self::slots`] and similar methods.
     ranges: Vec<(u32, Range<usize>)>,
@@ -123,7 +123,7 @@ pub(crate) struct Splice {
     windows: Option<Vec<Range<usize>>>,
 }
 
-impl Splice {
+impl SplicePlan {
     /// Plans a copy of `ranges` from `sources` inputs.
     pub(crate) fn new(ranges: Vec<(u32, Range<usize>)>, sources: usize) -> Self {
         let len = ranges.iter().map(|(_, rows)| rows.len()).sum();

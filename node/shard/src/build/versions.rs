@@ -14,16 +14,16 @@ use std::{
 
 use quorate_protocol::id::Version;
 
-use super::work::Work;
+use super::work::WriteJob;
 use crate::{
     error::ShardError,
     format::{
         block::{
-            MAX_SHARED_VERSIONS, VersionIndex, VersionTable, View,
-            version_page::{self, Page},
+            BlockView, MAX_SHARED_VERSIONS, VersionIndex, VersionTable,
+            version_page::{self, VersionPage},
         },
         run::{self, BlockKey},
-        state::Run,
+        state::SortedRun,
     },
     store::handle::OpenShard,
 };
@@ -33,16 +33,16 @@ const VERSIONS_PER_READ: usize = 1_024;
 
 /// Iterates over the versions of one run in ascending order.
 struct RunVersions<'a> {
-    work: Work<'a>,
+    job: WriteJob<'a>,
     shard: &'a OpenShard,
     run: u32,
-    source: Source,
+    source: RunVersionSource,
     /// The next versions, with the lowest last.
     ready: Vec<Version>,
 }
 
 /// The place from which the next versions of a run are read.
-enum Source {
+enum RunVersionSource {
     /// The run's version table, and how many of its versions were taken.
     Table(VersionTable, usize),
     /// The number of the run's next version page.
@@ -56,7 +56,7 @@ enum Source {
 impl RunVersions<'_> {
     fn next(&mut self) -> Result<Option<Version>, ShardError> {
         if self.ready.is_empty() {
-            self.work.check_cancelled()?;
+            self.job.check_cancelled()?;
             self.ready = self.read()?;
             self.ready.reverse();
         }
@@ -66,30 +66,36 @@ impl RunVersions<'_> {
     /// Reads the next versions in ascending order, and advances `source` past them.
     fn read(&mut self) -> Result<Vec<Version>, ShardError> {
         let versions;
-        (versions, self.source) = match std::mem::replace(&mut self.source, Source::Ended) {
-            Source::Table(table, taken) => {
+        (versions, self.source) = match std::mem::replace(&mut self.source, RunVersionSource::Ended)
+        {
+            RunVersionSource::Table(table, taken) => {
                 let versions_read: Vec<_> =
                     table.versions()[taken..].iter().take(VERSIONS_PER_READ).copied().collect();
                 let taken = taken + versions_read.len();
-                (versions_read, Source::Table(table, taken))
+                (versions_read, RunVersionSource::Table(table, taken))
             }
-            Source::Pages(page) => {
+            RunVersionSource::Pages(page) => {
                 let versions_read = self.shard.with_shared(self.run, None, |shared| {
-                    let page = Page::of(shared, page).ok();
+                    let page = VersionPage::of(shared, page).ok();
                     (0..).map_while(|at| page.as_ref()?.get(at)).collect::<Vec<_>>()
                 })?;
-                (versions_read, Source::Pages(page + 1))
+                (versions_read, RunVersionSource::Pages(page + 1))
             }
-            Source::Blocks(after) => {
+            RunVersionSource::Blocks(after) => {
                 // Each round reads the whole run, so it takes as many versions as its share of the
                 // memory allows.
                 let limit =
-                    MAX_SHARED_VERSIONS.max((self.work.store.config.merge_bytes() / 64) as usize);
+                    MAX_SHARED_VERSIONS.max((self.job.store.config.merge_bytes() / 64) as usize);
                 let versions_read = self.lowest_in_blocks(after, limit)?;
                 let last = versions_read.last().copied().filter(|_| versions_read.len() == limit);
-                (versions_read, last.map_or(Source::Ended, |last| Source::Blocks(Some(last))))
+                (
+                    versions_read,
+                    last.map_or(RunVersionSource::Ended, |last| {
+                        RunVersionSource::Blocks(Some(last))
+                    }),
+                )
             }
-            Source::Ended => (Vec::new(), Source::Ended),
+            RunVersionSource::Ended => (Vec::new(), RunVersionSource::Ended),
         };
         Ok(versions)
     }
@@ -112,11 +118,11 @@ impl RunVersions<'_> {
         while let Some((next, block)) = env.read(|txn, tables| {
             run::block_after(txn, &tables.runs, key).map_err(|error| env.wrap(error))
         })? {
-            self.work.check_cancelled()?;
-            self.work.yield_cpu();
+            self.job.check_cancelled()?;
+            self.job.yield_cpu();
             key = next;
             let mut versions =
-                View::parse(&block).and_then(|view| view.versions(None)).unwrap_or_default();
+                BlockView::parse(&block).and_then(|view| view.versions(None)).unwrap_or_default();
             versions.dedup();
             found.extend(versions.into_iter().filter(|version| Some(*version) > after));
             if found.len() >= 2 * limit {
@@ -141,22 +147,22 @@ impl<'a> AllVersions<'a> {
     /// that is format 1 and one of `runs` has no version table, the result is empty, because the
     /// versions would not fit into a table.
     pub(crate) fn of(
-        work: Work<'a>,
+        job: WriteJob<'a>,
         shard: &'a OpenShard,
-        runs: &[Run],
+        runs: &[SortedRun],
         is_format_2: bool,
     ) -> Result<Self, ShardError> {
         let none = || Self { runs: Vec::new(), next: BinaryHeap::new() };
         let mut all = none();
         for run in runs {
             let source = match shard.versions(run.id)? {
-                Some(table) => Source::Table(table, 0),
+                Some(table) => RunVersionSource::Table(table, 0),
                 None if !is_format_2 => return Ok(none()),
-                None if run.is_format_2 => Source::Pages(0),
-                None => Source::Blocks(None),
+                None if run.is_format_2 => RunVersionSource::Pages(0),
+                None => RunVersionSource::Blocks(None),
             };
             let mut run_versions =
-                RunVersions { work, shard, run: run.id, source, ready: Vec::new() };
+                RunVersions { job, shard, run: run.id, source, ready: Vec::new() };
             all.next.extend(run_versions.next()?.map(|first| Reverse((first, all.runs.len()))));
             all.runs.push(run_versions);
         }
@@ -205,7 +211,7 @@ impl VersionIndex for PagedVersionIndex<'_> {
         positions.clear();
         let found = self.shard.with_shared(self.run, None, |shared| {
             // The page that was parsed last, with its number, is kept for the next version.
-            let mut last: Option<(usize, Page<'_>)> = None;
+            let mut last: Option<(usize, VersionPage<'_>)> = None;
             for equal_versions in versions.chunk_by(|a, b| a == b) {
                 // A version can only be in the last page that begins at or before it.
                 let number = self
@@ -215,7 +221,7 @@ impl VersionIndex for PagedVersionIndex<'_> {
                 let at = match &mut last {
                     Some((known, page)) if *known == number => page.find(equal_versions[0]),
                     other => other
-                        .insert((number, Page::of(shared, number).ok()?))
+                        .insert((number, VersionPage::of(shared, number).ok()?))
                         .1
                         .find(equal_versions[0]),
                 };

@@ -16,17 +16,17 @@ use heed::RwTxn;
 use tokio::time::Instant;
 
 use crate::{
-    Inner,
+    StoreState,
     compact::merge::{self, merges_are_behind},
     disk_watch::Call,
     error::ShardError,
     executor::Executor,
     fault::{Fault, Step},
-    format::{block::Density, state::Run},
+    format::{block::EncodingDensity, state::SortedRun},
     lmdb::EnvError,
     store::{
-        handle::{OpenShard, Tables},
-        slot::Slot,
+        handle::{OpenShard, ShardTables},
+        slot::ShardStateSlot,
     },
     write::fresh::share,
 };
@@ -39,23 +39,23 @@ static THREADS: LazyLock<usize> = LazyLock::new(|| {
     thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, 8)
 });
 
-impl Inner {
+impl StoreState {
     /// Stops all writes to a shard until a restart has recovered it.
-    pub(crate) fn poison(&self, slot: &Slot, cause: &dyn Display) -> ShardError {
+    pub(crate) fn poison(&self, slot: &ShardStateSlot, cause: &dyn Display) -> ShardError {
         self.open.distrust(slot.id);
         let advice = "check the disk, then restart the node";
         slot.set_poison(&format!("a sync failed ({cause}); {advice}"))
     }
 
     /// Records that a run was added, so the shard is not idle and may need a merge.
-    pub(crate) fn record_new_run(&self, slot: &Slot) -> Result<(), ShardError> {
+    pub(crate) fn record_new_run(&self, slot: &ShardStateSlot) -> Result<(), ShardError> {
         slot.set_folded();
         self.note_changed(slot)
     }
 
     /// Like [`Self::note_stored`], for a caller that has not pinned the shard. It also closes
     /// writable shards if they take too much memory.
-    pub(crate) fn note_changed(&self, slot: &Slot) -> Result<(), ShardError> {
+    pub(crate) fn note_changed(&self, slot: &ShardStateSlot) -> Result<(), ShardError> {
         let shard = self.open.pin(slot.id)?;
         shard.map_or(Ok(()), |shard| self.note_stored(slot, &shard))?;
         self.open.close_surplus();
@@ -63,7 +63,11 @@ impl Inner {
     }
 
     /// Updates the shard's size and its number of mergeable runs in memory.
-    pub(crate) fn note_stored(&self, slot: &Slot, shard: &OpenShard) -> Result<(), ShardError> {
+    pub(crate) fn note_stored(
+        &self,
+        slot: &ShardStateSlot,
+        shard: &OpenShard,
+    ) -> Result<(), ShardError> {
         slot.set_stored(shard.stored()?);
         merge::note_backlog(&self.config, slot, &shard.state()?.runs);
         Ok(())
@@ -72,9 +76,9 @@ impl Inner {
 
 /// One fold, ingest or compaction of a shard.
 #[derive(Clone, Copy)]
-pub(crate) struct Work<'a> {
-    pub(crate) store: &'a Inner,
-    pub(crate) slot: &'a Slot,
+pub(crate) struct WriteJob<'a> {
+    pub(crate) store: &'a StoreState,
+    pub(crate) slot: &'a ShardStateSlot,
     /// The open shard, or the draft of a dense pass or a purge.
     pub(crate) shard: &'a OpenShard,
     /// Whether `shard` is a draft.
@@ -83,14 +87,18 @@ pub(crate) struct Work<'a> {
     /// leaves the disk to the journal, whose syncs acknowledge writes.
     pub(crate) pause: u32,
     /// For a long compaction, the runs that it rewrites. Between its transactions, it runs urgent
-    /// merges of other, small runs ([`Inner::merge_small_runs_first`]).
-    pub(crate) long: Option<&'a [Run]>,
+    /// merges of other, small runs ([`StoreState::merge_small_runs_first`]).
+    pub(crate) long: Option<&'a [SortedRun]>,
     /// Whether other threads wait for this work.
     pub(crate) urgent: bool,
 }
 
-impl<'a> Work<'a> {
-    pub(crate) const fn new(store: &'a Inner, slot: &'a Slot, shard: &'a OpenShard) -> Self {
+impl<'a> WriteJob<'a> {
+    pub(crate) const fn new(
+        store: &'a StoreState,
+        slot: &'a ShardStateSlot,
+        shard: &'a OpenShard,
+    ) -> Self {
         Self { store, slot, shard, draft: false, pause: 0, long: None, urgent: false }
     }
 
@@ -154,14 +162,14 @@ impl<'a> Work<'a> {
 
     /// Whether writes would soon have to wait for folds, or folds for merges.
     fn is_behind(&self) -> bool {
-        let Inner { config, budget, .. } = self.store;
+        let StoreState { config, budget, .. } = self.store;
         budget.used() >= share(budget.limit(), config.slow_fresh_percent) / 2
             || merges_are_behind(config, self.slot)
     }
 
     /// The encodings for a run that is not dense.
-    pub(crate) fn density(&self) -> Density {
-        if self.is_behind() { Density::Cheap } else { Density::Balanced }
+    pub(crate) fn density(&self) -> EncodingDensity {
+        if self.is_behind() { EncodingDensity::Cheap } else { EncodingDensity::Balanced }
     }
 
     /// Gives the shard the newest format that the cluster allows, before a run is written. Returns
@@ -210,7 +218,7 @@ impl<'a> Work<'a> {
     pub(crate) fn commit<T>(
         &self,
         step: Step,
-        body: impl FnMut(&mut RwTxn<'_>, &Tables) -> heed::Result<T>,
+        body: impl FnMut(&mut RwTxn<'_>, &ShardTables) -> heed::Result<T>,
     ) -> Result<T, ShardError> {
         match self.store.probe.at(step) {
             Ok(()) => {}
@@ -236,7 +244,7 @@ impl<'a> Work<'a> {
 
     /// Deletes the blocks of dead runs, which are neither live nor being written. `among` limits
     /// this to some runs. If the store closes first, later work deletes the rest.
-    pub(crate) fn clean(&self, among: Option<&[Run]>) -> Result<(), ShardError> {
+    pub(crate) fn clean(&self, among: Option<&[SortedRun]>) -> Result<(), ShardError> {
         self.shard.forget_versions(&self.shard.state()?);
         while self.shard.has_dead(among)? {
             self.check_cancelled()?;
@@ -269,30 +277,30 @@ mod tests {
         write(1);
         let slot = store.inner.slot(SHARD).unwrap();
         let shard = store.inner.open.pin_or_create(SHARD).unwrap();
-        let work = Work::new(&store.inner, &slot, &shard);
+        let job = WriteJob::new(&store.inner, &slot, &shard);
 
-        assert!(work.may_yield());
-        assert!(!Work { draft: true, ..work }.may_yield());
-        assert!(!work.urgently().may_yield(), "others wait for it");
+        assert!(job.may_yield());
+        assert!(!WriteJob { draft: true, ..job }.may_yield());
+        assert!(!job.urgently().may_yield(), "others wait for it");
 
         slot.set_mergeable(2);
-        assert!(!work.may_yield(), "merges are behind");
+        assert!(!job.may_yield(), "merges are behind");
         slot.set_mergeable(1);
-        assert!(work.may_yield());
+        assert!(job.may_yield());
 
         let mut version = 1;
         while store.inner.budget.used() < 1_000 {
-            assert!(work.may_yield());
+            assert!(job.may_yield());
             version += 1;
             write(version);
         }
-        assert!(!work.may_yield(), "folds are behind");
+        assert!(!job.may_yield(), "folds are behind");
 
         store.inner.budget.fold(store.inner.budget.used());
-        assert!(work.may_yield());
+        assert!(job.may_yield());
 
         store.inner.cancel.cancel();
-        assert!(!work.may_yield(), "the store closes");
+        assert!(!job.may_yield(), "the store closes");
     }
 
     #[test]
@@ -305,8 +313,8 @@ mod tests {
         thread::spawn(move || {
             let slot = store.inner.slot(SHARD).unwrap();
             let shard = store.inner.open.pin_or_create(SHARD).unwrap();
-            let work = Work { pause: 360_000, ..Work::new(&store.inner, &slot, &shard) };
-            work.rest(Instant::now() - Duration::from_secs(1));
+            let job = WriteJob { pause: 360_000, ..WriteJob::new(&store.inner, &slot, &shard) };
+            job.rest(Instant::now() - Duration::from_secs(1));
             rested.send(()).unwrap();
         });
         over.recv_timeout(Duration::from_secs(60)).unwrap();

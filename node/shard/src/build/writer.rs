@@ -19,26 +19,26 @@ use quorate_protocol::id::Version;
 
 use super::{
     append::append,
-    assemble::{EncodedGroup, SOLO_ROWS, Sink},
+    assemble::{EncodedGroup, RowGroupSink, SOLO_ROWS},
     source::string_bytes,
     threads,
     versions::{AllVersions, PagedVersionIndex},
-    work::Work,
+    work::WriteJob,
 };
 use crate::{
     error::ShardError,
     fault::Step,
     format::{
         block::{
-            self, BlockError, Density, Lists, MAX_SHARED_VERSIONS, Options, RowGroup, Scratch,
-            VersionIndex, VersionTable, View, version_page,
+            self, BlockScratch, BlockView, EncodeOptions, EncodingDensity, InvalidBlock,
+            MAX_SHARED_VERSIONS, RowGroup, SharedLists, VersionIndex, VersionTable, version_page,
         },
         checksum::TableId,
         run::{self, BlockKey, KEY_LEN},
         series::SeriesId,
-        state::Run,
+        state::SortedRun,
     },
-    store::handle::{OpenShard, RunGuard, Tables},
+    store::handle::{OpenShard, RunGuard, ShardTables},
 };
 
 /// The number of cells (field values) to encode that justifies starting another thread. As 8-byte
@@ -54,11 +54,11 @@ const CELLS_PER_VERSION: usize = 32;
 pub(crate) type NewBlock = ([u8; KEY_LEN], Vec<u8>);
 
 /// Writes one run.
-pub(crate) struct Writer<'a> {
-    work: Work<'a>,
+pub(crate) struct SortedRunWriter<'a> {
+    job: WriteJob<'a>,
     building: RunGuard<'a>,
-    run: Run,
-    encoder: Encoder<'a>,
+    run: SortedRun,
+    encoder: RowGroupEncoder<'a>,
     /// The row groups that wait to be encoded until there are enough to keep all threads busy. The
     /// next field is their size, in units of 8 bytes.
     waiting: Vec<RowGroup>,
@@ -73,26 +73,26 @@ pub(crate) struct Writer<'a> {
     after: (SeriesId, i64),
 }
 
-/// Encodes row groups for a [`Writer`], on any thread.
-pub(crate) struct Encoder<'a> {
-    work: Work<'a>,
-    density: Density,
+/// Encodes row groups for a [`SortedRunWriter`], on any thread.
+pub(crate) struct RowGroupEncoder<'a> {
+    job: WriteJob<'a>,
+    density: EncodingDensity,
     is_format_2: bool,
     /// Finds the position of a version among those that the run stores for all its blocks.
     versions: Option<Arc<dyn VersionIndex + Send + Sync + 'a>>,
     /// The lists of times or versions that several blocks share. Format 1 has none.
-    lists: Option<Arc<Lists>>,
-    scratch: Scratch,
-    /// The blocks that wait for [`Writer::append`], each with the time of its first row.
+    lists: Option<Arc<SharedLists>>,
+    scratch: BlockScratch,
+    /// The blocks that wait for [`SortedRunWriter::append`], each with the time of its first row.
     blocks: Vec<(i64, EncodedGroup)>,
 }
 
-impl Encoder<'_> {
+impl RowGroupEncoder<'_> {
     /// Creates another encoder for the same run, to be used on another thread.
     pub(crate) fn fork(&self) -> Self {
         let versions = self.versions.clone();
         let lists = self.lists.clone();
-        Self { versions, lists, scratch: Scratch::default(), blocks: Vec::new(), ..*self }
+        Self { versions, lists, scratch: BlockScratch::default(), blocks: Vec::new(), ..*self }
     }
 
     /// Encodes `groups` as one block, and returns it with the time of its first row. Returns `None`
@@ -100,7 +100,7 @@ impl Encoder<'_> {
     fn encode(&mut self, groups: &[RowGroup]) -> Option<(i64, EncodedGroup)> {
         let (series, start) = run::start_of(groups)?;
         let shares = !matches!(groups, [group] if self.stands_alone(group));
-        let options = Options {
+        let options = EncodeOptions {
             density: self.density,
             is_format_2: self.is_format_2,
             versions: self
@@ -125,14 +125,14 @@ impl Encoder<'_> {
         group.spans.len() == 1
             && group.times.len() >= SOLO_ROWS
             && match self.density {
-                Density::Cheap => true,
-                Density::Balanced => changes() * CELLS_PER_VERSION <= cells,
-                Density::Dense => false,
+                EncodingDensity::Cheap => true,
+                EncodingDensity::Balanced => changes() * CELLS_PER_VERSION <= cells,
+                EncodingDensity::Dense => false,
             }
     }
 }
 
-impl Sink for Encoder<'_> {
+impl RowGroupSink for RowGroupEncoder<'_> {
     fn put(&mut self, group: RowGroup) -> Result<(), ShardError> {
         self.put_bundles(vec![group])
     }
@@ -142,8 +142,8 @@ impl Sink for Encoder<'_> {
     }
 
     fn put_bundles(&mut self, bundles: Vec<RowGroup>) -> Result<(), ShardError> {
-        self.work.check_cancelled()?;
-        self.work.yield_cpu();
+        self.job.check_cancelled()?;
+        self.job.yield_cpu();
         let block = self.encode(&bundles);
         self.blocks.extend(block);
         Ok(())
@@ -159,52 +159,55 @@ impl Sink for Encoder<'_> {
 pub(crate) struct FinishedRun<'a> {
     pub(crate) blocks: Vec<NewBlock>,
     /// The description of the run for the shard's list of runs, or `None` if the run has no blocks.
-    pub(crate) run: Option<Run>,
+    pub(crate) run: Option<SortedRun>,
     _building: RunGuard<'a>,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> SortedRunWriter<'a> {
     /// Starts a run for new rows with these versions, in any order.
-    pub(crate) fn for_rows(work: Work<'a>, mut versions: Vec<Version>) -> Result<Self, ShardError> {
+    pub(crate) fn for_rows(
+        job: WriteJob<'a>,
+        mut versions: Vec<Version>,
+    ) -> Result<Self, ShardError> {
         versions.sort_unstable();
         versions.dedup();
-        Self::new(work, work.density(), work.raise_format()?, versions.into_iter().map(Ok))
+        Self::new(job, job.density(), job.raise_format()?, versions.into_iter().map(Ok))
     }
 
     /// Starts a new run that will hold the rows of the existing `runs` of a shard.
     pub(crate) fn for_runs(
-        work: Work<'a>,
-        density: Density,
+        job: WriteJob<'a>,
+        density: EncodingDensity,
         shard: &OpenShard,
-        runs: &[Run],
+        runs: &[SortedRun],
     ) -> Result<Self, ShardError> {
-        let is_format_2 = work.raise_format()?;
-        Self::new(work, density, is_format_2, AllVersions::of(work, shard, runs, is_format_2)?)
+        let is_format_2 = job.raise_format()?;
+        Self::new(job, density, is_format_2, AllVersions::of(job, shard, runs, is_format_2)?)
     }
 
     /// Starts a new run that will replace `run`, and hold some or all of its rows. It has the same
     /// format and the same table of versions, so each version keeps its index in that table.
     pub(crate) fn for_rest(
-        work: Work<'a>,
+        job: WriteJob<'a>,
         shard: &OpenShard,
-        run: &Run,
+        run: &SortedRun,
     ) -> Result<Self, ShardError> {
-        let density = if run.dense { Density::Dense } else { work.density() };
-        let versions = AllVersions::of(work, shard, &[*run], run.is_format_2)?;
-        Self::new(work, density, run.is_format_2, versions)
+        let density = if run.dense { EncodingDensity::Dense } else { job.density() };
+        let versions = AllVersions::of(job, shard, &[*run], run.is_format_2)?;
+        Self::new(job, density, run.is_format_2, versions)
     }
 
     fn new(
-        work: Work<'a>,
-        density: Density,
+        job: WriteJob<'a>,
+        density: EncodingDensity,
         is_format_2: bool,
         versions: impl Iterator<Item = Result<Version, ShardError>>,
     ) -> Result<Self, ShardError> {
-        let building = work.shard.begin_run();
-        let run = Run {
+        let building = job.shard.begin_run();
+        let run = SortedRun {
             id: building.run(),
             damaged: false,
-            dense: density == Density::Dense,
+            dense: density == EncodingDensity::Dense,
             is_format_2,
             blocks: 0,
             rows: 0,
@@ -213,18 +216,18 @@ impl<'a> Writer<'a> {
             max_time: i64::MIN,
         };
         let lists = is_format_2.then(Arc::default);
-        let encoder = Encoder {
-            work,
+        let encoder = RowGroupEncoder {
+            job,
             density,
             is_format_2,
             versions: None,
             lists,
-            scratch: Scratch::default(),
+            scratch: BlockScratch::default(),
             blocks: Vec::new(),
         };
 
         let mut writer = Self {
-            work,
+            job,
             building,
             run,
             encoder,
@@ -279,7 +282,7 @@ impl<'a> Writer<'a> {
 
         // Commit the pages of versions now, because the encoders read them from the file.
         self.commit()?;
-        let index = PagedVersionIndex { shard: self.work.shard, run: self.run.id, firsts };
+        let index = PagedVersionIndex { shard: self.job.shard, run: self.run.id, firsts };
         self.encoder.versions = Some(Arc::new(index));
         Ok(())
     }
@@ -306,7 +309,7 @@ impl<'a> Writer<'a> {
     /// Queues an entry. The waiting entries are committed first if it would overfill their
     /// transaction.
     fn add(&mut self, key: BlockKey, value: Vec<u8>) -> Result<(), ShardError> {
-        if self.pending_bytes + value.len() > self.work.shard.config.txn_bytes {
+        if self.pending_bytes + value.len() > self.job.shard.config.txn_bytes {
             self.commit()?;
         }
         self.pending_bytes += value.len();
@@ -316,7 +319,7 @@ impl<'a> Writer<'a> {
 
     /// Creates an encoder for this run. Pass it to [`Self::append`] to add the blocks that it has
     /// encoded.
-    pub(crate) fn encoder(&self) -> Encoder<'a> {
+    pub(crate) fn encoder(&self) -> RowGroupEncoder<'a> {
         self.encoder.fork()
     }
 
@@ -326,7 +329,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Adds the blocks of an encoder.
-    pub(crate) fn append(&mut self, encoder: Encoder<'_>) -> Result<(), ShardError> {
+    pub(crate) fn append(&mut self, encoder: RowGroupEncoder<'_>) -> Result<(), ShardError> {
         self.encode_waiting()?;
         encoder.blocks.into_iter().try_for_each(|(start, block)| self.push(start, block))
     }
@@ -339,7 +342,7 @@ impl<'a> Writer<'a> {
         let groups = std::mem::take(&mut self.waiting);
         let encoder = self.encoder();
         let useful = std::mem::take(&mut self.waiting_cells).div_ceil(CELLS_PER_THREAD);
-        let threads = self.work.threads().min(useful.max(groups.len() / GROUPS_PER_THREAD));
+        let threads = self.job.threads().min(useful.max(groups.len() / GROUPS_PER_THREAD));
         let encode = |group: RowGroup| encoder.fork().encode(&[group]);
         threads::in_order(threads, groups.into_iter(), encode, |block| {
             block.map_or(Ok(()), |(start, block)| self.push(start, block))
@@ -350,8 +353,8 @@ impl<'a> Writer<'a> {
     pub(crate) fn push(&mut self, start: i64, block: EncodedGroup) -> Result<(), ShardError> {
         self.check(start, &block).map_err(|why| ShardError::UnreadableBlock(why.to_string()))?;
         let EncodedGroup { series, times, rows, bytes: block } = block;
-        self.work.check_cancelled()?;
-        self.work.yield_cpu();
+        self.job.check_cancelled()?;
+        self.job.yield_cpu();
         self.run.blocks += 1;
         self.run.rows += rows as u64;
         self.run.bytes += block.len() as u64;
@@ -359,7 +362,9 @@ impl<'a> Writer<'a> {
         self.run.max_time = self.run.max_time.max(times.1);
         // Store the new lists of times or versions that blocks share. A block's lists are created
         // while it is encoded, so this includes every list that the block refers to.
-        for (slot, list) in self.encoder.lists.as_deref().map(Lists::take_new).unwrap_or_default() {
+        for (slot, list) in
+            self.encoder.lists.as_deref().map(SharedLists::take_new).unwrap_or_default()
+        {
             self.add_shared(slot, list)?;
         }
         self.add(BlockKey { run: self.run.id, series, start }, block)
@@ -367,14 +372,14 @@ impl<'a> Writer<'a> {
 
     /// Checks a block as a reader does before it decodes any values, and compares it with its key
     /// and with the block before.
-    fn check(&mut self, start: i64, block: &EncodedGroup) -> Result<(), BlockError> {
-        let max_block_cells = self.work.store.max_block_cells.load(Ordering::Relaxed);
-        let view = View::parse(&block.bytes)?.within(max_block_cells)?;
+    fn check(&mut self, start: i64, block: &EncodedGroup) -> Result<(), InvalidBlock> {
+        let max_block_cells = self.job.store.max_block_cells.load(Ordering::Relaxed);
+        let view = BlockView::parse(&block.bytes)?.within(max_block_cells)?;
         let spans = view.spans();
         let times = view.time_range();
         let first = spans.first().map(|span| span.series);
         if (first, times, view.rows()) != (Some(block.series), block.times, block.rows) {
-            return Err(BlockError::Invalid("its head does not describe its rows"));
+            return Err(InvalidBlock::Invalid("its head does not describe its rows"));
         }
         // If a block has several series, none of them may have another block in the run. So such a
         // block counts as covering all times of its series.
@@ -383,7 +388,7 @@ impl<'a> Writer<'a> {
             _ => ((block.series, start), (block.series, times.1)),
         };
         if from <= std::mem::replace(&mut self.after, to) {
-            return Err(BlockError::Invalid("it overlaps the block before"));
+            return Err(InvalidBlock::Invalid("it overlaps the block before"));
         }
         Ok(())
     }
@@ -394,9 +399,9 @@ impl<'a> Writer<'a> {
         }
         let blocks = std::mem::take(&mut self.pending);
         self.pending_bytes = 0;
-        let work = &self.work;
-        work.commit(Step::Commit, |txn, tables| store(work, txn, tables, &blocks))?;
-        self.work.at(Step::Committed)
+        let job = &self.job;
+        job.commit(Step::Commit, |txn, tables| store(job, txn, tables, &blocks))?;
+        self.job.at(Step::Committed)
     }
 
     /// Ends the run, and returns its last blocks, which fit into one transaction.
@@ -411,9 +416,9 @@ impl<'a> Writer<'a> {
     }
 }
 
-impl Sink for Writer<'_> {
+impl RowGroupSink for SortedRunWriter<'_> {
     fn put(&mut self, group: RowGroup) -> Result<(), ShardError> {
-        let threads = self.work.threads();
+        let threads = self.job.threads();
         if threads == 1 {
             return self.put_bundles(vec![group]);
         }
@@ -447,11 +452,11 @@ impl Sink for Writer<'_> {
 
 /// Appends `blocks` to the shard's table of runs, within the transaction `txn`.
 pub(crate) fn store(
-    work: &Work<'_>,
+    job: &WriteJob<'_>,
     txn: &mut RwTxn<'_>,
-    tables: &Tables,
+    tables: &ShardTables,
     blocks: &[NewBlock],
 ) -> heed::Result<()> {
     let blocks = blocks.iter().map(|(key, block)| (&key[..], &block[..]));
-    append(txn, tables, TableId::Runs, blocks.inspect(|_| work.yield_cpu()))
+    append(txn, tables, TableId::Runs, blocks.inspect(|_| job.yield_cpu()))
 }

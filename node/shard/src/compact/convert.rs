@@ -16,17 +16,17 @@ use quorate_protocol::{boxed, id::ShardId, rows::Rows};
 
 use super::cursor::CursorError;
 use crate::{
-    Inner, ShardStore,
-    build::work::Work,
+    ShardStore, StoreState,
+    build::work::WriteJob,
     error::ShardError,
     format::{
         directory::{self, FORMAT, io_error},
         run::{self, BlockKey, StoredBlock},
         series,
-        state::{Run, StateRecord},
+        state::{SortedRun, StateRecord},
     },
-    read::digest::stored::Buckets,
-    store::{handle::OpenShard, slot::Slot},
+    read::digest::stored::DigestBuckets,
+    store::{handle::OpenShard, slot::ShardStateSlot},
 };
 
 /// The outcome of a request to convert a shard.
@@ -73,14 +73,13 @@ impl ShardStore {
     pub async fn convert(&self, shard: ShardId) -> Result<Conversion, ShardError> {
         let inner = Arc::clone(&self.inner);
         let Some(slot) = inner.slot(shard) else { return Ok(Conversion::NotNeeded) };
-        let work =
-            move || inner.convert(&slot).map_err(|error| inner.stop_if_damaged(&slot, error));
-        self.inner.executor.run(work).await?
+        let job = move || inner.convert(&slot).map_err(|error| inner.stop_if_damaged(&slot, error));
+        self.inner.executor.run(job).await?
     }
 }
 
-impl Inner {
-    fn convert(&self, slot: &Slot) -> Result<Conversion, ShardError> {
+impl StoreState {
+    fn convert(&self, slot: &ShardStateSlot) -> Result<Conversion, ShardError> {
         let read_state =
             || self.open.pin(slot.id)?.map_or(Ok(StateRecord::default()), |shard| shard.state());
         let file = self.open.path(slot.id).join("data.mdb");
@@ -118,20 +117,20 @@ pub(super) fn is_due(state: &StateRecord) -> bool {
 /// new file is then compared with `merged_digests`, which the dense pass computed from the merged
 /// rows as it wrote them.
 pub(super) fn compare(
-    work: Work<'_>,
+    job: WriteJob<'_>,
     old: &OpenShard,
     state: &StateRecord,
-    merged_digests: Option<Buckets>,
+    merged_digests: Option<DigestBuckets>,
 ) -> Result<(), CursorError> {
     let expected = match &state.runs[..] {
-        [only_run] => compute_digests(work, old, &[*only_run], state)?,
+        [only_run] => compute_digests(job, old, &[*only_run], state)?,
         _ => merged_digests,
     };
-    let found = match compute_digests(work, work.shard, &work.shard.state()?.runs, state) {
+    let found = match compute_digests(job, job.shard, &job.shard.state()?.runs, state) {
         Err(CursorError::DamagedBlock(_)) => None,
         other => other?,
     };
-    if found.is_some() && found == expected && work.shard.tables_agree(work)? {
+    if found.is_some() && found == expected && job.shard.tables_agree(job)? {
         return Ok(());
     }
 
@@ -144,13 +143,13 @@ pub(super) fn compare(
 /// buckets of the digests cover the runs of `state`. Returns `None` if a series has no key, or a
 /// time lies outside all buckets.
 fn compute_digests(
-    work: Work<'_>,
+    job: WriteJob<'_>,
     shard: &OpenShard,
-    runs: &[Run],
+    runs: &[SortedRun],
     state: &StateRecord,
-) -> Result<Option<Buckets>, CursorError> {
+) -> Result<Option<DigestBuckets>, CursorError> {
     let env = &shard.env;
-    let mut buckets = Buckets::over(state);
+    let mut buckets = DigestBuckets::over(state);
 
     for run in runs {
         let table = shard.versions(run.id)?;
@@ -158,8 +157,8 @@ fn compute_digests(
         while let Some((key, bytes)) = env.read(|txn, tables| {
             run::block_after(txn, &tables.runs, after).map_err(|error| env.wrap(error))
         })? {
-            work.check_cancelled()?;
-            work.yield_cpu();
+            job.check_cancelled()?;
+            job.yield_cpu();
             after = key;
             let Some(groups) = shard.decode(key, &bytes, table.as_ref())? else {
                 return Err(CursorError::DamagedBlock(Box::new(StoredBlock { key, bytes })));

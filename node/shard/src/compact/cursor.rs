@@ -1,9 +1,10 @@
 //! Reads a run block by block, for a merge or a dense pass.
 //!
-//! A merge reads the series in the order of their ids, with `Cursor::series`. A dense pass needs
-//! them in the order of their keys, so it uses `Cursor::read_ahead` and `Cursor::seek`. A *packed*
-//! block holds several small series, and a *span* is the range of rows of one series in a block.
-//! Decoded rows are kept in the caller's `Sources`, which identifies them by number.
+//! A merge reads the series in the order of their ids, with `CompactionCursor::series`. A dense
+//! pass needs them in the order of their keys, so it uses `CompactionCursor::read_ahead` and
+//! `CompactionCursor::seek`. A *packed* block holds several small series, and a *span* is the range
+//! of rows of one series in a block. Decoded rows are kept in the caller's `RowSourceTable`, which
+//! identifies them by number.
 //!
 //! Invariants: each block is read in its own read transaction. A cursor has one block in memory,
 //! and the rows that it has read ahead. A block of one series stays encoded until its rows are
@@ -16,11 +17,11 @@ use quorate_protocol::rows::Rows;
 use crate::{
     build::{
         assemble::{EncodedGroup, SOLO_ROWS},
-        source::{Source, Sources, make_contiguous},
+        source::{RowSource, RowSourceTable, make_contiguous},
     },
     error::ShardError,
     format::{
-        block::{RowGroup, Span, VersionTable, View},
+        block::{BlockView, RowGroup, SeriesSpan, VersionTable},
         run::{self, BlockKey, StoredBlock},
         series::SeriesId,
     },
@@ -59,27 +60,28 @@ impl From<EnvError> for CursorError {
 }
 
 /// A block that was read.
-struct Block {
+struct LoadedBlock {
     key: BlockKey,
-    spans: Vec<Span>,
-    content: Content,
+    spans: Vec<SeriesSpan>,
+    content: BlockContent,
 }
 
 /// The form in which the rows of a block are held in memory.
-enum Content {
+enum BlockContent {
     /// A block of one series, none of whose rows were consumed.
-    Encoded { bytes: Vec<u8>, times: (i64, i64), kind: Kind },
+    Encoded { bytes: Vec<u8>, times: (i64, i64), kind: SoloBlockKind },
     /// The decoded rows, in the source with this number.
     Decoded(u32),
     /// The remaining rows of a sparse block, of which there is at least one.
     Bundles(Vec<Rows>),
-    /// Rows that [`Cursor::read_ahead`] has copied into this source, which has other series too.
+    /// Rows that [`CompactionCursor::read_ahead`] has copied into this source, which has other
+    /// series too.
     Ahead(u32),
 }
 
 /// How a block of one series can be passed on.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum SoloBlockKind {
     /// The block is large and needs nothing from its run, so a merge can copy it.
     Movable,
     /// The block stores its series as bundles, each with some of the fields and only their rows.
@@ -97,22 +99,22 @@ enum RowLocation {
     Copied(u32, Range<u32>),
 }
 
-impl Block {
+impl LoadedBlock {
     /// Gives up the source that holds the block's decoded rows.
-    fn discard(self, sources: &mut Sources) {
-        if let Content::Decoded(source) = self.content {
+    fn discard(self, sources: &mut RowSourceTable) {
+        if let BlockContent::Decoded(source) = self.content {
             sources.retire(source);
         }
     }
 }
 
 /// A position in a run.
-pub(crate) struct Cursor<'a> {
+pub(crate) struct CompactionCursor<'a> {
     shard: &'a OpenShard,
     versions: Option<VersionTable>,
     /// Whether blocks may be copied to the new run without decoding.
     may_copy_blocks: bool,
-    block: Option<Block>,
+    block: Option<LoadedBlock>,
     /// The series that [`Self::read_ahead`] has found, ascending. The next field lists the sources
     /// with their copied rows.
     locations: Vec<(SeriesId, RowLocation)>,
@@ -130,7 +132,7 @@ pub(crate) struct Cursor<'a> {
     pub(super) blocks_read: u64,
 }
 
-impl<'a> Cursor<'a> {
+impl<'a> CompactionCursor<'a> {
     /// Creates a cursor before the first series of a run.
     pub(crate) fn new(
         shard: &'a OpenShard,
@@ -156,7 +158,7 @@ impl<'a> Cursor<'a> {
     /// in the range.
     pub(super) fn restrict(
         &mut self,
-        sources: &mut Sources,
+        sources: &mut RowSourceTable,
         range: &Range<SeriesId>,
     ) -> Result<(), CursorError> {
         self.end = range.end;
@@ -172,7 +174,7 @@ impl<'a> Cursor<'a> {
     /// The series of the next row, or `None` at the end. It reads the next block if necessary.
     pub(crate) fn series(
         &mut self,
-        sources: &mut Sources,
+        sources: &mut RowSourceTable,
     ) -> Result<Option<SeriesId>, CursorError> {
         if self.remaining.is_none() && !self.ended {
             let after = self.after;
@@ -208,7 +210,7 @@ impl<'a> Cursor<'a> {
     /// not fit.
     pub(super) fn read_ahead(
         &mut self,
-        sources: &mut Sources,
+        sources: &mut RowSourceTable,
         wanted: &[SeriesId],
         free_bytes: &mut usize,
     ) -> Result<bool, CursorError> {
@@ -226,19 +228,21 @@ impl<'a> Cursor<'a> {
             let block = self.open(sources, key, bytes)?;
             last = block.spans.last().map(|span| (key, span.series));
 
-            let is_wanted = |span: &&Span| wanted[at..].binary_search(&span.series).is_ok();
-            let mut spans: Vec<Span> = block.spans.iter().filter(is_wanted).cloned().collect();
+            let is_wanted = |span: &&SeriesSpan| wanted[at..].binary_search(&span.series).is_ok();
+            let mut spans: Vec<SeriesSpan> =
+                block.spans.iter().filter(is_wanted).cloned().collect();
 
             let mut bytes = 0;
             match block.content {
-                Content::Decoded(source) if block.spans.len() > 1 && !spans.is_empty() => {
+                BlockContent::Decoded(source) if block.spans.len() > 1 && !spans.is_empty() => {
                     let ranges: Vec<_> = spans.iter().map(|span| span.rows.clone()).collect();
                     let copy = sources.get(source).extract(&ranges);
                     bytes = copy.bytes() + spans.len() * size_of::<(SeriesId, RowLocation)>();
                     let copy = sources.add(copy);
                     self.copies.push(copy);
                     make_contiguous(spans.iter_mut().map(|span| &mut span.rows));
-                    let location = |span: Span| (span.series, RowLocation::Copied(copy, span.rows));
+                    let location =
+                        |span: SeriesSpan| (span.series, RowLocation::Copied(copy, span.rows));
                     self.locations.extend(spans.into_iter().map(location));
                 }
                 _ => {
@@ -255,7 +259,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Frees the rows that were read ahead.
-    pub(super) fn forget_ahead(&mut self, sources: &mut Sources) {
+    pub(super) fn forget_ahead(&mut self, sources: &mut RowSourceTable) {
         self.locations.clear();
         self.copies.drain(..).for_each(|source| sources.retire(source));
     }
@@ -264,7 +268,7 @@ impl<'a> Cursor<'a> {
     /// The cursor ends with that series.
     pub(super) fn seek(
         &mut self,
-        sources: &mut Sources,
+        sources: &mut RowSourceTable,
         series: SeriesId,
     ) -> Result<(), CursorError> {
         self.remaining = None;
@@ -274,10 +278,10 @@ impl<'a> Cursor<'a> {
             return Ok(());
         };
         if let RowLocation::Copied(source, rows) = self.locations[at].1.clone() {
-            let spans = vec![Span { series, rows }];
+            let spans = vec![SeriesSpan { series, rows }];
             self.enter(
                 sources,
-                Block { key: self.after, spans, content: Content::Ahead(source) },
+                LoadedBlock { key: self.after, spans, content: BlockContent::Ahead(source) },
                 0,
             );
             self.ended = true;
@@ -291,7 +295,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Makes a block the current one, and moves to its span with the index `span`.
-    fn enter(&mut self, sources: &mut Sources, block: Block, span: usize) {
+    fn enter(&mut self, sources: &mut RowSourceTable, block: LoadedBlock, span: usize) {
         self.after = block.key;
         self.remaining = block.spans.get(span).map(|of| (span, of.rows.clone()));
         self.ended = false;
@@ -304,28 +308,36 @@ impl<'a> Cursor<'a> {
     /// decoded.
     fn open(
         &self,
-        sources: &mut Sources,
+        sources: &mut RowSourceTable,
         key: BlockKey,
         bytes: Vec<u8>,
-    ) -> Result<Block, CursorError> {
-        if let Ok(view) = View::parse(&bytes)
+    ) -> Result<LoadedBlock, CursorError> {
+        if let Ok(view) = BlockView::parse(&bytes)
             && let [span] = view.spans()
             && (span.series, view.time_range().0) == (key.series, key.start)
         {
             let kind = if view.is_sparse() {
-                Kind::Sparse
+                SoloBlockKind::Sparse
             } else if view.rows() >= SOLO_ROWS && view.is_self_contained() {
-                Kind::Movable
+                SoloBlockKind::Movable
             } else {
-                Kind::Other
+                SoloBlockKind::Other
             };
             let spans = view.spans().to_vec();
             let times = view.time_range();
-            return Ok(Block { key, spans, content: Content::Encoded { bytes, times, kind } });
+            return Ok(LoadedBlock {
+                key,
+                spans,
+                content: BlockContent::Encoded { bytes, times, kind },
+            });
         }
         let mut group = self.decode(key, bytes)?.swap_remove(0);
         let spans = std::mem::take(&mut group.spans);
-        Ok(Block { key, spans, content: Content::Decoded(sources.add(Source::of_block(group))) })
+        Ok(LoadedBlock {
+            key,
+            spans,
+            content: BlockContent::Decoded(sources.add(RowSource::of_block(group))),
+        })
     }
 
     /// Decodes a block. Returns at least one row group, and several only for a sparse block.
@@ -335,8 +347,8 @@ impl<'a> Cursor<'a> {
     }
 
     /// Decodes the current block, unless that was done.
-    fn decode_current(&mut self, sources: &mut Sources) -> Result<(), CursorError> {
-        let Some(Block { key, content: Content::Encoded { bytes, kind, .. }, .. }) =
+    fn decode_current(&mut self, sources: &mut RowSourceTable) -> Result<(), CursorError> {
+        let Some(LoadedBlock { key, content: BlockContent::Encoded { bytes, kind, .. }, .. }) =
             &mut self.block
         else {
             return Ok(());
@@ -346,32 +358,38 @@ impl<'a> Cursor<'a> {
         let kind = *kind;
         let mut groups = self.decode(key, bytes)?;
         let content = match kind {
-            Kind::Sparse => Content::Bundles(groups.into_iter().map(RowGroup::into_rows).collect()),
-            _ => Content::Decoded(sources.add(Source::of_block(groups.swap_remove(0)))),
+            SoloBlockKind::Sparse => {
+                BlockContent::Bundles(groups.into_iter().map(RowGroup::into_rows).collect())
+            }
+            _ => BlockContent::Decoded(sources.add(RowSource::of_block(groups.swap_remove(0)))),
         };
-        self.block = self.block.take().map(|block| Block { content, ..block });
+        self.block = self.block.take().map(|block| LoadedBlock { content, ..block });
         Ok(())
     }
 
     /// Whether the current block is sparse, so that only [`Self::take_row_sets`] can return its
     /// rows.
     pub(crate) const fn is_sparse(&self) -> bool {
-        use Content::{Bundles, Encoded};
+        use BlockContent::{Bundles, Encoded};
         matches!(
             self.block,
-            Some(Block { content: Bundles(_) | Encoded { kind: Kind::Sparse, .. }, .. })
+            Some(LoadedBlock {
+                content: Bundles(_) | Encoded { kind: SoloBlockKind::Sparse, .. },
+                ..
+            })
         )
     }
 
     /// Takes the current series' rows in the current block, up to and including the time `last`.
     pub(crate) fn take_row_sets(
         &mut self,
-        sources: &mut Sources,
+        sources: &mut RowSourceTable,
         last: i64,
     ) -> Result<Vec<Rows>, CursorError> {
         let (source, rows) = self.rows(sources)?;
         let end = last.saturating_add(1);
-        let Some(Block { content: Content::Bundles(bundles), .. }) = &mut self.block else {
+        let Some(LoadedBlock { content: BlockContent::Bundles(bundles), .. }) = &mut self.block
+        else {
             let count = sources.get(source).before(rows.clone(), end);
             let row_set = sources.get(source).rows(rows.start..rows.start + count);
             self.consume(sources, count);
@@ -396,7 +414,7 @@ impl<'a> Cursor<'a> {
     /// The first and the last time of the series' remaining rows in the current block.
     pub(crate) fn times(
         &mut self,
-        sources: &mut Sources,
+        sources: &mut RowSourceTable,
         series: SeriesId,
     ) -> Result<Option<(i64, i64)>, CursorError> {
         if self.series(sources)? != Some(series) {
@@ -405,31 +423,37 @@ impl<'a> Cursor<'a> {
         let Some((_, rows)) = &self.remaining else { return Ok(None) };
         let Some(block) = &self.block else { return Ok(None) };
         Ok(Some(match &block.content {
-            Content::Encoded { times, .. } => *times,
-            Content::Bundles(bundles) => {
+            BlockContent::Encoded { times, .. } => *times,
+            BlockContent::Bundles(bundles) => {
                 let ranges = bundles.iter().filter_map(Rows::time_range);
                 ranges.fold((i64::MAX, i64::MIN), |all, own| (all.0.min(own.0), all.1.max(own.1)))
             }
-            Content::Decoded(source) | Content::Ahead(source) => {
+            BlockContent::Decoded(source) | BlockContent::Ahead(source) => {
                 sources.get(*source).time_range(rows)
             }
         }))
     }
 
     /// The remaining rows of the current series in the current block, as a source and a range.
-    pub(crate) fn rows(&mut self, sources: &mut Sources) -> Result<(u32, Range<u32>), CursorError> {
+    pub(crate) fn rows(
+        &mut self,
+        sources: &mut RowSourceTable,
+    ) -> Result<(u32, Range<u32>), CursorError> {
         self.decode_current(sources)?;
         match (&self.remaining, &self.block) {
             (
                 Some((_, rows)),
-                Some(Block { content: Content::Decoded(source) | Content::Ahead(source), .. }),
+                Some(LoadedBlock {
+                    content: BlockContent::Decoded(source) | BlockContent::Ahead(source),
+                    ..
+                }),
             ) => Ok((*source, rows.clone())),
             _ => Ok((0, 0..0)),
         }
     }
 
     /// Advances past the first `count` of [`Self::rows`].
-    pub(crate) fn consume(&mut self, sources: &mut Sources, count: u32) {
+    pub(crate) fn consume(&mut self, sources: &mut RowSourceTable, count: u32) {
         let Some((span, rows)) = &mut self.remaining else { return };
         let Some(block) = &self.block else { return };
         rows.start += count;
@@ -450,14 +474,17 @@ impl<'a> Cursor<'a> {
     /// Takes the current block and advances past it, if it can be copied without decoding.
     pub(crate) fn take_encoded(&mut self) -> Option<EncodedGroup> {
         if !self.may_copy_blocks
-            || !matches!(self.block.as_ref()?.content, Content::Encoded { kind: Kind::Movable, .. })
+            || !matches!(
+                self.block.as_ref()?.content,
+                BlockContent::Encoded { kind: SoloBlockKind::Movable, .. }
+            )
         {
             return None;
         }
         let (_, rows) = self.remaining.take()?;
         let block = self.block.take()?;
         match block.content {
-            Content::Encoded { bytes, times, .. } => {
+            BlockContent::Encoded { bytes, times, .. } => {
                 Some(EncodedGroup { series: block.key.series, times, rows: rows.len(), bytes })
             }
             _ => None,

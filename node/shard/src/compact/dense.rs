@@ -23,31 +23,31 @@ use quorate_protocol::{boxed, id::ShardId};
 use self::series::DraftSeries;
 use super::{
     convert,
-    cursor::{Cursor, CursorError},
+    cursor::{CompactionCursor, CursorError},
     draft,
     interleave::interleave,
-    refusals::{self, Kind},
+    refusals::{self, CompactionKind},
 };
 use crate::{
-    Inner, ShardStore,
+    ShardStore, StoreState,
     build::{
-        assemble::{Assembler, Limits},
-        source::Sources,
-        work::Work,
-        writer::{self, Writer},
+        assemble::{RowGroupAssembler, RowGroupLimits},
+        source::RowSourceTable,
+        work::WriteJob,
+        writer::{self, SortedRunWriter},
     },
     damage::oversized,
     error::ShardError,
     fault::Step,
     format::{
-        block::Density,
+        block::EncodingDensity,
         series::{InOrder, SeriesId, take_ids},
         state::{self, StateRecord},
     },
-    read::digest::stored::{self, Digester},
+    read::digest::stored::{self, DigestingSink},
     store::{
         handle::OpenShard,
-        slot::{MergeGuard, Slot},
+        slot::{MergeGuard, ShardStateSlot},
     },
 };
 
@@ -93,8 +93,8 @@ impl ShardStore {
         let inner = Arc::clone(&self.inner);
         let Some(slot) = inner.slot(shard) else { return Ok(()) };
         let pass = PassOptions { min_new_percent: 0, digests, converts: false };
-        let work = move || inner.densify_by(&slot, pass, slot.begin_merge()?).map(drop);
-        self.inner.executor.run(work).await?
+        let job = move || inner.densify_by(&slot, pass, slot.begin_merge()?).map(drop);
+        self.inner.executor.run(job).await?
     }
 
     /// The shards whose dense pass has ended since the last call, ascending.
@@ -115,28 +115,32 @@ struct PassOptions {
     converts: bool,
 }
 
-impl Inner {
+impl StoreState {
     /// Runs a dense pass, unless another compaction of the shard is running.
-    pub(crate) fn densify(&self, slot: &Slot, min_new_percent: u64) -> Result<bool, ShardError> {
+    pub(crate) fn densify(
+        &self,
+        slot: &ShardStateSlot,
+        min_new_percent: u64,
+    ) -> Result<bool, ShardError> {
         let merge_guard = slot.try_begin_merge()?;
         let pass = PassOptions { min_new_percent, digests: true, converts: false };
         merge_guard.map_or(Ok(false), |merge_guard| self.densify_by(slot, pass, merge_guard))
     }
 
     /// Runs a dense pass to convert the shard to format 2. It first waits for a running compaction.
-    pub(super) fn densify_to_convert(&self, slot: &Slot) -> Result<bool, ShardError> {
+    pub(super) fn densify_to_convert(&self, slot: &ShardStateSlot) -> Result<bool, ShardError> {
         let pass = PassOptions { min_new_percent: 0, digests: true, converts: true };
         self.densify_by(slot, pass, slot.begin_merge()?)
     }
 
     fn densify_by(
         &self,
-        slot: &Slot,
+        slot: &ShardStateSlot,
         pass: PassOptions,
         merge_guard: MergeGuard<'_>,
     ) -> Result<bool, ShardError> {
         let dense = densify(self, slot, pass, merge_guard);
-        refusals::note(slot, Kind::Dense, &dense);
+        refusals::note(slot, CompactionKind::Dense, &dense);
         let dense = dense?;
         if dense {
             self.finished_shards.locked().insert(slot.id);
@@ -165,15 +169,15 @@ pub(crate) fn is_worthwhile(state: &StateRecord, min_new_percent: u64) -> bool {
 
 /// Rewrites the shard if that is worthwhile, and returns whether it did.
 fn densify(
-    store: &Inner,
-    slot: &Slot,
+    store: &StoreState,
+    slot: &ShardStateSlot,
     pass: PassOptions,
     _merge_guard: MergeGuard<'_>,
 ) -> Result<bool, ShardError> {
     let Some(shard) = store.open.pin(slot.id)? else {
         return Ok(false);
     };
-    oversized::fix_blocks(Work::new(store, slot, &shard))?;
+    oversized::fix_blocks(WriteJob::new(store, slot, &shard))?;
     let state = shard.state()?;
 
     let converts =
@@ -184,11 +188,11 @@ fn densify(
 
     store.probe.at(Step::DenseBegins)?;
     shard.check_again()?;
-    let work = Work::new(store, slot, &shard);
+    let job = WriteJob::new(store, slot, &shard);
     match write(store, slot, &shard, &state, pass) {
-        Ok(true) => draft::sync(work)?,
+        Ok(true) => draft::sync(job)?,
         Ok(false) => return draft::remove(&shard.path).map(|()| false),
-        Err(error) => return draft::abandon(work, error).map(|()| false),
+        Err(error) => return draft::abandon(job, error).map(|()| false),
     }
 
     let writer = slot.lock_writes()?;
@@ -211,32 +215,33 @@ fn densify(
 
 /// Writes all rows of a shard into a draft. Returns false if a fold has made the draft outdated.
 fn write(
-    store: &Inner,
-    slot: &Slot,
+    store: &StoreState,
+    slot: &ShardStateSlot,
     shard: &OpenShard,
     state: &StateRecord,
     pass: PassOptions,
 ) -> Result<bool, CursorError> {
     let draft = draft::create(shard, store.format.load(Ordering::Relaxed))?;
-    let work = Work { draft: true, long: Some(&[]), ..Work::new(store, slot, &draft) };
+    let job = WriteJob { draft: true, long: Some(&[]), ..WriteJob::new(store, slot, &draft) };
     let folded = slot.fresh().applied();
 
     let mut cursors = Vec::with_capacity(state.runs.len());
     for run in &state.runs {
-        cursors.push(Cursor::new(shard, run.id, false)?);
+        cursors.push(CompactionCursor::new(shard, run.id, false)?);
     }
 
-    let limits = Limits::dense(&store.config);
-    let writer = Writer::for_runs(work, Density::Dense, shard, &state.runs)?;
+    let limits = RowGroupLimits::dense(&store.config);
+    let writer = SortedRunWriter::for_runs(job, EncodingDensity::Dense, shard, &state.runs)?;
     let mut assembler =
-        Assembler::new(Digester::new(writer, pass.digests.then_some(state)), limits).by_weeks(
-            state.runs.iter().map(|run| run.rows).sum::<u64>() >= MIN_ROWS_TO_CUT_BY_WEEKS,
-        );
+        RowGroupAssembler::new(DigestingSink::new(writer, pass.digests.then_some(state)), limits)
+            .by_weeks(
+                state.runs.iter().map(|run| run.rows).sum::<u64>() >= MIN_ROWS_TO_CUT_BY_WEEKS,
+            );
 
     let memory = usize::try_from(store.config.dense_bytes()).unwrap_or(usize::MAX);
-    let is_format_2 = work.raise_format()?;
-    let mut sources = Sources::default();
-    let mut draft_series = DraftSeries::new(work, is_format_2, memory / 4);
+    let is_format_2 = job.raise_format()?;
+    let mut sources = RowSourceTable::default();
+    let mut draft_series = DraftSeries::new(job, is_format_2, memory / 4);
 
     // Copy the series in the order of their keys, one page of `count` series at a time. The page
     // shrinks if its rows do not fit into memory, and grows while they take less than a third.
@@ -244,11 +249,11 @@ fn write(
     let mut count = MAX_READ_AHEAD_SERIES / 16;
 
     loop {
-        work.check_cancelled()?;
+        job.check_cancelled()?;
         let page = page(shard, after.as_deref(), count, memory / 16)?;
         // A single series has less than a block in each run, so it may exceed the memory limit.
         let free_bytes = if page.len() > 1 { memory / 4 } else { usize::MAX };
-        let Some(left) = read_ahead(work, &mut cursors, &mut sources, &page, free_bytes)? else {
+        let Some(left) = read_ahead(job, &mut cursors, &mut sources, &page, free_bytes)? else {
             count = page.len().div_ceil(4);
             continue;
         };
@@ -261,7 +266,7 @@ fn write(
             if slot.fresh().applied() != folded {
                 return Ok(false);
             }
-            work.check_cancelled()?;
+            job.check_cancelled()?;
             let mut has_rows = false;
             for cursor in &mut cursors {
                 cursor.seek(&mut sources, *old)?;
@@ -281,7 +286,7 @@ fn write(
         }
     }
 
-    let Digester { sink: writer, buckets, .. } = assembler.finish(&mut sources)?;
+    let DigestingSink { sink: writer, buckets, .. } = assembler.finish(&mut sources)?;
     let finished = writer.finish()?;
     let digests = buckets.as_ref().zip(finished.run).map(|(buckets, run)| buckets.encode(&run));
     drop((cursors, sources));
@@ -292,27 +297,27 @@ fn write(
     dense.add(finished.run);
     let record = dense.encode();
 
-    work.commit(Step::Commit, |txn, tables| {
+    job.commit(Step::Commit, |txn, tables| {
         series.store_rest(txn, tables)?;
         take_ids(txn, tables, last_id)?;
-        writer::store(&work, txn, tables, &finished.blocks)?;
+        writer::store(&job, txn, tables, &finished.blocks)?;
         if let Some(digests) = &digests {
             tables.state.put(txn, stored::KEY, digests)?;
         }
         tables.state.put(txn, state::KEY, &record)
     })?;
-    work.at(Step::Committed)?;
+    job.at(Step::Committed)?;
 
     // A conversion from format 1 is read back before it may replace the old file.
     if is_format_2 && pass.digests && state.runs.iter().any(|run| !run.is_format_2) {
-        convert::compare(work, shard, state, buckets)?;
+        convert::compare(job, shard, state, buckets)?;
     }
 
     Ok(true)
 }
 
 /// Series keys in ascending order, with their ids.
-type Page = Vec<(Vec<u8>, SeriesId)>;
+type SeriesKeyPage = Vec<(Vec<u8>, SeriesId)>;
 
 /// Reads the next keys, until there are `count` of them or they take `bytes`. The result is empty
 /// at the end.
@@ -321,12 +326,12 @@ fn page(
     after: Option<&[u8]>,
     count: usize,
     bytes: usize,
-) -> Result<Page, ShardError> {
+) -> Result<SeriesKeyPage, ShardError> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
     shard.env.read(|txn, tables| {
         let wrap = |error| ShardError::from(shard.env.wrap(error));
         let mut in_order = InOrder::new(txn, tables, from).map_err(wrap)?;
-        let mut page = Page::new();
+        let mut page = SeriesKeyPage::new();
         let mut taken = 0;
         while page.len() < count
             && taken <= bytes
@@ -342,10 +347,10 @@ fn page(
 /// Prepares all cursors for the series of a page. Returns the unused rest of `free_bytes`, or
 /// `None` if the rows of these series do not fit.
 fn read_ahead(
-    work: Work<'_>,
-    cursors: &mut [Cursor<'_>],
-    sources: &mut Sources,
-    page: &Page,
+    job: WriteJob<'_>,
+    cursors: &mut [CompactionCursor<'_>],
+    sources: &mut RowSourceTable,
+    page: &SeriesKeyPage,
     mut free_bytes: usize,
 ) -> Result<Option<usize>, CursorError> {
     let mut ids: Vec<SeriesId> = page.iter().map(|(_, id)| *id).collect();
@@ -354,8 +359,8 @@ fn read_ahead(
         cursor.forget_ahead(sources);
     }
     for cursor in cursors {
-        work.check_cancelled()?;
-        work.yield_cpu();
+        job.check_cancelled()?;
+        job.yield_cpu();
         if !cursor.read_ahead(sources, &ids, &mut free_bytes)? {
             return Ok(None);
         }

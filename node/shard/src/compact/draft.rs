@@ -17,8 +17,8 @@ use std::{
 
 use super::{cursor::CursorError, merge::mark_run_damaged};
 use crate::{
-    Inner,
-    build::work::Work,
+    StoreState,
+    build::work::WriteJob,
     config::Config,
     deletions::HeldPurgeMark,
     disk::{self, SystemDisk},
@@ -26,7 +26,7 @@ use crate::{
     fault::Step,
     format::directory,
     lmdb,
-    store::{handle::OpenShard, pool::Pin, slot::Slot},
+    store::{handle::OpenShard, pool::PinnedShard, slot::ShardStateSlot},
 };
 
 /// The subdirectory of the shard that holds the draft.
@@ -57,8 +57,8 @@ pub(super) fn create(shard: &OpenShard, format: u32) -> Result<OpenShard, ShardE
 
 /// Creates a draft that will get no runs. It uses the disk space that the node holds in reserve, if
 /// there is any, so that it works on a full disk.
-pub(super) fn create_from_reserve(source: Work<'_>) -> Result<OpenShard, ShardError> {
-    let Work { store, shard, .. } = source;
+pub(super) fn create_from_reserve(source: WriteJob<'_>) -> Result<OpenShard, ShardError> {
+    let WriteJob { store, shard, .. } = source;
     remove(&shard.path)?;
     let path = shard.path.join(DRAFT);
     if store.reserve.get().is_none_or(|reserve| reserve.take(&path).is_err()) {
@@ -79,17 +79,17 @@ pub(super) fn close_and_trim(draft: OpenShard) -> Result<(), ShardError> {
 
 /// Removes a draft that could not be written. If the cause is a damaged block, its run is marked as
 /// damaged, and the call succeeds.
-pub(super) fn abandon(work: Work<'_>, error: CursorError) -> Result<(), ShardError> {
+pub(super) fn abandon(job: WriteJob<'_>, error: CursorError) -> Result<(), ShardError> {
     match error {
         CursorError::DamagedBlock(block) => {
-            remove(&work.shard.path)?;
-            mark_run_damaged(work, &block)
+            remove(&job.shard.path)?;
+            mark_run_damaged(job, &block)
         }
         CursorError::Shard(error) => {
             // A test that simulates a crash leaves the draft behind. If the removal fails, the
             // draft is removed when the shard is next opened.
             if !matches!(error, ShardError::Interrupted) {
-                let _ = remove(&work.shard.path);
+                let _ = remove(&job.shard.path);
             }
             Err(error)
         }
@@ -97,23 +97,23 @@ pub(super) fn abandon(work: Work<'_>, error: CursorError) -> Result<(), ShardErr
 }
 
 /// Makes the complete and closed draft of a shard durable.
-pub(super) fn sync(work: Work<'_>) -> Result<(), ShardError> {
-    let draft = work.shard.path.join(DRAFT);
+pub(super) fn sync(job: WriteJob<'_>) -> Result<(), ShardError> {
+    let draft = job.shard.path.join(DRAFT);
     let file = draft.join(DATA);
     File::open(&file)
         .and_then(|file| file.sync_all())
         .map_err(directory::io_error("sync", &file))?;
     directory::sync(&draft)?;
-    work.at(Step::DenseWritten)
+    job.at(Step::DenseWritten)
 }
 
 /// Makes a synced draft the file of its shard, and then frees the old file. `mark` names the last
 /// deletion that was applied to the draft, and `writer` is the shard's write lock. Returns false,
 /// and removes the draft, if other threads keep the shard pinned (in use) for too long.
 pub(super) fn install(
-    store: &Inner,
-    slot: &Slot,
-    shard: Pin<'_>,
+    store: &StoreState,
+    slot: &ShardStateSlot,
+    shard: PinnedShard<'_>,
     writer: MutexGuard<'_, ()>,
     mark: Option<HeldPurgeMark>,
 ) -> Result<bool, ShardError> {
@@ -151,7 +151,7 @@ pub(super) fn install(
 }
 
 /// Moves the synced file of an environment into the directory of a closed shard, durably.
-pub(crate) fn move_file(store: &Inner, from: &Path, to: &Path) -> Result<(), ShardError> {
+pub(crate) fn move_file(store: &StoreState, from: &Path, to: &Path) -> Result<(), ShardError> {
     let file = to.join(DATA);
     disk::install(&SystemDisk, &from.join(DATA), &file)
         .map_err(directory::io_error("replace", &file))?;

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_protocol::id::{Sequence, ShardId};
 
-use crate::{Config, store::slot::Slot, write::fresh::Fresh};
+use crate::{Config, store::slot::ShardStateSlot, write::fresh::Memtable};
 
 /// For how many ticks of the compaction scheduler a fold is delayed. `SHORT_TICKS` applies if the
 /// node is busy, or if the shard's time range is over, because its dense pass needs the fold.
@@ -50,7 +50,7 @@ impl FoldDelays {
 
     /// Advances the delay of each shard by one scheduler tick. `slots` must be sorted by shard id.
     /// `folded` is the total bytes that the node has folded since its start.
-    pub(super) fn tick(&mut self, slots: &[Arc<Slot>], folded: u64, config: &Config) {
+    pub(super) fn tick(&mut self, slots: &[Arc<ShardStateSlot>], folded: u64, config: &Config) {
         self.0.retain(|shard, delay| {
             let found = slots.binary_search_by_key(shard, |slot| slot.id);
             found.map(|at| delay.tick(&slots[at], folded, config)).is_ok()
@@ -64,7 +64,7 @@ impl FoldDelays {
 }
 
 impl FoldDelay {
-    fn tick(&mut self, slot: &Slot, folded: u64, config: &Config) {
+    fn tick(&mut self, slot: &ShardStateSlot, folded: u64, config: &Config) {
         if slot.fresh().first().is_none() {
             *self = Self::default();
             return;
@@ -85,7 +85,7 @@ impl FoldDelay {
 
 /// Whether fresh batches are folded after one tick, without a delay. `stored_series` is the number
 /// of series in the shard's file.
-pub(super) fn is_wanted_early(fresh: &Fresh, stored_series: u64, config: &Config) -> bool {
+pub(super) fn is_wanted_early(fresh: &Memtable, stored_series: u64, config: &Config) -> bool {
     let has_chosen_age = config.fold_age_ms > 0;
     // Series count towards their limit only once they are folded.
     let may_pass_limit = stored_series + fresh.rows() > config.max_series_per_database;

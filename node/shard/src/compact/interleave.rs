@@ -5,22 +5,22 @@
 //! possible. Rows are merged only where runs have the same time, and exactly the winning values
 //! remain.
 
-use super::cursor::{Cursor, CursorError};
+use super::cursor::{CompactionCursor, CursorError};
 use crate::{
     build::{
-        assemble::{Assembler, Sink},
-        source::Sources,
+        assemble::{RowGroupAssembler, RowGroupSink},
+        source::RowSourceTable,
     },
     format::series::SeriesId,
 };
 
 /// Passes all rows of a series to the assembler. Each cursor whose run has the series must be at
 /// its first row.
-pub(crate) fn interleave<S: Sink>(
+pub(crate) fn interleave<S: RowGroupSink>(
     series: SeriesId,
-    cursors: &mut [Cursor<'_>],
-    sources: &mut Sources,
-    assembler: &mut Assembler<S>,
+    cursors: &mut [CompactionCursor<'_>],
+    sources: &mut RowSourceTable,
+    assembler: &mut RowGroupAssembler<S>,
 ) -> Result<(), CursorError> {
     loop {
         // Find the cursor with the earliest row, and the earliest time of all other cursors.

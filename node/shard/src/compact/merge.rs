@@ -17,14 +17,14 @@ use quorate_protocol::{cold::ColdSort, id::ShardId};
 use super::{
     cursor::CursorError,
     prune, ranges,
-    refusals::{self, Kind},
+    refusals::{self, CompactionKind},
     scheduler::log_failure,
 };
 use crate::{
-    Inner,
+    StoreState,
     build::{
-        work::Work,
-        writer::{self, FinishedRun, Writer},
+        work::WriteJob,
+        writer::{self, FinishedRun, SortedRunWriter},
     },
     config::Config,
     damage::oversized,
@@ -33,10 +33,10 @@ use crate::{
     fault::Step,
     format::{
         run::{BlockKey, StoredBlock},
-        state::{self, Run},
+        state::{self, SortedRun},
     },
     read::access::report_damage,
-    store::slot::{MergeGuard, Slot},
+    store::slot::{MergeGuard, ShardStateSlot},
 };
 
 /// The upper size of the smallest tier, in bytes. Each further tier is four times as large.
@@ -45,31 +45,31 @@ const TIER_BYTES: u64 = 256 << 10;
 /// for no other compaction.
 const SMALL_RUN_DIVISOR: u64 = 16;
 
-impl Inner {
+impl StoreState {
     /// Runs one merge, unless another compaction of the shard is running.
-    pub(crate) fn merge(&self, slot: &Slot) -> Result<bool, ShardError> {
+    pub(crate) fn merge(&self, slot: &ShardStateSlot) -> Result<bool, ShardError> {
         let pause = pause(&self.config, self.executor);
         let merge_guard = slot.try_begin_merge()?;
         merge_guard.map_or(Ok(false), |merge_guard| self.merge_by(slot, merge_guard, pause))
     }
 
     /// Like [`Self::merge`], but waits for a running compaction, and does not pause.
-    pub(crate) fn merge_now(&self, slot: &Slot) -> Result<bool, ShardError> {
+    pub(crate) fn merge_now(&self, slot: &ShardStateSlot) -> Result<bool, ShardError> {
         self.merge_by(slot, slot.begin_merge()?, 0)
     }
 
     fn merge_by(
         &self,
-        slot: &Slot,
+        slot: &ShardStateSlot,
         merge_guard: MergeGuard<'_>,
         pause: u32,
     ) -> Result<bool, ShardError> {
         let Some(shard) = self.open.pin(slot.id)? else {
             return Ok(false);
         };
-        let work = Work { pause, ..Work::new(self, slot, &shard) };
-        let merged = oversized::fix_blocks(work).and_then(|()| merge(work, Scope::All));
-        refusals::note(slot, Kind::Merge, &merged);
+        let job = WriteJob { pause, ..WriteJob::new(self, slot, &shard) };
+        let merged = oversized::fix_blocks(job).and_then(|()| merge(job, MergeScope::All));
+        refusals::note(slot, CompactionKind::Merge, &merged);
         let merged = merged?;
         self.note_stored(slot, &shard)?;
         drop(merge_guard);
@@ -79,7 +79,7 @@ impl Inner {
     /// Merges small runs of all shards whose folds would soon have to wait. A long compaction calls
     /// this between its transactions, and `busy` are the runs that it is rewriting. A failed merge
     /// is tried again after the next fold of its shard.
-    pub(crate) fn merge_small_runs_first(&self, long: &Work<'_>, busy: &[Run]) {
+    pub(crate) fn merge_small_runs_first(&self, long: &WriteJob<'_>, busy: &[SortedRun]) {
         for slot in self.slots_snapshot().iter() {
             let is_own = slot.id == long.slot.id;
             // A dense pass lists no runs as busy. Its own shard is skipped, because new runs there
@@ -108,11 +108,11 @@ impl Inner {
 
     /// Merges small runs of one shard. It does nothing if no more shards can be opened, because the
     /// caller has one pinned and might wait for itself.
-    fn merge_small(&self, slot: &Slot, busy: &[Run]) -> Result<bool, ShardError> {
+    fn merge_small(&self, slot: &ShardStateSlot, busy: &[SortedRun]) -> Result<bool, ShardError> {
         let Some(shard) = self.open.pin_without_waiting(slot.id)? else {
             return Ok(false);
         };
-        let merged = merge(Work::new(self, slot, &shard), Scope::Small { busy })?;
+        let merged = merge(WriteJob::new(self, slot, &shard), MergeScope::Small { busy })?;
         self.note_stored(slot, &shard)?;
         Ok(merged)
     }
@@ -126,7 +126,7 @@ pub(crate) fn pause(config: &Config, executor: Executor) -> u32 {
 
 /// Records how many runs wait to be merged, and whether *pruning*, the rewrite of a run without its
 /// overwritten rows, is overdue.
-pub(crate) fn note_backlog(config: &Config, slot: &Slot, runs: &[Run]) {
+pub(crate) fn note_backlog(config: &Config, slot: &ShardStateSlot, runs: &[SortedRun]) {
     slot.set_mergeable(runs.iter().filter(|run| may_merge(run, config.merge_limit_bytes)).count());
     let is_overdue = prune::is_overdue(config, slot, runs);
     slot.is_overdue.store(is_overdue, Ordering::Relaxed);
@@ -137,126 +137,125 @@ pub(crate) fn note_backlog(config: &Config, slot: &Slot, runs: &[Run]) {
 
 /// Whether the shard has so many unmerged runs that its folds will soon have to wait, or its
 /// pruning is overdue.
-pub(crate) fn merges_are_behind(config: &Config, slot: &Slot) -> bool {
+pub(crate) fn merges_are_behind(config: &Config, slot: &ShardStateSlot) -> bool {
     slot.mergeable() > config.max_runs / 2 || slot.is_overdue.load(Ordering::Relaxed)
 }
 
 /// Which runs may be merged.
 #[derive(Clone, Copy)]
-enum Scope<'a> {
+enum MergeScope<'a> {
     All,
     /// Only small runs, except those that another compaction is rewriting.
     Small {
-        busy: &'a [Run],
+        busy: &'a [SortedRun],
     },
 }
 
 /// Prunes a run, or else merges the runs of the smallest tier that has enough of them. Returns
 /// whether it did either. Folds of the shard continue meanwhile. The caller holds the
 /// [`MergeGuard`].
-fn merge(work: Work<'_>, scope: Scope<'_>) -> Result<bool, ShardError> {
-    let (limit, small) = limits(&work.store.config);
+fn merge(job: WriteJob<'_>, scope: MergeScope<'_>) -> Result<bool, ShardError> {
+    let (limit, small) = limits(&job.store.config);
 
     let (runs, limit) = match scope {
-        Scope::All => {
+        MergeScope::All => {
             // Delete the garbage of failed work.
-            Work { long: Some(&[]), ..work }.clean(None)?;
-            let runs = work.shard.state()?.runs;
-            if let Some(run) = prune::pick(work, &runs)? {
+            WriteJob { long: Some(&[]), ..job }.clean(None)?;
+            let runs = job.shard.state()?.runs;
+            if let Some(run) = prune::pick(job, &runs)? {
                 // After a failure, merges get their turn until the shard has grown again.
-                let pruned =
-                    prune_run(work, run).inspect_err(|_| prune::postpone(work.slot, &runs));
+                let pruned = prune_run(job, run).inspect_err(|_| prune::postpone(job.slot, &runs));
                 return pruned.map(|()| true);
             }
             (runs, limit)
         }
-        Scope::Small { busy } => {
-            let mut runs = work.shard.state()?.runs;
+        MergeScope::Small { busy } => {
+            let mut runs = job.shard.state()?.runs;
             runs.retain(|run| busy.iter().all(|old| old.id != run.id));
             (runs, small)
         }
     };
 
-    let picked = pick(&runs, work.store.config.merge_runs, limit);
+    let picked = pick(&runs, job.store.config.merge_runs, limit);
     if picked.is_empty() {
         return Ok(false);
     }
 
     let is_long = picked.iter().any(|run| run.bytes > small);
-    let work = Work { long: is_long.then_some(&picked[..]), ..work };
-    if replace(work, &picked, write(work, &picked))? {
+    let job = WriteJob { long: is_long.then_some(&picked[..]), ..job };
+    if replace(job, &picked, write(job, &picked))? {
         metrics::counter!("quorate_shard_merges_total").increment(1);
         // A small merge deletes only its own old runs. The long compaction deletes the rest, which
         // may be large.
-        work.clean(matches!(scope, Scope::Small { .. }).then_some(&picked[..]))?;
+        job.clean(matches!(scope, MergeScope::Small { .. }).then_some(&picked[..]))?;
     }
 
     Ok(true)
 }
 
 /// Rewrites a run without the rows that were overwritten.
-fn prune_run(work: Work<'_>, run: Run) -> Result<(), ShardError> {
-    if rewrite(work, run, prune::write)? {
+fn prune_run(job: WriteJob<'_>, run: SortedRun) -> Result<(), ShardError> {
+    if rewrite(job, run, prune::write)? {
         metrics::counter!("quorate_shard_pruned_runs_total").increment(1);
-        Work { pause: 0, long: Some(&[run]), ..work }.clean(None)?;
+        WriteJob { pause: 0, long: Some(&[run]), ..job }.clean(None)?;
     }
     Ok(())
 }
 
 /// Rewrites a run with the same rows, which splits its sparse blocks again by the current limits.
 /// Returns false if it has a damaged block.
-pub(crate) fn split_blocks_again(work: Work<'_>, run: Run) -> Result<bool, ShardError> {
-    let is_done = rewrite(work, run, |work, run| {
-        let writer = Writer::for_rest(work, work.shard, run)?;
-        Ok(ranges::merge(work, &[*run], writer)?.finish()?)
+pub(crate) fn split_blocks_again(job: WriteJob<'_>, run: SortedRun) -> Result<bool, ShardError> {
+    let is_done = rewrite(job, run, |job, run| {
+        let writer = SortedRunWriter::for_rest(job, job.shard, run)?;
+        Ok(ranges::merge(job, &[*run], writer)?.finish()?)
     })?;
-    Work { long: Some(&[]), ..work }.clean(None).map(|()| is_done)
+    WriteJob { long: Some(&[]), ..job }.clean(None).map(|()| is_done)
 }
 
 /// Replaces one run of any size, as [`replace`] does. It does not pause, because the file grows
 /// until it ends.
 fn rewrite(
-    work: Work<'_>,
-    run: Run,
-    write: for<'a> fn(Work<'a>, &Run) -> Result<FinishedRun<'a>, CursorError>,
+    job: WriteJob<'_>,
+    run: SortedRun,
+    write: for<'a> fn(WriteJob<'a>, &SortedRun) -> Result<FinishedRun<'a>, CursorError>,
 ) -> Result<bool, ShardError> {
-    if !may_merge(&run, work.store.config.merge_limit_bytes) {
+    if !may_merge(&run, job.store.config.merge_limit_bytes) {
         // LMDB trusts the pages that it frees, and the pages of so large a run were not audited
         // when the shard was opened. The lock makes folds wait during the audit. Otherwise a fold
         // that had to grow the map would wait for the audit, and make all reads wait too.
-        let _writer = work.slot.lock_writes()?;
-        work.shard.env.audit(|key| BlockKey::decode(key).is_some_and(|key| key.run == run.id))?;
+        let _writer = job.slot.lock_writes()?;
+        job.shard.env.audit(|key| BlockKey::decode(key).is_some_and(|key| key.run == run.id))?;
     }
     let old = [run];
-    let work = Work { pause: 0, long: Some(&old), ..work };
-    replace(work, &old, write(work, &run))
+    let job = WriteJob { pause: 0, long: Some(&old), ..job };
+    replace(job, &old, write(job, &run))
 }
 
 /// Makes a new run live in place of old ones. Returns false if a damaged block has kept it from
 /// being written.
 fn replace(
-    work: Work<'_>,
-    old: &[Run],
+    job: WriteJob<'_>,
+    old: &[SortedRun],
     written: Result<FinishedRun<'_>, CursorError>,
 ) -> Result<bool, ShardError> {
     let finished = match written {
         Ok(finished) => finished,
         // The next fold or merge deletes the unfinished run.
         Err(CursorError::DamagedBlock(block)) => {
-            return mark_run_damaged(work, &block).map(|()| false);
+            return mark_run_damaged(job, &block).map(|()| false);
         }
         Err(CursorError::Shard(error)) => return Err(error),
     };
 
     {
-        let _writer = work.slot.lock_writes()?;
+        let _writer = job.slot.lock_writes()?;
         // Read the state again: folds have added runs meanwhile, and small merges have replaced
         // others.
-        let mut state = work.shard.state()?;
+        let mut state = job.shard.state()?;
         state.runs.retain(|run| old.iter().all(|old| old.id != run.id));
         state.add(finished.run);
         let record = state.encode();
-        let urgent = work.urgently();
+        let urgent = job.urgently();
         urgent.commit(Step::Flip, |txn, tables| {
             writer::store(&urgent, txn, tables, &finished.blocks)?;
             tables.state.put(txn, state::KEY, &record)
@@ -264,14 +263,14 @@ fn replace(
     }
 
     drop(finished);
-    work.at(Step::Flipped)?;
+    job.at(Step::Flipped)?;
     Ok(true)
 }
 
 /// Writes all rows of some runs as one new run, which is not live yet.
-fn write<'a>(work: Work<'a>, picked: &[Run]) -> Result<FinishedRun<'a>, CursorError> {
-    let writer = Writer::for_runs(work, work.density(), work.shard, picked)?;
-    Ok(ranges::merge(work, picked, writer)?.finish()?)
+fn write<'a>(job: WriteJob<'a>, picked: &[SortedRun]) -> Result<FinishedRun<'a>, CursorError> {
+    let writer = SortedRunWriter::for_runs(job, job.density(), job.shard, picked)?;
+    Ok(ranges::merge(job, picked, writer)?.finish()?)
 }
 
 /// The size of the largest run that is ever merged, and of the largest small run, in bytes.
@@ -280,14 +279,15 @@ const fn limits(config: &Config) -> (u64, u64) {
 }
 
 /// Whether a run can ever be merged.
-pub(crate) const fn may_merge(run: &Run, limit: u64) -> bool {
+pub(crate) const fn may_merge(run: &SortedRun, limit: u64) -> bool {
     !run.damaged && run.bytes <= limit
 }
 
 /// Picks the runs to merge, from the smallest tier that has at least `min_runs` runs.
-fn pick(runs: &[Run], min_runs: usize, limit: u64) -> Vec<Run> {
+fn pick(runs: &[SortedRun], min_runs: usize, limit: u64) -> Vec<SortedRun> {
     // Tier 0 has the runs below `TIER_BYTES`, tier 1 those below four times that, and so on.
-    let tier = |run: &Run| (run.bytes / TIER_BYTES).checked_ilog(4).map_or(0, |tier| tier + 1);
+    let tier =
+        |run: &SortedRun| (run.bytes / TIER_BYTES).checked_ilog(4).map_or(0, |tier| tier + 1);
     let candidates = || runs.iter().filter(|run| may_merge(run, limit));
     let mut tiers: Vec<u32> = candidates().map(tier).collect();
     tiers.cold_sort();
@@ -301,8 +301,8 @@ fn pick(runs: &[Run], min_runs: usize, limit: u64) -> Vec<Run> {
 
 /// Marks the run of a damaged block, so that compaction keeps its intact blocks and does not try it
 /// again.
-pub(crate) fn mark_run_damaged(work: Work<'_>, block: &StoredBlock) -> Result<(), ShardError> {
-    let Work { store, slot, shard, .. } = work;
+pub(crate) fn mark_run_damaged(job: WriteJob<'_>, block: &StoredBlock) -> Result<(), ShardError> {
+    let WriteJob { store, slot, shard, .. } = job;
     let id: ShardId = slot.id;
     tracing::error!(
         shard = %id,
@@ -316,15 +316,15 @@ pub(crate) fn mark_run_damaged(work: Work<'_>, block: &StoredBlock) -> Result<()
         run.damaged = true;
     }
     let record = state.encode();
-    work.urgently().commit(Step::Flip, |txn, tables| tables.state.put(txn, state::KEY, &record))
+    job.urgently().commit(Step::Flip, |txn, tables| tables.state.put(txn, state::KEY, &record))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn run(id: u32, bytes: u64) -> Run {
-        Run {
+    fn run(id: u32, bytes: u64) -> SortedRun {
+        SortedRun {
             id,
             damaged: false,
             dense: false,
@@ -339,7 +339,7 @@ mod tests {
 
     #[test]
     fn the_smallest_full_tier_is_picked_and_damaged_or_huge_runs_are_not() {
-        let ids = |runs: &[Run]| {
+        let ids = |runs: &[SortedRun]| {
             let picked = pick(runs, 3, 64 << 20);
             picked.iter().map(|run| run.id).collect::<Vec<_>>()
         };

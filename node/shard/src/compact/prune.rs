@@ -16,25 +16,25 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     cursor::CursorError,
-    replaced::{Overlapping, overlaps},
+    replaced::{OverlappingRuns, overlaps},
 };
 use crate::{
-    Inner,
+    StoreState,
     build::{
-        assemble::{Assembler, Limits},
-        source::{Source, Sources},
-        work::Work,
-        writer::{FinishedRun, Writer},
+        assemble::{RowGroupAssembler, RowGroupLimits},
+        source::{RowSource, RowSourceTable},
+        work::WriteJob,
+        writer::{FinishedRun, SortedRunWriter},
     },
     config::Config,
     error::ShardError,
     format::{
-        block::{RowGroup, Span},
+        block::{RowGroup, SeriesSpan},
         run::{self, BlockKey, StoredBlock},
         series::SeriesId,
-        state::Run,
+        state::SortedRun,
     },
-    store::{handle::OpenShard, slot::Slot},
+    store::{handle::OpenShard, slot::ShardStateSlot},
 };
 
 /// The number of rows in the sample of a run.
@@ -55,51 +55,51 @@ const MAX_FOLD_PAUSE: Duration = Duration::from_secs(2);
 const TINY_RUN_DIVISOR: u64 = 256;
 
 /// Picks the run that is most worth pruning, if any is.
-pub(super) fn pick(work: Work<'_>, runs: &[Run]) -> Result<Option<Run>, ShardError> {
+pub(super) fn pick(job: WriteJob<'_>, runs: &[SortedRun]) -> Result<Option<SortedRun>, ShardError> {
     let bytes = total_bytes(runs);
 
     // Sample only if the shard has grown enough since the last sample that found nothing. If the
     // shard has shrunk meanwhile, its growth counts from the smaller size.
-    let examined = work.slot.examined_bytes.fetch_min(bytes, Ordering::Relaxed);
+    let examined = job.slot.examined_bytes.fetch_min(bytes, Ordering::Relaxed);
     if bytes <= examined + examined / RESAMPLE_GROWTH_DIVISOR {
         return Ok(None);
     }
 
     // Among the runs with enough replaced rows, pick the one that frees the most bytes.
-    let mut best: Option<(u64, Run)> = None;
-    for run in candidates(&work.store.config, runs) {
-        let replaced = sample(work, run)?;
+    let mut best: Option<(u64, SortedRun)> = None;
+    for run in candidates(&job.store.config, runs) {
+        let replaced = sample(job, run)?;
         let gain = run.bytes.saturating_mul(replaced);
         if replaced * REPLACED_DIVISOR >= SAMPLE_ROWS && best.is_none_or(|(most, _)| gain > most) {
             best = Some((gain, *run));
         }
     }
     match best {
-        Some(_) => work.slot.is_overwritten.store(true, Ordering::Relaxed),
-        None => postpone(work.slot, runs),
+        Some(_) => job.slot.is_overwritten.store(true, Ordering::Relaxed),
+        None => postpone(job.slot, runs),
     }
     Ok(best.map(|(_, run)| run))
 }
 
 /// Postpones the next sample of the shard until it has grown.
-pub(super) fn postpone(slot: &Slot, runs: &[Run]) {
+pub(super) fn postpone(slot: &ShardStateSlot, runs: &[SortedRun]) {
     slot.examined_bytes.store(total_bytes(runs), Ordering::Relaxed);
 }
 
-fn total_bytes(runs: &[Run]) -> u64 {
+fn total_bytes(runs: &[SortedRun]) -> u64 {
     runs.iter().map(|run| run.bytes).sum()
 }
 
 /// Whether pruning has fallen behind: the shard's rows are known to be overwritten, and it has
 /// grown much since [`pick`] last found nothing to prune.
-pub(super) fn is_overdue(config: &Config, slot: &Slot, runs: &[Run]) -> bool {
+pub(super) fn is_overdue(config: &Config, slot: &ShardStateSlot, runs: &[SortedRun]) -> bool {
     slot.is_overwritten.load(Ordering::Relaxed)
         && has_outgrown(config, slot, runs)
         && candidates(config, runs).next().is_some()
 }
 
 /// Whether the shard has grown by more than `OVERDUE_GROWTH_DIVISOR` allows without a new sample.
-fn has_outgrown(config: &Config, slot: &Slot, runs: &[Run]) -> bool {
+fn has_outgrown(config: &Config, slot: &ShardStateSlot, runs: &[SortedRun]) -> bool {
     let examined = slot.examined_bytes.load(Ordering::Relaxed);
     total_bytes(runs) > examined + examined.max(config.merge_limit_bytes) / OVERDUE_GROWTH_DIVISOR
 }
@@ -107,7 +107,10 @@ fn has_outgrown(config: &Config, slot: &Slot, runs: &[Run]) -> bool {
 /// Checks whether a shard's rows are being overwritten, if [`pick`] has not run although the shard
 /// has grown. Folds call this, because merges have the lowest priority and may get no CPU time at
 /// all. Each call samples one run at random, which delays folds only briefly.
-pub(crate) fn look_for_overwrites(store: &Inner, slot: &Slot) -> Result<(), ShardError> {
+pub(crate) fn look_for_overwrites(
+    store: &StoreState,
+    slot: &ShardStateSlot,
+) -> Result<(), ShardError> {
     if slot.is_overwritten.load(Ordering::Relaxed) {
         return Ok(());
     }
@@ -116,9 +119,9 @@ pub(crate) fn look_for_overwrites(store: &Inner, slot: &Slot) -> Result<(), Shar
     if !has_outgrown(&store.config, slot, &runs) {
         return Ok(());
     }
-    let draw = |run: &&Run| xxh3_64_with_seed(&run.id.to_le_bytes(), total_bytes(&runs));
+    let draw = |run: &&SortedRun| xxh3_64_with_seed(&run.id.to_le_bytes(), total_bytes(&runs));
     if let Some(run) = candidates(&store.config, &runs).min_by_key(draw) {
-        let replaced = sample(Work::new(store, slot, &shard).urgently(), run)?;
+        let replaced = sample(WriteJob::new(store, slot, &shard).urgently(), run)?;
         slot.is_overwritten.fetch_or(replaced * REPLACED_DIVISOR >= SAMPLE_ROWS, Ordering::Relaxed);
     }
     Ok(())
@@ -127,7 +130,7 @@ pub(crate) fn look_for_overwrites(store: &Inner, slot: &Slot) -> Result<(), Shar
 /// How long to pause after a fold that took this long. Without a pause, a load that leaves no CPU
 /// time to compaction could fill the disk with replaced rows. Folds must not stop, because pruning
 /// may wait minutes for another compaction.
-pub(crate) fn rest_after_fold(slot: &Slot, took: Duration) -> Duration {
+pub(crate) fn rest_after_fold(slot: &ShardStateSlot, took: Duration) -> Duration {
     let is_overdue = slot.is_overdue.load(Ordering::Relaxed);
     if is_overdue {
         took.saturating_mul(FOLD_PAUSE_FACTOR).min(MAX_FOLD_PAUSE)
@@ -137,7 +140,7 @@ pub(crate) fn rest_after_fold(slot: &Slot, took: Duration) -> Duration {
 }
 
 /// The runs that are worth a sample.
-fn candidates<'a>(config: &Config, runs: &'a [Run]) -> impl Iterator<Item = &'a Run> {
+fn candidates<'a>(config: &Config, runs: &'a [SortedRun]) -> impl Iterator<Item = &'a SortedRun> {
     let tiny = config.merge_limit_bytes / TINY_RUN_DIVISOR;
     runs.iter().filter(move |run| !run.damaged && run.bytes > tiny && is_covered(run, runs))
 }
@@ -145,9 +148,9 @@ fn candidates<'a>(config: &Config, runs: &'a [Run]) -> impl Iterator<Item = &'a 
 /// Whether other runs have enough rows within the times of a run to justify a sample, assuming that
 /// their rows are spread evenly. The runs of an appending load only touch at their ends, so they
 /// are never sampled.
-fn is_covered(run: &Run, runs: &[Run]) -> bool {
+fn is_covered(run: &SortedRun, runs: &[SortedRun]) -> bool {
     let length = |first: i64, last: i64| u128::from(last.abs_diff(first)) + 1;
-    let within = |other: &Run| {
+    let within = |other: &SortedRun| {
         let shared = length(other.min_time.max(run.min_time), other.max_time.min(run.max_time));
         u128::from(other.rows) * shared / length(other.min_time, other.max_time)
     };
@@ -156,14 +159,14 @@ fn is_covered(run: &Run, runs: &[Run]) -> bool {
 }
 
 /// Counts the replaced rows in a sample of a run. A damaged or sparse block counts as not replaced.
-fn sample(work: Work<'_>, run: &Run) -> Result<u64, ShardError> {
-    let shard = work.shard;
+fn sample(job: WriteJob<'_>, run: &SortedRun) -> Result<u64, ShardError> {
+    let shard = job.shard;
     let versions = shard.versions(run.id)?;
-    let mut overlapping = Overlapping::new(shard, *run);
+    let mut overlapping = OverlappingRuns::new(shard, *run);
     let mut replaced = 0;
     for (block, offset) in sampled_blocks(shard, run)? {
-        work.check_cancelled()?;
-        work.yield_cpu();
+        job.check_cancelled()?;
+        job.yield_cpu();
         let bytes = shard.env.read(|txn, tables| {
             let bytes =
                 tables.runs.get(txn, &block.encode()).map_err(|error| shard.env.wrap(error))?;
@@ -174,7 +177,7 @@ fn sample(work: Work<'_>, run: &Run) -> Result<u64, ShardError> {
         // A block has far fewer rows than fit into u32.
         let row = (offset * rows.times.len() as u64 / bytes.len() as u64) as u32;
         if let Some(span) = rows.spans.iter().find(|span| span.rows.contains(&row)) {
-            let one = Span { series: span.series, rows: row..row + 1 };
+            let one = SeriesSpan { series: span.series, rows: row..row + 1 };
             replaced += u64::from(overlapping.replaced(rows, &[one])?[row as usize]);
         }
     }
@@ -183,7 +186,7 @@ fn sample(work: Work<'_>, run: &Run) -> Result<u64, ShardError> {
 
 /// Picks a random byte in each of [`SAMPLE_ROWS`] equal ranges of a run. Returns the block of each
 /// byte, and its offset in that block.
-fn sampled_blocks(shard: &OpenShard, run: &Run) -> Result<Vec<(BlockKey, u64)>, ShardError> {
+fn sampled_blocks(shard: &OpenShard, run: &SortedRun) -> Result<Vec<(BlockKey, u64)>, ShardError> {
     let step = (run.bytes / SAMPLE_ROWS).max(1);
     let draw =
         |stratum: u64| stratum * step + xxh3_64_with_seed(&run.id.to_le_bytes(), stratum) % step;
@@ -208,14 +211,17 @@ fn sampled_blocks(shard: &OpenShard, run: &Run) -> Result<Vec<(BlockKey, u64)>, 
 }
 
 /// Writes the rows of a run that are not replaced as a new run, which is not live yet.
-pub(super) fn write<'a>(work: Work<'a>, old: &Run) -> Result<FinishedRun<'a>, CursorError> {
-    let shard = work.shard;
+pub(super) fn write<'a>(
+    job: WriteJob<'a>,
+    old: &SortedRun,
+) -> Result<FinishedRun<'a>, CursorError> {
+    let shard = job.shard;
     let versions = shard.versions(old.id)?;
-    let mut overlapping = Overlapping::new(shard, *old);
-    let writer = Writer::for_rest(work, shard, old)?;
-    let mut rest = Remainder {
-        assembler: Assembler::new(writer, Limits::of(&shard.config)),
-        sources: Sources::default(),
+    let mut overlapping = OverlappingRuns::new(shard, *old);
+    let writer = SortedRunWriter::for_rest(job, shard, old)?;
+    let mut rest = SurvivingRows {
+        assembler: RowGroupAssembler::new(writer, RowGroupLimits::of(&shard.config)),
+        sources: RowSourceTable::default(),
         series: 0,
     };
 
@@ -244,9 +250,9 @@ pub(super) fn write<'a>(work: Work<'a>, old: &Run) -> Result<FinishedRun<'a>, Cu
         }
 
         // The writer does this after each transaction, but replaced rows cause none.
-        work.check_cancelled()?;
-        work.yield_cpu();
-        work.store.merge_small_runs_first(&work, std::slice::from_ref(old));
+        job.check_cancelled()?;
+        job.yield_cpu();
+        job.store.merge_small_runs_first(&job, std::slice::from_ref(old));
     }
 
     if blocks != old.blocks {
@@ -257,14 +263,14 @@ pub(super) fn write<'a>(work: Work<'a>, old: &Run) -> Result<FinishedRun<'a>, Cu
 }
 
 /// Collects the rows that remain of a run.
-struct Remainder<'a> {
-    assembler: Assembler<Writer<'a>>,
-    sources: Sources,
+struct SurvivingRows<'a> {
+    assembler: RowGroupAssembler<SortedRunWriter<'a>>,
+    sources: RowSourceTable,
     /// The assembler's current series.
     series: SeriesId,
 }
 
-impl Remainder<'_> {
+impl SurvivingRows<'_> {
     /// Begins `series` in the assembler, unless it is the current series already.
     fn enter(&mut self, series: SeriesId) -> Result<(), ShardError> {
         if std::mem::replace(&mut self.series, series) != series {
@@ -290,7 +296,7 @@ impl Remainder<'_> {
             return Ok(());
         }
         let spans = std::mem::take(&mut block.spans);
-        let source = self.sources.add(Source::of_block(block).select(&kept));
+        let source = self.sources.add(RowSource::of_block(block).select(&kept));
         let mut start = 0;
         for span in spans {
             let count = replaced[span.range()].iter().filter(|replaced| !**replaced).count() as u32;

@@ -27,13 +27,13 @@ use quorate_protocol::{deletion::Deletion, point::key::escape_measurement};
 use self::{find_deleted::DeletionFilter, runs::RunCopier};
 use super::{cursor::CursorError, draft};
 use crate::{
-    Inner,
-    build::work::Work,
+    StoreState,
+    build::work::WriteJob,
     damage::oversized,
     deletions::{HeldPurgeMark, ShardDeletions, Unpurged},
     error::ShardError,
     format::series::{self, SeriesId},
-    store::{handle::OpenShard, outline::Outline, slot::Slot},
+    store::{handle::OpenShard, outline::StoredOutline, slot::ShardStateSlot},
 };
 
 /// The most rounds in which a purge copies runs while folds add new ones. It copies the rest while
@@ -52,10 +52,10 @@ pub(super) fn rest(took: Duration, has_failed: bool) -> Duration {
     if has_failed { rest.max(REST_AFTER_FAILURE) } else { rest }
 }
 
-impl Inner {
+impl StoreState {
     /// Whether a shard may hold covered values, and can be purged. A damaged shard waits for its
     /// repair.
-    pub(crate) fn needs_purge(&self, slot: &Slot) -> bool {
+    pub(crate) fn needs_purge(&self, slot: &ShardStateSlot) -> bool {
         let Ok(Some(deletions)) = self.deletions(slot.id) else { return false };
         self.open.marks.has_pending(slot.id, &deletions)
             && slot.poisoned().is_none()
@@ -65,7 +65,7 @@ impl Inner {
 
     /// Purges a shard of all deletions that the node knows, unless another compaction of the shard
     /// is running. Returns whether it has rewritten the shard.
-    pub(crate) fn purge(&self, slot: &Slot) -> Result<bool, ShardError> {
+    pub(crate) fn purge(&self, slot: &ShardStateSlot) -> Result<bool, ShardError> {
         let Some(_merge_guard) = slot.try_begin_merge()? else { return Ok(false) };
         let Ok(Some(deletions)) = self.deletions(slot.id) else { return Ok(false) };
         let was_open = self.open.is_open(slot.id);
@@ -89,11 +89,15 @@ impl Inner {
 
 /// Applies the pending deletions to the shard's file, and raises its purge mark. Returns whether
 /// the file was replaced.
-fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool, ShardError> {
+fn purge(
+    store: &StoreState,
+    slot: &ShardStateSlot,
+    deletions: &ShardDeletions,
+) -> Result<bool, ShardError> {
     if oversized::is_due(store, slot)
         && let Some(shard) = store.open.pin(slot.id)?
     {
-        oversized::fix_blocks(Work::new(store, slot, &shard))?;
+        oversized::fix_blocks(WriteJob::new(store, slot, &shard))?;
     }
 
     let mark = deletions.mark().map(HeldPurgeMark::new);
@@ -109,8 +113,8 @@ fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool,
     let next = next_series(&shard)?;
     drop(writer);
 
-    let work = Work { long: Some(&runs), ..Work::new(store, slot, &shard) };
-    let deletion_filter = DeletionFilter::new(work, &pending, next)?;
+    let job = WriteJob { long: Some(&runs), ..WriteJob::new(store, slot, &shard) };
+    let deletion_filter = DeletionFilter::new(job, &pending, next)?;
     let written = deletion_filter.examine(&runs).and_then(|found| {
         slot.set_unpurged(found.unpurged);
         if found.unpurged == Unpurged::default() {
@@ -119,11 +123,11 @@ fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool,
         if found.is_everything {
             // A damaged key could have made a series look deleted.
             shard.check_again()?;
-            if let Some(writer) = empty::write(work, slot, &runs)? {
+            if let Some(writer) = empty::write(job, slot, &runs)? {
                 return Ok(Some(writer));
             }
         }
-        write(work, slot, &deletion_filter).map(Some)
+        write(job, slot, &deletion_filter).map(Some)
     });
 
     // A written draft comes with the write lock. Without covered values, only the mark advances.
@@ -133,26 +137,26 @@ fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool,
             store.open.marks.set(slot.id, mark);
             Ok(false)
         }
-        Err(error) => draft::abandon(work, error).map(|()| false),
+        Err(error) => draft::abandon(job, error).map(|()| false),
     }
 }
 
 /// Rewrites a shard without the values that `unwanted` covers, and keeps its purge mark. Returns
 /// false if the call must be repeated.
 pub(crate) fn rewrite_without(
-    store: &Inner,
-    slot: &Slot,
+    store: &StoreState,
+    slot: &ShardStateSlot,
     unwanted: &ShardDeletions,
 ) -> Result<bool, ShardError> {
     let _merge_guard = slot.begin_merge()?;
     let Some(shard) = store.open.pin(slot.id)? else { return Ok(true) };
     let runs = shard.state()?.runs;
     let next = next_series(&shard)?;
-    let work = Work { long: Some(&runs), ..Work::new(store, slot, &shard) };
-    let deletion_filter = DeletionFilter::new(work, unwanted, next)?;
-    match write(work, slot, &deletion_filter) {
+    let job = WriteJob { long: Some(&runs), ..WriteJob::new(store, slot, &shard) };
+    let deletion_filter = DeletionFilter::new(job, unwanted, next)?;
+    match write(job, slot, &deletion_filter) {
         Ok(writer) => draft::install(store, slot, shard, writer, store.open.marks.get(slot.id)),
-        Err(error) => draft::abandon(work, error).map(|()| false),
+        Err(error) => draft::abandon(job, error).map(|()| false),
     }
 }
 
@@ -163,7 +167,7 @@ fn next_series(shard: &OpenShard) -> Result<SeriesId, ShardError> {
 
 /// The deletions that the shard has not been purged of, except for those that its outline shows to
 /// cover nothing.
-fn pending(store: &Inner, slot: &Slot, all: &ShardDeletions) -> ShardDeletions {
+fn pending(store: &StoreState, slot: &ShardStateSlot, all: &ShardDeletions) -> ShardDeletions {
     let purged = store.open.marks.purged(slot.id, all);
     let outline = store.open.outline(slot.id);
     let may_cover = |deletion: &Deletion| {
@@ -174,7 +178,7 @@ fn pending(store: &Inner, slot: &Slot, all: &ShardDeletions) -> ShardDeletions {
 }
 
 /// Whether a shard with this outline may have rows of the deletion's times and measurement.
-fn reaches(deletion: &Deletion, outline: &Outline) -> bool {
+fn reaches(deletion: &Deletion, outline: &StoredOutline) -> bool {
     let predicate = deletion.predicate();
     let may_have = |name: &bytes::Bytes| {
         let mut escaped = Vec::new();
@@ -190,30 +194,30 @@ fn reaches(deletion: &Deletion, outline: &Outline) -> bool {
 /// Writes the shard without its covered values into a draft. Returns the shard's write lock, so
 /// that no fold can make the draft outdated.
 fn write<'a>(
-    source: Work<'_>,
-    slot: &'a Slot,
+    source: WriteJob<'_>,
+    slot: &'a ShardStateSlot,
     deletion_filter: &DeletionFilter<'_>,
 ) -> Result<MutexGuard<'a, ()>, CursorError> {
     // The copy would give damaged tables a valid checksum.
     source.shard.check_again()?;
     let draft = draft::create(source.shard, 1)?;
-    let work = Work { draft: true, ..Work::new(source.store, slot, &draft) };
+    let job = WriteJob { draft: true, ..WriteJob::new(source.store, slot, &draft) };
 
     // Copy the runs while folds continue, and then the runs that those folds have added.
     let mut copier = RunCopier::new(source.shard, deletion_filter);
     for _ in 0..MAX_COPY_ROUNDS {
         let state = source.shard.state()?;
-        if !copier.catch_up(Work { long: Some(&state.runs), ..work }, &state)? {
+        if !copier.catch_up(WriteJob { long: Some(&state.runs), ..job }, &state)? {
             break;
         }
     }
     let writer = slot.lock_writes()?;
 
-    let work = work.urgently();
+    let job = job.urgently();
     let state = source.shard.state()?;
-    copier.catch_up(work, &state)?;
-    tables::copy(source.shard, work, &copier.emptied_series())?;
-    copier.finish(work, state)?;
+    copier.catch_up(job, &state)?;
+    tables::copy(source.shard, job, &copier.emptied_series())?;
+    copier.finish(job, state)?;
     drop(draft);
     draft::sync(source)?;
     Ok(writer)

@@ -12,18 +12,18 @@ use std::{
 };
 
 use super::{
-    cursor::{Cursor, CursorError},
+    cursor::{CompactionCursor, CursorError},
     interleave::interleave,
 };
 use crate::{
     build::{
-        assemble::{Assembler, Limits, Sink},
-        source::Sources,
+        assemble::{RowGroupAssembler, RowGroupLimits, RowGroupSink},
+        source::RowSourceTable,
         threads,
-        work::Work,
-        writer::Writer,
+        work::WriteJob,
+        writer::SortedRunWriter,
     },
-    format::{run::BlockKey, series::SeriesId, state::Run},
+    format::{run::BlockKey, series::SeriesId, state::SortedRun},
     lmdb::EnvError,
 };
 
@@ -34,14 +34,14 @@ const ALL_SERIES: Range<SeriesId> = 1..SeriesId::MAX;
 
 /// Passes all rows of some runs to a writer.
 pub(super) fn merge<'a>(
-    work: Work<'a>,
-    runs: &[Run],
-    mut writer: Writer<'a>,
-) -> Result<Writer<'a>, CursorError> {
-    let threads = work.threads();
-    let size = TXNS_PER_RANGE.saturating_mul(work.shard.config.txn_bytes);
+    job: WriteJob<'a>,
+    runs: &[SortedRun],
+    mut writer: SortedRunWriter<'a>,
+) -> Result<SortedRunWriter<'a>, CursorError> {
+    let threads = job.threads();
+    let size = TXNS_PER_RANGE.saturating_mul(job.shard.config.txn_bytes);
     let ranges = if threads > 1 {
-        split_into_ranges(work, runs, size)?
+        split_into_ranges(job, runs, size)?
     } else {
         vec![(ALL_SERIES, usize::MAX)]
     };
@@ -59,13 +59,13 @@ pub(super) fn merge<'a>(
     {
         if let [(series, _)] = together {
             let blocks;
-            (writer, blocks) = merge_range(work, runs, series, writer)?;
+            (writer, blocks) = merge_range(job, runs, series, writer)?;
             count(blocks);
             continue;
         }
 
         let encoder = writer.encoder();
-        let merge = |(series, _): &(_, _)| merge_range(work, runs, series, encoder.fork());
+        let merge = |(series, _): &(_, _)| merge_range(job, runs, series, encoder.fork());
         threads::in_order(together.len(), together.iter(), merge, |merged| {
             let (encoded, blocks) = merged?;
             count(blocks);
@@ -74,7 +74,7 @@ pub(super) fn merge<'a>(
     }
 
     if runs.iter().zip(read).any(|(run, blocks)| blocks != run.blocks) {
-        return Err(CursorError::lacks_blocks(work.shard));
+        return Err(CursorError::lacks_blocks(job.shard));
     }
 
     Ok(writer)
@@ -83,11 +83,11 @@ pub(super) fn merge<'a>(
 /// Cuts the series into ranges whose blocks have at least `size` bytes, except for the last.
 /// Returns each range with its bytes.
 fn split_into_ranges(
-    work: Work<'_>,
-    runs: &[Run],
+    job: WriteJob<'_>,
+    runs: &[SortedRun],
     size: usize,
 ) -> Result<Vec<(Range<SeriesId>, usize)>, EnvError> {
-    let env = &work.shard.env;
+    let env = &job.shard.env;
 
     let mut by_series = BTreeMap::<SeriesId, usize>::new();
     for run in runs {
@@ -123,20 +123,20 @@ fn split_into_ranges(
 
 /// Passes the rows of a range of series to a sink. Also returns the number of blocks of each run
 /// that begin in the range.
-fn merge_range<S: Sink>(
-    work: Work<'_>,
-    runs: &[Run],
+fn merge_range<S: RowGroupSink>(
+    job: WriteJob<'_>,
+    runs: &[SortedRun],
     range: &Range<SeriesId>,
     sink: S,
 ) -> Result<(S, Vec<u64>), CursorError> {
     let mut cursors = Vec::with_capacity(runs.len());
-    let mut sources = Sources::default();
+    let mut sources = RowSourceTable::default();
     for run in runs {
-        let mut cursor = Cursor::new(work.shard, run.id, true)?;
+        let mut cursor = CompactionCursor::new(job.shard, run.id, true)?;
         cursor.restrict(&mut sources, range)?;
         cursors.push(cursor);
     }
-    let mut assembler = Assembler::new(sink, Limits::of(&work.shard.config));
+    let mut assembler = RowGroupAssembler::new(sink, RowGroupLimits::of(&job.shard.config));
     loop {
         let mut next = None;
         for cursor in &mut cursors {
@@ -145,7 +145,7 @@ fn merge_range<S: Sink>(
         let Some(series) = next.filter(|series| *series < range.end) else { break };
         // Check often, because a thread of low priority may take long from one transaction to the
         // next.
-        work.check_cancelled()?;
+        job.check_cancelled()?;
         assembler.begin(&mut sources, series)?;
         interleave(series, &mut cursors, &mut sources, &mut assembler)?;
     }

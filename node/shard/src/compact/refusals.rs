@@ -7,21 +7,25 @@
 
 use quorate_protocol::id::ShardId;
 
-use crate::{ShardStore, error::ShardError, store::slot::Slot};
+use crate::{ShardStore, error::ShardError, store::slot::ShardStateSlot};
 
 /// A kind of compaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum CompactionKind {
     Merge,
     Dense,
 }
 
 /// Records the outcome of a compaction. `Ok(true)` means that it has rewritten something.
-pub(super) fn note(slot: &Slot, kind: Kind, outcome: &Result<bool, ShardError>) {
+pub(super) fn note(
+    slot: &ShardStateSlot,
+    kind: CompactionKind,
+    outcome: &Result<bool, ShardError>,
+) {
     let refusals = &mut *slot.refusals();
     match outcome {
         // A dense pass has rewritten all runs, so the refusal of a merge is outdated too.
-        Ok(true) if kind == Kind::Dense => *refusals = Default::default(),
+        Ok(true) if kind == CompactionKind::Dense => *refusals = Default::default(),
         Ok(_) => refusals[kind as usize] = None,
         Err(error @ ShardError::UnreadableBlock(_)) => {
             refusals[kind as usize] = Some(error.to_string());
@@ -35,7 +39,7 @@ impl ShardStore {
     /// The shards whose last merge or dense pass has produced an unreadable block, each with the
     /// cause.
     pub fn failed_compactions(&self) -> Vec<(ShardId, String)> {
-        let cause = |slot: &Slot| slot.refusals().iter().flatten().next().cloned();
+        let cause = |slot: &ShardStateSlot| slot.refusals().iter().flatten().next().cloned();
         self.inner
             .slots_snapshot()
             .iter()

@@ -14,10 +14,10 @@ use quorate_protocol::batch::{Column, Presence};
 use crate::{
     error::ShardError,
     format::{
-        block::{RowGroup, Span, VersionTable, View},
+        block::{BlockView, RowGroup, SeriesSpan, VersionTable},
         run::BlockKey,
         series::SeriesId,
-        state::Run,
+        state::SortedRun,
     },
     lmdb::EnvError,
     store::handle::OpenShard,
@@ -25,42 +25,42 @@ use crate::{
 
 /// The runs whose time ranges overlap that of one run. Callers ask about rows in ascending order of
 /// series and time.
-pub(super) struct Overlapping<'a> {
+pub(super) struct OverlappingRuns<'a> {
     shard: &'a OpenShard,
     /// The run whose rows are examined.
-    of: Run,
-    others: Vec<Other>,
+    of: SortedRun,
+    others: Vec<OverlapCursor>,
 }
 
 /// A position in one of the overlapping runs.
-struct Other {
-    run: Run,
+struct OverlapCursor {
+    run: SortedRun,
     versions: Option<VersionTable>,
     /// The block with the run's rows from the position up to `until`.
-    block: Option<Block>,
+    block: Option<LazyBlock>,
     /// The series and the time at which the next block begins.
     until: (SeriesId, i64),
 }
 
 /// A block that is decoded only if it has rows of a wanted series.
-struct Block {
+struct LazyBlock {
     key: BlockKey,
     bytes: Vec<u8>,
-    spans: Vec<Span>,
+    spans: Vec<SeriesSpan>,
     last_time: i64,
     rows: OnceCell<Option<RowGroup>>,
 }
 
 /// Whether `other` may have replaced rows of `run`.
-pub(super) const fn overlaps(run: &Run, other: &Run) -> bool {
+pub(super) const fn overlaps(run: &SortedRun, other: &SortedRun) -> bool {
     other.id != run.id
         && !other.damaged
         && other.min_time <= run.max_time
         && run.min_time <= other.max_time
 }
 
-impl<'a> Overlapping<'a> {
-    pub(super) const fn new(shard: &'a OpenShard, of: Run) -> Self {
+impl<'a> OverlappingRuns<'a> {
+    pub(super) const fn new(shard: &'a OpenShard, of: SortedRun) -> Self {
         Self { shard, of, others: Vec::new() }
     }
 
@@ -68,7 +68,7 @@ impl<'a> Overlapping<'a> {
     pub(super) fn replaced(
         &mut self,
         block: &RowGroup,
-        spans: &[Span],
+        spans: &[SeriesSpan],
     ) -> Result<Vec<bool>, ShardError> {
         self.follow_merges()?;
         let mut replaced = vec![false; block.times.len()];
@@ -95,20 +95,25 @@ impl<'a> Overlapping<'a> {
         for run in state.runs.iter().filter(|run| overlaps(&self.of, run)) {
             if self.others.iter().all(|other| other.run.id != run.id) {
                 let versions = self.shard.versions(run.id)?;
-                self.others.push(Other { run: *run, versions, block: None, until: (0, i64::MIN) });
+                self.others.push(OverlapCursor {
+                    run: *run,
+                    versions,
+                    block: None,
+                    until: (0, i64::MIN),
+                });
             }
         }
         Ok(())
     }
 }
 
-impl Other {
+impl OverlapCursor {
     /// Marks the rows of a span that this run replaces.
     fn mark(
         &mut self,
         shard: &OpenShard,
         old: &RowGroup,
-        span: &Span,
+        span: &SeriesSpan,
         replaced: &mut [bool],
     ) -> Result<(), EnvError> {
         let series = span.series;
@@ -152,10 +157,10 @@ impl Other {
         })?;
         self.until = next.map_or((SeriesId::MAX, i64::MAX), |key| (key.series, key.start));
         self.block = found.and_then(|(key, bytes)| {
-            let view = View::parse(&bytes).ok().filter(|view| !view.is_sparse())?;
+            let view = BlockView::parse(&bytes).ok().filter(|view| !view.is_sparse())?;
             let spans = view.spans().to_vec();
             let last_time = view.time_range().1;
-            Some(Block { key, bytes, spans, last_time, rows: OnceCell::new() })
+            Some(LazyBlock { key, bytes, spans, last_time, rows: OnceCell::new() })
         });
         Ok(())
     }

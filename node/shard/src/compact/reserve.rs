@@ -19,7 +19,7 @@ use std::{
 
 use quorate_memory::MutexExt;
 
-use crate::{Inner, ShardStore, lmdb};
+use crate::{ShardStore, StoreState, lmdb};
 
 const DIRECTORY: &str = "reserve";
 const SPARE_COUNT: usize = 6;
@@ -35,7 +35,7 @@ struct SpareFile {
 }
 
 /// The spares of a store.
-pub(crate) struct Reserve {
+pub(crate) struct DiskReserve {
     /// A thread holds the lock while it changes the directory.
     directory: Mutex<PathBuf>,
     files: [SpareFile; 2],
@@ -45,12 +45,12 @@ impl ShardStore {
     /// Preallocates a few MiB for purges on a full disk, and keeps that reserve from now on. This
     /// call blocks.
     pub fn keep_reserve(&self) {
-        self.inner.reserve.get_or_init(|| Reserve::new(&self.inner));
+        self.inner.reserve.get_or_init(|| DiskReserve::new(&self.inner));
         self.inner.refill_reserve();
     }
 }
 
-impl Inner {
+impl StoreState {
     /// Replaces the spares that are missing, as far as the disk has space. The call blocks.
     pub(crate) fn refill_reserve(&self) {
         if let Some(reserve) = self.reserve.get()
@@ -61,8 +61,8 @@ impl Inner {
     }
 }
 
-impl Reserve {
-    fn new(store: &Inner) -> Self {
+impl DiskReserve {
+    fn new(store: &StoreState) -> Self {
         let shards = store.open.root();
         let markers = store.open.marker_directory();
         let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
@@ -100,7 +100,7 @@ impl Reserve {
         })
     }
 
-    fn refill(&self, store: &Inner) -> io::Result<()> {
+    fn refill(&self, store: &StoreState) -> io::Result<()> {
         let directory = self.directory.locked();
         for spare in spares(&directory).filter(|spare| !self.is_ready(spare)) {
             store.disk.check_precondition()?;

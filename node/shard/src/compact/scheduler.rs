@@ -32,28 +32,28 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use super::{
     fold_timing::{self, FoldDelays},
     prune, purge,
-    refusals::Kind,
+    refusals::CompactionKind,
     watchdog::{self, Watchdog},
 };
 use crate::{
-    Inner,
+    StoreState,
     disk_watch::Call,
     error::ShardError,
     executor::{Executor, Worker},
-    store::slot::Slot,
+    store::slot::ShardStateSlot,
 };
 
 /// A job for one shard.
-enum Job {
-    Fold(Arc<Slot>),
-    Merge(Arc<Slot>),
-    Purge(Arc<Slot>),
-    Dense(Arc<Slot>),
+enum ShardJob {
+    Fold(Arc<ShardStateSlot>),
+    Merge(Arc<ShardStateSlot>),
+    Purge(Arc<ShardStateSlot>),
+    Dense(Arc<ShardStateSlot>),
 }
 
-impl Job {
+impl ShardJob {
     /// Whether writes slow down until the job is done, so that it needs the higher priority.
-    fn delays_writes(&self, store: &Inner) -> bool {
+    fn delays_writes(&self, store: &StoreState) -> bool {
         match self {
             // Folds wait for the last step of a purge.
             Self::Fold(_) | Self::Purge(_) => true,
@@ -68,7 +68,7 @@ impl Job {
 
 /// The jobs that are running, and those that are due.
 #[derive(Default)]
-struct Plan {
+struct JobSchedule {
     folding: BTreeSet<ShardId>,
     /// The shards with a running merge, purge or dense pass.
     merging: BTreeSet<ShardId>,
@@ -86,34 +86,34 @@ struct Plan {
     /// The shard that was merged last. The round-robin search begins after it.
     turn: ShardId,
     /// The idle shards that wait for a dense pass.
-    quiet: BTreeMap<ShardId, Arc<Slot>>,
+    quiet: BTreeMap<ShardId, Arc<ShardStateSlot>>,
     /// The shards that wait for a purge.
-    unpurged: BTreeMap<ShardId, Arc<Slot>>,
+    unpurged: BTreeMap<ShardId, Arc<ShardStateSlot>>,
     /// The shards that wait after a purge, and when the next one may begin.
     resting: BTreeMap<ShardId, Instant>,
     /// The compactions that have produced an unreadable block, and when they may be tried again.
-    refused: BTreeMap<(ShardId, Kind), Instant>,
+    refused: BTreeMap<(ShardId, CompactionKind), Instant>,
     /// The shards whose folds are paused.
-    resting_folds: BTreeMap<ShardId, Rest>,
+    resting_folds: BTreeMap<ShardId, FoldPause>,
     /// The next time at which a shard's load counts as ended, unless it gets more writes.
     next_pause: Option<Instant>,
 }
 
-impl Plan {
+impl JobSchedule {
     /// Whether the shard has no running compaction, and need not wait after one of this kind has
     /// produced an unreadable block.
-    fn is_free_for(&self, shard: ShardId, kind: Kind) -> bool {
+    fn is_free_for(&self, shard: ShardId, kind: CompactionKind) -> bool {
         !self.merging.contains(&shard) && !self.refused.contains_key(&(shard, kind))
     }
 
     /// The next time at which a job may become due without a notification.
     fn next_wakeup(&self) -> Option<Instant> {
-        self.resting_folds.values().map(|rest| rest.until).chain(self.next_pause).min()
+        self.resting_folds.values().map(|pause| pause.until).chain(self.next_pause).min()
     }
 }
 
 /// A pause in the folds of a shard, which leaves the shard to pruning or healing.
-struct Rest {
+struct FoldPause {
     until: Instant,
     /// Whether the pause is for healing. It then also ends when healing drops its claim on the
     /// shard.
@@ -121,19 +121,19 @@ struct Rest {
 }
 
 /// The state that the threads share.
-struct Pool {
-    store: Arc<Inner>,
+struct CompactionPool {
+    store: Arc<StoreState>,
     /// The maximum number of concurrent merges, and also of dense passes.
     merges: usize,
     /// The maximum number of merges and dense passes together.
     compactions: usize,
     /// The number of ticks without a fold after which a shard is idle.
     idle: u32,
-    plan: Mutex<Plan>,
+    schedule: Mutex<JobSchedule>,
 }
 
 /// Starts the background tasks.
-pub(crate) fn start(store: &Arc<Inner>) {
+pub(crate) fn start(store: &Arc<StoreState>) {
     let threads = match store.executor {
         Executor::Inline => 1,
         Executor::Thread => store.config.compaction_threads.max(1),
@@ -143,13 +143,14 @@ pub(crate) fn start(store: &Arc<Inner>) {
     let most = store.open.limits.most - 1;
     let merges = (threads - 1).min(most).max(1);
     let spare = usize::from(threads > 1 && merges < most);
-    let mut plan = Plan::default();
-    plan.seen[0] = store.accepted();
-    let plan = Mutex::new(plan);
+    let mut schedule = JobSchedule::default();
+    schedule.seen[0] = store.accepted();
+    let schedule = Mutex::new(schedule);
     let idle = u128::from(store.config.dense_idle_ms).div_ceil(store.config.tick().as_millis());
     let idle = u32::try_from(idle).unwrap_or(u32::MAX);
     let compactions = merges + spare;
-    let pool = Arc::new(Pool { store: Arc::clone(store), merges, compactions, idle, plan });
+    let pool =
+        Arc::new(CompactionPool { store: Arc::clone(store), merges, compactions, idle, schedule });
     for _ in 0..threads + spare {
         store.tasks.spawn(work(Arc::clone(&pool)).boxed());
     }
@@ -162,8 +163,8 @@ pub(crate) fn start(store: &Arc<Inner>) {
 
 /// Runs one job at a time. Folds and merges have separate threads, because a thread cannot raise
 /// its priority again.
-async fn work(pool: Arc<Pool>) {
-    let Inner { executor, config, .. } = &*pool.store;
+async fn work(pool: Arc<CompactionPool>) {
+    let StoreState { executor, config, .. } = &*pool.store;
     let mut folds = executor.worker("fold", config.fold_nice);
     let mut merges = executor.worker("merge", config.merge_nice);
     until_closed(&pool, &mut folds, &mut merges).await;
@@ -172,10 +173,10 @@ async fn work(pool: Arc<Pool>) {
 }
 
 /// Waits for jobs and runs them, until the store is closed.
-async fn until_closed(pool: &Arc<Pool>, folds: &mut Worker, merges: &mut Worker) {
+async fn until_closed(pool: &Arc<CompactionPool>, folds: &mut Worker, merges: &mut Worker) {
     let store = &pool.store;
     loop {
-        let wakeup = pool.plan.locked().next_wakeup();
+        let wakeup = pool.schedule.locked().next_wakeup();
         tokio::select! {
             biased;
             () = store.cancel.cancelled() => return,
@@ -203,7 +204,7 @@ async fn until_closed(pool: &Arc<Pool>, folds: &mut Worker, merges: &mut Worker)
 }
 
 /// Updates the plan at each tick, and wakes a worker.
-async fn tick(pool: Arc<Pool>) {
+async fn tick(pool: Arc<CompactionPool>) {
     let store = &pool.store;
     let mut ticks = interval(store.config.tick());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -219,92 +220,102 @@ async fn tick(pool: Arc<Pool>) {
 }
 
 /// Checks regularly whether a running job hangs.
-async fn watch(pool: Arc<Pool>) {
+async fn watch(pool: Arc<CompactionPool>) {
     let mut watchdog = Watchdog::default();
     while pool.store.cancel.run_until_cancelled(sleep(watchdog::CHECK_INTERVAL)).await.is_some() {
         let running = {
-            let plan = pool.plan.locked();
-            &plan.folding | &plan.merging
+            let schedule = pool.schedule.locked();
+            &schedule.folding | &schedule.merging
         };
         watchdog.check(&pool.store, &running);
     }
 }
 
-impl Pool {
+impl CompactionPool {
     /// Finds the shards that need a purge or a dense pass, and ends the waits that have expired.
     fn tick(&self) {
         let slots = self.store.slots_snapshot();
         let quiet = slots.iter().filter(|slot| slot.is_quiet(self.idle));
-        let quiet: Vec<Arc<Slot>> = quiet.map(Arc::clone).collect();
+        let quiet: Vec<Arc<ShardStateSlot>> = quiet.map(Arc::clone).collect();
         let unpurged = slots.iter().filter(|slot| self.store.needs_purge(slot));
         let mut unpurged: BTreeMap<_, _> =
             unpurged.map(|slot| (slot.id, Arc::clone(slot))).collect();
-        let mut plan = self.plan.locked();
+        let mut schedule = self.schedule.locked();
         let now = Instant::now();
-        plan.resting.retain(|_, until| *until > now);
-        plan.refused.retain(|_, until| *until > now);
-        unpurged.retain(|id, _| !plan.resting.contains_key(id));
-        plan.unpurged = unpurged;
-        plan.seen = [self.store.accepted(), plan.seen[0]];
-        plan.fold_delays.tick(&slots, self.store.budget.folded(), &self.store.config);
-        plan.failed.clear();
+        schedule.resting.retain(|_, until| *until > now);
+        schedule.refused.retain(|_, until| *until > now);
+        unpurged.retain(|id, _| !schedule.resting.contains_key(id));
+        schedule.unpurged = unpurged;
+        schedule.seen = [self.store.accepted(), schedule.seen[0]];
+        schedule.fold_delays.tick(&slots, self.store.budget.folded(), &self.store.config);
+        schedule.failed.clear();
         // A shard reports only once that it is idle, so the plan remembers it until its dense pass
         // runs.
-        plan.quiet.extend(quiet.into_iter().map(|slot| (slot.id, slot)));
+        schedule.quiet.extend(quiet.into_iter().map(|slot| (slot.id, slot)));
     }
 
     /// Takes the most urgent job, if there is one.
-    fn next(&self) -> Option<Job> {
-        let plan = &mut *self.plan.locked();
+    fn next(&self) -> Option<ShardJob> {
+        let schedule = &mut *self.schedule.locked();
         let slots = self.store.slots_snapshot();
         let now = Instant::now();
-        plan.resting_folds.retain(|shard, rest| {
-            rest.until > now && (!rest.is_for_claim || self.store.healing_share.is_claimed(*shard))
+        schedule.resting_folds.retain(|shard, pause| {
+            pause.until > now
+                && (!pause.is_for_claim || self.store.healing_share.is_claimed(*shard))
         });
 
-        if let Some(slot) = self.next_fold(&slots, plan, now) {
-            plan.folding.insert(slot.id);
-            return Some(Job::Fold(slot));
+        if let Some(slot) = self.next_fold(&slots, schedule, now) {
+            schedule.folding.insert(slot.id);
+            return Some(ShardJob::Fold(slot));
         }
 
-        if plan.merging.len() >= self.compactions {
+        if schedule.merging.len() >= self.compactions {
             return None;
         }
 
         // A purge goes before merges, because a hot shard may always have one to do.
-        if plan.dense < self.merges
-            && let Some(id) = plan.unpurged.keys().copied().find(|id| !plan.merging.contains(id))
+        if schedule.dense < self.merges
+            && let Some(id) =
+                schedule.unpurged.keys().copied().find(|id| !schedule.merging.contains(id))
         {
-            plan.merging.insert(id);
-            plan.dense += 1;
-            return plan.unpurged.remove(&id).map(Job::Purge);
+            schedule.merging.insert(id);
+            schedule.dense += 1;
+            return schedule.unpurged.remove(&id).map(ShardJob::Purge);
         }
 
-        if let Some(slot) = self.next_merge(&slots, plan) {
-            plan.turn = slot.id;
-            plan.merging.insert(slot.id);
-            return Some(Job::Merge(slot));
+        if let Some(slot) = self.next_merge(&slots, schedule) {
+            schedule.turn = slot.id;
+            schedule.merging.insert(slot.id);
+            return Some(ShardJob::Merge(slot));
         }
 
-        if plan.dense >= self.merges {
+        if schedule.dense >= self.merges {
             return None;
         }
 
         // A shard that was folded meanwhile has to become idle again.
-        plan.quiet.retain(|_, slot| slot.stays_quiet(self.idle));
-        let id = *plan.quiet.keys().find(|id| plan.is_free_for(**id, Kind::Dense))?;
-        plan.merging.insert(id);
-        plan.dense += 1;
-        plan.quiet.remove(&id).map(Job::Dense)
+        schedule.quiet.retain(|_, slot| slot.stays_quiet(self.idle));
+        let id =
+            *schedule.quiet.keys().find(|id| schedule.is_free_for(**id, CompactionKind::Dense))?;
+        schedule.merging.insert(id);
+        schedule.dense += 1;
+        schedule.quiet.remove(&id).map(ShardJob::Dense)
     }
 
     /// The next shard in round-robin order that may have runs to merge.
-    fn next_merge(&self, slots: &[Arc<Slot>], plan: &Plan) -> Option<Arc<Slot>> {
-        if plan.merging.len() >= self.merges + plan.dense {
+    fn next_merge(
+        &self,
+        slots: &[Arc<ShardStateSlot>],
+        schedule: &JobSchedule,
+    ) -> Option<Arc<ShardStateSlot>> {
+        if schedule.merging.len() >= self.merges + schedule.dense {
             return None;
         }
-        let is_free = |id: ShardId| plan.is_free_for(id, Kind::Merge) && !plan.failed.contains(&id);
-        let (before, after) = slots.split_at(slots.partition_point(|slot| slot.id <= plan.turn));
+        let is_free = |id: ShardId| {
+            schedule.is_free_for(id, CompactionKind::Merge) && !schedule.failed.contains(&id)
+        };
+        let (before, after) =
+            slots.split_at(slots.partition_point(|slot| slot.id <= schedule.turn));
         let mut in_turn = after.iter().chain(before);
         in_turn
             .find(|slot| is_free(slot.id) && slot.poisoned().is_none() && slot.take_unmerged())
@@ -312,7 +323,12 @@ impl Pool {
     }
 
     /// The shard that most needs a fold, if any does.
-    fn next_fold(&self, slots: &[Arc<Slot>], plan: &mut Plan, now: Instant) -> Option<Arc<Slot>> {
+    fn next_fold(
+        &self,
+        slots: &[Arc<ShardStateSlot>],
+        schedule: &mut JobSchedule,
+        now: Instant,
+    ) -> Option<Arc<ShardStateSlot>> {
         // When memory is short, fold each shard that holds at least an average share. If a shard
         // that cannot be folded holds most of the memory, folding smaller ones would create many
         // runs and free little.
@@ -322,12 +338,12 @@ impl Pool {
         let share = if store.budget.is_short() { held() / count.max(1) } else { u64::MAX };
         let enough = share.min(store.config.fold_bytes);
 
-        let mut best: Option<(u64, &Arc<Slot>)> = None;
-        plan.next_pause = None;
+        let mut best: Option<(u64, &Arc<ShardStateSlot>)> = None;
+        schedule.next_pause = None;
 
         for slot in slots {
-            let taken = plan.folding.contains(&slot.id) || plan.failed.contains(&slot.id);
-            if taken || plan.resting_folds.contains_key(&slot.id) || slot.poisoned().is_some() {
+            let taken = schedule.folding.contains(&slot.id) || schedule.failed.contains(&slot.id);
+            if taken || schedule.resting_folds.contains_key(&slot.id) || slot.poisoned().is_some() {
                 continue;
             }
             if slot.is_unread() {
@@ -336,8 +352,8 @@ impl Pool {
 
             // Folds wait at `max_runs`. Otherwise merges could fall behind for ever, and reads
             // would get ever slower.
-            let merges = plan.merging.contains(&slot.id) || slot.is_unmerged();
-            let waits = merges && !plan.unmergeable.contains(&slot.id);
+            let merges = schedule.merging.contains(&slot.id) || slot.is_unmerged();
+            let waits = merges && !schedule.unmergeable.contains(&slot.id);
             if waits && slot.mergeable() >= store.config.max_runs {
                 continue;
             }
@@ -353,10 +369,10 @@ impl Pool {
             // A shard is folded if it has enough bytes, if its oldest batch has waited long enough,
             // or if its load has ended. Of those shards, the one with the most bytes wins.
             let has_ended = load_ends.is_some_and(|end| end <= now);
-            plan.next_pause =
-                load_ends.filter(|_| !has_ended).into_iter().chain(plan.next_pause).min();
-            let is_due =
-                first <= plan.seen[1] && (is_early || !plan.fold_delays.is_delayed(slot.id));
+            schedule.next_pause =
+                load_ends.filter(|_| !has_ended).into_iter().chain(schedule.next_pause).min();
+            let is_due = first <= schedule.seen[1]
+                && (is_early || !schedule.fold_delays.is_delayed(slot.id));
             let worth = bytes >= enough || is_due || has_ended;
             if worth && best.is_none_or(|(most, _)| bytes > most) {
                 best = Some((bytes, slot));
@@ -368,74 +384,82 @@ impl Pool {
 
     /// Pauses the folds of a shard after a fold that took this long, if pruning or healing needs
     /// the time.
-    fn rest_folds(&self, slot: &Slot, took: Duration) {
+    fn rest_folds(&self, slot: &ShardStateSlot, took: Duration) {
         let for_claim = self.store.healing_share.rest_after_fold(slot.id, took);
         let for_pruning = prune::rest_after_fold(slot, took);
         let length = for_claim.max(for_pruning);
         if !length.is_zero() {
-            let rest = Rest { until: Instant::now() + length, is_for_claim: for_pruning < length };
-            let cause = if rest.is_for_claim { "healing" } else { "pruning" };
+            let pause =
+                FoldPause { until: Instant::now() + length, is_for_claim: for_pruning < length };
+            let cause = if pause.is_for_claim { "healing" } else { "pruning" };
             metrics::counter!("quorate_shard_fold_rests_total", "cause" => cause).increment(1);
-            self.plan.locked().resting_folds.insert(slot.id, rest);
+            self.schedule.locked().resting_folds.insert(slot.id, pause);
         }
     }
 
     /// Runs a job and records its outcome in the plan.
-    fn run(&self, store: &Inner, job: Job) {
+    fn run(&self, store: &StoreState, job: ShardJob) {
         let began = Instant::now();
 
         let (slot, done) = match &job {
-            Job::Fold(slot) => (slot, store.fold(slot)),
-            Job::Merge(slot) => (slot, store.merge(slot)),
-            Job::Purge(slot) => (slot, store.purge(slot)),
-            Job::Dense(slot) => (slot, store.densify(slot, store.config.dense_ratio_percent)),
+            ShardJob::Fold(slot) => (slot, store.fold(slot)),
+            ShardJob::Merge(slot) => (slot, store.merge(slot)),
+            ShardJob::Purge(slot) => (slot, store.purge(slot)),
+            ShardJob::Dense(slot) => (slot, store.densify(slot, store.config.dense_ratio_percent)),
         };
         let done = done.map_err(|error| store.stop_if_damaged(slot, error));
         let failed = done.is_err();
 
         let refused = match (&job, &done) {
-            (Job::Merge(_), Err(ShardError::UnreadableBlock(_))) => Some(Kind::Merge),
-            (Job::Dense(_), Err(ShardError::UnreadableBlock(_))) => Some(Kind::Dense),
+            (ShardJob::Merge(_), Err(ShardError::UnreadableBlock(_))) => {
+                Some(CompactionKind::Merge)
+            }
+            (ShardJob::Dense(_), Err(ShardError::UnreadableBlock(_))) => {
+                Some(CompactionKind::Dense)
+            }
             _ => None,
         };
         let more = log_failure(slot.id, done);
 
         match &job {
-            Job::Merge(slot) if more || failed => slot.set_unmerged(),
-            Job::Dense(slot) if failed => slot.restart_idle_count(),
-            Job::Fold(slot) => self.rest_folds(slot, began.elapsed()),
+            ShardJob::Merge(slot) if more || failed => slot.set_unmerged(),
+            ShardJob::Dense(slot) if failed => slot.restart_idle_count(),
+            ShardJob::Fold(slot) => self.rest_folds(slot, began.elapsed()),
             _ => {}
         }
 
-        let mut plan = self.plan.locked();
-        plan.dense -= usize::from(matches!(job, Job::Purge(_) | Job::Dense(_)));
-        if more && matches!(job, Job::Fold(_)) {
-            plan.fold_delays.restart(slot.id);
+        let mut schedule = self.schedule.locked();
+        schedule.dense -= usize::from(matches!(job, ShardJob::Purge(_) | ShardJob::Dense(_)));
+        if more && matches!(job, ShardJob::Fold(_)) {
+            schedule.fold_delays.restart(slot.id);
         }
 
         if let Some(kind) = refused {
             // The same rows would fail again, perhaps only after minutes of work.
-            plan.refused
+            schedule
+                .refused
                 .insert((slot.id, kind), Instant::now() + purge::rest(began.elapsed(), true));
         }
 
-        if matches!(job, Job::Purge(_)) {
-            plan.unpurged.remove(&slot.id);
-            plan.resting.insert(slot.id, Instant::now() + purge::rest(began.elapsed(), failed));
+        if matches!(job, ShardJob::Purge(_)) {
+            schedule.unpurged.remove(&slot.id);
+            schedule.resting.insert(slot.id, Instant::now() + purge::rest(began.elapsed(), failed));
         }
 
         match &job {
-            Job::Fold(_) => plan.folding.remove(&slot.id),
-            Job::Merge(_) | Job::Purge(_) | Job::Dense(_) => plan.merging.remove(&slot.id),
+            ShardJob::Fold(_) => schedule.folding.remove(&slot.id),
+            ShardJob::Merge(_) | ShardJob::Purge(_) | ShardJob::Dense(_) => {
+                schedule.merging.remove(&slot.id)
+            }
         };
         match &job {
-            Job::Merge(_) if failed => plan.unmergeable.insert(slot.id),
-            Job::Merge(_) => plan.unmergeable.remove(&slot.id),
+            ShardJob::Merge(_) if failed => schedule.unmergeable.insert(slot.id),
+            ShardJob::Merge(_) => schedule.unmergeable.remove(&slot.id),
             _ => false,
         };
 
-        if failed || (matches!(job, Job::Fold(_)) && !more) {
-            plan.failed.insert(slot.id);
+        if failed || (matches!(job, ShardJob::Fold(_)) && !more) {
+            schedule.failed.insert(slot.id);
         }
     }
 }

@@ -13,7 +13,7 @@ use std::{
 
 use quorate_protocol::id::ShardId;
 
-use crate::Inner;
+use crate::StoreState;
 
 /// The time between two checks.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -52,7 +52,7 @@ impl ShardProgress {
 
 impl Watchdog {
     /// Updates the stalls of the store. `running` has the shards for which a job is running.
-    pub(super) fn check(&mut self, store: &Inner, running: &BTreeSet<ShardId>) {
+    pub(super) fn check(&mut self, store: &StoreState, running: &BTreeSet<ShardId>) {
         let before = std::mem::take(&mut self.seen);
         if !running.is_empty() {
             for slot in store.slots_snapshot().iter() {

@@ -24,23 +24,23 @@ use tokio::sync::Notify;
 
 use super::quarantine;
 use crate::{
-    Inner, ShardStore,
-    build::work::Work,
+    ShardStore, StoreState,
+    build::work::WriteJob,
     compact::merge,
     error::ShardError,
     fault::Step,
     format::{
-        block::View,
+        block::BlockView,
         run::{self, BlockKey},
-        state::{self, Run},
+        state::{self, SortedRun},
     },
-    store::slot::Slot,
+    store::slot::ShardStateSlot,
     verify,
 };
 
 /// The findings about oversized blocks that the node has to act on.
 #[derive(Debug, Default)]
-pub(crate) struct Findings {
+pub(crate) struct OversizedFindings {
     /// The shards whose only known damage were oversized blocks.
     cleared: Mutex<BTreeSet<ShardId>>,
     /// The oversized blocks that are only in quarantine.
@@ -84,9 +84,9 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     /// Requests a compaction that fixes the shard's oversized blocks.
-    pub(crate) fn note_oversized(&self, slot: &Slot) {
+    pub(crate) fn note_oversized(&self, slot: &ShardStateSlot) {
         slot.has_oversized.store(true, Relaxed);
         slot.set_unmerged();
         self.work_wanted.notify_one();
@@ -94,22 +94,22 @@ impl Inner {
 }
 
 /// Whether [`fix_blocks`] would read the shard.
-pub(crate) fn is_due(store: &Inner, slot: &Slot) -> bool {
+pub(crate) fn is_due(store: &StoreState, slot: &ShardStateSlot) -> bool {
     let is_marked = || slot.has_damaged_blocks() || store.losses.suspicion(slot.id).is_some();
     slot.has_oversized.load(Relaxed) || (slot.is_unreviewed.load(Relaxed) && is_marked())
 }
 
 /// Fixes the oversized blocks of a shard, if it may have any. The caller holds the shard's merge
 /// guard.
-pub(crate) fn fix_blocks(work: Work<'_>) -> Result<(), ShardError> {
-    let Work { store, slot, shard, .. } = work;
-    let runs = if is_due(store, slot) { oversized_runs(work)? } else { Vec::new() };
+pub(crate) fn fix_blocks(job: WriteJob<'_>) -> Result<(), ShardError> {
+    let WriteJob { store, slot, shard, .. } = job;
+    let runs = if is_due(store, slot) { oversized_runs(job)? } else { Vec::new() };
     if slot.is_unreviewed.load(Relaxed) || !runs.is_empty() {
         // `kept` are the quarantined copies of blocks that are still in their runs, so the copies
         // are not needed. `others` counts the files that may stand for real losses.
-        let (kept, others) = classify_copies(work)?;
-        if !runs.is_empty() && verify::is_intact(work)? {
-            clear_marks(work)?;
+        let (kept, others) = classify_copies(job)?;
+        if !runs.is_empty() && verify::is_intact(job)? {
+            clear_marks(job)?;
             if others == 0 && !slot.is_lacking() {
                 store.oversized.cleared.locked().insert(slot.id);
                 store.oversized.changed.notify_one();
@@ -126,7 +126,7 @@ pub(crate) fn fix_blocks(work: Work<'_>) -> Result<(), ShardError> {
     for id in runs {
         // A small merge may have replaced the run meanwhile.
         let Some(run) = shard.state()?.run(id).copied() else { continue };
-        if !run.damaged && merge::split_blocks_again(work, run)? {
+        if !run.damaged && merge::split_blocks_again(job, run)? {
             tracing::info!(shard = %slot.id, run = id, "oversized blocks were rewritten");
             store.note_stored(slot, shard)?;
         }
@@ -135,15 +135,15 @@ pub(crate) fn fix_blocks(work: Work<'_>) -> Result<(), ShardError> {
 }
 
 fn is_oversized(block: &[u8]) -> bool {
-    View::parse(block).is_ok_and(|view| view.is_oversized())
+    BlockView::parse(block).is_ok_and(|view| view.is_oversized())
 }
 
 /// The ids of the live runs that have an oversized block.
-fn oversized_runs(work: Work<'_>) -> Result<Vec<u32>, ShardError> {
-    let env = &work.shard.env;
-    let runs = work.shard.state()?.runs;
+fn oversized_runs(job: WriteJob<'_>) -> Result<Vec<u32>, ShardError> {
+    let env = &job.shard.env;
+    let runs = job.shard.state()?.runs;
     let mut found = Vec::new();
-    for Run { id, .. } in &runs {
+    for SortedRun { id, .. } in &runs {
         let mut after = BlockKey::before_blocks(*id);
         while let Some((key, block)) = env.read(|txn, tables| {
             run::block_after(txn, &tables.runs, after).map_err(|error| env.wrap(error))
@@ -153,9 +153,9 @@ fn oversized_runs(work: Work<'_>) -> Result<Vec<u32>, ShardError> {
                 break;
             }
             after = key;
-            work.check_cancelled()?;
-            work.yield_cpu();
-            work.store.merge_small_runs_first(&work, &runs);
+            job.check_cancelled()?;
+            job.yield_cpu();
+            job.store.merge_small_runs_first(&job, &runs);
         }
     }
     Ok(found)
@@ -164,8 +164,8 @@ fn oversized_runs(work: Work<'_>) -> Result<Vec<u32>, ShardError> {
 /// Classifies the files in the shard's quarantine. Returns the copies of oversized blocks that are
 /// still in their runs, and the number of all other files. An oversized block that is only in
 /// quarantine is reported to the node.
-fn classify_copies(work: Work<'_>) -> Result<(Vec<PathBuf>, usize), ShardError> {
-    let Work { store, slot, shard, .. } = work;
+fn classify_copies(job: WriteJob<'_>) -> Result<(Vec<PathBuf>, usize), ShardError> {
+    let WriteJob { store, slot, shard, .. } = job;
     let mut kept = Vec::new();
     let mut others = 0;
     // A quarantine that cannot be read must not keep the shard from being compacted.
@@ -193,15 +193,15 @@ fn classify_copies(work: Work<'_>) -> Result<(Vec<PathBuf>, usize), ShardError> 
 }
 
 /// Clears the marks of damage of a shard that is intact.
-fn clear_marks(work: Work<'_>) -> Result<(), ShardError> {
-    let Work { store, slot, shard, .. } = work;
+fn clear_marks(job: WriteJob<'_>) -> Result<(), ShardError> {
+    let WriteJob { store, slot, shard, .. } = job;
     let writer = slot.lock_writes()?;
     let mut state = shard.state()?;
     for run in &mut state.runs {
         run.damaged = false;
     }
     let record = state.encode();
-    work.urgently().commit(Step::Flip, |txn, tables| tables.state.put(txn, state::KEY, &record))?;
+    job.urgently().commit(Step::Flip, |txn, tables| tables.state.put(txn, state::KEY, &record))?;
     drop(writer);
     slot.set_damaged_blocks(false);
     store.note_stored(slot, shard)

@@ -12,20 +12,20 @@ use std::{collections::BTreeSet, sync::Arc};
 use quorate_protocol::{boxed, id::ShardId};
 
 use crate::{
-    Inner, ShardStore,
-    build::work::Work,
+    ShardStore, StoreState,
+    build::work::WriteJob,
     error::ShardError,
     fault::Step,
     format::{
-        block::{VersionTable, View},
-        checksum::{Sum, TableId},
+        block::{BlockView, VersionTable},
+        checksum::{TableChecksum, TableId},
         markers,
         run::{self, BlockKey, KEY_LEN},
-        state::{self, Run},
+        state::{self, SortedRun},
     },
     losses::Owner,
     read::access::report_damage,
-    store::slot::Slot,
+    store::slot::ShardStateSlot,
 };
 
 /// The damaged blocks of a run, and the description of the run without them.
@@ -33,7 +33,7 @@ struct DamagedBlocks {
     /// The keys of its damaged blocks, and of its version table if that is damaged.
     damaged: BTreeSet<[u8; KEY_LEN]>,
     /// The run without them.
-    rest: Run,
+    rest: SortedRun,
     has_oversized: bool,
 }
 
@@ -41,7 +41,8 @@ impl ShardStore {
     /// The shards in which damaged blocks were found, and whose other data is usable.
     pub fn with_damaged_blocks(&self) -> Vec<ShardId> {
         let slots = self.inner.slots_snapshot();
-        let has_some = |slot: &&Arc<Slot>| slot.has_damaged_blocks() && slot.poisoned().is_none();
+        let has_some =
+            |slot: &&Arc<ShardStateSlot>| slot.has_damaged_blocks() && slot.poisoned().is_none();
         slots.iter().filter(has_some).map(|slot| slot.id).collect()
     }
 
@@ -53,24 +54,24 @@ impl ShardStore {
     pub async fn excise(&self, shard: ShardId) -> Result<usize, ShardError> {
         let inner = Arc::clone(&self.inner);
         let slot = inner.slot(shard).ok_or(ShardError::Gone(shard))?;
-        let work = move || inner.excise(&slot).map_err(|error| inner.stop_if_damaged(&slot, error));
-        self.run_repair(work).await?
+        let job = move || inner.excise(&slot).map_err(|error| inner.stop_if_damaged(&slot, error));
+        self.run_repair(job).await?
     }
 }
 
-impl Inner {
-    fn excise(&self, slot: &Slot) -> Result<usize, ShardError> {
+impl StoreState {
+    fn excise(&self, slot: &ShardStateSlot) -> Result<usize, ShardError> {
         let mut removed = 0;
         if let Some(shard) = self.open.pin(slot.id)? {
             // A block also looks damaged if its key is, and then the tables cannot be trusted.
             shard.check_again()?;
-            let work = Work::new(self, slot, &shard);
+            let job = WriteJob::new(self, slot, &shard);
             for run in shard.state()?.runs {
-                let found = examine(work, run)?;
+                let found = examine(job, run)?;
                 // An earlier release mistook oversized blocks for damaged ones. A run that it
                 // marked for that reason has lost nothing.
                 if !found.damaged.is_empty() || (run.damaged && !found.has_oversized) {
-                    removed += remove(work, &found)?;
+                    removed += remove(job, &found)?;
                 }
                 if found.has_oversized {
                     self.note_oversized(slot);
@@ -86,8 +87,8 @@ impl Inner {
 
 /// Reads all blocks of a run, puts copies of the damaged ones into quarantine, and counts the
 /// others.
-fn examine(work: Work<'_>, run: Run) -> Result<DamagedBlocks, ShardError> {
-    let Work { store, slot, shard, .. } = work;
+fn examine(job: WriteJob<'_>, run: SortedRun) -> Result<DamagedBlocks, ShardError> {
+    let WriteJob { store, slot, shard, .. } = job;
     let env = &shard.env;
     let mut damaged = BTreeSet::new();
     let mut note = |key: BlockKey, bytes: &[u8]| {
@@ -106,7 +107,7 @@ fn examine(work: Work<'_>, run: Run) -> Result<DamagedBlocks, ShardError> {
         note(key, table)?;
     }
 
-    let mut rest = Run {
+    let mut rest = SortedRun {
         damaged: false,
         blocks: 0,
         rows: 0,
@@ -120,10 +121,10 @@ fn examine(work: Work<'_>, run: Run) -> Result<DamagedBlocks, ShardError> {
     while let Some((key, bytes)) =
         env.read(|txn, tables| run::block_after(txn, &tables.runs, after).map_err(|e| env.wrap(e)))?
     {
-        work.check_cancelled()?;
+        job.check_cancelled()?;
         after = key;
         let is_intact = shard.decode(key, &bytes, versions.as_ref())?.is_some();
-        let Some(view) = View::parse(&bytes).ok().filter(|_| is_intact) else {
+        let Some(view) = BlockView::parse(&bytes).ok().filter(|_| is_intact) else {
             note(key, &bytes)?;
             continue;
         };
@@ -141,10 +142,10 @@ fn examine(work: Work<'_>, run: Run) -> Result<DamagedBlocks, ShardError> {
 
 /// Removes the damaged blocks from a run, and returns their number.
 fn remove(
-    work: Work<'_>,
+    job: WriteJob<'_>,
     DamagedBlocks { damaged, rest, .. }: &DamagedBlocks,
 ) -> Result<usize, ShardError> {
-    let Work { store, slot, shard, .. } = work;
+    let WriteJob { store, slot, shard, .. } = job;
 
     // LMDB trusts the headers of the pages that it frees, so check them before the deletion.
     shard.env.audit(|key| damaged.contains(key))?;
@@ -161,8 +162,8 @@ fn remove(
     // Record the loss durably before the blocks are gone, so that a crash cannot hide it.
     markers::note_lacking(&store.open.marker(slot.id))?;
     store.note_lacking(slot);
-    work.urgently().commit(Step::Flip, |txn, tables| {
-        let mut change = Sum::default();
+    job.urgently().commit(Step::Flip, |txn, tables| {
+        let mut change = TableChecksum::default();
         for key in damaged {
             if let Some(block) = tables.runs.get(txn, key)? {
                 change.remove(TableId::Runs, key, block);

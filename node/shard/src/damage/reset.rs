@@ -12,11 +12,11 @@ use quorate_protocol::{boxed, id::ShardId};
 use tokio::sync::watch;
 
 use crate::{
-    Inner, ShardStore,
+    ShardStore, StoreState,
     error::ShardError,
     format::{directory, markers},
     losses::Owner,
-    store::slot::Slot,
+    store::slot::ShardStateSlot,
 };
 
 impl ShardStore {
@@ -114,7 +114,7 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     pub(crate) fn moved_directories(&self) -> MutexGuard<'_, Vec<(ShardId, PathBuf)>> {
         self.damaged_directories.locked()
     }
@@ -124,7 +124,7 @@ impl Inner {
         if self.open.check_writable().is_err() {
             return;
         }
-        let loss = |slot: &Slot| {
+        let loss = |slot: &ShardStateSlot| {
             (slot.stored().runs > 0).then(|| self.open.check_present(slot.id).err()).flatten()
         };
         for slot in self.slots_snapshot().iter().filter(|slot| loss(slot).is_some()) {
@@ -138,7 +138,7 @@ impl Inner {
     }
 
     /// Marks the shard as lacking, in memory.
-    pub(crate) fn note_lacking(&self, slot: &Slot) {
+    pub(crate) fn note_lacking(&self, slot: &ShardStateSlot) {
         slot.set_lacking(true);
         self.loss_count.send_modify(|count| *count += 1);
     }
@@ -200,7 +200,7 @@ impl Inner {
 
     /// Ends the shard's state of lacking data, unless it has lost more since its counter of losses
     /// had the value `losses`.
-    fn mark_refilled(&self, slot: &Slot, losses: u64) -> Result<(), ShardError> {
+    fn mark_refilled(&self, slot: &ShardStateSlot, losses: u64) -> Result<(), ShardError> {
         let shard = slot.id;
         // The lock keeps new runs from becoming live.
         let _writer = slot.lock_writes()?;

@@ -4,9 +4,10 @@
 //! values. A *dense pass* is the final compaction of a shard.
 //!
 //! Invariants: a block is self-contained, except for what it shares with others of its run
-//! ([`Shared`]). Its checksum covers all of its bytes. The data that a [`View`] returns follows all
-//! rules of `docs/spec/shards.md`, section 17. Decoding takes memory in proportion to the number of
-//! rows in the header, which is limited. This module uses no LMDB, clock or file.
+//! ([`SharedRunParts`]). Its checksum covers all of its bytes. The data that a [`BlockView`]
+//! returns follows all rules of `docs/spec/shards.md`, section 17. Decoding takes memory in
+//! proportion to the number of rows in the header, which is limited. This module uses no LMDB,
+//! clock or file.
 
 mod bits;
 mod columns;
@@ -27,15 +28,15 @@ mod view;
 use quorate_protocol::batch::{DecodeError, codec::Reader};
 
 pub(crate) use self::{
-    encode::{Options, Scratch, encode, range},
-    excerpt::{End, WantedRows},
-    group::{RowGroup, Span},
+    encode::{BlockScratch, EncodeOptions, encode, range},
+    excerpt::{SeriesEnd, WantedRows},
+    group::{RowGroup, SeriesSpan},
     limits::{MAX_CELLS, MAX_ROWS},
-    shared::{Entries, Lists, Shared},
-    statistics::{Statistics, Sum},
+    shared::{SharedEntries, SharedLists, SharedRunParts},
+    statistics::{ColumnStatistics, ColumnSum},
     timestamps::LastTimes,
     versions::{MAX_SHARED_VERSIONS, VersionIndex, VersionTable},
-    view::{ColumnHead, View},
+    view::{BlockView, ColumnHead},
 };
 
 /// The bits of a block's flags. The lowest two say where its versions are: in its own table, in the
@@ -52,7 +53,7 @@ const BUNDLES: u8 = 16;
 
 /// How much CPU time the encoder spends on a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Density {
+pub(crate) enum EncodingDensity {
     /// Fast encodings that take nanoseconds per value, while compaction is behind.
     Cheap,
     /// The fast encodings, or the smallest ones for numbers that the fast ones compress badly.
@@ -64,7 +65,7 @@ pub(crate) enum Density {
 /// Why some bytes are not a valid block. No part of such a block may be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub(crate) enum BlockError {
+pub(crate) enum InvalidBlock {
     /// The bytes have changed since they were written.
     #[error("the block's checksum does not match")]
     BadChecksum,
@@ -100,18 +101,18 @@ fn seal(out: &mut Vec<u8>, format: u8, content: impl FnOnce(&mut Vec<u8>)) {
 
 /// Checks the checksum of a value that [`seal`] has written, and returns its format and its
 /// content.
-fn unseal(bytes: &[u8]) -> Result<(u8, Reader<'_>), BlockError> {
+fn unseal(bytes: &[u8]) -> Result<(u8, Reader<'_>), InvalidBlock> {
     let mut reader = Reader::new(bytes);
     if reader.u32()? != crc32fast::hash(reader.rest()) {
-        return Err(BlockError::BadChecksum);
+        return Err(InvalidBlock::BadChecksum);
     }
     match reader.u8()? {
         format @ (1 | 2) => Ok((format, reader)),
-        other => Err(BlockError::UnknownFormat(other)),
+        other => Err(InvalidBlock::UnknownFormat(other)),
     }
 }
 
-impl From<DecodeError> for BlockError {
+impl From<DecodeError> for InvalidBlock {
     fn from(error: DecodeError) -> Self {
         match error {
             DecodeError::Truncated => Self::Truncated,

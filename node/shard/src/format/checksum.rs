@@ -14,7 +14,7 @@ use heed::{RoTxn, RwTxn};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::state;
-use crate::store::handle::Tables;
+use crate::store::handle::ShardTables;
 
 /// The key of the record in the `state` table.
 pub(crate) const KEY: &[u8] = b"checksum";
@@ -33,7 +33,7 @@ pub(crate) enum TableId {
 
 /// The checksum of some entries, or the change that a transaction makes to a checksum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Sum(pub(crate) u64);
+pub(crate) struct TableChecksum(pub(crate) u64);
 
 fn hash(table: TableId, key: &[u8], value: &[u8]) -> u64 {
     let seed = xxh3_64_with_seed(key, table as u64);
@@ -44,7 +44,7 @@ fn hash(table: TableId, key: &[u8], value: &[u8]) -> u64 {
     }
 }
 
-impl Sum {
+impl TableChecksum {
     pub(crate) fn add(&mut self, table: TableId, key: &[u8], value: &[u8]) {
         self.0 = self.0.wrapping_add(hash(table, key, value));
     }
@@ -54,7 +54,7 @@ impl Sum {
     }
 
     /// Adds this change to the stored checksum, if the shard has one.
-    pub(crate) fn record(self, txn: &mut RwTxn<'_>, tables: &Tables) -> heed::Result<()> {
+    pub(crate) fn record(self, txn: &mut RwTxn<'_>, tables: &ShardTables) -> heed::Result<()> {
         match stored(txn, tables)? {
             Some(before) => put(txn, tables, Self(before.0.wrapping_add(self.0))),
             None => Ok(()),
@@ -62,7 +62,7 @@ impl Sum {
     }
 
     /// Computes the checksum from all entries of the tables.
-    fn of(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<Self> {
+    fn of(txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Result<Self> {
         let mut sum = Self::default();
         for table in [TableId::Runs, TableId::Series, TableId::Ids, TableId::Keys, TableId::Index] {
             for entry in tables.get(table).iter(txn)? {
@@ -78,33 +78,37 @@ impl Sum {
 }
 
 /// The stored checksum, if the transaction with this id wrote it.
-fn written_by(txn: &RoTxn<'_>, tables: &Tables, id: usize) -> heed::Result<Option<Sum>> {
+fn written_by(
+    txn: &RoTxn<'_>,
+    tables: &ShardTables,
+    id: usize,
+) -> heed::Result<Option<TableChecksum>> {
     let parse = |mut record: &[u8]| {
         let writer = record.try_get_u64_le().ok()?;
         let sum = record.try_get_u64_le().ok()?;
-        (writer == id as u64).then_some(Sum(sum))
+        (writer == id as u64).then_some(TableChecksum(sum))
     };
     Ok(tables.state.get(txn, KEY)?.and_then(parse))
 }
 
-fn put(txn: &mut RwTxn<'_>, tables: &Tables, sum: Sum) -> heed::Result<()> {
+fn put(txn: &mut RwTxn<'_>, tables: &ShardTables, sum: TableChecksum) -> heed::Result<()> {
     let record = [(txn.id() as u64).to_le_bytes(), sum.0.to_le_bytes()].concat();
     tables.state.put(txn, KEY, &record)
 }
 
 /// The stored checksum, if the shard has one.
-pub(crate) fn stored(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<Option<Sum>> {
+pub(crate) fn stored(txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Result<Option<TableChecksum>> {
     written_by(txn, tables, txn.id())
 }
 
 /// Whether the tables match their checksum. Returns `None` if they have none.
-pub(crate) fn matches(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<Option<bool>> {
-    stored(txn, tables)?.map(|stored| Ok(stored == Sum::of(txn, tables)?)).transpose()
+pub(crate) fn matches(txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Result<Option<bool>> {
+    stored(txn, tables)?.map(|stored| Ok(stored == TableChecksum::of(txn, tables)?)).transpose()
 }
 
 /// Call this at the start of a write transaction. It rewrites the previous transaction's checksum
 /// under the new transaction's id, which keeps it valid. Empty tables get their first checksum.
-pub(crate) fn carry_over(txn: &mut RwTxn<'_>, tables: &Tables) -> heed::Result<()> {
+pub(crate) fn carry_over(txn: &mut RwTxn<'_>, tables: &ShardTables) -> heed::Result<()> {
     if let Some(sum) = written_by(txn, tables, txn.id() - 1)? {
         return put(txn, tables, sum);
     }
@@ -113,14 +117,14 @@ pub(crate) fn carry_over(txn: &mut RwTxn<'_>, tables: &Tables) -> heed::Result<(
             return Ok(());
         }
     }
-    put(txn, tables, Sum::default())
+    put(txn, tables, TableChecksum::default())
 }
 
 /// Gives verified tables a checksum, unless they have one.
-pub(crate) fn create(txn: &mut RwTxn<'_>, tables: &Tables) -> heed::Result<()> {
+pub(crate) fn create(txn: &mut RwTxn<'_>, tables: &ShardTables) -> heed::Result<()> {
     if stored(txn, tables)?.is_some() {
         return Ok(());
     }
-    let sum = Sum::of(txn, tables)?;
+    let sum = TableChecksum::of(txn, tables)?;
     put(txn, tables, sum)
 }

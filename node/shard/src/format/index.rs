@@ -20,7 +20,7 @@ mod postings;
 pub(crate) mod set;
 pub(crate) mod tag_search;
 
-pub(crate) use self::postings::Postings;
+pub(crate) use self::postings::NewPostings;
 use super::series::SeriesId;
 
 /// The maximum length of the encoding of a name that is stored in full.
@@ -58,10 +58,10 @@ fn put_name(out: &mut Vec<u8>, name: &[u8]) {
 }
 
 /// A name from the index, or `None` if it is truncated.
-pub(crate) type Name<'a> = Option<Cow<'a, [u8]>>;
+pub(crate) type IndexedName<'a> = Option<Cow<'a, [u8]>>;
 
 /// Decodes the first name, and returns it with the remaining bytes.
-fn take_name(form: &[u8]) -> Option<(Name<'_>, &[u8])> {
+fn take_name(form: &[u8]) -> Option<(IndexedName<'_>, &[u8])> {
     let mut name = Cow::<[u8]>::default();
     let mut rest = form;
     loop {

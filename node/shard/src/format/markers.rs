@@ -31,7 +31,7 @@ const DAMAGED: &str = "damaged";
 
 /// The markers of all shards of a store.
 #[derive(Debug, Default)]
-pub(crate) struct Markers {
+pub(crate) struct ShardMarkers {
     /// The shards that have a marker, and whether each is lacking.
     pub(crate) named: BTreeMap<ShardId, bool>,
     /// Damaged directories that were moved away.
@@ -39,7 +39,7 @@ pub(crate) struct Markers {
 }
 
 /// Reads the markers in `names`, and lists the damaged directories in `root`.
-pub(crate) fn list(names: &Path, root: &Path) -> Result<Markers, ShardError> {
+pub(crate) fn list(names: &Path, root: &Path) -> Result<ShardMarkers, ShardError> {
     if !names.exists() {
         // The node starts even if a full disk has no space for the directory.
         let made = fs::create_dir_all(names).map_err(io_error("create", names));
@@ -48,7 +48,7 @@ pub(crate) fn list(names: &Path, root: &Path) -> Result<Markers, ShardError> {
                  unnoticed");
         }
     }
-    let mut outside = Markers::default();
+    let mut outside = ShardMarkers::default();
     let known = if names.exists() { entries(names)? } else { Vec::new() };
     for (id, kind, _) in known {
         match &kind[..] {

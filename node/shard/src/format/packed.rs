@@ -36,7 +36,7 @@ const MAX_BYTES: usize = 128 << 10;
 const CACHED_PAGES: usize = 4;
 
 /// A key and its value.
-pub(crate) type Entry<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
+pub(crate) type TableEntry<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
 /// Whether a stored key is that of a page.
 pub(crate) fn is_page(key: &[u8]) -> bool {
@@ -44,7 +44,7 @@ pub(crate) fn is_page(key: &[u8]) -> bool {
 }
 
 /// The entries of a page, of which there is at least one.
-pub(crate) struct Page {
+pub(crate) struct PackedPage {
     bytes: Vec<u8>,
     /// Where each key begins, where its value begins, and where that ends.
     entries: Vec<[u32; 3]>,
@@ -53,10 +53,10 @@ pub(crate) struct Page {
 thread_local! {
     /// Pages are cached by the hash of their content, so none is ever outdated, and shards with the
     /// same series share them.
-    static RECENT: RefCell<VecDeque<(u128, Rc<Page>)>> = RefCell::default();
+    static RECENT: RefCell<VecDeque<(u128, Rc<PackedPage>)>> = RefCell::default();
 }
 
-impl Page {
+impl PackedPage {
     /// Reads a stored page.
     pub(crate) fn read(key: &[u8], value: &[u8]) -> heed::Result<Rc<Self>> {
         let hash = xxh3_128_with_seed(value, xxh3_64(key));
@@ -166,7 +166,7 @@ fn page_of<'txn>(
 /// The value of a key in the pages of a table.
 pub(crate) fn get(txn: &RoTxn<'_>, table: &Table, key: &[u8]) -> heed::Result<Option<Vec<u8>>> {
     let Some((stored, value)) = page_of(txn, table, key)? else { return Ok(None) };
-    let page = Page::read(stored, value)?;
+    let page = PackedPage::read(stored, value)?;
     let found = page.get(page.position(Bound::Included(key))).filter(|found| found.0 == key);
     Ok(found.map(|(_, value)| value.to_vec()))
 }
@@ -176,7 +176,7 @@ pub(crate) struct PackedEntries<'txn> {
     txn: &'txn RoTxn<'txn>,
     table: Table,
     /// The current page with its key, and the position of the next entry.
-    at: Option<(&'txn [u8], Rc<Page>, usize)>,
+    at: Option<(&'txn [u8], Rc<PackedPage>, usize)>,
 }
 
 impl<'txn> PackedEntries<'txn> {
@@ -191,7 +191,7 @@ impl<'txn> PackedEntries<'txn> {
         }
         let mut entries = Self { txn, table: *table, at: None };
         if let Some((key, value)) = found {
-            let page = Page::read(key, value)?;
+            let page = PackedPage::read(key, value)?;
             let position = page.position(from);
             entries.at = Some((key, page, position));
         }
@@ -208,7 +208,7 @@ impl<'txn> PackedEntries<'txn> {
                 .get_greater_than(self.txn, key)?
                 .filter(|&(next_key, _)| is_page(next_key));
             self.at = next
-                .map(|(key, value)| Page::read(key, value).map(|page| (key, page, 0)))
+                .map(|(key, value)| PackedPage::read(key, value).map(|page| (key, page, 0)))
                 .transpose()?;
         }
         Ok(self.at.as_ref().and_then(|(_, page, at)| page.get(*at)))
@@ -256,7 +256,7 @@ impl<'txn> AllEntries<'txn> {
     }
 
     /// Returns the lower of the next plain entry and the next packed one.
-    fn read(&mut self) -> heed::Result<Option<Entry<'txn>>> {
+    fn read(&mut self) -> heed::Result<Option<TableEntry<'txn>>> {
         let plain = self.next.take().map_or_else(|| self.plain.next().transpose(), Ok)?;
         let is_first = |(key, _): &(&[u8], &[u8])| plain.is_none_or(|(other, _)| *key < other);
         let packed = self.packed.peek()?.filter(is_first);
@@ -272,7 +272,7 @@ impl<'txn> AllEntries<'txn> {
 }
 
 impl<'txn> Iterator for AllEntries<'txn> {
-    type Item = heed::Result<Entry<'txn>>;
+    type Item = heed::Result<TableEntry<'txn>>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.read().transpose()
@@ -288,14 +288,14 @@ pub(crate) struct NewPage {
 
 /// Collects ascending entries into pages.
 #[derive(Default)]
-pub(crate) struct Packer {
+pub(crate) struct PagePacker {
     entries: Vec<(Vec<u8>, Vec<u8>)>,
     bytes: usize,
     /// The estimated number of entries that fill a page, from how well the last page compressed.
     guess: Option<usize>,
 }
 
-impl Packer {
+impl PagePacker {
     pub(crate) fn add(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.bytes += key.len() + value.len();
         self.entries.push((key, value));
@@ -366,7 +366,7 @@ mod tests {
     use crate::lmdb::{EnvError, EnvLimits, Environment};
 
     fn pages(entries: impl Iterator<Item = (Vec<u8>, Vec<u8>)>) -> Vec<NewPage> {
-        let mut packer = Packer::default();
+        let mut packer = PagePacker::default();
         let mut pages = Vec::new();
         for (key, value) in entries {
             packer.add(key, value);
@@ -421,11 +421,14 @@ mod tests {
         let entry = |n: u64| (n.to_be_bytes().to_vec(), format!("cpu,host=web{n}").into_bytes());
         let NewPage { key, value, .. } = pages((1..40).map(entry)).remove(0);
         let whole = [&key[..], &value].concat();
-        assert_eq!(Page::decode(&key, &value).unwrap().iter().count(), 39);
+        assert_eq!(PackedPage::decode(&key, &value).unwrap().iter().count(), 39);
         for bit in 0..8 * whole.len() {
             let mut flipped = whole.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(Page::decode(&flipped[..key.len()], &flipped[key.len()..]).is_none(), "{bit}");
+            assert!(
+                PackedPage::decode(&flipped[..key.len()], &flipped[key.len()..]).is_none(),
+                "{bit}"
+            );
         }
     }
 }

@@ -11,8 +11,8 @@ use std::ops::Bound;
 use heed::{RoTxn, RwTxn};
 
 use super::{
-    block::{Entries, RowGroup, Shared, View},
-    checksum::{Sum, TableId},
+    block::{BlockView, RowGroup, SharedEntries, SharedRunParts},
+    checksum::{TableChecksum, TableId},
     series::SeriesId,
 };
 use crate::lmdb::Table;
@@ -81,7 +81,7 @@ pub(crate) struct RunEntries<'a> {
     pub(crate) run: u32,
 }
 
-impl Entries for RunEntries<'_> {
+impl SharedEntries for RunEntries<'_> {
     fn get(&self, slot: i64) -> Option<&[u8]> {
         // LMDB fails here only on damaged pages, and then the block that asks counts as damaged.
         self.runs.get(self.txn, &BlockKey::shared(self.run, slot).encode()).ok()?
@@ -90,8 +90,12 @@ impl Entries for RunEntries<'_> {
 
 /// Decodes all rows of a block, as one group or as bundles. Returns `None` if the block is damaged
 /// or does not match its key.
-pub(crate) fn decode(key: BlockKey, bytes: &[u8], shared: Shared<'_>) -> Option<Vec<RowGroup>> {
-    let groups = View::parse(bytes).ok()?.groups(shared).ok()?;
+pub(crate) fn decode(
+    key: BlockKey,
+    bytes: &[u8],
+    shared: SharedRunParts<'_>,
+) -> Option<Vec<RowGroup>> {
+    let groups = BlockView::parse(bytes).ok()?.groups(shared).ok()?;
     (start_of(&groups)? == (key.series, key.start)).then_some(groups)
 }
 
@@ -142,9 +146,9 @@ pub(crate) fn delete_dead(
     runs: &Table,
     is_kept: &dyn Fn(u32) -> bool,
     max_bytes: usize,
-) -> heed::Result<Sum> {
+) -> heed::Result<TableChecksum> {
     let mut dead_keys = Vec::new();
-    let mut change = Sum::default();
+    let mut change = TableChecksum::default();
     let mut run = 0;
     let mut bytes = 0;
 

@@ -21,11 +21,11 @@ use quorate_protocol::hash::Slice;
 
 pub(crate) use self::order::{InOrder, has_format_2, is_in_order, ordered_entry};
 use super::{
-    checksum::{Sum, TableId},
-    packed::{self, AllEntries, FIRST_PLAIN, Packer},
+    checksum::{TableChecksum, TableId},
+    packed::{self, AllEntries, FIRST_PLAIN, PagePacker},
     state,
 };
-use crate::store::handle::Tables;
+use crate::store::handle::ShardTables;
 
 /// The id of a series within a shard. Ids are assigned in the order of arrival, from 1.
 pub(crate) type SeriesId = u64;
@@ -44,7 +44,7 @@ pub(crate) fn series_key(hash: u64, ordinal: u32) -> [u8; 12] {
 
 /// A series that is being looked up.
 #[derive(Clone, Debug)]
-pub(crate) struct Lookup<'a> {
+pub(crate) struct SeriesLookup<'a> {
     pub(crate) hash: u64,
     pub(crate) key: &'a [u8],
     /// The result, which is 0 until the series is found.
@@ -62,8 +62,8 @@ pub(crate) struct NewSeries {
 /// Finds the ids of series. This is fastest if the lookups ascend by hash.
 pub(crate) fn find(
     txn: &RoTxn<'_>,
-    tables: &Tables,
-    lookups: &mut [Lookup<'_>],
+    tables: &ShardTables,
+    lookups: &mut [SeriesLookup<'_>],
 ) -> heed::Result<()> {
     // First collect the ids with a matching hash. Then compare their keys in the order of ids,
     // which reads the table in order.
@@ -91,7 +91,7 @@ pub(crate) fn find(
 /// was already seen. Each entry has the id of a series that may have this hash.
 pub(crate) fn of_slice<'txn>(
     txn: &'txn RoTxn<'_>,
-    tables: &Tables,
+    tables: &ShardTables,
     slice: Slice,
     behind: Option<[u8; 12]>,
 ) -> heed::Result<impl Iterator<Item = heed::Result<([u8; 12], SeriesId)>> + use<'txn>> {
@@ -111,7 +111,7 @@ pub(crate) fn of_slice<'txn>(
 /// The key of a series.
 pub(crate) fn key_of<'txn>(
     txn: &'txn RoTxn<'_>,
-    tables: &Tables,
+    tables: &ShardTables,
     id: SeriesId,
 ) -> heed::Result<Option<Cow<'txn, [u8]>>> {
     match tables.ids.get(txn, &id.to_be_bytes())? {
@@ -123,7 +123,7 @@ pub(crate) fn key_of<'txn>(
 /// Iterates over the series after an id, in the order of their ids.
 pub(crate) fn after<'txn>(
     txn: &'txn RoTxn<'txn>,
-    tables: &Tables,
+    tables: &ShardTables,
     id: SeriesId,
 ) -> heed::Result<impl Iterator<Item = heed::Result<(SeriesId, Cow<'txn, [u8]>)>> + use<'txn>> {
     let entries = AllEntries::new(txn, &tables.ids, Bound::Excluded(&id.to_be_bytes()))?;
@@ -135,7 +135,7 @@ fn id_in(bytes: &[u8]) -> heed::Result<SeriesId> {
 }
 
 /// The number of series.
-pub(crate) fn count(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<u64> {
+pub(crate) fn count(txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Result<u64> {
     // A page counts as one entry of `ids`. The last page's entry in `keys` has the number of
     // further series in all pages.
     let last_page = tables.keys.get_lower_than(txn, &FIRST_PLAIN)?;
@@ -146,19 +146,19 @@ pub(crate) fn count(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<u64> {
 /// Checks entries of `keys` against `ids`. Series that follow each other by key mostly do so by id
 /// too, and then need no search.
 #[derive(Default)]
-pub(crate) struct Confirmer<'txn> {
+pub(crate) struct KeyConfirmer<'txn> {
     /// The id after the last confirmed one.
     next: SeriesId,
     /// The entries of `ids` from `next` on.
     following: Option<AllEntries<'txn>>,
 }
 
-impl<'txn> Confirmer<'txn> {
+impl<'txn> KeyConfirmer<'txn> {
     /// Fails unless `ids` has the same key for the id.
     pub(crate) fn confirm(
         &mut self,
         txn: &'txn RoTxn<'txn>,
-        tables: &Tables,
+        tables: &ShardTables,
         key: &[u8],
         id: SeriesId,
     ) -> heed::Result<()> {
@@ -182,7 +182,7 @@ impl<'txn> Confirmer<'txn> {
 #[expect(clippy::ptr_arg, reason = "only keys from pages are owned")]
 pub(crate) fn confirm_by_key(
     txn: &RoTxn<'_>,
-    tables: &Tables,
+    tables: &ShardTables,
     key: &Cow<'_, [u8]>,
     id: SeriesId,
 ) -> heed::Result<()> {
@@ -191,7 +191,11 @@ pub(crate) fn confirm_by_key(
 }
 
 /// Confirms that [`find`] was right to miss a key: fails if `keys` has it.
-pub(crate) fn confirm_absent(txn: &RoTxn<'_>, tables: &Tables, key: &[u8]) -> heed::Result<()> {
+pub(crate) fn confirm_absent(
+    txn: &RoTxn<'_>,
+    tables: &ShardTables,
+    key: &[u8],
+) -> heed::Result<()> {
     let next = InOrder::new(txn, tables, Bound::Included(key))?.next()?;
     if next.is_some_and(|(next, _)| *next == *key) {
         Err(MdbError::Corrupted.into())
@@ -201,7 +205,7 @@ pub(crate) fn confirm_absent(txn: &RoTxn<'_>, tables: &Tables, key: &[u8]) -> he
 }
 
 /// The id of the next new series.
-pub(crate) fn next_id(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<SeriesId> {
+pub(crate) fn next_id(txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Result<SeriesId> {
     let stored = tables.state.get(txn, state::NEXT_SERIES)?;
     Ok(stored.and_then(|id| id.try_into().ok()).map_or(1, SeriesId::from_le_bytes))
 }
@@ -210,10 +214,10 @@ pub(crate) fn next_id(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<SeriesId
 /// their keys.
 pub(crate) fn insert_hashes(
     txn: &mut RwTxn<'_>,
-    tables: &Tables,
+    tables: &ShardTables,
     new: impl Iterator<Item = (u64, SeriesId)>,
 ) -> heed::Result<()> {
-    let mut change = Sum::default();
+    let mut change = TableChecksum::default();
     for (hash, id) in new {
         let mut ordinal = 0;
         while tables.series.get(txn, &series_key(hash, ordinal))?.is_some() {
@@ -231,11 +235,11 @@ pub(crate) fn insert_hashes(
 /// above all stored ids.
 pub(crate) fn insert_keys(
     txn: &mut RwTxn<'_>,
-    tables: &Tables,
+    tables: &ShardTables,
     new: &[NewSeries],
     is_format_2: bool,
 ) -> heed::Result<()> {
-    let mut change = Sum::default();
+    let mut change = TableChecksum::default();
     for new in new {
         tables.ids.put_with_flags(txn, PutFlags::APPEND, &new.id.to_be_bytes(), &new.key)?;
         change.add(TableId::Ids, &new.id.to_be_bytes(), &new.key);
@@ -248,9 +252,13 @@ pub(crate) fn insert_keys(
 }
 
 /// Reserves all ids up to `last`, so that no later series gets them.
-pub(crate) fn take_ids(txn: &mut RwTxn<'_>, tables: &Tables, last: SeriesId) -> heed::Result<()> {
+pub(crate) fn take_ids(
+    txn: &mut RwTxn<'_>,
+    tables: &ShardTables,
+    last: SeriesId,
+) -> heed::Result<()> {
     let next = next_id(txn, tables)?.max(last.saturating_add(1));
-    let mut change = Sum::default();
+    let mut change = TableChecksum::default();
     if let Some(before) = tables.state.get(txn, state::NEXT_SERIES)? {
         change.remove(TableId::State, state::NEXT_SERIES, before);
     }
@@ -265,7 +273,7 @@ pub(crate) type NewEntry = (TableId, Vec<u8>, Vec<u8>);
 /// Makes the entries of `ids` and `keys` for series that ascend by both id and key, in format 2.
 #[derive(Default)]
 pub(crate) struct KeyPacker {
-    packer: Packer,
+    packer: PagePacker,
     /// The number of series in the pages so far, not counting the first series of each page.
     /// [`count`] adds it to the number of entries in `ids`.
     further: u64,
@@ -276,7 +284,7 @@ impl KeyPacker {
         self.packer.add(id.to_be_bytes().to_vec(), key.to_vec());
     }
 
-    /// The two entries for the next page, as [`Packer::take`] makes it.
+    /// The two entries for the next page, as [`PagePacker::take`] makes it.
     pub(crate) fn take(&mut self, is_over: bool) -> Option<[NewEntry; 2]> {
         let page = self.packer.take(is_over)?;
         let (id, key) = page.entries.first()?;

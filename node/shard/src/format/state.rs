@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 
 use super::checksum;
-use crate::store::handle::Tables;
+use crate::store::handle::ShardTables;
 
 /// The key of the record in the `state` table.
 pub(crate) const KEY: &[u8] = b"state";
@@ -23,7 +23,7 @@ pub(crate) const NEXT_SERIES: &[u8] = b"next_series";
 
 /// A live run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Run {
+pub(crate) struct SortedRun {
     /// A run with a larger id was begun later, though it may hold older batches.
     pub(crate) id: u32,
     /// The run has a damaged block, so it is never merged.
@@ -49,7 +49,7 @@ pub(crate) struct StateRecord {
     /// The highest version of any folded row.
     pub(crate) highest_version: Version,
     /// The live runs, ascending by id.
-    pub(crate) runs: Vec<Run>,
+    pub(crate) runs: Vec<SortedRun>,
 }
 
 /// The encoded length of a run, in bytes.
@@ -107,7 +107,7 @@ impl StateRecord {
             if flags & !(DAMAGED | DENSE | FORMAT_2) != 0 {
                 return None;
             }
-            runs.push(Run {
+            runs.push(SortedRun {
                 id,
                 damaged: flags & DAMAGED != 0,
                 dense: flags & DENSE != 0,
@@ -129,14 +129,14 @@ impl StateRecord {
     }
 
     /// Makes a run live.
-    pub(crate) fn add(&mut self, run: Option<Run>) {
+    pub(crate) fn add(&mut self, run: Option<SortedRun>) {
         self.runs.extend(run);
         // A merge that began before a fold has the smaller id and may end later.
         self.runs.cold_sort_by_key(|run| run.id);
     }
 
     /// The live run with this id.
-    pub(crate) fn run(&self, id: u32) -> Option<&Run> {
+    pub(crate) fn run(&self, id: u32) -> Option<&SortedRun> {
         self.runs.get(self.runs.binary_search_by_key(&id, |live| live.id).ok()?)
     }
 
@@ -147,7 +147,7 @@ impl StateRecord {
 }
 
 /// Reads the state record. Returns `None` if it is damaged.
-pub(crate) fn read(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<Option<StateRecord>> {
+pub(crate) fn read(txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Result<Option<StateRecord>> {
     if let Some(record) = tables.state.get(txn, KEY)? {
         return Ok(StateRecord::decode(record));
     }
@@ -170,8 +170,8 @@ mod tests {
     prop_compose! {
         fn run()(
             damaged: bool, dense: bool, is_format_2: bool, blocks: u64, rows: u64, bytes: u64, min_time: i64, max_time: i64,
-        ) -> Run {
-            Run { id: 0, damaged, dense, is_format_2, blocks, rows, bytes, min_time, max_time }
+        ) -> SortedRun {
+            SortedRun { id: 0, damaged, dense, is_format_2, blocks, rows, bytes, min_time, max_time }
         }
     }
 
@@ -181,7 +181,7 @@ mod tests {
             applied: u64, version: u64, runs in prop::collection::vec(run(), 0..9), bit: usize,
         ) {
             let ids = (3_u32..).step_by(2);
-            let runs = runs.into_iter().zip(ids).map(|(run, id)| Run { id, ..run }).collect();
+            let runs = runs.into_iter().zip(ids).map(|(run, id)| SortedRun { id, ..run }).collect();
             let state =
                 StateRecord { applied: Sequence(applied), highest_version: Version(version), runs };
             let mut record = state.encode();

@@ -25,7 +25,7 @@ const NAME: &str = "summary";
 
 /// The counters of the state record, and the size of the stored data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Summary {
+pub(crate) struct ShardSummary {
     pub(crate) applied: Sequence,
     pub(crate) highest_version: Version,
     pub(crate) stored: StoredSize,
@@ -59,7 +59,7 @@ impl FileStamp {
 }
 
 /// Reads the summary of a closed shard, if it has a valid one.
-pub(crate) fn read(shard: &Path) -> Option<Summary> {
+pub(crate) fn read(shard: &Path) -> Option<ShardSummary> {
     let bytes = read_quietly(&shard.join(NAME)).ok()?;
     let (summary, stamp) = decode(&bytes)?;
     (FileStamp::of(shard).ok()? == stamp).then_some(summary)
@@ -88,7 +88,11 @@ pub(crate) fn remove(shard: &Path) {
 
 /// Writes the summary of a shard that was closed. `opened` is the stamp from before it was opened.
 /// Errors are harmless, because the next start opens a shard without a summary.
-pub(crate) fn write(shard: &Path, summary: Summary, opened: Option<FileStamp>) -> io::Result<()> {
+pub(crate) fn write(
+    shard: &Path,
+    summary: ShardSummary,
+    opened: Option<FileStamp>,
+) -> io::Result<()> {
     let stamp = FileStamp::of(shard)?;
     if opened != Some(stamp) {
         // LMDB syncs the data of the file, but not its modification time.
@@ -99,7 +103,7 @@ pub(crate) fn write(shard: &Path, summary: Summary, opened: Option<FileStamp>) -
     fs::rename(&draft, shard.join(NAME))
 }
 
-fn encode(summary: Summary, stamp: FileStamp) -> Vec<u8> {
+fn encode(summary: ShardSummary, stamp: FileStamp) -> Vec<u8> {
     let mut out = vec![0; 4];
     out.extend(summary.applied.0.to_le_bytes());
     out.extend(summary.highest_version.0.to_le_bytes());
@@ -124,7 +128,7 @@ fn encode(summary: Summary, stamp: FileStamp) -> Vec<u8> {
     out
 }
 
-fn decode(mut bytes: &[u8]) -> Option<(Summary, FileStamp)> {
+fn decode(mut bytes: &[u8]) -> Option<(ShardSummary, FileStamp)> {
     let crc = bytes.try_get_u32_le().ok()?;
 
     // Eight words are always there. Up to three more follow, depending on the release that wrote
@@ -155,7 +159,7 @@ fn decode(mut bytes: &[u8]) -> Option<(Summary, FileStamp)> {
     };
     let latest = latest.filter(|_| runs > 0).map(u64::cast_signed);
     let stored = StoredSize { series, runs, bytes, damaged, has_checksum, latest };
-    Some((Summary { applied, highest_version, stored, purged }, stamp))
+    Some((ShardSummary { applied, highest_version, stored, purged }, stamp))
 }
 
 #[cfg(test)]
@@ -177,7 +181,8 @@ mod tests {
             latest: Some(-4),
         };
         let purged = Some(PurgeMark { id: DeletionId(5), at_ns: 6 });
-        let summary = Summary { applied: Sequence(7), highest_version: Version(9), stored, purged };
+        let summary =
+            ShardSummary { applied: Sequence(7), highest_version: Version(9), stored, purged };
 
         assert_eq!(read(shard), None);
         write(shard, summary, None).unwrap();

@@ -33,13 +33,13 @@ use quorate_protocol::{
 
 use super::{DATA, checksum};
 use crate::{
-    Config, Inner, ShardError, ShardStore,
+    Config, ShardError, ShardStore, StoreState,
     compact::draft::move_file,
     disk::is_full,
     executor::Executor,
     fault::Step,
     format::{
-        block::View,
+        block::BlockView,
         directory::{self, io_error},
         markers,
         run::BlockKey,
@@ -47,7 +47,7 @@ use crate::{
         state::{self, StateRecord},
     },
     lmdb::{self, EnvError},
-    store::handle::{OpenShard, Tables},
+    store::handle::{OpenShard, ShardTables},
     verify::image::open_received,
 };
 
@@ -165,7 +165,7 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     fn receive_image(&self, shard: ShardId, bytes: u64) -> Result<Incoming, ShardError> {
         let number = RECEIVED.fetch_add(1, Ordering::Relaxed);
         let extension = format!("{number}.{}", directory::INCOMING);
@@ -272,7 +272,7 @@ impl ImageHome {
     fn find_foreign(
         &self,
         txn: &RoTxn<'_>,
-        tables: &Tables,
+        tables: &ShardTables,
         state: &StateRecord,
     ) -> heed::Result<Option<String>> {
         for entry in series::after(txn, tables, 0)? {
@@ -292,7 +292,9 @@ impl ImageHome {
             if !BlockKey::decode(key).is_some_and(is_live) {
                 continue;
             }
-            let Ok(view) = View::parse(block) else { return Ok(Some("a block is damaged".into())) };
+            let Ok(view) = BlockView::parse(block) else {
+                return Ok(Some("a block is damaged".into()));
+            };
             for head in view.heads() {
                 let is_same = |field: &Field| field.name == head.name && field.kind == head.kind;
                 if !self.fields.get(&head.field).map_or(head.field < self.unlisted_below, is_same) {

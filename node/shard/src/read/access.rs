@@ -12,31 +12,33 @@ use quorate_protocol::{
     point::key::unescape_measurement,
 };
 
-use super::{block_cache::Damaged, memory::ReadMemory, scope::Scope, time_slice::TimeSlice};
+use super::{
+    block_cache::UnreadableBlock, memory::ReadMemory, scope::ScanScope, time_slice::TimeSlice,
+};
 use crate::{
-    Inner, ShardDeletions, ShardStore,
+    ShardDeletions, ShardStore, StoreState,
     damage::quarantine,
     error::ShardError,
     fault::Step,
-    format::{run::BlockKey, state::Run},
+    format::{run::BlockKey, state::SortedRun},
     store::{
-        handle::{OpenShard, Tables},
-        outline::Outline,
-        slot::Slot,
+        handle::{OpenShard, ShardTables},
+        outline::StoredOutline,
+        slot::ShardStateSlot,
     },
 };
 
 /// One read transaction of a shard, with the state that a read needs during it.
 #[derive(Clone, Copy)]
-pub(super) struct Snapshot<'a> {
+pub(super) struct ShardSnapshot<'a> {
     pub(super) id: ShardId,
     pub(super) shard: &'a OpenShard,
     pub(super) txn: &'a RoTxn<'a>,
-    pub(super) tables: &'a Tables,
+    pub(super) tables: &'a ShardTables,
     /// The live runs.
-    pub(super) runs: &'a [Run],
+    pub(super) runs: &'a [SortedRun],
     /// The deletions that may cover values of these runs.
-    pub(super) pending: Option<Pending<'a>>,
+    pub(super) pending: Option<PendingDeletions<'a>>,
     pub(super) time_slice: &'a TimeSlice,
     pub(super) memory: &'a ReadMemory,
 }
@@ -44,14 +46,14 @@ pub(super) struct Snapshot<'a> {
 /// The deletions of a shard, of which those after `purged` are *pending*: their values may still be
 /// in the file, so a read must hide them.
 #[derive(Clone, Copy)]
-pub(super) struct Pending<'a> {
+pub(super) struct PendingDeletions<'a> {
     deletions: &'a ShardDeletions,
     purged: DeletionId,
 }
 
-impl<'a> Pending<'a> {
+impl<'a> PendingDeletions<'a> {
     /// Whether a pending deletion may cover a stored value that a read wants.
-    pub(super) fn concerns(&self, scope: &Scope) -> bool {
+    pub(super) fn concerns(&self, scope: &ScanScope) -> bool {
         let wanted = scope.measurement.as_deref().map(unescape_measurement);
         self.deletions.pending(self.purged).map(Deletion::predicate).any(|predicate| {
             let names = predicate.measurement.as_deref().zip(wanted.as_deref());
@@ -69,10 +71,10 @@ impl<'a> Pending<'a> {
 /// The shard of a read, as it was when the read was admitted.
 #[derive(Clone)]
 pub struct Access {
-    pub(super) store: Arc<Inner>,
+    pub(super) store: Arc<StoreState>,
     pub(super) id: ShardId,
     /// The shard's state in memory, or `None` if the shard has no data.
-    pub(super) slot: Option<Arc<Slot>>,
+    pub(super) slot: Option<Arc<ShardStateSlot>>,
     /// The deletions that the node knew when the read began.
     pub(super) deletions: Option<ShardDeletions>,
     /// How often the shard had lost data when the read began.
@@ -91,7 +93,7 @@ impl ShardStore {
 }
 
 impl Access {
-    pub(super) fn new(store: &Arc<Inner>, id: ShardId) -> Result<Self, ShardError> {
+    pub(super) fn new(store: &Arc<StoreState>, id: ShardId) -> Result<Self, ShardError> {
         if store.is_dropped(id) {
             return Err(ShardError::Gone(id));
         }
@@ -104,16 +106,16 @@ impl Access {
     }
 
     /// The deletions that may cover stored values now.
-    pub(super) fn pending(&self) -> Option<Pending<'_>> {
+    pub(super) fn pending(&self) -> Option<PendingDeletions<'_>> {
         let deletions = self.deletions.as_ref()?;
         let purged = self.store.open.marks.purged(self.id, deletions);
-        (purged < deletions.set.newest()).then_some(Pending { deletions, purged })
+        (purged < deletions.set.newest()).then_some(PendingDeletions { deletions, purged })
     }
 
     /// Whether a list of names needs only the stored series: the shard is intact, and has neither
     /// fresh batches nor a pending deletion within the scope. Call this before reading the outline,
     /// because a fold or a purge changes the outline first.
-    pub(super) fn is_settled(&self, scope: &Scope) -> bool {
+    pub(super) fn is_settled(&self, scope: &ScanScope) -> bool {
         let Some(slot) = &self.slot else { return false };
         let is_folded = {
             let fresh = slot.fresh();
@@ -128,12 +130,12 @@ impl Access {
     }
 
     /// The outline (time range and first keys) of the stored rows, if it is known without any I/O.
-    pub(super) fn known_outline(&self) -> Option<Arc<Outline>> {
+    pub(super) fn known_outline(&self) -> Option<Arc<StoredOutline>> {
         self.store.open.outline(self.id)
     }
 
     /// The outline of the stored rows, or `None` if the shard was never folded. This call blocks.
-    pub(super) fn outline(&self) -> Result<Option<Arc<Outline>>, ShardError> {
+    pub(super) fn outline(&self) -> Result<Option<Arc<StoredOutline>>, ShardError> {
         let Some(slot) = &self.slot else { return Ok(None) };
         if let Some(outline) = self.known_outline() {
             return Ok(Some(outline));
@@ -152,7 +154,7 @@ impl Access {
     /// Runs `body` in one read transaction. Returns `None` if the shard was never folded.
     pub(super) fn read<T>(
         &mut self,
-        body: impl FnOnce(Snapshot<'_>) -> heed::Result<T>,
+        body: impl FnOnce(ShardSnapshot<'_>) -> heed::Result<T>,
     ) -> Result<Option<T>, ShardError> {
         let Some(slot) = &self.slot else { return Ok(None) };
         self.store.probe.at(Step::ScanPage)?;
@@ -177,8 +179,16 @@ impl Access {
 
             let read = shard.env.read(|txn, tables| {
                 let runs = &shard.state_in(txn, tables)?.runs;
-                let read =
-                    body(Snapshot { id, shard, txn, tables, runs, pending, time_slice, memory });
+                let read = body(ShardSnapshot {
+                    id,
+                    shard,
+                    txn,
+                    tables,
+                    runs,
+                    pending,
+                    time_slice,
+                    memory,
+                });
                 read.map_err(|error| ShardError::from(shard.env.wrap(error)))
             });
             result = Some(read.map_err(stop)?);
@@ -188,7 +198,7 @@ impl Access {
     }
 
     /// Reports a damaged block that the read has met.
-    pub(super) fn report(&self, block: &Damaged) -> Result<(), ShardError> {
+    pub(super) fn report(&self, block: &UnreadableBlock) -> Result<(), ShardError> {
         // Pin the shard, so that the quarantine cannot recreate the directory of a shard that is
         // being dropped.
         let Some(shard) = self.store.open.pin(self.id)? else { return Ok(()) };
@@ -198,7 +208,7 @@ impl Access {
 
 /// Reports a damaged block. The first report of a block also copies it to quarantine and counts it.
 pub(crate) fn report_damage(
-    store: &Inner,
+    store: &StoreState,
     id: ShardId,
     shard: &Path,
     key: BlockKey,

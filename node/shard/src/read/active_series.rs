@@ -13,12 +13,12 @@
 
 use std::ops::Range;
 
-use super::access::Snapshot;
+use super::access::ShardSnapshot;
 use crate::format::{
-    block::{BlockError, Shared, View},
+    block::{BlockView, InvalidBlock, SharedRunParts},
     index::set::IdSet,
     run::{BlockKey, RunEntries},
-    state::Run,
+    state::SortedRun,
 };
 
 /// The costs of interrupting the walk, of opening a block, and of finding the key for an id. The
@@ -32,7 +32,7 @@ const BYTES_PER_VISIT: u64 = 256;
 const STEP_BYTES: usize = 2 << 20;
 
 /// A search in progress.
-pub(super) struct ActiveSeries {
+pub(super) struct ActiveSeriesSearch {
     times: Range<i64>,
     /// The runs that are left to read, with the next one last.
     runs: Vec<RunCursor>,
@@ -45,14 +45,14 @@ pub(super) struct ActiveSeries {
 
 /// The position of the search in one run.
 struct RunCursor {
-    run: Run,
+    run: SortedRun,
     /// The last block that was read, and the number of blocks so far.
     after: BlockKey,
     blocks: u64,
 }
 
 /// The state of a search after a step.
-pub(super) enum Progress {
+pub(super) enum ActiveSearchStep {
     /// The walk should go on for now.
     NotDue,
     /// The search continues in the next transaction.
@@ -63,20 +63,24 @@ pub(super) enum Progress {
     Abandoned,
 }
 
-impl ActiveSeries {
+impl ActiveSeriesSearch {
     /// Returns `None` if a search cannot pay off: the times cover all runs, or a dense pass has
     /// compressed the keys.
-    pub(super) fn new(runs: &[Run], times: &Range<i64>) -> Option<Self> {
-        let is_covered = |run: &Run| times.contains(&run.min_time) && times.contains(&run.max_time);
+    pub(super) fn new(runs: &[SortedRun], times: &Range<i64>) -> Option<Self> {
+        let is_covered =
+            |run: &SortedRun| times.contains(&run.min_time) && times.contains(&run.max_time);
         if runs.iter().all(is_covered) || runs.iter().any(|run| run.dense) {
             return None;
         }
         let runs =
             runs.iter().filter(|run| run.min_time < times.end && run.max_time >= times.start);
-        let cost = |run: &Run| BLOCK_COST * run.blocks + run.bytes / BYTES_PER_VISIT;
+        let cost = |run: &SortedRun| BLOCK_COST * run.blocks + run.bytes / BYTES_PER_VISIT;
         let due = START_COST + runs.clone().map(cost).sum::<u64>();
-        let cursor =
-            |run: &Run| RunCursor { run: *run, after: BlockKey::before_blocks(run.id), blocks: 0 };
+        let cursor = |run: &SortedRun| RunCursor {
+            run: *run,
+            after: BlockKey::before_blocks(run.id),
+            blocks: 0,
+        };
         let runs = runs.map(cursor).collect();
         Some(Self { times: times.clone(), runs, found: IdSet::default(), idle: 0, due })
     }
@@ -88,34 +92,36 @@ impl ActiveSeries {
     }
 
     /// Takes the next step, if it is due.
-    pub(super) fn advance(&mut self, at: Snapshot<'_>) -> heed::Result<Progress> {
+    pub(super) fn advance(&mut self, at: ShardSnapshot<'_>) -> heed::Result<ActiveSearchStep> {
         if self.idle < self.due {
-            return Ok(Progress::NotDue);
+            return Ok(ActiveSearchStep::NotDue);
         }
 
         if self.runs.is_empty() {
-            return Ok(Progress::Found(std::mem::take(&mut self.found)));
+            return Ok(ActiveSearchStep::Found(std::mem::take(&mut self.found)));
         }
         if !self.runs.iter().all(|cursor| at.runs.contains(&cursor.run)) {
-            return Ok(Progress::Abandoned);
+            return Ok(ActiveSearchStep::Abandoned);
         }
 
         let mut checked_bytes = 0;
         while let Some(cursor) = self.runs.last_mut() {
             let next = at.tables.runs.get_greater_than(at.txn, &cursor.after.encode())?;
-            let Some((key, bytes)) = next else { return Ok(Progress::Abandoned) };
-            let Some(view) = cursor.accept(key, bytes) else { return Ok(Progress::Abandoned) };
+            let Some((key, bytes)) = next else { return Ok(ActiveSearchStep::Abandoned) };
+            let Some(view) = cursor.accept(key, bytes) else {
+                return Ok(ActiveSearchStep::Abandoned);
+            };
             let entries = RunEntries { txn: at.txn, runs: &at.tables.runs, run: cursor.run.id };
 
             if cursor.blocks == cursor.run.blocks {
                 self.runs.pop();
             }
-            if self.add(&view, Shared { table: None, entries: &entries }).is_err() {
-                return Ok(Progress::Abandoned);
+            if self.add(&view, SharedRunParts { table: None, entries: &entries }).is_err() {
+                return Ok(ActiveSearchStep::Abandoned);
             }
             checked_bytes += bytes.len();
             if !self.runs.is_empty() && (checked_bytes >= STEP_BYTES || at.time_slice.is_over()) {
-                return Ok(Progress::Paused);
+                return Ok(ActiveSearchStep::Paused);
             }
         }
 
@@ -123,11 +129,15 @@ impl ActiveSeries {
         // paid for too. A step is due only directly after an idle series, so the walk never changes
         // its source within a series.
         self.due = self.idle + 1 + KEY_COST * self.found.len() as u64;
-        Ok(Progress::NotDue)
+        Ok(ActiveSearchStep::NotDue)
     }
 
     /// Adds the series of a block that may have a row in the times.
-    fn add(&mut self, view: &View<'_>, shared: Shared<'_>) -> Result<(), BlockError> {
+    fn add(
+        &mut self,
+        view: &BlockView<'_>,
+        shared: SharedRunParts<'_>,
+    ) -> Result<(), InvalidBlock> {
         let (first, last) = view.time_range();
         if first >= self.times.end || last < self.times.start {
             return Ok(());
@@ -151,10 +161,10 @@ impl ActiveSeries {
 impl RunCursor {
     /// Moves to an entry of the table of runs. Returns `None` unless that is an intact, later block
     /// of this run.
-    fn accept<'txn>(&mut self, key: &[u8], bytes: &'txn [u8]) -> Option<View<'txn>> {
+    fn accept<'txn>(&mut self, key: &[u8], bytes: &'txn [u8]) -> Option<BlockView<'txn>> {
         let key =
             BlockKey::decode(key).filter(|key| key.run == self.run.id && *key > self.after)?;
-        let view = View::parse(bytes).ok()?;
+        let view = BlockView::parse(bytes).ok()?;
         self.after = key;
         self.blocks += 1;
         (view.spans().first()?.series == key.series).then_some(view)

@@ -23,7 +23,7 @@ use std::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{memory::Lease, time_slice::TimeSlice};
-use crate::{Inner, ShardStore, error::ShardError};
+use crate::{ShardStore, StoreState, error::ShardError};
 
 /// The working time after which a read leaves the class `Quick`, and the class `Medium`.
 const QUICK_WORK_LIMIT: Duration = Duration::from_millis(25);
@@ -48,7 +48,7 @@ pub enum Class {
 }
 
 /// The seats of all classes.
-pub(super) struct Seats {
+pub(super) struct ReadAdmission {
     by_class: [ClassSeats; 3],
     /// The capacity of each class, in units of [`UNIT_BYTES`].
     units: usize,
@@ -64,7 +64,7 @@ struct ClassSeats {
     waiting: AtomicUsize,
 }
 
-impl Seats {
+impl ReadAdmission {
     /// Creates the seats, with `bytes` of memory for each class.
     pub(super) fn new(bytes: usize) -> Self {
         let units = (bytes / UNIT_BYTES).clamp(1, u32::MAX as usize >> 3);
@@ -83,9 +83,9 @@ impl Seats {
 }
 
 /// Counts a read as waiting, until it is dropped.
-struct Waiting<'a>(&'a AtomicUsize);
+struct WaitingReadGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingReadGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }
@@ -104,7 +104,7 @@ pub struct TooLarge {
 }
 
 /// A seat that is taken.
-struct Taken {
+struct ReadReservation {
     class: Class,
     bytes: usize,
     _units: Option<OwnedSemaphorePermit>,
@@ -115,7 +115,7 @@ struct Taken {
 /// The admission state of one read: the memory that it needs, the work that it has done, and its
 /// seat if it has one.
 pub struct Seat {
-    store: Arc<Inner>,
+    store: Arc<StoreState>,
     /// The bytes that the read was expected to need.
     expected_bytes: usize,
     /// The additional bytes that it has turned out to need. They are capped, so that they never
@@ -129,7 +129,7 @@ pub struct Seat {
     time_slices: u32,
     /// How long the read has waited for its client since its last time slice.
     idle: Duration,
-    taken: Option<Arc<Taken>>,
+    taken: Option<Arc<ReadReservation>>,
 }
 
 impl ShardStore {
@@ -202,7 +202,7 @@ impl Seat {
             let class = self.class();
             let class_seats = self.class_seats(self.class());
             class_seats.waiting.fetch_add(1, Relaxed);
-            let waiting = Waiting(&class_seats.waiting);
+            let waiting = WaitingReadGuard(&class_seats.waiting);
             // The semaphore is never closed.
             let units = Arc::clone(&class_seats.free).acquire_many_owned(self.units()).await.ok();
             drop(waiting);
@@ -226,7 +226,9 @@ impl Seat {
     /// Moves the read to the class and size of seat that it needs by now. Returns false if it must
     /// drop its state and leave instead.
     pub fn may_stay(&mut self) -> bool {
-        let Some(Taken { class, bytes, .. }) = self.taken.as_deref() else { return false };
+        let Some(ReadReservation { class, bytes, .. }) = self.taken.as_deref() else {
+            return false;
+        };
         let is_low = *class < self.class();
         let is_small = *class < self.min_class || *bytes < self.expected_bytes + self.extra_bytes;
         if self.idle >= MAX_CLIENT_IDLE && self.is_awaited() {
@@ -302,7 +304,8 @@ impl Seat {
         // A read that is larger than its whole class leases the difference. `extra_bytes` is left
         // out, because the read's own leases count it already.
         excess.hold(self.expected_bytes.saturating_sub(self.units() as usize * UNIT_BYTES));
-        self.taken = Some(Arc::new(Taken { class, bytes, _units: units, _excess: excess }));
+        self.taken =
+            Some(Arc::new(ReadReservation { class, bytes, _units: units, _excess: excess }));
     }
 }
 

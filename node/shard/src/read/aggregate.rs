@@ -24,11 +24,11 @@ use quorate_protocol::{
 
 use super::{
     access::Access,
-    evaluate::Evaluating,
+    evaluate::EvaluatorDriver,
     filter::ScanFilter,
-    paged::{Paged, Ready},
-    scanner::{Consumer, Piece, Scanner, Start},
-    scope::Scope,
+    paged::{PagedRead, StepOutput},
+    scanner::{ReadStart, ScanConsumer, ScanPiece, ShardScanner},
+    scope::ScanScope,
     time_slice::TimeSlice,
 };
 use crate::{
@@ -46,7 +46,7 @@ pub struct AggregateFilter {
     pub windows: Windows,
 }
 
-impl From<AggregateFilter> for Scope {
+impl From<AggregateFilter> for ScanScope {
     fn from(filter: AggregateFilter) -> Self {
         Self { grid: Some(filter.windows.into()), needs_versions: false, ..filter.scan.into() }
     }
@@ -58,17 +58,17 @@ pub type AggregateItem = Result<FieldWindows, ScanError>;
 
 /// The aggregates of one shard; see [`ShardStore::aggregate`]. Iterating blocks, so asynchronous
 /// callers use [`ShardStore::aggregate_page`].
-pub struct Aggregation(Paged<Scanner<Rounds>>);
+pub struct Aggregation(PagedRead<ShardScanner<AggregateConsumer>>);
 
 impl Aggregation {
-    fn new(start: Start, windows: Windows) -> Self {
+    fn new(start: ReadStart, windows: Windows) -> Self {
         Self(Self::seated(start, windows).0.without_seat())
     }
 
     /// Begins the aggregation of a query that has passed admission control.
     pub fn begin(access: Access, filter: AggregateFilter) -> Self {
         let windows = filter.windows;
-        Self::seated(Start::with(access, filter.into()), windows)
+        Self::seated(ReadStart::with(access, filter.into()), windows)
     }
 
     /// Reads about one page of items, or as many as one time slice finds. This call blocks.
@@ -82,15 +82,15 @@ impl Aggregation {
     }
 
     /// An aggregation whose memory is covered by the caller's seat (reservation of memory).
-    fn seated(start: Start, windows: Windows) -> Self {
+    fn seated(start: ReadStart, windows: Windows) -> Self {
         let most = start.memory().step_bytes * 4 / size_of::<(i64, Partial)>();
         let limit = start.config().aggregate_partials.min(most);
         let output = Output::Windows(windows.into());
         #[expect(clippy::expect_used, reason = "no part of this selection can be invalid")]
         let evaluator = Evaluator::new(Selection { output, ..Selection::default() })
             .expect("a selection without a condition, series or zone is valid");
-        let evaluating = Evaluating::new(evaluator.cut_after(usize::MAX));
-        Self(start.feed(Rounds { evaluating, grid: windows.into(), limit, partials: 0 }))
+        let driver = EvaluatorDriver::new(evaluator.cut_after(usize::MAX));
+        Self(start.feed(AggregateConsumer { driver, grid: windows.into(), limit, partials: 0 }))
     }
 }
 
@@ -104,8 +104,8 @@ impl Iterator for Aggregation {
 
 /// The consumer of an aggregation. Whenever the evaluator holds too many windows, it returns them
 /// as a *round*, whereas a selection would truncate its answer.
-struct Rounds {
-    evaluating: Evaluating,
+struct AggregateConsumer {
+    driver: EvaluatorDriver,
     grid: Grid,
     /// The number of partial results at which a round is returned.
     limit: usize,
@@ -113,33 +113,33 @@ struct Rounds {
     partials: usize,
 }
 
-impl Rounds {
+impl AggregateConsumer {
     /// Adds rows. If they span too many windows for one round, they are split between windows.
-    fn add_rows(&mut self, rows: Rows, ready: &mut Ready<FieldWindows>) {
+    fn add_rows(&mut self, rows: Rows, output: &mut StepOutput<FieldWindows>) {
         let fields = rows.columns.len().max(1);
         let windows: Vec<_> = self.grid.split(&rows.times).map(|(_, rows)| rows).collect();
         if windows.len() * fields <= self.limit {
-            return self.add(Piece::Rows(rows), windows.len() * fields, ready);
+            return self.add(ScanPiece::Rows(rows), windows.len() * fields, output);
         }
         for round in windows.chunks((self.limit / fields).max(1)) {
             let rows = rows.range(round[0].start..round[round.len() - 1].end);
-            self.add(Piece::Rows(rows), round.len() * fields, ready);
+            self.add(ScanPiece::Rows(rows), round.len() * fields, output);
         }
     }
 
-    fn add(&mut self, piece: Piece, partials: usize, ready: &mut Ready<FieldWindows>) {
-        self.evaluating.push(piece);
+    fn add(&mut self, piece: ScanPiece, partials: usize, output: &mut StepOutput<FieldWindows>) {
+        self.driver.push(piece);
         self.partials += partials;
         if self.partials >= self.limit {
-            self.end_round(false, ready);
+            self.end_round(false, output);
         }
     }
 
     /// Returns the windows so far. Unless the series has ended, the evaluator keeps the last
     /// window, because the next rows may belong to it.
-    fn end_round(&mut self, is_last: bool, ready: &mut Ready<FieldWindows>) {
+    fn end_round(&mut self, is_last: bool, output: &mut StepOutput<FieldWindows>) {
         self.partials = 0;
-        let Some(series) = self.evaluating.series() else { return };
+        let Some(series) = self.driver.series() else { return };
         let Content::Windows(mut fields) = series.drain() else { return };
 
         // `open` is the start of the latest window, which goes back into the evaluator.
@@ -166,7 +166,7 @@ impl Rounds {
                     let name = field.name.clone();
                     let bytes =
                         key.len() + windows.iter().map(|window| size(window).bytes).sum::<usize>();
-                    ready.push(bytes, Ok(FieldWindows { key, name, windows, ..*field }));
+                    output.push(bytes, Ok(FieldWindows { key, name, windows, ..*field }));
                 }
             }
         }
@@ -181,26 +181,26 @@ fn size(window: &(i64, Partial)) -> Size {
     Size { bytes, ..Size::default() }
 }
 
-impl Consumer for Rounds {
+impl ScanConsumer for AggregateConsumer {
     type Item = FieldWindows;
 
     fn begin(&mut self, key: Bytes) -> bool {
-        self.evaluating.begin(key)
+        self.driver.begin(key)
     }
 
-    fn take(&mut self, piece: Piece, ready: &mut Ready<FieldWindows>) -> bool {
+    fn take(&mut self, piece: ScanPiece, output: &mut StepOutput<FieldWindows>) -> bool {
         match piece {
-            Piece::Rows(rows) => self.add_rows(rows, ready),
-            Piece::Summary(fields) => {
+            ScanPiece::Rows(rows) => self.add_rows(rows, output),
+            ScanPiece::Summary(fields) => {
                 let partials = fields.len();
-                self.add(Piece::Summary(fields), partials, ready);
+                self.add(ScanPiece::Summary(fields), partials, output);
             }
         }
         true
     }
 
-    fn end(&mut self, ready: &mut Ready<FieldWindows>) {
-        self.end_round(true, ready);
+    fn end(&mut self, output: &mut StepOutput<FieldWindows>) {
+        self.end_round(true, output);
     }
 }
 
@@ -216,7 +216,7 @@ impl ShardStore {
         filter: AggregateFilter,
     ) -> Result<Aggregation, ShardError> {
         let windows = filter.windows;
-        let start = Start::new(&self.inner, shard, filter.into())?.collect()?;
+        let start = ReadStart::new(&self.inner, shard, filter.into())?.collect()?;
         Ok(Aggregation::new(start, windows))
     }
 
@@ -231,7 +231,7 @@ impl ShardStore {
         filter: AggregateFilter,
     ) -> Result<Aggregation, ShardError> {
         let windows = filter.windows;
-        let start = Start::new(&self.inner, shard, filter.into())?;
+        let start = ReadStart::new(&self.inner, shard, filter.into())?;
         Ok(Aggregation::new(start, windows))
     }
 

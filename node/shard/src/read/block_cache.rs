@@ -18,34 +18,34 @@ use crate::format::{block::RowGroup, run::BlockKey, series::SeriesId};
 
 /// The content of a run for the series from an entry's key up to `until`.
 #[derive(Clone)]
-pub(super) enum Packed {
+pub(super) enum CachedBlock {
     /// The decoded rows. Some series of the range may have none.
     Group(Arc<RowGroup>),
     /// A block that could not be read.
-    Damaged(Arc<Damaged>),
+    Damaged(Arc<UnreadableBlock>),
 }
 
 /// A block that could not be read.
 #[derive(Debug)]
-pub(crate) struct Damaged {
+pub(crate) struct UnreadableBlock {
     pub(crate) key: BlockKey,
     pub(crate) bytes: Vec<u8>,
     /// The time of the first row of the run's next block of the same series, if there is one.
     pub(crate) end: Option<i64>,
 }
 
-struct Entry {
+struct BlockCacheEntry {
     /// The first series after the entry's range.
     until: SeriesId,
-    packed: Packed,
+    packed: CachedBlock,
     bytes: usize,
-    /// The value of `Cache::clock` at the last use.
+    /// The value of `BlockCache::clock` at the last use.
     used: u64,
 }
 
 /// Decoded packed blocks by run and first series.
-pub(super) struct Cache {
-    entries: BTreeMap<(u32, SeriesId), Entry>,
+pub(super) struct BlockCache {
+    entries: BTreeMap<(u32, SeriesId), BlockCacheEntry>,
     bytes: usize,
     max_bytes: usize,
     lease: Lease,
@@ -55,7 +55,7 @@ pub(super) struct Cache {
     highest: Option<SeriesId>,
 }
 
-impl Cache {
+impl BlockCache {
     pub(super) const fn new(max_bytes: usize, lease: Lease) -> Self {
         Self { entries: BTreeMap::new(), bytes: 0, max_bytes, lease, clock: 0, highest: Some(0) }
     }
@@ -66,7 +66,7 @@ impl Cache {
     }
 
     /// The cached block that covers a series in a run.
-    pub(super) fn get(&mut self, run: u32, series: SeriesId) -> Option<Packed> {
+    pub(super) fn get(&mut self, run: u32, series: SeriesId) -> Option<CachedBlock> {
         self.highest = self.highest.filter(|highest| *highest <= series).map(|_| series);
         let range = (Bound::Included((run, 0)), Bound::Included((run, series)));
         let (_, entry) = self.entries.range_mut(range).next_back()?;
@@ -79,10 +79,16 @@ impl Cache {
     }
 
     /// Adds a block to the cache of a scan that reads this many runs.
-    pub(super) fn insert(&mut self, key: BlockKey, until: SeriesId, packed: Packed, runs: usize) {
+    pub(super) fn insert(
+        &mut self,
+        key: BlockKey,
+        until: SeriesId,
+        packed: CachedBlock,
+        runs: usize,
+    ) {
         let bytes = match &packed {
-            Packed::Group(group) => bytes_of(group),
-            Packed::Damaged(block) => block.bytes.len(),
+            CachedBlock::Group(group) => bytes_of(group),
+            CachedBlock::Damaged(block) => block.bytes.len(),
         };
 
         // While the scan has only moved forward, it is unlikely to need the run's previous block.
@@ -91,7 +97,7 @@ impl Cache {
             self.remove(passed);
         }
         self.clock += 1;
-        let entry = Entry { until, packed, bytes, used: self.clock };
+        let entry = BlockCacheEntry { until, packed, bytes, used: self.clock };
         if let Some(old) = self.entries.insert((key.run, key.series), entry) {
             self.bytes -= old.bytes;
         }

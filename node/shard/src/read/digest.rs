@@ -102,7 +102,7 @@ pub struct Digesting {
     limit: usize,
     page_bytes: usize,
     /// The series of the last rows.
-    series: Series,
+    series: HashedSeries,
     /// The sums so far, by part and start time.
     buckets: BTreeMap<(u32, i64), Sum>,
     /// The memory of `buckets`.
@@ -110,7 +110,7 @@ pub struct Digesting {
 }
 
 /// The inputs of a digest that are the same for all values of a series.
-struct Series {
+struct HashedSeries {
     key: bytes::Bytes,
     /// The hash of the key, as digests use it.
     hash: u128,
@@ -118,7 +118,7 @@ struct Series {
     part: Option<u32>,
 }
 
-impl Series {
+impl HashedSeries {
     fn new(key: &bytes::Bytes, filter: &DigestFilter) -> Self {
         let part = match filter.parts {
             // With one part, the series hash need not be computed.
@@ -133,7 +133,7 @@ impl Digesting {
     /// Hashes rows of one series, and adds each to the sum of its time bucket.
     fn add(&mut self, key: &bytes::Bytes, rows: &Rows) {
         if self.series.key != *key {
-            self.series = Series::new(key, &self.filter);
+            self.series = HashedSeries::new(key, &self.filter);
         }
         let Some(part) = self.series.part else { return };
         let Rows { times, versions, columns } = rows;
@@ -244,7 +244,7 @@ impl ShardStore {
             filter,
             limit: config.digest_buckets,
             page_bytes: config.scan_bytes,
-            series: Series::new(&bytes::Bytes::new(), &filter),
+            series: HashedSeries::new(&bytes::Bytes::new(), &filter),
             buckets: BTreeMap::new(),
             lease: self.lease(),
         }

@@ -20,9 +20,9 @@ use super::{
     field_summary::FieldSummary,
     filter::ScanFilter,
     first_pages::{self, FirstPage},
-    paged::{Page, Paged, Ready},
-    scanner::{Consumer, Piece, Scanner, Start},
-    scope::Scope,
+    paged::{PagedRead, ResultPage, StepOutput},
+    scanner::{ReadStart, ScanConsumer, ScanPiece, ShardScanner},
+    scope::ScanScope,
     time_slice::TimeSlice,
 };
 
@@ -34,7 +34,7 @@ const PAGE_BYTES: usize = 64 << 10;
 const CELL_BYTES: usize = 136;
 
 /// A selection in progress.
-pub struct Selecting(Paged<Scanner<AnswerEncoder>>);
+pub struct Selecting(PagedRead<ShardScanner<AnswerEncoder>>);
 
 impl Selecting {
     /// Begins to evaluate a selection over the rows that a scan would return now, for the series
@@ -47,19 +47,19 @@ impl Selecting {
     ) -> Self {
         let page_bytes = Self::page_bytes(page_bytes);
         let scope = scope_of(&evaluator);
-        let evaluating = Evaluating::new(evaluator);
-        let reduction = match &evaluating.mode {
+        let driver = EvaluatorDriver::new(evaluator);
+        let reduction = match &driver.mode {
             EvaluationMode::BySeries(_) => None,
             EvaluationMode::Grouped(reducer) => reducer.reduction().map(Arc::new),
         };
-        let scope = Scope { after, page_bytes, encoded_condition, reduction, ..scope };
+        let scope = ScanScope { after, page_bytes, encoded_condition, reduction, ..scope };
         let encoding = AnswerEncoder {
-            evaluating,
+            driver,
             scratch: Vec::new(),
             answers: BytesMut::new(),
             backlog: VecDeque::new(),
         };
-        Self(Start::with(access, scope).feed(encoding))
+        Self(ReadStart::with(access, scope).feed(encoding))
     }
 
     /// The size of the pages of a selection whose reader wants this many bytes.
@@ -112,7 +112,7 @@ impl Selecting {
 
     /// Reads about one page of encoded answers, or as many as one time slice finds. This call
     /// blocks.
-    pub fn page(&mut self, time_slice: TimeSlice) -> Page<Bytes> {
+    pub fn page(&mut self, time_slice: TimeSlice) -> ResultPage<Bytes> {
         self.0.page_in(time_slice)
     }
 
@@ -128,7 +128,7 @@ impl Selecting {
 }
 
 /// The series, fields and times that an evaluator needs from a shard, and their order.
-fn scope_of(evaluator: &Evaluator) -> Scope {
+fn scope_of(evaluator: &Evaluator) -> ScanScope {
     let selection = evaluator.selection();
     // `limit` is the number of matching rows after which the scan of a series may stop, or 0 if it
     // must read them all.
@@ -159,7 +159,7 @@ fn scope_of(evaluator: &Evaluator) -> Scope {
         to: selection.to,
         ..ScanFilter::default()
     };
-    Scope {
+    ScanScope {
         series: selection.series.clone(),
         condition: evaluator.matcher().clone(),
         newest_first: evaluator.reads_newest_first(),
@@ -174,7 +174,7 @@ fn scope_of(evaluator: &Evaluator) -> Scope {
 }
 
 /// Feeds one series after another to an evaluator.
-pub(super) struct Evaluating {
+pub(super) struct EvaluatorDriver {
     evaluator: Evaluator,
     mode: EvaluationMode,
 }
@@ -188,7 +188,7 @@ enum EvaluationMode {
     Grouped(Box<Reducer>),
 }
 
-impl Evaluating {
+impl EvaluatorDriver {
     pub(super) fn new(evaluator: Evaluator) -> Self {
         let mode = match Reducer::new(&evaluator) {
             Some(reducer) => EvaluationMode::Grouped(Box::new(reducer)),
@@ -225,13 +225,13 @@ impl Evaluating {
     }
 
     /// Adds a piece to the current series, and returns whether more are wanted.
-    pub(super) fn push(&mut self, piece: Piece) -> bool {
+    pub(super) fn push(&mut self, piece: ScanPiece) -> bool {
         match &mut self.mode {
             EvaluationMode::BySeries(None) => false,
             EvaluationMode::BySeries(Some(series)) => {
                 match piece {
-                    Piece::Rows(rows) => series.push(rows),
-                    Piece::Summary(fields) => {
+                    ScanPiece::Rows(rows) => series.push(rows),
+                    ScanPiece::Summary(fields) => {
                         for FieldSummary { field, name, partial } in fields {
                             series.push_summary(field, &name, partial);
                         }
@@ -241,8 +241,8 @@ impl Evaluating {
             }
             EvaluationMode::Grouped(reducer) => {
                 match piece {
-                    Piece::Rows(rows) => reducer.push(rows),
-                    Piece::Summary(fields) => {
+                    ScanPiece::Rows(rows) => reducer.push(rows),
+                    ScanPiece::Summary(fields) => {
                         for summary in &fields {
                             reducer.push_summary(summary.field, &summary.name, &summary.partial);
                         }
@@ -263,11 +263,11 @@ impl Evaluating {
 }
 
 /// Input from the scanner that waits, because the time slice ended before it was evaluated.
-enum Deferred {
+enum DeferredInput {
     Begin(Bytes),
     /// The rest of a piece whose evaluation was interrupted.
     Portions(Peekable<Box<dyn Iterator<Item = Rows> + Send>>),
-    Piece(Piece),
+    Piece(ScanPiece),
     Recorded(Arc<Recording>),
     End,
 }
@@ -276,7 +276,7 @@ enum Deferred {
 /// while it is still in the CPU cache. While `backlog` is not empty, new input queues behind it, so
 /// that the order is kept.
 struct AnswerEncoder {
-    evaluating: Evaluating,
+    driver: EvaluatorDriver,
     /// The buffer in which one answer is encoded.
     scratch: Vec<u8>,
     /// The buffer from which finished answers are split off, so that many share one allocation.
@@ -284,31 +284,31 @@ struct AnswerEncoder {
     /// The input that waits to be evaluated, because a large condition may need several time slices
     /// for one block. The scanner pauses soon after a time slice is over, so this holds at most one
     /// window.
-    backlog: VecDeque<Deferred>,
+    backlog: VecDeque<DeferredInput>,
 }
 
-impl Consumer for AnswerEncoder {
+impl ScanConsumer for AnswerEncoder {
     type Item = Bytes;
 
     fn begin(&mut self, key: Bytes) -> bool {
         if self.backlog.is_empty() {
-            return self.evaluating.begin(key);
+            return self.driver.begin(key);
         }
-        self.backlog.push_back(Deferred::Begin(key));
+        self.backlog.push_back(DeferredInput::Begin(key));
         false
     }
 
-    fn take(&mut self, piece: Piece, ready: &mut Ready<Bytes>) -> bool {
+    fn take(&mut self, piece: ScanPiece, output: &mut StepOutput<Bytes>) -> bool {
         if self.backlog.is_empty() {
-            return self.evaluate(piece, &ready.time_slice);
+            return self.evaluate(piece, &output.time_slice);
         }
-        self.backlog.push_back(Deferred::Piece(piece));
+        self.backlog.push_back(DeferredInput::Piece(piece));
         true
     }
 
     fn takes_bundles(&self) -> bool {
         self.backlog.is_empty()
-            && match &self.evaluating.mode {
+            && match &self.driver.mode {
                 EvaluationMode::BySeries(series) => {
                     series.as_ref().is_none_or(SeriesEvaluator::takes_bundles)
                 }
@@ -316,8 +316,8 @@ impl Consumer for AnswerEncoder {
             }
     }
 
-    fn take_bundles(&mut self, bundles: Vec<Rows>, _: &mut Ready<Bytes>) -> bool {
-        match &mut self.evaluating.mode {
+    fn take_bundles(&mut self, bundles: Vec<Rows>, _: &mut StepOutput<Bytes>) -> bool {
+        match &mut self.driver.mode {
             EvaluationMode::BySeries(None) => false,
             EvaluationMode::BySeries(Some(series)) => {
                 series.push_bundles(bundles);
@@ -331,7 +331,7 @@ impl Consumer for AnswerEncoder {
     }
 
     fn take_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> Option<bool> {
-        match &mut self.evaluating.mode {
+        match &mut self.driver.mode {
             _ if !self.backlog.is_empty() => None,
             EvaluationMode::BySeries(series) => {
                 let series = series.as_mut()?;
@@ -345,56 +345,56 @@ impl Consumer for AnswerEncoder {
     }
 
     fn reducer(&mut self) -> Option<&mut Reducer> {
-        self.evaluating.reducer()
+        self.driver.reducer()
     }
 
     fn take_recorded(&mut self, recording: Arc<Recording>) -> bool {
         if self.backlog.is_empty() {
-            return self.evaluating.replay(&recording);
+            return self.driver.replay(&recording);
         }
-        self.backlog.push_back(Deferred::Recorded(recording));
+        self.backlog.push_back(DeferredInput::Recorded(recording));
         true
     }
 
-    fn end(&mut self, ready: &mut Ready<Bytes>) {
+    fn end(&mut self, output: &mut StepOutput<Bytes>) {
         if self.backlog.is_empty() {
-            self.encode(ready);
+            self.encode(output);
         } else {
-            self.backlog.push_back(Deferred::End);
+            self.backlog.push_back(DeferredInput::End);
         }
     }
 
-    fn finish(&mut self, ready: &mut Ready<Bytes>) {
-        if let Some(reducer) = self.evaluating.reducer() {
+    fn finish(&mut self, output: &mut StepOutput<Bytes>) {
+        if let Some(reducer) = self.driver.reducer() {
             reducer.finish(&mut self.scratch);
-            self.pass_on(ready);
+            self.pass_on(output);
         }
     }
 
     fn has_ended(&self) -> bool {
-        matches!(&self.evaluating.mode, EvaluationMode::Grouped(reducer) if reducer.has_ended())
+        matches!(&self.driver.mode, EvaluationMode::Grouped(reducer) if reducer.has_ended())
     }
 
     fn is_behind(&self) -> bool {
         !self.backlog.is_empty()
     }
 
-    fn catch_up(&mut self, ready: &mut Ready<Bytes>) {
+    fn catch_up(&mut self, output: &mut StepOutput<Bytes>) {
         while let Some(next) = self.backlog.pop_front() {
             match next {
-                Deferred::Begin(key) => _ = self.evaluating.begin(key),
-                Deferred::Portions(mut portions) => {
+                DeferredInput::Begin(key) => _ = self.driver.begin(key),
+                DeferredInput::Portions(mut portions) => {
                     let pushed =
-                        portions.next().map(|rows| self.evaluating.push(Piece::Rows(rows)));
+                        portions.next().map(|rows| self.driver.push(ScanPiece::Rows(rows)));
                     if pushed == Some(true) && portions.peek().is_some() {
-                        self.backlog.push_front(Deferred::Portions(portions));
+                        self.backlog.push_front(DeferredInput::Portions(portions));
                     }
                 }
-                Deferred::Piece(piece) => _ = self.evaluate(piece, &ready.time_slice),
-                Deferred::Recorded(recording) => _ = self.evaluating.replay(&recording),
-                Deferred::End => self.encode(ready),
+                DeferredInput::Piece(piece) => _ = self.evaluate(piece, &output.time_slice),
+                DeferredInput::Recorded(recording) => _ = self.driver.replay(&recording),
+                DeferredInput::End => self.encode(output),
             }
-            if ready.time_slice.is_over_now() {
+            if output.time_slice.is_over_now() {
                 return;
             }
         }
@@ -404,18 +404,18 @@ impl Consumer for AnswerEncoder {
 impl AnswerEncoder {
     /// Evaluates a piece for as long as the time slice lasts, and returns whether more pieces may
     /// be wanted.
-    fn evaluate(&mut self, piece: Piece, time_slice: &TimeSlice) -> bool {
-        let Piece::Rows(rows) = piece else { return self.evaluating.push(piece) };
+    fn evaluate(&mut self, piece: ScanPiece, time_slice: &TimeSlice) -> bool {
+        let ScanPiece::Rows(rows) = piece else { return self.driver.push(piece) };
         let mut left = rows.len();
-        let mut portions = self.evaluating.evaluator.portions(rows);
+        let mut portions = self.driver.evaluator.portions(rows);
         while let Some(portion) = portions.next() {
             left -= portion.len();
-            if !self.evaluating.push(Piece::Rows(portion)) {
+            if !self.driver.push(ScanPiece::Rows(portion)) {
                 return false;
             }
             if left > 0 && time_slice.is_over_now() {
                 let portions: Box<dyn Iterator<Item = Rows> + Send> = Box::new(portions);
-                self.backlog.push_front(Deferred::Portions(portions.peekable()));
+                self.backlog.push_front(DeferredInput::Portions(portions.peekable()));
                 break;
             }
         }
@@ -423,8 +423,8 @@ impl AnswerEncoder {
     }
 
     /// Ends the current series, and passes on the output that this produces, if any.
-    fn encode(&mut self, ready: &mut Ready<Bytes>) {
-        match &mut self.evaluating.mode {
+    fn encode(&mut self, output: &mut StepOutput<Bytes>) {
+        match &mut self.driver.mode {
             EvaluationMode::BySeries(series) => {
                 if let Some(answer) = series.take().and_then(SeriesEvaluator::finish) {
                     answer.encode(&mut self.scratch);
@@ -432,11 +432,11 @@ impl AnswerEncoder {
             }
             EvaluationMode::Grouped(reducer) => reducer.end(&mut self.scratch),
         }
-        self.pass_on(ready);
+        self.pass_on(output);
     }
 
     /// Passes on the entry that was encoded, if there is one.
-    fn pass_on(&mut self, ready: &mut Ready<Bytes>) {
+    fn pass_on(&mut self, output: &mut StepOutput<Bytes>) {
         if self.scratch.is_empty() {
             return;
         }
@@ -444,7 +444,7 @@ impl AnswerEncoder {
             self.answers.reserve(self.scratch.len().max(PAGE_BYTES / 8));
         }
         self.answers.extend_from_slice(&self.scratch);
-        ready.push(self.scratch.len(), Ok(self.answers.split().freeze()));
+        output.push(self.scratch.len(), Ok(self.answers.split().freeze()));
         self.scratch.clear();
     }
 }

@@ -9,7 +9,7 @@ use quorate_protocol::{
     point::Value,
 };
 
-use crate::format::block::{ColumnHead, Statistics, Sum as Total};
+use crate::format::block::{ColumnHead, ColumnStatistics, ColumnSum as Total};
 
 /// The aggregate of one field over the rows of one block.
 pub(super) struct FieldSummary {
@@ -26,7 +26,7 @@ impl FieldSummary {
     }
 }
 
-fn partial(of: &Statistics) -> Partial {
+fn partial(of: &ColumnStatistics) -> Partial {
     // A partial aggregate keeps no smallest or largest string.
     let end = |value: &Value| match value {
         Value::String(_) => Value::String(Bytes::new()),

@@ -11,11 +11,11 @@ use quorate_protocol::{
     id::{FieldId, Sequence, ShardId},
 };
 
-use super::access::{Access, Snapshot};
+use super::access::{Access, ShardSnapshot};
 use crate::{
     ShardStore,
     error::ShardError,
-    format::{block::View, run::BlockKey, state::Run},
+    format::{block::BlockView, run::BlockKey, state::SortedRun},
 };
 
 /// The bytes that one transaction reads.
@@ -51,7 +51,7 @@ impl ShardStore {
     /// reported for repair.
     #[boxed]
     pub async fn stored_fields(&self, shard: ShardId) -> Result<BTreeSet<FieldId>, ShardError> {
-        let mut search = Search::default();
+        let mut search = StoredFieldSearch::default();
         let Some(slot) = self.inner.slot(shard) else { return Ok(search.fields) };
 
         // The fresh batches come first, because a fold moves them into the runs.
@@ -93,21 +93,21 @@ impl ShardStore {
 
 /// A search through the blocks of all live runs.
 #[derive(Default)]
-struct Search {
+struct StoredFieldSearch {
     fields: BTreeSet<FieldId>,
     /// The runs that were read completely.
-    done: Vec<Run>,
+    done: Vec<SortedRun>,
     /// The run that is being read, the last block that was read from it, and the number of its
     /// blocks so far.
-    current: Option<(Run, BlockKey, u64)>,
+    current: Option<(SortedRun, BlockKey, u64)>,
     has_damaged_blocks: bool,
     /// A run had fewer blocks than it should, which a damaged key can cause.
     has_missed_blocks: bool,
 }
 
-impl Search {
+impl StoredFieldSearch {
     /// Reads some more blocks, and returns whether the search is over.
-    fn advance(&mut self, at: Snapshot<'_>) -> heed::Result<bool> {
+    fn advance(&mut self, at: ShardSnapshot<'_>) -> heed::Result<bool> {
         self.done.retain(|run| at.runs.contains(run));
         let mut bytes = 0;
 
@@ -130,7 +130,7 @@ impl Search {
                 let Some(key) = BlockKey::decode(key).filter(|key| key.run == run.id) else {
                     break;
                 };
-                if let Ok(view) = View::parse(block) {
+                if let Ok(view) = BlockView::parse(block) {
                     self.fields.extend(view.heads().iter().map(|head| head.field));
                 } else {
                     self.has_damaged_blocks = true;

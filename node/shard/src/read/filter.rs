@@ -1,5 +1,5 @@
 //! The public filter that selects the rows of a scan. A read turns it into a
-//! [`super::scope::Scope`].
+//! [`super::scope::ScanScope`].
 //!
 //! Invariant: these types keep their fields, because programs build them with struct literals.
 
@@ -82,9 +82,9 @@ impl Default for ScanFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read::scope::Scope;
+    use crate::read::scope::ScanScope;
 
-    fn tag(key: &'static str, test: TagTest) -> Scope {
+    fn tag(key: &'static str, test: TagTest) -> ScanScope {
         let tag = TagFilter { key: key.into(), test };
         ScanFilter { tags: vec![tag], ..ScanFilter::default() }.into()
     }
@@ -93,7 +93,7 @@ mod tests {
     fn measurements_and_tags_are_compared_unescaped() {
         let key = br"my\ disk,host=a\,b,path=/x\=y";
         let filter = ScanFilter { measurement: Some("my disk".into()), ..ScanFilter::default() };
-        let scope = Scope::from(filter);
+        let scope = ScanScope::from(filter);
         assert!(scope.wants(key));
         assert!(!scope.wants(br"my\ disk2,host=a"));
         assert!(scope.wants(br"my\ disk"));

@@ -19,11 +19,11 @@ use quorate_protocol::{
 };
 
 use crate::{
-    Inner, ShardStore,
+    ShardStore, StoreState,
     error::ShardError,
     store::{
-        outline::{self, Outline},
-        slot::Slot,
+        outline::{self, StoredOutline},
+        slot::ShardStateSlot,
     },
 };
 
@@ -40,7 +40,7 @@ struct FirstKeyQuery {
 impl FirstKeyQuery {
     /// The first key according to the outline. Returns `Some(None)` if the shard has no wanted
     /// rows, and `None` if the outline does not have the answer.
-    fn in_outline(&self, outline: &Outline) -> Option<Option<Bytes>> {
+    fn in_outline(&self, outline: &StoredOutline) -> Option<Option<Bytes>> {
         if outline.overlaps(&self.times) {
             outline.first_key(self.measurement.as_deref())
         } else {
@@ -82,7 +82,7 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     /// The first key, if it is known without any I/O.
     fn known_first(&self, id: ShardId, query: &FirstKeyQuery) -> Option<FirstKey> {
         let Some(slot) = self.slot(id) else {
@@ -103,7 +103,7 @@ impl Inner {
         confirm(&slot, first.map_err(|error| self.stop_if_damaged(&slot, error))?)
     }
 
-    fn read_first(&self, slot: &Slot, query: &FirstKeyQuery) -> FirstKey {
+    fn read_first(&self, slot: &ShardStateSlot, query: &FirstKeyQuery) -> FirstKey {
         let Some(shard) = self.open.pin(slot.id)? else { return Ok(None) };
         let outline = shard.outline()?;
         if let Some(first) = query.in_outline(&outline) {
@@ -119,7 +119,7 @@ impl Inner {
 
 /// Keeps a first key only if the shard has not been dropped, and has lost no data that might sort
 /// before it.
-fn confirm(slot: &Slot, first: Option<Bytes>) -> FirstKey {
+fn confirm(slot: &ShardStateSlot, first: Option<Bytes>) -> FirstKey {
     if slot.fresh().is_gone() {
         return Err(ShardError::Gone(slot.id));
     }

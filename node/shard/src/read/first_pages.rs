@@ -30,7 +30,7 @@ use super::{
     evaluate::Selecting,
     list::Listing,
     memory::Lease,
-    paged::{Paged, Stepped},
+    paged::{PagedRead, SteppedRead},
     time_slice::TimeSlice,
 };
 use crate::ShardStore;
@@ -93,7 +93,7 @@ impl ShardStore {
         let left = shards.iter().map(|id| self.access(*id).ok()).collect::<Vec<_>>().into_iter();
         let headroom = shards.len().saturating_mul(request.page_bytes);
         let mut reading =
-            Reading { left, pages: Vec::new(), bytes: 0, headroom, lease: self.lease() };
+            FirstPagesJob { left, pages: Vec::new(), bytes: 0, headroom, lease: self.lease() };
         while reading.left.len() > 0 && reading.bytes < reading.headroom {
             let page_bytes = Selecting::page_bytes(request.page_bytes);
             let mut seat = self.seat(Class::Quick, page_bytes, request.answer_bytes);
@@ -113,7 +113,7 @@ impl ShardStore {
 }
 
 /// The pages so far, and the shards that are left.
-struct Reading {
+struct FirstPagesJob {
     left: vec::IntoIter<Option<Access>>,
     pages: Vec<Option<FirstPage>>,
     bytes: usize,
@@ -123,7 +123,7 @@ struct Reading {
     lease: Lease,
 }
 
-impl Reading {
+impl FirstPagesJob {
     /// Reads shards until the time slice is over. This call blocks.
     fn advance(mut self, request: &FirstPages, time_slice: &TimeSlice) -> Self {
         while self.bytes < self.headroom
@@ -171,8 +171,8 @@ impl FirstPages {
 }
 
 /// Reads the first page. This call blocks.
-pub(super) fn of<S: Stepped<Item = Bytes>>(
-    mut read: Paged<S>,
+pub(super) fn of<S: SteppedRead<Item = Bytes>>(
+    mut read: PagedRead<S>,
     time_slice: TimeSlice,
     steps: usize,
 ) -> Option<FirstPage> {

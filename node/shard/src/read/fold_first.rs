@@ -22,14 +22,14 @@ use std::{
 use quorate_protocol::id::{Sequence, ShardId};
 use tokio::time::sleep;
 
-use super::{access::Access, scanner::Start, scope::Scope};
+use super::{access::Access, scanner::ReadStart, scope::ScanScope};
 use crate::{
-    Inner, ShardError, ShardStore,
+    ShardError, ShardStore, StoreState,
     compact::scheduler::log_failure,
     disk_watch::Call,
     executor::Executor,
-    store::slot::Slot,
-    write::fresh::{Entry, is_worth_a_fold},
+    store::slot::ShardStateSlot,
+    write::fresh::{FreshBatch, is_worth_a_fold},
 };
 
 /// How long a repair pauses while merges are behind, and how many times. The total stays well below
@@ -43,12 +43,12 @@ impl ShardStore {
     pub(crate) async fn begin_folded(
         &self,
         shard: ShardId,
-        scope: Scope,
-    ) -> Result<Start, ShardError> {
-        let start = Start::new(&self.inner, shard, scope)?;
+        scope: ScanScope,
+    ) -> Result<ReadStart, ShardError> {
+        let start = ReadStart::new(&self.inner, shard, scope)?;
         let times = &start.scope.times;
         let last = start.last;
-        let is_large = |slot: &Arc<Slot>| {
+        let is_large = |slot: &Arc<ShardStateSlot>| {
             is_worth_folding(&self.inner, &slot.fresh().within(times.start, times.end, last))
         };
 
@@ -79,20 +79,20 @@ impl ShardStore {
 }
 
 /// Whether these batches are large enough that a fold is cheaper than reading them repeatedly.
-fn is_worth_folding(store: &Inner, entries: &[Arc<Entry>]) -> bool {
+fn is_worth_folding(store: &StoreState, entries: &[Arc<FreshBatch>]) -> bool {
     is_worth_a_fold(&store.config, entries.iter().map(|entry| entry.weight()).sum())
 }
 
 /// Whether reads have together decoded as much of these unindexed batches as one read of all their
 /// rows would, and the batches are worth a fold. The next read then folds them. Otherwise every
 /// page of a large query would decode them again, at a cost that is quadratic in their size.
-pub(super) fn is_decoded_too_often(store: &Inner, others: &[Arc<Entry>]) -> bool {
-    let sum = |count: fn(&Entry) -> u64| others.iter().map(|entry| count(entry)).sum::<u64>();
-    sum(Entry::decoded) >= sum(Entry::rows) && is_worth_folding(store, others)
+pub(super) fn is_decoded_too_often(store: &StoreState, others: &[Arc<FreshBatch>]) -> bool {
+    let sum = |count: fn(&FreshBatch) -> u64| others.iter().map(|entry| count(entry)).sum::<u64>();
+    sum(FreshBatch::decoded) >= sum(FreshBatch::rows) && is_worth_folding(store, others)
 }
 
 /// Whether a batch that overlaps `times`, up to the journal record `last`, is still fresh.
-fn is_fresh(slot: &Slot, times: &Range<i64>, last: Sequence) -> bool {
+fn is_fresh(slot: &ShardStateSlot, times: &Range<i64>, last: Sequence) -> bool {
     !slot.fresh().within(times.start, times.end, last).is_empty()
 }
 
@@ -148,7 +148,12 @@ pub(super) fn fold_for_read(access: &Access, times: &Range<i64>, last: Sequence)
 
 /// Folds the oldest batches, if a batch that overlaps `times`, up to the journal record `last`, is
 /// still fresh. Returns whether it has folded.
-fn fold_towards(store: &Inner, slot: &Slot, times: &Range<i64>, last: Sequence) -> bool {
+fn fold_towards(
+    store: &StoreState,
+    slot: &ShardStateSlot,
+    times: &Range<i64>,
+    last: Sequence,
+) -> bool {
     let _waiting = slot.wait();
     let has_folded = is_fresh(slot, times, last) && log_failure(slot.id, store.fold(slot));
     // Wake the scheduler, because the new run may need a merge.

@@ -9,7 +9,7 @@
 //! Invariants: the index is a cache, so a read returns the same with and without it. Everything in
 //! it is charged to one memory budget of the node, for as long as the index or a read holds it. A
 //! read decodes for itself the data that does not fit into the budget. A read takes the series in
-//! [`Round`]s, so that the cost of a page depends only on its own series.
+//! [`SeriesKeyRange`]s, so that the cost of a page depends only on its own series.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -28,8 +28,8 @@ use quorate_protocol::{
 };
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::{access::Access, fresh_pieces::Pieces, scope::Scope};
-use crate::write::fresh::Entry;
+use super::{access::Access, fresh_pieces::FreshPieceList, scope::ScanScope};
+use crate::write::fresh::FreshBatch;
 
 /// The approximate memory of a series in the index, without its key.
 const SERIES_BYTES: usize = 360;
@@ -44,15 +44,15 @@ const ROUND_GROWTH: usize = 4;
 
 /// A range of series, in the order of their keys, that a read takes from the index at once.
 #[derive(Clone, Debug)]
-pub(super) struct Round {
+pub(super) struct SeriesKeyRange {
     /// The round has the series after this key.
     pub(super) after: Option<Bytes>,
     /// The maximum number of series that are tested.
     pub(super) limit: usize,
 }
 
-impl Round {
-    pub(super) fn first(scope: &Scope) -> Self {
+impl SeriesKeyRange {
+    pub(super) fn first(scope: &ScanScope) -> Self {
         Self { after: scope.after.clone(), limit: FIRST_ROUND_SERIES }
     }
 
@@ -70,28 +70,28 @@ fn charge(budget: &Counter, bytes: usize) -> Option<Share> {
 
 /// A decoded value that reads may share, with its size and its charge to the index's memory budget.
 #[derive(Debug)]
-pub(super) struct Shared<T> {
+pub(super) struct ChargedValue<T> {
     value: T,
     pub(super) bytes: usize,
     /// `None` if the value is not charged to the budget, and so counts for the read that holds it.
     charge: Option<Share>,
 }
 
-impl<T> Shared<T> {
+impl<T> ChargedValue<T> {
     fn new(value: T, bytes: usize, budget: Option<&Counter>) -> Arc<Self> {
         let charge = budget.and_then(|budget| charge(budget, bytes));
         Arc::new(Self { value, bytes, charge })
     }
 }
 
-impl Shared<Vec<i64>> {
+impl ChargedValue<Vec<i64>> {
     pub(super) fn times(times: Vec<i64>, budget: Option<&Counter>) -> Arc<Self> {
         let bytes = size_of_val(&times[..]);
         Self::new(times, bytes, budget)
     }
 }
 
-impl Shared<Column> {
+impl ChargedValue<Column> {
     pub(super) fn column(column: Column, budget: Option<&Counter>) -> Arc<Self> {
         // Strings point into their batch, so only their slots take memory.
         let slot = if matches!(column.values, Values::String(_)) { size_of::<Bytes>() } else { 8 };
@@ -101,7 +101,7 @@ impl Shared<Column> {
     }
 }
 
-impl<T> Deref for Shared<T> {
+impl<T> Deref for ChargedValue<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -112,13 +112,13 @@ impl<T> Deref for Shared<T> {
 /// The rows that one batch has of one measurement, in the index.
 #[derive(Debug)]
 pub(super) struct IndexedBatch {
-    pub(super) entry: Arc<Entry>,
-    pub(super) times: Arc<Shared<Vec<i64>>>,
+    pub(super) entry: Arc<FreshBatch>,
+    pub(super) times: Arc<ChargedValue<Vec<i64>>>,
     measurement: Arc<EncodedMeasurement>,
     /// The columns, each decoded by the first read that needs it.
-    columns: Box<[OnceLock<Arc<Shared<Column>>>]>,
-    /// The numbers of its series. This reference keeps the list in `Measurement::lists`.
-    _list: Arc<Shared<Vec<u32>>>,
+    columns: Box<[OnceLock<Arc<ChargedValue<Column>>>]>,
+    /// The numbers of its series. This reference keeps the list in `FreshMeasurement::lists`.
+    _list: Arc<ChargedValue<Vec<u32>>>,
     _charge: Share,
 }
 
@@ -127,16 +127,16 @@ impl IndexedBatch {
     /// into the budget.
     pub(super) fn columns(
         &self,
-        scope: &Scope,
+        scope: &ScanScope,
         budget: &Counter,
-    ) -> Option<Vec<Arc<Shared<Column>>>> {
+    ) -> Option<Vec<Arc<ChargedValue<Column>>>> {
         let wanted = self.measurement.columns(|name| scope.has_field(name));
         let decoded = wanted.map(|(at, encoded)| {
             let known = &self.columns[at];
             if let Some(column) = known.get() {
                 return Some(Arc::clone(column));
             }
-            let column = Shared::column(encoded.decode().ok()?, Some(budget));
+            let column = ChargedValue::column(encoded.decode().ok()?, Some(budget));
             column.charge.as_ref()?;
             Some(Arc::clone(known.get_or_init(|| column)))
         });
@@ -146,11 +146,11 @@ impl IndexedBatch {
 
 /// A series with fresh rows.
 #[derive(Clone, Debug)]
-pub(super) struct Series {
+pub(super) struct IndexedSeries {
     pub(super) hash: u64,
     pub(super) key: Bytes,
     /// The list is copied if it has to grow while a read holds it.
-    pub(super) pieces: Arc<Pieces>,
+    pub(super) pieces: Arc<FreshPieceList>,
 }
 
 /// The result of a lookup in the index.
@@ -158,23 +158,23 @@ pub(super) struct Series {
 pub(super) struct IndexMatches {
     /// The wanted series, ascending by key. They may also have pieces in batches that the read does
     /// not want.
-    pub(super) series: Vec<Series>,
+    pub(super) series: Vec<IndexedSeries>,
     /// The indexed batches that the read wants, at the numbers by which pieces refer to them.
     pub(super) batches: Vec<Option<Arc<IndexedBatch>>>,
     /// The batches that do not fit into the index.
-    pub(super) others: Vec<Arc<Entry>>,
+    pub(super) others: Vec<Arc<FreshBatch>>,
     /// The next round, if some series were left out.
-    pub(super) next: Option<Round>,
+    pub(super) next: Option<SeriesKeyRange>,
 }
 
 /// The index of one shard.
 #[derive(Debug, Default)]
-pub(crate) struct FreshIndex(Mutex<Indexed>);
+pub(crate) struct FreshIndex(Mutex<FreshIndexState>);
 
 #[derive(Debug, Default)]
-struct Indexed {
+struct FreshIndexState {
     /// The measurements, by escaped name.
-    measurements: BTreeMap<Vec<u8>, Measurement>,
+    measurements: BTreeMap<Vec<u8>, FreshMeasurement>,
     /// The last journal record that a fold has written to the shard's file. A read that began
     /// earlier may still hold older batches, which must not enter the index again.
     folded: Sequence,
@@ -194,9 +194,9 @@ impl FreshIndex {
         &self,
         access: &Access,
         name: &[u8],
-        scope: &Scope,
-        entries: Vec<Arc<Entry>>,
-        round: &Round,
+        scope: &ScanScope,
+        entries: Vec<Arc<FreshBatch>>,
+        round: &SeriesKeyRange,
     ) -> IndexMatches {
         let budget = &access.store.reads().indexed;
         let mut index = self.0.locked();
@@ -205,7 +205,7 @@ impl FreshIndex {
             batches: vec![None; measurement.batches.len()],
             ..IndexMatches::default()
         };
-        let large = Entry::large(&access.store.config);
+        let large = FreshBatch::large(&access.store.config);
 
         // Index the batches that are new. Once one does not fit, the later ones stay outside too.
         for entry in entries {
@@ -242,7 +242,7 @@ impl FreshIndex {
                 || (tested >= MIN_ROUND_SERIES && access.time_slice.is_over());
             if is_last && tested < count {
                 let limit = tested.saturating_mul(ROUND_GROWTH);
-                found.next = Some(Round { after: Some(series.key.clone()), limit });
+                found.next = Some(SeriesKeyRange { after: Some(series.key.clone()), limit });
             }
             if !series.pieces.is_empty() && scope.wants_hashed(&series.key, || series.hash) {
                 found.series.push(series);
@@ -258,9 +258,9 @@ impl FreshIndex {
 
 /// The fresh series and batches of one measurement.
 #[derive(Debug, Default)]
-struct Measurement {
+struct FreshMeasurement {
     /// The series, by number.
-    series: Vec<Series>,
+    series: Vec<IndexedSeries>,
     /// The number of each series, by hash.
     numbers: HashMap<u64, u32>,
     /// The number of each series, by key.
@@ -269,7 +269,7 @@ struct Measurement {
     postings: HashMap<u64, Vec<u32>>,
     /// The series numbers for each distinct encoded list of series, by its hash. Most batches
     /// repeat a list, and their keys then need not be decoded.
-    lists: HashMap<u128, Arc<Shared<Vec<u32>>>>,
+    lists: HashMap<u128, Arc<ChargedValue<Vec<u32>>>>,
     /// The indexed batches, each with the number by which pieces refer to it. The numbers count
     /// from 0.
     batches: BTreeMap<Sequence, (u32, Arc<IndexedBatch>)>,
@@ -277,20 +277,21 @@ struct Measurement {
     charges: Vec<Share>,
 }
 
-impl Measurement {
+impl FreshMeasurement {
     /// Adds the rows of a batch. Returns `None` if they do not fit into the budget, two keys have
     /// the same hash, or the batch is invalid.
     fn add(
         &mut self,
-        entry: &Arc<Entry>,
+        entry: &Arc<FreshBatch>,
         measurement: Arc<EncodedMeasurement>,
         budget: &Counter,
     ) -> Option<Arc<IndexedBatch>> {
         let (counts, times) = measurement.times().ok()?;
-        let times = Shared::times(times, Some(budget));
+        let times = ChargedValue::times(times, Some(budget));
         times.charge.as_ref()?;
         let columns: Box<[_]> = (0..measurement.width()).map(|_| OnceLock::new()).collect();
-        let bytes = INDEXED_BATCH_BYTES + size_of_val(&*columns) + counts.len() * Pieces::BYTES;
+        let bytes =
+            INDEXED_BATCH_BYTES + size_of_val(&*columns) + counts.len() * FreshPieceList::BYTES;
         let _charge = charge(budget, bytes)?;
         let _list = self.list(&measurement, budget)?;
         let number = u32::try_from(self.batches.len()).ok()?;
@@ -309,7 +310,7 @@ impl Measurement {
         &mut self,
         measurement: &EncodedMeasurement,
         budget: &Counter,
-    ) -> Option<Arc<Shared<Vec<u32>>>> {
+    ) -> Option<Arc<ChargedValue<Vec<u32>>>> {
         if let Some(known) = self.lists.get(&measurement.list()) {
             return Some(Arc::clone(known));
         }
@@ -320,7 +321,8 @@ impl Measurement {
             self.charges.push(charge(budget, bytes)?);
         }
         let numbers = keys.iter().map(|(key, hash)| self.number(key, *hash));
-        let list = Shared::new(numbers.collect::<Option<_>>()?, 4 * keys.len() + 128, Some(budget));
+        let list =
+            ChargedValue::new(numbers.collect::<Option<_>>()?, 4 * keys.len() + 128, Some(budget));
         list.charge.as_ref()?;
         self.lists.insert(measurement.list(), Arc::clone(&list));
         Some(list)
@@ -358,7 +360,7 @@ impl Measurement {
         // Copy the key, because the original keeps the buffer with all keys of its batch alive.
         let copy = Bytes::copy_from_slice(key);
         self.order.insert(copy.clone(), number);
-        self.series.push(Series { hash, key: copy, pieces: Arc::default() });
+        self.series.push(IndexedSeries { hash, key: copy, pieces: Arc::default() });
         for (tag, value) in tags_of(key) {
             let list = posting(&unescaped_tag(tag), &unescaped_tag(value));
             self.postings.entry(list).or_default().push(number);
@@ -368,7 +370,7 @@ impl Measurement {
 
     /// The first series that a round may want, ascending by key. If more series remain than the
     /// round takes, the result has one extra series to show that.
-    fn select(&self, scope: &Scope, round: &Round) -> Vec<Series> {
+    fn select(&self, scope: &ScanScope, round: &SeriesKeyRange) -> Vec<IndexedSeries> {
         let series = |number: &u32| self.series.get(*number as usize);
         let limit = round.limit.saturating_add(1);
         let mut numbers: Vec<u32> = if scope.series.is_empty() {
@@ -393,7 +395,7 @@ impl Measurement {
         };
         numbers.sort_unstable();
         numbers.dedup();
-        let is_later = |series: &&Series| Some(&series.key) > round.after.as_ref();
+        let is_later = |series: &&IndexedSeries| Some(&series.key) > round.after.as_ref();
         let mut found: Vec<_> = numbers.iter().filter_map(series).filter(is_later).collect();
         found.sort_by_key(|series| &series.key[..]);
         found.into_iter().take(limit).cloned().collect()

@@ -16,7 +16,7 @@ use quorate_protocol::{
     rows::{Rows, sparse},
 };
 
-use super::{fresh_index::Shared, fresh_pieces::of};
+use super::{fresh_index::ChargedValue, fresh_pieces::of};
 
 /// Pieces are short if they have at most this many rows on average, as those of scrapes do.
 const SHORT_PIECE_ROWS: usize = 4;
@@ -26,30 +26,30 @@ const ALWAYS_ALLOWED_CELLS: usize = 1 << 18;
 const MAX_GROWTH: usize = 4;
 
 /// The times and the wanted columns of one measurement of one batch.
-pub(super) struct Source {
+pub(super) struct FreshRowSource {
     pub(super) version: Version,
-    pub(super) times: Arc<Shared<Vec<i64>>>,
-    pub(super) columns: Vec<Arc<Shared<Column>>>,
+    pub(super) times: Arc<ChargedValue<Vec<i64>>>,
+    pub(super) columns: Vec<Arc<ChargedValue<Column>>>,
     /// Whether some column lacks a value.
     has_gaps: bool,
 }
 
-impl Source {
+impl FreshRowSource {
     /// A source that only one read holds.
     pub(super) fn new(
         version: Version,
         times: Vec<i64>,
         columns: impl Iterator<Item = Column>,
     ) -> Self {
-        let columns = columns.map(|column| Shared::column(column, None)).collect();
-        Self::shared(version, Shared::times(times, None), columns)
+        let columns = columns.map(|column| ChargedValue::column(column, None)).collect();
+        Self::shared(version, ChargedValue::times(times, None), columns)
     }
 
     /// A source whose times and columns other reads may hold too.
     pub(super) fn shared(
         version: Version,
-        times: Arc<Shared<Vec<i64>>>,
-        columns: Vec<Arc<Shared<Column>>>,
+        times: Arc<ChargedValue<Vec<i64>>>,
+        columns: Vec<Arc<ChargedValue<Column>>>,
     ) -> Self {
         let has_gaps = columns.iter().any(|column| !column.present.is_all());
         Self { version, times, columns, has_gaps }
@@ -70,7 +70,7 @@ impl Source {
 }
 
 /// A piece: some rows of one source.
-type SourceRows<'a> = (&'a Source, &'a Range<u32>);
+type SourceRows<'a> = (&'a FreshRowSource, &'a Range<u32>);
 
 /// Whether the pieces have such different fields that they would be mostly empty cells when joined.
 pub(super) fn is_sparse<'a>(pieces: impl Iterator<Item = SourceRows<'a>> + Clone) -> bool {
@@ -109,7 +109,7 @@ pub(super) fn is_sparse<'a>(pieces: impl Iterator<Item = SourceRows<'a>> + Clone
     // Count the distinct fields exactly, skipping sources with the same fields as the previous one.
     let mut fields = BTreeSet::new();
     let mut last = &[][..];
-    let id = |column: &Arc<Shared<Column>>| column.field;
+    let id = |column: &Arc<ChargedValue<Column>>| column.field;
     for (source, _) in pieces {
         if !source.columns.iter().map(id).eq(last.iter().map(id)) {
             fields.extend(source.columns.iter().map(id));
@@ -199,7 +199,7 @@ fn gather<'a>(pieces: impl Iterator<Item = SourceRows<'a>>, len: usize) -> Optio
         return None;
     }
 
-    let column = |(at, like): (usize, &Arc<Shared<Column>>)| {
+    let column = |(at, like): (usize, &Arc<ChargedValue<Column>>)| {
         macro_rules! values {
             ($kind:path) => {{
                 let mut values = Vec::with_capacity(len);
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     /// A source of two rows, with the field and the values of each column.
-    fn source(columns: &[(u32, [Option<Value>; 2])]) -> Source {
+    fn source(columns: &[(u32, [Option<Value>; 2])]) -> FreshRowSource {
         let column = |(field, values): &(u32, [Option<Value>; 2])| {
             let kind = values[0].as_ref().unwrap().field_type();
             let mut column = Column::new(FieldId(*field), format!("f{field}").into(), kind);
@@ -250,7 +250,7 @@ mod tests {
             }
             column
         };
-        Source::new(Version(1), vec![1, 2], columns.iter().map(column))
+        FreshRowSource::new(Version(1), vec![1, 2], columns.iter().map(column))
     }
 
     #[test]

@@ -14,20 +14,20 @@ use quorate_protocol::{batch::EncodedMeasurement, id::Sequence};
 use super::{
     access::Access,
     fold_first::{fold_overdue, is_decoded_too_often},
-    fresh_index::{FreshIndex, Round},
+    fresh_index::{FreshIndex, SeriesKeyRange},
     fresh_rows::{MAX_REMEMBERED_LISTS, entries},
-    scope::Scope,
+    scope::ScanScope,
 };
-use crate::{error::ShardError, write::fresh::Entry};
+use crate::{error::ShardError, write::fresh::FreshBatch};
 
 /// A pass over the fresh keys.
 pub(super) struct FreshKeys {
     index: Arc<FreshIndex>,
     /// The batches that are read through the index, and the next range of series to take from it.
-    indexed: Option<(Vec<Arc<Entry>>, Round)>,
+    indexed: Option<(Vec<Arc<FreshBatch>>, SeriesKeyRange)>,
     /// The batches that are left to read one by one.
-    others: Vec<Arc<Entry>>,
-    visited: Visited,
+    others: Vec<Arc<FreshBatch>>,
+    visited: VisitedSeriesLists,
     only_measurements: bool,
     /// Whether the pass may still flush (fold) batches to the shard's file instead of decoding
     /// them.
@@ -39,17 +39,17 @@ impl FreshKeys {
     /// series without tags.
     pub(super) fn new(
         access: &Access,
-        scope: &Scope,
+        scope: &ScanScope,
         only_measurements: bool,
     ) -> Result<Self, ShardError> {
         let all = access.slot.as_ref().map(|slot| entries(slot, &scope.times, Sequence(u64::MAX)));
         let (entries, index) = all.transpose()?.unwrap_or_default();
         let (indexed, others) = if scope.measurement.is_some() && !only_measurements {
-            (Some((entries, Round::first(scope))), Vec::new())
+            (Some((entries, SeriesKeyRange::first(scope))), Vec::new())
         } else {
             (None, entries)
         };
-        let visited = Visited::default();
+        let visited = VisitedSeriesLists::default();
         let may_fold = !only_measurements;
         Ok(Self { index, indexed, others, visited, only_measurements, may_fold })
     }
@@ -60,7 +60,7 @@ impl FreshKeys {
     pub(super) fn advance(
         &mut self,
         access: &Access,
-        scope: &Scope,
+        scope: &ScanScope,
         mut each: impl FnMut(&[u8]) -> bool,
     ) -> bool {
         // Read the keys in the index first. Batches that do not fit into it move to `others`.
@@ -72,7 +72,7 @@ impl FreshKeys {
             entries.retain(|entry| !others.contains(&entry.sequence));
             self.others.extend(found.others);
             let wants_more = found.series.iter().all(|series| each(&series.key));
-            let next = found.next.filter(|_| wants_more).map(Round::small);
+            let next = found.next.filter(|_| wants_more).map(SeriesKeyRange::small);
             self.indexed = next.map(|round| (entries, round));
             if self.indexed.is_some() && access.time_slice.is_over_now() {
                 return false;
@@ -97,7 +97,7 @@ impl FreshKeys {
 
     /// Folds some of the unindexed batches, if the pass has not begun to read them and reads have
     /// decoded them too often. Returns whether it has folded.
-    fn fold(&mut self, access: &Access, scope: &Scope) -> bool {
+    fn fold(&mut self, access: &Access, scope: &ScanScope) -> bool {
         let last = || self.others.iter().map(|entry| entry.sequence).max().unwrap_or_default();
         self.may_fold = self.may_fold
             && is_decoded_too_often(&access.store, &self.others)
@@ -113,9 +113,9 @@ impl FreshKeys {
     /// quarantine.
     fn visit(
         &mut self,
-        entry: &Entry,
+        entry: &FreshBatch,
         access: &Access,
-        scope: &Scope,
+        scope: &ScanScope,
         each: &mut impl FnMut(&[u8]) -> bool,
     ) {
         let mut offer = |key: &[u8]| {
@@ -126,7 +126,7 @@ impl FreshKeys {
         if self.only_measurements {
             return entry.batch.measurement_names().unwrap_or_default().into_iter().for_each(offer);
         }
-        let large = Entry::large(&access.store.config);
+        let large = FreshBatch::large(&access.store.config);
         for measurement in entry.measurements(scope.measurement.as_deref(), large) {
             let keys = self.visited.keys(&measurement);
             entry.count_decoded(keys.len() as u64);
@@ -139,9 +139,9 @@ impl FreshKeys {
 
 /// The hashes of some encoded lists of series that a pass has visited. Most batches repeat a list.
 #[derive(Default)]
-pub(super) struct Visited(BTreeSet<u128>);
+pub(super) struct VisitedSeriesLists(BTreeSet<u128>);
 
-impl Visited {
+impl VisitedSeriesLists {
     /// The keys of a measurement with their hashes, unless its list is known to have been visited.
     pub(super) fn keys(&mut self, measurement: &EncodedMeasurement) -> Vec<(Bytes, u64)> {
         if self.0.len() == MAX_REMEMBERED_LISTS {

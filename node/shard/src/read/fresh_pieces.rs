@@ -11,7 +11,7 @@ const LINEAR_SEARCH_PIECES: usize = 48;
 
 /// The rows of one series in one batch. There is at least one.
 #[derive(Clone, Debug)]
-pub(super) struct Piece {
+pub(super) struct FreshPiece {
     first: i64,
     /// The number that the owner of the list has given to the batch.
     pub(super) source: u32,
@@ -20,8 +20,8 @@ pub(super) struct Piece {
 
 /// The pieces of one series.
 #[derive(Clone, Debug)]
-pub(super) struct Pieces {
-    list: Vec<Piece>,
+pub(super) struct FreshPieceList {
+    list: Vec<FreshPiece>,
     /// The largest distance between the first and the last time of a piece.
     longest: u64,
     /// The first and the last time of any piece.
@@ -29,15 +29,15 @@ pub(super) struct Pieces {
     last: i64,
 }
 
-impl Default for Pieces {
+impl Default for FreshPieceList {
     fn default() -> Self {
         Self { list: Vec::new(), longest: 0, first: i64::MAX, last: i64::MIN }
     }
 }
 
-impl Pieces {
+impl FreshPieceList {
     /// The memory of a piece, including the spare capacity of a list that grows.
-    pub(super) const BYTES: usize = size_of::<Piece>() * 3 / 2;
+    pub(super) const BYTES: usize = size_of::<FreshPiece>() * 3 / 2;
 
     /// Adds the piece `rows` of the batch with the number `source`. `times` has the times of all
     /// rows of that batch.
@@ -48,7 +48,7 @@ impl Pieces {
         } else {
             self.list.partition_point(|piece| piece.first <= first)
         };
-        self.list.insert(at, Piece { first, source, rows });
+        self.list.insert(at, FreshPiece { first, source, rows });
         self.longest = self.longest.max(last.abs_diff(first));
         self.first = self.first.min(first);
         self.last = self.last.max(last);
@@ -72,7 +72,7 @@ impl Pieces {
     }
 
     /// The pieces that may have rows within `times`.
-    pub(super) fn near(&self, times: &Range<i64>) -> &[Piece] {
+    pub(super) fn near(&self, times: &Range<i64>) -> &[FreshPiece] {
         if self.last < times.start {
             return &[];
         }
@@ -89,7 +89,7 @@ impl Pieces {
         count: usize,
         times: &Range<i64>,
         times_of: impl Fn(u32) -> Option<&'a [i64]>,
-    ) -> &[Piece] {
+    ) -> &[FreshPiece] {
         let rows = self.near(times).iter().rev().filter_map(|piece| {
             let all = times_of(piece.source)?;
             Some(of(all, &within(all, piece.rows.clone(), times)).iter().rev())
@@ -164,7 +164,7 @@ mod tests {
             spans in vec((0_i64..200, 0_i64..5), 0..3 * LINEAR_SEARCH_PIECES), from in -9_i64..210, length in 1_i64..230,
             folded in 0..LINEAR_SEARCH_PIECES,
         ) {
-            let mut pieces = Pieces::default();
+            let mut pieces = FreshPieceList::default();
             let times = from..from + length;
             let batches: Vec<_> = spans.iter().map(|(first, more)| [*first, first + more]).collect();
             (0..).zip(&batches).for_each(|(source, batch)| pieces.add(source, batch, 0..2));

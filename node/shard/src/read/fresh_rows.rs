@@ -35,17 +35,19 @@ use quorate_protocol::{
 use super::{
     access::Access,
     fold_first::{fold_for_read, fold_overdue, is_decoded_too_often},
-    fresh_index::{FreshIndex, IndexMatches, Round, Series, rows_of},
-    fresh_join::{Source, bundles, is_sparse, join},
-    fresh_pieces::{Piece, Pieces, time_range, within},
-    fresh_search::Search,
+    fresh_index::{FreshIndex, IndexMatches, IndexedSeries, SeriesKeyRange, rows_of},
+    fresh_join::{FreshRowSource, bundles, is_sparse, join},
+    fresh_pieces::{FreshPiece, FreshPieceList, time_range, within},
+    fresh_search::TagPrefilter,
     memory::{CACHE_BYTES, Lease},
-    scope::Scope,
+    scope::ScanScope,
 };
-use crate::{ShardDeletions, error::ShardError, store::slot::Slot, write::fresh::Entry};
+use crate::{
+    ShardDeletions, error::ShardError, store::slot::ShardStateSlot, write::fresh::FreshBatch,
+};
 
 /// The memory of a series that a read has taken from the index.
-const SERIES_BYTES: usize = size_of::<Series>() + size_of::<FreshSeries>();
+const SERIES_BYTES: usize = size_of::<IndexedSeries>() + size_of::<FreshSeries>();
 
 /// Skipping this many rows of a batch costs about as much as decoding one.
 const SKIPPED_ROWS: u64 = 16;
@@ -59,7 +61,7 @@ pub(super) struct FreshSeries {
     pub(super) key: Bytes,
     /// Its wanted rows lie between these two times, which are included.
     pub(super) times: (i64, i64),
-    pieces: Arc<Pieces>,
+    pieces: Arc<FreshPieceList>,
 }
 
 /// The fresh rows of a read.
@@ -67,11 +69,11 @@ pub(super) struct FreshSeries {
 pub(super) struct FreshRows {
     /// The decoded batches, at the numbers by which pieces refer to them. A batch that the read
     /// does not need has no source.
-    sources: Vec<Option<Source>>,
+    sources: Vec<Option<FreshRowSource>>,
     /// The series that the read has not finished, descending by key.
     series: Vec<FreshSeries>,
     /// The next round, if some series were left out.
-    pub(super) next: Option<Round>,
+    pub(super) next: Option<SeriesKeyRange>,
     /// The deletions, if they may cover a value of the sources.
     deletions: Option<ShardDeletions>,
     _lease: Option<Lease>,
@@ -85,7 +87,7 @@ impl FreshRows {
 
     /// Makes the read leave out the values that deletions cover. If no deletion can cover these
     /// batches, as is usual for new ones, it costs nothing later.
-    pub(super) fn hide(&mut self, deletions: Option<&ShardDeletions>, scope: &Scope) {
+    pub(super) fn hide(&mut self, deletions: Option<&ShardDeletions>, scope: &ScanScope) {
         self.deletions =
             deletions.filter(|deletions| may_cover(deletions, &self.sources, scope)).cloned();
     }
@@ -97,7 +99,7 @@ impl FreshRows {
 
     /// The rows of a series within `times`, in sets that the caller must merge.
     pub(super) fn rows(&self, series: &FreshSeries, times: &Range<i64>) -> Vec<Rows> {
-        let piece = |piece: &Piece| {
+        let piece = |piece: &FreshPiece| {
             let source = self.sources.get(piece.source as usize)?.as_ref()?;
             // Most pieces are wanted whole. Without a search in each, the CPU can fetch the times
             // of many at once.
@@ -129,7 +131,11 @@ impl FreshRows {
 }
 
 /// Whether a deletion may cover a value in any of the sources.
-fn may_cover(deletions: &ShardDeletions, sources: &[Option<Source>], scope: &Scope) -> bool {
+fn may_cover(
+    deletions: &ShardDeletions,
+    sources: &[Option<FreshRowSource>],
+    scope: &ScanScope,
+) -> bool {
     sources.iter().flatten().any(|source| {
         let set = &deletions.set;
         let fields = source.columns.iter().map(|column| (column.field, &column.name[..]));
@@ -143,10 +149,10 @@ fn may_cover(deletions: &ShardDeletions, sources: &[Option<Source>], scope: &Sco
 /// Returns the fresh batches of a shard that overlap `times`, up to the journal record `last`, and
 /// the shard's index of fresh batches.
 pub(super) fn entries(
-    slot: &Slot,
+    slot: &ShardStateSlot,
     times: &Range<i64>,
     last: Sequence,
-) -> Result<(Vec<Arc<Entry>>, Arc<FreshIndex>), ShardError> {
+) -> Result<(Vec<Arc<FreshBatch>>, Arc<FreshIndex>), ShardError> {
     let mut fresh = slot.fresh();
     if fresh.is_gone() {
         return Err(ShardError::Gone(slot.id));
@@ -160,8 +166,8 @@ pub(super) fn entries(
 }
 
 /// Collects the fresh rows of one round.
-pub(super) struct Collector {
-    round: Round,
+pub(super) struct FreshRowCollector {
+    round: SeriesKeyRange,
     /// The last record that is read.
     last: Sequence,
     /// The series after this key are left out, because the rows of all would not fit.
@@ -175,11 +181,11 @@ pub(super) struct Collector {
     /// decodes the batches that are still fresh.
     has_folded: bool,
     /// The attempt in progress, which the next call continues.
-    attempt: Option<Attempt>,
+    attempt: Option<CollectAttempt>,
 }
 
-impl Collector {
-    pub(super) fn new(access: &Access, round: Round, last: Sequence) -> Self {
+impl FreshRowCollector {
+    pub(super) fn new(access: &Access, round: SeriesKeyRange, last: Sequence) -> Self {
         let limit = Some(access.store.config.scan_fresh_bytes);
         Self {
             round,
@@ -196,7 +202,7 @@ impl Collector {
     pub(super) fn advance(
         &mut self,
         access: &Access,
-        scope: &Scope,
+        scope: &ScanScope,
     ) -> Result<Option<FreshRows>, ShardError> {
         let Some(slot) = &access.slot else { return Ok(Some(FreshRows::default())) };
         let last = self.last;
@@ -251,13 +257,18 @@ impl Collector {
 
     /// Begins an attempt: looks the round's series up in the index, and lists the batches that the
     /// read has to decode for itself.
-    fn begin(&self, access: &Access, slot: &Slot, scope: &Scope) -> Result<Attempt, ShardError> {
+    fn begin(
+        &self,
+        access: &Access,
+        slot: &ShardStateSlot,
+        scope: &ScanScope,
+    ) -> Result<CollectAttempt, ShardError> {
         let (mut entries, index) = entries(slot, &scope.times, self.last)?;
 
         // A read of few series searches large batches directly, which is cheaper than indexing.
-        let search = Search::new(scope).filter(|_| !entries.is_empty());
-        let named = search.as_ref().zip(scope.measurement.as_deref());
-        let searched = named.map(|(search, name)| search.take(access, name, &mut entries));
+        let prefilter = TagPrefilter::new(scope).filter(|_| !entries.is_empty());
+        let named = prefilter.as_ref().zip(scope.measurement.as_deref());
+        let searched = named.map(|(prefilter, name)| prefilter.take(access, name, &mut entries));
 
         // Reserve memory for the round's series, or else take a small round.
         let mut lease = access.store.reads().lease();
@@ -275,9 +286,9 @@ impl Collector {
         if let Some(ceiling) = &self.ceiling
             && found.next.as_ref().is_none_or(|next| next.after.as_ref() > Some(ceiling))
         {
-            found.next = Some(Round { after: Some(ceiling.clone()), ..round });
+            found.next = Some(SeriesKeyRange { after: Some(ceiling.clone()), ..round });
         }
-        let mut attempt = Attempt::new(access, scope, found, search, lease);
+        let mut attempt = CollectAttempt::new(access, scope, found, prefilter, lease);
         attempt.wants_fold =
             !self.has_folded && is_decoded_too_often(&access.store, &attempt.others);
         attempt.others.extend(searched.into_iter().flatten().rev());
@@ -287,20 +298,20 @@ impl Collector {
 
 /// One attempt to collect the wanted rows of a round by series. It is discarded if they do not fit
 /// into memory.
-struct Attempt {
+struct CollectAttempt {
     /// The next round, if some series are left out.
-    next: Option<Round>,
+    next: Option<SeriesKeyRange>,
     /// The batches outside the index that are still to be added, with the next one last.
-    others: Vec<Arc<Entry>>,
+    others: Vec<Arc<FreshBatch>>,
     /// Whether those batches are to be folded instead.
     wants_fold: bool,
-    search: Option<Search>,
+    prefilter: Option<TagPrefilter>,
     /// Caches which series of a batch are wanted, by the hash of the batch's encoded list of
     /// series. Each pair has the position of a wanted series in that list, and in `series`.
     lists: HashMap<u128, Arc<[(usize, usize)]>>,
     lease: Lease,
-    sources: Vec<Option<Source>>,
-    series: Vec<Series>,
+    sources: Vec<Option<FreshRowSource>>,
+    series: Vec<IndexedSeries>,
     /// The positions in `series`, by hash and key. Only batches outside the index need them.
     positions: BTreeMap<(u64, Bytes), usize>,
     /// The positions in `series` of the series that have rows in batches outside the index.
@@ -309,13 +320,13 @@ struct Attempt {
     bytes: usize,
 }
 
-impl Attempt {
+impl CollectAttempt {
     /// Begins with the series and the batches that the index has found.
     fn new(
         access: &Access,
-        scope: &Scope,
+        scope: &ScanScope,
         found: IndexMatches,
-        search: Option<Search>,
+        prefilter: Option<TagPrefilter>,
         lease: Lease,
     ) -> Self {
         let IndexMatches { mut series, mut batches, mut others, next } = found;
@@ -339,8 +350,8 @@ impl Attempt {
 
         // Decodes the batches of some pieces. Returns false if a deletion may hide some of their
         // rows, so that older rows may be needed too.
-        let mut take = |pieces: &mut dyn Iterator<Item = &Piece>| {
-            let unseen = |piece: &Piece| {
+        let mut take = |pieces: &mut dyn Iterator<Item = &FreshPiece>| {
+            let unseen = |piece: &FreshPiece| {
                 Some((piece.source as usize, batches.get_mut(piece.source as usize)?.take()?))
             };
             for (number, indexed) in pieces.filter_map(unseen).take(left) {
@@ -348,7 +359,7 @@ impl Attempt {
                 let times = Arc::clone(&indexed.times);
                 match indexed.columns(scope, &access.store.reads().indexed) {
                     Some(columns) => {
-                        sources[number] = Some(Source::shared(version, times, columns))
+                        sources[number] = Some(FreshRowSource::shared(version, times, columns))
                     }
                     None => others.push(Arc::clone(&indexed.entry)),
                 }
@@ -370,7 +381,7 @@ impl Attempt {
             next,
             others,
             wants_fold: false,
-            search,
+            prefilter,
             lists: HashMap::new(),
             lease,
             sources,
@@ -382,9 +393,9 @@ impl Attempt {
     }
 
     /// Adds the next batch outside the index, and returns whether there was one.
-    fn add_batch(&mut self, access: &Access, scope: &Scope) -> bool {
+    fn add_batch(&mut self, access: &Access, scope: &ScanScope) -> bool {
         let Some(entry) = self.others.pop() else { return false };
-        let large = Entry::large(&access.store.config);
+        let large = FreshBatch::large(&access.store.config);
         entry.count_decoded(entry.rows() / SKIPPED_ROWS);
         for measurement in entry.measurements(scope.measurement.as_deref(), large) {
             self.add(access, scope, &entry, &measurement);
@@ -414,10 +425,10 @@ impl Attempt {
     }
 
     /// Drops the series without wanted rows, and sorts the others so that the smallest key is last.
-    fn finish(mut self, scope: &Scope) -> FreshRows {
+    fn finish(mut self, scope: &ScanScope) -> FreshRows {
         self.positions.clear();
         self.lease.hold(self.leased());
-        let wanted = |Series { key, pieces, .. }| {
+        let wanted = |IndexedSeries { key, pieces, .. }| {
             Some(FreshSeries { key, times: pieces.bounds(&scope.times)?, pieces })
         };
         let mut series: Vec<_> = self.series.into_iter().filter_map(wanted).collect();
@@ -431,8 +442,8 @@ impl Attempt {
     fn add(
         &mut self,
         access: &Access,
-        scope: &Scope,
-        entry: &Entry,
+        scope: &ScanScope,
+        entry: &FreshBatch,
         measurement: &EncodedMeasurement,
     ) -> Option<()> {
         let wanted = match self.lists.get(&measurement.list()) {
@@ -447,7 +458,7 @@ impl Attempt {
 
         let version = entry.batch.header().part.version;
         let columns = measurement.columns(|name| scope.has_field(name));
-        let source = Source::new(
+        let source = FreshRowSource::new(
             version,
             times,
             columns.filter_map(|(_, column)| column.decode_rows(&rows).ok()),
@@ -460,7 +471,7 @@ impl Attempt {
             wanted.iter().zip(rows_of(&counts)).filter(|(_, rows)| !rows.is_empty())
         {
             Arc::make_mut(&mut self.series[*series].pieces).add(number, &source.times, rows);
-            self.bytes += Pieces::BYTES;
+            self.bytes += FreshPieceList::BYTES;
         }
 
         self.bytes += source.bytes();
@@ -472,11 +483,11 @@ impl Attempt {
     fn wanted(
         &mut self,
         access: &Access,
-        scope: &Scope,
-        entry: &Entry,
+        scope: &ScanScope,
+        entry: &FreshBatch,
         measurement: &EncodedMeasurement,
     ) -> Option<Arc<[(usize, usize)]>> {
-        let among = self.search.as_ref().and_then(|search| search.positions(measurement));
+        let among = self.prefilter.as_ref().and_then(|prefilter| prefilter.positions(measurement));
         let keys = match &among {
             Some(positions) => {
                 let keys = measurement.keys(positions).ok()?.into_iter();
@@ -521,14 +532,14 @@ impl Attempt {
         }
         // Copy the key, because the original keeps the buffer with all keys of its batch alive.
         let key = Bytes::copy_from_slice(key);
-        self.bytes += key.len() + size_of::<Series>() + size_of::<Pieces>();
+        self.bytes += key.len() + size_of::<IndexedSeries>() + size_of::<FreshPieceList>();
         self.positions.insert((hash, key.clone()), self.series.len());
-        self.series.push(Series { hash, key, pieces: Arc::default() });
+        self.series.push(IndexedSeries { hash, key, pieces: Arc::default() });
         self.series.len() - 1
     }
 }
 
 /// Whether a series comes before the next round.
-fn is_before(next: Option<&Round>, key: &Bytes) -> bool {
+fn is_before(next: Option<&SeriesKeyRange>, key: &Bytes) -> bool {
     next.is_none_or(|next| Some(key) <= next.after.as_ref())
 }

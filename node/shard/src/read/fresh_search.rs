@@ -17,8 +17,8 @@ use quorate_protocol::{
     select::Matcher,
 };
 
-use super::{access::Access, scope::Scope};
-use crate::write::fresh::Entry;
+use super::{access::Access, scope::ScanScope};
+use crate::write::fresh::FreshBatch;
 
 /// The most matching series in one batch for which a direct search is used instead of the index. A
 /// read of more series probably takes many requests, and the index lets them share the work.
@@ -26,16 +26,16 @@ const MAX_MATCHES: usize = 32;
 
 /// A filter on tag values that every series wanted by a read passes. Other series may pass it too.
 /// Its tag keys and values are escaped, as in series keys.
-pub(super) enum Search {
+pub(super) enum TagPrefilter {
     TagIn(Vec<u8>, Vec<Vec<u8>>),
     All(Vec<Self>),
     Any(Vec<Self>),
 }
 
-impl Search {
+impl TagPrefilter {
     /// Builds the filter for a read. Returns `None` if the read is not limited to certain series
     /// keys or tag values, or if it has too many conditions.
-    pub(super) fn new(scope: &Scope) -> Option<Self> {
+    pub(super) fn new(scope: &ScanScope) -> Option<Self> {
         let keys = Some(&scope.series[..])
             .filter(|keys| keys.len() <= MAX_MATCHES)
             .and_then(Self::of_keys);
@@ -129,9 +129,9 @@ impl Search {
         &self,
         access: &Access,
         name: &[u8],
-        entries: &mut Vec<Arc<Entry>>,
-    ) -> Vec<Arc<Entry>> {
-        let large = Entry::large(&access.store.config);
+        entries: &mut Vec<Arc<FreshBatch>>,
+    ) -> Vec<Arc<FreshBatch>> {
+        let large = FreshBatch::large(&access.store.config);
         let mut counts = HashMap::new();
         let mut taken = Vec::new();
         let mut is_wide = false;

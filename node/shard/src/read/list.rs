@@ -24,26 +24,26 @@ pub(crate) mod union;
 use bytes::Bytes;
 use quorate_protocol::select::{Listed, Matcher};
 
-use self::{names::Names, survivors::Survivors};
+use self::{names::SmallestNames, survivors::SurvivingSeries};
 use super::{
-    access::{Access, Snapshot},
+    access::{Access, ShardSnapshot},
     filter::ScanFilter,
     first_pages::{self, FirstPage},
     fresh_keys::FreshKeys,
-    paged::{Page, Paged, Ready, Stepped},
-    scanner::Scanner,
-    scope::Scope,
+    paged::{PagedRead, ResultPage, StepOutput, SteppedRead},
+    scanner::ShardScanner,
+    scope::ScanScope,
     time_slice::TimeSlice,
-    walk::{Position, Visit, Walk},
+    walk::{SeriesWalk, VisitOutcome, WalkPosition},
 };
-use crate::{error::ShardError, format::index::browse::Browser};
+use crate::{error::ShardError, format::index::browse::IndexBrowser};
 
 /// A round collects this many times the bytes of a page, because a name takes more in memory than
 /// in a page.
 const ROUND_PAGES: usize = 4;
 
 /// A list in progress.
-pub struct Listing(Paged<Lister>);
+pub struct Listing(PagedRead<NameLister>);
 
 impl Listing {
     /// Begins to list names after `after`, from the series of an unescaped measurement that may
@@ -55,13 +55,13 @@ impl Listing {
         after: Option<Bytes>,
         page_bytes: usize,
     ) -> Self {
-        let names = Names::new(after.unwrap_or_default(), round_bytes(&access, page_bytes));
-        let lister = Lister::new(measurement, condition, encoded_condition, listed, names);
-        Self(Paged::new(access, lister, page_bytes))
+        let names = SmallestNames::new(after.unwrap_or_default(), round_bytes(&access, page_bytes));
+        let lister = NameLister::new(measurement, condition, encoded_condition, listed, names);
+        Self(PagedRead::new(access, lister, page_bytes))
     }
 
     /// Reads about one page of names, or as many as one time slice finds. This call blocks.
-    pub fn page(&mut self, time_slice: TimeSlice) -> Page<Bytes> {
+    pub fn page(&mut self, time_slice: TimeSlice) -> ResultPage<Bytes> {
         self.0.page_in(time_slice)
     }
 
@@ -96,53 +96,57 @@ fn tests_only(condition: &Matcher, tag: Option<&Bytes>) -> bool {
 }
 
 /// Where a round finds its next names.
-enum Source {
+enum NameSource {
     /// The keys of the series in fresh batches.
     Fresh(Box<FreshKeys>),
     /// The series that still have a value after the deletions. This source has both the fresh and
     /// the stored names.
-    Survivors(Box<Scanner<Survivors>>),
+    Survivors(Box<ShardScanner<SurvivingSeries>>),
     /// The tag index. If there is a walk, a name counts only if the walk wants the key of one of
     /// its series.
-    Postings(Browser, Option<Box<Walk>>),
+    Postings(IndexBrowser, Option<Box<SeriesWalk>>),
     /// The keys of the stored series.
-    Keys(Box<Walk>),
+    Keys(Box<SeriesWalk>),
 }
 
 /// Collects the names of a list, one round after the other.
-struct Lister {
-    scope: Scope,
+struct NameLister {
+    scope: ScanScope,
     listed: Listed,
     /// Whether the condition can be decided from a listed name alone, so that series keys need not
     /// be read.
     uses_postings: bool,
-    names: Names,
+    names: SmallestNames,
     /// `None` between two rounds.
-    source: Option<Source>,
+    source: Option<NameSource>,
 }
 
-impl Stepped for Lister {
+impl SteppedRead for NameLister {
     type Item = Bytes;
 
-    fn step(&mut self, access: &mut Access, ready: &mut Ready<Bytes>) -> Result<bool, ShardError> {
-        if !self.advance(access, ready)? {
+    fn step(
+        &mut self,
+        access: &mut Access,
+        output: &mut StepOutput<Bytes>,
+    ) -> Result<bool, ShardError> {
+        if !self.advance(access, output)? {
             return Ok(false);
         }
         let (names, is_last) = self.names.finish();
         for name in names {
-            ready.push(size_of::<Bytes>() + name.len(), Ok(name));
+            output.push(size_of::<Bytes>() + name.len(), Ok(name));
         }
         Ok(is_last)
     }
 }
 
-impl Lister {
+impl NameLister {
     fn new(
         measurement: Option<Bytes>,
         condition: Matcher,
         encoded_condition: Option<Bytes>,
         mut listed: Listed,
-        names: Names,
+        names: SmallestNames,
     ) -> Self {
         let tags = match &mut listed {
             Listed::TagValues(tags) => &mut tags[..],
@@ -153,7 +157,7 @@ impl Lister {
         let can_decide_by_name = tests_only(&condition, only);
         Self {
             uses_postings: can_decide_by_name && listed != Listed::Series,
-            scope: Scope {
+            scope: ScanScope {
                 condition,
                 encoded_condition,
                 ..ScanFilter { measurement, ..ScanFilter::default() }.into()
@@ -169,7 +173,7 @@ impl Lister {
     fn advance(
         &mut self,
         access: &mut Access,
-        ready: &mut Ready<Bytes>,
+        output: &mut StepOutput<Bytes>,
     ) -> Result<bool, ShardError> {
         let mut source = match self.source.take() {
             Some(source) => source,
@@ -178,28 +182,31 @@ impl Lister {
 
         // The stored names come after the fresh ones, so that a concurrent fold cannot hide a
         // series.
-        if let Source::Fresh(keys) = &mut source
+        if let NameSource::Fresh(keys) = &mut source
             && self.read_fresh(keys, access)
         {
             source = if self.uses_postings {
-                Source::Postings(postings::begin(&self.scope, &self.names), None)
+                NameSource::Postings(postings::begin(&self.scope, &self.names), None)
             } else {
-                Source::Keys(Box::new(Walk::new(&self.scope, access.store.config.scan_series)))
+                NameSource::Keys(Box::new(SeriesWalk::new(
+                    &self.scope,
+                    access.store.config.scan_series,
+                )))
             };
         }
 
         // A later round of tag values reads the postings, unless few series are selected.
         let is_later =
             matches!(self.listed, Listed::TagValues(_)) && !self.names.after().is_empty();
-        if is_later && let Source::Keys(walk) = &mut source {
+        if is_later && let NameSource::Keys(walk) = &mut source {
             let is_selected = access.read(|at| walk.select(at, &self.scope))?;
             if is_selected == Some(false) {
                 self.source = Some(source);
                 return Ok(false);
             }
             source = match source {
-                Source::Keys(walk) if !walk.is_short() => {
-                    Source::Postings(postings::begin(&self.scope, &self.names), Some(walk))
+                NameSource::Keys(walk) if !walk.is_short() => {
+                    NameSource::Postings(postings::begin(&self.scope, &self.names), Some(walk))
                 }
                 source => source,
             };
@@ -207,12 +214,12 @@ impl Lister {
 
         // A read returns `None` if the shard has no file yet, which also ends the round.
         let is_over = match &mut source {
-            Source::Fresh(_) => false,
-            Source::Survivors(scanner) => self.read_survivors(scanner, access, ready)?,
-            Source::Postings(browser, walk) => {
+            NameSource::Fresh(_) => false,
+            NameSource::Survivors(scanner) => self.read_survivors(scanner, access, output)?,
+            NameSource::Postings(browser, walk) => {
                 access.read(|at| self.read_postings(browser, at, walk.as_deref()))? != Some(false)
             }
-            Source::Keys(walk) => access.read(|at| self.read_keys(walk, at))? != Some(false),
+            NameSource::Keys(walk) => access.read(|at| self.read_keys(walk, at))? != Some(false),
         };
 
         if !is_over {
@@ -222,16 +229,16 @@ impl Lister {
     }
 
     /// Returns the first source of a round.
-    fn begin_round(&mut self, access: &Access) -> Result<Source, ShardError> {
+    fn begin_round(&mut self, access: &Access) -> Result<NameSource, ShardError> {
         let Self { scope, listed, names, .. } = self;
         if *listed == Listed::Series {
             scope.after = Some(names.after().clone());
         }
         if let Some(scanner) = survivors::begin(access, scope) {
-            return Ok(Source::Survivors(Box::new(scanner)));
+            return Ok(NameSource::Survivors(Box::new(scanner)));
         }
         let only_measurements = self.uses_postings && *listed == Listed::Measurements;
-        Ok(Source::Fresh(Box::new(FreshKeys::new(access, scope, only_measurements)?)))
+        Ok(NameSource::Fresh(Box::new(FreshKeys::new(access, scope, only_measurements)?)))
     }
 
     /// Collects the names of more fresh series, and returns whether all were visited.
@@ -247,12 +254,12 @@ impl Lister {
     /// round is over.
     fn read_survivors(
         &mut self,
-        scanner: &mut Scanner<Survivors>,
+        scanner: &mut ShardScanner<SurvivingSeries>,
         access: &mut Access,
-        ready: &mut Ready<Bytes>,
+        output: &mut StepOutput<Bytes>,
     ) -> Result<bool, ShardError> {
         let Self { listed, names, .. } = self;
-        let mut is_over = scanner.step(access, ready)?;
+        let mut is_over = scanner.step(access, output)?;
         for key in scanner.consumer().keys.drain(..) {
             listed.names(&key, |name| names.add(name));
             is_over |= *listed == Listed::Series && names.is_beyond(&key);
@@ -263,9 +270,9 @@ impl Lister {
     /// Collects some more names from the index, and returns whether the round is over.
     fn read_postings(
         &mut self,
-        browser: &mut Browser,
-        at: Snapshot<'_>,
-        walk: Option<&Walk>,
+        browser: &mut IndexBrowser,
+        at: ShardSnapshot<'_>,
+        walk: Option<&SeriesWalk>,
     ) -> heed::Result<bool> {
         let Self { scope, listed, names, .. } = self;
         let should_pause = || at.time_slice.is_over();
@@ -275,14 +282,14 @@ impl Lister {
     }
 
     /// Collects some more names from stored keys, and returns whether the round is over.
-    fn read_keys(&mut self, walk: &mut Walk, at: Snapshot<'_>) -> heed::Result<bool> {
+    fn read_keys(&mut self, walk: &mut SeriesWalk, at: ShardSnapshot<'_>) -> heed::Result<bool> {
         let Self { scope, listed, names, .. } = self;
         let mut has_enough = false;
         walk.page(at, scope, |key, _| {
             listed.names(key, |name| names.add(name));
             has_enough = *listed == Listed::Series && names.is_beyond(key);
-            Ok(if has_enough { Visit::Full } else { Visit::Done })
+            Ok(if has_enough { VisitOutcome::Full } else { VisitOutcome::Done })
         })?;
-        Ok(has_enough || walk.at == Position::End)
+        Ok(has_enough || walk.at == WalkPosition::End)
     }
 }

@@ -17,10 +17,10 @@ use quorate_memory::{Counter, Purpose, Share, can_allocate, is_tight};
 use quorate_protocol::select::{ANSWER_BYTES, Condition};
 
 use super::{
-    admission::Seats, list::name_cache::NameCache, selections::Selections,
+    admission::ReadAdmission, list::name_cache::NameCache, selections::SelectionCache,
     window_cache::WindowCache,
 };
-use crate::{Config, Inner, ShardStore};
+use crate::{Config, ShardStore, StoreState};
 
 /// The memory of a store that is used without a node.
 const DEFAULT_BYTES: usize = 1 << 30;
@@ -39,8 +39,8 @@ pub(crate) struct ReadMemory {
     pub(super) step_bytes: usize,
     /// The memory for the indexes of fresh batches.
     pub(crate) indexed: Counter,
-    pub(super) seats: Seats,
-    pub(super) selections: Selections,
+    pub(super) seats: ReadAdmission,
+    pub(super) selections: SelectionCache,
     pub(crate) names: NameCache,
     pub(crate) windows: WindowCache,
     /// The memory from which leases are taken.
@@ -56,8 +56,8 @@ impl ReadMemory {
             step_bytes: (total / 128).clamp(64 << 10, 1 << 20),
             indexed: Counter::new((config.fresh_bytes / 2).min(share(30) as u64) as usize),
             // Each of the three classes of seats gets this much.
-            seats: Seats::new(share(15)),
-            selections: Selections::new(share(8)),
+            seats: ReadAdmission::new(share(15)),
+            selections: SelectionCache::new(share(8)),
             names: NameCache::new(share(10)),
             windows: WindowCache::default(),
             spare: Counter::new(share(25)),
@@ -83,7 +83,7 @@ impl ReadMemory {
     }
 }
 
-impl Inner {
+impl StoreState {
     pub(crate) fn reads(&self) -> &ReadMemory {
         self.read_memory.get_or_init(|| ReadMemory::new(DEFAULT_BYTES, &self.config))
     }

@@ -19,19 +19,19 @@ use crate::error::{ScanError, ShardError};
 const MAX_STEPS_PER_SLICE: usize = 32;
 
 /// A read that advances in steps.
-pub(super) trait Stepped {
+pub(super) trait SteppedRead {
     type Item;
 
     /// Performs the next step, and returns whether that was the last one.
     fn step(
         &mut self,
         access: &mut Access,
-        ready: &mut Ready<Self::Item>,
+        output: &mut StepOutput<Self::Item>,
     ) -> Result<bool, ShardError>;
 }
 
 /// The results of a step, and the work that it may still do.
-pub(super) struct Ready<T> {
+pub(super) struct StepOutput<T> {
     /// The results, each with its approximate size in bytes.
     items: VecDeque<(usize, Result<T, ScanError>)>,
     /// The stored bytes that the step may still read.
@@ -41,7 +41,7 @@ pub(super) struct Ready<T> {
     pub(super) time_slice: TimeSlice,
 }
 
-impl<T> Ready<T> {
+impl<T> StepOutput<T> {
     /// Adds a result of about this many bytes.
     pub(super) fn push(&mut self, bytes: usize, item: Result<T, ScanError>) {
         self.spend(bytes / EXPANSION);
@@ -62,13 +62,13 @@ impl<T> Ready<T> {
 }
 
 /// The results of one page.
-pub(crate) type Page<T> = Vec<Result<T, ScanError>>;
+pub(crate) type ResultPage<T> = Vec<Result<T, ScanError>>;
 
 /// A read in progress. Iterating blocks.
-pub(super) struct Paged<S: Stepped> {
+pub(super) struct PagedRead<S: SteppedRead> {
     access: Access,
     read: S,
-    ready: Ready<S::Item>,
+    output: StepOutput<S::Item>,
     page_bytes: usize,
     /// The allowance of the next step.
     step_bytes: usize,
@@ -77,17 +77,17 @@ pub(super) struct Paged<S: Stepped> {
     _unseated: Option<Lease>,
 }
 
-impl<S: Stepped> Paged<S> {
+impl<S: SteppedRead> PagedRead<S> {
     pub(super) fn new(access: Access, read: S, page_bytes: usize) -> Self {
         let step_bytes = access.store.config.scan_bytes.max(1);
         let page_bytes = page_bytes.clamp(1, step_bytes.min(access.store.reads().step_bytes));
-        let ready = Ready {
+        let output = StepOutput {
             items: VecDeque::new(),
             allowance: 0,
             headroom: 0,
             time_slice: TimeSlice::default(),
         };
-        Self { access, read, ready, page_bytes, step_bytes, has_ended: false, _unseated: None }
+        Self { access, read, output, page_bytes, step_bytes, has_ended: false, _unseated: None }
     }
 
     /// Counts the memory of a read that must not wait for a seat, such as that of a repair.
@@ -100,7 +100,7 @@ impl<S: Stepped> Paged<S> {
 
     /// Whether all results were handed out.
     pub(super) fn is_over(&self) -> bool {
-        self.has_ended && self.ready.items.is_empty()
+        self.has_ended && self.output.items.is_empty()
     }
 
     /// Returns a guard for the caller that waits for a page. Once the guard is dropped, the read
@@ -113,22 +113,22 @@ impl<S: Stepped> Paged<S> {
 
     fn enter(&mut self, time_slice: TimeSlice) {
         self.access.time_slice = time_slice.clone();
-        self.ready.time_slice = time_slice;
+        self.output.time_slice = time_slice;
     }
 
     /// Performs one step with a new allowance. An error replaces its results, and ends the read.
     fn step(&mut self) {
         self.access.store.reads().lend_to_windows();
-        self.ready.allowance = self.step_bytes;
+        self.output.allowance = self.step_bytes;
         let most = self.access.store.reads().step_bytes;
-        self.ready.headroom = self.page_bytes.saturating_mul(EXPANSION).clamp(4 << 10, most);
+        self.output.headroom = self.page_bytes.saturating_mul(EXPANSION).clamp(4 << 10, most);
         self.access.time_slice.count_step();
         // Steps grow, because a read with a small page may have to go far before it finds a row.
         let most = self.access.store.config.scan_bytes.max(1);
         self.step_bytes = self.step_bytes.saturating_mul(2).min(most);
         let mut is_last = Err(ShardError::Closed);
         if !self.access.time_slice.is_abandoned() {
-            is_last = self.read.step(&mut self.access, &mut self.ready);
+            is_last = self.read.step(&mut self.access, &mut self.output);
         }
         // Loops skip their remaining work once the caller has gone, so the results may be
         // incomplete.
@@ -136,18 +136,18 @@ impl<S: Stepped> Paged<S> {
             is_last = is_last.and(Err(ShardError::Closed));
         }
         self.has_ended = is_last.unwrap_or_else(|error| {
-            self.ready.items = [(0, Err(error.into()))].into();
+            self.output.items = [(0, Err(error.into()))].into();
             true
         });
     }
 
     /// Reads about one page of results, in at most `steps` steps. This call blocks.
-    pub(super) fn next_page(&mut self, mut steps: usize) -> Page<S::Item> {
+    pub(super) fn next_page(&mut self, mut steps: usize) -> ResultPage<S::Item> {
         self.step_bytes = self.page_bytes;
         let mut page = Vec::new();
         let mut bytes = 0;
         while bytes < self.page_bytes {
-            if let Some((size, item)) = self.ready.items.pop_front() {
+            if let Some((size, item)) = self.output.items.pop_front() {
                 bytes += size;
                 page.push(item);
             } else if self.has_ended || steps == 0 {
@@ -161,18 +161,22 @@ impl<S: Stepped> Paged<S> {
     }
 
     /// Reads about one page of results, or as many as one time slice finds. This call blocks.
-    pub(super) fn page_in(&mut self, time_slice: TimeSlice) -> Page<S::Item> {
+    pub(super) fn page_in(&mut self, time_slice: TimeSlice) -> ResultPage<S::Item> {
         self.page_within(time_slice, MAX_STEPS_PER_SLICE)
     }
 
     /// Like [`Self::page_in`], in at most `steps` steps.
-    pub(super) fn page_within(&mut self, time_slice: TimeSlice, steps: usize) -> Page<S::Item> {
+    pub(super) fn page_within(
+        &mut self,
+        time_slice: TimeSlice,
+        steps: usize,
+    ) -> ResultPage<S::Item> {
         self.enter(time_slice);
         self.next_page(steps)
     }
 
     /// The asynchronous form of [`Self::next_page`]. Dropping the future ends the read.
-    pub(super) async fn page(mut self) -> Result<(Self, Page<S::Item>), ShardError>
+    pub(super) async fn page(mut self) -> Result<(Self, ResultPage<S::Item>), ShardError>
     where
         S: Send + 'static,
         S::Item: Send + 'static,
@@ -187,13 +191,13 @@ impl<S: Stepped> Paged<S> {
     }
 }
 
-impl<S: Stepped> Iterator for Paged<S> {
+impl<S: SteppedRead> Iterator for PagedRead<S> {
     type Item = Result<S::Item, ScanError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        while self.ready.items.is_empty() && !self.has_ended {
+        while self.output.items.is_empty() && !self.has_ended {
             self.step();
         }
-        self.ready.items.pop_front().map(|(_, item)| item)
+        self.output.items.pop_front().map(|(_, item)| item)
     }
 }

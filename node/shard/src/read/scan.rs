@@ -19,9 +19,9 @@ use quorate_protocol::{
 use super::{
     access::Access,
     filter::ScanFilter,
-    paged::{Paged, Ready},
-    scanner::{Consumer, Piece, Scanner, Start},
-    scope::Scope,
+    paged::{PagedRead, StepOutput},
+    scanner::{ReadStart, ScanConsumer, ScanPiece, ShardScanner},
+    scope::ScanScope,
     time_slice::TimeSlice,
 };
 use crate::{
@@ -73,7 +73,7 @@ impl SeriesParts {
 
 /// A scan of one shard; see [`ShardStore::scan`]. Iterating blocks, so asynchronous callers use
 /// [`ShardStore::scan_page`].
-pub struct Scan(Paged<Scanner<Cutter>>, VecDeque<ScanItem>);
+pub struct Scan(PagedRead<ShardScanner<ScanItemCutter>>, VecDeque<ScanItem>);
 
 /// Flattens a page, so that each set of rows becomes an item of its own.
 fn items(page: impl IntoIterator<Item = Result<SeriesParts, ScanError>>) -> Vec<ScanItem> {
@@ -93,26 +93,27 @@ fn items(page: impl IntoIterator<Item = Result<SeriesParts, ScanError>>) -> Vec<
 
 impl Scan {
     /// A scan that bypasses admission control, and so needs no seat (reservation of memory).
-    pub(super) fn new(start: Start) -> Self {
+    pub(super) fn new(start: ReadStart) -> Self {
         Self(Self::seated(start).0.without_seat(), VecDeque::new())
     }
 
     /// A scan whose memory is covered by the caller's seat.
-    fn seated(start: Start) -> Self {
+    fn seated(start: ReadStart) -> Self {
         let limit = Size {
             rows: start.config().block_rows.min(Size::FRAME.rows),
             bytes: start.config().block_bytes.min(Size::FRAME.bytes),
             ..Size::FRAME
         };
-        let cutter = Cutter { key: Bytes::new(), limit, takes_bundles: start.scope.takes_bundles };
+        let cutter =
+            ScanItemCutter { key: Bytes::new(), limit, takes_bundles: start.scope.takes_bundles };
         Self(start.feed(cutter), VecDeque::new())
     }
 
     /// Begins the scan of a query that has passed admission control. `encoded_tags` is a cache key,
     /// so it must be the same only for the same tests of tags.
     pub fn begin(access: Access, filter: ScanFilter, encoded_tags: Bytes) -> Self {
-        let scope = Scope { encoded_condition: Some(encoded_tags), ..filter.into() };
-        Self::seated(Start::with(access, scope))
+        let scope = ScanScope { encoded_condition: Some(encoded_tags), ..filter.into() };
+        Self::seated(ReadStart::with(access, scope))
     }
 
     /// Reads about one page of items, or as many as one time slice finds. This call blocks.
@@ -149,13 +150,13 @@ impl Iterator for Scan {
 }
 
 /// The consumer of a scan, which cuts rows into items of bounded size.
-struct Cutter {
+struct ScanItemCutter {
     key: Bytes,
     limit: Size,
     takes_bundles: bool,
 }
 
-impl Cutter {
+impl ScanItemCutter {
     /// Cuts rows into sets within `limit`, and keeps rows with the same time together.
     fn cut(&self, rows: Rows) -> Vec<Rows> {
         match &rows.borrowed().cuts(0..rows.len(), self.limit)[..] {
@@ -169,13 +170,13 @@ impl Cutter {
         self.takes_bundles.then(|| rows.split(Size::FRAME)).flatten().unwrap_or_else(|| vec![rows])
     }
 
-    fn push(&self, parts: Vec<Rows>, ready: &mut Ready<SeriesParts>) {
+    fn push(&self, parts: Vec<Rows>, output: &mut StepOutput<SeriesParts>) {
         let bytes = parts.iter().map(|part| self.key.len() + part.approximate_bytes()).sum();
-        ready.push(bytes, Ok(SeriesParts { key: self.key.clone(), parts }));
+        output.push(bytes, Ok(SeriesParts { key: self.key.clone(), parts }));
     }
 }
 
-impl Consumer for Cutter {
+impl ScanConsumer for ScanItemCutter {
     type Item = SeriesParts;
 
     fn begin(&mut self, key: Bytes) -> bool {
@@ -183,9 +184,9 @@ impl Consumer for Cutter {
         false
     }
 
-    fn take(&mut self, piece: Piece, ready: &mut Ready<SeriesParts>) -> bool {
-        let Piece::Rows(rows) = piece else { return true };
-        self.cut(rows).into_iter().for_each(|rows| self.push(self.split(rows), ready));
+    fn take(&mut self, piece: ScanPiece, output: &mut StepOutput<SeriesParts>) -> bool {
+        let ScanPiece::Rows(rows) = piece else { return true };
+        self.cut(rows).into_iter().for_each(|rows| self.push(self.split(rows), output));
         true
     }
 
@@ -193,19 +194,19 @@ impl Consumer for Cutter {
         self.takes_bundles
     }
 
-    fn take_bundles(&mut self, bundles: Vec<Rows>, ready: &mut Ready<SeriesParts>) -> bool {
+    fn take_bundles(&mut self, bundles: Vec<Rows>, output: &mut StepOutput<SeriesParts>) -> bool {
         let pieces = bundles.into_iter().flat_map(|rows| self.cut(rows));
         let mut parts: Vec<_> = pieces.flat_map(|rows| self.split(rows)).collect();
         // A repair that stops within a series continues from the first time of the last bundle that
         // it got.
         parts.sort_by_key(|part| part.times.first().copied());
         if !parts.is_empty() {
-            self.push(parts, ready);
+            self.push(parts, output);
         }
         true
     }
 
-    fn end(&mut self, _: &mut Ready<SeriesParts>) {}
+    fn end(&mut self, _: &mut StepOutput<SeriesParts>) {}
 }
 
 impl ShardStore {
@@ -215,7 +216,7 @@ impl ShardStore {
     /// # Errors
     /// The shard was dropped.
     pub fn scan(&self, shard: ShardId, filter: ScanFilter) -> Result<Scan, ShardError> {
-        Start::new(&self.inner, shard, filter.into())?.collect().map(Scan::new)
+        ReadStart::new(&self.inner, shard, filter.into())?.collect().map(Scan::new)
     }
 
     /// The asynchronous form of [`Self::scan`].
@@ -224,7 +225,7 @@ impl ShardStore {
     /// As [`Self::scan`].
     #[boxed]
     pub async fn scan_begin(&self, shard: ShardId, filter: ScanFilter) -> Result<Scan, ShardError> {
-        Start::new(&self.inner, shard, filter.into()).map(Scan::new)
+        ReadStart::new(&self.inner, shard, filter.into()).map(Scan::new)
     }
 
     /// Reads about one page of items. An empty page means that the scan is over.

@@ -21,19 +21,19 @@ use quorate_protocol::{
 };
 
 use super::{
-    access::{Access, Pending, Snapshot},
-    block_cache::Damaged,
+    access::{Access, PendingDeletions, ShardSnapshot},
+    block_cache::UnreadableBlock,
     field_summary::FieldSummary,
-    fresh_index::Round,
-    fresh_rows::{Collector, FreshRows, FreshSeries},
+    fresh_index::SeriesKeyRange,
+    fresh_rows::{FreshRowCollector, FreshRows, FreshSeries},
     memory::ReadMemory,
-    paged::{Paged, Ready, Stepped},
-    scope::Scope,
-    stored::{Decoded, EXPANSION, Reader, Window, WindowChunk},
-    walk::{Position, Visit, Walk},
+    paged::{PagedRead, StepOutput, SteppedRead},
+    scope::ScanScope,
+    stored::{DecodedBlocks, EXPANSION, StoredRowReader, StoredWindow, WindowChunk},
+    walk::{SeriesWalk, VisitOutcome, WalkPosition},
 };
 use crate::{
-    Config, Inner,
+    Config, StoreState,
     error::{ScanError, ShardError},
     fault::Step,
     format::series::SeriesId,
@@ -41,7 +41,7 @@ use crate::{
 
 /// Consecutive rows of one series, or their summary. Pieces come in the time order that the read
 /// asks for, and no two of them share a timestamp.
-pub(super) enum Piece {
+pub(super) enum ScanPiece {
     /// Merged rows, of which there is at least one.
     Rows(Rows),
     /// A summary of each field, for some rows that lie within one of the read's aggregation
@@ -51,7 +51,7 @@ pub(super) enum Piece {
 
 /// Receives the rows that a scan reads, series by series, and turns them into the results of the
 /// read.
-pub(super) trait Consumer {
+pub(super) trait ScanConsumer {
     type Item;
 
     /// Begins a series, and returns whether summaries may replace its rows.
@@ -65,7 +65,7 @@ pub(super) trait Consumer {
     }
 
     /// Takes the next piece of the series, and returns whether it wants more of them.
-    fn take(&mut self, piece: Piece, ready: &mut Ready<Self::Item>) -> bool;
+    fn take(&mut self, piece: ScanPiece, output: &mut StepOutput<Self::Item>) -> bool;
 
     /// Whether the consumer accepts sparse rows as *bundles*, each of which has some of the fields
     /// and only the rows that have those fields. Otherwise the scanner joins the bundles into whole
@@ -76,7 +76,7 @@ pub(super) trait Consumer {
 
     /// Like [`Self::take`], for sparse rows that are split by field. Each bundle has some of the
     /// fields, and only the rows that have those fields.
-    fn take_bundles(&mut self, _bundles: Vec<Rows>, _: &mut Ready<Self::Item>) -> bool {
+    fn take_bundles(&mut self, _bundles: Vec<Rows>, _: &mut StepOutput<Self::Item>) -> bool {
         true
     }
 
@@ -98,10 +98,10 @@ pub(super) trait Consumer {
     }
 
     /// Ends the series.
-    fn end(&mut self, ready: &mut Ready<Self::Item>);
+    fn end(&mut self, output: &mut StepOutput<Self::Item>);
 
     /// Called once, after the last series has ended.
-    fn finish(&mut self, _ready: &mut Ready<Self::Item>) {}
+    fn finish(&mut self, _output: &mut StepOutput<Self::Item>) {}
 
     /// Whether the consumer wants no further series.
     fn has_ended(&self) -> bool {
@@ -116,38 +116,39 @@ pub(super) trait Consumer {
 
     /// Continues the work that the consumer has postponed, until it is done or the current step has
     /// used up its time.
-    fn catch_up(&mut self, _ready: &mut Ready<Self::Item>) {}
+    fn catch_up(&mut self, _output: &mut StepOutput<Self::Item>) {}
 }
 
 /// A read of a shard that has begun, but has not looked at stored rows yet.
-pub(crate) struct Start {
+pub(crate) struct ReadStart {
     access: Access,
-    pub(super) scope: Scope,
+    pub(super) scope: ScanScope,
     /// The last journal record that the read must see. It ignores later ones, so that writes cannot
     /// prolong it.
     pub(super) last: Sequence,
     fresh: Option<FreshRows>,
 }
 
-impl Start {
+impl ReadStart {
     /// Begins a read of everything that the shard has accepted so far. This call does not block.
     pub(super) fn new(
-        store: &Arc<Inner>,
+        store: &Arc<StoreState>,
         shard: ShardId,
-        scope: Scope,
+        scope: ScanScope,
     ) -> Result<Self, ShardError> {
         Ok(Self::with(Access::new(store, shard)?, scope))
     }
 
     /// Like [`Self::new`], for a read that was admitted earlier.
-    pub(super) fn with(access: Access, scope: Scope) -> Self {
+    pub(super) fn with(access: Access, scope: ScanScope) -> Self {
         let last = access.slot.as_ref().map(|slot| slot.fresh().last()).unwrap_or_default();
         Self { access, scope, last, fresh: None }
     }
 
     /// Collects the fresh rows now, and not in the first step. This call blocks.
     pub(super) fn collect(self) -> Result<Self, ShardError> {
-        let mut collector = Collector::new(&self.access, Round::first(&self.scope), self.last);
+        let mut collector =
+            FreshRowCollector::new(&self.access, SeriesKeyRange::first(&self.scope), self.last);
         loop {
             if let Some(fresh) = collect(&mut collector, &self.access, &self.scope)? {
                 return Ok(Self { fresh: Some(fresh), ..self });
@@ -164,11 +165,11 @@ impl Start {
     }
 
     /// Turns this read into a scanner that passes the rows to `consumer`.
-    pub(super) fn feed<C: Consumer>(self, consumer: C) -> Paged<Scanner<C>> {
+    pub(super) fn feed<C: ScanConsumer>(self, consumer: C) -> PagedRead<ShardScanner<C>> {
         let Self { access, scope, last, fresh } = self;
         let page_bytes = scope.page_bytes;
-        let scanner = Scanner::new(&access, scope, last, fresh, consumer);
-        Paged::new(access, scanner, page_bytes)
+        let scanner = ShardScanner::new(&access, scope, last, fresh, consumer);
+        PagedRead::new(access, scanner, page_bytes)
     }
 }
 
@@ -176,9 +177,9 @@ impl Start {
 /// deleted values. Returns `None` if the current step of the read runs out of time first. The
 /// caller then calls this again.
 fn collect(
-    collector: &mut Collector,
+    collector: &mut FreshRowCollector,
     access: &Access,
-    scope: &Scope,
+    scope: &ScanScope,
 ) -> Result<Option<FreshRows>, ShardError> {
     let Some(mut fresh) = collector.advance(access, scope)? else { return Ok(None) };
     fresh.hide(access.deletions.as_ref(), scope);
@@ -188,32 +189,32 @@ fn collect(
 
 /// Reads the wanted fresh and stored rows of one shard, step by step, and passes them to a
 /// consumer.
-pub(super) struct Scanner<C> {
+pub(super) struct ShardScanner<C> {
     /// The series and times to read. After each range of series keys, `scope.after` advances past
     /// that range.
-    scope: Scope,
+    scope: ScanScope,
     last: Sequence,
     /// Collects the fresh rows for the current range of series keys. It is `None` once `merger` has
     /// them.
-    collector: Option<Box<Collector>>,
+    collector: Option<Box<FreshRowCollector>>,
     /// Yields the stored series in the order of their keys.
-    walk: Walk,
-    blocks: Decoded,
+    walk: SeriesWalk,
+    blocks: DecodedBlocks,
     /// Identifies the opening of the shard's file from which `blocks` was filled. Series ids and
     /// run ids may differ after the file is opened again, so `blocks` is cleared then.
     opening: Option<u64>,
-    merger: Merger<C>,
+    merger: FreshStoredMerger<C>,
 }
 
-impl<C: Consumer> Stepped for Scanner<C> {
+impl<C: ScanConsumer> SteppedRead for ShardScanner<C> {
     type Item = C::Item;
 
     fn step(
         &mut self,
         access: &mut Access,
-        ready: &mut Ready<C::Item>,
+        output: &mut StepOutput<C::Item>,
     ) -> Result<bool, ShardError> {
-        self.merger.consumer.catch_up(ready);
+        self.merger.consumer.catch_up(output);
         if self.merger.consumer.is_behind() || self.merger.consumer.has_ended() {
             return Ok(self.merger.consumer.has_ended());
         }
@@ -224,17 +225,17 @@ impl<C: Consumer> Stepped for Scanner<C> {
             self.collector = None;
         }
 
-        if self.walk.at != Position::End
-            && access.read(|snapshot| self.read_stored(snapshot, ready))?.is_none()
+        if self.walk.at != WalkPosition::End
+            && access.read(|snapshot| self.read_stored(snapshot, output))?.is_none()
         {
             // The shard was never folded, so it has no stored rows to read. The collected fresh
             // rows are all that it had when their collection began.
-            self.walk.at = Position::End;
+            self.walk.at = WalkPosition::End;
         }
         self.merger.damaged.drain(..).try_for_each(|block| access.report(&block))?;
 
-        if self.walk.at != Position::End
-            || !self.merger.feed_fresh(None, &self.scope, ready)
+        if self.walk.at != WalkPosition::End
+            || !self.merger.feed_fresh(None, &self.scope, output)
             || self.merger.consumer.is_behind()
         {
             return Ok(false);
@@ -243,37 +244,38 @@ impl<C: Consumer> Stepped for Scanner<C> {
         // This range of keys is done. Continue with the next one, if the fresh rows did not all
         // fit.
         let Some(round) = std::mem::take(&mut self.merger.fresh).next else {
-            self.merger.consumer.finish(ready);
+            self.merger.consumer.finish(output);
             return Ok(true);
         };
 
         self.scope.after.clone_from(&round.after);
-        self.collector = Some(Box::new(Collector::new(access, round, self.last)));
-        self.walk = Walk::new(&self.scope, access.store.config.scan_series);
+        self.collector = Some(Box::new(FreshRowCollector::new(access, round, self.last)));
+        self.walk = SeriesWalk::new(&self.scope, access.store.config.scan_series);
         Ok(false)
     }
 }
 
-impl<C: Consumer> Scanner<C> {
+impl<C: ScanConsumer> ShardScanner<C> {
     /// Creates a scanner that sees the writes up to the journal record `last`. `fresh` has the
     /// unfolded rows, if they were collected already.
     pub(super) fn new(
         access: &Access,
-        scope: Scope,
+        scope: ScanScope,
         last: Sequence,
         fresh: Option<FreshRows>,
         consumer: C,
     ) -> Self {
         let config = &access.store.config;
-        let collector = || Box::new(Collector::new(access, Round::first(&scope), last));
+        let collector =
+            || Box::new(FreshRowCollector::new(access, SeriesKeyRange::first(&scope), last));
         let collector = fresh.is_none().then(collector);
         let fresh = fresh.unwrap_or_default();
 
         Self {
-            walk: Walk::new(&scope, config.scan_series),
-            blocks: Decoded::new(access.store.reads(), config.scan_cache_bytes, &scope),
+            walk: SeriesWalk::new(&scope, config.scan_series),
+            blocks: DecodedBlocks::new(access.store.reads(), config.scan_cache_bytes, &scope),
             opening: None,
-            merger: Merger {
+            merger: FreshStoredMerger {
                 store: Arc::clone(&access.store),
                 shard: access.id,
                 consumer,
@@ -294,7 +296,11 @@ impl<C: Consumer> Scanner<C> {
     }
 
     /// Feeds the next stored series to the consumer, within one read transaction.
-    fn read_stored(&mut self, at: Snapshot<'_>, ready: &mut Ready<C::Item>) -> heed::Result<()> {
+    fn read_stored(
+        &mut self,
+        at: ShardSnapshot<'_>,
+        output: &mut StepOutput<C::Item>,
+    ) -> heed::Result<()> {
         let opening = at.shard.opening();
         if self.opening.replace(opening) != Some(opening) {
             self.blocks.clear();
@@ -303,7 +309,7 @@ impl<C: Consumer> Scanner<C> {
         let mut runs = at.runs.to_vec();
         runs.retain(|run| run.min_time < scope.times.end && run.max_time >= scope.times.start);
         if runs.is_empty() || scope.times.is_empty() {
-            walk.at = Position::End;
+            walk.at = WalkPosition::End;
             return Ok(());
         }
         if !walk.select(at, scope)? {
@@ -311,9 +317,16 @@ impl<C: Consumer> Scanner<C> {
         }
         blocks.restrict_to(walk.ids());
         let pending = at.pending.filter(|pending| pending.concerns(scope));
-        let mut reader =
-            Reader::new(at.shard, at.txn, at.tables, runs, scope, blocks, &at.memory.windows);
-        walk.page(at, scope, |key, id| merger.visit(key, id, &mut reader, scope, pending, ready))?;
+        let mut reader = StoredRowReader::new(
+            at.shard,
+            at.txn,
+            at.tables,
+            runs,
+            scope,
+            blocks,
+            &at.memory.windows,
+        );
+        walk.page(at, scope, |key, id| merger.visit(key, id, &mut reader, scope, pending, output))?;
         reader.finish();
         at.time_slice.overdraw(blocks.overdraft());
         Ok(())
@@ -331,8 +344,8 @@ struct OpenSeries {
 }
 
 /// Joins the stored series with the fresh ones.
-struct Merger<C> {
-    store: Arc<Inner>,
+struct FreshStoredMerger<C> {
+    store: Arc<StoreState>,
     shard: ShardId,
     consumer: C,
     fresh: FreshRows,
@@ -341,33 +354,33 @@ struct Merger<C> {
     /// The series within which the last step ended.
     open: Option<OpenSeries>,
     /// The damaged blocks that this step has met.
-    damaged: Vec<Arc<Damaged>>,
+    damaged: Vec<Arc<UnreadableBlock>>,
 }
 
-impl<C: Consumer> Merger<C> {
+impl<C: ScanConsumer> FreshStoredMerger<C> {
     /// Feeds a stored series to the consumer, after the fresh series that sort before it.
     fn visit(
         &mut self,
         key: &[u8],
         id: SeriesId,
-        reader: &mut Reader<'_, '_>,
-        scope: &Scope,
-        pending: Option<Pending<'_>>,
-        ready: &mut Ready<C::Item>,
-    ) -> heed::Result<Visit> {
+        reader: &mut StoredRowReader<'_, '_>,
+        scope: &ScanScope,
+        pending: Option<PendingDeletions<'_>>,
+        output: &mut StepOutput<C::Item>,
+    ) -> heed::Result<VisitOutcome> {
         if self.fresh.ceiling().is_some_and(|ceiling| key > &ceiling[..]) {
-            return Ok(Visit::End);
+            return Ok(VisitOutcome::End);
         }
         let mut series = match self.open.take_if(|series| series.key == key) {
             Some(series) => series,
-            None if self.feed_fresh(Some(key), scope, ready) => self.begin(key, scope),
-            None => return Ok(Visit::Unfinished),
+            None if self.feed_fresh(Some(key), scope, output) => self.begin(key, scope),
+            None => return Ok(VisitOutcome::Unfinished),
         };
 
         // `cover` has the deletions that apply to this series and are not purged from the file yet.
         let cover = pending.and_then(|pending| pending.cover(key));
         if cover.is_none() && self.consumer.take_undeleted() {
-            return Ok(self.end(ready));
+            return Ok(self.end(output));
         }
         reader.enter(id, cover.is_some());
 
@@ -375,14 +388,14 @@ impl<C: Consumer> Merger<C> {
             let fresh = series.fresh.as_ref().map(|fresh| fresh.times);
             let grid = scope.grid.as_ref().filter(|_| series.takes_summaries);
             let window = reader.window(id, &series.left, fresh, grid)?;
-            ready.spend(std::mem::take(&mut reader.bytes));
+            output.spend(std::mem::take(&mut reader.bytes));
 
             // One empty window spans the whole time range, so the series has no wanted rows. The
             // walk counts such idle series, to decide when a search for the others pays off.
             if window.times == scope.times && window.chunks.is_empty() && window.damaged.is_empty()
             {
-                self.consumer.end(ready);
-                return Ok(Visit::Idle { is_full: ready.is_full() });
+                self.consumer.end(output);
+                return Ok(VisitOutcome::Idle { is_full: output.is_full() });
             }
 
             if scope.newest_first {
@@ -390,24 +403,25 @@ impl<C: Consumer> Merger<C> {
             } else {
                 series.left.start = window.times.end;
             }
-            if !self.feed_window(&series, window, cover.as_ref(), ready) || series.left.is_empty() {
-                return Ok(self.end(ready));
+            if !self.feed_window(&series, window, cover.as_ref(), output) || series.left.is_empty()
+            {
+                return Ok(self.end(output));
             }
 
-            if ready.is_full() {
+            if output.is_full() {
                 reader.keep();
                 self.open = Some(series);
-                return Ok(Visit::Unfinished);
+                return Ok(VisitOutcome::Unfinished);
             }
         }
     }
 
-    fn end(&mut self, ready: &mut Ready<C::Item>) -> Visit {
-        self.consumer.end(ready);
-        if ready.is_full() { Visit::Full } else { Visit::Done }
+    fn end(&mut self, output: &mut StepOutput<C::Item>) -> VisitOutcome {
+        self.consumer.end(output);
+        if output.is_full() { VisitOutcome::Full } else { VisitOutcome::Done }
     }
 
-    fn begin(&mut self, key: &[u8], scope: &Scope) -> OpenSeries {
+    fn begin(&mut self, key: &[u8], scope: &ScanScope) -> OpenSeries {
         let fresh = self.fresh.pop_if(|first| first == key);
         let key =
             fresh.as_ref().map_or_else(|| Bytes::copy_from_slice(key), |fresh| fresh.key.clone());
@@ -420,15 +434,15 @@ impl<C: Consumer> Merger<C> {
     fn feed_fresh(
         &mut self,
         before: Option<&[u8]>,
-        scope: &Scope,
-        ready: &mut Ready<C::Item>,
+        scope: &ScanScope,
+        output: &mut StepOutput<C::Item>,
     ) -> bool {
         // If a series is still open here, the last step ended within it, and a purge has removed it
         // from the file since. Only its fresh rows are left to feed.
         if let Some(OpenSeries { left, fresh, .. }) = self.open.take() {
             let rows = fresh.map(|fresh| self.fresh.rows(&fresh, &left)).unwrap_or_default();
-            self.feed_rows(rows, None, ready);
-            self.consumer.end(ready);
+            self.feed_rows(rows, None, output);
+            self.consumer.end(output);
         }
 
         while let Some(series) = self.fresh.pop_if(|first| before.is_none_or(|key| first < key)) {
@@ -438,11 +452,11 @@ impl<C: Consumer> Merger<C> {
             let Range { start, end } = scope.times;
             let cut =
                 if scope.wants_one_row && scope.newest_first { series.times.1 } else { start };
-            if self.feed_rows(self.fresh.rows(&series, &(cut..end)), None, ready) && cut > start {
-                self.feed_rows(self.fresh.rows(&series, &(start..cut)), None, ready);
+            if self.feed_rows(self.fresh.rows(&series, &(cut..end)), None, output) && cut > start {
+                self.feed_rows(self.fresh.rows(&series, &(start..cut)), None, output);
             }
-            self.consumer.end(ready);
-            if ready.is_full() {
+            self.consumer.end(output);
+            if output.is_full() {
                 return false;
             }
         }
@@ -455,20 +469,20 @@ impl<C: Consumer> Merger<C> {
     fn feed_window(
         &mut self,
         series: &OpenSeries,
-        window: Window,
+        window: StoredWindow,
         cover: Option<&Cover<'_>>,
-        ready: &mut Ready<C::Item>,
+        output: &mut StepOutput<C::Item>,
     ) -> bool {
         for block in window.damaged {
             let from = block.key.start;
             let to = block.end.unwrap_or(i64::MAX);
             let shard = self.shard;
             let key = series.key.clone();
-            ready.push(size_of::<ScanError>(), Err(ScanError::Damaged { shard, key, from, to }));
+            output.push(size_of::<ScanError>(), Err(ScanError::Damaged { shard, key, from, to }));
             self.damaged.push(block);
         }
         let mut chunks = window.chunks.into_iter();
-        chunks.all(|chunk| self.feed_chunk(chunk, series, &window.times, cover, ready))
+        chunks.all(|chunk| self.feed_chunk(chunk, series, &window.times, cover, output))
     }
 
     /// Feeds one chunk of a window to the consumer. Returns whether it wants more of the series.
@@ -478,17 +492,17 @@ impl<C: Consumer> Merger<C> {
         series: &OpenSeries,
         times: &Range<i64>,
         cover: Option<&Cover<'_>>,
-        ready: &mut Ready<C::Item>,
+        output: &mut StepOutput<C::Item>,
     ) -> bool {
         match chunk {
-            WindowChunk::Summary(fields) => self.consumer.take(Piece::Summary(fields), ready),
+            WindowChunk::Summary(fields) => self.consumer.take(ScanPiece::Summary(fields), output),
             WindowChunk::Recorded(recording) => self.consumer.take_recorded(recording),
             WindowChunk::ToRecord(inner) => {
                 let (chunk, vacancy) = *inner;
                 if let Some(reducer) = self.consumer.reducer() {
                     reducer.begin_recording();
                 }
-                let wants_more = self.feed_chunk(chunk, series, times, cover, ready);
+                let wants_more = self.feed_chunk(chunk, series, times, cover, output);
                 let recording = self.consumer.reducer().and_then(Reducer::end_recording);
 
                 // Cache the recorded aggregates only if they are complete. They lack any rows that
@@ -503,7 +517,7 @@ impl<C: Consumer> Merger<C> {
                 if let Some(wants_more) =
                     self.consumer.take_in_place(group.borrowed(), range.clone())
                 {
-                    ready.spend(range.len() * (2 + group.columns.len()));
+                    output.spend(range.len() * (2 + group.columns.len()));
                     return wants_more;
                 }
 
@@ -512,13 +526,13 @@ impl<C: Consumer> Merger<C> {
                 } else {
                     group.rows_of(range)
                 };
-                self.feed_rows(vec![rows], cover, ready)
+                self.feed_rows(vec![rows], cover, output)
             }
             WindowChunk::Rows(mut rows, has_fresh) => {
                 if let Some(fresh) = series.fresh.as_ref().filter(|_| has_fresh) {
                     rows.append(&mut self.fresh.rows(fresh, times));
                 }
-                self.feed_rows(rows, cover, ready)
+                self.feed_rows(rows, cover, output)
             }
         }
     }
@@ -529,14 +543,14 @@ impl<C: Consumer> Merger<C> {
         &mut self,
         row_sets: Vec<Rows>,
         cover: Option<&Cover<'_>>,
-        ready: &mut Ready<C::Item>,
+        output: &mut StepOutput<C::Item>,
     ) -> bool {
         if row_sets.is_empty() {
             return true;
         }
-        ready.spend(row_sets.iter().map(Rows::approximate_bytes).sum::<usize>() / EXPANSION);
+        output.spend(row_sets.iter().map(Rows::approximate_bytes).sum::<usize>() / EXPANSION);
         if sparse::are_sparse(&row_sets) {
-            return self.feed_bundles(sparse::bundles(row_sets), cover, ready);
+            return self.feed_bundles(sparse::bundles(row_sets), cover, output);
         }
         let mut steps = Rows::merge_in_steps(row_sets);
         let newest_first = self.newest_first;
@@ -544,7 +558,7 @@ impl<C: Consumer> Merger<C> {
             if let Some(cover) = cover {
                 cover.apply(&mut rows);
             }
-            rows.is_empty() || self.consumer.take(Piece::Rows(rows), ready)
+            rows.is_empty() || self.consumer.take(ScanPiece::Rows(rows), output)
         };
         if newest_first { steps.rev().all(feed) } else { steps.all(feed) }
     }
@@ -555,26 +569,26 @@ impl<C: Consumer> Merger<C> {
         &mut self,
         mut bundles: Vec<Rows>,
         cover: Option<&Cover<'_>>,
-        ready: &mut Ready<C::Item>,
+        output: &mut StepOutput<C::Item>,
     ) -> bool {
         if let Some(cover) = cover {
             bundles.retain_mut(|rows| !cover.apply(rows) || !rows.is_empty());
         }
         if self.consumer.takes_bundles() {
-            return self.consumer.take_bundles(bundles, ready);
+            return self.consumer.take_bundles(bundles, output);
         }
         let mut steps = sparse::join(bundles, self.needs_versions);
         let newest_first = self.newest_first;
         let feed = |rows: Option<Rows>| {
             let Some(rows) = rows else {
-                ready.push(
+                output.push(
                     size_of::<ScanError>(),
                     Err(ShardError::PointOfManyWrites(self.shard).into()),
                 );
                 return false;
             };
-            ready.spend(rows.approximate_bytes() / EXPANSION);
-            self.consumer.take(Piece::Rows(rows), ready)
+            output.spend(rows.approximate_bytes() / EXPANSION);
+            self.consumer.take(ScanPiece::Rows(rows), output)
         };
         if newest_first { steps.rev().all(feed) } else { steps.all(feed) }
     }

@@ -13,11 +13,11 @@ use quorate_protocol::{
 };
 
 use super::filter::{ScanFilter, TagFilter};
-use crate::format::block::{End, WantedRows};
+use crate::format::block::{SeriesEnd, WantedRows};
 
 /// The series, times and fields that a read wants from a shard.
 #[derive(Clone, Debug)]
-pub(crate) struct Scope {
+pub(crate) struct ScanScope {
     /// The escaped name of one measurement, or `None` for all.
     pub(super) measurement: Option<Vec<u8>>,
     /// The keys of the wanted series, ascending; empty for all.
@@ -58,7 +58,7 @@ pub(crate) struct Scope {
     pub(super) page_bytes: usize,
 }
 
-impl From<ScanFilter> for Scope {
+impl From<ScanFilter> for ScanScope {
     fn from(mut filter: ScanFilter) -> Self {
         let escaped = |name: Bytes| {
             let mut out = Vec::with_capacity(name.len());
@@ -89,7 +89,7 @@ impl From<ScanFilter> for Scope {
     }
 }
 
-impl Scope {
+impl ScanScope {
     /// Whether the series with this canonical key is wanted.
     pub(super) fn wants(&self, key: &[u8]) -> bool {
         self.wants_hashed(key, || series_hash(key))
@@ -106,7 +106,7 @@ impl Scope {
 
     /// The rows of each series that the read needs, unless it has to compare versions.
     pub(super) fn rows(&self) -> WantedRows {
-        let end = if self.newest_first { End::Newest } else { End::Oldest };
+        let end = if self.newest_first { SeriesEnd::Newest } else { SeriesEnd::Oldest };
         let only = self.takes_first_value.then_some(end);
         WantedRows { series: None, times: self.times.clone(), only }
     }

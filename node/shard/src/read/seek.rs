@@ -6,8 +6,8 @@
 use heed::{MdbError, RoTxn};
 
 use crate::{
-    format::{block::View, run::BlockKey, series::SeriesId},
-    store::handle::Tables,
+    format::{block::BlockView, run::BlockKey, series::SeriesId},
+    store::handle::ShardTables,
 };
 
 /// A block in LMDB.
@@ -24,7 +24,7 @@ pub(super) struct LocatedBlock<'txn> {
 /// that covers `from`, or else the next one.
 pub(super) fn seek<'txn>(
     txn: &'txn RoTxn<'_>,
-    tables: &Tables,
+    tables: &ShardTables,
     run: u32,
     series: SeriesId,
     from: i64,
@@ -58,8 +58,8 @@ pub(super) fn seek<'txn>(
     // Check the time in the next block's key now, because the read may end at that time and never
     // open the block.
     if let Some((next, bytes)) = next
-        && View::claimed_start(bytes) != Some(next.start)
-        && let Ok(view) = View::parse(bytes)
+        && BlockView::claimed_start(bytes) != Some(next.start)
+        && let Ok(view) = BlockView::parse(bytes)
         && view.spans().len() == 1
     {
         confirm_start(next, view.time_range().0)?;
@@ -75,7 +75,7 @@ pub(super) fn confirm_start(key: BlockKey, first: i64) -> heed::Result<()> {
 }
 
 /// Whether the previous block of the run begins with the same series.
-pub(super) fn follows(txn: &RoTxn<'_>, tables: &Tables, key: BlockKey) -> heed::Result<bool> {
+pub(super) fn follows(txn: &RoTxn<'_>, tables: &ShardTables, key: BlockKey) -> heed::Result<bool> {
     let before = tables.runs.get_lower_than(txn, &key.encode())?;
     let before = before.and_then(|(key, _)| BlockKey::decode(key));
     Ok(before.is_some_and(|before| (before.run, before.series) == (key.run, key.series)))

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use quorate_memory::MutexExt;
 use quorate_protocol::id::ShardId;
 
-use super::{access::Snapshot, memory::Lease, scope::Scope};
-use crate::format::{index::set::IdSet, series::SeriesId, state::Run};
+use super::{access::ShardSnapshot, memory::Lease, scope::ScanScope};
+use crate::format::{index::set::IdSet, series::SeriesId, state::SortedRun};
 
 /// The maximum number of cached selections, which bounds the time of a lookup.
 const MAX_ENTRIES: usize = 256;
@@ -23,7 +23,7 @@ const MAX_ENTRIES: usize = 256;
 pub(super) const KEY_BYTES: usize = 96;
 
 /// The series that a read may want.
-pub(super) enum Series {
+pub(super) enum CandidateSeries {
     /// The few wanted series, ascending by key.
     List(Vec<(Bytes, SeriesId)>),
     /// Many series. The walk visits all keys, and skips those of other ids without parsing their
@@ -32,17 +32,17 @@ pub(super) enum Series {
 }
 
 /// Selected series, and their memory.
-pub(super) struct Selected {
-    pub(super) series: Series,
+pub(super) struct SeriesSelection {
+    pub(super) series: CandidateSeries,
     bytes: usize,
     _lease: Lease,
 }
 
-impl Selected {
-    pub(super) fn new(series: Series, mut lease: Lease) -> Arc<Self> {
+impl SeriesSelection {
+    pub(super) fn new(series: CandidateSeries, mut lease: Lease) -> Arc<Self> {
         let bytes = match &series {
-            Series::List(list) => list.iter().map(|(key, _)| KEY_BYTES + key.len()).sum(),
-            Series::Set(ids) => ids.iter().last().map_or(0, |last| last as usize / 4),
+            CandidateSeries::List(list) => list.iter().map(|(key, _)| KEY_BYTES + key.len()).sum(),
+            CandidateSeries::Set(ids) => ids.iter().last().map_or(0, |last| last as usize / 4),
         };
         lease.hold(bytes);
         Arc::new(Self { series, bytes, _lease: lease })
@@ -52,18 +52,18 @@ impl Selected {
 /// The key of a cached selection: the condition, and the state of the shard that it was evaluated
 /// on.
 #[derive(PartialEq, Eq)]
-pub(super) struct Question {
+pub(super) struct SelectionKey {
     /// The shard, and the opening of its file for which the series ids are valid.
     shard: (ShardId, u64),
     measurement: Option<Vec<u8>>,
     condition: Bytes,
-    runs: Vec<Run>,
+    runs: Vec<SortedRun>,
 }
 
-impl Question {
+impl SelectionKey {
     /// Returns `None` if the scope has no encoded condition, so that its selection cannot be
     /// cached.
-    pub(super) fn new(at: Snapshot<'_>, scope: &Scope) -> Option<Self> {
+    pub(super) fn new(at: ShardSnapshot<'_>, scope: &ScanScope) -> Option<Self> {
         let condition = scope.encoded_condition.clone()?;
         let shard = (at.id, at.shard.opening());
         let measurement = scope.measurement.clone();
@@ -71,30 +71,36 @@ impl Question {
     }
 }
 
-struct Entry {
-    question: Question,
+struct SelectionCacheEntry {
+    selection_key: SelectionKey,
     /// If the selection is a list, it lacks the keys up to this one.
     after: Option<Bytes>,
-    selected: Arc<Selected>,
+    selected: Arc<SeriesSelection>,
     bytes: usize,
 }
 
 /// The recent selections of all shards.
-pub(super) struct Selections {
+pub(super) struct SelectionCache {
     /// The entry that was used last comes last.
-    entries: Mutex<VecDeque<Entry>>,
+    entries: Mutex<VecDeque<SelectionCacheEntry>>,
     max_bytes: usize,
 }
 
-impl Selections {
+impl SelectionCache {
     pub(super) const fn new(max_bytes: usize) -> Self {
         Self { entries: Mutex::new(VecDeque::new()), max_bytes }
     }
 
     /// The selection for a read of the series after `after`.
-    pub(super) fn get(&self, question: &Question, after: Option<&Bytes>) -> Option<Arc<Selected>> {
+    pub(super) fn get(
+        &self,
+        selection_key: &SelectionKey,
+        after: Option<&Bytes>,
+    ) -> Option<Arc<SeriesSelection>> {
         let mut entries = self.entries.locked();
-        let answers = |entry: &Entry| entry.question == *question && entry.after.as_ref() <= after;
+        let answers = |entry: &SelectionCacheEntry| {
+            entry.selection_key == *selection_key && entry.after.as_ref() <= after
+        };
         let at = entries.iter().rposition(answers)?;
         let entry = entries.remove(at)?;
         let selected = Arc::clone(&entry.selected);
@@ -102,8 +108,14 @@ impl Selections {
         Some(selected)
     }
 
-    pub(super) fn insert(&self, question: Question, after: Option<Bytes>, selected: Arc<Selected>) {
-        let bytes = selected.bytes + question.condition.len() + size_of_val(&question.runs[..]);
+    pub(super) fn insert(
+        &self,
+        selection_key: SelectionKey,
+        after: Option<Bytes>,
+        selected: Arc<SeriesSelection>,
+    ) {
+        let bytes =
+            selected.bytes + selection_key.condition.len() + size_of_val(&selection_key.runs[..]);
         if bytes > self.max_bytes {
             return;
         }
@@ -111,7 +123,8 @@ impl Selections {
 
         // Drop this shard's selections for other runs, because they are outdated.
         entries.retain(|entry| {
-            entry.question.shard.0 != question.shard.0 || entry.question.runs == question.runs
+            entry.selection_key.shard.0 != selection_key.shard.0
+                || entry.selection_key.runs == selection_key.runs
         });
         let mut total = bytes + entries.iter().map(|entry| entry.bytes).sum::<usize>();
         while (total > self.max_bytes || entries.len() >= MAX_ENTRIES)
@@ -119,7 +132,7 @@ impl Selections {
         {
             total -= oldest.bytes;
         }
-        entries.push_back(Entry { question, after, selected, bytes });
+        entries.push_back(SelectionCacheEntry { selection_key, after, selected, bytes });
     }
 
     /// The size of the largest selection that is cached, in bytes.

@@ -9,21 +9,21 @@ use quorate_protocol::hash::Slice;
 
 use crate::{
     format::{index::set::IdSet, series},
-    store::handle::Tables,
+    store::handle::ShardTables,
 };
 
 /// The number of entries that one read transaction visits. This takes some milliseconds.
 const ENTRIES_PER_TXN: usize = 8192;
 
 /// A selection in progress.
-pub(super) struct Slicing {
+pub(super) struct HashRangeSearch {
     slice: Slice,
     /// The last entry that was visited.
     after: Option<[u8; 12]>,
     found: IdSet,
 }
 
-impl Slicing {
+impl HashRangeSearch {
     /// Returns `None` if the slice has all series.
     pub(super) fn new(slice: Slice) -> Option<Self> {
         (slice != Slice::ALL).then(|| Self { slice, after: None, found: IdSet::default() })
@@ -33,7 +33,7 @@ impl Slicing {
     pub(super) fn advance(
         &mut self,
         txn: &RoTxn<'_>,
-        tables: &Tables,
+        tables: &ShardTables,
     ) -> heed::Result<Option<IdSet>> {
         if self.slice.is_empty() {
             return Ok(Some(IdSet::default()));

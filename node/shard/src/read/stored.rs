@@ -9,9 +9,9 @@
 //! A window ends at the next boundary between two blocks of any run, so it needs only one block of
 //! each run.
 //!
-//! Invariants: a [`Reader`] lives within one read transaction of some milliseconds. It decodes only
-//! the wanted columns, directly from LMDB's pages. Rows with the same time are in the same window,
-//! so each window can be merged on its own.
+//! Invariants: a [`StoredRowReader`] lives within one read transaction of some milliseconds. It
+//! decodes only the wanted columns, directly from LMDB's pages. Rows with the same time are in the
+//! same window, so each window can be merged on its own.
 //!
 //! An aggregation uses the statistics in a block's header instead of decoding it, if the block has
 //! one series, overlaps no other rows, and lies within one window of the aggregation. The first and
@@ -27,24 +27,24 @@ use std::{cmp::Reverse, collections::BTreeMap, ops::Range, sync::Arc};
 use heed::RoTxn;
 use quorate_protocol::{rows::Rows, select::Grid};
 
-use self::position::{RunPosition, Solo, clip};
-pub(super) use self::window::{Window, WindowChunk};
+use self::position::{RunPosition, SoloBlock, clip};
+pub(super) use self::window::{StoredWindow, WindowChunk};
 use super::{
-    block_cache::{Cache, Damaged, Packed, bytes_of},
+    block_cache::{BlockCache, CachedBlock, UnreadableBlock, bytes_of},
     field_summary::FieldSummary,
     memory::{Lease, ReadMemory, WINDOW_BYTES},
-    scope::Scope,
+    scope::ScanScope,
     seek::{LocatedBlock, confirm_start, follows, seek},
-    window_cache::{Block, Lookup, WindowCache},
+    window_cache::{BlockIdentity, WindowCache, WindowCacheLookup},
 };
 use crate::{
     format::{
-        block::{ColumnHead, LastTimes, RowGroup, Shared, View, WantedRows},
+        block::{BlockView, ColumnHead, LastTimes, RowGroup, SharedRunParts, WantedRows},
         run::{BlockKey, RunEntries},
         series::SeriesId,
-        state::Run,
+        state::SortedRun,
     },
-    store::handle::{OpenShard, Tables},
+    store::handle::{OpenShard, ShardTables},
 };
 
 /// The assumed ratio of decoded to stored bytes. The work of a read is counted in stored bytes, so
@@ -56,9 +56,9 @@ const SEEK_BYTES: usize = 128;
 
 /// The decoded blocks that a read keeps from one transaction to the next. They are valid only for
 /// one opening of the shard's file, because series ids and run ids may differ in the next.
-pub(super) struct Decoded {
+pub(super) struct DecodedBlocks {
     /// The decoded packed blocks.
-    cache: Cache,
+    cache: BlockCache,
     /// The blocks of the current series, whose remaining rows a later page needs.
     kept: BTreeMap<BlockKey, RowGroup>,
     /// The rows that are decoded from each block. It is `None` if blocks are decoded whole, with
@@ -72,9 +72,9 @@ pub(super) struct Decoded {
     largest: usize,
 }
 
-impl Decoded {
-    pub(super) fn new(memory: &ReadMemory, cache_bytes: usize, scope: &Scope) -> Self {
-        let cache = Cache::new(cache_bytes, memory.lease());
+impl DecodedBlocks {
+    pub(super) fn new(memory: &ReadMemory, cache_bytes: usize, scope: &ScanScope) -> Self {
+        let cache = BlockCache::new(cache_bytes, memory.lease());
         let kept = BTreeMap::new();
         let rows = (!scope.needs_versions).then(|| scope.rows());
         let times = LastTimes::default();
@@ -108,7 +108,7 @@ impl Decoded {
 }
 
 /// The rows that one run, or the fresh data, has in a window.
-struct Source {
+struct WindowSource {
     /// The rows lie between these two times, which are included.
     times: (i64, i64),
     /// The position of their run in the reader, or `None` for the fresh rows.
@@ -116,8 +116,8 @@ struct Source {
 }
 
 /// The state of the reader in one run.
-struct RunReader<'txn> {
-    run: Run,
+struct RunReadState<'txn> {
+    run: SortedRun,
     position: RunPosition<'txn>,
     /// The key of the last block that turned out to have only one series.
     solo: Option<BlockKey>,
@@ -125,15 +125,15 @@ struct RunReader<'txn> {
 }
 
 /// Reads series in one transaction.
-pub(super) struct Reader<'txn, 'a> {
+pub(super) struct StoredRowReader<'txn, 'a> {
     shard: &'a OpenShard,
     txn: &'txn RoTxn<'txn>,
-    tables: &'a Tables,
-    scope: &'a Scope,
-    blocks: &'a mut Decoded,
+    tables: &'a ShardTables,
+    scope: &'a ScanScope,
+    blocks: &'a mut DecodedBlocks,
     windows: &'a WindowCache,
     /// The runs, in the order in which the read reaches them.
-    runs: Vec<RunReader<'txn>>,
+    runs: Vec<RunReadState<'txn>>,
     /// The work done since the caller last took this count, in stored bytes.
     pub(super) bytes: usize,
     /// The number of solo blocks that were decoded, for the metrics.
@@ -145,14 +145,14 @@ pub(super) struct Reader<'txn, 'a> {
     is_covered: bool,
 }
 
-impl<'txn, 'a> Reader<'txn, 'a> {
+impl<'txn, 'a> StoredRowReader<'txn, 'a> {
     pub(super) fn new(
         shard: &'a OpenShard,
         txn: &'txn RoTxn<'txn>,
-        tables: &'a Tables,
-        mut runs: Vec<Run>,
-        scope: &'a Scope,
-        blocks: &'a mut Decoded,
+        tables: &'a ShardTables,
+        mut runs: Vec<SortedRun>,
+        scope: &'a ScanScope,
+        blocks: &'a mut DecodedBlocks,
         windows: &'a WindowCache,
     ) -> Self {
         if scope.newest_first {
@@ -162,7 +162,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         }
 
         // The first run takes over the times that were decoded in the previous transaction.
-        let runs = runs.into_iter().map(|run| RunReader {
+        let runs = runs.into_iter().map(|run| RunReadState {
             run,
             position: RunPosition::Unknown,
             solo: None,
@@ -230,12 +230,12 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         left: &Range<i64>,
         fresh: Option<(i64, i64)>,
         grid: Option<&Grid>,
-    ) -> heed::Result<Window> {
+    ) -> heed::Result<StoredWindow> {
         let within = self.window_times(series, left, fresh)?;
         let sources = self.sources(&within, fresh);
 
         // Overlapping rows are merged by their versions, so begin again if those were left out.
-        let overlap = |two: &[Source]| two[1].times.0 <= two[0].times.1;
+        let overlap = |two: &[WindowSource]| two[1].times.0 <= two[0].times.1;
         if self.blocks.rows.is_some() && sources.windows(2).any(overlap) {
             self.blocks.decode_versions();
             self.enter(series, self.is_covered);
@@ -248,7 +248,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let mut rest = &sources[..];
         while let Some(first) = rest.first() {
             let mut last = first.times.1;
-            let joins = |next: &&Source| {
+            let joins = |next: &&WindowSource| {
                 let joins = self.scope.needs_versions || next.times.0 <= last;
                 last = last.max(next.times.1);
                 joins
@@ -265,7 +265,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             chunks.reverse();
         }
 
-        Ok(Window { times: within, chunks, damaged })
+        Ok(StoredWindow { times: within, chunks, damaged })
     }
 
     /// Counts the memory of a window that needs the blocks of several runs at once.
@@ -306,9 +306,9 @@ impl<'txn, 'a> Reader<'txn, 'a> {
     }
 
     /// The blocks and the fresh rows that reach into a window, ascending by time.
-    fn sources(&self, within: &Range<i64>, fresh: Option<(i64, i64)>) -> Vec<Source> {
+    fn sources(&self, within: &Range<i64>, fresh: Option<(i64, i64)>) -> Vec<WindowSource> {
         let stored = self.runs.iter().zip(0..).map(|(run, at)| (run.position.range(), Some(at)));
-        let source = |(times, run)| Some(Source { times: clip(times?, within)?, run });
+        let source = |(times, run)| Some(WindowSource { times: clip(times?, within)?, run });
         let mut sources: Vec<_> = stored.chain([(fresh, None)]).filter_map(source).collect();
         sources.sort_unstable_by_key(|source| source.times);
         sources
@@ -318,12 +318,12 @@ impl<'txn, 'a> Reader<'txn, 'a> {
     /// to `damaged`.
     fn read_chunk(
         &mut self,
-        sources: &[Source],
+        sources: &[WindowSource],
         within: &Range<i64>,
         grid: Option<&Grid>,
-        damaged: &mut Vec<Arc<Damaged>>,
+        damaged: &mut Vec<Arc<UnreadableBlock>>,
     ) -> heed::Result<WindowChunk> {
-        if let [Source { run: Some(at), .. }] = sources
+        if let [WindowSource { run: Some(at), .. }] = sources
             && !self.is_covered
         {
             return Ok(self.read_lone_chunk(*at, within, grid)?.unwrap_or_else(|block| {
@@ -349,13 +349,13 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         at: usize,
         within: &Range<i64>,
         grid: Option<&Grid>,
-    ) -> heed::Result<Result<WindowChunk, Arc<Damaged>>> {
+    ) -> heed::Result<Result<WindowChunk, Arc<UnreadableBlock>>> {
         if let Some(known) = self.without_decoding(at, within, grid) {
             return Ok(Ok(known));
         }
 
         let vacancy = match self.look_up(at, within) {
-            Some(Lookup::Hit(recording)) => {
+            Some(WindowCacheLookup::Hit(recording)) => {
                 // All bytes of the block were counted as read, but only its checksum was computed.
                 // So count less.
                 let spared = self.runs[at].position.solo_bytes() / EXPANSION * (EXPANSION - 1);
@@ -363,7 +363,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
                 self.hits += 1;
                 return Ok(Ok(WindowChunk::Recorded(recording)));
             }
-            Some(Lookup::Vacant(vacancy)) => Some(vacancy),
+            Some(WindowCacheLookup::Vacant(vacancy)) => Some(vacancy),
             None => None,
         };
 
@@ -385,15 +385,18 @@ impl<'txn, 'a> Reader<'txn, 'a> {
 
     /// Looks up the current block of a run in the cache of windows, if it has one series and all of
     /// its rows are `within`.
-    fn look_up(&self, at: usize, within: &Range<i64>) -> Option<Lookup> {
+    fn look_up(&self, at: usize, within: &Range<i64>) -> Option<WindowCacheLookup> {
         let (reduction, grid) = self.scope.reduction.as_ref().zip(self.scope.grid.as_ref())?;
-        let RunPosition::Solo(Solo { key, bytes, view, .. }) = &self.runs[at].position else {
+        let RunPosition::Solo(SoloBlock { key, bytes, view, .. }) = &self.runs[at].position else {
             return None;
         };
         let (first, last) =
             clip(view.time_range(), within).filter(|clipped| *clipped == view.time_range())?;
-        let block =
-            Block { opening: self.shard.opening(), key: *key, checksum: *bytes.first_chunk()? };
+        let block = BlockIdentity {
+            opening: self.shard.opening(),
+            key: *key,
+            checksum: *bytes.first_chunk()?,
+        };
         self.windows.look_up(block, view.rows(), first, last, reduction, grid)
     }
 
@@ -482,7 +485,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let matters = |found: &LocatedBlock<'_>| {
             if found.key.series == series {
                 found.key.start < left.end
-                    || View::claimed_start(found.bytes) != Some(found.key.start)
+                    || BlockView::claimed_start(found.bytes) != Some(found.key.start)
             } else {
                 // A block that begins with another series matters only if it may be a packed block.
                 of.solo != Some(found.key) && found.end.is_none()
@@ -499,9 +502,9 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let versions = self.shard.versions_in(self.txn, self.tables, of.run.id)?;
 
         let LocatedBlock { key, bytes, end, until } = found;
-        let damaged = || Arc::new(Damaged { key, bytes: bytes.to_vec(), end });
+        let damaged = || Arc::new(UnreadableBlock { key, bytes: bytes.to_vec(), end });
 
-        let view = View::parse(bytes)
+        let view = BlockView::parse(bytes)
             .ok()
             .filter(|view| view.spans().first().is_some_and(|span| span.series == key.series));
         of.position = match view {
@@ -510,7 +513,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
                 confirm_start(key, view.time_range().0)?;
                 of.solo = Some(key);
                 if key.series == series {
-                    RunPosition::Solo(Solo { key, end, bytes, view, rows: None })
+                    RunPosition::Solo(SoloBlock { key, end, bytes, view, rows: None })
                 } else {
                     RunPosition::Nothing
                 }
@@ -532,7 +535,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
                 let wanted = |head: &ColumnHead| self.scope.has_field(&head.name);
                 let entries = RunEntries { txn: self.txn, runs: &self.tables.runs, run: of.run.id };
                 let rows = self.blocks.rows.as_ref();
-                let shared = Shared { table: versions.as_ref(), entries: &entries };
+                let shared = SharedRunParts { table: versions.as_ref(), entries: &entries };
                 let group = view
                     .and_then(|view| view.decode_for(&mut of.times, rows, shared, &wanted).ok());
 
@@ -540,9 +543,9 @@ impl<'txn, 'a> Reader<'txn, 'a> {
                     Some(group) => {
                         of.times.first().map_or(Ok(()), |first| confirm_start(key, first))?;
                         self.bytes += bytes_of(&group) / EXPANSION;
-                        Packed::Group(Arc::new(group))
+                        CachedBlock::Group(Arc::new(group))
                     }
-                    None => Packed::Damaged(damaged()),
+                    None => CachedBlock::Damaged(damaged()),
                 };
                 self.blocks.cache.insert(key, until, packed.clone(), runs);
                 RunPosition::of(packed, series)
@@ -553,7 +556,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
     }
 
     /// Returns the damaged blocks that begin before the window's end and were not reported yet.
-    fn damaged(&mut self, series: SeriesId, within: &Range<i64>) -> Vec<Arc<Damaged>> {
+    fn damaged(&mut self, series: SeriesId, within: &Range<i64>) -> Vec<Arc<UnreadableBlock>> {
         let mut blocks = Vec::new();
         for of in &mut self.runs {
             if let RunPosition::Damaged(block, reported) = &mut of.position
@@ -613,7 +616,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         &mut self,
         at: usize,
         within: &Range<i64>,
-    ) -> heed::Result<Result<Vec<RowGroup>, Arc<Damaged>>> {
+    ) -> heed::Result<Result<Vec<RowGroup>, Arc<UnreadableBlock>>> {
         let of = &mut self.runs[at];
         let RunPosition::Solo(solo) = &mut of.position else { return Ok(Ok(Vec::new())) };
         if let Some(group) = solo.rows.take().or_else(|| self.blocks.kept.remove(&solo.key)) {
@@ -623,7 +626,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         self.decoded += 1;
         let versions = self.shard.versions_in(self.txn, self.tables, of.run.id)?;
         let entries = RunEntries { txn: self.txn, runs: &self.tables.runs, run: of.run.id };
-        let shared = Shared { table: versions.as_ref(), entries: &entries };
+        let shared = SharedRunParts { table: versions.as_ref(), entries: &entries };
         let wanted = |head: &ColumnHead| self.scope.has_field(&head.name);
         let rows = self.blocks.rows.as_ref();
 
@@ -643,7 +646,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             let key = solo.key;
             let end = solo.end;
             let bytes = solo.bytes.to_vec();
-            let damaged = Arc::new(Damaged { key, bytes, end });
+            let damaged = Arc::new(UnreadableBlock { key, bytes, end });
             of.position = RunPosition::Damaged(Arc::clone(&damaged), true);
             return Ok(Err(damaged));
         };

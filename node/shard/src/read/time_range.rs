@@ -12,7 +12,7 @@ use quorate_protocol::{
     message::Spanned,
 };
 
-use crate::{Inner, ShardStore, error::ShardError, store::outline};
+use crate::{ShardStore, StoreState, error::ShardError, store::outline};
 
 /// The position of a shard in the journal, and its size.
 #[derive(Clone, Copy, Debug, Default)]
@@ -62,7 +62,7 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     pub(crate) fn latest(&self, shard: ShardId) -> Result<Option<i64>, ShardError> {
         let Spanned { from, to, .. } = self.span(shard)?;
         Ok((from < to).then(|| to - 1))

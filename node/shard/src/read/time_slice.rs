@@ -25,10 +25,10 @@ const MIN_STEP_WORK: Duration = Duration::from_micros(250);
 
 /// A time slice. Clones share it, and the default one never ends.
 #[derive(Clone, Debug, Default)]
-pub struct TimeSlice(Arc<State>);
+pub struct TimeSlice(Arc<TimeSliceState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct TimeSliceState {
     /// Alive while the caller waits.
     caller: Option<Weak<()>>,
     /// When the time slice began, if its time is limited.
@@ -46,20 +46,26 @@ impl TimeSlice {
     /// A time slice that lasts until the guard is dropped.
     pub(super) fn until_dropped() -> (Self, Arc<()>) {
         let guard = Arc::new(());
-        (Self(Arc::new(State { caller: Some(Arc::downgrade(&guard)), ..State::default() })), guard)
+        (
+            Self(Arc::new(TimeSliceState {
+                caller: Some(Arc::downgrade(&guard)),
+                ..TimeSliceState::default()
+            })),
+            guard,
+        )
     }
 
     /// A time slice of limited time for the same caller, which begins now.
     pub(super) fn timed(&self) -> Self {
         let caller = self.0.caller.clone();
         let begun = Some(Instant::now());
-        Self(Arc::new(State { caller, begun, ..State::default() }))
+        Self(Arc::new(TimeSliceState { caller, begun, ..TimeSliceState::default() }))
     }
 
     /// A time slice that is over from the start, so that a read pauses wherever it can.
     #[cfg(test)]
     pub(crate) fn spent() -> Self {
-        Self(Arc::new(State { is_over: true.into(), ..State::default() }))
+        Self(Arc::new(TimeSliceState { is_over: true.into(), ..TimeSliceState::default() }))
     }
 
     /// Whether the caller has gone, so that no result is needed.

@@ -21,16 +21,16 @@ use quorate_protocol::{
     usage::{Footprint, scale},
 };
 
-use self::{blocks::Blocks, tally::Tally};
+use self::{blocks::BlockUsagePass, tally::FootprintTally};
 use super::{
-    access::{Access, Snapshot},
+    access::{Access, ShardSnapshot},
     filter::ScanFilter,
-    fresh_keys::Visited,
+    fresh_keys::VisitedSeriesLists,
     memory::{CACHE_BYTES, Lease},
-    scope::Scope,
-    walk::{Position, Visit, Walk},
+    scope::ScanScope,
+    walk::{SeriesWalk, VisitOutcome, WalkPosition},
 };
-use crate::{ShardStore, Unpurged, error::ShardError, write::fresh::Entry};
+use crate::{ShardStore, Unpurged, error::ShardError, write::fresh::FreshBatch};
 
 /// The most bytes by which the tally grows in one step.
 const STEP_BYTES: usize = 4 << 20;
@@ -40,15 +40,15 @@ impl ShardStore {
     #[boxed]
     pub async fn footprint(&self, shard: ShardId) -> Result<Footprint, ShardError> {
         let access = Access::new(&self.inner, shard)?;
-        let mut measuring = Box::new(Measuring::new(access, self.unpurged(shard)));
+        let mut job = Box::new(FootprintJob::new(access, self.unpurged(shard)));
         loop {
             let step = move || {
-                let found = measuring.step();
-                (measuring, found)
+                let found = job.step();
+                (job, found)
             };
             match self.inner.run_read(step).await? {
                 (_, Ok(Some(footprint))) => return Ok(footprint),
-                (rest, Ok(None)) => measuring = rest,
+                (rest, Ok(None)) => job = rest,
                 (_, Err(error)) => return Err(error),
             }
         }
@@ -56,47 +56,47 @@ impl ShardStore {
 }
 
 /// The passes of the calculation, in their order.
-enum Pass {
+enum FootprintPass {
     Blocks,
     Keys,
     Fresh,
 }
 
 /// The calculation of one shard's footprint, in progress.
-struct Measuring {
+struct FootprintJob {
     access: Access,
-    pass: Pass,
-    tally: Tally,
-    blocks: Blocks,
-    scope: Scope,
-    walk: Walk,
+    pass: FootprintPass,
+    tally: FootprintTally,
+    blocks: BlockUsagePass,
+    scope: ScanScope,
+    walk: SeriesWalk,
     /// The bytes of the tables of series and of the tag index.
     index_bytes: u64,
     /// The deleted data that was not purged when the calculation began. A purge may end after its
     /// series were counted.
     unpurged: Option<Unpurged>,
     /// The fresh batches that are still to be counted.
-    fresh: Vec<Arc<Entry>>,
-    visited: Visited,
+    fresh: Vec<Arc<FreshBatch>>,
+    visited: VisitedSeriesLists,
     /// The memory of the tally.
     lease: Lease,
 }
 
-impl Measuring {
+impl FootprintJob {
     fn new(access: Access, unpurged: Option<Unpurged>) -> Self {
         let scope = ScanFilter::default().into();
         let config = &access.store.config;
         let fresh = access.slot.as_ref().map(|slot| slot.fresh().behind(Sequence(0)));
         Self {
-            pass: Pass::Blocks,
-            tally: Tally::default(),
-            blocks: Blocks::default(),
-            walk: Walk::new(&scope, config.scan_series),
+            pass: FootprintPass::Blocks,
+            tally: FootprintTally::default(),
+            blocks: BlockUsagePass::default(),
+            walk: SeriesWalk::new(&scope, config.scan_series),
             scope,
             index_bytes: 0,
             unpurged,
             fresh: fresh.unwrap_or_default(),
-            visited: Visited::default(),
+            visited: VisitedSeriesLists::default(),
             lease: access.store.reads().lease(),
             access,
         }
@@ -111,28 +111,28 @@ impl Measuring {
 
         let Self { access, tally, blocks, scope, walk, index_bytes, .. } = self;
         match self.pass {
-            Pass::Blocks => {
+            FootprintPass::Blocks => {
                 // `None` means that the shard has no file yet, which also ends the pass.
                 if access.read(|at| blocks.advance(at, tally))? != Some(false) {
                     self.fresh.retain(|entry| entry.sequence > blocks.applied);
-                    self.pass = Pass::Keys;
+                    self.pass = FootprintPass::Keys;
                 }
             }
-            Pass::Keys => {
+            FootprintPass::Keys => {
                 let has_ended = access.read(|at| {
                     *index_bytes = size_of_index(at)?;
                     walk.page(at, scope, |key, _| {
                         tally.add_stored_series(key);
-                        Ok(Visit::Done)
+                        Ok(VisitOutcome::Done)
                     })?;
-                    Ok(walk.at == Position::End)
+                    Ok(walk.at == WalkPosition::End)
                 })?;
                 if has_ended != Some(false) {
-                    self.pass = Pass::Fresh;
+                    self.pass = FootprintPass::Fresh;
                 }
             }
-            Pass::Fresh if self.fresh.is_empty() => return Ok(Some(self.finish())),
-            Pass::Fresh => self.count_fresh(),
+            FootprintPass::Fresh if self.fresh.is_empty() => return Ok(Some(self.finish())),
+            FootprintPass::Fresh => self.count_fresh(),
         }
 
         Ok(None)
@@ -180,7 +180,7 @@ impl Measuring {
     fn finish(&mut self) -> Footprint {
         let Access { store, slot, .. } = &self.access;
         let disk_bytes = slot.as_ref().map_or(0, |slot| store.disk_bytes(slot));
-        let files = tally::Files {
+        let files = tally::ShardFileTotals {
             disk_bytes,
             index_bytes: self.index_bytes,
             unpurged: self.unpurged.take(),
@@ -196,7 +196,7 @@ fn values_of(measurement: &EncodedMeasurement) -> u64 {
     columns.map(|column| column.present.count() as u64).sum()
 }
 
-fn size_of_index(at: Snapshot<'_>) -> heed::Result<u64> {
+fn size_of_index(at: ShardSnapshot<'_>) -> heed::Result<u64> {
     let tables = [&at.tables.series, &at.tables.ids, &at.tables.keys, &at.tables.index].into_iter();
     tables.map(|table| table.stat(at.txn).map(|stat| stat.non_free_page_size() as u64)).sum()
 }

@@ -6,11 +6,11 @@
 //! it is closed.
 //!
 //! Invariants: every wanted series that has an id when the walk passes its key is visited once,
-//! unless [`ActiveSeries`] has shown that it has no stored row in the time range of the read. The
-//! position of the walk is a key, never an id, because a rewritten shard has other ids. Selected
-//! ids are used only within one opening of the shard. A key decides nothing until a checksum or a
-//! second table has confirmed it, so a flipped bit cannot invent a series, or hide one that the
-//! read asks for by key.
+//! unless [`ActiveSeriesSearch`] has shown that it has no stored row in the time range of the read.
+//! The position of the walk is a key, never an id, because a rewritten shard has other ids.
+//! Selected ids are used only within one opening of the shard. A key decides nothing until a
+//! checksum or a second table has confirmed it, so a flipped bit cannot invent a series, or hide
+//! one that the read asks for by key.
 
 use std::{borrow::Cow, ops::Bound, sync::Arc};
 
@@ -18,16 +18,16 @@ use bytes::Bytes;
 use quorate_protocol::hash::series_hash;
 
 use super::{
-    access::Snapshot,
-    active_series::{ActiveSeries, Progress},
+    access::ShardSnapshot,
+    active_series::{ActiveSearchStep, ActiveSeriesSearch},
     memory::{CACHE_BYTES, Lease},
-    scope::Scope,
-    selections::{KEY_BYTES, Question, Selected, Series},
-    slicing::Slicing,
+    scope::ScanScope,
+    selections::{CandidateSeries, KEY_BYTES, SelectionKey, SeriesSelection},
+    slicing::HashRangeSearch,
 };
 use crate::format::{
     index::{set::IdSet, tag_search::TagSearch},
-    series::{self, Confirmer, InOrder, Lookup, SeriesId},
+    series::{self, InOrder, KeyConfirmer, SeriesId, SeriesLookup},
 };
 
 /// The number of series, wanted or not, that one read transaction visits. This takes some
@@ -41,7 +41,7 @@ const FEW_SERIES: usize = 64;
 
 /// The position of the walk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Position {
+pub(super) enum WalkPosition {
     /// Before the first series.
     Start,
     /// After the series with this key.
@@ -53,40 +53,40 @@ pub(super) enum Position {
 }
 
 /// The source of the series.
-enum Source {
+enum WalkSource {
     /// All keys of the measurement, or of the shard.
     Keys,
     /// The tag index is being read.
     Selecting(TagSearch),
     /// The table of hashes is being read, to select the series in a range of hashes.
-    Slicing(Slicing),
+    Slicing(HashRangeSearch),
     /// The keys of the selected ids are being read.
     Listing { ids: Vec<SeriesId>, done: usize, list: Vec<(Bytes, SeriesId)>, lease: Lease },
     /// The series are selected.
-    Selected(Arc<Selected>),
+    Selected(Arc<SeriesSelection>),
 }
 
 /// A walk over the stored series that a read wants.
-pub(super) struct Walk {
-    pub(super) at: Position,
-    source: Source,
-    /// The maximum number of series in a [`Series::List`].
+pub(super) struct SeriesWalk {
+    pub(super) at: WalkPosition,
+    source: WalkSource,
+    /// The maximum number of series in a [`CandidateSeries::List`].
     max_list: usize,
     /// The opening of the shard for which the ids are valid.
     opening: Option<u64>,
     /// The cache key of the selection from the tag index, if later pages may use it.
-    question: Option<Question>,
+    selection_key: Option<SelectionKey>,
     /// Whether the selection is worth caching.
     was_costly: bool,
     /// The search for the series that have rows in the time range, which lets the walk skip the
     /// others.
-    active: Option<ActiveSeries>,
+    active: Option<ActiveSeriesSearch>,
     /// Whether `source` was narrowed to the result of that search.
     is_narrowed: bool,
 }
 
 /// The result of visiting a series.
-pub(super) enum Visit {
+pub(super) enum VisitOutcome {
     /// The series is finished.
     Done,
     /// The series is finished, and the page is full.
@@ -99,14 +99,17 @@ pub(super) enum Visit {
     End,
 }
 
-impl Walk {
-    pub(super) fn new(scope: &Scope, max_list: usize) -> Self {
+impl SeriesWalk {
+    pub(super) fn new(scope: &ScanScope, max_list: usize) -> Self {
         Self {
-            at: scope.after.as_ref().map_or(Position::Start, |key| Position::After(key.to_vec())),
-            source: Source::Keys,
+            at: scope
+                .after
+                .as_ref()
+                .map_or(WalkPosition::Start, |key| WalkPosition::After(key.to_vec())),
+            source: WalkSource::Keys,
             max_list,
             opening: None,
-            question: None,
+            selection_key: None,
             was_costly: false,
             active: None,
             is_narrowed: false,
@@ -117,44 +120,46 @@ impl Walk {
     /// is over.
     pub(super) fn page(
         &mut self,
-        at: Snapshot<'_>,
-        scope: &Scope,
-        mut visit: impl FnMut(&[u8], SeriesId) -> heed::Result<Visit>,
+        at: ShardSnapshot<'_>,
+        scope: &ScanScope,
+        mut visit: impl FnMut(&[u8], SeriesId) -> heed::Result<VisitOutcome>,
     ) -> heed::Result<()> {
         if !self.select(at, scope)? {
             return Ok(());
         }
 
-        let Snapshot { txn, tables, time_slice, .. } = at;
-        let at = std::mem::replace(&mut self.at, Position::End);
+        let ShardSnapshot { txn, tables, time_slice, .. } = at;
+        let at = std::mem::replace(&mut self.at, WalkPosition::End);
         let first = scope.measurement.as_deref().unwrap_or_default();
         let bound = match &at {
-            Position::After(key) if **key >= *first => Bound::Excluded(key.as_slice()),
-            Position::Start | Position::After(_) => Bound::Included(first),
-            Position::At(key) => Bound::Included(key.as_slice()),
-            Position::End => return Ok(()),
+            WalkPosition::After(key) if **key >= *first => Bound::Excluded(key.as_slice()),
+            WalkPosition::Start | WalkPosition::After(_) => Bound::Included(first),
+            WalkPosition::At(key) => Bound::Included(key.as_slice()),
+            WalkPosition::End => return Ok(()),
         };
 
         let source = self.source.selected();
         let mut cursor = match source {
-            Some(Series::List(list)) => {
+            Some(CandidateSeries::List(list)) => {
                 let before = |(key, _): &(Bytes, SeriesId)| match bound {
                     Bound::Included(from) => &key[..] < from,
                     Bound::Excluded(from) => &key[..] <= from,
                     Bound::Unbounded => false,
                 };
-                Cursor::List(list.get(list.partition_point(before)..).unwrap_or_default().iter())
+                SeriesKeyIter::List(
+                    list.get(list.partition_point(before)..).unwrap_or_default().iter(),
+                )
             }
-            _ => Cursor::Keys(InOrder::new(txn, tables, bound)?.into()),
+            _ => SeriesKeyIter::Keys(InOrder::new(txn, tables, bound)?.into()),
         };
 
         // Setting `visits` to `SERIES_PER_TXN` ends the page after the current series.
         let mut visits = 0;
-        let mut confirmer = Confirmer::default();
+        let mut confirmer = KeyConfirmer::default();
         while let Some((key, id)) = cursor.next()? {
             // The keys of a list were checked when it was made.
-            let is_listed = matches!(source, Some(Series::List(_)));
-            let may_want = !matches!(source, Some(Series::Set(ids)) if !ids.contains(id));
+            let is_listed = matches!(source, Some(CandidateSeries::List(_)));
+            let may_want = !matches!(source, Some(CandidateSeries::Set(ids)) if !ids.contains(id));
             if may_want && !cursor.is_confirmed() {
                 confirmer.confirm(txn, tables, &key, id)?;
             }
@@ -166,24 +171,25 @@ impl Walk {
             visits += 1;
             if is_listed || (may_want && scope.wants(&key)) {
                 match visit(&key, id)? {
-                    Visit::Done => {}
-                    Visit::Full => visits = SERIES_PER_TXN,
-                    Visit::Idle { is_full } => {
-                        let is_due = self.active.as_mut().is_some_and(ActiveSeries::count_idle);
+                    VisitOutcome::Done => {}
+                    VisitOutcome::Full => visits = SERIES_PER_TXN,
+                    VisitOutcome::Idle { is_full } => {
+                        let is_due =
+                            self.active.as_mut().is_some_and(ActiveSeriesSearch::count_idle);
                         if is_due || is_full {
                             visits = SERIES_PER_TXN;
                         }
                     }
-                    Visit::Unfinished => {
-                        self.at = Position::At(key.into_owned());
+                    VisitOutcome::Unfinished => {
+                        self.at = WalkPosition::At(key.into_owned());
                         return Ok(());
                     }
-                    Visit::End => return Ok(()),
+                    VisitOutcome::End => return Ok(()),
                 }
             }
 
             if visits >= SERIES_PER_TXN || (may_want && time_slice.is_over()) {
-                self.at = Position::After(key.into_owned());
+                self.at = WalkPosition::After(key.into_owned());
                 return Ok(());
             }
         }
@@ -192,13 +198,13 @@ impl Walk {
 
     /// Whether the walk visits only the few wanted series. The selection must be complete.
     pub(super) fn is_short(&self) -> bool {
-        matches!(self.source.selected(), Some(Series::List(_)))
+        matches!(self.source.selected(), Some(CandidateSeries::List(_)))
     }
 
     /// The ascending ids of the series that the walk visits, if they are few. The selection must be
     /// complete.
     pub(super) fn ids(&self) -> Option<Arc<[SeriesId]>> {
-        let Some(Series::List(list)) = self.source.selected() else { return None };
+        let Some(CandidateSeries::List(list)) = self.source.selected() else { return None };
         (list.len() <= FEW_SERIES).then(|| {
             let mut ids: Vec<_> = list.iter().map(|(_, id)| *id).collect();
             ids.sort_unstable();
@@ -207,38 +213,42 @@ impl Walk {
     }
 
     /// Whether a series may be wanted, as far as the selection shows.
-    pub(super) fn may_want(&self, at: Snapshot<'_>, id: SeriesId) -> bool {
+    pub(super) fn may_want(&self, at: ShardSnapshot<'_>, id: SeriesId) -> bool {
         self.opening != Some(at.shard.opening())
-            || !matches!(self.source.selected(), Some(Series::Set(ids)) if !ids.contains(id))
+            || !matches!(self.source.selected(), Some(CandidateSeries::Set(ids)) if !ids.contains(id))
     }
 
     /// Continues to select series through the tag index, the table of hashes or the blocks. Returns
     /// whether the selection is complete.
-    pub(super) fn select(&mut self, at: Snapshot<'_>, scope: &Scope) -> heed::Result<bool> {
-        let Snapshot { txn, tables, time_slice, memory, .. } = at;
+    pub(super) fn select(
+        &mut self,
+        at: ShardSnapshot<'_>,
+        scope: &ScanScope,
+    ) -> heed::Result<bool> {
+        let ShardSnapshot { txn, tables, time_slice, memory, .. } = at;
 
         // On the first call, and after the file was reopened, the selection starts from scratch.
         if self.opening.replace(at.shard.opening()) != Some(at.shard.opening()) {
-            (self.source, self.question) = Source::new(at, scope)?;
-            self.active = ActiveSeries::new(at.runs, &scope.times);
+            (self.source, self.selection_key) = WalkSource::new(at, scope)?;
+            self.active = ActiveSeriesSearch::new(at.runs, &scope.times);
             self.is_narrowed = false;
         }
 
         // Switch to the series that have rows in the time range, once that search has ended.
         if let Some(active) = &mut self.active {
             match active.advance(at)? {
-                Progress::NotDue => {}
-                Progress::Paused => return Ok(false),
-                Progress::Found(ids) => self.narrow(ids, at, scope),
-                Progress::Abandoned => self.active = None,
+                ActiveSearchStep::NotDue => {}
+                ActiveSearchStep::Paused => return Ok(false),
+                ActiveSearchStep::Found(ids) => self.narrow(ids, at, scope),
+                ActiveSearchStep::Abandoned => self.active = None,
             }
         }
 
         // Continue the search in the index, for a bounded time in this transaction.
         for advances in 1.. {
             let selected = match &mut self.source {
-                Source::Selecting(selection) => selection.advance(txn, &tables.index)?,
-                Source::Slicing(slicing) => slicing.advance(txn, tables)?,
+                WalkSource::Selecting(selection) => selection.advance(txn, &tables.index)?,
+                WalkSource::Slicing(slicing) => slicing.advance(txn, tables)?,
                 _ => break,
             };
             if let Some(ids) = selected {
@@ -246,14 +256,14 @@ impl Walk {
                 break;
             }
             self.was_costly = true;
-            let is_slicing = matches!(self.source, Source::Slicing(_));
+            let is_slicing = matches!(self.source, WalkSource::Slicing(_));
             if is_slicing || advances == ADVANCES_PER_TXN || time_slice.is_over_now() {
                 return Ok(false);
             }
         }
 
         // A short selection becomes a sorted list of keys.
-        let Source::Listing { ids, done, list, lease } = &mut self.source else {
+        let WalkSource::Listing { ids, done, list, lease } = &mut self.source else {
             return Ok(true);
         };
 
@@ -264,7 +274,7 @@ impl Walk {
                 if std::mem::take(&mut self.is_narrowed) {
                     // A block had this id, so a purge or damage has removed its key. Return to the
                     // full walk, which tells those cases apart.
-                    (self.source, self.question) = Source::new(at, scope)?;
+                    (self.source, self.selection_key) = WalkSource::new(at, scope)?;
                     return Ok(false);
                 }
                 // An interrupted fold may have reserved an id that no series has.
@@ -288,22 +298,28 @@ impl Walk {
         list.sort_unstable();
         list.dedup();
         let lease = std::mem::replace(lease, memory.lease());
-        self.finish(Selected::new(Series::List(list), lease), at, scope.after.clone());
+        self.finish(
+            SeriesSelection::new(CandidateSeries::List(list), lease),
+            at,
+            scope.after.clone(),
+        );
         Ok(true)
     }
 
     /// Keeps only some of the selected series for the rest of the walk. The result depends on the
     /// read's time range, so it is not cached.
-    fn narrow(&mut self, mut ids: IdSet, at: Snapshot<'_>, scope: &Scope) {
+    fn narrow(&mut self, mut ids: IdSet, at: ShardSnapshot<'_>, scope: &ScanScope) {
         self.active = None;
         self.is_narrowed = true;
         match self.source.selected() {
-            Some(Series::List(list)) => {
+            Some(CandidateSeries::List(list)) => {
                 let list = list.iter().filter(|(_, id)| ids.contains(*id)).cloned().collect();
-                self.source =
-                    Source::Selected(Selected::new(Series::List(list), at.memory.lease()));
+                self.source = WalkSource::Selected(SeriesSelection::new(
+                    CandidateSeries::List(list),
+                    at.memory.lease(),
+                ));
             }
-            Some(Series::Set(selected)) => {
+            Some(CandidateSeries::Set(selected)) => {
                 ids.intersect(selected);
                 self.take(ids, at, scope);
             }
@@ -312,7 +328,7 @@ impl Walk {
     }
 
     /// Lists the keys of the selected ids, unless they are too many or there is no memory for them.
-    fn take(&mut self, ids: IdSet, at: Snapshot<'_>, scope: &Scope) {
+    fn take(&mut self, ids: IdSet, at: ShardSnapshot<'_>, scope: &ScanScope) {
         let count = ids.len();
         let mut lease = at.memory.lease();
         self.was_costly |= count > FEW_SERIES;
@@ -321,24 +337,29 @@ impl Walk {
         let is_kept = scope.after.is_none() || bytes <= at.memory.selections.max_bytes();
         if count <= self.max_list && (bytes <= CACHE_BYTES || (is_kept && lease.cover(bytes))) {
             let ids = ids.iter().collect();
-            self.source = Source::Listing { ids, done: 0, list: Vec::new(), lease };
+            self.source = WalkSource::Listing { ids, done: 0, list: Vec::new(), lease };
         } else {
-            self.finish(Selected::new(Series::Set(ids), lease), at, None);
+            self.finish(SeriesSelection::new(CandidateSeries::Set(ids), lease), at, None);
         }
     }
 
     /// Makes `selected` the source of the walk, and caches it if it was costly to find.
-    fn finish(&mut self, selected: Arc<Selected>, at: Snapshot<'_>, after: Option<Bytes>) {
-        if let Some(question) = self.question.take().filter(|_| self.was_costly) {
-            at.memory.selections.insert(question, after, Arc::clone(&selected));
+    fn finish(
+        &mut self,
+        selected: Arc<SeriesSelection>,
+        at: ShardSnapshot<'_>,
+        after: Option<Bytes>,
+    ) {
+        if let Some(selection_key) = self.selection_key.take().filter(|_| self.was_costly) {
+            at.memory.selections.insert(selection_key, after, Arc::clone(&selected));
         }
-        self.source = Source::Selected(selected);
+        self.source = WalkSource::Selected(selected);
     }
 }
 
-impl Source {
+impl WalkSource {
     /// The selected series, once the selection is complete. `None` stands for all.
-    fn selected(&self) -> Option<&Series> {
+    fn selected(&self) -> Option<&CandidateSeries> {
         match self {
             Self::Selected(selected) => Some(&selected.series),
             _ => None,
@@ -347,12 +368,12 @@ impl Source {
 
     /// Chooses the source for a scope. Also returns the cache key if the source searches the tag
     /// index.
-    fn new(at: Snapshot<'_>, scope: &Scope) -> heed::Result<(Self, Option<Question>)> {
-        let Snapshot { txn, tables, memory, .. } = at;
+    fn new(at: ShardSnapshot<'_>, scope: &ScanScope) -> heed::Result<(Self, Option<SelectionKey>)> {
+        let ShardSnapshot { txn, tables, memory, .. } = at;
         if !scope.series.is_empty() {
             let keys = scope.series.iter();
             let mut lookups: Vec<_> =
-                keys.map(|key| Lookup { hash: series_hash(key), key, id: 0 }).collect();
+                keys.map(|key| SeriesLookup { hash: series_hash(key), key, id: 0 }).collect();
             series::find(txn, tables, &mut lookups)?;
             for missed in lookups.iter().filter(|lookup| lookup.id == 0) {
                 series::confirm_absent(txn, tables, missed.key)?;
@@ -365,22 +386,22 @@ impl Source {
         }
         let name = scope.measurement.as_ref();
         let Some(selection) = name.and_then(|name| TagSearch::new(name, &scope.condition)) else {
-            return Ok((Slicing::new(scope.slice).map_or(Self::Keys, Self::Slicing), None));
+            return Ok((HashRangeSearch::new(scope.slice).map_or(Self::Keys, Self::Slicing), None));
         };
-        let question = Question::new(at, scope);
-        let known = question
+        let selection_key = SelectionKey::new(at, scope);
+        let known = selection_key
             .as_ref()
-            .and_then(|question| memory.selections.get(question, scope.after.as_ref()));
+            .and_then(|selection_key| memory.selections.get(selection_key, scope.after.as_ref()));
         if let Some(known) = known {
             return Ok((Self::Selected(known), None));
         }
         metrics::counter!("quorate_shard_index_selections_total").increment(1);
-        Ok((Self::Selecting(selection), question))
+        Ok((Self::Selecting(selection), selection_key))
     }
 }
 
 /// Whether this key and all later ones belong to other measurements than the wanted one.
-fn is_after_measurement(scope: &Scope, key: &[u8]) -> bool {
+fn is_after_measurement(scope: &ScanScope, key: &[u8]) -> bool {
     scope.measurement.as_ref().is_some_and(|measurement| {
         // The keys of the measurement continue with a comma or end here. Keys that continue with a
         // lower byte belong to other measurements, but sort among them.
@@ -390,12 +411,12 @@ fn is_after_measurement(scope: &Scope, key: &[u8]) -> bool {
 }
 
 /// Iterates over series in the order of their keys, from the table or from a selected list.
-enum Cursor<'a> {
+enum SeriesKeyIter<'a> {
     Keys(Box<InOrder<'a>>),
     List(std::slice::Iter<'a, (Bytes, SeriesId)>),
 }
 
-impl<'a> Cursor<'a> {
+impl<'a> SeriesKeyIter<'a> {
     /// Whether the last key is known to be intact.
     fn is_confirmed(&self) -> bool {
         match self {

@@ -38,7 +38,7 @@ const ENTRY_WINDOWS: u64 = 32;
 /// The memory of a miss, and of an entry apart from its lists, with their share of a tree that is
 /// half full.
 const MISS_BYTES: usize = 32;
-const ENTRY_BYTES: usize = 2 * size_of::<Entry>() + 128;
+const ENTRY_BYTES: usize = 2 * size_of::<WindowCacheEntry>() + 128;
 /// A block may evict other entries this many seconds after its first miss.
 const PROBATION_S: u32 = 20;
 /// The seconds after which an unused entry or a miss is forgotten. Clients have changed their seed
@@ -49,7 +49,7 @@ const EXPIRY_INTERVAL_S: u32 = 300;
 
 /// A block of one series, whose checksum was verified.
 #[derive(PartialEq, Eq, Hash)]
-pub(super) struct Block {
+pub(super) struct BlockIdentity {
     /// The ids of its run and its series are unique only within one opening of a shard.
     pub(super) opening: u64,
     pub(super) key: BlockKey,
@@ -57,43 +57,43 @@ pub(super) struct Block {
 }
 
 #[derive(PartialEq, Eq, Hash)]
-struct Key {
-    block: Block,
+struct WindowCacheKey {
+    block: BlockIdentity,
     reduction: Arc<Reduction>,
     /// See [`Grid::signature`].
     grid: Vec<i64>,
 }
 
-struct Entry {
-    key: Key,
+struct WindowCacheEntry {
+    key: WindowCacheKey,
     recording: Arc<Recording>,
     bytes: usize,
-    /// The value of `State::now` at the last use.
+    /// The value of `WindowCacheState::now` at the last use.
     used: u32,
 }
 
 /// The result of looking up a block in the cache.
-pub(super) enum Lookup {
+pub(super) enum WindowCacheLookup {
     Hit(Arc<Recording>),
     /// The block is not cached, and the caller should record its aggregates.
-    Vacant(Vacancy),
+    Vacant(VacantWindowEntry),
 }
 
 /// A cache entry that waits for its recording.
-pub(super) struct Vacancy {
+pub(super) struct VacantWindowEntry {
     hash: u64,
-    key: Key,
+    key: WindowCacheKey,
     may_evict: bool,
 }
 
 /// The recordings of all shards.
 #[derive(Default)]
-pub(crate) struct WindowCache(Mutex<State>);
+pub(crate) struct WindowCache(Mutex<WindowCacheState>);
 
 /// Both maps are ordered by the hash of the key, so a random number finds a random item.
 #[derive(Default)]
-struct State {
-    entries: BTreeMap<u64, Entry>,
+struct WindowCacheState {
+    entries: BTreeMap<u64, WindowCacheEntry>,
     /// When each block was first missed.
     misses: BTreeMap<u64, u32>,
     /// The memory of the entries, and its limit.
@@ -111,13 +111,13 @@ impl WindowCache {
     /// if it is not cached, and should not be recorded.
     pub(super) fn look_up(
         &self,
-        block: Block,
+        block: BlockIdentity,
         rows: usize,
         first: i64,
         last: i64,
         reduction: &Arc<Reduction>,
         grid: &Grid,
-    ) -> Option<Lookup> {
+    ) -> Option<WindowCacheLookup> {
         // Do not cache a block with too few rows in each window.
         let windows = last.abs_diff(first).checked_div(grid.every()).unwrap_or(0);
         if rows as u64 / MIN_WINDOW_ROWS[usize::from(block.checksum[0]) % MIN_WINDOW_ROWS.len()]
@@ -126,14 +126,17 @@ impl WindowCache {
             return None;
         }
 
-        let key =
-            Key { block, reduction: Arc::clone(reduction), grid: grid.signature((first, last)) };
+        let key = WindowCacheKey {
+            block,
+            reduction: Arc::clone(reduction),
+            grid: grid.signature((first, last)),
+        };
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&key);
         let state = &mut *self.0.locked();
 
         if let Some(entry) = state.entries.get_mut(&hash).filter(|entry| entry.key == key) {
             entry.used = state.now;
-            return Some(Lookup::Hit(Arc::clone(&entry.recording)));
+            return Some(WindowCacheLookup::Hit(Arc::clone(&entry.recording)));
         }
 
         // Apply the admission policy that the header of this file describes.
@@ -148,12 +151,16 @@ impl WindowCache {
                 && state.bytes < state.max_bytes / 4
         };
 
-        is_wanted.then_some(Lookup::Vacant(Vacancy { hash, key, may_evict }))
+        is_wanted.then_some(WindowCacheLookup::Vacant(VacantWindowEntry { hash, key, may_evict }))
     }
 
     /// Stores a recording if it fits, or if it may evict others and takes at most an eighth of the
     /// cache.
-    pub(super) fn insert(&self, Vacancy { hash, key, may_evict }: Vacancy, recording: Recording) {
+    pub(super) fn insert(
+        &self,
+        VacantWindowEntry { hash, key, may_evict }: VacantWindowEntry,
+        recording: Recording,
+    ) {
         let bytes =
             ENTRY_BYTES + recording.bytes() + key.reduction.bytes() + 8 * key.grid.capacity();
         let mut state = self.0.locked();
@@ -161,7 +168,8 @@ impl WindowCache {
         if bytes > room && !(may_evict && bytes <= state.max_bytes / 8) {
             return;
         }
-        let entry = Entry { key, recording: Arc::new(recording), bytes, used: state.now };
+        let entry =
+            WindowCacheEntry { key, recording: Arc::new(recording), bytes, used: state.now };
         let replaced = state.entries.insert(hash, entry).map_or(0, |old| old.bytes);
         state.bytes = state.bytes + bytes - replaced;
         state.misses.remove(&hash);
@@ -193,7 +201,7 @@ impl WindowCache {
     }
 }
 
-impl State {
+impl WindowCacheState {
     /// Evicts random entries and misses until both are within their limits.
     fn trim(&mut self) {
         while self.bytes > self.max_bytes

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorate_protocol::id::{Sequence, ShardId};
 
-use crate::{Inner, ShardError, ShardStore};
+use crate::{ShardError, ShardStore, StoreState};
 
 impl ShardStore {
     /// The last journal record that a shard has taken.
@@ -34,7 +34,7 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     fn forget(
         &self,
         shard: ShardId,

@@ -7,8 +7,8 @@ use std::{fs, os::unix::fs::MetadataExt, path::Path, sync::Arc};
 
 use quorate_protocol::boxed;
 
-use super::slot::Slot;
-use crate::{Inner, ShardSize, ShardStore};
+use super::slot::ShardStateSlot;
+use crate::{ShardSize, ShardStore, StoreState};
 
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
@@ -33,9 +33,9 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     /// The bytes of a shard's directory. This call blocks.
-    pub(crate) fn disk_bytes(&self, slot: &Slot) -> u64 {
+    pub(crate) fn disk_bytes(&self, slot: &ShardStateSlot) -> u64 {
         // The cached size is used, and a new one is kept, only while the shard is closed and no
         // compaction runs. That is checked again after the measurement.
         let is_resting = || !self.open.is_open(slot.id) && !slot.is_merging();

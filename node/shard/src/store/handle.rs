@@ -22,29 +22,29 @@ use std::{
 use heed::{RoTxn, RwTxn};
 use quorate_memory::MutexExt;
 
-use super::{outline::Outline, slot::StoredSize, versions::VersionCache};
+use super::{outline::StoredOutline, slot::StoredSize, versions::VersionCache};
 use crate::{
     compact::draft,
     config::Config,
     error::ShardError,
     format::{
-        block::{RowGroup, Shared, VersionTable},
+        block::{RowGroup, SharedRunParts, VersionTable},
         checksum::{self, TableId},
         directory,
         run::{self, BlockKey, RunEntries},
         series,
-        state::{self, Run, StateRecord},
-        summary::{self, FileStamp, PurgeMark, Summary},
+        state::{self, SortedRun, StateRecord},
+        summary::{self, FileStamp, PurgeMark, ShardSummary},
     },
     lmdb::{EnvError, EnvLimits, Environment, Table, is_uninitialized, remove_lock},
-    write::series_cache::{Caches, SeriesCache},
+    write::series_cache::{SeriesCache, SeriesCacheContext},
 };
 
 /// The stored names of a shard's tables, in the order in which they are created.
 pub(crate) const NAMES: [&str; 6] = ["runs", "series", "ids", "keys", "index", "state"];
 
 /// The LMDB tables of a shard. Each field has the stored name of its table.
-pub(crate) struct Tables {
+pub(crate) struct ShardTables {
     /// The blocks of all runs; see [`run`].
     pub(crate) runs: Table,
     /// The id of each series, by the hash of its key; see [`series`].
@@ -59,7 +59,7 @@ pub(crate) struct Tables {
     pub(crate) state: Table,
 }
 
-impl Tables {
+impl ShardTables {
     /// Names the tables that were opened in the order of [`NAMES`].
     const fn new(opened: &[Table; NAMES.len()]) -> Self {
         let [runs, series, ids, keys, index, state] = *opened;
@@ -83,7 +83,7 @@ impl Tables {
     }
 }
 
-/// The LMDB environment of a shard. Its transactions get the tables by name, as [`Tables`].
+/// The LMDB environment of a shard. Its transactions get the tables by name, as [`ShardTables`].
 pub(crate) struct ShardEnv(Environment<{ NAMES.len() }>);
 
 impl ShardEnv {
@@ -95,25 +95,25 @@ impl ShardEnv {
     /// See [`Environment::read`].
     pub(crate) fn read<T, E: From<EnvError>>(
         &self,
-        body: impl FnOnce(&RoTxn<'_>, &Tables) -> Result<T, E>,
+        body: impl FnOnce(&RoTxn<'_>, &ShardTables) -> Result<T, E>,
     ) -> Result<T, E> {
-        self.0.read(|txn, opened| body(txn, &Tables::new(opened)))
+        self.0.read(|txn, opened| body(txn, &ShardTables::new(opened)))
     }
 
     /// See [`Environment::read_long`].
     pub(crate) fn read_long<T, E: From<EnvError>>(
         &self,
-        body: impl FnOnce(&RoTxn<'_>, &Tables) -> Result<T, E>,
+        body: impl FnOnce(&RoTxn<'_>, &ShardTables) -> Result<T, E>,
     ) -> Result<T, E> {
-        self.0.read_long(|txn, opened| body(txn, &Tables::new(opened)))
+        self.0.read_long(|txn, opened| body(txn, &ShardTables::new(opened)))
     }
 
     /// See [`Environment::write`].
     pub(crate) fn write<T>(
         &self,
-        mut body: impl FnMut(&mut RwTxn<'_>, &Tables) -> heed::Result<T>,
+        mut body: impl FnMut(&mut RwTxn<'_>, &ShardTables) -> heed::Result<T>,
     ) -> Result<T, EnvError> {
-        self.0.write(|txn, opened| body(txn, &Tables::new(opened)))
+        self.0.write(|txn, opened| body(txn, &ShardTables::new(opened)))
     }
 }
 
@@ -160,7 +160,7 @@ pub(crate) struct OpenShard {
     /// The number of write transactions of this opening that have ended.
     writes: AtomicU64,
     /// The last outline, with the number of writes that it covers.
-    outline: Mutex<Option<(u64, Arc<Outline>)>>,
+    outline: Mutex<Option<(u64, Arc<StoredOutline>)>>,
 }
 
 /// Protects a run from garbage collection while it is being written.
@@ -202,8 +202,8 @@ impl OpenShard {
         is_stored: bool,
         config: Config,
         opening: u64,
-        outline: Option<Arc<Outline>>,
-        caches: &Caches,
+        outline: Option<Arc<StoredOutline>>,
+        caches: &SeriesCacheContext,
         version_cache: Arc<VersionCache>,
     ) -> Result<Self, ShardError> {
         draft::remove(&path)?;
@@ -242,11 +242,15 @@ impl OpenShard {
 
     /// Closes the environment. If `trusted` says that no sync has failed, it leaves a valid summary
     /// and returns the outline.
-    pub(crate) fn close(self, trusted: bool, purged: Option<PurgeMark>) -> Option<Arc<Outline>> {
+    pub(crate) fn close(
+        self,
+        trusted: bool,
+        purged: Option<PurgeMark>,
+    ) -> Option<Arc<StoredOutline>> {
         if !trusted {
             return None;
         }
-        let summary = Summary { purged, ..self.summary().ok()? };
+        let summary = ShardSummary { purged, ..self.summary().ok()? };
         let outline = self.outline().ok();
         let is_finished =
             self.env.is_writable() && self.state().ok()?.runs.iter().any(|run| run.dense);
@@ -347,10 +351,10 @@ impl OpenShard {
     }
 
     /// The summary that the next start needs, without the purge mark, which the file does not have.
-    pub(crate) fn summary(&self) -> Result<Summary, ShardError> {
+    pub(crate) fn summary(&self) -> Result<ShardSummary, ShardError> {
         let state = self.state()?;
         let stored = self.stored()?;
-        Ok(Summary {
+        Ok(ShardSummary {
             applied: state.applied,
             highest_version: state.highest_version,
             stored,
@@ -359,13 +363,13 @@ impl OpenShard {
     }
 
     /// The outline, if it was made after the last write.
-    pub(crate) fn known_outline(&self) -> Option<Arc<Outline>> {
+    pub(crate) fn known_outline(&self) -> Option<Arc<StoredOutline>> {
         let (writes, outline) = self.outline.locked().clone()?;
         (writes == self.writes.load(Ordering::Acquire)).then_some(outline)
     }
 
     /// The outline, which is made from the tables if it is not known.
-    pub(crate) fn outline(&self) -> Result<Arc<Outline>, ShardError> {
+    pub(crate) fn outline(&self) -> Result<Arc<StoredOutline>, ShardError> {
         if let Some(outline) = self.known_outline() {
             return Ok(outline);
         }
@@ -375,7 +379,8 @@ impl OpenShard {
         self.check_if_small()?;
         let outline = Arc::new(self.env.read(|txn, tables| {
             let runs = self.state_in(txn, tables)?.runs;
-            Outline::of(txn, tables, &runs).map_err(|error| ShardError::from(self.env.wrap(error)))
+            StoredOutline::of(txn, tables, &runs)
+                .map_err(|error| ShardError::from(self.env.wrap(error)))
         })?);
         *self.outline.locked() = Some((writes, Arc::clone(&outline)));
         Ok(outline)
@@ -406,7 +411,7 @@ impl OpenShard {
 
     /// Whether there are blocks of a dead run, which is neither live nor being written. `among`
     /// limits the search to some runs.
-    pub(crate) fn has_dead(&self, among: Option<&[Run]>) -> Result<bool, ShardError> {
+    pub(crate) fn has_dead(&self, among: Option<&[SortedRun]>) -> Result<bool, ShardError> {
         self.env.read(|txn, tables| {
             let state = self.state_in(txn, tables)?;
             let is_kept = |run| self.is_kept(&state, among, run);
@@ -416,7 +421,7 @@ impl OpenShard {
 
     /// Whether a run must not be deleted: it is live, is being written, or is not listed in
     /// `among`.
-    fn is_kept(&self, state: &StateRecord, among: Option<&[Run]>, run: u32) -> bool {
+    fn is_kept(&self, state: &StateRecord, among: Option<&[SortedRun]>, run: u32) -> bool {
         let is_other = among.is_some_and(|among| among.iter().all(|candidate| candidate.id != run));
         is_other || state.is_live(run) || self.is_building(run)
     }
@@ -424,7 +429,7 @@ impl OpenShard {
     /// Commits a transaction, and keeps the checksum valid. `body` must record its changes in it.
     pub(crate) fn write<T>(
         &self,
-        mut body: impl FnMut(&mut RwTxn<'_>, &Tables) -> heed::Result<T>,
+        mut body: impl FnMut(&mut RwTxn<'_>, &ShardTables) -> heed::Result<T>,
     ) -> Result<T, EnvError> {
         // The first write makes the summary outdated.
         if !self.env.is_writable() {
@@ -439,7 +444,7 @@ impl OpenShard {
     }
 
     /// Deletes as many blocks of dead runs as fit into one transaction.
-    pub(crate) fn delete_dead(&self, among: Option<&[Run]>) -> Result<(), EnvError> {
+    pub(crate) fn delete_dead(&self, among: Option<&[SortedRun]>) -> Result<(), EnvError> {
         let max = self.config.txn_bytes;
         self.write(|txn, tables| {
             // Read the state within the transaction, so that no run can become live in between.
@@ -454,7 +459,7 @@ impl OpenShard {
     pub(crate) fn versions_in(
         &self,
         txn: &RoTxn<'_>,
-        tables: &Tables,
+        tables: &ShardTables,
         run: u32,
     ) -> heed::Result<Option<VersionTable>> {
         match self.versions.locked().get(&run).map(|known| known.as_ref().map(Weak::upgrade)) {
@@ -488,10 +493,13 @@ impl OpenShard {
         &self,
         run: u32,
         table: Option<&VersionTable>,
-        read: impl FnOnce(Shared<'_>) -> T,
+        read: impl FnOnce(SharedRunParts<'_>) -> T,
     ) -> Result<T, EnvError> {
         self.env.read(|txn, tables| {
-            Ok(read(Shared { table, entries: &RunEntries { txn, runs: &tables.runs, run } }))
+            Ok(read(SharedRunParts {
+                table,
+                entries: &RunEntries { txn, runs: &tables.runs, run },
+            }))
         })
     }
 
@@ -519,7 +527,7 @@ impl OpenShard {
     pub(crate) fn state_in(
         &self,
         txn: &RoTxn<'_>,
-        tables: &Tables,
+        tables: &ShardTables,
     ) -> Result<StateRecord, ShardError> {
         state::read(txn, tables).map_err(|error| self.env.wrap(error))?.ok_or_else(|| {
             let why = "its state record is damaged";

@@ -9,8 +9,8 @@ use std::{sync::Arc, time::Duration};
 use quorate_protocol::{boxed, id::ShardId};
 use tokio::time::sleep;
 
-use super::{registry::Unused, slot::Slot};
-use crate::{Inner, ShardStore, executor::Stopped, lmdb};
+use super::{registry::UnusedShard, slot::ShardStateSlot};
+use crate::{ShardStore, StoreState, executor::Stopped, lmdb};
 
 /// The time between two *sweeps*, the regular searches for unused shards.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
@@ -22,7 +22,7 @@ const UNUSED_SWEEPS: u32 = 9;
 const PRESENCE_SWEEPS: u64 = 6;
 
 /// Sweeps the pool, and refills the reserve of disk space, until the store is closed.
-pub(crate) async fn close_unused(store: Arc<Inner>) {
+pub(crate) async fn close_unused(store: Arc<StoreState>) {
     let mut sweeps = 0_u64;
     while store.cancel.run_until_cancelled(sleep(SWEEP_INTERVAL)).await.is_some() {
         store.repair_threads.end_idle().await;
@@ -42,7 +42,7 @@ pub(crate) async fn close_unused(store: Arc<Inner>) {
 }
 
 impl ShardStore {
-    /// Closes a shard after one-time work on it; see [`Inner::close_unwritten`].
+    /// Closes a shard after one-time work on it; see [`StoreState::close_unwritten`].
     #[boxed]
     pub async fn close_unwritten(&self, shard: ShardId) -> Result<(), Stopped> {
         let Some(slot) = self.inner.slot(shard) else { return Ok(()) };
@@ -51,11 +51,11 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     /// Closes a shard at once, unless it is in use or has rows to fold. A shard that is open for
     /// writing takes up to 2 MiB, so work that passes through many shards cannot leave them to the
     /// next sweep.
-    pub(crate) fn close_unwritten(&self, slot: &Slot) {
+    pub(crate) fn close_unwritten(&self, slot: &ShardStateSlot) {
         if slot.fresh().first().is_none() {
             self.open.close_idle(slot.id);
         }
@@ -80,7 +80,7 @@ impl Inner {
     }
 
     /// Whether an unused shard should be closed now.
-    fn is_due(&self, unused: &Unused) -> bool {
+    fn is_due(&self, unused: &UnusedShard) -> bool {
         let is_over = || self.slot(unused.id).is_some_and(|slot| slot.is_over());
         let is_costly = unused.is_writable || unused.is_large;
         // If a shard gets little data, closing it between its folds would write as much as the

@@ -39,7 +39,7 @@ pub fn further_shard_files(limit: Option<u64>) -> u64 {
 
 /// The limits of a pool.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
+pub(crate) struct OpenShardLimits {
     /// The number of shards that may be open regardless of memory.
     pub(crate) assured: usize,
     /// The maximum number of open shards.
@@ -54,7 +54,7 @@ pub(crate) struct Limits {
     pub(crate) address_bytes: usize,
 }
 
-impl Limits {
+impl OpenShardLimits {
     pub(super) fn of(config: &Config) -> Self {
         Self::within(config, getrlimit(Resource::Nofile).current, lmdb::address_space() as u64)
     }
@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn shards_leave_descriptors_and_address_space_under_low_limits() {
-        let within = |files, addresses| Limits::within(&Config::default(), Some(files), addresses);
+        let within =
+            |files, addresses| OpenShardLimits::within(&Config::default(), Some(files), addresses);
         for files in [256, 512, 1_024] {
             let limits = within(files, 1 << 47);
             assert!((limits.most + 2 * limits.writable) as u64 <= files * 3 / 8, "{limits:?}");

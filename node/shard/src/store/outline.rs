@@ -14,10 +14,10 @@ use heed::RoTxn;
 use quorate_protocol::{message::Spanned, point::key::measurement_of};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::handle::Tables;
+use super::handle::ShardTables;
 use crate::format::{
-    series::{Confirmer, InOrder},
-    state::Run,
+    series::{InOrder, KeyConfirmer},
+    state::SortedRun,
 };
 
 /// The memory for the keys of one outline. It is enough for some dozens of measurements.
@@ -31,26 +31,26 @@ const MAX_STEPS: usize = 8;
 
 /// The time range and the first series keys of a shard's stored rows.
 #[derive(Debug)]
-pub(crate) struct Outline {
+pub(crate) struct StoredOutline {
     /// The time range and the number of the rows.
     pub(crate) span: Spanned,
     /// Series keys in ascending order. They include the first key of each measurement, up to the
     /// last measurement that fits.
     firsts: Box<[Bytes]>,
-    omitted: Omitted,
+    omitted: OmittedNamesFilter,
 }
 
 /// A Bloom filter of the measurements that do not fit into an outline. Without it, one measurement
 /// too many would make a read of an absent measurement open every shard.
 #[derive(Debug)]
-struct Omitted {
+struct OmittedNamesFilter {
     bits: [u8; 32],
     /// The seed differs between shards, so that a name does not pass the filters of all of them at
     /// once.
     seed: u64,
 }
 
-impl Omitted {
+impl OmittedNamesFilter {
     /// The byte and the bit of a name.
     fn bit_of(&self, name: &[u8]) -> (usize, u8) {
         let hash = xxh3_64_with_seed(name, self.seed) as u8;
@@ -71,13 +71,17 @@ impl Omitted {
     }
 }
 
-impl Outline {
-    pub(super) fn of(txn: &RoTxn<'_>, tables: &Tables, runs: &[Run]) -> heed::Result<Self> {
+impl StoredOutline {
+    pub(super) fn of(
+        txn: &RoTxn<'_>,
+        tables: &ShardTables,
+        runs: &[SortedRun],
+    ) -> heed::Result<Self> {
         let span = span_of(runs);
         let mut firsts = Vec::new();
         let mut bytes = 0;
         let mut noted = 0;
-        let mut omitted = Omitted { bits: [0; 32], seed: span.from.cast_unsigned() };
+        let mut omitted = OmittedNamesFilter { bits: [0; 32], seed: span.from.cast_unsigned() };
         visit_measurements(txn, tables, |key| {
             bytes += size_of::<Bytes>() + key.len();
             if bytes <= MAX_BYTES {
@@ -113,7 +117,7 @@ impl Outline {
 /// between a bare name and its keys with tags, and the first of those keys is then visited too.
 fn visit_measurements(
     txn: &RoTxn<'_>,
-    tables: &Tables,
+    tables: &ShardTables,
     mut visit: impl FnMut(&[u8]) -> ControlFlow<()>,
 ) -> heed::Result<()> {
     let mut name = Vec::new();
@@ -122,7 +126,7 @@ fn visit_measurements(
         let behind = [&name[..], &[b',' + 1]].concat();
         let from = if name.is_empty() { Bound::Unbounded } else { Bound::Included(&behind[..]) };
         let mut keys = InOrder::new(txn, tables, from)?;
-        let mut confirmer = Confirmer::default();
+        let mut confirmer = KeyConfirmer::default();
         let mut steps = 0;
         while steps < MAX_STEPS {
             let Some((key, id)) = keys.next()? else { return Ok(()) };
@@ -142,8 +146,8 @@ fn visit_measurements(
 }
 
 /// The time range of some runs, and their number of rows.
-pub(crate) fn span_of(runs: &[Run]) -> Spanned {
-    let span = |run: &Run| Spanned {
+pub(crate) fn span_of(runs: &[SortedRun]) -> Spanned {
+    let span = |run: &SortedRun| Spanned {
         from: run.min_time,
         to: run.max_time.saturating_add(1),
         rows: run.rows,
@@ -151,11 +155,11 @@ pub(crate) fn span_of(runs: &[Run]) -> Spanned {
     runs.iter().map(span).fold(Spanned::EMPTY, Spanned::join)
 }
 
-/// Reads the first key from the tables, for the cases in which [`Outline::first_key`] has no
+/// Reads the first key from the tables, for the cases in which [`StoredOutline::first_key`] has no
 /// answer.
 pub(crate) fn first_key(
     txn: &RoTxn<'_>,
-    tables: &Tables,
+    tables: &ShardTables,
     measurement: Option<&[u8]>,
 ) -> heed::Result<Option<Bytes>> {
     let Some(name) = measurement else { return seek(txn, tables, Bound::Unbounded) };
@@ -171,8 +175,8 @@ pub(crate) fn first_key(
 }
 
 /// The first key within a bound.
-fn seek(txn: &RoTxn<'_>, tables: &Tables, from: Bound<&[u8]>) -> heed::Result<Option<Bytes>> {
+fn seek(txn: &RoTxn<'_>, tables: &ShardTables, from: Bound<&[u8]>) -> heed::Result<Option<Bytes>> {
     let Some((key, id)) = InOrder::new(txn, tables, from)?.next()? else { return Ok(None) };
-    Confirmer::default().confirm(txn, tables, &key, id)?;
+    KeyConfirmer::default().confirm(txn, tables, &key, id)?;
     Ok(Some(Bytes::copy_from_slice(&key)))
 }

@@ -1,12 +1,12 @@
-//! The pool of open shards. It opens shards on demand, and closes those that the [`Registry`]
-//! picks. A thread *pins* a shard to keep it open while it uses it.
+//! The pool of open shards. It opens shards on demand, and closes those that the
+//! [`OpenShardRegistry`] picks. A thread *pins* a shard to keep it open while it uses it.
 //!
 //! Invariants: a shard is pinned while it is used, and closed only when it is not pinned. A thread
 //! that has pinned a shard must not wait for a second one, because with a small pool it might wait
 //! for itself. Only [`OpenShards::pin_without_waiting`] is safe then. A shard's files are checked
 //! before this process opens them for the first time. The lock of the pool is never held during
-//! I/O: a thread [`Claim`]s the one shard whose files it checks, opens, closes or replaces, and
-//! other shards do not wait for it.
+//! I/O: a thread [`ShardFileClaim`]s the one shard whose files it checks, opens, closes or
+//! replaces, and other shards do not wait for it.
 
 use std::{
     ops::Deref,
@@ -20,9 +20,9 @@ use quorate_protocol::id::ShardId;
 
 use super::{
     handle::{GONE, OpenShard},
-    limits::Limits,
-    outline::Outline,
-    registry::{Registry, Unused, Vacancy},
+    limits::OpenShardLimits,
+    outline::StoredOutline,
+    registry::{OpenShardRegistry, PoolVacancy, UnusedShard},
     versions::VersionCache,
 };
 use crate::{
@@ -32,7 +32,7 @@ use crate::{
     error::ShardError,
     format::{directory, markers, summary},
     verify,
-    write::series_cache::Caches,
+    write::series_cache::SeriesCacheContext,
 };
 
 /// How long new pins of a shard are held back, so that the existing pins can end before its file is
@@ -42,7 +42,7 @@ const DRAIN_WAIT: Duration = Duration::from_millis(500);
 /// delaying others.
 const REPLACE_WAIT: Duration = Duration::from_secs(10);
 
-type Locked<'a> = MutexGuard<'a, Registry>;
+type RegistryGuard<'a> = MutexGuard<'a, OpenShardRegistry>;
 
 /// All open shards below one directory.
 pub(crate) struct OpenShards {
@@ -52,13 +52,13 @@ pub(crate) struct OpenShards {
     marker_directory: PathBuf,
     disk: DiskWatch,
     config: Config,
-    pub(crate) limits: Limits,
+    pub(crate) limits: OpenShardLimits,
     /// The state that the series caches of all open shards share.
-    caches: Caches,
+    caches: SeriesCacheContext,
     versions: Arc<VersionCache>,
     /// How far each shard's file is purged.
     pub(crate) marks: PurgeMarks,
-    registry: Mutex<Registry>,
+    registry: Mutex<OpenShardRegistry>,
     /// Signals the end of a pin or a claim.
     released: Condvar,
 }
@@ -71,14 +71,14 @@ impl OpenShards {
         config: Config,
         cache_key: u64,
     ) -> Self {
-        let caches = Caches::new(cache_key, config.series_cache_bytes);
+        let caches = SeriesCacheContext::new(cache_key, config.series_cache_bytes);
         let registry = Mutex::default();
         let released = Condvar::new();
         let root = root.to_owned();
         let marker_directory = marker_directory.to_owned();
         let marks = PurgeMarks::default();
         let versions = VersionCache::new(config.version_bytes());
-        let limits = Limits::of(&config);
+        let limits = OpenShardLimits::of(&config);
         Self {
             root,
             marker_directory,
@@ -137,17 +137,17 @@ impl OpenShards {
         self.caches.evict_oldest(idle)
     }
 
-    fn lock(&self) -> Locked<'_> {
+    fn lock(&self) -> RegistryGuard<'_> {
         self.registry.locked()
     }
 
     /// Waits while a condition holds, for `limit` at most.
     fn wait_while<'a>(
         &self,
-        mut registry: Locked<'a>,
+        mut registry: RegistryGuard<'a>,
         limit: Duration,
-        condition: impl Fn(&Registry) -> bool,
-    ) -> Locked<'a> {
+        condition: impl Fn(&OpenShardRegistry) -> bool,
+    ) -> RegistryGuard<'a> {
         if condition(&registry) {
             registry.waiting += 1;
             let waited =
@@ -159,12 +159,12 @@ impl OpenShards {
     }
 
     /// Takes the lock once no thread has claimed the shard.
-    fn lock_unclaimed(&self, id: ShardId) -> Locked<'_> {
+    fn lock_unclaimed(&self, id: ShardId) -> RegistryGuard<'_> {
         self.wait_while(self.lock(), Duration::MAX, |registry| registry.is_claimed(id))
     }
 
     /// Wakes the waiting threads. Without any, it saves the system call.
-    fn wake(&self, registry: Locked<'_>) {
+    fn wake(&self, registry: RegistryGuard<'_>) {
         if registry.waiting > 0 {
             drop(registry);
             self.released.notify_all();
@@ -175,17 +175,17 @@ impl OpenShards {
     /// shard was open.
     fn claim(
         &self,
-        mut registry: Locked<'_>,
+        mut registry: RegistryGuard<'_>,
         id: ShardId,
         will_open: bool,
-    ) -> (Claim<'_>, Option<OpenShard>) {
+    ) -> (ShardFileClaim<'_>, Option<OpenShard>) {
         let shard = registry.claim(id, will_open);
-        (Claim { id, of: self }, shard)
+        (ShardFileClaim { id, of: self }, shard)
     }
 
     /// Waits until a shard is not in use, claims it, and closes it without saving a summary or its
     /// purge mark. Returns `None` after `limit`.
-    fn evict(&self, id: ShardId, limit: Duration) -> Option<Claim<'_>> {
+    fn evict(&self, id: ShardId, limit: Duration) -> Option<ShardFileClaim<'_>> {
         let mut registry = self.wait_while(self.lock(), limit, |registry| registry.is_in_use(id));
         if registry.is_in_use(id) {
             return None;
@@ -212,7 +212,7 @@ impl OpenShards {
     }
 
     /// Pins the shard, and creates it if it does not exist.
-    pub(crate) fn pin_or_create(&self, id: ShardId) -> Result<Pin<'_>, ShardError> {
+    pub(crate) fn pin_or_create(&self, id: ShardId) -> Result<PinnedShard<'_>, ShardError> {
         self.check_writable()?;
         match self.pin(id)? {
             // A file that was removed still takes writes while it is open.
@@ -228,22 +228,30 @@ impl OpenShards {
 
     /// Pins the shard, or returns `None` if it has no files. It waits while all open shards are
     /// pinned.
-    pub(crate) fn pin(&self, id: ShardId) -> Result<Option<Pin<'_>>, ShardError> {
+    pub(crate) fn pin(&self, id: ShardId) -> Result<Option<PinnedShard<'_>>, ShardError> {
         self.pin_waiting(id, true)
     }
 
     /// Pins the shard, or returns `None` if it has no files or all open shards are pinned.
-    pub(crate) fn pin_without_waiting(&self, id: ShardId) -> Result<Option<Pin<'_>>, ShardError> {
+    pub(crate) fn pin_without_waiting(
+        &self,
+        id: ShardId,
+    ) -> Result<Option<PinnedShard<'_>>, ShardError> {
         self.pin_waiting(id, false)
     }
 
-    fn pin_waiting(&self, id: ShardId, may_wait: bool) -> Result<Option<Pin<'_>>, ShardError> {
+    fn pin_waiting(
+        &self,
+        id: ShardId,
+        may_wait: bool,
+    ) -> Result<Option<PinnedShard<'_>>, ShardError> {
         loop {
-            let is_held =
-                |registry: &Registry| registry.is_claimed(id) || registry.draining.contains(&id);
+            let is_held = |registry: &OpenShardRegistry| {
+                registry.is_claimed(id) || registry.draining.contains(&id)
+            };
             let mut registry = self.wait_while(self.lock(), Duration::MAX, is_held);
             if let Some(shard) = registry.pin(id)? {
-                return Ok(Some(Pin { shard: Some(shard), of: self }));
+                return Ok(Some(PinnedShard { shard: Some(shard), of: self }));
             }
 
             // The shard is closed. Checking it, closing another shard and waiting all release the
@@ -254,21 +262,21 @@ impl OpenShards {
             }
             let vacancy = registry.vacancy(&self.limits);
             match vacancy {
-                Vacancy::Free => return self.open(registry, id),
-                Vacancy::Close(other) => self.close_unpinned(registry, other),
-                Vacancy::Taken if may_wait => {
-                    let is_full = |registry: &Registry| {
+                PoolVacancy::Free => return self.open(registry, id),
+                PoolVacancy::Close(other) => self.close_unpinned(registry, other),
+                PoolVacancy::Taken if may_wait => {
+                    let is_full = |registry: &OpenShardRegistry| {
                         registry.get(id).is_none() && registry.is_taken(&self.limits)
                     };
                     drop(self.wait_while(registry, Duration::MAX, is_full));
                 }
-                Vacancy::Taken => return Ok(None),
+                PoolVacancy::Taken => return Ok(None),
             }
         }
     }
 
     /// Checks the files of a shard before this process opens them for the first time.
-    fn check(&self, registry: Locked<'_>, id: ShardId) -> Result<(), ShardError> {
+    fn check(&self, registry: RegistryGuard<'_>, id: ShardId) -> Result<(), ShardError> {
         let _claim = self.claim(registry, id, false);
         let is_stored = markers::is_stored(&self.marker(id));
         verify::check_closed(&self.path(id), is_stored, self.config.merge_limit_bytes)?;
@@ -278,7 +286,11 @@ impl OpenShards {
 
     /// Opens and pins a shard for which the pool has a free place. Returns `None` if it has no
     /// files.
-    fn open(&self, mut registry: Locked<'_>, id: ShardId) -> Result<Option<Pin<'_>>, ShardError> {
+    fn open(
+        &self,
+        mut registry: RegistryGuard<'_>,
+        id: ShardId,
+    ) -> Result<Option<PinnedShard<'_>>, ShardError> {
         // A shard that was only read keeps the number of its last opening, because its series ids
         // and run ids are still valid.
         let (outline, unchanged) = registry.outlines.remove(&id).unzip();
@@ -305,11 +317,11 @@ impl OpenShards {
         )?;
         metrics::counter!("quorate_shard_opened_total").increment(1);
         let shard = self.lock().insert(id, shard);
-        Ok(Some(Pin { shard: Some(shard), of: self }))
+        Ok(Some(PinnedShard { shard: Some(shard), of: self }))
     }
 
     /// Closes a shard that is not in use, and keeps its outline so that reads can skip it.
-    fn close_unpinned(&self, registry: Locked<'_>, id: ShardId) {
+    fn close_unpinned(&self, registry: RegistryGuard<'_>, id: ShardId) {
         let trusted = !registry.distrusted.contains(&id);
         let (_claim, shard) = self.claim(registry, id, false);
         let purged = self.marks.get(id).map(|held| held.mark);
@@ -321,7 +333,7 @@ impl OpenShards {
     }
 
     /// The outline of a shard's stored rows, if it is known without any I/O.
-    pub(crate) fn outline(&self, id: ShardId) -> Option<Arc<Outline>> {
+    pub(crate) fn outline(&self, id: ShardId) -> Option<Arc<StoredOutline>> {
         self.lock().outline(id)
     }
 
@@ -387,7 +399,8 @@ impl OpenShards {
     pub(crate) fn close(&self) {
         self.lock().closed = true;
         loop {
-            let mut registry = self.wait_while(self.lock(), Duration::MAX, Registry::is_any_in_use);
+            let mut registry =
+                self.wait_while(self.lock(), Duration::MAX, OpenShardRegistry::is_any_in_use);
             // The next round then examines only the writable shards.
             registry.settle();
             let Some(id) = registry.first() else { return };
@@ -425,7 +438,7 @@ impl OpenShards {
         }
     }
 
-    /// Closes shards until the rest fit into their memory; see [`Registry::surplus`].
+    /// Closes shards until the rest fit into their memory; see [`OpenShardRegistry::surplus`].
     pub(crate) fn close_surplus(&self) {
         loop {
             let mut registry = self.lock();
@@ -434,8 +447,9 @@ impl OpenShards {
         }
     }
 
-    /// See [`Registry::sweep`]. It also frees the version tables, which are quick to read again.
-    pub(super) fn sweep(&self) -> Vec<Unused> {
+    /// See [`OpenShardRegistry::sweep`]. It also frees the version tables, which are quick to read
+    /// again.
+    pub(super) fn sweep(&self) -> Vec<UnusedShard> {
         self.versions.clear();
         self.lock().sweep(&self.limits)
     }
@@ -448,12 +462,12 @@ impl OpenShards {
 
 /// The exclusive right to the files of a shard that is not open. Pins of the shard wait until it is
 /// dropped.
-struct Claim<'a> {
+struct ShardFileClaim<'a> {
     id: ShardId,
     of: &'a OpenShards,
 }
 
-impl Drop for Claim<'_> {
+impl Drop for ShardFileClaim<'_> {
     fn drop(&mut self) {
         let mut registry = self.of.lock();
         registry.release(self.id);
@@ -462,13 +476,13 @@ impl Drop for Claim<'_> {
 }
 
 /// Keeps a shard open until it is dropped.
-pub(crate) struct Pin<'a> {
+pub(crate) struct PinnedShard<'a> {
     /// `Some` until dropped.
     shard: Option<Arc<OpenShard>>,
     of: &'a OpenShards,
 }
 
-impl Deref for Pin<'_> {
+impl Deref for PinnedShard<'_> {
     type Target = OpenShard;
 
     #[expect(clippy::expect_used, reason = "only `drop` takes it")]
@@ -477,7 +491,7 @@ impl Deref for Pin<'_> {
     }
 }
 
-impl Drop for Pin<'_> {
+impl Drop for PinnedShard<'_> {
     fn drop(&mut self) {
         drop(self.shard.take());
         // Taking the lock ensures that no thread is between its check of the pins and its wait,

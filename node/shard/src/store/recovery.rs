@@ -46,12 +46,12 @@ use quorate_protocol::{
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{handle::OpenShard, pool::OpenShards, slot::Slot};
+use super::{handle::OpenShard, pool::OpenShards, slot::ShardStateSlot};
 use crate::{
-    Config, Inner, ShardError, ShardStore, SlotEntry, Slots,
-    build::work::Work,
-    counters::Counters,
-    damage::oversized::Findings,
+    Config, ShardError, ShardStore, SlotEntry, SlotsByShard, StoreState,
+    build::work::WriteJob,
+    counters::StoreCounters,
+    damage::oversized::OversizedFindings,
     deletions::HeldPurgeMark,
     disk_watch::DiskWatch,
     executor::Executor,
@@ -59,20 +59,20 @@ use crate::{
     format::{
         block::MAX_CELLS,
         directory,
-        markers::{self, Markers},
+        markers::{self, ShardMarkers},
         state,
-        summary::{self, Summary},
+        summary::{self, ShardSummary},
     },
-    healing::Share,
+    healing::HealingTimeShare,
     lmdb,
     losses::{Losses, Owner},
     read::repair_worker::RepairThreads,
-    write::{fresh::Budget, memory::FoldMemory, stall::Stalls},
+    write::{fresh::MemtableBudget, memory::FoldMemory, stall::FoldStalls},
 };
 
 /// The directories of a store.
 #[derive(Clone, Copy)]
-struct Directories<'a> {
+struct StoreDirectories<'a> {
     /// The directory that holds the shards.
     dir: &'a Path,
     /// The directory that holds the shards' marker files. It may be the same as `dir`.
@@ -104,7 +104,7 @@ impl ShardStore {
     ) -> Result<Self, ShardError> {
         Self::open_as(
             config,
-            Directories { dir, names: dir },
+            StoreDirectories { dir, names: dir },
             executor,
             DiskWatch::default(),
             Arc::new(NoProbe),
@@ -126,7 +126,7 @@ impl ShardStore {
     ) -> Result<Self, ShardError> {
         Self::open_as(
             config,
-            Directories { dir, names },
+            StoreDirectories { dir, names },
             executor,
             disk,
             Arc::new(NoProbe),
@@ -147,7 +147,7 @@ impl ShardStore {
     ) -> Result<Self, ShardError> {
         Self::open_as(
             config,
-            Directories { dir, names: dir },
+            StoreDirectories { dir, names: dir },
             executor,
             DiskWatch::default(),
             probe,
@@ -158,7 +158,7 @@ impl ShardStore {
 
     fn open_as(
         config: Config,
-        Directories { dir, names }: Directories<'_>,
+        StoreDirectories { dir, names }: StoreDirectories<'_>,
         executor: Executor,
         disk: DiskWatch,
         probe: Arc<dyn Probe>,
@@ -175,21 +175,21 @@ impl ShardStore {
             }
         }
 
-        let Markers { named, aside } = markers::list(names, dir)?;
+        let ShardMarkers { named, aside } = markers::list(names, dir)?;
         ids.extend(named.keys());
         ids.cold_sort();
         ids.dedup();
 
         let open = OpenShards::new(dir, names, disk.clone(), config, key);
-        let budget = Budget::new(config.fresh_bytes);
-        let slots = Slots::default();
+        let budget = MemtableBudget::new(config.fresh_bytes);
+        let slots = SlotsByShard::default();
         let mut highest = Version(0);
         let mut found_applied = Sequence(0);
         let losses = Losses::default();
         let mut without_marker = Vec::new();
 
         for id in ids {
-            let slot = Slot::new(id, Arc::clone(&budget));
+            let slot = ShardStateSlot::new(id, Arc::clone(&budget));
 
             // `lacks` is `None` without a marker. Otherwise it says whether the shard has lost
             // data.
@@ -238,7 +238,7 @@ impl ShardStore {
             slots.insert(id, SlotEntry::Live(Arc::new(slot)));
         }
 
-        let inner = Inner {
+        let inner = StoreState {
             config,
             executor,
             disk,
@@ -250,10 +250,10 @@ impl ShardStore {
             budget,
             fold_memory: FoldMemory::new(&config),
             verification_permits: Arc::new(Semaphore::new(config.verifications())),
-            stalls: Stalls::default(),
+            stalls: FoldStalls::default(),
             repair_threads: RepairThreads::default(),
-            healing_share: Share::new(&config),
-            counters: Counters::default(),
+            healing_share: HealingTimeShare::new(&config),
+            counters: StoreCounters::default(),
             reserve: OnceLock::new(),
             deletion_source: OnceLock::new(),
             losses,
@@ -265,7 +265,7 @@ impl ShardStore {
             highest_version: AtomicU64::new(highest.0),
             format: 1.into(),
             max_block_cells: MAX_CELLS.into(),
-            oversized: Findings::default(),
+            oversized: OversizedFindings::default(),
             found_applied,
             released: watch::Sender::new(Sequence(0)),
             work_wanted: Notify::new(),
@@ -280,7 +280,12 @@ impl ShardStore {
 }
 
 /// Stops a shard because of a permanent error, and reports that it may lack any of its data.
-fn stop(open: &OpenShards, losses: &Losses, slot: &Slot, error: &ShardError) -> ShardError {
+fn stop(
+    open: &OpenShards,
+    losses: &Losses,
+    slot: &ShardStateSlot,
+    error: &ShardError,
+) -> ShardError {
     let cause = damage_advice(error, &open.path(slot.id));
     losses.note(Owner::Here, Some(slot.id), None);
     open.distrust(slot.id);
@@ -321,7 +326,7 @@ fn read_summary(
     dir: &Path,
     id: ShardId,
     after_crash: bool,
-) -> Result<Option<Summary>, ShardError> {
+) -> Result<Option<ShardSummary>, ShardError> {
     let path = directory::path(dir, id);
     if !directory::check(&path)? {
         return Ok(None);
@@ -338,12 +343,12 @@ fn read_summary(
     open.pin(id)?.map(|shard| shard.summary()).transpose()
 }
 
-impl Inner {
+impl StoreState {
     /// Recovers a shard that is still unread. Returns whether it was unread.
     ///
     /// # Errors
     /// The shard still cannot be read, or it is damaged and now poisoned.
-    pub(crate) fn recover_unread(&self, slot: &Slot) -> Result<bool, ShardError> {
+    pub(crate) fn recover_unread(&self, slot: &ShardStateSlot) -> Result<bool, ShardError> {
         if !slot.is_unread() {
             return Ok(false);
         }
@@ -374,7 +379,7 @@ impl Inner {
     }
 
     /// Stops a shard whose files are damaged, and reports that it may lack any of its data.
-    pub(crate) fn stop_damaged(&self, slot: &Slot, error: &ShardError) -> ShardError {
+    pub(crate) fn stop_damaged(&self, slot: &ShardStateSlot, error: &ShardError) -> ShardError {
         let stopped = stop(&self.open, &self.losses, slot, error);
         self.loss_count.send_modify(|count| *count += 1);
         self.damage_found.notify_one();
@@ -383,7 +388,7 @@ impl Inner {
 
     /// Stops the shard if an error shows that its files are damaged. Returns the error for the
     /// caller.
-    pub(crate) fn stop_if_damaged(&self, slot: &Slot, error: ShardError) -> ShardError {
+    pub(crate) fn stop_if_damaged(&self, slot: &ShardStateSlot, error: ShardError) -> ShardError {
         // After a failed sync, LMDB reports errors about files that the next start recovers.
         let is_news = slot.poisoned().is_none() || error.is_unreadable();
         if error.is_damage() && is_news { self.stop_damaged(slot, &error) } else { error }
@@ -391,13 +396,17 @@ impl Inner {
 
     /// Returns the summary of a shard, after lowering its `applied` to the last record that the
     /// store was offered.
-    fn recover_summary(&self, slot: &Slot, shard: &OpenShard) -> Result<Summary, ShardError> {
+    fn recover_summary(
+        &self,
+        slot: &ShardStateSlot,
+        shard: &OpenShard,
+    ) -> Result<ShardSummary, ShardError> {
         let offered = self.accepted();
         let mut state = shard.state()?;
         if state.applied > offered {
             state.applied = offered;
             let record = state.encode();
-            Work::new(self, slot, shard)
+            WriteJob::new(self, slot, shard)
                 .commit(Step::Flip, |txn, tables| tables.state.put(txn, state::KEY, &record))?;
         }
         shard.summary()

@@ -29,20 +29,20 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     handle::OpenShard,
-    limits::{Limits, MAPPED_PER_BYTE, READER_BYTES},
-    outline::Outline,
+    limits::{MAPPED_PER_BYTE, OpenShardLimits, READER_BYTES},
+    outline::StoredOutline,
 };
 use crate::error::ShardError;
 
-struct Entry {
+struct OpenShardEntry {
     shard: Arc<OpenShard>,
-    /// The value of [`Registry::clock`] when a thread last began to use the shard.
+    /// The value of [`OpenShardRegistry::clock`] when a thread last began to use the shard.
     used: u64,
-    /// The number of calls of `Registry::sweep` since the shard was last used.
+    /// The number of calls of `OpenShardRegistry::sweep` since the shard was last used.
     sweeps: u32,
 }
 
-impl Entry {
+impl OpenShardEntry {
     fn is_pinned(&self) -> bool {
         Arc::strong_count(&self.shard) > 1
     }
@@ -54,7 +54,7 @@ impl Entry {
 
 /// Whether one more shard can be opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Vacancy {
+pub(super) enum PoolVacancy {
     Free,
     /// Another shard can be opened after this one is closed.
     Close(ShardId),
@@ -63,9 +63,9 @@ pub(super) enum Vacancy {
 }
 
 /// An open shard that was not used during the last `sweeps` intervals between calls of
-/// `Registry::sweep`.
+/// `OpenShardRegistry::sweep`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Unused {
+pub(super) struct UnusedShard {
     pub(super) id: ShardId,
     pub(super) sweeps: u32,
     pub(super) is_writable: bool,
@@ -75,8 +75,8 @@ pub(super) struct Unused {
 }
 
 #[derive(Default)]
-pub(super) struct Registry {
-    open: BTreeMap<ShardId, Entry>,
+pub(super) struct OpenShardRegistry {
+    open: BTreeMap<ShardId, OpenShardEntry>,
     /// The open shards that are writable, or that were in use since the last call of
     /// [`Self::settle`].
     active: BTreeSet<ShardId>,
@@ -99,7 +99,7 @@ pub(super) struct Registry {
     /// a shard without opening it. An open shard keeps its outline itself. If a shard was only read
     /// while it was open, its `OpenShard::opening` number is kept here too, and is reused when the
     /// shard is opened again.
-    pub(super) outlines: BTreeMap<ShardId, (Arc<Outline>, Option<u64>)>,
+    pub(super) outlines: BTreeMap<ShardId, (Arc<StoredOutline>, Option<u64>)>,
     /// The shards that were poisoned by a failed sync or by damage. No summary of their state is
     /// saved when they are closed, so the next start must open and recover them.
     pub(super) distrusted: BTreeSet<ShardId>,
@@ -111,7 +111,7 @@ pub(super) struct Registry {
     pub(super) checked: BTreeSet<ShardId>,
 }
 
-impl Registry {
+impl OpenShardRegistry {
     pub(super) const fn tick(&mut self) -> u64 {
         self.clock += 1;
         self.clock
@@ -129,7 +129,7 @@ impl Registry {
         self.open.values().map(|entry| &*entry.shard)
     }
 
-    pub(super) fn outline(&self, id: ShardId) -> Option<Arc<Outline>> {
+    pub(super) fn outline(&self, id: ShardId) -> Option<Arc<StoredOutline>> {
         if self.closed || self.distrusted.contains(&id) {
             return None;
         }
@@ -184,11 +184,11 @@ impl Registry {
         });
     }
 
-    fn active_entries(&self) -> impl Iterator<Item = (ShardId, &Entry)> {
+    fn active_entries(&self) -> impl Iterator<Item = (ShardId, &OpenShardEntry)> {
         self.active.iter().filter_map(|id| Some((*id, self.open.get(id)?)))
     }
 
-    fn writers(&self) -> impl Iterator<Item = (ShardId, &Entry)> {
+    fn writers(&self) -> impl Iterator<Item = (ShardId, &OpenShardEntry)> {
         self.active_entries().filter(|(_, entry)| entry.is_writable())
     }
 
@@ -200,7 +200,7 @@ impl Registry {
         let used = self.tick();
         self.claimed.insert(id, false);
         self.active.insert(id);
-        self.open.insert(id, Entry { shard: Arc::clone(&shard), used, sweeps: 0 });
+        self.open.insert(id, OpenShardEntry { shard: Arc::clone(&shard), used, sweeps: 0 });
         shard
     }
 
@@ -230,19 +230,19 @@ impl Registry {
 
     /// Whether a thread reads or writes the files of the shard.
     pub(super) fn is_in_use(&self, id: ShardId) -> bool {
-        self.is_claimed(id) || self.open.get(&id).is_some_and(Entry::is_pinned)
+        self.is_claimed(id) || self.open.get(&id).is_some_and(OpenShardEntry::is_pinned)
     }
 
     pub(super) fn is_any_in_use(&self) -> bool {
         !self.claimed.is_empty() || self.active_entries().any(|(_, entry)| entry.is_pinned())
     }
 
-    fn is_full(&self, limits: &Limits) -> bool {
+    fn is_full(&self, limits: &OpenShardLimits) -> bool {
         self.open.len() + self.claimed.values().filter(|takes| **takes).count() >= limits.most
     }
 
     /// Whether the pool is full, and all of its shards are in use.
-    pub(super) fn is_taken(&self, limits: &Limits) -> bool {
+    pub(super) fn is_taken(&self, limits: &OpenShardLimits) -> bool {
         self.is_full(limits)
             && self.resting.is_empty()
             && self.active_entries().all(|(_, entry)| entry.is_pinned())
@@ -259,14 +259,14 @@ impl Registry {
     ///
     /// An unused shard is also closed if address space or memory is short, but the caller never has
     /// to wait for that reason.
-    pub(super) fn vacancy(&mut self, limits: &Limits) -> Vacancy {
+    pub(super) fn vacancy(&mut self, limits: &OpenShardLimits) -> PoolVacancy {
         self.settle();
         let writers = self.writers().count();
         let writer = self.oldest_writer();
 
         // Keep the writable shards within their own limit.
         if let Some((_, id)) = writer.filter(|_| writers >= limits.writable) {
-            return Vacancy::Close(id);
+            return PoolVacancy::Close(id);
         }
 
         // If the memory maps take too much address space, close the least recently used shard.
@@ -275,18 +275,18 @@ impl Registry {
         let maps = self.active_entries().map(|(_, entry)| entry.shard.env.map_bytes());
         let mapped = self.resting_map_bytes + maps.sum::<usize>();
         if let Some((_, id)) = oldest.filter(|_| mapped > limits.address_bytes) {
-            return Vacancy::Close(id);
+            return PoolVacancy::Close(id);
         }
 
         if !self.is_full(limits) {
-            return self.surplus_reader(limits, 1).map_or(Vacancy::Free, Vacancy::Close);
+            return self.surplus_reader(limits, 1).map_or(PoolVacancy::Free, PoolVacancy::Close);
         }
 
         // The pool is full. Close a writable shard only if it is the oldest and is not spared.
         let is_spared = writers <= limits.assured / 4 && reader.is_some();
         match writer.filter(|_| writer == oldest && !is_spared) {
-            Some((_, id)) => Vacancy::Close(id),
-            None => self.draw_reader().map_or(Vacancy::Taken, Vacancy::Close),
+            Some((_, id)) => PoolVacancy::Close(id),
+            None => self.draw_reader().map_or(PoolVacancy::Taken, PoolVacancy::Close),
         }
     }
 
@@ -312,7 +312,7 @@ impl Registry {
 
     /// Returns a read-only shard to close if memory is short. Memory is short if the open shards,
     /// plus `more` that are about to be opened, need more than the writable shards leave free.
-    fn surplus_reader(&self, limits: &Limits, more: usize) -> Option<ShardId> {
+    fn surplus_reader(&self, limits: &OpenShardLimits, more: usize) -> Option<ShardId> {
         let further = (self.open.len() + more).saturating_sub(limits.assured) as u64;
         let fits = further == 0 || further * READER_BYTES + self.writer_bytes() <= limits.bytes;
         if fits { None } else { self.draw_reader() }
@@ -320,7 +320,7 @@ impl Registry {
 
     /// Returns the shard to close after a write, if the pool now exceeds a limit. A write may have
     /// made its shard writable, or increased its memory use. The last writable shard stays open.
-    pub(super) fn surplus(&mut self, limits: &Limits) -> Option<ShardId> {
+    pub(super) fn surplus(&mut self, limits: &OpenShardLimits) -> Option<ShardId> {
         self.settle();
         let writers = self.writers().count();
         let are_too_many =
@@ -331,7 +331,7 @@ impl Registry {
 
     /// Returns the open shards that were not used since the previous call. It is called at regular
     /// intervals.
-    pub(super) fn sweep(&mut self, limits: &Limits) -> Vec<Unused> {
+    pub(super) fn sweep(&mut self, limits: &OpenShardLimits) -> Vec<UnusedShard> {
         let mut idle = Vec::new();
         for (&id, entry) in &mut self.open {
             if entry.is_pinned() {
@@ -350,7 +350,7 @@ impl Registry {
         let mut page_tables = 0;
         for (map_bytes, id, sweeps, is_writable) in idle {
             page_tables += if is_writable { 0 } else { map_bytes as u64 / MAPPED_PER_BYTE };
-            unused.push(Unused {
+            unused.push(UnusedShard {
                 id,
                 sweeps,
                 is_writable,

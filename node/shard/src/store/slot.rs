@@ -19,10 +19,10 @@ use quorate_protocol::id::ShardId;
 use crate::{
     deletions::Unpurged,
     error::ShardError,
-    verify::remaining_copy::Proof,
+    verify::remaining_copy::VerifiedCopy,
     write::{
         cardinality::FreshHashes,
-        fresh::{Budget, Fresh},
+        fresh::{Memtable, MemtableBudget},
     },
 };
 
@@ -46,10 +46,10 @@ pub(crate) struct StoredSize {
 
 /// A shard's state in memory.
 #[derive(Debug)]
-pub(crate) struct Slot {
+pub(crate) struct ShardStateSlot {
     pub(crate) id: ShardId,
     /// The batches that are in the journal but not yet in the shard's file.
-    fresh: Mutex<Fresh>,
+    fresh: Mutex<Memtable>,
     write_lock: Mutex<()>,
     /// The thread that will get `write_lock` next holds this lock, which makes the write lock fair.
     /// Otherwise consecutive folds would take it again before a waiting ingest or merge of low
@@ -105,7 +105,7 @@ pub(crate) struct Slot {
     /// The latest time of any run that was begun since the start.
     latest_begun: AtomicI64,
     /// The last verification that found the shard intact, if another node asked for it.
-    proof: Mutex<Option<Proof>>,
+    verified_copy: Mutex<Option<VerifiedCopy>>,
     /// The size of the shard's files, with the state of its stored data when they were measured;
     /// see [`super::disk_usage`].
     on_disk: Mutex<Option<(StoredSize, u64)>>,
@@ -130,7 +130,7 @@ pub(crate) struct Slot {
 }
 
 /// The exclusive right to compact a shard.
-pub(crate) struct MergeGuard<'a>(&'a Slot);
+pub(crate) struct MergeGuard<'a>(&'a ShardStateSlot);
 
 impl Drop for MergeGuard<'_> {
     fn drop(&mut self) {
@@ -148,11 +148,11 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
-impl Slot {
-    pub(crate) fn new(id: ShardId, budget: Arc<Budget>) -> Self {
+impl ShardStateSlot {
+    pub(crate) fn new(id: ShardId, budget: Arc<MemtableBudget>) -> Self {
         Self {
             id,
-            fresh: Mutex::new(Fresh::new(budget)),
+            fresh: Mutex::new(Memtable::new(budget)),
             waiting: AtomicUsize::new(0),
             write_lock: Mutex::default(),
             next: Mutex::default(),
@@ -178,7 +178,7 @@ impl Slot {
             is_overdue: AtomicBool::new(false),
             stored: Mutex::default(),
             latest_begun: AtomicI64::new(i64::MIN),
-            proof: Mutex::default(),
+            verified_copy: Mutex::default(),
             on_disk: Mutex::default(),
             unpurged: Mutex::default(),
             purge_failure: Mutex::default(),
@@ -191,7 +191,7 @@ impl Slot {
         }
     }
 
-    pub(crate) fn fresh(&self) -> MutexGuard<'_, Fresh> {
+    pub(crate) fn fresh(&self) -> MutexGuard<'_, Memtable> {
         self.fresh.locked()
     }
 
@@ -452,8 +452,8 @@ impl Slot {
         stored.latest.unwrap_or(unknown).max(self.latest_begun.load(Ordering::SeqCst))
     }
 
-    pub(crate) fn proof(&self) -> MutexGuard<'_, Option<Proof>> {
-        self.proof.locked()
+    pub(crate) fn proof(&self) -> MutexGuard<'_, Option<VerifiedCopy>> {
+        self.verified_copy.locked()
     }
 
     pub(super) fn on_disk(&self) -> MutexGuard<'_, Option<(StoredSize, u64)>> {
@@ -498,7 +498,7 @@ mod tests {
 
     #[test]
     fn who_waits_for_the_right_to_write_gets_it_before_its_holder_does_again() {
-        let slot = Slot::new(ShardId(1), Budget::new(1));
+        let slot = ShardStateSlot::new(ShardId(1), MemtableBudget::new(1));
         for _ in 0..50 {
             let fold = slot.lock_writes().unwrap();
             let has_ingested = AtomicBool::new(false);
@@ -521,7 +521,7 @@ mod tests {
     /// has been taken.
     #[test]
     fn who_asks_in_vain_for_the_right_to_merge_takes_it_from_nobody() {
-        let slot = Slot::new(ShardId(1), Budget::new(1));
+        let slot = ShardStateSlot::new(ShardId(1), MemtableBudget::new(1));
         let merge_guard = slot.try_begin_merge().unwrap();
         assert!(merge_guard.is_some());
         for _ in 0..2 {

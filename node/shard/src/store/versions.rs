@@ -15,11 +15,11 @@ use crate::format::block::VersionTable;
 /// The cached tables. Each takes up to 512 KiB.
 pub(crate) struct VersionCache {
     limit: u64,
-    kept: Mutex<Kept>,
+    kept: Mutex<CachedVersionTables>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct CachedVersionTables {
     /// The oldest table is first.
     tables: VecDeque<Arc<VersionTable>>,
     bytes: u64,
@@ -47,7 +47,7 @@ impl VersionCache {
     }
 
     pub(super) fn clear(&self) {
-        *self.kept.locked() = Kept::default();
+        *self.kept.locked() = CachedVersionTables::default();
     }
 }
 

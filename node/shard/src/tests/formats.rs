@@ -20,7 +20,7 @@ use crate::{
     executor::Executor,
     fault::Fault,
     format::{block::version_page, checksum::TableId, run::BlockKey},
-    store::handle::Tables,
+    store::handle::ShardTables,
 };
 
 fn noise(seed: i64, below: u64) -> i64 {
@@ -269,7 +269,7 @@ fn a_purge_keeps_the_lists_and_pages_that_other_series_need() {
         // purge.
         let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
         let key = BlockKey::shared(shard.state().unwrap().runs[0].id, version_page::slot(0));
-        let spoil = |txn: &mut heed::RwTxn<'_>, tables: &Tables| {
+        let spoil = |txn: &mut heed::RwTxn<'_>, tables: &ShardTables| {
             let length = tables.runs.get(txn, &key.encode())?.map(<[u8]>::len);
             length.map_or(Ok(()), |length| tables.runs.put(txn, &key.encode(), &vec![1; length]))
         };

@@ -21,7 +21,7 @@ use quorate_protocol::{
 use super::support::*;
 use crate::{
     Config, DigestFilter, ShardStore,
-    store::{idle::close_unused, limits::Limits},
+    store::{idle::close_unused, limits::OpenShardLimits},
 };
 
 const ALWAYS: Range<i64> = i64::MIN..i64::MAX;
@@ -252,7 +252,7 @@ fn further_read_only_shards_get_the_memory_that_written_ones_leave() {
     let mut store = open(Config::default(), dir.path());
     let pool = &mut Arc::get_mut(&mut store.inner).unwrap().open;
     // The memory is enough for one written shard and one further shard.
-    pool.limits = Limits { assured: 2, most: 100, bytes: 392 << 10, ..pool.limits };
+    pool.limits = OpenShardLimits { assured: 2, most: 100, bytes: 392 << 10, ..pool.limits };
     let read_all = || (1..6).for_each(|shard| drop(scan(&store, ShardId(shard))));
     read_all();
     assert_eq!(store.stats().open, 5);

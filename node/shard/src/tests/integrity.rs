@@ -15,7 +15,7 @@ use crate::{
     TimeSlice,
     format::{checksum, run::BlockKey},
     lmdb::{EnvLimits, Environment},
-    store::handle::{NAMES, ShardEnv, Tables},
+    store::handle::{NAMES, ShardEnv, ShardTables},
     verify_dir,
 };
 
@@ -43,7 +43,7 @@ fn filled(root: &Path) -> Journal {
 }
 
 /// Commits to a closed shard as an earlier release would, which knows nothing of the checksum.
-fn as_earlier_release(root: &Path, change: impl Fn(&mut heed::RwTxn<'_>, &Tables)) {
+fn as_earlier_release(root: &Path, change: impl Fn(&mut heed::RwTxn<'_>, &ShardTables)) {
     let env = ShardEnv::new(Environment::open(&root.join("7"), LIMITS, NAMES).unwrap());
     let commit = env.write(|txn, tables| {
         change(txn, tables);
@@ -304,7 +304,7 @@ pub(super) fn entries(store: &ShardStore, table: &str) -> Vec<Vec<u8>> {
     let stored =
         |(key, value): (&[u8], &[u8])| [key, if table == "runs" { &[] } else { value }].concat();
     let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
-    let read = |txn: &heed::RoTxn<'_>, tables: &Tables| {
+    let read = |txn: &heed::RoTxn<'_>, tables: &ShardTables| {
         let all = tables.all()[at].iter(txn).unwrap().map(|entry| stored(entry.unwrap()));
         Ok::<_, EnvError>(all.collect())
     };
@@ -515,7 +515,7 @@ fn removing_damaged_blocks_keeps_all_others_and_fails_reads_that_are_under_way()
     let store = open(config(), dir.path());
     let block = {
         let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
-        let last = |txn: &heed::RoTxn<'_>, tables: &Tables| {
+        let last = |txn: &heed::RoTxn<'_>, tables: &ShardTables| {
             Ok::<_, EnvError>(tables.runs.last(txn).unwrap().unwrap().1.to_vec())
         };
         shard.env.read(last).unwrap()

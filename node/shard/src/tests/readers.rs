@@ -15,7 +15,7 @@ use quorate_protocol::id::{ShardId, Version};
 use super::support::*;
 use crate::{
     Config, EnvError, ScanError, ScanFilter, ShardError, ShardStore, fault::Step,
-    store::handle::Tables,
+    store::handle::ShardTables,
 };
 
 fn rewritten(round: i64) -> Vec<Cell> {
@@ -47,7 +47,7 @@ fn without_a_reader_slot_reads_get_a_typed_error_and_writes_go_on() {
         for _ in 0..SLOTS {
             threads.spawn(|| {
                 let pin = store.inner.open.pin(SHARD).unwrap().unwrap();
-                let hold = |_: &heed::RoTxn<'_>, _: &Tables| {
+                let hold = |_: &heed::RoTxn<'_>, _: &ShardTables| {
                     taken.wait();
                     while !over.load(Ordering::Acquire) {
                         std::thread::yield_now();

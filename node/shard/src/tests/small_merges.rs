@@ -11,7 +11,7 @@ use quorate_protocol::id::ShardId;
 use super::support::*;
 use crate::{
     Config, ShardError, ShardStore,
-    build::work::Work,
+    build::work::WriteJob,
     compact::{draft, merge},
     executor::Executor,
     fault::Step,
@@ -183,12 +183,12 @@ fn a_merge_rests_unless_folds_will_wait_for_it() {
     let slot = store.inner.slot(SHARD).unwrap();
     let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
     let pause = merge::pause(&config, Executor::Thread);
-    let work = Work { pause, ..Work::new(&store.inner, &slot, &shard) };
+    let job = WriteJob { pause, ..WriteJob::new(&store.inner, &slot, &shard) };
     slot.set_mergeable(4);
-    assert_eq!(work.pause(), 70);
+    assert_eq!(job.pause(), 70);
     // The pause ends as soon as merges fall behind, even during a merge.
     slot.set_mergeable(5);
-    assert_eq!(work.pause(), 0);
+    assert_eq!(job.pause(), 0);
     // Simulated time stands still while a thread sleeps.
     assert_eq!(merge::pause(&config, Executor::Inline), 0);
 }

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     Config, DigestFilter, ImageHome, ScanFilter, SeriesRows, ShardStore,
-    build::assemble::Limits,
+    build::assemble::RowGroupLimits,
     format::run::{self, BlockKey},
 };
 
@@ -46,7 +46,8 @@ impl Cost {
 fn assert_blocks_fit(store: &ShardStore) {
     let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
     for run in shard.state().unwrap().runs {
-        let limits = if run.dense { Limits::dense } else { Limits::of }(&shard.config);
+        let limits =
+            if run.dense { RowGroupLimits::dense } else { RowGroupLimits::of }(&shard.config);
         let table = shard.versions(run.id).unwrap();
         let mut after = BlockKey::before_blocks(run.id);
 
@@ -108,7 +109,7 @@ fn check(store: &ShardStore, model: &Content, cost: &mut Cost) {
         {
             let size = rows.borrowed().size(0..rows.len());
             let mut block = Vec::new();
-            let limit = Limits::of(&config);
+            let limit = RowGroupLimits::of(&config);
             let is_point = rows.times.first() == rows.times.last();
             assert!((size.rows <= limit.rows && size.bytes <= limit.bytes) || is_point, "{size:?}");
             rows.encode(&mut block);

@@ -7,10 +7,10 @@ use quorate_protocol::id::{Sequence, Version};
 use crate::{
     format::{
         directory,
-        packed::Page,
+        packed::PackedPage,
         run::BlockKey,
         series,
-        state::{Run, StateRecord},
+        state::{SortedRun, StateRecord},
     },
     spec::{unhex, vectors},
 };
@@ -42,7 +42,7 @@ fn block_keys() {
 #[test]
 fn packed_pages() {
     for vector in vectors("shard-packed-page") {
-        let page = Page::decode(&unhex(vector.one("key")), &vector.bytes).unwrap();
+        let page = PackedPage::decode(&unhex(vector.one("key")), &vector.bytes).unwrap();
         let series = page.iter().map(|(id, key)| {
             format!("{} {}", u64::from_be_bytes(id.try_into().unwrap()), key.escape_ascii())
         });
@@ -63,7 +63,7 @@ fn state_records() {
     for vector in vectors("shard-state") {
         let runs = vector.all("run").into_iter().map(|run| {
             let numbers: Vec<i64> = run.split(' ').map(|number| number.parse().unwrap()).collect();
-            Run {
+            SortedRun {
                 id: numbers[0] as u32,
                 damaged: numbers[1] == 1,
                 dense: numbers[2] & 1 == 1,

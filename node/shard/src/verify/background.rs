@@ -12,7 +12,7 @@ use std::{fs, io::Write, sync::Arc};
 use bytes::Buf;
 use quorate_protocol::{boxed, id::ShardId};
 
-use super::{FILE_BYTES, PAGE_BYTES, Phase, Verification, VerifyReport, runs::RunsCheck};
+use super::{FILE_BYTES, PAGE_BYTES, Verification, VerifyPhase, VerifyReport, runs::RunsCheck};
 use crate::{ShardStore, error::ShardError, format::run::BlockKey};
 
 /// The name of the progress file, in the directory of the shards' marker files.
@@ -178,8 +178,8 @@ impl ShardCheck {
         if opening != self.verification.opening {
             // The verification has started over, as it does each time that the shard is opened.
             // Skip the blocks that were checked.
-            progress.phase = Phase::Runs(RunsCheck::behind(self.checkpoint.block));
-        } else if let Phase::Runs(check) = &progress.phase
+            progress.phase = VerifyPhase::Runs(RunsCheck::behind(self.checkpoint.block));
+        } else if let VerifyPhase::Runs(check) = &progress.phase
             && progress.report.is_good()
         {
             self.checkpoint.block = check.last_intact().unwrap_or(self.checkpoint.block);

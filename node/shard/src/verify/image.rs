@@ -9,7 +9,7 @@
 use std::path::Path;
 
 use super::{
-    Phase, Progress, ShardEnv, VerifyReport,
+    ShardEnv, VerifyPhase, VerifyProgress, VerifyReport,
     precheck::{check_tables, damaged, open_closed},
     runs::RunsCheck,
     tables::IdsCheck,
@@ -21,17 +21,20 @@ use crate::{
 };
 
 /// Checks the blocks of all live runs, one *page* of about 1 MiB at a time.
-pub(crate) struct BlockCheck(Progress);
+pub(crate) struct BlockCheck(VerifyProgress);
 
 impl BlockCheck {
     pub(crate) fn new() -> Self {
-        Self(Progress { phase: Phase::Runs(RunsCheck::without_values()), ..Progress::default() })
+        Self(VerifyProgress {
+            phase: VerifyPhase::Runs(RunsCheck::without_values()),
+            ..VerifyProgress::default()
+        })
     }
 
     /// Checks one more page. Returns the report after the last page.
     pub(crate) fn step(&mut self, env: &ShardEnv) -> Result<Option<VerifyReport>, ShardError> {
         self.0.step(env, &|_| false)?;
-        let is_done = !matches!(self.0.phase, Phase::Runs(_));
+        let is_done = !matches!(self.0.phase, VerifyPhase::Runs(_));
         Ok(is_done.then(|| std::mem::take(&mut self.0.report)))
     }
 }
@@ -40,7 +43,7 @@ impl OpenShard {
     /// Checks the pages and the tables of a file that is about to be sent.
     pub(crate) fn check_for_image(&self) -> Result<(), ShardError> {
         self.env.audit(|_| true)?;
-        check_tables(&self.env, &self.path, Phase::Ids(IdsCheck::default()))
+        check_tables(&self.env, &self.path, VerifyPhase::Ids(IdsCheck::default()))
     }
 }
 
@@ -54,7 +57,7 @@ pub(crate) fn open_received(
     let state =
         env.read(|txn, tables| state::read(txn, tables).map_err(|error| env.wrap(error)))?;
     let state = state.ok_or_else(|| damaged(path, "its state record is damaged"))?;
-    check_tables(&env, path, Phase::Ids(IdsCheck::default()))?;
+    check_tables(&env, path, VerifyPhase::Ids(IdsCheck::default()))?;
     let mut blocks = BlockCheck::new();
     while !is_cancelled() {
         let Some(report) = blocks.step(&env)? else { continue };

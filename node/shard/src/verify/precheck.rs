@@ -11,9 +11,9 @@ use std::{collections::BTreeMap, path::Path};
 
 use heed::RoTxn;
 
-use super::{Phase, Progress, ShardEnv, tables::IdsCheck};
+use super::{ShardEnv, VerifyPhase, VerifyProgress, tables::IdsCheck};
 use crate::{
-    build::work::Work,
+    build::work::WriteJob,
     compact::merge::may_merge,
     error::ShardError,
     format::{
@@ -23,8 +23,8 @@ use crate::{
     },
     lmdb::{Audit, EnvError, Environment, ReadOnly, is_uninitialized},
     store::{
-        handle::{GONE, NAMES, OpenShard, Tables},
-        slot::Slot,
+        handle::{GONE, NAMES, OpenShard, ShardTables},
+        slot::ShardStateSlot,
     },
 };
 
@@ -73,7 +73,7 @@ pub(crate) fn check_closed(
     audit.check_large(may_delete(&state, merge_limit))?;
     // Series and blocks of an interrupted fold are checked too, because the next fold builds on
     // them.
-    check_tables(&env, path, Phase::Ids(IdsCheck::default()))?;
+    check_tables(&env, path, VerifyPhase::Ids(IdsCheck::default()))?;
     if !read_tables(&env, |txn, tables| has_all_blocks(txn, tables, &state))? {
         return Err(damaged(path, DISAGREE));
     }
@@ -94,7 +94,7 @@ impl OpenShard {
     /// hides from its lookups. Only the checksum shows that. A shard of some hundred series is
     /// checked before every scan. A larger shard is checked less often, in proportion to its size,
     /// so the average cost of a scan stays the same.
-    pub(crate) fn check_for_scan(&self, slot: &Slot) -> Result<(), ShardError> {
+    pub(crate) fn check_for_scan(&self, slot: &ShardStateSlot) -> Result<(), ShardError> {
         self.check_if(|entries| slot.pay_for_check(ENTRIES_PER_SCAN, entries))
     }
 
@@ -114,10 +114,10 @@ impl OpenShard {
     }
 
     /// Whether the tables of series agree with each other, whatever their checksum says.
-    pub(crate) fn tables_agree(&self, work: Work<'_>) -> Result<bool, ShardError> {
-        tables_agree(&self.env, &self.path, Phase::Ids(IdsCheck::default()), &|| {
-            work.yield_cpu();
-            work.check_cancelled()
+    pub(crate) fn tables_agree(&self, job: WriteJob<'_>) -> Result<bool, ShardError> {
+        tables_agree(&self.env, &self.path, VerifyPhase::Ids(IdsCheck::default()), &|| {
+            job.yield_cpu();
+            job.check_cancelled()
         })
     }
 
@@ -125,12 +125,16 @@ impl OpenShard {
     /// damage a checksum.
     pub(crate) fn check_again(&self) -> Result<(), ShardError> {
         self.env.audit(|_| false)?;
-        check_tables(&self.env, &self.path, Phase::default())
+        check_tables(&self.env, &self.path, VerifyPhase::default())
     }
 }
 
 /// Compares the tables with their checksum. Without one, it verifies them from the phase `from` on.
-pub(super) fn check_tables(env: &ShardEnv, path: &Path, from: Phase) -> Result<(), ShardError> {
+pub(super) fn check_tables(
+    env: &ShardEnv,
+    path: &Path,
+    from: VerifyPhase,
+) -> Result<(), ShardError> {
     let compared =
         env.read_long(|txn, tables| checksum::matches(txn, tables).map_err(|e| env.wrap(e)));
     if let Some(matches) = compared? {
@@ -143,10 +147,10 @@ pub(super) fn check_tables(env: &ShardEnv, path: &Path, from: Phase) -> Result<(
 fn tables_agree(
     env: &ShardEnv,
     path: &Path,
-    from: Phase,
+    from: VerifyPhase,
     between_steps: &dyn Fn() -> Result<(), ShardError>,
 ) -> Result<bool, ShardError> {
-    let mut progress = Progress { phase: from, ..Progress::default() };
+    let mut progress = VerifyProgress { phase: from, ..VerifyProgress::default() };
     while !progress.step(env, &|_| false)? {
         between_steps()?;
     }
@@ -158,7 +162,11 @@ fn tables_agree(
 }
 
 /// Whether each live run has as many blocks and bytes as the state record says.
-fn has_all_blocks(txn: &RoTxn<'_>, tables: &Tables, state: &StateRecord) -> heed::Result<bool> {
+fn has_all_blocks(
+    txn: &RoTxn<'_>,
+    tables: &ShardTables,
+    state: &StateRecord,
+) -> heed::Result<bool> {
     let mut found: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
     for entry in tables.runs.iter(txn)? {
         let (key, block) = entry?;
@@ -184,7 +192,7 @@ fn may_delete(state: &StateRecord, merge_limit: u64) -> impl Fn(&[u8]) -> bool {
 
 fn read_tables<T>(
     env: &ShardEnv,
-    read: impl FnOnce(&RoTxn<'_>, &Tables) -> heed::Result<T>,
+    read: impl FnOnce(&RoTxn<'_>, &ShardTables) -> heed::Result<T>,
 ) -> Result<T, EnvError> {
     env.read(|txn, tables| read(txn, tables).map_err(|error| env.wrap(error)))
 }

@@ -17,7 +17,7 @@ const PROOF_LIFETIME: Duration = Duration::from_secs(30);
 
 /// A good report, the state of the file that was verified, and when the verification ended.
 #[derive(Debug)]
-pub(crate) struct Proof {
+pub(crate) struct VerifiedCopy {
     report: VerifyReport,
     stamp: FileStamp,
     ended: Instant,
@@ -45,10 +45,11 @@ impl ShardStore {
         let path = self.inner.open.path(shard);
         let was_open = self.inner.open.is_open(shard);
         let stamp = self.inner.executor.run(move || FileStamp::of(&path).ok()).await?;
-        let is_valid =
-            |proof: &&Proof| Some(proof.stamp) == stamp && proof.ended.elapsed() < PROOF_LIFETIME;
-        if let Some(proof) = slot.proof().as_ref().filter(is_valid) {
-            return Ok(proof.report.clone());
+        let is_valid = |verified_copy: &&VerifiedCopy| {
+            Some(verified_copy.stamp) == stamp && verified_copy.ended.elapsed() < PROOF_LIFETIME
+        };
+        if let Some(verified_copy) = slot.proof().as_ref().filter(is_valid) {
+            return Ok(verified_copy.report.clone());
         }
 
         let mut verification = self.verify_begin(shard);
@@ -62,8 +63,9 @@ impl ShardStore {
             }
         };
 
-        let proof = |stamp| Proof { report: report.clone(), stamp, ended: Instant::now() };
-        *slot.proof() = stamp.filter(|_| report.is_good()).map(proof);
+        let verified_copy =
+            |stamp| VerifiedCopy { report: report.clone(), stamp, ended: Instant::now() };
+        *slot.proof() = stamp.filter(|_| report.is_good()).map(verified_copy);
 
         if !was_open {
             self.close_unwritten(shard).await?;

@@ -12,12 +12,15 @@ use heed::RoTxn;
 use super::{PAGE_BYTES, ProblemKind, VerifyReport};
 use crate::{
     format::{
-        block::{BlockError, MAX_CELLS, RowGroup, Shared, Statistics, VersionTable, View},
+        block::{
+            BlockView, ColumnStatistics, InvalidBlock, MAX_CELLS, RowGroup, SharedRunParts,
+            VersionTable,
+        },
         run::{self, BlockKey, RunEntries},
         series::{self, SeriesId},
-        state::{Run, StateRecord},
+        state::{SortedRun, StateRecord},
     },
-    store::handle::Tables,
+    store::handle::ShardTables,
 };
 
 /// The check of all live runs.
@@ -100,7 +103,7 @@ impl RunsCheck {
     pub(super) fn page(
         &mut self,
         txn: &RoTxn<'_>,
-        tables: &Tables,
+        tables: &ShardTables,
         state: &StateRecord,
         report: &mut VerifyReport,
     ) -> heed::Result<bool> {
@@ -142,7 +145,7 @@ impl RunsCheck {
 }
 
 impl RunCheck {
-    fn new(txn: &RoTxn<'_>, tables: &Tables, run: u32) -> heed::Result<Self> {
+    fn new(txn: &RoTxn<'_>, tables: &ShardTables, run: u32) -> heed::Result<Self> {
         let after = BlockKey::before_blocks(run);
         let mut report = VerifyReport::default();
         let mut versions = None;
@@ -174,7 +177,7 @@ impl RunCheck {
     fn page(
         &mut self,
         txn: &RoTxn<'_>,
-        tables: &Tables,
+        tables: &ShardTables,
         state: &StateRecord,
     ) -> heed::Result<bool> {
         let from = self.after.encode();
@@ -218,15 +221,15 @@ impl RunCheck {
     fn block(
         &mut self,
         txn: &RoTxn<'_>,
-        tables: &Tables,
+        tables: &ShardTables,
         state: &StateRecord,
         key: BlockKey,
         bytes: &[u8],
     ) -> heed::Result<()> {
         let entries = RunEntries { txn, runs: &tables.runs, run: self.run };
-        let shared = Shared { table: self.versions.as_ref(), entries: &entries };
+        let shared = SharedRunParts { table: self.versions.as_ref(), entries: &entries };
 
-        let read = View::parse(bytes).and_then(|view| {
+        let read = BlockView::parse(bytes).and_then(|view| {
             self.report.oversized += u64::from(view.is_oversized());
             // A file from another node or a backup is untrusted, so it must keep to the limits.
             let view = if self.skips_values { view.within(MAX_CELLS)? } else { view };
@@ -242,7 +245,7 @@ impl RunCheck {
             Ok(read) => read,
             Err(error) => {
                 let kind = match error {
-                    BlockError::NoVersionTable => ProblemKind::Versions,
+                    InvalidBlock::NoVersionTable => ProblemKind::Versions,
                     _ => ProblemKind::Block,
                 };
                 self.problem(kind, key, || error.to_string());
@@ -273,7 +276,7 @@ impl RunCheck {
 
         for (head, (group, column)) in view.heads().iter().zip(columns()) {
             if let Some(statistics) = &head.statistics
-                && Statistics::of(column, &group.times).as_ref() != Some(statistics)
+                && ColumnStatistics::of(column, &group.times).as_ref() != Some(statistics)
             {
                 self.problem(ProblemKind::Statistics, key, || {
                     format!("the statistics of field {} do not match its values", head.field)
@@ -293,7 +296,7 @@ impl RunCheck {
     }
 
     /// Checks that the block matches its key and follows the previous block.
-    fn order(&mut self, key: BlockKey, view: &View<'_>, groups: &[RowGroup]) {
+    fn order(&mut self, key: BlockKey, view: &BlockView<'_>, groups: &[RowGroup]) {
         let Some(first) = view.spans().first() else { return };
         let Some(last) = view.spans().last() else { return };
         let packed = view.spans().len() > 1;
@@ -318,8 +321,8 @@ impl RunCheck {
     }
 
     /// Compares the totals with those in the state record.
-    fn compare(&mut self, run: &Run) {
-        let seen = Run {
+    fn compare(&mut self, run: &SortedRun) {
+        let seen = SortedRun {
             blocks: self.blocks,
             bytes: self.bytes,
             rows: self.rows,
@@ -368,7 +371,7 @@ impl GarbageCheck {
     pub(super) fn page(
         &mut self,
         txn: &RoTxn<'_>,
-        tables: &Tables,
+        tables: &ShardTables,
         is_kept: &dyn Fn(u32) -> bool,
         report: &mut VerifyReport,
     ) -> heed::Result<bool> {

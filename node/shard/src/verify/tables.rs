@@ -21,19 +21,19 @@ use crate::{
     format::{
         index::{self, set::IdSet},
         packed::AllEntries,
-        series::{self, Lookup, SeriesId},
+        series::{self, SeriesId, SeriesLookup},
     },
-    store::handle::Tables,
+    store::handle::ShardTables,
 };
 
 /// The number of postings, and the sum of their hashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Postings {
+pub(super) struct PostingsDigest {
     count: u64,
     sum: u64,
 }
 
-impl Postings {
+impl PostingsDigest {
     fn add(&mut self, list: u64, id: SeriesId) {
         self.count += 1;
         let posting = [list.to_le_bytes(), id.to_le_bytes()].concat();
@@ -48,7 +48,7 @@ pub(super) struct IdsCheck {
     after: SeriesId,
     ids: IdSet,
     count: u64,
-    postings: Postings,
+    postings: PostingsDigest,
 }
 
 impl IdsCheck {
@@ -57,9 +57,9 @@ impl IdsCheck {
     pub(super) fn page(
         &mut self,
         txn: &RoTxn<'_>,
-        tables: &Tables,
+        tables: &ShardTables,
         report: &mut VerifyReport,
-    ) -> heed::Result<Option<(IdSet, Postings)>> {
+    ) -> heed::Result<Option<(IdSet, PostingsDigest)>> {
         let next = series::next_id(txn, tables)?;
         let mut read = 0;
 
@@ -87,7 +87,7 @@ impl IdsCheck {
             } else {
                 self.ids.insert(id);
             }
-            let mut lookup = [Lookup { hash: series_hash(key), key, id: 0 }];
+            let mut lookup = [SeriesLookup { hash: series_hash(key), key, id: 0 }];
             series::find(txn, tables, &mut lookup)?;
             if lookup[0].id != id {
                 bad("it is not found by its key");
@@ -130,7 +130,7 @@ impl SeriesCheck {
     pub(super) fn page(
         &mut self,
         txn: &RoTxn<'_>,
-        tables: &Tables,
+        tables: &ShardTables,
         report: &mut VerifyReport,
     ) -> heed::Result<bool> {
         let mut read = 0;
@@ -186,22 +186,28 @@ impl SeriesCheck {
 pub(super) struct IndexCheck {
     after: Vec<u8>,
     ids: IdSet,
-    expected: Postings,
-    found: Postings,
+    expected: PostingsDigest,
+    found: PostingsDigest,
     /// The list of the previous chunk, and the last id in that chunk.
     last: (Vec<u8>, SeriesId),
 }
 
 impl IndexCheck {
-    pub(super) fn new(ids: IdSet, expected: Postings) -> Self {
-        Self { after: Vec::new(), ids, expected, found: Postings::default(), last: (Vec::new(), 0) }
+    pub(super) fn new(ids: IdSet, expected: PostingsDigest) -> Self {
+        Self {
+            after: Vec::new(),
+            ids,
+            expected,
+            found: PostingsDigest::default(),
+            last: (Vec::new(), 0),
+        }
     }
 
     /// Checks some more chunks. Returns whether they were the last.
     pub(super) fn page(
         &mut self,
         txn: &RoTxn<'_>,
-        tables: &Tables,
+        tables: &ShardTables,
         report: &mut VerifyReport,
     ) -> heed::Result<bool> {
         let mut read = 0;

@@ -10,7 +10,7 @@ use crate::{
     Config, ScanFilter,
     format::{checksum::TableId, run::BlockKey, state::StateRecord},
     lmdb::{self, Environment, Table},
-    store::handle::Tables,
+    store::handle::ShardTables,
     tests::naive::{self, Cell, Event, SHARD, cells, event, once, small_blocks, tiny},
 };
 
@@ -60,7 +60,7 @@ fn store(dir: &Path, config: Config) -> ShardStore {
 }
 
 /// Changes the tables, and returns the report of a verification.
-fn after(change: impl Fn(&mut heed::RwTxn<'_>, &Tables)) -> VerifyReport {
+fn after(change: impl Fn(&mut heed::RwTxn<'_>, &ShardTables)) -> VerifyReport {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), small_blocks());
     assert!(store.verify(SHARD).unwrap().is_good());

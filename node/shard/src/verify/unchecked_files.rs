@@ -8,8 +8,8 @@ use std::sync::Arc;
 use quorate_protocol::{boxed, id::ShardId};
 
 use crate::{
-    ShardStore, build::work::Work, error::ShardError, fault::Step, format::checksum,
-    store::slot::Slot,
+    ShardStore, build::work::WriteJob, error::ShardError, fault::Step, format::checksum,
+    store::slot::ShardStateSlot,
 };
 
 impl ShardStore {
@@ -17,7 +17,7 @@ impl ShardStore {
     /// stopped, and with `migrate` also those without a checksum. Shards with known damage wait for
     /// their repair.
     pub fn unverified(&self, migrate: bool) -> Vec<ShardId> {
-        let is_unverified = |slot: &&Arc<Slot>| {
+        let is_unverified = |slot: &&Arc<ShardStateSlot>| {
             let stored = slot.stored();
             let is_old = migrate && stored.runs > 0 && !stored.has_checksum;
             (is_old || slot.is_suspect()) && slot.poisoned().is_none() && !slot.has_damaged_blocks()
@@ -54,7 +54,7 @@ impl ShardStore {
         }
         let _writer = slot.lock_writes()?;
         let Some(open) = inner.open.pin(shard)? else { return Ok(()) };
-        Work::new(inner, &slot, &open).urgently().commit(Step::Flip, checksum::create)?;
+        WriteJob::new(inner, &slot, &open).urgently().commit(Step::Flip, checksum::create)?;
         tracing::info!(%shard, "the shard was verified, and its tables have a checksum now");
         inner.note_stored(&slot, &open)
     }

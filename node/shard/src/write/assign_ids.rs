@@ -15,13 +15,13 @@ use bytes::Bytes;
 use heed::RwTxn;
 
 use crate::{
-    build::work::Work,
+    build::work::WriteJob,
     error::ShardError,
     format::{
-        index::Postings,
-        series::{self, Lookup, NewSeries, SeriesId},
+        index::NewPostings,
+        series::{self, NewSeries, SeriesId, SeriesLookup},
     },
-    store::handle::Tables,
+    store::handle::ShardTables,
 };
 
 /// The number of series that one read transaction looks up. This takes some milliseconds.
@@ -46,7 +46,7 @@ pub(crate) struct IdAssignment {
     /// Indices into `new`, ascending by hash. The list is empty once the hashes are committed.
     by_hash: Vec<u32>,
     /// The tags of the series. They are empty once they are committed.
-    tags: Postings,
+    tags: NewPostings,
     is_format_2: bool,
 }
 
@@ -54,12 +54,12 @@ pub(crate) struct IdAssignment {
 /// order of their keys. With `all_new`, the caller knows that all series are new, and the lookup is
 /// skipped.
 pub(crate) fn resolve<'a>(
-    work: Work<'_>,
+    job: WriteJob<'_>,
     series: impl Iterator<Item = (u64, &'a Bytes)>,
     all_new: bool,
 ) -> Result<(Vec<SeriesId>, IdAssignment), ShardError> {
-    let shard = work.shard;
-    let is_format_2 = work.raise_format()?;
+    let shard = job.shard;
+    let is_format_2 = job.raise_format()?;
     let series: Vec<(u64, &Bytes)> = series.collect();
 
     // `unknown` gets the positions of the series without an id. `order` has the hash and the
@@ -78,9 +78,9 @@ pub(crate) fn resolve<'a>(
     for some in order.chunks(LOOKUPS_PER_TXN) {
         let lookup = |(hash, at): &(u64, u32)| {
             let key = series.get(*at as usize).map_or(&[][..], |(_, key)| key);
-            Lookup { hash: *hash, key, id: 0 }
+            SeriesLookup { hash: *hash, key, id: 0 }
         };
-        let mut lookups: Vec<Lookup<'_>> = some.iter().map(lookup).collect();
+        let mut lookups: Vec<SeriesLookup<'_>> = some.iter().map(lookup).collect();
         shard.env.read(|txn, tables| {
             series::find(txn, tables, &mut lookups).map_err(|error| shard.env.wrap(error))
         })?;
@@ -106,7 +106,7 @@ pub(crate) fn resolve<'a>(
 
     let mut by_hash: Vec<u32> = (0_u32..).take(new.len()).collect();
     by_hash.sort_unstable_by_key(|at| new[*at as usize].hash);
-    let tags = Postings::of(new.iter().map(|new| (new.id, &new.key[..])));
+    let tags = NewPostings::of(new.iter().map(|new| (new.id, &new.key[..])));
 
     Ok((ids, IdAssignment { new, by_hash, tags, is_format_2 }))
 }
@@ -119,7 +119,7 @@ impl IdAssignment {
         with: usize,
         max: usize,
         mut commit: impl FnMut(
-            &mut dyn FnMut(&mut RwTxn<'_>, &Tables) -> heed::Result<()>,
+            &mut dyn FnMut(&mut RwTxn<'_>, &ShardTables) -> heed::Result<()>,
         ) -> Result<(), ShardError>,
     ) -> Result<(), ShardError> {
         let cost = |new: &NewSeries| 2 * new.key.len() + KEY_BYTES;
@@ -145,7 +145,7 @@ impl IdAssignment {
             commit(&mut |txn, tables| self.tags.enter(txn, tables, from..to))?;
             from = to;
         }
-        self.tags = Postings::default();
+        self.tags = NewPostings::default();
 
         // Commit keys, a full transaction at a time, until the rest fits into the last transaction.
         let mut done = 0;
@@ -174,7 +174,7 @@ impl IdAssignment {
     }
 
     /// Writes all series that are not committed yet.
-    pub(crate) fn finish(&self, txn: &mut RwTxn<'_>, tables: &Tables) -> heed::Result<()> {
+    pub(crate) fn finish(&self, txn: &mut RwTxn<'_>, tables: &ShardTables) -> heed::Result<()> {
         if let Some(last) = self.new.last() {
             series::take_ids(txn, tables, last.id)?;
         }

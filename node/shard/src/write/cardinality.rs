@@ -21,10 +21,10 @@ use quorate_protocol::{
 
 use super::assign_ids::LOOKUPS_PER_TXN;
 use crate::{
-    Inner, ShardStore,
+    ShardStore, StoreState,
     error::ShardError,
-    format::series::{self, Lookup},
-    store::slot::Slot,
+    format::series::{self, SeriesLookup},
+    store::slot::ShardStateSlot,
 };
 
 /// Why the store could not find out whether a batch adds new series.
@@ -49,7 +49,7 @@ pub(crate) struct FreshHashes {
     hashes: HashSet<u64, BuildHasherDefault<DefaultHasher>>,
 }
 
-impl Slot {
+impl ShardStateSlot {
     /// Frees the hashes after a fold, which has made them outdated. It does nothing if another
     /// thread is using them.
     pub(super) fn forget_fresh_hashes(&self) {
@@ -84,12 +84,13 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     pub(crate) fn new_series(&self, batch: &EncodedBatch) -> Result<Vec<bool>, LookupError> {
         let decoded = batch.decode()?;
         let all = || decoded.measurements.iter().flat_map(|measurement| &measurement.series);
-        let mut new: Vec<Lookup<'_>> =
-            all().map(|series| Lookup { hash: series.hash, key: &series.key, id: 0 }).collect();
+        let mut new: Vec<SeriesLookup<'_>> = all()
+            .map(|series| SeriesLookup { hash: series.hash, key: &series.key, id: 0 })
+            .collect();
         self.remove_known(batch.header().part.shard, &mut new)?;
         let new: HashSet<u64> = new.iter().map(|series| series.hash).collect();
         Ok(all().map(|series| new.contains(&series.hash)).collect())
@@ -99,7 +100,7 @@ impl Inner {
     fn remove_known(
         &self,
         shard: ShardId,
-        series: &mut Vec<Lookup<'_>>,
+        series: &mut Vec<SeriesLookup<'_>>,
     ) -> Result<(), LookupError> {
         let Some(slot) = self.slot(shard) else { return Ok(()) };
         // Look at fresh series before stored ones, so that a fold in between cannot hide a series.
@@ -121,7 +122,7 @@ impl Inner {
 
 /// Updates and returns the hashes of the shard's fresh series. After a fold they are collected
 /// again from the start.
-fn unfolded(slot: &Slot) -> MutexGuard<'_, FreshHashes> {
+fn unfolded(slot: &ShardStateSlot) -> MutexGuard<'_, FreshHashes> {
     let mut known = slot.unfolded.locked();
     let entries = {
         let fresh = slot.fresh();

@@ -15,28 +15,28 @@ use std::sync::{
 use quorate_protocol::{batch::EncodedBatch, id::Sequence};
 
 use super::{
-    fragments::Fragments,
-    fresh::Entry,
-    identify::Identifier,
+    fragments::BatchFragments,
+    fresh::FreshBatch,
+    identify::SeriesIdResolver,
     memory::CELL_BYTES,
     publish::{begin_run, make_live},
     series_cache::SeriesCache,
-    sort_by_series::{self, Gathered, NamedRows},
+    sort_by_series::{self, NamedRows, UnsortedRows},
 };
 use crate::{
-    Inner,
-    build::{threads, work::Work},
+    StoreState,
+    build::{threads, work::WriteJob},
     damage::quarantine,
     error::ShardError,
     fault::Step,
     format::state::StateRecord,
     losses::Owner,
-    store::{handle::OpenShard, slot::Slot},
+    store::{handle::OpenShard, slot::ShardStateSlot},
 };
 
 /// Writes the shard's oldest in-memory batches to its file as a run. Returns whether there was
 /// anything to fold.
-pub(crate) fn fold(store: &Inner, slot: &Slot) -> Result<bool, ShardError> {
+pub(crate) fn fold(store: &StoreState, slot: &ShardStateSlot) -> Result<bool, ShardError> {
     let _write_lock = slot.lock_writes()?;
     let entries = slot.fresh().prefix(store.config.fold_limit_bytes);
     let Some(last) = entries.last().map(|entry| entry.sequence) else {
@@ -45,11 +45,11 @@ pub(crate) fn fold(store: &Inner, slot: &Slot) -> Result<bool, ShardError> {
     store.probe.at(Step::FoldBegins)?;
     let shard = store.open.pin_or_create(slot.id)?;
     store.open.note_fold(&shard);
-    let work = Work::new(store, slot, &shard);
+    let job = WriteJob::new(store, slot, &shard);
     let state = shard.state()?;
 
     let folded_through =
-        if last > state.applied { write_run(work, &entries, &state)? } else { last };
+        if last > state.applied { write_run(job, &entries, &state)? } else { last };
 
     // The run is live, so its batches can leave memory. The index that reads have built over them
     // is updated after the lock is released, because acknowledgements need that lock.
@@ -65,30 +65,30 @@ pub(crate) fn fold(store: &Inner, slot: &Slot) -> Result<bool, ShardError> {
 /// Writes the oldest batches as one run, taking as many as fit into the fold's memory. Returns the
 /// journal sequence number of the last batch that is now in the shard's file.
 fn write_run(
-    work: Work<'_>,
-    entries: &[Arc<Entry>],
+    job: WriteJob<'_>,
+    entries: &[Arc<FreshBatch>],
     state: &StateRecord,
 ) -> Result<Sequence, ShardError> {
-    let mut series_cache = begin_run(work)?;
+    let mut series_cache = begin_run(job)?;
     let entries = &entries[entries.partition_point(|entry| entry.sequence <= state.applied)..];
-    let mut memory_grant = work.store.fold_memory.take();
+    let mut memory_grant = job.store.fold_memory.take();
     let stripped = vec![OnceLock::new(); entries.len()];
-    let threads = thread_count(work, entries, memory_grant.bytes());
-    let identifier = Identifier::new(&series_cache, memory_grant.bytes());
-    let (gathered, last) = gather_rows(work, entries, &stripped, &identifier, threads)?;
+    let threads = thread_count(job, entries, memory_grant.bytes());
+    let resolver = SeriesIdResolver::new(&series_cache, memory_grant.bytes());
+    let (unsorted, last) = gather_rows(job, entries, &stripped, &resolver, threads)?;
 
     // Not even the first batch fits into the fold's memory, so it is written in fragments.
     let Some(last) = last else {
-        drop(identifier);
+        drop(resolver);
         let Some(entry) = entries.first() else { return Ok(state.applied) };
-        return write_fragments(work, entry, &mut series_cache, memory_grant.bytes())
+        return write_fragments(job, entry, &mut series_cache, memory_grant.bytes())
             .map(|()| entry.sequence);
     };
 
     // Give the memory that the rows do not need back to other folds.
-    memory_grant.shrink(identifier.spent());
-    let unknown_series = identifier.into_unknown();
-    make_live(work, gathered, unknown_series, &mut series_cache, threads, Some(last))?;
+    memory_grant.shrink(resolver.spent());
+    let unknown_series = resolver.into_unknown();
+    make_live(job, unsorted, unknown_series, &mut series_cache, threads, Some(last))?;
     Ok(last)
 }
 
@@ -96,27 +96,27 @@ fn write_run(
 /// batch as applied. After a crash the whole batch is folded again, and the duplicate rows change
 /// no query result.
 fn write_fragments(
-    work: Work<'_>,
-    entry: &Entry,
+    job: WriteJob<'_>,
+    entry: &FreshBatch,
     series_cache: &mut SeriesCache,
     memory_bytes: u64,
 ) -> Result<(), ShardError> {
     let header = entry.batch.header();
     let stripped = OnceLock::new();
     let deletions =
-        work.store.deletions_for_run(work.slot, header.max_time).map(|deletions| deletions.set);
+        job.store.deletions_for_run(job.slot, header.max_time).map(|deletions| deletions.set);
     let measurements =
         sort_by_series::measurements(&entry.batch, deletions.as_deref(), &stripped, 0);
 
     let mut fragments = match measurements
-        .and_then(|(measurements, _)| Ok(Fragments::new(measurements, header.part.version)?))
+        .and_then(|(measurements, _)| Ok(BatchFragments::new(measurements, header.part.version)?))
     {
         Ok(fragments) => fragments,
         Err(error) => {
-            quarantine_batch(work.store, work.shard, work.slot, entry, &error.to_string())?;
+            quarantine_batch(job.store, job.shard, job.slot, entry, &error.to_string())?;
             return make_live(
-                work,
-                Gathered::default(),
+                job,
+                UnsortedRows::default(),
                 Vec::new(),
                 series_cache,
                 1,
@@ -126,16 +126,16 @@ fn write_fragments(
     };
 
     loop {
-        work.check_cancelled()?;
-        let mut gathered = Gathered::default();
-        let identifier = Identifier::new(series_cache, memory_bytes);
-        gathered.add(header.part.version, fragments.take(&identifier));
+        job.check_cancelled()?;
+        let mut unsorted = UnsortedRows::default();
+        let resolver = SeriesIdResolver::new(series_cache, memory_bytes);
+        unsorted.add(header.part.version, fragments.take(&resolver));
 
-        let unknown_series = identifier.into_unknown();
+        let unknown_series = resolver.into_unknown();
         let is_last = fragments.is_empty();
         make_live(
-            work,
-            gathered,
+            job,
+            unsorted,
             unknown_series,
             series_cache,
             1,
@@ -149,9 +149,9 @@ fn write_fragments(
 
 /// The number of threads for a fold: one for each transaction's worth of data, but no more than
 /// `memory_bytes` allow.
-fn thread_count(work: Work<'_>, entries: &[Arc<Entry>], memory_bytes: u64) -> usize {
+fn thread_count(job: WriteJob<'_>, entries: &[Arc<FreshBatch>], memory_bytes: u64) -> usize {
     let bytes: usize = entries.iter().map(|entry| entry.batch.bytes().len()).sum();
-    (bytes / work.store.config.txn_bytes.max(1)).clamp(1, work.threads_within(memory_bytes))
+    (bytes / job.store.config.txn_bytes.max(1)).clamp(1, job.threads_within(memory_bytes))
 }
 
 /// Validates and decodes the oldest batches, as many as fit into the fold's memory. Returns their
@@ -161,30 +161,29 @@ fn thread_count(work: Work<'_>, entries: &[Arc<Entry>], memory_bytes: u64) -> us
 /// `stripped` has one `OnceLock` for each batch. If a deletion covers values of a batch, a copy of
 /// the batch without those values is stored there, and the returned rows are read from that copy.
 fn gather_rows<'a>(
-    work: Work<'_>,
-    entries: &'a [Arc<Entry>],
+    job: WriteJob<'_>,
+    entries: &'a [Arc<FreshBatch>],
     stripped: &'a [OnceLock<EncodedBatch>],
-    identifier: &Identifier<'a>,
+    resolver: &SeriesIdResolver<'a>,
     threads: usize,
-) -> Result<(Gathered, Option<Sequence>), ShardError> {
-    let max_cells = work.store.config.fold_cells.max(1);
+) -> Result<(UnsortedRows, Option<Sequence>), ShardError> {
+    let max_cells = job.store.config.fold_cells.max(1);
     let max_time =
         entries.iter().map(|entry| entry.batch.header().max_time).fold(i64::MIN, i64::max);
-    let deletions =
-        work.store.deletions_for_run(work.slot, max_time).map(|deletions| deletions.set);
+    let deletions = job.store.deletions_for_run(job.slot, max_time).map(|deletions| deletions.set);
 
     let cells = AtomicU64::new(0);
     let has_capacity = || {
         cells.load(Relaxed) < max_cells
-            && identifier.spent() < max_cells.saturating_mul(CELL_BYTES)
-            && identifier.left() > 0
+            && resolver.spent() < max_cells.saturating_mul(CELL_BYTES)
+            && resolver.left() > 0
     };
 
-    let decode = |(entry, stripped): (&'a Arc<Entry>, &'a OnceLock<EncodedBatch>)| {
-        work.yield_cpu();
+    let decode = |(entry, stripped): (&'a Arc<FreshBatch>, &'a OnceLock<EncodedBatch>)| {
+        job.yield_cpu();
         let rows = match entry.batch.header().part.shard {
-            shard if shard != work.slot.id => Err(format!("it is addressed to shard {shard}")),
-            _ => sort_by_series::read(&entry.batch, deletions.as_deref(), stripped, identifier)
+            shard if shard != job.slot.id => Err(format!("it is addressed to shard {shard}")),
+            _ => sort_by_series::read(&entry.batch, deletions.as_deref(), stripped, resolver)
                 .map_err(|error| error.to_string()),
         };
         let count: usize = rows.iter().flatten().map(NamedRows::cells).sum();
@@ -192,34 +191,34 @@ fn gather_rows<'a>(
         (entry, rows)
     };
 
-    let mut gathered = Gathered::default();
+    let mut unsorted = UnsortedRows::default();
     let mut last = None;
     let mut is_full = false;
     let candidates = entries.iter().zip(stripped).take_while(|_| has_capacity());
     threads::in_order(threads, candidates, decode, |(entry, rows)| {
-        work.check_cancelled()?;
+        job.check_cancelled()?;
         match rows {
             // The run must cover consecutive batches. Once a batch does not fit, skip all later
             // ones, even if other threads have already decoded them.
             _ if is_full => {}
             Ok(None) => is_full = true,
-            Ok(Some(rows)) => gathered.add_batch(entry.batch.header().part.version, rows),
-            Err(reason) => quarantine_batch(work.store, work.shard, work.slot, entry, &reason)?,
+            Ok(Some(rows)) => unsorted.add_batch(entry.batch.header().part.version, rows),
+            Err(reason) => quarantine_batch(job.store, job.shard, job.slot, entry, &reason)?,
         }
         last = if is_full { last } else { Some(entry.sequence) };
         Ok::<_, ShardError>(())
     })?;
 
-    Ok((gathered, last))
+    Ok((unsorted, last))
 }
 
 /// Saves a copy of an invalid batch for the operator, and reports its time range as lost so that
 /// repair fetches it.
 fn quarantine_batch(
-    store: &Inner,
+    store: &StoreState,
     shard: &OpenShard,
-    slot: &Slot,
-    entry: &Entry,
+    slot: &ShardStateSlot,
+    entry: &FreshBatch,
     reason: &str,
 ) -> Result<(), ShardError> {
     let name = format!("{:020}.batch", entry.sequence.0);

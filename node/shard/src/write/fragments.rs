@@ -9,12 +9,12 @@ use quorate_protocol::{
 };
 
 use super::{
-    identify::Identifier,
+    identify::SeriesIdResolver,
     join::{BatchMeasurement, SERIES_BYTES, bytes_before_rows},
 };
 
 /// The rows of a batch that are in no fragment yet.
-pub(super) struct Fragments<'a> {
+pub(super) struct BatchFragments<'a> {
     version: Version,
     /// The measurements that remain, with the current one last. Each has the running totals of the
     /// memory of its rows.
@@ -24,7 +24,7 @@ pub(super) struct Fragments<'a> {
     row: usize,
 }
 
-impl<'a> Fragments<'a> {
+impl<'a> BatchFragments<'a> {
     /// Checks all series, so that no fragment of an invalid batch is stored.
     pub(super) fn new(
         measurements: Vec<LazyMeasurement<EncodedSeries<'a>>>,
@@ -46,12 +46,12 @@ impl<'a> Fragments<'a> {
     }
 
     /// Takes the next fragment: as many rows as fit into the run's remaining memory, which
-    /// `identifier` counts.
-    pub(super) fn take(&mut self, identifier: &Identifier<'_>) -> Vec<BatchMeasurement> {
+    /// `resolver` counts.
+    pub(super) fn take(&mut self, resolver: &SeriesIdResolver<'_>) -> Vec<BatchMeasurement> {
         let mut taken_measurements = Vec::new();
         let mut key = Vec::new();
 
-        while identifier.left() > 0
+        while resolver.left() > 0
             && let Some((measurement, before)) = self.measurements.last_mut()
         {
             let first = self.row;
@@ -62,20 +62,20 @@ impl<'a> Fragments<'a> {
             while let Some(rest) = measurement.counts.get_mut(self.series) {
                 key.clear();
                 measurement.series.append_key(self.series, &mut key);
-                names.push(identifier.key(&key));
+                names.push(resolver.key(&key));
 
                 // Find in the running totals how many of these rows fit. At least one is taken, so
                 // that the fold advances.
                 let taken = before[self.row];
-                let left = identifier.left();
+                let left = resolver.left();
                 let ends = &before[self.row + 1..=self.row + *rest];
                 let rows = ends.partition_point(|end| end - taken <= left).max(1).min(*rest);
                 counts.push(rows);
                 *rest -= rows;
                 self.row += rows;
                 self.series += usize::from(*rest == 0);
-                identifier.spend(SERIES_BYTES + before[self.row] - taken);
-                if identifier.left() == 0 {
+                resolver.spend(SERIES_BYTES + before[self.row] - taken);
+                if resolver.left() == 0 {
                     break;
                 }
             }

@@ -21,7 +21,7 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::throttle::Throttle;
+use super::throttle::WriteThrottle;
 use crate::{Config, read::fresh_index::FreshIndex};
 
 /// The memory of an entry besides the bytes of its batch.
@@ -42,20 +42,20 @@ const GAPS_IN_A_PAUSE: u32 = 4;
 /// A gap of more ticks than this separates two loads, and says nothing about the pace of either.
 const MAX_GAP_TICKS: u32 = 15;
 
-/// Whether batches of this total [weight](Entry::weight) may be folded before they are due.
+/// Whether batches of this total [weight](FreshBatch::weight) may be folded before they are due.
 pub(crate) const fn is_worth_a_fold(config: &Config, weight: u64) -> bool {
     weight > config.fold_bytes / EARLY_FOLD_DIVISOR
 }
 
 /// The memory budget for the fresh batches of all shards.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct MemtableBudget {
     counter: Counter,
     /// The bytes of accepted batches that were folded or dropped since the start.
     folded: AtomicU64,
     /// The level to which the memory in use must fall before a refused batch fits, or `u64::MAX`.
     wanted: AtomicU64,
-    throttle: Throttle,
+    throttle: WriteThrottle,
 }
 
 /// A percentage of a limit. Percentages above 100 count as 100.
@@ -64,13 +64,13 @@ pub(crate) const fn share(limit: u64, percent: u64) -> u64 {
     limit / 100 * percent + limit % 100 * percent / 100
 }
 
-impl Budget {
+impl MemtableBudget {
     pub(crate) fn new(limit: u64) -> Arc<Self> {
         Arc::new(Self {
             counter: Counter::new(usize::try_from(limit).unwrap_or(usize::MAX)),
             folded: AtomicU64::new(0),
             wanted: AtomicU64::new(u64::MAX),
-            throttle: Throttle::new(),
+            throttle: WriteThrottle::new(),
         })
     }
 
@@ -122,7 +122,7 @@ impl Budget {
     }
 
     /// The queue of writes that wait for memory.
-    pub(crate) const fn throttle(&self) -> &Throttle {
+    pub(crate) const fn throttle(&self) -> &WriteThrottle {
         &self.throttle
     }
 }
@@ -136,7 +136,7 @@ pub struct Admission {
 
 /// A batch and its position in the journal.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct FreshBatch {
     pub(crate) sequence: Sequence,
     pub(crate) batch: EncodedBatch,
     /// The parsed layouts of the large measurements that reads have used. Each takes at most a few
@@ -146,7 +146,7 @@ pub(crate) struct Entry {
     decoded: AtomicU64,
 }
 
-impl Entry {
+impl FreshBatch {
     /// The size in bytes from which a measurement of a batch counts as large.
     pub(crate) fn large(config: &Config) -> usize {
         (config.fold_limit_bytes / 16).min(4096) as usize
@@ -214,8 +214,8 @@ impl Entry {
 
 /// The fresh data of one shard.
 #[derive(Debug)]
-pub(crate) struct Fresh {
-    entries: VecDeque<Arc<Entry>>,
+pub(crate) struct Memtable {
+    entries: VecDeque<Arc<FreshBatch>>,
     bytes: u64,
     /// The last record that is folded.
     applied: Sequence,
@@ -232,13 +232,13 @@ pub(crate) struct Fresh {
     was_read: bool,
     /// Whether the shard was dropped, and so takes no more batches.
     gone: bool,
-    budget: Arc<Budget>,
+    budget: Arc<MemtableBudget>,
     /// The index of the entries, which reads build.
     index: Arc<FreshIndex>,
 }
 
-impl Fresh {
-    pub(crate) fn new(budget: Arc<Budget>) -> Self {
+impl Memtable {
+    pub(crate) fn new(budget: Arc<MemtableBudget>) -> Self {
         Self {
             entries: VecDeque::new(),
             bytes: 0,
@@ -266,7 +266,7 @@ impl Fresh {
             return false;
         }
         if sequence > self.last().max(self.applied) {
-            let entry = Arc::new(Entry {
+            let entry = Arc::new(FreshBatch {
                 sequence,
                 batch,
                 large: Mutex::default(),
@@ -291,9 +291,9 @@ impl Fresh {
     }
 
     /// The oldest entries, up to `limit` bytes but at least one.
-    pub(crate) fn prefix(&self, limit: u64) -> Vec<Arc<Entry>> {
+    pub(crate) fn prefix(&self, limit: u64) -> Vec<Arc<FreshBatch>> {
         let mut bytes = 0;
-        let fits = |entry: &&Arc<Entry>| {
+        let fits = |entry: &&Arc<FreshBatch>| {
             let first = bytes == 0;
             bytes += entry.bytes();
             first || bytes <= limit
@@ -312,13 +312,13 @@ impl Fresh {
     }
 
     /// The entries after the journal record `through`.
-    pub(crate) fn behind(&self, through: Sequence) -> Vec<Arc<Entry>> {
+    pub(crate) fn behind(&self, through: Sequence) -> Vec<Arc<FreshBatch>> {
         self.entries.iter().filter(|entry| entry.sequence > through).map(Arc::clone).collect()
     }
 
     /// The entries up to `last` whose time range overlaps `from..to`.
-    pub(crate) fn within(&self, from: i64, to: i64, last: Sequence) -> Vec<Arc<Entry>> {
-        let overlaps = |entry: &&Arc<Entry>| {
+    pub(crate) fn within(&self, from: i64, to: i64, last: Sequence) -> Vec<Arc<FreshBatch>> {
+        let overlaps = |entry: &&Arc<FreshBatch>| {
             let header = entry.batch.header();
             header.min_time < to && header.max_time >= from
         };

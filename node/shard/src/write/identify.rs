@@ -1,5 +1,5 @@
 //! Identifies the series of a new run while its batches are decoded, without reading the shard's
-//! file. All threads of a fold share one `Identifier`.
+//! file. All threads of a fold share one `SeriesIdResolver`.
 //!
 //! Each series gets a *name*: its id if the series cache has it, or else a temporary number, which
 //! `assign_ids` later maps to an id. A *list* is the series of one measurement in one batch.
@@ -25,7 +25,7 @@ use quorate_protocol::{
     hash::series_hash,
 };
 
-use super::series_cache::{Fingerprint, SeriesCache};
+use super::series_cache::{KeyFingerprint, SeriesCache};
 use crate::format::series::SeriesId;
 
 /// Names from this value on are temporary numbers, not ids.
@@ -73,7 +73,7 @@ impl Hasher for HashMixer {
 }
 
 /// The ids or temporary numbers of a list of series.
-pub(crate) type Names = Arc<[u64]>;
+pub(crate) type SeriesNumbers = Arc<[u64]>;
 
 /// The id that a name stands for. `ids` has the id for each temporary number.
 pub(crate) fn id_of(name: u64, ids: &[SeriesId]) -> SeriesId {
@@ -85,41 +85,41 @@ pub(crate) struct UnknownSeries {
     pub(crate) hash: u64,
     pub(crate) key: Bytes,
     /// The hash under which the cache will store the series.
-    pub(crate) print: Fingerprint,
+    pub(crate) print: KeyFingerprint,
 }
 
 /// The series without a cached id, in the order of their temporary numbers.
 #[derive(Default)]
-struct Unknown {
+struct UncachedSeries {
     /// The temporary number of each series.
-    numbers: NumberMap<Fingerprint, u64>,
+    numbers: NumberMap<KeyFingerprint, u64>,
     /// Each series, with the range of its key in `keys`.
-    series: Vec<(Fingerprint, Range<usize>)>,
+    series: Vec<(KeyFingerprint, Range<usize>)>,
     /// The keys, concatenated.
     keys: Vec<u8>,
 }
 
 /// A list of series that has passed all checks.
-enum Checked<'a> {
+enum CheckedSeriesList<'a> {
     /// An earlier batch had the same list.
-    Known(Names),
+    Known(SeriesNumbers),
     /// The list was decoded, and its series have no names yet.
     New { checksum: u32, bytes: &'a [u8], tags: SeriesTags<'a> },
 }
 
 /// Gives each series of one run its id or a temporary number. It borrows the bytes of the batches.
-pub(crate) struct Identifier<'a> {
+pub(crate) struct SeriesIdResolver<'a> {
     cache: &'a SeriesCache,
     /// The lists that were looked up, by the checksum of their bytes.
-    lists: Mutex<NumberMap<u32, (&'a [u8], Names)>>,
-    unknown: Mutex<Unknown>,
+    lists: Mutex<NumberMap<u32, (&'a [u8], SeriesNumbers)>>,
+    unknown: Mutex<UncachedSeries>,
     /// The bytes of memory that the run may take. The next field counts those that it has asked
     /// for.
     limit: usize,
     spent: AtomicUsize,
 }
 
-impl<'a> Identifier<'a> {
+impl<'a> SeriesIdResolver<'a> {
     /// Begins a run that may take `limit` bytes of memory.
     pub(crate) fn new(cache: &'a SeriesCache, limit: u64) -> Self {
         Self {
@@ -150,11 +150,11 @@ impl<'a> Identifier<'a> {
     pub(crate) fn lists(
         &self,
         lists: impl Iterator<Item = EncodedSeries<'a>>,
-    ) -> Result<Option<Vec<Names>>, DecodeError> {
+    ) -> Result<Option<Vec<SeriesNumbers>>, DecodeError> {
         let checked = lists.map(|list| self.check(list)).collect::<Result<Vec<_>, _>>()?;
         let name = |list| match list {
-            Checked::Known(names) => Some(names),
-            Checked::New { checksum, bytes, tags } => {
+            CheckedSeriesList::Known(names) => Some(names),
+            CheckedSeriesList::New { checksum, bytes, tags } => {
                 let names = self.look_up(&tags)?;
                 self.spend(LIST_BYTES);
                 self.lists.locked().insert(checksum, (bytes, Arc::clone(&names)));
@@ -165,18 +165,18 @@ impl<'a> Identifier<'a> {
     }
 
     /// Validates a list, unless an identical one was already looked up.
-    fn check(&self, list: EncodedSeries<'a>) -> Result<Checked<'a>, DecodeError> {
+    fn check(&self, list: EncodedSeries<'a>) -> Result<CheckedSeriesList<'a>, DecodeError> {
         let bytes = list.bytes();
         let checksum = crc32fast::hash(list.bytes());
         let known = self.lists.locked().get(&checksum).cloned();
         Ok(match known {
-            Some((known, names)) if known == bytes => Checked::Known(names),
-            _ => Checked::New { checksum, bytes, tags: list.decode()? },
+            Some((known, names)) if known == bytes => CheckedSeriesList::Known(names),
+            _ => CheckedSeriesList::New { checksum, bytes, tags: list.decode()? },
         })
     }
 
     /// Names the series of a list. Returns `None` if memory runs out.
-    fn look_up(&self, tags: &SeriesTags<'_>) -> Option<Names> {
+    fn look_up(&self, tags: &SeriesTags<'_>) -> Option<SeriesNumbers> {
         let prints = self.cache.fingerprints(tags);
         let mut names: Vec<u64> = prints.iter().map(|print| self.cache.get(*print)).collect();
         if names.contains(&0) {
@@ -194,8 +194,8 @@ impl<'a> Identifier<'a> {
     /// The temporary number of a series.
     fn number(
         &self,
-        Unknown { numbers, series, keys }: &mut Unknown,
-        print: Fingerprint,
+        UncachedSeries { numbers, series, keys }: &mut UncachedSeries,
+        print: KeyFingerprint,
         append_key: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
         *numbers.entry(print).or_insert_with(|| {
@@ -220,7 +220,7 @@ impl<'a> Identifier<'a> {
     pub(crate) fn into_unknown(self) -> Vec<UnknownSeries> {
         let unknown = ignore_poison(self.unknown.into_inner());
         let keys = Bytes::from(unknown.keys);
-        let series = |(print, range): (Fingerprint, Range<usize>)| {
+        let series = |(print, range): (KeyFingerprint, Range<usize>)| {
             let key = keys.slice(range);
             UnknownSeries { hash: series_hash(&key), key, print }
         };

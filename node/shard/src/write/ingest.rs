@@ -12,11 +12,13 @@ use std::sync::atomic::Ordering;
 use quorate_protocol::{batch::Column, boxed, id::ShardId};
 
 use super::{
-    identify::{Identifier, new_series_bytes},
+    identify::{SeriesIdResolver, new_series_bytes},
     publish::{begin_run, make_live},
-    sort_by_series::Gathered,
+    sort_by_series::UnsortedRows,
 };
-use crate::{Inner, SeriesRows, ShardStore, build::work::Work, error::ShardError, fault::Step};
+use crate::{
+    SeriesRows, ShardStore, StoreState, build::work::WriteJob, error::ShardError, fault::Step,
+};
 
 /// The maximum size of one ingest, as [`SeriesRows::ingest_bytes`] counts it. With less, runs would
 /// be small and merged more often. With more, an ingest would take more memory than a fold with the
@@ -71,7 +73,7 @@ impl ShardStore {
     }
 }
 
-impl Inner {
+impl StoreState {
     fn ingest(&self, shard: ShardId, rows: Vec<SeriesRows>) -> Result<(), ShardError> {
         let bytes = rows.iter().map(SeriesRows::ingest_bytes).sum();
         if bytes > MAX_INGEST_BYTES {
@@ -100,29 +102,29 @@ impl Inner {
             let open = self.open.pin_or_create(shard)?;
             self.open.note_fold(&open);
             // The work is urgent, because folds of the shard wait for it.
-            let work = Work::new(self, &slot, &open).urgently();
-            let mut series = begin_run(work)?;
+            let job = WriteJob::new(self, &slot, &open).urgently();
+            let mut series = begin_run(job)?;
 
             // The caller has limited the size of the rows.
-            let mut gathered = Gathered::default();
-            let identifier = Identifier::new(&series, u64::MAX);
+            let mut unsorted = UnsortedRows::default();
+            let resolver = SeriesIdResolver::new(&series, u64::MAX);
 
             let latest =
                 rows.iter().flat_map(|one| &one.rows.times).copied().fold(i64::MIN, i64::max);
             let deletions = self.deletions_for_run(&slot, latest);
             for mut one in rows {
-                work.check_cancelled()?;
+                job.check_cancelled()?;
                 if let Some(deletions) = &deletions {
                     deletions.apply(&one.key, &mut one.rows);
                 }
-                gathered.add_rows(&one.key, one.rows, &identifier);
+                unsorted.add_rows(&one.key, one.rows, &resolver);
             }
 
-            let Some(highest) = gathered.highest() else {
+            let Some(highest) = unsorted.highest() else {
                 return Ok(());
             };
-            let unknown = identifier.into_unknown();
-            make_live(work, gathered, unknown, &mut series, 1, None)?;
+            let unknown = resolver.into_unknown();
+            make_live(job, unsorted, unknown, &mut series, 1, None)?;
             highest
         };
 

@@ -23,8 +23,8 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-use super::identify::{Names, NumberMap, id_of};
-use crate::{build::source::Source, format::series::SeriesId};
+use super::identify::{NumberMap, SeriesNumbers, id_of};
+use crate::{build::source::RowSource, format::series::SeriesId};
 
 /// The number of rows of one column that take about 100 µs to join.
 pub(super) const STEP_ROWS: usize = 16 << 10;
@@ -92,11 +92,11 @@ pub(super) fn bytes_before_rows<S>(
 }
 
 /// Series, each with a range of rows in a source. A series may have several ranges.
-pub(crate) type Spans = Vec<(SeriesId, Range<u32>)>;
+pub(crate) type SeriesRanges = Vec<(SeriesId, Range<u32>)>;
 
 /// One measurement of a batch, with its values still encoded.
 pub(crate) struct BatchMeasurement {
-    measurement: LazyMeasurement<Names>,
+    measurement: LazyMeasurement<SeriesNumbers>,
     /// The position of the first row in the columns. They have further rows if this is a fragment
     /// of a measurement.
     first: usize,
@@ -108,7 +108,11 @@ pub(crate) struct BatchMeasurement {
 }
 
 impl BatchMeasurement {
-    pub(crate) fn new(measurement: LazyMeasurement<Names>, version: Version, first: usize) -> Self {
+    pub(crate) fn new(
+        measurement: LazyMeasurement<SeriesNumbers>,
+        version: Version,
+        first: usize,
+    ) -> Self {
         let widen = |(first, last): (i64, i64), time: &i64| (first.min(*time), last.max(*time));
         let times = measurement.times.iter().fold((i64::MAX, i64::MIN), widen);
         let sparse_values = sparse_values(&measurement.columns);
@@ -157,7 +161,7 @@ pub(crate) fn join(
     inputs: &[BatchMeasurement],
     ids: &[SeriesId],
     pause: &dyn Fn(),
-) -> Result<(Source, Spans), DecodeError> {
+) -> Result<(RowSource, SeriesRanges), DecodeError> {
     let mut unpaused = 0;
     let mut done = |input: &BatchMeasurement| {
         unpaused += input.rows();
@@ -184,7 +188,7 @@ pub(crate) fn join(
     for (at, head) in
         inputs.iter().take(1).flat_map(|input| input.measurement.columns.iter().enumerate())
     {
-        let mut joined = Joined::new(head.kind(), rows.times.len());
+        let mut joined = JoinedColumn::new(head.kind(), rows.times.len());
         for (input, positions) in positions.by_input(inputs) {
             joined.put(positions, input.column(at)?);
             done(input);
@@ -193,7 +197,7 @@ pub(crate) fn join(
     }
 
     let spans = ascending(series, &rows.times);
-    Ok((Source::of_rows(rows), spans))
+    Ok((RowSource::of_rows(rows), spans))
 }
 
 /// Splits sparse measurements into a source for each *bundle* of each series: some of its fields,
@@ -202,7 +206,7 @@ pub(crate) fn join(
 pub(crate) fn split_by_field(
     inputs: &[BatchMeasurement],
     pause: &dyn Fn(),
-) -> Result<Vec<(u64, Source)>, DecodeError> {
+) -> Result<Vec<(u64, RowSource)>, DecodeError> {
     let mut all: BTreeMap<u64, Fields> = BTreeMap::new();
 
     for input @ BatchMeasurement { measurement, version, .. } in inputs {
@@ -231,7 +235,7 @@ pub(crate) fn split_by_field(
     }
 
     let sources = |(name, fields): (u64, Fields)| {
-        fields.into_bundles().into_iter().map(move |rows| (name, Source::of_rows(rows)))
+        fields.into_bundles().into_iter().map(move |rows| (name, RowSource::of_rows(rows)))
     };
     Ok(all.into_iter().flat_map(sources).collect())
 }
@@ -247,7 +251,7 @@ impl RowPositions {
         inputs: &[BatchMeasurement],
         ids: &[SeriesId],
         mut done: impl FnMut(&BatchMeasurement),
-    ) -> (Self, Spans) {
+    ) -> (Self, SeriesRanges) {
         let mut slots: NumberMap<u64, u32> = NumberMap::default();
 
         // Each distinct series gets a slot. `series` has the id and the number of rows for each
@@ -271,7 +275,7 @@ impl RowPositions {
         let mut order: Vec<(SeriesId, usize)> = series.iter().map(|&(id, _)| id).zip(0..).collect();
         order.sort_unstable();
         let mut next = vec![0; series.len()];
-        let mut spans = Spans::new();
+        let mut spans = SeriesRanges::new();
         let mut end = 0;
         for (id, slot) in order {
             next[slot] = end;
@@ -313,13 +317,13 @@ fn scatter<T>(slots: &mut [T], positions: &[u32], values: impl IntoIterator<Item
 }
 
 /// A column that is being joined.
-struct Joined {
+struct JoinedColumn {
     values: Values,
     /// Whether each row has a value. It is `None` as long as all rows have one.
     present: Option<Vec<bool>>,
 }
 
-impl Joined {
+impl JoinedColumn {
     fn new(kind: FieldType, rows: usize) -> Self {
         let values = match kind {
             FieldType::Float => Values::Float(vec![0.0; rows]),
@@ -356,8 +360,8 @@ impl Joined {
 }
 
 /// Cuts the rows of each series wherever their times do not ascend.
-fn ascending(series: Spans, times: &[i64]) -> Spans {
-    let mut spans = Spans::with_capacity(series.len());
+fn ascending(series: SeriesRanges, times: &[i64]) -> SeriesRanges {
+    let mut spans = SeriesRanges::with_capacity(series.len());
     for (id, Range { mut start, end }) in series {
         for rows in times[start as usize..end as usize].chunk_by(|a, b| a < b) {
             spans.push((id, start..start + rows.len() as u32));

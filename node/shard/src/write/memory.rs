@@ -21,19 +21,19 @@ pub(crate) struct FoldMemory {
     total: u64,
     /// The fold that gets the next grant holds this lock.
     next: Mutex<()>,
-    state: Mutex<State>,
+    state: Mutex<FoldMemoryState>,
     freed: Condvar,
 }
 
 #[derive(Debug)]
-struct State {
+struct FoldMemoryState {
     free: u64,
     /// Whether the last fold began while another large fold was running.
     was_crowded: bool,
 }
 
 /// The memory of one fold, until it is dropped.
-pub(super) struct Grant<'a> {
+pub(super) struct FoldMemoryGrant<'a> {
     of: &'a FoldMemory,
     bytes: u64,
 }
@@ -41,13 +41,13 @@ pub(super) struct Grant<'a> {
 impl FoldMemory {
     pub(crate) fn new(config: &Config) -> Self {
         let total = config.fold_cells.saturating_mul(CELL_BYTES).max(MIN_BYTES);
-        let state = Mutex::new(State { free: total, was_crowded: false });
+        let state = Mutex::new(FoldMemoryState { free: total, was_crowded: false });
         Self { total, next: Mutex::default(), state, freed: Condvar::new() }
     }
 
     /// Waits until a quarter of the memory is free, and takes all that is free. While large folds
     /// overlap, each takes at most half, so that two busy shards can be folded side by side.
-    pub(super) fn take(&self) -> Grant<'_> {
+    pub(super) fn take(&self) -> FoldMemoryGrant<'_> {
         let _next = self.next.locked();
         let state = self.state.locked();
 
@@ -59,11 +59,11 @@ impl FoldMemory {
         let most = if is_crowded || was_crowded { self.total / 2 } else { self.total };
         let bytes = state.free.min(most);
         state.free -= bytes;
-        Grant { of: self, bytes }
+        FoldMemoryGrant { of: self, bytes }
     }
 }
 
-impl Grant<'_> {
+impl FoldMemoryGrant<'_> {
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -77,7 +77,7 @@ impl Grant<'_> {
     }
 }
 
-impl Drop for Grant<'_> {
+impl Drop for FoldMemoryGrant<'_> {
     fn drop(&mut self) {
         self.shrink(0);
     }

@@ -11,14 +11,14 @@ use std::{io, sync::MutexGuard};
 use quorate_protocol::id::{Sequence, Version};
 
 use super::{
-    assign_ids, identify::UnknownSeries, series_cache::SeriesCache, sort_by_series::Gathered,
+    assign_ids, identify::UnknownSeries, series_cache::SeriesCache, sort_by_series::UnsortedRows,
 };
 use crate::{
     build::{
-        assemble::{Assembler, Limits},
+        assemble::{RowGroupAssembler, RowGroupLimits},
         threads,
-        work::Work,
-        writer::{self, FinishedRun, Writer},
+        work::WriteJob,
+        writer::{self, FinishedRun, SortedRunWriter},
     },
     error::ShardError,
     fault::Step,
@@ -26,69 +26,69 @@ use crate::{
 };
 
 /// Begins a run: deletes the garbage of earlier work, and locks the cache of series ids.
-pub(crate) fn begin_run<'a>(work: Work<'a>) -> Result<MutexGuard<'a, SeriesCache>, ShardError> {
-    if !work.slot.is_merging() {
-        work.clean(None)?;
+pub(crate) fn begin_run<'a>(job: WriteJob<'a>) -> Result<MutexGuard<'a, SeriesCache>, ShardError> {
+    if !job.slot.is_merging() {
+        job.clean(None)?;
     }
-    Ok(work.shard.series_cache())
+    Ok(job.shard.series_cache())
 }
 
 /// Writes the gathered rows as one run, and makes it live. `applied` is the last journal record in
 /// the run, or `None` for rows that did not come from the journal. `unknown` lists the series whose
 /// ids `cache` does not have.
 pub(crate) fn make_live(
-    work: Work<'_>,
-    gathered: Gathered,
+    job: WriteJob<'_>,
+    unsorted: UnsortedRows,
     unknown: Vec<UnknownSeries>,
     cache: &mut SeriesCache,
     threads: usize,
     applied: Option<Sequence>,
 ) -> Result<(), ShardError> {
-    let highest = gathered.highest().unwrap_or(Version(0));
+    let highest = unsorted.highest().unwrap_or(Version(0));
 
     // A complete cache has every series of the shard, so the unknown ones need no lookup on disk.
     let complete = cache.is_complete();
     let named = unknown.iter().map(|series| (series.hash, &series.key));
 
-    let (ids, mut assignment) = assign_ids::resolve(work, named, complete)?;
+    let (ids, mut assignment) = assign_ids::resolve(job, named, complete)?;
     // If the run fails, some new series may be committed without being in the cache.
     cache.set_complete(complete && unknown.is_empty());
-    let finished = write_blocks(work, gathered, &ids, threads)?;
+    let finished = write_blocks(job, unsorted, &ids, threads)?;
 
     // Commit new series in advance, until the rest fits into the last transaction with the blocks.
     let bytes: usize = finished.blocks.iter().map(|(_, block)| block.len()).sum();
 
-    assignment.shrink(bytes, work.shard.config.txn_bytes, |body| {
-        work.commit(Step::Commit, body)?;
-        work.at(Step::Committed)
+    assignment.shrink(bytes, job.shard.config.txn_bytes, |body| {
+        job.commit(Step::Commit, body)?;
+        job.at(Step::Committed)
     })?;
 
     // Read the state again, because a merge may have changed it before the caller took the write
     // lock.
-    let mut state = work.shard.state()?;
+    let mut state = job.shard.state()?;
     state.applied = applied.unwrap_or(state.applied);
     state.highest_version = state.highest_version.max(highest);
 
     // Before the first run is live, record that the shard has rows, so that a lost file is noticed.
     if state.runs.is_empty() {
-        markers::note_stored(&work.store.open.marker(work.slot.id))?;
-        directory::note_filled(&work.shard.path);
+        markers::note_stored(&job.store.open.marker(job.slot.id))?;
+        directory::note_filled(&job.shard.path);
     }
     state.add(finished.run);
 
     let record = state.encode();
-    work.commit(Step::Flip, |txn, tables| {
+    job.commit(Step::Flip, |txn, tables| {
         assignment.finish(txn, tables)?;
-        writer::store(&work, txn, tables, &finished.blocks)?;
+        writer::store(&job, txn, tables, &finished.blocks)?;
         tables.state.put(txn, state::KEY, &record)
     })?;
-    work.at(Step::Flipped)?;
+    job.at(Step::Flipped)?;
 
     // Cache the ids of the series that were looked up, evicting the caches of idle shards if
     // needed.
     let known = || unknown.iter().map(|series| series.print).zip(ids.iter().copied());
     let mut all = cache.extend(known());
-    while !all && work.store.open.evict_series_cache() {
+    while !all && job.store.open.evict_series_cache() {
         all = cache.extend(known());
     }
     cache.set_complete(complete && all);
@@ -98,23 +98,23 @@ pub(crate) fn make_live(
 
 /// Encodes ranges of series on `threads` threads, while this thread commits their blocks.
 fn write_blocks<'a>(
-    work: Work<'a>,
-    gathered: Gathered,
+    job: WriteJob<'a>,
+    unsorted: UnsortedRows,
     ids: &[SeriesId],
     threads: usize,
 ) -> Result<FinishedRun<'a>, ShardError> {
-    let mut writer = Writer::for_rows(work, gathered.versions().to_vec())?;
+    let mut writer = SortedRunWriter::for_rows(job, unsorted.versions().to_vec())?;
     // The columns were checked earlier, so decoding fails only if the memory was corrupted. The
     // journal still has the batches.
     let sorted =
-        gathered.sort(ids, threads, &|| work.yield_cpu()).map_err(|error| ShardError::Io {
+        unsorted.sort(ids, threads, &|| job.yield_cpu()).map_err(|error| ShardError::Io {
             what: "decode the unflushed rows of",
-            path: work.shard.path.clone(),
+            path: job.shard.path.clone(),
             source: io::Error::new(io::ErrorKind::InvalidData, error),
         })?;
     let encoder = writer.encoder();
-    let limits = Limits::of(&work.shard.config);
-    let encode = |range| sorted.assemble(range, Assembler::new(encoder.fork(), limits));
+    let limits = RowGroupLimits::of(&job.shard.config);
+    let encode = |range| sorted.assemble(range, RowGroupAssembler::new(encoder.fork(), limits));
     threads::in_order(threads, sorted.ranges(threads).into_iter(), encode, |done| {
         writer.append(done?)
     })?;

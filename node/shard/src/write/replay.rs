@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use quorate_protocol::id::ShardId;
 
-use crate::{ShardStore, compact::scheduler::log_failure, store::slot::Slot};
+use crate::{ShardStore, compact::scheduler::log_failure, store::slot::ShardStateSlot};
 
 impl ShardStore {
     /// Folds the largest shards if fresh batches exceed their budget. The call blocks. `failed`
@@ -19,7 +19,8 @@ impl ShardStore {
         let store = &self.inner;
         while store.budget.used() > store.budget.limit() {
             let slots = store.slots_snapshot();
-            let may_fold = |slot: &&Arc<Slot>| !failed.contains(&slot.id) && !slot.is_unread();
+            let may_fold =
+                |slot: &&Arc<ShardStateSlot>| !failed.contains(&slot.id) && !slot.is_unread();
             let largest = slots.iter().filter(may_fold).max_by_key(|slot| slot.fresh().bytes());
             // If other shards hold the memory, a fold for each record would make countless runs and
             // free nothing.

@@ -20,18 +20,18 @@ use quorate_protocol::{
 };
 
 use super::{
-    identify::{Names, NumberMap, id_of},
-    join::{STEP_ROWS, Spans},
+    identify::{NumberMap, SeriesNumbers, id_of},
+    join::{STEP_ROWS, SeriesRanges},
 };
-use crate::{build::source::Source, format::series::SeriesId};
+use crate::{build::source::RowSource, format::series::SeriesId};
 
 /// The rows of a measurement in a batch become samples only if there are at most this many.
 pub(super) const MAX_SAMPLE_ROWS: usize = 32;
 /// The memory of a sample beyond that of any row: an entry in a list whose capacity may have
 /// doubled, and a value.
-pub(super) const SAMPLE_BYTES: usize = 2 * size_of::<Sample>() + 8;
+pub(super) const SAMPLE_BYTES: usize = 2 * size_of::<SingleSample>() + 8;
 
-struct Sample {
+struct SingleSample {
     /// The id or the temporary number of the series.
     series: u64,
     time: i64,
@@ -45,7 +45,7 @@ pub(super) struct SampleList {
     id: FieldId,
     name: Bytes,
     kind: FieldType,
-    samples: Vec<Sample>,
+    samples: Vec<SingleSample>,
 }
 
 /// The samples of all fields.
@@ -58,7 +58,7 @@ pub(super) struct SampleLists {
 
 impl SampleLists {
     /// Adds the samples of a batch. `names` has the series for each of their fields.
-    pub(super) fn add(&mut self, version: Version, samples: &Samples<'_>, names: &[Names]) {
+    pub(super) fn add(&mut self, version: Version, samples: &Samples<'_>, names: &[SeriesNumbers]) {
         let mut rows = samples.rows.iter();
         for (field, names) in samples.fields.iter().zip(names) {
             // Start a new list if the field id has none, or if its list has another type or name.
@@ -77,11 +77,8 @@ impl SampleLists {
                     samples: Vec::new(),
                 });
             }
-            self.lists[*at].samples.extend(rows.by_ref().take(field.rows).map(|row| Sample {
-                series: names[row.series],
-                time: row.time,
-                version,
-                bits: row.bits,
+            self.lists[*at].samples.extend(rows.by_ref().take(field.rows).map(|row| {
+                SingleSample { series: names[row.series], time: row.time, version, bits: row.bits }
             }));
         }
     }
@@ -93,7 +90,7 @@ impl SampleLists {
 
 impl SampleList {
     /// Sorts the samples by series and time. `ids` has the id for each temporary number.
-    pub(super) fn sort(self, ids: &[SeriesId], pause: &dyn Fn()) -> (Source, Spans) {
+    pub(super) fn sort(self, ids: &[SeriesId], pause: &dyn Fn()) -> (RowSource, SeriesRanges) {
         let Self { id, name, kind, mut samples } = self;
         if samples.len() >= STEP_ROWS {
             pause();
@@ -109,7 +106,7 @@ impl SampleList {
                 && (sample.version < kept.version || sample.bits == kept.bits)
         });
 
-        let mut spans = Spans::new();
+        let mut spans = SeriesRanges::new();
         let mut end = 0;
         for span in samples.chunk_by(|a, b| a.series == b.series && a.time < b.time) {
             // The memory limit of a fold keeps all counts within u32.
@@ -134,7 +131,7 @@ impl SampleList {
                 values,
             }],
         };
-        (Source::of_rows(rows), spans)
+        (RowSource::of_rows(rows), spans)
     }
 }
 

@@ -30,14 +30,14 @@ const MIN_SLOTS: usize = 16;
 
 /// The hash that stands for a series key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Fingerprint {
+pub(crate) struct KeyFingerprint {
     /// Selects the slot within a table.
     low: u64,
     /// Selects the table.
     high: u32,
 }
 
-impl Fingerprint {
+impl KeyFingerprint {
     const fn of(sum: u128) -> Self {
         Self { low: sum as u64, high: (sum >> 64) as u32 }
     }
@@ -45,7 +45,7 @@ impl Fingerprint {
 
 /// One series, or an empty slot if the id is 0. Four slots fill a cache line.
 #[derive(Clone, Copy, Debug, Default)]
-struct Slot {
+struct FingerprintSlot {
     low: u64,
     high: u32,
     /// Ids that do not fit into u32 are not cached.
@@ -55,15 +55,15 @@ struct Slot {
 /// A hash table with linear probing. The number of slots is a power of two, and at most three
 /// quarters are in use.
 #[derive(Default)]
-struct Table {
-    slots: Box<[Slot]>,
+struct FingerprintTable {
+    slots: Box<[FingerprintSlot]>,
     used: usize,
 }
 
-impl Table {
+impl FingerprintTable {
     /// The slot that has the series, or the free slot where it belongs. The search ends because
     /// some slot is always free. `slots` must not be empty.
-    fn find_slot(slots: &[Slot], print: Fingerprint) -> usize {
+    fn find_slot(slots: &[FingerprintSlot], print: KeyFingerprint) -> usize {
         let mask = slots.len() - 1;
         let mut at = print.low as usize & mask;
         while slots[at].id != 0 && (slots[at].low, slots[at].high) != (print.low, print.high) {
@@ -79,23 +79,24 @@ impl Table {
     }
 
     fn grow(&mut self, count: usize) {
-        let old = std::mem::replace(&mut self.slots, vec![Slot::default(); count].into());
+        let old =
+            std::mem::replace(&mut self.slots, vec![FingerprintSlot::default(); count].into());
         for slot in old.iter().filter(|slot| slot.id != 0) {
-            let print = Fingerprint { low: slot.low, high: slot.high };
+            let print = KeyFingerprint { low: slot.low, high: slot.high };
             self.slots[Self::find_slot(&self.slots, print)] = *slot;
         }
     }
 
-    fn insert(&mut self, print: Fingerprint, id: u32) {
+    fn insert(&mut self, print: KeyFingerprint, id: u32) {
         let slot = &mut self.slots[Self::find_slot(&self.slots, print)];
         self.used += usize::from(slot.id == 0);
-        *slot = Slot { low: print.low, high: print.high, id };
+        *slot = FingerprintSlot { low: print.low, high: print.high, id };
     }
 }
 
 /// The series ids of one open shard.
 pub(crate) struct SeriesCache {
-    tables: [Table; TABLE_COUNT],
+    tables: [FingerprintTable; TABLE_COUNT],
     hasher: SipHasher13,
     memory: Share,
     /// The number of series that did not fit since the cache was last empty.
@@ -107,7 +108,7 @@ impl SeriesCache {
     /// Creates an empty cache. It is complete if the shard has no series.
     pub(crate) fn new(key: u64, budget: &Counter, complete: bool) -> Self {
         Self {
-            tables: std::array::from_fn(|_| Table::default()),
+            tables: std::array::from_fn(|_| FingerprintTable::default()),
             hasher: SipHasher13::new_with_keys(key, !key),
             memory: budget.share(),
             refused: 0,
@@ -130,15 +131,15 @@ impl SeriesCache {
     }
 
     /// The fingerprint of a key, for [`Self::get`].
-    pub(crate) fn fingerprint(&self, key: &[u8]) -> Fingerprint {
+    pub(crate) fn fingerprint(&self, key: &[u8]) -> KeyFingerprint {
         let tags = key::tags_of(key).map(|(tag, value)| self.of_tag(tag).hash(value).as_u128());
-        Fingerprint::of(
+        KeyFingerprint::of(
             tags.fold(self.of_measurement(key::measurement_of(key)), u128::wrapping_add),
         )
     }
 
     /// The same fingerprints for all series of a list.
-    pub(crate) fn fingerprints(&self, series: &SeriesTags<'_>) -> Vec<Fingerprint> {
+    pub(crate) fn fingerprints(&self, series: &SeriesTags<'_>) -> Vec<KeyFingerprint> {
         // Keep the hash function of the previous tag, which is recognised by its address.
         let mut last = (std::ptr::null(), self.hasher);
         let sums = series.sums(self.of_measurement(series.measurement()), |tag, value| {
@@ -147,7 +148,7 @@ impl SeriesCache {
             }
             last.1.hash(value).as_u128()
         });
-        sums.into_iter().map(Fingerprint::of).collect()
+        sums.into_iter().map(KeyFingerprint::of).collect()
     }
 
     /// Hashes a measurement as the value of a tag with the empty key, which no real tag has.
@@ -164,16 +165,19 @@ impl SeriesCache {
     /// The id of a series, or 0 if it is not cached. Many lookups in a tight loop are fastest,
     /// because their cache misses overlap.
     #[inline]
-    pub(crate) fn get(&self, print: Fingerprint) -> SeriesId {
+    pub(crate) fn get(&self, print: KeyFingerprint) -> SeriesId {
         let table = &self.tables[print.high as usize % TABLE_COUNT];
         match &*table.slots {
             [] => 0,
-            slots => slots[Table::find_slot(slots, print)].id.into(),
+            slots => slots[FingerprintTable::find_slot(slots, print)].id.into(),
         }
     }
 
     /// Adds committed series as far as the budget allows. Returns whether all were added.
-    pub(crate) fn extend(&mut self, series: impl Iterator<Item = (Fingerprint, SeriesId)>) -> bool {
+    pub(crate) fn extend(
+        &mut self,
+        series: impl Iterator<Item = (KeyFingerprint, SeriesId)>,
+    ) -> bool {
         let mut all = true;
         for (print, id) in series {
             let table = &mut self.tables[print.high as usize % TABLE_COUNT];
@@ -182,7 +186,7 @@ impl SeriesCache {
                 continue;
             };
             if let Some(count) = table.growth() {
-                let more = (count - table.slots.len()) * size_of::<Slot>();
+                let more = (count - table.slots.len()) * size_of::<FingerprintSlot>();
                 if !self.memory.grow(more) {
                     self.refused += 1;
                     all = false;
@@ -208,7 +212,7 @@ impl SeriesCache {
     /// Empties the cache and returns its memory to the budget.
     fn clear(&mut self) {
         for table in &mut self.tables {
-            *table = Table::default();
+            *table = FingerprintTable::default();
         }
         self.complete = false;
         self.refused = 0;
@@ -217,7 +221,7 @@ impl SeriesCache {
 }
 
 /// The state that the caches of all open shards share.
-pub(crate) struct Caches {
+pub(crate) struct SeriesCacheContext {
     /// The secret key of the fingerprints.
     key: u64,
     budget: Counter,
@@ -225,7 +229,7 @@ pub(crate) struct Caches {
     folds: AtomicU64,
 }
 
-impl Caches {
+impl SeriesCacheContext {
     pub(crate) fn new(key: u64, bytes: usize) -> Self {
         Self { key, budget: Counter::new(bytes), folds: AtomicU64::new(0) }
     }

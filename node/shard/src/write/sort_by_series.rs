@@ -2,9 +2,9 @@
 //! another owner, in an ingest. A series whose id is not cached has a *temporary number* until the
 //! sort.
 //!
-//! This takes three steps. [`Gathered`] collects the rows, most of them still encoded.
-//! [`Gathered::sort`] decodes them into *sources*, which hold rows in columns. [`Sorted::assemble`]
-//! then passes them to the assembler, series by series.
+//! This takes three steps. [`UnsortedRows`] collects the rows, most of them still encoded.
+//! [`UnsortedRows::sort`] decodes them into *sources*, which hold rows in columns.
+//! [`SortedRows::assemble`] then passes them to the assembler, series by series.
 //!
 //! A *piece* is a range of rows of one series in a source. Only pieces are sorted, so the sort
 //! copies no value.
@@ -23,14 +23,16 @@ use quorate_protocol::{
 };
 
 use super::{
-    identify::{Identifier, Names, id_of},
-    join::{BatchMeasurement, ROW_BYTES, SERIES_BYTES, Spans, column_bytes, join, split_by_field},
+    identify::{SeriesIdResolver, SeriesNumbers, id_of},
+    join::{
+        BatchMeasurement, ROW_BYTES, SERIES_BYTES, SeriesRanges, column_bytes, join, split_by_field,
+    },
     samples::{self, SAMPLE_BYTES, SampleList, SampleLists},
 };
 use crate::{
     build::{
-        assemble::{Assembler, Sink},
-        source::{Source, Sources},
+        assemble::{RowGroupAssembler, RowGroupSink},
+        source::{RowSource, RowSourceTable},
         threads,
     },
     error::ShardError,
@@ -47,12 +49,12 @@ const RANGE_ROWS: usize = 64 << 10;
 
 /// The rows of a new run before they are sorted.
 #[derive(Default)]
-pub(crate) struct Gathered {
+pub(crate) struct UnsortedRows {
     measurements: Vec<BatchMeasurement>,
     /// The rows of measurements that have one field and few rows, in one list for each field.
     samples: SampleLists,
     /// The rows of an ingest: a source for each series, with the series' id or temporary number.
-    ingested: Vec<(u64, Source)>,
+    ingested: Vec<(u64, RowSource)>,
     versions: Vec<Version>,
 }
 
@@ -61,7 +63,7 @@ pub(crate) struct NamedRows<'a> {
     measurements: Vec<BatchMeasurement>,
     samples: Samples<'a>,
     /// The ids or temporary numbers of the series, for each field in `samples`.
-    names: Vec<Names>,
+    names: Vec<SeriesNumbers>,
 }
 
 impl NamedRows<'_> {
@@ -111,10 +113,10 @@ pub(crate) fn read<'a>(
     batch: &'a EncodedBatch,
     deletions: Option<&Deletions>,
     stripped: &'a OnceLock<EncodedBatch>,
-    identifier: &Identifier<'a>,
+    resolver: &SeriesIdResolver<'a>,
 ) -> Result<Option<NamedRows<'a>>, StripError> {
     let header = batch.header();
-    if !identifier.spend(ROW_BYTES * header.rows as usize) {
+    if !resolver.spend(ROW_BYTES * header.rows as usize) {
         return Ok(None);
     }
 
@@ -123,14 +125,14 @@ pub(crate) fn read<'a>(
     let bytes = measurements
         .iter()
         .map(|measurement| column_bytes(measurement) + SERIES_BYTES * measurement.counts.len());
-    if !identifier.spend(bytes.sum::<usize>() + SAMPLE_BYTES * samples.rows.len()) {
+    if !resolver.spend(bytes.sum::<usize>() + SAMPLE_BYTES * samples.rows.len()) {
         return Ok(None);
     }
 
     // The series of the samples come first, so the names of the measurements' series follow them.
     let lists = samples.fields.iter().map(|field| field.series);
     let lists = lists.chain(measurements.iter().map(|measurement| measurement.series));
-    let Some(mut names) = identifier.lists(lists)? else { return Ok(None) };
+    let Some(mut names) = resolver.lists(lists)? else { return Ok(None) };
 
     let with_names = |(measurement, series): (LazyMeasurement<_>, _)| {
         let LazyMeasurement { counts, times, columns, .. } = measurement;
@@ -145,7 +147,7 @@ pub(crate) fn read<'a>(
     Ok(Some(NamedRows { measurements, samples, names }))
 }
 
-impl Gathered {
+impl UnsortedRows {
     /// The versions of all rows, possibly with duplicates.
     pub(crate) fn versions(&self) -> &[Version] {
         &self.versions
@@ -175,14 +177,14 @@ impl Gathered {
     }
 
     /// Adds rows of one series. They may repeat rows that were added before.
-    pub(crate) fn add_rows(&mut self, key: &[u8], rows: Rows, identifier: &Identifier<'_>) {
+    pub(crate) fn add_rows(&mut self, key: &[u8], rows: Rows, resolver: &SeriesIdResolver<'_>) {
         // The sender may have kept values that a newer version has replaced.
         let rows = Rows::merge(vec![rows]);
         if !rows.is_empty() {
             for version in &rows.versions {
                 self.note_version(*version);
             }
-            self.ingested.push((identifier.key(key), Source::of_rows(rows)));
+            self.ingested.push((resolver.key(key), RowSource::of_rows(rows)));
         }
     }
 
@@ -193,8 +195,8 @@ impl Gathered {
         ids: &[SeriesId],
         threads: usize,
         pause: &(dyn Fn() + Sync),
-    ) -> Result<Sorted, DecodeError> {
-        let mut sorted = Sorted::default();
+    ) -> Result<SortedRows, DecodeError> {
+        let mut sorted = SortedRows::default();
 
         // Ingested rows and sparse measurements become sources with one series each.
         let sparse: Vec<_> =
@@ -254,7 +256,7 @@ fn split_evenly<T>(
 
 /// A range of rows of one series in a source.
 #[derive(Clone)]
-pub(crate) struct Piece {
+pub(crate) struct SourcePiece {
     series: SeriesId,
     source: u32,
     rows: Range<u32>,
@@ -262,30 +264,34 @@ pub(crate) struct Piece {
 
 /// The decoded rows of a new run, as pieces in the order of their series.
 #[derive(Default)]
-pub(crate) struct Sorted {
-    sources: Sources,
-    pieces: Vec<Piece>,
+pub(crate) struct SortedRows {
+    sources: RowSourceTable,
+    pieces: Vec<SourcePiece>,
 }
 
-impl Sorted {
-    fn add(&mut self, source: Source, spans: Spans) {
+impl SortedRows {
+    fn add(&mut self, source: RowSource, spans: SeriesRanges) {
         let source = self.sources.add(source);
-        self.pieces.extend(spans.into_iter().map(|(series, rows)| Piece { series, source, rows }));
+        self.pieces.extend(spans.into_iter().map(|(series, rows)| SourcePiece {
+            series,
+            source,
+            rows,
+        }));
     }
 
     /// Cuts the pieces into ranges of series, which `threads` threads can assemble independently.
-    pub(crate) fn ranges(&self, threads: usize) -> Vec<&[Piece]> {
-        let rows = |piece: &Piece| piece.rows.len();
+    pub(crate) fn ranges(&self, threads: usize) -> Vec<&[SourcePiece]> {
+        let rows = |piece: &SourcePiece| piece.rows.len();
         let share = self.pieces.iter().map(rows).sum::<usize>().div_ceil(threads);
         split_evenly(&self.pieces, share.min(RANGE_ROWS), rows, |a, b| a.series == b.series)
     }
 
     /// Passes the rows of a range to the assembler in the order of (series, time), with conflicts
     /// resolved.
-    pub(crate) fn assemble<S: Sink>(
+    pub(crate) fn assemble<S: RowGroupSink>(
         &self,
-        range: &[Piece],
-        mut assembler: Assembler<S>,
+        range: &[SourcePiece],
+        mut assembler: RowGroupAssembler<S>,
     ) -> Result<S, ShardError> {
         let mut sources = self.sources.clone();
         for of_series in range.to_vec().chunk_by_mut(|a, b| a.series == b.series) {
@@ -299,14 +305,16 @@ impl Sorted {
 }
 
 /// Passes the pieces of one series to the assembler in the order of time.
-fn add_series<S: Sink>(
-    sources: &mut Sources,
-    assembler: &mut Assembler<S>,
-    pieces: &mut [Piece],
+fn add_series<S: RowGroupSink>(
+    sources: &mut RowSourceTable,
+    assembler: &mut RowGroupAssembler<S>,
+    pieces: &mut [SourcePiece],
 ) -> Result<(), ShardError> {
-    let times =
-        |sources: &Sources, piece: &Piece| sources.get(piece.source).time_range(&piece.rows);
-    let is_before_next = |two: &[Piece]| times(sources, &two[0]).1 < times(sources, &two[1]).0;
+    let times = |sources: &RowSourceTable, piece: &SourcePiece| {
+        sources.get(piece.source).time_range(&piece.rows)
+    };
+    let is_before_next =
+        |two: &[SourcePiece]| times(sources, &two[0]).1 < times(sources, &two[1]).0;
     if !pieces.windows(2).all(is_before_next) {
         pieces.sort_by_key(|piece| times(sources, piece));
     }
@@ -333,7 +341,7 @@ fn add_series<S: Sink>(
                 assembler.add(sources, source, row..row + 1)?;
             }
         } else {
-            let rows = |piece: &Piece| sources.get(piece.source).rows(piece.rows.clone());
+            let rows = |piece: &SourcePiece| sources.get(piece.source).rows(piece.rows.clone());
             let row_sets = pieces[at..end].iter().map(rows).collect();
             assembler.add_merged(sources, row_sets)?;
         }
@@ -350,9 +358,12 @@ fn add_series<S: Sink>(
 ///
 /// Pieces often overlap without sharing a time. Batches with other columns are joined into another
 /// source, and their rows lie between those of this one.
-fn sort_short_pieces(sources: &Sources, pieces: &[Piece]) -> Option<Vec<(i64, u32, u32)>> {
+fn sort_short_pieces(
+    sources: &RowSourceTable,
+    pieces: &[SourcePiece],
+) -> Option<Vec<(i64, u32, u32)>> {
     let mut rows = Vec::new();
-    for Piece { source, rows: range, .. } in pieces {
+    for SourcePiece { source, rows: range, .. } in pieces {
         if range.len() > MAX_SHORT_PIECE_ROWS {
             return None;
         }

@@ -16,7 +16,7 @@ use quorate_protocol::id::ShardId;
 
 use super::fresh::share;
 use crate::{
-    Inner, ShardStore,
+    ShardStore, StoreState,
     error::{AdmitError, ShardError},
 };
 
@@ -39,9 +39,9 @@ impl Stall {
 
 /// The stalls of a store.
 #[derive(Debug, Default)]
-pub(crate) struct Stalls(Mutex<BTreeMap<ShardId, Stall>>);
+pub(crate) struct FoldStalls(Mutex<BTreeMap<ShardId, Stall>>);
 
-impl Stalls {
+impl FoldStalls {
     /// Whether the folds of a shard fail or hang.
     pub(crate) fn has(&self, shard: ShardId) -> bool {
         self.0.locked().contains_key(&shard)
@@ -86,7 +86,7 @@ impl Stalls {
 
 /// A guard that marks the shard as stalled if its fold panics.
 struct OnPanic<'a> {
-    stalls: &'a Stalls,
+    stalls: &'a FoldStalls,
     shard: ShardId,
 }
 
@@ -103,7 +103,7 @@ impl Drop for OnPanic<'_> {
     }
 }
 
-impl Inner {
+impl StoreState {
     /// The stalled shards, ascending, with the memory of their fresh batches. Poisoned shards have
     /// a notice and an error of their own.
     fn stalled(&self) -> Vec<(Stall, u64)> {

@@ -23,7 +23,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::fresh::{Admission, Budget, share};
+use super::fresh::{Admission, MemtableBudget, share};
 use crate::{ShardStore, error::AdmitError};
 
 /// The time constant of the moving average of the fold rate. It spans several folds, because each
@@ -41,17 +41,17 @@ const MAX_ASSUMED_DRAIN_TIME: Duration = Duration::from_secs(4);
 
 /// The queue of writes that wait for memory.
 #[derive(Debug)]
-pub(crate) struct Throttle {
+pub(crate) struct WriteThrottle {
     /// The write at the head of the queue holds the only permit. The others wait for it in order.
     first: Semaphore,
-    schedule: Mutex<Schedule>,
+    schedule: Mutex<AdmissionSchedule>,
     /// Wakes the write at the head of the queue when a fold has freed memory.
     freed: Notify,
 }
 
 /// The state from which the time of the next admission is computed.
 #[derive(Debug)]
-struct Schedule {
+struct AdmissionSchedule {
     folds: FoldRate,
     /// The time at which the last write was admitted. `bytes` is its size.
     last: Instant,
@@ -81,11 +81,11 @@ impl FoldRate {
     }
 }
 
-impl Throttle {
+impl WriteThrottle {
     pub(crate) fn new() -> Self {
         let now = Instant::now();
         let folds = FoldRate { sampled: now, folded: 0, bytes_per_s: 0.0 };
-        let schedule = Mutex::new(Schedule { folds, last: now, bytes: 0 });
+        let schedule = Mutex::new(AdmissionSchedule { folds, last: now, bytes: 0 });
         Self { first: Semaphore::new(1), schedule, freed: Notify::new() }
     }
 
@@ -97,7 +97,7 @@ impl Throttle {
     /// Reserves memory for a batch. It returns at once while less than `slow` bytes are in use and
     /// the queue is empty. Otherwise it waits until the batch is at the head of the queue and the
     /// rate allows it.
-    async fn admit(&self, budget: &Arc<Budget>, bytes: u64, slow: u64) -> Admission {
+    async fn admit(&self, budget: &Arc<MemtableBudget>, bytes: u64, slow: u64) -> Admission {
         if self.first.available_permits() > 0
             && budget.used().saturating_add(bytes) <= slow
             && let Some(admitted) = budget.admit(bytes, 100)
@@ -127,7 +127,7 @@ impl Throttle {
     /// attempt.
     fn try_admit(
         &self,
-        budget: &Arc<Budget>,
+        budget: &Arc<MemtableBudget>,
         bytes: u64,
         slow: u64,
     ) -> Result<Admission, Duration> {
@@ -147,9 +147,9 @@ impl Throttle {
     }
 }
 
-impl Schedule {
+impl AdmissionSchedule {
     /// The time at which the next write may be admitted.
-    fn due(&self, budget: &Budget, slow: u64) -> Instant {
+    fn due(&self, budget: &MemtableBudget, slow: u64) -> Instant {
         let limit = budget.limit();
         let used = budget.used();
         if used < slow {
@@ -213,7 +213,7 @@ mod tests {
     /// Runs four writers that would fill the memory six times as fast as folds free it. Returns how
     /// long each batch waited after the first ten seconds, and the peak of the memory in use.
     async fn overload(slow: u64) -> (Vec<Duration>, u64) {
-        let budget = Budget::new(LIMIT);
+        let budget = MemtableBudget::new(LIMIT);
         let begun = Instant::now();
         let mut writers = tokio::task::JoinSet::new();
 
@@ -266,7 +266,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn writes_come_in_in_order_and_at_once_when_there_is_room_again() {
-        let budget = Budget::new(1_000);
+        let budget = MemtableBudget::new(1_000);
         std::mem::forget(budget.throttle().admit(&budget, 900, 750).await);
         let begun = Instant::now();
         let order = Arc::new(Mutex::new(Vec::new()));

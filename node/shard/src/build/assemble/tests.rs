@@ -13,19 +13,19 @@ use quorate_protocol::{
 
 use super::*;
 use crate::{
-    format::block::{self, Density, Options, Scratch, View},
+    format::block::{self, BlockScratch, BlockView, EncodeOptions, EncodingDensity},
     tests::support::{Cell, Content, SHARD, add_batch, add_rows, batch, cell},
     write::{
-        identify::Identifier,
+        identify::SeriesIdResolver,
         series_cache::SeriesCache,
-        sort_by_series::{self, Gathered},
+        sort_by_series::{self, UnsortedRows},
     },
 };
 
 #[derive(Default)]
 struct Collected(Vec<RowGroup>);
 
-impl Sink for Collected {
+impl RowGroupSink for Collected {
     fn put(&mut self, group: RowGroup) -> Result<(), ShardError> {
         self.0.push(group);
         Ok(())
@@ -51,7 +51,10 @@ fn cells() -> impl Strategy<Value = Vec<Cell>> {
 }
 
 /// The row groups of some batches, and the keys by id.
-fn assemble(batches: &[(u64, Vec<Cell>)], limits: Limits) -> (Vec<RowGroup>, Vec<Bytes>, Content) {
+fn assemble(
+    batches: &[(u64, Vec<Cell>)],
+    limits: RowGroupLimits,
+) -> (Vec<RowGroup>, Vec<Bytes>, Content) {
     let batches: Vec<_> =
         batches.iter().map(|(version, cells)| batch(SHARD, *version, cells)).collect();
     assemble_encoded(&batches, limits)
@@ -59,26 +62,27 @@ fn assemble(batches: &[(u64, Vec<Cell>)], limits: Limits) -> (Vec<RowGroup>, Vec
 
 fn assemble_encoded(
     batches: &[EncodedBatch],
-    limits: Limits,
+    limits: RowGroupLimits,
 ) -> (Vec<RowGroup>, Vec<Bytes>, Content) {
-    let mut gathered = Gathered::default();
+    let mut unsorted = UnsortedRows::default();
     let mut model = Content::new();
     let cache = SeriesCache::new(0, &quorate_memory::Counter::new(0), true);
     let stripped = std::sync::OnceLock::new();
-    let identifier = Identifier::new(&cache, u64::MAX);
+    let resolver = SeriesIdResolver::new(&cache, u64::MAX);
     for batch in batches {
         add_batch(&mut model, batch);
-        gathered.add_batch(
+        unsorted.add_batch(
             batch.header().part.version,
-            sort_by_series::read(batch, None, &stripped, &identifier).unwrap().unwrap(),
+            sort_by_series::read(batch, None, &stripped, &resolver).unwrap().unwrap(),
         );
     }
-    let names = identifier.into_unknown();
+    let names = resolver.into_unknown();
     // The ids do not follow the order of arrival.
     let count = names.len() as u64;
     let ids: Vec<SeriesId> = (0..count).map(|number| count - number).collect();
-    let sorted = gathered.sort(&ids, 1, &|| ()).unwrap();
-    let assemble = |range| sorted.assemble(range, Assembler::new(Collected::default(), limits));
+    let sorted = unsorted.sort(&ids, 1, &|| ()).unwrap();
+    let assemble =
+        |range| sorted.assemble(range, RowGroupAssembler::new(Collected::default(), limits));
     let groups =
         sorted.ranges(1).into_iter().flat_map(|range| assemble(range).unwrap().0).collect();
     (groups, names.into_iter().rev().map(|series| series.key).collect(), model)
@@ -91,16 +95,16 @@ proptest! {
         batches in prop::collection::vec((1_u64..6, cells()), 1..8),
         rows in 1_usize..9, bytes in 1_usize..3000,
     ) {
-        let (groups, keys, model) = assemble(&batches, Limits { rows, bytes });
+        let (groups, keys, model) = assemble(&batches, RowGroupLimits { rows, bytes });
         let mut found = Content::new();
         let mut values = 0;
         let mut last = (0, i64::MIN);
         let mut groups_of: BTreeMap<SeriesId, Vec<usize>> = BTreeMap::new();
         for group in &groups {
             let mut encoded = Vec::new();
-            let options = Options { density: Density::Cheap, is_format_2: false, versions: None, lists: None };
-            block::encode(std::slice::from_ref(group), options, &mut encoded, &mut Scratch::default());
-            let view = View::parse(&encoded).unwrap();
+            let options = EncodeOptions { density: EncodingDensity::Cheap, is_format_2: false, versions: None, lists: None };
+            block::encode(std::slice::from_ref(group), options, &mut encoded, &mut BlockScratch::default());
+            let view = BlockView::parse(&encoded).unwrap();
             prop_assert_eq!(&view.decode(None, &|_| true).unwrap(), group);
             for span in &group.spans {
                 let part: Rows = group.rows_of(span.range());
@@ -122,7 +126,7 @@ proptest! {
 
 #[test]
 fn small_series_share_groups_and_large_ones_have_their_own() {
-    let limits = Limits { rows: 3000, bytes: 1 << 20 };
+    let limits = RowGroupLimits { rows: 3000, bytes: 1 << 20 };
     let mut batches = Vec::new();
     for part in 0..10 {
         let mut cells = Vec::new();
@@ -165,7 +169,7 @@ fn long_strings_beside_many_short_ones_keep_their_groups_small() {
         )
         .unwrap()
     };
-    let limits = Limits { rows: 8192, bytes: 64 << 10 };
+    let limits = RowGroupLimits { rows: 8192, bytes: 64 << 10 };
     let (groups, ..) =
         assemble_encoded(&[part("short", 5_000, 1), part("long", 100, 8_000)], limits);
     let bytes = |group: &RowGroup| group.rows_of(0..group.times.len()).approximate_bytes();
@@ -186,11 +190,12 @@ fn series_from_two_blocks_of_many_measurements_still_share_their_groups() {
         };
         let times = vec![time.into(); SERIES as usize];
         let versions = vec![Version(1); SERIES as usize];
-        Source::of_rows(Rows { times, versions, columns: (0..SERIES).map(column).collect() })
+        RowSource::of_rows(Rows { times, versions, columns: (0..SERIES).map(column).collect() })
     };
-    let mut sources = Sources::default();
+    let mut sources = RowSourceTable::default();
     let blocks = [0, 1].map(|time| sources.add(block(time)));
-    let mut assembler = Assembler::new(Collected::default(), Limits::of(&Config::default()));
+    let mut assembler =
+        RowGroupAssembler::new(Collected::default(), RowGroupLimits::of(&Config::default()));
     for series in 0..SERIES {
         assembler.begin(&mut sources, SeriesId::from(series) + 1).unwrap();
         for block in blocks {
@@ -208,8 +213,9 @@ fn series_from_two_blocks_of_many_measurements_still_share_their_groups() {
 fn a_packed_group_ends_when_it_becomes_sparse() {
     // 100 series of 20 rows each have the fields that `field_of` gives them.
     let rows_of_groups = |field_of: fn(u32) -> u32| {
-        let mut sources = Sources::default();
-        let mut assembler = Assembler::new(Collected::default(), Limits::of(&Config::default()));
+        let mut sources = RowSourceTable::default();
+        let mut assembler =
+            RowGroupAssembler::new(Collected::default(), RowGroupLimits::of(&Config::default()));
         for series in 0..100 {
             let times: Vec<i64> = (0..20).collect();
             let column = Column {
@@ -219,7 +225,7 @@ fn a_packed_group_ends_when_it_becomes_sparse() {
                 values: Values::Integer(times.clone()),
             };
             let rows = Rows { times, versions: vec![Version(1); 20], columns: vec![column] };
-            let source = sources.add(Source::of_rows(rows));
+            let source = sources.add(RowSource::of_rows(rows));
             assembler.begin(&mut sources, SeriesId::from(series) + 1).unwrap();
             assembler.add(&mut sources, source, 0..20).unwrap();
         }
@@ -242,11 +248,14 @@ fn a_long_series_is_cut_at_the_ends_of_weeks_into_groups_of_a_thousand_rows_or_m
         let present = Presence::all(rows);
         let values = Values::Integer(times.clone());
         let columns = vec![Column { field: FieldId(1), name: "v".into(), present, values }];
-        let mut sources = Sources::default();
-        let source =
-            sources.add(Source::of_rows(Rows { times, versions: vec![Version(1); rows], columns }));
-        let limits = Limits::dense(&Config::default());
-        let mut assembler = Assembler::new(Collected::default(), limits).by_weeks(true);
+        let mut sources = RowSourceTable::default();
+        let source = sources.add(RowSource::of_rows(Rows {
+            times,
+            versions: vec![Version(1); rows],
+            columns,
+        }));
+        let limits = RowGroupLimits::dense(&Config::default());
+        let mut assembler = RowGroupAssembler::new(Collected::default(), limits).by_weeks(true);
         assembler.begin(&mut sources, 1).unwrap();
         for piece in [0..700, 700..weekly * weeks] {
             assembler.add(&mut sources, source, piece).unwrap();

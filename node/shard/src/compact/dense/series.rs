@@ -7,14 +7,14 @@
 
 use quorate_protocol::hash::series_hash;
 
-use super::sort::{Entry, Sorter};
+use super::sort::{ExternalSorter, SortEntry};
 use crate::{
-    build::{append::Appender, work::Work},
+    build::{append::TableAppender, work::WriteJob},
     error::ShardError,
     format::{
         checksum::TableId,
-        index::{self, Postings},
-        packed::Packer,
+        index::{self, NewPostings},
+        packed::PagePacker,
         series::{self, KeyPacker, SeriesId},
     },
     write::identify::new_series_bytes,
@@ -26,7 +26,7 @@ const WAITING_IDS: usize = 1 << 16;
 
 /// The series of a draft.
 pub(super) struct DraftSeries<'a> {
-    tables: Appender<'a>,
+    tables: TableAppender<'a>,
     /// The number of series so far, which is also the last id.
     count: u64,
     /// `None` in format 1.
@@ -37,16 +37,16 @@ pub(super) struct DraftSeries<'a> {
     bytes: usize,
     /// The value of `bytes` at which the recent series go to the sorters.
     memory: usize,
-    postings: Sorter,
-    hashes: Sorter,
+    postings: ExternalSorter,
+    hashes: ExternalSorter,
 }
 
 impl<'a> DraftSeries<'a> {
     /// `memory` is the approximate number of bytes that building the tables may take.
-    pub(super) fn new(work: Work<'a>, is_format_2: bool, memory: usize) -> Self {
+    pub(super) fn new(job: WriteJob<'a>, is_format_2: bool, memory: usize) -> Self {
         let [postings, hashes] =
-            ["postings", "hashes"].map(|name| Sorter::new(work.shard.path.join(name)));
-        let tables = Appender::new(work);
+            ["postings", "hashes"].map(|name| ExternalSorter::new(job.shard.path.join(name)));
+        let tables = TableAppender::new(job);
         let packer = is_format_2.then(KeyPacker::default);
         Self { tables, count: 0, packer, recent: Vec::new(), bytes: 0, memory, postings, hashes }
     }
@@ -85,7 +85,7 @@ impl<'a> DraftSeries<'a> {
 
     /// Takes the recent series, and returns their postings and their entries for the table of
     /// hashes.
-    fn end_stretch(&mut self) -> (Postings, impl Iterator<Item = Entry> + use<>) {
+    fn end_stretch(&mut self) -> (NewPostings, impl Iterator<Item = SortEntry> + use<>) {
         let recent = std::mem::take(&mut self.recent);
         self.bytes = 0;
         let mut hashes: Vec<_> = recent.iter().map(|(id, key)| (series_hash(key), *id)).collect();
@@ -93,14 +93,14 @@ impl<'a> DraftSeries<'a> {
         let entry =
             |(hash, id): (u64, u64)| (hash.to_be_bytes().to_vec(), id.to_le_bytes().to_vec());
         (
-            Postings::of(recent.iter().map(|(id, key)| (*id, &key[..]))),
+            NewPostings::of(recent.iter().map(|(id, key)| (*id, &key[..]))),
             hashes.into_iter().map(entry),
         )
     }
 
     /// Writes the rest of all tables. Returns the entries that are left for the last transaction,
     /// and the last id.
-    pub(super) fn finish(mut self) -> Result<(Appender<'a>, SeriesId), ShardError> {
+    pub(super) fn finish(mut self) -> Result<(TableAppender<'a>, SeriesId), ShardError> {
         self.write_pages(true)?;
         let (last_postings, last_hashes) = self.end_stretch();
         let Self { mut tables, count, packer, memory, postings, hashes, .. } = self;
@@ -115,7 +115,7 @@ impl<'a> DraftSeries<'a> {
             tables.add(TableId::Series, key, id)
         })?;
 
-        let packer = packer.map(|_| Packer::default());
+        let packer = packer.map(|_| PagePacker::default());
         let mut index = DraftIndex { tables, packer, list: Vec::new(), ids: Vec::new() };
         postings
             .finish(last_postings.entries(), memory / 2, |(key, value)| index.add(&key, &value))?;
@@ -127,9 +127,9 @@ impl<'a> DraftSeries<'a> {
 /// Joins the chunks of each posting list, which come from several sorted stretches, and appends
 /// them to the index.
 struct DraftIndex<'a> {
-    tables: Appender<'a>,
+    tables: TableAppender<'a>,
     /// `None` in format 1.
-    packer: Option<Packer>,
+    packer: Option<PagePacker>,
     /// The key of the current posting list.
     list: Vec<u8>,
     /// The ids of that list that are not written yet.

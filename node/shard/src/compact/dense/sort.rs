@@ -17,17 +17,17 @@ use std::{
 use crate::{error::ShardError, format::directory::io_error};
 
 /// A key and a value, of less than 64 KiB each.
-pub(super) type Entry = (Vec<u8>, Vec<u8>);
+pub(super) type SortEntry = (Vec<u8>, Vec<u8>);
 
 /// Collects sorted sequences of entries, called *stretches*, in a file, and merges them.
-pub(super) struct Sorter {
+pub(super) struct ExternalSorter {
     path: PathBuf,
     file: Option<File>,
     /// The range of bytes that each stretch has in the file.
     stretches: Vec<Range<u64>>,
 }
 
-impl Sorter {
+impl ExternalSorter {
     /// `path` names the temporary file, which is created only if it is needed, and unlinked at
     /// once.
     pub(super) const fn new(path: PathBuf) -> Self {
@@ -35,7 +35,10 @@ impl Sorter {
     }
 
     /// Writes a stretch of ascending entries to the file.
-    pub(super) fn add(&mut self, entries: impl Iterator<Item = Entry>) -> Result<(), ShardError> {
+    pub(super) fn add(
+        &mut self,
+        entries: impl Iterator<Item = SortEntry>,
+    ) -> Result<(), ShardError> {
         let start = self.stretches.last().map_or(0, |last| last.end);
         let write = || {
             let file = match self.file.take() {
@@ -61,13 +64,13 @@ impl Sorter {
     /// still in memory. The buffers take about `memory` bytes.
     pub(super) fn finish(
         self,
-        mut last: impl Iterator<Item = Entry>,
+        mut last: impl Iterator<Item = SortEntry>,
         memory: usize,
-        mut each: impl FnMut(Entry) -> Result<(), ShardError>,
+        mut each: impl FnMut(SortEntry) -> Result<(), ShardError>,
     ) -> Result<(), ShardError> {
         let Some(file) = &self.file else { return last.try_for_each(each) };
         let buffer = (memory / self.stretches.len().max(1)).clamp(512, 64 << 10);
-        let reader = |bytes| BufReader::with_capacity(buffer, Stretch { file, bytes });
+        let reader = |bytes| BufReader::with_capacity(buffer, SpillReader { file, bytes });
         let mut readers: Vec<_> = self.stretches.iter().cloned().map(reader).collect();
 
         // The inputs are numbered, and the number after the last reader stands for `last`.
@@ -93,12 +96,12 @@ impl Sorter {
 }
 
 /// Reads one stretch. It keeps its own position, so that all stretches can share the file.
-struct Stretch<'a> {
+struct SpillReader<'a> {
     file: &'a File,
     bytes: Range<u64>,
 }
 
-impl Read for Stretch<'_> {
+impl Read for SpillReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = buffer.len().min((self.bytes.end - self.bytes.start) as usize);
         self.file.read_exact_at(&mut buffer[..len], self.bytes.start)?;
@@ -108,7 +111,7 @@ impl Read for Stretch<'_> {
 }
 
 /// Reads the next entry of a stretch: two lengths of 16 bits, the key, the value and a CRC-32.
-fn read(reader: &mut BufReader<Stretch<'_>>) -> io::Result<Option<Entry>> {
+fn read(reader: &mut BufReader<SpillReader<'_>>) -> io::Result<Option<SortEntry>> {
     if reader.buffer().is_empty() && reader.get_ref().bytes.is_empty() {
         return Ok(None);
     }

@@ -10,23 +10,23 @@ use std::sync::MutexGuard;
 
 use super::next_series;
 use crate::{
-    build::work::Work,
+    build::work::WriteJob,
     compact::draft,
     error::ShardError,
     fault::Step,
     format::{
         series,
-        state::{self, Run, StateRecord},
+        state::{self, SortedRun, StateRecord},
     },
-    store::{handle::OpenShard, slot::Slot},
+    store::{handle::OpenShard, slot::ShardStateSlot},
 };
 
 /// Writes an empty draft, and returns the write lock. `covered` are runs that hold only deleted
 /// values. Returns `None` if the shard has got another run, from a later write or a repair.
 pub(super) fn write<'a>(
-    source: Work<'_>,
-    slot: &'a Slot,
-    covered: &[Run],
+    source: WriteJob<'_>,
+    slot: &'a ShardStateSlot,
+    covered: &[SortedRun],
 ) -> Result<Option<MutexGuard<'a, ()>>, ShardError> {
     source.at(Step::EmptyBegins)?;
     let writer = slot.lock_writes()?;
@@ -46,15 +46,15 @@ pub(super) fn write<'a>(
 }
 
 /// Stores the state in a new draft, and makes the draft durable.
-fn fill(source: Work<'_>, draft: OpenShard, state: &StateRecord) -> Result<(), ShardError> {
+fn fill(source: WriteJob<'_>, draft: OpenShard, state: &StateRecord) -> Result<(), ShardError> {
     let last_series = next_series(source.shard)?.saturating_sub(1);
     let record = state.encode();
-    let work = Work { draft: true, ..Work::new(source.store, source.slot, &draft) };
-    work.commit(Step::Commit, |txn, tables| {
+    let job = WriteJob { draft: true, ..WriteJob::new(source.store, source.slot, &draft) };
+    job.commit(Step::Commit, |txn, tables| {
         series::take_ids(txn, tables, last_series)?;
         tables.state.put(txn, state::KEY, &record)
     })?;
-    work.at(Step::Committed)?;
+    job.at(Step::Committed)?;
     draft::close_and_trim(draft)?;
     draft::sync(source)
 }

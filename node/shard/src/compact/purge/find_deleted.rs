@@ -10,16 +10,16 @@ use std::ops::Bound;
 use quorate_protocol::{batch::Column, deletion::Reach, id::Version, rows::Rows};
 
 use crate::{
-    build::work::Work,
+    build::work::WriteJob,
     compact::cursor::CursorError,
     deletions::{ShardDeletions, Unpurged},
     error::ShardError,
     format::{
-        block::{RowGroup, VersionTable, View},
+        block::{BlockView, RowGroup, VersionTable},
         index::set::IdSet,
         run::{BlockKey, StoredBlock},
         series::{self, SeriesId},
-        state::Run,
+        state::SortedRun,
     },
     lmdb::EnvError,
     store::handle::OpenShard,
@@ -30,7 +30,7 @@ const KEYS_PER_TXN: usize = 8192;
 
 /// Applies deletions to the blocks of one shard.
 pub(super) struct DeletionFilter<'a> {
-    work: Work<'a>,
+    job: WriteJob<'a>,
     deletions: &'a ShardDeletions,
     /// The series that a deletion applies to.
     series: IdSet,
@@ -38,7 +38,7 @@ pub(super) struct DeletionFilter<'a> {
 
 /// How much data the deletions cover in some runs.
 #[derive(Default)]
-pub(super) struct Covered {
+pub(super) struct DeletionCoverage {
     /// The series and bytes that a purge would free.
     pub(super) unpurged: Unpurged,
     /// Whether the deletions cover every value of every block.
@@ -64,7 +64,7 @@ pub(super) struct AffectedBlock {
 
 impl AffectedBlock {
     /// Whether no series of the block keeps a value.
-    fn is_all_of(&self, view: &View<'_>) -> bool {
+    fn is_all_of(&self, view: &BlockView<'_>) -> bool {
         self.affected_series.len() == view.spans().len()
             && self.affected_series.iter().flat_map(|affected| &affected.rest).all(Rows::is_empty)
     }
@@ -85,7 +85,7 @@ fn values(columns: &[Column]) -> usize {
 /// Adds the series that keep some rows in a block to `alive`.
 pub(super) fn note_alive(
     alive: &mut IdSet,
-    view: &View<'_>,
+    view: &BlockView<'_>,
     affected_block: Option<&AffectedBlock>,
 ) {
     // Both lists ascend by series, so they are walked side by side. A series is alive if it is not
@@ -105,15 +105,15 @@ pub(super) fn note_alive(
 impl<'a> DeletionFilter<'a> {
     /// Finds the series with an id below `next` that a deletion applies to.
     pub(super) fn new(
-        work: Work<'a>,
+        job: WriteJob<'a>,
         deletions: &'a ShardDeletions,
         next: SeriesId,
     ) -> Result<Self, ShardError> {
-        let env = &work.shard.env;
+        let env = &job.shard.env;
         let mut series = IdSet::default();
         for first in (1..next).step_by(KEYS_PER_TXN) {
-            work.check_cancelled()?;
-            work.yield_cpu();
+            job.check_cancelled()?;
+            job.yield_cpu();
             env.read(|txn, tables| {
                 for entry in
                     series::after(txn, tables, first - 1).map_err(|error| env.wrap(error))?
@@ -129,26 +129,26 @@ impl<'a> DeletionFilter<'a> {
                 Ok::<_, EnvError>(())
             })?;
         }
-        Ok(Self { work, deletions, series })
+        Ok(Self { job, deletions, series })
     }
 
     /// Counts the series and bytes that a purge would free in these runs. A series that has no rows
     /// at all counts too, because it takes space in the index.
-    pub(super) fn examine(&self, runs: &[Run]) -> Result<Covered, CursorError> {
-        let shard = self.work.shard;
+    pub(super) fn examine(&self, runs: &[SortedRun]) -> Result<DeletionCoverage, CursorError> {
+        let shard = self.job.shard;
         let mut alive = IdSet::default();
         let mut bytes = 0;
         if self.series.is_empty() {
-            return Ok(Covered::default());
+            return Ok(DeletionCoverage::default());
         }
 
         let mut kept_blocks: u64 = runs.iter().map(|run| run.blocks).sum();
         for run in runs {
             let versions = shard.versions(run.id)?;
             for key in self.candidate_blocks(&block_keys(shard, run)?) {
-                self.work.check_cancelled()?;
-                self.work.yield_cpu();
-                self.work.store.merge_small_runs_first(&self.work, runs);
+                self.job.check_cancelled()?;
+                self.job.yield_cpu();
+                self.job.store.merge_small_runs_first(&self.job, runs);
 
                 let block = read_block(shard, key)?;
                 let view = parse(&block, versions.as_ref())?;
@@ -166,7 +166,7 @@ impl<'a> DeletionFilter<'a> {
         }
 
         let unpurged = Unpurged { series: self.emptied(&alive).len() as u64, bytes };
-        Ok(Covered { unpurged, is_everything: kept_blocks == 0 })
+        Ok(DeletionCoverage { unpurged, is_everything: kept_blocks == 0 })
     }
 
     /// The series that a deletion applies to and that are not `alive`.
@@ -192,7 +192,7 @@ impl<'a> DeletionFilter<'a> {
     pub(super) fn apply_to_block(
         &self,
         block: &StoredBlock,
-        view: &View<'_>,
+        view: &BlockView<'_>,
         versions: Option<&VersionTable>,
     ) -> Result<Option<AffectedBlock>, CursorError> {
         let (first, last) = view.time_range();
@@ -204,7 +204,7 @@ impl<'a> DeletionFilter<'a> {
         }
 
         // Only the decoded rows show whether a deletion really covers a value.
-        let groups = self.work.shard.decode(block.key, &block.bytes, versions)?;
+        let groups = self.job.shard.decode(block.key, &block.bytes, versions)?;
         let groups = groups.ok_or_else(|| damaged(block))?;
         let affected_series = reached.into_iter().filter_map(|(series, key)| {
             let own = groups.iter().filter_map(|group| Some(group.rows_of(group.span_of(series)?)));
@@ -222,9 +222,9 @@ impl<'a> DeletionFilter<'a> {
     }
 
     /// The keys of a block's series that a deletion applies to.
-    fn keys(&self, view: &View<'_>) -> Result<Vec<(SeriesId, Vec<u8>)>, EnvError> {
+    fn keys(&self, view: &BlockView<'_>) -> Result<Vec<(SeriesId, Vec<u8>)>, EnvError> {
         let ids = view.spans().iter().map(|span| span.series);
-        let env = &self.work.shard.env;
+        let env = &self.job.shard.env;
         env.read(|txn, tables| {
             let mut keys = Vec::new();
             for id in ids.filter(|id| self.series.contains(*id)) {
@@ -237,7 +237,7 @@ impl<'a> DeletionFilter<'a> {
 }
 
 /// The keys of all blocks of a run, ascending.
-pub(super) fn block_keys(shard: &OpenShard, run: &Run) -> Result<Vec<BlockKey>, CursorError> {
+pub(super) fn block_keys(shard: &OpenShard, run: &SortedRun) -> Result<Vec<BlockKey>, CursorError> {
     let start = BlockKey::before_blocks(run.id).encode();
     let keys = shard.env.read(|txn, tables| {
         let wrap = |error| shard.env.wrap(error);
@@ -268,12 +268,12 @@ pub(super) fn read_block(shard: &OpenShard, key: BlockKey) -> Result<StoredBlock
 pub(super) fn parse<'a>(
     block: &'a StoredBlock,
     versions: Option<&VersionTable>,
-) -> Result<View<'a>, CursorError> {
-    let is_usable = |view: &View<'_>| {
+) -> Result<BlockView<'a>, CursorError> {
+    let is_usable = |view: &BlockView<'_>| {
         view.spans().first().is_some_and(|span| span.series == block.key.series)
             && (!view.needs_table() || versions.is_some())
     };
-    View::parse(&block.bytes).ok().filter(is_usable).ok_or_else(|| damaged(block))
+    BlockView::parse(&block.bytes).ok().filter(is_usable).ok_or_else(|| damaged(block))
 }
 
 pub(super) fn damaged(block: &StoredBlock) -> CursorError {

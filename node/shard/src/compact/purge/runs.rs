@@ -14,22 +14,22 @@ use super::find_deleted::{
 };
 use crate::{
     build::{
-        assemble::{Assembler, EncodedGroup, Limits, Sink},
-        source::{Source, Sources},
-        work::Work,
-        writer::{self, Writer},
+        assemble::{EncodedGroup, RowGroupAssembler, RowGroupLimits, RowGroupSink},
+        source::{RowSource, RowSourceTable},
+        work::WriteJob,
+        writer::{self, SortedRunWriter},
     },
     compact::cursor::CursorError,
     error::ShardError,
     fault::Step,
     format::{
-        block::{RowGroup, Shared, version_page},
+        block::{RowGroup, SharedRunParts, version_page},
         directory::io_error,
         index::set::IdSet,
         series::SeriesId,
-        state::{self, Run, StateRecord},
+        state::{self, SortedRun, StateRecord},
     },
-    read::digest::stored::{self, Buckets},
+    read::digest::stored::{self, DigestBuckets},
     store::handle::OpenShard,
 };
 
@@ -41,7 +41,7 @@ pub(super) struct RunCopier<'a> {
     /// The ids of the source's runs that were copied.
     copied: BTreeSet<u32>,
     /// The runs that were written to the new file.
-    runs: Vec<Run>,
+    runs: Vec<SortedRun>,
     /// The series that have rows in the new file.
     alive: IdSet,
     /// The encoded digests of the dense run, without the deleted values. They are stored in the new
@@ -70,30 +70,31 @@ impl<'a> RunCopier<'a> {
     /// runs that earlier calls copied must not have been merged since.
     pub(super) fn catch_up(
         &mut self,
-        work: Work<'_>,
+        job: WriteJob<'_>,
         state: &StateRecord,
     ) -> Result<bool, CursorError> {
         let before = self.copied.len();
         for run in &state.runs {
             if self.copied.insert(run.id) {
-                self.copy(work, run)?;
+                self.copy(job, run)?;
             }
         }
         Ok(self.copied.len() > before)
     }
 
-    fn copy(&mut self, work: Work<'_>, run: &Run) -> Result<(), CursorError> {
+    fn copy(&mut self, job: WriteJob<'_>, run: &SortedRun) -> Result<(), CursorError> {
         let versions = self.source.versions(run.id)?;
-        let mut writer = Writer::for_rest(work, self.source, run)?.without_lists();
+        let mut writer = SortedRunWriter::for_rest(job, self.source, run)?.without_lists();
         let mut lists = BTreeSet::new();
 
         // Blocks refer to their versions by position in the run's version pages. The writer stops
         // copying those pages at a damaged one. If pages are missing, the positions are invalid in
         // the new run, so the blocks must be encoded again.
-        let has_next =
-            |shared: Shared<'_>| shared.entries.get(version_page::slot(writer.pages())).is_some();
+        let has_next = |shared: SharedRunParts<'_>| {
+            shared.entries.get(version_page::slot(writer.pages())).is_some()
+        };
         let lacks_pages = self.source.with_shared(run.id, None, has_next)?;
-        let mut buckets = Buckets::read(self.source, run)?;
+        let mut buckets = DigestBuckets::read(self.source, run)?;
 
         for key in block_keys(self.source, run)? {
             let block = read_block(self.source, key)?;
@@ -105,11 +106,11 @@ impl<'a> RunCopier<'a> {
             note_alive(&mut self.alive, &view, affected_block.as_ref());
             if let Some(affected_block) = affected_block {
                 buckets = buckets.and_then(|buckets| subtract_deleted(buckets, &affected_block));
-                add_rest(work, &mut writer, affected_block)?;
+                add_rest(job, &mut writer, affected_block)?;
             } else if view.is_oversized() {
                 let groups = self.source.decode(key, &block.bytes, versions.as_ref())?;
                 split_blocks_again(
-                    work,
+                    job,
                     &mut writer,
                     key.series,
                     groups.ok_or_else(|| damaged(&block))?,
@@ -122,7 +123,8 @@ impl<'a> RunCopier<'a> {
                 // copied block uses are copied, because the others may hold the times of deleted
                 // rows.
                 for slot in view.lists().filter(|slot| lists.insert(*slot)) {
-                    let copy = |shared: Shared<'_>| shared.entries.get(slot).map(<[u8]>::to_vec);
+                    let copy =
+                        |shared: SharedRunParts<'_>| shared.entries.get(slot).map(<[u8]>::to_vec);
                     let list = self.source.with_shared(run.id, None, copy)?;
                     writer.add_shared(slot, list.ok_or_else(|| damaged(&block))?)?;
                 }
@@ -137,10 +139,8 @@ impl<'a> RunCopier<'a> {
         }
 
         let finished = writer.finish()?;
-        work.commit(Step::Commit, |txn, tables| {
-            writer::store(&work, txn, tables, &finished.blocks)
-        })?;
-        work.at(Step::Committed)?;
+        job.commit(Step::Commit, |txn, tables| writer::store(&job, txn, tables, &finished.blocks))?;
+        job.at(Step::Committed)?;
 
         if let (Some(buckets), Some(new)) = (buckets, &finished.run) {
             self.digests = Some(buckets.encode(new));
@@ -166,34 +166,34 @@ impl<'a> RunCopier<'a> {
 
     /// Makes the copied runs live in the new file. `state` is the state of the old file, and all
     /// its runs must have been copied.
-    pub(super) fn finish(self, work: Work<'_>, state: StateRecord) -> Result<(), ShardError> {
+    pub(super) fn finish(self, job: WriteJob<'_>, state: StateRecord) -> Result<(), ShardError> {
         let record = StateRecord { runs: self.runs, ..state }.encode();
-        work.commit(Step::Commit, |txn, tables| {
+        job.commit(Step::Commit, |txn, tables| {
             if let Some(digests) = &self.digests {
                 tables.state.put(txn, stored::KEY, digests)?;
             }
             tables.state.put(txn, state::KEY, &record)
         })?;
-        work.at(Step::Committed)
+        job.at(Step::Committed)
     }
 }
 
 /// Writes the rows of a block that remain after its deleted values are removed.
 fn add_rest(
-    work: Work<'_>,
-    writer: &mut Writer<'_>,
+    job: WriteJob<'_>,
+    writer: &mut SortedRunWriter<'_>,
     AffectedBlock { groups, affected_series }: AffectedBlock,
 ) -> Result<(), ShardError> {
-    let limits = Limits::dense(&work.store.config);
-    let mut assembler = Assembler::new(writer.encoder(), limits);
-    let mut sources = Sources::default();
+    let limits = RowGroupLimits::dense(&job.store.config);
+    let mut assembler = RowGroupAssembler::new(writer.encoder(), limits);
+    let mut sources = RowSourceTable::default();
     // The first row group is enough to list the block's series. A block has several groups only if
     // it holds one sparse series, split by field. That series has deleted values, so its remaining
     // rows come from `affected_series`, and the other groups are not needed.
     let mut block = groups.into_iter().next().unwrap_or_default();
 
     let spans = std::mem::take(&mut block.spans);
-    let whole = sources.add(Source::of_block(block));
+    let whole = sources.add(RowSource::of_block(block));
     let mut affected_series = affected_series.into_iter().peekable();
 
     for span in spans {
@@ -207,10 +207,10 @@ fn add_rest(
 
     // The writer checks for cancellation and yields after each transaction. Deleted rows cause no
     // transaction, so the same is done here for each block.
-    work.check_cancelled()?;
-    work.yield_cpu();
-    if let Some(busy) = work.long {
-        work.store.merge_small_runs_first(&work, busy);
+    job.check_cancelled()?;
+    job.yield_cpu();
+    if let Some(busy) = job.long {
+        job.store.merge_small_runs_first(&job, busy);
     }
     Ok(())
 }
@@ -218,13 +218,14 @@ fn add_rest(
 /// Splits a block that is larger than a new block may be, and writes it as several blocks.
 /// `bundles` holds the decoded rows of its one series.
 fn split_blocks_again(
-    work: Work<'_>,
-    writer: &mut Writer<'_>,
+    job: WriteJob<'_>,
+    writer: &mut SortedRunWriter<'_>,
     series: SeriesId,
     bundles: Vec<RowGroup>,
 ) -> Result<(), ShardError> {
-    let mut assembler = Assembler::new(writer.encoder(), Limits::dense(&work.store.config));
-    let mut sources = Sources::default();
+    let mut assembler =
+        RowGroupAssembler::new(writer.encoder(), RowGroupLimits::dense(&job.store.config));
+    let mut sources = RowSourceTable::default();
     assembler.begin(&mut sources, series)?;
     assembler.add_merged(&mut sources, bundles.into_iter().map(RowGroup::into_rows).collect())?;
     writer.append(assembler.finish(&mut sources)?)
@@ -232,9 +233,9 @@ fn split_blocks_again(
 
 /// Updates the stored digests of a run for the values that are deleted from one block.
 fn subtract_deleted(
-    mut buckets: Buckets,
+    mut buckets: DigestBuckets,
     AffectedBlock { groups, affected_series }: &AffectedBlock,
-) -> Option<Buckets> {
+) -> Option<DigestBuckets> {
     for affected in affected_series {
         for (group, rest) in groups.iter().zip(&affected.rest) {
             buckets.replace(

@@ -11,13 +11,13 @@ use std::ops::Bound;
 use heed::{MdbError, RoTxn};
 
 use crate::{
-    build::{append::Appender, work::Work},
+    build::{append::TableAppender, work::WriteJob},
     error::ShardError,
     fault::Step,
     format::{
         checksum::TableId,
         index::{self, set::IdSet},
-        packed::{Packer, Page, is_page},
+        packed::{PackedPage, PagePacker, is_page},
         series::{self, KeyPacker, SeriesId},
     },
     lmdb::Table,
@@ -25,11 +25,11 @@ use crate::{
 };
 
 /// Entries for the draft. The entries of each table ascend.
-type Entries = Vec<(TableId, Vec<u8>, Vec<u8>)>;
+type DraftEntries = Vec<(TableId, Vec<u8>, Vec<u8>)>;
 
 /// Copies all series except for `freed` from the source into the draft of `work`.
-pub(super) fn copy(source: &OpenShard, work: Work<'_>, freed: &IdSet) -> Result<(), ShardError> {
-    let mut draft = Appender::new(work);
+pub(super) fn copy(source: &OpenShard, job: WriteJob<'_>, freed: &IdSet) -> Result<(), ShardError> {
+    let mut draft = TableAppender::new(job);
 
     // Reads the series id at the end of a key. The result is `None` if the key is damaged, and
     // `Some(None)` if the series is freed.
@@ -45,7 +45,7 @@ pub(super) fn copy(source: &OpenShard, work: Work<'_>, freed: &IdSet) -> Result<
             out.extend(kept(key)?.map(|_| (TableId::Ids, key.to_vec(), value.to_vec())));
             return Some(());
         }
-        for (id, key) in Page::decode(key, value)?.iter() {
+        for (id, key) in PackedPage::decode(key, value)?.iter() {
             if let Some(id) = kept(id)? {
                 keys.add(id, key);
             }
@@ -81,8 +81,8 @@ pub(super) fn copy(source: &OpenShard, work: Work<'_>, freed: &IdSet) -> Result<
             rest_of_chunk(key, value, freed)?.into_iter().for_each(add);
             return Some(());
         }
-        let mut packer = Packer::default();
-        for (key, value) in Page::decode(key, value)?.iter() {
+        let mut packer = PagePacker::default();
+        for (key, value) in PackedPage::decode(key, value)?.iter() {
             for (key, value) in rest_of_chunk(key, value, freed)? {
                 packer.add(key, value);
             }
@@ -94,11 +94,11 @@ pub(super) fn copy(source: &OpenShard, work: Work<'_>, freed: &IdSet) -> Result<
     let env = &source.env;
     let next =
         env.read(|txn, tables| series::next_id(txn, tables).map_err(|error| env.wrap(error)))?;
-    work.commit(Step::Commit, |txn, tables| {
+    job.commit(Step::Commit, |txn, tables| {
         draft.store_rest(txn, tables)?;
         series::take_ids(txn, tables, next.saturating_sub(1))
     })?;
-    work.at(Step::Committed)
+    job.at(Step::Committed)
 }
 
 /// Removes the `freed` series from a chunk of a posting list, and returns the chunks that remain.
@@ -118,14 +118,14 @@ fn rest_of_chunk(key: &[u8], value: &[u8], freed: &IdSet) -> Option<Vec<(Vec<u8>
 /// draft. It returns `None` if the entry is damaged.
 fn copy_table(
     source: &OpenShard,
-    draft: &mut Appender<'_>,
+    draft: &mut TableAppender<'_>,
     table: TableId,
-    mut keep: impl FnMut(&[u8], &[u8], &mut Entries) -> Option<()>,
+    mut keep: impl FnMut(&[u8], &[u8], &mut DraftEntries) -> Option<()>,
 ) -> Result<(), ShardError> {
     let mut after: Option<Vec<u8>> = None;
 
     loop {
-        let mut kept = Entries::new();
+        let mut kept = DraftEntries::new();
 
         // Reads about one transaction's worth of entries. Returns the last key, or `None` at the
         // end of the table.

@@ -9,13 +9,13 @@ use quorate_protocol::{
 use super::*;
 use crate::{Config, ScanFilter, ShardStore, fault::Step, healing, tests::support::*};
 
-fn pool(store: &ShardStore, idle: u32) -> Pool {
-    Pool {
+fn pool(store: &ShardStore, idle: u32) -> CompactionPool {
+    CompactionPool {
         store: Arc::clone(&store.inner),
         merges: 1,
         compactions: 1,
         idle,
-        plan: Mutex::default(),
+        schedule: Mutex::default(),
     }
 }
 
@@ -24,7 +24,7 @@ fn merges_continue_beside_a_dense_pass() {
     let dir = scratch();
     let store = open(tiny(), dir.path());
     let mut journal = Journal::default();
-    let pool = Pool { compactions: 2, ..pool(&store, 0) };
+    let pool = CompactionPool { compactions: 2, ..pool(&store, 0) };
     let mut write = |shard| {
         journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1)]));
         fold(&store, shard).unwrap();
@@ -35,11 +35,11 @@ fn merges_continue_beside_a_dense_pass() {
         store.inner.slot(shard).unwrap().take_unmerged();
     }
     pool.tick();
-    assert!(matches!(pool.next(), Some(Job::Dense(_))));
+    assert!(matches!(pool.next(), Some(ShardJob::Dense(_))));
     assert!(pool.next().is_none(), "a second pass would take the thread of the merges");
     write(ShardId(3));
     write(ShardId(4));
-    assert!(matches!(pool.next(), Some(Job::Merge(_))));
+    assert!(matches!(pool.next(), Some(ShardJob::Merge(_))));
     assert!(pool.next().is_none());
 }
 
@@ -60,7 +60,7 @@ fn a_shard_with_too_many_runs_is_merged_before_it_is_folded_unless_that_fails() 
     let mut fold = |version| {
         write(version);
         let job = pool.next().unwrap();
-        assert!(matches!(job, Job::Fold(_)));
+        assert!(matches!(job, ShardJob::Fold(_)));
         pool.run(inner, job);
     };
 
@@ -69,18 +69,18 @@ fn a_shard_with_too_many_runs_is_merged_before_it_is_folded_unless_that_fails() 
     write(3);
 
     let job = pool.next().unwrap();
-    assert!(matches!(job, Job::Merge(_)));
+    assert!(matches!(job, ShardJob::Merge(_)));
     // The shard is not folded during the merge either.
     assert!(pool.next().is_none());
     pool.run(inner, job);
 
     let job = pool.next().unwrap();
-    assert!(matches!(job, Job::Fold(_)));
+    assert!(matches!(job, ShardJob::Fold(_)));
     pool.run(inner, job);
 
-    pool.plan.locked().unmergeable.insert(SHARD);
+    pool.schedule.locked().unmergeable.insert(SHARD);
     write(4);
-    assert!(matches!(pool.next(), Some(Job::Fold(_))));
+    assert!(matches!(pool.next(), Some(ShardJob::Fold(_))));
 }
 
 #[test]
@@ -110,14 +110,14 @@ fn shards_that_are_quiet_wait_for_their_dense_passes_however_long_others_take() 
     store.inner.slot(ShardId(2)).unwrap().take_unmerged();
 
     let next = || match pool.next() {
-        Some(Job::Dense(slot)) => Some(slot.id),
+        Some(ShardJob::Dense(slot)) => Some(slot.id),
         Some(_) => panic!("nothing else is to be done"),
         None => None,
     };
     let end_pass = || {
-        let mut plan = pool.plan.locked();
-        plan.merging.clear();
-        plan.dense = 0;
+        let mut schedule = pool.schedule.locked();
+        schedule.merging.clear();
+        schedule.dense = 0;
     };
 
     for shard in [1, 3].map(ShardId) {
@@ -149,7 +149,7 @@ fn after_a_fold_healing_has_the_shard_for_as_long_unless_it_ends_first() {
     let mut journal = Journal::default();
     let pool = pool(&store, 0);
     let mut write = || journal.append(&store, SHARD, batch(SHARD, 1, &[cell(1, 1, 0, 1)]));
-    let merge = Job::Merge({
+    let merge = ShardJob::Merge({
         write();
         store.inner.slot(SHARD).unwrap()
     });
@@ -159,10 +159,10 @@ fn after_a_fold_healing_has_the_shard_for_as_long_unless_it_ends_first() {
 
     let began = Instant::now();
     pool.run(&store.inner, pool.next().unwrap());
-    assert!(pool.plan.locked().resting_folds[&SHARD].until >= began + 2 * FOLD_DURATION);
+    assert!(pool.schedule.locked().resting_folds[&SHARD].until >= began + 2 * FOLD_DURATION);
     write();
     drop(claim);
-    assert!(matches!(pool.next(), Some(Job::Fold(_))));
+    assert!(matches!(pool.next(), Some(ShardJob::Fold(_))));
     visitor.detach();
 }
 
@@ -176,8 +176,8 @@ async fn a_rest_holds_up_no_other_shard_and_ends_by_itself() {
     for shard in shards {
         journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1)]));
     }
-    let rest = Rest { until: Instant::now() + Duration::from_secs(1), is_for_claim: false };
-    pool.plan.locked().resting_folds.insert(ShardId(1), rest);
+    let pause = FoldPause { until: Instant::now() + Duration::from_secs(1), is_for_claim: false };
+    pool.schedule.locked().resting_folds.insert(ShardId(1), pause);
     store.inner.work_wanted.notify_one();
     let folded = || shards.map(|id| store.inner.slot(id).unwrap().fresh().first().is_none());
     tokio::spawn(work(pool));
@@ -202,7 +202,7 @@ fn folds_of_a_trickle(every: i64, each_tick: impl Fn(&ShardStore)) -> Vec<i64> {
         each_tick(&store);
         pool.tick();
         while let Some(job) = pool.next() {
-            if matches!(job, Job::Fold(_)) {
+            if matches!(job, ShardJob::Fold(_)) {
                 folded_at.push(tick);
             }
             pool.run(&store.inner, job);
@@ -255,7 +255,7 @@ async fn much_is_folded_when_its_writes_pause_and_little_waits_for_its_age() {
 /// A shard that gets scrapes of 1,000 series, under a paused clock.
 struct ScrapedShard {
     store: ShardStore,
-    pool: Pool,
+    pool: CompactionPool,
     journal: Journal,
     second: i64,
     /// The seconds at which the shard was folded.
@@ -293,7 +293,7 @@ impl ScrapedShard {
             }
 
             while let Some(job) = self.pool.next() {
-                if matches!(job, Job::Fold(_)) {
+                if matches!(job, ShardJob::Fold(_)) {
                     self.folded_at.push(self.second);
                 }
                 self.pool.run(&self.store.inner, job);
@@ -372,7 +372,7 @@ async fn a_merge_that_has_made_an_unreadable_block_rests_while_folds_go_on() {
     let run_all = || {
         pool.tick();
         let jobs = std::iter::from_fn(|| pool.next()).map(|job| {
-            let is_merge = matches!(job, Job::Merge(_));
+            let is_merge = matches!(job, ShardJob::Merge(_));
             pool.run(&store.inner, job);
             is_merge
         });

@@ -9,7 +9,7 @@ use quorate_protocol::batch::{
     codec::{Reader, put_varint},
 };
 
-use super::BlockError;
+use super::InvalidBlock;
 
 /// Every bit is set.
 const ALL: u8 = 0;
@@ -70,7 +70,7 @@ fn flips(words: &[u64]) -> usize {
 }
 
 /// Reads `len` bits.
-pub(super) fn decode(reader: &mut Reader<'_>, len: usize) -> Result<Presence, BlockError> {
+pub(super) fn decode(reader: &mut Reader<'_>, len: usize) -> Result<Presence, InvalidBlock> {
     match reader.u8()? {
         ALL => Ok(Presence::all(len)),
         BITMAP => {
@@ -80,24 +80,24 @@ pub(super) fn decode(reader: &mut Reader<'_>, len: usize) -> Result<Presence, Bl
                 u64::from_le_bytes(word)
             });
             Presence::from_words(len, words.collect())
-                .ok_or(BlockError::Invalid("padding bits are set"))
+                .ok_or(InvalidBlock::Invalid("padding bits are set"))
         }
         RUNS => {
             let mut bits = Presence::all(0);
             for at in 0..reader.count(1)? {
                 let length = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
                 if length > len - bits.len() || (length == 0 && at > 0) {
-                    return Err(BlockError::Invalid("a run of bits has an impossible length"));
+                    return Err(InvalidBlock::Invalid("a run of bits has an impossible length"));
                 }
                 bits.extend_with(at % 2 == 1, length);
             }
             if bits.len() == len {
                 Ok(bits)
             } else {
-                Err(BlockError::Invalid("runs of bits end too early"))
+                Err(InvalidBlock::Invalid("runs of bits end too early"))
             }
         }
-        _ => Err(BlockError::Invalid("an encoding of bits is unknown")),
+        _ => Err(InvalidBlock::Invalid("an encoding of bits is unknown")),
     }
 }
 

@@ -14,8 +14,8 @@ use quorate_protocol::{
 };
 
 use super::{
-    BlockError, Density, Options, bits, dense, encode::Scratch, excerpt::Excerpt, integers,
-    strings, view::ColumnHead,
+    EncodeOptions, EncodingDensity, InvalidBlock, bits, dense, encode::BlockScratch,
+    excerpt::ListExcerpt, integers, strings, view::ColumnHead,
 };
 
 /// Floats, eight bytes each.
@@ -29,8 +29,8 @@ const SCALED: u8 = 2;
 pub(super) fn encode(
     out: &mut Vec<u8>,
     column: &Column,
-    options: Options<'_>,
-    scratch: &mut Scratch,
+    options: EncodeOptions<'_>,
+    scratch: &mut BlockScratch,
 ) {
     let present = &column.present;
     let density = options.density;
@@ -75,7 +75,12 @@ fn present_values<'a, T: Clone>(
 }
 
 /// Appends floats in the first encoding that applies: scaled to integers, compressed, or raw.
-fn encode_floats(out: &mut Vec<u8>, values: &[f64], density: Density, integers: &mut Vec<i64>) {
+fn encode_floats(
+    out: &mut Vec<u8>,
+    values: &[f64],
+    density: EncodingDensity,
+    integers: &mut Vec<i64>,
+) {
     let start = out.len();
 
     if let Some(scale) = floats::scale(values, integers) {
@@ -89,11 +94,11 @@ fn encode_floats(out: &mut Vec<u8>, values: &[f64], density: Density, integers: 
     }
 
     let is_worth_it = match density {
-        Density::Cheap => false,
-        Density::Balanced => {
+        EncodingDensity::Cheap => false,
+        EncodingDensity::Balanced => {
             values.len() >= integers::MIN_COMPRESSED_COUNT && !dense::is_mostly_noise(values)
         }
-        Density::Dense => true,
+        EncodingDensity::Dense => true,
     };
     if is_worth_it {
         out.push(DENSE);
@@ -121,8 +126,8 @@ fn encode_floats(out: &mut Vec<u8>, values: &[f64], density: Density, integers: 
 pub(super) fn decode(
     section: &[u8],
     head: &ColumnHead,
-    rows: &Excerpt,
-) -> Result<Column, BlockError> {
+    rows: &ListExcerpt,
+) -> Result<Column, InvalidBlock> {
     let (mut reader, present) = open(section, head, rows.count)?;
     let field = head.field;
     let name = head.name.clone();
@@ -145,10 +150,11 @@ pub(super) fn decode_present(
     section: &[u8],
     head: &ColumnHead,
     rows: usize,
-) -> Result<(Presence, Column), BlockError> {
+) -> Result<(Presence, Column), InvalidBlock> {
     let (mut reader, rows) = open(section, head, rows)?;
     let present = Presence::all(rows.count());
-    let values = decode_values(&mut reader, head.kind, &Excerpt::whole(present.len()), &present)?;
+    let values =
+        decode_values(&mut reader, head.kind, &ListExcerpt::whole(present.len()), &present)?;
     Ok((rows, Column { field: head.field, name: head.name.clone(), present, values }))
 }
 
@@ -157,15 +163,15 @@ fn open<'a>(
     section: &'a [u8],
     head: &ColumnHead,
     rows: usize,
-) -> Result<(Reader<'a>, Presence), BlockError> {
+) -> Result<(Reader<'a>, Presence), InvalidBlock> {
     let mut reader = Reader::new(section);
     let present = bits::decode(&mut reader, rows)?;
     let count = present.count();
     if count == 0 {
-        return Err(BlockError::Invalid("a column has no values"));
+        return Err(InvalidBlock::Invalid("a column has no values"));
     }
     if head.statistics.as_ref().is_some_and(|statistics| statistics.count != count as u64) {
-        return Err(BlockError::Invalid("statistics count other values"));
+        return Err(InvalidBlock::Invalid("statistics count other values"));
     }
     Ok((reader, present))
 }
@@ -174,9 +180,9 @@ fn open<'a>(
 fn decode_values(
     reader: &mut Reader<'_>,
     kind: FieldType,
-    excerpt: &Excerpt,
+    excerpt: &ListExcerpt,
     present: &Presence,
-) -> Result<Values, BlockError> {
+) -> Result<Values, InvalidBlock> {
     let count = excerpt.count;
 
     let values = match kind {
@@ -205,7 +211,7 @@ fn decode_values(
     Ok(values)
 }
 
-fn decode_floats(reader: &mut Reader<'_>, excerpt: &Excerpt) -> Result<Vec<f64>, BlockError> {
+fn decode_floats(reader: &mut Reader<'_>, excerpt: &ListExcerpt) -> Result<Vec<f64>, InvalidBlock> {
     match reader.u8()? {
         RAW => {
             let words = integers::words(reader, excerpt.needed())?;
@@ -215,19 +221,19 @@ fn decode_floats(reader: &mut Reader<'_>, excerpt: &Excerpt) -> Result<Vec<f64>,
         SCALED => {
             let scale = reader.u8()?;
             if scale > floats::MAX_SCALE {
-                return Err(BlockError::Invalid("a scale is too large"));
+                return Err(InvalidBlock::Invalid("a scale is too large"));
             }
             Ok(floats::unscale(integers::decode_excerpt(reader, excerpt)?, scale))
         }
-        _ => Err(BlockError::Invalid("an encoding of floats is unknown")),
+        _ => Err(InvalidBlock::Invalid("an encoding of floats is unknown")),
     }
 }
 
-fn finite(values: Vec<f64>) -> Result<Vec<f64>, BlockError> {
+fn finite(values: Vec<f64>) -> Result<Vec<f64>, InvalidBlock> {
     if values.iter().fold(true, |finite, value| finite & value.is_finite()) {
         Ok(values)
     } else {
-        Err(BlockError::Invalid("a float is not finite"))
+        Err(InvalidBlock::Invalid("a float is not finite"))
     }
 }
 
@@ -257,10 +263,10 @@ mod tests {
         let single: Vec<_> = full.iter().map(|value| f64::from(*value as f32)).collect();
         let steps: Vec<_> = (0..2_000).map(|at| full[at / 50]).collect();
         for (values, density, encoding) in [
-            (&full, Density::Balanced, RAW),
-            (&full, Density::Dense, DENSE),
-            (&single, Density::Balanced, DENSE),
-            (&steps, Density::Balanced, DENSE),
+            (&full, EncodingDensity::Balanced, RAW),
+            (&full, EncodingDensity::Dense, DENSE),
+            (&single, EncodingDensity::Balanced, DENSE),
+            (&steps, EncodingDensity::Balanced, DENSE),
         ] {
             let mut out = Vec::new();
             encode_floats(&mut out, values, density, &mut Vec::new());

@@ -16,7 +16,7 @@ use pco::{
 };
 use quorate_protocol::batch::codec::{Reader, zigzag};
 
-use super::{BlockError, excerpt::Excerpt};
+use super::{InvalidBlock, excerpt::ListExcerpt};
 
 /// The compression level. Higher levels are slower and save less than one percent.
 const LEVEL: usize = 6;
@@ -27,7 +27,7 @@ const MAX_ORDER: usize = 2;
 const MODES: [u8; 3] = [0, 2, 3];
 
 /// For each order of delta encoding, whether to try it.
-pub(super) type Orders = [bool; MAX_ORDER + 1];
+pub(super) type DeltaOrders = [bool; MAX_ORDER + 1];
 /// The orders are compared on a sample of about this many numbers.
 const SAMPLE_LEN: usize = 512;
 
@@ -42,7 +42,7 @@ pub(super) fn counting() -> Option<&'static [u8]> {
 /// Estimates which orders of delta encoding are worth trying, which is many times faster than
 /// compressing with each. An order qualifies if its deltas are on average at most a quarter of a
 /// bit wider than those of the best order. `key` maps numbers to integers of the same order.
-pub(super) fn likely_orders<T: Copy>(numbers: &[T], key: impl Fn(T) -> u64) -> Orders {
+pub(super) fn likely_orders<T: Copy>(numbers: &[T], key: impl Fn(T) -> u64) -> DeltaOrders {
     let width = |number: u64| u64::from(64 - number.leading_zeros());
     // The step is odd, so that it does not coincide with the most common periods of the data.
     let sample = numbers.windows(3).step_by((numbers.len() / SAMPLE_LEN) | 1);
@@ -78,7 +78,7 @@ pub(super) fn encode<T: Number>(
     out: &mut Vec<u8>,
     numbers: &[T],
     mode: &ModeSpec,
-    orders: Orders,
+    orders: DeltaOrders,
     limit: usize,
 ) -> bool {
     let mut best: Option<Vec<u8>> = None;
@@ -116,24 +116,24 @@ fn chunk<T: Number>(numbers: &[T], mode: ModeSpec, order: usize) -> Result<Vec<u
 /// numbers were needed.
 pub(super) fn decode<T: Number + Default>(
     reader: &mut Reader<'_>,
-    excerpt: &Excerpt,
-) -> Result<Vec<T>, BlockError> {
+    excerpt: &ListExcerpt,
+) -> Result<Vec<T>, InvalidBlock> {
     let count = excerpt.count;
     let needed = excerpt.needed();
-    const DAMAGED: BlockError = BlockError::Invalid("a chunk of dense numbers is damaged");
+    const DAMAGED: InvalidBlock = InvalidBlock::Invalid("a chunk of dense numbers is damaged");
     let bytes = reader.rest();
     let (file, rest) = FileDecompressor::new(bytes).map_err(|_| DAMAGED)?;
 
     // Check the mode before pco allocates a dictionary for it.
     if !rest.first().is_some_and(|first| MODES.contains(&(first & 0xf))) {
-        return Err(BlockError::Invalid("a mode of dense numbers is unknown"));
+        return Err(InvalidBlock::Invalid("a mode of dense numbers is unknown"));
     }
     let (mut chunk, rest) = file.chunk_decompressor::<T, _>(rest).map_err(|_| DAMAGED)?;
     if !matches!(
         chunk.meta().delta_encoding,
         DeltaEncoding::NoOp | DeltaEncoding::Consecutive { .. }
     ) {
-        return Err(BlockError::Invalid("a form of differences is unknown"));
+        return Err(InvalidBlock::Invalid("a form of differences is unknown"));
     }
 
     let mut page = chunk.page_decompressor(rest, count).map_err(|_| DAMAGED)?;
@@ -166,7 +166,7 @@ mod tests {
             (state >> 33) % below
         };
         let mut walk = 1 << 20;
-        let cases: [(&str, Vec<u64>, Orders); 4] = [
+        let cases: [(&str, Vec<u64>, DeltaOrders); 4] = [
             ("noise", (0..4000).map(|_| noise(1000)).collect(), [true, false, false]),
             (
                 "a walk",

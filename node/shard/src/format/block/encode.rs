@@ -7,8 +7,8 @@
 use quorate_protocol::batch::codec::{packed, put_bytes, put_varint};
 
 use super::{
-    BUNDLES, Density, Lists, RowGroup, TIMES_IN_LIST, VERSIONS_IN_LIST, VersionIndex, columns,
-    seal, statistics::Statistics, timestamps, versions,
+    BUNDLES, EncodingDensity, RowGroup, SharedLists, TIMES_IN_LIST, VERSIONS_IN_LIST, VersionIndex,
+    columns, seal, statistics::ColumnStatistics, timestamps, versions,
 };
 
 /// A bundle with fewer rows has no statistics, which would be larger than its values.
@@ -18,20 +18,20 @@ const MIN_ROWS_FOR_LISTS: usize = 64;
 
 /// How a block is encoded.
 #[derive(Clone, Copy)]
-pub(crate) struct Options<'a> {
-    pub(crate) density: Density,
+pub(crate) struct EncodeOptions<'a> {
+    pub(crate) density: EncodingDensity,
     /// Whether the block may use the features of format 2, which shared lists and version pages
     /// need.
     pub(crate) is_format_2: bool,
     /// The versions of the run. If this is `None` or lacks a version of the block, the block gets
     /// its own version table.
     pub(crate) versions: Option<&'a dyn VersionIndex>,
-    pub(crate) lists: Option<&'a Lists>,
+    pub(crate) lists: Option<&'a SharedLists>,
 }
 
 /// Buffers that are reused from block to block.
 #[derive(Default)]
-pub(crate) struct Scratch {
+pub(crate) struct BlockScratch {
     pub(super) integers: Vec<i64>,
     pub(super) floats: Vec<f64>,
     sections: Vec<u8>,
@@ -41,9 +41,9 @@ pub(crate) struct Scratch {
 /// bundles of one series, whose fields ascend, and need format 2.
 pub(crate) fn encode(
     groups: &[RowGroup],
-    options: Options<'_>,
+    options: EncodeOptions<'_>,
     out: &mut Vec<u8>,
-    scratch: &mut Scratch,
+    scratch: &mut BlockScratch,
 ) {
     let rows: usize = groups.iter().map(|group| group.times.len()).sum();
     let (first, last) = range(groups);
@@ -75,8 +75,8 @@ fn put_body(
     out: &mut Vec<u8>,
     group: &RowGroup,
     range: Option<(i64, i64)>,
-    options: Options<'_>,
-    scratch: &mut Scratch,
+    options: EncodeOptions<'_>,
+    scratch: &mut BlockScratch,
 ) {
     let mut sections = std::mem::take(&mut scratch.sections);
     sections.clear();
@@ -125,7 +125,8 @@ fn put_body(
         out.extend_from_slice(&column.field.0.to_le_bytes());
         out.push(column.kind() as u8);
         put_bytes(out, &column.name);
-        let statistics = range.and_then(|range| Some((Statistics::of(column, times)?, range)));
+        let statistics =
+            range.and_then(|range| Some((ColumnStatistics::of(column, times)?, range)));
         out.push(u8::from(statistics.is_some()));
         if let Some((statistics, range)) = statistics {
             statistics.encode(out, range);

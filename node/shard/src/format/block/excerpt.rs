@@ -1,14 +1,14 @@
 //! Selects the rows of a block that a query needs, so that the query converts and keeps no other
 //! rows.
 //!
-//! Invariant: the ranges of an [`Excerpt`] ascend, do not overlap, and lie within the block.
+//! Invariant: the ranges of a [`ListExcerpt`] ascend, do not overlap, and lie within the block.
 //! Numbers are decoded up to the last range, because each depends on the one before.
 
 use std::{ops::Range, sync::Arc};
 
 use quorate_protocol::batch::Presence;
 
-use super::Span;
+use super::SeriesSpan;
 use crate::format::series::SeriesId;
 
 /// Every encoding of numbers can stop decoding after a multiple of this many values.
@@ -22,7 +22,7 @@ pub(crate) struct WantedRows {
     pub(crate) times: Range<i64>,
     /// Set if the row at this end of each series is enough, provided that it has a value in every
     /// wanted column.
-    pub(crate) only: Option<End>,
+    pub(crate) only: Option<SeriesEnd>,
 }
 
 impl WantedRows {
@@ -33,19 +33,19 @@ impl WantedRows {
 
 /// One end of a series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum SeriesEnd {
     Oldest,
     Newest,
 }
 
 /// The positions to keep from a list of `count` rows or values, as ranges.
-pub(super) struct Excerpt {
+pub(super) struct ListExcerpt {
     pub(super) count: usize,
     /// `None` stands for all.
     ranges: Option<Vec<Range<usize>>>,
 }
 
-impl Excerpt {
+impl ListExcerpt {
     pub(super) const fn whole(count: usize) -> Self {
         Self { count, ranges: None }
     }
@@ -59,11 +59,11 @@ impl Excerpt {
     /// series, up to the last wanted one. Also returns the series that have wanted rows, with the
     /// positions of those rows in the excerpt.
     pub(super) fn of(
-        spans: &[Span],
+        spans: &[SeriesSpan],
         times: &[i64],
         count: usize,
         wanted: &WantedRows,
-    ) -> (Self, Vec<Span>) {
+    ) -> (Self, Vec<SeriesSpan>) {
         let mut ranges = Vec::<Range<usize>>::new();
         let mut kept = Vec::new();
         let mut end = 0;
@@ -73,12 +73,12 @@ impl Excerpt {
             let before = |time: i64| start + own.partition_point(|row| *row < time);
             let rows = match (before(wanted.times.start)..before(wanted.times.end), wanted.only) {
                 (rows, _) if rows.is_empty() => continue,
-                (rows, Some(End::Oldest)) => rows.start..rows.start + 1,
-                (rows, Some(End::Newest)) => rows.end - 1..rows.end,
+                (rows, Some(SeriesEnd::Oldest)) => rows.start..rows.start + 1,
+                (rows, Some(SeriesEnd::Newest)) => rows.end - 1..rows.end,
                 (rows, None) => rows,
             };
             // A block has far fewer rows than fit into u32.
-            kept.push(Span { series: span.series, rows: end..end + rows.len() as u32 });
+            kept.push(SeriesSpan { series: span.series, rows: end..end + rows.len() as u32 });
             end += rows.len() as u32;
             match ranges.last_mut() {
                 Some(last) if last.end == rows.start => last.end = rows.end,

@@ -17,14 +17,14 @@ use crate::format::series::SeriesId;
 
 /// The rows of one series within a row group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Span {
+pub(crate) struct SeriesSpan {
     /// The series.
     pub(crate) series: SeriesId,
     /// Its rows.
     pub(crate) rows: Range<u32>,
 }
 
-impl Span {
+impl SeriesSpan {
     /// The rows as positions in the group's vectors.
     pub(crate) const fn range(&self) -> Range<usize> {
         self.rows.start as usize..self.rows.end as usize
@@ -35,7 +35,7 @@ impl Span {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct RowGroup {
     /// The series, in ascending order.
-    pub(crate) spans: Vec<Span>,
+    pub(crate) spans: Vec<SeriesSpan>,
     /// Nanoseconds since the Unix epoch, per row.
     pub(crate) times: Vec<i64>,
     /// The version of each row. A reader that needs no versions may leave this empty.
@@ -48,7 +48,7 @@ impl RowGroup {
     /// The range of a series' rows, if the group has any.
     pub(crate) fn span_of(&self, series: SeriesId) -> Option<Range<usize>> {
         let at = self.spans.binary_search_by_key(&series, |span| span.series).ok()?;
-        self.spans.get(at).map(Span::range)
+        self.spans.get(at).map(SeriesSpan::range)
     }
 
     /// Copies a range of rows of one series. Columns without a value in that range are left out. If

@@ -1,8 +1,8 @@
 //! Encodes a list of integers whose length the reader already knows: raw, with frame-of-reference
 //! bit packing, or compressed with `pco`.
 //!
-//! The caller's `Density` says how much CPU time to spend. The encodings with `pco` are called
-//! *dense*, and the others *cheap*.
+//! The caller's `EncodingDensity` says how much CPU time to spend. The encodings with `pco` are
+//! called *dense*, and the others *cheap*.
 //!
 //! Invariant: all 64-bit integers survive a round trip. Decoding allocates only a few words per
 //! integer, and the caller limits their number.
@@ -10,7 +10,7 @@
 use pco::ModeSpec;
 use quorate_protocol::batch::codec::{Reader, packed, put_varint, zigzag};
 
-use super::{BlockError, Density, dense, excerpt::Excerpt};
+use super::{EncodingDensity, InvalidBlock, dense, excerpt::ListExcerpt};
 
 /// Eight bytes each.
 const RAW: u8 = 0;
@@ -39,7 +39,7 @@ const VALUE_BITS: usize = 12;
 const ROW_BITS: usize = 2;
 
 /// Appends integers.
-pub(super) fn encode(out: &mut Vec<u8>, numbers: &[i64], density: Density) {
+pub(super) fn encode(out: &mut Vec<u8>, numbers: &[i64], density: EncodingDensity) {
     encode_within(out, numbers, density, VALUE_BITS);
 }
 
@@ -47,7 +47,7 @@ pub(super) fn encode(out: &mut Vec<u8>, numbers: &[i64], density: Density) {
 pub(super) fn encode_for_all_columns(
     out: &mut Vec<u8>,
     numbers: &[i64],
-    density: Density,
+    density: EncodingDensity,
     width: usize,
 ) {
     encode_within(out, numbers, density, (ROW_BITS * width).min(VALUE_BITS));
@@ -55,9 +55,9 @@ pub(super) fn encode_for_all_columns(
 
 /// Appends integers in the shortest encoding that `density` tries. Balanced encoding tries
 /// compression only if bit packing takes more than `bits` bits for each integer.
-fn encode_within(out: &mut Vec<u8>, numbers: &[i64], density: Density, bits: usize) {
+fn encode_within(out: &mut Vec<u8>, numbers: &[i64], density: EncodingDensity, bits: usize) {
     let start = out.len();
-    let is_long = density == Density::Dense && numbers.len() > 2 * SAMPLE_LEN;
+    let is_long = density == EncodingDensity::Dense && numbers.len() > 2 * SAMPLE_LEN;
     if is_long {
         // Compression nearly always wins, so a long list is packed only if a sample leaves doubt.
         packed::encode(out, &numbers[numbers.len() / 2..][..SAMPLE_LEN]);
@@ -74,11 +74,11 @@ fn encode_within(out: &mut Vec<u8>, numbers: &[i64], density: Density, bits: usi
     let second = out.len();
     encode_cheap(out, numbers);
     let is_large = match density {
-        Density::Cheap => false,
-        Density::Balanced => {
+        EncodingDensity::Cheap => false,
+        EncodingDensity::Balanced => {
             numbers.len() >= MIN_COMPRESSED_COUNT && 8 * (out.len() - start) > bits * numbers.len()
         }
-        Density::Dense => true,
+        EncodingDensity::Dense => true,
     };
 
     if is_long {
@@ -93,13 +93,13 @@ fn encode_within(out: &mut Vec<u8>, numbers: &[i64], density: Density, bits: usi
 /// Integers that ascend by equal steps. They are stored in an ordinary dense encoding, which needs
 /// no decompression once it is recognised.
 #[derive(Clone, Copy)]
-pub(super) struct Steady {
+pub(super) struct ArithmeticSequence {
     first: i64,
     step: i64,
     count: usize,
 }
 
-impl Steady {
+impl ArithmeticSequence {
     /// Returns `None` unless the integers ascend without overflow, and 16 bits can count them.
     fn new(first: i64, step: i64, count: usize) -> Option<Self> {
         let steps = u16::try_from(count.checked_sub(1)?).ok()?;
@@ -220,20 +220,20 @@ const fn common_divisor(mut a: u64, mut b: u64) -> u64 {
 }
 
 /// Reads `count` integers.
-pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<i64>, BlockError> {
-    decode_excerpt(reader, &Excerpt::whole(count))
+pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<i64>, InvalidBlock> {
+    decode_excerpt(reader, &ListExcerpt::whole(count))
 }
 
 /// Reads some of the integers. The reader advances to the end of the list only if all of them were
 /// needed.
 pub(super) fn decode_excerpt(
     reader: &mut Reader<'_>,
-    excerpt: &Excerpt,
-) -> Result<Vec<i64>, BlockError> {
+    excerpt: &ListExcerpt,
+) -> Result<Vec<i64>, InvalidBlock> {
     fn above<T: pco::data_types::Number + Default + Into<u64>>(
         reader: &mut Reader<'_>,
-        excerpt: &Excerpt,
-    ) -> Result<Vec<i64>, BlockError> {
+        excerpt: &ListExcerpt,
+    ) -> Result<Vec<i64>, InvalidBlock> {
         let base = reader.zigzag()?;
         let factor = reader.varint()?;
         let numbers = dense::decode::<T>(reader, excerpt)?.into_iter();
@@ -247,7 +247,7 @@ pub(super) fn decode_excerpt(
         DENSE_16 => above::<u16>(reader, excerpt),
         DENSE_32 => above::<u32>(reader, excerpt),
         DENSE_64 => above::<u64>(reader, excerpt),
-        _ => Err(BlockError::Invalid("an encoding of integers is unknown")),
+        _ => Err(InvalidBlock::Invalid("an encoding of integers is unknown")),
     }
 }
 
@@ -255,7 +255,7 @@ pub(super) fn decode_excerpt(
 pub(super) fn words<'a>(
     reader: &mut Reader<'a>,
     count: usize,
-) -> Result<impl Iterator<Item = [u8; 8]> + 'a, BlockError> {
-    let (words, _) = reader.take(count.checked_mul(8).ok_or(BlockError::Truncated)?)?.as_chunks();
+) -> Result<impl Iterator<Item = [u8; 8]> + 'a, InvalidBlock> {
+    let (words, _) = reader.take(count.checked_mul(8).ok_or(InvalidBlock::Truncated)?)?.as_chunks();
     Ok(words.iter().copied())
 }

@@ -16,7 +16,7 @@ use quorate_memory::MutexExt;
 use quorate_protocol::batch::codec::{Reader, put_varint};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{BlockError, TIMES_IN_LIST, VersionTable, seal, unseal};
+use super::{InvalidBlock, TIMES_IN_LIST, VersionTable, seal, unseal};
 
 /// A section of up to this many bytes is not shared, because it is not worth a lookup.
 const MAX_UNSHARED_BYTES: usize = 32;
@@ -27,12 +27,12 @@ const MAX_UNSHARED_TIME_BYTES: usize = 20;
 const MAX_REMEMBERED_SECTIONS: usize = 56_000;
 
 /// The entries that a run has besides its blocks.
-pub(crate) trait Entries {
+pub(crate) trait SharedEntries {
     /// The entry with this slot. In its key, the slot takes the place of a block's time.
     fn get(&self, slot: i64) -> Option<&[u8]>;
 }
 
-impl Entries for () {
+impl SharedEntries for () {
     fn get(&self, _: i64) -> Option<&[u8]> {
         None
     }
@@ -40,37 +40,41 @@ impl Entries for () {
 
 /// The shared data of a run that its blocks may refer to.
 #[derive(Clone, Copy)]
-pub(crate) struct Shared<'a> {
+pub(crate) struct SharedRunParts<'a> {
     pub(crate) table: Option<&'a VersionTable>,
-    pub(crate) entries: &'a dyn Entries,
+    pub(crate) entries: &'a dyn SharedEntries,
 }
 
-impl<'a> From<Option<&'a VersionTable>> for Shared<'a> {
+impl<'a> From<Option<&'a VersionTable>> for SharedRunParts<'a> {
     fn from(table: Option<&'a VersionTable>) -> Self {
         Self { table, entries: &() }
     }
 }
 
-impl<'a> Shared<'a> {
+impl<'a> SharedRunParts<'a> {
     /// The content of the entry in a slot.
-    pub(super) fn content(self, slot: i64) -> Result<&'a [u8], BlockError> {
+    pub(super) fn content(self, slot: i64) -> Result<&'a [u8], InvalidBlock> {
         self.entries
             .get(slot)
             .and_then(|entry| content(slot, entry))
-            .ok_or(BlockError::NoSharedEntry)
+            .ok_or(InvalidBlock::NoSharedEntry)
     }
 
     /// Returns `section` itself, or with `is_list` the content of the shared list that it refers
     /// to.
-    pub(super) fn section(self, section: &'a [u8], is_list: bool) -> Result<&'a [u8], BlockError> {
+    pub(super) fn section(
+        self,
+        section: &'a [u8],
+        is_list: bool,
+    ) -> Result<&'a [u8], InvalidBlock> {
         if is_list { self.content(slot_in(section)?) } else { Ok(section) }
     }
 }
 
 /// The slot of the list that a section names.
-pub(super) fn slot_in(section: &[u8]) -> Result<i64, BlockError> {
+pub(super) fn slot_in(section: &[u8]) -> Result<i64, InvalidBlock> {
     let mut reader = Reader::new(section);
-    let slot = i64::try_from(reader.varint()?).map_err(|_| BlockError::NoSharedEntry)?;
+    let slot = i64::try_from(reader.varint()?).map_err(|_| InvalidBlock::NoSharedEntry)?;
     reader.finish()?;
     Ok(slot)
 }
@@ -92,7 +96,7 @@ pub(super) fn content(slot: i64, entry: &[u8]) -> Option<&[u8]> {
 
 /// The lists of a run that is being written. All its encoders share them.
 #[derive(Default)]
-pub(crate) struct Lists(Mutex<SeenSections>);
+pub(crate) struct SharedLists(Mutex<SeenSections>);
 
 #[derive(Default)]
 struct SeenSections {
@@ -105,7 +109,7 @@ struct SeenSections {
     new: Vec<(i64, Vec<u8>)>,
 }
 
-impl Lists {
+impl SharedLists {
     /// The slots and values of the lists that were made since the last call.
     pub(crate) fn take_new(&self) -> Vec<(i64, Vec<u8>)> {
         std::mem::take(&mut self.0.locked().new)

@@ -15,14 +15,14 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-use super::BlockError;
+use super::InvalidBlock;
 
 /// A column with a longer string than this, in bytes, has no statistics.
 const MAX_STRING: usize = 64;
 
 /// The sum of a column, with enough precision to be added to other sums.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Sum {
+pub(crate) enum ColumnSum {
     /// Strings and booleans have no sum.
     None,
     /// A compensated sum of floats, whose value is `high + low`.
@@ -38,11 +38,11 @@ pub(crate) enum Sum {
 
 /// The statistics of the present values of a column.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Statistics {
+pub(crate) struct ColumnStatistics {
     /// The number of values, at least 1.
     pub(crate) count: u64,
     /// Their sum.
-    pub(crate) sum: Sum,
+    pub(crate) sum: ColumnSum,
     /// The smallest value. Negative zero is smaller than positive zero.
     pub(crate) min: Value,
     /// The largest value.
@@ -53,7 +53,7 @@ pub(crate) struct Statistics {
     pub(crate) last: (i64, Value),
 }
 
-impl Statistics {
+impl ColumnStatistics {
     /// Computes the statistics of a column with at least one value. `times` must ascend strictly.
     pub(crate) fn of(column: &Column, times: &[i64]) -> Option<Self> {
         let present = &column.present;
@@ -64,7 +64,7 @@ impl Statistics {
                     FloatSummary::of(values, present, 0..values.len());
                 let aggregate::Sum::Float { high, low } = sum else { return None };
                 (
-                    high.is_finite().then_some(Sum::Float { high, low })?,
+                    high.is_finite().then_some(ColumnSum::Float { high, low })?,
                     Value::Float(min),
                     Value::Float(max),
                 )
@@ -81,7 +81,7 @@ impl Statistics {
             }
             Values::Boolean(values) => {
                 let (min, max) = extremes(values, present, Ord::cmp)?;
-                (Sum::None, Value::Boolean(*min), Value::Boolean(*max))
+                (ColumnSum::None, Value::Boolean(*min), Value::Boolean(*max))
             }
             Values::String(values) => {
                 if present.runs().any(|run| values[run].iter().any(|text| text.len() > MAX_STRING))
@@ -89,7 +89,7 @@ impl Statistics {
                     return None;
                 }
                 let (min, max) = extremes(values, present, Ord::cmp)?;
-                (Sum::None, Value::String(min.clone()), Value::String(max.clone()))
+                (ColumnSum::None, Value::String(min.clone()), Value::String(max.clone()))
             }
         };
 
@@ -108,12 +108,12 @@ impl Statistics {
     pub(super) fn encode(&self, out: &mut Vec<u8>, range: (i64, i64)) {
         put_varint(out, self.count);
         match self.sum {
-            Sum::None => {}
-            Sum::Float { high, low } => {
+            ColumnSum::None => {}
+            ColumnSum::Float { high, low } => {
                 put_value(out, &Value::Float(high));
                 put_value(out, &Value::Float(low));
             }
-            Sum::Integer(sum) => out.extend_from_slice(&sum.to_le_bytes()),
+            ColumnSum::Integer(sum) => out.extend_from_slice(&sum.to_le_bytes()),
         }
         put_value(out, &self.min);
         put_value(out, &self.max);
@@ -128,18 +128,20 @@ impl Statistics {
         kind: FieldType,
         rows: usize,
         range: (i64, i64),
-    ) -> Result<Self, BlockError> {
+    ) -> Result<Self, InvalidBlock> {
         let count = reader.varint()?;
         if count == 0 || count > rows as u64 {
-            return Err(BlockError::Invalid("statistics count impossible values"));
+            return Err(InvalidBlock::Invalid("statistics count impossible values"));
         }
 
         let sum = match kind {
-            FieldType::Float => Sum::Float { high: take_float(reader)?, low: take_float(reader)? },
-            FieldType::Integer | FieldType::Unsigned => {
-                Sum::Integer(i128::from_le_bytes(reader.array()?))
+            FieldType::Float => {
+                ColumnSum::Float { high: take_float(reader)?, low: take_float(reader)? }
             }
-            FieldType::Boolean | FieldType::String => Sum::None,
+            FieldType::Integer | FieldType::Unsigned => {
+                ColumnSum::Integer(i128::from_le_bytes(reader.array()?))
+            }
+            FieldType::Boolean | FieldType::String => ColumnSum::None,
         };
 
         let min = take_value(reader, kind)?;
@@ -158,7 +160,7 @@ impl Statistics {
                 first: (first, first_value),
                 last: (last, last_value),
             }),
-            _ => Err(BlockError::Invalid("statistics have impossible times")),
+            _ => Err(InvalidBlock::Invalid("statistics have impossible times")),
         }
     }
 }
@@ -180,9 +182,9 @@ fn extremes<'a, T>(
     Some((min, max))
 }
 
-fn sum_integers<T: Copy + Into<i128>>(values: &[T], present: &Presence) -> Sum {
+fn sum_integers<T: Copy + Into<i128>>(values: &[T], present: &Presence) -> ColumnSum {
     let values = present.runs().flat_map(|run| &values[run]);
-    Sum::Integer(values.map(|value| (*value).into()).sum())
+    ColumnSum::Integer(values.map(|value| (*value).into()).sum())
 }
 
 fn put_value(out: &mut Vec<u8>, value: &Value) {
@@ -197,12 +199,12 @@ fn put_value(out: &mut Vec<u8>, value: &Value) {
     }
 }
 
-fn take_float(reader: &mut Reader<'_>) -> Result<f64, BlockError> {
+fn take_float(reader: &mut Reader<'_>) -> Result<f64, InvalidBlock> {
     let value = f64::from_bits(reader.varint()?.swap_bytes());
-    if value.is_finite() { Ok(value) } else { Err(BlockError::Invalid("a float is not finite")) }
+    if value.is_finite() { Ok(value) } else { Err(InvalidBlock::Invalid("a float is not finite")) }
 }
 
-fn take_value(reader: &mut Reader<'_>, kind: FieldType) -> Result<Value, BlockError> {
+fn take_value(reader: &mut Reader<'_>, kind: FieldType) -> Result<Value, InvalidBlock> {
     Ok(match kind {
         FieldType::Float => Value::Float(take_float(reader)?),
         FieldType::Integer => Value::Integer(reader.zigzag()?),
@@ -210,12 +212,12 @@ fn take_value(reader: &mut Reader<'_>, kind: FieldType) -> Result<Value, BlockEr
         FieldType::Boolean => match reader.u8()? {
             0 => Value::Boolean(false),
             1 => Value::Boolean(true),
-            _ => return Err(BlockError::Invalid("a boolean is neither true nor false")),
+            _ => return Err(InvalidBlock::Invalid("a boolean is neither true nor false")),
         },
         FieldType::String => {
             let value = reader.bytes()?;
             if value.len() > MAX_STRING {
-                return Err(BlockError::Invalid("statistics have a long string"));
+                return Err(InvalidBlock::Invalid("statistics have a long string"));
             }
             Value::String(bytes::Bytes::copy_from_slice(value))
         }

@@ -15,7 +15,7 @@ use quorate_protocol::{
     point::MAX_STRING_LEN,
 };
 
-use super::{BlockError, Options, integers};
+use super::{EncodeOptions, InvalidBlock, integers};
 use crate::format::compressed;
 
 /// The lengths of all strings, then their bytes.
@@ -29,7 +29,7 @@ const COMPRESSED: u8 = 2;
 const MIN_COMPRESSED_BYTES: usize = 64;
 
 /// Appends strings.
-pub(super) fn encode(out: &mut Vec<u8>, values: &[Bytes], options: Options<'_>) {
+pub(super) fn encode(out: &mut Vec<u8>, values: &[Bytes], options: EncodeOptions<'_>) {
     let start = out.len();
     let encoding = match dictionary(values) {
         None => {
@@ -73,7 +73,7 @@ fn dictionary(values: &[Bytes]) -> Option<(Vec<&Bytes>, Vec<i64>)> {
 }
 
 /// Appends lengths and bytes, and returns [`COMPRESSED`] or 0.
-fn put<B: AsRef<[u8]>>(out: &mut Vec<u8>, values: &[B], options: Options<'_>) -> u8 {
+fn put<B: AsRef<[u8]>>(out: &mut Vec<u8>, values: &[B], options: EncodeOptions<'_>) -> u8 {
     let lengths: Vec<i64> = values.iter().map(|value| value.as_ref().len() as i64).collect();
     integers::encode(out, &lengths, options.density);
     let start = out.len();
@@ -95,7 +95,7 @@ fn put<B: AsRef<[u8]>>(out: &mut Vec<u8>, values: &[B], options: Options<'_>) ->
 }
 
 /// Reads `count` strings.
-pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Bytes>, BlockError> {
+pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Bytes>, InvalidBlock> {
     let encoding = reader.u8()?;
     let is_compressed = encoding & COMPRESSED != 0;
     match encoding & !COMPRESSED {
@@ -103,15 +103,15 @@ pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Bytes>
         DICTIONARY => {
             let distinct = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
             if distinct > count {
-                return Err(BlockError::Invalid("a dictionary is larger than its column"));
+                return Err(InvalidBlock::Invalid("a dictionary is larger than its column"));
             }
             let distinct = take(reader, distinct, is_compressed)?;
             let indices = integers::decode(reader, count)?;
             let value = |index: i64| usize::try_from(index).ok().and_then(|at| distinct.get(at));
             let values = indices.into_iter().map(|index| value(index).cloned());
-            values.collect::<Option<_>>().ok_or(BlockError::Invalid("a string is not there"))
+            values.collect::<Option<_>>().ok_or(InvalidBlock::Invalid("a string is not there"))
         }
-        _ => Err(BlockError::Invalid("an encoding of strings is unknown")),
+        _ => Err(InvalidBlock::Invalid("an encoding of strings is unknown")),
     }
 }
 
@@ -120,21 +120,21 @@ fn take(
     reader: &mut Reader<'_>,
     count: usize,
     is_compressed: bool,
-) -> Result<Vec<Bytes>, BlockError> {
+) -> Result<Vec<Bytes>, InvalidBlock> {
     let lengths = integers::decode(reader, count)?;
     let mut ends = Vec::with_capacity(count);
     let mut end = 0_usize;
     for length in lengths {
         let length = usize::try_from(length).unwrap_or(usize::MAX);
         if length > MAX_STRING_LEN {
-            return Err(BlockError::Invalid("a string is too long"));
+            return Err(InvalidBlock::Invalid("a string is too long"));
         }
         // The sum cannot overflow: there are at most 2^20 strings of at most 2^20 bytes.
         end += length;
         ends.push(end);
     }
     let bytes = if is_compressed {
-        compressed::take(reader, end).ok_or(BlockError::Invalid("text is damaged"))?.into()
+        compressed::take(reader, end).ok_or(InvalidBlock::Invalid("text is damaged"))?.into()
     } else {
         Bytes::copy_from_slice(reader.take(end)?)
     };

@@ -18,16 +18,16 @@ mod vectors;
 
 use groups::*;
 
-fn encoded(group: &RowGroup, table: Option<&VersionTable>, density: Density) -> Vec<u8> {
+fn encoded(group: &RowGroup, table: Option<&VersionTable>, density: EncodingDensity) -> Vec<u8> {
     let mut out = b"before".to_vec();
     let versions = table.map(|table| table as &dyn VersionIndex);
-    let options = Options { density, is_format_2: false, versions, lists: None };
-    encode(std::slice::from_ref(group), options, &mut out, &mut Scratch::default());
+    let options = EncodeOptions { density, is_format_2: false, versions, lists: None };
+    encode(std::slice::from_ref(group), options, &mut out, &mut BlockScratch::default());
     out.split_off(6)
 }
 
-fn density(dense: bool) -> Density {
-    if dense { Density::Dense } else { Density::Cheap }
+fn density(dense: bool) -> EncodingDensity {
+    if dense { EncodingDensity::Dense } else { EncodingDensity::Cheap }
 }
 
 fn everything(_: &ColumnHead) -> bool {
@@ -42,7 +42,7 @@ proptest! {
         (mut group, dense) in (group(), any::<bool>()),
         (from, len, column) in (0..40_i64, 0..400_i64, any::<prop::sample::Index>()),
         series in prop::option::of(any::<u64>()),
-        only in prop::option::of(prop_oneof![Just(End::Oldest), Just(End::Newest)]),
+        only in prop::option::of(prop_oneof![Just(SeriesEnd::Oldest), Just(SeriesEnd::Newest)]),
     ) {
         group.times = group.spans.iter().flat_map(|span| 0..span.rows.len() as i64).collect();
         let block = encoded(&group, None, density(dense));
@@ -51,7 +51,7 @@ proptest! {
         let ids = group.spans.iter().map(|span| span.series).enumerate();
         let series = series.map(|bits| ids.filter(|(at, _)| bits >> (at % 64) & 1 == 1).map(|(_, id)| id).collect());
         let wanted = WantedRows { series, times: from..from + len, only };
-        let view = View::parse(&block).unwrap();
+        let view = BlockView::parse(&block).unwrap();
         let excerpt = view.decode_for(&mut LastTimes::default(), Some(&wanted), None, &is_wanted).unwrap();
         for span in &group.spans {
             let is_listed = wanted.series.as_ref().is_none_or(|ids| ids.contains(&span.series));
@@ -59,8 +59,8 @@ proptest! {
             let rows = rows.filter(|row| wanted.times.contains(&group.times[*row]));
             let mut rows: Vec<_> = rows.map(|row| (group.times[row], column.get(row))).collect();
             match only.filter(|_| column.present.is_all()) {
-                Some(End::Oldest) => rows.truncate(1),
-                Some(End::Newest) => rows = Vec::from_iter(rows.pop()),
+                Some(SeriesEnd::Oldest) => rows.truncate(1),
+                Some(SeriesEnd::Newest) => rows = Vec::from_iter(rows.pop()),
                 None => {}
             }
             let found = excerpt.span_of(span.series).into_iter().flatten();
@@ -78,7 +78,7 @@ proptest! {
         let table = VersionTable::new(group.versions.clone());
         let table = shared.then_some(&table);
         let block = encoded(&group, table, density(dense));
-        let view = View::parse(&block).unwrap();
+        let view = BlockView::parse(&block).unwrap();
         prop_assert_eq!(view.spans(), &group.spans[..]);
         prop_assert_eq!(view.rows(), group.times.len());
         let (first, last) = view.time_range();
@@ -117,26 +117,26 @@ fn a_version_that_is_not_in_the_table_makes_the_block_bring_its_own() {
     let mut group = solo(vec![1.0, 2.0]);
     group.versions = vec![Version(3), Version(9)];
     let table = VersionTable::new(vec![Version(3), Version(4)]);
-    let block = encoded(&group, Some(&table), Density::Cheap);
-    assert_eq!(View::parse(&block).unwrap().versions(None).unwrap(), group.versions);
+    let block = encoded(&group, Some(&table), EncodingDensity::Cheap);
+    assert_eq!(BlockView::parse(&block).unwrap().versions(None).unwrap(), group.versions);
 }
 
 #[test]
 fn a_block_with_shared_versions_needs_the_table_it_was_made_with() {
     let group = solo(vec![1.0, 2.0]);
     let table = VersionTable::new((0..3).map(Version).collect());
-    let block = encoded(&group, Some(&table), Density::Cheap);
-    let view = View::parse(&block).unwrap();
+    let block = encoded(&group, Some(&table), EncodingDensity::Cheap);
+    let view = BlockView::parse(&block).unwrap();
     assert_eq!(view.versions(Some(&table)).unwrap(), group.versions);
-    assert_eq!(view.versions(None), Err(BlockError::NoVersionTable));
+    assert_eq!(view.versions(None), Err(InvalidBlock::NoVersionTable));
     let short = VersionTable::new(vec![Version(0)]);
-    assert!(matches!(view.versions(Some(&short)), Err(BlockError::Invalid(_))));
+    assert!(matches!(view.versions(Some(&short)), Err(InvalidBlock::Invalid(_))));
 }
 
 #[test]
 fn spans_are_found_and_cut_out() {
     let mut group = solo(vec![1.0, 2.0, 3.0]);
-    group.spans = vec![Span { series: 4, rows: 0..1 }, Span { series: 7, rows: 1..3 }];
+    group.spans = vec![SeriesSpan { series: 4, rows: 0..1 }, SeriesSpan { series: 7, rows: 1..3 }];
     let mut column = Column::new(FieldId(2), Bytes::from_static(b"w"), FieldType::Boolean);
     column.push_absent();
     column.push_absent();
@@ -170,8 +170,8 @@ fn dense_random_walks_are_small() {
     let len = walk.len();
     let group = solo(walk);
     let bytes = |density| encoded(&group, None, density).len();
-    let cheap = bytes(Density::Cheap);
-    let dense = bytes(Density::Dense);
+    let cheap = bytes(EncodingDensity::Cheap);
+    let dense = bytes(EncodingDensity::Dense);
     assert!(dense * 100 < len * 45, "{dense} bytes for {len} rows");
     assert!(cheap * 100 < len * 90, "{cheap} bytes for {len} rows");
 }

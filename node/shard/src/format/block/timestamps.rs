@@ -8,9 +8,9 @@
 use quorate_protocol::batch::codec::{Reader, times};
 
 use super::{
-    BlockError, Density, Span,
-    excerpt::Excerpt,
-    integers::{self, Steady},
+    EncodingDensity, InvalidBlock, SeriesSpan,
+    excerpt::ListExcerpt,
+    integers::{self, ArithmeticSequence},
 };
 
 /// Deviations from a regular interval.
@@ -22,14 +22,14 @@ const PLAIN: u8 = 1;
 pub(super) fn encode(
     out: &mut Vec<u8>,
     times: &[i64],
-    spans: &[Span],
-    density: Density,
+    spans: &[SeriesSpan],
+    density: EncodingDensity,
     width: usize,
     scratch: &mut Vec<i64>,
 ) {
     let start = out.len();
     out.push(PLAIN);
-    if Steady::encode(out, times) {
+    if ArithmeticSequence::encode(out, times) {
         return;
     }
     out.truncate(start);
@@ -42,9 +42,9 @@ pub(super) fn encode(
     // Try the plain times only if the deviations take more than `least` bytes. Less than a bit for
     // each means regular times, and two bytes for each mean that there is hardly any interval.
     let least = match density {
-        Density::Cheap => usize::MAX,
-        Density::Balanced => 2 * times.len().max(integers::MIN_COMPRESSED_COUNT),
-        Density::Dense => times.len() / 8,
+        EncodingDensity::Cheap => usize::MAX,
+        EncodingDensity::Balanced => 2 * times.len().max(integers::MIN_COMPRESSED_COUNT),
+        EncodingDensity::Dense => times.len() / 8,
     };
     if out.len() - start > least {
         let end = out.len();
@@ -70,9 +70,9 @@ impl LastTimes {
     pub(super) fn decode(
         &mut self,
         section: &[u8],
-        spans: &[Span],
+        spans: &[SeriesSpan],
         rows: usize,
-    ) -> Result<(&[i64], bool), BlockError> {
+    ) -> Result<(&[i64], bool), InvalidBlock> {
         let ends = spans.iter().map(|span| span.rows.end);
         if self.section != section || !ends.clone().eq(self.ends.iter().copied()) {
             let decoded = decode(section, spans, rows)?;
@@ -91,20 +91,20 @@ impl LastTimes {
 /// whether a series has several rows with the same time.
 pub(super) fn decode(
     section: &[u8],
-    spans: &[Span],
+    spans: &[SeriesSpan],
     rows: usize,
-) -> Result<(Vec<i64>, bool), BlockError> {
+) -> Result<(Vec<i64>, bool), InvalidBlock> {
     let mut reader = Reader::new(section);
     let form = reader.u8()?;
     let end = spans.last().map_or(0, |last| last.range().end);
 
     if form == PLAIN
-        && let Some(steady) = Steady::parse(reader.rest(), rows)
+        && let Some(steady) = ArithmeticSequence::parse(reader.rest(), rows)
     {
         return Ok((steady.numbers().take(end).collect(), false));
     }
 
-    let excerpt = Excerpt::before(end, rows);
+    let excerpt = ListExcerpt::before(end, rows);
     let mut times = integers::decode_excerpt(&mut reader, &excerpt)?;
     if excerpt.needed() == rows {
         reader.finish()?;
@@ -112,7 +112,7 @@ pub(super) fn decode(
     match form {
         DISTANCES => times::restore(&mut times, spans.iter().map(|span| span.rows.len())),
         PLAIN => {}
-        _ => return Err(BlockError::Invalid("a form of times is unknown")),
+        _ => return Err(InvalidBlock::Invalid("a form of times is unknown")),
     }
 
     // This loop has no early exit, which makes it several times faster.
@@ -121,7 +121,7 @@ pub(super) fn decode(
     if !has_repeats || spans.iter().all(|span| times[span.range()].is_sorted()) {
         Ok((times, has_repeats))
     } else {
-        Err(BlockError::Invalid("times do not ascend"))
+        Err(InvalidBlock::Invalid("times do not ascend"))
     }
 }
 
@@ -143,11 +143,11 @@ mod tests {
             let time = |row: i64| first + (row + i64::from(row >= gap)) * step;
             let times: Vec<_> = (0..rows.into()).map(time).collect();
             let mut out = Vec::new();
-            let spans = [Span { series: 1, rows: 0..rows }];
-            encode(&mut out, &times, &spans, Density::Cheap, 1, &mut Vec::new());
+            let spans = [SeriesSpan { series: 1, rows: 0..rows }];
+            encode(&mut out, &times, &spans, EncodingDensity::Cheap, 1, &mut Vec::new());
             prop_assert_eq!(&decode(&out, &spans, times.len()).unwrap().0, &times);
             let is_steady = gap == i64::MAX && (64..=65_536).contains(&rows);
-            prop_assert_eq!(Steady::parse(&out[1..], times.len()).is_some(), is_steady);
+            prop_assert_eq!(ArithmeticSequence::parse(&out[1..], times.len()).is_some(), is_steady);
             if is_steady {
                 let mut reader = Reader::new(&out[1..]);
                 prop_assert_eq!(&integers::decode(&mut reader, times.len()).unwrap(), &times);
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn regular_times_of_an_open_shard_are_compressed_only_beside_few_values() {
-        let span = |at: u32| Span { series: at.into(), rows: 140 * at..140 * (at + 1) };
+        let span = |at: u32| SeriesSpan { series: at.into(), rows: 140 * at..140 * (at + 1) };
         let spans: Vec<_> = (0..30).map(span).collect();
         // Some series begin a little later than others.
         let time = |row: i64| (row % 140 + row / 140 % 4 / 3) * 10_000_000_000;
@@ -169,8 +169,8 @@ mod tests {
             assert_eq!(decode(&out, &spans, times.len()).unwrap().0, times);
             out
         };
-        let cheap = encoded(Density::Cheap, 10);
-        assert_eq!(encoded(Density::Balanced, 10), cheap);
-        assert!(encoded(Density::Balanced, 1).len() < cheap.len() / 2);
+        let cheap = encoded(EncodingDensity::Cheap, 10);
+        assert_eq!(encoded(EncodingDensity::Balanced, 10), cheap);
+        assert!(encoded(EncodingDensity::Balanced, 1).len() < cheap.len() / 2);
     }
 }

@@ -13,7 +13,7 @@ use quorate_protocol::{
     id::Version,
 };
 
-use super::{BlockError, Shared, shared};
+use super::{InvalidBlock, SharedRunParts, shared};
 
 /// The versions of a full page.
 pub(crate) const VERSIONS: usize = 256;
@@ -61,7 +61,7 @@ pub(crate) fn encode(page: usize, versions: &[Version]) -> Vec<u8> {
 }
 
 /// A page whose checksum and length were checked.
-pub(crate) struct Page<'a> {
+pub(crate) struct VersionPage<'a> {
     count: usize,
     /// The number of bits of each offset.
     width: usize,
@@ -71,14 +71,14 @@ pub(crate) struct Page<'a> {
     bits: &'a [u8],
 }
 
-impl<'a> Page<'a> {
+impl<'a> VersionPage<'a> {
     /// Finds a page of a run.
-    pub(crate) fn of(shared: Shared<'a>, page: usize) -> Result<Self, BlockError> {
+    pub(crate) fn of(shared: SharedRunParts<'a>, page: usize) -> Result<Self, InvalidBlock> {
         Self::decode(shared.content(slot(page))?)
     }
 
     /// Reads the content of an entry.
-    pub(crate) fn decode(content: &'a [u8]) -> Result<Self, BlockError> {
+    pub(crate) fn decode(content: &'a [u8]) -> Result<Self, InvalidBlock> {
         let mut reader = Reader::new(content);
         let count = usize::from(reader.u8()?) + 1;
         let width = usize::from(reader.u8()?);
@@ -86,7 +86,7 @@ impl<'a> Page<'a> {
         let step = reader.varint()?;
         let bits = reader.rest();
         if width > 64 || bits.len() != (count * width).div_ceil(8) {
-            return Err(BlockError::Invalid("a page of versions has a wrong length"));
+            return Err(InvalidBlock::Invalid("a page of versions has a wrong length"));
         }
         Ok(Self { count, width, base, step, bits })
     }
@@ -116,17 +116,20 @@ impl<'a> Page<'a> {
 }
 
 /// Looks up the versions at these positions in the version pages of a run.
-pub(super) fn resolve(shared: Shared<'_>, positions: Vec<i64>) -> Result<Vec<Version>, BlockError> {
-    const ABSENT: BlockError = BlockError::Invalid("a version is not in the table");
+pub(super) fn resolve(
+    shared: SharedRunParts<'_>,
+    positions: Vec<i64>,
+) -> Result<Vec<Version>, InvalidBlock> {
+    const ABSENT: InvalidBlock = InvalidBlock::Invalid("a version is not in the table");
     // The series in one block come back to the same few pages, so a direct-mapped cache keeps them.
-    let mut recent: [Option<(usize, Page<'_>)>; 64] = [const { None }; 64];
+    let mut recent: [Option<(usize, VersionPage<'_>)>; 64] = [const { None }; 64];
     let version = |position: i64| {
         let position = usize::try_from(position).map_err(|_| ABSENT)?;
         let number = position / VERSIONS;
         let at = position % VERSIONS;
         let version = match &mut recent[number % 64] {
             Some((known, page)) if *known == number => page.get(at),
-            other => other.insert((number, Page::of(shared, number)?)).1.get(at),
+            other => other.insert((number, VersionPage::of(shared, number)?)).1.get(at),
         };
         version.ok_or(ABSENT)
     };

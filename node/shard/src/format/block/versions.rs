@@ -15,8 +15,8 @@ use quorate_protocol::{
 };
 
 use super::{
-    BlockError, Density, OWN_VERSIONS, PAGED_VERSIONS, Shared, TABLE_VERSIONS, integers, seal,
-    unseal, version_page,
+    EncodingDensity, InvalidBlock, OWN_VERSIONS, PAGED_VERSIONS, SharedRunParts, TABLE_VERSIONS,
+    integers, seal, unseal, version_page,
 };
 
 /// The maximum number of versions in the table of a run. A run with more has pages instead, or
@@ -62,12 +62,12 @@ impl VersionTable {
     }
 
     /// Appends the table as a checksummed value.
-    pub(crate) fn encode(&self, density: Density, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, density: EncodingDensity, out: &mut Vec<u8>) {
         seal(out, 1, |out| put_table(out, &self.0, density));
     }
 
     /// Decodes a table and checks its checksum.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, BlockError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, InvalidBlock> {
         let (_, mut reader) = unseal(bytes)?;
         let table = take_table(&mut reader, MAX_SHARED_VERSIONS)?;
         reader.finish()?;
@@ -75,23 +75,23 @@ impl VersionTable {
     }
 }
 
-fn put_table(out: &mut Vec<u8>, table: &[Version], density: Density) {
+fn put_table(out: &mut Vec<u8>, table: &[Version], density: EncodingDensity) {
     let numbers: Vec<i64> = table.iter().map(|version| version.0.cast_signed()).collect();
     put_varint(out, table.len() as u64);
     integers::encode(out, &numbers, density);
 }
 
-fn take_table(reader: &mut Reader<'_>, most: usize) -> Result<Vec<Version>, BlockError> {
+fn take_table(reader: &mut Reader<'_>, most: usize) -> Result<Vec<Version>, InvalidBlock> {
     let count = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
     if count == 0 || count > most {
-        return Err(BlockError::Invalid("impossible version count"));
+        return Err(InvalidBlock::Invalid("impossible version count"));
     }
     let numbers = integers::decode(reader, count)?.into_iter();
     let table: Vec<Version> = numbers.map(|number| Version(number.cast_unsigned())).collect();
     if table.is_sorted_by(|a, b| a < b) {
         Ok(table)
     } else {
-        Err(BlockError::Invalid("versions do not ascend"))
+        Err(InvalidBlock::Invalid("versions do not ascend"))
     }
 }
 
@@ -102,7 +102,7 @@ pub(super) fn encode_rows(
     out: &mut Vec<u8>,
     versions: &[Version],
     shared: Option<&dyn VersionIndex>,
-    density: Density,
+    density: EncodingDensity,
     width: usize,
     positions: &mut Vec<i64>,
 ) -> u8 {
@@ -148,13 +148,13 @@ pub(super) fn decode_rows(
     section: &[u8],
     rows: usize,
     kind: u8,
-    shared: Shared<'_>,
-) -> Result<Vec<Version>, BlockError> {
+    shared: SharedRunParts<'_>,
+) -> Result<Vec<Version>, InvalidBlock> {
     let mut reader = Reader::new(section);
     let own;
 
     let table = match kind {
-        TABLE_VERSIONS => shared.table.ok_or(BlockError::NoVersionTable)?.versions(),
+        TABLE_VERSIONS => shared.table.ok_or(InvalidBlock::NoVersionTable)?.versions(),
         PAGED_VERSIONS => {
             let positions = integers::decode(&mut reader, rows)?;
             reader.finish()?;
@@ -179,7 +179,7 @@ pub(super) fn decode_rows(
         .iter()
         .fold(false, |any, position| any | (position.cast_unsigned() >= table.len() as u64))
     {
-        return Err(BlockError::Invalid("a version is not in the table"));
+        return Err(InvalidBlock::Invalid("a version is not in the table"));
     }
     Ok(positions.into_iter().map(|position| table[position as usize]).collect())
 }

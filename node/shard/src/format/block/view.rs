@@ -5,9 +5,9 @@
 //! split into *bundles*. Each bundle has some of the columns, and its own times and versions for
 //! the rows in which those have values.
 //!
-//! Invariant: a [`View`] has a valid checksum, a valid header, and sections that fill the block
-//! exactly. Each section is checked when it is decoded. No memory is allocated for sections that
-//! the caller does not ask for.
+//! Invariant: a [`BlockView`] has a valid checksum, a valid header, and sections that fill the
+//! block exactly. Each section is checked when it is decoded. No memory is allocated for sections
+//! that the caller does not ask for.
 
 use std::ops::Range;
 
@@ -24,12 +24,13 @@ use quorate_protocol::{
 };
 
 use super::{
-    BUNDLES, BlockError, LastTimes, MAX_CELLS, MAX_ROWS, OWN_VERSIONS, PAGED_VERSIONS, RowGroup,
-    Shared, Span, TABLE_VERSIONS, TIMES_IN_LIST, VERSIONS_IN_LIST, VERSIONS_MASK, bits, columns,
-    excerpt::{Excerpt, WantedRows},
+    BUNDLES, InvalidBlock, LastTimes, MAX_CELLS, MAX_ROWS, OWN_VERSIONS, PAGED_VERSIONS, RowGroup,
+    SeriesSpan, SharedRunParts, TABLE_VERSIONS, TIMES_IN_LIST, VERSIONS_IN_LIST, VERSIONS_MASK,
+    bits, columns,
+    excerpt::{ListExcerpt, WantedRows},
     limits::may_be_one_point,
     shared,
-    statistics::Statistics,
+    statistics::ColumnStatistics,
     timestamps, unseal, versions,
 };
 
@@ -47,50 +48,50 @@ pub(crate) struct ColumnHead {
     /// Its type.
     pub(crate) kind: FieldType,
     /// The statistics of its values. Only blocks of one series without repeated times have them.
-    pub(crate) statistics: Option<Statistics>,
+    pub(crate) statistics: Option<ColumnStatistics>,
 }
 
 /// A block whose checksum and header were checked.
 #[derive(Clone, Debug)]
-pub(crate) struct View<'a> {
+pub(crate) struct BlockView<'a> {
     rows: usize,
     /// The earliest and the latest time.
     range: (i64, i64),
-    spans: Vec<Span>,
+    spans: Vec<SeriesSpan>,
     heads: Vec<ColumnHead>,
     /// The encoded section of each column, in the order of `heads`.
     columns: Vec<&'a [u8]>,
     /// The layout of each bundle, or of the whole block if it has no bundles.
-    layouts: Vec<Layout<'a>>,
+    layouts: Vec<BundleLayout<'a>>,
 }
 
 /// The encoded times and versions that some columns share: those of a bundle, or of a whole block.
 #[derive(Clone, Debug)]
-struct Layout<'a> {
+struct BundleLayout<'a> {
     rows: usize,
     flags: u8,
     times: &'a [u8],
     versions: &'a [u8],
-    /// The indices of its columns in [`View::heads`].
+    /// The indices of its columns in [`BlockView::heads`].
     columns: Range<usize>,
 }
 
-impl Layout<'_> {
-    fn times<'s>(&'s self, shared: Shared<'s>) -> Result<&'s [u8], BlockError> {
+impl BundleLayout<'_> {
+    fn times<'s>(&'s self, shared: SharedRunParts<'s>) -> Result<&'s [u8], InvalidBlock> {
         shared.section(self.times, self.flags & TIMES_IN_LIST != 0)
     }
 
-    fn versions(&self, shared: Shared<'_>) -> Result<Vec<Version>, BlockError> {
+    fn versions(&self, shared: SharedRunParts<'_>) -> Result<Vec<Version>, InvalidBlock> {
         let section = shared.section(self.versions, self.flags & VERSIONS_IN_LIST != 0)?;
         versions::decode_rows(section, self.rows, self.flags & VERSIONS_MASK, shared)
     }
 }
 
-impl<'a> View<'a> {
+impl<'a> BlockView<'a> {
     /// Checks the checksum and reads the header. This accepts a block of one series that has too
     /// many cells, because an earlier release stored such blocks. For bytes from elsewhere, the
     /// caller must also call [`Self::within`].
-    pub(crate) fn parse(bytes: &'a [u8]) -> Result<Self, BlockError> {
+    pub(crate) fn parse(bytes: &'a [u8]) -> Result<Self, InvalidBlock> {
         let (format, mut reader) = unseal(bytes)?;
         let rows = read_rows(&mut reader, MAX_ROWS)?;
         let range = read_range(&mut reader)?;
@@ -122,8 +123,8 @@ impl<'a> View<'a> {
     }
 
     /// Fails if the block has more than `cells` cells. The limit is [`MAX_CELLS`], except in tests.
-    pub(crate) fn within(self, cells: usize) -> Result<Self, BlockError> {
-        if self.exceeds(cells) { Err(BlockError::TooLarge("too many cells")) } else { Ok(self) }
+    pub(crate) fn within(self, cells: usize) -> Result<Self, InvalidBlock> {
+        if self.exceeds(cells) { Err(InvalidBlock::TooLarge("too many cells")) } else { Ok(self) }
     }
 
     /// Whether the block has more cells than a new block may have.
@@ -144,14 +145,14 @@ impl<'a> View<'a> {
         reader: &mut Reader<'a>,
         rows: usize,
         format: u8,
-    ) -> Result<(), BlockError> {
+    ) -> Result<(), InvalidBlock> {
         let flags = reader.u8()?;
         let is_known = match format {
             1 => flags <= TABLE_VERSIONS,
             _ => flags & !(TIMES_IN_LIST | VERSIONS_IN_LIST) <= PAGED_VERSIONS,
         };
         if !is_known {
-            return Err(BlockError::Invalid("a kind of versions is unknown"));
+            return Err(InvalidBlock::Invalid("a kind of versions is unknown"));
         }
 
         let times = reader.varint()?;
@@ -160,7 +161,7 @@ impl<'a> View<'a> {
         // A column takes at least nine bytes for its id, type, name, statistics flag and length.
         let count = reader.count(9)?;
         if count == 0 {
-            return Err(BlockError::Invalid("a block has no columns"));
+            return Err(InvalidBlock::Invalid("a block has no columns"));
         }
 
         // Read the head of each column, and the length of its section.
@@ -172,7 +173,7 @@ impl<'a> View<'a> {
             let head = read_head(reader, rows, solo_range)?;
             let key = |head: &ColumnHead| (head.field, head.kind);
             if self.heads.last().is_some_and(|last| key(last) >= key(&head)) {
-                return Err(BlockError::Invalid("columns do not ascend"));
+                return Err(InvalidBlock::Invalid("columns do not ascend"));
             }
             self.heads.push(head);
             lengths.push(reader.varint()?);
@@ -180,8 +181,8 @@ impl<'a> View<'a> {
 
         // The sections follow the header: the times, the versions, and one for each column.
         let mut section = |len: u64| {
-            let len = usize::try_from(len).map_err(|_| BlockError::Truncated)?;
-            Ok::<_, BlockError>(reader.take(len)?)
+            let len = usize::try_from(len).map_err(|_| InvalidBlock::Truncated)?;
+            Ok::<_, InvalidBlock>(reader.take(len)?)
         };
         let times = section(times)?;
         let versions = section(versions)?;
@@ -190,7 +191,7 @@ impl<'a> View<'a> {
             self.columns.push(section(len)?);
         }
 
-        self.layouts.push(Layout {
+        self.layouts.push(BundleLayout {
             rows,
             flags,
             times,
@@ -211,7 +212,7 @@ impl<'a> View<'a> {
     }
 
     /// The series and their rows, ascending.
-    pub(crate) fn spans(&self) -> &[Span] {
+    pub(crate) fn spans(&self) -> &[SeriesSpan] {
         &self.spans
     }
 
@@ -258,18 +259,18 @@ impl<'a> View<'a> {
     }
 
     /// The layout of a block without bundles.
-    fn only_layout(&self) -> Result<&Layout<'a>, BlockError> {
+    fn only_layout(&self) -> Result<&BundleLayout<'a>, InvalidBlock> {
         match &self.layouts[..] {
             [layout] => Ok(layout),
-            _ => Err(BlockError::Invalid("the rows of the block are in bundles")),
+            _ => Err(InvalidBlock::Invalid("the rows of the block are in bundles")),
         }
     }
 
     /// The time of each row, and whether a series has several rows with the same time.
     pub(crate) fn times<'s>(
         &self,
-        shared: impl Into<Shared<'s>>,
-    ) -> Result<(Vec<i64>, bool), BlockError> {
+        shared: impl Into<SharedRunParts<'s>>,
+    ) -> Result<(Vec<i64>, bool), InvalidBlock> {
         let section = self.only_layout()?.times(shared.into())?;
         let (times, has_repeats) = timestamps::decode(section, &self.spans, self.rows)?;
         self.check_range(&times)?;
@@ -279,7 +280,7 @@ impl<'a> View<'a> {
     /// Checks `times` against the time range in the header. `times` may cover only the first series
     /// of the block. Those must lie within the range, and the times of all series must span it
     /// exactly.
-    fn check_range(&self, times: &[i64]) -> Result<(), BlockError> {
+    fn check_range(&self, times: &[i64]) -> Result<(), InvalidBlock> {
         let spans = self.spans.iter().take_while(|span| span.range().end <= times.len());
         let ends = spans.map(|span| (times[span.range().start], times[span.range().end - 1]));
 
@@ -287,7 +288,7 @@ impl<'a> View<'a> {
         let others = (times.len() < self.rows).then_some(self.range);
         let range = ends.chain(others).reduce(|all, ends| (all.0.min(ends.0), all.1.max(ends.1)));
         if range != Some(self.range) {
-            return Err(BlockError::Invalid("times are not in the range that the head says"));
+            return Err(InvalidBlock::Invalid("times are not in the range that the head says"));
         }
         Ok(())
     }
@@ -295,8 +296,8 @@ impl<'a> View<'a> {
     /// The version of each row. If the block has bundles, their versions are concatenated.
     pub(crate) fn versions<'s>(
         &self,
-        shared: impl Into<Shared<'s>>,
-    ) -> Result<Vec<Version>, BlockError> {
+        shared: impl Into<SharedRunParts<'s>>,
+    ) -> Result<Vec<Version>, InvalidBlock> {
         let shared = shared.into();
         let mut all = self.layouts.iter().map(|layout| layout.versions(shared));
         let first = all.next().transpose()?.unwrap_or_default();
@@ -308,7 +309,7 @@ impl<'a> View<'a> {
 
     /// For each column, the rows of its bundle or block in which it has a value. No value is
     /// decoded.
-    pub(crate) fn presence(&self) -> Result<Vec<Presence>, BlockError> {
+    pub(crate) fn presence(&self) -> Result<Vec<Presence>, InvalidBlock> {
         let columns = self
             .layouts
             .iter()
@@ -317,11 +318,11 @@ impl<'a> View<'a> {
     }
 
     /// Decodes the column with this index in [`Self::heads`].
-    pub(crate) fn column(&self, at: usize) -> Result<Column, BlockError> {
+    pub(crate) fn column(&self, at: usize) -> Result<Column, InvalidBlock> {
         let Some((head, section)) = self.heads.get(at).zip(self.columns.get(at)) else {
-            return Err(BlockError::Invalid("a column is not there"));
+            return Err(InvalidBlock::Invalid("a column is not there"));
         };
-        columns::decode(section, head, &Excerpt::whole(self.only_layout()?.rows))
+        columns::decode(section, head, &ListExcerpt::whole(self.only_layout()?.rows))
     }
 
     /// Builds the first or the last row of a block of one series from the statistics in the header,
@@ -333,7 +334,7 @@ impl<'a> View<'a> {
         }
         let mut columns = Vec::new();
         for head in self.heads.iter().filter(|head| wanted(head)) {
-            let Statistics { first, last, .. } = head.statistics.as_ref()?;
+            let ColumnStatistics { first, last, .. } = head.statistics.as_ref()?;
             if let Some((_, value)) = [first, last].into_iter().find(|(at, _)| *at == time) {
                 let mut column = Column::new(head.field, head.name.clone(), head.kind);
                 if !column.values.push(value.clone()) {
@@ -350,22 +351,22 @@ impl<'a> View<'a> {
     /// included.
     pub(crate) fn decode<'s>(
         &self,
-        shared: impl Into<Shared<'s>>,
+        shared: impl Into<SharedRunParts<'s>>,
         wanted: &dyn Fn(&ColumnHead) -> bool,
-    ) -> Result<RowGroup, BlockError> {
+    ) -> Result<RowGroup, InvalidBlock> {
         let shared = shared.into();
         let (times, has_repeats) = self.times(shared)?;
         self.decode_with_times(times, has_repeats, shared, wanted)
     }
 
     /// Decodes the whole block: as one group, or as its bundles if it is sparse.
-    pub(crate) fn groups(&self, shared: Shared<'_>) -> Result<Vec<RowGroup>, BlockError> {
+    pub(crate) fn groups(&self, shared: SharedRunParts<'_>) -> Result<Vec<RowGroup>, InvalidBlock> {
         if !self.is_sparse() {
             return Ok(vec![self.decode(shared, &|_| true)?]);
         }
         let bundles = self.bundles(shared, true, &|_| true)?;
         if super::range(&bundles) != self.range {
-            return Err(BlockError::Invalid("times are not in the range that the head says"));
+            return Err(InvalidBlock::Invalid("times are not in the range that the head says"));
         }
         Ok(bundles)
     }
@@ -375,14 +376,14 @@ impl<'a> View<'a> {
     /// same time.
     pub(crate) fn bundles(
         &self,
-        shared: Shared<'_>,
+        shared: SharedRunParts<'_>,
         needs_versions: bool,
         wanted: &dyn Fn(&ColumnHead) -> bool,
-    ) -> Result<Vec<RowGroup>, BlockError> {
+    ) -> Result<Vec<RowGroup>, InvalidBlock> {
         let mut bundles: Vec<RowGroup> = Vec::new();
         let series = self.spans.first().map_or(0, |span| span.series);
         // A block has far fewer rows than fit into u32.
-        let spans = |rows: usize| vec![Span { series, rows: 0..rows as u32 }];
+        let spans = |rows: usize| vec![SeriesSpan { series, rows: 0..rows as u32 }];
 
         for layout in &self.layouts {
             let mut wanted_columns =
@@ -395,7 +396,7 @@ impl<'a> View<'a> {
             let (times, has_repeats) =
                 timestamps::decode(layout.times(shared)?, &whole, layout.rows)?;
             if times[0] < self.range.0 || times[layout.rows - 1] > self.range.1 {
-                return Err(BlockError::Invalid("times are not in the range that the head says"));
+                return Err(InvalidBlock::Invalid("times are not in the range that the head says"));
             }
             let versions =
                 if needs_versions || has_repeats { layout.versions(shared)? } else { Vec::new() };
@@ -408,7 +409,7 @@ impl<'a> View<'a> {
                 // A stored bundle has no gaps, so its columns are taken as they are.
                 if self.layouts.len() > 1 {
                     if !rows.is_all() || has_repeats {
-                        return Err(BlockError::Invalid("a bundle has a gap, or a time twice"));
+                        return Err(InvalidBlock::Invalid("a bundle has a gap, or a time twice"));
                     }
                     stored.columns.push(column);
                     continue;
@@ -447,14 +448,14 @@ impl<'a> View<'a> {
         &self,
         last: &mut LastTimes,
         rows: Option<&WantedRows>,
-        shared: impl Into<Shared<'s>>,
+        shared: impl Into<SharedRunParts<'s>>,
         wanted: &dyn Fn(&ColumnHead) -> bool,
-    ) -> Result<RowGroup, BlockError> {
+    ) -> Result<RowGroup, InvalidBlock> {
         let shared = shared.into();
         let section = self.only_layout()?.times(shared)?;
 
         // Times are decoded only up to the last wanted series.
-        let is_wanted = |span: &Span| rows.is_none_or(|rows| rows.has_series(span.series));
+        let is_wanted = |span: &SeriesSpan| rows.is_none_or(|rows| rows.has_series(span.series));
         let needed_spans = &self.spans[..=self.spans.iter().rposition(is_wanted).unwrap_or(0)];
         let (times, has_repeats) = last.decode(section, needed_spans, self.rows)?;
         self.check_range(times)?;
@@ -474,7 +475,7 @@ impl<'a> View<'a> {
         };
         let only = rows.only.filter(|_| sections.clone().all(has_no_gaps));
         let (excerpt, spans) =
-            Excerpt::of(needed_spans, times, self.rows, &WantedRows { only, ..rows.clone() });
+            ListExcerpt::of(needed_spans, times, self.rows, &WantedRows { only, ..rows.clone() });
 
         if spans.is_empty() {
             return Ok(RowGroup::default());
@@ -496,14 +497,15 @@ impl<'a> View<'a> {
         &self,
         times: Vec<i64>,
         has_repeats: bool,
-        shared: Shared<'_>,
+        shared: SharedRunParts<'_>,
         wanted: &dyn Fn(&ColumnHead) -> bool,
-    ) -> Result<RowGroup, BlockError> {
+    ) -> Result<RowGroup, InvalidBlock> {
         let versions = self.versions(shared)?;
         let ascends = |at: usize| (times[at - 1], versions[at - 1]) < (times[at], versions[at]);
-        let is_ordered = |span: &Span| (span.range().start + 1..span.range().end).all(ascends);
+        let is_ordered =
+            |span: &SeriesSpan| (span.range().start + 1..span.range().end).all(ascends);
         if has_repeats && !self.spans.iter().all(is_ordered) {
-            return Err(BlockError::Invalid("rows do not ascend by time and version"));
+            return Err(InvalidBlock::Invalid("rows do not ascend by time and version"));
         }
         let wanted = (0..self.heads.len()).filter(|at| wanted(&self.heads[*at]));
         let columns = wanted.map(|at| self.column(at)).collect::<Result<_, _>>()?;
@@ -511,11 +513,11 @@ impl<'a> View<'a> {
     }
 
     /// Fails if `group` has all columns of the block, but a row without any value.
-    fn check_values(&self, group: RowGroup) -> Result<RowGroup, BlockError> {
+    fn check_values(&self, group: RowGroup) -> Result<RowGroup, InvalidBlock> {
         if group.columns.len() == self.heads.len()
             && !has_value_in_every_row(&group.columns, group.times.len())
         {
-            return Err(BlockError::Invalid("a row has no values"));
+            return Err(InvalidBlock::Invalid("a row has no values"));
         }
         Ok(group)
     }
@@ -532,57 +534,57 @@ fn has_value_in_every_row(columns: &[Column], rows: usize) -> bool {
     rows_with_values.is_all()
 }
 
-fn read_rows(reader: &mut Reader<'_>, limit: usize) -> Result<usize, BlockError> {
+fn read_rows(reader: &mut Reader<'_>, limit: usize) -> Result<usize, InvalidBlock> {
     match usize::try_from(reader.varint()?).unwrap_or(usize::MAX) {
-        0 => Err(BlockError::Invalid("a block has no rows")),
-        rows if rows > limit => Err(BlockError::TooLarge("too many rows")),
+        0 => Err(InvalidBlock::Invalid("a block has no rows")),
+        rows if rows > limit => Err(InvalidBlock::TooLarge("too many rows")),
         rows => Ok(rows),
     }
 }
 
-fn read_range(reader: &mut Reader<'_>) -> Result<(i64, i64), BlockError> {
+fn read_range(reader: &mut Reader<'_>) -> Result<(i64, i64), InvalidBlock> {
     let first = i64::from_le_bytes(reader.array()?);
     let last = first.checked_add_unsigned(reader.varint()?);
     match last {
         Some(last) if first >= MIN_TIME && last <= MAX_TIME => Ok((first, last)),
-        _ => Err(BlockError::Invalid("a time is out of range")),
+        _ => Err(InvalidBlock::Invalid("a time is out of range")),
     }
 }
 
 /// Reads the ids of the series, and the number of rows of each.
-fn read_spans(reader: &mut Reader<'_>, rows: usize) -> Result<Vec<Span>, BlockError> {
+fn read_spans(reader: &mut Reader<'_>, rows: usize) -> Result<Vec<SeriesSpan>, InvalidBlock> {
     let count = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
     if count == 0 || count > rows {
-        return Err(BlockError::Invalid("impossible series count"));
+        return Err(InvalidBlock::Invalid("impossible series count"));
     }
 
     let series = packed::decode(reader, count)?;
     let counts = packed::decode(reader, count)?;
 
-    let mut spans: Vec<Span> = Vec::with_capacity(count);
+    let mut spans: Vec<SeriesSpan> = Vec::with_capacity(count);
     let mut end = 0;
     let mut last = 0;
 
     for (series, count) in series.into_iter().zip(counts) {
         let series = series.cast_unsigned();
         if series <= last {
-            return Err(BlockError::Invalid("series do not ascend"));
+            return Err(InvalidBlock::Invalid("series do not ascend"));
         }
         last = series;
 
         let left = rows as u64 - u64::from(end);
         let count = u64::try_from(count).ok().filter(|count| (1..=left).contains(count));
-        let count = count.ok_or(BlockError::Invalid("impossible row count of a series"))?;
+        let count = count.ok_or(InvalidBlock::Invalid("impossible row count of a series"))?;
         // `end` cannot overflow, because it is at most `rows`, which is at most `MAX_ROWS`.
         let start = end;
         end += count as u32;
-        spans.push(Span { series, rows: start..end });
+        spans.push(SeriesSpan { series, rows: start..end });
     }
 
     if end as usize == rows {
         Ok(spans)
     } else {
-        Err(BlockError::Invalid("rows belong to no series"))
+        Err(InvalidBlock::Invalid("rows belong to no series"))
     }
 }
 
@@ -592,19 +594,19 @@ fn read_head(
     reader: &mut Reader<'_>,
     rows: usize,
     solo_range: Option<(i64, i64)>,
-) -> Result<ColumnHead, BlockError> {
+) -> Result<ColumnHead, InvalidBlock> {
     let field = FieldId(reader.u32()?);
     let kind = FieldType::from_u8(reader.u8()?);
-    let kind = kind.ok_or(BlockError::Invalid("a field type is unknown"))?;
+    let kind = kind.ok_or(InvalidBlock::Invalid("a field type is unknown"))?;
     let name = reader.bytes()?;
     if name.is_empty() || name.len() > MAX_KEY_LEN {
-        return Err(BlockError::Invalid("a field's name is empty or too long"));
+        return Err(InvalidBlock::Invalid("a field's name is empty or too long"));
     }
     let name = Bytes::copy_from_slice(name);
     let statistics = match (reader.u8()?, solo_range) {
         (0, _) => None,
-        (1, Some(range)) => Some(Statistics::decode(reader, kind, rows, range)?),
-        _ => return Err(BlockError::Invalid("statistics are not expected")),
+        (1, Some(range)) => Some(ColumnStatistics::decode(reader, kind, rows, range)?),
+        _ => return Err(InvalidBlock::Invalid("statistics are not expected")),
     };
     Ok(ColumnHead { field, name, kind, statistics })
 }

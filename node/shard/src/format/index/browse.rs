@@ -9,27 +9,27 @@ use std::ops::Bound;
 use heed::{MdbError, RoTxn};
 use quorate_protocol::point::key::{measurement_of, tags_of, unescaped_tag};
 
-use super::{CUT, Name, chunk, put_name, take_name};
+use super::{CUT, IndexedName, chunk, put_name, take_name};
 use crate::{
     format::{
         packed::AllEntries,
         series::{self, SeriesId},
     },
     lmdb::Table,
-    store::handle::Tables,
+    store::handle::ShardTables,
 };
 
 /// The number of chunks that one read transaction visits. This takes some milliseconds.
 const CHUNKS_PER_TXN: usize = 16_384;
 
 /// A chunk of a posting list.
-pub(crate) struct Chunk<'a> {
+pub(crate) struct PostingChunk<'a> {
     /// The measurement, escaped.
-    pub(crate) measurement: Name<'a>,
+    pub(crate) measurement: IndexedName<'a>,
     /// The tag, unescaped. It is empty in the list of all series of the measurement.
-    pub(crate) tag: Name<'a>,
+    pub(crate) tag: IndexedName<'a>,
     /// The tag's value, unescaped.
-    pub(crate) value: Name<'a>,
+    pub(crate) value: IndexedName<'a>,
     /// The first id, from the chunk's key.
     first: SeriesId,
     /// The other ids, still encoded.
@@ -38,7 +38,7 @@ pub(crate) struct Chunk<'a> {
     is_from_page: bool,
 }
 
-impl Chunk<'_> {
+impl PostingChunk<'_> {
     /// The series in the chunk.
     pub(crate) fn ids(&self) -> heed::Result<Vec<SeriesId>> {
         Ok(chunk::decode(self.first, self.rest).ok_or(MdbError::Corrupted)?)
@@ -46,7 +46,7 @@ impl Chunk<'_> {
 
     /// Confirms the names of the chunk: fails unless the key of its first series has them. Returns
     /// false if the chunk has only ids that an unfinished fold has reserved.
-    pub(crate) fn confirm(&self, txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<bool> {
+    pub(crate) fn confirm(&self, txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Result<bool> {
         // A page has a checksum, and is made only of series that exist.
         if self.is_from_page {
             return Ok(true);
@@ -67,7 +67,8 @@ impl Chunk<'_> {
 
     /// Whether a series key has all names of the chunk that are not truncated.
     fn describes(&self, key: &[u8]) -> bool {
-        let is = |name: &Name<'_>, text: &[u8]| name.as_deref().is_none_or(|name| name == text);
+        let is =
+            |name: &IndexedName<'_>, text: &[u8]| name.as_deref().is_none_or(|name| name == text);
         let mut tags = std::iter::once((&b""[..], &b""[..])).chain(tags_of(key));
         is(&self.measurement, measurement_of(key))
             && tags.any(|(tag, value)| {
@@ -77,7 +78,7 @@ impl Chunk<'_> {
 }
 
 /// Where to continue after a chunk. A caller must not skip past a name that is truncated.
-pub(crate) enum Next {
+pub(crate) enum BrowseStep {
     /// At the next chunk.
     Chunk,
     /// At the first value of the same tag that does not sort before these bytes. They must sort
@@ -92,14 +93,14 @@ pub(crate) enum Next {
 }
 
 /// A pass over the index.
-pub(crate) struct Browser {
+pub(crate) struct IndexBrowser {
     /// The prefix of all keys to visit, or `None` for the whole index.
     within: Option<Vec<u8>>,
     /// The first key that was not visited yet.
     from: Vec<u8>,
 }
 
-impl Browser {
+impl IndexBrowser {
     /// Begins a pass over one escaped measurement, or over all. It skips the measurements that sort
     /// before `least`, which must contain no zero byte, and be too short to be truncated.
     pub(crate) fn new(measurement: Option<&[u8]>, least: &[u8]) -> Self {
@@ -120,7 +121,7 @@ impl Browser {
         txn: &RoTxn<'_>,
         index: &Table,
         should_pause: impl Fn() -> bool,
-        mut visit: impl FnMut(&Chunk<'_>) -> heed::Result<Next>,
+        mut visit: impl FnMut(&PostingChunk<'_>) -> heed::Result<BrowseStep>,
     ) -> heed::Result<bool> {
         let mut visits = 0;
         let mut previous = Vec::new();
@@ -149,16 +150,16 @@ impl Browser {
                 let first = SeriesId::from_be_bytes(*first);
                 let before = |rest: &[u8], cut: usize| &list[..list.len() - rest.len() - cut];
                 let is_from_page = entries.is_from_page();
-                let chunk = Chunk { measurement, tag, value, first, rest, is_from_page };
+                let chunk = PostingChunk { measurement, tag, value, first, rest, is_from_page };
 
                 // To skip all lists of a name, replace its end mark with `CUT`, which is the next
                 // mark in sort order.
                 self.from = match visit(&chunk)? {
-                    Next::Chunk => continue,
-                    Next::End => return Ok(true),
-                    Next::Value(value) => [before(values, 0), &value[..]].concat(),
-                    Next::Tag => [before(values, CUT.len()), &CUT[..]].concat(),
-                    Next::Measurement => [before(tags, CUT.len()), &CUT[..]].concat(),
+                    BrowseStep::Chunk => continue,
+                    BrowseStep::End => return Ok(true),
+                    BrowseStep::Value(value) => [before(values, 0), &value[..]].concat(),
+                    BrowseStep::Tag => [before(values, CUT.len()), &CUT[..]].concat(),
+                    BrowseStep::Measurement => [before(tags, CUT.len()), &CUT[..]].concat(),
                 };
                 continue 'seek;
             }

@@ -20,11 +20,11 @@ use quorate_protocol::point::key::unescaped_tag;
 use super::{chunk, chunk_key, chunks, tag_prefix, value_prefix};
 use crate::{
     format::{
-        checksum::{Sum, TableId},
+        checksum::{TableChecksum, TableId},
         series::SeriesId,
     },
     lmdb::Table,
-    store::handle::Tables,
+    store::handle::ShardTables,
 };
 
 /// The approximate bytes that a posting list adds to a transaction, in addition to its prefix.
@@ -44,21 +44,21 @@ impl Hasher for NameHasher {
     }
 }
 
-type Names<K> = HashMap<K, u32, BuildHasherDefault<NameHasher>>;
+type IndexByName<K> = HashMap<K, u32, BuildHasherDefault<NameHasher>>;
 
 /// The series that have one value of a tag.
-struct List {
+struct PostingList {
     /// The key of the list's chunks, without the first id.
     prefix: Vec<u8>,
-    /// The range of its ids in [`Postings::ids`].
+    /// The range of its ids in [`NewPostings::ids`].
     ids: Range<usize>,
 }
 
 /// New series by measurement, tag and value.
 #[derive(Default)]
-pub(crate) struct Postings {
+pub(crate) struct NewPostings {
     /// The lists, ascending by prefix.
-    lists: Vec<List>,
+    lists: Vec<PostingList>,
     /// The ids of all lists. They ascend within each list.
     ids: Vec<SeriesId>,
 }
@@ -66,10 +66,10 @@ pub(crate) struct Postings {
 /// Collects the posting lists. Most series have the same tags as the previous one, and often the
 /// same values, so the collector compares with that series before it uses a hash map.
 #[derive(Default)]
-struct Collector<'a> {
-    tags: Vec<Tag<'a>>,
+struct PostingCollector<'a> {
+    tags: Vec<TagPostings<'a>>,
     /// Indices into `tags`, by escaped measurement and tag.
-    by_name: Names<(&'a [u8], &'a [u8])>,
+    by_name: IndexByName<(&'a [u8], &'a [u8])>,
     /// The measurement of the previous series.
     measurement: &'a [u8],
     /// The tags of the previous series in the order of its key, with their indices in `tags`.
@@ -78,16 +78,16 @@ struct Collector<'a> {
 
 /// The posting lists of one tag of one measurement, while they are collected.
 #[derive(Default)]
-struct Tag<'a> {
+struct TagPostings<'a> {
     prefix: Vec<u8>,
     /// The value of each list, escaped.
     values: Vec<&'a [u8]>,
-    by_value: Names<&'a [u8]>,
+    by_value: IndexByName<&'a [u8]>,
     /// Each series that has the tag, with the index of its list, in the order of ids.
     series: Vec<(u32, SeriesId)>,
 }
 
-impl<'a> Collector<'a> {
+impl<'a> PostingCollector<'a> {
     fn add(&mut self, id: SeriesId, key: &'a [u8]) {
         let measurement = measurement_of(key);
         if measurement != self.measurement {
@@ -119,13 +119,13 @@ impl<'a> Collector<'a> {
         let number = *self.by_name.entry((self.measurement, tag)).or_insert(next);
         if number == next {
             let prefix = tag_prefix(self.measurement, &unescaped_tag(tag));
-            self.tags.push(Tag { prefix, ..Tag::default() });
+            self.tags.push(TagPostings { prefix, ..TagPostings::default() });
         }
         number
     }
 }
 
-impl<'a> Tag<'a> {
+impl<'a> TagPostings<'a> {
     fn add(&mut self, value: &'a [u8], id: SeriesId) {
         let last = self.series.last().map(|(list, _)| *list);
         let last = last.filter(|list| self.values.get(*list as usize) == Some(&value));
@@ -141,7 +141,7 @@ impl<'a> Tag<'a> {
     }
 
     /// Appends the lists, and their ids to `ids`.
-    fn finish(self, lists: &mut Vec<List>, ids: &mut Vec<SeriesId>) {
+    fn finish(self, lists: &mut Vec<PostingList>, ids: &mut Vec<SeriesId>) {
         // A counting sort groups the ids by list, and keeps them ascending within each.
         let mut ends = vec![0; self.values.len()];
         for (list, _) in &self.series {
@@ -152,7 +152,7 @@ impl<'a> Tag<'a> {
             let start = end;
             end += *len;
             let prefix = value_prefix(&self.prefix, &unescaped_tag(value));
-            lists.push(List { prefix, ids: start..end });
+            lists.push(PostingList { prefix, ids: start..end });
             // From here on, the entry is the position of the list's next id.
             *len = start;
         }
@@ -165,10 +165,10 @@ impl<'a> Tag<'a> {
     }
 }
 
-impl Postings {
+impl NewPostings {
     /// Collects the postings of new series, which must ascend by id.
     pub(crate) fn of<'a>(series: impl Iterator<Item = (SeriesId, &'a [u8])>) -> Self {
-        let mut all = Collector::default();
+        let mut all = PostingCollector::default();
         series.for_each(|(id, key)| all.add(id, key));
         let mut lists = Vec::new();
         let mut ids = Vec::new();
@@ -204,7 +204,7 @@ impl Postings {
 
     /// The approximate bytes that all lists add to a transaction.
     pub(crate) fn bytes(&self) -> usize {
-        self.lists.iter().map(List::bytes).sum()
+        self.lists.iter().map(PostingList::bytes).sum()
     }
 
     /// The end of the range of lists that starts at `from` and fits into a transaction of about
@@ -226,7 +226,7 @@ impl Postings {
     pub(crate) fn enter(
         &self,
         txn: &mut RwTxn<'_>,
-        tables: &Tables,
+        tables: &ShardTables,
         range: Range<usize>,
     ) -> heed::Result<()> {
         self.put(txn, &tables.index, range)?.record(txn, tables)
@@ -238,8 +238,8 @@ impl Postings {
         txn: &mut RwTxn<'_>,
         index: &Table,
         range: Range<usize>,
-    ) -> heed::Result<Sum> {
-        let mut change = Sum::default();
+    ) -> heed::Result<TableChecksum> {
+        let mut change = TableChecksum::default();
         for list in self.lists.get(range).unwrap_or_default() {
             list.put(txn, index, &self.ids[list.ids.clone()], &mut change)?;
         }
@@ -247,7 +247,7 @@ impl Postings {
     }
 }
 
-impl List {
+impl PostingList {
     fn bytes(&self) -> usize {
         // The last stored chunk of the list may be rewritten.
         let rewritten = if self.ids.len() > 1 { chunk::MAX_BYTES / 2 } else { 0 };
@@ -260,7 +260,7 @@ impl List {
         txn: &mut RwTxn<'_>,
         index: &Table,
         ids: &[SeriesId],
-        change: &mut Sum,
+        change: &mut TableChecksum,
     ) -> heed::Result<()> {
         let end = chunk_key(&self.prefix, SeriesId::MAX);
         let last = index.get_lower_than_or_equal_to(txn, &end)?;
@@ -298,7 +298,7 @@ fn put_all(
     index: &Table,
     prefix: &[u8],
     ids: &[SeriesId],
-    change: &mut Sum,
+    change: &mut TableChecksum,
 ) -> heed::Result<()> {
     for (key, value) in chunks(prefix, ids) {
         index.put(txn, &key, &value)?;

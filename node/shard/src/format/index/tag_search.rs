@@ -26,7 +26,7 @@ const MAX_CONCURRENT_CONDITIONS: usize = 8;
 
 /// A selection in progress.
 pub(crate) struct TagSearch {
-    root: Node,
+    root: ConditionNode,
     /// The key prefix of the list of all series of the measurement.
     all: Vec<u8>,
 }
@@ -36,7 +36,7 @@ impl TagSearch {
     /// keys of the escaped `measurement`.
     pub(crate) fn new(measurement: &[u8], condition: &Matcher) -> Option<Self> {
         let all = value_prefix(&tag_prefix(measurement, b""), b"");
-        Some(Self { root: Node::new(measurement, condition, true)?, all })
+        Some(Self { root: ConditionNode::new(measurement, condition, true)?, all })
     }
 
     /// Visits some more chunks. Returns the selected ids when it is done.
@@ -52,8 +52,9 @@ impl TagSearch {
             }
 
             // The result is "all series except these", so intersect it with the whole measurement.
-            let all = Node::Lists(Lists::of(vec![self.all.clone()], None, false));
-            self.root = Node::Group(Group { found, ..Group::new(true, vec![all]) });
+            let all = ConditionNode::Lists(PostingUnion::of(vec![self.all.clone()], None, false));
+            self.root =
+                ConditionNode::Group(BooleanGroup { found, ..BooleanGroup::new(true, vec![all]) });
         }
         Ok(None)
     }
@@ -87,12 +88,12 @@ impl SeriesSet {
 }
 
 /// A condition, translated for the index, with the progress of its evaluation.
-enum Node {
-    Lists(Lists),
-    Group(Group),
+enum ConditionNode {
+    Lists(PostingUnion),
+    Group(BooleanGroup),
 }
 
-impl Node {
+impl ConditionNode {
     /// Selects the series for which the condition may evaluate to `verdict`. Returns `None` if the
     /// index can exclude no series. Negations are pushed down to the tests of tags, so that a
     /// result with too many series is never inverted.
@@ -104,17 +105,18 @@ impl Node {
                 // A conjunction may ignore operands that the index cannot test. Lookups of exact
                 // values come first, because they are the cheapest.
                 let mut nodes: Vec<_> = operands.iter().filter_map(node).collect();
-                nodes.sort_by_key(|node| !matches!(node, Self::Lists(Lists { test: None, .. })));
-                (!nodes.is_empty()).then(|| Self::Group(Group::new(true, nodes)))
+                nodes.sort_by_key(|node| {
+                    !matches!(node, Self::Lists(PostingUnion { test: None, .. }))
+                });
+                (!nodes.is_empty()).then(|| Self::Group(BooleanGroup::new(true, nodes)))
             }
 
             // A disjunction can use the index only if all of its operands can.
-            (Matcher::All(operands) | Matcher::Any(operands), _) => Some(Self::Group(Group::new(
-                false,
-                operands.iter().map(node).collect::<Option<_>>()?,
-            ))),
+            (Matcher::All(operands) | Matcher::Any(operands), _) => Some(Self::Group(
+                BooleanGroup::new(false, operands.iter().map(node).collect::<Option<_>>()?),
+            )),
             (Matcher::TagIn(tag, _) | Matcher::TagMatches(tag, _), _) => {
-                Lists::new(measurement, tag, condition, verdict).map(Self::Lists)
+                PostingUnion::new(measurement, tag, condition, verdict).map(Self::Lists)
             }
             (Matcher::TagsEqual(..) | Matcher::Field(..) | Matcher::FieldMatches(..), _) => None,
         }
@@ -135,11 +137,11 @@ impl Node {
 }
 
 /// A conjunction or a disjunction.
-struct Group {
+struct BooleanGroup {
     /// Whether this is a conjunction.
     is_all: bool,
     /// The unfinished conditions, with the next one first.
-    left: VecDeque<Node>,
+    left: VecDeque<ConditionNode>,
     /// The result of the finished conditions.
     found: SeriesSet,
     /// How many more chunks are worth a visit. Checking the key of a selected series costs about as
@@ -148,8 +150,8 @@ struct Group {
     visit_budget: usize,
 }
 
-impl Group {
-    fn new(is_all: bool, nodes: Vec<Node>) -> Self {
+impl BooleanGroup {
+    fn new(is_all: bool, nodes: Vec<ConditionNode>) -> Self {
         // A conjunction starts with all series, and a disjunction with none.
         let found = SeriesSet { ids: IdSet::default(), is_complement: is_all };
         Self { is_all, left: nodes.into(), found, visit_budget: usize::MAX }
@@ -193,7 +195,7 @@ impl Group {
 }
 
 /// The union of some posting lists of one tag.
-struct Lists {
+struct PostingUnion {
     /// The key prefixes of the chunks that are left to visit, with the next one last.
     prefixes: Vec<Vec<u8>>,
     /// Set if all values of the tag are visited: the test, and the result that it must give for a
@@ -204,7 +206,7 @@ struct Lists {
     found: SeriesSet,
 }
 
-impl Lists {
+impl PostingUnion {
     /// Selects the series for which a test of `tag` evaluates to `verdict`.
     ///
     /// No posting list has the series that lack the tag. So this collects the lists of the values

@@ -14,7 +14,7 @@ fn environment(dir: &std::path::Path) -> Environment<1> {
 }
 
 fn add(env: &Environment<1>, series: &[(SeriesId, Vec<u8>)], max: usize) {
-    let postings = Postings::of(series.iter().map(|(id, key)| (*id, &key[..])));
+    let postings = NewPostings::of(series.iter().map(|(id, key)| (*id, &key[..])));
     let mut from = 0;
     while from < postings.len() {
         let to = postings.fitting(from, max);

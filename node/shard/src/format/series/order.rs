@@ -17,11 +17,11 @@ use heed::{MdbError, RoRange, RoTxn, RwTxn, types};
 use super::{SeriesId, id_in};
 use crate::{
     format::{
-        checksum::{Sum, TableId},
+        checksum::{TableChecksum, TableId},
         packed::{FIRST_PLAIN, PREFIX, PackedEntries, is_page},
     },
     lmdb::Table,
-    store::handle::Tables,
+    store::handle::ShardTables,
 };
 
 /// The maximum length of the order-preserving encoding of a key. With the id, it stays below LMDB's
@@ -49,11 +49,11 @@ pub(crate) fn ordered_entry(key: &[u8], id: SeriesId) -> (Vec<u8>, &[u8]) {
 /// Adds the entry of a series that is in `ids`, and records that in `change`.
 pub(super) fn insert(
     txn: &mut RwTxn<'_>,
-    tables: &Tables,
+    tables: &ShardTables,
     key: &[u8],
     id: SeriesId,
     is_format_2: bool,
-    change: &mut Sum,
+    change: &mut TableChecksum,
 ) -> heed::Result<()> {
     let (whole, value) = ordered_entry(key, id);
 
@@ -61,7 +61,7 @@ pub(super) fn insert(
     let mut common = key.len();
     if is_format_2 {
         let found = tables.keys.get_lower_than(txn, &whole)?;
-        let before = found.map(|(key, value)| Entry::parse(key, value)).transpose()?;
+        let before = found.map(|(key, value)| OrderedKeyEntry::parse(key, value)).transpose()?;
         common = before.as_ref().map_or(0, |before| common_bytes(before.ordered, key));
 
         // If the previous entry is short and a prefix of the new key, it must be extended to tell
@@ -109,10 +109,10 @@ fn checksum(key: &[u8]) -> [u8; 4] {
 
 /// Whether the table has a page or a short entry. It can have them without a run of format 2, after
 /// a crash or a deletion.
-pub(crate) fn has_format_2(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<bool> {
+pub(crate) fn has_format_2(txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Result<bool> {
     for entry in tables.keys.iter(txn)? {
         let (key, value) = entry?;
-        if is_page(key) || Entry::parse(key, value)?.is_short() {
+        if is_page(key) || OrderedKeyEntry::parse(key, value)?.is_short() {
             return Ok(true);
         }
     }
@@ -124,7 +124,7 @@ pub(crate) fn has_format_2(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<boo
 #[expect(clippy::ptr_arg, reason = "only keys from pages are owned")]
 pub(crate) fn is_in_order(
     txn: &RoTxn<'_>,
-    tables: &Tables,
+    tables: &ShardTables,
     key: &Cow<'_, [u8]>,
     id: SeriesId,
 ) -> heed::Result<bool> {
@@ -137,7 +137,7 @@ pub(crate) fn is_in_order(
         let before = tables
             .keys
             .get_lower_than(txn, &ordered)?
-            .and_then(|(key, value)| Entry::parse(key, value).ok());
+            .and_then(|(key, value)| OrderedKeyEntry::parse(key, value).ok());
         return Ok(before.is_some_and(|entry| entry.id == id && entry.is_short_for(key)));
     }
     // A search would take as long as all keys with the same truncated encoding, so the neighbours
@@ -192,14 +192,14 @@ fn restore<'a>(ordered: &'a [u8], value: &'a [u8]) -> Option<Cow<'a, [u8]>> {
 }
 
 /// A series key with its id.
-type Keyed<'txn> = (Cow<'txn, [u8]>, SeriesId);
+type KeyAndId<'txn> = (Cow<'txn, [u8]>, SeriesId);
 
 /// Iterates over series in the order of their keys.
 pub(crate) struct InOrder<'txn> {
     packed: PackedEntries<'txn>,
     plain: PlainInOrder<'txn>,
     /// The next series that is not in a packed page, once it was read.
-    next: Option<Option<Keyed<'txn>>>,
+    next: Option<Option<KeyAndId<'txn>>>,
     is_from_page: bool,
 }
 
@@ -207,7 +207,7 @@ impl<'txn> InOrder<'txn> {
     /// Starts at the first key within the bound.
     pub(crate) fn new(
         txn: &'txn RoTxn<'txn>,
-        tables: &Tables,
+        tables: &ShardTables,
         from: Bound<&'txn [u8]>,
     ) -> heed::Result<Self> {
         // Without its end mark, the encoded bound sorts before the entries of all keys from there
@@ -228,10 +228,10 @@ impl<'txn> InOrder<'txn> {
         let before = tables
             .keys
             .get_lower_than(txn, first_plain)?
-            .map(|(key, value)| Entry::parse(key, value))
+            .map(|(key, value)| OrderedKeyEntry::parse(key, value))
             .transpose()?;
         let ready = VecDeque::new();
-        let behind = before.filter(Entry::is_short);
+        let behind = before.filter(OrderedKeyEntry::is_short);
         let plain = PlainInOrder { txn, ids: tables.ids, entries, ready, behind, from };
 
         // The packed series are read from `ids`, beginning with the last page before the start.
@@ -251,7 +251,7 @@ impl<'txn> InOrder<'txn> {
     }
 
     /// The next key with its id: the lower of the next packed series and the next plain one.
-    pub(crate) fn next(&mut self) -> heed::Result<Option<Keyed<'txn>>> {
+    pub(crate) fn next(&mut self) -> heed::Result<Option<KeyAndId<'txn>>> {
         let plain = self.next.take().map_or_else(|| self.plain.next(), Ok)?;
         let is_first = |(_, key): &(&[u8], &[u8])| {
             plain.as_ref().is_none_or(|(plain_key, _)| **key < **plain_key)
@@ -286,20 +286,20 @@ struct PlainInOrder<'txn> {
     entries: RoRange<'txn, types::Bytes, types::Bytes>,
     /// The rest of the current group of keys, sorted. The keys of a group have the same truncated
     /// encoding.
-    ready: VecDeque<Keyed<'txn>>,
+    ready: VecDeque<KeyAndId<'txn>>,
     /// The entry that comes before those of `entries`.
-    behind: Option<Entry<'txn>>,
+    behind: Option<OrderedKeyEntry<'txn>>,
     from: Bound<&'txn [u8]>,
 }
 
 /// An entry of `keys`, with its LMDB key split into the encoded series key and the id.
-struct Entry<'txn> {
+struct OrderedKeyEntry<'txn> {
     ordered: &'txn [u8],
     value: &'txn [u8],
     id: SeriesId,
 }
 
-impl<'txn> Entry<'txn> {
+impl<'txn> OrderedKeyEntry<'txn> {
     fn parse(key: &'txn [u8], value: &'txn [u8]) -> heed::Result<Self> {
         let (ordered, id) = key.split_last_chunk().ok_or(MdbError::Corrupted)?;
         Ok(Self { ordered, value, id: SeriesId::from_be_bytes(*id) })
@@ -333,14 +333,18 @@ impl<'txn> Entry<'txn> {
 }
 
 impl<'txn> PlainInOrder<'txn> {
-    fn entry(&mut self) -> heed::Result<Option<Entry<'txn>>> {
+    fn entry(&mut self) -> heed::Result<Option<OrderedKeyEntry<'txn>>> {
         if let Some(entry) = self.behind.take() {
             return Ok(Some(entry));
         }
-        self.entries.next().transpose()?.map(|(key, value)| Entry::parse(key, value)).transpose()
+        self.entries
+            .next()
+            .transpose()?
+            .map(|(key, value)| OrderedKeyEntry::parse(key, value))
+            .transpose()
     }
 
-    fn next(&mut self) -> heed::Result<Option<Keyed<'txn>>> {
+    fn next(&mut self) -> heed::Result<Option<KeyAndId<'txn>>> {
         loop {
             if let Some((key, id)) = self.ready.pop_front() {
                 if is_within(&key, self.from) {

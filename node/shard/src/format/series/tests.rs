@@ -95,10 +95,10 @@ proptest! {
             }).unwrap();
             prop_assert_eq!(found, expected);
         }
-        let mut lookups: Vec<Lookup<'_>> = ids
+        let mut lookups: Vec<SeriesLookup<'_>> = ids
             .iter()
-            .map(|(key, _)| Lookup { hash: hash(key), key, id: 0 })
-            .chain([Lookup { hash: 0, key: b"lost", id: 0 }])
+            .map(|(key, _)| SeriesLookup { hash: hash(key), key, id: 0 })
+            .chain([SeriesLookup { hash: 0, key: b"lost", id: 0 }])
             .collect();
         env.read(|txn, tables| -> Result<_, EnvError> {
             find(txn, tables, &mut lookups).unwrap();
@@ -119,7 +119,7 @@ proptest! {
 }
 
 /// Runs `check` on tables of format 2 that have got these keys one after the other.
-fn with_keys(keys: &[&[u8]], check: impl Fn(&mut RwTxn<'_>, &Tables)) {
+fn with_keys(keys: &[&[u8]], check: impl Fn(&mut RwTxn<'_>, &ShardTables)) {
     let dir = tempfile::tempdir().unwrap();
     let limits = EnvLimits { map_bytes: 64 << 20, max_map_bytes: 1 << 30, readers: 8 };
     let env = ShardEnv::new(Environment::open(dir.path(), limits, NAMES).unwrap());

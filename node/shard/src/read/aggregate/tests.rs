@@ -11,7 +11,7 @@ use crate::tests::naive::{self, SHARD, Winners, cells, event, once, small_blocks
 /// The model, which adds one value at a time.
 fn expected(winners: &Winners, filter: &AggregateFilter) -> Vec<FieldWindows> {
     let mut out: Vec<FieldWindows> = Vec::new();
-    let scope = Scope::from(filter.scan.clone());
+    let scope = ScanScope::from(filter.scan.clone());
 
     for ((key, field, time), (_, value)) in winners {
         let name = Bytes::from(format!("f{}", field - 1));

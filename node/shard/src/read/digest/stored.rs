@@ -26,13 +26,13 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::DigestFilter;
 use crate::{
-    Inner,
-    build::assemble::{EncodedGroup, Sink},
+    StoreState,
+    build::assemble::{EncodedGroup, RowGroupSink},
     error::ShardError,
     format::{
         block::RowGroup,
         series::SeriesId,
-        state::{Run, StateRecord},
+        state::{SortedRun, StateRecord},
     },
     store::handle::OpenShard,
 };
@@ -44,7 +44,7 @@ const BUCKET_COUNT: usize = 64;
 
 /// The digests of a run, by bucket of time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Buckets {
+pub(crate) struct DigestBuckets {
     /// No row has a higher version.
     highest: Version,
     /// The first time of the first bucket, in ns.
@@ -54,7 +54,7 @@ pub(crate) struct Buckets {
     sums: [Sum; BUCKET_COUNT],
 }
 
-impl Buckets {
+impl DigestBuckets {
     /// Empty buckets that cover the times of all runs.
     pub(crate) fn over(state: &StateRecord) -> Self {
         let origin = state.runs.iter().map(|run| run.min_time).min().unwrap_or(0);
@@ -110,7 +110,7 @@ impl Buckets {
     }
 
     /// The stored digests of a run, if it has any.
-    pub(crate) fn read(shard: &OpenShard, run: &Run) -> Result<Option<Self>, ShardError> {
+    pub(crate) fn read(shard: &OpenShard, run: &SortedRun) -> Result<Option<Self>, ShardError> {
         shard.env.read(|txn, tables| {
             let record = tables.state.get(txn, KEY).map_err(|error| shard.env.wrap(error))?;
             Ok(record.filter(|_| run.dense).and_then(|record| Self::decode(record, run)))
@@ -118,7 +118,7 @@ impl Buckets {
     }
 
     /// The record for the run that these digests describe.
-    pub(crate) fn encode(&self, run: &Run) -> Vec<u8> {
+    pub(crate) fn encode(&self, run: &SortedRun) -> Vec<u8> {
         let mut out = vec![0; 4];
         out.extend(identity(run));
         out.extend(self.highest.0.to_le_bytes());
@@ -134,7 +134,7 @@ impl Buckets {
     }
 
     /// Reads a record. Returns `None` if it is damaged or describes another run.
-    fn decode(mut record: &[u8], run: &Run) -> Option<Self> {
+    fn decode(mut record: &[u8], run: &SortedRun) -> Option<Self> {
         if record.try_get_u32_le().ok()? != crc32fast::hash(record) {
             return None;
         }
@@ -152,10 +152,10 @@ impl Buckets {
 
     /// Uses the buckets that lie within `wanted` and outside of `late`, and plans to read the rest.
     /// `late` is the time range of all other runs, fresh batches and pending deletions.
-    fn plan(&self, run: &Run, wanted: Range<i64>, late: Option<Range<i64>>) -> Plan {
+    fn plan(&self, run: &SortedRun, wanted: Range<i64>, late: Option<Range<i64>>) -> DigestPlan {
         let rows = times(run.min_time, run.max_time);
         let is_late = |times: &Range<i64>| late.as_ref().is_some_and(|late| overlap(late, times));
-        let mut plan = Plan { known: Sum::default(), unread: Vec::new() };
+        let mut plan = DigestPlan { known: Sum::default(), unread: Vec::new() };
         let mut next = wanted.start;
         for (index, sum) in self.sums.iter().enumerate() {
             let bucket = self.start(index).max(rows.start)..self.start(index + 1).min(rows.end);
@@ -175,7 +175,7 @@ impl Buckets {
 }
 
 /// The bytes that identify the run of a record.
-fn identity(run: &Run) -> Vec<u8> {
+fn identity(run: &SortedRun) -> Vec<u8> {
     let counts = [run.blocks, run.rows, run.bytes].into_iter().flat_map(u64::to_le_bytes);
     let times = [run.min_time, run.max_time].into_iter().flat_map(i64::to_le_bytes);
     run.id.to_le_bytes().into_iter().chain(counts).chain(times).collect()
@@ -199,26 +199,26 @@ fn overlap(a: &Range<i64>, b: &Range<i64>) -> bool {
 
 /// Divides a digest into the sum that is stored, and the times that have to be read.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct DigestPlan {
     /// The sum of the stored buckets that count.
     pub(super) known: Sum,
     /// The times that have to be read: three ranges at most.
     pub(super) unread: Vec<Range<i64>>,
 }
 
-impl Inner {
+impl StoreState {
     /// Decides which part of a digest is stored, and which has to be read. This call blocks.
-    pub(super) fn plan_digest(&self, shard: ShardId, filter: &DigestFilter) -> Plan {
+    pub(super) fn plan_digest(&self, shard: ShardId, filter: &DigestFilter) -> DigestPlan {
         let is_total =
             filter.slice == Slice::ALL && filter.parts == 1 && filter.buckets.every() == 0;
         let stored = if is_total { self.plan_stored(shard, filter) } else { None };
         let all = || std::iter::once(filter.from..filter.to).collect();
-        stored.unwrap_or_else(|| Plan { known: Sum::default(), unread: all() })
+        stored.unwrap_or_else(|| DigestPlan { known: Sum::default(), unread: all() })
     }
 
     /// Plans a digest that uses the stored buckets, if the shard has valid ones. Returns `None` on
     /// errors too: the scan that follows meets them again and reports them.
-    fn plan_stored(&self, shard: ShardId, filter: &DigestFilter) -> Option<Plan> {
+    fn plan_stored(&self, shard: ShardId, filter: &DigestFilter) -> Option<DigestPlan> {
         let slot = self.slot(shard)?;
         if slot.poisoned().is_some() || self.losses.suspicion(shard).is_some() {
             return None;
@@ -242,7 +242,7 @@ impl Inner {
 
         let (runs, record) = found.ok()?;
         let dense = runs.iter().find(|run| run.dense)?;
-        let buckets = Buckets::decode(&record?, dense)?;
+        let buckets = DigestBuckets::decode(&record?, dense)?;
         if runs.iter().any(|run| run.damaged) || filter.up_to < buckets.highest {
             return None;
         }
@@ -257,19 +257,19 @@ impl Inner {
 }
 
 /// Digests the row groups of a dense pass on their way to the writer.
-pub(crate) struct Digester<S> {
+pub(crate) struct DigestingSink<S> {
     pub(crate) sink: S,
     /// `None` if no digests are wanted, or if rows have passed that could not be digested.
-    pub(crate) buckets: Option<Buckets>,
+    pub(crate) buckets: Option<DigestBuckets>,
     /// The series whose rows may still come, with the hashes of their keys.
     series: VecDeque<(SeriesId, u128)>,
     hasher: Hasher,
 }
 
-impl<S> Digester<S> {
+impl<S> DigestingSink<S> {
     /// `of` is the state of the shard that is being rewritten. Without it, no digests are computed.
     pub(crate) fn new(sink: S, of: Option<&StateRecord>) -> Self {
-        let buckets = of.map(Buckets::over);
+        let buckets = of.map(DigestBuckets::over);
         Self { sink, buckets, series: VecDeque::new(), hasher: Hasher::default() }
     }
 
@@ -296,7 +296,7 @@ impl<S> Digester<S> {
     }
 }
 
-impl<S: Sink> Sink for Digester<S> {
+impl<S: RowGroupSink> RowGroupSink for DigestingSink<S> {
     fn put(&mut self, group: RowGroup) -> Result<(), ShardError> {
         if self.add(&group).is_none() {
             self.buckets = None;

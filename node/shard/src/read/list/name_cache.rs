@@ -5,11 +5,11 @@
 //! A union has each name once, with a bitmap of the shards that have it. So it also answers for any
 //! subset of its shards, and a shard that changes is the only one to be read again.
 //!
-//! Invariants: a union identifies the state of a shard by the address of its [`Outline`], which
-//! every write and every new file replaces. So no entry is ever invalid, and an outdated entry is
-//! merely not asked for again. A union has all names of a shard up to that shard's [`Frontier`]. A
-//! union that is shared never changes, and a lease covers it for as long as the cache or a read has
-//! it.
+//! Invariants: a union identifies the state of a shard by the address of its [`StoredOutline`],
+//! which every write and every new file replaces. So no entry is ever invalid, and an outdated
+//! entry is merely not asked for again. A union has all names of a shard up to that shard's
+//! [`ListingFrontier`]. A union that is shared never changes, and a lease covers it for as long as
+//! the cache or a read has it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,7 +24,7 @@ use quorate_protocol::{message::ListUnion, select::Listed};
 
 use crate::{
     read::memory::{Lease, ReadMemory},
-    store::outline::Outline,
+    store::outline::StoredOutline,
 };
 
 /// The maximum number of shards in a union.
@@ -42,13 +42,13 @@ const UNUSED_LIFETIME: Duration = Duration::from_secs(4 * 86_400);
 
 /// How far the names of a shard have been listed.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Frontier {
+pub(super) enum ListingFrontier {
     /// Up to and including this name, which is empty at the start.
     Through(Bytes),
     End,
 }
 
-impl Frontier {
+impl ListingFrontier {
     pub(super) fn covers(&self, name: &[u8]) -> bool {
         match self {
             Self::Through(last) => name <= &last[..],
@@ -66,9 +66,9 @@ impl Frontier {
 
 /// A set of the shards of one union, as a bitmap.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Slots([u64; MAX_SLOTS / 64]);
+pub(super) struct ShardBitmap([u64; MAX_SLOTS / 64]);
 
-impl Slots {
+impl ShardBitmap {
     pub(super) const fn insert(&mut self, slot: usize) {
         self.0[slot / 64] |= 1 << (slot % 64);
     }
@@ -84,7 +84,7 @@ impl Slots {
     }
 }
 
-impl FromIterator<usize> for Slots {
+impl FromIterator<usize> for ShardBitmap {
     fn from_iter<I: IntoIterator<Item = usize>>(slots: I) -> Self {
         let mut set = Self::default();
         for slot in slots {
@@ -118,50 +118,50 @@ impl ListQuestion {
 
 /// One state of a shard in a union.
 #[derive(Clone)]
-pub(super) struct Member {
+pub(super) struct UnionMember {
     /// The weak reference keeps any other outline from getting the same address.
-    outline: Weak<Outline>,
+    outline: Weak<StoredOutline>,
     /// The shard's bit in the bitmaps of the union.
     pub(super) slot: usize,
-    pub(super) frontier: Frontier,
+    pub(super) frontier: ListingFrontier,
 }
 
-impl Member {
+impl UnionMember {
     fn is_outdated(&self) -> bool {
         self.outline.strong_count() == 0
     }
 }
 
 /// The next names of one shard.
-pub(super) struct Round {
+pub(super) struct NameBatch {
     /// The name before them, which is empty at the start.
     pub(super) after: Bytes,
     pub(super) names: Vec<Bytes>,
-    pub(super) frontier: Frontier,
+    pub(super) frontier: ListingFrontier,
 }
 
 /// The names that some shards have for one question.
-pub(super) struct Union {
+pub(super) struct CachedUnion {
     question: ListQuestion,
     /// The shards, by the addresses of their outlines.
-    members: BTreeMap<usize, Member>,
-    names: BTreeMap<Box<[u8]>, Slots>,
+    members: BTreeMap<usize, UnionMember>,
+    names: BTreeMap<Box<[u8]>, ShardBitmap>,
     bytes: usize,
     lease: Lease,
 }
 
-impl Union {
+impl CachedUnion {
     fn new(question: ListQuestion, lease: Lease) -> Self {
         let bytes = UNION_BYTES + question.bytes();
         Self { question, members: BTreeMap::new(), names: BTreeMap::new(), bytes, lease }
     }
 
-    pub(super) fn member(&self, outline: &Arc<Outline>) -> Option<&Member> {
+    pub(super) fn member(&self, outline: &Arc<StoredOutline>) -> Option<&UnionMember> {
         self.members.get(&Arc::as_ptr(outline).addr())
     }
 
     /// The names after this one in ascending order, each with the shards that have it.
-    pub(super) fn names_after(&self, after: &[u8]) -> impl Iterator<Item = (&[u8], Slots)> {
+    pub(super) fn names_after(&self, after: &[u8]) -> impl Iterator<Item = (&[u8], ShardBitmap)> {
         let names = self.names.range::<[u8], _>((Bound::Excluded(after), Bound::Unbounded));
         names.map(|(name, slots)| (&name[..], *slots))
     }
@@ -171,13 +171,13 @@ impl Union {
     /// fit.
     pub(super) fn record(
         self: &mut Arc<Self>,
-        outline: &Arc<Outline>,
-        round: &Round,
+        outline: &Arc<StoredOutline>,
+        round: &NameBatch,
         memory: &ReadMemory,
     ) -> Option<usize> {
         let taken = self.slots();
         let (slot, replaced_bytes) = match self.member(outline) {
-            Some(member) if member.frontier == Frontier::Through(round.after.clone()) => {
+            Some(member) if member.frontier == ListingFrontier::Through(round.after.clone()) => {
                 (member.slot, MEMBER_BYTES + member.frontier.bytes())
             }
             None if round.after.is_empty() => {
@@ -211,17 +211,17 @@ impl Union {
         }
 
         let frontier = round.frontier.clone();
-        let member = Member { outline: Arc::downgrade(outline), slot, frontier };
+        let member = UnionMember { outline: Arc::downgrade(outline), slot, frontier };
         union.members.insert(Arc::as_ptr(outline).addr(), member);
         Some(slot)
     }
 
-    fn slots(&self) -> Slots {
+    fn slots(&self) -> ShardBitmap {
         self.members.values().map(|member| member.slot).collect()
     }
 
     /// A copy with only some of the shards, if there is memory for it.
-    fn copy(&self, kept: Slots, memory: &ReadMemory) -> Option<Arc<Self>> {
+    fn copy(&self, kept: ShardBitmap, memory: &ReadMemory) -> Option<Arc<Self>> {
         let mut copy = Self::new(self.question.clone(), memory.lease());
         if !copy.lease.cover(self.bytes) {
             return None;
@@ -249,8 +249,8 @@ impl Union {
     }
 }
 
-struct Entry {
-    union: Arc<Union>,
+struct NameCacheEntry {
+    union: Arc<CachedUnion>,
     /// The time since the union was last used.
     unused: Duration,
 }
@@ -258,7 +258,7 @@ struct Entry {
 /// The unions that were used most recently.
 pub(crate) struct NameCache {
     /// The entry that was used last comes last.
-    entries: Mutex<VecDeque<Entry>>,
+    entries: Mutex<VecDeque<NameCacheEntry>>,
     max_bytes: usize,
 }
 
@@ -278,10 +278,10 @@ impl NameCache {
     pub(super) fn get(
         &self,
         question: &ListQuestion,
-        outlines: &[Option<Arc<Outline>>],
+        outlines: &[Option<Arc<StoredOutline>>],
         memory: &ReadMemory,
-    ) -> Arc<Union> {
-        let wanted_in = |union: &Union| -> Vec<usize> {
+    ) -> Arc<CachedUnion> {
+        let wanted_in = |union: &CachedUnion| -> Vec<usize> {
             let members = outlines.iter().flatten().filter_map(|outline| union.member(outline));
             members.map(|member| member.slot).collect()
         };
@@ -295,7 +295,7 @@ impl NameCache {
             .max_by_key(|(_, wanted)| wanted.len());
         drop(entries);
         let Some((union, wanted)) = best else {
-            return Arc::new(Union::new(question.clone(), memory.lease()));
+            return Arc::new(CachedUnion::new(question.clone(), memory.lease()));
         };
 
         // Outdated shards are always dropped. If shards must be added and the union is short of
@@ -304,7 +304,7 @@ impl NameCache {
         let current = union.members.values().filter(|member| !member.is_outdated());
         let is_crowded =
             current.clone().count() + missing > MAX_SLOTS || union.bytes > self.union_bytes() / 2;
-        let kept: Slots = if missing > 0 && is_crowded {
+        let kept: ShardBitmap = if missing > 0 && is_crowded {
             wanted.into_iter().collect()
         } else {
             current.map(|member| member.slot).collect()
@@ -314,7 +314,7 @@ impl NameCache {
     }
 
     /// Remembers a union as the one that was used last.
-    pub(super) fn insert(&self, union: &Arc<Union>) {
+    pub(super) fn insert(&self, union: &Arc<CachedUnion>) {
         if union.members.is_empty() {
             return;
         }
@@ -326,7 +326,7 @@ impl NameCache {
         {
             bytes -= oldest.union.bytes;
         }
-        entries.push_back(Entry { union: Arc::clone(union), unused: Duration::ZERO });
+        entries.push_back(NameCacheEntry { union: Arc::clone(union), unused: Duration::ZERO });
     }
 
     /// Advances the age of the entries by `time`, and frees the unions that are unused or outdated.
@@ -338,12 +338,13 @@ impl NameCache {
         }
         entries.retain_mut(|entry| {
             entry.unused += time;
-            entry.unused < UNUSED_LIFETIME && !entry.union.members.values().all(Member::is_outdated)
+            entry.unused < UNUSED_LIFETIME
+                && !entry.union.members.values().all(UnionMember::is_outdated)
         });
         metrics::gauge!("quorate_shard_name_cache_bytes").set(bytes_of(&entries) as f64);
     }
 }
 
-fn bytes_of(entries: &VecDeque<Entry>) -> usize {
+fn bytes_of(entries: &VecDeque<NameCacheEntry>) -> usize {
     entries.iter().map(|entry| entry.union.bytes).sum()
 }

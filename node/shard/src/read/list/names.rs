@@ -13,7 +13,7 @@ use bytes::Bytes;
 const NAME_BYTES: usize = 64;
 
 /// The names of one round.
-pub(super) struct Names {
+pub(super) struct SmallestNames {
     /// The name before the first wanted one. It is empty in the first round.
     after: Bytes,
     /// The smallest name that did not fit.
@@ -23,7 +23,7 @@ pub(super) struct Names {
     max_bytes: usize,
 }
 
-impl Names {
+impl SmallestNames {
     /// Collects about `max_bytes` bytes of the names after `after`, and at least one name.
     pub(super) const fn new(after: Bytes, max_bytes: usize) -> Self {
         Self { after, ceiling: None, names: Vec::new(), bytes: 0, max_bytes }

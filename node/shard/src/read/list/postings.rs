@@ -13,16 +13,16 @@
 
 use quorate_protocol::{point::key::escape_tag, select::Listed};
 
-use super::names::Names;
+use super::names::SmallestNames;
 use crate::{
     format::{
-        index::browse::{Browser, Chunk, Next},
+        index::browse::{BrowseStep, IndexBrowser, PostingChunk},
         series,
     },
     read::{
-        access::Snapshot,
-        scope::{Scope, is_among},
-        walk::Walk,
+        access::ShardSnapshot,
+        scope::{ScanScope, is_among},
+        walk::SeriesWalk,
     },
 };
 
@@ -34,31 +34,31 @@ const SPECIAL: [u8; 3] = *b" ,=";
 const ORDERED_BYTES: usize = 64;
 
 /// Begins a round at the first measurement that may have a wanted name.
-pub(super) fn begin(scope: &Scope, names: &Names) -> Browser {
+pub(super) fn begin(scope: &ScanScope, names: &SmallestNames) -> IndexBrowser {
     // Seek only to the prefix before the first byte that is a comma or lower. A tag follows its
     // measurement after a comma, so `a,tag` sorts after `a!`, although `a` does not.
     let plain = names.after().iter().take(ORDERED_BYTES).take_while(|byte| **byte > b',').count();
-    Browser::new(scope.measurement.as_deref(), &names.after()[..plain])
+    IndexBrowser::new(scope.measurement.as_deref(), &names.after()[..plain])
 }
 
 /// Adds the name of a chunk's posting list to `names`, and returns where the next name may be. With
 /// a `walk`, the condition cannot be decided from a name, so the name counts only if the key of one
 /// of its series is wanted.
 pub(super) fn visit(
-    chunk: &Chunk<'_>,
-    at: Snapshot<'_>,
-    walk: Option<&Walk>,
-    scope: &Scope,
+    chunk: &PostingChunk<'_>,
+    at: ShardSnapshot<'_>,
+    walk: Option<&SeriesWalk>,
+    scope: &ScanScope,
     listed: &Listed,
-    names: &mut Names,
-) -> heed::Result<Next> {
+    names: &mut SmallestNames,
+) -> heed::Result<BrowseStep> {
     if let Some((mut name, next)) = name_and_next(chunk, scope, walk.is_none(), listed, names) {
         if walk.is_some() && name.is_some() && !wanted_keys(chunk, at, walk, scope, |_| false)? {
             name = None;
         }
-        let is_passed_over = name.is_none() && matches!(next, Next::Chunk);
+        let is_passed_over = name.is_none() && matches!(next, BrowseStep::Chunk);
         if is_passed_over || !chunk.confirm(at.txn, at.tables)? {
-            return Ok(Next::Chunk);
+            return Ok(BrowseStep::Chunk);
         }
         if let Some(name) = name {
             names.add(&name);
@@ -71,16 +71,16 @@ pub(super) fn visit(
         listed.names(key, |name| names.add(name));
         true
     })?;
-    Ok(Next::Chunk)
+    Ok(BrowseStep::Chunk)
 }
 
 /// Calls `each` with the keys of the chunk's wanted series, for as long as it returns true. Returns
 /// whether it was stopped.
 fn wanted_keys(
-    chunk: &Chunk<'_>,
-    at: Snapshot<'_>,
-    walk: Option<&Walk>,
-    scope: &Scope,
+    chunk: &PostingChunk<'_>,
+    at: ShardSnapshot<'_>,
+    walk: Option<&SeriesWalk>,
+    scope: &ScanScope,
     mut each: impl FnMut(&[u8]) -> bool,
 ) -> heed::Result<bool> {
     let is_due =
@@ -99,27 +99,27 @@ fn wanted_keys(
 /// Returns the chunk's name if it is wanted, and where the next name may be. Returns `None` if the
 /// name cannot be derived from the index, so that series keys must be read.
 fn name_and_next(
-    chunk: &Chunk<'_>,
-    scope: &Scope,
+    chunk: &PostingChunk<'_>,
+    scope: &ScanScope,
     can_decide_by_name: bool,
     listed: &Listed,
-    names: &Names,
-) -> Option<(Option<Vec<u8>>, Next)> {
+    names: &SmallestNames,
+) -> Option<(Option<Vec<u8>>, BrowseStep)> {
     let measurement = chunk.measurement.as_deref()?;
     if names.is_beyond(&measurement[..measurement.len().min(ORDERED_BYTES)]) {
-        return Some((None, Next::End));
+        return Some((None, BrowseStep::End));
     }
 
     // If the condition tests no other tag than the listed one, it gives the same result for a name
     // as for its series.
     let wants = |name: &[u8]| !can_decide_by_name || scope.condition.decide(name) != Some(false);
     if *listed == Listed::Measurements {
-        return Some((wants(measurement).then(|| measurement.to_vec()), Next::Measurement));
+        return Some((wants(measurement).then(|| measurement.to_vec()), BrowseStep::Measurement));
     }
 
     let tag = chunk.tag.as_deref()?;
     if tag.is_empty() || matches!(listed, Listed::TagValues(tags) if !is_among(tags, tag)) {
-        return Some((None, Next::Tag));
+        return Some((None, BrowseStep::Tag));
     }
 
     let mut name = Vec::with_capacity(measurement.len() + tag.len() + ORDERED_BYTES);
@@ -127,7 +127,7 @@ fn name_and_next(
     name.push(b',');
     escape_tag(&mut name, tag);
     if *listed == Listed::TagKeys {
-        return Some((wants(measurement).then_some(name), Next::Tag));
+        return Some((wants(measurement).then_some(name), BrowseStep::Tag));
     }
 
     name.push(b'=');
@@ -137,7 +137,7 @@ fn name_and_next(
     let start = name.len();
     name.extend(value.iter().take(ORDERED_BYTES));
     if names.is_beyond(&name) {
-        return Some((None, Next::Tag));
+        return Some((None, BrowseStep::Tag));
     }
 
     name.truncate(start);
@@ -146,20 +146,20 @@ fn name_and_next(
     // An earlier round has listed this value, so jump towards the first one that is wanted.
     if names.is_behind(&name) {
         let after = names.after().strip_prefix(&name[..start]);
-        return Some((None, after.map_or(Next::Tag, |after| skip(value, after))));
+        return Some((None, after.map_or(BrowseStep::Tag, |after| skip(value, after))));
     }
-    Some((wants(&name).then_some(name), Next::Chunk))
+    Some((wants(&name).then_some(name), BrowseStep::Chunk))
 }
 
 /// Jumps from an unescaped value towards the escaped value `after`, which does not sort before it.
 /// The jump stops at each special byte, because the values that have it there may sort later once
 /// they are escaped.
-fn skip(value: &[u8], after: &[u8]) -> Next {
+fn skip(value: &[u8], after: &[u8]) -> BrowseStep {
     let is_plain = |byte: &u8| *byte != 0 && !SPECIAL.contains(byte);
     let plain = value.iter().take(ORDERED_BYTES).take_while(|byte| is_plain(byte));
     let Some(at) = plain.zip(after).position(|(byte, other)| byte != other) else {
-        return Next::Chunk;
+        return BrowseStep::Chunk;
     };
     let special = SPECIAL.into_iter().find(|special| *special > value[at]);
-    Next::Value([&value[..at], &[special.unwrap_or(u8::MAX).min(after[at])]].concat())
+    BrowseStep::Value([&value[..at], &[special.unwrap_or(u8::MAX).min(after[at])]].concat())
 }

@@ -11,14 +11,14 @@ use quorate_protocol::id::Sequence;
 
 use crate::read::{
     access::Access,
-    paged::Ready,
-    scanner::{Consumer, Piece, Scanner},
-    scope::Scope,
+    paged::StepOutput,
+    scanner::{ScanConsumer, ScanPiece, ShardScanner},
+    scope::ScanScope,
 };
 
 /// Collects the keys of the series that have a value.
 #[derive(Default)]
-pub(super) struct Survivors {
+pub(super) struct SurvivingSeries {
     /// The current series, until it is known to have a value.
     current: Option<Bytes>,
     /// The keys that the caller has not taken yet, ascending.
@@ -27,7 +27,7 @@ pub(super) struct Survivors {
 
 /// Begins to find the wanted series that have a value. Returns `None` if no deletion can have
 /// emptied any of them.
-pub(super) fn begin(access: &Access, scope: &Scope) -> Option<Scanner<Survivors>> {
+pub(super) fn begin(access: &Access, scope: &ScanScope) -> Option<ShardScanner<SurvivingSeries>> {
     let deletions = access.deletions.as_ref()?;
     let slot = access.slot.as_ref()?;
     // Fresh batches are looked at first, because a concurrent fold moves rows from them into the
@@ -40,18 +40,18 @@ pub(super) fn begin(access: &Access, scope: &Scope) -> Option<Scanner<Survivors>
         fresh.iter().any(|entry| entry.batch.header().part.version <= deletions.set.version())
             || access.pending().is_some_and(|pending| pending.concerns(scope));
     is_emptied.then(|| {
-        let scope = Scope {
+        let scope = ScanScope {
             newest_first: true,
             may_stop: true,
             wants_one_row: true,
             needs_versions: false,
             ..scope.clone()
         };
-        Scanner::new(access, scope, last, None, Survivors::default())
+        ShardScanner::new(access, scope, last, None, SurvivingSeries::default())
     })
 }
 
-impl Consumer for Survivors {
+impl ScanConsumer for SurvivingSeries {
     type Item = Bytes;
 
     fn begin(&mut self, key: Bytes) -> bool {
@@ -64,10 +64,10 @@ impl Consumer for Survivors {
         true
     }
 
-    fn take(&mut self, _: Piece, _: &mut Ready<Bytes>) -> bool {
+    fn take(&mut self, _: ScanPiece, _: &mut StepOutput<Bytes>) -> bool {
         self.keys.extend(self.current.take());
         false
     }
 
-    fn end(&mut self, _: &mut Ready<Bytes>) {}
+    fn end(&mut self, _: &mut StepOutput<Bytes>) {}
 }

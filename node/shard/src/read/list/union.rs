@@ -5,10 +5,10 @@
 //! that concern the list. Its *outline* is a small description of its stored rows that every write
 //! replaces, so it also serves to detect changes.
 //!
-//! This is a k-way merge in rounds. Each shard has a [`Frontier`], the name up to which it has been
-//! listed. It starts after the names that the [cache](super::name_cache) has for that shard. The
-//! shard with the lowest frontier is read next, and the names up to that frontier are delivered.
-//! The names of a round go into the cache if they can, and otherwise wait here.
+//! This is a k-way merge in rounds. Each shard has a [`ListingFrontier`], the name up to which it
+//! has been listed. It starts after the names that the [cache](super::name_cache) has for that
+//! shard. The shard with the lowest frontier is read next, and the names up to that frontier are
+//! delivered. The names of a round go into the cache if they can, and otherwise wait here.
 //!
 //! Invariants: the list has exactly the names that the lists of its shards have. The cache answers
 //! for a shard only if the shard has no fresh batch, no pending deletion and no damage. A round is
@@ -20,21 +20,21 @@ use bytes::Bytes;
 use quorate_protocol::select::Matcher;
 
 use super::{
-    Lister,
-    name_cache::{Frontier, ListQuestion, NAME_BYTES, Round, Slots, Union},
-    names::Names,
+    NameLister,
+    name_cache::{CachedUnion, ListQuestion, ListingFrontier, NAME_BYTES, NameBatch, ShardBitmap},
+    names::SmallestNames,
     round_bytes,
 };
 use crate::{
-    Inner,
+    StoreState,
     error::ShardError,
     read::{
         access::Access,
         memory::Lease,
-        paged::{Page, Paged, Ready, Stepped},
+        paged::{PagedRead, ResultPage, StepOutput, SteppedRead},
         time_slice::TimeSlice,
     },
-    store::outline::Outline,
+    store::outline::StoredOutline,
 };
 
 /// A smaller round would take longer to find its place in the index than to read its names.
@@ -44,7 +44,7 @@ const MIN_ROUND_BYTES: usize = 8 << 10;
 const ROUND_GROWTH: usize = 8;
 
 /// A list of many shards in progress.
-pub struct UnionListing(Paged<Merger>);
+pub struct UnionListing(PagedRead<NameMerger>);
 
 impl UnionListing {
     /// Begins to list the names after `after`. `condition` is the condition that `question` has in
@@ -61,28 +61,28 @@ impl UnionListing {
         let after = after.unwrap_or_default();
         let round_bytes = round_bytes(first, page_bytes);
 
-        let lister = Lister::new(
+        let lister = NameLister::new(
             question.measurement.clone(),
             condition,
             Some(question.encoded_condition.clone()),
             question.listed.clone(),
-            Names::new(after.clone(), round_bytes),
+            SmallestNames::new(after.clone(), round_bytes),
         );
 
-        let start = |access: &Access| Cursor {
+        let start = |access: &Access| ShardNameCursor {
             access: access.clone(),
-            frontier: Frontier::Through(after.clone()),
+            frontier: ListingFrontier::Through(after.clone()),
             round_bytes: 0,
         };
-        let mut cursors: Vec<Cursor> = shards.iter().map(start).collect();
+        let mut cursors: Vec<ShardNameCursor> = shards.iter().map(start).collect();
 
         // Move the frontier of each settled shard past the names that the cache has for it.
-        let settled: Vec<&mut Cursor> =
+        let settled: Vec<&mut ShardNameCursor> =
             cursors.iter_mut().filter(|cursor| cursor.access.is_settled(&lister.scope)).collect();
         let outlines: Vec<_> = settled.iter().map(|cursor| cursor.access.known_outline()).collect();
         let remembered = memory.names.get(question, &outlines, memory);
 
-        let mut wanted = Slots::default();
+        let mut wanted = ShardBitmap::default();
         let mut hits = 0;
         for (cursor, outline) in settled.into_iter().zip(outlines) {
             if let Some(member) = outline.and_then(|outline| remembered.member(&outline))
@@ -95,25 +95,25 @@ impl UnionListing {
         }
         metrics::counter!("quorate_shard_name_cache_hits_total").increment(hits);
 
-        cursors.retain(|cursor| cursor.frontier != Frontier::End);
+        cursors.retain(|cursor| cursor.frontier != ListingFrontier::End);
 
-        let merger = Merger {
+        let merger = NameMerger {
             store: Arc::clone(&first.store),
             lister,
             cursors,
             visit: None,
             remembered,
             wanted,
-            waiting: Waiting::default(),
+            waiting: UndeliveredNames::default(),
             lease: memory.lease(),
             delivered: after,
             round_bytes,
         };
-        Some(Self(Paged::new(first.clone(), merger, page_bytes)))
+        Some(Self(PagedRead::new(first.clone(), merger, page_bytes)))
     }
 
     /// Reads about one page of names, or as many as one time slice finds. This call blocks.
-    pub fn page(&mut self, time_slice: TimeSlice) -> Page<Bytes> {
+    pub fn page(&mut self, time_slice: TimeSlice) -> ResultPage<Bytes> {
         self.0.page_in(time_slice)
     }
 
@@ -124,29 +124,29 @@ impl UnionListing {
 }
 
 /// The position of the merge in one shard.
-struct Cursor {
+struct ShardNameCursor {
     access: Access,
-    frontier: Frontier,
+    frontier: ListingFrontier,
     /// The size of the shard's last round.
     round_bytes: usize,
 }
 
 /// A round in progress.
-struct Visit {
-    /// The index of its shard in `Merger::cursors`.
+struct ShardVisit {
+    /// The index of its shard in `NameMerger::cursors`.
     cursor: usize,
     /// The shard's outline before the round, if its names may be cached.
-    outline: Option<Arc<Outline>>,
+    outline: Option<Arc<StoredOutline>>,
 }
 
 /// Names that were read and not yet delivered.
 #[derive(Default)]
-struct Waiting {
+struct UndeliveredNames {
     names: BTreeSet<Bytes>,
     bytes: usize,
 }
 
-impl Waiting {
+impl UndeliveredNames {
     fn insert(&mut self, name: Bytes) {
         let bytes = NAME_BYTES + name.len();
         if self.names.insert(name) {
@@ -154,7 +154,7 @@ impl Waiting {
         }
     }
 
-    fn pop_within(&mut self, frontier: &Frontier) -> Option<Bytes> {
+    fn pop_within(&mut self, frontier: &ListingFrontier) -> Option<Bytes> {
         let name = self.names.first().filter(|name| frontier.covers(name))?;
         self.bytes -= NAME_BYTES + name.len();
         self.names.pop_first()
@@ -162,17 +162,17 @@ impl Waiting {
 }
 
 /// The state of the k-way merge.
-struct Merger {
-    store: Arc<Inner>,
-    lister: Lister,
+struct NameMerger {
+    store: Arc<StoreState>,
+    lister: NameLister,
     /// The shards that may have further names.
-    cursors: Vec<Cursor>,
-    visit: Option<Visit>,
+    cursors: Vec<ShardNameCursor>,
+    visit: Option<ShardVisit>,
     /// The cached names, which this list extends with the rounds that it reads.
-    remembered: Arc<Union>,
+    remembered: Arc<CachedUnion>,
     /// The shards of `remembered` that belong to this list.
-    wanted: Slots,
-    waiting: Waiting,
+    wanted: ShardBitmap,
+    waiting: UndeliveredNames,
     /// The memory of `waiting`.
     lease: Lease,
     /// All names up to this one were delivered. No frontier is less.
@@ -181,40 +181,40 @@ struct Merger {
     round_bytes: usize,
 }
 
-impl Stepped for Merger {
+impl SteppedRead for NameMerger {
     type Item = Bytes;
 
-    fn step(&mut self, _: &mut Access, ready: &mut Ready<Bytes>) -> Result<bool, ShardError> {
+    fn step(&mut self, _: &mut Access, output: &mut StepOutput<Bytes>) -> Result<bool, ShardError> {
         // No frontier is less than the delivered name, so the search for the least one can stop at
         // the first that equals it.
-        let delivered = Frontier::Through(self.delivered.clone());
+        let delivered = ListingFrontier::Through(self.delivered.clone());
         let Some(index) = self.cursors.iter().position(|cursor| cursor.frontier == delivered)
         else {
             let least = self.cursors.iter().map(|cursor| &cursor.frontier).min();
-            return Ok(self.deliver(least.cloned().unwrap_or(Frontier::End), ready));
+            return Ok(self.deliver(least.cloned().unwrap_or(ListingFrontier::End), output));
         };
         let visit = match self.visit.take() {
             Some(visit) => visit,
             None => self.begin_round(index)?,
         };
-        let Some(round) = self.read(&visit, ready)? else {
+        let Some(round) = self.read(&visit, output)? else {
             self.visit = Some(visit);
             return Ok(false);
         };
         // A round skips work once its caller has gone, so it must not be remembered.
-        if ready.time_slice.is_abandoned() {
+        if output.time_slice.is_abandoned() {
             return Err(ShardError::Closed);
         }
         self.end_round(visit, round);
         self.lease.hold(self.waiting.bytes);
-        ready.time_slice.overdraw(self.lease.overdraft());
+        output.time_slice.overdraw(self.lease.overdraft());
         Ok(false)
     }
 }
 
-impl Merger {
+impl NameMerger {
     /// Chooses the size of the next round for the shard at `index`, and begins that round.
-    fn begin_round(&mut self, index: usize) -> Result<Visit, ShardError> {
+    fn begin_round(&mut self, index: usize) -> Result<ShardVisit, ShardError> {
         let share = (self.round_bytes / self.cursors.len()).max(MIN_ROUND_BYTES);
         let cursor = &mut self.cursors[index];
         let is_settled = cursor.access.is_settled(&self.lister.scope);
@@ -231,39 +231,39 @@ impl Merger {
             leased.saturating_sub(self.waiting.bytes) / 2
         };
         cursor.round_bytes = affordable.max(share).min(self.round_bytes);
-        self.lister.names = Names::new(self.delivered.clone(), cursor.round_bytes);
+        self.lister.names = SmallestNames::new(self.delivered.clone(), cursor.round_bytes);
         let outline = if is_settled { cursor.access.outline()? } else { None };
-        Ok(Visit { cursor: index, outline })
+        Ok(ShardVisit { cursor: index, outline })
     }
 
     /// Takes one step of a round, and returns its names once it is over.
     fn read(
         &mut self,
-        visit: &Visit,
-        ready: &mut Ready<Bytes>,
-    ) -> Result<Option<Round>, ShardError> {
+        visit: &ShardVisit,
+        output: &mut StepOutput<Bytes>,
+    ) -> Result<Option<NameBatch>, ShardError> {
         let access = &mut self.cursors[visit.cursor].access;
-        access.time_slice = ready.time_slice.clone();
+        access.time_slice = output.time_slice.clone();
 
         // If the outline shows that the shard lacks the measurement, the round is empty.
         let measurement = self.lister.scope.measurement.as_deref();
         let first_key = visit.outline.as_ref().and_then(|outline| outline.first_key(measurement));
         let lacks_measurement = first_key == Some(None);
-        if !lacks_measurement && !self.lister.advance(access, ready)? {
+        if !lacks_measurement && !self.lister.advance(access, output)? {
             return Ok(None);
         }
         access.check_losses()?;
         let (names, is_last) = self.lister.names.finish();
         let frontier = match names.last() {
-            Some(last) if !is_last => Frontier::Through(last.clone()),
-            _ => Frontier::End,
+            Some(last) if !is_last => ListingFrontier::Through(last.clone()),
+            _ => ListingFrontier::End,
         };
-        Ok(Some(Round { after: self.delivered.clone(), names, frontier }))
+        Ok(Some(NameBatch { after: self.delivered.clone(), names, frontier }))
     }
 
     /// Advances the shard's frontier. The names of the round go into the cached union if the shard
     /// has not changed and they fit, and otherwise into `waiting`.
-    fn end_round(&mut self, visit: Visit, round: Round) {
+    fn end_round(&mut self, visit: ShardVisit, round: NameBatch) {
         let access = &self.cursors[visit.cursor].access;
         let unchanged = visit.outline.filter(|before| {
             access.is_settled(&self.lister.scope)
@@ -274,7 +274,7 @@ impl Merger {
             Some(slot) => self.wanted.insert(slot),
             None => round.names.into_iter().for_each(|name| self.waiting.insert(name)),
         }
-        if round.frontier == Frontier::End {
+        if round.frontier == ListingFrontier::End {
             self.cursors.swap_remove(visit.cursor);
         } else {
             self.cursors[visit.cursor].frontier = round.frontier;
@@ -283,7 +283,7 @@ impl Merger {
 
     /// Delivers some more of the names up to a frontier that all shards have reached. Returns
     /// whether the list has ended.
-    fn deliver(&mut self, mut frontier: Frontier, ready: &mut Ready<Bytes>) -> bool {
+    fn deliver(&mut self, mut frontier: ListingFrontier, output: &mut StepOutput<Bytes>) -> bool {
         let mut bytes = 0;
         for (name, slots) in self.remembered.names_after(&self.delivered) {
             if !frontier.covers(name) {
@@ -294,19 +294,19 @@ impl Merger {
             }
             bytes += NAME_BYTES + name.len();
             if bytes >= self.round_bytes {
-                frontier = Frontier::Through(Bytes::copy_from_slice(name));
+                frontier = ListingFrontier::Through(Bytes::copy_from_slice(name));
             }
         }
         while let Some(name) = self.waiting.pop_within(&frontier) {
-            ready.push(size_of::<Bytes>() + name.len(), Ok(name));
+            output.push(size_of::<Bytes>() + name.len(), Ok(name));
         }
-        let Frontier::Through(last) = frontier else { return true };
+        let ListingFrontier::Through(last) = frontier else { return true };
         self.delivered = last;
         false
     }
 }
 
-impl Drop for Merger {
+impl Drop for NameMerger {
     /// Caches the rounds even if the list ends early, so that the request for its next page does
     /// not read them again.
     fn drop(&mut self) {

@@ -7,11 +7,11 @@ use std::{ops::Range, sync::Arc};
 
 use crate::{
     format::{
-        block::{RowGroup, View},
+        block::{BlockView, RowGroup},
         run::BlockKey,
         series::SeriesId,
     },
-    read::block_cache::{Damaged, Packed},
+    read::block_cache::{CachedBlock, UnreadableBlock},
 };
 
 /// The block that a run has for the current series.
@@ -22,20 +22,20 @@ pub(super) enum RunPosition<'txn> {
     /// The run has no wanted rows of the series.
     Nothing,
     /// A block that has only this series.
-    Solo(Solo<'txn>),
+    Solo(SoloBlock<'txn>),
     /// A decoded block of several series, and the rows of this series in it.
     Packed(Arc<RowGroup>, Range<usize>),
     /// A damaged block, and whether it was reported.
-    Damaged(Arc<Damaged>, bool),
+    Damaged(Arc<UnreadableBlock>, bool),
 }
 
 /// A block of one series.
-pub(super) struct Solo<'txn> {
+pub(super) struct SoloBlock<'txn> {
     pub(super) key: BlockKey,
     /// The first time of the series' next block in the run, if there is one.
     pub(super) end: Option<i64>,
     pub(super) bytes: &'txn [u8],
-    pub(super) view: View<'txn>,
+    pub(super) view: BlockView<'txn>,
     /// The decoded rows, while a later window may need some of them.
     pub(super) rows: Option<RowGroup>,
 }
@@ -50,10 +50,10 @@ pub(super) fn clip(range: (i64, i64), times: &Range<i64>) -> Option<(i64, i64)> 
 
 impl RunPosition<'_> {
     /// The position of a series in a block from the block cache.
-    pub(super) fn of(packed: Packed, series: SeriesId) -> Self {
+    pub(super) fn of(packed: CachedBlock, series: SeriesId) -> Self {
         match packed {
-            Packed::Damaged(block) => Self::Damaged(block, false),
-            Packed::Group(group) => match group.span_of(series) {
+            CachedBlock::Damaged(block) => Self::Damaged(block, false),
+            CachedBlock::Group(group) => match group.span_of(series) {
                 Some(range) => Self::Packed(group, range),
                 None => Self::Nothing,
             },
@@ -64,7 +64,7 @@ impl RunPosition<'_> {
     /// series' next block in the run.
     pub(super) fn block(&self, series: SeriesId) -> Option<(i64, Option<i64>)> {
         match self {
-            Self::Solo(Solo { key, end, .. }) => Some((key.start, *end)),
+            Self::Solo(SoloBlock { key, end, .. }) => Some((key.start, *end)),
             Self::Damaged(block, _) if block.key.series == series => {
                 Some((block.key.start, block.end))
             }

@@ -9,19 +9,19 @@ use quorate_protocol::{rows::Rows, select::Recording};
 use crate::{
     format::block::RowGroup,
     read::{
-        block_cache::{Damaged, bytes_of},
+        block_cache::{UnreadableBlock, bytes_of},
         field_summary::FieldSummary,
-        window_cache::Vacancy,
+        window_cache::VacantWindowEntry,
     },
 };
 
 /// The stored rows of a series within some times.
-pub(in crate::read) struct Window {
+pub(in crate::read) struct StoredWindow {
     pub(in crate::read) times: Range<i64>,
     /// The chunks, in the order of the scope. There is at most one if the scope needs versions.
     pub(in crate::read) chunks: Vec<WindowChunk>,
     /// The blocks that could not be read, and may have rows within these times.
-    pub(in crate::read) damaged: Vec<Arc<Damaged>>,
+    pub(in crate::read) damaged: Vec<Arc<UnreadableBlock>>,
 }
 
 /// The rows of one time range within a window, or aggregates that replace them.
@@ -36,7 +36,7 @@ pub(in crate::read) enum WindowChunk {
     /// The cached aggregates that an earlier read has computed from a block.
     Recorded(Arc<Recording>),
     /// All rows of a block, and the cache entry that will take the aggregates computed from them.
-    ToRecord(Box<(Self, Vacancy)>),
+    ToRecord(Box<(Self, VacantWindowEntry)>),
 }
 
 impl WindowChunk {

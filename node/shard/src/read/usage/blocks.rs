@@ -18,15 +18,15 @@ use quorate_protocol::{
     batch::Presence, cold::ColdSort, id::Sequence, point::key::measurement_of, usage::scale,
 };
 
-use super::tally::Tally;
+use super::tally::FootprintTally;
 use crate::{
     format::{
-        block::View,
+        block::BlockView,
         run::BlockKey,
         series::{self, SeriesId},
-        state::{self, Run},
+        state::{self, SortedRun},
     },
-    read::access::Snapshot,
+    read::access::ShardSnapshot,
 };
 
 /// The sample has about this many times `block_bytes`. A smaller shard is read completely.
@@ -41,9 +41,9 @@ const VISIT_BYTES: usize = 512;
 
 /// A pass over the blocks of a shard.
 #[derive(Default)]
-pub(super) struct Blocks {
+pub(super) struct BlockUsagePass {
     /// The runs that are left to count, with the current one last.
-    runs: Vec<Run>,
+    runs: Vec<SortedRun>,
     /// The last counted block of the current run.
     after: Option<BlockKey>,
     /// One in this many blocks of each measurement is read.
@@ -56,13 +56,17 @@ pub(super) struct Blocks {
     pub(super) is_sampled: bool,
 }
 
-impl Blocks {
+impl BlockUsagePass {
     /// Counts some more blocks, and returns whether the pass is over.
-    pub(super) fn advance(&mut self, at: Snapshot<'_>, tally: &mut Tally) -> heed::Result<bool> {
+    pub(super) fn advance(
+        &mut self,
+        at: ShardSnapshot<'_>,
+        tally: &mut FootprintTally,
+    ) -> heed::Result<bool> {
         // Begin on the first call, and again if a run that is left has been replaced.
         if self.runs.is_empty() || !self.runs.iter().all(|run| at.runs.contains(run)) {
             *self = Self::begin(at)?;
-            *tally = Tally::default();
+            *tally = FootprintTally::default();
         }
         let mut visits = 0;
         while let Some(run) = self.runs.last().map(|run| run.id) {
@@ -83,7 +87,7 @@ impl Blocks {
         Ok(true)
     }
 
-    fn begin(at: Snapshot<'_>) -> heed::Result<Self> {
+    fn begin(at: ShardSnapshot<'_>) -> heed::Result<Self> {
         let state = state::read(at.txn, at.tables)?.ok_or(MdbError::Corrupted)?;
         let mut runs = state.runs;
         let applied = state.applied;
@@ -98,10 +102,10 @@ impl Blocks {
     /// Counts a block that begins with the series `first`, and returns the cost of that in visits.
     fn count(
         &mut self,
-        at: Snapshot<'_>,
+        at: ShardSnapshot<'_>,
         first: SeriesId,
         block: &[u8],
-        tally: &mut Tally,
+        tally: &mut FootprintTally,
     ) -> heed::Result<usize> {
         let counted = tally.blocks_of(&measurement(at, first)?);
         let bytes = block.len() as u64;
@@ -138,20 +142,23 @@ impl Blocks {
 
 /// The header of a block, and the rows in which each column has a value. Returns `None` if the
 /// block is damaged.
-fn presence(block: &[u8]) -> Option<(View<'_>, Vec<Presence>)> {
-    let view = View::parse(block).ok()?;
+fn presence(block: &[u8]) -> Option<(BlockView<'_>, Vec<Presence>)> {
+    let view = BlockView::parse(block).ok()?;
     let columns = view.presence().ok()?;
     Some((view, columns))
 }
 
 /// The escaped measurement of a series.
-fn measurement(at: Snapshot<'_>, series: SeriesId) -> heed::Result<Vec<u8>> {
+fn measurement(at: ShardSnapshot<'_>, series: SeriesId) -> heed::Result<Vec<u8>> {
     Ok(measurement_of(&series::key_of(at.txn, at.tables, series)?.ok_or(MdbError::Corrupted)?)
         .to_vec())
 }
 
 /// The ranges of rows in a block that have the same measurement.
-fn measurements(at: Snapshot<'_>, view: &View<'_>) -> heed::Result<Vec<(Vec<u8>, Range<usize>)>> {
+fn measurements(
+    at: ShardSnapshot<'_>,
+    view: &BlockView<'_>,
+) -> heed::Result<Vec<(Vec<u8>, Range<usize>)>> {
     let mut found: Vec<(Vec<u8>, Range<usize>)> = Vec::new();
     for span in view.spans() {
         let name = measurement(at, span.series)?;

@@ -16,7 +16,7 @@ const HASH_BYTES: usize = 20;
 const SMALL_SET_HASHES: usize = 16;
 
 #[derive(Default)]
-struct Set {
+struct SampledSet {
     hashes: HashSet<u64>,
     /// The set keeps only hashes with at least this many leading zero bits.
     zeros: u32,
@@ -26,20 +26,20 @@ struct Set {
 #[derive(Clone, Copy)]
 pub(super) struct SetId(usize);
 
-pub(super) struct Sets {
-    sets: Vec<Set>,
+pub(super) struct DistinctCounters {
+    sets: Vec<SampledSet>,
     /// The number of hashes in all sets together.
     hashes: usize,
     budget: usize,
 }
 
-impl Default for Sets {
+impl Default for DistinctCounters {
     fn default() -> Self {
         Self { sets: Vec::new(), hashes: 0, budget: MAX_HASHES }
     }
 }
 
-impl Sets {
+impl DistinctCounters {
     /// The memory of all sets.
     pub(super) const fn bytes(&self) -> usize {
         self.hashes * HASH_BYTES
@@ -52,7 +52,7 @@ impl Sets {
 
     /// Adds an empty set.
     pub(super) fn begin(&mut self) -> SetId {
-        self.sets.push(Set::default());
+        self.sets.push(SampledSet::default());
         SetId(self.sets.len() - 1)
     }
 
@@ -73,8 +73,8 @@ impl Sets {
     /// for small sets.
     fn halve_largest(&mut self) {
         let largest = self.sets.iter().map(|set| set.hashes.len()).max().unwrap_or(0);
-        let is_large = |set: &&mut Set| set.hashes.len() > SMALL_SET_HASHES.max(largest / 2);
-        for Set { hashes, zeros } in self.sets.iter_mut().filter(is_large) {
+        let is_large = |set: &&mut SampledSet| set.hashes.len() > SMALL_SET_HASHES.max(largest / 2);
+        for SampledSet { hashes, zeros } in self.sets.iter_mut().filter(is_large) {
             *zeros += 1;
             hashes.retain(|hash| hash.leading_zeros() >= *zeros);
             hashes.shrink_to_fit();
@@ -84,7 +84,7 @@ impl Sets {
 
     /// Removes the members of a set, and returns their count and sample.
     pub(super) fn take(&mut self, SetId(at): SetId) -> Distinct {
-        let Set { hashes, zeros } = std::mem::take(&mut self.sets[at]);
+        let SampledSet { hashes, zeros } = std::mem::take(&mut self.sets[at]);
         self.hashes -= hashes.len();
         Distinct::of(hashes.into_iter().collect(), zeros)
     }
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn beyond_the_budget_only_large_sets_are_estimated() {
-        let mut sets = Sets { budget: 4000, ..Sets::default() };
+        let mut sets = DistinctCounters { budget: 4000, ..DistinctCounters::default() };
         let small = sets.begin();
         let large = sets.begin();
         for member in (0..30_000_u32).chain(0..1000) {

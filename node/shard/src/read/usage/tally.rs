@@ -13,7 +13,7 @@ use quorate_protocol::{
     usage::{Footprint, MeasurementFootprint, TagFootprint, scale},
 };
 
-use super::sets::{SetId, Sets};
+use super::sets::{DistinctCounters, SetId};
 use crate::Unpurged;
 
 /// The most tag keys that are counted for one measurement. A measurement with many accidental keys
@@ -51,7 +51,7 @@ impl BlockCounts {
 }
 
 /// The totals of a shard's files.
-pub(super) struct Files {
+pub(super) struct ShardFileTotals {
     pub(super) disk_bytes: u64,
     pub(super) index_bytes: u64,
     pub(super) unpurged: Option<Unpurged>,
@@ -61,7 +61,7 @@ pub(super) struct Files {
     pub(super) is_sampled: bool,
 }
 
-struct Measurement {
+struct MeasurementCounts {
     series: SetId,
     /// The set of distinct values of each tag, by escaped tag key.
     tags: BTreeMap<Vec<u8>, SetId>,
@@ -72,18 +72,18 @@ struct Measurement {
 }
 
 #[derive(Default)]
-pub(super) struct Tally {
-    measurements: Vec<Measurement>,
+pub(super) struct FootprintTally {
+    measurements: Vec<MeasurementCounts>,
     /// The positions in `measurements`, by escaped name.
     names: BTreeMap<Vec<u8>, usize>,
-    sets: Sets,
+    sets: DistinctCounters,
     tag_bytes: usize,
     /// The memory that the tag keys may take, if that is limited.
     allowed: Option<usize>,
     stored_series: u64,
 }
 
-impl Tally {
+impl FootprintTally {
     /// The memory in use, in bytes, for the tag keys and for the sets that count distinct series
     /// and tag values.
     pub(super) const fn bytes(&self) -> usize {
@@ -102,7 +102,7 @@ impl Tally {
             return *at;
         }
         self.names.insert(name.to_vec(), self.measurements.len());
-        self.measurements.push(Measurement {
+        self.measurements.push(MeasurementCounts {
             series: self.sets.begin(),
             tags: BTreeMap::new(),
             blocks: BlockCounts::default(),
@@ -113,7 +113,7 @@ impl Tally {
         self.measurements.len() - 1
     }
 
-    fn measurement(&mut self, name: &[u8]) -> &mut Measurement {
+    fn measurement(&mut self, name: &[u8]) -> &mut MeasurementCounts {
         let at = self.position(name);
         &mut self.measurements[at]
     }
@@ -138,7 +138,7 @@ impl Tally {
     /// Counts a series and the values of its tags, unless they were counted before.
     pub(super) fn add_series(&mut self, key: &[u8]) {
         let at = self.position(measurement_of(key));
-        let Measurement { series, tags, .. } = &mut self.measurements[at];
+        let MeasurementCounts { series, tags, .. } = &mut self.measurements[at];
         self.sets.insert(*series, key);
         for (tag, value) in tags_of(key) {
             let set = match tags.get(tag).copied() {
@@ -159,8 +159,8 @@ impl Tally {
 
     /// Builds the usage report. The size of the shard's files, including free pages, is divided
     /// among the measurements in proportion to the bytes of their blocks and index entries.
-    pub(super) fn into_footprint(mut self, files: &Files) -> Footprint {
-        let sum = |of: fn(&Measurement) -> u64| self.measurements.iter().map(of).sum::<u64>();
+    pub(super) fn into_footprint(mut self, files: &ShardFileTotals) -> Footprint {
+        let sum = |of: fn(&MeasurementCounts) -> u64| self.measurements.iter().map(of).sum::<u64>();
         let index_weight = sum(|measurement| measurement.index_weight);
         let fresh_bytes = sum(|measurement| measurement.fresh_bytes);
         let used = sum(|measurement| measurement.blocks.bytes()) + files.index_bytes;
@@ -197,7 +197,7 @@ impl Tally {
     }
 }
 
-impl Measurement {
+impl MeasurementCounts {
     /// Builds the usage report of this measurement. `unread_rows` is the estimated number of its
     /// rows in the blocks that were not read, or `None` if all blocks of the shard were read.
     fn footprint(
@@ -205,7 +205,7 @@ impl Measurement {
         name: &[u8],
         stored_bytes: u64,
         unread_rows: Option<u64>,
-        sets: &mut Sets,
+        sets: &mut DistinctCounters,
     ) -> MeasurementFootprint {
         let series = sets.take(self.series);
         let tag = |(key, set): (&Vec<u8>, &SetId)| TagFootprint {

@@ -9,8 +9,8 @@ fn reseal(block: &mut [u8]) {
 }
 
 /// Decodes as much as possible, both the whole block and each part.
-fn read(block: &[u8], table: &VersionTable) -> Result<RowGroup, BlockError> {
-    let view = View::parse(block)?;
+fn read(block: &[u8], table: &VersionTable) -> Result<RowGroup, InvalidBlock> {
+    let view = BlockView::parse(block)?;
     for at in 0..view.heads().len() {
         let column = view.column(at);
         if let Ok(Column { values: Values::Float(values), .. }) = column {
@@ -36,14 +36,14 @@ proptest! {
         let table = VersionTable::new(group.versions.clone());
         let block = encoded(&group, Some(&table), density(dense));
         for cut in 0..block.len().min(200) {
-            prop_assert!(View::parse(&block[..cut]).is_err());
-            prop_assert!(View::parse(&block[..block.len() - 1 - cut]).is_err());
+            prop_assert!(BlockView::parse(&block[..cut]).is_err());
+            prop_assert!(BlockView::parse(&block[..block.len() - 1 - cut]).is_err());
         }
         for (at, bit) in flips {
             let mut block = block.clone();
             let at = at.index(block.len());
             block[at] ^= 1 << bit;
-            prop_assert!(View::parse(&block).is_err());
+            prop_assert!(BlockView::parse(&block).is_err());
         }
     }
 
@@ -85,7 +85,7 @@ proptest! {
             let mut reader = Reader::new(&bytes);
             let _ = integers::decode(&mut reader.clone(), 1000);
             let _ = strings::decode(&mut reader.clone(), 1000);
-            let _ = dense::decode::<f64>(&mut reader, &excerpt::Excerpt::whole(1000));
+            let _ = dense::decode::<f64>(&mut reader, &excerpt::ListExcerpt::whole(1000));
         }
     }
 }
@@ -93,14 +93,15 @@ proptest! {
 #[test]
 fn numbers_that_are_not_finite_are_refused() {
     for value in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY] {
-        for density in [Density::Cheap, Density::Dense] {
+        for density in [EncodingDensity::Cheap, EncodingDensity::Dense] {
             let values = (0..500).map(|at| if at == 77 { value } else { f64::from(at).sin() });
             let mut group = solo(values.collect());
             // A block of two series has no statistics, which would reveal the damage earlier.
-            group.spans = vec![Span { series: 1, rows: 0..1 }, Span { series: 2, rows: 1..500 }];
+            group.spans =
+                vec![SeriesSpan { series: 1, rows: 0..1 }, SeriesSpan { series: 2, rows: 1..500 }];
             let block = encoded(&group, None, density);
-            let view = View::parse(&block).unwrap();
-            assert_eq!(view.column(0), Err(BlockError::Invalid("a float is not finite")));
+            let view = BlockView::parse(&block).unwrap();
+            assert_eq!(view.column(0), Err(InvalidBlock::Invalid("a float is not finite")));
         }
     }
 }
@@ -109,25 +110,28 @@ fn numbers_that_are_not_finite_are_refused() {
 fn claims_beyond_the_limits_are_refused() {
     let table = VersionTable::new(vec![Version(0)]);
     let mut group = solo(vec![1.0; MAX_ROWS + 1]);
-    let block = encoded(&group, None, Density::Cheap);
-    assert_eq!(read(&block, &table), Err(BlockError::TooLarge("too many rows")));
+    let block = encoded(&group, None, EncodingDensity::Cheap);
+    assert_eq!(read(&block, &table), Err(InvalidBlock::TooLarge("too many rows")));
     group = solo(vec![1.0; MAX_ROWS]);
     for field in 1..=(MAX_CELLS / MAX_ROWS) as u32 {
         let column = Column { field: FieldId(field + 1), ..group.columns[0].clone() };
         group.columns.push(column);
     }
-    let block = encoded(&group, None, Density::Cheap);
-    let view = View::parse(&block).unwrap();
-    let too_many = BlockError::TooLarge("too many cells");
+    let block = encoded(&group, None, EncodingDensity::Cheap);
+    let view = BlockView::parse(&block).unwrap();
+    let too_many = InvalidBlock::TooLarge("too many cells");
     assert!(view.is_oversized() && crate::fuzzing::block(&block).is_none());
     assert_eq!(view.within(MAX_CELLS).unwrap_err(), too_many);
     // No release has stored several series in so large a block.
     let mut packed = group.clone();
     let rows = MAX_ROWS as u32;
-    packed.spans = vec![Span { series: 1, rows: 0..1 }, Span { series: 2, rows: 1..rows }];
-    assert_eq!(read(&encoded(&packed, None, Density::Cheap), &table), Err(too_many));
+    packed.spans =
+        vec![SeriesSpan { series: 1, rows: 0..1 }, SeriesSpan { series: 2, rows: 1..rows }];
+    assert_eq!(read(&encoded(&packed, None, EncodingDensity::Cheap), &table), Err(too_many));
     group.columns.pop();
-    assert!(!View::parse(&encoded(&group, None, Density::Cheap)).unwrap().is_oversized());
+    assert!(
+        !BlockView::parse(&encoded(&group, None, EncodingDensity::Cheap)).unwrap().is_oversized()
+    );
 }
 
 #[test]
@@ -136,9 +140,9 @@ fn groups_that_break_the_rules_are_refused() {
     let refused = |change: fn(&mut RowGroup)| {
         let mut group = good.clone();
         change(&mut group);
-        let block = encoded(&group, None, Density::Cheap);
-        let read = View::parse(&block).and_then(|view| view.decode(None, &everything));
-        assert!(matches!(read, Err(BlockError::Invalid(_))), "{group:?}");
+        let block = encoded(&group, None, EncodingDensity::Cheap);
+        let read = BlockView::parse(&block).and_then(|view| view.decode(None, &everything));
+        assert!(matches!(read, Err(InvalidBlock::Invalid(_))), "{group:?}");
     };
     refused(|group| group.times.swap(0, 1));
     refused(|group| group.times[1] = group.times[0]);

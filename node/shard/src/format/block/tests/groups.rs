@@ -118,7 +118,7 @@ pub(super) fn group() -> impl Strategy<Value = RowGroup> {
             for (row, (series, time, version)) in (0_u32..).zip(keys) {
                 match group.spans.last_mut() {
                     Some(span) if span.series == u64::from(series) => span.rows.end = row + 1,
-                    _ => group.spans.push(Span { series: series.into(), rows: row..row + 1 }),
+                    _ => group.spans.push(SeriesSpan { series: series.into(), rows: row..row + 1 }),
                 }
                 group.times.push(time);
                 group.versions.push(version);
@@ -137,7 +137,7 @@ pub(super) fn solo(values: Vec<f64>) -> RowGroup {
         values: Values::Float(values),
     };
     RowGroup {
-        spans: vec![Span { series: 1, rows: 0..len as u32 }],
+        spans: vec![SeriesSpan { series: 1, rows: 0..len as u32 }],
         times: (0..len as i64).map(|at| at * 1_000_000_000).collect(),
         versions: vec![Version(1); len],
         columns: vec![column],

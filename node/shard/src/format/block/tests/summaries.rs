@@ -21,8 +21,8 @@ proptest! {
 
     #[test]
     fn statistics_are_those_of_the_rows(group in group()) {
-        let block = encoded(&group, None, Density::Cheap);
-        let view = View::parse(&block).unwrap();
+        let block = encoded(&group, None, EncodingDensity::Cheap);
+        let view = BlockView::parse(&block).unwrap();
         let solo = group.spans.len() == 1 && group.times.is_sorted_by(|a, b| a < b);
         for (head, column) in view.heads().iter().zip(&group.columns) {
             let values = values(&group, column);
@@ -45,9 +45,9 @@ proptest! {
                 _ => 0,
             });
             match statistics.sum {
-                Sum::Integer(sum) => prop_assert_eq!(sum, whole.sum::<i128>()),
-                Sum::None => prop_assert!(matches!(head.kind, FieldType::Boolean | FieldType::String)),
-                Sum::Float { .. } => prop_assert_eq!(head.kind, FieldType::Float),
+                ColumnSum::Integer(sum) => prop_assert_eq!(sum, whole.sum::<i128>()),
+                ColumnSum::None => prop_assert!(matches!(head.kind, FieldType::Boolean | FieldType::String)),
+                ColumnSum::Float { .. } => prop_assert_eq!(head.kind, FieldType::Float),
             }
         }
     }
@@ -59,9 +59,9 @@ proptest! {
         numbers.extend(hundredths.iter().map(|number| *number as f64 * 0.25));
         numbers.push(-1e18);
         let group = solo(numbers);
-        let block = encoded(&group, None, Density::Cheap);
-        let heads = View::parse(&block).unwrap().heads().to_vec();
-        let Some(Sum::Float { high, low }) = heads[0].statistics.as_ref().map(|statistics| statistics.sum) else {
+        let block = encoded(&group, None, EncodingDensity::Cheap);
+        let heads = BlockView::parse(&block).unwrap().heads().to_vec();
+        let Some(ColumnSum::Float { high, low }) = heads[0].statistics.as_ref().map(|statistics| statistics.sum) else {
             panic!("no sum");
         };
         prop_assert_eq!(high + low, hundredths.iter().sum::<i64>() as f64 * 0.25);
@@ -72,8 +72,8 @@ proptest! {
 fn zeros_keep_their_signs() {
     let extremes = |values: &[f64]| {
         let group = solo(values.to_vec());
-        let block = encoded(&group, None, Density::Dense);
-        let view = View::parse(&block).unwrap();
+        let block = encoded(&group, None, EncodingDensity::Dense);
+        let view = BlockView::parse(&block).unwrap();
         assert_eq!(view.column(0).unwrap(), group.columns[0]);
         let statistics = view.heads()[0].statistics.clone().unwrap();
         (statistics.min, statistics.max)
@@ -88,8 +88,8 @@ fn zeros_keep_their_signs() {
 #[test]
 fn a_sum_that_overflows_leaves_no_statistics() {
     let group = solo(vec![f64::MAX; 3]);
-    let block = encoded(&group, None, Density::Cheap);
-    let view = View::parse(&block).unwrap();
+    let block = encoded(&group, None, EncodingDensity::Cheap);
+    let view = BlockView::parse(&block).unwrap();
     assert_eq!(view.heads()[0].statistics, None);
     assert_eq!(view.column(0).unwrap(), group.columns[0]);
 }

@@ -27,7 +27,7 @@ fn group_of(vector: &Vector) -> RowGroup {
         let version = number();
         match group.spans.last_mut() {
             Some(span) if span.series == series => span.rows.end = row + 1,
-            _ => group.spans.push(Span { series, rows: row..row + 1 }),
+            _ => group.spans.push(SeriesSpan { series, rows: row..row + 1 }),
         }
         group.versions.push(Version(version));
         let line = words.next().unwrap();
@@ -71,11 +71,11 @@ fn text(value: &Value) -> String {
 }
 
 fn summary(head: &ColumnHead) -> Option<String> {
-    let Statistics { count, sum, min, max, first, last } = head.statistics.as_ref()?;
+    let ColumnStatistics { count, sum, min, max, first, last } = head.statistics.as_ref()?;
     let sum = match sum {
-        Sum::None => "-".to_owned(),
-        Sum::Float { high, low } => format!("{high:?} {low:?}"),
-        Sum::Integer(sum) => sum.to_string(),
+        ColumnSum::None => "-".to_owned(),
+        ColumnSum::Float { high, low } => format!("{high:?} {low:?}"),
+        ColumnSum::Integer(sum) => sum.to_string(),
     };
     let [min, max] = [min, max].map(text);
     let [first, last] = [first, last].map(|(time, value)| format!("{time} {}", text(value)));
@@ -97,10 +97,10 @@ fn blocks() {
         let group = group_of(&vector);
         let table = table(&vector);
         if vector.one("density") == "cheap" {
-            let block = encoded(&group, table.as_ref(), Density::Cheap);
+            let block = encoded(&group, table.as_ref(), EncodingDensity::Cheap);
             assert!(block == vector.bytes, "{}:\n{}", vector.name, hex(&block));
         }
-        let view = View::parse(&vector.bytes).unwrap();
+        let view = BlockView::parse(&vector.bytes).unwrap();
         assert_eq!(view.decode(table.as_ref(), &everything).unwrap(), group, "{}", vector.name);
         let summaries: Vec<String> = view.heads().iter().filter_map(summary).collect();
         assert_eq!(summaries, vector.all("statistics"), "{}", vector.name);
@@ -110,7 +110,7 @@ fn blocks() {
 #[test]
 fn bad_blocks() {
     for vector in vectors("shard-block-bad") {
-        let error = View::parse(&vector.bytes)
+        let error = BlockView::parse(&vector.bytes)
             .and_then(|view| view.decode(table(&vector).as_ref(), &everything))
             .unwrap_err();
         let name = format!("{error:?}");
@@ -123,7 +123,7 @@ fn version_tables() {
     for vector in vectors("shard-versions") {
         let table = table(&vector).unwrap();
         let mut bytes = Vec::new();
-        table.encode(Density::Cheap, &mut bytes);
+        table.encode(EncodingDensity::Cheap, &mut bytes);
         assert!(bytes == vector.bytes, "{}:\n{}", vector.name, hex(&bytes));
         assert_eq!(VersionTable::decode(&vector.bytes), Ok(table));
     }
@@ -132,7 +132,7 @@ fn version_tables() {
 /// A list in slot 0, and the first page of versions.
 struct ListAndPage(Vec<u8>, Vec<u8>);
 
-impl Entries for ListAndPage {
+impl SharedEntries for ListAndPage {
     fn get(&self, slot: i64) -> Option<&[u8]> {
         Some(if slot == 0 { &self.0 } else { &self.1 })
     }
@@ -147,7 +147,7 @@ fn bundles_with_a_list_a_page_of_versions_and_compressed_text() {
 
     let decode = |[block, list, page]: &[Vec<u8>; 3]| {
         let entries = ListAndPage(list.clone(), page.clone());
-        View::parse(block)?.groups(Shared { table: None, entries: &entries })
+        BlockView::parse(block)?.groups(SharedRunParts { table: None, entries: &entries })
     };
     let intact = [block.bytes.clone(), unhex(block.one("list")), page.bytes.clone()];
     let values = decode(&intact).unwrap().into_iter().flat_map(
@@ -178,7 +178,9 @@ fn a_page_gives_back_versions_of_any_spread() {
     for last in [255, 1 << 20, 1 << 63, u64::MAX] {
         let versions: Vec<_> = (0..255).chain([last]).map(Version).collect();
         let entries = ListAndPage(Vec::new(), version_page::encode(0, &versions));
-        let page = version_page::Page::of(Shared { table: None, entries: &entries }, 0).unwrap();
+        let page =
+            version_page::VersionPage::of(SharedRunParts { table: None, entries: &entries }, 0)
+                .unwrap();
         assert!(
             versions.iter().enumerate().all(|(at, version)| page.find(*version) == Some(at)),
             "{last}"

@@ -144,7 +144,7 @@ fn a_shard_with_known_damage_is_read() {
 fn a_record_that_is_damaged_or_describes_another_run_does_not_count() {
     let min_time = i64::MIN;
     let max_time = i64::MAX - 1;
-    let run = Run {
+    let run = SortedRun {
         id: 1,
         damaged: false,
         dense: true,
@@ -155,16 +155,16 @@ fn a_record_that_is_damaged_or_describes_another_run_does_not_count() {
         min_time,
         max_time,
     };
-    let buckets = Buckets::over(&StateRecord { runs: vec![run], ..StateRecord::default() });
+    let buckets = DigestBuckets::over(&StateRecord { runs: vec![run], ..StateRecord::default() });
     assert_eq!((buckets.index(min_time), buckets.index(max_time)), (0, 63));
     let record = buckets.encode(&run);
-    assert_eq!(Buckets::decode(&record, &run), Some(buckets));
-    assert_eq!(Buckets::decode(&record, &Run { rows: 4, ..run }), None);
+    assert_eq!(DigestBuckets::decode(&record, &run), Some(buckets));
+    assert_eq!(DigestBuckets::decode(&record, &SortedRun { rows: 4, ..run }), None);
     for at in 0..record.len() {
         let mut damaged = record.clone();
         damaged[at] ^= 16;
-        assert_eq!(Buckets::decode(&damaged, &run), None);
-        assert_eq!(Buckets::decode(&record[..at], &run), None);
+        assert_eq!(DigestBuckets::decode(&damaged, &run), None);
+        assert_eq!(DigestBuckets::decode(&record[..at], &run), None);
     }
 }
 
