@@ -18,64 +18,64 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    command::{LogId, Types, Vote},
+    command::{LogId, TermVote, Types},
     network::CallError,
 };
 
-pub(super) type Request = AppendEntriesRequest<Types>;
-pub(super) type Answer = Result<AppendEntriesResponse<u64>, RaftError<u64>>;
+pub(super) type AppendRequest = AppendEntriesRequest<Types>;
+pub(super) type AppendResult = Result<AppendEntriesResponse<u64>, RaftError<u64>>;
 
 /// A request in flight. It runs in a task of its own, so it continues when openraft stops waiting
 /// for the answer.
-pub(super) type Call = AbortOnDropHandle<Result<Answer, CallError>>;
+pub(super) type AppendCall = AbortOnDropHandle<Result<AppendResult, CallError>>;
 
 /// The append with entries that is in flight to one follower, if there is one.
 #[derive(Default)]
-pub(super) struct Underway(Option<Entries>);
+pub(super) struct InFlightAppend(Option<SentEntries>);
 
 /// An append with entries.
-struct Entries {
+struct SentEntries {
     /// The vote of the leader that sent the entries.
-    vote: Vote,
+    vote: TermVote,
     /// The id of the entry before the first one that was sent.
     previous: Option<LogId>,
     /// The id of the last entry that was sent.
     last: LogId,
-    call: Call,
+    call: AppendCall,
     /// The heartbeat in flight, which asks whether the follower has `previous`. It is kept here
     /// because its answer is valid only for this append.
-    heartbeat: Option<Call>,
+    heartbeat: Option<AppendCall>,
 }
 
-impl Entries {
+impl SentEntries {
     /// Whether `request`, which ends at `last`, repeats these entries, perhaps with more after
     /// them. Comparing the ids is enough, because a leader only ever appends to its log.
-    fn are_in(&self, request: &Request, last: LogId) -> bool {
+    fn are_in(&self, request: &AppendRequest, last: LogId) -> bool {
         self.vote == request.vote && self.previous == request.prev_log_id && self.last <= last
     }
 }
 
 /// The answer to a call. A call that panicked, or whose runtime is stopping, has no answer.
-async fn answer(call: &mut Call) -> Result<Answer, CallError> {
+async fn answer(call: &mut AppendCall) -> Result<AppendResult, CallError> {
     call.await.unwrap_or(Err(CallError::TimedOut))
 }
 
-impl Underway {
+impl InFlightAppend {
     /// Sends `request` through `send`, unless it is already in flight, and returns the progress
     /// known within `ttl`. The future may be dropped at any time.
     pub(super) async fn append(
         &mut self,
-        request: Request,
+        request: AppendRequest,
         ttl: Duration,
-        send: impl Fn(&Request) -> Call,
-    ) -> Result<Answer, CallError> {
+        send: impl Fn(&AppendRequest) -> AppendCall,
+    ) -> Result<AppendResult, CallError> {
         let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
             return answer(&mut send(&request)).await;
         };
 
         // A retry waits for the append that is in flight. Any other request aborts and replaces it.
         let known = self.0.take().filter(|entries| entries.are_in(&request, last));
-        let entries = self.0.insert(known.unwrap_or_else(|| Entries {
+        let entries = self.0.insert(known.unwrap_or_else(|| SentEntries {
             vote: request.vote,
             previous: request.prev_log_id,
             last,
@@ -83,7 +83,7 @@ impl Underway {
             heartbeat: None,
         }));
 
-        let Entries { previous, last: sent, call, heartbeat: beat, .. } = entries;
+        let SentEntries { previous, last: sent, call, heartbeat: beat, .. } = entries;
         let previous = *previous;
         let sent = *sent;
 
@@ -92,7 +92,7 @@ impl Underway {
         let heartbeat = async {
             sleep(ttl / 2).await;
             let call = beat.get_or_insert_with(|| {
-                send(&Request {
+                send(&AppendRequest {
                     vote: request.vote,
                     prev_log_id: previous,
                     entries: Vec::new(),

@@ -25,7 +25,7 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     Meta, MetaError,
-    command::{Command, Raft},
+    command::{LogCommand, MetaRaft},
     state, stopped,
 };
 
@@ -80,10 +80,10 @@ impl Author {
 /// The leader's state for checking authors. Its mutex is the lock under which the leader checks and
 /// appends a command.
 #[derive(Debug, Default)]
-pub(super) struct Appended(Mutex<Lead>);
+pub(super) struct AppendLock(Mutex<LeaderTermState>);
 
 #[derive(Debug, Default)]
-struct Lead {
+struct LeaderTermState {
     /// The term to which the other fields apply.
     term: Option<u64>,
     /// The end of the log when this process first appended a command in this term.
@@ -107,8 +107,8 @@ impl Meta {
     /// Appends a command for the current author, and waits until it is applied.
     pub(super) async fn commit(
         &self,
-        raft: &Raft,
-        command: Command,
+        raft: &MetaRaft,
+        command: LogCommand,
         deadline: Instant,
     ) -> Result<Proposed, MetaError> {
         let committed = tokio::time::timeout_at(deadline, self.append_checked(raft, command));
@@ -120,7 +120,11 @@ impl Meta {
         }
     }
 
-    async fn append_checked(&self, raft: &Raft, command: Command) -> Result<Proposed, MetaError> {
+    async fn append_checked(
+        &self,
+        raft: &MetaRaft,
+        command: LogCommand,
+    ) -> Result<Proposed, MetaError> {
         if command.change.required_minor() > self.level() {
             // Even a refused command would keep nodes of earlier versions from reading the log. So
             // try it on a copy of the map first, and append it only if it is accepted.
@@ -133,18 +137,19 @@ impl Meta {
             }
         }
 
-        // `is_first` is true if this command has added its certificate to `Lead::revoked`. If the
-        // command is then refused, the certificate is removed from there again.
+        // `is_first` is true if this command has added its certificate to
+        // `LeaderTermState::revoked`. If the command is then refused, the certificate is removed
+        // from there again.
         let author = Author::current();
         let revoked = revoked_by(&command.change);
         let (answer, is_first) = if author.is_none() && revoked.is_none() {
             (raft.client_write_ff(command).await, false)
         } else {
-            let mut lead = self.settled_lead(raft).await?;
+            let mut term_state = self.settled_lead(raft).await?;
             if let Some(author) = author {
-                author.check(&self.map(), |serial| lead.revoked.contains(serial))?;
+                author.check(&self.map(), |serial| term_state.revoked.contains(serial))?;
             }
-            let is_first = revoked.clone().is_some_and(|serial| lead.revoked.insert(serial));
+            let is_first = revoked.clone().is_some_and(|serial| term_state.revoked.insert(serial));
             (raft.client_write_ff(command).await, is_first)
         };
 
@@ -154,7 +159,7 @@ impl Meta {
                 let outcome = response.data.outcome;
                 let has_failed = is_first && matches!(outcome, Outcome::Refused { .. });
                 if let Some(serial) = revoked.filter(|_| has_failed) {
-                    self.appended.0.lock().await.revoked.remove(&serial);
+                    self.append_lock.0.lock().await.revoked.remove(&serial);
                 }
                 Ok(Proposed { index, outcome })
             }
@@ -171,11 +176,11 @@ impl Meta {
     /// leaders. Fails if this node does not lead.
     async fn settled_lead(
         &self,
-        raft: &Raft,
-    ) -> Result<tokio::sync::MutexGuard<'_, Lead>, MetaError> {
+        raft: &MetaRaft,
+    ) -> Result<tokio::sync::MutexGuard<'_, LeaderTermState>, MetaError> {
         let mut metrics = raft.metrics();
         loop {
-            let mut lead = self.appended.0.lock().await;
+            let mut term_state = self.append_lock.0.lock().await;
             {
                 let now = metrics.borrow_and_update();
                 now.running_state.as_ref().map_err(stopped)?;
@@ -190,16 +195,20 @@ impl Meta {
                     );
                 }
 
-                if lead.term != Some(now.current_term) {
+                if term_state.term != Some(now.current_term) {
                     let inherited = now.last_log_index.unwrap_or_default();
-                    *lead = Lead { term: Some(now.current_term), inherited, ..Lead::default() };
+                    *term_state = LeaderTermState {
+                        term: Some(now.current_term),
+                        inherited,
+                        ..LeaderTermState::default()
+                    };
                 }
-                if now.last_applied.is_some_and(|id| id.index >= lead.inherited) {
-                    return Ok(lead);
+                if now.last_applied.is_some_and(|id| id.index >= term_state.inherited) {
+                    return Ok(term_state);
                 }
             }
 
-            drop(lead);
+            drop(term_state);
             metrics.changed().await.map_err(|_| MetaError::Stopped("shut down".to_owned()))?;
         }
     }

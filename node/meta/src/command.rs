@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Command {
+pub(super) struct LogCommand {
     /// The proposing leader's wall clock, ns since the Unix epoch.
     pub(super) at_ns: u64,
     /// The proposed change.
@@ -18,7 +18,7 @@ pub(super) struct Command {
 
 /// The result of applying an entry. Raft's own entries give [`Outcome::Done`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Applied {
+pub(super) struct AppliedEntry {
     /// Index of the entry.
     pub(super) index: u64,
     /// The outcome of its command.
@@ -28,17 +28,17 @@ pub(super) struct Applied {
 openraft::declare_raft_types!(
     /// openraft with our commands; node ids are [`quorate_protocol::id::NodeId`]s.
     pub(super) Types:
-        D = Command,
-        R = Applied,
+        D = LogCommand,
+        R = AppliedEntry,
         NodeId = u64,
         Node = openraft::BasicNode,
         SnapshotData = Vec<u8>
 );
 
-pub(super) type Raft = openraft::Raft<Types>;
-pub(super) type Entry = openraft::Entry<Types>;
+pub(super) type MetaRaft = openraft::Raft<Types>;
+pub(super) type MetaLogEntry = openraft::Entry<Types>;
 pub(super) type LogId = openraft::LogId<u64>;
-pub(super) type Vote = openraft::Vote<u64>;
-pub(super) type Membership = openraft::StoredMembership<u64, openraft::BasicNode>;
+pub(super) type TermVote = openraft::Vote<u64>;
+pub(super) type RaftMembership = openraft::StoredMembership<u64, openraft::BasicNode>;
 pub(super) type SnapshotMeta = openraft::SnapshotMeta<u64, openraft::BasicNode>;
 pub(super) type StorageError = openraft::StorageError<u64>;

@@ -26,10 +26,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{MetaConfig, Ticks, command::Raft};
+use super::{MetaConfig, Ticks, command::MetaRaft};
 
 /// The time when this node last heard from a leader, and the flags that keep it from campaigning.
-pub(super) struct Heard {
+pub(super) struct ElectionTimer {
     /// The start of the current silence. Messages of a leader and changes of the vote reset it.
     last: Mutex<Instant>,
     /// The node has barred itself from campaigning, with `Meta::hold_elections`.
@@ -45,7 +45,7 @@ pub(super) struct Heard {
     is_loyal: AtomicBool,
 }
 
-impl Heard {
+impl ElectionTimer {
     pub(super) fn new() -> Self {
         let [is_held, is_isolated, is_led, has_resigned, is_loyal] =
             [false; 5].map(AtomicBool::new);
@@ -83,7 +83,7 @@ impl Heard {
     }
 
     /// Sets `is_loyal`. If that changes, openraft's election timer is switched on or off to match.
-    pub(super) fn set_loyal(&self, raft: &Raft, is_loyal: bool) {
+    pub(super) fn set_loyal(&self, raft: &MetaRaft, is_loyal: bool) {
         if self.is_loyal.swap(is_loyal, Ordering::Relaxed) != is_loyal {
             raft.runtime_config().elect(self.may_campaign());
         }
@@ -118,8 +118,8 @@ impl Heard {
 
 /// Starts the extra campaigns that the module's header describes, until `cancel` fires.
 pub(super) async fn watch(
-    raft: Raft,
-    heard: Arc<Heard>,
+    raft: MetaRaft,
+    election_timer: Arc<ElectionTimer>,
     node: u64,
     config: Arc<MetaConfig>,
     ticks: Ticks,
@@ -149,24 +149,24 @@ pub(super) async fn watch(
         let now = metrics.borrow().clone();
         if vote != Some(now.vote) {
             vote = Some(now.vote);
-            heard.note();
+            election_timer.note();
             // After a start, the leader of the stored vote may not have dialled this node yet.
-            heard.set_loyal(&raft, now.vote.is_committed() && !now.state.is_leader());
+            election_timer.set_loyal(&raft, now.vote.is_committed() && !now.state.is_leader());
         }
         let is_led = now.vote.is_committed();
         if !is_led || now.state.is_leader() {
-            heard.set_loyal(&raft, false);
+            election_timer.set_loyal(&raft, false);
         }
 
         leaderless = if is_led { 0 } else { leaderless + 1 };
 
         // Campaign if the leader has fallen silent, or if the elections keep ending without a
         // winner.
-        let silent = is_led && !now.state.is_leader() && heard.silence() > limit;
+        let silent = is_led && !now.state.is_leader() && election_timer.silence() > limit;
         let undecided = leaderless > election_ticks && stands_out(node, leaderless, election_ticks);
         let votes = now.membership_config.voter_ids().any(|voter| voter == node);
-        if (silent || undecided) && votes && heard.may_campaign() {
-            heard.note();
+        if (silent || undecided) && votes && election_timer.may_campaign() {
+            election_timer.note();
             tracing::info!("no metadata leader for {limit:?}; starting an election");
             if raft.trigger().elect().await.is_err() {
                 return;

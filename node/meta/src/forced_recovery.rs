@@ -26,15 +26,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Meta, MetaError, Stored,
-    command::{Entry, LogId, Membership, Vote},
+    command::{LogId, MetaLogEntry, RaftMembership, TermVote},
     error::StoreError,
     former::last_entry,
     inspect,
     log::{PURGED, VOTE},
-    machine::{APPLIED, MEMBERSHIP, Machine},
+    machine::{APPLIED, MEMBERSHIP, MapStateMachine},
     rows, state,
-    store::{LEVEL, Tables, unseal},
-    version_gate::Gate,
+    store::{LEVEL, MetaTables, unseal},
+    version_gate::VersionGate,
 };
 
 /// The key in the `state` table of the id ranges that recoveries have skipped.
@@ -89,7 +89,7 @@ impl Meta {
         let (_, raft) = self.raft.get()?;
         let now = raft.metrics().borrow().clone();
         now.running_state.ok()?;
-        let last = self.store().ok()?.resident.get().last?;
+        let last = self.store().ok()?.record_cache.get().last?;
         Some(End {
             term: last.map_or(0, |id| id.leader_id.term),
             author: NodeId(last.map_or(0, |id| id.leader_id.node_id)),
@@ -110,7 +110,7 @@ impl Meta {
 
     /// The ids that lost nodes may have assigned, one gap for each recovery of this cluster.
     pub fn gaps(&self) -> Vec<Gap> {
-        self.store().map(|store| store.resident.get().gaps.clone()).unwrap_or_default()
+        self.store().map(|store| store.record_cache.get().gaps.clone()).unwrap_or_default()
     }
 
     /// Turns this node's metadata into that of the new cluster `cluster`, with `node` as its only
@@ -121,7 +121,7 @@ impl Meta {
         let gate = Arc::clone(&self.gate);
         store.persist(move |store, txn| go_on(store, txn, &gate, cluster, node)).await?;
         // Opening the state machine publishes the new map.
-        Machine::open(store, Arc::clone(&self.map_history), Arc::clone(&self.gate))?;
+        MapStateMachine::open(store, Arc::clone(&self.map_history), Arc::clone(&self.gate))?;
         Ok(())
     }
 }
@@ -137,9 +137,9 @@ pub fn former_map(dir: &Path) -> Result<ClusterMap, StoreError> {
 
 /// Performs the whole recovery in `txn`.
 fn go_on(
-    store: &Tables,
+    store: &MetaTables,
     txn: &mut RwTxn<'_>,
-    gate: &Gate,
+    gate: &VersionGate,
     cluster: ClusterId,
     node: NodeId,
 ) -> Result<(), StoreError> {
@@ -150,14 +150,14 @@ fn go_on(
 
     // Apply the rest of the log, committed or not, and find its highest index and term.
     let applied: Option<LogId> = store.get_in::<Option<LogId>>(txn, APPLIED)?.flatten();
-    let vote: Option<Vote> = store.get_in(txn, VOTE)?;
+    let vote: Option<TermVote> = store.get_in(txn, VOTE)?;
     let mut level: u16 = store.get_in(txn, LEVEL)?.unwrap_or_default();
     let mut last = map.index.0;
     let mut term = vote.map_or(0, |vote| vote.leader_id().term);
     let behind = applied.map_or(0, |id| id.index + 1);
     let mut end = applied.map(last_entry).unwrap_or_default();
     for row in store.log.range(txn, &(behind..))? {
-        let entry: Entry = unseal("log entry", row?.1)?;
+        let entry: MetaLogEntry = unseal("log entry", row?.1)?;
         if let EntryPayload::Normal(command) = &entry.payload {
             level = level.max(command.change.required_minor());
             state::apply(&mut map, entry.log_id.index, command);
@@ -203,11 +203,11 @@ fn go_on(
     store.put(txn, GAPS, &gaps)?;
     store.put_level(txn, level)?;
     store.put(txn, APPLIED, &Some(at))?;
-    store.put(txn, MEMBERSHIP, &Membership::new(Some(at), members))?;
+    store.put(txn, MEMBERSHIP, &RaftMembership::new(Some(at), members))?;
     store.put(txn, PURGED, &at)?;
 
     // This node is the only voter, so it can lead without an election.
-    store.put(txn, VOTE, &Vote::new_committed(term, node))
+    store.put(txn, VOTE, &TermVote::new_committed(term, node))
 }
 
 /// How far indexes and 64-bit ids skip ahead. The stride depends on the new cluster's random id, so
@@ -248,7 +248,7 @@ mod tests {
     use crate::executor::Executor;
     use crate::{
         MetaConfig, NewNode, Peer, RaftOp, RaftTransport, TransportError, TransportFuture,
-        WallClock, command::Command, store::seal,
+        WallClock, command::LogCommand, store::seal,
     };
 
     #[test]
@@ -300,17 +300,19 @@ mod tests {
         meta.bootstrap(lost, "test", me, soon()).await.unwrap();
         // Half way from one voter to three, the two others are lost, with a command behind it.
         let store = meta.store().unwrap();
-        let last = store.resident.get().last.unwrap().unwrap();
+        let last = store.record_cache.get().last.unwrap().unwrap();
         let one = BTreeSet::from([1]);
         let three = BTreeSet::from([1, 2, 3]);
         let joint = openraft::Membership::new(vec![one, three], BTreeMap::<u64, BasicNode>::new());
-        let command = Command { at_ns: 1, change: database("late") };
+        let command = LogCommand { at_ns: 1, change: database("late") };
         let payloads = [EntryPayload::Membership(joint), EntryPayload::Normal(command)];
         meta.shutdown().await;
         let written = store.write(|store, txn| {
             for (payload, index) in payloads.iter().zip(last.index + 1..) {
-                let entry =
-                    Entry { log_id: LogId::new(last.leader_id, index), payload: payload.clone() };
+                let entry = MetaLogEntry {
+                    log_id: LogId::new(last.leader_id, index),
+                    payload: payload.clone(),
+                };
                 store.log.put(txn, &index, &seal("log entry", &entry)?)?;
             }
             Ok(())

@@ -16,7 +16,7 @@ use quorate_protocol::{
 
 use super::{
     Stored,
-    command::{Entry, LogId},
+    command::{LogId, MetaLogEntry},
     error::StoreError,
     inspect,
     machine::APPLIED,
@@ -66,7 +66,7 @@ impl Former {
         let applied = applied.map(|(_, value)| unseal::<Option<LogId>>(APPLIED, value));
         let mut end = applied.transpose()?.flatten().map(last_entry).unwrap_or_default();
         for (_, value) in records(log) {
-            let entry: Entry = unseal("log entry", value)?;
+            let entry: MetaLogEntry = unseal("log entry", value)?;
             if entry.log_id.index > end.index {
                 if let EntryPayload::Normal(command) = &entry.payload {
                     state::apply(&mut map, entry.log_id.index, command);

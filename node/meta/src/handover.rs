@@ -23,14 +23,14 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     MetaError, Peer,
-    command::Vote,
+    command::TermVote,
     quorum::{decides, majority},
-    raft_control::{Metrics, RaftControl},
+    raft_control::{MetaRaftMetrics, RaftControl},
 };
 
 /// How a handover ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Handover {
+pub(super) enum HandoverOutcome {
     /// Another node leads.
     Done,
     /// The handover timed out and can be tried again.
@@ -42,7 +42,7 @@ pub(super) enum Handover {
 impl RaftControl {
     /// Transfers leadership to another voter. Voters that keep their vote are tried in turn, the
     /// one with the longest log first.
-    pub(super) async fn hand_over(&self, map: &ClusterMap, up: &BTreeSet<u64>) -> Handover {
+    pub(super) async fn hand_over(&self, map: &ClusterMap, up: &BTreeSet<u64>) -> HandoverOutcome {
         self.hand_over_within(map, up, Duration::from_millis(self.config.handover_ms)).await
     }
 
@@ -51,15 +51,15 @@ impl RaftControl {
         map: &ClusterMap,
         up: &BTreeSet<u64>,
         limit: Duration,
-    ) -> Handover {
+    ) -> HandoverOutcome {
         let deadline = Instant::now() + limit;
         // Pending proposals finish first, and new ones wait for the next leader.
         let Ok(_closed) = timeout_at(deadline, self.proposals.write()).await else {
-            return Handover::Failed;
+            return HandoverOutcome::Failed;
         };
         let now = self.metrics();
         if !now.state.is_leader() {
-            return Handover::Done;
+            return HandoverOutcome::Done;
         }
 
         let successors = successors(map, &now, up);
@@ -67,22 +67,22 @@ impl RaftControl {
         let able =
             voters.filter(|id| up.contains(id)).all(|id| self.transport.hands_over(NodeId(id)));
         if successors.is_empty() || !able {
-            return Handover::Impossible;
+            return HandoverOutcome::Impossible;
         }
 
         for successor in successors {
             if self.has_all(successor, deadline).await && self.ask(map, successor, deadline).await {
                 tracing::info!(node = successor, "transferred the metadata leadership");
-                return Handover::Done;
+                return HandoverOutcome::Done;
             }
         }
-        Handover::Failed
+        HandoverOutcome::Failed
     }
 
     /// Waits until a follower has all of this leader's log.
     async fn has_all(&self, id: u64, deadline: Instant) -> bool {
         let mut metrics = self.raft.metrics();
-        let has = |now: &Metrics| matched(now, id) >= now.last_log_index;
+        let has = |now: &MetaRaftMetrics| matched(now, id) >= now.last_log_index;
         matches!(timeout_at(deadline, metrics.wait_for(has)).await, Ok(Ok(_)))
     }
 
@@ -104,7 +104,8 @@ impl RaftControl {
             Err(_) => return false,
         }
         let mut metrics = self.raft.metrics();
-        let other = |now: &Metrics| now.current_leader.is_some_and(|leader| leader != self.node);
+        let other =
+            |now: &MetaRaftMetrics| now.current_leader.is_some_and(|leader| leader != self.node);
         matches!(timeout_at(deadline, metrics.wait_for(other)).await, Ok(Ok(_)))
     }
 
@@ -113,13 +114,13 @@ impl RaftControl {
         let now = self.metrics();
         let configs = now.membership_config.membership().get_joint_config().clone();
         let votes = configs.iter().any(|voters| voters.contains(&self.node));
-        if now.vote != Vote::new_committed(term, leader.0) || !votes {
+        if now.vote != TermVote::new_committed(term, leader.0) || !votes {
             return Err(MetaError::NoLeader);
         }
 
         // Announce the vote that the election will request. The voters that accept it give up the
         // old leader's lease, which would otherwise make them refuse this candidate.
-        let vote = Vote::new(term + 1, self.node);
+        let vote = TermVote::new(term + 1, self.node);
         let membership = now.membership_config.membership();
         let others = now.membership_config.voter_ids().filter(|id| *id != self.node);
         let others = others.filter_map(|id| Some((id, membership.get_node(&id)?.clone())));
@@ -142,13 +143,13 @@ impl RaftControl {
 }
 
 /// How far a follower's log reaches, as the leader knows.
-fn matched(now: &Metrics, id: u64) -> Option<u64> {
+fn matched(now: &MetaRaftMetrics, id: u64) -> Option<u64> {
     now.replication.as_ref()?.get(&id)?.as_ref().map(|at| at.index)
 }
 
 /// The voters that may take over, the one with the longest log first. They are up, and keep their
 /// vote even after a membership change that is under way.
-fn successors(map: &ClusterMap, now: &Metrics, up: &BTreeSet<u64>) -> Vec<u64> {
+fn successors(map: &ClusterMap, now: &MetaRaftMetrics, up: &BTreeSet<u64>) -> Vec<u64> {
     let configs = now.membership_config.membership().get_joint_config();
     let stays = |id: &u64| {
         configs.iter().all(|voters| voters.contains(id))

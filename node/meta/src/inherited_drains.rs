@@ -17,7 +17,7 @@ use quorate_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Meta, command::Command};
+use super::{Meta, command::LogCommand};
 
 /// The key of the inherited drains in the `state` table.
 pub(super) const INHERITED: &str = "inherited";
@@ -27,7 +27,7 @@ const REMEMBERED_NS: u64 = 3_600_000_000_000;
 
 /// A drain that has passed to a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Inherited {
+pub(super) struct InheritedDrain {
     drain: Draining,
     /// The time of the replacement.
     at_ns: u64,
@@ -39,13 +39,13 @@ pub(super) struct Inherited {
 /// Updates the inherited drains in `all` for a command that has turned the map `before` into
 /// `after`.
 pub(super) fn note(
-    all: &mut Vec<Inherited>,
+    all: &mut Vec<InheritedDrain>,
     before: &ClusterMap,
     after: &ClusterMap,
-    command: &Command,
+    command: &LogCommand,
 ) {
     // Ends the open inheritances that `is_meant` selects, at this command's index.
-    let mut end = |is_meant: &dyn Fn(&Inherited) -> bool| {
+    let mut end = |is_meant: &dyn Fn(&InheritedDrain) -> bool| {
         let open =
             all.iter_mut().filter(|inherited| inherited.until.is_none() && is_meant(inherited));
         open.for_each(|inherited| inherited.until = Some(after.index));
@@ -67,7 +67,7 @@ pub(super) fn note(
             let drains = [before.wishes.draining.clone(), pending(all, before, at_ns)].concat();
             all.retain(|inherited| at_ns.saturating_sub(inherited.at_ns) < REMEMBERED_NS);
             if let Some(drain) = drains.into_iter().find(|drain| drain.node == *old) {
-                all.push(Inherited {
+                all.push(InheritedDrain {
                     drain: Draining { node: heir.id, ..drain },
                     at_ns,
                     until: None,
@@ -79,8 +79,8 @@ pub(super) fn note(
 }
 
 /// The inherited drains that have not ended in `map`, are recent enough, and concern a member.
-fn pending(all: &[Inherited], map: &ClusterMap, now_ns: u64) -> Vec<Draining> {
-    let is_pending = |inherited: &&Inherited| {
+fn pending(all: &[InheritedDrain], map: &ClusterMap, now_ns: u64) -> Vec<Draining> {
+    let is_pending = |inherited: &&InheritedDrain| {
         inherited.until.is_none_or(|until| map.index < until)
             && now_ns.saturating_sub(inherited.at_ns) < REMEMBERED_NS
             && map.node(inherited.drain.node).is_some_and(Node::is_member)
@@ -92,7 +92,7 @@ impl Meta {
     /// The drains that members of this map have inherited, and that the map does not list yet.
     pub fn inherited_drains(&self, map: &ClusterMap) -> Vec<Wish> {
         let Ok(store) = self.store() else { return Vec::new() };
-        let drains = pending(&store.resident.get().inherited, map, (self.clock)());
+        let drains = pending(&store.record_cache.get().inherited, map, (self.clock)());
         drains.into_iter().map(|Draining { node, leave }| Wish::Drain { node, leave }).collect()
     }
 }
@@ -107,7 +107,7 @@ mod tests {
     /// Three members, of which n3 is being drained and is to leave.
     struct Log {
         map: ClusterMap,
-        all: Vec<Inherited>,
+        all: Vec<InheritedDrain>,
     }
 
     impl Log {
@@ -125,7 +125,7 @@ mod tests {
 
         fn apply(&mut self, change: Change) {
             let before = self.map.clone();
-            let command = Command { at_ns: 0, change };
+            let command = LogCommand { at_ns: 0, change };
             state::apply(&mut self.map, before.index.0 + 1, &command);
             note(&mut self.all, &before, &self.map, &command);
         }

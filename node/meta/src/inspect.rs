@@ -10,14 +10,14 @@ use quorate_protocol::{id::NodeId, map::ClusterMap};
 use serde::de::DeserializeOwned;
 
 use super::{
-    command::{LogId, Membership},
+    command::{LogId, RaftMembership},
     error::StoreError,
     forced_recovery::GAPS,
     inherited_drains::INHERITED,
     log::{PURGED, VOTE},
     machine::{APPLIED, MEMBERSHIP},
     rows,
-    start::{FORGOT, IDENTITY, Identity},
+    start::{FORGOT, IDENTITY, MetaIdentity},
     store::{FORMAT_KEY, LEVEL, TABLES, check_readable, unseal},
     version_gate::SPOKEN,
 };
@@ -67,7 +67,7 @@ pub fn inspect(dir: &Path) -> Result<Stored, StoreError> {
 }
 
 fn read(dir: &Path) -> Result<Stored, StoreError> {
-    let mut records = Records::default();
+    let mut records = InspectedRecords::default();
     for (table, entries) in Audit::begin(dir)?.read_all()? {
         entries.iter().try_for_each(|(key, value)| records.take(&table, key, value))?;
     }
@@ -79,13 +79,13 @@ fn read(dir: &Path) -> Result<Stored, StoreError> {
 }
 
 /// Whether a node is the only voter.
-pub(super) fn votes_alone(members: &Membership, node: NodeId) -> bool {
+pub(super) fn votes_alone(members: &RaftMembership, node: NodeId) -> bool {
     members.voter_ids().eq([node.0])
 }
 
 /// The records of a file.
 #[derive(Default)]
-struct Records {
+struct InspectedRecords {
     state: BTreeMap<Vec<u8>, Vec<u8>>,
     rows: Vec<(Vec<u8>, Vec<u8>)>,
     has_log: bool,
@@ -93,7 +93,7 @@ struct Records {
     doubt: Option<&'static str>,
 }
 
-impl Records {
+impl InspectedRecords {
     /// Verifies the checksum of one record, and collects it by its table: the log, the state or the
     /// map.
     fn take(&mut self, table: &[u8], key: &[u8], value: &[u8]) -> Result<(), StoreError> {
@@ -125,7 +125,7 @@ impl Records {
         if let Some(what) = self.doubt.or(misspelt) {
             return Err(StoreError::Corrupt { what });
         }
-        let Some(Identity { node, .. }) = self.get(IDENTITY)? else {
+        let Some(MetaIdentity { node, .. }) = self.get(IDENTITY)? else {
             let is_used = self.has_log || !self.rows.is_empty();
             return Ok(if is_used { Stored::Damaged(IDENTITY) } else { Stored::Nothing });
         };

@@ -20,12 +20,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     MetaConfig,
-    command::Vote,
-    election::Heard,
+    command::TermVote,
+    election::ElectionTimer,
     network::announcement,
     quorum::decides,
-    raft_control::{Metrics, RaftControl},
-    stall::Stall,
+    raft_control::{MetaRaftMetrics, RaftControl},
+    stall::DiskStallTracker,
 };
 
 /// No node has this id. A vote for it is the lowest of its term, so it stands in no candidate's
@@ -34,18 +34,23 @@ const NOBODY: u64 = 0;
 
 /// Whether this node leads, and no majority has answered it for so long that the others may have
 /// elected another leader.
-pub(super) fn has_expired(metrics: &Metrics, heard: &Heard, config: &MetaConfig) -> bool {
+pub(super) fn has_expired(
+    metrics: &MetaRaftMetrics,
+    election_timer: &ElectionTimer,
+    config: &MetaConfig,
+) -> bool {
     // A new leader has had no answer yet, so its silence counts from its election.
-    let silence =
-        metrics.millis_since_quorum_ack.map_or_else(|| heard.silence(), Duration::from_millis);
+    let silence = metrics
+        .millis_since_quorum_ack
+        .map_or_else(|| election_timer.silence(), Duration::from_millis);
     metrics.state.is_leader() && silence >= Duration::from_millis(2 * config.election_timeout_ms)
 }
 
 /// Checks at every heartbeat whether this leader must step down, until `cancel` fires.
 pub(super) async fn watch(
     control: RaftControl,
-    heard: Arc<Heard>,
-    stall: Arc<Stall>,
+    election_timer: Arc<ElectionTimer>,
+    stall: Arc<DiskStallTracker>,
     cancel: CancellationToken,
 ) {
     let work = async {
@@ -54,9 +59,9 @@ pub(super) async fn watch(
             // While the disk is stalled, Raft's timers stand still, and no vote can be stored.
             if !stall.is_on()
                 && !stall.has_resigned()
-                && has_expired(&control.raft.metrics().borrow(), &heard, &control.config)
+                && has_expired(&control.raft.metrics().borrow(), &election_timer, &control.config)
             {
-                step_down_unless_confirmed(&control, &heard).await;
+                step_down_unless_confirmed(&control, &election_timer).await;
             }
         }
     };
@@ -69,7 +74,7 @@ pub(super) async fn watch(
 
 /// Asks the voters directly, and steps down unless a majority answers. After stepping down, it
 /// returns only when the node may campaign again.
-async fn step_down_unless_confirmed(control: &RaftControl, heard: &Heard) {
+async fn step_down_unless_confirmed(control: &RaftControl, election_timer: &ElectionTimer) {
     let before = control.metrics();
     let configs = before.membership_config.membership().get_joint_config();
     let is_majority = |up: &BTreeSet<u64>| decides(configs, up);
@@ -83,8 +88,8 @@ async fn step_down_unless_confirmed(control: &RaftControl, heard: &Heard) {
          answers"
     );
     // The library has no call for stepping down, but it steps down when it sees a higher term.
-    let higher = Vote::new(before.current_term + 1, NOBODY);
-    heard.isolate(true);
+    let higher = TermVote::new(before.current_term + 1, NOBODY);
+    election_timer.isolate(true);
     control.raft.runtime_config().elect(false);
     // An error means that Raft has stopped, which `Meta::failure` reports.
     let _ = control.raft.append_entries(announcement(higher)).await;
@@ -102,6 +107,6 @@ async fn step_down_unless_confirmed(control: &RaftControl, heard: &Heard) {
             alone_at = Instant::now();
         }
     }
-    heard.isolate(false);
-    control.raft.runtime_config().elect(heard.may_campaign());
+    election_timer.isolate(false);
+    control.raft.runtime_config().elect(election_timer.may_campaign());
 }

@@ -111,8 +111,8 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use command::{Command, Raft};
-use store::Store;
+use command::{LogCommand, MetaRaft};
+use store::MetaStore;
 
 #[doc(hidden)]
 pub use self::{
@@ -172,23 +172,23 @@ pub struct Meta {
     clock: WallClock,
     transport: Arc<dyn RaftTransport>,
     /// Taken out by a shutdown, so that the environment closes.
-    store: Mutex<Option<Store>>,
+    store: Mutex<Option<MetaStore>>,
     /// The newest map, and the latest changes that led to it.
     map_history: Arc<map_history::MapHistory>,
     /// This node's id and its Raft instance, once it has started.
-    raft: OnceCell<(NodeId, Raft)>,
+    raft: OnceCell<(NodeId, MetaRaft)>,
     /// When a leader was last heard from, and whether this node may campaign.
-    heard: Arc<election::Heard>,
+    election_timer: Arc<election::ElectionTimer>,
     /// The protocol versions of the members, which limit the commands that may be proposed.
-    gate: Arc<version_gate::Gate>,
+    gate: Arc<version_gate::VersionGate>,
     /// Whether writes are waiting for a full or failing disk.
-    stall: Arc<stall::Stall>,
+    stall: Arc<stall::DiskStallTracker>,
     /// See [`Meta::has_forgotten`].
     forgotten: AtomicBool,
     /// See [`raft_control::RaftControl`].
     proposals: Arc<RwLock<()>>,
     /// The leader's state for refusing the commands of revoked certificates.
-    appended: authors::Appended,
+    append_lock: authors::AppendLock,
     cancel: CancellationToken,
     tasks: TaskTracker,
     ticks: Ticks,
@@ -209,12 +209,12 @@ impl Meta {
         executor: Executor,
     ) -> Result<Self, MetaError> {
         config.check()?;
-        let store = Store::open(dir, &config, executor)?;
+        let store = MetaStore::open(dir, &config, executor)?;
 
         let map_history = Arc::new(map_history::MapHistory::new(config.delta_bytes as usize));
         // Also publishes the stored map; Raft gets a machine of its own when it starts.
-        let gate = Arc::new(version_gate::Gate::load(&store)?);
-        machine::Machine::open(store.clone(), Arc::clone(&map_history), Arc::clone(&gate))?;
+        let gate = Arc::new(version_gate::VersionGate::load(&store)?);
+        machine::MapStateMachine::open(store.clone(), Arc::clone(&map_history), Arc::clone(&gate))?;
         let stall = Arc::clone(&store.stall);
         let forgotten = AtomicBool::new(store.get(start::FORGOT)?.unwrap_or_default());
 
@@ -225,10 +225,10 @@ impl Meta {
             store: Mutex::new(Some(store)),
             map_history,
             raft: OnceCell::new(),
-            heard: Arc::new(election::Heard::new()),
+            election_timer: Arc::new(election::ElectionTimer::new()),
             gate,
             proposals: Arc::default(),
-            appended: authors::Appended::default(),
+            append_lock: authors::AppendLock::default(),
             cancel: stall.stop.clone(),
             stall,
             forgotten,
@@ -295,7 +295,7 @@ impl Meta {
             change = self.gate.newest(&map, change);
             self.gate.check(&map, &change)?;
         }
-        let command = Command { at_ns, change };
+        let command = LogCommand { at_ns, change };
         self.check_size(&command)?;
 
         if self.stall.is_on() || self.has_resigned() {
@@ -408,7 +408,7 @@ impl Meta {
         // timeout.
         let silence_limit_ms = 2 * self.config.election_timeout_ms;
         if metrics.state != openraft::ServerState::Leader {
-            let silent = self.heard.silence() >= Duration::from_millis(silence_limit_ms);
+            let silent = self.election_timer.silence() >= Duration::from_millis(silence_limit_ms);
             return silent.then_some("the last known leader no longer answers");
         }
         if self.has_resigned() {
@@ -420,15 +420,15 @@ impl Meta {
 
     /// Whether this node has led, or followed a leader, since it has started.
     pub fn has_been_led(&self) -> bool {
-        self.heard.is_led() || self.leads().is_some()
+        self.election_timer.is_led() || self.leads().is_some()
     }
 
     /// Sets whether this node is barred from campaigning. Vote requests are filtered before they
     /// get here.
     pub fn hold_elections(&self, held: bool) {
-        self.heard.hold(held);
+        self.election_timer.hold(held);
         if let Some((_, raft)) = self.raft.get() {
-            raft.runtime_config().elect(self.heard.may_campaign());
+            raft.runtime_config().elect(self.election_timer.may_campaign());
         }
     }
 
@@ -472,7 +472,7 @@ impl Meta {
         let (id, raft) = self.raft.get()?;
         let members = Arc::clone(&raft.metrics().borrow().membership_config);
         let voters = members.membership().get_joint_config().last()?;
-        let votes = zone_advice::Votes {
+        let votes = zone_advice::VoterConfig {
             voters: voters.iter().copied().map(NodeId).collect(),
             leader: *id,
             max_voters: self.config.max_voters as usize,
@@ -557,18 +557,18 @@ impl Meta {
             tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms / 2)).await;
             return Err(MetaError::Disk);
         }
-        serve::serve(raft, &self.heard, op, payload).await
+        serve::serve(raft, &self.election_timer, op, payload).await
     }
 
     fn lease_has_expired(&self) -> bool {
         self.raft.get().is_some_and(|(_, raft)| {
-            lease::has_expired(&raft.metrics().borrow(), &self.heard, &self.config)
+            lease::has_expired(&raft.metrics().borrow(), &self.election_timer, &self.config)
         })
     }
 
     /// The part of `map_size` that the file has taken. LMDB never gives any of it back.
     pub fn file_bytes(&self) -> u64 {
-        self.store().map_or(0, |store| store.resident.get().file_bytes)
+        self.store().map_or(0, |store| store.record_cache.get().file_bytes)
     }
 
     /// This node's id, once Raft has started.
@@ -576,7 +576,7 @@ impl Meta {
         self.raft.get().map(|(node, _)| *node)
     }
 
-    fn check_size(&self, command: &Command) -> Result<(), MetaError> {
+    fn check_size(&self, command: &LogCommand) -> Result<(), MetaError> {
         let limit = match command.change {
             Change::Restore { step: RestoreStep::Finish { .. } } => self.config.finish_bytes(),
             _ => self.config.command_bytes,
@@ -598,12 +598,12 @@ impl Meta {
         Peer { id: NodeId(id), addr: addr.unwrap_or_default().to_owned() }
     }
 
-    fn store(&self) -> Result<Store, MetaError> {
+    fn store(&self) -> Result<MetaStore, MetaError> {
         let store = self.lock_store().clone();
         store.ok_or_else(|| MetaError::Stopped("shut down".to_owned()))
     }
 
-    fn lock_store(&self) -> std::sync::MutexGuard<'_, Option<Store>> {
+    fn lock_store(&self) -> std::sync::MutexGuard<'_, Option<MetaStore>> {
         self.store.locked()
     }
 }

@@ -28,10 +28,10 @@ const DETOUR_DURATION: Duration = Duration::from_secs(10);
 
 /// This node's knowledge of which links between the members work.
 #[derive(Default)]
-pub struct Links(Mutex<State>);
+pub struct Links(Mutex<LinkTable>);
 
 #[derive(Default)]
-struct State {
+struct LinkTable {
     /// The first and the latest sign of each member's present connection to this node.
     incoming: BTreeMap<NodeId, (Instant, Instant)>,
     /// The nodes that each member reaches, by its last report.
@@ -45,7 +45,7 @@ struct State {
     may_relay: bool,
 }
 
-impl State {
+impl LinkTable {
     /// The members that have recently answered an append directly.
     fn followers(&self) -> impl Iterator<Item = NodeId> {
         self.answered.iter().filter(|(_, at)| at.elapsed() < LINK_EXPIRY).map(|(node, _)| *node)

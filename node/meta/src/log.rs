@@ -17,9 +17,9 @@ use openraft::{
 };
 
 use super::{
-    command::{Entry, LogId, StorageError, Types, Vote},
+    command::{LogId, MetaLogEntry, StorageError, TermVote, Types},
     error::StoreError,
-    store::{Store, Tables, seal, unseal},
+    store::{MetaStore, MetaTables, seal, unseal},
 };
 
 /// The key of Raft's vote in the `state` table.
@@ -29,11 +29,11 @@ pub(super) const PURGED: &str = "purged";
 
 /// The log. Clones read the same environment.
 #[derive(Clone)]
-pub(super) struct Log {
-    store: Store,
+pub(super) struct RaftLogStore {
+    store: MetaStore,
     /// Bytes of entries after which a limited read ends.
     read_bytes: usize,
-    /// See [`Log::resigned`].
+    /// See [`RaftLogStore::resigned`].
     resigned: Option<u64>,
 }
 
@@ -45,17 +45,17 @@ fn write_error(error: StoreError) -> StorageError {
     StorageIOError::write_logs(&error).into()
 }
 
-type Range = (Bound<u64>, Bound<u64>);
+type LogIndexRange = (Bound<u64>, Bound<u64>);
 
 /// Reads the entries of `range` until they would exceed `limit` bytes, but at least one. A hole in
 /// the indexes counts as corruption.
 fn entries(
-    store: &Tables,
+    store: &MetaTables,
     txn: &RoTxn<'_>,
-    range: &Range,
+    range: &LogIndexRange,
     limit: usize,
-) -> Result<Vec<Entry>, StoreError> {
-    let mut entries: Vec<Entry> = Vec::new();
+) -> Result<Vec<MetaLogEntry>, StoreError> {
+    let mut entries: Vec<MetaLogEntry> = Vec::new();
     let mut bytes = 0usize;
     for row in store.log.range(txn, range)? {
         let (index, record) = row?;
@@ -63,7 +63,7 @@ fn entries(
         if bytes > limit && !entries.is_empty() {
             break;
         }
-        let entry: Entry = unseal("log entry", record)?;
+        let entry: MetaLogEntry = unseal("log entry", record)?;
         let expected = entries.last().map_or(index, |last| last.log_id.index + 1);
         if index != expected || entry.log_id.index != index {
             return Err(StoreError::Corrupt { what: "log" });
@@ -73,8 +73,8 @@ fn entries(
     Ok(entries)
 }
 
-impl Log {
-    pub(super) fn new(store: Store, read_bytes: usize) -> Self {
+impl RaftLogStore {
+    pub(super) fn new(store: MetaStore, read_bytes: usize) -> Self {
         Self { store, read_bytes, resigned: None }
     }
 
@@ -86,7 +86,11 @@ impl Log {
     }
 
     /// Entries of `range` in order until `limit` bytes are reached; at least one if there is one.
-    async fn read(&self, range: Range, limit: usize) -> Result<Vec<Entry>, StorageError> {
+    async fn read(
+        &self,
+        range: LogIndexRange,
+        limit: usize,
+    ) -> Result<Vec<MetaLogEntry>, StorageError> {
         let read = self.store.look(move |store, txn| entries(store, txn, &range, limit));
         read.await.map_err(read_error)
     }
@@ -95,7 +99,7 @@ impl Log {
     pub(super) fn last(&self) -> Result<LogState<Types>, StoreError> {
         self.store.read(|store, txn| {
             let last_purged_log_id: Option<LogId> = store.get_in(txn, PURGED)?;
-            let last: Option<Entry> = match store.log.last(txn)? {
+            let last: Option<MetaLogEntry> = match store.log.last(txn)? {
                 Some((_, record)) => Some(unseal("log entry", record)?),
                 None => None,
             };
@@ -115,16 +119,16 @@ impl Log {
 
     /// Whether neither an entry nor a vote was ever written.
     pub(super) fn is_pristine(&self) -> Result<bool, StoreError> {
-        let vote: Option<Vote> = self.store.get(VOTE)?;
+        let vote: Option<TermVote> = self.store.get(VOTE)?;
         Ok(vote.is_none() && self.last()?.last_log_id.is_none())
     }
 }
 
-impl RaftLogReader<Types> for Log {
+impl RaftLogReader<Types> for RaftLogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> Result<Vec<MetaLogEntry>, StorageError> {
         self.read((range.start_bound().cloned(), range.end_bound().cloned()), usize::MAX).await
     }
 
@@ -132,12 +136,12 @@ impl RaftLogReader<Types> for Log {
         &mut self,
         start: u64,
         end: u64,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> Result<Vec<MetaLogEntry>, StorageError> {
         self.read((Bound::Included(start), Bound::Excluded(end)), self.read_bytes).await
     }
 }
 
-impl RaftLogStorage<Types> for Log {
+impl RaftLogStorage<Types> for RaftLogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
@@ -148,17 +152,19 @@ impl RaftLogStorage<Types> for Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &TermVote) -> Result<(), StorageError> {
         let vote = *vote;
         let written = self.store.persist(move |store, txn| store.put(txn, VOTE, &vote));
         written.await.map_err(|error| StorageIOError::write_vote(&error).into())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let vote: Option<Vote> =
+    async fn read_vote(&mut self) -> Result<Option<TermVote>, StorageError> {
+        let vote: Option<TermVote> =
             self.store.get(VOTE).map_err(|error| StorageIOError::read_vote(&error))?;
-        let is_won = |vote: &Vote| vote.committed && Some(vote.leader_id.node_id) == self.resigned;
-        Ok(vote.map(|vote| if is_won(&vote) { Vote { committed: false, ..vote } } else { vote }))
+        let is_won =
+            |vote: &TermVote| vote.committed && Some(vote.leader_id.node_id) == self.resigned;
+        Ok(vote
+            .map(|vote| if is_won(&vote) { TermVote { committed: false, ..vote } } else { vote }))
     }
 
     async fn append<I>(
@@ -167,7 +173,7 @@ impl RaftLogStorage<Types> for Log {
         callback: LogFlushed<Types>,
     ) -> Result<(), StorageError>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = MetaLogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let rows: Result<Vec<(u64, Vec<u8>)>, StoreError> = entries

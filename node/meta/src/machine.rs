@@ -20,14 +20,16 @@ use quorate_protocol::{
 use serde::de::DeserializeOwned;
 
 use super::{
-    command::{Applied, Entry, LogId, Membership, SnapshotMeta, StorageError, Types},
+    command::{
+        AppliedEntry, LogId, MetaLogEntry, RaftMembership, SnapshotMeta, StorageError, Types,
+    },
     error::StoreError,
     forced_recovery::{GAPS, Gap},
-    inherited_drains::{self, INHERITED, Inherited},
+    inherited_drains::{self, INHERITED, InheritedDrain},
     map_history::MapHistory,
     rows, state,
-    store::{LEVEL, Store, seal, unseal_part},
-    version_gate::Gate,
+    store::{LEVEL, MetaStore, seal, unseal_part},
+    version_gate::VersionGate,
 };
 
 /// The key in the `state` table of the id of the last applied entry.
@@ -37,30 +39,30 @@ pub(super) const MEMBERSHIP: &str = "membership";
 
 /// The state after the applied entries.
 #[derive(Clone)]
-pub(super) struct View {
+pub(super) struct AppliedState {
     map: Arc<ClusterMap>,
     applied: Option<LogId>,
-    membership: Membership,
+    membership: RaftMembership,
     /// The highest minor version of any command; see [`super::version_gate`].
     level: u16,
     /// Ids that lost nodes may have assigned; see [`super::forced_recovery`].
     gaps: Arc<[Gap]>,
     /// Drains that have passed to new ids; see [`super::inherited_drains`]. Snapshots do not have
     /// them.
-    inherited: Vec<Inherited>,
+    inherited: Vec<InheritedDrain>,
 }
 
 /// The state machine as openraft sees it. It applies entries, stores the result and publishes the
 /// map.
-pub(super) struct Machine {
-    store: Store,
-    view: View,
+pub(super) struct MapStateMachine {
+    store: MetaStore,
+    view: AppliedState,
     map_history: Arc<MapHistory>,
-    gate: Arc<Gate>,
+    gate: Arc<VersionGate>,
 }
 
-impl View {
-    fn load(store: &Store) -> Result<Self, StoreError> {
+impl AppliedState {
+    fn load(store: &MetaStore) -> Result<Self, StoreError> {
         store.read(|store, txn| {
             Ok(Self {
                 map: Arc::new(rows::load(store, txn)?),
@@ -198,14 +200,14 @@ fn next_part<T: DeserializeOwned + Default>(rest: &mut &[u8]) -> Result<T, Store
     Ok(part)
 }
 
-impl Machine {
+impl MapStateMachine {
     /// Loads the stored state and publishes its map.
     pub(super) fn open(
-        store: Store,
+        store: MetaStore,
         map_history: Arc<MapHistory>,
-        gate: Arc<Gate>,
+        gate: Arc<VersionGate>,
     ) -> Result<Self, StoreError> {
-        let view = View::load(&store)?;
+        let view = AppliedState::load(&store)?;
         gate.set_level(view.level);
         map_history.replace(&view.map);
         Ok(Self { store, view, map_history, gate })
@@ -215,7 +217,7 @@ impl Machine {
     /// `None` if it replaces the whole state.
     async fn install(
         &mut self,
-        next: View,
+        next: AppliedState,
         steps: Option<Vec<MapDelta>>,
     ) -> Result<(), StoreError> {
         let steps = Arc::new(steps);
@@ -250,16 +252,16 @@ impl Machine {
     }
 }
 
-impl RaftStateMachine<Types> for Machine {
-    type SnapshotBuilder = View;
+impl RaftStateMachine<Types> for MapStateMachine {
+    type SnapshotBuilder = AppliedState;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, RaftMembership), StorageError> {
         Ok((self.view.applied, self.view.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, StorageError>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<AppliedEntry>, StorageError>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = MetaLogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut next = self.view.clone();
@@ -285,11 +287,11 @@ impl RaftStateMachine<Types> for Machine {
                     outcome
                 }
                 EntryPayload::Membership(membership) => {
-                    next.membership = Membership::new(Some(entry.log_id), membership);
+                    next.membership = RaftMembership::new(Some(entry.log_id), membership);
                     Outcome::Done
                 }
             };
-            applied.push(Applied { index, outcome });
+            applied.push(AppliedEntry { index, outcome });
         }
 
         let installed = self.install(next, Some(steps)).await;
@@ -297,7 +299,7 @@ impl RaftStateMachine<Types> for Machine {
         Ok(applied)
     }
 
-    async fn get_snapshot_builder(&mut self) -> View {
+    async fn get_snapshot_builder(&mut self) -> AppliedState {
         self.view.clone()
     }
 
@@ -312,7 +314,7 @@ impl RaftStateMachine<Types> for Machine {
     ) -> Result<(), StorageError> {
         let (map, level, gaps) = decode_snapshot(&snapshot)
             .map_err(|error| StorageIOError::read_snapshot(Some(meta.signature()), &error))?;
-        let next = View {
+        let next = AppliedState {
             map: Arc::new(map),
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
@@ -337,7 +339,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
-impl RaftSnapshotBuilder<Types> for View {
+impl RaftSnapshotBuilder<Types> for AppliedState {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
         self.snapshot().map_err(|error| StorageIOError::read_snapshot(None, &error).into())
     }

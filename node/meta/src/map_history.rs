@@ -101,22 +101,22 @@ impl News {
 /// The newest map and the steps to it.
 pub(super) struct MapHistory {
     map: watch::Sender<Arc<ClusterMap>>,
-    recent: Mutex<Recent>,
+    recent: Mutex<RecentMaps>,
     /// Bytes of encoded steps that are kept.
     limit: usize,
 }
 
 #[derive(Default)]
-struct Recent {
+struct RecentMaps {
     map: Arc<ClusterMap>,
-    steps: VecDeque<Step>,
+    steps: VecDeque<EncodedDelta>,
     bytes: usize,
     /// The encoded map without its schemas and with them, each cached at its first use.
     whole: [Option<Bytes>; 2],
 }
 
 /// One encoded delta, which leads from the map at the index `from` to the map at `index`.
-struct Step {
+struct EncodedDelta {
     from: MetaIndex,
     index: MetaIndex,
     encoded: Bytes,
@@ -128,7 +128,7 @@ struct Step {
     oldest_watcher: WatcherGeneration,
 }
 
-impl Step {
+impl EncodedDelta {
     fn bytes(&self) -> usize {
         self.encoded.len() + self.without_schemas.as_ref().map_or(0, Bytes::len)
     }
@@ -142,7 +142,7 @@ impl MapHistory {
     pub(super) fn new(limit: usize) -> Self {
         Self {
             map: watch::Sender::new(Arc::default()),
-            recent: Mutex::new(Recent::default()),
+            recent: Mutex::new(RecentMaps::default()),
             limit,
         }
     }
@@ -158,7 +158,7 @@ impl MapHistory {
     /// Publishes a map to which no known steps lead, such as one from the disk or from another
     /// node.
     pub(super) fn replace(&self, map: &Arc<ClusterMap>) {
-        *self.recent.locked() = Recent { map: Arc::clone(map), ..Recent::default() };
+        *self.recent.locked() = RecentMaps { map: Arc::clone(map), ..RecentMaps::default() };
         self.map.send_replace(Arc::clone(map));
     }
 
@@ -201,7 +201,7 @@ impl MapHistory {
     }
 }
 
-impl Recent {
+impl RecentMaps {
     fn extend(&mut self, map: &Arc<ClusterMap>, steps: Vec<MapDelta>, limit: usize) {
         self.map = Arc::clone(map);
 
@@ -221,7 +221,8 @@ impl Recent {
                 encode(&MapUpdate::Delta(MapDelta { changes, ..delta }))
             });
             let encoded = encode(&MapUpdate::Delta(delta));
-            let step = Step { from, index, encoded, without_schemas, regranted, oldest_watcher };
+            let step =
+                EncodedDelta { from, index, encoded, without_schemas, regranted, oldest_watcher };
             self.bytes += step.bytes();
             self.steps.push_back(step);
         }

@@ -30,8 +30,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    command::{Membership, Raft},
-    handover::Handover,
+    command::{MetaRaft, RaftMembership},
+    handover::HandoverOutcome,
     quorum::{decides, majority},
     raft_control::RaftControl,
     zone_spread::{self, VoteSwap},
@@ -45,7 +45,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the leader should do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Step {
+enum MembershipStep {
     /// Finish a half-done change of voters (Raft's joint configuration), so that these are the
     /// voters.
     LeaveJoint(BTreeSet<u64>),
@@ -68,7 +68,7 @@ enum Step {
     Wait,
 }
 
-impl Step {
+impl MembershipStep {
     /// Whether this step changes the voters, and so depends on which members are up.
     const fn changes_voters(&self) -> bool {
         !matches!(self, Self::RemoveLearner(_) | Self::AddLearner(..) | Self::Wait)
@@ -94,7 +94,7 @@ impl Step {
 }
 
 /// The leader's view of how far each follower's log reaches, and of which members are up.
-struct Progress {
+struct ReplicationProgress {
     leader: u64,
     last_index: u64,
     /// The index of the last entry that each follower is known to have.
@@ -106,10 +106,10 @@ struct Progress {
 /// nothing to do. Removals come first, then new learners, then promotions, then swaps.
 fn next_step(
     map: &ClusterMap,
-    membership: &Membership,
-    progress: &Progress,
+    membership: &RaftMembership,
+    progress: &ReplicationProgress,
     max_voters: u32,
-) -> Option<Step> {
+) -> Option<MembershipStep> {
     let configs = membership.membership().get_joint_config();
     if configs.len() > 1 {
         return Some(leave_joint(configs, progress));
@@ -119,7 +119,7 @@ fn next_step(
     let members: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).collect();
     let gone = |node: &&Node| node.state == NodeState::Removed && !voters.contains(&node.id.0);
     if let Some(node) = map.nodes.iter().filter(gone).find(|node| members.contains(&node.id.0)) {
-        return Some(Step::RemoveLearner(node.id.0));
+        return Some(MembershipStep::RemoveLearner(node.id.0));
     }
 
     // Take votes away, first from nodes that are down and last from the leader. A step is skipped
@@ -135,17 +135,17 @@ fn next_step(
             continue;
         }
         return Some(match node.state {
-            _ if id == progress.leader => Step::HandOver,
-            NodeState::Removed => Step::RemoveVoter(id),
-            _ => Step::Demote(id),
+            _ if id == progress.leader => MembershipStep::HandOver,
+            NodeState::Removed => MembershipStep::RemoveVoter(id),
+            _ => MembershipStep::Demote(id),
         });
     }
 
     // The result if no step below applies: look again soon if a voter still has to lose its vote.
     // The last voter keeps its vote until another node has one.
-    let otherwise = (!losing.is_empty() && voters.len() > 1).then_some(Step::Wait);
+    let otherwise = (!losing.is_empty() && voters.len() > 1).then_some(MembershipStep::Wait);
     if let Some(node) = map.active_nodes().find(|n| !members.contains(&n.id.0)) {
-        return Some(Step::AddLearner(node.id.0, node.addr.clone()));
+        return Some(MembershipStep::AddLearner(node.id.0, node.addr.clone()));
     }
 
     // The latest membership entry is no older than the one that added the learner. A learner that
@@ -164,7 +164,7 @@ fn next_step(
     if (voters.len() as u64) < u64::from(max_voters) {
         let next = zone_spread::next_voter(map, &voters, learners().filter(has_caught_up));
         let next = next.filter(|_| majority(&voters, &progress.up));
-        return Some(next.map_or(Step::Wait, |node| Step::Promote(node.id.0)));
+        return Some(next.map_or(MembershipStep::Wait, |node| MembershipStep::Promote(node.id.0)));
     }
 
     // A swap is never urgent, so it does not add a change of voters to a fault.
@@ -175,11 +175,11 @@ fn next_step(
     match zone_spread::better_swap(map, &voters, leader, learners().filter(has_caught_up)) {
         Some(VoteSwap { promoted, demoted }) => {
             let staying = voters.iter().copied().filter(|voter| *voter != demoted);
-            Some(Step::Swap(staying.chain([promoted]).collect()))
+            Some(MembershipStep::Swap(staying.chain([promoted]).collect()))
         }
         None => {
             let running = learners().filter(|node| progress.up.contains(&node.id.0));
-            zone_spread::better_swap(map, &voters, leader, running).map(|_| Step::Wait)
+            zone_spread::better_swap(map, &voters, leader, running).map(|_| MembershipStep::Wait)
         }
     }
 }
@@ -195,7 +195,7 @@ fn possible_voters<'m>(
 /// The learner that gets a vote by the next swap, or by the one that is under way.
 pub(super) fn incoming_voter(
     map: &ClusterMap,
-    membership: &Membership,
+    membership: &RaftMembership,
     leader: u64,
 ) -> Option<NodeId> {
     let incoming = match &membership.membership().get_joint_config()[..] {
@@ -209,7 +209,11 @@ pub(super) fn incoming_voter(
 }
 
 /// The members of the map that do not follow the log yet, or should be voters and are not.
-pub(super) fn unsettled(map: &ClusterMap, membership: &Membership, max_voters: u32) -> Vec<NodeId> {
+pub(super) fn unsettled(
+    map: &ClusterMap,
+    membership: &RaftMembership,
+    max_voters: u32,
+) -> Vec<NodeId> {
     // While the voters change, a node has its vote only if it is among both the old and the new
     // ones.
     let configs = membership.membership().get_joint_config();
@@ -226,14 +230,14 @@ pub(super) fn unsettled(map: &ClusterMap, membership: &Membership, max_voters: u
 
 /// The way out of a joint configuration: on to the new voters, or back to the old ones if only
 /// those have a majority that is up.
-fn leave_joint(configs: &[BTreeSet<u64>], progress: &Progress) -> Step {
+fn leave_joint(configs: &[BTreeSet<u64>], progress: &ReplicationProgress) -> MembershipStep {
     let Some(side) = configs.iter().rev().find(|voters| majority(voters, &progress.up)) else {
-        return Step::Wait;
+        return MembershipStep::Wait;
     };
     if !side.contains(&progress.leader) && decides(configs, &progress.up) {
-        return Step::HandOver;
+        return MembershipStep::HandOver;
     }
-    Step::LeaveJoint(side.clone())
+    MembershipStep::LeaveJoint(side.clone())
 }
 
 /// Why a step failed; it is tried again.
@@ -247,19 +251,26 @@ enum StepError {
     Raft(String),
 }
 
-async fn carry_out(raft: &Raft, step: Step) -> Result<(), StepError> {
+async fn carry_out(raft: &MetaRaft, step: MembershipStep) -> Result<(), StepError> {
     let set = |id: u64| BTreeSet::from([id]);
     // Voters that have left are dropped; learners stay in any case.
-    let retain = matches!(step, Step::Demote(_) | Step::LeaveJoint(_) | Step::Swap(_));
+    let retain = matches!(
+        step,
+        MembershipStep::Demote(_) | MembershipStep::LeaveJoint(_) | MembershipStep::Swap(_)
+    );
     let change = match step {
-        Step::LeaveJoint(voters) | Step::Swap(voters) => ChangeMembers::ReplaceAllVoters(voters),
-        Step::RemoveVoter(id) | Step::Demote(id) => ChangeMembers::RemoveVoters(set(id)),
-        Step::RemoveLearner(id) => ChangeMembers::RemoveNodes(set(id)),
-        Step::AddLearner(id, addr) => {
+        MembershipStep::LeaveJoint(voters) | MembershipStep::Swap(voters) => {
+            ChangeMembers::ReplaceAllVoters(voters)
+        }
+        MembershipStep::RemoveVoter(id) | MembershipStep::Demote(id) => {
+            ChangeMembers::RemoveVoters(set(id))
+        }
+        MembershipStep::RemoveLearner(id) => ChangeMembers::RemoveNodes(set(id)),
+        MembershipStep::AddLearner(id, addr) => {
             ChangeMembers::AddNodes(BTreeMap::from([(id, BasicNode { addr })]))
         }
-        Step::Promote(id) => ChangeMembers::AddVoterIds(set(id)),
-        Step::HandOver | Step::Wait => return Ok(()),
+        MembershipStep::Promote(id) => ChangeMembers::AddVoterIds(set(id)),
+        MembershipStep::HandOver | MembershipStep::Wait => return Ok(()),
     };
     let changed = tokio::time::timeout(STEP_TIMEOUT, raft.change_membership(change, retain));
     match changed.await {
@@ -276,9 +287,9 @@ fn forwards(error: &openraft::error::ClientWriteError<u64, BasicNode>) -> bool {
 }
 
 /// The followers' progress, assuming that every member is up.
-fn progress(metrics: &RaftMetrics<u64, BasicNode>) -> Progress {
+fn progress(metrics: &RaftMetrics<u64, BasicNode>) -> ReplicationProgress {
     let replication = metrics.replication.iter().flatten();
-    Progress {
+    ReplicationProgress {
         leader: metrics.id,
         last_index: metrics.last_log_index.unwrap_or(0),
         matched: replication
@@ -292,16 +303,16 @@ fn progress(metrics: &RaftMetrics<u64, BasicNode>) -> Progress {
 async fn decide(
     control: &RaftControl,
     maps: &watch::Receiver<Arc<ClusterMap>>,
-) -> (Option<Step>, BTreeSet<u64>) {
+) -> (Option<MembershipStep>, BTreeSet<u64>) {
     let now = control.metrics();
     let mut progress = progress(&now);
     // The probe takes time, and a node that was demoted or has left meanwhile must get no vote.
-    let next = |progress: &Progress| {
+    let next = |progress: &ReplicationProgress| {
         let map = Arc::clone(&maps.borrow());
         next_step(&map, &now.membership_config, progress, control.config.max_voters)
     };
     let mut step = next(&progress);
-    if step.as_ref().is_some_and(Step::changes_voters) {
+    if step.as_ref().is_some_and(MembershipStep::changes_voters) {
         progress.up = control.up(|_| false).await;
         step = next(&progress);
     }
@@ -313,24 +324,24 @@ async fn take(
     control: &RaftControl,
     map: &ClusterMap,
     up: &BTreeSet<u64>,
-    step: Step,
+    step: MembershipStep,
 ) -> Result<(), StepError> {
-    if step != Step::HandOver {
+    if step != MembershipStep::HandOver {
         let _proposes = control.proposals.read().await;
         return carry_out(&control.raft, step).await;
     }
     match control.hand_over(map, up).await {
-        Handover::Done => Ok(()),
-        Handover::Failed => Err(StepError::NoSuccessor),
+        HandoverOutcome::Done => Ok(()),
+        HandoverOutcome::Failed => Err(StepError::NoSuccessor),
         // With voters that cannot take over, the leader removes itself.
-        Handover::Impossible => {
+        HandoverOutcome::Impossible => {
             let now = control.metrics();
             let configs = now.membership_config.membership().get_joint_config();
             let left = map.nodes.iter().any(|n| n.id.0 == now.id && n.state == NodeState::Removed);
             let step = match &configs[..] {
-                [_, next] => Step::LeaveJoint(next.clone()),
-                _ if left => Step::RemoveVoter(now.id),
-                _ => Step::Demote(now.id),
+                [_, next] => MembershipStep::LeaveJoint(next.clone()),
+                _ if left => MembershipStep::RemoveVoter(now.id),
+                _ => MembershipStep::Demote(now.id),
             };
             let _proposes = control.proposals.read().await;
             carry_out(&control.raft, step).await
@@ -374,7 +385,7 @@ pub(super) async fn reconcile(
             let now_map = Arc::clone(&map.borrow());
             let what = step.describe(&now_map);
             let result = match step {
-                Step::Wait => None,
+                MembershipStep::Wait => None,
                 step => Some(take(&control, &now_map, &up, step).await),
             };
             Some((what, result))

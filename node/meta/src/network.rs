@@ -5,7 +5,7 @@
 //!
 //! Invariants: each call is one request and one answer, both encoded with postcard. Only an append
 //! with entries may outlive openraft's time to live ([`super::append`]). A peer that cannot be
-//! reached at all gets a [`Pause`]. After any other failure, openraft tries again soon.
+//! reached at all gets a [`PeerBackoff`]. After any other failure, openraft tries again soon.
 
 use std::{collections::BTreeSet, future::Future, pin::Pin, sync::Arc, time::Duration};
 
@@ -27,8 +27,8 @@ use tokio::{sync::watch, task::JoinSet, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    append::{self, Underway},
-    command::{LogId, SnapshotMeta, Types, Vote},
+    append::{self, InFlightAppend},
+    command::{LogId, SnapshotMeta, TermVote, Types},
 };
 
 /// An index that no log reaches. An append that names it as its previous entry always conflicts,
@@ -114,19 +114,19 @@ pub trait RaftTransport: Send + Sync + 'static {
 /// A snapshot on the wire.
 #[derive(Serialize, Deserialize)]
 pub(super) struct SnapshotMessage {
-    pub(super) vote: Vote,
+    pub(super) vote: TermVote,
     pub(super) meta: SnapshotMeta,
     pub(super) data: Bytes,
 }
 
 /// The factory from which openraft gets its connections to peers.
-pub(super) struct Network {
+pub(super) struct RaftConnector {
     transport: Arc<dyn RaftTransport>,
     map: watch::Receiver<Arc<ClusterMap>>,
     append_timeout: Duration,
 }
 
-impl Network {
+impl RaftConnector {
     /// `append_timeout` limits how long an append with entries may be in flight.
     pub(super) fn new(
         transport: Arc<dyn RaftTransport>,
@@ -136,8 +136,8 @@ impl Network {
         Self { transport, map, append_timeout }
     }
 
-    fn way(&self, target: u64, node: &BasicNode) -> Way {
-        Way {
+    fn way(&self, target: u64, node: &BasicNode) -> PeerRoute {
+        PeerRoute {
             transport: Arc::clone(&self.transport),
             map: self.map.clone(),
             target: NodeId(target),
@@ -150,7 +150,7 @@ impl Network {
     /// to find out which peers are up.
     pub(super) async fn tell(
         &self,
-        vote: Vote,
+        vote: TermVote,
         peers: impl IntoIterator<Item = (u64, BasicNode)>,
         limit: Duration,
         enough: impl Fn(&BTreeSet<u64>) -> bool,
@@ -162,7 +162,7 @@ impl Network {
             asked.spawn(async move {
                 // The append continues no log, so a peer that accepts the vote answers with a
                 // conflict.
-                let answer: Result<append::Answer, CallError> = answer.await;
+                let answer: Result<append::AppendResult, CallError> = answer.await;
                 matches!(answer, Ok(Ok(AppendEntriesResponse::Conflict))).then_some(id)
             });
         }
@@ -178,45 +178,46 @@ impl Network {
 }
 
 /// An append that carries a vote and nothing else. It fits no log, so it changes none.
-pub(super) fn announcement(vote: Vote) -> append::Request {
+pub(super) fn announcement(vote: TermVote) -> append::AppendRequest {
     let leader = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
     let prev_log_id = Some(LogId::new(leader, NOWHERE));
-    append::Request { vote, prev_log_id, entries: Vec::new(), leader_commit: None }
+    append::AppendRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None }
 }
 
-impl RaftNetworkFactory<Types> for Network {
-    type Network = Connection;
+impl RaftNetworkFactory<Types> for RaftConnector {
+    type Network = RaftConnection;
 
-    async fn new_client(&mut self, target: u64, node: &BasicNode) -> Connection {
-        let way = self.way(target, node);
-        let pause = Pause { lengths: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), running: None };
-        Connection {
-            way,
+    async fn new_client(&mut self, target: u64, node: &BasicNode) -> RaftConnection {
+        let route = self.way(target, node);
+        let pause =
+            PeerBackoff { lengths: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), running: None };
+        RaftConnection {
+            route,
             append_timeout: self.append_timeout,
-            underway: Underway::default(),
+            in_flight: InFlightAppend::default(),
             pause,
         }
     }
 }
 
 /// The library's connection to one peer.
-pub(super) struct Connection {
-    way: Way,
+pub(super) struct RaftConnection {
+    route: PeerRoute,
     /// How long an append with entries may be in flight.
     append_timeout: Duration,
-    underway: Underway,
-    pause: Pause,
+    in_flight: InFlightAppend,
+    pause: PeerBackoff,
 }
 
 /// Exponential backoff for an unreachable peer. It replaces the library's, which a new connection
 /// cannot end.
-struct Pause {
+struct PeerBackoff {
     lengths: Backoff,
     /// The task that sleeps for the current pause. It ends early if the peer reconnects.
     running: Option<AbortOnDropHandle<()>>,
 }
 
-impl Pause {
+impl PeerBackoff {
     /// Waits for the end of the pause. The library cancels this after each heartbeat, and then
     /// calls again.
     async fn end(&mut self) {
@@ -227,18 +228,19 @@ impl Pause {
     }
 
     /// Begins a pause if a call has found its peer unreachable.
-    fn follow<T>(&mut self, way: &Way, ended: &Result<T, CallError>) {
+    fn follow<T>(&mut self, route: &PeerRoute, ended: &Result<T, CallError>) {
         if !matches!(ended, Err(CallError::Transport(TransportError::Unreachable(_)))) {
             self.lengths.reset();
             return;
         }
-        let over = tokio::time::timeout(self.lengths.step(), way.transport.reconnected(way.target));
+        let over =
+            tokio::time::timeout(self.lengths.step(), route.transport.reconnected(route.target));
         self.running = Some(AbortOnDropHandle::new(tokio::spawn(async { _ = over.await })));
     }
 }
 
 /// The transport and the address by which one peer is reached.
-struct Way {
+struct PeerRoute {
     transport: Arc<dyn RaftTransport>,
     map: watch::Receiver<Arc<ClusterMap>>,
     target: NodeId,
@@ -248,7 +250,7 @@ struct Way {
 
 type RpcError = RPCError<u64, BasicNode, RaftError<u64>>;
 
-impl Way {
+impl PeerRoute {
     /// Sends a request; the answer comes if the future is not dropped.
     fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
@@ -301,20 +303,24 @@ impl From<CallError> for RpcError {
     }
 }
 
-impl RaftNetwork<Types> for Connection {
+impl RaftNetwork<Types> for RaftConnection {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        let Self { way, append_timeout, underway, pause } = self;
+        let Self { route, append_timeout, in_flight, pause } = self;
         pause.end().await;
-        let send = |request: &append::Request| {
-            AbortOnDropHandle::new(tokio::spawn(way.call(RaftOp::Append, request, *append_timeout)))
+        let send = |request: &append::AppendRequest| {
+            AbortOnDropHandle::new(tokio::spawn(route.call(
+                RaftOp::Append,
+                request,
+                *append_timeout,
+            )))
         };
-        let answer = underway.append(rpc, option.hard_ttl(), send).await;
-        pause.follow(way, &answer);
-        Ok(way.remote(answer?)?)
+        let answer = in_flight.append(rpc, option.hard_ttl(), send).await;
+        pause.follow(route, &answer);
+        Ok(route.remote(answer?)?)
     }
 
     async fn vote(
@@ -322,13 +328,13 @@ impl RaftNetwork<Types> for Connection {
         rpc: VoteRequest<u64>,
         option: RPCOption,
     ) -> Result<VoteResponse<u64>, RpcError> {
-        let answer = self.way.call(RaftOp::Vote, &rpc, option.hard_ttl()).await?;
-        Ok(self.way.remote(answer)?)
+        let answer = self.route.call(RaftOp::Vote, &rpc, option.hard_ttl()).await?;
+        Ok(self.route.remote(answer)?)
     }
 
     async fn full_snapshot(
         &mut self,
-        vote: Vote,
+        vote: TermVote,
         snapshot: Snapshot<Types>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
@@ -337,15 +343,15 @@ impl RaftNetwork<Types> for Connection {
             SnapshotMessage { vote, meta: snapshot.meta, data: Bytes::from(*snapshot.snapshot) };
         let call = async {
             self.pause.end().await;
-            self.way.call(RaftOp::Snapshot, &message, option.hard_ttl()).await
+            self.route.call(RaftOp::Snapshot, &message, option.hard_ttl()).await
         };
         let answer = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),
             answer = call => answer,
         };
-        self.pause.follow(&self.way, &answer);
+        self.pause.follow(&self.route, &answer);
         let answer = answer.map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
-        Ok(self.way.remote(answer)?)
+        Ok(self.route.remote(answer)?)
     }
 }

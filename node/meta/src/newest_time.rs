@@ -6,7 +6,7 @@
 
 use openraft::EntryPayload;
 
-use super::{Meta, command::Entry, store::unseal};
+use super::{Meta, command::MetaLogEntry, store::unseal};
 
 impl Meta {
     /// The time of the last command in the log. It is 0 if the node has a map whose commands are
@@ -14,7 +14,7 @@ impl Meta {
     pub fn newest_time(&self) -> Option<u64> {
         let found = self.store().ok()?.read(|tables, txn| {
             for row in tables.log.rev_iter(txn)? {
-                let entry: Entry = unseal("log entry", row?.1)?;
+                let entry: MetaLogEntry = unseal("log entry", row?.1)?;
                 if let EntryPayload::Normal(command) = entry.payload {
                     return Ok(Some(command.at_ns));
                 }

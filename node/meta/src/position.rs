@@ -76,7 +76,7 @@ impl Meta {
     /// acknowledged and published, so this asks the store and the map.
     pub fn durable_end(&self) -> Result<MetaLogEnd, MetaError> {
         let unreadable = || MetaError::Stopped("its log cannot be read".to_owned());
-        let last = self.store()?.resident.get().last.ok_or_else(unreadable)?.map(|id| id.index);
+        let last = self.store()?.record_cache.get().last.ok_or_else(unreadable)?.map(|id| id.index);
         let applied = self.position()?.applied.max(self.map().index.0);
         Ok(MetaLogEnd { last: last.unwrap_or(0).max(applied), applied })
     }

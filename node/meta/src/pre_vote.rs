@@ -15,7 +15,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use quorate_protocol::id::NodeId;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{election::Heard, quorum::decides, raft_control::RaftControl};
+use super::{election::ElectionTimer, quorum::decides, raft_control::RaftControl};
 
 /// How often a follower asks in vain before it campaigns all the same. A round takes a heartbeat or
 /// more.
@@ -23,13 +23,13 @@ const MAX_PRE_VOTE_ROUNDS: u32 = 16;
 
 /// Lets a follower campaign, by clearing its `is_loyal` flag, once a majority misses the leader
 /// too. Runs until it is dropped.
-pub(super) async fn watch(control: RaftControl, heard: Arc<Heard>) {
+pub(super) async fn watch(control: RaftControl, election_timer: Arc<ElectionTimer>) {
     // After this silence a node reports that it has no leader, and no voter campaigns sooner.
     let limit = Duration::from_millis(2 * control.config.election_timeout_ms);
     let mut rounds = 0;
     loop {
-        let left = limit.saturating_sub(heard.silence());
-        if !left.is_zero() || !heard.is_loyal() {
+        let left = limit.saturating_sub(election_timer.silence());
+        if !left.is_zero() || !election_timer.is_loyal() {
             rounds = 0;
             sleep(if left.is_zero() { limit } else { left }).await;
             continue;
@@ -40,8 +40,8 @@ pub(super) async fn watch(control: RaftControl, heard: Arc<Heard>) {
         let may_campaign = rounds > MAX_PRE_VOTE_ROUNDS || is_missed_by_majority(&control).await;
 
         // The leader may have spoken while the others were being asked.
-        if may_campaign && heard.silence() >= limit {
-            heard.set_loyal(&control.raft, false);
+        if may_campaign && election_timer.silence() >= limit {
+            election_timer.set_loyal(&control.raft, false);
         }
         sleep_until(next).await;
     }

@@ -11,15 +11,15 @@ use quorate_protocol::{boxed, change::Change, id::NodeId};
 use tokio::{sync::RwLock, time::Instant};
 
 use super::{
-    Meta, MetaConfig, MetaError, RaftTransport, Ticks, command::Raft, handover, network::Network,
-    quorum, removal_advice,
+    Meta, MetaConfig, MetaError, RaftTransport, Ticks, command::MetaRaft, handover,
+    network::RaftConnector, quorum, removal_advice,
 };
 
 /// A node's handle for controlling its Raft instance.
 pub(super) struct RaftControl {
     pub(super) node: u64,
-    pub(super) raft: Raft,
-    pub(super) network: Network,
+    pub(super) raft: MetaRaft,
+    pub(super) network: RaftConnector,
     pub(super) transport: Arc<dyn RaftTransport>,
     pub(super) config: Arc<MetaConfig>,
     pub(super) ticks: Ticks,
@@ -27,10 +27,10 @@ pub(super) struct RaftControl {
     pub(super) proposals: Arc<RwLock<()>>,
 }
 
-pub(super) type Metrics = RaftMetrics<u64, BasicNode>;
+pub(super) type MetaRaftMetrics = RaftMetrics<u64, BasicNode>;
 
 impl RaftControl {
-    pub(super) fn metrics(&self) -> Metrics {
+    pub(super) fn metrics(&self) -> MetaRaftMetrics {
         self.raft.metrics().borrow().clone()
     }
 
@@ -108,9 +108,9 @@ impl Meta {
         if spared(&up) {
             let ended = control.hand_over(&self.map(), &up).await;
             let outcome = match ended {
-                handover::Handover::Done => "has transferred its leadership",
-                handover::Handover::Failed => "could not transfer its leadership in time",
-                handover::Handover::Impossible => "no other voter can take over",
+                handover::HandoverOutcome::Done => "has transferred its leadership",
+                handover::HandoverOutcome::Failed => "could not transfer its leadership in time",
+                handover::HandoverOutcome::Impossible => "no other voter can take over",
             };
             tracing::info!("the metadata leader is stopping, and {outcome}");
         }
@@ -124,7 +124,7 @@ impl Meta {
     #[boxed]
     pub async fn stand(&self, leader: NodeId, term: u64) -> Result<(), MetaError> {
         let (id, raft) = self.raft.get().ok_or(MetaError::NotStarted)?;
-        if self.stall.is_on() || self.heard.is_held() {
+        if self.stall.is_on() || self.election_timer.is_held() {
             return Err(MetaError::NoLeader);
         }
         self.control(id.0, raft.clone()).stand(leader, term).await
@@ -156,12 +156,12 @@ impl Meta {
         Some(voters.into_iter().map(NodeId).collect())
     }
 
-    pub(super) fn control(&self, node: u64, raft: Raft) -> RaftControl {
+    pub(super) fn control(&self, node: u64, raft: MetaRaft) -> RaftControl {
         RaftControl {
             ticks: self.ticks,
             node,
             raft,
-            network: Network::new(
+            network: RaftConnector::new(
                 Arc::clone(&self.transport),
                 self.watch(),
                 Duration::from_millis(self.config.snapshot_timeout_ms),

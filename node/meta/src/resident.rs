@@ -13,18 +13,18 @@ use quorate_memory::MutexExt;
 use super::{
     command::LogId,
     forced_recovery::{GAPS, Gap},
-    inherited_drains::{INHERITED, Inherited},
-    log::Log,
-    store::Store,
+    inherited_drains::{INHERITED, InheritedDrain},
+    log::RaftLogStore,
+    store::MetaStore,
 };
 
 /// The copies of the records.
 #[derive(Default)]
-pub(super) struct Records {
+pub(super) struct CachedRecords {
     /// The id ranges that forced recoveries have skipped.
     pub(super) gaps: Vec<Gap>,
     /// The drains that have passed to the new ids of nodes.
-    pub(super) inherited: Vec<Inherited>,
+    pub(super) inherited: Vec<InheritedDrain>,
     /// The id of the log's last entry, if it has had one. The outer value is `None` while the log
     /// cannot be read.
     pub(super) last: Option<Option<LogId>>,
@@ -34,28 +34,28 @@ pub(super) struct Records {
 
 /// The current copies, which readers get without a lock.
 #[derive(Default)]
-pub(super) struct Resident {
-    records: ArcSwap<Records>,
+pub(super) struct RecordCache {
+    records: ArcSwap<CachedRecords>,
     /// Serialises the calls of `renew`, so that older records never replace newer ones.
     renewal: Mutex<()>,
 }
 
-impl Resident {
-    pub(super) fn get(&self) -> Arc<Records> {
+impl RecordCache {
+    pub(super) fn get(&self) -> Arc<CachedRecords> {
         self.records.load_full()
     }
 
     /// Reads the records again. This call blocks. Read errors are not reported here, because Raft's
     /// own reads report them.
-    pub(super) fn renew(&self, store: &Store) {
+    pub(super) fn renew(&self, store: &MetaStore) {
         let _turn = self.renewal.locked();
         let old = self.get();
-        self.records.store(Arc::new(Records {
+        self.records.store(Arc::new(CachedRecords {
             gaps: store.get(GAPS).map_or_else(|_| old.gaps.clone(), Option::unwrap_or_default),
             inherited: store
                 .get(INHERITED)
                 .map_or_else(|_| old.inherited.clone(), Option::unwrap_or_default),
-            last: Log::new(store.clone(), 0).last().ok().map(|state| state.last_log_id),
+            last: RaftLogStore::new(store.clone(), 0).last().ok().map(|state| state.last_log_id),
             file_bytes: store.used_bytes().unwrap_or(old.file_bytes),
         }));
     }

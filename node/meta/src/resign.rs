@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use quorate_protocol::{boxed, id::NodeId};
 
-use super::{Meta, handover::Handover};
+use super::{Meta, handover::HandoverOutcome};
 use crate::disk_watch::{DiskWatch, SUSPECT, Times};
 
 /// A slow leader gets this many times `handover_ms`, because its pending proposals and its messages
@@ -31,7 +31,7 @@ impl Meta {
     /// Sets whether this node leaves leadership to the others, and whether it is also *withdrawn*,
     /// which means that it leaves the work on its shards to the other owners.
     pub fn set_resigned(&self, has_resigned: bool, is_withdrawn: bool) {
-        self.heard.resign(has_resigned);
+        self.election_timer.resign(has_resigned);
         self.stall.set_resigned(has_resigned, is_withdrawn);
     }
 
@@ -78,7 +78,7 @@ impl Meta {
     pub fn unconfirmed_for(&self) -> Duration {
         let ms =
             self.raft.get().and_then(|(_, raft)| raft.metrics().borrow().millis_since_quorum_ack);
-        ms.map_or_else(|| self.heard.silence(), Duration::from_millis)
+        ms.map_or_else(|| self.election_timer.silence(), Duration::from_millis)
     }
 
     /// Hands the lead to one of these voters, if this node has it. Returns whether it has seen
@@ -89,7 +89,7 @@ impl Meta {
         let control = self.control(id.0, raft.clone());
         let limit = Duration::from_millis(self.config.handover_ms) * SLOW_HANDOVER_FACTOR;
         let up = successors.iter().map(|node| node.0).collect();
-        control.hand_over_within(&self.map(), &up, limit).await == Handover::Done
+        control.hand_over_within(&self.map(), &up, limit).await == HandoverOutcome::Done
     }
 
     /// Waits until this node knows that a node other than `old` leads.

@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     error::StoreError,
-    store::{Tables, seal, unseal},
+    store::{MetaTables, seal, unseal},
 };
 
 /// The first byte of the head's key. The constants below are the other first bytes in the table
@@ -70,14 +70,14 @@ const MANY_MEASUREMENTS: u8 = 21;
 const FORGETTING: u8 = 22;
 
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct MapHeadRow {
     index: MetaIndex,
     next: NextIds,
 }
 
 /// Writes the rows that these deltas of the map change, and the new head.
 pub(super) fn save(
-    store: &Tables,
+    store: &MetaTables,
     txn: &mut RwTxn<'_>,
     steps: &[MapDelta],
 ) -> Result<(), StoreError> {
@@ -85,13 +85,13 @@ pub(super) fn save(
         write(store, txn, change)?;
     }
     let Some(last) = steps.last() else { return Ok(()) };
-    let head = Head { index: last.index, next: last.next };
+    let head = MapHeadRow { index: last.index, next: last.next };
     Ok(store.map.put(txn, &[HEAD], &seal("map head", &head)?)?)
 }
 
 /// Replaces all rows, whatever they were.
 pub(super) fn replace(
-    store: &Tables,
+    store: &MetaTables,
     txn: &mut RwTxn<'_>,
     new: &ClusterMap,
 ) -> Result<(), StoreError> {
@@ -100,7 +100,7 @@ pub(super) fn replace(
 }
 
 /// The stored map; the empty one in a new environment.
-pub(super) fn load(store: &Tables, txn: &RoTxn<'_>) -> Result<ClusterMap, StoreError> {
+pub(super) fn load(store: &MetaTables, txn: &RoTxn<'_>) -> Result<ClusterMap, StoreError> {
     assemble(store.map.iter(txn)?.map(|entry| entry.map_err(StoreError::from)))
 }
 
@@ -136,7 +136,7 @@ fn add<'r>(
 ) -> Result<(), StoreError> {
     let corrupt = StoreError::Corrupt { what: "map row" };
     if key == [HEAD] {
-        let head: Head = unseal("map head", record)?;
+        let head: MapHeadRow = unseal("map head", record)?;
         map.index = head.index;
         map.next = head.next;
         return Ok(());
@@ -191,7 +191,7 @@ fn key_of(change: &MapChange) -> Option<Vec<u8>> {
     })
 }
 
-fn put(store: &Tables, txn: &mut RwTxn<'_>, row: &MapChange) -> Result<(), StoreError> {
+fn put(store: &MetaTables, txn: &mut RwTxn<'_>, row: &MapChange) -> Result<(), StoreError> {
     // Without a key it is a variant that was added to the protocol and forgotten here.
     let key = key_of(row).ok_or(StoreError::Corrupt { what: "map change" })?;
     Ok(store.map.put(txn, &key, &seal("map row", row)?)?)
@@ -199,7 +199,7 @@ fn put(store: &Tables, txn: &mut RwTxn<'_>, row: &MapChange) -> Result<(), Store
 
 /// Stores one change: a removal deletes rows, a list of fields gets one row for each field, and any
 /// other change is one row.
-fn write(store: &Tables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), StoreError> {
+fn write(store: &MetaTables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), StoreError> {
     match change {
         MapChange::Fields { database, measurement, fields } => {
             for field in fields {
@@ -282,7 +282,7 @@ fn write(store: &Tables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), 
 }
 
 /// Removes all rows whose keys start with `prefix`.
-fn remove(store: &Tables, txn: &mut RwTxn<'_>, prefix: &[u8]) -> Result<(), StoreError> {
+fn remove(store: &MetaTables, txn: &mut RwTxn<'_>, prefix: &[u8]) -> Result<(), StoreError> {
     let keys = store.map.prefix_iter(txn, prefix)?;
     let keys: Vec<Vec<u8>> =
         keys.map(|entry| entry.map(|(key, _)| key.to_vec())).collect::<Result<_, _>>()?;

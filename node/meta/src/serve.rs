@@ -9,16 +9,16 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     MetaError,
-    command::Raft,
-    election::Heard,
+    command::MetaRaft,
+    election::ElectionTimer,
     machine::decode_snapshot,
     network::{RaftOp, SnapshotMessage},
 };
 
 /// Hands a peer's message to Raft and returns the payload of the answer.
 pub(super) async fn serve(
-    raft: &Raft,
-    heard: &Heard,
+    raft: &MetaRaft,
+    election_timer: &ElectionTimer,
     op: RaftOp,
     payload: &[u8],
 ) -> Result<Bytes, MetaError> {
@@ -26,8 +26,8 @@ pub(super) async fn serve(
         RaftOp::Append => {
             let answer = raft.append_entries(decode("append", payload)?).await;
             if !matches!(answer, Err(_) | Ok(AppendEntriesResponse::HigherVote(_))) {
-                heard.follow();
-                heard.set_loyal(raft, true);
+                election_timer.follow();
+                election_timer.set_loyal(raft, true);
             }
             encode(&answer)
         }
@@ -42,9 +42,9 @@ pub(super) async fn serve(
 
             // A large snapshot takes a while to install, and that time must not count as the
             // leader's silence.
-            heard.note();
+            election_timer.note();
             let answer = raft.install_full_snapshot(message.vote, snapshot).await;
-            heard.note();
+            election_timer.note();
             encode(&answer)
         }
     }

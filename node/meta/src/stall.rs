@@ -25,7 +25,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{command::Raft, election::Heard, error::StoreError, store::Store};
+use super::{command::MetaRaft, election::ElectionTimer, error::StoreError, store::MetaStore};
 use crate::lmdb::EnvError;
 
 /// Pause between attempts to write.
@@ -60,7 +60,7 @@ impl DiskStatus {
 
 /// Tracks the calls that wait for the metadata's disk, and whether the node has resigned from
 /// leading.
-pub(super) struct Stall {
+pub(super) struct DiskStallTracker {
     state: watch::Sender<DiskStatus>,
     dir: PathBuf,
     /// The configured reserve of disk space, in bytes.
@@ -74,15 +74,15 @@ pub(super) struct Stall {
 }
 
 /// A guard that counts one call as waiting, until it is dropped.
-pub(super) struct Waiting<'a>(&'a Stall);
+pub(super) struct DiskWaitGuard<'a>(&'a DiskStallTracker);
 
-impl Drop for Waiting<'_> {
+impl Drop for DiskWaitGuard<'_> {
     fn drop(&mut self) {
         self.0.state.send_modify(|state| state.waiting -= 1);
     }
 }
 
-impl Stall {
+impl DiskStallTracker {
     pub(super) fn new(dir: &Path, reserve: u64) -> Self {
         let state = watch::Sender::default();
         let stop = CancellationToken::new();
@@ -100,7 +100,7 @@ impl Stall {
     /// `waiting`, which the caller keeps until its retries end.
     pub(super) async fn wait<'a>(
         &'a self,
-        waiting: &mut Option<Waiting<'a>>,
+        waiting: &mut Option<DiskWaitGuard<'a>>,
         error: &StoreError,
     ) -> Result<(), StoreError> {
         let full = matches!(error, StoreError::Env(EnvError::Full { .. }));
@@ -110,7 +110,7 @@ impl Stall {
             state.full = full;
             state.cause = error.to_string();
         });
-        waiting.get_or_insert_with(|| Waiting(self));
+        waiting.get_or_insert_with(|| DiskWaitGuard(self));
         tokio::select! {
             biased;
             () = self.stop.cancelled() => Err(StoreError::Cancelled),
@@ -209,9 +209,9 @@ pub struct Trouble {
 /// mistake this node's own pause for the leader's silence. Takes the reserve again when there is
 /// room. Runs until `cancel`.
 pub(super) async fn hold(
-    raft: Raft,
-    store: Store,
-    heard: Arc<Heard>,
+    raft: MetaRaft,
+    store: MetaStore,
+    election_timer: Arc<ElectionTimer>,
     grace_period: Duration,
     cancel: CancellationToken,
 ) {
@@ -243,16 +243,16 @@ pub(super) async fn hold(
                 .is_err()
             {
                 if stall.is_on() {
-                    heard.note();
+                    election_timer.note();
                 }
             }
 
             // Resume the timers, but allow campaigns only after the grace period.
-            heard.note();
+            election_timer.note();
             timers.tick(true);
             let begins = stall.until(DiskStatus::is_quiet);
             if timeout(grace_period, begins).await.is_err() {
-                timers.elect(heard.may_campaign());
+                timers.elect(election_timer.may_campaign());
             }
         }
     };

@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{
-    Meta, MetaError, NewNode, StoreError, Ticks, command::Raft, election, inspect, lease, log,
+    Meta, MetaError, NewNode, StoreError, Ticks, command::MetaRaft, election, inspect, lease, log,
     machine, membership, network, pre_vote, stall, stopped,
 };
 
@@ -42,7 +42,7 @@ pub(super) const FORGOT: &str = "forgot";
 
 /// The node that owns this directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Identity {
+pub(super) struct MetaIdentity {
     /// The node.
     pub(super) node: NodeId,
     /// Whether its bootstrap or join was completed. Until then, a start must repeat it.
@@ -56,7 +56,7 @@ impl Meta {
     /// # Errors
     /// [`MetaError::Store`] if it cannot be read.
     pub fn identity(&self) -> Result<Option<NodeId>, MetaError> {
-        let identity: Option<Identity> = self.store()?.get(IDENTITY)?;
+        let identity: Option<MetaIdentity> = self.store()?.get(IDENTITY)?;
         Ok(identity.filter(|id| id.complete).map(|id| id.node))
     }
 
@@ -174,8 +174,8 @@ impl Meta {
     }
 
     /// Starts Raft as `node`, unless it runs already. `complete` is stored in the directory's
-    /// `Identity`.
-    async fn raft_as(&self, node: NodeId, complete: bool) -> Result<&Raft, MetaError> {
+    /// `MetaIdentity`.
+    async fn raft_as(&self, node: NodeId, complete: bool) -> Result<&MetaRaft, MetaError> {
         let start = || self.start_raft(node, complete);
         let (running, raft) = self.raft.get_or_try_init(start).await?;
         if *running != node {
@@ -185,14 +185,18 @@ impl Meta {
     }
 
     /// Claims the directory for `node`, creates the Raft instance, and spawns its background tasks.
-    async fn start_raft(&self, node: NodeId, complete: bool) -> Result<(NodeId, Raft), MetaError> {
+    async fn start_raft(
+        &self,
+        node: NodeId,
+        complete: bool,
+    ) -> Result<(NodeId, MetaRaft), MetaError> {
         if node == NodeId(0) {
             return Err(MetaError::Malformed { what: "node id 0" });
         }
 
         let store = self.store()?;
-        let log = log::Log::new(store.clone(), self.config.append_bytes as usize);
-        match store.get::<Identity>(IDENTITY)? {
+        let log = log::RaftLogStore::new(store.clone(), self.config.append_bytes as usize);
+        match store.get::<MetaIdentity>(IDENTITY)? {
             Some(identity) if identity.node != node => {
                 return Err(MetaError::WrongNode { stored: identity.node, asked: node });
             }
@@ -211,7 +215,7 @@ impl Meta {
 
         // A former leader must be elected again, unless it is the only voter.
         let log = if inspect::votes_alone(&members, node) { log } else { log.resigned(node.0) };
-        let machine = machine::Machine::open(
+        let machine = machine::MapStateMachine::open(
             store.clone(),
             Arc::clone(&self.map_history),
             Arc::clone(&self.gate),
@@ -219,12 +223,12 @@ impl Meta {
 
         let append_timeout = Duration::from_millis(self.config.snapshot_timeout_ms);
         let network =
-            network::Network::new(Arc::clone(&self.transport), self.watch(), append_timeout);
+            network::RaftConnector::new(Arc::clone(&self.transport), self.watch(), append_timeout);
         let config = Arc::new(self.config.raft(node.0));
-        let raft = Raft::new(node.0, config, network, log, machine)
+        let raft = MetaRaft::new(node.0, config, network, log, machine)
             .await
             .map_err(|error| stopped(&error))?;
-        raft.runtime_config().elect(self.heard.may_campaign());
+        raft.runtime_config().elect(self.election_timer.may_campaign());
         self.purge_surplus(&raft, entries).await;
 
         self.tasks.spawn(
@@ -239,7 +243,7 @@ impl Meta {
             stall::hold(
                 raft.clone(),
                 store,
-                Arc::clone(&self.heard),
+                Arc::clone(&self.election_timer),
                 Duration::from_millis(2 * self.config.raft(node.0).election_timeout_max),
                 self.cancel.clone(),
             )
@@ -248,7 +252,7 @@ impl Meta {
         self.tasks.spawn(
             election::watch(
                 raft.clone(),
-                Arc::clone(&self.heard),
+                Arc::clone(&self.election_timer),
                 node.0,
                 Arc::clone(&self.config),
                 self.ticks,
@@ -259,13 +263,14 @@ impl Meta {
         self.tasks.spawn(
             lease::watch(
                 self.control(node.0, raft.clone()),
-                Arc::clone(&self.heard),
+                Arc::clone(&self.election_timer),
                 Arc::clone(&self.stall),
                 self.cancel.clone(),
             )
             .boxed(),
         );
-        let pre_vote = pre_vote::watch(self.control(node.0, raft.clone()), Arc::clone(&self.heard));
+        let pre_vote =
+            pre_vote::watch(self.control(node.0, raft.clone()), Arc::clone(&self.election_timer));
         self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(pre_vote).boxed());
 
         Ok((node, raft))
@@ -274,7 +279,7 @@ impl Meta {
     /// Purges old log entries at startup. The library purges only after a snapshot, which it takes
     /// after a number of entries counted from its start, so the log of a node that restarts often
     /// would otherwise never shrink.
-    async fn purge_surplus(&self, raft: &Raft, entries: RangeInclusive<u64>) {
+    async fn purge_surplus(&self, raft: &MetaRaft, entries: RangeInclusive<u64>) {
         let keep = self.config.log_keep;
         let limit = keep.saturating_add(self.config.snapshot_after);
         if entries.end().saturating_sub(*entries.start()) > limit
@@ -285,7 +290,7 @@ impl Meta {
     }
 
     async fn set_identity(&self, node: NodeId, complete: bool) -> Result<(), MetaError> {
-        let identity = Identity { node, complete };
+        let identity = MetaIdentity { node, complete };
         let store = self.store()?;
         let written =
             store.run(move |store| store.write(|store, txn| store.put(txn, IDENTITY, &identity)));

@@ -47,15 +47,15 @@ pub use self::fill::NearlyFull;
 pub use self::forgetting::may_forget;
 pub use self::groups::placed_owners;
 pub use self::withdraw::{Withdrawn, withdraw};
-use self::{deletions::Rules, replace::Newcomer, tokens::Wanted};
-use super::command::Command;
+use self::{deletions::DeletionRules, replace::ReplacementNode, tokens::TokenRequest};
+use super::command::LogCommand;
 
 /// Applies the command at log position `index` to the map. The map's index becomes `index` even if
 /// the command is refused, so that the node that proposed it can wait for that index. Only
 /// [`Change::Run`] and [`Change::Checkpoint`], which store the lease and progress of a gateway's
 /// background jobs, leave the map's index unchanged.
-pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outcome {
-    let outcome = apply_change(map, index, command).unwrap_or_else(Refusal::into_outcome);
+pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &LogCommand) -> Outcome {
+    let outcome = apply_change(map, index, command).unwrap_or_else(ChangeRefusal::into_outcome);
     if matches!(command.change, Change::Run { .. } | Change::Checkpoint { .. }) {
         return outcome;
     }
@@ -78,13 +78,17 @@ pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outc
 /// shards off a node. Dry runs use this.
 pub fn with_wish(map: &ClusterMap, wish: Wish) -> Result<ClusterMap, (Code, String)> {
     let mut map = map.clone();
-    wishes::wish(&mut map, wish).map_err(|Refusal { code, detail }| (code, detail))?;
+    wishes::wish(&mut map, wish).map_err(|ChangeRefusal { code, detail }| (code, detail))?;
     Ok(map)
 }
 
 /// Dispatches a command to the module that implements its change.
-fn apply_change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome, Refusal> {
-    let Command { at_ns, change } = command;
+fn apply_change(
+    map: &mut ClusterMap,
+    index: u64,
+    command: &LogCommand,
+) -> Result<Outcome, ChangeRefusal> {
+    let LogCommand { at_ns, change } = command;
     if let Change::Bootstrap { cluster, name } = change {
         return bootstrap(map, *cluster, name);
     }
@@ -136,15 +140,16 @@ fn apply_change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<O
         Change::Revoke { client, scope, access } => grants::revoke(map, client, scope, *access),
         Change::ForgetGrants { client } => grants::forget(map, client),
         Change::Replace { old, name, addr, zone, instance } => {
-            let newcomer = Newcomer { name, addr, zone: zone.as_deref(), instance: *instance };
-            replace::replace(map, *old, &newcomer)
+            let replacement =
+                ReplacementNode { name, addr, zone: zone.as_deref(), instance: *instance };
+            replace::replace(map, *old, &replacement)
         }
         Change::Whole { shards, agreed, confirmed } => {
             whole::whole(map, *at_ns, shards, agreed, *confirmed)
         }
         Change::Leave { node } => leave::leave(map, *node),
         Change::CreateToken { name, hash, admin, all, databases } => {
-            let wanted = Wanted { name, hash: *hash, admin: *admin, all: *all, databases };
+            let wanted = TokenRequest { name, hash: *hash, admin: *admin, all: *all, databases };
             tokens::create(map, *at_ns, &wanted)
         }
         Change::GrantToken { name, all, databases } => tokens::grant(map, name, *all, databases),
@@ -159,13 +164,13 @@ fn apply_change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<O
         Change::StayNew => still_new::begin(map),
         Change::Restore { step } => restore::apply(map, index, *at_ns, step),
         Change::Delete { request, version } => {
-            deletions::delete(map, index, *at_ns, request, *version, Rules::First)
+            deletions::delete(map, index, *at_ns, request, *version, DeletionRules::First)
         }
         Change::DeleteShared { request, version } => {
-            deletions::delete(map, index, *at_ns, request, *version, Rules::Shared)
+            deletions::delete(map, index, *at_ns, request, *version, DeletionRules::Shared)
         }
         Change::RestoreSharedDeletions { database, deletions } => {
-            deletions::restore(map, index, *at_ns, *database, deletions, Rules::Shared)
+            deletions::restore(map, index, *at_ns, *database, deletions, DeletionRules::Shared)
                 .map(|()| Outcome::Done)
         }
         Change::SeparateSchemas { database } => schemas::separate(map, index, *at_ns, *database),
@@ -189,11 +194,11 @@ fn apply_change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<O
             definitions::restore(map, index, *at_ns, definitions)
         }
         Change::Run { runner, name, for_ns, progress } => {
-            let request = turn::Request { runner: *runner, name, for_ns: *for_ns };
+            let request = turn::TurnRequest { runner: *runner, name, for_ns: *for_ns };
             turn::run(map, *at_ns, request, progress)
         }
         Change::Checkpoint { runner, name, for_ns, progress, queries, cursors } => {
-            let request = turn::Request { runner: *runner, name, for_ns: *for_ns };
+            let request = turn::TurnRequest { runner: *runner, name, for_ns: *for_ns };
             turn::checkpoint(map, *at_ns, request, progress, queries, cursors.as_deref())
         }
         Change::RestoreQueryStates { states } => turn::restore_states(map, *at_ns, *at_ns, states),
@@ -228,7 +233,11 @@ fn apply_change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<O
 }
 
 /// Gives a new cluster its id and name. Repeating the same command succeeds and changes nothing.
-fn bootstrap(map: &mut ClusterMap, cluster: ClusterId, name: &str) -> Result<Outcome, Refusal> {
+fn bootstrap(
+    map: &mut ClusterMap,
+    cluster: ClusterId,
+    name: &str,
+) -> Result<Outcome, ChangeRefusal> {
     if map.cluster == cluster && map.name == name && cluster != ClusterId(0) {
         return Ok(Outcome::Done);
     }
@@ -244,23 +253,23 @@ fn bootstrap(map: &mut ClusterMap, cluster: ClusterId, name: &str) -> Result<Out
 }
 
 /// The error code and the message with which a change is refused.
-struct Refusal {
+struct ChangeRefusal {
     code: Code,
     detail: String,
 }
 
-impl Refusal {
+impl ChangeRefusal {
     fn into_outcome(self) -> Outcome {
         Outcome::Refused { code: self.code, detail: self.detail }
     }
 }
 
-fn refuse(code: Code, detail: impl Into<String>) -> Refusal {
-    Refusal { code, detail: detail.into() }
+fn refuse(code: Code, detail: impl Into<String>) -> ChangeRefusal {
+    ChangeRefusal { code, detail: detail.into() }
 }
 
 /// Refuses a name unless it consists of 1 to 64 characters from `A-Z a-z 0-9 . _ -`.
-fn check_name(kind: &str, name: &str) -> Result<(), Refusal> {
+fn check_name(kind: &str, name: &str) -> Result<(), ChangeRefusal> {
     if name::is_plain(name) {
         return Ok(());
     }
@@ -270,7 +279,7 @@ fn check_name(kind: &str, name: &str) -> Result<(), Refusal> {
 /// Refuses an invalid name of a database or a policy. Until the cluster has applied
 /// `AllowAllNames`, the stricter rule of [`check_name`] applies, so that replaying an old log gives
 /// the same result as before.
-fn check_database_name(map: &ClusterMap, kind: &str, name: &str) -> Result<(), Refusal> {
+fn check_database_name(map: &ClusterMap, kind: &str, name: &str) -> Result<(), ChangeRefusal> {
     match (map.allows_all_names, name::is_valid(name)) {
         (true, true) => Ok(()),
         (false, true) => check_name(kind, name),

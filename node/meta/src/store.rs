@@ -21,7 +21,7 @@ use heed::{
 use quorate_segment::disk::{Disk, SystemDisk, directory_of};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{MetaConfig, error::StoreError, resident::Resident, stall::Stall};
+use super::{MetaConfig, error::StoreError, resident::RecordCache, stall::DiskStallTracker};
 use crate::{
     disk_watch::{Call, DiskWatch},
     executor::Executor,
@@ -47,26 +47,26 @@ const MAX_READERS: u32 = 126;
 
 /// The open environment.
 #[derive(Clone)]
-pub(super) struct Store {
+pub(super) struct MetaStore {
     env: Arc<Environment<3>>,
     executor: Executor,
     /// Bytes that the file has in reserve for when the disk is full.
     reserve: u64,
     /// Tracks the calls that wait for a full or failing disk.
-    pub(super) stall: Arc<Stall>,
+    pub(super) stall: Arc<DiskStallTracker>,
     pub(super) disk: DiskWatch,
     /// Copies in memory of the records that must be readable without the disk.
-    pub(super) resident: Arc<Resident>,
+    pub(super) record_cache: Arc<RecordCache>,
 }
 
 /// The environment and its tables, on which transactions work.
-pub(super) struct Tables {
+pub(super) struct MetaTables {
     pub(super) log: Database<'static, U64<BE>, Bytes>,
     pub(super) state: Database<'static, Str, Bytes>,
     pub(super) map: Table,
 }
 
-impl Tables {
+impl MetaTables {
     fn of(tables: &[Table; 3]) -> Self {
         let [log, state, map] = tables;
         Self { log: log.remap_key_type(), state: state.remap_key_type(), map: *map }
@@ -109,7 +109,7 @@ pub(super) const fn check_readable(found: u16) -> Result<(), StoreError> {
     }
 }
 
-impl Store {
+impl MetaStore {
     pub(super) fn open(
         dir: &Path,
         config: &MetaConfig,
@@ -122,17 +122,17 @@ impl Store {
         let map = usize::try_from(config.map_size).unwrap_or(usize::MAX);
         let limits = EnvLimits { map_bytes: map, max_map_bytes: map, readers: MAX_READERS };
         let env = Arc::new(Environment::open(dir, limits, TABLES)?);
-        let stall = Arc::new(Stall::new(dir, config.reserve_bytes));
+        let stall = Arc::new(DiskStallTracker::new(dir, config.reserve_bytes));
         let store = Self {
             env,
             executor,
             disk: DiskWatch::default(),
             reserve: config.reserve_bytes,
-            resident: Arc::default(),
+            record_cache: Arc::default(),
             stall,
         };
         store.check_format()?;
-        store.resident.renew(&store);
+        store.record_cache.renew(&store);
         Ok(store)
     }
 
@@ -179,7 +179,7 @@ impl Store {
     /// Errors that waiting cannot fix, and [`StoreError::Cancelled`] if the node stops meanwhile.
     pub(super) async fn persist<T: Send + 'static>(
         &self,
-        work: impl Fn(&Tables, &mut RwTxn<'_>) -> Result<T, StoreError> + Send + Sync + 'static,
+        work: impl Fn(&MetaTables, &mut RwTxn<'_>) -> Result<T, StoreError> + Send + Sync + 'static,
     ) -> Result<T, StoreError> {
         let work = Arc::new(work);
         let mut waiting = None;
@@ -199,7 +199,7 @@ impl Store {
     /// Retries a read until it succeeds, as [`Self::persist`] does for writes.
     pub(super) async fn look<T: Send + 'static>(
         &self,
-        read: impl Fn(&Tables, &RoTxn<'_>) -> Result<T, StoreError> + Copy + Send + 'static,
+        read: impl Fn(&MetaTables, &RoTxn<'_>) -> Result<T, StoreError> + Copy + Send + 'static,
     ) -> Result<T, StoreError> {
         let mut waiting = None;
         loop {
@@ -222,7 +222,7 @@ impl Store {
     /// only its last run counts.
     pub(super) fn write<T>(
         &self,
-        mut work: impl FnMut(&Tables, &mut RwTxn<'_>) -> Result<T, StoreError>,
+        mut work: impl FnMut(&MetaTables, &mut RwTxn<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let failed =
             |error: std::io::Error| EnvError::Sync { path: "meta".into(), source: error.into() };
@@ -233,7 +233,7 @@ impl Store {
         // `own`, and a placeholder aborts the transaction.
         let mut own = None;
         let written = self.env.write(|txn, tables| {
-            work(&Tables::of(tables), txn).map_err(|error| match error {
+            work(&MetaTables::of(tables), txn).map_err(|error| match error {
                 StoreError::Lmdb(error) => error,
                 error => {
                     own = Some(error);
@@ -244,7 +244,7 @@ impl Store {
 
         match written {
             Ok(done) => {
-                self.resident.renew(self);
+                self.record_cache.renew(self);
                 self.take_reserve();
                 Ok(done)
             }
@@ -255,7 +255,7 @@ impl Store {
                 {
                     tracing::debug!(%error, "the metadata environment could not be opened again");
                 }
-                self.resident.renew(self);
+                self.record_cache.renew(self);
                 Err(own.unwrap_or(error.into()))
             }
         }
@@ -264,9 +264,9 @@ impl Store {
     /// Runs `look` on a snapshot.
     pub(super) fn read<T>(
         &self,
-        look: impl FnOnce(&Tables, &RoTxn<'_>) -> Result<T, StoreError>,
+        look: impl FnOnce(&MetaTables, &RoTxn<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        self.env.read(|txn, tables| look(&Tables::of(tables), txn))
+        self.env.read(|txn, tables| look(&MetaTables::of(tables), txn))
     }
 
     /// A record of the `state` database.

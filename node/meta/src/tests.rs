@@ -502,7 +502,7 @@ async fn what_cannot_be_read_is_refused_before_raft_sees_it() {
         }
     }
     let message = network::SnapshotMessage {
-        vote: command::Vote::new_committed(99, 2),
+        vote: command::TermVote::new_committed(99, 2),
         meta: command::SnapshotMeta::default(),
         data: Bytes::from_static(b"not a map"),
     };

@@ -26,7 +26,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    command::Command,
+    command::LogCommand,
     machine::{decode_snapshot, encode_snapshot},
     state,
 };
@@ -355,7 +355,7 @@ fn changes_are_encoded_as_specified() {
 #[test]
 fn no_change_is_forgotten_where_changes_are_applied() {
     for (name, change) in changes() {
-        let outcome = state::apply(&mut map(), 13, &Command { at_ns: 1, change });
+        let outcome = state::apply(&mut map(), 13, &LogCommand { at_ns: 1, change });
         let is_forgotten = matches!(outcome, Outcome::Refused { code: Code::Unsupported, .. });
         assert!(!is_forgotten, "{name} has no arm in `change` of state.rs");
     }
@@ -427,13 +427,13 @@ fn map() -> ClusterMap {
 
 #[test]
 fn commands_and_snapshots_are_encoded_as_specified() {
-    let command = Command {
+    let command = LogCommand {
         at_ns: 1_700_000_000_000_000_000,
         change: Change::RemoveNode { node: NodeId(300) },
     };
     let bytes = vector("command", "command").bytes;
     assert_eq!(postcard::to_allocvec(&command).unwrap(), bytes);
-    assert_eq!(postcard::from_bytes::<Command>(&bytes).unwrap(), command);
+    assert_eq!(postcard::from_bytes::<LogCommand>(&bytes).unwrap(), command);
 
     let bytes = vector("snapshot", "snapshot-empty").bytes;
     assert_eq!(encode_snapshot(&ClusterMap::default(), 0, &[]).unwrap(), bytes);

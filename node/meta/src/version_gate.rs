@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use super::{
     Meta,
     error::{MetaError, StoreError},
-    store::Store,
+    store::MetaStore,
 };
 
 /// The key in the `state` table of the minor version that each node has announced.
@@ -35,7 +35,7 @@ pub(super) const SPOKEN: &str = "spoken";
 
 /// The minor versions that the cluster's members speak.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
+pub(super) struct VersionGate {
     spoken: Mutex<BTreeMap<NodeId, u16>>,
     /// Held while the record is written, so that concurrent writers do not lose each other's
     /// entries.
@@ -46,8 +46,8 @@ pub(super) struct Gate {
     changes: watch::Sender<()>,
 }
 
-impl Gate {
-    pub(super) fn load(store: &Store) -> Result<Self, StoreError> {
+impl VersionGate {
+    pub(super) fn load(store: &MetaStore) -> Result<Self, StoreError> {
         let spoken: Vec<(NodeId, u16)> = store.get(SPOKEN)?.unwrap_or_default();
         let spoken = Mutex::new(spoken.into_iter().collect());
         Ok(Self { spoken, ..Self::default() })
@@ -75,7 +75,7 @@ impl Gate {
     /// Records the minor version that a node speaks, on disk first.
     pub(super) async fn note(
         &self,
-        store: &Store,
+        store: &MetaStore,
         node: NodeId,
         minor: u16,
     ) -> Result<(), StoreError> {
@@ -200,15 +200,15 @@ mod tests {
         ClusterMap { nodes: nodes.collect(), ..ClusterMap::default() }
     }
 
-    fn gate(spoken: &[(u64, u16)]) -> Gate {
+    fn gate(spoken: &[(u64, u16)]) -> VersionGate {
         let spoken = spoken.iter().map(|(id, minor)| (NodeId(*id), *minor)).collect();
-        Gate { spoken: Mutex::new(spoken), ..Gate::default() }
+        VersionGate { spoken: Mutex::new(spoken), ..VersionGate::default() }
     }
 
     #[test]
     fn a_later_change_waits_until_every_member_knows_it() {
         let three = map(&[NodeState::Active, NodeState::NonVoter, NodeState::Active]);
-        let refused = |gate: &Gate| {
+        let refused = |gate: &VersionGate| {
             let error = gate.check_minor(&three, 1, None).unwrap_err();
             (error.code(), error.to_string())
         };
@@ -252,7 +252,7 @@ mod tests {
     fn a_leave_is_counted_as_soon_as_every_member_knows_how() {
         let two = map(&[NodeState::Active, NodeState::Active]);
         let asked = Change::LeaveNode { node: NodeId(2) };
-        let newest = |gate: &Gate| gate.newest(&two, asked.clone());
+        let newest = |gate: &VersionGate| gate.newest(&two, asked.clone());
         assert_eq!(newest(&gate(&[(1, 1), (2, 0)])), asked);
         assert_eq!(newest(&gate(&[(1, 1)])), asked);
         assert_eq!(newest(&gate(&[(1, 1), (2, 1)])), Change::Leave { node: NodeId(2) });

@@ -21,7 +21,7 @@ use quorate_protocol::{
     text::counted,
 };
 
-use super::zone_spread::Zone;
+use super::zone_spread::FailureDomain;
 
 /// The fewest zones, votes or copies among which a majority survives the loss of one.
 const FEWEST_FOR_MAJORITY: usize = 3;
@@ -29,14 +29,14 @@ const FEWEST_FOR_MAJORITY: usize = 3;
 const NAMED_COMMANDS: usize = 8;
 
 /// The voters of the metadata's group, and the rules by which they change.
-pub(super) struct Votes {
+pub(super) struct VoterConfig {
     pub(super) voters: BTreeSet<NodeId>,
     pub(super) leader: NodeId,
     pub(super) max_voters: usize,
 }
 
 /// What the loss of a zone would cost, and what to do about it.
-pub(super) fn zone_risk(map: &ClusterMap, votes: &Votes) -> Option<String> {
+pub(super) fn zone_risk(map: &ClusterMap, votes: &VoterConfig) -> Option<String> {
     let zones: BTreeSet<&str> =
         map.active_nodes().filter_map(|node| node.zone.as_deref()).collect();
     if zones.len() < FEWEST_FOR_MAJORITY {
@@ -50,13 +50,13 @@ pub(super) fn zone_risk(map: &ClusterMap, votes: &Votes) -> Option<String> {
 }
 
 /// A number of nodes in each zone.
-struct ZoneCounts<'m>(BTreeMap<Zone<'m>, usize>);
+struct ZoneCounts<'m>(BTreeMap<FailureDomain<'m>, usize>);
 
 impl<'m> ZoneCounts<'m> {
     fn of(nodes: impl IntoIterator<Item = &'m Node>) -> Self {
         let mut counts = BTreeMap::new();
         for node in nodes {
-            *counts.entry(Zone::of(node)).or_default() += 1;
+            *counts.entry(FailureDomain::of(node)).or_default() += 1;
         }
         Self(counts)
     }
@@ -66,7 +66,7 @@ impl<'m> ZoneCounts<'m> {
     }
 
     fn in_zone_of(&self, node: &'m Node) -> usize {
-        self.0.get(&Zone::of(node)).copied().unwrap_or(0)
+        self.0.get(&FailureDomain::of(node)).copied().unwrap_or(0)
     }
 
     /// The most even choice of up to `wanted` of these nodes, which takes one from each zone in
@@ -86,7 +86,7 @@ impl<'m> ZoneCounts<'m> {
     fn decisive_zone(&self) -> Option<(&'m str, usize)> {
         let total = self.total();
         self.0.iter().find_map(|(zone, count)| match zone {
-            Zone::Named(name) if 2 * count >= total => Some((*name, *count)),
+            FailureDomain::Named(name) if 2 * count >= total => Some((*name, *count)),
             _ => None,
         })
     }
@@ -98,7 +98,7 @@ impl<'m> ZoneCounts<'m> {
     }
 }
 
-impl Votes {
+impl VoterConfig {
     /// The votes in each zone after the leader has made all its changes, if these nodes may vote.
     fn settled<'m>(&self, eligible: &[&'m Node]) -> ZoneCounts<'m> {
         // The leader takes no vote away because `max_voters` was lowered.
@@ -112,7 +112,7 @@ fn may_vote(node: &Node) -> bool {
 }
 
 /// Says which zone has too many votes, if promotions and demotions can change that.
-fn majority_risk(map: &ClusterMap, votes: &Votes) -> Option<String> {
+fn majority_risk(map: &ClusterMap, votes: &VoterConfig) -> Option<String> {
     let eligible: Vec<&Node> = map.active_nodes().filter(|node| may_vote(node)).collect();
     let settled = votes.settled(&eligible);
     let (zone, count) = settled.decisive_zone()?;
@@ -143,7 +143,7 @@ fn majority_risk(map: &ClusterMap, votes: &Votes) -> Option<String> {
 /// if no choice of nodes does.
 fn safe_electorate<'m>(
     map: &'m ClusterMap,
-    votes: &Votes,
+    votes: &VoterConfig,
     mut eligible: Vec<&'m Node>,
 ) -> Option<Vec<&'m Node>> {
     let mut demoted: Vec<&Node> =

@@ -14,12 +14,12 @@ use quorate_protocol::{
 
 /// The failure domain of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Zone<'m> {
+pub(super) enum FailureDomain<'m> {
     Named(&'m str),
     OfOneNode(NodeId),
 }
 
-impl<'m> Zone<'m> {
+impl<'m> FailureDomain<'m> {
     pub(super) fn of(node: &'m Node) -> Self {
         node.zone.as_deref().map_or(Self::OfOneNode(node.id), Self::Named)
     }
@@ -35,7 +35,7 @@ pub(super) struct VoteSwap {
 /// The number of voters in the zone of a node.
 fn votes_in_zone(map: &ClusterMap, voters: &BTreeSet<u64>, node: &Node) -> usize {
     let known = voters.iter().filter_map(|id| map.node(NodeId(*id)));
-    known.filter(|voter| Zone::of(voter) == Zone::of(node)).count()
+    known.filter(|voter| FailureDomain::of(voter) == FailureDomain::of(node)).count()
 }
 
 /// The learner whose zone has the fewest voters. Among equals, it is the first.

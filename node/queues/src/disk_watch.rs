@@ -31,7 +31,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use self::threads::{Activity, Thread};
+use self::threads::{ThreadActivity, ThreadProcDir};
 pub use self::{precondition::Precondition, simulation::DiskFault};
 use crate::executor::{Executor, Stopped};
 
@@ -90,11 +90,11 @@ pub struct Times {
 
 /// The watch of one node's disk. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct DiskWatch(Arc<Shared>);
+pub struct DiskWatch(Arc<DiskWatchShared>);
 
 #[derive(Debug, Default)]
-struct Shared {
-    state: Mutex<State>,
+struct DiskWatchShared {
+    state: Mutex<DiskCallTable>,
     /// Wakes `DiskWatch::run` when a call begins while it sleeps.
     begun: Notify,
     /// Wakes the simulated calls that wait because of a fault.
@@ -103,10 +103,10 @@ struct Shared {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct DiskCallTable {
     /// The running calls by kind and number. Numbers grow, so the oldest call of a kind comes
     /// first.
-    running: BTreeMap<(Call, u64), Entry>,
+    running: BTreeMap<(Call, u64), RunningDiskCall>,
     /// The number of the newest call.
     next: u64,
     /// Whether `DiskWatch::run` is polling, or has been woken to do so.
@@ -118,13 +118,13 @@ struct State {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct RunningDiskCall {
     began: Instant,
     /// For how long the call has not advanced.
     waited: Duration,
     /// The thread of a call that also computes.
-    thread: Option<Thread>,
-    /// The thread's progress counter at the last poll (see `Thread::inspect`).
+    thread: Option<ThreadProcDir>,
+    /// The thread's progress counter at the last poll (see `ThreadProcDir::inspect`).
     progress: Option<u64>,
     /// The call waits for another thread, and not for the disk itself.
     is_behind: bool,
@@ -159,10 +159,10 @@ impl DiskWatch {
     /// Registers a call. Reads and bulk work must stay on the calling thread, because they age only
     /// while that thread sleeps.
     pub fn begin(&self, call: Call) -> Running<'_> {
-        self.begin_on(call, matches!(call, Call::Read | Call::Bulk).then(Thread::current))
+        self.begin_on(call, matches!(call, Call::Read | Call::Bulk).then(ThreadProcDir::current))
     }
 
-    fn begin_on(&self, call: Call, thread: Option<Thread>) -> Running<'_> {
+    fn begin_on(&self, call: Call, thread: Option<ThreadProcDir>) -> Running<'_> {
         let mut state = self.0.state.locked();
         state.next += 1;
         let key = (call, state.next);
@@ -170,10 +170,11 @@ impl DiskWatch {
         Running { watch: self, key }
     }
 
-    fn insert(&self, state: &mut State, key: (Call, u64), thread: Option<Thread>) {
+    fn insert(&self, state: &mut DiskCallTable, key: (Call, u64), thread: Option<ThreadProcDir>) {
         let began = Instant::now();
         let is_behind = key.0 == Call::BehindFold;
-        let entry = Entry { began, waited: Duration::ZERO, thread, progress: None, is_behind };
+        let entry =
+            RunningDiskCall { began, waited: Duration::ZERO, thread, progress: None, is_behind };
         state.running.entry(key).or_insert(entry);
         if !std::mem::replace(&mut state.is_looking, true) {
             self.0.begun.notify_one();
@@ -259,7 +260,7 @@ impl DiskWatch {
     /// Ages the calls that have not advanced in the time that has `passed`. Returns whether any
     /// call runs.
     fn look(&self, passed: Duration) -> bool {
-        let step = |entry: &Entry| passed.min(LONGEST_STEP).min(entry.began.elapsed());
+        let step = |entry: &RunningDiskCall| passed.min(LONGEST_STEP).min(entry.began.elapsed());
 
         // Calls that also compute are judged by their threads. Collect those first, so that `/proc`
         // is read without the lock.
@@ -280,10 +281,10 @@ impl DiskWatch {
             let Some(entry) = state.running.get_mut(&key) else { continue };
             let has_advanced =
                 entry.progress.replace(progress).is_some_and(|previous| previous != progress);
-            let is_behind = activity == Activity::WaitsForThread;
+            let is_behind = activity == ThreadActivity::WaitsForThread;
             if has_advanced || std::mem::replace(&mut entry.is_behind, is_behind) != is_behind {
                 entry.waited = Duration::ZERO;
-            } else if activity != Activity::Runnable {
+            } else if activity != ThreadActivity::Runnable {
                 entry.waited += step(entry);
             }
         }

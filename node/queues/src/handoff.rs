@@ -59,9 +59,9 @@ use quorate_protocol::{
 use tokio::sync::watch;
 
 use self::{
-    log::{HandoffLog, Item, Outcome, Shared},
-    queue::Queue,
-    reading::Want,
+    log::{HandoffLog, HandoffOutcome, HandoffRequest, SharedQueues},
+    queue::HintQueue,
+    reading::HandOutLimits,
 };
 use crate::{
     disk::Disk,
@@ -96,7 +96,7 @@ pub use stopped::Stopped;
 #[derive(Debug)]
 pub struct Handoff {
     committer: Committer<HandoffLog>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedQueues>,
     directory: PathBuf,
     disk: Arc<dyn Disk>,
     executor: Executor,
@@ -131,7 +131,7 @@ impl Handoff {
         executor: Executor,
         losses: Losses,
     ) -> Result<(Self, OpenReport), HandoffError> {
-        let shared = Arc::new(Shared::new());
+        let shared = Arc::new(SharedQueues::new());
         let limits = Limits { group_bytes: config.group_bytes, queue_bytes: config.queue_bytes };
         let mut log = HandoffLog {
             config: config.clone(),
@@ -197,7 +197,8 @@ impl Handoff {
         if bytes > limit {
             return Err(HandoffError::TooLarge { bytes, limit });
         }
-        let item = Item::Append { target, shard, batch, any_ack, now_ns, is_moved: false };
+        let item =
+            HandoffRequest::Append { target, shard, batch, any_ack, now_ns, is_moved: false };
         match self.committer.submit_unless(item, bytes, unwanted).await {
             Ok(output) => output.map(|outcome| outcome.sequence),
             Err(TrySubmitError::Full) => Err(HandoffError::Unwanted),
@@ -217,7 +218,7 @@ impl Handoff {
         target: NodeId,
         hint: &HintRecord,
     ) -> Result<(), HandoffError> {
-        let item = Item::Append {
+        let item = HandoffRequest::Append {
             target,
             shard: hint.shard,
             batch: hint.bytes.clone(),
@@ -244,25 +245,25 @@ impl Handoff {
         let Some(queue) = self.shared.queue(target) else {
             return Ok(Vec::new());
         };
-        self.hand_out(queue, Want { max_records, max_bytes, before: None }).await
+        self.hand_out(queue, HandOutLimits { max_records, max_bytes, before: None }).await
     }
 
     /// Reads the next hints of a queue, and has the committer quarantine the unreadable ones that
     /// were found.
     async fn hand_out(
         &self,
-        queue: Arc<Queue>,
-        want: Want,
+        queue: Arc<HintQueue>,
+        limits: HandOutLimits,
     ) -> Result<Vec<HintRecord>, HandoffError> {
         let disk = Arc::clone(&self.disk);
         let reader = Arc::clone(&queue);
         let records = self
             .executor
-            .run(move || reader.hand_out(&*disk, want))
+            .run(move || reader.hand_out(&*disk, limits))
             .await
             .map_err(io::Error::from)??;
         if !queue.state().lost.is_empty()
-            && let Err(error) = self.submit(Item::Lost { target: queue.target }, 0).await
+            && let Err(error) = self.submit(HandoffRequest::Lost { target: queue.target }, 0).await
         {
             // The lost hints stay noted, and the next call tries again.
             tracing::warn!(%error, target_node = %queue.target, "cannot quarantine damaged hints; will retry");
@@ -342,10 +343,14 @@ impl Handoff {
         if ends.is_empty() {
             return Ok(());
         }
-        self.submit(Item::Complete { target, ends }, 0).await.map(drop)
+        self.submit(HandoffRequest::Complete { target, ends }, 0).await.map(drop)
     }
 
-    async fn submit(&self, item: Item, bytes: usize) -> Result<Outcome, HandoffError> {
+    async fn submit(
+        &self,
+        item: HandoffRequest,
+        bytes: usize,
+    ) -> Result<HandoffOutcome, HandoffError> {
         self.committer.submit(item, bytes).await.map_err(unanswered)?
     }
 
@@ -378,7 +383,7 @@ impl Handoff {
     #[doc(hidden)]
     #[must_use]
     pub fn next_sequences(&self) -> Vec<(NodeId, Sequence)> {
-        let next = |queue: &Arc<Queue>| (queue.target, Sequence(queue.state().accounts.next()));
+        let next = |queue: &Arc<HintQueue>| (queue.target, Sequence(queue.state().accounts.next()));
         self.shared.all().iter().map(next).collect()
     }
 

@@ -39,10 +39,10 @@ use crate::disk::Disk;
 use crate::executor::Executor;
 use crate::poison::Poison;
 use crate::segment::commit::{Committer, Limits, SubmitError, TrySubmitError};
-use batch_checksum::Seed;
-use bounds::Bounds;
-use log::{Item, JournalLog};
-use spare::{Spares, Surplus};
+use batch_checksum::ChecksumSeed;
+use bounds::JournalBounds;
+use log::{JournalLog, JournalRequest};
+use spare::{SpareSegments, SurplusSegments};
 
 pub use bounds::BoundsFile;
 pub use config::{JournalConfig, JournalHome};
@@ -159,13 +159,13 @@ pub struct Journal {
     busy_retry_ms: u32,
     /// The checksum seed of the active segment, so that each appending task can compute its own
     /// checksum.
-    checksum_seed: Arc<Seed>,
+    checksum_seed: Arc<ChecksumSeed>,
     durability: Durability,
     /// Wakes [`Self::keep_synced`] when a record was acknowledged without a sync.
     sync_wanted: Arc<Notify>,
     /// The segment files that wait to be deleted, because their records are stored elsewhere and
     /// there are enough spare files.
-    surplus_segments: Surplus,
+    surplus_segments: SurplusSegments,
     disk: Arc<dyn Disk>,
     executor: Executor,
 }
@@ -210,13 +210,13 @@ impl Journal {
         let path = home.directory.clone();
         let busy_retry_ms = config.busy_retry_ms;
         let durability = home.durability;
-        let checksum_seed = Arc::new(Seed::default());
+        let checksum_seed = Arc::new(ChecksumSeed::default());
         let sync_wanted = Arc::new(Notify::new());
-        let surplus_segments = Surplus::default();
+        let surplus_segments = SurplusSegments::default();
         let journal_disk = Arc::clone(&disk);
 
         let mut log = JournalLog {
-            spares: Spares::new(config.spare_segments, surplus_segments.clone()),
+            spares: SpareSegments::new(config.spare_segments, surplus_segments.clone()),
             config,
             home,
             disk,
@@ -228,7 +228,7 @@ impl Journal {
             next_sequence: 1,
             next_number: 1,
             seed: Arc::clone(&checksum_seed),
-            bounds: Bounds::default(),
+            bounds: JournalBounds::default(),
             bounds_file,
             unsynced: 0,
             sync_wanted: Arc::clone(&sync_wanted),
@@ -296,7 +296,7 @@ impl Journal {
         }
         self.poison.check()?;
         let checksum = self.checksum_seed.checksum(&batch);
-        let item = Item::Append { shard, batch, checksum, durable };
+        let item = JournalRequest::Append { shard, batch, checksum, durable };
         match self.committer.try_submit(item, bytes).await {
             Err(TrySubmitError::Full) => {
                 Err(JournalError::Busy { retry_after_ms: self.busy_retry_ms })
@@ -313,7 +313,7 @@ impl Journal {
     /// [`JournalError::Closed`] after [`close`](Self::close).
     #[boxed]
     pub async fn release(&self, upto: Sequence) -> Result<(), JournalError> {
-        self.flatten_result(self.committer.submit(Item::Release(upto), 0).await)?;
+        self.flatten_result(self.committer.submit(JournalRequest::Release(upto), 0).await)?;
         if !self.surplus_segments.is_empty() {
             let surplus = self.surplus_segments.clone();
             let disk = Arc::clone(&self.disk);
@@ -331,7 +331,7 @@ impl Journal {
     /// [`JournalError::Closed`] after [`close`](Self::close).
     #[boxed]
     pub async fn trim(&self, upto: Sequence) -> Result<(), JournalError> {
-        self.flatten_result(self.committer.submit(Item::Trim(upto), 0).await).map(drop)
+        self.flatten_result(self.committer.submit(JournalRequest::Trim(upto), 0).await).map(drop)
     }
 
     /// Runs the background sync that [`Durability::Interval`] depends on: records that were
@@ -345,7 +345,7 @@ impl Journal {
         loop {
             self.sync_wanted.notified().await;
             sleep(interval).await;
-            let synced = self.flatten_result(self.committer.submit(Item::Sync, 0).await);
+            let synced = self.flatten_result(self.committer.submit(JournalRequest::Sync, 0).await);
             if synced.is_err() || self.poison.is_set() {
                 return;
             }

@@ -2,9 +2,9 @@
 //! code of the repository.
 //!
 //! Invariants: write transactions run only with default flags, so that every commit is synced (no
-//! writable map, no `NO_SYNC`). A `Claim` keeps a process from opening a path twice. The map is
-//! resized only while this process has no transaction, because every transaction holds a shared
-//! lock in [`Environment`]. If a map cannot grow, the environment is closed, and the next
+//! writable map, no `NO_SYNC`). An `EnvPathClaim` keeps a process from opening a path twice. The
+//! map is resized only while this process has no transaction, because every transaction holds a
+//! shared lock in [`Environment`]. If a map cannot grow, the environment is closed, and the next
 //! transaction opens it again. LMDB maps only files that have passed an [`Audit`]. An environment
 //! that is open for reading only has no lock file, so it is closed and opened again, without any
 //! transaction, before a write.
@@ -31,7 +31,7 @@ use heed::{
 use quorate_memory::ignore_poison;
 
 pub use self::error::EnvError;
-use self::lock::{Claim, SHARED_MEMORY};
+use self::lock::{EnvPathClaim, SHARED_MEMORY};
 pub use self::{
     audit::{Audit, last_commits},
     files::{is_uninitialized, read_through},
@@ -65,7 +65,8 @@ pub enum ReadOnly<T> {
 }
 
 /// The body of a write transaction.
-type Change<'a, const N: usize> = dyn FnMut(&mut RwTxn<'_>, &[Table; N]) -> heed::Result<()> + 'a;
+type WriteTxnBody<'a, const N: usize> =
+    dyn FnMut(&mut RwTxn<'_>, &[Table; N]) -> heed::Result<()> + 'a;
 
 /// Why a write transaction failed.
 enum WriteFailure {
@@ -76,18 +77,18 @@ enum WriteFailure {
 }
 
 /// An open LMDB environment and its tables.
-struct Opened<const N: usize> {
+struct OpenEnv<const N: usize> {
     env: Env<WithoutTls>,
     tables: [Table; N],
     /// This field comes last, so that it is dropped after the environment is closed.
-    _claim: Claim,
+    _claim: EnvPathClaim,
 }
 
 /// An open environment with `N` tables, whose map grows on demand.
 pub struct Environment<const N: usize> {
     /// Every transaction holds this lock shared, and a resize holds it exclusively. It is `None`
     /// after a failed resize, because LMDB's pointers are then invalid.
-    opened: RwLock<Option<Opened<N>>>,
+    opened: RwLock<Option<OpenEnv<N>>>,
     /// Long reads hold this lock shared, and a thread that wants `opened` exclusively takes it
     /// first. A thread that waits for `opened` itself holds up all new transactions, so it must not
     /// do that for as long as an audit takes.
@@ -105,11 +106,11 @@ pub struct Environment<const N: usize> {
     mapped: AtomicUsize,
 }
 
-impl<const N: usize> Opened<N> {
+impl<const N: usize> OpenEnv<N> {
     fn open(path: &Path, limits: EnvLimits, names: [&str; N]) -> Result<Self, EnvError> {
         let wrap = |source| open_error(path, source);
         let dbs = u32::try_from(N).unwrap_or(u32::MAX);
-        let claim = Claim::take(path).map_err(wrap)?;
+        let claim = EnvPathClaim::take(path).map_err(wrap)?;
         let is_new = files::create_data(path, write_meta_pages).map_err(wrap)?;
 
         let mut map = round_up(limits.map_bytes);
@@ -144,7 +145,7 @@ impl<const N: usize> Opened<N> {
 
     fn open_read_only(path: &Path, names: [&str; N]) -> Result<ReadOnly<Self>, EnvError> {
         let wrap = |source| open_error(path, source);
-        let claim = Claim::take(path).map_err(wrap)?;
+        let claim = EnvPathClaim::take(path).map_err(wrap)?;
         let file = path.join(files::DATA).metadata().map_err(|e| wrap(e.into()))?;
         let map = round_up(usize::try_from(file.len()).unwrap_or(usize::MAX));
         let mut options = EnvOpenOptions::new().read_txn_without_tls();
@@ -190,7 +191,7 @@ pub fn open(path: &Path, map: usize, dbs: u32, readers: u32) -> heed::Result<Env
     options.map_size(map).max_dbs(dbs).max_readers(readers);
     // SAFETY: a map is undefined behaviour only if something other than LMDB writes to the file
     // while it is open. The file lies in the node's data directory, which one node locks for
-    // itself, and a `Claim` or heed refuses a second opening in this process.
+    // itself, and an `EnvPathClaim` or heed refuses a second opening in this process.
     unsafe { options.open(path) }
 }
 
@@ -255,7 +256,7 @@ impl<const N: usize> Environment<N> {
         limits: EnvLimits,
         names: [&'static str; N],
     ) -> Result<Self, EnvError> {
-        let opened = Opened::open(path, limits, names)?;
+        let opened = OpenEnv::open(path, limits, names)?;
         Ok(Self { is_writable: true.into(), ..Self::of(opened, path, limits, names) })
     }
 
@@ -267,13 +268,13 @@ impl<const N: usize> Environment<N> {
         limits: EnvLimits,
         names: [&'static str; N],
     ) -> Result<Self, EnvError> {
-        match Opened::open_read_only(path, names)? {
+        match OpenEnv::open_read_only(path, names)? {
             ReadOnly::Whole(opened) => Ok(Self::of(opened, path, limits, names)),
             ReadOnly::Unwritten | ReadOnly::Incomplete => Self::open_audited(path, limits, names),
         }
     }
 
-    fn of(opened: Opened<N>, path: &Path, limits: EnvLimits, names: [&'static str; N]) -> Self {
+    fn of(opened: OpenEnv<N>, path: &Path, limits: EnvLimits, names: [&'static str; N]) -> Self {
         let mapped = opened.env.info().map_size.into();
         let opened = RwLock::new(Some(opened));
         let reserved = AtomicU64::new(0);
@@ -305,18 +306,18 @@ impl<const N: usize> Environment<N> {
         if !self.is_writable() {
             // Close it first, because a path cannot be open twice.
             *exclusive = None;
-            let opened = exclusive.insert(Opened::open(&self.path, self.limits, self.names)?);
+            let opened = exclusive.insert(OpenEnv::open(&self.path, self.limits, self.names)?);
             self.mapped.store(opened.env.info().map_size, Ordering::Relaxed);
             self.is_writable.store(true, Ordering::Release);
         }
         Ok(())
     }
 
-    fn open_again(&self) -> Result<Opened<N>, EnvError> {
+    fn open_again(&self) -> Result<OpenEnv<N>, EnvError> {
         if self.is_writable() {
-            return Opened::open(&self.path, self.limits, self.names);
+            return OpenEnv::open(&self.path, self.limits, self.names);
         }
-        match Opened::open_read_only(&self.path, self.names)? {
+        match OpenEnv::open_read_only(&self.path, self.names)? {
             ReadOnly::Whole(opened) => Ok(opened),
             _ => Err(open_error(&self.path, MdbError::Corrupted.into())),
         }
@@ -334,7 +335,10 @@ impl<const N: usize> Environment<N> {
 
     /// Runs `work` while the map cannot be resized. It opens the environment first if that is
     /// closed.
-    fn with<T>(&self, work: impl FnOnce(&Opened<N>) -> Result<T, EnvError>) -> Result<T, EnvError> {
+    fn with<T>(
+        &self,
+        work: impl FnOnce(&OpenEnv<N>) -> Result<T, EnvError>,
+    ) -> Result<T, EnvError> {
         loop {
             let opened = ignore_poison(self.opened.read());
             if let Some(opened) = &*opened {
@@ -351,7 +355,7 @@ impl<const N: usize> Environment<N> {
     }
 
     /// Waits until no transaction runs, and keeps new ones out while the guard lives.
-    fn exclusive(&self) -> RwLockWriteGuard<'_, Option<Opened<N>>> {
+    fn exclusive(&self) -> RwLockWriteGuard<'_, Option<OpenEnv<N>>> {
         let _no_long_reads = ignore_poison(self.long_reads.write());
         ignore_poison(self.opened.write())
     }
@@ -362,7 +366,7 @@ impl<const N: usize> Environment<N> {
         let mut exclusive = self.exclusive();
         // Close it first, because a path cannot be open twice.
         *exclusive = None;
-        let opened = Opened::open(&self.path, self.limits, self.names)?;
+        let opened = OpenEnv::open(&self.path, self.limits, self.names)?;
         // The meta page of a commit that LMDB has rolled back may have reached the disk. The sync
         // replaces it before the pages of that commit are overwritten.
         opened.env.force_sync().map_err(|error| self.wrap(error))?;
@@ -413,7 +417,7 @@ impl<const N: usize> Environment<N> {
     /// The part of [`Self::read`] that is compiled once, and not for each caller.
     #[inline(never)]
     fn snapshot(&self, body: &mut dyn FnMut(&RoTxn<'_>, &[Table; N])) -> Result<(), EnvError> {
-        self.with(|Opened { env, tables, .. }| {
+        self.with(|OpenEnv { env, tables, .. }| {
             let txn = match env.read_txn() {
                 Err(heed::Error::Mdb(MdbError::ReadersFull)) => {
                     env.clear_stale_readers().map_err(|e| self.wrap(e))?;
@@ -441,7 +445,7 @@ impl<const N: usize> Environment<N> {
     /// other pages in place. `may_delete` selects the large values whose page headers are checked.
     pub fn audit(&self, may_delete: impl Fn(&[u8]) -> bool) -> Result<(), EnvError> {
         let _long = ignore_poison(self.long_reads.read());
-        self.with(|Opened { env, .. }| {
+        self.with(|OpenEnv { env, .. }| {
             let no_commits = self.is_writable().then(|| env.write_txn()).transpose();
             let no_commits = no_commits.map_err(|error| self.wrap(error))?;
             let _snapshot = env.read_txn().map_err(|error| self.wrap(error))?;
@@ -469,7 +473,7 @@ impl<const N: usize> Environment<N> {
 
     /// The part of [`Self::write`] that is compiled once, and not for each caller.
     #[inline(never)]
-    fn commit(&self, body: &mut Change<'_, N>) -> Result<(), EnvError> {
+    fn commit(&self, body: &mut WriteTxnBody<'_, N>) -> Result<(), EnvError> {
         self.make_writable()?;
 
         // The free space is also checked before the write, because a purge of deleted data may free
@@ -544,7 +548,7 @@ impl<const N: usize> Environment<N> {
         names: [&'static str; N],
     ) -> Result<ReadOnly<Self>, EnvError> {
         let limits = EnvLimits { map_bytes: 0, max_map_bytes: 0, readers: 1 };
-        Ok(match Opened::open_read_only(path, names)? {
+        Ok(match OpenEnv::open_read_only(path, names)? {
             ReadOnly::Whole(opened) => ReadOnly::Whole(Self::of(opened, path, limits, names)),
             ReadOnly::Unwritten => ReadOnly::Unwritten,
             ReadOnly::Incomplete => ReadOnly::Incomplete,
@@ -553,8 +557,8 @@ impl<const N: usize> Environment<N> {
 }
 
 fn try_write<const N: usize>(
-    Opened { env, tables, .. }: &Opened<N>,
-    body: &mut Change<'_, N>,
+    OpenEnv { env, tables, .. }: &OpenEnv<N>,
+    body: &mut WriteTxnBody<'_, N>,
 ) -> Result<(), WriteFailure> {
     let mut txn = env.write_txn().map_err(WriteFailure::Body)?;
     body(&mut txn, tables).map_err(|error| match error {

@@ -29,10 +29,10 @@ pub type Range = Option<(i64, i64)>;
 
 /// The losses that have no mark yet. Clones share their content.
 #[derive(Clone, Debug, Default)]
-pub struct Losses(Arc<Noted>);
+pub struct Losses(Arc<UnmarkedLosses>);
 
 #[derive(Debug, Default)]
-struct Noted {
+struct UnmarkedLosses {
     /// The lost times by owner and shard. No shard means every shard of that owner.
     waiting: Mutex<BTreeMap<(Owner, Option<ShardId>), Range>>,
     /// Wakes the task that turns losses into marks.

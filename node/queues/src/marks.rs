@@ -129,10 +129,10 @@ pub struct Mark {
     pub to: i64,
 }
 
-pub(crate) type Key = (ShardId, NodeId, MarkReason);
+pub(crate) type MarkKey = (ShardId, NodeId, MarkReason);
 
 impl Mark {
-    pub fn key(&self) -> Key {
+    pub fn key(&self) -> MarkKey {
         (self.shard, self.owner, self.reason)
     }
 
@@ -162,15 +162,15 @@ impl Mark {
 
 /// The present marks.
 #[derive(Debug, Default)]
-struct Kept {
-    marks: BTreeMap<Key, Mark>,
+struct MarkTable {
+    marks: BTreeMap<MarkKey, Mark>,
     /// The number of additions to each mark, including ranges that it covered already.
-    added: BTreeMap<Key, u64>,
+    added: BTreeMap<MarkKey, u64>,
     /// Whether the file may lack some marks, because its replacement has failed half-way.
     unsure: bool,
 }
 
-impl Kept {
+impl MarkTable {
     fn add(&mut self, mark: Mark) {
         widen(&mut self.marks, mark);
         *self.added.entry(mark.key()).or_default() += 1;
@@ -183,7 +183,7 @@ impl Kept {
     }
 }
 
-type Live = Arc<Mutex<Kept>>;
+type SharedMarkTable = Arc<Mutex<MarkTable>>;
 
 /// A mark as it was at some moment.
 #[derive(Clone, Copy, Debug)]
@@ -194,7 +194,7 @@ pub struct SeenMark {
 }
 
 /// An operation on the file.
-enum Item {
+enum MarkRequest {
     Add(Mark),
     End(SeenMark),
 }
@@ -203,7 +203,7 @@ enum Item {
 #[derive(Debug)]
 pub struct Marks {
     committer: Committer<MarksLog>,
-    live: Live,
+    table: SharedMarkTable,
     /// Wakes the task that waits in `added`.
     wanted: Notify,
     was_damaged: bool,
@@ -214,7 +214,7 @@ struct MarksLog {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     salt: u64,
-    live: Live,
+    table: SharedMarkTable,
     /// `None` after a failed write. The next group then rewrites the file.
     writer: Option<Writer>,
     /// The number in the file's header, which grows with each rewrite.
@@ -237,12 +237,13 @@ impl Marks {
             disk.create_directory(directory)?;
         }
         let (number, marks, was_damaged) = read(&*disk, &path)?;
-        let live: Live = Arc::new(Mutex::new(Kept { marks, ..Kept::default() }));
+        let table: SharedMarkTable =
+            Arc::new(Mutex::new(MarkTable { marks, ..MarkTable::default() }));
         let mut log = MarksLog {
             disk,
             path,
             salt,
-            live: Arc::clone(&live),
+            table: Arc::clone(&table),
             writer: None,
             number,
             next_record: 1,
@@ -254,7 +255,7 @@ impl Marks {
             Err(FlushError::Failed(error)) => return Err(error.into()),
         }
         let committer = Committer::start(log, executor, "marks", LIMITS)?;
-        Ok(Self { committer, live, wanted: Notify::new(), was_damaged })
+        Ok(Self { committer, table, wanted: Notify::new(), was_damaged })
     }
 
     /// Whether the file was damaged when it was opened, so that marks may be missing.
@@ -269,23 +270,23 @@ impl Marks {
     #[boxed]
     pub async fn add(&self, mark: Mark) -> Result<(), HandoffError> {
         {
-            let mut live = self.live.locked();
-            if live.covers(&mark) {
-                live.add(mark);
+            let mut table = self.table.locked();
+            if table.covers(&mark) {
+                table.add(mark);
                 self.wanted.notify_one();
                 return Ok(());
             }
         }
-        self.submit(Item::Add(mark)).await?;
+        self.submit(MarkRequest::Add(mark)).await?;
         self.wanted.notify_one();
         Ok(())
     }
 
     /// A snapshot of all marks, for [`Self::end`].
     pub fn seen(&self) -> Vec<SeenMark> {
-        let live = self.live.locked();
-        let added = |mark: &Mark| live.added.get(&mark.key()).copied().unwrap_or_default();
-        let marks = live.marks.values();
+        let table = self.table.locked();
+        let added = |mark: &Mark| table.added.get(&mark.key()).copied().unwrap_or_default();
+        let marks = table.marks.values();
         marks.map(|mark| SeenMark { mark: *mark, added: added(mark) }).collect()
     }
 
@@ -297,10 +298,10 @@ impl Marks {
     /// Ends a mark, durably, unless something was added to it since it was seen.
     #[boxed]
     pub async fn end(&self, seen: SeenMark) -> Result<(), HandoffError> {
-        self.submit(Item::End(seen)).await
+        self.submit(MarkRequest::End(seen)).await
     }
 
-    async fn submit(&self, item: Item) -> Result<(), HandoffError> {
+    async fn submit(&self, item: MarkRequest) -> Result<(), HandoffError> {
         match self.committer.submit(item, PAYLOAD).await {
             Ok(output) => output,
             Err(SubmitError::Closed) => Err(HandoffError::Closed),
@@ -311,13 +312,13 @@ impl Marks {
     /// All marks, by shard, owner and reason.
     #[must_use]
     pub fn list(&self) -> Vec<Mark> {
-        let live = self.live.locked();
-        live.marks.values().copied().collect()
+        let table = self.table.locked();
+        table.marks.values().copied().collect()
     }
 
     /// One mark, if it exists.
-    pub fn get(&self, key: Key) -> Option<Mark> {
-        self.live.locked().marks.get(&key).copied()
+    pub fn get(&self, key: MarkKey) -> Option<Mark> {
+        self.table.locked().marks.get(&key).copied()
     }
 
     /// Commits what was submitted and stops.
@@ -328,7 +329,7 @@ impl Marks {
 }
 
 /// Adds a mark, or widens the one with the same key to cover it. Returns the resulting mark.
-fn widen(marks: &mut BTreeMap<Key, Mark>, mark: Mark) -> Mark {
+fn widen(marks: &mut BTreeMap<MarkKey, Mark>, mark: Mark) -> Mark {
     let known = marks.entry(mark.key()).or_insert(mark);
     known.from = known.from.min(mark.from);
     known.to = known.to.max(mark.to);
@@ -336,7 +337,7 @@ fn widen(marks: &mut BTreeMap<Key, Mark>, mark: Mark) -> Mark {
 }
 
 /// The number of the file, its intact marks, and whether it is damaged.
-fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<Key, Mark>, bool)> {
+fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<MarkKey, Mark>, bool)> {
     let mut marks = BTreeMap::new();
     let mut is_damaged = false;
     let file = match disk.open(path, Open::Read) {
@@ -402,7 +403,7 @@ impl MarksLog {
 
     /// Writes a new file with all marks, and those of a group, in the place of the old one.
     fn rewrite(&mut self, group: &[Mark]) -> Result<(), FlushError> {
-        let mut marks = self.live.locked().marks.clone();
+        let mut marks = self.table.locked().marks.clone();
         for mark in group {
             widen(&mut marks, *mark);
         }
@@ -418,12 +419,12 @@ impl MarksLog {
     }
 
     fn set_unsure(&self, unsure: bool) {
-        self.live.locked().unsure = unsure;
+        self.table.locked().unsure = unsure;
     }
 
     /// Writes the marks to a temporary file, and renames it over the old one. Returns its writer
     /// and the sequence of its next record.
-    fn write_new(&mut self, marks: &BTreeMap<Key, Mark>) -> io::Result<(Writer, u64)> {
+    fn write_new(&mut self, marks: &BTreeMap<MarkKey, Mark>) -> io::Result<(Writer, u64)> {
         let new = self.path.with_extension("new");
         match self.disk.remove(&new) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -461,15 +462,15 @@ impl MarksLog {
     fn end(&mut self, seen: SeenMark) -> Result<(), HandoffError> {
         let key = seen.mark.key();
         {
-            let mut live = self.live.locked();
-            if live.added.get(&key).copied().unwrap_or_default() != seen.added {
+            let mut table = self.table.locked();
+            if table.added.get(&key).copied().unwrap_or_default() != seen.added {
                 return Ok(());
             }
             // From here on, an addition to this mark is written again.
-            live.marks.remove(&key);
+            table.marks.remove(&key);
         }
         self.rewrite(&[]).map_err(|error| {
-            self.live.locked().add(seen.mark);
+            self.table.locked().add(seen.mark);
             refused(error)
         })
     }
@@ -481,7 +482,7 @@ impl MarksLog {
         // it does not find damage. So a mark of damage goes into a rewrite, whose truncation shows.
         let has_damage = group.iter().any(|mark| mark.reason == MarkReason::Damaged);
         let appended = self.next_record.saturating_sub(LAST_REWRITTEN);
-        let is_long = appended > MAX_APPENDED.max(self.live.locked().marks.len() as u64);
+        let is_long = appended > MAX_APPENDED.max(self.table.locked().marks.len() as u64);
         let Some(writer) = self.writer.as_mut().filter(|_| !has_damage && !is_long) else {
             return self.rewrite(group);
         };
@@ -513,25 +514,25 @@ fn push(writer: &mut Writer, next_record: &mut u64, mark: &Mark) {
 }
 
 impl Log for MarksLog {
-    type Item = Item;
+    type Item = MarkRequest;
     type Output = Result<(), HandoffError>;
 
-    fn commit(&mut self, group: Vec<Item>) -> Vec<Self::Output> {
-        let is_new = |item: &Item| match item {
-            Item::Add(mark) => Some(*mark),
-            Item::End(_) => None,
+    fn commit(&mut self, group: Vec<MarkRequest>) -> Vec<Self::Output> {
+        let is_new = |item: &MarkRequest| match item {
+            MarkRequest::Add(mark) => Some(*mark),
+            MarkRequest::End(_) => None,
         };
         let new: Vec<Mark> = group.iter().filter_map(is_new).collect();
         let stored = if new.is_empty() { Ok(()) } else { self.store(&new).map_err(refused) };
         if stored.is_ok() {
-            let mut live = self.live.locked();
+            let mut table = self.table.locked();
             for mark in new {
-                live.add(mark);
+                table.add(mark);
             }
         }
-        let done = |item: Item| match item {
-            Item::Add(_) => stored.clone(),
-            Item::End(seen) => self.end(seen),
+        let done = |item: MarkRequest| match item {
+            MarkRequest::Add(_) => stored.clone(),
+            MarkRequest::End(seen) => self.end(seen),
         };
         group.into_iter().map(done).collect()
     }

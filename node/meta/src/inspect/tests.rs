@@ -17,14 +17,14 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::*;
 use crate::{
     MetaConfig,
-    command::{Command, Entry, Vote},
+    command::{LogCommand, MetaLogEntry, TermVote},
     executor::Executor,
-    store::{Store, seal},
+    store::{MetaStore, seal},
 };
 
-fn open(dir: &Path) -> Store {
+fn open(dir: &Path) -> MetaStore {
     let config = MetaConfig { reserve_bytes: 0, ..MetaConfig::default() };
-    Store::open(dir, &config, Executor::Inline).unwrap()
+    MetaStore::open(dir, &config, Executor::Inline).unwrap()
 }
 
 /// A directory in memory where the system has one, because the tests commit often.
@@ -34,7 +34,7 @@ fn directory() -> tempfile::TempDir {
 
 /// Commits ten log entries, of which some need pages of their own, a vote and a map, and purges old
 /// entries.
-fn commit(store: &Store, round: u64) {
+fn commit(store: &MetaStore, round: u64) {
     let node = |id| Node {
         id: NodeId(id),
         name: format!("n{id}"),
@@ -49,20 +49,21 @@ fn commit(store: &Store, round: u64) {
         for index in round * 10..round * 10 + 10 {
             let name = "x".repeat(if index % 23 == 0 { 5_000 } else { 150 });
             let change = Change::Bootstrap { cluster: ClusterId(1), name };
-            let payload = EntryPayload::Normal(Command { at_ns: index, change });
-            let entry = Entry { log_id: LogId::new(CommittedLeaderId::new(1, 1), index), payload };
+            let payload = EntryPayload::Normal(LogCommand { at_ns: index, change });
+            let entry =
+                MetaLogEntry { log_id: LogId::new(CommittedLeaderId::new(1, 1), index), payload };
             store.log.put(txn, &index, &seal("log entry", &entry)?)?;
         }
         store.log.delete_range(txn, &(..round / 50 * 450))?;
-        store.put(txn, IDENTITY, &Identity { node: NodeId(1), complete: true })?;
-        store.put(txn, VOTE, &Vote::new(round, 1))?;
+        store.put(txn, IDENTITY, &MetaIdentity { node: NodeId(1), complete: true })?;
+        store.put(txn, VOTE, &TermVote::new(round, 1))?;
         rows::replace(store, txn, &map)
     });
     written.unwrap();
 }
 
 /// All records, as LMDB finds them.
-fn content(store: &Store) -> Vec<(usize, Vec<u8>, Vec<u8>)> {
+fn content(store: &MetaStore) -> Vec<(usize, Vec<u8>, Vec<u8>)> {
     let read = store.read(|store, txn| {
         let tables = [store.log.remap_key_type::<Bytes>(), store.state.remap_key_type(), store.map];
         let mut all = Vec::new();

@@ -17,15 +17,19 @@ fn map(states: &[NodeState]) -> ClusterMap {
     ClusterMap { nodes: nodes.collect(), ..ClusterMap::default() }
 }
 
-fn members(voters: &[&[u64]], all: &[u64]) -> Membership {
+fn members(voters: &[&[u64]], all: &[u64]) -> RaftMembership {
     let configs = voters.iter().map(|ids| ids.iter().copied().collect());
     let nodes: BTreeMap<u64, BasicNode> =
         all.iter().map(|id| (*id, BasicNode::default())).collect();
     let at = LogId::new(CommittedLeaderId::new(1, 1), 10);
-    Membership::new(Some(at), openraft::Membership::new(configs.collect(), nodes))
+    RaftMembership::new(Some(at), openraft::Membership::new(configs.collect(), nodes))
 }
 
-fn step(states: &[NodeState], members: &Membership, matched: &[(u64, u64)]) -> Option<Step> {
+fn step(
+    states: &[NodeState],
+    members: &RaftMembership,
+    matched: &[(u64, u64)],
+) -> Option<MembershipStep> {
     step_while(&[1, 2, 3, 4, 5], states, members, matched)
 }
 
@@ -33,12 +37,12 @@ fn step(states: &[NodeState], members: &Membership, matched: &[(u64, u64)]) -> O
 fn step_while(
     up: &[u64],
     states: &[NodeState],
-    members: &Membership,
+    members: &RaftMembership,
     matched: &[(u64, u64)],
-) -> Option<Step> {
+) -> Option<MembershipStep> {
     let matched = matched.iter().copied().collect();
     let up = up.iter().copied().collect();
-    let progress = Progress { leader: 1, last_index: 20, matched, up };
+    let progress = ReplicationProgress { leader: 1, last_index: 20, matched, up };
     next_step(&map(states), members, &progress, 3)
 }
 
@@ -48,11 +52,11 @@ const R: NodeState = NodeState::Removed;
 #[test]
 fn a_new_node_follows_first_and_votes_when_it_has_caught_up() {
     let one = members(&[&[1]], &[1]);
-    assert_eq!(step(&[A, A], &one, &[]), Some(Step::AddLearner(2, "host:2".to_owned())));
+    assert_eq!(step(&[A, A], &one, &[]), Some(MembershipStep::AddLearner(2, "host:2".to_owned())));
     let following = members(&[&[1]], &[1, 2]);
-    assert_eq!(step(&[A, A], &following, &[]), Some(Step::Wait));
-    assert_eq!(step(&[A, A], &following, &[(2, 9)]), Some(Step::Wait));
-    assert_eq!(step(&[A, A], &following, &[(2, 10)]), Some(Step::Promote(2)));
+    assert_eq!(step(&[A, A], &following, &[]), Some(MembershipStep::Wait));
+    assert_eq!(step(&[A, A], &following, &[(2, 9)]), Some(MembershipStep::Wait));
+    assert_eq!(step(&[A, A], &following, &[(2, 10)]), Some(MembershipStep::Promote(2)));
 }
 
 #[test]
@@ -69,7 +73,7 @@ fn nodes_are_on_their_way_until_they_follow_and_vote_if_they_may() {
 #[test]
 fn a_silent_learner_does_not_hold_up_the_next() {
     let following = members(&[&[1]], &[1, 2, 3]);
-    assert_eq!(step(&[A, A, A], &following, &[(3, 20)]), Some(Step::Promote(3)));
+    assert_eq!(step(&[A, A, A], &following, &[(3, 20)]), Some(MembershipStep::Promote(3)));
 }
 
 #[test]
@@ -81,8 +85,8 @@ fn voters_are_limited() {
 #[test]
 fn who_has_left_is_dropped_but_never_the_last_voter() {
     let three = members(&[&[1, 2]], &[1, 2, 3]);
-    assert_eq!(step(&[A, R, A], &three, &[(3, 20)]), Some(Step::RemoveVoter(2)));
-    assert_eq!(step(&[A, A, R], &three, &[]), Some(Step::RemoveLearner(3)));
+    assert_eq!(step(&[A, R, A], &three, &[(3, 20)]), Some(MembershipStep::RemoveVoter(2)));
+    assert_eq!(step(&[A, A, R], &three, &[]), Some(MembershipStep::RemoveLearner(3)));
     assert_eq!(step(&[R], &members(&[&[1]], &[1]), &[]), None);
 }
 
@@ -90,20 +94,23 @@ fn who_has_left_is_dropped_but_never_the_last_voter() {
 fn a_demoted_node_follows_without_a_vote_until_it_is_promoted() {
     const N: NodeState = NodeState::NonVoter;
     let two = members(&[&[1, 2]], &[1, 2]);
-    assert_eq!(step(&[A, N], &two, &[(2, 20)]), Some(Step::Demote(2)));
+    assert_eq!(step(&[A, N], &two, &[(2, 20)]), Some(MembershipStep::Demote(2)));
     let one = members(&[&[1]], &[1, 2]);
     assert_eq!(step(&[A, N], &one, &[(2, 20)]), None);
-    assert_eq!(step(&[A, A], &one, &[(2, 20)]), Some(Step::Promote(2)));
+    assert_eq!(step(&[A, A], &one, &[(2, 20)]), Some(MembershipStep::Promote(2)));
     assert_eq!(step(&[N, N], &one, &[(2, 20)]), None, "never the last voter");
     let alone = members(&[&[1]], &[1]);
-    assert_eq!(step(&[A, N], &alone, &[]), Some(Step::AddLearner(2, "host:2".to_owned())));
+    assert_eq!(
+        step(&[A, N], &alone, &[]),
+        Some(MembershipStep::AddLearner(2, "host:2".to_owned()))
+    );
 }
 
 #[test]
 fn an_unfinished_change_is_finished_and_strangers_are_left_alone() {
     let joint = members(&[&[1], &[1, 2]], &[1, 2]);
     let both = BTreeSet::from([1, 2]);
-    assert_eq!(step(&[A, A], &joint, &[]), Some(Step::LeaveJoint(both)));
+    assert_eq!(step(&[A, A], &joint, &[]), Some(MembershipStep::LeaveJoint(both)));
     assert_eq!(step(&[], &members(&[&[1]], &[1]), &[]), None);
 }
 
@@ -112,37 +119,43 @@ fn a_change_that_lost_its_new_majority_is_taken_back() {
     let joint = members(&[&[1, 2, 3], &[1, 2]], &[1, 2, 3]);
     let states = [A, A, R];
     let old = BTreeSet::from([1, 2, 3]);
-    assert_eq!(step_while(&[1, 3], &states, &joint, &[]), Some(Step::LeaveJoint(old)));
-    assert_eq!(step_while(&[1], &states, &joint, &[]), Some(Step::Wait));
+    assert_eq!(step_while(&[1, 3], &states, &joint, &[]), Some(MembershipStep::LeaveJoint(old)));
+    assert_eq!(step_while(&[1], &states, &joint, &[]), Some(MembershipStep::Wait));
 }
 
 #[test]
 fn dead_voters_go_first_and_nobody_goes_without_a_majority_that_stays() {
     let three = members(&[&[1, 2, 3]], &[1, 2, 3]);
-    assert_eq!(step_while(&[1, 2], &[A, R, R], &three, &[]), Some(Step::RemoveVoter(3)));
+    assert_eq!(step_while(&[1, 2], &[A, R, R], &three, &[]), Some(MembershipStep::RemoveVoter(3)));
     let two = members(&[&[1, 2]], &[1, 2]);
-    assert_eq!(step_while(&[1, 2], &[A, R, R], &two, &[]), Some(Step::RemoveVoter(2)));
+    assert_eq!(step_while(&[1, 2], &[A, R, R], &two, &[]), Some(MembershipStep::RemoveVoter(2)));
     // What an earlier version has let through waits for n3, or for its removal.
-    assert_eq!(step_while(&[1, 2], &[A, R, A], &three, &[]), Some(Step::Wait));
-    assert_eq!(step_while(&[1, 2], &[A, NodeState::NonVoter, A], &three, &[]), Some(Step::Wait));
-    assert_eq!(step_while(&[1, 2, 3], &[A, R, A], &three, &[]), Some(Step::RemoveVoter(2)));
+    assert_eq!(step_while(&[1, 2], &[A, R, A], &three, &[]), Some(MembershipStep::Wait));
+    assert_eq!(
+        step_while(&[1, 2], &[A, NodeState::NonVoter, A], &three, &[]),
+        Some(MembershipStep::Wait)
+    );
+    assert_eq!(
+        step_while(&[1, 2, 3], &[A, R, A], &three, &[]),
+        Some(MembershipStep::RemoveVoter(2))
+    );
 }
 
 #[test]
 fn a_node_that_is_down_gets_no_vote() {
     let following = members(&[&[1]], &[1, 2]);
-    assert_eq!(step_while(&[1], &[A, A], &following, &[(2, 20)]), Some(Step::Wait));
+    assert_eq!(step_while(&[1], &[A, A], &following, &[(2, 20)]), Some(MembershipStep::Wait));
 }
 
 #[test]
 fn a_leader_that_loses_its_vote_hands_over_first_and_goes_last() {
     let three = members(&[&[1, 2, 3]], &[1, 2, 3]);
-    assert_eq!(step(&[R, A, A], &three, &[]), Some(Step::HandOver));
-    assert_eq!(step(&[NodeState::NonVoter, A, A], &three, &[]), Some(Step::HandOver));
-    assert_eq!(step(&[R, R, A], &three, &[]), Some(Step::RemoveVoter(2)));
+    assert_eq!(step(&[R, A, A], &three, &[]), Some(MembershipStep::HandOver));
+    assert_eq!(step(&[NodeState::NonVoter, A, A], &three, &[]), Some(MembershipStep::HandOver));
+    assert_eq!(step(&[R, R, A], &three, &[]), Some(MembershipStep::RemoveVoter(2)));
     // An earlier leader has begun it.
     let joint = members(&[&[1, 2], &[2]], &[1, 2]);
-    assert_eq!(step(&[R, A], &joint, &[]), Some(Step::HandOver));
+    assert_eq!(step(&[R, A], &joint, &[]), Some(MembershipStep::HandOver));
 }
 
 /// Nodes in these zones, one letter for each. A capital letter is a demoted node, and a dot is a
@@ -157,25 +170,25 @@ fn zoned(zones: &str) -> ClusterMap {
 }
 
 /// The next step towards five voters, while node 1 leads and all nodes have caught up.
-fn zoned_step(zones: &str, voters: &[u64], down: &[u64]) -> Option<Step> {
+fn zoned_step(zones: &str, voters: &[u64], down: &[u64]) -> Option<MembershipStep> {
     let all: Vec<u64> = (1..=zones.len() as u64).collect();
     let matched = all.iter().map(|id| (*id, 20)).collect();
     let up = all.iter().copied().filter(|id| !down.contains(id)).collect();
-    let progress = Progress { leader: 1, last_index: 20, matched, up };
+    let progress = ReplicationProgress { leader: 1, last_index: 20, matched, up };
     next_step(&zoned(zones), &members(&[voters], &all), &progress, 5)
 }
 
 #[test]
 fn a_free_vote_goes_to_the_zone_with_the_fewest() {
-    assert_eq!(zoned_step("aaabbcc", &[1, 2, 4], &[]), Some(Step::Promote(6)));
-    assert_eq!(zoned_step("aaabbcc", &[1, 2, 4, 6], &[]), Some(Step::Promote(5)));
-    assert_eq!(zoned_step(".......", &[1, 2, 4], &[]), Some(Step::Promote(3)));
+    assert_eq!(zoned_step("aaabbcc", &[1, 2, 4], &[]), Some(MembershipStep::Promote(6)));
+    assert_eq!(zoned_step("aaabbcc", &[1, 2, 4, 6], &[]), Some(MembershipStep::Promote(5)));
+    assert_eq!(zoned_step(".......", &[1, 2, 4], &[]), Some(MembershipStep::Promote(3)));
 }
 
 #[test]
 fn a_vote_is_swapped_only_while_all_voters_are_up_and_never_to_a_demoted_node() {
     let first = [1, 2, 3, 4, 5];
-    let swap = |voters: [u64; 5]| Some(Step::Swap(voters.into()));
+    let swap = |voters: [u64; 5]| Some(MembershipStep::Swap(voters.into()));
     assert_eq!(zoned_step("aaabbcc", &first, &[]), swap([1, 2, 4, 5, 6]));
     assert_eq!(zoned_step("aaabbcc", &first, &[6]), swap([1, 2, 4, 5, 7]));
     assert_eq!(zoned_step("aaabbCc", &first, &[]), swap([1, 2, 4, 5, 7]));
@@ -202,7 +215,7 @@ proptest! {
     ) {
         let mut voters = vec![1, 2, 3, 4, 5];
         for _ in 0..voters.len() {
-            if let Some(Step::Swap(next)) = zoned_step(&zones, &voters, &[]) {
+            if let Some(MembershipStep::Swap(next)) = zoned_step(&zones, &voters, &[]) {
                 prop_assert!(next.len() == 5 && next.contains(&1));
                 voters = next.into_iter().collect();
             }

@@ -12,13 +12,15 @@ use quorate_protocol::{
     map::{ClusterMap, Database},
 };
 
-use super::{Refusal, check_database_name, grants, policies, refuse, restore, take_id, tokens};
+use super::{
+    ChangeRefusal, check_database_name, grants, policies, refuse, restore, take_id, tokens,
+};
 
 pub(super) fn create(
     map: &mut ClusterMap,
     name: &str,
     spec: &PolicySpec,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     check_database_name(map, "database", name)?;
     let spec = policies::normal(map, spec)?;
     restore::check_unreserved(map, name)?;
@@ -50,7 +52,7 @@ pub(super) fn create(
     Ok(Outcome::Database(id))
 }
 
-pub(super) fn drop(map: &mut ClusterMap, name: &str) -> Result<Outcome, Refusal> {
+pub(super) fn drop(map: &mut ClusterMap, name: &str) -> Result<Outcome, ChangeRefusal> {
     let Some(id) = map.database_named(name).map(|database| database.id) else {
         return Err(refuse(Code::DatabaseNotFound, "no database has this name"));
     };

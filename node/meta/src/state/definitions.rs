@@ -20,7 +20,7 @@ use quorate_protocol::{
     restore::{is_new, is_restoring},
 };
 
-use super::{Refusal, policies, refuse, turn, users};
+use super::{ChangeRefusal, policies, refuse, turn, users};
 
 /// The most continuous queries and subscriptions that a cluster may have, counted together.
 pub(super) const MAX_JOBS: usize = 2_000;
@@ -36,7 +36,7 @@ pub(super) fn edit(
     index: u64,
     at_ns: u64,
     edit: &Edit,
-) -> Result<(), Refusal> {
+) -> Result<(), ChangeRefusal> {
     match edit {
         Edit::CreateUser { name, password, admin } => {
             users::create(map, at_ns, name, *admin, password.as_ref())?
@@ -126,7 +126,7 @@ pub(super) fn edit(
 }
 
 /// Records a certificate. A revocation is never undone, and a known name is never replaced.
-fn record(map: &mut ClusterMap, mut new: Certificate) -> Result<(), Refusal> {
+fn record(map: &mut ClusterMap, mut new: Certificate) -> Result<(), ChangeRefusal> {
     let is_serial = new.serial.len() <= 20 && new.serial.first().is_some_and(|byte| *byte > 0);
     if !is_serial || !(new.name.is_empty() || name::is_plain(&new.name)) {
         return Err(refuse(
@@ -152,7 +152,7 @@ fn record(map: &mut ClusterMap, mut new: Certificate) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn database_id(map: &ClusterMap, name: &str) -> Result<DatabaseId, Refusal> {
+fn database_id(map: &ClusterMap, name: &str) -> Result<DatabaseId, ChangeRefusal> {
     let id = map.database_named(name).map(|database| database.id);
     id.ok_or_else(|| refuse(Code::DatabaseNotFound, "no database has this name"))
 }
@@ -161,7 +161,7 @@ fn policy_id(
     map: &ClusterMap,
     database: &str,
     name: &str,
-) -> Result<(DatabaseId, PolicyId), Refusal> {
+) -> Result<(DatabaseId, PolicyId), ChangeRefusal> {
     let id = database_id(map, database)?;
     let policy = map.database(id).and_then(|database| database.policy_named(Some(name)));
     Ok((id, policy.ok_or_else(policies::no_policy)?.id))
@@ -190,7 +190,12 @@ pub(super) fn job(definition: &Definition) -> Option<(u64, usize)> {
 
 /// Adds a continuous query or a subscription under a new id. Does nothing if an identical one
 /// exists.
-fn add(map: &mut ClusterMap, index: u64, now: u64, mut new: Definition) -> Result<(), Refusal> {
+fn add(
+    map: &mut ClusterMap,
+    index: u64,
+    now: u64,
+    mut new: Definition,
+) -> Result<(), ChangeRefusal> {
     let jobs: Vec<_> = map.definitions.iter().filter_map(|definition| job(definition)).collect();
     let bytes = job(&new).map_or(0, |(_, bytes)| bytes);
 
@@ -289,7 +294,7 @@ pub(super) fn restore(
     index: u64,
     at_ns: u64,
     wanted: &[Definition],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     // The command works on a copy, so that a refusal half-way changes nothing.
     let mut next = map.clone();
     for definition in wanted {
@@ -312,7 +317,7 @@ pub(super) fn restore(
 /// only in a new cluster, because an older cluster may have dropped that user on purpose. An
 /// existing user with the same name but another password counts as a different user, and is left
 /// unchanged.
-fn restore_user(map: &mut ClusterMap, wanted: &User) -> Result<(), Refusal> {
+fn restore_user(map: &mut ClusterMap, wanted: &User) -> Result<(), ChangeRefusal> {
     let mut user = match map.user(&wanted.rights.name) {
         Some(known) if known.password == wanted.password => known.clone(),
         None if is_new(map) => {

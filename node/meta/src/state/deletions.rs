@@ -21,7 +21,7 @@ use quorate_protocol::{
     shell,
 };
 
-use super::{Refusal, refuse, schemas};
+use super::{ChangeRefusal, refuse, schemas};
 
 /// The largest weight of one record's condition on tags.
 const MAX_RECORD_BYTES: usize = 1 << 20;
@@ -29,7 +29,7 @@ const MAX_RECORD_BYTES: usize = 1 << 20;
 /// The rules by which a command is applied. Commands in old logs keep the `First` rules, so that a
 /// replay gives the same map.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Rules {
+pub(super) enum DeletionRules {
     /// A record lists all its retired ids and counts in full, and the databases have one limit
     /// together.
     First,
@@ -46,8 +46,8 @@ pub(super) fn delete(
     at_ns: u64,
     request: &DeletionRequest,
     version: Version,
-    rules: Rules,
-) -> Result<Outcome, Refusal> {
+    rules: DeletionRules,
+) -> Result<Outcome, ChangeRefusal> {
     let id = request.database;
     let predicate = &request.predicate;
     let database =
@@ -70,7 +70,7 @@ pub(super) fn delete(
     // `is_short` says that the retired ids may be stored as an upper bound. That also holds under
     // the first rules if an included record has a bound, which must not be mistaken for a list. A
     // new leader may propose the older command again.
-    let is_short = rules == Rules::Shared
+    let is_short = rules == DeletionRules::Shared
         || included.iter().any(|deletion| deletion.retired_bound().is_some());
 
     // A record takes over the retired ids of the records that it replaces. But other policies may
@@ -123,8 +123,8 @@ pub(super) fn restore(
     now_ns: u64,
     database: DatabaseId,
     deletions: &[Deletion],
-    rules: Rules,
-) -> Result<(), Refusal> {
+    rules: DeletionRules,
+) -> Result<(), ChangeRefusal> {
     if !is_restoring(map, database) {
         return Err(super::restore::ended());
     }
@@ -136,7 +136,7 @@ pub(super) fn restore(
     change_records(map, database, rules, |map| {
         for Deletion { request, version, retired, at_ns, .. } in new {
             // Continuous queries ask which windows had ended when the deletion was made.
-            let at_ns = if rules == Rules::Shared { now_ns.min(*at_ns) } else { now_ns };
+            let at_ns = if rules == DeletionRules::Shared { now_ns.min(*at_ns) } else { now_ns };
             let request = DeletionRequest { database, ..request.clone() };
             let deletion = record(map, index, at_ns, request, *version, retired.clone());
             map.insert_deletion(deletion)?;
@@ -214,7 +214,7 @@ fn dropped_fields(
         .collect()
 }
 
-fn check_size(deletion: &Deletion) -> Result<(), Refusal> {
+fn check_size(deletion: &Deletion) -> Result<(), ChangeRefusal> {
     if weight_of(&deletion.predicate().tags) > MAX_RECORD_BYTES {
         let detail = "the condition of the deletion takes more than 1 MiB; split it into several";
         return Err(refuse(Code::TooLarge, detail));
@@ -226,19 +226,23 @@ fn check_size(deletion: &Deletion) -> Result<(), Refusal> {
 fn change_records(
     map: &mut ClusterMap,
     database: DatabaseId,
-    rules: Rules,
+    rules: DeletionRules,
     change: impl FnOnce(&mut ClusterMap) -> Result<(), DeletionError>,
-) -> Result<(), Refusal> {
+) -> Result<(), ChangeRefusal> {
     let before = map.deletions.clone();
     let changed = change(map).map_err(invalid).and_then(|()| check_room(map, database, rules));
     changed.inspect_err(|_| map.deletions = before)
 }
 
 /// Refuses if the records of the database or of the whole cluster exceed their limit.
-fn check_room(map: &ClusterMap, database: DatabaseId, rules: Rules) -> Result<(), Refusal> {
+fn check_room(
+    map: &ClusterMap,
+    database: DatabaseId,
+    rules: DeletionRules,
+) -> Result<(), ChangeRefusal> {
     let own = map.deletions_of(database).map_or(0, |set| set.shared_weight());
     let (keeper, (used, most)) = match rules {
-        Rules::Shared if own > Deletion::MAX_TOTAL_WEIGHT => {
+        DeletionRules::Shared if own > Deletion::MAX_TOTAL_WEIGHT => {
             ("database", (own, Deletion::MAX_TOTAL_WEIGHT))
         }
         _ => ("cluster", cluster_weight(map, rules)),
@@ -254,11 +258,13 @@ fn check_room(map: &ClusterMap, database: DatabaseId, rules: Rules) -> Result<()
 }
 
 /// The weight of all records of the cluster, and its limit.
-pub(super) fn cluster_weight(map: &ClusterMap, rules: Rules) -> (usize, usize) {
+pub(super) fn cluster_weight(map: &ClusterMap, rules: DeletionRules) -> (usize, usize) {
     let sets = map.deletions.iter();
     match rules {
-        Rules::First => (sets.map(|set| set.weight()).sum(), Deletion::MAX_TOTAL_WEIGHT),
-        Rules::Shared => (sets.map(|set| set.shared_weight()).sum(), Deletion::MAX_CLUSTER_WEIGHT),
+        DeletionRules::First => (sets.map(|set| set.weight()).sum(), Deletion::MAX_TOTAL_WEIGHT),
+        DeletionRules::Shared => {
+            (sets.map(|set| set.shared_weight()).sum(), Deletion::MAX_CLUSTER_WEIGHT)
+        }
     }
 }
 
@@ -275,6 +281,6 @@ pub(super) fn way_out(map: &ClusterMap) -> String {
     )
 }
 
-fn invalid(error: DeletionError) -> Refusal {
+fn invalid(error: DeletionError) -> ChangeRefusal {
     refuse(Code::Invalid, error.to_string())
 }

@@ -18,7 +18,7 @@ use quorate_protocol::{
     },
 };
 
-use super::{Refusal, refuse, take_id};
+use super::{ChangeRefusal, refuse, take_id};
 
 /// The bytes of names that a database may have although others have used up those of the cluster.
 const RESERVED_NAME_BYTES: usize = 256 << 10;
@@ -28,7 +28,7 @@ const MAX_NAME: usize = 65_535;
 
 /// The limits on names that apply to one command. Commands in old logs keep the lower counts, and
 /// have no limit in bytes.
-pub(super) struct Room {
+pub(super) struct NameAllowance {
     /// The most fields of one measurement.
     fields: usize,
     /// The most measurements of one database.
@@ -37,7 +37,7 @@ pub(super) struct Room {
     bytes: usize,
 }
 
-impl Room {
+impl NameAllowance {
     /// The limits for names whose points are stored already, in a backup or in a shard. The limit
     /// in bytes does not apply to them.
     pub(super) const fn for_stored(map: &ClusterMap) -> Self {
@@ -54,21 +54,21 @@ impl Room {
 
     /// The limits for registering the fields `wanted` in a database.
     pub(super) fn for_new(map: &ClusterMap, database: DatabaseId, wanted: &[NewField]) -> Self {
-        let mut room = Self::for_stored(map);
+        let mut allowance = Self::for_stored(map);
         if let Some(database) = map.database(database).filter(|_| map.allows_many_measurements) {
             let own = map.name_bytes_of(database);
-            room.bytes = RESERVED_NAME_BYTES.saturating_sub(own);
+            allowance.bytes = RESERVED_NAME_BYTES.saturating_sub(own);
 
             // Counting the names of all databases is slow, so it is skipped if the reserve covers
             // the worst case. In that case each field is new in two lists, its policy's and its
             // database's.
-            if room.bytes < wanted.iter().map(|new| 2 * growth(None, new)).sum::<usize>() {
+            if allowance.bytes < wanted.iter().map(|new| 2 * growth(None, new)).sum::<usize>() {
                 let others = map.databases.iter().filter(|candidate| candidate.id != database.id);
                 let others: usize = others.map(|database| map.name_bytes_of(database)).sum();
-                room.bytes = room.bytes.max(MAX_NAME_BYTES.saturating_sub(own + others));
+                allowance.bytes = allowance.bytes.max(MAX_NAME_BYTES.saturating_sub(own + others));
             }
         }
-        room
+        allowance
     }
 
     /// Charges a new field against the limits, or refuses it. `lists` has one item for each list of
@@ -79,7 +79,7 @@ impl Room {
         database: &Database,
         new: &NewField,
         lists: &[Option<&Measurement>],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ChangeRefusal> {
         let valid = 1..=MAX_NAME;
         if !valid.contains(&new.measurement.len()) || !valid.contains(&new.field.len()) {
             return Err(refuse(Code::Invalid, format!("names must have 1 to {MAX_NAME} bytes")));
@@ -121,13 +121,14 @@ pub(super) fn register(
     map: &mut ClusterMap,
     database: DatabaseId,
     fields: &[NewField],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let mut ids = map.next;
-    let mut room = Room::for_new(map, database, fields);
+    let mut allowance = NameAllowance::for_new(map, database, fields);
     let database = map
         .database_mut(database)
         .ok_or_else(|| refuse(Code::DatabaseNotFound, "no such database"))?;
-    let outcome = register_each(fields, |field| register_one(database, &mut ids, field, &mut room));
+    let outcome =
+        register_each(fields, |field| register_one(database, &mut ids, field, &mut allowance));
     map.next = ids;
     Ok(outcome)
 }
@@ -135,10 +136,10 @@ pub(super) fn register(
 /// Registers each field that `register` does not refuse.
 pub(super) fn register_each(
     fields: &[NewField],
-    register: impl FnMut(&NewField) -> Result<(), Refusal>,
+    register: impl FnMut(&NewField) -> Result<(), ChangeRefusal>,
 ) -> Outcome {
     let mut refusals = fields.iter().map(register).filter_map(Result::err);
-    let Some(Refusal { code, detail }) = refusals.next() else { return Outcome::Done };
+    let Some(ChangeRefusal { code, detail }) = refusals.next() else { return Outcome::Done };
     Outcome::Partly {
         code,
         detail: format!("{} of {} fields: {detail}", 1 + refusals.count(), fields.len()),
@@ -149,13 +150,13 @@ pub(super) fn register_one(
     database: &mut Database,
     next: &mut NextIds,
     new: &NewField,
-    room: &mut Room,
-) -> Result<(), Refusal> {
+    allowance: &mut NameAllowance,
+) -> Result<(), ChangeRefusal> {
     let measurement = database.measurement(&new.measurement);
     if measurement.is_some_and(|measurement| measurement.field(&new.field).is_some()) {
         return Ok(());
     }
-    room.take(database, new, &[measurement])?;
+    allowance.take(database, new, &[measurement])?;
     let field =
         Field { id: FieldId(take_id!(next.field)?), name: owned(&new.field), kind: new.kind };
     add_fields(&mut database.measurements, &owned(&new.measurement), &[field]);

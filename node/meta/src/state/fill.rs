@@ -17,7 +17,7 @@ use quorate_protocol::{
 use super::{
     Change,
     definitions::{self, MAX_BYTES, MAX_CERTIFICATES, MAX_JOBS},
-    deletions::{self, Rules},
+    deletions::{self, DeletionRules},
     policies::MAX_POLICIES,
     restore::MAX_NEXT_FIELD,
 };
@@ -89,9 +89,9 @@ impl NearlyFull {
 
     fn check_deletions(&mut self, map: &ClusterMap, are_shared: bool) {
         let (rules, way_out) = if are_shared {
-            (Rules::Shared, deletions::way_out(map))
+            (DeletionRules::Shared, deletions::way_out(map))
         } else {
-            (Rules::First, UPGRADE.to_owned())
+            (DeletionRules::First, UPGRADE.to_owned())
         };
         let heaviest = map.deletions.iter().map(|set| set.shared_weight()).max().unwrap_or(0);
         for (keeper, (used, most)) in [
@@ -134,10 +134,10 @@ impl NearlyFull {
 
 /// The kind of a notice, the name of the counted things, their count, and the limit with the advice
 /// for the operator.
-type Row = (&'static str, &'static str, usize, (usize, &'static str));
+type LimitUsageRow = (&'static str, &'static str, usize, (usize, &'static str));
 
 /// The usage of the limits that apply to the whole cluster.
-fn of_cluster(map: &ClusterMap) -> [Row; 10] {
+fn of_cluster(map: &ClusterMap) -> [LimitUsageRow; 10] {
     let users = || map.definitions.iter().filter_map(|definition| definition.as_user());
     let jobs = || map.definitions.iter().filter_map(|definition| definitions::job(definition));
     let certificates =

@@ -14,14 +14,14 @@ use quorate_protocol::{
     map::ClusterMap,
 };
 
-use super::{Refusal, check_name, refuse};
+use super::{ChangeRefusal, check_name, refuse};
 
 pub(super) fn grant(
     map: &mut ClusterMap,
     client: &str,
     database: Option<&str>,
     access: Access,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     check(client, access)?;
     let database = database.map(|name| database_id(map, name)).transpose()?;
     let known = map.grants_of(client);
@@ -41,7 +41,7 @@ pub(super) fn revoke(
     client: &str,
     scope: &GrantScope,
     access: Access,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     check(client, access)?;
     let known = map.grants_of(client).map(|grants| grants.as_ref().clone());
     let none = || {
@@ -98,7 +98,7 @@ pub(super) fn revoke(
     put(map, grants)
 }
 
-pub(super) fn forget(map: &mut ClusterMap, client: &str) -> Result<Outcome, Refusal> {
+pub(super) fn forget(map: &mut ClusterMap, client: &str) -> Result<Outcome, ChangeRefusal> {
     check(client, Access::ALL)?;
     map.grants.retain(|known| known.client != client);
     Ok(Outcome::Done)
@@ -113,24 +113,24 @@ pub(super) fn gone(map: &mut ClusterMap, database: DatabaseId) {
     }
 }
 
-fn check(client: &str, access: Access) -> Result<(), Refusal> {
+fn check(client: &str, access: Access) -> Result<(), ChangeRefusal> {
     if access.is_none() {
         return Err(refuse(Code::Invalid, "the grant allows neither reading nor writing"));
     }
     check_client(client)
 }
 
-pub(super) fn check_client(client: &str) -> Result<(), Refusal> {
+pub(super) fn check_client(client: &str) -> Result<(), ChangeRefusal> {
     if client == OTHERS { Ok(()) } else { check_name("client", client) }
 }
 
-fn database_id(map: &ClusterMap, name: &str) -> Result<DatabaseId, Refusal> {
+fn database_id(map: &ClusterMap, name: &str) -> Result<DatabaseId, ChangeRefusal> {
     let database = map.database_named(name).map(|database| database.id);
     database.ok_or_else(|| refuse(Code::DatabaseNotFound, "no database has this name"))
 }
 
 /// Stores a client's entry, unless that would exceed a limit. The entries stay sorted by client.
-pub(super) fn put(map: &mut ClusterMap, grants: ClientGrants) -> Result<Outcome, Refusal> {
+pub(super) fn put(map: &mut ClusterMap, grants: ClientGrants) -> Result<Outcome, ChangeRefusal> {
     let known = map.grants_of(&grants.client);
     if known.is_none() && map.grants.len() >= MAX_CLIENTS {
         let detail = format!(

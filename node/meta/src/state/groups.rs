@@ -18,7 +18,7 @@ use quorate_protocol::{
     restore::Unfinished,
 };
 
-use super::{Refusal, refuse, take_id};
+use super::{ChangeRefusal, refuse, take_id};
 
 /// The most tombstones of one policy. The oldest are removed first. The limit is low because every
 /// change of a policy sends all of them to the map's watchers.
@@ -33,14 +33,14 @@ pub(super) fn create(
     index: u64,
     policy: PolicyId,
     times: &[i64],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let known = map.policies().find(|known| known.id == policy).ok_or_else(unknown)?;
     let ordinary = |time: &i64| (*time, placement::group_bounds(*time, known.group_duration));
     let asked: Vec<_> = times.iter().map(ordinary).collect();
     create_within(map, index, policy, &asked)
 }
 
-fn unknown() -> Refusal {
+fn unknown() -> ChangeRefusal {
     refuse(Code::PolicyNotFound, "no such retention policy")
 }
 
@@ -51,7 +51,7 @@ pub(super) fn create_within(
     index: u64,
     policy: PolicyId,
     asked: &[(i64, (i64, i64))],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let known = map.policies().find(|known| known.id == policy).ok_or_else(unknown)?;
     let missing = missing(known, asked)?;
     if missing.is_empty() {
@@ -77,7 +77,7 @@ pub(super) fn create_within(
     let groups = missing
         .into_iter()
         .map(|(start, end)| group(&mut ids, start, end, &placed).map(Arc::new))
-        .collect::<Result<Vec<Arc<Group>>, Refusal>>()?;
+        .collect::<Result<Vec<Arc<Group>>, ChangeRefusal>>()?;
     map.next = ids;
 
     let policy = map.policy_mut(policy).ok_or_else(unknown)?;
@@ -92,7 +92,7 @@ pub(super) fn precreate(
     map: &mut ClusterMap,
     index: u64,
     wanted: &[(PolicyId, i64)],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     for (policy, time) in wanted {
         // A refusal changes nothing.
         let _ = create(map, index, *policy, &[*time]);
@@ -101,7 +101,11 @@ pub(super) fn precreate(
 }
 
 /// Deletes the groups that have been beyond their policy's retention for `grace_ns`.
-pub(super) fn expire(map: &mut ClusterMap, now_ns: u64, grace_ns: u64) -> Result<Outcome, Refusal> {
+pub(super) fn expire(
+    map: &mut ClusterMap,
+    now_ns: u64,
+    grace_ns: u64,
+) -> Result<Outcome, ChangeRefusal> {
     let is_over = |policy: &Policy, group: &Group| policy.is_over(group, now_ns, grace_ns);
     let any_over = |policy: &&Policy| policy.groups.iter().any(|group| is_over(policy, group));
     let due: Vec<PolicyId> = map.policies().filter(any_over).map(|policy| policy.id).collect();
@@ -121,7 +125,7 @@ pub(super) fn delete(
     map: &mut ClusterMap,
     group: GroupId,
     now_ns: u64,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     if group == GroupId(0) || group.0 >= map.next.group {
         return Err(refuse(Code::Invalid, format!("there was never a shard group {group}")));
     }
@@ -149,7 +153,11 @@ pub(super) fn bury(policy: &mut Policy, group: GroupId, now_ns: u64, reason: Del
 }
 
 /// Removes the tombstones that are older than `keep_ns`.
-pub(super) fn prune(map: &mut ClusterMap, now_ns: u64, keep_ns: u64) -> Result<Outcome, Refusal> {
+pub(super) fn prune(
+    map: &mut ClusterMap,
+    now_ns: u64,
+    keep_ns: u64,
+) -> Result<Outcome, ChangeRefusal> {
     let any_old =
         |policy: &&Policy| policy.deleted.iter().any(|stone| stone.is_old(now_ns, keep_ns));
     let due: Vec<PolicyId> = map.policies().filter(any_old).map(|policy| policy.id).collect();
@@ -161,7 +169,7 @@ pub(super) fn prune(map: &mut ClusterMap, now_ns: u64, keep_ns: u64) -> Result<O
 }
 
 /// Bounds of the groups that are needed so that each time has one, in the order of the times.
-fn missing(policy: &Policy, asked: &[(i64, (i64, i64))]) -> Result<Vec<(i64, i64)>, Refusal> {
+fn missing(policy: &Policy, asked: &[(i64, (i64, i64))]) -> Result<Vec<(i64, i64)>, ChangeRefusal> {
     let mut wanted: Vec<(i64, i64)> = Vec::new();
     for (time, bounds) in asked {
         let inside = |(start, end): &(i64, i64)| start <= time && time < end;
@@ -215,11 +223,11 @@ pub(super) fn group(
     start: i64,
     end: i64,
     placed: &[Vec<NodeId>],
-) -> Result<Group, Refusal> {
+) -> Result<Group, ChangeRefusal> {
     let id = GroupId(take_id!(next.group)?);
     let shards = placed.iter().map(|owners| {
         Ok(Shard { id: ShardId(take_id!(next.shard)?), epoch: FIRST_EPOCH, owners: owners.clone() })
     });
-    let shards = shards.collect::<Result<_, Refusal>>()?;
+    let shards = shards.collect::<Result<_, ChangeRefusal>>()?;
     Ok(Group { id, start, end, shards, truncation: None })
 }

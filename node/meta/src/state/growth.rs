@@ -13,14 +13,14 @@ use quorate_protocol::{
     map::ClusterMap,
 };
 
-use super::{Refusal, groups, policies};
+use super::{ChangeRefusal, groups, policies};
 
 /// Records whether the groups of a policy shall grow.
 pub(super) fn record(
     map: &mut ClusterMap,
     policy: PolicyId,
     is_wanted: bool,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let database = map.databases.iter().find(|database| database.policy(policy).is_some());
     let database = database.ok_or_else(policies::no_policy)?.id;
     map.define(Definition::Growth { database, policy, is_wanted });
@@ -28,7 +28,7 @@ pub(super) fn record(
 }
 
 /// Stops the growth of a policy's groups, because an operator has chosen their duration.
-pub(super) fn end(map: &mut ClusterMap, policy: PolicyId) -> Result<Outcome, Refusal> {
+pub(super) fn end(map: &mut ClusterMap, policy: PolicyId) -> Result<Outcome, ChangeRefusal> {
     match map.definition(&DefinitionKey::Growth(policy)) {
         Some(_) => record(map, policy, false),
         None => Ok(Outcome::Done),
@@ -39,8 +39,8 @@ pub(super) fn end(map: &mut ClusterMap, policy: PolicyId) -> Result<Outcome, Ref
 /// may grow.
 pub(super) fn create(
     map: &mut ClusterMap,
-    creation: impl FnOnce(&mut ClusterMap) -> Result<Outcome, Refusal>,
-) -> Result<Outcome, Refusal> {
+    creation: impl FnOnce(&mut ClusterMap) -> Result<Outcome, ChangeRefusal>,
+) -> Result<Outcome, ChangeRefusal> {
     let id = map.next.policy;
     let outcome = creation(map)?;
     if map.next.policy > id {
@@ -56,7 +56,7 @@ pub(super) fn create_groups(
     index: u64,
     policy: PolicyId,
     wanted: &[GrownGroup],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let Some(known) = map.growing_policy(policy) else { return Ok(Outcome::Done) };
     let wanted: Vec<_> = wanted.iter().map(|group| (group.time, group.bounds(known))).collect();
     groups::create_within(map, index, policy, &wanted)

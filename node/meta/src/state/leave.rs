@@ -21,7 +21,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    Refusal, moves,
+    ChangeRefusal, moves,
     nodes::{active, keep_a_voter, not_found},
     refuse, truncate, whole,
 };
@@ -32,18 +32,18 @@ const MAX_NAMED_SHARDS: usize = 8;
 
 /// Applies `LeaveNode`, the command from before shards counted the owners that have left. It counts
 /// the owner only if some shard is already recorded as not fully replicated.
-pub(super) fn leave_uncounted(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, Refusal> {
+pub(super) fn leave_uncounted(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, ChangeRefusal> {
     let counts = !map.not_whole.is_empty();
     go(map, id, counts)
 }
 
-pub(super) fn leave(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, Refusal> {
+pub(super) fn leave(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, ChangeRefusal> {
     go(map, id, true)
 }
 
 /// Removes a member. With `counts`, each of its shards begins a new epoch and counts the lost
 /// owner.
-fn go(map: &mut ClusterMap, id: NodeId, counts: bool) -> Result<Outcome, Refusal> {
+fn go(map: &mut ClusterMap, id: NodeId, counts: bool) -> Result<Outcome, ChangeRefusal> {
     match map.node(id) {
         None => return Err(not_found(id)),
         Some(node) if !node.is_member() => return Ok(Outcome::Done),
@@ -90,7 +90,7 @@ fn go(map: &mut ClusterMap, id: NodeId, counts: bool) -> Result<Outcome, Refusal
 
 /// Refuses if a shard could lose acknowledged writes without this member, because the shard is not
 /// fully replicated.
-fn spare(map: &ClusterMap, id: NodeId) -> Result<(), Refusal> {
+fn spare(map: &ClusterMap, id: NodeId) -> Result<(), ChangeRefusal> {
     let needs = |place: &ShardPlace<'_>| {
         place.shard.owners.contains(&id) && !map.can_spare(place.shard, id)
     };

@@ -13,13 +13,13 @@ use quorate_protocol::{
     map::{ClusterMap, Move, Shard},
 };
 
-use super::{Refusal, moves, nodes::active, whole};
+use super::{ChangeRefusal, moves, nodes::active, whole};
 
 pub(super) fn lose(
     map: &mut ClusterMap,
     node: NodeId,
     shards: &[ShardId],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     active(map, node)?;
     let lost: BTreeSet<ShardId> = shards.iter().copied().collect();
     let loses = |shard: &Shard| {

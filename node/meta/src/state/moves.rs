@@ -111,7 +111,7 @@ pub(super) fn advance(map: &mut ClusterMap, at_ns: u64, shards: &[ShardId], agre
 /// Advances a move to `Counting`, and returns the shard's owners with the new one added. Does
 /// nothing while an owner lacks data. The new owner takes the place of one that has left, if any,
 /// so the number of trusted owners that must agree does not fall.
-fn add_owner(map: &mut ClusterMap, at_ns: u64, shard: &Shard, known: Move) -> Option<Owners> {
+fn add_owner(map: &mut ClusterMap, at_ns: u64, shard: &Shard, known: Move) -> Option<NextReplicas> {
     let to = known.to?;
     let before = map.not_whole_of(shard.id);
     if before.is_some_and(|before| !before.lacking.is_empty()) {
@@ -128,7 +128,7 @@ fn add_owner(map: &mut ClusterMap, at_ns: u64, shard: &Shard, known: Move) -> Op
 
 /// Advances a move to `Releasing`, and returns the shard's owners without the node `from`. Does
 /// nothing unless the shard can spare that node.
-fn release(map: &mut ClusterMap, at_ns: u64, shard: &Shard, known: Move) -> Option<Owners> {
+fn release(map: &mut ClusterMap, at_ns: u64, shard: &Shard, known: Move) -> Option<NextReplicas> {
     let from = known.from.filter(|from| map.can_spare(shard, *from))?;
     put(map, Move { step: MoveStep::Releasing, since_ns: at_ns, ..known });
     whole::note_gone(map, shard.id, from);
@@ -136,10 +136,10 @@ fn release(map: &mut ClusterMap, at_ns: u64, shard: &Shard, known: Move) -> Opti
 }
 
 /// A shard and its next owners.
-type Owners = (ShardId, Vec<NodeId>);
+type NextReplicas = (ShardId, Vec<NodeId>);
 
 /// Gives the shards their new owners, each in a new epoch.
-fn change_owners(map: &mut ClusterMap, changes: Vec<Owners>) -> Outcome {
+fn change_owners(map: &mut ClusterMap, changes: Vec<NextReplicas>) -> Outcome {
     let changes: BTreeMap<ShardId, Vec<NodeId>> = changes.into_iter().collect();
     if !changes.is_empty() {
         let change =

@@ -12,7 +12,7 @@ use quorate_protocol::{
     shell,
 };
 
-use super::{Refusal, check_name, refuse, take_id, truncate};
+use super::{ChangeRefusal, check_name, refuse, take_id, truncate};
 
 /// Adds a member. If it is a member already with the same data directory, this only updates its
 /// address and zone.
@@ -22,7 +22,7 @@ pub(super) fn add(
     addr: &str,
     zone: Option<&str>,
     instance: u128,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     check_name("node", name)?;
     check_place(addr, zone)?;
 
@@ -83,7 +83,7 @@ pub(super) fn update(
     id: NodeId,
     addr: &str,
     zone: Option<&str>,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     check_place(addr, zone)?;
     place(active(map, id)?, addr, zone);
     Ok(Outcome::Done)
@@ -91,7 +91,7 @@ pub(super) fn update(
 
 /// Removes a member that owns no shards. An owner is refused, because its copies would be lost
 /// silently.
-pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, Refusal> {
+pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, ChangeRefusal> {
     match map.node(id) {
         None => return Err(not_found(id)),
         Some(node) if node.state == NodeState::Removed => return Ok(Outcome::Done),
@@ -121,7 +121,7 @@ pub(super) fn set_voting(
     map: &mut ClusterMap,
     id: NodeId,
     votes: bool,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     if !votes {
         keep_a_voter(map, id)?;
     }
@@ -130,7 +130,7 @@ pub(super) fn set_voting(
 }
 
 /// Refuses unless a node other than `without` may vote.
-pub(super) fn keep_a_voter(map: &ClusterMap, without: NodeId) -> Result<(), Refusal> {
+pub(super) fn keep_a_voter(map: &ClusterMap, without: NodeId) -> Result<(), ChangeRefusal> {
     let mut others = map.nodes.iter().filter(|node| node.id != without);
     if others.any(|node| node.state == NodeState::Active) {
         return Ok(());
@@ -142,7 +142,7 @@ pub(super) fn set_zone(
     map: &mut ClusterMap,
     id: NodeId,
     zone: Option<&str>,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     if let Some(zone) = zone {
         check_name("zone", zone)?;
     }
@@ -151,11 +151,11 @@ pub(super) fn set_zone(
 }
 
 /// The member with this id, whether it votes or not.
-pub(super) fn active(map: &mut ClusterMap, id: NodeId) -> Result<&mut Node, Refusal> {
+pub(super) fn active(map: &mut ClusterMap, id: NodeId) -> Result<&mut Node, ChangeRefusal> {
     map.nodes.iter_mut().find(|node| node.id == id && node.is_member()).ok_or_else(|| not_found(id))
 }
 
-pub(super) fn not_found(id: NodeId) -> Refusal {
+pub(super) fn not_found(id: NodeId) -> ChangeRefusal {
     refuse(Code::NodeNotFound, format!("no member has id {id}"))
 }
 
@@ -166,7 +166,7 @@ pub(super) fn place(node: &mut Node, addr: &str, zone: Option<&str>) {
 }
 
 /// Refuses an invalid address or zone.
-pub(super) fn check_place(addr: &str, zone: Option<&str>) -> Result<(), Refusal> {
+pub(super) fn check_place(addr: &str, zone: Option<&str>) -> Result<(), ChangeRefusal> {
     let valid = addr.len() <= 255
         && addr.rsplit_once(':').is_some_and(|(host, port)| {
             !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)

@@ -14,7 +14,7 @@ use quorate_protocol::{
     placement,
 };
 
-use super::{Refusal, check_database_name, growth, refuse, schemas, take_id, wishes};
+use super::{ChangeRefusal, check_database_name, growth, refuse, schemas, take_id, wishes};
 
 /// Name of a policy whose spec has none.
 const DEFAULT_POLICY: &str = "default";
@@ -37,7 +37,7 @@ pub(super) fn create(
     database: &str,
     spec: &PolicySpec,
     default: bool,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let spec = normal(map, spec)?;
     let mut ids = map.next;
     let database = find(map, database)?;
@@ -81,7 +81,7 @@ pub(super) fn alter(
     database: &str,
     name: &str,
     change: &PolicyChange,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let policy = policy(find(map, database)?, name)?.without_groups();
     let id = policy.id;
     let replication = policy.replication;
@@ -116,7 +116,11 @@ pub(super) fn alter(
     Ok(Outcome::Done)
 }
 
-pub(super) fn drop(map: &mut ClusterMap, database: &str, name: &str) -> Result<Outcome, Refusal> {
+pub(super) fn drop(
+    map: &mut ClusterMap,
+    database: &str,
+    name: &str,
+) -> Result<Outcome, ChangeRefusal> {
     let database = find(map, database)?;
     let id = policy(database, name)?.id;
     if id == database.default_policy {
@@ -131,7 +135,7 @@ pub(super) fn set_default(
     map: &mut ClusterMap,
     database: &str,
     name: &str,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let database = find(map, database)?;
     database.default_policy = policy(database, name)?.id;
     Ok(Outcome::Done)
@@ -151,7 +155,7 @@ pub(super) fn new(id: PolicyId, spec: PolicySpec) -> Policy {
 }
 
 /// The spec with defaults filled in, if it is valid.
-pub(super) fn normal(map: &ClusterMap, spec: &PolicySpec) -> Result<PolicySpec, Refusal> {
+pub(super) fn normal(map: &ClusterMap, spec: &PolicySpec) -> Result<PolicySpec, ChangeRefusal> {
     let name = if spec.name.is_empty() { DEFAULT_POLICY } else { &spec.name };
     check_database_name(map, "policy", name)?;
     let valid = MIN_DURATION..=MAX_DURATION;
@@ -197,16 +201,19 @@ pub(super) fn is_as_specified(policy: &Policy, spec: &PolicySpec) -> bool {
         && policy.replication == spec.replication
 }
 
-pub(super) fn find<'a>(map: &'a mut ClusterMap, name: &str) -> Result<&'a mut Database, Refusal> {
+pub(super) fn find<'a>(
+    map: &'a mut ClusterMap,
+    name: &str,
+) -> Result<&'a mut Database, ChangeRefusal> {
     let id = map.database_named(name).map(|database| database.id);
     id.and_then(|id| map.database_mut(id))
         .ok_or_else(|| refuse(Code::DatabaseNotFound, "no database has this name"))
 }
 
-pub(super) fn policy<'a>(database: &'a Database, name: &str) -> Result<&'a Policy, Refusal> {
+pub(super) fn policy<'a>(database: &'a Database, name: &str) -> Result<&'a Policy, ChangeRefusal> {
     database.policy_named(Some(name)).ok_or_else(no_policy)
 }
 
-pub(super) fn no_policy() -> Refusal {
+pub(super) fn no_policy() -> ChangeRefusal {
     refuse(Code::PolicyNotFound, "no policy of this database has this name")
 }

@@ -15,13 +15,13 @@ use quorate_protocol::{
 };
 
 use super::{
-    Refusal, check_name, moves,
+    ChangeRefusal, check_name, moves,
     nodes::{active, check_place, not_found, place},
     refuse, take_id, truncate, whole,
 };
 
 /// The new node, as it describes itself.
-pub(super) struct Newcomer<'a> {
+pub(super) struct ReplacementNode<'a> {
     pub(super) name: &'a str,
     pub(super) addr: &'a str,
     pub(super) zone: Option<&'a str>,
@@ -33,9 +33,9 @@ pub(super) struct Newcomer<'a> {
 pub(super) fn replace(
     map: &mut ClusterMap,
     old: NodeId,
-    new: &Newcomer<'_>,
-) -> Result<Outcome, Refusal> {
-    let Newcomer { name, addr, zone, instance } = *new;
+    new: &ReplacementNode<'_>,
+) -> Result<Outcome, ChangeRefusal> {
+    let ReplacementNode { name, addr, zone, instance } = *new;
     check_name("node", name)?;
     check_place(addr, zone)?;
     let lost = map.node(old).ok_or_else(|| not_found(old))?;
@@ -94,7 +94,7 @@ pub(super) fn replace(
 
 /// Removes the member `old`, and gives its shards to `new`. It refuses if both own the same shard,
 /// because two copies on one disk count as one.
-fn hand_over(map: &mut ClusterMap, old: NodeId, new: NodeId) -> Result<(), Refusal> {
+fn hand_over(map: &mut ClusterMap, old: NodeId, new: NodeId) -> Result<(), ChangeRefusal> {
     let owns_both = |owners: &[NodeId]| owners.contains(&old) && owners.contains(&new);
     if let Some(place) = map.shards().find(|place| owns_both(&place.shard.owners)) {
         let shard = place.shard.id;

@@ -19,8 +19,8 @@ use quorate_protocol::{
 };
 
 use super::{
-    Refusal, check_database_name, deletions, fields, groups, nodes, policies, refuse, take_id,
-    whole, wishes,
+    ChangeRefusal, check_database_name, deletions, fields, groups, nodes, policies, refuse,
+    take_id, whole, wishes,
 };
 
 /// A restore leaves at least half of all field ids to the cluster.
@@ -33,7 +33,7 @@ pub(super) fn apply(
     index: u64,
     at_ns: u64,
     step: &RestoreStep,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     // The step works on a copy, so that a refusal half-way changes nothing.
     let mut next = map.clone();
     let outcome = take(&mut next, index, at_ns, step)?;
@@ -47,7 +47,7 @@ fn take(
     index: u64,
     at_ns: u64,
     step: &RestoreStep,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     match step {
         RestoreStep::Begin { name, origin, policies, default_policy, next_field } => {
             let restore = Unfinished { name, origin: *origin };
@@ -58,7 +58,14 @@ fn take(
             groups.iter().try_for_each(|group| add_group(map, *database, group))?;
         }
         RestoreStep::Deletions { database, deletions } => {
-            deletions::restore(map, index, at_ns, *database, deletions, deletions::Rules::First)?;
+            deletions::restore(
+                map,
+                index,
+                at_ns,
+                *database,
+                deletions,
+                deletions::DeletionRules::First,
+            )?;
         }
         RestoreStep::Loaded { shards } => mark_loaded(map, shards),
         RestoreStep::Finish { databases, durations, grants, tokens } => {
@@ -74,7 +81,7 @@ fn take(
 }
 
 /// Refuses a name that an unfinished restore has reserved.
-pub(super) fn check_unreserved(map: &ClusterMap, name: &str) -> Result<(), Refusal> {
+pub(super) fn check_unreserved(map: &ClusterMap, name: &str) -> Result<(), ChangeRefusal> {
     let similar = map.databases.iter().filter(|database| database.name.starts_with(name));
     let mut restores = similar.filter_map(|database| Unfinished::of(database));
     let Some(restore) = restores.find(|restore| restore.name == name) else { return Ok(()) };
@@ -92,7 +99,7 @@ fn begin(
     specs: &[PolicySpec],
     default: &str,
     next_field: FieldId,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let name = restore.name;
     let working = restore.working_name();
     check_database_name(map, "database", name)?;
@@ -133,11 +140,11 @@ fn begin(
 }
 
 /// The database with this id, if it is being restored.
-fn restoring(map: &mut ClusterMap, id: DatabaseId) -> Result<&mut Database, Refusal> {
+fn restoring(map: &mut ClusterMap, id: DatabaseId) -> Result<&mut Database, ChangeRefusal> {
     map.database_mut(id).filter(|database| Unfinished::of(database).is_some()).ok_or_else(ended)
 }
 
-pub(super) fn ended() -> Refusal {
+pub(super) fn ended() -> ChangeRefusal {
     refuse(Code::DatabaseNotFound, "this restore has ended, or its database was dropped")
 }
 
@@ -147,9 +154,9 @@ fn add_fields(
     map: &mut ClusterMap,
     database: DatabaseId,
     wanted: &[(Bytes, Field)],
-) -> Result<(), Refusal> {
+) -> Result<(), ChangeRefusal> {
     let next = map.next;
-    let mut room = fields::Room::for_stored(map);
+    let mut allowance = fields::NameAllowance::for_stored(map);
     let database = restoring(map, database)?;
     let known = database.measurements.iter().flat_map(|measurement| &measurement.fields);
 
@@ -168,7 +175,7 @@ fn add_fields(
                 database,
                 &mut NextIds { field: field.id.0, ..next },
                 &new,
-                &mut room,
+                &mut allowance,
             )?;
         }
 
@@ -189,7 +196,7 @@ fn add_group(
     map: &mut ClusterMap,
     database: DatabaseId,
     wanted: &RestoredGroup,
-) -> Result<(), Refusal> {
+) -> Result<(), ChangeRefusal> {
     let RestoredGroup { policy, start, end, ref owners } = *wanted;
     let mut ids = map.next;
 
@@ -268,7 +275,7 @@ fn finish(
     map: &mut ClusterMap,
     databases: &[DatabaseId],
     durations: &[(PolicyId, u64)],
-) -> Result<BTreeSet<DatabaseId>, Refusal> {
+) -> Result<BTreeSet<DatabaseId>, ChangeRefusal> {
     if databases.iter().any(|id| map.database(*id).is_none()) {
         return Err(ended());
     }

@@ -18,9 +18,9 @@ use quorate_protocol::{
     restore::is_restoring,
 };
 
-use super::{Refusal, fields, policies, refuse, take_id};
+use super::{ChangeRefusal, fields, policies, refuse, take_id};
 
-fn database(map: &ClusterMap, id: DatabaseId) -> Result<&Database, Refusal> {
+fn database(map: &ClusterMap, id: DatabaseId) -> Result<&Database, ChangeRefusal> {
     map.database(id).ok_or_else(|| refuse(Code::DatabaseNotFound, "no such database"))
 }
 
@@ -38,7 +38,7 @@ pub(super) fn separate(
     index: u64,
     at_ns: u64,
     id: DatabaseId,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let database = database(map, id)?.clone();
     for policy in &database.policies {
         let mut schema =
@@ -75,18 +75,18 @@ pub(super) fn register(
     id: DatabaseId,
     policy: PolicyId,
     wanted: &[NewField],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     database(map, id)?.policy(policy).ok_or_else(policies::no_policy)?;
     if map.policy_schema(policy).is_none() {
         return fields::register(map, id, wanted);
     }
 
     // During an inventory, the fields may belong to points that are stored already.
-    let mut room = match map.complete_schema(policy) {
-        Some(_) => fields::Room::for_new(map, id, wanted),
-        None => fields::Room::for_stored(map),
+    let mut allowance = match map.complete_schema(policy) {
+        Some(_) => fields::NameAllowance::for_new(map, id, wanted),
+        None => fields::NameAllowance::for_stored(map),
     };
-    Ok(fields::register_each(wanted, |new| register_one(map, id, policy, new, &mut room)))
+    Ok(fields::register_each(wanted, |new| register_one(map, id, policy, new, &mut allowance)))
 }
 
 fn register_one(
@@ -94,15 +94,15 @@ fn register_one(
     id: DatabaseId,
     policy: PolicyId,
     new: &NewField,
-    room: &mut fields::Room,
-) -> Result<(), Refusal> {
+    allowance: &mut fields::NameAllowance,
+) -> Result<(), ChangeRefusal> {
     let database = database(map, id)?;
     let own = map.policy_schema(policy).ok_or_else(policies::no_policy)?;
     let measurement = own.schema().measurement(&new.measurement);
     if measurement.is_some_and(|measurement| measurement.field(&new.field).is_some()) {
         return Ok(());
     }
-    room.take(database, new, &[measurement, database.measurement(&new.measurement)])?;
+    allowance.take(database, new, &[measurement, database.measurement(&new.measurement)])?;
 
     // Find the fields of the same name in the database's other lists, whose id can be shared.
     let namesakes =
@@ -147,7 +147,7 @@ fn add(map: &mut ClusterMap, id: DatabaseId, policy: PolicyId, measurement: &Byt
 }
 
 /// Refuses a drop in one policy while it is not known which fields each policy stores.
-pub(super) fn check_separate(map: &ClusterMap, database: &Database) -> Result<(), Refusal> {
+pub(super) fn check_separate(map: &ClusterMap, database: &Database) -> Result<(), ChangeRefusal> {
     let is_known = |policy| match map.policy_schema(policy) {
         Some(own) => own.inventory.is_none(),
         None => database.policies.len() == 1,
@@ -242,7 +242,7 @@ pub(super) fn restore(
     id: DatabaseId,
     policy: PolicyId,
     wanted: &[(Bytes, Field)],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     if !is_restoring(map, id) || database(map, id)?.policy(policy).is_none() {
         return Err(super::restore::ended());
     }

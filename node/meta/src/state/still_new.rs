@@ -15,9 +15,9 @@ use quorate_protocol::{
     restore::{RestoreStep, is_new},
 };
 
-use super::{Refusal, refuse};
+use super::{ChangeRefusal, refuse};
 
-pub(super) fn begin(map: &mut ClusterMap) -> Result<Outcome, Refusal> {
+pub(super) fn begin(map: &mut ClusterMap) -> Result<Outcome, ChangeRefusal> {
     if !is_new(map) {
         return Err(refuse(Code::Invalid, "the cluster is not new"));
     }

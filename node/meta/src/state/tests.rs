@@ -79,7 +79,7 @@ impl Cluster {
 
     fn apply(&mut self, change: Change) -> Outcome {
         self.index += 1;
-        let command = Command { at_ns: self.at_ns, change };
+        let command = LogCommand { at_ns: self.at_ns, change };
         let before = self.map.clone();
         let outcome = apply(&mut self.map, self.index, &command);
         assert_eq!(self.map.index, MetaIndex(self.index));

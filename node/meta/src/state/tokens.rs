@@ -15,10 +15,10 @@ use quorate_protocol::{
     token::{MAX_TOKENS, Token, TokenHash},
 };
 
-use super::{Refusal, check_name, refuse};
+use super::{ChangeRefusal, check_name, refuse};
 
 /// The fields of a request to create a token.
-pub(super) struct Wanted<'a> {
+pub(super) struct TokenRequest<'a> {
     pub(super) name: &'a str,
     pub(super) hash: TokenHash,
     pub(super) admin: bool,
@@ -31,17 +31,17 @@ pub(super) struct Wanted<'a> {
 pub(super) fn create(
     map: &mut ClusterMap,
     at_ns: u64,
-    wanted: &Wanted<'_>,
-) -> Result<Outcome, Refusal> {
-    check_name("token", wanted.name)?;
-    let token = token(map, at_ns, wanted)?;
+    request: &TokenRequest<'_>,
+) -> Result<Outcome, ChangeRefusal> {
+    check_name("token", request.name)?;
+    let token = token(map, at_ns, request)?;
     let same = |known: &&Arc<Token>| known.name == token.name || known.hash == token.hash;
     if let Some(known) = map.tokens.iter().find(same) {
         // Repeating the same request is no error.
         if **known == (Token { at_ns: known.at_ns, ..token }) {
             return Ok(Outcome::Done);
         }
-        let detail = if known.name == wanted.name {
+        let detail = if known.name == request.name {
             format!("token {} exists: revoke it first, or choose another name", known.name)
         } else {
             format!(
@@ -66,7 +66,7 @@ pub(super) fn grant(
     name: &str,
     all: Access,
     databases: &[(String, Access)],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let at = position(map, name)?;
     if all.is_none() && databases.is_empty() {
         return Err(refuse(Code::Invalid, "the grant would allow nothing"));
@@ -86,14 +86,14 @@ pub(super) fn grant(
     Ok(Outcome::Done)
 }
 
-pub(super) fn revoke(map: &mut ClusterMap, name: &str) -> Result<Outcome, Refusal> {
+pub(super) fn revoke(map: &mut ClusterMap, name: &str) -> Result<Outcome, ChangeRefusal> {
     // An operator who has misspelt the name of a stolen token must hear of it.
     let at = position(map, name)?;
     map.tokens.remove(at);
     Ok(Outcome::Done)
 }
 
-fn position(map: &ClusterMap, name: &str) -> Result<usize, Refusal> {
+fn position(map: &ClusterMap, name: &str) -> Result<usize, ChangeRefusal> {
     let at = map.tokens.iter().position(|known| known.name == name);
     at.ok_or_else(|| refuse(Code::Invalid, "no token has this name"))
 }
@@ -107,8 +107,8 @@ pub(super) fn gone(map: &mut ClusterMap, database: DatabaseId) {
     }
 }
 
-fn token(map: &ClusterMap, at_ns: u64, wanted: &Wanted<'_>) -> Result<Token, Refusal> {
-    let Wanted { name, hash, admin, all, databases } = *wanted;
+fn token(map: &ClusterMap, at_ns: u64, request: &TokenRequest<'_>) -> Result<Token, ChangeRefusal> {
+    let TokenRequest { name, hash, admin, all, databases } = *request;
     let all = if admin { Access::ALL } else { all };
     let mut token = Token { name: name.to_owned(), hash, at_ns, admin, all, databases: Vec::new() };
     if all.is_none() && databases.is_empty() {
@@ -123,7 +123,7 @@ fn allow(
     map: &ClusterMap,
     token: &mut Token,
     databases: &[(String, Access)],
-) -> Result<(), Refusal> {
+) -> Result<(), ChangeRefusal> {
     for (name, access) in databases {
         if access.is_none() {
             return Err(refuse(Code::Invalid, "the token allows neither reading nor writing"));
@@ -139,7 +139,7 @@ fn allow(
 }
 
 /// Refuses if all tokens together would name too many databases once `token` is stored.
-fn check_room(map: &ClusterMap, token: &Token) -> Result<(), Refusal> {
+fn check_room(map: &ClusterMap, token: &Token) -> Result<(), ChangeRefusal> {
     let others = map.tokens.iter().filter(|known| known.name != token.name);
     let named: usize = others.map(|known| known.databases.len()).sum();
     if named + token.databases.len() > MAX_GRANTS {

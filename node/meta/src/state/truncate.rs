@@ -21,7 +21,7 @@ use quorate_protocol::{
     restore::Unfinished,
 };
 
-use super::{Refusal, groups, policies};
+use super::{ChangeRefusal, groups, policies};
 
 /// Begins a truncation of each group of a policy that ends after `at`. A truncation that is under
 /// way continues unchanged, because it may have answers already.
@@ -32,7 +32,7 @@ pub(super) fn begin(
     database: &str,
     name: &str,
     at: i64,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let database = policies::find(map, database)?;
     let id = policies::policy(database, name)?.id;
     let policy = database.policy_mut(id).ok_or_else(policies::no_policy)?;
@@ -83,7 +83,7 @@ pub(super) fn consent(
     now_ns: u64,
     node: NodeId,
     answers: &[Consent],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let members: Vec<NodeId> = map.active_nodes().map(|node| node.id).collect();
     if !members.contains(&node) {
         return Ok(Outcome::Done);
@@ -143,7 +143,11 @@ fn take(policy: &mut Policy, node: NodeId, answer: &Consent, members: &[NodeId],
 }
 
 /// Abandons the truncations that have been under way for `older_ns` or longer.
-pub(super) fn reopen(map: &mut ClusterMap, now_ns: u64, older_ns: u64) -> Result<Outcome, Refusal> {
+pub(super) fn reopen(
+    map: &mut ClusterMap,
+    now_ns: u64,
+    older_ns: u64,
+) -> Result<Outcome, ChangeRefusal> {
     give_up(map, |closing| closing.since_ns.saturating_add(older_ns) <= now_ns);
     Ok(Outcome::Done)
 }

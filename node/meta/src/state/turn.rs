@@ -17,14 +17,14 @@ use quorate_protocol::{
 };
 
 use super::{
-    Refusal,
+    ChangeRefusal,
     definitions::{self, query_named},
     refuse, restore,
 };
 
 /// A gateway's request to take, keep or give up the turn.
 #[derive(Clone, Copy)]
-pub(super) struct Request<'a> {
+pub(super) struct TurnRequest<'a> {
     /// The random number that identifies the gateway.
     pub(super) runner: u128,
     /// The name of the gateway, for messages.
@@ -38,9 +38,9 @@ pub(super) struct Request<'a> {
 pub(super) fn run(
     map: &mut ClusterMap,
     at_ns: u64,
-    request: Request<'_>,
+    request: TurnRequest<'_>,
     progress: &[Progress],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     check_free(map.runs.turn_at(at_ns), request.runner)?;
     take(map, at_ns, request, progress)
 }
@@ -50,11 +50,11 @@ pub(super) fn run(
 pub(super) fn checkpoint(
     map: &mut ClusterMap,
     at_ns: u64,
-    request: Request<'_>,
+    request: TurnRequest<'_>,
     progress: &[Progress],
     queries: &[QueryState],
     cursors: Option<&[Cursor]>,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     check_free(map.runs.turn_at(at_ns).filter(|turn| turn.is_credible(at_ns)), request.runner)?;
     take(map, at_ns, request, progress)?;
     let mut stored = Arc::clone(&map.checkpoint);
@@ -80,7 +80,7 @@ pub(super) fn create(
     at_ns: u64,
     edit: &Edit,
     version: u64,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let Edit::CreateQuery { database, name, .. } = edit else {
         return Err(refuse(Code::Invalid, "only the creation of a continuous query has a version"));
     };
@@ -102,7 +102,7 @@ pub(super) fn restore_states(
     at_ns: u64,
     version: u64,
     states: &[(DatabaseId, String, QueryState)],
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let mut stored = Arc::clone(&map.checkpoint);
     for (database, name, state) in states {
         let query = query_named(map, *database, name).filter(|_| is_restoring(map, *database));
@@ -148,7 +148,7 @@ fn is_defined(map: &ClusterMap, id: u64) -> bool {
 }
 
 /// Refuses if a gateway other than `runner` has the turn.
-fn check_free(turn: Option<&Turn>, runner: u128) -> Result<(), Refusal> {
+fn check_free(turn: Option<&Turn>, runner: u128) -> Result<(), ChangeRefusal> {
     turn.filter(|turn| turn.runner != runner).map_or(Ok(()), |other| {
         Err(refuse(
             Code::AlreadyExists,
@@ -161,10 +161,10 @@ fn check_free(turn: Option<&Turn>, runner: u128) -> Result<(), Refusal> {
 fn take(
     map: &mut ClusterMap,
     at_ns: u64,
-    request: Request<'_>,
+    request: TurnRequest<'_>,
     progress: &[Progress],
-) -> Result<Outcome, Refusal> {
-    let Request { runner, name, for_ns } = request;
+) -> Result<Outcome, ChangeRefusal> {
+    let TurnRequest { runner, name, for_ns } = request;
     let is_long = |record: &Progress| {
         record.error.as_ref().is_some_and(|text| text.len() > Progress::MAX_ERROR)
     };

@@ -15,9 +15,9 @@ use quorate_protocol::{
     token::{LOCK, MAX_TOKENS, Token},
 };
 
-use super::{Refusal, refuse};
+use super::{ChangeRefusal, refuse};
 
-fn not_found() -> Refusal {
+fn not_found() -> ChangeRefusal {
     refuse(Code::Invalid, "user not found")
 }
 
@@ -27,7 +27,7 @@ pub(super) fn create(
     name: &str,
     admin: bool,
     password: Option<&PasswordHash>,
-) -> Result<(), Refusal> {
+) -> Result<(), ChangeRefusal> {
     match map.user(name) {
         Some(known) if known.password.as_ref() == password && known.rights.admin == admin => Ok(()),
         Some(_) => Err(refuse(Code::AlreadyExists, "user already exists")),
@@ -42,7 +42,7 @@ pub(super) fn change(
     map: &mut ClusterMap,
     name: &str,
     change: impl FnOnce(&mut User),
-) -> Result<(), Refusal> {
+) -> Result<(), ChangeRefusal> {
     let mut user = map.user(name).ok_or_else(not_found)?.clone();
     change(&mut user);
     store(map, user)
@@ -57,7 +57,7 @@ pub(super) fn drop(map: &mut ClusterMap, name: &str) {
 
 /// Validates a user, derives the fields that depend on its password and its admin flag, and stores
 /// it.
-pub(super) fn store(map: &mut ClusterMap, mut user: User) -> Result<(), Refusal> {
+pub(super) fn store(map: &mut ClusterMap, mut user: User) -> Result<(), ChangeRefusal> {
     if !name::is_label(&user.rights.name) {
         return Err(refuse(
             Code::Invalid,

@@ -22,7 +22,7 @@ use quorate_protocol::{
     text::counted,
 };
 
-use super::{Refusal, moves, refuse};
+use super::{ChangeRefusal, moves, refuse};
 
 /// Names a shard in messages, with its database and policy.
 pub(super) fn name(place: &ShardPlace<'_>) -> String {
@@ -106,7 +106,7 @@ pub(super) fn whole(
     shards: &[(ShardId, Epoch)],
     agreed: &[NodeId],
     confirmed: bool,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, ChangeRefusal> {
     let asked: BTreeMap<ShardId, Epoch> = shards.iter().copied().collect();
     let mut enough = Vec::new();
     let mut refusals = Vec::new();
@@ -132,7 +132,7 @@ pub(super) fn whole(
     moves::advance(map, at_ns, &enough, agreed);
 
     let more = refusals.len().saturating_sub(1);
-    let Some(Refusal { code, mut detail }) = refusals.into_iter().next() else {
+    let Some(ChangeRefusal { code, mut detail }) = refusals.into_iter().next() else {
         return Ok(Outcome::Done);
     };
     if more > 0 {
@@ -152,7 +152,7 @@ fn refusal(
     epoch: Epoch,
     agreed: &[NodeId],
     confirmed: bool,
-) -> Option<Refusal> {
+) -> Option<ChangeRefusal> {
     let shard = place.shard;
     let name = name(place);
     if shard.epoch != epoch {

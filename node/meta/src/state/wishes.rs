@@ -17,9 +17,9 @@ use quorate_protocol::{
     map::{ClusterMap, Draining, Group, GroupCopies, Node, Policy, Wish},
 };
 
-use super::{Refusal, nodes, policies, refuse};
+use super::{ChangeRefusal, nodes, policies, refuse};
 
-pub(super) fn wish(map: &mut ClusterMap, wish: Wish) -> Result<Outcome, Refusal> {
+pub(super) fn wish(map: &mut ClusterMap, wish: Wish) -> Result<Outcome, ChangeRefusal> {
     check(map, wish)?;
     keep_copies(map);
     let wishes = Arc::make_mut(&mut map.wishes);
@@ -48,7 +48,7 @@ pub(super) fn wish(map: &mut ClusterMap, wish: Wish) -> Result<Outcome, Refusal>
     Ok(Outcome::Done)
 }
 
-fn check(map: &ClusterMap, wish: Wish) -> Result<(), Refusal> {
+fn check(map: &ClusterMap, wish: Wish) -> Result<(), ChangeRefusal> {
     // The members that can take shards.
     let takers = || map.active_nodes().map(|node| node.id).filter(|node| !map.is_draining(*node));
     match wish {

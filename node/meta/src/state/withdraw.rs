@@ -27,7 +27,7 @@ use quorate_protocol::{
     token::{LOCK, Token},
 };
 
-use super::{Refusal, grants, refuse, set_since_recovery, users};
+use super::{ChangeRefusal, grants, refuse, set_since_recovery, users};
 
 /// The maximum number of messages from `Withdrawn::doubts` that the outcome of one command
 /// includes.
@@ -43,7 +43,7 @@ pub struct Withdrawn {
     pub doubts: BTreeSet<String>,
 }
 
-pub(super) fn apply(map: &mut ClusterMap, lost: &LostAccess) -> Result<Outcome, Refusal> {
+pub(super) fn apply(map: &mut ClusterMap, lost: &LostAccess) -> Result<Outcome, ChangeRefusal> {
     let detail = "this cluster has no record of a recovery from that cluster";
     let recovery = *map.recovery(lost.cluster).ok_or_else(|| refuse(Code::Invalid, detail))?;
     let mut done = Withdrawn::default();
@@ -68,7 +68,7 @@ pub fn withdraw(
         return;
     }
     let before = map.clone();
-    let mut step = Step { before: &before, recovery, lost, map, done };
+    let mut pass = RevocationPass { before: &before, recovery, lost, map, done };
     let lost_clients = lost.holders.iter().filter_map(|allowed| match &allowed.holder {
         Holder::Client(name) => Some(name),
         _ => None,
@@ -76,20 +76,20 @@ pub fn withdraw(
     let clients = before.grants.iter().map(|grants| &grants.client).chain(lost_clients);
     let clients: BTreeSet<_> = clients.collect();
     for client in clients {
-        step.client(client);
+        pass.client(client);
     }
-    before.tokens.iter().filter(|token| !token.is_lock()).for_each(|token| step.token(token));
+    before.tokens.iter().filter(|token| !token.is_lock()).for_each(|token| pass.token(token));
     before
         .definitions
         .iter()
         .filter_map(|definition| definition.as_user())
-        .for_each(|user| step.user(user));
-    step.close_gateways();
+        .for_each(|user| pass.user(user));
+    pass.close_gateways();
 }
 
 /// The state of one call of `withdraw`. Each client, token and user is checked against the
 /// unchanged map `before`, so the order in which they are handled does not matter.
-struct Step<'a> {
+struct RevocationPass<'a> {
     before: &'a ClusterMap,
     recovery: &'a Recovered,
     lost: &'a LostAccess,
@@ -97,7 +97,7 @@ struct Step<'a> {
     done: &'a mut Withdrawn,
 }
 
-impl<'a> Step<'a> {
+impl<'a> RevocationPass<'a> {
     /// The position of the last entry in the lost node's Raft log, in a form that can be compared
     /// with the moment when a right was set.
     const fn end(&self) -> SetAt {
@@ -296,10 +296,10 @@ impl<'a> Step<'a> {
 
     /// Records that `holder` has lost rights, or a message for the operator if the change was
     /// refused.
-    fn note(&mut self, holder: Holder, stored: Result<(), Refusal>) {
+    fn note(&mut self, holder: Holder, stored: Result<(), ChangeRefusal>) {
         match stored {
             Ok(()) => self.done.holders.insert(holder),
-            Err(Refusal { detail, .. }) => self
+            Err(ChangeRefusal { detail, .. }) => self
                 .done
                 .doubts
                 .insert(format!("{holder} keeps what the lost nodes had revoked ({detail})")),

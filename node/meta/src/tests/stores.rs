@@ -6,13 +6,15 @@ use super::*;
 
 struct Stores(Executor);
 
-impl StoreBuilder<command::Types, log::Log, machine::Machine, TempDir> for Stores {
-    async fn build(&self) -> Result<(TempDir, log::Log, machine::Machine), command::StorageError> {
+impl StoreBuilder<command::Types, log::RaftLogStore, machine::MapStateMachine, TempDir> for Stores {
+    async fn build(
+        &self,
+    ) -> Result<(TempDir, log::RaftLogStore, machine::MapStateMachine), command::StorageError> {
         let dir = TempDir::new().unwrap();
-        let store = Store::open(dir.path(), &MetaConfig::default(), self.0).unwrap();
-        let log = log::Log::new(store.clone(), 1 << 20);
+        let store = MetaStore::open(dir.path(), &MetaConfig::default(), self.0).unwrap();
+        let log = log::RaftLogStore::new(store.clone(), 1 << 20);
         let map_history = Arc::new(map_history::MapHistory::new(1 << 20));
-        Ok((dir, log, machine::Machine::open(store, map_history, Arc::default()).unwrap()))
+        Ok((dir, log, machine::MapStateMachine::open(store, map_history, Arc::default()).unwrap()))
     }
 }
 
@@ -33,17 +35,17 @@ fn the_stores_pass_the_librarys_suite_on_blocking_threads() {
 fn every_command_is_a_step_of_its_own_whatever_is_applied_together() {
     use openraft::{EntryPayload, storage::RaftStateMachine};
     let dir = TempDir::new().unwrap();
-    let store = Store::open(dir.path(), &MetaConfig::default(), Executor::Inline).unwrap();
+    let store = MetaStore::open(dir.path(), &MetaConfig::default(), Executor::Inline).unwrap();
     let map_history = Arc::new(map_history::MapHistory::new(1 << 20));
     let mut machine =
-        machine::Machine::open(store, Arc::clone(&map_history), Arc::default()).unwrap();
-    let entry = |index, payload| command::Entry {
+        machine::MapStateMachine::open(store, Arc::clone(&map_history), Arc::default()).unwrap();
+    let entry = |index, payload| command::MetaLogEntry {
         log_id: command::LogId::new(openraft::CommittedLeaderId::new(1, 1), index),
         payload,
     };
     let bootstrap = Change::Bootstrap { cluster: ClusterId(1), name: "c".to_owned() };
     let changes = [bootstrap, add_node(1), add_node(1), database("db")];
-    let commands = changes.map(|change| EntryPayload::Normal(Command { at_ns: 1, change }));
+    let commands = changes.map(|change| EntryPayload::Normal(LogCommand { at_ns: 1, change }));
     let mut entries: Vec<_> = (2..).zip(commands).map(|(n, payload)| entry(n, payload)).collect();
     entries.insert(2, entry(9, EntryPayload::Blank));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

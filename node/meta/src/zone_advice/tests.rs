@@ -24,7 +24,7 @@ fn advice(zones: &str, max_voters: usize) -> Option<String> {
     let eligible = map.nodes.iter().filter(|node| may_vote(node));
     let voters: BTreeSet<NodeId> = eligible.map(|node| node.id).take(max_voters).collect();
     let leader = *voters.first().unwrap();
-    zone_risk(&map, &Votes { voters, leader, max_voters })
+    zone_risk(&map, &VoterConfig { voters, leader, max_voters })
 }
 
 /// The zones after the commands of an advice have run.

@@ -12,10 +12,10 @@ const WORK_NS: u64 = 2_000_000;
 
 /// A thread's directory in `/proc`.
 #[derive(Clone, Debug)]
-pub(super) struct Thread(Option<Arc<Path>>);
+pub(super) struct ThreadProcDir(Option<Arc<Path>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Activity {
+pub(super) enum ThreadActivity {
     /// The thread computes, or waits for a processor.
     Runnable,
     /// It waits for a lock or a channel.
@@ -24,12 +24,12 @@ pub(super) enum Activity {
     Sleeps,
 }
 
-impl Thread {
+impl ThreadProcDir {
     pub(super) fn current() -> Self {
         thread_local! {
-            static OWN: Thread = {
+            static OWN: ThreadProcDir = {
                 let link = fs::read_link("/proc/thread-self").ok();
-                Thread(link.map(|task_path| Path::new("/proc").join(task_path).into()))
+                ThreadProcDir(link.map(|task_path| Path::new("/proc").join(task_path).into()))
             };
         }
         OWN.with(Self::clone)
@@ -37,7 +37,7 @@ impl Thread {
 
     /// The thread's activity, and a number that grows when it computes or gets a page from the
     /// disk.
-    pub(super) fn inspect(&self) -> Option<(Activity, u64)> {
+    pub(super) fn inspect(&self) -> Option<(ThreadActivity, u64)> {
         let read = |name| fs::read_to_string(self.0.as_ref()?.join(name)).ok();
         let number = |text: &str, at| text.split(' ').nth(at)?.parse::<u64>().ok();
 
@@ -48,9 +48,9 @@ impl Thread {
         let stat = read("stat")?;
         let (_, fields) = stat.rsplit_once(") ")?;
         let activity = match fields.chars().next()? {
-            'S' if was_locked || is_locked() => Activity::WaitsForThread,
-            'S' | 'D' => Activity::Sleeps,
-            _ => Activity::Runnable,
+            'S' if was_locked || is_locked() => ThreadActivity::WaitsForThread,
+            'S' | 'D' => ThreadActivity::Sleeps,
+            _ => ThreadActivity::Runnable,
         };
 
         // Counted from the state, field 9 is the major page faults, and fields 11 and 12 are the

@@ -11,7 +11,7 @@ use std::ops::Range;
 use quorate_protocol::message::Fate;
 
 use super::outcome::{DiscardReason, Terminal};
-use super::undelivered::Exceptions;
+use super::undelivered::UndeliveredHints;
 
 /// The most pairs of (end, shard) that are counted separately. Further shards count as shard 0, so
 /// that years of dropped shards cannot grow the accounts without bound.
@@ -19,14 +19,14 @@ const MAX_TALLIES: usize = 4096;
 
 /// The flag of a stored record that holds the whole state.
 pub(super) const SNAPSHOT: u32 = 1;
-/// The flag of a stored record that holds a list of `Ended` entries.
+/// The flag of a stored record that holds a list of `EndedHintRange` entries.
 pub(super) const ENTRIES: u32 = 2;
 /// The flag of a stored record that says which hints of the preceding snapshot were not delivered.
 pub(super) const EXCEPTIONS: u32 = 3;
 
 /// A range of consecutive hints that ended in the same way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Ended {
+pub(super) struct EndedHintRange {
     pub(super) first: u64,
     pub(super) count: u64,
     pub(super) terminal: Terminal,
@@ -36,7 +36,7 @@ pub(super) struct Ended {
 
 /// The accounts of one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Accounts {
+pub(super) struct HintAccounts {
     /// The next sequence to be given.
     next: u64,
     /// The lowest pending sequence; `next` if there is none.
@@ -47,22 +47,22 @@ pub(super) struct Accounts {
     /// The number of ended hints, by outcome and shard.
     tallies: BTreeMap<(Terminal, u64), u64>,
     /// The latest hints that ended without delivery.
-    exceptions: Exceptions,
+    undelivered: UndeliveredHints,
 }
 
-impl Default for Accounts {
+impl Default for HintAccounts {
     fn default() -> Self {
         Self {
             next: 1,
             floor: 1,
             ended: BTreeMap::new(),
             tallies: BTreeMap::new(),
-            exceptions: Exceptions::default(),
+            undelivered: UndeliveredHints::default(),
         }
     }
 }
 
-impl Accounts {
+impl HintAccounts {
     pub(super) fn next(&self) -> u64 {
         self.next
     }
@@ -96,7 +96,7 @@ impl Accounts {
         for range in self.pending_in(self.floor..floor) {
             let terminal = Terminal::Discarded(DiscardReason::Unaccounted);
             let count = range.end - range.start;
-            self.end(&Ended { first: range.start, count, terminal, shard: 0 });
+            self.end(&EndedHintRange { first: range.start, count, terminal, shard: 0 });
         }
     }
 
@@ -136,7 +136,7 @@ impl Accounts {
         if self.is_pending(sequence) {
             return Fate::Pending;
         }
-        match self.exceptions.of(sequence) {
+        match self.undelivered.of(sequence) {
             None | Some(Terminal::Discarded(DiscardReason::Unaccounted)) => Fate::Unknown,
             Some(Terminal::Delivered) => Fate::Delivered,
             Some(Terminal::Quarantined(_)) => Fate::Quarantined,
@@ -148,7 +148,7 @@ impl Accounts {
 
     /// Records the end of a range of hints, and returns true. If any of them is not pending, it
     /// changes nothing and returns false.
-    pub(super) fn end(&mut self, ended: &Ended) -> bool {
+    pub(super) fn end(&mut self, ended: &EndedHintRange) -> bool {
         let range = ended.first..ended.first.saturating_add(ended.count);
         if range.is_empty() || self.pending_in(range.clone()) != [range.clone()] {
             return false;
@@ -158,7 +158,7 @@ impl Accounts {
         let known = self.tallies.contains_key(&(ended.terminal, shard));
         let shard = if known || self.tallies.len() < MAX_TALLIES { shard } else { 0 };
         *self.tallies.entry((ended.terminal, shard)).or_default() += ended.count;
-        self.exceptions.add(range.start, range.end, ended.terminal);
+        self.undelivered.add(range.start, range.end, ended.terminal);
 
         // Merge the range with the ended ranges that touch it. If it begins at the floor, the floor
         // rises instead.
@@ -230,7 +230,7 @@ impl Accounts {
         // Only the exceptions that follow the snapshot can say which hints ended without delivery.
         let exceptional = accounts.tallies.keys().any(|(end, _)| *end != Terminal::Delivered);
         if exceptional {
-            accounts.exceptions = Exceptions::forgotten(next);
+            accounts.undelivered = UndeliveredHints::forgotten(next);
         }
         sound.then_some(accounts)
     }
@@ -238,14 +238,14 @@ impl Accounts {
     /// The stored form of the exceptions, which a snapshot does not have. Returns `None` if there
     /// are none.
     pub(super) fn exceptions(&self) -> Option<Vec<u8>> {
-        self.exceptions.encode()
+        self.undelivered.encode()
     }
 
     /// Reads what [`Self::exceptions`] has stored. Returns false if it is unreadable.
     pub(super) fn take_exceptions(&mut self, bytes: &[u8]) -> bool {
-        let read = Exceptions::decode(bytes);
+        let read = UndeliveredHints::decode(bytes);
         let is_read = read.is_some();
-        self.exceptions = read.unwrap_or_else(|| Exceptions::forgotten(self.next));
+        self.undelivered = read.unwrap_or_else(|| UndeliveredHints::forgotten(self.next));
         is_read
     }
 }
@@ -257,7 +257,7 @@ fn words(bytes: &[u8]) -> Option<impl Iterator<Item = u64>> {
 }
 
 /// The stored form of entries.
-pub(super) fn encode_entries(entries: &[Ended]) -> Vec<u8> {
+pub(super) fn encode_entries(entries: &[EndedHintRange]) -> Vec<u8> {
     let mut out = Vec::with_capacity(entries.len() * 32);
     for entry in entries {
         out.extend_from_slice(&entry.first.to_le_bytes());
@@ -269,7 +269,7 @@ pub(super) fn encode_entries(entries: &[Ended]) -> Vec<u8> {
 }
 
 /// Reads entries. Returns `None` if the bytes have anything else.
-pub(super) fn decode_entries(bytes: &[u8]) -> Option<Vec<Ended>> {
+pub(super) fn decode_entries(bytes: &[u8]) -> Option<Vec<EndedHintRange>> {
     let mut words = words(bytes)?;
     let mut entries = Vec::new();
     while let Some(first) = words.next() {
@@ -277,7 +277,7 @@ pub(super) fn decode_entries(bytes: &[u8]) -> Option<Vec<Ended>> {
         let code = words.next()?;
         let shard = words.next()?;
         let terminal = Terminal::from_code(u32::try_from(code).ok()?)?;
-        entries.push(Ended { first, count, terminal, shard });
+        entries.push(EndedHintRange { first, count, terminal, shard });
     }
     Some(entries)
 }
@@ -305,11 +305,11 @@ mod tests {
             accepted in 1u64..60,
             steps in prop::collection::vec((0u64..70, 1u64..6, any::<u8>()), 0..60),
         ) {
-            let mut accounts = Accounts::default();
+            let mut accounts = HintAccounts::default();
             accounts.accept(accepted + 1);
             let mut model: Vec<Option<Terminal>> = vec![None; accepted as usize];
             for (first, count, choice) in steps {
-                let entry = Ended { first, count, terminal: terminal(choice), shard: first % 3 };
+                let entry = EndedHintRange { first, count, terminal: terminal(choice), shard: first % 3 };
                 let wanted = first as usize..(first + count) as usize;
                 let free = first >= 1
                     && wanted.end <= model.len() + 1
@@ -344,23 +344,23 @@ mod tests {
             }
             prop_assert_eq!(accounts.fate(0), Fate::Unknown);
             prop_assert_eq!(accounts.fate(accepted + 1), Fate::Unknown);
-            let mut read = Accounts::from_snapshot(&accounts.snapshot()).unwrap();
-            if let Some(exceptions) = accounts.exceptions() {
-                prop_assert!(read.take_exceptions(&exceptions));
+            let mut read = HintAccounts::from_snapshot(&accounts.snapshot()).unwrap();
+            if let Some(undelivered) = accounts.exceptions() {
+                prop_assert!(read.take_exceptions(&undelivered));
             }
             prop_assert_eq!(read, accounts);
         }
 
         #[test]
         fn bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = Accounts::from_snapshot(&bytes);
+            let _ = HintAccounts::from_snapshot(&bytes);
             let _ = decode_entries(&bytes);
         }
     }
 
     #[test]
     fn lost_books_start_where_the_segments_do() {
-        let mut accounts = Accounts::default();
+        let mut accounts = HintAccounts::default();
         accounts.restart_at(11);
         assert_eq!((accounts.accepted(), accounts.pending(), accounts.floor()), (10, 0, 11));
         let unaccounted = Terminal::Discarded(DiscardReason::Unaccounted);
@@ -373,7 +373,7 @@ mod tests {
         use crate::spec::{numbers, vectors};
 
         for vector in vectors("accounts-snapshot") {
-            let accounts = Accounts::from_snapshot(&vector.bytes).unwrap();
+            let accounts = HintAccounts::from_snapshot(&vector.bytes).unwrap();
             assert_eq!(accounts.next, vector.number::<u64>("next"));
             assert_eq!(accounts.floor, vector.number::<u64>("floor"));
             let ended: Vec<String> =
@@ -388,7 +388,7 @@ mod tests {
         }
         for vector in vectors("accounts-entries") {
             let entries = decode_entries(&vector.bytes).unwrap();
-            let fields = |entry: &Ended| {
+            let fields = |entry: &EndedHintRange| {
                 vec![entry.first, entry.count, u64::from(entry.terminal.code()), entry.shard]
             };
             let found: Vec<_> = entries.iter().map(fields).collect();
@@ -399,11 +399,11 @@ mod tests {
 
     #[test]
     fn the_number_of_tallies_is_bounded() {
-        let mut accounts = Accounts::default();
+        let mut accounts = HintAccounts::default();
         accounts.accept(10_001);
         for sequence in 1..=10_000 {
             let terminal = Terminal::Expired;
-            accounts.end(&Ended { first: sequence, count: 1, terminal, shard: sequence });
+            accounts.end(&EndedHintRange { first: sequence, count: 1, terminal, shard: sequence });
         }
         assert!(accounts.tallies().count() <= MAX_TALLIES + 1);
         assert_eq!(accounts.tallies().map(|(_, _, count)| count).sum::<u64>(), 10_000);

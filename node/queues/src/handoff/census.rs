@@ -13,8 +13,8 @@ use quorate_protocol::{boxed, id::NodeId};
 
 use super::{
     Handoff,
-    quarantine::{self, Kept, Progress, Quarantined},
-    queue::Queue,
+    quarantine::{self, QuarantineCursor, QuarantineItem, Quarantined},
+    queue::HintQueue,
 };
 use crate::disk::Disk;
 
@@ -43,7 +43,7 @@ impl AddAssign for InQuarantine {
 
 /// The counts of one queue's quarantine.
 #[derive(Debug, Default)]
-pub(super) struct Census {
+pub(super) struct QuarantineCounts {
     /// The count of each file, by its number.
     files: BTreeMap<u64, InQuarantine>,
     /// The number of segments that cannot be read at all, or `None` until all files have been
@@ -51,7 +51,7 @@ pub(super) struct Census {
     unreadable: Option<u64>,
 }
 
-impl Census {
+impl QuarantineCounts {
     /// The census of a queue that has no quarantine yet.
     pub(super) const fn of_new_queue() -> Self {
         Self { files: BTreeMap::new(), unreadable: Some(0) }
@@ -70,24 +70,24 @@ impl Census {
     }
 }
 
-impl Queue {
+impl HintQueue {
     /// Counts the files that have no count yet, and forgets those that are gone. The call blocks on
     /// the disk.
     fn count_quarantine(&self, disk: &dyn Disk) -> io::Result<()> {
-        let known = self.state().census.files.clone();
+        let known = self.state().quarantine_counts.files.clone();
         let numbers = quarantine::numbers(disk, &self.directory)?;
         for number in numbers.iter().filter(|number| !known.contains_key(number)) {
             let count = self.count_file(disk, *number)?;
-            self.state().census.files.entry(*number).or_insert(count);
+            self.state().quarantine_counts.files.entry(*number).or_insert(count);
         }
         let unreadable = quarantine::unreadable(disk, &self.directory)?.len() as u64;
-        let census = &mut self.state().census;
+        let quarantine_counts = &mut self.state().quarantine_counts;
         // A count that has changed meanwhile belongs to a file that the committer has written since
         // the listing.
-        census
+        quarantine_counts
             .files
             .retain(|number, count| numbers.contains(number) || known.get(number) != Some(count));
-        census.unreadable = Some(unreadable);
+        quarantine_counts.unreadable = Some(unreadable);
         Ok(())
     }
 
@@ -97,12 +97,12 @@ impl Queue {
             disk,
             &self.directory,
             number,
-            &mut Progress::default(),
+            &mut QuarantineCursor::default(),
             &mut |kept| {
                 match kept {
-                    Kept::Hint(hint) => count += InQuarantine::of(&[hint]),
-                    Kept::Damaged { records, .. } => count.hints += records,
-                    Kept::Newer => count.hints += 1,
+                    QuarantineItem::Hint(hint) => count += InQuarantine::of(&[hint]),
+                    QuarantineItem::Damaged { records, .. } => count.hints += records,
+                    QuarantineItem::Newer => count.hints += 1,
                 }
                 true
             },
@@ -135,7 +135,7 @@ impl Handoff {
         let queues = self.shared.all();
         queues
             .iter()
-            .filter_map(|queue| Some((queue.target, queue.state().census.total()?)))
+            .filter_map(|queue| Some((queue.target, queue.state().quarantine_counts.total()?)))
             .collect()
     }
 }

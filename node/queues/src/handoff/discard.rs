@@ -9,7 +9,7 @@ use quorate_protocol::{
     id::{NodeId, Sequence, ShardId},
 };
 
-use super::log::Item;
+use super::log::HandoffRequest;
 use super::retry::{Choice, Taken};
 use super::{DiscardReason, Handoff, HandoffError, Terminal};
 
@@ -51,7 +51,8 @@ impl Handoff {
 
             if !hints.is_empty() {
                 let terminal = Terminal::Discarded(DiscardReason::Dropped);
-                let outcome = self.submit(Item::Discard { target, hints, terminal }, 0).await?;
+                let outcome =
+                    self.submit(HandoffRequest::Discard { target, hints, terminal }, 0).await?;
                 taken.done += outcome.taken.done;
             }
         }

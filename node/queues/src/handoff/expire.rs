@@ -12,11 +12,11 @@ use std::sync::Arc;
 use quorate_protocol::id::{NodeId, ShardId};
 use serde::Serialize;
 
-use super::log::Item;
+use super::log::HandoffRequest;
 use super::outcome::{QuarantineReason, Terminal};
 use super::queue::HintRecord;
-use super::reading::Want;
-use super::spare::{Repairable, can_spare};
+use super::reading::HandOutLimits;
+use super::spare::{RepairPredicate, can_spare};
 use super::{Handoff, HandoffError};
 use crate::marks::{Mark, MarkReason, Marks};
 
@@ -66,12 +66,12 @@ impl Handoff {
     ) -> Result<Expiry, HandoffError> {
         let age = u64::try_from(self.config.max_age().as_nanos()).unwrap_or(u64::MAX);
         let before = Some(now_ns.saturating_sub(age));
-        let want = Want { max_records: STEP_RECORDS, max_bytes: STEP_BYTES, before };
+        let limits = HandOutLimits { max_records: STEP_RECORDS, max_bytes: STEP_BYTES, before };
         let mut expiry = Expiry::default();
 
         for queue in self.shared.all() {
             loop {
-                let records = self.hand_out(Arc::clone(&queue), want).await?;
+                let records = self.hand_out(Arc::clone(&queue), limits).await?;
                 if records.is_empty() {
                     break;
                 }
@@ -89,7 +89,7 @@ impl Handoff {
             }
         }
 
-        self.submit(Item::Tidy, 0).await?;
+        self.submit(HandoffRequest::Tidy, 0).await?;
         Ok(expiry)
     }
 
@@ -129,7 +129,7 @@ impl OldHints {
         hints: Vec<HintRecord>,
         target: NodeId,
         now_ns: u64,
-        repairable: Repairable<'_>,
+        repairable: RepairPredicate<'_>,
     ) -> Self {
         let mut sorted = Self::default();
         for hint in hints {

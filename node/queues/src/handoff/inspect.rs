@@ -15,8 +15,8 @@ use bytes::Bytes;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
 use super::outcome::{QuarantineReason, Terminal};
-use super::quarantine::{self, Kept, Progress, Quarantined};
-use super::queue::{ANY_ACK, Cursor, Queue, Segment};
+use super::quarantine::{self, QuarantineCursor, QuarantineItem, Quarantined};
+use super::queue::{ANY_ACK, Cursor, HintQueue, HintSegment};
 use super::{Handoff, HandoffError};
 use crate::disk::Disk;
 use crate::executor::Executor;
@@ -51,24 +51,24 @@ pub struct Seen {
 /// A listing of one queue, page by page.
 #[derive(Debug)]
 pub struct Look {
-    place: Position,
+    place: HintListPosition,
     disk: Arc<dyn Disk>,
     executor: Executor,
 }
 
 /// The position of a listing.
 #[derive(Clone, Debug)]
-enum Position {
+enum HintListPosition {
     /// Among the pending hints. The listing ends before the sequence `until`.
-    Pending { queue: Arc<Queue>, at: Cursor, until: u64 },
+    Pending { queue: Arc<HintQueue>, at: Cursor, until: u64 },
     /// In the quarantine of the queue in this directory. `files` has the numbers of the files that
     /// are left to read, once they have been listed.
-    Quarantined { queue: PathBuf, files: Option<VecDeque<u64>>, at: Progress },
+    Quarantined { queue: PathBuf, files: Option<VecDeque<u64>>, at: QuarantineCursor },
 }
 
 /// The hints of one step.
 #[derive(Debug, Default)]
-struct Page {
+struct HintPage {
     seen: Vec<Seen>,
     bytes: usize,
 }
@@ -85,21 +85,21 @@ impl Handoff {
 
 impl Look {
     pub(super) fn new(
-        queue: Arc<Queue>,
+        queue: Arc<HintQueue>,
         quarantined: bool,
         disk: Arc<dyn Disk>,
         executor: Executor,
     ) -> Self {
         let place = if quarantined {
             let queue = queue.directory.clone();
-            Position::Quarantined { queue, files: None, at: Progress::default() }
+            HintListPosition::Quarantined { queue, files: None, at: QuarantineCursor::default() }
         } else {
             let (floor, until) = {
                 let state = queue.state();
                 (state.accounts.floor(), state.accounts.next())
             };
             let at = Cursor { number: 0, offset: header::LENGTH, sequence: floor };
-            Position::Pending { queue, at, until }
+            HintListPosition::Pending { queue, at, until }
         };
         Self { place, disk, executor }
     }
@@ -107,13 +107,13 @@ impl Look {
     /// Lists the pending hints of one segment, whose sequences end before `until`.
     pub(super) fn of_segment(
         handoff: &Handoff,
-        queue: Arc<Queue>,
-        segment: &Segment,
+        queue: Arc<HintQueue>,
+        segment: &HintSegment,
         until: u64,
     ) -> Self {
         let number = segment.header.number;
         let at = Cursor { number, offset: header::LENGTH, sequence: segment.header.first_sequence };
-        let place = Position::Pending { queue, at, until };
+        let place = HintListPosition::Pending { queue, at, until };
         Self { place, disk: Arc::clone(&handoff.disk), executor: handoff.executor }
     }
 
@@ -128,7 +128,7 @@ impl Look {
     ) -> Result<Vec<T>, HandoffError> {
         let disk = Arc::clone(&self.disk);
         let mut place = self.place.clone();
-        let step = move || -> io::Result<(Position, Vec<T>)> {
+        let step = move || -> io::Result<(HintListPosition, Vec<T>)> {
             let seen = place.step(&*disk)?;
             Ok((place, seen.into_iter().map(each).collect()))
         };
@@ -138,9 +138,9 @@ impl Look {
     }
 }
 
-impl Position {
+impl HintListPosition {
     fn step(&mut self, disk: &dyn Disk) -> io::Result<Vec<Seen>> {
-        let mut page = Page::default();
+        let mut page = HintPage::default();
         match self {
             Self::Pending { queue, at, until } => queue.look(disk, at, *until, &mut page)?,
             Self::Quarantined { queue, files, at } => aside(disk, queue, files, at, &mut page)?,
@@ -149,7 +149,7 @@ impl Position {
     }
 }
 
-impl Page {
+impl HintPage {
     fn is_full(&self) -> bool {
         self.seen.len() >= PAGE_RECORDS || self.bytes >= PAGE_BYTES
     }
@@ -206,14 +206,14 @@ impl Page {
     }
 }
 
-impl Queue {
+impl HintQueue {
     /// Fills a page with the pending hints from `at` up to the sequence `until`, and advances `at`.
     fn look(
         &self,
         disk: &dyn Disk,
         at: &mut Cursor,
         until: u64,
-        page: &mut Page,
+        page: &mut HintPage,
     ) -> io::Result<()> {
         while !page.is_full()
             && let Some((segment, end)) = self.ahead(at, until, page)
@@ -262,7 +262,12 @@ impl Queue {
     /// Advances `at` to the next segment that has pending hints. Returns that segment and the
     /// exclusive end of its sequences, or `None` at the end of the listing. Pending hints that no
     /// segment holds are added to the page as lost.
-    fn ahead(&self, at: &mut Cursor, until: u64, page: &mut Page) -> Option<(Segment, u64)> {
+    fn ahead(
+        &self,
+        at: &mut Cursor,
+        until: u64,
+        page: &mut HintPage,
+    ) -> Option<(HintSegment, u64)> {
         let state = self.state();
         let mut index = state.segments.partition_point(|s| s.header.number < at.number);
         loop {
@@ -301,8 +306,8 @@ fn aside(
     disk: &dyn Disk,
     queue: &Path,
     files: &mut Option<VecDeque<u64>>,
-    at: &mut Progress,
-    page: &mut Page,
+    at: &mut QuarantineCursor,
+    page: &mut HintPage,
 ) -> io::Result<()> {
     let files = match files {
         Some(files) => files,
@@ -314,8 +319,8 @@ fn aside(
     {
         let ended = quarantine::read_file(disk, queue, *number, at, &mut |kept| {
             match kept {
-                Kept::Hint(hint) => page.kept(hint),
-                Kept::Damaged { records, bytes } => page.add(Seen {
+                QuarantineItem::Hint(hint) => page.kept(hint),
+                QuarantineItem::Damaged { records, bytes } => page.add(Seen {
                     sequence: Sequence(0),
                     count: records,
                     shard: ShardId(0),
@@ -325,13 +330,13 @@ fn aside(
                     damaged: true,
                     bytes,
                 }),
-                Kept::Newer => {}
+                QuarantineItem::Newer => {}
             }
             !page.is_full()
         })?;
         if ended {
             files.pop_front();
-            *at = Progress::default();
+            *at = QuarantineCursor::default();
         }
     }
     Ok(())

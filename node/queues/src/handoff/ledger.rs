@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::accounts::{
-    Accounts, ENTRIES, EXCEPTIONS, Ended, SNAPSHOT, decode_entries, encode_entries,
+    ENTRIES, EXCEPTIONS, EndedHintRange, HintAccounts, SNAPSHOT, decode_entries, encode_entries,
 };
 use crate::disk::{Disk, Open};
 use crate::segment::header::{self, Header, Kind, Parsed};
@@ -29,7 +29,7 @@ pub fn is_slot(file: &str) -> bool {
 
 /// The open ledger of one queue.
 #[derive(Debug)]
-pub(super) struct Ledger {
+pub(super) struct HintLedger {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
     /// The id of the queue's target, which the header of each slot names.
@@ -53,16 +53,16 @@ fn slot(directory: &Path, number: u64) -> PathBuf {
 
 /// The content of an intact slot.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(super) struct LedgerSlot {
     pub(super) number: u64,
-    pub(super) accounts: Accounts,
+    pub(super) accounts: HintAccounts,
     /// Whether an entry ends a hint that had ended before.
     pub(super) contradictory: bool,
 }
 
 /// Reads a slot's snapshot, and replays the entries after it. Returns `None` if the file has no
 /// intact snapshot for this target.
-fn read_slot(disk: &dyn Disk, path: &Path, owner: u64) -> io::Result<Option<Slot>> {
+fn read_slot(disk: &dyn Disk, path: &Path, owner: u64) -> io::Result<Option<LedgerSlot>> {
     let file = match disk.open(path, Open::Read) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -76,11 +76,11 @@ fn read_slot(disk: &dyn Disk, path: &Path, owner: u64) -> io::Result<Option<Slot
     }
 
     let mut reader = Reader::new(&*file, &header)?;
-    let mut accounts: Option<Accounts> = None;
+    let mut accounts: Option<HintAccounts> = None;
     let mut contradictory = false;
     while let Found::Record(record) = reader.next_found()? {
         match (record.meta.flags, &mut accounts) {
-            (SNAPSHOT, _) => accounts = Accounts::from_snapshot(&record.payload),
+            (SNAPSHOT, _) => accounts = HintAccounts::from_snapshot(&record.payload),
             (EXCEPTIONS, Some(accounts)) => {
                 if !accounts.take_exceptions(&record.payload) {
                     tracing::warn!(
@@ -103,12 +103,16 @@ fn read_slot(disk: &dyn Disk, path: &Path, owner: u64) -> io::Result<Option<Slot
         }
     }
 
-    Ok(accounts.map(|accounts| Slot { number: header.number, accounts, contradictory }))
+    Ok(accounts.map(|accounts| LedgerSlot { number: header.number, accounts, contradictory }))
 }
 
 /// The valid slot, if one is intact.
-pub(super) fn current(disk: &dyn Disk, directory: &Path, owner: u64) -> io::Result<Option<Slot>> {
-    let mut best: Option<Slot> = None;
+pub(super) fn current(
+    disk: &dyn Disk,
+    directory: &Path,
+    owner: u64,
+) -> io::Result<Option<LedgerSlot>> {
+    let mut best: Option<LedgerSlot> = None;
     for file in SLOTS {
         let found = read_slot(disk, &directory.join(file), owner)?;
         if found.as_ref().map(|slot| slot.number) > best.as_ref().map(|slot| slot.number) {
@@ -118,7 +122,7 @@ pub(super) fn current(disk: &dyn Disk, directory: &Path, owner: u64) -> io::Resu
     Ok(best)
 }
 
-impl Ledger {
+impl HintLedger {
     /// Opens the ledger of a queue, and writes nothing yet. It also returns the stored accounts, or
     /// `None` if no slot is intact.
     pub(super) fn open(
@@ -126,7 +130,7 @@ impl Ledger {
         directory: &Path,
         owner: u64,
         salt: u64,
-    ) -> io::Result<(Self, Option<Accounts>)> {
+    ) -> io::Result<(Self, Option<HintAccounts>)> {
         let best = current(&*disk, directory, owner)?;
         let number = best.as_ref().map_or(0, |slot| slot.number);
         let ledger = Self {
@@ -152,11 +156,11 @@ impl Ledger {
 
     /// Writes a snapshot of the accounts to the other slot, syncs it, and makes that slot the
     /// current one.
-    pub(super) fn turn(&mut self, accounts: &Accounts) -> Result<(), FlushError> {
+    pub(super) fn turn(&mut self, accounts: &HintAccounts) -> Result<(), FlushError> {
         let number = self.number + 1;
         let snapshot = accounts.snapshot();
-        let exceptions = accounts.exceptions();
-        let whole = snapshot.len() + exceptions.as_ref().map_or(0, Vec::len);
+        let undelivered = accounts.exceptions();
+        let whole = snapshot.len() + undelivered.as_ref().map_or(0, Vec::len);
         let path = slot(&self.directory, number);
         let header = Header {
             kind: Kind::Accounts,
@@ -181,9 +185,9 @@ impl Ledger {
         writer
             .push(&RecordMeta { sequence: 1, flags: SNAPSHOT, ..RecordMeta::default() }, &snapshot);
         let mut next_record = 2;
-        if let Some(exceptions) = exceptions {
+        if let Some(undelivered) = undelivered {
             let meta = RecordMeta { sequence: 2, flags: EXCEPTIONS, ..RecordMeta::default() };
-            writer.push(&meta, &exceptions);
+            writer.push(&meta, &undelivered);
             next_record = 3;
         }
         writer.flush()?;
@@ -199,8 +203,8 @@ impl Ledger {
     /// earlier entries become durable.
     pub(super) fn store(
         &mut self,
-        accounts: &Accounts,
-        entries: &[Ended],
+        accounts: &HintAccounts,
+        entries: &[EndedHintRange],
         sync: bool,
     ) -> Result<(), FlushError> {
         let payload = encode_entries(entries);
@@ -237,7 +241,7 @@ impl Ledger {
     }
 
     /// Makes everything stored durable.
-    pub(super) fn sync(&mut self, accounts: &Accounts) -> Result<(), FlushError> {
+    pub(super) fn sync(&mut self, accounts: &HintAccounts) -> Result<(), FlushError> {
         match &self.writer {
             _ if !self.unsynced => Ok(()),
             None => self.turn(accounts),
@@ -261,16 +265,20 @@ mod tests {
     use super::*;
     use crate::disk::{FaultDisk, Keep, MemoryDisk};
 
-    fn open(disk: Arc<dyn Disk>) -> (Ledger, Accounts) {
-        let (ledger, accounts) = Ledger::open(disk, Path::new("/q"), 3, 5).unwrap();
+    fn open(disk: Arc<dyn Disk>) -> (HintLedger, HintAccounts) {
+        let (ledger, accounts) = HintLedger::open(disk, Path::new("/q"), 3, 5).unwrap();
         (ledger, accounts.unwrap_or_default())
     }
 
-    fn delivered(first: u64) -> Ended {
-        Ended { first, count: 1, terminal: Terminal::Delivered, shard: 0 }
+    fn delivered(first: u64) -> EndedHintRange {
+        EndedHintRange { first, count: 1, terminal: Terminal::Delivered, shard: 0 }
     }
 
-    fn step(ledger: &mut Ledger, accounts: &mut Accounts, sync: bool) -> Result<(), FlushError> {
+    fn step(
+        ledger: &mut HintLedger,
+        accounts: &mut HintAccounts,
+        sync: bool,
+    ) -> Result<(), FlushError> {
         let entry = delivered(accounts.next());
         accounts.accept(entry.first + 1);
         ledger.store(accounts, &[entry], sync)?;

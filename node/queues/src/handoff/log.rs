@@ -17,13 +17,13 @@ use quorate_memory::MutexExt;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 use tokio::sync::watch;
 
-use super::accounts::Accounts;
-use super::census::Census;
-use super::ledger::Ledger;
+use super::accounts::HintAccounts;
+use super::census::QuarantineCounts;
+use super::ledger::HintLedger;
 use super::outcome::Terminal;
-use super::quarantine::Quarantine;
-use super::queue::{ANY_ACK, HintRecord, Queue, QueueState, Segment};
-use super::retry::{Choice, Take, Taken};
+use super::quarantine::QuarantineWriter;
+use super::queue::{ANY_ACK, HintQueue, HintRecord, HintSegment, QueueState};
+use super::retry::{Choice, QuarantineAction, Taken};
 use super::{HandoffConfig, HandoffError};
 use crate::disk::{Disk, is_full};
 use crate::handoff_error::refused;
@@ -39,7 +39,7 @@ use crate::segment::{Writer, name, proof};
 const SEGMENTS_IN_SHARE: u64 = 4;
 
 /// A request to the committer.
-pub(super) enum Item {
+pub(super) enum HandoffRequest {
     Append {
         target: NodeId,
         shard: ShardId,
@@ -73,7 +73,7 @@ pub(super) enum Item {
         target: NodeId,
         number: u64,
         choice: Choice,
-        take: Take,
+        action: QuarantineAction,
     },
     /// Remove the files of queues that are empty.
     Tidy,
@@ -81,19 +81,19 @@ pub(super) enum Item {
 
 /// The result of an item.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Outcome {
+pub(super) struct HandoffOutcome {
     /// The sequence of an appended hint.
     pub(super) sequence: Sequence,
     /// The counts of hints that were discarded or taken out of quarantine.
     pub(super) taken: Taken,
 }
 
-pub(super) type Output = Result<Outcome, HandoffError>;
+pub(super) type HandoffResult = Result<HandoffOutcome, HandoffError>;
 
 /// The queues, which `Handoff` and the committer share.
 #[derive(Debug)]
-pub(super) struct Shared {
-    pub(super) queues: Mutex<BTreeMap<NodeId, Arc<Queue>>>,
+pub(super) struct SharedQueues {
+    pub(super) queues: Mutex<BTreeMap<NodeId, Arc<HintQueue>>>,
     /// Counts up whenever something can be handed out.
     pub(super) changed: watch::Sender<u64>,
     /// The bytes that the queues may take of the disk; see `space.rs`.
@@ -104,7 +104,7 @@ pub(super) struct Shared {
     pub(super) requeues: AtomicU64,
 }
 
-impl Shared {
+impl SharedQueues {
     pub(super) fn new() -> Self {
         Self {
             queues: Mutex::default(),
@@ -115,11 +115,11 @@ impl Shared {
         }
     }
 
-    pub(super) fn queue(&self, target: NodeId) -> Option<Arc<Queue>> {
+    pub(super) fn queue(&self, target: NodeId) -> Option<Arc<HintQueue>> {
         self.queues.locked().get(&target).cloned()
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<Queue>> {
+    pub(super) fn all(&self) -> Vec<Arc<HintQueue>> {
         self.queues.locked().values().cloned().collect()
     }
 
@@ -129,11 +129,11 @@ impl Shared {
 }
 
 /// The writing end of one queue.
-pub(super) struct Tail {
-    pub(super) queue: Arc<Queue>,
+pub(super) struct QueueWriter {
+    pub(super) queue: Arc<HintQueue>,
     /// The files that store the queue's accounts.
-    pub(super) ledger: Ledger,
-    pub(super) quarantine: Quarantine,
+    pub(super) ledger: HintLedger,
+    pub(super) quarantine: QuarantineWriter,
     /// The segment that takes appends. If it is `None`, the next hint opens a new one.
     pub(super) writer: Option<Writer>,
     pub(super) next_sequence: u64,
@@ -154,8 +154,8 @@ pub(super) struct HandoffLog {
     /// A random number of this process, which is mixed into the checksums of new files.
     pub(super) salt: u64,
     pub(super) disk: Arc<dyn Disk>,
-    pub(super) shared: Arc<Shared>,
-    pub(super) tails: BTreeMap<NodeId, Tail>,
+    pub(super) shared: Arc<SharedQueues>,
+    pub(super) tails: BTreeMap<NodeId, QueueWriter>,
     /// Queues that could not be opened; left alone until a restart.
     pub(super) broken: BTreeSet<NodeId>,
     /// Collects the hints that are unreadable or missing.
@@ -163,19 +163,19 @@ pub(super) struct HandoffLog {
 }
 
 impl Log for HandoffLog {
-    type Item = Item;
-    type Output = Output;
+    type Item = HandoffRequest;
+    type Output = HandoffResult;
 
-    fn commit(&mut self, group: Vec<Item>) -> Vec<Output> {
+    fn commit(&mut self, group: Vec<HandoffRequest>) -> Vec<HandoffResult> {
         // The appends come first, so that they share the syncs of their queues. All other items
         // follow.
-        let mut outputs: Vec<Output> = Vec::new();
+        let mut outputs: Vec<HandoffResult> = Vec::new();
         outputs.resize_with(group.len(), || Err(HandoffError::Closed));
         let mut touched = BTreeSet::new();
         let mut later = Vec::new();
         for (index, item) in group.into_iter().enumerate() {
             match item {
-                Item::Append { target, shard, batch, any_ack, now_ns, is_moved } => {
+                HandoffRequest::Append { target, shard, batch, any_ack, now_ns, is_moved } => {
                     let flags = if any_ack { ANY_ACK } else { 0 };
                     let meta = RecordMeta { sequence: 0, shard: shard.0, stamp: now_ns, flags };
                     let pushed = if is_moved {
@@ -203,31 +203,31 @@ impl Log for HandoffLog {
 
         for (index, item) in later {
             let output = match item {
-                Item::Complete { target, ends } => {
+                HandoffRequest::Complete { target, ends } => {
                     touched.insert(target);
                     self.complete(target, &ends).map(|()| Taken::default())
                 }
-                Item::Lost { target } => {
+                HandoffRequest::Lost { target } => {
                     touched.insert(target);
                     self.quarantine_lost(target).map(|()| Taken::default())
                 }
-                Item::Discard { target, hints, terminal } => {
+                HandoffRequest::Discard { target, hints, terminal } => {
                     touched.insert(target);
                     let done = self.discard(target, &hints, terminal);
                     done.map(|done| Taken { done, ..Taken::default() })
                 }
-                Item::Requeue { target, hints } => {
+                HandoffRequest::Requeue { target, hints } => {
                     touched.insert(target);
                     self.requeue(target, hints).map(|()| Taken::default())
                 }
-                Item::Take { target, number, choice, take } => {
+                HandoffRequest::Take { target, number, choice, action } => {
                     touched.insert(target);
-                    self.take(target, number, choice, take)
+                    self.take(target, number, choice, action)
                 }
-                Item::Tidy => self.tidy().map(|()| Taken::default()),
-                Item::Append { .. } => continue,
+                HandoffRequest::Tidy => self.tidy().map(|()| Taken::default()),
+                HandoffRequest::Append { .. } => continue,
             };
-            let output = output.map(|taken| Outcome { taken, ..Outcome::default() });
+            let output = output.map(|taken| HandoffOutcome { taken, ..HandoffOutcome::default() });
             answer(&mut outputs, index, output);
         }
 
@@ -272,7 +272,7 @@ impl Log for HandoffLog {
     }
 }
 
-pub(super) fn answer(outputs: &mut [Output], index: usize, output: Output) {
+pub(super) fn answer(outputs: &mut [HandoffResult], index: usize, output: HandoffResult) {
     if let Some(place) = outputs.get_mut(index) {
         *place = output;
     }
@@ -287,7 +287,7 @@ impl HandoffLog {
         meta: RecordMeta,
         batch: &[u8],
         index: usize,
-        outputs: &mut [Output],
+        outputs: &mut [HandoffResult],
     ) -> Result<(), HandoffError> {
         self.create(target)?;
         let is_only_copy = meta.flags & ANY_ACK != 0;
@@ -316,7 +316,7 @@ impl HandoffLog {
         meta: RecordMeta,
         batch: &[u8],
         index: usize,
-        outputs: &mut [Output],
+        outputs: &mut [HandoffResult],
     ) -> Result<(), HandoffError> {
         self.create(target)?;
         let tail = self.tail(target)?;
@@ -348,13 +348,13 @@ impl HandoffLog {
         self.disk.create_directory(&directory)?;
         self.disk.sync_directory(&self.directory)?;
         let (mut ledger, _) =
-            Ledger::open(Arc::clone(&self.disk), &directory, target.0, self.salt)?;
+            HintLedger::open(Arc::clone(&self.disk), &directory, target.0, self.salt)?;
         ledger.create()?;
-        let accounts = Accounts::default();
+        let accounts = HintAccounts::default();
         ledger.turn(&accounts).map_err(refused)?;
         let mut state = QueueState::new(accounts);
-        state.census = Census::of_new_queue();
-        let queue = Queue::new(target, directory.clone(), state);
+        state.quarantine_counts = QuarantineCounts::of_new_queue();
+        let queue = HintQueue::new(target, directory.clone(), state);
         self.adopt(queue, ledger, None, 1);
         Ok(())
     }
@@ -362,8 +362,8 @@ impl HandoffLog {
     /// Takes a queue into service.
     pub(super) fn adopt(
         &mut self,
-        queue: Queue,
-        ledger: Ledger,
+        queue: HintQueue,
+        ledger: HintLedger,
         writer: Option<Writer>,
         next_number: u64,
     ) {
@@ -373,7 +373,7 @@ impl HandoffLog {
         // The metrics show the queue from the start.
         queue.figures().publish(target);
 
-        let quarantine = Quarantine::new(
+        let quarantine = QuarantineWriter::new(
             Arc::clone(&self.disk),
             &queue.directory,
             target.0,
@@ -385,7 +385,7 @@ impl HandoffLog {
         queues.insert(target, Arc::clone(&queue));
         drop(queues);
 
-        let tail = Tail {
+        let tail = QueueWriter {
             queue,
             ledger,
             quarantine,
@@ -454,7 +454,7 @@ impl HandoffLog {
     }
 }
 
-impl Tail {
+impl QueueWriter {
     /// Whether the open segment has room for a hint of this length.
     pub(super) fn fits(&self, length: usize) -> bool {
         self.writer.as_ref().is_some_and(|writer| writer.fits(length))
@@ -492,7 +492,7 @@ impl Tail {
         if let Some(old) = state.segments.back_mut() {
             old.file = None;
         }
-        state.segments.push_back(Segment {
+        state.segments.push_back(HintSegment {
             header,
             end: header::LENGTH,
             bytes: capacity,
@@ -505,7 +505,7 @@ impl Tail {
     }
 
     /// Writes and syncs what was pushed, shows it to readers and answers its callers.
-    pub(super) fn flush(&mut self, outputs: &mut [Output]) {
+    pub(super) fn flush(&mut self, outputs: &mut [HandoffResult]) {
         let Some(writer) = self.writer.as_mut().filter(|_| !self.pushed.is_empty()) else {
             return;
         };
@@ -522,7 +522,11 @@ impl Tail {
                 drop(state);
                 for (index, sequence) in self.pushed.drain(..).zip(first..) {
                     let sequence = Sequence(sequence);
-                    answer(outputs, index, Ok(Outcome { sequence, ..Outcome::default() }));
+                    answer(
+                        outputs,
+                        index,
+                        Ok(HandoffOutcome { sequence, ..HandoffOutcome::default() }),
+                    );
                 }
                 return;
             }

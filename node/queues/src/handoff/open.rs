@@ -23,10 +23,10 @@ use quorate_protocol::{cold::ColdSort, id::NodeId};
 use serde::Serialize;
 
 use super::HandoffError;
-use super::ledger::{Ledger, is_slot};
-use super::log::{HandoffLog, Outcome};
+use super::ledger::{HintLedger, is_slot};
+use super::log::{HandoffLog, HandoffOutcome};
 use super::quarantine::{self, DIRECTORY as QUARANTINE, UNREADABLE};
-use super::queue::{Cursor, Queue, QueueState, Segment};
+use super::queue::{Cursor, HintQueue, HintSegment, QueueState};
 use crate::disk::{self, Disk, DiskFile, Open, is_full};
 use crate::handoff_error::refused;
 use crate::losses::Owner;
@@ -101,7 +101,8 @@ impl HandoffLog {
     ) -> Result<u64, HandoffError> {
         let disk = Arc::clone(&self.disk);
         // `books` has the stored accounts, or is `None` if neither slot is intact.
-        let (mut ledger, books) = Ledger::open(Arc::clone(&disk), directory, target.0, self.salt)?;
+        let (mut ledger, books) =
+            HintLedger::open(Arc::clone(&disk), directory, target.0, self.salt)?;
         let (mut segments, next_number) = self.list(target, directory, report)?;
         let mut accounts = books.clone().unwrap_or_default();
         if let (None, Some(first)) = (&books, segments.first()) {
@@ -153,7 +154,12 @@ impl HandoffLog {
         let mut state = QueueState::new(accounts);
         state.segments = segments.into();
         state.cursor = first_pending(&*disk, directory, &state);
-        self.adopt(Queue::new(target, directory.to_owned(), state), ledger, writer, next_number);
+        self.adopt(
+            HintQueue::new(target, directory.to_owned(), state),
+            ledger,
+            writer,
+            next_number,
+        );
         self.collect(target)?;
         self.keep_intact(target, &intact);
         Ok(self.tail(target)?.queue.state().accounts.pending())
@@ -162,7 +168,7 @@ impl HandoffLog {
     /// Appends the intact hints of an unfinished write. They were never acknowledged, so the queue
     /// opens even if that fails.
     fn keep_intact(&mut self, target: NodeId, hints: &[Record]) {
-        let mut outputs = vec![Ok(Outcome::default()); hints.len()];
+        let mut outputs = vec![Ok(HandoffOutcome::default()); hints.len()];
         let pushed = hints.iter().enumerate().try_for_each(|(index, hint)| {
             self.push(target, hint.meta, &hint.payload, index, &mut outputs)
         });
@@ -185,8 +191,8 @@ impl HandoffLog {
         target: NodeId,
         directory: &Path,
         report: &mut OpenReport,
-    ) -> Result<(Vec<Segment>, u64), HandoffError> {
-        let mut segments: Vec<Segment> = Vec::new();
+    ) -> Result<(Vec<HintSegment>, u64), HandoffError> {
+        let mut segments: Vec<HintSegment> = Vec::new();
         let mut next_number = 1;
         for entry in self.disk.read_directory(directory)? {
             let number = name::parse(&entry.name).filter(|_| !entry.directory);
@@ -207,7 +213,7 @@ impl HandoffLog {
                 {
                     let bytes = file.length()?;
                     let end = Reader::limit_of(bytes, &header);
-                    let segment = Segment { header, end, bytes, file: None, suspect: false };
+                    let segment = HintSegment { header, end, bytes, file: None, suspect: false };
                     segments.push(segment);
                 }
                 Parsed::Blank => self.disk.remove(&path)?,
@@ -235,7 +241,7 @@ impl HandoffLog {
 fn scan(
     disk: &dyn Disk,
     directory: &Path,
-    segment: &mut Segment,
+    segment: &mut HintSegment,
     accepted: u64,
 ) -> io::Result<LastSegment> {
     let file = disk.open(&directory.join(name::of(segment.header.number)), Open::Existing)?;

@@ -15,7 +15,7 @@ use quorate_protocol::{
 
 use super::{
     Handoff, HandoffError,
-    queue::{ANY_ACK, Cursor, HintRecord, Queue, RecordLocation},
+    queue::{ANY_ACK, Cursor, HintQueue, HintRecord, RecordLocation},
     reading::hint_of,
 };
 use crate::{
@@ -66,7 +66,7 @@ impl Handoff {
     }
 }
 
-impl Queue {
+impl HintQueue {
     fn pick(
         &self,
         disk: &dyn Disk,

@@ -54,7 +54,7 @@ pub struct Quarantined {
 
 /// An item of a quarantine file.
 #[derive(Debug)]
-pub(super) enum Kept {
+pub(super) enum QuarantineItem {
     /// A hint.
     Hint(Quarantined),
     /// Unreadable bytes, and the number of hints that they held.
@@ -65,13 +65,13 @@ pub(super) enum Kept {
 
 /// How far a file has been read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Progress {
+pub(super) struct QuarantineCursor {
     offset: u64,
     /// The sequence of the next record in the file.
     record: u64,
 }
 
-impl Default for Progress {
+impl Default for QuarantineCursor {
     fn default() -> Self {
         Self { offset: header::LENGTH, record: 1 }
     }
@@ -79,7 +79,7 @@ impl Default for Progress {
 
 /// The writing end of one queue's quarantine.
 #[derive(Debug)]
-pub(super) struct Quarantine {
+pub(super) struct QuarantineWriter {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
     /// The id of the queue's target.
@@ -95,7 +95,7 @@ pub(super) struct Quarantine {
     written: InQuarantine,
 }
 
-impl Quarantine {
+impl QuarantineWriter {
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         queue: &Path,
@@ -275,8 +275,8 @@ pub(super) fn read_file(
     disk: &dyn Disk,
     queue: &Path,
     number: u64,
-    at: &mut Progress,
-    each: &mut dyn FnMut(Kept) -> bool,
+    at: &mut QuarantineCursor,
+    each: &mut dyn FnMut(QuarantineItem) -> bool,
 ) -> io::Result<bool> {
     let file = match disk.open(&queue.join(DIRECTORY).join(name::of(number)), Open::Read) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
@@ -293,11 +293,15 @@ pub(super) fn read_file(
         let kept = match reader.next_found()? {
             Found::Record(record) => {
                 at.record = record.meta.sequence + 1;
-                hint_of(record.meta, &record.payload).map_or(Kept::Newer, Kept::Hint)
+                hint_of(record.meta, &record.payload)
+                    .map_or(QuarantineItem::Newer, QuarantineItem::Hint)
             }
             Found::Damaged(damage) => {
                 at.record = at.record.max(damage.first_sequence + damage.records);
-                Kept::Damaged { records: damage.records.max(1), bytes: raw(&*file, damage.range)? }
+                QuarantineItem::Damaged {
+                    records: damage.records.max(1),
+                    bytes: raw(&*file, damage.range)?,
+                }
             }
             Found::End { .. } => return Ok(true),
         };
@@ -329,8 +333,8 @@ pub(super) fn read(
     each: &mut dyn FnMut(Quarantined),
 ) -> io::Result<()> {
     for number in numbers(disk, queue)? {
-        read_file(disk, queue, number, &mut Progress::default(), &mut |kept| {
-            if let Kept::Hint(hint) = kept {
+        read_file(disk, queue, number, &mut QuarantineCursor::default(), &mut |kept| {
+            if let QuarantineItem::Hint(hint) = kept {
                 each(hint);
             }
             true
@@ -384,7 +388,7 @@ mod tests {
         };
         let all: Vec<_> = [5, 3, 9, 30, 31, 32, 1].map(hint).into();
         for part in all.chunks(2) {
-            let mut quarantine = Quarantine::new(Arc::new(disk.clone()), queue, 3, 1, 200);
+            let mut quarantine = QuarantineWriter::new(Arc::new(disk.clone()), queue, 3, 1, 200);
             for hint in part {
                 quarantine.keep(std::slice::from_ref(hint)).unwrap();
             }

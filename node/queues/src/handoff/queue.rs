@@ -16,8 +16,8 @@ use bytes::Bytes;
 use quorate_memory::MutexExt;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
-use super::accounts::Accounts;
-use super::census::Census;
+use super::accounts::HintAccounts;
+use super::census::QuarantineCounts;
 use super::remaining::LastHints;
 use super::stats::QueueStats;
 use crate::disk::{Disk, DiskFile, Open};
@@ -57,7 +57,7 @@ pub(super) struct RecordLocation {
 
 /// Records that cannot be read; to be quarantined by the committer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Lost {
+pub(super) struct UnreadableHints {
     /// The number of the segment.
     pub(super) number: u64,
     /// The damaged range of the segment file. It is empty if the bytes are missing.
@@ -69,7 +69,7 @@ pub(super) struct Lost {
 
 /// One segment file.
 #[derive(Clone, Debug)]
-pub(super) struct Segment {
+pub(super) struct HintSegment {
     pub(super) header: Header,
     /// The end of the synced records. For a sealed segment that was not read yet, it is the upper
     /// bound.
@@ -93,9 +93,9 @@ pub struct Cursor {
 
 #[derive(Debug)]
 pub(super) struct QueueState {
-    pub(super) accounts: Accounts,
+    pub(super) accounts: HintAccounts,
     /// The segments in the order of their numbers.
-    pub(super) segments: VecDeque<Segment>,
+    pub(super) segments: VecDeque<HintSegment>,
     pub(super) cursor: Cursor,
     /// The hints that were handed out and wait for their outcome, by sequence.
     pub(super) in_flight: BTreeMap<u64, RecordLocation>,
@@ -104,19 +104,19 @@ pub(super) struct QueueState {
     /// The hints that were handed back. They are handed out again before those at the cursor.
     pub(super) returned: BTreeMap<u64, RecordLocation>,
     /// The unreadable records that the committer has not quarantined yet.
-    pub(super) lost: Vec<Lost>,
+    pub(super) lost: Vec<UnreadableHints>,
     /// Reads that failed in a row at the cursor.
     pub(super) read_failures: u32,
     pub(super) last_hints: LastHints,
     /// Set if a limit has refused a hint: the bytes of the segment that it needed, or 0.
     pub(super) refused_segment: Option<u64>,
     /// The counts of the hints in quarantine.
-    pub(super) census: Census,
+    pub(super) quarantine_counts: QuarantineCounts,
 }
 
 /// One target's queue.
 #[derive(Debug)]
-pub(super) struct Queue {
+pub(super) struct HintQueue {
     pub(super) target: NodeId,
     pub(super) directory: PathBuf,
     state: Mutex<QueueState>,
@@ -124,7 +124,7 @@ pub(super) struct Queue {
     reading: Mutex<()>,
 }
 
-impl Queue {
+impl HintQueue {
     pub(super) fn new(target: NodeId, directory: PathBuf, state: QueueState) -> Self {
         Self { target, directory, state: Mutex::new(state), reading: Mutex::new(()) }
     }
@@ -213,7 +213,7 @@ impl Queue {
                 return Some(place.stamp);
             }
             let mut cursor = state.cursor;
-            let before = |segment: &Segment| segment.header.number < cursor.number;
+            let before = |segment: &HintSegment| segment.header.number < cursor.number;
             let segment = state.segments.get(state.segments.partition_point(before))?.clone();
             let Header { number, first_sequence: sequence, .. } = segment.header;
             if number > cursor.number {
@@ -237,7 +237,7 @@ impl Queue {
     pub(super) fn open_to_read(
         &self,
         disk: &dyn Disk,
-        segment: &Segment,
+        segment: &HintSegment,
     ) -> std::io::Result<Arc<dyn DiskFile>> {
         match &segment.file {
             Some(file) => Ok(Arc::clone(file)),
@@ -249,7 +249,7 @@ impl Queue {
     pub(super) fn open(
         &self,
         disk: &dyn Disk,
-        segment: &Segment,
+        segment: &HintSegment,
     ) -> std::io::Result<Arc<dyn DiskFile>> {
         match &segment.file {
             Some(file) => Ok(Arc::clone(file)),
@@ -260,7 +260,7 @@ impl Queue {
 
 impl QueueState {
     /// A queue without segments.
-    pub(super) fn new(accounts: Accounts) -> Self {
+    pub(super) fn new(accounts: HintAccounts) -> Self {
         let cursor = Cursor { number: 0, offset: header::LENGTH, sequence: accounts.next() };
         Self {
             accounts,
@@ -273,7 +273,7 @@ impl QueueState {
             read_failures: 0,
             last_hints: LastHints::default(),
             refused_segment: None,
-            census: Census::default(),
+            quarantine_counts: QuarantineCounts::default(),
         }
     }
 
@@ -281,11 +281,11 @@ impl QueueState {
         self.segments.binary_search_by_key(&number, |segment| segment.header.number).ok()
     }
 
-    pub(super) fn segment(&self, number: u64) -> Option<&Segment> {
+    pub(super) fn segment(&self, number: u64) -> Option<&HintSegment> {
         self.segments.get(self.index(number)?)
     }
 
-    pub(super) fn segment_mut(&mut self, number: u64) -> Option<&mut Segment> {
+    pub(super) fn segment_mut(&mut self, number: u64) -> Option<&mut HintSegment> {
         let index = self.index(number)?;
         self.segments.get_mut(index)
     }
@@ -300,7 +300,13 @@ impl QueueState {
     /// were dropped is removed before the cursor reaches it.
     pub(super) fn lose_missing(&mut self, number: u64, sequences: Range<u64>) {
         if !self.accounts.pending_in(sequences.clone()).is_empty() {
-            self.lost.push(Lost { number, bytes: 0..0, sequences, shard: 0, any_ack: false });
+            self.lost.push(UnreadableHints {
+                number,
+                bytes: 0..0,
+                sequences,
+                shard: 0,
+                any_ack: false,
+            });
         }
     }
 
@@ -346,7 +352,7 @@ impl QueueState {
             return 0;
         }
         let (number, offset) = self.floor_position().unwrap_or((0, 0));
-        let bytes = |segment: &Segment| {
+        let bytes = |segment: &HintSegment| {
             let start = if segment.header.number == number { offset } else { header::LENGTH };
             segment.end.saturating_sub(start)
         };

@@ -7,7 +7,9 @@
 use quorate_protocol::id::{Sequence, ShardId};
 
 use super::HandoffError;
-use super::queue::{ANY_ACK, Cursor, HintRecord, Lost, Queue, RecordLocation, Segment};
+use super::queue::{
+    ANY_ACK, Cursor, HintQueue, HintRecord, HintSegment, RecordLocation, UnreadableHints,
+};
 use crate::disk::Disk;
 use crate::segment::header;
 use crate::segment::{Damage, Found, Reader, Record, record};
@@ -17,7 +19,7 @@ const READ_ATTEMPTS: u32 = 3;
 
 /// How much to hand out.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Want {
+pub(super) struct HandOutLimits {
     pub(super) max_records: usize,
     /// At least one record is handed out, however large.
     pub(super) max_bytes: usize,
@@ -26,19 +28,19 @@ pub(super) struct Want {
 }
 
 /// The records that one call of `hand_out` has collected, and its limits.
-struct Hand {
-    want: Want,
+struct CollectedHints {
+    limits: HandOutLimits,
     records: Vec<HintRecord>,
     bytes: usize,
 }
 
-impl Hand {
+impl CollectedHints {
     /// Whether the limits allow one more record of this length, which was appended at `stamp`.
     fn takes(&self, length: usize, stamp: u64) -> bool {
-        let room = self.records.len() < self.want.max_records.max(1)
+        let room = self.records.len() < self.limits.max_records.max(1)
             && (self.records.is_empty()
-                || self.bytes.saturating_add(length) <= self.want.max_bytes);
-        room && self.want.before.is_none_or(|before| stamp < before)
+                || self.bytes.saturating_add(length) <= self.limits.max_bytes);
+        room && self.limits.before.is_none_or(|before| stamp < before)
     }
 
     fn add(&mut self, record: Record) {
@@ -60,44 +62,48 @@ pub(super) fn hint_of(record: Record) -> HintRecord {
 
 /// Whether to read on.
 #[derive(PartialEq)]
-enum Step {
+enum ReadFlow {
     On,
     Stop,
 }
 
-impl Queue {
+impl HintQueue {
     /// Hands out the next records: those handed back first, then from the cursor on.
     pub(super) fn hand_out(
         &self,
         disk: &dyn Disk,
-        want: Want,
+        limits: HandOutLimits,
     ) -> Result<Vec<HintRecord>, HandoffError> {
         let _reading = self.reading();
-        let mut hand = Hand { want, records: Vec::new(), bytes: 0 };
-        let outcome = self.hand_back(disk, &mut hand).and_then(|step| match step {
-            Step::On => self.hand_on(disk, &mut hand),
-            Step::Stop => Ok(()),
+        let mut collected = CollectedHints { limits, records: Vec::new(), bytes: 0 };
+        let outcome = self.hand_back(disk, &mut collected).and_then(|step| match step {
+            ReadFlow::On => self.hand_on(disk, &mut collected),
+            ReadFlow::Stop => Ok(()),
         });
         match outcome {
             // The records that were read before the failure are in flight, and must reach the
             // caller.
-            Err(error) if hand.records.is_empty() => Err(error),
-            _ => Ok(hand.records),
+            Err(error) if collected.records.is_empty() => Err(error),
+            _ => Ok(collected.records),
         }
     }
 
     /// Collects the records that are due again, such as those that were handed back.
-    fn hand_back(&self, disk: &dyn Disk, hand: &mut Hand) -> Result<Step, HandoffError> {
+    fn hand_back(
+        &self,
+        disk: &dyn Disk,
+        collected: &mut CollectedHints,
+    ) -> Result<ReadFlow, HandoffError> {
         loop {
             let (sequence, place) = {
-                let Some(next) = self.state().again(hand.want.before) else {
-                    return Ok(Step::On);
+                let Some(next) = self.state().again(collected.limits.before) else {
+                    return Ok(ReadFlow::On);
                 };
                 next
             };
             let length = place.length.saturating_sub(record::SMALLEST);
-            if !hand.takes(usize::try_from(length).unwrap_or(usize::MAX), place.stamp) {
-                return Ok(Step::Stop);
+            if !collected.takes(usize::try_from(length).unwrap_or(usize::MAX), place.stamp) {
+                return Ok(ReadFlow::Stop);
             }
 
             let found = self.reread(disk, sequence, &place)?;
@@ -108,9 +114,9 @@ impl Queue {
             };
             if let Some(record) = found {
                 state.in_flight.insert(sequence, place);
-                hand.add(record);
+                collected.add(record);
             } else {
-                state.lost.push(Lost {
+                state.lost.push(UnreadableHints {
                     number: place.number,
                     bytes: place.offset..place.offset + place.length,
                     sequences: sequence..sequence + 1,
@@ -145,7 +151,7 @@ impl Queue {
     }
 
     /// Collects records from the cursor on, until the limits or the end of the queue are reached.
-    fn hand_on(&self, disk: &dyn Disk, hand: &mut Hand) -> Result<(), HandoffError> {
+    fn hand_on(&self, disk: &dyn Disk, collected: &mut CollectedHints) -> Result<(), HandoffError> {
         while let Some((segment, sequences_end, last)) = self.at_cursor() {
             let at = self.state().cursor;
             if at.sequence >= sequences_end {
@@ -170,7 +176,7 @@ impl Queue {
             loop {
                 match reader.next_found() {
                     Ok(Found::Record(record)) if record.meta.sequence < sequences_end => {
-                        if self.take(record, reader.position(), hand) == Step::Stop {
+                        if self.take(record, reader.position(), collected) == ReadFlow::Stop {
                             return Ok(());
                         }
                     }
@@ -198,7 +204,7 @@ impl Queue {
 
     /// Moves the cursor past removed segments. Returns its segment, the end of that segment's
     /// sequences, and whether it is the last one. Returns `None` if everything was handed out.
-    fn at_cursor(&self) -> Option<(Segment, u64, bool)> {
+    fn at_cursor(&self) -> Option<(HintSegment, u64, bool)> {
         let mut state = self.state();
         let at = state.cursor;
         let index = state.segments.partition_point(|segment| segment.header.number < at.number);
@@ -229,13 +235,13 @@ impl Queue {
     }
 
     /// Hands out one record, or skips it if it has ended already.
-    fn take(&self, record: Record, position: u64, hand: &mut Hand) -> Step {
+    fn take(&self, record: Record, position: u64, collected: &mut CollectedHints) -> ReadFlow {
         let mut state = self.state();
         let sequence = record.meta.sequence;
         // A record that was picked earlier is in flight already.
         if state.accounts.is_pending(sequence) && state.place(sequence).is_none() {
-            if !hand.takes(record.payload.len(), record.meta.stamp) {
-                return Step::Stop;
+            if !collected.takes(record.payload.len(), record.meta.stamp) {
+                return ReadFlow::Stop;
             }
             let place = RecordLocation {
                 number: state.cursor.number,
@@ -246,22 +252,22 @@ impl Queue {
                 any_ack: record.meta.flags & ANY_ACK != 0,
             };
             state.in_flight.insert(sequence, place);
-            hand.add(record);
+            collected.add(record);
         }
         state.cursor.offset = position;
         state.cursor.sequence = sequence + 1;
         state.read_failures = 0;
-        Step::On
+        ReadFlow::On
     }
 
     /// Notes a damaged range as lost, and moves the cursor past it.
-    fn lose(&self, segment: &Segment, damage: Damage, sequences_end: u64, reader: &Reader<'_>) {
+    fn lose(&self, segment: &HintSegment, damage: Damage, sequences_end: u64, reader: &Reader<'_>) {
         let mut state = self.state();
         let sequences =
             damage.first_sequence..sequences_end.min(damage.first_sequence + damage.records);
         state.cursor.offset = reader.position();
         state.cursor.sequence = sequences.end;
-        state.lost.push(Lost {
+        state.lost.push(UnreadableHints {
             number: segment.header.number,
             bytes: damage.range,
             sequences,
@@ -272,7 +278,7 @@ impl Queue {
 
     /// Counts a failed read. Returns true, and marks the segment as suspect, if the rest of the
     /// segment should be skipped.
-    fn give_up(&self, segment: &Segment) -> bool {
+    fn give_up(&self, segment: &HintSegment) -> bool {
         let mut state = self.state();
         state.read_failures += 1;
         if state.read_failures < READ_ATTEMPTS {
@@ -286,7 +292,7 @@ impl Queue {
     }
 
     /// Handles the end of a segment: notes the records that are missing, and moves to the next.
-    fn leave(&self, segment: &Segment, sequences_end: u64, position: u64, last: bool) {
+    fn leave(&self, segment: &HintSegment, sequences_end: u64, position: u64, last: bool) {
         let mut state = self.state();
         let missing = state.cursor.sequence..sequences_end;
         if !missing.is_empty() {

@@ -12,18 +12,18 @@ use bytes::Bytes;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
 use super::HandoffError;
-use super::accounts::Ended;
-use super::log::{HandoffLog, Tail};
+use super::accounts::EndedHintRange;
+use super::log::{HandoffLog, QueueWriter};
 use super::outcome::{QuarantineReason, Terminal};
 use super::quarantine::{self, Quarantined};
-use super::queue::{RecordLocation, Segment};
+use super::queue::{HintSegment, RecordLocation};
 use crate::disk::{self, Disk};
 use crate::handoff_error::refused;
 use crate::losses::Owner;
 use crate::segment::{Found, Reader, header, trailer};
 
 impl HandoffLog {
-    pub(super) fn tail(&mut self, target: NodeId) -> Result<&mut Tail, HandoffError> {
+    pub(super) fn tail(&mut self, target: NodeId) -> Result<&mut QueueWriter, HandoffError> {
         self.tails.get_mut(&target).ok_or(HandoffError::NoQueue(target))
     }
 
@@ -36,7 +36,7 @@ impl HandoffLog {
     ) -> Result<(), HandoffError> {
         let disk = Arc::clone(&self.disk);
         let tail = self.tail(target)?;
-        let mut entries: Vec<Ended> = Vec::new();
+        let mut entries: Vec<EndedHintRange> = Vec::new();
 
         // `aside` collects the hints for the quarantine, and `stranger` is a hint that is not
         // pending.
@@ -118,7 +118,7 @@ impl HandoffLog {
             for range in pending {
                 let Range { start: first, end } = range;
                 let count = end - first;
-                entries.push(Ended { first, count, terminal: reason, shard: one.shard });
+                entries.push(EndedHintRange { first, count, terminal: reason, shard: one.shard });
             }
 
             // Copy the damaged bytes for the quarantine. If that fails, the whole segment will be
@@ -161,7 +161,7 @@ impl HandoffLog {
         let disk = Arc::clone(&self.disk);
         let tail = self.tail(target)?;
         let active = tail.writer.as_ref().map(|writer| writer.header().number);
-        let ended: Vec<Segment> = {
+        let ended: Vec<HintSegment> = {
             let state = tail.queue.state();
             let done = |index: &usize| {
                 let Some(segment) = state.segments.get(*index) else {
@@ -216,7 +216,7 @@ impl HandoffLog {
 
 /// Adds the end of one hint to `entries`. It extends the last entry if that is adjacent and has the
 /// same outcome and shard. Deliveries have no shard.
-fn add(entries: &mut Vec<Ended>, first: u64, terminal: Terminal, shard: u64) {
+fn add(entries: &mut Vec<EndedHintRange>, first: u64, terminal: Terminal, shard: u64) {
     let shard = if terminal == Terminal::Delivered { 0 } else { shard };
     if let Some(last) = entries.last_mut()
         && (last.first + last.count, last.terminal, last.shard) == (first, terminal, shard)
@@ -224,13 +224,13 @@ fn add(entries: &mut Vec<Ended>, first: u64, terminal: Terminal, shard: u64) {
         last.count += 1;
         return;
     }
-    entries.push(Ended { first, count: 1, terminal, shard });
+    entries.push(EndedHintRange { first, count: 1, terminal, shard });
 }
 
-impl Tail {
+impl QueueWriter {
     /// Stores ends in the ledger, and then in memory. Deliveries need no sync of their own: if a
     /// power cut loses one, the hint is delivered again and counted once.
-    fn book(&mut self, entries: &[Ended]) -> Result<(), HandoffError> {
+    fn book(&mut self, entries: &[EndedHintRange]) -> Result<(), HandoffError> {
         if entries.is_empty() {
             return Ok(());
         }
@@ -254,7 +254,7 @@ impl Tail {
         }
         self.quarantine.keep(hints).map_err(refused)?;
         if let Some((number, count)) = self.quarantine.written() {
-            self.queue.state().census.set(number, count);
+            self.queue.state().quarantine_counts.set(number, count);
         }
         Ok(())
     }
@@ -285,7 +285,7 @@ impl Tail {
     }
 
     /// Removes a segment file, or moves it to the quarantine if reads of it have failed.
-    fn remove(&self, disk: &dyn Disk, segment: &Segment) -> io::Result<()> {
+    fn remove(&self, disk: &dyn Disk, segment: &HintSegment) -> io::Result<()> {
         let path = self.queue.path(segment.header.number);
         if segment.suspect {
             let directory = self.quarantine.directory();

@@ -15,10 +15,10 @@ use quorate_protocol::id::{NodeId, Sequence, ShardId};
 use quorate_protocol::{batch::EncodedBatch, boxed};
 
 use super::census::InQuarantine;
-use super::log::{HandoffLog, Item, Outcome, Output, answer};
+use super::log::{HandoffLog, HandoffOutcome, HandoffRequest, HandoffResult, answer};
 use super::outcome::{QuarantineReason, Terminal};
-use super::quarantine::{self, Kept, Progress, Quarantined};
-use super::queue::{ANY_ACK, Segment};
+use super::quarantine::{self, QuarantineCursor, QuarantineItem, Quarantined};
+use super::queue::{ANY_ACK, HintSegment};
 use super::{Handoff, HandoffError};
 use crate::handoff_error::refused;
 use crate::segment::{Found, Reader, RecordMeta, header};
@@ -59,7 +59,7 @@ impl Taken {
 
 /// What happens to a hint that is taken out of quarantine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Take {
+pub(super) enum QuarantineAction {
     /// The hint becomes pending, as if it was appended at this time.
     Retry { now_ns: u64 },
     /// The hint is deleted.
@@ -69,7 +69,7 @@ pub(super) enum Take {
 /// A quarantine file, split into the selected hints and the rest. Hints keep their positions in the
 /// file.
 #[derive(Debug, Default)]
-struct Parted {
+struct SplitQuarantineFile {
     chosen: Vec<(usize, Quarantined)>,
     rest: Vec<Quarantined>,
     /// The number of selected items that are too damaged to be hints.
@@ -92,7 +92,7 @@ impl Handoff {
         choice: Choice,
         now_ns: u64,
     ) -> Result<Taken, HandoffError> {
-        self.take(target, choice, Take::Retry { now_ns }).await
+        self.take(target, choice, QuarantineAction::Retry { now_ns }).await
     }
 
     /// Removes the quarantined hints for `target` that are chosen.
@@ -105,7 +105,7 @@ impl Handoff {
         target: NodeId,
         choice: Choice,
     ) -> Result<Taken, HandoffError> {
-        self.take(target, choice, Take::Drop).await
+        self.take(target, choice, QuarantineAction::Drop).await
     }
 
     /// Retries or drops the selected hints, one quarantine file at a time.
@@ -113,7 +113,7 @@ impl Handoff {
         &self,
         target: NodeId,
         choice: Choice,
-        take: Take,
+        action: QuarantineAction,
     ) -> Result<Taken, HandoffError> {
         let mut taken = Taken::default();
         let Some(queue) = self.shared.queue(target) else {
@@ -123,10 +123,11 @@ impl Handoff {
         let numbers = move || quarantine::numbers(&*disk, &queue.directory);
         // Hints that are quarantined from now on are not in these files, or are not read.
         for number in self.executor.run(numbers).await.map_err(io::Error::from)?? {
-            let outcome = self.submit(Item::Take { target, number, choice, take }, 0).await?;
+            let outcome =
+                self.submit(HandoffRequest::Take { target, number, choice, action }, 0).await?;
             taken.add(outcome.taken);
         }
-        taken.add(self.take_unreadable(target, choice, take).await?);
+        taken.add(self.take_unreadable(target, choice, action).await?);
         self.count_quarantines().await;
         Ok(taken)
     }
@@ -137,7 +138,7 @@ impl Handoff {
         &self,
         target: NodeId,
         choice: Choice,
-        take: Take,
+        action: QuarantineAction,
     ) -> Result<Taken, HandoffError> {
         let Some(queue) = self.shared.queue(target).filter(|_| choice.shard.is_none()) else {
             return Ok(Taken::default());
@@ -145,15 +146,15 @@ impl Handoff {
         let disk = Arc::clone(&self.disk);
         let work = move || -> io::Result<u64> {
             let files = quarantine::unreadable(&*disk, &queue.directory)?;
-            if take == Take::Drop {
+            if action == QuarantineAction::Drop {
                 quarantine::remove(&*disk, &queue.directory, &files)?;
             }
             Ok(files.len() as u64)
         };
         let count = self.executor.run(work).await.map_err(io::Error::from)??;
-        Ok(match take {
-            Take::Drop => Taken { done: count, ..Taken::default() },
-            Take::Retry { .. } => Taken { damaged: count, ..Taken::default() },
+        Ok(match action {
+            QuarantineAction::Drop => Taken { done: count, ..Taken::default() },
+            QuarantineAction::Retry { .. } => Taken { damaged: count, ..Taken::default() },
         })
     }
 }
@@ -165,20 +166,26 @@ impl HandoffLog {
         target: NodeId,
         number: u64,
         choice: Choice,
-        take: Take,
+        action: QuarantineAction,
     ) -> Result<Taken, HandoffError> {
         let disk = Arc::clone(&self.disk);
         let tail = self.tail(target)?;
         tail.quarantine.leave(number);
 
-        let mut parted = Parted::default();
+        let mut split = SplitQuarantineFile::default();
         let directory = &tail.queue.directory;
-        quarantine::read_file(&*disk, directory, number, &mut Progress::default(), &mut |kept| {
-            parted.add(kept, choice, take);
-            true
-        })?;
+        quarantine::read_file(
+            &*disk,
+            directory,
+            number,
+            &mut QuarantineCursor::default(),
+            &mut |kept| {
+                split.add(kept, choice, action);
+                true
+            },
+        )?;
 
-        let Parted { chosen, rest, rubble, newer, mut taken } = parted;
+        let SplitQuarantineFile { chosen, rest, rubble, newer, mut taken } = split;
         if newer {
             taken.damaged += chosen.len() as u64 + rubble;
             return Ok(taken);
@@ -187,12 +194,12 @@ impl HandoffLog {
             return Ok(taken);
         }
 
-        if let Take::Retry { now_ns } = take {
+        if let QuarantineAction::Retry { now_ns } = action {
             self.append_again(target, number, &chosen, now_ns)?;
         }
         let tail = self.tail(target)?;
         tail.quarantine.replace(number, &rest).map_err(refused)?;
-        tail.queue.state().census.set(number, InQuarantine::of(&rest));
+        tail.queue.state().quarantine_counts.set(number, InQuarantine::of(&rest));
         tail.retried.retain(|(file, _)| *file != number);
         taken.done += chosen.len() as u64 + rubble;
         Ok(taken)
@@ -215,12 +222,12 @@ impl HandoffLog {
             *is_done |= tail.retried.contains(&(number, *place));
         }
 
-        let mut answers: Vec<Output> = Vec::new();
+        let mut answers: Vec<HandoffResult> = Vec::new();
         answers.resize_with(hints.len(), || Err(HandoffError::Closed));
         let mut failure = None;
         for (index, ((_, hint), is_done)) in hints.iter().zip(done).enumerate() {
             if is_done {
-                answer(&mut answers, index, Ok(Outcome::default()));
+                answer(&mut answers, index, Ok(HandoffOutcome::default()));
                 continue;
             }
             let flags = if hint.any_ack { ANY_ACK } else { 0 };
@@ -260,7 +267,7 @@ impl HandoffLog {
         };
 
         let from = tail.opened_at.saturating_sub(hints.len() as u64);
-        let segments: Vec<Segment> = {
+        let segments: Vec<HintSegment> = {
             let state = tail.queue.state();
             let old = state.segments.iter().enumerate().filter(|(index, segment)| {
                 state.sequences_end(*index) > from && segment.header.first_sequence < tail.opened_at
@@ -298,18 +305,18 @@ impl HandoffLog {
     }
 }
 
-impl Parted {
+impl SplitQuarantineFile {
     /// Sorts the next item of the file into the selected hints or the rest.
-    fn add(&mut self, kept: Kept, choice: Choice, take: Take) {
+    fn add(&mut self, kept: QuarantineItem, choice: Choice, action: QuarantineAction) {
         let hint = match kept {
-            Kept::Hint(hint) => hint,
-            Kept::Newer => {
+            QuarantineItem::Hint(hint) => hint,
+            QuarantineItem::Newer => {
                 self.newer = true;
                 return;
             }
-            Kept::Damaged { records, bytes } => {
+            QuarantineItem::Damaged { records, bytes } => {
                 // The shard of a damaged item is unknown.
-                if take == Take::Drop && choice.shard.is_none() {
+                if action == QuarantineAction::Drop && choice.shard.is_none() {
                     self.rubble += records;
                     return;
                 }
@@ -329,7 +336,7 @@ impl Parted {
         let place = self.chosen.len() + self.rest.len();
         if !choice.takes(hint.shard) {
             self.rest.push(hint);
-        } else if take == Take::Drop {
+        } else if action == QuarantineAction::Drop {
             if hint.any_ack && !choice.force_any {
                 self.taken.any += 1;
                 self.rest.push(hint);

@@ -15,8 +15,8 @@ use quorate_protocol::{boxed, id::NodeId};
 use super::{
     Handoff, HandoffError, HintRecord, Look, Seen, Terminal,
     expire::mark_all,
-    log::Item,
-    queue::Queue,
+    log::HandoffRequest,
+    queue::HintQueue,
     spare::{can_spare, stored_bytes},
 };
 use crate::{marks::Marks, segment::header};
@@ -90,7 +90,7 @@ impl Handoff {
             }
         }
 
-        self.submit(Item::Tidy, 0).await?;
+        self.submit(HandoffRequest::Tidy, 0).await?;
         if lacks_space && expired == 0 {
             return Err(HandoffError::DiskFull);
         }
@@ -101,7 +101,7 @@ impl Handoff {
     /// which quarantines them.
     async fn read_segment(
         &self,
-        queue: &Arc<Queue>,
+        queue: &Arc<HintQueue>,
         number: u64,
     ) -> Result<Option<SegmentHints>, HandoffError> {
         let (mut look, used_bytes) = {
@@ -139,7 +139,7 @@ impl Handoff {
         let mut ended = 0;
         for step in hints.chunks(STEP_RECORDS) {
             let hints = step.iter().map(|hint| (hint.sequence, hint.shard)).collect();
-            let item = Item::Discard { target, hints, terminal: Terminal::Expired };
+            let item = HandoffRequest::Discard { target, hints, terminal: Terminal::Expired };
             ended += self.submit(item, 0).await?.taken.done;
         }
         Ok(ended)

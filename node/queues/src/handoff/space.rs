@@ -16,7 +16,7 @@ use std::{
 
 use quorate_protocol::{boxed, id::NodeId};
 
-use super::{Handoff, HandoffConfig, HandoffError, log::Shared};
+use super::{Handoff, HandoffConfig, HandoffError, log::SharedQueues};
 use crate::disk::Disk;
 
 /// The share of a disk, given the bytes that would be free without hints, and those that the node
@@ -30,7 +30,7 @@ fn share_of(available: u64, low_space_bytes: u64) -> u64 {
     usual.max(least)
 }
 
-impl Shared {
+impl SharedQueues {
     /// The bytes of the segments of all queues.
     pub(super) fn disk_bytes(&self) -> u64 {
         self.all().iter().map(|queue| queue.state().disk_bytes()).sum()

@@ -11,16 +11,20 @@ use quorate_protocol::id::NodeId;
 
 use super::{
     DiscardReason, Handoff, HandoffError, HintRecord, Terminal,
-    log::{HandoffLog, Item, Output},
+    log::{HandoffLog, HandoffRequest, HandoffResult},
     queue::ANY_ACK,
 };
 use crate::segment::{RecordMeta, record, writer::capacity_for};
 
 /// Says whether a target could now get the points of a hint from another owner.
-pub(super) type Repairable<'a> = &'a (dyn Fn(NodeId, &HintRecord) -> bool + Sync);
+pub(super) type RepairPredicate<'a> = &'a (dyn Fn(NodeId, &HintRecord) -> bool + Sync);
 
 /// Whether a repair could bring the target the points of this hint.
-pub(super) fn can_spare(hint: &HintRecord, target: NodeId, repairable: Repairable<'_>) -> bool {
+pub(super) fn can_spare(
+    hint: &HintRecord,
+    target: NodeId,
+    repairable: RepairPredicate<'_>,
+) -> bool {
     !hint.any_ack && repairable(target, hint)
 }
 
@@ -40,7 +44,7 @@ impl Handoff {
             return Ok(());
         }
         let bytes = hints.iter().map(|hint| hint.bytes.len()).sum();
-        self.submit(Item::Requeue { target, hints }, bytes).await.map(drop)
+        self.submit(HandoffRequest::Requeue { target, hints }, bytes).await.map(drop)
     }
 
     /// A number that grows whenever pending hints get new sequences, before their old ones end.
@@ -67,7 +71,7 @@ impl HandoffLog {
         // A hint must leave its segment, or that could never be removed.
         let mut must_rotate = hints.iter().any(|hint| hint.sequence.0 >= open_segment_start);
 
-        let mut answers: Vec<Output> = Vec::new();
+        let mut answers: Vec<HandoffResult> = Vec::new();
         answers.resize_with(hints.len(), || Err(HandoffError::Closed));
         let mut rotated = Ok(());
         for (index, hint) in hints.iter().enumerate() {

@@ -11,7 +11,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use super::outcome::Terminal;
-use super::{Handoff, accounts::Accounts};
+use super::{Handoff, accounts::HintAccounts};
 
 /// How long `stats_soon` waits for the ages of the oldest hints, which may need a disk read.
 const AGES_TIMEOUT: Duration = Duration::from_millis(500);
@@ -56,7 +56,7 @@ pub struct Reason {
 }
 
 impl QueueStats {
-    pub(super) fn of(accounts: &Accounts) -> Self {
+    pub(super) fn of(accounts: &HintAccounts) -> Self {
         let pending = accounts.pending();
         let mut stats = Self { accepted: accounts.accepted(), pending, ..Self::default() };
         for (terminal, shard, count) in accounts.tallies() {

@@ -14,8 +14,8 @@ use quorate_protocol::{cold::ColdSort, id::NodeId};
 use super::inspect::Look;
 use super::ledger;
 use super::open::target_of;
-use super::queue::{Queue, QueueState, Segment};
-use super::verify::{self, Limit};
+use super::queue::{HintQueue, HintSegment, QueueState};
+use super::verify::{self, LastSegmentLimit};
 use crate::disk::{Disk, Open};
 use crate::executor::Executor;
 use crate::segment::header::{Header, Kind, Parsed};
@@ -27,7 +27,7 @@ use crate::segment::{Reader, name};
 pub struct Stopped {
     directory: PathBuf,
     disk: Arc<dyn Disk>,
-    queues: BTreeMap<NodeId, io::Result<Arc<Queue>>>,
+    queues: BTreeMap<NodeId, io::Result<Arc<HintQueue>>>,
 }
 
 impl Stopped {
@@ -74,7 +74,7 @@ impl Stopped {
     #[must_use]
     pub fn verify(&self, target: NodeId) -> QueueVerified {
         match self.queues.get(&target) {
-            Some(Ok(queue)) => verify::queue(&*self.disk, queue, Limit::File),
+            Some(Ok(queue)) => verify::queue(&*self.disk, queue, LastSegmentLimit::File),
             Some(Err(error)) => verify::unread(target, error),
             None => QueueVerified { target, ..QueueVerified::default() },
         }
@@ -88,7 +88,7 @@ impl Stopped {
 }
 
 /// Reads a queue as a start would find it.
-pub(super) fn queue(disk: &dyn Disk, target: NodeId, directory: PathBuf) -> io::Result<Queue> {
+pub(super) fn queue(disk: &dyn Disk, target: NodeId, directory: PathBuf) -> io::Result<HintQueue> {
     let mut segments = segments(disk, target, &directory)?;
     let books = ledger::current(disk, &directory, target.0)?.map(|slot| slot.accounts);
     let lost = books.is_none();
@@ -104,10 +104,10 @@ pub(super) fn queue(disk: &dyn Disk, target: NodeId, directory: PathBuf) -> io::
     }
     let mut state = QueueState::new(accounts);
     state.segments = segments.into();
-    Ok(Queue::new(target, directory, state))
+    Ok(HintQueue::new(target, directory, state))
 }
 
-fn segments(disk: &dyn Disk, target: NodeId, directory: &Path) -> io::Result<Vec<Segment>> {
+fn segments(disk: &dyn Disk, target: NodeId, directory: &Path) -> io::Result<Vec<HintSegment>> {
     let mut segments = Vec::new();
     for entry in disk.read_directory(directory)?.into_iter().filter(|entry| !entry.directory) {
         let Some(number) = name::parse(&entry.name) else { continue };
@@ -116,7 +116,7 @@ fn segments(disk: &dyn Disk, target: NodeId, directory: &Path) -> io::Result<Vec
         if (header.kind, header.owner, header.number) == (Kind::Hints, target.0, number) {
             let bytes = file.length()?;
             let end = Reader::limit_of(bytes, &header);
-            segments.push(Segment { header, end, bytes, file: None, suspect: false });
+            segments.push(HintSegment { header, end, bytes, file: None, suspect: false });
         }
     }
     segments.cold_sort_by_key(|segment| segment.header.number);

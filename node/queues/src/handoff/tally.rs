@@ -14,17 +14,17 @@ use quorate_protocol::{
 };
 
 use super::Handoff;
-use super::queue::{Queue, Segment};
+use super::queue::{HintQueue, HintSegment};
 use crate::disk::Disk;
 use crate::segment::{Reader, header};
 
 /// The numbers of pending hints by target and shard. Hints of an unknown shard count for shard 0.
-pub(crate) type Tally = BTreeMap<(NodeId, ShardId), u64>;
+pub(crate) type PendingHintCounts = BTreeMap<(NodeId, ShardId), u64>;
 
 impl Handoff {
     /// Counts the pending hints of each queue without reading the disk. All of them count for shard
     /// 0, the unknown shard.
-    pub fn rough_tally(&self) -> Tally {
+    pub fn rough_tally(&self) -> PendingHintCounts {
         let all = self
             .shared
             .all()
@@ -35,12 +35,12 @@ impl Handoff {
 
     /// Counts the pending hints of all queues by shard. Unreadable hints count for shard 0.
     #[boxed]
-    pub async fn tally(&self) -> Tally {
+    pub async fn tally(&self) -> PendingHintCounts {
         let queues = self.shared.all();
         let disk = Arc::clone(&self.disk);
         let mut left = self.config.tally_bytes;
         let work = move || {
-            let mut all = Tally::new();
+            let mut all = PendingHintCounts::new();
             for queue in queues {
                 let counts = queue.tally(&*disk, &mut left);
                 all.extend(counts.into_iter().map(|(shard, count)| ((queue.target, shard), count)));
@@ -51,7 +51,7 @@ impl Handoff {
     }
 }
 
-impl Queue {
+impl HintQueue {
     /// Counts this queue's pending hints by shard. `left` is the remaining budget of segment bytes,
     /// which all queues share.
     fn tally(&self, disk: &dyn Disk, left: &mut u64) -> BTreeMap<ShardId, u64> {
@@ -76,9 +76,9 @@ impl Queue {
     }
 
     /// How many hints are pending, and the segments that have some.
-    fn with_pending(&self) -> (u64, Vec<Segment>) {
+    fn with_pending(&self) -> (u64, Vec<HintSegment>) {
         let state = self.state();
-        let has_pending = |(index, segment): &(usize, &Segment)| {
+        let has_pending = |(index, segment): &(usize, &HintSegment)| {
             let range = segment.header.first_sequence..state.sequences_end(*index);
             !state.accounts.pending_in(range).is_empty()
         };
@@ -90,7 +90,7 @@ impl Queue {
     fn count(
         &self,
         disk: &dyn Disk,
-        segment: &Segment,
+        segment: &HintSegment,
         counts: &mut BTreeMap<ShardId, u64>,
     ) -> io::Result<()> {
         let file = self.open_to_read(disk, segment)?;

@@ -18,7 +18,7 @@ const MAX_RUNS: usize = 1024;
 
 /// The outcomes of the latest hints that left a queue without being delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Exceptions {
+pub(super) struct UndeliveredHints {
     /// The outcomes of hints with a lower sequence number than this are no longer known.
     forgotten: u64,
     /// Ranges of consecutive hints with the same outcome. The key is the first sequence number of a
@@ -26,13 +26,13 @@ pub(super) struct Exceptions {
     runs: BTreeMap<u64, (u64, Terminal)>,
 }
 
-impl Default for Exceptions {
+impl Default for UndeliveredHints {
     fn default() -> Self {
         Self::forgotten(1)
     }
 }
 
-impl Exceptions {
+impl UndeliveredHints {
     /// Creates an empty record, in which the outcomes of all hints below `sequence` are unknown.
     pub(super) const fn forgotten(sequence: u64) -> Self {
         Self { forgotten: sequence, runs: BTreeMap::new() }
@@ -135,7 +135,7 @@ mod tests {
         fn each_sequence_is_told_as_it_ended(
             ends in prop::collection::vec((1_u64..200, 1_u64..5, 0_usize..4), 0..80),
         ) {
-            let mut all = Exceptions::default();
+            let mut all = UndeliveredHints::default();
             let mut model = vec![None; 300];
             for (first, count, end) in ends {
                 let range = first as usize..(first + count) as usize;
@@ -150,19 +150,19 @@ mod tests {
                     prop_assert_eq!(all.of(sequence as u64), Some(end));
                 }
             }
-            let back = all.encode().map_or(Some(Exceptions::default()), |bytes| Exceptions::decode(&bytes));
+            let back = all.encode().map_or(Some(UndeliveredHints::default()), |bytes| UndeliveredHints::decode(&bytes));
             prop_assert_eq!(back, Some(all));
         }
 
         #[test]
         fn bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = Exceptions::decode(&bytes);
+            let _ = UndeliveredHints::decode(&bytes);
         }
     }
 
     #[test]
     fn the_oldest_are_forgotten_and_said_to_be() {
-        let mut all = Exceptions::default();
+        let mut all = UndeliveredHints::default();
         for at in 0..2 * MAX_RUNS as u64 {
             all.add(10 + 2 * at, 11 + 2 * at, Terminal::Expired);
         }
@@ -171,6 +171,6 @@ mod tests {
         assert_eq!(all.of(last - 1), Some(Terminal::Delivered));
         assert_eq!((all.of(10), all.of(11)), (None, None));
         assert_eq!(all.runs.len(), MAX_RUNS);
-        assert_eq!(Exceptions::decode(&all.encode().unwrap()), Some(all));
+        assert_eq!(UndeliveredHints::decode(&all.encode().unwrap()), Some(all));
     }
 }

@@ -14,11 +14,11 @@ use std::sync::Arc;
 use quorate_protocol::message::QueueVerified;
 use quorate_protocol::{boxed, cold::ColdSort, id::NodeId};
 
-use super::accounts::Accounts;
+use super::accounts::HintAccounts;
 use super::ledger::{self, SLOTS, is_slot};
 use super::open::target_of;
 use super::quarantine::{self, NEW, hint_of};
-use super::queue::{Queue, Segment};
+use super::queue::{HintQueue, HintSegment};
 use super::{Handoff, HandoffError, stopped};
 use crate::disk::{Disk, DiskFile, Open};
 use crate::marks::{self, Mark};
@@ -33,7 +33,7 @@ const MAX_READ_ATTEMPTS: u32 = 3;
 
 /// Up to where a queue's last segment is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Limit {
+pub(super) enum LastSegmentLimit {
     /// Up to the last sync, because the rest is being written.
     Synced,
     /// The whole file, because the node is stopped.
@@ -64,7 +64,7 @@ impl Handoff {
             let live = self.shared.queue(target);
             let directory = self.directory.join(target.to_string());
             let work = move || match live {
-                Some(live) => queue(&*disk, &live, Limit::Synced),
+                Some(live) => queue(&*disk, &live, LastSegmentLimit::Synced),
                 None => out_of_service(&*disk, target, &directory),
             };
             reports.push(self.executor.run(work).await.map_err(io::Error::from)?);
@@ -76,7 +76,7 @@ impl Handoff {
 /// The report on a queue that was found broken at the start.
 fn out_of_service(disk: &dyn Disk, target: NodeId, directory: &Path) -> QueueVerified {
     let mut report = match stopped::queue(disk, target, directory.to_owned()) {
-        Ok(found) => queue(disk, &found, Limit::File),
+        Ok(found) => queue(disk, &found, LastSegmentLimit::File),
         Err(error) => unread(target, &error),
     };
     problem(&mut report, "it could not be opened at the start; restart the node".to_owned());
@@ -91,7 +91,7 @@ pub(super) fn unread(target: NodeId, error: &io::Error) -> QueueVerified {
 }
 
 /// Reads and checks a queue.
-pub(super) fn queue(disk: &dyn Disk, queue: &Queue, limit: Limit) -> QueueVerified {
+pub(super) fn queue(disk: &dyn Disk, queue: &HintQueue, limit: LastSegmentLimit) -> QueueVerified {
     let mut report = QueueVerified { target: queue.target, ..QueueVerified::default() };
     let read = files(disk, queue, &mut report)
         .and_then(|()| segments(disk, queue, limit, &mut report))
@@ -127,11 +127,12 @@ pub(super) fn marks(disk: &dyn Disk, directory: &Path) -> QueueVerified {
             return Ok(());
         };
         let mut strange = 0u64;
-        let walked = walk(&*file, &header, marks::FILE, Span::all(&*file, &header)?, &mut report)
-            .each(&mut |record| {
-            strange += u64::from(Mark::parse(record.meta.shard, &record.payload).is_none());
-        })?;
-        report.records = walked.records;
+        let findings =
+            walk(&*file, &header, marks::FILE, VerifyExtent::all(&*file, &header)?, &mut report)
+                .each(&mut |record| {
+                    strange += u64::from(Mark::parse(record.meta.shard, &record.payload).is_none());
+                })?;
+        report.records = findings.records;
         if strange > 0 {
             problem(
                 &mut report,
@@ -149,7 +150,7 @@ pub(super) fn marks(disk: &dyn Disk, directory: &Path) -> QueueVerified {
 
 /// Counts the unknown files in a queue's directory, and checks the headers of all its segment
 /// files.
-fn files(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io::Result<()> {
+fn files(disk: &dyn Disk, queue: &HintQueue, report: &mut QueueVerified) -> io::Result<()> {
     for entry in disk.read_directory(&queue.directory)? {
         if entry.name == quarantine::DIRECTORY && entry.directory {
             continue;
@@ -176,8 +177,8 @@ fn files(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io::Resu
 /// Checks the records of a queue's segments, and that every pending hint is in one of them.
 fn segments(
     disk: &dyn Disk,
-    queue: &Queue,
-    limit: Limit,
+    queue: &HintQueue,
+    limit: LastSegmentLimit,
     report: &mut QueueVerified,
 ) -> io::Result<()> {
     // `at` is the number of the last segment that was checked. The next one is looked up each time,
@@ -200,24 +201,25 @@ fn segments(
             Err(error) if queue.is_gone(at, &error) => continue,
             other => other?,
         };
-        let end = if last && limit == Limit::Synced {
+        let end = if last && limit == LastSegmentLimit::Synced {
             segment.end
         } else {
             Reader::limit_of(file.length()?, &segment.header)
         };
 
-        let span = Span { end, until };
+        let extent = VerifyExtent { end, until };
         let what = format!("segment {at}");
         let mut pending = 0;
-        let walked = walk(&*file, &segment.header, &what, span, report).each(&mut |record| {
-            pending += u64::from(queue.state().accounts.is_pending(record.meta.sequence));
-        })?;
+        let findings =
+            walk(&*file, &segment.header, &what, extent, report).each(&mut |record| {
+                pending += u64::from(queue.state().accounts.is_pending(record.meta.sequence));
+            })?;
 
         report.segments += 1;
-        report.records += walked.records;
+        report.records += findings.records;
         report.pending += pending;
-        report.torn |= walked.torn && last;
-        missing(queue, walked.next..until, report);
+        report.torn |= findings.torn && last;
+        missing(queue, findings.next..until, report);
         position(&*file, &segment, &what, report)?;
     }
 
@@ -227,7 +229,7 @@ fn segments(
 }
 
 /// Reports pending hints that no segment holds.
-fn missing(queue: &Queue, sequences: Range<u64>, report: &mut QueueVerified) {
+fn missing(queue: &HintQueue, sequences: Range<u64>, report: &mut QueueVerified) {
     for range in queue.state().accounts.pending_in(sequences) {
         let count = range.end - range.start;
         report.damaged += count;
@@ -238,7 +240,7 @@ fn missing(queue: &Queue, sequences: Range<u64>, report: &mut QueueVerified) {
 /// Checks the trailer of a segment. The trailer may be missing, but must not be damaged.
 fn position(
     file: &dyn DiskFile,
-    segment: &Segment,
+    segment: &HintSegment,
     what: &str,
     report: &mut QueueVerified,
 ) -> io::Result<()> {
@@ -254,7 +256,7 @@ fn position(
 }
 
 /// Checks the quarantine.
-fn quarantined(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io::Result<()> {
+fn quarantined(disk: &dyn Disk, queue: &HintQueue, report: &mut QueueVerified) -> io::Result<()> {
     let directory = queue.directory.join(quarantine::DIRECTORY);
     let entries = match disk.read_directory(&directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -290,12 +292,12 @@ fn quarantined(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io
         let what = format!("quarantine file {number}");
         let header = header_of(&*file, Kind::Quarantine, queue.target.0, &what, report)?;
         let Some(header) = header else { continue };
-        let span = Span::all(&*file, &header)?;
+        let extent = VerifyExtent::all(&*file, &header)?;
         let mut newer = 0u64;
-        let walked = walk(&*file, &header, &what, span, report).each(&mut |record| {
+        let findings = walk(&*file, &header, &what, extent, report).each(&mut |record| {
             newer += u64::from(hint_of(record.meta, &record.payload).is_none());
         })?;
-        report.aside += walked.records;
+        report.aside += findings.records;
         if newer > 0 {
             problem(report, format!("{what}: {newer} hints of a later version"));
         }
@@ -305,7 +307,7 @@ fn quarantined(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io
 
 /// Checks the accounts: the valid slot, a damaged slot that should have been valid, and the
 /// balance.
-fn books(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io::Result<()> {
+fn books(disk: &dyn Disk, queue: &HintQueue, report: &mut QueueVerified) -> io::Result<()> {
     for attempt in 1.. {
         let Some(current) = ledger::current(disk, &queue.directory, queue.target.0)? else {
             problem(
@@ -325,8 +327,8 @@ fn books(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io::Resu
                 Parsed::Header(header) if header.number >= current.number => header,
                 _ => continue,
             };
-            let span = Span::all(&*file, &header)?;
-            walk(&*file, &header, what, span, &mut found).each(&mut |_| {})?;
+            let extent = VerifyExtent::all(&*file, &header)?;
+            walk(&*file, &header, what, extent, &mut found).each(&mut |_| {})?;
         }
 
         // A running node may have switched to the other slot and back.
@@ -353,7 +355,7 @@ fn books(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io::Resu
     Ok(())
 }
 
-fn balances(accounts: &Accounts) -> bool {
+fn balances(accounts: &HintAccounts) -> bool {
     let ended: u64 = accounts.tallies().map(|(_, _, count)| count).sum();
     accounts.accepted() == accounts.pending() + ended
 }
@@ -391,31 +393,31 @@ fn header_of(
 
 /// The part of a file to read.
 #[derive(Clone, Copy, Debug)]
-struct Span {
+struct VerifyExtent {
     /// The offset after the last record.
     end: u64,
     /// The sequence after the last one that counts.
     until: u64,
 }
 
-impl Span {
+impl VerifyExtent {
     fn all(file: &dyn DiskFile, header: &Header) -> io::Result<Self> {
         Ok(Self { end: Reader::limit_of(file.length()?, header), until: u64::MAX })
     }
 }
 
 /// A file that is being read to its end.
-struct Walk<'a> {
+struct FileVerifier<'a> {
     file: &'a dyn DiskFile,
     header: &'a Header,
     what: &'a str,
-    span: Span,
+    extent: VerifyExtent,
     report: &'a mut QueueVerified,
 }
 
 /// The findings of reading a file.
 #[derive(Debug, Default)]
-struct Walked {
+struct FileFindings {
     records: u64,
     /// The sequence after the last record.
     next: u64,
@@ -427,37 +429,37 @@ fn walk<'a>(
     file: &'a dyn DiskFile,
     header: &'a Header,
     what: &'a str,
-    span: Span,
+    extent: VerifyExtent,
     report: &'a mut QueueVerified,
-) -> Walk<'a> {
-    Walk { file, header, what, span, report }
+) -> FileVerifier<'a> {
+    FileVerifier { file, header, what, extent, report }
 }
 
-impl Walk<'_> {
+impl FileVerifier<'_> {
     /// Reports all damage in the file, and calls `each` with every intact record.
-    fn each(self, each: &mut dyn FnMut(&Record)) -> io::Result<Walked> {
-        let Self { file, header, what, span, report } = self;
+    fn each(self, each: &mut dyn FnMut(&Record)) -> io::Result<FileFindings> {
+        let Self { file, header, what, extent, report } = self;
         let mut copies = [0; header::LENGTH as usize];
         file.read_at(0, &mut copies)?;
         if copies != header.encode() {
             problem(report, format!("{what}: a copy of its header is damaged"));
         }
 
-        let mut walked = Walked { next: header.first_sequence, ..Walked::default() };
-        let mut reader = Reader::within(file, header, header::LENGTH, span.end, walked.next);
+        let mut findings = FileFindings { next: header.first_sequence, ..FileFindings::default() };
+        let mut reader = Reader::within(file, header, header::LENGTH, extent.end, findings.next);
         loop {
             match reader.next_found()? {
-                Found::Record(record) if record.meta.sequence < span.until => {
-                    walked.records += 1;
-                    walked.next = record.meta.sequence + 1;
+                Found::Record(record) if record.meta.sequence < extent.until => {
+                    findings.records += 1;
+                    findings.next = record.meta.sequence + 1;
                     if !ends_well(file, header, &record, reader.position())? {
                         let sequence = record.meta.sequence;
                         problem(report, format!("{what}: the end of record {sequence} is damaged"));
                     }
                     each(&record);
                 }
-                Found::Damaged(damage) if damage.first_sequence < span.until => {
-                    walked.next = walked.next.max(damage.first_sequence + damage.records);
+                Found::Damaged(damage) if damage.first_sequence < extent.until => {
+                    findings.next = findings.next.max(damage.first_sequence + damage.records);
                     report.damaged += damage.records;
                     let from = damage.range.start;
                     let to = damage.range.end;
@@ -466,10 +468,12 @@ impl Walk<'_> {
                 }
                 // These are the remains of a failed or unfinished append after the last valid
                 // record.
-                Found::Record(_) | Found::Damaged(_) => return Ok(Walked { torn: true, ..walked }),
+                Found::Record(_) | Found::Damaged(_) => {
+                    return Ok(FileFindings { torn: true, ..findings });
+                }
                 Found::End { torn, blank, .. } => {
-                    walked.torn = torn || !blank;
-                    return Ok(walked);
+                    findings.torn = torn || !blank;
+                    return Ok(findings);
                 }
             }
         }

@@ -9,7 +9,7 @@ use std::io;
 use quorate_protocol::{batch::EncodedBatch, id::Version};
 
 use super::Handoff;
-use super::queue::{Queue, Segment};
+use super::queue::{HintQueue, HintSegment};
 use crate::disk::Disk;
 use crate::segment::{Found, Reader, header};
 
@@ -28,14 +28,14 @@ impl Handoff {
     }
 }
 
-impl Queue {
+impl HintQueue {
     fn highest_version(
         &self,
         disk: &dyn Disk,
         known: Version,
         limit: Version,
     ) -> io::Result<Version> {
-        let segments: Vec<Segment> = self.state().segments.iter().cloned().collect();
+        let segments: Vec<HintSegment> = self.state().segments.iter().cloned().collect();
         let mut highest = known;
         for segment in segments.iter().rev() {
             let file = self.open_to_read(disk, segment)?;

@@ -12,27 +12,27 @@ use crate::segment::record;
 /// The seed of the active segment. Callers compute checksums with it, because they run in parallel
 /// and the committer does not.
 #[derive(Debug, Default)]
-pub(super) struct Seed(AtomicU32);
+pub(super) struct ChecksumSeed(AtomicU32);
 
 /// A batch's checksum, and the seed it was continued from.
 #[derive(Clone, Copy)]
-pub(super) struct Checksum {
+pub(super) struct SeededChecksum {
     seed: u32,
     value: u32,
 }
 
-impl Seed {
+impl ChecksumSeed {
     pub(super) fn set(&self, seed: u32) {
         self.0.store(seed, Ordering::Relaxed);
     }
 
-    pub(super) fn checksum(&self, bytes: &[u8]) -> Checksum {
+    pub(super) fn checksum(&self, bytes: &[u8]) -> SeededChecksum {
         let seed = self.0.load(Ordering::Relaxed);
-        Checksum { seed, value: record::checksum(seed, bytes) }
+        SeededChecksum { seed, value: record::checksum(seed, bytes) }
     }
 }
 
-impl Checksum {
+impl SeededChecksum {
     /// The checksum under `seed`. It is computed again if the seed has changed.
     pub(super) fn under(self, seed: u32, bytes: &[u8]) -> u32 {
         if self.seed == seed { self.value } else { record::checksum(seed, bytes) }

@@ -21,7 +21,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(55);
 
 /// The content of the file: the last known extent of the journal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Bounds {
+pub(super) struct JournalBounds {
     /// The records up to this sequence may have been deleted. The journal must have all later ones.
     pub(super) released: u64,
     /// The journal reaches at least this record.
@@ -41,7 +41,7 @@ pub struct BoundsFile {
     /// The random number that identifies the data directory.
     instance: u128,
     /// The bounds that this process has last tried to write, and when.
-    written: Option<(Bounds, Instant)>,
+    written: Option<(JournalBounds, Instant)>,
 }
 
 impl BoundsFile {
@@ -51,7 +51,7 @@ impl BoundsFile {
         Self { path, instance, written: None }
     }
 
-    fn encode(&self, bounds: Bounds) -> Vec<u8> {
+    fn encode(&self, bounds: JournalBounds) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.extend(self.instance.to_le_bytes());
         bytes.extend([bounds.released, bounds.synced, bounds.salt].map(u64::to_le_bytes).concat());
@@ -62,14 +62,14 @@ impl BoundsFile {
 
     /// Reads the bounds. Returns `None` if the file is missing, damaged or from another data
     /// directory.
-    pub(super) fn read(&self, disk: &dyn Disk) -> Option<Bounds> {
+    pub(super) fn read(&self, disk: &dyn Disk) -> Option<JournalBounds> {
         let mut bytes = [0; LENGTH];
         disk.open(&self.path, Open::Read).ok()?.read_at(0, &mut bytes).ok()?;
         let word = |at: usize| bytes[at..].first_chunk().copied().map(u64::from_le_bytes);
         let released = word(20)?;
         let synced = word(28)?;
         let salt = word(36)?;
-        let bounds = Bounds { released, synced, salt, is_buffered: bytes[44] != 0 };
+        let bounds = JournalBounds { released, synced, salt, is_buffered: bytes[44] != 0 };
 
         // Encoding the bounds again checks the magic, the instance and the checksum at once.
         (self.encode(bounds) == bytes).then_some(bounds)
@@ -83,8 +83,8 @@ impl BoundsFile {
     /// Overwrites the file without a sync, about once a minute while records arrive. `begins` is
     /// the first sequence of the newest segment. The file is written as soon as that record is
     /// synced, so that the loss of the whole segment always shows.
-    pub(super) fn follow(&mut self, disk: &dyn Disk, bounds: Bounds, begins: u64) {
-        let is_due = |(written, at): (Bounds, Instant)| {
+    pub(super) fn follow(&mut self, disk: &dyn Disk, bounds: JournalBounds, begins: u64) {
+        let is_due = |(written, at): (JournalBounds, Instant)| {
             written.synced < bounds.synced
                 && (written.synced < begins || at.elapsed() >= SAVE_INTERVAL)
         };
@@ -96,7 +96,7 @@ impl BoundsFile {
     }
 
     /// Overwrites the file durably.
-    pub(super) fn save(&mut self, disk: &dyn Disk, bounds: Bounds) -> io::Result<()> {
+    pub(super) fn save(&mut self, disk: &dyn Disk, bounds: JournalBounds) -> io::Result<()> {
         let may_be_new = self.written.is_none();
         self.write(disk, bounds, true)?;
         if may_be_new { disk.sync_directory(directory_of(&self.path)) } else { Ok(()) }
@@ -110,7 +110,7 @@ impl BoundsFile {
         }
     }
 
-    fn write(&mut self, disk: &dyn Disk, bounds: Bounds, sync: bool) -> io::Result<()> {
+    fn write(&mut self, disk: &dyn Disk, bounds: JournalBounds, sync: bool) -> io::Result<()> {
         self.written = Some((bounds, Instant::now()));
         let file = disk.open(&self.path, Open::Create)?;
         file.write_at(0, &self.encode(bounds))?;

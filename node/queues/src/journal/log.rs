@@ -18,9 +18,9 @@ use quorate_protocol::id::{Sequence, ShardId};
 
 use tokio::sync::Notify;
 
-use super::batch_checksum::{Checksum, Seed};
-use super::bounds::{Bounds, BoundsFile};
-use super::spare::Spares;
+use super::batch_checksum::{ChecksumSeed, SeededChecksum};
+use super::bounds::{BoundsFile, JournalBounds};
+use super::spare::SpareSegments;
 use super::{
     Appended, Committed, Durability, JournalConfig, JournalError, JournalHome, JournalStats, Sink,
 };
@@ -33,13 +33,13 @@ use crate::segment::writer::{FlushError, Writer, capacity_for};
 use crate::segment::{name, proof};
 
 /// A request to the committer.
-pub(super) enum Item {
+pub(super) enum JournalRequest {
     Append {
         shard: ShardId,
         batch: Bytes,
         /// The batch's checksum and the seed it was continued from, which may be an earlier
         /// segment's.
-        checksum: Checksum,
+        checksum: SeededChecksum,
         /// Whether the record is answered after its sync, whatever the durability of the journal.
         durable: bool,
     },
@@ -52,7 +52,7 @@ pub(super) enum Item {
 }
 
 /// A segment that is not written any more.
-pub(super) struct Sealed {
+pub(super) struct SealedSegment {
     pub(super) path: PathBuf,
     /// Its first sequence, unless it has already got the header of its next use.
     pub(super) first: Option<u64>,
@@ -74,16 +74,16 @@ pub(super) struct JournalLog {
     /// The segment that takes appends. It is `None` until the disk has space to create one.
     pub(super) active: Option<Writer>,
     /// The closed segments that are not released yet, oldest first.
-    pub(super) sealed: VecDeque<Sealed>,
+    pub(super) sealed: VecDeque<SealedSegment>,
     /// Released segment files that are kept for reuse.
-    pub(super) spares: Spares,
+    pub(super) spares: SpareSegments,
     pub(super) next_sequence: u64,
     /// The number of the next segment file.
     pub(super) next_number: u64,
     /// The checksum seed of the active segment, shared with the tasks that append.
-    pub(super) seed: Arc<Seed>,
+    pub(super) seed: Arc<ChecksumSeed>,
     /// The range of sequences that the journal must have, which `bounds_file` stores.
-    pub(super) bounds: Bounds,
+    pub(super) bounds: JournalBounds,
     pub(super) bounds_file: Option<BoundsFile>,
     /// Bytes that were answered and not synced.
     pub(super) unsynced: usize,
@@ -92,37 +92,37 @@ pub(super) struct JournalLog {
 }
 
 /// Records pushed but not flushed, with their places in the group.
-type Pending = Vec<(usize, Committed)>;
+type UnflushedRecords = Vec<(usize, Committed)>;
 
 impl Log for JournalLog {
-    type Item = Item;
+    type Item = JournalRequest;
     type Output = Result<Appended, JournalError>;
 
-    fn commit(&mut self, group: Vec<Item>) -> Vec<Self::Output> {
+    fn commit(&mut self, group: Vec<JournalRequest>) -> Vec<Self::Output> {
         // Each placeholder is replaced when its item is answered.
         let mut outputs: Vec<Self::Output> = Vec::new();
         outputs.resize_with(group.len(), || Err(JournalError::Closed));
         let done = || Ok(Appended { sequence: Sequence(0), buffered: false });
-        let mut pending = Pending::new();
+        let mut pending = UnflushedRecords::new();
         let mut released = None;
         let mut trim = None;
         let mut sync = self.home.durability == Durability::Commit;
 
         for (index, item) in group.into_iter().enumerate() {
             match item {
-                Item::Release(upto) => {
+                JournalRequest::Release(upto) => {
                     released = released.max(Some(upto));
                     answer(&mut outputs, index, done());
                 }
-                Item::Trim(upto) => {
+                JournalRequest::Trim(upto) => {
                     trim = trim.max(Some(upto));
                     answer(&mut outputs, index, done());
                 }
-                Item::Sync => {
+                JournalRequest::Sync => {
                     sync = true;
                     answer(&mut outputs, index, done());
                 }
-                Item::Append { shard, batch, checksum, durable } => {
+                JournalRequest::Append { shard, batch, checksum, durable } => {
                     sync |= durable;
                     if let Err(error) = self.make_room(batch.len(), &mut pending, &mut outputs) {
                         answer(&mut outputs, index, Err(error));
@@ -177,7 +177,7 @@ impl JournalLog {
     fn make_room(
         &mut self,
         length: usize,
-        pending: &mut Pending,
+        pending: &mut UnflushedRecords,
         outputs: &mut [<Self as Log>::Output],
     ) -> Result<(), JournalError> {
         self.poison.check()?;
@@ -192,7 +192,12 @@ impl JournalLog {
     }
 
     /// Gives a record its sequence, and adds it to the next flush of the active segment.
-    fn push(&mut self, shard: ShardId, payload: Bytes, checksum: Checksum) -> Option<Committed> {
+    fn push(
+        &mut self,
+        shard: ShardId,
+        payload: Bytes,
+        checksum: SeededChecksum,
+    ) -> Option<Committed> {
         let active = self.active.as_mut()?;
         let sequence = self.next_sequence;
         self.next_sequence += 1;
@@ -203,7 +208,12 @@ impl JournalLog {
 
     /// Writes the pushed records, passes them to the sink, and answers their callers. It syncs
     /// first if that is requested, or if too many bytes are unsynced.
-    fn flush(&mut self, pending: &mut Pending, outputs: &mut [<Self as Log>::Output], sync: bool) {
+    fn flush(
+        &mut self,
+        pending: &mut UnflushedRecords,
+        outputs: &mut [<Self as Log>::Output],
+        sync: bool,
+    ) {
         if pending.is_empty() {
             if sync {
                 // No caller is waiting, so the next append reports a failure.
@@ -324,7 +334,7 @@ impl JournalLog {
         match self.open_segment(length) {
             Ok(writer) => {
                 if let Some(old) = self.install(writer) {
-                    self.sealed.push_back(Sealed {
+                    self.sealed.push_back(SealedSegment {
                         path: self.home.directory.join(name::of(old.header().number)),
                         first: Some(old.header().first_sequence),
                         last: self.next_sequence - 1,
@@ -373,7 +383,7 @@ impl JournalLog {
     }
 
     /// The segments that may go once the shards have stored their records, oldest first.
-    fn releasable(&self) -> impl Iterator<Item = &Sealed> {
+    fn releasable(&self) -> impl Iterator<Item = &SealedSegment> {
         // A start on a full disk opens no segment. The newest one then stays, or the next start
         // would find the journal gone.
         let spared = usize::from(self.active.is_none());
@@ -402,7 +412,7 @@ impl JournalLog {
     }
 
     /// Turns released segments into spares, or queues their files for removal.
-    pub(super) fn give_back(&mut self, segments: VecDeque<Sealed>) {
+    pub(super) fn give_back(&mut self, segments: VecDeque<SealedSegment>) {
         for segment in segments {
             let keep = segment.bytes == self.config.segment_bytes;
             if let Err(error) = self.spares.give_back(&*self.disk, &segment.path, keep) {

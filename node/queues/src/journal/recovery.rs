@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
-use super::bounds::Bounds;
-use super::log::{JournalLog, Sealed};
+use super::bounds::JournalBounds;
+use super::log::{JournalLog, SealedSegment};
 use super::skipped::SegmentEnd;
 use super::spare::is_spare;
 use super::{Committed, Durability, JournalDamage, JournalError, JournalOpenError, Recovery};
@@ -37,7 +37,7 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> JournalOpenError {
 
 /// How far the journal has been read.
 #[derive(Default)]
-struct Progress {
+struct ReplayProgress {
     /// The highest sequence so far; `None` before the first segment.
     last: Option<u64>,
     /// The ends of the last segment with records, and of the empty segments after it. If the list
@@ -46,7 +46,7 @@ struct Progress {
 }
 
 /// The extent that the journal must have, according to the bounds file and the shards.
-struct Expected {
+struct ExpectedExtent {
     /// The journal has all records after this one.
     released: Option<u64>,
     /// The journal was synced up to this record, so no crash explains an earlier end.
@@ -91,7 +91,7 @@ impl JournalLog {
 
         // Read the segments in order. `intact` gets the intact records of an unfinished write in
         // the last one.
-        let mut progress = Progress::default();
+        let mut progress = ReplayProgress::default();
         let mut intact = Vec::new();
         for (number, parsed, path) in segments {
             self.next_number = self.next_number.max(number + 1);
@@ -126,7 +126,13 @@ impl JournalLog {
                     let bytes = self.disk.open(&path, Open::Read).and_then(|file| file.length());
                     let bytes = bytes.map_err(failed(&path))?;
                     let last = progress.last.unwrap_or(0);
-                    self.sealed.push_back(Sealed { path, first: None, last, bytes, empty: false });
+                    self.sealed.push_back(SealedSegment {
+                        path,
+                        first: None,
+                        last,
+                        bytes,
+                        empty: false,
+                    });
                     progress.ends.clear();
                 }
             }
@@ -147,7 +153,7 @@ impl JournalLog {
 
     /// Reads the bounds file, and combines it with the sequence that the shards have applied.
     /// `newest` is the header of the newest segment.
-    fn expected(&mut self, newest: Option<&Header>) -> Expected {
+    fn expected(&mut self, newest: Option<&Header>) -> ExpectedExtent {
         let found = self.bounds_file.as_ref().and_then(|file| file.read(&*self.disk));
         self.bounds = found.unwrap_or_default();
 
@@ -163,7 +169,7 @@ impl JournalLog {
         // sync proofs, which 0.1.5 and earlier did not write.
         let is_proof = newest.is_some_and(|header| !was_buffered || !proof::is_in(header));
         let folded = if is_proof { self.home.applied.0 } else { 0 };
-        Expected {
+        ExpectedExtent {
             released: current.map(|bounds| bounds.released),
             synced: self.bounds.synced.max(folded),
         }
@@ -173,8 +179,8 @@ impl JournalLog {
     /// when its records were synced, and is otherwise recorded as expected.
     fn judge_end(
         &mut self,
-        progress: &Progress,
-        expected: &Expected,
+        progress: &ReplayProgress,
+        expected: &ExpectedExtent,
         recovery: &mut Recovery,
     ) -> io::Result<()> {
         let last = progress.last.unwrap_or(self.bounds.released);
@@ -202,7 +208,7 @@ impl JournalLog {
         // The node may stop before it has made a repair mark for a loss. So the lost records do not
         // count as released, and the next start finds the loss too.
         let lost_after = recovery.damage.first().map_or(u64::MAX, |damage| damage.after.0);
-        self.bounds = Bounds {
+        self.bounds = JournalBounds {
             released: self.before_segment(0).min(lost_after),
             synced,
             salt: proof::salt(self.home.salt),
@@ -315,7 +321,7 @@ impl JournalLog {
         path: &Path,
         header: &Header,
         limit: u64,
-        progress: &mut Progress,
+        progress: &mut ReplayProgress,
         recovery: &mut Recovery,
         recovered: &mut dyn FnMut(Committed),
     ) -> Result<(), JournalOpenError> {
@@ -359,7 +365,7 @@ impl JournalLog {
         };
 
         let empty = seen == before;
-        self.sealed.push_back(Sealed {
+        self.sealed.push_back(SealedSegment {
             path: path.to_owned(),
             first: Some(first),
             last: seen,

@@ -20,17 +20,17 @@ const PREFIX: &str = "spare-";
 
 /// The spares of a journal's directory.
 #[derive(Debug)]
-pub(super) struct Spares {
+pub(super) struct SpareSegments {
     paths: VecDeque<PathBuf>,
     limit: usize,
-    surplus: Surplus,
+    surplus: SurplusSegments,
 }
 
 /// Released files that are to be removed.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Surplus(Arc<Mutex<Vec<PathBuf>>>);
+pub(super) struct SurplusSegments(Arc<Mutex<Vec<PathBuf>>>);
 
-impl Surplus {
+impl SurplusSegments {
     /// Whether no file waits to be removed.
     pub(super) fn is_empty(&self) -> bool {
         self.0.locked().is_empty()
@@ -58,8 +58,8 @@ pub(super) fn is_spare(file: &str) -> bool {
     file.strip_prefix(PREFIX).and_then(name::parse).is_some()
 }
 
-impl Spares {
-    pub(super) fn new(limit: usize, surplus: Surplus) -> Self {
+impl SpareSegments {
+    pub(super) fn new(limit: usize, surplus: SurplusSegments) -> Self {
         Self { paths: VecDeque::new(), limit, surplus }
     }
 

@@ -20,7 +20,7 @@ use quorate_protocol::cold::ColdSort;
 use super::{
     EnvError,
     files::DATA,
-    page::{self, Meta, Node, Tree},
+    page::{self, BTreeHeader, MetaPage, PageNode},
 };
 
 /// The maximum depth of a tree that LMDB's cursors support.
@@ -38,7 +38,7 @@ enum LeafKind {
 }
 
 /// The range of keys that a page may hold: an inclusive lower and an exclusive upper bound.
-type Bounds<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
+type PageKeyBounds<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
 
 /// A value that is stored in overflow pages.
 struct LargeValue {
@@ -48,16 +48,16 @@ struct LargeValue {
 }
 
 /// A key and its value.
-pub(crate) type Record = (Vec<u8>, Vec<u8>);
+pub(crate) type LmdbEntry = (Vec<u8>, Vec<u8>);
 
 /// The name of a table, and its entries.
-pub(crate) type Table = (Vec<u8>, Vec<Record>);
+pub(crate) type TableContents = (Vec<u8>, Vec<LmdbEntry>);
 
 /// An audit of the commit that was the newest when the audit began.
 pub struct Audit {
     file: File,
     path: PathBuf,
-    meta: Meta,
+    meta: MetaPage,
     /// The number of whole pages in the file.
     in_file: usize,
     /// One bit for each page of the file whose use is known.
@@ -67,10 +67,10 @@ pub struct Audit {
     unwritten: usize,
     /// The last transaction in the free list.
     last_freed: usize,
-    tables: Vec<(Vec<u8>, Tree)>,
+    tables: Vec<(Vec<u8>, BTreeHeader)>,
     large: Vec<LargeValue>,
     /// Collects the entries that the audit reads, if the caller wants them.
-    records: Option<Vec<Record>>,
+    records: Option<Vec<LmdbEntry>>,
 }
 
 impl Audit {
@@ -104,7 +104,7 @@ impl Audit {
         Ok(audit)
     }
 
-    fn of(file: File, path: PathBuf, meta: Meta, length: u64) -> Self {
+    fn of(file: File, path: PathBuf, meta: MetaPage, length: u64) -> Self {
         let in_file = usize::try_from(length / meta.page_bytes as u64).unwrap_or(usize::MAX);
         let used = vec![0; in_file.div_ceil(64)];
         Self {
@@ -142,7 +142,7 @@ impl Audit {
     ///
     /// # Errors
     /// [`EnvError::Damaged`] or [`EnvError::Unreadable`].
-    pub fn read_all(mut self) -> Result<Vec<Table>, EnvError> {
+    pub fn read_all(mut self) -> Result<Vec<TableContents>, EnvError> {
         self.tree(self.meta.main, LeafKind::Tables)?;
         let mut all = Vec::new();
         for (name, tree) in std::mem::take(&mut self.tables) {
@@ -166,7 +166,7 @@ impl Audit {
     }
 
     /// Checks a whole tree against its description: depth, number of entries and flags.
-    fn tree(&mut self, tree: Tree, kind: LeafKind) -> Result<(), EnvError> {
+    fn tree(&mut self, tree: BTreeHeader, kind: LeafKind) -> Result<(), EnvError> {
         let entries = match tree.root {
             Some(root) if (1..=MAX_DEPTH).contains(&tree.depth) => {
                 Some(self.subtree(root, tree.depth, (None, None), kind)?)
@@ -185,7 +185,7 @@ impl Audit {
         &mut self,
         number: usize,
         depth: usize,
-        bounds: Bounds<'_>,
+        bounds: PageKeyBounds<'_>,
         kind: LeafKind,
     ) -> Result<usize, EnvError> {
         self.claim(number, 1)?;
@@ -212,7 +212,7 @@ impl Audit {
 
     /// Checks one entry of the leaf page `leaf`, and claims the overflow pages or free pages that
     /// it names.
-    fn entry(&mut self, leaf: usize, node: &Node<'_>, kind: LeafKind) -> Result<(), EnvError> {
+    fn entry(&mut self, leaf: usize, node: &PageNode<'_>, kind: LeafKind) -> Result<(), EnvError> {
         let pages = page::pages_for(node.size, self.meta.page_bytes);
         match (kind, node.flags, page::word(node.data, 0)) {
             (LeafKind::Entries, page::INLINE, _) => {
@@ -232,7 +232,7 @@ impl Audit {
                 Ok(())
             }
             (LeafKind::Tables, page::TABLE, _) => {
-                let tree = Tree::parse(node.data).ok_or_else(|| self.malformed(leaf))?;
+                let tree = BTreeHeader::parse(node.data).ok_or_else(|| self.malformed(leaf))?;
                 self.tables.push((node.key.to_vec(), tree));
                 Ok(())
             }
@@ -316,18 +316,18 @@ pub fn last_commits(file: &File) -> io::Result<Vec<u8>> {
     let mut both = vec![0; 2 * page::META_BYTES];
     let (even, odd) = both.split_at_mut(page::META_BYTES);
     file.read_exact_at(even, 0)?;
-    file.read_exact_at(odd, Meta::parse(even).map_or(0, |meta| meta.page_bytes as u64))?;
+    file.read_exact_at(odd, MetaPage::parse(even).map_or(0, |meta| meta.page_bytes as u64))?;
     Ok(both)
 }
 
 /// The two meta pages, the newer one first. Commits alternate between them.
-fn metas(file: &File, path: &Path) -> Result<[Meta; 2], EnvError> {
+fn metas(file: &File, path: &Path) -> Result<[MetaPage; 2], EnvError> {
     let damaged = || EnvError::Damaged {
         path: path.to_owned(),
         why: "its first two pages are not LMDB's meta pages".to_owned(),
     };
     let meta = |at: usize| {
-        Meta::parse(&read(file, path, at as u64, page::META_BYTES)?).ok_or_else(damaged)
+        MetaPage::parse(&read(file, path, at as u64, page::META_BYTES)?).ok_or_else(damaged)
     };
     let even = meta(0)?;
     let odd = meta(even.page_bytes)?;
@@ -351,7 +351,11 @@ fn read(file: &File, path: &Path, at: u64, bytes: usize) -> Result<Vec<u8>, EnvE
 }
 
 /// Whether the keys ascend strictly and lie within the bounds.
-fn ascend<'a>(keys: impl Iterator<Item = &'a [u8]>, bounds: Bounds<'a>, kind: LeafKind) -> bool {
+fn ascend<'a>(
+    keys: impl Iterator<Item = &'a [u8]>,
+    bounds: PageKeyBounds<'a>,
+    kind: LeafKind,
+) -> bool {
     let is_below = |a: &[u8], b: &[u8]| match kind {
         LeafKind::FreePages => page::word(a, 0) < page::word(b, 0),
         LeafKind::Tables | LeafKind::Entries => a < b,

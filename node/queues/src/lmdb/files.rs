@@ -29,7 +29,7 @@ pub fn is_uninitialized(data: &Path) -> bool {
     let lacks_second_page = || {
         let mut bytes = [0; page::META_BYTES];
         File::open(data).ok()?.read_exact_at(&mut bytes, 0).ok()?;
-        page::Meta::parse(&bytes)
+        page::MetaPage::parse(&bytes)
             .filter(|meta| meta.transaction == 0 && length < 2 * meta.page_bytes as u64)
     };
     length < META_BYTES || (length < 16 * META_BYTES && lacks_second_page().is_some())

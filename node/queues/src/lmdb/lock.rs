@@ -4,8 +4,8 @@
 //! LMDB writes the lock file through a memory map, where a full disk or a bad sector kills the
 //! process with SIGBUS. Preallocation does not help on a copy-on-write file system such as btrfs,
 //! which needs new space for every write. Only one process uses an environment, so the lock file is
-//! kept in memory instead. LMDB expects it beside `data.mdb`, and therefore opens a [`Stage`],
-//! which has a link to that file.
+//! kept in memory instead. LMDB expects it beside `data.mdb`, and therefore opens a
+//! [`LockStagingDir`], which has a link to that file.
 //!
 //! Invariants: a lock file has its space before LMDB maps it. A stage exists only while an
 //! environment is being opened.
@@ -38,11 +38,11 @@ const LOCK_DRAFT: &str = "lock.new";
 static OPEN: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// The right to have one environment open. It must be dropped after that environment.
-pub(super) struct Claim {
+pub(super) struct EnvPathClaim {
     path: PathBuf,
 }
 
-impl Claim {
+impl EnvPathClaim {
     pub(super) fn take(path: &Path) -> heed::Result<Self> {
         let path = path.canonicalize()?;
         if !OPEN.locked().insert(path.clone()) {
@@ -60,7 +60,7 @@ impl Claim {
         open: impl FnOnce(&Path) -> heed::Result<T>,
     ) -> heed::Result<T> {
         if HAS_SHARED_MEMORY {
-            match Stage::create(memory, &self.path, readers) {
+            match LockStagingDir::create(memory, &self.path, readers) {
                 Ok(stage) => return open(&stage.directory),
                 Err(error) => warn_of_lock_files_on_disk(memory, &error),
             }
@@ -71,7 +71,7 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for EnvPathClaim {
     fn drop(&mut self) {
         OPEN.locked().remove(&self.path);
     }
@@ -93,11 +93,11 @@ fn warn_of_lock_files_on_disk(memory: &Path, error: &io::Error) {
 
 /// A private directory in memory, with a new lock file and a link to the data file. LMDB keeps both
 /// files open, so the directory is removed when this is dropped.
-struct Stage {
+struct LockStagingDir {
     directory: PathBuf,
 }
 
-impl Stage {
+impl LockStagingDir {
     fn create(memory: &Path, environment: &Path, readers: u32) -> io::Result<Self> {
         // Other users and containers may share the file system, so the name must not be
         // predictable.
@@ -112,7 +112,7 @@ impl Stage {
     }
 }
 
-impl Drop for Stage {
+impl Drop for LockStagingDir {
     fn drop(&mut self) {
         // This removes the link, and not its target. A directory that stays takes a few KiB until
         // the next boot.
@@ -181,7 +181,7 @@ mod tests {
 
     fn open(data: &Path, memory: &Path) -> heed::Result<()> {
         let open_in = |directory: &Path| lmdb::open(directory, 1 << 20, 1, READERS).map(drop);
-        Claim::take(data)?.with_lock_file(memory, READERS, open_in)
+        EnvPathClaim::take(data)?.with_lock_file(memory, READERS, open_in)
     }
 
     #[test]
@@ -217,9 +217,9 @@ mod tests {
         let alias = root.path().join("alias");
         symlink(root.path(), &alias).unwrap();
 
-        let claim = Claim::take(root.path()).unwrap();
-        assert!(matches!(Claim::take(&alias), Err(heed::Error::EnvAlreadyOpened)));
+        let claim = EnvPathClaim::take(root.path()).unwrap();
+        assert!(matches!(EnvPathClaim::take(&alias), Err(heed::Error::EnvAlreadyOpened)));
         drop(claim);
-        assert!(Claim::take(&alias).is_ok());
+        assert!(EnvPathClaim::take(&alias).is_ok());
     }
 }

@@ -58,7 +58,7 @@ fn is_page(bytes: &[u8], number: usize, flags: u16) -> bool {
 
 /// The description of a B-tree.
 #[derive(Clone, Copy)]
-pub(super) struct Tree {
+pub(super) struct BTreeHeader {
     flags: u16,
     pub(super) depth: usize,
     pub(super) entries: usize,
@@ -66,7 +66,7 @@ pub(super) struct Tree {
     pub(super) root: Option<usize>,
 }
 
-impl Tree {
+impl BTreeHeader {
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let tree = Self {
             flags: short(bytes, 4)?,
@@ -86,19 +86,19 @@ impl Tree {
 
 /// A commit, as a meta page describes it.
 #[derive(Clone, Copy)]
-pub(super) struct Meta {
+pub(super) struct MetaPage {
     pub(super) page_bytes: usize,
     /// The tree that lists the free pages.
-    pub(super) free: Tree,
+    pub(super) free: BTreeHeader,
     /// The tree that lists the named tables.
-    pub(super) main: Tree,
+    pub(super) main: BTreeHeader,
     pub(super) last_page: usize,
     pub(super) transaction: usize,
 }
 
-impl Meta {
+impl MetaPage {
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
-        let tree = |at| Tree::parse(bytes.get(at..at + TREE)?);
+        let tree = |at| BTreeHeader::parse(bytes.get(at..at + TREE)?);
         let meta = Self {
             page_bytes: long(bytes, TREES)? as usize,
             free: tree(TREES)?,
@@ -114,7 +114,7 @@ impl Meta {
 }
 
 /// An entry of a leaf, or a child of a branch.
-pub(super) struct Node<'a> {
+pub(super) struct PageNode<'a> {
     /// The size of the value.
     pub(super) size: usize,
     pub(super) flags: u16,
@@ -123,7 +123,7 @@ pub(super) struct Node<'a> {
     pub(super) data: &'a [u8],
 }
 
-impl<'a> Node<'a> {
+impl<'a> PageNode<'a> {
     fn parse(bytes: &'a [u8], is_leaf: bool) -> Option<Self> {
         let size = long(bytes, 0)? as usize;
         let flags = short(bytes, 4)?;
@@ -144,7 +144,7 @@ impl<'a> Node<'a> {
 
 /// The nodes of a branch or a leaf, in the order of their keys. LMDB packs them at the end of the
 /// page without gaps, so a wrong offset, size or count shows as a gap or an overlap.
-pub(super) fn nodes(page: &[u8], number: usize, is_leaf: bool) -> Option<Vec<Node<'_>>> {
+pub(super) fn nodes(page: &[u8], number: usize, is_leaf: bool) -> Option<Vec<PageNode<'_>>> {
     // The offsets of the nodes end at `lower`, and the nodes themselves begin at `upper`.
     let lower = usize::from(short(page, WORD + 4)?);
     let upper = usize::from(short(page, WORD + 6)?);
@@ -157,7 +157,7 @@ pub(super) fn nodes(page: &[u8], number: usize, is_leaf: bool) -> Option<Vec<Nod
     let mut places = Vec::new();
     for pointer in (HEADER..lower).step_by(2) {
         let at = usize::from(short(page, pointer)?);
-        let node = Node::parse(page.get(at..)?, is_leaf)?;
+        let node = PageNode::parse(page.get(at..)?, is_leaf)?;
         places.push((at, (NODE + node.key.len() + node.data.len()).next_multiple_of(2)));
         nodes.push(node);
     }

@@ -15,7 +15,7 @@ use quorate_protocol::{
     token::{MAX_TOKENS, Token},
 };
 
-use crate::state::{Refusal, check_name, grants, refuse};
+use crate::state::{ChangeRefusal, check_name, grants, refuse};
 
 /// The rights in the restored databases.
 fn rights<'a>(
@@ -30,7 +30,7 @@ pub(super) fn restore_grants(
     wanted: &[ClientGrants],
     restored: &BTreeSet<DatabaseId>,
     is_new: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), ChangeRefusal> {
     // Beside the cluster's own entries, a new entry could lift the limits that hold for clients
     // without one.
     let creates = is_new && map.grants.is_empty();
@@ -55,7 +55,7 @@ pub(super) fn restore_tokens(
     wanted: &[Token],
     restored: &BTreeSet<DatabaseId>,
     is_new: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), ChangeRefusal> {
     for wanted in wanted {
         let at = match map.tokens.binary_search_by(|known| known.name.cmp(&wanted.name)) {
             Ok(at) => at,

@@ -12,7 +12,7 @@ use super::{
     replace::{lose, replace, whole},
     *,
 };
-use crate::{MetaConfig, executor::Executor, rows, store::Store};
+use crate::{MetaConfig, executor::Executor, rows, store::MetaStore};
 
 /// Commands about a few names and ids, so that they meet.
 pub(super) fn commands() -> impl Strategy<Value = Vec<Change>> {
@@ -125,7 +125,7 @@ pub(super) fn history(commands: Vec<Change>) -> Vec<Arc<ClusterMap>> {
     for (change, index) in [bootstrap].into_iter().chain(nodes).chain(commands).zip(1..) {
         let mut next = Arc::clone(maps.last().unwrap());
         let at_ns = index * DAY;
-        apply(Arc::make_mut(&mut next), index, &Command { at_ns, change });
+        apply(Arc::make_mut(&mut next), index, &LogCommand { at_ns, change });
         maps.push(next);
     }
     maps
@@ -199,7 +199,7 @@ proptest! {
     #[test]
     fn what_is_loaded_is_what_was_saved(commands in commands(), together in 1usize..5) {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path(), &MetaConfig::default(), Executor::Inline).unwrap();
+        let store = MetaStore::open(dir.path(), &MetaConfig::default(), Executor::Inline).unwrap();
         let maps = history(commands);
         let steps: Vec<MapDelta> =
             maps.windows(2).map(|two| MapDelta::between(&two[0], &two[1])).collect();

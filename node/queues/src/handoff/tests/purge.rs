@@ -97,7 +97,7 @@ async fn a_full_queue_takes_the_next_hint_once_all_of_its_own_have_ended() {
 fn a_queue_that_is_taking_a_hint_gives_no_room_back_to_others() {
     let second = NodeId(8);
     let third = NodeId(9);
-    let shared = Arc::new(Shared::new());
+    let shared = Arc::new(SharedQueues::new());
     let mut log = HandoffLog {
         config: HandoffConfig { max_total_bytes: 1024, ..config() },
         directory: "/handoff".into(),
@@ -111,7 +111,7 @@ fn a_queue_that_is_taking_a_hint_gives_no_room_back_to_others() {
     log.recover().unwrap();
 
     let shard = ShardId(1);
-    let to = |target| Item::Append {
+    let to = |target| HandoffRequest::Append {
         target,
         shard,
         batch: batch(1),
@@ -120,7 +120,8 @@ fn a_queue_that_is_taking_a_hint_gives_no_room_back_to_others() {
         is_moved: false,
     };
     let terminal = Terminal::Discarded(DiscardReason::Dropped);
-    let dropped = Item::Discard { target: second, hints: vec![(Sequence(1), shard)], terminal };
+    let dropped =
+        HandoffRequest::Discard { target: second, hints: vec![(Sequence(1), shard)], terminal };
     assert!(log.commit(vec![to(second), dropped]).iter().all(Result::is_ok));
 
     // The first is not synced yet when the second needs a segment.
