@@ -229,7 +229,7 @@ impl Authority {
         now: UnixTime,
         key: &impl PublicKeyData,
     ) -> Result<String, IssueError> {
-        let Wanted { identity, names, usages } = self.node(name, sans)?;
+        let LeafTemplate { identity, names, usages } = self.node(name, sans)?;
         Ok(self.certify(&identity, names, usages, now, key)?.1.pem())
     }
 
@@ -241,7 +241,7 @@ impl Authority {
         now: UnixTime,
         key: &impl PublicKeyData,
     ) -> Result<String, IssueError> {
-        let Wanted { identity, names, usages } = self.client(name, roles)?;
+        let LeafTemplate { identity, names, usages } = self.client(name, roles)?;
         Ok(self.certify(&identity, names, usages, now, key)?.1.pem())
     }
 
@@ -267,7 +267,7 @@ impl Authority {
         Ok(dir)
     }
 
-    fn node(&self, name: &str, sans: &[String]) -> Result<Wanted, IssueError> {
+    fn node(&self, name: &str, sans: &[String]) -> Result<LeafTemplate, IssueError> {
         let identity = Identity::node(&self.cluster, name)?;
         if sans.len() > self.config.max_sans {
             return Err(IssueError::TooManyNames { max: self.config.max_sans });
@@ -275,27 +275,42 @@ impl Authority {
         let mut names = vec![dns(SERVER_NAME)?];
         names.extend(additional(sans)?);
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        Ok(Wanted { identity, names, usages })
+        Ok(LeafTemplate { identity, names, usages })
     }
 
-    fn client(&self, name: &str, roles: Roles) -> Result<Wanted, IssueError> {
+    fn client(&self, name: &str, roles: Roles) -> Result<LeafTemplate, IssueError> {
         let identity = Identity::client(&self.cluster, name, roles)?;
         let usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        Ok(Wanted { identity, names: Vec::new(), usages })
+        Ok(LeafTemplate { identity, names: Vec::new(), usages })
     }
 
-    fn sign_node(&self, name: &str, sans: &[String], now: UnixTime) -> Result<Leaf, IssueError> {
+    fn sign_node(
+        &self,
+        name: &str,
+        sans: &[String],
+        now: UnixTime,
+    ) -> Result<IssuedLeaf, IssueError> {
         self.sign(self.node(name, sans)?, now, crate::key::generate()?)
     }
 
-    fn sign_client(&self, name: &str, roles: Roles, now: UnixTime) -> Result<Leaf, IssueError> {
+    fn sign_client(
+        &self,
+        name: &str,
+        roles: Roles,
+        now: UnixTime,
+    ) -> Result<IssuedLeaf, IssueError> {
         self.sign(self.client(name, roles)?, now, crate::key::generate()?)
     }
 
-    fn sign(&self, wanted: Wanted, now: UnixTime, key: KeyPair) -> Result<Leaf, IssueError> {
-        let Wanted { identity, names, usages } = wanted;
+    fn sign(
+        &self,
+        template: LeafTemplate,
+        now: UnixTime,
+        key: KeyPair,
+    ) -> Result<IssuedLeaf, IssueError> {
+        let LeafTemplate { identity, names, usages } = template;
         let (validity, certificate) = self.certify(&identity, names, usages, now, &key)?;
-        Ok(Leaf { identity, validity, certificate, key })
+        Ok(IssuedLeaf { identity, validity, certificate, key })
     }
 
     fn certify(
@@ -318,8 +333,8 @@ impl Authority {
         if validity.not_after == Validity::ALWAYS.not_after {
             validity = Validity::ALWAYS;
         }
-        let wanted = Wanted { identity: identity.clone(), names, usages };
-        let params = leaf_params(wanted, validity, serial()?)?;
+        let template = LeafTemplate { identity: identity.clone(), names, usages };
+        let params = leaf_params(template, validity, serial()?)?;
         Ok((validity, params.signed_by(key, &self.issuer)?))
     }
 }
@@ -333,11 +348,11 @@ fn root_params(cluster: &str, validity: Validity) -> Result<CertificateParams, I
 }
 
 fn leaf_params(
-    wanted: Wanted,
+    template: LeafTemplate,
     validity: Validity,
     serial: SerialNumber,
 ) -> Result<CertificateParams, IssueError> {
-    let Wanted { identity, names, usages } = wanted;
+    let LeafTemplate { identity, names, usages } = template;
     let mut params = params(identity.name(), validity)?;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -361,7 +376,7 @@ fn serial() -> Result<SerialNumber, IssueError> {
 }
 
 /// The content of a certificate that is about to be issued.
-struct Wanted {
+struct LeafTemplate {
     /// The node or client that the certificate is for.
     identity: Identity,
     /// The subject alternative names, apart from the identity's URI.
@@ -371,14 +386,14 @@ struct Wanted {
 }
 
 /// A fresh certificate and its key.
-struct Leaf {
+struct IssuedLeaf {
     identity: Identity,
     validity: Validity,
     certificate: Certificate,
     key: KeyPair,
 }
 
-impl Leaf {
+impl IssuedLeaf {
     fn write(self, dir: &Path, ca: &Authority, existing: Existing) -> Result<PathBuf, IssueError> {
         let key = self.key.serialize_pem();
         let certificate = self.certificate.pem();

@@ -31,7 +31,7 @@ use crate::identity::{Identity, IdentityError, parse_der, peer_identity};
 use crate::load::LoadError;
 use crate::revocation::{Revocations, Serial};
 use crate::validity::{Moment, Validity};
-use crate::verifier::Revoking;
+use crate::verifier::RevocationVerifier;
 
 /// The DNS name that every node's certificate carries and every dialer asks for.
 ///
@@ -190,7 +190,7 @@ impl Credentials {
     /// No identity in it, one of another cluster, or not made for the dialling side.
     pub fn verify_peer(&self, chain: &[CertificateDer<'_>]) -> Result<Identity, PeerError> {
         let peer = self.of_our_cluster(chain)?;
-        made_for(chain, peer, Usage::Dialling)
+        made_for(chain, peer, TlsSide::Dialling)
     }
 
     fn of_our_cluster(&self, chain: &[CertificateDer<'_>]) -> Result<Identity, PeerError> {
@@ -220,7 +220,7 @@ impl Credentials {
             Some(name) if name != peer.name() => {
                 Err(PeerError::OtherNode { expected: name.to_owned(), peer })
             }
-            _ => made_for(chain, peer, Usage::Listening),
+            _ => made_for(chain, peer, TlsSide::Listening),
         }
     }
 
@@ -251,9 +251,9 @@ impl Credentials {
         let (leaf, intermediates) =
             self.chain().split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
         self.client_verifier()?.verify_client_cert(leaf, intermediates, now)?;
-        let node = self.identity.is_node().then_some(Usage::Listening);
-        for usage in [Some(Usage::Dialling), node].into_iter().flatten() {
-            if !usage.is_of(leaf).unwrap_or(false) {
+        let node = self.identity.is_node().then_some(TlsSide::Listening);
+        for side in [Some(TlsSide::Dialling), node].into_iter().flatten() {
+            if !side.is_of(leaf).unwrap_or(false) {
                 return Err(CertificateError::InvalidPurpose.into());
             }
         }
@@ -300,7 +300,7 @@ impl Credentials {
         let usual = WebPkiClientVerifier::builder_with_provider(roots, provider)
             .build()
             .map_err(|e| rustls::Error::General(e.to_string()))?;
-        Ok(Arc::new(Revoking::new(usual, self.revoked.clone())))
+        Ok(Arc::new(RevocationVerifier::new(usual, self.revoked.clone())))
     }
 
     fn server_verifier(&self) -> Result<Arc<dyn ServerCertVerifier>, rustls::Error> {
@@ -309,18 +309,18 @@ impl Credentials {
         let usual = WebPkiServerVerifier::builder_with_provider(roots, provider)
             .build()
             .map_err(|e| rustls::Error::General(e.to_string()))?;
-        Ok(Arc::new(Revoking::new(usual, self.revoked.clone())))
+        Ok(Arc::new(RevocationVerifier::new(usual, self.revoked.clone())))
     }
 }
 
 /// On which side of a connection a certificate stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Usage {
+enum TlsSide {
     Dialling,
     Listening,
 }
 
-impl Usage {
+impl TlsSide {
     /// Whether the extended key usage of a certificate names it. The TLS library takes a
     /// certificate that names none for any use; ours all name theirs.
     fn is_of(self, leaf: &CertificateDer<'_>) -> Result<bool, IdentityError> {
@@ -336,15 +336,15 @@ impl Usage {
 fn made_for(
     chain: &[CertificateDer<'_>],
     peer: Identity,
-    usage: Usage,
+    side: TlsSide,
 ) -> Result<Identity, PeerError> {
     let leaf = chain.first().ok_or(IdentityError::NoCertificate)?;
-    if usage.is_of(leaf)? {
+    if side.is_of(leaf)? {
         return Ok(peer);
     }
-    let lacks = match usage {
-        Usage::Dialling => "client",
-        Usage::Listening => "server",
+    let lacks = match side {
+        TlsSide::Dialling => "client",
+        TlsSide::Listening => "server",
     };
     Err(PeerError::Usage { peer, lacks })
 }

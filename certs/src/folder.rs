@@ -45,9 +45,9 @@ fn file_version(file: &fs::Metadata) -> FileVersion {
 
 /// One state of the directory; none for a file that is not there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stamp([Option<FileVersion>; 4]);
+struct FolderFingerprint([Option<FileVersion>; 4]);
 
-impl Stamp {
+impl FolderFingerprint {
     fn of(dir: &Path) -> Self {
         Self(
             [CA_CERT, LEAF_CERT, LEAF_KEY, CRL]
@@ -67,9 +67,9 @@ pub struct Folder {
     /// Whether `dir` is the file of an invitation.
     is_invitation: bool,
     current: Credentials,
-    taken: Stamp,
+    taken: FolderFingerprint,
     /// The state that the last poll could not use, and whether that was reported.
-    unusable: Option<(Stamp, bool)>,
+    unusable: Option<(FolderFingerprint, bool)>,
 }
 
 impl Folder {
@@ -84,7 +84,7 @@ impl Folder {
         time: Option<Arc<dyn TimeProvider>>,
     ) -> Result<Self, LoadError> {
         // The state is read before the files, so that a file that changes in between is read again.
-        let taken = Stamp::of(dir);
+        let taken = FolderFingerprint::of(dir);
         let mut current = Credentials::load(dir, now)?;
         if let Some(time) = time {
             current = current.with_time(time);
@@ -96,7 +96,7 @@ impl Folder {
     /// again, because it may have been replaced since.
     #[must_use]
     pub fn of_invitation(file: &Path, current: Credentials) -> Self {
-        let taken = Stamp([None; 4]);
+        let taken = FolderFingerprint([None; 4]);
         Self { dir: file.to_owned(), is_invitation: true, current, taken, unusable: None }
     }
 
@@ -119,8 +119,11 @@ impl Folder {
     /// The problem with files that two polls in a row could not use, reported once for each state
     /// of the files. The previous credentials stay in use.
     pub fn changed(&mut self, now: UnixTime) -> Result<Option<Credentials>, LoadError> {
-        let stamp =
-            if self.is_invitation { Stamp::of_file(&self.dir) } else { Stamp::of(&self.dir) };
+        let stamp = if self.is_invitation {
+            FolderFingerprint::of_file(&self.dir)
+        } else {
+            FolderFingerprint::of(&self.dir)
+        };
         if stamp == self.taken {
             return Ok(None);
         }

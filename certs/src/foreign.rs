@@ -25,7 +25,7 @@ pub fn client_config(trusted: Vec<CertificateDer<'static>>) -> Option<ClientConf
     let provider = Arc::new(aws_lc_rs::default_provider());
     roots.add_parsable_certificates(trusted.iter().cloned());
     let by_roots = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
-    let verifier = Arc::new(Verifier { trusted, by_roots: by_roots.build().ok()? });
+    let verifier = Arc::new(SelfSignedVerifier { trusted, by_roots: by_roots.build().ok()? });
     // The default provider supports the default versions.
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
@@ -35,12 +35,12 @@ pub fn client_config(trusted: Vec<CertificateDer<'static>>) -> Option<ClientConf
 /// Also accepts the trusted certificates as the server's own. The usual self-signed certificate is
 /// marked as a CA and has no alternative name, so it would fail the ordinary checks.
 #[derive(Debug)]
-struct Verifier {
+struct SelfSignedVerifier {
     trusted: Vec<CertificateDer<'static>>,
     by_roots: Arc<WebPkiServerVerifier>,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for SelfSignedVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

@@ -88,7 +88,7 @@ pub(crate) fn publish(
     let mut staged = Vec::with_capacity(files.len());
     for file in files {
         let path = dir.join(file.name);
-        staged.push((Staged::write(dir, file).map_err(failed(&path))?, path));
+        staged.push((StagedTempFile::write(dir, file).map_err(failed(&path))?, path));
     }
 
     for (staged, path) in staged {
@@ -109,9 +109,9 @@ pub(crate) fn publish(
 }
 
 /// A synced file under a temporary name, which goes away with this value.
-struct Staged(PathBuf);
+struct StagedTempFile(PathBuf);
 
-impl Staged {
+impl StagedTempFile {
     fn write(dir: &Path, new: &NewFile<'_>) -> io::Result<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let mode = if new.secret { 0o600 } else { 0o644 };
@@ -138,7 +138,7 @@ impl Staged {
     }
 }
 
-impl Drop for Staged {
+impl Drop for StagedTempFile {
     fn drop(&mut self) {
         // Gone already after a rename; otherwise nothing depends on it.
         let _ = fs::remove_file(&self.0);

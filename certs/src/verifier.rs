@@ -15,12 +15,12 @@ use crate::revocation::{Revocations, Serial};
 
 /// A verifier of rustls, and the revoked certificates to refuse in addition.
 #[derive(Debug)]
-pub(crate) struct Revoking<V: ?Sized> {
+pub(crate) struct RevocationVerifier<V: ?Sized> {
     revoked: Revocations,
     inner: Arc<V>,
 }
 
-impl<V: ?Sized> Revoking<V> {
+impl<V: ?Sized> RevocationVerifier<V> {
     pub(crate) const fn new(inner: Arc<V>, revoked: Revocations) -> Self {
         Self { revoked, inner }
     }
@@ -40,7 +40,7 @@ impl<V: ?Sized> Revoking<V> {
     }
 }
 
-impl ClientCertVerifier for Revoking<dyn ClientCertVerifier> {
+impl ClientCertVerifier for RevocationVerifier<dyn ClientCertVerifier> {
     fn offer_client_auth(&self) -> bool {
         self.inner.offer_client_auth()
     }
@@ -86,7 +86,7 @@ impl ClientCertVerifier for Revoking<dyn ClientCertVerifier> {
     }
 }
 
-impl<V: ServerCertVerifier + 'static> ServerCertVerifier for Revoking<V> {
+impl<V: ServerCertVerifier + 'static> ServerCertVerifier for RevocationVerifier<V> {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,

@@ -125,11 +125,11 @@ impl Partial {
     }
 }
 
-type Numbers = (u64, Sum, Value, Value);
+type NumericAggregates = (u64, Sum, Value, Value);
 
 /// The count, sum, minimum and maximum of the present values in `rows`. The first of these rows
 /// must be present.
-fn numbers(values: &Values, present: &Presence, rows: Range<usize>) -> Numbers {
+fn numbers(values: &Values, present: &Presence, rows: Range<usize>) -> NumericAggregates {
     fn each<T: Copy>(
         slots: &[T],
         rows: Range<usize>,

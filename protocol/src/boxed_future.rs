@@ -12,15 +12,15 @@ use std::{
 };
 
 /// The inner future, until it is dropped.
-type Slot<F> = Option<Pin<Box<F>>>;
+type InnerFutureSlot<F> = Option<Pin<Box<F>>>;
 
 /// A future on the heap, which is polled and dropped through pointers to functions. `#[boxed]`
 /// creates it.
 #[must_use = "futures do nothing unless they are awaited"]
 pub struct Boxed<F: Future> {
-    slot: ManuallyDrop<Slot<F>>,
-    poll: fn(&mut Slot<F>, &mut Context<'_>) -> Poll<F::Output>,
-    drop: fn(&mut Slot<F>),
+    slot: ManuallyDrop<InnerFutureSlot<F>>,
+    poll: fn(&mut InnerFutureSlot<F>, &mut Context<'_>) -> Poll<F::Output>,
+    drop: fn(&mut InnerFutureSlot<F>),
 }
 
 impl<F: Future> Boxed<F> {

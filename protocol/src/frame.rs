@@ -75,7 +75,7 @@ pub trait Message: Serialize + DeserializeOwned {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct WireFrameHead {
     op: u16,
     id: u64,
     flags: u8,
@@ -165,7 +165,7 @@ impl Frame {
     /// # Errors
     /// If the frame is over [`MAX_FRAME`] or its header over 64 KiB.
     pub fn head(&self) -> Result<Bytes, FrameError> {
-        let head = Head { op: self.op, id: self.id, flags: self.flags };
+        let head = WireFrameHead { op: self.op, id: self.id, flags: self.flags };
         let head = postcard::to_allocvec(&head)?;
         let header = head.len() + self.body.len();
         let length = 2 + header + self.payload.len();
@@ -238,7 +238,7 @@ impl Decoder for FrameCodec {
         }
 
         let header = frame.split_to(usize::from(header));
-        let (head, body): (Head, &[u8]) = postcard::take_from_bytes(&header)?;
+        let (head, body): (WireFrameHead, &[u8]) = postcard::take_from_bytes(&header)?;
         let unknown = head.flags & flags::CRITICAL & !flags::KNOWN_CRITICAL;
         if unknown != 0 {
             return Err(FrameError::CriticalFlags(unknown));

@@ -126,11 +126,11 @@ impl ClusterMap {
 #[derive(Clone, Debug, Default)]
 pub struct History {
     /// The statistics of each week, keyed by the week's start.
-    weeks: BTreeMap<i64, Week>,
+    weeks: BTreeMap<i64, WeeklyVolume>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Week {
+struct WeeklyVolume {
     first: i64,
     last: i64,
     values: u64,
@@ -145,7 +145,11 @@ impl History {
         loop {
             let (start, end) = group_bounds(from, WEEK);
             let to = last.min(end - 1);
-            let week = self.weeks.entry(start).or_insert(Week { first: from, last: to, values: 0 });
+            let week = self.weeks.entry(start).or_insert(WeeklyVolume {
+                first: from,
+                last: to,
+                values: 0,
+            });
             week.first = week.first.min(from);
             week.last = week.last.max(to);
             week.values = week.values.saturating_add(values.div_ceil(weeks));

@@ -206,7 +206,7 @@ pub enum Reason {
 }
 
 /// A field of a line.
-struct Cell<'t> {
+struct LineField<'t> {
     /// The field's name, unescaped.
     name: std::borrow::Cow<'t, [u8]>,
     /// The field's column in the batch, if it is already known.
@@ -216,7 +216,7 @@ struct Cell<'t> {
 
 /// Adds the points of a text to a batch.
 pub fn parse_into(batch: &mut Batch, text: &[u8], options: Options) -> Outcome {
-    Parser::new(batch, text, options).run(true, Portion::ALL).0
+    LineProtocolParser::new(batch, text, options).run(true, Portion::ALL).0
 }
 
 /// Limits on how much of a text is parsed into one batch.
@@ -248,10 +248,10 @@ pub fn parse_some(
     options: Options,
     portion: Portion,
 ) -> (Outcome, usize) {
-    Parser::new(batch, text, options).run(!portion.only_utf8, portion)
+    LineProtocolParser::new(batch, text, options).run(!portion.only_utf8, portion)
 }
 
-struct Parser<'b, 't> {
+struct LineProtocolParser<'b, 't> {
     batch: &'b mut Batch,
     text: &'t [u8],
     options: Options,
@@ -260,7 +260,7 @@ struct Parser<'b, 't> {
     /// The index of the previous line's measurement.
     measurement: Option<usize>,
     /// The fields of the line that is being read.
-    cells: Vec<Cell<'t>>,
+    cells: Vec<LineField<'t>>,
     plain: Vec<plain::PlainCell<'t>>,
     /// A scratch buffer for finding a field that the line repeats.
     field_numbers: Vec<u32>,
@@ -268,7 +268,7 @@ struct Parser<'b, 't> {
     new_fields: usize,
 }
 
-impl<'b, 't> Parser<'b, 't> {
+impl<'b, 't> LineProtocolParser<'b, 't> {
     fn new(batch: &'b mut Batch, text: &'t [u8], options: Options) -> Self {
         let unit = options.precision.nanoseconds();
         let default_time = options.default_time.div_euclid(unit).saturating_mul(unit);
@@ -306,7 +306,9 @@ impl<'b, 't> Parser<'b, 't> {
             let end = line_end(self.text, at);
             let wrong = portion.only_utf8.then(|| wrong_byte(&self.text[at..end])).flatten();
             let read = match wrong {
-                Some(wrong) => Err(strict::Failure { reason: Reason::NotUtf8, at: at + wrong }),
+                Some(wrong) => {
+                    Err(strict::SyntaxErrorAt { reason: Reason::NotUtf8, at: at + wrong })
+                }
                 None => self.strict(at..end),
             };
             match read {
@@ -315,7 +317,7 @@ impl<'b, 't> Parser<'b, 't> {
                     outcome.lines += 1;
                     outcome.points += 1;
                 }
-                Err(strict::Failure { reason, at: position }) => {
+                Err(strict::SyntaxErrorAt { reason, at: position }) => {
                     outcome.lines += 1;
                     line += newlines(&self.text[counted..at]);
                     counted = at;
@@ -366,7 +368,7 @@ impl<'b, 't> Parser<'b, 't> {
     }
 }
 
-fn column_of(measurement: &mut MeasurementBuilder, cell: &Cell<'_>) -> ColumnRef {
+fn column_of(measurement: &mut MeasurementBuilder, cell: &LineField<'_>) -> ColumnRef {
     let kind: FieldType = cell.value.field_type();
     let guess = cell.column.filter(|guess| measurement.columns()[guess.0 as usize].kind() == kind);
     guess

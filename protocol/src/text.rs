@@ -17,7 +17,7 @@ mod tests;
 
 pub use decode::Decoder;
 pub use display::{abridged, counted, guard, is_formula};
-use encoding::{BYTE_ORDER_MARK, Form};
+use encoding::{BYTE_ORDER_MARK, DetectedEncoding};
 pub use encoding::{Encoding, UnknownEncoding};
 use line_endings::is_from_windows;
 
@@ -39,7 +39,7 @@ const PIECE_BYTES: usize = 64 << 10;
 /// ```
 #[must_use]
 pub fn clean(text: &[u8]) -> Cow<'_, [u8]> {
-    let is_utf8 = encoding::detect(text, Encoding::Auto, true) == Some(Form::Utf8);
+    let is_utf8 = encoding::detect(text, Encoding::Auto, true) == Some(DetectedEncoding::Utf8);
     let content = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     if is_utf8 && is_from_windows(content) != Some(true) {
         return Cow::Borrowed(content);

@@ -93,14 +93,14 @@ impl Authority {
         };
         let old = parse_der(leaf)?;
         let identity = Identity::from_certificate(leaf)?;
-        let wanted = match &identity.kind {
+        let template = match &identity.kind {
             _ if identity.name() != name => return Ok(false),
             Kind::Node { .. } => self.node(name, &additional(&old))?,
             Kind::Client { roles, .. } => self.client(name, *roles)?,
         };
         let number = Serial::new(old.raw_serial());
         let params =
-            leaf_params(wanted, Validity::ALWAYS, SerialNumber::from_slice(number.bytes()))?;
+            leaf_params(template, Validity::ALWAYS, SerialNumber::from_slice(number.bytes()))?;
         let text = params
             .signed_by(&SubjectPublicKeyInfo::from_der(old.public_key().raw)?, &self.issuer)?
             .pem();

@@ -29,8 +29,9 @@ impl Authority {
         now: UnixTime,
     ) -> Result<Invitation, IssueError> {
         let own = dir.join(valid_name(name)?);
-        let is_other =
-            |holder: super::renew::Holder| holder.identity.is_node() != (bearer == Bearer::Node);
+        let is_other = |holder: super::renew::CertificateHolder| {
+            holder.identity.is_node() != (bearer == Bearer::Node)
+        };
         if own.join(LEAF_KEY).exists() || self.holder(dir, name).is_ok_and(is_other) {
             return Err(IssueError::NameTaken(own));
         }

@@ -23,7 +23,7 @@ use crate::revocation::Revocations;
 use crate::validity::Validity;
 
 /// What a certificate says of its holder.
-pub(super) struct Holder {
+pub(super) struct CertificateHolder {
     pub(super) identity: Identity,
     /// Additional names, of a node.
     pub(super) sans: Vec<String>,
@@ -41,7 +41,7 @@ impl Authority {
     /// No certificate there, one of another cluster, one that is revoked and whose key is
     /// elsewhere, or as [`Self::issue_node`].
     pub fn renew(&self, dir: &Path, name: &str, now: UnixTime) -> Result<PathBuf, IssueError> {
-        let Holder { identity, sans, key, .. } = self.holder(dir, name)?;
+        let CertificateHolder { identity, sans, key, .. } = self.holder(dir, name)?;
         self.rewrite_old_key(dir);
         if !dir.join(name).join(LEAF_KEY).exists() {
             let revoked = Revocations::load(dir, &self.roots, &default_provider())?;
@@ -107,7 +107,7 @@ impl Authority {
         Ok(names)
     }
 
-    pub(super) fn holder(&self, dir: &Path, name: &str) -> Result<Holder, IssueError> {
+    pub(super) fn holder(&self, dir: &Path, name: &str) -> Result<CertificateHolder, IssueError> {
         let file = dir.join(name).join(LEAF_CERT);
         let missing = || {
             "only an existing certificate can be renewed or revoked; see 'quorate certs show'"
@@ -124,7 +124,12 @@ impl Authority {
         }
         let parsed = parse_der(leaf).map_err(|e| damaged(&file, &e.to_string()))?;
         let key = SubjectPublicKeyInfo::from_der(parsed.public_key().raw)?;
-        Ok(Holder { identity, sans: additional(&parsed), key, validity: Validity::of(&parsed) })
+        Ok(CertificateHolder {
+            identity,
+            sans: additional(&parsed),
+            key,
+            validity: Validity::of(&parsed),
+        })
     }
 }
 

@@ -18,7 +18,7 @@ use crate::revocation::{CRL, IsAuthority, Serial, parse_list, read_lists};
 use crate::validity::{Moment, Standing};
 
 /// The revoked certificates, each with the time of its revocation.
-pub(super) type Entries = BTreeMap<Serial, Moment>;
+pub(super) type RevokedSerials = BTreeMap<Serial, Moment>;
 
 impl Authority {
     /// Adds certificates to the list `dir/ca.crl`, and copies the list beside every certificate in
@@ -92,7 +92,7 @@ impl Authority {
 
     fn sign_list(
         &self,
-        entries: &Entries,
+        entries: &RevokedSerials,
         number: u64,
         now: UnixTime,
     ) -> Result<String, IssueError> {
@@ -127,9 +127,9 @@ impl Authority {
 }
 
 /// The entries of the lists in `dir`, and the highest list number, which is 0 without a list.
-fn read(dir: &Path) -> Result<(Entries, u64), IssueError> {
+fn read(dir: &Path) -> Result<(RevokedSerials, u64), IssueError> {
     let file = dir.join(CRL);
-    let mut entries = Entries::new();
+    let mut entries = RevokedSerials::new();
     let mut highest = 0;
     for der in read_lists(&file)? {
         let list = parse_list(&file, &der)?;

@@ -237,8 +237,8 @@ fn a_serial_with_a_leading_zero_is_shown_in_one_way_and_revoked_in_any() {
         let dir = dir.path();
         let ca = create(dir, "prod").unwrap();
         let node = ca.issue_node(dir, "n1", &[], now(), Existing::Refuse).unwrap();
-        let wanted = ca.client("app", Roles::default()).unwrap();
-        let params = leaf_params(wanted, ca.validity, SerialNumber::from_slice(bytes)).unwrap();
+        let template = ca.client("app", Roles::default()).unwrap();
+        let params = leaf_params(template, ca.validity, SerialNumber::from_slice(bytes)).unwrap();
         let key = crate::key::generate().unwrap();
         let certificate = params.signed_by(&key, &ca.issuer).unwrap();
         let chain = [certificate.der().clone()];

@@ -10,7 +10,7 @@ use syn::{
 };
 
 /// The attributes of the struct itself.
-pub(crate) struct Container {
+pub(crate) struct StructAttributes {
     /// Name of the measurement.
     pub(crate) measurement: String,
     /// The path of the client crate.
@@ -19,7 +19,7 @@ pub(crate) struct Container {
 
 /// The part of a point that a member stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum MemberKind {
     Tag,
     Field,
     Time,
@@ -27,10 +27,10 @@ pub(crate) enum Kind {
 }
 
 /// A member of the struct. "Field" here always means a field of a point.
-pub(crate) struct Member<'a> {
+pub(crate) struct StructMember<'a> {
     pub(crate) ident: &'a Ident,
     pub(crate) ty: &'a Type,
-    pub(crate) kind: Kind,
+    pub(crate) kind: MemberKind,
     /// Name of the tag or field.
     pub(crate) name: String,
     /// The position of the name, for errors.
@@ -41,8 +41,12 @@ pub(crate) struct Member<'a> {
     pub(crate) signed: bool,
 }
 
-const KINDS: [(&str, Kind); 4] =
-    [("tag", Kind::Tag), ("field", Kind::Field), ("time", Kind::Time), ("skip", Kind::Skip)];
+const KINDS: [(&str, MemberKind); 4] = [
+    ("tag", MemberKind::Tag),
+    ("field", MemberKind::Field),
+    ("time", MemberKind::Time),
+    ("skip", MemberKind::Skip),
+];
 
 /// Calls `logic` for every item of every `#[point(...)]`.
 fn each(
@@ -66,7 +70,7 @@ fn read_name(meta: &ParseNestedMeta<'_>, word: &str, slot: &mut Option<LitStr>) 
     Ok(())
 }
 
-impl Container {
+impl StructAttributes {
     pub(crate) fn read(ident: &Ident, attributes: &[Attribute]) -> Result<Self> {
         let mut measurement = None;
         let mut client = None;
@@ -92,7 +96,7 @@ impl Container {
     }
 }
 
-impl<'a> Member<'a> {
+impl<'a> StructMember<'a> {
     pub(crate) fn read(field: &'a Field, ident: &'a Ident) -> Result<Self> {
         let mut kind = None;
         let mut rename = None;
@@ -120,15 +124,15 @@ impl<'a> Member<'a> {
             }
         })?;
 
-        let kind = kind.unwrap_or(Kind::Field);
-        if let (Kind::Time | Kind::Skip, Some(rename)) = (kind, &rename) {
+        let kind = kind.unwrap_or(MemberKind::Field);
+        if let (MemberKind::Time | MemberKind::Skip, Some(rename)) = (kind, &rename) {
             return Err(Error::new(rename.span(), "only tags and fields have names in a point"));
         }
-        if let Some(span) = signed.filter(|_| kind != Kind::Field) {
+        if let Some(span) = signed.filter(|_| kind != MemberKind::Field) {
             return Err(Error::new(span, "only a field can be `signed`"));
         }
         let optional = is_option(&field.ty);
-        if optional && kind == Kind::Time {
+        if optional && kind == MemberKind::Time {
             return Err(Error::new(
                 field.ty.span(),
                 "a point always has a time: make this one `SystemTime`",

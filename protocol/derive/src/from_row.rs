@@ -8,12 +8,12 @@ use quote::{quote, quote_spanned};
 use syn::{DeriveInput, Error, Result, spanned::Spanned};
 
 use crate::{
-    attributes::{Container, Kind, Member, TimeType},
+    attributes::{MemberKind, StructAttributes, StructMember, TimeType},
     input,
 };
 
 pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
-    let (Container { measurement, client }, members) = input::read(input)?;
+    let (StructAttributes { measurement, client }, members) = input::read(input)?;
     if let Some(lifetime) = input.generics.lifetimes().next() {
         let text =
             "a struct that is read from a row must own its data: use `String` instead of `&str`";
@@ -36,16 +36,16 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
 }
 
 /// The `name: value` that fills one member from `row`.
-fn initialiser(member: &Member<'_>) -> TokenStream {
-    let Member { ident, ty, kind, name, optional, .. } = member;
+fn initialiser(member: &StructMember<'_>) -> TokenStream {
+    let StructMember { ident, ty, kind, name, optional, .. } = member;
     let span = Span::call_site().located_at(ty.span());
     let value = match (kind, optional) {
-        (Kind::Tag, false) => quote_spanned!(span=> row.parse_tag(#name)?),
-        (Kind::Tag, true) => quote_spanned!(span=> row.parse_optional_tag(#name)?),
-        (Kind::Field, false) => quote_spanned!(span=> row.get(#name)?),
-        (Kind::Field, true) => quote_spanned!(span=> row.get_optional(#name)?),
-        (Kind::Skip, _) => quote_spanned!(span=> ::core::default::Default::default()),
-        (Kind::Time, _) => match TimeType::of(ty) {
+        (MemberKind::Tag, false) => quote_spanned!(span=> row.parse_tag(#name)?),
+        (MemberKind::Tag, true) => quote_spanned!(span=> row.parse_optional_tag(#name)?),
+        (MemberKind::Field, false) => quote_spanned!(span=> row.get(#name)?),
+        (MemberKind::Field, true) => quote_spanned!(span=> row.get_optional(#name)?),
+        (MemberKind::Skip, _) => quote_spanned!(span=> ::core::default::Default::default()),
+        (MemberKind::Time, _) => match TimeType::of(ty) {
             TimeType::Signed => quote_spanned!(span=> row.time()),
             TimeType::Unsigned => quote_spanned!(span=> row.unsigned_time()?),
             TimeType::Duration => {

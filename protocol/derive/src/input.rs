@@ -4,10 +4,10 @@
 
 use syn::{Data, DeriveInput, Error, Fields, Result};
 
-use crate::attributes::{Container, Kind, Member};
+use crate::attributes::{MemberKind, StructAttributes, StructMember};
 
 /// Returns the attributes of the struct, and its members.
-pub(crate) fn read(input: &DeriveInput) -> Result<(Container, Vec<Member<'_>>)> {
+pub(crate) fn read(input: &DeriveInput) -> Result<(StructAttributes, Vec<StructMember<'_>>)> {
     let ident = &input.ident;
     let named = match &input.data {
         Data::Struct(data) => match &data.fields {
@@ -21,13 +21,13 @@ pub(crate) fn read(input: &DeriveInput) -> Result<(Container, Vec<Member<'_>>)> 
         return Err(Error::new(ident.span(), text));
     };
     let mut errors = None;
-    let container = collect(&mut errors, Container::read(ident, &input.attrs));
+    let container = collect(&mut errors, StructAttributes::read(ident, &input.attrs));
     let members = named.iter().filter_map(|field| {
         // Fields in braces have names.
         let ident = field.ident.as_ref()?;
-        collect(&mut errors, Member::read(field, ident))
+        collect(&mut errors, StructMember::read(field, ident))
     });
-    let members: Vec<Member<'_>> = members.collect();
+    let members: Vec<StructMember<'_>> = members.collect();
     if errors.is_none() {
         collect(&mut errors, check(&members));
     }
@@ -53,17 +53,17 @@ fn collect<T>(errors: &mut Option<Error>, result: Result<T>) -> Option<T> {
 }
 
 /// Refuses a second time, and two tags or two fields of the same name.
-fn check(members: &[Member<'_>]) -> Result<()> {
+fn check(members: &[StructMember<'_>]) -> Result<()> {
     let mut errors = None;
     for (at, member) in members.iter().enumerate() {
-        let Member { kind, name, .. } = member;
+        let StructMember { kind, name, .. } = member;
         let mut before = members.iter().take(at).filter(|other| other.kind == *kind);
         let error = match kind {
-            Kind::Time if before.next().is_some() => "a point has one time".to_owned(),
-            Kind::Tag if before.any(|other| other.name == *name) => {
+            MemberKind::Time if before.next().is_some() => "a point has one time".to_owned(),
+            MemberKind::Tag if before.any(|other| other.name == *name) => {
                 format!("there are two tags `{name}`")
             }
-            Kind::Field if before.any(|other| other.name == *name) => {
+            MemberKind::Field if before.any(|other| other.name == *name) => {
                 format!("there are two fields `{name}`")
             }
             _ => continue,

@@ -8,21 +8,21 @@ use quote::{quote, quote_spanned};
 use syn::{DeriveInput, Error, Path, Result, spanned::Spanned};
 
 use crate::{
-    attributes::{Container, Kind, Member, TimeType},
+    attributes::{MemberKind, StructAttributes, StructMember, TimeType},
     input,
 };
 
 pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
     let ident = &input.ident;
-    let (Container { measurement, client }, members) = input::read(input)?;
-    if !members.iter().any(|member| member.kind == Kind::Field) {
+    let (StructAttributes { measurement, client }, members) = input::read(input)?;
+    if !members.iter().any(|member| member.kind == MemberKind::Field) {
         let text = "a point has at least one field; this struct has none that is not a tag, the time or skipped";
         return Err(Error::new(ident.span(), text));
     }
 
     let (generics, types, bounds) = input.generics.split_for_impl();
     let parts = members.iter().filter_map(|member| part(member, &client));
-    let time = if let Some(member) = members.iter().find(|member| member.kind == Kind::Time) {
+    let time = if let Some(member) = members.iter().find(|member| member.kind == MemberKind::Time) {
         let time = time(member, &client);
         quote! {
             #[automatically_derived]
@@ -56,21 +56,21 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
 }
 
 /// The statement that adds a tag or field.
-fn part(member: &Member<'_>, client: &Path) -> Option<TokenStream> {
-    let Member { ident, ty, kind, name, optional, signed, .. } = member;
+fn part(member: &StructMember<'_>, client: &Path) -> Option<TokenStream> {
+    let StructMember { ident, ty, kind, name, optional, signed, .. } = member;
     // Errors point at the type, and names resolve at the call site even if a macro has made the
     // struct.
     let span = Span::call_site().located_at(ty.span());
     let value = if *optional { quote!(value) } else { quote!(&self.#ident) };
     let signed = signed.then(|| quote!(.signed()));
     let add = match kind {
-        Kind::Tag => quote_spanned! {span=>
+        MemberKind::Tag => quote_spanned! {span=>
             builder.tag(#name, ::std::string::ToString::to_string(#value))
         },
-        Kind::Field => quote_spanned! {span=>
+        MemberKind::Field => quote_spanned! {span=>
             builder.field(#name, <#client::Value as ::core::convert::From<_>>::from(::core::clone::Clone::clone(#value)) #signed)
         },
-        Kind::Time | Kind::Skip => return None,
+        MemberKind::Time | MemberKind::Skip => return None,
     };
     Some(if *optional {
         quote! {
@@ -86,8 +86,8 @@ fn part(member: &Member<'_>, client: &Path) -> Option<TokenStream> {
 
 /// The expression for the time of the point. A time that is too late becomes `i64::MAX`, which no
 /// point may have.
-fn time(member: &Member<'_>, client: &Path) -> TokenStream {
-    let Member { ident, ty, .. } = member;
+fn time(member: &StructMember<'_>, client: &Path) -> TokenStream {
+    let StructMember { ident, ty, .. } = member;
     let span = Span::call_site().located_at(ty.span());
     let ns = match TimeType::of(ty) {
         TimeType::Signed => return quote!(self.#ident),

@@ -16,13 +16,13 @@ const MAX_UNMEASURED_BYTES: u64 = 1 << 20;
 const MEASURE_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
-pub(crate) struct Gauge {
+pub(crate) struct ProcessMemoryGauge {
     pub(crate) limit: Limit,
-    last: Mutex<Reading>,
+    last: Mutex<MemoryReading>,
 }
 
 #[derive(Debug, Default)]
-struct Reading {
+struct MemoryReading {
     used: u64,
     /// Bytes that were asked for since the measurement.
     asked: u64,
@@ -30,7 +30,7 @@ struct Reading {
     released: Option<Instant>,
 }
 
-impl Gauge {
+impl ProcessMemoryGauge {
     pub(crate) fn new(limit: Limit) -> Self {
         Self { limit, last: Mutex::default() }
     }
@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn memory_is_tight_before_queries_are_refused() {
-        let gauge = Gauge::new(Limit { bytes: 80 << 20, machine: None, release: || () });
+        let gauge =
+            ProcessMemoryGauge::new(Limit { bytes: 80 << 20, machine: None, release: || () });
         for (used, is_tight) in [(54, false), (56, true), (54, false)] {
             assert!(gauge.can_allocate(Purpose::Query, MAX_UNMEASURED_BYTES, || Some(used << 20)));
             assert_eq!(gauge.is_tight(|| Some(used << 20)), is_tight);
@@ -98,7 +99,7 @@ mod tests {
     #[test]
     fn queries_are_refused_before_writes_and_only_after_free_memory_is_released() {
         let release = || MEMORY.set((MEMORY.get().0, 0));
-        let gauge = Gauge::new(Limit { bytes: 80 << 20, machine: None, release });
+        let gauge = ProcessMemoryGauge::new(Limit { bytes: 80 << 20, machine: None, release });
         let measure = || Some((MEMORY.get().0 + MEMORY.get().1) << 20);
         let headroom = |mib: u64| {
             [Purpose::Query, Purpose::Write]

@@ -13,7 +13,7 @@ mod gauge;
 mod locks;
 mod machine;
 
-use self::gauge::Gauge;
+use self::gauge::ProcessMemoryGauge;
 #[doc(hidden)]
 pub use self::locks::{MutexExt, ignore_poison};
 pub use self::{
@@ -69,12 +69,12 @@ pub struct Limit {
     pub release: fn(),
 }
 
-static GAUGE: OnceLock<Gauge> = OnceLock::new();
+static GAUGE: OnceLock<ProcessMemoryGauge> = OnceLock::new();
 
 impl Limit {
     /// Makes this the limit of the process. Only the first call has an effect.
     pub fn install(self) {
-        GAUGE.get_or_init(|| Gauge::new(self));
+        GAUGE.get_or_init(|| ProcessMemoryGauge::new(self));
     }
 
     /// The limit of the process, if it has one.

@@ -83,7 +83,7 @@ pub enum TrySubmitError {
     Submit(#[from] SubmitError),
 }
 
-struct Job<L: Log> {
+struct CommitJob<L: Log> {
     item: L::Item,
     bytes: usize,
     reply: oneshot::Sender<L::Output>,
@@ -93,16 +93,16 @@ struct Job<L: Log> {
 
 /// The async front of a [`Log`].
 pub struct Committer<L: Log> {
-    way: Way<L>,
+    mode: CommitMode<L>,
 }
 
-enum Way<L: Log> {
+enum CommitMode<L: Log> {
     Inline(Mutex<Option<L>>),
-    Thread(Front<L>),
+    Thread(CommitThreadHandle<L>),
 }
 
-struct Front<L: Log> {
-    shared: Arc<Shared<L>>,
+struct CommitThreadHandle<L: Log> {
+    shared: Arc<SharedCommitQueue<L>>,
     room: Arc<Semaphore>,
     units: u32,
     /// Closed when the thread is gone, whichever way.
@@ -110,7 +110,7 @@ struct Front<L: Log> {
 }
 
 /// What callers and the thread share.
-struct Shared<L: Log> {
+struct SharedCommitQueue<L: Log> {
     state: Mutex<CommitState<L>>,
     /// Wakes the thread when there is work and no caller is committing it.
     wanted: Condvar,
@@ -120,7 +120,7 @@ struct Shared<L: Log> {
 }
 
 struct CommitState<L: Log> {
-    jobs: VecDeque<Job<L>>,
+    jobs: VecDeque<CommitJob<L>>,
     /// `None` during a commit, and after closing.
     log: Option<L>,
     stopping: bool,
@@ -164,7 +164,7 @@ impl<L: Log> Committer<L> {
 
     fn launch(log: L, executor: Executor, name: &str, l: Limits, here: bool) -> io::Result<Self> {
         if executor == Executor::Inline {
-            return Ok(Self { way: Way::Inline(Mutex::new(Some(log))) });
+            return Ok(Self { mode: CommitMode::Inline(Mutex::new(Some(log))) });
         }
         let state = CommitState {
             jobs: VecDeque::new(),
@@ -173,7 +173,7 @@ impl<L: Log> Committer<L> {
             is_asleep: false,
             died: false,
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedCommitQueue {
             state: Mutex::new(state),
             wanted: Condvar::new(),
             group_bytes: l.group_bytes,
@@ -187,7 +187,7 @@ impl<L: Log> Committer<L> {
         })?;
         let units = units(l.queue_bytes);
         let room = Arc::new(Semaphore::new(units as usize));
-        Ok(Self { way: Way::Thread(Front { shared, room, units, gone }) })
+        Ok(Self { mode: CommitMode::Thread(CommitThreadHandle { shared, room, units, gone }) })
     }
 
     /// Submits an item that holds `bytes` bytes, waiting for room, and waits for its outcome.
@@ -196,9 +196,9 @@ impl<L: Log> Committer<L> {
     /// # Errors
     /// [`SubmitError`]; the log's own errors are in its output.
     pub async fn submit(&self, item: L::Item, bytes: usize) -> Result<L::Output, SubmitError> {
-        match &self.way {
-            Way::Inline(log) => inline(log, item),
-            Way::Thread(front) => {
+        match &self.mode {
+            CommitMode::Inline(log) => inline(log, item),
+            CommitMode::Thread(front) => {
                 let room = Arc::clone(&front.room).acquire_many_owned(front.share(bytes)).await;
                 front.submit(item, bytes, room.map_err(|_| SubmitError::Closed)?).await
             }
@@ -214,9 +214,9 @@ impl<L: Log> Committer<L> {
         item: L::Item,
         bytes: usize,
     ) -> Result<L::Output, TrySubmitError> {
-        match &self.way {
-            Way::Inline(log) => Ok(inline(log, item)?),
-            Way::Thread(front) => {
+        match &self.mode {
+            CommitMode::Inline(log) => Ok(inline(log, item)?),
+            CommitMode::Thread(front) => {
                 let room = Arc::clone(&front.room).try_acquire_many_owned(front.share(bytes));
                 let room = room.map_err(|error| match error {
                     TryAcquireError::Closed => TrySubmitError::Submit(SubmitError::Closed),
@@ -239,9 +239,9 @@ impl<L: Log> Committer<L> {
         bytes: usize,
         unwanted: impl Future<Output = ()>,
     ) -> Result<L::Output, TrySubmitError> {
-        match &self.way {
-            Way::Inline(log) => Ok(inline(log, item)?),
-            Way::Thread(front) => {
+        match &self.mode {
+            CommitMode::Inline(log) => Ok(inline(log, item)?),
+            CommitMode::Thread(front) => {
                 let room = tokio::select! {
                     biased;
                     room = Arc::clone(&front.room).acquire_many_owned(front.share(bytes)) => room,
@@ -255,14 +255,14 @@ impl<L: Log> Committer<L> {
 
     /// Commits what was submitted, then stops; later submissions are refused.
     pub async fn close(&self) {
-        match &self.way {
-            Way::Inline(log) => {
+        match &self.mode {
+            CommitMode::Inline(log) => {
                 let log = log.locked().take();
                 if let Some(mut log) = log {
                     log.close();
                 }
             }
-            Way::Thread(front) => {
+            CommitMode::Thread(front) => {
                 front.stop();
                 // An error means that the thread has ended, which is the event awaited here.
                 while front.gone.clone().changed().await.is_ok() {}
@@ -279,7 +279,7 @@ fn inline<L: Log>(log: &Mutex<Option<L>>, item: L::Item) -> Result<L::Output, Su
     output.ok_or(SubmitError::Died)
 }
 
-impl<L: Log> Front<L> {
+impl<L: Log> CommitThreadHandle<L> {
     /// An item's share of the queue. An item that is larger than the queue takes all of it.
     fn share(&self, bytes: usize) -> u32 {
         units(bytes).min(self.units)
@@ -292,7 +292,7 @@ impl<L: Log> Front<L> {
         room: OwnedSemaphorePermit,
     ) -> Result<L::Output, SubmitError> {
         let (reply, outcome) = oneshot::channel();
-        if let Some(round) = self.shared.enqueue(Job { item, bytes, reply, room })? {
+        if let Some(round) = self.shared.enqueue(CommitJob { item, bytes, reply, room })? {
             tokio::task::block_in_place(|| round.commit());
         }
         outcome.await.map_err(|_| SubmitError::Died)
@@ -308,15 +308,15 @@ impl<L: Log> Front<L> {
 impl<L: Log> Drop for Committer<L> {
     /// Without [`close`](Self::close), the thread still commits the queued items in the background.
     fn drop(&mut self) {
-        if let Way::Thread(front) = &self.way {
+        if let CommitMode::Thread(front) = &self.mode {
             front.stop();
         }
     }
 }
 
-impl<L: Log> Shared<L> {
+impl<L: Log> SharedCommitQueue<L> {
     /// Queues a job. Returns the turn to commit, if it is free and the caller may take it.
-    fn enqueue(&self, job: Job<L>) -> Result<Option<Round<'_, L>>, SubmitError> {
+    fn enqueue(&self, job: CommitJob<L>) -> Result<Option<CommitGuard<'_, L>>, SubmitError> {
         let mut state = self.state.locked();
         if state.died {
             return Err(SubmitError::Died);
@@ -336,7 +336,7 @@ impl<L: Log> Shared<L> {
     }
 
     /// The log and the next group, if both are there.
-    fn round(&self, state: &mut CommitState<L>) -> Option<Round<'_, L>> {
+    fn round(&self, state: &mut CommitState<L>) -> Option<CommitGuard<'_, L>> {
         let first = state.jobs.front()?;
         let mut count = 1;
         let mut bytes = first.bytes;
@@ -347,7 +347,11 @@ impl<L: Log> Shared<L> {
             count += 1;
         }
         let log = state.log.take()?;
-        Some(Round { shared: self, log: Some(log), jobs: state.jobs.drain(..count).collect() })
+        Some(CommitGuard {
+            shared: self,
+            log: Some(log),
+            jobs: state.jobs.drain(..count).collect(),
+        })
     }
 
     /// The thread's loop: commits queued items whenever no caller is committing.
@@ -365,7 +369,7 @@ impl<L: Log> Shared<L> {
                 && let Some(log) = state.log.take()
             {
                 drop(state);
-                Round { shared: self, log: Some(log), jobs: Vec::new() }.prove();
+                CommitGuard { shared: self, log: Some(log), jobs: Vec::new() }.prove();
                 state = self.state.locked();
             } else if let Some(round) = self.round(&mut state) {
                 drop(state);
@@ -388,14 +392,14 @@ impl<L: Log> Shared<L> {
 }
 
 /// The right to commit: one at a time.
-struct Round<'a, L: Log> {
-    shared: &'a Shared<L>,
+struct CommitGuard<'a, L: Log> {
+    shared: &'a SharedCommitQueue<L>,
     /// Back in the shared state at the end, unless committing has panicked.
     log: Option<L>,
-    jobs: Vec<Job<L>>,
+    jobs: Vec<CommitJob<L>>,
 }
 
-impl<L: Log> Round<'_, L> {
+impl<L: Log> CommitGuard<'_, L> {
     /// Commits the group, gives the log back and answers. Items that arrived meanwhile are left to
     /// the thread, so that the caller can return with its answer.
     fn commit(mut self) {
@@ -422,7 +426,7 @@ impl<L: Log> Round<'_, L> {
     }
 }
 
-impl<L: Log> Drop for Round<'_, L> {
+impl<L: Log> Drop for CommitGuard<'_, L> {
     fn drop(&mut self) {
         let mut state = self.shared.state.locked();
         match self.log.take() {

@@ -76,7 +76,7 @@ impl Executor {
         if self == Self::Inline {
             return Worker { executor: self, thread: None };
         }
-        let (jobs, work) = mpsc::sync_channel::<Job>(1);
+        let (jobs, work) = mpsc::sync_channel::<BlockingJob>(1);
         let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
             crate::platform::lower_thread_priority(nice);
             // The allocator keeps freed memory for each thread, and only that thread can return it.
@@ -95,19 +95,19 @@ impl Executor {
     }
 }
 
-type Job = Box<dyn FnOnce() + Send>;
+type BlockingJob = Box<dyn FnOnce() + Send>;
 
 /// A type-erased job, and the receiver of its result. No result arrives if the job panics or is
 /// dropped.
 fn job<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> (Job, oneshot::Receiver<T>) {
+) -> (BlockingJob, oneshot::Receiver<T>) {
     let (done, result) = oneshot::channel();
     // The caller may have stopped waiting.
     (Box::new(move || drop(done.send(work()))), result)
 }
 
-async fn start(job: Job) {
+async fn start(job: BlockingJob) {
     // While a thread is free, the job starts at the first poll. The semaphore is never closed.
     let thread = match THREADS.try_acquire() {
         Ok(thread) => Ok(thread),
@@ -123,7 +123,7 @@ async fn start(job: Job) {
 #[derive(Debug)]
 pub struct Worker {
     executor: Executor,
-    thread: Option<(mpsc::SyncSender<Job>, JoinHandle<()>)>,
+    thread: Option<(mpsc::SyncSender<BlockingJob>, JoinHandle<()>)>,
 }
 
 impl Worker {

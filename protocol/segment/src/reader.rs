@@ -52,7 +52,7 @@ pub struct Damage {
 
 /// What lies between a damaged place and the next record.
 #[derive(Debug, Default)]
-struct Gap {
+struct DamagedGap {
     next: Option<(u64, RecordHeader)>,
     /// End marks in it, and the end of the last one.
     end_marks: u64,
@@ -63,7 +63,7 @@ struct Gap {
 }
 
 /// What an aligned word in damaged bytes looks like.
-enum Word {
+enum MagicWordKind {
     Record,
     EndMark,
     Proof,
@@ -229,7 +229,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Decides what the bytes from `start` to the next record were.
-    fn pass(&mut self, start: u64, gap: Gap, header: Option<RecordHeader>) -> Found {
+    fn pass(&mut self, start: u64, gap: DamagedGap, header: Option<RecordHeader>) -> Found {
         if let Some((offset, next)) = gap.next {
             self.position = offset;
             let lost = next.meta.sequence - 1;
@@ -281,8 +281,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Looks for the next intact record header or proof from `offset` on.
-    fn gap(&mut self, mut offset: u64) -> io::Result<Gap> {
-        let mut gap = Gap { blank: true, ..Gap::default() };
+    fn gap(&mut self, mut offset: u64) -> io::Result<DamagedGap> {
+        let mut gap = DamagedGap { blank: true, ..DamagedGap::default() };
         let mark = record::end_mark(self.seed).to_le_bytes();
         while offset < self.limit {
             let step = READ_BYTES.min(usize::try_from(self.limit - offset).unwrap_or(READ_BYTES));
@@ -294,14 +294,14 @@ impl<'a> Reader<'a> {
 
             gap.blank = false;
             let words = chunk.chunks(ALIGNMENT as usize).zip(0u64..);
-            let interesting: Vec<(u64, Word)> = words
+            let interesting: Vec<(u64, MagicWordKind)> = words
                 .filter_map(|(word, index)| {
                     let word = if word.starts_with(&record::MAGIC) {
-                        Word::Record
+                        MagicWordKind::Record
                     } else if word.get(4..8) == Some(&mark) {
-                        Word::EndMark
+                        MagicWordKind::EndMark
                     } else if word.starts_with(&proof::MAGIC) {
-                        Word::Proof
+                        MagicWordKind::Proof
                     } else {
                         return None;
                     };
@@ -311,12 +311,14 @@ impl<'a> Reader<'a> {
 
             for (at, word) in interesting {
                 match word {
-                    Word::Record => gap.next = self.header_at(at)?.map(|header| (at, header)),
-                    Word::EndMark => {
+                    MagicWordKind::Record => {
+                        gap.next = self.header_at(at)?.map(|header| (at, header))
+                    }
+                    MagicWordKind::EndMark => {
                         gap.end_marks += 1;
                         gap.marks_end = at + ALIGNMENT;
                     }
-                    Word::Proof => gap.proof = self.is_proof_at(at)?.then_some(at),
+                    MagicWordKind::Proof => gap.proof = self.is_proof_at(at)?.then_some(at),
                 }
                 if gap.next.is_some() || gap.proof.is_some() {
                     return Ok(gap);

@@ -52,12 +52,12 @@ pub struct Writer {
     cut: bool,
     /// The end of the records that are synced.
     synced: u64,
-    proof: Proof,
+    proof: ProofMarkState,
 }
 
 /// The state of the proof mark behind the last record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Proof {
+enum ProofMarkState {
     /// This writer has nothing to prove.
     Needless,
     /// Everything is synced, and nothing in the file says so. The mark must be written at this
@@ -121,7 +121,7 @@ impl Writer {
             unsynced: false,
             cut: false,
             synced: position,
-            proof: Proof::Needless,
+            proof: ProofMarkState::Needless,
         }
     }
 
@@ -253,7 +253,7 @@ impl Writer {
     fn note_synced(&mut self) {
         self.synced = self.position;
         if proof::is_in(&self.header) && self.position > header::LENGTH {
-            self.proof = Proof::Due(Instant::now() + proof::PAUSE);
+            self.proof = ProofMarkState::Due(Instant::now() + proof::PAUSE);
         }
     }
 
@@ -262,8 +262,8 @@ impl Writer {
     #[must_use]
     pub fn proof_due(&self) -> Option<Instant> {
         match self.proof {
-            Proof::Due(due) => Some(due),
-            Proof::Needless | Proof::Written => None,
+            ProofMarkState::Due(due) => Some(due),
+            ProofMarkState::Needless | ProofMarkState::Written => None,
         }
     }
 
@@ -274,7 +274,8 @@ impl Writer {
             // The records are durable without the mark, and the next write reports a disk that has
             // failed.
             let written = self.file.write_at(self.position, &proof::mark(self.seed, self.position));
-            self.proof = if written.is_ok() { Proof::Written } else { Proof::Needless };
+            self.proof =
+                if written.is_ok() { ProofMarkState::Written } else { ProofMarkState::Needless };
         }
     }
 
@@ -282,7 +283,7 @@ impl Writer {
     #[doc(hidden)]
     pub fn close(&mut self) {
         self.prove();
-        if self.proof == Proof::Written
+        if self.proof == ProofMarkState::Written
             && let Err(error) = self.file.sync_data()
         {
             tracing::warn!(%error, "cannot record how far a log file is synced; check the disk");
@@ -346,7 +347,7 @@ impl Writer {
         };
 
         self.unsynced = true;
-        self.proof = Proof::Needless;
+        self.proof = ProofMarkState::Needless;
         match written {
             Ok(()) => Ok(()),
             Err(error) if is_full(&error) => self.take_back(),

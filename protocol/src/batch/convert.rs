@@ -13,12 +13,12 @@ use crate::map::{Measurement, Schema};
 #[derive(Debug, Default)]
 pub struct Conversions {
     /// The conversions of each measurement, in the order of the batch.
-    measurements: Vec<Converted>,
+    measurements: Vec<ConvertedColumns>,
 }
 
 /// The conversions of one measurement.
 #[derive(Debug, Default)]
-struct Converted {
+struct ConvertedColumns {
     /// One column for each field in which a value was converted. The column has the converted
     /// values, and also the values that already had the field's type.
     columns: Vec<FieldColumn>,
@@ -32,9 +32,9 @@ impl Conversions {
     #[must_use]
     pub fn new(batch: &Batch, schema: Schema<'_>) -> Self {
         let convert = |measurement: &MeasurementBuilder| {
-            schema
-                .measurement(measurement.name())
-                .map_or_else(Converted::default, |known| Converted::new(measurement, known))
+            schema.measurement(measurement.name()).map_or_else(ConvertedColumns::default, |known| {
+                ConvertedColumns::new(measurement, known)
+            })
         };
         Self { measurements: batch.measurements().iter().map(convert).collect() }
     }
@@ -56,7 +56,7 @@ impl Conversions {
     }
 }
 
-impl Converted {
+impl ConvertedColumns {
     fn new(measurement: &MeasurementBuilder, known: &Measurement) -> Self {
         let mut converted = Self::default();
         for columns in measurement.columns_by_field() {

@@ -11,7 +11,7 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
-use self::measurement::{Budget, Extent};
+use self::measurement::{DecodeBudget, MeasurementExtent};
 use super::{
     BatchHeader, Column, DecodeError, HEADER_LEN, codec::Reader, header::CHECKED_FROM,
     intern::wide_hash,
@@ -155,10 +155,10 @@ impl EncodedBatch {
     /// header.
     fn walk<'a, E: From<DecodeError>>(
         &'a self,
-        mut read: impl FnMut(&'a [u8], &mut Budget) -> Result<Extent<'a>, E>,
+        mut read: impl FnMut(&'a [u8], &mut DecodeBudget) -> Result<MeasurementExtent<'a>, E>,
     ) -> Result<(), E> {
         let mut reader = Reader::new(self.bytes.get(HEADER_LEN..).unwrap_or_default());
-        let mut budget = Budget::new(self.header.rows as usize);
+        let mut budget = DecodeBudget::new(self.header.rows as usize);
         let count = reader.count_check(self.header.measurements as usize, 4)?;
 
         let mut rows = 0;

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 
 pub(super) use self::tags::EncodedTags;
-use self::{plan::Plan, write::Scratch};
+use self::{plan::EncodingPlan, write::EncodeScratch};
 use super::{
     Batch, BatchHeader, Conversions, FieldColumn, HEADER_LEN, MAX_CELLS, MAX_KEY_BYTES, MAX_ROWS,
     MeasurementBuilder, PartHeader, header::CHECKED_FROM,
@@ -96,10 +96,10 @@ pub fn encode_converted_part(
     let mut out = vec![0; HEADER_LEN];
     // All measurements share these buffers, because a batch from Prometheus has hundreds of them
     // with one row each.
-    let mut scratch = Scratch::default();
-    let mut plan = Plan::default();
+    let mut scratch = EncodeScratch::default();
+    let mut plan = EncodingPlan::default();
     let mut columns = Vec::new();
-    let mut total = Total::default();
+    let mut total = PartTotals::default();
 
     for (at, measurement) in batch.measurements().iter().enumerate() {
         let selected = match selection {
@@ -155,7 +155,7 @@ fn find_columns<'a>(
     let is_selected = selected.filter(|_| measurement.columns().len() > FEW_COLUMNS).map(|rows| {
         let mut flags = vec![false; measurement.len()];
         for row in rows {
-            // An invalid row index is ignored here, because `Plan::make` rejects it later.
+            // An invalid row index is ignored here, because `EncodingPlan::make` rejects it later.
             if let Some(flag) = flags.get_mut(*row as usize) {
                 *flag = true;
             }
@@ -185,7 +185,7 @@ fn find_columns<'a>(
 
 /// The running totals of the part that is being encoded.
 #[derive(Clone, Copy, Debug)]
-struct Total {
+struct PartTotals {
     measurements: u32,
     rows: usize,
     cells: usize,
@@ -194,7 +194,7 @@ struct Total {
     max_time: i64,
 }
 
-impl Default for Total {
+impl Default for PartTotals {
     fn default() -> Self {
         Self {
             measurements: 0,
@@ -207,8 +207,8 @@ impl Default for Total {
     }
 }
 
-impl Total {
-    fn add(&mut self, plan: &Plan, columns: usize, tags: usize) -> Result<(), EncodeError> {
+impl PartTotals {
+    fn add(&mut self, plan: &EncodingPlan, columns: usize, tags: usize) -> Result<(), EncodeError> {
         self.measurements += 1;
         self.rows += plan.times.len();
         self.cells += plan.times.len() * columns + plan.series.len() * tags;

@@ -9,8 +9,8 @@ use std::time::SystemTime;
 
 use super::{
     FieldColumn, Layout, Series,
-    measurement::{MeasurementBuilder, Row, SeriesRef},
-    series::Adopted,
+    measurement::{BatchRowKey, MeasurementBuilder, SeriesRef},
+    series::LayoutTagMapping,
 };
 use crate::point::{PointError, check_time, time::unix_ns};
 
@@ -28,14 +28,14 @@ use cells::{Target, sealed};
 
 /// The mapping from a layout's columns and series to those of one measurement of a batch.
 #[derive(Clone, Debug)]
-pub(super) struct Bound {
+pub(super) struct LayoutBinding {
     layout: Layout,
     /// For each column of the layout, the index of the batch's column.
     columns: Vec<u32>,
     /// For each series of the layout, the index of the batch's series plus 1, or 0 if the batch
     /// does not have it yet. Missing entries at the end count as 0.
     series: Vec<u32>,
-    adopted: Adopted,
+    tag_mapping: LayoutTagMapping,
 }
 
 /// Adds rows of one layout to one batch.
@@ -55,11 +55,11 @@ impl<'b> Filler<'b> {
                 column.unwrap_or_else(|| measurement.add_column(name, *kind)).0
             });
             let columns = columns.collect();
-            measurement.bound.push(Bound {
+            measurement.bound.push(LayoutBinding {
                 layout: layout.clone(),
                 columns,
                 series: Vec::new(),
-                adopted: Adopted::default(),
+                tag_mapping: LayoutTagMapping::default(),
             });
             measurement.bound.len() - 1
         });
@@ -139,7 +139,7 @@ impl<'b> Filler<'b> {
         let Some(first) = self.series(series) else {
             return Err(FillError::OtherLayout { row: 0 });
         };
-        let rows = times.iter().map(|time| Row { series: first.0, time: *time });
+        let rows = times.iter().map(|time| BatchRowKey { series: first.0, time: *time });
         self.measurement.rows.extend(rows);
         self.put_columns(times.len(), columns);
         Ok(())
@@ -195,7 +195,7 @@ impl<'b> Filler<'b> {
     fn new_series(&mut self, id: u32) -> SeriesRef {
         let bound = &mut self.measurement.bound[self.bound];
         let table = bound.layout.table();
-        let series = self.measurement.table.adopt(&table, id, &mut bound.adopted);
+        let series = self.measurement.table.adopt(&table, id, &mut bound.tag_mapping);
         drop(table);
         if bound.series.len() <= id as usize {
             bound.series.resize(id as usize + 1, 0);
@@ -241,8 +241,8 @@ impl<'b> Filler<'b> {
     }
 }
 
-impl Bound {
+impl LayoutBinding {
     pub(super) fn approximate_bytes(&self) -> usize {
-        4 * (self.columns.len() + self.series.len()) + self.adopted.approximate_bytes()
+        4 * (self.columns.len() + self.series.len()) + self.tag_mapping.approximate_bytes()
     }
 }

@@ -119,7 +119,7 @@ impl BatchHeader {
 
     /// Reads the header and the checksum that is stored in it, without verifying the checksum.
     pub(super) fn read(bytes: &[u8]) -> Result<(Self, u32), DecodeError> {
-        let mut reader = Fixed(bytes);
+        let mut reader = FixedFieldReader(bytes);
         if reader.take::<4>()? != MAGIC {
             return Err(DecodeError::BadMagic);
         }
@@ -167,9 +167,9 @@ impl BatchHeader {
     }
 }
 
-struct Fixed<'a>(&'a [u8]);
+struct FixedFieldReader<'a>(&'a [u8]);
 
-impl Fixed<'_> {
+impl FixedFieldReader<'_> {
     fn take<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let (head, tail) = self.0.split_first_chunk().ok_or(DecodeError::Truncated)?;
         self.0 = tail;

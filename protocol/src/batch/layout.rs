@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::series::SeriesTable;
+use super::series::SeriesKeyTable;
 use crate::{
     point::{PointError, check_key_len, key},
     schema::FieldType,
@@ -43,16 +43,16 @@ use crate::{
 /// # }
 /// ```
 #[derive(Clone)]
-pub struct Layout(Arc<Inner>);
+pub struct Layout(Arc<LayoutDefinition>);
 
-struct Inner {
+struct LayoutDefinition {
     /// The measurement's name, escaped.
     escaped: Vec<u8>,
     columns: Vec<(Bytes, FieldType)>,
     /// The length of the longest name of a column.
     longest: usize,
     /// All series that were created from this layout. A handle's id is its index in this table.
-    series: Mutex<SeriesTable>,
+    series: Mutex<SeriesKeyTable>,
 }
 
 /// A handle that stands for one series. A [`Layout`] creates it once, and it can then be used in
@@ -108,7 +108,7 @@ impl Layout {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    pub(super) fn table(&self) -> MutexGuard<'_, SeriesTable> {
+    pub(super) fn table(&self) -> MutexGuard<'_, SeriesKeyTable> {
         // Poisoning can be ignored, because no code panics while it holds this lock.
         self.0.series.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -227,7 +227,7 @@ impl LayoutBuilder {
         }
         let longest = self.columns.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
         check_key_len(escaped.len(), longest)?;
-        let series = Mutex::new(SeriesTable::new(&escaped));
-        Ok(Layout(Arc::new(Inner { escaped, columns: self.columns, longest, series })))
+        let series = Mutex::new(SeriesKeyTable::new(&escaped));
+        Ok(Layout(Arc::new(LayoutDefinition { escaped, columns: self.columns, longest, series })))
     }
 }

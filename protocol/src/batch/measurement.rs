@@ -7,7 +7,8 @@
 use bytes::Bytes;
 
 use super::{
-    encode::EncodedTags, fill::Bound, intern::Interner, series::SeriesTable, store::Store,
+    encode::EncodedTags, fill::LayoutBinding, intern::Interner, series::SeriesKeyTable,
+    store::FieldValueStore,
 };
 use crate::{
     point::{Point, PointError, Value, ValueRef, check_key_len, check_time, check_value, key},
@@ -46,23 +47,23 @@ impl RowRef {
 #[derive(Clone, Debug)]
 pub struct MeasurementBuilder {
     name: Bytes,
-    pub(super) table: SeriesTable,
+    pub(super) table: SeriesKeyTable,
     columns: Vec<FieldColumn>,
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Vec<BatchRowKey>,
     /// The field names. For each name and type, `field_columns` holds the column's index plus 1, or
     /// 0 if there is no such column.
     fields: Interner,
     field_columns: Vec<[u32; 5]>,
     string_bytes: usize,
     /// The layouts through which rows were added, each with its mapping to this measurement.
-    pub(super) bound: Vec<Bound>,
+    pub(super) bound: Vec<LayoutBinding>,
     /// The cache of encoded tags. It is `None` until the rows are first cleared, because only a
     /// reused batch benefits from it.
     pub(super) encoded: Option<EncodedTags>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Row {
+pub(super) struct BatchRowKey {
     pub(super) series: u32,
     pub(super) time: i64,
 }
@@ -76,7 +77,7 @@ pub struct FieldColumn {
     kind: FieldType,
     /// Whether the name needs no escaping.
     plain: bool,
-    pub(super) store: Store,
+    pub(super) store: FieldValueStore,
 }
 
 impl FieldColumn {
@@ -130,7 +131,7 @@ impl FieldColumn {
 
     /// An empty column for the same field, but with another type.
     pub(super) fn empty_with_type(&self, kind: FieldType) -> Self {
-        Self { name: self.name.clone(), kind, store: Store::new(kind), ..*self }
+        Self { name: self.name.clone(), kind, store: FieldValueStore::new(kind), ..*self }
     }
 }
 
@@ -139,7 +140,7 @@ impl MeasurementBuilder {
     pub(super) fn new(escaped: &[u8]) -> Self {
         Self {
             name: key::unescape_measurement(escaped).into(),
-            table: SeriesTable::new(escaped),
+            table: SeriesKeyTable::new(escaped),
             columns: Vec::new(),
             rows: Vec::new(),
             fields: Interner::default(),
@@ -270,7 +271,13 @@ impl MeasurementBuilder {
         }
         let plain = !name.iter().any(|byte| matches!(byte, b',' | b'=' | b' ' | b'"' | b'\\'));
         let name = Bytes::copy_from_slice(name);
-        self.columns.push(FieldColumn { name, field: id, kind, plain, store: Store::new(kind) });
+        self.columns.push(FieldColumn {
+            name,
+            field: id,
+            kind,
+            plain,
+            store: FieldValueStore::new(kind),
+        });
         let count = u32::try_from(self.columns.len()).unwrap_or(u32::MAX);
         self.field_columns[id as usize][kind as usize] = count;
         ColumnRef(count - 1)
@@ -290,7 +297,7 @@ impl MeasurementBuilder {
     /// Adds a row whose time has been checked.
     #[inline]
     pub(crate) fn add_row(&mut self, series: SeriesRef, time: i64) -> RowRef {
-        self.rows.push(Row { series: series.0, time });
+        self.rows.push(BatchRowKey { series: series.0, time });
         RowRef(u32::try_from(self.rows.len() - 1).unwrap_or(u32::MAX))
     }
 
@@ -336,7 +343,7 @@ impl MeasurementBuilder {
 
     /// Borrows the columns, the count of string bytes and the mappings of layouts to this
     /// measurement at the same time, for a `Filler`.
-    pub(super) fn parts(&mut self) -> (&mut [FieldColumn], &mut usize, &[Bound]) {
+    pub(super) fn parts(&mut self) -> (&mut [FieldColumn], &mut usize, &[LayoutBinding]) {
         (&mut self.columns, &mut self.string_bytes, &self.bound)
     }
 
@@ -396,7 +403,7 @@ impl MeasurementBuilder {
     }
 
     pub(super) fn point(&self, row: RowRef) -> Option<Point> {
-        let Row { series, time } = *self.rows.get(row.0 as usize)?;
+        let BatchRowKey { series, time } = *self.rows.get(row.0 as usize)?;
         let value = |column: &FieldColumn| {
             let value = column.get(row)?.to_value();
             Some((column.name.clone(), value))
@@ -417,7 +424,7 @@ impl MeasurementBuilder {
             }
         }
         let rows = self.rows.iter().zip(fields).filter(|(_, fields)| !fields.is_empty());
-        rows.map(move |(Row { series, time }, fields)| {
+        rows.map(move |(BatchRowKey { series, time }, fields)| {
             Point::from_row(Bytes::copy_from_slice(self.table.key(*series)), fields, *time)
         })
     }
@@ -435,7 +442,7 @@ impl MeasurementBuilder {
         // Count capacity instead of length, because cleared rows keep their allocation.
         let headroom = |column: &FieldColumn| 64 + 8 * column.store.capacity();
         let values: usize = self.columns.iter().map(headroom).sum();
-        let bound: usize = self.bound.iter().map(Bound::approximate_bytes).sum();
+        let bound: usize = self.bound.iter().map(LayoutBinding::approximate_bytes).sum();
         let rows = 16 * self.rows.capacity();
         let encoded = self.encoded.as_ref().map_or(0, EncodedTags::approximate_bytes);
         self.table.approximate_bytes() + values + bound + rows + encoded + self.string_bytes

@@ -14,9 +14,9 @@ const SAMPLE_INTERVAL: u32 = 17;
 
 /// Counts the lists of series that were seen since the last cache hit.
 #[derive(Debug, Default)]
-pub(super) struct Misses<const MAX_MISSES: u32>(AtomicU32);
+pub(super) struct CacheMissStreak<const MAX_MISSES: u32>(AtomicU32);
 
-impl<const MAX_MISSES: u32> Misses<MAX_MISSES> {
+impl<const MAX_MISSES: u32> CacheMissStreak<MAX_MISSES> {
     /// Counts a list, and returns whether to look it up in the cache.
     pub(super) fn is_worth_trying(&self) -> bool {
         let before = self.0.fetch_add(1, Relaxed);
@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn few_lists_are_tried_after_many_misses_until_one_is_found() {
-        let misses = Misses::<100>::default();
+        let misses = CacheMissStreak::<100>::default();
         let tried = |count| (0..count).filter(|_| misses.is_worth_trying()).count();
         assert_eq!((tried(100), tried(170)), (100, 10));
         misses.reset();

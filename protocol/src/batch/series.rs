@@ -12,11 +12,11 @@ use crate::{
 mod adopt;
 mod by_spelling;
 
-pub(super) use adopt::Adopted;
+pub(super) use adopt::LayoutTagMapping;
 
 /// The series of a measurement.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SeriesTable {
+pub(super) struct SeriesKeyTable {
     /// The measurement's name, escaped.
     escaped: Vec<u8>,
     /// The canonical series keys. This also has the other forms in which lines of line protocol
@@ -31,9 +31,9 @@ pub(super) struct SeriesTable {
     /// may have no entry until [`Self::complete`] is called.
     hashes: Vec<u64>,
     tags: Vec<TagColumn>,
-    shape: Shape,
+    shape: TagKeyShape,
     /// The tag keys of the most recent lines that added a new series.
-    spelled: by_spelling::Shape,
+    line_shape: by_spelling::LineTagShape,
     /// The state for predicting the series key of the next line of line protocol, as `(id, step)`.
     /// `id` is the previous line's entry in `keys`, and `step` is how far the id advanced at that
     /// line. The prediction is `id + step`.
@@ -43,17 +43,17 @@ pub(super) struct SeriesTable {
     values: Vec<(usize, usize, usize)>,
 }
 
-/// The tag keys of the most recent call of `SeriesTable::by_tags`. Applications usually repeat the
-/// same keys in the same order, so they need not be checked, escaped and sorted again.
+/// The tag keys of the most recent call of `SeriesKeyTable::by_tags`. Applications usually repeat
+/// the same keys in the same order, so they need not be checked, escaped and sorted again.
 #[derive(Clone, Debug, Default)]
-struct Shape {
+struct TagKeyShape {
     /// The unescaped tag keys, in the order in which they were given.
     keys: Vec<Vec<u8>>,
     /// For each tag in sorted order, its position in `keys` and the index of its tag column.
     sorted: Vec<(usize, usize)>,
 }
 
-impl Shape {
+impl TagKeyShape {
     fn fits<K: AsRef<[u8]>, V>(&self, tags: &[(K, V)]) -> bool {
         self.keys.len() == tags.len()
             && self.keys.iter().zip(tags).all(|(key, (tag, _))| key == tag.as_ref())
@@ -72,7 +72,7 @@ pub(super) struct TagColumn {
     of_series: Vec<u32>,
 }
 
-/// The lengths of the lists of a [`SeriesTable`], to which it can be truncated later.
+/// The lengths of the lists of a [`SeriesKeyTable`], to which it can be truncated later.
 #[derive(Clone, Debug)]
 pub(super) struct SeriesTableSize {
     pub(super) series: usize,
@@ -97,7 +97,7 @@ impl TagColumn {
     }
 }
 
-impl SeriesTable {
+impl SeriesKeyTable {
     pub(super) fn new(escaped: &[u8]) -> Self {
         Self { escaped: escaped.to_vec(), ..Self::default() }
     }
@@ -197,7 +197,7 @@ impl SeriesTable {
         let mut sorted: Vec<(Vec<u8>, usize)> =
             (0..tags.len()).map(|at| (escaped(at), at)).collect();
         sorted.sort();
-        self.shape = Shape {
+        self.shape = TagKeyShape {
             keys: tags.iter().map(|(key, _)| key.as_ref().to_vec()).collect(),
             sorted: sorted.into_iter().map(|(key, at)| (at, self.tag_column(&key))).collect(),
         };
@@ -288,8 +288,8 @@ impl SeriesTable {
         // The shapes refer to tag columns by their indices.
         if self.tags.len() > size.tag_values.len() {
             self.tags.truncate(size.tag_values.len());
-            self.shape = Shape::default();
-            self.spelled = by_spelling::Shape::default();
+            self.shape = TagKeyShape::default();
+            self.line_shape = by_spelling::LineTagShape::default();
         }
         for (tag, &values) in self.tags.iter_mut().zip(&size.tag_values) {
             tag.values.truncate(values);

@@ -10,13 +10,13 @@ use super::Values;
 use crate::{point::Value, schema::FieldType};
 
 #[derive(Clone, Debug)]
-pub(super) struct Store {
+pub(super) struct FieldValueStore {
     values: Values,
     /// The row of each value, or `None` if value `i` belongs to row `i`.
     rows: Option<Vec<u32>>,
 }
 
-impl Store {
+impl FieldValueStore {
     pub(super) fn new(kind: FieldType) -> Self {
         Self { values: Values::with_capacity(kind, 0), rows: None }
     }
@@ -106,7 +106,7 @@ macro_rules! setters {
     )*};
 }
 
-impl Store {
+impl FieldValueStore {
     setters! {
         set_float(f64) Float;
         set_integer(i64) Integer;

@@ -6,7 +6,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::{Deletion, Reach, reach::Extent};
+use super::{Deletion, Reach, reach::DeletionExtent};
 use crate::{
     id::{FieldId, Version},
     rows::{Presence, Rows},
@@ -46,7 +46,13 @@ impl<'a> Cover<'a> {
     #[must_use]
     pub fn within(&self, times: RangeInclusive<i64>, lowest: Version) -> Self {
         let reach = Reach::of(&times, lowest);
-        Self(self.0.iter().copied().filter(|deletion| reach.meets(Extent::of(deletion))).collect())
+        Self(
+            self.0
+                .iter()
+                .copied()
+                .filter(|deletion| reach.meets(DeletionExtent::of(deletion)))
+                .collect(),
+        )
     }
 
     /// Whether a single deletion covers every value with a time in `times` and a version of at most

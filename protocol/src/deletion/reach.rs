@@ -1,7 +1,7 @@
 //! Bounds on times, versions and ids, which let a search for the deletions of some values skip many
 //! deletion records at once.
 //!
-//! A [`Reach`] bounds the values that a search is about, and an [`Extent`] bounds what some
+//! A [`Reach`] bounds the values that a search is about, and a [`DeletionExtent`] bounds what some
 //! deletion records cover. Invariant: if the two do not overlap, none of those records covers any
 //! of those values.
 
@@ -39,20 +39,20 @@ impl Reach {
         Self { first_id: DeletionId(id.0.saturating_add(1)), ..self }
     }
 
-    pub(super) fn meets(&self, extent: Extent) -> bool {
+    pub(super) fn meets(&self, extent: DeletionExtent) -> bool {
         self.lowest <= extent.version && extent.from <= self.times.1 && self.times.0 < extent.to
     }
 }
 
 /// The bounding time range and the highest version of some deletion records.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Extent {
+pub(super) struct DeletionExtent {
     from: i64,
     to: i64,
     version: Version,
 }
 
-impl Extent {
+impl DeletionExtent {
     pub(super) const NONE: Self = Self { from: i64::MAX, to: i64::MIN, version: Version(0) };
 
     pub(super) fn of(deletion: &Deletion) -> Self {

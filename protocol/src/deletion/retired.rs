@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use super::{
     Deletion, Predicate,
-    scope::{Entries, Entry},
+    scope::{CompiledDeletion, CompiledDeletions},
 };
 use crate::{
     hash::series_hash,
@@ -67,10 +67,10 @@ impl Deletion {
 
 /// An index of the deletion records that drop fields. The ids of dropped fields are called retired.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Retired {
+pub(super) struct RetiredFieldIndex {
     /// The records, keyed by the hashes of their unescaped measurement and field names. The empty
     /// name stands for all.
-    by_name: Entries<(u64, u64, DeletionId)>,
+    by_name: CompiledDeletions<(u64, u64, DeletionId)>,
     /// The highest field id that any record has ever dropped.
     pub(super) highest: Option<FieldId>,
 }
@@ -93,8 +93,8 @@ fn applies(predicate: &Predicate, policy: PolicyId, measurement: &[u8]) -> bool 
             .is_none_or(|all| all.iter().any(|listed| listed == measurement))
 }
 
-impl Retired {
-    pub(super) fn add(&mut self, entry: &Arc<Entry>) {
+impl RetiredFieldIndex {
+    pub(super) fn add(&mut self, entry: &Arc<CompiledDeletion>) {
         self.highest = self.highest.max(entry.deletion.retired.last().copied());
         for key in keys(&entry.deletion) {
             self.by_name.insert(key, Arc::clone(entry));

@@ -1,6 +1,7 @@
 //! An index that finds the deletion records which may apply to a series, without testing every
 //! record. It indexes each record by a tag value that its condition requires, such as `host=a`. One
-//! `Scope` holds the records of one measurement, or the records that apply to all measurements.
+//! `DeletionTagIndex` holds the records of one measurement, or the records that apply to all
+//! measurements.
 //!
 //! Invariant: a lookup for a series returns every record whose condition the series meets, and
 //! perhaps others too.
@@ -23,7 +24,7 @@ const MAX_COUNTED_RECORDS: usize = 64;
 
 /// A record with its compiled condition.
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct CompiledDeletion {
     pub(super) deletion: Deletion,
     /// The compiled condition. Records of one set that differ only in their times share it.
     pub(super) matcher: Arc<Matcher>,
@@ -31,25 +32,25 @@ pub(super) struct Entry {
     pub(super) subject: u64,
 }
 
-pub(super) type Entries<K> = SharedMap<K, Arc<Entry>>;
+pub(super) type CompiledDeletions<K> = SharedMap<K, Arc<CompiledDeletion>>;
 
 /// An escaped tag key, and the hash of an escaped value.
-type Tag = (Vec<u8>, u64);
+type RequiredTag = (Vec<u8>, u64);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Scope {
+pub(super) struct DeletionTagIndex {
     /// The records that require no particular tag value.
-    general: Entries<DeletionId>,
+    general: CompiledDeletions<DeletionId>,
     /// The records that require a tag value, by escaped tag key and then by the hash of the value.
-    by_tag: BTreeMap<Vec<u8>, Entries<(u64, DeletionId)>>,
+    by_tag: BTreeMap<Vec<u8>, CompiledDeletions<(u64, DeletionId)>>,
 }
 
-impl Scope {
+impl DeletionTagIndex {
     pub(super) fn is_empty(&self) -> bool {
         self.general.is_empty() && self.by_tag.is_empty()
     }
 
-    pub(super) fn add(&mut self, entry: &Arc<Entry>) {
+    pub(super) fn add(&mut self, entry: &Arc<CompiledDeletion>) {
         let id = entry.deletion.id;
         let Some(tags) = self.required_tags(&entry.matcher) else {
             return self.general.insert(id, Arc::clone(entry));
@@ -86,14 +87,14 @@ impl Scope {
     /// Chooses the tag values under which to index a record. Every series that meets the condition
     /// has at least one of them. If there is a choice, this takes the values that have the fewest
     /// records so far, which keeps the index's lists short.
-    fn required_tags(&self, matcher: &Matcher) -> Option<Vec<Tag>> {
+    fn required_tags(&self, matcher: &Matcher) -> Option<Vec<RequiredTag>> {
         match matcher {
             Matcher::TagIn(key, values) if !values.iter().any(Bytes::is_empty) => {
                 let tag = |value: &Bytes| (escaped(key), series_hash(&escaped(value)));
                 Some(values.iter().map(tag).collect())
             }
             Matcher::All(parts) => {
-                let listed = |(key, value): &Tag| {
+                let listed = |(key, value): &RequiredTag| {
                     1 + self.listed(key, *value).take(MAX_COUNTED_RECORDS).count()
                 };
                 let choices = parts.iter().filter_map(|part| self.required_tags(part));
@@ -107,7 +108,7 @@ impl Scope {
         }
     }
 
-    fn listed(&self, key: &[u8], value: u64) -> impl Iterator<Item = &Entry> + use<'_> {
+    fn listed(&self, key: &[u8], value: u64) -> impl Iterator<Item = &CompiledDeletion> + use<'_> {
         let from =
             self.by_tag.get(key).map(move |listed| listed.from(move |&(hash, _)| hash < value));
         from.into_iter()
@@ -117,7 +118,10 @@ impl Scope {
     }
 
     /// The records that may apply to a series. A record may appear more than once.
-    pub(super) fn candidates<'s>(&'s self, series: &[u8]) -> impl Iterator<Item = &'s Entry> {
+    pub(super) fn candidates<'s>(
+        &'s self,
+        series: &[u8],
+    ) -> impl Iterator<Item = &'s CompiledDeletion> {
         let tags = tags_of(series).filter(|(key, _)| self.by_tag.contains_key(*key));
         let listed = tags.flat_map(|(key, value)| self.listed(key, series_hash(value)));
         self.general.iter().map(|(_, entry)| &**entry).chain(listed)

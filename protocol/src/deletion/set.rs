@@ -17,9 +17,9 @@ use bytes::Bytes;
 use super::{
     Cover, Deletion, DeletionError, MEASUREMENT_KEY, Predicate, Reach, conjuncts, hash_of,
     listed_measurements,
-    reach::Extent,
-    retired::Retired,
-    scope::{Entries, Entry, Scope},
+    reach::DeletionExtent,
+    retired::RetiredFieldIndex,
+    scope::{CompiledDeletion, CompiledDeletions, DeletionTagIndex},
     shared_map::SharedMap,
 };
 use crate::{
@@ -36,11 +36,11 @@ const LAST: DeletionId = DeletionId(u64::MAX);
 #[derive(Clone, Debug, Default)]
 pub struct Deletions {
     database: DatabaseId,
-    entries: Entries<DeletionId>,
-    by_subject: Entries<(u64, DeletionId)>,
+    entries: CompiledDeletions<DeletionId>,
+    by_subject: CompiledDeletions<(u64, DeletionId)>,
     /// The deletion records by escaped measurement. Of records that differ only in their times,
     /// only the oldest is here. The empty name stands for all measurements.
-    scopes: SharedMap<Bytes, Arc<Scope>>,
+    scopes: SharedMap<Bytes, Arc<DeletionTagIndex>>,
     by_nonce: SharedMap<(u128, DeletionId), ()>,
     /// An index for finding the records that match only values which a new deletion also matches.
     /// The key is a hash, the start of a record's time range, and its id. A record has one entry
@@ -51,7 +51,7 @@ pub struct Deletions {
     shared_weight: usize,
     /// The number of records that test [`MEASUREMENT_KEY`].
     testing_names: usize,
-    retired: Retired,
+    retired: RetiredFieldIndex,
 }
 
 /// The key under which a record is stored in `scopes`: its escaped measurement, or the empty name
@@ -124,8 +124,9 @@ impl Deletions {
     /// The records within the bounds of `reach`, ascending, each with its compiled condition.
     #[doc(hidden)]
     pub fn within(&self, reach: Reach) -> impl Iterator<Item = (&Deletion, &Matcher)> {
-        let found =
-            self.entries.search(reach.first_id, LAST, reach, |entry| Extent::of(&entry.deletion));
+        let found = self
+            .entries
+            .search(reach.first_id, LAST, reach, |entry| DeletionExtent::of(&entry.deletion));
         found.map(|entry| (&entry.deletion, &*entry.matcher))
     }
 
@@ -136,7 +137,7 @@ impl Deletions {
         self.entries.last_up_to(&id).map(|entry| &entry.deletion)
     }
 
-    fn entries_after(&self, id: DeletionId) -> impl Iterator<Item = &Arc<Entry>> {
+    fn entries_after(&self, id: DeletionId) -> impl Iterator<Item = &Arc<CompiledDeletion>> {
         self.entries.from(move |known| *known <= id).map(|(_, entry)| entry)
     }
 
@@ -286,13 +287,13 @@ impl Deletions {
             None => Arc::new(predicate.matcher()?),
         };
         self.remove(&[deletion.id]);
-        self.add(Arc::new(Entry { deletion, matcher, subject }));
+        self.add(Arc::new(CompiledDeletion { deletion, matcher, subject }));
         Ok(())
     }
 
     /// The oldest record that differs from `predicate` at most in its times. `subject` is the hash
     /// of the predicate without its times.
-    fn oldest(&self, subject: u64, predicate: &Predicate) -> Option<Arc<Entry>> {
+    fn oldest(&self, subject: u64, predicate: &Predicate) -> Option<Arc<CompiledDeletion>> {
         let later = self.by_subject.from(move |key| key.0 < subject);
         let mut alike = later.take_while(|(key, _)| key.0 == subject).map(|(_, entry)| entry);
         alike.find(|entry| entry.deletion.predicate().subject() == predicate.subject()).cloned()
@@ -300,7 +301,7 @@ impl Deletions {
 
     /// Adds a record to `by_subject` or removes it. A subject is a predicate without its time
     /// range. This also updates `scopes`, which holds only the oldest record of each subject.
-    fn change_subject(&mut self, entry: &Arc<Entry>, adds: bool) {
+    fn change_subject(&mut self, entry: &Arc<CompiledDeletion>, adds: bool) {
         let deletion = &entry.deletion;
         let key = (entry.subject, entry.deletion.id);
         let (own, shared) = deletion.split_weight();
@@ -325,7 +326,7 @@ impl Deletions {
         }
     }
 
-    fn add(&mut self, entry: Arc<Entry>) {
+    fn add(&mut self, entry: Arc<CompiledDeletion>) {
         let deletion = &entry.deletion;
         let id = entry.deletion.id;
         let predicate = entry.deletion.predicate();
@@ -341,7 +342,7 @@ impl Deletions {
         self.entries.insert(id, entry);
     }
 
-    fn change_scope(&mut self, deletion: &Deletion, change: impl FnOnce(&mut Scope)) {
+    fn change_scope(&mut self, deletion: &Deletion, change: impl FnOnce(&mut DeletionTagIndex)) {
         let name = scope_of(deletion);
         let mut scope = self.scopes.remove(&name).unwrap_or_default();
         change(Arc::make_mut(&mut scope));
@@ -390,7 +391,10 @@ impl Deletions {
         self.scopes_of(measurement).next().is_some()
     }
 
-    fn scopes_of(&self, measurement: &[u8]) -> impl Iterator<Item = &Arc<Scope>> + use<'_> {
+    fn scopes_of(
+        &self,
+        measurement: &[u8],
+    ) -> impl Iterator<Item = &Arc<DeletionTagIndex>> + use<'_> {
         let scope = |name: &[u8]| {
             let next = self.scopes.from(|known| known[..] < *name).next();
             next.filter(|(known, _)| known[..] == *name).map(|(_, scope)| scope)
@@ -444,8 +448,9 @@ impl Deletions {
         subjects.flat_map(move |oldest| {
             let first = (oldest.subject, reach.first_id);
             let last = (oldest.subject, LAST);
-            let found =
-                self.by_subject.search(first, last, reach, |entry| Extent::of(&entry.deletion));
+            let found = self
+                .by_subject
+                .search(first, last, reach, |entry| DeletionExtent::of(&entry.deletion));
             // The index is keyed by a hash of the predicate, which may collide. Records that really
             // have the same predicate share one compiled matcher, so compare those.
             found
@@ -467,7 +472,7 @@ impl Deletions {
         key.into()
     }
 
-    fn candidates<'s>(&'s self, series: &[u8]) -> impl Iterator<Item = &'s Entry> {
+    fn candidates<'s>(&'s self, series: &[u8]) -> impl Iterator<Item = &'s CompiledDeletion> {
         self.scopes_of(measurement_of(series)).flat_map(move |scope| scope.candidates(series))
     }
 

@@ -12,24 +12,24 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use super::{Reach, reach::Extent};
+use super::{Reach, reach::DeletionExtent};
 
 const CHUNK: usize = 128;
 
 #[derive(Clone, Debug)]
 pub(super) struct SharedMap<K, V> {
-    chunks: Vec<Arc<Chunk<K, V>>>,
+    chunks: Vec<Arc<SharedMapChunk<K, V>>>,
 }
 
 #[derive(Clone, Debug)]
-struct Chunk<K, V> {
+struct SharedMapChunk<K, V> {
     items: Vec<(K, V)>,
     /// The cached time and version bounds of the items, computed by the first search that needs
     /// them.
-    extent: OnceLock<Extent>,
+    extent: OnceLock<DeletionExtent>,
 }
 
-impl<K, V> Deref for Chunk<K, V> {
+impl<K, V> Deref for SharedMapChunk<K, V> {
     type Target = [(K, V)];
 
     fn deref(&self) -> &Self::Target {
@@ -37,7 +37,7 @@ impl<K, V> Deref for Chunk<K, V> {
     }
 }
 
-impl<K: Clone, V: Clone> Chunk<K, V> {
+impl<K: Clone, V: Clone> SharedMapChunk<K, V> {
     fn of(items: Vec<(K, V)>) -> Arc<Self> {
         Arc::new(Self { items, extent: OnceLock::new() })
     }
@@ -68,7 +68,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     /// chunk. The key is given by `is_before`, which must be true for exactly the lower keys.
     fn position(&self, is_before: impl Fn(&K) -> bool) -> (usize, usize) {
         let is_passed =
-            |chunk: &Arc<Chunk<K, V>>| chunk.last().is_some_and(|(key, _)| is_before(key));
+            |chunk: &Arc<SharedMapChunk<K, V>>| chunk.last().is_some_and(|(key, _)| is_before(key));
         let chunk = self.chunks.partition_point(is_passed).min(self.chunks.len().saturating_sub(1));
         let items = self.chunks.get(chunk).map_or(&[][..], |items| &items[..]);
         (chunk, items.partition_point(|(key, _)| is_before(key)))
@@ -95,14 +95,18 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         first: K,
         last: K,
         reach: Reach,
-        extent_of: fn(&V) -> Extent,
+        extent_of: fn(&V) -> DeletionExtent,
     ) -> impl Iterator<Item = &V> {
         let start = self.position(|key| *key < first);
         let end = self.position(|key| *key <= last);
         let chunks = self.chunks.iter().enumerate().take(end.0 + 1).skip(start.0);
         let near = chunks.filter(move |(_, chunk)| {
-            let join =
-                || chunk.iter().map(|(_, value)| extent_of(value)).fold(Extent::NONE, Extent::join);
+            let join = || {
+                chunk
+                    .iter()
+                    .map(|(_, value)| extent_of(value))
+                    .fold(DeletionExtent::NONE, DeletionExtent::join)
+            };
             reach.meets(*chunk.extent.get_or_init(join))
         });
         let items = near.flat_map(move |(at, chunk)| {
@@ -131,8 +135,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     /// Sets the value of a key.
     pub(super) fn insert(&mut self, key: K, value: V) {
         let (chunk, at) = self.position(|known| *known < key);
-        let Some(items) = self.chunks.get_mut(chunk).map(Chunk::edit) else {
-            return self.chunks.push(Chunk::of(vec![(key, value)]));
+        let Some(items) = self.chunks.get_mut(chunk).map(SharedMapChunk::edit) else {
+            return self.chunks.push(SharedMapChunk::of(vec![(key, value)]));
         };
         match items.get_mut(at).filter(|(known, _)| *known == key) {
             Some(known) => known.1 = value,
@@ -141,14 +145,14 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         if items.len() > CHUNK {
             let upper = items.split_off(CHUNK / 2);
             items.shrink_to_fit();
-            self.chunks.insert(chunk + 1, Chunk::of(upper));
+            self.chunks.insert(chunk + 1, SharedMapChunk::of(upper));
         }
     }
 
     pub(super) fn remove(&mut self, key: &K) -> Option<V> {
         self.get(key)?;
         let (chunk, at) = self.position(|known| known < key);
-        let items = Chunk::edit(&mut self.chunks[chunk]);
+        let items = SharedMapChunk::edit(&mut self.chunks[chunk]);
         let (_, value) = items.remove(at);
         if items.is_empty() {
             self.chunks.remove(chunk);

@@ -9,14 +9,14 @@
 //! timestamp. Finding a known series costs one key comparison if the series repeat in the order in
 //! which they first came, and a hash lookup otherwise.
 
-use super::{MOST_FIELDS, Parser, number, plain::PlainCell, strict};
+use super::{LineProtocolParser, MOST_FIELDS, number, plain::PlainCell, strict};
 use crate::{
     batch::{ColumnRef, MeasurementBuilder, SeriesRef, same},
     find::find,
     point::{check_key_len, key},
 };
 
-impl<'t> Parser<'_, 't> {
+impl<'t> LineProtocolParser<'_, 't> {
     /// Adds the line at `start` and returns where it ends. Returns `None` if the line needs the
     /// strict parser.
     pub(super) fn fast(&mut self, start: usize) -> Option<usize> {

@@ -17,14 +17,14 @@ const ZEROS: u64 = 0x3030_3030_3030_3030;
 
 /// A parsed number as its type and raw bits, which is small enough to stay in registers.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Number {
+pub(super) struct RawNumber {
     pub(super) kind: FieldType,
     pub(super) bits: u64,
     /// The length of the number's text, in bytes.
     pub(super) len: usize,
 }
 
-impl Number {
+impl RawNumber {
     const fn float(value: f64, len: usize) -> Self {
         Self { kind: FieldType::Float, bits: value.to_bits(), len }
     }
@@ -33,14 +33,14 @@ impl Number {
 /// Reads the number at the beginning of `text`, with its suffix if it has one. The caller checks
 /// what follows.
 #[inline]
-pub(super) fn scan(text: &[u8]) -> Option<Number> {
+pub(super) fn scan(text: &[u8]) -> Option<RawNumber> {
     text.first_chunk().and_then(|eight| short_float(*eight)).or_else(|| any_number(text))
 }
 
 /// Reads a float without sign and exponent that ends within eight bytes. It does not branch on the
 /// number of digits, because that varies unpredictably between values.
 #[inline]
-fn short_float(eight: [u8; 8]) -> Option<Number> {
+fn short_float(eight: [u8; 8]) -> Option<RawNumber> {
     const ONES: u64 = 0x0101_0101_0101_0101;
     let values = u64::from_le_bytes(eight) ^ ZEROS;
     // Set the top bit of each byte that is not a digit.
@@ -58,11 +58,11 @@ fn short_float(eight: [u8; 8]) -> Option<Number> {
     let before = (1 << (8 * whole)) - 1;
     let digits = (values & before) | (values >> 8 & !before);
     let mantissa = join_digits(digits << (64 - 8 * count)) as i32;
-    Some(Number::float(f64::from(mantissa) / POWERS[count - whole], len))
+    Some(RawNumber::float(f64::from(mantissa) / POWERS[count - whole], len))
 }
 
 #[inline]
-fn any_number(text: &[u8]) -> Option<Number> {
+fn any_number(text: &[u8]) -> Option<RawNumber> {
     let negative = text.first() == Some(&b'-');
     let start = usize::from(negative);
     let (whole, mut at) = digits(text, start, 0);
@@ -91,10 +91,10 @@ fn any_number(text: &[u8]) -> Option<Number> {
                 i64::try_from(mantissa).ok()?
             };
             let bits = value.cast_unsigned();
-            Some(Number { kind: FieldType::Integer, bits, len: at + 1 })
+            Some(RawNumber { kind: FieldType::Integer, bits, len: at + 1 })
         }
         Some(b'u') if !point && !negative => {
-            Some(Number { kind: FieldType::Unsigned, bits: mantissa, len: at + 1 })
+            Some(RawNumber { kind: FieldType::Unsigned, bits: mantissa, len: at + 1 })
         }
         Some(b'e' | b'E') => long_float(text),
         _ if mantissa <= 1 << 53 && decimals < POWERS.len() => {
@@ -102,7 +102,7 @@ fn any_number(text: &[u8]) -> Option<Number> {
             // the division, which is slow.
             let whole = mantissa as f64;
             let value = if decimals == 0 { whole } else { whole / POWERS[decimals] };
-            Some(Number::float(if negative { -value } else { value }, at))
+            Some(RawNumber::float(if negative { -value } else { value }, at))
         }
         _ => long_float(text),
     }
@@ -160,10 +160,10 @@ const fn join_digits(ones: u64) -> u64 {
 
 /// Parses a float with an exponent or many digits, through the standard library.
 #[cold]
-fn long_float(text: &[u8]) -> Option<Number> {
+fn long_float(text: &[u8]) -> Option<RawNumber> {
     let numeric = |byte: &u8| matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-');
     let len = text.iter().position(|byte| !numeric(byte)).unwrap_or(text.len());
-    float(&text[..len]).map(|value| Number::float(value, len))
+    float(&text[..len]).map(|value| RawNumber::float(value, len))
 }
 
 /// Parses a finite float. The text must begin with a digit or a decimal point, optionally after a
@@ -219,7 +219,7 @@ mod tests {
         fn short_floats_are_read_as_all_others(
             text in "[0-9]{0,7}\\.?[0-9]{0,7}[, ,  $(.eiu:/é-][0-9.,]{7}"
         ) {
-            let read = |number: Option<Number>| number.map(|number| (number.kind, number.bits, number.len));
+            let read = |number: Option<RawNumber>| number.map(|number| (number.kind, number.bits, number.len));
             prop_assert_eq!(read(scan(text.as_bytes())), read(any_number(text.as_bytes())));
         }
 

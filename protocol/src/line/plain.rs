@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-use super::{Cell, Parser, number, strict};
+use super::{LineField, LineProtocolParser, number, strict};
 use crate::{
     batch::{ColumnRef, MeasurementBuilder, SeriesRef},
     find::find,
@@ -71,12 +71,12 @@ impl<'t> PlainCell<'t> {
         }
     }
 
-    fn cell(&self) -> Cell<'t> {
-        Cell { name: Cow::Borrowed(self.name), column: self.column, value: self.value() }
+    fn cell(&self) -> LineField<'t> {
+        LineField { name: Cow::Borrowed(self.name), column: self.column, value: self.value() }
     }
 }
 
-impl Parser<'_, '_> {
+impl LineProtocolParser<'_, '_> {
     /// Adds a row with the fields in `self.plain`.
     pub(super) fn commit_plain(&mut self, measurement: usize, series: SeriesRef, time: i64) {
         let builder = self.batch.measurement_mut(measurement);

@@ -11,18 +11,18 @@
 
 use std::{borrow::Cow, ops::Range};
 
-use super::{Cell, MOST_FIELDS, Parser, Reason, number};
+use super::{LineField, LineProtocolParser, MOST_FIELDS, Reason, number};
 use crate::point::{MAX_STRING_LEN, Value, check_key_len, key};
 
 /// An error, and its position in the text.
 #[derive(Debug)]
-pub(super) struct Failure {
+pub(super) struct SyntaxErrorAt {
     pub(super) reason: Reason,
     pub(super) at: usize,
 }
 
-fn fail<T>(reason: Reason, at: usize) -> Result<T, Failure> {
-    Err(Failure { reason, at })
+fn fail<T>(reason: Reason, at: usize) -> Result<T, SyntaxErrorAt> {
+    Err(SyntaxErrorAt { reason, at })
 }
 
 /// Returns where the line at `at` ends, which is at a newline outside of quotes or at the end of
@@ -51,9 +51,9 @@ pub(crate) fn line_end(text: &[u8], mut at: usize) -> usize {
     at.min(text.len())
 }
 
-impl<'t> Parser<'_, 't> {
+impl<'t> LineProtocolParser<'_, 't> {
     /// Adds the line in this range of the text; `None` if it is blank or a comment.
-    pub(super) fn strict(&mut self, range: Range<usize>) -> Result<Option<()>, Failure> {
+    pub(super) fn strict(&mut self, range: Range<usize>) -> Result<Option<()>, SyntaxErrorAt> {
         let Range { start, mut end } = range;
         // After an unclosed quote at the end of the text, the range includes the final newline, so
         // remove it.
@@ -84,7 +84,7 @@ impl<'t> Parser<'_, 't> {
     }
 
     /// Reads the optional timestamp after the fields, and checks that nothing follows it.
-    fn scan_time(&self, line: &[u8], at: usize) -> Result<i64, Failure> {
+    fn scan_time(&self, line: &[u8], at: usize) -> Result<i64, SyntaxErrorAt> {
         let start = skip_blanks(line, at);
         let mut end = start;
         while end < line.len() && !matches!(line[end], b' ' | b'\n') {
@@ -113,7 +113,12 @@ impl<'t> Parser<'_, 't> {
     }
 
     /// Parses the fields in this range of the line into `self.cells`.
-    fn walk(&mut self, line: &'t [u8], range: Range<usize>, key_len: usize) -> Result<(), Failure> {
+    fn walk(
+        &mut self,
+        line: &'t [u8],
+        range: Range<usize>,
+        key_len: usize,
+    ) -> Result<(), SyntaxErrorAt> {
         let mut at = range.start;
         let end = range.end;
         while at < end {
@@ -132,7 +137,7 @@ impl<'t> Parser<'_, 't> {
                 return fail(Reason::KeyTooLong, at);
             }
             let value = value(&line[name_end + 1..value_end])
-                .map_err(|reason| Failure { reason, at: name_end + 1 })?;
+                .map_err(|reason| SyntaxErrorAt { reason, at: name_end + 1 })?;
 
             let name = if name.contains(&b'\\') {
                 Cow::Owned(key::unescape_field(name))
@@ -148,7 +153,7 @@ impl<'t> Parser<'_, 't> {
             if self.cells.len() == MOST_FIELDS {
                 return fail(Reason::TooManyFields, at);
             }
-            self.cells.push(Cell { name, column: None, value });
+            self.cells.push(LineField { name, column: None, value });
             at = value_end + 1;
         }
         if self.cells.is_empty() { fail(Reason::MissingFields, end) } else { Ok(()) }
@@ -173,7 +178,10 @@ fn bare(line: &[u8], start: usize, mut at: usize, stop: u8) -> usize {
 
 /// Parses the series key that begins at `start`. Returns its canonical form, and where the key ends
 /// in the line.
-pub(super) fn series_key(line: &[u8], start: usize) -> Result<(Cow<'_, [u8]>, usize), Failure> {
+pub(super) fn series_key(
+    line: &[u8],
+    start: usize,
+) -> Result<(Cow<'_, [u8]>, usize), SyntaxErrorAt> {
     if line.get(start).is_none_or(|byte| *byte == b',') {
         return fail(Reason::MissingMeasurement, start);
     }
@@ -202,8 +210,8 @@ pub(super) fn series_key(line: &[u8], start: usize) -> Result<(Cow<'_, [u8]>, us
         return fail(Reason::NewlineInKey, start + newline);
     }
 
-    let name = |tag: &Tag| &line[tag.start..tag.equals];
-    let duplicate = |tags: &[Tag]| {
+    let name = |tag: &TagOffsets| &line[tag.start..tag.equals];
+    let duplicate = |tags: &[TagOffsets]| {
         let two = tags.windows(2).find(|two| name(&two[0]) == name(&two[1]))?;
         Some(two[1].start)
     };
@@ -230,14 +238,14 @@ fn bare_newline(key: &[u8]) -> Option<usize> {
     (0..key.len()).find(|at| key[*at] == b'\n' && (*at == 0 || key[at - 1] != b'\\'))
 }
 
-struct Tag {
+struct TagOffsets {
     start: usize,
     equals: usize,
     end: usize,
 }
 
 /// Scans the tag that begins at `start`, up to the next unescaped comma or space.
-fn scan_tag(line: &[u8], start: usize) -> Result<Tag, Failure> {
+fn scan_tag(line: &[u8], start: usize) -> Result<TagOffsets, SyntaxErrorAt> {
     if line.get(start).is_none_or(|byte| matches!(byte, b' ' | b',' | b'=')) {
         return fail(Reason::MissingTagKey, start);
     }
@@ -267,23 +275,23 @@ fn scan_tag(line: &[u8], start: usize) -> Result<Tag, Failure> {
             return Err(stray_equals(line, equals + 1..end));
         }
         if special(end, b',') || special(end, b' ') {
-            return Ok(Tag { start, equals, end });
+            return Ok(TagOffsets { start, equals, end });
         }
     }
 }
 
 /// The error for a tag value that is followed by an equals sign.
-fn stray_equals(line: &[u8], value: Range<usize>) -> Failure {
+fn stray_equals(line: &[u8], value: Range<usize>) -> SyntaxErrorAt {
     let escapes = |at: &usize| line[*at] == b'\\' && matches!(line[*at + 1], b',' | b' ');
     match value.clone().find(escapes) {
-        Some(at) => Failure { reason: Reason::BackslashInTag, at },
-        None => Failure { reason: Reason::InvalidTagFormat, at: value.end },
+        Some(at) => SyntaxErrorAt { reason: Reason::BackslashInTag, at },
+        None => SyntaxErrorAt { reason: Reason::InvalidTagFormat, at: value.end },
     }
 }
 
 /// Finds the fields after the key, and checks their syntax. In this scan, a backslash escapes any
 /// byte that follows it.
-fn scan_fields(line: &[u8], key_end: usize) -> Result<Range<usize>, Failure> {
+fn scan_fields(line: &[u8], key_end: usize) -> Result<Range<usize>, SyntaxErrorAt> {
     let start = skip_blanks(line, key_end);
     let mut at = start;
     let mut quoted = false;
@@ -308,7 +316,7 @@ fn scan_fields(line: &[u8], key_end: usize) -> Result<Range<usize>, Failure> {
                     Some(b'0'..=b'9' | b'.' | b'-' | b'N' | b'n') => {
                         let end = token_end(line, at + 1);
                         numeric(&line[at + 1..end])
-                            .map_err(|reason| Failure { reason, at: at + 1 })?;
+                            .map_err(|reason| SyntaxErrorAt { reason, at: at + 1 })?;
                         at = end;
                         continue;
                     }

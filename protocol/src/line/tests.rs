@@ -26,7 +26,8 @@ fn lines(batch: &Batch) -> Vec<String> {
 
 fn parse(text: &[u8], fast: bool) -> (Batch, Outcome) {
     let mut batch = Batch::new();
-    let outcome = Parser::new(&mut batch, text, Options::default()).run(fast, Portion::ALL).0;
+    let outcome =
+        LineProtocolParser::new(&mut batch, text, Options::default()).run(fast, Portion::ALL).0;
     (batch, outcome)
 }
 

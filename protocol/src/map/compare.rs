@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{
     ClusterMap, Database, Field, MapChange, MapDelta, Measurement, Policy, PolicySchema,
-    differences::{Differences, groups},
+    differences::{SortedListDiff, groups},
 };
 use crate::{
     definition::Definition,
@@ -29,28 +29,28 @@ impl MapDelta {
         let nodes = new.nodes.iter().filter(|node| old.node(node.id) != Some(node));
         changes.extend(nodes.cloned().map(MapChange::Node));
 
-        let databases = Differences::of(&old.databases, &new.databases, |database| database.id);
+        let databases = SortedListDiff::of(&old.databases, &new.databases, |database| database.id);
         changes.extend(databases.gone.iter().map(|gone| MapChange::DatabaseGone(gone.id)));
         for (old, new) in databases.changed {
             database(old, new, &mut changes);
         }
 
-        let grants = Differences::of(&old.grants, &new.grants, |grants| grants.client.clone());
+        let grants = SortedListDiff::of(&old.grants, &new.grants, |grants| grants.client.clone());
         changes.extend(grants.gone.iter().map(|gone| MapChange::GrantsGone(gone.client.clone())));
         let changed = grants.changed.into_iter().map(|(_, new)| new.as_ref().clone());
         changes.extend(changed.map(MapChange::Grants));
 
-        let not_whole = Differences::of(&old.not_whole, &new.not_whole, |known| known.shard);
+        let not_whole = SortedListDiff::of(&old.not_whole, &new.not_whole, |known| known.shard);
         changes.extend(not_whole.gone.iter().map(|gone| MapChange::WholeAgain(gone.shard)));
         let changed = not_whole.changed.into_iter().map(|(_, new)| new.as_ref().clone());
         changes.extend(changed.map(MapChange::NotWhole));
 
-        let tokens = Differences::of(&old.tokens, &new.tokens, |token| token.name.clone());
+        let tokens = SortedListDiff::of(&old.tokens, &new.tokens, |token| token.name.clone());
         changes.extend(tokens.gone.iter().map(|gone| MapChange::TokenGone(gone.name.clone())));
         let changed = tokens.changed.into_iter().map(|(_, new)| new.as_ref().clone());
         changes.extend(changed.map(MapChange::Token));
 
-        let sets = Differences::of(&old.deletions, &new.deletions, |set| set.database());
+        let sets = SortedListDiff::of(&old.deletions, &new.deletions, |set| set.database());
         for gone in sets.gone {
             deletions(Some(gone), &Deletions::new(gone.database()), &mut changes);
         }
@@ -58,7 +58,7 @@ impl MapDelta {
             deletions(old, new, &mut changes);
         }
 
-        let moves = Differences::of(&old.moves, &new.moves, |known| known.shard);
+        let moves = SortedListDiff::of(&old.moves, &new.moves, |known| known.shard);
         changes.extend(moves.gone.iter().map(|gone| MapChange::MoveGone(gone.shard)));
         changes.extend(moves.changed.into_iter().map(|(_, new)| MapChange::Move(**new)));
         if old.wishes != new.wishes {
@@ -67,7 +67,7 @@ impl MapDelta {
 
         schemas(&old.schemas, &new.schemas, &mut changes);
         let defined =
-            Differences::of(&old.definitions, &new.definitions, |definition| definition.key());
+            SortedListDiff::of(&old.definitions, &new.definitions, |definition| definition.key());
         changes.extend(defined.gone.iter().map(|gone| MapChange::DefinitionGone(gone.key())));
         let changed = defined.changed.into_iter().map(|(_, new)| Box::new(Definition::clone(new)));
         changes.extend(changed.map(MapChange::Definition));
@@ -118,7 +118,7 @@ fn database(old: Option<&Arc<Database>>, new: &Database, changes: &mut Vec<MapCh
         changes.push(MapChange::Database { id, name, default_policy });
     }
     let known = old.map_or(&[][..], |old| &old.policies[..]);
-    let policies = Differences::of(known, &new.policies, |policy| policy.id);
+    let policies = SortedListDiff::of(known, &new.policies, |policy| policy.id);
     let gone = policies.gone.iter();
     changes.extend(gone.map(|gone| MapChange::PolicyGone { database: id, policy: gone.id }));
     for (old, new) in policies.changed {
@@ -131,7 +131,7 @@ fn database(old: Option<&Arc<Database>>, new: &Database, changes: &mut Vec<MapCh
 }
 
 fn schemas(old: &[Arc<PolicySchema>], new: &[Arc<PolicySchema>], changes: &mut Vec<MapChange>) {
-    let schemas = Differences::of(old, new, |schema| schema.policy);
+    let schemas = SortedListDiff::of(old, new, |schema| schema.policy);
     let gone = schemas.gone.iter();
     changes.extend(
         gone.map(|schema| MapChange::SchemaGone {
@@ -175,7 +175,7 @@ fn fields(
     added: impl Fn(Bytes, Vec<Field>) -> MapChange,
     changes: &mut Vec<MapChange>,
 ) {
-    let measurements = Differences::of(old, new, |known| known.name.clone());
+    let measurements = SortedListDiff::of(old, new, |known| known.name.clone());
     let gone = measurements.gone.into_iter().map(|old| (old, None));
     let changed = measurements.changed.iter().filter_map(|(old, new)| Some(((*old)?, Some(*new))));
     for (old, new) in gone.chain(changed) {

@@ -22,12 +22,12 @@ impl<'a> GroupDifferences<'a> {
     #[must_use]
     pub fn between(old: &'a ClusterMap, new: &'a ClusterMap) -> Self {
         let mut all = Self::default();
-        let databases = Differences::of(&old.databases, &new.databases, |database| database.id);
+        let databases = SortedListDiff::of(&old.databases, &new.databases, |database| database.id);
         let policies = databases.gone.into_iter().flat_map(|gone| &gone.policies);
         all.gone.extend(policies.flat_map(|policy| &policy.groups).map(AsRef::as_ref));
         for (old, new) in databases.changed {
             let known = old.map_or(&[][..], |old| &old.policies[..]);
-            let policies = Differences::of(known, &new.policies, |policy| policy.id);
+            let policies = SortedListDiff::of(known, &new.policies, |policy| policy.id);
             let gone = policies.gone.into_iter().flat_map(|policy| &policy.groups);
             all.gone.extend(gone.map(AsRef::as_ref));
             for (old, policy) in policies.changed {
@@ -41,20 +41,23 @@ impl<'a> GroupDifferences<'a> {
     }
 }
 
-pub(super) fn groups<'a>(old: Option<&'a Arc<Policy>>, new: &'a Policy) -> Differences<'a, Group> {
+pub(super) fn groups<'a>(
+    old: Option<&'a Arc<Policy>>,
+    new: &'a Policy,
+) -> SortedListDiff<'a, Group> {
     let known = old.map_or(&[][..], |old| &old.groups[..]);
     // The key includes the id, because a new group may have the same start as a deleted group.
-    Differences::of(known, &new.groups, |group| (group.start, group.id))
+    SortedListDiff::of(known, &new.groups, |group| (group.start, group.id))
 }
 
 /// The differences between two lists that are sorted by the same key.
-pub(super) struct Differences<'a, T> {
+pub(super) struct SortedListDiff<'a, T> {
     pub(super) gone: Vec<&'a Arc<T>>,
     /// Each new or changed item, as its old value (if any) and its new value.
     pub(super) changed: Vec<(Option<&'a Arc<T>>, &'a Arc<T>)>,
 }
 
-impl<'a, T: PartialEq> Differences<'a, T> {
+impl<'a, T: PartialEq> SortedListDiff<'a, T> {
     pub(super) fn of<K: Ord>(old: &'a [Arc<T>], new: &'a [Arc<T>], key: impl Fn(&T) -> K) -> Self {
         let mut found = Self { gone: Vec::new(), changed: Vec::new() };
         let mut old = old.iter().peekable();

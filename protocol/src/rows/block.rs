@@ -13,7 +13,7 @@ use crate::{
         Column, DecodeError, MAX_CELLS, MAX_ROWS,
         codec::{
             Reader,
-            column::{self, Head, Scratch},
+            column::{self, ColumnHeader, ColumnScratch},
             packed, put_varint, times,
         },
     },
@@ -45,9 +45,10 @@ pub(super) fn encode(rows: &Rows, out: &mut Vec<u8>) {
         times::encode(out, &rows.times, &[rows.len() as i64], &mut Vec::new());
         encode_versions(out, &rows.versions);
         put_varint(out, rows.columns.len() as u64);
-        let mut scratch = Scratch::default();
+        let mut scratch = ColumnScratch::default();
         for column in &rows.columns {
-            let head = Head { field: column.field, name: &column.name, present: &column.present };
+            let head =
+                ColumnHeader { field: column.field, name: &column.name, present: &column.present };
             if column.present.is_all() {
                 column::encode(out, &head, &column.values, &mut scratch);
             } else {

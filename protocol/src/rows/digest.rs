@@ -77,7 +77,7 @@ pub struct Cells<'a> {
 /// Sums the hashes of values, and reuses its memory from call to call.
 #[derive(Default)]
 pub struct Hasher {
-    rows: Vec<Row>,
+    rows: Vec<RowHashState>,
     cell: Vec<u8>,
 }
 
@@ -89,7 +89,7 @@ impl Hasher {
             let rows = start..range.end.min(start + ROWS_AT_ONCE);
             let wanted = rows.filter(|at| cells.versions[*at] <= cells.up_to);
             self.rows.clear();
-            self.rows.extend(wanted.map(|at| Row::new(cells, at)));
+            self.rows.extend(wanted.map(|at| RowHashState::new(cells, at)));
             for column in cells.columns {
                 sum = sum.plus(self.column(cells, column));
             }
@@ -112,7 +112,9 @@ impl Hasher {
     fn numbers(&self, cells: Cells<'_>, column: &Column, value: impl Fn(usize) -> u64) -> Sum {
         let field = u64::from(column.field.0) << 24 | u64::from(column.kind() as u8) << 56;
         let series = added(words(cells.series));
-        let add = |sum: Sum, row: &Row| sum.plus(Sum::of(row.hash(series, field, value(row.at))));
+        let add = |sum: Sum, row: &RowHashState| {
+            sum.plus(Sum::of(row.hash(series, field, value(row.at))))
+        };
         if column.present.is_all() {
             return self.rows.iter().fold(Sum::default(), add);
         }
@@ -142,7 +144,7 @@ impl Hasher {
 }
 
 /// The partial XXH3 state of a row: the work that depends on neither the field nor the value.
-struct Row {
+struct RowHashState {
     at: usize,
     low: u64,
     high: u64,
@@ -150,7 +152,7 @@ struct Row {
     rest: u64,
 }
 
-impl Row {
+impl RowHashState {
     /// Computes the part of the hash that all fields of row `at` share. For an input of 45 bytes,
     /// XXH3 first mixes bytes 16 to 31 and 13 to 28, and then bytes 0 to 15.
     #[inline]

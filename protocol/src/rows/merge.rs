@@ -30,7 +30,7 @@ const MAX_GROWTH_FACTOR: usize = 4;
 
 /// Consecutive rows that are copied unchanged from one input of the merge. These ranges are usually
 /// long, because the inputs mostly overlap in only a few rows.
-struct Taken {
+struct CopiedRowRange {
     part: u32,
     rows: Range<usize>,
     /// The position of the first row in the result.
@@ -39,7 +39,7 @@ struct Taken {
 
 /// The winning value of one field, at a time for which there are several rows.
 #[derive(Clone, Copy)]
-struct Winner<'a> {
+struct WinningValue<'a> {
     column: &'a Column,
     row: u32,
     /// The position of its row in the result.
@@ -49,7 +49,7 @@ struct Winner<'a> {
 /// A cursor of the k-way merge, which points to one row of an input. Cursors are ordered by (time,
 /// version).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Entry {
+struct RowMergeCursor {
     time: i64,
     version: Version,
     part: u32,
@@ -59,7 +59,7 @@ struct Entry {
     end: u32,
 }
 
-impl Entry {
+impl RowMergeCursor {
     /// The times and versions from the cursor's current row to its end.
     fn rest(self, parts: &[Rows]) -> (&[i64], &[Version]) {
         let part = &parts[self.part as usize];
@@ -90,8 +90,12 @@ pub(super) fn merge(mut parts: Vec<Rows>) -> Rows {
     if is_in_order && let [only] = &mut parts[..] {
         return tidy(std::mem::take(only));
     }
-    let columns = Columns::of(&parts);
-    let plan = if is_in_order { Plan::in_order(&parts) } else { Plan::of(&parts, &columns) };
+    let columns = MergeColumnMap::of(&parts);
+    let plan = if is_in_order {
+        RowMergePlan::in_order(&parts)
+    } else {
+        RowMergePlan::of(&parts, &columns)
+    };
     columns.gather(plan)
 }
 
@@ -137,14 +141,14 @@ fn tidy(mut rows: Rows) -> Rows {
 }
 
 /// The mapping between the columns of the result and the columns of each part.
-struct Columns<'a> {
+struct MergeColumnMap<'a> {
     /// For each column of the result, the parts that have this field, each with its column.
     holders: Vec<Vec<(u32, &'a Column)>>,
     /// For each part and each of its columns, the index of the result's column.
     places: Vec<Vec<usize>>,
 }
 
-impl<'a> Columns<'a> {
+impl<'a> MergeColumnMap<'a> {
     fn of(parts: &'a [Rows]) -> Self {
         let key = |column: &Column| (column.field, column.kind());
         let mut keys = BTreeSet::new();
@@ -164,7 +168,10 @@ impl<'a> Columns<'a> {
     }
 
     /// Builds the result column by column.
-    fn gather(&self, Plan { times, versions, taken, winners, .. }: Plan<'_>) -> Rows {
+    fn gather(
+        &self,
+        RowMergePlan { times, versions, copied, winners, .. }: RowMergePlan<'_>,
+    ) -> Rows {
         let mut of_part = vec![None; self.places.len()];
         let mut columns = Vec::new();
         let mut winners = winners.into_iter();
@@ -189,16 +196,16 @@ impl<'a> Columns<'a> {
             for (part, own) in holders {
                 of_part[*part as usize] = Some(*own);
             }
-            let mut taken = taken.iter().peekable();
+            let mut copied = copied.iter().peekable();
             for winner in winners.next().into_iter().flatten().map(Some).chain([None]) {
                 let is_before =
-                    |taken: &&Taken| winner.is_none_or(|won| taken.at < won.at as usize);
-                while let Some(Taken { part, rows, at }) = taken.next_if(is_before) {
+                    |copied: &&CopiedRowRange| winner.is_none_or(|won| copied.at < won.at as usize);
+                while let Some(CopiedRowRange { part, rows, at }) = copied.next_if(is_before) {
                     if let Some(source) = of_part[*part as usize] {
                         put(*at, source, rows.clone());
                     }
                 }
-                if let Some(Winner { column, row, at }) = winner {
+                if let Some(WinningValue { column, row, at }) = winner {
                     put(at as usize, column, row as usize..row as usize + 1);
                 }
             }
@@ -217,20 +224,20 @@ impl<'a> Columns<'a> {
 
 /// The rows of the result, and where their values come from.
 #[derive(Default)]
-struct Plan<'a> {
+struct RowMergePlan<'a> {
     times: Vec<i64>,
     versions: Vec<Version>,
-    taken: Vec<Taken>,
+    copied: Vec<CopiedRowRange>,
     /// For each column of the result, its winning values, ascending by row. This and `best` stay
     /// empty until a time has to be resolved field by field.
-    winners: Vec<Vec<Winner<'a>>>,
+    winners: Vec<Vec<WinningValue<'a>>>,
     /// For each column of the result, the best value so far for the time that is being resolved.
-    best: Vec<Option<(Entry, &'a Column)>>,
+    best: Vec<Option<(RowMergeCursor, &'a Column)>>,
     /// The columns that have a value in `best`.
     contested: Vec<usize>,
 }
 
-impl<'a> Plan<'a> {
+impl<'a> RowMergePlan<'a> {
     /// Plans a plain concatenation, for parts that follow each other in time and have no duplicate
     /// times.
     fn in_order(parts: &[Rows]) -> Self {
@@ -244,7 +251,7 @@ impl<'a> Plan<'a> {
 
     /// Decides every row of the result, with a k-way merge that takes many rows at a time where it
     /// can.
-    fn of(parts: &'a [Rows], columns: &Columns<'_>) -> Self {
+    fn of(parts: &'a [Rows], columns: &MergeColumnMap<'_>) -> Self {
         let is_complete = |part: &Rows| {
             part.columns.len() == columns.holders.len()
                 && part.columns.iter().all(|column| column.present.is_all())
@@ -275,22 +282,27 @@ impl<'a> Plan<'a> {
     }
 
     /// Takes `count` whole rows, beginning with `first`.
-    fn take(&mut self, parts: &[Rows], first: Entry, count: usize) {
+    fn take(&mut self, parts: &[Rows], first: RowMergeCursor, count: usize) {
         let of = &parts[first.part as usize];
         let at = self.times.len();
         let rows = first.row as usize..first.row as usize + count;
         self.times.extend_from_slice(&of.times[rows.clone()]);
         self.versions.extend_from_slice(&of.versions[rows.clone()]);
-        let ends = |last: &Taken| (last.part, last.rows.end, last.at + last.rows.len());
-        match self.taken.last_mut() {
+        let ends = |last: &CopiedRowRange| (last.part, last.rows.end, last.at + last.rows.len());
+        match self.copied.last_mut() {
             Some(last) if ends(last) == (first.part, rows.start, at) => last.rows.end = rows.end,
-            _ => self.taken.push(Taken { part: first.part, rows, at }),
+            _ => self.copied.push(CopiedRowRange { part: first.part, rows, at }),
         }
     }
 
     /// Resolves the conflicts at one time, field by field. `group` has all rows of that time, in
     /// ascending order of version.
-    fn resolve(&mut self, parts: &'a [Rows], columns: &Columns<'_>, group: &[Entry]) {
+    fn resolve(
+        &mut self,
+        parts: &'a [Rows],
+        columns: &MergeColumnMap<'_>,
+        group: &[RowMergeCursor],
+    ) {
         if let [only, others @ ..] = group
             && others.iter().all(|other| is_duplicate(parts, columns, *only, *other))
         {
@@ -327,20 +339,20 @@ impl<'a> Plan<'a> {
             }
             // The cast is lossless, because a merge numbers its rows with `u32`.
             let at = self.times.len() as u32 - 1;
-            self.winners[place].push(Winner { column, row: entry.row, at });
+            self.winners[place].push(WinningValue { column, row: entry.row, at });
         }
     }
 }
 
 /// Splits each input into ranges of rows with strictly ascending times, and returns a cursor at the
 /// start of each range.
-fn stretches(parts: &[Rows]) -> impl Iterator<Item = Entry> {
+fn stretches(parts: &[Rows]) -> impl Iterator<Item = RowMergeCursor> {
     (0_u32..).zip(parts).flat_map(|(part, rows)| {
         let mut end = 0;
         rows.times.chunk_by(|a, b| a < b).map(move |times| {
             let row = end;
             end += times.len() as u32;
-            Entry { time: times[0], version: rows.versions[row as usize], part, row, end }
+            RowMergeCursor { time: times[0], version: rows.versions[row as usize], part, row, end }
         })
     })
 }
@@ -348,10 +360,15 @@ fn stretches(parts: &[Rows]) -> impl Iterator<Item = Entry> {
 /// Counts the consecutive rows of the cursor `newest` that can be copied without comparing fields.
 /// Each of them lies before the time `until`, and overwrites a row with the same time and a lower
 /// version in every `older` cursor. Data that was written twice has many of these rows in sequence.
-fn winning_rows(parts: &[Rows], newest: Entry, older: &[Entry], until: Option<i64>) -> usize {
+fn winning_rows(
+    parts: &[Rows],
+    newest: RowMergeCursor,
+    older: &[RowMergeCursor],
+    until: Option<i64>,
+) -> usize {
     let (times, versions) = newest.rest(parts);
     let wins = |at: &usize| {
-        let is_replaced = |old: &Entry| {
+        let is_replaced = |old: &RowMergeCursor| {
             let (old_times, old_versions) = old.rest(parts);
             old_times.get(*at) == Some(&times[*at]) && old_versions[*at] < versions[*at]
         };
@@ -361,8 +378,13 @@ fn winning_rows(parts: &[Rows], newest: Entry, older: &[Entry], until: Option<i6
 }
 
 /// Whether two rows of one time are the same, as when a write has also come by a hint or a repair.
-fn is_duplicate(parts: &[Rows], columns: &Columns<'_>, one: Entry, other: Entry) -> bool {
-    let values = |entry: Entry| {
+fn is_duplicate(
+    parts: &[Rows],
+    columns: &MergeColumnMap<'_>,
+    one: RowMergeCursor,
+    other: RowMergeCursor,
+) -> bool {
+    let values = |entry: RowMergeCursor| {
         let of = &parts[entry.part as usize];
         of.columns.iter().map(move |column| column.get(entry.row as usize))
     };

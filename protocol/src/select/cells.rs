@@ -19,11 +19,11 @@ const LATE_BYTES: usize = 16;
 
 /// The index of a cell (one time window of one group of series), and the consecutive rows that fall
 /// into it.
-pub(super) type Run = (usize, Range<usize>);
+pub(super) type CellRowRun = (usize, Range<usize>);
 
 /// The limit on the memory of a table.
 #[derive(Clone, Copy)]
-pub(super) struct MemoryLimit {
+pub(super) struct TableMemoryLimit {
     /// The bytes that each cell takes in the table's columns.
     pub(super) cell_bytes: usize,
     /// The maximum bytes of all groups, cells and columns together.
@@ -31,32 +31,32 @@ pub(super) struct MemoryLimit {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Cell {
+pub(super) struct WindowCell {
     pub(super) start: i64,
     end: i64,
     pub(super) at: usize,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Cells {
+pub(super) struct CellIndex {
     numbers: HashMap<Box<[u8]>, usize>,
     /// For each group, the cells that were created in ascending order of time, as nearly all are.
-    ascending: Vec<Vec<Cell>>,
+    ascending: Vec<Vec<WindowCell>>,
     /// The cells that were created out of order, by group and start. Inserting them into
     /// `ascending` would take quadratic time.
-    late: BTreeMap<(usize, i64), Cell>,
+    late: BTreeMap<(usize, i64), WindowCell>,
     len: usize,
     bytes: usize,
 }
 
-impl Cells {
+impl CellIndex {
     pub(super) const fn len(&self) -> usize {
         self.len
     }
 
     /// The memory of the groups and their cells, if each cell has `width` bytes in the columns.
     pub(super) const fn bytes(&self, width: usize) -> usize {
-        self.bytes + self.len * (size_of::<Cell>() + width)
+        self.bytes + self.len * (size_of::<WindowCell>() + width)
     }
 
     pub(super) fn has(&self, group: &[u8]) -> bool {
@@ -82,8 +82,8 @@ impl Cells {
         grid: &Grid,
         times: &[i64],
         rows: Range<usize>,
-        limit: MemoryLimit,
-        runs: &mut Vec<Run>,
+        limit: TableMemoryLimit,
+        runs: &mut Vec<CellRowRun>,
     ) -> bool {
         runs.clear();
         let times = times.get(..rows.end).unwrap_or_default();
@@ -112,7 +112,7 @@ impl Cells {
 
     /// Finds or adds the cell for a time. `next` is updated to the index in `self.ascending[group]`
     /// at which to look for the following window.
-    fn find(&mut self, group: usize, grid: &Grid, time: i64, next: &mut usize) -> Cell {
+    fn find(&mut self, group: usize, grid: &Grid, time: i64, next: &mut usize) -> WindowCell {
         let known = &mut self.ascending[group];
         let is_last = known.last().is_none_or(|last| last.end <= time);
         if !is_last {
@@ -126,7 +126,7 @@ impl Cells {
             Some(last) => grid.bounds_after(last.end, time),
             None => grid.bounds(time),
         };
-        let new = Cell { start, end, at: self.len };
+        let new = WindowCell { start, end, at: self.len };
 
         if is_last {
             // Many groups have one window only.
@@ -147,7 +147,7 @@ impl Cells {
     }
 
     /// The groups in ascending order, each with its cells in order of time.
-    pub(super) fn into_sorted(mut self) -> Vec<(Box<[u8]>, Vec<Cell>)> {
+    pub(super) fn into_sorted(mut self) -> Vec<(Box<[u8]>, Vec<WindowCell>)> {
         for ((group, _), cell) in self.late {
             self.ascending[group].push(cell);
         }
@@ -193,7 +193,7 @@ mod tests {
             (skipped, left) in (0_usize..3, 0_usize..3),
         ) {
             let grid = Grid::new(every, offset);
-            let mut cells = Cells::default();
+            let mut cells = CellIndex::default();
             let mut runs = Vec::new();
             let group = cells.group(b"");
             let mut places = BTreeMap::new();
@@ -204,7 +204,7 @@ mod tests {
                 }).collect();
                 let end = times.len().saturating_sub(left);
                 let first = skipped.min(end);
-                let limit = MemoryLimit { cell_bytes: 0, max_bytes: usize::MAX };
+                let limit = TableMemoryLimit { cell_bytes: 0, max_bytes: usize::MAX };
                 prop_assert!(cells.locate(group, &grid, &times, first..end, limit, &mut runs));
                 let expected: Vec<_> = grid.split(&times[first..end]).map(|(start, rows)| {
                     let new = places.len();

@@ -26,11 +26,11 @@ const VALUE_BYTES: usize = 8;
 const PARTIAL_BYTES: usize = 64;
 
 /// A range of rows within borrowed columns. The rows belong to one series.
-pub(super) type Piece<'a> = (RowsRef<'a>, Range<usize>);
+pub(super) type BorrowedRowRange<'a> = (RowsRef<'a>, Range<usize>);
 
 /// Says at which time the collector stopped taking the rows of a series, and why.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stop {
+pub(super) struct CollectorStop {
     /// The boundary of the consumed rows: all earlier times were consumed. If the series is read
     /// newest first, this time and all later ones were consumed instead.
     pub(super) edge: i64,
@@ -41,7 +41,7 @@ pub(super) struct Stop {
 
 /// The windows of a field, without the key of their series.
 #[derive(Debug)]
-struct Field {
+struct CollectedWindows {
     id: (FieldId, FieldType),
     name: Bytes,
     windows: Vec<(i64, Partial)>,
@@ -50,7 +50,7 @@ struct Field {
 /// The row with the smallest, largest, first or last value (as the selector asks) of one field in
 /// the current window so far.
 #[derive(Debug)]
-struct Picked {
+struct SelectorCandidate {
     field: FieldId,
     /// The field's position among the sorted names of [`Pick::fields`], or `None` if that list is
     /// empty.
@@ -62,10 +62,10 @@ struct Picked {
 
 /// Accumulates the result of one series. Each kind of output uses only some of the struct's fields.
 #[derive(Debug, Default)]
-pub(super) struct Collector {
+pub(super) struct SeriesCollector {
     most_bytes: usize,
     /// The size of the result, without the open window.
-    size: Size,
+    size: ResultSize,
     /// The number of distinct timestamps in the result so far.
     times: u64,
     pieces: Vec<Rows>,
@@ -79,18 +79,22 @@ pub(super) struct Collector {
     /// For each field, the row that the selector has chosen so far in the current window. This list
     /// and `fields` are sorted by field. They are vectors instead of maps, because most reads have
     /// few fields and very many series.
-    picks: Vec<Picked>,
-    fields: Vec<Field>,
+    picks: Vec<SelectorCandidate>,
+    fields: Vec<CollectedWindows>,
 }
 
-impl Collector {
+impl SeriesCollector {
     pub(super) fn new(most_bytes: usize) -> Self {
         Self { most_bytes: most_bytes.max(1), ..Self::default() }
     }
 
     /// Adds the next rows of the series. Returns `Some` if the answer is complete or full, so that
     /// no more rows are needed.
-    pub(super) fn add(&mut self, output: &Output, rows: Piece<'_>) -> Option<Stop> {
+    pub(super) fn add(
+        &mut self,
+        output: &Output,
+        rows: BorrowedRowRange<'_>,
+    ) -> Option<CollectorStop> {
         match *output {
             Output::Rows { newest_first, limit } => self.add_rows(rows, newest_first, limit, false),
             Output::Versions { newest_first, limit } => {
@@ -106,11 +110,11 @@ impl Collector {
 
     fn add_rows(
         &mut self,
-        piece: Piece<'_>,
+        piece: BorrowedRowRange<'_>,
         newest_first: bool,
         limit: u64,
         limit_cuts: bool,
-    ) -> Option<Stop> {
+    ) -> Option<CollectorStop> {
         let (rows, all) = piece;
         let mut left = all.clone();
         let mut stop = None;
@@ -140,13 +144,13 @@ impl Collector {
                 || (limit > 0 && self.times == limit)
                 || !self.size.add_unless_too_wide(rows, taken, self.most_bytes)
             {
-                stop = Some(Stop { edge: time + i64::from(newest_first), is_cut: true });
+                stop = Some(CollectorStop { edge: time + i64::from(newest_first), is_cut: true });
                 break;
             }
             left = rest;
             self.times += 1;
             if self.times == limit && !limit_cuts {
-                stop = Some(Stop { edge: time + i64::from(!newest_first), is_cut: false });
+                stop = Some(CollectorStop { edge: time + i64::from(!newest_first), is_cut: false });
             }
         }
 
@@ -160,8 +164,12 @@ impl Collector {
 
     /// Adds the next rows of a sparse series, which are split by field into several `Rows`
     /// (bundles). Returns `Some` if the answer is complete or full, as [`Self::add`] does. Does
-    /// nothing unless the output is `Picked` or `Windows`.
-    pub(super) fn add_bundles(&mut self, output: &Output, bundles: &[Rows]) -> Option<Stop> {
+    /// nothing unless the output is `SelectorCandidate` or `Windows`.
+    pub(super) fn add_bundles(
+        &mut self,
+        output: &Output,
+        bundles: &[Rows],
+    ) -> Option<CollectorStop> {
         let (Output::Picked(Pick { grid, .. }) | Output::Windows(grid)) = output else {
             return None;
         };
@@ -173,7 +181,7 @@ impl Collector {
         // earliest row.
         parts.sort_by_key(|(_, (rows, range))| rows.times[range.start]);
         let Output::Picked(pick) = output else { return self.add_windows(parts) };
-        let joiner = Joiner::new(bundles);
+        let joiner = BundleJoiner::new(bundles);
         self.add_picked(parts, pick, |_, time| joiner.row(time))
     }
 
@@ -182,10 +190,10 @@ impl Collector {
     /// `copy` returns the whole row for an index and its time.
     fn add_picked<'a>(
         &mut self,
-        parts: impl IntoIterator<Item = (i64, Piece<'a>)>,
+        parts: impl IntoIterator<Item = (i64, BorrowedRowRange<'a>)>,
         pick: &Pick,
         copy: impl Fn(usize, i64) -> Rows,
-    ) -> Option<Stop> {
+    ) -> Option<CollectorStop> {
         let mut names: Vec<_> = pick.fields.iter().collect();
         names.sort_unstable();
         names.dedup();
@@ -196,7 +204,7 @@ impl Collector {
                 copies.clear();
             }
             if !self.enter_window(start) {
-                return Some(Stop { edge: rows.times[range.start], is_cut: true });
+                return Some(CollectorStop { edge: rows.times[range.start], is_cut: true });
             }
 
             let mut shared = |row: usize| {
@@ -223,7 +231,7 @@ impl Collector {
 
         let times = self.picks.iter().map(|picked| picked.row.times[0]);
         let edge = if pick.selector == Selector::First { times.max()? + 1 } else { times.min()? };
-        Some(Stop { edge, is_cut: false })
+        Some(CollectorStop { edge, is_cut: false })
     }
 
     /// Applies `selector` to some rows of one field in the current window, and keeps the resulting
@@ -240,14 +248,15 @@ impl Collector {
     ) {
         let Some(row) = best_row(column, range, selector) else { return };
         let Some(value) = column.get(row) else { return };
-        let beats = |best: &Picked| match selector {
+        let beats = |best: &SelectorCandidate| match selector {
             Selector::Min => value_cmp(value, best.value.as_ref()).is_lt(),
             Selector::Max => value_cmp(value, best.value.as_ref()).is_gt(),
             Selector::First => rows.times[row] < best.row.times[0],
             Selector::Last => rows.times[row] > best.row.times[0],
         };
         let field = column.field;
-        let mut picked = || Picked { field, named, value: value.to_value(), row: shared(row) };
+        let mut picked =
+            || SelectorCandidate { field, named, value: value.to_value(), row: shared(row) };
         match self.picks.binary_search_by_key(&field, |picked| picked.field) {
             Ok(at) if beats(&self.picks[at]) => self.picks[at] = picked(),
             Ok(_) => {}
@@ -257,11 +266,11 @@ impl Collector {
 
     fn add_windows<'a>(
         &mut self,
-        parts: impl IntoIterator<Item = (i64, Piece<'a>)>,
-    ) -> Option<Stop> {
+        parts: impl IntoIterator<Item = (i64, BorrowedRowRange<'a>)>,
+    ) -> Option<CollectorStop> {
         for (start, (rows, range)) in parts {
             if !self.enter_window(start) {
-                return Some(Stop { edge: rows.times[range.start], is_cut: true });
+                return Some(CollectorStop { edge: rows.times[range.start], is_cut: true });
             }
             for column in rows.columns {
                 if let Some(partial) = Partial::of(rows.times, column, range.clone()) {
@@ -279,15 +288,17 @@ impl Collector {
         field: FieldId,
         name: &Bytes,
         partial: Partial,
-    ) -> Option<Stop> {
+    ) -> Option<CollectorStop> {
         if !self.enter_window(start) {
-            return Some(Stop { edge: start, is_cut: true });
+            return Some(CollectorStop { edge: start, is_cut: true });
         }
 
         let id = (field, partial.kind());
         let at = self.fields.binary_search_by_key(&id, |field| field.id).unwrap_or_else(|at| {
-            self.fields
-                .insert(at, Field { id, name: name.clone(), windows: Vec::with_capacity(2) });
+            self.fields.insert(
+                at,
+                CollectedWindows { id, name: name.clone(), windows: Vec::with_capacity(2) },
+            );
             at
         });
 
@@ -342,12 +353,8 @@ impl Collector {
         }
         self.open_bytes = 0;
         let fields = std::mem::take(&mut self.fields).into_iter();
-        let fields = fields.map(|Field { id: (field, kind), name, windows }| FieldWindows {
-            key: key.clone(),
-            field,
-            name,
-            kind,
-            windows,
+        let fields = fields.map(|CollectedWindows { id: (field, kind), name, windows }| {
+            FieldWindows { key: key.clone(), field, name, kind, windows }
         });
         Content::Windows(fields.collect())
     }
@@ -377,7 +384,10 @@ fn split(
 }
 
 /// Divides a range of rows by time window. Returns the start of each window with its rows.
-fn windows<'a>(grid: &'a Grid, piece: Piece<'a>) -> impl Iterator<Item = (i64, Piece<'a>)> {
+fn windows<'a>(
+    grid: &'a Grid,
+    piece: BorrowedRowRange<'a>,
+) -> impl Iterator<Item = (i64, BorrowedRowRange<'a>)> {
     let (rows, all) = piece;
     let first = all.start;
     let parts = grid.split(&rows.times[all]);
@@ -385,13 +395,13 @@ fn windows<'a>(grid: &'a Grid, piece: Piece<'a>) -> impl Iterator<Item = (i64, P
 }
 
 /// Reassembles whole rows from bundles, each of which has only some of the fields.
-struct Joiner<'a> {
+struct BundleJoiner<'a> {
     bundles: &'a [Rows],
     /// The time, the bundle and the position of every row, ascending.
     places: Vec<(i64, u32, u32)>,
 }
 
-impl<'a> Joiner<'a> {
+impl<'a> BundleJoiner<'a> {
     fn new(bundles: &'a [Rows]) -> Self {
         let mut places = Vec::with_capacity(bundles.iter().map(Rows::len).sum());
         for (bundle, rows) in (0..).zip(bundles) {
@@ -448,14 +458,14 @@ fn best_rank(
 
 /// The size of a result so far, which decides when the answer is cut off.
 #[derive(Clone, Debug, Default)]
-struct Size {
+struct ResultSize {
     bytes: usize,
     rows: usize,
     /// The fields that have a value in one of the rows, in ascending order.
     fields: Vec<FieldId>,
 }
 
-impl Size {
+impl ResultSize {
     fn add(&mut self, rows: RowsRef<'_>, range: Range<usize>) {
         self.rows += range.len();
         self.bytes += ROW_BYTES * range.len();
@@ -514,7 +524,7 @@ mod tests {
             fields: Vec::new(),
             grid: Grid::WHOLE,
         });
-        let mut collector = Collector::new(1 << 20);
+        let mut collector = SeriesCollector::new(1 << 20);
         collector.add(&output, (rows.borrowed(), 0..1));
         assert_eq!(Arc::strong_count(&collector.picks[0].row), 50);
         collector.close_window();

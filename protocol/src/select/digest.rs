@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::cells::Run;
+use super::cells::CellRowRun;
 use crate::rows::{Column, RowsRef, Values};
 
 /// The digest of some rows with distinct times. The reader chooses the seed, so a hash collision
@@ -38,7 +38,7 @@ pub(super) fn digest(seed: u64, rows: RowsRef<'_>, range: &Range<usize>) -> u64 
 ///
 /// A quorum read hashes every value of a query here, so this uses a cheaper hash than [`digest`].
 /// The hash in `digest` cannot be replaced, because it must stay compatible with older nodes.
-pub(super) fn add_to_cells(seed: u64, rows: RowsRef<'_>, runs: &[Run], digests: &mut [u64]) {
+pub(super) fn add_to_cells(seed: u64, rows: RowsRef<'_>, runs: &[CellRowRun], digests: &mut [u64]) {
     for column in rows.columns {
         let a = mix(seed ^ (u64::from(column.field.0) << 8 | column.kind() as u64));
         let [b, c, d] = [1, 2, 3].map(|more| mix(a.wrapping_add(more)));

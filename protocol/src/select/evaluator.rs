@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::{
     Content, Matcher, Output, Selection, SelectionError, Selector, SeriesAnswer,
-    collect::{Collector, Stop},
+    collect::{CollectorStop, SeriesCollector},
     digest::digest,
 };
 use crate::{
@@ -31,13 +31,13 @@ const TESTS_AT_ONCE: usize = 1 << 20;
 /// A compiled [`Selection`]. Cloning it is cheap.
 #[derive(Clone, Debug)]
 pub struct Evaluator {
-    compiled: Arc<Compiled>,
+    compiled: Arc<CompiledSelection>,
     pub(super) seed: Option<u64>,
     pub(super) most_bytes: usize,
 }
 
 #[derive(Debug)]
-struct Compiled {
+struct CompiledSelection {
     selection: Selection,
     matcher: Matcher,
     /// The measurement, escaped as in series keys.
@@ -78,7 +78,7 @@ impl Evaluator {
         // A condition on tags alone is decided once for a series.
         let tests = if tested.is_empty() { (0, 0) } else { tests_of(&matcher) };
         let compiled =
-            Arc::new(Compiled { selection, matcher, measurement, answered, read, tests });
+            Arc::new(CompiledSelection { selection, matcher, measurement, answered, read, tests });
         Ok(Self { compiled, seed: None, most_bytes: ANSWER_BYTES })
     }
 
@@ -149,7 +149,7 @@ impl Evaluator {
             Some(true) => false,
             None => !self.keeps_versions(),
         };
-        let collector = Collector::new(self.most_bytes);
+        let collector = SeriesCollector::new(self.most_bytes);
         Some(SeriesEvaluator {
             evaluator: self.clone(),
             key,
@@ -194,7 +194,7 @@ impl Evaluator {
     /// Narrows the rows to the selected times and the fields to read. Unless versions are kept, the
     /// result has one row per time.
     pub(super) fn selected(&self, mut rows: Rows) -> Rows {
-        let Compiled { selection, read, .. } = &*self.compiled;
+        let CompiledSelection { selection, read, .. } = &*self.compiled;
         let is_beyond = |(first, last)| first < selection.from || last >= selection.to;
         if rows.time_range().is_some_and(is_beyond) {
             rows = rows.slice(selection.from, selection.to);
@@ -247,7 +247,7 @@ impl Evaluator {
     /// `Some(true)` if all rows of a series are selected, `Some(false)` if none is, and `None` if
     /// that depends on their fields.
     pub(super) fn verdict(&self, key: &[u8]) -> Option<bool> {
-        let Compiled { selection: Selection { series, .. }, matcher, measurement, .. } =
+        let CompiledSelection { selection: Selection { series, .. }, matcher, measurement, .. } =
             &*self.compiled;
         let is_named = measurement.as_ref().is_none_or(|name| name == measurement_of(key))
             && (series.is_empty() || series.binary_search_by(|known| known[..].cmp(key)).is_ok());
@@ -299,10 +299,10 @@ pub struct SeriesEvaluator {
     /// Whether the condition must be tested on each row, because the series key alone does not
     /// decide it.
     filters: bool,
-    collector: Collector,
+    collector: SeriesCollector,
     /// The digest of the values so far, or `None` before the first value.
     digest: Option<u64>,
-    stop: Option<Stop>,
+    stop: Option<CollectorStop>,
 }
 
 impl SeriesEvaluator {
@@ -322,7 +322,8 @@ impl SeriesEvaluator {
     /// for. The rows must be the result of a merge, and all rows with the same time must come in
     /// the same call. Times and fields that are not selected are ignored.
     pub fn push(&mut self, rows: Rows) {
-        let Compiled { selection, matcher, answered, read, .. } = &*self.evaluator.compiled;
+        let CompiledSelection { selection, matcher, answered, read, .. } =
+            &*self.evaluator.compiled;
         if rows.is_empty() || self.stop.is_some() {
             return;
         }
@@ -361,7 +362,7 @@ impl SeriesEvaluator {
     #[doc(hidden)]
     #[must_use]
     pub fn takes_bundles(&self) -> bool {
-        let Compiled { selection, answered, read, .. } = &*self.evaluator.compiled;
+        let CompiledSelection { selection, answered, read, .. } = &*self.evaluator.compiled;
         let reduces = matches!(selection.output, Output::Windows(_) | Output::Picked(_));
         reduces && !self.filters && answered.len() == read.len()
     }
@@ -411,7 +412,7 @@ impl SeriesEvaluator {
     /// rows must lie within one window and within the selected times. Call it only if
     /// [`Self::takes_summaries`] returns true.
     pub fn push_summary(&mut self, field: FieldId, name: &Bytes, partial: Partial) {
-        let Compiled { selection, answered, .. } = &*self.evaluator.compiled;
+        let CompiledSelection { selection, answered, .. } = &*self.evaluator.compiled;
         if let (Output::Windows(grid), None) = (&selection.output, self.stop)
             && is_named(answered, name)
         {

@@ -39,7 +39,7 @@ pub struct Grid {
 }
 
 /// A period between two changes of the local clock, such as those for daylight saving time.
-struct Stretch {
+struct UtcOffsetPeriod {
     /// The times in which this period's window boundaries are valid. It excludes local times that
     /// are repeated after the clock was set back.
     counted: Range<i128>,
@@ -172,12 +172,12 @@ impl Grid {
         let time = i128::from(time);
         let stretches = self.zone.len().max(1);
         let start = (0..=now).rev().find_map(|index| {
-            let Stretch { counted, origin, skipped } = self.stretch(index);
+            let UtcOffsetPeriod { counted, origin, skipped } = self.stretch(index);
             let boundary = self.floor(time.min(counted.end - 1), origin);
             if boundary >= counted.start { Some(boundary) } else { skipped }
         });
         let end = (now..stretches).find_map(|index| {
-            let Stretch { counted, origin, skipped } = self.stretch(index);
+            let UtcOffsetPeriod { counted, origin, skipped } = self.stretch(index);
             let boundary = self.floor(time.max(counted.start - 1), origin) + i128::from(self.every);
             skipped.filter(|at| *at > time).or((boundary < counted.end).then_some(boundary))
         });
@@ -225,7 +225,7 @@ impl Grid {
         }
     }
 
-    fn stretch(&self, index: usize) -> Stretch {
+    fn stretch(&self, index: usize) -> UtcOffsetPeriod {
         const FAR: i128 = 1 << 100;
         let origin_of = |index: usize| {
             let ahead = self.zone.get(index).map_or(0, |(_, seconds)| *seconds);
@@ -234,7 +234,7 @@ impl Grid {
         let origin = origin_of(index);
         let end = self.zone.get(index + 1).map_or(FAR, |(from, _)| i128::from(*from));
         let Some(before) = index.checked_sub(1).map(origin_of) else {
-            return Stretch { counted: -FAR..end, origin, skipped: None };
+            return UtcOffsetPeriod { counted: -FAR..end, origin, skipped: None };
         };
         let start = i128::from(self.zone[index].0);
         // A window that is no longer than the clock change needs no adjustment, and simply follows
@@ -242,7 +242,11 @@ impl Grid {
         let forward =
             Some(before - origin).filter(|shift| shift.abs() < self.every.into()).unwrap_or(0);
         let skips = self.floor(start + forward - 1, before) >= start;
-        Stretch { counted: start + (-forward).max(0)..end, origin, skipped: skips.then_some(start) }
+        UtcOffsetPeriod {
+            counted: start + (-forward).max(0)..end,
+            origin,
+            skipped: skips.then_some(start),
+        }
     }
 }
 

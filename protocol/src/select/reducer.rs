@@ -25,10 +25,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use self::recording::Recording;
 use super::{
     Evaluator, Grouping, Selector,
-    cells::{Cells, MemoryLimit, Run},
+    cells::{CellIndex, CellRowRun, TableMemoryLimit},
     digest::add_to_cells,
     group::Grouper,
-    totals::Totals,
+    totals::TotalsByCell,
 };
 use crate::{
     aggregate::Partial,
@@ -57,8 +57,8 @@ pub struct Reducer {
     table: OpenTable,
     /// The encoded table that ended just before the current series, until `end` outputs it.
     ended: Vec<u8>,
-    series: Option<Series>,
-    runs: Vec<Run>,
+    series: Option<SeriesInProgress>,
+    runs: Vec<CellRowRun>,
     has_declined: bool,
     /// While `begin_recording` is in effect, the aggregates that are being recorded for a node's
     /// cache. The number is how many rows the current series had when the recording began.
@@ -67,10 +67,10 @@ pub struct Reducer {
 
 #[derive(Debug, Default)]
 struct OpenTable {
-    cells: Cells,
+    cells: CellIndex,
     digests: Vec<u64>,
     /// The aggregate columns of each field, ascending by id and type.
-    fields: Vec<Totals>,
+    fields: Vec<TotalsByCell>,
     /// The bytes of each cell in the columns of all fields.
     width: usize,
     /// The number of series that have added a value.
@@ -84,7 +84,7 @@ struct OpenTable {
 }
 
 #[derive(Debug)]
-struct Series {
+struct SeriesInProgress {
     key: Bytes,
     /// Whether the condition must be tested on each row, because the series key alone does not
     /// decide it.
@@ -126,7 +126,7 @@ impl Reducer {
     pub fn begin(&mut self, key: Bytes) -> bool {
         let verdict = self.evaluator.verdict(&key);
         let filters = verdict.is_none();
-        let series = Series {
+        let series = SeriesInProgress {
             key,
             filters,
             group: None,
@@ -144,7 +144,7 @@ impl Reducer {
     /// Whether the reducer still needs more rows of the current series.
     #[must_use]
     pub const fn wants_rows(&self) -> bool {
-        matches!(self.series, Some(Series { is_done: false, .. })) && !self.has_declined
+        matches!(self.series, Some(SeriesInProgress { is_done: false, .. })) && !self.has_declined
     }
 
     /// Whether the reducer gave up during an earlier series, for example for lack of memory. It
@@ -157,7 +157,7 @@ impl Reducer {
     /// Adds the next rows of the series, as [`SeriesEvaluator::push`](super::SeriesEvaluator::push)
     /// does.
     pub fn push(&mut self, rows: Rows) {
-        let is_open = |series: &&mut Series| !series.is_done && !self.has_declined;
+        let is_open = |series: &&mut SeriesInProgress| !series.is_done && !self.has_declined;
         let Some(series) = self.series.as_mut().filter(is_open) else { return };
 
         let rows = self.evaluator.selected(rows);
@@ -413,7 +413,7 @@ impl Reducer {
     /// if the table would be too large, in which case the reducer gives up.
     fn locate(&mut self, times: &[i64], rows: Range<usize>) -> bool {
         let Some(group) = self.group() else { return false };
-        let limit = MemoryLimit { cell_bytes: self.width(), max_bytes: self.most_bytes };
+        let limit = TableMemoryLimit { cell_bytes: self.width(), max_bytes: self.most_bytes };
         let cells = &mut self.table.cells;
         self.has_declined =
             !cells.locate(group, &self.grouping.grid, times, rows, limit, &mut self.runs);
@@ -426,7 +426,7 @@ impl Reducer {
         let id = (field, kind);
         let OpenTable { fields, width, .. } = &mut self.table;
         let at = fields.binary_search_by_key(&id, |totals| totals.id).unwrap_or_else(|at| {
-            fields.insert(at, Totals::new(field, kind, &self.grouping));
+            fields.insert(at, TotalsByCell::new(field, kind, &self.grouping));
             *width += fields[at].width();
             at
         });

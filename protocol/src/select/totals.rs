@@ -8,7 +8,7 @@
 
 use std::array::from_fn;
 
-use super::{Grouping, Selector, cells::Run, table::SELECTORS};
+use super::{Grouping, Selector, cells::CellRowRun, table::SELECTORS};
 use crate::{
     aggregate::{Partial, Sum, two_sum},
     batch::{Column, Values, codec::put_varint},
@@ -26,18 +26,18 @@ const MIN_LONG_RUN_ROWS: usize = 4 * LANES;
 
 /// Ranks a value as a candidate for the minimum, maximum, first or last value. The highest score
 /// wins, and the second number breaks ties.
-type Score = (u64, u64);
+type SelectorScore = (u64, u64);
 
 #[derive(Debug)]
-pub(super) struct Totals {
+pub(super) struct TotalsByCell {
     pub(super) id: (FieldId, FieldType),
     counts: Vec<u64>,
     floats: Option<Vec<(f64, f64)>>,
     integers: Option<Vec<i128>>,
-    scores: Vec<(Selector, Vec<Score>)>,
+    scores: Vec<(Selector, Vec<SelectorScore>)>,
 }
 
-impl Totals {
+impl TotalsByCell {
     pub(super) fn new(field: FieldId, kind: FieldType, grouping: &Grouping) -> Self {
         let is_whole = matches!(kind, FieldType::Integer | FieldType::Unsigned);
         let selectors =
@@ -75,7 +75,7 @@ impl Totals {
     }
 
     /// Adds the present values of a column.
-    pub(super) fn add(&mut self, times: &[i64], column: &Column, runs: &[Run]) {
+    pub(super) fn add(&mut self, times: &[i64], column: &Column, runs: &[CellRowRun]) {
         if let (Some(sums), Values::Float(slots)) = (&mut self.floats, &column.values) {
             if column.present.is_all() {
                 add_floats(sums, slots, runs);
@@ -156,8 +156,13 @@ impl Totals {
     /// Adds the aggregates in `other` to these totals. Entry `i` of `other` aggregates the rows
     /// that `runs[i]` names, and is added to the cell that `runs[i]` names. The result has the same
     /// bits as adding the values of those rows directly.
-    pub(super) fn merge(&mut self, other: &Self, runs: &[Run]) {
-        fn each<T: Copy>(ours: &mut [T], theirs: &[T], runs: &[Run], add: impl Fn(T, T) -> T) {
+    pub(super) fn merge(&mut self, other: &Self, runs: &[CellRowRun]) {
+        fn each<T: Copy>(
+            ours: &mut [T],
+            theirs: &[T],
+            runs: &[CellRowRun],
+            add: impl Fn(T, T) -> T,
+        ) {
             runs.iter()
                 .zip(theirs)
                 .for_each(|((cell, _), more)| ours[*cell] = add(ours[*cell], *more));
@@ -177,7 +182,7 @@ impl Totals {
     /// The memory of the columns.
     pub(super) const fn bytes(&self) -> usize {
         self.counts.capacity() * self.width()
-            + self.scores.capacity() * size_of::<(Selector, Vec<Score>)>()
+            + self.scores.capacity() * size_of::<(Selector, Vec<SelectorScore>)>()
     }
 
     /// Adds a precomputed aggregate to a cell. A `Partial` has no times for its minimum and
@@ -252,7 +257,7 @@ impl Totals {
 /// Adds the floats in each range of rows in `runs` to the sum that the range belongs to. Short
 /// ranges of equal length are summed side by side, one in each SIMD lane. The values of a range
 /// keep their order, so every sum has exactly the bits that [`sum_of`] would give.
-fn add_floats(sums: &mut [(f64, f64)], slots: &[f64], runs: &[Run]) {
+fn add_floats(sums: &mut [(f64, f64)], slots: &[f64], runs: &[CellRowRun]) {
     let mut add = |cell: usize, run: (f64, f64)| sums[cell] = plus(sums[cell], run);
     let (groups, rest) = runs.as_chunks::<LANES>();
     for group in groups {
@@ -334,7 +339,7 @@ const fn float_rank(value: f64) -> u64 {
 /// The score of a value for a selector. Among equal values the earliest wins, and among equal times
 /// the largest value wins.
 #[inline]
-const fn score(selector: Selector, time: i64, rank: u64) -> Score {
+const fn score(selector: Selector, time: i64, rank: u64) -> SelectorScore {
     let lateness = time.cast_unsigned() ^ SIGN;
     match selector {
         Selector::Min => (!rank, !lateness),
@@ -356,7 +361,7 @@ mod tests {
             values in vec(prop_oneof![Just(0.0_f64), Just(-0.0_f64), -100.0_f64..100.0, -1e18_f64..1e18], 1..40),
             (usual, others) in (1_usize..20, vec(prop::option::weighted(0.1, 1_usize..20), 0..14)),
         ) {
-            let mut runs = Vec::<Run>::new();
+            let mut runs = Vec::<CellRowRun>::new();
             let mut end = 0;
             for (at, other) in others.into_iter().enumerate() {
                 let start = end;

@@ -6,7 +6,7 @@
 //! line with that character.
 
 use super::{
-    encoding::{Encoding, Form, detect},
+    encoding::{DetectedEncoding, Encoding, detect},
     line_endings::LineEndings,
 };
 
@@ -24,10 +24,10 @@ const WINDOWS: [char; 32] = [
 #[derive(Clone, Debug)]
 pub struct Decoder {
     asked: Encoding,
-    form: Option<Form>,
+    detected: Option<DetectedEncoding>,
     /// The first bytes of the text, which are buffered until its encoding can be detected.
     head: Vec<u8>,
-    utf16: Utf16,
+    utf16: Utf16Remainder,
     ends: LineEndings,
 }
 
@@ -37,9 +37,9 @@ impl Decoder {
     pub fn new(encoding: Encoding) -> Self {
         Self {
             asked: encoding,
-            form: None,
+            detected: None,
             head: Vec::new(),
-            utf16: Utf16::default(),
+            utf16: Utf16Remainder::default(),
             ends: LineEndings::default(),
         }
     }
@@ -54,8 +54,8 @@ impl Decoder {
 
     /// Decodes the next bytes of the text, and appends the result to `out`.
     pub fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
-        if let Some(form) = self.form {
-            return self.decode(form, bytes, out);
+        if let Some(detected) = self.detected {
+            return self.decode(detected, bytes, out);
         }
         self.head.extend_from_slice(bytes);
         self.begin(false, out);
@@ -63,7 +63,7 @@ impl Decoder {
 
     /// Ends the text, and appends any buffered bytes to `out`.
     pub fn finish(&mut self, out: &mut Vec<u8>) {
-        if self.form.is_none() {
+        if self.detected.is_none() {
             self.begin(true, out);
         }
         if std::mem::take(&mut self.utf16).is_cut_off() {
@@ -73,26 +73,26 @@ impl Decoder {
     }
 
     fn begin(&mut self, whole: bool, out: &mut Vec<u8>) {
-        self.form = detect(&self.head, self.asked, whole);
-        if let Some(form) = self.form {
+        self.detected = detect(&self.head, self.asked, whole);
+        if let Some(detected) = self.detected {
             let head = std::mem::take(&mut self.head);
-            self.decode(form, &head, out);
+            self.decode(detected, &head, out);
         }
     }
 
-    fn decode(&mut self, form: Form, bytes: &[u8], out: &mut Vec<u8>) {
-        match form {
-            Form::Bytes => return out.extend_from_slice(bytes),
-            Form::Utf8 => return self.ends.push(bytes, out),
+    fn decode(&mut self, detected: DetectedEncoding, bytes: &[u8], out: &mut Vec<u8>) {
+        match detected {
+            DetectedEncoding::Bytes => return out.extend_from_slice(bytes),
+            DetectedEncoding::Utf8 => return self.ends.push(bytes, out),
             _ => {}
         }
         let mut text = Vec::with_capacity(bytes.len() * 3 / 2);
-        if form == Form::Latin1 {
+        if detected == DetectedEncoding::Latin1 {
             for byte in bytes.iter() {
                 push_char(&mut text, latin1(*byte));
             }
         } else {
-            self.utf16.push(bytes, form == Form::Utf16Be, &mut text);
+            self.utf16.push(bytes, detected == DetectedEncoding::Utf16Be, &mut text);
         }
         self.ends.push(&text, out);
     }
@@ -111,13 +111,13 @@ fn push_char(out: &mut Vec<u8>, character: char) {
 
 /// The incomplete code unit or surrogate pair that a UTF-16 decoder carries over to the next piece.
 #[derive(Clone, Copy, Debug, Default)]
-struct Utf16 {
+struct Utf16Remainder {
     byte: Option<u8>,
     /// A high surrogate that waits for its low surrogate.
     high: Option<u16>,
 }
 
-impl Utf16 {
+impl Utf16Remainder {
     fn push(&mut self, bytes: &[u8], big_endian: bool, out: &mut Vec<u8>) {
         for &byte in bytes {
             let Some(first) = self.byte.take() else {

@@ -48,7 +48,7 @@ impl std::str::FromStr for Encoding {
 
 /// The encoding that was detected for a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum DetectedEncoding {
     Utf8,
     Utf16Le,
     Utf16Be,
@@ -57,16 +57,19 @@ pub(super) enum Form {
 }
 
 /// Detects the encoding from the first bytes of a text. Returns `None` if more bytes are needed.
-pub(super) fn detect(head: &[u8], asked: Encoding, whole: bool) -> Option<Form> {
-    const MARKS: [(&[u8], Form); 3] =
-        [(BYTE_ORDER_MARK, Form::Utf8), (b"\xff\xfe", Form::Utf16Le), (b"\xfe\xff", Form::Utf16Be)];
+pub(super) fn detect(head: &[u8], asked: Encoding, whole: bool) -> Option<DetectedEncoding> {
+    const MARKS: [(&[u8], DetectedEncoding); 3] = [
+        (BYTE_ORDER_MARK, DetectedEncoding::Utf8),
+        (b"\xff\xfe", DetectedEncoding::Utf16Le),
+        (b"\xfe\xff", DetectedEncoding::Utf16Be),
+    ];
     if asked == Encoding::Bytes {
-        return Some(Form::Bytes);
+        return Some(DetectedEncoding::Bytes);
     }
 
-    for (mark, form) in MARKS {
+    for (mark, detected) in MARKS {
         if head.starts_with(mark) {
-            return Some(form);
+            return Some(detected);
         }
         if !whole && mark.starts_with(head) {
             return None;
@@ -74,19 +77,20 @@ pub(super) fn detect(head: &[u8], asked: Encoding, whole: bool) -> Option<Form> 
     }
 
     let otherwise = match asked {
-        Encoding::Utf8 | Encoding::Bytes => return Some(Form::Utf8),
-        Encoding::Latin1 => return Some(Form::Latin1),
-        Encoding::Utf16 => Form::Utf16Le,
-        Encoding::Auto => Form::Utf8,
+        Encoding::Utf8 | Encoding::Bytes => return Some(DetectedEncoding::Utf8),
+        Encoding::Latin1 => return Some(DetectedEncoding::Latin1),
+        Encoding::Utf16 => DetectedEncoding::Utf16Le,
+        Encoding::Auto => DetectedEncoding::Utf8,
     };
 
     // ASCII text in UTF-16 has a zero in every other byte.
     let zeros: Vec<bool> = head.iter().take(4).map(|byte| *byte == 0).collect();
-    for (pattern, form) in
-        [([false, true, false, true], Form::Utf16Le), ([true, false, true, false], Form::Utf16Be)]
-    {
+    for (pattern, detected) in [
+        ([false, true, false, true], DetectedEncoding::Utf16Le),
+        ([true, false, true, false], DetectedEncoding::Utf16Be),
+    ] {
         if zeros == pattern {
-            return Some(form);
+            return Some(detected);
         }
         if !whole && pattern.starts_with(&zeros) {
             return None;

@@ -15,7 +15,7 @@ const LOOKAHEAD_BYTES: usize = 64 << 10;
 
 /// The meaning of a carriage return that is not followed by a newline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Bare {
+enum BareReturnMeaning {
     /// It is an ordinary character.
     #[default]
     Text,
@@ -28,7 +28,7 @@ enum Bare {
 /// A streaming filter that normalises the line endings of UTF-8 text.
 #[derive(Clone, Debug)]
 pub(super) struct LineEndings {
-    bare: Bare,
+    bare: BareReturnMeaning,
     /// Whether carriage returns before newlines are removed. It is `None` until the first line has
     /// ended.
     windows: Option<bool>,
@@ -39,7 +39,7 @@ pub(super) struct LineEndings {
 }
 
 /// What to do with the next bytes.
-enum Step {
+enum LineEndingAction {
     Keep(usize),
     /// Replace the given number of input bytes with the given text.
     Replace(usize, &'static [u8]),
@@ -48,14 +48,14 @@ enum Step {
 
 impl Default for LineEndings {
     fn default() -> Self {
-        Self { bare: Bare::Text, windows: None, held: Vec::new(), begins: true }
+        Self { bare: BareReturnMeaning::Text, windows: None, held: Vec::new(), begins: true }
     }
 }
 
 impl LineEndings {
     /// Creates a filter for a text whose lines may end in carriage returns only.
     pub(super) fn perhaps_bare() -> Self {
-        Self { bare: Bare::Unknown, windows: Some(true), ..Self::default() }
+        Self { bare: BareReturnMeaning::Unknown, windows: Some(true), ..Self::default() }
     }
 
     pub(super) fn push(&mut self, text: &[u8], out: &mut Vec<u8>) {
@@ -75,8 +75,8 @@ impl LineEndings {
     /// of the last line.
     pub(super) fn finish(&mut self, out: &mut Vec<u8>) {
         self.windows.get_or_insert(false);
-        if self.bare == Bare::Unknown {
-            self.bare = Bare::End;
+        if self.bare == BareReturnMeaning::Unknown {
+            self.bare = BareReturnMeaning::End;
         }
         self.push(&[], out);
         let held = std::mem::take(&mut self.held);
@@ -100,14 +100,14 @@ impl LineEndings {
             };
 
             match step {
-                Step::Keep(length) => at += length,
-                Step::Replace(length, by) => {
+                LineEndingAction::Keep(length) => at += length,
+                LineEndingAction::Replace(length, by) => {
                     out.extend_from_slice(&text[done..at]);
                     out.extend_from_slice(by);
                     at += length;
                     done = at;
                 }
-                Step::Wait => {
+                LineEndingAction::Wait => {
                     out.extend_from_slice(&text[done..at]);
                     self.held = text[at..].to_vec();
                     return self.pass(&text[..at]);
@@ -122,32 +122,38 @@ impl LineEndings {
     /// Updates the state that the next piece depends on, after `text` has been processed.
     fn pass(&mut self, text: &[u8]) {
         self.begins = text.last().map_or(self.begins, |last| *last == b'\n');
-        if self.bare == Bare::Unknown && text.contains(&b'\n') {
-            self.bare = Bare::Text;
+        if self.bare == BareReturnMeaning::Unknown && text.contains(&b'\n') {
+            self.bare = BareReturnMeaning::Text;
         }
     }
 
     /// Decides what to do with the carriage return at the start of `rest`. `before` is the
     /// preceding text of the same piece.
-    fn carriage_return(&mut self, before: &[u8], rest: &[u8]) -> Step {
+    fn carriage_return(&mut self, before: &[u8], rest: &[u8]) -> LineEndingAction {
         let count = rest.iter().take_while(|byte| **byte == b'\r').count();
         match rest.get(count) {
-            None => return Step::Wait,
-            Some(b'\n') if self.windows == Some(true) => return Step::Replace(count, b""),
-            Some(b'\n') => return Step::Keep(count),
+            None => return LineEndingAction::Wait,
+            Some(b'\n') if self.windows == Some(true) => {
+                return LineEndingAction::Replace(count, b"");
+            }
+            Some(b'\n') => return LineEndingAction::Keep(count),
             Some(_) => {}
         }
-        if self.bare == Bare::Unknown {
+        if self.bare == BareReturnMeaning::Unknown {
             let near = &rest[..rest.len().min(LOOKAHEAD_BYTES)];
             if before.contains(&b'\n') || near.contains(&b'\n') {
-                self.bare = Bare::Text;
+                self.bare = BareReturnMeaning::Text;
             } else if near.len() == LOOKAHEAD_BYTES {
-                self.bare = Bare::End;
+                self.bare = BareReturnMeaning::End;
             } else {
-                return Step::Wait;
+                return LineEndingAction::Wait;
             }
         }
-        if self.bare == Bare::End { Step::Replace(1, b"\n") } else { Step::Keep(count) }
+        if self.bare == BareReturnMeaning::End {
+            LineEndingAction::Replace(1, b"\n")
+        } else {
+            LineEndingAction::Keep(count)
+        }
     }
 }
 
@@ -168,12 +174,12 @@ pub(super) fn is_from_windows(text: &[u8]) -> Option<bool> {
 
 /// Decides what to do with a possible byte-order mark at the start of `rest`. `begins` says whether
 /// a line begins there.
-fn mark(rest: &[u8], begins: bool) -> Step {
+fn mark(rest: &[u8], begins: bool) -> LineEndingAction {
     if begins && rest.starts_with(BYTE_ORDER_MARK) {
-        Step::Replace(BYTE_ORDER_MARK.len(), b"")
+        LineEndingAction::Replace(BYTE_ORDER_MARK.len(), b"")
     } else if begins && BYTE_ORDER_MARK.starts_with(rest) {
-        Step::Wait
+        LineEndingAction::Wait
     } else {
-        Step::Keep(1)
+        LineEndingAction::Keep(1)
     }
 }

@@ -23,7 +23,7 @@ use std::{
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
-use self::path::Path;
+use self::path::PathEstimator;
 
 /// The lower bound, as a multiple of what the path holds. A path with spare capacity delivers the
 /// excess without a longer round trip, so the estimate grows by this factor in each round trip.
@@ -52,18 +52,24 @@ const NO_BOUNDS: (u64, u64) = (0, u64::MAX);
 
 /// Builds the controller of each connection.
 #[derive(Debug)]
-pub(crate) struct Factory;
+pub(crate) struct BoundedCubicFactory;
 
-impl ControllerFactory for Factory {
+impl ControllerFactory for BoundedCubicFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         let cubic = Arc::new(CubicConfig::default()).build(now, mtu);
-        Box::new(BoundedCubic { cubic, path: Path::new(now), bounds: NO_BOUNDS, marked: None, mtu })
+        Box::new(BoundedCubic {
+            cubic,
+            path: PathEstimator::new(now),
+            bounds: NO_BOUNDS,
+            marked: None,
+            mtu,
+        })
     }
 }
 
 struct BoundedCubic {
     cubic: Box<dyn Controller>,
-    path: Path,
+    path: PathEstimator,
     /// The smallest and the largest window, in bytes.
     bounds: (u64, u64),
     /// When the path last marked a packet as congested.
@@ -111,7 +117,7 @@ impl Controller for BoundedCubic {
         self.cubic.on_congestion_event(now, sent, is_persistent, lost);
         self.path.lost(lost);
         if is_persistent {
-            self.path = Path::new(now);
+            self.path = PathEstimator::new(now);
             self.bounds = NO_BOUNDS;
         } else if lost == 0 {
             // quinn reports a mark as congestion without a loss.

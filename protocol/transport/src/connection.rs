@@ -51,11 +51,11 @@ pub use error::{ConnectError, Lost, NotSent, RequestError, alert, alert_text};
 pub use slow::{SlowPlace, Slowness};
 pub use stream::ReplyStream;
 
-use self::{dial::Tls, listen::Calls};
+use self::{dial::DialerTls, listen::StreamingCalls};
 use crate::{
-    direct::{Carried, Opener},
+    direct::{PipeByteCounts, StreamOpener},
     lane::{
-        Abandoned, Class, FEW_BYTES, HeldPermits, LANES, Lane, credited,
+        AbandonedStage, Class, FEW_BYTES, HeldPermits, LANES, MultiplexedLane, credited,
         framed::{FrameReader, FrameWriter, StreamError},
         lane_for, passes_bulk,
     },
@@ -77,7 +77,7 @@ pub struct Permit {
 /// An open connection. Dropping the last handle closes it.
 pub struct Connection {
     quic: quinn::Connection,
-    opener: Opener,
+    opener: StreamOpener,
     welcome: Welcome,
     introduction: Option<Introduction>,
     identity: Identity,
@@ -85,7 +85,7 @@ pub struct Connection {
     own_certificate: CertificateDer<'static>,
     /// The identity in that certificate.
     own_identity: Identity,
-    lanes: [Arc<Lane>; LANES.len()],
+    lanes: [Arc<MultiplexedLane>; LANES.len()],
     /// Payload bytes that the peer still accepts. Together with `spare` they are at most `limit`.
     credit: Arc<Semaphore>,
     /// The part of the credit that is kept for small writes beside a bulk load.
@@ -103,7 +103,7 @@ pub struct Connection {
     /// Slots for dedicated streams whose answers have no end.
     endless: Arc<Semaphore>,
     /// The endless answers that share a stream.
-    calls: Arc<Calls>,
+    calls: Arc<StreamingCalls>,
     /// Total number of request slots, of stream slots, and of slots for endless streams.
     slots: (usize, usize, usize),
     state: Arc<ConnectionState>,
@@ -111,7 +111,7 @@ pub struct Connection {
 }
 
 /// The facts about the peer that the handshake has established.
-struct Greeting {
+struct HandshakeOutcome {
     /// The peer's answer to `Hello`.
     welcome: Welcome,
     /// The introduction that followed the `Welcome`, if the peer sent one.
@@ -136,7 +136,7 @@ struct ConnectionState {
     /// Cancelled when the CA of the peer's certificate is no longer trusted.
     outdated: CancellationToken,
     /// The traffic of a direct connection, which QUIC does not see.
-    carried: Carried,
+    byte_counts: PipeByteCounts,
 }
 
 impl ConnectionState {
@@ -151,7 +151,7 @@ impl ConnectionState {
     fn give_up(
         &self,
         quic: &quinn::Connection,
-        lanes: &[Arc<Lane>],
+        lanes: &[Arc<MultiplexedLane>],
         why: Lost,
         code: Close,
         reason: &str,
@@ -167,15 +167,15 @@ impl ConnectionState {
 impl Connection {
     /// Takes over a connection whose `Welcome` has arrived, with a stream for each lane.
     fn start(
-        opener: Opener,
-        greeting: Greeting,
+        opener: StreamOpener,
+        handshake: HandshakeOutcome,
         lanes: Vec<(FrameWriter, FrameReader)>,
-        tls: watch::Receiver<Arc<Tls>>,
+        tls: watch::Receiver<Arc<DialerTls>>,
         own_certificate: CertificateDer<'static>,
         own_identity: Identity,
         dialer: &Dialer,
     ) -> Arc<Self> {
-        let Greeting { welcome, introduction, identity } = greeting;
+        let HandshakeOutcome { welcome, introduction, identity } = handshake;
         let config = dialer.config();
         let tasks = dialer.tasks();
 
@@ -189,7 +189,7 @@ impl Connection {
 
         let dedicated = (config.max_streams() as usize).saturating_sub(LANES.len()).max(1);
         let streams = Arc::new(Semaphore::new(dedicated));
-        let calls = Calls::new(welcome.minor, requests, &streams, tasks);
+        let calls = StreamingCalls::new(welcome.minor, requests, &streams, tasks);
         // An earlier peer has no streams to spare, so endless answers get only a few of those for
         // requests.
         let endless =
@@ -197,7 +197,8 @@ impl Connection {
         let slots = (requests, dedicated, endless);
         let query_streams = (dedicated * 3 / 4).max(1);
 
-        let state = ConnectionState { carried: opener.carried.clone(), ..Default::default() };
+        let state =
+            ConnectionState { byte_counts: opener.byte_counts.clone(), ..Default::default() };
         let connection = Self {
             quic: opener.quic.clone(),
             opener,
@@ -206,7 +207,7 @@ impl Connection {
             identity,
             own_certificate,
             own_identity,
-            lanes: LANES.map(|_| Lane::new()),
+            lanes: LANES.map(|_| MultiplexedLane::new()),
             credit: Arc::new(Semaphore::new(limit - spare)),
             spare: Arc::new(Semaphore::new(spare)),
             limit,
@@ -337,8 +338,8 @@ impl Connection {
         NodeTraffic {
             node: self.node(),
             connection: self.stable_id(),
-            sent_bytes: stats.udp_tx.bytes + self.state.carried.sent(),
-            received_bytes: stats.udp_rx.bytes + self.state.carried.received(),
+            sent_bytes: stats.udp_tx.bytes + self.state.byte_counts.sent(),
+            received_bytes: stats.udp_rx.bytes + self.state.byte_counts.received(),
             lost_packets: stats.path.lost_packets,
             mtu: stats.path.current_mtu,
             rtt: self.rtt(),
@@ -533,10 +534,10 @@ impl Connection {
                 Ok(Ok(answer)) => answer,
                 Ok(Err(_)) => Err(RequestError::Lost(Lost::Local)),
                 Err(_) => match call.abandon() {
-                    Abandoned::Unsent => Err(RequestError::NotSent(NotSent::Deadline)),
-                    Abandoned::Sent => Err(RequestError::Deadline),
+                    AbandonedStage::Unsent => Err(RequestError::NotSent(NotSent::Deadline)),
+                    AbandonedStage::Sent => Err(RequestError::Deadline),
                     // The answer came in the same instant.
-                    Abandoned::Answered => {
+                    AbandonedStage::Answered => {
                         call.answer.try_recv().unwrap_or(Err(RequestError::Deadline))
                     }
                 },

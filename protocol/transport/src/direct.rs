@@ -29,7 +29,7 @@ use tokio::sync::mpsc;
 
 use self::{
     half::{RecvHalf, SendHalf},
-    pipe::{Pipe, PipeReader, PipeWriter},
+    pipe::{MemoryPipe, PipeReader, PipeWriter},
 };
 use crate::{
     config::TransportConfig,
@@ -41,14 +41,14 @@ const LABEL: &[u8] = b"EXPORTER-quorate-direct";
 /// Streams that may wait for the node to accept them.
 const BACKLOG: usize = 64;
 
-type Secret = [u8; 32];
+type DirectOfferSecret = [u8; 32];
 /// The pipes of a stream's requests and of its answers.
-type Pipes = (Arc<Pipe>, Arc<Pipe>);
-type Halves = (FrameWriter, FrameReader);
+type PipePair = (Arc<MemoryPipe>, Arc<MemoryPipe>);
+type StreamHalves = (FrameWriter, FrameReader);
 
 /// The diallers of one process that wait for `Welcome`.
 #[derive(Default)]
-pub struct Neighbours(Mutex<BTreeMap<Secret, mpsc::Receiver<Pipes>>>);
+pub struct Neighbours(Mutex<BTreeMap<DirectOfferSecret, mpsc::Receiver<PipePair>>>);
 
 impl fmt::Debug for Neighbours {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -56,26 +56,30 @@ impl fmt::Debug for Neighbours {
     }
 }
 
-fn secret(quic: &quinn::Connection) -> Option<Secret> {
+fn secret(quic: &quinn::Connection) -> Option<DirectOfferSecret> {
     let mut secret = [0; 32];
     quic.export_keying_material(&mut secret, LABEL, b"").ok()?;
     Some(secret)
 }
 
-fn halves(quic: &quinn::Connection, outgoing: Arc<Pipe>, incoming: Arc<Pipe>) -> Halves {
+fn halves(
+    quic: &quinn::Connection,
+    outgoing: Arc<MemoryPipe>,
+    incoming: Arc<MemoryPipe>,
+) -> StreamHalves {
     let writer = SendHalf::Pipe(PipeWriter::new(quic.clone(), outgoing));
     let reader = RecvHalf::Pipe(PipeReader::new(quic.clone(), incoming));
     (FrameWriter::over(writer), FrameReader::over(reader))
 }
 
 /// A dialler's offer of a direct connection. Dropping it withdraws the offer.
-pub(crate) struct Offer {
+pub(crate) struct DirectOffer {
     neighbours: Arc<Neighbours>,
-    secret: Secret,
-    streams: mpsc::Sender<Pipes>,
+    secret: DirectOfferSecret,
+    streams: mpsc::Sender<PipePair>,
 }
 
-impl Offer {
+impl DirectOffer {
     pub(crate) fn new(neighbours: Arc<Neighbours>, quic: &quinn::Connection) -> Option<Self> {
         let secret = secret(quic)?;
         let (streams, opened) = mpsc::channel(BACKLOG);
@@ -88,7 +92,7 @@ impl Offer {
     }
 }
 
-impl Drop for Offer {
+impl Drop for DirectOffer {
     fn drop(&mut self) {
         self.neighbours.0.locked().remove(&self.secret);
     }
@@ -96,12 +100,12 @@ impl Drop for Offer {
 
 /// The bytes that a dialler's pipes have carried.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Carried {
+pub(crate) struct PipeByteCounts {
     sent: Arc<AtomicU64>,
     received: Arc<AtomicU64>,
 }
 
-impl Carried {
+impl PipeByteCounts {
     pub(crate) fn sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
@@ -113,23 +117,28 @@ impl Carried {
 
 /// Opens the streams of a dialler.
 #[derive(Clone)]
-pub(crate) struct Opener {
+pub(crate) struct StreamOpener {
     pub(crate) quic: quinn::Connection,
-    pub(crate) carried: Carried,
+    pub(crate) byte_counts: PipeByteCounts,
     /// Leads to the [`Acceptor`] of a direct connection.
-    direct: Option<mpsc::Sender<Pipes>>,
+    direct: Option<mpsc::Sender<PipePair>>,
     window: usize,
 }
 
-impl Opener {
+impl StreamOpener {
     /// The opener of a connection whose `Welcome` has arrived.
     pub(crate) fn new(
         quic: quinn::Connection,
-        offer: Option<Offer>,
+        offer: Option<DirectOffer>,
         config: &TransportConfig,
     ) -> Self {
-        let direct = offer.filter(Offer::is_accepted).map(|offer| offer.streams.clone());
-        Self { quic, carried: Carried::default(), direct, window: config.window_of_stream() }
+        let direct = offer.filter(DirectOffer::is_accepted).map(|offer| offer.streams.clone());
+        Self {
+            quic,
+            byte_counts: PipeByteCounts::default(),
+            direct,
+            window: config.window_of_stream(),
+        }
     }
 
     pub(crate) const fn is_direct(&self) -> bool {
@@ -137,7 +146,7 @@ impl Opener {
     }
 
     /// Opens a stream. This method is cancel safe.
-    pub(crate) async fn open(&self) -> Result<Halves, ConnectionError> {
+    pub(crate) async fn open(&self) -> Result<StreamHalves, ConnectionError> {
         let Some(direct) = &self.direct else {
             let (send, recv) = self.quic.open_bi().await?;
             return Ok((FrameWriter::new(send), FrameReader::new(recv)));
@@ -145,8 +154,8 @@ impl Opener {
         if let Some(error) = self.quic.close_reason() {
             return Err(error);
         }
-        let requests = Pipe::new(self.window, Arc::clone(&self.carried.sent));
-        let answers = Pipe::new(self.window, Arc::clone(&self.carried.received));
+        let requests = MemoryPipe::new(self.window, Arc::clone(&self.byte_counts.sent));
+        let answers = MemoryPipe::new(self.window, Arc::clone(&self.byte_counts.received));
         tokio::select! {
             biased;
             // This fails only if the session has ended, and the close of the connection then says
@@ -162,7 +171,7 @@ impl Opener {
 #[derive(Debug)]
 pub struct Acceptor {
     quic: quinn::Connection,
-    direct: Option<mpsc::Receiver<Pipes>>,
+    direct: Option<mpsc::Receiver<PipePair>>,
 }
 
 impl Acceptor {

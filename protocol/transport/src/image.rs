@@ -43,9 +43,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The requests that are on their way, oldest first.
 #[derive(Default)]
-struct Window(VecDeque<AbortOnDropHandle<Result<Bytes, RequestError>>>);
+struct TransferWindow(VecDeque<AbortOnDropHandle<Result<Bytes, RequestError>>>);
 
-impl Window {
+impl TransferWindow {
     fn is_full(&self) -> bool {
         self.0.len() >= PIECES_IN_FLIGHT
     }
@@ -102,7 +102,7 @@ pub struct Download {
     /// The bytes that were asked for, and those that were handed to the caller.
     asked: u64,
     received: u64,
-    window: Window,
+    window: TransferWindow,
     hasher: Box<Xxh3Default>,
 }
 
@@ -126,7 +126,7 @@ impl Download {
         let (answer, payload) =
             exchange_patiently(&connection, &request, Bytes::new(), VERIFY_TIMEOUT).await?;
         let format = payload.first_chunk().copied().map_or(1, u32::from_le_bytes);
-        let window = Window::default();
+        let window = TransferWindow::default();
         let hasher = Box::new(Xxh3Default::new());
         let begin = |image| Self {
             connection,
@@ -191,7 +191,7 @@ pub struct Upload {
     shard: ShardId,
     upload: u64,
     sent: u64,
-    window: Window,
+    window: TransferWindow,
     hasher: Box<Xxh3Default>,
 }
 
@@ -211,7 +211,7 @@ impl Upload {
         let request = BeginUpload { shard, meta_index, bytes };
         let (answer, _) =
             exchange_patiently(&connection, &request, Bytes::new(), PIECE_TIMEOUT).await?;
-        let window = Window::default();
+        let window = TransferWindow::default();
         let hasher = Box::new(Xxh3Default::new());
         Ok(answer.upload.map(|upload| Self { connection, shard, upload, sent: 0, window, hasher }))
     }

@@ -26,8 +26,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 
 use crate::connection::{Lost, RequestError};
 use framed::{FrameReader, FrameWriter, StreamError};
-pub(crate) use table::Abandoned;
-use table::Table;
+pub(crate) use table::AbandonedStage;
+use table::LaneRequestTable;
 
 /// A write of at most this many bytes is small.
 const SMALL_BYTES: usize = 4 << 10;
@@ -44,9 +44,9 @@ pub(crate) const FEW_BYTES: usize = 128 << 10;
 
 /// Whether a write of this size may pass a bulk load. The order of writes on the wire does not
 /// matter, because their versions decide between them.
-pub(crate) fn passes_bulk(lanes: &[Arc<Lane>; LANES.len()], bytes: usize) -> bool {
+pub(crate) fn passes_bulk(lanes: &[Arc<MultiplexedLane>; LANES.len()], bytes: usize) -> bool {
     let [control, write, _] = lanes;
-    let load = |lane: &Lane| lane.with(|table| (table.open(), table.open_bytes()));
+    let load = |lane: &MultiplexedLane| lane.with(|table| (table.open(), table.open_bytes()));
     let is_small_beside_bulk = || {
         let (requests, bulk) = load(write);
         bulk > BULK_BYTES && bytes <= SMALL_BYTES.max(bulk / requests.max(1) / BULK_RATIO)
@@ -60,7 +60,11 @@ pub(crate) fn passes_bulk(lanes: &[Arc<Lane>; LANES.len()], bytes: usize) -> boo
 
 /// The lane for a request of this class and size. A small write passes a bulk load on the control
 /// lane.
-pub(crate) fn lane_for(lanes: &[Arc<Lane>; LANES.len()], class: Class, bytes: usize) -> &Arc<Lane> {
+pub(crate) fn lane_for(
+    lanes: &[Arc<MultiplexedLane>; LANES.len()],
+    class: Class,
+    bytes: usize,
+) -> &Arc<MultiplexedLane> {
     let [control, write, drain] = lanes;
     match class {
         Class::Control | Class::Read => control,
@@ -88,17 +92,17 @@ pub(crate) struct HeldPermits {
 
 /// One lane; shared by its callers and its two tasks.
 #[derive(Debug)]
-pub(crate) struct Lane {
-    table: Mutex<Table>,
+pub(crate) struct MultiplexedLane {
+    table: Mutex<LaneRequestTable>,
     wake: Notify,
 }
 
-impl Lane {
+impl MultiplexedLane {
     pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self { table: Mutex::new(Table::default()), wake: Notify::new() })
+        Arc::new(Self { table: Mutex::new(LaneRequestTable::default()), wake: Notify::new() })
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut Table) -> T) -> T {
+    fn with<T>(&self, act: impl FnOnce(&mut LaneRequestTable) -> T) -> T {
         // The table stays valid if the lock is poisoned: only a failed allocation can panic under
         // it.
         act(&mut self.table.locked())
@@ -110,11 +114,11 @@ impl Lane {
         self: &Arc<Self>,
         frame: Frame,
         held: HeldPermits,
-    ) -> Result<Call, RequestError> {
+    ) -> Result<LaneCall, RequestError> {
         let (to, answer) = oneshot::channel();
         let id = self.with(|table| table.submit(frame, held, to))?;
         self.wake.notify_one();
-        Ok(Call { lane: Arc::clone(self), id, answer, open: true })
+        Ok(LaneCall { lane: Arc::clone(self), id, answer, open: true })
     }
 
     /// Number of unanswered requests.
@@ -183,30 +187,30 @@ async fn after_others<T>(write: impl Future<Output = T>) -> T {
 /// An open request. Dropping it abandons the request: a sent request is cancelled, and a queued
 /// request is never sent.
 #[derive(Debug)]
-pub(crate) struct Call {
-    lane: Arc<Lane>,
+pub(crate) struct LaneCall {
+    lane: Arc<MultiplexedLane>,
     id: u64,
     /// Receives the answer.
     pub(crate) answer: oneshot::Receiver<Result<Frame, RequestError>>,
     open: bool,
 }
 
-impl Call {
+impl LaneCall {
     /// Abandons the request and reports whether it had been sent.
-    pub(crate) fn abandon(&mut self) -> Abandoned {
+    pub(crate) fn abandon(&mut self) -> AbandonedStage {
         if !self.open {
-            return Abandoned::Answered;
+            return AbandonedStage::Answered;
         }
         self.open = false;
         let abandoned = self.lane.with(|table| table.abandon(self.id));
-        if matches!(abandoned, Abandoned::Sent) {
+        if matches!(abandoned, AbandonedStage::Sent) {
             self.lane.wake.notify_one();
         }
         abandoned
     }
 }
 
-impl Drop for Call {
+impl Drop for LaneCall {
     fn drop(&mut self) {
         self.abandon();
     }

@@ -25,7 +25,7 @@ use crate::env::Clock;
 /// The shortest pause that can be distinguished from ordinary scheduling delays.
 const MIN_DETECTABLE_PAUSE: Duration = Duration::from_millis(100);
 
-pub(crate) struct Pauses {
+pub(crate) struct ProcessPauseDetector {
     clock: Arc<dyn Clock>,
     /// A gap between ticks that is longer than this counts as a pause.
     limit: Duration,
@@ -36,7 +36,7 @@ pub(crate) struct Pauses {
     resumed: watch::Sender<Option<Instant>>,
 }
 
-impl Pauses {
+impl ProcessPauseDetector {
     pub(crate) fn new(clock: Arc<dyn Clock>, limit: Duration) -> Self {
         let seen = Mutex::new((Instant::now(), clock.suspended_ns()));
         Self {

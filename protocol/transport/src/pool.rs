@@ -37,8 +37,8 @@ pub use breaker::Trust;
 pub use peer::{DownReason, PeerHandle, PeerState};
 pub use permit::Pass;
 pub use probe::probe;
-use seeds::Seeds;
-use worker::Worker;
+use seeds::SeedDiscovery;
+use worker::ReconnectTask;
 
 /// Time for the last close frames to leave this process.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(2);
@@ -46,18 +46,18 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(2);
 /// The connections of a process.
 pub struct Pool {
     dialer: Arc<Dialer>,
-    peers: Arc<Mutex<Peers>>,
+    peers: Arc<Mutex<PeerTable>>,
     /// Counts state changes of all peers, so that one receiver can watch them all.
     changes: watch::Sender<u64>,
     stop: CancellationToken,
 }
 
 #[derive(Default)]
-struct Peers {
+struct PeerTable {
     by_id: BTreeMap<NodeId, PeerHandle>,
     /// The seeds that are being dialled.
     seeds: BTreeMap<String, PeerHandle>,
-    seeded: Seeds,
+    discovery: SeedDiscovery,
 }
 
 /// A node that a pool shall keep a connection to.
@@ -110,14 +110,14 @@ impl Pool {
         &self.dialer
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut Peers) -> T) -> T {
+    fn with<T>(&self, act: impl FnOnce(&mut PeerTable) -> T) -> T {
         act(&mut self.peers.locked())
     }
 
     fn spawn(&self, peer: Member, first: Option<Arc<Connection>>) -> PeerHandle {
         let stop = self.stop.child_token();
         let dialer = Arc::clone(&self.dialer);
-        Worker::spawn(dialer, peer, first, self.changes.clone(), stop)
+        ReconnectTask::spawn(dialer, peer, first, self.changes.clone(), stop)
     }
 
     /// Keeps connections to these addresses (`HOST:PORT`) until [`Self::update`] lists the
@@ -129,7 +129,7 @@ impl Pool {
         }
         self.with(|peers| {
             for addr in addresses {
-                peers.seeded.known.insert(addr.clone());
+                peers.discovery.known.insert(addr.clone());
                 peers
                     .seeds
                     .entry(addr)
@@ -142,8 +142,8 @@ impl Pool {
     /// its known addresses.
     pub fn further<I: IntoIterator<Item = String>>(&self, addresses: I) {
         self.with(|peers| {
-            peers.seeded.eager = true;
-            peers.seeded.known.extend(addresses);
+            peers.discovery.eager = true;
+            peers.discovery.known.extend(addresses);
         });
     }
 
@@ -166,7 +166,7 @@ impl Pool {
             if !nodes.is_empty() && peers.by_id.is_empty() {
                 gone.extend(std::mem::take(&mut peers.seeds).into_values());
             }
-            if !nodes.is_empty() && !std::mem::replace(&mut peers.seeded.is_searching, true) {
+            if !nodes.is_empty() && !std::mem::replace(&mut peers.discovery.is_searching, true) {
                 let dialer = Arc::clone(&self.dialer);
                 let stop = self.stop.clone();
                 let all = Arc::clone(&self.peers);
@@ -246,18 +246,18 @@ impl Pool {
     /// missing peer only about once a minute after five minutes without a call. The next call has
     /// it dialled at once; see [`Self::awake`].
     pub fn wake(&self) {
-        self.dialer.rest.wake();
+        self.dialer.idle_backoff.wake();
     }
 
     /// After [`Self::wake`], waits until every peer that was dialled seldom counts as connecting.
     pub async fn awake(&self) {
-        if !self.dialer.rest.has_rested() {
+        if !self.dialer.idle_backoff.has_rested() {
             return;
         }
         for PeerHandle(peer) in self.peers().into_iter().chain(self.seeds()) {
             let mut is_resting = peer.is_resting.subscribe();
             // A worker ends its rest when it stops, too.
-            let _ = is_resting.wait_for(|rests| !rests || self.dialer.rest.is_idle()).await;
+            let _ = is_resting.wait_for(|rests| !rests || self.dialer.idle_backoff.is_idle()).await;
         }
     }
 
@@ -267,7 +267,7 @@ impl Pool {
     /// caused.
     pub async fn redialled(&self) {
         let resumed = self.dialer.resumed();
-        if resumed.is_none() && !self.dialer.rest.has_rested() {
+        if resumed.is_none() && !self.dialer.idle_backoff.has_rested() {
             return;
         }
         let peers = self.peers();
@@ -309,7 +309,7 @@ impl Pool {
     pub async fn shutdown(&self) {
         self.stop.cancel();
         self.dialer.shutdown().await;
-        self.with(|peers| *peers = Peers::default());
+        self.with(|peers| *peers = PeerTable::default());
     }
 
     /// As [`Self::shutdown`], and closes the endpoint, for processes that own it and do not listen

@@ -1,9 +1,9 @@
 //! Makes an idle client dial unreachable peers rarely, because dials are costly on a metered link.
 //! The additional delay between two dials is called a *rest*.
 //!
-//! Invariants: no worker rests before the first call of [`Rest::wake`], and every such call ends
-//! all rests. A peer whose rest has ended counts as connecting, so a request waits for its dial as
-//! it does in a new client.
+//! Invariants: no worker rests before the first call of [`IdleDialBackoff::wake`], and every such
+//! call ends all rests. A peer whose rest has ended counts as connecting, so a request waits for
+//! its dial as it does in a new client.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -18,7 +18,7 @@ pub(crate) const IDLE_THRESHOLD: Duration = Duration::from_secs(300);
 pub(crate) const EXTRA_DIAL_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-pub(crate) struct Rest {
+pub(crate) struct IdleDialBackoff {
     /// When the last call began. Only a call that ends an idle time notifies.
     last_call: watch::Sender<Option<Instant>>,
     has_rested: AtomicBool,
@@ -28,7 +28,7 @@ fn is_idle(last_call: Option<Instant>) -> bool {
     last_call.is_some_and(|at| at.elapsed() >= IDLE_THRESHOLD)
 }
 
-impl Rest {
+impl IdleDialBackoff {
     /// Records a call.
     pub(crate) fn wake(&self) {
         self.last_call.send_if_modified(|last| is_idle(last.replace(Instant::now())));

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, env, fmt, net::SocketAddr, str::FromStr, sync::
 #[doc(hidden)]
 pub const VARIABLE: &str = "QUORATE_TRANSLATE";
 
-type Function = dyn Fn(&str) -> Option<String> + Send + Sync;
+type TranslateAddressFn = dyn Fn(&str) -> Option<String> + Send + Sync;
 
 /// Tells a client where to dial a node that it cannot reach at its advertised address. The default
 /// translates nothing.
@@ -29,7 +29,7 @@ type Function = dyn Fn(&str) -> Option<String> + Send + Sync;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Default)]
-pub struct Translation(Option<Arc<Function>>);
+pub struct Translation(Option<Arc<TranslateAddressFn>>);
 
 /// Why a table of addresses cannot be used.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]

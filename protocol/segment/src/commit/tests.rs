@@ -43,7 +43,7 @@ async fn waiting_items_share_a_group_and_the_queue_is_bounded_in_bytes() {
             tokio::spawn(async move { committer.submit(item, PERMIT_BYTES).await })
         })
         .collect();
-    let Way::Thread(front) = &committer.way else { unreachable!() };
+    let CommitMode::Thread(front) = &committer.mode else { unreachable!() };
     while front.room.available_permits() > 0 {
         tokio::task::yield_now().await;
     }

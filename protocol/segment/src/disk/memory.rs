@@ -39,13 +39,13 @@ const SECTOR: usize = 512;
 
 /// Chooses at random which unsynced changes survive a power cut. The random generator is
 /// SplitMix64.
-struct Dice {
+struct PowerCutRng {
     state: u64,
     /// The probability that an unsynced sector survives, in eighths.
     eighths: u64,
 }
 
-impl Dice {
+impl PowerCutRng {
     fn new(seed: u64) -> Self {
         let mut dice = Self { state: seed, eighths: 0 };
         dice.eighths = 1 + dice.next() % 7;
@@ -64,21 +64,21 @@ impl Dice {
     }
 
     /// Returns the content of a file after the power cut.
-    fn cut(&mut self, content: &Content) -> Vec<u8> {
+    fn cut(&mut self, content: &MemoryFileContent) -> Vec<u8> {
         let mut image = content.synced.clone();
         let mut cached = content.synced.clone();
         for (_, change) in &content.pending {
             change.apply(&mut cached);
             match change {
-                Change::Length(_) if self.keeps() => change.apply(&mut image),
-                Change::Length(_) => {}
-                Change::Write(offset, bytes) => {
+                UnsyncedChange::Length(_) if self.keeps() => change.apply(&mut image),
+                UnsyncedChange::Length(_) => {}
+                UnsyncedChange::Write(offset, bytes) => {
                     let from = *offset as usize;
                     let to = *offset as usize + bytes.len();
                     for at in (from / SECTOR * SECTOR..to).step_by(SECTOR).filter(|_| self.keeps())
                     {
                         let sector = cached.iter().skip(at).take(SECTOR).copied().collect();
-                        Change::Write(at as u64, sector).apply(&mut image);
+                        UnsyncedChange::Write(at as u64, sector).apply(&mut image);
                     }
                 }
             }
@@ -90,12 +90,12 @@ impl Dice {
 /// A simulated disk that keeps its files in memory. Clones share the same files.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk {
-    tree: Arc<Mutex<Tree>>,
+    tree: Arc<Mutex<MemoryFileTree>>,
     clock: Arc<AtomicU64>,
 }
 
 #[derive(Debug, Default)]
-struct Tree {
+struct MemoryFileTree {
     directories: BTreeSet<PathBuf>,
     live: BTreeMap<PathBuf, Arc<MemoryFile>>,
     synced: BTreeMap<PathBuf, Arc<MemoryFile>>,
@@ -103,24 +103,24 @@ struct Tree {
 
 #[derive(Debug)]
 struct MemoryFile {
-    content: Mutex<Content>,
+    content: Mutex<MemoryFileContent>,
     clock: Arc<AtomicU64>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Content {
+struct MemoryFileContent {
     live: Vec<u8>,
     synced: Vec<u8>,
-    pending: Vec<(u64, Change)>,
+    pending: Vec<(u64, UnsyncedChange)>,
 }
 
 #[derive(Clone, Debug)]
-enum Change {
+enum UnsyncedChange {
     Write(u64, Vec<u8>),
     Length(u64),
 }
 
-impl Change {
+impl UnsyncedChange {
     fn size(&self) -> usize {
         match self {
             Self::Write(_, bytes) => bytes.len(),
@@ -168,11 +168,12 @@ impl MemoryDisk {
     pub fn crash(&self, keep: Keep) -> Self {
         let after = Self::new();
         let tree = self.tree.locked();
-        let mut dice = if let Keep::Sectors(seed) = keep { Some(Dice::new(seed)) } else { None };
-        let has_names = dice.as_mut().map_or(keep != Keep::Synced, Dice::keeps);
+        let mut dice =
+            if let Keep::Sectors(seed) = keep { Some(PowerCutRng::new(seed)) } else { None };
+        let has_names = dice.as_mut().map_or(keep != Keep::Synced, PowerCutRng::keeps);
         let names = if has_names { &tree.live } else { &tree.synced };
 
-        let mut pending: Vec<(u64, PathBuf, Change)> = Vec::new();
+        let mut pending: Vec<(u64, PathBuf, UnsyncedChange)> = Vec::new();
         let mut images = BTreeMap::new();
         for (path, file) in names {
             let content = file.content.locked();
@@ -209,7 +210,8 @@ impl MemoryDisk {
             let mut fresh = after.tree.locked();
             fresh.directories.clone_from(&tree.directories);
             for (path, image) in images {
-                let content = Content { live: image.clone(), synced: image, pending: Vec::new() };
+                let content =
+                    MemoryFileContent { live: image.clone(), synced: image, pending: Vec::new() };
                 let file =
                     MemoryFile { content: Mutex::new(content), clock: Arc::clone(&after.clock) };
                 fresh.live.insert(path, Arc::new(file));
@@ -233,7 +235,8 @@ impl MemoryDisk {
             let mut fresh = after.tree.locked();
             fresh.directories.clone_from(&tree.directories);
             let copy = |file: &Arc<MemoryFile>| {
-                let content = Content { pending: Vec::new(), ..file.content.locked().clone() };
+                let content =
+                    MemoryFileContent { pending: Vec::new(), ..file.content.locked().clone() };
                 Arc::new(MemoryFile {
                     content: Mutex::new(content),
                     clock: Arc::clone(&after.clock),
@@ -262,7 +265,7 @@ impl MemoryDisk {
     /// Replaces the content of a file, as if it were written and synced. Tests use this to damage a
     /// file.
     pub fn replace(&self, path: &Path, bytes: Vec<u8>) {
-        let content = Content { live: bytes.clone(), synced: bytes, pending: Vec::new() };
+        let content = MemoryFileContent { live: bytes.clone(), synced: bytes, pending: Vec::new() };
         let file = MemoryFile { content: Mutex::new(content), clock: Arc::clone(&self.clock) };
         let file = Arc::new(file);
         let mut tree = self.tree.locked();
@@ -339,7 +342,7 @@ impl Disk for MemoryDisk {
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         let mut tree = self.tree.locked();
-        let Tree { live, synced, .. } = &mut *tree;
+        let MemoryFileTree { live, synced, .. } = &mut *tree;
         synced.retain(|child, _| child.parent() != Some(path));
         let inside = live.iter().filter(|(child, _)| child.parent() == Some(path));
         synced.extend(inside.map(|(child, file)| (child.clone(), Arc::clone(file))));
@@ -352,7 +355,7 @@ impl Disk for MemoryDisk {
 }
 
 impl MemoryFile {
-    fn change(&self, change: Change) {
+    fn change(&self, change: UnsyncedChange) {
         let mut content = self.content.locked();
         change.apply(&mut content.live);
         content.pending.push((self.clock.fetch_add(1, Ordering::Relaxed), change));
@@ -361,7 +364,7 @@ impl MemoryFile {
 
 impl DiskFile for MemoryFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.change(Change::Write(offset, bytes.to_vec()));
+        self.change(UnsyncedChange::Write(offset, bytes.to_vec()));
         Ok(())
     }
 
@@ -378,7 +381,7 @@ impl DiskFile for MemoryFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut content = self.content.locked();
-        let Content { synced, pending, .. } = &mut *content;
+        let MemoryFileContent { synced, pending, .. } = &mut *content;
         pending.drain(..).for_each(|(_, change)| change.apply(synced));
         Ok(())
     }
@@ -388,7 +391,7 @@ impl DiskFile for MemoryFile {
     }
 
     fn set_length(&self, length: u64) -> io::Result<()> {
-        self.change(Change::Length(length));
+        self.change(UnsyncedChange::Length(length));
         Ok(())
     }
 

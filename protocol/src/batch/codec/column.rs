@@ -30,7 +30,7 @@ const PACKED: u8 = 1;
 const SCALED: u8 = 2;
 
 /// The header of a column, which is encoded before its values.
-pub(crate) struct Head<'a> {
+pub(crate) struct ColumnHeader<'a> {
     pub(crate) field: FieldId,
     pub(crate) name: &'a [u8],
     pub(crate) present: &'a Presence,
@@ -38,12 +38,17 @@ pub(crate) struct Head<'a> {
 
 /// Buffers that are reused from column to column.
 #[derive(Default)]
-pub(crate) struct Scratch {
+pub(crate) struct ColumnScratch {
     integers: Vec<i64>,
 }
 
 /// Appends a column; `values` has the present values only.
-pub(crate) fn encode(out: &mut Vec<u8>, head: &Head<'_>, values: &Values, scratch: &mut Scratch) {
+pub(crate) fn encode(
+    out: &mut Vec<u8>,
+    head: &ColumnHeader<'_>,
+    values: &Values,
+    scratch: &mut ColumnScratch,
+) {
     out.extend_from_slice(&head.field.0.to_le_bytes());
     put_bytes(out, head.name);
     out.push(values.kind() as u8);
@@ -120,7 +125,7 @@ fn encode_integers(out: &mut Vec<u8>, values: &[i64]) {
 
 /// A column whose header has been read, but not yet its values.
 #[derive(Debug)]
-pub(crate) struct Opened<'a> {
+pub(crate) struct OpenedColumn<'a> {
     pub(crate) field: FieldId,
     pub(crate) name: &'a [u8],
     pub(crate) kind: FieldType,
@@ -144,14 +149,14 @@ pub(crate) fn head<'a>(
 }
 
 /// Reads the header of a column with `rows` rows, and stops before its values.
-fn open<'a>(reader: &mut Reader<'a>, rows: usize) -> Result<Opened<'a>, DecodeError> {
+fn open<'a>(reader: &mut Reader<'a>, rows: usize) -> Result<OpenedColumn<'a>, DecodeError> {
     let (field, name, kind) = head(reader)?;
     let present = decode_presence(reader, rows)?;
     let count = present.count();
     if count == 0 {
         return Err(DecodeError::Invalid("a column has no values"));
     }
-    Ok(Opened { field, name, kind, present, count })
+    Ok(OpenedColumn { field, name, kind, present, count })
 }
 
 /// Reads only which rows have a value, for a column with `rows` rows.
@@ -166,7 +171,7 @@ pub(crate) fn decode(
     rows: usize,
     string: &dyn Fn(&[u8]) -> Bytes,
 ) -> Result<Column, DecodeError> {
-    let Opened { field, name, kind, present, count } = open(reader, rows)?;
+    let OpenedColumn { field, name, kind, present, count } = open(reader, rows)?;
     let name = string(name);
     let values = decode_values(reader, kind, count, string)?;
     let values = if present.is_all() { values } else { spread(values, &present) };
@@ -187,7 +192,7 @@ pub(crate) fn decode_rows(
         return Err(DecodeError::Truncated);
     }
 
-    let Opened { field, name, kind, present, .. } = open(reader, rows)?;
+    let OpenedColumn { field, name, kind, present, .. } = open(reader, rows)?;
     let mut column = Column::new(field, string(name), kind);
     if !present.is_all() || matches!(kind, FieldType::Boolean | FieldType::String) {
         let all = decode(&mut start, rows, string)?;
@@ -225,14 +230,17 @@ pub(crate) fn decode_rows(
 /// Skips a column like [`check`], but without checking that its floats are finite. Returns the id
 /// of the field.
 pub(crate) fn pass(reader: &mut Reader<'_>, rows: usize) -> Result<FieldId, DecodeError> {
-    let Opened { field, kind, count, .. } = open(reader, rows)?;
+    let OpenedColumn { field, kind, count, .. } = open(reader, rows)?;
     let is_raw = kind == FieldType::Float && reader.rest().first() == Some(&RAW);
     check_values(reader, if is_raw { FieldType::Integer } else { kind }, count)?;
     Ok(field)
 }
 
 /// Checks a column with `rows` rows against every rule of [`decode`], without keeping its values.
-pub(crate) fn check<'a>(reader: &mut Reader<'a>, rows: usize) -> Result<Opened<'a>, DecodeError> {
+pub(crate) fn check<'a>(
+    reader: &mut Reader<'a>,
+    rows: usize,
+) -> Result<OpenedColumn<'a>, DecodeError> {
     let opened = open(reader, rows)?;
     check_values(reader, opened.kind, opened.count)?;
     Ok(opened)

@@ -52,12 +52,12 @@ fn encode_chunk(out: &mut Vec<u8>, chunk: &[i64], last: i64) {
 /// A frame of reference: the smallest of some numbers, and the bits needed for the largest offset
 /// from it.
 #[derive(Clone, Copy)]
-struct Frame {
+struct FrameOfReference {
     base: i64,
     width: u8,
 }
 
-impl Frame {
+impl FrameOfReference {
     /// Whether a delta chunk with this frame is shorter than a plain chunk with the frame `plain`.
     /// A delta chunk needs a second base of about two bytes.
     fn is_shorter(self, plain: Self, count: usize) -> bool {
@@ -78,7 +78,7 @@ impl Frame {
     }
 }
 
-fn frame(numbers: &[i64]) -> Frame {
+fn frame(numbers: &[i64]) -> FrameOfReference {
     // Keep four independent minima and maxima, because a single pair would make each step wait for
     // the previous one.
     let mut least = [i64::MAX; 4];
@@ -95,16 +95,16 @@ fn frame(numbers: &[i64]) -> Frame {
         most[0] = most[0].max(number);
     }
     if numbers.is_empty() {
-        return Frame { base: 0, width: 0 };
+        return FrameOfReference { base: 0, width: 0 };
     }
     let least = least[0].min(least[1]).min(least[2]).min(least[3]);
     let most = most[0].max(most[1]).max(most[2]).max(most[3]);
     let width = 64 - most.wrapping_sub(least).cast_unsigned().leading_zeros();
-    Frame { base: least, width: width as u8 }
+    FrameOfReference { base: least, width: width as u8 }
 }
 
 /// Appends `number - base` in `width` bits each, least significant bit first, padded to a byte.
-fn pack(out: &mut Vec<u8>, numbers: &[i64], Frame { base, width }: Frame) {
+fn pack(out: &mut Vec<u8>, numbers: &[i64], FrameOfReference { base, width }: FrameOfReference) {
     if width == 0 {
         return;
     }
@@ -206,14 +206,14 @@ pub(crate) fn decode_into(
         } else if let Some(step) = step {
             out.push(first);
             let from = out.len();
-            unpack(out, bytes, len - 1, Frame { base: step, width });
+            unpack(out, bytes, len - 1, FrameOfReference { base: step, width });
             let mut number = first;
             for delta in &mut out[from..] {
                 number = number.wrapping_add(*delta);
                 *delta = number;
             }
         } else {
-            unpack(out, bytes, len, Frame { base: first, width });
+            unpack(out, bytes, len, FrameOfReference { base: first, width });
         }
 
         last = out.last().copied().unwrap_or(last);
@@ -262,7 +262,12 @@ fn bits<'a>(reader: &mut Reader<'a>, count: usize, width: u8) -> Result<&'a [u8]
     Ok(bytes)
 }
 
-fn unpack(out: &mut Vec<i64>, bytes: &[u8], count: usize, Frame { base, width }: Frame) {
+fn unpack(
+    out: &mut Vec<i64>,
+    bytes: &[u8],
+    count: usize,
+    FrameOfReference { base, width }: FrameOfReference,
+) {
     if width == 0 {
         return out.resize(out.len() + count, base);
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{
     EncodedBatch, SeriesTags,
     known::{KnownSeries, ShardSlot},
-    measurement::{self, Budget, Extent, Times, UNORDERED},
+    measurement::{self, DecodeBudget, DecodedTimes, MeasurementExtent, UNORDERED},
     tags,
 };
 use crate::{
@@ -94,26 +94,26 @@ impl EncodedBatch {
         home: Option<(&Home<'_>, Schema<'_>)>,
         known: &KnownSeries,
     ) -> Result<(), PartError> {
-        let mut buffers = Buffers::default();
+        let mut buffers = PartCheckBuffers::default();
         self.walk(|block, budget| measurement(block, budget, home, known, &mut buffers))
     }
 }
 
 /// Buffers that are reused for each measurement of a part.
 #[derive(Default)]
-struct Buffers<'a> {
-    tags: tags::Buffers<'a>,
-    times: Times,
+struct PartCheckBuffers<'a> {
+    tags: tags::TagBuffers<'a>,
+    times: DecodedTimes,
     presences: Vec<Presence>,
 }
 
 fn measurement<'a>(
     block: &'a [u8],
-    budget: &mut Budget,
+    budget: &mut DecodeBudget,
     home: Option<(&Home<'_>, Schema<'_>)>,
     known: &KnownSeries,
-    buffers: &mut Buffers<'a>,
-) -> Result<Extent<'a>, PartError> {
+    buffers: &mut PartCheckBuffers<'a>,
+) -> Result<MeasurementExtent<'a>, PartError> {
     let mut reader = Reader::new(block);
     let (name, series) = measurement::begin(&mut reader, budget)?;
     let place =
@@ -140,7 +140,7 @@ fn measurement<'a>(
     }
 
     buffers.times.read(&mut reader, series, budget)?;
-    let Buffers { times: Times { times, range, .. }, presences, .. } = buffers;
+    let PartCheckBuffers { times: DecodedTimes { times, range, .. }, presences, .. } = buffers;
     let registered = home.map(|(_, schema)| {
         let name = key::unescaped_measurement(name);
         (schema.measurement(&name), name)
@@ -163,7 +163,7 @@ fn measurement<'a>(
 
     column::check_no_empty_row(presences.iter(), times.len())?;
     reader.finish()?;
-    Ok(Extent { name, rows: times.len(), range: *range })
+    Ok(MeasurementExtent { name, rows: times.len(), range: *range })
 }
 
 /// Checks that every series belongs to this shard. Callers skip this for a group with one shard,
@@ -181,7 +181,7 @@ fn check_shard(tags: &SeriesTags<'_>, place: ShardSlot) -> Result<(), PartError>
 fn check_registered(
     name: &[u8],
     registered: Option<&Measurement>,
-    column: &column::Opened<'_>,
+    column: &column::OpenedColumn<'_>,
 ) -> Result<(), PartError> {
     let known = registered.and_then(|registered| registered.field(column.name));
     if known.is_some_and(|known| (known.id, known.kind) == (column.field, column.kind)) {

@@ -14,8 +14,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
     EncodedBatch, EncodedColumn, EncodedSeries,
-    known::Section,
-    measurement::{self, Budget, Times},
+    known::SeriesSection,
+    measurement::{self, DecodeBudget, DecodedTimes},
 };
 use crate::{
     batch::{
@@ -73,12 +73,12 @@ impl EncodedMeasurement {
     /// Fails if the block is malformed, or has bytes left over.
     pub fn new(block: Bytes) -> Result<Self, DecodeError> {
         let reader = &mut Reader::new(&block);
-        let budget = &mut Budget::new(MAX_ROWS);
+        let budget = &mut DecodeBudget::new(MAX_ROWS);
         let place = |reader: &Reader<'_>| block.len() - reader.remaining();
         let (_, series) = measurement::begin(reader, budget)?;
         let start = place(reader);
         measurement::tag_count(&mut reader.clone(), series, budget)?;
-        Section::pass(reader, series)?;
+        SeriesSection::pass(reader, series)?;
         let tags = start..place(reader);
         let rows = measurement::rows(reader, series, budget)?;
         packed::check(reader, rows)?;
@@ -128,8 +128,8 @@ impl EncodedMeasurement {
     /// The times break a rule of the format.
     pub fn times(&self) -> Result<(Vec<usize>, Vec<i64>), DecodeError> {
         let reader = &mut Reader::new(&self.block[self.tags.end..]);
-        let Times { counts, times, .. } =
-            Times::decode(reader, self.series, &mut Budget::new(self.rows))?;
+        let DecodedTimes { counts, times, .. } =
+            DecodedTimes::decode(reader, self.series, &mut DecodeBudget::new(self.rows))?;
         Ok((counts, times))
     }
 

@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::{
     SeriesTags,
-    known::Section,
-    measurement::{self, Budget},
+    known::SeriesSection,
+    measurement::{self, DecodeBudget},
 };
 use crate::batch::{DecodeError, codec::Reader};
 
@@ -28,7 +28,7 @@ pub struct SeriesList {
 }
 
 #[derive(Debug)]
-struct Remembered {
+struct CachedSeriesList {
     section: Box<[u8]>,
     list: SeriesList,
     /// The total length of the list's keys, in bytes.
@@ -43,7 +43,7 @@ pub struct DecodedKeys {
     headroom: usize,
     /// The cached lists, by the checksum of their encoded bytes. Entries are never evicted or
     /// replaced.
-    sections: HashMap<u32, Remembered>,
+    sections: HashMap<u32, CachedSeriesList>,
 }
 
 impl DecodedKeys {
@@ -61,10 +61,10 @@ impl DecodedKeys {
         reader: &mut Reader<'a>,
         name: &'a [u8],
         series: usize,
-        budget: &mut Budget,
+        budget: &mut DecodeBudget,
     ) -> Result<SeriesList, DecodeError> {
         let is_used = self.headroom > 0 || !self.sections.is_empty();
-        let section = is_used.then(|| Section::find(block, reader, series)).flatten();
+        let section = is_used.then(|| SeriesSection::find(block, reader, series)).flatten();
         if let Some(section) = &section
             && let Some(known) = self.sections.get(&section.sum)
             && *known.section == *section.bytes
@@ -83,8 +83,11 @@ impl DecodedKeys {
             if let Some(headroom) = self.headroom.checked_sub(bytes) {
                 self.headroom = headroom;
                 list.number = Some(self.sections.len());
-                let known =
-                    Remembered { section: section.bytes.into(), list: list.clone(), key_bytes };
+                let known = CachedSeriesList {
+                    section: section.bytes.into(),
+                    list: list.clone(),
+                    key_bytes,
+                };
                 self.sections.insert(section.sum, known);
             }
         }

@@ -16,7 +16,7 @@ use std::{
 use crate::batch::{
     DecodeError,
     codec::{Reader, packed},
-    misses::Misses,
+    misses::CacheMissStreak,
 };
 
 /// The minimum number of series for using the cache. Shorter lists are faster to check than to look
@@ -51,12 +51,12 @@ impl ShardSlot {
 
 /// The encoded name and tags of a measurement's series, with their checksum.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Section<'a> {
+pub(super) struct SeriesSection<'a> {
     pub(super) bytes: &'a [u8],
     pub(super) sum: u32,
 }
 
-impl<'a> Section<'a> {
+impl<'a> SeriesSection<'a> {
     /// Finds the section (the name and tags) at the start of the encoded measurement `block`.
     /// `reader` must be positioned at the tags. Returns `None` if the section has too few series to
     /// be worth caching, or is malformed.
@@ -89,15 +89,15 @@ impl<'a> Section<'a> {
 }
 
 #[derive(Clone, Debug)]
-struct Entry {
+struct ValidatedSection {
     bytes: Arc<[u8]>,
     /// The total length of the section's series keys, in bytes.
     key_bytes: usize,
 }
 
 #[derive(Debug, Default)]
-struct Entries {
-    by_sum: HashMap<(u32, ShardSlot), Entry>,
+struct ValidatedSections {
+    by_sum: HashMap<(u32, ShardSlot), ValidatedSection>,
     /// The keys of `by_sum` in no particular order, for choosing a random entry to evict.
     sums: Vec<(u32, ShardSlot)>,
     bytes: usize,
@@ -107,38 +107,38 @@ struct Entries {
 #[derive(Debug)]
 pub struct KnownSeries {
     headroom: usize,
-    entries: Mutex<Entries>,
-    misses: Misses<4096>,
+    entries: Mutex<ValidatedSections>,
+    misses: CacheMissStreak<4096>,
 }
 
 impl KnownSeries {
     /// Creates an empty cache of at most `headroom` bytes. With 0, nothing is cached.
     #[must_use]
     pub fn new(headroom: usize) -> Self {
-        Self { headroom, entries: Mutex::default(), misses: Misses::default() }
+        Self { headroom, entries: Mutex::default(), misses: CacheMissStreak::default() }
     }
 
     /// Returns the cache key for the encoded measurement `block`, which is its name and tags (see
-    /// [`Section::find`]). Returns `None` if the cache should be bypassed, because the measurement
-    /// has few series or recent lookups have kept missing.
+    /// [`SeriesSection::find`]). Returns `None` if the cache should be bypassed, because the
+    /// measurement has few series or recent lookups have kept missing.
     pub(super) fn section<'a>(
         &self,
         block: &'a [u8],
         reader: &Reader<'a>,
         series: usize,
-    ) -> Option<Section<'a>> {
+    ) -> Option<SeriesSection<'a>> {
         let is_tried = series >= MIN_CACHED_SERIES && self.misses.is_worth_trying();
-        is_tried.then(|| Section::find(block, reader, series))?
+        is_tried.then(|| SeriesSection::find(block, reader, series))?
     }
 
-    fn entries(&self) -> MutexGuard<'_, Entries> {
+    fn entries(&self) -> MutexGuard<'_, ValidatedSections> {
         // Poisoning can be ignored, because no code panics while it holds this lock.
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Looks up a section, which is an encoded list of series. On a hit, returns the total length
     /// of its series keys.
-    pub(super) fn find(&self, section: &Section<'_>, place: ShardSlot) -> Option<usize> {
+    pub(super) fn find(&self, section: &SeriesSection<'_>, place: ShardSlot) -> Option<usize> {
         let entry = self.entries().by_sum.get(&(section.sum, place)).cloned()?;
         (*entry.bytes == *section.bytes).then(|| self.misses.reset())?;
         Some(entry.key_bytes)
@@ -146,14 +146,14 @@ impl KnownSeries {
 
     /// Caches an encoded list of series that is valid, and whose series all belong to the shard at
     /// `place`.
-    pub(super) fn add(&self, section: &Section<'_>, place: ShardSlot, key_bytes: usize) {
+    pub(super) fn add(&self, section: &SeriesSection<'_>, place: ShardSlot, key_bytes: usize) {
         let size = section.bytes.len() + ENTRY_BYTES;
         // A single part must not take up the whole cache.
         if size > self.headroom / 4 {
             return;
         }
         let sum = (section.sum, place);
-        let entry = Entry { bytes: section.bytes.into(), key_bytes };
+        let entry = ValidatedSection { bytes: section.bytes.into(), key_bytes };
         let mut entries = self.entries();
         entries.bytes += size;
         match entries.by_sum.insert(sum, entry) {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use super::{
     DecodedKeys, EncodedBatch, Samples, SeriesList, SeriesTags,
-    known::Section,
-    measurement::{self, Budget, Extent, Times},
+    known::SeriesSection,
+    measurement::{self, DecodeBudget, DecodedTimes, MeasurementExtent},
 };
 use crate::{
     batch::{
@@ -59,7 +59,7 @@ impl<'a> EncodedSeries<'a> {
     /// The series break a rule of the format.
     pub fn decode(self) -> Result<SeriesTags<'a>, DecodeError> {
         let reader = &mut Reader::new(self.0);
-        let budget = &mut Budget::new(MAX_ROWS);
+        let budget = &mut DecodeBudget::new(MAX_ROWS);
         let (name, series) = measurement::begin(reader, budget)?;
         SeriesTags::decode(reader, name, series, budget)
     }
@@ -171,15 +171,15 @@ impl EncodedBatch {
     ) -> Result<(Vec<LazyMeasurement<EncodedSeries<'_>>>, Samples<'_>), DecodeError> {
         let mut measurements = Vec::new();
         let mut samples = Samples::default();
-        let mut times = Times::default();
+        let mut times = DecodedTimes::default();
         self.walk(|block, budget| {
             let mut reader = Reader::new(block);
             let (name, count) = measurement::begin(&mut reader, budget)?;
             measurement::tag_count(&mut reader.clone(), count, budget)?;
-            Section::pass(&mut reader, count)?;
+            SeriesSection::pass(&mut reader, count)?;
             let series = EncodedSeries(&block[..block.len() - reader.remaining()]);
             times.read(&mut reader, count, budget)?;
-            let extent = Extent { name, rows: times.times.len(), range: times.range };
+            let extent = MeasurementExtent { name, rows: times.times.len(), range: times.range };
             let columns = measurement::column_count(&mut reader, extent.rows, budget)?;
             if columns > 1 || extent.rows > most_rows || !samples.add(series, &times, &reader)? {
                 let times = std::mem::take(&mut times);
@@ -212,7 +212,7 @@ impl EncodedBatch {
         keys: &mut DecodedKeys,
     ) -> Result<Option<Outline>, DecodeError> {
         self.measurement_names()?;
-        let budget = &mut Budget::new(self.header.rows as usize);
+        let budget = &mut DecodeBudget::new(self.header.rows as usize);
         self.block(name).map(|block| Ok(read(&self.bytes, block, budget, keys)?.0)).transpose()
     }
 }
@@ -221,14 +221,14 @@ impl EncodedBatch {
 fn read<'a>(
     part: &Bytes,
     block: &'a [u8],
-    budget: &mut Budget,
+    budget: &mut DecodeBudget,
     keys: &mut DecodedKeys,
-) -> Result<(LazyMeasurement, Extent<'a>), DecodeError> {
+) -> Result<(LazyMeasurement, MeasurementExtent<'a>), DecodeError> {
     let mut reader = Reader::new(block);
     let (name, count) = measurement::begin(&mut reader, budget)?;
     let series = keys.read(block, &mut reader, name, count, budget)?;
-    let times = Times::decode(&mut reader, count, budget)?;
-    let extent = Extent { name, rows: times.times.len(), range: times.range };
+    let times = DecodedTimes::decode(&mut reader, count, budget)?;
+    let extent = MeasurementExtent { name, rows: times.times.len(), range: times.range };
     let columns = measurement::column_count(&mut reader, extent.rows, budget)?;
     Ok((read_columns(part, reader, columns, series, times)?, extent))
 }
@@ -239,7 +239,7 @@ fn read_columns<S>(
     mut reader: Reader<'_>,
     count: usize,
     series: S,
-    Times { counts, times, .. }: Times,
+    DecodedTimes { counts, times, .. }: DecodedTimes,
 ) -> Result<LazyMeasurement<S>, DecodeError> {
     let rows = times.len();
     let mut heads = Vec::with_capacity(count);

@@ -1,7 +1,7 @@
 //! Decodes one measurement of an encoded part: its name, series, times and columns.
 //!
 //! Invariant: every size is checked before memory is allocated for it. Rows and cells are limited
-//! by [`Budget`], keys by [`MAX_KEY_BYTES`], and everything else by the length of the input.
+//! by [`DecodeBudget`], keys by [`MAX_KEY_BYTES`], and everything else by the length of the input.
 
 use bytes::Bytes;
 
@@ -15,13 +15,13 @@ use crate::{
 };
 
 /// How many more rows, cells and key bytes the part may contain.
-pub(super) struct Budget {
+pub(super) struct DecodeBudget {
     rows: usize,
     cells: usize,
     key_bytes: usize,
 }
 
-impl Budget {
+impl DecodeBudget {
     /// Creates the budget for a part whose header declares `rows` rows.
     pub(super) const fn new(rows: usize) -> Self {
         Self { rows, cells: MAX_CELLS, key_bytes: MAX_KEY_BYTES }
@@ -40,7 +40,7 @@ fn spend(budget: &mut usize, amount: usize, what: &'static str) -> Result<(), De
 
 /// The name, row count and time range of one measurement, to be checked against the part's header.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Extent<'a> {
+pub(super) struct MeasurementExtent<'a> {
     /// Its name, escaped.
     pub(super) name: &'a [u8],
     pub(super) rows: usize,
@@ -52,16 +52,16 @@ pub(super) struct Extent<'a> {
 pub(super) fn decode<'a>(
     part: &Bytes,
     block: &'a [u8],
-    budget: &mut Budget,
+    budget: &mut DecodeBudget,
     known: &mut DecodedKeys,
-) -> Result<(ListedMeasurement, Extent<'a>), DecodeError> {
+) -> Result<(ListedMeasurement, MeasurementExtent<'a>), DecodeError> {
     let mut reader = Reader::new(block);
     let (escaped, series) = begin(&mut reader, budget)?;
     let keys = known.read(block, &mut reader, escaped, series, budget)?;
-    let Times { counts, times, range } = Times::decode(&mut reader, series, budget)?;
+    let DecodedTimes { counts, times, range } = DecodedTimes::decode(&mut reader, series, budget)?;
     let columns = columns(part, &mut reader, times.len(), budget)?;
     reader.finish()?;
-    let extent = Extent { name: escaped, rows: times.len(), range };
+    let extent = MeasurementExtent { name: escaped, rows: times.len(), range };
     let escaped_name = part.slice_ref(escaped);
     Ok((ListedMeasurement { escaped_name, series: keys, counts, times, columns }, extent))
 }
@@ -69,7 +69,7 @@ pub(super) fn decode<'a>(
 /// Reads the start of a measurement: its escaped name and its number of series.
 pub(super) fn begin<'a>(
     reader: &mut Reader<'a>,
-    budget: &Budget,
+    budget: &DecodeBudget,
 ) -> Result<(&'a [u8], usize), DecodeError> {
     let escaped = reader.bytes()?;
     if !key::is_escaped_measurement(escaped) {
@@ -84,7 +84,7 @@ pub(super) fn begin<'a>(
 
 /// The decoded times of a measurement's rows.
 #[derive(Default)]
-pub(super) struct Times {
+pub(super) struct DecodedTimes {
     /// The number of rows of each series.
     pub(super) counts: Vec<usize>,
     /// The times of all rows, series by series, and strictly ascending within each series.
@@ -92,11 +92,11 @@ pub(super) struct Times {
     pub(super) range: (i64, i64),
 }
 
-impl Times {
+impl DecodedTimes {
     pub(super) fn decode(
         reader: &mut Reader<'_>,
         series: usize,
-        budget: &mut Budget,
+        budget: &mut DecodeBudget,
     ) -> Result<Self, DecodeError> {
         let mut times = Self::default();
         times.read(reader, series, budget)?;
@@ -108,7 +108,7 @@ impl Times {
         &mut self,
         reader: &mut Reader<'_>,
         series: usize,
-        budget: &mut Budget,
+        budget: &mut DecodeBudget,
     ) -> Result<(), DecodeError> {
         let Self { counts, times, .. } = self;
         packed::decode_into(reader, series, times)?;
@@ -146,13 +146,13 @@ impl Times {
 pub(super) fn rows(
     reader: &mut Reader<'_>,
     series: usize,
-    budget: &mut Budget,
+    budget: &mut DecodeBudget,
 ) -> Result<usize, DecodeError> {
     packed::decode(reader, series)?.into_iter().map(|count| spend_rows(count, budget)).sum()
 }
 
 /// Validates the row count of one series, and charges it to the budget.
-fn spend_rows(count: i64, budget: &mut Budget) -> Result<usize, DecodeError> {
+fn spend_rows(count: i64, budget: &mut DecodeBudget) -> Result<usize, DecodeError> {
     let count = usize::try_from(count).ok().filter(|count| *count > 0);
     let count = count.ok_or(DecodeError::Invalid("impossible row count"))?;
     spend(&mut budget.rows, count, "more rows than the header says")?;
@@ -164,7 +164,7 @@ fn spend_rows(count: i64, budget: &mut Budget) -> Result<usize, DecodeError> {
 pub(super) fn tag_count(
     reader: &mut Reader<'_>,
     series: usize,
-    budget: &mut Budget,
+    budget: &mut DecodeBudget,
 ) -> Result<usize, DecodeError> {
     let count = reader.count(4)?;
     spend(&mut budget.cells, count.saturating_mul(series), "too many tags")?;
@@ -175,7 +175,7 @@ fn columns(
     part: &Bytes,
     reader: &mut Reader<'_>,
     rows: usize,
-    budget: &mut Budget,
+    budget: &mut DecodeBudget,
 ) -> Result<Vec<Column>, DecodeError> {
     let count = column_count(reader, rows, budget)?;
     let mut columns: Vec<Column> = Vec::with_capacity(count);
@@ -196,7 +196,7 @@ pub(super) const UNORDERED: DecodeError = DecodeError::Invalid("field ids do not
 pub(super) fn column_count(
     reader: &mut Reader<'_>,
     rows: usize,
-    budget: &mut Budget,
+    budget: &mut DecodeBudget,
 ) -> Result<usize, DecodeError> {
     // Each column takes at least ten bytes for its id, name, type, presence, encoding and values.
     let count = reader.count(10)?;

@@ -8,7 +8,7 @@
 //! Invariant: the samples follow every rule that the format has for times and columns. Their series
 //! are not checked.
 
-use super::{EncodedSeries, measurement::Times};
+use super::{EncodedSeries, measurement::DecodedTimes};
 use crate::{
     batch::{
         DecodeError, Values,
@@ -56,7 +56,7 @@ impl<'a> Samples<'a> {
     pub(super) fn add(
         &mut self,
         series: EncodedSeries<'a>,
-        Times { counts, times, .. }: &Times,
+        DecodedTimes { counts, times, .. }: &DecodedTimes,
         reader: &Reader<'a>,
     ) -> Result<bool, DecodeError> {
         let (id, name, kind) = column::head(&mut reader.clone())?;

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::measurement::{Budget, tag_count};
+use super::measurement::{DecodeBudget, tag_count};
 use crate::{
     batch::{
         DecodeError,
@@ -26,13 +26,13 @@ const SHORT_TAG_BYTES: usize = 32;
 #[derive(Clone, Debug)]
 pub struct SeriesTags<'a> {
     name: &'a [u8],
-    tags: Vec<Tag<'a>>,
+    tags: Vec<DictionaryTag<'a>>,
     series: usize,
     key_bytes: usize,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Tag<'a> {
+struct DictionaryTag<'a> {
     key: &'a [u8],
     /// The tag's values. The first entry is empty, and stands for a series without this tag.
     dictionary: Vec<&'a [u8]>,
@@ -43,14 +43,14 @@ struct Tag<'a> {
 /// Reusable buffers for reading tags. Reuse matters because a part from Prometheus has hundreds of
 /// measurements with one series each.
 #[derive(Default)]
-pub(super) struct Buffers<'a> {
-    tag: Tag<'a>,
+pub(super) struct TagBuffers<'a> {
+    tag: DictionaryTag<'a>,
     numbers: Vec<u128>,
     sums: Vec<u128>,
     hashes: Vec<u64>,
 }
 
-impl<'a> Tag<'a> {
+impl<'a> DictionaryTag<'a> {
     /// Reads the next tag from `reader` into `self`, and reuses the buffers of the previous tag.
     fn read_next(&mut self, reader: &mut Reader<'a>, series: usize) -> Result<(), DecodeError> {
         let Self { key, dictionary, indices } = self;
@@ -122,10 +122,10 @@ impl<'a> SeriesTags<'a> {
         reader: &mut Reader<'a>,
         name: &'a [u8],
         series: usize,
-        budget: &mut Budget,
+        budget: &mut DecodeBudget,
     ) -> Result<Self, DecodeError> {
         let (read, may_repeat) =
-            Self::read(reader, name, series, budget, &mut Buffers::default(), true)?;
+            Self::read(reader, name, series, budget, &mut TagBuffers::default(), true)?;
         if may_repeat {
             read.check_distinct()?;
         }
@@ -138,13 +138,13 @@ impl<'a> SeriesTags<'a> {
         reader: &mut Reader<'a>,
         name: &'a [u8],
         series: usize,
-        budget: &mut Budget,
-        buffers: &mut Buffers<'a>,
+        budget: &mut DecodeBudget,
+        buffers: &mut TagBuffers<'a>,
     ) -> Result<usize, DecodeError> {
         let mut begin = reader.clone();
         let (read, may_repeat) = Self::read(reader, name, series, budget, buffers, false)?;
         if may_repeat {
-            Self::decode(&mut begin, name, series, &mut Budget::new(series))?;
+            Self::decode(&mut begin, name, series, &mut DecodeBudget::new(series))?;
         }
         Ok(read.key_bytes)
     }
@@ -156,8 +156,8 @@ impl<'a> SeriesTags<'a> {
         reader: &mut Reader<'a>,
         name: &'a [u8],
         series: usize,
-        budget: &mut Budget,
-        Buffers { tag, numbers, sums, hashes }: &mut Buffers<'a>,
+        budget: &mut DecodeBudget,
+        TagBuffers { tag, numbers, sums, hashes }: &mut TagBuffers<'a>,
         keeps: bool,
     ) -> Result<(Self, bool), DecodeError> {
         let mut read = Self { name, tags: Vec::new(), series, key_bytes: 0 };
@@ -176,7 +176,7 @@ impl<'a> SeriesTags<'a> {
                 u128::from(hash) << 64 | (key.len() + value.len() + 2) as u128
             });
             if keeps {
-                let next = Tag { key: tag.key, ..Tag::default() };
+                let next = DictionaryTag { key: tag.key, ..DictionaryTag::default() };
                 read.tags.push(std::mem::replace(tag, next));
             }
         }
@@ -329,12 +329,12 @@ mod tests {
                     key.extend(format!(",{tag}={}", dictionary[indices[at] - 1]).bytes());
                 }
             }
-            let budget = &mut Budget::new(series.len());
+            let budget = &mut DecodeBudget::new(series.len());
             let read = SeriesTags::decode(&mut Reader::new(&bytes), b"m", series.len(), budget);
             let repeats = (1..keys.len()).any(|at| keys[..at].contains(&keys[at]));
             prop_assert_eq!(read.is_err(), repeats);
             let reader = &mut Reader::new(&bytes);
-            let buffers = &mut Buffers::default();
+            let buffers = &mut TagBuffers::default();
             let checked = SeriesTags::check(reader, b"m", series.len(), budget, buffers);
             prop_assert_eq!(checked.ok(), (!repeats).then(|| keys.concat().len()));
             let Ok(read) = read else { return Ok(()) };

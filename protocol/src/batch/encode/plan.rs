@@ -5,17 +5,17 @@
 //! Rows of the batch with the same series and time are combined into one *output row* of the part.
 //! They stay in insertion order, so that the later value wins.
 
-use super::{EncodeError, write::Places};
+use super::{EncodeError, write::ScratchIndex};
 use crate::{
     batch::{
         FieldColumn, MeasurementBuilder,
-        measurement::{Row, SeriesRef},
+        measurement::{BatchRowKey, SeriesRef},
     },
     id::FieldId,
 };
 
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct EncodingPlan {
     /// The series of the part.
     pub(super) series: Vec<u32>,
     /// The number of output rows of each series.
@@ -35,7 +35,7 @@ pub(super) struct Plan {
     next: Vec<usize>,
 }
 
-impl Plan {
+impl EncodingPlan {
     /// Plans which rows of `measurement` to encode and in which order, overwriting the previous
     /// plan. Returns false if there is no row to encode.
     pub(super) fn make(
@@ -43,7 +43,7 @@ impl Plan {
         measurement: &MeasurementBuilder,
         selected: Option<&[u32]>,
         columns: &[(FieldId, &FieldColumn)],
-        places: &mut Places,
+        places: &mut ScratchIndex,
     ) -> Result<bool, EncodeError> {
         select_rows(measurement, selected, columns, &mut self.rows)?;
         if self.rows.is_empty() {
@@ -63,7 +63,7 @@ impl Plan {
     }
 
     /// Sorts the rows by series, and keeps their order otherwise.
-    fn group(&mut self, measurement: &MeasurementBuilder, places: &mut Places) {
+    fn group(&mut self, measurement: &MeasurementBuilder, places: &mut ScratchIndex) {
         let Self { series, counts, order, rows, next, .. } = self;
         let series_of = |row: &u32| measurement.rows[*row as usize].series;
         // Fast path: each series has one row and they are already in order, as is typical when an
@@ -106,7 +106,7 @@ impl Plan {
     }
 
     /// Sorts each series by time. Returns false if a time occurs twice.
-    fn sort(&mut self, rows: &[Row]) -> bool {
+    fn sort(&mut self, rows: &[BatchRowKey]) -> bool {
         let time = |row: &u32| rows[*row as usize].time;
         if self.counts.len() == self.order.len() {
             self.times.extend(self.order.iter().map(time));

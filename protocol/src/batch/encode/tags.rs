@@ -11,12 +11,12 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use super::write::Scratch;
+use super::write::EncodeScratch;
 use crate::{
     batch::{
         MeasurementBuilder,
         codec::{packed, put_bytes, put_varint},
-        misses::Misses,
+        misses::CacheMissStreak,
         series::TagColumn,
     },
     point::key::tags_of,
@@ -32,12 +32,12 @@ const CACHE_SIZE_FACTOR: usize = 2;
 /// A cache of encoded tags, keyed by the list of series.
 #[derive(Debug, Default)]
 pub(in crate::batch) struct EncodedTags {
-    kept: Mutex<Kept>,
-    misses: Misses<256>,
+    cached: Mutex<CachedTagEncodings>,
+    misses: CacheMissStreak<256>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct CachedTagEncodings {
     lists: BTreeMap<Box<[u32]>, Box<[u8]>>,
     /// The total number of series in all cached lists.
     series: usize,
@@ -52,9 +52,9 @@ impl Clone for EncodedTags {
 }
 
 impl EncodedTags {
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, CachedTagEncodings> {
         // Poisoning can be ignored, because no code panics while it holds this lock.
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(in crate::batch) fn approximate_bytes(&self) -> usize {
@@ -64,13 +64,13 @@ impl EncodedTags {
     /// Caches the encoded tags of a list. If the cache would then have more than `most` series, it
     /// is cleared first.
     fn keep(&self, list: &[u32], bytes: &[u8], most: usize) {
-        let mut kept = self.kept();
-        if kept.series + list.len() > most {
-            *kept = Kept::default();
+        let mut cached = self.kept();
+        if cached.series + list.len() > most {
+            *cached = CachedTagEncodings::default();
         }
-        kept.series += list.len();
-        kept.bytes += size_of_val(list) + bytes.len();
-        kept.lists.insert(list.into(), bytes.into());
+        cached.series += list.len();
+        cached.bytes += size_of_val(list) + bytes.len();
+        cached.lists.insert(list.into(), bytes.into());
     }
 }
 
@@ -79,7 +79,7 @@ pub(super) fn write(
     out: &mut Vec<u8>,
     measurement: &MeasurementBuilder,
     list: &[u32],
-    scratch: &mut Scratch,
+    scratch: &mut EncodeScratch,
 ) {
     if let [series] = list {
         return encode_key(out, measurement.table.key(*series));
@@ -126,7 +126,7 @@ fn encode(
     out: &mut Vec<u8>,
     measurement: &MeasurementBuilder,
     list: &[u32],
-    scratch: &mut Scratch,
+    scratch: &mut EncodeScratch,
 ) {
     let has = |tag: &&TagColumn| list.iter().any(|series| tag.of(*series).is_some());
     let mut tags: Vec<&TagColumn> = measurement.table.tags().iter().filter(has).collect();
@@ -134,7 +134,7 @@ fn encode(
     put_varint(out, list.len() as u64);
     put_varint(out, tags.len() as u64);
 
-    let Scratch { integers: indices, places, dictionary, .. } = scratch;
+    let EncodeScratch { integers: indices, places, dictionary, .. } = scratch;
     indices.resize(list.len(), 0);
     // The loop below always writes a value after the dictionary's last entry, and keeps it only if
     // it is new. So the dictionary needs one spare entry.
@@ -188,7 +188,7 @@ mod tests {
             let mut from_key = Vec::new();
             let mut from_columns = Vec::new();
             encode_key(&mut from_key, measurement.series_key(series));
-            encode(&mut from_columns, measurement, &[series.index()], &mut Scratch::default());
+            encode(&mut from_columns, measurement, &[series.index()], &mut EncodeScratch::default());
             prop_assert_eq!(from_key, from_columns);
         }
 
@@ -210,9 +210,9 @@ mod tests {
                 }
                 prop_assert_eq!(encode(&used), encode(&new));
                 let measurement = &used.measurements()[0];
-                let kept = measurement.encoded.as_ref().map_or(0, |encoded| encoded.kept().series);
-                prop_assert!(kept <= CACHE_SIZE_FACTOR * measurement.table.len());
-                prop_assert!(kept >= count || time == 0 || count < MIN_CACHED_SERIES);
+                let cached = measurement.encoded.as_ref().map_or(0, |encoded| encoded.kept().series);
+                prop_assert!(cached <= CACHE_SIZE_FACTOR * measurement.table.len());
+                prop_assert!(cached >= count || time == 0 || count < MIN_CACHED_SERIES);
                 used.clear_rows();
             }
         }

@@ -2,12 +2,12 @@
 //!
 //! Invariant: a series, tag, tag value or field is written only if a row of the part uses it.
 
-use super::{plan::Plan, tags};
+use super::{plan::EncodingPlan, tags};
 use crate::{
     batch::{
         FieldColumn, MeasurementBuilder, Presence, Values,
         codec::{
-            column::{self, Head},
+            column::{self, ColumnHeader},
             packed, put_bytes, put_varint, times,
         },
     },
@@ -18,9 +18,9 @@ use crate::{
 /// and tag values than one part uses, so clearing the whole table would be slow. Instead, each
 /// caller clears only the entries that it has set.
 #[derive(Default)]
-pub(super) struct Places(Vec<u32>);
+pub(super) struct ScratchIndex(Vec<u32>);
 
-impl Places {
+impl ScratchIndex {
     /// Returns at least `len` zeros. The caller must reset every entry that it changes.
     pub(super) fn zeros(&mut self, len: usize) -> &mut [u32] {
         if self.0.len() < len {
@@ -32,23 +32,23 @@ impl Places {
 
 /// Buffers that are reused.
 #[derive(Default)]
-pub(super) struct Scratch {
+pub(super) struct EncodeScratch {
     pub(super) integers: Vec<i64>,
-    pub(super) places: Places,
+    pub(super) places: ScratchIndex,
     pub(super) dictionary: Vec<u32>,
     /// For each row of the batch, the position of its value in the current column plus 1, or 0 if
     /// it has none. All entries are 0 between uses.
     positions: Vec<u32>,
     fields: Vec<u8>,
-    column: column::Scratch,
+    column: column::ColumnScratch,
 }
 
 pub(super) fn block(
     out: &mut Vec<u8>,
     measurement: &MeasurementBuilder,
-    plan: &Plan,
+    plan: &EncodingPlan,
     columns: &[(FieldId, &FieldColumn)],
-    scratch: &mut Scratch,
+    scratch: &mut EncodeScratch,
 ) {
     put_bytes(out, measurement.escaped_name());
     tags::write(out, measurement, &plan.series, scratch);
@@ -60,9 +60,9 @@ pub(super) fn block(
 fn fields(
     out: &mut Vec<u8>,
     measurement: &MeasurementBuilder,
-    plan: &Plan,
+    plan: &EncodingPlan,
     columns: &[(FieldId, &FieldColumn)],
-    scratch: &mut Scratch,
+    scratch: &mut EncodeScratch,
 ) {
     let mut count = 0;
     scratch.fields.clear();
@@ -73,7 +73,7 @@ fn fields(
             continue;
         }
         count += 1;
-        let head = Head { field: *field, name: column.name(), present: &present };
+        let head = ColumnHeader { field: *field, name: column.name(), present: &present };
         column::encode(&mut scratch.fields, &head, &values, &mut scratch.column);
     }
     put_varint(out, count);
@@ -82,7 +82,7 @@ fn fields(
 
 /// Collects a column's values in the order of the part's rows. Returns which rows have a value, and
 /// those values.
-fn gather(column: &FieldColumn, plan: &Plan, positions: &mut [u32]) -> (Presence, Values) {
+fn gather(column: &FieldColumn, plan: &EncodingPlan, positions: &mut [u32]) -> (Presence, Values) {
     let store = &column.store;
     let rows = plan.times.len();
     if store.rows().is_none() && plan.starts.is_none() {

@@ -8,12 +8,12 @@
 //! left to that parser. Agents repeat the same tags in the same order, sorted or not, so the tags
 //! need not be scanned, sorted and checked again.
 
-use super::SeriesTable;
+use super::SeriesKeyTable;
 use crate::{find::find, point::key};
 
 /// The tag keys of recent lines, in the order in which the lines have them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Shape {
+pub(super) struct LineTagShape {
     /// The text `,key=` for each tag, in the order of the line. None of them contains an escape.
     tags: Vec<Vec<u8>>,
     /// For each tag in sorted order, its position in the line and the index of its tag column.
@@ -30,7 +30,7 @@ pub(super) struct Shape {
 /// would replace them each time.
 const MAX_MISSES: u8 = 3;
 
-impl Shape {
+impl LineTagShape {
     /// Locates the tags in `spelling`, a line's series key, and stores their offsets in
     /// `self.found`. `name` is the length of the measurement name. Returns false if the line's tag
     /// keys differ from `self.tags`.
@@ -57,7 +57,7 @@ impl Shape {
     }
 }
 
-impl SeriesTable {
+impl SeriesKeyTable {
     /// Looks up the series of an earlier line that wrote its key with exactly these bytes. The tags
     /// may be unsorted. A key with two backslashes in a row is never found, because line protocol
     /// reads them in one way to find the end of a line, and in another to find the end of a name.
@@ -94,17 +94,17 @@ impl SeriesTable {
     /// Returns `None` unless it has the same tag keys as the previous lines. The text must contain
     /// no space, newline or backslash.
     pub(in crate::batch) fn by_spelled_tags(&mut self, spelling: &[u8]) -> Option<u32> {
-        let mut shape = std::mem::take(&mut self.spelled);
+        let mut shape = std::mem::take(&mut self.line_shape);
         let known = spelling.starts_with(&self.escaped) && shape.find(spelling, self.escaped.len());
         let series = known.then(|| self.add_spelled(spelling, &shape));
         if known {
             shape.misses = 0;
         }
-        self.spelled = shape;
+        self.line_shape = shape;
         series
     }
 
-    fn add_spelled(&mut self, spelling: &[u8], shape: &Shape) -> u32 {
+    fn add_spelled(&mut self, spelling: &[u8], shape: &LineTagShape) -> u32 {
         let mut canonical = std::mem::take(&mut self.scratch);
         canonical.clear();
         canonical.extend_from_slice(&self.escaped);
@@ -133,13 +133,13 @@ impl SeriesTable {
 
     /// Remembers the tag keys of a valid series key, to speed up later lines with the same keys.
     pub(in crate::batch) fn learn_spelling(&mut self, spelling: &[u8]) {
-        self.spelled.misses += 1;
-        let patient = self.spelled.misses < MAX_MISSES && !self.spelled.tags.is_empty();
+        self.line_shape.misses += 1;
+        let patient = self.line_shape.misses < MAX_MISSES && !self.line_shape.tags.is_empty();
         if patient || spelling.contains(&b'\\') {
-            self.spelled.misses = self.spelled.misses.min(MAX_MISSES);
+            self.line_shape.misses = self.line_shape.misses.min(MAX_MISSES);
             return;
         }
-        let mut shape = Shape::default();
+        let mut shape = LineTagShape::default();
         let mut sorted = Vec::new();
         for (at, (tag, _)) in key::tags_of(spelling).enumerate() {
             shape.tags.push([b",", tag, b"="].concat());
@@ -147,6 +147,6 @@ impl SeriesTable {
         }
         sorted.sort_unstable();
         shape.sorted = sorted.into_iter().map(|(tag, at)| (at, self.tag_column(tag))).collect();
-        self.spelled = shape;
+        self.line_shape = shape;
     }
 }

@@ -170,7 +170,7 @@ proptest! {
         let mut text = lines.join(&b'\n');
         change(&mut text, &changes);
         let mut batch = Batch::new();
-        Parser::new(&mut batch, &text, Options::default()).run(true, Portion::ALL);
+        LineProtocolParser::new(&mut batch, &text, Options::default()).run(true, Portion::ALL);
         for measurement in batch.measurements() {
             for (_, series, _) in measurement.rows().take(1) {
                 let escaped = key::measurement_of(measurement.series_key(series));
@@ -194,8 +194,8 @@ proptest! {
         let options = Options { precision: unit.parse().unwrap(), default_time };
         let mut fast = Batch::new();
         let mut strict = Batch::new();
-        let a = Parser::new(&mut fast, &text, options).run(true, Portion::ALL).0;
-        let b = Parser::new(&mut strict, &text, options).run(false, Portion::ALL).0;
+        let a = LineProtocolParser::new(&mut fast, &text, options).run(true, Portion::ALL).0;
+        let b = LineProtocolParser::new(&mut strict, &text, options).run(false, Portion::ALL).0;
         prop_assert_eq!((a.points, a.errors), (b.points, b.errors));
         prop_assert_eq!(lines(&fast), lines(&strict));
         let unit = options.precision.nanoseconds();

@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 
-use super::{Reducer, Selector, Totals, add_to_cells};
+use super::{Reducer, Selector, TotalsByCell, add_to_cells};
 use crate::{rows::RowsRef, select::Condition};
 
 /// Describes which aggregates a query computes from the rows of each window. A node caches such
@@ -54,28 +54,31 @@ fn row_filters(condition: &Condition) -> Vec<&Condition> {
 #[derive(Debug)]
 pub struct Recording {
     rows: usize,
-    pieces: Vec<Piece>,
+    pieces: Vec<RecordedWindows>,
 }
 
 /// The aggregates and digests, by window, of the rows that were pushed in one call. Each list has
 /// one item per window, or is empty.
 #[derive(Debug)]
-struct Piece {
+struct RecordedWindows {
     /// For each window, the time of one of its rows.
     times: Vec<i64>,
     digests: Vec<u64>,
-    fields: Vec<Totals>,
+    fields: Vec<TotalsByCell>,
 }
 
 impl Recording {
     /// The memory that the recording takes, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let of = |Piece { times, digests, fields }: &Piece| {
-            let columns = fields.iter().map(Totals::bytes).sum::<usize>();
-            8 * (times.len() + digests.len()) + fields.capacity() * size_of::<Totals>() + columns
+        let of = |RecordedWindows { times, digests, fields }: &RecordedWindows| {
+            let columns = fields.iter().map(TotalsByCell::bytes).sum::<usize>();
+            8 * (times.len() + digests.len())
+                + fields.capacity() * size_of::<TotalsByCell>()
+                + columns
         };
-        self.pieces.capacity() * size_of::<Piece>() + self.pieces.iter().map(of).sum::<usize>()
+        self.pieces.capacity() * size_of::<RecordedWindows>()
+            + self.pieces.iter().map(of).sum::<usize>()
     }
 }
 
@@ -142,15 +145,18 @@ impl Reducer {
         let Some((mut recording, before)) = self.recording.take() else { return false };
         let runs: Vec<_> = self.runs.iter().map(|(_, rows)| rows.clone()).enumerate().collect();
         let times = runs.iter().map(|(_, run)| rows.times[run.start]).collect();
-        let mut piece =
-            Piece { times, digests: Vec::new(), fields: Vec::with_capacity(rows.columns.len()) };
+        let mut piece = RecordedWindows {
+            times,
+            digests: Vec::new(),
+            fields: Vec::with_capacity(rows.columns.len()),
+        };
         if digests && let Some(seed) = self.series_seed() {
             piece.digests.resize(runs.len(), 0);
             add_to_cells(seed, rows, &runs, &mut piece.digests);
         }
         let answered = rows.columns.iter().filter(|column| self.evaluator.answers(&column.name));
         for column in answered.filter(|column| reduces && column.present.any()) {
-            let mut totals = Totals::new(column.field, column.kind(), &self.grouping);
+            let mut totals = TotalsByCell::new(column.field, column.kind(), &self.grouping);
             if !self.grouping.only_digests {
                 totals.resize(runs.len());
                 totals.add(rows.times, column, &runs);
@@ -165,7 +171,7 @@ impl Reducer {
 
     /// Adds the recorded aggregates of some windows to the table. `locate` must just have been
     /// called for `piece.times`.
-    fn add_piece(&mut self, piece: &Piece) {
+    fn add_piece(&mut self, piece: &RecordedWindows) {
         debug_assert_eq!(self.runs.len(), piece.times.len());
         if !piece.digests.is_empty() {
             let sums = &mut self.table.digests;

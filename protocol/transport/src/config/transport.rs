@@ -333,7 +333,7 @@ impl TransportConfig {
         if self.plain_cubic {
             quic.congestion_controller_factory(Arc::new(quinn::congestion::CubicConfig::default()));
         } else {
-            quic.congestion_controller_factory(Arc::new(crate::congestion::Factory));
+            quic.congestion_controller_factory(Arc::new(crate::congestion::BoundedCubicFactory));
         }
         quic
     }

@@ -26,7 +26,7 @@ const REMEASURE_ROUNDS: u32 = 2;
 const LOSS_WEIGHT: f64 = 0.25;
 
 /// What is known about a path.
-pub(super) struct Estimate {
+pub(super) struct PathEstimate {
     /// The highest recent rate of delivery, in bytes per second.
     pub(super) rate: f64,
     /// The lowest recent round trip time.
@@ -39,7 +39,7 @@ pub(super) struct Estimate {
 
 /// The measurements of one path.
 #[derive(Clone)]
-pub(super) struct Path {
+pub(super) struct PathEstimator {
     /// All acknowledged bytes.
     delivered: u64,
     /// The value of `delivered` at each recent acknowledgement.
@@ -51,13 +51,13 @@ pub(super) struct Path {
     full_rounds: u32,
     min_rtt: Duration,
     min_rtt_at: Instant,
-    remeasurement: Option<Remeasurement>,
+    remeasurement: Option<RttRemeasurement>,
     loss: f64,
-    round: Round,
+    round: RoundTripSample,
 }
 
 #[derive(Clone, Copy)]
-struct Round {
+struct RoundTripSample {
     start: Instant,
     delivered: u64,
     lost: u64,
@@ -65,19 +65,19 @@ struct Round {
     is_full: bool,
 }
 
-impl Round {
+impl RoundTripSample {
     const fn new(start: Instant) -> Self {
         Self { start, delivered: 0, lost: 0, is_full: false }
     }
 }
 
 #[derive(Clone)]
-struct Remeasurement {
+struct RttRemeasurement {
     rounds_left: u32,
     min_rtt: Duration,
 }
 
-impl Path {
+impl PathEstimator {
     pub(super) const fn new(now: Instant) -> Self {
         Self {
             delivered: 0,
@@ -89,7 +89,7 @@ impl Path {
             min_rtt_at: now,
             remeasurement: None,
             loss: 0.0,
-            round: Round::new(now),
+            round: RoundTripSample::new(now),
         }
     }
 
@@ -111,7 +111,7 @@ impl Path {
     }
 
     /// Ends an acknowledgement. There is a new estimate if it covered any packet.
-    pub(super) fn estimate(&mut self, now: Instant, uses_window: bool) -> Option<Estimate> {
+    pub(super) fn estimate(&mut self, now: Instant, uses_window: bool) -> Option<PathEstimate> {
         let sent = self.newest.take()?;
         let rtt = now.saturating_duration_since(sent).max(Duration::from_micros(1));
         if rtt <= self.min_rtt {
@@ -136,7 +136,7 @@ impl Path {
         if sent >= self.round.start {
             self.end_round(now);
         }
-        Some(Estimate {
+        Some(PathEstimate {
             rate: self.rates[0].max(self.rates[1]),
             min_rtt: self.min_rtt,
             loss: self.loss,
@@ -145,19 +145,21 @@ impl Path {
     }
 
     fn end_round(&mut self, now: Instant) {
-        let round = std::mem::replace(&mut self.round, Round::new(now));
+        let round = std::mem::replace(&mut self.round, RoundTripSample::new(now));
         let loss = round.lost as f64 / (round.delivered + round.lost).max(1) as f64;
         self.loss += (loss - self.loss) * LOSS_WEIGHT;
         match &mut self.remeasurement {
-            Some(Remeasurement { rounds_left: 1, min_rtt }) => {
+            Some(RttRemeasurement { rounds_left: 1, min_rtt }) => {
                 self.min_rtt = *min_rtt;
                 self.min_rtt_at = now;
                 self.remeasurement = None;
             }
             Some(remeasurement) => remeasurement.rounds_left -= 1,
             None if now.saturating_duration_since(self.min_rtt_at) > RTT_LIFETIME => {
-                self.remeasurement =
-                    Some(Remeasurement { rounds_left: REMEASURE_ROUNDS, min_rtt: Duration::MAX });
+                self.remeasurement = Some(RttRemeasurement {
+                    rounds_left: REMEASURE_ROUNDS,
+                    min_rtt: Duration::MAX,
+                });
             }
             None if round.is_full => {
                 self.full_rounds = (self.full_rounds + 1) % RATE_ROUNDS;

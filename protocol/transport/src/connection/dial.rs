@@ -35,10 +35,10 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{ConnectError, Connection, Greeting, canonical, close_code};
+use super::{ConnectError, Connection, HandshakeOutcome, canonical, close_code};
 use crate::{
     config::TransportConfig,
-    direct::{Offer, Opener},
+    direct::{DirectOffer, StreamOpener},
     env::{BoxFuture, Env},
     lane::{
         LANES,
@@ -46,9 +46,9 @@ use crate::{
     },
     local_node::LocalNode,
     patience::stretch,
-    pauses::Pauses,
+    pauses::ProcessPauseDetector,
     quiet,
-    rest::Rest,
+    rest::IdleDialBackoff,
     translation::Translation,
 };
 
@@ -116,7 +116,7 @@ struct ExpectedNode<'a> {
 }
 
 /// The credentials and QUIC configuration for new handshakes.
-pub(crate) struct Tls {
+pub(crate) struct DialerTls {
     pub(super) credentials: Credentials,
     quic: quinn::ClientConfig,
 }
@@ -126,7 +126,7 @@ pub struct Dialer {
     env: Env,
     endpoint: quinn::Endpoint,
     config: TransportConfig,
-    tls: watch::Sender<Arc<Tls>>,
+    tls: watch::Sender<Arc<DialerTls>>,
     local: ArcSwap<Local>,
     introduction: ArcSwap<Introduction>,
     /// A client's hook, which learns the highest version that each node has accepted.
@@ -134,11 +134,11 @@ pub struct Dialer {
     translation: Translation,
     local_node: Option<LocalNode>,
     /// Detects pauses of this process, if [`Self::redialling_after_pauses`] was called.
-    pauses: Option<Arc<Pauses>>,
+    pauses: Option<Arc<ProcessPauseDetector>>,
     /// The cluster that succeeds ours after a recovery, once one of its nodes has been seen.
     successor: watch::Sender<Option<ClusterId>>,
     quickest_answer: Mutex<Option<Duration>>,
-    pub(crate) rest: Rest,
+    pub(crate) idle_backoff: IdleDialBackoff,
     /// The number of nodes that the pool keeps connected.
     pub(crate) peer_count: AtomicUsize,
     tasks: TaskTracker,
@@ -157,7 +157,7 @@ impl Dialer {
         config: TransportConfig,
     ) -> Result<Self, rustls::Error> {
         Ok(Self {
-            tls: watch::Sender::new(Arc::new(Tls::new(credentials, &config)?)),
+            tls: watch::Sender::new(Arc::new(DialerTls::new(credentials, &config)?)),
             env,
             endpoint,
             config: config.bounded(),
@@ -170,7 +170,7 @@ impl Dialer {
             successor: watch::Sender::new(None),
             peer_count: AtomicUsize::new(0),
             quickest_answer: Mutex::default(),
-            rest: Rest::default(),
+            idle_backoff: IdleDialBackoff::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
         })
@@ -200,11 +200,14 @@ impl Dialer {
     /// without counting the lost connections against them. Must be called within a Tokio runtime.
     #[must_use]
     pub fn redialling_after_pauses(self) -> Self {
-        let pauses = Pauses::new(Arc::clone(&self.env.clock), self.config.idle_timeout / 2);
+        let pauses =
+            ProcessPauseDetector::new(Arc::clone(&self.env.clock), self.config.idle_timeout / 2);
         let pauses = Arc::new(pauses);
         // The task ends when the dialler is dropped, even without a call of `shutdown`.
         self.tasks.spawn(
-            self.stop.clone().run_until_cancelled_owned(Pauses::tick(Arc::downgrade(&pauses))),
+            self.stop
+                .clone()
+                .run_until_cancelled_owned(ProcessPauseDetector::tick(Arc::downgrade(&pauses))),
         );
         Self { pauses: Some(pauses), ..self }
     }
@@ -231,7 +234,7 @@ impl Dialer {
     /// # Errors
     /// If the TLS library cannot use the credentials. The old credentials then stay in use.
     pub fn set_credentials(&self, credentials: Credentials) -> Result<(), rustls::Error> {
-        self.tls.send_replace(Arc::new(Tls::new(credentials, &self.config)?));
+        self.tls.send_replace(Arc::new(DialerTls::new(credentials, &self.config)?));
         Ok(())
     }
 
@@ -297,7 +300,7 @@ impl Dialer {
     /// Waits until new handshakes present another certificate than `own`.
     pub async fn replaced(&self, own: &CertificateDer<'static>) {
         let mut tls = self.tls.subscribe();
-        let other = |tls: &Arc<Tls>| tls.credentials.chain().first() != Some(own);
+        let other = |tls: &Arc<DialerTls>| tls.credentials.chain().first() != Some(own);
         if tls.wait_for(other).await.is_err() {
             std::future::pending().await
         }
@@ -448,7 +451,7 @@ impl Dialer {
             lanes.push((FrameWriter::new(send), FrameReader::new(recv)));
         }
 
-        let offer = self.env.sockets.neighbours().and_then(|all| Offer::new(all, &quic));
+        let offer = self.env.sockets.neighbours().and_then(|all| DirectOffer::new(all, &quic));
         let Local { minor, cluster, node } = local;
         let hello = Hello { minor, features: 0, cluster, node, expect };
         let introduction = (minor >= INTRODUCED).then(|| self.introduction());
@@ -498,8 +501,8 @@ impl Dialer {
         let own_certificate = tls.credentials.chain().first().cloned();
         let own_certificate = own_certificate.unwrap_or_else(|| CertificateDer::from(Vec::new()));
         let own_identity = tls.credentials.identity().clone();
-        let greeting = Greeting { welcome, introduction, identity };
-        let opener = Opener::new(quic, offer, &self.config);
+        let handshake = HandshakeOutcome { welcome, introduction, identity };
+        let opener = StreamOpener::new(quic, offer, &self.config);
         if opener.is_direct() {
             for lane in &mut lanes {
                 *lane = opener.open().await.map_err(|error| broken(&error))?;
@@ -507,7 +510,7 @@ impl Dialer {
         }
 
         let connection =
-            Connection::start(opener, greeting, lanes, watch, own_certificate, own_identity, self);
+            Connection::start(opener, handshake, lanes, watch, own_certificate, own_identity, self);
         if let Some(greeter) = &self.greeter {
             greeter.greeted(&connection, stretch(self.config.mute_after, connection.rtt())).await;
         }
@@ -515,7 +518,7 @@ impl Dialer {
     }
 }
 
-impl Tls {
+impl DialerTls {
     fn new(credentials: Credentials, config: &TransportConfig) -> Result<Self, rustls::Error> {
         let quic = client_config(&credentials, config)?;
         Ok(Self { credentials, quic })

@@ -25,19 +25,19 @@ use tokio_util::task::TaskTracker;
 
 use super::{Connection, ConnectionState, Lost, NotSent, Reply, RequestError, reply};
 use crate::{
-    direct::Opener,
+    direct::StreamOpener,
     lane::{
         Class,
         framed::{FrameReader, FrameWriter, StreamError},
     },
 };
 
-type Outcome = Result<(), RequestError>;
-type Listener = Box<dyn FnMut(&Frame) -> ControlFlow<Outcome> + Send>;
+type StreamingCallResult = Result<(), RequestError>;
+type FrameListener = Box<dyn FnMut(&Frame) -> ControlFlow<StreamingCallResult> + Send>;
 
 /// The calls of a connection.
-pub(super) struct Calls {
-    table: Mutex<Table>,
+pub(super) struct StreamingCalls {
+    table: Mutex<StreamingCallTable>,
     /// Wakes the writer of the stream.
     queued: Notify,
     /// The places of the calls that the peer counts as requests.
@@ -50,24 +50,24 @@ pub(super) struct Calls {
 }
 
 #[derive(Default)]
-struct Table {
+struct StreamingCallTable {
     last_id: u64,
     /// The calls whose last frame has not arrived.
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<u64, OpenStreamingCall>,
     unsent: Vec<Frame>,
     has_stream: bool,
 }
 
-struct Open {
+struct OpenStreamingCall {
     /// `None` once the call is cancelled.
-    caller: Option<(Listener, oneshot::Sender<Outcome>)>,
+    caller: Option<(FrameListener, oneshot::Sender<StreamingCallResult>)>,
     slots: Option<[OwnedSemaphorePermit; 2]>,
 }
 
 /// Cancels a call when it is dropped.
-struct Guard<'a>(&'a Calls, u64);
+struct CancelCallOnDrop<'a>(&'a StreamingCalls, u64);
 
-impl Drop for Guard<'_> {
+impl Drop for CancelCallOnDrop<'_> {
     fn drop(&mut self) {
         let caller = self.0.cancel(&mut self.0.table.locked(), self.1);
         drop(caller);
@@ -93,7 +93,7 @@ impl Connection {
             .and_then(|frame| frame.head().map(|_| frame))
             .map_err(|error| RequestError::NotSent(NotSent::Invalid(error.to_string())))?;
         let slots = Some(self.slots_of_call(deadline).await?);
-        let listener: Listener = Box::new(move |frame| match reply::<R>(frame) {
+        let listener: FrameListener = Box::new(move |frame| match reply::<R>(frame) {
             Ok(reply) => listener(reply).map_break(Ok),
             Err(error) => ControlFlow::Break(Err(error)),
         });
@@ -104,9 +104,9 @@ impl Connection {
             let mut table = calls.table.locked();
             table.last_id += 1;
             frame.id = table.last_id;
-            table.open.insert(frame.id, Open { caller: Some((listener, end)), slots });
+            table.open.insert(frame.id, OpenStreamingCall { caller: Some((listener, end)), slots });
             table.unsent.push(frame);
-            (Guard(calls, table.last_id), std::mem::replace(&mut table.has_stream, true))
+            (CancelCallOnDrop(calls, table.last_id), std::mem::replace(&mut table.has_stream, true))
         };
 
         if !had_stream {
@@ -134,7 +134,7 @@ impl Connection {
     }
 }
 
-impl Calls {
+impl StreamingCalls {
     /// The calls to a peer of this minor version that takes so many requests.
     pub(super) fn new(
         minor: u16,
@@ -160,7 +160,11 @@ impl Calls {
     }
 
     /// Tells the peer to end a call, and returns its caller, unless that has happened before.
-    fn cancel(&self, table: &mut Table, id: u64) -> Option<(Listener, oneshot::Sender<Outcome>)> {
+    fn cancel(
+        &self,
+        table: &mut StreamingCallTable,
+        id: u64,
+    ) -> Option<(FrameListener, oneshot::Sender<StreamingCallResult>)> {
         let caller = table.open.get_mut(&id)?.caller.take()?;
         table.unsent.extend(Frame::new(0, &Cancel { id }, Bytes::new()));
         self.queued.notify_one();
@@ -169,7 +173,7 @@ impl Calls {
 
     /// Carries the calls until the stream fails, and then ends them all. The next call opens
     /// another stream.
-    async fn run(self: Arc<Self>, opener: Opener, state: Arc<ConnectionState>) {
+    async fn run(self: Arc<Self>, opener: StreamOpener, state: Arc<ConnectionState>) {
         let _slot = if self.is_apart { None } else { self.streams.acquire().await.ok() };
         let error = match opener.open().await {
             Ok((writer, reader)) => tokio::select! {

@@ -35,13 +35,13 @@ use crate::lane::{
 /// The frames that answer one request, in order of arrival.
 #[derive(Debug)]
 pub struct ReplyStream<R> {
-    frames: Frames,
+    frames: UntypedReplyStream,
     _request: PhantomData<fn() -> R>,
 }
 
 /// The part of a [`ReplyStream`] that is the same for all requests, and so is compiled once.
 #[derive(Debug)]
-struct Frames {
+struct UntypedReplyStream {
     op: u16,
     connection: Arc<Connection>,
     writer: FrameWriter,
@@ -89,7 +89,7 @@ impl Connection {
         op: u16,
         frames: Vec<Frame>,
         deadline: Instant,
-    ) -> Result<Frames, RequestError> {
+    ) -> Result<UntypedReplyStream, RequestError> {
         if credited(op) {
             return Err(RequestError::NotSent(NotSent::Invalid(
                 "a request that needs flow-control credit must be sent with `request`".into(),
@@ -124,10 +124,16 @@ impl Connection {
             }
         };
 
-        let mut stream =
-            Frames { op, connection: Arc::clone(self), writer, reader, done: false, _slots: slot };
+        let mut stream = UntypedReplyStream {
+            op,
+            connection: Arc::clone(self),
+            writer,
+            reader,
+            done: false,
+            _slots: slot,
+        };
         stream.writer.set_priority(Class::of(op).priority());
-        let owed = Owed::new(&self.state);
+        let owed = AwaitingPeerGuard::new(&self.state);
         let written = timeout_at(deadline, stream.writer.write(&frames)).await;
         drop(owed);
         match written {
@@ -177,7 +183,7 @@ impl Connection {
 }
 
 impl<R: Request> ReplyStream<R> {
-    fn new(frames: Frames) -> Self {
+    fn new(frames: UntypedReplyStream) -> Self {
         Self { frames, _request: PhantomData }
     }
 
@@ -218,7 +224,7 @@ impl<R: Request> ReplyStream<R> {
     }
 }
 
-impl Frames {
+impl UntypedReplyStream {
     async fn next(&mut self) -> Result<Option<Frame>, RequestError> {
         if self.done {
             return Ok(None);
@@ -226,7 +232,7 @@ impl Frames {
         let state = Arc::clone(&self.connection.state);
         // A watch may be silent indefinitely. On every other stream, silence counts towards
         // `mute_after`.
-        let owed = (!is_endless(self.op)).then(|| Owed::new(&state));
+        let owed = (!is_endless(self.op)).then(|| AwaitingPeerGuard::new(&state));
         let frame = self.reader.next().await;
         drop(owed);
         match frame {
@@ -273,7 +279,7 @@ impl Frames {
     }
 }
 
-impl Drop for Frames {
+impl Drop for UntypedReplyStream {
     fn drop(&mut self) {
         if !self.done {
             self.reader.stop();
@@ -298,9 +304,9 @@ fn split<R: Request>(request: &R, mut payload: Bytes) -> Result<Vec<Frame>, Requ
 }
 
 /// Tells the silence detector, until it is dropped, that a stream is waiting for the peer.
-struct Owed<'a>(&'a ConnectionState);
+struct AwaitingPeerGuard<'a>(&'a ConnectionState);
 
-impl<'a> Owed<'a> {
+impl<'a> AwaitingPeerGuard<'a> {
     fn new(state: &'a ConnectionState) -> Self {
         state.owed.fetch_add(1, Ordering::Relaxed);
         state.request_started.notify_one();
@@ -308,7 +314,7 @@ impl<'a> Owed<'a> {
     }
 }
 
-impl Drop for Owed<'_> {
+impl Drop for AwaitingPeerGuard<'_> {
     fn drop(&mut self) {
         self.0.owed.fetch_sub(1, Ordering::Relaxed);
     }

@@ -15,16 +15,16 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{ConnectionState, Lost, canonical, dial::Tls, peer_chain};
-use crate::lane::Lane;
+use super::{ConnectionState, Lost, canonical, dial::DialerTls, peer_chain};
+use crate::lane::MultiplexedLane;
 
 /// Runs until the connection ends. `tls` was last marked as seen when the handshake began. `grace`
 /// is the time to replace a connection whose peer's CA is no longer trusted.
 pub(super) async fn watch<const N: usize>(
     quic: quinn::Connection,
     state: Arc<ConnectionState>,
-    lanes: [Arc<Lane>; N],
-    mut tls: watch::Receiver<Arc<Tls>>,
+    lanes: [Arc<MultiplexedLane>; N],
+    mut tls: watch::Receiver<Arc<DialerTls>>,
     grace: Duration,
 ) {
     let chain = peer_chain(&quic);

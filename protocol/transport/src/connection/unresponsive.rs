@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{ConnectionState, Lost, close};
-use crate::{config::TransportConfig, lane::Lane, patience::stretch};
+use crate::{config::TransportConfig, lane::MultiplexedLane, patience::stretch};
 
 /// The time after which a peer is mute is divided into this many ticks.
 const TICKS: u32 = 8;
@@ -31,7 +31,7 @@ const ROUND_TRIPS: u32 = 3;
 pub(super) async fn watch<const N: usize>(
     quic: quinn::Connection,
     state: Arc<ConnectionState>,
-    lanes: [Arc<Lane>; N],
+    lanes: [Arc<MultiplexedLane>; N],
     config: TransportConfig,
     is_quiet: bool,
     stop: CancellationToken,
@@ -73,12 +73,12 @@ fn probe(quic: &quinn::Connection, config: &TransportConfig) {
 async fn mute(
     quic: &quinn::Connection,
     state: &ConnectionState,
-    lanes: &[Arc<Lane>],
+    lanes: &[Arc<MultiplexedLane>],
     config: &TransportConfig,
 ) {
     let owed =
         || state.owed.load(Ordering::Relaxed) > 0 || lanes.iter().any(|lane| lane.open() > 0);
-    let heard = || received(quic) + state.carried.received();
+    let heard = || received(quic) + state.byte_counts.received();
 
     loop {
         while !owed() {

@@ -25,26 +25,26 @@ use crate::lane::framed::{StreamError, cancelled};
 const READ_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
-pub(crate) struct Pipe {
-    state: Mutex<State>,
+pub(crate) struct MemoryPipe {
+    state: Mutex<PipeState>,
     /// Counts the bytes that are written.
     carried: Arc<AtomicU64>,
 }
 
 /// Why nothing more is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum PipeEndReason {
     Finished,
     /// The writer has reset the stream, or the reader has stopped it.
     GivenUp,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct PipeState {
     chunks: VecDeque<Bytes>,
     /// The part of the window that is free.
     room: usize,
-    end: Option<End>,
+    end: Option<PipeEndReason>,
     reader: Option<Waker>,
     writer: Option<Waker>,
     /// Waits in [`PipeWriter::ended`].
@@ -52,25 +52,28 @@ struct State {
 }
 
 /// Wakes a task after the lock is released.
-fn wake(waker: Option<Waker>, state: MutexGuard<'_, State>) {
+fn wake(waker: Option<Waker>, state: MutexGuard<'_, PipeState>) {
     drop(state);
     if let Some(waker) = waker {
         waker.wake();
     }
 }
 
-impl Pipe {
+impl MemoryPipe {
     pub(super) fn new(window: usize, carried: Arc<AtomicU64>) -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(State { room: window, ..State::default() }), carried })
+        Arc::new(Self {
+            state: Mutex::new(PipeState { room: window, ..PipeState::default() }),
+            carried,
+        })
     }
 
     /// Ends the stream from the side that has `quic`. A finished stream can still be given up.
-    fn end(&self, quic: &quinn::Connection, end: End) {
+    fn end(&self, quic: &quinn::Connection, end: PipeEndReason) {
         if quic.close_reason().is_some() {
             return;
         }
         let mut state = self.state.locked();
-        if end == End::GivenUp {
+        if end == PipeEndReason::GivenUp {
             state.chunks.clear();
         } else if state.end.is_some() {
             return;
@@ -88,8 +91,10 @@ impl Pipe {
     ) -> Poll<Result<Written, StreamError>> {
         let mut state = self.state.locked();
         match state.end {
-            Some(End::GivenUp) => return Poll::Ready(Err(StreamError::GivenUp(cancelled()))),
-            Some(End::Finished) => return Poll::Ready(Err(StreamError::Ended)),
+            Some(PipeEndReason::GivenUp) => {
+                return Poll::Ready(Err(StreamError::GivenUp(cancelled())));
+            }
+            Some(PipeEndReason::Finished) => return Poll::Ready(Err(StreamError::Ended)),
             None if state.room == 0 => {
                 state.writer = Some(context.waker().clone());
                 return Poll::Pending;
@@ -124,8 +129,8 @@ impl Pipe {
         let mut state = self.state.locked();
         if state.chunks.is_empty() {
             return match state.end {
-                Some(End::GivenUp) => Poll::Ready(Err(StreamError::GivenUp(cancelled()))),
-                Some(End::Finished) => Poll::Ready(Ok(None)),
+                Some(PipeEndReason::GivenUp) => Poll::Ready(Err(StreamError::GivenUp(cancelled()))),
+                Some(PipeEndReason::Finished) => Poll::Ready(Ok(None)),
                 None => {
                     state.reader = Some(context.waker().clone());
                     Poll::Pending
@@ -176,11 +181,11 @@ async fn unless_closed<T>(
 #[derive(Debug)]
 pub(crate) struct PipeWriter {
     quic: quinn::Connection,
-    pipe: Arc<Pipe>,
+    pipe: Arc<MemoryPipe>,
 }
 
 impl PipeWriter {
-    pub(super) const fn new(quic: quinn::Connection, pipe: Arc<Pipe>) -> Self {
+    pub(super) const fn new(quic: quinn::Connection, pipe: Arc<MemoryPipe>) -> Self {
         Self { quic, pipe }
     }
 
@@ -192,11 +197,11 @@ impl PipeWriter {
     }
 
     pub(super) fn finish(&self) {
-        self.pipe.end(&self.quic, End::Finished);
+        self.pipe.end(&self.quic, PipeEndReason::Finished);
     }
 
     pub(super) fn reset(&self) {
-        self.pipe.end(&self.quic, End::GivenUp);
+        self.pipe.end(&self.quic, PipeEndReason::GivenUp);
     }
 
     /// Waits until the stream has ended, or the connection is gone. Only one task may wait at a
@@ -220,11 +225,11 @@ impl Drop for PipeWriter {
 #[derive(Debug)]
 pub(crate) struct PipeReader {
     quic: quinn::Connection,
-    pipe: Arc<Pipe>,
+    pipe: Arc<MemoryPipe>,
 }
 
 impl PipeReader {
-    pub(super) const fn new(quic: quinn::Connection, pipe: Arc<Pipe>) -> Self {
+    pub(super) const fn new(quic: quinn::Connection, pipe: Arc<MemoryPipe>) -> Self {
         Self { quic, pipe }
     }
 
@@ -238,7 +243,7 @@ impl PipeReader {
     }
 
     pub(super) fn stop(&self) {
-        self.pipe.end(&self.quic, End::GivenUp);
+        self.pipe.end(&self.quic, PipeEndReason::GivenUp);
     }
 }
 

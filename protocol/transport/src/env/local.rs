@@ -30,14 +30,14 @@ use crate::direct::Neighbours;
 /// The most datagrams that wait for a socket.
 const MAX_QUEUED_DATAGRAMS: usize = 64;
 
-type Datagram = (RecvMeta, Vec<u8>);
+type LocalDatagram = (RecvMeta, Vec<u8>);
 /// The address and the queue of each socket.
-type Queues = ArcSwap<Vec<(SocketAddr, mpsc::Sender<Datagram>)>>;
+type LocalSocketQueues = ArcSwap<Vec<(SocketAddr, mpsc::Sender<LocalDatagram>)>>;
 
 pub(super) struct LocalSockets {
     system: Arc<dyn Sockets>,
     neighbours: Arc<Neighbours>,
-    queues: Arc<Queues>,
+    queues: Arc<LocalSocketQueues>,
 }
 
 impl LocalSockets {
@@ -57,7 +57,7 @@ impl Sockets for LocalSockets {
         });
         let queue = Mutex::new(queue);
         let queues = Arc::clone(&self.queues);
-        Ok(Arc::new(Socket { system, addr, queue, queues }))
+        Ok(Arc::new(LocalSocket { system, addr, queue, queues }))
     }
 
     fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
@@ -70,11 +70,11 @@ impl Sockets for LocalSockets {
 }
 
 #[derive(Debug)]
-struct Socket {
+struct LocalSocket {
     system: Arc<dyn AsyncUdpSocket>,
     addr: SocketAddr,
-    queue: Mutex<mpsc::Receiver<Datagram>>,
-    queues: Arc<Queues>,
+    queue: Mutex<mpsc::Receiver<LocalDatagram>>,
+    queues: Arc<LocalSocketQueues>,
 }
 
 /// Whether the socket that is bound `at` gets what another one, which is bound at `from`, sends
@@ -95,7 +95,7 @@ fn seen(at: SocketAddr, addr: SocketAddr) -> SocketAddr {
     }
 }
 
-impl AsyncUdpSocket for Socket {
+impl AsyncUdpSocket for LocalSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let Transmit { destination, contents, ecn, segment_size, .. } = *transmit;
         let queues = self.queues.load();

@@ -143,14 +143,14 @@ impl Progress {
 
 /// Counts the bytes that a connection delivers while one of its streams takes none.
 #[derive(Debug, Default)]
-struct Delivered {
+struct DeliveredByteCounter {
     /// The connection's numbers of bytes and of stream frames at the last look.
     last: Option<(u64, u64)>,
     /// The bytes that have counted since the stream last took any.
     counted: u64,
 }
 
-impl Delivered {
+impl DeliveredByteCounter {
     /// The bytes that count since the last look. quinn does not report acknowledged bytes. They are
     /// those that were sent and not lost, apart from at most one congestion window.
     fn look(&mut self, quic: &quinn::Connection) -> usize {
@@ -343,7 +343,7 @@ impl FrameWriter {
         let mut chunks = self.chunks(frames)?;
         let mut left = &mut chunks[..];
         let mut progress = pace.begin();
-        let mut delivered = Delivered::default();
+        let mut delivered = DeliveredByteCounter::default();
         let mut look = Instant::now() + pace.within / CHECKS_PER_PERIOD;
 
         self.whole = false;

@@ -1,6 +1,6 @@
 //! Tracks the requests of a *lane*, which is a long-lived QUIC stream that carries many requests at
 //! once. The table knows which requests wait to be sent, and which wait for an answer. This module
-//! does no I/O and reads no clock, and [`super::Lane`] protects the table with a mutex.
+//! does no I/O and reads no clock, and [`super::MultiplexedLane`] protects the table with a mutex.
 //!
 //! Invariants:
 //!
@@ -20,11 +20,11 @@ use tokio::sync::oneshot;
 use super::{HeldPermits, framed::StreamError};
 use crate::connection::{Lost, NotSent, RequestError};
 
-pub(super) type Answer = oneshot::Sender<Result<Frame, RequestError>>;
+pub(super) type AnswerFrameSender = oneshot::Sender<Result<Frame, RequestError>>;
 
 /// The state that a request was in when its caller stopped waiting for the answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Abandoned {
+pub(crate) enum AbandonedStage {
     /// The request was still queued, and will never be sent.
     Unsent,
     /// The request was sent, so the peer gets a `Cancel`.
@@ -34,17 +34,17 @@ pub(crate) enum Abandoned {
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenLaneRequest {
     /// The channel that delivers the answer to the caller. `None` once the caller has stopped
     /// waiting.
-    answer: Option<Answer>,
+    answer: Option<AnswerFrameSender>,
     payload_bytes: usize,
     _held: HeldPermits,
 }
 
 /// The frames that are to be written to the stream next.
 #[derive(Debug)]
-pub(super) struct Outgoing {
+pub(super) struct OutgoingFrames {
     /// The requests to send, in order. `None` if the stream has failed.
     pub(super) frames: Option<Vec<Frame>>,
     /// The ids of the requests to cancel. All of these requests were sent earlier.
@@ -52,38 +52,42 @@ pub(super) struct Outgoing {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Table {
+pub(super) struct LaneRequestTable {
     last: u64,
     queue: BTreeMap<u64, Frame>,
     cancels: VecDeque<u64>,
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<u64, OpenLaneRequest>,
     /// The total payload size of all requests in `open`, in bytes.
     open_bytes: usize,
     failed: Option<Lost>,
 }
 
-impl Table {
+impl LaneRequestTable {
     pub(super) fn submit(
         &mut self,
         mut frame: Frame,
         held: HeldPermits,
-        answer: Answer,
+        answer: AnswerFrameSender,
     ) -> Result<u64, RequestError> {
         if let Some(lost) = &self.failed {
             return Err(RequestError::NotSent(NotSent::Disconnected(lost.clone())));
         }
         self.last += 1;
         frame.id = self.last;
-        let open = Open { answer: Some(answer), payload_bytes: frame.payload.len(), _held: held };
+        let open = OpenLaneRequest {
+            answer: Some(answer),
+            payload_bytes: frame.payload.len(),
+            _held: held,
+        };
         self.open_bytes += open.payload_bytes;
         self.queue.insert(self.last, frame);
         self.open.insert(self.last, open);
         Ok(self.last)
     }
 
-    pub(super) fn take(&mut self, bytes: usize) -> Outgoing {
+    pub(super) fn take(&mut self, bytes: usize) -> OutgoingFrames {
         if self.failed.is_some() {
-            return Outgoing { frames: None, cancels: VecDeque::new() };
+            return OutgoingFrames { frames: None, cancels: VecDeque::new() };
         }
         let mut frames = Vec::new();
         let mut total = 0;
@@ -93,10 +97,13 @@ impl Table {
             total += frame.body.len() + frame.payload.len();
             frames.push(frame);
         }
-        Outgoing { frames: Some(frames), cancels: std::mem::take(&mut self.cancels) }
+        OutgoingFrames { frames: Some(frames), cancels: std::mem::take(&mut self.cancels) }
     }
 
-    pub(super) fn answered(&mut self, frame: Frame) -> Result<(Answer, Frame), StreamError> {
+    pub(super) fn answered(
+        &mut self,
+        frame: Frame,
+    ) -> Result<(AnswerFrameSender, Frame), StreamError> {
         // On this kind of stream, a valid answer is a single frame, and belongs to a request that
         // was already sent.
         let expected = !frame.more() && !self.queue.contains_key(&frame.id);
@@ -106,21 +113,21 @@ impl Table {
         Ok((answer, frame))
     }
 
-    pub(super) fn abandon(&mut self, id: u64) -> Abandoned {
+    pub(super) fn abandon(&mut self, id: u64) -> AbandonedStage {
         if self.queue.remove(&id).is_some() {
             self.close(id);
-            return Abandoned::Unsent;
+            return AbandonedStage::Unsent;
         }
         match self.open.get_mut(&id).and_then(|open| open.answer.take()) {
             Some(_) => {
                 self.cancels.push_back(id);
-                Abandoned::Sent
+                AbandonedStage::Sent
             }
-            None => Abandoned::Answered,
+            None => AbandonedStage::Answered,
         }
     }
 
-    fn close(&mut self, id: u64) -> Option<Open> {
+    fn close(&mut self, id: u64) -> Option<OpenLaneRequest> {
         self.open.remove(&id).inspect(|open| self.open_bytes -= open.payload_bytes)
     }
 
@@ -139,17 +146,17 @@ impl Table {
         let queue = std::mem::take(&mut self.queue);
         self.cancels.clear();
         self.open_bytes = 0;
-        Failing { open: std::mem::take(&mut self.open), queue, lost: first }
+        FailedLaneRequests { open: std::mem::take(&mut self.open), queue, lost: first }
     }
 }
 
-struct Failing {
-    open: BTreeMap<u64, Open>,
+struct FailedLaneRequests {
+    open: BTreeMap<u64, OpenLaneRequest>,
     queue: BTreeMap<u64, Frame>,
     lost: Lost,
 }
 
-impl Drop for Failing {
+impl Drop for FailedLaneRequests {
     fn drop(&mut self) {
         for (id, open) in std::mem::take(&mut self.open) {
             let Some(answer) = open.answer else { continue };
@@ -178,7 +185,7 @@ mod tests {
 
     type Reply = oneshot::Receiver<Result<Frame, RequestError>>;
 
-    fn submit(table: &mut Table, requests: &Arc<Semaphore>) -> (u64, Reply) {
+    fn submit(table: &mut LaneRequestTable, requests: &Arc<Semaphore>) -> (u64, Reply) {
         let (to, reply) = oneshot::channel();
         let held =
             HeldPermits { _bytes: None, _request: Arc::clone(requests).try_acquire_owned().ok() };
@@ -188,17 +195,17 @@ mod tests {
     #[test]
     fn what_was_sent_stays_open_until_it_is_answered_and_what_was_not_does_not() {
         let requests = Arc::new(Semaphore::new(3));
-        let mut table = Table::default();
+        let mut table = LaneRequestTable::default();
         let (first, _r1) = submit(&mut table, &requests);
         let (second, mut r2) = submit(&mut table, &requests);
         assert_eq!(table.take(50).frames.unwrap().len(), 1);
 
-        assert_eq!(table.abandon(second), Abandoned::Unsent);
+        assert_eq!(table.abandon(second), AbandonedStage::Unsent);
         assert!(r2.try_recv().is_err());
         assert_eq!(requests.available_permits(), 2);
 
-        assert_eq!(table.abandon(first), Abandoned::Sent);
-        assert_eq!(table.abandon(first), Abandoned::Answered, "one Cancel only");
+        assert_eq!(table.abandon(first), AbandonedStage::Sent);
+        assert_eq!(table.abandon(first), AbandonedStage::Answered, "one Cancel only");
         assert_eq!(requests.available_permits(), 2, "credit waits for the answer");
         let out = table.take(50);
         assert_eq!(out.cancels, [first]);
@@ -215,7 +222,7 @@ mod tests {
     #[test]
     fn a_failed_lane_tells_sent_from_unsent() {
         let requests = Arc::new(Semaphore::new(2));
-        let mut table = Table::default();
+        let mut table = LaneRequestTable::default();
         let (_, mut sent) = submit(&mut table, &requests);
         assert_eq!(table.take(1).frames.unwrap().len(), 1);
         let (unsent_id, mut unsent) = submit(&mut table, &requests);

@@ -10,7 +10,7 @@ const MAX_ADDRESSES: usize = 6;
 
 /// The addresses of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Addresses {
+pub(super) struct CandidateAddresses {
     /// The address in the cluster map.
     mapped: String,
     /// All addresses, in dialling order.
@@ -19,7 +19,7 @@ pub(super) struct Addresses {
     elsewhere: Option<String>,
 }
 
-impl Addresses {
+impl CandidateAddresses {
     pub(super) fn new(mapped: String) -> Self {
         Self { all: vec![mapped.clone()], mapped, elsewhere: None }
     }
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn news_come_first_and_what_was_tried_in_vain_does_not() {
-        let mut addresses = Addresses::new("a:1".to_owned());
+        let mut addresses = CandidateAddresses::new("a:1".to_owned());
         assert!(addresses.add("b:1"));
         assert_eq!(addresses.all(), ["b:1", "a:1"]);
         addresses.reached("a:1");
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn a_node_is_where_the_map_says_until_one_of_them_moves() {
-        let mut addresses = Addresses::new("a:1".to_owned());
+        let mut addresses = CandidateAddresses::new("a:1".to_owned());
         assert!(addresses.is_mapped());
         addresses.set_mapped("b:1");
         assert!(!addresses.is_mapped());
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn however_many_are_heard_of_the_maps_stays() {
-        let mut addresses = Addresses::new("map:1".to_owned());
+        let mut addresses = CandidateAddresses::new("map:1".to_owned());
         for n in 0..50 {
             addresses.add(&format!("h{n}:1"));
             assert!(addresses.all().len() <= MAX_ADDRESSES);

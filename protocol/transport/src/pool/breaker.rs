@@ -28,7 +28,7 @@ pub enum Trust {
 
 /// The outcome of an admitted write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum BreakerOutcome {
     /// The node handled the write correctly.
     Worked,
     /// The node answered that it cannot store.
@@ -40,7 +40,7 @@ pub(super) enum Outcome {
 
 /// Identifies an admitted write.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Ticket {
+pub(super) struct BreakerTicket {
     epoch: u64,
     /// Whether the write occupies one of the slots of a trial.
     counted: bool,
@@ -55,7 +55,7 @@ enum BreakerState {
 
 /// A circuit breaker that recovers gradually.
 #[derive(Debug)]
-pub(super) struct Breaker {
+pub(super) struct CircuitBreaker {
     failures: u32,
     trials: u32,
     /// Increases with each change of state, so that outcomes from an earlier state can be ignored.
@@ -65,7 +65,7 @@ pub(super) struct Breaker {
     state: BreakerState,
 }
 
-impl Breaker {
+impl CircuitBreaker {
     /// Opens after `failures` failures in a row; closes when `trials` writes at a time went well.
     pub(super) fn new(failures: u32, trials: u32) -> Self {
         let state = BreakerState::Closed { failed: 0 };
@@ -93,7 +93,7 @@ impl Breaker {
     }
 
     /// Admits a write if the current state allows one more.
-    pub(super) const fn admit(&mut self) -> Option<Ticket> {
+    pub(super) const fn admit(&mut self) -> Option<BreakerTicket> {
         let counted = match &mut self.state {
             BreakerState::Closed { .. } => false,
             BreakerState::HalfOpen { allowed, in_flight, .. } if *in_flight < *allowed => {
@@ -102,39 +102,39 @@ impl Breaker {
             }
             BreakerState::HalfOpen { .. } | BreakerState::Open => return None,
         };
-        Some(Ticket { epoch: self.epoch, counted })
+        Some(BreakerTicket { epoch: self.epoch, counted })
     }
 
     /// Admits a write regardless of the state, because no other node can take it.
-    pub(super) fn insist(&mut self) -> Ticket {
-        self.admit().unwrap_or(Ticket { epoch: self.epoch, counted: false })
+    pub(super) fn insist(&mut self) -> BreakerTicket {
+        self.admit().unwrap_or(BreakerTicket { epoch: self.epoch, counted: false })
     }
 
     /// Records the outcome of a write.
     #[expect(clippy::needless_pass_by_value, reason = "a ticket counts once")]
-    pub(super) fn ended(&mut self, ticket: Ticket, outcome: Outcome) {
+    pub(super) fn ended(&mut self, ticket: BreakerTicket, outcome: BreakerOutcome) {
         if ticket.epoch != self.epoch {
             return;
         }
 
         match &mut self.state {
             BreakerState::Closed { failed } => match outcome {
-                Outcome::Worked => *failed = 0,
-                Outcome::Failed => {
+                BreakerOutcome::Worked => *failed = 0,
+                BreakerOutcome::Failed => {
                     *failed += 1;
                     if *failed >= self.failures {
                         self.open();
                     }
                 }
-                Outcome::Unknown => {}
+                BreakerOutcome::Unknown => {}
             },
             BreakerState::HalfOpen { allowed, in_flight, passed } => {
                 *in_flight -= u32::from(ticket.counted);
                 match outcome {
                     // A flapping node also succeeds between its failures, so a success proves
                     // nothing.
-                    Outcome::Worked if self.trips > 1 => {}
-                    Outcome::Worked => {
+                    BreakerOutcome::Worked if self.trips > 1 => {}
+                    BreakerOutcome::Worked => {
                         *passed += 1;
                         if *passed >= *allowed {
                             *allowed = allowed.saturating_mul(2);
@@ -144,8 +144,8 @@ impl Breaker {
                             self.set_state(BreakerState::Closed { failed: 0 });
                         }
                     }
-                    Outcome::Failed => self.open(),
-                    Outcome::Unknown => {}
+                    BreakerOutcome::Failed => self.open(),
+                    BreakerOutcome::Unknown => {}
                 }
             }
             BreakerState::Open => {}
@@ -181,8 +181,8 @@ mod tests {
 
     use super::*;
 
-    fn on_trial(trials: u32) -> Breaker {
-        let mut breaker = Breaker::new(3, trials);
+    fn on_trial(trials: u32) -> CircuitBreaker {
+        let mut breaker = CircuitBreaker::new(3, trials);
         breaker.lost(true);
         assert_eq!((breaker.trust(), breaker.admit()), (Trust::Nothing, None));
         breaker.answered();
@@ -190,7 +190,7 @@ mod tests {
         breaker
     }
 
-    fn admit_all(breaker: &mut Breaker) -> Vec<Ticket> {
+    fn admit_all(breaker: &mut CircuitBreaker) -> Vec<BreakerTicket> {
         std::iter::from_fn(|| breaker.admit()).take(100).collect()
     }
 
@@ -202,7 +202,7 @@ mod tests {
             assert_eq!(tickets.len(), allowed);
             assert_eq!(breaker.trust(), Trust::Trial);
             for ticket in tickets {
-                breaker.ended(ticket, Outcome::Worked);
+                breaker.ended(ticket, BreakerOutcome::Worked);
             }
         }
         assert_eq!(breaker.trust(), Trust::Full);
@@ -218,7 +218,7 @@ mod tests {
             let tickets = admit_all(&mut breaker);
             assert_eq!((tickets.len(), breaker.trust()), (1, Trust::Trial));
             for ticket in tickets {
-                breaker.ended(ticket, Outcome::Worked);
+                breaker.ended(ticket, BreakerOutcome::Worked);
             }
         }
         breaker.held();
@@ -230,34 +230,39 @@ mod tests {
             let tickets = admit_all(&mut breaker);
             assert_eq!(tickets.len(), allowed);
             for ticket in tickets {
-                breaker.ended(ticket, Outcome::Worked);
+                breaker.ended(ticket, BreakerOutcome::Worked);
             }
         }
     }
 
     #[test]
     fn failures_in_a_row_open_it_and_any_on_trial_does() {
-        let mut breaker = Breaker::new(3, 4);
-        let end = |breaker: &mut Breaker, outcome| {
+        let mut breaker = CircuitBreaker::new(3, 4);
+        let end = |breaker: &mut CircuitBreaker, outcome| {
             let ticket = breaker.insist();
             breaker.ended(ticket, outcome);
         };
-        for outcome in [Outcome::Failed, Outcome::Failed, Outcome::Worked, Outcome::Failed] {
+        for outcome in [
+            BreakerOutcome::Failed,
+            BreakerOutcome::Failed,
+            BreakerOutcome::Worked,
+            BreakerOutcome::Failed,
+        ] {
             end(&mut breaker, outcome);
         }
-        end(&mut breaker, Outcome::Failed);
+        end(&mut breaker, BreakerOutcome::Failed);
         assert_eq!(breaker.trust(), Trust::Full, "not in a row");
-        end(&mut breaker, Outcome::Failed);
+        end(&mut breaker, BreakerOutcome::Failed);
         assert_eq!(breaker.trust(), Trust::Nothing);
         breaker.answered();
-        end(&mut breaker, Outcome::Worked);
-        end(&mut breaker, Outcome::Failed);
+        end(&mut breaker, BreakerOutcome::Worked);
+        end(&mut breaker, BreakerOutcome::Failed);
         assert_eq!(breaker.trust(), Trust::Nothing);
     }
 
     #[test]
     fn only_a_doubtful_end_costs_full_trust() {
-        let mut breaker = Breaker::new(3, 4);
+        let mut breaker = CircuitBreaker::new(3, 4);
         breaker.lost(false);
         assert_eq!(breaker.trust(), Trust::Full);
         let mut breaker = on_trial(4);
@@ -292,14 +297,14 @@ mod tests {
         /// trial never exceed the highest step.
         #[test]
         fn trial_slots_are_exact(steps in steps(), trials in 1..9_u32) {
-            let mut breaker = Breaker::new(3, trials);
-            let mut open: Vec<Ticket> = Vec::new();
+            let mut breaker = CircuitBreaker::new(3, trials);
+            let mut open: Vec<BreakerTicket> = Vec::new();
             for step in steps {
                 match step {
                     Step::Admit => open.extend(breaker.admit()),
                     Step::Insist => open.push(breaker.insist()),
                     Step::End(at, outcome) if !open.is_empty() => {
-                        let outcome = [Outcome::Worked, Outcome::Failed, Outcome::Unknown]
+                        let outcome = [BreakerOutcome::Worked, BreakerOutcome::Failed, BreakerOutcome::Unknown]
                             [usize::from(outcome)];
                         breaker.ended(open.swap_remove(at % open.len()), outcome);
                     }
@@ -309,7 +314,7 @@ mod tests {
                     Step::Held => breaker.held(),
                 }
                 if let BreakerState::HalfOpen { allowed, in_flight, .. } = breaker.state {
-                    let counted = |ticket: &&Ticket| ticket.counted && ticket.epoch == breaker.epoch;
+                    let counted = |ticket: &&BreakerTicket| ticket.counted && ticket.epoch == breaker.epoch;
                     prop_assert_eq!(in_flight as usize, open.iter().filter(counted).count());
                     prop_assert!(in_flight <= allowed && allowed <= trials);
                     prop_assert!(breaker.trips < 2 || allowed == 1);

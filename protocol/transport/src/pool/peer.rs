@@ -23,8 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Member,
-    addresses::Addresses,
-    breaker::{Breaker, Outcome, Ticket, Trust},
+    addresses::CandidateAddresses,
+    breaker::{BreakerOutcome, BreakerTicket, CircuitBreaker, Trust},
     permit::Pass,
 };
 use crate::connection::{ConnectError, Connection, Lost};
@@ -93,12 +93,12 @@ impl fmt::Display for DownReason {
 }
 
 #[derive(Debug)]
-pub(super) struct Peer {
+pub(super) struct PooledPeer {
     pub(super) node: NodeId,
     /// The name that the node's certificate must carry, if it is known. A node never changes its
     /// name.
     pub(super) name: Option<String>,
-    pub(super) addresses: watch::Sender<Addresses>,
+    pub(super) addresses: watch::Sender<CandidateAddresses>,
     /// Why the node's address in the map fails, while the node is connected at another address.
     mapped_error: Mutex<Option<Arc<ConnectError>>>,
     /// When the peer was added to the pool.
@@ -111,23 +111,23 @@ pub(super) struct Peer {
     /// Whether the worker rests, so that `state` may be out of date.
     pub(super) is_resting: watch::Sender<bool>,
     pub(super) nudge: Notify,
-    breaker: Mutex<Breaker>,
+    breaker: Mutex<CircuitBreaker>,
     /// Notified when the circuit breaker changes its state.
     pub(super) breaker_changed: Notify,
     pub(super) stop: CancellationToken,
 }
 
-impl Peer {
+impl PooledPeer {
     pub(super) fn new(
         peer: Member,
         state: PeerState,
-        breaker: Breaker,
+        breaker: CircuitBreaker,
         stop: CancellationToken,
     ) -> Self {
         Self {
             node: peer.node,
             name: peer.name,
-            addresses: watch::Sender::new(Addresses::new(peer.addr)),
+            addresses: watch::Sender::new(CandidateAddresses::new(peer.addr)),
             mapped_error: Mutex::default(),
             since: Instant::now(),
             state: watch::Sender::new(state),
@@ -169,7 +169,7 @@ impl Peer {
     }
 
     /// Runs `act` on the circuit breaker, and wakes the worker if the breaker's state has changed.
-    pub(super) fn breaker<T>(&self, act: impl FnOnce(&mut Breaker) -> T) -> T {
+    pub(super) fn breaker<T>(&self, act: impl FnOnce(&mut CircuitBreaker) -> T) -> T {
         // Only a defect of the breaker can poison the lock, and that must not stop the pool.
         let mut breaker = self.breaker.locked();
         let before = breaker.trust();
@@ -188,7 +188,7 @@ impl Peer {
 
 /// A peer, up or down; cheap to clone.
 #[derive(Clone)]
-pub struct PeerHandle(pub(super) Arc<Peer>);
+pub struct PeerHandle(pub(super) Arc<PooledPeer>);
 
 impl PeerHandle {
     /// The node; 0 for a seed.
@@ -241,17 +241,17 @@ impl PeerHandle {
     /// Returns a pass for one write, if the circuit breaker admits it.
     #[must_use]
     pub fn admit(&self) -> Option<Pass> {
-        let ticket = self.0.breaker(Breaker::admit)?;
+        let ticket = self.0.breaker(CircuitBreaker::admit)?;
         Some(Pass::new(self.clone(), ticket))
     }
 
     /// Returns a pass regardless of the circuit breaker, for a write that no other node can take.
     #[must_use]
     pub fn insist(&self) -> Pass {
-        Pass::new(self.clone(), self.0.breaker(Breaker::insist))
+        Pass::new(self.clone(), self.0.breaker(CircuitBreaker::insist))
     }
 
-    pub(super) fn ended(&self, ticket: Ticket, outcome: Outcome) {
+    pub(super) fn ended(&self, ticket: BreakerTicket, outcome: BreakerOutcome) {
         self.0.breaker(|breaker| breaker.ended(ticket, outcome));
     }
 

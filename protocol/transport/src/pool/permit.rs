@@ -4,7 +4,7 @@
 //! an unknown outcome if it is dropped. The client takes a pass for every copy of a part.
 
 use super::{
-    breaker::{Outcome, Ticket},
+    breaker::{BreakerOutcome, BreakerTicket},
     peer::PeerHandle,
 };
 
@@ -12,25 +12,25 @@ use super::{
 #[derive(Debug)]
 pub struct Pass {
     peer: PeerHandle,
-    ticket: Option<Ticket>,
+    ticket: Option<BreakerTicket>,
 }
 
 impl Pass {
-    pub(super) const fn new(peer: PeerHandle, ticket: Ticket) -> Self {
+    pub(super) const fn new(peer: PeerHandle, ticket: BreakerTicket) -> Self {
         Self { peer, ticket: Some(ticket) }
     }
 
     /// Reports that the node stored the write, or refused it for a valid reason.
     pub fn worked(mut self) {
-        self.end(Outcome::Worked);
+        self.end(BreakerOutcome::Worked);
     }
 
     /// Reports that the node cannot store anything at present.
     pub fn failed(mut self) {
-        self.end(Outcome::Failed);
+        self.end(BreakerOutcome::Failed);
     }
 
-    fn end(&mut self, outcome: Outcome) {
+    fn end(&mut self, outcome: BreakerOutcome) {
         if let Some(ticket) = self.ticket.take() {
             self.peer.ended(ticket, outcome);
         }
@@ -39,6 +39,6 @@ impl Pass {
 
 impl Drop for Pass {
     fn drop(&mut self) {
-        self.end(Outcome::Unknown);
+        self.end(BreakerOutcome::Unknown);
     }
 }

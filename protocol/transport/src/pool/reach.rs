@@ -17,7 +17,7 @@ use std::{
 
 use tokio::{sync::watch, time::sleep};
 
-use super::{addresses::Addresses, peer::Peer};
+use super::{addresses::CandidateAddresses, peer::PooledPeer};
 use crate::connection::{ConnectError, Connection, Dialer};
 
 /// Head start of each address before the next address is dialled in parallel.
@@ -26,7 +26,8 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// within it.
 const REDIAL_DELAY: Duration = Duration::from_millis(20);
 
-type Dial<'a> = Pin<Box<dyn Future<Output = Result<Arc<Connection>, ConnectError>> + Send + 'a>>;
+type DialFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<Arc<Connection>, ConnectError>> + Send + 'a>>;
 
 /// Returns a connection to the node and the address that worked.
 ///
@@ -34,12 +35,12 @@ type Dial<'a> = Pin<Box<dyn Future<Output = Result<Arc<Connection>, ConnectError
 /// If all addresses fail, the error of the first address.
 pub(super) async fn reach(
     dialer: &Dialer,
-    shared: &Peer,
-    addresses: &mut watch::Receiver<Addresses>,
+    peer: &PooledPeer,
+    addresses: &mut watch::Receiver<CandidateAddresses>,
 ) -> Result<(Arc<Connection>, String), ConnectError> {
     let known = addresses.borrow_and_update().all().to_vec();
     let mut dials =
-        Dials { dialer, shared, first: known.first().cloned(), all: vec![], failed: None };
+        RacingDials { dialer, peer, first: known.first().cloned(), all: vec![], failed: None };
     for (position, addr) in (0..).zip(&known) {
         dials.begin(addr, HEAD_START * position);
     }
@@ -61,7 +62,7 @@ pub(super) async fn reach(
             }
             // The node is alive. Packets sent before it listened are retransmitted only after a
             // second, so dial again.
-            () = shared.nudge.notified(), if !is_alive => {
+            () = peer.nudge.notified(), if !is_alive => {
                 is_alive = true;
                 for addr in &seen {
                     dials.begin(addr, REDIAL_DELAY);
@@ -72,25 +73,25 @@ pub(super) async fn reach(
 }
 
 /// All dials to one node that are under way.
-struct Dials<'a> {
+struct RacingDials<'a> {
     dialer: &'a Dialer,
-    shared: &'a Peer,
+    peer: &'a PooledPeer,
     first: Option<String>,
-    all: Vec<(String, Dial<'a>)>,
+    all: Vec<(String, DialFuture<'a>)>,
     /// The failure to report, with its address.
     failed: Option<(String, ConnectError)>,
 }
 
-impl<'a> Dials<'a> {
+impl<'a> RacingDials<'a> {
     fn begin(&mut self, addr: &str, after: Duration) {
         let dialer = self.dialer;
-        let shared = self.shared;
+        let peer = self.peer;
         let to = addr.to_owned();
-        let dial: Dial<'a> = Box::pin(async move {
+        let dial: DialFuture<'a> = Box::pin(async move {
             if !after.is_zero() {
                 sleep(after).await;
             }
-            dialer.dial_named(&to, shared.node, shared.name.as_deref()).await
+            dialer.dial_named(&to, peer.node, peer.name.as_deref()).await
         });
         self.all.push((addr.to_owned(), dial));
     }

@@ -16,7 +16,7 @@ use quorate_protocol::id::NodeId;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{DownReason, Member, PeerHandle, PeerState, Peers, worker::Worker};
+use super::{DownReason, Member, PeerHandle, PeerState, PeerTable, worker::ReconnectTask};
 use crate::connection::{ConnectError, Dialer};
 
 /// How long a node must be unreachable before the seeds are dialled too. A healthy node connects
@@ -25,7 +25,7 @@ const SEARCH_AFTER: Duration = Duration::from_millis(300);
 
 /// The pool's knowledge of its seeds, including the seeds that are not being dialled.
 #[derive(Debug, Default)]
-pub(super) struct Seeds {
+pub(super) struct SeedDiscovery {
     /// All seed addresses that the pool was given.
     pub(super) known: BTreeSet<String>,
     /// Whether one missing node is reason enough to dial them.
@@ -39,7 +39,7 @@ pub(super) struct Seeds {
 /// Runs until the pool stops.
 pub(super) async fn search(
     dialer: Arc<Dialer>,
-    peers: Arc<Mutex<Peers>>,
+    peers: Arc<Mutex<PeerTable>>,
     changes: watch::Sender<u64>,
     stop: CancellationToken,
 ) {
@@ -61,7 +61,7 @@ pub(super) async fn search(
                 peers.seeds.entry(addr).or_insert_with_key(|addr| {
                     let seed: Member = (NodeId(0), addr.clone()).into();
                     let stop = stop.child_token();
-                    Worker::spawn(Arc::clone(&dialer), seed, None, changes.clone(), stop)
+                    ReconnectTask::spawn(Arc::clone(&dialer), seed, None, changes.clone(), stop)
                 });
             }
 
@@ -80,7 +80,7 @@ pub(super) async fn search(
     }
 }
 
-impl Peers {
+impl PeerTable {
     /// Returns the seeds to dial now. Also adds each connected seed to the addresses of the node
     /// that answered there.
     fn wanted_seeds(&mut self, own: NodeId) -> BTreeSet<String> {
@@ -90,7 +90,7 @@ impl Peers {
 
         for (addr, seed) in &self.seeds {
             let Some(connection) = seed.connection() else { continue };
-            self.seeded.answered_by.insert(addr.clone(), connection.node());
+            self.discovery.answered_by.insert(addr.clone(), connection.node());
             if let Some(peer) = self.by_id.get(&connection.node())
                 && peer.matches(&connection)
             {
@@ -103,7 +103,7 @@ impl Peers {
             .values()
             .filter(|peer| peer.missed().is_some_and(|missed| missed >= SEARCH_AFTER))
             .collect();
-        let enough = if self.seeded.eager { 1 } else { self.by_id.len() };
+        let enough = if self.discovery.eager { 1 } else { self.by_id.len() };
         if missing.len() < enough {
             return BTreeSet::new();
         }
@@ -120,8 +120,8 @@ impl Peers {
         let others: BTreeSet<String> = others.collect();
 
         let dialled = |addr: &String| missing.iter().any(|peer| peer.has_addr(addr));
-        let known = self.seeded.known.iter().filter(|addr| !dialled(addr)).chain(&others);
-        let answered_by = |addr: &String| self.seeded.answered_by.get(addr);
+        let known = self.discovery.known.iter().filter(|addr| !dialled(addr)).chain(&others);
+        let answered_by = |addr: &String| self.discovery.answered_by.get(addr);
         let is_found = |addr: &&String| {
             answered_by(addr).is_some_and(|node| {
                 let peer = self.by_id.get(node);

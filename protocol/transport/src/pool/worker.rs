@@ -29,9 +29,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Member,
-    addresses::Addresses,
-    breaker::{Breaker, Trust},
-    peer::{DownReason, Peer, PeerHandle, PeerState},
+    addresses::CandidateAddresses,
+    breaker::{CircuitBreaker, Trust},
+    peer::{DownReason, PeerHandle, PeerState, PooledPeer},
     reach::reach,
 };
 use crate::{
@@ -42,10 +42,10 @@ use crate::{
 };
 
 /// The task that keeps one peer connected.
-pub(super) struct Worker {
+pub(super) struct ReconnectTask {
     dialer: Arc<Dialer>,
-    shared: Arc<Peer>,
-    addresses: watch::Receiver<Addresses>,
+    peer: Arc<PooledPeer>,
+    addresses: watch::Receiver<CandidateAddresses>,
     changes: watch::Sender<u64>,
     backoff: Backoff,
     /// How many connections in a row did not live for `breaker_hold`.
@@ -55,7 +55,7 @@ pub(super) struct Worker {
     gauge: StateGauge,
 }
 
-impl Worker {
+impl ReconnectTask {
     pub(super) fn spawn(
         dialer: Arc<Dialer>,
         peer: Member,
@@ -66,13 +66,13 @@ impl Worker {
         let config = dialer.config();
         let state = first.clone().map_or(PeerState::Connecting, PeerState::Up);
         let gauge = StateGauge::new(&state);
-        let breaker = Breaker::new(config.breaker_failures, config.breaker_trials);
-        let shared = Arc::new(Peer::new(peer, state, breaker, stop));
-        shared.resumed.send_replace(dialer.resumed());
+        let breaker = CircuitBreaker::new(config.breaker_failures, config.breaker_trials);
+        let peer = Arc::new(PooledPeer::new(peer, state, breaker, stop));
+        peer.resumed.send_replace(dialer.resumed());
         let worker = Self {
             backoff: Backoff::new(config.backoff_min, config.backoff_max),
-            addresses: shared.addresses.subscribe(),
-            shared: Arc::clone(&shared),
+            addresses: peer.addresses.subscribe(),
+            peer: Arc::clone(&peer),
             changes,
             dialer: Arc::clone(&dialer),
             short_lived: 0,
@@ -80,14 +80,14 @@ impl Worker {
             gauge,
         };
         dialer.tasks().spawn(worker.run(first));
-        PeerHandle(shared)
+        PeerHandle(peer)
     }
 
     async fn run(mut self, mut first: Option<Arc<Connection>>) {
-        let stop = self.shared.stop.clone();
+        let stop = self.peer.stop.clone();
         let dialer = Arc::clone(&self.dialer);
         loop {
-            let known = *self.shared.resumed.borrow();
+            let known = *self.peer.resumed.borrow();
             let resumed = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -97,7 +97,7 @@ impl Worker {
             // Whether the node was up or down before the pause says nothing about it now.
             self.backoff.reset();
             self.set(PeerState::Connecting);
-            self.shared.resumed.send_replace(resumed);
+            self.peer.resumed.send_replace(resumed);
         }
         // The connection closes when its last user drops it.
         self.set(PeerState::Removed);
@@ -109,7 +109,7 @@ impl Worker {
                 Some(connection) => connection,
                 None => self.connect().await,
             };
-            self.shared.has_answered.store(true, Ordering::Relaxed);
+            self.peer.has_answered.store(true, Ordering::Relaxed);
             let since = Instant::now();
             let lost = self.hold(connection).await;
             let config = self.dialer.config();
@@ -120,8 +120,8 @@ impl Worker {
             let short = since.elapsed() < config.breaker_hold;
             self.short_lived = if short { self.short_lived.saturating_add(1) } else { 0 };
             let suspicious = suspicious(&lost, self.short_lived);
-            self.shared.breaker(|breaker| breaker.lost(suspicious));
-            tracing::info!(node = %self.shared.label(), addr = %self.shared.addr(), "connection lost: {lost}");
+            self.peer.breaker(|breaker| breaker.lost(suspicious));
+            tracing::info!(node = %self.peer.label(), addr = %self.peer.addr(), "connection lost: {lost}");
             self.down(DownReason::Lost(lost));
             self.pause().await;
         }
@@ -131,20 +131,20 @@ impl Worker {
     /// breaker.
     async fn hold(&mut self, mut connection: Arc<Connection>) -> Lost {
         loop {
-            let trust = self.shared.breaker(|breaker| breaker.trust());
+            let trust = self.peer.breaker(|breaker| breaker.trust());
             self.set(match trust {
                 Trust::Full => PeerState::Up(Arc::clone(&connection)),
                 Trust::Trial | Trust::Nothing => PeerState::Trial(Arc::clone(&connection)),
             });
-            let shared = Arc::clone(&self.shared);
+            let peer = Arc::clone(&self.peer);
             let dialer = Arc::clone(&self.dialer);
             let renewed = tokio::select! {
                 biased;
                 lost = connection.closed() => return lost,
-                new = follow_map(&dialer, &shared, &mut self.addresses, &connection) => Some(new),
-                () = shared.breaker_changed.notified() => None,
-                () = recover(&dialer, &shared, &mut self.backoff, trust, &connection) => None,
-                new = renew(&dialer, &shared, &connection) => Some(new),
+                new = follow_map(&dialer, &peer, &mut self.addresses, &connection) => Some(new),
+                () = peer.breaker_changed.notified() => None,
+                () = recover(&dialer, &peer, &mut self.backoff, trust, &connection) => None,
+                new = renew(&dialer, &peer, &connection) => Some(new),
             };
             if let Some(new) = renewed {
                 connection = new;
@@ -155,23 +155,23 @@ impl Worker {
     /// Dials until a connection is established.
     async fn connect(&mut self) -> Arc<Connection> {
         loop {
-            match reach(&self.dialer, &self.shared, &mut self.addresses).await {
+            match reach(&self.dialer, &self.peer, &mut self.addresses).await {
                 Ok((connection, addr)) => {
-                    self.shared.reached(&addr);
-                    let trusted = self.shared.breaker(|breaker| breaker.trust()) != Trust::Nothing;
-                    if trusted || ping(&self.dialer, &self.shared, &connection).await {
+                    self.peer.reached(&addr);
+                    let trusted = self.peer.breaker(|breaker| breaker.trust()) != Trust::Nothing;
+                    if trusted || ping(&self.dialer, &self.peer, &connection).await {
                         self.dialer.admit(&connection).await;
                         return connection;
                     }
                     let lost = connection.lost().unwrap_or(Lost::Mute);
-                    tracing::debug!(node = %self.shared.label(), "the node connected but answered no ping: {lost}");
+                    tracing::debug!(node = %self.peer.label(), "the node connected but answered no ping: {lost}");
                     self.down(DownReason::Lost(lost));
                 }
                 Err(error) => {
                     if error.retryable() {
-                        tracing::debug!(node = %self.shared.label(), "{error}");
+                        tracing::debug!(node = %self.peer.label(), "{error}");
                     } else {
-                        tracing::warn!(node = %self.shared.label(), "{error}");
+                        tracing::warn!(node = %self.peer.label(), "{error}");
                     }
                     self.down(DownReason::Connect(Arc::new(error)));
                 }
@@ -185,13 +185,13 @@ impl Worker {
         let wait = self.backoff.failed(&*self.dialer.env().entropy);
         let rests_since = self.rests_since();
         let wait = if rests_since.is_some() { wait + rest::EXTRA_DIAL_DELAY } else { wait };
-        self.shared.is_resting.send_replace(rests_since.is_some());
+        self.peer.is_resting.send_replace(rests_since.is_some());
         tokio::select! {
             biased;
-            () = self.shared.nudge.notified() => {}
-            // The sender is in `shared`, so it cannot be gone.
+            () = self.peer.nudge.notified() => {}
+            // The sender is in `peer`, so it cannot be gone.
             _ = self.addresses.changed() => {}
-            () = self.dialer.rest.until_call(), if rests_since.is_some() => {}
+            () = self.dialer.idle_backoff.until_call(), if rests_since.is_some() => {}
             () = sleep(wait) => {}
         }
         if rests_since.is_some() {
@@ -202,13 +202,13 @@ impl Worker {
 
     /// When the peer went down, if the worker shall rest before the next dial.
     fn rests_since(&self) -> Option<Instant> {
-        let PeerState::Down { since, .. } = *self.shared.state.borrow() else { return None };
-        let is_due = since.elapsed() >= rest::IDLE_THRESHOLD && self.dialer.rest.is_idle();
+        let PeerState::Down { since, .. } = *self.peer.state.borrow() else { return None };
+        let is_due = since.elapsed() >= rest::IDLE_THRESHOLD && self.dialer.idle_backoff.is_idle();
         (is_due && !self.dialer.identity().is_node()).then_some(since)
     }
 
     fn down(&mut self, reason: DownReason) {
-        let since = match &*self.shared.state.borrow() {
+        let since = match &*self.peer.state.borrow() {
             PeerState::Down { since, .. } => *since,
             _ => self.down_since.unwrap_or_else(Instant::now),
         };
@@ -218,14 +218,14 @@ impl Worker {
     fn set(&mut self, state: PeerState) {
         self.gauge.change(&state);
         self.down_since = None;
-        self.shared.state.send_replace(state);
-        self.shared.is_resting.send_replace(false);
+        self.peer.state.send_replace(state);
+        self.peer.is_resting.send_replace(false);
         self.changes.send_modify(|count| *count += 1);
     }
 }
 
 /// Waits until the node's addresses change.
-async fn changed(addresses: &mut watch::Receiver<Addresses>) {
+async fn changed(addresses: &mut watch::Receiver<CandidateAddresses>) {
     if addresses.changed().await.is_err() {
         std::future::pending().await
     }
@@ -235,8 +235,8 @@ async fn changed(addresses: &mut watch::Receiver<Addresses>) {
 /// until it works. Returns the new connection.
 async fn follow_map(
     dialer: &Dialer,
-    shared: &Peer,
-    addresses: &mut watch::Receiver<Addresses>,
+    peer: &PooledPeer,
+    addresses: &mut watch::Receiver<CandidateAddresses>,
     connection: &Connection,
 ) -> Arc<Connection> {
     let pause = dialer.config().breaker_hold;
@@ -247,18 +247,18 @@ async fn follow_map(
     loop {
         let mapped = now.mapped();
         if now.is_mapped() || dialer.resolves_to(mapped, connection.remote_addr()).await {
-            shared.set_mapped_error(None);
+            peer.set_mapped_error(None);
             changed(addresses).await;
         } else if timeout(wait, changed(addresses)).await.is_err() {
-            match dialer.dial_named(mapped, shared.node, shared.name.as_deref()).await {
+            match dialer.dial_named(mapped, peer.node, peer.name.as_deref()).await {
                 Ok(new) => {
-                    shared.reached(mapped);
-                    shared.set_mapped_error(None);
+                    peer.reached(mapped);
+                    peer.set_mapped_error(None);
                     return new;
                 }
                 Err(error) => {
-                    tracing::debug!(node = %shared.label(), "the node does not answer at its address in the cluster map: {error}");
-                    shared.set_mapped_error(Some(Arc::new(error)));
+                    tracing::debug!(node = %peer.label(), "the node does not answer at its address in the cluster map: {error}");
+                    peer.set_mapped_error(Some(Arc::new(error)));
                 }
             }
         }
@@ -271,7 +271,7 @@ async fn follow_map(
 
 /// Waits until this side has a new certificate or no longer trusts the peer's CA, then returns a
 /// new connection.
-async fn renew(dialer: &Dialer, shared: &Peer, connection: &Connection) -> Arc<Connection> {
+async fn renew(dialer: &Dialer, peer: &PooledPeer, connection: &Connection) -> Arc<Connection> {
     let config = dialer.config();
     let pause = tokio::select! {
         biased;
@@ -282,10 +282,10 @@ async fn renew(dialer: &Dialer, shared: &Peer, connection: &Connection) -> Arc<C
         () = renewal_delay(dialer, connection) => config.backoff_max,
     };
     loop {
-        match reach(dialer, shared, &mut shared.addresses.subscribe()).await {
+        match reach(dialer, peer, &mut peer.addresses.subscribe()).await {
             Ok((new, _)) => return new,
             Err(error) => {
-                tracing::debug!(node = %shared.label(), "not reconnected yet: {error}");
+                tracing::debug!(node = %peer.label(), "not reconnected yet: {error}");
                 sleep(pause).await;
             }
         }
@@ -303,7 +303,7 @@ async fn renewal_delay(dialer: &Dialer, connection: &Connection) {
 /// Takes the next step towards closing the circuit breaker of a connected node.
 async fn recover(
     dialer: &Dialer,
-    shared: &Peer,
+    peer: &PooledPeer,
     backoff: &mut Backoff,
     trust: Trust,
     connection: &Connection,
@@ -311,24 +311,24 @@ async fn recover(
     match trust {
         Trust::Full | Trust::Trial => {
             sleep(dialer.config().breaker_hold).await;
-            shared.breaker(Breaker::held);
+            peer.breaker(CircuitBreaker::held);
             if trust == Trust::Full {
                 std::future::pending().await
             }
         }
         Trust::Nothing => {
             sleep(backoff.failed(&*dialer.env().entropy)).await;
-            ping(dialer, shared, connection).await;
+            ping(dialer, peer, connection).await;
         }
     }
 }
 
 /// Pings the node and returns whether it answered. An answer starts a trial.
-async fn ping(dialer: &Dialer, shared: &Peer, connection: &Connection) -> bool {
+async fn ping(dialer: &Dialer, peer: &PooledPeer, connection: &Connection) -> bool {
     let deadline = Instant::now() + stretch(dialer.config().mute_after, connection.rtt());
     let answered = connection.request(&Ping {}, Bytes::new(), deadline).await.is_ok();
     if answered {
-        shared.breaker(Breaker::answered);
+        peer.breaker(CircuitBreaker::answered);
     }
     answered
 }

@@ -5,7 +5,7 @@
 //! by constants, which is faster than by variables. Invariant: the results are exactly those of the
 //! general code in [`super`].
 
-use super::{CHUNK, Frame, packed_len};
+use super::{CHUNK, FrameOfReference, packed_len};
 
 /// This fast path applies only if every number of a chunk is within `2^MAX_DISTANCE_BITS` of the
 /// first. The differences between neighbours then fit into 16 bits too.
@@ -28,7 +28,7 @@ pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool
     }
 
     let (least, width) = frame(&numbers);
-    let plain = Frame { base: origin + i64::from(least), width };
+    let plain = FrameOfReference { base: origin + i64::from(least), width };
     if width > 0 {
         // The 64 numbers have only 63 differences. Fill the spare slot with a copy of the first
         // difference, so that it does not widen the range of the differences.
@@ -37,7 +37,7 @@ pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool
             deltas[at] = numbers[at + 1] - numbers[at];
         }
         let (step, width) = frame(&deltas);
-        let delta = Frame { base: step.into(), width };
+        let delta = FrameOfReference { base: step.into(), width };
         if delta.is_shorter(plain, CHUNK) {
             delta.put_delta(out, chunk[0], last);
             // The unused last slot must be packed as zero bits, because it becomes the padding.
@@ -93,10 +93,10 @@ fn pack(out: &mut Vec<u8>, numbers: &[i16; CHUNK], count: usize, base: i16, widt
 
 /// A function that unpacks one chunk from `bytes` and appends it to `out`. `step` is the base of
 /// the differences in a delta chunk.
-pub(super) type Unpack = fn(out: &mut Vec<i64>, bytes: &[u8], first: i64, step: Option<i64>);
+pub(super) type UnpackChunkFn = fn(out: &mut Vec<i64>, bytes: &[u8], first: i64, step: Option<i64>);
 
 /// The specialised unpacking function for this width, if the width is from 1 to 16 bits.
-pub(super) const fn unpacker(width: u8) -> Option<Unpack> {
+pub(super) const fn unpacker(width: u8) -> Option<UnpackChunkFn> {
     macro_rules! of {
         ($($width:literal)*) => {
             match width {

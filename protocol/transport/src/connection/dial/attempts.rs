@@ -22,7 +22,7 @@ use futures_util::{
 use quorate_protocol::{boxed, code::Close};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{Dialer, ExpectedNode, Tls, is_quiet};
+use super::{Dialer, DialerTls, ExpectedNode, is_quiet};
 use crate::{
     config::TransportConfig,
     connection::{ConnectError, Connection},
@@ -159,7 +159,7 @@ impl Dialer {
     /// The QUIC settings of a dial. A client that knows its link to be slow repeats its first
     /// packets later, because the copies would fill the link's queue and displace the rest of the
     /// handshake.
-    pub(super) fn quic_for_link(&self, tls: &Tls, remote: SocketAddr) -> quinn::ClientConfig {
+    pub(super) fn quic_for_link(&self, tls: &DialerTls, remote: SocketAddr) -> quinn::ClientConfig {
         let mut quic = tls.quic.clone();
         if self.local_node == Some(LocalNode { addr: remote, advertised: None }) {
             // A node cannot die unnoticed by a client in its own process.
