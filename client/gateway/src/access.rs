@@ -44,10 +44,10 @@ use tokio::{sync::watch, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::browser::is_browser;
-use self::{passwords::Passwords, token_cache::TokenCache};
+use self::{passwords::PasswordVerifier, token_cache::TokenCache};
 use crate::{
     config::GatewayConfig,
-    http::{parameters::Parameters, refusal::Refusal},
+    http::{parameters::RequestParameters, refusal::HttpRefusal},
 };
 
 /// How long the gateway waits for the tokens at startup, or for a change of the users to arrive.
@@ -70,7 +70,7 @@ const FOREIGN_PAGE: &str = "authorization failed: without a token, a browser may
     without --open";
 
 /// Authenticates and authorises requests.
-pub(crate) struct Access {
+pub(crate) struct AccessControl {
     /// Whether everybody may do everything.
     open: bool,
     /// Host names of this machine, in addition to `localhost`.
@@ -81,7 +81,7 @@ pub(crate) struct Access {
     /// them.
     known: watch::Receiver<Option<TokenCache>>,
     map: watch::Receiver<Arc<ClusterMap>>,
-    passwords: Option<Passwords>,
+    passwords: Option<PasswordVerifier>,
     _token_task: Option<AbortOnDropHandle<()>>,
 }
 
@@ -102,7 +102,7 @@ impl UserUpdates {
 
 /// The sender of a request, as identified by its credentials.
 #[derive(Clone)]
-pub(crate) enum Caller {
+pub(crate) enum CallerIdentity {
     /// A sender that may do everything.
     Anybody,
     /// A foreign web page without a token. It may write, and may list and create databases and
@@ -118,7 +118,7 @@ pub(crate) enum Caller {
     },
 }
 
-impl Access {
+impl AccessControl {
     /// Starts a task that keeps the tokens current until this value is dropped. An open gateway
     /// needs no such task.
     pub(crate) async fn start(client: &Client, config: &GatewayConfig) -> Self {
@@ -136,7 +136,7 @@ impl Access {
             trusts_local_proxies: config.trusts_local_proxies,
             known,
             map: client.watch(),
-            passwords: Some(Passwords::new(client.clone())),
+            passwords: Some(PasswordVerifier::new(client.clone())),
             _token_task: following.map(AbortOnDropHandle::new),
         }
     }
@@ -156,8 +156,8 @@ impl Access {
         peer: SocketAddr,
         method: &Method,
         headers: &HeaderMap,
-        parameters: &Parameters,
-    ) -> Result<Caller, Refusal> {
+        parameters: &RequestParameters,
+    ) -> Result<CallerIdentity, HttpRefusal> {
         // Try the secret as a token first, because checking a password is slow.
         let refusal = match self.admit(peer, method, headers, parameters) {
             Err(refusal) if refusal.status == StatusCode::UNAUTHORIZED => refusal,
@@ -180,8 +180,8 @@ impl Access {
         // A check may take seconds, in which the user can get other rights or another password.
         let now = find().filter(|now| now.rights.hash == user.rights.hash);
         let now =
-            now.ok_or_else(|| Refusal::temporary("the user has just changed; send it again"))?;
-        Ok(Caller::Holder { token: now.rights, is_user: true, map: self.map.clone() })
+            now.ok_or_else(|| HttpRefusal::temporary("the user has just changed; send it again"))?;
+        Ok(CallerIdentity::Holder { token: now.rights, is_user: true, map: self.map.clone() })
     }
 
     /// Identifies a sender that has a token or needs none, and refuses all others.
@@ -190,32 +190,36 @@ impl Access {
         peer: SocketAddr,
         method: &Method,
         headers: &HeaderMap,
-        parameters: &Parameters,
-    ) -> Result<Caller, Refusal> {
+        parameters: &RequestParameters,
+    ) -> Result<CallerIdentity, HttpRefusal> {
         if self.open {
             let is_foreign = is_browser(method, headers) && !self.is_own_origin(headers);
-            return Ok(if is_foreign { Caller::ForeignPage } else { Caller::Anybody });
+            return Ok(if is_foreign {
+                CallerIdentity::ForeignPage
+            } else {
+                CallerIdentity::Anybody
+            });
         }
 
         let Some(known) = self.known.borrow().clone() else {
             let text = "the gateway has not loaded the tokens from the cluster yet; send it again";
-            return Err(Refusal::temporary(text));
+            return Err(HttpRefusal::temporary(text));
         };
         if !known.any {
             return self.admit_without_tokens(peer, method, headers);
         }
 
         let Some(hash) = credentials::secret_hash(headers, parameters) else {
-            return Err(Refusal::unauthorised("unable to parse authentication credentials"));
+            return Err(HttpRefusal::unauthorised("unable to parse authentication credentials"));
         };
         // The lookup is by hash, so its duration reveals nothing about any secret.
         match known.tokens.get(&hash) {
-            Some(token) => Ok(Caller::Holder {
+            Some(token) => Ok(CallerIdentity::Holder {
                 token: Arc::clone(token),
                 is_user: false,
                 map: self.map.clone(),
             }),
-            None => Err(Refusal::unauthorised("authorization failed")),
+            None => Err(HttpRefusal::unauthorised("authorization failed")),
         }
     }
 
@@ -226,19 +230,19 @@ impl Access {
         peer: SocketAddr,
         method: &Method,
         headers: &HeaderMap,
-    ) -> Result<Caller, Refusal> {
+    ) -> Result<CallerIdentity, HttpRefusal> {
         let is_foreign = is_browser(method, headers) && !self.is_own_origin(headers);
         if !is_local_request(peer, headers, self.trusts_local_proxies)
             || (browser::is_from_page(headers) && !self.is_own_origin(headers))
         {
-            return Err(Refusal::unauthorised(NO_TOKENS));
+            return Err(HttpRefusal::unauthorised(NO_TOKENS));
         }
 
         // A browser names the origin of every POST, so POST requests have been checked already.
         if method != Method::POST && !self.is_own_host(headers) {
-            return Err(Refusal::unauthorised(FOREIGN_HOST));
+            return Err(HttpRefusal::unauthorised(FOREIGN_HOST));
         }
-        Ok(if is_foreign { Caller::ForeignPage } else { Caller::Anybody })
+        Ok(if is_foreign { CallerIdentity::ForeignPage } else { CallerIdentity::Anybody })
     }
 
     /// Whether the headers give no sign that the request comes from a page other than the gateway's
@@ -295,11 +299,11 @@ fn is_loopback(hop: &str) -> bool {
 }
 
 /// Whether a request presents a secret, valid or not.
-pub(crate) fn shows_secret(headers: &HeaderMap, parameters: &Parameters) -> bool {
+pub(crate) fn shows_secret(headers: &HeaderMap, parameters: &RequestParameters) -> bool {
     credentials::secret_hash(headers, parameters).is_some()
 }
 
-impl Caller {
+impl CallerIdentity {
     /// The name of the caller's token or user, if it has one.
     pub(crate) fn token_name(&self) -> Option<&str> {
         match self {
@@ -318,7 +322,7 @@ impl Caller {
     }
 
     /// Checks that the caller has the `needed` rights in at least one database.
-    pub(crate) fn may_use_any(&self, needed: Rights) -> Result<(), Refusal> {
+    pub(crate) fn may_use_any(&self, needed: Rights) -> Result<(), HttpRefusal> {
         let Self::Holder { token, .. } = self else { return Ok(()) };
         if token.all.covers(needed)
             || token.databases.iter().any(|grant| grant.access.covers(needed))
@@ -345,7 +349,7 @@ impl Caller {
     /// Checks that the caller may delete in a database, drop its policies, and create and drop its
     /// continuous queries. A user needs all rights in that database, and a token needs the role
     /// admin.
-    pub(crate) fn may_manage(&self, database: &str) -> Result<(), Refusal> {
+    pub(crate) fn may_manage(&self, database: &str) -> Result<(), HttpRefusal> {
         let Some(user) = self.owner() else { return self.may_create() };
         if self.rights(database) == Rights::ALL {
             return Ok(());
@@ -358,7 +362,7 @@ impl Caller {
     /// Checks that the caller may write to a database. A token for all databases also covers a
     /// database that does not exist yet, which the write creates if `create_databases` is on. No
     /// other token can create a database by writing.
-    pub(crate) fn may_write(&self, database: &str) -> Result<(), Refusal> {
+    pub(crate) fn may_write(&self, database: &str) -> Result<(), HttpRefusal> {
         if self.rights(database).write {
             return Ok(());
         }
@@ -371,9 +375,9 @@ impl Caller {
 
     /// Builds the refusal of the action `what`. It ends with the advice `for_token`, or with the
     /// statement `for_user` that would grant the right.
-    pub(crate) fn forbidden(&self, what: &str, for_token: &str, for_user: &str) -> Refusal {
+    pub(crate) fn forbidden(&self, what: &str, for_token: &str, for_user: &str) -> HttpRefusal {
         let name = self.token_name().unwrap_or_default();
-        Refusal::forbidden(match self {
+        HttpRefusal::forbidden(match self {
             Self::Holder { is_user: true, .. } => {
                 format!(
                     "authorization failed: user '{name}' may not {what}; an admin allows it with {for_user}, as far as the gateway's certificate does"
@@ -385,7 +389,7 @@ impl Caller {
 
     /// Checks that the caller may read the points of a database, and the names of its measurements,
     /// series and fields.
-    pub(crate) fn may_read(&self, database: &str) -> Result<(), Refusal> {
+    pub(crate) fn may_read(&self, database: &str) -> Result<(), HttpRefusal> {
         self.may_query()?;
         if self.rights(database).read {
             return Ok(());
@@ -399,9 +403,9 @@ impl Caller {
 
     /// Checks that the caller may send requests that reveal, hide or delete data. Only foreign
     /// pages may not.
-    pub(crate) fn may_query(&self) -> Result<(), Refusal> {
+    pub(crate) fn may_query(&self) -> Result<(), HttpRefusal> {
         match self {
-            Self::ForeignPage => Err(Refusal::forbidden(FOREIGN_PAGE)),
+            Self::ForeignPage => Err(HttpRefusal::forbidden(FOREIGN_PAGE)),
             _ => Ok(()),
         }
     }
@@ -412,7 +416,7 @@ impl Caller {
     }
 
     /// Checks that the caller may create, alter and drop databases and policies.
-    pub(crate) fn may_create(&self) -> Result<(), Refusal> {
+    pub(crate) fn may_create(&self) -> Result<(), HttpRefusal> {
         match self {
             Self::Holder { token, .. } if !token.admin => {
                 let advice = "that takes a token with role admin, and a gateway whose certificate has it too";
@@ -429,7 +433,7 @@ impl Caller {
 
     /// Checks that the caller may see the metrics of the process and the state of the cluster,
     /// which concern all databases.
-    pub(crate) fn may_monitor(&self) -> Result<(), Refusal> {
+    pub(crate) fn may_monitor(&self) -> Result<(), HttpRefusal> {
         match self {
             Self::Holder { token, .. } if !token.admin && !token.all.read => {
                 let advice = "that takes a token that is admin or may read all databases, and a gateway whose certificate allows as much";

@@ -23,10 +23,10 @@ const REFUSAL_WAIT: Duration = Duration::from_millis(250);
 /// or `:2003`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct ListenAddress(pub(crate) Form);
+pub struct ListenAddress(pub(crate) IpOrHostName);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum IpOrHostName {
     Ip(SocketAddr),
     /// A host, which may be empty, and a port.
     Name(String, u16),
@@ -37,8 +37,8 @@ impl ListenAddress {
     #[must_use]
     pub const fn literal(&self) -> Option<SocketAddr> {
         match self.0 {
-            Form::Ip(addr) => Some(addr),
-            Form::Name(..) => None,
+            IpOrHostName::Ip(addr) => Some(addr),
+            IpOrHostName::Name(..) => None,
         }
     }
 
@@ -46,23 +46,23 @@ impl ListenAddress {
     #[must_use]
     pub const fn port(&self) -> u16 {
         match self.0 {
-            Form::Ip(addr) => addr.port(),
-            Form::Name(_, port) => port,
+            IpOrHostName::Ip(addr) => addr.port(),
+            IpOrHostName::Name(_, port) => port,
         }
     }
 
     /// Changes the port.
     pub fn set_port(&mut self, new: u16) {
         match &mut self.0 {
-            Form::Ip(addr) => addr.set_port(new),
-            Form::Name(_, port) => *port = new,
+            IpOrHostName::Ip(addr) => addr.set_port(new),
+            IpOrHostName::Name(_, port) => *port = new,
         }
     }
 }
 
 impl From<SocketAddr> for ListenAddress {
     fn from(addr: SocketAddr) -> Self {
-        Self(Form::Ip(addr))
+        Self(IpOrHostName::Ip(addr))
     }
 }
 
@@ -75,9 +75,9 @@ impl FromStr for ListenAddress {
         };
         let named = || {
             let (host, port) = text.rsplit_once(':').filter(|(host, _)| is_name(host))?;
-            Some(Form::Name(host.to_owned(), port.parse().ok()?))
+            Some(IpOrHostName::Name(host.to_owned(), port.parse().ok()?))
         };
-        text.parse().ok().map(Form::Ip).or_else(named).map(Self).ok_or_else(|| {
+        text.parse().ok().map(IpOrHostName::Ip).or_else(named).map(Self).ok_or_else(|| {
             format!("{text:?} is no address; write IP:PORT, NAME:PORT, or :PORT for all addresses")
         })
     }
@@ -100,8 +100,8 @@ impl From<ListenAddress> for String {
 impl fmt::Display for ListenAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Form::Ip(addr) => addr.fmt(f),
-            Form::Name(host, port) => write!(f, "{host}:{port}"),
+            IpOrHostName::Ip(addr) => addr.fmt(f),
+            IpOrHostName::Name(host, port) => write!(f, "{host}:{port}"),
         }
     }
 }

@@ -9,7 +9,10 @@ use hyper::{HeaderMap, Method};
 use crate::{
     access,
     config::GatewayConfig,
-    http::{answer::Dialect, body, head, memory_budget::MemoryBudget, parameters::Parameters},
+    http::{
+        answer::InfluxDialect, body, head, memory_budget::MemoryBudget,
+        parameters::RequestParameters,
+    },
     request::destination,
     server::route,
 };
@@ -43,7 +46,7 @@ pub fn request<'a>(
     let headers: HeaderMap =
         headers.filter_map(|(name, value)| name.parse().ok().zip(value.parse().ok())).collect();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let mut parameters = Parameters::read(query);
+    let mut parameters = RequestParameters::read(query);
     let kind = headers.get("content-type").and_then(|kind| kind.to_str().ok());
     if parameters.add_multipart(kind.unwrap_or_default(), form).is_none() {
         parameters.add(form);
@@ -51,7 +54,7 @@ pub fn request<'a>(
     for method in [Method::GET, Method::POST] {
         let _ = (route::endpoint(&method, path), access::is_browser(&method, &headers));
     }
-    for dialect in [Dialect::V1, Dialect::V2] {
+    for dialect in [InfluxDialect::V1, InfluxDialect::V2] {
         let _ = destination::of_lines(&GatewayConfig::default(), &parameters, dialect);
     }
     let _ = body::check_encoding(&headers);

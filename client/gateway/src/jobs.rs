@@ -37,8 +37,8 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use self::{clock::Clock, turn::Contender};
-use crate::shared::Shared;
+use self::{clock::ScheduleClock, turn::LeaseContender};
+use crate::shared::SharedGatewayState;
 
 /// How often a gateway renews its lease, or checks whether another gateway's lease has expired. It
 /// is also the timeout of the requests that repeat at this interval.
@@ -75,15 +75,15 @@ fn truncated_error(error: &impl ToString) -> String {
 /// `stop` signals the shutdown, and carries the deadline for delivering the queued writes of
 /// subscriptions.
 pub(crate) fn run(
-    shared: Arc<Shared>,
+    shared: Arc<SharedGatewayState>,
     addr: SocketAddr,
     stop: oneshot::Receiver<Instant>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let client = shared.store.client().clone();
-        let clock = Arc::new(Clock::default());
+        let clock = Arc::new(ScheduleClock::default());
         let name = format!("{addr} (process {})", std::process::id());
-        let mut contender = Contender::new(shared, name, Arc::clone(&clock));
+        let mut contender = LeaseContender::new(shared, name, Arc::clone(&clock));
         let deadline = tokio::select! {
             biased;
             deadline = stop => deadline.unwrap_or_else(|_| Instant::now()),
@@ -95,7 +95,7 @@ pub(crate) fn run(
 
 /// Polls the definitions of continuous queries and subscriptions, and acquires, renews or releases
 /// the lease to run them. It never returns.
-async fn election_loop(client: &Client, clock: &Clock, contender: &mut Contender) {
+async fn election_loop(client: &Client, clock: &ScheduleClock, contender: &mut LeaseContender) {
     let mut definitions = Definitions::default();
     let mut map = client.watch();
     let mut next_round = Instant::now();

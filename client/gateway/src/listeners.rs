@@ -3,7 +3,7 @@
 //!
 //! Each listener reads its sockets with `datagrams`, and for Graphite also with `connections`.
 //! These put the raw bytes into the listener's `queue`. `delivery` takes them out, parses them in
-//! the listener's [`Format`], and writes the points in batches.
+//! the listener's [`ListenerFormat`], and writes the points in batches.
 //!
 //! Invariants: a listener is off unless its address is set, and it logs that it has no
 //! authentication. Invalid settings keep the gateway from starting. All data that reaches a socket
@@ -21,19 +21,19 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
-    collectd::Collectd,
-    delivery::Delivery,
-    graphite::Graphite,
-    losses::{Dropped, Losses},
-    queue::Queue,
+    collectd::CollectdParser,
+    delivery::ListenerDelivery,
+    graphite::GraphiteParser,
+    losses::{DroppedInput, ListenerLosses},
+    queue::InputQueueSender,
 };
 use crate::{
     address::ListenAddress,
     config::GatewayConfig,
     error::GatewayError,
-    shared::Shared,
+    shared::SharedGatewayState,
     sockets::{bind_all, listen},
-    store::{Destination, quoted},
+    store::{WriteDestination, quoted},
 };
 
 mod collectd;
@@ -46,16 +46,16 @@ mod losses;
 mod queue;
 
 /// Receives each point that a parser finds, or the reason why some input is not a point.
-type Sink<'a> = &'a mut dyn FnMut(Result<Point, Dropped>);
+type ParsedPointSink<'a> = &'a mut dyn FnMut(Result<Point, DroppedInput>);
 
 /// The protocol of a listener.
-enum Format {
+enum ListenerFormat {
     Lines(Precision),
-    Graphite(Graphite),
-    Collectd(Collectd),
+    Graphite(GraphiteParser),
+    Collectd(CollectdParser),
 }
 
-impl Format {
+impl ListenerFormat {
     /// The setting with the listener's address.
     const fn setting(&self) -> &'static str {
         match self {
@@ -66,14 +66,14 @@ impl Format {
     }
 
     /// Parses a datagram or some whole lines, which have arrived at the time `now`.
-    fn parse(&self, bytes: &[u8], now: i64, sink: Sink<'_>) {
+    fn parse(&self, bytes: &[u8], now: i64, sink: ParsedPointSink<'_>) {
         match self {
             Self::Lines(precision) => {
                 let mut batch = Batch::new();
                 let options = Options { precision: *precision, default_time: now };
                 for error in line::parse_into(&mut batch, bytes, options).errors {
                     let line = quoted(bytes.get(error.range).unwrap_or_default());
-                    sink(Err(Dropped::malformed(format!("{}: {line}", error.reason))));
+                    sink(Err(DroppedInput::malformed(format!("{}: {line}", error.reason))));
                 }
                 for point in batch.points() {
                     sink(Ok(point));
@@ -86,16 +86,16 @@ impl Format {
 }
 
 /// A listener whose settings have been checked.
-pub(crate) struct Listener {
+pub(crate) struct ConfiguredListener {
     address: ListenAddress,
     addrs: Vec<SocketAddr>,
-    format: Format,
-    to: Destination,
+    format: ListenerFormat,
+    to: WriteDestination,
 }
 
 /// A listener with its sockets.
-pub(crate) struct Bound {
-    listener: Listener,
+pub(crate) struct BoundListener {
+    listener: ConfiguredListener,
     /// The first of its addresses.
     addr: SocketAddr,
     sockets: Vec<(UdpSocket, Option<TcpListener>)>,
@@ -103,9 +103,9 @@ pub(crate) struct Bound {
 
 /// The state that the sockets of a listener share. The queue ends when the last socket has dropped
 /// it.
-struct Inlet {
-    queue: Queue,
-    losses: Arc<Losses>,
+struct SocketContext {
+    queue: InputQueueSender,
+    losses: Arc<ListenerLosses>,
     /// Once this is cancelled, each socket reads the data that the kernel has buffered for it, and
     /// closes.
     stop: CancellationToken,
@@ -116,7 +116,7 @@ fn invalid_setting(name: &'static str, why: impl ToString) -> GatewayError {
     GatewayError::Setting { name, why: why.to_string() }
 }
 
-impl Listener {
+impl ConfiguredListener {
     /// The listeners that are turned on.
     pub(crate) fn all(config: &GatewayConfig) -> Result<Vec<Self>, GatewayError> {
         let mut all = Vec::new();
@@ -124,11 +124,11 @@ impl Listener {
             |address: ListenAddress, format, database: &String, policy: &Option<String>| {
                 // InfluxDB's files have an empty name for the default policy.
                 let policy = policy.clone().filter(|name| !name.is_empty());
-                let to = Destination {
+                let to = WriteDestination {
                     database: database.clone(),
                     policy,
                     level: config.consistency,
-                    convert_integers: matches!(format, Format::Lines(_)),
+                    convert_integers: matches!(format, ListenerFormat::Lines(_)),
                 };
                 all.push(Self { addrs: address.resolve()?, address, format, to });
                 Ok::<_, GatewayError>(())
@@ -141,7 +141,12 @@ impl Listener {
                     "" => Precision::Nanoseconds,
                     name => name.parse().map_err(|why| invalid_setting("udp_precision", why))?,
                 };
-                add(addr, Format::Lines(precision), database, &config.udp_retention_policy)?;
+                add(
+                    addr,
+                    ListenerFormat::Lines(precision),
+                    database,
+                    &config.udp_retention_policy,
+                )?;
             }
             (None, None) => {}
             _ => {
@@ -152,11 +157,11 @@ impl Listener {
         }
 
         if let Some(addr) = graphite {
-            let format = Format::Graphite(Graphite::new(config)?);
+            let format = ListenerFormat::Graphite(GraphiteParser::new(config)?);
             add(addr, format, &config.graphite_database, &config.graphite_retention_policy)?;
         }
         if let Some(addr) = collectd {
-            let format = Format::Collectd(Collectd::new(config)?);
+            let format = ListenerFormat::Collectd(CollectdParser::new(config)?);
             add(addr, format, &config.collectd_database, &config.collectd_retention_policy)?;
         }
 
@@ -172,8 +177,8 @@ impl Listener {
         })
     }
 
-    pub(crate) fn bind(mut self, config: &GatewayConfig) -> Result<Bound, GatewayError> {
-        let has_tcp = matches!(self.format, Format::Graphite(_));
+    pub(crate) fn bind(mut self, config: &GatewayConfig) -> Result<BoundListener, GatewayError> {
+        let has_tcp = matches!(self.format, ListenerFormat::Graphite(_));
         let (sockets, addr) = bind_all(&self.addrs, |addr| {
             let udp = datagrams::bind(addr, config.udp_read_buffer_bytes)?;
             let addr = udp.local_addr()?;
@@ -182,41 +187,48 @@ impl Listener {
             Ok(((udp, tcp.map(|(tcp, _)| tcp)), addr))
         })?;
         self.address.set_port(addr.port());
-        Ok(Bound { listener: self, addr, sockets })
+        Ok(BoundListener { listener: self, addr, sockets })
     }
 }
 
-impl Bound {
+impl BoundListener {
     /// Receives until `stop`, and then writes the queued points until `end`.
     pub(crate) fn spawn(
         self,
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedGatewayState>,
         tasks: &TaskTracker,
         stop: &CancellationToken,
         end: &CancellationToken,
     ) {
-        let Listener { address, format, to, .. } = self.listener;
+        let ConfiguredListener { address, format, to, .. } = self.listener;
         let listener = format.setting();
         let database = &to.database;
         tracing::warn!(listener, addr = %address, database, "taking points without authentication: everybody who reaches the address can write");
 
-        let losses = Arc::new(Losses::new(listener, address, shared.store.client().clone()));
-        let (queue, parcels) = Queue::new(&shared.memory_budget);
-        let inlet = Arc::new(Inlet { queue, losses: Arc::clone(&losses), stop: stop.clone() });
+        let losses =
+            Arc::new(ListenerLosses::new(listener, address, shared.store.client().clone()));
+        let (queue, chunks) = InputQueueSender::new(&shared.memory_budget);
+        let context =
+            Arc::new(SocketContext { queue, losses: Arc::clone(&losses), stop: stop.clone() });
 
         let mut listeners = Vec::new();
         for (udp, tcp) in self.sockets {
-            tasks.spawn(datagrams::receive(udp, Arc::clone(&inlet)).boxed());
+            tasks.spawn(datagrams::receive(udp, Arc::clone(&context)).boxed());
             listeners.extend(tcp);
         }
         if !listeners.is_empty() {
             tasks.spawn(
-                connections::serve(listeners, connections::max_connections(&shared.config), inlet)
-                    .boxed(),
+                connections::serve(
+                    listeners,
+                    connections::max_connections(&shared.config),
+                    context,
+                )
+                .boxed(),
             );
         }
 
-        let delivery = Delivery { shared: Arc::clone(shared), addr: self.addr, format, to, losses };
-        tasks.spawn(delivery.run(parcels, end.clone()).boxed());
+        let delivery =
+            ListenerDelivery { shared: Arc::clone(shared), addr: self.addr, format, to, losses };
+        tasks.spawn(delivery.run(chunks, end.clone()).boxed());
     }
 }

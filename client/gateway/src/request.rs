@@ -11,44 +11,44 @@ use quorate_client::Access;
 use tokio::time::Instant;
 
 use crate::{
-    access::{Caller, audit::Author},
+    access::{CallerIdentity, audit::RequestAuthor},
     config::GatewayConfig,
     http::{
-        body::Body, memory_budget::MemoryBudget, parameters::Parameters, refusal::Refusal,
-        timeouts::Pace,
+        body::RequestBody, memory_budget::MemoryBudget, parameters::RequestParameters,
+        refusal::HttpRefusal, timeouts::PhaseTracker,
     },
-    store::Destination,
+    store::WriteDestination,
 };
 
 /// A request whose caller has been admitted and whose body has been read.
-pub(crate) struct Request {
+pub(crate) struct AdmittedRequest {
     pub(crate) headers: HeaderMap,
     pub(crate) method: Method,
     /// The parameters of the URL, and of the body if it is a form.
-    pub(crate) parameters: Parameters,
-    pub(crate) body: Body,
+    pub(crate) parameters: RequestParameters,
+    pub(crate) body: RequestBody,
     pub(crate) memory_budget: MemoryBudget,
-    pub(crate) caller: Caller,
+    pub(crate) caller: CallerIdentity,
     pub(crate) peer: SocketAddr,
     /// The phase of the request's connection, which decides its timeout.
-    pub(crate) pace: Pace,
+    pub(crate) phase_tracker: PhaseTracker,
     /// The time by which the request must be answered, unless it is a query.
     pub(crate) deadline: Instant,
 }
 
-impl Request {
+impl AdmittedRequest {
     /// The database, the policy and the level of a Prometheus or OTLP request that needs this
     /// right.
     pub(crate) fn metrics_destination(
         &self,
         config: &GatewayConfig,
         needed: Access,
-    ) -> Result<Destination, Refusal> {
+    ) -> Result<WriteDestination, HttpRefusal> {
         destination::of_metrics(config, &self.parameters, &self.headers, &self.caller, needed)
     }
 
     /// The sender, for the audit log.
-    pub(crate) fn author(&self) -> Author {
-        Author { caller: self.caller.clone(), address: self.peer }
+    pub(crate) fn author(&self) -> RequestAuthor {
+        RequestAuthor { caller: self.caller.clone(), address: self.peer }
     }
 }

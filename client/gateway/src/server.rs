@@ -39,22 +39,24 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
-    connection::{Connection, ConnectionSlot, ConnectionSlots},
+    connection::{ConnectionSlots, HttpConnectionSlot, ServedConnection},
     reject::reject_connection,
-    tls::{Pair, Tls},
+    tls::{ReloadableKeyPair, TlsTerminator},
 };
 use crate::{
-    access::{Access, senders::Senders},
+    access::{AccessControl, senders::SenderPointCounts},
     address::ListenAddress,
     config::GatewayConfig,
     error::GatewayError,
-    http::{connection_memory::Connections, memory_budget::MemoryBudget, refusal::Refusal},
+    http::{
+        connection_memory::ConnectionMemory, memory_budget::MemoryBudget, refusal::HttpRefusal,
+    },
     jobs,
-    listeners::Listener,
-    shared::{Shared, counters::Counters, refusals::Refusals},
+    listeners::ConfiguredListener,
+    shared::{SharedGatewayState, counters::RequestCounters, refusals::RefusedWriteLog},
     sockets::{accept, bind_all, listen},
     store::{
-        Store, known_series::KnownSeries, series_cache_memory::Allowance,
+        ClusterStore, known_series::KnownSeries, series_cache_memory::CacheAllowance,
         spare_batches::SpareBatches,
     },
 };
@@ -75,7 +77,7 @@ const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 /// finish first.
 pub struct Gateway {
     addr: SocketAddr,
-    service: Service,
+    context: ServerContext,
     /// The tasks that a graceful shutdown waits for: connections, listeners and housekeeping.
     tasks: TaskTracker,
     /// The task that runs continuous queries and subscriptions, and the channel that sends it the
@@ -110,31 +112,31 @@ impl Gateway {
     ) -> Result<Self, GatewayError> {
         let addrs = address.resolve()?;
         let key_pair = load_certificate(&addrs, &config)?;
-        let tls = key_pair.as_ref().map(Tls::new).transpose()?.map(Arc::new);
+        let tls = key_pair.as_ref().map(TlsTerminator::new).transpose()?.map(Arc::new);
         let (listeners, addr) = bind_all(&addrs, |addr| listen(addr, config.max_connections))?;
         let [lines_allowance, prometheus_allowance] =
-            Allowance::pair(2 * config.known_series_bytes as usize);
+            CacheAllowance::pair(2 * config.known_series_bytes as usize);
 
         let other_listeners =
-            Listener::all(&config)?.into_iter().map(|listener| listener.bind(&config));
+            ConfiguredListener::all(&config)?.into_iter().map(|listener| listener.bind(&config));
         let other_listeners = other_listeners.collect::<Result<Vec<_>, _>>()?;
 
-        let senders = Arc::<Senders>::default();
-        let counters = Arc::<Counters>::default();
+        let senders = Arc::<SenderPointCounts>::default();
+        let counters = Arc::<RequestCounters>::default();
         let engine_senders = Arc::clone(&senders);
         let engine_counters = Arc::clone(&counters);
         let engine = Engine::new(client.clone(), config.query.clone())
             .open(config.open)
             .refusing_short_retentions();
-        let shared = Arc::new(Shared {
-            access: Access::start(&client, &config).await,
+        let shared = Arc::new(SharedGatewayState {
+            access: AccessControl::start(&client, &config).await,
             engine: engine
                 .with_statistics(move || vec![engine_counters.statistic(&engine_senders)]),
-            refusals: Refusals::new(client.clone()),
-            store: Store::new(client, config.clone()),
+            refusals: RefusedWriteLog::new(client.clone()),
+            store: ClusterStore::new(client, config.clone()),
             spare_batches: SpareBatches::new(lines_allowance),
             known_series: KnownSeries::new(prometheus_allowance, config.known_series_copies),
-            connections: Connections::new(&config),
+            connections: ConnectionMemory::new(&config),
             memory_budget: MemoryBudget::new(config.buffer_bytes),
             senders,
             counters,
@@ -146,43 +148,44 @@ impl Gateway {
         });
 
         let close_all = CancellationToken::new();
-        let service = Service { shared, tls, stop_accepting: close_all.child_token(), close_all };
+        let context =
+            ServerContext { shared, tls, stop_accepting: close_all.child_token(), close_all };
         let (stop_jobs, jobs_deadline) = oneshot::channel();
-        let jobs = jobs::run(Arc::clone(&service.shared), addr, jobs_deadline).boxed();
+        let jobs = jobs::run(Arc::clone(&context.shared), addr, jobs_deadline).boxed();
         let jobs = Some((tokio::spawn(jobs), stop_jobs));
-        let gateway = Self { addr, service: service.clone(), tasks: TaskTracker::new(), jobs };
+        let gateway = Self { addr, context: context.clone(), tasks: TaskTracker::new(), jobs };
 
-        if let (Some(tls), Some(key_pair)) = (service.tls.clone(), key_pair) {
-            let poll_interval = service.shared.config.tls_poll();
-            let stop = service.stop_accepting.clone();
+        if let (Some(tls), Some(key_pair)) = (context.tls.clone(), key_pair) {
+            let poll_interval = context.shared.config.tls_poll();
+            let stop = context.stop_accepting.clone();
             let reloading = async move { tls.follow(key_pair, poll_interval).await };
             let reloading = stop.run_until_cancelled_owned(reloading);
             gateway.tasks.spawn(reloading.map(drop).boxed());
         }
 
-        let shared = Arc::clone(&service.shared);
-        let stop = service.stop_accepting.clone();
+        let shared = Arc::clone(&context.shared);
+        let stop = context.stop_accepting.clone();
         let freeing = stop.run_until_cancelled_owned(async move { shared.free_unused().await });
         gateway.tasks.spawn(freeing.map(drop).boxed());
 
-        let shared = Arc::clone(&service.shared);
-        let stop = service.stop_accepting.clone();
+        let shared = Arc::clone(&context.shared);
+        let stop = context.stop_accepting.clone();
         let reporting = stop
             .run_until_cancelled_owned(async move { shared.refusals.log.keep_reporting().await });
         gateway.tasks.spawn(reporting.map(drop).boxed());
 
         for listener in other_listeners {
             listener.spawn(
-                &service.shared,
+                &context.shared,
                 &gateway.tasks,
-                &service.stop_accepting,
-                &service.close_all,
+                &context.stop_accepting,
+                &context.close_all,
             );
         }
 
-        tracing::info!(%addr, tls = service.tls.is_some(), "serving HTTP");
+        tracing::info!(%addr, tls = context.tls.is_some(), "serving HTTP");
         // `Gateway::stop` also waits for the accept loop, so the port is free when it returns.
-        let accepting = accept_loop(listeners, service, gateway.tasks.clone());
+        let accepting = accept_loop(listeners, context, gateway.tasks.clone());
         gateway.tasks.spawn(accepting.boxed());
         Ok(gateway)
     }
@@ -201,7 +204,7 @@ impl Gateway {
     /// # Errors
     /// See [`GatewayError`].
     pub fn check_at(address: &ListenAddress, config: &GatewayConfig) -> Result<(), GatewayError> {
-        Listener::all(config)?;
+        ConfiguredListener::all(config)?;
         load_certificate(&address.resolve()?, config).map(drop)
     }
 
@@ -216,21 +219,21 @@ impl Gateway {
     /// `trouble` returns a reason. Calls after the first are ignored.
     #[doc(hidden)]
     pub fn report_host(&self, trouble: impl Fn() -> Option<&'static str> + Send + Sync + 'static) {
-        let _ = self.service.shared.host_trouble.set(Box::new(trouble));
+        let _ = self.context.shared.host_trouble.set(Box::new(trouble));
     }
 
     /// Enables `/metrics` for tokens that have the admin role or may read all databases. The
     /// calling program owns the metrics recorder, so it supplies `page`, which renders the metrics
     /// in Prometheus's text format. Calls after the first are ignored.
     pub fn serve_metrics(&self, page: impl Fn() -> String + Send + Sync + 'static) {
-        let _ = self.service.shared.metrics.set(Box::new(page));
+        let _ = self.context.shared.metrics.set(Box::new(page));
     }
 
     /// Checks now whether the client's certificate or the HTTPS certificate has been renewed,
     /// without waiting for the next periodic check.
     pub fn look_at_certificates(&self) {
-        self.service.shared.store.client().admin().reload_certificates();
-        if let Some(tls) = &self.service.tls {
+        self.context.shared.store.client().admin().reload_certificates();
+        if let Some(tls) = &self.context.tls {
             tls.check_now();
         }
     }
@@ -240,9 +243,9 @@ impl Gateway {
     /// that takes too long, it returns soon after `stop_timeout_ms`. The client stays open.
     #[boxed]
     pub async fn stop(mut self) {
-        self.service.stop_accepting.cancel();
+        self.context.stop_accepting.cancel();
         self.tasks.close();
-        let limit = self.service.shared.config.stop_timeout();
+        let limit = self.context.shared.config.stop_timeout();
         let started_at = Instant::now();
 
         if timeout(limit, self.tasks.wait()).await.is_err() {
@@ -251,11 +254,11 @@ impl Gateway {
                 left,
                 "closing the connections whose requests have not ended within stop_timeout_ms"
             );
-            self.service.close_all.cancel();
+            self.context.close_all.cancel();
             let _ = timeout(LOSS_REPORT_TIMEOUT, self.tasks.wait()).await;
         }
 
-        self.service.shared.refusals.log.report(Duration::ZERO).await;
+        self.context.shared.refusals.log.report(Duration::ZERO).await;
         if let Some((jobs, stop_jobs)) = self.jobs.take() {
             // Subscriptions get at least a fifth of the timeout to deliver their last writes, even
             // if a slow request has used up the whole timeout.
@@ -270,7 +273,7 @@ impl Gateway {
     /// writes arrived.
     #[boxed]
     pub async fn close(self) -> bool {
-        let client = self.service.shared.store.client().clone();
+        let client = self.context.shared.store.client().clone();
         self.stop().await;
         client.close().await
     }
@@ -278,7 +281,7 @@ impl Gateway {
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        self.service.close_all.cancel();
+        self.context.close_all.cancel();
     }
 }
 
@@ -293,12 +296,12 @@ impl std::fmt::Debug for Gateway {
 fn load_certificate(
     addrs: &[SocketAddr],
     config: &GatewayConfig,
-) -> Result<Option<Pair>, GatewayError> {
+) -> Result<Option<ReloadableKeyPair>, GatewayError> {
     match (&config.tls_cert, &config.tls_key) {
         (Some(_), _) if config.plain => {
             Err(GatewayError::Contradiction("plain = true and tls_cert exclude each other"))
         }
-        (Some(cert), key) => Ok(Some(Pair::open(cert, key.as_deref())?)),
+        (Some(cert), key) => Ok(Some(ReloadableKeyPair::open(cert, key.as_deref())?)),
         (None, Some(_)) => {
             Err(GatewayError::Contradiction("tls_key needs tls_cert; set both, or neither"))
         }
@@ -311,27 +314,29 @@ fn load_certificate(
 }
 
 /// Accepts connections until the gateway stops, and spawns a task that serves or rejects each.
-async fn accept_loop(mut listeners: Vec<TcpListener>, service: Service, tasks: TaskTracker) {
-    let max_connections = service.shared.config.max_connections.max(1) as usize;
-    let mut places = ConnectionSlots::new(max_connections, service.stop_accepting.clone());
+async fn accept_loop(mut listeners: Vec<TcpListener>, context: ServerContext, tasks: TaskTracker) {
+    let max_connections = context.shared.config.max_connections.max(1) as usize;
+    let mut places = ConnectionSlots::new(max_connections, context.stop_accepting.clone());
     let rejection_permits =
         Arc::new(Semaphore::new(MAX_CONCURRENT_REJECTIONS.min(max_connections.max(128) / 4)));
     let accepting = async {
         loop {
             let Some((stream, peer)) = accept(&mut listeners).await else { continue };
 
-            let service = service.clone();
-            let Shared { connections: memory, memory_budget, .. } = &*service.shared;
+            let context = context.clone();
+            let SharedGatewayState { connections: memory, memory_budget, .. } = &*context.shared;
             let slot = places.take().await;
-            let slot =
-                slot.ok_or_else(|| Refusal::busy("too many connections at once (max_connections)"));
-            let slot = match slot.and_then(|place| Ok((memory.open(memory_budget)?, place))) {
+            let slot = slot
+                .ok_or_else(|| HttpRefusal::busy("too many connections at once (max_connections)"));
+            let slot = match slot
+                .and_then(|connection_slot| Ok((memory.open(memory_budget)?, connection_slot)))
+            {
                 Ok(slot) => slot,
                 Err(refusal) => {
                     if let Ok(permit) = Arc::clone(&rejection_permits).try_acquire_owned() {
                         tasks.spawn(async move {
-                            let rejecting = service.reject(stream, peer, &refusal);
-                            service.stop_accepting.run_until_cancelled(rejecting).await;
+                            let rejecting = context.reject(stream, peer, &refusal);
+                            context.stop_accepting.run_until_cancelled(rejecting).await;
                             drop(permit);
                         });
                     }
@@ -342,22 +347,25 @@ async fn accept_loop(mut listeners: Vec<TcpListener>, service: Service, tasks: T
             tasks.spawn(async move {
                 let open_connections = metrics::gauge!("quorate_gateway_connections");
                 open_connections.increment(1.0);
-                let (_memory, place) = &slot;
-                service.close_all.run_until_cancelled(service.serve(stream, peer, place)).await;
+                let (_memory, connection_slot) = &slot;
+                context
+                    .close_all
+                    .run_until_cancelled(context.serve(stream, peer, connection_slot))
+                    .await;
                 open_connections.decrement(1.0);
                 drop(slot);
             });
         }
     };
-    service.stop_accepting.run_until_cancelled(accepting).await;
+    context.stop_accepting.run_until_cancelled(accepting).await;
 }
 
 /// The state that the tasks of all connections share.
 #[derive(Clone)]
-struct Service {
-    shared: Arc<Shared>,
+struct ServerContext {
+    shared: Arc<SharedGatewayState>,
     /// The TLS acceptor, or `None` if the gateway serves plain HTTP.
-    tls: Option<Arc<Tls>>,
+    tls: Option<Arc<TlsTerminator>>,
     /// Cancelled when the gateway stops accepting requests.
     stop_accepting: CancellationToken,
     /// Cancelled when all connections must close at once. This also cancels `stop_accepting`, which
@@ -365,12 +373,17 @@ struct Service {
     close_all: CancellationToken,
 }
 
-impl Service {
+impl ServerContext {
     /// Serves one connection, after a TLS handshake if the gateway uses TLS. `place` is the slot
     /// that the connection holds under `max_connections`.
-    async fn serve(&self, stream: TcpStream, peer: SocketAddr, place: &ConnectionSlot) {
-        let ConnectionSlot { pace, stop, .. } = place;
-        let connection = Connection { shared: &self.shared, peer, pace, stop };
+    async fn serve(
+        &self,
+        stream: TcpStream,
+        peer: SocketAddr,
+        connection_slot: &HttpConnectionSlot,
+    ) {
+        let HttpConnectionSlot { phase_tracker, stop, .. } = connection_slot;
+        let connection = ServedConnection { shared: &self.shared, peer, phase_tracker, stop };
         // The large futures are boxed, so that the connection's task holds memory only for its
         // current phase.
         let Some(tls) = &self.tls else { return Box::pin(connection.serve(stream)).await };
@@ -390,7 +403,7 @@ impl Service {
         };
         let handshake =
             Box::pin(tls.accept(stream, peer, limit.saturating_sub(started_at.elapsed())));
-        let handshake = pace.shake_hands(handshake);
+        let handshake = phase_tracker.shake_hands(handshake);
         // No request can arrive before the handshake is over, so a shutdown may safely interrupt
         // the handshake.
         let Some(Some(stream)) = stop.run_until_cancelled(handshake).await else { return };
@@ -400,7 +413,7 @@ impl Service {
 
     /// Sends a 503 on a connection that exceeds the limit on connections or memory. I/O errors are
     /// ignored, because the client also retries after a broken connection.
-    async fn reject(&self, stream: TcpStream, peer: SocketAddr, refusal: &Refusal) {
+    async fn reject(&self, stream: TcpStream, peer: SocketAddr, refusal: &HttpRefusal) {
         let Some(tls) = &self.tls else {
             let _ = reject_connection(stream, refusal, RETRY_AFTER_SECONDS).await;
             return;

@@ -18,24 +18,24 @@ use std::{
 use quorate_influxql::Engine;
 use tokio::time::{Instant, sleep};
 
-use self::{counters::Counters, refusals::Refusals, usages::Usages};
+use self::{counters::RequestCounters, refusals::RefusedWriteLog, usages::DiskUsageCache};
 use crate::{
-    access::{Access, senders::Senders},
+    access::{AccessControl, senders::SenderPointCounts},
     config::GatewayConfig,
-    http::{connection_memory::Connections, memory_budget::MemoryBudget},
+    http::{connection_memory::ConnectionMemory, memory_budget::MemoryBudget},
     store::{
-        Store, known_series::KnownSeries, series_cache_memory::UNUSED_FOR,
+        ClusterStore, known_series::KnownSeries, series_cache_memory::UNUSED_FOR,
         spare_batches::SpareBatches,
     },
 };
 
 /// The state that all requests of a gateway share.
-pub(crate) struct Shared {
+pub(crate) struct SharedGatewayState {
     pub(crate) config: GatewayConfig,
-    pub(crate) store: Store,
-    pub(crate) access: Access,
+    pub(crate) store: ClusterStore,
+    pub(crate) access: AccessControl,
     /// The memory budget of the connections.
-    pub(crate) connections: Connections,
+    pub(crate) connections: ConnectionMemory,
     /// The memory budget of the requests.
     pub(crate) memory_budget: MemoryBudget,
     /// Runs InfluxQL, and enforces the limits of queries.
@@ -45,12 +45,12 @@ pub(crate) struct Shared {
     /// The cache of series for line protocol.
     pub(crate) spare_batches: SpareBatches,
     /// Counts the stored points of each token.
-    pub(crate) senders: Arc<Senders>,
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) senders: Arc<SenderPointCounts>,
+    pub(crate) counters: Arc<RequestCounters>,
     /// Reports refused writes to the operator.
-    pub(crate) refusals: Refusals,
+    pub(crate) refusals: RefusedWriteLog,
     /// The cached disk usage of databases.
-    pub(crate) usages: Usages,
+    pub(crate) usages: DiskUsageCache,
     pub(crate) started: (SystemTime, Instant),
     /// Renders the page of `/metrics`, if the program provides one.
     pub(crate) metrics: OnceLock<Box<dyn Fn() -> String + Send + Sync>>,
@@ -59,7 +59,7 @@ pub(crate) struct Shared {
     pub(crate) host_trouble: OnceLock<Box<dyn Fn() -> Option<&'static str> + Send + Sync>>,
 }
 
-impl Shared {
+impl SharedGatewayState {
     /// Frees the caches and the writers that no request has used for a while. Runs until it is
     /// dropped.
     pub(crate) async fn free_unused(&self) {

@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use crate::{
-    address::{Form, ListenAddress},
+    address::{IpOrHostName, ListenAddress},
     error::GatewayError,
 };
 
@@ -36,11 +36,11 @@ impl ListenAddress {
     /// [`GatewayError::Name`].
     pub fn resolve(&self) -> Result<Vec<SocketAddr>, GatewayError> {
         let (host, port) = match &self.0 {
-            Form::Ip(addr) => return Ok(vec![*addr]),
-            Form::Name(host, port) if host.is_empty() => {
+            IpOrHostName::Ip(addr) => return Ok(vec![*addr]),
+            IpOrHostName::Name(host, port) if host.is_empty() => {
                 return Ok(wildcards().into_iter().map(|ip| (ip, *port).into()).collect());
             }
-            Form::Name(host, port) => (host.as_str(), *port),
+            IpOrHostName::Name(host, port) => (host.as_str(), *port),
         };
 
         let failed = |why| GatewayError::Name { address: self.clone(), why };

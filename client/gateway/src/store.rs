@@ -22,12 +22,12 @@ use tokio::time::{Instant, timeout_at};
 
 use self::{shared_writers::SharedWriters, small_writes::SmallWrites};
 use crate::{
-    access::audit::Author,
+    access::audit::RequestAuthor,
     config::GatewayConfig,
     http::{
         advice::explain,
-        causes::Cause,
-        refusal::{Refusal, is_permanent},
+        causes::RefusalCause,
+        refusal::{HttpRefusal, is_permanent},
     },
 };
 
@@ -40,7 +40,9 @@ mod shared_writers;
 mod small_writes;
 pub(crate) mod spare_batches;
 
-pub(crate) use reasons::{Conflict, FieldTypes, Line, Rejected, Target, quoted};
+pub(crate) use reasons::{
+    FieldTypeConflict, NumberedLine, ProvisionalFieldTypes, RejectedPoints, TargetPolicy, quoted,
+};
 
 /// The most bytes of a batch that is combined with other requests, however few points it has. Those
 /// requests would otherwise wait for its bytes.
@@ -62,7 +64,7 @@ pub(crate) const FIRST_POLICY: &str = "autogen";
 
 /// Where points go, and how they are written.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Destination {
+pub(crate) struct WriteDestination {
     pub(crate) database: String,
     /// None for the default policy.
     pub(crate) policy: Option<String>,
@@ -72,7 +74,7 @@ pub(crate) struct Destination {
     pub(crate) convert_integers: bool,
 }
 
-impl Destination {
+impl WriteDestination {
     /// The options for a write that may take `time`, including retries.
     pub(crate) fn options(&self, time: Duration) -> WriteOptions {
         WriteOptions {
@@ -87,16 +89,16 @@ impl Destination {
 
 /// The results of a batch's points. A point that is in neither count may still succeed.
 #[derive(Debug, Default)]
-pub(crate) struct Written {
+pub(crate) struct BatchWriteOutcome {
     /// Points that have reached the level.
     pub(crate) stored: usize,
-    pub(crate) rejected: Rejected,
-    /// The row that caused the failure of [`Store::write_alone`], or else the row of its first
-    /// reason.
+    pub(crate) rejected: RejectedPoints,
+    /// The row that caused the failure of [`ClusterStore::write_alone`], or else the row of its
+    /// first reason.
     pub(crate) failed_row: Option<RowId>,
 }
 
-impl Written {
+impl BatchWriteOutcome {
     /// Counts the stored and the expired rows of a write of `rows` rows.
     pub(crate) fn add(&mut self, rows: usize, outcome: &Result<Receipt, WriteError>) {
         let (dropped, failed) = match outcome {
@@ -112,7 +114,7 @@ impl Written {
 
 /// Why a batch is not shared with other requests.
 #[derive(Clone, Copy)]
-pub(crate) enum Alone {
+pub(crate) enum UnsharedReason {
     /// The batch is small, but no other small write is in progress. Its refused points are reported
     /// as if it were shared, so that the response does not depend on other senders.
     ByChance,
@@ -123,14 +125,14 @@ pub(crate) enum Alone {
 
 /// The endpoints' access to the cluster. Writes take a destination from [`Self::find`], and points
 /// that are refused permanently are not an error.
-pub(crate) struct Store {
+pub(crate) struct ClusterStore {
     client: Client,
     config: GatewayConfig,
     writers: SharedWriters,
     small_writes: SmallWrites,
 }
 
-impl Store {
+impl ClusterStore {
     pub(crate) fn new(client: Client, config: GatewayConfig) -> Self {
         Self {
             client,
@@ -148,10 +150,10 @@ impl Store {
     /// policy.
     pub(crate) async fn find(
         &self,
-        to: Destination,
-        author: &Author,
+        to: WriteDestination,
+        author: &RequestAuthor,
         deadline: Instant,
-    ) -> Result<Destination, Refusal> {
+    ) -> Result<WriteDestination, HttpRefusal> {
         let mut found = find(&self.client.map(), &to);
         if found.is_err() {
             // Another client may just have created the database or the policy.
@@ -167,7 +169,7 @@ impl Store {
             let map = timeout_at(deadline, self.client.current_map(timeout)).await.ok();
             let map = map
                 .and_then(Result::ok)
-                .ok_or_else(|| Refusal::temporary(Code::NoLeader.text()))?;
+                .ok_or_else(|| HttpRefusal::temporary(Code::NoLeader.text()))?;
             found = find(&map, &to);
 
             if self.config.create_databases && map.database_named(&to.database).is_none() {
@@ -191,28 +193,30 @@ impl Store {
     /// sends the points.
     pub(crate) async fn write_last(
         &self,
-        to: &Destination,
+        to: &WriteDestination,
         batch: &Batch,
         deadline: Instant,
-        written: &mut Written,
-    ) -> Result<(), Refusal> {
+        written: &mut BatchWriteOutcome,
+    ) -> Result<(), HttpRefusal> {
         if is_small(batch, self.config.shared_points) && !has_mixed_fields(batch) {
             let write = self.small_writes.begin(to);
             if write.is_lone {
-                return self.write_alone(to, batch, Alone::ByChance, deadline, written).await;
+                return self
+                    .write_alone(to, batch, UnsharedReason::ByChance, deadline, written)
+                    .await;
             }
             if let Some(writer) = self.writers.get(&self.client, &self.config, to) {
                 return shared_writers::push(&self.client, &writer, to, batch, deadline, written)
                     .await;
             }
         }
-        self.write_alone(to, batch, Alone::OnPurpose(None), deadline, written).await
+        self.write_alone(to, batch, UnsharedReason::OnPurpose(None), deadline, written).await
     }
 
     /// Starts to write a batch that the caller wants to reuse at once. Failed rows are not retried.
     pub(crate) async fn send_before_reuse(
         &self,
-        to: &Destination,
+        to: &WriteDestination,
         batch: &Batch,
         deadline: Instant,
     ) -> Sent {
@@ -223,15 +227,15 @@ impl Store {
     /// Writes a batch that is not shared with other requests.
     pub(crate) async fn write_alone(
         &self,
-        to: &Destination,
+        to: &WriteDestination,
         batch: &Batch,
-        alone: Alone,
+        unshared: UnsharedReason,
         deadline: Instant,
-        written: &mut Written,
-    ) -> Result<(), Refusal> {
-        let (version, as_if_shared) = match alone {
-            Alone::ByChance => (None, true),
-            Alone::OnPurpose(version) => (version, false),
+        written: &mut BatchWriteOutcome,
+    ) -> Result<(), HttpRefusal> {
+        let (version, as_if_shared) = match unshared {
+            UnsharedReason::ByChance => (None, true),
+            UnsharedReason::OnPurpose(version) => (version, false),
         };
 
         let time = deadline.saturating_duration_since(Instant::now());
@@ -263,7 +267,7 @@ impl Store {
 
         for (row, points, failed) in named {
             written.rejected.note_certainty(failed.code, failed.certainty);
-            written.rejected.refuse(Cause::of_code(failed.code), points, || {
+            written.rejected.refuse(RefusalCause::of_code(failed.code), points, || {
                 let point = batch.point(row.measurement as usize, row.row);
                 reason(&self.client, to, failed.code, &failed.detail, point.as_ref())
             });
@@ -280,28 +284,28 @@ impl Store {
 /// The reason why a point was refused permanently.
 fn reason(
     client: &Client,
-    to: &Destination,
+    to: &WriteDestination,
     code: Code,
     detail: &str,
     point: Option<&Point>,
-) -> reasons::Reason {
+) -> reasons::RejectionReason {
     let map = client.map();
-    let own = point.and_then(|point| reasons::of(code, point, Target { map: &map, to }));
-    own.unwrap_or_else(|| reasons::Reason::of_cluster(code, detail))
+    let own = point.and_then(|point| reasons::of(code, point, TargetPolicy { map: &map, to }));
+    own.unwrap_or_else(|| reasons::RejectionReason::of_cluster(code, detail))
 }
 
 /// Looks up a destination in a map. `autogen` means the default policy, unless a policy has that
 /// name.
-fn find(map: &ClusterMap, to: &Destination) -> Result<Destination, Refusal> {
+fn find(map: &ClusterMap, to: &WriteDestination) -> Result<WriteDestination, HttpRefusal> {
     let database = map.database_named(&to.database);
     let database = database
-        .ok_or_else(|| Refusal::missing(format!("database not found: {:?}", to.database)))?;
+        .ok_or_else(|| HttpRefusal::missing(format!("database not found: {:?}", to.database)))?;
     match to.policy.as_deref() {
         Some(policy) if database.policy_named(Some(policy)).is_none() => {
             if policy != FIRST_POLICY {
-                return Err(Refusal::missing(format!("retention policy not found: {policy}")));
+                return Err(HttpRefusal::missing(format!("retention policy not found: {policy}")));
             }
-            Ok(Destination { policy: None, ..to.clone() })
+            Ok(WriteDestination { policy: None, ..to.clone() })
         }
         _ => Ok(to.clone()),
     }
@@ -350,12 +354,12 @@ fn is_small(batch: &Batch, points: u32) -> bool {
         && point_bytes(batch).is_some()
 }
 
-fn refused(error: &Error) -> Refusal {
-    Refusal::of_client(error)
+fn refused(error: &Error) -> HttpRefusal {
+    HttpRefusal::of_client(error)
 }
 
 /// Returns an error if any of the failed rows may still succeed.
-pub(crate) fn check_permanent(error: &WriteError) -> Result<(), Refusal> {
+pub(crate) fn check_permanent(error: &WriteError) -> Result<(), HttpRefusal> {
     let Some(failed) = error.failed.iter().find(|failed| !is_permanent(failed.code)) else {
         return Ok(());
     };
@@ -364,15 +368,15 @@ pub(crate) fn check_permanent(error: &WriteError) -> Result<(), Refusal> {
 }
 
 /// The refusal of points that may still succeed.
-fn unavailable(mut text: String, may_be_stored: bool) -> Refusal {
+fn unavailable(mut text: String, may_be_stored: bool) -> HttpRefusal {
     if may_be_stored {
         text.push_str("; points of this request may be stored all the same");
     }
-    Refusal::temporary(text)
+    HttpRefusal::temporary(text)
 }
 
-fn timed_out() -> Refusal {
-    Refusal::temporary("the cluster took longer than timeout_ms; send it again")
+fn timed_out() -> HttpRefusal {
+    HttpRefusal::temporary("the cluster took longer than timeout_ms; send it again")
 }
 
 #[cfg(test)]
@@ -407,10 +411,10 @@ mod tests {
         ClusterMap { databases: vec![Arc::new(database)], ..ClusterMap::default() }
     }
 
-    fn to(database: &str, policy: Option<&str>) -> Destination {
+    fn to(database: &str, policy: Option<&str>) -> WriteDestination {
         let database = database.to_owned();
         let policy = policy.map(str::to_owned);
-        Destination { database, policy, level: Level::Quorum, convert_integers: true }
+        WriteDestination { database, policy, level: Level::Quorum, convert_integers: true }
     }
 
     #[test]

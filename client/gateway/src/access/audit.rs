@@ -14,25 +14,29 @@ use quorate_influxql::{
 };
 use quorate_protocol::text::abridged;
 
-use super::{Caller, senders::NO_TOKEN};
+use super::{CallerIdentity, senders::NO_TOKEN};
 
 /// The sender of a request.
 #[derive(Clone)]
-pub(crate) struct Author {
-    pub(crate) caller: Caller,
+pub(crate) struct RequestAuthor {
+    pub(crate) caller: CallerIdentity,
     pub(crate) address: SocketAddr,
 }
 
 /// A change that is under way. Dropping it writes its line.
-pub(crate) struct Entry {
-    author: Author,
+pub(crate) struct PendingAuditEntry {
+    author: RequestAuthor,
     action: String,
     outcome: Cow<'static, str>,
 }
 
-impl Author {
-    pub(crate) fn begin(&self, action: String) -> Entry {
-        Entry { author: self.clone(), action, outcome: "unknown: the request was abandoned".into() }
+impl RequestAuthor {
+    pub(crate) fn begin(&self, action: String) -> PendingAuditEntry {
+        PendingAuditEntry {
+            author: self.clone(),
+            action,
+            outcome: "unknown: the request was abandoned".into(),
+        }
     }
 
     /// Begins the entry of a statement that manages or deletes. `database` is the default of its
@@ -42,7 +46,7 @@ impl Author {
         command: &Command,
         database: Option<&str>,
         map: &ClusterMap,
-    ) -> Option<Entry> {
+    ) -> Option<PendingAuditEntry> {
         let Some(statement) = command.as_statement() else {
             return command.changes().then(|| self.begin(command.to_string()));
         };
@@ -61,14 +65,14 @@ impl Author {
     }
 }
 
-impl Entry {
+impl PendingAuditEntry {
     /// Records the outcome of the change. A failed change may still have taken effect.
     pub(crate) fn end(mut self, error: Option<impl Display>) {
         self.outcome = error.map_or("done".into(), |error| format!("failed: {error}").into());
     }
 }
 
-impl Drop for Entry {
+impl Drop for PendingAuditEntry {
     fn drop(&mut self) {
         let action = &*abridged(&self.action);
         let outcome = &*abridged(&self.outcome);

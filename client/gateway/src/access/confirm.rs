@@ -11,33 +11,33 @@ use std::{sync::Arc, time::Duration};
 
 use quorate_client::{Client, Code, Error, admin::Definitions};
 
-use super::{Access, Caller, token_cache::TokenCache};
-use crate::http::{advice::explain, refusal::Refusal};
+use super::{AccessControl, CallerIdentity, token_cache::TokenCache};
+use crate::http::{advice::explain, refusal::HttpRefusal};
 
 const NO_ADMIN: &str = "authorization failed: this gateway's certificate lacks the role admin, \
     which dropping, deleting and creating continuous queries need. Send the statement to a \
     gateway inside a node";
 
-impl Access {
+impl AccessControl {
     /// Returns the caller with its rights according to the newest metadata. Refuses a caller that
     /// no longer exists, or that has lost the role admin.
     pub(crate) async fn confirm(
         &self,
         client: &Client,
-        caller: &Caller,
+        caller: &CallerIdentity,
         timeout: Duration,
-    ) -> Result<Caller, Refusal> {
+    ) -> Result<CallerIdentity, HttpRefusal> {
         let Some(known) = self.known.borrow().clone().filter(|_| !self.open) else {
             return Ok(caller.clone());
         };
         if caller.owner().is_some() && !known.has_admin_role {
-            return Err(Refusal::forbidden(NO_ADMIN));
+            return Err(HttpRefusal::forbidden(NO_ADMIN));
         }
         match look_up_again(client, &known, caller, timeout).await {
-            Ok(caller) => caller.ok_or_else(|| Refusal::unauthorised("authorization failed")),
+            Ok(caller) => caller.ok_or_else(|| HttpRefusal::unauthorised("authorization failed")),
             // A cluster that contains a node of an earlier version cannot have tokens.
             Err(error) if error.code() == Code::Unsupported => Ok(caller.clone()),
-            Err(error) => Err(Refusal::temporary(format!(
+            Err(error) => Err(HttpRefusal::temporary(format!(
                 "the cluster cannot confirm the sender's rights ({}); send it again",
                 explain(&error, &error.advice())
             ))),
@@ -50,14 +50,14 @@ impl Access {
 async fn look_up_again(
     client: &Client,
     known: &TokenCache,
-    caller: &Caller,
+    caller: &CallerIdentity,
     timeout: Duration,
-) -> Result<Option<Caller>, Error> {
+) -> Result<Option<CallerIdentity>, Error> {
     let admin = client.admin();
     let is_behind = client.current_map(timeout).await?.index > known.index;
 
     // A caller without a token stays admitted only while the cluster has no tokens.
-    let Caller::Holder { token, is_user, map } = caller else {
+    let CallerIdentity::Holder { token, is_user, map } = caller else {
         let any =
             if is_behind { admin.tokens_if_changed(0, timeout).await?.any } else { known.any };
         return Ok((!any).then(|| caller.clone()));
@@ -82,5 +82,5 @@ async fn look_up_again(
 
     // The secret must be unchanged, and an admin must still be an admin.
     let now = now.filter(|now| now.hash == token.hash && (now.admin || !token.admin));
-    Ok(now.map(|token| Caller::Holder { token, is_user: *is_user, map: map.clone() }))
+    Ok(now.map(|token| CallerIdentity::Holder { token, is_user: *is_user, map: map.clone() }))
 }

@@ -9,34 +9,42 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::{HeaderMap, header::AUTHORIZATION};
 use quorate_client::{TokenHash, token_hash};
 
-use crate::http::parameters::Parameters;
+use crate::http::parameters::RequestParameters;
 
 /// The user name and password that PyPI's `influxdb` sends by default.
 const DEFAULT_LOGIN: (&str, &str) = ("root", "root");
 
 /// A name, which may be empty, and a password or the secret of a token.
 #[derive(Clone)]
-pub(super) struct Login {
+pub(super) struct PresentedLogin {
     pub(super) user: String,
     pub(super) secret: String,
 }
 
 /// The hash of the first secret that the sender presented deliberately, in the URL or else in the
 /// header. Returns `None` if there is no readable one.
-pub(super) fn secret_hash(headers: &HeaderMap, parameters: &Parameters) -> Option<TokenHash> {
-    logins(headers, parameters).find(Login::is_deliberate).map(|login| token_hash(&login.secret))
+pub(super) fn secret_hash(
+    headers: &HeaderMap,
+    parameters: &RequestParameters,
+) -> Option<TokenHash> {
+    logins(headers, parameters)
+        .find(PresentedLogin::is_deliberate)
+        .map(|login| token_hash(&login.secret))
 }
 
 /// Like [`secret_hash`], but returns the user name too. It falls back to [`DEFAULT_LOGIN`], because
 /// a user may really have that name and password.
-pub(super) fn login(headers: &HeaderMap, parameters: &Parameters) -> Option<Login> {
+pub(super) fn login(headers: &HeaderMap, parameters: &RequestParameters) -> Option<PresentedLogin> {
     logins(headers, parameters).min_by_key(|login| !login.is_deliberate())
 }
 
-fn logins(headers: &HeaderMap, parameters: &Parameters) -> impl Iterator<Item = Login> {
+fn logins(
+    headers: &HeaderMap,
+    parameters: &RequestParameters,
+) -> impl Iterator<Item = PresentedLogin> {
     let in_url = parameters
         .get("p")
-        .and_then(|secret| Login::new(parameters.get("u").unwrap_or_default(), secret));
+        .and_then(|secret| PresentedLogin::new(parameters.get("u").unwrap_or_default(), secret));
     let header = headers.get(AUTHORIZATION).into_iter();
     in_url
         .into_iter()
@@ -49,26 +57,26 @@ fn text(bytes: &[u8]) -> Cow<'_, str> {
     std::str::from_utf8(bytes).map_or_else(latin, Cow::Borrowed)
 }
 
-fn parse_authorization(value: &str) -> Option<Login> {
+fn parse_authorization(value: &str) -> Option<PresentedLogin> {
     let (scheme, encoded) = value.trim_ascii().split_once(' ')?;
     let encoded = encoded.trim_ascii();
     match scheme.to_ascii_lowercase().as_str() {
         "token" => {
             let (user, secret) = encoded.split_once(':').unwrap_or(("", encoded));
-            Login::new(user, secret)
+            PresentedLogin::new(user, secret)
         }
-        "bearer" => Login::new("", encoded),
+        "bearer" => PresentedLogin::new("", encoded),
         "basic" => {
             let bytes = STANDARD.decode(encoded).ok()?;
             let decoded = text(&bytes);
             let (user, password) = decoded.split_once(':')?;
-            Login::new(user, password)
+            PresentedLogin::new(user, password)
         }
         _ => None,
     }
 }
 
-impl Login {
+impl PresentedLogin {
     fn new(user: &str, secret: &str) -> Option<Self> {
         (!secret.is_empty()).then(|| Self { user: user.to_owned(), secret: secret.to_owned() })
     }
@@ -90,7 +98,7 @@ mod tests {
         if let Some(header) = header {
             headers.insert(AUTHORIZATION, HeaderValue::from_str(header).unwrap());
         }
-        secret_hash(&headers, &Parameters::read(query))
+        secret_hash(&headers, &RequestParameters::read(query))
     }
 
     fn basic(text: &str) -> String {
@@ -126,7 +134,8 @@ mod tests {
             for header in [[b"Token ", bytes].concat(), basic.into_bytes()] {
                 let value = HeaderValue::from_bytes(&header).unwrap();
                 let headers = HeaderMap::from_iter([(AUTHORIZATION, value)]);
-                let Login { user, secret } = login(&headers, &Parameters::default()).unwrap();
+                let PresentedLogin { user, secret } =
+                    login(&headers, &RequestParameters::default()).unwrap();
                 assert_eq!((&*user, &*secret), ("j\u{f6}rg", "gr\u{fc}n\u{a0}"));
             }
         }

@@ -34,8 +34,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{credentials::Login, token_cache::Account};
-use crate::http::{advice::explain, refusal::Refusal};
+use super::{credentials::PresentedLogin, token_cache::CachedAccount};
+use crate::http::{advice::explain, refusal::HttpRefusal};
 
 /// An address may try this many different wrong passwords at once, and then one per
 /// [`ATTEMPT_INTERVAL`].
@@ -63,63 +63,64 @@ const MAX_PASSWORD_BYTES: usize = 1 << 10;
 
 /// The salted hash of a presented password and of the user's *stamp*. The stamp is a value in the
 /// metadata that changes whenever the user's password does.
-type Key = [u8; 16];
+type PasswordCacheKey = [u8; 16];
 /// Whether a password is right, or why that is not known.
-type Answer = Result<bool, Refusal>;
+type PasswordCheckAnswer = Result<bool, HttpRefusal>;
 /// The stamp of the user's password if the login is right, `None` if it is wrong, or the reason why
 /// no node has answered.
 type NodeVerdict = Result<Option<TokenHash>, String>;
 /// Asks a node to check a login, using a map that has at least the given index.
-type CheckAtNode = Box<dyn Fn(Login, MetaIndex) -> BoxFuture<'static, NodeVerdict> + Send + Sync>;
+type CheckAtNode =
+    Box<dyn Fn(PresentedLogin, MetaIndex) -> BoxFuture<'static, NodeVerdict> + Send + Sync>;
 
 /// The handle for checking passwords. Dropping it ends all checks.
-pub(super) struct Passwords {
+pub(super) struct PasswordVerifier {
     salt: u128,
-    checker: Arc<Checker>,
+    checker: Arc<SharedPasswordChecker>,
     end: CancellationToken,
 }
 
 /// The state that the requests share with the tasks that work through the queues.
-struct Checker {
+struct SharedPasswordChecker {
     nodes: CheckAtNode,
     check_slots: Semaphore,
-    state: Mutex<State>,
+    state: Mutex<PasswordCheckState>,
 }
 
 /// A presented password, together with the version of the user that it is checked against.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct Claim {
-    key: Key,
-    /// See [`Account::since`].
+struct PasswordClaim {
+    key: PasswordCacheKey,
+    /// See [`CachedAccount::since`].
     since: MetaIndex,
 }
 
 /// A login that is new for its address.
 #[derive(Clone)]
 struct QueuedLogin {
-    claim: Claim,
-    login: Login,
+    claim: PasswordClaim,
+    login: PresentedLogin,
     stamp: TokenHash,
-    answer: watch::Sender<Option<Answer>>,
+    answer: watch::Sender<Option<PasswordCheckAnswer>>,
 }
 
 #[derive(Default)]
-struct State {
+struct PasswordCheckState {
     /// The answers that the nodes have given.
-    checked: Answers<()>,
+    checked: PasswordAnswerCache<()>,
     /// The answers that each address has received.
-    by_address: Answers<IpAddr>,
+    by_address: PasswordAnswerCache<IpAddr>,
     /// The checks that wait for a node. Addresses with the same login share one.
-    checks: HashMap<Claim, Arc<OnceCell<Answer>>>,
+    checks: HashMap<PasswordClaim, Arc<OnceCell<PasswordCheckAnswer>>>,
     /// The checks that have been sent to a node.
-    sent: HashSet<Claim>,
-    addresses: HashMap<IpAddr, Address>,
+    sent: HashSet<PasswordClaim>,
+    addresses: HashMap<IpAddr, AddressThrottle>,
     /// The number of logins in the queues of all addresses.
     waiting: usize,
 }
 
 /// The rate limit and the queue of one client address.
-struct Address {
+struct AddressThrottle {
     /// The time at which the address's token bucket is full again.
     refilled_at: Instant,
     /// The waiting logins. While the queue is not empty, a task checks the first of them.
@@ -128,22 +129,22 @@ struct Address {
 
 /// A cache of answers, within a scope `T`. Right and wrong logins are kept apart, so that a flood
 /// of wrong logins cannot displace the right ones.
-struct Answers<T> {
+struct PasswordAnswerCache<T> {
     /// The stamp changes with the password, so an old answer is never found again.
-    right: HashSet<(T, Key)>,
+    right: HashSet<(T, PasswordCacheKey)>,
     /// A node also denies a password while its user shares no right with this gateway, so these
     /// entries expire when the user changes.
-    wrong: HashSet<(T, Claim)>,
+    wrong: HashSet<(T, PasswordClaim)>,
 }
 
-impl Passwords {
+impl PasswordVerifier {
     pub(super) fn new(client: Client) -> Self {
         let salt = client.env().next_u128();
         Self::over(salt, Box::new(move |login, index| ask(client.clone(), login, index).boxed()))
     }
 
     fn over(salt: u128, nodes: CheckAtNode) -> Self {
-        let checker = Checker {
+        let checker = SharedPasswordChecker {
             nodes,
             check_slots: Semaphore::new(MAX_CONCURRENT_CHECKS),
             state: Mutex::default(),
@@ -152,7 +153,12 @@ impl Passwords {
     }
 
     /// Whether a login has the password of this user.
-    pub(super) async fn check(&self, address: IpAddr, login: Login, user: &Account) -> Answer {
+    pub(super) async fn check(
+        &self,
+        address: IpAddr,
+        login: PresentedLogin,
+        user: &CachedAccount,
+    ) -> PasswordCheckAnswer {
         if login.secret.len() > MAX_PASSWORD_BYTES {
             return Ok(false);
         }
@@ -161,7 +167,7 @@ impl Passwords {
         let stamp = user.rights.hash;
         let number = u128::from_le_bytes(std::array::from_fn(|at| stamp[at]));
         let hash = token_hash(&format!("{} {number} {}", self.salt, login.secret));
-        let claim = Claim { key: std::array::from_fn(|at| hash[at]), since: user.since };
+        let claim = PasswordClaim { key: std::array::from_fn(|at| hash[at]), since: user.since };
 
         let (mut answer, is_first) = {
             let mut state = self.checker.state.locked();
@@ -184,18 +190,18 @@ impl Passwords {
         }
         let answer = answer.borrow().clone();
         answer.unwrap_or_else(|| {
-            Err(Refusal::temporary("the password is still being checked; send it again"))
+            Err(HttpRefusal::temporary("the password is still being checked; send it again"))
         })
     }
 }
 
-impl Drop for Passwords {
+impl Drop for PasswordVerifier {
     fn drop(&mut self) {
         self.end.cancel();
     }
 }
 
-async fn ask(client: Client, login: Login, index: MetaIndex) -> NodeVerdict {
+async fn ask(client: Client, login: PresentedLogin, index: MetaIndex) -> NodeVerdict {
     // The request names the client's map. A node with an older map could deny a password that has
     // just been set.
     if timeout(CHECK_TIMEOUT, client.watch().wait_for(|map| map.index >= index)).await.is_err() {
@@ -206,7 +212,7 @@ async fn ask(client: Client, login: Login, index: MetaIndex) -> NodeVerdict {
     checked.map_err(|error| explain(&error, &error.advice()))
 }
 
-impl Checker {
+impl SharedPasswordChecker {
     /// Answers the logins of an address in their order, until none is left.
     async fn check_queue(self: Arc<Self>, address: IpAddr) {
         let mut next = self.state.locked().address(address).queue.front().cloned();
@@ -217,7 +223,7 @@ impl Checker {
         }
     }
 
-    async fn check_login(&self, address: IpAddr, waiting: &QueuedLogin) -> Answer {
+    async fn check_login(&self, address: IpAddr, waiting: &QueuedLogin) -> PasswordCheckAnswer {
         let check = {
             let mut state = self.state.locked();
             state.address(address).check_limit()?;
@@ -237,16 +243,21 @@ impl Checker {
         answer
     }
 
-    async fn check_at_node(&self, QueuedLogin { claim, login, stamp, .. }: &QueuedLogin) -> Answer {
+    async fn check_at_node(
+        &self,
+        QueuedLogin { claim, login, stamp, .. }: &QueuedLogin,
+    ) -> PasswordCheckAnswer {
         let _slot = self.check_slots.acquire().await;
         self.state.locked().sent.insert(*claim);
 
         let answer = match (self.nodes)(login.clone(), claim.since).await {
             Ok(Some(found)) if found != *stamp => {
-                Err(Refusal::temporary("the password has just changed; send it again"))
+                Err(HttpRefusal::temporary("the password has just changed; send it again"))
             }
             Ok(found) => Ok(found.is_some()),
-            Err(why) => Err(Refusal::temporary(format!("no node could check the password: {why}"))),
+            Err(why) => {
+                Err(HttpRefusal::temporary(format!("no node could check the password: {why}")))
+            }
         };
 
         let mut state = self.state.locked();
@@ -256,10 +267,10 @@ impl Checker {
     }
 }
 
-impl State {
+impl PasswordCheckState {
     /// Finds or adds the state of an address. If the table is full, this first evicts the idle
     /// addresses with a full bucket, and all idle addresses if that frees too little.
-    fn address(&mut self, address: IpAddr) -> &mut Address {
+    fn address(&mut self, address: IpAddr) -> &mut AddressThrottle {
         let now = Instant::now();
         if self.addresses.len() >= MAX_CACHE_ENTRIES && !self.addresses.contains_key(&address) {
             self.addresses.retain(|_, known| !known.queue.is_empty() || known.refilled_at > now);
@@ -269,12 +280,16 @@ impl State {
         }
         self.addresses
             .entry(address)
-            .or_insert(Address { refilled_at: now, queue: VecDeque::new() })
+            .or_insert(AddressThrottle { refilled_at: now, queue: VecDeque::new() })
     }
 
     /// Returns the cached answer to a login, unless the login must be checked by a node or wait
     /// behind another login of its address.
-    fn answer_at_once(&mut self, address: IpAddr, claim: Claim) -> Result<Option<bool>, Refusal> {
+    fn answer_at_once(
+        &mut self,
+        address: IpAddr,
+        claim: PasswordClaim,
+    ) -> Result<Option<bool>, HttpRefusal> {
         if let Some(is_right) = self.by_address.get(address, claim) {
             return Ok(Some(is_right));
         }
@@ -292,7 +307,7 @@ impl State {
     }
 
     /// Whether a login is first in its queue and has been sent to a node.
-    fn is_at_node(&mut self, address: IpAddr, claim: Claim) -> bool {
+    fn is_at_node(&mut self, address: IpAddr, claim: PasswordClaim) -> bool {
         self.sent.contains(&claim)
             && self.address(address).queue.front().is_some_and(|first| first.claim == claim)
     }
@@ -303,7 +318,7 @@ impl State {
         &mut self,
         address: IpAddr,
         login: QueuedLogin,
-    ) -> Result<(watch::Receiver<Option<Answer>>, bool), Refusal> {
+    ) -> Result<(watch::Receiver<Option<PasswordCheckAnswer>>, bool), HttpRefusal> {
         let all = self.waiting;
         let queue = &mut self.address(address).queue;
         if let Some(same) = queue.iter().find(|waiting| waiting.claim == login.claim) {
@@ -313,7 +328,7 @@ impl State {
         let is_first = queue.is_empty();
         let most = if is_first { MAX_QUEUED_LOGINS } else { MAX_QUEUED_LOGINS / 2 };
         if all >= most || queue.len() >= MAX_QUEUED_PER_ADDRESS {
-            return Err(Refusal::temporary(
+            return Err(HttpRefusal::temporary(
                 "too many passwords wait for their check; send it again",
             ));
         }
@@ -323,7 +338,12 @@ impl State {
     }
 
     /// Ends the first login of an address, and returns the next one.
-    fn dequeue(&mut self, address: IpAddr, claim: Claim, answer: &Answer) -> Option<QueuedLogin> {
+    fn dequeue(
+        &mut self,
+        address: IpAddr,
+        claim: PasswordClaim,
+        answer: &PasswordCheckAnswer,
+    ) -> Option<QueuedLogin> {
         if let Ok(is_right) = answer {
             self.record_answer(address, claim, *is_right);
         }
@@ -337,7 +357,7 @@ impl State {
     }
 
     /// Caches the first answer to a login from this address. A wrong password uses up an attempt.
-    fn record_answer(&mut self, address: IpAddr, claim: Claim, is_right: bool) {
+    fn record_answer(&mut self, address: IpAddr, claim: PasswordClaim, is_right: bool) {
         self.by_address.put(address, claim, is_right);
         if !is_right {
             let refilled_at = &mut self.address(address).refilled_at;
@@ -346,33 +366,33 @@ impl State {
     }
 }
 
-impl Address {
+impl AddressThrottle {
     /// Refuses an address that has no attempts left. The login may be right, so the refusal is
     /// temporary, and senders keep their points.
-    fn check_limit(&self) -> Result<(), Refusal> {
+    fn check_limit(&self) -> Result<(), HttpRefusal> {
         if self.refilled_at <= Instant::now() + ATTEMPT_INTERVAL * (MAX_BURST_ATTEMPTS - 1) {
             return Ok(());
         }
         metrics::counter!("quorate_gateway_logins_limited_total").increment(1);
-        Err(Refusal::temporary(
+        Err(HttpRefusal::temporary(
             "too many wrong passwords have come from this address; wait a few seconds",
         ))
     }
 }
 
-impl<T> Default for Answers<T> {
+impl<T> Default for PasswordAnswerCache<T> {
     fn default() -> Self {
         Self { right: HashSet::new(), wrong: HashSet::new() }
     }
 }
 
-impl<T: Copy + Eq + Hash> Answers<T> {
-    fn get(&self, scope: T, claim: Claim) -> Option<bool> {
+impl<T: Copy + Eq + Hash> PasswordAnswerCache<T> {
+    fn get(&self, scope: T, claim: PasswordClaim) -> Option<bool> {
         let is_right = self.right.contains(&(scope, claim.key));
         (is_right || self.wrong.contains(&(scope, claim))).then_some(is_right)
     }
 
-    fn put(&mut self, scope: T, claim: Claim, is_right: bool) {
+    fn put(&mut self, scope: T, claim: PasswordClaim, is_right: bool) {
         if is_right {
             insert_bounded(&mut self.right, (scope, claim.key));
         } else {

@@ -16,9 +16,9 @@ const OTHERS: &str = "(others)";
 
 /// The stored points by label, since the gateway started.
 #[derive(Default)]
-pub(crate) struct Senders(Mutex<BTreeMap<String, u64>>);
+pub(crate) struct SenderPointCounts(Mutex<BTreeMap<String, u64>>);
 
-impl Senders {
+impl SenderPointCounts {
     /// Counts points that have reached their consistency level.
     pub(crate) fn count(&self, token: Option<&str>, points: usize) {
         if points == 0 {
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn tokens_beyond_the_limit_share_a_label() {
-        let senders = Senders::default();
+        let senders = SenderPointCounts::default();
         for at in 0..MAX_TOKENS + 50 {
             senders.count(Some(&format!("t{at}")), 1);
         }

@@ -38,7 +38,7 @@ fn news(index: u64, edition: u64, tokens: Option<Vec<Token>>) -> TokenNews {
 }
 
 /// A gateway of a cluster with the databases `mine` (1) and `theirs` (2).
-fn access(open: bool, known: Option<Vec<Token>>) -> Access {
+fn access(open: bool, known: Option<Vec<Token>>) -> AccessControl {
     let databases = vec![database(1, "mine"), database(2, "theirs")];
     let map = watch::channel(Arc::new(ClusterMap { databases, ..ClusterMap::default() })).1;
     let known = known.map(|tokens| {
@@ -46,7 +46,7 @@ fn access(open: bool, known: Option<Vec<Token>>) -> Access {
         known.take(news(1, 1, Some(tokens)));
         known
     });
-    Access {
+    AccessControl {
         open,
         allowed_hosts: vec!["Gateway.lan".to_owned()],
         trusts_local_proxies: false,
@@ -57,28 +57,32 @@ fn access(open: bool, known: Option<Vec<Token>>) -> Access {
     }
 }
 
-fn admit(access: &Access, from: &str, header: Option<(&str, &str)>) -> Result<Caller, Refusal> {
+fn admit(
+    access: &AccessControl,
+    from: &str,
+    header: Option<(&str, &str)>,
+) -> Result<CallerIdentity, HttpRefusal> {
     let mut headers = HeaderMap::new();
     if let Some((name, value)) = header {
         let name = HeaderName::from_bytes(name.as_bytes()).unwrap();
         headers.insert(name, HeaderValue::from_str(value).unwrap());
     }
-    access.admit(from.parse().unwrap(), &Method::GET, &headers, &Parameters::default())
+    access.admit(from.parse().unwrap(), &Method::GET, &headers, &RequestParameters::default())
 }
 
 /// Whether a caller with this secret is admitted, and the reason if not.
-fn shows(access: &Access, from: &str, secret: &str) -> Result<Caller, Refusal> {
+fn shows(access: &AccessControl, from: &str, secret: &str) -> Result<CallerIdentity, HttpRefusal> {
     admit(access, from, Some((AUTHORIZATION.as_str(), &format!("Token {secret}"))))
 }
 
-fn refusal(admitted: Result<Caller, Refusal>) -> (StatusCode, String) {
+fn refusal(admitted: Result<CallerIdentity, HttpRefusal>) -> (StatusCode, String) {
     let refusal = admitted.err().unwrap();
     (refusal.status, refusal.text)
 }
 
 /// What a caller may do: write to `mine`, `theirs` and a missing database, see them, and create
 /// databases.
-fn may(caller: &Caller) -> [bool; 7] {
+fn may(caller: &CallerIdentity) -> [bool; 7] {
     let mine = "mine";
     let theirs = "theirs";
     let new = "new";
@@ -107,7 +111,7 @@ fn metrics_without_a_database_are_forbidden_if_no_database_would_do() {
         for secret in ["all", "two"] {
             let caller = shows(&access, HERE, secret).unwrap();
             let refused = |needed| {
-                let parameters = Parameters::default();
+                let parameters = RequestParameters::default();
                 let headers = HeaderMap::new();
                 crate::request::destination::of_metrics(
                     &config,
@@ -130,7 +134,7 @@ fn metrics_without_a_database_are_forbidden_if_no_database_would_do() {
 #[test]
 fn only_the_gateway_of_dev_takes_a_chain_of_proxies_that_is_all_loopback() {
     let strict = access(false, Some(vec![]));
-    let dev = Access { trusts_local_proxies: true, ..access(false, Some(vec![])) };
+    let dev = AccessControl { trusts_local_proxies: true, ..access(false, Some(vec![])) };
     for (name, value, is_local) in [
         ("x-forwarded-for", "127.0.0.1, ::1, [::1]:9, ::ffff:127.0.0.1", true),
         ("x-real-ip", "127.0.0.1", true),
@@ -166,7 +170,7 @@ fn without_any_token_programs_on_this_machine_are_served_and_no_others() {
 
 #[test]
 fn without_any_token_a_get_is_served_only_for_a_host_that_no_stranger_controls() {
-    let get = |access: &Access, host| admit(access, HERE, Some(("host", host)));
+    let get = |access: &AccessControl, host| admit(access, HERE, Some(("host", host)));
     let careful = access(false, Some(vec![]));
     let open = access(true, Some(vec![]));
     for own in
@@ -182,7 +186,9 @@ fn without_any_token_a_get_is_served_only_for_a_host_that_no_stranger_controls()
         assert!(get(&open, foreign).is_ok());
         let headers = HeaderMap::from_iter([(HOST, HeaderValue::from_static(foreign))]);
         let served = [Method::POST, Method::HEAD].map(|method| {
-            careful.admit(HERE.parse().unwrap(), &method, &headers, &Parameters::default()).is_ok()
+            careful
+                .admit(HERE.parse().unwrap(), &method, &headers, &RequestParameters::default())
+                .is_ok()
         });
         assert_eq!(served, [true, false]);
     }
@@ -302,15 +308,15 @@ impl<T: Debug> Printable<T> {
 fn what_may_have_a_secret_cannot_be_printed_and_no_answer_has_one() {
     let printable = [
         Printable::<Token>::IS,
-        Printable::<Parameters>::IS,
-        Printable::<crate::request::Request>::IS,
+        Printable::<RequestParameters>::IS,
+        Printable::<crate::request::AdmittedRequest>::IS,
     ];
     assert_eq!(printable, [true, false, false]);
     let access = access(false, Some(vec![token("tel", false, Rights::NONE, &[])]));
     let wrong = ["s3cret-0", "user:s3cret-1"];
     let mut refused: Vec<String> =
         wrong.iter().map(|secret| refusal(shows(&access, HERE, secret)).1).collect();
-    let url = Parameters::read("u=s3cret-2&p=s3cret-3");
+    let url = RequestParameters::read("u=s3cret-2&p=s3cret-3");
     refused.push(
         refusal(access.admit(HERE.parse().unwrap(), &Method::GET, &HeaderMap::new(), &url)).1,
     );
@@ -319,14 +325,14 @@ fn what_may_have_a_secret_cannot_be_printed_and_no_answer_has_one() {
 
 /// Whether a request without a token may query. `head` has the method, the host, and further
 /// headers.
-fn may_query(access: &Access, head: &str) -> bool {
+fn may_query(access: &AccessControl, head: &str) -> bool {
     let mut lines = head.split(" | ");
     let (method, host) = lines.next().unwrap().split_once(' ').unwrap();
     let headers = lines.map(|line| line.split_once(": ").unwrap()).chain([("host", host)]);
     let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
     let peer = HERE.parse().unwrap();
     let method = method.parse().unwrap();
-    let admitted = access.admit(peer, &method, &headers.collect(), &Parameters::default());
+    let admitted = access.admit(peer, &method, &headers.collect(), &RequestParameters::default());
     admitted.and_then(|caller| caller.may_read("mine")).is_ok()
 }
 

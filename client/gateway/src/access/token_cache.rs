@@ -41,7 +41,7 @@ pub(super) struct TokenCache {
     pub(super) any: bool,
     pub(super) tokens: Arc<HashMap<TokenHash, Arc<Token>>>,
     /// The users who have a password, by name.
-    pub(super) users: Arc<HashMap<String, Account>>,
+    pub(super) users: Arc<HashMap<String, CachedAccount>>,
     /// Whether the gateway's certificate has the role admin. It is known only if the cluster has a
     /// token.
     pub(super) has_admin_role: bool,
@@ -53,7 +53,7 @@ pub(super) struct TokenCache {
 
 /// A user who has a password.
 #[derive(Clone)]
-pub(super) struct Account {
+pub(super) struct CachedAccount {
     pub(super) rights: Arc<Token>,
     /// The index of the first map that the gateway has seen with this password and these rights.
     pub(super) since: MetaIndex,
@@ -66,7 +66,10 @@ impl TokenCache {
                 self.users.get(&user.rights.name).filter(|account| *account.rights == user.rights);
             let since =
                 same.map_or(definitions.index, |account| account.since.min(definitions.index));
-            (user.rights.name.clone(), Account { rights: Arc::new(user.rights.clone()), since })
+            (
+                user.rights.name.clone(),
+                CachedAccount { rights: Arc::new(user.rights.clone()), since },
+            )
         });
         self.users = Arc::new(users.collect());
     }

@@ -19,7 +19,7 @@ use quorate_protocol::{
 /// The tag that lists the escaped labels of a series.
 pub(crate) const MARKER: &[u8] = b"__escaped__";
 
-type Tag<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
+type EscapedTag<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
 /// The series of a measurement that has these labels.
 #[inline]
@@ -49,8 +49,8 @@ pub(crate) fn is_plain(name: &[u8], value: &[u8]) -> bool {
 
 /// The tags for labels of which at least one must be escaped.
 #[cold]
-fn tags<'a>(labels: &[(&'a [u8], &'a [u8])]) -> Vec<Tag<'a>> {
-    let mut tags = Vec::<Tag<'a>>::new();
+fn tags<'a>(labels: &[(&'a [u8], &'a [u8])]) -> Vec<EscapedTag<'a>> {
+    let mut tags = Vec::<EscapedTag<'a>>::new();
     let mut escaped = Vec::new();
     for &(name, value) in labels {
         if is_plain(name, value) {

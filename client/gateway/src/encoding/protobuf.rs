@@ -10,13 +10,13 @@
 /// request reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Malformed(pub(crate) &'static str);
+pub(crate) struct MalformedBody(pub(crate) &'static str);
 
-const DAMAGED: Malformed = Malformed("the body is not the expected protobuf message");
+const DAMAGED: MalformedBody = MalformedBody("the body is not the expected protobuf message");
 
 /// The value of a protobuf field, by wire type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Value<'a> {
+pub(crate) enum ProtobufValue<'a> {
     /// An integer, a boolean or an enum.
     Varint(u64),
     /// Eight bytes: an integer or a double.
@@ -27,11 +27,11 @@ pub(crate) enum Value<'a> {
     Fixed32(u32),
 }
 
-impl Value<'_> {
+impl ProtobufValue<'_> {
     /// Appends this value's eight-byte numbers to `numbers`. The value belongs to a repeated field,
     /// which may be packed or not. At most `most + 1` numbers are kept, so that the caller can see
     /// that there were too many.
-    pub(crate) fn add_to(self, numbers: &mut Vec<u64>, most: usize) -> Result<(), Malformed> {
+    pub(crate) fn add_to(self, numbers: &mut Vec<u64>, most: usize) -> Result<(), MalformedBody> {
         let remaining = (most + 1).saturating_sub(numbers.len());
         match self {
             Self::Fixed64(number) if remaining > 0 => numbers.push(number),
@@ -52,9 +52,9 @@ impl Value<'_> {
 
 /// An iterator over the remaining fields of a protobuf message. It ends after the first error.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Fields<'a>(&'a [u8]);
+pub(crate) struct ProtobufFields<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> ProtobufFields<'a> {
     pub(crate) const fn of(message: &'a [u8]) -> Self {
         Self(message)
     }
@@ -67,9 +67,9 @@ impl<'a> Fields<'a> {
     /// Returns the next nested message or string that has the field number `number`. The fields
     /// before it are skipped.
     #[inline]
-    pub(crate) fn next_bytes(&mut self, number: u32) -> Result<Option<&'a [u8]>, Malformed> {
+    pub(crate) fn next_bytes(&mut self, number: u32) -> Result<Option<&'a [u8]>, MalformedBody> {
         for field in self.by_ref() {
-            if let (found, Value::Bytes(bytes)) = field?
+            if let (found, ProtobufValue::Bytes(bytes)) = field?
                 && found == number
             {
                 return Ok(Some(bytes));
@@ -79,13 +79,13 @@ impl<'a> Fields<'a> {
     }
 
     #[inline(always)]
-    fn field(&mut self) -> Result<(u32, Value<'a>), Malformed> {
+    fn field(&mut self) -> Result<(u32, ProtobufValue<'a>), MalformedBody> {
         let key = self.varint()?;
         let value = match key & 7 {
-            0 => Value::Varint(self.varint()?),
-            1 => Value::Fixed64(u64::from_le_bytes(*self.chunk()?)),
-            2 => Value::Bytes(self.bytes()?),
-            5 => Value::Fixed32(u32::from_le_bytes(*self.chunk()?)),
+            0 => ProtobufValue::Varint(self.varint()?),
+            1 => ProtobufValue::Fixed64(u64::from_le_bytes(*self.chunk()?)),
+            2 => ProtobufValue::Bytes(self.bytes()?),
+            5 => ProtobufValue::Fixed32(u32::from_le_bytes(*self.chunk()?)),
             // Wire types 3 and 4 delimit protobuf's deprecated groups, which none of the supported
             // protocols uses. Wire types 6 and 7 are undefined.
             _ => return Err(DAMAGED),
@@ -97,7 +97,7 @@ impl<'a> Fields<'a> {
     }
 
     #[inline]
-    fn varint(&mut self) -> Result<u64, Malformed> {
+    fn varint(&mut self) -> Result<u64, MalformedBody> {
         match self.0 {
             [byte @ 0..0x80, rest @ ..] => {
                 self.0 = rest;
@@ -108,7 +108,7 @@ impl<'a> Fields<'a> {
     }
 
     #[inline]
-    fn long_varint(&mut self) -> Result<u64, Malformed> {
+    fn long_varint(&mut self) -> Result<u64, MalformedBody> {
         let mut value = 0;
         for (at, byte) in self.0.iter().take(10).enumerate() {
             value |= u64::from(byte & 0x7f) << (7 * at);
@@ -121,7 +121,7 @@ impl<'a> Fields<'a> {
     }
 
     #[inline]
-    fn bytes(&mut self) -> Result<&'a [u8], Malformed> {
+    fn bytes(&mut self) -> Result<&'a [u8], MalformedBody> {
         let length = usize::try_from(self.varint()?).map_err(|_| DAMAGED)?;
         let (bytes, rest) = self.0.split_at_checked(length).ok_or(DAMAGED)?;
         self.0 = rest;
@@ -129,7 +129,7 @@ impl<'a> Fields<'a> {
     }
 
     #[inline]
-    fn chunk<const N: usize>(&mut self) -> Result<&'a [u8; N], Malformed> {
+    fn chunk<const N: usize>(&mut self) -> Result<&'a [u8; N], MalformedBody> {
         let (chunk, rest) = self.0.split_first_chunk().ok_or(DAMAGED)?;
         self.0 = rest;
         Ok(chunk)
@@ -140,12 +140,12 @@ impl<'a> Fields<'a> {
 /// the varint.
 #[inline]
 pub(crate) fn only_varint(bytes: &[u8]) -> Option<u64> {
-    let mut fields = Fields::of(bytes);
+    let mut fields = ProtobufFields::of(bytes);
     fields.long_varint().ok().filter(|_| fields.left() == 0)
 }
 
-impl<'a> Iterator for Fields<'a> {
-    type Item = Result<(u32, Value<'a>), Malformed>;
+impl<'a> Iterator for ProtobufFields<'a> {
+    type Item = Result<(u32, ProtobufValue<'a>), MalformedBody>;
 
     // This is always inlined, because a real call would return the field through memory, which
     // takes longer than decoding the field.
@@ -163,8 +163,8 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 /// Iterates over the varints of a packed repeated field. The iterator ends after the first error.
-pub(crate) fn varints(packed: &[u8]) -> impl Iterator<Item = Result<u64, Malformed>> {
-    let mut rest = Fields(packed);
+pub(crate) fn varints(packed: &[u8]) -> impl Iterator<Item = Result<u64, MalformedBody>> {
+    let mut rest = ProtobufFields(packed);
     std::iter::from_fn(move || {
         if rest.0.is_empty() {
             return None;
@@ -180,13 +180,13 @@ pub(crate) fn varints(packed: &[u8]) -> impl Iterator<Item = Result<u64, Malform
 /// Reads a message that has a name in field 1 and a value in field 2, such as a Prometheus label or
 /// an OTLP attribute.
 #[inline]
-pub(crate) fn pair(message: &[u8]) -> Result<(&[u8], &[u8]), Malformed> {
+pub(crate) fn pair(message: &[u8]) -> Result<(&[u8], &[u8]), MalformedBody> {
     let mut name: &[u8] = &[];
     let mut value: &[u8] = &[];
-    for field in Fields::of(message) {
+    for field in ProtobufFields::of(message) {
         match field? {
-            (1, Value::Bytes(bytes)) => name = bytes,
-            (2, Value::Bytes(bytes)) => value = bytes,
+            (1, ProtobufValue::Bytes(bytes)) => name = bytes,
+            (2, ProtobufValue::Bytes(bytes)) => value = bytes,
             _ => {}
         }
     }
@@ -251,13 +251,13 @@ mod tests {
             let every = Every { varint, fixed, bytes, small, packed, packed_fixed };
             let encoded = every.encode_to_vec();
             let mut read = Every::default();
-            for field in Fields::of(&encoded) {
+            for field in ProtobufFields::of(&encoded) {
                 match field.unwrap() {
-                    (1, Value::Varint(varint)) => read.varint = varint,
-                    (2000, Value::Fixed64(fixed)) => read.fixed = fixed,
-                    (3, Value::Bytes(bytes)) => read.bytes = bytes.to_vec(),
-                    (0x1fff_ffff, Value::Fixed32(small)) => read.small = small,
-                    (5, Value::Bytes(packed)) => read.packed = varints(packed).map(Result::unwrap).collect(),
+                    (1, ProtobufValue::Varint(varint)) => read.varint = varint,
+                    (2000, ProtobufValue::Fixed64(fixed)) => read.fixed = fixed,
+                    (3, ProtobufValue::Bytes(bytes)) => read.bytes = bytes.to_vec(),
+                    (0x1fff_ffff, ProtobufValue::Fixed32(small)) => read.small = small,
+                    (5, ProtobufValue::Bytes(packed)) => read.packed = varints(packed).map(Result::unwrap).collect(),
                     (6, value) => value.add_to(&mut read.packed_fixed, 100).unwrap(),
                     other => panic!("{other:?}"),
                 }
@@ -268,7 +268,7 @@ mod tests {
         /// Reading ends for any input, and no field follows an error.
         #[test]
         fn any_bytes_come_to_an_end(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let fields: Vec<_> = Fields::of(&bytes).take(201).collect();
+            let fields: Vec<_> = ProtobufFields::of(&bytes).take(201).collect();
             prop_assert!(fields.len() <= bytes.len());
             prop_assert!(fields.iter().rev().skip(1).all(Result::is_ok));
             prop_assert!(varints(&bytes).take(201).count() <= bytes.len());
@@ -286,16 +286,16 @@ mod tests {
             b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", // longer than any memory
         ];
         for bytes in damaged {
-            assert_eq!(Fields::of(bytes).last(), Some(Err(DAMAGED)), "{bytes:?}");
+            assert_eq!(ProtobufFields::of(bytes).last(), Some(Err(DAMAGED)), "{bytes:?}");
         }
     }
 
     #[test]
     fn numbers_beyond_the_bound_take_no_memory() {
         let mut numbers = Vec::new();
-        Value::Bytes(&[1; 8 * 100]).add_to(&mut numbers, 10).unwrap();
-        Value::Fixed64(1).add_to(&mut numbers, 10).unwrap();
+        ProtobufValue::Bytes(&[1; 8 * 100]).add_to(&mut numbers, 10).unwrap();
+        ProtobufValue::Fixed64(1).add_to(&mut numbers, 10).unwrap();
         assert_eq!(numbers.len(), 11);
-        assert_eq!(Value::Bytes(&[1; 9]).add_to(&mut numbers, 10), Err(DAMAGED));
+        assert_eq!(ProtobufValue::Bytes(&[1; 9]).add_to(&mut numbers, 10), Err(DAMAGED));
     }
 }

@@ -15,8 +15,8 @@ use quorate_influxql::format::message_pack_error;
 use serde_json::{Value, json};
 
 use super::{
-    content::{Content, Unsent},
-    refusal::Refusal,
+    content::{ResponseBody, UnsentBytes},
+    refusal::HttpRefusal,
 };
 
 /// The InfluxDB version that the gateway reports, because it implements that version's write API.
@@ -36,12 +36,12 @@ const MAX_ERROR_HEADER: usize = 1_024;
 /// once, so compressing it would save no round trip.
 const GZIP_MIN_BYTES: usize = 12 << 10;
 
-pub(crate) type Answer = Response<Content>;
+pub(crate) type HttpAnswer = Response<ResponseBody>;
 
 /// The version of the InfluxDB API that a client speaks, which decides the JSON keys of an error
 /// response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Dialect {
+pub(crate) enum InfluxDialect {
     /// Clients of InfluxDB 1, which read `error`.
     V1,
     /// Clients of InfluxDB 2, which read `code` and `message` too.
@@ -51,18 +51,18 @@ pub(crate) enum Dialect {
 }
 
 /// Builds the response `204 No Content`.
-pub(crate) fn done() -> Answer {
+pub(crate) fn done() -> HttpAnswer {
     with_status(StatusCode::NO_CONTENT, Bytes::new())
 }
 
-pub(crate) fn json(status: StatusCode, value: &Value) -> Answer {
+pub(crate) fn json(status: StatusCode, value: &Value) -> HttpAnswer {
     let mut answer = with_status(status, format!("{value}\n").into());
     answer.headers_mut().insert(CONTENT_TYPE, JSON);
     answer
 }
 
 /// Builds a response with the body `content`, and with `kind` as its `Content-Type`.
-pub(crate) fn body(status: StatusCode, kind: &'static str, content: Bytes) -> Answer {
+pub(crate) fn body(status: StatusCode, kind: &'static str, content: Bytes) -> HttpAnswer {
     let mut answer = with_status(status, content);
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     answer
@@ -74,33 +74,36 @@ pub(crate) fn body(status: StatusCode, kind: &'static str, content: Bytes) -> An
 /// reading.
 pub(crate) async fn streamed(
     kind: &'static str,
-    pieces: impl Stream<Item = Result<Bytes, Refusal>> + Send + 'static,
-) -> Result<Answer, Refusal> {
-    Ok(body(StatusCode::OK, kind, Bytes::new()).map(|_| Content::Stream(pieces.boxed())))
+    pieces: impl Stream<Item = Result<Bytes, HttpRefusal>> + Send + 'static,
+) -> Result<HttpAnswer, HttpRefusal> {
+    Ok(body(StatusCode::OK, kind, Bytes::new()).map(|_| ResponseBody::Stream(pieces.boxed())))
 }
 
 /// Computes the first bytes of a streamed body before the status is sent, so that an early failure
 /// can still become an error response.
-pub(crate) async fn begin(answer: Answer, unsent: &mut Unsent) -> Result<Answer, Refusal> {
+pub(crate) async fn begin(
+    answer: HttpAnswer,
+    unsent: &mut UnsentBytes,
+) -> Result<HttpAnswer, HttpRefusal> {
     let (head, content) = answer.into_parts();
     let content = match content {
-        Content::Stream(pieces) => Content::begin(pieces, unsent).await?,
-        whole @ Content::Whole(_) => whole,
+        ResponseBody::Stream(pieces) => ResponseBody::begin(pieces, unsent).await?,
+        whole @ ResponseBody::Whole(_) => whole,
     };
     Ok(Response::from_parts(head, content))
 }
 
-pub(crate) fn text(status: StatusCode, text: &str) -> Answer {
+pub(crate) fn text(status: StatusCode, text: &str) -> HttpAnswer {
     let mut answer = with_status(status, text.to_owned().into());
     answer.headers_mut().insert(CONTENT_TYPE, TEXT);
     answer
 }
 
-pub(crate) fn refused(refusal: &Refusal, dialect: Dialect) -> Answer {
+pub(crate) fn refused(refusal: &HttpRefusal, dialect: InfluxDialect) -> HttpAnswer {
     let text = &refusal.text;
     let mut answer = match dialect {
-        Dialect::V1 => json(refusal.status, &json!({ "error": text })),
-        Dialect::V2 | Dialect::V3 => {
+        InfluxDialect::V1 => json(refusal.status, &json!({ "error": text })),
+        InfluxDialect::V2 | InfluxDialect::V3 => {
             let value = json!({ "error": text, "code": refusal.code(), "message": text });
             json(refusal.status, &value)
         }
@@ -110,7 +113,7 @@ pub(crate) fn refused(refusal: &Refusal, dialect: Dialect) -> Answer {
 }
 
 /// Builds an error response for a client of InfluxDB 1 that has asked for MessagePack.
-pub(crate) fn refused_in_message_pack(refusal: &Refusal) -> Answer {
+pub(crate) fn refused_in_message_pack(refusal: &HttpRefusal) -> HttpAnswer {
     let mut answer = body(refusal.status, MESSAGE_PACK, message_pack_error(&refusal.text).into());
     explain(&mut answer, refusal);
     answer
@@ -118,7 +121,7 @@ pub(crate) fn refused_in_message_pack(refusal: &Refusal) -> Answer {
 
 /// Adds the headers that say why a request was refused, and what the client can do about it. If the
 /// refusal loses points of a write, their counts are attached to the response as an extension.
-pub(crate) fn explain(answer: &mut Answer, refusal: &Refusal) {
+pub(crate) fn explain(answer: &mut HttpAnswer, refusal: &HttpRefusal) {
     if let Some(losses) = refusal.losses() {
         answer.extensions_mut().insert(losses);
     }
@@ -150,14 +153,14 @@ fn header(text: &str) -> HeaderValue {
 }
 
 /// Builds the response to `OPTIONS`, which a browser sends as a CORS preflight request.
-pub(crate) fn options() -> Answer {
+pub(crate) fn options() -> HttpAnswer {
     text(StatusCode::OK, "")
 }
 
 /// Changes the response's authentication challenge from `Basic` to `Bearer`, so that a browser
 /// opens no login dialog. A browser would keep a password from that dialog, and would send it with
 /// the requests of every other page too.
-pub(crate) fn avoid_dialog(answer: &mut Answer) {
+pub(crate) fn avoid_dialog(answer: &mut HttpAnswer) {
     if let Some(challenge) = answer.headers_mut().get_mut(WWW_AUTHENTICATE) {
         *challenge = HeaderValue::from_static("Bearer realm=\"InfluxDB\"");
     }
@@ -165,7 +168,7 @@ pub(crate) fn avoid_dialog(answer: &mut Answer) {
 
 /// Adds the CORS headers that let the web page that sent a request read the response, whatever the
 /// page's origin is.
-pub(crate) fn allow_cross_origin(answer: &mut Answer, request: &HeaderMap) {
+pub(crate) fn allow_cross_origin(answer: &mut HttpAnswer, request: &HeaderMap) {
     let Some(origin) = request.get(ORIGIN) else { return };
     let allow = "Accept, Accept-Encoding, Authorization, Content-Encoding, Content-Length, Content-Type, X-Quorate-Database";
     let expose = "Date, X-InfluxDB-Version, X-InfluxDB-Build";
@@ -179,7 +182,7 @@ pub(crate) fn allow_cross_origin(answer: &mut Answer, request: &HeaderMap) {
 }
 
 /// Adds the headers that every answer has, and compresses the body if the client asked for that.
-pub(crate) fn finish(mut answer: Answer, request: &HeaderMap) -> Answer {
+pub(crate) fn finish(mut answer: HttpAnswer, request: &HeaderMap) -> HttpAnswer {
     let compresses = should_compress(&answer, request);
     let headers = answer.headers_mut();
     headers.insert(VERSION_HEADER, HeaderValue::from_static(INFLUXDB));
@@ -191,12 +194,13 @@ pub(crate) fn finish(mut answer: Answer, request: &HeaderMap) -> Answer {
     }
     headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
-    answer.map(Content::packed)
+    answer.map(ResponseBody::packed)
 }
 
 /// Whether [`finish`] compresses this answer.
-pub(crate) fn should_compress(answer: &Answer, request: &HeaderMap) -> bool {
-    let is_short = matches!(answer.body(), Content::Whole(bytes) if bytes.len() < GZIP_MIN_BYTES);
+pub(crate) fn should_compress(answer: &HttpAnswer, request: &HeaderMap) -> bool {
+    let is_short =
+        matches!(answer.body(), ResponseBody::Whole(bytes) if bytes.len() < GZIP_MIN_BYTES);
     !is_short && !answer.headers().contains_key(CONTENT_ENCODING) && accepts_gzip(request)
 }
 
@@ -209,8 +213,8 @@ fn accepts_gzip(request: &HeaderMap) -> bool {
     })
 }
 
-fn with_status(status: StatusCode, content: Bytes) -> Answer {
-    let mut answer = Response::new(Content::Whole(content));
+fn with_status(status: StatusCode, content: Bytes) -> HttpAnswer {
+    let mut answer = Response::new(ResponseBody::Whole(content));
     *answer.status_mut() = status;
     answer
 }
@@ -229,7 +233,7 @@ mod tests {
         let answered = |text: &str, accepted: &'static str| {
             let asked =
                 HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(accepted))]);
-            let answer = finish(refused(&Refusal::invalid(text), Dialect::V2), &asked);
+            let answer = finish(refused(&HttpRefusal::invalid(text), InfluxDialect::V2), &asked);
             let is_packed = answer.headers().contains_key(CONTENT_ENCODING);
             (is_packed, answer.into_body().into_inner().unwrap_or_default())
         };

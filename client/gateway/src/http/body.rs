@@ -18,9 +18,9 @@ use hyper::{
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    causes::{Cause, Tallies},
-    memory_budget::{MemoryBudget, Share},
-    refusal::Refusal,
+    causes::{RefusalCause, RefusalTallies},
+    memory_budget::{MemoryBudget, MemoryBudgetShare},
+    refusal::HttpRefusal,
 };
 use crate::config::GatewayConfig;
 
@@ -33,12 +33,12 @@ const BLOCKING_MIN_BYTES: usize = 256 << 10;
 
 /// The body of a request, and its reservation in the memory budget.
 #[derive(Debug)]
-pub(crate) struct Body {
+pub(crate) struct RequestBody {
     pub(crate) bytes: Bytes,
-    pub(crate) share: Share,
+    pub(crate) share: MemoryBudgetShare,
 }
 
-impl Body {
+impl RequestBody {
     /// An empty body.
     pub(crate) fn empty(memory_budget: &MemoryBudget) -> Self {
         Self { bytes: Bytes::new(), share: memory_budget.share() }
@@ -48,16 +48,16 @@ impl Body {
 /// A buffer for incoming bytes. It reserves memory only as they arrive, so that slow senders hold
 /// little of the budget.
 #[derive(Debug)]
-pub(crate) struct Buffer {
+pub(crate) struct ReceiveBuffer {
     bytes: Vec<u8>,
-    share: Share,
+    share: MemoryBudgetShare,
     /// The final length that the sender has announced, and the largest length that the caller
     /// allows.
     expected: usize,
     limit: usize,
 }
 
-impl Buffer {
+impl ReceiveBuffer {
     pub(crate) fn new(memory_budget: &MemoryBudget, expected: usize, limit: usize) -> Self {
         Self { bytes: Vec::new(), share: memory_budget.share(), expected, limit }
     }
@@ -66,7 +66,7 @@ impl Buffer {
         &self.bytes
     }
 
-    pub(crate) fn push(&mut self, more: &[u8]) -> Result<(), Refusal> {
+    pub(crate) fn push(&mut self, more: &[u8]) -> Result<(), HttpRefusal> {
         let needed = self.bytes.len() + more.len();
         if needed > self.bytes.capacity() {
             // The possible capacities are the expected length divided by powers of `GROWTH_FACTOR`,
@@ -82,8 +82,8 @@ impl Buffer {
         Ok(())
     }
 
-    fn finish(self) -> Body {
-        Body { bytes: self.bytes.into(), share: self.share }
+    fn finish(self) -> RequestBody {
+        RequestBody { bytes: self.bytes.into(), share: self.share }
     }
 }
 
@@ -94,7 +94,7 @@ pub(crate) async fn read(
     incoming: Incoming,
     memory_budget: &MemoryBudget,
     config: &GatewayConfig,
-) -> Result<Body, Refusal> {
+) -> Result<RequestBody, HttpRefusal> {
     let encoding = encoding(headers).ok().flatten();
     let deadline = Instant::now() + config.body_timeout();
     let packed = collect(headers, incoming, memory_budget, config, deadline).await?;
@@ -106,10 +106,10 @@ pub(crate) async fn read(
 
 /// Decompresses a body in Snappy's block format.
 pub(crate) async fn unpack_snappy(
-    packed: Body,
+    packed: RequestBody,
     memory_budget: &MemoryBudget,
     config: &GatewayConfig,
-) -> Result<Body, Refusal> {
+) -> Result<RequestBody, HttpRefusal> {
     let memory_budget = memory_budget.clone();
     let limit = config.max_unpacked_bytes as usize;
     work(packed.bytes.len(), move || unpack_block(&packed.bytes, &memory_budget, limit)).await
@@ -119,13 +119,13 @@ pub(crate) async fn unpack_snappy(
 /// thread.
 pub(crate) async fn work<T: Send + 'static>(
     length: usize,
-    work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
-) -> Result<T, Refusal> {
+    work: impl FnOnce() -> Result<T, HttpRefusal> + Send + 'static,
+) -> Result<T, HttpRefusal> {
     if length < BLOCKING_MIN_BYTES {
         return work();
     }
     let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|_| Err(Refusal::temporary("the gateway is stopping")))
+    done.unwrap_or_else(|_| Err(HttpRefusal::temporary("the gateway is stopping")))
 }
 
 /// Reads and discards an unwanted body, within limits, so that its sender goes on to read the
@@ -153,10 +153,10 @@ async fn collect(
     memory_budget: &MemoryBudget,
     config: &GatewayConfig,
     deadline: Instant,
-) -> Result<Body, Refusal> {
+) -> Result<RequestBody, HttpRefusal> {
     let limit = config.max_body_bytes as usize;
     let expected = usize::try_from(incoming.size_hint().lower()).unwrap_or(usize::MAX);
-    let mut read = Buffer::new(memory_budget, expected, limit);
+    let mut read = ReceiveBuffer::new(memory_budget, expected, limit);
 
     // A body that can never fit gets 413 instead of 503.
     let most = memory_budget.max_additional_bytes();
@@ -180,12 +180,12 @@ async fn collect(
             Ok(Some(Ok(frame))) => frame,
             Ok(Some(Err(_))) => {
                 let text = "the body ended early";
-                let losses = Tallies::of_request(Cause::Incomplete, text);
-                return Err(Refusal::invalid(text).with_losses(losses));
+                let losses = RefusalTallies::of_request(RefusalCause::Incomplete, text);
+                return Err(HttpRefusal::invalid(text).with_losses(losses));
             }
             Err(_) => {
                 let text = "the body took longer than body_timeout_ms";
-                return Err(refused.unwrap_or_else(|| Refusal::temporary(text)));
+                return Err(refused.unwrap_or_else(|| HttpRefusal::temporary(text)));
             }
         };
 
@@ -195,30 +195,30 @@ async fn collect(
         }
         if refused.is_some() {
             discarded += data.len();
-            read = Buffer::new(memory_budget, 0, 0);
+            read = ReceiveBuffer::new(memory_budget, 0, 0);
         }
     }
     refused.map_or(Ok(read.finish()), Err)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Encoding {
+enum ContentEncoding {
     Gzip,
     Deflate,
 }
 
 /// Returns the compression of a body, or an error if [`read`] cannot decompress it.
-fn encoding(headers: &HeaderMap) -> Result<Option<Encoding>, Refusal> {
+fn encoding(headers: &HeaderMap) -> Result<Option<ContentEncoding>, HttpRefusal> {
     let lists = headers.get_all(CONTENT_ENCODING).iter();
     let names = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
     let mut found = None;
     for name in names {
         found = match (&name.trim_ascii().to_ascii_lowercase()[..], found) {
             (b"" | b"identity", _) => found,
-            (b"gzip" | b"x-gzip", None) => Some(Encoding::Gzip),
-            (b"deflate", None) => Some(Encoding::Deflate),
+            (b"gzip" | b"x-gzip", None) => Some(ContentEncoding::Gzip),
+            (b"deflate", None) => Some(ContentEncoding::Deflate),
             _ => {
-                return Err(Refusal::unsupported(
+                return Err(HttpRefusal::unsupported(
                     "this Content-Encoding is not supported; send the body compressed with gzip, or uncompressed",
                 ));
             }
@@ -229,30 +229,30 @@ fn encoding(headers: &HeaderMap) -> Result<Option<Encoding>, Refusal> {
 
 /// Refuses a body that [`read`] leaves compressed, because some of its bytes could pass for valid
 /// lines.
-pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Refusal> {
+pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), HttpRefusal> {
     encoding(headers).map(drop)
 }
 
 fn unpack(
-    packed: Body,
-    encoding: Encoding,
+    packed: RequestBody,
+    encoding: ContentEncoding,
     memory_budget: &MemoryBudget,
     limit: usize,
-) -> Result<Body, Refusal> {
+) -> Result<RequestBody, HttpRefusal> {
     let source = &packed.bytes[..];
     if source.is_empty() {
         return Ok(packed);
     }
 
     let mut decoder: Box<dyn Read + '_> = match encoding {
-        Encoding::Gzip => Box::new(MultiGzDecoder::new(source)),
-        Encoding::Deflate => Box::new(ZlibDecoder::new(source)),
+        ContentEncoding::Gzip => Box::new(MultiGzDecoder::new(source)),
+        ContentEncoding::Deflate => Box::new(ZlibDecoder::new(source)),
     };
 
     // The last four bytes of gzip data give the uncompressed length of its last member. That is
     // only a hint for the size of the buffer.
-    let announced = source.last_chunk().filter(|_| encoding == Encoding::Gzip);
-    let mut bytes = Buffer::new(
+    let announced = source.last_chunk().filter(|_| encoding == ContentEncoding::Gzip);
+    let mut bytes = ReceiveBuffer::new(
         memory_budget,
         announced.map_or(0, |length| u32::from_le_bytes(*length) as usize),
         limit,
@@ -277,10 +277,10 @@ fn unpack_block(
     packed: &[u8],
     memory_budget: &MemoryBudget,
     limit: usize,
-) -> Result<Body, Refusal> {
+) -> Result<RequestBody, HttpRefusal> {
     let damaged =
-        |error| Refusal::invalid(format!("the body is not a valid Snappy block: {error}"));
-    let mut body = Body::empty(memory_budget);
+        |error| HttpRefusal::invalid(format!("the body is not a valid Snappy block: {error}"));
+    let mut body = RequestBody::empty(memory_budget);
     if packed.is_empty() {
         return Ok(body);
     }
@@ -292,7 +292,7 @@ fn unpack_block(
     // Three bytes of a block expand to at most 64. A larger announced length is false, so no memory
     // is reserved for it.
     if length / 22 > packed.len() {
-        return Err(Refusal::invalid(
+        return Err(HttpRefusal::invalid(
             "the body is not a valid Snappy block: it is too short for its length",
         ));
     }
@@ -304,19 +304,19 @@ fn unpack_block(
     Ok(body)
 }
 
-fn damaged(encoding: Encoding, error: &std::io::Error) -> Refusal {
+fn damaged(encoding: ContentEncoding, error: &std::io::Error) -> HttpRefusal {
     if error.kind() == std::io::ErrorKind::UnexpectedEof {
-        return Refusal::invalid("unexpected EOF");
+        return HttpRefusal::invalid("unexpected EOF");
     }
-    let name = if encoding == Encoding::Gzip { "gzip" } else { "deflate" };
-    Refusal::invalid(format!(
+    let name = if encoding == ContentEncoding::Gzip { "gzip" } else { "deflate" };
+    HttpRefusal::invalid(format!(
         "the body is not {name} data, although Content-Encoding says so: {error}"
     ))
 }
 
 /// The refusal of a body that is larger than a setting allows.
-pub(crate) fn too_large(limit: usize, setting: &str) -> Refusal {
-    Refusal::too_large(format!(
+pub(crate) fn too_large(limit: usize, setting: &str) -> HttpRefusal {
+    HttpRefusal::too_large(format!(
         "the body has more than {limit} bytes ({setting}); send less at once"
     ))
 }
@@ -328,7 +328,7 @@ mod tests {
     #[test]
     fn a_buffer_counts_what_it_has_allocated() {
         for expected in [0, 70_000, 1_000_000, usize::MAX] {
-            let mut buffer = Buffer::new(&MemoryBudget::new(1_100_000), expected, 2_000_000);
+            let mut buffer = ReceiveBuffer::new(&MemoryBudget::new(1_100_000), expected, 2_000_000);
             for _ in 0..1_000 {
                 buffer.push(&[0; 1_000]).unwrap();
                 assert_eq!(buffer.share.bytes(), buffer.bytes.capacity());
@@ -365,7 +365,7 @@ mod tests {
             encoding(&values.iter().map(value).collect()).map_err(|refusal| refusal.status.as_u16())
         };
         assert_eq!([found(&[]), found(&[b""]), found(&[b"identity"])], [Ok(None); 3]);
-        assert_eq!(found(&[b"identity, GZIP"]), Ok(Some(Encoding::Gzip)));
+        assert_eq!(found(&[b"identity, GZIP"]), Ok(Some(ContentEncoding::Gzip)));
         for unknown in [&b"snappy"[..], b"zstd", b"br", b"gzip, gzip", b"\xff"] {
             assert_eq!(found(&[unknown]), Err(415));
         }

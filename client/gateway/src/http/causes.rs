@@ -12,7 +12,7 @@ const MAX_REASON_CHARS: usize = 700;
 
 /// Why points, or a whole request, will never be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum RefusalCause {
     /// The data does not parse, or is not valid.
     Malformed,
     /// The data is valid, but of a kind that is not stored.
@@ -34,7 +34,7 @@ pub(crate) enum Cause {
     Incomplete,
 }
 
-impl Cause {
+impl RefusalCause {
     /// The cause of a permanent refusal by the cluster.
     pub(crate) const fn of_code(code: Code) -> Self {
         match code {
@@ -80,8 +80,8 @@ impl Cause {
 
 /// The points that a request has lost for one cause.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Tally {
-    pub(crate) cause: Cause,
+pub(crate) struct RefusalTally {
+    pub(crate) cause: RefusalCause,
     /// The number of points. It is 0 if the whole request was refused before its points were
     /// counted.
     pub(crate) points: usize,
@@ -91,24 +91,28 @@ pub(crate) struct Tally {
 
 /// The points that a request has lost, by cause.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tallies(pub(crate) Vec<Tally>);
+pub(crate) struct RefusalTallies(pub(crate) Vec<RefusalTally>);
 
-impl Tallies {
+impl RefusalTallies {
     /// The refusal of a whole request.
-    pub(crate) fn of_request(cause: Cause, why: &str) -> Self {
-        Self(vec![Tally { cause, points: 0, why: why.chars().take(MAX_REASON_CHARS).collect() }])
+    pub(crate) fn of_request(cause: RefusalCause, why: &str) -> Self {
+        Self(vec![RefusalTally {
+            cause,
+            points: 0,
+            why: why.chars().take(MAX_REASON_CHARS).collect(),
+        }])
     }
 
-    pub(crate) fn has(&self, cause: Cause) -> bool {
+    pub(crate) fn has(&self, cause: RefusalCause) -> bool {
         self.0.iter().any(|tally| tally.cause == cause)
     }
 
     /// Adds points to a cause. `why` is called only for the first points of that cause.
-    pub(crate) fn add(&mut self, cause: Cause, points: usize, why: impl FnOnce() -> String) {
+    pub(crate) fn add(&mut self, cause: RefusalCause, points: usize, why: impl FnOnce() -> String) {
         match self.0.iter_mut().find(|tally| tally.cause == cause) {
             Some(tally) => tally.points += points,
             None => {
-                self.0.push(Tally {
+                self.0.push(RefusalTally {
                     cause,
                     points,
                     why: why().chars().take(MAX_REASON_CHARS).collect(),

@@ -7,8 +7,8 @@
 
 use super::{
     head::{self, READ_STEP_BYTES},
-    memory_budget::{MemoryBudget, Share},
-    refusal::Refusal,
+    memory_budget::{MemoryBudget, MemoryBudgetShare},
+    refusal::HttpRefusal,
 };
 use crate::config::GatewayConfig;
 
@@ -28,7 +28,7 @@ const TLS_BUFFER_BYTES: usize = 64 << 10;
 
 /// The memory of a gateway's connections.
 #[derive(Debug)]
-pub(crate) struct Connections {
+pub(crate) struct ConnectionMemory {
     memory_budget: MemoryBudget,
     has_tls: bool,
     /// The size of a large buffer, in bytes.
@@ -37,15 +37,15 @@ pub(crate) struct Connections {
 
 /// The memory reservation for the buffers of an active connection.
 #[derive(Debug)]
-pub(crate) struct Buffers {
+pub(crate) struct BufferReservation {
     head_bytes: usize,
     is_wide: bool,
-    _share: Share,
+    _share: MemoryBudgetShare,
     /// The additional reservation for a long head.
-    long_head_share: Option<Share>,
+    long_head_share: Option<MemoryBudgetShare>,
 }
 
-impl Connections {
+impl ConnectionMemory {
     pub(crate) fn new(config: &GatewayConfig) -> Self {
         Self {
             memory_budget: MemoryBudget::new(
@@ -57,17 +57,23 @@ impl Connections {
     }
 
     /// Reserves memory for a connection that has just been accepted.
-    pub(crate) fn open(&self, requests: &MemoryBudget) -> Result<Share, Refusal> {
+    pub(crate) fn open(&self, requests: &MemoryBudget) -> Result<MemoryBudgetShare, HttpRefusal> {
         self.take(TASK_BYTES + usize::from(self.has_tls) * TLS_STATE_BYTES, requests)
     }
 
     /// Reserves memory for a TLS handshake.
-    pub(crate) fn handshake(&self, requests: &MemoryBudget) -> Result<Share, Refusal> {
+    pub(crate) fn handshake(
+        &self,
+        requests: &MemoryBudget,
+    ) -> Result<MemoryBudgetShare, HttpRefusal> {
         self.take(TLS_BUFFER_BYTES, requests)
     }
 
     /// Reserves large buffers while memory is plentiful, and otherwise small ones.
-    pub(crate) fn buffers(&self, requests: &MemoryBudget) -> Result<Buffers, Refusal> {
+    pub(crate) fn buffers(
+        &self,
+        requests: &MemoryBudget,
+    ) -> Result<BufferReservation, HttpRefusal> {
         let fixed = REQUEST_BYTES + usize::from(self.has_tls) * TLS_BUFFER_BYTES;
         let wide = self
             .memory_budget
@@ -80,18 +86,22 @@ impl Connections {
                 self.take(fixed + BUFFER_COPIES * READ_STEP_BYTES, requests)?,
             ),
         };
-        Ok(Buffers { head_bytes, is_wide, _share: share, long_head_share: None })
+        Ok(BufferReservation { head_bytes, is_wide, _share: share, long_head_share: None })
     }
 
     /// Reserves `bytes` from the connections' own budget, or else from the budget of the requests.
-    fn take(&self, bytes: usize, requests: &MemoryBudget) -> Result<Share, Refusal> {
+    fn take(
+        &self,
+        bytes: usize,
+        requests: &MemoryBudget,
+    ) -> Result<MemoryBudgetShare, HttpRefusal> {
         let own = self.memory_budget.take_within(bytes, self.memory_budget.total());
         own.or_else(|| requests.take_within(bytes, requests.total()))
-            .ok_or_else(|| Refusal::busy("too many requests at once (buffer_bytes)"))
+            .ok_or_else(|| HttpRefusal::busy("too many requests at once (buffer_bytes)"))
     }
 }
 
-impl Buffers {
+impl BufferReservation {
     /// The size of hyper's buffer, and so of the longest head that hyper reads.
     pub(crate) const fn head_bytes(&self) -> usize {
         self.head_bytes
@@ -110,7 +120,11 @@ impl Buffers {
     }
 
     /// Makes hyper's buffer large enough for a head of `bytes` bytes.
-    pub(crate) fn widen(&mut self, bytes: usize, requests: &MemoryBudget) -> Result<(), Refusal> {
+    pub(crate) fn widen(
+        &mut self,
+        bytes: usize,
+        requests: &MemoryBudget,
+    ) -> Result<(), HttpRefusal> {
         if bytes > self.head_bytes {
             let long_head_share =
                 self.long_head_share.get_or_insert_with(|| requests.for_query().share());

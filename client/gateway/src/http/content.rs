@@ -22,7 +22,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use quorate_influxql::{Governor, Held};
 use tokio::{task::yield_now, time::sleep};
 
-use super::{refusal::Refusal, timeouts::Answering};
+use super::{refusal::HttpRefusal, timeouts::ResponseGuard};
 
 /// An answer is held back until it has this many bytes, so that a failure until then still decides
 /// its status.
@@ -41,22 +41,22 @@ const SENT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_SENT_POLLS: usize = 500;
 
 /// The pieces of a body. An error is the last item.
-pub(crate) type Pieces = BoxStream<'static, Result<Bytes, Refusal>>;
+pub(crate) type BodyPieceStream = BoxStream<'static, Result<Bytes, HttpRefusal>>;
 
 /// The body of an answer.
-pub(crate) enum Content {
+pub(crate) enum ResponseBody {
     Whole(Bytes),
-    Stream(Pieces),
+    Stream(BodyPieceStream),
 }
 
 /// Counts the bytes of a response that its client has not read yet. They are allocated already, so
 /// counting never fails, and only leaves less memory for later queries.
-pub(crate) struct Unsent {
+pub(crate) struct UnsentBytes {
     governor: Governor,
     held: Option<Held>,
 }
 
-impl Unsent {
+impl UnsentBytes {
     pub(crate) fn new(governor: &Governor) -> Self {
         Self { governor: governor.clone(), held: None }
     }
@@ -69,28 +69,31 @@ impl Unsent {
 }
 
 /// A whole body, which is counted until the connection has sent it.
-struct Counted {
+struct CountedBody {
     bytes: Bytes,
-    _unsent: Unsent,
+    _unsent: UnsentBytes,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for CountedBody {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
 /// A body as hyper gets it. Hyper drops it once it has all pieces.
-pub(crate) struct Sending {
-    content: Content,
+pub(crate) struct OutgoingBody {
+    content: ResponseBody,
     /// Tells the connection's timeouts that the response is complete when this body is dropped.
-    _answering: Answering,
+    _answering: ResponseGuard,
 }
 
-impl Content {
+impl ResponseBody {
     /// Computes the beginning of a body. A body of less than [`HELD_BYTES`] is returned whole, or
     /// fails here.
-    pub(crate) async fn begin(pieces: Pieces, unsent: &mut Unsent) -> Result<Self, Refusal> {
+    pub(crate) async fn begin(
+        pieces: BodyPieceStream,
+        unsent: &mut UnsentBytes,
+    ) -> Result<Self, HttpRefusal> {
         let mut pieces = pieces.map_ok(slices).try_flatten().boxed();
         match gather(&mut pieces, HELD_BYTES, |bytes| unsent.set(bytes)).await {
             (whole, Some(end)) => end.map(|()| Self::Whole(whole)),
@@ -132,9 +135,9 @@ impl Content {
     }
 
     /// Changes the stream, if the body is one.
-    pub(crate) fn map_stream<S>(self, change: impl FnOnce(Pieces) -> S) -> Self
+    pub(crate) fn map_stream<S>(self, change: impl FnOnce(BodyPieceStream) -> S) -> Self
     where
-        S: Stream<Item = Result<Bytes, Refusal>> + Send + 'static,
+        S: Stream<Item = Result<Bytes, HttpRefusal>> + Send + 'static,
     {
         match self {
             Self::Stream(pieces) => Self::Stream(change(pieces).boxed()),
@@ -144,12 +147,12 @@ impl Content {
 
     /// Counts the body as query memory while it is being sent. `is_packed` says whether the body is
     /// compressed, in which case a stream also holds a gzip encoder.
-    pub(crate) fn counted(self, mut unsent: Unsent, is_packed: bool) -> Self {
+    pub(crate) fn counted(self, mut unsent: UnsentBytes, is_packed: bool) -> Self {
         let pieces = match self {
             Self::Whole(bytes) if bytes.len() <= SMALL_BYTES => return Self::Whole(bytes),
             Self::Whole(bytes) => {
                 unsent.set(bytes.len());
-                return Self::Whole(Bytes::from_owner(Counted { bytes, _unsent: unsent }));
+                return Self::Whole(Bytes::from_owner(CountedBody { bytes, _unsent: unsent }));
             }
             Self::Stream(pieces) => pieces,
         };
@@ -167,7 +170,7 @@ impl Content {
 
     /// Prepares the body for hyper. At a failure hyper discards what it has not sent yet, which
     /// would be the text that explains the failure. So a failure waits for the piece before it.
-    pub(crate) fn for_sending(self, answering: Answering) -> Sending {
+    pub(crate) fn for_sending(self, answering: ResponseGuard) -> OutgoingBody {
         let content = self.map_stream(|pieces| {
             stream::unfold((pieces, None), |(mut pieces, last)| async move {
                 let next = pieces.next().await?;
@@ -182,7 +185,7 @@ impl Content {
                 Some((next, (pieces, last)))
             })
         });
-        Sending { content, _answering: answering }
+        OutgoingBody { content, _answering: answering }
     }
 
     /// The bytes of a body that is not a stream.
@@ -216,7 +219,7 @@ fn gzip(plain: &[u8]) -> Vec<u8> {
 }
 
 /// Cuts a large piece, so that no copy of all of it is made.
-fn slices(mut piece: Bytes) -> impl Stream<Item = Result<Bytes, Refusal>> {
+fn slices(mut piece: Bytes) -> impl Stream<Item = Result<Bytes, HttpRefusal>> {
     stream::iter(std::iter::from_fn(move || match piece.len() {
         0 => None,
         length if length < 2 * PIECE_BYTES => Some(Ok(take(&mut piece))),
@@ -227,10 +230,10 @@ fn slices(mut piece: Bytes) -> impl Stream<Item = Result<Bytes, Refusal>> {
 /// Joins pieces until they have `bytes` bytes, and reports their memory to `count` meanwhile. The
 /// second value says how the stream has ended, if it has.
 async fn gather(
-    pieces: &mut Pieces,
+    pieces: &mut BodyPieceStream,
     bytes: usize,
     mut count: impl FnMut(usize),
-) -> (Bytes, Option<Result<(), Refusal>>) {
+) -> (Bytes, Option<Result<(), HttpRefusal>>) {
     let mut joined = Vec::new();
     let mut end = None;
     while joined.len() < bytes && end.is_none() {
@@ -263,42 +266,42 @@ async fn wait_until_sent(piece: Option<Bytes>) {
     }
 }
 
-impl Default for Content {
+impl Default for ResponseBody {
     fn default() -> Self {
         Self::Whole(Bytes::new())
     }
 }
 
-impl std::fmt::Debug for Content {
+impl std::fmt::Debug for ResponseBody {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Content").finish_non_exhaustive()
     }
 }
 
-impl Body for Sending {
+impl Body for OutgoingBody {
     type Data = Bytes;
-    type Error = Refusal;
+    type Error = HttpRefusal;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Refusal>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, HttpRefusal>>> {
         match &mut self.get_mut().content {
-            Content::Whole(bytes) => {
+            ResponseBody::Whole(bytes) => {
                 Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(take(bytes)))))
             }
-            Content::Stream(pieces) => pieces.poll_next_unpin(context).map_ok(Frame::data),
+            ResponseBody::Stream(pieces) => pieces.poll_next_unpin(context).map_ok(Frame::data),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(&self.content, Content::Whole(bytes) if bytes.is_empty())
+        matches!(&self.content, ResponseBody::Whole(bytes) if bytes.is_empty())
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.content {
-            Content::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Content::Stream(_) => SizeHint::default(),
+            ResponseBody::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            ResponseBody::Stream(_) => SizeHint::default(),
         }
     }
 }
@@ -319,24 +322,24 @@ mod tests {
     use quorate_influxql::Limits;
 
     use super::*;
-    use crate::http::timeouts::Pace;
+    use crate::http::timeouts::PhaseTracker;
 
-    async fn begin(pieces: Pieces) -> Result<Content, Refusal> {
-        Content::begin(pieces, &mut Unsent::new(&Governor::new(Limits::default()))).await
+    async fn begin(pieces: BodyPieceStream) -> Result<ResponseBody, HttpRefusal> {
+        ResponseBody::begin(pieces, &mut UnsentBytes::new(&Governor::new(Limits::default()))).await
     }
 
-    fn sending(content: Content) -> Sending {
-        content.for_sending(Pace::new().begin_request())
+    fn sending(content: ResponseBody) -> OutgoingBody {
+        content.for_sending(PhaseTracker::new().begin_request())
     }
 
     /// So many pieces of 1 KiB, and then a failure if `fails`.
-    fn pieces(count: usize, fails: bool) -> Pieces {
+    fn pieces(count: usize, fails: bool) -> BodyPieceStream {
         let pieces = (0..count).map(|piece| Ok(Bytes::from(vec![piece as u8; 1_024])));
-        stream::iter(pieces.chain(fails.then(|| Err(Refusal::temporary("gone"))))).boxed()
+        stream::iter(pieces.chain(fails.then(|| Err(HttpRefusal::temporary("gone"))))).boxed()
     }
 
     /// The bytes that a client gets, and whether the body was complete.
-    async fn sent(content: Content) -> (Vec<u8>, bool) {
+    async fn sent(content: ResponseBody) -> (Vec<u8>, bool) {
         let mut content = sending(content);
         let mut bytes = Vec::new();
         while let Some(frame) = content.frame().await {
@@ -379,8 +382,8 @@ mod tests {
         for (count, is_packed) in [(200, false), (1_000, false), (1_000, true)] {
             let mut unread = Vec::new();
             while has_room() {
-                let mut unsent = Unsent::new(&governor);
-                let content = Content::begin(pieces(count, false), &mut unsent).await.unwrap();
+                let mut unsent = UnsentBytes::new(&governor);
+                let content = ResponseBody::begin(pieces(count, false), &mut unsent).await.unwrap();
                 let content = if is_packed { content.packed() } else { content };
                 let mut body = sending(content.counted(unsent, is_packed));
                 unread.push((body.frame().await, body));

@@ -3,11 +3,11 @@
 //! Invariant: the name of an endpoint contains no part of a request's URL, so it is safe in logs
 //! and metrics.
 
-use super::answer::Dialect;
+use super::answer::InfluxDialect;
 
 /// An endpoint of the gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Endpoint {
+pub(crate) enum HttpEndpoint {
     /// Reports that the gateway is running.
     Ping,
     /// Reports whether writes can succeed.
@@ -17,7 +17,7 @@ pub(crate) enum Endpoint {
     /// The metrics of the process, for Prometheus to scrape.
     Metrics,
     /// Line protocol, from clients of InfluxDB 1, 2 or 3.
-    Lines(Dialect),
+    Lines(InfluxDialect),
     /// Statements in InfluxQL.
     Query,
     /// Prometheus remote write.
@@ -36,7 +36,7 @@ pub(crate) enum Endpoint {
     Variables,
 }
 
-impl Endpoint {
+impl HttpEndpoint {
     /// The name in metrics.
     pub(crate) const fn name(self) -> &'static str {
         match self {
@@ -44,9 +44,9 @@ impl Endpoint {
             Self::Health => "health",
             Self::Ready => "ready",
             Self::Metrics => "metrics",
-            Self::Lines(Dialect::V1) => "write",
-            Self::Lines(Dialect::V2) => "write_v2",
-            Self::Lines(Dialect::V3) => "write_v3",
+            Self::Lines(InfluxDialect::V1) => "write",
+            Self::Lines(InfluxDialect::V2) => "write_v2",
+            Self::Lines(InfluxDialect::V3) => "write_v3",
             Self::Query => "query",
             Self::Prometheus => "prometheus",
             Self::Otlp => "otlp",
@@ -67,10 +67,10 @@ impl Endpoint {
     }
 
     /// The dialect of the endpoint's error responses.
-    pub(crate) const fn dialect(self) -> Dialect {
+    pub(crate) const fn dialect(self) -> InfluxDialect {
         match self {
             Self::Lines(dialect) => dialect,
-            _ => Dialect::V1,
+            _ => InfluxDialect::V1,
         }
     }
 }

@@ -13,10 +13,10 @@ use hyper::StatusCode;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{
-    body::{self, Buffer},
+    body::{self, ReceiveBuffer},
     memory_budget::MemoryBudget,
-    parameters::{MAX_ENCODED_BYTES, Parameters},
-    refusal::Refusal,
+    parameters::{MAX_ENCODED_BYTES, RequestParameters},
+    refusal::HttpRefusal,
 };
 use crate::config::GatewayConfig;
 
@@ -29,7 +29,7 @@ const MAX_LINE_BYTES: usize = 60 << 10;
 pub(crate) struct SplitHead {
     /// The head without its query string.
     pub(crate) short: Bytes,
-    pub(crate) query: Parameters,
+    pub(crate) query: RequestParameters,
     /// The bytes that were read after the head.
     pub(crate) rest: Bytes,
 }
@@ -44,15 +44,17 @@ pub(crate) async fn read(
     mut stream: impl AsyncRead + Unpin,
     memory_budget: MemoryBudget,
     config: &GatewayConfig,
-) -> Result<SplitHead, Refusal> {
-    let mut buffer = Buffer::new(&memory_budget, 0, usize::MAX);
+) -> Result<SplitHead, HttpRefusal> {
+    let mut buffer = ReceiveBuffer::new(&memory_budget, 0, usize::MAX);
     let mut piece = vec![0; READ_STEP_BYTES];
-    let mut scan = Scan::default();
+    let mut scan = RequestHeadScan::default();
     let most = max_bytes(config);
 
     let end = loop {
         match stream.read(&mut piece).await {
-            Ok(0) | Err(_) => return Err(Refusal::invalid("the head of the request ended early")),
+            Ok(0) | Err(_) => {
+                return Err(HttpRefusal::invalid("the head of the request ended early"));
+            }
             Ok(length) => buffer.push(&piece[..length])?,
         }
 
@@ -61,11 +63,11 @@ pub(crate) async fn read(
         let line = scan.line_end.unwrap_or(scan.at);
         if query > MAX_ENCODED_BYTES || line - query > MAX_LINE_BYTES {
             let text = "the URL is too long; a query may have 1 MiB, and a path 60 KiB";
-            return Err(Refusal::new(StatusCode::URI_TOO_LONG, text));
+            return Err(HttpRefusal::new(StatusCode::URI_TOO_LONG, text));
         }
         if scan.at - query > most {
             let text = format!("the headers have more than {most} bytes (max_head_bytes)");
-            return Err(Refusal::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text));
+            return Err(HttpRefusal::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text));
         }
 
         if let Some(end) = end {
@@ -78,10 +80,11 @@ pub(crate) async fn read(
         let cut = scan.query;
         let query = std::str::from_utf8(&bytes[cut.clone()]).ok();
         let query = query.filter(|query| !query.bytes().any(|byte| byte.is_ascii_control()));
-        let query = query.ok_or_else(|| Refusal::invalid("the URL has an invalid character"))?;
+        let query =
+            query.ok_or_else(|| HttpRefusal::invalid("the URL has an invalid character"))?;
 
-        let mut parameters = Parameters::default();
-        parameters.add_counted(query, &memory_budget, Parameters::add)?;
+        let mut parameters = RequestParameters::default();
+        parameters.add_counted(query, &memory_budget, RequestParameters::add)?;
         Ok(SplitHead {
             short: [&bytes[..cut.start], &bytes[cut.end..end]].concat().into(),
             query: parameters,
@@ -92,14 +95,14 @@ pub(crate) async fn read(
 }
 
 /// The answer to a head that hyper finds too large although it fits into its buffer.
-pub(crate) fn too_many_headers() -> Refusal {
+pub(crate) fn too_many_headers() -> HttpRefusal {
     let text = "the request has more than 100 headers, or a header that is too large";
-    Refusal::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text)
+    HttpRefusal::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text)
 }
 
 /// The state of the scan for the query string and the end of a head.
 #[derive(Default)]
-struct Scan {
+struct RequestHeadScan {
     /// The number of bytes that have been scanned.
     at: usize,
     /// The query string so far, without its question mark.
@@ -109,7 +112,7 @@ struct Scan {
     line_end: Option<usize>,
 }
 
-impl Scan {
+impl RequestHeadScan {
     /// Searches the bytes that are new. Returns the length of the head once that is complete.
     fn advance(&mut self, bytes: &[u8]) -> Option<usize> {
         while let Some(&byte) = bytes.get(self.at) {

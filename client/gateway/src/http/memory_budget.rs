@@ -13,7 +13,7 @@
 
 use quorate_memory::{Counter, Purpose, advice, can_allocate};
 
-use super::refusal::Refusal;
+use super::refusal::HttpRefusal;
 
 /// A query whose text has at most this many bytes is exempt from the limit on the memory of all
 /// long queries.
@@ -34,7 +34,7 @@ pub(crate) struct MemoryBudget {
 
 /// A reservation of bytes in the memory budget. Dropping it releases them.
 #[derive(Debug)]
-pub(crate) struct Share {
+pub(crate) struct MemoryBudgetShare {
     memory_budget: MemoryBudget,
     of_all: quorate_memory::Share,
     of_queries: quorate_memory::Share,
@@ -65,24 +65,24 @@ impl MemoryBudget {
 
     /// Reserves `bytes` outside of any request. Returns `None` if more than `ceiling` bytes of the
     /// budget would then be in use.
-    pub(crate) fn take_within(&self, bytes: usize, ceiling: usize) -> Option<Share> {
+    pub(crate) fn take_within(&self, bytes: usize, ceiling: usize) -> Option<MemoryBudgetShare> {
         let mut share = self.for_request().share();
         share.own.resize(bytes);
         share.of_all.grow_if(bytes, |then| then <= ceiling).then_some(share)
     }
 
     /// Creates a reservation of zero bytes for this request, which can grow later.
-    pub(crate) fn share(&self) -> Share {
+    pub(crate) fn share(&self) -> MemoryBudgetShare {
         let [of_all, of_queries, own] =
             [&self.by_all, &self.by_queries, &self.own].map(Counter::share);
-        Share { memory_budget: self.clone(), of_all, of_queries, own }
+        MemoryBudgetShare { memory_budget: self.clone(), of_all, of_queries, own }
     }
 
     /// Reserves memory for something that the gateway builds, such as a batch. The sender cannot
     /// control that size, so it must never get the request refused as too large. The reservation is
     /// therefore capped at half of the budget, and at what the request may still take. Batches are
     /// cut to about a quarter of the budget.
-    pub(crate) fn take_for_work(&self, bytes: usize) -> Result<Share, Refusal> {
+    pub(crate) fn take_for_work(&self, bytes: usize) -> Result<MemoryBudgetShare, HttpRefusal> {
         let mut share = self.share();
         share.grow(bytes.min(self.total() / 2).min(self.max_additional_bytes()))?;
         Ok(share)
@@ -99,8 +99,8 @@ impl MemoryBudget {
     }
 
     /// The answer to a request that needs more than [`Self::max_additional_bytes`].
-    pub(crate) fn never_fits(&self) -> Refusal {
-        Refusal::too_large(format!(
+    pub(crate) fn never_fits(&self) -> HttpRefusal {
+        HttpRefusal::too_large(format!(
             "the request takes more than {} bytes of memory while it is read (buffer_bytes); send less at once{}",
             self.own.limit(),
             advice()
@@ -108,9 +108,9 @@ impl MemoryBudget {
     }
 }
 
-impl Share {
+impl MemoryBudgetShare {
     /// Reserves `bytes` more bytes. Call this before the memory is kept.
-    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), Refusal> {
+    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), HttpRefusal> {
         let memory_budget = &self.memory_budget;
         if bytes > memory_budget.max_additional_bytes() {
             return Err(memory_budget.never_fits());
@@ -123,16 +123,16 @@ impl Share {
         // must still get through then.
         let is_much = !is_short && by_all.used() + bytes > by_all.limit() / 8;
         if is_much && !can_allocate(*purpose, bytes as u64) {
-            return Err(Refusal::busy("the process is short of memory"));
+            return Err(HttpRefusal::busy("the process is short of memory"));
         }
 
         if !self.of_all.grow(bytes) {
-            return Err(Refusal::busy("too many bytes of requests at once (buffer_bytes)"));
+            return Err(HttpRefusal::busy("too many bytes of requests at once (buffer_bytes)"));
         }
         let fits = |then| is_short || then <= own.limit();
         if *purpose == Purpose::Query && !self.of_queries.grow_if(bytes, fits) {
             self.of_all.resize(self.own.bytes());
-            return Err(Refusal::busy("too many long queries at once (buffer_bytes)"));
+            return Err(HttpRefusal::busy("too many long queries at once (buffer_bytes)"));
         }
         self.own.resize(self.of_all.bytes());
         Ok(())
@@ -146,7 +146,7 @@ impl Share {
     }
 
     /// Grows or shrinks the reservation to exactly `bytes`.
-    pub(crate) fn set(&mut self, bytes: usize) -> Result<(), Refusal> {
+    pub(crate) fn set(&mut self, bytes: usize) -> Result<(), HttpRefusal> {
         self.shrink_to(bytes);
         if bytes > self.bytes() { self.grow(bytes - self.bytes()) } else { Ok(()) }
     }
@@ -158,7 +158,7 @@ impl Share {
         vector: &mut Vec<u8>,
         needed: usize,
         wanted: usize,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), HttpRefusal> {
         let most = self.bytes() + self.memory_budget.max_additional_bytes();
         let capacity = wanted.min(most).max(needed);
         // The old allocation lives until it has been copied, so both allocations are counted for a
@@ -179,7 +179,7 @@ impl Share {
 mod tests {
     use super::*;
 
-    fn status(taken: Result<(), Refusal>) -> u16 {
+    fn status(taken: Result<(), HttpRefusal>) -> u16 {
         taken.map_or_else(|refusal| refusal.status.as_u16(), |()| 200)
     }
 

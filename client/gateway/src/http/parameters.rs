@@ -7,8 +7,8 @@ use std::sync::Arc;
 use percent_encoding::percent_decode_str;
 
 use super::{
-    memory_budget::{MemoryBudget, Share},
-    refusal::Refusal,
+    memory_budget::{MemoryBudget, MemoryBudgetShare},
+    refusal::HttpRefusal,
 };
 
 /// The most bytes of a form or a query string. A query and its bound values have 1 MiB each, and a
@@ -20,14 +20,14 @@ const MAX_PARAMETERS: usize = 64;
 /// Decoded names and values. An empty parameter counts as absent, because some clients always send
 /// every parameter.
 #[derive(Clone, Default)]
-pub(crate) struct Parameters {
+pub(crate) struct RequestParameters {
     pairs: Vec<Arc<(String, String)>>,
     /// The memory reserved for parameters from a long URL or a form. Clones share it, as they share
     /// the texts.
-    shares: Vec<Arc<Share>>,
+    shares: Vec<Arc<MemoryBudgetShare>>,
 }
 
-impl Parameters {
+impl RequestParameters {
     /// Parses the query string of a URL, or a form.
     pub(crate) fn read(encoded: &str) -> Self {
         let mut all = Self::default();
@@ -70,7 +70,7 @@ impl Parameters {
         encoded: &str,
         memory_budget: &MemoryBudget,
         add: impl FnOnce(&mut Self, &str) -> T,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, HttpRefusal> {
         let mut share = memory_budget.share();
         let before = self.pairs.len();
         share.grow(decoded_length(encoded))?;
@@ -126,7 +126,8 @@ mod tests {
 
     #[test]
     fn parameters_are_decoded_and_empty_ones_are_absent() {
-        let all = Parameters::read("db=a%20b+c&rp=&precision=s&x&q=100%&u=%C3%A4%zz&db=second");
+        let all =
+            RequestParameters::read("db=a%20b+c&rp=&precision=s&x&q=100%&u=%C3%A4%zz&db=second");
         assert_eq!(all.get("db"), Some("a b c"));
         assert_eq!((all.get("rp"), all.get("x"), all.get("nothing")), (None, None, None));
         assert_eq!((all.get("q"), all.get("u")), (Some("100%"), Some("ä%zz")));
@@ -134,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_form_adds_to_the_url_and_does_not_replace_it() {
-        let mut all = Parameters::read("db=url&epoch=");
+        let mut all = RequestParameters::read("db=url&epoch=");
         all.add("db=form&q=SHOW+DATABASES&epoch=ms");
         assert_eq!((all.get("db"), all.get("epoch")), (Some("url"), Some("ms")));
         assert_eq!(all.get("q"), Some("SHOW DATABASES"));
@@ -142,7 +143,7 @@ mod tests {
 
     #[test]
     fn what_nobody_needs_takes_no_memory() {
-        let all = Parameters::read(&"a=1&".repeat(100_000));
+        let all = RequestParameters::read(&"a=1&".repeat(100_000));
         assert_eq!(all.pairs.len(), MAX_PARAMETERS);
     }
 }

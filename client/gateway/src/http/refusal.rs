@@ -11,7 +11,7 @@ use quorate_influxql::Error as QueryError;
 
 use super::{
     advice::{explain, explain_query},
-    causes::{Cause, Tallies},
+    causes::{RefusalCause, RefusalTallies},
 };
 
 /// The value of `Retry-After` in a temporary refusal.
@@ -30,33 +30,36 @@ pub(crate) const FORBIDDEN: [&str; 6] = [
 /// The reason why a request has failed, completely or in part.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
-pub(crate) struct Refusal {
+pub(crate) struct HttpRefusal {
     pub(crate) status: StatusCode,
     /// The message for people. It has one line, or several if a write has several bad lines.
     pub(crate) text: String,
     /// The losses to report to the operator. If it is empty, they follow from the status and the
     /// text.
-    tallies: Tallies,
+    tallies: RefusalTallies,
 }
 
-impl Refusal {
+impl HttpRefusal {
     pub(crate) fn new(status: StatusCode, text: impl Into<String>) -> Self {
-        Self { status, text: text.into(), tallies: Tallies::default() }
+        Self { status, text: text.into(), tallies: RefusalTallies::default() }
     }
 
     /// Attaches the points that the request has lost.
-    pub(crate) fn with_losses(self, tallies: Tallies) -> Self {
+    pub(crate) fn with_losses(self, tallies: RefusalTallies) -> Self {
         Self { tallies, ..self }
     }
 
     /// The losses of a write that gets this refusal. Returns `None` if the sender is asked to
     /// retry.
-    pub(crate) fn losses(&self) -> Option<Tallies> {
+    pub(crate) fn losses(&self) -> Option<RefusalTallies> {
         if self.retry_after().is_some() {
             return None;
         }
         if self.tallies.0.is_empty() {
-            return Some(Tallies::of_request(Cause::of_status(self.status), &self.text));
+            return Some(RefusalTallies::of_request(
+                RefusalCause::of_status(self.status),
+                &self.text,
+            ));
         }
         Some(self.tallies.clone())
     }
@@ -191,7 +194,7 @@ mod tests {
     fn no_passing_fault_is_told_as_a_lasting_one() {
         for code in Code::ALL {
             assert!(!is_permanent(*code) || code.class() == Class::Never, "{code}");
-            let refusal = Refusal::of(*code, code.text());
+            let refusal = HttpRefusal::of(*code, code.text());
             assert_eq!(refusal.status.is_server_error(), !is_permanent(*code), "{code}");
             assert_eq!(refusal.retry_after().is_some(), !is_permanent(*code), "{code}");
         }
@@ -201,7 +204,7 @@ mod tests {
     #[test]
     fn a_point_whose_group_has_changed_may_come_again() {
         for code in [Code::OutOfGroup, Code::ShardGone, Code::StaleEpoch] {
-            assert_eq!(Refusal::of(code, code.text()).status.as_u16(), 503, "{code}");
+            assert_eq!(HttpRefusal::of(code, code.text()).status.as_u16(), 503, "{code}");
         }
     }
 
@@ -214,7 +217,7 @@ mod tests {
         let all = Code::ALL.iter().map(|code| code.text().to_owned());
         let told = FORBIDDEN.iter().map(|words| format!("n1 said: {}", words.to_uppercase()));
         for text in all.chain(told) {
-            let refusal = Refusal::temporary(text);
+            let refusal = HttpRefusal::temporary(text);
             assert!(!is_harmful(&refusal.text), "{refusal}");
         }
         // This one stands in answers as it is.

@@ -42,7 +42,7 @@ const FIRST_BYTES: usize = 8 << 10;
 
 /// The state of a connection, which decides its timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum ConnectionPhase {
     /// The connection waits for the first byte of a request.
     Idle,
     /// Some bytes of a request head have arrived.
@@ -61,40 +61,40 @@ enum Phase {
 
 /// The current phase of a connection, and when it began.
 #[derive(Clone, Debug)]
-pub(crate) struct Pace {
-    phase: Arc<Mutex<(Phase, Instant)>>,
+pub(crate) struct PhaseTracker {
+    phase: Arc<Mutex<(ConnectionPhase, Instant)>>,
     /// Whether the client of the present request may read its answer late.
     reads_late: Arc<AtomicBool>,
 }
 
 /// A guard that marks the response as complete when it is dropped.
-pub(crate) struct Answering(Pace);
+pub(crate) struct ResponseGuard(PhaseTracker);
 
-impl Drop for Answering {
+impl Drop for ResponseGuard {
     fn drop(&mut self) {
-        self.0.set(Phase::Sending);
+        self.0.set(ConnectionPhase::Sending);
     }
 }
 
-impl Pace {
+impl PhaseTracker {
     pub(crate) fn new() -> Self {
         Self {
-            phase: Arc::new(Mutex::new((Phase::Idle, Instant::now()))),
+            phase: Arc::new(Mutex::new((ConnectionPhase::Idle, Instant::now()))),
             reads_late: Arc::default(),
         }
     }
 
     /// Records that a request head is complete. The guard must be kept until the whole response has
     /// been produced.
-    pub(crate) fn begin_request(&self) -> Answering {
+    pub(crate) fn begin_request(&self) -> ResponseGuard {
         self.reads_late.store(false, Relaxed);
-        self.set(Phase::Request);
-        Answering(self.clone())
+        self.set(ConnectionPhase::Request);
+        ResponseGuard(self.clone())
     }
 
     /// Records that the request, whose body has been read, is a query.
     pub(crate) fn begin_query(&self) {
-        self.set(Phase::Query);
+        self.set(ConnectionPhase::Query);
     }
 
     /// Lets the answer stay unread for as long as a query may take, because its client may first
@@ -103,16 +103,16 @@ impl Pace {
         self.reads_late.store(true, Relaxed);
     }
 
-    fn set(&self, phase: Phase) {
+    fn set(&self, phase: ConnectionPhase) {
         *self.phase.locked() = (phase, Instant::now());
     }
 
-    fn get(&self) -> (Phase, Instant) {
+    fn get(&self) -> (ConnectionPhase, Instant) {
         *self.phase.locked()
     }
 
     /// Enters the phase that `next` returns for the present one, if it returns any.
-    fn change(&self, next: impl FnOnce(Phase) -> Option<Phase>) {
+    fn change(&self, next: impl FnOnce(ConnectionPhase) -> Option<ConnectionPhase>) {
         let mut state = self.phase.locked();
         if let Some(phase) = next(state.0) {
             *state = (phase, Instant::now());
@@ -121,59 +121,62 @@ impl Pace {
 
     /// Whether the last request is over, and nothing has been read since.
     pub(crate) fn is_idle(&self) -> bool {
-        self.get().0 == Phase::Idle
+        self.get().0 == ConnectionPhase::Idle
     }
 
     /// Since when the connection has been idle, if it is.
     pub(crate) fn idle_since(&self) -> Option<Instant> {
         let (phase, since) = self.get();
-        (phase == Phase::Idle).then_some(since)
+        (phase == ConnectionPhase::Idle).then_some(since)
     }
 
     /// Runs a TLS handshake, during which the connection is not idle.
     pub(crate) async fn shake_hands<T>(&self, handshake: impl Future<Output = T>) -> T {
-        self.set(Phase::Head);
+        self.set(ConnectionPhase::Head);
         let ended = handshake.await;
-        self.set(Phase::Idle);
+        self.set(ConnectionPhase::Idle);
         ended
     }
 
     /// Whether a request is under way whose body may still be read.
     pub(crate) fn may_read_body(&self) -> bool {
-        self.get().0 == Phase::Request
+        self.get().0 == ConnectionPhase::Request
     }
 
     /// Whether a query waits until its client reads.
     pub(crate) fn is_unread(&self) -> bool {
-        self.get().0 == Phase::Unread
+        self.get().0 == ConnectionPhase::Unread
     }
 
     /// Whether the last answer has left, and no further head is complete.
     pub(crate) fn is_between_requests(&self) -> bool {
-        matches!(self.get().0, Phase::Sent | Phase::Idle | Phase::Head)
+        matches!(
+            self.get().0,
+            ConnectionPhase::Sent | ConnectionPhase::Idle | ConnectionPhase::Head
+        )
     }
 
     /// Returns when the connection has been idle for `time`, or for up to twice as long.
     pub(crate) async fn idle_for(&self, time: Duration) {
         loop {
             sleep(time).await;
-            if matches!(self.get(), (Phase::Idle, since) if since.elapsed() >= time) {
+            if matches!(self.get(), (ConnectionPhase::Idle, since) if since.elapsed() >= time) {
                 return;
             }
         }
     }
 
     fn is_query(&self) -> bool {
-        matches!(self.get().0, Phase::Query | Phase::Unread)
+        matches!(self.get().0, ConnectionPhase::Query | ConnectionPhase::Unread)
     }
 
     /// Notes whether the client has taken bytes.
     fn record_write<T>(&self, written: Poll<T>) -> Poll<T> {
         self.change(|phase| match (phase, &written) {
-            (Phase::Unread, Poll::Ready(_)) => Some(Phase::Query),
-            (Phase::Query, Poll::Pending) => Some(Phase::Unread),
+            (ConnectionPhase::Unread, Poll::Ready(_)) => Some(ConnectionPhase::Query),
+            (ConnectionPhase::Query, Poll::Pending) => Some(ConnectionPhase::Unread),
             // Entering the same phase again restarts its timeout.
-            (Phase::Sending, Poll::Ready(_)) => Some(Phase::Sending),
+            (ConnectionPhase::Sending, Poll::Ready(_)) => Some(ConnectionPhase::Sending),
             _ => None,
         });
         written
@@ -184,16 +187,20 @@ impl Pace {
         loop {
             let (phase, since) = self.get();
             let time_limit = match phase {
-                Phase::Idle | Phase::Sent => config.idle_timeout(),
-                Phase::Head => config.head_timeout(),
+                ConnectionPhase::Idle | ConnectionPhase::Sent => config.idle_timeout(),
+                ConnectionPhase::Head => config.head_timeout(),
                 // Reading the body, writing and responding have their own limits. This limit
                 // catches a sender that does not read.
-                Phase::Request => config.body_timeout() + config.timeout() + config.head_timeout(),
-                Phase::Query => Duration::MAX,
-                Phase::Unread | Phase::Sending if self.reads_late.load(Relaxed) => {
+                ConnectionPhase::Request => {
+                    config.body_timeout() + config.timeout() + config.head_timeout()
+                }
+                ConnectionPhase::Query => Duration::MAX,
+                ConnectionPhase::Unread | ConnectionPhase::Sending
+                    if self.reads_late.load(Relaxed) =>
+                {
                     config.body_timeout().max(Duration::from_millis(config.query.timeout_ms))
                 }
-                Phase::Unread | Phase::Sending => config.body_timeout(),
+                ConnectionPhase::Unread | ConnectionPhase::Sending => config.body_timeout(),
             };
 
             let left = time_limit.saturating_sub(since.elapsed());
@@ -207,17 +214,18 @@ impl Pace {
     }
 
     /// Watches the bytes that pass through a stream.
-    pub(crate) fn watch<S>(self, stream: S) -> Watched<S> {
+    pub(crate) fn watch<S>(self, stream: S) -> PhaseTrackingStream<S> {
         let shared = Arc::new(Mutex::new(SharedStream { stream, read_ahead: VecDeque::new() }));
-        Watched { shared, pace: self, step: usize::MAX }
+        PhaseTrackingStream { shared, phase_tracker: self, step: usize::MAX }
     }
 }
 
-/// A stream whose reads and writes update the connection's [`Pace`]. Clones share the stream.
+/// A stream whose reads and writes update the connection's [`PhaseTracker`]. Clones share the
+/// stream.
 #[derive(Debug)]
-pub(crate) struct Watched<S> {
+pub(crate) struct PhaseTrackingStream<S> {
     shared: Arc<Mutex<SharedStream<S>>>,
-    pace: Pace,
+    phase_tracker: PhaseTracker,
     /// The most bytes of one read.
     step: usize,
 }
@@ -229,16 +237,16 @@ struct SharedStream<S> {
     read_ahead: VecDeque<Bytes>,
 }
 
-impl<S> Clone for Watched<S> {
+impl<S> Clone for PhaseTrackingStream<S> {
     fn clone(&self) -> Self {
         self.in_steps(self.step)
     }
 }
 
-impl<S> Watched<S> {
+impl<S> PhaseTrackingStream<S> {
     /// A clone whose reads return at most `step` bytes.
     pub(crate) fn in_steps(&self, step: usize) -> Self {
-        Self { shared: Arc::clone(&self.shared), pace: self.pace.clone(), step }
+        Self { shared: Arc::clone(&self.shared), phase_tracker: self.phase_tracker.clone(), step }
     }
 
     /// Puts bytes back in front of those that have not been read.
@@ -284,7 +292,7 @@ impl<S: AsyncRead + Unpin> SharedStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> Watched<S> {
+impl<S: AsyncRead + Unpin> PhaseTrackingStream<S> {
     /// Waits for the next byte. Returns false if the stream has ended instead.
     pub(crate) async fn has_more(&self) -> bool {
         poll_fn(|context| self.shared.locked().poll_more(context)).await
@@ -297,7 +305,7 @@ impl<S: AsyncRead + Unpin> Watched<S> {
         loop {
             poll_fn(|context| self.poll_hangup(context)).await;
             sleep(HALF_CLOSE_GRACE).await;
-            if self.pace.is_query() {
+            if self.phase_tracker.is_query() {
                 return;
             }
         }
@@ -306,14 +314,14 @@ impl<S: AsyncRead + Unpin> Watched<S> {
     /// Is ready if the stream has ended during a query. Bytes that arrive instead are kept for the
     /// next request.
     fn poll_hangup(&self, context: &mut Context<'_>) -> Poll<()> {
-        if !self.pace.is_query() || ready!(self.shared.locked().poll_more(context)) {
+        if !self.phase_tracker.is_query() || ready!(self.shared.locked().poll_more(context)) {
             return Poll::Pending;
         }
         Poll::Ready(())
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for PhaseTrackingStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -332,16 +340,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         };
 
         let has_read = buffer.filled().len() > before;
-        self.pace.change(|phase| match phase {
-            Phase::Sent | Phase::Idle if has_read => Some(Phase::Head),
-            Phase::Sent if read.is_pending() => Some(Phase::Idle),
+        self.phase_tracker.change(|phase| match phase {
+            ConnectionPhase::Sent | ConnectionPhase::Idle if has_read => {
+                Some(ConnectionPhase::Head)
+            }
+            ConnectionPhase::Sent if read.is_pending() => Some(ConnectionPhase::Idle),
             _ => None,
         });
         read
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for PhaseTrackingStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -352,9 +362,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(
-            self.pace.record_write(Pin::new(&mut self.shared.locked().stream).poll_flush(context))
+            self.phase_tracker
+                .record_write(Pin::new(&mut self.shared.locked().stream).poll_flush(context))
         )?;
-        self.pace.change(|phase| (phase == Phase::Sending).then_some(Phase::Sent));
+        self.phase_tracker
+            .change(|phase| (phase == ConnectionPhase::Sending).then_some(ConnectionPhase::Sent));
         Poll::Ready(Ok(()))
     }
 
@@ -369,10 +381,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     ) -> Poll<io::Result<usize>> {
         // Only hyper's own error response is written between requests. Discard it, so that
         // `connection` can send a response with a body.
-        if self.pace.is_between_requests() {
+        if self.phase_tracker.is_between_requests() {
             return Poll::Ready(Ok(pieces.iter().map(|piece| piece.len()).sum()));
         }
-        self.pace.record_write(
+        self.phase_tracker.record_write(
             Pin::new(&mut self.shared.locked().stream).poll_write_vectored(context, pieces),
         )
     }
@@ -394,14 +406,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_connections_may_stay_but_a_slow_head_ends_one() {
         let config = GatewayConfig::default();
-        let pace = Pace::new();
+        let phase_tracker = PhaseTracker::new();
         let (mut sender, stream) = tokio::io::duplex(64);
-        let mut stream = pace.clone().watch(stream);
+        let mut stream = phase_tracker.clone().watch(stream);
         let begun = Instant::now();
-        pace.overdue(&config).await;
+        phase_tracker.overdue(&config).await;
         assert_eq!(begun.elapsed(), config.idle_timeout());
 
-        drop(pace.begin_request());
+        drop(phase_tracker.begin_request());
         stream.flush().await.unwrap();
         let slow = async {
             // A byte every second does not help.
@@ -414,7 +426,7 @@ mod tests {
         let begun = Instant::now();
         tokio::select! {
             () = slow => {}
-            () = pace.overdue(&config) => {}
+            () = phase_tracker.overdue(&config) => {}
         }
         assert!(begun.elapsed() <= 2 * config.head_timeout(), "{:?}", begun.elapsed());
     }
@@ -422,44 +434,44 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_query_may_run_for_long_but_ends_when_its_client_stops_reading() {
         let config = GatewayConfig::default();
-        let pace = Pace::new();
+        let phase_tracker = PhaseTracker::new();
         let (_client, stream) = tokio::io::duplex(64);
-        let mut stream = pace.clone().watch(stream);
-        pace.begin_query();
-        assert!(timeout(2 * config.idle_timeout(), pace.overdue(&config)).await.is_err());
+        let mut stream = phase_tracker.clone().watch(stream);
+        phase_tracker.begin_query();
+        assert!(timeout(2 * config.idle_timeout(), phase_tracker.overdue(&config)).await.is_err());
         let begun = Instant::now();
         tokio::select! {
             _ = stream.write_all(&[0; 65]) => panic!("nobody reads"),
-            () = pace.overdue(&config) => assert_eq!(begun.elapsed(), config.body_timeout()),
+            () = phase_tracker.overdue(&config) => assert_eq!(begun.elapsed(), config.body_timeout()),
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_that_may_be_read_late_waits_as_long_as_a_query_may_take() {
         let config = GatewayConfig::default();
-        let pace = Pace::new();
+        let phase_tracker = PhaseTracker::new();
         let late = Duration::from_millis(config.query.timeout_ms);
         for (is_allowed, patience) in [(true, late), (false, config.body_timeout())] {
-            let answering = pace.begin_request();
+            let answering = phase_tracker.begin_request();
             let begun = Instant::now();
             if is_allowed {
-                pace.allow_late_reading();
+                phase_tracker.allow_late_reading();
             }
             drop(answering);
-            pace.overdue(&config).await;
+            phase_tracker.overdue(&config).await;
             assert_eq!(begun.elapsed(), patience);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_hangup_ends_a_query_but_not_a_write_and_a_pipelined_request_is_kept() {
-        let pace = Pace::new();
+        let phase_tracker = PhaseTracker::new();
         let (mut client, stream) = tokio::io::duplex(64);
-        let mut stream = pace.clone().watch(stream);
+        let mut stream = phase_tracker.clone().watch(stream);
         let watched = stream.clone();
         let is_abandoned =
             async || timeout(2 * HALF_CLOSE_GRACE, watched.clone().abandoned()).await.is_ok();
-        pace.begin_query();
+        phase_tracker.begin_query();
         client.write_all(b"GET").await.unwrap();
         drop(client);
         assert!(!is_abandoned().await);
@@ -467,7 +479,7 @@ mod tests {
         stream.read_to_string(&mut next).await.unwrap();
         assert_eq!(next, "GET");
         assert!(is_abandoned().await);
-        let _write = pace.begin_request();
+        let _write = phase_tracker.begin_request();
         assert!(!is_abandoned().await);
     }
 }

@@ -20,7 +20,7 @@ use bytes::{Buf, Bytes};
 use memchr::memchr;
 use tokio::io::{AsyncRead, ReadBuf};
 
-use super::timeouts::Pace;
+use super::timeouts::PhaseTracker;
 
 /// What follows the URL in a request line.
 const AFTER_URL: &[u8] = b" HTTP/1.";
@@ -28,11 +28,11 @@ const AFTER_URL: &[u8] = b" HTTP/1.";
 /// The reading half of a connection, for hyper.
 pub(crate) struct PausingReader<'a, R> {
     reader: R,
-    pace: &'a Pace,
+    phase_tracker: &'a PhaseTracker,
     /// Set once hyper waits at a pause outside a body. Nothing wakes that read, so the caller must
     /// take the connection back.
     is_stopped: &'a AtomicBool,
-    search: Search,
+    search: UnencodedUrlSearch,
     /// Bytes that were read beyond a pause.
     held: Bytes,
     /// Whether `held` begins at a pause.
@@ -43,12 +43,12 @@ impl<'a, R> PausingReader<'a, R> {
     /// The first `checked` bytes are a head without its query string, and get no pause.
     pub(crate) const fn new(
         reader: R,
-        pace: &'a Pace,
+        phase_tracker: &'a PhaseTracker,
         is_stopped: &'a AtomicBool,
         checked: usize,
     ) -> Self {
-        let search = Search { skip: checked, state: State::Outside };
-        Self { reader, pace, is_stopped, search, held: Bytes::new(), is_at_pause: false }
+        let search = UnencodedUrlSearch { skip: checked, state: UrlScanState::Outside };
+        Self { reader, phase_tracker, is_stopped, search, held: Bytes::new(), is_at_pause: false }
     }
 
     /// The bytes that were read, but not passed on.
@@ -78,7 +78,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for PausingReader<'_, R> {
 
         // A read without bytes would mean the end of the stream.
         while buffer.filled().len() == start && buffer.remaining() > 0 {
-            if this.is_at_pause && !this.pace.may_read_body() {
+            if this.is_at_pause && !this.phase_tracker.may_read_body() {
                 this.is_stopped.store(true, Relaxed);
                 return Poll::Pending;
             }
@@ -96,7 +96,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for PausingReader<'_, R> {
 
 /// Where the search is. A *word* is a sequence of bytes without a space or control character.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum UrlScanState {
     /// The present word has no question mark so far.
     Outside,
     /// The present word has a question mark.
@@ -106,28 +106,28 @@ enum State {
 }
 
 /// The search for pauses, which continues from one read to the next.
-struct Search {
+struct UnencodedUrlSearch {
     /// The number of bytes that pass before the search begins.
     skip: usize,
-    state: State,
+    state: UrlScanState,
 }
 
-impl Search {
+impl UnencodedUrlSearch {
     /// Returns the position of the first pause in the next bytes. The following call must begin at
     /// that position.
     fn find_pause(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut at = self.skip.min(bytes.len());
         self.skip -= at;
         loop {
-            if self.state == State::Outside {
+            if self.state == UrlScanState::Outside {
                 at += memchr(b'?', &bytes[at..])?;
-                self.state = State::InQuery;
+                self.state = UrlScanState::InQuery;
             }
             match bytes.get(at)? {
-                b'"' | b'<' | b'>' | b'#' => self.state = State::InUnencodedQuery,
+                b'"' | b'<' | b'>' | b'#' => self.state = UrlScanState::InUnencodedQuery,
                 ..=b' ' => {
-                    let is_unencoded = self.state == State::InUnencodedQuery;
-                    self.state = State::Outside;
+                    let is_unencoded = self.state == UrlScanState::InUnencodedQuery;
+                    self.state = UrlScanState::Outside;
                     // The rest of the request line may not have arrived yet.
                     let next = &bytes[at..bytes.len().min(at + AFTER_URL.len())];
                     if is_unencoded && AFTER_URL.starts_with(next) {
@@ -151,10 +151,15 @@ mod tests {
 
     /// Reads a text that arrives in steps, until it ends or the reader stops. Returns the bytes,
     /// and whether it has stopped.
-    fn read(text: &str, pace: &Pace, step: usize, buffer_size: usize) -> (Vec<u8>, bool) {
-        let stream = pace.clone().watch(text.as_bytes()).in_steps(step);
+    fn read(
+        text: &str,
+        phase_tracker: &PhaseTracker,
+        step: usize,
+        buffer_size: usize,
+    ) -> (Vec<u8>, bool) {
+        let stream = phase_tracker.clone().watch(text.as_bytes()).in_steps(step);
         let is_stopped = AtomicBool::new(false);
-        let mut reader = PausingReader::new(stream, pace, &is_stopped, 0);
+        let mut reader = PausingReader::new(stream, phase_tracker, &is_stopped, 0);
         let mut all = Vec::new();
         let mut buffer = vec![0; buffer_size];
         while let Some(Ok(length @ 1..)) = reader.read(&mut buffer).now_or_never() {
@@ -170,9 +175,9 @@ mod tests {
             step in 1..60_usize,
             buffer_size in 1..60_usize,
         ) {
-            let pace = Pace::new();
-            let _answering = pace.begin_request();
-            prop_assert_eq!(read(&body, &pace, step, buffer_size), (body.clone().into_bytes(), false));
+            let phase_tracker = PhaseTracker::new();
+            let _answering = phase_tracker.begin_request();
+            prop_assert_eq!(read(&body, &phase_tracker, step, buffer_size), (body.clone().into_bytes(), false));
         }
 
         #[test]
@@ -182,7 +187,7 @@ mod tests {
         ) {
             let url = format!("GET /query?{query}");
             let head = format!("{url} HTTP/1.1\r\nIf-Match: \"a\"\r\n\r\n");
-            let found = read(&head, &Pace::new(), step, 100);
+            let found = read(&head, &PhaseTracker::new(), step, 100);
             let stops = query.contains(['"', '<', '>', '#']);
             let passed = if stops { url } else { head };
             prop_assert_eq!(found, (passed.into_bytes(), stops));

@@ -27,7 +27,7 @@ use quorate_protocol::{
 };
 use tokio::sync::{Notify, watch};
 
-use super::{query::Done, saturating_i64, truncated_error};
+use super::{query::NextDueSender, saturating_i64, truncated_error};
 use crate::http::advice::explain_job;
 
 /// The most measurements whose failed windows are tracked separately.
@@ -39,7 +39,7 @@ const MIN_CREDIBLE_TIME_NS: i64 = 1_577_836_800_000_000_000;
 
 /// The state that the task of a query shares with the runner and with the task that finds late
 /// points.
-pub(super) struct Job {
+pub(super) struct ContinuousQueryJob {
     pub(super) id: u64,
     pub(super) executor: Arc<Executor>,
     /// The start of the first window that this query must compute, and the time at which its first
@@ -52,7 +52,7 @@ pub(super) struct Job {
     pub(super) missed_until: i64,
     /// The due time of the first unfinished run. The channel closes when the task ends.
     pub(super) done: watch::Receiver<i64>,
-    pub(super) backlog: Mutex<Backlog>,
+    pub(super) backlog: Mutex<WindowBacklog>,
     /// Wakes the task of the query when the backlog has new work.
     pub(super) wake: Notify,
     /// The corrected start of the first window, if the start in the query's definition came from a
@@ -67,7 +67,7 @@ pub(super) struct Job {
 
 /// The work of a query apart from its scheduled runs. All ranges are timestamps in ns.
 #[derive(Default)]
-pub(super) struct Backlog {
+pub(super) struct WindowBacklog {
     /// The windows that may have got late points.
     pub(super) candidates: Ranges,
     /// The candidates that are the most likely to have late points.
@@ -98,7 +98,7 @@ pub(super) struct TurnTimes {
     pub(super) now: i64,
 }
 
-impl Job {
+impl ContinuousQueryJob {
     /// Creates a job that continues from the stored records of its query. Also returns the sender
     /// with which the job's task publishes its progress.
     pub(super) fn new(
@@ -108,7 +108,7 @@ impl Job {
         progress: Option<&Progress>,
         state: Option<&QueryState>,
         times: TurnTimes,
-    ) -> (Arc<Self>, Done) {
+    ) -> (Arc<Self>, NextDueSender) {
         let TurnTimes { previous_end, began, now } = times;
         // The clock of the program that has created the query may have been ahead.
         let created = saturating_i64(definition.at_ns).min(now);
@@ -143,7 +143,7 @@ impl Job {
             progress.error.unwrap_or_else(|| "a run has failed, and is tried again".to_owned());
         let tally = |id| if state.backfill.0 == id { state.backfill.1 } else { Tally::default() };
 
-        let backlog = Backlog {
+        let backlog = WindowBacklog {
             backfill: definition.backfill,
             backfilled: progress.backfilled.map(|(id, done)| (id, done, tally(id))),
             left_alone,
@@ -153,7 +153,7 @@ impl Job {
                 .into_iter()
                 .map(|(name, windows)| (name, (windows, error.clone())))
                 .collect(),
-            ..Backlog::default()
+            ..WindowBacklog::default()
         };
 
         let job = Self {
@@ -317,7 +317,7 @@ impl Job {
     }
 }
 
-impl Drop for Job {
+impl Drop for ContinuousQueryJob {
     fn drop(&mut self) {
         // Setting a gauge to NaN removes its line from `/metrics`.
         metrics::gauge!("quorate_gateway_continuous_query_lag_seconds", &self.labels).set(f64::NAN);
@@ -325,7 +325,7 @@ impl Drop for Job {
     }
 }
 
-impl Backlog {
+impl WindowBacklog {
     /// The error to show for the query. A temporary error takes precedence over the errors of
     /// failed windows.
     fn error(&self) -> Option<String> {

@@ -16,22 +16,22 @@ use tokio::time::{Instant, timeout};
 use super::{POLL_INTERVAL, saturating_i64};
 
 #[derive(Default)]
-pub(super) struct Clock {
+pub(super) struct ScheduleClock {
     /// The latest reading of the cluster's time.
-    median: Mutex<Option<Reading>>,
+    median: Mutex<Option<ScheduleClockReading>>,
     /// The trusted time, and when it was read.
     trusted: Mutex<Option<(i64, Instant)>>,
 }
 
 #[derive(Clone, Copy)]
-struct Reading {
+struct ScheduleClockReading {
     cluster_ns: i64,
     at: Instant,
     /// Whether this machine's clock was further from the cluster's than the nodes allow for writes.
     is_wrong: bool,
 }
 
-impl Clock {
+impl ScheduleClock {
     /// Sets the clock from the time `answered_ns` that a node has just reported, for a request that
     /// began at `asked`. `own_ns` is this machine's wall clock. Returns whether the cluster's clock
     /// has jumped.
@@ -45,8 +45,11 @@ impl Clock {
         let is_wrong = error > MAX_CLOCK_SKEW_NS;
 
         // Warn only when this machine's clock becomes wrong, and not at every reading.
-        let before =
-            self.median.locked().replace(Reading { cluster_ns, at: Instant::now(), is_wrong });
+        let before = self.median.locked().replace(ScheduleClockReading {
+            cluster_ns,
+            at: Instant::now(),
+            is_wrong,
+        });
         if is_wrong && !before.is_some_and(|reading| reading.is_wrong) {
             tracing::warn!(
                 by = ?Duration::from_secs(error / 1_000_000_000),

@@ -31,10 +31,10 @@ const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// The characters that a user may write in a URL, but that a request cannot carry.
 const UNSENDABLE: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
-type Outcome<T> = Result<T, HttpError>;
+type HttpSendResult<T> = Result<T, HttpError>;
 
 /// The reason why some lines were not delivered.
-pub(super) struct Failure {
+pub(super) struct ForwardingFailure {
     pub(super) why: String,
     /// Whether the failure is temporary, so that the same lines may be accepted later.
     pub(super) may_pass: bool,
@@ -43,7 +43,7 @@ pub(super) struct Failure {
 }
 
 /// One URL of a subscription, with the connection or socket that is reused between requests.
-pub(super) struct Destination {
+pub(super) struct DestinationClient {
     pub(super) url: String,
     /// The path and the parameters of a write.
     target: String,
@@ -51,22 +51,22 @@ pub(super) struct Destination {
     udp: DatagramSender,
 }
 
-impl Destination {
+impl DestinationClient {
     pub(super) fn new(url: &str, policy_name: &Place) -> Self {
         let target =
             DestinationUrl::parse(url).map(|url| target(&url, policy_name)).unwrap_or_default();
         Self { url: url.to_owned(), target, connection: None, udp: DatagramSender::default() }
     }
 
-    pub(super) async fn send(&mut self, lines: Bytes) -> Result<(), Failure> {
+    pub(super) async fn send(&mut self, lines: Bytes) -> Result<(), ForwardingFailure> {
         // Earlier versions have stored URLs that are refused now.
-        let url = DestinationUrl::parse(&self.url).map_err(|error| Failure {
+        let url = DestinationUrl::parse(&self.url).map_err(|error| ForwardingFailure {
             why: format!("{error}; drop the subscription and create it again"),
             may_pass: false,
             status: None,
         })?;
 
-        let temporary = |why| Failure { why, may_pass: true, status: None };
+        let temporary = |why| ForwardingFailure { why, may_pass: true, status: None };
         let sending = attempt(url, &self.target, &mut self.connection, &mut self.udp, lines);
         let sent = timeout(SEND_TIMEOUT, sending)
             .await
@@ -82,7 +82,7 @@ impl Destination {
                     );
                 let note =
                     if status.is_redirection() { ", and redirects are not followed" } else { "" };
-                Err(Failure {
+                Err(ForwardingFailure {
                     why: format!("it answers {status}{note}"),
                     may_pass,
                     status: Some(status),
@@ -115,7 +115,7 @@ async fn attempt(
     kept: &mut Option<HttpConnection>,
     udp: &mut DatagramSender,
     lines: Bytes,
-) -> Outcome<StatusCode> {
+) -> HttpSendResult<StatusCode> {
     if url.scheme == "udp" {
         return send_datagrams(udp, url.host, url.port, &lines).await;
     }
@@ -162,7 +162,7 @@ async fn send_datagrams(
     host: &str,
     port: u16,
     mut lines: &[u8],
-) -> Outcome<StatusCode> {
+) -> HttpSendResult<StatusCode> {
     let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
     let mut status = StatusCode::NO_CONTENT;
     while !lines.is_empty() {

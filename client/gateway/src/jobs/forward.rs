@@ -10,7 +10,7 @@
 //!
 //! Invariants: no write waits for these tasks, and a write wakes only the tasks of its policy.
 //! Every batch is delivered, left to the next gateway, or counted as dropped. A subscription that
-//! cannot get memory reports that in its status. Dropping [`Forwarding`] ends all tasks.
+//! cannot get memory reports that in its status. Dropping [`SubscriptionForwarder`] ends all tasks.
 
 mod bookmarks;
 mod follow;
@@ -40,16 +40,16 @@ use quorate_protocol::{
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
-pub(super) use self::handover::{Handovers, Inherited};
+pub(super) use self::handover::{HandoversByNode, InheritedPositions};
 use self::{
-    bookmarks::{Bookmark, Bookmarks},
-    follow::{Follower, Followers, report_gap},
-    handover::Recent,
-    report::{Incident, Report},
-    send::Senders,
+    bookmarks::{JournalBookmark, QueueBookmarks},
+    follow::{FollowerContext, FollowerHandle, report_gap},
+    handover::RecentBatchNames,
+    report::{ForwardingIncident, ForwardingReport},
+    send::SenderLimits,
 };
-use super::queue::{Pool, Queue, QueueMemory, Taken};
-use crate::shared::Shared;
+use super::queue::{BoundedBatchQueue, MemorySubpool, QueueMemory, SubpoolReservation};
+use crate::shared::SharedGatewayState;
 
 /// The memory of an idle destination, and of the follower of a policy, in bytes.
 const DESTINATION_BYTES: usize = 4 << 10;
@@ -69,31 +69,31 @@ const NO_MEMORY: &str = "the gateway that forwards writes has no memory for this
     raise its `memory`, or drop other subscriptions";
 
 /// The names of a database and of its policy.
-type PolicyName = (String, String);
+type QualifiedPolicyName = (String, String);
 
 /// The queues and the record of a running subscription.
-struct Target {
-    outlets: Vec<Outlet>,
-    report: Report,
+struct ForwardingTarget {
+    outboxes: Vec<DestinationOutbox>,
+    report: ForwardingReport,
 }
 
 /// The queue of one destination, or the shared queue of all destinations of an `ANY` subscription.
-struct Outlet {
+struct DestinationOutbox {
     name: ForwardingQueue,
-    queue: Queue<StoredBatch>,
-    bookmarks: Mutex<Bookmarks>,
+    queue: BoundedBatchQueue<StoredBatch>,
+    bookmarks: Mutex<QueueBookmarks>,
     /// Set if the queue resumes at the previous gateway's position. Until this time, the follower
     /// slows down for the queue instead of dropping its batches.
     awaited_until: Option<Instant>,
 }
 
-impl Outlet {
+impl DestinationOutbox {
     const fn is_continued(&self) -> bool {
         self.awaited_until.is_some()
     }
 
     /// Places a bookmark after the batches that the queue holds now.
-    fn bookmark(&self, bookmark: &Arc<Bookmark>) {
+    fn bookmark(&self, bookmark: &Arc<JournalBookmark>) {
         let mut bookmarks = self.bookmarks.locked();
         let (left, entered) = self.queue.counts();
         bookmarks.add(bookmark, left, entered);
@@ -101,43 +101,43 @@ impl Outlet {
 }
 
 /// A running subscription.
-struct Job {
+struct RunningSubscription {
     policy: PolicyId,
-    target: Arc<Target>,
+    target: Arc<ForwardingTarget>,
     senders: Vec<AbortOnDropHandle<()>>,
-    _memory: Taken,
+    _memory: SubpoolReservation,
 }
 
 /// The subscriptions of a policy that has no follower yet, collected until the follower starts.
 struct NewPolicy<'k> {
     oldest: &'k Subscription,
-    policy_name: PolicyName,
-    targets: Vec<Arc<Target>>,
-    memory: Taken,
+    policy_name: QualifiedPolicyName,
+    targets: Vec<Arc<ForwardingTarget>>,
+    memory: SubpoolReservation,
 }
 
 /// All subscriptions of a cluster.
-pub(super) struct Forwarding {
+pub(super) struct SubscriptionForwarder {
     client: Client,
     /// The gateway's setting `subscriptions`.
     is_on: bool,
-    all: Arc<Followers>,
+    all: Arc<FollowerContext>,
     /// The positions that the previous gateway has handed over. They are kept until the first
     /// subscriptions start.
-    inherited: Inherited,
+    inherited: InheritedPositions,
     /// The memory that subscriptions take while they are idle.
-    idle_memory: Pool,
+    idle_memory: MemorySubpool,
     queue_memory: QueueMemory,
-    senders: Arc<Senders>,
+    senders: Arc<SenderLimits>,
     /// The running subscriptions, by id.
-    jobs: BTreeMap<u64, Job>,
+    jobs: BTreeMap<u64, RunningSubscription>,
     /// The records of the subscriptions that cannot run.
     refused: Vec<Progress>,
-    followers: BTreeMap<PolicyId, (Follower, Taken)>,
+    followers: BTreeMap<PolicyId, (FollowerHandle, SubpoolReservation)>,
 }
 
-impl Forwarding {
-    pub(super) fn new(shared: &Shared, inherited: Inherited) -> Self {
+impl SubscriptionForwarder {
+    pub(super) fn new(shared: &SharedGatewayState, inherited: InheritedPositions) -> Self {
         let client = shared.store.client().clone();
         let budget = &shared.memory_budget;
         let options = SubscribeOptions::default();
@@ -149,7 +149,7 @@ impl Forwarding {
         let options = options.buffer_bytes(BUFFER_BYTES.min(budget.total() / 16));
         let group = Group::new(&client, options.remembered(remembered).pending(pending));
 
-        let all = Followers { group, recent: Recent::default() };
+        let all = FollowerContext { group, recent: RecentBatchNames::default() };
         all.group.skip(inherited.batches.iter().copied());
         for name in &inherited.batches {
             all.recent.add(*name);
@@ -159,9 +159,9 @@ impl Forwarding {
             is_on: shared.config.subscriptions,
             all: Arc::new(all),
             inherited,
-            idle_memory: Pool::new(budget, 4),
+            idle_memory: MemorySubpool::new(budget, 4),
             queue_memory: QueueMemory::new(budget),
-            senders: Arc::new(Senders::new(budget)),
+            senders: Arc::new(SenderLimits::new(budget)),
             jobs: BTreeMap::new(),
             refused: Vec::new(),
             followers: BTreeMap::new(),
@@ -205,8 +205,12 @@ impl Forwarding {
 
         // A follower begins with all its subscriptions, because each of them needs the backlog.
         for (policy, NewPolicy { oldest, policy_name, targets, memory }) in new {
-            let follower =
-                Follower::start(&self.all, policy_name, targets, inherited.position(oldest, map));
+            let follower = FollowerHandle::start(
+                &self.all,
+                policy_name,
+                targets,
+                inherited.position(oldest, map),
+            );
             self.followers.insert(policy, (follower, memory));
         }
     }
@@ -216,9 +220,9 @@ impl Forwarding {
     fn start<'k>(
         &mut self,
         subscription: &'k Subscription,
-        policy_name: PolicyName,
+        policy_name: QualifiedPolicyName,
         recorded: &Progress,
-        inherited: &Inherited,
+        inherited: &InheritedPositions,
         new: &mut BTreeMap<PolicyId, NewPolicy<'k>>,
     ) -> Result<(), &'static str> {
         if !self.is_on {
@@ -231,20 +235,20 @@ impl Forwarding {
 
         // `ALL` has one queue for each destination, and `ANY` has one queue for all of them.
         let groups = destinations.chunks(if *to_all { 1 } else { usize::MAX });
-        let outlet = |destination| {
+        let outbox = |destination| {
             let name = ForwardingQueue { subscription: *id, destination };
             let awaited_until =
                 inherited.continues(*policy, name).then(|| Instant::now() + CATCH_UP_TIMEOUT);
-            Outlet {
+            DestinationOutbox {
                 name,
                 queue: self.queue_memory.queue(),
                 bookmarks: Mutex::default(),
                 awaited_until,
             }
         };
-        let target = Arc::new(Target {
-            outlets: (0..).take(groups.len()).map(outlet).collect(),
-            report: Report::new(self.client.clone(), recorded.clone(), groups.len()),
+        let target = Arc::new(ForwardingTarget {
+            outboxes: (0..).take(groups.len()).map(outbox).collect(),
+            report: ForwardingReport::new(self.client.clone(), recorded.clone(), groups.len()),
         });
 
         if let Some((follower, _)) = self.followers.get(policy) {
@@ -260,13 +264,16 @@ impl Forwarding {
 
         // The subscription is older than this turn, and a queue has no position to resume from, so
         // writes may have been missed.
-        if *at_ns <= inherited.old_until && !target.outlets.iter().all(Outlet::is_continued) {
-            report_gap(std::slice::from_ref(&target), &policy_name, Incident::Takeover);
+        if *at_ns <= inherited.old_until
+            && !target.outboxes.iter().all(DestinationOutbox::is_continued)
+        {
+            report_gap(std::slice::from_ref(&target), &policy_name, ForwardingIncident::Takeover);
         }
 
         let start = |(at, urls)| self.senders.start(&target, at, urls, &policy_name);
         let senders = groups.enumerate().map(start).collect();
-        self.jobs.insert(*id, Job { policy: *policy, target, senders, _memory: memory });
+        self.jobs
+            .insert(*id, RunningSubscription { policy: *policy, target, senders, _memory: memory });
         Ok(())
     }
 
@@ -277,25 +284,25 @@ impl Forwarding {
     }
 
     /// The queues of each policy, each with the record of its subscription.
-    fn outlets(&self) -> BTreeMap<PolicyId, Vec<(&Outlet, &Report)>> {
+    fn outlets(&self) -> BTreeMap<PolicyId, Vec<(&DestinationOutbox, &ForwardingReport)>> {
         let mut all = BTreeMap::<_, Vec<_>>::new();
-        for Job { policy, target, .. } in self.jobs.values() {
+        for RunningSubscription { policy, target, .. } in self.jobs.values() {
             all.entry(*policy)
                 .or_default()
-                .extend(target.outlets.iter().map(|outlet| (outlet, &target.report)));
+                .extend(target.outboxes.iter().map(|outbox| (outbox, &target.report)));
         }
         all
     }
 
     /// The positions that the next gateway needs to continue with the batches that are still
     /// queued.
-    pub(super) fn handovers(&self) -> Handovers {
-        let reached = |(outlet, _): (&Outlet, _)| {
-            Some((outlet.name, outlet.bookmarks.locked().reached(outlet.queue.counts().0)?))
+    pub(super) fn handovers(&self) -> HandoversByNode {
+        let reached = |(outbox, _): (&DestinationOutbox, _)| {
+            Some((outbox.name, outbox.bookmarks.locked().reached(outbox.queue.counts().0)?))
         };
-        let policies = self.outlets().into_iter().filter_map(|(policy, outlets)| {
+        let policies = self.outlets().into_iter().filter_map(|(policy, outboxes)| {
             let (bookmark, queues) =
-                bookmarks::common(&outlets.into_iter().filter_map(reached).collect::<Vec<_>>())?;
+                bookmarks::common(&outboxes.into_iter().filter_map(reached).collect::<Vec<_>>())?;
             Some((policy, bookmark, queues))
         });
         handover::of_policies(&self.client.map(), &policies.collect::<Vec<_>>())
@@ -306,7 +313,7 @@ impl Forwarding {
     /// The next gateway may not get the batches that the nodes have now, if the nodes stop too. So
     /// the followers keep running while the backlog is delivered. A destination that keeps failing
     /// is not waited for a second time.
-    pub(super) async fn drain(mut self, deadline: Instant) -> (Vec<Progress>, Handovers) {
+    pub(super) async fn drain(mut self, deadline: Instant) -> (Vec<Progress>, HandoversByNode) {
         // The batches that are queued now get up to four sixths of the time. The followers then
         // catch up until five sixths, and the rest is for delivering what they have added.
         let sixth = deadline.saturating_duration_since(Instant::now()) / 6;
@@ -314,8 +321,8 @@ impl Forwarding {
         // Each entry is a queue, its report, its index, and the number of batches that have entered
         // it so far.
         let mut queues = Vec::new();
-        for Job { target, .. } in self.jobs.values() {
-            let all = target.outlets.iter().map(|outlet| &outlet.queue).enumerate();
+        for RunningSubscription { target, .. } in self.jobs.values() {
+            let all = target.outboxes.iter().map(|outbox| &outbox.queue).enumerate();
             queues.extend(all.map(|(at, queue)| (queue, &target.report, at, queue.counts().1)));
         }
         let has_backlog = || queues.iter().any(|(queue, _, _, end)| queue.counts().0 < *end);
@@ -344,15 +351,15 @@ impl Forwarding {
     /// Stops sending, and leaves the queued batches to the next gateway. A policy has only one
     /// position from which all its queues resume. So if one queue of a policy is empty, the batches
     /// of the others are dropped, because the destination of that queue would get them twice.
-    fn leave(mut self) -> (Vec<Progress>, Handovers) {
+    fn leave(mut self) -> (Vec<Progress>, HandoversByNode) {
         for job in self.jobs.values_mut() {
             job.senders.clear();
         }
         let mut left = BTreeSet::new();
         let mut dropped = 0;
-        for outlets in self.outlets().into_values() {
-            let is_done = outlets.iter().any(|(outlet, _)| outlet.queue.is_empty());
-            for (Outlet { queue, .. }, report) in outlets {
+        for outboxes in self.outlets().into_values() {
+            let is_done = outboxes.iter().any(|(outbox, _)| outbox.queue.is_empty());
+            for (DestinationOutbox { queue, .. }, report) in outboxes {
                 let batches = queue.remove(if is_done { usize::MAX } else { 0 });
                 report.dropped(batches);
                 dropped += batches;
@@ -377,7 +384,7 @@ impl Forwarding {
 }
 
 /// The policy of a subscription, unless the map lacks it or its database is being restored.
-fn policy_name_of(subscription: &Subscription, map: &ClusterMap) -> Option<PolicyName> {
+fn policy_name_of(subscription: &Subscription, map: &ClusterMap) -> Option<QualifiedPolicyName> {
     let database = map
         .database(subscription.database)
         .filter(|database| Unfinished::of(database).is_none())?;

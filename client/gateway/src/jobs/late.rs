@@ -28,38 +28,41 @@ use quorate_protocol::{
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{POLL_INTERVAL, REQUEST_TIMEOUT, backlog::Job, clock::Clock, saturating_i64};
+use super::{
+    POLL_INTERVAL, REQUEST_TIMEOUT, backlog::ContinuousQueryJob, clock::ScheduleClock,
+    saturating_i64,
+};
 
 /// Finds late points for as long as it exists.
 pub(super) struct LatePoints {
-    reader: Arc<Reader>,
+    reader: Arc<ArrivalLogReader>,
     task: Option<AbortOnDropHandle<()>>,
 }
 
-struct Reader {
+struct ArrivalLogReader {
     client: Client,
-    clock: Arc<Clock>,
+    clock: Arc<ScheduleClock>,
     /// How late a point may be, in ns.
     horizon: i64,
     cursors: Mutex<Vec<Cursor>>,
-    jobs: Mutex<Vec<Arc<Job>>>,
+    jobs: Mutex<Vec<Arc<ContinuousQueryJob>>>,
 }
 
 impl LatePoints {
     pub(super) fn new(
         client: Client,
-        clock: Arc<Clock>,
+        clock: Arc<ScheduleClock>,
         horizon: Duration,
         cursors: Vec<Cursor>,
     ) -> Self {
         let horizon = saturating_i64(horizon.as_nanos());
         let cursors = Mutex::new(cursors);
-        let reader = Reader { client, clock, horizon, cursors, jobs: Mutex::default() };
+        let reader = ArrivalLogReader { client, clock, horizon, cursors, jobs: Mutex::default() };
         Self { reader: Arc::new(reader), task: None }
     }
 
     /// Looks for the late points of these queries from now on, instead of the previous ones.
-    pub(super) fn follow(&mut self, mut jobs: Vec<Arc<Job>>) {
+    pub(super) fn follow(&mut self, mut jobs: Vec<Arc<ContinuousQueryJob>>) {
         jobs.retain(|job| job.executor.is_repeatable() && self.reader.horizon > 0);
         let start = || AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self.reader).run().boxed()));
         let is_needed = !jobs.is_empty();
@@ -68,7 +71,7 @@ impl LatePoints {
     }
 
     /// Marks all windows in which a query may have missed a late point.
-    pub(super) fn mark_horizon(&self, job: &Job) {
+    pub(super) fn mark_horizon(&self, job: &ContinuousQueryJob) {
         if self.reader.horizon > 0 {
             self.reader.mark_horizon(job, self.reader.clock.now());
         }
@@ -80,7 +83,7 @@ impl LatePoints {
     }
 }
 
-impl Reader {
+impl ArrivalLogReader {
     async fn run(self: Arc<Self>) {
         loop {
             let cursors = self.cursors.locked().clone();
@@ -136,7 +139,7 @@ impl Reader {
         }
     }
 
-    fn mark_horizon(&self, job: &Job, since: i64) {
+    fn mark_horizon(&self, job: &ContinuousQueryJob, since: i64) {
         job.mark_late(since.saturating_sub(self.horizon)..i64::MAX, self.clock.now());
     }
 

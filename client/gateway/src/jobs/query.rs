@@ -26,7 +26,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use super::{backlog::Job, clock::Clock};
+use super::{backlog::ContinuousQueryJob, clock::ScheduleClock};
 
 /// A run begins this long after it is due, in ns, so that most of the last points of its window
 /// have reached a quorum.
@@ -52,10 +52,10 @@ const MAX_RUNNING: u64 = 128;
 const IDLE_PAUSE: Duration = Duration::from_millis(2);
 
 /// Publishes the due time of a query's first unfinished run to other queries.
-pub(super) type Done = watch::Sender<i64>;
+pub(super) type NextDueSender = watch::Sender<i64>;
 
 /// Limits the runs of all queries.
-pub(super) struct Slots {
+pub(super) struct QueryRunSlots {
     /// Limits the runs that have just begun. A run holds this slot for `MAX_SLOT_TIME` at most.
     beginning: Semaphore,
     /// Limits all runs in progress.
@@ -64,7 +64,7 @@ pub(super) struct Slots {
     idle: Semaphore,
 }
 
-impl Slots {
+impl QueryRunSlots {
     pub(super) fn new(limits: &Limits) -> Self {
         let running =
             (limits.max_running.saturating_add(limits.max_waiting) / 2).clamp(1, MAX_RUNNING);
@@ -116,16 +116,16 @@ pub(super) fn may_have_run_until(client: &Client, now: i64) -> Option<i64> {
 
 /// Runs a query until the task is dropped. `upstream` are the older queries that feed it.
 pub(super) async fn run(
-    job: Arc<Job>,
+    job: Arc<ContinuousQueryJob>,
     client: Client,
-    clock: Arc<Clock>,
-    slots: Arc<Slots>,
+    clock: Arc<ScheduleClock>,
+    slots: Arc<QueryRunSlots>,
     upstream: Vec<watch::Receiver<i64>>,
-    done: Done,
+    done: NextDueSender,
 ) {
     let resumed_until = job.resumed_until;
     let retry = (Instant::now(), (String::new(), i64::MIN));
-    let mut task = Task {
+    let mut task = ContinuousQueryTask {
         job: &job,
         client,
         clock,
@@ -150,13 +150,13 @@ pub(super) async fn run(
 }
 
 /// The state of a query's task between two pieces of work.
-struct Task<'a> {
-    job: &'a Job,
+struct ContinuousQueryTask<'a> {
+    job: &'a ContinuousQueryJob,
     client: Client,
-    clock: Arc<Clock>,
-    slots: &'a Slots,
+    clock: Arc<ScheduleClock>,
+    slots: &'a QueryRunSlots,
     upstream: Vec<watch::Receiver<i64>>,
-    done: Done,
+    done: NextDueSender,
     /// Runs that are due until this time may have been executed before.
     resumed_until: i64,
     /// Runs that are due until this time were missed, and must be caught up.
@@ -170,7 +170,7 @@ struct Task<'a> {
     stride: (u64, Stride),
 }
 
-impl<'a> Task<'a> {
+impl<'a> ContinuousQueryTask<'a> {
     fn due(&self) -> i64 {
         *self.done.borrow()
     }
@@ -444,7 +444,7 @@ impl<'a> Task<'a> {
         self.slots.run(self.job.executor.repeat(purpose, step, only)).await
     }
 
-    /// Like [`Job::settle`], and pauses after a failure.
+    /// Like [`ContinuousQueryJob::settle`], and pauses after a failure.
     async fn settle(
         &mut self,
         windows: &Range<i64>,

@@ -14,7 +14,7 @@ use std::{
 use quorate_memory::{Counter, MutexExt};
 use tokio::{sync::Notify, time::Instant};
 
-use crate::http::memory_budget::{MemoryBudget, Share};
+use crate::http::memory_budget::{MemoryBudget, MemoryBudgetShare};
 
 /// The most bytes that wait in one queue.
 const QUEUE_BYTES: usize = 4 << 20;
@@ -25,32 +25,32 @@ const BATCH_OVERHEAD_BYTES: usize = 512;
 
 /// A fraction of `buffer_bytes`. Clones share the same pool.
 #[derive(Clone)]
-pub(super) struct Pool {
+pub(super) struct MemorySubpool {
     budget: MemoryBudget,
     used: Counter,
 }
 
 /// A reservation in a pool. Dropping it releases the bytes.
-pub(super) struct Taken {
+pub(super) struct SubpoolReservation {
     of_pool: quorate_memory::Share,
-    _of_budget: Share,
+    _of_budget: MemoryBudgetShare,
 }
 
-impl Pool {
+impl MemorySubpool {
     /// Creates a pool that may use `1 / divisor` of the budget.
     pub(super) fn new(budget: &MemoryBudget, divisor: usize) -> Self {
         Self { budget: budget.clone(), used: Counter::new(budget.total() / divisor) }
     }
 
-    pub(super) fn take(&self, bytes: usize) -> Option<Taken> {
+    pub(super) fn take(&self, bytes: usize) -> Option<SubpoolReservation> {
         self.take_within(bytes, self.used.limit())
     }
 
     /// Reserves `bytes` in both the gateway's budget and the pool, unless the pool would then use
     /// more than `ceiling`.
-    fn take_within(&self, bytes: usize, ceiling: usize) -> Option<Taken> {
+    fn take_within(&self, bytes: usize, ceiling: usize) -> Option<SubpoolReservation> {
         let share = self.budget.take_within(bytes, self.budget.total())?;
-        Some(Taken {
+        Some(SubpoolReservation {
             of_pool: self.used.take_if(bytes, |used| used <= ceiling)?,
             _of_budget: share,
         })
@@ -58,23 +58,31 @@ impl Pool {
 }
 
 /// The memory of all queues. Each queue holds a clone of the `Arc`, which counts the queues.
-pub(super) struct QueueMemory(Arc<Pool>);
+pub(super) struct QueueMemory(Arc<MemorySubpool>);
 
 impl QueueMemory {
     pub(super) fn new(budget: &MemoryBudget) -> Self {
-        Self(Arc::new(Pool::new(budget, 4)))
+        Self(Arc::new(MemorySubpool::new(budget, 4)))
     }
 
-    pub(super) fn queue<T>(&self) -> Queue<T> {
-        let state =
-            State { batches: VecDeque::new(), bytes: 0, removed: 0, advanced_at: Instant::now() };
-        Queue { pool: Arc::clone(&self.0), state: Mutex::new(state), filled: Notify::new() }
+    pub(super) fn queue<T>(&self) -> BoundedBatchQueue<T> {
+        let state = BatchQueueState {
+            batches: VecDeque::new(),
+            bytes: 0,
+            removed: 0,
+            advanced_at: Instant::now(),
+        };
+        BoundedBatchQueue {
+            pool: Arc::clone(&self.0),
+            state: Mutex::new(state),
+            filled: Notify::new(),
+        }
     }
 }
 
 /// Why a batch does not fit into a queue.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Full {
+pub(super) enum QueueFullCause {
     /// The queue has reached its maximum size.
     Queue,
     /// The memory of all queues is in use.
@@ -82,14 +90,14 @@ pub(super) enum Full {
 }
 
 /// Batches in the order of their arrival, for one sender.
-pub(super) struct Queue<T> {
-    pool: Arc<Pool>,
-    state: Mutex<State<T>>,
+pub(super) struct BoundedBatchQueue<T> {
+    pool: Arc<MemorySubpool>,
+    state: Mutex<BatchQueueState<T>>,
     filled: Notify,
 }
 
-struct State<T> {
-    batches: VecDeque<(T, Taken)>,
+struct BatchQueueState<T> {
+    batches: VecDeque<(T, SubpoolReservation)>,
     bytes: usize,
     /// The number of batches that have ever left.
     removed: u64,
@@ -97,21 +105,21 @@ struct State<T> {
     advanced_at: Instant,
 }
 
-impl<T: Clone> Queue<T> {
+impl<T: Clone> BoundedBatchQueue<T> {
     /// Adds a batch that has `bytes` bytes, unless it does not fit. An empty queue may exceed its
     /// share.
-    pub(super) fn push(&self, batch: T, bytes: usize) -> Result<(), Full> {
+    pub(super) fn push(&self, batch: T, bytes: usize) -> Result<(), QueueFullCause> {
         let bytes = bytes + BATCH_OVERHEAD_BYTES;
         let limit = self.pool.used.limit();
         let mut state = self.state.locked();
         if state.bytes > 0 && state.bytes + bytes > QUEUE_BYTES {
-            return Err(Full::Queue);
+            return Err(QueueFullCause::Queue);
         }
         // A queue within its reserved share may fill the whole pool. Beyond its share, it gets
         // memory only while the pool is at most half full.
         let is_own = state.bytes == 0 || state.bytes + bytes <= self.share();
         let taken = self.pool.take_within(bytes, if is_own { limit } else { limit / 2 });
-        state.batches.push_back((batch, taken.ok_or(Full::Memory)?));
+        state.batches.push_back((batch, taken.ok_or(QueueFullCause::Memory)?));
         if state.bytes == 0 {
             state.advanced_at = Instant::now();
         }
@@ -185,7 +193,7 @@ mod tests {
         let budget = MemoryBudget::new(16 << 20);
         let memory = QueueMemory::new(&budget);
         let mut queues: Vec<_> = (0..64).map(|_| memory.queue()).collect();
-        let fill = |queue: &Queue<()>| {
+        let fill = |queue: &BoundedBatchQueue<()>| {
             (0..).take_while(|_| queue.push((), (16 << 10) - BATCH_OVERHEAD_BYTES).is_ok()).count()
         };
         assert_eq!(fill(&queues[0]), 128, "a busy queue may use what the others do not need");

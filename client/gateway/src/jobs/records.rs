@@ -25,7 +25,7 @@ const COMMAND_BYTES: usize = 256 << 10;
 
 /// Records of continuous queries and subscriptions.
 #[derive(Clone, Default)]
-pub(super) struct Changes {
+pub(super) struct ChangedJobRecords {
     pub(super) progress: Vec<Progress>,
     pub(super) queries: Vec<QueryState>,
     /// How far each node's log of arrivals has been searched for late points. `None` leaves the
@@ -37,7 +37,7 @@ fn bytes_of(progress: &Progress) -> usize {
     size_of::<Progress>() + progress.error.as_ref().map_or(0, String::len)
 }
 
-impl Changes {
+impl ChangedJobRecords {
     /// Returns as many progress records as fit into the message that renews the gateway's lease.
     pub(super) fn latest_progress(&self) -> &[Progress] {
         let mut bytes = 0;
@@ -84,14 +84,14 @@ impl Changes {
 }
 
 /// The records that the cluster has stored.
-pub(super) struct Records {
+pub(super) struct StoredJobRecords {
     progress: BTreeMap<u64, Progress>,
     queries: BTreeMap<u64, QueryState>,
     cursors: Vec<Cursor>,
     stored_at: Instant,
 }
 
-impl Records {
+impl StoredJobRecords {
     pub(super) fn new(runs: &Runs, checkpoint: &Checkpoint) -> Self {
         Self {
             progress: runs
@@ -107,7 +107,11 @@ impl Records {
 
     /// Returns the records in `all` that differ from the stored ones. Until all members are
     /// upgraded, only progress is stored.
-    pub(super) fn changes(&mut self, mut all: Changes, is_upgraded: bool) -> Changes {
+    pub(super) fn changes(
+        &mut self,
+        mut all: ChangedJobRecords,
+        is_upgraded: bool,
+    ) -> ChangedJobRecords {
         all.progress.cold_sort_by_key(|progress| progress.id);
         let exists =
             |id: &u64| all.progress.binary_search_by_key(id, |progress| progress.id).is_ok();
@@ -121,7 +125,7 @@ impl Records {
 
     /// Whether `changes` must be stored now, because one of them is urgent or `STORE_INTERVAL` has
     /// passed.
-    pub(super) fn are_due(&self, changes: &Changes) -> bool {
+    pub(super) fn are_due(&self, changes: &ChangedJobRecords) -> bool {
         let is_urgent = |new: &QueryState| {
             self.queries.get(&new.id).is_none_or(|old| {
                 let is_corrected = old.corrected_from != new.corrected_from;
@@ -145,7 +149,7 @@ impl Records {
     }
 
     /// Notes that the cluster has stored `changes`.
-    pub(super) fn stored(&mut self, changes: Changes) {
+    pub(super) fn stored(&mut self, changes: ChangedJobRecords) {
         self.progress.extend(changes.progress.into_iter().map(|progress| (progress.id, progress)));
         self.queries.extend(changes.queries.into_iter().map(|state| (state.id, state)));
         if let Some(cursors) = changes.cursors {
@@ -162,7 +166,7 @@ mod tests {
     #[test]
     fn many_records_are_divided_and_the_cursors_come_last() {
         let error = Some("x".repeat(Progress::MAX_ERROR));
-        let changes = Changes {
+        let changes = ChangedJobRecords {
             progress: (0..2_000)
                 .map(|id| Progress { id, error: error.clone(), ..Progress::default() })
                 .collect(),
@@ -181,6 +185,6 @@ mod tests {
             commands.iter().position(|command| command.cursors.is_some()),
             Some(commands.len() - 1)
         );
-        assert!(commands.len() > 1 && Changes::default().commands().len() == 1);
+        assert!(commands.len() > 1 && ChangedJobRecords::default().commands().len() == 1);
     }
 }

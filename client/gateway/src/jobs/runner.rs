@@ -22,22 +22,22 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    backlog::{Job, TurnTimes},
-    clock::Clock,
-    forward::{Forwarding, Handovers, Inherited},
+    backlog::{ContinuousQueryJob, TurnTimes},
+    clock::ScheduleClock,
+    forward::{HandoversByNode, InheritedPositions, SubscriptionForwarder},
     late::LatePoints,
-    query::{self, Slots},
-    records::Changes,
+    query::{self, QueryRunSlots},
+    records::ChangedJobRecords,
     truncated_error,
-    turn::Lease,
+    turn::LeaseExpiry,
 };
-use crate::shared::Shared;
+use crate::shared::SharedGatewayState;
 
-pub(super) struct Runner {
+pub(super) struct JobRunner {
     client: Client,
-    clock: Arc<Clock>,
+    clock: Arc<ScheduleClock>,
     computer: Arc<Computer>,
-    slots: Arc<Slots>,
+    slots: Arc<QueryRunSlots>,
     /// The records from which new tasks start.
     pub(super) stored: (Runs, Checkpoint),
     /// The end of the turn before this one. Runs that were due until then may have been executed.
@@ -46,22 +46,22 @@ pub(super) struct Runner {
     began: i64,
     /// The edition of the definitions and the index of the map that the tasks follow.
     followed: Option<(u64, MetaIndex)>,
-    jobs: BTreeMap<u64, (Arc<Job>, AbortOnDropHandle<()>)>,
+    jobs: BTreeMap<u64, (Arc<ContinuousQueryJob>, AbortOnDropHandle<()>)>,
     /// The records of the queries whose text this gateway cannot parse.
     unreadable: BTreeMap<u64, Progress>,
     late: LatePoints,
-    forwarding: Forwarding,
+    forwarding: SubscriptionForwarder,
 }
 
-impl Runner {
+impl JobRunner {
     pub(super) fn new(
-        shared: &Shared,
-        clock: Arc<Clock>,
-        lease: Arc<Lease>,
+        shared: &SharedGatewayState,
+        clock: Arc<ScheduleClock>,
+        lease: Arc<LeaseExpiry>,
         runs: Runs,
         checkpoint: Checkpoint,
         previous_end: i64,
-        inherited: Inherited,
+        inherited: InheritedPositions,
     ) -> Self {
         let client = shared.store.client().clone();
         let time = Arc::clone(&clock);
@@ -71,14 +71,14 @@ impl Runner {
 
         Self {
             computer: Arc::new(Computer::new(client.clone(), shared.engine.clone(), while_lasting)),
-            slots: Arc::new(Slots::new(shared.engine.governor().limits())),
+            slots: Arc::new(QueryRunSlots::new(shared.engine.governor().limits())),
             late: LatePoints::new(
                 client.clone(),
                 Arc::clone(&clock),
                 horizon,
                 checkpoint.cursors.clone(),
             ),
-            forwarding: Forwarding::new(shared, inherited),
+            forwarding: SubscriptionForwarder::new(shared, inherited),
             began: clock.now(),
             client,
             clock,
@@ -92,13 +92,13 @@ impl Runner {
 
     /// Builds the current records of all queries and subscriptions, and updates their metrics.
     /// `stores_states` is false while a member is too old to store the states of queries.
-    pub(super) fn snapshot(&self, stores_states: bool) -> Changes {
+    pub(super) fn snapshot(&self, stores_states: bool) -> ChangedJobRecords {
         let mut all = self.of_queries(stores_states);
         all.progress.extend(self.forwarding.progress());
         all
     }
 
-    pub(super) fn handovers(&self) -> Handovers {
+    pub(super) fn handovers(&self) -> HandoversByNode {
         self.forwarding.handovers()
     }
 
@@ -108,7 +108,7 @@ impl Runner {
         mut self,
         deadline: Instant,
         stores_states: bool,
-    ) -> (Changes, Handovers) {
+    ) -> (ChangedJobRecords, HandoversByNode) {
         let mut all = self.of_queries(stores_states);
         self.jobs.clear();
         let (progress, handovers) = self.forwarding.drain(deadline).await;
@@ -116,7 +116,7 @@ impl Runner {
         (all, handovers)
     }
 
-    fn of_queries(&self, stores_states: bool) -> Changes {
+    fn of_queries(&self, stores_states: bool) -> ChangedJobRecords {
         // The cursors are read first, so that the states contain the windows of all arrivals before
         // those cursors.
         let cursors = self.late.cursors().filter(|_| !self.jobs.is_empty());
@@ -125,7 +125,7 @@ impl Runner {
         let records = self.jobs.values().map(|(job, _)| job.records(&map, now, stores_states));
         let (mut progress, queries): (Vec<_>, _) = records.unzip();
         progress.extend(self.unreadable.values().cloned());
-        Changes { progress, queries, cursors }
+        ChangedJobRecords { progress, queries, cursors }
     }
 
     /// Whether [`Self::follow`] would start a query.
@@ -185,7 +185,8 @@ impl Runner {
             // For any other query, `start` marks all windows that may have got late points.
             let has_cursors =
                 before.is_none() && state.is_some_and(|state| !state.history.policies.is_empty());
-            let job = Job::new(&self.computer, query, definition, progress, state, times);
+            let job =
+                ContinuousQueryJob::new(&self.computer, query, definition, progress, state, times);
             new.push((job, has_cursors));
         }
 
@@ -196,7 +197,7 @@ impl Runner {
 
     /// Starts the tasks of new queries, and tells all queries which of them feed each other. The
     /// flag of a new query says whether the stored cursors cover its late points.
-    fn start(&mut self, new: Vec<((Arc<Job>, query::Done), bool)>) {
+    fn start(&mut self, new: Vec<((Arc<ContinuousQueryJob>, query::NextDueSender), bool)>) {
         let mut all: Vec<_> = self.jobs.values().map(|(job, _)| Arc::clone(job)).collect();
         let running = all.len();
         all.extend(new.iter().map(|((job, _), _)| Arc::clone(job)));

@@ -29,13 +29,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     MIN_POLL_INTERVAL, POLL_INTERVAL, REQUEST_TIMEOUT,
-    clock::Clock,
-    forward::{Handovers, Inherited},
-    records::{Changes, Records},
-    runner::Runner,
+    clock::ScheduleClock,
+    forward::{HandoversByNode, InheritedPositions},
+    records::{ChangedJobRecords, StoredJobRecords},
+    runner::JobRunner,
     saturating_i64,
 };
-use crate::shared::Shared;
+use crate::shared::SharedGatewayState;
 
 /// How long a turn lasts for the gateway that holds it. The nodes assume a longer lease, which
 /// allows for the delay of their answers.
@@ -47,9 +47,9 @@ const LAST_COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
 const NEW_SUBSCRIPTION_GRACE: Duration = Duration::from_secs(5);
 
 /// The end of one turn, as its gateway counts it.
-pub(super) struct Lease(Mutex<Instant>);
+pub(super) struct LeaseExpiry(Mutex<Instant>);
 
-impl Lease {
+impl LeaseExpiry {
     pub(super) fn lasts(&self) -> bool {
         Instant::now() < *self.0.locked()
     }
@@ -66,14 +66,14 @@ impl Lease {
 
 /// The nodes' answers about the turn.
 #[derive(Default)]
-struct Answers {
+struct LeaseAnswers {
     /// The number of members that may vote.
     members: usize,
     /// The answers of those members that have answered.
     all: Vec<TurnKept>,
 }
 
-impl Answers {
+impl LeaseAnswers {
     fn is_renewed(&self) -> bool {
         2 * self.all.iter().filter(|answer| answer.is_renewed).count() > self.members
     }
@@ -87,16 +87,16 @@ impl Answers {
 
 /// The state that exists only while this gateway holds the turn.
 struct HeldTurn {
-    lease: Arc<Lease>,
-    runner: Runner,
-    records: Records,
+    lease: Arc<LeaseExpiry>,
+    runner: JobRunner,
+    records: StoredJobRecords,
 }
 
 /// This gateway as a candidate in the election for the turn.
-pub(super) struct Contender {
-    shared: Arc<Shared>,
+pub(super) struct LeaseContender {
+    shared: Arc<SharedGatewayState>,
     turn_client: TurnClient,
-    clock: Arc<Clock>,
+    clock: Arc<ScheduleClock>,
     held: Option<HeldTurn>,
 }
 
@@ -109,8 +109,12 @@ struct TurnClient {
     is_upgraded: bool,
 }
 
-impl Contender {
-    pub(super) fn new(shared: Arc<Shared>, name: String, clock: Arc<Clock>) -> Self {
+impl LeaseContender {
+    pub(super) fn new(
+        shared: Arc<SharedGatewayState>,
+        name: String,
+        clock: Arc<ScheduleClock>,
+    ) -> Self {
         let client = shared.store.client().clone();
         let turn_client =
             TurnClient { id: client.env().next_u128(), client, name, is_upgraded: false };
@@ -146,7 +150,7 @@ impl Contender {
             return self.renew().await;
         }
         self.end();
-        let answers = self.turn_client.keep(&[], &Handovers::new()).await;
+        let answers = self.turn_client.keep(&[], &HandoversByNode::new()).await;
         let is_free = if self.turn_client.is_upgraded {
             answers.has_ended()
         } else {
@@ -159,11 +163,11 @@ impl Contender {
 
     /// Commits a new turn, fetches the records and forwarding positions of the previous gateway,
     /// and creates the runner.
-    async fn take(&mut self, known: &Definitions, answers: &Answers) {
-        let lease = Arc::new(Lease(Mutex::new(Instant::now() + OWN_LEASE)));
+    async fn take(&mut self, known: &Definitions, answers: &LeaseAnswers) {
+        let lease = Arc::new(LeaseExpiry(Mutex::new(Instant::now() + OWN_LEASE)));
         if self
             .turn_client
-            .commit(KeepTurn::LEASE_NS, &Changes::default(), REQUEST_TIMEOUT)
+            .commit(KeepTurn::LEASE_NS, &ChangedJobRecords::default(), REQUEST_TIMEOUT)
             .await
             .is_err()
         {
@@ -179,7 +183,10 @@ impl Contender {
         // Without the stored records no job can start, so release the turn with a lease of length
         // 0.
         let Some((runs, checkpoint)) = stored else {
-            let _ = self.turn_client.commit(0, &Changes::default(), LAST_COMMAND_TIMEOUT).await;
+            let _ = self
+                .turn_client
+                .commit(0, &ChangedJobRecords::default(), LAST_COMMAND_TIMEOUT)
+                .await;
             return;
         };
         tracing::info!("this gateway runs the continuous queries and subscriptions");
@@ -197,10 +204,10 @@ impl Contender {
             heard.max(now.saturating_sub(saturating_i64(NEW_SUBSCRIPTION_GRACE.as_nanos())));
         report_pause(known, heard, old_until, now);
 
-        let inherited = Inherited::new(handovers, old_until.max(0).unsigned_abs());
-        let records = Records::new(&runs, &checkpoint);
+        let inherited = InheritedPositions::new(handovers, old_until.max(0).unsigned_abs());
+        let records = StoredJobRecords::new(&runs, &checkpoint);
         let previous_end = latest(|answer| answer.until_ns);
-        let runner = Runner::new(
+        let runner = JobRunner::new(
             &self.shared,
             Arc::clone(&self.clock),
             Arc::clone(&lease),
@@ -284,7 +291,7 @@ impl TurnClient {
 
     /// Asks every node to renew the turn in its memory, and returns the answers of the voters. A
     /// gateway without the turn learns from them whether the turn is free.
-    async fn keep(&mut self, progress: &[Progress], handovers: &Handovers) -> Answers {
+    async fn keep(&mut self, progress: &[Progress], handovers: &HandoversByNode) -> LeaseAnswers {
         let map = self.client.map();
         let voters: Vec<_> = map
             .nodes
@@ -303,17 +310,17 @@ impl TurnClient {
         }
         let all =
             answers.into_iter().filter(|(node, _)| voters.contains(node)).map(|(_, kept)| kept);
-        Answers { members: voters.len(), all: all.collect() }
+        LeaseAnswers { members: voters.len(), all: all.collect() }
     }
 
     /// Renews the turn while the queues of subscriptions drain. Returns only when a renewal has
     /// failed.
-    async fn keep_while_stopping(&mut self, handovers: &Handovers) {
+    async fn keep_while_stopping(&mut self, handovers: &HandoversByNode) {
         loop {
             sleep(POLL_INTERVAL).await;
             if !self.keep(&[], handovers).await.is_renewed()
                 && self
-                    .commit(KeepTurn::LEASE_NS, &Changes::default(), REQUEST_TIMEOUT)
+                    .commit(KeepTurn::LEASE_NS, &ChangedJobRecords::default(), REQUEST_TIMEOUT)
                     .await
                     .is_err()
             {
@@ -323,9 +330,14 @@ impl TurnClient {
     }
 
     /// Stores records, and makes the turn last for `for_ns` nanoseconds from then.
-    async fn commit(&self, for_ns: u64, changes: &Changes, within: Duration) -> Result<(), Code> {
+    async fn commit(
+        &self,
+        for_ns: u64,
+        changes: &ChangedJobRecords,
+        within: Duration,
+    ) -> Result<(), Code> {
         let mut commands = changes.commands().into_iter().peekable();
-        while let Some(Changes { progress, queries, cursors }) = commands.next() {
+        while let Some(ChangedJobRecords { progress, queries, cursors }) = commands.next() {
             let runner = self.id;
             let name = self.name.clone();
             let for_ns = if commands.peek().is_some() { KeepTurn::LEASE_NS } else { for_ns };

@@ -7,10 +7,10 @@
 
 use quorate_client::Point;
 
-use self::types::Types;
+use self::types::CollectdTypesDb;
 use super::{
-    Sink, invalid_setting,
-    losses::{Dropped, Loss},
+    ParsedPointSink, invalid_setting,
+    losses::{DroppedInput, ListenerLossKind},
 };
 use crate::{config::GatewayConfig, error::GatewayError};
 
@@ -34,15 +34,15 @@ const ENCRYPTED: u16 = 0x210;
 const MAX_NAME_BYTES: usize = 256;
 const NS_PER_SECOND: u128 = 1_000_000_000;
 
-pub(super) struct Collectd {
-    types: Types,
+pub(super) struct CollectdParser {
+    types: CollectdTypesDb,
     /// Whether the values of a list are the fields of one point.
     joins: bool,
 }
 
 /// The names and the time that earlier parts have set for the next list of values.
 #[derive(Default)]
-struct Subject<'p> {
+struct ValueListHeader<'p> {
     host: &'p [u8],
     plugin: &'p [u8],
     plugin_instance: &'p [u8],
@@ -51,7 +51,7 @@ struct Subject<'p> {
     time: i64,
 }
 
-impl Collectd {
+impl CollectdParser {
     pub(super) fn new(config: &GatewayConfig) -> Result<Self, GatewayError> {
         let joins = match config.collectd_parse_multivalue_plugin.as_str() {
             "split" => false,
@@ -61,22 +61,22 @@ impl Collectd {
                 return Err(invalid_setting("collectd_parse_multivalue_plugin", why));
             }
         };
-        let types = Types::load(&config.collectd_typesdb);
+        let types = CollectdTypesDb::load(&config.collectd_typesdb);
         Ok(Self { types: types.map_err(|why| invalid_setting("collectd_typesdb", why))?, joins })
     }
 
     /// A parser that knows the types in a text.
     pub(super) fn with_types(text: &str, joins: bool) -> Self {
-        let mut types = Types::default();
+        let mut types = CollectdTypesDb::default();
         types.add(text);
         Self { types, joins }
     }
 
-    pub(super) fn parse(&self, mut packet: &[u8], now: i64, sink: Sink<'_>) {
-        let mut subject = Subject { time: now, ..Subject::default() };
+    pub(super) fn parse(&self, mut packet: &[u8], now: i64, sink: ParsedPointSink<'_>) {
+        let mut header = ValueListHeader { time: now, ..ValueListHeader::default() };
         while !packet.is_empty() {
-            let Some(rest) = self.part(packet, &mut subject, sink) else {
-                return sink(Err(Dropped::malformed(
+            let Some(rest) = self.part(packet, &mut header, sink) else {
+                return sink(Err(DroppedInput::malformed(
                     "a packet is not in collectd's binary protocol",
                 )));
             };
@@ -88,8 +88,8 @@ impl Collectd {
     fn part<'p>(
         &self,
         packet: &'p [u8],
-        subject: &mut Subject<'p>,
-        sink: Sink<'_>,
+        header: &mut ValueListHeader<'p>,
+        sink: ParsedPointSink<'_>,
     ) -> Option<&'p [u8]> {
         let (kind, rest) = packet.split_first_chunk()?;
         let (length, rest) = rest.split_first_chunk()?;
@@ -99,24 +99,24 @@ impl Collectd {
         let name = || body.strip_suffix(b"\0").filter(|name| name.len() <= MAX_NAME_BYTES);
         let number = || body.try_into().ok().map(|bytes| u128::from(u64::from_be_bytes(bytes)));
         match u16::from_be_bytes(*kind) {
-            HOST => subject.host = name()?,
-            PLUGIN => subject.plugin = name()?,
-            PLUGIN_INSTANCE => subject.plugin_instance = name()?,
-            TYPE => subject.kind = name()?,
-            TYPE_INSTANCE => subject.type_instance = name()?,
-            TIME => subject.time = (number()? * NS_PER_SECOND).try_into().ok()?,
+            HOST => header.host = name()?,
+            PLUGIN => header.plugin = name()?,
+            PLUGIN_INSTANCE => header.plugin_instance = name()?,
+            TYPE => header.kind = name()?,
+            TYPE_INSTANCE => header.type_instance = name()?,
+            TIME => header.time = (number()? * NS_PER_SECOND).try_into().ok()?,
             // Adding half of the divisor rounds to the nearest nanosecond.
             FINE_TIME => {
-                subject.time = ((number()? * NS_PER_SECOND + (1 << 29)) >> 30).try_into().ok()?
+                header.time = ((number()? * NS_PER_SECOND + (1 << 29)) >> 30).try_into().ok()?
             }
             VALUES => {
                 let values = values(body)?;
-                if let Err(dropped) = self.points(subject, &values, sink) {
+                if let Err(dropped) = self.points(header, &values, sink) {
                     sink(Err(dropped));
                 }
             }
-            ENCRYPTED => sink(Err(Dropped {
-                loss: Loss::Encrypted,
+            ENCRYPTED => sink(Err(DroppedInput {
+                loss: ListenerLossKind::Encrypted,
                 why: "a packet is encrypted; set the sender's SecurityLevel to None or Sign".into(),
             })),
             _ => {}
@@ -126,21 +126,26 @@ impl Collectd {
 
     /// Turns a list of values into points: one for the whole list with `join`, and otherwise one
     /// for each value.
-    fn points(&self, subject: &Subject<'_>, values: &[f64], sink: Sink<'_>) -> Result<(), Dropped> {
+    fn points(
+        &self,
+        header: &ValueListHeader<'_>,
+        values: &[f64],
+        sink: ParsedPointSink<'_>,
+    ) -> Result<(), DroppedInput> {
         let text =
-            |name| str::from_utf8(name).map_err(|_| Dropped::malformed("a name is not UTF-8"));
-        let plugin = text(subject.plugin)?;
-        let kind = text(subject.kind)?;
+            |name| str::from_utf8(name).map_err(|_| DroppedInput::malformed("a name is not UTF-8"));
+        let plugin = text(header.plugin)?;
+        let kind = text(header.kind)?;
         let tags = [
-            ("host", text(subject.host)?),
-            ("instance", text(subject.plugin_instance)?),
+            ("host", text(header.host)?),
+            ("instance", text(header.plugin_instance)?),
             ("type", kind),
-            ("type_instance", text(subject.type_instance)?),
+            ("type_instance", text(header.type_instance)?),
         ];
 
         let names = self.types.names(kind).filter(|names| names.len() == values.len());
-        let names = names.ok_or_else(|| Dropped {
-            loss: Loss::UnknownType,
+        let names = names.ok_or_else(|| DroppedInput {
+            loss: ListenerLossKind::UnknownType,
             why: format!(
                 "collectd_typesdb has no type {kind:?} with {} values; add the sender's types.db",
                 values.len()
@@ -155,8 +160,8 @@ impl Collectd {
             let point = fields.fold(point, |point, (name, value)| point.field(*name, *value));
             sink(
                 point
-                    .at(subject.time)
-                    .map_err(|error| Dropped::invalid(measurement, values, &error)),
+                    .at(header.time)
+                    .map_err(|error| DroppedInput::invalid(measurement, values, &error)),
             );
         };
 

@@ -26,10 +26,10 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::{Inlet, losses::Loss, queue::reserve};
+use super::{SocketContext, losses::ListenerLossKind, queue::reserve};
 use crate::{
     config::GatewayConfig,
-    http::memory_budget::{MemoryBudget, Share},
+    http::memory_budget::{MemoryBudget, MemoryBudgetShare},
     sockets::accept,
 };
 
@@ -52,9 +52,9 @@ pub(super) fn max_connections(config: &GatewayConfig) -> u32 {
 pub(super) async fn serve(
     mut listeners: Vec<TcpListener>,
     max_connections: u32,
-    inlet: Arc<Inlet>,
+    context: Arc<SocketContext>,
 ) {
-    let budget = &inlet.queue.memory_budget;
+    let budget = &context.queue.memory_budget;
     // If unfinished lines could take all of `buffer_bytes`, no memory would be left to read their
     // ends.
     let for_lines = MemoryBudget::new((budget.total() / 8).max(LINE_BYTES) as u32);
@@ -71,7 +71,8 @@ pub(super) async fn serve(
     let mut open = JoinSet::new();
     let mut waiting = Vec::new();
     loop {
-        let (stream, sender) = match inlet.stop.run_until_cancelled(accept(&mut listeners)).await {
+        let (stream, sender) = match context.stop.run_until_cancelled(accept(&mut listeners)).await
+        {
             Some(Some((stream, peer))) => (stream, peer.ip()),
             Some(None) => continue,
             // The gateway is stopping. Serve the connections that the kernel has already accepted.
@@ -88,17 +89,17 @@ pub(super) async fn serve(
 
         while open.try_join_next().is_some() {}
         if open.len() >= max_connections as usize {
-            inlet.losses.count(Loss::Connection, 1, sender, &full);
+            context.losses.count(ListenerLossKind::Connection, 1, sender, &full);
             continue;
         }
 
         let _ = SockRef::from(&stream)
             .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER));
         let share = reserve(budget, TASK_BYTES as usize).await;
-        let inlet = Arc::clone(&inlet);
+        let context = Arc::clone(&context);
         let for_lines = for_lines.clone();
         open.spawn(async move {
-            read(&stream, sender, &inlet, &for_lines).await;
+            read(&stream, sender, &context, &for_lines).await;
             drop(share);
         });
     }
@@ -125,10 +126,15 @@ fn next_waiting(sockets: &mut Vec<(std::net::TcpListener, u32)>) -> Option<(TcpS
 
 /// Reads one connection, and queues its whole lines. `for_lines` is the budget for the unfinished
 /// lines of all connections.
-async fn read(stream: &TcpStream, sender: IpAddr, inlet: &Inlet, for_lines: &MemoryBudget) {
-    let Inlet { queue, losses, stop } = inlet;
-    let mut lines = Lines::default();
-    let mut held = Vec::<Share>::new();
+async fn read(
+    stream: &TcpStream,
+    sender: IpAddr,
+    context: &SocketContext,
+    for_lines: &MemoryBudget,
+) {
+    let SocketContext { queue, losses, stop } = context;
+    let mut lines = TcpLineSplitter::default();
+    let mut held = Vec::<MemoryBudgetShare>::new();
 
     // After a stop, read only as much as the kernel can have buffered, so that a busy sender cannot
     // delay the shutdown.
@@ -153,7 +159,7 @@ async fn read(stream: &TcpStream, sender: IpAddr, inlet: &Inlet, for_lines: &Mem
         left = left.map(|left: usize| left.saturating_sub(length));
 
         let (whole, is_too_long) = lines.add(&buffer[..length]);
-        losses.count(Loss::Malformed, is_too_long.into(), sender, TOO_LONG);
+        losses.count(ListenerLossKind::Malformed, is_too_long.into(), sender, TOO_LONG);
 
         // Reserve memory for the unfinished line. Without memory, that line is skipped.
         held.clear();
@@ -161,9 +167,9 @@ async fn read(stream: &TcpStream, sender: IpAddr, inlet: &Inlet, for_lines: &Mem
             if let Some(share) = for_lines.take_within(bytes, for_lines.total()) {
                 held = vec![share, reserve(&queue.memory_budget, bytes).await];
             } else {
-                lines = Lines { unfinished: Vec::new(), is_skipping: true };
+                lines = TcpLineSplitter { unfinished: Vec::new(), is_skipping: true };
                 losses.count(
-                    Loss::Busy,
+                    ListenerLossKind::Busy,
                     1,
                     sender,
                     "there is no memory left to buffer unfinished lines; raise `memory`",
@@ -178,7 +184,7 @@ async fn read(stream: &TcpStream, sender: IpAddr, inlet: &Inlet, for_lines: &Mem
 
     let is_cut = !lines.unfinished.trim_ascii().is_empty();
     losses.count(
-        Loss::Malformed,
+        ListenerLossKind::Malformed,
         is_cut.into(),
         sender,
         "a connection has ended without a final newline",
@@ -187,13 +193,13 @@ async fn read(stream: &TcpStream, sender: IpAddr, inlet: &Inlet, for_lines: &Mem
 
 /// Splits a byte stream into whole lines.
 #[derive(Default)]
-pub(super) struct Lines {
+pub(super) struct TcpLineSplitter {
     unfinished: Vec<u8>,
     /// Whether the stream is within a line that is too long.
     is_skipping: bool,
 }
 
-impl Lines {
+impl TcpLineSplitter {
     /// Returns the lines that these bytes complete, and whether an unfinished line has become too
     /// long with them.
     pub(super) fn add(&mut self, mut bytes: &[u8]) -> (Vec<u8>, bool) {

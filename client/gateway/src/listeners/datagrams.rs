@@ -14,8 +14,8 @@ use socket2::SockRef;
 use tokio::{net::UdpSocket, sync::watch, time::sleep};
 
 use super::{
-    Inlet,
-    losses::{Loss, Losses},
+    SocketContext,
+    losses::{ListenerLossKind, ListenerLosses},
 };
 
 /// How often the kernel's count of dropped datagrams is read.
@@ -46,16 +46,17 @@ pub(super) fn bind(addr: SocketAddr, buffer_bytes: u32) -> io::Result<UdpSocket>
 }
 
 /// Receives until the gateway stops, and then empties the kernel's buffer.
-pub(super) async fn receive(socket: UdpSocket, inlet: Arc<Inlet>) {
+pub(super) async fn receive(socket: UdpSocket, context: Arc<SocketContext>) {
     let local = socket.local_addr().map_or(IpAddr::from([0; 4]), |addr| addr.ip());
     let latest = watch::Sender::new(local);
     let mut buffer = vec![0; 1 << 16];
-    let mut overflows = Overflows::of(&socket);
+    let mut overflows = KernelDropCounter::of(&socket);
 
     let receiving = async {
-        while let Some(got) = inlet.stop.run_until_cancelled(socket.recv_from(&mut buffer)).await {
+        while let Some(got) = context.stop.run_until_cancelled(socket.recv_from(&mut buffer)).await
+        {
             if let Ok((length, from)) = got {
-                push(&inlet, &buffer[..length], from, &latest).await;
+                push(&context, &buffer[..length], from, &latest).await;
             }
         }
 
@@ -67,7 +68,7 @@ pub(super) async fn receive(socket: UdpSocket, inlet: Arc<Inlet>) {
             && let Ok((length, from)) = socket.recv_from(&mut buffer)
         {
             left = left.saturating_sub(length + KERNEL_OVERHEAD_BYTES);
-            push(&inlet, &buffer[..length], from, &latest).await;
+            push(&context, &buffer[..length], from, &latest).await;
         }
         Some(socket)
     };
@@ -76,7 +77,7 @@ pub(super) async fn receive(socket: UdpSocket, inlet: Arc<Inlet>) {
         loop {
             sleep(DROP_POLL_INTERVAL).await;
             let sender = *latest.borrow();
-            overflows.count(&inlet.losses, sender).await;
+            overflows.count(&context.losses, sender).await;
         }
     };
 
@@ -86,24 +87,29 @@ pub(super) async fn receive(socket: UdpSocket, inlet: Arc<Inlet>) {
         () = watching => None,
     };
     let sender = *latest.borrow();
-    overflows.count(&inlet.losses, sender).await;
+    overflows.count(&context.losses, sender).await;
 }
 
-async fn push(inlet: &Inlet, datagram: &[u8], from: SocketAddr, latest: &watch::Sender<IpAddr>) {
+async fn push(
+    context: &SocketContext,
+    datagram: &[u8],
+    from: SocketAddr,
+    latest: &watch::Sender<IpAddr>,
+) {
     let sender = from.ip().to_canonical();
     latest.send_replace(sender);
-    inlet.queue.push(inlet.queue.reservation(datagram.len()).await, datagram.into(), sender);
+    context.queue.push(context.queue.reservation(datagram.len()).await, datagram.into(), sender);
 }
 
 /// Counts the datagrams that the kernel drops for a socket.
-struct Overflows {
+struct KernelDropCounter {
     /// The kernel's table, and the socket's number in it.
     path: &'static str,
     inode: Option<u64>,
     counted: u32,
 }
 
-impl Overflows {
+impl KernelDropCounter {
     fn of(socket: &UdpSocket) -> Self {
         let is_ipv6 = socket.local_addr().is_ok_and(|addr| addr.is_ipv6());
         let path = if is_ipv6 { "/proc/net/udp6" } else { "/proc/net/udp" };
@@ -118,12 +124,17 @@ impl Overflows {
 
     /// The kernel does not say whose datagrams it has dropped, so `sender` is the sender of the
     /// latest datagram that was received.
-    async fn count(&mut self, losses: &Losses, sender: IpAddr) {
+    async fn count(&mut self, losses: &ListenerLosses, sender: IpAddr) {
         let Some(inode) = self.inode else { return };
         // A socket can be missing from a table that changes while it is read.
         let table = tokio::fs::read_to_string(self.path).await.unwrap_or_default();
         if let Some(drops) = drops(&table, inode) {
-            losses.count(Loss::Overflow, drops.wrapping_sub(self.counted).into(), sender, OVERFLOW);
+            losses.count(
+                ListenerLossKind::Overflow,
+                drops.wrapping_sub(self.counted).into(),
+                sender,
+                OVERFLOW,
+            );
             self.counted = drops;
         }
     }

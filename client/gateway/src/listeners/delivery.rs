@@ -18,15 +18,15 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Format,
-    losses::{Loss, Losses},
-    queue::{Parcel, Parcels, reserve},
+    ListenerFormat,
+    losses::{ListenerLossKind, ListenerLosses},
+    queue::{InputChunk, InputQueueReceiver, reserve},
 };
 use crate::{
-    access::{Caller, audit::Author},
-    http::refusal::Refusal,
-    shared::Shared,
-    store::{self, Alone, Destination, Rejected, Written},
+    access::{CallerIdentity, audit::RequestAuthor},
+    http::refusal::HttpRefusal,
+    shared::SharedGatewayState,
+    store::{self, BatchWriteOutcome, RejectedPoints, UnsharedReason, WriteDestination},
     write::lines::point_without_time,
 };
 
@@ -43,27 +43,32 @@ const RETRY_FOR: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// The task that empties the queue of one listener into the cluster.
-pub(super) struct Delivery {
-    pub(super) shared: Arc<Shared>,
+pub(super) struct ListenerDelivery {
+    pub(super) shared: Arc<SharedGatewayState>,
     pub(super) addr: SocketAddr,
-    pub(super) format: Format,
-    pub(super) to: Destination,
-    pub(super) losses: Arc<Losses>,
+    pub(super) format: ListenerFormat,
+    pub(super) to: WriteDestination,
+    pub(super) losses: Arc<ListenerLosses>,
 }
 
-impl Delivery {
+impl ListenerDelivery {
     /// Runs until the sockets are closed and the queue is empty. Once `end` is cancelled, it counts
     /// the remaining points as lost.
-    pub(super) async fn run(self, mut parcels: Parcels, end: CancellationToken) {
+    pub(super) async fn run(self, mut chunks: InputQueueReceiver, end: CancellationToken) {
         let working = async {
             let mut unwritten = None;
-            end.run_until_cancelled(self.deliver(&mut parcels, &mut unwritten)).await;
+            end.run_until_cancelled(self.deliver(&mut chunks, &mut unwritten)).await;
             let why = "the cluster has not confirmed them within stop_timeout_ms";
             if let Some((sender, points)) = unwritten {
-                self.losses.count(Loss::Busy, points as u64, sender, why);
+                self.losses.count(ListenerLossKind::Busy, points as u64, sender, why);
             }
-            while let Some(parcel) = parcels.receiver.recv().await {
-                self.losses.count(Loss::Busy, self.parse(&parcel).len() as u64, parcel.sender, why);
+            while let Some(chunk) = chunks.receiver.recv().await {
+                self.losses.count(
+                    ListenerLossKind::Busy,
+                    self.parse(&chunk).len() as u64,
+                    chunk.sender,
+                    why,
+                );
             }
         };
         tokio::select! {
@@ -76,56 +81,60 @@ impl Delivery {
     /// Collects the queued data into batches, and writes them. It keeps `unwritten` up to date with
     /// a sender and the number of the points that are parsed, but neither stored nor counted as
     /// lost, so that the caller can count them if this future is cancelled.
-    async fn deliver(&self, parcels: &mut Parcels, unwritten: &mut Option<(IpAddr, usize)>) {
-        while let Some(first) = parcels.receiver.recv().await {
+    async fn deliver(
+        &self,
+        chunks: &mut InputQueueReceiver,
+        unwritten: &mut Option<(IpAddr, usize)>,
+    ) {
+        while let Some(first) = chunks.receiver.recv().await {
             let mut pending = PendingBatch::default();
             let mut next = Some(first);
             let due = Instant::now() + BATCHING_DELAY;
-            while let Some(parcel) = next {
-                let points = self.parse(&parcel);
+            while let Some(chunk) = next {
+                let points = self.parse(&chunk);
                 let count = pending.points + points.len();
-                let (_, count) = unwritten.insert((parcel.sender, count));
+                let (_, count) = unwritten.insert((chunk.sender, count));
                 for point in points {
-                    pending.push(&point, parcel.sender);
+                    pending.push(&point, chunk.sender);
                     if pending.is_full() {
-                        self.write(&pending, parcels).await;
+                        self.write(&pending, chunks).await;
                         *count -= take(&mut pending).points;
                     }
                 }
-                drop(parcel);
-                next = timeout_at(due, parcels.receiver.recv()).await.ok().flatten();
+                drop(chunk);
+                next = timeout_at(due, chunks.receiver.recv()).await.ok().flatten();
             }
-            self.write(&pending, parcels).await;
+            self.write(&pending, chunks).await;
             *unwritten = None;
         }
     }
 
-    fn parse(&self, parcel: &Parcel) -> Vec<Point> {
+    fn parse(&self, chunk: &InputChunk) -> Vec<Point> {
         let mut points = Vec::new();
-        let mut rejected = Rejected::default();
-        self.format.parse(&parcel.bytes, parcel.arrived, &mut |parsed| match parsed {
+        let mut rejected = RejectedPoints::default();
+        self.format.parse(&chunk.bytes, chunk.arrived, &mut |parsed| match parsed {
             Ok(point) => points.extend(point_without_time(point, &mut rejected)),
-            Err(dropped) => self.losses.count(dropped.loss, 1, parcel.sender, &dropped.why),
+            Err(dropped) => self.losses.count(dropped.loss, 1, chunk.sender, &dropped.why),
         });
-        self.count_rejected(&rejected, parcel.sender);
+        self.count_rejected(&rejected, chunk.sender);
         points
     }
 
     /// Writes one batch, retries temporary failures, and counts the points that are lost in the
     /// end.
-    async fn write(&self, pending: &PendingBatch, parcels: &Parcels) {
+    async fn write(&self, pending: &PendingBatch, chunks: &InputQueueReceiver) {
         let batch = &pending.batch;
         let Some((_, of_oldest)) = pending.oldest else { return };
         let _share = reserve(&self.shared.memory_budget, store::memory(batch)).await;
         let give_up = Instant::now() + RETRY_FOR;
 
         loop {
-            let mut written = Written::default();
+            let mut written = BatchWriteOutcome::default();
             let failure = self.attempt(batch, &mut written).await.err();
             let is_temporary =
                 failure.as_ref().is_some_and(|refusal| refusal.retry_after().is_some());
             // Retries for shards that are down must not block the points for shards that are up.
-            let blocks_queue = written.stored > 0 && parcels.is_crowded();
+            let blocks_queue = written.stored > 0 && chunks.is_crowded();
             if is_temporary && !blocks_queue && Instant::now() < give_up {
                 sleep(RETRY_PAUSE).await;
                 continue;
@@ -142,25 +151,30 @@ impl Delivery {
 
             if let Some(failure) = failure {
                 let left = batch.rows().saturating_sub(written.stored + written.rejected.points);
-                let loss = if is_temporary { Loss::Busy } else { Loss::Refused };
+                let loss =
+                    if is_temporary { ListenerLossKind::Busy } else { ListenerLossKind::Refused };
                 self.losses.count(loss, left as u64, sender, &self.explain(&failure));
             }
             return;
         }
     }
 
-    async fn attempt(&self, batch: &Batch, written: &mut Written) -> Result<(), Refusal> {
-        let Shared { store, config, .. } = &*self.shared;
+    async fn attempt(
+        &self,
+        batch: &Batch,
+        written: &mut BatchWriteOutcome,
+    ) -> Result<(), HttpRefusal> {
+        let SharedGatewayState { store, config, .. } = &*self.shared;
         let deadline = Instant::now() + config.timeout();
-        let author = Author { caller: Caller::Anybody, address: self.addr };
+        let author = RequestAuthor { caller: CallerIdentity::Anybody, address: self.addr };
         let to = store.find(self.to.clone(), &author, deadline).await?;
-        store.write_alone(&to, batch, Alone::OnPurpose(None), deadline, written).await
+        store.write_alone(&to, batch, UnsharedReason::OnPurpose(None), deadline, written).await
     }
 
     /// The cause of a failure, and the command that fixes it. A listener creates its database only
     /// with `create_databases`, because a stray packet must not get in the way of a restore.
-    fn explain(&self, failure: &Refusal) -> String {
-        let Destination { database, policy, .. } = &self.to;
+    fn explain(&self, failure: &HttpRefusal) -> String {
+        let WriteDestination { database, policy, .. } = &self.to;
         let has_database = self.shared.store.client().map().database_named(database).is_some();
         let why = &failure.text;
         match policy {
@@ -177,11 +191,11 @@ impl Delivery {
 
     /// Counts rejected points as a loss. `sender` is the sender of the point that has the first
     /// reason.
-    fn count_rejected(&self, rejected: &Rejected, sender: IpAddr) {
+    fn count_rejected(&self, rejected: &RejectedPoints, sender: IpAddr) {
         if !rejected.is_empty() {
             let reasons = rejected.reasons();
             let why = format!("{}{}", reasons.lines().next().unwrap_or_default(), rejected.hint());
-            self.losses.count(Loss::Refused, rejected.points as u64, sender, &why);
+            self.losses.count(ListenerLossKind::Refused, rejected.points as u64, sender, &why);
         }
     }
 }

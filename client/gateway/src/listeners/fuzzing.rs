@@ -5,10 +5,13 @@
 
 use quorate_client::Point;
 
-use super::{Format, collectd::Collectd, connections::Lines, graphite::Graphite};
+use super::{
+    ListenerFormat, collectd::CollectdParser, connections::TcpLineSplitter,
+    graphite::GraphiteParser,
+};
 use crate::config::GatewayConfig;
 
-fn parse(format: &Format, bytes: &[u8], each: &mut dyn FnMut(Point)) -> usize {
+fn parse(format: &ListenerFormat, bytes: &[u8], each: &mut dyn FnMut(Point)) -> usize {
     let mut losses = 0;
     format.parse(bytes, 0, &mut |parsed| match parsed {
         Ok(point) => each(point),
@@ -25,13 +28,13 @@ pub fn graphite(
     step: usize,
     each: &mut dyn FnMut(Point),
 ) -> Option<usize> {
-    let format = Format::Graphite(Graphite::new(config).ok()?);
-    let mut lines = Lines::default();
+    let format = ListenerFormat::Graphite(GraphiteParser::new(config).ok()?);
+    let mut lines = TcpLineSplitter::default();
     let pieces = text.chunks(step.max(1)).map(|piece| lines.add(piece));
     Some(pieces.map(|(whole, is_long)| parse(&format, &whole, each) + usize::from(is_long)).sum())
 }
 
 /// Reads a packet of collectd, with the text of a `types.db`.
 pub fn collectd(types: &str, joins: bool, packet: &[u8], each: &mut dyn FnMut(Point)) -> usize {
-    parse(&Format::Collectd(Collectd::with_types(types, joins)), packet, each)
+    parse(&ListenerFormat::Collectd(CollectdParser::with_types(types, joins)), packet, each)
 }

@@ -6,12 +6,12 @@
 
 use quorate_client::Point;
 
-use self::templates::Templates;
+use self::templates::GraphiteTemplates;
 use super::{
-    Sink,
+    ParsedPointSink,
     connections::{LINE_BYTES, TOO_LONG},
     invalid_setting,
-    losses::Dropped,
+    losses::DroppedInput,
 };
 use crate::{config::GatewayConfig, error::GatewayError, store::quoted};
 
@@ -19,17 +19,18 @@ mod templates;
 
 const NS_PER_SECOND: i64 = 1_000_000_000;
 
-pub(super) struct Graphite {
-    templates: Templates,
+pub(super) struct GraphiteParser {
+    templates: GraphiteTemplates,
     /// The tags of all points whose template does not set them.
-    tags: templates::Tags,
+    tags: templates::TemplateTags,
 }
 
-impl Graphite {
+impl GraphiteParser {
     pub(super) fn new(config: &GatewayConfig) -> Result<Self, GatewayError> {
         let separator =
             Some(&config.graphite_separator[..]).filter(|separator| !separator.is_empty());
-        let templates = Templates::new(&config.graphite_templates, separator.unwrap_or("."));
+        let templates =
+            GraphiteTemplates::new(&config.graphite_templates, separator.unwrap_or("."));
         let tags = templates::tags(config.graphite_tags.iter().map(String::as_str));
         Ok(Self {
             templates: templates.map_err(|why| invalid_setting("graphite_templates", why))?,
@@ -37,19 +38,19 @@ impl Graphite {
         })
     }
 
-    pub(super) fn parse(&self, text: &[u8], now: i64, sink: Sink<'_>) {
+    pub(super) fn parse(&self, text: &[u8], now: i64, sink: ParsedPointSink<'_>) {
         // Lines without a time are a nanosecond apart, so that none replaces another.
         for (line, now) in text.split(|byte| *byte == b'\n').zip(now..) {
             if line.len() > LINE_BYTES {
-                sink(Err(Dropped::malformed(TOO_LONG)));
+                sink(Err(DroppedInput::malformed(TOO_LONG)));
             } else if !line.trim_ascii().is_empty() {
                 sink(self.point(line, now));
             }
         }
     }
 
-    fn point(&self, line: &[u8], now: i64) -> Result<Point, Dropped> {
-        let malformed = |why: &str| Dropped::malformed(format!("{why}: {}", quoted(line)));
+    fn point(&self, line: &[u8], now: i64) -> Result<Point, DroppedInput> {
+        let malformed = |why: &str| DroppedInput::malformed(format!("{why}: {}", quoted(line)));
         let mut words =
             str::from_utf8(line).map_err(|_| malformed("not UTF-8"))?.split_whitespace();
         let [Some(name), Some(value), seconds, None] = [(); 4].map(|()| words.next()) else {
@@ -72,7 +73,7 @@ impl Graphite {
         point
             .field(&named.field, value)
             .at(time)
-            .map_err(|error| Dropped::invalid(name, &[value], &error))
+            .map_err(|error| DroppedInput::invalid(name, &[value], &error))
     }
 }
 

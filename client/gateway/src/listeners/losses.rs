@@ -11,12 +11,12 @@ use quorate_protocol::{point::PointError, text::abridged};
 
 use crate::{
     address::ListenAddress,
-    shared::loss_log::{Latest, LossLog, Wording},
+    shared::loss_log::{LatestLoss, LossLog, LossWording},
 };
 
 /// The kind of a loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Loss {
+pub(super) enum ListenerLossKind {
     /// A line, or the rest of a packet, cannot be parsed.
     Malformed,
     /// A point has only NaN values. Senders use NaN for a missing value, so this loss is counted
@@ -38,7 +38,7 @@ pub(super) enum Loss {
     Connection,
 }
 
-impl Loss {
+impl ListenerLossKind {
     const fn label(self) -> &'static str {
         match self {
             Self::Malformed => "malformed",
@@ -60,22 +60,24 @@ impl Loss {
 
 /// Input that a parser could not turn into a point.
 #[derive(Debug)]
-pub(super) struct Dropped {
-    pub(super) loss: Loss,
+pub(super) struct DroppedInput {
+    pub(super) loss: ListenerLossKind,
     pub(super) why: String,
 }
 
-impl Dropped {
+impl DroppedInput {
     pub(super) fn malformed(why: impl Into<String>) -> Self {
-        Self { loss: Loss::Malformed, why: why.into() }
+        Self { loss: ListenerLossKind::Malformed, why: why.into() }
     }
 
     /// The point of the metric `name` with these values is not valid.
     pub(super) fn invalid(name: &str, values: &[f64], error: &PointError) -> Self {
         let loss = match error {
-            PointError::NotFinite if values.iter().all(|value| value.is_nan()) => Loss::NoValue,
-            PointError::NotFinite => Loss::NotFinite,
-            _ => Loss::Malformed,
+            PointError::NotFinite if values.iter().all(|value| value.is_nan()) => {
+                ListenerLossKind::NoValue
+            }
+            PointError::NotFinite => ListenerLossKind::NotFinite,
+            _ => ListenerLossKind::Malformed,
         };
         Self { loss, why: format!("{error}: {}", abridged(name)) }
     }
@@ -87,21 +89,21 @@ pub(super) struct ListenerName {
     address: ListenAddress,
 }
 
-impl Wording for ListenerName {
-    type Kind = Loss;
+impl LossWording for ListenerName {
+    type Kind = ListenerLossKind;
     type Sender = IpAddr;
     const IS_REFUSAL: bool = false;
 
-    fn log(&self, latest: &Latest<Self>, dropped: u64) {
-        let Latest { kind, sender, why } = latest;
+    fn log(&self, latest: &LatestLoss<Self>, dropped: u64) {
+        let LatestLoss { kind, sender, why } = latest;
         let listener = self.listener;
         let reason = kind.label();
         tracing::warn!(listener, reason, dropped, %sender, why, "a listener has dropped data");
     }
 
-    fn notice(&self, latest: &Latest<Self>, total: u64) -> Option<String> {
+    fn notice(&self, latest: &LatestLoss<Self>, total: u64) -> Option<String> {
         let Self { listener, address } = self;
-        let Latest { kind, sender, why } = latest;
+        let LatestLoss { kind, sender, why } = latest;
         let reason = kind.label();
         let advice = kind.advice();
         Some(format!(
@@ -111,22 +113,22 @@ impl Wording for ListenerName {
 }
 
 /// The losses of one listener.
-pub(super) struct Losses {
+pub(super) struct ListenerLosses {
     pub(super) log: LossLog<ListenerName>,
 }
 
-impl Losses {
+impl ListenerLosses {
     pub(super) fn new(listener: &'static str, address: ListenAddress, client: Client) -> Self {
         Self { log: LossLog::new(ListenerName { listener, address }, client) }
     }
 
-    pub(super) fn count(&self, loss: Loss, dropped: u64, sender: IpAddr, why: &str) {
+    pub(super) fn count(&self, loss: ListenerLossKind, dropped: u64, sender: IpAddr, why: &str) {
         if dropped == 0 {
             return;
         }
         metrics::counter!("quorate_gateway_udp_dropped_total", "reason" => loss.label())
             .increment(dropped);
-        if loss != Loss::NoValue {
+        if loss != ListenerLossKind::NoValue {
             self.log.note(loss, dropped, sender, why);
         }
     }

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use crate::{
-    http::memory_budget::{MemoryBudget, Share},
+    http::memory_budget::{MemoryBudget, MemoryBudgetShare},
     write::lines::now,
 };
 
@@ -29,66 +29,70 @@ const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The sending end of a queue, which the sockets use.
 #[derive(Clone)]
-pub(super) struct Queue {
-    parcels: UnboundedSender<Parcel>,
+pub(super) struct InputQueueSender {
+    chunks: UnboundedSender<InputChunk>,
     free: Arc<Semaphore>,
     capacity: usize,
     pub(super) memory_budget: MemoryBudget,
 }
 
 /// The receiving end of a queue. It ends when all sockets are closed.
-pub(super) struct Parcels {
-    pub(super) receiver: UnboundedReceiver<Parcel>,
+pub(super) struct InputQueueReceiver {
+    pub(super) receiver: UnboundedReceiver<InputChunk>,
     free: Arc<Semaphore>,
     capacity: usize,
 }
 
 /// A datagram, or some whole lines.
-pub(super) struct Parcel {
+pub(super) struct InputChunk {
     pub(super) bytes: Box<[u8]>,
     pub(super) sender: IpAddr,
     /// The time of points that have none, in nanoseconds since the Unix epoch.
     pub(super) arrived: i64,
-    _reservation: Reservation,
+    _reservation: InputReservation,
 }
 
 /// Reserved capacity for one parcel.
-pub(super) struct Reservation {
+pub(super) struct InputReservation {
     permit: Option<OwnedSemaphorePermit>,
-    share: Share,
+    share: MemoryBudgetShare,
 }
 
-impl Queue {
-    pub(super) fn new(memory_budget: &MemoryBudget) -> (Self, Parcels) {
+impl InputQueueSender {
+    pub(super) fn new(memory_budget: &MemoryBudget) -> (Self, InputQueueReceiver) {
         let capacity = (memory_budget.total() / 16).clamp(1, QUEUE_BYTES);
         let free = Arc::new(Semaphore::new(capacity));
-        let (parcels, receiver) = unbounded_channel();
-        let other_end = Parcels { receiver, free: Arc::clone(&free), capacity };
-        (Self { parcels, free, capacity, memory_budget: memory_budget.clone() }, other_end)
+        let (chunks, receiver) = unbounded_channel();
+        let other_end = InputQueueReceiver { receiver, free: Arc::clone(&free), capacity };
+        (Self { chunks, free, capacity, memory_budget: memory_budget.clone() }, other_end)
     }
 
     /// Waits until the queue has capacity for a parcel of at most `bytes`, and reserves it.
-    pub(super) async fn reservation(&self, bytes: usize) -> Reservation {
+    pub(super) async fn reservation(&self, bytes: usize) -> InputReservation {
         let cost = (bytes + PARCEL_OVERHEAD_BYTES).min(self.capacity);
         // The semaphore is never closed.
         let permit = Arc::clone(&self.free).acquire_many_owned(cost as u32).await.ok();
-        Reservation { permit, share: reserve(&self.memory_budget, cost).await }
+        InputReservation { permit, share: reserve(&self.memory_budget, cost).await }
     }
 
     /// Queues a parcel, and releases the part of the reservation that the parcel does not need.
-    pub(super) fn push(&self, mut reservation: Reservation, bytes: Box<[u8]>, sender: IpAddr) {
+    pub(super) fn push(&self, mut reservation: InputReservation, bytes: Box<[u8]>, sender: IpAddr) {
         let cost = bytes.len() + PARCEL_OVERHEAD_BYTES;
         reservation.share.shrink_to(cost);
         if let Some(permit) = &mut reservation.permit {
             drop(permit.split(permit.num_permits().saturating_sub(cost)));
         }
         // The other end outlives all sockets.
-        let _ =
-            self.parcels.send(Parcel { bytes, sender, arrived: now(), _reservation: reservation });
+        let _ = self.chunks.send(InputChunk {
+            bytes,
+            sender,
+            arrived: now(),
+            _reservation: reservation,
+        });
     }
 }
 
-impl Parcels {
+impl InputQueueReceiver {
     /// Whether the queue is more than half full.
     pub(super) fn is_crowded(&self) -> bool {
         self.free.available_permits() < self.capacity / 2
@@ -97,7 +101,7 @@ impl Parcels {
 
 /// Waits for a reservation in the requests' memory budget. It is capped at a quarter of the budget,
 /// so it fits once requests have ended.
-pub(super) async fn reserve(memory_budget: &MemoryBudget, bytes: usize) -> Share {
+pub(super) async fn reserve(memory_budget: &MemoryBudget, bytes: usize) -> MemoryBudgetShare {
     let total = memory_budget.total();
     loop {
         if let Some(share) = memory_budget.take_within(bytes.min(total / 4), total) {

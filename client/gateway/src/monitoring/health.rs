@@ -7,17 +7,17 @@ use serde_json::json;
 
 use crate::{
     http::{
-        answer::{self, Answer, INFLUXDB},
-        parameters::Parameters,
+        answer::{self, HttpAnswer, INFLUXDB},
+        parameters::RequestParameters,
     },
-    shared::Shared,
+    shared::SharedGatewayState,
 };
 
 /// The reason why writes fail until the gateway has received the list of tokens.
 pub(crate) const STARTING: &str = "the gateway has not loaded the tokens from the cluster yet";
 
 /// Confirms that the gateway runs. With `verbose`, the answer includes the version.
-pub(crate) fn ping(parameters: &Parameters) -> Answer {
+pub(crate) fn ping(parameters: &RequestParameters) -> HttpAnswer {
     match parameters.get("verbose") {
         None | Some("0" | "false") => answer::done(),
         Some(_) => answer::json(StatusCode::OK, &json!({ "version": INFLUXDB })),
@@ -26,7 +26,7 @@ pub(crate) fn ping(parameters: &Parameters) -> Answer {
 
 /// Passes while writes at the gateway's consistency level can succeed. It also fails if the node in
 /// this process has withdrawn from service, as it does when its disk fails.
-pub(crate) fn health(shared: &Shared) -> Answer {
+pub(crate) fn health(shared: &SharedGatewayState) -> HttpAnswer {
     let trouble = shared.store.client().cannot_write(shared.config.consistency);
     let trouble = trouble.as_deref().or((!shared.access.is_ready()).then_some(STARTING));
     let trouble = shared.host_trouble.get().and_then(|cause| cause()).or(trouble);
@@ -41,7 +41,7 @@ pub(crate) fn health(shared: &Shared) -> Answer {
 }
 
 /// Reports when the gateway started, and its uptime.
-pub(crate) fn ready(shared: &Shared) -> Answer {
+pub(crate) fn ready(shared: &SharedGatewayState) -> HttpAnswer {
     let (wall, since) = shared.started;
     let seconds = since.elapsed().as_secs();
     let up = format!("{}h{}m{}s", seconds / 3_600, seconds / 60 % 60, seconds % 60);

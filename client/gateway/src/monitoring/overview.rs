@@ -12,19 +12,22 @@ use quorate_status::{Snapshot, continuous_queries, describe, problems};
 use serde_json::json;
 
 use crate::{
-    access::Caller,
+    access::CallerIdentity,
     http::{
-        answer::{self, Answer},
-        refusal::Refusal,
+        answer::{self, HttpAnswer},
+        refusal::HttpRefusal,
     },
-    shared::Shared,
+    shared::SharedGatewayState,
 };
 
 /// The most running queries that the page lists.
 const MAX_LISTED: usize = 100;
 
 /// Asks all nodes for their state.
-pub(crate) async fn answer(shared: &Shared, caller: &Caller) -> Result<Answer, Refusal> {
+pub(crate) async fn answer(
+    shared: &SharedGatewayState,
+    caller: &CallerIdentity,
+) -> Result<HttpAnswer, HttpRefusal> {
     caller.may_monitor()?;
     let status = Snapshot::take(shared.store.client()).await;
     let problems = problems(&status).into_iter();

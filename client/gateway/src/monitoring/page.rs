@@ -14,26 +14,27 @@ use hyper::{
     },
 };
 
-use crate::http::answer::{self, Answer};
+use crate::http::answer::{self, HttpAnswer};
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// A file of the page.
-pub(crate) struct Asset {
+pub(crate) struct PageAsset {
     name: &'static str,
     text: &'static str,
 }
 
 macro_rules! embed {
     ($($name:literal),* $(,)?) => {
-        &[$(Asset { name: $name, text: include_str!(concat!("../../page/", $name)) }),*]
+        &[$(PageAsset { name: $name, text: include_str!(concat!("../../page/", $name)) }),*]
     };
 }
 
-const INDEX: &Asset = &Asset { name: "index.html", text: include_str!("../../page/index.html") };
-const FILES: &[Asset] = embed![
+const INDEX: &PageAsset =
+    &PageAsset { name: "index.html", text: include_str!("../../page/index.html") };
+const FILES: &[PageAsset] = embed![
     "address.js",
     "api.js",
     "axes.js",
@@ -73,7 +74,7 @@ const FILES: &[Asset] = embed![
 ];
 
 /// The file at this path.
-pub(crate) fn asset(path: &str) -> Option<&'static Asset> {
+pub(crate) fn asset(path: &str) -> Option<&'static PageAsset> {
     if path == "/" {
         return Some(INDEX);
     }
@@ -82,7 +83,7 @@ pub(crate) fn asset(path: &str) -> Option<&'static Asset> {
 }
 
 /// Answers with a file, or confirms that the browser's copy of it is current.
-pub(crate) fn answer(asset: &Asset, request: &HeaderMap) -> Answer {
+pub(crate) fn answer(asset: &PageAsset, request: &HeaderMap) -> HttpAnswer {
     // The tag is weak, because the bytes differ when they are compressed.
     let tag = format!("W/\"{:08x}\"", crc32c::crc32c(asset.text.as_bytes()));
     let is_current = request.get(IF_NONE_MATCH).is_some_and(|known| *known == *tag);
@@ -106,7 +107,7 @@ pub(crate) fn answer(asset: &Asset, request: &HeaderMap) -> Answer {
     answer
 }
 
-impl Asset {
+impl PageAsset {
     fn media_type(&self) -> &'static str {
         match self.name.rsplit('.').next() {
             Some("html") => "text/html; charset=utf-8",

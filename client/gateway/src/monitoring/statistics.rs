@@ -7,18 +7,21 @@ use quorate_influxql::Statistic;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    access::Caller,
+    access::CallerIdentity,
     http::{
-        answer::{self, Answer},
-        refusal::Refusal,
+        answer::{self, HttpAnswer},
+        refusal::HttpRefusal,
     },
-    shared::Shared,
+    shared::SharedGatewayState,
 };
 
 /// Answers `/debug/vars`, which Telegraf's input for InfluxDB reads.
-pub(crate) async fn variables(shared: &Shared, caller: &Caller) -> Result<Answer, Refusal> {
+pub(crate) async fn variables(
+    shared: &SharedGatewayState,
+    caller: &CallerIdentity,
+) -> Result<HttpAnswer, HttpRefusal> {
     caller.may_monitor()?;
-    let all = shared.engine.statistics().await.map_err(|error| Refusal::of_query(&error))?;
+    let all = shared.engine.statistics().await.map_err(|error| HttpRefusal::of_query(&error))?;
     let (started, since) = shared.started;
     let [started, now] = [started, started + since.elapsed()]
         .map(|time| humantime::format_rfc3339_nanos(time).to_string());

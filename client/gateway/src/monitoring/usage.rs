@@ -10,15 +10,18 @@ use serde_json::{Value, json};
 
 use crate::{
     http::{
-        answer::{self, Answer},
-        refusal::Refusal,
+        answer::{self, HttpAnswer},
+        refusal::HttpRefusal,
     },
-    request::Request,
-    shared::Shared,
+    request::AdmittedRequest,
+    shared::SharedGatewayState,
 };
 
 /// Answers for the database that `db` names, or else for the first one that the caller may read.
-pub(crate) async fn answer(shared: &Shared, request: &Request) -> Result<Answer, Refusal> {
+pub(crate) async fn answer(
+    shared: &SharedGatewayState,
+    request: &AdmittedRequest,
+) -> Result<HttpAnswer, HttpRefusal> {
     let caller = &request.caller;
     let client = shared.store.client();
     let map = client.map();
@@ -30,7 +33,7 @@ pub(crate) async fn answer(shared: &Shared, request: &Request) -> Result<Answer,
     let mut usage = None;
     if let Some(name) = named.or(readable.first().copied()) {
         caller.may_read(name)?;
-        let missing = || Refusal::missing(format!("database not found: {name:?}"));
+        let missing = || HttpRefusal::missing(format!("database not found: {name:?}"));
         usage =
             Some(shared.usages.of(client, map.database_named(name).ok_or_else(missing)?).await?);
     }

@@ -8,7 +8,7 @@ use quorate_influxql::Error;
 use tokio::time::Instant;
 
 /// Measures one query, from its start until this is dropped.
-struct Meter {
+struct QueryTimer {
     endpoint: &'static str,
     begun: Instant,
     /// The label for the metric. It is "abandoned" until the stream ends or fails.
@@ -21,18 +21,18 @@ pub(crate) fn metered<T: 'static>(
     items: BoxStream<'static, Result<T, Error>>,
 ) -> BoxStream<'static, Result<T, Error>> {
     metrics::gauge!("quorate_gateway_open_queries").increment(1.0);
-    let mut meter = Meter { endpoint, begun: Instant::now(), outcome: "abandoned" };
+    let mut timer = QueryTimer { endpoint, begun: Instant::now(), outcome: "abandoned" };
     let mut items = items.fuse();
     let counted = stream::poll_fn(move |context| {
         items.poll_next_unpin(context).map(|item| {
-            meter.note(item.as_ref());
+            timer.note(item.as_ref());
             item
         })
     });
     counted.boxed()
 }
 
-impl Meter {
+impl QueryTimer {
     fn note<T>(&mut self, item: Option<&Result<T, Error>>) {
         self.outcome = match item.map(|result| result.as_ref().map_err(Error::reason)) {
             None if self.outcome == "abandoned" => "done",
@@ -49,7 +49,7 @@ impl Meter {
     }
 }
 
-impl Drop for Meter {
+impl Drop for QueryTimer {
     fn drop(&mut self) {
         let Self { endpoint, begun, outcome } = *self;
         metrics::gauge!("quorate_gateway_open_queries").decrement(1.0);

@@ -28,15 +28,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::query_metrics;
 use crate::{
-    encoding::protobuf::{Fields, Malformed, Value},
+    encoding::protobuf::{MalformedBody, ProtobufFields, ProtobufValue},
     http::{
-        answer::{self, Answer},
+        answer::{self, HttpAnswer},
         body,
-        refusal::Refusal,
+        refusal::HttpRefusal,
     },
-    request::{Request, destination},
-    shared::Shared,
-    store::Destination,
+    request::{AdmittedRequest, destination},
+    shared::SharedGatewayState,
+    store::WriteDestination,
 };
 
 mod buffer;
@@ -55,10 +55,10 @@ mod totals;
 mod values;
 
 use self::{
-    matcher::Matcher,
+    matcher::CompiledMatcher,
     message::{ReadRequest, SAMPLES, STREAMED_XOR_CHUNKS},
-    naming::Reader,
-    selector::Selector,
+    naming::ReaderGeneration,
+    selector::SeriesSelector,
 };
 
 /// The most bytes of a decompressed request.
@@ -72,27 +72,27 @@ const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The form of an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
+enum ReadResponseType {
     Samples,
     Chunks,
 }
 
 /// A request that has been decoded.
 struct DecodedRequest {
-    form: Form,
-    selectors: Arc<[Selector]>,
+    response_type: ReadResponseType,
+    selectors: Arc<[SeriesSelector]>,
     /// The memory of the selectors.
     held: Held,
 }
 
 /// Why a request was not decoded.
-enum DecodeError {
+enum ReadRequestError {
     /// Other queries are using the memory.
     NoMemory(Error),
-    Refused(Refusal),
+    Refused(HttpRefusal),
 }
 
-impl From<Error> for DecodeError {
+impl From<Error> for ReadRequestError {
     fn from(error: Error) -> Self {
         match error {
             Error::Limit { limit: Limit::TotalMemory, .. } => Self::NoMemory(error),
@@ -101,31 +101,34 @@ impl From<Error> for DecodeError {
     }
 }
 
-impl From<Refusal> for DecodeError {
-    fn from(refusal: Refusal) -> Self {
+impl From<HttpRefusal> for ReadRequestError {
+    fn from(refusal: HttpRefusal) -> Self {
         Self::Refused(refusal)
     }
 }
 
 /// Answers a request with the samples that it selects.
-pub(crate) async fn answer(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
-    let pace = request.pace.clone();
-    let DecodedRequest { form, selectors, held } = receive(shared, request).await?;
+pub(crate) async fn answer(
+    shared: &SharedGatewayState,
+    request: AdmittedRequest,
+) -> Result<HttpAnswer, HttpRefusal> {
+    let phase_tracker = request.phase_tracker.clone();
+    let DecodedRequest { response_type, selectors, held } = receive(shared, request).await?;
     let source = Arc::new(shared.store.client().clone());
-    if form == Form::Chunks {
+    if response_type == ReadResponseType::Chunks {
         // Prometheus reads this stream only when those of its other selectors have begun, which a
         // busy gateway delays.
-        pace.allow_late_reading();
+        phase_tracker.allow_late_reading();
     }
 
-    let is_unread = Arc::new(move || pace.is_unread());
-    let pieces = respond(shared.engine.governor(), form, selectors, source, is_unread);
+    let is_unread = Arc::new(move || phase_tracker.is_unread());
+    let pieces = respond(shared.engine.governor(), response_type, selectors, source, is_unread);
     // The closure owns `held`, so the memory of the selectors stays reserved until the stream is
     // dropped.
     let pieces = pieces.inspect(move |_| _ = held.bytes()).boxed();
     let pieces = query_metrics::metered("remote_read", pieces).map_err(refusal);
 
-    if form == Form::Chunks {
+    if response_type == ReadResponseType::Chunks {
         let kind = "application/x-streamed-protobuf; proto=prometheus.ChunkedReadResponse";
         return answer::streamed(kind, pieces).await.map(|answer| encoded(answer, "identity"));
     }
@@ -134,21 +137,28 @@ pub(crate) async fn answer(shared: &Shared, request: Request) -> Result<Answer, 
 
 /// Sets the `Content-Encoding` of a response, which also keeps it from being compressed again with
 /// gzip.
-fn encoded(mut answer: Answer, encoding: &'static str) -> Answer {
+fn encoded(mut answer: HttpAnswer, encoding: &'static str) -> HttpAnswer {
     answer.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static(encoding));
     answer
 }
 
 /// Checks and decodes a request. This consumes the request, so that a long read holds none of the
 /// memory for writes.
-async fn receive(shared: &Shared, request: Request) -> Result<DecodedRequest, Refusal> {
+async fn receive(
+    shared: &SharedGatewayState,
+    request: AdmittedRequest,
+) -> Result<DecodedRequest, HttpRefusal> {
     let level = destination::of_reading(&request.parameters)?;
-    let from = Destination { level, ..request.metrics_destination(&shared.config, Access::READ)? };
+    let from =
+        WriteDestination { level, ..request.metrics_destination(&shared.config, Access::READ)? };
     request.caller.may_read(&from.database)?;
 
     let agent = request.headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
-    let reader =
-        if agent.starts_with(b"Prometheus/2.") { Reader::Prometheus2 } else { Reader::Current };
+    let reader = if agent.starts_with(b"Prometheus/2.") {
+        ReaderGeneration::Prometheus2
+    } else {
+        ReaderGeneration::Current
+    };
     let body = body::unpack_snappy(request.body, &request.memory_budget, &shared.config).await?;
     let body = Arc::new(body);
 
@@ -165,13 +175,13 @@ async fn receive(shared: &Shared, request: Request) -> Result<DecodedRequest, Re
         let decoding = move || Ok(decode(&body.bytes, &from, reader, held, &gone));
         match body::work(usize::MAX, decoding).await? {
             Ok(asked) => return Ok(asked),
-            Err(DecodeError::Refused(refusal)) => return Err(refusal),
-            Err(DecodeError::NoMemory(error))
+            Err(ReadRequestError::Refused(refusal)) => return Err(refusal),
+            Err(ReadRequestError::NoMemory(error))
                 if begun.elapsed() >= shared.config.body_timeout() =>
             {
                 return Err(refusal(error));
             }
-            Err(DecodeError::NoMemory(_)) => sleep(MEMORY_RETRY_INTERVAL).await,
+            Err(ReadRequestError::NoMemory(_)) => sleep(MEMORY_RETRY_INTERVAL).await,
         }
     }
 }
@@ -179,16 +189,16 @@ async fn receive(shared: &Shared, request: Request) -> Result<DecodedRequest, Re
 /// Decodes a request and compiles its matchers, unless its client is `gone` meanwhile.
 fn decode(
     body: &[u8],
-    from: &Destination,
-    reader: Reader,
+    from: &WriteDestination,
+    reader: ReaderGeneration,
     mut held: Held,
     gone: &CancellationToken,
-) -> Result<DecodedRequest, DecodeError> {
+) -> Result<DecodedRequest, ReadRequestError> {
     let invalid = |why: &dyn std::fmt::Display| {
-        Refusal::invalid(format!("the body is not a prometheus.ReadRequest: {why}"))
+        HttpRefusal::invalid(format!("the body is not a prometheus.ReadRequest: {why}"))
     };
     let too_large = |what| {
-        Refusal::too_large(format!("the request has more than {what}; ask for less at once"))
+        HttpRefusal::too_large(format!("the request has more than {what}; ask for less at once"))
     };
 
     if body.len() > MAX_REQUEST_BYTES {
@@ -202,14 +212,15 @@ fn decode(
 
     let ReadRequest { queries, accepted } =
         ReadRequest::decode(body).map_err(|error| invalid(&error))?;
-    let form = match accepted.iter().find(|kind| matches!(**kind, SAMPLES | STREAMED_XOR_CHUNKS)) {
-        Some(&STREAMED_XOR_CHUNKS) => Form::Chunks,
-        None if !accepted.is_empty() => {
-            let text = "accept the response type SAMPLES or STREAMED_XOR_CHUNKS";
-            return Err(Refusal::invalid(text).into());
-        }
-        _ => Form::Samples,
-    };
+    let response_type =
+        match accepted.iter().find(|kind| matches!(**kind, SAMPLES | STREAMED_XOR_CHUNKS)) {
+            Some(&STREAMED_XOR_CHUNKS) => ReadResponseType::Chunks,
+            None if !accepted.is_empty() => {
+                let text = "accept the response type SAMPLES or STREAMED_XOR_CHUNKS";
+                return Err(HttpRefusal::invalid(text).into());
+            }
+            _ => ReadResponseType::Samples,
+        };
 
     let mut selectors = Vec::new();
     for mut query in queries {
@@ -220,33 +231,33 @@ fn decode(
             // Compiling frees the text of a pattern. Operators 0 and 1 are `=` and `!=`, which keep
             // their text.
             let freed = if matcher.operator < 2 { 0 } else { matcher.value.len() };
-            let matcher = Matcher::new(matcher, reader, &mut held)?;
+            let matcher = CompiledMatcher::new(matcher, reader, &mut held)?;
             held.set(held.bytes() - freed).map(|()| matcher)
         });
         let matchers = compiled.collect::<Result<_, _>>()?;
-        selectors.push(Selector::new(&query, matchers, from, reader));
+        selectors.push(SeriesSelector::new(&query, matchers, from, reader));
     }
-    Ok(DecodedRequest { form, selectors: selectors.into(), held })
+    Ok(DecodedRequest { response_type, selectors: selectors.into(), held })
 }
 
 /// Counts the matchers of a request without decoding it. A query without matchers counts as one
 /// matcher, and so do 16 response types.
-fn count_matchers(body: &[u8]) -> Result<usize, Malformed> {
+fn count_matchers(body: &[u8]) -> Result<usize, MalformedBody> {
     let mut matchers = 0;
     let mut types = 0;
-    for field in Fields::of(body) {
+    for field in ProtobufFields::of(body) {
         // In a `ReadRequest`, field 1 is a query and field 2 has the response types. In a query,
         // field 3 is a matcher.
         match field? {
-            (1, Value::Bytes(query)) => {
-                let mut fields = Fields::of(query);
+            (1, ProtobufValue::Bytes(query)) => {
+                let mut fields = ProtobufFields::of(query);
                 let mut own = 0;
                 while fields.next_bytes(3)?.is_some() {
                     own += 1;
                 }
                 matchers += own.max(1);
             }
-            (2, Value::Bytes(packed)) => types += packed.len(),
+            (2, ProtobufValue::Bytes(packed)) => types += packed.len(),
             (2, _) => types += 1,
             _ => {}
         }
@@ -257,12 +268,12 @@ fn count_matchers(body: &[u8]) -> Result<usize, Malformed> {
 /// The body of the answer, in pieces.
 fn respond(
     governor: &Governor,
-    form: Form,
-    selectors: Arc<[Selector]>,
+    response_type: ReadResponseType,
+    selectors: Arc<[SeriesSelector]>,
     source: Arc<dyn Source>,
     is_unread: resume::IsUnread,
 ) -> Items<Bytes> {
-    if form == Form::Chunks {
+    if response_type == ReadResponseType::Chunks {
         return resume::frames(governor.clone(), selectors, source, is_unread);
     }
     governor.run_repeatable(move |budget| {
@@ -272,14 +283,14 @@ fn respond(
     })
 }
 
-fn refusal(error: Error) -> Refusal {
+fn refusal(error: Error) -> HttpRefusal {
     match error {
         // The usual advice for a limit is about InfluxQL.
-        Error::Limit { limit, most } if !error.retryable() => Refusal::invalid(format!(
+        Error::Limit { limit, most } if !error.retryable() => HttpRefusal::invalid(format!(
             "the read exceeds the limit {} = {most}; shorten the time range, or select fewer series{}",
             limit.setting(),
             if limit == Limit::Memory { quorate_memory::advice() } else { String::new() }
         )),
-        _ => Refusal::of_query(&error),
+        _ => HttpRefusal::of_query(&error),
     }
 }

@@ -24,21 +24,21 @@ use quorate_influxql::{Command, Context, Engine, Held, Statement, admin::Admin, 
 use tokio::time::Instant;
 
 use crate::{
-    access::Caller,
+    access::CallerIdentity,
     http::{
-        answer::{self, Answer, MESSAGE_PACK},
-        parameters::Parameters,
-        refusal::Refusal,
+        answer::{self, HttpAnswer, MESSAGE_PACK},
+        parameters::RequestParameters,
+        refusal::HttpRefusal,
     },
-    request::{Request, destination},
-    shared::Shared,
+    request::{AdmittedRequest, destination},
+    shared::SharedGatewayState,
 };
 
 mod permission;
 mod reply;
 mod style;
 
-use self::reply::Reply;
+use self::reply::StatementsReply;
 pub(crate) use self::style::preferred;
 
 /// Maximum size in bytes of a query, and of its parameters. Dashboards come close to it with long
@@ -46,7 +46,10 @@ pub(crate) use self::style::preferred;
 const MAX_QUERY_BYTES: usize = 1 << 20;
 
 /// Executes the statements of a request.
-pub(crate) async fn answer(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
+pub(crate) async fn answer(
+    shared: &SharedGatewayState,
+    request: AdmittedRequest,
+) -> Result<HttpAnswer, HttpRefusal> {
     let (kind, reply) = prepare(shared, request).await?;
     if kind != MESSAGE_PACK {
         return answer::streamed(kind, reply.into_stream()).await;
@@ -59,7 +62,10 @@ pub(crate) async fn answer(shared: &Shared, request: Request) -> Result<Answer, 
 
 /// Checks a request, and returns the content type and the source of its answer. This consumes the
 /// request, so that a long query holds none of the memory for writes.
-async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Reply), Refusal> {
+async fn prepare(
+    shared: &SharedGatewayState,
+    request: AdmittedRequest,
+) -> Result<(&'static str, StatementsReply), HttpRefusal> {
     let parameters = &request.parameters;
     let (statements, memory) = read(&shared.engine, parameters, &request.caller).await?;
     let map = shared.store.client().map();
@@ -70,7 +76,7 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
         if matches!(statement, Command::Admin(Admin::CreateSubscription { .. }))
             && !shared.config.subscriptions
         {
-            return Err(Refusal::forbidden(
+            return Err(HttpRefusal::forbidden(
                 "subscriptions are turned off by this gateway's setting `subscriptions`",
             ));
         }
@@ -105,9 +111,9 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
     };
 
     if statements.iter().any(reads_data) {
-        request.pace.begin_query();
+        request.phase_tracker.begin_query();
     }
-    let options = reply::Options {
+    let options = reply::ReplyOptions {
         style,
         dates: parameters.get("dates") == Some("true"),
         takes_json: style::is_python(&request.headers),
@@ -118,13 +124,13 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
         map: shared.store.client().watch(),
         users: shared.access.user_updates(),
     };
-    Ok((kind, Reply::new(shared.engine.clone(), context, statements, options, memory)))
+    Ok((kind, StatementsReply::new(shared.engine.clone(), context, statements, options, memory)))
 }
 
 /// Returns the retentions that a request writes in minutes, if it changes a policy.
 fn retentions_in_minutes(
     statements: &[Command],
-    parameters: &Parameters,
+    parameters: &RequestParameters,
 ) -> Vec<std::time::Duration> {
     let manages = |command: &Command| matches!(command, Command::Statement(Statement::Manage(_)));
     if !statements.iter().any(manages) {
@@ -151,22 +157,22 @@ const fn reads_data(statement: &Command) -> bool {
 /// memory.
 async fn read(
     engine: &Engine,
-    parameters: &Parameters,
-    caller: &Caller,
-) -> Result<(Vec<Command>, Held), Refusal> {
+    parameters: &RequestParameters,
+    caller: &CallerIdentity,
+) -> Result<(Vec<Command>, Held), HttpRefusal> {
     let query = parameters.get("q").unwrap_or_default().trim();
     if query.is_empty() {
-        return Err(Refusal::invalid("missing required parameter \"q\""));
+        return Err(HttpRefusal::invalid("missing required parameter \"q\""));
     }
     let values = parameters.get("params").unwrap_or("null");
     if query.len().max(values.len()) > MAX_QUERY_BYTES {
-        return Err(Refusal::too_large("the query or its parameters have more than 1 MiB"));
+        return Err(HttpRefusal::too_large("the query or its parameters have more than 1 MiB"));
     }
     let parsed = match permission::check_long(caller) {
         Ok(()) => engine.parse_commands(query, values).await,
         Err(refusal) => engine.parse_short_commands(query, values).transpose().ok_or(refusal)?,
     };
-    parsed.map_err(|error| Refusal::of_query(&error))
+    parsed.map_err(|error| HttpRefusal::of_query(&error))
 }
 
 #[cfg(test)]
@@ -179,13 +185,13 @@ mod tests {
 
     use super::*;
 
-    async fn refusal(parameters: &str, caller: &Caller) -> Option<Refusal> {
+    async fn refusal(parameters: &str, caller: &CallerIdentity) -> Option<HttpRefusal> {
         let engine = Engine::over(Arc::new(Memory::new("db", &["autogen"])), Limits::default());
-        read(&engine, &Parameters::read(parameters), caller).await.err()
+        read(&engine, &RequestParameters::read(parameters), caller).await.err()
     }
 
-    async fn refused(parameters: &str) -> Refusal {
-        refusal(parameters, &Caller::Anybody).await.unwrap()
+    async fn refused(parameters: &str) -> HttpRefusal {
+        refusal(parameters, &CallerIdentity::Anybody).await.unwrap()
     }
 
     #[tokio::test]
@@ -210,7 +216,7 @@ mod tests {
     #[tokio::test]
     async fn a_query_has_a_longest_length() {
         let query = |length| format!("q=SHOW{}DATABASES", "+".repeat(length - 13));
-        assert!(refusal(&query(MAX_QUERY_BYTES), &Caller::Anybody).await.is_none());
+        assert!(refusal(&query(MAX_QUERY_BYTES), &CallerIdentity::Anybody).await.is_none());
         let values = format!("q=SHOW+DATABASES&params={}", "+".repeat(MAX_QUERY_BYTES + 1));
         for parameters in [query(MAX_QUERY_BYTES + 1), values] {
             assert_eq!(refused(&parameters).await.status, StatusCode::PAYLOAD_TOO_LARGE);
@@ -219,14 +225,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_costly_query_is_parsed_only_for_a_token_that_may_read() {
-        let holder = |all| Caller::Holder {
+        let holder = |all| CallerIdentity::Holder {
             token: Arc::new(Token { all, ..Token::lock() }),
             is_user: false,
             map: watch::channel(Arc::new(ClusterMap::default())).1,
         };
         let costly = "q=SELECT+v+FROM+/(a{1000}){50}/";
         assert!(refusal(costly, &holder(Access::READ)).await.is_none());
-        for caller in [holder(Access::WRITE), Caller::ForeignPage] {
+        for caller in [holder(Access::WRITE), CallerIdentity::ForeignPage] {
             assert_eq!(refusal(costly, &caller).await.unwrap().status, StatusCode::FORBIDDEN);
             assert!(refusal("q=CREATE+DATABASE+db", &caller).await.is_none());
         }

@@ -10,10 +10,13 @@ use hyper::HeaderMap;
 use quorate_client::{Access, Level};
 
 use crate::{
-    access::Caller,
+    access::CallerIdentity,
     config::GatewayConfig,
-    http::{answer::Dialect, endpoint::Endpoint, parameters::Parameters, refusal::Refusal},
-    store::Destination,
+    http::{
+        answer::InfluxDialect, endpoint::HttpEndpoint, parameters::RequestParameters,
+        refusal::HttpRefusal,
+    },
+    store::WriteDestination,
 };
 
 const DATABASE_HEADER: &str = "x-quorate-database";
@@ -21,35 +24,35 @@ const DATABASE_HEADER: &str = "x-quorate-database";
 /// The destination of lines.
 pub(crate) fn of_lines(
     config: &GatewayConfig,
-    parameters: &Parameters,
-    dialect: Dialect,
-) -> Result<Destination, Refusal> {
+    parameters: &RequestParameters,
+    dialect: InfluxDialect,
+) -> Result<WriteDestination, HttpRefusal> {
     let level = level(config.consistency, parameters)?;
     let (database, policy) = match (dialect, parameters.get("bucket")) {
-        (Dialect::V2, None) => {
+        (InfluxDialect::V2, None) => {
             let text =
                 "bucket name \"\" is missing a slash; not in \"database/retention-policy\" format";
-            return Err(Refusal::missing(text));
+            return Err(HttpRefusal::missing(text));
         }
-        (Dialect::V2, Some(bucket)) => match bucket.split_once('/') {
+        (InfluxDialect::V2, Some(bucket)) => match bucket.split_once('/') {
             Some(("", _)) => {
                 let text =
                     format!("bucket name {bucket:?} is in db/rp form but has an empty database");
-                return Err(Refusal::missing(text));
+                return Err(HttpRefusal::missing(text));
             }
             Some((database, policy)) => {
                 (database, Some(policy).filter(|policy| !policy.is_empty()))
             }
             None => (bucket, None),
         },
-        (Dialect::V1 | Dialect::V3, _) => {
+        (InfluxDialect::V1 | InfluxDialect::V3, _) => {
             let database = parameters.get("db");
-            let database = database.ok_or_else(|| Refusal::invalid("database is required"))?;
+            let database = database.ok_or_else(|| HttpRefusal::invalid("database is required"))?;
             (database, parameters.get("rp"))
         }
     };
 
-    Ok(Destination {
+    Ok(WriteDestination {
         database: database.to_owned(),
         policy: policy.map(str::to_owned),
         level,
@@ -61,17 +64,17 @@ pub(crate) fn of_lines(
 /// there.
 pub(crate) fn of_metrics(
     config: &GatewayConfig,
-    parameters: &Parameters,
+    parameters: &RequestParameters,
     headers: &HeaderMap,
-    caller: &Caller,
+    caller: &CallerIdentity,
     needed: Access,
-) -> Result<Destination, Refusal> {
+) -> Result<WriteDestination, HttpRefusal> {
     let level = level(config.consistency, parameters)?;
     let database = database_of_metrics(config, parameters, headers, Some(caller), needed);
     let Some(database) = database else {
         // Naming a database would not help a caller who has the right in none.
         caller.may_use_any(needed)?;
-        return Err(Refusal::invalid(format!(
+        return Err(HttpRefusal::invalid(format!(
             "no database: add ?db=NAME to the URL. If your SDK drops that, send the header \
              X-Quorate-Database, use a token that may {} only one database, or set `database` in \
              the settings of the gateway",
@@ -79,14 +82,14 @@ pub(crate) fn of_metrics(
         )));
     };
     let policy = parameters.get("rp").map(str::to_owned);
-    Ok(Destination { database: database.into_owned(), policy, level, convert_integers: false })
+    Ok(WriteDestination { database: database.into_owned(), policy, level, convert_integers: false })
 }
 
 fn database_of_metrics<'a>(
     config: &'a GatewayConfig,
-    parameters: &'a Parameters,
+    parameters: &'a RequestParameters,
     headers: &'a HeaderMap,
-    caller: Option<&Caller>,
+    caller: Option<&CallerIdentity>,
     needed: Access,
 ) -> Option<Cow<'a, str>> {
     let header = headers.get(DATABASE_HEADER).filter(|name| !name.is_empty());
@@ -102,15 +105,15 @@ fn database_of_metrics<'a>(
 /// `None` if the endpoint accepts no points.
 pub(crate) fn named<'a>(
     config: &'a GatewayConfig,
-    parameters: &'a Parameters,
+    parameters: &'a RequestParameters,
     headers: &'a HeaderMap,
-    caller: Option<&Caller>,
-    endpoint: Endpoint,
+    caller: Option<&CallerIdentity>,
+    endpoint: HttpEndpoint,
 ) -> Option<Cow<'a, str>> {
     let name = match endpoint {
-        Endpoint::Lines(Dialect::V2) => parameters.get("bucket").map(Cow::Borrowed),
-        Endpoint::Lines(_) => parameters.get("db").map(Cow::Borrowed),
-        Endpoint::Prometheus | Endpoint::Otlp => {
+        HttpEndpoint::Lines(InfluxDialect::V2) => parameters.get("bucket").map(Cow::Borrowed),
+        HttpEndpoint::Lines(_) => parameters.get("db").map(Cow::Borrowed),
+        HttpEndpoint::Prometheus | HttpEndpoint::Otlp => {
             database_of_metrics(config, parameters, headers, caller, Access::WRITE)
         }
         _ => return None,
@@ -119,14 +122,14 @@ pub(crate) fn named<'a>(
 }
 
 /// The level of a query. The setting `consistency` is for writes alone.
-pub(crate) fn of_reading(parameters: &Parameters) -> Result<Level, Refusal> {
+pub(crate) fn of_reading(parameters: &RequestParameters) -> Result<Level, HttpRefusal> {
     level(Level::Quorum, parameters)
 }
 
-fn level(default: Level, parameters: &Parameters) -> Result<Level, Refusal> {
+fn level(default: Level, parameters: &RequestParameters) -> Result<Level, HttpRefusal> {
     match parameters.get("consistency") {
         None => Ok(default),
-        Some(name) => name.parse().map_err(|_| Refusal::invalid("invalid consistency level")),
+        Some(name) => name.parse().map_err(|_| HttpRefusal::invalid("invalid consistency level")),
     }
 }
 
@@ -140,9 +143,9 @@ mod tests {
         let find = |config: &GatewayConfig, query: &str| {
             of_metrics(
                 config,
-                &Parameters::read(query),
+                &RequestParameters::read(query),
                 &HeaderMap::new(),
-                &Caller::Anybody,
+                &CallerIdentity::Anybody,
                 Access::WRITE,
             )
             .map(|to| (to.database, to.policy, to.level))
@@ -169,10 +172,11 @@ mod tests {
         {
             let config =
                 GatewayConfig { database: setting.map(str::to_owned), ..Default::default() };
-            let parameters = Parameters::read(query);
-            let to = of_metrics(&config, &parameters, &headers, &Caller::Anybody, Access::WRITE);
+            let parameters = RequestParameters::read(query);
+            let to =
+                of_metrics(&config, &parameters, &headers, &CallerIdentity::Anybody, Access::WRITE);
             assert_eq!(to.unwrap().database, expected);
-            let reported = named(&config, &parameters, &headers, None, Endpoint::Otlp);
+            let reported = named(&config, &parameters, &headers, None, HttpEndpoint::Otlp);
             assert_eq!(reported.as_deref(), Some(expected));
         }
     }

@@ -32,21 +32,21 @@ use tokio_util::sync::CancellationToken;
 use super::{exchange, reject};
 use crate::{
     http::{
-        connection_memory::Buffers,
+        connection_memory::BufferReservation,
         head::{self, SplitHead},
-        parameters::Parameters,
-        refusal::Refusal,
-        timeouts::{Pace, Watched},
+        parameters::RequestParameters,
+        refusal::HttpRefusal,
+        timeouts::{PhaseTracker, PhaseTrackingStream},
         unencoded::PausingReader,
     },
-    shared::Shared,
+    shared::SharedGatewayState,
 };
 
 mod places;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::places::{ConnectionSlot, ConnectionSlots};
+pub(crate) use self::places::{ConnectionSlots, HttpConnectionSlot};
 
 /// How long an idle connection keeps its buffers while memory is plentiful.
 const FREE_BUFFERS_AFTER: Duration = Duration::from_secs(2);
@@ -58,48 +58,48 @@ enum HandBack {
     /// The next head does not fit into hyper's buffer, or its query string has unencoded
     /// characters.
     HeadToSplit,
-    Refused(Refusal),
+    Refused(HttpRefusal),
     Closed,
 }
 
 /// A connection and the gateway that serves it.
-pub(crate) struct Connection<'a> {
-    pub(crate) shared: &'a Arc<Shared>,
+pub(crate) struct ServedConnection<'a> {
+    pub(crate) shared: &'a Arc<SharedGatewayState>,
     pub(crate) peer: SocketAddr,
-    pub(crate) pace: &'a Pace,
+    pub(crate) phase_tracker: &'a PhaseTracker,
     /// Cancelled when the gateway stops accepting requests, or needs the slot of this connection.
     pub(crate) stop: &'a CancellationToken,
 }
 
-impl Connection<'_> {
+impl ServedConnection<'_> {
     /// Answers requests until either side ends the connection.
     pub(crate) async fn serve<S>(&self, stream: S)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let stream = self.pace.clone().watch(stream);
+        let stream = self.phase_tracker.clone().watch(stream);
         tokio::select! {
             // The requests are polled first, because they start the queries that `abandoned`
             // watches.
             biased;
-            () = self.alternate(&stream, self.pace) => {}
-            () = self.pace.overdue(&self.shared.config) => {}
+            () = self.alternate(&stream, self.phase_tracker) => {}
+            () = self.phase_tracker.overdue(&self.shared.config) => {}
             () = stream.clone().abandoned() => {}
         }
     }
 
     /// Alternates between waiting without buffers and serving.
-    async fn alternate<S>(&self, stream: &Watched<S>, pace: &Pace)
+    async fn alternate<S>(&self, stream: &PhaseTrackingStream<S>, phase_tracker: &PhaseTracker)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         // The boxes keep the state of a waiting connection small.
         while self.stop.run_until_cancelled(stream.has_more()).await == Some(true) {
-            match Box::pin(self.serve_until_idle(stream, pace)).await {
+            match Box::pin(self.serve_until_idle(stream, phase_tracker)).await {
                 Ok(true) => {}
                 Ok(false) => return,
                 Err(refusal) => {
-                    let _answering = pace.begin_request();
+                    let _answering = phase_tracker.begin_request();
                     metrics::counter!(
                         "quorate_gateway_requests_total",
                         "endpoint" => "unknown",
@@ -117,16 +117,23 @@ impl Connection<'_> {
     }
 
     /// Serves the requests that have begun to arrive. Returns whether the connection stays open.
-    async fn serve_until_idle<S>(&self, stream: &Watched<S>, pace: &Pace) -> Result<bool, Refusal>
+    async fn serve_until_idle<S>(
+        &self,
+        stream: &PhaseTrackingStream<S>,
+        phase_tracker: &PhaseTracker,
+    ) -> Result<bool, HttpRefusal>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Shared { connections, memory_budget, config, .. } = &**self.shared;
+        let SharedGatewayState { connections, memory_budget, config, .. } = &**self.shared;
         let mut buffers = connections.buffers(memory_budget)?;
         let mut parameters = None;
         let mut head_bytes = 0;
         loop {
-            match self.run_hyper(stream, pace, &buffers, parameters.take(), head_bytes).await {
+            match self
+                .run_hyper(stream, phase_tracker, &buffers, parameters.take(), head_bytes)
+                .await
+            {
                 HandBack::Idle => return Ok(true),
                 HandBack::Closed => return Ok(false),
                 HandBack::Refused(refusal) => return Err(refusal),
@@ -148,10 +155,10 @@ impl Connection<'_> {
     /// were cut from its URL. `first_bytes` is then the length of its remaining head.
     async fn run_hyper<S>(
         &self,
-        stream: &Watched<S>,
-        pace: &Pace,
-        buffers: &Buffers,
-        first: Option<Parameters>,
+        stream: &PhaseTrackingStream<S>,
+        phase_tracker: &PhaseTracker,
+        buffers: &BufferReservation,
+        first: Option<RequestParameters>,
         first_bytes: usize,
     ) -> HandBack
     where
@@ -160,9 +167,10 @@ impl Connection<'_> {
         let first = Mutex::new(first);
         let take_first = || first.locked().take();
         let service = service_fn(|request| {
-            let answering = pace.begin_request();
+            let answering = phase_tracker.begin_request();
             let shared = Arc::clone(self.shared);
-            let answer = exchange::answer(shared, self.peer, pace.clone(), request, take_first());
+            let answer =
+                exchange::answer(shared, self.peer, phase_tracker.clone(), request, take_first());
             answer
                 .map(|answer| Ok::<_, Infallible>(answer.map(|body| body.for_sending(answering))))
                 .boxed()
@@ -171,7 +179,8 @@ impl Connection<'_> {
         let step = buffers.step();
         // `PausingReader` sets this flag when it stops hyper at a URL with unencoded characters.
         let is_paused = AtomicBool::new(false);
-        let reader = PausingReader::new(stream.in_steps(step), pace, &is_paused, first_bytes);
+        let reader =
+            PausingReader::new(stream.in_steps(step), phase_tracker, &is_paused, first_bytes);
         let mut connection = http1::Builder::new()
             // `timeouts` enforces this timeout itself, and keeps idle connections open.
             .header_read_timeout(None)
@@ -183,7 +192,7 @@ impl Connection<'_> {
             .max_buf_size(buffers.head_bytes())
             .serve_connection(TokioIo::new(tokio::io::join(reader, stream.clone())), service);
 
-        let mut idle = pin!(pace.idle_for(FREE_BUFFERS_AFTER));
+        let mut idle = pin!(phase_tracker.idle_for(FREE_BUFFERS_AFTER));
         let mut stop = pin!(self.stop.cancelled());
         let mut is_stopping = false;
         // Drive hyper until it ends the connection (`Some`), or until the connection can be taken
@@ -198,11 +207,11 @@ impl Connection<'_> {
             }
             match served {
                 Poll::Ready(result) => Poll::Ready(Some(result)),
-                Poll::Pending if is_paused.load(Relaxed) && pace.is_between_requests() => {
+                Poll::Pending if is_paused.load(Relaxed) && phase_tracker.is_between_requests() => {
                     Poll::Ready(None)
                 }
                 Poll::Pending if buffers.is_wide() => idle.as_mut().poll(context).map(|()| None),
-                Poll::Pending if pace.is_idle() => Poll::Ready(None),
+                Poll::Pending if phase_tracker.is_idle() => Poll::Ready(None),
                 Poll::Pending => Poll::Pending,
             }
         });
@@ -223,14 +232,14 @@ impl Connection<'_> {
             None => HandBack::Idle,
             // Hyper has already sent its own error response after another response, so it cannot be
             // replaced.
-            Some(Err(_)) if !pace.is_between_requests() => HandBack::Closed,
+            Some(Err(_)) if !phase_tracker.is_between_requests() => HandBack::Closed,
             Some(Err(error)) if error.is_parse_too_large() => match take_first() {
                 None if is_long => HandBack::HeadToSplit,
                 _ => HandBack::Refused(head::too_many_headers()),
             },
-            Some(Err(error)) if error.is_parse() => HandBack::Refused(Refusal::invalid(format!(
-                "the request is not valid HTTP/1.1: {error}"
-            ))),
+            Some(Err(error)) if error.is_parse() => HandBack::Refused(HttpRefusal::invalid(
+                format!("the request is not valid HTTP/1.1: {error}"),
+            )),
             // A sender that disconnects is not an error of the gateway.
             Some(Err(_)) => HandBack::Closed,
             Some(Ok(())) => {

@@ -6,8 +6,8 @@
 //!   to the cluster for that caller.
 //! - Logs and metrics name only endpoints and outcomes. They never contain a URL or a header,
 //!   because those may hold passwords.
-//! - Every HTTP write that loses points is recorded here in `Shared::refusals`, which reports the
-//!   loss to the operator.
+//! - Every HTTP write that loses points is recorded here in `SharedGatewayState::refusals`, which
+//!   reports the loss to the operator.
 
 use std::{mem::replace, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
@@ -21,22 +21,22 @@ use tokio::time::Instant;
 
 use super::route::{NoEndpoint, endpoint};
 use crate::{
-    access::{self, Caller},
+    access::{self, CallerIdentity},
     http::{
-        answer::{self, Answer, Dialect},
-        body::{self, Body},
-        causes::Tallies,
-        content::Unsent,
-        endpoint::Endpoint,
+        answer::{self, HttpAnswer, InfluxDialect},
+        body::{self, RequestBody},
+        causes::RefusalTallies,
+        content::UnsentBytes,
+        endpoint::HttpEndpoint,
         memory_budget::MemoryBudget,
-        parameters::{MAX_ENCODED_BYTES, Parameters},
-        refusal::Refusal,
-        timeouts::Pace,
+        parameters::{MAX_ENCODED_BYTES, RequestParameters},
+        refusal::HttpRefusal,
+        timeouts::PhaseTracker,
     },
     monitoring::{health, overview, page, statistics, usage},
     read::{remote_read, statements},
-    request::{Request, destination},
-    shared::{Shared, refusals::Origin},
+    request::{AdmittedRequest, destination},
+    shared::{SharedGatewayState, refusals::WriteOrigin},
     write::{lines, otlp, prometheus},
 };
 
@@ -45,11 +45,11 @@ const MULTIPART_CONTENT_TYPE: &str = "multipart/form-data";
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The unread body of a request, with the connection on which it arrives.
-struct Inbound {
+struct UnreadBody {
     /// The address of the client.
     peer: SocketAddr,
     /// Tracks the phase that the connection is in, so that the right timeout applies.
-    pace: Pace,
+    phase_tracker: PhaseTracker,
     /// The body, which has not been read yet.
     incoming: Incoming,
     /// The time at which the gateway began to handle the request.
@@ -61,12 +61,12 @@ struct Inbound {
 /// `url_parameters` is set if the query string was removed from the URL and parsed beforehand,
 /// because hyper would have rejected it as too long or badly encoded.
 pub(crate) async fn answer(
-    shared: Arc<Shared>,
+    shared: Arc<SharedGatewayState>,
     peer: SocketAddr,
-    pace: Pace,
+    phase_tracker: PhaseTracker,
     request: HttpRequest<Incoming>,
-    url_parameters: Option<Parameters>,
-) -> Answer {
+    url_parameters: Option<RequestParameters>,
+) -> HttpAnswer {
     let started_at = Instant::now();
     let (head, incoming) = request.into_parts();
     let headers = &head.headers;
@@ -76,9 +76,9 @@ pub(crate) async fn answer(
         _ if head.method == Method::OPTIONS => answer::options(),
         Ok(endpoint) => {
             let parameters = url_parameters
-                .unwrap_or_else(|| Parameters::read(head.uri.query().unwrap_or_default()));
-            let inbound = Inbound { peer, pace, incoming, started_at };
-            let answering = handle_endpoint(&shared, endpoint, &head, parameters, inbound);
+                .unwrap_or_else(|| RequestParameters::read(head.uri.query().unwrap_or_default()));
+            let unread_body = UnreadBody { peer, phase_tracker, incoming, started_at };
+            let answering = handle_endpoint(&shared, endpoint, &head, parameters, unread_body);
             if !endpoint.reads() {
                 return answering.await;
             }
@@ -101,45 +101,53 @@ pub(crate) async fn answer(
 /// Authenticates the caller if the endpoint needs that, and runs the endpoint. It then records the
 /// outcome in the metrics, and adds the common headers to the response.
 async fn handle_endpoint(
-    shared: &Shared,
-    endpoint: Endpoint,
+    shared: &SharedGatewayState,
+    endpoint: HttpEndpoint,
     head: &Parts,
-    parameters: Parameters,
-    inbound: Inbound,
-) -> Answer {
-    let peer = inbound.peer;
-    let started_at = inbound.started_at;
+    parameters: RequestParameters,
+    unread_body: UnreadBody,
+) -> HttpAnswer {
+    let peer = unread_body.peer;
+    let started_at = unread_body.started_at;
     let headers = &head.headers;
 
     let is_anonymous_read = endpoint.reads() && !access::shows_secret(headers, &parameters);
     let mut origin = None;
     let result = match endpoint {
-        Endpoint::Ping => Ok(health::ping(&parameters)),
-        Endpoint::Health => Ok(health::health(shared)),
-        Endpoint::Ready => Ok(health::ready(shared)),
-        Endpoint::Page => page::asset(head.uri.path())
+        HttpEndpoint::Ping => Ok(health::ping(&parameters)),
+        HttpEndpoint::Health => Ok(health::health(shared)),
+        HttpEndpoint::Ready => Ok(health::ready(shared)),
+        HttpEndpoint::Page => page::asset(head.uri.path())
             .map(|asset| page::answer(asset, headers))
-            .ok_or_else(|| Refusal::missing("path not found")),
+            .ok_or_else(|| HttpRefusal::missing("path not found")),
         _ => {
             let authenticated =
                 shared.access.log_in(peer, &head.method, headers, &parameters).await;
             let caller = authenticated.as_ref().ok();
             origin = destination::named(&shared.config, &parameters, headers, caller, endpoint)
-                .map(|database| Origin::new(endpoint, &database, peer.ip(), headers, caller));
+                .map(|database| WriteOrigin::new(endpoint, &database, peer.ip(), headers, caller));
             let method = head.method.clone();
-            dispatch(shared, endpoint, authenticated, method, headers.clone(), parameters, inbound)
-                .await
+            dispatch(
+                shared,
+                endpoint,
+                authenticated,
+                method,
+                headers.clone(),
+                parameters,
+                unread_body,
+            )
+            .await
         }
     };
 
-    let mut unsent = Unsent::new(shared.engine.governor());
+    let mut unsent = UnsentBytes::new(shared.engine.governor());
     let result = match result {
         Ok(answer) => answer::begin(answer, &mut unsent).await,
         refused => refused,
     };
     let mut answer = result.unwrap_or_else(|refusal| refusal_answer(endpoint, headers, &refusal));
 
-    if let (Some(origin), Some(losses)) = (&origin, answer.extensions().get::<Tallies>()) {
+    if let (Some(origin), Some(losses)) = (&origin, answer.extensions().get::<RefusalTallies>()) {
         shared.refusals.note(origin, losses);
     }
 
@@ -152,7 +160,7 @@ async fn handle_endpoint(
     // Without CORS headers, a foreign web page can read neither the gateway's own page nor the
     // refusal of an anonymous read.
     let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
-    if !(endpoint == Endpoint::Page || (is_anonymous_read && is_denied)) {
+    if !(endpoint == HttpEndpoint::Page || (is_anonymous_read && is_denied)) {
         answer::allow_cross_origin(&mut answer, headers);
     }
 
@@ -168,12 +176,16 @@ async fn handle_endpoint(
 }
 
 /// Builds the error response for a refusal, in the format that the endpoint's clients expect.
-fn refusal_answer(endpoint: Endpoint, headers: &HeaderMap, refusal: &Refusal) -> Answer {
+fn refusal_answer(
+    endpoint: HttpEndpoint,
+    headers: &HeaderMap,
+    refusal: &HttpRefusal,
+) -> HttpAnswer {
     tracing::debug!(endpoint = endpoint.name(), status = refusal.status.as_u16(), "refused");
     match endpoint {
-        Endpoint::Otlp => otlp::refused(headers, refusal),
-        Endpoint::Prometheus => prometheus::refused(headers, refusal),
-        Endpoint::Query | Endpoint::Lines(Dialect::V1)
+        HttpEndpoint::Otlp => otlp::refused(headers, refusal),
+        HttpEndpoint::Prometheus => prometheus::refused(headers, refusal),
+        HttpEndpoint::Query | HttpEndpoint::Lines(InfluxDialect::V1)
             if statements::preferred(headers) == answer::MESSAGE_PACK =>
         {
             answer::refused_in_message_pack(refusal)
@@ -185,21 +197,21 @@ fn refusal_answer(endpoint: Endpoint, headers: &HeaderMap, refusal: &Refusal) ->
 /// Reads the body of an authenticated request, and calls the endpoint's handler. If the request is
 /// refused before that, the body is discarded.
 async fn dispatch(
-    shared: &Shared,
-    endpoint: Endpoint,
-    authenticated: Result<Caller, Refusal>,
+    shared: &SharedGatewayState,
+    endpoint: HttpEndpoint,
+    authenticated: Result<CallerIdentity, HttpRefusal>,
     method: Method,
     headers: HeaderMap,
-    mut parameters: Parameters,
-    inbound: Inbound,
-) -> Result<Answer, Refusal> {
-    let Inbound { peer, pace, incoming, started_at } = inbound;
+    mut parameters: RequestParameters,
+    unread_body: UnreadBody,
+) -> Result<HttpAnswer, HttpRefusal> {
+    let UnreadBody { peer, phase_tracker, incoming, started_at } = unread_body;
     let authenticated = authenticated.and_then(|caller| match endpoint {
         // Prometheus remote write and remote read decompress their bodies themselves, so their
         // `Content-Encoding` is not checked here.
-        Endpoint::Prometheus => Ok(caller),
-        Endpoint::RemoteRead => caller.may_query().map(|()| caller),
-        Endpoint::Overview | Endpoint::Usage | Endpoint::Variables => {
+        HttpEndpoint::Prometheus => Ok(caller),
+        HttpEndpoint::RemoteRead => caller.may_query().map(|()| caller),
+        HttpEndpoint::Overview | HttpEndpoint::Usage | HttpEndpoint::Variables => {
             caller.may_query().map(|()| caller)
         }
         _ => body::check_encoding(&headers).map(|()| caller),
@@ -214,7 +226,7 @@ async fn dispatch(
 
     // The timeout of a query starts again here. A slow password check may have used it up, and an
     // interactive shell does not retry its statement.
-    let started_at = if endpoint == Endpoint::Query { Instant::now() } else { started_at };
+    let started_at = if endpoint == HttpEndpoint::Query { Instant::now() } else { started_at };
 
     let memory_budget = if endpoint.reads() {
         shared.memory_budget.for_query()
@@ -227,8 +239,8 @@ async fn dispatch(
         .get(CONTENT_TYPE)
         .and_then(|content_type| content_type.to_str().ok())
         .unwrap_or_default();
-    if endpoint == Endpoint::Query {
-        let form = replace(&mut body, Body::empty(&memory_budget));
+    if endpoint == HttpEndpoint::Query {
+        let form = replace(&mut body, RequestBody::empty(&memory_budget));
         let content_type = content_type.to_owned();
         let memory_budget = memory_budget.clone();
         let parsing = body::work(form.bytes.len(), move || {
@@ -241,25 +253,36 @@ async fn dispatch(
     }
 
     let deadline = request_deadline(started_at, Instant::now(), shared.config.timeout());
-    let request =
-        Request { headers, method, parameters, body, memory_budget, caller, peer, pace, deadline };
+    let request = AdmittedRequest {
+        headers,
+        method,
+        parameters,
+        body,
+        memory_budget,
+        caller,
+        peer,
+        phase_tracker,
+        deadline,
+    };
     match endpoint {
-        Endpoint::Lines(dialect) => lines::write(shared, request, dialect).await,
-        Endpoint::Query => statements::answer(shared, request).await,
-        Endpoint::Prometheus => prometheus::write(shared, request).await,
-        Endpoint::Otlp => otlp::write(shared, request).await,
-        Endpoint::Metrics => metrics_answer(shared, &request.caller),
-        Endpoint::RemoteRead => {
-            request.pace.begin_query();
+        HttpEndpoint::Lines(dialect) => lines::write(shared, request, dialect).await,
+        HttpEndpoint::Query => statements::answer(shared, request).await,
+        HttpEndpoint::Prometheus => prometheus::write(shared, request).await,
+        HttpEndpoint::Otlp => otlp::write(shared, request).await,
+        HttpEndpoint::Metrics => metrics_answer(shared, &request.caller),
+        HttpEndpoint::RemoteRead => {
+            request.phase_tracker.begin_query();
             remote_read::answer(shared, request).await
         }
-        Endpoint::Overview => overview::answer(shared, &request.caller).await,
-        Endpoint::Variables => statistics::variables(shared, &request.caller).await,
-        Endpoint::Usage => {
-            request.pace.begin_query();
+        HttpEndpoint::Overview => overview::answer(shared, &request.caller).await,
+        HttpEndpoint::Variables => statistics::variables(shared, &request.caller).await,
+        HttpEndpoint::Usage => {
+            request.phase_tracker.begin_query();
             usage::answer(shared, &request).await
         }
-        Endpoint::Ping | Endpoint::Health | Endpoint::Ready | Endpoint::Page => Ok(answer::done()),
+        HttpEndpoint::Ping | HttpEndpoint::Health | HttpEndpoint::Ready | HttpEndpoint::Page => {
+            Ok(answer::done())
+        }
     }
 }
 
@@ -274,18 +297,18 @@ fn request_deadline(started_at: Instant, now: Instant, timeout: Duration) -> Ins
 /// Parses a URL-encoded or multipart form, and adds its fields to `parameters`. A body with any
 /// other content type is ignored.
 fn add_form_parameters(
-    parameters: &mut Parameters,
+    parameters: &mut RequestParameters,
     content_type: &str,
     form: &[u8],
     memory_budget: &MemoryBudget,
-) -> Result<(), Refusal> {
+) -> Result<(), HttpRefusal> {
     let media_type = content_type.split(';').next().unwrap_or_default().trim();
     let is_multipart = media_type.eq_ignore_ascii_case(MULTIPART_CONTENT_TYPE);
     if !is_multipart && !media_type.eq_ignore_ascii_case(FORM_CONTENT_TYPE) {
         return Ok(());
     }
     if form.len() > MAX_ENCODED_BYTES {
-        return Err(Refusal::too_large("the form has more than 6 MiB; a query may have 1 MiB"));
+        return Err(HttpRefusal::too_large("the form has more than 6 MiB; a query may have 1 MiB"));
     }
 
     let form = String::from_utf8_lossy(form);
@@ -295,21 +318,24 @@ fn add_form_parameters(
         let added = parameters.add_counted(&form, memory_budget, |parameters, form| {
             parameters.add_multipart(content_type, form)
         })?;
-        return added.ok_or_else(|| Refusal::invalid(message));
+        return added.ok_or_else(|| HttpRefusal::invalid(message));
     }
-    parameters.add_counted(&form, memory_budget, Parameters::add)
+    parameters.add_counted(&form, memory_budget, RequestParameters::add)
 }
 
 /// Answers `/metrics` with the page that the hosting program renders.
-fn metrics_answer(shared: &Shared, caller: &Caller) -> Result<Answer, Refusal> {
+fn metrics_answer(
+    shared: &SharedGatewayState,
+    caller: &CallerIdentity,
+) -> Result<HttpAnswer, HttpRefusal> {
     caller.may_monitor()?;
     let page = shared.metrics.get();
-    let page = page.ok_or_else(|| Refusal::missing("this program serves no metrics"))?;
+    let page = page.ok_or_else(|| HttpRefusal::missing("this program serves no metrics"))?;
     Ok(answer::body(StatusCode::OK, METRICS_CONTENT_TYPE, page().into()))
 }
 
 /// Builds the response for an unknown path, or for a method that the path does not allow.
-fn routing_error_answer(error: NoEndpoint, path: &str, headers: &HeaderMap) -> Answer {
+fn routing_error_answer(error: NoEndpoint, path: &str, headers: &HeaderMap) -> HttpAnswer {
     match error {
         NoEndpoint::Method(allowed) => {
             let mut answer = answer::text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
@@ -321,7 +347,7 @@ fn routing_error_answer(error: NoEndpoint, path: &str, headers: &HeaderMap) -> A
         NoEndpoint::Path if path == "/api/v2/query" => {
             let text = "Flux is not supported; send InfluxQL to /query";
             if headers.contains_key(CONTENT_TYPE) {
-                return answer::refused(&Refusal::forbidden(text), Dialect::V2);
+                return answer::refused(&HttpRefusal::forbidden(text), InfluxDialect::V2);
             }
             // Chronograf probes for Flux without a `Content-Type`, and takes any JSON response as a
             // sign that Flux works. So this response is plain text.
@@ -330,15 +356,15 @@ fn routing_error_answer(error: NoEndpoint, path: &str, headers: &HeaderMap) -> A
         NoEndpoint::Path if path.split('/').take(4).eq(["", "api", "v2", "buckets"]) => {
             let text = "/api/v2/buckets is not supported; send SHOW, CREATE, ALTER or DROP for \
                         databases and retention policies to /query";
-            answer::refused(&Refusal::missing(text), Dialect::V2)
+            answer::refused(&HttpRefusal::missing(text), InfluxDialect::V2)
         }
         NoEndpoint::Path if path.trim_end_matches('/') == "/api/v2/delete" => {
             let text = "/api/v2/delete is not supported; send DELETE to /query, where it applies \
                         to all policies of the database, or use 'quorate delete'";
-            answer::refused(&Refusal::missing(text), Dialect::V2)
+            answer::refused(&HttpRefusal::missing(text), InfluxDialect::V2)
         }
         NoEndpoint::Path if path.starts_with("/api/") => {
-            answer::refused(&Refusal::missing("path not found"), Dialect::V2)
+            answer::refused(&HttpRefusal::missing("path not found"), InfluxDialect::V2)
         }
         NoEndpoint::Path => answer::text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
@@ -368,7 +394,7 @@ mod tests {
                     Content-Type: text/plain\r\n\r\nSHOW\r\n\r\n100%+\r\n\
                     --b 1\r\nContent-Disposition: form-data; name=db\r\n\r\nmine\r\n--b 1--\r\n";
         let read = |content_type, form: &str| {
-            let mut parameters = Parameters::default();
+            let mut parameters = RequestParameters::default();
             add_form_parameters(
                 &mut parameters,
                 content_type,
@@ -393,7 +419,7 @@ mod tests {
 
     #[test]
     fn a_form_is_read_up_to_a_bound() {
-        let mut parameters = Parameters::default();
+        let mut parameters = RequestParameters::default();
         let memory_budget = MemoryBudget::new(8 << 20);
         let form = |length: usize| format!("q={}", "x".repeat(length - 2)).into_bytes();
         let refused = add_form_parameters(

@@ -12,7 +12,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::http::{answer::INFLUXDB, refusal::Refusal};
+use crate::http::{answer::INFLUXDB, refusal::HttpRefusal};
 
 /// The error text for a client that sends plain HTTP to an HTTPS port.
 pub(crate) const PLAIN: &str = "this port takes HTTPS: the URL must begin with https://";
@@ -30,7 +30,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// `seconds`.
 pub(crate) async fn reject_connection(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    refusal: &Refusal,
+    refusal: &HttpRefusal,
     seconds: u32,
 ) -> io::Result<()> {
     let _ = timeout(FIRST_BYTE_TIMEOUT, stream.read(&mut [0; 1_024])).await;
@@ -40,7 +40,7 @@ pub(crate) async fn reject_connection(
 /// Refuses a request that has begun. Its sender may go on sending for `linger`.
 pub(crate) async fn refuse(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    refusal: &Refusal,
+    refusal: &HttpRefusal,
     linger: Duration,
 ) -> io::Result<()> {
     answer(stream, refusal, refusal.retry_after(), linger).await
@@ -48,7 +48,7 @@ pub(crate) async fn refuse(
 
 async fn answer(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    refusal: &Refusal,
+    refusal: &HttpRefusal,
     retry_after: Option<u32>,
     linger: Duration,
 ) -> io::Result<()> {

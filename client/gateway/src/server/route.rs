@@ -3,7 +3,7 @@
 use hyper::Method;
 
 use crate::{
-    http::{answer::Dialect, endpoint::Endpoint},
+    http::{answer::InfluxDialect, endpoint::HttpEndpoint},
     monitoring::page,
 };
 
@@ -17,33 +17,34 @@ pub(crate) enum NoEndpoint {
 }
 
 /// Finds the endpoint for a method and a path. A trailing slash is ignored.
-pub(crate) fn endpoint(method: &Method, path: &str) -> Result<Endpoint, NoEndpoint> {
+pub(crate) fn endpoint(method: &Method, path: &str) -> Result<HttpEndpoint, NoEndpoint> {
     let found = match path.trim_end_matches('/') {
-        "/ping" => Endpoint::Ping,
-        "/health" => Endpoint::Health,
-        "/ready" => Endpoint::Ready,
-        "/metrics" => Endpoint::Metrics,
-        "/write" => Endpoint::Lines(Dialect::V1),
-        "/api/v2/write" => Endpoint::Lines(Dialect::V2),
-        "/api/v3/write_lp" => Endpoint::Lines(Dialect::V3),
-        "/query" => Endpoint::Query,
-        "/api/v1/write" | "/api/v1/prom/write" => Endpoint::Prometheus,
-        "/v1/metrics" => Endpoint::Otlp,
-        "/api/v1/read" | "/api/v1/prom/read" => Endpoint::RemoteRead,
-        "/api/cluster" => Endpoint::Overview,
-        "/debug/vars" => Endpoint::Variables,
-        "/api/usage" => Endpoint::Usage,
-        _ if page::asset(path).is_some() => Endpoint::Page,
+        "/ping" => HttpEndpoint::Ping,
+        "/health" => HttpEndpoint::Health,
+        "/ready" => HttpEndpoint::Ready,
+        "/metrics" => HttpEndpoint::Metrics,
+        "/write" => HttpEndpoint::Lines(InfluxDialect::V1),
+        "/api/v2/write" => HttpEndpoint::Lines(InfluxDialect::V2),
+        "/api/v3/write_lp" => HttpEndpoint::Lines(InfluxDialect::V3),
+        "/query" => HttpEndpoint::Query,
+        "/api/v1/write" | "/api/v1/prom/write" => HttpEndpoint::Prometheus,
+        "/v1/metrics" => HttpEndpoint::Otlp,
+        "/api/v1/read" | "/api/v1/prom/read" => HttpEndpoint::RemoteRead,
+        "/api/cluster" => HttpEndpoint::Overview,
+        "/debug/vars" => HttpEndpoint::Variables,
+        "/api/usage" => HttpEndpoint::Usage,
+        _ if page::asset(path).is_some() => HttpEndpoint::Page,
         _ => return Err(NoEndpoint::Path),
     };
 
     let reads = *method == Method::GET || *method == Method::HEAD;
     let writes = *method == Method::POST;
     let (is_allowed, allowed) = match found {
-        Endpoint::Query => (reads || writes, "GET, POST"),
-        Endpoint::Lines(_) | Endpoint::Prometheus | Endpoint::Otlp | Endpoint::RemoteRead => {
-            (writes, "POST")
-        }
+        HttpEndpoint::Query => (reads || writes, "GET, POST"),
+        HttpEndpoint::Lines(_)
+        | HttpEndpoint::Prometheus
+        | HttpEndpoint::Otlp
+        | HttpEndpoint::RemoteRead => (writes, "POST"),
         _ => (reads, "GET, HEAD"),
     };
     if is_allowed { Ok(found) } else { Err(NoEndpoint::Method(allowed)) }

@@ -30,10 +30,10 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
-pub(crate) use pair::Pair;
+pub(crate) use pair::ReloadableKeyPair;
 
 use super::reject::{PLAIN, reject_connection};
-use crate::{error::TlsError, http::refusal::Refusal};
+use crate::{error::TlsError, http::refusal::HttpRefusal};
 
 /// The minimum interval at which the certificate and key files are polled for changes.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -56,33 +56,33 @@ const UNSENT_BYTES: usize = 32 << 10;
 
 /// The server certificate and key that the gateway presents to new connections.
 #[derive(Debug)]
-struct Presented(RwLock<Arc<CertifiedKey>>);
+struct PresentedCertificate(RwLock<Arc<CertifiedKey>>);
 
-impl Presented {
+impl PresentedCertificate {
     fn set(&self, new: Arc<CertifiedKey>) {
         *ignore_poison(self.0.write()) = new;
     }
 }
 
-impl ResolvesServerCert for Presented {
+impl ResolvesServerCert for PresentedCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&*ignore_poison(self.0.read())))
     }
 }
 
 /// Accepts TLS connections.
-pub(crate) struct Tls {
+pub(crate) struct TlsTerminator {
     acceptor: TlsAcceptor,
-    presented: Arc<Presented>,
+    presented: Arc<PresentedCertificate>,
     check_requested: Notify,
     /// When a failed handshake was last logged.
     failure_logged_at: Mutex<Option<Instant>>,
 }
 
-impl Tls {
+impl TlsTerminator {
     /// Creates the acceptor with the current certificate of `pair`. [`Self::follow`] loads renewed
     /// certificates later.
-    pub(crate) fn new(pair: &Pair) -> Result<Self, TlsError> {
+    pub(crate) fn new(pair: &ReloadableKeyPair) -> Result<Self, TlsError> {
         if pair.is_nameless() {
             let file = pair.file().display();
             tracing::warn!(
@@ -90,13 +90,13 @@ impl Tls {
             );
         }
 
-        let presented = Arc::new(Presented(RwLock::new(pair.current())));
+        let presented = Arc::new(PresentedCertificate(RwLock::new(pair.current())));
         let provider = Arc::new(aws_lc_rs::default_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(TlsError::Library)?
             .with_no_client_auth()
-            .with_cert_resolver(Arc::<Presented>::clone(&presented));
+            .with_cert_resolver(Arc::<PresentedCertificate>::clone(&presented));
         config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         let acceptor = TlsAcceptor::from(Arc::new(config));
         Ok(Self {
@@ -141,7 +141,8 @@ impl Tls {
             let limit = |tls: &mut ServerConnection| tls.set_buffer_limit(Some(UNSENT_BYTES));
             return self.acceptor.accept_with(stream, limit).await.map(Some);
         }
-        reject_connection(stream, &Refusal::temporary(PLAIN), PLAIN_RETRY_AFTER_SECONDS).await?;
+        reject_connection(stream, &HttpRefusal::temporary(PLAIN), PLAIN_RETRY_AFTER_SECONDS)
+            .await?;
         Err(io::Error::other("it sent HTTP without TLS; its URL must begin with https://"))
     }
 
@@ -153,7 +154,7 @@ impl Tls {
 
     /// Polls the certificate and key files at the interval `every`, and loads them when they have
     /// changed. Runs until the future is dropped.
-    pub(crate) async fn follow(&self, mut pair: Pair, every: Duration) {
+    pub(crate) async fn follow(&self, mut pair: ReloadableKeyPair, every: Duration) {
         let mut warned = None;
         loop {
             check_expiry(&pair, &mut warned);
@@ -199,7 +200,7 @@ fn count(outcome: &'static str) {
 
 /// Publishes the certificate's expiry time as a metric. Warns once a day when less than a fifth of
 /// its lifetime is left, because a routine renewal would have happened by then.
-fn check_expiry(pair: &Pair, warned: &mut Option<Instant>) {
+fn check_expiry(pair: &ReloadableKeyPair, warned: &mut Option<Instant>) {
     let Some((begin, end)) = pair.validity() else { return };
     let since_1970 = end.duration_since(UNIX_EPOCH).unwrap_or_default();
     metrics::gauge!("quorate_gateway_tls_expiry_timestamp_seconds").set(since_1970.as_secs_f64());

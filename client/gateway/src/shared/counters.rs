@@ -9,7 +9,7 @@ use hyper::StatusCode;
 use quorate_influxql::Statistic;
 use quorate_protocol::cold::ColdSort;
 
-use crate::{access::senders::Senders, http::endpoint::Endpoint};
+use crate::{access::senders::SenderPointCounts, http::endpoint::HttpEndpoint};
 
 /// The counters of requests, by name.
 const NAMES: [&str; 7] =
@@ -17,26 +17,26 @@ const NAMES: [&str; 7] =
 
 /// The requests since the gateway started.
 #[derive(Default)]
-pub(crate) struct Counters([AtomicU64; NAMES.len()]);
+pub(crate) struct RequestCounters([AtomicU64; NAMES.len()]);
 
-impl Counters {
-    pub(crate) fn count(&self, endpoint: Endpoint, status: StatusCode) {
+impl RequestCounters {
+    pub(crate) fn count(&self, endpoint: HttpEndpoint, status: StatusCode) {
         // These conditions are in the order of `NAMES`.
         let counts = [
             status == StatusCode::UNAUTHORIZED,
             status.is_client_error(),
-            endpoint == Endpoint::Ping,
-            endpoint == Endpoint::Query,
+            endpoint == HttpEndpoint::Ping,
+            endpoint == HttpEndpoint::Query,
             true,
             status.is_server_error(),
-            matches!(endpoint, Endpoint::Lines(_) | Endpoint::Prometheus),
+            matches!(endpoint, HttpEndpoint::Lines(_) | HttpEndpoint::Prometheus),
         ];
         for (counter, _) in self.0.iter().zip(counts).filter(|(_, counts)| *counts) {
             counter.fetch_add(1, Relaxed);
         }
     }
 
-    pub(crate) fn statistic(&self, senders: &Senders) -> Statistic {
+    pub(crate) fn statistic(&self, senders: &SenderPointCounts) -> Statistic {
         let mut values: Vec<_> =
             NAMES.into_iter().zip(self.0.iter().map(|counter| counter.load(Relaxed))).collect();
         values.push(("pointsWrittenOK", senders.points().iter().map(|(_, points)| points).sum()));

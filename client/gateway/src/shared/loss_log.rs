@@ -23,7 +23,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The log lines and notices with which one way of writing, such as HTTP or a listener, reports its
 /// losses.
-pub(crate) trait Wording: Sized {
+pub(crate) trait LossWording: Sized {
     /// Losses of one kind share their log lines and their notice.
     type Kind: PartialEq;
     type Sender;
@@ -31,22 +31,22 @@ pub(crate) trait Wording: Sized {
     const IS_REFUSAL: bool;
 
     /// Writes the log line about `count` losses.
-    fn log(&self, latest: &Latest<Self>, count: u64);
+    fn log(&self, latest: &LatestLoss<Self>, count: u64);
 
     /// The text of the notice about `total` losses, if their kind has one.
-    fn notice(&self, latest: &Latest<Self>, total: u64) -> Option<String>;
+    fn notice(&self, latest: &LatestLoss<Self>, total: u64) -> Option<String>;
 }
 
 /// The latest loss of one kind.
-pub(crate) struct Latest<W: Wording> {
+pub(crate) struct LatestLoss<W: LossWording> {
     pub(crate) kind: W::Kind,
     pub(crate) sender: W::Sender,
     pub(crate) why: String,
 }
 
 /// The losses of one kind since its notice began.
-struct Entry<W: Wording> {
-    latest: Latest<W>,
+struct LossLogEntry<W: LossWording> {
+    latest: LatestLoss<W>,
     /// When the latest loss happened.
     at: Instant,
     /// A random id that distinguishes the reports of this entry from all others.
@@ -58,13 +58,13 @@ struct Entry<W: Wording> {
 }
 
 /// The recent losses of one way of writing.
-pub(crate) struct LossLog<W: Wording> {
+pub(crate) struct LossLog<W: LossWording> {
     wording: W,
     client: Client,
-    entries: Mutex<Vec<Entry<W>>>,
+    entries: Mutex<Vec<LossLogEntry<W>>>,
 }
 
-impl<W: Wording> LossLog<W> {
+impl<W: LossWording> LossLog<W> {
     pub(crate) fn new(wording: W, client: Client) -> Self {
         Self { wording, client, entries: Mutex::new(Vec::new()) }
     }
@@ -77,7 +77,7 @@ impl<W: Wording> LossLog<W> {
 
     /// Notes `count` losses. The first of a kind is logged at once.
     pub(crate) fn note(&self, kind: W::Kind, count: u64, sender: W::Sender, why: &str) {
-        let latest = Latest::<W> { kind, sender, why: abridged(why).into_owned() };
+        let latest = LatestLoss::<W> { kind, sender, why: abridged(why).into_owned() };
         let mut entries = self.entries.locked();
         let at = Instant::now();
         if let Some(entry) = entries.iter_mut().find(|entry| entry.latest.kind == latest.kind) {
@@ -89,7 +89,7 @@ impl<W: Wording> LossLog<W> {
         }
         self.wording.log(&latest, count);
         let source = self.client.env().next_u128() as u64;
-        entries.push(Entry { latest, at, source, total: count, logged: at, unlogged: 0 });
+        entries.push(LossLogEntry { latest, at, source, total: count, logged: at, unlogged: 0 });
     }
 
     /// Keeps the log and the nodes informed until it is dropped.

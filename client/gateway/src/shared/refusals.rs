@@ -11,12 +11,12 @@ use std::net::IpAddr;
 use hyper::HeaderMap;
 use quorate_client::Client;
 
-use super::loss_log::{Latest, LossLog, Wording};
+use super::loss_log::{LatestLoss, LossLog, LossWording};
 use crate::{
-    access::Caller,
+    access::CallerIdentity,
     http::{
-        causes::{Cause, Tallies},
-        endpoint::Endpoint,
+        causes::{RefusalCause, RefusalTallies},
+        endpoint::HttpEndpoint,
     },
     store::quoted,
 };
@@ -30,8 +30,8 @@ const TOKEN_DIGITS: usize = 16;
 
 /// The sender of a write, and where it writes to.
 #[derive(Clone)]
-pub(crate) struct Origin {
-    endpoint: Endpoint,
+pub(crate) struct WriteOrigin {
+    endpoint: HttpEndpoint,
     database: String,
     peer: IpAddr,
     /// The sender that a proxy has named. The header can be forged.
@@ -40,13 +40,13 @@ pub(crate) struct Origin {
     login: Option<String>,
 }
 
-impl Origin {
+impl WriteOrigin {
     pub(crate) fn new(
-        endpoint: Endpoint,
+        endpoint: HttpEndpoint,
         database: &str,
         peer: IpAddr,
         headers: &HeaderMap,
-        caller: Option<&Caller>,
+        caller: Option<&CallerIdentity>,
     ) -> Self {
         let hops = headers.get("x-forwarded-for").and_then(|header| header.to_str().ok());
         Self {
@@ -54,7 +54,7 @@ impl Origin {
             database: quoted(without_secrets(database).as_bytes()),
             peer: peer.to_canonical(),
             forwarded_for: hops.and_then(|hops| hops.split(',').next()?.trim().parse().ok()),
-            login: caller.and_then(Caller::token_name).map(str::to_owned),
+            login: caller.and_then(CallerIdentity::token_name).map(str::to_owned),
         }
     }
 
@@ -90,8 +90,8 @@ fn without_secrets(text: &str) -> String {
 
 /// The refusals that share their log lines and their notice.
 #[derive(PartialEq, Eq)]
-pub(crate) struct Kind {
-    cause: Cause,
+pub(crate) struct RefusalKind {
+    cause: RefusalCause,
     /// Either "points" or, if the points of a refused request were not counted, "requests".
     unit: &'static str,
     /// `None` if the refusals of several databases share this kind.
@@ -99,15 +99,15 @@ pub(crate) struct Kind {
 }
 
 /// The wording of the reports about writes over HTTP.
-pub(crate) struct Http;
+pub(crate) struct HttpLossWording;
 
-impl Wording for Http {
-    type Kind = Kind;
-    type Sender = Origin;
+impl LossWording for HttpLossWording {
+    type Kind = RefusalKind;
+    type Sender = WriteOrigin;
     const IS_REFUSAL: bool = true;
 
-    fn log(&self, latest: &Latest<Self>, refused: u64) {
-        let Latest { kind, sender, why } = latest;
+    fn log(&self, latest: &LatestLoss<Self>, refused: u64) {
+        let LatestLoss { kind, sender, why } = latest;
         tracing::warn!(
             endpoint = sender.endpoint.name(),
             database = sender.database.as_str(),
@@ -121,8 +121,8 @@ impl Wording for Http {
         );
     }
 
-    fn notice(&self, latest: &Latest<Self>, total: u64) -> Option<String> {
-        let Latest { kind, sender, why } = latest;
+    fn notice(&self, latest: &LatestLoss<Self>, total: u64) -> Option<String> {
+        let LatestLoss { kind, sender, why } = latest;
         if is_only_logged(kind.cause) {
             return None;
         }
@@ -145,26 +145,26 @@ impl Wording for Http {
 
 /// Whether a cause raises no notice. Anybody can send a wrong login, and a sender notices its own
 /// broken connection, so neither needs an operator.
-const fn is_only_logged(cause: Cause) -> bool {
-    matches!(cause, Cause::Unauthorised | Cause::Incomplete)
+const fn is_only_logged(cause: RefusalCause) -> bool {
+    matches!(cause, RefusalCause::Unauthorised | RefusalCause::Incomplete)
 }
 
 /// The recent refusals of a gateway.
-pub(crate) struct Refusals {
-    pub(crate) log: LossLog<Http>,
+pub(crate) struct RefusedWriteLog {
+    pub(crate) log: LossLog<HttpLossWording>,
 }
 
-impl Refusals {
+impl RefusedWriteLog {
     pub(crate) fn new(client: Client) -> Self {
-        Self { log: LossLog::new(Http, client) }
+        Self { log: LossLog::new(HttpLossWording, client) }
     }
 
     /// Records the losses of one request.
-    pub(crate) fn note(&self, origin: &Origin, tallies: &Tallies) {
+    pub(crate) fn note(&self, origin: &WriteOrigin, tallies: &RefusalTallies) {
         for tally in &tallies.0 {
             let unit = if tally.points > 0 { "points" } else { "requests" };
             let database = (!is_only_logged(tally.cause)).then(|| origin.database.clone());
-            let mut kind = Kind { cause: tally.cause, unit, database };
+            let mut kind = RefusalKind { cause: tally.cause, unit, database };
             if !self.log.has_capacity(&kind, MAX_KINDS) {
                 kind.database = None;
             }

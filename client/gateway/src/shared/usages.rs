@@ -19,7 +19,7 @@ use quorate_status::usage::{describe, gaps};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::http::refusal::Refusal;
+use crate::http::refusal::HttpRefusal;
 
 /// A result is reused for this many times as long as it took to measure.
 const REUSE_FACTOR: u32 = 20;
@@ -32,14 +32,18 @@ const MAX_TAGS: usize = 3;
 
 /// The latest results.
 #[derive(Default)]
-pub(crate) struct Usages {
+pub(crate) struct DiskUsageCache {
     /// Each result with the moment until which it is reused.
     kept: Mutex<BTreeMap<DatabaseId, (Instant, Value)>>,
     measuring: tokio::sync::Mutex<()>,
 }
 
-impl Usages {
-    pub(crate) async fn of(&self, client: &Client, database: &Database) -> Result<Value, Refusal> {
+impl DiskUsageCache {
+    pub(crate) async fn of(
+        &self,
+        client: &Client,
+        database: &Database,
+    ) -> Result<Value, HttpRefusal> {
         if let Some(known) = self.known(database.id) {
             return Ok(known);
         }
@@ -52,7 +56,7 @@ impl Usages {
 
         let begun = Instant::now();
         let usage = client.admin().database_usage(&database.name).await;
-        let usage = usage.map_err(|error| Refusal::of_client(&error))?;
+        let usage = usage.map_err(|error| HttpRefusal::of_client(&error))?;
         let mut object = describe(&usage, MAX_MEASUREMENTS, MAX_TAGS);
         object["gaps"] = gaps(&usage).into();
         object["measured"] =

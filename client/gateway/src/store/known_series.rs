@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::{
-    series_cache_memory::{Allowance, UNUSED_FOR},
+    series_cache_memory::{CacheAllowance, UNUSED_FOR},
     series_index::SeriesIndex,
 };
 
@@ -52,7 +52,7 @@ struct CachedBatchPool {
 #[derive(Debug)]
 pub(crate) struct KnownSeries {
     /// The memory that this cache may use, which depends on the cache for line protocol.
-    allowance: Allowance,
+    allowance: CacheAllowance,
     /// The bounds of the number of batches.
     min_copies: u16,
     max_copies: u16,
@@ -64,7 +64,7 @@ pub(crate) struct KnownSeries {
 impl KnownSeries {
     /// A cache of `copies` batches. If `copies` is 0, the number of CPU cores decides, and falls if
     /// the series do not fit.
-    pub(crate) fn new(allowance: impl Into<Allowance>, copies: u16) -> Self {
+    pub(crate) fn new(allowance: impl Into<CacheAllowance>, copies: u16) -> Self {
         if copies > 0 {
             return Self::with_copies(allowance, copies, copies);
         }
@@ -73,7 +73,7 @@ impl KnownSeries {
     }
 
     pub(crate) fn with_copies(
-        allowance: impl Into<Allowance>,
+        allowance: impl Into<CacheAllowance>,
         min_copies: u16,
         max_copies: u16,
     ) -> Self {
@@ -155,7 +155,8 @@ impl KnownSeries {
             pool.copies = self.max_copies;
         }
 
-        // An index that one large request has filled at once has kept nothing, and must learn again.
+        // An index that one large request has filled at once has kept nothing, and must learn
+        // again.
         let is_useless = cached.known.is_full() && cached.known.is_empty();
         if cached.known.is_on() && !is_useless && cached.known.bytes() <= self.share(pool.copies) {
             pool.batches.push((cached, Instant::now()));

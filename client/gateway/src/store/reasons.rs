@@ -11,10 +11,10 @@ use quorate_client::{
     write::TypeConflict,
 };
 
-use super::Destination;
+use super::WriteDestination;
 use crate::http::{
     advice::worded,
-    causes::{Cause, Tallies},
+    causes::{RefusalCause, RefusalTallies},
 };
 
 /// The most reasons that a response lists. Further ones are only counted.
@@ -34,7 +34,7 @@ const UNIT_HINT: &str = "; all times lie in January 1970: did you forget precisi
 const DOUBT_HINT: &str = "; some of these points may be stored all the same, because a node may have taken them before they were refused";
 
 /// Why a point was refused.
-pub(crate) struct Reason {
+pub(crate) struct RejectionReason {
     /// The reason in InfluxDB's wording, if InfluxDB has one.
     text: String,
     /// The advice for the sender. A response puts it after all reasons, so that clients still find
@@ -42,7 +42,7 @@ pub(crate) struct Reason {
     advice: Option<String>,
 }
 
-impl Reason {
+impl RejectionReason {
     /// The reason as the client has given it.
     pub(super) fn of_cluster(code: Code, detail: &str) -> Self {
         let (facts, advice) = Advice::detach(detail);
@@ -51,7 +51,7 @@ impl Reason {
     }
 }
 
-impl From<String> for Reason {
+impl From<String> for RejectionReason {
     fn from(text: String) -> Self {
         Self { text, advice: None }
     }
@@ -59,12 +59,12 @@ impl From<String> for Reason {
 
 /// The policy that a request writes to, and the map in which it is looked up.
 #[derive(Clone, Copy)]
-pub(crate) struct Target<'a> {
+pub(crate) struct TargetPolicy<'a> {
     pub(crate) map: &'a ClusterMap,
-    pub(crate) to: &'a Destination,
+    pub(crate) to: &'a WriteDestination,
 }
 
-impl<'a> Target<'a> {
+impl<'a> TargetPolicy<'a> {
     fn schema(self) -> Schema<'a> {
         self.map.schema_named(&self.to.database, self.to.policy.as_deref()).unwrap_or_default()
     }
@@ -72,16 +72,16 @@ impl<'a> Target<'a> {
 
 /// A line of a request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Line<'a> {
+pub(crate) struct NumberedLine<'a> {
     /// The line number, starting at 1.
     pub(crate) number: usize,
     pub(crate) text: &'a [u8],
 }
 
 /// Why the type of a field does not fit.
-pub(crate) enum Conflict {
+pub(crate) enum FieldTypeConflict {
     /// The policy has the field with another type.
-    Stored(Reason),
+    Stored(RejectionReason),
     /// An earlier line gives a new field another type. Only the sender may see the `answer`, which
     /// quotes the values.
     Lines { answer: String, report: String },
@@ -89,8 +89,8 @@ pub(crate) enum Conflict {
 
 /// The types that the fields of a policy would have after the points of a request that were checked
 /// so far.
-pub(crate) struct FieldTypes<'a> {
-    target: Target<'a>,
+pub(crate) struct ProvisionalFieldTypes<'a> {
+    target: TargetPolicy<'a>,
     schema: Schema<'a>,
     /// The new fields, by measurement.
     new: HashMap<Vec<u8>, NewFields<'a>>,
@@ -98,18 +98,22 @@ pub(crate) struct FieldTypes<'a> {
 }
 
 /// The type of each new field, and the first line that has the field.
-type NewFields<'a> = HashMap<Vec<u8>, (FieldType, Line<'a>)>;
+type NewFields<'a> = HashMap<Vec<u8>, (FieldType, NumberedLine<'a>)>;
 
-impl<'a> FieldTypes<'a> {
-    pub(crate) fn new(target: Target<'a>) -> Self {
+impl<'a> ProvisionalFieldTypes<'a> {
+    pub(crate) fn new(target: TargetPolicy<'a>) -> Self {
         Self { target, schema: target.schema(), new: HashMap::new(), count: 0 }
     }
 
     /// Records the new fields of a line's point, or returns the point's type conflict.
-    pub(crate) fn take(&mut self, point: &Point, line: Line<'a>) -> Option<Conflict> {
+    pub(crate) fn take(
+        &mut self,
+        point: &Point,
+        line: NumberedLine<'a>,
+    ) -> Option<FieldTypeConflict> {
         let measurement = SeriesName::parse(point.key()).measurement;
-        let stored =
-            stored_conflict(self.target, self.schema, &measurement, point).map(Conflict::Stored);
+        let stored = stored_conflict(self.target, self.schema, &measurement, point)
+            .map(FieldTypeConflict::Stored);
         if let Some(conflict) = stored.or_else(|| self.disagreement(&measurement, point, line)) {
             return Some(conflict);
         }
@@ -127,7 +131,12 @@ impl<'a> FieldTypes<'a> {
 
     /// Finds a new field of the point to which an earlier line of the request has given an
     /// incompatible type.
-    fn disagreement(&self, measurement: &[u8], point: &Point, line: Line<'_>) -> Option<Conflict> {
+    fn disagreement(
+        &self,
+        measurement: &[u8],
+        point: &Point,
+        line: NumberedLine<'_>,
+    ) -> Option<FieldTypeConflict> {
         let new = self.new.get(measurement)?;
         let (field, given, (known, first)) = point.fields().iter().find_map(|(field, value)| {
             let given = value.field_type();
@@ -143,7 +152,7 @@ impl<'a> FieldTypes<'a> {
         let given = given.name();
         let [one, other] = [first, line]
             .map(|line| format!("line {} '{}'", line.number, quoted(line.text.trim_ascii())));
-        Some(Conflict::Lines {
+        Some(FieldTypeConflict::Lines {
             answer: format!(
                 "field type conflict: {what} is type {known} in {one}, but type {given} in {other}; send one type in both"
             ),
@@ -155,12 +164,12 @@ impl<'a> FieldTypes<'a> {
 /// Finds a field of the point that the policy has with another type, and describes the conflict in
 /// InfluxDB's wording.
 fn stored_conflict(
-    target: Target<'_>,
+    target: TargetPolicy<'_>,
     schema: Schema<'_>,
     measurement: &[u8],
     point: &Point,
-) -> Option<Reason> {
-    let Target { map, to } = target;
+) -> Option<RejectionReason> {
+    let TargetPolicy { map, to } = target;
     point.fields().iter().find_map(|(field, value)| {
         let known = schema.field(measurement, field)?.kind;
         let given = value.field_type();
@@ -179,13 +188,13 @@ fn stored_conflict(
         let policy = to.policy.as_deref();
         let conflict = TypeConflict::find(map, &to.database, policy, measurement, field, given);
         let advice = conflict.map(|conflict| conflict.advice_for_sender(to.convert_integers));
-        Some(Reason { text, advice })
+        Some(RejectionReason { text, advice })
     })
 }
 
 /// The points that were refused permanently, and the reasons.
 #[derive(Debug, Default)]
-pub(crate) struct Rejected {
+pub(crate) struct RejectedPoints {
     pub(crate) points: usize,
     /// The distinct reasons, in order of appearance.
     reasons: Vec<String>,
@@ -194,7 +203,7 @@ pub(crate) struct Rejected {
     /// The distinct advice for the first reasons, in order of appearance.
     advice: Vec<String>,
     /// The advice for the reason that `tallies` quotes for a cause, if that reason has any.
-    tally_advice: Vec<(Cause, String)>,
+    tally_advice: Vec<(RefusalCause, String)>,
     /// The number of points that are older than their policy's retention, and whether all of them
     /// may have been sent in another unit.
     old: usize,
@@ -204,10 +213,10 @@ pub(crate) struct Rejected {
     certainty: Option<Certainty>,
     /// The points by cause. These include lines that do not parse and native histograms, which
     /// answers count separately.
-    pub(crate) tallies: Tallies,
+    pub(crate) tallies: RefusalTallies,
 }
 
-impl Rejected {
+impl RejectedPoints {
     pub(crate) const fn is_empty(&self) -> bool {
         self.points == 0
     }
@@ -231,15 +240,15 @@ impl Rejected {
     }
 
     /// Adds refused points. `reason` is called only if its text may be reported.
-    pub(crate) fn refuse<R: Into<Reason>>(
+    pub(crate) fn refuse<R: Into<RejectionReason>>(
         &mut self,
-        cause: Cause,
+        cause: RefusalCause,
         points: usize,
         reason: impl FnOnce() -> R,
     ) {
         self.points += points;
         if self.reasons.len() < MAX_REASONS || !self.tallies.has(cause) {
-            let Reason { text, advice } = reason().into();
+            let RejectionReason { text, advice } = reason().into();
             if let Some(advice) = advice.as_ref().filter(|_| !self.tallies.has(cause)) {
                 self.tally_advice.push((cause, advice.clone()));
             }
@@ -278,7 +287,7 @@ impl Rejected {
             time.abs() < WRONG_UNIT_BEFORE_NS && (self.old == 0 || self.old_is_early);
         self.points += 1;
         self.old += 1;
-        self.tallies.add(Cause::Expired, 1, || BEYOND_RETENTION.to_owned());
+        self.tallies.add(RefusalCause::Expired, 1, || BEYOND_RETENTION.to_owned());
     }
 
     /// Adds the points that the client has dropped because they are older than their policy's
@@ -289,7 +298,7 @@ impl Rejected {
         self.old_is_early &= dropped.max_time.abs() < WRONG_UNIT_BEFORE_NS;
         let others = dropped.points.saturating_sub(1);
         self.points += others;
-        self.tallies.add(Cause::Expired, others, String::new);
+        self.tallies.add(RefusalCause::Expired, others, String::new);
     }
 
     /// Adds the refused points of another batch of the request.
@@ -318,10 +327,10 @@ impl Rejected {
     }
 
     /// The tallies with their hints, for an operator.
-    pub(crate) fn losses(&self) -> Tallies {
+    pub(crate) fn losses(&self) -> RefusalTallies {
         let mut losses = self.tallies.clone();
         for tally in &mut losses.0 {
-            if tally.cause == Cause::Expired && self.old_is_early {
+            if tally.cause == RefusalCause::Expired && self.old_is_early {
                 tally.why.push_str(UNIT_HINT);
             }
             let advised = self.tally_advice.iter().find(|(cause, _)| *cause == tally.cause);
@@ -373,9 +382,9 @@ pub(crate) fn quoted(name: &[u8]) -> String {
 
 /// Builds a reason that identifies the refused point, which the node's own error does not. Returns
 /// `None` if there is no such reason.
-pub(super) fn of(code: Code, point: &Point, target: Target<'_>) -> Option<Reason> {
+pub(super) fn of(code: Code, point: &Point, target: TargetPolicy<'_>) -> Option<RejectionReason> {
     if code != Code::TypeConflict {
-        return reason_with_series(code, point).map(Reason::from);
+        return reason_with_series(code, point).map(RejectionReason::from);
     }
     let measurement = SeriesName::parse(point.key()).measurement;
     stored_conflict(target, target.schema(), &measurement, point)
@@ -405,7 +414,7 @@ mod tests {
 
     #[test]
     fn reasons_are_told_once_and_not_without_end() {
-        let mut rejected = Rejected::default();
+        let mut rejected = RejectedPoints::default();
         for number in 0..50 {
             rejected.note(format!("reason {}", number % 30));
         }
@@ -416,13 +425,13 @@ mod tests {
 
     #[test]
     fn many_reasons_of_one_cause_hide_no_other_cause() {
-        let mut all = Rejected::default();
-        let mut batch = Rejected::default();
+        let mut all = RejectedPoints::default();
+        let mut batch = RejectedPoints::default();
         for number in 0..50 {
-            batch.refuse(Cause::Limit, 2, || format!("series {number}"));
+            batch.refuse(RefusalCause::Limit, 2, || format!("series {number}"));
         }
-        batch.refuse(Cause::Deleted, 1, || "deleted".to_owned());
-        all.refuse(Cause::Limit, 1, || "first".to_owned());
+        batch.refuse(RefusalCause::Deleted, 1, || "deleted".to_owned());
+        all.refuse(RefusalCause::Limit, 1, || "first".to_owned());
         all.join(batch);
         let losses = all.losses();
         let found: Vec<_> =
@@ -432,13 +441,14 @@ mod tests {
 
     #[test]
     fn a_loss_has_the_advice_of_the_reason_that_it_quotes() {
-        let advised = || Reason { text: "second".to_owned(), advice: Some("convert".to_owned()) };
-        let mut batch = Rejected::default();
-        batch.refuse(Cause::TypeConflict, 1, advised);
+        let advised =
+            || RejectionReason { text: "second".to_owned(), advice: Some("convert".to_owned()) };
+        let mut batch = RejectedPoints::default();
+        batch.refuse(RefusalCause::TypeConflict, 1, advised);
         assert_eq!(batch.losses().0[0].why, "second; convert");
 
-        let mut all = Rejected::default();
-        all.refuse(Cause::TypeConflict, 1, || "first".to_owned());
+        let mut all = RejectedPoints::default();
+        all.refuse(RefusalCause::TypeConflict, 1, || "first".to_owned());
         all.join(batch);
         assert_eq!(all.losses().0[0].why, "first");
         assert_eq!(all.hint(), "; convert");
@@ -465,7 +475,7 @@ mod tests {
     #[test]
     fn only_times_that_all_lie_near_1970_hint_at_a_wrong_unit() {
         let second = 1_790_000_000;
-        let mut rejected = Rejected::default();
+        let mut rejected = RejectedPoints::default();
         rejected.add_old(second);
         assert!(rejected.hint().contains("precision=s"));
         rejected.add_old(second * 1_000_000_000);

@@ -17,7 +17,7 @@ pub(crate) const UNUSED_FOR: Duration = Duration::from_secs(30);
 
 /// The shared memory as one cache sees it.
 #[derive(Debug)]
-pub(crate) struct Allowance {
+pub(crate) struct CacheAllowance {
     total: usize,
     /// The bytes that this cache has claimed.
     own: Arc<AtomicUsize>,
@@ -26,13 +26,13 @@ pub(crate) struct Allowance {
 }
 
 /// The allowance of a cache that is alone.
-impl From<usize> for Allowance {
+impl From<usize> for CacheAllowance {
     fn from(total: usize) -> Self {
         Self { total, own: Arc::default(), other: Arc::default() }
     }
 }
 
-impl Allowance {
+impl CacheAllowance {
     /// The allowances of two caches that share `total` bytes.
     pub(crate) fn pair(total: usize) -> [Self; 2] {
         let one = Arc::default();
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn a_cache_gets_what_the_other_leaves_and_at_least_half() {
-        let [first, second] = Allowance::pair(1_600);
+        let [first, second] = CacheAllowance::pair(1_600);
         first.claim(first.max_bytes());
         assert_eq!((first.max_bytes(), second.max_bytes()), (1_600, 0));
         for _ in 0..5 {

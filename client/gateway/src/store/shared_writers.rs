@@ -10,14 +10,15 @@ use quorate_memory::MutexExt;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{
-    Destination, Written, reason, series_cache_memory::UNUSED_FOR, timed_out, unavailable,
+    BatchWriteOutcome, WriteDestination, reason, series_cache_memory::UNUSED_FOR, timed_out,
+    unavailable,
 };
 use crate::{
     config::GatewayConfig,
     http::{
         advice::explain,
-        causes::Cause,
-        refusal::{Refusal, is_permanent},
+        causes::RefusalCause,
+        refusal::{HttpRefusal, is_permanent},
     },
 };
 
@@ -26,7 +27,7 @@ const WRITER_BYTES: usize = 16 << 20;
 
 /// The writer of each destination, and when it was last used.
 #[derive(Default)]
-pub(super) struct SharedWriters(Mutex<HashMap<Destination, (Writer, Instant)>>);
+pub(super) struct SharedWriters(Mutex<HashMap<WriteDestination, (Writer, Instant)>>);
 
 impl SharedWriters {
     /// The shared writer of a destination. Returns `None` if the maximum number of writers is busy,
@@ -36,7 +37,7 @@ impl SharedWriters {
         &self,
         client: &Client,
         config: &GatewayConfig,
-        to: &Destination,
+        to: &WriteDestination,
     ) -> Option<Writer> {
         let budget_bytes = WRITER_BYTES.min(config.buffer_bytes as usize / 4);
         let mut writers = self.0.locked();
@@ -70,15 +71,16 @@ impl SharedWriters {
 pub(super) async fn push(
     client: &Client,
     writer: &Writer,
-    to: &Destination,
+    to: &WriteDestination,
     batch: &Batch,
     deadline: Instant,
-    written: &mut Written,
-) -> Result<(), Refusal> {
+    written: &mut BatchWriteOutcome,
+) -> Result<(), HttpRefusal> {
     let points: Vec<Point> = batch.points().collect();
     let pending =
         timeout_at(deadline, writer.push_together(&points)).await.map_err(|_| timed_out())?;
-    let pending = pending.map_err(|error| Refusal::temporary(explain(&error, &error.advice())))?;
+    let pending =
+        pending.map_err(|error| HttpRefusal::temporary(explain(&error, &error.advice())))?;
 
     let mut result = Ok(());
     let mut over = pin!(sleep_until(deadline));
@@ -96,7 +98,7 @@ pub(super) async fn push(
             Some(Err(error)) if is_permanent(error.code) => {
                 let reason = || reason(client, to, error.code, &error.detail, Some(point));
                 written.rejected.note_certainty(error.code, error.certainty);
-                written.rejected.refuse(Cause::of_code(error.code), 1, reason);
+                written.rejected.refuse(RefusalCause::of_code(error.code), 1, reason);
             }
             Some(Err(error)) => {
                 is_in_doubt |= error.certainty != Certainty::Definite;

@@ -8,22 +8,22 @@ use std::{collections::HashMap, sync::Mutex};
 
 use quorate_memory::MutexExt;
 
-use super::Destination;
+use super::WriteDestination;
 
 #[derive(Debug, Default)]
-pub(super) struct SmallWrites(Mutex<HashMap<Destination, usize>>);
+pub(super) struct SmallWrites(Mutex<HashMap<WriteDestination, usize>>);
 
 /// A guard that counts a write as in progress until it is dropped.
 #[derive(Debug)]
 pub(super) struct SmallWrite<'a> {
     all: &'a SmallWrites,
-    to: &'a Destination,
+    to: &'a WriteDestination,
     /// Whether its destination had no other write when it began.
     pub(super) is_lone: bool,
 }
 
 impl SmallWrites {
-    pub(super) fn begin<'a>(&'a self, to: &'a Destination) -> SmallWrite<'a> {
+    pub(super) fn begin<'a>(&'a self, to: &'a WriteDestination) -> SmallWrite<'a> {
         let mut counts = self.0.locked();
         let is_lone = match counts.get_mut(to) {
             Some(count) => {
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn a_write_is_lone_only_if_no_other_is_under_way_to_its_destination() {
-        let [one, other] = ["one", "other"].map(|database| Destination {
+        let [one, other] = ["one", "other"].map(|database| WriteDestination {
             database: database.to_owned(),
             policy: None,
             level: Level::Quorum,

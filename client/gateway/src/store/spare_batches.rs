@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::{
     active_series::ActiveSeries,
-    series_cache_memory::{Allowance, UNUSED_FOR},
+    series_cache_memory::{CacheAllowance, UNUSED_FOR},
 };
 use crate::store;
 
@@ -39,7 +39,7 @@ const MAX_UNUSED_FIELDS: usize = 1_024;
 
 /// The database and usage history of a pooled batch.
 #[derive(Debug, Default)]
-struct History {
+struct BatchUsageHistory {
     database: String,
     active_series: ActiveSeries,
     uses: usize,
@@ -47,9 +47,9 @@ struct History {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SparePoolState {
     /// The spare batches with their sizes in bytes. The most recently used one is at the back.
-    spare: VecDeque<(Batch, History, usize)>,
+    spare: VecDeque<(Batch, BatchUsageHistory, usize)>,
     /// The bytes of all batches when they were last spare.
     bytes: usize,
     /// The number of calls of [`SpareBatches::lend`] that will get nothing.
@@ -61,20 +61,20 @@ struct State {
 /// The batches that wait for the next requests.
 #[derive(Clone, Debug)]
 pub(crate) struct SpareBatches {
-    allowance: Arc<Allowance>,
-    state: Arc<Mutex<State>>,
+    allowance: Arc<CacheAllowance>,
+    state: Arc<Mutex<SparePoolState>>,
 }
 
 /// The right to give a batch back. Dropping it frees the batch's share of the bytes.
 #[derive(Debug)]
-pub(crate) struct Loan {
+pub(crate) struct BatchLoan {
     from: SpareBatches,
-    history: History,
+    history: BatchUsageHistory,
     bytes: usize,
 }
 
 impl SpareBatches {
-    pub(crate) fn new(allowance: impl Into<Allowance>) -> Self {
+    pub(crate) fn new(allowance: impl Into<CacheAllowance>) -> Self {
         Self { allowance: Arc::new(allowance.into()), state: Arc::default() }
     }
 
@@ -93,7 +93,7 @@ impl SpareBatches {
     }
 
     /// Lends a batch without rows, unless the pool is bypassed at present.
-    pub(crate) fn lend(&self, database: &str) -> Option<(Batch, Loan)> {
+    pub(crate) fn lend(&self, database: &str) -> Option<(Batch, BatchLoan)> {
         let mut state = self.state.locked();
         state.is_in_use = true;
         self.allowance.claim(state.bytes);
@@ -102,14 +102,19 @@ impl SpareBatches {
             return None;
         }
         let at = state.spare.iter().rposition(|(_, history, _)| history.database == database);
-        let new =
-            || (Batch::new(), History { database: database.to_owned(), ..History::default() }, 0);
+        let new = || {
+            (
+                Batch::new(),
+                BatchUsageHistory { database: database.to_owned(), ..BatchUsageHistory::default() },
+                0,
+            )
+        };
         let (batch, history, bytes) = at.and_then(|at| state.spare.remove(at)).unwrap_or_else(new);
-        Some((batch, Loan { from: self.clone(), history, bytes }))
+        Some((batch, BatchLoan { from: self.clone(), history, bytes }))
     }
 }
 
-impl Loan {
+impl BatchLoan {
     /// The bytes of the batch that the pool accounts for, so that the request need not reserve
     /// them.
     pub(crate) const fn bytes(&self) -> usize {
@@ -155,7 +160,7 @@ impl Loan {
     }
 }
 
-impl Drop for Loan {
+impl Drop for BatchLoan {
     fn drop(&mut self) {
         self.from.state.locked().bytes -= self.bytes;
     }

@@ -7,9 +7,9 @@
 use quorate_client::{Batch, Version};
 
 use crate::{
-    encoding::protobuf::Malformed,
+    encoding::protobuf::MalformedBody,
     http::memory_budget::MemoryBudget,
-    store::{Rejected, Written, spare_batches::Loan},
+    store::{BatchWriteOutcome, RejectedPoints, spare_batches::BatchLoan},
 };
 
 /// The memory of a point that has a measurement of its own, in bytes.
@@ -42,7 +42,7 @@ impl BatchLimits {
 
 /// The batch that a request is filling, and the outcomes of its points so far.
 #[derive(Debug, Default)]
-pub(crate) struct Intake {
+pub(crate) struct BatchIntake {
     /// The batch that is being filled.
     pub(crate) batch: Batch,
     pub(crate) limits: BatchLimits,
@@ -60,10 +60,10 @@ pub(crate) struct Intake {
     /// Data points of OTLP that have no finite value.
     pub(crate) left_out: usize,
     /// Points that were refused permanently, here or by the cluster.
-    pub(crate) rejected: Rejected,
+    pub(crate) rejected: RejectedPoints,
 }
 
-impl Intake {
+impl BatchIntake {
     /// Begins with this batch, which has no rows.
     pub(crate) fn with(batch: Batch) -> Self {
         Self { batch, ..Self::default() }
@@ -107,7 +107,7 @@ impl Intake {
     }
 
     /// Adds the outcome of a written batch.
-    pub(crate) fn add(&mut self, written: Written) {
+    pub(crate) fn add(&mut self, written: BatchWriteOutcome) {
         self.stored += written.stored;
         self.rejected.join(written.rejected);
     }
@@ -122,11 +122,11 @@ impl Intake {
 }
 
 /// A request that is parsed into a sequence of batches.
-pub(crate) trait Batches {
+pub(crate) trait BatchSource {
     /// The next batch, which may be empty. Returns `None` at the end of the request.
-    fn next_batch(&mut self) -> Result<Option<Batch>, Malformed>;
+    fn next_batch(&mut self) -> Result<Option<Batch>, MalformedBody>;
 
-    fn intake(&mut self) -> &mut Intake;
+    fn intake(&mut self) -> &mut BatchIntake;
 
     /// The memory that the parser keeps from one batch to the next, in addition to the body.
     fn kept_bytes(&self) -> usize {
@@ -135,7 +135,7 @@ pub(crate) trait Batches {
 
     /// If the batch that [`Self::next_batch`] has just returned came from the pool of spare
     /// batches, returns the right to give it back.
-    fn loan(&mut self) -> Option<Loan> {
+    fn loan(&mut self) -> Option<BatchLoan> {
         None
     }
 

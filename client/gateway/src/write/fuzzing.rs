@@ -4,11 +4,11 @@
 
 use quorate_client::Batch;
 
-use super::batching::Batches;
+use super::batching::BatchSource;
 
 /// Passes each batch of a request to `each`. Returns the number of refused points, or `None` if the
 /// request is malformed.
-pub(crate) fn drain(request: &mut impl Batches, each: &mut dyn FnMut(&Batch)) -> Option<usize> {
+pub(crate) fn drain(request: &mut impl BatchSource, each: &mut dyn FnMut(&Batch)) -> Option<usize> {
     while let Some(batch) = request.next_batch().ok()? {
         each(&batch);
         request.give_back(batch);

@@ -16,23 +16,24 @@ use quorate_client::{
 };
 
 use super::{
-    batching::{BatchLimits, Batches, Intake},
+    batching::{BatchIntake, BatchLimits, BatchSource},
     pipeline,
 };
 use crate::{
-    encoding::protobuf::Malformed,
+    encoding::protobuf::MalformedBody,
     http::{
-        answer::{self, Answer, Dialect},
-        body::{self, Body},
-        causes::Cause,
-        parameters::Parameters,
-        refusal::Refusal,
+        answer::{self, HttpAnswer, InfluxDialect},
+        body::{self, RequestBody},
+        causes::RefusalCause,
+        parameters::RequestParameters,
+        refusal::HttpRefusal,
     },
-    request::{Request, destination},
-    shared::Shared,
+    request::{AdmittedRequest, destination},
+    shared::SharedGatewayState,
     store::{
-        Conflict, FieldTypes, Line, Rejected, Target, quoted,
-        spare_batches::{Loan, MIN_REQUEST_BYTES, SpareBatches},
+        FieldTypeConflict, NumberedLine, ProvisionalFieldTypes, RejectedPoints, TargetPolicy,
+        quoted,
+        spare_batches::{BatchLoan, MIN_REQUEST_BYTES, SpareBatches},
     },
 };
 
@@ -46,15 +47,15 @@ const MAX_QUOTED: usize = 20;
 
 /// Writes the lines of a request.
 pub(crate) async fn write(
-    shared: &Shared,
-    request: Request,
-    dialect: Dialect,
-) -> Result<Answer, Refusal> {
+    shared: &SharedGatewayState,
+    request: AdmittedRequest,
+    dialect: InfluxDialect,
+) -> Result<HttpAnswer, HttpRefusal> {
     let deadline = request.deadline;
     let to = destination::of_lines(&shared.config, &request.parameters, dialect)?;
     request.caller.may_write(&to.database)?;
     let precision = precision(&request.parameters, dialect)?;
-    let allows_partial = dialect != Dialect::V3 || accepts_partial(&request.parameters)?;
+    let allows_partial = dialect != InfluxDialect::V3 || accepts_partial(&request.parameters)?;
     let to = shared.store.find(to, &request.author(), deadline).await?;
 
     let default_time = now();
@@ -82,13 +83,13 @@ pub(crate) async fn write(
         let map = shared.store.client().map();
         let to = to.clone();
         body::work(length, move || {
-            Lines::new(&text, settings).check(Target { map: &map, to: &to })
+            LineBatcher::new(&text, settings).check(TargetPolicy { map: &map, to: &to })
         })
         .await?;
     }
 
     let spare = (length >= MIN_REQUEST_BYTES).then_some((&shared.spare_batches, &to.database[..]));
-    let mut lines = Lines { spare, ..Lines::new(&body.bytes, settings) };
+    let mut lines = LineBatcher { spare, ..LineBatcher::new(&body.bytes, settings) };
     let deadline = shared.with_time_left(deadline);
     let context = pipeline::WriteContext {
         shared,
@@ -101,7 +102,7 @@ pub(crate) async fn write(
 
 /// Decodes a body and normalises its line endings. The result replaces the original bytes and takes
 /// over their memory reservation.
-fn cleaned(mut body: Body) -> Result<Body, Refusal> {
+fn cleaned(mut body: RequestBody) -> Result<RequestBody, HttpRefusal> {
     let length = body.bytes.len();
     // If the beginning shows that the text will be copied, reserve memory for the copy first.
     if matches!(clean(&body.bytes[..length.min(SNIFF_BYTES)]), Cow::Owned(_)) {
@@ -121,17 +122,20 @@ fn cleaned(mut body: Body) -> Result<Body, Refusal> {
 
 /// The unit of the times. Returns `None` if the unit is guessed from each time's magnitude, which
 /// is the default of version 3.
-fn precision(parameters: &Parameters, dialect: Dialect) -> Result<Option<Precision>, Refusal> {
+fn precision(
+    parameters: &RequestParameters,
+    dialect: InfluxDialect,
+) -> Result<Option<Precision>, HttpRefusal> {
     let short = match (dialect, parameters.get("precision")) {
-        (Dialect::V3, None | Some("auto")) => return Ok(None),
-        (_, None) | (Dialect::V3, Some("nanosecond")) => "ns",
-        (Dialect::V3, Some("microsecond")) => "us",
-        (Dialect::V3, Some("millisecond")) => "ms",
-        (Dialect::V3, Some("second")) => "s",
+        (InfluxDialect::V3, None | Some("auto")) => return Ok(None),
+        (_, None) | (InfluxDialect::V3, Some("nanosecond")) => "ns",
+        (InfluxDialect::V3, Some("microsecond")) => "us",
+        (InfluxDialect::V3, Some("millisecond")) => "ms",
+        (InfluxDialect::V3, Some("second")) => "s",
         (_, Some(name)) => name,
     };
     short.parse().map(Some).map_err(|_| {
-        Refusal::invalid(format!("invalid precision {short:?} (use n, u, ms, s, m or h)"))
+        HttpRefusal::invalid(format!("invalid precision {short:?} (use n, u, ms, s, m or h)"))
     })
 }
 
@@ -146,9 +150,9 @@ const fn guess_unit(time: i64) -> i64 {
     }
 }
 
-fn accepts_partial(parameters: &Parameters) -> Result<bool, Refusal> {
+fn accepts_partial(parameters: &RequestParameters) -> Result<bool, HttpRefusal> {
     let value = parameters.get("accept_partial").unwrap_or("true").to_ascii_lowercase();
-    value.parse().map_err(|_| Refusal::invalid("invalid accept_partial (use true or false)"))
+    value.parse().map_err(|_| HttpRefusal::invalid("invalid accept_partial (use true or false)"))
 }
 
 pub(crate) fn now() -> i64 {
@@ -166,24 +170,24 @@ struct ParseSettings {
 
 /// Turns a text into batches, and records the results of its lines.
 #[derive(Debug)]
-struct Lines<'a> {
+struct LineBatcher<'a> {
     rest: &'a [u8],
     settings: ParseSettings,
     /// The pool that lends batches, and the database to ask it for. Without a pool, each batch is
     /// new.
     spare: Option<(&'a SpareBatches, &'a str)>,
     /// The loan of the last batch.
-    loan: Option<Loan>,
+    loan: Option<BatchLoan>,
     /// Points that were parsed, including points that were refused later.
     points: usize,
     /// Bad lines, quoted, with reasons.
     bad: Vec<String>,
     /// Number of bad lines that are not quoted.
     unquoted: usize,
-    intake: Intake,
+    intake: BatchIntake,
 }
 
-impl<'a> Lines<'a> {
+impl<'a> LineBatcher<'a> {
     fn new(text: &'a [u8], settings: ParseSettings) -> Self {
         Self {
             rest: text,
@@ -193,7 +197,7 @@ impl<'a> Lines<'a> {
             points: 0,
             bad: Vec::new(),
             unquoted: 0,
-            intake: Intake::default(),
+            intake: BatchIntake::default(),
         }
     }
 
@@ -201,8 +205,10 @@ impl<'a> Lines<'a> {
     fn note(&mut self, error: &LineError) {
         let line = self.rest.get(error.range.clone()).unwrap_or_default();
         let cause = match error.reason {
-            Reason::KeyTooLong | Reason::TooManyFields | Reason::StringTooLong => Cause::Limit,
-            _ => Cause::Malformed,
+            Reason::KeyTooLong | Reason::TooManyFields | Reason::StringTooLong => {
+                RefusalCause::Limit
+            }
+            _ => RefusalCause::Malformed,
         };
         // Only the sender may see the values of a line. So the operator gets only its leading name,
         // which ends at any character that could be a separator in another format.
@@ -227,20 +233,22 @@ impl<'a> Lines<'a> {
 
     /// Parses the rest of the text, and records its type conflicts. Returns whether lines disagree
     /// with each other. Such lines are identified correctly only if each batch has one line.
-    fn note_conflicts(&mut self, target: Target<'_>) -> bool {
-        let mut types = FieldTypes::new(target);
+    fn note_conflicts(&mut self, target: TargetPolicy<'_>) -> bool {
+        let mut types = ProvisionalFieldTypes::new(target);
         let mut number = 1;
         let mut disagree = false;
         loop {
             let before = self.rest;
             let Ok(Some(batch)) = self.next_batch() else { return disagree };
-            let line = Line { number, text: &before[..before.len() - self.rest.len()] };
+            let line = NumberedLine { number, text: &before[..before.len() - self.rest.len()] };
             for conflict in batch.points().filter_map(|point| types.take(&point, line)) {
                 let rejected = &mut self.intake.rejected;
                 match conflict {
-                    Conflict::Stored(reason) => rejected.refuse(Cause::TypeConflict, 1, || reason),
-                    Conflict::Lines { answer, report } => {
-                        rejected.tallies.add(Cause::TypeConflict, 1, || report);
+                    FieldTypeConflict::Stored(reason) => {
+                        rejected.refuse(RefusalCause::TypeConflict, 1, || reason)
+                    }
+                    FieldTypeConflict::Lines { answer, report } => {
+                        rejected.tallies.add(RefusalCause::TypeConflict, 1, || report);
                         self.quote(|| answer);
                         // Like a line that does not parse, it counts as a bad line and not as a
                         // point.
@@ -255,7 +263,7 @@ impl<'a> Lines<'a> {
 
     /// Parses the whole text without writing it, and refuses it for any fault that can be found
     /// without asking the nodes.
-    fn check(mut self, target: Target<'_>) -> Result<(), Refusal> {
+    fn check(mut self, target: TargetPolicy<'_>) -> Result<(), HttpRefusal> {
         let text = self.rest;
         let mut settings = self.settings;
         if self.note_conflicts(target) {
@@ -276,10 +284,12 @@ impl<'a> Lines<'a> {
         let mut losses = rejected.losses();
         let hint = rejected.hint();
         if self.points > rejected.points {
-            losses.add(Cause::AllOrNothing, self.points - rejected.points, || summary.to_owned());
+            losses.add(RefusalCause::AllOrNothing, self.points - rejected.points, || {
+                summary.to_owned()
+            });
         }
         losses.count();
-        Err(Refusal::invalid(format!("{summary}: {faults}{hint}")).with_losses(losses))
+        Err(HttpRefusal::invalid(format!("{summary}: {faults}{hint}")).with_losses(losses))
     }
 
     /// The bad lines and the reasons for refused points, one on each line.
@@ -295,7 +305,7 @@ impl<'a> Lines<'a> {
     }
 
     /// Builds the response: 204 if every line was stored, and otherwise 400 in InfluxDB's wording.
-    fn answer(&self) -> Result<Answer, Refusal> {
+    fn answer(&self) -> Result<HttpAnswer, HttpRefusal> {
         let rejected = &self.intake.rejected;
         if self.bad.is_empty() && rejected.is_empty() {
             return Ok(answer::done());
@@ -307,12 +317,12 @@ impl<'a> Lines<'a> {
             0 => faults,
             _ => format!("partial write: {faults} dropped={dropped}{hint}"),
         };
-        Err(Refusal::invalid(text).with_losses(rejected.losses()))
+        Err(HttpRefusal::invalid(text).with_losses(rejected.losses()))
     }
 }
 
-impl Batches for Lines<'_> {
-    fn next_batch(&mut self) -> Result<Option<Batch>, Malformed> {
+impl BatchSource for LineBatcher<'_> {
+    fn next_batch(&mut self) -> Result<Option<Batch>, MalformedBody> {
         if self.rest.is_empty() {
             return Ok(None);
         }
@@ -338,11 +348,11 @@ impl Batches for Lines<'_> {
         Ok(Some(batch))
     }
 
-    fn loan(&mut self) -> Option<Loan> {
+    fn loan(&mut self) -> Option<BatchLoan> {
         self.loan.take()
     }
 
-    fn intake(&mut self) -> &mut Intake {
+    fn intake(&mut self) -> &mut BatchIntake {
         &mut self.intake
     }
 }
@@ -369,7 +379,7 @@ pub(crate) fn names_time(batch: &Batch) -> bool {
 }
 
 /// Copies a batch, keeping only the points and fields that [`point_without_time`] keeps.
-pub(crate) fn without_time(batch: &Batch, rejected: &mut Rejected) -> Batch {
+pub(crate) fn without_time(batch: &Batch, rejected: &mut RejectedPoints) -> Batch {
     let mut kept = Batch::new();
     for point in batch.points().filter_map(|point| point_without_time(point, rejected)) {
         kept.push(&point);
@@ -379,7 +389,7 @@ pub(crate) fn without_time(batch: &Batch, rejected: &mut Rejected) -> Batch {
 
 /// As in InfluxDB, a point with a tag named `time` is refused, and a field of that name is left
 /// out.
-pub(crate) fn point_without_time(point: Point, rejected: &mut Rejected) -> Option<Point> {
+pub(crate) fn point_without_time(point: Point, rejected: &mut RejectedPoints) -> Option<Point> {
     let has_field = point.fields().iter().any(|(field, _)| field == "time");
     if !has_field && !point.key().windows(6).any(|window| window == b",time=") {
         return Some(point);
@@ -392,7 +402,7 @@ pub(crate) fn point_without_time(point: Point, rejected: &mut Rejected) -> Optio
     };
     if kept.is_none() {
         let measurement = String::from_utf8_lossy(&name.measurement);
-        rejected.refuse(Cause::Malformed, 1, || {
+        rejected.refuse(RefusalCause::Malformed, 1, || {
             format!(
                 "invalid {what}: input {kind} \"time\" on measurement \"{measurement}\" is invalid"
             )
@@ -424,12 +434,12 @@ mod tests {
     fn a_text_that_grows_when_it_is_decoded_takes_more_room() {
         let text = format!("\u{feff}m v=\"{}\"", "語".repeat(100));
         let sent: Bytes = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let mut body = Body::empty(&MemoryBudget::new(1_000));
+        let mut body = RequestBody::empty(&MemoryBudget::new(1_000));
         body.share.grow(sent.len()).unwrap();
         body.bytes = sent.clone();
         let body = cleaned(body).unwrap();
         assert_eq!((body.bytes.len(), body.share.bytes()), (306, sent.len() * 3 / 2));
-        let mut body = Body::empty(&MemoryBudget::new(2 * sent.len() as u32));
+        let mut body = RequestBody::empty(&MemoryBudget::new(2 * sent.len() as u32));
         body.share.grow(sent.len()).unwrap();
         body.bytes = sent;
         assert_eq!(cleaned(body).unwrap_err().status, 413, "both texts count while both exist");
@@ -444,7 +454,7 @@ mod tests {
         ] {
             let sent = Bytes::from(sent.as_bytes().to_vec());
             let memory_budget = MemoryBudget::new(100);
-            let mut body = Body::empty(&memory_budget);
+            let mut body = RequestBody::empty(&memory_budget);
             body.share.grow(sent.len()).unwrap();
             body.bytes = sent.clone();
             let body = cleaned(body).unwrap();

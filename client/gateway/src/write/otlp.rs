@@ -12,11 +12,11 @@
 use hyper::{HeaderMap, header::CONTENT_TYPE};
 use quorate_client::Access;
 
-use super::{batching::Intake, pipeline};
+use super::{batching::BatchIntake, pipeline};
 use crate::{
-    http::{answer::Answer, body, refusal::Refusal},
-    request::Request,
-    shared::Shared,
+    http::{answer::HttpAnswer, body, refusal::HttpRefusal},
+    request::AdmittedRequest,
+    shared::SharedGatewayState,
 };
 
 pub(crate) mod annotations;
@@ -32,29 +32,36 @@ mod schema;
 mod tests;
 mod walk;
 
-use self::{mapping::Mapping, response::Encoding};
+use self::{mapping::OtlpRowMapping, response::OtlpEncoding};
 
 /// Writes the metrics of a request.
-pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
+pub(crate) async fn write(
+    shared: &SharedGatewayState,
+    request: AdmittedRequest,
+) -> Result<HttpAnswer, HttpRefusal> {
     Ok(match encoding(&request.headers) {
         Ok(encoding) => response::of(encoding, store(shared, request, encoding).await),
-        Err(refusal) => response::of(Encoding::Json, Err(refusal)),
+        Err(refusal) => response::of(OtlpEncoding::Json, Err(refusal)),
     })
 }
 
 /// The answer to a request that was refused before it reached [`write()`], such as a request
 /// without a token.
-pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
-    response::refused(encoding(headers).unwrap_or(Encoding::Json), refusal)
+pub(crate) fn refused(headers: &HeaderMap, refusal: &HttpRefusal) -> HttpAnswer {
+    response::refused(encoding(headers).unwrap_or(OtlpEncoding::Json), refusal)
 }
 
-async fn store(shared: &Shared, request: Request, encoding: Encoding) -> Result<Intake, Refusal> {
+async fn store(
+    shared: &SharedGatewayState,
+    request: AdmittedRequest,
+    encoding: OtlpEncoding,
+) -> Result<BatchIntake, HttpRefusal> {
     let to = request.metrics_destination(&shared.config, Access::WRITE)?;
     request.caller.may_write(&to.database)?;
 
     let author = request.author();
     let mut body = request.body;
-    if encoding == Encoding::Json {
+    if encoding == OtlpEncoding::Json {
         let memory_budget = request.memory_budget.clone();
         body =
             body::work(body.bytes.len(), move || json::pack(&body.bytes, &memory_budget)).await?;
@@ -64,7 +71,7 @@ async fn store(shared: &Shared, request: Request, encoding: Encoding) -> Result<
     let to = shared.store.find(to, &author, deadline).await?;
     let map = shared.store.client().map();
     let mut mapping =
-        Mapping::new(&body.bytes, map.schema_named(&to.database, to.policy.as_deref()));
+        OtlpRowMapping::new(&body.bytes, map.schema_named(&to.database, to.policy.as_deref()));
     let context = pipeline::WriteContext {
         shared,
         memory_budget: &request.memory_budget,
@@ -75,14 +82,14 @@ async fn store(shared: &Shared, request: Request, encoding: Encoding) -> Result<
 }
 
 /// The encoding that the content type names.
-fn encoding(headers: &HeaderMap) -> Result<Encoding, Refusal> {
+fn encoding(headers: &HeaderMap) -> Result<OtlpEncoding, HttpRefusal> {
     let kind =
         headers.get(CONTENT_TYPE).and_then(|header| header.to_str().ok()).unwrap_or_default();
     let media = kind.split(';').next().unwrap_or_default().trim();
     match media.to_ascii_lowercase().as_str() {
-        "application/x-protobuf" => Ok(Encoding::Protobuf),
-        "application/json" => Ok(Encoding::Json),
-        _ => Err(Refusal::unsupported(
+        "application/x-protobuf" => Ok(OtlpEncoding::Protobuf),
+        "application/json" => Ok(OtlpEncoding::Json),
+        _ => Err(HttpRefusal::unsupported(
             "send the content type application/x-protobuf or application/json",
         )),
     }

@@ -21,13 +21,13 @@ use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesOrder
 use quorate_client::{Batch, Code, Sent, Version, error::Certainty};
 use tokio::{task::yield_now, time::Instant};
 
-use super::batching::{BatchLimits, Batches, Intake};
+use super::batching::{BatchIntake, BatchLimits, BatchSource};
 use crate::{
-    access::Caller,
-    encoding::protobuf::Malformed,
-    http::{memory_budget::MemoryBudget, refusal::Refusal},
-    shared::Shared,
-    store::{self, Alone, Destination, Written, spare_batches::Loan},
+    access::CallerIdentity,
+    encoding::protobuf::MalformedBody,
+    http::{memory_budget::MemoryBudget, refusal::HttpRefusal},
+    shared::SharedGatewayState,
+    store::{self, BatchWriteOutcome, UnsharedReason, WriteDestination, spare_batches::BatchLoan},
 };
 
 /// The initial and the maximum number of a request's batches in flight.
@@ -42,11 +42,11 @@ const ROW_BYTES: usize = 128;
 #[derive(Clone, Copy)]
 pub(crate) struct WriteContext<'a> {
     /// The state of the gateway.
-    pub(crate) shared: &'a Shared,
+    pub(crate) shared: &'a SharedGatewayState,
     /// The budget against which the request's batches count.
     pub(crate) memory_budget: &'a MemoryBudget,
     /// The caller for whom the stored points are counted.
-    pub(crate) caller: &'a Caller,
+    pub(crate) caller: &'a CallerIdentity,
 }
 
 /// Writes all batches of a request. Points that are refused permanently are not an error.
@@ -54,13 +54,13 @@ pub(crate) struct WriteContext<'a> {
 /// `timeout_ms`.
 pub(crate) async fn write(
     context: WriteContext<'_>,
-    to: &Destination,
-    request: &mut impl Batches,
+    to: &WriteDestination,
+    request: &mut impl BatchSource,
     deadline: Instant,
-) -> Result<(), Refusal> {
+) -> Result<(), HttpRefusal> {
     let WriteContext { shared, memory_budget, caller } = context;
     request.intake().limits = BatchLimits::within(memory_budget);
-    let mut pipeline = Pipeline {
+    let mut pipeline = BatchPipeline {
         shared,
         memory_budget,
         to,
@@ -88,7 +88,7 @@ pub(crate) async fn write(
     intake.end();
     read.map_err(|error| {
         let (points, are) = if intake.stored == 1 { ("point", "is") } else { ("points", "are") };
-        Refusal::invalid(format!(
+        HttpRefusal::invalid(format!(
             "{error}; {} {points} before the error {are} stored",
             intake.stored
         ))
@@ -96,13 +96,13 @@ pub(crate) async fn write(
 }
 
 /// The outcome of one batch: the counts of its points, its result, and how long it took.
-type BatchResult = (Written, Result<(), Refusal>, Duration);
+type BatchResult = (BatchWriteOutcome, Result<(), HttpRefusal>, Duration);
 
 /// The batches of a request that are in flight.
-struct Pipeline<'a> {
-    shared: &'a Shared,
+struct BatchPipeline<'a> {
+    shared: &'a SharedGatewayState,
     memory_budget: &'a MemoryBudget,
-    to: &'a Destination,
+    to: &'a WriteDestination,
     in_flight: FuturesOrdered<BoxFuture<'a, BatchResult>>,
     /// The last batch, if no other is in flight. `in_flight` would wake its own task whenever that
     /// batch has to wait, and the runtime would then wake another thread.
@@ -112,12 +112,16 @@ struct Pipeline<'a> {
     /// The deadline of the first batches. It is `None` after the first answer.
     first_deadline: Option<Instant>,
     /// Why the request fails. No batch begins after that.
-    failure: Option<Refusal>,
+    failure: Option<HttpRefusal>,
 }
 
-impl<'a> Pipeline<'a> {
+impl<'a> BatchPipeline<'a> {
     /// Starts the batches one after the other, until the request is fully read or has failed.
-    async fn feed(&mut self, request: &mut impl Batches, end: Instant) -> Result<(), Malformed> {
+    async fn feed(
+        &mut self,
+        request: &mut impl BatchSource,
+        end: Instant,
+    ) -> Result<(), MalformedBody> {
         while let Some(batch) = request.next_batch()? {
             let is_last = !request.intake().was_full;
             let version = request.intake().version;
@@ -147,11 +151,11 @@ impl<'a> Pipeline<'a> {
     fn begin(
         &mut self,
         batch: Batch,
-        loan: Option<Loan>,
+        loan: Option<BatchLoan>,
         kept_bytes: usize,
         version: Option<Version>,
         is_last: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), HttpRefusal> {
         if batch.is_empty() {
             return Ok(());
         }
@@ -160,7 +164,7 @@ impl<'a> Pipeline<'a> {
         let to = self.to;
         let begun = Instant::now();
         let all = store::memory(&batch);
-        let bytes = all.saturating_sub(loan.as_ref().map_or(0, Loan::bytes));
+        let bytes = all.saturating_sub(loan.as_ref().map_or(0, BatchLoan::bytes));
         // An encoded part waits for the client's budget before that budget counts it, so it is
         // counted here.
         let encoded = (bytes + ROW_BYTES * batch.rows()).min(all) / 2;
@@ -168,12 +172,18 @@ impl<'a> Pipeline<'a> {
 
         let deadline = self.first_deadline.unwrap_or(begun + self.shared.config.timeout());
         let writing: BoxFuture<'a, BatchResult> = Box::pin(async move {
-            let mut written = Written::default();
+            let mut written = BatchWriteOutcome::default();
             let result = if is_last && version.is_none() {
                 store.write_last(to, &batch, deadline, &mut written).await
             } else {
                 store
-                    .write_alone(to, &batch, Alone::OnPurpose(version), deadline, &mut written)
+                    .write_alone(
+                        to,
+                        &batch,
+                        UnsharedReason::OnPurpose(version),
+                        deadline,
+                        &mut written,
+                    )
                     .await
             };
             match loan {
@@ -194,7 +204,7 @@ impl<'a> Pipeline<'a> {
 
     /// Waits until another batch may be built. A request runs ahead of the cluster only while spare
     /// memory is available.
-    async fn wait_for_turn(&mut self, intake: &mut Intake) {
+    async fn wait_for_turn(&mut self, intake: &mut BatchIntake) {
         // This also starts the newest batch.
         while let Some(Some(ended)) = self.in_flight.next().now_or_never() {
             self.settle(ended, intake);
@@ -208,7 +218,7 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Adds the outcome of a batch to the request, and adjusts the window.
-    fn settle(&mut self, ended: BatchResult, intake: &mut Intake) {
+    fn settle(&mut self, ended: BatchResult, intake: &mut BatchIntake) {
         let (written, result, took) = ended;
         intake.add(written);
         if let Err(refusal) = result {
@@ -225,15 +235,15 @@ fn next_window(window: usize, took: Duration, timeout: Duration) -> usize {
     if took < timeout / 4 { (window + 1).min(MAX_WINDOW) } else { (window / 2).max(1) }
 }
 
-fn too_long() -> Refusal {
-    Refusal::too_large(
+fn too_long() -> HttpRefusal {
+    HttpRefusal::too_large(
         "only a part of the request could be stored within timeout_ms and body_timeout_ms together; send less at once",
     )
 }
 
 /// The state that [`send`] leaves for another attempt at the same request.
 #[derive(Debug, Default)]
-pub(crate) struct Attempt {
+pub(crate) struct WriteAttemptState {
     /// The first version for another attempt. With versions from here on, storing the rows again
     /// changes nothing.
     pub(crate) again: Option<Version>,
@@ -258,9 +268,9 @@ pub(crate) struct SentBatches {
 /// the request at once for reuse. Few requests have more batches; [`write()`] sends those. The
 /// caller sets the limits of the batches.
 pub(crate) async fn send(
-    shared: &Shared,
-    to: &Destination,
-    request: &mut impl Batches,
+    shared: &SharedGatewayState,
+    to: &WriteDestination,
+    request: &mut impl BatchSource,
     deadline: Instant,
 ) -> SentBatches {
     let mut sent_batches = SentBatches::default();
@@ -293,10 +303,10 @@ impl SentBatches {
     /// that an earlier batch has stored here.
     pub(crate) async fn await_outcomes(
         self,
-        intake: &mut Intake,
+        intake: &mut BatchIntake,
         deadline: Instant,
-        attempt: &mut Attempt,
-    ) -> Result<bool, Refusal> {
+        attempt: &mut WriteAttemptState,
+    ) -> Result<bool, HttpRefusal> {
         let mut is_stored = !self.is_cut_short;
         let mut in_time = Ok(());
         // `as_sent` is the highest version with which a batch was first sent. `raised` also
@@ -309,7 +319,7 @@ impl SentBatches {
         for (sent, rows) in self.sent {
             as_sent = as_sent.max(Some(sent.version()));
             let outcome = sent.outcome().await;
-            let mut written = Written::default();
+            let mut written = BatchWriteOutcome::default();
             written.add(rows, &outcome);
             intake.add(written);
 

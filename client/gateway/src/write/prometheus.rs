@@ -20,18 +20,18 @@ use tokio::time::Instant;
 
 use super::{
     batching::BatchLimits,
-    pipeline::{self, Attempt},
+    pipeline::{self, WriteAttemptState},
 };
 use crate::{
     http::{
-        answer::{self, Answer, Dialect},
+        answer::{self, HttpAnswer, InfluxDialect},
         body,
-        causes::Cause,
-        refusal::Refusal,
+        causes::RefusalCause,
+        refusal::HttpRefusal,
     },
-    request::Request,
-    shared::Shared,
-    store::{Destination, known_series::CachedBatch},
+    request::AdmittedRequest,
+    shared::SharedGatewayState,
+    store::{WriteDestination, known_series::CachedBatch},
 };
 
 pub(crate) mod fuzzing;
@@ -46,8 +46,8 @@ pub(crate) use self::{
     mapping::{BITS_FIELD, FIELD, NS_PER_MS},
 };
 use self::{
-    mapping::Mapping,
-    message::{Message, Version},
+    mapping::RemoteWriteMapping,
+    message::{RemoteWriteMessage, RemoteWriteVersion},
 };
 
 const SAMPLES: HeaderName = HeaderName::from_static("x-prometheus-remote-write-samples-written");
@@ -61,7 +61,10 @@ const EXEMPLARS: HeaderName =
 const COST_PER_BYTE: usize = 32;
 
 /// Writes the samples of a request.
-pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
+pub(crate) async fn write(
+    shared: &SharedGatewayState,
+    request: AdmittedRequest,
+) -> Result<HttpAnswer, HttpRefusal> {
     let deadline = request.deadline;
     let version = version(&request.headers)?;
     let to = request.metrics_destination(&shared.config, Access::WRITE)?;
@@ -73,17 +76,18 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let mut body = body::unpack_snappy(request.body, memory_budget, &shared.config).await?;
     let to = shared.store.find(to, &author, deadline).await?;
     let bytes = body.bytes.clone();
-    body.share.grow(Message::memory(version, &bytes))?;
+    body.share.grow(RemoteWriteMessage::memory(version, &bytes))?;
 
     // Try the fast path with the cache of series first. If it gives up, write the whole request
     // without the cache.
     let context = pipeline::WriteContext { shared, memory_budget, caller };
-    let mut first = Attempt::default();
+    let mut first = WriteAttemptState::default();
     if let Some(answer) = write_known(context, &to, version, &bytes, deadline, &mut first).await? {
         return Ok(answer);
     }
 
-    let mut mapping = Mapping::new(Message::read(version, &bytes), CachedBatch::default());
+    let mut mapping =
+        RemoteWriteMapping::new(RemoteWriteMessage::read(version, &bytes), CachedBatch::default());
     mapping.intake.version = first.again;
     let deadline = shared.with_time_left(deadline);
     let written = pipeline::write(context, &to, &mut mapping, deadline).await;
@@ -100,9 +104,9 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
 }
 
 /// The answer to a request of which nothing was written.
-pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
-    let version = message_version(headers).unwrap_or(Version::V1);
-    counted(answer::refused(refusal, Dialect::V1), version, 0)
+pub(crate) fn refused(headers: &HeaderMap, refusal: &HttpRefusal) -> HttpAnswer {
+    let version = message_version(headers).unwrap_or(RemoteWriteVersion::V1);
+    counted(answer::refused(refusal, InfluxDialect::V1), version, 0)
 }
 
 /// Writes a request with the cache of series from earlier requests. Returns `None` if the request
@@ -110,12 +114,12 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
 /// failed.
 async fn write_known(
     context: pipeline::WriteContext<'_>,
-    to: &Destination,
-    version: Version,
+    to: &WriteDestination,
+    version: RemoteWriteVersion,
     bytes: &[u8],
     deadline: Instant,
-    attempt: &mut Attempt,
-) -> Result<Option<Answer>, Refusal> {
+    attempt: &mut WriteAttemptState,
+) -> Result<Option<HttpAnswer>, HttpRefusal> {
     let pipeline::WriteContext { shared, memory_budget, .. } = context;
     let wait = Duration::from_millis(shared.config.known_series_wait_ms);
     let wait = wait.min(deadline.saturating_duration_since(Instant::now()) / 2);
@@ -127,15 +131,16 @@ async fn write_known(
     // their text. In 2.0, a reference to a symbol may stand for any amount, so the cost limit of
     // the batch is lowered and reserved instead.
     let work = match version {
-        Version::V1 => limits.cost.min(bytes.len()),
-        Version::V2 => {
+        RemoteWriteVersion::V1 => limits.cost.min(bytes.len()),
+        RemoteWriteVersion::V2 => {
             limits.cost = limits.cost.min(bytes.len().saturating_mul(COST_PER_BYTE));
             limits.cost
         }
     };
     let Ok(share) = memory_budget.take_for_work(work) else { return Ok(None) };
 
-    let mut mapping = Mapping::new(Message::read(version, bytes), known.take());
+    let mut mapping =
+        RemoteWriteMapping::new(RemoteWriteMessage::read(version, bytes), known.take());
     mapping.intake.limits = limits;
     let sent = pipeline::send(shared, to, &mut mapping, deadline).await;
     if !sent.is_cut_short {
@@ -155,10 +160,10 @@ async fn write_known(
 }
 
 /// The protocol version that the headers announce. After a 415, some senders try another version.
-fn version(headers: &HeaderMap) -> Result<Version, Refusal> {
+fn version(headers: &HeaderMap) -> Result<RemoteWriteVersion, HttpRefusal> {
     let encoding = header(headers, CONTENT_ENCODING).trim();
     if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("snappy") {
-        return Err(Refusal::unsupported(
+        return Err(HttpRefusal::unsupported(
             "send the body compressed with snappy, in its block format",
         ));
     }
@@ -170,35 +175,39 @@ fn header(headers: &HeaderMap, name: HeaderName) -> &str {
 }
 
 /// The version that the content type names.
-fn message_version(headers: &HeaderMap) -> Result<Version, Refusal> {
+fn message_version(headers: &HeaderMap) -> Result<RemoteWriteVersion, HttpRefusal> {
     let mut kind = header(headers, CONTENT_TYPE).split(';').map(str::trim);
     let media = kind.next().unwrap_or_default();
     if !media.is_empty() && !media.eq_ignore_ascii_case("application/x-protobuf") {
-        return Err(Refusal::unsupported("send the content type application/x-protobuf"));
+        return Err(HttpRefusal::unsupported("send the content type application/x-protobuf"));
     }
     match kind
         .find_map(|parameter| parameter.strip_prefix("proto="))
         .map(|name| name.trim_matches('"'))
     {
-        None | Some("prometheus.WriteRequest") => Ok(Version::V1),
-        Some("io.prometheus.write.v2.Request") => Ok(Version::V2),
-        Some(_) => Err(Refusal::unsupported(
+        None | Some("prometheus.WriteRequest") => Ok(RemoteWriteVersion::V1),
+        Some("io.prometheus.write.v2.Request") => Ok(RemoteWriteVersion::V2),
+        Some(_) => Err(HttpRefusal::unsupported(
             "send prometheus.WriteRequest or io.prometheus.write.v2.Request",
         )),
     }
 }
 
-fn answer(mapping: &Mapping<'_>, version: Version, written: Result<(), Refusal>) -> Answer {
+fn answer(
+    mapping: &RemoteWriteMapping<'_>,
+    version: RemoteWriteVersion,
+    written: Result<(), HttpRefusal>,
+) -> HttpAnswer {
     let answer = match written.and_then(|()| check_complete(mapping)) {
         Ok(()) => answer::done(),
-        Err(refusal) => answer::refused(&refusal, Dialect::V1),
+        Err(refusal) => answer::refused(&refusal, InfluxDialect::V1),
     };
     counted(answer, version, mapping.intake.stored)
 }
 
 /// Fails if parts of a request will never be stored, and names those parts.
-fn check_complete(mapping: &Mapping<'_>) -> Result<(), Refusal> {
-    let Mapping { intake, histograms, exemplars, .. } = mapping;
+fn check_complete(mapping: &RemoteWriteMapping<'_>) -> Result<(), HttpRefusal> {
+    let RemoteWriteMapping { intake, histograms, exemplars, .. } = mapping;
     let mut lost = Vec::new();
     let mut losses = intake.rejected.losses();
     if !intake.rejected.is_empty() || *histograms > 0 {
@@ -214,7 +223,7 @@ fn check_complete(mapping: &Mapping<'_>) -> Result<(), Refusal> {
             "{exemplars} exemplars are dropped, because exemplars are not stored; let the sender leave them out, or use \
              remote write 1.0"
         );
-        losses.add(Cause::Unsupported, 0, || why.clone());
+        losses.add(RefusalCause::Unsupported, 0, || why.clone());
         lost.push(why);
     }
 
@@ -222,12 +231,12 @@ fn check_complete(mapping: &Mapping<'_>) -> Result<(), Refusal> {
         return Ok(());
     }
     let text = format!("{} samples are stored; {}", intake.stored, lost.join("; "));
-    Err(Refusal::invalid(text).with_losses(losses))
+    Err(HttpRefusal::invalid(text).with_losses(losses))
 }
 
 /// Adds the headers with the written counts, which version 2.0 requires.
-fn counted(mut answer: Answer, version: Version, samples: usize) -> Answer {
-    if version == Version::V2 {
+fn counted(mut answer: HttpAnswer, version: RemoteWriteVersion, samples: usize) -> HttpAnswer {
+    if version == RemoteWriteVersion::V2 {
         let headers = answer.headers_mut();
         headers.insert(SAMPLES, HeaderValue::from(samples));
         headers.insert(HISTOGRAMS, HeaderValue::from_static("0"));

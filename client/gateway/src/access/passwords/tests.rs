@@ -25,7 +25,7 @@ struct Node {
 
 struct Scene {
     node: Arc<Node>,
-    passwords: Passwords,
+    passwords: PasswordVerifier,
 }
 
 impl Scene {
@@ -44,14 +44,14 @@ impl Scene {
                 Ok((login.secret == "right").then(|| token_hash(&login.user)))
             })
         });
-        Self { node, passwords: Passwords::over(7, nodes) }
+        Self { node, passwords: PasswordVerifier::over(7, nodes) }
     }
 
     /// The status of a login from a host, as a user who was last changed at an index.
     async fn status_at(&self, host: u32, user: u32, since: u64, secret: &str) -> u16 {
-        let login = Login { user: user.to_string(), secret: secret.to_owned() };
+        let login = PresentedLogin { user: user.to_string(), secret: secret.to_owned() };
         let rights = Arc::new(Token { hash: token_hash(&login.user), ..Token::lock() });
-        let account = Account { rights, since: MetaIndex(since) };
+        let account = CachedAccount { rights, since: MetaIndex(since) };
         match self.passwords.check(Ipv4Addr::from_bits(host).into(), login, &account).await {
             Ok(true) => 204,
             Ok(false) => 401,

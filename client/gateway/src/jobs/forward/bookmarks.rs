@@ -18,14 +18,14 @@ const MAX_LAG: Duration = Duration::from_secs(4);
 const MAX_BOOKMARKS: usize = 8;
 
 /// A position of a follower, which has queued all batches up to there.
-pub(super) struct Bookmark {
+pub(super) struct JournalBookmark {
     /// Later bookmarks of the follower have higher numbers.
     number: u64,
     at: Instant,
     pub(super) position: Position,
 }
 
-impl Bookmark {
+impl JournalBookmark {
     pub(super) fn new(number: u64, position: Position) -> Arc<Self> {
         Arc::new(Self { number, at: Instant::now(), position })
     }
@@ -33,19 +33,19 @@ impl Bookmark {
 
 /// The bookmarks of one queue, each with the number of batches that have come before it.
 #[derive(Default)]
-pub(super) struct Bookmarks(VecDeque<(u64, Arc<Bookmark>)>);
+pub(super) struct QueueBookmarks(VecDeque<(u64, Arc<JournalBookmark>)>);
 
 /// The latest bookmark that a queue has reached.
-pub(super) struct Reached {
-    bookmark: Arc<Bookmark>,
+pub(super) struct ReachedBookmark {
+    bookmark: Arc<JournalBookmark>,
     /// Whether the queue's next bookmark is older than `MAX_LAG`.
     lags: bool,
 }
 
-impl Bookmarks {
+impl QueueBookmarks {
     /// Adds a bookmark to a queue. `left` and `entered` count the batches that have ever left and
     /// entered the queue.
-    pub(super) fn add(&mut self, bookmark: &Arc<Bookmark>, left: u64, entered: u64) {
+    pub(super) fn add(&mut self, bookmark: &Arc<JournalBookmark>, left: u64, entered: u64) {
         self.0.truncate(MAX_BOOKMARKS - 1);
         self.0.push_back((entered, Arc::clone(bookmark)));
         self.reached(left);
@@ -53,19 +53,21 @@ impl Bookmarks {
 
     /// Returns the latest bookmark that the queue has reached after `left` batches have left it,
     /// and discards the earlier bookmarks.
-    pub(super) fn reached(&mut self, left: u64) -> Option<Reached> {
+    pub(super) fn reached(&mut self, left: u64) -> Option<ReachedBookmark> {
         while self.0.get(1).is_some_and(|(entered, _)| *entered <= left) {
             self.0.pop_front();
         }
         let (_, bookmark) = self.0.front().filter(|(entered, _)| *entered <= left)?;
         let lags = self.0.get(1).is_some_and(|(_, next)| next.at.elapsed() > MAX_LAG);
-        Some(Reached { bookmark: Arc::clone(bookmark), lags })
+        Some(ReachedBookmark { bookmark: Arc::clone(bookmark), lags })
     }
 }
 
 /// Chooses the bookmark from which the next gateway should continue these queues of one policy.
 /// Also returns the queues that have reached it.
-pub(super) fn common<Q: Copy>(queues: &[(Q, Reached)]) -> Option<(Arc<Bookmark>, Vec<Q>)> {
+pub(super) fn common<Q: Copy>(
+    queues: &[(Q, ReachedBookmark)],
+) -> Option<(Arc<JournalBookmark>, Vec<Q>)> {
     // Take the slowest queue that does not lag. If all queues lag, take the fastest.
     let all = queues.iter().map(|(_, reached)| reached);
     let slowest =
@@ -82,9 +84,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_queue_holds_the_position_back_only_briefly_or_if_none_is_further() {
-        let mut queues = [Bookmarks::default(), Bookmarks::default()];
+        let mut queues = [QueueBookmarks::default(), QueueBookmarks::default()];
         for number in 0..20 {
-            let bookmark = Bookmark::new(number, Vec::new());
+            let bookmark = JournalBookmark::new(number, Vec::new());
             for bookmarks in &mut queues {
                 bookmarks.add(&bookmark, 0, 10 * number);
             }

@@ -1,8 +1,8 @@
 //! The *follower* of one retention policy: a task that receives the batches which the nodes store
 //! in that policy, and puts them into the queues of all its subscriptions.
 //!
-//! A `Target` is one of those subscriptions, and an `Outlet` is one of its queues. The type
-//! `Subscription` here is the client's stream of batches.
+//! A `ForwardingTarget` is one of those subscriptions, and a `DestinationOutbox` is one of its
+//! queues. The type `Subscription` here is the client's stream of batches.
 //!
 //! Invariants: the task waits for a queue only while it catches up after another gateway's turn,
 //! and only while that queue makes progress. The status of each subscription records every batch
@@ -30,10 +30,10 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    PolicyName, QUEUE_POLL_INTERVAL, Target, bookmarks::Bookmark, handover::Recent,
-    report::Incident,
+    ForwardingTarget, QUEUE_POLL_INTERVAL, QualifiedPolicyName, bookmarks::JournalBookmark,
+    handover::RecentBatchNames, report::ForwardingIncident,
 };
-use crate::{http::advice::explain_job, jobs::queue::Full};
+use crate::{http::advice::explain_job, jobs::queue::QueueFullCause};
 
 /// The delay before following a policy is retried, and the time between two checks for an
 /// interruption. It is also how long the follower waits for a queue that makes no progress.
@@ -43,61 +43,61 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const BOOKMARK_AFTER: Duration = Duration::from_millis(500);
 
 /// The handle of the task, which ends when this is dropped.
-pub(super) struct Follower {
-    policy: Arc<Policy>,
+pub(super) struct FollowerHandle {
+    policy: Arc<FollowedPolicy>,
     finish: oneshot::Sender<Instant>,
     task: AbortOnDropHandle<()>,
 }
 
 /// The state that the followers of all policies share.
-pub(super) struct Followers {
+pub(super) struct FollowerContext {
     pub(super) group: Group,
-    pub(super) recent: Recent,
+    pub(super) recent: RecentBatchNames,
 }
 
 /// The state of one follower, which its task shares with its handle.
-struct Policy {
-    policy_name: PolicyName,
-    all: Arc<Followers>,
-    targets: Mutex<Vec<Arc<Target>>>,
+struct FollowedPolicy {
+    policy_name: QualifiedPolicyName,
+    all: Arc<FollowerContext>,
+    targets: Mutex<Vec<Arc<ForwardingTarget>>>,
     /// The bookmark from which following begins, and the number of the next bookmark.
-    first: Option<Arc<Bookmark>>,
+    first: Option<Arc<JournalBookmark>>,
     bookmarks: AtomicU64,
 }
 
-impl Follower {
+impl FollowerHandle {
     /// Follows a policy from a position, or from now on. It begins when all of its first
     /// subscriptions are known.
     pub(super) fn start(
-        all: &Arc<Followers>,
-        policy_name: PolicyName,
-        targets: Vec<Arc<Target>>,
+        all: &Arc<FollowerContext>,
+        policy_name: QualifiedPolicyName,
+        targets: Vec<Arc<ForwardingTarget>>,
         from: Option<Position>,
     ) -> Self {
-        let first = from.map(|position| Bookmark::new(0, position));
-        let outlets = targets.iter().flat_map(|target| &target.outlets);
-        for (outlet, first) in outlets
-            .filter(|outlet| outlet.is_continued())
-            .filter_map(|outlet| Some((outlet, first.as_ref()?)))
+        let first = from.map(|position| JournalBookmark::new(0, position));
+        let outboxes = targets.iter().flat_map(|target| &target.outboxes);
+        for (outbox, first) in outboxes
+            .filter(|outbox| outbox.is_continued())
+            .filter_map(|outbox| Some((outbox, first.as_ref()?)))
         {
-            outlet.bookmark(first);
+            outbox.bookmark(first);
         }
 
         let all = Arc::clone(all);
         let targets = Mutex::new(targets);
         let bookmarks = AtomicU64::new(1);
-        let policy = Arc::new(Policy { policy_name, all, targets, first, bookmarks });
+        let policy = Arc::new(FollowedPolicy { policy_name, all, targets, first, bookmarks });
         let (finish, deadline) = oneshot::channel();
         let task = tokio::spawn(Arc::clone(&policy).run(deadline).boxed());
         Self { policy, finish, task: AbortOnDropHandle::new(task) }
     }
 
-    pub(super) fn add(&self, target: &Arc<Target>) {
+    pub(super) fn add(&self, target: &Arc<ForwardingTarget>) {
         self.policy.targets.locked().push(Arc::clone(target));
     }
 
     /// Removes a subscription, and returns whether others remain.
-    pub(super) fn remove(&self, target: &Arc<Target>) -> bool {
+    pub(super) fn remove(&self, target: &Arc<ForwardingTarget>) -> bool {
         let mut targets = self.policy.targets.locked();
         targets.retain(|listed| !Arc::ptr_eq(listed, target));
         !targets.is_empty()
@@ -111,7 +111,7 @@ impl Follower {
     }
 }
 
-impl Policy {
+impl FollowedPolicy {
     async fn run(self: Arc<Self>, deadline: oneshot::Receiver<Instant>) {
         let mut current = None;
         let deadline = tokio::select! {
@@ -200,19 +200,19 @@ impl Policy {
             let Some(Ok(event)) = subscription.try_next() else { return };
             self.take(event);
         }
-        let bookmark = Bookmark::new(self.bookmarks.fetch_add(1, Relaxed), position);
-        for outlet in self.targets.locked().iter().flat_map(|target| &target.outlets) {
-            outlet.bookmark(&bookmark);
+        let bookmark = JournalBookmark::new(self.bookmarks.fetch_add(1, Relaxed), position);
+        for outbox in self.targets.locked().iter().flat_map(|target| &target.outboxes) {
+            outbox.bookmark(&bookmark);
         }
     }
 
     /// Waits for the queues that are catching up after the turn has moved. The nodes send that
     /// backlog faster than a destination accepts it.
     async fn wait_for_queues(&self) {
-        let is_awaited = |target: &Arc<Target>| {
-            target.outlets.iter().any(|outlet| {
-                outlet.awaited_until.is_some_and(|until| Instant::now() < until)
-                    && outlet
+        let is_awaited = |target: &Arc<ForwardingTarget>| {
+            target.outboxes.iter().any(|outbox| {
+                outbox.awaited_until.is_some_and(|until| Instant::now() < until)
+                    && outbox
                         .queue
                         .busy_since()
                         .is_some_and(|since| since.elapsed() < CHECK_INTERVAL)
@@ -229,14 +229,14 @@ impl Policy {
             Event::Batch(batch) => {
                 self.all.recent.add(batch.name());
                 for target in &*self.targets.locked() {
-                    for outlet in &target.outlets {
-                        let Err(full) = outlet.queue.push(batch.clone(), batch.bytes().len())
+                    for outbox in &target.outboxes {
+                        let Err(full) = outbox.queue.push(batch.clone(), batch.bytes().len())
                         else {
                             continue;
                         };
                         target.report.dropped(1);
-                        if full == Full::Memory {
-                            target.report.incident(Incident::Memory);
+                        if full == QueueFullCause::Memory {
+                            target.report.incident(ForwardingIncident::Memory);
                         }
                     }
                 }
@@ -244,8 +244,8 @@ impl Policy {
             Event::Gap(gap) => {
                 let Some(missed) = gap.missed else { return self.gap() };
                 for target in &*self.targets.locked() {
-                    target.report.dropped(missed * target.outlets.len() as u64);
-                    target.report.incident(Incident::Behind);
+                    target.report.dropped(missed * target.outboxes.len() as u64);
+                    target.report.incident(ForwardingIncident::Behind);
                 }
             }
             _ => {}
@@ -253,7 +253,7 @@ impl Policy {
     }
 
     fn gap(&self) {
-        report_gap(&self.targets.locked(), &self.policy_name, Incident::Gap);
+        report_gap(&self.targets.locked(), &self.policy_name, ForwardingIncident::Gap);
     }
 
     /// Shows in the status of every subscription why the policy cannot be followed. `None` clears
@@ -269,7 +269,11 @@ impl Policy {
 }
 
 /// Reports that these subscriptions have missed an unknown number of writes, and perhaps none.
-pub(super) fn report_gap(targets: &[Arc<Target>], policy_name: &PolicyName, why: Incident) {
+pub(super) fn report_gap(
+    targets: &[Arc<ForwardingTarget>],
+    policy_name: &QualifiedPolicyName,
+    why: ForwardingIncident,
+) {
     let (database, policy) = policy_name;
     metrics::counter!("quorate_gateway_subscription_gaps_total").increment(1);
     let mut is_news = false;

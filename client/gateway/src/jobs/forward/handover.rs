@@ -23,7 +23,7 @@ use quorate_protocol::{
     message::{BatchName, ForwardedPolicy, ForwardingQueue, Handover, ShardPosition},
 };
 
-use super::bookmarks::Bookmark;
+use super::bookmarks::JournalBookmark;
 
 /// The most positions and queues in the handover of one node, which take about ten bytes each.
 const MAX_ENTRIES: usize = 40_000;
@@ -31,14 +31,14 @@ const MAX_ENTRIES: usize = 40_000;
 const MAX_BATCH_NAMES: usize = 8_192;
 
 /// The handover of each node.
-pub(in crate::jobs) type Handovers = BTreeMap<NodeId, Handover>;
+pub(in crate::jobs) type HandoversByNode = BTreeMap<NodeId, Handover>;
 
 /// Divides the positions of policies among the nodes. A policy that does not fit is left out, and
 /// the successor then reports a gap.
 pub(super) fn of_policies(
     map: &ClusterMap,
-    policies: &[(PolicyId, Arc<Bookmark>, Vec<ForwardingQueue>)],
-) -> Handovers {
+    policies: &[(PolicyId, Arc<JournalBookmark>, Vec<ForwardingQueue>)],
+) -> HandoversByNode {
     let of_node = |node: NodeId| {
         let mut entries = 0;
         let all = policies.iter().map(|(policy, bookmark, queues)| {
@@ -62,9 +62,9 @@ pub(super) fn of_policies(
 /// The names of the most recently queued batches. An owner that stores such a batch late has it
 /// after the handed-over position, and the next gateway must skip it.
 #[derive(Default)]
-pub(super) struct Recent(Mutex<VecDeque<BatchName>>);
+pub(super) struct RecentBatchNames(Mutex<VecDeque<BatchName>>);
 
-impl Recent {
+impl RecentBatchNames {
     pub(super) fn add(&self, name: BatchName) {
         let mut names = self.0.locked();
         if names.len() >= MAX_BATCH_NAMES {
@@ -80,7 +80,7 @@ impl Recent {
 
 /// The handovers that the nodes have kept from the previous turn.
 #[derive(Default)]
-pub(in crate::jobs) struct Inherited {
+pub(in crate::jobs) struct InheritedPositions {
     /// The position of each policy, and the queues that may resume from it.
     policies: BTreeMap<PolicyId, (Position, BTreeSet<ForwardingQueue>)>,
     /// The batches that the previous gateway has already handled, and that must be skipped.
@@ -93,7 +93,7 @@ pub(in crate::jobs) struct Inherited {
     pub(super) old_until: u64,
 }
 
-impl Inherited {
+impl InheritedPositions {
     pub(in crate::jobs) fn new(answers: Vec<(NodeId, Sequence, Handover)>, old_until: u64) -> Self {
         let mut all = Self { old_until, ..Self::default() };
         for (node, sequence, Handover { policies, batches }) in answers {

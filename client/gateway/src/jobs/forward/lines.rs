@@ -11,7 +11,7 @@ use quorate_protocol::point::{ValueRef, text::write_line};
 
 /// How unsigned integers are written. InfluxDB 1.x and Kapacitor do not know them.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Spelling {
+pub(super) enum UnsignedFormat {
     /// As they are, such as `1u`.
     Unsigned,
     /// As signed integers. Values that do not fit are left out.
@@ -23,7 +23,7 @@ pub(super) enum Spelling {
 
 /// The lines of some batches.
 #[derive(Default)]
-pub(super) struct Lines {
+pub(super) struct RenderedBodies {
     /// The bodies to send, of which none is empty.
     pub(super) bodies: Vec<Bytes>,
     pub(super) batches: usize,
@@ -33,24 +33,24 @@ pub(super) struct Lines {
 }
 
 /// A line in the unsorted text.
-struct Line {
+struct RenderedLine {
     time: i64,
     text: Range<usize>,
     is_apart: bool,
 }
 
-impl Lines {
+impl RenderedBodies {
     /// Takes batches until their lines have `enough` bytes.
     pub(super) fn of(
         batches: impl Iterator<Item = StoredBatch>,
         enough: usize,
-        spelling: Spelling,
+        unsigned_format: UnsignedFormat,
     ) -> Self {
         let mut all = Self::default();
         let mut text = Vec::new();
         let mut lines = Vec::new();
         for batch in batches {
-            let is_whole = all.write(&batch, spelling, &mut text, &mut lines);
+            let is_whole = all.write(&batch, unsigned_format, &mut text, &mut lines);
             all.batches += 1;
             all.incomplete += u64::from(!is_whole);
             if text.len() >= enough {
@@ -77,9 +77,9 @@ impl Lines {
     fn write(
         &mut self,
         batch: &StoredBatch,
-        spelling: Spelling,
+        unsigned_format: UnsignedFormat,
         text: &mut Vec<u8>,
-        lines: &mut Vec<Line>,
+        lines: &mut Vec<RenderedLine>,
     ) -> bool {
         let Ok(series) = batch.series() else { return false };
         let mut is_whole = true;
@@ -94,7 +94,7 @@ impl Lines {
                     let Some(mut value) = column.get(row) else { continue };
                     if let ValueRef::Unsigned(number) = value {
                         has_unsigned = true;
-                        if spelling == Spelling::Signed {
+                        if unsigned_format == UnsignedFormat::Signed {
                             let Ok(number) = i64::try_from(number) else {
                                 is_whole = false;
                                 continue;
@@ -110,8 +110,8 @@ impl Lines {
                     let start = text.len();
                     write_line(text, &key, fields.drain(..), time);
                     text.push(b'\n');
-                    let is_apart = has_unsigned && spelling == Spelling::Apart;
-                    lines.push(Line { time, text: start..text.len(), is_apart });
+                    let is_apart = has_unsigned && unsigned_format == UnsignedFormat::Apart;
+                    lines.push(RenderedLine { time, text: start..text.len(), is_apart });
                 }
             }
         }

@@ -20,7 +20,7 @@ const SHOWN_FOR: Duration = Duration::from_secs(600);
 
 /// A loss for which no destination is to blame.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Incident {
+pub(super) enum ForwardingIncident {
     /// Writes may have been missed, and their number is unknown.
     Gap,
     /// Like `Gap`, because the last gateway has left no position for a queue.
@@ -31,7 +31,7 @@ pub(super) enum Incident {
     Memory,
 }
 
-impl Incident {
+impl ForwardingIncident {
     pub(super) const fn text(self) -> &'static str {
         match self {
             Self::Gap => {
@@ -54,35 +54,37 @@ impl Incident {
 }
 
 /// Collects the errors and losses of one subscription from its follower and its senders.
-pub(super) struct Report {
+pub(super) struct ForwardingReport {
     client: Client,
-    state: Mutex<State>,
+    state: Mutex<ForwardingReportState>,
 }
 
-struct State {
+struct ForwardingReportState {
     progress: Progress,
     /// The failure of each queue.
     failures: Vec<Option<String>>,
     /// Why the policy is not followed at present.
     interruption: Option<String>,
-    incident: Option<(Incident, Instant)>,
+    incident: Option<(ForwardingIncident, Instant)>,
 }
 
-impl Report {
+impl ForwardingReport {
     /// Continues the stored record of a subscription that has `queues` queues. A recent loss stays
     /// in the record, and counts as a gap here, because the previous gateway may have stopped
     /// before its metrics were scraped.
     pub(super) fn new(client: Client, progress: Progress, queues: usize) -> Self {
         let failures = vec![None; queues];
-        let is_shown = |incident: &Incident| progress.error.as_deref() == Some(incident.text());
-        let gap = [Incident::Gap, Incident::Takeover].into_iter().find(is_shown);
+        let is_shown =
+            |incident: &ForwardingIncident| progress.error.as_deref() == Some(incident.text());
+        let gap =
+            [ForwardingIncident::Gap, ForwardingIncident::Takeover].into_iter().find(is_shown);
         let dropped = progress.dropped_batches();
         let since_drop = client.env().clock.wall_ns().abs_diff(dropped.last_ns);
         if gap.is_some() || (dropped.count > 0 && Duration::from_nanos(since_drop) < SHOWN_FOR) {
             metrics::counter!("quorate_gateway_subscription_gaps_total").increment(1);
         }
         let incident = gap.map(|gap| (gap, Instant::now()));
-        let state = State { progress, failures, interruption: None, incident };
+        let state = ForwardingReportState { progress, failures, interruption: None, incident };
         Self { client, state: Mutex::new(state) }
     }
 
@@ -119,7 +121,7 @@ impl Report {
     }
 
     /// Records an incident, and returns whether it differs from the incident that the record shows.
-    pub(super) fn incident(&self, incident: Incident) -> bool {
+    pub(super) fn incident(&self, incident: ForwardingIncident) -> bool {
         let last = self.state.locked().incident.replace((incident, Instant::now()));
         last.is_none_or(|(last, at)| last != incident || at.elapsed() >= SHOWN_FOR)
     }

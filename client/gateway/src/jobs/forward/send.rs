@@ -18,14 +18,14 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    PolicyName, Target,
-    lines::{Lines, Spelling},
+    ForwardingTarget, QualifiedPolicyName,
+    lines::{RenderedBodies, UnsignedFormat},
 };
 use crate::{
     http::memory_budget::MemoryBudget,
     jobs::{
-        destination::{Destination, Failure},
-        queue::{Pool, Taken},
+        destination::{DestinationClient, ForwardingFailure},
+        queue::{MemorySubpool, SubpoolReservation},
     },
 };
 
@@ -42,7 +42,7 @@ const CONNECTION_BYTES: usize = 16 << 10;
 const CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state that all senders share.
-pub(super) struct Senders {
+pub(super) struct SenderLimits {
     budget: MemoryBudget,
     /// Limits the bytes of lines in flight. `retries` limits how many of them may go to failing
     /// destinations.
@@ -50,12 +50,12 @@ pub(super) struct Senders {
     retries: Semaphore,
     /// The size of `retries`. A larger request counts as this many bytes.
     max_request_permits: u32,
-    connections: Pool,
+    connections: MemorySubpool,
     /// Cancelled when the gateway stops, which shortens the pauses.
     hurry: CancellationToken,
 }
 
-impl Senders {
+impl SenderLimits {
     pub(super) fn new(budget: &MemoryBudget) -> Self {
         let max_request_permits = u32::try_from(budget.total() / 16).unwrap_or(u32::MAX / 16);
         Self {
@@ -63,7 +63,7 @@ impl Senders {
             lines: Semaphore::new(2 * max_request_permits as usize),
             retries: Semaphore::new(max_request_permits as usize),
             max_request_permits,
-            connections: Pool::new(budget, 3),
+            connections: MemorySubpool::new(budget, 3),
             hurry: CancellationToken::new(),
         }
     }
@@ -75,55 +75,64 @@ impl Senders {
     /// Starts the task for one queue of a subscription.
     pub(super) fn start(
         self: &Arc<Self>,
-        target: &Arc<Target>,
+        target: &Arc<ForwardingTarget>,
         queue: usize,
         urls: &[String],
-        policy_name: &PolicyName,
+        policy_name: &QualifiedPolicyName,
     ) -> AbortOnDropHandle<()> {
-        let link = |url: &String| Link {
+        let link = |url: &String| DestinationLink {
             url: url.clone(),
-            spelling: if url.starts_with("udp:") { Spelling::Apart } else { Spelling::Unsigned },
+            unsigned_format: if url.starts_with("udp:") {
+                UnsignedFormat::Apart
+            } else {
+                UnsignedFormat::Unsigned
+            },
             open: None,
         };
-        let senders = Arc::clone(self);
+        let limits = Arc::clone(self);
         let target = Arc::clone(target);
         let policy_name = policy_name.clone();
-        let sender =
-            Sender { senders, target, queue, policy_name, links: urls.iter().map(link).collect() };
+        let sender = ForwardingSender {
+            limits,
+            target,
+            queue,
+            policy_name,
+            links: urls.iter().map(link).collect(),
+        };
         AbortOnDropHandle::new(tokio::spawn(sender.run().boxed()))
     }
 }
 
 /// One destination of a queue.
-struct Link {
+struct DestinationLink {
     url: String,
     /// The spelling of unsigned integers that the destination last accepted.
-    spelling: Spelling,
+    unsigned_format: UnsignedFormat,
     /// The destination with its open connection, and the memory that is reserved for it.
-    open: Option<(Destination, Taken)>,
+    open: Option<(DestinationClient, SubpoolReservation)>,
 }
 
-struct Sender {
-    senders: Arc<Senders>,
-    target: Arc<Target>,
+struct ForwardingSender {
+    limits: Arc<SenderLimits>,
+    target: Arc<ForwardingTarget>,
     queue: usize,
-    policy_name: PolicyName,
-    links: Vec<Link>,
+    policy_name: QualifiedPolicyName,
+    links: Vec<DestinationLink>,
 }
 
 /// The outcome of a request for the oldest batches of the queue.
-struct Sent {
+struct ForwardOutcome {
     batches: usize,
     has_unsigned: bool,
     /// The number of batches that have arrived only in part, or the failure.
-    result: Result<u64, Failure>,
+    result: Result<u64, ForwardingFailure>,
 }
 
-impl Sender {
+impl ForwardingSender {
     async fn run(mut self) {
         let target = Arc::clone(&self.target);
         let count = self.links.len();
-        let queue = &target.outlets[self.queue].queue;
+        let queue = &target.outboxes[self.queue].queue;
         let report = &target.report;
 
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
@@ -147,7 +156,7 @@ impl Sender {
             }
 
             // The box keeps an idle task small.
-            let Sent { batches, result, .. } =
+            let ForwardOutcome { batches, result, .. } =
                 Box::pin(self.send(at, if send_alone > 0 { 1 } else { usize::MAX })).await;
             match result {
                 Ok(incomplete) => {
@@ -155,7 +164,7 @@ impl Sender {
                     report.dropped(incomplete);
                     queue.remove(batches);
                 }
-                Err(Failure { why, may_pass, .. }) => {
+                Err(ForwardingFailure { why, may_pass, .. }) => {
                     let url = without_login(&self.links[at].url);
                     report.failure(self.queue, Some(format!("{url}: {why}")));
                     attempts += 1;
@@ -187,45 +196,58 @@ impl Sender {
     /// Sleeps for `length`, or only for `MIN_BACKOFF` once the gateway is stopping.
     async fn pause(&self, length: Duration) {
         sleep(MIN_BACKOFF).await;
-        self.senders.hurry.run_until_cancelled(sleep(length.saturating_sub(MIN_BACKOFF))).await;
+        self.limits.hurry.run_until_cancelled(sleep(length.saturating_sub(MIN_BACKOFF))).await;
     }
 
     /// Sends at most `batches` batches to the destination at index `at`. If it cannot parse
     /// unsigned integers, the request is repeated in the other spelling.
-    async fn send(&mut self, at: usize, batches: usize) -> Sent {
-        let spelling = self.links[at].spelling;
-        let sent = self.request(at, batches, spelling).await;
-        let is_unparsed = |failure: &Failure| failure.status == Some(StatusCode::BAD_REQUEST);
+    async fn send(&mut self, at: usize, batches: usize) -> ForwardOutcome {
+        let unsigned_format = self.links[at].unsigned_format;
+        let sent = self.request(at, batches, unsigned_format).await;
+        let is_unparsed =
+            |failure: &ForwardingFailure| failure.status == Some(StatusCode::BAD_REQUEST);
         if !sent.has_unsigned || !sent.result.as_ref().is_err_and(is_unparsed) {
             return sent;
         }
-        let other =
-            if spelling == Spelling::Signed { Spelling::Unsigned } else { Spelling::Signed };
+        let other = if unsigned_format == UnsignedFormat::Signed {
+            UnsignedFormat::Unsigned
+        } else {
+            UnsignedFormat::Signed
+        };
         let again = self.request(at, sent.batches, other).await;
         if again.result.is_ok() {
-            self.links[at].spelling = other;
+            self.links[at].unsigned_format = other;
         }
         again
     }
 
     /// Renders up to `batches` of the oldest batches, and sends them once to the destination at
     /// index `at`. The batches stay in the queue.
-    async fn request(&mut self, at: usize, batches: usize, spelling: Spelling) -> Sent {
-        let Self { senders, target, queue, policy_name, links } = self;
-        let waiting = &target.outlets[*queue].queue;
+    async fn request(
+        &mut self,
+        at: usize,
+        batches: usize,
+        unsigned_format: UnsignedFormat,
+    ) -> ForwardOutcome {
+        let Self { limits, target, queue, policy_name, links } = self;
+        let waiting = &target.outboxes[*queue].queue;
         let render = |batches| {
-            Lines::of((0..batches).map_while(|at| waiting.get(at)), REQUEST_BYTES, spelling)
+            RenderedBodies::of(
+                (0..batches).map_while(|at| waiting.get(at)),
+                REQUEST_BYTES,
+                unsigned_format,
+            )
         };
 
         let mut lines = render(batches);
         let batches = lines.batches;
         let bytes = lines.bytes();
-        let wanted = u32::try_from(bytes).unwrap_or(u32::MAX).min(senders.max_request_permits);
+        let wanted = u32::try_from(bytes).unwrap_or(u32::MAX).min(limits.max_request_permits);
 
         let mut permits = Vec::new();
         let mut has_waited = false;
-        let retries = target.report.is_failing(*queue).then_some(&senders.retries);
-        for semaphore in [retries, Some(&senders.lines)].into_iter().flatten() {
+        let retries = target.report.is_failing(*queue).then_some(&limits.retries);
+        for semaphore in [retries, Some(&limits.lines)].into_iter().flatten() {
             permits.push(match semaphore.try_acquire_many(wanted) {
                 Ok(permit) => Some(permit),
                 Err(_) => {
@@ -241,11 +263,11 @@ impl Sender {
         }
 
         // Sending frees memory, so it proceeds even if HTTP requests have exhausted the budget.
-        let _share = senders.budget.take_within(bytes, senders.budget.total());
+        let _share = limits.budget.take_within(bytes, limits.budget.total());
         let link = &mut links[at];
         let (mut destination, memory) = match link.open.take() {
             Some((destination, memory)) => (destination, Some(memory)),
-            None => (Destination::new(&link.url, policy_name), None),
+            None => (DestinationClient::new(&link.url, policy_name), None),
         };
 
         let mut result = Ok(lines.incomplete);
@@ -257,8 +279,8 @@ impl Sender {
         }
 
         // If there is no memory to keep the connection open, it serves only this request.
-        let memory = memory.or_else(|| senders.connections.take(CONNECTION_BYTES));
+        let memory = memory.or_else(|| limits.connections.take(CONNECTION_BYTES));
         link.open = memory.map(|memory| (destination, memory));
-        Sent { batches: lines.batches, has_unsigned: lines.has_unsigned, result }
+        ForwardOutcome { batches: lines.batches, has_unsigned: lines.has_unsigned, result }
     }
 }

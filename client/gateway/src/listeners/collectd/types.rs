@@ -9,9 +9,9 @@ use quorate_protocol::cold::ColdSort;
 
 /// The names of the values of each type.
 #[derive(Default)]
-pub(super) struct Types(HashMap<String, Vec<String>>);
+pub(super) struct CollectdTypesDb(HashMap<String, Vec<String>>);
 
-impl Types {
+impl CollectdTypesDb {
     /// Reads a file, or all files below a directory in the order of their names.
     pub(super) fn load(path: &Path) -> Result<Self, String> {
         let mut types = Self::default();

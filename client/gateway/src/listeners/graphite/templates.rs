@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_client::Point;
 
-pub(super) type Tags = BTreeMap<String, String>;
+pub(super) type TemplateTags = BTreeMap<String, String>;
 
 /// The meaning that a template gives to one part of a dotted name.
 #[derive(Debug, PartialEq, Eq)]
-enum Role {
+enum NamePartRole {
     Skipped,
     Measurement,
     /// `measurement*` takes all remaining parts.
@@ -24,36 +24,36 @@ enum Role {
     Tag(String),
 }
 
-struct Template {
-    roles: Vec<Role>,
-    tags: Tags,
+struct GraphiteTemplate {
+    roles: Vec<NamePartRole>,
+    tags: TemplateTags,
 }
 
 /// A node in the tree of filters, which has a level for each part of a name.
 #[derive(Default)]
-struct Filter {
+struct TemplateFilterNode {
     /// The index of the template for names that match no deeper filter.
     template: Option<usize>,
     next: BTreeMap<String, Self>,
 }
 
-pub(super) struct Templates {
-    all: Vec<Template>,
-    filters: Filter,
+pub(super) struct GraphiteTemplates {
+    all: Vec<GraphiteTemplate>,
+    filters: TemplateFilterNode,
     /// The index of the template without a filter.
     default: Option<usize>,
     separator: String,
 }
 
 /// The result of applying a template to a name. A tag may have an empty value.
-pub(super) struct Named<'t> {
+pub(super) struct AppliedTemplate<'t> {
     pub(super) measurement: String,
     pub(super) tags: BTreeMap<&'t str, String>,
     pub(super) field: String,
 }
 
 /// Reads tags of the form `key=value`.
-pub(super) fn tags<'a>(pairs: impl Iterator<Item = &'a str>) -> Result<Tags, String> {
+pub(super) fn tags<'a>(pairs: impl Iterator<Item = &'a str>) -> Result<TemplateTags, String> {
     let tag = |pair: &str| match pair.split_once('=') {
         Some((key, value)) if !key.is_empty() && !value.is_empty() && !value.contains('=') => {
             check_tag(key, value).map(|()| (key.to_owned(), value.to_owned()))
@@ -72,7 +72,7 @@ fn check_tag(key: &str, value: &str) -> Result<(), String> {
     point.map(drop).map_err(|error| error.to_string())
 }
 
-impl Template {
+impl GraphiteTemplate {
     /// Reads `[FILTER] PATTERN [TAGS]`, and returns the filter too.
     fn read(text: &str) -> Result<(Option<&str>, Self), String> {
         let (filter, pattern, pairs) =
@@ -95,27 +95,27 @@ impl Template {
         let roles: Vec<_> = pattern
             .split('.')
             .map(|part| match part {
-                "" => Role::Skipped,
-                "measurement" => Role::Measurement,
-                "measurement*" => Role::RestAsMeasurement,
-                "field" => Role::Field,
-                "field*" => Role::RestAsField,
-                key => Role::Tag(key.to_owned()),
+                "" => NamePartRole::Skipped,
+                "measurement" => NamePartRole::Measurement,
+                "measurement*" => NamePartRole::RestAsMeasurement,
+                "field" => NamePartRole::Field,
+                "field*" => NamePartRole::RestAsField,
+                key => NamePartRole::Tag(key.to_owned()),
             })
             .collect();
 
-        let count = |role: Role| roles.iter().filter(|listed| **listed == role).count();
-        if count(Role::Measurement) + count(Role::RestAsMeasurement) == 0 {
+        let count = |role: NamePartRole| roles.iter().filter(|listed| **listed == role).count();
+        if count(NamePartRole::Measurement) + count(NamePartRole::RestAsMeasurement) == 0 {
             return Err("the pattern needs measurement or measurement*".into());
         }
-        if count(Role::RestAsMeasurement) > 0 && count(Role::RestAsField) > 0 {
+        if count(NamePartRole::RestAsMeasurement) > 0 && count(NamePartRole::RestAsField) > 0 {
             return Err("the pattern may have measurement* or field*, but not both".into());
         }
-        if count(Role::Field) > 1 {
+        if count(NamePartRole::Field) > 1 {
             return Err("the pattern may have field only once; field* takes several parts".into());
         }
         for role in &roles {
-            if let Role::Tag(key) = role {
+            if let NamePartRole::Tag(key) = role {
                 check_tag(key, "v")?;
             }
         }
@@ -125,15 +125,15 @@ impl Template {
     }
 }
 
-impl Templates {
+impl GraphiteTemplates {
     pub(super) fn new(texts: &[String], separator: &str) -> Result<Self, String> {
         let mut all = Vec::new();
-        let mut filters = Filter::default();
+        let mut filters = TemplateFilterNode::default();
         let mut default = None;
         let mut seen = BTreeSet::new();
         for (index, text) in texts.iter().enumerate() {
             let (filter, template) =
-                Template::read(text).map_err(|why| format!("{text:?}: {why}"))?;
+                GraphiteTemplate::read(text).map_err(|why| format!("{text:?}: {why}"))?;
             if !seen.insert(filter) {
                 return Err(format!(
                     "{text:?}: an earlier template has the same filter; remove one"
@@ -148,7 +148,7 @@ impl Templates {
         Ok(Self { all, filters, default, separator: separator.to_owned() })
     }
 
-    pub(super) fn apply(&self, name: &str) -> Named<'_> {
+    pub(super) fn apply(&self, name: &str) -> AppliedTemplate<'_> {
         let parts: Vec<_> = name.split('.').collect();
         let mut measurement = Vec::new();
         let mut field = &parts[..0];
@@ -159,17 +159,17 @@ impl Templates {
             tags.extend(template.tags.iter().map(|(key, value)| (&key[..], value.clone())));
             for (at, (role, part)) in template.roles.iter().zip(&parts).enumerate() {
                 match role {
-                    Role::Skipped => {}
-                    Role::Measurement => measurement.push(*part),
-                    Role::RestAsMeasurement => measurement.extend(&parts[at..]),
-                    Role::Field => field = &parts[at..=at],
-                    Role::RestAsField => field = &parts[at..],
-                    Role::Tag(key) => {
+                    NamePartRole::Skipped => {}
+                    NamePartRole::Measurement => measurement.push(*part),
+                    NamePartRole::RestAsMeasurement => measurement.extend(&parts[at..]),
+                    NamePartRole::Field => field = &parts[at..=at],
+                    NamePartRole::RestAsField => field = &parts[at..],
+                    NamePartRole::Tag(key) => {
                         let join = |value: &mut String| value.extend([&self.separator[..], part]);
                         tags.entry(&key[..]).and_modify(join).or_insert_with(|| (*part).to_owned());
                     }
                 }
-                if matches!(role, Role::RestAsMeasurement | Role::RestAsField) {
+                if matches!(role, NamePartRole::RestAsMeasurement | NamePartRole::RestAsField) {
                     break;
                 }
             }
@@ -179,11 +179,15 @@ impl Templates {
             let text = parts.join(&self.separator);
             if text.is_empty() { otherwise.to_owned() } else { text }
         };
-        Named { measurement: joined(&measurement, name), tags, field: joined(field, "value") }
+        AppliedTemplate {
+            measurement: joined(&measurement, name),
+            tags,
+            field: joined(field, "value"),
+        }
     }
 }
 
-impl Filter {
+impl TemplateFilterNode {
     fn insert(&mut self, filter: &str, template: usize) {
         let mut node = self;
         for part in filter.split('.') {

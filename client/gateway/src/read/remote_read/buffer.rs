@@ -11,12 +11,12 @@ use quorate_influxql::{Budget, Error, Held};
 const MAX_FIELD_HEAD_BYTES: usize = 11;
 
 #[derive(Debug)]
-pub(super) struct Buffer {
+pub(super) struct ResponseBuffer {
     bytes: Vec<u8>,
     held: Held,
 }
 
-impl Buffer {
+impl ResponseBuffer {
     pub(super) fn new(budget: &Budget) -> Self {
         Self { bytes: Vec::new(), held: budget.hold() }
     }
@@ -58,7 +58,7 @@ impl Buffer {
     }
 }
 
-impl AsRef<[u8]> for Buffer {
+impl AsRef<[u8]> for ResponseBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

@@ -14,8 +14,8 @@ use prost::Message;
 use quorate_influxql::{Budget, Error};
 
 use super::{
-    buffer::{Buffer, first_field, varint},
-    message::{Chunk, ChunkedReadResponse, ChunkedSeries, Sample, Series, XOR, pieces},
+    buffer::{ResponseBuffer, first_field, varint},
+    message::{ChunkedReadResponse, ChunkedSeries, PromChunk, PromSample, PromSeries, XOR, pieces},
 };
 
 /// The samples of a full chunk, as in Prometheus's own storage.
@@ -30,9 +30,13 @@ const STEP_SAMPLES: usize = 32 * CHUNK_SAMPLES;
 const INTERVAL_CODES: [(u64, u32, u32); 3] = [(0b10, 2, 14), (0b110, 3, 17), (0b1110, 4, 20)];
 
 /// The frames of a series that answers the query at this position.
-pub(super) async fn frames(query: usize, series: Series, budget: &Budget) -> Result<Bytes, Error> {
-    let mut out = Buffer::new(budget);
-    let mut body = Buffer::new(budget);
+pub(super) async fn frames(
+    query: usize,
+    series: PromSeries,
+    budget: &Budget,
+) -> Result<Bytes, Error> {
+    let mut out = ResponseBuffer::new(budget);
+    let mut body = ResponseBuffer::new(budget);
     let labels = ChunkedSeries { labels: series.labels, chunks: Vec::new() };
     let tail = ChunkedReadResponse { series: None, query: query as u64 }.encode_to_vec();
 
@@ -64,9 +68,9 @@ pub(super) async fn frames(query: usize, series: Series, budget: &Budget) -> Res
 }
 
 /// Encodes samples as one XOR chunk. Returns `None` if there are no samples.
-fn chunk(samples: &[Sample]) -> Option<Chunk> {
+fn chunk(samples: &[PromSample]) -> Option<PromChunk> {
     let (first, rest) = samples.split_first()?;
-    let mut encoder = Encoder::default();
+    let mut encoder = XorChunkEncoder::default();
     encoder.put(samples.len() as u64, 16);
     // The first time is zigzag-encoded.
     encoder.put_varint(((first.time << 1) ^ (first.time >> 63)).cast_unsigned());
@@ -86,12 +90,12 @@ fn chunk(samples: &[Sample]) -> Option<Chunk> {
     }
 
     let data = encoder.finish();
-    Some(Chunk { first_time: first.time, last_time: previous.time, encoding: XOR, data })
+    Some(PromChunk { first_time: first.time, last_time: previous.time, encoding: XOR, data })
 }
 
 /// Writes the bits of one chunk, the most significant first.
 #[derive(Default)]
-struct Encoder {
+struct XorChunkEncoder {
     bytes: Vec<u8>,
     /// The lowest `pending` bits of this number do not fill a byte yet.
     buffer: u128,
@@ -100,7 +104,7 @@ struct Encoder {
     window: Option<(u32, u32)>,
 }
 
-impl Encoder {
+impl XorChunkEncoder {
     /// Writes the lowest `count` bits of a number, at most 64.
     fn put(&mut self, number: u64, count: u32) {
         self.buffer = (self.buffer << count) | (u128::from(number) & ((1 << count) - 1));

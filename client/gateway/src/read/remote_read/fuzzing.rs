@@ -6,17 +6,17 @@ use quorate_client::Level;
 use quorate_influxql::{Governor, Limits};
 use tokio_util::sync::CancellationToken;
 
-use super::{Destination, Reader, decode};
+use super::{ReaderGeneration, WriteDestination, decode};
 
 /// Returns whether a request is accepted.
 #[must_use]
 pub fn remote_read(body: &[u8]) -> bool {
-    let from = Destination {
+    let from = WriteDestination {
         database: "db".to_owned(),
         policy: None,
         level: Level::Quorum,
         convert_integers: false,
     };
     let held = Governor::new(Limits::default()).budget().hold();
-    decode(body, &from, Reader::Current, held, &CancellationToken::new()).is_ok()
+    decode(body, &from, ReaderGeneration::Current, held, &CancellationToken::new()).is_ok()
 }

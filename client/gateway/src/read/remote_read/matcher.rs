@@ -11,8 +11,8 @@ use quorate_influxql::{Error, Held, Pattern};
 use quorate_protocol::select::Condition;
 
 use super::{
-    message::{Label, LabelMatcher},
-    naming::{self, Reader},
+    message::{LabelMatcher, PromLabel},
+    naming::{self, ReaderGeneration},
 };
 use crate::encoding::escape;
 
@@ -22,30 +22,30 @@ const NOT_ASCII: &str = r"(?-u:[\x80-\xff])";
 
 /// A test of one label.
 #[derive(Clone, Debug)]
-pub(super) struct Matcher {
+pub(super) struct CompiledMatcher {
     pub(super) name: String,
-    test: Test,
+    test: LabelValueTest,
     is_negated: bool,
 }
 
 #[derive(Clone, Debug)]
-enum Test {
+enum LabelValueTest {
     /// Values in ascending order.
     OneOf(Arc<[Bytes]>),
     Pattern(Pattern),
 }
 
-impl Matcher {
+impl CompiledMatcher {
     /// Compiles a matcher, and adds its memory to `held`.
     pub(super) fn new(
         matcher: LabelMatcher,
-        reader: Reader,
+        reader: ReaderGeneration,
         held: &mut Held,
     ) -> Result<Self, Error> {
         let LabelMatcher { operator, name, value } = matcher;
         // The operators 0 to 3 are `=`, `!=`, `=~` and `!~`.
         let test = match operator {
-            0 | 1 => Ok(Test::OneOf([value.into()].into())),
+            0 | 1 => Ok(LabelValueTest::OneOf([value.into()].into())),
             2 | 3 => anchored(&value, reader, held),
             _ => Err(Error::statement(format!("its type is {operator}; use =, !=, =~ or !~"))),
         };
@@ -60,15 +60,15 @@ impl Matcher {
 
     pub(super) fn accepts(&self, value: &str) -> bool {
         let is_found = match &self.test {
-            Test::OneOf(values) => {
+            LabelValueTest::OneOf(values) => {
                 values.binary_search_by(|listed| listed[..].cmp(value.as_bytes())).is_ok()
             }
-            Test::Pattern(pattern) => pattern.is_match(value),
+            LabelValueTest::Pattern(pattern) => pattern.is_match(value),
         };
         is_found != self.is_negated
     }
 
-    pub(super) fn accepts_series(&self, labels: &[Label]) -> bool {
+    pub(super) fn accepts_series(&self, labels: &[PromLabel]) -> bool {
         let label = labels.iter().find(|label| label.name == self.name);
         self.accepts(label.map_or("", |label| &label.value))
     }
@@ -76,7 +76,7 @@ impl Matcher {
     /// All values that the matcher accepts, if it lists them.
     pub(super) fn values(&self) -> Option<&Arc<[Bytes]>> {
         match &self.test {
-            Test::OneOf(values) if !self.is_negated => Some(values),
+            LabelValueTest::OneOf(values) if !self.is_negated => Some(values),
             _ => None,
         }
     }
@@ -85,8 +85,8 @@ impl Matcher {
     /// refuse the pattern.
     pub(super) fn request_bytes(&self) -> Option<usize> {
         let test = match &self.test {
-            Test::OneOf(values) => values.iter().map(|value| value.len() + 4).sum(),
-            Test::Pattern(pattern) => pattern.for_nodes()?.len(),
+            LabelValueTest::OneOf(values) => values.iter().map(|value| value.len() + 4).sum(),
+            LabelValueTest::Pattern(pattern) => pattern.for_nodes()?.len(),
         };
         Some(test + 2 * self.name.len() + 64)
     }
@@ -108,8 +108,8 @@ impl Matcher {
     pub(super) fn condition(&self, keys: &BTreeSet<Vec<u8>>) -> Option<Condition> {
         let key = self.source(keys)?;
         let test = match &self.test {
-            Test::Pattern(pattern) => Condition::tag_matches(key, pattern.for_nodes()?),
-            Test::OneOf(values) => {
+            LabelValueTest::Pattern(pattern) => Condition::tag_matches(key, pattern.for_nodes()?),
+            LabelValueTest::OneOf(values) => {
                 Condition::TagIn { key: Bytes::copy_from_slice(key), values: values.to_vec() }
             }
         };
@@ -153,7 +153,11 @@ impl Matcher {
 
 /// Compiles a pattern so that it matches whole values. A pattern that only lists values, such as
 /// `a|b`, becomes a list.
-fn anchored(text: &str, reader: Reader, held: &mut Held) -> Result<Test, Error> {
+fn anchored(
+    text: &str,
+    reader: ReaderGeneration,
+    held: &mut Held,
+) -> Result<LabelValueTest, Error> {
     let before = held.bytes();
     // Validate the pattern alone first, because the group below would balance a pattern such as
     // `a)|(b`, and lose its anchors. A translation is up to seven times as long as its text, but
@@ -162,11 +166,11 @@ fn anchored(text: &str, reader: Reader, held: &mut Held) -> Result<Test, Error> 
     Pattern::translate(text).map_err(Error::Statement)?;
     held.set(before + text.len())?;
 
-    let flags = if reader == Reader::Prometheus2 { "" } else { "s" };
+    let flags = if reader == ReaderGeneration::Prometheus2 { "" } else { "s" };
     let pattern = Pattern::counted(&format!("^(?{flags}:{text}{})$", end_of_quote(text)), held)?;
     let Some(count) = pattern.values().map(Iterator::count) else {
         held.set(held.bytes() - text.len())?;
-        return Ok(Test::Pattern(pattern));
+        return Ok(LabelValueTest::Pattern(pattern));
     };
 
     held.set(held.bytes() + 3 * count * size_of::<Bytes>())?;
@@ -175,7 +179,7 @@ fn anchored(text: &str, reader: Reader, held: &mut Held) -> Result<Test, Error> 
     held.set(
         before + values.iter().map(|value| size_of::<Bytes>() + value.len() + 4).sum::<usize>(),
     )?;
-    Ok(Test::OneOf(values))
+    Ok(LabelValueTest::OneOf(values))
 }
 
 /// Returns `\E` if the pattern leaves a quote open, as in `\Qa.b`. Otherwise the quote would

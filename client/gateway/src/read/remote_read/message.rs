@@ -62,24 +62,24 @@ pub(super) struct LabelMatcher {
 }
 
 #[derive(Message)]
-pub(super) struct Series {
+pub(super) struct PromSeries {
     /// The labels, sorted by name.
     #[prost(message, repeated, tag = "1")]
-    pub(super) labels: Vec<Label>,
+    pub(super) labels: Vec<PromLabel>,
     /// The samples, with strictly ascending times.
     #[prost(message, repeated, tag = "2")]
-    pub(super) samples: Vec<Sample>,
+    pub(super) samples: Vec<PromSample>,
 }
 
 /// Divides samples into pieces of at most `size`. A series without samples has one empty piece,
 /// which carries its labels.
-pub(super) fn pieces(samples: &[Sample], size: usize) -> impl Iterator<Item = &[Sample]> {
+pub(super) fn pieces(samples: &[PromSample], size: usize) -> impl Iterator<Item = &[PromSample]> {
     samples.chunks(size).chain(samples.is_empty().then_some(samples))
 }
 
 /// A label. Lists of labels compare in the order in which Prometheus sorts series.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
-pub(super) struct Label {
+pub(super) struct PromLabel {
     #[prost(string, tag = "1")]
     pub(super) name: String,
     #[prost(string, tag = "2")]
@@ -87,7 +87,7 @@ pub(super) struct Label {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(super) struct Sample {
+pub(super) struct PromSample {
     #[prost(fixed64, tag = "1")]
     pub(super) bits: u64,
     /// Milliseconds since the Unix epoch.
@@ -108,13 +108,13 @@ pub(super) struct ChunkedReadResponse {
 #[derive(Message)]
 pub(super) struct ChunkedSeries {
     #[prost(message, repeated, tag = "1")]
-    pub(super) labels: Vec<Label>,
+    pub(super) labels: Vec<PromLabel>,
     #[prost(message, repeated, tag = "2")]
-    pub(super) chunks: Vec<Chunk>,
+    pub(super) chunks: Vec<PromChunk>,
 }
 
 #[derive(Message)]
-pub(super) struct Chunk {
+pub(super) struct PromChunk {
     #[prost(int64, tag = "1")]
     pub(super) first_time: i64,
     #[prost(int64, tag = "2")]

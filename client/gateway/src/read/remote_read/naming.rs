@@ -25,7 +25,7 @@ use quorate_protocol::{
     point::key::SeriesName,
 };
 
-use super::{message::Label, values::Meaning};
+use super::{message::PromLabel, values::FieldSemantics};
 use crate::{
     encoding::escape,
     write::prometheus::{BITS_FIELD, FIELD, NAME, NAMELESS},
@@ -45,7 +45,7 @@ const NAME_BYTES: usize = 192;
 
 /// The program that sends the read request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reader {
+pub(super) enum ReaderGeneration {
     /// It accepts only classic names, and the dot of its regular expressions matches no newline.
     Prometheus2,
     /// It accepts any name in UTF-8, as Prometheus 3 does.
@@ -54,12 +54,12 @@ pub(super) enum Reader {
 
 /// How a series was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum SeriesOrigin {
     RemoteWrite,
     Other,
 }
 
-impl Origin {
+impl SeriesOrigin {
     /// Remote write stores the metric's name both as the measurement and as the tag `__name__`, and
     /// has a special measurement for samples without a name.
     pub(super) fn of(series: &SeriesName) -> Self {
@@ -67,31 +67,34 @@ impl Origin {
         if is_named || series.measurement == NAMELESS { Self::RemoteWrite } else { Self::Other }
     }
 
-    fn keeps_names(self, reader: Reader) -> bool {
-        self == Self::RemoteWrite && reader == Reader::Current
+    fn keeps_names(self, reader: ReaderGeneration) -> bool {
+        self == Self::RemoteWrite && reader == ReaderGeneration::Current
     }
 }
 
 /// A field as a metric, in the series of one origin.
 #[derive(Debug)]
-pub(super) struct Metric {
-    pub(super) origin: Origin,
+pub(super) struct FieldMetric {
+    pub(super) origin: SeriesOrigin,
     pub(super) field: Bytes,
-    pub(super) meaning: Meaning,
+    pub(super) semantics: FieldSemantics,
     /// The name, which is empty for samples that were written without one.
     pub(super) name: String,
     /// The name that replaces an [ambiguous](ambiguous_names) one, if `name` has lost characters
     /// other than separators.
     pub(super) spelled: Option<String>,
     /// The label `le` or `quantile`, if the field is a bucket or a quantile.
-    pub(super) bound_label: Option<Label>,
+    pub(super) bound_label: Option<PromLabel>,
 }
 
 /// All metrics that the series of a measurement can have.
-pub(super) fn metrics(measurement: &Measurement, reader: Reader) -> impl Iterator<Item = Metric> {
+pub(super) fn metrics(
+    measurement: &Measurement,
+    reader: ReaderGeneration,
+) -> impl Iterator<Item = FieldMetric> {
     let numeric = measurement.fields.iter().filter(|field| field.kind != FieldType::String);
     numeric.flat_map(move |field| {
-        [Origin::RemoteWrite, Origin::Other]
+        [SeriesOrigin::RemoteWrite, SeriesOrigin::Other]
             .map(|origin| metric(measurement, field, origin, reader))
     })
 }
@@ -101,7 +104,7 @@ pub(super) fn metrics(measurement: &Measurement, reader: Reader) -> impl Iterato
 /// is added to `held`.
 pub(super) async fn ambiguous_names(
     schema: Schema<'_>,
-    reader: Reader,
+    reader: ReaderGeneration,
     budget: &Budget,
     held: &mut Held,
 ) -> Result<HashSet<String>, Error> {
@@ -111,7 +114,7 @@ pub(super) async fn ambiguous_names(
     // with the metrics that came before such a name.
     for is_first_pass in [true, false] {
         for measurement in schema.measurements {
-            for Metric { name, spelled, .. } in metrics(measurement, reader) {
+            for FieldMetric { name, spelled, .. } in metrics(measurement, reader) {
                 match (spellings.get(&name), spelled) {
                     (Some(known), spelled) if Some(known) != spelled.as_ref() => {
                         ambiguous.insert(name);
@@ -158,8 +161,13 @@ fn excluding_prefix(measurement: &[u8], name: &[u8]) -> Option<usize> {
 }
 
 /// Names the metric that a field has in the series of one origin.
-fn metric(measurement: &Measurement, field: &Field, origin: Origin, reader: Reader) -> Metric {
-    let is_bits = origin == Origin::RemoteWrite
+fn metric(
+    measurement: &Measurement,
+    field: &Field,
+    origin: SeriesOrigin,
+    reader: ReaderGeneration,
+) -> FieldMetric {
+    let is_bits = origin == SeriesOrigin::RemoteWrite
         && field.name == BITS_FIELD
         && field.kind == FieldType::Integer;
     // The measurement alone names the metric of its main field. Other fields add a suffix or a
@@ -172,7 +180,7 @@ fn metric(measurement: &Measurement, field: &Field, origin: Origin, reader: Read
     // OTLP and Telegraf name the fields of histograms and summaries after their bounds and
     // quantiles.
     let is_bound = has(b"count") && suffix.parse::<f64>().is_ok_and(|number| !number.is_nan());
-    let bound_label = |name: &str| Some(Label { name: name.to_owned(), value: suffix.clone() });
+    let bound_label = |name: &str| Some(PromLabel { name: name.to_owned(), value: suffix.clone() });
     let (name, bound_label) = match &measurement.name[..] {
         NAMELESS if is_main => (Vec::new(), None),
         _ if is_main => (base.to_vec(), None),
@@ -187,14 +195,17 @@ fn metric(measurement: &Measurement, field: &Field, origin: Origin, reader: Read
     } else {
         (classic(&text(&name), ":"), spelled(&name))
     };
-    let meaning = Meaning::of(measurement, field, is_bits);
-    Metric { origin, field: field.name.clone(), meaning, name, spelled, bound_label }
+    let semantics = FieldSemantics::of(measurement, field, is_bits);
+    FieldMetric { origin, field: field.name.clone(), semantics, name, spelled, bound_label }
 }
 
 /// The labels that the metrics of a series share. The values of tags that get the same name are
 /// joined by semicolons.
-pub(super) fn shared_labels(series: SeriesName, reader: Reader) -> BTreeMap<String, String> {
-    let keeps_names = Origin::of(&series).keeps_names(reader);
+pub(super) fn shared_labels(
+    series: SeriesName,
+    reader: ReaderGeneration,
+) -> BTreeMap<String, String> {
+    let keeps_names = SeriesOrigin::of(&series).keeps_names(reader);
     let mut labels = BTreeMap::new();
     for (key, value) in escape::labels(series.tags) {
         if key == NAME && value == series.measurement {
@@ -206,16 +217,16 @@ pub(super) fn shared_labels(series: SeriesName, reader: Reader) -> BTreeMap<Stri
     labels
 }
 
-impl Metric {
+impl FieldMetric {
     /// All labels of this metric in a series that has these shared labels.
-    pub(super) fn labels(&self, mut labels: BTreeMap<String, String>) -> Vec<Label> {
+    pub(super) fn labels(&self, mut labels: BTreeMap<String, String>) -> Vec<PromLabel> {
         if !self.name.is_empty() {
             labels.insert(NAME_LABEL.to_owned(), self.name.clone());
         }
         if let Some(bound_label) = &self.bound_label {
             add(&mut labels, bound_label.name.clone(), &bound_label.value);
         }
-        labels.into_iter().map(|(name, value)| Label { name, value }).collect()
+        labels.into_iter().map(|(name, value)| PromLabel { name, value }).collect()
     }
 }
 

@@ -17,17 +17,17 @@ use quorate_client::read::Rows;
 use quorate_influxql::{Budget, Error, Held};
 
 use super::{
-    message::{Label, Sample, Series},
-    naming::Metric,
-    totals::{Delta, Totals},
-    values::{Meaning, Observation},
+    message::{PromLabel, PromSample, PromSeries},
+    naming::FieldMetric,
+    totals::{DeltaEvaluation, DeltaSample},
+    values::{FieldSemantics, SampleOrDelta},
 };
 
 /// The memory of a series in addition to its labels: its entry in a tree, and its slot in a vector
 /// that grows by doubling.
-const SERIES_BYTES: usize = 64 + 2 * size_of::<Slot>();
+const SERIES_BYTES: usize = 64 + 2 * size_of::<SeriesSampleSlot>();
 /// The memory of a field of a series, in addition to its key.
-const FEED_BYTES: usize = 16 + 2 * size_of::<Feed>();
+const FEED_BYTES: usize = 16 + 2 * size_of::<SourceField>();
 /// The memory of a series' list of deltas, in addition to the deltas.
 const DELTAS_BYTES: usize = 96;
 /// The memory of a scan, in addition to its name and the labels of its first series.
@@ -39,7 +39,7 @@ const SCAN_BYTES: usize = 1 << 10;
 pub(super) struct SortKey(Box<[u8]>);
 
 impl SortKey {
-    pub(super) fn of(labels: &[Label]) -> Self {
+    pub(super) fn of(labels: &[PromLabel]) -> Self {
         let texts = || labels.iter().flat_map(|label| [&label.name, &label.value]);
         let mut key = Vec::with_capacity(texts().map(|text| text.len() + 1).sum());
         for text in texts() {
@@ -49,11 +49,12 @@ impl SortKey {
         Self(key.into())
     }
 
-    fn labels(&self) -> Vec<Label> {
+    fn labels(&self) -> Vec<PromLabel> {
         let mut texts = self.0.split(|byte| *byte == 0).map(|raised| {
             String::from_utf8(raised.iter().map(|byte| byte - 1).collect()).unwrap_or_default()
         });
-        std::iter::from_fn(|| Some(Label { name: texts.next()?, value: texts.next()? })).collect()
+        std::iter::from_fn(|| Some(PromLabel { name: texts.next()?, value: texts.next()? }))
+            .collect()
     }
 }
 
@@ -64,10 +65,10 @@ const fn allocated(bytes: usize) -> usize {
 
 /// One field of a stored series, which feeds samples into a slot.
 #[derive(Debug)]
-struct Feed {
+struct SourceField {
     key: Box<[u8]>,
     field: Bytes,
-    meaning: Meaning,
+    semantics: FieldSemantics,
     /// Whether the field has had a value since the read began or its series last ended.
     is_live: bool,
     slot: usize,
@@ -75,38 +76,38 @@ struct Feed {
 
 /// The read of one metric.
 #[derive(Debug)]
-struct Scan {
+struct MetricScan {
     measurement: Bytes,
     fields: BTreeSet<Bytes>,
     /// The first series of the answer that needs this scan.
     first: SortKey,
     /// The feeds that may still get rows, in order of key.
-    feeds: VecDeque<Feed>,
+    sources: VecDeque<SourceField>,
 }
 
 /// A series of the answer.
 #[derive(Debug, Default)]
-struct Slot {
-    samples: Vec<Sample>,
+struct SeriesSampleSlot {
+    samples: Vec<PromSample>,
     /// How many of its feeds may still get rows.
     open: usize,
 }
 
 /// The series of an answer, while they are being listed.
 #[derive(Debug)]
-pub(super) struct Listing {
-    sorter: Sorter,
+pub(super) struct SeriesListing {
+    sorter: LabelOrderSorter,
     /// The position of each scan, by the measurement and the name of its metric.
     positions: HashMap<Bytes, HashMap<String, usize>>,
 }
 
-impl Listing {
-    pub(super) fn new(budget: Budget, only_labels: bool, totals: Totals) -> Self {
-        let sorter = Sorter {
+impl SeriesListing {
+    pub(super) fn new(budget: Budget, only_labels: bool, evaluation: DeltaEvaluation) -> Self {
+        let sorter = LabelOrderSorter {
             series: BTreeMap::new(),
             slots: Vec::new(),
             deltas: BTreeMap::new(),
-            totals,
+            evaluation,
             scans: VecDeque::new(),
             held: budget.hold(),
             returned_bytes: 0,
@@ -123,18 +124,18 @@ impl Listing {
         labels: SortKey,
         measurement: &Bytes,
         key: &[u8],
-        metric: &Metric,
+        metric: &FieldMetric,
     ) -> Result<(), Error> {
         // Without samples no scan is needed, so only the series is recorded.
         if self.sorter.only_labels {
-            let Sorter { series, held, .. } = &mut self.sorter;
+            let LabelOrderSorter { series, held, .. } = &mut self.sorter;
             if !series.contains_key(&labels) {
                 held.reserve(held.bytes() + SERIES_BYTES + allocated(labels.0.len())).await?;
             }
             return self.sorter.slot(labels).map(drop);
         }
 
-        let Sorter { scans, held, .. } = &mut self.sorter;
+        let LabelOrderSorter { scans, held, .. } = &mut self.sorter;
         let positions = self.positions.entry(measurement.clone()).or_default();
         let position = positions.get(&metric.name).copied();
         let scan_bytes = position.map_or(SCAN_BYTES + metric.name.len() + labels.0.len(), |_| 0);
@@ -144,11 +145,11 @@ impl Listing {
         let position = position.unwrap_or_else(|| {
             let measurement = measurement.clone();
             let first = labels.clone();
-            scans.push_back(Scan {
+            scans.push_back(MetricScan {
                 measurement,
                 fields: BTreeSet::new(),
                 first,
-                feeds: VecDeque::new(),
+                sources: VecDeque::new(),
             });
             positions.insert(metric.name.clone(), scans.len() - 1);
             scans.len() - 1
@@ -164,14 +165,20 @@ impl Listing {
         let scan = &mut self.sorter.scans[position];
         scan.fields.insert(metric.field.clone());
         let field = metric.field.clone();
-        let meaning = metric.meaning;
-        scan.fields.extend(meaning.companions());
-        scan.feeds.push_back(Feed { key: key.into(), field, meaning, is_live: false, slot });
+        let semantics = metric.semantics;
+        scan.fields.extend(semantics.companions());
+        scan.sources.push_back(SourceField {
+            key: key.into(),
+            field,
+            semantics,
+            is_live: false,
+            slot,
+        });
         Ok(())
     }
 
     /// Puts the scans in the order in which the answer needs them.
-    pub(super) fn finish(mut self) -> Sorter {
+    pub(super) fn finish(mut self) -> LabelOrderSorter {
         self.sorter.scans.make_contiguous().sort_by(|one, other| one.first.cmp(&other.first));
         self.sorter
     }
@@ -179,15 +186,15 @@ impl Listing {
 
 /// Collects the samples of an answer.
 #[derive(Debug)]
-pub(super) struct Sorter {
+pub(super) struct LabelOrderSorter {
     /// The slot of each series that has not been handed out.
     series: BTreeMap<SortKey, usize>,
-    slots: Vec<Slot>,
+    slots: Vec<SeriesSampleSlot>,
     /// The deltas of those slots that have any.
-    deltas: BTreeMap<usize, Vec<Delta>>,
-    totals: Totals,
+    deltas: BTreeMap<usize, Vec<DeltaSample>>,
+    evaluation: DeltaEvaluation,
     /// The present scan, and those that follow.
-    scans: VecDeque<Scan>,
+    scans: VecDeque<MetricScan>,
     budget: Budget,
     held: Held,
     /// The bytes of the last series that was handed out. They count until the next one is asked
@@ -197,13 +204,13 @@ pub(super) struct Sorter {
     only_labels: bool,
 }
 
-impl Sorter {
+impl LabelOrderSorter {
     /// Finds or adds the slot of the series with these labels.
     fn slot(&mut self, labels: SortKey) -> Result<usize, Error> {
         let slot = *self.series.entry(labels).or_insert(self.slots.len());
         if slot == self.slots.len() {
             self.budget.count(1, 0)?;
-            self.slots.push(Slot::default());
+            self.slots.push(SeriesSampleSlot::default());
         }
         Ok(slot)
     }
@@ -218,20 +225,20 @@ impl Sorter {
     /// are newer than the read.
     pub(super) async fn push(&mut self, key: &[u8], rows: &Rows) -> Result<(), Error> {
         let Self { scans, slots, deltas, budget, held, .. } = self;
-        let Some(Scan { feeds, .. }) = scans.front_mut() else { return Ok(()) };
+        let Some(MetricScan { sources, .. }) = scans.front_mut() else { return Ok(()) };
 
         // Rows arrive in key order, so the feeds before this key will get no more rows.
-        let passed = feeds.partition_point(|feed| feed.key[..] < *key);
-        for feed in feeds.drain(..passed) {
-            slots[feed.slot].open -= 1;
+        let passed = sources.partition_point(|source| source.key[..] < *key);
+        for source in sources.drain(..passed) {
+            slots[source.slot].open -= 1;
         }
-        let own = feeds.partition_point(|feed| feed.key[..] == *key);
+        let own = sources.partition_point(|source| source.key[..] == *key);
 
         // Of two samples with the same time, the later one wins. The bits go first, so that a
         // number replaces a staleness marker.
         for is_bits in [true, false] {
-            for feed in feeds.range_mut(..own) {
-                if feed.meaning.is_bits != is_bits {
+            for source in sources.range_mut(..own) {
+                if source.semantics.is_bits != is_bits {
                     continue;
                 }
 
@@ -239,35 +246,32 @@ impl Sorter {
                 // then to store them.
                 let mut absolute_count = 0;
                 let mut delta_count = 0;
-                feed.meaning.read(
-                    rows,
-                    &feed.field,
-                    feed.is_live,
-                    |observation| match observation {
-                        Observation::Absolute(_) => absolute_count += 1,
-                        Observation::Delta(_) => delta_count += 1,
-                    },
-                );
+                source.semantics.read(rows, &source.field, source.is_live, |observation| {
+                    match observation {
+                        SampleOrDelta::Absolute(_) => absolute_count += 1,
+                        SampleOrDelta::Delta(_) => delta_count += 1,
+                    }
+                });
                 budget.count(0, absolute_count + delta_count)?;
 
-                let samples = &mut slots[feed.slot].samples;
+                let samples = &mut slots[source.slot].samples;
                 grow(samples, absolute_count, held).await?;
                 let mut increases = None;
                 if delta_count > 0 {
-                    if !deltas.contains_key(&feed.slot) {
+                    if !deltas.contains_key(&source.slot) {
                         held.reserve(held.bytes() + DELTAS_BYTES).await?;
                     }
-                    let list = deltas.entry(feed.slot).or_default();
+                    let list = deltas.entry(source.slot).or_default();
                     grow(list, delta_count, held).await?;
                     increases = Some(list);
                 }
 
-                let store = |observation: Observation| match (observation, &mut increases) {
-                    (Observation::Absolute(sample), _) => samples.push(sample),
-                    (Observation::Delta(delta), Some(list)) => list.push(delta),
-                    (Observation::Delta(_), None) => {}
+                let store = |observation: SampleOrDelta| match (observation, &mut increases) {
+                    (SampleOrDelta::Absolute(sample), _) => samples.push(sample),
+                    (SampleOrDelta::Delta(delta), Some(list)) => list.push(delta),
+                    (SampleOrDelta::Delta(_), None) => {}
                 };
-                feed.is_live = feed.meaning.read(rows, &feed.field, feed.is_live, store);
+                source.is_live = source.semantics.read(rows, &source.field, source.is_live, store);
             }
         }
         Ok(())
@@ -275,13 +279,13 @@ impl Sorter {
 
     /// Notes that the present scan has no more rows.
     pub(super) fn end_scan(&mut self) {
-        for feed in self.scans.pop_front().into_iter().flat_map(|scan| scan.feeds) {
-            self.slots[feed.slot].open -= 1;
+        for source in self.scans.pop_front().into_iter().flat_map(|scan| scan.sources) {
+            self.slots[source.slot].open -= 1;
         }
     }
 
     /// The next series, if it is complete. A read of samples skips series that have none.
-    pub(super) async fn pop(&mut self) -> Result<Option<(SortKey, Series)>, Error> {
+    pub(super) async fn pop(&mut self) -> Result<Option<(SortKey, PromSeries)>, Error> {
         self.held.set(self.held.bytes() - std::mem::take(&mut self.returned_bytes))?;
         while let Some(next) =
             self.series.first_entry().filter(|entry| self.slots[*entry.get()].open == 0)
@@ -294,9 +298,9 @@ impl Sorter {
                 put_in_order(&mut samples, &self.budget).await?;
             }
             if self.only_labels || !samples.is_empty() {
-                self.returned_bytes = samples.capacity() * size_of::<Sample>();
+                self.returned_bytes = samples.capacity() * size_of::<PromSample>();
                 let labels = key.labels();
-                return Ok(Some((key, Series { labels, samples })));
+                return Ok(Some((key, PromSeries { labels, samples })));
             }
             self.budget.pause().await;
         }
@@ -307,30 +311,31 @@ impl Sorter {
     /// staleness marker of the same millisecond.
     async fn add_totals(
         &mut self,
-        samples: &mut Vec<Sample>,
-        mut deltas: Vec<Delta>,
+        samples: &mut Vec<PromSample>,
+        mut deltas: Vec<DeltaSample>,
     ) -> Result<(), Error> {
         let sorting = self.budget.reserve(size_of_val(&deltas[..])).await?;
-        self.totals.prepare(&mut deltas);
+        self.evaluation.prepare(&mut deltas);
         drop(sorting);
 
         // Count the totals first, so that their memory is reserved before they are stored.
         let mut count = 0;
-        self.totals.add_up(&deltas, samples, |_| count += 1);
+        self.evaluation.add_up(&deltas, samples, |_| count += 1);
         self.budget.count(0, count - deltas.len())?;
         self.budget.pause().await;
 
         let before = samples.len();
         grow(samples, count, &mut self.held).await?;
-        samples.resize(before + count, Sample::default());
+        samples.resize(before + count, PromSample::default());
         let (stored, added) = samples.split_at_mut(before);
         let mut at = 0;
-        self.totals.add_up(&deltas, stored, |sample| {
+        self.evaluation.add_up(&deltas, stored, |sample| {
             added[at] = sample;
             at += 1;
         });
 
-        self.held.set(self.held.bytes() - DELTAS_BYTES - deltas.capacity() * size_of::<Delta>())
+        self.held
+            .set(self.held.bytes() - DELTAS_BYTES - deltas.capacity() * size_of::<DeltaSample>())
     }
 }
 
@@ -348,7 +353,7 @@ async fn grow<T>(samples: &mut Vec<T>, more: usize, held: &mut Held) -> Result<(
 }
 
 /// Makes the times of the samples ascend strictly.
-async fn put_in_order(samples: &mut Vec<Sample>, budget: &Budget) -> Result<(), Error> {
+async fn put_in_order(samples: &mut Vec<PromSample>, budget: &Budget) -> Result<(), Error> {
     if !samples.is_sorted_by(|one, next| one.time < next.time) {
         let _sorting = budget.reserve(size_of_val(&samples[..])).await?;
         keep_last_of_each_time(samples);
@@ -356,7 +361,7 @@ async fn put_in_order(samples: &mut Vec<Sample>, budget: &Budget) -> Result<(), 
     Ok(())
 }
 
-fn keep_last_of_each_time(samples: &mut Vec<Sample>) {
+fn keep_last_of_each_time(samples: &mut Vec<PromSample>) {
     samples.sort_by_key(|sample| sample.time);
     samples.dedup_by(|later, kept| {
         let is_repeated = later.time == kept.time;

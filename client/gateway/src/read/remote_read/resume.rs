@@ -27,7 +27,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{
     chunks,
     order::SortKey,
-    selector::{Reading, Selector},
+    selector::{SelectorRead, SeriesSelector},
 };
 
 /// How long the first read of an answer may stay unread.
@@ -35,7 +35,7 @@ const MIN_UNREAD_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The progress of a response.
 #[derive(Clone, Debug, Default)]
-struct Position {
+struct ResponsePosition {
     /// The index of the selector, and its last series.
     selector: usize,
     last: Option<SortKey>,
@@ -45,22 +45,22 @@ struct Position {
 }
 
 /// The frames of each series, with the position after them.
-type Frames = Items<(Bytes, Position)>;
+type FrameStream = Items<(Bytes, ResponsePosition)>;
 
 /// A read whose next series has not been requested yet, and the time since which it has waited.
-type ParkedRead = Arc<Mutex<Option<(Frames, Instant)>>>;
+type ParkedRead = Arc<Mutex<Option<(FrameStream, Instant)>>>;
 
 /// Returns whether the client has stopped reading. A read may also be waiting only because other
 /// queries are computing.
 pub(super) type IsUnread = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// The state of the response, which outlives its reads.
-struct Answer {
+struct ResumableResponse {
     governor: Governor,
-    selectors: Arc<[Selector]>,
+    selectors: Arc<[SeriesSelector]>,
     source: Arc<dyn Source>,
     is_unread: IsUnread,
-    position: Position,
+    position: ResponsePosition,
     deadline: Instant,
     /// How long the present read may wait for the client before it is dropped.
     unread_timeout: Duration,
@@ -72,28 +72,30 @@ struct Answer {
 /// The frames of an answer.
 pub(super) fn frames(
     governor: Governor,
-    selectors: Arc<[Selector]>,
+    selectors: Arc<[SeriesSelector]>,
     source: Arc<dyn Source>,
     is_unread: IsUnread,
 ) -> Items<Bytes> {
     // The setting may be too large to add it to a time.
     let timeout = Duration::from_millis(governor.limits().timeout_ms.min(u32::MAX.into()));
-    let answer = Answer {
+    let answer = ResumableResponse {
         governor,
         selectors,
         source,
         is_unread,
-        position: Position::default(),
+        position: ResponsePosition::default(),
         deadline: Instant::now() + timeout,
         unread_timeout: MIN_UNREAD_TIMEOUT / 2,
         waiting: ParkedRead::default(),
         watchdog: None,
     };
-    let next = |mut answer: Answer| async { Ok(answer.next().await?.map(|frame| (frame, answer))) };
+    let next = |mut answer: ResumableResponse| async {
+        Ok(answer.next().await?.map(|frame| (frame, answer)))
+    };
     stream::try_unfold(answer, next).boxed()
 }
 
-impl Answer {
+impl ResumableResponse {
     async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let most = self.governor.limits().timeout_ms;
         let late = || Error::Limit { limit: Limit::Time, most };
@@ -127,7 +129,7 @@ impl Answer {
     }
 
     /// Begins a read at the present position, and waits for its first series.
-    async fn begin(&mut self) -> Result<(Option<(Bytes, Position)>, Frames), Error> {
+    async fn begin(&mut self) -> Result<(Option<(Bytes, ResponsePosition)>, FrameStream), Error> {
         let selectors = Arc::clone(&self.selectors);
         let source = Arc::clone(&self.source);
         let position = self.position.clone();
@@ -135,10 +137,13 @@ impl Answer {
         let mut frames = self.governor.run_repeatable(move |budget| {
             let selectors = Arc::clone(&selectors);
             let source = budget.reading(Arc::clone(&source));
-            let read = Read { selectors, source, budget, position: position.clone(), open: None };
+            let read =
+                ResponseRead { selectors, source, budget, position: position.clone(), open: None };
             // Charge the new read for the series and samples that earlier reads have sent.
             let counted = read.budget.count(position.series, position.samples).err().map(Err);
-            let next = |mut read: Read| async { Ok(read.next().await?.map(|frame| (frame, read))) };
+            let next = |mut read: ResponseRead| async {
+                Ok(read.next().await?.map(|frame| (frame, read)))
+            };
             stream::iter(counted).chain(stream::try_unfold(read, next))
         });
         let first = frames.try_next().await?;
@@ -166,17 +171,17 @@ async fn drop_unread(waiting: ParkedRead, is_unread: IsUnread, unread_timeout: D
 }
 
 /// One read of the selectors, from a position on.
-struct Read {
-    selectors: Arc<[Selector]>,
+struct ResponseRead {
+    selectors: Arc<[SeriesSelector]>,
     source: Arc<dyn Source>,
     budget: Budget,
-    position: Position,
+    position: ResponsePosition,
     /// The selector that is being read.
-    open: Option<Reading>,
+    open: Option<SelectorRead>,
 }
 
-impl Read {
-    async fn next(&mut self) -> Result<Option<(Bytes, Position)>, Error> {
+impl ResponseRead {
+    async fn next(&mut self) -> Result<Option<(Bytes, ResponsePosition)>, Error> {
         let Self { selectors, source, budget, position, open } = self;
         while let Some(selector) = selectors.get(position.selector) {
             let reading = match open {
@@ -190,7 +195,10 @@ impl Read {
                 position.series += 1;
                 position.samples += series.samples.len();
                 let frames = chunks::frames(position.selector, series, budget).await?;
-                return Ok(Some((frames, Position { last: Some(key), ..position.clone() })));
+                return Ok(Some((
+                    frames,
+                    ResponsePosition { last: Some(key), ..position.clone() },
+                )));
             }
             *open = None;
             position.selector += 1;

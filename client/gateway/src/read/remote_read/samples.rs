@@ -13,9 +13,9 @@ use prost::Message;
 use quorate_influxql::{Budget, Error, source::Source};
 
 use super::{
-    buffer::{Buffer, first_field, varint},
-    message::{Series, pieces},
-    selector::Selector,
+    buffer::{ResponseBuffer, first_field, varint},
+    message::{PromSeries, pieces},
+    selector::SeriesSelector,
 };
 
 /// The bytes that Snappy compresses at a time, and the samples that are encoded at a time.
@@ -24,11 +24,11 @@ const STEP_SAMPLES: usize = 1_024;
 
 /// The pieces of the whole answer.
 pub(super) async fn answer(
-    selectors: Arc<[Selector]>,
+    selectors: Arc<[SeriesSelector]>,
     source: Arc<dyn Source>,
     budget: Budget,
 ) -> Result<Vec<Bytes>, Error> {
-    let mut compressor = Compressor::new(&budget);
+    let mut compressor = SnappyCompressor::new(&budget);
     let mut total = 0;
     for selector in selectors.iter() {
         let mut reading = selector.read(Arc::clone(&source), budget.clone(), None).await?;
@@ -55,27 +55,27 @@ pub(super) async fn answer(
     Ok(compressor.packed)
 }
 
-struct Compressor {
-    plain: Buffer,
+struct SnappyCompressor {
+    plain: ResponseBuffer,
     /// Snappy blocks without their length prefixes.
     packed: Vec<Bytes>,
     encoder: snap::raw::Encoder,
     budget: Budget,
 }
 
-impl Compressor {
+impl SnappyCompressor {
     fn new(budget: &Budget) -> Self {
-        let plain = Buffer::new(budget);
+        let plain = ResponseBuffer::new(budget);
         let encoder = snap::raw::Encoder::new();
         Self { plain, packed: Vec::new(), encoder, budget: budget.clone() }
     }
 
     /// Adds a series of a `QueryResult`, and returns its encoded size.
-    async fn add(&mut self, series: Series) -> Result<usize, Error> {
+    async fn add(&mut self, series: PromSeries) -> Result<usize, Error> {
         let length = series.encoded_len();
         let head = first_field(length);
         self.plain.push(&head).await?;
-        let mut piece = Series { labels: series.labels, samples: Vec::new() };
+        let mut piece = PromSeries { labels: series.labels, samples: Vec::new() };
         for samples in pieces(&series.samples, STEP_SAMPLES) {
             piece.samples.extend_from_slice(samples);
             self.plain.encode(&piece).await?;
@@ -96,7 +96,7 @@ impl Compressor {
         let _work = self.budget.reserve(snap::raw::max_compress_len(plain.len())).await?;
         let block = self.encoder.compress_vec(plain);
         let block = block.map_err(|error| Error::statement(error.to_string()))?;
-        let mut packed = Buffer::new(&self.budget);
+        let mut packed = ResponseBuffer::new(&self.budget);
         packed.push(&block[varint(plain.len() as u64).count()..]).await?;
         self.packed.push(packed.into_bytes());
         self.plain.clear();

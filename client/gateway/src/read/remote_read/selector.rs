@@ -32,15 +32,15 @@ use quorate_protocol::{
 };
 
 use super::{
-    matcher::Matcher,
-    message::{ReadHints, ReadQuery, Series},
-    naming::{self, Metric, NAME_LABEL, Origin, Reader},
-    order::{Listing, SortKey, Sorter},
-    totals::Totals,
+    matcher::CompiledMatcher,
+    message::{PromSeries, ReadHints, ReadQuery},
+    naming::{self, FieldMetric, NAME_LABEL, ReaderGeneration, SeriesOrigin},
+    order::{LabelOrderSorter, SeriesListing, SortKey},
+    totals::DeltaEvaluation,
 };
 use crate::{
     encoding::escape,
-    store::Destination,
+    store::WriteDestination,
     write::{lines::now, prometheus::NS_PER_MS},
 };
 
@@ -57,14 +57,14 @@ const MAX_NAMES_FOR_SKIPPING: usize = 16;
 /// The memory that a read counts for each candidate measurement. `METRIC_BYTES` is the same for
 /// each metric, without its name.
 const MEASUREMENT_BYTES: usize = 256;
-const METRIC_BYTES: usize = 2 * size_of::<Metric>() + 32;
+const METRIC_BYTES: usize = 2 * size_of::<FieldMetric>() + 32;
 
 /// The metrics with a matching name, by measurement.
-type Candidates = BTreeMap<Bytes, Vec<Metric>>;
+type CandidateMetrics = BTreeMap<Bytes, Vec<FieldMetric>>;
 
 /// The inputs from which the filter for a measurement's series is built: the indexes in
-/// `Selector::matchers` of the matchers that test tags, and the stored tag keys that those matchers
-/// may refer to. Measurements with equal inputs share one filter.
+/// `SeriesSelector::matchers` of the matchers that test tags, and the stored tag keys that those
+/// matchers may refer to. Measurements with equal inputs share one filter.
 type FilterInputs = (Vec<usize>, BTreeSet<Vec<u8>>);
 
 /// A query and a source that together filter series by their tags. The query names no measurement
@@ -74,22 +74,22 @@ type FilteredQuery = Arc<(Query, Arc<dyn Source>)>;
 
 /// One query of a remote read request: its label matchers and its time range.
 #[derive(Debug)]
-pub(super) struct Selector {
+pub(super) struct SeriesSelector {
     /// The database, the policy, the level and the time range.
     query: Query,
-    matchers: Vec<Matcher>,
-    reader: Reader,
+    matchers: Vec<CompiledMatcher>,
+    reader: ReaderGeneration,
     /// Whether the reader wants only the labels of the series, and no samples.
     only_labels: bool,
-    totals: Totals,
+    evaluation: DeltaEvaluation,
 }
 
-impl Selector {
+impl SeriesSelector {
     pub(super) fn new(
         asked: &ReadQuery,
-        matchers: Vec<Matcher>,
-        from: &Destination,
-        reader: Reader,
+        matchers: Vec<CompiledMatcher>,
+        from: &WriteDestination,
+        reader: ReaderGeneration,
     ) -> Self {
         let mut query = Query::all(&from.database);
         query.policy.clone_from(&from.policy);
@@ -102,8 +102,8 @@ impl Selector {
         let end = if hints.end == 0 { asked.end } else { asked.end.min(hints.end) };
         query.from = start.saturating_mul(NS_PER_MS);
         query.to = end.saturating_add(1).saturating_mul(NS_PER_MS);
-        let totals = Totals::new(start..=end, now() / NS_PER_MS, hints);
-        Self { query, matchers, reader, only_labels: hints.function == b"series", totals }
+        let evaluation = DeltaEvaluation::new(start..=end, now() / NS_PER_MS, hints);
+        Self { query, matchers, reader, only_labels: hints.function == b"series", evaluation }
     }
 
     /// Lists the matching series. If `after` is given, only the series that sort after that key are
@@ -113,7 +113,7 @@ impl Selector {
         source: Arc<dyn Source>,
         budget: Budget,
         after: Option<SortKey>,
-    ) -> Result<Reading, Error> {
+    ) -> Result<SelectorRead, Error> {
         source.confirm(self.query.level).await?;
 
         let map = source.map();
@@ -131,7 +131,8 @@ impl Selector {
         let scopes: Vec<Option<Bytes>> =
             if is_broad { vec![None] } else { candidates.keys().cloned().map(Some).collect() };
 
-        let mut listing = Listing::new(budget.clone(), self.only_labels, self.totals.clone());
+        let mut listing =
+            SeriesListing::new(budget.clone(), self.only_labels, self.evaluation.clone());
         let mut queries = HashMap::new();
         let mut known = HashMap::<FilterInputs, FilteredQuery>::new();
         for scope in scopes {
@@ -143,7 +144,7 @@ impl Selector {
             }
             let (query, source) = &*known[&tags];
             let listed = Query { measurement: scope.clone(), ..query.clone() };
-            let mut found = Matches {
+            let mut found = MatchingSeriesLister {
                 selector: self,
                 candidates: &candidates,
                 after: after.as_ref(),
@@ -158,7 +159,7 @@ impl Selector {
             queries.insert(scope, Arc::clone(&known[&tags]));
         }
 
-        Ok(Reading { queries, sorter: listing.finish(), rows: None, budget, _held: held })
+        Ok(SelectorRead { queries, sorter: listing.finish(), rows: None, budget, _held: held })
     }
 
     /// Finds the metrics of the policy whose names match the selector. It needs only the cluster
@@ -168,8 +169,8 @@ impl Selector {
         schema: Schema<'_>,
         budget: &Budget,
         held: &mut Held,
-    ) -> Result<Candidates, Error> {
-        let mut candidates = Candidates::new();
+    ) -> Result<CandidateMetrics, Error> {
+        let mut candidates = CandidateMetrics::new();
         let mut ambiguous = None;
         if self.query.from >= self.query.to {
             return Ok(candidates);
@@ -220,7 +221,7 @@ impl Selector {
     fn count_unasked(&self, measurements: &[Arc<Measurement>]) -> usize {
         let on_name = self.matchers.iter().filter(|matcher| matcher.name == NAME_LABEL);
         let lists = on_name
-            .filter_map(Matcher::values)
+            .filter_map(CompiledMatcher::values)
             .filter(|names| names.len() <= MAX_NAMES_FOR_SKIPPING);
         lists.map(|names| naming::count_without(measurements, names)).max().unwrap_or(0)
     }
@@ -231,7 +232,7 @@ impl Selector {
         &self,
         measurement: &Measurement,
         is_ambiguous: impl Fn(&str) -> bool,
-    ) -> Vec<Metric> {
+    ) -> Vec<FieldMetric> {
         let on_name = || self.matchers.iter().filter(|matcher| matcher.name == NAME_LABEL);
         let is_asked = |name: &str| on_name().all(|matcher| matcher.accepts(name));
         let named = naming::metrics(measurement, self.reader).filter_map(|mut metric| {
@@ -252,10 +253,11 @@ impl Selector {
         &self,
         source: &dyn Source,
         query: Query,
-        candidates: &Candidates,
+        candidates: &CandidateMetrics,
     ) -> Result<FilterInputs, Error> {
         let positions = self.matchers_on_tags(query.measurement.as_ref(), candidates);
-        let on_tags: Vec<&Matcher> = positions.iter().map(|at| &self.matchers[*at]).collect();
+        let on_tags: Vec<&CompiledMatcher> =
+            positions.iter().map(|at| &self.matchers[*at]).collect();
         let mut keys = BTreeSet::new();
         if on_tags.iter().any(|matcher| matcher.may_be_renamed()) {
             let mut listed = source.list(query, Listed::TagKeys);
@@ -324,7 +326,7 @@ impl Selector {
 
     /// The indexes in `self.matchers` of the matchers whose labels come only from tags, and not
     /// from the name of a field.
-    fn matchers_on_tags(&self, scope: Option<&Bytes>, candidates: &Candidates) -> Vec<usize> {
+    fn matchers_on_tags(&self, scope: Option<&Bytes>, candidates: &CandidateMetrics) -> Vec<usize> {
         let parts = metrics_in(candidates, scope).filter_map(|metric| metric.bound_label.as_ref());
         let others: BTreeSet<&str> =
             parts.map(|bound_label| &*bound_label.name).chain([NAME_LABEL]).collect();
@@ -333,16 +335,16 @@ impl Selector {
 }
 
 /// Adds the series that match a selector to its listing.
-struct Matches<'a> {
-    selector: &'a Selector,
-    candidates: &'a Candidates,
+struct MatchingSeriesLister<'a> {
+    selector: &'a SeriesSelector,
+    candidates: &'a CandidateMetrics,
     /// The last series that the reader already has.
     after: Option<&'a SortKey>,
-    listing: &'a mut Listing,
+    listing: &'a mut SeriesListing,
     budget: &'a Budget,
 }
 
-impl<'a> Matches<'a> {
+impl<'a> MatchingSeriesLister<'a> {
     /// Adds all candidate metrics for each series that the nodes' index lists. Metrics without
     /// samples drop out later, when they are read.
     async fn add_indexed(&mut self, source: &dyn Source, query: Query) -> Result<(), Error> {
@@ -403,9 +405,9 @@ impl<'a> Matches<'a> {
         };
 
         let series = SeriesName::parse(key);
-        let origin = Origin::of(&series);
+        let origin = SeriesOrigin::of(&series);
         let shared = naming::shared_labels(series, self.selector.reader);
-        let (present, mut lacking): (Vec<&Metric>, Vec<&Metric>) = metrics
+        let (present, mut lacking): (Vec<&FieldMetric>, Vec<&FieldMetric>) = metrics
             .iter()
             .filter(|metric| metric.origin == origin)
             .partition(|metric| has(&metric.field));
@@ -435,10 +437,10 @@ impl<'a> Matches<'a> {
 
 /// The candidate metrics of the measurement `scope`, or of all measurements if `scope` is `None`.
 fn metrics_in<'a>(
-    candidates: &'a Candidates,
+    candidates: &'a CandidateMetrics,
     scope: Option<&Bytes>,
-) -> impl Iterator<Item = &'a Metric> + use<'a> {
-    let measurements: Vec<&Vec<Metric>> = match scope {
+) -> impl Iterator<Item = &'a FieldMetric> + use<'a> {
+    let measurements: Vec<&Vec<FieldMetric>> = match scope {
         Some(measurement) => candidates.get(measurement).into_iter().collect(),
         None => candidates.values().collect(),
     };
@@ -454,20 +456,20 @@ fn named(fields: BTreeSet<&Bytes>) -> Vec<Bytes> {
 
 /// The read of one selector after its matching series have been listed. It fetches their samples,
 /// and returns the series in order.
-pub(super) struct Reading {
+pub(super) struct SelectorRead {
     /// The query and the source with which the series of each measurement were listed. The key is
     /// `None` if all measurements were listed together.
     queries: HashMap<Option<Bytes>, FilteredQuery>,
-    sorter: Sorter,
+    sorter: LabelOrderSorter,
     /// The rows of the present scan, once it has begun.
     rows: Option<Items<(Bytes, Rows)>>,
     budget: Budget,
     _held: Held,
 }
 
-impl Reading {
+impl SelectorRead {
     /// The next series of the answer. Its samples count as memory of the query until the next call.
-    pub(super) async fn next(&mut self) -> Result<Option<(SortKey, Series)>, Error> {
+    pub(super) async fn next(&mut self) -> Result<Option<(SortKey, PromSeries)>, Error> {
         loop {
             self.budget.pause().await;
             if let Some(series) = self.sorter.pop().await? {

@@ -14,7 +14,7 @@ use quorate_protocol::{
 
 use self::decode::Decoded;
 use super::{
-    message::{Label, LabelMatcher, ReadHints, ReadQuery},
+    message::{LabelMatcher, PromLabel, ReadHints, ReadQuery},
     *,
 };
 use crate::encoding::escape;
@@ -59,9 +59,9 @@ fn query(matchers: &[DecodedRequest<'_>]) -> ReadQuery {
 fn ask(
     memory: &Memory,
     request: &ReadRequest,
-    reader: Reader,
+    reader: ReaderGeneration,
     limits: Limits,
-) -> Result<Vec<u8>, Refusal> {
+) -> Result<Vec<u8>, HttpRefusal> {
     let pieces = async {
         let source = Arc::new(memory.without_pushdown());
         let pieces = open(&Governor::new(limits), source, request, reader)?;
@@ -74,9 +74,9 @@ fn open(
     governor: &Governor,
     source: Arc<dyn Source>,
     request: &ReadRequest,
-    reader: Reader,
-) -> Result<Items<Bytes>, Refusal> {
-    let from = Destination {
+    reader: ReaderGeneration,
+) -> Result<Items<Bytes>, HttpRefusal> {
+    let from = WriteDestination {
         database: "db".to_owned(),
         policy: None,
         level: Level::Quorum,
@@ -84,19 +84,25 @@ fn open(
     };
     let held = governor.budget().hold();
     match decode(&request.encode_to_vec(), &from, reader, held, &CancellationToken::new()) {
-        Ok(asked) => Ok(respond(governor, asked.form, asked.selectors, source, Arc::new(|| true))),
-        Err(DecodeError::Refused(refusal)) => Err(refusal),
-        Err(DecodeError::NoMemory(error)) => Err(refusal(error)),
+        Ok(asked) => {
+            Ok(respond(governor, asked.response_type, asked.selectors, source, Arc::new(|| true)))
+        }
+        Err(ReadRequestError::Refused(refusal)) => Err(refusal),
+        Err(ReadRequestError::NoMemory(error)) => Err(refusal(error)),
     }
 }
 
-fn compiled(asked: DecodedRequest<'_>, reader: Reader) -> Matcher {
+fn compiled(asked: DecodedRequest<'_>, reader: ReaderGeneration) -> CompiledMatcher {
     let mut held = Governor::new(Limits::default()).budget().hold();
-    Matcher::new(label_matcher(asked), reader, &mut held).unwrap()
+    CompiledMatcher::new(label_matcher(asked), reader, &mut held).unwrap()
 }
 
 /// The series of each query.
-fn read_all(memory: &Memory, queries: Vec<ReadQuery>, reader: Reader) -> Vec<Vec<Decoded>> {
+fn read_all(
+    memory: &Memory,
+    queries: Vec<ReadQuery>,
+    reader: ReaderGeneration,
+) -> Vec<Vec<Decoded>> {
     let mut request = ReadRequest { queries, accepted: Vec::new() };
     let results = decode::samples(&ask(memory, &request, reader, Limits::default()).unwrap());
     request.accepted = vec![7, STREAMED_XOR_CHUNKS, SAMPLES];
@@ -114,12 +120,20 @@ fn read_all(memory: &Memory, queries: Vec<ReadQuery>, reader: Reader) -> Vec<Vec
     results
 }
 
-fn read(memory: &Memory, matchers: &[DecodedRequest<'_>], reader: Reader) -> Vec<Decoded> {
+fn read(
+    memory: &Memory,
+    matchers: &[DecodedRequest<'_>],
+    reader: ReaderGeneration,
+) -> Vec<Decoded> {
     read_all(memory, vec![query(matchers)], reader).remove(0)
 }
 
 /// Each series as `name=value name=value: values`.
-fn shown(memory: &Memory, matchers: &[DecodedRequest<'_>], reader: Reader) -> Vec<String> {
+fn shown(
+    memory: &Memory,
+    matchers: &[DecodedRequest<'_>],
+    reader: ReaderGeneration,
+) -> Vec<String> {
     let show = |(labels, samples): Decoded| {
         let labels: Vec<_> = labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let values: Vec<_> =
@@ -161,13 +175,16 @@ fn every_numeric_field_is_a_metric() {
         "up_1h_mean exported_name=up: 1",
         "job=j: 1",
     ];
-    assert_eq!(shown(&memory, &[], Reader::Prometheus2), expected);
-    assert_eq!(shown(&memory, &[], Reader::Current), expected);
+    assert_eq!(shown(&memory, &[], ReaderGeneration::Prometheus2), expected);
+    assert_eq!(shown(&memory, &[], ReaderGeneration::Current), expected);
 
-    for series in read(&memory, &[], Reader::Current) {
+    for series in read(&memory, &[], ReaderGeneration::Current) {
         let matchers: Vec<_> =
             series.0.iter().map(|(name, value)| (&**name, "=", &**value)).collect();
-        assert_eq!(read(&memory, &matchers, Reader::Current), std::slice::from_ref(&series));
+        assert_eq!(
+            read(&memory, &matchers, ReaderGeneration::Current),
+            std::slice::from_ref(&series)
+        );
     }
 }
 
@@ -175,9 +192,9 @@ fn every_numeric_field_is_a_metric() {
 fn names_from_remote_write_change_only_for_a_reader_that_would_refuse_them() {
     let memory = lines("a.b,__name__=a.b,c.d=e value=1 0");
     let asked = [("__name__", "=", "a.b"), ("c.d", "=", "e")];
-    assert_eq!(shown(&memory, &asked, Reader::Current), ["a.b c.d=e: 1"]);
+    assert_eq!(shown(&memory, &asked, ReaderGeneration::Current), ["a.b c.d=e: 1"]);
     let asked = [("__name__", "=", "a_b"), ("c_d", "=", "e")];
-    assert_eq!(shown(&memory, &asked, Reader::Prometheus2), ["a_b c_d=e: 1"]);
+    assert_eq!(shown(&memory, &asked, ReaderGeneration::Prometheus2), ["a_b c_d=e: 1"]);
 }
 
 #[test]
@@ -199,7 +216,7 @@ fn matchers_are_anchored_and_take_an_absent_label_for_an_empty_one() {
         (("__name__", "!=", "m"), &[4.0]),
         (("__name__", "=", "n"), &[]),
     ] {
-        let found = read(&memory, &[matcher], Reader::Current);
+        let found = read(&memory, &[matcher], ReaderGeneration::Current);
         let values: Vec<f64> = found.iter().map(|series| f64::from_bits(series.1[0].1)).collect();
         assert_eq!(values, expected, "{matcher:?}");
     }
@@ -221,7 +238,7 @@ fn patterns_may_be_as_long_and_as_odd_as_in_prometheus() {
         ("=~", r"[\w-]{1,300}".to_owned(), 40),
         ("=~", r"(?P<name>\pL+)-.*0100-[[:alnum:]]+\Q-abcde".to_owned(), 1),
     ] {
-        let found = read(&memory, &[("pod", operator, &pattern)], Reader::Current);
+        let found = read(&memory, &[("pod", operator, &pattern)], ReaderGeneration::Current);
         assert_eq!(found.len(), count, "{pattern:.60}");
     }
 }
@@ -229,8 +246,8 @@ fn patterns_may_be_as_long_and_as_odd_as_in_prometheus() {
 #[test]
 fn a_dot_matches_a_newline_except_in_prometheus_2() {
     let memory = lines("m,__escaped__=t,t=a%0Ab value=1 0");
-    assert_eq!(shown(&memory, &[("t", "=~", "a.b")], Reader::Current), ["m t=a\nb: 1"]);
-    assert_eq!(read(&memory, &[("t", "=~", "a.b")], Reader::Prometheus2), []);
+    assert_eq!(shown(&memory, &[("t", "=~", "a.b")], ReaderGeneration::Current), ["m t=a\nb: 1"]);
+    assert_eq!(read(&memory, &[("t", "=~", "a.b")], ReaderGeneration::Prometheus2), []);
 }
 
 #[test]
@@ -249,7 +266,7 @@ fn samples_keep_their_bits_within_a_range_that_includes_both_ends() {
     ));
     let ranges = [(-1, 4), (6, 9), (4, 1), (5, 5)];
     let queries = ranges.map(|(start, end)| ReadQuery { start, end, ..query(&[]) });
-    let results = read_all(&memory, queries.into(), Reader::Current);
+    let results = read_all(&memory, queries.into(), ReaderGeneration::Current);
     let [zero, four, six] = [-0.0, 4.0, 6.0].map(f64::to_bits);
     assert_eq!(results[0][0].1, [(-1, zero), (1, STALE), (2, infinity), (3, four), (4, six)]);
     assert_eq!(results.iter().map(Vec::len).collect::<Vec<_>>(), [1, 0, 0, 1]);
@@ -258,7 +275,10 @@ fn samples_keep_their_bits_within_a_range_that_includes_both_ends() {
 #[test]
 fn stored_series_with_the_same_labels_become_one() {
     let memory = lines("a b_c=2 2000000\na_b c=1 1000000\na_b c=3 3000000\na.b.c value=4 4000000");
-    assert_eq!(shown(&memory, &[("__name__", "=", "a_b_c")], Reader::Current), ["a_b_c: 1 2 3 4"]);
+    assert_eq!(
+        shown(&memory, &[("__name__", "=", "a_b_c")], ReaderGeneration::Current),
+        ["a_b_c: 1 2 3 4"]
+    );
 }
 
 #[test]
@@ -279,7 +299,7 @@ fn metrics_that_would_share_a_name_have_their_characters_spelled_out() {
         "old__xf6_: 11",
         "rain_h_he: 9",
     ];
-    for reader in [Reader::Prometheus2, Reader::Current] {
+    for reader in [ReaderGeneration::Prometheus2, ReaderGeneration::Current] {
         assert_eq!(shown(&memory, &[], reader), expected);
         for series in expected {
             let name = series.split(':').next().unwrap();
@@ -288,15 +308,15 @@ fn metrics_that_would_share_a_name_have_their_characters_spelled_out() {
         assert_eq!(read(&memory, &[("__name__", "=~", "_|air___|_b0_C")], reader), []);
     }
     let memory = lines("ä,__name__=ä value=1 0\nö,__name__=ö value=2 0");
-    assert_eq!(shown(&memory, &[], Reader::Prometheus2), ["_e4_: 1", "_f6_: 2"]);
-    assert_eq!(shown(&memory, &[], Reader::Current), ["ä: 1", "ö: 2"]);
+    assert_eq!(shown(&memory, &[], ReaderGeneration::Prometheus2), ["_e4_: 1", "_f6_: 2"]);
+    assert_eq!(shown(&memory, &[], ReaderGeneration::Current), ["ä: 1", "ö: 2"]);
 }
 
 #[test]
 fn nodes_get_the_matchers_as_conditions_on_the_stored_tags() {
     let condition = |asked: DecodedRequest<'_>, keys: &[&str]| {
         let keys = keys.iter().map(|key| key.as_bytes().to_vec()).collect();
-        compiled(asked, Reader::Current).condition(&keys)
+        compiled(asked, ReaderGeneration::Current).condition(&keys)
     };
     assert_eq!(condition(("job", "=", "a"), &[]), Some(Condition::tag("job", "a")));
     assert_eq!(condition(("a_b", "=~", "x"), &["a.b"]), Some(Condition::tag("a.b", "x")));
@@ -311,7 +331,9 @@ fn a_read_beyond_a_limit_names_it_and_a_stream_needs_memory_for_few_series() {
     let memory = lines(text.join("\n"));
     let outcome = |accepted, limits| {
         let request = ReadRequest { queries: vec![query(&[])], accepted: vec![accepted] };
-        ask(&memory, &request, Reader::Current, limits).map(drop).map_err(|refusal| refusal.text)
+        ask(&memory, &request, ReaderGeneration::Current, limits)
+            .map(drop)
+            .map_err(|refusal| refusal.text)
     };
     let little = Limits { memory_bytes: 40_000, ..Limits::default() };
     assert_eq!(outcome(STREAMED_XOR_CHUNKS, little.clone()), Ok(()));
@@ -338,7 +360,8 @@ fn a_bad_request_is_refused_with_its_cause() {
     ] {
         let request = ReadRequest { queries: vec![query(&matchers)], accepted: vec![accepted] };
         let refusal =
-            ask(&lines("m value=1 0"), &request, Reader::Current, Limits::default()).unwrap_err();
+            ask(&lines("m value=1 0"), &request, ReaderGeneration::Current, Limits::default())
+                .unwrap_err();
         assert_eq!(refusal.status.as_u16(), status, "{refusal}");
         assert!(refusal.text.contains(cause), "{refusal}");
     }
@@ -367,7 +390,7 @@ proptest! {
             (prop::sample::select(NAMES), prop::sample::select(&OPERATORS[..]), prop::sample::select(PATTERNS)),
             1..3,
         ),
-        reader in prop::sample::select(&[Reader::Prometheus2, Reader::Current][..]),
+        reader in prop::sample::select(&[ReaderGeneration::Prometheus2, ReaderGeneration::Current][..]),
     ) {
         let mut batch = Batch::new();
         for (at, (measurement, name, tags, field)) in stored.into_iter().enumerate() {
@@ -385,7 +408,7 @@ proptest! {
         for matcher in &asked {
             let matcher = compiled(*matcher, reader);
             expected.retain(|(labels, _)| {
-                let labels: Vec<_> = labels.iter().cloned().map(|(name, value)| Label { name, value }).collect();
+                let labels: Vec<_> = labels.iter().cloned().map(|(name, value)| PromLabel { name, value }).collect();
                 matcher.accepts_series(&labels)
             });
         }

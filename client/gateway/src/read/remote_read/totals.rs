@@ -12,7 +12,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::message::{ReadHints, Sample};
+use super::message::{PromSample, ReadHints};
 
 /// The most idle exports that are restored within one range of the selector. Prometheus
 /// extrapolates by at most one spacing at each end, so further ones would change a rate by less
@@ -31,14 +31,14 @@ const SUBQUERY_REACH_MS: i64 = 86_400_000;
 
 /// The increase during the interval that ends at `time`. Times are in ms.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Delta {
+pub(super) struct DeltaSample {
     pub(super) increase: f64,
     pub(super) time: i64,
     /// The length of the interval, or 0 if the point has no start time.
     pub(super) interval: i64,
 }
 
-impl Delta {
+impl DeltaSample {
     const fn start(&self) -> i64 {
         self.time - self.interval
     }
@@ -46,7 +46,7 @@ impl Delta {
 
 /// Describes how the reader evaluates totals. Times are in ms.
 #[derive(Clone, Debug)]
-pub(super) struct Totals {
+pub(super) struct DeltaEvaluation {
     times: RangeInclusive<i64>,
     now: i64,
     /// The range of the selector, or 0. Idle exports further than this from a delta share no range
@@ -58,7 +58,7 @@ pub(super) struct Totals {
     is_subquery: bool,
 }
 
-impl Totals {
+impl DeltaEvaluation {
     pub(super) fn new(times: RangeInclusive<i64>, now: i64, hints: &ReadHints) -> Self {
         let is_extrapolated = matches!(&hints.function[..], b"rate" | b"increase");
         let is_subquery = is_extrapolated && hints.range == 0;
@@ -71,7 +71,7 @@ impl Totals {
     /// Sorts deltas by time, and assigns an interval to those without a start time, such as
     /// downsampled ones. That interval is the smallest distance between the deltas, unless a range
     /// would then have too few samples.
-    pub(super) fn prepare(&self, deltas: &mut [Delta]) {
+    pub(super) fn prepare(&self, deltas: &mut [DeltaSample]) {
         deltas.sort_by_key(|delta| delta.time);
         let distances = deltas.windows(2).map(|pair| pair[1].time - pair[0].time);
         let most = if self.is_subquery { SUBQUERY_STEP_MS } else { self.reach / 2 };
@@ -88,8 +88,13 @@ impl Totals {
     /// A total continues from the last stored value. PromQL then sees exactly the delta as the next
     /// increase, also where a sender has changed its temporality, or an earlier version has stored
     /// deltas without their annotation.
-    pub(super) fn add_up(&self, deltas: &[Delta], stored: &[Sample], mut each: impl FnMut(Sample)) {
-        let mut emit = |time, total: f64| each(Sample { bits: total.to_bits(), time });
+    pub(super) fn add_up(
+        &self,
+        deltas: &[DeltaSample],
+        stored: &[PromSample],
+        mut each: impl FnMut(PromSample),
+    ) {
+        let mut emit = |time, total: f64| each(PromSample { bits: total.to_bits(), time });
         let mut total = self.first_total(deltas);
         let mut stored = stored.iter().peekable();
         // The time of the latest sample that has a value, and the earliest time that a further
@@ -125,8 +130,10 @@ impl Totals {
             emit(latest, total);
 
             // Repeat the new total at the idle exports that follow.
-            let next =
-                [deltas.get(at + 1).map(Delta::start), stored.peek().map(|sample| sample.time)];
+            let next = [
+                deltas.get(at + 1).map(DeltaSample::start),
+                stored.peek().map(|sample| sample.time),
+            ];
             for time in self.idle_after(deltas, at, next.into_iter().flatten().min()) {
                 latest = time;
                 emit(latest, total);
@@ -137,14 +144,14 @@ impl Totals {
     /// The total before the first delta. Prometheus cuts its extrapolation where a counter would
     /// fall below zero. It extrapolates by less than twice an increase, so starting at twice the
     /// sum of all deltas avoids that cut.
-    fn first_total(&self, deltas: &[Delta]) -> f64 {
+    fn first_total(&self, deltas: &[DeltaSample]) -> f64 {
         let sizes = deltas.iter().map(|delta| delta.increase.abs());
         if self.is_extrapolated { 2.0 * sizes.sum::<f64>() } else { 0.0 }
     }
 
     /// The spacing of the idle exports around a delta. A sender's first export and a flush have
     /// shorter intervals than the others, so this is the median of the neighbours.
-    fn step(&self, deltas: &[Delta], at: usize) -> i64 {
+    fn step(&self, deltas: &[DeltaSample], at: usize) -> i64 {
         if self.is_subquery {
             return SUBQUERY_STEP_MS;
         }
@@ -157,11 +164,11 @@ impl Totals {
     /// The times of the idle exports between a delta and the `next` sample.
     fn idle_after(
         &self,
-        deltas: &[Delta],
+        deltas: &[DeltaSample],
         at: usize,
         next: Option<i64>,
     ) -> impl Iterator<Item = i64> {
-        let Delta { time, interval, .. } = deltas[at];
+        let DeltaSample { time, interval, .. } = deltas[at];
         let is_idle = self.reach > 0 && next.is_none_or(|next| next > time + interval);
         let step = if is_idle { self.step(deltas, at) } else { i64::MAX };
         let (count, step) = match next {
@@ -185,11 +192,11 @@ mod tests {
 
     #[test]
     fn an_export_that_was_just_due_is_not_taken_for_idle() {
-        let deltas = [Delta { increase: 1.0, time: 60_000, interval: 60_000 }];
+        let deltas = [DeltaSample { increase: 1.0, time: 60_000, interval: 60_000 }];
         let hints = ReadHints { range: 300_000, ..ReadHints::default() };
         for (now, last) in [(129_999, 60_000), (130_000, 120_000), (180_000, 180_000)] {
             let mut times = Vec::new();
-            Totals::new(0..=i64::MAX, now, &hints)
+            DeltaEvaluation::new(0..=i64::MAX, now, &hints)
                 .add_up(&deltas, &[], |sample| times.push(sample.time));
             assert_eq!(times.last(), Some(&last), "{now}");
         }

@@ -14,7 +14,7 @@ use quorate_client::{
 };
 use quorate_protocol::map::{Field, Measurement};
 
-use super::{message::Sample, totals::Delta};
+use super::{message::PromSample, totals::DeltaSample};
 use crate::write::{
     otlp::annotations::{self, Annotation, DELTA, STALE, START},
     prometheus::NS_PER_MS,
@@ -25,7 +25,7 @@ const STALE_BITS: u64 = 0x7ff0_0000_0000_0002;
 
 /// How the values of a field must be interpreted.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Meaning {
+pub(super) struct FieldSemantics {
     /// Whether the integers of the field are the bits of floats.
     pub(super) is_bits: bool,
     /// Whether the field can be added up, and its measurement has the annotation for deltas.
@@ -38,14 +38,14 @@ pub(super) struct Meaning {
 
 /// The value of one field in a row.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Observation {
+pub(super) enum SampleOrDelta {
     /// A sample of the answer.
-    Absolute(Sample),
+    Absolute(PromSample),
     /// An increase, which becomes a sample when its series is complete.
-    Delta(Delta),
+    Delta(DeltaSample),
 }
 
-impl Meaning {
+impl FieldSemantics {
     pub(super) fn of(measurement: &Measurement, field: &Field, is_bits: bool) -> Self {
         let has = |annotation: Annotation| {
             measurement
@@ -78,7 +78,7 @@ impl Meaning {
         rows: &Rows,
         field: &[u8],
         mut is_live: bool,
-        mut each: impl FnMut(Observation),
+        mut each: impl FnMut(SampleOrDelta),
     ) -> bool {
         let values = rows.column_named(field);
         let deltas = rows.column_named(DELTA.field).filter(|_| self.may_be_delta);
@@ -103,17 +103,17 @@ impl Meaning {
                 is_live = true;
                 if is_annotated(deltas, point.clone(), DELTA) {
                     let interval = start_ms(starts, point).map_or(0, |start| (time - start).max(0));
-                    each(Observation::Delta(Delta {
+                    each(SampleOrDelta::Delta(DeltaSample {
                         increase: f64::from_bits(bits),
                         time,
                         interval,
                     }));
                 } else {
-                    each(Observation::Absolute(Sample { bits, time }));
+                    each(SampleOrDelta::Absolute(PromSample { bits, time }));
                 }
             } else if is_live && is_annotated(ends, point, STALE) {
                 is_live = false;
-                each(Observation::Absolute(Sample { bits: STALE_BITS, time }));
+                each(SampleOrDelta::Absolute(PromSample { bits: STALE_BITS, time }));
             }
         }
         is_live

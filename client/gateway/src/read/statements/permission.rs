@@ -18,18 +18,18 @@ use quorate_influxql::{
 };
 
 use crate::{
-    access::{Caller, is_browser},
-    http::{parameters::Parameters, refusal::Refusal},
+    access::{CallerIdentity, is_browser},
+    http::{parameters::RequestParameters, refusal::HttpRefusal},
     store::FIRST_POLICY,
 };
 
 /// Checks the caller's rights, and the promise of `read_only=true`.
 pub(super) fn check(
     statement: &Command,
-    caller: &Caller,
-    parameters: &Parameters,
+    caller: &CallerIdentity,
+    parameters: &RequestParameters,
     map: &ClusterMap,
-) -> Result<(), Refusal> {
+) -> Result<(), HttpRefusal> {
     // A foreign web page may not run statements that reveal, hide or delete data.
     if super::reads_data(statement)
         || statement.as_statement().is_none()
@@ -40,7 +40,7 @@ pub(super) fn check(
     }
 
     if statement.changes() && parameters.get("read_only").is_some_and(|value| value != "false") {
-        return Err(Refusal::forbidden(
+        return Err(HttpRefusal::forbidden(
             "a statement would change something, and the request has read_only=true; send it without that parameter",
         ));
     }
@@ -72,16 +72,16 @@ pub(super) fn check(
 
 /// Whether a statement makes a change that requires the admin role. Creating a database or a policy
 /// does not count.
-pub(super) fn is_admin_change(statement: &Command, parameters: &Parameters) -> bool {
+pub(super) fn is_admin_change(statement: &Command, parameters: &RequestParameters) -> bool {
     statement.changes()
         && statement.needs(parameters.get("db")).iter().any(|need| need.role == Role::Admin)
 }
 
 /// Checks that the caller may send a query that is costly to parse. A caller who may read nothing
 /// can run only short statements.
-pub(super) fn check_long(caller: &Caller) -> Result<(), Refusal> {
+pub(super) fn check_long(caller: &CallerIdentity) -> Result<(), HttpRefusal> {
     match caller {
-        Caller::Holder { token, .. }
+        CallerIdentity::Holder { token, .. }
             if !token.all.read && !token.databases.iter().any(|grant| grant.access.read) =>
         {
             Err(caller.forbidden(
@@ -99,18 +99,18 @@ pub(super) fn check_method(
     statement: &Command,
     method: &Method,
     headers: &HeaderMap,
-) -> Result<(), Refusal> {
+) -> Result<(), HttpRefusal> {
     // InfluxDB's clients for Python and Node send every statement by GET.
     if method == Method::POST || (method == Method::GET && !is_browser(method, headers)) {
         return Ok(());
     }
     if statement.needs_post() {
-        return Err(Refusal::needs_post(
+        return Err(HttpRefusal::needs_post(
             "INTO, DELETE, DROP and ALTER need a POST request from a browser; send it again with POST",
         ));
     }
     if redirects(statement) {
-        return Err(Refusal::needs_post(
+        return Err(HttpRefusal::needs_post(
             "a policy that replaces the default one needs a POST request; send it again with POST",
         ));
     }

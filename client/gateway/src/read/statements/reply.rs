@@ -37,9 +37,9 @@ use super::reads_data;
 use crate::{
     access::{
         UserUpdates,
-        audit::{Author, Entry},
+        audit::{PendingAuditEntry, RequestAuthor},
     },
-    http::{advice::explain_query, content::HELD_BYTES, refusal::Refusal},
+    http::{advice::explain_query, content::HELD_BYTES, refusal::HttpRefusal},
     read::query_metrics::metered,
 };
 
@@ -50,7 +50,7 @@ const TIMED_OUT: &str = "the cluster took longer than timeout_ms; send the query
 const HASHING_ALLOWANCE: Duration = Duration::from_secs(20);
 
 /// How the statements of a request are answered.
-pub(super) struct Options {
+pub(super) struct ReplyOptions {
     pub(super) style: Style,
     /// Whether CSV shows times as dates instead of numbers.
     pub(super) dates: bool,
@@ -65,19 +65,19 @@ pub(super) struct Options {
     /// read data.
     pub(super) timeout: Duration,
     /// Who sent the request. The audit log of changes needs this, and the current map in `map`.
-    pub(super) author: Author,
+    pub(super) author: RequestAuthor,
     pub(super) map: watch::Receiver<Arc<ClusterMap>>,
     pub(super) users: UserUpdates,
 }
 
 /// The answer to a request, as far as it has been computed.
-pub(super) struct Reply {
+pub(super) struct StatementsReply {
     engine: Engine,
     context: Context,
-    options: Options,
+    options: ReplyOptions,
     /// The statements that have not begun.
     waiting: vec::IntoIter<Command>,
-    state: State,
+    state: StatementPhase,
     encoder: Encoder,
     /// The memory reserved for the output that the encoder buffers until the answer is complete,
     /// and the budget that it is taken from.
@@ -91,13 +91,13 @@ pub(super) struct Reply {
     has_written: bool,
     /// The audit log entry of the running statement, if the statement is administrative or deletes
     /// data.
-    entry: Option<Entry>,
+    entry: Option<PendingAuditEntry>,
     /// Keeps the memory of the parsed statements reserved until the reply is dropped.
     _memory: Box<dyn Send>,
 }
 
 #[derive(Default)]
-enum State {
+enum StatementPhase {
     /// The next statement can begin.
     Ready,
     Running {
@@ -108,17 +108,17 @@ enum State {
     /// A statement has failed. Later ones may depend on it, so they do not run.
     Failed,
     /// The connection must be broken once the output so far has been sent.
-    Broken(Refusal),
+    Broken(HttpRefusal),
     #[default]
     Ended,
 }
 
-impl Reply {
+impl StatementsReply {
     pub(super) fn new(
         engine: Engine,
         context: Context,
         statements: Vec<Command>,
-        options: Options,
+        options: ReplyOptions,
         memory: impl Send + 'static,
     ) -> Self {
         let encoder = Encoder::with_dates(options.style, options.dates);
@@ -129,7 +129,7 @@ impl Reply {
             context,
             options,
             waiting,
-            state: State::Ready,
+            state: StatementPhase::Ready,
             encoder,
             held: budget.map(|budget| (budget.hold(), budget)),
             sent: 0,
@@ -140,7 +140,7 @@ impl Reply {
         }
     }
 
-    pub(super) fn into_stream(self) -> impl Stream<Item = Result<Bytes, Refusal>> + Send {
+    pub(super) fn into_stream(self) -> impl Stream<Item = Result<Bytes, HttpRefusal>> + Send {
         stream::unfold(self, |mut reply| async { Some((reply.next().await?, reply)) })
     }
 
@@ -148,14 +148,14 @@ impl Reply {
     /// cannot change. Returns that format and the whole response as a stream.
     pub(super) async fn settle(
         mut self,
-    ) -> (Format, impl Stream<Item = Result<Bytes, Refusal>> + Send) {
+    ) -> (Format, impl Stream<Item = Result<Bytes, HttpRefusal>> + Send) {
         let first = self.next().await;
         (self.encoder.format(), stream::iter(first).chain(self.into_stream()))
     }
 
     /// Reserves memory for the MessagePack output that the encoder buffers. If the output is too
     /// large, the response switches to JSON, or fails if the client does not accept JSON.
-    fn count_held(&mut self) -> Result<(), Refusal> {
+    fn count_held(&mut self) -> Result<(), HttpRefusal> {
         let Some((held, budget)) = &mut self.held else { return Ok(()) };
         let bytes = self.encoder.held_bytes();
         let may_be_too_much = self.encoder.is_holding() && bytes > HELD_BYTES.max(held.bytes());
@@ -169,23 +169,27 @@ impl Reply {
                 explain_query(&error)
             );
             let may_pass = error.may_pass() && !self.has_written;
-            return Err(if may_pass { Refusal::temporary(text) } else { Refusal::invalid(text) });
+            return Err(if may_pass {
+                HttpRefusal::temporary(text)
+            } else {
+                HttpRefusal::invalid(text)
+            });
         }
         held.force(bytes);
         Ok(())
     }
 
     /// Drives the statements until the encoder has the next piece of the response.
-    async fn next(&mut self) -> Option<Result<Bytes, Refusal>> {
+    async fn next(&mut self) -> Option<Result<Bytes, HttpRefusal>> {
         loop {
             if let Err(refusal) = self.count_held() {
                 self.log(Some(&refusal.text));
                 self.encoder = Encoder::new(self.options.style);
-                self.state = State::Ended;
+                self.state = StatementPhase::Ended;
                 return Some(Err(refusal));
             }
 
-            let is_running = matches!(self.state, State::Running { .. });
+            let is_running = matches!(self.state, StatementPhase::Running { .. });
             let text = if is_running { self.encoder.pull_full() } else { self.encoder.pull() };
             if let Some(text) = text {
                 self.sent = self.sent.saturating_add(text.len());
@@ -193,18 +197,18 @@ impl Reply {
             }
 
             self.state = match take(&mut self.state) {
-                State::Running { statement, chunks, has_rows } => {
+                StatementPhase::Running { statement, chunks, has_rows } => {
                     self.advance(statement, chunks, has_rows).await
                 }
-                State::Broken(refusal) => return Some(Err(refusal)),
-                State::Ended => return None,
+                StatementPhase::Broken(refusal) => return Some(Err(refusal)),
+                StatementPhase::Ended => return None,
                 state => match (self.waiting.next(), state) {
                     (None, state) if self.encoder.is_holding() => {
                         self.encoder.release();
                         state
                     }
                     (None, _) => return Some(Ok(self.encoder.finish().into())),
-                    (Some(statement), State::Ready) => {
+                    (Some(statement), StatementPhase::Ready) => {
                         // Yield between statements. Otherwise many statements that each finish
                         // without waiting would keep other tasks from running.
                         if replace(&mut self.has_begun, true) {
@@ -214,14 +218,14 @@ impl Reply {
                     }
                     (Some(_), _) => {
                         self.encoder.end_statement(None, Some("not executed"));
-                        State::Failed
+                        StatementPhase::Failed
                     }
                 },
             };
         }
     }
 
-    fn begin(&mut self, statement: Command) -> State {
+    fn begin(&mut self, statement: Command) -> StatementPhase {
         self.has_written |= reads_data(&statement) && statement.changes();
         let database = self.context.database.as_deref();
         let map = self.options.map.borrow().clone();
@@ -233,11 +237,16 @@ impl Reply {
         }
         let chunks = self.engine.execute(&statement, &self.context);
         let chunks = if reads_data(&statement) { metered("query", chunks) } else { chunks };
-        State::Running { statement, chunks, has_rows: false }
+        StatementPhase::Running { statement, chunks, has_rows: false }
     }
 
     /// Gives the next chunk of a statement to the encoder, or ends the statement.
-    async fn advance(&mut self, statement: Command, mut chunks: Chunks, has_rows: bool) -> State {
+    async fn advance(
+        &mut self,
+        statement: Command,
+        mut chunks: Chunks,
+        has_rows: bool,
+    ) -> StatementPhase {
         let next = if reads_data(&statement) {
             let next = chunks.next().await;
             if next.is_none() {
@@ -250,7 +259,7 @@ impl Reply {
         match next {
             Ok(Some(Ok(chunk))) => {
                 self.encoder.push(chunk);
-                State::Running { statement, chunks, has_rows: true }
+                StatementPhase::Running { statement, chunks, has_rows: true }
             }
             Ok(None) => {
                 self.log(None);
@@ -273,14 +282,14 @@ impl Reply {
                 let warning = statement.warning(&self.options.map.borrow()).or(warning);
                 let warning = self.context.messages.take().or(warning);
                 self.encoder.end_statement(warning.as_deref(), None);
-                State::Ready
+                StatementPhase::Ready
             }
             Ok(Some(Err(error))) => {
-                let mut refusal = Refusal::of_query(&error);
+                let mut refusal = HttpRefusal::of_query(&error);
                 refusal.text += statement.note_after(&error);
                 self.fail(refusal, has_rows)
             }
-            Err(_) => self.fail(Refusal::temporary(TIMED_OUT), has_rows),
+            Err(_) => self.fail(HttpRefusal::temporary(TIMED_OUT), has_rows),
         }
     }
 
@@ -292,24 +301,24 @@ impl Reply {
 
     /// Reports the failure of the running statement: by an error status, by breaking the
     /// connection, or in the body. The header of this file gives the rules.
-    fn fail(&mut self, refusal: Refusal, has_rows: bool) -> State {
+    fn fail(&mut self, refusal: HttpRefusal, has_rows: bool) -> StatementPhase {
         self.log(Some(&refusal.text));
-        let refusal = if self.has_written { Refusal::invalid(refusal.text) } else { refusal };
+        let refusal = if self.has_written { HttpRefusal::invalid(refusal.text) } else { refusal };
         let has_status = self.sent >= HELD_BYTES;
         let is_temporary = refusal.retry_after().is_some();
 
         // Until the status is sent, an error of the stream replaces the whole answer.
         if is_temporary && !has_status {
             self.encoder = Encoder::new(self.options.style);
-            return State::Broken(refusal);
+            return StatementPhase::Broken(refusal);
         }
 
         let is_read_whole = matches!(self.encoder.format(), Format::Json | Format::MessagePack);
         if !is_read_whole && (has_rows || has_status) {
             self.encoder.break_off(&refusal.text);
-            return State::Broken(refusal);
+            return StatementPhase::Broken(refusal);
         }
         self.encoder.end_statement(None, Some(&refusal.text));
-        State::Failed
+        StatementPhase::Failed
     }
 }

@@ -10,7 +10,7 @@ use hyper::{
 };
 use quorate_influxql::format::{Epoch, Format, Style};
 
-use crate::http::{answer::MESSAGE_PACK, parameters::Parameters, refusal::Refusal};
+use crate::http::{answer::MESSAGE_PACK, parameters::RequestParameters, refusal::HttpRefusal};
 
 pub(super) const JSON: &str = "application/json";
 /// The default of `chunk_size`.
@@ -18,9 +18,9 @@ const CHUNK_ROWS: NonZeroUsize = NonZeroUsize::new(10_000).unwrap();
 
 /// The content type of the answer, and its style.
 pub(super) fn choose(
-    parameters: &Parameters,
+    parameters: &RequestParameters,
     headers: &HeaderMap,
-) -> Result<(&'static str, Style), Refusal> {
+) -> Result<(&'static str, Style), HttpRefusal> {
     let is_set = |name| parameters.get(name) == Some("true");
     let asked = preferred(headers);
     let rows = parameters.get("chunk_size").and_then(|rows| rows.parse().ok());
@@ -40,7 +40,7 @@ pub(super) fn choose(
     let text_times = match parameters.get("time_format").unwrap_or_default().trim() {
         "" | "epoch" => false,
         "rfc3339" => true,
-        _ => return Err(Refusal::invalid("time_format must be rfc3339 or epoch")),
+        _ => return Err(HttpRefusal::invalid("time_format must be rfc3339 or epoch")),
     };
 
     let marks_floats = asked == MESSAGE_PACK;
@@ -89,7 +89,7 @@ mod tests {
             ("spreadsheet=true", "", (JSON, Format::Json)),
         ] {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
-            let (kind, style) = choose(&Parameters::read(parameters), &headers).unwrap();
+            let (kind, style) = choose(&RequestParameters::read(parameters), &headers).unwrap();
             assert_eq!((kind, style.format), wanted, "{parameters} {accept}");
         }
     }

@@ -18,7 +18,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::http::timeouts::Pace;
+use crate::http::timeouts::PhaseTracker;
 
 /// How long a connection must have been idle before it may be evicted. Before that, its first or
 /// next request is probably on the way.
@@ -30,7 +30,7 @@ const EVICTION_TIMEOUT: Duration = Duration::from_millis(250);
 const NO_WAIT_PERIOD: Duration = Duration::from_secs(1);
 
 /// The phase of each open connection and the token that closes it, by the id of its slot.
-type TakenSlots = Mutex<HashMap<u64, (Pace, CancellationToken)>>;
+type TakenSlots = Mutex<HashMap<u64, (PhaseTracker, CancellationToken)>>;
 
 /// The slots of a gateway's connections.
 pub(crate) struct ConnectionSlots {
@@ -43,8 +43,8 @@ pub(crate) struct ConnectionSlots {
 }
 
 /// The slot of one connection. Dropping it frees the slot.
-pub(crate) struct ConnectionSlot {
-    pub(crate) pace: Pace,
+pub(crate) struct HttpConnectionSlot {
+    pub(crate) phase_tracker: PhaseTracker,
     /// Cancelled when the connection must take no further request.
     pub(crate) stop: CancellationToken,
     id: u64,
@@ -59,17 +59,23 @@ impl ConnectionSlots {
     }
 
     /// Returns a slot for a new connection, or `None` if all connections are in use.
-    pub(crate) async fn take(&mut self) -> Option<ConnectionSlot> {
+    pub(crate) async fn take(&mut self) -> Option<HttpConnectionSlot> {
         let permit = match Arc::clone(&self.free).try_acquire_owned() {
             Ok(permit) => permit,
             Err(_) => self.evict_idle().await?,
         };
         self.last_id += 1;
         let id = self.last_id;
-        let pace = Pace::new();
+        let phase_tracker = PhaseTracker::new();
         let stop = self.stop.child_token();
-        self.taken.locked().insert(id, (pace.clone(), stop.clone()));
-        Some(ConnectionSlot { pace, stop, id, taken: Arc::clone(&self.taken), _permit: permit })
+        self.taken.locked().insert(id, (phase_tracker.clone(), stop.clone()));
+        Some(HttpConnectionSlot {
+            phase_tracker,
+            stop,
+            id,
+            taken: Arc::clone(&self.taken),
+            _permit: permit,
+        })
     }
 
     /// Closes the connection that has been idle longest, and returns its permit. If that connection
@@ -101,7 +107,9 @@ impl ConnectionSlots {
     fn idle_longest(&self) -> Option<(Instant, CancellationToken)> {
         let taken = self.taken.locked();
         let open = taken.iter().filter(|(_, (_, stop))| !stop.is_cancelled());
-        let idle = open.filter_map(|(id, (pace, stop))| Some((pace.idle_since()?, id, stop)));
+        let idle = open.filter_map(|(id, (phase_tracker, stop))| {
+            Some((phase_tracker.idle_since()?, id, stop))
+        });
         idle.min_by_key(|(since, id, _)| (*since, **id))
             .map(|(since, _, stop)| (since, stop.clone()))
     }
@@ -112,7 +120,7 @@ impl ConnectionSlots {
     }
 }
 
-impl Drop for ConnectionSlot {
+impl Drop for HttpConnectionSlot {
     fn drop(&mut self) {
         self.taken.locked().remove(&self.id);
     }

@@ -3,7 +3,7 @@
 //! Invariants: the pair in use is replaced only by a key and a certificate that belong together.
 //! The two files change one after the other, so a problem is reported only if two checks in a row
 //! find it, and then only once. Errors never quote the content of a file. This module has no clock
-//! and no task: [`super::Tls::follow`] does the polling.
+//! and no task: [`super::TlsTerminator::follow`] does the polling.
 
 use std::{
     fs::File,
@@ -38,15 +38,15 @@ fn unusable(file: &Path, why: impl ToString) -> TlsError {
 
 /// The files of the certificate and the key. They may be the same file.
 #[derive(Clone, Debug)]
-struct Files {
+struct KeyPairPaths {
     cert: PathBuf,
     key: PathBuf,
 }
 
 /// The contents of the certificate file and the key file.
-type Texts = [Vec<u8>; 2];
+type KeyPairPem = [Vec<u8>; 2];
 
-impl Files {
+impl KeyPairPaths {
     fn new(cert: &Path, key: Option<&Path>) -> Self {
         let (cert, beside) = if cert.is_dir() {
             (cert.join(LEAF_CERT), cert.join(LEAF_KEY))
@@ -56,12 +56,12 @@ impl Files {
         Self { cert, key: key.map_or(beside, Path::to_owned) }
     }
 
-    fn read(&self) -> Result<Texts, TlsError> {
+    fn read(&self) -> Result<KeyPairPem, TlsError> {
         Ok([read(&self.cert)?, read(&self.key)?])
     }
 
     /// The certificate with its key, if they belong together.
-    fn certified(&self, texts: &Texts) -> Result<Arc<CertifiedKey>, TlsError> {
+    fn certified(&self, texts: &KeyPairPem) -> Result<Arc<CertifiedKey>, TlsError> {
         let [cert, key] = texts;
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(cert).collect();
         let chain = chain.map_err(|error| unusable(&self.cert, fault(&error)))?;
@@ -126,7 +126,7 @@ fn info(leaf: &CertificateDer<'_>) -> Option<CertificateInfo> {
 
 /// A hash of the files' contents, or of the error from reading them, which is used to detect
 /// changes.
-fn fingerprint(found: &Result<Texts, TlsError>) -> u64 {
+fn fingerprint(found: &Result<KeyPairPem, TlsError>) -> u64 {
     let mut hasher = DefaultHasher::new();
     match found {
         Ok(texts) => texts.hash(&mut hasher),
@@ -137,8 +137,8 @@ fn fingerprint(found: &Result<Texts, TlsError>) -> u64 {
 
 /// The certificate and key files, and the pair that was last loaded from them.
 #[derive(Debug)]
-pub(crate) struct Pair {
-    files: Files,
+pub(crate) struct ReloadableKeyPair {
+    files: KeyPairPaths,
     current: Arc<CertifiedKey>,
     loaded_fingerprint: u64,
     /// The fingerprint of the files if they were unusable at the last check, and whether that was
@@ -146,11 +146,11 @@ pub(crate) struct Pair {
     unusable: Option<(u64, bool)>,
 }
 
-impl Pair {
+impl ReloadableKeyPair {
     /// Reads the files for the first time: one for each, one for both, or a directory made by
     /// `quorate certs`.
     pub(crate) fn open(cert: &Path, key: Option<&Path>) -> Result<Self, TlsError> {
-        let files = Files::new(cert, key);
+        let files = KeyPairPaths::new(cert, key);
         let found = files.read();
         let loaded_fingerprint = fingerprint(&found);
         let current = files.certified(&found?)?;

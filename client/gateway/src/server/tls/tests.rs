@@ -51,8 +51,8 @@ impl Fixture {
         self.dir.path().join("h1").join(name)
     }
 
-    fn pair(&self) -> Pair {
-        Pair::open(&self.file(""), None).unwrap()
+    fn pair(&self) -> ReloadableKeyPair {
+        ReloadableKeyPair::open(&self.file(""), None).unwrap()
     }
 
     /// A client whose cluster never answers.
@@ -132,18 +132,21 @@ fn a_certificate_is_taken_from_a_directory_from_two_files_or_from_one() {
     let cert = fixture.file(LEAF_CERT);
     let key = fixture.file(LEAF_KEY);
     let in_directory = fixture.pair().current();
-    assert_eq!(Pair::open(&cert, Some(&key)).unwrap().current().cert, in_directory.cert);
-    let alone = Pair::open(&cert, None).unwrap_err().to_string();
+    assert_eq!(
+        ReloadableKeyPair::open(&cert, Some(&key)).unwrap().current().cert,
+        in_directory.cert
+    );
+    let alone = ReloadableKeyPair::open(&cert, None).unwrap_err().to_string();
     assert!(alone.contains("no PEM private key"), "{alone}");
     let both = [fs::read(&cert).unwrap(), fs::read(&key).unwrap()].concat();
     fs::write(&cert, both).unwrap();
-    assert_eq!(Pair::open(&cert, None).unwrap().current().cert, in_directory.cert);
+    assert_eq!(ReloadableKeyPair::open(&cert, None).unwrap().current().cert, in_directory.cert);
 
     let role = Role::Write.into();
     let dir = fixture.dir.path();
     let now = UnixTime::now();
     fixture.ca.issue_client(dir, "app", role, now, Existing::Refuse).unwrap();
-    let client = Pair::open(&dir.join("app"), None).unwrap_err().to_string();
+    let client = ReloadableKeyPair::open(&dir.join("app"), None).unwrap_err().to_string();
     assert!(client.contains("'quorate certs node'"), "{client}");
 }
 
@@ -195,7 +198,7 @@ async fn a_new_certificate_counts_for_new_connections_and_closes_none() {
 #[tokio::test(start_paused = true)]
 async fn a_sender_that_says_nothing_is_not_waited_for() {
     const TIME_LIMIT: Duration = Duration::from_secs(10);
-    let tls = Tls::new(&Fixture::new().pair()).unwrap();
+    let tls = TlsTerminator::new(&Fixture::new().pair()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let _silent = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (stream, peer) = listener.accept().await.unwrap();
@@ -206,7 +209,7 @@ async fn a_sender_that_says_nothing_is_not_waited_for() {
 
 #[tokio::test]
 async fn a_request_without_tls_is_told_what_is_wrong_and_may_come_again() {
-    let tls = Tls::new(&Fixture::new().pair()).unwrap();
+    let tls = TlsTerminator::new(&Fixture::new().pair()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut sender = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     sender.write_all(b"POST /write?db=a HTTP/1.1\r\nContent-Length: 2\r\n\r\nm ").await.unwrap();

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_protocol::point::MAX_KEY_LEN;
 
-use crate::encoding::protobuf::{self, Fields, Malformed, Value};
+use crate::encoding::protobuf::{self, MalformedBody, ProtobufFields, ProtobufValue};
 
 /// More attributes could not fit into a series key, where each takes at least four bytes.
 const MAX_ATTRIBUTES: usize = MAX_KEY_LEN / 4;
@@ -20,24 +20,24 @@ const MAX_GENERATED_BYTES: usize = 1 << 20;
 const MAX_DEPTH: usize = 32;
 
 /// A key and a value, which may be empty.
-pub(super) type Tag<'a> = (&'a [u8], Cow<'a, [u8]>);
+pub(super) type AttributeTag<'a> = (&'a [u8], Cow<'a, [u8]>);
 
 /// Appends the attributes in the field `number` of a message to `tags`, and adds the size of the
 /// text generated for them to `generated_bytes`.
 pub(super) fn read<'a>(
-    tags: &mut Vec<Tag<'a>>,
+    tags: &mut Vec<AttributeTag<'a>>,
     generated_bytes: &mut usize,
     message: &'a [u8],
     number: u32,
-) -> Result<(), Malformed> {
-    let mut fields = Fields::of(message);
+) -> Result<(), MalformedBody> {
+    let mut fields = ProtobufFields::of(message);
     while let Some(attribute) = fields.next_bytes(number)? {
         let (key, value) = protobuf::pair(attribute)?;
         if !key.is_empty() {
             let tag = (key, text(value)?);
             *generated_bytes += own_bytes(&tag);
             if *generated_bytes > MAX_GENERATED_BYTES {
-                return Err(Malformed(
+                return Err(MalformedBody(
                     "the attributes of one resource, scope or data point take more than 1 MiB as text",
                 ));
             }
@@ -48,7 +48,7 @@ pub(super) fn read<'a>(
 }
 
 /// The bytes that a tag has allocated, as opposed to borrowed from the request.
-pub(super) fn own_bytes(tag: &Tag<'_>) -> usize {
+pub(super) fn own_bytes(tag: &AttributeTag<'_>) -> usize {
     let (_, value) = tag;
     match value {
         Cow::Owned(text) => text.len(),
@@ -57,13 +57,17 @@ pub(super) fn own_bytes(tag: &Tag<'_>) -> usize {
 }
 
 /// The memory of a list of tags, in bytes.
-pub(super) fn memory(tags: &Vec<Tag<'_>>) -> usize {
-    tags.capacity() * size_of::<Tag<'_>>() + tags.iter().map(own_bytes).sum::<usize>()
+pub(super) fn memory(tags: &Vec<AttributeTag<'_>>) -> usize {
+    tags.capacity() * size_of::<AttributeTag<'_>>() + tags.iter().map(own_bytes).sum::<usize>()
 }
 
-fn add<'a, V>(pairs: &mut Vec<(&'a [u8], V)>, key: &'a [u8], value: V) -> Result<(), Malformed> {
+fn add<'a, V>(
+    pairs: &mut Vec<(&'a [u8], V)>,
+    key: &'a [u8],
+    value: V,
+) -> Result<(), MalformedBody> {
     if pairs.len() == MAX_ATTRIBUTES {
-        return Err(Malformed(
+        return Err(MalformedBody(
             "there are too many attributes in one resource, scope, data point or map",
         ));
     }
@@ -84,12 +88,12 @@ pub(super) fn sort_and_dedup<V>(pairs: &mut Vec<(&[u8], V)>) {
 }
 
 /// The value of a tag.
-fn text(any: &[u8]) -> Result<Cow<'_, [u8]>, Malformed> {
+fn text(any: &[u8]) -> Result<Cow<'_, [u8]>, MalformedBody> {
     let mut out = Vec::new();
-    match Any::read(any)? {
-        Any::Nothing => {}
-        Any::Text(text) => return Ok(Cow::Borrowed(text)),
-        Any::Bytes(bytes) => base64(&mut out, bytes),
+    match AttributeValue::read(any)? {
+        AttributeValue::Nothing => {}
+        AttributeValue::Text(text) => return Ok(Cow::Borrowed(text)),
+        AttributeValue::Bytes(bytes) => base64(&mut out, bytes),
         other => other.write(&mut out, MAX_DEPTH)?,
     }
     Ok(Cow::Owned(out))
@@ -97,7 +101,7 @@ fn text(any: &[u8]) -> Result<Cow<'_, [u8]>, Malformed> {
 
 /// The value of an attribute.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Any<'a> {
+enum AttributeValue<'a> {
     Nothing,
     Text(&'a [u8]),
     Bool(bool),
@@ -108,19 +112,19 @@ enum Any<'a> {
     Bytes(&'a [u8]),
 }
 
-impl<'a> Any<'a> {
+impl<'a> AttributeValue<'a> {
     /// Parses OTLP's `AnyValue`. It is a `oneof`, so the last known field wins.
-    fn read(message: &'a [u8]) -> Result<Self, Malformed> {
+    fn read(message: &'a [u8]) -> Result<Self, MalformedBody> {
         let mut any = Self::Nothing;
-        for field in Fields::of(message) {
+        for field in ProtobufFields::of(message) {
             any = match field? {
-                (1, Value::Bytes(text)) => Self::Text(text),
-                (2, Value::Varint(value)) => Self::Bool(value != 0),
-                (3, Value::Varint(value)) => Self::Integer(value.cast_signed()),
-                (4, Value::Fixed64(bits)) => Self::Double(f64::from_bits(bits)),
-                (5, Value::Bytes(list)) => Self::List(list),
-                (6, Value::Bytes(map)) => Self::Map(map),
-                (7, Value::Bytes(bytes)) => Self::Bytes(bytes),
+                (1, ProtobufValue::Bytes(text)) => Self::Text(text),
+                (2, ProtobufValue::Varint(value)) => Self::Bool(value != 0),
+                (3, ProtobufValue::Varint(value)) => Self::Integer(value.cast_signed()),
+                (4, ProtobufValue::Fixed64(bits)) => Self::Double(f64::from_bits(bits)),
+                (5, ProtobufValue::Bytes(list)) => Self::List(list),
+                (6, ProtobufValue::Bytes(map)) => Self::Map(map),
+                (7, ProtobufValue::Bytes(bytes)) => Self::Bytes(bytes),
                 _ => any,
             };
         }
@@ -128,9 +132,9 @@ impl<'a> Any<'a> {
     }
 
     /// Appends the value as JSON.
-    fn write(self, out: &mut Vec<u8>, depth: usize) -> Result<(), Malformed> {
+    fn write(self, out: &mut Vec<u8>, depth: usize) -> Result<(), MalformedBody> {
         if depth == 0 {
-            return Err(Malformed("an attribute is nested too deeply"));
+            return Err(MalformedBody("an attribute is nested too deeply"));
         }
         // The text is already too long for a series key, so the rest does not matter.
         if out.len() > MAX_KEY_LEN {
@@ -155,15 +159,15 @@ impl<'a> Any<'a> {
 }
 
 /// Appends a list as JSON. Like a map, it is cut off once it is too long for a series key.
-fn write_list(out: &mut Vec<u8>, list: &[u8], depth: usize) -> Result<(), Malformed> {
-    let mut values = Fields::of(list);
+fn write_list(out: &mut Vec<u8>, list: &[u8], depth: usize) -> Result<(), MalformedBody> {
+    let mut values = ProtobufFields::of(list);
     let mut delimiter = b'[';
     while let Some(value) = values.next_bytes(1)? {
         if out.len() > MAX_KEY_LEN {
             break;
         }
         out.push(delimiter);
-        Any::read(value)?.write(out, depth - 1)?;
+        AttributeValue::read(value)?.write(out, depth - 1)?;
         delimiter = b',';
     }
     // The list is empty, so its opening bracket has not been written yet.
@@ -174,9 +178,9 @@ fn write_list(out: &mut Vec<u8>, list: &[u8], depth: usize) -> Result<(), Malfor
     Ok(())
 }
 
-fn write_map(out: &mut Vec<u8>, map: &[u8], depth: usize) -> Result<(), Malformed> {
+fn write_map(out: &mut Vec<u8>, map: &[u8], depth: usize) -> Result<(), MalformedBody> {
     let mut pairs = Vec::new();
-    let mut fields = Fields::of(map);
+    let mut fields = ProtobufFields::of(map);
     while let Some(pair) = fields.next_bytes(1)? {
         let (key, value) = protobuf::pair(pair)?;
         add(&mut pairs, key, value)?;
@@ -193,7 +197,7 @@ fn write_map(out: &mut Vec<u8>, map: &[u8], depth: usize) -> Result<(), Malforme
         }
         quote(out, key);
         out.push(b':');
-        Any::read(value)?.write(out, depth - 1)?;
+        AttributeValue::read(value)?.write(out, depth - 1)?;
     }
     out.push(b'}');
     Ok(())

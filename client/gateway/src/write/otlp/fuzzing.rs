@@ -5,13 +5,13 @@
 use bytes::Bytes;
 use quorate_client::Batch;
 
-use super::{Mapping, json};
+use super::{OtlpRowMapping, json};
 use crate::{http::memory_budget::MemoryBudget, write::fuzzing::drain};
 
 /// Reads a request in protobuf. Returns the number of refused points, or `None` if the request is
 /// malformed.
 pub fn otlp_protobuf(body: &[u8], each: &mut dyn FnMut(&Batch)) -> Option<usize> {
-    drain(&mut Mapping::new(body, None), each)
+    drain(&mut OtlpRowMapping::new(body, None), each)
 }
 
 /// Converts a request from JSON to protobuf, within `memory_budget` bytes of memory.

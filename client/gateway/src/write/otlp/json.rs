@@ -12,9 +12,9 @@ use serde::de::{
     DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
 
-use super::schema::{Field, Kind, REQUEST};
+use super::schema::{OtlpField, OtlpFieldType, REQUEST};
 use crate::{
-    http::{body::Body, memory_budget::MemoryBudget, refusal::Refusal},
+    http::{body::RequestBody, memory_budget::MemoryBudget, refusal::HttpRefusal},
     store::quoted,
 };
 
@@ -27,11 +27,11 @@ const MAX_EXPANSION: usize = 5;
 const LENGTH_BYTES: usize = 5;
 
 /// Converts a JSON body into the same request in protobuf.
-pub(super) fn pack(json: &[u8], memory_budget: &MemoryBudget) -> Result<Body, Refusal> {
-    let body = Body::empty(memory_budget);
+pub(super) fn pack(json: &[u8], memory_budget: &MemoryBudget) -> Result<RequestBody, HttpRefusal> {
+    let body = RequestBody::empty(memory_budget);
     let most = memory_budget.max_additional_bytes();
     let measures = json.len().saturating_mul(MAX_EXPANSION) > most;
-    let mut transcoder = Transcoder {
+    let mut transcoder = ProtobufTranscoder {
         body,
         bytes: Vec::new(),
         memory_budget,
@@ -42,7 +42,7 @@ pub(super) fn pack(json: &[u8], memory_budget: &MemoryBudget) -> Result<Body, Re
     };
 
     let mut source = serde_json::Deserializer::from_slice(json);
-    let read = source.deserialize_map(Message { fields: &REQUEST, to: &mut transcoder });
+    let read = source.deserialize_map(MessageVisitor { fields: &REQUEST, to: &mut transcoder });
     if let Some(refusal) = transcoder.refusal_for_memory {
         return Err(refusal);
     }
@@ -51,7 +51,7 @@ pub(super) fn pack(json: &[u8], memory_budget: &MemoryBudget) -> Result<Body, Re
         let line = error.line();
         let column = error.column();
         let reason = quoted(error.to_string().as_bytes());
-        Refusal::invalid(format!(
+        HttpRefusal::invalid(format!(
             "the body is not OTLP in JSON, line {line}, column {column}: {reason}"
         ))
     })?;
@@ -60,8 +60,8 @@ pub(super) fn pack(json: &[u8], memory_budget: &MemoryBudget) -> Result<Body, Re
 }
 
 /// Writes the protobuf, and reserves memory for it.
-struct Transcoder<'r> {
-    body: Body,
+struct ProtobufTranscoder<'r> {
+    body: RequestBody,
     bytes: Vec<u8>,
     memory_budget: &'r MemoryBudget,
     /// The most bytes that the protobuf could have in an idle gateway.
@@ -73,10 +73,10 @@ struct Transcoder<'r> {
     /// Bytes that were measured and not kept.
     skipped: usize,
     /// The refusal, once memory could not be reserved.
-    refusal_for_memory: Option<Refusal>,
+    refusal_for_memory: Option<HttpRefusal>,
 }
 
-impl Transcoder<'_> {
+impl ProtobufTranscoder<'_> {
     /// Writes the key of a field, and reserves memory for a value of up to `follow` bytes. The wire
     /// type is 0 for a varint, 1 for eight bytes, and 2 for a value with a length prefix.
     fn key<E: Error>(&mut self, number: u32, wire_type: u8, follow: usize) -> Result<(), E> {
@@ -131,12 +131,12 @@ impl Transcoder<'_> {
 }
 
 /// A serde visitor that writes a JSON object as the protobuf message with these fields.
-struct Message<'p, 'r> {
-    fields: &'static [Field],
-    to: &'p mut Transcoder<'r>,
+struct MessageVisitor<'p, 'r> {
+    fields: &'static [OtlpField],
+    to: &'p mut ProtobufTranscoder<'r>,
 }
 
-impl<'de> Visitor<'de> for Message<'_, '_> {
+impl<'de> Visitor<'de> for MessageVisitor<'_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -144,9 +144,11 @@ impl<'de> Visitor<'de> for Message<'_, '_> {
     }
 
     fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<(), M::Error> {
-        while let Some(field) = map.next_key_seed(Name(self.fields))? {
+        while let Some(field) = map.next_key_seed(FieldNameVisitor(self.fields))? {
             match field {
-                Some(field) => map.next_value_seed(Content { field, to: &mut *self.to })?,
+                Some(field) => {
+                    map.next_value_seed(FieldValueVisitor { field, to: &mut *self.to })?
+                }
                 None => {
                     map.next_value::<IgnoredAny>()?;
                 }
@@ -157,18 +159,18 @@ impl<'de> Visitor<'de> for Message<'_, '_> {
 }
 
 /// Looks up a field by its name, and yields `None` if it is unknown.
-struct Name(&'static [Field]);
+struct FieldNameVisitor(&'static [OtlpField]);
 
-impl<'de> DeserializeSeed<'de> for Name {
-    type Value = Option<&'static Field>;
+impl<'de> DeserializeSeed<'de> for FieldNameVisitor {
+    type Value = Option<&'static OtlpField>;
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Self::Value, D::Error> {
         from.deserialize_str(self)
     }
 }
 
-impl Visitor<'_> for Name {
-    type Value = Option<&'static Field>;
+impl Visitor<'_> for FieldNameVisitor {
+    type Value = Option<&'static OtlpField>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the name of a field")
@@ -177,7 +179,7 @@ impl Visitor<'_> for Name {
     fn visit_str<E>(self, name: &str) -> Result<Self::Value, E> {
         // Protobuf's JSON mapping also allows the names of the .proto file, such as `data_points`.
         let letters = || name.bytes().filter(|byte| *byte != b'_');
-        let is_snake_case = |field: &&Field| {
+        let is_snake_case = |field: &&OtlpField| {
             name.contains('_')
                 && field.name.bytes().map(|byte| byte.to_ascii_lowercase()).eq(letters())
         };
@@ -187,25 +189,25 @@ impl Visitor<'_> for Name {
 }
 
 /// A serde visitor that writes the JSON value of one field, or each element of a list, as protobuf.
-struct Content<'p, 'r> {
-    field: &'static Field,
-    to: &'p mut Transcoder<'r>,
+struct FieldValueVisitor<'p, 'r> {
+    field: &'static OtlpField,
+    to: &'p mut ProtobufTranscoder<'r>,
 }
 
-impl Content<'_, '_> {
+impl FieldValueVisitor<'_, '_> {
     /// Writes a number. As an integer it has the bits of an `i64` or a `u64`.
     fn number<E: Error>(self, integer: Option<u64>, float: f64) -> Result<(), E> {
         let number = self.field.number;
         match (self.field.kind, integer) {
-            (Kind::Double, _) => {
+            (OtlpFieldType::Double, _) => {
                 self.to.key(number, 1, 8)?;
                 self.to.bytes.extend(float.to_bits().to_le_bytes());
             }
-            (Kind::Fixed, Some(integer)) => {
+            (OtlpFieldType::Fixed, Some(integer)) => {
                 self.to.key(number, 1, 8)?;
                 self.to.bytes.extend(integer.to_le_bytes());
             }
-            (Kind::Varint | Kind::Enum(_), Some(integer)) => {
+            (OtlpFieldType::Varint | OtlpFieldType::Enum(_), Some(integer)) => {
                 self.to.key(number, 0, 10)?;
                 self.to.varint(integer);
             }
@@ -215,7 +217,7 @@ impl Content<'_, '_> {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Content<'_, '_> {
+impl<'de> DeserializeSeed<'de> for FieldValueVisitor<'_, '_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
@@ -223,7 +225,7 @@ impl<'de> DeserializeSeed<'de> for Content<'_, '_> {
     }
 }
 
-impl<'de> Visitor<'de> for Content<'_, '_> {
+impl<'de> Visitor<'de> for FieldValueVisitor<'_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -236,7 +238,7 @@ impl<'de> Visitor<'de> for Content<'_, '_> {
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
         match self.field.kind {
-            Kind::Varint => self.number(Some(u64::from(value)), 0.0),
+            OtlpFieldType::Varint => self.number(Some(u64::from(value)), 0.0),
             _ => Err(E::invalid_type(Unexpected::Bool(value), &self)),
         }
     }
@@ -256,14 +258,14 @@ impl<'de> Visitor<'de> for Content<'_, '_> {
     }
 
     fn visit_str<E: Error>(self, value: &str) -> Result<(), E> {
-        if let Kind::Text = self.field.kind {
+        if let OtlpFieldType::Text = self.field.kind {
             self.to.key(self.field.number, 2, LENGTH_BYTES + value.len())?;
             self.to.varint(value.len() as u64);
             self.to.bytes.extend(value.as_bytes());
             return Ok(());
         }
 
-        if let Kind::Enum(names) = self.field.kind
+        if let OtlpFieldType::Enum(names) = self.field.kind
             && let Some(number) = names.iter().position(|name| *name == value)
         {
             return self.visit_u64(number as u64);
@@ -279,18 +281,18 @@ impl<'de> Visitor<'de> for Content<'_, '_> {
 
     fn visit_seq<S: SeqAccess<'de>>(self, mut list: S) -> Result<(), S::Error> {
         let Self { field, to } = self;
-        while list.next_element_seed(Content { field, to: &mut *to })?.is_some() {}
+        while list.next_element_seed(FieldValueVisitor { field, to: &mut *to })?.is_some() {}
         Ok(())
     }
 
     fn visit_map<M: MapAccess<'de>>(self, map: M) -> Result<(), M::Error> {
-        let Kind::Message(fields) = self.field.kind else {
+        let OtlpFieldType::Message(fields) = self.field.kind else {
             return Err(M::Error::invalid_type(Unexpected::Map, &self));
         };
         self.to.key(self.field.number, 2, LENGTH_BYTES)?;
         let start = self.to.bytes.len() + LENGTH_BYTES;
         self.to.bytes.resize(start, 0);
-        Message { fields, to: &mut *self.to }.visit_map(map)?;
+        MessageVisitor { fields, to: &mut *self.to }.visit_map(map)?;
         self.to.patch_length(start);
         Ok(())
     }

@@ -15,16 +15,16 @@ use quorate_protocol::{
 
 use super::{
     annotations::{Annotation, DELTA, STALE, START},
-    attributes::{self, Tag},
-    number::{Inexact, fit},
+    attributes::{self, AttributeTag},
+    number::{InexactNumber, fit},
     point::{DataPoint, MAX_BUCKETS},
-    walk::{Kind, Metric, Step, Walk},
+    walk::{OtlpMetric, OtlpMetricKind, OtlpWalk, OtlpWalkStep},
 };
 use crate::{
-    encoding::{escape, protobuf::Malformed},
-    http::causes::Cause,
+    encoding::{escape, protobuf::MalformedBody},
+    http::causes::RefusalCause,
     store::quoted,
-    write::batching::{self, Batches, Intake},
+    write::batching::{self, BatchIntake, BatchSource},
 };
 
 /// The field names for `DataPoint::totals`, in the same order.
@@ -36,7 +36,7 @@ const VALUE_COST: usize = 16;
 
 /// Why a data point cannot be stored.
 #[derive(Debug, thiserror::Error)]
-enum Fault {
+enum DataPointFault {
     #[error("exponential histograms are not stored; let the sender use explicit buckets")]
     Exponential,
     #[error("a data point has no time")]
@@ -48,59 +48,61 @@ enum Fault {
     #[error("the attributes take more than {MAX_KEY_LEN} bytes")]
     TooLong,
     #[error(transparent)]
-    Inexact(#[from] Inexact),
+    Inexact(#[from] InexactNumber),
     #[error(transparent)]
     Point(#[from] PointError),
 }
 
-impl Fault {
-    const fn cause(&self) -> Cause {
+impl DataPointFault {
+    const fn cause(&self) -> RefusalCause {
         match self {
-            Self::Exponential | Self::Inexact(Inexact::Integer(_)) => Cause::Unsupported,
+            Self::Exponential | Self::Inexact(InexactNumber::Integer(_)) => {
+                RefusalCause::Unsupported
+            }
             Self::Buckets
             | Self::TooLong
             | Self::Point(PointError::KeyTooLong { .. } | PointError::StringTooLong { .. }) => {
-                Cause::Limit
+                RefusalCause::Limit
             }
-            Self::Inexact(Inexact::Field(..)) => Cause::TypeConflict,
-            Self::NoTime | Self::Bounds | Self::Point(_) => Cause::Malformed,
+            Self::Inexact(InexactNumber::Field(..)) => RefusalCause::TypeConflict,
+            Self::NoTime | Self::Bounds | Self::Point(_) => RefusalCause::Malformed,
         }
     }
 }
 
 /// Turns a request into batches.
 #[derive(Debug)]
-pub(super) struct Mapping<'a> {
-    walk: Walk<'a>,
+pub(super) struct OtlpRowMapping<'a> {
+    walk: OtlpWalk<'a>,
     /// The fields of the policy, for their types.
     schema: Option<Schema<'a>>,
     /// The attributes of the data point that is being read, and its values.
-    own: Vec<Tag<'a>>,
+    own: Vec<AttributeTag<'a>>,
     point: DataPoint,
     names: BucketNames,
-    pub(super) intake: Intake,
+    pub(super) intake: BatchIntake,
 }
 
-impl<'a> Mapping<'a> {
+impl<'a> OtlpRowMapping<'a> {
     pub(super) fn new(request: &'a [u8], schema: Option<Schema<'a>>) -> Self {
         Self {
-            walk: Walk::new(request),
+            walk: OtlpWalk::new(request),
             schema,
             own: Vec::new(),
             point: DataPoint::default(),
             names: BucketNames::default(),
-            intake: Intake::default(),
+            intake: BatchIntake::default(),
         }
     }
 
     /// Parses one data point, and adds its row to the batch or records why it has none.
-    fn add(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
+    fn add(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
         self.intake.count(1);
-        let Metric { name, kind, .. } = self.walk.metric;
-        if kind != Kind::Exponential {
+        let OtlpMetric { name, kind, .. } = self.walk.metric;
+        if kind != OtlpMetricKind::Exponential {
             self.own.clear();
             // The protobuf field number of the attributes depends on the kind of data point.
-            let number = if kind == Kind::Histogram { 9 } else { 7 };
+            let number = if kind == OtlpMetricKind::Histogram { 9 } else { 7 };
             attributes::read(&mut self.own, &mut 0, message, number)?;
             attributes::sort_and_dedup(&mut self.own);
             self.point.read(kind, message)?;
@@ -117,9 +119,9 @@ impl<'a> Mapping<'a> {
     }
 
     /// Adds the row of the data point that has been read. Returns false if the point has no value.
-    fn row(&mut self, metric: &[u8], kind: Kind) -> Result<bool, Fault> {
-        if kind == Kind::Exponential {
-            return Err(Fault::Exponential);
+    fn row(&mut self, metric: &[u8], kind: OtlpMetricKind) -> Result<bool, DataPointFault> {
+        if kind == OtlpMetricKind::Exponential {
+            return Err(DataPointFault::Exponential);
         }
         let point = &self.point;
         if point.empty {
@@ -130,7 +132,7 @@ impl<'a> Mapping<'a> {
         }
 
         check(point)?;
-        let name = if kind == Kind::Counter { "counter" } else { "gauge" };
+        let name = if kind == OtlpMetricKind::Counter { "counter" } else { "gauge" };
         let field = || Some(self.schema?.field(metric, name.as_bytes())?.kind);
         let number = point.number.as_ref().map(|number| fit(number, field())).transpose()?;
         let tags = tags(&self.walk.tags, &self.own, &mut self.intake)?;
@@ -147,7 +149,7 @@ impl<'a> Mapping<'a> {
     }
 
     /// Adds the row that ends the series of the data point. Returns false if the point has no time.
-    fn end_series(&mut self, metric: &[u8]) -> Result<bool, Fault> {
+    fn end_series(&mut self, metric: &[u8]) -> Result<bool, DataPointFault> {
         if self.point.time == 0 {
             return Ok(false);
         }
@@ -184,19 +186,19 @@ fn set_annotation(
     measurement.set(row, column, value)
 }
 
-impl Batches for Mapping<'_> {
-    fn next_batch(&mut self) -> Result<Option<Batch>, Malformed> {
+impl BatchSource for OtlpRowMapping<'_> {
+    fn next_batch(&mut self) -> Result<Option<Batch>, MalformedBody> {
         while !self.intake.is_full() {
             match self.walk.step()? {
-                Some(Step::Point(message)) => self.add(message)?,
-                Some(Step::Entered(cost)) => self.intake.spend(cost),
+                Some(OtlpWalkStep::Point(message)) => self.add(message)?,
+                Some(OtlpWalkStep::Entered(cost)) => self.intake.spend(cost),
                 None => return Ok(self.intake.rest()),
             }
         }
         Ok(Some(self.intake.take()))
     }
 
-    fn intake(&mut self) -> &mut Intake {
+    fn intake(&mut self) -> &mut BatchIntake {
         &mut self.intake
     }
 
@@ -207,23 +209,24 @@ impl Batches for Mapping<'_> {
 }
 
 /// The keys and values of a row's tags.
-type Pairs<'t> = Vec<(&'t [u8], &'t [u8])>;
+type RowTagPairs<'t> = Vec<(&'t [u8], &'t [u8])>;
 
 /// The tags of a data point: its own attributes, and the attributes of its scope and resource that
 /// it does not override. An attribute with an empty value gives no tag.
 fn tags<'t>(
-    above: &'t [Tag<'t>],
-    own: &'t [Tag<'t>],
-    intake: &mut Intake,
-) -> Result<Pairs<'t>, Fault> {
-    let missing = |tag: &&Tag<'_>| own.binary_search_by(|other| other.0.cmp(tag.0)).is_err();
+    above: &'t [AttributeTag<'t>],
+    own: &'t [AttributeTag<'t>],
+    intake: &mut BatchIntake,
+) -> Result<RowTagPairs<'t>, DataPointFault> {
+    let missing =
+        |tag: &&AttributeTag<'_>| own.binary_search_by(|other| other.0.cmp(tag.0)).is_err();
     let all = above.iter().filter(missing).chain(own);
     let all = all.map(|(key, value)| (*key, &value[..])).filter(|(_, value)| !value.is_empty());
     let tags: Vec<_> = all.collect();
     let bytes: usize = tags.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
     intake.spend(batching::SERIES_COST + bytes.min(MAX_KEY_LEN));
     if bytes > MAX_KEY_LEN {
-        return Err(Fault::TooLong);
+        return Err(DataPointFault::TooLong);
     }
     Ok(tags)
 }
@@ -234,15 +237,15 @@ fn has_value(point: &DataPoint) -> bool {
 }
 
 /// Refuses a data point that cannot become a row.
-fn check(point: &DataPoint) -> Result<(), Fault> {
+fn check(point: &DataPoint) -> Result<(), DataPointFault> {
     if point.time == 0 {
-        return Err(Fault::NoTime);
+        return Err(DataPointFault::NoTime);
     }
     if point.values.len() > MAX_BUCKETS {
-        return Err(Fault::Buckets);
+        return Err(DataPointFault::Buckets);
     }
     if point.bounds.len() != point.values.len() {
-        return Err(Fault::Bounds);
+        return Err(DataPointFault::Bounds);
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use quorate_client::{FieldType, Value};
 
 /// A number that its field cannot hold.
 #[derive(Debug, PartialEq, thiserror::Error)]
-pub(super) enum Inexact {
+pub(super) enum InexactNumber {
     #[error(
         "a float cannot hold the integer {0} exactly; send it as a double, or in a larger unit"
     )]
@@ -18,7 +18,7 @@ pub(super) enum Inexact {
 }
 
 /// Converts a finite number to the type of its field. `field` is `None` for a new field.
-pub(super) fn fit(number: &Value, field: Option<FieldType>) -> Result<Value, Inexact> {
+pub(super) fn fit(number: &Value, field: Option<FieldType>) -> Result<Value, InexactNumber> {
     let (float, whole) = match *number {
         Value::Integer(integer) => (integer as f64, Some(i128::from(integer))),
         // The cast saturates far outside the range of either kind of integer field.
@@ -28,14 +28,14 @@ pub(super) fn fit(number: &Value, field: Option<FieldType>) -> Result<Value, Ine
     match (field, number) {
         (Some(kind @ FieldType::Integer), _) => {
             let fitted = whole.and_then(|whole| whole.try_into().ok());
-            fitted.map(Value::Integer).ok_or(Inexact::Field(float, kind))
+            fitted.map(Value::Integer).ok_or(InexactNumber::Field(float, kind))
         }
         (Some(kind @ FieldType::Unsigned), _) => {
             let fitted = whole.and_then(|whole| whole.try_into().ok());
-            fitted.map(Value::Unsigned).ok_or(Inexact::Field(float, kind))
+            fitted.map(Value::Unsigned).ok_or(InexactNumber::Field(float, kind))
         }
         (_, Value::Integer(integer)) if whole != Some(float as i128) => {
-            Err(Inexact::Integer(*integer))
+            Err(InexactNumber::Integer(*integer))
         }
         _ => Ok(Value::Float(float)),
     }
@@ -54,14 +54,14 @@ mod tests {
             (Value::Integer(7), None, Ok(Value::Float(7.0))),
             (Value::Float(0.5), None, Ok(Value::Float(0.5))),
             (Value::Integer(1 << 60), Some(Float), Ok(Value::Float(2_f64.powi(60)))),
-            (Value::Integer(odd), None, Err(Inexact::Integer(odd))),
-            (Value::Integer(i64::MAX), Some(Float), Err(Inexact::Integer(i64::MAX))),
+            (Value::Integer(odd), None, Err(InexactNumber::Integer(odd))),
+            (Value::Integer(i64::MAX), Some(Float), Err(InexactNumber::Integer(i64::MAX))),
             (Value::Integer(odd), Some(Integer), Ok(Value::Integer(odd))),
             (Value::Float(-3.0), Some(Integer), Ok(Value::Integer(-3))),
-            (Value::Float(0.5), Some(Integer), Err(Inexact::Field(0.5, Integer))),
-            (Value::Float(two_63), Some(Integer), Err(Inexact::Field(two_63, Integer))),
+            (Value::Float(0.5), Some(Integer), Err(InexactNumber::Field(0.5, Integer))),
+            (Value::Float(two_63), Some(Integer), Err(InexactNumber::Field(two_63, Integer))),
             (Value::Float(two_63), Some(Unsigned), Ok(Value::Unsigned(1 << 63))),
-            (Value::Integer(-1), Some(Unsigned), Err(Inexact::Field(-1.0, Unsigned))),
+            (Value::Integer(-1), Some(Unsigned), Err(InexactNumber::Field(-1.0, Unsigned))),
         ];
         for (number, field, expected) in cases {
             assert_eq!(fit(&number, field), expected, "{number:?} for {field:?}");

@@ -6,8 +6,8 @@
 
 use quorate_client::Value;
 
-use super::walk::Kind;
-use crate::encoding::protobuf::{Fields, Malformed, Value as Wire};
+use super::walk::OtlpMetricKind;
+use crate::encoding::protobuf::{MalformedBody, ProtobufFields, ProtobufValue as Wire};
 
 /// The most buckets or quantiles of a data point. Senders have 15 buckets by default.
 pub(super) const MAX_BUCKETS: usize = 1_000;
@@ -38,35 +38,39 @@ pub(super) struct DataPoint {
 
 impl DataPoint {
     /// Reads a data point, replacing the previous one.
-    pub(super) fn read(&mut self, kind: Kind, message: &[u8]) -> Result<(), Malformed> {
+    pub(super) fn read(
+        &mut self,
+        kind: OtlpMetricKind,
+        message: &[u8],
+    ) -> Result<(), MalformedBody> {
         self.clear(kind);
-        for field in Fields::of(message) {
+        for field in ProtobufFields::of(message) {
             match (kind, field?) {
                 (_, (2, Wire::Fixed64(start))) => self.start = start,
                 (_, (3, Wire::Fixed64(time))) => self.time = time,
-                (Kind::Histogram, field) => self.read_histogram(field)?,
-                (Kind::Summary, field) => self.read_summary(field)?,
+                (OtlpMetricKind::Histogram, field) => self.read_histogram(field)?,
+                (OtlpMetricKind::Summary, field) => self.read_summary(field)?,
                 (_, (4, Wire::Fixed64(bits))) => self.number = Some(f64::from_bits(bits).into()),
                 (_, (6, Wire::Fixed64(bits))) => self.number = Some(bits.cast_signed().into()),
                 (_, (FLAGS, Wire::Varint(flags))) => self.empty = flags & 1 == 1,
                 _ => {}
             }
         }
-        if kind == Kind::Histogram {
+        if kind == OtlpMetricKind::Histogram {
             self.add_up();
         }
         Ok(())
     }
 
-    fn clear(&mut self, kind: Kind) {
+    fn clear(&mut self, kind: OtlpMetricKind) {
         self.time = 0;
         self.start = 0;
         self.empty = false;
         self.number = None;
         // Protobuf omits zeros, except in optional fields.
         self.totals = match kind {
-            Kind::Histogram => [Some(0.0), None, None, None],
-            Kind::Summary => [Some(0.0), Some(0.0), None, None],
+            OtlpMetricKind::Histogram => [Some(0.0), None, None, None],
+            OtlpMetricKind::Summary => [Some(0.0), Some(0.0), None, None],
             _ => [None; 4],
         };
         self.bounds.clear();
@@ -74,7 +78,7 @@ impl DataPoint {
         self.counts.clear();
     }
 
-    fn read_histogram(&mut self, field: (u32, Wire<'_>)) -> Result<(), Malformed> {
+    fn read_histogram(&mut self, field: (u32, Wire<'_>)) -> Result<(), MalformedBody> {
         match field {
             (4, Wire::Fixed64(count)) => self.totals[0] = Some(count as f64),
             (5, Wire::Fixed64(bits)) => self.totals[1] = Some(f64::from_bits(bits)),
@@ -88,14 +92,14 @@ impl DataPoint {
         Ok(())
     }
 
-    fn read_summary(&mut self, field: (u32, Wire<'_>)) -> Result<(), Malformed> {
+    fn read_summary(&mut self, field: (u32, Wire<'_>)) -> Result<(), MalformedBody> {
         match field {
             (4, Wire::Fixed64(count)) => self.totals[0] = Some(count as f64),
             (5, Wire::Fixed64(bits)) => self.totals[1] = Some(f64::from_bits(bits)),
             (6, Wire::Bytes(quantile)) if self.bounds.len() <= MAX_BUCKETS => {
                 let mut bounds = 0;
                 let mut value = 0.0;
-                for field in Fields::of(quantile) {
+                for field in ProtobufFields::of(quantile) {
                     match field? {
                         (1, Wire::Fixed64(bits)) => bounds = bits,
                         (2, Wire::Fixed64(bits)) => value = f64::from_bits(bits),

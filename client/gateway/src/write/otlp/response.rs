@@ -9,22 +9,22 @@ use serde_json::{Value, json};
 
 use crate::{
     http::{
-        answer::{self, Answer},
-        refusal::Refusal,
+        answer::{self, HttpAnswer},
+        refusal::HttpRefusal,
     },
-    write::batching::Intake,
+    write::batching::BatchIntake,
 };
 
 /// The encodings of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Encoding {
+pub(super) enum OtlpEncoding {
     Protobuf,
     Json,
 }
 
 /// `ExportMetricsServiceResponse`
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Response {
+pub(super) struct ExportResponse {
     #[prost(message, optional, tag = "1")]
     pub(super) partial_success: Option<PartialSuccess>,
 }
@@ -40,7 +40,7 @@ pub(super) struct PartialSuccess {
 
 /// `google.rpc.Status`
 #[derive(Clone, PartialEq, Eq, Message)]
-pub(super) struct Status {
+pub(super) struct RpcStatus {
     #[prost(int32, tag = "1")]
     pub(super) code: i32,
     #[prost(string, tag = "2")]
@@ -48,7 +48,7 @@ pub(super) struct Status {
 }
 
 /// Builds the response for the outcome of a request.
-pub(super) fn of(encoding: Encoding, outcome: Result<Intake, Refusal>) -> Answer {
+pub(super) fn of(encoding: OtlpEncoding, outcome: Result<BatchIntake, HttpRefusal>) -> HttpAnswer {
     let intake = match outcome {
         Ok(intake) => intake,
         Err(refusal) => return refused(encoding, &refusal),
@@ -68,7 +68,7 @@ pub(super) fn of(encoding: Encoding, outcome: Result<Intake, Refusal>) -> Answer
     }
 
     if rejected == 0 && intake.stored > 0 {
-        return encoded(encoding, StatusCode::OK, &Response::default(), &json!({}));
+        return encoded(encoding, StatusCode::OK, &ExportResponse::default(), &json!({}));
     }
     let rejected_data_points = i64::try_from(rejected).unwrap_or(i64::MAX);
     // Integers of 64 bits are strings in JSON.
@@ -76,12 +76,12 @@ pub(super) fn of(encoding: Encoding, outcome: Result<Intake, Refusal>) -> Answer
         "rejectedDataPoints": rejected_data_points.to_string(), "errorMessage": reasons,
     } });
     let partial_success = Some(PartialSuccess { rejected_data_points, error_message: reasons });
-    let mut answer = encoded(encoding, StatusCode::OK, &Response { partial_success }, &value);
+    let mut answer = encoded(encoding, StatusCode::OK, &ExportResponse { partial_success }, &value);
     answer.extensions_mut().insert(intake.rejected.losses());
     answer
 }
 
-pub(super) fn refused(encoding: Encoding, refusal: &Refusal) -> Answer {
+pub(super) fn refused(encoding: OtlpEncoding, refusal: &HttpRefusal) -> HttpAnswer {
     // These are gRPC's codes UNAUTHENTICATED, PERMISSION_DENIED, NOT_FOUND, UNAVAILABLE and
     // INVALID_ARGUMENT.
     let code = match refusal.status {
@@ -91,18 +91,23 @@ pub(super) fn refused(encoding: Encoding, refusal: &Refusal) -> Answer {
         StatusCode::SERVICE_UNAVAILABLE => 14,
         _ => 3,
     };
-    let status = Status { code, message: refusal.text.clone() };
+    let status = RpcStatus { code, message: refusal.text.clone() };
     let value = json!({ "code": code, "message": refusal.text });
     let mut answer = encoded(encoding, refusal.status, &status, &value);
     answer::explain(&mut answer, refusal);
     answer
 }
 
-fn encoded(encoding: Encoding, status: StatusCode, message: &impl Message, json: &Value) -> Answer {
+fn encoded(
+    encoding: OtlpEncoding,
+    status: StatusCode,
+    message: &impl Message,
+    json: &Value,
+) -> HttpAnswer {
     match encoding {
-        Encoding::Protobuf => {
+        OtlpEncoding::Protobuf => {
             answer::body(status, "application/x-protobuf", message.encode_to_vec().into())
         }
-        Encoding::Json => answer::json(status, json),
+        OtlpEncoding::Json => answer::json(status, json),
     }
 }

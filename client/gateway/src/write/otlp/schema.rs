@@ -6,7 +6,7 @@
 
 /// The type of a field.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Kind {
+pub(super) enum OtlpFieldType {
     Text,
     /// A boolean, or an integer in variable-length encoding.
     Varint,
@@ -15,54 +15,56 @@ pub(super) enum Kind {
     /// An integer of eight bytes.
     Fixed,
     Double,
-    Message(&'static [Field]),
+    Message(&'static [OtlpField]),
 }
 
 /// A field of a message, repeated or not.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Field {
+pub(super) struct OtlpField {
     pub(super) name: &'static str,
     pub(super) number: u32,
-    pub(super) kind: Kind,
+    pub(super) kind: OtlpFieldType,
 }
 
-const fn field(name: &'static str, number: u32, kind: Kind) -> Field {
-    Field { name, number, kind }
+const fn field(name: &'static str, number: u32, kind: OtlpFieldType) -> OtlpField {
+    OtlpField { name, number, kind }
 }
 
 /// `ExportMetricsServiceRequest`
-pub(super) static REQUEST: [Field; 1] =
-    [field("resourceMetrics", 1, Kind::Message(&RESOURCE_METRICS))];
+pub(super) static REQUEST: [OtlpField; 1] =
+    [field("resourceMetrics", 1, OtlpFieldType::Message(&RESOURCE_METRICS))];
 
-static RESOURCE_METRICS: [Field; 2] = [
-    field("resource", 1, Kind::Message(&RESOURCE)),
-    field("scopeMetrics", 2, Kind::Message(&SCOPE_METRICS)),
+static RESOURCE_METRICS: [OtlpField; 2] = [
+    field("resource", 1, OtlpFieldType::Message(&RESOURCE)),
+    field("scopeMetrics", 2, OtlpFieldType::Message(&SCOPE_METRICS)),
 ];
 
-static RESOURCE: [Field; 1] = [field("attributes", 1, Kind::Message(&KEY_VALUE))];
+static RESOURCE: [OtlpField; 1] = [field("attributes", 1, OtlpFieldType::Message(&KEY_VALUE))];
 
-static SCOPE_METRICS: [Field; 2] =
-    [field("scope", 1, Kind::Message(&SCOPE)), field("metrics", 2, Kind::Message(&METRIC))];
-
-static SCOPE: [Field; 3] = [
-    field("name", 1, Kind::Text),
-    field("version", 2, Kind::Text),
-    field("attributes", 3, Kind::Message(&KEY_VALUE)),
+static SCOPE_METRICS: [OtlpField; 2] = [
+    field("scope", 1, OtlpFieldType::Message(&SCOPE)),
+    field("metrics", 2, OtlpFieldType::Message(&METRIC)),
 ];
 
-static METRIC: [Field; 6] = [
-    field("name", 1, Kind::Text),
-    field("gauge", 5, Kind::Message(&NUMBERS)),
-    field("sum", 7, Kind::Message(&NUMBERS)),
-    field("histogram", 9, Kind::Message(&HISTOGRAM)),
-    field("exponentialHistogram", 10, Kind::Message(&EXPONENTIAL)),
-    field("summary", 11, Kind::Message(&SUMMARY)),
+static SCOPE: [OtlpField; 3] = [
+    field("name", 1, OtlpFieldType::Text),
+    field("version", 2, OtlpFieldType::Text),
+    field("attributes", 3, OtlpFieldType::Message(&KEY_VALUE)),
 ];
 
-const TEMPORALITY: Field = field(
+static METRIC: [OtlpField; 6] = [
+    field("name", 1, OtlpFieldType::Text),
+    field("gauge", 5, OtlpFieldType::Message(&NUMBERS)),
+    field("sum", 7, OtlpFieldType::Message(&NUMBERS)),
+    field("histogram", 9, OtlpFieldType::Message(&HISTOGRAM)),
+    field("exponentialHistogram", 10, OtlpFieldType::Message(&EXPONENTIAL)),
+    field("summary", 11, OtlpFieldType::Message(&SUMMARY)),
+];
+
+const TEMPORALITY: OtlpField = field(
     "aggregationTemporality",
     2,
-    Kind::Enum(&[
+    OtlpFieldType::Enum(&[
         "AGGREGATION_TEMPORALITY_UNSPECIFIED",
         "AGGREGATION_TEMPORALITY_DELTA",
         "AGGREGATION_TEMPORALITY_CUMULATIVE",
@@ -70,68 +72,69 @@ const TEMPORALITY: Field = field(
 );
 
 /// `Gauge`, which has the first field, and `Sum`.
-static NUMBERS: [Field; 3] = [
-    field("dataPoints", 1, Kind::Message(&NUMBER_POINT)),
+static NUMBERS: [OtlpField; 3] = [
+    field("dataPoints", 1, OtlpFieldType::Message(&NUMBER_POINT)),
     TEMPORALITY,
-    field("isMonotonic", 3, Kind::Varint),
+    field("isMonotonic", 3, OtlpFieldType::Varint),
 ];
 
-static HISTOGRAM: [Field; 2] =
-    [field("dataPoints", 1, Kind::Message(&HISTOGRAM_POINT)), TEMPORALITY];
+static HISTOGRAM: [OtlpField; 2] =
+    [field("dataPoints", 1, OtlpFieldType::Message(&HISTOGRAM_POINT)), TEMPORALITY];
 
 /// The points of exponential histograms are only counted, so their fields are not listed.
-static EXPONENTIAL: [Field; 1] = [field("dataPoints", 1, Kind::Message(&[]))];
+static EXPONENTIAL: [OtlpField; 1] = [field("dataPoints", 1, OtlpFieldType::Message(&[]))];
 
-static SUMMARY: [Field; 1] = [field("dataPoints", 1, Kind::Message(&SUMMARY_POINT))];
+static SUMMARY: [OtlpField; 1] = [field("dataPoints", 1, OtlpFieldType::Message(&SUMMARY_POINT))];
 
-static NUMBER_POINT: [Field; 6] = [
-    field("attributes", 7, Kind::Message(&KEY_VALUE)),
-    field("startTimeUnixNano", 2, Kind::Fixed),
-    field("timeUnixNano", 3, Kind::Fixed),
-    field("asDouble", 4, Kind::Double),
-    field("asInt", 6, Kind::Fixed),
-    field("flags", 8, Kind::Varint),
+static NUMBER_POINT: [OtlpField; 6] = [
+    field("attributes", 7, OtlpFieldType::Message(&KEY_VALUE)),
+    field("startTimeUnixNano", 2, OtlpFieldType::Fixed),
+    field("timeUnixNano", 3, OtlpFieldType::Fixed),
+    field("asDouble", 4, OtlpFieldType::Double),
+    field("asInt", 6, OtlpFieldType::Fixed),
+    field("flags", 8, OtlpFieldType::Varint),
 ];
 
-static HISTOGRAM_POINT: [Field; 10] = [
-    field("attributes", 9, Kind::Message(&KEY_VALUE)),
-    field("startTimeUnixNano", 2, Kind::Fixed),
-    field("timeUnixNano", 3, Kind::Fixed),
-    field("count", 4, Kind::Fixed),
-    field("sum", 5, Kind::Double),
-    field("bucketCounts", 6, Kind::Fixed),
-    field("explicitBounds", 7, Kind::Double),
-    field("flags", 10, Kind::Varint),
-    field("min", 11, Kind::Double),
-    field("max", 12, Kind::Double),
+static HISTOGRAM_POINT: [OtlpField; 10] = [
+    field("attributes", 9, OtlpFieldType::Message(&KEY_VALUE)),
+    field("startTimeUnixNano", 2, OtlpFieldType::Fixed),
+    field("timeUnixNano", 3, OtlpFieldType::Fixed),
+    field("count", 4, OtlpFieldType::Fixed),
+    field("sum", 5, OtlpFieldType::Double),
+    field("bucketCounts", 6, OtlpFieldType::Fixed),
+    field("explicitBounds", 7, OtlpFieldType::Double),
+    field("flags", 10, OtlpFieldType::Varint),
+    field("min", 11, OtlpFieldType::Double),
+    field("max", 12, OtlpFieldType::Double),
 ];
 
-static SUMMARY_POINT: [Field; 7] = [
-    field("attributes", 7, Kind::Message(&KEY_VALUE)),
-    field("startTimeUnixNano", 2, Kind::Fixed),
-    field("timeUnixNano", 3, Kind::Fixed),
-    field("count", 4, Kind::Fixed),
-    field("sum", 5, Kind::Double),
-    field("quantileValues", 6, Kind::Message(&QUANTILE)),
-    field("flags", 8, Kind::Varint),
+static SUMMARY_POINT: [OtlpField; 7] = [
+    field("attributes", 7, OtlpFieldType::Message(&KEY_VALUE)),
+    field("startTimeUnixNano", 2, OtlpFieldType::Fixed),
+    field("timeUnixNano", 3, OtlpFieldType::Fixed),
+    field("count", 4, OtlpFieldType::Fixed),
+    field("sum", 5, OtlpFieldType::Double),
+    field("quantileValues", 6, OtlpFieldType::Message(&QUANTILE)),
+    field("flags", 8, OtlpFieldType::Varint),
 ];
 
-static QUANTILE: [Field; 2] = [field("quantile", 1, Kind::Double), field("value", 2, Kind::Double)];
+static QUANTILE: [OtlpField; 2] =
+    [field("quantile", 1, OtlpFieldType::Double), field("value", 2, OtlpFieldType::Double)];
 
-static KEY_VALUE: [Field; 2] =
-    [field("key", 1, Kind::Text), field("value", 2, Kind::Message(&ANY))];
+static KEY_VALUE: [OtlpField; 2] =
+    [field("key", 1, OtlpFieldType::Text), field("value", 2, OtlpFieldType::Message(&ANY))];
 
 /// `AnyValue`. Bytes are Base64 in JSON, and in tags too, so they stay text.
-static ANY: [Field; 7] = [
-    field("stringValue", 1, Kind::Text),
-    field("boolValue", 2, Kind::Varint),
-    field("intValue", 3, Kind::Varint),
-    field("doubleValue", 4, Kind::Double),
-    field("arrayValue", 5, Kind::Message(&ARRAY)),
-    field("kvlistValue", 6, Kind::Message(&LIST)),
-    field("bytesValue", 1, Kind::Text),
+static ANY: [OtlpField; 7] = [
+    field("stringValue", 1, OtlpFieldType::Text),
+    field("boolValue", 2, OtlpFieldType::Varint),
+    field("intValue", 3, OtlpFieldType::Varint),
+    field("doubleValue", 4, OtlpFieldType::Double),
+    field("arrayValue", 5, OtlpFieldType::Message(&ARRAY)),
+    field("kvlistValue", 6, OtlpFieldType::Message(&LIST)),
+    field("bytesValue", 1, OtlpFieldType::Text),
 ];
 
-static ARRAY: [Field; 1] = [field("values", 1, Kind::Message(&ANY))];
+static ARRAY: [OtlpField; 1] = [field("values", 1, OtlpFieldType::Message(&ANY))];
 
-static LIST: [Field; 1] = [field("values", 1, Kind::Message(&KEY_VALUE))];
+static LIST: [OtlpField; 1] = [field("values", 1, OtlpFieldType::Message(&KEY_VALUE))];

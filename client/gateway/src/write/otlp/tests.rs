@@ -4,9 +4,10 @@
 use prost::Message;
 use quorate_client::Point;
 
-use super::{mapping::Mapping, *};
+use super::{mapping::OtlpRowMapping, *};
 use crate::{
-    encoding::protobuf::Malformed, http::memory_budget::MemoryBudget, write::batching::Batches,
+    encoding::protobuf::MalformedBody, http::memory_budget::MemoryBudget,
+    write::batching::BatchSource,
 };
 
 mod answers;
@@ -30,8 +31,8 @@ fn line(point: &Point) -> String {
     String::from_utf8_lossy(&point.to_line()).into_owned()
 }
 
-fn map(body: &[u8]) -> Result<Outcome, Malformed> {
-    let mut mapping = Mapping::new(body, None);
+fn map(body: &[u8]) -> Result<Outcome, MalformedBody> {
+    let mut mapping = OtlpRowMapping::new(body, None);
     let mut outcome = Outcome::default();
     while let Some(batch) = mapping.next_batch()? {
         outcome.batches.push(batch.rows());
@@ -177,7 +178,7 @@ fn attributes_become_tags_and_the_nearest_counts() {
     assert_eq!(outcome.lines, expected);
 }
 
-fn map_request(request: &messages::Request) -> Outcome {
+fn map_request(request: &Request) -> Outcome {
     map(&request.encode_to_vec()).unwrap()
 }
 

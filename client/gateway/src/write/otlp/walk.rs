@@ -5,8 +5,8 @@
 
 use std::borrow::Cow;
 
-use super::attributes::{self, Tag};
-use crate::encoding::protobuf::{self, Fields, Malformed, Value};
+use super::attributes::{self, AttributeTag};
+use crate::encoding::protobuf::{self, MalformedBody, ProtobufFields, ProtobufValue};
 
 /// The number of the field that holds the next lower level, in a request and in each kind of
 /// metric.
@@ -25,7 +25,7 @@ const TAG_COST: usize = 64;
 
 /// The kinds of metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum OtlpMetricKind {
     /// The metric's kind is unknown or missing. It has no data points.
     #[default]
     Nothing,
@@ -40,9 +40,9 @@ pub(super) enum Kind {
 
 /// The metric that is being read.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Metric<'a> {
+pub(super) struct OtlpMetric<'a> {
     pub(super) name: &'a [u8],
-    pub(super) kind: Kind,
+    pub(super) kind: OtlpMetricKind,
     /// Whether it is a monotonic sum or a histogram whose points count only since the previous
     /// export.
     pub(super) is_delta: bool,
@@ -50,37 +50,37 @@ pub(super) struct Metric<'a> {
 
 /// The position of a traversal.
 #[derive(Debug)]
-pub(super) struct Walk<'a> {
-    resources: Fields<'a>,
-    scopes: Fields<'a>,
-    metrics: Fields<'a>,
-    points: Fields<'a>,
+pub(super) struct OtlpWalk<'a> {
+    resources: ProtobufFields<'a>,
+    scopes: ProtobufFields<'a>,
+    metrics: ProtobufFields<'a>,
+    points: ProtobufFields<'a>,
     /// The tags of the resource.
-    resource: Vec<Tag<'a>>,
+    resource: Vec<AttributeTag<'a>>,
     /// The tags of the scope and the resource, sorted by key and without duplicates.
-    pub(super) tags: Vec<Tag<'a>>,
-    pub(super) metric: Metric<'a>,
+    pub(super) tags: Vec<AttributeTag<'a>>,
+    pub(super) metric: OtlpMetric<'a>,
 }
 
 /// A step of the walk.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Step<'a> {
+pub(super) enum OtlpWalkStep<'a> {
     /// A data point of the metric.
     Point(&'a [u8]),
     /// The walk has entered another resource, scope or metric, at this cost in bytes.
     Entered(usize),
 }
 
-impl<'a> Walk<'a> {
+impl<'a> OtlpWalk<'a> {
     pub(super) fn new(request: &'a [u8]) -> Self {
         Self {
-            resources: Fields::of(request),
-            scopes: Fields::default(),
-            metrics: Fields::default(),
-            points: Fields::default(),
+            resources: ProtobufFields::of(request),
+            scopes: ProtobufFields::default(),
+            metrics: ProtobufFields::default(),
+            points: ProtobufFields::default(),
             resource: Vec::new(),
             tags: Vec::new(),
-            metric: Metric::default(),
+            metric: OtlpMetric::default(),
         }
     }
 
@@ -90,39 +90,39 @@ impl<'a> Walk<'a> {
     }
 
     /// Advances by one step. Returns `None` at the end of the request.
-    pub(super) fn step(&mut self) -> Result<Option<Step<'a>>, Malformed> {
+    pub(super) fn step(&mut self) -> Result<Option<OtlpWalkStep<'a>>, MalformedBody> {
         if let Some(point) = self.points.next_bytes(DATA_POINTS)? {
-            return Ok(Some(Step::Point(point)));
+            return Ok(Some(OtlpWalkStep::Point(point)));
         }
         if let Some(metric) = self.metrics.next_bytes(METRICS)? {
             self.enter_metric(metric)?;
         } else if let Some(scope) = self.scopes.next_bytes(SCOPES)? {
             self.enter_scope(scope)?;
             let copied: usize = self.tags.iter().map(attributes::own_bytes).sum();
-            return Ok(Some(Step::Entered(TAG_COST * (1 + self.tags.len()) + copied)));
+            return Ok(Some(OtlpWalkStep::Entered(TAG_COST * (1 + self.tags.len()) + copied)));
         } else if let Some(resource) = self.resources.next_bytes(RESOURCES)? {
             self.enter_resource(resource)?;
         } else {
             return Ok(None);
         }
-        Ok(Some(Step::Entered(TAG_COST)))
+        Ok(Some(OtlpWalkStep::Entered(TAG_COST)))
     }
 
-    fn enter_resource(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
+    fn enter_resource(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
         self.resource.clear();
-        let mut about = Fields::of(message);
+        let mut about = ProtobufFields::of(message);
         let mut generated_bytes = 0;
         while let Some(resource) = about.next_bytes(1)? {
             attributes::read(&mut self.resource, &mut generated_bytes, resource, 1)?;
         }
         attributes::sort_and_dedup(&mut self.resource);
-        self.scopes = Fields::of(message);
+        self.scopes = ProtobufFields::of(message);
         Ok(())
     }
 
-    fn enter_scope(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
+    fn enter_scope(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
         self.tags.clone_from(&self.resource);
-        let mut about = Fields::of(message);
+        let mut about = ProtobufFields::of(message);
         let mut generated_bytes = 0;
         while let Some(scope) = about.next_bytes(1)? {
             // The scope's name and version are in fields 1 and 2.
@@ -135,47 +135,49 @@ impl<'a> Walk<'a> {
             attributes::read(&mut self.tags, &mut generated_bytes, scope, 3)?;
         }
         attributes::sort_and_dedup(&mut self.tags);
-        self.metrics = Fields::of(message);
+        self.metrics = ProtobufFields::of(message);
         Ok(())
     }
 
     /// Reads the name and the kind of a metric. `schema` lists the names of these field numbers.
-    fn enter_metric(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
-        self.metric = Metric::default();
-        self.points = Fields::default();
-        for field in Fields::of(message) {
+    fn enter_metric(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
+        self.metric = OtlpMetric::default();
+        self.points = ProtobufFields::default();
+        for field in ProtobufFields::of(message) {
             let (kind, is_delta, data) = match field? {
-                (1, Value::Bytes(name)) => {
+                (1, ProtobufValue::Bytes(name)) => {
                     self.metric.name = name;
                     continue;
                 }
-                (5, Value::Bytes(data)) => (Kind::Gauge, false, data),
-                (7, Value::Bytes(data)) => match aggregation(data)? {
-                    (CUMULATIVE, true) => (Kind::Counter, false, data),
-                    (DELTA, true) => (Kind::Gauge, true, data),
-                    _ => (Kind::Gauge, false, data),
+                (5, ProtobufValue::Bytes(data)) => (OtlpMetricKind::Gauge, false, data),
+                (7, ProtobufValue::Bytes(data)) => match aggregation(data)? {
+                    (CUMULATIVE, true) => (OtlpMetricKind::Counter, false, data),
+                    (DELTA, true) => (OtlpMetricKind::Gauge, true, data),
+                    _ => (OtlpMetricKind::Gauge, false, data),
                 },
-                (9, Value::Bytes(data)) => (Kind::Histogram, aggregation(data)?.0 == DELTA, data),
-                (10, Value::Bytes(data)) => (Kind::Exponential, false, data),
-                (11, Value::Bytes(data)) => (Kind::Summary, false, data),
+                (9, ProtobufValue::Bytes(data)) => {
+                    (OtlpMetricKind::Histogram, aggregation(data)?.0 == DELTA, data)
+                }
+                (10, ProtobufValue::Bytes(data)) => (OtlpMetricKind::Exponential, false, data),
+                (11, ProtobufValue::Bytes(data)) => (OtlpMetricKind::Summary, false, data),
                 _ => continue,
             };
             self.metric.kind = kind;
             self.metric.is_delta = is_delta;
-            self.points = Fields::of(data);
+            self.points = ProtobufFields::of(data);
         }
         Ok(())
     }
 }
 
 /// The temporality of a sum or a histogram, and whether a sum is monotonic.
-fn aggregation(message: &[u8]) -> Result<(u64, bool), Malformed> {
+fn aggregation(message: &[u8]) -> Result<(u64, bool), MalformedBody> {
     let mut temporality = 0;
     let mut monotonic = false;
-    for field in Fields::of(message) {
+    for field in ProtobufFields::of(message) {
         match field? {
-            (2, Value::Varint(value)) => temporality = value,
-            (3, Value::Varint(value)) => monotonic = value != 0,
+            (2, ProtobufValue::Varint(value)) => temporality = value,
+            (3, ProtobufValue::Varint(value)) => monotonic = value != 0,
             _ => {}
         }
     }

@@ -4,7 +4,7 @@
 
 use quorate_client::Batch;
 
-use super::{Mapping, Message, Version};
+use super::{RemoteWriteMapping, RemoteWriteMessage, RemoteWriteVersion};
 use crate::{
     store::known_series::{CachedBatch, KnownSeries},
     write::fuzzing::drain,
@@ -12,9 +12,15 @@ use crate::{
 
 /// Reads a request of version 1.0 or 2.0.
 pub fn remote_write(body: &[u8], is_v2: bool, each: &mut dyn FnMut(&Batch)) -> Option<usize> {
-    let version = if is_v2 { Version::V2 } else { Version::V1 };
-    let _ = Message::memory(version, body);
-    drain(&mut Mapping::new(Message::read(version, body), CachedBatch::default()), each)
+    let version = if is_v2 { RemoteWriteVersion::V2 } else { RemoteWriteVersion::V1 };
+    let _ = RemoteWriteMessage::memory(version, body);
+    drain(
+        &mut RemoteWriteMapping::new(
+            RemoteWriteMessage::read(version, body),
+            CachedBatch::default(),
+        ),
+        each,
+    )
 }
 
 /// Reads a request of version 1.0 with the series that an earlier request has left in the cache.
@@ -24,9 +30,18 @@ pub fn remote_write_cached(
     each: &mut dyn FnMut(&Batch),
 ) -> Option<usize> {
     let known = KnownSeries::new(1 << 20, 1);
-    let mut mapping = Mapping::new(Message::read(Version::V1, earlier), known.take());
+    let mut mapping = RemoteWriteMapping::new(
+        RemoteWriteMessage::read(RemoteWriteVersion::V1, earlier),
+        known.take(),
+    );
     if drain(&mut mapping, &mut |_| {}) == Some(0) {
         known.keep(mapping.take_cached());
     }
-    drain(&mut Mapping::new(Message::read(Version::V1, body), known.take()), each)
+    drain(
+        &mut RemoteWriteMapping::new(
+            RemoteWriteMessage::read(RemoteWriteVersion::V1, body),
+            known.take(),
+        ),
+        each,
+    )
 }

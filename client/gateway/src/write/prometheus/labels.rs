@@ -15,7 +15,7 @@ pub(crate) const NAMELESS: &[u8] = b"prom_metric_not_specified";
 
 /// Why a series cannot be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Fault {
+pub(super) enum LabelFault {
     #[error("it has a label twice")]
     Duplicate,
     #[error("its labels take more than {MAX_KEY_LEN} bytes")]
@@ -26,14 +26,14 @@ pub(super) enum Fault {
 
 /// The labels of the series that is being read. Successive series reuse the same memory.
 #[derive(Debug, Default)]
-pub(super) struct Labels<'a> {
+pub(super) struct SeriesLabels<'a> {
     pairs: Vec<(&'a [u8], &'a [u8])>,
     name: &'a [u8],
     bytes: usize,
-    fault: Option<Fault>,
+    fault: Option<LabelFault>,
 }
 
-impl<'a> Labels<'a> {
+impl<'a> SeriesLabels<'a> {
     pub(super) fn clear(&mut self) {
         self.pairs.clear();
         self.name = &[];
@@ -43,18 +43,18 @@ impl<'a> Labels<'a> {
 
     #[inline]
     pub(super) fn push(&mut self, name: &'a [u8], value: &'a [u8]) {
-        if value.is_empty() || self.fault == Some(Fault::TooLong) {
+        if value.is_empty() || self.fault == Some(LabelFault::TooLong) {
             return;
         }
         self.bytes += name.len() + value.len() + 2;
         if self.bytes > MAX_KEY_LEN {
-            self.fault = Some(Fault::TooLong);
+            self.fault = Some(LabelFault::TooLong);
             return;
         }
         // Most senders sort their labels, so duplicates are adjacent. Other duplicates are found
         // when the series key is built.
         if self.pairs.last().is_some_and(|(before, _)| *before == name) {
-            self.set_fault(Fault::Duplicate);
+            self.set_fault(LabelFault::Duplicate);
         }
         if name == NAME {
             self.name = value;
@@ -63,11 +63,11 @@ impl<'a> Labels<'a> {
     }
 
     /// Records why the series cannot be stored. Only the first reason is kept.
-    pub(super) fn set_fault(&mut self, fault: Fault) {
+    pub(super) fn set_fault(&mut self, fault: LabelFault) {
         self.fault.get_or_insert(fault);
     }
 
-    pub(super) const fn fault(&self) -> Option<Fault> {
+    pub(super) const fn fault(&self) -> Option<LabelFault> {
         self.fault
     }
 

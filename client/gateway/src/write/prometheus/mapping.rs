@@ -16,17 +16,17 @@ use quorate_protocol::{
 };
 
 use super::{
-    labels::Labels,
-    message::{Message, Sample, Samples},
+    labels::SeriesLabels,
+    message::{RemoteWriteMessage, RemoteWriteSample, RemoteWriteSamples},
 };
 use crate::{
-    encoding::{escape, protobuf::Malformed},
-    http::causes::Cause,
+    encoding::{escape, protobuf::MalformedBody},
+    http::causes::RefusalCause,
     store::{
         known_series::CachedBatch,
         series_index::{SeriesIndex, SeriesSlot},
     },
-    write::batching::{self, Batches, Intake},
+    write::batching::{self, BatchIntake, BatchSource},
 };
 
 /// The field of finite samples.
@@ -37,8 +37,8 @@ pub(crate) const NS_PER_MS: i64 = 1_000_000;
 
 /// Turns a request into batches.
 #[derive(Debug)]
-pub(super) struct Mapping<'a> {
-    message: Message<'a>,
+pub(super) struct RemoteWriteMapping<'a> {
+    message: RemoteWriteMessage<'a>,
     /// The labels of the current series in wire format, if the series can be cached.
     raw_labels: Option<&'a [u8]>,
     /// In version 2.0, those labels with each reference replaced by its text from the request's
@@ -47,8 +47,8 @@ pub(super) struct Mapping<'a> {
     /// The raw labels while they have not been parsed into `labels`. A cached series seldom needs
     /// them parsed.
     unread: Option<&'a [u8]>,
-    labels: Labels<'a>,
-    samples: Samples<'a>,
+    labels: SeriesLabels<'a>,
+    samples: RemoteWriteSamples<'a>,
     /// Where the current series is in the batch. It is `None` until the first sample, unless the
     /// series is cached.
     slot: Option<SeriesSlot>,
@@ -61,7 +61,7 @@ pub(super) struct Mapping<'a> {
     /// Exemplars of version 2.0, all of them dropped.
     pub(super) exemplars: usize,
     pub(super) lookups: CacheLookups,
-    pub(super) intake: Intake,
+    pub(super) intake: BatchIntake,
 }
 
 /// How many series of a request the cache knew, and what became of the others.
@@ -84,22 +84,22 @@ impl CacheLookups {
     }
 }
 
-impl<'a> Mapping<'a> {
-    pub(super) fn new(message: Message<'a>, cached: CachedBatch) -> Self {
+impl<'a> RemoteWriteMapping<'a> {
+    pub(super) fn new(message: RemoteWriteMessage<'a>, cached: CachedBatch) -> Self {
         Self {
             spelled: message.has_symbols().then(Vec::new),
             message,
             raw_labels: None,
             unread: None,
-            labels: Labels::default(),
-            samples: Samples::default(),
+            labels: SeriesLabels::default(),
+            samples: RemoteWriteSamples::default(),
             slot: None,
             known: cached.known,
             lent: SeriesIndex::default(),
             histograms: 0,
             exemplars: 0,
             lookups: CacheLookups::default(),
-            intake: Intake::with(cached.batch),
+            intake: BatchIntake::with(cached.batch),
         }
     }
 
@@ -111,14 +111,14 @@ impl<'a> Mapping<'a> {
     /// The fast path: adds series as long as each is cached, has labels of the expected length, and
     /// has one storable sample. Returns the first other series, or `None` if the batch is full or
     /// the request has ended.
-    fn add_usual(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
+    fn add_usual(&mut self) -> Result<Option<&'a [u8]>, MalformedBody> {
         let Self { message, spelled, known, lookups, intake, .. } = self;
         while !intake.is_full()
             && let Some(series) = message.next_series()?
         {
             let length = known.expected_length().filter(|_| spelled.is_none());
             if let Some((labels, rest)) = length.and_then(|length| series.split_at_checked(length))
-                && let Some(sample) = Sample::lone(rest)
+                && let Some(sample) = RemoteWriteSample::lone(rest)
                 && let Some(slot) = known.find(labels)
                 && add(&mut intake.batch, slot, sample).is_ok()
             {
@@ -133,12 +133,12 @@ impl<'a> Mapping<'a> {
     }
 
     /// Makes a series the current series.
-    fn begin(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
+    fn begin(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
         // Get the cache key of the series without parsing its labels.
         let split = match &mut self.spelled {
             _ if !self.known.is_on() => None,
             Some(spelled) => self.message.spell(message, spelled),
-            None => Message::split(message),
+            None => RemoteWriteMessage::split(message),
         };
 
         self.raw_labels = split.map(|(labels, _)| labels);
@@ -164,17 +164,17 @@ impl<'a> Mapping<'a> {
         if series.histograms > 0 {
             self.histograms += series.histograms;
             let reason = || format!("{}: native histograms are not stored", labels.text());
-            rejected.refuse(Cause::Unsupported, 0, reason);
-            rejected.tallies.add(Cause::Unsupported, series.histograms, String::new);
+            rejected.refuse(RefusalCause::Unsupported, 0, reason);
+            rejected.tallies.add(RefusalCause::Unsupported, series.histograms, String::new);
         }
 
         self.exemplars += series.exemplars;
         self.samples = match labels.fault() {
             Some(fault) if series.sample_count > 0 => {
-                rejected.refuse(Cause::Malformed, series.sample_count, || {
+                rejected.refuse(RefusalCause::Malformed, series.sample_count, || {
                     format!("{}: {fault}", labels.text())
                 });
-                Samples::default()
+                RemoteWriteSamples::default()
             }
             _ => series.samples,
         };
@@ -182,7 +182,7 @@ impl<'a> Mapping<'a> {
     }
 
     /// Adds samples of the series until there are no more or the batch is full.
-    fn add_samples(&mut self) -> Result<(), Malformed> {
+    fn add_samples(&mut self) -> Result<(), MalformedBody> {
         let Self { raw_labels, spelled, labels, samples, slot, known, lookups, intake, .. } = self;
         let mut seen = 0;
         let mut refused = 0;
@@ -215,21 +215,21 @@ impl<'a> Mapping<'a> {
         intake.count(seen);
         if let Some(reason) = reason {
             self.read_labels()?;
-            self.intake
-                .rejected
-                .refuse(Cause::Malformed, refused, || format!("{}: {reason}", self.labels.text()));
+            self.intake.rejected.refuse(RefusalCause::Malformed, refused, || {
+                format!("{}: {reason}", self.labels.text())
+            });
         }
         Ok(())
     }
 
     /// Parses the labels of the current series, if a cache hit has skipped that.
-    fn read_labels(&mut self) -> Result<(), Malformed> {
+    fn read_labels(&mut self) -> Result<(), MalformedBody> {
         let Some(raw_labels) = self.unread.take() else { return Ok(()) };
         self.message.read_series(raw_labels, &mut self.labels).map(drop)
     }
 
     /// Hands out the batch. The current series may continue in another batch.
-    fn lend(&mut self) -> Result<Batch, Malformed> {
+    fn lend(&mut self) -> Result<Batch, MalformedBody> {
         self.slot = None;
         self.read_labels()?;
         self.lent = std::mem::take(&mut self.known);
@@ -237,8 +237,8 @@ impl<'a> Mapping<'a> {
     }
 }
 
-impl Batches for Mapping<'_> {
-    fn next_batch(&mut self) -> Result<Option<Batch>, Malformed> {
+impl BatchSource for RemoteWriteMapping<'_> {
+    fn next_batch(&mut self) -> Result<Option<Batch>, MalformedBody> {
         loop {
             self.add_samples()?;
             match self.add_usual()? {
@@ -249,7 +249,7 @@ impl Batches for Mapping<'_> {
         }
     }
 
-    fn intake(&mut self) -> &mut Intake {
+    fn intake(&mut self) -> &mut BatchIntake {
         &mut self.intake
     }
 
@@ -270,7 +270,7 @@ impl Batches for Mapping<'_> {
 }
 
 /// Finds or creates the slot of the series with these labels.
-fn find(batch: &mut Batch, labels: &Labels<'_>) -> Result<SeriesSlot, PointError> {
+fn find(batch: &mut Batch, labels: &SeriesLabels<'_>) -> Result<SeriesSlot, PointError> {
     let at = batch.measurement_index(labels.measurement())?;
     let measurement = batch.measurement_mut(at);
     let series = escape::series(measurement, labels.pairs())?;
@@ -280,7 +280,7 @@ fn find(batch: &mut Batch, labels: &Labels<'_>) -> Result<SeriesSlot, PointError
 }
 
 #[inline]
-fn add(batch: &mut Batch, slot: SeriesSlot, sample: Sample) -> Result<(), PointError> {
+fn add(batch: &mut Batch, slot: SeriesSlot, sample: RemoteWriteSample) -> Result<(), PointError> {
     // A time that overflows saturates, and is then refused as out of range.
     let time = sample.time.saturating_mul(NS_PER_MS);
     let measurement = batch.measurement_mut(slot.measurement as usize);

@@ -8,8 +8,8 @@
 
 use quorate_protocol::point::MAX_KEY_LEN;
 
-use super::labels::{Fault, Labels};
-use crate::encoding::protobuf::{self, Fields, Malformed, Value};
+use super::labels::{LabelFault, SeriesLabels};
+use crate::encoding::protobuf::{self, MalformedBody, ProtobufFields, ProtobufValue};
 
 /// The field of a request that has the symbols of 2.0.
 const SYMBOLS: u32 = 4;
@@ -21,12 +21,12 @@ const EXEMPLARS: u32 = 4;
 
 /// The versions of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Version {
+pub(super) enum RemoteWriteVersion {
     V1,
     V2,
 }
 
-impl Version {
+impl RemoteWriteVersion {
     /// The field of a request that has the series.
     const fn series(self) -> u32 {
         match self {
@@ -46,9 +46,9 @@ impl Version {
 
 /// A request whose series are read one after the other.
 #[derive(Debug)]
-pub(super) struct Message<'a> {
-    version: Version,
-    fields: Fields<'a>,
+pub(super) struct RemoteWriteMessage<'a> {
+    version: RemoteWriteVersion,
+    fields: ProtobufFields<'a>,
     body: &'a [u8],
     /// Where the field of each symbol begins in the body.
     symbols: Vec<u32>,
@@ -56,51 +56,53 @@ pub(super) struct Message<'a> {
 
 /// The contents of a series other than its labels.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Series<'a> {
-    pub(super) samples: Samples<'a>,
+pub(super) struct RemoteWriteSeries<'a> {
+    pub(super) samples: RemoteWriteSamples<'a>,
     pub(super) sample_count: usize,
     pub(super) histograms: usize,
     /// Counted only for 2.0, because 1.0 has no way to say that only exemplars were dropped.
     pub(super) exemplars: usize,
 }
 
-impl<'a> Message<'a> {
+impl<'a> RemoteWriteMessage<'a> {
     /// The memory that parsing needs in addition to the body.
-    pub(super) fn memory(version: Version, body: &[u8]) -> usize {
+    pub(super) fn memory(version: RemoteWriteVersion, body: &[u8]) -> usize {
         size_of::<u32>() * symbols(version, body).count()
     }
 
-    pub(super) fn read(version: Version, body: &'a [u8]) -> Self {
+    pub(super) fn read(version: RemoteWriteVersion, body: &'a [u8]) -> Self {
         let mut offsets = Vec::with_capacity(symbols(version, body).count());
         offsets.extend(symbols(version, body));
-        Self { version, fields: Fields::of(body), body, symbols: offsets }
+        Self { version, fields: ProtobufFields::of(body), body, symbols: offsets }
     }
 
     /// The next series, still in wire format.
-    pub(super) fn next_series(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
+    pub(super) fn next_series(&mut self) -> Result<Option<&'a [u8]>, MalformedBody> {
         self.fields.next_bytes(self.version.series())
     }
 
     /// Whether the labels are references to symbols, which mean something else in another request.
     pub(super) fn has_symbols(&self) -> bool {
-        self.version == Version::V2
+        self.version == RemoteWriteVersion::V2
     }
 
     /// Splits a series of 1.0 into its encoded labels and its samples. Returns `None` if it
     /// contains anything else.
     #[inline]
-    pub(super) fn split(series: &'a [u8]) -> Option<(&'a [u8], Samples<'a>)> {
-        let mut fields = Fields::of(series);
+    pub(super) fn split(series: &'a [u8]) -> Option<(&'a [u8], RemoteWriteSamples<'a>)> {
+        let mut fields = ProtobufFields::of(series);
         let samples = loop {
             let here = fields;
             match fields.next()?.ok()? {
-                (LABELS, Value::Bytes(_)) => {}
-                (SAMPLES, Value::Bytes(_)) => break here,
+                (LABELS, ProtobufValue::Bytes(_)) => {}
+                (SAMPLES, ProtobufValue::Bytes(_)) => break here,
                 _ => return None,
             }
         };
-        let only_samples = fields.all(|field| matches!(field, Ok((SAMPLES, Value::Bytes(_)))));
-        only_samples.then(|| (&series[..series.len() - samples.left()], Samples(samples)))
+        let only_samples =
+            fields.all(|field| matches!(field, Ok((SAMPLES, ProtobufValue::Bytes(_)))));
+        only_samples
+            .then(|| (&series[..series.len() - samples.left()], RemoteWriteSamples(samples)))
     }
 
     /// Like [`Self::split`] for a series of 2.0, which may also have metadata. `spelled` gets the
@@ -110,10 +112,10 @@ impl<'a> Message<'a> {
         &self,
         series: &'a [u8],
         spelled: &mut Vec<u8>,
-    ) -> Option<(&'a [u8], Samples<'a>)> {
-        let mut fields = Fields::of(series);
-        let (LABELS, Value::Bytes(packed)) = fields.next()?.ok()? else { return None };
-        let split = (&series[..series.len() - fields.left()], Samples(fields));
+    ) -> Option<(&'a [u8], RemoteWriteSamples<'a>)> {
+        let mut fields = ProtobufFields::of(series);
+        let (LABELS, ProtobufValue::Bytes(packed)) = fields.next()?.ok()? else { return None };
+        let split = (&series[..series.len() - fields.left()], RemoteWriteSamples(fields));
         let unusual = [LABELS, EXEMPLARS, self.version.histograms()];
         if !fields.all(|field| field.is_ok_and(|(number, _)| !unusual.contains(&number))) {
             return None;
@@ -141,45 +143,47 @@ impl<'a> Message<'a> {
     pub(super) fn read_series(
         &self,
         message: &'a [u8],
-        labels: &mut Labels<'a>,
-    ) -> Result<Series<'a>, Malformed> {
+        labels: &mut SeriesLabels<'a>,
+    ) -> Result<RemoteWriteSeries<'a>, MalformedBody> {
         labels.clear();
-        let mut series = Series::default();
+        let mut series = RemoteWriteSeries::default();
         let mut pending_name = None;
-        let mut fields = Fields::of(message);
+        let mut fields = ProtobufFields::of(message);
 
         loop {
             let here = fields;
             let Some(field) = fields.next() else { break };
             match (field?, self.version) {
-                ((LABELS, Value::Bytes(label)), Version::V1) => {
+                ((LABELS, ProtobufValue::Bytes(label)), RemoteWriteVersion::V1) => {
                     let (name, value) = protobuf::pair(label)?;
                     labels.push(name, value);
                 }
-                ((LABELS, Value::Bytes(packed)), Version::V2) => {
+                ((LABELS, ProtobufValue::Bytes(packed)), RemoteWriteVersion::V2) => {
                     for reference in protobuf::varints(packed) {
                         self.add_symbol(reference?, &mut pending_name, labels);
                     }
                 }
-                ((LABELS, Value::Varint(reference)), Version::V2) => {
+                ((LABELS, ProtobufValue::Varint(reference)), RemoteWriteVersion::V2) => {
                     self.add_symbol(reference, &mut pending_name, labels);
                 }
-                ((SAMPLES, Value::Bytes(_)), _) => {
+                ((SAMPLES, ProtobufValue::Bytes(_)), _) => {
                     if series.sample_count == 0 {
-                        series.samples = Samples(here);
+                        series.samples = RemoteWriteSamples(here);
                     }
                     series.sample_count += 1;
                 }
-                ((number, Value::Bytes(_)), version) if number == version.histograms() => {
+                ((number, ProtobufValue::Bytes(_)), version) if number == version.histograms() => {
                     series.histograms += 1;
                 }
-                ((EXEMPLARS, Value::Bytes(_)), Version::V2) => series.exemplars += 1,
+                ((EXEMPLARS, ProtobufValue::Bytes(_)), RemoteWriteVersion::V2) => {
+                    series.exemplars += 1
+                }
                 _ => {}
             }
         }
 
         if pending_name.is_some() {
-            labels.set_fault(Fault::Symbols);
+            labels.set_fault(LabelFault::Symbols);
         }
         Ok(series)
     }
@@ -190,10 +194,10 @@ impl<'a> Message<'a> {
         &self,
         reference: u64,
         pending_name: &mut Option<&'a [u8]>,
-        labels: &mut Labels<'a>,
+        labels: &mut SeriesLabels<'a>,
     ) {
         match (self.symbol(reference), pending_name.take()) {
-            (None, _) => labels.set_fault(Fault::Symbols),
+            (None, _) => labels.set_fault(LabelFault::Symbols),
             (name, None) => *pending_name = name,
             (Some(value), Some(name)) => labels.push(name, value),
         }
@@ -201,8 +205,8 @@ impl<'a> Message<'a> {
 
     fn symbol(&self, reference: u64) -> Option<&'a [u8]> {
         let offset = *self.symbols.get(usize::try_from(reference).ok()?)?;
-        match Fields::of(&self.body[offset as usize..]).next() {
-            Some(Ok((_, Value::Bytes(symbol)))) => Some(symbol),
+        match ProtobufFields::of(&self.body[offset as usize..]).next() {
+            Some(Ok((_, ProtobufValue::Bytes(symbol)))) => Some(symbol),
             _ => None,
         }
     }
@@ -210,13 +214,13 @@ impl<'a> Message<'a> {
 
 /// The offsets of a request's symbols. A body has fewer than 2^32 bytes, because its limit is a
 /// `u32`.
-fn symbols(version: Version, body: &[u8]) -> impl Iterator<Item = u32> {
-    let mut fields = Fields::of(if version == Version::V2 { body } else { &[] });
+fn symbols(version: RemoteWriteVersion, body: &[u8]) -> impl Iterator<Item = u32> {
+    let mut fields = ProtobufFields::of(if version == RemoteWriteVersion::V2 { body } else { &[] });
     std::iter::from_fn(move || {
         loop {
             let offset = body.len() - fields.left();
             // A damaged body is found when its series are read.
-            if let (SYMBOLS, Value::Bytes(_)) = fields.next()?.ok()? {
+            if let (SYMBOLS, ProtobufValue::Bytes(_)) = fields.next()?.ok()? {
                 return u32::try_from(offset).ok();
             }
         }
@@ -225,13 +229,13 @@ fn symbols(version: Version, body: &[u8]) -> impl Iterator<Item = u32> {
 
 /// One value of a series.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Sample {
+pub(super) struct RemoteWriteSample {
     pub(super) value: f64,
     /// Milliseconds since the Unix epoch.
     pub(super) time: i64,
 }
 
-impl Sample {
+impl RemoteWriteSample {
     /// Parses the fields of a series as a single sample with a value and a time. Returns `None` if
     /// they are anything else.
     #[inline]
@@ -247,10 +251,10 @@ impl Sample {
 
 /// The samples of a series that are still to come.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Samples<'a>(Fields<'a>);
+pub(super) struct RemoteWriteSamples<'a>(ProtobufFields<'a>);
 
-impl Iterator for Samples<'_> {
-    type Item = Result<Sample, Malformed>;
+impl Iterator for RemoteWriteSamples<'_> {
+    type Item = Result<RemoteWriteSample, MalformedBody>;
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
@@ -260,13 +264,13 @@ impl Iterator for Samples<'_> {
 }
 
 #[inline]
-fn sample(message: &[u8]) -> Result<Sample, Malformed> {
+fn sample(message: &[u8]) -> Result<RemoteWriteSample, MalformedBody> {
     // Protobuf omits zeros.
-    let mut sample = Sample::default();
-    for field in Fields::of(message) {
+    let mut sample = RemoteWriteSample::default();
+    for field in ProtobufFields::of(message) {
         match field? {
-            (1, Value::Fixed64(bits)) => sample.value = f64::from_bits(bits),
-            (2, Value::Varint(time)) => sample.time = time.cast_signed(),
+            (1, ProtobufValue::Fixed64(bits)) => sample.value = f64::from_bits(bits),
+            (2, ProtobufValue::Varint(time)) => sample.time = time.cast_signed(),
             _ => {}
         }
     }

@@ -5,9 +5,9 @@ use proptest::prelude::*;
 use prost::Message as _;
 use quorate_client::Point;
 
-use super::{mapping::Mapping, message::Message, *};
+use super::{mapping::RemoteWriteMapping, message::RemoteWriteMessage, *};
 use crate::store::{known_series::KnownSeries, series_cache_memory::UNUSED_FOR};
-use crate::{encoding::protobuf::Malformed, write::batching::Batches};
+use crate::{encoding::protobuf::MalformedBody, write::batching::BatchSource};
 
 mod full_cache;
 mod messages;
@@ -33,13 +33,14 @@ fn line(point: &Point) -> String {
     String::from_utf8_lossy(&point.to_line()).into_owned()
 }
 
-fn map(version: Version, body: &[u8]) -> Result<Outcome, Malformed> {
-    let mut mapping = Mapping::new(Message::read(version, body), CachedBatch::default());
+fn map(version: RemoteWriteVersion, body: &[u8]) -> Result<Outcome, MalformedBody> {
+    let mut mapping =
+        RemoteWriteMapping::new(RemoteWriteMessage::read(version, body), CachedBatch::default());
     read(&mut mapping)
 }
 
 /// Reads everything, as if each batch were written.
-fn read(mapping: &mut Mapping<'_>) -> Result<Outcome, Malformed> {
+fn read(mapping: &mut RemoteWriteMapping<'_>) -> Result<Outcome, MalformedBody> {
     let mut lines = Vec::new();
     let mut batches = Vec::new();
     while let Some(batch) = mapping.next_batch()? {
@@ -48,7 +49,7 @@ fn read(mapping: &mut Mapping<'_>) -> Result<Outcome, Malformed> {
         mapping.give_back(batch);
     }
     lines.sort();
-    let Mapping { histograms, intake, .. } = mapping;
+    let RemoteWriteMapping { histograms, intake, .. } = mapping;
     let refused = intake.rejected.points;
     let reasons = intake.rejected.reasons();
     Ok(Outcome { lines, batches, refused, histograms: *histograms, reasons })
@@ -56,8 +57,8 @@ fn read(mapping: &mut Mapping<'_>) -> Result<Outcome, Malformed> {
 
 /// The result of a request, which must be the same in both versions.
 fn outcome(request: &Request1) -> Outcome {
-    let first = map(Version::V1, &request.encode_to_vec()).unwrap();
-    assert_eq!(map(Version::V2, &translated(request).encode_to_vec()).unwrap(), first);
+    let first = map(RemoteWriteVersion::V1, &request.encode_to_vec()).unwrap();
+    assert_eq!(map(RemoteWriteVersion::V2, &translated(request).encode_to_vec()).unwrap(), first);
     first
 }
 
@@ -137,7 +138,7 @@ fn a_series_that_cannot_be_stored_is_named_and_costs_no_other() {
 /// Each series has two bytes. Such a request must take neither much memory nor much time.
 #[test]
 fn empty_series_are_read_a_batch_at_a_time() {
-    let outcome = map(Version::V1, &b"\x0a\x00".repeat(100_000)).unwrap();
+    let outcome = map(RemoteWriteVersion::V1, &b"\x0a\x00".repeat(100_000)).unwrap();
     assert_eq!((outcome.lines.len(), outcome.refused), (0, 0));
     assert!(outcome.batches.len() > 5, "{:?}", outcome.batches);
 }
@@ -203,7 +204,7 @@ fn references_beyond_the_symbols_refuse_their_series_alone() {
         histograms: Vec::new(),
     });
     let request = Request2 { symbols, timeseries: timeseries.to_vec() };
-    let outcome = map(Version::V2, &request.encode_to_vec()).unwrap();
+    let outcome = map(RemoteWriteVersion::V2, &request.encode_to_vec()).unwrap();
     assert_eq!((outcome.lines.len(), outcome.refused), (2, 3));
     assert!(
         outcome.reasons.contains("its labels are not among the symbols"),
@@ -234,7 +235,10 @@ fn a_label_that_is_repeated_takes_no_more_memory_than_a_batch_may() {
     });
     let body = Request2 { symbols, timeseries: timeseries.collect() }.encode_to_vec();
     assert!(body.len() < 70_000);
-    let mut mapping = Mapping::new(Message::read(Version::V2, &body), CachedBatch::default());
+    let mut mapping = RemoteWriteMapping::new(
+        RemoteWriteMessage::read(RemoteWriteVersion::V2, &body),
+        CachedBatch::default(),
+    );
     let mut rows = 0;
     while let Some(batch) = mapping.next_batch().unwrap() {
         rows += batch.rows();
@@ -267,8 +271,11 @@ fn series_that_were_learnt_become_the_same_points() {
         let body = request.encode_to_vec();
         let cached = kept.take();
         assert_eq!(cached.known.is_empty(), round == 0);
-        let mut mapping = Mapping::new(Message::read(Version::V1, &body), cached);
-        assert_eq!(read(&mut mapping).unwrap(), map(Version::V1, &body).unwrap());
+        let mut mapping = RemoteWriteMapping::new(
+            RemoteWriteMessage::read(RemoteWriteVersion::V1, &body),
+            cached,
+        );
+        assert_eq!(read(&mut mapping).unwrap(), map(RemoteWriteVersion::V1, &body).unwrap());
         kept.keep(mapping.take_cached());
     }
 }
@@ -287,14 +294,20 @@ fn what_is_learnt_is_bounded() {
         let cached = kept.take();
         forgotten += usize::from(cached.known.is_empty());
         assert!(cached.batch.approximate_bytes() < 1 << 20);
-        let mut mapping = Mapping::new(Message::read(Version::V1, &body), cached);
+        let mut mapping = RemoteWriteMapping::new(
+            RemoteWriteMessage::read(RemoteWriteVersion::V1, &body),
+            cached,
+        );
         assert_eq!(read(&mut mapping).unwrap().lines.len(), 2_000);
         kept.keep(mapping.take_cached());
     }
     assert!((2..10).contains(&forgotten), "{forgotten}");
     // A long request does not keep all of its series either.
     let body = request(0, 60_000);
-    let mut mapping = Mapping::new(Message::read(Version::V1, &body), kept.take());
+    let mut mapping = RemoteWriteMapping::new(
+        RemoteWriteMessage::read(RemoteWriteVersion::V1, &body),
+        kept.take(),
+    );
     while let Some(batch) = mapping.next_batch().unwrap() {
         assert!(batch.approximate_bytes() < 3 << 20, "{}", batch.approximate_bytes());
         mapping.give_back(batch);
@@ -307,7 +320,10 @@ async fn what_is_learnt_is_freed_when_nobody_uses_it() {
     let body = Request1 { timeseries, metadata: Vec::new() }.encode_to_vec();
     let kept = KnownSeries::new(4 << 20, 1);
     for (pause, is_freed) in [(UNUSED_FOR / 2, false), (UNUSED_FOR, true)] {
-        let mut mapping = Mapping::new(Message::read(Version::V1, &body), kept.take());
+        let mut mapping = RemoteWriteMapping::new(
+            RemoteWriteMessage::read(RemoteWriteVersion::V1, &body),
+            kept.take(),
+        );
         read(&mut mapping).unwrap();
         kept.keep(mapping.take_cached());
         tokio::time::sleep(pause).await;
@@ -354,10 +370,18 @@ async fn a_small_request_does_not_pay_for_thousands_of_other_measurements() {
 #[test]
 fn headers_choose_the_message() {
     let cases = [
-        ("", "", Ok(Version::V1)),
-        ("snappy", "application/x-protobuf", Ok(Version::V1)),
-        ("Snappy", "application/x-protobuf; proto=prometheus.WriteRequest", Ok(Version::V1)),
-        ("snappy", "application/x-protobuf;proto=io.prometheus.write.v2.Request", Ok(Version::V2)),
+        ("", "", Ok(RemoteWriteVersion::V1)),
+        ("snappy", "application/x-protobuf", Ok(RemoteWriteVersion::V1)),
+        (
+            "Snappy",
+            "application/x-protobuf; proto=prometheus.WriteRequest",
+            Ok(RemoteWriteVersion::V1),
+        ),
+        (
+            "snappy",
+            "application/x-protobuf;proto=io.prometheus.write.v2.Request",
+            Ok(RemoteWriteVersion::V2),
+        ),
         ("snappy", "application/x-protobuf;proto=other", Err(415)),
         ("snappy", "application/json", Err(415)),
         ("zstd", "application/x-protobuf", Err(415)),
@@ -370,36 +394,42 @@ fn headers_choose_the_message() {
         let found = version(&headers).map_err(|refusal| refusal.status.as_u16());
         assert_eq!(found, expected, "{encoding} {kind}");
     }
-    assert_eq!(version(&HeaderMap::new()), Ok(Version::V1));
+    assert_eq!(version(&HeaderMap::new()), Ok(RemoteWriteVersion::V1));
 }
 
 #[test]
 fn answers_say_what_is_stored() {
-    let mut mapping = Mapping::new(Message::read(Version::V2, &[]), CachedBatch::default());
+    let mut mapping = RemoteWriteMapping::new(
+        RemoteWriteMessage::read(RemoteWriteVersion::V2, &[]),
+        CachedBatch::default(),
+    );
     mapping.intake.stored = 10;
-    let written = |answer: &Answer| {
+    let written = |answer: &HttpAnswer| {
         answer.headers().get(SAMPLES).map(|header| header.to_str().unwrap().to_owned())
     };
-    let good = answer(&mapping, Version::V2, Ok(()));
+    let good = answer(&mapping, RemoteWriteVersion::V2, Ok(()));
     assert_eq!((good.status().as_u16(), written(&good).as_deref()), (204, Some("10")));
     assert_eq!(
         (good.headers()[HISTOGRAMS].as_bytes(), good.headers()[EXEMPLARS].as_bytes()),
         (&b"0"[..], &b"0"[..])
     );
-    assert_eq!(written(&answer(&mapping, Version::V1, Ok(()))), None);
-    mapping.intake.rejected.refuse(Cause::Malformed, 3, || "up: why".to_owned());
-    let partial = answer(&mapping, Version::V2, Ok(()));
+    assert_eq!(written(&answer(&mapping, RemoteWriteVersion::V1, Ok(()))), None);
+    mapping.intake.rejected.refuse(RefusalCause::Malformed, 3, || "up: why".to_owned());
+    let partial = answer(&mapping, RemoteWriteVersion::V2, Ok(()));
     assert_eq!((partial.status().as_u16(), written(&partial).as_deref()), (400, Some("10")));
     let told = partial.headers()["x-influxdb-error"].to_str().unwrap();
     assert_eq!(
         told,
         "10 samples are stored; 3 samples and 0 native histograms are refused permanently: up: why"
     );
-    let late = answer(&mapping, Version::V2, Err(Refusal::temporary("late")));
+    let late = answer(&mapping, RemoteWriteVersion::V2, Err(HttpRefusal::temporary("late")));
     assert_eq!((late.status().as_u16(), written(&late).as_deref()), (503, Some("10")));
-    let mut mapping = Mapping::new(Message::read(Version::V1, &[]), CachedBatch::default());
+    let mut mapping = RemoteWriteMapping::new(
+        RemoteWriteMessage::read(RemoteWriteVersion::V1, &[]),
+        CachedBatch::default(),
+    );
     mapping.histograms = 1;
-    assert_eq!(answer(&mapping, Version::V1, Ok(())).status().as_u16(), 400);
+    assert_eq!(answer(&mapping, RemoteWriteVersion::V1, Ok(())).status().as_u16(), 400);
 }
 
 /// If each refused sample read its series again, this would take hours.
@@ -410,7 +440,7 @@ fn a_long_series_of_refused_samples_is_read_once() {
     std::thread::spawn(move || {
         let timeseries = vec![series(&[("__name__", "up")], &vec![(1.0, i64::MAX); MANY])];
         let request = Request1 { timeseries, metadata: Vec::new() };
-        let _ = done.send(map(Version::V1, &request.encode_to_vec()).unwrap());
+        let _ = done.send(map(RemoteWriteVersion::V1, &request.encode_to_vec()).unwrap());
     });
     let outcome = outcome.recv_timeout(Duration::from_secs(60)).expect("it hangs");
     assert_eq!((outcome.refused, outcome.lines.len()), (MANY, 0));
@@ -483,8 +513,8 @@ proptest! {
             };
             let timeseries = (0..).zip(request).map(one).collect();
             let body = Request1 { timeseries, metadata: Vec::new() }.encode_to_vec();
-            let mut mapping = Mapping::new(Message::read(Version::V1, &body), cached);
-            prop_assert_eq!(read(&mut mapping), map(Version::V1, &body));
+            let mut mapping = RemoteWriteMapping::new(RemoteWriteMessage::read(RemoteWriteVersion::V1, &body), cached);
+            prop_assert_eq!(read(&mut mapping), map(RemoteWriteVersion::V1, &body));
             cached = mapping.take_cached();
         }
     }
@@ -503,14 +533,14 @@ proptest! {
         let first = body((1.0, 1));
         let mut second = body((value, time));
         let cached = KnownSeries::new(1 << 24, 4).take();
-        let mut mapping = Mapping::new(Message::read(Version::V1, &first), cached);
+        let mut mapping = RemoteWriteMapping::new(RemoteWriteMessage::read(RemoteWriteVersion::V1, &first), cached);
         read(&mut mapping).unwrap();
         if let Some((back, byte)) = change {
             let at = second.len() - back;
             second[at] = byte;
         }
-        let mut mapping = Mapping::new(Message::read(Version::V1, &second), mapping.take_cached());
-        prop_assert_eq!(read(&mut mapping), map(Version::V1, &second));
+        let mut mapping = RemoteWriteMapping::new(RemoteWriteMessage::read(RemoteWriteVersion::V1, &second), mapping.take_cached());
+        prop_assert_eq!(read(&mut mapping), map(RemoteWriteVersion::V1, &second));
     }
 
     /// A damaged body gives an error or other points, and never a panic.
@@ -523,9 +553,9 @@ proptest! {
     ) {
         let request = Request1 { timeseries, metadata: Vec::new() };
         let (version, mut body) = if second {
-            (Version::V2, translated(&request).encode_to_vec())
+            (RemoteWriteVersion::V2, translated(&request).encode_to_vec())
         } else {
-            (Version::V1, request.encode_to_vec())
+            (RemoteWriteVersion::V1, request.encode_to_vec())
         };
         let at = at.index(body.len());
         body[at] = byte;

@@ -29,7 +29,7 @@ fn only_the_sums_counts_and_buckets_of_annotated_points_become_running_totals() 
         "took_min: 1 2",
         "took_sum: 6 11",
     ];
-    assert_eq!(shown(&memory, &[], Reader::Current), expected);
+    assert_eq!(shown(&memory, &[], ReaderGeneration::Current), expected);
 }
 
 #[test]
@@ -41,7 +41,8 @@ fn a_total_begins_with_the_read_and_has_every_delta_once() {
     let mut again = Batch::new();
     line::parse_into(&mut again, export(700).as_bytes(), Options::default());
     memory.write("db", "default", Level::Quorum, &again).now_or_never().unwrap().unwrap();
-    let found = read_all(&memory, vec![ReadQuery { start: 100, ..query(&[]) }], Reader::Current);
+    let found =
+        read_all(&memory, vec![ReadQuery { start: 100, ..query(&[]) }], ReaderGeneration::Current);
     let total = |ms: i64| (ms, (2.0 * (ms - 99) as f64).to_bits());
     assert_eq!(found[0][0].1, (100..1_500).map(total).collect::<Vec<_>>());
 }
@@ -60,7 +61,7 @@ fn a_total_continues_from_unmarked_values_and_spans_series_with_the_same_labels(
          upgraded gauge=10,{DELTA} 3000000"
     ));
     let expected = ["merged_a: 1 3 7", "switched: 100 105 2", "upgraded: 9 8 18"];
-    assert_eq!(shown(&memory, &[], Reader::Current), expected);
+    assert_eq!(shown(&memory, &[], ReaderGeneration::Current), expected);
 }
 
 #[test]
@@ -84,8 +85,8 @@ fn a_staleness_marker_ends_the_metrics_that_its_series_has() {
         "took_count pod=a: 1 NaN",
         "took_count pod=b: 2",
     ];
-    assert_eq!(shown(&memory, &[], Reader::Current), expected);
-    assert_eq!(read(&memory, &[], Reader::Current)[0].1[1], (2, STALE));
+    assert_eq!(shown(&memory, &[], ReaderGeneration::Current), expected);
+    assert_eq!(read(&memory, &[], ReaderGeneration::Current)[0].1[1], (2, STALE));
 }
 
 #[test]
@@ -95,7 +96,7 @@ fn each_delta_counts_as_one_row() {
     let request = ReadRequest { queries: vec![query(&[])], accepted: vec![SAMPLES] };
     for (max_rows, is_answered) in [(99, false), (100, true)] {
         let limits = Limits { max_rows, ..Limits::default() };
-        assert_eq!(ask(&memory, &request, Reader::Current, limits).is_ok(), is_answered);
+        assert_eq!(ask(&memory, &request, ReaderGeneration::Current, limits).is_ok(), is_answered);
     }
 }
 
@@ -123,7 +124,8 @@ fn selected(text: &str, function: &str, range: i64, start: i64, end: i64) -> Vec
         hints: Some(hints),
         ..query(&[("__name__", "=", "m")])
     };
-    let found = read_all(&lines(text), vec![asked], Reader::Current).remove(0).remove(0).1;
+    let found =
+        read_all(&lines(text), vec![asked], ReaderGeneration::Current).remove(0).remove(0).1;
     found.into_iter().map(|(ms, bits)| (ms / 1_000, f64::from_bits(bits))).collect()
 }
 

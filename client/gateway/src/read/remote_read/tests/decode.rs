@@ -3,19 +3,23 @@
 //! Invariant: it shares neither messages nor bit handling with the encoder, and panics on anything
 //! that Prometheus would reject.
 
-use crate::encoding::protobuf::{self, Fields, Value};
+use crate::encoding::protobuf::{self, ProtobufFields, ProtobufValue};
 
 /// The labels of a series, and the time and bits of each sample.
 pub(super) type Decoded = (Vec<(String, String)>, Vec<(i64, u64)>);
 
 fn messages(message: &[u8], number: u32) -> Vec<&[u8]> {
-    let mut fields = Fields::of(message);
+    let mut fields = ProtobufFields::of(message);
     std::iter::from_fn(|| fields.next_bytes(number).unwrap()).collect()
 }
 
 fn number(message: &[u8], wanted: u32) -> u64 {
-    let found = Fields::of(message).find_map(|field| match field.unwrap() {
-        (number, Value::Varint(value) | Value::Fixed64(value)) if number == wanted => Some(value),
+    let found = ProtobufFields::of(message).find_map(|field| match field.unwrap() {
+        (number, ProtobufValue::Varint(value) | ProtobufValue::Fixed64(value))
+            if number == wanted =>
+        {
+            Some(value)
+        }
         _ => None,
     });
     found.unwrap_or(0)

@@ -9,7 +9,7 @@ use quorate_influxql::{Governor, Limits};
 use super::{
     super::{
         chunks::frames,
-        message::{Label, Sample, Series},
+        message::{PromLabel, PromSample, PromSeries},
     },
     STALE, decode,
 };
@@ -22,12 +22,12 @@ c5018830225f0ac2010a0d0a085f5f6e616d655f5f12016d0a080a036a6f6212016112a6010880d0
 fffffe000023e2be43c8800759c0";
 
 fn encode(samples: &[(i64, u64)]) -> Vec<u8> {
-    let label = |(name, value): (&str, &str)| Label { name: name.into(), value: value.into() };
+    let label = |(name, value): (&str, &str)| PromLabel { name: name.into(), value: value.into() };
     let labels = [("__name__", "m"), ("job", "a")].map(label).into();
-    let samples = samples.iter().map(|&(time, bits)| Sample { bits, time }).collect();
+    let samples = samples.iter().map(|&(time, bits)| PromSample { bits, time }).collect();
     let budget = Governor::new(Limits::default()).budget();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    runtime.block_on(frames(0, Series { labels, samples }, &budget)).unwrap().to_vec()
+    runtime.block_on(frames(0, PromSeries { labels, samples }, &budget)).unwrap().to_vec()
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn the_times_of_the_hints_narrow_the_range_and_never_widen_it() {
         let found = read_all(
             &memory,
             vec![ReadQuery { start: 3, end: 7, hints, ..query(&[]) }],
-            Reader::Current,
+            ReaderGeneration::Current,
         );
         let times = found[0].iter().flat_map(|series| &series.1).map(|sample| sample.0);
         assert_eq!(times.collect::<Vec<_>>(), expected, "{start} to {end}");
@@ -43,7 +43,10 @@ fn a_list_of_series_counts_no_rows() {
         let request = ReadRequest { queries, accepted: vec![accepted] };
         for (max_series, is_answered) in [(3, false), (4, true)] {
             let limits = Limits { max_rows: 1, max_series, ..Limits::default() };
-            assert_eq!(ask(&memory, &request, Reader::Current, limits).is_ok(), is_answered);
+            assert_eq!(
+                ask(&memory, &request, ReaderGeneration::Current, limits).is_ok(),
+                is_answered
+            );
         }
     }
 }
@@ -83,7 +86,7 @@ async fn a_list_has_exactly_the_series_that_have_a_sample_in_the_range() {
                 &Governor::new(Limits::default()),
                 Arc::new(source),
                 &request,
-                Reader::Current,
+                ReaderGeneration::Current,
             );
             let bytes = pieces.unwrap().map_ok(|piece| piece.to_vec()).try_concat().await.unwrap();
 

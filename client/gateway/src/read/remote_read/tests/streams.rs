@@ -19,7 +19,7 @@ fn long_labels() -> Arc<dyn Source> {
 fn stream(governor: &Governor, source: &Arc<dyn Source>, queries: usize) -> Items<Bytes> {
     let queries = (0..queries).map(|_| query(&[])).collect();
     let request = ReadRequest { queries, accepted: vec![STREAMED_XOR_CHUNKS] };
-    open(governor, Arc::clone(source), &request, Reader::Current).unwrap()
+    open(governor, Arc::clone(source), &request, ReaderGeneration::Current).unwrap()
 }
 
 async fn rest(pieces: Items<Bytes>) -> Result<Vec<u8>, Error> {
@@ -78,6 +78,6 @@ fn samples_of_many_blocks_and_queries_make_one_block_of_snappy() {
     let queries = vec![query(&[]), query(&[("s", "=", "none")]), query(&[("s", "=", "1")])];
     let samples =
         |result: &Vec<Decoded>| result.iter().map(|(_, samples)| samples.len()).sum::<usize>();
-    let results = read_all(&memory, queries, Reader::Current);
+    let results = read_all(&memory, queries, ReaderGeneration::Current);
     assert_eq!(results.iter().map(samples).collect::<Vec<_>>(), [10_000, 0, 5_000]);
 }

@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn map_json(text: &str) -> Result<Outcome, Refusal> {
+fn map_json(text: &str) -> Result<Outcome, HttpRefusal> {
     let body = json::pack(text.as_bytes(), &MemoryBudget::new(1 << 30))?;
-    map(&body.bytes).map_err(|error| Refusal::invalid(error.to_string()))
+    map(&body.bytes).map_err(|error| HttpRefusal::invalid(error.to_string()))
 }
 
 /// Everything that is read, in the forms that senders have for it.

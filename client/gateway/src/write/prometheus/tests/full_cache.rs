@@ -19,8 +19,11 @@ fn write_hosts(cache: &KnownSeries, hosts: &[usize]) -> CacheLookups {
     let timeseries = hosts.iter().map(one).collect();
     let body = Request1 { timeseries, metadata: Vec::new() }.encode_to_vec();
 
-    let mut mapping = Mapping::new(Message::read(Version::V1, &body), cache.take());
-    assert_eq!(read(&mut mapping), map(Version::V1, &body));
+    let mut mapping = RemoteWriteMapping::new(
+        RemoteWriteMessage::read(RemoteWriteVersion::V1, &body),
+        cache.take(),
+    );
+    assert_eq!(read(&mut mapping), map(RemoteWriteVersion::V1, &body));
 
     let cached = mapping.take_cached();
     assert!(cached.known.bytes() <= CACHE_BYTES);

@@ -16,10 +16,12 @@ fn both_versions_find_the_series_that_either_has_left() {
     wire[at] += 2;
     wire.extend([0x2a, 0]);
     let cached = KnownSeries::new(1 << 24, 1).take();
-    let mut mapping = Mapping::new(Message::read(Version::V2, &wire), cached);
-    assert_eq!(read(&mut mapping), map(Version::V1, &plain));
-    let series = Message::read(Version::V1, &plain).next_series().unwrap().unwrap();
-    let (labels, _) = Message::split(series).unwrap();
+    let mut mapping =
+        RemoteWriteMapping::new(RemoteWriteMessage::read(RemoteWriteVersion::V2, &wire), cached);
+    assert_eq!(read(&mut mapping), map(RemoteWriteVersion::V1, &plain));
+    let series =
+        RemoteWriteMessage::read(RemoteWriteVersion::V1, &plain).next_series().unwrap().unwrap();
+    let (labels, _) = RemoteWriteMessage::split(series).unwrap();
     assert!(mapping.take_cached().known.find(labels).is_some());
 }
 
@@ -42,16 +44,16 @@ proptest! {
             };
             let request = Request1 { timeseries: all.iter().map(one).collect(), metadata: Vec::new() };
             let (version, mut body) = if *is_second {
-                (Version::V2, translated(&request).encode_to_vec())
+                (RemoteWriteVersion::V2, translated(&request).encode_to_vec())
             } else {
-                (Version::V1, request.encode_to_vec())
+                (RemoteWriteVersion::V1, request.encode_to_vec())
             };
             let is_last = round + 1 == 2 * requests.len();
             if let Some((at, byte)) = damage.filter(|_| is_last && *is_second) {
                 let at = at.index(body.len());
                 body[at] = byte;
             }
-            let mut mapping = Mapping::new(Message::read(version, &body), cached);
+            let mut mapping = RemoteWriteMapping::new(RemoteWriteMessage::read(version, &body), cached);
             prop_assert_eq!(read(&mut mapping), map(version, &body));
             cached = mapping.take_cached();
         }
