@@ -16,7 +16,7 @@ use quorate_protocol::{
 
 mod frame;
 
-pub(crate) use self::frame::Frame;
+pub(crate) use self::frame::RowFrame;
 
 /// The memory overhead of a shared text buffer, in bytes.
 pub(crate) const BUFFER_BYTES: usize = 48;
@@ -35,14 +35,14 @@ macro_rules! typed {
 }
 
 /// One of the five types that the slots of a column can have.
-pub(crate) trait Slot: Clone + Default {
+pub(crate) trait ColumnElement: Clone + Default {
     /// Wraps the slots as the values of a column.
     fn wrap(slots: Vec<Self>) -> Values;
 }
 
 macro_rules! slots {
     ($($slot:ty => $variant:ident),*) => {$(
-        impl Slot for $slot {
+        impl ColumnElement for $slot {
             fn wrap(slots: Vec<Self>) -> Values {
                 Values::$variant(slots)
             }
@@ -88,7 +88,7 @@ impl Column {
     }
 
     /// A column of the given rows, where `None` is null.
-    pub(crate) fn collect<T: Slot>(rows: impl Iterator<Item = Option<T>>) -> Self {
+    pub(crate) fn collect<T: ColumnElement>(rows: impl Iterator<Item = Option<T>>) -> Self {
         let mut present = Presence::default();
         let slots = rows.inspect(|row| present.push(row.is_some())).map(Option::unwrap_or_default);
         Self { values: T::wrap(slots.collect()), present }
@@ -167,7 +167,7 @@ impl Column {
     /// The given rows in the given order. A row beyond the end is null.
     #[must_use]
     pub(crate) fn take(&self, rows: &[usize]) -> Self {
-        fn take<T: Slot>(slots: &[T], present: &Presence, rows: &[usize]) -> Column {
+        fn take<T: ColumnElement>(slots: &[T], present: &Presence, rows: &[usize]) -> Column {
             let slot = |row: &usize| slots.get(*row).filter(|_| present.get(*row)).cloned();
             Column::collect(rows.iter().map(slot))
         }
@@ -177,7 +177,7 @@ impl Column {
     /// The column in another type. Numbers convert as with `as`, and all other values become null.
     #[must_use]
     pub(crate) fn cast(&self, kind: FieldType) -> Self {
-        fn map<A: Copy, B: Slot>(slots: &[A], convert: impl Fn(A) -> B) -> Values {
+        fn map<A: Copy, B: ColumnElement>(slots: &[A], convert: impl Fn(A) -> B) -> Values {
             B::wrap(slots.iter().copied().map(convert).collect())
         }
         let values = match (&self.values, kind) {

@@ -49,7 +49,7 @@ use quorate_protocol::{
     },
 };
 
-use self::lineage::{Lineage, Origin};
+use self::lineage::{LineageOrigin, QueryLineage};
 #[doc(hidden)]
 pub use self::{
     audit::{AuditStep, Finding},
@@ -90,7 +90,7 @@ pub struct Query {
     /// When the query runs.
     pub schedule: Schedule,
     database: String,
-    lineage: Lineage,
+    lineage: QueryLineage,
     target: Place,
     /// The measurement of the results, or `None` for `:MEASUREMENT`.
     measurement: Option<String>,
@@ -130,7 +130,7 @@ impl Query {
         Ok(Self {
             schedule,
             database: query.database.clone(),
-            lineage: Lineage::of(select),
+            lineage: QueryLineage::of(select),
             target: (target.database.unwrap_or_default(), target.policy.unwrap_or_default()),
             measurement: target.measurement,
             // Set the lowest bits, because a clock that counts whole microseconds never produces a
@@ -165,7 +165,7 @@ impl Query {
             (Matcher::Name(name), other) | (other, Matcher::Name(name)) => other.matches(name),
             _ => true,
         };
-        let is_written = |read: &Origin| match &self.measurement {
+        let is_written = |read: &LineageOrigin| match &self.measurement {
             Some(name) => read.name.matches(name),
             None => self.lineage.origins.iter().any(|own| overlaps(&own.name, &read.name)),
         };

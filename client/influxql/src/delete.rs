@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// A statement that has passed all checks.
-struct Checked {
+struct CheckedDeletion {
     /// The points that the statement deletes in each of its measurements.
     query: DeleteQuery,
     /// The names of the measurements, ascending. `None` stands for all.
@@ -40,7 +40,7 @@ struct Checked {
     drops: bool,
 }
 
-impl Checked {
+impl CheckedDeletion {
     /// One query for each measurement, or one for all.
     fn queries(&self) -> impl Iterator<Item = DeleteQuery> {
         let each = self.names.iter().flatten().map(|name| self.query.clone().measurement(name));
@@ -55,19 +55,19 @@ pub(crate) async fn run(
     context: &Context,
     policy: Option<&str>,
 ) -> Result<(), Error> {
-    let Some(checked) = check(client, statement, context, policy).await? else { return Ok(()) };
+    let Some(deletion) = check(client, statement, context, policy).await? else { return Ok(()) };
     // Delete from several measurements with one record. Nodes of earlier versions do not support
     // that, and get one record for each measurement below.
-    if let Some(names @ [_, _, ..]) = checked.names.as_deref() {
-        match measurements::delete_together(client, &checked, names, &statement.from).await {
+    if let Some(names @ [_, _, ..]) = deletion.names.as_deref() {
+        match measurements::delete_together(client, &deletion, names, &statement.from).await {
             Err(error) if error.code() == Code::Unsupported => {
-                measurements::check_one_by_one(&checked.query, names.len())?;
+                measurements::check_one_by_one(&deletion.query, names.len())?;
             }
             done => return Ok(done?),
         }
     }
-    for query in checked.queries() {
-        match query.measurement.as_ref().filter(|_| checked.drops) {
+    for query in deletion.queries() {
+        match query.measurement.as_ref().filter(|_| deletion.drops) {
             Some(name) => client.admin().drop_measurement(&query.database, name).await?,
             None => client.admin().delete(&query).await?,
         };
@@ -83,9 +83,9 @@ pub(crate) async fn loss(
     context: &Context,
     policy: Option<&str>,
 ) -> Result<Option<Loss>, Error> {
-    Ok(check(client, statement, context, policy).await?.map(|checked| {
-        let queries = checked.queries().collect();
-        if checked.drops { Loss::Measurements(queries) } else { Loss::Values(queries) }
+    Ok(check(client, statement, context, policy).await?.map(|deletion| {
+        let queries = deletion.queries().collect();
+        if deletion.drops { Loss::Measurements(queries) } else { Loss::Values(queries) }
     }))
 }
 
@@ -96,7 +96,7 @@ async fn check(
     statement: &Delete,
     context: &Context,
     policy: Option<&str>,
-) -> Result<Option<Checked>, Error> {
+) -> Result<Option<CheckedDeletion>, Error> {
     // An older map could lack a measurement, which would then keep its points.
     client.confirm(Level::Quorum).await?;
     let map = client.map();
@@ -121,14 +121,14 @@ async fn check(
     let has_names = drops || !measurements::is_all(&statement.from);
     let names = has_names
         .then(|| measurements.iter().map(|measurement| measurement.name.clone()).collect());
-    let checked = Checked { query, names, drops };
+    let deletion = CheckedDeletion { query, names, drops };
 
     let condition = statement.condition.as_ref();
     if let Some(time) = condition.and_then(|condition| plan::doubtful_time(condition, context.now))
     {
-        check_start(client, &checked, time).await?;
+        check_start(client, &deletion, time).await?;
     }
-    Ok(Some(checked))
+    Ok(Some(deletion))
 }
 
 /// Checks that a statement can be limited to this policy.
@@ -148,8 +148,12 @@ fn check_policy(database: &Database, policy: &str, kind: DeleteKind) -> Result<(
 
 /// Refuses a deletion whose start lies in 1970 only because `time` has no unit or is a bare
 /// duration, if it would also delete later points. The author probably meant a date.
-async fn check_start(client: &Client, checked: &Checked, time: &Expr) -> Result<(), Error> {
-    for query in checked.queries() {
+async fn check_start(
+    client: &Client,
+    deletion: &CheckedDeletion,
+    time: &Expr,
+) -> Result<(), Error> {
+    for query in deletion.queries() {
         if query.reaches_from_epoch_beyond_1970(client).await? {
             return Err(Error::statement(format!(
                 "the time {time} counts nanoseconds from the start of 1970, so all later points \

@@ -27,10 +27,10 @@ use crate::{
     owner::Owner,
     result::{Chunk, Chunks},
     rights::{Need, Role},
-    running::{Running, RunningQuery},
+    running::{QueryRegistry, RunningQuery},
     show::{self, catalog},
     source::Source,
-    syntax::{MOST_WORK, Size, parse_counted, shorten, statements_of},
+    syntax::{MOST_WORK, SyntaxTreeSize, parse_counted, shorten, statements_of},
     written::WriteCounter,
 };
 
@@ -125,7 +125,7 @@ pub struct Engine {
     /// The permit to parse a long text.
     parsing: Arc<Semaphore>,
     /// The statements that are running or waiting.
-    pub(crate) running: Running,
+    pub(crate) running: QueryRegistry,
     pub(crate) started: SystemTime,
     /// Whether the engine's callers need no credentials.
     pub(crate) is_open: bool,
@@ -148,7 +148,7 @@ impl Engine {
     pub fn over(source: Arc<dyn Source>, limits: Limits) -> Self {
         let governor = Governor::new(limits);
         let parsing = Arc::new(Semaphore::new(1));
-        let running = Running::default();
+        let running = QueryRegistry::default();
         let started = SystemTime::now();
         Self {
             source,
@@ -369,7 +369,8 @@ impl Engine {
         let mut held = self.governor.budget().hold();
         // The caller, the governor and the running statement each have a copy of the context.
         let names = [&context.database, &context.policy].into_iter().flatten().map(String::len);
-        if let Err(error) = held.set(Size::of(statement).tree + 3 * names.sum::<usize>()) {
+        if let Err(error) = held.set(SyntaxTreeSize::of(statement).tree + 3 * names.sum::<usize>())
+        {
             return stream::iter([Err(error)]).boxed();
         }
         let engine = self.clone();

@@ -60,16 +60,16 @@ use quorate_protocol::map::ClusterMap;
 pub(crate) use self::explain::explain;
 use self::{
     occupied::OccupiedRows,
-    piece::{Group, Pieces, Run},
-    stage::Staging,
-    together::Together,
+    piece::{GroupTagValues, PieceStream, QueryExecution},
+    stage::StageOperator,
+    together::ReadAheadSource,
 };
 use crate::{
     Context, WriteCounter,
     ast::{Order, Select},
     error::Error,
     limits::{Budget, Held},
-    plan::{Kinds, Lookups, Plan, PlanContext},
+    plan::{FieldTypesByName, PlanContext, PlannerLookups, SelectPlan},
     result::{Chunk, Chunks, Series},
     source::Source,
 };
@@ -83,47 +83,61 @@ pub(crate) fn select(
     counter: WriteCounter,
 ) -> Chunks {
     let select: Arc<Select> = select.into();
-    let run = begin(source, &select, &context, budget);
+    let execution = begin(source, &select, &context, budget);
     let started = async move {
         if let Some(target) = &select.into {
-            return Ok(stream::iter(
-                [into::write(&run, &select, target, &context, &counter).await],
+            return Ok(stream::iter([into::write(
+                &execution, &select, target, &context, &counter,
             )
+            .await])
             .boxed());
         }
-        let answer = Answer::start(&run, &select, &context).await?;
+        let answer = AnswerProducer::start(&execution, &select, &context).await?;
         if let Some(ranking) = answer.plan.ranking {
             // Box this large future, so that it does not enlarge the future of every statement.
             return Box::pin(rank::ranked(answer, ranking)).await;
         }
-        Ok::<Chunks, Error>(stream::try_unfold(Box::new(answer), Answer::counted).boxed())
+        Ok::<Chunks, Error>(stream::try_unfold(Box::new(answer), AnswerProducer::counted).boxed())
     };
     started.try_flatten_stream().boxed()
 }
 
 /// Creates the state that all operators of one statement share.
-fn begin(source: Arc<dyn Source>, select: &Select, context: &Context, budget: Budget) -> Arc<Run> {
+fn begin(
+    source: Arc<dyn Source>,
+    select: &Select,
+    context: &Context,
+    budget: Budget,
+) -> Arc<QueryExecution> {
     let descending = select.order == Some(Order::Descending);
-    let together = Together::new(budget.reading(source), budget.clone(), descending);
-    let source = Arc::new(together.clone());
+    let read_ahead = ReadAheadSource::new(budget.reading(source), budget.clone(), descending);
+    let source = Arc::new(read_ahead.clone());
     let has_read = AtomicBool::new(false);
-    let seeds = seed::Credit::default();
+    let look_back_credit = seed::LookBackCredit::default();
     let messages = context.messages.clone();
-    Arc::new(Run { source, together, budget, descending, has_read, seeds, messages })
+    Arc::new(QueryExecution {
+        source,
+        read_ahead,
+        budget,
+        descending,
+        has_read,
+        look_back_credit,
+        messages,
+    })
 }
 
 /// Produces the result of a statement as a sequence of chunks of rows, one measurement after
 /// another.
-struct Answer {
-    run: Arc<Run>,
-    plan: Arc<Plan>,
+struct AnswerProducer {
+    execution: Arc<QueryExecution>,
+    plan: Arc<SelectPlan>,
     columns: Arc<[String]>,
     measurements: Box<dyn Iterator<Item = Bytes> + Send>,
     /// The name of the measurement that is being answered, and the running root of its tree.
-    current: Option<(Bytes, Box<dyn Pieces>)>,
+    current: Option<(Bytes, Box<dyn PieceStream>)>,
     /// The series to which the previous chunk of the current measurement belonged. It shows whether
     /// the next chunk continues that series.
-    series: Option<(Group, Arc<Series>)>,
+    series: Option<(GroupTagValues, Arc<Series>)>,
     zone: Option<chrono_tz::Tz>,
     /// The first chunk of the result, until it is returned. It is computed in advance, because the
     /// first read shows whether the statement was planned with an outdated cluster map.
@@ -135,58 +149,68 @@ struct Answer {
     last: Option<Held>,
 }
 
-impl Answer {
+impl AnswerProducer {
     /// Plans the statement with the client's cached map, and computes its first chunk. Not checking
     /// the map beforehand saves a round trip, because the first read checks it anyway. If the map
     /// turns out to be outdated, the statement starts again before it has returned anything.
-    async fn start(run: &Arc<Run>, select: &Select, context: &Context) -> Result<Self, Error> {
-        let map = run.source.map();
-        let attempt = Self::attempt(run, &map, select, context).await;
+    async fn start(
+        execution: &Arc<QueryExecution>,
+        select: &Select,
+        context: &Context,
+    ) -> Result<Self, Error> {
+        let map = execution.source.map();
+        let attempt = Self::attempt(execution, &map, select, context).await;
         if let Err(Error::Statement(_) | Error::Limit { .. }) = attempt {
             return attempt;
         }
 
         // Without a read, nothing has checked the map yet, as when it lacks the measurement.
-        if !run.has_read.load(Relaxed) {
-            run.source.confirm(context.level).await?;
+        if !execution.has_read.load(Relaxed) {
+            execution.source.confirm(context.level).await?;
         }
-        let current = run.source.map();
+        let current = execution.source.map();
         if current.has_same_databases(&map) {
             return attempt;
         }
         drop(attempt);
         // The first attempt may have blamed a measurement that only the old map lacks.
-        _ = run.messages.take();
-        Self::attempt(run, &current, select, context).await
+        _ = execution.messages.take();
+        Self::attempt(execution, &current, select, context).await
     }
 
     /// Plans the statement with `map`, and computes its first chunk.
     async fn attempt(
-        run: &Arc<Run>,
+        execution: &Arc<QueryExecution>,
         map: &ClusterMap,
         select: &Select,
         context: &Context,
     ) -> Result<Self, Error> {
-        let kinds = Kinds::new();
-        let setting = setting(run, map, context, &kinds);
-        let plan = Arc::new(plan(run, select, setting, &mut Lookups::default()).await?);
+        let kinds = FieldTypesByName::new();
+        let setting = setting(execution, map, context, &kinds);
+        let plan =
+            Arc::new(plan(execution, select, setting, &mut PlannerLookups::default()).await?);
         let measurements = plan.measurements().clone();
-        let mut answer = Self::new(run, plan, measurements, select);
+        let mut answer = Self::new(execution, plan, measurements, select);
         answer.shares_chunks = context.shares_chunks;
         answer.first = answer.next().await?;
         Ok(answer)
     }
 
     /// Prepares to execute `plan` for the measurements in `names`.
-    fn new(run: &Arc<Run>, plan: Arc<Plan>, names: BTreeSet<Bytes>, select: &Select) -> Self {
+    fn new(
+        execution: &Arc<QueryExecution>,
+        plan: Arc<SelectPlan>,
+        names: BTreeSet<Bytes>,
+        select: &Select,
+    ) -> Self {
         let columns = [&plan.time].into_iter().chain(&plan.names).cloned().collect();
         let names = names.into_iter();
         let measurements: Box<dyn Iterator<Item = _> + Send> =
-            if run.descending { Box::new(names.rev()) } else { Box::new(names) };
-        let run = Arc::clone(run);
+            if execution.descending { Box::new(names.rev()) } else { Box::new(names) };
+        let execution = Arc::clone(execution);
         let zone = select.zone;
         Self {
-            run,
+            execution,
             plan,
             columns,
             measurements,
@@ -203,7 +227,9 @@ impl Answer {
     /// result.
     async fn counted(mut self: Box<Self>) -> Result<Option<(Chunk, Box<Self>)>, Error> {
         let Some(chunk) = self.next().await? else { return Ok(None) };
-        self.run.budget.count(usize::from(!chunk.continues) + chunk.later.len(), chunk.len())?;
+        self.execution
+            .budget
+            .count(usize::from(!chunk.continues) + chunk.later.len(), chunk.len())?;
         Ok(Some((chunk, self)))
     }
 
@@ -245,54 +271,55 @@ impl Answer {
             self.current = None;
             self.series = None;
             let Some(name) = self.measurements.next() else { return Ok(None) };
-            let stage = Staging::new(self.plan.tree(&name)?, 0, self.shares_chunks, &self.run);
-            let rows: Box<dyn Pieces> = match self.plan.occupancy_tree(&name)? {
+            let stage =
+                StageOperator::new(self.plan.tree(&name)?, 0, self.shares_chunks, &self.execution);
+            let rows: Box<dyn PieceStream> = match self.plan.occupancy_tree(&name)? {
                 Some((occupancy, windows)) => {
-                    Box::new(OccupiedRows::new(stage, occupancy, windows, &self.run))
+                    Box::new(OccupiedRows::new(stage, occupancy, windows, &self.execution))
                 }
                 None => Box::new(stage),
             };
             self.current = Some((name, rows));
-            self.run.budget.pause().await;
+            self.execution.budget.pause().await;
         }
     }
 }
 
 /// Gathers the map and the request's settings for the planner.
 fn setting<'a>(
-    run: &'a Run,
+    execution: &'a QueryExecution,
     map: &'a ClusterMap,
     context: &'a Context,
-    kinds: &'a Kinds,
+    kinds: &'a FieldTypesByName,
 ) -> PlanContext<'a> {
     let database = context.database.as_deref();
     let policy = context.policy.as_deref();
     let Context { level, now, .. } = *context;
-    let fill_floor = run.source.look_back_floor();
-    PlanContext { map, database, policy, level, now, fill_floor, budget: &run.budget, kinds }
+    let fill_floor = execution.source.look_back_floor();
+    PlanContext { map, database, policy, level, now, fill_floor, budget: &execution.budget, kinds }
 }
 
 /// Plans a statement. To expand regular expressions and wildcards, planning may have to ask the
 /// shards for names. Their answers are kept in `lookups`.
 async fn plan(
-    run: &Run,
+    execution: &QueryExecution,
     select: &Select,
     setting: PlanContext<'_>,
-    lookups: &mut Lookups,
-) -> Result<Plan, Error> {
-    run.together.begin(std::iter::empty()).await;
+    lookups: &mut PlannerLookups,
+) -> Result<SelectPlan, Error> {
+    execution.read_ahead.begin(std::iter::empty()).await;
     loop {
         // The planner does no I/O. It records the names that it lacks as open lookups, and runs
         // again once those are answered.
-        let plan = Plan::new(select, setting, lookups);
+        let plan = SelectPlan::new(select, setting, lookups);
         let open = lookups.open();
         if open.is_empty() {
             let plan = plan?;
-            run.together.begin(plan.measurements().iter()).await;
+            execution.read_ahead.begin(plan.measurements().iter()).await;
             return Ok(plan);
         }
         drop(plan);
-        lookup::answer(run, setting.map, open).await?;
+        lookup::answer(execution, setting.map, open).await?;
     }
 }
 

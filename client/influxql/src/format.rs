@@ -26,11 +26,11 @@ mod pretty;
 mod scalar;
 
 use self::{
-    backlog::{AnswerItem, Backlog},
-    csv::Csv,
-    json::Json,
+    backlog::{AnswerItem, EncoderBacklog},
+    csv::CsvAnswerWriter,
+    json::JsonAnswerWriter,
     message_pack::{MessagePack, PackedChunks},
-    pretty::Indenter,
+    pretty::JsonIndenter,
 };
 pub use self::{
     message_pack::message_pack_error,
@@ -84,7 +84,7 @@ pub struct Style {
 
 /// The encoder of one format. It receives the series, rows and ends of statements in the order of
 /// the answer.
-trait Writer: Send + std::fmt::Debug {
+trait FormatWriter: Send + std::fmt::Debug {
     fn begin_series(&mut self, out: &mut Vec<u8>, series: &Series);
     fn row(&mut self, out: &mut Vec<u8>, chunk: &Chunk, row: usize);
     fn end_statement(&mut self, out: &mut Vec<u8>, warning: Option<&str>, error: Option<&str>);
@@ -96,11 +96,11 @@ trait Writer: Send + std::fmt::Debug {
 #[derive(Debug)]
 pub struct Encoder {
     style: Style,
-    writer: Box<dyn Writer>,
+    writer: Box<dyn FormatWriter>,
     /// Whether all input goes into the backlog, and no output is produced yet.
     is_holding: bool,
-    backlog: Backlog,
-    indenter: Option<Indenter>,
+    backlog: EncoderBacklog,
+    indenter: Option<JsonIndenter>,
     chunk: Chunk,
     /// The first row of `chunk` that has not been written.
     row: usize,
@@ -125,24 +125,24 @@ impl Encoder {
             style.epoch = None;
         }
 
-        let writer: Box<dyn Writer> = match style.format {
+        let writer: Box<dyn FormatWriter> = match style.format {
             // The MessagePack writer can be created only when the answer is complete, so JSON
             // stands in until then.
-            Format::Json | Format::MessagePack => Box::new(Json::new(style, None)),
-            Format::Chunked(rows) => Box::new(Json::new(style, Some(rows))),
+            Format::Json | Format::MessagePack => Box::new(JsonAnswerWriter::new(style, None)),
+            Format::Chunked(rows) => Box::new(JsonAnswerWriter::new(style, Some(rows))),
             Format::PackedChunks(rows) => Box::new(PackedChunks::new(style, rows)),
             Format::Csv | Format::Spreadsheet => {
                 let epoch = (!dates).then(|| style.epoch.unwrap_or_default());
-                Box::new(Csv::new(epoch, style.format == Format::Spreadsheet))
+                Box::new(CsvAnswerWriter::new(epoch, style.format == Format::Spreadsheet))
             }
         };
         let is_json = matches!(style.format, Format::Json | Format::Chunked(_));
-        let indenter = (style.pretty && is_json).then(Indenter::default);
+        let indenter = (style.pretty && is_json).then(JsonIndenter::default);
         Self {
             style,
             writer,
             is_holding: style.format == Format::MessagePack,
-            backlog: Backlog::default(),
+            backlog: EncoderBacklog::default(),
             indenter,
             chunk: Chunk::default(),
             row: 0,

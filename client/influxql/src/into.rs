@@ -29,14 +29,14 @@ const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// The series of some rows. Unlike the names in a [`Chunk`], it keeps bytes that are not UTF-8.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Origin {
+pub(crate) struct OriginSeries {
     pub(crate) measurement: Bytes,
     pub(crate) tags: Vec<(String, Bytes)>,
 }
 
 /// Collects rows for the target of `INTO`.
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub(crate) struct IntoBatchWriter {
     measurement: Option<String>,
     batch: Batch,
     /// The size of `batch`.
@@ -49,7 +49,7 @@ pub(crate) struct Writer {
     written: usize,
 }
 
-impl Writer {
+impl IntoBatchWriter {
     /// A writer into this measurement. With `None`, which stands for `:MEASUREMENT`, each series
     /// keeps its name.
     #[must_use]
@@ -73,7 +73,11 @@ impl Writer {
     ///
     /// # Errors
     /// A name, a time or a value cannot be stored.
-    pub(crate) fn push(&mut self, origin: &Origin, chunk: &Chunk) -> Result<Option<Batch>, Error> {
+    pub(crate) fn push(
+        &mut self,
+        origin: &OriginSeries,
+        chunk: &Chunk,
+    ) -> Result<Option<Batch>, Error> {
         let name = self.measurement.as_ref().map_or(&origin.measurement[..], String::as_bytes);
         self.written += add(&mut self.batch, name, &origin.tags, chunk).map_err(|cause| {
             let name = String::from_utf8_lossy(name);
@@ -164,9 +168,9 @@ mod tests {
 
     use super::*;
 
-    fn cpu() -> Origin {
+    fn cpu() -> OriginSeries {
         let tags = [("dc", ""), ("host", "a b")].map(|(key, value)| (key.into(), value.into()));
-        Origin { measurement: "cpu".into(), tags: tags.into() }
+        OriginSeries { measurement: "cpu".into(), tags: tags.into() }
     }
 
     fn chunk(times: Vec<i64>, columns: Vec<Column>) -> Chunk {
@@ -192,7 +196,7 @@ mod tests {
         let y = Column::collect([Some(0.5), None, Some(2.5)].into_iter());
         let chunk = chunk(vec![1, 2, 3], vec![x, y]);
         for (target, name) in [(None, "cpu"), (Some("copy".to_owned()), "copy")] {
-            let mut writer = Writer::new(target, BATCH_BYTES);
+            let mut writer = IntoBatchWriter::new(target, BATCH_BYTES);
             assert!(writer.push(&cpu(), &chunk).unwrap().is_none());
             let (batch, reply) = writer.finish();
             let expected =
@@ -204,7 +208,7 @@ mod tests {
 
     #[test]
     fn a_long_answer_is_handed_out_in_bounded_batches() {
-        let mut writer = Writer::new(None, BATCH_BYTES);
+        let mut writer = IntoBatchWriter::new(None, BATCH_BYTES);
         let mut rows = 0;
         for start in (0..200_000).step_by(10_000) {
             let times: Vec<i64> = (start..start + 10_000).collect();
@@ -221,7 +225,8 @@ mod tests {
     #[test]
     fn a_time_that_cannot_be_stored_is_an_error() {
         let chunk = chunk(vec![i64::MIN], vec![Values::Integer(vec![1]).into()]);
-        let error = Writer::new(None, BATCH_BYTES).push(&cpu(), &chunk).unwrap_err().to_string();
+        let error =
+            IntoBatchWriter::new(None, BATCH_BYTES).push(&cpu(), &chunk).unwrap_err().to_string();
         assert!(error.starts_with("INTO cannot write to the measurement \"cpu\""), "{error}");
     }
 }

@@ -43,12 +43,12 @@ const DAY: u64 = 86_400_000_000_000;
 /// One database in memory. Clones share their points.
 #[derive(Clone, Debug)]
 pub struct Memory {
-    store: Arc<Mutex<Store>>,
+    store: Arc<Mutex<InMemoryPoints>>,
     pushes_down: bool,
 }
 
 #[derive(Debug)]
-struct Store {
+struct InMemoryPoints {
     map: ClusterMap,
     /// For each policy and series key, one [`Rows`] for each point, in the order of writing.
     series: BTreeMap<(PolicyId, Bytes), Vec<Rows>>,
@@ -79,7 +79,7 @@ impl Memory {
             measurements: Vec::new(),
         };
         let map = ClusterMap { databases: vec![Arc::new(database)], ..ClusterMap::default() };
-        let store = Store { map, series: BTreeMap::new(), points: 0 };
+        let store = InMemoryPoints { map, series: BTreeMap::new(), points: 0 };
         Self { store: Arc::new(Mutex::new(store)), pushes_down: true }
     }
 
@@ -223,7 +223,7 @@ fn fold(key: &Bytes, times: &[i64], column: &Column, grid: &Grid) -> FieldWindow
     FieldWindows { key, field: column.field, name, kind: column.kind(), windows }
 }
 
-impl Store {
+impl InMemoryPoints {
     fn policy(&self, database: &str, policy: Option<&str>) -> Result<PolicyId, Error> {
         Ok(source::policy(source::database(&self.map, Some(database))?, policy)?.id)
     }

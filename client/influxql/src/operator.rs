@@ -16,14 +16,16 @@ mod math;
 mod transform;
 
 pub(crate) use self::{
-    aggregate::{Aggregate, Aggregator, Cells, Reduction, Stamp},
+    aggregate::{
+        AggregateFunction, ColumnReduction, GroupAggregator, PartialCells, ResultTimestamp,
+    },
     date_part::DatePart,
-    expression::{Arm, Choice, EmptyInput, Expression},
-    fill::{Fill, fill},
-    holt_winters::{Fit, Forecast, Model, Observation},
-    indicator::{Formula, Indicator, WarmUp},
-    math::Math,
-    transform::{Transform, Transformer, ValueTime},
+    expression::{CaseArm, CaseExpression, ColumnExpression, EmptyInput},
+    fill::{FillStrategy, fill},
+    holt_winters::{ForecastArguments, HoltWintersModel, ModelFit, WindowObservation},
+    indicator::{IndicatorFormula, TechnicalIndicator, WarmUp},
+    math::MathFunction,
+    transform::{SeriesTransform, SeriesTransformer, ValueTime},
 };
 use quorate_protocol::{point::Value, schema::FieldType};
 
@@ -36,13 +38,13 @@ use crate::error::Error;
     "integer overflow: the result of {operation} exceeds the type {}; compute with floats, as in field::float",
     .kind.name()
 )]
-pub(crate) struct Overflow {
+pub(crate) struct ArithmeticOverflow {
     operation: &'static str,
     kind: FieldType,
 }
 
-impl From<Overflow> for Error {
-    fn from(overflow: Overflow) -> Self {
+impl From<ArithmeticOverflow> for Error {
+    fn from(overflow: ArithmeticOverflow) -> Self {
         Self::statement(overflow.to_string())
     }
 }
@@ -57,12 +59,16 @@ fn finite(value: f64) -> Option<Value> {
 }
 
 /// Converts the exact result of an operation to an integer type, and fails if it does not fit.
-fn fitted(value: i128, kind: FieldType, operation: &'static str) -> Result<Value, Overflow> {
+fn fitted(
+    value: i128,
+    kind: FieldType,
+    operation: &'static str,
+) -> Result<Value, ArithmeticOverflow> {
     let value = match kind {
         FieldType::Unsigned => value.try_into().map(Value::Unsigned),
         _ => value.try_into().map(Value::Integer),
     };
-    value.map_err(|_| Overflow { operation, kind })
+    value.map_err(|_| ArithmeticOverflow { operation, kind })
 }
 
 #[cfg(test)]

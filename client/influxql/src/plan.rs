@@ -59,15 +59,15 @@ use quorate_client::Level;
 use quorate_protocol::{map::ClusterMap, select::Condition};
 
 pub(crate) use self::{
-    calendar::Months, call::least_windows, dates::check_date_parts, grouping::grid, kinds::Kinds,
-    lookups::Lookups, lower::is_scalar, ranking::Ranking, resolve::Plan, shift::Shifting,
-    time::is_time,
+    calendar::MonthWindows, call::least_windows, dates::check_date_parts, grouping::grid,
+    kinds::FieldTypesByName, lookups::PlannerLookups, lower::is_scalar, ranking::SeriesRanking,
+    resolve::SelectPlan, shift::ShiftStep, time::is_time,
 };
 use self::{
-    condition::{Conjunct, Division},
-    grouping::Windows,
-    scope::Role,
-    time::Clock,
+    condition::{PushdownSplit, WhereConjunct},
+    grouping::GroupByWindows,
+    scope::NameRole,
+    time::StatementClock,
 };
 use crate::{
     SeriesFilter,
@@ -91,7 +91,7 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) budget: &'a Budget,
     /// The types in which certain stored fields are read. Any other field is read in the preferred
     /// type among its measurements.
-    pub(crate) kinds: &'a Kinds,
+    pub(crate) kinds: &'a FieldTypesByName,
 }
 
 /// The maximum size of the condition of a `SHOW` in a request.
@@ -111,41 +111,45 @@ pub(crate) fn series_filter(
 }
 
 /// A range of times, the condition for the nodes, and the filter for the engine.
-type Divided = (Range<i64>, Option<Condition>, Option<SeriesFilter>);
+type SplitWhereClause = (Range<i64>, Option<Condition>, Option<SeriesFilter>);
 
 /// Like [`series_filter`], but the condition fits into a request, and the filter tests whatever
 /// does not fit.
-pub(crate) fn divided_series_filter(condition: Option<&Expr>, now: i64) -> Result<Divided, Error> {
+pub(crate) fn divided_series_filter(
+    condition: Option<&Expr>,
+    now: i64,
+) -> Result<SplitWhereClause, Error> {
     let (times, conjuncts) = series_conjuncts(condition, now)?;
-    let Division { pushed, filter, rest } = Division::new(&conjuncts, SHOW_REQUEST_BYTES, &as_tag);
+    let PushdownSplit { pushed, filter, rest } =
+        PushdownSplit::new(&conjuncts, SHOW_REQUEST_BYTES, &as_tag);
     rest.first().map_or(Ok((times, pushed, filter)), |conjunct| Err(no_test(conjunct)))
 }
 
 /// Returns an upper bound on the memory that [`divided_series_filter`] needs.
 pub(crate) fn series_filter_bytes(condition: &Expr) -> usize {
-    Conjunct::most_bytes(condition)
+    WhereConjunct::most_bytes(condition)
 }
 
 /// Splits a `WHERE` into its time range and its other conjuncts.
 fn series_conjuncts(
     condition: Option<&Expr>,
     now: i64,
-) -> Result<(Range<i64>, Vec<Arc<Conjunct>>), Error> {
-    let (times, conjuncts) = time::split(condition, Clock { now, zone: None })?;
+) -> Result<(Range<i64>, Vec<Arc<WhereConjunct>>), Error> {
+    let (times, conjuncts) = time::split(condition, StatementClock { now, zone: None })?;
     // Splitting has broken a chain such as `a != 'x' AND a != 'y'` into single conjuncts, so gather
     // it again.
     let mut all = Expr::And(conjuncts);
     all.gather_chains();
     let conjuncts = if let Expr::And(conjuncts) = all { conjuncts } else { vec![all] };
-    Ok((times, conjuncts.into_iter().map(Conjunct::new).collect::<Result<_, _>>()?))
+    Ok((times, conjuncts.into_iter().map(WhereConjunct::new).collect::<Result<_, _>>()?))
 }
 
-const fn as_tag(_: &str, _: Option<Cast>) -> Option<Role> {
-    Some(Role::Tag)
+const fn as_tag(_: &str, _: Option<Cast>) -> Option<NameRole> {
+    Some(NameRole::Tag)
 }
 
 /// Returns the error for a conjunct that is not a test of tags.
-fn no_test(Conjunct { expr, .. }: &Conjunct) -> Error {
+fn no_test(WhereConjunct { expr, .. }: &WhereConjunct) -> Error {
     Error::Statement(shorten(format_args!(
         "series cannot be selected by {expr}; compare a tag with a text or a regular expression"
     )))
@@ -154,19 +158,19 @@ fn no_test(Conjunct { expr, .. }: &Conjunct) -> Error {
 /// Returns the length and the offset of a statement's windows, if it has any. For calendar months,
 /// the length is the longest possible one.
 pub(crate) fn windows_of(select: &Select) -> Result<Option<(i64, i64)>, Error> {
-    let windows = Windows::of(select, Clock { now: 0, zone: select.zone }, None)?;
+    let windows = GroupByWindows::of(select, StatementClock { now: 0, zone: select.zone }, None)?;
     Ok(windows.map(|windows| (windows.every, windows.offset)))
 }
 
 /// Returns the conjuncts of a statement's `WHERE` that do not test time.
 pub(crate) fn without_times(select: &Select) -> Result<Vec<Expr>, Error> {
-    Ok(time::split(select.condition.as_ref(), Clock { now: 0, zone: select.zone })?.1)
+    Ok(time::split(select.condition.as_ref(), StatementClock { now: 0, zone: select.zone })?.1)
 }
 
 /// Finds a time that a `WHERE` gives as a number without a unit, or as a negative duration. The
 /// author may not have meant nanoseconds since 1970.
 pub(crate) fn doubtful_time(condition: &Expr, now: i64) -> Option<&Expr> {
-    Clock { now, zone: None }.doubtful(condition)
+    StatementClock { now, zone: None }.doubtful(condition)
 }
 
 /// Returns an [`Error::Statement`](crate::Error::Statement) from the current function, with

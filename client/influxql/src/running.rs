@@ -34,28 +34,28 @@ pub struct RunningQuery {
 }
 
 #[derive(Clone, Default)]
-pub(crate) struct Running(Arc<Mutex<State>>);
+pub(crate) struct QueryRegistry(Arc<Mutex<QueryRegistryState>>);
 
 #[derive(Default)]
-struct State {
+struct QueryRegistryState {
     /// How many queries have ever begun. It is also the id of the latest one.
     begun: u64,
     queries: BTreeMap<u64, (RunningQuery, Instant, AbortHandle)>,
 }
 
 /// Takes a query off the list when it is dropped.
-struct Listed {
-    running: Running,
+struct QueryRegistration {
+    running: QueryRegistry,
     id: u64,
 }
 
-impl Drop for Listed {
+impl Drop for QueryRegistration {
     fn drop(&mut self) {
         self.running.0.locked().queries.remove(&self.id);
     }
 }
 
-impl Running {
+impl QueryRegistry {
     /// Registers a query, and wraps its answer so that it can be killed.
     pub(crate) fn track(&self, text: String, database: Option<&str>, chunks: Chunks) -> Chunks {
         let (chunks, handle) = stream::abortable(chunks);
@@ -65,11 +65,11 @@ impl Running {
         let database =
             database.unwrap_or_default().chars().take(quorate_protocol::name::MAX_BYTES).collect();
         let query = RunningQuery { id: state.begun, text, database, duration: Duration::ZERO };
-        let listed = Listed { running: self.clone(), id: query.id };
+        let registration = QueryRegistration { running: self.clone(), id: query.id };
         state.queries.insert(query.id, (query, Instant::now(), handle.clone()));
         // An aborted stream just ends, so append an error that tells the reader about the kill.
         let end = stream::once(async move {
-            drop(listed);
+            drop(registration);
             handle.is_aborted().then(|| Err(Error::statement("query interrupted")))
         });
         chunks.chain(end.filter_map(ready)).boxed()
@@ -103,7 +103,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_killed_query_ends_with_an_error_and_leaves_the_list() {
-        let running = Running::default();
+        let running = QueryRegistry::default();
         let mut answer = running.track("SELECT".to_owned(), Some("db"), stream::pending().boxed());
         drop(running.track("abandoned".to_owned(), None, stream::pending().boxed()));
         assert_eq!(running.list().into_iter().map(|query| query.id).collect::<Vec<_>>(), [1]);

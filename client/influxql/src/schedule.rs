@@ -17,14 +17,14 @@ use std::{ops::Range, time::Duration};
 
 use chrono_tz::Tz;
 
-use self::look_back::Chain;
-pub(crate) use self::look_back::{Cut, Joining};
+use self::look_back::SubqueryChain;
+pub(crate) use self::look_back::{LookBackCut, RunJoinRules};
 use crate::{
     admin::ContinuousQuery,
     ast::{Expr, Fill, Input, Operator, Order, Page, Select, Statement},
     error::Error,
-    plan::{self, Months},
-    syntax::{additions::Clauses, duration::short, shorten},
+    plan::{self, MonthWindows},
+    syntax::{additions::CallClauses, duration::short, shorten},
 };
 
 /// The longest time range of a run that replaces several scheduled runs: one hour. The limit keeps
@@ -46,7 +46,7 @@ pub struct Schedule {
     /// The offset argument of `GROUP BY time()`, in ns.
     offset: i64,
     /// Set if the windows are calendar months or years.
-    months: Option<Months>,
+    months: Option<MonthWindows>,
     /// Whether the query has `RESAMPLE EVERY`.
     has_every: bool,
     /// Whether the query has a `RESAMPLE` clause, with `EVERY`, `FOR` or both.
@@ -69,10 +69,10 @@ pub struct Schedule {
     /// `fill(previous, 30d)` looks back up to 30 days for a previous value. This field says how a
     /// run can shorten that look-back without changing a result. `None` if the query has no such
     /// look-back, or if shortening it is unsafe.
-    lookback_cut: Option<Cut>,
+    lookback_cut: Option<LookBackCut>,
     /// The conditions under which several runs of a query with `fill(previous, 30d)` may be joined
     /// into one. `None` if the query has no such look-back, or if joining is unsafe.
-    join_rules: Option<Joining>,
+    join_rules: Option<RunJoinRules>,
     /// Whether a window's result is the same in any run that covers it. If so, runs may be joined
     /// and split freely.
     has_independent_windows: bool,
@@ -123,8 +123,8 @@ impl Schedule {
         };
         check_additions(&query.select)?;
 
-        let months = query.select.calendar.map(Months::new).transpose()?;
-        let window_length = months.map_or(window_length, Months::shortest);
+        let months = query.select.calendar.map(MonthWindows::new).transpose()?;
+        let window_length = months.map_or(window_length, MonthWindows::shortest);
         let to_nanos = |duration: Duration| i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX);
         let every = query.every.map_or(window_length, to_nanos);
         let min_span = window_length.max(every);
@@ -157,7 +157,7 @@ impl Schedule {
         let conditions = plan::without_times(&select)?;
         select.condition = (!conditions.is_empty()).then(|| Expr::And(conditions.clone()));
         let (lookback_cut, join_rules) =
-            Chain::of(&select).map_or((None, None), |chain| (chain.cut(), chain.joining()));
+            SubqueryChain::of(&select).map_or((None, None), |chain| (chain.cut(), chain.joining()));
         select.condition = None;
 
         Ok(Self {
@@ -200,7 +200,7 @@ impl Schedule {
 
     /// Returns the length of the longest window in ns, ignoring daylight saving changes.
     fn max_window_length(&self) -> i64 {
-        self.months.map_or(self.window_length, Months::longest)
+        self.months.map_or(self.window_length, MonthWindows::longest)
     }
 
     /// Returns the interval from the last due time at or before `time` to the next due time.
@@ -309,11 +309,11 @@ impl Schedule {
         self.fill_lookback > 0
     }
 
-    pub(crate) const fn lookback_cut(&self) -> Option<Cut> {
+    pub(crate) const fn lookback_cut(&self) -> Option<LookBackCut> {
         self.lookback_cut
     }
 
-    pub(crate) const fn join_rules(&self) -> Option<Joining> {
+    pub(crate) const fn join_rules(&self) -> Option<RunJoinRules> {
         self.join_rules
     }
 
@@ -433,7 +433,9 @@ impl Schedule {
     /// The run produces at most `max_results` results per series, and replaces only runs that are
     /// due by `until`. Returns `windows.start` if runs cannot be joined.
     pub(crate) fn joined_run_end(&self, windows: Range<i64>, max_results: i64, until: i64) -> i64 {
-        let Some(Joining { warm_up, finest, .. }) = self.join_rules else { return windows.start };
+        let Some(RunJoinRules { warm_up, finest, .. }) = self.join_rules else {
+            return windows.start;
+        };
         let max_length = finest.saturating_mul(max_results.min(MAX_JOINED_RUN_WINDOWS));
         let end = self.window(windows.start.saturating_add(max_length).min(windows.end)).start;
         if warm_up == 0 {
@@ -575,7 +577,7 @@ impl Schedule {
     /// out. Returns `None` if no window remains, or if the run would not read before `floor`
     /// anyway.
     pub(crate) fn statement_with_floor(&self, times: &Range<i64>, floor: i64) -> Option<Statement> {
-        if self.lookback_cut == Some(Cut::BeforeRun) {
+        if self.lookback_cut == Some(LookBackCut::BeforeRun) {
             let lookback_range = self.transform_margin()..=self.read_margins().0;
             return lookback_range
                 .contains(&times.start.saturating_sub(floor))
@@ -598,7 +600,7 @@ impl Schedule {
     /// the time `floor`. That is necessary if [`Self::statement_with_floor`] cannot express the
     /// limit in this query's statement.
     pub(crate) fn floor_for_engine(&self, floor: i64) -> Option<i64> {
-        (self.lookback_cut == Some(Cut::BeforeRun)).then_some(floor)
+        (self.lookback_cut == Some(LookBackCut::BeforeRun)).then_some(floor)
     }
 
     /// Returns a statement that reads every point that any run within `times` could read.
@@ -634,7 +636,7 @@ impl Schedule {
 /// series than their own. Late points and losses are not tracked through those.
 fn check_additions(select: &Select) -> Result<(), Error> {
     let reads_elsewhere = |expr: &Expr| {
-        Clauses::of(expr).is_some_and(|own| {
+        CallClauses::of(expr).is_some_and(|own| {
             own.measurement.is_some()
                 || own.offset.is_some()
                 || own.fill.is_some()

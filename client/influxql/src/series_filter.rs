@@ -55,12 +55,12 @@ const BATCH_BYTES: usize = 512 << 10;
 /// Listing this many keys costs about as much as one more request.
 const SPARE_KEYS: usize = 1_024;
 
-type Accepts = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
+type AcceptsKeyFn = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
 /// A test of series keys that may be of any size. Clones are cheap.
 #[derive(Clone)]
 pub struct SeriesFilter {
-    accepts: Accepts,
+    accepts: AcceptsKeyFn,
     /// A tag key and a list of values, if every accepted series has one of those values.
     among: Option<(Bytes, Arc<[Bytes]>)>,
     /// Whether all series with these values are accepted, and the values are distinct.
@@ -88,13 +88,13 @@ impl SeriesFilter {
 
     /// Returns sublists that can replace the filter, if it is only a list. Each accepted series is
     /// in exactly one of them.
-    pub(crate) fn as_sublists(&self) -> Option<Vec<Sublist>> {
+    pub(crate) fn as_sublists(&self) -> Option<Vec<TagValueSublist>> {
         self.is_list.then(|| self.sublists())?
     }
 
     /// Splits the list of values into sublists that fit into a request. Returns `None` if there is
     /// no list or a value is too long.
-    fn sublists(&self) -> Option<Vec<Sublist>> {
+    fn sublists(&self) -> Option<Vec<TagValueSublist>> {
         let (key, values) = self.among.as_ref()?;
         let mut sublists = Vec::new();
         let mut start = 0;
@@ -105,7 +105,7 @@ impl SeriesFilter {
                 bytes <= REQUEST_BYTES
             });
             let end = start + Some(fitting.count()).filter(|count| *count > 0)?;
-            sublists.push(Sublist {
+            sublists.push(TagValueSublist {
                 key: key.clone(),
                 values: Arc::clone(values),
                 own: start..end,
@@ -119,7 +119,7 @@ impl SeriesFilter {
     /// a request free, and must have no [`Query::limit`].
     #[must_use]
     pub fn over(&self, source: Arc<dyn Source>, budget: Budget) -> Arc<dyn Source> {
-        Arc::new(Filtered { source, filter: self.clone(), budget })
+        Arc::new(FilteredSource { source, filter: self.clone(), budget })
     }
 }
 
@@ -130,13 +130,13 @@ impl fmt::Debug for SeriesFilter {
 }
 
 /// A range of a list of tag values. The values are copied only when a request is made.
-pub(crate) struct Sublist {
+pub(crate) struct TagValueSublist {
     key: Bytes,
     values: Arc<[Bytes]>,
     own: Range<usize>,
 }
 
-impl Sublist {
+impl TagValueSublist {
     /// The query for the series that have one of these values.
     pub(crate) fn narrow(&self, query: &Query) -> Query {
         let values = self.values[self.own.clone()].to_vec();
@@ -145,7 +145,7 @@ impl Sublist {
 }
 
 #[derive(Clone)]
-struct Filtered {
+struct FilteredSource {
     source: Arc<dyn Source>,
     filter: SeriesFilter,
     budget: Budget,
@@ -153,7 +153,7 @@ struct Filtered {
 
 /// How many of a query's series the filter accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Share {
+enum FilterSelectivity {
     None,
     Most,
     /// Less than half, and the series are few enough to list them all.
@@ -162,7 +162,7 @@ enum Share {
     Few,
 }
 
-impl Source for Filtered {
+impl Source for FilteredSource {
     forward!(|wrapper| &*wrapper.source => map, confirm, write);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
@@ -180,7 +180,7 @@ impl Source for Filtered {
     }
 }
 
-impl Filtered {
+impl FilteredSource {
     /// Runs `read` for the accepted series only. `key` returns the series key of an item.
     async fn read<T: Send + 'static>(
         self,
@@ -189,7 +189,7 @@ impl Filtered {
         key: fn(&T) -> &Bytes,
     ) -> Result<Items<T>, Error> {
         let share = self.share(&query).await?;
-        if share == Share::Most {
+        if share == FilterSelectivity::Most {
             return Ok(self.only(
                 read(&*self.source, query),
                 key,
@@ -221,7 +221,7 @@ impl Filtered {
         if listed != Listed::Series
             && let Some(sublists) = self.filter.as_sublists()
         {
-            let mut names = Names::new(&self.budget);
+            let mut names = BudgetedNameSet::new(&self.budget);
             for sublist in sublists {
                 let mut some = self.source.list(sublist.narrow(&query), listed.clone());
                 while let Some(name) = some.try_next().await? {
@@ -233,12 +233,12 @@ impl Filtered {
         }
         // Sample the keys only if the share decides between querying the list and listing all keys.
         let has_choice = self.filter.among.is_some() && !self.filter.is_list;
-        let share = if has_choice { self.share(&query).await? } else { Share::Few };
+        let share = if has_choice { self.share(&query).await? } else { FilterSelectivity::Few };
         let mut keys = self.keys(&query, share);
         if listed == Listed::Series {
             return Ok(keys);
         }
-        let mut names = Names::new(&self.budget);
+        let mut names = BudgetedNameSet::new(&self.budget);
         let mut new = Vec::new();
         while let Some(key) = keys.try_next().await? {
             listed.names(&key, |name| new.push(name.to_vec()));
@@ -249,7 +249,7 @@ impl Filtered {
 
     /// Estimates the share of accepted series. It samples keys until they end, or until the
     /// rejected ones have cost more than querying the list of values would.
-    async fn share(&self, query: &Query) -> Result<Share, Error> {
+    async fn share(&self, query: &Query) -> Result<FilterSelectivity, Error> {
         let spare = SPARE_KEYS + self.filter.among.as_ref().map_or(0, |(_, values)| values.len());
         let mut keys = self.all_keys(query);
         let mut accepted = 0_usize;
@@ -257,22 +257,22 @@ impl Filtered {
         while let Some(key) = keys.try_next().await? {
             *if (self.filter.accepts)(&key) { &mut accepted } else { &mut rejected } += 1;
             if rejected > accepted + spare {
-                return Ok(Share::Few);
+                return Ok(FilterSelectivity::Few);
             }
             self.budget.pause().await;
         }
         Ok(match accepted {
-            0 => Share::None,
-            _ if accepted >= rejected => Share::Most,
-            _ => Share::Some,
+            0 => FilterSelectivity::None,
+            _ if accepted >= rejected => FilterSelectivity::Most,
+            _ => FilterSelectivity::Some,
         })
     }
 
     /// The keys of the accepted series, in ascending order.
-    fn keys(&self, query: &Query, share: Share) -> Items<Bytes> {
+    fn keys(&self, query: &Query, share: FilterSelectivity) -> Items<Bytes> {
         match (share, self.filter.sublists()) {
-            (Share::None, _) => stream::empty().boxed(),
-            (Share::Few, Some(sublists)) => merge::keys(self, query, sublists),
+            (FilterSelectivity::None, _) => stream::empty().boxed(),
+            (FilterSelectivity::Few, Some(sublists)) => merge::keys(self, query, sublists),
             _ => self.only(self.all_keys(query), |key| key, Arc::clone(&self.filter.accepts)),
         }
     }
@@ -287,7 +287,7 @@ impl Filtered {
         &self,
         items: Items<T>,
         key: fn(&T) -> &Bytes,
-        accepts: Accepts,
+        accepts: AcceptsKeyFn,
     ) -> Items<T> {
         let state = (items, accepts, self.budget.clone());
         let accepted = stream::try_unfold(state, move |(mut items, accepts, budget)| async move {
@@ -322,12 +322,12 @@ fn only_with_fields(condition: Condition) -> Condition {
 }
 
 /// A sorted set of names, whose memory is charged to the query's budget.
-struct Names {
+struct BudgetedNameSet {
     names: BTreeSet<Bytes>,
     held: Held,
 }
 
-impl Names {
+impl BudgetedNameSet {
     fn new(budget: &Budget) -> Self {
         Self { names: BTreeSet::new(), held: budget.hold() }
     }
@@ -350,7 +350,7 @@ impl Names {
 
 /// Consecutive accepted series, which one request reads.
 struct KeyBatch {
-    keys: Names,
+    keys: BudgetedNameSet,
     /// For each escaped tag key, how many of the series have it, and its escaped values.
     tags: BTreeMap<Vec<u8>, (usize, BTreeSet<Vec<u8>>)>,
 }
@@ -361,7 +361,7 @@ impl KeyBatch {
         keys: &mut Peekable<Items<Bytes>>,
         budget: &Budget,
     ) -> Result<Option<Self>, Error> {
-        let mut batch = Self { keys: Names::new(budget), tags: BTreeMap::new() };
+        let mut batch = Self { keys: BudgetedNameSet::new(budget), tags: BTreeMap::new() };
         let mut bytes = 0;
         while batch.keys.held.bytes() < BATCH_BYTES {
             if let Some(Ok(key)) = Pin::new(&mut *keys).peek().await {

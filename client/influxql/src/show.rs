@@ -26,7 +26,7 @@ use quorate_protocol::{
     select::{Condition, Listed},
 };
 
-use self::{filter::Test, scope::Scope};
+use self::{filter::ShowPredicate, scope::ShowScope};
 use crate::{
     ast::{Keys, Matcher, Page, Show, Subject},
     column::{Column, capacity_bytes, growth},
@@ -51,10 +51,10 @@ const LIST_ROWS: usize = 2_048;
 const MAX_SEPARATE_COMPARISONS: usize = 4;
 
 /// A row of a list. A list with one column uses only the first text.
-type Row = [Bytes; 2];
+type ShowRow = [Bytes; 2];
 
 /// The ordered rows of each measurement.
-type Lists = BTreeMap<Bytes, Vec<Row>>;
+type RowsByMeasurement = BTreeMap<Bytes, Vec<ShowRow>>;
 
 pub(crate) fn run(
     source: Arc<dyn Source>,
@@ -104,7 +104,7 @@ async fn start(
     budget: Budget,
 ) -> Result<Chunks, Error> {
     let mut held = budget.hold();
-    let scope = Arc::new(Scope::new(source, map, show, context, budget).await?);
+    let scope = Arc::new(ShowScope::new(source, map, show, context, budget).await?);
 
     let chunks = match &show.subject {
         _ if show.cardinality.is_some() => count::count(&scope, show, &mut held).await?,
@@ -153,21 +153,21 @@ fn listed(subject: &Subject) -> Listed {
     }
 }
 
-async fn measurements(scope: &Scope, page: Page, held: &mut Held) -> Result<Chunks, Error> {
+async fn measurements(scope: &ShowScope, page: Page, held: &mut Held) -> Result<Chunks, Error> {
     let names = measurement_names(scope, held).await?;
     let rows = page.of(names).map(|name| [name, Bytes::new()]);
     Ok(stream::iter(table(heading(Some(b"measurements"), &["name"]), rows).map(Ok)).boxed())
 }
 
 /// The measurements of a scope that meet the condition of `SHOW MEASUREMENTS`, in order.
-async fn measurement_names(scope: &Scope, held: &mut Held) -> Result<Vec<Bytes>, Error> {
+async fn measurement_names(scope: &ShowScope, held: &mut Held) -> Result<Vec<Bytes>, Error> {
     let mut names = Vec::from_iter(scope.measurements());
     if let Some(test) = &scope.filter.whole {
         // Listing the measurements that have a matching series costs far less than listing all
         // values of the tag.
         let tests = Some(test.conjuncts()).filter(|tests| tests.len() <= MAX_SEPARATE_COMPARISONS);
         let conditions: Option<Vec<_>> =
-            tests.and_then(|tests| tests.iter().map(Test::on_series).collect());
+            tests.and_then(|tests| tests.iter().map(ShowPredicate::on_series).collect());
         if let Some(conditions) = conditions {
             for condition in &conditions {
                 names = with_series(scope, names, condition).await?;
@@ -193,7 +193,7 @@ async fn measurement_names(scope: &Scope, held: &mut Held) -> Result<Vec<Bytes>,
 /// Keeps the measurements in `names` that have a series which meets a condition. The names must
 /// ascend.
 async fn with_series(
-    scope: &Scope,
+    scope: &ShowScope,
     mut names: Vec<Bytes>,
     condition: &Condition,
 ) -> Result<Vec<Bytes>, Error> {
@@ -211,7 +211,7 @@ async fn with_series(
     Ok(names)
 }
 
-fn series_keys(scope: &Scope, page: Page) -> Chunks {
+fn series_keys(scope: &ShowScope, page: Page) -> Chunks {
     let series = Arc::new(heading(None, &["key"]));
 
     let mut skip = page.offset;
@@ -254,11 +254,16 @@ fn series_keys(scope: &Scope, page: Page) -> Chunks {
 }
 
 /// Collects the first tag keys or tags of each measurement, at most `most` of them.
-async fn tags(scope: &Scope, listed: Listed, most: usize, held: &mut Held) -> Result<Lists, Error> {
-    let mut lists = Lists::new();
+async fn tags(
+    scope: &ShowScope,
+    listed: Listed,
+    most: usize,
+    held: &mut Held,
+) -> Result<RowsByMeasurement, Error> {
+    let mut lists = RowsByMeasurement::new();
     let mut names = scope.names(&listed);
     let mut measurement = Vec::new();
-    let mut rows = Vec::<Row>::new();
+    let mut rows = Vec::<ShowRow>::new();
 
     loop {
         let name = names.try_next().await?;
@@ -301,13 +306,17 @@ async fn tags(scope: &Scope, listed: Listed, most: usize, held: &mut Held) -> Re
     }
 }
 
-fn text_bytes(row: &Row) -> usize {
+fn text_bytes(row: &ShowRow) -> usize {
     let [key, value] = row;
     key.len() + value.len().next_multiple_of(16)
 }
 
 /// Sorts rows, and frees all but the first `most`.
-async fn first_rows(mut rows: Vec<Row>, most: usize, held: &mut Held) -> Result<Vec<Row>, Error> {
+async fn first_rows(
+    mut rows: Vec<ShowRow>,
+    most: usize,
+    held: &mut Held,
+) -> Result<Vec<ShowRow>, Error> {
     let bytes = capacity_bytes(&rows);
     let sorted = held.compute(bytes, move |_| {
         rows.sort_unstable();
@@ -321,11 +330,11 @@ async fn first_rows(mut rows: Vec<Row>, most: usize, held: &mut Held) -> Result<
 
 /// One series for each measurement that has rows.
 fn by_measurement(
-    lists: impl Iterator<Item = (Bytes, Vec<Row>)> + Send + 'static,
+    lists: impl Iterator<Item = (Bytes, Vec<ShowRow>)> + Send + 'static,
     columns: &'static [&'static str],
     page: Page,
 ) -> Chunks {
-    let series = move |(name, rows): (Bytes, Vec<Row>)| {
+    let series = move |(name, rows): (Bytes, Vec<ShowRow>)| {
         let chunks = table(heading(Some(&name), columns), page.of(rows));
         chunks.map(move |mut chunk| {
             chunk.later.keep_exact(&name, &[]);
@@ -344,7 +353,7 @@ fn heading(name: Option<&[u8]>, columns: &[&str]) -> Series {
 }
 
 /// The chunks of one series. Without rows, there are none.
-fn table(series: Series, mut rows: impl Iterator<Item = Row>) -> impl Iterator<Item = Chunk> {
+fn table(series: Series, mut rows: impl Iterator<Item = ShowRow>) -> impl Iterator<Item = Chunk> {
     let series = Arc::new(series);
     (0..).map_while(move |at: usize| {
         let rows = rows.by_ref().take(LIST_ROWS);

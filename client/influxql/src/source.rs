@@ -118,7 +118,7 @@ pub trait Source: Send + Sync + 'static {
 macro_rules! forward {
     ($inner:expr => $($method:ident),+) => { $(forward!(@$method $inner);)+ };
     (@map $inner:expr) => { forward!($inner, map() -> Arc<quorate_client::ClusterMap>); };
-    (@confirm $inner:expr) => { forward!($inner, confirm(level: quorate_client::Level) -> source::Done<'_>); };
+    (@confirm $inner:expr) => { forward!($inner, confirm(level: quorate_client::Level) -> source::CompletionFuture<'_>); };
     (@rows $inner:expr) => { forward!($inner, rows(query: quorate_client::Query) -> Items<(Bytes, Rows)>); };
     (@windows $inner:expr) => { forward!($inner, windows(query: quorate_client::Query, grid: Grid) -> Items<SeriesWindows>); };
     (@groups $inner:expr) => { forward!($inner, groups(query: quorate_client::Query, by: Grouping) -> Items<(Bytes, Reduced)>); };
@@ -130,7 +130,7 @@ macro_rules! forward {
     (@skip_failed $inner:expr) => { forward!($inner, skip_failed(measurement: &[u8], error: Error) -> Result<(), Error>); };
     (@write $inner:expr) => {
         forward!($inner, write<'a>(database: &'a str, policy: &'a str, level: quorate_client::Level, batch: &'a quorate_client::Batch)
-            -> source::Done<'a>);
+            -> source::CompletionFuture<'a>);
     };
     ($inner:expr, $method:ident $(<$life:lifetime>)? ($($name:ident: $kind:ty),*) -> $result:ty) => {
         fn $method $(<$life>)? (&$($life)? self, $($name: $kind),*) -> $result {
@@ -142,7 +142,7 @@ macro_rules! forward {
 pub(crate) use forward;
 
 /// The outcome of a call that returns nothing.
-pub(crate) type Done<'a> = BoxFuture<'a, Result<(), Error>>;
+pub(crate) type CompletionFuture<'a> = BoxFuture<'a, Result<(), Error>>;
 
 /// The shard groups that overlap the times of a query, in order.
 pub(crate) fn shard_groups<'m>(map: &'m ClusterMap, query: &Query) -> &'m [Arc<Group>] {

@@ -42,5 +42,5 @@ pub(crate) use self::{
     meter::MOST_WORK,
     parser::{parse_counted, statements_of},
     shorten::shorten,
-    size::Size,
+    size::SyntaxTreeSize,
 };

@@ -12,7 +12,7 @@ use std::{
 use quorate_client::error::{Certainty, Code};
 use quorate_memory::MutexExt;
 
-use crate::{Command, Statement, error::Error, source::Done};
+use crate::{Command, Statement, error::Error, source::CompletionFuture};
 
 /// The rows that a `SELECT INTO` had written when it failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,7 +59,11 @@ impl WriteCounter {
     }
 
     /// Awaits the write of a batch of `rows` rows, and counts its outcome.
-    pub(crate) async fn count(&self, rows: usize, write: Done<'_>) -> Result<(), Error> {
+    pub(crate) async fn count(
+        &self,
+        rows: usize,
+        write: CompletionFuture<'_>,
+    ) -> Result<(), Error> {
         self.lock().uncertain_rows = rows;
         let outcome = write.await;
         // `unconfirmed` rows have not reached their level. `uncertain` of them may be stored

@@ -94,7 +94,7 @@ fn failed_nodes(status: &Snapshot) -> impl Iterator<Item = String> {
 
 /// Replicas that cannot be used although their node is up.
 fn unusable_replicas(status: &Snapshot) -> impl Iterator<Item = String> {
-    let mut found: BTreeMap<(NodeId, &str), ShardSet<'_>> = BTreeMap::new();
+    let mut found: BTreeMap<(NodeId, &str), AffectedShards<'_>> = BTreeMap::new();
     for place in status.survey.map.shards() {
         for (node, health) in status.replicas.healths(place.shard) {
             if !health.is_usable() && health != Health::Down {
@@ -111,7 +111,7 @@ fn unusable_replicas(status: &Snapshot) -> impl Iterator<Item = String> {
 
 /// Usable replicas that lack some writes.
 fn replicas_behind(status: &Snapshot) -> impl Iterator<Item = String> {
-    let mut found: BTreeMap<NodeId, ShardSet<'_>> = BTreeMap::new();
+    let mut found: BTreeMap<NodeId, AffectedShards<'_>> = BTreeMap::new();
     for place in status.survey.map.shards() {
         for (node, health) in status.replicas.healths(place.shard) {
             if health.is_usable() && status.replicas.behind(node, place.shard.id).is_behind() {
@@ -136,7 +136,7 @@ fn hint_problems(status: &Snapshot) -> Option<String> {
 
 /// Describes the shards that meet a condition, if there are any.
 fn shards_where(status: &Snapshot, meets: impl Fn(&ShardPlace<'_>) -> bool) -> Option<String> {
-    let mut shards = ShardSet::default();
+    let mut shards = AffectedShards::default();
     for place in status.survey.map.shards().filter(meets) {
         shards.add(&place);
     }
@@ -145,12 +145,12 @@ fn shards_where(status: &Snapshot, meets: impl Fn(&ShardPlace<'_>) -> bool) -> O
 
 /// A number of shards, and the databases that they belong to.
 #[derive(Default)]
-struct ShardSet<'a> {
+struct AffectedShards<'a> {
     count: usize,
     databases: BTreeSet<&'a str>,
 }
 
-impl<'a> ShardSet<'a> {
+impl<'a> AffectedShards<'a> {
     fn add(&mut self, place: &ShardPlace<'a>) {
         self.count += 1;
         self.databases.insert(&place.database.name);

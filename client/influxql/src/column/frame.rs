@@ -10,14 +10,14 @@ use super::{Column, capacity_bytes, growth};
 
 /// Some rows of a series.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Frame {
+pub(crate) struct RowFrame {
     /// The time of each row, in nanoseconds since the Unix epoch.
     pub(crate) times: Vec<i64>,
     /// The columns, each as long as `times`.
     pub(crate) columns: Vec<Column>,
 }
 
-impl Frame {
+impl RowFrame {
     /// The number of rows.
     #[must_use]
     pub(crate) const fn len(&self) -> usize {

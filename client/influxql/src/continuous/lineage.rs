@@ -19,11 +19,11 @@ use crate::{
 
 /// Looks up the value of a tag, and returns `None` if it is not known. A tag that a series lacks
 /// has the empty value.
-type Tags<'a> = &'a dyn Fn(&[u8]) -> Option<&'a [u8]>;
+type TagLookupFn<'a> = &'a dyn Fn(&[u8]) -> Option<&'a [u8]>;
 
 /// One measurement in a `FROM` clause of the query or of a subquery.
 #[derive(Debug)]
-pub(super) struct Origin {
+pub(super) struct LineageOrigin {
     pub(super) place: Place,
     pub(super) name: Matcher,
     /// The conditions of the statement that names the measurement, and of all enclosing statements.
@@ -36,8 +36,8 @@ pub(super) struct Origin {
 
 /// The measurements that a query reads, and the shape of its results.
 #[derive(Debug)]
-pub(super) struct Lineage {
-    pub(super) origins: Vec<Origin>,
+pub(super) struct QueryLineage {
+    pub(super) origins: Vec<LineageOrigin>,
     columns: Vec<Field>,
     group_by: Vec<Expr>,
     has_subquery: bool,
@@ -48,7 +48,7 @@ pub(super) struct Lineage {
     keeps_names: bool,
 }
 
-impl Lineage {
+impl QueryLineage {
     pub(super) fn of(select: &Select) -> Self {
         let mut origins = Vec::new();
 
@@ -63,7 +63,7 @@ impl Lineage {
                     Input::Subquery(inner) => {
                         open.push((inner, conditions.clone(), groupings.clone()))
                     }
-                    Input::Measurement(measurement) => origins.push(Origin {
+                    Input::Measurement(measurement) => origins.push(LineageOrigin {
                         place: (
                             measurement.database.clone().unwrap_or_default(),
                             measurement.policy.clone().unwrap_or_default(),
@@ -93,7 +93,7 @@ impl Lineage {
 
     /// Whether two rows of one run may have the same series and time.
     pub(super) fn may_collide(&self) -> bool {
-        let is_regex = |origin: &Origin| matches!(origin.name, Matcher::Regex(_));
+        let is_regex = |origin: &LineageOrigin| matches!(origin.name, Matcher::Regex(_));
         self.origins.len() > 1 || (!self.keeps_names && self.origins.iter().any(is_regex))
     }
 
@@ -129,7 +129,11 @@ impl Lineage {
 
     /// Returns the measurement of `origin` that a result comes from, or `None` if it may come from
     /// several.
-    fn measurement<'a>(&self, origin: &'a Origin, result: &'a SeriesName) -> Option<&'a [u8]> {
+    fn measurement<'a>(
+        &self,
+        origin: &'a LineageOrigin,
+        result: &'a SeriesName,
+    ) -> Option<&'a [u8]> {
         match &origin.name {
             _ if self.keeps_names => Some(&result.measurement),
             Matcher::Name(name) => Some(name.as_bytes()),
@@ -153,7 +157,7 @@ impl Lineage {
     /// `result`.
     pub(super) fn is_touched(
         &self,
-        origin: &Origin,
+        origin: &LineageOrigin,
         predicate: &Predicate,
         condition: &Condition,
         result: &SeriesName,
@@ -182,7 +186,7 @@ impl Lineage {
     }
 
     /// Whether a field of `origin` is an input of the result field `result`.
-    pub(super) fn is_input(&self, origin: &Origin, field: &[u8], result: &[u8]) -> bool {
+    pub(super) fn is_input(&self, origin: &LineageOrigin, field: &[u8], result: &[u8]) -> bool {
         let [field, result] = [field, result].map(String::from_utf8_lossy);
         let names_it = |expr: &Expr| {
             expr.find(&|node| matches!(node, Expr::Name { name, .. } if *name == field)).is_some()
@@ -199,13 +203,13 @@ impl Lineage {
     }
 
     /// Whether `origin` may read this measurement to compute `result`.
-    fn may_read(&self, origin: &Origin, measurement: &[u8], result: &SeriesName) -> bool {
+    fn may_read(&self, origin: &LineageOrigin, measurement: &[u8], result: &SeriesName) -> bool {
         (!self.keeps_names || measurement == result.measurement)
             && origin.name.matches(&String::from_utf8_lossy(measurement))
     }
 }
 
-impl Origin {
+impl LineageOrigin {
     /// Whether a column or a condition may read this field.
     pub(super) fn may_use(&self, field: &str) -> bool {
         let names_it = |expr: &Expr| matches!(expr, Expr::Name { name, .. } if name == field);
@@ -235,7 +239,7 @@ impl Origin {
     }
 
     /// Whether a series with these tags may meet the conditions.
-    pub(super) fn admits(&self, tags: Tags<'_>) -> bool {
+    pub(super) fn admits(&self, tags: TagLookupFn<'_>) -> bool {
         self.conditions.iter().all(|condition| may_hold(condition, tags))
     }
 }
@@ -258,7 +262,7 @@ fn may_be_named(column: &Field, name: &str) -> bool {
 
 /// Whether a condition of the query may hold for a series. It is false only if a known tag rules
 /// the series out.
-fn may_hold(condition: &Expr, tags: Tags<'_>) -> bool {
+fn may_hold(condition: &Expr, tags: TagLookupFn<'_>) -> bool {
     match condition {
         Expr::And(operands) => operands.iter().all(|operand| may_hold(operand, tags)),
         Expr::Or(operands) => operands.iter().any(|operand| may_hold(operand, tags)),
@@ -281,7 +285,7 @@ fn may_hold(condition: &Expr, tags: Tags<'_>) -> bool {
 
 /// Evaluates the condition of a deletion. Returns `None` if the outcome depends on an unknown tag
 /// or on a field.
-fn decide(condition: &Condition, tags: Tags<'_>) -> Option<bool> {
+fn decide(condition: &Condition, tags: TagLookupFn<'_>) -> Option<bool> {
     // A single operand with the `decisive` verdict decides the whole list.
     let list = |operands: &[Condition], decisive: bool| {
         let verdicts: Vec<_> = operands.iter().map(|operand| decide(operand, tags)).collect();

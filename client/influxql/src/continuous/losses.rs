@@ -23,10 +23,10 @@ use quorate_protocol::{
 };
 
 use super::{
-    MARK_BITS, Origin, Place, Purpose, Query, find, history::EXPIRY_GRACE_NS, is_ahead, moment,
-    signed,
+    LineageOrigin, MARK_BITS, Place, Purpose, Query, find, history::EXPIRY_GRACE_NS, is_ahead,
+    moment, signed,
 };
-use crate::schedule::Cut;
+use crate::schedule::LookBackCut;
 
 /// The minimum time, in ns, for which the cluster map lists a deleted shard group while the cluster
 /// has a continuous query.
@@ -40,18 +40,18 @@ pub(super) const MAX_FLOORS: usize = 16;
 pub const PRUNED_TAG: &[u8] = b"_pruned";
 
 /// The deletions of the databases that a query reads and writes, by the name of the database.
-pub(super) type Recorded = BTreeMap<String, Arc<Deletions>>;
+pub(super) type DeletionsByDatabase = BTreeMap<String, Arc<Deletions>>;
 
 /// The losses of source points and of results that may affect the windows of a run.
-pub(super) struct Losses<'a> {
+pub(super) struct WindowLosses<'a> {
     query: &'a Query,
     history: &'a History,
     purpose: Purpose,
-    present: Present,
+    present: PresentTimes,
     times: Range<i64>,
     /// The deletions that may have removed source points, each with the `FROM` entry that it
     /// affects and its compiled condition.
-    of_source: Vec<(&'a Origin, &'a Deletion, &'a Matcher)>,
+    of_source: Vec<(&'a LineageOrigin, &'a Deletion, &'a Matcher)>,
     /// The target's policy, and all deletions of its database.
     of_target: Option<(PolicyId, &'a Deletions)>,
     /// Whether drops of a result's field or measurement are ignored, because such a drop has fixed
@@ -59,12 +59,12 @@ pub(super) struct Losses<'a> {
     ignores_drops: bool,
     /// The time before which the run has read nothing, if its look-back was cut.
     floor: Option<i64>,
-    expiry: Option<Expiry>,
+    expiry: Option<SourceExpiry>,
 }
 
 /// Describes the expiry of source points, for a query with a look-back.
 #[derive(Clone, Copy)]
-struct Expiry {
+struct SourceExpiry {
     /// Points before this time are older than the source's retention.
     edge: i64,
     /// The source has lost no shard group since any result with this or a higher version was
@@ -72,9 +72,13 @@ struct Expiry {
     lossless_from: Version,
 }
 
-impl Expiry {
+impl SourceExpiry {
     /// Returns `None` if no source policy has a limited duration.
-    fn of(query: &Query, map: &ClusterMap, Present { now, defined, .. }: Present) -> Option<Self> {
+    fn of(
+        query: &Query,
+        map: &ClusterMap,
+        PresentTimes { now, defined, .. }: PresentTimes,
+    ) -> Option<Self> {
         let policies: Vec<_> =
             query.sources().filter_map(|place| Some(find(map, place)?.1)).collect();
         let kept =
@@ -97,14 +101,14 @@ impl Expiry {
 
 /// The losses of one series of results.
 pub(super) struct SeriesLosses<'a> {
-    all: &'a Losses<'a>,
-    of_source: Vec<(&'a Origin, &'a Deletion)>,
+    all: &'a WindowLosses<'a>,
+    of_source: Vec<(&'a LineageOrigin, &'a Deletion)>,
     of_target: Vec<&'a Deletion>,
 }
 
 /// The current time, and the times at which a query was defined and resumed.
 #[derive(Clone, Copy)]
-pub(super) struct Present {
+pub(super) struct PresentTimes {
     pub(super) now: i64,
     /// The time from which the query has continued under the current lease on continuous queries.
     pub(super) resumed: i64,
@@ -112,7 +116,7 @@ pub(super) struct Present {
     pub(super) defined: i64,
 }
 
-impl Present {
+impl PresentTimes {
     /// Returns when a deletion was made. A deletion dated in the future was made before the clock
     /// was set back. That ends a lease, so the deletion counts as made at `resumed`.
     fn made_at(self, deletion: &Deletion) -> i64 {
@@ -132,7 +136,7 @@ pub(super) struct RunScope {
     /// The index of the cluster map when the run began.
     pub(super) begun: MetaIndex,
     /// The current time, and when the query was defined and resumed.
-    pub(super) present: Present,
+    pub(super) present: PresentTimes,
 }
 
 fn overlaps(deletion: &Deletion, times: &Range<i64>) -> bool {
@@ -153,7 +157,7 @@ fn is_pruning(deletion: &Deletion) -> bool {
     is_marked(&deletion.predicate().tags)
 }
 
-impl<'a> Losses<'a> {
+impl<'a> WindowLosses<'a> {
     /// Collects the losses that concern the windows of a run. Returns `None` if their source has
     /// got a deletion since the run began, because the run may have read points that are deleted
     /// now.
@@ -161,7 +165,7 @@ impl<'a> Losses<'a> {
         query: &'a Query,
         history: &'a History,
         map: &ClusterMap,
-        recorded: &'a Recorded,
+        recorded: &'a DeletionsByDatabase,
         run: RunScope,
     ) -> Option<Self> {
         let RunScope { purpose, ignores_drops, times, begun, present } = run;
@@ -194,8 +198,11 @@ impl<'a> Losses<'a> {
         }
 
         let of_target = of_place(&query.target);
-        let expiry =
-            query.schedule.has_fill_lookback().then(|| Expiry::of(query, map, present)).flatten();
+        let expiry = query
+            .schedule
+            .has_fill_lookback()
+            .then(|| SourceExpiry::of(query, map, present))
+            .flatten();
         Some(Self {
             query,
             history,
@@ -283,10 +290,10 @@ impl SeriesLosses<'_> {
 
     /// The times of all points on which the results of a window may depend.
     fn source_range(&self, window: &Range<i64>) -> Range<i64> {
-        let Losses { query, floor, .. } = self.all;
+        let WindowLosses { query, floor, .. } = self.all;
         let whole = query.schedule.source_range(window.clone(), true);
         let all = match floor {
-            Some(floor) if query.schedule.lookback_cut() == Some(Cut::Anywhere) => {
+            Some(floor) if query.schedule.lookback_cut() == Some(LookBackCut::Anywhere) => {
                 *floor..window.end
             }
             Some(floor) => *floor..whole.end,
@@ -299,7 +306,7 @@ impl SeriesLosses<'_> {
 
     /// Whether the source of a window may have lost points without a deletion record.
     fn has_unrecorded_loss(&self, window: &Range<i64>, stored: Version) -> bool {
-        let Losses { query, history, purpose, present, expiry, .. } = self.all;
+        let WindowLosses { query, history, purpose, present, expiry, .. } = self.all;
         let own = query.schedule.source_range(window.clone(), false);
         let all = self.source_range(window);
         let read = match expiry {
@@ -324,7 +331,7 @@ impl SeriesLosses<'_> {
         window: &Range<i64>,
         field: &[u8],
     ) -> impl Iterator<Item = &Deletion> {
-        let has_taken = move |(origin, deletion): &&(&Origin, &Deletion)| {
+        let has_taken = move |(origin, deletion): &&(&LineageOrigin, &Deletion)| {
             let only = deletion.predicate().field.as_ref();
             window.end <= self.all.present.made_at(deletion)
                 && overlaps(deletion, &self.source_range(window))

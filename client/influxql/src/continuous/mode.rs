@@ -6,7 +6,7 @@ use std::sync::Mutex;
 
 use quorate_protocol::id::Version;
 
-use super::{Finding, selection::Filter};
+use super::{Finding, selection::BackfillFilter};
 
 /// Tests whether a version is that of an imported value.
 pub(super) type IsImported = fn(Version) -> bool;
@@ -16,10 +16,10 @@ pub(super) enum ComputeMode {
     /// A gateway runs the queries, and considers all of their results.
     Gateway,
     /// A user computes some windows again. Only the results that pass the filter are written.
-    Backfill(Filter),
+    Backfill(BackfillFilter),
     /// The results that pass the filter are only compared with the target.
     Audit {
-        filter: Filter,
+        filter: BackfillFilter,
         /// The findings that the audit has not taken yet.
         findings: Mutex<Vec<Finding>>,
     },
@@ -30,7 +30,7 @@ pub(super) enum ComputeMode {
 
 impl ComputeMode {
     /// The filter of the results, or `None` if the mode takes all of them.
-    pub(super) const fn filter(&self) -> Option<&Filter> {
+    pub(super) const fn filter(&self) -> Option<&BackfillFilter> {
         match self {
             Self::Backfill(filter) | Self::Audit { filter, .. } => Some(filter),
             Self::Gateway | Self::Import(_) => None,

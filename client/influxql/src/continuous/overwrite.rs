@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use super::{
     AuditStep, Computer, Executor, Outcome, Purpose, Query, Relations, Selection, Stride, Times,
     mode::{ComputeMode, IsImported},
-    selection::Filter,
+    selection::BackfillFilter,
     signed,
 };
 use crate::{Engine, Limits, error::Error};
@@ -75,7 +75,7 @@ impl Overwrite {
         times: Range<i64>,
         selection: &Selection,
     ) -> Result<Self, Error> {
-        let mode = ComputeMode::Backfill(Filter::new(selection)?);
+        let mode = ComputeMode::Backfill(BackfillFilter::new(selection)?);
         let history = stored_history(client, query).await;
         Self::of(client, known, query, times, history, mode, Purpose::Overwrite).await
     }
@@ -96,7 +96,7 @@ impl Overwrite {
         times: Range<i64>,
         selection: &Selection,
     ) -> Result<Self, Error> {
-        let mode = ComputeMode::Backfill(Filter::new(selection)?);
+        let mode = ComputeMode::Backfill(BackfillFilter::new(selection)?);
         let history = stored_history(client, query).await;
         Self::of(client, known, query, times, history, mode, Purpose::Again).await
     }
@@ -117,8 +117,10 @@ impl Overwrite {
         times: Range<i64>,
         selection: &Selection,
     ) -> Result<Self, Error> {
-        let mode =
-            ComputeMode::Audit { filter: Filter::new(selection)?, findings: Mutex::default() };
+        let mode = ComputeMode::Audit {
+            filter: BackfillFilter::new(selection)?,
+            findings: Mutex::default(),
+        };
         let history = stored_history(client, query).await;
         Self::of(client, known, query, times, history, mode, Purpose::Overwrite).await
     }

@@ -39,18 +39,18 @@ use quorate_protocol::{
     id::{MetaIndex, Version},
 };
 
-use self::running::Running;
-pub(super) use self::{cache::Cache, probe::Probe};
+use self::running::ContinuousRunSource;
+pub(super) use self::{cache::ReadThroughCache, probe::TimestampProbe};
 use super::{
     FORECASTS, Finding, MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
-    losses::{Losses, MAX_FLOORS, Present, Recorded, RunScope},
+    losses::{DeletionsByDatabase, MAX_FLOORS, PresentTimes, RunScope, WindowLosses},
     mode::ComputeMode,
     signed,
-    stored::{Cell, Cells},
-    stride::{Next, ProbeResult, Step, Stride},
+    stored::{ResultCell, ResultCells},
+    stride::{BackfillAction, ProbeResult, Step, Stride},
 };
 use crate::{
-    Context, Engine, Held, Run, Statement, WriteCounter, error::Error, schedule::Cut,
+    Context, Engine, Held, Run, Statement, WriteCounter, error::Error, schedule::LookBackCut,
     source::Source,
 };
 
@@ -129,8 +129,12 @@ impl Computer {
 
     /// Returns the deletions of the databases that the query reads and writes, as of `map` or
     /// later.
-    async fn deletions(&self, query: &Query, map: &ClusterMap) -> Result<Recorded, Error> {
-        let mut all = Recorded::new();
+    async fn deletions(
+        &self,
+        query: &Query,
+        map: &ClusterMap,
+    ) -> Result<DeletionsByDatabase, Error> {
+        let mut all = DeletionsByDatabase::new();
         let as_of = (self.client.admin().map_reloads(), map.index);
         for (name, _) in query.sources().chain([&query.target]) {
             let Some(database) = map.database_named(name) else { continue };
@@ -278,7 +282,7 @@ impl Executor {
         kept: Range<i64>,
     ) -> Result<Outcome, Error> {
         let newest = self.query.schedule.open_before(run.due)..kept.end.min(run.times.end);
-        let outcome = self.pass(Pass::new(self, purpose, kept), &[run], &[]).await?;
+        let outcome = self.pass(ComputePass::new(self, purpose, kept), &[run], &[]).await?;
         let now = self.computer.times()?.now;
         if outcome.tally.incomplete == 0 && !is_ahead(now, newest.end) {
             history::mark_reached(&mut self.history.locked(), &newest, now);
@@ -314,13 +318,13 @@ impl Executor {
         let schedule = &self.query.schedule;
         loop {
             match stride.next(schedule, times.clone(), due.saturating_sub(1)) {
-                Next::Step(step) if self.has_stable_rows() => {
+                BackfillAction::Step(step) if self.has_stable_rows() => {
                     return stride.gather(schedule, step, times.end, due.saturating_sub(1));
                 }
-                Next::Step(step) => return step,
+                BackfillAction::Step(step) => return step,
                 // Treat a failed probe like one that found too many points. If the failure
                 // persists, the steps get short, and then report it themselves.
-                Next::Probe(times) => {
+                BackfillAction::Probe(times) => {
                     let found = self.probe(&times, due).await.ok();
                     stride.learn(schedule, times.end, found);
                 }
@@ -333,7 +337,7 @@ impl Executor {
         let client = &self.computer.client;
         self.computer.check_owner(&self.query, &client.map()).await?;
         let Query { schedule, lineage, .. } = &self.query;
-        let probe = Probe::new(Arc::new(client.clone()));
+        let probe = TimestampProbe::new(Arc::new(client.clone()));
         let statement = schedule.widest_statement(times)?;
         self.execute(Arc::new(probe.clone()), &statement, now).await?;
         let floors = self.floors(Purpose::Again, times).await?.len();
@@ -341,7 +345,7 @@ impl Executor {
             values: probe.into_values(),
             tests_fields: lineage.tests_fields(&client.map()),
             has_losses: floors == MAX_FLOORS
-                || (floors > 0 && schedule.lookback_cut() == Some(Cut::BeforeRun)),
+                || (floors > 0 && schedule.lookback_cut() == Some(LookBackCut::BeforeRun)),
         })
     }
 
@@ -356,7 +360,10 @@ impl Executor {
     ) -> Result<Outcome, Error> {
         let Step { windows, runs, substeps } = step;
         self.pass(
-            Pass { only: only.map(str::to_owned), ..Pass::new(self, purpose, windows) },
+            ComputePass {
+                only: only.map(str::to_owned),
+                ..ComputePass::new(self, purpose, windows)
+            },
             &runs,
             &substeps,
         )
@@ -368,7 +375,7 @@ impl Executor {
     pub(super) async fn preview(self: &Arc<Self>, step: Step) -> Result<Outcome, Error> {
         let Step { windows, runs, substeps } = step;
         self.pass(
-            Pass { writes: false, ..Pass::new(self, Purpose::Overwrite, windows) },
+            ComputePass { writes: false, ..ComputePass::new(self, Purpose::Overwrite, windows) },
             &runs,
             &substeps,
         )
@@ -384,7 +391,7 @@ impl Executor {
     /// Executes `runs` one by one, and then `substeps` with shared reads and writes.
     async fn pass(
         self: &Arc<Self>,
-        mut pass: Pass,
+        mut pass: ComputePass,
         runs: &[Run],
         substeps: &[Step],
     ) -> Result<Outcome, Error> {
@@ -419,7 +426,7 @@ impl Executor {
 
         let pass = Arc::new(pass);
         for (run, floor, statement) in self.statements(runs, &floors) {
-            let source = Running::begin(&pass, run, floor).await?;
+            let source = ContinuousRunSource::begin(&pass, run, floor).await?;
             self.execute(Arc::new(source), &statement, schedule.now_for_run(run)).await?;
         }
         Box::pin(gathered::run(&pass, substeps, !floors.is_empty())).await?;
@@ -466,7 +473,7 @@ impl Executor {
             begun: map.index,
             present: self.present(computer.times()?.now),
         };
-        let losses = Losses::of(query, &history, &map, &recorded, scope);
+        let losses = WindowLosses::of(query, &history, &map, &recorded, scope);
         Ok(losses.ok_or(Error::Interrupted)?.floors())
     }
 
@@ -489,8 +496,8 @@ impl Executor {
         answer.try_for_each(|_| std::future::ready(Ok(()))).await
     }
 
-    const fn present(&self, now: i64) -> Present {
-        Present { now, resumed: self.resumed, defined: self.defined }
+    const fn present(&self, now: i64) -> PresentTimes {
+        PresentTimes { now, resumed: self.resumed, defined: self.defined }
     }
 
     /// Takes a new version with the query's mark. It is above `other`, above the versions in the
@@ -515,7 +522,7 @@ impl Executor {
 
 /// The runs that compute some windows for one purpose. Their results outside the time range `kept`
 /// are discarded.
-struct Pass {
+struct ComputePass {
     executor: Arc<Executor>,
     purpose: Purpose,
     kept: Range<i64>,
@@ -529,7 +536,7 @@ struct Pass {
     outcome: Mutex<Outcome>,
 }
 
-impl Pass {
+impl ComputePass {
     fn new(executor: &Arc<Executor>, purpose: Purpose, kept: Range<i64>) -> Self {
         let executor = Arc::clone(executor);
         Self {
@@ -578,7 +585,7 @@ impl Pass {
         batch: &Batch,
         run: &Run,
         windows: &Range<i64>,
-    ) -> Result<BTreeMap<Bytes, Cells>, Error> {
+    ) -> Result<BTreeMap<Bytes, ResultCells>, Error> {
         let writable = self.writable(run, windows);
         let filter = self.executor.computer.mode.filter();
         let is_wanted = |point: &Point| {
@@ -586,20 +593,22 @@ impl Pass {
                 && filter.is_none_or(|filter| filter.has_series(point.key()))
         };
 
-        let mut all = BTreeMap::<Bytes, Cells>::new();
+        let mut all = BTreeMap::<Bytes, ResultCells>::new();
         for point in batch.points().filter(is_wanted) {
             let cells = point
                 .fields()
                 .iter()
                 .filter(|(name, _)| filter.is_none_or(|filter| filter.has_field(name)))
-                .map(|(name, value)| ((point.time(), name.clone()), Cell::new(value.clone())));
+                .map(|(name, value)| {
+                    ((point.time(), name.clone()), ResultCell::new(value.clone()))
+                });
             all.entry(point.key().clone()).or_default().extend(cells);
         }
         all.retain(|_, cells| !cells.is_empty());
 
         if let Some(decided) = &self.decided {
             let (known, held) = &mut *decided.locked();
-            let count = known.len() + all.values().map(Cells::len).sum::<usize>();
+            let count = known.len() + all.values().map(ResultCells::len).sum::<usize>();
             held.set(3 * size_of::<u64>() * count)?;
             all.retain(|key, cells| {
                 cells.retain(|(time, field), _| {

@@ -102,7 +102,7 @@ pub(super) struct StoredValue {
 
 /// What to do with one computed value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum WriteRuleVerdict {
     /// Write the value, because the target has none for this series, field and time.
     Add,
     /// Write the value over the stored one.
@@ -121,7 +121,7 @@ pub(super) enum Verdict {
 }
 
 /// Decides whether a computed value is written, and if not, why.
-pub(super) fn decide_write(purpose: Purpose, facts: ResultFacts) -> Verdict {
+pub(super) fn decide_write(purpose: Purpose, facts: ResultFacts) -> WriteRuleVerdict {
     let ResultFacts {
         time,
         stored,
@@ -140,25 +140,29 @@ pub(super) fn decide_write(purpose: Purpose, facts: ResultFacts) -> Verdict {
         .is_some_and(|is_written| is_written || is_source_incomplete || !purpose.is_scheduled());
 
     match stored {
-        None if overwrites_like_influxdb => Verdict::Add,
-        Some(stored) if overwrites_like_influxdb && !stored.is_rolled_back => Verdict::Replace,
+        None if overwrites_like_influxdb => WriteRuleVerdict::Add,
+        Some(stored) if overwrites_like_influxdb && !stored.is_rolled_back => {
+            WriteRuleVerdict::Replace
+        }
         Some(stored)
             if stored.equals_computed
                 || (stored.is_from_this_query && stored.may_be_from_later_run) =>
         {
-            Verdict::Keep
+            WriteRuleVerdict::Keep
         }
-        _ if must_keep_window => Verdict::SkipUnrepeatable,
-        None if may_be_deleted && purpose != Purpose::Overwrite => Verdict::SkipDeleted,
-        None => Verdict::Add,
-        Some(_) if purpose == Purpose::Overwrite => Verdict::Replace,
-        Some(stored) if is_source_incomplete || stored.is_rolled_back => Verdict::SkipIncomplete,
-        Some(stored) if stored.is_from_this_query => Verdict::Replace,
-        Some(_) => Verdict::SkipForeign,
+        _ if must_keep_window => WriteRuleVerdict::SkipUnrepeatable,
+        None if may_be_deleted && purpose != Purpose::Overwrite => WriteRuleVerdict::SkipDeleted,
+        None => WriteRuleVerdict::Add,
+        Some(_) if purpose == Purpose::Overwrite => WriteRuleVerdict::Replace,
+        Some(stored) if is_source_incomplete || stored.is_rolled_back => {
+            WriteRuleVerdict::SkipIncomplete
+        }
+        Some(stored) if stored.is_from_this_query => WriteRuleVerdict::Replace,
+        Some(_) => WriteRuleVerdict::SkipForeign,
     }
 }
 
-impl Verdict {
+impl WriteRuleVerdict {
     pub(super) const fn writes(self) -> bool {
         matches!(self, Self::Add | Self::Replace)
     }

@@ -64,13 +64,13 @@ impl Selection {
 }
 
 /// A compiled [`Selection`].
-pub(super) struct Filter {
+pub(super) struct BackfillFilter {
     measurements: Vec<String>,
     tags: Matcher,
     fields: Vec<String>,
 }
 
-impl Filter {
+impl BackfillFilter {
     pub(super) fn new(selection: &Selection) -> Result<Self, Error> {
         let tags = selection.tags.iter().cloned().map(Condition::from).collect();
         let tags =

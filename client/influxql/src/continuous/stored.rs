@@ -24,9 +24,9 @@ use quorate_protocol::{
 
 use super::{
     Finding, Place, Purpose, Query,
-    losses::{Losses, SeriesLosses},
+    losses::{SeriesLosses, WindowLosses},
     mode::ComputeMode,
-    rule::{ResultFacts, StoredValue, Verdict, decide_write, is_same_value},
+    rule::{ResultFacts, StoredValue, WriteRuleVerdict, decide_write, is_same_value},
     signed,
 };
 use crate::{error::Error, source};
@@ -43,15 +43,15 @@ const MAX_OVERREAD_FACTOR: usize = 8;
 const RELOAD_SAMPLE: usize = 10_000;
 
 /// The computed values of one series, by time and field.
-pub(super) type Cells = BTreeMap<(i64, Bytes), Cell>;
+pub(super) type ResultCells = BTreeMap<(i64, Bytes), ResultCell>;
 
 /// One computed value, and what the target stores for the same series, field and time.
-pub(super) struct Cell {
+pub(super) struct ResultCell {
     value: Value,
     stored: Option<(Version, StoredValue)>,
 }
 
-impl Cell {
+impl ResultCell {
     pub(super) const fn new(value: Value) -> Self {
         Self { value, stored: None }
     }
@@ -59,7 +59,7 @@ impl Cell {
 
 /// The results that are to be written.
 #[derive(Default)]
-pub(super) struct Selected {
+pub(super) struct ResultsToWrite {
     pub(super) batch: Batch,
     /// The highest version among the stored values that the batch must replace.
     pub(super) replaced: Version,
@@ -73,7 +73,7 @@ pub(super) struct Selected {
     pub(super) findings: Vec<Finding>,
 }
 
-impl Selected {
+impl ResultsToWrite {
     /// Counts what happened to the results, without the rows that the cluster has `refused`.
     pub(super) fn tally(mut self, refused: &[RowId]) -> Tally {
         for RowId { measurement, row } in refused {
@@ -85,10 +85,10 @@ impl Selected {
 }
 
 /// Compares the results of one run with the target.
-pub(super) struct Comparison<'a> {
+pub(super) struct TargetComparison<'a> {
     pub(super) client: &'a Client,
     pub(super) query: &'a Query,
-    pub(super) losses: &'a Losses<'a>,
+    pub(super) losses: &'a WindowLosses<'a>,
     pub(super) purpose: Purpose,
     pub(super) history: &'a History,
     /// Set if the run may have been executed before: the versions that this run and later runs may
@@ -110,16 +110,16 @@ pub(super) struct Comparison<'a> {
 }
 
 /// The key of a series, the same key parsed, and the computed values of the series.
-type Series = (Bytes, SeriesName, Cells);
+type ComputedSeries = (Bytes, SeriesName, ResultCells);
 
-impl Comparison<'_> {
+impl TargetComparison<'_> {
     /// Reads the stored results of many measurements with one scan if that pays, and returns
     /// whether it did. Only a scan returns versions, and it reads either one measurement or all. So
     /// this pays only if the results cover a good share of the policy's measurements.
     pub(super) async fn read_together(
         &self,
         map: &ClusterMap,
-        all: &mut [Series],
+        all: &mut [ComputedSeries],
     ) -> Result<bool, Error> {
         let count = all.chunk_by(|one, other| one.1.measurement == other.1.measurement).count();
         if !self.is_repeatable || count < MANY_MEASUREMENTS {
@@ -140,15 +140,15 @@ impl Comparison<'_> {
     /// stored results are read first, unless `is_read` says that this was done.
     pub(super) async fn select(
         &self,
-        mut all: &mut [Series],
+        mut all: &mut [ComputedSeries],
         is_read: bool,
-        selected: &mut Selected,
+        selected: &mut ResultsToWrite,
     ) -> Result<(), Error> {
         while !all.is_empty() {
             // Take as many series as fit into one request. An unrepeatable query takes all, because
             // it must see every stored result of a window.
             let mut bytes = 0;
-            let fits = |(key, ..): &&Series| {
+            let fits = |(key, ..): &&ComputedSeries| {
                 bytes += key.len();
                 bytes <= MAX_REQUEST_KEY_BYTES || !self.is_repeatable
             };
@@ -171,7 +171,7 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    fn losses_of(&self, series: &Series) -> SeriesLosses<'_> {
+    fn losses_of(&self, series: &ComputedSeries) -> SeriesLosses<'_> {
         let (key, name, cells) = series;
         let first = cells.keys().next().map_or(0, |(time, _)| *time);
         let last = cells.keys().next_back().map_or(0, |(time, _)| *time);
@@ -180,7 +180,7 @@ impl Comparison<'_> {
 
     /// Returns the field drops that only changed the field's type. They would otherwise keep a
     /// missing result from being added.
-    async fn conversions(&self, all: &[Series]) -> Result<Vec<DeletionId>, Error> {
+    async fn conversions(&self, all: &[ComputedSeries]) -> Result<Vec<DeletionId>, Error> {
         let mut drops = BTreeMap::new();
         for series in all {
             let (.., cells) = series;
@@ -241,7 +241,7 @@ impl Comparison<'_> {
     async fn read_target(
         &self,
         measurement: Option<Bytes>,
-        all: &mut [Series],
+        all: &mut [ComputedSeries],
     ) -> Result<BTreeMap<i64, Version>, Error> {
         let schedule = &self.query.schedule;
         let mut windows = BTreeMap::new();
@@ -334,10 +334,10 @@ impl Comparison<'_> {
     /// `windows` is the map that `read_target` has returned.
     fn select_in(
         &self,
-        series: &Series,
+        series: &ComputedSeries,
         losses: &SeriesLosses<'_>,
         windows: &BTreeMap<i64, Version>,
-        selected: &mut Selected,
+        selected: &mut ResultsToWrite,
     ) -> Result<(), Error> {
         let (key, name, cells) = series;
         let schedule = &self.query.schedule;
@@ -376,8 +376,8 @@ impl Comparison<'_> {
                 let stored = cell.stored.map(|(version, _)| version).unwrap_or_default();
                 // Rewrite an adopted result even if it is equal, so that the query may update it
                 // for late points.
-                if verdict == Verdict::Keep && self.adopts(stored) {
-                    verdict = Verdict::Replace;
+                if verdict == WriteRuleVerdict::Keep && self.adopts(stored) {
+                    verdict = WriteRuleVerdict::Replace;
                 }
 
                 if self.mode.is_audit() {
@@ -393,7 +393,7 @@ impl Comparison<'_> {
                 }
 
                 // No node would accept a version that is high enough to replace this value.
-                if verdict == Verdict::Replace && stored > self.latest {
+                if verdict == WriteRuleVerdict::Replace && stored > self.latest {
                     selected.is_blocked = true;
                     continue;
                 }
@@ -448,7 +448,7 @@ fn tag_in<V: AsRef<[u8]>>(key: &[u8], values: impl IntoIterator<Item = V>) -> Ta
 
 /// Returns a tag condition that all of these series meet, and few others. Among the tags of the
 /// first series, it tests the one with the most distinct values.
-fn narrowest_tag(all: &[Series]) -> Option<TagMatch> {
+fn narrowest_tag(all: &[ComputedSeries]) -> Option<TagMatch> {
     let values = |key| {
         all.iter().map(|(_, name, _)| name.tag(key).unwrap_or_default()).collect::<BTreeSet<_>>()
     };

@@ -71,7 +71,7 @@ impl Step {
 }
 
 /// The next action of a backfill.
-pub(super) enum Next {
+pub(super) enum BackfillAction {
     Step(Step),
     /// Probe the source: list the times of the points that the runs within this range read.
     Probe(Range<i64>),
@@ -165,11 +165,16 @@ pub struct Stride {
 impl Stride {
     /// Returns the first step through `times` with the runs up to `until`, or the probe that is
     /// needed to choose it.
-    pub(super) fn next(&mut self, schedule: &Schedule, times: Range<i64>, until: i64) -> Next {
+    pub(super) fn next(
+        &mut self,
+        schedule: &Schedule,
+        times: Range<i64>,
+        until: i64,
+    ) -> BackfillAction {
         let usual = schedule.step_from(times.clone());
         let start = usual.start;
         let end = schedule.window(times.end.saturating_sub(1)).end;
-        let step = |end, runs| Next::Step(Step::new(start..end, runs));
+        let step = |end, runs| BackfillAction::Step(Step::new(start..end, runs));
         let first_run = |time| schedule.runs_into(time..i64::MAX, until).next();
         let Some(first) = first_run(start) else { return step(end, Vec::new()) };
 
@@ -177,7 +182,7 @@ impl Stride {
         let Some(known) = self.known.take().filter(|known| known.end > start) else {
             if self.steps_until_probe > 0 || usual.end >= end {
                 self.steps_until_probe = self.steps_until_probe.saturating_sub(1);
-                return Next::Step(Step::of(schedule, usual, until));
+                return BackfillAction::Step(Step::of(schedule, usual, until));
             }
 
             let whole = end.saturating_sub(start);
@@ -185,7 +190,7 @@ impl Stride {
             // The runs that write the last windows extend beyond them, so probe one step further.
             let more = if schedule.has_independent_windows() { 0 } else { schedule.step() };
             let last = start.saturating_add(self.length).min(end).saturating_add(more) - 1;
-            return Next::Probe(first.times.start..schedule.window(last).end);
+            return BackfillAction::Probe(first.times.start..schedule.window(last).end);
         };
 
         let (before, after) = schedule.read_margins();
@@ -221,7 +226,7 @@ impl Stride {
         if last > usual.end {
             return step(last, Vec::from_iter(schedule.joined_run(first.times.start..last, until)));
         }
-        Next::Step(Step::of(schedule, usual, until))
+        BackfillAction::Step(Step::of(schedule, usual, until))
     }
 
     /// Appends further steps before `end` to the step that [`Self::next`] has just returned, as
@@ -252,7 +257,9 @@ impl Stride {
                 break;
             }
 
-            let Next::Step(step) = self.next(schedule, windows.end..end, until) else { break };
+            let BackfillAction::Step(step) = self.next(schedule, windows.end..end, until) else {
+                break;
+            };
             windows.end = step.windows.end;
             substeps.push(step);
         }
@@ -323,13 +330,13 @@ mod tests {
                 return (steps, probes);
             }
             match stride.next(schedule, done..times.end, times.end) {
-                Next::Step(step) => {
+                BackfillAction::Step(step) => {
                     assert!(step.windows.start == done && step.windows.end > done, "{step:?}");
                     let is_padded = step.runs.first().is_some_and(|run| run.times.start > done);
                     assert!(schedule.has_independent_windows() || !is_padded, "{step:?}");
                     steps.push(step);
                 }
-                Next::Probe(asked) => {
+                BackfillAction::Probe(asked) => {
                     let values = read(schedule, &asked, points).into_iter().map(|time| (0, time));
                     let found = ProbeResult { values: values.collect(), ..ProbeResult::default() };
                     stride.learn(

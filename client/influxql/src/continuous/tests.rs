@@ -6,7 +6,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    rule::{ResultFacts, StoredValue, Verdict, decide_write, is_same_value},
+    rule::{ResultFacts, StoredValue, WriteRuleVerdict, decide_write, is_same_value},
     *,
 };
 
@@ -109,8 +109,8 @@ proptest! {
         let stored = stored.map(|[equals_computed, is_from_this_query, is_rolled_back, may_be_from_later_run]| StoredValue { equals_computed, is_from_this_query, is_rolled_back, may_be_from_later_run });
         let overwrites_like_influxdb = purpose == Purpose::Punctual(1) && (time == 1 || !is_source_incomplete);
         match decide_write(purpose, ResultFacts { time, stored, is_source_incomplete, may_be_deleted, window_written_by_this_run: window }) {
-            Verdict::Add => prop_assert!(stored.is_none() && (overwrites_like_influxdb || !may_be_deleted)),
-            Verdict::Replace => {
+            WriteRuleVerdict::Add => prop_assert!(stored.is_none() && (overwrites_like_influxdb || !may_be_deleted)),
+            WriteRuleVerdict::Replace => {
                 let replaced = stored.unwrap();
                 prop_assert!(!replaced.is_rolled_back);
                 prop_assert!(overwrites_like_influxdb || (replaced.is_from_this_query && !replaced.equals_computed && !is_source_incomplete));

@@ -17,7 +17,7 @@ use quorate_protocol::{
     select::Condition,
 };
 
-use super::Checked;
+use super::CheckedDeletion;
 use crate::{Pattern, ast::Matcher, error::Error};
 
 /// The maximum size of the names in one drop, including the overhead of each. It is half of the
@@ -66,17 +66,17 @@ pub(super) fn is_all(from: &[Matcher]) -> bool {
 /// measurements that are left.
 pub(super) async fn delete_together(
     client: &Client,
-    checked: &Checked,
+    deletion: &CheckedDeletion,
     names: &[Bytes],
     from: &[Matcher],
 ) -> Result<(), quorate_client::Error> {
-    if !checked.drops {
-        let query = checked.query.clone().condition(condition(names, from, &checked.query));
+    if !deletion.drops {
+        let query = deletion.query.clone().condition(condition(names, from, &deletion.query));
         return client.admin().delete(&query).await.map(drop);
     }
     let longest = names.iter().map(Bytes::len).max().unwrap_or(0);
     for names in names.chunks(MAX_DROP_BYTES.div_ceil(longest + 8)) {
-        client.admin().drop_measurements(&checked.query.database, names.to_vec()).await?;
+        client.admin().drop_measurements(&deletion.query.database, names.to_vec()).await?;
     }
     Ok(())
 }

@@ -9,7 +9,8 @@ use futures_util::{StreamExt, stream};
 
 use super::{Context, Engine, check_visible};
 use crate::{
-    Command, admin::Explain, ast::Select, error::Error, execute, result::Chunks, syntax::Size,
+    Command, admin::Explain, ast::Select, error::Error, execute, result::Chunks,
+    syntax::SyntaxTreeSize,
 };
 
 impl Engine {
@@ -24,7 +25,7 @@ impl Engine {
         check_visible(command.needs(context.database.as_deref()), context)?;
         let mut held = self.governor.budget().hold();
         let names = [&context.database, &context.policy].into_iter().flatten().map(String::len);
-        held.set(Size::of_command(command).tree + 3 * names.sum::<usize>())?;
+        held.set(SyntaxTreeSize::of_command(command).tree + 3 * names.sum::<usize>())?;
         let mut select = Select { into: None, ..Select::clone(&explain.select) };
         select.gather_chains();
         let explain = Arc::new(Explain { select: Arc::new(select), analyze: explain.analyze });

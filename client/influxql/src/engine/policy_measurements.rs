@@ -7,7 +7,9 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 
 use super::{Context, Engine, check_visible};
-use crate::{Command, admin::PolicyMeasurements, error::Error, result::Chunks, show, syntax::Size};
+use crate::{
+    Command, admin::PolicyMeasurements, error::Error, result::Chunks, show, syntax::SyntaxTreeSize,
+};
 
 impl Engine {
     /// Returns the answer to `statement`. `command` is the same statement, and gives its rights and
@@ -20,7 +22,7 @@ impl Engine {
     ) -> Result<Chunks, Error> {
         check_visible(command.needs(None), context)?;
         let mut held = self.governor.budget().hold();
-        held.set(Size::of_command(command).tree)?;
+        held.set(SyntaxTreeSize::of_command(command).tree)?;
 
         let mut statement = statement.clone();
         if let Some(condition) = &mut statement.show.condition {

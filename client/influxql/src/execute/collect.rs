@@ -18,22 +18,22 @@ use quorate_protocol::{
 };
 
 use super::{
-    group::{self, Key},
-    output::{Order, Output},
-    piece::{Group, Piece, Run, Sharing},
+    group::{self, EncodedGroupKey},
+    output::{GroupOutput, OutputRowOrder},
+    piece::{GroupPiece, GroupTagValues, PieceSharingRules, QueryExecution},
 };
 use crate::{
-    column::Frame,
+    column::RowFrame,
     error::Error,
     limits::{Budget, Held},
-    operator::{Aggregator, Cells, Reduction},
-    plan::tree::{Scan, Slot, Work},
+    operator::{ColumnReduction, GroupAggregator, PartialCells},
+    plan::tree::{ColumnSlot, PerGroupWork, ScanNode},
     result::LaterSeries,
 };
 
 mod dropping;
 
-use dropping::Dropped;
+use dropping::DroppedGroups;
 pub(super) use dropping::{KeptTimes, WhenFull};
 
 /// With a `LIMIT`, rows are sorted and truncated once they exceed twice the sum of the limit and
@@ -44,35 +44,35 @@ const SPARE_ROWS: usize = 1_024;
 const SORT_BYTES: usize = 2 * size_of::<usize>();
 
 /// The memory of a group without its key and its rows.
-const GROUP_BYTES: usize = size_of::<State>() + 2 * size_of::<Box<State>>();
+const GROUP_BYTES: usize = size_of::<GroupBuffer>() + 2 * size_of::<Box<GroupBuffer>>();
 
 /// The maximum memory of the groups that share one piece, measured before they are finished.
 const SHARED_BYTES: usize = 256 << 10;
 
-pub(super) struct Collector {
-    work: Arc<Work>,
+pub(super) struct GroupCollector {
+    work: Arc<PerGroupWork>,
     /// Whether the nodes pre-aggregate the input.
     has_cells: bool,
-    groups: BTreeMap<Key, Box<State>>,
+    groups: BTreeMap<EncodedGroupKey, Box<GroupBuffer>>,
     /// The group whose rows are currently being returned.
-    output: Option<(Group, Output)>,
-    reservation: Reservation,
-    dropped: Dropped,
+    output: Option<(GroupTagValues, GroupOutput)>,
+    reservation: CollectorReservation,
+    dropped: DroppedGroups,
 }
 
 /// A batch of input for one group.
-pub(super) enum Input<'a> {
-    Rows(Frame),
+pub(super) enum CollectorInput<'a> {
+    Rows(RowFrame),
     /// The partial aggregates of one series, with the fields ascending by id. The slots say which
     /// field each reduction reads.
-    Partials(&'a [Slot], &'a mut [FieldWindows]),
+    Partials(&'a [ColumnSlot], &'a mut [FieldWindows]),
     /// The partial aggregates of many series, as a range of cells in a table.
-    Table(&'a [Slot], &'a Table, Range<usize>),
+    Table(&'a [ColumnSlot], &'a Table, Range<usize>),
 }
 
 /// The memory reservation of a collector.
-struct Reservation {
-    run: Arc<Run>,
+struct CollectorReservation {
+    execution: Arc<QueryExecution>,
     /// The total size of the groups.
     bytes: usize,
     /// The reserved memory. While rows are added, it stays at the peak that was needed.
@@ -82,8 +82,8 @@ struct Reservation {
 }
 
 /// The collected input of one group.
-struct State {
-    content: Content,
+struct GroupBuffer {
+    content: GroupContent,
     /// The size of the content.
     bytes: usize,
     /// How many rows or cells the group has received.
@@ -92,18 +92,18 @@ struct State {
     last_input: usize,
 }
 
-enum Content {
-    Rows(Frame),
-    Aggregators(Vec<Aggregator>),
-    Cells(Cells),
+enum GroupContent {
+    Rows(RowFrame),
+    Aggregators(Vec<GroupAggregator>),
+    Cells(PartialCells),
 }
 
-impl Collector {
+impl GroupCollector {
     /// A collector for rows that cannot be read again.
-    pub(super) fn new(work: Work, run: &Arc<Run>) -> Self {
-        let held = run.budget.hold();
-        let run = Arc::clone(run);
-        let reservation = Reservation { run, bytes: 0, held, can_repeat: false };
+    pub(super) fn new(work: PerGroupWork, execution: &Arc<QueryExecution>) -> Self {
+        let held = execution.budget.hold();
+        let execution = Arc::clone(execution);
+        let reservation = CollectorReservation { execution, bytes: 0, held, can_repeat: false };
         let work = Arc::new(work);
         let groups = BTreeMap::new();
         Self {
@@ -112,16 +112,16 @@ impl Collector {
             groups,
             output: None,
             reservation,
-            dropped: Dropped::default(),
+            dropped: DroppedGroups::default(),
         }
     }
 
     /// A collector for the rows of a scan, which can be read again if memory is short.
-    pub(super) fn for_scan(scan: &Scan, run: &Arc<Run>) -> Self {
-        let mut collector = Self::new(scan.work.clone(), run);
+    pub(super) fn for_scan(scan: &ScanNode, execution: &Arc<QueryExecution>) -> Self {
+        let mut collector = Self::new(scan.work.clone(), execution);
         collector.reservation.can_repeat = true;
         collector.has_cells = (scan.partials.is_some() || scan.query.pick.is_some())
-            && matches!(&scan.work, Work::Reduce { beside, .. } if beside.is_empty());
+            && matches!(&scan.work, PerGroupWork::Reduce { beside, .. } if beside.is_empty());
         collector
     }
 
@@ -138,19 +138,19 @@ impl Collector {
         self.groups = BTreeMap::new();
         self.output = None;
         self.reservation.bytes = 0;
-        self.dropped = Dropped::default();
-        self.reservation.held = self.reservation.run.budget.hold();
+        self.dropped = DroppedGroups::default();
+        self.reservation.held = self.reservation.execution.budget.hold();
     }
 
     /// The group that comes last in the answer.
-    pub(super) fn last(&self) -> Option<&Key> {
+    pub(super) fn last(&self) -> Option<&EncodedGroupKey> {
         let mut keys = self.groups.keys();
-        if self.reservation.run.descending { keys.next() } else { keys.next_back() }
+        if self.reservation.execution.descending { keys.next() } else { keys.next_back() }
     }
 
     /// Drops the group that comes last in the answer, and returns its key.
-    pub(super) fn forget_last(&mut self) -> Option<Key> {
-        let descending = self.reservation.run.descending;
+    pub(super) fn forget_last(&mut self) -> Option<EncodedGroupKey> {
+        let descending = self.reservation.execution.descending;
         let (key, state) =
             if descending { self.groups.pop_first() } else { self.groups.pop_last() }?;
         self.reservation.bytes -= GROUP_BYTES + group::bytes_of(&key) + state.bytes;
@@ -164,10 +164,10 @@ impl Collector {
     pub(super) async fn add(
         &mut self,
         key: &[u8],
-        mut input: Input<'_>,
+        mut input: CollectorInput<'_>,
         when_full: WhenFull,
     ) -> Result<bool, Error> {
-        if matches!(&input, Input::Rows(frame) if frame.is_empty()) {
+        if matches!(&input, CollectorInput::Rows(frame) if frame.is_empty()) {
             return Ok(true);
         }
 
@@ -189,7 +189,7 @@ impl Collector {
             // Always copy the key, because a needless copy costs less than a second search for a
             // new key.
             let state = self.groups.entry(key.into()).or_insert_with(|| {
-                let state = State::new(work, self.has_cells);
+                let state = GroupBuffer::new(work, self.has_cells);
                 reservation.bytes += GROUP_BYTES + group::bytes_of(key) + state.bytes;
                 Box::new(state)
             });
@@ -199,17 +199,21 @@ impl Collector {
             let steps = &mut steps;
             let mut room = GroupAppender { all: reservation, group, is_divisible, steps };
             let fits = match (work, &mut state.content, &mut input) {
-                (Work::Sort { keep }, Content::Rows(rows), Input::Rows(frame)) => {
-                    room.append(rows, frame, *keep).await?
-                }
                 (
-                    Work::Reduce { reductions, beside, .. },
-                    Content::Aggregators(all),
-                    Input::Rows(frame),
+                    PerGroupWork::Sort { keep },
+                    GroupContent::Rows(rows),
+                    CollectorInput::Rows(frame),
+                ) => room.append(rows, frame, *keep).await?,
+                (
+                    PerGroupWork::Reduce { reductions, beside, .. },
+                    GroupContent::Aggregators(all),
+                    CollectorInput::Rows(frame),
                 ) => room.reduce(all, reductions, frame, beside.clone()).await?,
-                (Work::Reduce { reductions, grid, .. }, Content::Cells(cells), input) => {
-                    room.merge(cells, reductions, grid.as_deref(), input).await?
-                }
+                (
+                    PerGroupWork::Reduce { reductions, grid, .. },
+                    GroupContent::Cells(cells),
+                    input,
+                ) => room.merge(cells, reductions, grid.as_deref(), input).await?,
                 _ => true,
             };
 
@@ -229,7 +233,10 @@ impl Collector {
 
     /// Removes and returns the next rows of the first group of the answer, or many groups if they
     /// may share a piece.
-    pub(super) async fn pop(&mut self, sharing: Option<&Sharing>) -> Result<Option<Piece>, Error> {
+    pub(super) async fn pop(
+        &mut self,
+        sharing: Option<&PieceSharingRules>,
+    ) -> Result<Option<GroupPiece>, Error> {
         if let (None, Some(sharing)) = (&self.output, sharing)
             && let Some(piece) = self.pop_many(sharing)?
         {
@@ -240,31 +247,31 @@ impl Collector {
         }
         let Some((group, output)) = &mut self.output else { return Ok(None) };
         let group = Arc::clone(group);
-        let frames = output.next(&self.reservation.run);
+        let frames = output.next(&self.reservation.execution);
         let ends_group = output.has_ended();
         if ends_group {
             self.skip(&group);
         }
-        let piece = Piece::new(group, frames, &self.reservation.run.budget).await?;
-        Ok(Some(Piece { ends_group, ..piece }))
+        let piece = GroupPiece::new(group, frames, &self.reservation.execution.budget).await?;
+        Ok(Some(GroupPiece { ends_group, ..piece }))
     }
 
     /// Removes the next aggregated groups and returns them in one piece, as long as they are small
     /// and may share it. If each group has one row, building a piece for each would be most of the
     /// query's work.
-    fn pop_many(&mut self, sharing: &Sharing) -> Result<Option<Piece>, Error> {
-        let Reservation { run, bytes, held, .. } = &mut self.reservation;
-        let Work::Reduce { .. } = &*self.work else { return Ok(None) };
+    fn pop_many(&mut self, sharing: &PieceSharingRules) -> Result<Option<GroupPiece>, Error> {
+        let CollectorReservation { execution, bytes, held, .. } = &mut self.reservation;
+        let PerGroupWork::Reduce { .. } = &*self.work else { return Ok(None) };
 
         let mut frames = Vec::new();
         let mut later = LaterSeries::default();
         let mut keys = Vec::new();
         let mut first = None;
-        let mut room = run.text_at_once().min(SHARED_BYTES).min(*bytes);
+        let mut room = execution.text_at_once().min(SHARED_BYTES).min(*bytes);
 
         // The results take at most about as much memory as their states. If that much is not free,
         // return nothing, so that each group waits for its own memory instead.
-        let mut shared = run.budget.hold();
+        let mut shared = execution.budget.hold();
         if shared.set(room).is_err() {
             return Ok(None);
         }
@@ -276,12 +283,15 @@ impl Collector {
             room = left;
             *bytes -= size;
 
-            let start = frames.first().map_or(0, Frame::len);
+            let start = frames.first().map_or(0, RowFrame::len);
             state.content.finish_onto(&mut frames, &self.work, None)?;
             // A group that may not share the piece ends it, and becomes the next output by itself.
             if !sharing.allows(&frames, start) {
                 let own = frames.iter_mut().map(|frame| frame.split_off(start)).collect();
-                self.output = Some((group::values_of(key), Output::new(own, Order::Forward, None)));
+                self.output = Some((
+                    group::values_of(key),
+                    GroupOutput::new(own, OutputRowOrder::Forward, None),
+                ));
                 break;
             }
 
@@ -298,9 +308,9 @@ impl Collector {
         held.force(*bytes + self.output.as_ref().map_or(0, |(_, output)| output.bytes()));
         let Some(group) = first else { return Ok(None) };
         let key_bytes: usize = keys.iter().map(|(key, _)| group::bytes_of(key)).sum();
-        shared.force(frames.iter().map(Frame::bytes).sum::<usize>() + later.bytes() + key_bytes);
+        shared.force(frames.iter().map(RowFrame::bytes).sum::<usize>() + later.bytes() + key_bytes);
         let later = (!sharing.is_zipped).then_some(later);
-        Ok(Some(Piece { group, frames, ends_group: true, later, keys, held: shared }))
+        Ok(Some(GroupPiece { group, frames, ends_group: true, later, keys, held: shared }))
     }
 
     /// Discards the remaining rows of the current group if its tag values begin with `group`.
@@ -312,12 +322,12 @@ impl Collector {
 
     /// Removes the group that comes first in the answer, and sorts its rows or finishes its
     /// aggregates.
-    async fn finish_first(&mut self) -> Result<Option<(Group, Output)>, Error> {
-        let descending = self.reservation.run.descending;
+    async fn finish_first(&mut self) -> Result<Option<(GroupTagValues, GroupOutput)>, Error> {
+        let descending = self.reservation.execution.descending;
         let work = Arc::clone(&self.work);
         let next = if descending { self.groups.pop_last() } else { self.groups.pop_first() };
         let Some((key, state)) = next else { return Ok(None) };
-        let Reservation { bytes, held, .. } = &mut self.reservation;
+        let CollectorReservation { bytes, held, .. } = &mut self.reservation;
         held.reserve(*bytes + state.content.finishing_bytes()).await?;
         *bytes -= GROUP_BYTES + group::bytes_of(&key) + state.bytes;
         let size = state.bytes;
@@ -329,7 +339,7 @@ impl Collector {
     }
 }
 
-impl Reservation {
+impl CollectorReservation {
     /// Reserves memory for the groups and `more` further bytes. Returns false if the read is
     /// divisible and should be split instead.
     async fn try_reserve(&mut self, more: usize, is_divisible: bool) -> Result<bool, Error> {
@@ -338,7 +348,7 @@ impl Reservation {
             return Ok(true);
         }
         if is_divisible {
-            let budget = &self.run.budget;
+            let budget = &self.execution.budget;
             if bytes > budget.fair_bytes() {
                 return Ok(false);
             }
@@ -361,7 +371,7 @@ impl Reservation {
 /// return false if a divisible read finds no memory. They may then be called again with the same
 /// input, and continue where they stopped.
 struct GroupAppender<'a> {
-    all: &'a mut Reservation,
+    all: &'a mut CollectorReservation,
     /// The size of the group.
     group: &'a mut usize,
     is_divisible: bool,
@@ -381,8 +391,8 @@ impl GroupAppender<'_> {
     /// `keep`.
     async fn append(
         &mut self,
-        rows: &mut Frame,
-        frame: &mut Frame,
+        rows: &mut RowFrame,
+        frame: &mut RowFrame,
         keep: Option<usize>,
     ) -> Result<bool, Error> {
         if *self.steps > 0 {
@@ -404,7 +414,7 @@ impl GroupAppender<'_> {
 
         if let Some(keep) = keep {
             let mut all = take(rows);
-            let descending = self.all.run.descending;
+            let descending = self.all.execution.descending;
             let before = *self.group;
             let first = move |_: &Budget| {
                 all.keep_first(keep, descending);
@@ -419,9 +429,9 @@ impl GroupAppender<'_> {
     /// Feeds each aggregator from its column.
     async fn reduce(
         &mut self,
-        aggregators: &mut [Aggregator],
-        reductions: &[Reduction],
-        frame: &Frame,
+        aggregators: &mut [GroupAggregator],
+        reductions: &[ColumnReduction],
+        frame: &RowFrame,
         beside: Range<usize>,
     ) -> Result<bool, Error> {
         let beside: Vec<_> = frame.columns.get(beside).unwrap_or_default().iter().collect();
@@ -437,7 +447,7 @@ impl GroupAppender<'_> {
             self.resize(before, aggregator.bytes());
             *self.steps = number + 1;
             if number % 4 == 3 {
-                self.all.run.budget.pause().await;
+                self.all.execution.budget.pause().await;
             }
         }
         Ok(true)
@@ -446,10 +456,10 @@ impl GroupAppender<'_> {
     /// Merges the partial aggregates from the nodes into the cells of each reduction.
     async fn merge(
         &mut self,
-        cells: &mut Cells,
-        reductions: &[Reduction],
+        cells: &mut PartialCells,
+        reductions: &[ColumnReduction],
         grid: Option<&Grid>,
-        input: &Input<'_>,
+        input: &CollectorInput<'_>,
     ) -> Result<bool, Error> {
         if *self.steps == 0 {
             let more = reductions.iter().map(|reduction| input.add_to(None, reduction, grid)).sum();
@@ -462,7 +472,7 @@ impl GroupAppender<'_> {
                 input.add_to(Some((&mut *cells, number)), reduction, grid);
                 self.resize(*self.group, cells.bytes());
                 if number % 16 == 15 {
-                    self.all.run.budget.pause().await;
+                    self.all.execution.budget.pause().await;
                 }
             }
             *self.steps = 1;
@@ -484,7 +494,7 @@ impl GroupAppender<'_> {
     }
 }
 
-impl Input<'_> {
+impl CollectorInput<'_> {
     /// The number of its rows or cells.
     fn len(&self) -> usize {
         match self {
@@ -498,12 +508,12 @@ impl Input<'_> {
     /// given, it also adds them to those cells, under the given reduction number.
     fn add_to(
         &self,
-        mut target: Option<(&mut Cells, usize)>,
-        reduction: &Reduction,
+        mut target: Option<(&mut PartialCells, usize)>,
+        reduction: &ColumnReduction,
         grid: Option<&Grid>,
     ) -> usize {
-        let id = |slots: &[Slot]| match slots.get(reduction.column) {
-            Some(Slot::Field(id, _)) => Some(*id),
+        let id = |slots: &[ColumnSlot]| match slots.get(reduction.column) {
+            Some(ColumnSlot::Field(id, _)) => Some(*id),
             _ => None,
         };
         match self {
@@ -546,44 +556,51 @@ impl Input<'_> {
     }
 }
 
-impl State {
-    fn new(work: &Work, has_cells: bool) -> Self {
+impl GroupBuffer {
+    fn new(work: &PerGroupWork, has_cells: bool) -> Self {
         let (bytes, content) = match work {
-            Work::Sort { .. } => (0, Content::Rows(Frame::default())),
-            _ if has_cells => (0, Content::Cells(Cells::default())),
-            Work::Reduce { reductions, grid, beside } => {
-                let all = Aggregator::all(reductions, grid.as_ref(), beside.len());
-                (all.iter().map(Aggregator::bytes).sum(), Content::Aggregators(all))
+            PerGroupWork::Sort { .. } => (0, GroupContent::Rows(RowFrame::default())),
+            _ if has_cells => (0, GroupContent::Cells(PartialCells::default())),
+            PerGroupWork::Reduce { reductions, grid, beside } => {
+                let all = GroupAggregator::all(reductions, grid.as_ref(), beside.len());
+                (all.iter().map(GroupAggregator::bytes).sum(), GroupContent::Aggregators(all))
             }
         };
         Self { content, bytes, inputs: 0, last_input: 0 }
     }
 }
 
-impl Content {
+impl GroupContent {
     /// Returns the memory that [`Self::finish`] needs in addition to the content.
     fn finishing_bytes(&self) -> usize {
         match self {
             Self::Rows(rows) => rows.len() * SORT_BYTES,
             Self::Aggregators(all) => {
                 let keepers = all.iter().map(|own| own.keeper().map_or(own, |keeper| &all[keeper]));
-                keepers.map(Aggregator::result_bytes).sum()
+                keepers.map(GroupAggregator::result_bytes).sum()
             }
             Self::Cells(cells) => cells.result_bytes(),
         }
     }
 
-    fn finish(self, work: &Work, descending: bool, budget: &Budget) -> Result<Output, Error> {
+    fn finish(
+        self,
+        work: &PerGroupWork,
+        descending: bool,
+        budget: &Budget,
+    ) -> Result<GroupOutput, Error> {
         match (work, self) {
-            (Work::Sort { keep }, Self::Rows(rows)) => {
-                let order = rows.order(descending).map_or(Order::Forward, Order::Listed);
-                Ok(Output::new(vec![rows], order, *keep))
+            (PerGroupWork::Sort { keep }, Self::Rows(rows)) => {
+                let order =
+                    rows.order(descending).map_or(OutputRowOrder::Forward, OutputRowOrder::Listed);
+                Ok(GroupOutput::new(vec![rows], order, *keep))
             }
             (_, content) => {
                 let mut frames = Vec::new();
                 content.finish_onto(&mut frames, work, Some(budget))?;
-                let order = if descending { Order::Backward } else { Order::Forward };
-                Ok(Output::new(frames, order, None))
+                let order =
+                    if descending { OutputRowOrder::Backward } else { OutputRowOrder::Forward };
+                Ok(GroupOutput::new(frames, order, None))
             }
         }
     }
@@ -592,12 +609,12 @@ impl Content {
     /// budget's query has ended.
     fn finish_onto(
         self,
-        frames: &mut Vec<Frame>,
-        work: &Work,
+        frames: &mut Vec<RowFrame>,
+        work: &PerGroupWork,
         budget: Option<&Budget>,
     ) -> Result<(), Error> {
-        let Work::Reduce { reductions, grid, .. } = work else { return Ok(()) };
-        frames.resize_with(reductions.len(), Frame::default);
+        let PerGroupWork::Reduce { reductions, grid, .. } = work else { return Ok(()) };
+        frames.resize_with(reductions.len(), RowFrame::default);
         match self {
             Self::Rows(_) => {}
             Self::Cells(cells) => cells.finish_onto(frames, reductions, grid.is_some())?,

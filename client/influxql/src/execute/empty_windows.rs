@@ -6,11 +6,11 @@
 use quorate_protocol::select::Grid;
 
 use crate::{
-    column::Frame,
+    column::RowFrame,
     error::{Error, Limit},
     limits::{Budget, Held},
-    operator::{Fill, fill},
-    plan::tree::{Filling, Seeded},
+    operator::{FillStrategy, fill},
+    plan::tree::{FillStep, SeededNode},
 };
 
 /// The memory for the time or one value of a window during linear interpolation.
@@ -20,7 +20,7 @@ const INTERPOLATION_STEP: usize = 256;
 
 /// The position of a frame in its group, and how many rows the caller wants now.
 #[derive(Clone, Copy)]
-pub(super) struct Position {
+pub(super) struct FramePosition {
     pub(super) descending: bool,
     /// Whether the group ends with this frame.
     pub(super) is_last: bool,
@@ -28,7 +28,10 @@ pub(super) struct Position {
 }
 
 /// Whether the ascending rows of a group have each window once, so that filling changes nothing.
-pub(super) fn is_complete(Filling { grid, earliest, latest, .. }: &Filling, times: &[i64]) -> bool {
+pub(super) fn is_complete(
+    FillStep { grid, earliest, latest, .. }: &FillStep,
+    times: &[i64],
+) -> bool {
     earliest.is_none_or(|earliest| times.first() == Some(&earliest))
         && times.last() == Some(latest)
         && times.is_sorted_by(|one, next| {
@@ -43,11 +46,12 @@ const fn are_neighbours(grid: &Grid, one: i64, other: i64) -> bool {
     one.abs_diff(other) == grid.every()
 }
 
-/// Returns a row for each of the windows at `starts`, or none for those that `filling` leaves out.
-/// Unless it is the group's first, `rows` must begin with the row that comes before those windows.
-fn fill_windows(filling: &Filling, rows: Frame, starts: &[i64]) -> Frame {
-    if filling.leading.as_ref() == Some(&filling.fill) {
-        return fill(rows, starts, &filling.fill);
+/// Returns a row for each of the windows at `starts`, or none for those that `fill_step` leaves
+/// out. Unless it is the group's first, `rows` must begin with the row that comes before those
+/// windows.
+fn fill_windows(fill_step: &FillStep, rows: RowFrame, starts: &[i64]) -> RowFrame {
+    if fill_step.leading.as_ref() == Some(&fill_step.fill) {
+        return fill(rows, starts, &fill_step.fill);
     }
 
     let first = rows.times.first();
@@ -55,32 +59,32 @@ fn fill_windows(filling: &Filling, rows: Frame, starts: &[i64]) -> Frame {
     let (before, rest) = starts.split_at(leading_count);
 
     let mut filled = rows.slice(0..0);
-    if let Some(leading) = &filling.leading {
+    if let Some(leading) = &fill_step.leading {
         filled = fill(filled, before, leading);
     }
-    filled.append(fill(rows, rest, &filling.fill));
+    filled.append(fill(rows, rest, &fill_step.fill));
     filled
 }
 
 /// Fills one call in one group only at the times at which other calls have rows. Those rows get the
-/// same values as from a [`Filler`].
+/// same values as from a [`WindowFiller`].
 pub(super) struct GapFiller {
-    filling: Filling,
+    fill_step: FillStep,
     /// The call's latest row that was joined. It has no columns until the call has delivered a row.
-    latest: Frame,
+    latest: RowFrame,
 }
 
 impl GapFiller {
-    pub(super) fn new(filling: Filling) -> Self {
-        Self { filling, latest: Frame::default() }
+    pub(super) fn new(fill_step: FillStep) -> Self {
+        Self { fill_step, latest: RowFrame::default() }
     }
 
     pub(super) fn reset(&mut self) {
-        self.latest = Frame::default();
+        self.latest = RowFrame::default();
     }
 
     /// Notes the types of the call's rows.
-    pub(super) fn note(&mut self, rows: &Frame) {
+    pub(super) fn note(&mut self, rows: &RowFrame) {
         if self.latest.columns.is_empty() {
             self.latest = rows.slice(0..0);
         }
@@ -90,11 +94,11 @@ impl GapFiller {
     /// call has further rows.
     pub(super) fn fill(
         &mut self,
-        own: Frame,
+        own: RowFrame,
         times: &[i64],
         has_more: bool,
         descending: bool,
-    ) -> Frame {
+    ) -> RowFrame {
         // A call without any result in the group is not filled.
         if self.latest.columns.is_empty() {
             return own;
@@ -102,9 +106,9 @@ impl GapFiller {
 
         // In a range without a start, a call's windows begin with its oldest row.
         let has_older = if descending { has_more } else { !self.latest.is_empty() };
-        let oldest = self.filling.earliest.unwrap_or(if has_older { i64::MIN } else { i64::MAX });
+        let oldest = self.fill_step.earliest.unwrap_or(if has_older { i64::MIN } else { i64::MAX });
         let oldest = own.times.iter().copied().fold(oldest, i64::min);
-        let newest = own.times.iter().copied().fold(self.filling.latest, i64::max);
+        let newest = own.times.iter().copied().fold(self.fill_step.latest, i64::max);
         let wanted = times.iter().filter(|time| (oldest..=newest).contains(time));
         let starts: Vec<i64> = self.latest.times.iter().chain(wanted).copied().collect();
 
@@ -114,17 +118,17 @@ impl GapFiller {
         self.latest = rows.slice(rows.len().saturating_sub(1)..rows.len());
         self.latest.detach();
 
-        let filled = fill_windows(&self.filling, rows, &starts);
+        let filled = fill_windows(&self.fill_step, rows, &starts);
         filled.slice(repeated..filled.len())
     }
 }
 
 /// The state of `fill()` for one call in one group.
 #[derive(Default)]
-pub(super) struct Filler {
+pub(super) struct WindowFiller {
     /// The results of the call. Of the rows that were already returned, only the latest is still
     /// needed.
-    rows: Frame,
+    rows: RowFrame,
     bytes: usize,
     /// How many of the rows were returned.
     returned: usize,
@@ -135,7 +139,7 @@ pub(super) struct Filler {
     has_more: bool,
 }
 
-impl Filler {
+impl WindowFiller {
     /// Whether there are windows to return without further input.
     pub(super) const fn has_more(&self) -> bool {
         self.has_more
@@ -148,14 +152,14 @@ impl Filler {
     /// Adds results, and returns the next windows. A group without any result gets no windows.
     pub(super) fn push(
         &mut self,
-        filling: &Filling,
-        frame: Frame,
-        position: Position,
+        fill_step: &FillStep,
+        frame: RowFrame,
+        position: FramePosition,
         budget: &Budget,
-    ) -> Result<Frame, Error> {
-        let begins_late = self.rows.is_empty() && frame.times.first().copied() > filling.earliest;
-        if filling.needs_earliest && begins_late {
-            return Ok(Frame::default());
+    ) -> Result<RowFrame, Error> {
+        let begins_late = self.rows.is_empty() && frame.times.first().copied() > fill_step.earliest;
+        if fill_step.needs_earliest && begins_late {
+            return Ok(RowFrame::default());
         }
 
         if !frame.is_empty() {
@@ -167,20 +171,20 @@ impl Filler {
         }
 
         if self.rows.is_empty() {
-            return Ok(Frame::default());
+            return Ok(RowFrame::default());
         }
 
         // Include the latest returned row again, because the windows after it are filled from it.
         let first = self.returned.saturating_sub(1);
         let mut starts = self.rows.times[first..self.returned].to_vec();
         let repeated = starts.len();
-        let _line = self.advance(filling, &mut starts, position, budget)?;
-        let filled = fill_windows(filling, self.rows.slice(first..self.returned), &starts);
+        let _line = self.advance(fill_step, &mut starts, position, budget)?;
+        let filled = fill_windows(fill_step, self.rows.slice(first..self.returned), &starts);
 
         // Leave out the first row if it only served as a source for filling: it is the repeated
         // row, or the seed that `fill(previous, 30d)` found before the time range.
-        let has_seed =
-            starts.first() == Some(&Seeded::TIME) && filling.earliest > Some(Seeded::TIME);
+        let has_seed = starts.first() == Some(&SeededNode::TIME)
+            && fill_step.earliest > Some(SeededNode::TIME);
         Ok(if repeated == 0 && !has_seed { filled } else { filled.slice(1..filled.len()) })
     }
 
@@ -189,9 +193,9 @@ impl Filler {
     /// those.
     fn advance(
         &mut self,
-        filling: &Filling,
+        fill_step: &FillStep,
         starts: &mut Vec<i64>,
-        position: Position,
+        position: FramePosition,
         budget: &Budget,
     ) -> Result<Held, Error> {
         let mut held = budget.hold();
@@ -202,11 +206,11 @@ impl Filler {
             // `row` is the time of the next result, and `empty` the start of an empty window before
             // it.
             let row = self.rows.times.get(self.returned).copied();
-            let follows = |(at, row)| are_neighbours(&filling.grid, at, row);
+            let follows = |(at, row)| are_neighbours(&fill_step.grid, at, row);
             let empty = if self.cursor.zip(row).is_some_and(follows) {
                 None
             } else {
-                self.next_window(filling, position.descending)
+                self.next_window(fill_step, position.descending)
             };
 
             // After the last result, windows are filled only once the group has ended. A descending
@@ -214,7 +218,7 @@ impl Filler {
             let empty = empty.filter(|start| match row {
                 Some(row) if position.descending => *start > row,
                 Some(row) => *start < row,
-                None => position.is_last && (!position.descending || filling.earliest.is_some()),
+                None => position.is_last && (!position.descending || fill_step.earliest.is_some()),
             });
 
             let next = empty.or(row);
@@ -232,8 +236,9 @@ impl Filler {
 
             // A gap between two results must be returned together with the result that ends it,
             // because interpolation needs both.
-            is_interpolating =
-                filling.fill == Fill::Linear && self.returned > 0 && empty.and(row).is_some();
+            is_interpolating = fill_step.fill == FillStrategy::Linear
+                && self.returned > 0
+                && empty.and(row).is_some();
             self.filled += u64::from(empty.is_some());
             self.returned += usize::from(empty.is_none());
             self.cursor = Some(start);
@@ -244,8 +249,8 @@ impl Filler {
 
     /// The start of the range's next window. A subquery can have rows outside the range, but
     /// nothing is filled there.
-    fn next_window(&self, filling: &Filling, descending: bool) -> Option<i64> {
-        let Filling { grid, earliest, latest, .. } = filling;
+    fn next_window(&self, fill_step: &FillStep, descending: bool) -> Option<i64> {
+        let FillStep { grid, earliest, latest, .. } = fill_step;
         let next = match self.cursor {
             None if descending => *latest,
             None => (*earliest)?,

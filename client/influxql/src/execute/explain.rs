@@ -13,7 +13,7 @@ use futures_util::TryStreamExt;
 use quorate_protocol::select::Listed;
 use tokio::time::Instant;
 
-use self::{reads::Read, tally::Tallied};
+use self::{reads::ExplainedRead, tally::TallyingSource};
 use super::{begin, plan, setting};
 use crate::{
     Context,
@@ -21,7 +21,7 @@ use crate::{
     ast::Select,
     error::Error,
     limits::Budget,
-    plan::{Kinds, Lookups},
+    plan::{FieldTypesByName, PlannerLookups},
     result::Chunk,
     show::catalog::{list, texts},
     source::Source,
@@ -56,11 +56,12 @@ async fn planned(
     budget: &Budget,
 ) -> Result<Vec<String>, Error> {
     source.confirm(context.level).await?;
-    let run = begin(Arc::clone(&source), select, context, budget.clone());
+    let execution = begin(Arc::clone(&source), select, context, budget.clone());
     let map = source.map();
-    let kinds = Kinds::new();
-    let mut lookups = Lookups::default();
-    let plan = plan(&run, select, setting(&run, &map, context, &kinds), &mut lookups).await?;
+    let kinds = FieldTypesByName::new();
+    let mut lookups = PlannerLookups::default();
+    let plan =
+        plan(&execution, select, setting(&execution, &map, context, &kinds), &mut lookups).await?;
 
     let mut lines = vec![format!("NUMBER OF MEASUREMENTS: {}", plan.measurements().len())];
     if let Some(ranking) = &select.ranking {
@@ -88,7 +89,7 @@ async fn planned(
                 return Ok(lines);
             }
 
-            let Read { place, work, source, query } = read;
+            let ExplainedRead { place, work, source, query } = read;
             let mut keys = source.list(query, Listed::Series);
             let mut count = 0_u64;
             let most = budget.limits().max_series;
@@ -116,7 +117,7 @@ async fn measured(
     context: Context,
     budget: Budget,
 ) -> Result<Vec<String>, Error> {
-    let (source, tally) = Tallied::over(source);
+    let (source, tally) = TallyingSource::over(source);
     let began = Instant::now();
     let mut series = 0;
     let mut rows = 0;

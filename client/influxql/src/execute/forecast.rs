@@ -6,12 +6,12 @@
 
 use quorate_protocol::select::Grid;
 
-use super::empty_windows::Position;
+use super::empty_windows::FramePosition;
 use crate::{
-    column::{Column, Frame, capacity_bytes},
+    column::{Column, RowFrame, capacity_bytes},
     error::{Error, Limit},
     limits::Budget,
-    operator::{Fit, Forecast, Model, Observation},
+    operator::{ForecastArguments, HoltWintersModel, ModelFit, WindowObservation},
 };
 
 /// One call runs as many passes of a fit as visit about this many windows, and at least one pass.
@@ -23,76 +23,78 @@ const FLOATS_PER_SEASON_WINDOW: usize = 5;
 
 /// The state of one `holt_winters` call in one group.
 #[derive(Default)]
-pub(super) struct Forecaster {
-    values: Vec<Observation>,
+pub(super) struct GroupForecaster {
+    values: Vec<WindowObservation>,
     /// The start of the first window that has a value.
     first: i64,
     /// The end of the last window that has a value.
     end: i64,
     /// The memory of the models.
     model_bytes: usize,
-    phase: Phase,
+    phase: ForecastPhase,
 }
 
 #[derive(Default)]
-enum Phase {
+enum ForecastPhase {
     #[default]
     Collecting,
-    Fitting(Fit),
+    Fitting(ModelFit),
     /// The forecast is being returned. The fields are the model and the start of its next window.
-    Emitting(Model, i64),
+    Emitting(HoltWintersModel, i64),
     Ended,
 }
 
-impl Forecaster {
+impl GroupForecaster {
     /// Adds the next rows of the group, and returns the forecast rows that are ready.
     pub(super) fn push(
         &mut self,
-        forecast: Forecast,
+        forecast: ForecastArguments,
         grid: &Grid,
-        frame: &Frame,
-        position: Position,
+        frame: &RowFrame,
+        position: FramePosition,
         budget: &Budget,
-    ) -> Result<Frame, Error> {
+    ) -> Result<RowFrame, Error> {
         // The number of windows from the first value to the last, including empty ones.
         let windows = self.values.last().map_or(0, |(last, _)| last + 1);
 
         match &mut self.phase {
             // As in InfluxDB, a descending answer has no forecast.
-            Phase::Collecting if position.descending => self.phase = Phase::Ended,
-            Phase::Collecting => {
+            ForecastPhase::Collecting if position.descending => self.phase = ForecastPhase::Ended,
+            ForecastPhase::Collecting => {
                 self.collect(grid, frame, budget)?;
                 let season_windows = forecast.season.min(self.values.len());
                 self.model_bytes = season_windows * FLOATS_PER_SEASON_WINDOW * size_of::<f64>();
 
                 if position.is_last {
-                    let fit = Fit::new(&self.values, forecast.season);
-                    self.phase = fit.map_or(Phase::Ended, Phase::Fitting);
+                    let fit = ModelFit::new(&self.values, forecast.season);
+                    self.phase = fit.map_or(ForecastPhase::Ended, ForecastPhase::Fitting);
                 }
             }
-            Phase::Fitting(fit) => {
+            ForecastPhase::Fitting(fit) => {
                 let extra_passes = WINDOW_VISITS_PER_CALL / windows.max(1);
                 let is_finished = !(0..=extra_passes).all(|_| fit.improve(&self.values));
                 if is_finished {
                     // With `with_fit`, the output begins at the first value. Otherwise the model
                     // first advances past all values, so that only the forecast is returned.
                     self.phase = match fit.best() {
-                        Some(model) if forecast.with_fit => Phase::Emitting(model, self.first),
+                        Some(model) if forecast.with_fit => {
+                            ForecastPhase::Emitting(model, self.first)
+                        }
                         Some(mut model) => {
                             model.learn(&self.values);
-                            Phase::Emitting(model, self.end)
+                            ForecastPhase::Emitting(model, self.end)
                         }
-                        None => Phase::Ended,
+                        None => ForecastPhase::Ended,
                     };
                 }
             }
-            Phase::Emitting(model, start) => {
+            ForecastPhase::Emitting(model, start) => {
                 let mut times = Vec::new();
                 let mut values = Vec::new();
                 let end = windows.saturating_add(forecast.count);
                 // Also stop at the largest timestamp, where the grid ends.
                 let has_next_window =
-                    |model: &Model, start: i64| model.window() < end && start < i64::MAX;
+                    |model: &HoltWintersModel, start: i64| model.window() < end && start < i64::MAX;
 
                 while has_next_window(model, *start) && times.len() < position.wanted {
                     times.push(*start);
@@ -100,19 +102,19 @@ impl Forecaster {
                     *start = grid.bounds(*start).1;
                 }
                 if !has_next_window(model, *start) {
-                    self.phase = Phase::Ended;
+                    self.phase = ForecastPhase::Ended;
                 }
-                return Ok(Frame { times, columns: vec![Column::collect(values.into_iter())] });
+                return Ok(RowFrame { times, columns: vec![Column::collect(values.into_iter())] });
             }
-            Phase::Ended => {}
+            ForecastPhase::Ended => {}
         }
 
-        Ok(Frame::default())
+        Ok(RowFrame::default())
     }
 
     /// Whether more rows will come without further input.
     pub(super) const fn has_more(&self) -> bool {
-        matches!(self.phase, Phase::Fitting(_) | Phase::Emitting(..))
+        matches!(self.phase, ForecastPhase::Fitting(_) | ForecastPhase::Emitting(..))
     }
 
     pub(super) const fn bytes(&self) -> usize {
@@ -121,7 +123,7 @@ impl Forecaster {
 
     /// Records the first value of each window. Empty windows in between count against the window
     /// limit even under `fill(none)`, because each pass visits them.
-    fn collect(&mut self, grid: &Grid, frame: &Frame, budget: &Budget) -> Result<(), Error> {
+    fn collect(&mut self, grid: &Grid, frame: &RowFrame, budget: &Budget) -> Result<(), Error> {
         let Some(column) = frame.columns.first() else { return Ok(()) };
         for (row, time) in frame.times.iter().copied().enumerate() {
             let Some(value) = column.value(row).and_then(|value| value.as_f64()) else { continue };
@@ -153,11 +155,11 @@ mod tests {
     async fn a_long_fit_returns_between_its_passes_and_gives_only_the_wanted_rows() {
         let grid = Grid::new(10, 0);
         let budget = Governor::new(Limits::default()).budget();
-        let forecast = Forecast { count: 5, season: 1, with_fit: false };
-        let position = Position { descending: false, is_last: true, wanted: 3 };
+        let forecast = ForecastArguments { count: 5, season: 1, with_fit: false };
+        let position = FramePosition { descending: false, is_last: true, wanted: 3 };
         let column = Column::collect([Some(1.0), Some(20_001.0)].into_iter());
-        let mut input = Frame { times: vec![0, 200_000], columns: vec![column] };
-        let mut forecaster = Forecaster::default();
+        let mut input = RowFrame { times: vec![0, 200_000], columns: vec![column] };
+        let mut forecaster = GroupForecaster::default();
         let mut given = Vec::new();
         while given.is_empty() || forecaster.has_more() {
             let frame = std::mem::take(&mut input);

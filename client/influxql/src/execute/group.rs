@@ -7,13 +7,13 @@ use std::borrow::Cow;
 use bytes::Bytes;
 pub(super) use quorate_protocol::select::group::{Grouper, key_of, parts, shared, texts, value_of};
 
-use super::piece::Group;
+use super::piece::GroupTagValues;
 
 /// The tag values of a group, encoded in one buffer.
-pub(super) type Key = Box<[u8]>;
+pub(super) type EncodedGroupKey = Box<[u8]>;
 
 /// Decodes a key into its tag values, which share the key's buffer where they can.
-pub(super) fn values_of(key: Key) -> Group {
+pub(super) fn values_of(key: EncodedGroupKey) -> GroupTagValues {
     let key = Bytes::from(key);
     let value = |text| match text {
         Cow::Borrowed(plain) => key.slice_ref(plain),
@@ -24,7 +24,7 @@ pub(super) fn values_of(key: Key) -> Group {
 
 /// The memory of a key in an ordered set, whose nodes may be half empty.
 pub(super) const fn bytes_of(key: &[u8]) -> usize {
-    2 * size_of::<Key>() + key.len().next_multiple_of(16)
+    2 * size_of::<EncodedGroupKey>() + key.len().next_multiple_of(16)
 }
 
 #[cfg(test)]

@@ -14,17 +14,17 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-use super::{Answer, piece::Run, plan, setting, text};
+use super::{AnswerProducer, piece::QueryExecution, plan, setting, text};
 use crate::{
     Context, WriteCounter,
     ast::{Expr, Input, Select, Target},
     column::Column,
     error::{Error, Limit},
-    into::{BATCH_BYTES, Origin, Writer},
-    plan::{Kinds, Lookups, Plan},
+    into::{BATCH_BYTES, IntoBatchWriter, OriginSeries},
+    plan::{FieldTypesByName, PlannerLookups, SelectPlan},
     result::{Chunk, Series},
     source,
-    syntax::additions::Clauses,
+    syntax::additions::CallClauses,
 };
 
 /// The memory overhead of a row in a batch, in bytes.
@@ -36,20 +36,21 @@ const BATCH_MEMORY_FACTOR: usize = 4;
 
 /// Runs the statement and writes its rows. Returns the reply with the number of written rows.
 pub(super) async fn write(
-    run: &Arc<Run>,
+    execution: &Arc<QueryExecution>,
     select: &Select,
     target: &Target,
     context: &Context,
     counter: &WriteCounter,
 ) -> Result<Chunk, Error> {
     // An older map could lack fields, which the copy would then lack too.
-    run.source.confirm(context.level).await?;
+    execution.source.confirm(context.level).await?;
 
-    let map = run.source.map();
-    let mut lookups = Lookups::default();
-    let none = Kinds::new();
-    let shared =
-        Arc::new(plan(run, select, setting(run, &map, context, &none), &mut lookups).await?);
+    let map = execution.source.map();
+    let mut lookups = PlannerLookups::default();
+    let none = FieldTypesByName::new();
+    let shared = Arc::new(
+        plan(execution, select, setting(execution, &map, context, &none), &mut lookups).await?,
+    );
 
     let database =
         source::database(&map, target.database.as_deref().or(context.database.as_deref()))?;
@@ -59,7 +60,7 @@ pub(super) async fn write(
     // With `:MEASUREMENT`, group the measurements by the types of their fields, so that each is
     // copied in its own types.
     let by_kinds = match target.measurement {
-        Some(_) => [(Kinds::new(), shared.measurements().clone())].into(),
+        Some(_) => [(FieldTypesByName::new(), shared.measurements().clone())].into(),
         None => shared.by_stored_kinds(),
     };
 
@@ -74,25 +75,26 @@ pub(super) async fn write(
 
     // Plan each set of measurements with its own field types. If the statement cannot take those
     // types, such as strings in `mean(value)`, use the plan of a plain `SELECT`.
-    let mut plan_for = |kinds: &Kinds| {
-        let own = (!kinds.is_empty())
-            .then(|| Plan::new(select, setting(run, &map, context, kinds), &mut lookups));
+    let mut plan_for = |kinds: &FieldTypesByName| {
+        let own = (!kinds.is_empty()).then(|| {
+            SelectPlan::new(select, setting(execution, &map, context, kinds), &mut lookups)
+        });
         own.and_then(Result::ok).map_or_else(|| Arc::clone(&shared), Arc::new)
     };
 
     if select.fields.iter().any(|field| matches!(field.expr, Expr::Wildcard(_) | Expr::Regex(_))) {
         for (kinds, measurements) in &by_kinds {
             check_exact(&plan_for(kinds), measurements)?;
-            run.budget.pause().await;
+            execution.budget.pause().await;
         }
     }
 
-    let batch_bytes = BATCH_BYTES.min(run.budget.most_bytes() / 64);
-    let mut writer = Writer::new(target.measurement.clone(), batch_bytes);
-    let mut held = run.budget.hold();
+    let batch_bytes = BATCH_BYTES.min(execution.budget.most_bytes() / 64);
+    let mut writer = IntoBatchWriter::new(target.measurement.clone(), batch_bytes);
+    let mut held = execution.budget.hold();
 
     // Copies one measurement. The outer error is a failed read, and the inner one a failed write.
-    let mut copy = async |mut answer: Answer| {
+    let mut copy = async |mut answer: AnswerProducer| {
         while let Some(mut chunk) = answer.next().await? {
             let origin = answer.origin();
             let name =
@@ -117,12 +119,12 @@ pub(super) async fn write(
                 };
                 if let Some(batch) = full {
                     let written =
-                        run.source.write(&database.name, &policy.name, context.level, &batch);
+                        execution.source.write(&database.name, &policy.name, context.level, &batch);
                     if let Err(error) = counter.count(batch.rows(), written).await {
                         return Ok(Err(error));
                     }
                 }
-                run.budget.pause().await;
+                execution.budget.pause().await;
             }
         }
         Ok(Ok(()))
@@ -130,9 +132,16 @@ pub(super) async fn write(
 
     for (kinds, measurements) in by_kinds {
         let plan = plan_for(&kinds);
-        run.together.begin(shared.measurements().iter()).await;
-        for name in measurements.into_iter().filter(|name| run.source.copies(name)) {
-            match copy(Answer::new(run, Arc::clone(&plan), [name.clone()].into(), select)).await {
+        execution.read_ahead.begin(shared.measurements().iter()).await;
+        for name in measurements.into_iter().filter(|name| execution.source.copies(name)) {
+            match copy(AnswerProducer::new(
+                execution,
+                Arc::clone(&plan),
+                [name.clone()].into(),
+                select,
+            ))
+            .await
+            {
                 // A failed write ends the statement, because its batch may have held rows of other
                 // measurements too.
                 Ok(written) => written?,
@@ -140,7 +149,7 @@ pub(super) async fn write(
                     error @ (Error::Statement(_)
                     | Error::Limit { limit: Limit::Series | Limit::Memory, .. }),
                 ) => {
-                    run.source.skip_failed(&name, error)?;
+                    execution.source.skip_failed(&name, error)?;
                 }
                 Err(error) => return Err(error),
             }
@@ -149,7 +158,7 @@ pub(super) async fn write(
 
     let (batch, reply) = writer.finish();
     if !batch.is_empty() {
-        let written = run.source.write(&database.name, &policy.name, context.level, &batch);
+        let written = execution.source.write(&database.name, &policy.name, context.level, &batch);
         counter.count(batch.rows(), written).await?;
     }
     Ok(reply)
@@ -166,7 +175,7 @@ fn reads(
 ) -> bool {
     let is_read_by_call = |name: &str| {
         let reads_it =
-            |expr: &Expr| Clauses::of(expr).is_some_and(|own| own.measurement == Some(name));
+            |expr: &Expr| CallClauses::of(expr).is_some_and(|own| own.measurement == Some(name));
         select.fields.iter().any(|field| field.expr.find(&reads_it).is_some())
     };
 
@@ -190,17 +199,17 @@ fn reads(
     })
 }
 
-impl Answer {
+impl AnswerProducer {
     /// The series of the latest chunk.
-    fn origin(&self) -> Origin {
+    fn origin(&self) -> OriginSeries {
         let measurement = self.current.as_ref().map(|(name, _)| name.clone()).unwrap_or_default();
         let values = self.series.iter().flat_map(|(group, _)| group.iter().cloned());
-        Origin { measurement, tags: self.plan.tags.iter().cloned().zip(values).collect() }
+        OriginSeries { measurement, tags: self.plan.tags.iter().cloned().zip(values).collect() }
     }
 }
 
 /// Refuses a copy that would put fields of different types into one field.
-fn check_exact(plan: &Plan, measurements: &BTreeSet<Bytes>) -> Result<(), Error> {
+fn check_exact(plan: &SelectPlan, measurements: &BTreeSet<Bytes>) -> Result<(), Error> {
     let Some((measurement, field, kind)) = plan.converted_column(measurements) else {
         return Ok(());
     };
@@ -229,7 +238,12 @@ fn keep_floats(chunk: &mut Chunk, floats: &BTreeSet<&String>, target: &Measureme
 
 /// Returns one row as a chunk of its own, with `tag_columns` turned into tags. This keeps `host` a
 /// tag in `top(value, host, 3)`, so that rows with the same time do not overwrite each other.
-fn tagged(origin: &Origin, chunk: &Chunk, row: usize, tag_columns: &[usize]) -> (Origin, Chunk) {
+fn tagged(
+    origin: &OriginSeries,
+    chunk: &Chunk,
+    row: usize,
+    tag_columns: &[usize],
+) -> (OriginSeries, Chunk) {
     let mut origin = origin.clone();
     let mut names = chunk.series.columns.iter().cloned();
     let mut kept = Vec::from_iter(names.next());

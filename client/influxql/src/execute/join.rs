@@ -6,31 +6,31 @@
 
 use quorate_protocol::{point::Value, schema::FieldType};
 
-use super::{empty_windows::GapFiller, piece::Run};
+use super::{empty_windows::GapFiller, piece::QueryExecution};
 use crate::{
-    column::{Column, Frame},
-    operator::Fill,
-    plan::tree::{Pipeline, Seeded},
+    column::{Column, RowFrame},
+    operator::FillStrategy,
+    plan::tree::{CallPipeline, SeededNode},
 };
 
 /// A merge join on time, with one queue for each pipeline.
-pub(super) struct Join {
-    queues: Vec<Queue>,
+pub(super) struct TimeMergeJoin {
+    queues: Vec<JoinInputQueue>,
     /// The pipelines that are filled here instead of by a step, each with its number.
     gaps: Vec<(usize, GapFiller)>,
     /// The most rows in a joined frame.
     rows: usize,
     /// The total memory of all queues.
     bytes: usize,
-    fill: Fill,
+    fill: FillStrategy,
     /// The type of each joined column, and its latest value for `fill(previous)`.
     columns: Vec<(Option<FieldType>, Option<Value>)>,
 }
 
 /// The buffered rows of one pipeline, which wait for the other pipelines.
 #[derive(Default)]
-struct Queue {
-    rows: Frame,
+struct JoinInputQueue {
+    rows: RowFrame,
     /// How many of the rows have been joined.
     taken: usize,
     bytes: usize,
@@ -41,15 +41,20 @@ struct Queue {
     has_ended: bool,
 }
 
-impl Join {
+impl TimeMergeJoin {
     /// A join whose frames will be turned into `outputs` columns.
-    pub(super) fn new(pipelines: &[Pipeline], fill: Fill, outputs: usize, run: &Run) -> Self {
+    pub(super) fn new(
+        pipelines: &[CallPipeline],
+        fill: FillStrategy,
+        outputs: usize,
+        execution: &QueryExecution,
+    ) -> Self {
         let queues = pipelines
             .iter()
-            .map(|pipeline| Queue {
+            .map(|pipeline| JoinInputQueue {
                 width: pipeline.kinds.len(),
                 is_call: pipeline.is_call,
-                ..Queue::default()
+                ..JoinInputQueue::default()
             })
             .collect();
         let columns: Vec<_> = pipelines
@@ -57,7 +62,7 @@ impl Join {
             .flat_map(|pipeline| &pipeline.kinds)
             .map(|kind| (*kind, None))
             .collect();
-        let rows = run.rows_at_once(columns.len().max(outputs));
+        let rows = execution.rows_at_once(columns.len().max(outputs));
         let gaps = pipelines.iter().enumerate();
         let gaps = gaps.filter_map(|(number, pipeline)| {
             Some((number, GapFiller::new(*pipeline.gaps.clone()?)))
@@ -90,7 +95,7 @@ impl Join {
     }
 
     /// Adds the next rows of a pipeline.
-    pub(super) fn push(&mut self, pipeline: usize, frame: Frame, is_last: bool) {
+    pub(super) fn push(&mut self, pipeline: usize, frame: RowFrame, is_last: bool) {
         let Some(queue) = self.queues.get_mut(pipeline) else { return };
         queue.has_ended = is_last;
         if frame.is_empty() {
@@ -115,7 +120,11 @@ impl Join {
     /// Forgets all rows, and begins a new group.
     pub(super) fn reset(&mut self) {
         for queue in &mut self.queues {
-            *queue = Queue { width: queue.width, is_call: queue.is_call, ..Queue::default() };
+            *queue = JoinInputQueue {
+                width: queue.width,
+                is_call: queue.is_call,
+                ..JoinInputQueue::default()
+            };
         }
         for (_, filler) in &mut self.gaps {
             filler.reset();
@@ -127,7 +136,7 @@ impl Join {
     }
 
     /// The next rows that can be joined now.
-    pub(super) fn next(&mut self, run: &Run) -> Option<Frame> {
+    pub(super) fn next(&mut self, execution: &QueryExecution) -> Option<RowFrame> {
         if self.queues.iter().any(|queue| !queue.has_ended && queue.times().is_empty())
             || self.queues.iter().all(|queue| queue.times().is_empty())
         {
@@ -140,23 +149,23 @@ impl Join {
         let reached = self.queues.iter().filter_map(|queue| {
             queue.times().get(step - 1).or(queue.times().last().filter(|_| !queue.has_ended))
         });
-        let reached = run.first(reached.copied());
+        let reached = execution.first(reached.copied());
 
         let frames = self.queues.iter_mut().map(|queue| {
-            let rows =
-                reached.map_or(queue.times().len(), |time| run.count_until(queue.times(), time));
+            let rows = reached
+                .map_or(queue.times().len(), |time| execution.count_until(queue.times(), time));
             self.bytes -= queue.bytes;
             let frame = queue.take(rows.min(step));
             self.bytes += queue.bytes;
             frame
         });
-        let frames: Vec<Frame> = frames.collect();
+        let frames: Vec<RowFrame> = frames.collect();
 
         if !self.gaps.is_empty() {
-            return Some(self.join_with_gaps(frames, run.descending));
+            return Some(self.join_with_gaps(frames, execution.descending));
         }
-        if !matches!(self.fill, Fill::Previous | Fill::Value(_)) {
-            return Some(Frame::join(frames, run.descending));
+        if !matches!(self.fill, FillStrategy::Previous | FillStrategy::Value(_)) {
+            return Some(RowFrame::join(frames, execution.descending));
         }
 
         // A null that a call has computed, such as the deviation of one value, is a result and not
@@ -167,13 +176,15 @@ impl Join {
         });
         let keeps_nulls: Vec<bool> = keeps_nulls.collect();
 
-        let mut frame = Frame::join(frames, run.descending);
+        let mut frame = RowFrame::join(frames, execution.descending);
         let columns = frame.columns.iter_mut().zip(&mut self.columns).zip(keeps_nulls);
         for ((column, (kind, latest)), keeps_nulls) in columns {
             match &self.fill {
                 _ if keeps_nulls => {}
-                Fill::Previous => repeat_previous(column, latest),
-                Fill::Value(value) if !column.present.is_all() => put_number(column, *kind, value),
+                FillStrategy::Previous => repeat_previous(column, latest),
+                FillStrategy::Value(value) if !column.present.is_all() => {
+                    put_number(column, *kind, value)
+                }
                 _ => {}
             }
         }
@@ -182,10 +193,10 @@ impl Join {
     }
 
     /// Joins the next rows of all pipelines, and fills each at the times that only others have.
-    fn join_with_gaps(&mut self, mut frames: Vec<Frame>, descending: bool) -> Frame {
+    fn join_with_gaps(&mut self, mut frames: Vec<RowFrame>, descending: bool) -> RowFrame {
         let times =
-            frames.iter().map(|frame| Frame { times: frame.times.clone(), columns: Vec::new() });
-        let times = Frame::join(times.collect(), descending).times;
+            frames.iter().map(|frame| RowFrame { times: frame.times.clone(), columns: Vec::new() });
+        let times = RowFrame::join(times.collect(), descending).times;
 
         for (number, filler) in &mut self.gaps {
             let own = std::mem::take(&mut frames[*number]);
@@ -194,20 +205,24 @@ impl Join {
         }
 
         // A seed has only served as a source for filling.
-        let joined = Frame::join(frames, descending);
-        if times.first() == Some(&Seeded::TIME) { joined.slice(1..joined.len()) } else { joined }
+        let joined = RowFrame::join(frames, descending);
+        if times.first() == Some(&SeededNode::TIME) {
+            joined.slice(1..joined.len())
+        } else {
+            joined
+        }
     }
 }
 
-impl Queue {
+impl JoinInputQueue {
     fn times(&self) -> &[i64] {
         self.rows.times.get(self.taken..).unwrap_or_default()
     }
 
     /// Removes and returns the next `count` rows.
-    fn take(&mut self, count: usize) -> Frame {
+    fn take(&mut self, count: usize) -> RowFrame {
         if count == 0 {
-            return Frame {
+            return RowFrame {
                 times: Vec::new(),
                 columns: vec![Column::new(FieldType::Float); self.width],
             };

@@ -15,11 +15,11 @@ use quorate_protocol::{
     select::{Grid, Listed},
 };
 
-use super::{piece::Run, together::schema_of};
+use super::{piece::QueryExecution, together::schema_of};
 use crate::{
     ast::Pattern,
     error::Error,
-    plan::lookups::{FoundNames, Lookup, LookupKind},
+    plan::lookups::{FoundNames, LookupKind, PlannerLookup},
     source::Items,
 };
 
@@ -32,9 +32,9 @@ const FIRST_MATCHES: usize = 64;
 
 /// Runs the lookups in `open`, and stores the names that each one finds.
 pub(super) async fn answer(
-    run: &Run,
+    execution: &QueryExecution,
     map: &ClusterMap,
-    open: Vec<&mut Lookup>,
+    open: Vec<&mut PlannerLookup>,
 ) -> Result<(), Error> {
     let mut names = BTreeSet::new();
     for lookup in &open {
@@ -42,29 +42,33 @@ pub(super) async fn answer(
             names.extend(measurements.iter().cloned());
         }
     }
-    run.together.begin(names.iter()).await;
+    execution.read_ahead.begin(names.iter()).await;
     // Run one lookup at a time if they cover many measurements, because the directory of shared
     // reads keeps only the keys of a few neighbouring ones.
     let concurrency = if names.len() > open.len() { 1 } else { MAX_CONCURRENT_LOOKUPS };
     drop(names);
     let mut answers = Vec::new();
     for lookup in open {
-        answers.push(answer_one(run, map, lookup));
+        answers.push(answer_one(execution, map, lookup));
     }
     stream::iter(answers).buffer_unordered(concurrency).try_collect().await
 }
 
-async fn answer_one(run: &Run, map: &ClusterMap, lookup: &mut Lookup) -> Result<(), Error> {
-    let Lookup { query, wanted, is_open, found } = lookup;
+async fn answer_one(
+    execution: &QueryExecution,
+    map: &ClusterMap,
+    lookup: &mut PlannerLookup,
+) -> Result<(), Error> {
+    let PlannerLookup { query, wanted, is_open, found } = lookup;
     match &*wanted {
         LookupKind::Measurements(pattern) => {
-            Box::pin(measurements(run, query, schema_of(map, query)?, pattern, found)).await?
+            Box::pin(measurements(execution, query, schema_of(map, query)?, pattern, found)).await?
         }
         LookupKind::TagKeys(measurements) => {
-            Box::pin(tag_keys(run, query, measurements, found)).await?
+            Box::pin(tag_keys(execution, query, measurements, found)).await?
         }
         LookupKind::Fields(measurement) => {
-            Box::pin(fields(run, of(query, measurement), found)).await?
+            Box::pin(fields(execution, of(query, measurement), found)).await?
         }
     }
     *is_open = false;
@@ -79,7 +83,7 @@ fn of(query: &Query, measurement: &Bytes) -> Query {
 /// Finds the measurements that match `pattern`, in the shards or in the map, whichever has fewer
 /// names to go through. Neither number is known, so both are tried in turn with a growing limit.
 async fn measurements(
-    run: &Run,
+    execution: &QueryExecution,
     query: &Query,
     schema: Schema<'_>,
     pattern: &Pattern,
@@ -88,7 +92,7 @@ async fn measurements(
     let mut candidates = pattern.candidates(schema.measurements).iter();
     let mut matching = Vec::new();
     let mut most = FIRST_MATCHES;
-    let mut held = run.budget.hold();
+    let mut held = execution.budget.hold();
 
     while candidates.len() > 0 {
         held.reserve(2 * size_of::<&Bytes>() * most.min(schema.measurements.len())).await?;
@@ -98,20 +102,20 @@ async fn measurements(
             if pattern.finds(&candidate.name) {
                 matching.push(&candidate.name);
             }
-            run.budget.pause().await;
+            execution.budget.pause().await;
         }
 
         let limit = LISTED_PER_MATCH * matching.len();
         let mut count = 0;
         let limited = Query { limit: Some(limit), ..query.clone() };
-        let mut names = run.reader(&*run.source).list(limited, Listed::Measurements);
+        let mut names = execution.reader(&*execution.source).list(limited, Listed::Measurements);
         while let Some(name) = names.try_next().await? {
             let name = unescape_measurement(&name);
             if pattern.finds(&name) {
                 found.add(&name).await?;
             }
             count += 1;
-            run.budget.pause().await;
+            execution.budget.pause().await;
         }
 
         // The list ended before its limit, so it was complete.
@@ -125,14 +129,14 @@ async fn measurements(
     // shards.
     for name in matching {
         found.add(name).await?;
-        run.budget.pause().await;
+        execution.budget.pause().await;
     }
     Ok(())
 }
 
 /// Finds the tag keys of the given measurements.
 async fn tag_keys(
-    run: &Run,
+    execution: &QueryExecution,
     query: &Query,
     measurements: &[Bytes],
     found: &mut FoundNames,
@@ -140,28 +144,34 @@ async fn tag_keys(
     for some in measurements.chunks(MAX_CONCURRENT_LOOKUPS) {
         let mut lists = stream::SelectAll::<Items<Bytes>>::new();
         for measurement in some {
-            lists.push(run.reader(&*run.source).list(of(query, measurement), Listed::TagKeys));
+            lists.push(
+                execution.reader(&*execution.source).list(of(query, measurement), Listed::TagKeys),
+            );
         }
         while let Some(name) = lists.try_next().await? {
             // A listed name is the measurement, a comma, and the tag key.
             let key = name.get(measurement_of(&name).len() + 1..).unwrap_or_default();
             found.add(&unescape_tag(key)).await?;
-            run.budget.pause().await;
+            execution.budget.pause().await;
         }
-        run.budget.pause().await;
+        execution.budget.pause().await;
     }
     Ok(())
 }
 
 /// Finds the fields that have values in the query's time range, by aggregating each series into one
 /// window.
-async fn fields(run: &Run, query: Query, found: &mut FoundNames) -> Result<(), Error> {
-    let mut all = run.reader(run.together.alone()).windows(query, Grid::WHOLE);
+async fn fields(
+    execution: &QueryExecution,
+    query: Query,
+    found: &mut FoundNames,
+) -> Result<(), Error> {
+    let mut all = execution.reader(execution.read_ahead.alone()).windows(query, Grid::WHOLE);
     while let Some(series) = all.try_next().await? {
         for field in &series.fields {
             found.add(&field.name).await?;
         }
-        run.budget.pause().await;
+        execution.budget.pause().await;
     }
     Ok(())
 }

@@ -10,24 +10,24 @@ use futures_util::future::BoxFuture;
 use quorate_protocol::select::Grid;
 
 use super::{
-    piece::{Group, Peeked, Piece, Pieces, Run},
-    stage::Staging,
+    piece::{GroupPiece, GroupTagValues, PeekablePieces, PieceStream, QueryExecution},
+    stage::StageOperator,
 };
-use crate::{error::Error, plan::tree::Stage};
+use crate::{error::Error, plan::tree::SelectStage};
 
 /// The rows of a statement in its occupied windows.
 pub(super) struct OccupiedRows {
-    run: Arc<Run>,
-    rows: Staging,
+    execution: Arc<QueryExecution>,
+    rows: StageOperator,
     /// Has a row in each window with points.
-    occupancy: Peeked,
+    occupancy: PeekablePieces,
     /// How many rows of the current piece of `occupancy` lie in earlier windows.
     passed: usize,
     windows: Grid,
 }
 
-impl Pieces for OccupiedRows {
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>, Error>> {
+impl PieceStream for OccupiedRows {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<GroupPiece>, Error>> {
         Box::pin(async move {
             while let Some(piece) = self.rows.next().await? {
                 let group = Arc::clone(&piece.group);
@@ -41,7 +41,7 @@ impl Pieces for OccupiedRows {
                 }
                 if !kept.is_empty() {
                     let frames = vec![frame.take(&kept)];
-                    return Piece::new(group, frames, &self.run.budget).await.map(Some);
+                    return GroupPiece::new(group, frames, &self.execution.budget).await.map(Some);
                 }
             }
             Ok(None)
@@ -54,13 +54,18 @@ impl Pieces for OccupiedRows {
 }
 
 impl OccupiedRows {
-    pub(super) fn new(rows: Staging, occupancy: Stage, windows: Grid, run: &Arc<Run>) -> Self {
-        let occupancy = Peeked::new(Staging::new(occupancy, 0, false, run));
-        Self { run: Arc::clone(run), rows, occupancy, passed: 0, windows }
+    pub(super) fn new(
+        rows: StageOperator,
+        occupancy: SelectStage,
+        windows: Grid,
+        execution: &Arc<QueryExecution>,
+    ) -> Self {
+        let occupancy = PeekablePieces::new(StageOperator::new(occupancy, 0, false, execution));
+        Self { execution: Arc::clone(execution), rows, occupancy, passed: 0, windows }
     }
 
     /// Whether a group has points in the window of `time`. It passes over all earlier windows.
-    async fn is_occupied(&mut self, group: &Group, time: i64) -> Result<bool, Error> {
+    async fn is_occupied(&mut self, group: &GroupTagValues, time: i64) -> Result<bool, Error> {
         let (window, _) = self.windows.bounds(time);
         loop {
             self.occupancy.load().await?;
@@ -73,7 +78,7 @@ impl OccupiedRows {
 
             let (next_window, _) = self.windows.bounds(*next);
             let order = head.group.cmp(group).then(next_window.cmp(&window));
-            match if self.run.descending { order.reverse() } else { order } {
+            match if self.execution.descending { order.reverse() } else { order } {
                 Ordering::Less => self.passed += 1,
                 order => return Ok(order == Ordering::Equal),
             }

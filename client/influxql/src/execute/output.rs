@@ -7,11 +7,11 @@ use std::ops::Range;
 
 use quorate_protocol::batch::Values;
 
-use super::piece::Run;
-use crate::column::{Column, Frame};
+use super::piece::QueryExecution;
+use crate::column::{Column, RowFrame};
 
 /// The order in which the rows of the frames are returned.
-pub(super) enum Order {
+pub(super) enum OutputRowOrder {
     Forward,
     Backward,
     /// Exactly the rows with these indices, in this order.
@@ -19,9 +19,9 @@ pub(super) enum Order {
 }
 
 /// The finished frames of one group, and a cursor over their rows.
-pub(super) struct Output {
-    frames: Vec<Frame>,
-    order: Order,
+pub(super) struct GroupOutput {
+    frames: Vec<RowFrame>,
+    order: OutputRowOrder,
     /// The positions in that order that have not been returned yet.
     rest: Range<usize>,
     /// The memory of the frames.
@@ -30,13 +30,15 @@ pub(super) struct Output {
     text_bytes: usize,
 }
 
-impl Output {
+impl GroupOutput {
     /// Creates an output that returns at most the first `keep` rows of each frame.
-    pub(super) fn new(frames: Vec<Frame>, order: Order, keep: Option<usize>) -> Self {
-        let rows = frames.iter().map(Frame::len).max().unwrap_or(0).min(keep.unwrap_or(usize::MAX));
-        let text_bytes = frames.iter().map(Frame::text_bytes).sum();
-        let listed = if let Order::Listed(rows) = &order { size_of_val(&rows[..]) } else { 0 };
-        let bytes = frames.iter().map(Frame::slot_bytes).sum::<usize>() + text_bytes + listed;
+    pub(super) fn new(frames: Vec<RowFrame>, order: OutputRowOrder, keep: Option<usize>) -> Self {
+        let rows =
+            frames.iter().map(RowFrame::len).max().unwrap_or(0).min(keep.unwrap_or(usize::MAX));
+        let text_bytes = frames.iter().map(RowFrame::text_bytes).sum();
+        let listed =
+            if let OutputRowOrder::Listed(rows) = &order { size_of_val(&rows[..]) } else { 0 };
+        let bytes = frames.iter().map(RowFrame::slot_bytes).sum::<usize>() + text_bytes + listed;
         Self { frames, order, rest: 0..rows, bytes, text_bytes }
     }
 
@@ -49,17 +51,17 @@ impl Output {
     }
 
     /// The next rows of each frame.
-    pub(super) fn next(&mut self, run: &Run) -> Vec<Frame> {
+    pub(super) fn next(&mut self, execution: &QueryExecution) -> Vec<RowFrame> {
         let columns = self.frames.iter().map(|frame| frame.columns.len()).sum();
-        let mut end = self.rest.end.min(self.rest.start + run.rows_at_once(columns));
-        let has_much_text = self.text_bytes > run.text_at_once();
+        let mut end = self.rest.end.min(self.rest.start + execution.rows_at_once(columns));
+        let has_much_text = self.text_bytes > execution.text_at_once();
 
         // End the piece early, with the row at which its strings reach the limit of one step.
         if has_much_text {
             let mut text = 0;
             let is_full = |position: &usize| {
                 text += self.text_at(*position);
-                text >= run.text_at_once()
+                text >= execution.text_at_once()
             };
             end = (self.rest.start..end).find(is_full).map_or(end, |last| last + 1);
         }
@@ -68,13 +70,13 @@ impl Output {
         let is_all = positions.start == 0 && self.frames.iter().all(|frame| frame.len() <= end);
 
         // If everything fits into one piece and needs no reordering, return it without a copy.
-        if is_all && (matches!(self.order, Order::Forward) || end <= 1) {
+        if is_all && (matches!(self.order, OutputRowOrder::Forward) || end <= 1) {
             return std::mem::take(&mut self.frames);
         }
 
-        let piece = |frame: &Frame| {
+        let piece = |frame: &RowFrame| {
             let mut piece = match self.order {
-                Order::Forward => frame.slice(positions.clone()),
+                OutputRowOrder::Forward => frame.slice(positions.clone()),
                 _ => {
                     let rows: Vec<_> =
                         positions.clone().map_while(|at| self.row(frame, at)).collect();
@@ -88,11 +90,11 @@ impl Output {
     }
 
     /// Returns the index of the row that comes at `position` in the order of the output.
-    fn row(&self, frame: &Frame, position: usize) -> Option<usize> {
+    fn row(&self, frame: &RowFrame, position: usize) -> Option<usize> {
         match &self.order {
-            Order::Forward => Some(position),
-            Order::Backward => frame.len().checked_sub(position + 1),
-            Order::Listed(rows) => rows.get(position).copied(),
+            OutputRowOrder::Forward => Some(position),
+            OutputRowOrder::Backward => frame.len().checked_sub(position + 1),
+            OutputRowOrder::Listed(rows) => rows.get(position).copied(),
         }
     }
 

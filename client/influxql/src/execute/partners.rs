@@ -16,10 +16,10 @@ use quorate_protocol::{
     select::Listed,
 };
 
-use super::{piece::Run, text};
+use super::{piece::QueryExecution, text};
 use crate::{
     error::Error,
-    plan::tree::{BranchClauses, CallFacts, CallSource, Pipeline},
+    plan::tree::{BranchClauses, CallFacts, CallPipeline, CallSource},
     syntax::{Name, shorten},
 };
 
@@ -32,12 +32,12 @@ const UNEQUAL_TAGS: &str = "because series meet only where all tags of GROUP BY 
 /// Tracks which calls of a stage have had values, and which branches have had rows in the same
 /// group.
 #[derive(Default)]
-pub(super) struct Partners {
-    branches: Vec<Branch>,
+pub(super) struct CallMatchTracker {
+    branches: Vec<TrackedBranch>,
     calls: Vec<TrackedCall>,
 }
 
-struct Branch {
+struct TrackedBranch {
     /// The clauses of the branch's calls, or `None` if they read the statement's own rows.
     clauses: Option<Arc<str>>,
     has_rows: bool,
@@ -51,14 +51,14 @@ struct TrackedCall {
     has_value: bool,
 }
 
-impl Partners {
+impl CallMatchTracker {
     /// Tracks nothing if no call has clauses.
-    pub(super) fn new(clauses: &[Option<BranchClauses>], pipelines: &[Pipeline]) -> Self {
+    pub(super) fn new(clauses: &[Option<BranchClauses>], pipelines: &[CallPipeline]) -> Self {
         if clauses.is_empty() {
             return Self::default();
         }
 
-        let branches = clauses.iter().map(|own| Branch {
+        let branches = clauses.iter().map(|own| TrackedBranch {
             clauses: own.as_ref().map(|own| Arc::clone(&own.text)),
             has_rows: false,
             has_partner: false,
@@ -101,7 +101,11 @@ impl Partners {
 
     /// Returns the warning for a finished answer, if one is needed. `has_more` says for each branch
     /// whether `SLIMIT` has left out some of its groups.
-    pub(super) async fn message(mut self, has_more: Vec<bool>, run: &Run) -> Option<String> {
+    pub(super) async fn message(
+        mut self,
+        has_more: Vec<bool>,
+        execution: &QueryExecution,
+    ) -> Option<String> {
         for (branch, has_more) in self.branches.iter_mut().zip(has_more) {
             branch.has_rows |= has_more;
         }
@@ -126,12 +130,12 @@ impl Partners {
             }
 
             if !is_alone {
-                let cause = why_no_value(facts, source, run).await;
+                let cause = why_no_value(facts, source, execution).await;
                 sentences.push(shorten(format_args!(
                     "{} has no value in this answer, {cause}",
                     facts.text
                 )));
-            } else if let Some(cause) = missing_tags(source, run).await {
+            } else if let Some(cause) = missing_tags(source, execution).await {
                 sentences.push(without_partner(facts, &cause));
             }
         }
@@ -148,7 +152,7 @@ impl Partners {
 
     /// Whether a branch has rows, and so have branches with other clauses, but no branch with its
     /// own clauses has ever shared a group with them.
-    fn is_alone(&self, own: &Branch) -> bool {
+    fn is_alone(&self, own: &TrackedBranch) -> bool {
         let with_rows = || self.branches.iter().filter(|branch| branch.has_rows);
         own.has_rows
             && with_rows().any(|other| other.clauses != own.clauses)
@@ -165,7 +169,11 @@ fn without_partner(facts: &CallFacts, cause: &str) -> String {
 }
 
 /// Returns the likely cause for which a call with `FROM` has no value, and the remedy.
-async fn why_no_value(facts: &CallFacts, source: &CallSource, run: &Run) -> String {
+async fn why_no_value(
+    facts: &CallFacts,
+    source: &CallSource,
+    execution: &QueryExecution,
+) -> String {
     let measurement = text(&source.measurement);
     let measurement = Name(&measurement);
     if source.query.is_none() {
@@ -188,7 +196,7 @@ async fn why_no_value(facts: &CallFacts, source: &CallSource, run: &Run) -> Stri
         );
     }
 
-    missing_tags(source, run).await.unwrap_or_else(|| {
+    missing_tags(source, execution).await.unwrap_or_else(|| {
         format!(
             "probably because {measurement} has no point that meets the conditions in this range \
              and these series. With GROUP BY time(), fill(previous, 30d) in the call finds an \
@@ -199,12 +207,12 @@ async fn why_no_value(facts: &CallFacts, source: &CallSource, run: &Run) -> Stri
 
 /// Returns the cause and the remedy if the statement tests or groups by tags that the call's
 /// measurement lacks.
-async fn missing_tags(source: &CallSource, run: &Run) -> Option<String> {
+async fn missing_tags(source: &CallSource, execution: &QueryExecution) -> Option<String> {
     let mut missing: BTreeSet<_> =
         source.tested.iter().chain(&source.grouped).map(String::as_str).collect();
     missing.retain(|name| !source.foreign_fields.contains(*name));
     if !missing.is_empty() {
-        remove_stored_tags(&mut missing, source.query.clone()?, run).await.ok()?;
+        remove_stored_tags(&mut missing, source.query.clone()?, execution).await.ok()?;
     }
     if missing.is_empty() {
         return None;
@@ -237,9 +245,9 @@ async fn missing_tags(source: &CallSource, run: &Run) -> Option<String> {
 async fn remove_stored_tags(
     names: &mut BTreeSet<&str>,
     query: Query,
-    run: &Run,
+    execution: &QueryExecution,
 ) -> Result<(), Error> {
-    let mut keys = run.reader(&*run.source).list(query, Listed::TagKeys);
+    let mut keys = execution.reader(&*execution.source).list(query, Listed::TagKeys);
     while let Some(name) = keys.try_next().await? {
         // A listed name is the measurement, a comma, and the tag key.
         let key = name.get(measurement_of(&name).len() + 1..).unwrap_or_default();

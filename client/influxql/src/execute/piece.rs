@@ -10,13 +10,16 @@ use std::sync::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use super::{empty_windows::is_complete, group::Key, seed::Credit, together::Together};
+use super::{
+    empty_windows::is_complete, group::EncodedGroupKey, seed::LookBackCredit,
+    together::ReadAheadSource,
+};
 use crate::{
-    column::Frame,
+    column::RowFrame,
     error::Error,
     limits::{Budget, Held},
     messages::Messages,
-    plan::tree::Filling,
+    plan::tree::FillStep,
     result::{CHUNK_ROWS, LaterSeries},
     source::Source,
 };
@@ -25,26 +28,26 @@ use crate::{
 const STEP_CELL_BOUNDS: (usize, usize) = (1 << 8, 1 << 18);
 
 /// Identifies a group by the unescaped values of its `GROUP BY` tags.
-pub(super) type Group = Arc<[Bytes]>;
+pub(super) type GroupTagValues = Arc<[Bytes]>;
 
 /// The state that all operators of one running query share.
-pub(super) struct Run {
+pub(super) struct QueryExecution {
     pub(super) source: Arc<dyn Source>,
     /// The same source with its concrete type. It must be told the statement's measurements, so
     /// that it can share their reads.
-    pub(super) together: Together,
+    pub(super) read_ahead: ReadAheadSource,
     pub(super) budget: Budget,
     /// Whether groups and times descend.
     pub(super) descending: bool,
     /// Whether the source has been read. A read confirms that the source's map is up to date.
     pub(super) has_read: AtomicBool,
     /// Tracks the cost of finding the seeds of `fill(previous, 30d)` in the measurements so far.
-    pub(super) seeds: Credit,
+    pub(super) look_back_credit: LookBackCredit,
     /// Collects the warnings that are sent with the answer.
     pub(super) messages: Messages,
 }
 
-impl Run {
+impl QueryExecution {
     /// Records that the query is about to read, and returns `source`. That is the query's source or
     /// a filtered view of it.
     pub(super) fn reader<'s>(&self, source: &'s dyn Source) -> &'s dyn Source {
@@ -86,10 +89,10 @@ impl Run {
 }
 
 /// Some rows of one group, or many whole groups.
-pub(super) struct Piece {
-    pub(super) group: Group,
+pub(super) struct GroupPiece {
+    pub(super) group: GroupTagValues,
     /// One frame of rows, or the result of each reduction.
-    pub(super) frames: Vec<Frame>,
+    pub(super) frames: Vec<RowFrame>,
     /// Set if the group is known to have no further piece.
     pub(super) ends_group: bool,
     /// Set if the piece has several whole groups that need no filling and no joining. It describes
@@ -97,18 +100,18 @@ pub(super) struct Piece {
     pub(super) later: Option<LaterSeries>,
     /// Used instead of `later` if `zip` will join the groups with those of other branches: the key
     /// and the first row of each group, including the first group.
-    pub(super) keys: Vec<(Key, usize)>,
+    pub(super) keys: Vec<(EncodedGroupKey, usize)>,
     /// The memory reservation for the piece.
     pub(super) held: Held,
 }
 
-impl Piece {
+impl GroupPiece {
     pub(super) async fn new(
-        group: Group,
-        frames: Vec<Frame>,
+        group: GroupTagValues,
+        frames: Vec<RowFrame>,
         budget: &Budget,
     ) -> Result<Self, Error> {
-        let held = budget.reserve(frames.iter().map(Frame::bytes).sum()).await?;
+        let held = budget.reserve(frames.iter().map(RowFrame::bytes).sum()).await?;
         Ok(Self { group, frames, ends_group: false, later: None, keys: Vec::new(), held })
     }
 
@@ -118,7 +121,7 @@ impl Piece {
     }
 
     /// The frame of a piece of rows, and its memory.
-    pub(super) fn into_frame(self) -> (Frame, Held) {
+    pub(super) fn into_frame(self) -> (RowFrame, Held) {
         (self.frames.into_iter().next().unwrap_or_default(), self.held)
     }
 }
@@ -126,34 +129,34 @@ impl Piece {
 /// The conditions under which a scan may put many groups into one piece. Its statement must pass
 /// their rows on unchanged.
 #[derive(Clone)]
-pub(super) struct Sharing {
+pub(super) struct PieceSharingRules {
     /// The windows that a group must have.
-    pub(super) filling: Option<Filling>,
+    pub(super) fill_step: Option<FillStep>,
     /// Whether `fill()` would replace nulls. A group with a null may then not share a piece.
     pub(super) replaces_nulls: bool,
     /// Whether the groups will be zipped with those of other branches, which needs their keys.
     pub(super) is_zipped: bool,
 }
 
-impl Sharing {
+impl PieceSharingRules {
     /// Whether a group may share a piece. Its rows are those from `start` on.
-    pub(super) fn allows(&self, frames: &[Frame], start: usize) -> bool {
+    pub(super) fn allows(&self, frames: &[RowFrame], start: usize) -> bool {
         let times = frames.first().and_then(|frame| frame.times.get(start..)).unwrap_or_default();
-        let fits = |frame: &Frame| {
+        let fits = |frame: &RowFrame| {
             frame.times.get(start..) == Some(times)
                 && (!self.replaces_nulls
                     || frame.columns.iter().all(|column| column.present.is_all()))
         };
         !times.is_empty()
             && frames.iter().all(fits)
-            && self.filling.as_ref().is_none_or(|filling| is_complete(filling, times))
+            && self.fill_step.as_ref().is_none_or(|fill_step| is_complete(fill_step, times))
     }
 }
 
 /// A running node of the plan's tree, which yields pieces.
-pub(super) trait Pieces: Send {
+pub(super) trait PieceStream: Send {
     /// The next piece. After the last, every call returns `None`.
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>, Error>>;
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<GroupPiece>, Error>>;
 
     /// Hints that no more rows are needed of the group whose tag values begin with `group`. Some
     /// may still arrive.
@@ -161,14 +164,14 @@ pub(super) trait Pieces: Send {
 }
 
 /// A running node with a look-ahead of one piece.
-pub(super) struct Peeked {
-    pub(super) pieces: Box<dyn Pieces>,
-    pub(super) head: Option<Piece>,
+pub(super) struct PeekablePieces {
+    pub(super) pieces: Box<dyn PieceStream>,
+    pub(super) head: Option<GroupPiece>,
     has_ended: bool,
 }
 
-impl Peeked {
-    pub(super) fn new(pieces: impl Pieces + 'static) -> Self {
+impl PeekablePieces {
+    pub(super) fn new(pieces: impl PieceStream + 'static) -> Self {
         Self { pieces: Box::new(pieces), head: None, has_ended: false }
     }
 
@@ -182,7 +185,7 @@ impl Peeked {
     }
 
     /// The head, if its group begins with these values.
-    pub(super) fn head_in(&self, group: &[Bytes]) -> Option<&Piece> {
+    pub(super) fn head_in(&self, group: &[Bytes]) -> Option<&GroupPiece> {
         self.head.as_ref().filter(|head| head.group.starts_with(group))
     }
 }

@@ -8,15 +8,18 @@ use std::{collections::VecDeque, ops::Range, sync::Arc};
 use quorate_protocol::{point::Value, schema::FieldType, select::Grid};
 
 use super::{
-    empty_windows::{Filler, Position},
-    forecast::Forecaster,
+    empty_windows::{FramePosition, WindowFiller},
+    forecast::GroupForecaster,
 };
 use crate::{
-    column::{Column, Frame},
+    column::{Column, RowFrame},
     error::Error,
     limits::Budget,
-    operator::{Aggregator, Overflow, Reduction, Transform, Transformer, ValueTime},
-    plan::tree::{LocalMonths, Seeded, Step},
+    operator::{
+        ArithmeticOverflow, ColumnReduction, GroupAggregator, SeriesTransform, SeriesTransformer,
+        ValueTime,
+    },
+    plan::tree::{LocalMonths, PipelineStep, SeededNode},
 };
 
 /// The state of a pipeline's steps for the current group.
@@ -25,59 +28,63 @@ pub(super) struct PipelineState {
     steps: Vec<StepState>,
     /// Whether the last rows of the group have arrived.
     has_all: bool,
-    points: Points,
+    points: PendingPointTimes,
 }
 
 /// The rows that have not reached their derivative step yet. Each has the start of its window and
 /// the time of its selected point. Calendar months differ in length, so a derivative over them
 /// needs the time at which each value lies.
-type Points = VecDeque<(i64, Option<i64>)>;
+type PendingPointTimes = VecDeque<(i64, Option<i64>)>;
 
 /// The state of one step. A step uses only the fields for its kind.
 #[derive(Default)]
 struct StepState {
-    aggregator: Option<Aggregator>,
-    transformer: Option<Transformer>,
-    filler: Filler,
-    forecaster: Forecaster,
+    aggregator: Option<GroupAggregator>,
+    transformer: Option<SeriesTransformer>,
+    filler: WindowFiller,
+    forecaster: GroupForecaster,
     /// The buffered input of a reduction in a descending answer.
-    rows: Frame,
+    rows: RowFrame,
 }
 
 impl PipelineState {
     /// Adds the next rows of the group, and returns the rows that the steps can produce now.
     pub(super) fn push(
         &mut self,
-        steps: &[Step],
-        mut frame: Frame,
-        mut position: Position,
+        steps: &[PipelineStep],
+        mut frame: RowFrame,
+        mut position: FramePosition,
         budget: &Budget,
-    ) -> Result<Frame, Error> {
+    ) -> Result<RowFrame, Error> {
         self.has_all |= position.is_last;
         position.is_last = self.has_all;
         self.steps.resize_with(steps.len(), StepState::default);
 
         for (step, state) in steps.iter().zip(&mut self.steps) {
             frame = match step {
-                Step::Reduce(reduction, grid) => state.reduce(*reduction, grid, frame, position)?,
-                Step::Shift(shifting) => {
-                    let times = frame.times.iter_mut().filter(|time| **time != Seeded::TIME);
-                    times.for_each(|time| *time = shifting.later(*time));
+                PipelineStep::Reduce(reduction, grid) => {
+                    state.reduce(*reduction, grid, frame, position)?
+                }
+                PipelineStep::Shift(shift_step) => {
+                    let times = frame.times.iter_mut().filter(|time| **time != SeededNode::TIME);
+                    times.for_each(|time| *time = shift_step.later(*time));
                     frame
                 }
-                Step::Fill(filling) => state.filler.push(filling, frame, position, budget)?,
-                Step::Transform(transform) => state.transform(*transform, &frame, &[])?,
-                Step::NotePoints { windows, inner } => {
+                PipelineStep::Fill(fill_step) => {
+                    state.filler.push(fill_step, frame, position, budget)?
+                }
+                PipelineStep::Transform(transform) => state.transform(*transform, &frame, &[])?,
+                PipelineStep::NotePoints { windows, inner } => {
                     note_points(frame, *windows, *inner, &mut self.points)
                 }
-                Step::GivePoints => give_points(&mut self.points),
-                Step::CalendarDerivative(transform, months) => {
+                PipelineStep::GivePoints => give_points(&mut self.points),
+                PipelineStep::CalendarDerivative(transform, months) => {
                     let windows = frame.times.iter().map(|time| months.window(*time));
                     let value_times: Vec<_> =
                         windows.map(|window| value_time(window, &mut self.points)).collect();
                     state.transform(*transform, &frame, &value_times)?
                 }
-                Step::Forecast(forecast, grid) => {
+                PipelineStep::Forecast(forecast, grid) => {
                     state.forecaster.push(*forecast, grid, &frame, position, budget)?
                 }
             };
@@ -109,8 +116,8 @@ impl PipelineState {
             state.rows.bytes()
                 + state.filler.bytes()
                 + state.forecaster.bytes()
-                + state.aggregator.as_ref().map_or(0, Aggregator::bytes)
-                + state.transformer.as_ref().map_or(0, Transformer::bytes)
+                + state.aggregator.as_ref().map_or(0, GroupAggregator::bytes)
+                + state.transformer.as_ref().map_or(0, SeriesTransformer::bytes)
         };
         self.steps.iter().map(bytes).sum::<usize>()
             + self.points.capacity() * size_of::<(i64, Option<i64>)>()
@@ -121,12 +128,13 @@ impl PipelineState {
 /// its calendar window. `inner` is set if the rows are the calendar windows of a subquery, whose
 /// second column then has those times.
 fn note_points(
-    mut frame: Frame,
+    mut frame: RowFrame,
     windows: LocalMonths,
     inner: Option<LocalMonths>,
-    points: &mut Points,
-) -> Frame {
-    for (row, time) in frame.times.iter_mut().enumerate().filter(|(_, time)| **time != Seeded::TIME)
+    points: &mut PendingPointTimes,
+) -> RowFrame {
+    for (row, time) in
+        frame.times.iter_mut().enumerate().filter(|(_, time)| **time != SeededNode::TIME)
     {
         let window = windows.window(*time);
         let given = frame.columns.get(1).and_then(|column| column.value(row));
@@ -145,19 +153,19 @@ fn note_points(
 }
 
 /// Returns the recorded times as a column, for an enclosing statement that takes the derivative.
-fn give_points(points: &mut Points) -> Frame {
+fn give_points(points: &mut PendingPointTimes) -> RowFrame {
     let mut times = Vec::new();
     let mut column = Column::new(FieldType::Integer);
     for (start, point) in points.drain(..) {
         times.push(start);
         column.push(point.map(Value::Integer));
     }
-    Frame { times, columns: vec![column] }
+    RowFrame { times, columns: vec![column] }
 }
 
 /// Returns the time at which the value of a calendar window lies. It consumes the next selected
 /// point, unless the window was filled.
-fn value_time(window: Range<i64>, points: &mut Points) -> ValueTime {
+fn value_time(window: Range<i64>, points: &mut PendingPointTimes) -> ValueTime {
     let is_noted = points.front().is_some_and(|(start, _)| *start == window.start);
     let point = if is_noted { points.pop_front().and_then(|(_, point)| point) } else { None };
     ValueTime { middle: window.start.midpoint(window.end), point }
@@ -170,14 +178,14 @@ impl StepState {
 
     fn transform(
         &mut self,
-        transform: Transform,
-        frame: &Frame,
+        transform: SeriesTransform,
+        frame: &RowFrame,
         value_times: &[ValueTime],
-    ) -> Result<Frame, Overflow> {
-        let transformer = self.transformer.get_or_insert_with(|| Transformer::new(transform));
+    ) -> Result<RowFrame, ArithmeticOverflow> {
+        let transformer = self.transformer.get_or_insert_with(|| SeriesTransformer::new(transform));
         match frame.columns.first() {
             Some(column) => transformer.push(&frame.times, column, value_times),
-            None => Ok(Frame::default()),
+            None => Ok(RowFrame::default()),
         }
     }
 
@@ -185,16 +193,16 @@ impl StepState {
     /// once it is complete.
     fn reduce(
         &mut self,
-        reduction: Reduction,
+        reduction: ColumnReduction,
         grid: &Option<Arc<Grid>>,
-        frame: Frame,
-        position: Position,
-    ) -> Result<Frame, Overflow> {
-        let Reduction { aggregate, kind, stamp, .. } = reduction;
+        frame: RowFrame,
+        position: FramePosition,
+    ) -> Result<RowFrame, ArithmeticOverflow> {
+        let ColumnReduction { aggregate, kind, stamp, .. } = reduction;
         self.rows.append(frame.without_empty_rows(1));
         if position.descending {
             if !position.is_last {
-                return Ok(Frame::default());
+                return Ok(RowFrame::default());
             }
             self.rows.reverse();
         }
@@ -203,7 +211,7 @@ impl StepState {
         let mut aggregator = self
             .aggregator
             .take()
-            .unwrap_or_else(|| Aggregator::new(aggregate, kind, grid.clone(), 0));
+            .unwrap_or_else(|| GroupAggregator::new(aggregate, kind, grid.clone(), 0));
         for column in &rows.columns {
             aggregator.push(&rows.times, column, &[]);
         }
@@ -212,7 +220,7 @@ impl StepState {
             let aggregator = self.aggregator.insert(aggregator);
             return match rows.times.last() {
                 Some(time) => aggregator.take_before(*time, stamp),
-                None => Ok(Frame::default()),
+                None => Ok(RowFrame::default()),
             };
         }
 

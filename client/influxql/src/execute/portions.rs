@@ -18,8 +18,8 @@ use bytes::Bytes;
 use quorate_protocol::select::Grid;
 
 use super::{
-    collect::{Collector, KeptTimes},
-    group::{Key, parts, shared, value_of},
+    collect::{GroupCollector, KeptTimes},
+    group::{EncodedGroupKey, parts, shared, value_of},
 };
 
 /// The largest factor by which a portion shrinks or grows in one step.
@@ -35,18 +35,18 @@ const VALUE_OVERHEAD: usize = 8;
 
 /// The number of groups and the time range that a read had seen when it ran out of memory.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Overflow {
+pub(super) struct OverflowExtent {
     pub(super) groups: usize,
     pub(super) earliest: i64,
     pub(super) latest: i64,
 }
 
 /// The groups and times to read next.
-pub(super) struct Portion {
+pub(super) struct ScanPortion {
     /// The number of groups.
     count: usize,
     /// The least and the greatest key of the groups.
-    pub(super) ends: [Key; 2],
+    pub(super) ends: [EncodedGroupKey; 2],
     /// For each of the leading `GROUP BY` tags, the values that the groups have.
     pub(super) values: Vec<Vec<Bytes>>,
     pub(super) times: Range<i64>,
@@ -54,7 +54,7 @@ pub(super) struct Portion {
     cuts: Option<Grid>,
 }
 
-impl Portion {
+impl ScanPortion {
     /// Whether a smaller portion would leave out some of the rows read so far, which lie between
     /// `earliest` and `latest`.
     pub(super) fn is_divisible(&self, earliest: i64, latest: i64) -> bool {
@@ -65,16 +65,16 @@ impl Portion {
 /// Consecutive groups to read, and the two groups next to them in the order of the answer, which
 /// must not be read.
 #[derive(Default)]
-pub(super) struct Listing {
-    pub(super) before: Option<Key>,
-    pub(super) groups: BTreeSet<Key>,
-    pub(super) after: Option<Key>,
+pub(super) struct GroupListing {
+    pub(super) before: Option<EncodedGroupKey>,
+    pub(super) groups: BTreeSet<EncodedGroupKey>,
+    pub(super) after: Option<EncodedGroupKey>,
 }
 
 /// The groups and times that a scan has yet to read, and the size of its next portion.
-pub(super) struct Portions {
+pub(super) struct RemainingPortions {
     /// The groups that remain.
-    listing: Listing,
+    listing: GroupListing,
     /// The maximum number of groups that are read together.
     max_groups: usize,
     times: Range<i64>,
@@ -82,11 +82,11 @@ pub(super) struct Portions {
     grid: Grid,
     descending: bool,
     /// Set while the first group is read in portions of time.
-    cut: Option<Cut>,
+    cut: Option<GroupTimeSplit>,
 }
 
 /// The progress through a group that is too large for memory, and is read a few windows at a time.
-struct Cut {
+struct GroupTimeSplit {
     /// The times that remain.
     rest: Range<i64>,
     /// The next portion ends with the window that holds the time `width` after `anchor`.
@@ -96,9 +96,9 @@ struct Cut {
     is_shortest: bool,
 }
 
-impl Portions {
+impl RemainingPortions {
     pub(super) const fn new(
-        listing: Listing,
+        listing: GroupListing,
         times: Range<i64>,
         grid: Grid,
         descending: bool,
@@ -107,7 +107,7 @@ impl Portions {
     }
 
     /// The portion to read now, or `None` at the end.
-    pub(super) fn current(&self) -> Option<Portion> {
+    pub(super) fn current(&self) -> Option<ScanPortion> {
         let first = self.groups().next()?;
 
         // The keys form a tree with one level for each `GROUP BY` tag, and a portion takes whole
@@ -122,8 +122,9 @@ impl Portions {
         // whole.
         let next = self.groups().nth(fitting.count()).or(self.listing.after.as_ref());
         let depth = next.map_or(0, |next| shared(first, next)).max(begun);
-        let is_whole =
-            |group: &&Key| next.is_none_or(|next| next != *group && shared(group, next) <= depth);
+        let is_whole = |group: &&EncodedGroupKey| {
+            next.is_none_or(|next| next != *group && shared(group, next) <= depth)
+        };
 
         // Collect the values of that tag, as far as they fit into a request.
         let mut varying = Vec::new();
@@ -149,9 +150,9 @@ impl Portions {
 
         let can_cut =
             self.grid.every() > 0 && !self.cut.as_ref().is_some_and(|cut| cut.is_shortest);
-        let ends = [first.min(last), first.max(last)].map(Key::clone);
+        let ends = [first.min(last), first.max(last)].map(EncodedGroupKey::clone);
         let times = self.current_times();
-        Some(Portion { count, ends, values, times, cuts: can_cut.then(|| self.grid.clone()) })
+        Some(ScanPortion { count, ends, values, times, cuts: can_cut.then(|| self.grid.clone()) })
     }
 
     /// Whether the first group is being read in portions of time.
@@ -161,18 +162,18 @@ impl Portions {
 
     /// Makes the next portion smaller than the one that has overflowed, or than a read of all
     /// groups.
-    pub(super) fn overflowed(&mut self, portion: Option<&Portion>, seen: Overflow) {
+    pub(super) fn overflowed(&mut self, portion: Option<&ScanPortion>, extent: OverflowExtent) {
         let count =
-            portion.map_or(self.listing.groups.len().max(seen.groups), |portion| portion.count);
+            portion.map_or(self.listing.groups.len().max(extent.groups), |portion| portion.count);
         let tried = self.current_times();
-        self.max_groups = (count / RESIZE_FACTOR).min(seen.groups / 2).clamp(1, MAX_GROUPS);
+        self.max_groups = (count / RESIZE_FACTOR).min(extent.groups / 2).clamp(1, MAX_GROUPS);
 
         // A single group can only be split by time.
         if count == 1 {
             let rest = self.cut.take().map_or(self.times.clone(), |cut| cut.rest);
-            let anchor = if self.descending { seen.latest } else { seen.earliest };
-            let width = seen.latest.abs_diff(seen.earliest) / RESIZE_FACTOR as u64;
-            let mut cut = Cut { rest, anchor, width, is_shortest: false };
+            let anchor = if self.descending { extent.latest } else { extent.earliest };
+            let width = extent.latest.abs_diff(extent.earliest) / RESIZE_FACTOR as u64;
+            let mut cut = GroupTimeSplit { rest, anchor, width, is_shortest: false };
             cut.is_shortest = self.times_of(&cut) == tried;
             self.cut = Some(cut);
         }
@@ -180,7 +181,7 @@ impl Portions {
 
     /// Moves past the current portion, which took `bytes` of memory where `fair` bytes were
     /// allowed.
-    pub(super) fn completed(&mut self, portion: &Portion, bytes: usize, fair: usize) {
+    pub(super) fn completed(&mut self, portion: &ScanPortion, bytes: usize, fair: usize) {
         // Grow towards half of the allowed memory, and faster after a portion that was empty.
         let factor = (fair / 2)
             .checked_div(bytes)
@@ -188,7 +189,7 @@ impl Portions {
         let count = portion.count;
         let read = &portion.times;
 
-        let Some(Cut { rest, anchor, .. }) = self.cut.take() else {
+        let Some(GroupTimeSplit { rest, anchor, .. }) = self.cut.take() else {
             (0..count).for_each(|_| self.pass_group());
             self.max_groups = (count * factor).clamp(self.max_groups, MAX_GROUPS);
             return;
@@ -203,13 +204,13 @@ impl Portions {
             self.pass_group();
         } else {
             let width = next.abs_diff(anchor).saturating_mul(factor as u64).saturating_sub(1);
-            self.cut = Some(Cut { rest, anchor: next, width, is_shortest: false });
+            self.cut = Some(GroupTimeSplit { rest, anchor: next, width, is_shortest: false });
         }
     }
 
     /// Moves past the groups and times that a collector has kept after it dropped the end of a
     /// read. The next portion is a little smaller than what was kept.
-    pub(super) fn shortened(&mut self, collector: &Collector) {
+    pub(super) fn shortened(&mut self, collector: &GroupCollector) {
         while self.groups().next().is_some_and(|group| !collector.has_dropped(group)) {
             self.pass_group();
         }
@@ -224,7 +225,7 @@ impl Portions {
         } else {
             (range.end..all.end, range.end)
         };
-        self.cut = Some(Cut { rest, anchor, width: *width, is_shortest: false });
+        self.cut = Some(GroupTimeSplit { rest, anchor, width: *width, is_shortest: false });
     }
 
     /// Skips the remaining times of the group that is being read, if its key begins with `key`.
@@ -236,13 +237,13 @@ impl Portions {
     }
 
     /// The groups that remain, in the order of the answer.
-    fn groups(&self) -> impl Iterator<Item = &Key> {
+    fn groups(&self) -> impl Iterator<Item = &EncodedGroupKey> {
         let mut groups = self.listing.groups.iter();
         std::iter::from_fn(move || if self.descending { groups.next_back() } else { groups.next() })
     }
 
     fn pass_group(&mut self) {
-        let Listing { before, groups, .. } = &mut self.listing;
+        let GroupListing { before, groups, .. } = &mut self.listing;
         *before = if self.descending { groups.pop_last() } else { groups.pop_first() };
     }
 
@@ -251,7 +252,7 @@ impl Portions {
     }
 
     /// Returns the time range of the next portion of a group that is split by time.
-    fn times_of(&self, Cut { rest, anchor, width, .. }: &Cut) -> Range<i64> {
+    fn times_of(&self, GroupTimeSplit { rest, anchor, width, .. }: &GroupTimeSplit) -> Range<i64> {
         if self.descending {
             self.grid.bounds(anchor.saturating_sub_unsigned(*width)).0.max(rest.start)..rest.end
         } else {

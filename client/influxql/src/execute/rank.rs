@@ -9,13 +9,13 @@ use std::{cmp::Ordering, collections::BinaryHeap, ops::Range, sync::Arc, vec};
 use futures_util::{StreamExt, stream};
 use quorate_protocol::point::ValueRef;
 
-use super::Answer;
+use super::AnswerProducer;
 use crate::{
     column::Column,
     error::Error,
     limits::{Budget, Held},
-    operator::Aggregate,
-    plan::Ranking,
+    operator::AggregateFunction,
+    plan::SeriesRanking,
     result::{Chunk, Chunks, Series},
 };
 
@@ -25,10 +25,13 @@ const TAG_BYTES: usize = 96;
 const GATHERED_VALUES: usize = 1_024;
 
 /// Reads a whole answer, and returns its series in the order of a ranking.
-pub(super) async fn ranked(mut answer: Answer, ranking: Ranking) -> Result<Chunks, Error> {
-    let budget = answer.run.budget.clone();
+pub(super) async fn ranked(
+    mut answer: AnswerProducer,
+    ranking: SeriesRanking,
+) -> Result<Chunks, Error> {
+    let budget = answer.execution.budget.clone();
     let mut best = TopSeries { ranking, heap: BinaryHeap::new(), count: 0, budget: budget.clone() };
-    let mut current: Option<(Tally, Rows)> = None;
+    let mut current: Option<(RankAccumulator, SeriesChunks)> = None;
 
     while let Some(chunk) = answer.next().await? {
         budget.pause().await;
@@ -40,7 +43,8 @@ pub(super) async fn ranked(mut answer: Answer, ranking: Ranking) -> Result<Chunk
             continue;
         }
 
-        let (tally, rows) = current.get_or_insert_with(|| (Tally::default(), Rows::new(&budget)));
+        let (tally, rows) =
+            current.get_or_insert_with(|| (RankAccumulator::default(), SeriesChunks::new(&budget)));
         tally.add(&chunk, ranking, 0..chunk.len());
         rows.push(chunk).await?;
     }
@@ -59,20 +63,20 @@ pub(super) async fn ranked(mut answer: Answer, ranking: Ranking) -> Result<Chunk
     }
 
     let output =
-        Output { worst_first, chunks: Vec::new().into_iter(), held: budget.hold(), budget };
-    Ok(stream::try_unfold(output, Output::next).boxed())
+        RankedOutput { worst_first, chunks: Vec::new().into_iter(), held: budget.hold(), budget };
+    Ok(stream::try_unfold(output, RankedOutput::next).boxed())
 }
 
 /// The ranked series that remain to be sent.
-struct Output {
-    worst_first: Vec<Kept>,
+struct RankedOutput {
+    worst_first: Vec<KeptSeriesRows>,
     /// The chunks that are being sent, and their memory.
     chunks: vec::IntoIter<Chunk>,
     held: Held,
     budget: Budget,
 }
 
-impl Output {
+impl RankedOutput {
     async fn next(mut self) -> Result<Option<(Chunk, Self)>, Error> {
         loop {
             if let Some(chunk) = self.chunks.next() {
@@ -82,11 +86,11 @@ impl Output {
             }
 
             self.budget.pause().await;
-            let Rows { chunks, held } = match self.worst_first.pop() {
+            let SeriesChunks { chunks, held } = match self.worst_first.pop() {
                 None => return Ok(None),
-                Some(Kept::Own(rows)) => rows,
-                Some(Kept::Shared(first)) => {
-                    let mut rows = Rows::new(&self.budget);
+                Some(KeptSeriesRows::Own(rows)) => rows,
+                Some(KeptSeriesRows::Shared(first)) => {
+                    let mut rows = SeriesChunks::new(&self.budget);
                     rows.push(self.gather(&first)).await?;
                     rows
                 }
@@ -103,7 +107,7 @@ impl Output {
         let mut series = Series::clone(&chunk.series);
 
         while chunk.len() * chunk.columns.len() < GATHERED_VALUES
-            && let Some(Kept::Shared(shared)) = self.worst_first.last()
+            && let Some(KeptSeriesRows::Shared(shared)) = self.worst_first.last()
             && shared.source.chunk.series.name == series.name
         {
             let source = &shared.source.chunk;
@@ -126,8 +130,8 @@ impl Output {
 }
 
 /// The rows of a series that is kept.
-enum Kept {
-    Own(Rows),
+enum KeptSeriesRows {
+    Own(SeriesChunks),
     /// The rows stay in the chunk that they came in. This is used without `SLIMIT`, when all series
     /// of a chunk are kept.
     Shared(SharedSeries),
@@ -148,24 +152,24 @@ struct SharedChunk {
 
 /// The best series so far. The top of the heap is the worst of them.
 struct TopSeries {
-    ranking: Ranking,
-    heap: BinaryHeap<Entry>,
+    ranking: SeriesRanking,
+    heap: BinaryHeap<RankedSeries>,
     /// How many series were offered.
     count: usize,
     budget: Budget,
 }
 
 impl TopSeries {
-    fn offer(&mut self, tally: &Tally, rows: Rows) {
+    fn offer(&mut self, tally: &RankAccumulator, rows: SeriesChunks) {
         if let Some(rank) = self.admit(tally) {
-            self.heap.push(Entry { rank, rows: Kept::Own(rows) });
+            self.heap.push(RankedSeries { rank, rows: KeptSeriesRows::Own(rows) });
         }
     }
 
     /// Offers each series of a shared chunk to the heap. Under `SLIMIT`, it copies the series that
     /// are kept.
     async fn offer_shared(&mut self, chunk: Chunk) -> Result<(), Error> {
-        let entries = 3 * size_of::<Entry>() * (1 + chunk.later.len());
+        let entries = 3 * size_of::<RankedSeries>() * (1 + chunk.later.len());
         let held = self.budget.reserve(bytes_of(&chunk) + entries).await?;
         let source = Arc::new(SharedChunk { chunk, _held: held });
         let chunk = &source.chunk;
@@ -175,29 +179,33 @@ impl TopSeries {
             let end = chunk.later.start(number).unwrap_or(chunk.len());
             let own = std::mem::replace(&mut start, end)..end;
 
-            let mut tally = Tally::default();
+            let mut tally = RankAccumulator::default();
             tally.add(chunk, self.ranking, own.clone());
             let Some(rank) = self.admit(&tally) else { continue };
 
             let rows = if self.ranking.series.limit.is_some() {
-                let mut rows = Rows::new(&self.budget);
+                let mut rows = SeriesChunks::new(&self.budget);
                 rows.push(series_of(chunk, number, own)).await?;
-                Kept::Own(rows)
+                KeptSeriesRows::Own(rows)
             } else {
-                Kept::Shared(SharedSeries { source: Arc::clone(&source), number, rows: own })
+                KeptSeriesRows::Shared(SharedSeries {
+                    source: Arc::clone(&source),
+                    number,
+                    rows: own,
+                })
             };
-            self.heap.push(Entry { rank, rows });
+            self.heap.push(RankedSeries { rank, rows });
         }
         Ok(())
     }
 
     /// Returns the rank of the next series, and evicts the worst series if the heap is full.
     /// Returns `None` if enough better series are known.
-    fn admit(&mut self, tally: &Tally) -> Option<Rank> {
-        let Ranking { function, descending, series, .. } = self.ranking;
+    fn admit(&mut self, tally: &RankAccumulator) -> Option<SeriesRank> {
+        let SeriesRanking { function, descending, series, .. } = self.ranking;
         let value = tally.result(function);
         let value = value.map(|value| if descending { value.negated() } else { value });
-        let rank = Rank { lacks_value: value.is_none(), value, number: self.count };
+        let rank = SeriesRank { lacks_value: value.is_none(), value, number: self.count };
         self.count += 1;
 
         let most = series.limit.map_or(usize::MAX, |limit| limit.saturating_add(series.offset));
@@ -224,12 +232,12 @@ fn series_of(chunk: &Chunk, number: usize, rows: Range<usize>) -> Chunk {
 }
 
 /// The chunks of one series, and their memory.
-struct Rows {
+struct SeriesChunks {
     chunks: Vec<Chunk>,
     held: Held,
 }
 
-impl Rows {
+impl SeriesChunks {
     fn new(budget: &Budget) -> Self {
         Self { chunks: Vec::with_capacity(1), held: budget.hold() }
     }
@@ -241,7 +249,7 @@ impl Rows {
             bytes += tags.map(|(key, value)| TAG_BYTES + key.len() + value.len()).sum::<usize>();
             bytes += chunk.series.name.as_ref().map_or(0, String::len);
             // The heap doubles as it grows.
-            bytes += size_of::<Series>() + 3 * size_of::<Entry>();
+            bytes += size_of::<Series>() + 3 * size_of::<RankedSeries>();
         }
 
         self.held.reserve(self.held.bytes() + bytes).await?;
@@ -260,13 +268,13 @@ fn bytes_of(chunk: &Chunk) -> usize {
 
 /// A number that compares exactly, even if it is an integer that no float can hold.
 #[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
-struct Number {
+struct ExactNumber {
     rounded: f64,
     /// The exact integer, which breaks ties between equal floats.
     whole: i128,
 }
 
-impl Number {
+impl ExactNumber {
     fn of(value: ValueRef<'_>) -> Option<Self> {
         let whole = match value {
             ValueRef::Integer(value) => value.into(),
@@ -287,25 +295,27 @@ impl Number {
 
 /// The running aggregate of the ranked column in one series.
 #[derive(Default)]
-struct Tally {
+struct RankAccumulator {
     count: usize,
     /// The sum of the integers.
     integers: i128,
     /// The sum of the floats.
     floats: f64,
     /// The value that a selector has picked.
-    picked: Number,
+    picked: ExactNumber,
 }
 
-impl Tally {
-    fn add(&mut self, chunk: &Chunk, ranking: Ranking, rows: Range<usize>) {
+impl RankAccumulator {
+    fn add(&mut self, chunk: &Chunk, ranking: SeriesRanking, rows: Range<usize>) {
         let Some(column) = chunk.columns.get(ranking.column) else { return };
 
         for value in rows.filter_map(|row| column.get(row)) {
             match (ranking.function, value) {
-                (Aggregate::Sum | Aggregate::Mean, ValueRef::Float(value)) => self.floats += value,
+                (AggregateFunction::Sum | AggregateFunction::Mean, ValueRef::Float(value)) => {
+                    self.floats += value
+                }
                 (function, value) => {
-                    let Some(number) = Number::of(value) else { continue };
+                    let Some(number) = ExactNumber::of(value) else { continue };
                     self.add_number(function, number);
                 }
             }
@@ -313,22 +323,22 @@ impl Tally {
         }
     }
 
-    fn add_number(&mut self, function: Aggregate, number: Number) {
+    fn add_number(&mut self, function: AggregateFunction, number: ExactNumber) {
         match function {
-            Aggregate::Sum | Aggregate::Mean => self.integers += number.whole,
+            AggregateFunction::Sum | AggregateFunction::Mean => self.integers += number.whole,
             _ if self.count == 0 => self.picked = number,
-            Aggregate::Min if number < self.picked => self.picked = number,
-            Aggregate::Max if number > self.picked => self.picked = number,
-            Aggregate::Last => self.picked = number,
+            AggregateFunction::Min if number < self.picked => self.picked = number,
+            AggregateFunction::Max if number > self.picked => self.picked = number,
+            AggregateFunction::Last => self.picked = number,
             _ => {}
         }
     }
 
-    fn result(&self, function: Aggregate) -> Option<Number> {
+    fn result(&self, function: AggregateFunction) -> Option<ExactNumber> {
         let sum = self.integers as f64 + self.floats;
         (self.count > 0).then(|| match function {
-            Aggregate::Sum => Number { rounded: sum, whole: self.integers },
-            Aggregate::Mean => Number { rounded: sum / self.count as f64, whole: 0 },
+            AggregateFunction::Sum => ExactNumber { rounded: sum, whole: self.integers },
+            AggregateFunction::Mean => ExactNumber { rounded: sum / self.count as f64, whole: 0 },
             _ => self.picked,
         })
     }
@@ -336,38 +346,38 @@ impl Tally {
 
 /// The sort key of a series in the answer. A lesser key comes first.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
-struct Rank {
+struct SeriesRank {
     /// This field comes first, so that series without a value sort last.
     lacks_value: bool,
     /// The ranked value, negated if the ranking descends. Columns have only finite floats, so
     /// neither this nor a sum is ever NaN.
-    value: Option<Number>,
+    value: Option<ExactNumber>,
     /// How many series were offered before this one.
     number: usize,
 }
 
 /// A series in the heap. Entries are ordered by their rank alone.
-struct Entry {
-    rank: Rank,
-    rows: Kept,
+struct RankedSeries {
+    rank: SeriesRank,
+    rows: KeptSeriesRows,
 }
 
-impl Ord for Entry {
+impl Ord for RankedSeries {
     fn cmp(&self, other: &Self) -> Ordering {
         self.rank.partial_cmp(&other.rank).unwrap_or(Ordering::Equal)
     }
 }
 
-impl PartialOrd for Entry {
+impl PartialOrd for RankedSeries {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Entry {
+impl PartialEq for RankedSeries {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Entry {}
+impl Eq for RankedSeries {}

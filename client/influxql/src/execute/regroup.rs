@@ -10,47 +10,48 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::{
-    collect::{Collector, Input, WhenFull},
+    collect::{CollectorInput, GroupCollector, WhenFull},
     group::key_of,
-    piece::{Group, Peeked, Piece, Pieces, Run},
-    scan::Scanning,
+    piece::{GroupPiece, GroupTagValues, PeekablePieces, PieceStream, QueryExecution},
+    scan::ScanOperator,
     shape,
-    stage::Staging,
+    stage::StageOperator,
 };
 use crate::{
     error::Error,
-    plan::tree::{Feed, Regroup, Shape, Work},
+    plan::tree::{PerGroupWork, RegroupFeed, RegroupNode, RowShape},
 };
 
-/// A running `Regroup` node of the plan.
-pub(super) struct Regrouping {
-    run: Arc<Run>,
+/// A running `RegroupNode` node of the plan.
+pub(super) struct RegroupOperator {
+    execution: Arc<QueryExecution>,
     /// Each input, and how many rows of its current piece have been taken.
-    feeds: Vec<(Peeked, usize)>,
+    feeds: Vec<(PeekablePieces, usize)>,
     /// How many leading tag values of an input's group identify the new group.
     dimensions: usize,
     /// Whether the inputs already have the new groups and their rows are not aggregated, so that
     /// they can be merged by time without collecting a whole group.
     merges: bool,
-    collector: Collector,
+    collector: GroupCollector,
 }
 
-impl Pieces for Regrouping {
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>, Error>> {
+impl PieceStream for RegroupOperator {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<GroupPiece>, Error>> {
         Box::pin(async move {
             loop {
                 if let Some(piece) = self.collector.pop(None).await? {
                     // Never report the end of a group, because a merge collects a group in several
                     // rounds.
-                    return Ok(Some(Piece { ends_group: false, ..piece }));
+                    return Ok(Some(GroupPiece { ends_group: false, ..piece }));
                 }
                 for (feed, _) in &mut self.feeds {
                     feed.load().await?;
                 }
                 let heads = self.feeds.iter().filter_map(|(feed, _)| feed.head.as_ref());
-                let first =
-                    self.run.first(heads.filter_map(|head| head.group.get(..self.dimensions)));
-                let Some(group) = first.map(Group::from) else { return Ok(None) };
+                let first = self
+                    .execution
+                    .first(heads.filter_map(|head| head.group.get(..self.dimensions)));
+                let Some(group) = first.map(GroupTagValues::from) else { return Ok(None) };
                 if self.merges { self.merge(&group).await? } else { self.collect(&group).await? }
             }
         })
@@ -64,27 +65,29 @@ impl Pieces for Regrouping {
     }
 }
 
-impl Regrouping {
+impl RegroupOperator {
     pub(super) fn new(
-        Regroup { feeds, dimensions, keeps_groups, work }: Regroup,
-        run: &Arc<Run>,
+        RegroupNode { feeds, dimensions, keeps_groups, work }: RegroupNode,
+        execution: &Arc<QueryExecution>,
     ) -> Self {
         let feeds = feeds.into_iter().map(|feed| match feed {
-            Feed::Scan(scan) => Peeked::new(Scanning::new(scan, None, run)),
-            Feed::Subquery(stage, shape) => Peeked::new(Subquery {
-                run: Arc::clone(run),
-                stage: Staging::new(*stage, shape.slots.len(), false, run),
+            RegroupFeed::Scan(scan) => {
+                PeekablePieces::new(ScanOperator::new(scan, None, execution))
+            }
+            RegroupFeed::Subquery(stage, shape) => PeekablePieces::new(SubqueryOperator {
+                execution: Arc::clone(execution),
+                stage: StageOperator::new(*stage, shape.slots.len(), false, execution),
                 shape,
             }),
         });
         let feeds = feeds.map(|feed| (feed, 0)).collect();
-        let merges = keeps_groups && matches!(work, Work::Sort { .. });
+        let merges = keeps_groups && matches!(work, PerGroupWork::Sort { .. });
         Self {
-            run: Arc::clone(run),
+            execution: Arc::clone(execution),
             feeds,
             dimensions,
             merges,
-            collector: Collector::new(work, run),
+            collector: GroupCollector::new(work, execution),
         }
     }
 
@@ -93,8 +96,10 @@ impl Regrouping {
         let key = key_of(group);
         for (feed, _) in &mut self.feeds {
             while let Some(piece) = feed.head.take_if(|head| head.group.starts_with(group)) {
-                self.collector.add(&key, Input::Rows(piece.into_frame().0), WhenFull::Grow).await?;
-                self.run.budget.pause().await;
+                self.collector
+                    .add(&key, CollectorInput::Rows(piece.into_frame().0), WhenFull::Grow)
+                    .await?;
+                self.execution.budget.pause().await;
                 feed.load().await?;
             }
         }
@@ -104,41 +109,47 @@ impl Regrouping {
     /// Collects the rows of a group up to the time that all feeds have reached.
     async fn merge(&mut self, group: &[Bytes]) -> Result<(), Error> {
         let heads = self.feeds.iter().filter_map(|(feed, _)| feed.head_in(group));
-        let reached = self.run.first(heads.filter_map(|head| head.times().last().copied()));
+        let reached = self.execution.first(heads.filter_map(|head| head.times().last().copied()));
         let key = key_of(group);
         for (feed, taken) in &mut self.feeds {
             let Some(head) = feed.head_in(group) else { continue };
-            let end = reached.map_or(0, |reached| self.run.count_until(head.times(), reached));
+            let end =
+                reached.map_or(0, |reached| self.execution.count_until(head.times(), reached));
             let rows = head.frames.first().map(|frame| frame.slice(*taken..end));
             *taken = end;
             if end == head.times().len() {
                 feed.head = None;
                 *taken = 0;
             }
-            self.collector.add(&key, Input::Rows(rows.unwrap_or_default()), WhenFull::Grow).await?;
+            self.collector
+                .add(&key, CollectorInput::Rows(rows.unwrap_or_default()), WhenFull::Grow)
+                .await?;
         }
         Ok(())
     }
 }
 
 /// The rows of a subquery, in the shape that the statement around it needs.
-struct Subquery {
-    run: Arc<Run>,
-    stage: Staging,
-    shape: Shape,
+struct SubqueryOperator {
+    execution: Arc<QueryExecution>,
+    stage: StageOperator,
+    shape: RowShape,
 }
 
-impl Pieces for Subquery {
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>, Error>> {
+impl PieceStream for SubqueryOperator {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<GroupPiece>, Error>> {
         Box::pin(async move {
             while let Some(piece) = self.stage.next().await? {
                 let group = Arc::clone(&piece.group);
                 let (frame, _held) = piece.into_frame();
-                let frame = shape::computed(&self.shape, &group, frame, &self.run.budget).await?;
+                let frame =
+                    shape::computed(&self.shape, &group, frame, &self.execution.budget).await?;
                 // Skip empty pieces, because they would not tell a merge which time this input has
                 // reached.
                 if !frame.is_empty() {
-                    return Piece::new(group, vec![frame], &self.run.budget).await.map(Some);
+                    return GroupPiece::new(group, vec![frame], &self.execution.budget)
+                        .await
+                        .map(Some);
                 }
             }
             Ok(None)

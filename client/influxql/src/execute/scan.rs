@@ -35,19 +35,19 @@ use quorate_protocol::{
 };
 
 use super::{
-    collect::{Collector, Input, WhenFull},
-    group::{self, Grouper, Key},
-    piece::{Piece, Pieces, Run, Sharing},
-    portions::{Listing, Overflow, Portion, Portions},
+    collect::{CollectorInput, GroupCollector, WhenFull},
+    group::{self, EncodedGroupKey, Grouper},
+    piece::{GroupPiece, PieceSharingRules, PieceStream, QueryExecution},
+    portions::{GroupListing, OverflowExtent, RemainingPortions, ScanPortion},
     shape,
-    stretches::Stretches,
+    stretches::TimeSlicedRead,
 };
 use crate::{
     SeriesFilter,
     ast::Page,
     error::{Error, Limit},
     limits::{Budget, Held},
-    plan::tree::{Scan, Slot},
+    plan::tree::{ColumnSlot, ScanNode},
     series_filter::for_keys,
     source::{self, Items, Keys, Source, by_series},
 };
@@ -60,37 +60,37 @@ const MAX_READ_ATTEMPTS: usize = 20;
 /// would each send the whole list.
 const MAX_SUBLISTS_TIMES_VALUES: usize = 2_000;
 
-/// A running `Scan` node of the plan.
-pub(super) struct Scanning {
-    run: Arc<Run>,
-    scan: Box<Scan>,
+/// A running `ScanNode` node of the plan.
+pub(super) struct ScanOperator {
+    execution: Arc<QueryExecution>,
+    scan: Box<ScanNode>,
     /// The source without the scan's series filter.
     unfiltered: Arc<dyn Source>,
     /// The source with that filter.
     source: Arc<dyn Source>,
     grouper: Grouper,
-    collector: Collector,
+    collector: GroupCollector,
     /// The portions that remain to be read; `None` before the first read.
-    portions: Option<Portions>,
+    portions: Option<RemainingPortions>,
     /// The conditions under which many groups may go into one piece, if they may.
-    sharing: Option<Sharing>,
+    sharing: Option<PieceSharingRules>,
     /// Whether the last piece has left its group unfinished.
     is_within_group: bool,
     /// An upper bound on the number of distinct series in the reads so far.
     most_series: u64,
     /// The least and the greatest group that `SLIMIT` and `SOFFSET` select.
-    page: Option<(Key, Key)>,
+    page: Option<(EncodedGroupKey, EncodedGroupKey)>,
     /// The memory of the listed groups.
     held: Held,
 }
 
-impl Pieces for Scanning {
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>, Error>> {
+impl PieceStream for ScanOperator {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<GroupPiece>, Error>> {
         Box::pin(async move {
             loop {
                 // A group that is read in portions of time continues in the next portion. Its
                 // pieces must not claim to end it, or hold other groups.
-                let is_cut = self.portions.as_ref().is_some_and(Portions::is_within_group);
+                let is_cut = self.portions.as_ref().is_some_and(RemainingPortions::is_within_group);
                 let sharing = self.sharing.as_ref().filter(|_| !is_cut && !self.is_within_group);
                 if let Some(mut piece) = self.collector.pop(sharing).await? {
                     piece.ends_group &= !is_cut;
@@ -98,7 +98,7 @@ impl Pieces for Scanning {
                     return Ok(Some(piece));
                 }
                 // Box the large future of a read, because this future is created for every group.
-                match self.portions.as_ref().map(Portions::current) {
+                match self.portions.as_ref().map(RemainingPortions::current) {
                     Some(None) => return Ok(None),
                     portion => Box::pin(self.read_next(portion.flatten())).await?,
                 }
@@ -114,27 +114,31 @@ impl Pieces for Scanning {
     }
 }
 
-impl Scanning {
-    pub(super) fn new(scan: Box<Scan>, sharing: Option<Sharing>, run: &Arc<Run>) -> Self {
+impl ScanOperator {
+    pub(super) fn new(
+        scan: Box<ScanNode>,
+        sharing: Option<PieceSharingRules>,
+        execution: &Arc<QueryExecution>,
+    ) -> Self {
         Self {
-            run: Arc::clone(run),
-            unfiltered: Arc::clone(&run.source),
-            source: scan.source(Arc::clone(&run.source), &run.budget),
+            execution: Arc::clone(execution),
+            unfiltered: Arc::clone(&execution.source),
+            source: scan.source(Arc::clone(&execution.source), &execution.budget),
             grouper: Grouper::new(&scan.dimensions),
-            collector: Collector::for_scan(&scan, run),
+            collector: GroupCollector::for_scan(&scan, execution),
             scan,
             sharing,
             is_within_group: false,
             most_series: 0,
             page: None,
             portions: None,
-            held: run.budget.hold(),
+            held: execution.budget.hold(),
         }
     }
 
     /// Reads a portion, or begins the scan. If queries are waiting for each other's memory, this
     /// scan drops its rows and reads again.
-    async fn read_next(&mut self, portion: Option<Portion>) -> Result<(), Error> {
+    async fn read_next(&mut self, portion: Option<ScanPortion>) -> Result<(), Error> {
         let mut attempts = 1..MAX_READ_ATTEMPTS;
         loop {
             let outcome = match &portion {
@@ -148,18 +152,19 @@ impl Scanning {
             if portion.is_none() {
                 self.held.set(0)?;
             }
-            if !self.run.budget.give_way().await {
+            if !self.execution.budget.give_way().await {
                 return outcome;
             }
         }
     }
 
     /// Reads everything if that is possible, and returns the portions that remain.
-    async fn begin(&mut self) -> Result<Portions, Error> {
+    async fn begin(&mut self) -> Result<RemainingPortions, Error> {
         // Without `GROUP BY` tags there is one group, so nothing needs to be listed.
         if self.scan.dimensions.is_empty() {
-            let groups = [Key::default()].into_iter().skip(self.scan.series.offset).collect();
-            return Ok(self.portions_of(Listing { groups, ..Listing::default() }));
+            let groups =
+                [EncodedGroupKey::default()].into_iter().skip(self.scan.series.offset).collect();
+            return Ok(self.portions_of(GroupListing { groups, ..GroupListing::default() }));
         }
         if self.scan.series != Page::default() {
             let listing = self.page().await?;
@@ -168,7 +173,7 @@ impl Scanning {
 
         let (overflow, series) = self.read(None).await?.unzip();
         if overflow.is_none() && self.collector.first_dropped().is_none() {
-            return Ok(self.portions_of(Listing::default()));
+            return Ok(self.portions_of(GroupListing::default()));
         }
 
         let listing = self.unfinished(series.as_deref()).await?;
@@ -180,14 +185,19 @@ impl Scanning {
         Ok(portions)
     }
 
-    fn portions_of(&self, listing: Listing) -> Portions {
-        let Scan { query, work, .. } = &*self.scan;
-        Portions::new(listing, query.from..query.to, work.windows(), self.run.descending)
+    fn portions_of(&self, listing: GroupListing) -> RemainingPortions {
+        let ScanNode { query, work, .. } = &*self.scan;
+        RemainingPortions::new(
+            listing,
+            query.from..query.to,
+            work.windows(),
+            self.execution.descending,
+        )
     }
 
     /// Lists the groups that `SLIMIT` and `SOFFSET` select. As in InfluxDB, those count in
     /// ascending order.
-    async fn page(&mut self) -> Result<Listing, Error> {
+    async fn page(&mut self) -> Result<GroupListing, Error> {
         let Page { limit, offset } = self.scan.series;
         let wanted = limit.map_or(usize::MAX, |limit| limit.saturating_add(offset));
         let mut groups = BTreeSet::new();
@@ -196,37 +206,38 @@ impl Scanning {
         // Remember the groups on both sides of the page, so that no portion reads them.
         let greater = if groups.len() > wanted { groups.pop_last() } else { None };
         let less = (0..offset).map_while(|_| groups.pop_first()).last();
-        let (before, after) = if self.run.descending { (greater, less) } else { (less, greater) };
+        let (before, after) =
+            if self.execution.descending { (greater, less) } else { (less, greater) };
         self.page = groups.first().cloned().zip(groups.last().cloned());
-        Ok(Listing { before, groups, after })
+        Ok(GroupListing { before, groups, after })
     }
 
     /// Lists the groups that remain after a read has dropped some, or has stopped at the key
     /// `series`. The collector keeps the groups before them.
-    async fn unfinished(&mut self, series: Option<&[u8]>) -> Result<Listing, Error> {
+    async fn unfinished(&mut self, series: Option<&[u8]>) -> Result<GroupListing, Error> {
         let mut groups = BTreeSet::new();
         match series {
             // The read stopped before its last stretch, or in the first table of a shard, so no
             // group is known to be complete.
             Some([]) => self.collector.clear(),
-            Some(series) => _ = groups.insert(Key::from(self.grouper.of(series))),
+            Some(series) => _ = groups.insert(EncodedGroupKey::from(self.grouper.of(series))),
             None => {}
         }
         groups.extend(self.collector.first_dropped().cloned());
         self.list(&mut groups, series, usize::MAX).await?;
         if series.is_none() && self.collector.kept_times().is_some() {
-            return Ok(Listing { groups, ..Listing::default() });
+            return Ok(GroupListing { groups, ..GroupListing::default() });
         }
 
         // Groups must be returned in order. So a collected group is read again too, unless it comes
         // before the first unfinished one.
-        let first = self.run.first(groups.first().into_iter().chain(groups.last())).cloned();
+        let first = self.execution.first(groups.first().into_iter().chain(groups.last())).cloned();
         while let (Some(first), Some(last)) = (&first, self.collector.last())
-            && !self.run.precedes(last, first)
+            && !self.execution.precedes(last, first)
         {
             self.list_last_collected(&mut groups).await?;
         }
-        Ok(Listing { before: self.collector.last().cloned(), groups, after: None })
+        Ok(GroupListing { before: self.collector.last().cloned(), groups, after: None })
     }
 
     /// Lists the keys of the scan's series from the index. Keys up to `after` are left out if the
@@ -234,14 +245,14 @@ impl Scanning {
     fn keys(&self, after: &[u8]) -> Items<Bytes> {
         let query = for_keys(&self.scan.query);
         let later = self.source.narrowed(Keys::After(Bytes::copy_from_slice(after)));
-        self.run.reader(&**later.as_ref().unwrap_or(&self.source)).list(query, Listed::Series)
+        self.execution.reader(&**later.as_ref().unwrap_or(&self.source)).list(query, Listed::Series)
     }
 
     /// Adds `more` to the upper bound on the series that were read. Different shards and portions
     /// may have the same series, so once the bound passes the limit, the series are counted in the
     /// index.
     async fn count_series(&mut self, more: u64) -> Result<(), Error> {
-        let limits = self.run.budget.limits();
+        let limits = self.execution.budget.limits();
         let most = self.most_series.saturating_add(more);
         if (self.most_series..most).contains(&limits.max_series) {
             let mut keys = self.keys(&[]);
@@ -252,7 +263,7 @@ impl Scanning {
                 });
                 count += u64::from(is_read);
                 limits.check(Limit::Series, count)?;
-                self.run.budget.pause().await;
+                self.execution.budget.pause().await;
             }
         }
         self.most_series = most;
@@ -263,7 +274,7 @@ impl Scanning {
     /// the `most` least groups are kept.
     async fn list(
         &mut self,
-        groups: &mut BTreeSet<Key>,
+        groups: &mut BTreeSet<EncodedGroupKey>,
         from: Option<&[u8]>,
         most: usize,
     ) -> Result<(), Error> {
@@ -271,17 +282,17 @@ impl Scanning {
         let mut keys = self.keys(from.filter(|_| !has_dropped).unwrap_or_default());
 
         while let Some(series) = keys.try_next().await? {
-            self.run.budget.pause().await;
+            self.execution.budget.pause().await;
             let is_unfinished = from.is_some_and(|from| series[..] > *from)
                 || (has_dropped && self.collector.has_dropped(self.grouper.of(&series)));
             if !is_unfinished
                 || has_new_tag(&self.scan, &series)
-                || !shape::selects(&self.scan.selector, &series, &self.run.budget).await?
+                || !shape::selects(&self.scan.selector, &series, &self.execution.budget).await?
             {
                 continue;
             }
 
-            let key = Key::from(self.grouper.of(&series));
+            let key = EncodedGroupKey::from(self.grouper.of(&series));
             if groups.len() == most && groups.last().is_some_and(|last| *last <= key) {
                 continue;
             }
@@ -294,7 +305,7 @@ impl Scanning {
             }
 
             // If the list gets long, free the memory of collected rows, which can be read again.
-            if self.held.bytes() > self.run.budget.most_bytes() / 2 {
+            if self.held.bytes() > self.execution.budget.most_bytes() / 2 {
                 self.list_last_collected(groups).await?;
             }
         }
@@ -303,24 +314,31 @@ impl Scanning {
 
     /// Drops the rows of the last collected group, and lists that group so that a portion reads it
     /// again.
-    async fn list_last_collected(&mut self, groups: &mut BTreeSet<Key>) -> Result<(), Error> {
+    async fn list_last_collected(
+        &mut self,
+        groups: &mut BTreeSet<EncodedGroupKey>,
+    ) -> Result<(), Error> {
         let Some(key) = self.collector.forget_last() else { return Ok(()) };
-        self.run.budget.pause().await;
+        self.execution.budget.pause().await;
         self.add_group(groups, key).await
     }
 
-    async fn add_group(&mut self, groups: &mut BTreeSet<Key>, key: Key) -> Result<(), Error> {
+    async fn add_group(
+        &mut self,
+        groups: &mut BTreeSet<EncodedGroupKey>,
+        key: EncodedGroupKey,
+    ) -> Result<(), Error> {
         let bytes = group::bytes_of(&key);
         if groups.insert(key) {
             // Subtract one, because a page lists one extra group to find where it ends.
-            self.run.budget.limits().check(Limit::Series, groups.len() as u64 - 1)?;
+            self.execution.budget.limits().check(Limit::Series, groups.len() as u64 - 1)?;
             self.held.reserve(self.held.bytes() + bytes).await?;
         }
         Ok(())
     }
 
     /// The query for a portion.
-    fn query_of(&self, portion: &Portion) -> Query {
+    fn query_of(&self, portion: &ScanPortion) -> Query {
         let mut query =
             Query { from: portion.times.start, to: portion.times.end, ..self.scan.query.clone() };
         let tests = self.scan.dimensions.iter().zip(&portion.values).map(|(key, values)| {
@@ -330,7 +348,7 @@ impl Scanning {
         query
     }
 
-    async fn read_portion(&mut self, portion: &Portion) -> Result<(), Error> {
+    async fn read_portion(&mut self, portion: &ScanPortion) -> Result<(), Error> {
         let overflow = self.read(Some(portion)).await?;
         let Some(portions) = &mut self.portions else { return Ok(()) };
         if let Some((seen, _)) = overflow {
@@ -339,7 +357,7 @@ impl Scanning {
         } else if self.collector.first_dropped().is_some() {
             portions.shortened(&self.collector);
         } else {
-            portions.completed(portion, self.collector.bytes(), self.run.budget.fair_bytes());
+            portions.completed(portion, self.collector.bytes(), self.execution.budget.fair_bytes());
         }
         Ok(())
     }
@@ -347,7 +365,11 @@ impl Scanning {
     /// Starts the read of a portion, or of everything, and returns the items with their resume
     /// keys. Long series are cut into pieces that are quick to process. The caller adds the number
     /// of rows that it keeps to `kept`.
-    fn items(&self, portion: Option<&Portion>, kept: Arc<AtomicUsize>) -> Items<(Bytes, Reduced)> {
+    fn items(
+        &self,
+        portion: Option<&ScanPortion>,
+        kept: Arc<AtomicUsize>,
+    ) -> Items<(Bytes, Reduced)> {
         let query =
             portion.map_or_else(|| self.scan.query.clone(), |portion| self.query_of(portion));
         let values =
@@ -360,7 +382,7 @@ impl Scanning {
 
         // A table hides its series and rows. So ask for tables only if the engine need not test
         // series keys, or count rows to stop early.
-        let whole = Stretches::new(&self.scan, query, kept, &self.run);
+        let whole = TimeSlicedRead::new(&self.scan, query, kept, &self.execution);
         let grouping = self.scan.grouping.clone().filter(|_| !whole.may_stop() && !tests_keys);
         let (source, reads) = match sublists {
             Some(sublists) => (&self.unfiltered, stream::iter(whole.divide(sublists)).boxed()),
@@ -368,13 +390,13 @@ impl Scanning {
         };
 
         let shared =
-            (Arc::clone(&self.run), Arc::clone(source), grouping, self.scan.partials.clone());
+            (Arc::clone(&self.execution), Arc::clone(source), grouping, self.scan.partials.clone());
         let items = reads.flat_map(move |stretches| {
-            let (run, source, grouping, partials) = shared.clone();
+            let (execution, source, grouping, partials) = shared.clone();
             stretches.read(move |mut query| {
                 // A grid of months grows with its time range, so each request gets only the windows
                 // of its own range.
-                let source = run.reader(&*source);
+                let source = execution.reader(&*source);
                 let times = query.from..query.to;
                 if let Some(pick) = &mut query.pick {
                     pick.grid = pick.grid.within(times.clone());
@@ -393,7 +415,7 @@ impl Scanning {
             })
         });
 
-        let most = self.run.rows_at_once(self.scan.width());
+        let most = self.execution.rows_at_once(self.scan.width());
         let cut = move |(resume_key, item): (Bytes, Reduced)| match item {
             Reduced::Rows(key, rows) if rows.len() > most => {
                 let pieces = (0..rows.len()).step_by(most).map(move |start| {
@@ -412,15 +434,15 @@ impl Scanning {
     /// before which it has read all series.
     async fn read(
         &mut self,
-        portion: Option<&Portion>,
-    ) -> Result<Option<(Overflow, Bytes)>, Error> {
+        portion: Option<&ScanPortion>,
+    ) -> Result<Option<(OverflowExtent, Bytes)>, Error> {
         loop {
             match self.try_read(portion).await? {
-                Read::Done(overflow) => return Ok(overflow),
-                Read::NewTag => self.leave_out_new_tags(),
-                Read::OtherField => {
+                ScanAttemptEnd::Done(overflow) => return Ok(overflow),
+                ScanAttemptEnd::NewTag => self.leave_out_new_tags(),
+                ScanAttemptEnd::OtherField => {
                     self.scan.filter_rows();
-                    self.collector = Collector::for_scan(&self.scan, &self.run);
+                    self.collector = GroupCollector::for_scan(&self.scan, &self.execution);
                 }
             }
         }
@@ -431,8 +453,9 @@ impl Scanning {
     fn leave_out_new_tags(&mut self) {
         if let Some(known) = self.scan.known_tags.take() {
             let filter = SeriesFilter::new(move |series| has_only(&known, series));
-            self.unfiltered = filter.over(Arc::clone(&self.run.source), self.run.budget.clone());
-            self.source = self.scan.source(Arc::clone(&self.unfiltered), &self.run.budget);
+            self.unfiltered =
+                filter.over(Arc::clone(&self.execution.source), self.execution.budget.clone());
+            self.source = self.scan.source(Arc::clone(&self.unfiltered), &self.execution.budget);
         }
     }
 
@@ -444,30 +467,31 @@ impl Scanning {
         }
         let Query { database, policy, measurement, from, to, level, .. } = self.scan.query.clone();
         let query = Query { policy, measurement, from, to, level, ..Query::all(database) };
-        let mut names = self.run.together.alone().list(query, Listed::TagKeys);
+        let mut names = self.execution.read_ahead.alone().list(query, Listed::TagKeys);
         while let Some(name) = names.try_next().await? {
             if has_new_tag(&self.scan, &name) {
                 return Ok(true);
             }
-            self.run.budget.pause().await;
+            self.execution.budget.pause().await;
         }
         Ok(false)
     }
 
     /// Makes one attempt to read a portion, or everything, into the collector.
-    async fn try_read(&mut self, portion: Option<&Portion>) -> Result<Read, Error> {
+    async fn try_read(&mut self, portion: Option<&ScanPortion>) -> Result<ScanAttemptEnd, Error> {
         let kept = Arc::new(AtomicUsize::new(0));
         let mut items = self.items(portion, Arc::clone(&kept));
         let expected = self.scan.expected_fields();
 
-        let Self { run, scan, grouper, collector, .. } = self;
+        let Self { execution, scan, grouper, collector, .. } = self;
         collector.clear();
         let slots = &scan.shape.slots;
-        let limits = run.budget.limits();
+        let limits = execution.budget.limits();
 
         // `series` is the current series, `key` is its group, and `count` counts the changes of
         // series.
-        let mut seen = Seen { portion, is_resumable: false, earliest: i64::MAX, latest: i64::MIN };
+        let mut seen =
+            ScanProgress { portion, is_resumable: false, earliest: i64::MAX, latest: i64::MIN };
         let mut count = 0;
         let mut series = Bytes::new();
         let mut key = &[][..];
@@ -484,9 +508,9 @@ impl Scanning {
         let mut ascending = 0;
 
         while let Some((resume_key, item)) = items.try_next().await? {
-            run.budget.pause().await;
+            execution.budget.pause().await;
             if expected.as_ref().is_some_and(|fields| !has_only_fields(&item, fields)) {
-                return Ok(Read::OtherField);
+                return Ok(ScanAttemptEnd::OtherField);
             }
 
             if let Reduced::Rows(next, _) | Reduced::Windows(SeriesWindows { key: next, .. }) =
@@ -505,8 +529,8 @@ impl Scanning {
                 series = next.clone();
                 limits.check(Limit::Series, ascending)?;
                 key = grouper.of(&series);
-                is_wanted =
-                    seen.wants(key) && shape::selects(&scan.selector, &series, &run.budget).await?;
+                is_wanted = seen.wants(key)
+                    && shape::selects(&scan.selector, &series, &execution.budget).await?;
             }
 
             seen.is_resumable = !resume_key.is_empty();
@@ -517,7 +541,7 @@ impl Scanning {
                     greatest = greatest.max(table.series);
                     sum = sum.saturating_add(table.series);
 
-                    let fits = seen.add_table(&table, slots, collector, &run.budget).await?;
+                    let fits = seen.add_table(&table, slots, collector, &execution.budget).await?;
                     limits.check(Limit::Series, collector.groups() as u64)?;
                     fits
                 }
@@ -525,26 +549,29 @@ impl Scanning {
                     let Some((first, last)) = rows.time_range().filter(|_| is_wanted) else {
                         continue;
                     };
-                    let mut frame = shape::stored(&scan.shape, &series, rows, &run.budget).await?;
+                    let mut frame =
+                        shape::stored(&scan.shape, &series, rows, &execution.budget).await?;
                     if let Some(projection) = &scan.projection {
-                        frame = shape::projected(projection, frame, &run.budget).await?;
+                        frame = shape::projected(projection, frame, &execution.budget).await?;
                     }
 
                     kept.fetch_add(frame.len(), Relaxed);
-                    collector.add(key, Input::Rows(frame), seen.when_full(first, last)).await?
+                    collector
+                        .add(key, CollectorInput::Rows(frame), seen.when_full(first, last))
+                        .await?
                 }
                 Reduced::Windows(mut windows) => {
                     let Some((first, last)) = starts(&windows).filter(|_| is_wanted) else {
                         continue;
                     };
-                    let input = Input::Partials(slots, &mut windows.fields);
+                    let input = CollectorInput::Partials(slots, &mut windows.fields);
                     collector.add(key, input, seen.when_full(first, last)).await?
                 }
             };
 
             if !fits {
-                let Seen { earliest, latest, .. } = seen;
-                let seen = Overflow { groups: collector.groups(), earliest, latest };
+                let ScanProgress { earliest, latest, .. } = seen;
+                let seen = OverflowExtent { groups: collector.groups(), earliest, latest };
                 overflow = Some((seen, Bytes::copy_from_slice(&resume_key)));
                 break;
             }
@@ -552,7 +579,7 @@ impl Scanning {
 
         drop(items);
         if is_outdated || (has_tables && self.lists_new_tag().await?) {
-            return Ok(Read::NewTag);
+            return Ok(ScanAttemptEnd::NewTag);
         }
 
         // The sum of running counts overstates the series. No shard has more than the greatest
@@ -565,14 +592,14 @@ impl Scanning {
         }
 
         self.count_series(sum.saturating_add(count)).await?;
-        Ok(Read::Done(overflow))
+        Ok(ScanAttemptEnd::Done(overflow))
     }
 }
 
 /// How one attempt to read has ended.
-enum Read {
+enum ScanAttemptEnd {
     /// The read has ended. If it ran out of memory, this has what it had seen, and its resume key.
-    Done(Option<(Overflow, Bytes)>),
+    Done(Option<(OverflowExtent, Bytes)>),
     /// The collected rows may include a series with a new tag key.
     NewTag,
     /// The nodes have counted or reduced a field that the scan does not want.
@@ -593,7 +620,7 @@ fn has_only_fields(item: &Reduced, fields: &BTreeSet<FieldId>) -> bool {
 
 /// Whether a series key, or a name in a list, has a tag key that the wildcards of the scan's
 /// statement have missed.
-fn has_new_tag(scan: &Scan, series: &[u8]) -> bool {
+fn has_new_tag(scan: &ScanNode, series: &[u8]) -> bool {
     scan.known_tags.as_ref().is_some_and(|known| !has_only(known, series))
 }
 
@@ -602,15 +629,15 @@ fn has_only(known: &BTreeSet<String>, series: &[u8]) -> bool {
 }
 
 /// Tracks the earliest and the latest row time or window start that a read has collected.
-struct Seen<'a> {
-    portion: Option<&'a Portion>,
+struct ScanProgress<'a> {
+    portion: Option<&'a ScanPortion>,
     /// Whether the last item came with a resume key, before which all series have been read.
     is_resumable: bool,
     earliest: i64,
     latest: i64,
 }
 
-impl Seen<'_> {
+impl ScanProgress<'_> {
     /// Whether a group belongs to the portion. A series that was created after the listing can
     /// belong to a group that an earlier portion has passed.
     fn wants(&self, group: &[u8]) -> bool {
@@ -634,8 +661,8 @@ impl Seen<'_> {
     async fn add_table(
         &mut self,
         table: &Table,
-        slots: &[Slot],
-        collector: &mut Collector,
+        slots: &[ColumnSlot],
+        collector: &mut GroupCollector,
         budget: &Budget,
     ) -> Result<bool, Error> {
         for (group, cells) in table.groups() {
@@ -646,7 +673,9 @@ impl Seen<'_> {
             let ends = cells.clone().find(has_value).zip(cells.clone().rfind(has_value));
             let Some((first, last)) = ends.filter(|_| self.wants(group)) else { continue };
             let when_full = self.when_full(table.starts()[first], table.starts()[last]);
-            if !collector.add(group, Input::Table(slots, table, first..last + 1), when_full).await?
+            if !collector
+                .add(group, CollectorInput::Table(slots, table, first..last + 1), when_full)
+                .await?
             {
                 return Ok(false);
             }

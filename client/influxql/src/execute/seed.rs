@@ -15,38 +15,38 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_protocol::select::Grid;
 
-pub(super) use self::windows::Credit;
+pub(super) use self::windows::LookBackCredit;
 use super::{
-    piece::{Peeked, Piece, Pieces, Run},
+    piece::{GroupPiece, PeekablePieces, PieceStream, QueryExecution},
     stage::start,
 };
 use crate::{
-    column::Frame,
+    column::RowFrame,
     error::Error,
-    plan::tree::{Scan, Seeded},
+    plan::tree::{ScanNode, SeededNode},
 };
 
 /// The memory overhead of a frame, in bytes.
 const FRAME_BYTES: usize = 256;
 
-/// A running `Seeded` node of the plan, which merges the seeds with the rows of the time range.
-pub(super) struct Seeding {
-    run: Arc<Run>,
+/// A running `SeededNode` node of the plan, which merges the seeds with the rows of the time range.
+pub(super) struct SeedOperator {
+    execution: Arc<QueryExecution>,
     /// The rows within the statement's time range.
-    range: Peeked,
+    range: PeekablePieces,
     /// The lookup of each group's last rows before that range.
-    earlier: Peeked,
+    earlier: PeekablePieces,
     /// The scan and the windows with which to aggregate each last point's window. Without them, the
     /// last rows of `earlier` are the seeds.
-    window: Option<(Box<Scan>, Arc<Grid>)>,
+    window: Option<(Box<ScanNode>, Arc<Grid>)>,
     /// For each reduction, whether it is filled and so gets a seed.
     filled: Vec<bool>,
     /// The seeds of the next groups. Each has one frame for each reduction, of at most one row.
-    seeds: VecDeque<Piece>,
+    seeds: VecDeque<GroupPiece>,
 }
 
-impl Pieces for Seeding {
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>, Error>> {
+impl PieceStream for SeedOperator {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<GroupPiece>, Error>> {
         Box::pin(async move {
             // Box the large future of a batch, because this future is created for every piece.
             while self.seeds.is_empty() && Box::pin(self.read_batch()).await? {}
@@ -64,40 +64,51 @@ impl Pieces for Seeding {
     }
 }
 
-impl Seeding {
-    pub(super) fn new(Seeded { range, earlier, window, filled }: Seeded, run: &Arc<Run>) -> Self {
-        let range = start(range, None, run);
-        let earlier = start(earlier, None, run);
-        Self { run: Arc::clone(run), range, earlier, window, filled, seeds: VecDeque::new() }
+impl SeedOperator {
+    pub(super) fn new(
+        SeededNode { range, earlier, window, filled }: SeededNode,
+        execution: &Arc<QueryExecution>,
+    ) -> Self {
+        let range = start(range, None, execution);
+        let earlier = start(earlier, None, execution);
+        Self {
+            execution: Arc::clone(execution),
+            range,
+            earlier,
+            window,
+            filled,
+            seeds: VecDeque::new(),
+        }
     }
 
     /// Finds the seeds of the next groups. Returns false if there are no more groups.
     async fn read_batch(&mut self) -> Result<bool, Error> {
         let mut batch = Vec::new();
         let mut memory = 0;
-        while memory < self.run.text_at_once()
-            && let Some(mut last) = last_rows(&mut self.earlier, &self.run, &mut |_| {}).await?
+        while memory < self.execution.text_at_once()
+            && let Some(mut last) =
+                last_rows(&mut self.earlier, &self.execution, &mut |_| {}).await?
         {
             for (frame, _) in
                 last.frames.iter_mut().zip(&self.filled).filter(|(_, is_filled)| !**is_filled)
             {
-                *frame = Frame::default();
+                *frame = RowFrame::default();
             }
             memory += last.group.iter().map(Bytes::len).sum::<usize>();
-            memory += size_of::<Piece>() + FRAME_BYTES * last.frames.len() + last.held.bytes();
+            memory += size_of::<GroupPiece>() + FRAME_BYTES * last.frames.len() + last.held.bytes();
             batch.push(last);
         }
         if batch.is_empty() {
             return Ok(false);
         }
         if let Some((scan, grid)) = &self.window {
-            windows::reduce(&mut batch, scan, grid, &self.run).await?;
+            windows::reduce(&mut batch, scan, grid, &self.execution).await?;
         }
         for mut seed in batch {
             for frame in &mut seed.frames {
-                frame.times.fill(Seeded::TIME);
+                frame.times.fill(SeededNode::TIME);
             }
-            if !seed.frames.iter().all(Frame::is_empty) {
+            if !seed.frames.iter().all(RowFrame::is_empty) {
                 self.seeds.push_back(seed);
             }
         }
@@ -108,10 +119,10 @@ impl Seeding {
 /// Consumes the next group of a node, and returns the last row of each of its frames. `seen` is
 /// called with all frames.
 async fn last_rows(
-    node: &mut Peeked,
-    run: &Run,
-    seen: &mut (dyn FnMut(&[Frame]) + Send),
-) -> Result<Option<Piece>, Error> {
+    node: &mut PeekablePieces,
+    execution: &QueryExecution,
+    seen: &mut (dyn FnMut(&[RowFrame]) + Send),
+) -> Result<Option<GroupPiece>, Error> {
     node.load().await?;
     let Some(group) = node.head.as_ref().map(|head| Arc::clone(&head.group)) else {
         return Ok(None);
@@ -119,7 +130,7 @@ async fn last_rows(
     let mut last = Vec::new();
     while let Some(piece) = node.head.take_if(|head| head.group == group) {
         seen(&piece.frames);
-        last.resize_with(last.len().max(piece.frames.len()), Frame::default);
+        last.resize_with(last.len().max(piece.frames.len()), RowFrame::default);
         for (kept, frame) in
             last.iter_mut().zip(&piece.frames).filter(|(_, frame)| !frame.is_empty())
         {
@@ -127,8 +138,8 @@ async fn last_rows(
             kept.detach();
         }
         drop(piece);
-        run.budget.pause().await;
+        execution.budget.pause().await;
         node.load().await?;
     }
-    Piece::new(group, last, &run.budget).await.map(Some)
+    GroupPiece::new(group, last, &execution.budget).await.map(Some)
 }

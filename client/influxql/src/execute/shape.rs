@@ -1,8 +1,8 @@
 //! Converts stored rows, or the rows of a subquery, into the columns that a branch of the plan
 //! works on.
 //!
-//! A `Shape` lists those columns as *slots*, each of which says where its values come from, such as
-//! a field or a tag. It may also have a filter on the rows.
+//! A `RowShape` lists those columns as *slots*, each of which says where its values come from, such
+//! as a field or a tag. It may also have a filter on the rows.
 //!
 //! Invariant: a statement sees a stored row only if the row has one of the selected fields. A field
 //! that appears only in `WHERE` is not enough.
@@ -19,54 +19,57 @@ use quorate_protocol::{
 };
 
 use crate::{
-    column::{Column, Frame},
+    column::{Column, RowFrame},
     error::Error,
     limits::Budget,
-    plan::tree::{Projection, Shape, Slot},
+    plan::tree::{ColumnSlot, RowShape, SubqueryProjection},
 };
 
 /// Converts the stored rows of one series to the columns of `shape`, and filters them. The result
 /// does not keep the read's response buffers alive.
 pub(super) async fn stored(
-    shape: &Shape,
+    shape: &RowShape,
     key: &Bytes,
     rows: Rows,
     budget: &Budget,
-) -> Result<Frame, Error> {
+) -> Result<RowFrame, Error> {
     let mut frame = columns(shape, key, rows);
     if shape.filter.is_some() {
         frame = existing(shape, filtered(shape, frame, budget).await?);
     }
     let slots = frame.columns.iter_mut().zip(&shape.slots);
     slots
-        .filter(|(_, slot)| matches!(slot, Slot::Field(..)))
+        .filter(|(_, slot)| matches!(slot, ColumnSlot::Field(..)))
         .for_each(|(column, _)| column.detach());
     Ok(frame)
 }
 
 /// The rows that have one of the selected fields.
-fn existing(shape: &Shape, frame: Frame) -> Frame {
+fn existing(shape: &RowShape, frame: RowFrame) -> RowFrame {
     let mut exists = Presence::none(frame.len());
-    let fields =
-        frame.columns.iter().zip(&shape.slots).filter(|(_, slot)| matches!(slot, Slot::Field(..)));
+    let fields = frame
+        .columns
+        .iter()
+        .zip(&shape.slots)
+        .filter(|(_, slot)| matches!(slot, ColumnSlot::Field(..)));
     fields.for_each(|(column, _)| exists.union(&column.present));
     if exists.is_all() { frame } else { frame.take(&exists.runs().flatten().collect::<Vec<_>>()) }
 }
 
 /// Builds the column of each slot from the rows and the key of one series.
-fn columns(shape: &Shape, key: &Bytes, rows: Rows) -> Frame {
+fn columns(shape: &RowShape, key: &Bytes, rows: Rows) -> RowFrame {
     let len = rows.len();
     // If the rows already have exactly the wanted columns, take them without a copy.
-    let stored = rows.columns.iter().map(|column| Slot::Field(column.field, column.kind()));
+    let stored = rows.columns.iter().map(|column| ColumnSlot::Field(column.field, column.kind()));
     if shape.slots.len() == stored.len()
         && stored.zip(&shape.slots).all(|(stored_slot, slot)| stored_slot == *slot)
     {
         let columns = rows.columns.into_iter().map(Column::from).collect();
-        return Frame { columns, times: rows.times };
+        return RowFrame { columns, times: rows.times };
     }
 
     let columns = shape.slots.iter().map(|slot| match slot {
-        Slot::Field(id, kind) => {
+        ColumnSlot::Field(id, kind) => {
             let found = rows.columns.binary_search_by_key(id, |column| column.field).ok();
             match found.and_then(|found| rows.columns.get(found)) {
                 Some(column) if column.kind() == *kind => Column::from(column.clone()),
@@ -74,7 +77,7 @@ fn columns(shape: &Shape, key: &Bytes, rows: Rows) -> Frame {
                 None => Column::nulls(*kind, len),
             }
         }
-        Slot::Tag(name, absent) => {
+        ColumnSlot::Tag(name, absent) => {
             let found = tags_of(key).find(|(tag, _)| *tag == &name[..]);
             let value = found
                 .map(|(_, value)| Value::String(unescape_tag(value).into()))
@@ -87,11 +90,15 @@ fn columns(shape: &Shape, key: &Bytes, rows: Rows) -> Frame {
         other => fixed(other, len),
     });
 
-    Frame { columns: columns.collect(), times: rows.times }
+    RowFrame { columns: columns.collect(), times: rows.times }
 }
 
 /// Whether a series passes a filter that reads only tags.
-pub(super) async fn selects(selector: &Shape, key: &Bytes, budget: &Budget) -> Result<bool, Error> {
+pub(super) async fn selects(
+    selector: &RowShape,
+    key: &Bytes,
+    budget: &Budget,
+) -> Result<bool, Error> {
     let Some(filter) = &selector.filter else { return Ok(true) };
     let frame = columns(selector, key, Rows { times: vec![0], ..Rows::default() });
     Ok(filter.compute(&frame, budget).await?.value(0) == Some(Value::Boolean(true)))
@@ -100,39 +107,39 @@ pub(super) async fn selects(selector: &Shape, key: &Bytes, budget: &Budget) -> R
 /// Computes the columns of an inlined subquery from its shaped rows, and shapes them for the
 /// statement around it.
 pub(super) async fn projected(
-    projection: &Projection,
-    frame: Frame,
+    projection: &SubqueryProjection,
+    frame: RowFrame,
     budget: &Budget,
-) -> Result<Frame, Error> {
+) -> Result<RowFrame, Error> {
     let mut columns = Vec::with_capacity(projection.columns.len());
     for column in &projection.columns {
         columns.push(column.compute(&frame, budget).await?);
     }
 
-    computed(&projection.shape, &[], Frame { times: frame.times, columns }, budget).await
+    computed(&projection.shape, &[], RowFrame { times: frame.times, columns }, budget).await
 }
 
 /// Converts the rows of a subquery's group to the columns of `shape`, and filters them.
 pub(super) async fn computed(
-    shape: &Shape,
+    shape: &RowShape,
     group: &[Bytes],
-    frame: Frame,
+    frame: RowFrame,
     budget: &Budget,
-) -> Result<Frame, Error> {
+) -> Result<RowFrame, Error> {
     let len = frame.len();
     let columns = shape.slots.iter().map(|slot| {
         let column = match slot {
-            Slot::Column(number, kind) => {
+            ColumnSlot::Column(number, kind) => {
                 frame.columns.get(*number).map(|column| column.cast(kind.unwrap_or(column.kind())))
             }
-            Slot::Dimension(number) => {
+            ColumnSlot::Dimension(number) => {
                 group.get(*number).map(|value| Column::constant(&Value::String(value.clone()), len))
             }
             _ => None,
         };
         column.unwrap_or_else(|| fixed(slot, len))
     });
-    let frame = Frame { columns: columns.collect(), times: frame.times };
+    let frame = RowFrame { columns: columns.collect(), times: frame.times };
     let mut frame = filtered(shape, frame, budget).await?;
     // Copy the strings after filtering, so that a few rows do not keep the strings of all rows
     // alive.
@@ -141,15 +148,19 @@ pub(super) async fn computed(
 }
 
 /// The column of a slot that does not depend on the source.
-fn fixed(slot: &Slot, len: usize) -> Column {
+fn fixed(slot: &ColumnSlot, len: usize) -> Column {
     match slot {
-        Slot::Text(text) => Column::constant(&Value::String(text.clone()), len),
+        ColumnSlot::Text(text) => Column::constant(&Value::String(text.clone()), len),
         _ => Column::nulls(FieldType::Float, len),
     }
 }
 
 /// Keeps the rows that pass the shape's filter, and drops the columns that only the filter reads.
-async fn filtered(shape: &Shape, mut frame: Frame, budget: &Budget) -> Result<Frame, Error> {
+async fn filtered(
+    shape: &RowShape,
+    mut frame: RowFrame,
+    budget: &Budget,
+) -> Result<RowFrame, Error> {
     let Some(filter) = &shape.filter else { return Ok(frame) };
     let mask = filter.compute(&frame, budget).await?;
     frame.columns.truncate(shape.kept);

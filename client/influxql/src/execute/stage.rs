@@ -14,69 +14,71 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::{
-    empty_windows::Position,
-    join::Join,
-    partners::Partners,
-    piece::{Group, Peeked, Piece, Pieces, Run, Sharing},
+    empty_windows::FramePosition,
+    join::TimeMergeJoin,
+    partners::CallMatchTracker,
+    piece::{
+        GroupPiece, GroupTagValues, PeekablePieces, PieceSharingRules, PieceStream, QueryExecution,
+    },
     pipeline::PipelineState,
-    regroup::Regrouping,
-    repeat::Repeater,
-    scan::Scanning,
-    seed::Seeding,
-    zip::{Zip, Zipped},
+    regroup::RegroupOperator,
+    repeat::BranchRepeater,
+    scan::ScanOperator,
+    seed::SeedOperator,
+    zip::{GroupZipper, ZippedGroups},
 };
 use crate::{
     ast::Page,
-    column::Frame,
+    column::RowFrame,
     error::Error,
     limits::Held,
-    operator::{Expression, Fill},
-    plan::tree::{BranchOutput, Node, Pipeline, Stage, Step},
+    operator::{ColumnExpression, FillStrategy},
+    plan::tree::{BranchOutput, CallPipeline, PipelineStep, PlanNode, SelectStage},
     result::LaterSeries,
 };
 
 /// A buffer that doubles needs this many times its size while it is copied.
 const DOUBLING_PEAK_FACTOR: usize = 3;
 
-/// A running `Stage` of the plan.
-pub(super) struct Staging {
-    run: Arc<Run>,
-    branches: Vec<Peeked>,
+/// A running `SelectStage` of the plan.
+pub(super) struct StageOperator {
+    execution: Arc<QueryExecution>,
+    branches: Vec<PeekablePieces>,
     /// For each branch with `IGNORING`, the repeater that supplies its rows for each group.
-    repeaters: Vec<Option<Repeater>>,
-    pipelines: Vec<(Pipeline, PipelineState)>,
-    join: Join,
+    repeaters: Vec<Option<BranchRepeater>>,
+    pipelines: Vec<(CallPipeline, PipelineState)>,
+    join: TimeMergeJoin,
     /// The fast path that joins many small groups at once, if the statement allows it.
-    zip: Option<Zip>,
+    zip: Option<GroupZipper>,
     /// Warns if a call with clauses has no value, or never meets the other calls.
-    partners: Partners,
+    call_matches: CallMatchTracker,
     held: Held,
     /// The expressions that compute the result columns from the joined rows.
-    columns: Arc<[Expression]>,
+    columns: Arc<[ColumnExpression]>,
     /// Set if those read tags of `GROUP BY`: the expressions before the current group's values were
     /// put in, and the keys of those values.
-    unbound: Option<(Arc<[Expression]>, Vec<String>)>,
+    unbound: Option<(Arc<[ColumnExpression]>, Vec<String>)>,
     /// The `LIMIT` and `OFFSET` with which each group begins.
     rows: Page,
     /// The remaining `SLIMIT` and `SOFFSET`.
     series: Page,
     /// The current group, and its remaining `LIMIT` and `OFFSET`.
-    current: Option<(Group, Page)>,
+    current: Option<(GroupTagValues, Page)>,
 }
 
-impl Pieces for Staging {
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>, Error>> {
+impl PieceStream for StageOperator {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<GroupPiece>, Error>> {
         Box::pin(async move {
             loop {
-                if let Some(frame) = self.join.next(&self.run) {
-                    self.run.budget.pause().await;
+                if let Some(frame) = self.join.next(&self.execution) {
+                    self.execution.budget.pause().await;
                     match self.output(frame).await? {
                         Some(piece) => return Ok(Some(piece)),
                         None => continue,
                     }
                 }
 
-                if let Some(Zipped { group, frame, later }) = self.load().await? {
+                if let Some(ZippedGroups { group, frame, later }) = self.load().await? {
                     return self.shared(group, frame, Some(later)).await.map(Some);
                 }
 
@@ -86,7 +88,7 @@ impl Pieces for Staging {
                 if let Some(many) =
                     head.and_then(|branch| branch.head.take_if(|piece| piece.later.is_some()))
                 {
-                    let frame = Frame::join(many.frames, false);
+                    let frame = RowFrame::join(many.frames, false);
                     return self.shared(many.group, frame, many.later).await.map(Some);
                 }
 
@@ -104,21 +106,26 @@ impl Pieces for Staging {
     }
 }
 
-impl Staging {
+impl StageOperator {
     /// `width` is the number of columns that the consumer will make of each row. `may_share` says
     /// whether the consumer accepts pieces of many groups.
-    pub(super) fn new(stage: Stage, width: usize, may_share: bool, run: &Arc<Run>) -> Self {
-        let reads_tags = stage.columns.iter().any(Expression::reads_group_tags);
+    pub(super) fn new(
+        stage: SelectStage,
+        width: usize,
+        may_share: bool,
+        execution: &Arc<QueryExecution>,
+    ) -> Self {
+        let reads_tags = stage.columns.iter().any(ColumnExpression::reads_group_tags);
         let repeats = stage.clauses.iter().flatten().any(|own| own.kept_dimensions.is_some());
-        let may_share = may_share && !run.descending && !reads_tags && !repeats;
-        let zip = Zip::new(&stage).filter(|_| may_share);
-        let replaces_nulls = matches!(stage.fill, Fill::Previous | Fill::Value(_));
+        let may_share = may_share && !execution.descending && !reads_tags && !repeats;
+        let zip = GroupZipper::new(&stage).filter(|_| may_share);
+        let replaces_nulls = matches!(stage.fill, FillStrategy::Previous | FillStrategy::Value(_));
         let sharing = match zip {
-            Some(_) => Some(Sharing { filling: None, replaces_nulls, is_zipped: true }),
+            Some(_) => Some(PieceSharingRules { fill_step: None, replaces_nulls, is_zipped: true }),
             None => sharing(&stage, replaces_nulls).filter(|_| may_share),
         };
 
-        let Stage {
+        let SelectStage {
             branches,
             clauses,
             dimensions,
@@ -130,34 +137,35 @@ impl Staging {
             series,
         } = stage;
         if let Some(message) = message {
-            run.messages.put(message.to_owned());
+            execution.messages.put(message.to_owned());
         }
-        let partners = Partners::new(&clauses, &pipelines);
+        let call_matches = CallMatchTracker::new(&clauses, &pipelines);
         let unbound = reads_tags.then(|| (Arc::clone(&columns), dimensions));
 
-        let branches = branches.into_iter().map(|branch| start(branch, sharing.clone(), run));
+        let branches = branches.into_iter().map(|branch| start(branch, sharing.clone(), execution));
         let mut branches: Vec<_> = branches.collect();
         let mut repeaters: Vec<_> = branches.iter().map(|_| None).collect();
         for (number, clauses) in clauses.into_iter().enumerate() {
             let Some(kept) = clauses.and_then(|clauses| clauses.kept_dimensions) else { continue };
-            let input = std::mem::replace(&mut branches[number], Repeater::nothing(run));
+            let input =
+                std::mem::replace(&mut branches[number], BranchRepeater::nothing(execution));
             let own = pipelines.iter_mut().filter(|pipeline| pipeline.branch == number);
-            repeaters[number] = Some(Repeater::new(input, kept, own, run));
+            repeaters[number] = Some(BranchRepeater::new(input, kept, own, execution));
         }
 
-        let join = Join::new(&pipelines, fill, columns.len().max(width), run);
+        let join = TimeMergeJoin::new(&pipelines, fill, columns.len().max(width), execution);
         let pipelines =
             pipelines.into_iter().map(|pipeline| (pipeline, PipelineState::default())).collect();
-        let run = Arc::clone(run);
-        let held = run.budget.hold();
+        let execution = Arc::clone(execution);
+        let held = execution.budget.hold();
         Self {
-            run,
+            execution,
             branches,
             repeaters,
             pipelines,
             join,
             zip,
-            partners,
+            call_matches,
             held,
             columns,
             unbound,
@@ -169,7 +177,7 @@ impl Staging {
 
     /// Loads the next piece of each branch. Between two groups, it returns the next groups instead
     /// if they can be zipped.
-    async fn load(&mut self) -> Result<Option<Zipped>, Error> {
+    async fn load(&mut self) -> Result<Option<ZippedGroups>, Error> {
         let Some(zip) = &mut self.zip else {
             for branch in &mut self.branches {
                 branch.load().await?;
@@ -184,7 +192,7 @@ impl Staging {
 
         let zipped = zip.next(&self.branches);
         if zipped.is_none() {
-            zip.split(&mut self.branches, &self.run).await?;
+            zip.split(&mut self.branches, &self.execution).await?;
         }
         Ok(zipped)
     }
@@ -192,15 +200,15 @@ impl Staging {
     /// Computes the columns of many whole groups.
     async fn shared(
         &mut self,
-        group: Group,
-        frame: Frame,
+        group: GroupTagValues,
+        frame: RowFrame,
         later: Option<LaterSeries>,
-    ) -> Result<Piece, Error> {
-        self.partners.note_complete_groups();
+    ) -> Result<GroupPiece, Error> {
+        self.call_matches.note_complete_groups();
         let mut piece = self.computed(group, frame).await?;
         let bytes = later.as_ref().map_or(0, LaterSeries::bytes);
         piece.held.reserve(piece.held.bytes() + bytes).await?;
-        Ok(Piece { later, ..piece })
+        Ok(GroupPiece { later, ..piece })
     }
 
     /// Takes one step when no rows can be joined: begins a group, feeds a branch, or ends the
@@ -210,7 +218,7 @@ impl Staging {
 
         // No more rows of this group are wanted, so discard its pieces until none is left.
         if page.limit == Some(0) {
-            self.run.budget.pause().await;
+            self.execution.budget.pause().await;
             let dropped = self
                 .branches
                 .iter_mut()
@@ -239,23 +247,23 @@ impl Staging {
         // A call with `IGNORING` makes no group, so its branch is empty until one has begun.
         for (branch, repeater) in self.branches.iter_mut().zip(&self.repeaters) {
             if repeater.is_some() {
-                *branch = Repeater::nothing(&self.run);
+                *branch = BranchRepeater::nothing(&self.execution);
             }
         }
 
         let heads = self.branches.iter().filter_map(|branch| branch.head.as_ref());
-        let first = self.run.first(heads.map(|head| &head.group));
+        let first = self.execution.first(heads.map(|head| &head.group));
         let Some(group) = first.filter(|_| self.series.limit != Some(0)).cloned() else {
             let has_more = self.branches.iter().map(|branch| branch.head.is_some()).collect();
-            let partners = std::mem::take(&mut self.partners);
+            let call_matches = std::mem::take(&mut self.call_matches);
             // Box the large futures here, because this future is created for every piece.
-            if let Some(message) = Box::pin(partners.message(has_more, &self.run)).await {
-                self.run.messages.put(message);
+            if let Some(message) = Box::pin(call_matches.message(has_more, &self.execution)).await {
+                self.execution.messages.put(message);
             }
             return Ok(false);
         };
 
-        self.partners.note(self.branches.iter().map(|branch| branch.head_in(&group).is_some()));
+        self.call_matches.note(self.branches.iter().map(|branch| branch.head_in(&group).is_some()));
         self.join.reset();
         for (_, state) in &mut self.pipelines {
             state.reset();
@@ -287,12 +295,17 @@ impl Staging {
 
     /// Runs the pipelines of a branch. If they need input, they get the branch's next piece, or
     /// learn that the group has ended.
-    async fn feed(&mut self, branch: usize, group: &Group, needs_input: bool) -> Result<(), Error> {
+    async fn feed(
+        &mut self,
+        branch: usize,
+        group: &GroupTagValues,
+        needs_input: bool,
+    ) -> Result<(), Error> {
         let input = self.branches.get_mut(branch).filter(|_| needs_input);
         let head = input.and_then(|branch| branch.head.take_if(|head| head.group == *group));
         let is_last = needs_input && head.as_ref().is_none_or(|head| head.ends_group);
         let wanted = self.join.rows();
-        let position = Position { descending: self.run.descending, is_last, wanted };
+        let position = FramePosition { descending: self.execution.descending, is_last, wanted };
         let (mut frames, _held) = head.map(|piece| (piece.frames, piece.held)).unzip();
 
         let mut state_bytes = 0;
@@ -301,22 +314,22 @@ impl Staging {
             if pipeline.branch == branch && (needs_input || resumes) {
                 let frame = take_output(frames.as_deref_mut().unwrap_or_default(), pipeline.output);
                 if frame.columns.first().is_some_and(|values| values.present.any()) {
-                    self.partners.note_value(number);
+                    self.call_matches.note_value(number);
                 }
-                let frame = state.push(&pipeline.steps, frame, position, &self.run.budget)?;
+                let frame = state.push(&pipeline.steps, frame, position, &self.execution.budget)?;
                 self.join.push(number, frame, state.has_ended());
             }
             state_bytes += state.bytes();
             let bytes = DOUBLING_PEAK_FACTOR * (state_bytes + self.join.bytes());
             self.held.reserve(bytes.max(self.held.bytes())).await?;
-            self.run.budget.pause().await;
+            self.execution.budget.pause().await;
         }
         self.held.set(DOUBLING_PEAK_FACTOR * (state_bytes + self.join.bytes()))?;
         Ok(())
     }
 
     /// Applies `LIMIT` and `OFFSET` to joined rows, and computes the columns of those that remain.
-    async fn output(&mut self, frame: Frame) -> Result<Option<Piece>, Error> {
+    async fn output(&mut self, frame: RowFrame) -> Result<Option<GroupPiece>, Error> {
         let Some((group, page)) = &mut self.current else { return Ok(None) };
         let group = Arc::clone(group);
         let rows = paged(page, frame.len());
@@ -332,8 +345,12 @@ impl Staging {
     }
 
     /// Computes the columns of the statement from joined rows.
-    async fn computed(&mut self, group: Group, frame: Frame) -> Result<Piece, Error> {
-        let is_same = |(number, column): (usize, &Expression)| matches!(column, Expression::Column(position) if *position == number);
+    async fn computed(
+        &mut self,
+        group: GroupTagValues,
+        frame: RowFrame,
+    ) -> Result<GroupPiece, Error> {
+        let is_same = |(number, column): (usize, &ColumnExpression)| matches!(column, ColumnExpression::Column(position) if *position == number);
         let columns = if self.columns.len() == frame.columns.len()
             && self.columns.iter().enumerate().all(is_same)
         {
@@ -341,40 +358,49 @@ impl Staging {
         } else {
             let mut columns = Vec::with_capacity(self.columns.len());
             for column in self.columns.iter() {
-                columns.push(column.compute(&frame, &self.run.budget).await?);
+                columns.push(column.compute(&frame, &self.execution.budget).await?);
             }
             columns
         };
-        Piece::new(group, vec![Frame { times: frame.times, columns }], &self.run.budget).await
+        GroupPiece::new(
+            group,
+            vec![RowFrame { times: frame.times, columns }],
+            &self.execution.budget,
+        )
+        .await
     }
 }
 
 /// Starts a node of the plan. Only a scan lets groups share a piece.
-pub(super) fn start(node: Node, sharing: Option<Sharing>, run: &Arc<Run>) -> Peeked {
+pub(super) fn start(
+    node: PlanNode,
+    sharing: Option<PieceSharingRules>,
+    execution: &Arc<QueryExecution>,
+) -> PeekablePieces {
     match node {
-        Node::Scan(scan) => Peeked::new(Scanning::new(scan, sharing, run)),
-        Node::Regroup(regroup) => Peeked::new(Regrouping::new(regroup, run)),
-        Node::Seeded(seeded) => Peeked::new(Seeding::new(*seeded, run)),
+        PlanNode::Scan(scan) => PeekablePieces::new(ScanOperator::new(scan, sharing, execution)),
+        PlanNode::Regroup(regroup) => PeekablePieces::new(RegroupOperator::new(regroup, execution)),
+        PlanNode::Seeded(seeded) => PeekablePieces::new(SeedOperator::new(*seeded, execution)),
     }
 }
 
 /// Returns the conditions under which the stage passes a group on unchanged, or `None` if it never
 /// does.
-fn sharing(stage: &Stage, replaces_nulls: bool) -> Option<Sharing> {
-    let Stage { branches, pipelines, rows, series, .. } = stage;
-    let mut filling = None;
+fn sharing(stage: &SelectStage, replaces_nulls: bool) -> Option<PieceSharingRules> {
+    let SelectStage { branches, pipelines, rows, series, .. } = stage;
+    let mut fill_step = None;
     for (number, pipeline) in pipelines.iter().enumerate() {
         match (pipeline.output, &pipeline.steps[..]) {
             (BranchOutput::Frame(frame), []) if frame == number => {}
             // The calls of one branch have the same windows.
-            (BranchOutput::Frame(frame), [Step::Fill(step)]) if frame == number => {
-                filling = Some(step)
+            (BranchOutput::Frame(frame), [PipelineStep::Fill(step)]) if frame == number => {
+                fill_step = Some(step)
             }
             _ => return None,
         }
     }
-    (branches.len() == 1 && [*rows, *series] == [Page::default(); 2]).then(|| Sharing {
-        filling: filling.cloned(),
+    (branches.len() == 1 && [*rows, *series] == [Page::default(); 2]).then(|| PieceSharingRules {
+        fill_step: fill_step.cloned(),
         replaces_nulls,
         is_zipped: false,
     })
@@ -390,10 +416,10 @@ fn paged(page: &mut Page, len: usize) -> std::ops::Range<usize> {
 }
 
 /// Takes the input of one pipeline from the frames of its branch's piece.
-pub(super) fn take_output(frames: &mut [Frame], output: BranchOutput) -> Frame {
-    let columns = |rows: &Frame, numbers: &[usize]| {
+pub(super) fn take_output(frames: &mut [RowFrame], output: BranchOutput) -> RowFrame {
+    let columns = |rows: &RowFrame, numbers: &[usize]| {
         let columns = numbers.iter().map(|number| rows.columns.get(*number).cloned());
-        Some(Frame { times: rows.times.clone(), columns: columns.collect::<Option<_>>()? })
+        Some(RowFrame { times: rows.times.clone(), columns: columns.collect::<Option<_>>()? })
     };
     let found = match output {
         BranchOutput::Frame(number) => frames.get_mut(number).map(std::mem::take),

@@ -38,11 +38,11 @@ use quorate_client::{
 };
 use quorate_protocol::{id::FieldId, map::Group, schema::FieldType};
 
-use super::piece::Run;
+use super::piece::QueryExecution;
 use crate::{
     error::Error,
-    plan::tree::{Scan, Slot, Work},
-    series_filter::Sublist,
+    plan::tree::{ColumnSlot, PerGroupWork, ScanNode},
+    series_filter::TagValueSublist,
     source::{self, Items},
 };
 
@@ -76,14 +76,14 @@ const MAX_OFFSET_CHANGES: usize = 400;
 
 /// The data that a scan still needs before it can stop early.
 #[derive(Clone)]
-enum Missing {
+enum EarlyStopGoal {
     /// A value of each of these fields.
     Values(Vec<(FieldId, FieldType)>),
     /// This many rows that pass the engine's filters.
     Rows(usize),
 }
 
-impl Missing {
+impl EarlyStopGoal {
     /// Crosses off the fields for which `rows` has a value. Wanted rows are counted through `kept`
     /// instead.
     fn note(&mut self, rows: &Rows) {
@@ -113,11 +113,11 @@ impl Missing {
 /// The remaining part of a read that is divided into *stretches*. Each stretch covers the time
 /// range of a few consecutive shard groups.
 #[derive(Clone)]
-pub(super) struct Stretches {
-    run: Arc<Run>,
+pub(super) struct TimeSlicedRead {
+    execution: Arc<QueryExecution>,
     query: Query,
     newest_first: bool,
-    missing: Option<Missing>,
+    missing: Option<EarlyStopGoal>,
     /// The rows that the scan has kept since the current stretch began. Only the scan knows which
     /// rows pass its filters.
     kept: Arc<AtomicUsize>,
@@ -137,28 +137,33 @@ pub(super) struct Stretches {
     is_final: bool,
 }
 
-impl Stretches {
+impl TimeSlicedRead {
     /// The consumer must add the number of rows that it keeps of each item to `kept`, before it
     /// asks for the next item.
-    pub(super) fn new(scan: &Scan, query: Query, kept: Arc<AtomicUsize>, run: &Arc<Run>) -> Self {
-        let (missing, newest_first) = need(scan, run.descending).unzip();
+    pub(super) fn new(
+        scan: &ScanNode,
+        query: Query,
+        kept: Arc<AtomicUsize>,
+        execution: &Arc<QueryExecution>,
+    ) -> Self {
+        let (missing, newest_first) = need(scan, execution.descending).unzip();
         let is_limited = query.limit_per_series.is_some() && scan.selector.filter.is_none();
         let probed_field = scan.probed_field.clone().filter(|_| is_limited);
 
-        let newest_first = newest_first.unwrap_or(run.descending);
+        let newest_first = newest_first.unwrap_or(execution.descending);
         let takes_all_rows = scan.grouping.is_none()
             && scan.partials.is_none()
             && query.pick.is_none()
             && query.limit_per_series.is_none();
-        let run = Arc::clone(run);
+        let execution = Arc::clone(execution);
 
         let grid = match &scan.work {
-            Work::Reduce { grid, .. } if !takes_all_rows => grid.clone(),
+            PerGroupWork::Reduce { grid, .. } if !takes_all_rows => grid.clone(),
             _ => None,
         };
 
         Self {
-            run,
+            execution,
             query,
             newest_first,
             missing,
@@ -174,7 +179,7 @@ impl Stretches {
 
     /// Splits this read into one read for each of `sublists`, which are the pieces of a long list
     /// of tag values in the condition.
-    pub(super) fn divide(self, parts: Vec<Sublist>) -> impl Iterator<Item = Self> {
+    pub(super) fn divide(self, parts: Vec<TagValueSublist>) -> impl Iterator<Item = Self> {
         let mut left = parts.len();
         parts.into_iter().map(move |part| {
             left -= 1;
@@ -231,21 +236,22 @@ impl Stretches {
     ) -> Result<Option<Query>, Error> {
         // Rows that were kept before the first stretch belong to another sublist, and do not count.
         let kept = self.kept.swap(0, Relaxed);
-        if let Some(Missing::Rows(count)) = &mut self.missing
+        if let Some(EarlyStopGoal::Rows(count)) = &mut self.missing
             && self.last.is_some()
         {
             *count = count.saturating_sub(kept);
         }
         if self.has_ended
-            || (self.last.is_some() && self.missing.as_ref().is_some_and(Missing::is_met))
+            || (self.last.is_some() && self.missing.as_ref().is_some_and(EarlyStopGoal::is_met))
         {
             return Ok(None);
         }
 
         // Several measurements can share one read only if they ask for the same time range. So a
         // shared read is not divided by time.
-        let is_whole = self.missing.is_none() && self.run.together.shares(&self.query).await;
-        let map = self.run.source.map();
+        let is_whole =
+            self.missing.is_none() && self.execution.read_ahead.shares(&self.query).await;
+        let map = self.execution.source.map();
         let (replicas, cut) = if is_whole { (0, None) } else { self.cut(&map) };
         let Query { from, to, .. } = self.query;
 
@@ -273,9 +279,9 @@ impl Stretches {
         cut: Option<i64>,
         read: &(dyn Fn(Query) -> Items<(Bytes, Reduced)> + Sync),
     ) -> Result<Option<i64>, Error> {
-        let Some(Missing::Rows(wanted)) = &self.missing else { return Ok(None) };
+        let Some(EarlyStopGoal::Rows(wanted)) = &self.missing else { return Ok(None) };
         let Some(field) = &self.probed_field else { return Ok(None) };
-        if self.run.together.shares(&self.query).await {
+        if self.execution.read_ahead.shares(&self.query).await {
             return Ok(None);
         }
 
@@ -286,7 +292,7 @@ impl Stretches {
             None => {}
         }
 
-        let bound = bound::find(&query, field, *wanted, read, &self.run.budget).await?;
+        let bound = bound::find(&query, field, *wanted, read, &self.execution.budget).await?;
         Ok(bound.filter(|at| query.from < *at && *at < query.to))
     }
 
@@ -318,7 +324,8 @@ impl Stretches {
 
         // Take groups up to the wanted number of replicas, or all remaining groups if they stay
         // within the allowed number.
-        let most = (self.run.budget.most_bytes() / REPLICA_BYTES).clamp(MIN_REPLICAS, MAX_REPLICAS);
+        let most =
+            (self.execution.budget.most_bytes() / REPLICA_BYTES).clamp(MIN_REPLICAS, MAX_REPLICAS);
         let wanted = self.wanted(nearest).min(most);
         // A few more shards cost less than another round trip.
         let allowed = (wanted + (wanted / 2).max(INITIAL_GROUPS * nearest)).min(most);
@@ -340,7 +347,7 @@ impl Stretches {
     /// replicas to ask in its first shard group.
     fn wanted(&self, nearest: usize) -> usize {
         let may_stop = self.may_stop();
-        let budget = &self.run.budget;
+        let budget = &self.execution.budget;
         let few = if self.takes_all_rows {
             (budget.row_bytes(&self.query) / ROWS_BYTES).clamp(1, MIN_REPLICAS)
         } else {
@@ -360,8 +367,8 @@ impl Stretches {
 /// Checks whether a scan can stop early, because it keeps only the first or last rows of a single
 /// `GROUP BY` group. If so, returns the data that it needs, and whether it reads the newest data
 /// first.
-fn need(scan: &Scan, descending: bool) -> Option<(Missing, bool)> {
-    let Scan { query, dimensions, selector, shape, work, .. } = scan;
+fn need(scan: &ScanNode, descending: bool) -> Option<(EarlyStopGoal, bool)> {
+    let ScanNode { query, dimensions, selector, shape, work, .. } = scan;
     let is_fixed =
         |tag: &String| query.condition.as_ref().is_some_and(|condition| fixes(condition, tag));
     if !dimensions.iter().all(is_fixed) {
@@ -369,11 +376,11 @@ fn need(scan: &Scan, descending: bool) -> Option<(Missing, bool)> {
     }
 
     match work {
-        Work::Sort { keep } => Some((Missing::Rows((*keep)?), descending)),
+        PerGroupWork::Sort { keep } => Some((EarlyStopGoal::Rows((*keep)?), descending)),
         // Values are recorded as they are read, before the engine's filters may reject them. So a
         // scan with filters cannot stop early.
-        Work::Reduce { .. } if selector.filter.is_some() || shape.filter.is_some() => None,
-        Work::Reduce { reductions, grid: None, .. } => {
+        PerGroupWork::Reduce { .. } if selector.filter.is_some() || shape.filter.is_some() => None,
+        PerGroupWork::Reduce { reductions, grid: None, .. } => {
             let newest_first = match query.pick.as_ref()?.selector {
                 Selector::Last => true,
                 Selector::First => false,
@@ -381,13 +388,13 @@ fn need(scan: &Scan, descending: bool) -> Option<(Missing, bool)> {
             };
             let fields = reductions.iter().filter_map(|reduction| {
                 match shape.slots.get(reduction.column)? {
-                    Slot::Field(id, kind) => Some((*id, *kind)),
+                    ColumnSlot::Field(id, kind) => Some((*id, *kind)),
                     _ => None,
                 }
             });
-            Some((Missing::Values(fields.collect()), newest_first))
+            Some((EarlyStopGoal::Values(fields.collect()), newest_first))
         }
-        Work::Reduce { .. } => None,
+        PerGroupWork::Reduce { .. } => None,
     }
 }
 

@@ -33,7 +33,7 @@ use quorate_protocol::{
 };
 use tokio::sync::Mutex;
 
-use self::directory::Directory;
+use self::directory::SeriesKeyDirectory;
 use crate::{
     error::Error,
     limits::{Budget, Held},
@@ -57,21 +57,21 @@ const ALLOCATION_OVERHEAD: usize = 128;
 
 /// The [`Source`] of one statement, which shares reads between its measurements.
 #[derive(Clone)]
-pub(super) struct Together(Arc<Shared>);
+pub(super) struct ReadAheadSource(Arc<SharedReadAhead>);
 
-struct Shared {
+struct SharedReadAhead {
     source: Arc<dyn Source>,
     budget: Budget,
     descending: bool,
     /// Whether reads are shared. A failure turns sharing off.
     is_on: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<ReadAheadState>,
 }
 
-struct State {
-    directory: Directory,
+struct ReadAheadState {
+    directory: SeriesKeyDirectory,
     /// The questions so far, with the latest one last.
-    questions: Vec<Question>,
+    questions: Vec<RepeatedQuestion>,
     /// The fields that any question has named.
     fields: BTreeSet<Bytes>,
     held: Held,
@@ -79,7 +79,7 @@ struct State {
 
 /// A read without its measurement. Measurements ask the same question if their queries are equal,
 /// and they have the same named fields with the same types.
-struct Question {
+struct RepeatedQuestion {
     /// The debug form of the query and of the field types, which identifies the question.
     text: String,
     /// The windows of the read. They are not part of `text`, which many months would make too long.
@@ -90,21 +90,21 @@ struct Question {
     /// ahead. A *step* is the position of a measurement in the order of the statement's answer.
     reached: usize,
     /// The buffered answers, by step.
-    answers: BTreeMap<usize, Answer>,
+    answers: BTreeMap<usize, PrefetchedAnswer>,
     /// The memory of the text and the buffered answers.
     held: Held,
 }
 
 /// The buffered answer of one measurement to one question.
 #[derive(Default)]
-struct Answer {
+struct PrefetchedAnswer {
     items: Vec<Reduced>,
     bytes: usize,
 }
 
-impl Question {
+impl RepeatedQuestion {
     /// Removes the answers of these steps, and returns the last of them.
-    fn take(&mut self, steps: impl RangeBounds<usize> + Clone) -> Option<Answer> {
+    fn take(&mut self, steps: impl RangeBounds<usize> + Clone) -> Option<PrefetchedAnswer> {
         let mut last = None;
         while let Some(step) = self.answers.range(steps.clone()).next().map(|(step, _)| *step) {
             last = self.answers.remove(&step);
@@ -153,20 +153,21 @@ impl Write for BoundedText {
     }
 }
 
-impl Together {
+impl ReadAheadSource {
     pub(super) fn new(source: Arc<dyn Source>, budget: Budget, descending: bool) -> Self {
-        let directory = Directory::new(&budget);
+        let directory = SeriesKeyDirectory::new(&budget);
         let held = budget.hold();
-        let state = State { directory, questions: Vec::new(), fields: BTreeSet::new(), held };
+        let state =
+            ReadAheadState { directory, questions: Vec::new(), fields: BTreeSet::new(), held };
         let is_on = AtomicBool::new(false);
         let state = Mutex::new(state);
-        Self(Arc::new(Shared { source, budget, descending, is_on, state }))
+        Self(Arc::new(SharedReadAhead { source, budget, descending, is_on, state }))
     }
 
     /// Announces that some of these measurements will now be read one after another, and discards
     /// the buffered answers. The names must ascend.
     pub(super) async fn begin(&self, names: impl ExactSizeIterator<Item = &Bytes> + Clone) {
-        let Shared { source, is_on, state, .. } = &*self.0;
+        let SharedReadAhead { source, is_on, state, .. } = &*self.0;
         // Sharing needs many measurements, and a source that can read a list of series keys.
         let pays =
             names.len() >= MIN_MEASUREMENTS && source.narrowed(Keys::Series(Vec::new())).is_some();
@@ -205,7 +206,7 @@ impl Together {
             let answer =
                 shared.answer(&mut *shared.state.lock().await, &query, grid.as_ref()).await;
             match shared.unless_failed(answer).await {
-                Some(Answer { items, bytes }) => {
+                Some(PrefetchedAnswer { items, bytes }) => {
                     let mut held = shared.budget.hold();
                     held.force(bytes);
                     counted(items.into_iter().filter_map(open), held)
@@ -217,14 +218,14 @@ impl Together {
     }
 }
 
-impl Shared {
+impl SharedReadAhead {
     /// Unwraps `outcome`. After a failure, it turns sharing off and frees the buffers.
     async fn unless_failed<T>(&self, outcome: Result<Option<T>, Error>) -> Option<T> {
         if outcome.is_err() {
             self.is_on.store(false, Relaxed);
             let mut state = self.state.lock().await;
             state.questions.clear();
-            state.directory = Directory::new(&self.budget);
+            state.directory = SeriesKeyDirectory::new(&self.budget);
         }
         outcome.ok()?
     }
@@ -233,10 +234,10 @@ impl Shared {
     /// if the measurement must be read alone.
     async fn answer(
         &self,
-        state: &mut State,
+        state: &mut ReadAheadState,
         query: &Query,
         grid: Option<&Grid>,
-    ) -> Result<Option<Answer>, Error> {
+    ) -> Result<Option<PrefetchedAnswer>, Error> {
         let Some(at) = state.directory.position(query) else { return Ok(None) };
         let step = self.mirrored(state, at);
 
@@ -261,7 +262,7 @@ impl Shared {
         // The statement has passed the earlier measurements, so their answers are not needed.
         state.questions.iter_mut().for_each(|question| _ = question.take(..step));
         let is_same =
-            |question: &Question| question.text == text.0 && question.grid.as_ref() == grid;
+            |question: &RepeatedQuestion| question.text == text.0 && question.grid.as_ref() == grid;
         let Some(known) = state.questions.iter().rposition(is_same) else {
             return self.note(state, text.0, grid.cloned(), step).map(|()| None);
         };
@@ -280,14 +281,14 @@ impl Shared {
 
     /// Converts a measurement's position among the ascending names to its step, or a step to its
     /// position.
-    fn mirrored(&self, state: &State, at: usize) -> usize {
+    fn mirrored(&self, state: &ReadAheadState, at: usize) -> usize {
         if self.descending { state.directory.names().len() - 1 - at } else { at }
     }
 
     /// Remembers a new question.
     fn note(
         &self,
-        state: &mut State,
+        state: &mut ReadAheadState,
         text: String,
         grid: Option<Grid>,
         step: usize,
@@ -299,7 +300,14 @@ impl Shared {
         let changes = grid.as_ref().map_or(0, |grid| size_of_val(grid.changes(i64::MIN..i64::MAX)));
         held.set(ALLOCATION_OVERHEAD + text.capacity() + changes)?;
         let answers = BTreeMap::new();
-        state.questions.push(Question { text, grid, asked: 1, reached: step, answers, held });
+        state.questions.push(RepeatedQuestion {
+            text,
+            grid,
+            asked: 1,
+            reached: step,
+            answers,
+            held,
+        });
         Ok(())
     }
 
@@ -307,8 +315,8 @@ impl Shared {
     /// are likely to ask it.
     async fn read_ahead(
         &self,
-        state: &mut State,
-        question: &mut Question,
+        state: &mut ReadAheadState,
+        question: &mut RepeatedQuestion,
         query: Query,
         grid: Option<&Grid>,
     ) -> Result<(), Error> {
@@ -353,8 +361,8 @@ impl Shared {
     /// the steps of all chosen measurements.
     async fn choose(
         &self,
-        state: &mut State,
-        question: &Question,
+        state: &mut ReadAheadState,
+        question: &RepeatedQuestion,
         query: &Query,
     ) -> Result<(BTreeMap<Bytes, usize>, Vec<usize>), Error> {
         let map = self.source.map();
@@ -366,7 +374,7 @@ impl Shared {
         let mut series = BTreeMap::new();
         let mut steps = Vec::new();
         let mut bytes = 0;
-        let State { directory, fields, .. } = &*state;
+        let ReadAheadState { directory, fields, .. } = &*state;
         if directory.keys(query, at).is_none() {
             return Ok((series, steps));
         }
@@ -444,7 +452,7 @@ fn counted<T: Send + 'static>(
     items.boxed()
 }
 
-impl Source for Together {
+impl Source for ReadAheadSource {
     forward!(|wrapper| &*wrapper.0.source => map, confirm, narrowed, write, look_back_floor, copies, skip_failed);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
@@ -462,12 +470,12 @@ impl Source for Together {
         if !self.0.is_on.load(Relaxed) {
             return self.0.source.groups(query, grouping);
         }
-        let together = self.clone();
+        let read_ahead = self.clone();
         let started = async move {
-            if together.shares(&query).await {
-                source::by_series(&together, query, Some(grouping.grid))
+            if read_ahead.shares(&query).await {
+                source::by_series(&read_ahead, query, Some(grouping.grid))
             } else {
-                together.0.source.groups(query, grouping)
+                read_ahead.0.source.groups(query, grouping)
             }
         };
         started.flatten_stream().boxed()

@@ -12,38 +12,38 @@ use std::ops::Range;
 
 use super::{
     empty_windows::is_complete,
-    group::{self, Key},
-    piece::{Group, Peeked, Piece, Run},
+    group::{self, EncodedGroupKey},
+    piece::{GroupPiece, GroupTagValues, PeekablePieces, QueryExecution},
 };
 use crate::{
     ast::Page,
-    column::{Column, Frame},
+    column::{Column, RowFrame},
     error::Error,
     plan::{
-        Shifting,
-        tree::{BranchOutput, Filling, Pipeline, Stage, Step},
+        ShiftStep,
+        tree::{BranchOutput, CallPipeline, FillStep, PipelineStep, SelectStage},
     },
     result::LaterSeries,
 };
 
 /// Buffers the whole groups that each branch has delivered ahead, and zips them.
-pub(super) struct Zip {
+pub(super) struct GroupZipper {
     /// The branch and the frame of each pipeline.
     columns: Vec<(usize, usize)>,
     /// The windows that a group must have.
-    filling: Option<Filling>,
-    branches: Vec<Branch>,
+    fill_step: Option<FillStep>,
+    branches: Vec<ZipperBranch>,
 }
 
 #[derive(Default)]
-struct Branch {
-    shifting: Option<Shifting>,
-    batch: Option<Batch>,
+struct ZipperBranch {
+    shift_step: Option<ShiftStep>,
+    batch: Option<MultiGroupBatch>,
 }
 
 /// A piece of many groups, some of which have not been taken yet.
-struct Batch {
-    piece: Piece,
+struct MultiGroupBatch {
+    piece: GroupPiece,
     /// The times of the piece's rows, after the branch's shift.
     times: Vec<i64>,
     /// How many of its groups have been taken.
@@ -51,23 +51,23 @@ struct Batch {
 }
 
 /// Consecutive groups, with the columns of all pipelines.
-pub(super) struct Zipped {
-    pub(super) group: Group,
-    pub(super) frame: Frame,
+pub(super) struct ZippedGroups {
+    pub(super) group: GroupTagValues,
+    pub(super) frame: RowFrame,
     pub(super) later: LaterSeries,
 }
 
-impl Zip {
+impl GroupZipper {
     /// Returns `None` unless the pipelines of the stage only shift and fill the results of calls
     /// with clauses.
-    pub(super) fn new(stage: &Stage) -> Option<Self> {
+    pub(super) fn new(stage: &SelectStage) -> Option<Self> {
         if stage.clauses.is_empty() || [stage.rows, stage.series] != [Page::default(); 2] {
             return None;
         }
 
-        let branches = stage.branches.iter().map(|_| Branch::default()).collect();
-        let mut zip = Self { columns: Vec::new(), filling: None, branches };
-        for Pipeline { branch, output, steps, .. } in &stage.pipelines {
+        let branches = stage.branches.iter().map(|_| ZipperBranch::default()).collect();
+        let mut zip = Self { columns: Vec::new(), fill_step: None, branches };
+        for CallPipeline { branch, output, steps, .. } in &stage.pipelines {
             let BranchOutput::Frame(frame) = output else { return None };
             zip.columns.push((*branch, *frame));
 
@@ -75,10 +75,10 @@ impl Zip {
             // the same shift.
             for step in steps {
                 match step {
-                    Step::Shift(shifting) => {
-                        zip.branches[*branch].shifting = Some(shifting.clone())
+                    PipelineStep::Shift(shift_step) => {
+                        zip.branches[*branch].shift_step = Some(shift_step.clone())
                     }
-                    Step::Fill(filling) => zip.filling = Some(filling.clone()),
+                    PipelineStep::Fill(fill_step) => zip.fill_step = Some(fill_step.clone()),
                     _ => return None,
                 }
             }
@@ -88,7 +88,7 @@ impl Zip {
 
     /// Loads the next piece of each branch that has no buffered groups, and buffers the pieces that
     /// have many groups.
-    pub(super) async fn load(&mut self, nodes: &mut [Peeked]) -> Result<(), Error> {
+    pub(super) async fn load(&mut self, nodes: &mut [PeekablePieces]) -> Result<(), Error> {
         for (branch, node) in self.branches.iter_mut().zip(nodes) {
             if branch.batch.is_some() {
                 continue;
@@ -99,18 +99,18 @@ impl Zip {
             piece.held.reserve(piece.held.bytes() + size_of_val(piece.times())).await?;
 
             let mut times = piece.times().to_vec();
-            if let Some(shifting) = &branch.shifting {
+            if let Some(shift_step) = &branch.shift_step {
                 for time in &mut times {
-                    *time = shifting.later(*time);
+                    *time = shift_step.later(*time);
                 }
             }
-            branch.batch = Some(Batch { piece, times, taken: 0 });
+            branch.batch = Some(MultiGroupBatch { piece, times, taken: 0 });
         }
         Ok(())
     }
 
     /// Takes and zips the next groups, as far as all branches have the same keys and times.
-    pub(super) fn next(&mut self, nodes: &[Peeked]) -> Option<Zipped> {
+    pub(super) fn next(&mut self, nodes: &[PeekablePieces]) -> Option<ZippedGroups> {
         if nodes.iter().any(|node| node.head.is_some()) {
             return None;
         }
@@ -121,7 +121,7 @@ impl Zip {
         let agrees = |ahead: &usize| {
             first.group(*ahead).is_some_and(|own| {
                 others.iter().all(|other| other.group(*ahead) == Some(own))
-                    && self.filling.as_ref().is_none_or(|filling| is_complete(filling, own.1))
+                    && self.fill_step.as_ref().is_none_or(|fill_step| is_complete(fill_step, own.1))
             })
         };
         let count = (0..).take_while(agrees).count();
@@ -139,8 +139,8 @@ impl Zip {
             columns.iter().map(move |column| column.slice(batch.rows(0..count)))
         });
         let columns: Vec<Column> = columns.collect();
-        let frame = Frame { times: first.times[rows].to_vec(), columns };
-        let zipped = Zipped { group: group::values_of(key.clone()), frame, later };
+        let frame = RowFrame { times: first.times[rows].to_vec(), columns };
+        let zipped = ZippedGroups { group: group::values_of(key.clone()), frame, later };
 
         for branch in &mut self.branches {
             branch.pass(count);
@@ -150,7 +150,11 @@ impl Zip {
 
     /// Hands the next buffered group of each branch to the general join, as a piece of its own,
     /// unless the branch already has a head.
-    pub(super) async fn split(&mut self, nodes: &mut [Peeked], run: &Run) -> Result<(), Error> {
+    pub(super) async fn split(
+        &mut self,
+        nodes: &mut [PeekablePieces],
+        execution: &QueryExecution,
+    ) -> Result<(), Error> {
         for (branch, node) in self.branches.iter_mut().zip(nodes) {
             let Some(batch) = branch.batch.as_ref().filter(|_| node.head.is_none()) else {
                 continue;
@@ -158,15 +162,16 @@ impl Zip {
             let Some((key, _)) = batch.group(0) else { continue };
 
             let frames = batch.piece.frames.iter().map(|frame| frame.slice(batch.rows(0..1)));
-            let piece = Piece::new(group::values_of(key.clone()), frames.collect(), &run.budget);
-            node.head = Some(Piece { ends_group: true, ..piece.await? });
+            let piece =
+                GroupPiece::new(group::values_of(key.clone()), frames.collect(), &execution.budget);
+            node.head = Some(GroupPiece { ends_group: true, ..piece.await? });
             branch.pass(1);
         }
         Ok(())
     }
 }
 
-impl Branch {
+impl ZipperBranch {
     /// Marks the next `groups` groups as taken, and drops the batch once all are.
     fn pass(&mut self, groups: usize) {
         self.batch.take_if(|batch| {
@@ -176,10 +181,10 @@ impl Branch {
     }
 }
 
-impl Batch {
+impl MultiGroupBatch {
     /// Returns the key and the times of a buffered group. `ahead` is the number of buffered groups
     /// before it.
-    fn group(&self, ahead: usize) -> Option<(&Key, &[i64])> {
+    fn group(&self, ahead: usize) -> Option<(&EncodedGroupKey, &[i64])> {
         let (key, _) = self.piece.keys.get(self.taken + ahead)?;
         Some((key, &self.times[self.rows(ahead..ahead + 1)]))
     }

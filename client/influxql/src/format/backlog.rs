@@ -43,13 +43,13 @@ impl AnswerItem {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Backlog {
+pub(super) struct EncoderBacklog {
     items: VecDeque<AnswerItem>,
     /// The heap memory of the items.
     bytes: usize,
 }
 
-impl Backlog {
+impl EncoderBacklog {
     pub(super) const fn items(&self) -> &VecDeque<AnswerItem> {
         &self.items
     }

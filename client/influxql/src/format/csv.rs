@@ -9,13 +9,13 @@ use chrono_tz::Tz;
 use quorate_protocol::{point::ValueRef, text::guard};
 
 use super::{
-    Writer,
+    FormatWriter,
     scalar::{Epoch, write_decimal, write_integer, write_time, write_unsigned},
 };
 use crate::result::{Chunk, Series};
 
 #[derive(Debug)]
-pub(super) struct Csv {
+pub(super) struct CsvAnswerWriter {
     /// The unit of times, or `None` for dates in the zone of the present series.
     epoch: Option<Epoch>,
     zone: Option<Tz>,
@@ -29,7 +29,7 @@ pub(super) struct Csv {
     has_table: bool,
 }
 
-impl Csv {
+impl CsvAnswerWriter {
     pub(super) const fn new(epoch: Option<Epoch>, guards: bool) -> Self {
         Self { epoch, zone: None, guards, columns: None, prefix: Vec::new(), has_table: false }
     }
@@ -41,7 +41,7 @@ impl Csv {
     }
 }
 
-impl Writer for Csv {
+impl FormatWriter for CsvAnswerWriter {
     fn begin_series(&mut self, out: &mut Vec<u8>, series: &Series) {
         if self.columns.as_ref() != Some(&series.columns) {
             self.columns = Some(Arc::clone(&series.columns));

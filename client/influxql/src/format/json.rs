@@ -10,7 +10,7 @@ use std::num::NonZeroUsize;
 use quorate_protocol::point::ValueRef;
 
 use super::{
-    Style, Writer,
+    FormatWriter, Style,
     scalar::{Epoch, write_integer, write_json_float, write_time, write_unsigned},
 };
 use crate::result::{Chunk, DESTINATIONS, Series};
@@ -18,7 +18,7 @@ use crate::result::{Chunk, DESTINATIONS, Series};
 const PARTIAL: &[u8] = br#","partial":true"#;
 
 #[derive(Debug)]
-pub(super) struct Json {
+pub(super) struct JsonAnswerWriter {
     epoch: Option<Epoch>,
     marks_floats: bool,
     /// The most rows in an object, if the answer is chunked.
@@ -29,7 +29,7 @@ pub(super) struct Json {
     rows: Option<usize>,
 }
 
-impl Json {
+impl JsonAnswerWriter {
     pub(super) const fn new(style: Style, chunk_rows: Option<NonZeroUsize>) -> Self {
         let Style { epoch, marks_floats, .. } = style;
         Self { epoch, marks_floats, chunk_rows, statement: 0, rows: None }
@@ -81,7 +81,7 @@ impl Json {
     }
 }
 
-impl Writer for Json {
+impl FormatWriter for JsonAnswerWriter {
     fn begin_series(&mut self, out: &mut Vec<u8>, series: &Series) {
         self.open_series(out, series, false);
     }

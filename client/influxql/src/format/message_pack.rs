@@ -9,7 +9,7 @@ use std::{collections::VecDeque, mem::replace, num::NonZeroUsize};
 use quorate_protocol::point::ValueRef;
 use rmp::encode as pack;
 
-use super::{Style, Writer, backlog::AnswerItem, write_time};
+use super::{FormatWriter, Style, backlog::AnswerItem, write_time};
 use crate::result::{Chunk, DESTINATIONS, Series};
 
 /// InfluxDB's extension for times, which has 8 bytes of seconds and 4 of nanoseconds.
@@ -104,7 +104,7 @@ fn head(statement: usize, warning: Option<&str>, series: usize, is_partial: bool
     out
 }
 
-impl Writer for MessagePack {
+impl FormatWriter for MessagePack {
     fn begin_series(&mut self, out: &mut Vec<u8>, series: &Series) {
         self.begin_statement(out);
         write_series(out, series, self.lengths.pop_front().unwrap_or(0), false);
@@ -168,7 +168,7 @@ impl PackedChunks {
     }
 }
 
-impl Writer for PackedChunks {
+impl FormatWriter for PackedChunks {
     fn begin_series(&mut self, out: &mut Vec<u8>, series: &Series) {
         if self.series.is_some() {
             self.flush(out, None, false, true);

@@ -9,14 +9,14 @@ const INDENT: usize = 4;
 
 /// The indentation state at the end of the last piece of JSON.
 #[derive(Debug, Default)]
-pub(super) struct Indenter {
+pub(super) struct JsonIndenter {
     depth: usize,
     in_text: bool,
     /// Whether the last byte was a backslash that escapes the next.
     escaped: bool,
 }
 
-impl Indenter {
+impl JsonIndenter {
     /// The next piece, indented.
     pub(super) fn indent(&mut self, piece: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(4 * piece.len());

@@ -2,8 +2,8 @@
 //! covers it.
 //!
 //! A query begins in the starting pool, and moves to the small or the large pool when it grows,
-//! runs for a while, or returns its first item; see [`Class`]. If it cannot get more memory before
-//! it has had any effect, it is dropped and restarts with a larger grant.
+//! runs for a while, or returns its first item; see [`PoolClass`]. If it cannot get more memory
+//! before it has had any effect, it is dropped and restarts with a larger grant.
 //!
 //! Invariants: an account has a grant from exactly one pool, and never uses more than that grant. A
 //! running query keeps its highest grant, so the memory that it needed for one portion is still
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use quorate_memory::{Purpose, can_allocate};
 use tokio::time::Instant;
 
-use super::pool::{Class, Pool, Pools};
+use super::pool::{PoolClass, QueryMemoryPool, QueryMemoryPools};
 use crate::error::{Error, Limit};
 
 /// A query that restarts asks for this many times the memory that it lacked, so it restarts only a
@@ -23,7 +23,7 @@ const RESTART_GROWTH: u64 = 3;
 
 /// How far the query of an account has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum AccountPhase {
     /// The query has had no effect yet, so it can be dropped and started again.
     Repeatable,
     /// The query may have returned an item or written points, so it cannot start again.
@@ -34,8 +34,8 @@ pub(super) enum Phase {
 
 /// The memory with which a query starts.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Need {
-    pub(super) class: Class,
+pub(super) struct InitialGrant {
+    pub(super) class: PoolClass,
     pub(super) bytes: u64,
     /// Whether the query is restarting because the process as a whole was short of memory.
     pub(super) is_short: bool,
@@ -43,12 +43,12 @@ pub(super) struct Need {
 
 /// The memory of one query or request. It uses `bytes` of a grant from the pool `class`.
 #[derive(Debug)]
-pub(super) struct Account {
-    pools: Arc<Pools>,
+pub(super) struct MemoryAccount {
+    pools: Arc<QueryMemoryPools>,
     /// When the query was first asked for an item.
     arrival: Instant,
-    pub(super) phase: Phase,
-    pub(super) class: Class,
+    pub(super) phase: AccountPhase,
+    pub(super) class: PoolClass,
     pub(super) bytes: u64,
     /// The highest usage so far. Lowering the grant lowers it too.
     peak: u64,
@@ -62,14 +62,14 @@ pub(super) struct Account {
     pub(super) is_short: bool,
 }
 
-impl Account {
+impl MemoryAccount {
     /// An account outside any query.
-    pub(super) fn idle(pools: Arc<Pools>) -> Self {
+    pub(super) fn idle(pools: Arc<QueryMemoryPools>) -> Self {
         Self {
             pools,
             arrival: Instant::now(),
-            phase: Phase::Idle,
-            class: Class::Small,
+            phase: AccountPhase::Idle,
+            class: PoolClass::Small,
             bytes: 0,
             peak: 0,
             grant: 0,
@@ -80,13 +80,18 @@ impl Account {
     }
 
     /// Waits until a query gets the memory with which it starts.
-    pub(super) async fn admitted(pools: Arc<Pools>, need: Need, arrival: Instant) -> Self {
-        let Need { class, bytes, is_short } = need;
+    pub(super) async fn admitted(
+        pools: Arc<QueryMemoryPools>,
+        initial_grant: InitialGrant,
+        arrival: Instant,
+    ) -> Self {
+        let InitialGrant { class, bytes, is_short } = initial_grant;
         let grant = pools.of(class).admit(bytes, arrival).await;
-        let had_largest_grant = class == Class::Large && (grant < bytes || grant == pools.most());
+        let had_largest_grant =
+            class == PoolClass::Large && (grant < bytes || grant == pools.most());
         Self {
             arrival,
-            phase: Phase::Repeatable,
+            phase: AccountPhase::Repeatable,
             class,
             grant,
             had_largest_grant,
@@ -121,11 +126,11 @@ impl Account {
     /// overdrawn, and large queries wait until it recovers.
     pub(super) fn force(&mut self, more: u64) {
         if self.add(more).is_err() {
-            let is_query = self.phase != Phase::Idle;
+            let is_query = self.phase != AccountPhase::Idle;
             self.bytes += more;
-            self.pools.of(Class::Large).overdraw(self.bytes, is_query);
+            self.pools.of(PoolClass::Large).overdraw(self.bytes, is_query);
             self.pool().take_back(self.grant, is_query);
-            self.class = Class::Large;
+            self.class = PoolClass::Large;
             self.grant = self.bytes;
             self.peak = self.bytes;
         }
@@ -135,10 +140,10 @@ impl Account {
     /// once the small one has space.
     pub(super) fn remove(&mut self, bytes: u64) {
         self.bytes -= bytes;
-        if self.phase == Phase::Idle {
+        if self.phase == AccountPhase::Idle {
             self.trim(self.bytes);
-            if self.class == Class::Large {
-                self.move_to(Class::Small, self.bytes);
+            if self.class == PoolClass::Large {
+                self.move_to(PoolClass::Small, self.bytes);
             }
         }
     }
@@ -151,41 +156,41 @@ impl Account {
     /// Moves a query that has run for a while out of the starting pool. Returns whether the query
     /// is now outside that pool.
     pub(super) fn make_way(&mut self) -> bool {
-        self.class != Class::Starting
-            || self.move_to(Class::Small, self.bytes)
-            || self.move_to(Class::Large, self.peak)
+        self.class != PoolClass::Starting
+            || self.move_to(PoolClass::Small, self.bytes)
+            || self.move_to(PoolClass::Large, self.peak)
     }
 
     /// Prepares for the first item or write, after which the query may take long. Returns false if
     /// no other pool has memory for the query, so that it must restart.
     pub(super) fn commit(&mut self) -> bool {
-        if self.make_way() && self.phase == Phase::Repeatable {
-            self.phase = Phase::Committed;
+        if self.make_way() && self.phase == AccountPhase::Repeatable {
+            self.phase = AccountPhase::Committed;
             self.trim(self.peak);
         }
-        self.phase != Phase::Repeatable
+        self.phase != AccountPhase::Repeatable
     }
 
     /// Returns the memory with which the query should restart after it ran short, or `None` if a
     /// restart cannot help.
-    pub(super) fn next_need(&self) -> Option<Need> {
+    pub(super) fn next_need(&self) -> Option<InitialGrant> {
         let lacked = self.lacked.max(self.peak);
         let allowance = self.pools.allowance();
         // If the query lacked no memory, it was dropped for staying too long in the starting pool,
         // and goes to the large pool.
         let (class, most) = match self.class {
-            Class::Starting if self.lacked > 0 && lacked <= allowance => {
-                (Class::Starting, allowance)
+            PoolClass::Starting if self.lacked > 0 && lacked <= allowance => {
+                (PoolClass::Starting, allowance)
             }
-            _ => (Class::Large, self.pools.most()),
+            _ => (PoolClass::Large, self.pools.most()),
         };
         // A query that asks for everything must wait until the pool is empty, so each restart goes
         // only halfway to that maximum.
         let known = lacked.max(self.grant);
         let halfway = if known > most / 4 * 3 { most } else { known.midpoint(most) };
         let bytes = known.saturating_mul(RESTART_GROWTH).min(halfway);
-        let helps = self.phase == Phase::Repeatable && !self.had_largest_grant;
-        helps.then_some(Need { class, bytes, is_short: self.is_short })
+        let helps = self.phase == AccountPhase::Repeatable && !self.had_largest_grant;
+        helps.then_some(InitialGrant { class, bytes, is_short: self.is_short })
     }
 
     /// Whether the query ran short of memory although it had the largest possible grant.
@@ -196,8 +201,8 @@ impl Account {
     /// Marks the query as ended. The results that it has returned stay charged until they are
     /// dropped.
     pub(super) fn close(&mut self) {
-        if self.phase != Phase::Idle {
-            self.phase = Phase::Idle;
+        if self.phase != AccountPhase::Idle {
+            self.phase = AccountPhase::Idle;
             // This returns no bytes, and only tells the pool that a running query has left.
             self.pool().take_back(0, true);
             self.trim(self.bytes);
@@ -207,20 +212,20 @@ impl Account {
     /// Raises the grant to `bytes`, in the account's own pool or else in the large pool. Returns
     /// whether that succeeded.
     fn raise_grant(&mut self, bytes: u64) -> bool {
-        let may_stay = self.class != Class::Starting || bytes <= self.pools.allowance();
+        let may_stay = self.class != PoolClass::Starting || bytes <= self.pools.allowance();
         if may_stay && self.pool().raise(self.grant, bytes) {
             self.grant = bytes;
             return true;
         }
-        self.class != Class::Large && self.move_to(Class::Large, bytes)
+        self.class != PoolClass::Large && self.move_to(PoolClass::Large, bytes)
     }
 
     /// Exchanges the current grant for `grant` bytes of another pool. Returns false, and keeps the
     /// current grant, if that pool refuses.
-    fn move_to(&mut self, class: Class, grant: u64) -> bool {
+    fn move_to(&mut self, class: PoolClass, grant: u64) -> bool {
         let pool = self.pools.of(class);
-        let is_query = self.phase != Phase::Idle;
-        let rank = (self.phase == Phase::Repeatable).then(|| pool.rank(self.arrival, grant));
+        let is_query = self.phase != AccountPhase::Idle;
+        let rank = (self.phase == AccountPhase::Repeatable).then(|| pool.rank(self.arrival, grant));
         let has_moved = pool.enter(grant, is_query, rank);
         if has_moved {
             self.pool().take_back(self.grant, is_query);
@@ -239,7 +244,7 @@ impl Account {
         }
     }
 
-    fn pool(&self) -> &Pool {
+    fn pool(&self) -> &QueryMemoryPool {
         self.pools.of(self.class)
     }
 }

@@ -20,8 +20,8 @@ use tokio::{
 
 use super::{
     Limits,
-    account::{Account, Phase},
-    pool::{Class, Pools},
+    account::{AccountPhase, MemoryAccount},
+    pool::{PoolClass, QueryMemoryPools},
 };
 use crate::error::{Error, Limit};
 
@@ -44,12 +44,12 @@ const LARGE_BYTES: usize = 1 << 20;
 
 /// The account of one query. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Budget(Arc<Shared>);
+pub struct Budget(Arc<SharedBudgetState>);
 
 #[derive(Debug)]
-struct Shared {
-    pools: Arc<Pools>,
-    account: Mutex<Account>,
+struct SharedBudgetState {
+    pools: Arc<QueryMemoryPools>,
+    account: Mutex<MemoryAccount>,
     /// The number of series in the answer so far.
     series: AtomicU64,
     rows: AtomicU64,
@@ -59,11 +59,18 @@ struct Shared {
 }
 
 impl Budget {
-    pub(super) fn new(pools: Arc<Pools>, account: Account) -> Self {
+    pub(super) fn new(pools: Arc<QueryMemoryPools>, account: MemoryAccount) -> Self {
         let [series, rows] = [0; 2].map(AtomicU64::new);
         let account = Mutex::new(account);
         let slice_end = AtomicU64::new(TIME_SLICE.as_micros() as u64);
-        Self(Arc::new(Shared { pools, account, series, rows, began: Instant::now(), slice_end }))
+        Self(Arc::new(SharedBudgetState {
+            pools,
+            account,
+            series,
+            rows,
+            began: Instant::now(),
+            slice_end,
+        }))
     }
 
     /// The limits of the query.
@@ -121,7 +128,7 @@ impl Budget {
         let pools = &self.0.pools;
         let account = self.account();
         let most = pools.most();
-        let share = pools.of(Class::Large).equal_share();
+        let share = pools.of(PoolClass::Large).equal_share();
         let fair = if account.bytes > most / 2 || account.is_short {
             most / 32
         } else {
@@ -141,7 +148,7 @@ impl Budget {
     pub(crate) async fn give_way(&self) -> bool {
         {
             let mut account = self.account();
-            if account.phase == Phase::Repeatable {
+            if account.phase == AccountPhase::Repeatable {
                 return false;
             }
             let bytes = account.bytes;
@@ -154,7 +161,7 @@ impl Budget {
     /// Whether the query has ended. Work on another thread checks this, because it is not dropped
     /// with the query.
     pub(crate) fn has_ended(&self) -> bool {
-        self.account().phase == Phase::Idle
+        self.account().phase == AccountPhase::Idle
     }
 
     /// Returns the maximum memory of the query, in bytes.
@@ -166,11 +173,11 @@ impl Budget {
         self.0.began.elapsed()
     }
 
-    pub(super) fn pools(&self) -> &Pools {
+    pub(super) fn pools(&self) -> &QueryMemoryPools {
         &self.0.pools
     }
 
-    pub(super) fn account(&self) -> MutexGuard<'_, Account> {
+    pub(super) fn account(&self) -> MutexGuard<'_, MemoryAccount> {
         self.0.account.locked()
     }
 }
@@ -234,7 +241,8 @@ impl Held {
     async fn reserve_with(&mut self, bytes: usize, max_stuck_retries: u32) -> Result<(), Error> {
         match self.set(bytes) {
             Err(error)
-                if error.is_crowded() && self.budget.account().phase != Phase::Repeatable =>
+                if error.is_crowded()
+                    && self.budget.account().phase != AccountPhase::Repeatable =>
             {
                 Box::pin(self.wait_for(bytes, max_stuck_retries)).await
             }
@@ -265,8 +273,8 @@ impl Held {
     /// pool keep waiting for each other.
     async fn wait_for(&mut self, bytes: usize, max_stuck_retries: u32) -> Result<(), Error> {
         let budget = self.budget.clone();
-        let pool = budget.pools().of(Class::Large);
-        let is_in_pool = !budget.has_ended() && budget.account().class == Class::Large;
+        let pool = budget.pools().of(PoolClass::Large);
+        let is_in_pool = !budget.has_ended() && budget.account().class == PoolClass::Large;
         let _stalled = pool.stall(is_in_pool);
         let mut stuck_retries = 0;
         let began = Instant::now();

@@ -27,9 +27,9 @@ use tokio::{
 
 use super::{
     Budget, Limits, Scheduler,
-    account::{Account, Need, Phase},
-    pool::{Class, Pools},
-    scheduler::{Lease, SLOT_FREE_TIME, SLOT_LEASE},
+    account::{AccountPhase, InitialGrant, MemoryAccount},
+    pool::{PoolClass, QueryMemoryPools},
+    scheduler::{CpuSlotLease, SLOT_FREE_TIME, SLOT_LEASE},
 };
 use crate::{
     error::{Error, Limit},
@@ -41,11 +41,11 @@ const FIRST_BYTES: u64 = 256 << 10;
 
 /// Enforces the [`Limits`] on all queries that run through it. Clones share the limits.
 #[derive(Clone, Debug)]
-pub struct Governor(Arc<Shared>);
+pub struct Governor(Arc<SharedGovernorState>);
 
 #[derive(Debug)]
-struct Shared {
-    pools: Arc<Pools>,
+struct SharedGovernorState {
+    pools: Arc<QueryMemoryPools>,
     /// One permit for each query that runs or waits.
     admitted: Arc<Semaphore>,
     /// The total number of those permits.
@@ -60,11 +60,11 @@ impl Governor {
         let permits = |count: u64| count.min(Semaphore::MAX_PERMITS as u64) as usize;
         let running = limits.max_running.max(1);
         let admissions = permits(running.saturating_add(limits.max_waiting));
-        Self(Arc::new(Shared {
+        Self(Arc::new(SharedGovernorState {
             admitted: Arc::new(Semaphore::new(admissions)),
             admissions,
             scheduler: Scheduler::new(permits(running)),
-            pools: Arc::new(Pools::new(limits)),
+            pools: Arc::new(QueryMemoryPools::new(limits)),
         }))
     }
 
@@ -91,7 +91,7 @@ impl Governor {
     /// total. Small amounts fit even while large queries wait.
     #[must_use]
     pub fn budget(&self) -> Budget {
-        Budget::new(Arc::clone(&self.0.pools), Account::idle(Arc::clone(&self.0.pools)))
+        Budget::new(Arc::clone(&self.0.pools), MemoryAccount::idle(Arc::clone(&self.0.pools)))
     }
 
     /// Runs a query, and returns its items. The time limit begins when the returned stream is first
@@ -106,7 +106,7 @@ impl Governor {
     {
         let mut query = Some(query);
         self.run_repeatable(move |budget| {
-            budget.account().phase = Phase::Committed;
+            budget.account().phase = AccountPhase::Committed;
             stream::iter(query.take().map(|query| query(budget))).flatten()
         })
     }
@@ -128,28 +128,28 @@ impl Governor {
     }
 }
 
-impl Shared {
+impl SharedGovernorState {
     /// Admits a query, or refuses it if too many are open, and starts the watchdog for its time
     /// limit.
     fn govern<T: Send + 'static>(
         self: Arc<Self>,
         query: impl FnMut(Budget) -> Items<T> + Send + 'static,
-    ) -> Result<Governed<T>, Error> {
+    ) -> Result<GovernedStream<T>, Error> {
         let limits = self.pools.limits.clone();
         let admission = Arc::clone(&self.admitted).try_acquire_owned();
         let admission = admission.map_err(|_| limits.exceeded(Limit::Waiting))?;
         let awaited = Arc::new(Mutex::new(Limit::TotalMemory));
         let items = self.start(query, Arc::clone(&awaited)).flatten_stream().boxed();
-        let query = Arc::new(Mutex::new(Query::Open { items, _admission: admission }));
+        let query = Arc::new(Mutex::new(GovernedQueryState::Open { items, _admission: admission }));
         let watched = Arc::clone(&query);
         let watchdog = tokio::spawn(async move {
             sleep(Duration::from_millis(limits.timeout_ms)).await;
             let late = limits.exceeded(*awaited.locked());
-            if let query @ Query::Open { .. } = &mut *watched.locked() {
-                *query = Query::Ended(Some(late));
+            if let query @ GovernedQueryState::Open { .. } = &mut *watched.locked() {
+                *query = GovernedQueryState::Ended(Some(late));
             }
         });
-        Ok(Governed { query, watchdog })
+        Ok(GovernedStream { query, watchdog })
     }
 
     /// Starts a query, restarts it as often as is needed to get its first item, and returns all its
@@ -162,17 +162,17 @@ impl Shared {
         let arrival = Instant::now();
         let pools = &self.pools;
         let bytes = FIRST_BYTES.min(pools.allowance() / 4);
-        let mut need = Need { class: Class::Starting, bytes, is_short: false };
+        let mut initial_grant = InitialGrant { class: PoolClass::Starting, bytes, is_short: false };
 
         loop {
-            let account = Account::admitted(Arc::clone(pools), need, arrival).await;
+            let account = MemoryAccount::admitted(Arc::clone(pools), initial_grant, arrival).await;
             let budget = Budget::new(Arc::clone(pools), account);
             *awaited.locked() = Limit::Time;
-            let mut attempt = Attempt {
+            let mut attempt = QueryAttempt {
                 items: stream::empty().boxed(),
                 budget: budget.clone(),
                 scheduler: self.scheduler.clone(),
-                lease: Lease::new(),
+                lease: CpuSlotLease::new(),
                 awaited: Arc::clone(&awaited),
             };
             attempt.items = query(budget.clone());
@@ -197,14 +197,14 @@ impl Shared {
                 if lacks_memory && is_alone && budget.account().has_outgrown_pool() {
                     first = Err(Error::Limit { limit: Limit::Memory, most: pools.most() });
                 }
-                let next = |mut rest: Attempt<T>| async { Some((rest.next().await?, rest)) };
+                let next = |mut rest: QueryAttempt<T>| async { Some((rest.next().await?, rest)) };
                 return stream::iter([first]).chain(stream::unfold(attempt, next)).boxed();
             };
 
             drop(attempt);
-            need = next;
+            initial_grant = next;
             // Wait a fixed time, because no queue signals when the process has free memory again.
-            if need.is_short {
+            if initial_grant.is_short {
                 sleep(SLOT_LEASE).await;
             }
         }
@@ -216,8 +216,8 @@ impl Shared {
 async fn wait_until_blocking_others(budget: &Budget) {
     sleep(SLOT_FREE_TIME).await;
     while !budget.account().make_way() {
-        let can_repeat = budget.account().phase == Phase::Repeatable;
-        if can_repeat && budget.pools().of(Class::Starting).has_queue() {
+        let can_repeat = budget.account().phase == AccountPhase::Repeatable;
+        if can_repeat && budget.pools().of(PoolClass::Starting).has_queue() {
             return;
         }
         sleep(SLOT_LEASE).await;
@@ -226,30 +226,30 @@ async fn wait_until_blocking_others(budget: &Budget) {
 }
 
 /// One run of a query.
-struct Attempt<T> {
+struct QueryAttempt<T> {
     items: Items<T>,
     budget: Budget,
     scheduler: Scheduler,
-    lease: Lease,
+    lease: CpuSlotLease,
     /// The limit that the watchdog reports if the query times out now.
     awaited: Arc<Mutex<Limit>>,
 }
 
-impl<T> Attempt<T> {
+impl<T> QueryAttempt<T> {
     async fn next(&mut self) -> Option<Result<T, Error>> {
         self.budget.pause().await;
         self.scheduler.next(&mut self.items, &mut self.lease, &self.awaited).await
     }
 }
 
-impl<T> Drop for Attempt<T> {
+impl<T> Drop for QueryAttempt<T> {
     fn drop(&mut self) {
         *self.awaited.locked() = Limit::TotalMemory;
         self.budget.account().close();
     }
 }
 
-enum Query<T> {
+enum GovernedQueryState<T> {
     Open {
         items: Items<T>,
         _admission: OwnedSemaphorePermit,
@@ -260,20 +260,20 @@ enum Query<T> {
 }
 
 /// The items of a query.
-struct Governed<T> {
-    query: Arc<Mutex<Query<T>>>,
+struct GovernedStream<T> {
+    query: Arc<Mutex<GovernedQueryState<T>>>,
     watchdog: JoinHandle<()>,
 }
 
-impl<T> Stream for Governed<T> {
+impl<T> Stream for GovernedStream<T> {
     type Item = Result<T, Error>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Self { query, watchdog } = self.get_mut();
         let mut query = query.locked();
         let last = match &mut *query {
-            Query::Ended(late) => late.take().map(Err),
-            Query::Open { items, .. } => match items.poll_next_unpin(context) {
+            GovernedQueryState::Ended(late) => late.take().map(Err),
+            GovernedQueryState::Open { items, .. } => match items.poll_next_unpin(context) {
                 Poll::Ready(Some(Ok(item))) => return Poll::Ready(Some(Ok(item))),
                 Poll::Ready(last) => last,
                 // The watchdog needs the lock that is held here, so it can have ended only because
@@ -284,14 +284,14 @@ impl<T> Stream for Governed<T> {
                 }
             },
         };
-        *query = Query::Ended(None);
+        *query = GovernedQueryState::Ended(None);
         Poll::Ready(last)
     }
 }
 
-impl<T> Drop for Governed<T> {
+impl<T> Drop for GovernedStream<T> {
     fn drop(&mut self) {
         self.watchdog.abort();
-        *self.query.locked() = Query::Ended(None);
+        *self.query.locked() = GovernedQueryState::Ended(None);
     }
 }

@@ -30,7 +30,7 @@ const HEADROOM: u64 = 4;
 
 /// Names a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Class {
+pub(super) enum PoolClass {
     /// An eighth of the memory, in which every query starts. A query leaves this pool with its
     /// first item, or after a short time.
     Starting,
@@ -43,44 +43,44 @@ pub(super) enum Class {
 
 /// The pools of a governor.
 #[derive(Debug)]
-pub(super) struct Pools {
+pub(super) struct QueryMemoryPools {
     pub(super) limits: Limits,
-    pools: [Pool; 3],
+    pools: [QueryMemoryPool; 3],
 }
 
-impl Pools {
+impl QueryMemoryPools {
     pub(super) fn new(limits: Limits) -> Self {
         let eighth = limits.total_memory_bytes / 8;
         let large = limits.total_memory_bytes - 2 * eighth;
-        let pool = |size, headroom| Pool { size, headroom, state: Mutex::default() };
+        let pool = |size, headroom| QueryMemoryPool { size, headroom, state: Mutex::default() };
         Self { limits, pools: [pool(eighth, 0), pool(eighth, HEADROOM), pool(large, 0)] }
     }
 
-    pub(super) const fn of(&self, class: Class) -> &Pool {
+    pub(super) const fn of(&self, class: PoolClass) -> &QueryMemoryPool {
         &self.pools[class as usize]
     }
 
     /// Returns the maximum memory of one query.
     pub(super) fn most(&self) -> u64 {
-        self.limits.memory_bytes.min(self.of(Class::Large).size)
+        self.limits.memory_bytes.min(self.of(PoolClass::Large).size)
     }
 
     /// Returns the maximum memory of one query in the starting pool.
     pub(super) fn allowance(&self) -> u64 {
-        (self.of(Class::Starting).size / 2).min(self.most())
+        (self.of(PoolClass::Starting).size / 2).min(self.most())
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Pool {
+pub(super) struct QueryMemoryPool {
     size: u64,
     /// How many times its own size a holder must leave free.
     headroom: u64,
-    state: Mutex<State>,
+    state: Mutex<MemoryPoolState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct MemoryPoolState {
     /// The sum of all grants, in bytes.
     granted: u64,
     /// The number of running queries that have a grant. The other holders cannot release their
@@ -95,7 +95,7 @@ struct State {
     arrivals: u64,
 }
 
-impl Pool {
+impl QueryMemoryPool {
     /// Returns a query's position in the queue of this pool, as an arrival time that is delayed by
     /// its size. The lowest rank is served first.
     pub(super) fn rank(&self, arrival: Instant, bytes: u64) -> Instant {
@@ -113,7 +113,7 @@ impl Pool {
             key
         };
         // Leave the queue on admission or on cancellation, and wake the next query.
-        let _leaves = Undo(|| self.change(|state| drop(state.queue.remove(&key))));
+        let _leaves = UndoOnDrop(|| self.change(|state| drop(state.queue.remove(&key))));
         poll_fn(|context| {
             let mut state = self.state.locked();
             let free = self.size.saturating_sub(state.granted);
@@ -167,9 +167,11 @@ impl Pool {
     /// dropped.
     pub(super) fn stall(&self, is_own_query: bool) -> impl Sized + Send {
         let own = u64::from(is_own_query);
-        self.change(|State { stalled, .. }| *stalled = (stalled.0 + 1, stalled.1 + own));
-        Undo(move || {
-            self.change(|State { stalled, .. }| *stalled = (stalled.0 - 1, stalled.1 - own))
+        self.change(|MemoryPoolState { stalled, .. }| *stalled = (stalled.0 + 1, stalled.1 + own));
+        UndoOnDrop(move || {
+            self.change(|MemoryPoolState { stalled, .. }| {
+                *stalled = (stalled.0 - 1, stalled.1 - own)
+            })
         })
     }
 
@@ -195,12 +197,12 @@ impl Pool {
 
     /// Whether another query with `bytes` may enter. The current holders keep enough free memory to
     /// grow by a third.
-    fn can_admit(&self, state: &State, bytes: u64) -> bool {
+    fn can_admit(&self, state: &MemoryPoolState, bytes: u64) -> bool {
         state.queries == 0 || (state.granted + state.granted / 3).saturating_add(bytes) <= self.size
     }
 
     /// Raises a grant from `from` to `to` bytes, if the increase and the headroom are free.
-    fn grant(&self, state: &mut State, from: u64, to: u64) -> bool {
+    fn grant(&self, state: &mut MemoryPoolState, from: u64, to: u64) -> bool {
         let needed = (to - from).saturating_add(to.saturating_mul(self.headroom));
         let fits = needed <= self.size.saturating_sub(state.granted);
         state.granted += if fits { to - from } else { 0 };
@@ -208,7 +210,7 @@ impl Pool {
     }
 
     /// Changes the state, and wakes the first query in the queue.
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    fn change(&self, change: impl FnOnce(&mut MemoryPoolState)) {
         let mut state = self.state.locked();
         change(&mut state);
         let next = state.queue.values_mut().next().and_then(Option::take);
@@ -218,9 +220,9 @@ impl Pool {
 }
 
 /// Calls a function when it is dropped.
-pub(super) struct Undo<F: FnMut()>(pub(super) F);
+pub(super) struct UndoOnDrop<F: FnMut()>(pub(super) F);
 
-impl<F: FnMut()> Drop for Undo<F> {
+impl<F: FnMut()> Drop for UndoOnDrop<F> {
     fn drop(&mut self) {
         (self.0)();
     }

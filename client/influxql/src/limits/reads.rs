@@ -13,7 +13,7 @@ use quorate_client::{
     read::{Grid, Grouping, Listed, Reduced, Rows, SeriesWindows},
 };
 
-use super::{Budget, pool::Class};
+use super::{Budget, pool::PoolClass};
 use crate::{
     error::Error,
     source::{self, Items, Keys, Source, forward},
@@ -28,7 +28,7 @@ impl Budget {
     /// first write the query can no longer restart.
     #[must_use]
     pub fn reading(&self, source: Arc<dyn Source>) -> Arc<dyn Source> {
-        Arc::new(Counted { source, budget: self.clone() })
+        Arc::new(BudgetedSource { source, budget: self.clone() })
     }
 
     /// The size for the buffers of a read that begins now.
@@ -51,8 +51,8 @@ impl Budget {
         let account = self.account();
         let free = |class| pools.of(class).free().saturating_add(account.spare());
         let bytes = match account.class {
-            Class::Large => free(Class::Large) / 16,
-            own => (free(own) / 6).min(free(Class::Large) / 32),
+            PoolClass::Large => free(PoolClass::Large) / 16,
+            own => (free(own) / 6).min(free(PoolClass::Large) / 32),
         };
         let left = pools.most().saturating_sub(account.bytes);
         wanted(bytes).min(left / 8) as usize
@@ -64,12 +64,12 @@ fn usual_bytes(budget: &Budget, _: &Query) -> usize {
 }
 
 /// A source that charges the buffers of each read to a query's budget.
-struct Counted {
+struct BudgetedSource {
     source: Arc<dyn Source>,
     budget: Budget,
 }
 
-impl Counted {
+impl BudgetedSource {
     /// Reserves buffers of the size that `size` chooses, and then begins the read with `start`.
     fn read<T: Send + 'static>(
         &self,
@@ -97,7 +97,7 @@ impl Counted {
     }
 }
 
-impl Source for Counted {
+impl Source for BudgetedSource {
     forward!(|wrapper| &*wrapper.source => map, confirm, look_back_floor, copies, skip_failed);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {

@@ -43,27 +43,27 @@ pub(super) const SLOT_LEASE: Duration = Duration::from_millis(250);
 
 /// Shares CPU time among all queries of a [`Governor`](super::Governor).
 #[derive(Clone, Debug)]
-pub struct Scheduler(Arc<Queues>);
+pub struct Scheduler(Arc<CpuSemaphores>);
 
 /// The earlier name of [`Scheduler`].
 pub type Turns = Scheduler;
 
 /// The three semaphores, in the order of the table in the module's header.
 #[derive(Debug)]
-struct Queues {
+struct CpuSemaphores {
     slots: Arc<Semaphore>,
     expensive: Semaphore,
     threads: Semaphore,
 }
 
 /// The time for which a query may continue before it queues for a slot.
-pub(super) struct Lease {
+pub(super) struct CpuSlotLease {
     end: Instant,
     /// The task that holds the slot until `end`. Dropping it releases the slot at once.
     keeper: JoinSet<()>,
 }
 
-impl Lease {
+impl CpuSlotLease {
     /// The lease of a query that starts now.
     pub(super) fn new() -> Self {
         Self { end: Instant::now() + SLOT_FREE_TIME, keeper: JoinSet::new() }
@@ -75,7 +75,7 @@ impl Scheduler {
     pub(super) fn new(slots: usize) -> Self {
         let threads = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
         let [expensive, threads] = [threads.saturating_sub(1).max(1); 2].map(Semaphore::new);
-        Self(Arc::new(Queues { slots: Arc::new(Semaphore::new(slots)), expensive, threads }))
+        Self(Arc::new(CpuSemaphores { slots: Arc::new(Semaphore::new(slots)), expensive, threads }))
     }
 
     /// Runs `work` step by step. A server runs all work of a request in this way, including the
@@ -130,7 +130,7 @@ impl Scheduler {
     pub(super) async fn next<S: Stream + Unpin>(
         &self,
         items: &mut S,
-        lease: &mut Lease,
+        lease: &mut CpuSlotLease,
         awaited: &Mutex<Limit>,
     ) -> Option<S::Item> {
         loop {
@@ -175,7 +175,7 @@ mod tests {
     async fn a_query_that_is_no_longer_polled_while_it_waits_for_a_place_does_not_keep_it() {
         let scheduler = Scheduler::new(1);
         let awaited = Mutex::new(Limit::Time);
-        let [mut first, mut second, mut third] = [(); 3].map(|()| Lease::new());
+        let [mut first, mut second, mut third] = [(); 3].map(|()| CpuSlotLease::new());
         let mut items = stream::repeat(());
         let mut unread = stream::repeat(());
         sleep(SLOT_FREE_TIME).await;

@@ -57,7 +57,7 @@ fn endless(governor: &Governor, bytes: usize) -> crate::source::Items<usize> {
 fn assert_all_is_free(governor: &Governor) {
     let budget = governor.budget();
     let total = governor.limits().total_memory_bytes;
-    let classes = [pool::Class::Starting, pool::Class::Small, pool::Class::Large];
+    let classes = [pool::PoolClass::Starting, pool::PoolClass::Small, pool::PoolClass::Large];
     assert_eq!(classes.map(|class| budget.pools().of(class).free()).iter().sum::<u64>(), total);
 }
 

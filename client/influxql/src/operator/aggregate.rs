@@ -20,16 +20,16 @@ use quorate_protocol::{
     select::{Grid, Selector},
 };
 
-pub(crate) use self::cells::Cells;
+pub(crate) use self::cells::PartialCells;
 use self::{
-    frequency::Tally,
-    integral::Integral,
-    ranked::{Percentile, Ranks},
-    selector::{Best, BestRows, Order},
-    summary::{Deviation, Spread, Total},
+    frequency::FrequencyAccumulator,
+    integral::IntegralReducer,
+    ranked::{PercentileSelector, QuantileAccumulator},
+    selector::{BestRowSelector, BestRows, SelectorOrder},
+    summary::{SpreadAccumulator, StddevAccumulator, SumAccumulator},
 };
-use super::{Overflow, is_number};
-use crate::column::{Column, Frame, capacity_bytes, growth};
+use super::{ArithmeticOverflow, is_number};
+use crate::column::{Column, RowFrame, capacity_bytes, growth};
 
 mod cells;
 mod frequency;
@@ -40,7 +40,7 @@ mod summary;
 
 /// A function that reduces the values of a window.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Aggregate {
+pub(crate) enum AggregateFunction {
     /// The number of values.
     Count,
     /// Their sum.
@@ -93,7 +93,7 @@ pub(crate) enum Aggregate {
     Sample(usize),
 }
 
-impl Aggregate {
+impl AggregateFunction {
     /// The type of the result, or `None` if the function does not take values of this type.
     #[must_use]
     pub(crate) fn result(self, input: FieldType) -> Option<FieldType> {
@@ -115,7 +115,7 @@ impl Aggregate {
     /// Whether the function selects rows, which have a time of their own and other columns.
     #[must_use]
     pub(crate) const fn is_selector(self) -> bool {
-        use Aggregate::*;
+        use AggregateFunction::*;
         matches!(
             self,
             Min | Max | First | Last | Percentile(_) | Top { .. } | Bottom { .. } | Sample(_)
@@ -125,16 +125,16 @@ impl Aggregate {
     /// Whether `fill()` gives the function a row in each empty window.
     #[must_use]
     pub(crate) const fn is_filled(self) -> bool {
-        use Aggregate::*;
+        use AggregateFunction::*;
         !matches!(self, Top { .. } | Bottom { .. } | Sample(_) | Distinct | Integral { .. })
     }
 
-    /// Whether the function can be computed from partial aggregates in [`Cells`] instead of rows. A
-    /// partial has no columns beside its values, and does not know the times of its smallest and
-    /// its largest value.
+    /// Whether the function can be computed from partial aggregates in [`PartialCells`] instead of
+    /// rows. A partial has no columns beside its values, and does not know the times of its
+    /// smallest and its largest value.
     #[must_use]
     pub(crate) const fn takes_partials(self) -> bool {
-        use Aggregate::*;
+        use AggregateFunction::*;
         matches!(self, Count | Sum | Mean | Min | Max | First | Last | Spread)
     }
 
@@ -162,7 +162,7 @@ impl Aggregate {
 /// Which time the rows of a result get. Those of `top`, `bottom` and `sample` always keep their
 /// own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stamp {
+pub(crate) enum ResultTimestamp {
     /// The start of the window, or the given time if there is no grid.
     Window(i64),
     /// The time of the selected row.
@@ -171,58 +171,64 @@ pub(crate) enum Stamp {
 
 /// One aggregate or selector of a statement.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reduction {
-    pub(crate) aggregate: Aggregate,
+pub(crate) struct ColumnReduction {
+    pub(crate) aggregate: AggregateFunction,
     /// The number of the input column.
     pub(crate) column: usize,
     /// The type in which that column is read.
     pub(crate) kind: FieldType,
-    pub(crate) stamp: Stamp,
+    pub(crate) stamp: ResultTimestamp,
 }
 
-/// Computes one [`Aggregate`] for one group of series.
+/// Computes one [`AggregateFunction`] for one group of series.
 #[derive(Debug)]
-pub(crate) struct Aggregator {
+pub(crate) struct GroupAggregator {
     grid: Option<Arc<Grid>>,
     input: FieldType,
     result: FieldType,
     /// How many further columns a selector returns with each selected row.
     beside: usize,
-    reducer: Box<dyn Reducer>,
+    reducer: Box<dyn WindowReducer>,
     /// The index of a later aggregator that stores the values for this one. This aggregator then
     /// takes no input.
     keeper: Option<usize>,
 }
 
-impl Aggregator {
+impl GroupAggregator {
     /// An aggregator for values of the type `input`. Without a grid, all time is one window. A
     /// selector gives back `beside` further columns of the rows that it selects.
     #[must_use]
     pub(crate) fn new(
-        aggregate: Aggregate,
+        aggregate: AggregateFunction,
         input: FieldType,
         grid: Option<Arc<Grid>>,
         beside: usize,
     ) -> Self {
         let reducer = match aggregate {
-            Aggregate::Count | Aggregate::Sum | Aggregate::Mean => windows(Total::new(aggregate)),
-            Aggregate::Min => windows(Best::new(Order::Smallest)),
-            Aggregate::Max => windows(Best::new(Order::Largest)),
-            Aggregate::First => windows(Best::new(Order::Earliest)),
-            Aggregate::Last => windows(Best::new(Order::Latest)),
-            Aggregate::Spread => windows(Spread::default()),
-            Aggregate::Stddev => windows(Deviation::default()),
-            Aggregate::Median => windows(Ranks::new(aggregate)),
-            Aggregate::Mode | Aggregate::Distinct | Aggregate::CountDistinct => {
-                windows(Tally::new(aggregate))
+            AggregateFunction::Count | AggregateFunction::Sum | AggregateFunction::Mean => {
+                windows(SumAccumulator::new(aggregate))
             }
-            Aggregate::Percentile(percent) => windows(Percentile::new(percent)),
-            Aggregate::Integral { unit } => Box::new(Integral::new(unit)),
-            Aggregate::Top { count, keys } => windows(BestRows::new(Order::Largest, count, keys)),
-            Aggregate::Bottom { count, keys } => {
-                windows(BestRows::new(Order::Smallest, count, keys))
+            AggregateFunction::Min => windows(BestRowSelector::new(SelectorOrder::Smallest)),
+            AggregateFunction::Max => windows(BestRowSelector::new(SelectorOrder::Largest)),
+            AggregateFunction::First => windows(BestRowSelector::new(SelectorOrder::Earliest)),
+            AggregateFunction::Last => windows(BestRowSelector::new(SelectorOrder::Latest)),
+            AggregateFunction::Spread => windows(SpreadAccumulator::default()),
+            AggregateFunction::Stddev => windows(StddevAccumulator::default()),
+            AggregateFunction::Median => windows(QuantileAccumulator::new(aggregate)),
+            AggregateFunction::Mode
+            | AggregateFunction::Distinct
+            | AggregateFunction::CountDistinct => windows(FrequencyAccumulator::new(aggregate)),
+            AggregateFunction::Percentile(percent) => windows(PercentileSelector::new(percent)),
+            AggregateFunction::Integral { unit } => Box::new(IntegralReducer::new(unit)),
+            AggregateFunction::Top { count, keys } => {
+                windows(BestRows::new(SelectorOrder::Largest, count, keys))
             }
-            Aggregate::Sample(count) => windows(BestRows::new(Order::Random, count, 0)),
+            AggregateFunction::Bottom { count, keys } => {
+                windows(BestRows::new(SelectorOrder::Smallest, count, keys))
+            }
+            AggregateFunction::Sample(count) => {
+                windows(BestRows::new(SelectorOrder::Random, count, 0))
+            }
         };
         let result = aggregate.result(input).unwrap_or(input);
         Self { grid, input, result, beside, reducer, keeper: None }
@@ -231,7 +237,7 @@ impl Aggregator {
     /// An aggregator for each reduction. The median and the percentiles of a column share one copy
     /// of its values, unless they need the time or the other columns of a row.
     pub(crate) fn all(
-        reductions: &[Reduction],
+        reductions: &[ColumnReduction],
         grid: Option<&Arc<Grid>>,
         beside: usize,
     ) -> Vec<Self> {
@@ -241,13 +247,14 @@ impl Aggregator {
         // Go backwards, so that the last of the reductions that share values becomes their keeper.
         // It is finished last, after the others have read its values.
         for (number, reduction) in reductions.iter().enumerate().rev() {
-            let Reduction { aggregate, column, kind, stamp } = *reduction;
+            let ColumnReduction { aggregate, column, kind, stamp } = *reduction;
             let mut aggregator = Self::new(aggregate, kind, grid.cloned(), beside);
 
-            let is_ranked = matches!(aggregate, Aggregate::Median | Aggregate::Percentile(_));
-            if is_ranked && beside == 0 && stamp != Stamp::Point {
+            let is_ranked =
+                matches!(aggregate, AggregateFunction::Median | AggregateFunction::Percentile(_));
+            if is_ranked && beside == 0 && stamp != ResultTimestamp::Point {
                 let keeper = *keepers.entry((column, kind)).or_insert(number);
-                aggregator.reducer = windows(Ranks::new(aggregate));
+                aggregator.reducer = windows(QuantileAccumulator::new(aggregate));
                 aggregator.keeper = (keeper != number).then_some(keeper);
             }
             all.push(aggregator);
@@ -264,7 +271,11 @@ impl Aggregator {
     }
 
     /// Like [`Self::finish_onto`], for a reduction whose values this aggregator keeps.
-    pub(crate) fn finish_for(&mut self, reduction: &Reduction, mut frame: Frame) -> Frame {
+    pub(crate) fn finish_for(
+        &mut self,
+        reduction: &ColumnReduction,
+        mut frame: RowFrame,
+    ) -> RowFrame {
         if frame.columns.is_empty() {
             let result = reduction.aggregate.result(self.input).unwrap_or(self.input);
             frame.columns = vec![Column::new(result)];
@@ -291,7 +302,7 @@ impl Aggregator {
                 let more = rest.iter().skip(1).take_while(|time| window.contains(time)).count();
                 let run = rows.start..rows.start + 1 + more;
                 rows.start = run.end;
-                self.reducer.add(&window, &Run { times, column, beside, rows: run });
+                self.reducer.add(&window, &WindowRowRun { times, column, beside, rows: run });
             }
         }
     }
@@ -334,18 +345,26 @@ impl Aggregator {
 
     /// Closes the windows before that of `time`, and gives their results as [`Self::finish`] does.
     /// No later row may belong to them.
-    pub(crate) fn take_before(&mut self, time: i64, stamp: Stamp) -> Result<Frame, Overflow> {
-        self.close(Frame::default(), Some(self.window(time).start), stamp)
+    pub(crate) fn take_before(
+        &mut self,
+        time: i64,
+        stamp: ResultTimestamp,
+    ) -> Result<RowFrame, ArithmeticOverflow> {
+        self.close(RowFrame::default(), Some(self.window(time).start), stamp)
     }
 
     /// The results of all windows that have values, by ascending time. The first column has the
     /// values, and the columns beside them follow.
-    pub(crate) fn finish(self, stamp: Stamp) -> Result<Frame, Overflow> {
-        self.finish_onto(Frame::default(), stamp)
+    pub(crate) fn finish(self, stamp: ResultTimestamp) -> Result<RowFrame, ArithmeticOverflow> {
+        self.finish_onto(RowFrame::default(), stamp)
     }
 
     /// Like [`Self::finish`], but appends to the results of other groups.
-    pub(crate) fn finish_onto(mut self, frame: Frame, stamp: Stamp) -> Result<Frame, Overflow> {
+    pub(crate) fn finish_onto(
+        mut self,
+        frame: RowFrame,
+        stamp: ResultTimestamp,
+    ) -> Result<RowFrame, ArithmeticOverflow> {
         self.close(frame, None, stamp)
     }
 
@@ -357,10 +376,10 @@ impl Aggregator {
 
     fn close(
         &mut self,
-        mut frame: Frame,
+        mut frame: RowFrame,
         before: Option<i64>,
-        stamp: Stamp,
-    ) -> Result<Frame, Overflow> {
+        stamp: ResultTimestamp,
+    ) -> Result<RowFrame, ArithmeticOverflow> {
         if frame.columns.is_empty() {
             frame.columns = vec![Column::new(FieldType::Float); 1 + self.beside];
             frame.columns[0] = Column::new(self.result);
@@ -370,14 +389,14 @@ impl Aggregator {
         output.overflow.map_or(Ok(output.frame), Err)
     }
 
-    const fn output(&self, frame: Frame, stamp: Stamp) -> Output {
+    const fn output(&self, frame: RowFrame, stamp: ResultTimestamp) -> AggregateOutput {
         let has_grid = self.grid.is_some();
-        Output { frame, input: self.input, stamp, has_grid, start: 0, overflow: None }
+        AggregateOutput { frame, input: self.input, stamp, has_grid, start: 0, overflow: None }
     }
 }
 
 /// Consecutive rows that lie in one window. There is at least one, and none has a null in `column`.
-struct Run<'a> {
+struct WindowRowRun<'a> {
     times: &'a [i64],
     column: &'a Column,
     beside: &'a [&'a Column],
@@ -385,20 +404,20 @@ struct Run<'a> {
 }
 
 /// Collects the rows of a result.
-struct Output {
-    frame: Frame,
+struct AggregateOutput {
+    frame: RowFrame,
     input: FieldType,
-    stamp: Stamp,
+    stamp: ResultTimestamp,
     has_grid: bool,
     /// The start of the window whose rows are being added.
     start: i64,
     /// The overflow that kept a window from getting its row. The whole result is then an error.
-    overflow: Option<Overflow>,
+    overflow: Option<ArithmeticOverflow>,
 }
 
-impl Output {
+impl AggregateOutput {
     /// Like [`Self::computed`], for a value that may not have fitted its type.
-    fn checked(&mut self, value: Result<Option<Value>, Overflow>) {
+    fn checked(&mut self, value: Result<Option<Value>, ArithmeticOverflow>) {
         match value {
             Ok(value) => self.computed(value),
             Err(overflow) => self.overflow = Some(overflow),
@@ -410,17 +429,18 @@ impl Output {
         self.selected(if self.has_grid { self.start } else { 0 }, value, []);
     }
 
-    /// Adds a row that was selected at `time`, which it keeps only under [`Stamp::Point`].
-    fn selected(&mut self, time: i64, value: Option<Value>, beside: impl Beside) {
+    /// Adds a row that was selected at `time`, which it keeps only under
+    /// [`ResultTimestamp::Point`].
+    fn selected(&mut self, time: i64, value: Option<Value>, beside: impl CompanionValues) {
         let time = match self.stamp {
-            Stamp::Window(_) if self.has_grid => self.start,
-            Stamp::Window(start) => start,
-            Stamp::Point => time,
+            ResultTimestamp::Window(_) if self.has_grid => self.start,
+            ResultTimestamp::Window(start) => start,
+            ResultTimestamp::Point => time,
         };
         self.row(time, value, beside);
     }
 
-    fn row(&mut self, time: i64, value: Option<Value>, beside: impl Beside) {
+    fn row(&mut self, time: i64, value: Option<Value>, beside: impl CompanionValues) {
         self.frame.times.push(time);
         let mut values = std::iter::once(value).chain(beside);
         for column in &mut self.frame.columns {
@@ -430,13 +450,13 @@ impl Output {
 }
 
 /// The values of a selected row in the columns beside the aggregated one.
-trait Beside: IntoIterator<Item = Option<Value>> {}
+trait CompanionValues: IntoIterator<Item = Option<Value>> {}
 
-impl<T: IntoIterator<Item = Option<Value>>> Beside for T {}
+impl<T: IntoIterator<Item = Option<Value>>> CompanionValues for T {}
 
 /// A function's state for all its windows.
-trait Reducer: Debug + Send + Sync {
-    fn add(&mut self, window: &Range<i64>, run: &Run<'_>);
+trait WindowReducer: Debug + Send + Sync {
+    fn add(&mut self, window: &Range<i64>, run: &WindowRowRun<'_>);
 
     fn bytes(&self) -> usize;
 
@@ -451,19 +471,19 @@ trait Reducer: Debug + Send + Sync {
     fn retain(&mut self, starts: &Range<i64>);
 
     /// Emits and discards the windows that start before `before`, or all windows if that is `None`.
-    fn close(&mut self, before: Option<i64>, output: &mut Output);
+    fn close(&mut self, before: Option<i64>, output: &mut AggregateOutput);
 
-    /// Emits the results of another function for all windows, and keeps the windows. Only [`Ranks`]
-    /// supports this.
-    fn emit_for(&mut self, _function: Aggregate, _output: &mut Output) {}
+    /// Emits the results of another function for all windows, and keeps the windows. Only
+    /// [`QuantileAccumulator`] supports this.
+    fn emit_for(&mut self, _function: AggregateFunction, _output: &mut AggregateOutput) {}
 }
 
 /// A function's state for one window, if its windows do not depend on each other.
-trait State: Clone + Debug + Send + Sync + 'static {
+trait WindowAccumulator: Clone + Debug + Send + Sync + 'static {
     /// Whether the memory of the state grows with its rows.
     const GROWS: bool = false;
 
-    fn add(&mut self, run: &Run<'_>);
+    fn add(&mut self, run: &WindowRowRun<'_>);
 
     /// Returns the heap memory of the state. This is called often, so it must not visit the values.
     fn bytes(&self) -> usize {
@@ -481,15 +501,15 @@ trait State: Clone + Debug + Send + Sync + 'static {
         (1, 0)
     }
 
-    /// As [`Reducer::emit_for`].
-    fn emit_for(&mut self, _function: Aggregate, _output: &mut Output) {}
+    /// As [`WindowReducer::emit_for`].
+    fn emit_for(&mut self, _function: AggregateFunction, _output: &mut AggregateOutput) {}
 
-    fn emit(self, output: &mut Output);
+    fn emit(self, output: &mut AggregateOutput);
 }
 
-/// A [`State`] for each window that has values, with the window's start.
+/// A [`WindowAccumulator`] for each window that has values, with the window's start.
 #[derive(Debug)]
-struct Windows<S> {
+struct AccumulatorsByWindow<S> {
     /// The initial state, which is cloned for each new window.
     empty: S,
     /// The windows that began in ascending order, as nearly all do.
@@ -500,7 +520,7 @@ struct Windows<S> {
     /// The windows that arrived out of order, and start before the last one in `states`. Inserting
     /// them there would take quadratic time.
     late: BTreeMap<i64, S>,
-    /// The sum of the states' [`State::bytes`].
+    /// The sum of the states' [`WindowAccumulator::bytes`].
     held: usize,
 }
 
@@ -526,11 +546,17 @@ fn table_growth<K, V>(map: &HashMap<K, V>, more: usize) -> usize {
     if needed <= map.capacity() { 0 } else { table_bytes::<(K, V)>(needed) }
 }
 
-fn windows(empty: impl State) -> Box<dyn Reducer> {
-    Box::new(Windows { empty, states: Vec::new(), next: 0, late: BTreeMap::new(), held: 0 })
+fn windows(empty: impl WindowAccumulator) -> Box<dyn WindowReducer> {
+    Box::new(AccumulatorsByWindow {
+        empty,
+        states: Vec::new(),
+        next: 0,
+        late: BTreeMap::new(),
+        held: 0,
+    })
 }
 
-impl<S: State> Windows<S> {
+impl<S: WindowAccumulator> AccumulatorsByWindow<S> {
     /// Moves the late windows to their places among the others.
     fn merge_late(&mut self) {
         if !self.late.is_empty() {
@@ -569,8 +595,8 @@ impl<S: State> Windows<S> {
     }
 }
 
-impl<S: State> Reducer for Windows<S> {
-    fn add(&mut self, window: &Range<i64>, run: &Run<'_>) {
+impl<S: WindowAccumulator> WindowReducer for AccumulatorsByWindow<S> {
+    fn add(&mut self, window: &Range<i64>, run: &WindowRowRun<'_>) {
         let state = self.state(window.start);
         let before = state.bytes();
         state.add(run);
@@ -617,7 +643,7 @@ impl<S: State> Reducer for Windows<S> {
         self.held = states.map(S::bytes).sum();
     }
 
-    fn emit_for(&mut self, function: Aggregate, output: &mut Output) {
+    fn emit_for(&mut self, function: AggregateFunction, output: &mut AggregateOutput) {
         self.merge_late();
         for (start, state) in &mut self.states {
             output.start = *start;
@@ -625,7 +651,7 @@ impl<S: State> Reducer for Windows<S> {
         }
     }
 
-    fn close(&mut self, before: Option<i64>, output: &mut Output) {
+    fn close(&mut self, before: Option<i64>, output: &mut AggregateOutput) {
         self.merge_late();
         let is_closed = |(start, _): &(i64, S)| before.is_none_or(|open| *start < open);
         let closed = self.states.partition_point(is_closed);

@@ -16,13 +16,13 @@ use quorate_protocol::{
 };
 
 pub(crate) use self::{
-    choice::{Arm, Choice},
+    choice::{CaseArm, CaseExpression},
     reachable::EmptyInput,
 };
-use super::{DatePart, Math, is_number};
+use super::{DatePart, MathFunction, is_number};
 use crate::{
     ast::{Operator, Pattern},
-    column::{Column, Frame},
+    column::{Column, RowFrame},
     error::Error,
     limits::Budget,
 };
@@ -36,7 +36,7 @@ const SEARCHED_BYTES: usize = 4 << 10;
 
 /// An expression whose names have been resolved to the columns of a frame.
 #[derive(Clone, Debug)]
-pub(crate) enum Expression {
+pub(crate) enum ColumnExpression {
     /// The column with this number.
     Column(usize),
     /// Null, which stands for a field that does not exist.
@@ -50,9 +50,9 @@ pub(crate) enum Expression {
     /// Whether any operand is true.
     Any(Vec<Self>),
     /// A mathematical function, with as many arguments as it takes.
-    Math(Math, Vec<Self>),
+    Math(MathFunction, Vec<Self>),
     /// `CASE` or `coalesce`.
-    Choice(Choice),
+    Choice(CaseExpression),
     /// A part of the row's time, on the clock of a zone.
     DatePart(DatePart, Option<Tz>),
     /// The value of a tag of `GROUP BY`, by its key. [`Self::bind_tags`] replaces it for each
@@ -99,7 +99,7 @@ pub(crate) enum TypeError {
     Mixture(FieldType, FieldType),
 }
 
-impl Expression {
+impl ColumnExpression {
     /// The type of the result, given the types of the columns. `None` stands for a column of only
     /// nulls.
     ///
@@ -149,7 +149,7 @@ impl Expression {
         match self {
             Self::Binary(_, left, right) => vec![left, right],
             Self::All(parts) | Self::Any(parts) | Self::Math(_, parts) => parts.iter().collect(),
-            Self::Choice(Choice { arms, .. }) => {
+            Self::Choice(CaseExpression { arms, .. }) => {
                 arms.iter().flat_map(|arm| arm.condition.iter().chain([&arm.value])).collect()
             }
             Self::Matches { input, .. } => vec![input],
@@ -164,7 +164,7 @@ impl Expression {
             Self::All(parts) | Self::Any(parts) | Self::Math(_, parts) => {
                 parts.iter_mut().collect()
             }
-            Self::Choice(Choice { arms, .. }) => arms
+            Self::Choice(CaseExpression { arms, .. }) => arms
                 .iter_mut()
                 .flat_map(|arm| arm.condition.iter_mut().chain([&mut arm.value]))
                 .collect(),
@@ -236,20 +236,20 @@ impl Expression {
 
     /// The value of the expression at each row of a frame. This does not pause, so it is for frames
     /// of one row.
-    pub(crate) fn evaluate(&self, frame: &Frame) -> Result<Column, Error> {
+    pub(crate) fn evaluate(&self, frame: &RowFrame) -> Result<Column, Error> {
         let column = self.column(frame, None).now_or_never().unwrap_or(Err(Error::Interrupted));
         column.map(Cow::into_owned)
     }
 
     /// Like [`Self::evaluate`], but yields to other tasks between the terms, and charges
     /// intermediate columns to the budget.
-    pub(crate) async fn compute(&self, frame: &Frame, budget: &Budget) -> Result<Column, Error> {
+    pub(crate) async fn compute(&self, frame: &RowFrame, budget: &Budget) -> Result<Column, Error> {
         self.column(frame, Some(budget)).await.map(Cow::into_owned)
     }
 
     async fn column<'a>(
         &'a self,
-        frame: &'a Frame,
+        frame: &'a RowFrame,
         budget: Option<&'a Budget>,
     ) -> Result<Cow<'a, Column>, Error> {
         Ok(Cow::Owned(match self {
@@ -267,7 +267,7 @@ impl Expression {
     /// Computes an expression that has subexpressions.
     fn operation<'a>(
         &'a self,
-        frame: &'a Frame,
+        frame: &'a RowFrame,
         budget: Option<&'a Budget>,
     ) -> BoxFuture<'a, Result<Column, Error>> {
         Box::pin(async move {
@@ -346,7 +346,7 @@ impl Expression {
     async fn both<'a>(
         first: &'a Self,
         second: &'a Self,
-        frame: &'a Frame,
+        frame: &'a RowFrame,
         budget: Option<&'a Budget>,
     ) -> Result<(Cow<'a, Column>, Cow<'a, Column>), Error> {
         let first = first.column(frame, budget).await?;
@@ -364,7 +364,7 @@ impl Expression {
     /// value. Null counts as false.
     async fn connect(
         parts: &[Self],
-        frame: &Frame,
+        frame: &RowFrame,
         neutral: bool,
         budget: Option<&Budget>,
     ) -> Result<Column, Error> {

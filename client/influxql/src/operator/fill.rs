@@ -7,11 +7,11 @@ use bytes::Bytes;
 use quorate_protocol::{point::Value, schema::FieldType};
 
 use super::{finite, key::distance};
-use crate::column::{Column, Frame};
+use crate::column::{Column, RowFrame};
 
 /// The value that a window without values gets.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Fill {
+pub(crate) enum FillStrategy {
     /// Null.
     Null,
     /// The value of the nearest row that comes before it in the answer.
@@ -27,18 +27,18 @@ pub(crate) enum Fill {
 /// A frame with one row for each of `starts`. The frame has at most one row for each window, in the
 /// same order as `starts`, which may ascend or descend. Rows at other times are dropped.
 #[must_use]
-pub(crate) fn fill(frame: Frame, starts: &[i64], fill: &Fill) -> Frame {
+pub(crate) fn fill(frame: RowFrame, starts: &[i64], fill: &FillStrategy) -> RowFrame {
     if frame.times == starts {
         return frame;
     }
     let rows = rows_at(&frame.times, starts);
     let columns = frame.columns.into_iter().enumerate().map(|(number, column)| match fill {
-        Fill::Previous => previous(&column, &rows),
-        Fill::Linear if number == 0 => linear(&column, &rows),
-        Fill::Null | Fill::Linear => column.take(&rows),
-        Fill::Value(value) => constant(column, &rows, value),
+        FillStrategy::Previous => previous(&column, &rows),
+        FillStrategy::Linear if number == 0 => linear(&column, &rows),
+        FillStrategy::Null | FillStrategy::Linear => column.take(&rows),
+        FillStrategy::Value(value) => constant(column, &rows, value),
     });
-    Frame { times: starts.to_vec(), columns: columns.collect() }
+    RowFrame { times: starts.to_vec(), columns: columns.collect() }
 }
 
 /// Marks a window that has no row. [`Column::take`] turns this index into null.

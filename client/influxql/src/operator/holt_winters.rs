@@ -20,20 +20,20 @@ const FIRST_VALUES: usize = 10;
 
 /// The smoothing weights for the level, the trend and the season, followed by the damping factor of
 /// the trend.
-type Weights = [f64; 4];
-const FIRST_WEIGHTS: Weights = [0.25, 0.125, 0.125, 1.0];
+type SmoothingWeights = [f64; 4];
+const FIRST_WEIGHTS: SmoothingWeights = [0.25, 0.125, 0.125, 1.0];
 /// The lower bounds of the weights. The upper bounds are 1.
-const LEAST_WEIGHTS: Weights = [0.0, 0.0, 0.0, 0.8];
+const LEAST_WEIGHTS: SmoothingWeights = [0.0, 0.0, 0.0, 0.8];
 
 /// The initial and the smallest step of a search, as fractions of a weight's range.
 const STEP_BOUNDS: (f64, f64) = (0.25, 0.002);
 
 /// The number of a window, counted from the first one that has a value, and its value.
-pub(crate) type Observation = (usize, f64);
+pub(crate) type WindowObservation = (usize, f64);
 
 /// The arguments of `holt_winters`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Forecast {
+pub(crate) struct ForecastArguments {
     /// How many windows after the last value get a forecast.
     pub(crate) count: usize,
     /// How many windows a season has, or 1 without seasons.
@@ -44,8 +44,8 @@ pub(crate) struct Forecast {
 
 /// The state of the smoothing before some window.
 #[derive(Clone, Debug)]
-pub(crate) struct Model {
-    weights: Weights,
+pub(crate) struct HoltWintersModel {
+    weights: SmoothingWeights,
     /// Whether the season multiplies the level, instead of being added to it.
     multiplies: bool,
     level: f64,
@@ -58,10 +58,10 @@ pub(crate) struct Model {
     seen: usize,
 }
 
-impl Model {
+impl HoltWintersModel {
     /// Estimates the state before the first window. The trend is the common slope of the values at
     /// each position in the season.
-    fn new(values: &[Observation], season: usize, multiplies: bool) -> Self {
+    fn new(values: &[WindowObservation], season: usize, multiplies: bool) -> Self {
         let first = &values[..values.len().min((FIRST_SEASONS * season).max(FIRST_VALUES))];
 
         // For each position in the season: the number of its values, the mean of their window
@@ -104,7 +104,7 @@ impl Model {
 
     /// Returns the forecast for the next window, and then learns from its value, if it is among
     /// `values`.
-    pub(crate) fn step(&mut self, values: &[Observation]) -> f64 {
+    pub(crate) fn step(&mut self, values: &[WindowObservation]) -> f64 {
         let [for_level, for_trend, for_season, damping] = self.weights;
         let position = self.window % self.season.len();
         let effect = &mut self.season[position];
@@ -130,7 +130,7 @@ impl Model {
 
     /// Advances to the window after the last value, and returns the sum of the squared errors along
     /// the way.
-    pub(crate) fn learn(&mut self, values: &[Observation]) -> f64 {
+    pub(crate) fn learn(&mut self, values: &[WindowObservation]) -> f64 {
         let mut sum = 0.0;
         while let Some(&(window, value)) = values.get(self.seen) {
             let error = value - self.step(values);
@@ -146,9 +146,9 @@ impl Model {
 
 /// The search for the weights of one model.
 #[derive(Debug)]
-struct Search {
+struct WeightSearch {
     /// The initial state with the best weights so far.
-    best: Model,
+    best: HoltWintersModel,
     /// The sum of the squared errors with those weights.
     error: f64,
     step: f64,
@@ -157,9 +157,9 @@ struct Search {
     failures: usize,
 }
 
-impl Search {
+impl WeightSearch {
     /// Tries one weight a step higher or lower. The step is halved when all such moves have failed.
-    fn pass(&mut self, values: &[Observation]) {
+    fn pass(&mut self, values: &[WindowObservation]) {
         const MOVES: usize = 2 * FIRST_WEIGHTS.len();
         let mut trial = self.best.clone();
         // The first pass changes nothing, and measures the initial weights.
@@ -189,19 +189,19 @@ impl Search {
 
 /// The search for the model that fits some values best.
 #[derive(Debug)]
-pub(crate) struct Fit {
-    searches: Vec<Search>,
+pub(crate) struct ModelFit {
+    searches: Vec<WeightSearch>,
     most_passes: usize,
 }
 
-impl Fit {
+impl ModelFit {
     /// Begins a fit, unless there are fewer than two values, or fewer than one season. The windows
     /// of the values must ascend.
-    pub(crate) fn new(values: &[Observation], season: usize) -> Option<Self> {
+    pub(crate) fn new(values: &[WindowObservation], season: usize) -> Option<Self> {
         let (last, _) = values.last().filter(|_| values.len() >= season.max(2))?;
         let may_multiply = season > 1 && values.iter().all(|(_, value)| *value > 0.0);
-        let search = |multiplies| Search {
-            best: Model::new(values, season, multiplies),
+        let search = |multiplies| WeightSearch {
+            best: HoltWintersModel::new(values, season, multiplies),
             error: f64::INFINITY,
             step: STEP_BOUNDS.0,
             passes: 0,
@@ -214,7 +214,7 @@ impl Fit {
     }
 
     /// Makes one more pass over the values. Returns false instead if the fit is finished.
-    pub(crate) fn improve(&mut self, values: &[Observation]) -> bool {
+    pub(crate) fn improve(&mut self, values: &[WindowObservation]) -> bool {
         let most = self.most_passes;
         let open = self
             .searches
@@ -226,7 +226,7 @@ impl Fit {
     }
 
     /// The best model so far, before the first window.
-    pub(crate) fn best(&self) -> Option<Model> {
+    pub(crate) fn best(&self) -> Option<HoltWintersModel> {
         let best = self.searches.iter().min_by(|one, other| one.error.total_cmp(&other.error));
         best.map(|search| search.best.clone())
     }
@@ -246,7 +246,7 @@ mod tests {
         season: usize,
     ) -> (f64, usize) {
         let values: Vec<_> = windows.map(|window| (window, curve(window as f64))).collect();
-        let mut fit = Fit::new(&values, season).unwrap();
+        let mut fit = ModelFit::new(&values, season).unwrap();
         let passes = (0..).take_while(|_| fit.improve(&values)).count();
         let mut model = fit.best().unwrap();
         model.learn(&values);
@@ -277,9 +277,10 @@ mod tests {
 
     #[test]
     fn a_long_series_gets_fewer_passes_and_a_short_one_no_fit() {
-        let passes =
-            |last, season| Fit::new(&[(0, 1.0), (last, 2.0)], season).map(|fit| fit.most_passes);
+        let passes = |last, season| {
+            ModelFit::new(&[(0, 1.0), (last, 2.0)], season).map(|fit| fit.most_passes)
+        };
         assert_eq!([passes(9, 2), passes(999_999, 1), passes(9, 3)], [Some(200), Some(20), None]);
-        assert!(Fit::new(&[(0, 1.0)], 1).is_none());
+        assert!(ModelFit::new(&[(0, 1.0)], 1).is_none());
     }
 }

@@ -14,9 +14,9 @@ use quorate_protocol::aggregate::Sum;
 const FASTEST: f64 = 2.0 / 3.0;
 const SLOWEST: f64 = 2.0 / 31.0;
 
-/// What an [`Indicator`] computes.
+/// What a [`TechnicalIndicator`] computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Formula {
+pub(crate) enum IndicatorFormula {
     Average,
     DoubleAverage,
     TripleAverage,
@@ -28,7 +28,7 @@ pub(crate) enum Formula {
     AdaptiveAverage,
 }
 
-impl Formula {
+impl IndicatorFormula {
     pub(crate) fn named(name: &str) -> Option<Self> {
         Some(match name {
             "exponential_moving_average" => Self::Average,
@@ -58,8 +58,8 @@ pub(crate) enum WarmUp {
 
 /// A function for technical analysis with its arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Indicator {
-    pub(crate) formula: Formula,
+pub(crate) struct TechnicalIndicator {
+    pub(crate) formula: IndicatorFormula,
     /// The period, as a number of values above 0.
     pub(crate) period: usize,
     /// How many of the first values give no row. By default, it is as many as the function needs to
@@ -68,18 +68,18 @@ pub(crate) struct Indicator {
     pub(crate) warm_up: WarmUp,
 }
 
-impl Indicator {
+impl TechnicalIndicator {
     /// How many of the first values give no row.
     pub(super) fn held(self) -> usize {
         let filling = self.period.saturating_sub(1);
         let nested =
             |depth| filling.saturating_mul(if self.warm_up == WarmUp::Simple { depth } else { 1 });
         self.hold.unwrap_or_else(|| match self.formula {
-            Formula::Average => filling,
-            Formula::DoubleAverage => nested(2),
-            Formula::TripleAverage => nested(3),
-            Formula::TripleDerivative => nested(3).saturating_add(1),
-            Formula::Momentum if self.warm_up == WarmUp::None => filling,
+            IndicatorFormula::Average => filling,
+            IndicatorFormula::DoubleAverage => nested(2),
+            IndicatorFormula::TripleAverage => nested(3),
+            IndicatorFormula::TripleDerivative => nested(3).saturating_add(1),
+            IndicatorFormula::Momentum if self.warm_up == WarmUp::None => filling,
             _ => self.period,
         })
     }
@@ -87,12 +87,12 @@ impl Indicator {
 
 /// An exponential average.
 #[derive(Clone, Copy, Debug, Default)]
-struct Average {
+struct ExponentialAverage {
     value: f64,
     count: usize,
 }
 
-impl Average {
+impl ExponentialAverage {
     /// Adds a value, and returns the new average. The value gets `weight` once `first` values have
     /// warmed the average up.
     fn add(&mut self, value: f64, weight: f64, first: usize, warm_up: WarmUp) -> f64 {
@@ -107,16 +107,16 @@ impl Average {
     }
 }
 
-/// Computes one [`Indicator`] for one group of series.
+/// Computes one [`TechnicalIndicator`] for one group of series.
 #[derive(Debug)]
-pub(super) struct Analysis {
-    indicator: Indicator,
+pub(super) struct IndicatorState {
+    indicator: TechnicalIndicator,
     count: usize,
     /// The previous value. As in InfluxDB, it is 0 before the first value.
     previous: f64,
     /// The average that the last row had, for the functions that build on it.
     last_average: f64,
-    averages: [Average; 3],
+    averages: [ExponentialAverage; 3],
     /// The changes within the last period. Each has the value before the change, and its absolute
     /// size.
     changes: VecDeque<(f64, f64)>,
@@ -124,14 +124,14 @@ pub(super) struct Analysis {
     path: Sum,
 }
 
-impl Analysis {
-    pub(super) fn new(indicator: Indicator) -> Self {
+impl IndicatorState {
+    pub(super) fn new(indicator: TechnicalIndicator) -> Self {
         Self {
             indicator,
             count: 0,
             previous: 0.0,
             last_average: 0.0,
-            averages: [Average::default(); 3],
+            averages: [ExponentialAverage::default(); 3],
             changes: VecDeque::new(),
             path: Sum::float(0.0, 0.0),
         }
@@ -144,34 +144,34 @@ impl Analysis {
     /// Adds the next value, and returns the result of its row if it has one. The result is NaN
     /// where 0 is divided by 0.
     pub(super) fn step(&mut self, value: f64) -> Option<f64> {
-        let Indicator { formula, period, warm_up, .. } = self.indicator;
+        let TechnicalIndicator { formula, period, warm_up, .. } = self.indicator;
         let result = match formula {
-            Formula::Average => self.nested(value)[0],
-            Formula::DoubleAverage => {
+            IndicatorFormula::Average => self.nested(value)[0],
+            IndicatorFormula::DoubleAverage => {
                 let [once, twice, _] = self.nested(value);
                 2.0 * once - twice
             }
-            Formula::TripleAverage => {
+            IndicatorFormula::TripleAverage => {
                 let [once, twice, thrice] = self.nested(value);
                 3.0 * once - 3.0 * twice + thrice
             }
-            Formula::TripleDerivative => {
+            IndicatorFormula::TripleDerivative => {
                 let [.., thrice] = self.nested(value);
                 (thrice / std::mem::replace(&mut self.last_average, thrice) - 1.0) * 100.0
             }
-            Formula::RelativeStrength => {
+            IndicatorFormula::RelativeStrength => {
                 let (gain, loss) = self.gain_and_loss(value);
                 100.0 - 100.0 / (1.0 + gain / loss)
             }
-            Formula::Momentum if warm_up != WarmUp::None => {
+            IndicatorFormula::Momentum if warm_up != WarmUp::None => {
                 let (gain, loss) = self.gain_and_loss(value);
                 100.0 * ((gain - loss) / (gain + loss))
             }
             // This is the only function that does not count the change from 0 to the first value.
-            Formula::Momentum if self.count == 0 => 0.0,
-            Formula::Momentum => 100.0 * self.efficiency(value),
-            Formula::Efficiency => self.efficiency(value).abs(),
-            Formula::AdaptiveAverage => {
+            IndicatorFormula::Momentum if self.count == 0 => 0.0,
+            IndicatorFormula::Momentum => 100.0 * self.efficiency(value),
+            IndicatorFormula::Efficiency => self.efficiency(value).abs(),
+            IndicatorFormula::AdaptiveAverage => {
                 let weight = (self.efficiency(value).abs() * (FASTEST - SLOWEST) + SLOWEST).powi(2);
                 let from = if self.count > period { self.last_average } else { self.previous };
                 self.last_average = from + weight * (value - from);
@@ -186,7 +186,7 @@ impl Analysis {
 
     /// The average of the values, the average of that, and the average of that in turn.
     fn nested(&mut self, mut value: f64) -> [f64; 3] {
-        let Indicator { period, warm_up, .. } = self.indicator;
+        let TechnicalIndicator { period, warm_up, .. } = self.indicator;
         let weight = 2.0 / (period as f64 + 1.0);
         let mut is_fed = true;
         self.averages.each_mut().map(|average| {
@@ -200,7 +200,7 @@ impl Analysis {
 
     /// Wilder's averages of the rises and of the falls.
     fn gain_and_loss(&mut self, value: f64) -> (f64, f64) {
-        let Indicator { period, warm_up, .. } = self.indicator;
+        let TechnicalIndicator { period, warm_up, .. } = self.indicator;
         let change = value - self.previous;
         let weight = 1.0 / period as f64;
         let [gain, loss, _] = &mut self.averages;

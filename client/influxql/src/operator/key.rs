@@ -8,20 +8,20 @@ use std::ops::Range;
 use bytes::Bytes;
 use quorate_protocol::{batch::Values, point::Value, schema::FieldType};
 
-use super::{Overflow, finite, fitted};
+use super::{ArithmeticOverflow, finite, fitted};
 
 const SIGN: u64 = 1 << 63;
 
 /// A value without its type.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Key {
+pub(super) enum ValueSortKey {
     /// The *rank* of a number or a boolean: a `u64` that sorts like the value among all values of
     /// its type.
     Rank(u64),
     Text(Bytes),
 }
 
-impl Key {
+impl ValueSortKey {
     pub(super) fn value(self, kind: FieldType) -> Value {
         match (self, kind) {
             (Self::Text(text), _) => Value::String(text),
@@ -35,7 +35,7 @@ impl Key {
     }
 }
 
-impl From<Value> for Key {
+impl From<Value> for ValueSortKey {
     fn from(value: Value) -> Self {
         Self::Rank(match value {
             Value::Float(value) => float_rank(value),
@@ -91,7 +91,7 @@ pub(super) fn difference(
     earlier: &Value,
     later: &Value,
     function: &'static str,
-) -> Result<Option<Value>, Overflow> {
+) -> Result<Option<Value>, ArithmeticOverflow> {
     match (earlier, later) {
         (Value::Float(a), Value::Float(b)) => Ok(finite(b - a)),
         _ => fitted(exact(later) - exact(earlier), later.field_type(), function).map(Some),

@@ -9,13 +9,13 @@ use crate::column::Column;
 
 /// One of the mathematical functions, such as `abs` or `pow`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Math {
+pub(crate) struct MathFunction {
     name: &'static str,
-    shape: Shape,
+    shape: MathSignature,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Shape {
+enum MathSignature {
     /// A function that keeps the type of its argument, with one form for floats and one for
     /// integers. It leaves an unsigned integer unchanged.
     Keeping(fn(f64) -> f64, fn(i64) -> i64),
@@ -23,28 +23,28 @@ enum Shape {
     Binary(fn(f64, f64) -> f64),
 }
 
-const FUNCTIONS: [(&str, Shape); 18] = [
-    ("abs", Shape::Keeping(f64::abs, i64::wrapping_abs)),
-    ("ceil", Shape::Keeping(f64::ceil, std::convert::identity)),
-    ("floor", Shape::Keeping(f64::floor, std::convert::identity)),
-    ("round", Shape::Keeping(f64::round, std::convert::identity)),
-    ("acos", Shape::Unary(f64::acos)),
-    ("asin", Shape::Unary(f64::asin)),
-    ("atan", Shape::Unary(f64::atan)),
-    ("cos", Shape::Unary(f64::cos)),
-    ("exp", Shape::Unary(f64::exp)),
-    ("ln", Shape::Unary(f64::ln)),
-    ("log10", Shape::Unary(f64::log10)),
-    ("log2", Shape::Unary(f64::log2)),
-    ("sin", Shape::Unary(f64::sin)),
-    ("sqrt", Shape::Unary(f64::sqrt)),
-    ("tan", Shape::Unary(f64::tan)),
-    ("atan2", Shape::Binary(f64::atan2)),
-    ("log", Shape::Binary(f64::log)),
-    ("pow", Shape::Binary(f64::powf)),
+const FUNCTIONS: [(&str, MathSignature); 18] = [
+    ("abs", MathSignature::Keeping(f64::abs, i64::wrapping_abs)),
+    ("ceil", MathSignature::Keeping(f64::ceil, std::convert::identity)),
+    ("floor", MathSignature::Keeping(f64::floor, std::convert::identity)),
+    ("round", MathSignature::Keeping(f64::round, std::convert::identity)),
+    ("acos", MathSignature::Unary(f64::acos)),
+    ("asin", MathSignature::Unary(f64::asin)),
+    ("atan", MathSignature::Unary(f64::atan)),
+    ("cos", MathSignature::Unary(f64::cos)),
+    ("exp", MathSignature::Unary(f64::exp)),
+    ("ln", MathSignature::Unary(f64::ln)),
+    ("log10", MathSignature::Unary(f64::log10)),
+    ("log2", MathSignature::Unary(f64::log2)),
+    ("sin", MathSignature::Unary(f64::sin)),
+    ("sqrt", MathSignature::Unary(f64::sqrt)),
+    ("tan", MathSignature::Unary(f64::tan)),
+    ("atan2", MathSignature::Binary(f64::atan2)),
+    ("log", MathSignature::Binary(f64::log)),
+    ("pow", MathSignature::Binary(f64::powf)),
 ];
 
-impl Math {
+impl MathFunction {
     /// The function with this name in lower case, if there is one.
     #[must_use]
     pub(crate) fn named(name: &str) -> Option<Self> {
@@ -61,12 +61,12 @@ impl Math {
     /// How many arguments the function takes.
     #[must_use]
     pub(crate) const fn arguments(self) -> usize {
-        if matches!(self.shape, Shape::Binary(_)) { 2 } else { 1 }
+        if matches!(self.shape, MathSignature::Binary(_)) { 2 } else { 1 }
     }
 
     /// The type of the result, given that of the first argument.
     pub(super) const fn result(self, first: FieldType) -> FieldType {
-        if matches!(self.shape, Shape::Keeping(..)) { first } else { FieldType::Float }
+        if matches!(self.shape, MathSignature::Keeping(..)) { first } else { FieldType::Float }
     }
 
     /// Applies the function to each row. A function of one argument is given that argument twice.
@@ -78,20 +78,20 @@ impl Math {
             }))
         };
         match (self.shape, &first.values) {
-            (Shape::Keeping(_, function), Values::Integer(slots)) => Column {
+            (MathSignature::Keeping(_, function), Values::Integer(slots)) => Column {
                 values: Values::Integer(slots.iter().copied().map(function).collect()),
                 present: first.present.clone(),
             },
-            (Shape::Keeping(..), Values::Unsigned(_)) => first.clone(),
-            (Shape::Keeping(function, _) | Shape::Unary(function), _) => {
+            (MathSignature::Keeping(..), Values::Unsigned(_)) => first.clone(),
+            (MathSignature::Keeping(function, _) | MathSignature::Unary(function), _) => {
                 floats(&|x, _| function(x))
             }
-            (Shape::Binary(function), _) => floats(&function),
+            (MathSignature::Binary(function), _) => floats(&function),
         }
     }
 }
 
-impl PartialEq for Math {
+impl PartialEq for MathFunction {
     fn eq(&self, other: &Self) -> bool {
         self.name == other.name
     }

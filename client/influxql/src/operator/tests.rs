@@ -6,7 +6,7 @@
 use proptest::test_runner::{Config, RngSeed};
 use quorate_protocol::{batch::Values, point::Value};
 
-use crate::column::{Column, Frame, Slot};
+use crate::column::{Column, ColumnElement, RowFrame};
 
 mod aggregates;
 mod expressions;
@@ -18,11 +18,11 @@ fn seeded() -> Config {
     Config { cases, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() }
 }
 
-fn full<T: Slot>(values: &[T]) -> Column {
+fn full<T: ColumnElement>(values: &[T]) -> Column {
     T::wrap(values.to_vec()).into()
 }
 
-fn sparse<T: Slot>(values: &[Option<T>]) -> Column {
+fn sparse<T: ColumnElement>(values: &[Option<T>]) -> Column {
     Column::collect(values.iter().cloned())
 }
 
@@ -30,12 +30,12 @@ fn texts(values: &[&'static str]) -> Column {
     Values::String(values.iter().map(|text| (*text).into()).collect()).into()
 }
 
-fn frame(times: &[i64], columns: impl Into<Vec<Column>>) -> Frame {
-    Frame { times: times.to_vec(), columns: columns.into() }
+fn frame(times: &[i64], columns: impl Into<Vec<Column>>) -> RowFrame {
+    RowFrame { times: times.to_vec(), columns: columns.into() }
 }
 
 /// The times and the numbers of a frame's first column.
-fn numbers(frame: &Frame) -> Vec<(i64, Option<f64>)> {
+fn numbers(frame: &RowFrame) -> Vec<(i64, Option<f64>)> {
     let number = |row| frame.columns[0].value(row).as_ref().and_then(Value::as_f64);
     frame.times.iter().enumerate().map(|(row, time)| (*time, number(row))).collect()
 }

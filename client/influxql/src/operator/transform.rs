@@ -9,16 +9,16 @@ use std::collections::VecDeque;
 use quorate_protocol::{aggregate::Sum, point::Value, schema::FieldType};
 
 use super::{
-    Forecast, Indicator, Overflow, finite, fitted,
-    indicator::Analysis,
+    ArithmeticOverflow, ForecastArguments, TechnicalIndicator, finite, fitted,
+    indicator::IndicatorState,
     is_number,
     key::{difference, distance},
 };
-use crate::column::{Column, Frame};
+use crate::column::{Column, RowFrame};
 
 /// A function of a row and of those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Transform {
+pub(crate) enum SeriesTransform {
     /// The rate of change. Of several rows with one time, only the first counts.
     Derivative {
         /// The unit of time of the rate, in nanoseconds.
@@ -41,13 +41,13 @@ pub(crate) enum Transform {
         unit: i64,
     },
     /// A function for technical analysis.
-    Indicator(Indicator),
+    Indicator(TechnicalIndicator),
     /// `holt_winters`. It needs all rows and the windows, so it runs as a separate step, and a
-    /// [`Transformer`] gives no rows for it.
-    Forecast(Forecast),
+    /// [`SeriesTransformer`] gives no rows for it.
+    Forecast(ForecastArguments),
 }
 
-impl Transform {
+impl SeriesTransform {
     /// Returns how many values the function needs to give `rows` rows.
     pub(crate) fn values_for(self, rows: usize) -> usize {
         match self {
@@ -100,24 +100,24 @@ impl ValueTime {
     }
 }
 
-/// Computes one [`Transform`] for one group of series.
+/// Computes one [`SeriesTransform`] for one group of series.
 #[derive(Debug)]
-pub(crate) struct Transformer {
-    transform: Transform,
+pub(crate) struct SeriesTransformer {
+    transform: SeriesTransform,
     previous: Option<(ValueTime, Value)>,
     /// The sum of all values, or of those in `recent`.
     sum: Option<Sum>,
     /// The values of a moving average.
     recent: VecDeque<Sum>,
-    analysis: Option<Box<Analysis>>,
+    analysis: Option<Box<IndicatorState>>,
 }
 
-impl Transformer {
+impl SeriesTransformer {
     /// A transformer that has seen no rows.
     #[must_use]
-    pub(crate) fn new(transform: Transform) -> Self {
+    pub(crate) fn new(transform: SeriesTransform) -> Self {
         let analysis = match transform {
-            Transform::Indicator(indicator) => Some(Box::new(Analysis::new(indicator))),
+            SeriesTransform::Indicator(indicator) => Some(Box::new(IndicatorState::new(indicator))),
             _ => None,
         };
         Self { transform, previous: None, sum: None, recent: VecDeque::new(), analysis }
@@ -130,7 +130,7 @@ impl Transformer {
         times: &[i64],
         column: &Column,
         value_times: &[ValueTime],
-    ) -> Result<Frame, Overflow> {
+    ) -> Result<RowFrame, ArithmeticOverflow> {
         let mut results =
             Column::new(self.transform.result(column.kind()).unwrap_or(column.kind()));
         let mut kept = Vec::with_capacity(times.len());
@@ -148,37 +148,41 @@ impl Transformer {
                 results.push(result);
             }
         }
-        Ok(Frame { times: kept, columns: vec![results] })
+        Ok(RowFrame { times: kept, columns: vec![results] })
     }
 
     /// Roughly how much memory the transformer holds.
     #[must_use]
     pub(crate) fn bytes(&self) -> usize {
-        let analysis = self.analysis.as_deref().map_or(0, Analysis::bytes);
+        let analysis = self.analysis.as_deref().map_or(0, IndicatorState::bytes);
         size_of::<Self>() + self.recent.capacity() * size_of::<Sum>() + analysis
     }
 
-    fn step(&mut self, value_time: ValueTime, value: Value) -> Result<Option<Value>, Overflow> {
+    fn step(
+        &mut self,
+        value_time: ValueTime,
+        value: Value,
+    ) -> Result<Option<Value>, ArithmeticOverflow> {
         Ok(match self.transform {
-            Transform::Derivative { unit, non_negative } => {
+            SeriesTransform::Derivative { unit, non_negative } => {
                 self.advance(value_time, &value, non_negative).and_then(|(since, from)| {
                     finite(
                         distance(&from, &value) / (value_time.distance(since) as f64 / unit as f64),
                     )
                 })
             }
-            Transform::Difference { non_negative } => {
+            SeriesTransform::Difference { non_negative } => {
                 match self.advance(value_time, &value, non_negative) {
                     Some((_, from)) => difference(&from, &value, "difference()")?,
                     None => None,
                 }
             }
-            Transform::CumulativeSum => match self.add(Sum::of(value.as_ref())) {
+            SeriesTransform::CumulativeSum => match self.add(Sum::of(value.as_ref())) {
                 Sum::Integer(sum) => Some(fitted(sum, value.field_type(), "cumulative_sum()")?),
                 sum => sum.to_f64().map(Value::Float),
             },
-            Transform::MovingAverage(count) => self.average(Sum::of(value.as_ref()), count),
-            Transform::Elapsed { unit } => {
+            SeriesTransform::MovingAverage(count) => self.average(Sum::of(value.as_ref()), count),
+            SeriesTransform::Elapsed { unit } => {
                 self.previous.replace((value_time, value)).and_then(|(since, _)| {
                     value_time
                         .middle
@@ -187,7 +191,7 @@ impl Transformer {
                         .map(Value::Integer)
                 })
             }
-            Transform::Indicator(_) | Transform::Forecast(_) => None,
+            SeriesTransform::Indicator(_) | SeriesTransform::Forecast(_) => None,
         })
     }
 

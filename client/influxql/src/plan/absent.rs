@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::{allowance::Allowance, condition::Conjunct, scope::Scope};
+use super::{allowance::PlanningAllowance, condition::WhereConjunct, scope::SelectScope};
 use crate::{
     ast::{Cast, Expr, Operator},
     error::Error,
@@ -14,20 +14,20 @@ use crate::{
 
 /// Returns the condition with each comparison of an absent field replaced by tests of tags.
 pub(super) fn resolved(
-    conjunct: Arc<Conjunct>,
-    scope: &Scope,
-    allowance: &Allowance,
-) -> Result<Arc<Conjunct>, Error> {
+    conjunct: Arc<WhereConjunct>,
+    scope: &SelectScope,
+    allowance: &PlanningAllowance,
+) -> Result<Arc<WhereConjunct>, Error> {
     if conjunct.expr.find(&|expr| absent(expr, scope).is_some()).is_none() {
         return Ok(conjunct);
     }
     // A comparison becomes at most three.
-    allowance.hold(3 * Conjunct::most_bytes(&conjunct.expr))?;
-    Conjunct::new(rewritten(&conjunct.expr, scope))
+    allowance.hold(3 * WhereConjunct::most_bytes(&conjunct.expr))?;
+    WhereConjunct::new(rewritten(&conjunct.expr, scope))
 }
 
 /// Returns the field's name if the expression is `name::field` and no source has that field.
-fn absent<'e>(expr: &'e Expr, scope: &Scope) -> Option<&'e String> {
+fn absent<'e>(expr: &'e Expr, scope: &SelectScope) -> Option<&'e String> {
     match expr {
         Expr::Name { name, cast: Some(Cast::Field) } if scope.column(name).is_none() => Some(name),
         _ => None,
@@ -35,7 +35,7 @@ fn absent<'e>(expr: &'e Expr, scope: &Scope) -> Option<&'e String> {
 }
 
 /// Turns a comparison such as `x::field != 'a'` into `x::tag = '' AND x::tag != 'a'`.
-fn rewritten(expr: &Expr, scope: &Scope) -> Expr {
+fn rewritten(expr: &Expr, scope: &SelectScope) -> Expr {
     let each = |conjuncts: &[Expr]| {
         conjuncts.iter().map(|conjunct| rewritten(conjunct, scope)).collect::<Vec<_>>()
     };

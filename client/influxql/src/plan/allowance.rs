@@ -32,13 +32,13 @@ pub(super) const NAME_BYTES: usize = 96;
 
 /// Tracks the work and the memory that planning has used so far.
 #[derive(Debug)]
-pub(super) struct Allowance {
+pub(super) struct PlanningAllowance {
     /// The work so far, in steps of a regular expression, which are the smallest unit of cost.
     steps: Cell<usize>,
     held: RefCell<Held>,
 }
 
-impl Allowance {
+impl PlanningAllowance {
     pub(super) fn new(budget: &Budget) -> Self {
         Self { steps: Cell::new(0), held: RefCell::new(budget.hold()) }
     }

@@ -5,39 +5,49 @@
 
 use std::{ops::Range, sync::Arc};
 
-use super::{allowance::Allowance, call::Call, lower::arity, refuse, resolve::Plan, tree::Step};
+use super::{
+    allowance::PlanningAllowance, call::PlannedCall, lower::arity, refuse, resolve::SelectPlan,
+    tree::PipelineStep,
+};
 use crate::{
     ast::Expr,
     error::{Error, Limit},
-    operator::{Forecast, Formula, Indicator, Transform, WarmUp},
+    operator::{ForecastArguments, IndicatorFormula, SeriesTransform, TechnicalIndicator, WarmUp},
 };
 
 /// Finding the ends of this many windows costs as much as a field.
 const WINDOWS_BY_COST: usize = 8;
 
 /// Returns the transformation with this name, if it is a forecast or a technical analysis function.
-pub(super) fn transform(name: &str, arguments: &[Expr]) -> Result<Option<Transform>, Error> {
-    Ok(match (name, Formula::named(name)) {
-        (_, Some(formula)) => Some(Transform::Indicator(indicator(name, formula, arguments)?)),
+pub(super) fn transform(name: &str, arguments: &[Expr]) -> Result<Option<SeriesTransform>, Error> {
+    Ok(match (name, IndicatorFormula::named(name)) {
+        (_, Some(formula)) => {
+            Some(SeriesTransform::Indicator(indicator(name, formula, arguments)?))
+        }
         ("holt_winters" | "holt_winters_with_fit", _) => {
-            Some(Transform::Forecast(forecast(name, arguments)?))
+            Some(SeriesTransform::Forecast(forecast(name, arguments)?))
         }
         _ => None,
     })
 }
 
-fn indicator(name: &str, formula: Formula, arguments: &[Expr]) -> Result<Indicator, Error> {
-    let is_kaufmans = matches!(formula, Formula::Efficiency | Formula::AdaptiveAverage);
+fn indicator(
+    name: &str,
+    formula: IndicatorFormula,
+    arguments: &[Expr],
+) -> Result<TechnicalIndicator, Error> {
+    let is_kaufmans =
+        matches!(formula, IndicatorFormula::Efficiency | IndicatorFormula::AdaptiveAverage);
     arity(name, arguments, 2, if is_kaufmans { 3 } else { 4 })?;
     let period = integer(name, "period", arguments.get(1), 1)?;
     // The hold period is the number of first values that give no row. For a derivative it is at
     // least 1, because the first value has no derivative.
-    let least = i64::from(formula == Formula::TripleDerivative);
+    let least = i64::from(formula == IndicatorFormula::TripleDerivative);
     let hold = match arguments.get(2) {
         None | Some(Expr::Integer(-1)) => None,
         hold => Some(integer(name, "hold period", hold, least)?),
     };
-    let takes_none = formula == Formula::Momentum;
+    let takes_none = formula == IndicatorFormula::Momentum;
     let warm_up = match arguments.get(3) {
         None if takes_none => WarmUp::None,
         None => WarmUp::Exponential,
@@ -52,15 +62,15 @@ fn indicator(name: &str, formula: Formula, arguments: &[Expr]) -> Result<Indicat
         },
         Some(_) => refuse!("{name} warmup type must be a string"),
     };
-    Ok(Indicator { formula, period, hold, warm_up })
+    Ok(TechnicalIndicator { formula, period, hold, warm_up })
 }
 
-fn forecast(name: &str, arguments: &[Expr]) -> Result<Forecast, Error> {
+fn forecast(name: &str, arguments: &[Expr]) -> Result<ForecastArguments, Error> {
     arity(name, arguments, 3, 3)?;
     if !matches!(arguments.first(), Some(Expr::Call { .. })) {
         refuse!("must use aggregate function with {name}, as in {name}(mean(field), 10, 4)");
     }
-    Ok(Forecast {
+    Ok(ForecastArguments {
         count: integer(name, "number of forecasts", arguments.get(1), 1)?,
         season: integer(name, "length of a season", arguments.get(2), 0)?.max(1),
         with_fit: name == "holt_winters_with_fit",
@@ -77,18 +87,18 @@ fn integer(name: &str, what: &str, argument: Option<&Expr>, least: i64) -> Resul
     }
 }
 
-impl Plan {
+impl SelectPlan {
     /// The steps for the transformations of one call, whose rows lie within `times`.
     pub(super) fn transforming(
         &self,
-        call: &Call,
+        call: &PlannedCall,
         mut times: Range<i64>,
-        allowance: &Allowance,
-    ) -> Result<Vec<Step>, Error> {
+        allowance: &PlanningAllowance,
+    ) -> Result<Vec<PipelineStep>, Error> {
         let mut steps = Vec::new();
         for transform in &call.transforms {
             steps.push(match (*transform, self.windows) {
-                (Transform::Forecast(forecast), Some(windows)) => {
+                (SeriesTransform::Forecast(forecast), Some(windows)) => {
                     let count = forecast.count;
                     if self.budget.limits().check(Limit::Windows, count as u64).is_err() {
                         refuse!(
@@ -99,13 +109,13 @@ impl Plan {
                     allowance.spend(count / WINDOWS_BY_COST)?;
                     allowance.spend(windows.cost(&times, count))?;
                     times = windows.widened(&times, count, true);
-                    Step::Forecast(forecast, Arc::new(windows.grid(times.clone())))
+                    PipelineStep::Forecast(forecast, Arc::new(windows.grid(times.clone())))
                 }
-                (Transform::Derivative { .. }, _) => match self.months_of(call) {
-                    Some(windows) => Step::CalendarDerivative(*transform, windows),
-                    None => Step::Transform(*transform),
+                (SeriesTransform::Derivative { .. }, _) => match self.months_of(call) {
+                    Some(windows) => PipelineStep::CalendarDerivative(*transform, windows),
+                    None => PipelineStep::Transform(*transform),
                 },
-                (transform, _) => Step::Transform(transform),
+                (transform, _) => PipelineStep::Transform(transform),
             });
         }
         Ok(steps)

@@ -13,29 +13,32 @@ use quorate_memory::MutexExt;
 use quorate_protocol::{cold::ColdSort, point::Value, schema::FieldType, select::Grid};
 
 use super::{
-    allowance::Allowance,
-    call::Call,
+    allowance::PlanningAllowance,
+    call::PlannedCall,
     call_rows::CallRows,
     condition,
     empty_windows::EmptyWindows,
     grouping::span,
-    input::Input,
-    outputs::Variables,
-    resolve::Plan,
-    scope::{Role, Variable},
-    shift::Shift,
+    input::BranchInput,
+    outputs::NumberedVariables,
+    resolve::SelectPlan,
+    scope::{NameRole, ResolvedVariable},
+    shift::TimeShift,
     time::{ALWAYS, intersect},
-    tree::{BranchClauses, BranchOutput, Filling, Node, Pipeline, Stage, Step, Work},
+    tree::{
+        BranchClauses, BranchOutput, CallPipeline, FillStep, PerGroupWork, PipelineStep, PlanNode,
+        SelectStage,
+    },
 };
 use crate::{
     ast::{self, Page},
     error::Error,
-    operator::{Aggregate, Fill, Reduction, Stamp},
+    operator::{AggregateFunction, ColumnReduction, FillStrategy, ResultTimestamp},
 };
 
 /// Describes the rows that are requested from a statement, or from its sources.
 #[derive(Clone)]
-pub(super) struct Demand<'a> {
+pub(super) struct RowDemand<'a> {
     pub(super) measurement: &'a Bytes,
     pub(super) times: Range<i64>,
     /// No point before this time is read. Unlike the start of `times`, it does not affect filling.
@@ -43,37 +46,37 @@ pub(super) struct Demand<'a> {
     /// The tag keys by which the rows must be grouped.
     pub(super) dimensions: Vec<String>,
     /// Conditions that all rows must meet.
-    pub(super) conditions: Vec<Arc<condition::Conjunct>>,
+    pub(super) conditions: Vec<Arc<condition::WhereConjunct>>,
     /// The per-call clauses of a branch, if it has any. The other fields already include their
     /// effect.
     pub(super) rows: Option<&'a CallRows>,
     /// Whether the rows are those of the answer, so that a message may explain them. They are not
     /// if they are read only to find seeds or the windows with points.
     pub(super) is_explained: bool,
-    pub(super) allowance: &'a Allowance,
+    pub(super) allowance: &'a PlanningAllowance,
 }
 
 /// Describes the rows that a call needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Need<'a> {
+struct CallInputNeed<'a> {
     /// Whether the rows must be in order of time. Otherwise they are reduced as they arrive.
     in_order: bool,
     /// How many windows before the range the call's transformations read.
     lookback: usize,
     /// The columns that must stay with the rows that are selected.
-    beside: &'a [Variable],
-    /// The index of the call's own clauses in `Plan::call_rows`, if it has any.
+    beside: &'a [ResolvedVariable],
+    /// The index of the call's own clauses in `SelectPlan::call_rows`, if it has any.
     rows: Option<usize>,
 }
 
-impl Plan {
+impl SelectPlan {
     /// Builds the tree that answers the statement for one of its measurements. The tree's memory
     /// stays charged until the next call.
-    pub(crate) fn tree(&self, measurement: &Bytes) -> Result<Stage, Error> {
+    pub(crate) fn tree(&self, measurement: &Bytes) -> Result<SelectStage, Error> {
         let mut held = self.tree_held.locked();
         *held = None;
-        let paid = Allowance::new(&self.budget);
-        let stage = self.stage(Demand {
+        let paid = PlanningAllowance::new(&self.budget);
+        let stage = self.stage(RowDemand {
             measurement,
             times: ALWAYS,
             floor: i64::MIN,
@@ -88,10 +91,10 @@ impl Plan {
     }
 
     /// Builds the stage of this statement or subquery, for the rows that `demand` asks for.
-    pub(super) fn stage(&self, mut demand: Demand<'_>) -> Result<Stage, Error> {
+    pub(super) fn stage(&self, mut demand: RowDemand<'_>) -> Result<SelectStage, Error> {
         demand.times = intersect(&demand.times, &self.times);
         demand.allowance.hold_names(demand.dimensions.iter().chain(&self.tags))?;
-        demand.allowance.hold(self.all_calls().count() * 4 * size_of::<Pipeline>())?;
+        demand.allowance.hold(self.all_calls().count() * 4 * size_of::<CallPipeline>())?;
         demand.dimensions = self.dimensions(&demand.dimensions);
         demand.rows = None;
 
@@ -110,21 +113,34 @@ impl Plan {
         // Push `SLIMIT` down to the scans only if no call has its own clauses. Scans of different
         // rows would each choose other series.
         let mut series = self.series;
-        if clauses.is_empty() && branches.iter().all(|branch| matches!(branch, Node::Scan(_))) {
+        if clauses.is_empty() && branches.iter().all(|branch| matches!(branch, PlanNode::Scan(_))) {
             for branch in &mut branches {
-                if let Node::Scan(scan) = branch {
+                if let PlanNode::Scan(scan) = branch {
                     scan.series = series;
                 }
             }
             series = Page::default();
         }
 
-        let fill = self.filler().filter(|fill| *fill != Fill::Linear).unwrap_or(Fill::Null);
+        let fill = self
+            .filler()
+            .filter(|fill| *fill != FillStrategy::Linear)
+            .unwrap_or(FillStrategy::Null);
         let columns = Arc::clone(&self.outputs.expressions);
         let message = self.why_no_rows().filter(|_| demand.is_explained);
         let dimensions = demand.dimensions;
         let rows = self.rows;
-        Ok(Stage { branches, clauses, dimensions, message, pipelines, fill, columns, rows, series })
+        Ok(SelectStage {
+            branches,
+            clauses,
+            dimensions,
+            message,
+            pipelines,
+            fill,
+            columns,
+            rows,
+            series,
+        })
     }
 
     /// The dimensions of the statement, given those of the statement around it.
@@ -134,14 +150,14 @@ impl Plan {
     }
 
     /// Builds the single branch and pipeline of a statement without calls.
-    fn raw(&self, demand: &Demand<'_>) -> Result<(Vec<Node>, Vec<Pipeline>), Error> {
+    fn raw(&self, demand: &RowDemand<'_>) -> Result<(Vec<PlanNode>, Vec<CallPipeline>), Error> {
         let demand = self.demand_of(None, demand);
         let keep = self.rows.limit.map(|limit| limit.saturating_add(self.rows.offset));
         let variables = &self.outputs.variables.list[..];
-        let work = Work::Sort { keep };
-        let node = Input { demand, arguments: &[], variables, work }.node(self)?;
-        let kinds = self.outputs.inputs().map(Role::kind).collect();
-        let pipeline = Pipeline {
+        let work = PerGroupWork::Sort { keep };
+        let node = BranchInput { demand, arguments: &[], variables, work }.node(self)?;
+        let kinds = self.outputs.inputs().map(NameRole::kind).collect();
+        let pipeline = CallPipeline {
             branch: 0,
             output: BranchOutput::Frame(0),
             steps: Vec::new(),
@@ -153,22 +169,22 @@ impl Plan {
         Ok((vec![node], vec![pipeline]))
     }
 
-    fn need<'a>(&'a self, call: &'a Call) -> Need<'a> {
-        let in_order = call.aggregate.is_none_or(Aggregate::needs_order);
+    fn need<'a>(&'a self, call: &'a PlannedCall) -> CallInputNeed<'a> {
+        let in_order = call.aggregate.is_none_or(AggregateFunction::needs_order);
         let beside = match &call.monthly {
             Some(monthly) if !in_order => std::slice::from_ref(&monthly.points),
             _ if call.gives_times => &[],
             _ => &self.outputs.variables.list[..],
         };
-        Need { in_order, lookback: call.lookback(), beside, rows: call.rows }
+        CallInputNeed { in_order, lookback: call.lookback(), beside, rows: call.rows }
     }
 
-    fn all_calls(&self) -> impl Iterator<Item = &Call> {
+    fn all_calls(&self) -> impl Iterator<Item = &PlannedCall> {
         self.outputs.calls.iter().chain(&self.outputs.timing)
     }
 
     /// Returns the distinct needs of the calls. Each need gets one branch.
-    fn needs(&self) -> Vec<Need<'_>> {
+    fn needs(&self) -> Vec<CallInputNeed<'_>> {
         let mut needs = Vec::new();
         for need in self.all_calls().map(|call| self.need(call)) {
             if !needs.contains(&need) {
@@ -181,9 +197,9 @@ impl Plan {
     /// Builds one branch for each need, and the pipelines in the order of their calls.
     fn computed(
         &self,
-        needs: &[Need<'_>],
-        demand: &Demand<'_>,
-    ) -> Result<(Vec<Node>, Vec<Pipeline>), Error> {
+        needs: &[CallInputNeed<'_>],
+        demand: &RowDemand<'_>,
+    ) -> Result<(Vec<PlanNode>, Vec<CallPipeline>), Error> {
         let mut branches = Vec::new();
         let mut pipelines = Vec::new();
         for (branch, need) in needs.iter().enumerate() {
@@ -197,11 +213,11 @@ impl Plan {
     /// number of its call.
     fn calls(
         &self,
-        need: Need<'_>,
-        demand: &Demand<'_>,
+        need: CallInputNeed<'_>,
+        demand: &RowDemand<'_>,
         branch: usize,
-        pipelines: &mut Vec<(usize, Pipeline)>,
-    ) -> Result<Node, Error> {
+        pipelines: &mut Vec<(usize, CallPipeline)>,
+    ) -> Result<PlanNode, Error> {
         let cost = self.windows.map(|windows| windows.cost(&(0..0), need.lookback));
         demand.allowance.spend(cost.unwrap_or(0))?;
         let times = self.windows.map_or(demand.times.clone(), |windows| {
@@ -222,7 +238,7 @@ impl Plan {
         let source = self.call_source(&reading)?;
         let doubt = reading.rows.and_then(|rows| rows.doubt(&demand.dimensions));
 
-        let mut arguments = Variables::default();
+        let mut arguments = NumberedVariables::default();
         let mut reductions = Vec::new();
         let calls = self.all_calls().enumerate();
         for (number, call) in calls.filter(|(_, call)| self.need(call) == need) {
@@ -233,7 +249,9 @@ impl Plan {
             // A call that needs its rows in order reduces them in its pipeline. Any other call is
             // reduced in the branch, and takes one frame of its results.
             let output = if need.in_order {
-                steps.extend(reduction.map(|reduction| Step::Reduce(reduction, read_grid.clone())));
+                steps.extend(
+                    reduction.map(|reduction| PipelineStep::Reduce(reduction, read_grid.clone())),
+                );
                 let points =
                     call.monthly.as_ref().map(|monthly| arguments.number(monthly.points.clone()));
                 points.map_or(BranchOutput::Column(column), |points| {
@@ -247,21 +265,21 @@ impl Plan {
             // A total without windows already has the start of the statement's range as its time,
             // so it needs no shift.
             let has_read_times = grid.is_some()
-                || reduction.is_some_and(|reduction| reduction.stamp == Stamp::Point);
+                || reduction.is_some_and(|reduction| reduction.stamp == ResultTimestamp::Point);
             if let Some(shift) = shift.filter(|_| has_read_times) {
-                steps.push(Step::Shift(shift.step(read_grid.clone(), grid.clone())));
+                steps.push(PipelineStep::Shift(shift.step(read_grid.clone(), grid.clone())));
             }
             steps.extend(self.noting_points(call));
             if call.gives_times {
-                steps.push(Step::GivePoints);
+                steps.push(PipelineStep::GivePoints);
             }
 
             let mut gaps = self.filling(call, grid.as_ref(), &times);
             if self.empty_windows != EmptyWindows::Omitted {
-                steps.extend(gaps.take().map(Step::Fill));
+                steps.extend(gaps.take().map(PipelineStep::Fill));
             }
             // The join pads with nulls by itself.
-            let gaps = gaps.filter(|gaps| gaps.fill != Fill::Null).map(Box::new);
+            let gaps = gaps.filter(|gaps| gaps.fill != FillStrategy::Null).map(Box::new);
             steps.extend(self.transforming(
                 call,
                 self.reach_of(&times, demand),
@@ -270,19 +288,20 @@ impl Plan {
 
             let shown = variables.iter().filter(|_| call.monthly.is_none());
             let roles = [call.role()].into_iter().chain(shown.map(|variable| variable.role));
-            let kinds = roles.map(Role::kind).collect();
+            let kinds = roles.map(NameRole::kind).collect();
             let facts =
                 call.facts(source.as_ref(), doubt).filter(|_| demand.is_explained).map(Arc::new);
-            let pipeline = Pipeline { branch, output, steps, kinds, is_call: true, gaps, facts };
+            let pipeline =
+                CallPipeline { branch, output, steps, kinds, is_call: true, gaps, facts };
             pipelines.push((number, pipeline));
         }
 
         let arguments = &arguments.list[..];
         let beside = arguments.len()..arguments.len() + variables.len();
         let work = if need.in_order {
-            Work::Sort { keep: None }
+            PerGroupWork::Sort { keep: None }
         } else {
-            Work::Reduce { reductions, grid: read_grid, beside }
+            PerGroupWork::Reduce { reductions, grid: read_grid, beside }
         };
 
         // A shard group that is created during the read must not bring rows from before the first
@@ -291,17 +310,21 @@ impl Plan {
             read_times = self.span(&read_times);
         }
         let demand = self.demand_for(read_times, &reading);
-        self.seeded(Input { demand, arguments, variables, work }, reading.times.start)
+        self.seeded(BranchInput { demand, arguments, variables, work }, reading.times.start)
     }
 
     /// Returns the demand on the sources for these times. If the range has no start, a floor keeps
     /// subqueries within the months of the grid.
-    pub(super) fn demand_for<'a>(&self, times: Range<i64>, demand: &Demand<'a>) -> Demand<'a> {
+    pub(super) fn demand_for<'a>(
+        &self,
+        times: Range<i64>,
+        demand: &RowDemand<'a>,
+    ) -> RowDemand<'a> {
         let mut floor = demand.floor;
         if self.has_months() && times.start == i64::MIN {
             floor = floor.max(self.span(&times).start.saturating_sub(self.scope.overhang));
         }
-        Demand { times, floor, ..demand.clone() }
+        RowDemand { times, floor, ..demand.clone() }
     }
 
     fn has_months(&self) -> bool {
@@ -315,7 +338,7 @@ impl Plan {
 
     /// Returns the time range that a grid must cover. A grid of months has only the months of that
     /// range, and a subquery can have rows outside the statement's range.
-    fn reach_of(&self, times: &Range<i64>, demand: &Demand<'_>) -> Range<i64> {
+    fn reach_of(&self, times: &Range<i64>, demand: &RowDemand<'_>) -> Range<i64> {
         let Range { start, end } = self.span(times);
         if !self.has_months() || !self.scope.has_subquery(demand.measurement) {
             return start..end;
@@ -343,72 +366,80 @@ impl Plan {
     pub(super) fn grid(
         &self,
         times: &Range<i64>,
-        demand: &Demand<'_>,
+        demand: &RowDemand<'_>,
     ) -> Result<Option<Arc<Grid>>, Error> {
         let Some(windows) = self.windows else { return Ok(None) };
         let times = self.reach_of(times, demand);
         demand.allowance.spend(windows.cost(&times, 0))?;
-        let grid = windows.earlier_grid(demand.shift().map_or(0, Shift::lead), times);
+        let grid = windows.earlier_grid(demand.shift().map_or(0, TimeShift::lead), times);
         demand.allowance.hold(size_of_val(grid.changes(ALWAYS)))?;
         Ok(Some(Arc::new(grid)))
     }
 
     /// Returns the reduction of a call that aggregates, and chooses the time that its results get.
-    fn reduction(&self, call: &Call, column: usize, times: &Range<i64>) -> Option<Reduction> {
+    fn reduction(
+        &self,
+        call: &PlannedCall,
+        column: usize,
+        times: &Range<i64>,
+    ) -> Option<ColumnReduction> {
         let aggregate = call.aggregate?;
         let stamp = match aggregate {
             // As in InfluxDB, a sole selector without windows keeps the time of its point.
             _ if self.windows.is_none() && self.outputs.calls.len() == 1 && call.is_selector() => {
-                Stamp::Point
+                ResultTimestamp::Point
             }
-            _ if self.noting_points(call).is_some() => Stamp::Point,
+            _ if self.noting_points(call).is_some() => ResultTimestamp::Point,
             // InfluxDB gives a total the start of its range, but an integral of floats the time 0,
             // where it meets no other call.
-            Aggregate::Integral { .. } if call.input == FieldType::Float && !self.has_addition => {
-                Stamp::Window(0)
+            AggregateFunction::Integral { .. }
+                if call.input == FieldType::Float && !self.has_addition =>
+            {
+                ResultTimestamp::Window(0)
             }
-            _ => Stamp::Window(if times.start == i64::MIN { 0 } else { times.start }),
+            _ => ResultTimestamp::Window(if times.start == i64::MIN { 0 } else { times.start }),
         };
-        Some(Reduction { aggregate, column, kind: call.input, stamp })
+        Some(ColumnReduction { aggregate, column, kind: call.input, stamp })
     }
 
     /// Returns how the empty windows of a call are filled, or `None` if they get no rows.
     fn filling(
         &self,
-        call: &Call,
+        call: &PlannedCall,
         grid: Option<&Arc<Grid>>,
         times: &Range<i64>,
-    ) -> Option<Filling> {
+    ) -> Option<FillStep> {
         call.aggregate.filter(|aggregate| aggregate.is_filled() && !call.gives_times)?;
 
         // The statement's fill applies to the windows that the call's own has left empty.
         let leading = self.filler().map(|fill| match fill {
-            Fill::Null if call.is_count() => Fill::Value(Value::Integer(0)),
+            FillStrategy::Null if call.is_count() => FillStrategy::Value(Value::Integer(0)),
             fill => fill,
         });
-        let fill = if self.fills_itself(call) { Fill::Previous } else { leading.clone()? };
+        let fill =
+            if self.fills_itself(call) { FillStrategy::Previous } else { leading.clone()? };
 
         let grid = Arc::clone(grid?);
         let earliest = (times.start > i64::MIN).then(|| grid.bounds(times.start).0);
         let latest = grid.bounds(times.end.saturating_sub(1)).0;
         let needs_earliest = self.fill_floor.is_some();
-        Some(Filling { fill, leading, earliest, latest, grid, needs_earliest })
+        Some(FillStep { fill, leading, earliest, latest, grid, needs_earliest })
     }
 
     /// Whether a call has its own `fill(previous)`.
-    pub(super) fn fills_itself(&self, call: &Call) -> bool {
+    pub(super) fn fills_itself(&self, call: &PlannedCall) -> bool {
         call.rows.is_some_and(|rows| self.call_rows[rows].fill.is_some())
     }
 
     /// Converts the statement's `fill()` to the operator's form. `fill(none)` gives `None`.
-    const fn filler(&self) -> Option<Fill> {
+    const fn filler(&self) -> Option<FillStrategy> {
         Some(match self.fill {
             ast::Fill::None => return None,
-            ast::Fill::Null => Fill::Null,
-            ast::Fill::Previous => Fill::Previous,
-            ast::Fill::Linear => Fill::Linear,
-            ast::Fill::Integer(value) => Fill::Value(Value::Integer(value)),
-            ast::Fill::Float(value) => Fill::Value(Value::Float(value)),
+            ast::Fill::Null => FillStrategy::Null,
+            ast::Fill::Previous => FillStrategy::Previous,
+            ast::Fill::Linear => FillStrategy::Linear,
+            ast::Fill::Integer(value) => FillStrategy::Value(Value::Integer(value)),
+            ast::Fill::Float(value) => FillStrategy::Value(Value::Float(value)),
         })
     }
 }

@@ -23,7 +23,7 @@ const DAY: i64 = DAY_SECONDS * SECOND;
 /// The windows of a valid [`Calendar`]. They are numbered from the one that belongs to
 /// January 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Months {
+pub(crate) struct MonthWindows {
     /// The length of a window, in months.
     count: i64,
     /// The months by which the windows are shifted from January 1970.
@@ -32,7 +32,7 @@ pub(crate) struct Months {
     pub(super) offset: i64,
 }
 
-impl Months {
+impl MonthWindows {
     pub(crate) fn new(calendar: Calendar) -> Result<Self, Error> {
         let count = i64::from(calendar.months);
         if !(1..=1_200).contains(&count) {
@@ -193,7 +193,7 @@ mod tests {
                 "2023-04-26T02:30:00+02:00",
             ),
         ] {
-            let windows = Months::new(Calendar { months, offset }).unwrap();
+            let windows = MonthWindows::new(Calendar { months, offset }).unwrap();
             let zone = Some(zone.parse::<Tz>().unwrap());
             let times = at(start)..at(end);
             for time in [times.start, times.end - 1] {
@@ -208,7 +208,7 @@ mod tests {
         // Alaska had a month of 32 days, when it moved across the date line.
         let zone = Some(chrono_tz::America::Juneau);
         for months in [1, 1_200] {
-            let windows = Months::new(Calendar { months, offset: Duration(0) }).unwrap();
+            let windows = MonthWindows::new(Calendar { months, offset: Duration(0) }).unwrap();
             let grid = windows.grid(zone, i64::MIN..i64::MAX);
             let mut time = i64::MIN;
             while time < i64::MAX {

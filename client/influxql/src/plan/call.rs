@@ -9,19 +9,19 @@ use quorate_protocol::schema::FieldType;
 
 use super::{
     analysis,
-    grouping::Windows,
+    grouping::GroupByWindows,
     lower::{arity, constant, is_scalar},
-    monthly::Monthly,
+    monthly::MonthlyColumn,
     refuse,
-    scope::{Role, Scope, Variable},
+    scope::{NameRole, ResolvedVariable, SelectScope},
 };
 use crate::{
     ast::Expr,
     error::Error,
-    operator::{Aggregate, Formula, Transform},
+    operator::{AggregateFunction, IndicatorFormula, SeriesTransform},
     syntax::{
         Name,
-        additions::{CASE, Clauses, INSTEAD_OF_NOT, is_choice},
+        additions::{CASE, CallClauses, INSTEAD_OF_NOT, is_choice},
     },
 };
 
@@ -32,18 +32,18 @@ const UNSUPPORTED: [&str; 3] = ["count_hll", "merge_hll", "sum_hll"];
 
 /// A call, together with the calls inside it.
 #[derive(Clone, Debug)]
-pub(super) struct Call {
-    pub(super) argument: Variable,
+pub(super) struct PlannedCall {
+    pub(super) argument: ResolvedVariable,
     /// The type in which the argument is read.
     pub(super) input: FieldType,
-    pub(super) aggregate: Option<Aggregate>,
+    pub(super) aggregate: Option<AggregateFunction>,
     /// The keys of `top` and `bottom`.
-    pub(super) keys: Vec<Variable>,
+    pub(super) keys: Vec<ResolvedVariable>,
     /// The transformations, innermost first.
-    pub(super) transforms: Vec<Transform>,
+    pub(super) transforms: Vec<SeriesTransform>,
     /// Set if the argument has calendar windows, and the call needs the exact times of the values
     /// within them.
-    pub(super) monthly: Option<Monthly>,
+    pub(super) monthly: Option<MonthlyColumn>,
     /// Whether the result is the time of the selected point, instead of its value.
     pub(super) gives_times: bool,
     /// The index of the call's `CallRows` in its plan, if the call has its own clauses.
@@ -53,13 +53,13 @@ pub(super) struct Call {
     result: FieldType,
 }
 
-impl Call {
+impl PlannedCall {
     /// Checks a call and the calls nested in its first argument, from the innermost outwards.
     pub(super) fn new(
         name: &str,
         arguments: &[Expr],
-        scope: &Scope,
-        windows: Option<Windows>,
+        scope: &SelectScope,
+        windows: Option<GroupByWindows>,
     ) -> Result<Self, Error> {
         let lacks_unit = matches!(name, "derivative" | "non_negative_derivative")
             && arguments.len() == 1
@@ -84,7 +84,7 @@ impl Call {
         // As in InfluxDB, the windows give the unit even to the raw rows of a subquery, which only
         // inherits them. Months have no length that could be a unit.
         let unit = match windows {
-            Some(Windows { every, months: None, .. }) => every,
+            Some(GroupByWindows { every, months: None, .. }) => every,
             _ => SECOND,
         };
         let Some(transform) = transform(name, arguments, unit)? else {
@@ -101,7 +101,7 @@ impl Call {
             (Some(Expr::Call { name, arguments }), _) => {
                 Self::new(name, arguments, scope, windows)?
             }
-            (_, Some(Windows { is_inherited: false, .. })) => {
+            (_, Some(GroupByWindows { is_inherited: false, .. })) => {
                 refuse!(
                     "aggregate function required inside the call to {name}, as in {}",
                     around("mean")
@@ -112,7 +112,8 @@ impl Call {
             }
         };
 
-        if !matches!(call.argument.role, Role::Field(_)) && transform.result(call.result).is_none()
+        if !matches!(call.argument.role, NameRole::Field(_))
+            && transform.result(call.result).is_none()
         {
             // The argument is not a field. The strings that `last` would pass on cannot be
             // transformed, and a missing field is no error, so read it as floats.
@@ -133,18 +134,18 @@ impl Call {
     }
 
     /// Returns the role of the result in an outer query.
-    pub(super) fn role(&self) -> Role {
+    pub(super) fn role(&self) -> NameRole {
         if self.gives_times {
-            return Role::Field(FieldType::Integer);
+            return NameRole::Field(FieldType::Integer);
         }
-        let is_unknown = self.argument.role == Role::Unknown && self.result == self.input;
-        if is_unknown { Role::Unknown } else { Role::Field(self.result) }
+        let is_unknown = self.argument.role == NameRole::Unknown && self.result == self.input;
+        if is_unknown { NameRole::Unknown } else { NameRole::Field(self.result) }
     }
 
     /// Whether the result consists of rows of the input, so that other columns can be selected
     /// beside it.
     pub(super) fn is_selector(&self) -> bool {
-        self.transforms.is_empty() && self.aggregate.is_some_and(Aggregate::is_selector)
+        self.transforms.is_empty() && self.aggregate.is_some_and(AggregateFunction::is_selector)
     }
 
     /// Whether the rows that the call transforms stand for windows, and have no times of their own.
@@ -152,14 +153,16 @@ impl Call {
         self.aggregate.is_some_and(|aggregate| {
             !matches!(
                 aggregate,
-                Aggregate::Sample(_) | Aggregate::Top { .. } | Aggregate::Bottom { .. }
+                AggregateFunction::Sample(_)
+                    | AggregateFunction::Top { .. }
+                    | AggregateFunction::Bottom { .. }
             )
         })
     }
 
     /// Whether the call gives one row for a series, unless its statement has windows.
     pub(super) fn gives_one_row(&self) -> bool {
-        self.has_rows_by_window() && self.aggregate != Some(Aggregate::Distinct)
+        self.has_rows_by_window() && self.aggregate != Some(AggregateFunction::Distinct)
     }
 
     /// How many windows before the range are read, so that the first window in the range has a
@@ -171,13 +174,13 @@ impl Call {
 
     /// Whether the call is `count()`, which is zero in an empty window.
     pub(super) const fn is_count(&self) -> bool {
-        matches!(self.aggregate, Some(Aggregate::Count | Aggregate::CountDistinct))
+        matches!(self.aggregate, Some(AggregateFunction::Count | AggregateFunction::CountDistinct))
     }
 
     /// Turns the call into one that has a row wherever it reads a value: a plain count, or the raw
     /// values if it does not aggregate.
     pub(super) fn simplify_to_presence(&mut self) {
-        self.aggregate = self.aggregate.and(Some(Aggregate::Count));
+        self.aggregate = self.aggregate.and(Some(AggregateFunction::Count));
         self.result = if self.aggregate.is_some() { FieldType::Integer } else { self.input };
         self.keys.clear();
         self.transforms.clear();
@@ -186,9 +189,12 @@ impl Call {
 
     /// Creates a call that only reads its argument. A name that is not a field can only hold
     /// strings, so it gives no values to a numeric function.
-    fn reading(argument: Variable, result: impl Fn(FieldType) -> Option<FieldType>) -> Self {
+    fn reading(
+        argument: ResolvedVariable,
+        result: impl Fn(FieldType) -> Option<FieldType>,
+    ) -> Self {
         let input = match argument.role {
-            Role::Field(kind) => kind,
+            NameRole::Field(kind) => kind,
             _ if result(FieldType::String).is_some() => FieldType::String,
             _ => FieldType::Float,
         };
@@ -207,18 +213,20 @@ impl Call {
     }
 
     /// Creates the call of an aggregate or a selector.
-    fn reducing(name: &str, arguments: &[Expr], scope: &Scope) -> Result<Self, Error> {
-        let (arguments, _) = Clauses::split(arguments);
+    fn reducing(name: &str, arguments: &[Expr], scope: &SelectScope) -> Result<Self, Error> {
+        let (arguments, _) = CallClauses::split(arguments);
         let (aggregate, arguments) = match arguments {
             [Expr::Call { name: inner, arguments }] if name == "count" && inner == "distinct" => {
                 arity(inner, arguments, 1, 1)?;
-                (Aggregate::CountDistinct, arguments.as_slice())
+                (AggregateFunction::CountDistinct, arguments.as_slice())
             }
             _ => (aggregate(name, arguments)?, arguments),
         };
         let argument = variable(name, arguments.first(), scope)?;
         let mut call = Self::reading(argument, |kind| aggregate.result(kind));
-        if let Aggregate::Top { keys, .. } | Aggregate::Bottom { keys, .. } = aggregate {
+        if let AggregateFunction::Top { keys, .. } | AggregateFunction::Bottom { keys, .. } =
+            aggregate
+        {
             let keys = arguments.iter().skip(1).take(keys);
             call.keys =
                 keys.map(|key| variable(name, Some(key), scope)).collect::<Result<_, _>>()?;
@@ -241,7 +249,11 @@ fn typed(function: &str, input: FieldType, result: Option<FieldType>) -> Result<
     Ok(result)
 }
 
-fn variable(function: &str, argument: Option<&Expr>, scope: &Scope) -> Result<Variable, Error> {
+fn variable(
+    function: &str,
+    argument: Option<&Expr>,
+    scope: &SelectScope,
+) -> Result<ResolvedVariable, Error> {
     match argument {
         Some(Expr::Name { name, cast }) => Ok(scope.variable(name, *cast)),
         Some(Expr::Call { name, arguments }) if name == CASE => {
@@ -258,13 +270,13 @@ fn variable(function: &str, argument: Option<&Expr>, scope: &Scope) -> Result<Va
 }
 
 /// Returns the advice for a `CASE` with these parts as the argument of a function.
-fn instead_of_case(function: &str, parts: &[Expr], scope: &Scope) -> String {
-    let is_field = |expr: &Expr| matches!(expr, Expr::Name { name, cast } if matches!(scope.role(name, *cast), Role::Field(_)));
+fn instead_of_case(function: &str, parts: &[Expr], scope: &SelectScope) -> String {
+    let is_field = |expr: &Expr| matches!(expr, Expr::Name { name, cast } if matches!(scope.role(name, *cast), NameRole::Field(_)));
     let field = match parts.iter().find_map(|part| part.find(&is_field)) {
         Some(field) => field.to_string(),
         None => {
             let mut fields =
-                scope.columns.iter().filter(|(_, role)| matches!(role, Role::Field(_)));
+                scope.columns.iter().filter(|(_, role)| matches!(role, NameRole::Field(_)));
             Name(fields.next().map_or("v", |(name, _)| name.as_str())).to_string()
         }
     };
@@ -285,40 +297,42 @@ fn instead_of_case(function: &str, parts: &[Expr], scope: &Scope) -> String {
 }
 
 /// The transformation with this name, if it is one. `unit` is the default unit of a derivative.
-fn transform(name: &str, arguments: &[Expr], unit: i64) -> Result<Option<Transform>, Error> {
+fn transform(name: &str, arguments: &[Expr], unit: i64) -> Result<Option<SeriesTransform>, Error> {
     let non_negative = name.starts_with("non_negative_");
     let plain = |transform| arity(name, arguments, 1, 1).map(|()| transform);
     Ok(Some(match name {
         "derivative" | "non_negative_derivative" => {
-            Transform::Derivative { unit: duration(name, arguments, unit)?, non_negative }
+            SeriesTransform::Derivative { unit: duration(name, arguments, unit)?, non_negative }
         }
-        "difference" | "non_negative_difference" => plain(Transform::Difference { non_negative })?,
-        "cumulative_sum" => plain(Transform::CumulativeSum)?,
-        "elapsed" => Transform::Elapsed { unit: duration(name, arguments, 1)? },
+        "difference" | "non_negative_difference" => {
+            plain(SeriesTransform::Difference { non_negative })?
+        }
+        "cumulative_sum" => plain(SeriesTransform::CumulativeSum)?,
+        "elapsed" => SeriesTransform::Elapsed { unit: duration(name, arguments, 1)? },
         "moving_average" => {
             arity(name, arguments, 2, 2)?;
-            Transform::MovingAverage(count(name, arguments, 2)?)
+            SeriesTransform::MovingAverage(count(name, arguments, 2)?)
         }
         _ => return analysis::transform(name, arguments),
     }))
 }
 
-fn aggregate(name: &str, arguments: &[Expr]) -> Result<Aggregate, Error> {
+fn aggregate(name: &str, arguments: &[Expr]) -> Result<AggregateFunction, Error> {
     let plain = |aggregate| arity(name, arguments, 1, 1).map(|()| aggregate);
     match name {
-        "count" => plain(Aggregate::Count),
-        "sum" => plain(Aggregate::Sum),
-        "mean" => plain(Aggregate::Mean),
-        "min" => plain(Aggregate::Min),
-        "max" => plain(Aggregate::Max),
-        "first" => plain(Aggregate::First),
-        "last" => plain(Aggregate::Last),
-        "spread" => plain(Aggregate::Spread),
-        "stddev" => plain(Aggregate::Stddev),
-        "median" => plain(Aggregate::Median),
-        "mode" => plain(Aggregate::Mode),
-        "distinct" => plain(Aggregate::Distinct),
-        "integral" => Ok(Aggregate::Integral { unit: duration(name, arguments, SECOND)? }),
+        "count" => plain(AggregateFunction::Count),
+        "sum" => plain(AggregateFunction::Sum),
+        "mean" => plain(AggregateFunction::Mean),
+        "min" => plain(AggregateFunction::Min),
+        "max" => plain(AggregateFunction::Max),
+        "first" => plain(AggregateFunction::First),
+        "last" => plain(AggregateFunction::Last),
+        "spread" => plain(AggregateFunction::Spread),
+        "stddev" => plain(AggregateFunction::Stddev),
+        "median" => plain(AggregateFunction::Median),
+        "mode" => plain(AggregateFunction::Mode),
+        "distinct" => plain(AggregateFunction::Distinct),
+        "integral" => Ok(AggregateFunction::Integral { unit: duration(name, arguments, SECOND)? }),
         "percentile" => {
             arity(name, arguments, 2, 2)?;
             let Some(percent) =
@@ -326,20 +340,20 @@ fn aggregate(name: &str, arguments: &[Expr]) -> Result<Aggregate, Error> {
             else {
                 refuse!("expected float argument in percentile(), as in percentile(field, 95)");
             };
-            Ok(Aggregate::Percentile(percent))
+            Ok(AggregateFunction::Percentile(percent))
         }
         "sample" => {
             arity(name, arguments, 2, 2)?;
-            Ok(Aggregate::Sample(count(name, arguments, 1)?))
+            Ok(AggregateFunction::Sample(count(name, arguments, 1)?))
         }
         "top" | "bottom" => {
             arity(name, arguments, 2, usize::MAX)?;
             let count = count(name, arguments, 1)?;
             let keys = arguments.len() - 2;
             Ok(if name == "top" {
-                Aggregate::Top { count, keys }
+                AggregateFunction::Top { count, keys }
             } else {
-                Aggregate::Bottom { count, keys }
+                AggregateFunction::Bottom { count, keys }
             })
         }
         _ if UNSUPPORTED.contains(&name) => refuse!("the function {name}() is not supported"),
@@ -376,13 +390,13 @@ fn count(name: &str, arguments: &[Expr], least: i64) -> Result<usize, Error> {
 
 /// Returns one window for each transformation that looks back, but no more than the longest period
 /// among them.
-fn lookback(transforms: &[Transform]) -> usize {
+fn lookback(transforms: &[SeriesTransform]) -> usize {
     let looking = transforms.iter().filter(|transform| {
-        !matches!(transform, Transform::CumulativeSum | Transform::Forecast(_))
+        !matches!(transform, SeriesTransform::CumulativeSum | SeriesTransform::Forecast(_))
     });
     let most = looking.clone().map(|transform| match transform {
-        Transform::MovingAverage(count) => *count,
-        Transform::Indicator(indicator) => indicator.period,
+        SeriesTransform::MovingAverage(count) => *count,
+        SeriesTransform::Indicator(indicator) => indicator.period,
         _ => 1,
     });
     most.max().map_or(0, |most| most.min(looking.count()))
@@ -411,12 +425,13 @@ pub(crate) fn least_windows(expr: &Expr) -> usize {
     }
 }
 
-/// Returns an upper bound on [`Call::lookback`] for the calls in an expression, without resolving
-/// any names.
+/// Returns an upper bound on [`PlannedCall::lookback`] for the calls in an expression, without
+/// resolving any names.
 pub(super) fn most_lookback(expr: &Expr) -> usize {
     let looking = ["derivative", "difference", "elapsed", "moving_average"];
     let looks_back = |name: &str| {
-        looking.iter().any(|suffix| name.ends_with(suffix)) || Formula::named(name).is_some()
+        looking.iter().any(|suffix| name.ends_with(suffix))
+            || IndicatorFormula::named(name).is_some()
     };
     let looks = matches!(expr, Expr::Call { name, .. } if looks_back(name));
     usize::from(looks) + expr.children().map(most_lookback).max().unwrap_or(0)

@@ -12,22 +12,22 @@ use bytes::Bytes;
 
 use super::{
     absent,
-    allowance::{Allowance, NAME_BYTES, SOURCE_COST},
-    build::Demand,
-    condition::Conjunct,
-    expand::Expansion,
-    grouping::{Windows, is_pattern},
+    allowance::{NAME_BYTES, PlanningAllowance, SOURCE_COST},
+    build::RowDemand,
+    condition::WhereConjunct,
+    expand::WildcardExpansion,
+    grouping::{GroupByWindows, is_pattern},
     ignoring::IgnoredTags,
     refuse,
-    resolve::Plan,
-    scope::Scope,
-    shift::Shift,
-    time::{self, Clock, is_time},
+    resolve::SelectPlan,
+    scope::SelectScope,
+    shift::TimeShift,
+    time::{self, StatementClock, is_time},
 };
 use crate::{
     ast::{Expr, Input, Matcher, Measurement, Select},
     error::Error,
-    syntax::additions::{CallFill, Clauses},
+    syntax::additions::{CallClauses, CallFill},
 };
 
 /// Describes the rows that the calls with one set of clauses read.
@@ -38,13 +38,13 @@ pub(super) struct CallRows {
     /// The measurement in the call's `FROM`.
     pub(super) measurement: Option<Bytes>,
     /// The sources of that measurement.
-    pub(super) scope: Option<Scope>,
+    pub(super) scope: Option<SelectScope>,
     /// The conditions of the call. Once they are resolved, they begin with those of the statement.
-    pub(super) conditions: Vec<Arc<Conjunct>>,
+    pub(super) conditions: Vec<Arc<WhereConjunct>>,
     /// How many of the conditions are the call's own.
     pub(super) own_condition_count: usize,
     /// The call's `OFFSET`.
-    pub(super) shift: Option<Shift>,
+    pub(super) shift: Option<TimeShift>,
     pub(super) ignored: IgnoredTags,
     /// Whether `IGNORING` has dropped a condition of the statement.
     pub(super) drops_condition: bool,
@@ -56,15 +56,15 @@ impl CallRows {
     /// yet.
     pub(super) fn all(
         select: &Select,
-        clock: Clock,
-        windows: Option<Windows>,
-        allowance: &Allowance,
+        clock: StatementClock,
+        windows: Option<GroupByWindows>,
+        allowance: &PlanningAllowance,
     ) -> Result<Vec<Self>, Error> {
         let mut all: Vec<Self> = Vec::new();
         let mut unvisited: Vec<&Expr> = select.fields.iter().map(|field| &field.expr).collect();
 
         while let Some(expr) = unvisited.pop() {
-            let Some(clauses) = Clauses::of(expr) else {
+            let Some(clauses) = CallClauses::of(expr) else {
                 unvisited.extend(expr.children());
                 continue;
             };
@@ -75,7 +75,7 @@ impl CallRows {
                 allowance
                     .spend(SOURCE_COST + windows.map_or(0, |windows| windows.cost(&(0..0), 2)))?;
                 allowance.hold(clauses.ignored_tags().map(|tag| NAME_BYTES + tag.len()).sum())?;
-                let condition_bytes = clauses.condition.map_or(0, Conjunct::most_bytes);
+                let condition_bytes = clauses.condition.map_or(0, WhereConjunct::most_bytes);
                 allowance.hold(2 * (size_of::<Self>() + text.len()) + condition_bytes)?;
                 all.push(Self::new(clauses, text.into(), clock, windows)?);
             }
@@ -84,10 +84,10 @@ impl CallRows {
     }
 
     fn new(
-        clauses: Clauses<'_>,
+        clauses: CallClauses<'_>,
         text: Arc<str>,
-        clock: Clock,
-        windows: Option<Windows>,
+        clock: StatementClock,
+        windows: Option<GroupByWindows>,
     ) -> Result<Self, Error> {
         if clauses.condition.is_some_and(|all| all.find_outside_dates(&is_time).is_some()) {
             refuse!(
@@ -102,10 +102,10 @@ impl CallRows {
             measurement: clauses.measurement.map(|name| Bytes::from(name.to_owned())),
             scope: None,
             own_condition_count: conditions.len(),
-            conditions: conditions.into_iter().map(Conjunct::new).collect::<Result<_, _>>()?,
+            conditions: conditions.into_iter().map(WhereConjunct::new).collect::<Result<_, _>>()?,
             shift: clauses
                 .offset
-                .map(|offset| Shift::new(offset, windows, clock.now))
+                .map(|offset| TimeShift::new(offset, windows, clock.now))
                 .transpose()?,
             ignored: IgnoredTags::new(clauses.ignored_tags()),
             drops_condition: false,
@@ -128,8 +128,8 @@ impl CallRows {
     /// the call adds are recorded in the statement's scope.
     pub(super) fn resolve(
         &mut self,
-        statement: &mut Scope,
-        expansion: &mut Expansion<'_>,
+        statement: &mut SelectScope,
+        expansion: &mut WildcardExpansion<'_>,
     ) -> Result<(), Error> {
         if let Some(measurement) = &self.measurement {
             self.scope = Some(other_scope(measurement, &self.ignored, statement, expansion)?);
@@ -155,9 +155,9 @@ impl CallRows {
 fn other_scope(
     measurement: &[u8],
     ignored: &IgnoredTags,
-    statement: &mut Scope,
-    expansion: &mut Expansion<'_>,
-) -> Result<Scope, Error> {
+    statement: &mut SelectScope,
+    expansion: &mut WildcardExpansion<'_>,
+) -> Result<SelectScope, Error> {
     let select = expansion.select;
     let [Input::Measurement(own @ Measurement { name: Matcher::Name(own_name), .. })] =
         &select.from[..]
@@ -170,7 +170,7 @@ fn other_scope(
     };
 
     let name = Matcher::Name(String::from_utf8_lossy(measurement).into_owned());
-    let mut scope = Scope::default();
+    let mut scope = SelectScope::default();
     scope.add_stored(&Measurement { name, ..own.clone() }, false, expansion)?;
 
     if select.group_by.iter().any(is_pattern) {
@@ -185,15 +185,15 @@ fn other_scope(
     Ok(scope)
 }
 
-impl Plan {
+impl SelectPlan {
     /// Returns what a branch requests from its sources. `rows` has the branch's own clauses, or is
     /// `None` if it reads the statement's rows.
     pub(super) fn demand_of<'a>(
         &'a self,
         rows: Option<&'a CallRows>,
-        statement: &Demand<'a>,
-    ) -> Demand<'a> {
-        let mut demand = Demand { rows, ..statement.clone() };
+        statement: &RowDemand<'a>,
+    ) -> RowDemand<'a> {
+        let mut demand = RowDemand { rows, ..statement.clone() };
         if let Some(rows) = rows {
             rows.ignored.remove_from(&mut demand);
         }
@@ -217,16 +217,16 @@ impl Plan {
     }
 }
 
-impl<'a> Demand<'a> {
+impl<'a> RowDemand<'a> {
     /// Returns the scope in which the names of the branch are resolved.
-    pub(super) fn scope<'s>(&self, plan: &'s Plan) -> &'s Scope
+    pub(super) fn scope<'s>(&self, plan: &'s SelectPlan) -> &'s SelectScope
     where
         'a: 's,
     {
         self.rows.and_then(|rows| rows.scope.as_ref()).unwrap_or(&plan.scope)
     }
 
-    pub(super) fn shift(&self) -> Option<Shift> {
+    pub(super) fn shift(&self) -> Option<TimeShift> {
         self.rows?.shift
     }
 }

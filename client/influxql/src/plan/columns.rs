@@ -8,17 +8,17 @@ use std::collections::HashMap;
 use quorate_protocol::{cold::ColdSort, schema::FieldType};
 
 use super::{
-    allowance::{Allowance, NAME_BYTES},
+    allowance::{NAME_BYTES, PlanningAllowance},
     grouping::is_pattern,
     lower::check_choices,
     refuse,
-    scope::{Role, Scope},
+    scope::{NameRole, SelectScope},
 };
 use crate::{
     annotations::is_annotation,
     ast::{Cast, Expr, Field},
     error::Error,
-    syntax::{Size, additions::CASE},
+    syntax::{SyntaxTreeSize, additions::CASE},
 };
 
 /// The most columns of a statement. Wildcards in nested subqueries could otherwise multiply without
@@ -27,7 +27,7 @@ const MAX_COLUMNS: usize = 20_000;
 
 /// The select list, with wildcards expanded and without `time`.
 #[derive(Default)]
-pub(super) struct Columns {
+pub(super) struct ExpandedColumns {
     pub(super) fields: Vec<Field>,
     /// The alias of `time`.
     pub(super) time: Option<String>,
@@ -35,14 +35,14 @@ pub(super) struct Columns {
     pub(super) keys: Vec<usize>,
 }
 
-impl Columns {
+impl ExpandedColumns {
     /// Expands the select list. `is_grouped` says which tags a wildcard leaves out, because
     /// `GROUP BY` has them.
     pub(super) fn new(
         fields: &[Field],
-        scope: &Scope,
+        scope: &SelectScope,
         is_grouped: impl Fn(&str) -> bool,
-        allowance: &Allowance,
+        allowance: &PlanningAllowance,
     ) -> Result<Self, Error> {
         if fields.iter().all(|field| is_time_column(&field.expr)) {
             refuse!("at least 1 non-time field must be queried");
@@ -84,7 +84,7 @@ impl Columns {
     }
 
     /// Adds a column, and one more for each key of `top` or `bottom`.
-    fn add(&mut self, field: &Field, allowance: &Allowance) -> Result<(), Error> {
+    fn add(&mut self, field: &Field, allowance: &PlanningAllowance) -> Result<(), Error> {
         self.push(field.clone(), allowance)?;
         if let Expr::Call { name, arguments } = &field.expr
             && let ("top" | "bottom", [_, keys @ .., _]) = (name.as_str(), arguments.as_slice())
@@ -99,13 +99,14 @@ impl Columns {
 
     /// Adds a column, and charges the memory of its name and of all the forms that planning gives
     /// its expression.
-    fn push(&mut self, field: Field, allowance: &Allowance) -> Result<(), Error> {
+    fn push(&mut self, field: Field, allowance: &PlanningAllowance) -> Result<(), Error> {
         if self.fields.len() == MAX_COLUMNS {
             refuse!(
                 "a statement can select at most {MAX_COLUMNS} columns; name the fields that you need"
             );
         }
-        let bytes = Size::of_expr(&field.expr).tree + field.alias.as_ref().map_or(0, String::len);
+        let bytes =
+            SyntaxTreeSize::of_expr(&field.expr).tree + field.alias.as_ref().map_or(0, String::len);
         allowance.spend(bytes / 64)?;
         allowance.hold(2 * NAME_BYTES + 4 * bytes)?;
         self.fields.push(field);
@@ -116,13 +117,13 @@ impl Columns {
     fn add_names(
         &mut self,
         pattern: &Expr,
-        scope: &Scope,
+        scope: &SelectScope,
         is_grouped: &impl Fn(&str) -> bool,
-        allowance: &Allowance,
+        allowance: &PlanningAllowance,
     ) -> Result<(), Error> {
         allowance.spend((scope.columns.len() + scope.tags.len()) / 4)?;
         let fields = scope.columns.iter().map(|(name, role)| (name, *role));
-        let tags = scope.tags.iter().filter(|tag| !is_grouped(tag)).map(|tag| (tag, Role::Tag));
+        let tags = scope.tags.iter().filter(|tag| !is_grouped(tag)).map(|tag| (tag, NameRole::Tag));
         let mut names = Vec::new();
         for (name, role) in fields.chain(tags) {
             if matches(pattern, name, role, allowance)? {
@@ -131,7 +132,7 @@ impl Columns {
         }
         names.cold_sort();
         names.into_iter().try_for_each(|(name, role)| {
-            let cast = (role == Role::Tag).then_some(Cast::Tag);
+            let cast = (role == NameRole::Tag).then_some(Cast::Tag);
             self.push(
                 Field { expr: Expr::Name { name: name.clone(), cast }, alias: None },
                 allowance,
@@ -147,8 +148,8 @@ impl Columns {
         call: &Field,
         function: &str,
         pattern: &Expr,
-        scope: &Scope,
-        allowance: &Allowance,
+        scope: &SelectScope,
+        allowance: &PlanningAllowance,
     ) -> Result<(), Error> {
         let takes = |kind| match function {
             "count" | "first" | "last" | "elapsed" | "mode" | "sample" => true,
@@ -158,8 +159,8 @@ impl Columns {
         allowance.spend(scope.columns.len() / 4)?;
         let prefix = call.alias.clone().unwrap_or_else(|| name_of(&call.expr));
         for (name, role) in &scope.columns {
-            if matches!(role, Role::Field(kind) if takes(*kind))
-                && !(*role == Role::Field(FieldType::String) && is_annotation(name))
+            if matches!(role, NameRole::Field(kind) if takes(*kind))
+                && !(*role == NameRole::Field(FieldType::String) && is_annotation(name))
                 && matches(pattern, name, *role, allowance)?
             {
                 let expr = with_argument(&call.expr, name);
@@ -181,11 +182,16 @@ fn is_time_column(expr: &Expr) -> bool {
     matches!(expr, Expr::Name { name, .. } if name == "time")
 }
 
-fn matches(pattern: &Expr, name: &str, role: Role, allowance: &Allowance) -> Result<bool, Error> {
+fn matches(
+    pattern: &Expr,
+    name: &str,
+    role: NameRole,
+    allowance: &PlanningAllowance,
+) -> Result<bool, Error> {
     Ok(match pattern {
         Expr::Regex(regex) => allowance.matches(regex, name.as_bytes())?,
-        Expr::Wildcard(Some(Cast::Tag)) => role == Role::Tag,
-        Expr::Wildcard(Some(_)) => role != Role::Tag,
+        Expr::Wildcard(Some(Cast::Tag)) => role == NameRole::Tag,
+        Expr::Wildcard(Some(_)) => role != NameRole::Tag,
         _ => true,
     })
 }

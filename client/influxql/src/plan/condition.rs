@@ -19,15 +19,15 @@ use quorate_protocol::{
 use super::{
     lower::{constant, date_part, is_scalar},
     refuse,
-    scope::Role,
-    tags::TagTest,
+    scope::NameRole,
+    tags::SeriesKeyTest,
     time::mirrored,
 };
 use crate::{
     SeriesFilter,
     ast::{Cast, Expr, Operator, Pattern},
     error::Error,
-    syntax::Size,
+    syntax::SyntaxTreeSize,
     syntax::additions::INSTEAD_OF_NOT,
 };
 
@@ -35,7 +35,7 @@ const ALWAYS: Condition = Condition::All(Vec::new());
 const NEVER: Condition = Condition::Any(Vec::new());
 
 /// One of the conditions of a `WHERE` that must all hold. All measurements and subqueries share it.
-pub(super) struct Conjunct {
+pub(super) struct WhereConjunct {
     pub(super) expr: Expr,
     /// The memory of one copy of the expression.
     pub(super) bytes: usize,
@@ -43,13 +43,13 @@ pub(super) struct Conjunct {
     pub(super) pushed_bytes: usize,
     /// The conjunct as a test of series keys. It is built on first use, and is `None` if the
     /// conjunct cannot be such a test.
-    on_tags: OnceLock<Option<Arc<TagTest>>>,
+    on_tags: OnceLock<Option<Arc<SeriesKeyTest>>>,
 }
 
-impl Conjunct {
+impl WhereConjunct {
     pub(super) fn new(expr: Expr) -> Result<Arc<Self>, Error> {
         check(&expr)?;
-        let Size { tree: bytes, values, .. } = Size::of_expr(&expr);
+        let SyntaxTreeSize { tree: bytes, values, .. } = SyntaxTreeSize::of_expr(&expr);
         let pushed_bytes = bytes + values * size_of::<Bytes>();
         Ok(Arc::new(Self { expr, bytes, pushed_bytes, on_tags: OnceLock::new() }))
     }
@@ -57,16 +57,16 @@ impl Conjunct {
     /// Returns an upper bound on the memory of a condition's conjuncts, including their tests of
     /// tags.
     pub(super) fn most_bytes(condition: &Expr) -> usize {
-        let size = Size::of_expr(condition);
+        let size = SyntaxTreeSize::of_expr(condition);
         size.tree * 5 / 2 + size.values * 2 * size_of::<(Bytes, usize)>()
     }
 
-    fn on_tags(&self) -> Option<Arc<TagTest>> {
-        self.on_tags.get_or_init(|| TagTest::new(&self.expr).map(Arc::new)).clone()
+    fn on_tags(&self) -> Option<Arc<SeriesKeyTest>> {
+        self.on_tags.get_or_init(|| SeriesKeyTest::new(&self.expr).map(Arc::new)).clone()
     }
 }
 
-impl fmt::Debug for Conjunct {
+impl fmt::Debug for WhereConjunct {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.expr, f)
     }
@@ -117,7 +117,7 @@ pub(super) fn check_form(expr: &Expr) -> Result<(), Error> {
 /// role of a name, or `None` if the nodes cannot test it.
 pub(super) fn pushed(
     expr: &Expr,
-    role: &impl Fn(&str, Option<Cast>) -> Option<Role>,
+    role: &impl Fn(&str, Option<Cast>) -> Option<NameRole>,
 ) -> Option<Condition> {
     let all = |operands: &[Expr]| {
         operands.iter().map(|operand| pushed(operand, role)).collect::<Option<Vec<_>>>()
@@ -131,7 +131,9 @@ pub(super) fn pushed(
         Expr::Or(operands) => all(operands).map(any),
         Expr::Binary { op, left, right } => match (subject(left), subject(right)) {
             // The nodes can compare two names only if both are tags.
-            (Some((_, Role::Field(_))), Some(_)) | (Some(_), Some((_, Role::Field(_)))) => None,
+            (Some((_, NameRole::Field(_))), Some(_)) | (Some(_), Some((_, NameRole::Field(_)))) => {
+                None
+            }
             (Some((one, _)), Some((other, _))) => {
                 Some(equality(*op, Condition::TagsEqual(one, other)))
             }
@@ -144,24 +146,24 @@ pub(super) fn pushed(
 }
 
 /// Divides the conjuncts of a condition between the nodes and the engine.
-pub(super) struct Division<'p> {
+pub(super) struct PushdownSplit<'p> {
     /// The condition for the nodes, which fits into a request.
     pub(super) pushed: Option<Condition>,
     /// A filter for the remaining conjuncts that compare only tags.
     pub(super) filter: Option<SeriesFilter>,
     /// The conjuncts that the engine must evaluate as expressions.
-    pub(super) rest: Vec<&'p Conjunct>,
+    pub(super) rest: Vec<&'p WhereConjunct>,
 }
 
-impl<'p> Division<'p> {
+impl<'p> PushdownSplit<'p> {
     /// `headroom` is the maximum size of the pushed condition in a request, and `role` is as for
     /// [`pushed`].
     pub(super) fn new(
-        conjuncts: &'p [Arc<Conjunct>],
+        conjuncts: &'p [Arc<WhereConjunct>],
         mut headroom: usize,
-        role: &impl Fn(&str, Option<Cast>) -> Option<Role>,
+        role: &impl Fn(&str, Option<Cast>) -> Option<NameRole>,
     ) -> Self {
-        let is_no_tag = |expr: &Expr| matches!(expr, Expr::Name { name, cast } if !matches!(role(name, *cast), Some(Role::Tag | Role::Unknown)));
+        let is_no_tag = |expr: &Expr| matches!(expr, Expr::Name { name, cast } if !matches!(role(name, *cast), Some(NameRole::Tag | NameRole::Unknown)));
         let mut conditions = Vec::new();
         let mut tests = Vec::new();
         let mut rest = Vec::new();
@@ -180,7 +182,7 @@ impl<'p> Division<'p> {
             }
         }
         let pushed = conditions.into_iter().reduce(Condition::and);
-        Self { pushed, filter: TagTest::filter(tests, headroom), rest }
+        Self { pushed, filter: SeriesKeyTest::filter(tests, headroom), rest }
     }
 }
 
@@ -189,7 +191,7 @@ impl<'p> Division<'p> {
 fn headroom_after(
     expr: &Expr,
     headroom: usize,
-    role: &impl Fn(&str, Option<Cast>) -> Option<Role>,
+    role: &impl Fn(&str, Option<Cast>) -> Option<NameRole>,
 ) -> Option<usize> {
     /// The overhead of a name, a constant or an operator in a request.
     const TERM_BYTES: usize = 6;
@@ -203,7 +205,7 @@ fn headroom_after(
             let Expr::Name { name, cast } = &**left else { return Some(headroom) };
             let Expr::Regex(pattern) = &**right else { return Some(headroom) };
             let bytes = match (role(name, *cast)?, pattern.list()) {
-                (Role::Field(_), _) | (_, None) => {
+                (NameRole::Field(_), _) | (_, None) => {
                     PATTERN_PENALTY_BYTES + pattern.for_nodes()?.len()
                 }
                 (_, Some(list)) => list.text_bytes() + 2 * list.len(),
@@ -248,11 +250,11 @@ fn equality(op: Operator, equal: Condition) -> Condition {
 }
 
 /// Compares a field or a tag with a constant or a regular expression.
-fn test(name: Bytes, role: Role, op: Operator, other: &Expr) -> Option<Condition> {
+fn test(name: Bytes, role: NameRole, op: Operator, other: &Expr) -> Option<Condition> {
     if let Expr::Regex(regex) = other {
         let pattern = || Pattern::translate(regex.text()).ok();
         return Some(match (role, regex.values()) {
-            (Role::Field(_), _) => Condition::FieldMatches {
+            (NameRole::Field(_), _) => Condition::FieldMatches {
                 name,
                 pattern: pattern()?,
                 negated: op == Operator::MatchesNot,
@@ -264,7 +266,7 @@ fn test(name: Bytes, role: Role, op: Operator, other: &Expr) -> Option<Condition
         });
     }
     Some(match (role, constant(other)?) {
-        (Role::Field(_), value) => match comparison(op, value.as_f64().is_some()) {
+        (NameRole::Field(_), value) => match comparison(op, value.as_f64().is_some()) {
             Some(comparison) => Condition::Field { name, comparison, value },
             None => NEVER,
         },

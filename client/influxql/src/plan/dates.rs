@@ -10,8 +10,8 @@ use super::{lower::is_scalar, refuse};
 use crate::{
     ast::{Expr, Pattern, Select},
     error::Error,
-    operator::Math,
-    syntax::additions::Clauses,
+    operator::MathFunction,
+    syntax::additions::CallClauses,
 };
 
 const NUMBERS: &str = "date_part() gives a number, as in date_part('dow', time) = 1 for Monday";
@@ -20,7 +20,7 @@ const NUMBERS: &str = "date_part() gives a number, as in date_part('dow', time) 
 pub(super) fn is_date_number(expr: &Expr) -> bool {
     match expr {
         Expr::Binary { op, .. } if !op.compares() => expr.children().any(is_date_number),
-        Expr::Call { name, arguments } if Math::named(name).is_some() => {
+        Expr::Call { name, arguments } if MathFunction::named(name).is_some() => {
             arguments.iter().any(is_date_number)
         }
         _ => expr.is_date_part(),
@@ -78,7 +78,7 @@ fn check_integrals(select: &Select) -> Result<(), Error> {
     let has_gaps = leaves_out_dates(select);
     let bridges_gaps = |expr: &Expr| {
         matches!(expr, Expr::Call { name, .. } if name == "integral")
-            && (has_gaps || Clauses::of(expr).is_some_and(|own| tests_dates(own.condition)))
+            && (has_gaps || CallClauses::of(expr).is_some_and(|own| tests_dates(own.condition)))
     };
 
     if let Some(call) = select.fields.iter().find_map(|field| field.expr.find(&bridges_gaps)) {

@@ -9,16 +9,16 @@
 
 use std::ops::Range;
 
-use super::{call::Call, resolve::Plan};
+use super::{call::PlannedCall, resolve::SelectPlan};
 use crate::{
     ast::{Fill, Page},
     error::Error,
-    operator::{Aggregate, EmptyInput},
+    operator::{AggregateFunction, EmptyInput},
 };
 
 /// Where the rows of a statement go.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Destination {
+pub(super) enum RowDestination {
     Shown,
     OuterStatement,
     Stored,
@@ -38,17 +38,17 @@ pub(super) enum EmptyWindows {
     OnlyFindsPoints,
 }
 
-impl Plan {
+impl SelectPlan {
     /// Chooses the rule for empty windows, and refuses a range of `times` that has too many.
     pub(super) fn settle_empty_windows(
         &mut self,
-        destination: Destination,
+        destination: RowDestination,
         is_continuous: bool,
         times: &Range<i64>,
     ) -> Result<(), Error> {
-        let is_hidden = destination != Destination::Shown;
+        let is_hidden = destination != RowDestination::Shown;
         let mut aggregates = self.outputs.calls.iter().filter_map(|call| call.aggregate);
-        let can_be_filled = aggregates.any(Aggregate::is_filled);
+        let can_be_filled = aggregates.any(AggregateFunction::is_filled);
         let departs_from_influxdb =
             is_hidden && can_be_filled && self.has_addition && !is_continuous;
         if is_hidden && !departs_from_influxdb && self.fill == Fill::Null {
@@ -64,7 +64,7 @@ impl Plan {
             && matches!(self.fill, Fill::Null | Fill::None)
             && self.makes_empty_windows()
         {
-            let is_transformed = |call: &Call| {
+            let is_transformed = |call: &PlannedCall| {
                 !call.transforms.is_empty() && self.in_empty_window(call) != EmptyInput::Null
             };
             // `LIMIT` and `OFFSET` count empty windows too. With too many of those, the statement
@@ -72,7 +72,8 @@ impl Plan {
             let are_counted = self.rows != Page::default() && check(self, true).is_ok();
             let are_needed = are_counted
                 || self.outputs.calls.iter().any(is_transformed)
-                || (destination == Destination::OuterStatement && self.may_have_value_when_empty());
+                || (destination == RowDestination::OuterStatement
+                    && self.may_have_value_when_empty());
             self.empty_windows =
                 if are_needed { EmptyWindows::NotToStore } else { EmptyWindows::Omitted };
         }
@@ -97,7 +98,7 @@ impl Plan {
     }
 
     /// What the aggregate of a call gives in an empty window, under `fill(null)` or `fill(none)`.
-    fn in_empty_window(&self, call: &Call) -> EmptyInput {
+    fn in_empty_window(&self, call: &PlannedCall) -> EmptyInput {
         if self.fills_itself(call) {
             EmptyInput::Unknown
         } else if call.is_count() && self.fill == Fill::Null {

@@ -14,12 +14,12 @@ use quorate_protocol::{map::Measurement, schema::FieldType};
 
 use super::{
     PlanContext,
-    allowance::{Allowance, SOURCE_COST},
-    condition::{Conjunct, Division},
+    allowance::{PlanningAllowance, SOURCE_COST},
+    condition::{PushdownSplit, WhereConjunct},
     grouping::is_pattern,
     input::NAME,
-    lookups::{LookupKind, Lookups},
-    scope::{Role, find},
+    lookups::{LookupKind, PlannerLookups},
+    scope::{NameRole, find},
 };
 use crate::{
     ast::{Cast, Expr, Fill, Matcher, Select},
@@ -35,18 +35,18 @@ const MANY_FIELDS: usize = 1_024;
 const CONDITION_BYTES: usize = 4 << 10;
 
 /// Expands the patterns and wildcards of one `SELECT` or subquery.
-pub(super) struct Expansion<'a> {
+pub(super) struct WildcardExpansion<'a> {
     pub(super) select: &'a Select,
-    pub(super) conditions: &'a [Arc<Conjunct>],
+    pub(super) conditions: &'a [Arc<WhereConjunct>],
     pub(super) is_subquery: bool,
     /// The times that the statement reads, including the windows that its functions look back at.
     pub(super) reach: &'a Range<i64>,
     pub(super) setting: PlanContext<'a>,
-    pub(super) allowance: &'a Allowance,
-    pub(super) lookups: &'a mut Lookups,
+    pub(super) allowance: &'a PlanningAllowance,
+    pub(super) lookups: &'a mut PlannerLookups,
 }
 
-impl Expansion<'_> {
+impl WildcardExpansion<'_> {
     /// Returns the measurements that a source matches. `all` has the measurements of the policy
     /// that `base_query` names.
     pub(super) fn measurements(
@@ -102,13 +102,13 @@ impl Expansion<'_> {
         // Only conditions on tags narrow the lookup.
         let role = |name: &str, cast: Option<Cast>| {
             let is_tag = matches!(cast, None | Some(Cast::Tag)) && name != NAME;
-            (is_tag && measurement.field(name.as_bytes()).is_none()).then_some(Role::Tag)
+            (is_tag && measurement.field(name.as_bytes()).is_none()).then_some(NameRole::Tag)
         };
 
         let bytes: usize = self.conditions.iter().map(|conjunct| conjunct.pushed_bytes).sum();
         self.allowance.spend(SOURCE_COST + bytes / 128)?;
         self.allowance.hold(bytes.min(8 * CONDITION_BYTES))?;
-        let condition = Division::new(self.conditions, CONDITION_BYTES, &role).pushed;
+        let condition = PushdownSplit::new(self.conditions, CONDITION_BYTES, &role).pushed;
         let select = self.select;
         let allowance = self.allowance;
         let wanted = LookupKind::Fields(measurement.name.clone());

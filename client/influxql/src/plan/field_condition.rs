@@ -6,7 +6,7 @@
 
 use quorate_protocol::{schema::FieldType, select::Condition};
 
-use super::{condition::pushed, is_time, scope::Role};
+use super::{condition::pushed, is_time, scope::NameRole};
 use crate::{
     Bound,
     ast::{Cast, Delete, Statement},
@@ -28,7 +28,7 @@ pub fn field_condition(text: &str) -> Result<Condition, &'static str> {
     };
     // The type of a field plays no part in its test.
     let role = |_: &str, cast: Option<Cast>| {
-        (cast != Some(Cast::Tag)).then_some(Role::Field(FieldType::Float))
+        (cast != Some(Cast::Tag)).then_some(NameRole::Field(FieldType::Float))
     };
     let has_time = condition.find(&is_time).is_some();
     pushed(condition, &role).filter(|condition| !has_time && tests_fields(condition)).ok_or(FORM)

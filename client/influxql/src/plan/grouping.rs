@@ -10,12 +10,12 @@ use chrono_tz::Tz;
 use quorate_protocol::select::Grid;
 
 use super::{
-    allowance::Allowance,
-    calendar::Months,
+    allowance::PlanningAllowance,
+    calendar::MonthWindows,
     lower::arity,
     refuse,
-    scope::Scope,
-    time::{Clock, intersect, is_time},
+    scope::SelectScope,
+    time::{StatementClock, intersect, is_time},
 };
 use crate::{
     ast::{Expr, Select},
@@ -33,13 +33,13 @@ const HOUR: i64 = 3_600_000_000_000;
 
 /// The windows of `GROUP BY time()`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Windows {
+pub(super) struct GroupByWindows {
     /// The length of a window in nanoseconds, above 0. For calendar months, it is the longest
     /// possible length.
     pub(super) every: i64,
     pub(super) offset: i64,
     /// Set if the windows are calendar months or years.
-    pub(super) months: Option<Months>,
+    pub(super) months: Option<MonthWindows>,
     pub(super) zone: Option<Tz>,
     /// Whether a subquery has taken them from the statement around it.
     pub(super) is_inherited: bool,
@@ -66,11 +66,11 @@ fn earlier_grid(every: i64, offset: i64, zone: Option<Tz>, lead: i64, times: Ran
     })
 }
 
-impl Windows {
+impl GroupByWindows {
     /// The windows of a statement, or else those that it inherits.
     pub(super) fn of(
         select: &Select,
-        clock: Clock,
+        clock: StatementClock,
         outer: Option<Self>,
     ) -> Result<Option<Self>, Error> {
         let mut calls = select.group_by.iter().filter_map(|dimension| match dimension {
@@ -88,7 +88,7 @@ impl Windows {
         }
 
         let zone = clock.zone;
-        if let Some(months) = select.calendar.map(Months::new).transpose()? {
+        if let Some(months) = select.calendar.map(MonthWindows::new).transpose()? {
             let every = months.longest();
             let offset = months.offset;
             return Ok(Some(Self {
@@ -190,7 +190,7 @@ impl Windows {
     pub(super) fn check(
         self,
         times: &Range<i64>,
-        scope: &Scope,
+        scope: &SelectScope,
         is_filled: bool,
         limits: &Limits,
     ) -> Result<(), Error> {
@@ -223,8 +223,8 @@ pub(super) const fn is_pattern(expr: &Expr) -> bool {
 /// The tag keys of `GROUP BY`, in order.
 pub(super) fn tags(
     group_by: &[Expr],
-    scope: &Scope,
-    allowance: &Allowance,
+    scope: &SelectScope,
+    allowance: &PlanningAllowance,
 ) -> Result<Vec<String>, Error> {
     let mut tags = BTreeSet::new();
     for dimension in group_by {

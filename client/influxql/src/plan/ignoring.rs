@@ -7,12 +7,12 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    build::Demand,
-    condition::Conjunct,
-    expand::Expansion,
+    build::RowDemand,
+    condition::WhereConjunct,
+    expand::WildcardExpansion,
     grouping::is_pattern,
     refuse,
-    scope::{Role, Scope},
+    scope::{NameRole, SelectScope},
 };
 use crate::{
     ast::{Cast, Expr, Select},
@@ -41,10 +41,10 @@ impl IgnoredTags {
     /// statement.
     pub(super) fn kept_conditions<'a>(
         &self,
-        expansion: &Expansion<'a>,
-        scope: &Scope,
-    ) -> Result<Vec<&'a Arc<Conjunct>>, Error> {
-        let is_field = |name: &str, cast| matches!(scope.role(name, cast), Role::Field(_));
+        expansion: &WildcardExpansion<'a>,
+        scope: &SelectScope,
+    ) -> Result<Vec<&'a Arc<WhereConjunct>>, Error> {
+        let is_field = |name: &str, cast| matches!(scope.role(name, cast), NameRole::Field(_));
         for name in &self.0 {
             if is_field(name, None) && !is_used_as_tag(name, expansion.select) {
                 refuse!(
@@ -78,7 +78,7 @@ impl IgnoredTags {
 
     /// Takes the tags out of what a branch is asked for. The demand's conditions come from outer
     /// statements and select whole series, which the other calls decide on.
-    pub(super) fn remove_from(&self, demand: &mut Demand<'_>) {
+    pub(super) fn remove_from(&self, demand: &mut RowDemand<'_>) {
         if self.is_empty() {
             return;
         }

@@ -9,25 +9,25 @@
 //! of their arrival differs.
 
 use super::{
-    build::Demand,
-    input::Input,
-    outputs::Variables,
-    resolve::Plan,
-    scope::{Origin, Role, Variable},
+    build::RowDemand,
+    input::BranchInput,
+    outputs::NumberedVariables,
+    resolve::SelectPlan,
+    scope::{NameRole, ResolvedVariable, RowOrigin},
     time::intersect,
-    tree::{Node, Projection, Shape, Slot, Work},
+    tree::{ColumnSlot, PerGroupWork, PlanNode, RowShape, SubqueryProjection},
 };
 use crate::{
     ast::{Fill, Page},
     error::Error,
-    operator::{Aggregate, Expression},
+    operator::{AggregateFunction, ColumnExpression},
 };
 
-impl Input<'_> {
+impl BranchInput<'_> {
     /// Returns a node that does the work of this branch directly on the stored rows of its
     /// subquery, if the subquery can be inlined.
-    pub(super) fn inlined(&self, plan: &Plan) -> Result<Option<Node>, Error> {
-        let [Origin::Subquery(inner)] = &plan.scope.origins[..] else { return Ok(None) };
+    pub(super) fn inlined(&self, plan: &SelectPlan) -> Result<Option<PlanNode>, Error> {
+        let [RowOrigin::Subquery(inner)] = &plan.scope.origins[..] else { return Ok(None) };
         // A scan counts the groups of `SLIMIT` in the index, whereas a stage counts those that have
         // rows.
         if !self.takes_any_order() || !inner.passes_rows_on() || plan.series != Page::default() {
@@ -40,7 +40,7 @@ impl Input<'_> {
 
         if let Some(arguments) = inner.fields_of(&shape) {
             let work = self.work.clone();
-            let input = Input { demand, arguments: &arguments, variables: &[], work };
+            let input = BranchInput { demand, arguments: &arguments, variables: &[], work };
             return input.node(inner).map(Some);
         }
         self.projected(inner, shape, demand)
@@ -49,28 +49,29 @@ impl Input<'_> {
     /// Whether the result is independent of the order of the rows. If a selector has other columns,
     /// the order decides among equal rows.
     fn takes_any_order(&self) -> bool {
-        let Work::Reduce { reductions, beside, .. } = &self.work else { return false };
-        let samples =
-            reductions.iter().any(|reduction| matches!(reduction.aggregate, Aggregate::Sample(_)));
+        let PerGroupWork::Reduce { reductions, beside, .. } = &self.work else { return false };
+        let samples = reductions
+            .iter()
+            .any(|reduction| matches!(reduction.aggregate, AggregateFunction::Sample(_)));
         beside.is_empty() && !samples
     }
 
     /// Returns a scan that computes the subquery's columns that `shape` reads, and reduces them.
     fn projected(
         &self,
-        inner: &Plan,
-        mut shape: Shape,
-        demand: Demand<'_>,
-    ) -> Result<Option<Node>, Error> {
+        inner: &SelectPlan,
+        mut shape: RowShape,
+        demand: RowDemand<'_>,
+    ) -> Result<Option<PlanNode>, Error> {
         let all = &inner.outputs.variables.list;
-        let expression = |slot: &Slot| match slot {
-            Slot::Column(number, _) => inner.outputs.expressions.get(*number),
+        let expression = |slot: &ColumnSlot| match slot {
+            ColumnSlot::Column(number, _) => inner.outputs.expressions.get(*number),
             _ => None,
         };
 
         // An unused field still makes a row exist. So read all fields if some argument, such as a
         // tag, has a value without any field.
-        let mut variables = Variables::default();
+        let mut variables = NumberedVariables::default();
         let mut arguments = shape.slots.iter().take(shape.kept).filter_map(expression);
         if !arguments.all(|argument| needs_field(argument, all)) {
             for variable in all {
@@ -82,10 +83,12 @@ impl Input<'_> {
         for slot in &mut shape.slots {
             // The scan has the groups of the outer statement, and not the dimensions of the
             // subquery.
-            if matches!(slot, Slot::Dimension(_)) {
+            if matches!(slot, ColumnSlot::Dimension(_)) {
                 return Ok(None);
             }
-            if let (Some(mut column), Slot::Column(number, _)) = (expression(slot).cloned(), slot) {
+            if let (Some(mut column), ColumnSlot::Column(number, _)) =
+                (expression(slot).cloned(), slot)
+            {
                 demand.allowance.hold(column.bytes())?;
                 column.renumber(&mut |input| variables.number(all[input].clone()));
                 *number = columns.len();
@@ -93,20 +96,20 @@ impl Input<'_> {
             }
         }
 
-        let work = Work::Sort { keep: None };
-        let input = Input { demand, arguments: &[], variables: &variables.list, work };
-        let Node::Scan(mut scan) = input.node(inner)? else { return Ok(None) };
-        scan.projection = Some(Box::new(Projection { columns, shape }));
+        let work = PerGroupWork::Sort { keep: None };
+        let input = BranchInput { demand, arguments: &[], variables: &variables.list, work };
+        let PlanNode::Scan(mut scan) = input.node(inner)? else { return Ok(None) };
+        scan.projection = Some(Box::new(SubqueryProjection { columns, shape }));
         scan.work = self.work.clone();
-        Ok(Some(Node::Scan(scan)))
+        Ok(Some(PlanNode::Scan(scan)))
     }
 }
 
-impl Plan {
+impl SelectPlan {
     /// Whether the statement reads one stored source, and turns each row into one row,
     /// independently of the others.
     fn passes_rows_on(&self) -> bool {
-        matches!(self.scope.origins[..], [Origin::Stored(..)])
+        matches!(self.scope.origins[..], [RowOrigin::Stored(..)])
             && self.outputs.calls.is_empty()
             && [self.rows, self.series] == [Page::default(); 2]
             && matches!(self.fill, Fill::Null | Fill::None)
@@ -114,31 +117,31 @@ impl Plan {
 
     /// Returns the stored field behind each slot of a shape, if the shape has no filter and all its
     /// columns are unchanged fields.
-    fn fields_of(&self, shape: &Shape) -> Option<Vec<Variable>> {
+    fn fields_of(&self, shape: &RowShape) -> Option<Vec<ResolvedVariable>> {
         if shape.filter.is_some() {
             return None;
         }
 
-        let field = |slot: &Slot| {
-            let Slot::Column(number, Some(kind)) = slot else { return None };
-            let Expression::Column(input) = self.outputs.expressions.get(*number)? else {
+        let field = |slot: &ColumnSlot| {
+            let ColumnSlot::Column(number, Some(kind)) = slot else { return None };
+            let ColumnExpression::Column(input) = self.outputs.expressions.get(*number)? else {
                 return None;
             };
             let variable = self.outputs.variables.list.get(*input)?;
-            (variable.role == Role::Field(*kind)).then(|| variable.clone())
+            (variable.role == NameRole::Field(*kind)).then(|| variable.clone())
         };
         shape.slots.iter().map(field).collect()
     }
 }
 
 /// Whether an expression is null in each row that has none of the fields which it reads.
-fn needs_field(expression: &Expression, variables: &[Variable]) -> bool {
+fn needs_field(expression: &ColumnExpression, variables: &[ResolvedVariable]) -> bool {
     match expression {
-        Expression::Column(input) => matches!(variables[*input].role, Role::Field(_)),
-        Expression::Binary(operator, left, right) if !operator.compares() => {
+        ColumnExpression::Column(input) => matches!(variables[*input].role, NameRole::Field(_)),
+        ColumnExpression::Binary(operator, left, right) if !operator.compares() => {
             needs_field(left, variables) || needs_field(right, variables)
         }
-        Expression::Math(_, arguments) => {
+        ColumnExpression::Math(_, arguments) => {
             arguments.first().is_some_and(|first| needs_field(first, variables))
         }
         _ => false,

@@ -32,21 +32,21 @@ use quorate_protocol::{
 
 use super::{
     allowance::{COLUMN_COST, SOURCE_COST},
-    build::Demand,
-    condition::{Conjunct, Division},
+    build::RowDemand,
+    condition::{PushdownSplit, WhereConjunct},
     lower::{date_part, joined, lower},
-    missing_tags::{Clause, converted},
-    outputs::Variables,
+    missing_tags::{EnclosingClause, converted},
+    outputs::NumberedVariables,
     refuse,
-    resolve::Plan,
-    scope::{Origin, Role, Scope, Variable, find},
+    resolve::SelectPlan,
+    scope::{NameRole, ResolvedVariable, RowOrigin, SelectScope, find},
     tables,
-    tree::{Feed, Node, Regroup, Scan, Shape, Slot, Work},
+    tree::{ColumnSlot, PerGroupWork, PlanNode, RegroupFeed, RegroupNode, RowShape, ScanNode},
 };
 use crate::{
     ast::{Cast, Expr, Page},
     error::Error,
-    operator::{Aggregate, Expression, Reduction, Stamp},
+    operator::{AggregateFunction, ColumnExpression, ColumnReduction, ResultTimestamp},
 };
 
 /// In a condition, this name stands for the measurement.
@@ -58,20 +58,20 @@ const REQUEST_BYTES: usize = 36 << 10;
 
 /// Describes the input that a branch needs from its sources. Its columns are the arguments,
 /// followed by the variables.
-pub(super) struct Input<'a> {
-    pub(super) demand: Demand<'a>,
+pub(super) struct BranchInput<'a> {
+    pub(super) demand: RowDemand<'a>,
     /// The arguments of calls; none for raw rows.
-    pub(super) arguments: &'a [Variable],
+    pub(super) arguments: &'a [ResolvedVariable],
     /// The fields and tags that are selected outside of calls.
-    pub(super) variables: &'a [Variable],
+    pub(super) variables: &'a [ResolvedVariable],
     /// Whether the rows of each group are sorted or aggregated.
-    pub(super) work: Work,
+    pub(super) work: PerGroupWork,
 }
 
-impl Input<'_> {
+impl BranchInput<'_> {
     /// Builds the node that reads the branch's sources: a scan for one stored source, and otherwise
-    /// a `Regroup` that combines them.
-    pub(super) fn node(self, plan: &Plan) -> Result<Node, Error> {
+    /// a `RegroupNode` that combines them.
+    pub(super) fn node(self, plan: &SelectPlan) -> Result<PlanNode, Error> {
         if let Some(node) = self.inlined(plan)? {
             return Ok(node);
         }
@@ -88,17 +88,17 @@ impl Input<'_> {
         {
             self.demand.allowance.spend(cost)?;
             match origin {
-                Origin::Stored(query, measurements) => {
+                RowOrigin::Stored(query, measurements) => {
                     let Some(measurement) = find(measurements, name) else { continue };
                     scans.extend(
                         self.scan(query, measurement, plan)?.map(|scan| (scan, measurement)),
                     );
                 }
-                Origin::Subquery(inner) if inner.scope.measurements.contains(name) => {
+                RowOrigin::Subquery(inner) if inner.scope.measurements.contains(name) => {
                     keeps_groups &= inner.dimensions(&self.demand.dimensions).len() == dimensions;
                     subqueries.extend(self.subquery(inner, plan)?);
                 }
-                Origin::Subquery(_) => {}
+                RowOrigin::Subquery(_) => {}
             }
         }
 
@@ -106,21 +106,26 @@ impl Input<'_> {
             && scans.len() == 1
             && let Some((scan, measurement)) = scans.pop()
         {
-            return Ok(Node::Scan(push_down(scan, self.work, measurement, plan.descending)));
+            return Ok(PlanNode::Scan(push_down(scan, self.work, measurement, plan.descending)));
         }
 
         // Here the sources are combined before they are aggregated, so each scan delivers sorted
         // rows.
-        let keep = if let Work::Sort { keep } = self.work { keep } else { None };
+        let keep = if let PerGroupWork::Sort { keep } = self.work { keep } else { None };
         let scans = scans.into_iter().map(|(scan, measurement)| {
-            Feed::Scan(push_down(scan, Work::Sort { keep }, measurement, plan.descending))
+            RegroupFeed::Scan(push_down(
+                scan,
+                PerGroupWork::Sort { keep },
+                measurement,
+                plan.descending,
+            ))
         });
         let feeds = scans.chain(subqueries).collect();
-        Ok(Node::Regroup(Regroup { feeds, dimensions, keeps_groups, work: self.work }))
+        Ok(PlanNode::Regroup(RegroupNode { feeds, dimensions, keeps_groups, work: self.work }))
     }
 
     /// Returns the cost of planning one source.
-    fn cost(&self, plan: &Plan) -> usize {
+    fn cost(&self, plan: &SelectPlan) -> usize {
         let conditions: usize = self.demand.conditions.iter().map(|conjunct| conjunct.bytes).sum();
         let columns =
             plan.outputs.calls.len() + self.variables.len() + self.demand.dimensions.len();
@@ -131,7 +136,7 @@ impl Input<'_> {
     fn hold_source(&self) -> Result<(), Error> {
         let columns = self.arguments.len() + self.variables.len();
         let names = self.arguments.iter().chain(self.variables).map(|variable| &variable.name);
-        self.demand.allowance.hold(size_of::<Scan>() + columns * size_of::<Slot>())?;
+        self.demand.allowance.hold(size_of::<ScanNode>() + columns * size_of::<ColumnSlot>())?;
         self.demand.allowance.hold_names(names.chain(&self.demand.dimensions))
     }
 
@@ -146,33 +151,39 @@ impl Input<'_> {
         &self,
         base: &Query,
         measurement: &Measurement,
-        plan: &Plan,
-    ) -> Result<Option<Scan>, Error> {
+        plan: &SelectPlan,
+    ) -> Result<Option<ScanNode>, Error> {
         self.hold_source()?;
 
         let scope = self.demand.scope(plan);
         let mut fields = BTreeSet::new();
-        let mut slot = |variable: &Variable, absent: Option<Value>| match variable.role {
-            Role::Field(kind) => {
-                field(measurement, &variable.name, kind).map_or(Slot::Null, |field| {
+        let mut slot = |variable: &ResolvedVariable, absent: Option<Value>| match variable.role {
+            NameRole::Field(kind) => {
+                field(measurement, &variable.name, kind).map_or(ColumnSlot::Null, |field| {
                     fields.insert(field.name.clone());
-                    Slot::Field(field.id, kind)
+                    ColumnSlot::Field(field.id, kind)
                 })
             }
-            Role::Tag | Role::Unknown => Slot::Tag(escaped(&variable.name), absent),
+            NameRole::Tag | NameRole::Unknown => ColumnSlot::Tag(escaped(&variable.name), absent),
         };
         let all = self.arguments.iter().chain(self.variables);
-        let mut slots: Vec<Slot> = all.map(|variable| slot(variable, None)).collect();
+        let mut slots: Vec<ColumnSlot> = all.map(|variable| slot(variable, None)).collect();
 
         // Functions do not take the tags of stored series.
         let arguments = slots.iter_mut().take(self.arguments.len());
-        arguments.filter(|slot| matches!(slot, Slot::Tag(..))).for_each(|slot| *slot = Slot::Null);
-        if !slots.iter().take(self.deciding_columns()).any(|slot| matches!(slot, Slot::Field(..))) {
+        arguments
+            .filter(|slot| matches!(slot, ColumnSlot::Tag(..)))
+            .for_each(|slot| *slot = ColumnSlot::Null);
+        if !slots
+            .iter()
+            .take(self.deciding_columns())
+            .any(|slot| matches!(slot, ColumnSlot::Field(..)))
+        {
             return Ok(None);
         }
 
-        let Division { pushed: condition, filter, rest } = self.divide(measurement, scope)?;
-        let is_field = |expr: &Expr| matches!(expr, Expr::Name { name, cast } if matches!(scope.role(name, *cast), Role::Field(_)));
+        let PushdownSplit { pushed: condition, filter, rest } = self.divide(measurement, scope)?;
+        let is_field = |expr: &Expr| matches!(expr, Expr::Name { name, cast } if matches!(scope.role(name, *cast), NameRole::Field(_)));
         let reads_row = |expr: &Expr| is_field(expr) || expr.is_date_part();
 
         // The engine evaluates the remaining conjuncts for each row, or once for each series if
@@ -182,7 +193,7 @@ impl Input<'_> {
 
         // In a condition, a missing tag is the empty text.
         let empty = Some(Value::String(Bytes::new()));
-        let mut tested = |variable: &Variable| slot(variable, empty.clone());
+        let mut tested = |variable: &ResolvedVariable| slot(variable, empty.clone());
         let selector = self.shape(Vec::new(), &on_tags, plan, &mut tested)?;
         let shape = self.shape(slots, &on_rows, plan, &mut tested)?;
 
@@ -200,13 +211,13 @@ impl Input<'_> {
         };
 
         let dimensions = self.demand.dimensions.clone();
-        let work = Work::Sort { keep: None };
+        let work = PerGroupWork::Sort { keep: None };
         let series = Page::default();
 
         // The known tag keys apply only if they were looked up for all times that this scan reads.
         let listed = scope.listed_tags.as_ref();
         let listed = listed.filter(|(times, _)| times.start <= query.from && query.to <= times.end);
-        Ok(Some(Scan {
+        Ok(Some(ScanNode {
             known_tags: listed.map(|(_, keys)| Arc::clone(keys)),
             query,
             partials: None,
@@ -224,13 +235,17 @@ impl Input<'_> {
 
     /// Divides `WHERE` into the condition for the nodes, and the conjuncts that they cannot
     /// evaluate or that do not fit.
-    fn divide(&self, measurement: &Measurement, scope: &Scope) -> Result<Division<'_>, Error> {
+    fn divide(
+        &self,
+        measurement: &Measurement,
+        scope: &SelectScope,
+    ) -> Result<PushdownSplit<'_>, Error> {
         /// The memory of a pushed condition for each of its bytes in a request.
         const MEMORY_PER_REQUEST_BYTE: usize = 8;
         let role =
             |name: &str, cast| match (scope.role(name, cast), measurement.field(name.as_bytes())) {
-                (Role::Unknown, _) if name == NAME => None,
-                (Role::Field(kind), Some(stored)) if stored.kind != kind => None,
+                (NameRole::Unknown, _) if name == NAME => None,
+                (NameRole::Field(kind), Some(stored)) if stored.kind != kind => None,
                 (role, _) => Some(role),
             };
         let conjuncts = &self.demand.conditions;
@@ -239,43 +254,48 @@ impl Input<'_> {
         self.demand
             .allowance
             .hold(bytes.min(MEMORY_PER_REQUEST_BYTE * headroom) + size_of_val(&conjuncts[..]))?;
-        Ok(Division::new(conjuncts, headroom, &role))
+        Ok(PushdownSplit::new(conjuncts, headroom, &role))
     }
 
     /// Returns the feed of a subquery, or `None` if the subquery has none of the columns.
-    fn subquery(&self, inner: &Plan, plan: &Plan) -> Result<Option<Feed>, Error> {
+    fn subquery(
+        &self,
+        inner: &SelectPlan,
+        plan: &SelectPlan,
+    ) -> Result<Option<RegroupFeed>, Error> {
         let Some((shape, demand)) = self.demand_on(inner, plan)? else { return Ok(None) };
-        Ok(Some(Feed::Subquery(Box::new(inner.stage(demand)?), shape)))
+        Ok(Some(RegroupFeed::Subquery(Box::new(inner.stage(demand)?), shape)))
     }
 
     /// Returns the shape in which the branch reads a subquery's rows, and its demand on that
     /// subquery. Returns `None` if the subquery has none of the columns.
     pub(super) fn demand_on(
         &self,
-        inner: &Plan,
-        plan: &Plan,
-    ) -> Result<Option<(Shape, Demand<'_>)>, Error> {
+        inner: &SelectPlan,
+        plan: &SelectPlan,
+    ) -> Result<Option<(RowShape, RowDemand<'_>)>, Error> {
         self.hold_source()?;
 
         let scope = &plan.scope;
         let dimensions = inner.dimensions(&self.demand.dimensions);
         let dimensions = positions(&dimensions);
         let columns = positions(&inner.names);
-        let slot = |variable: &Variable| {
-            let dimension = dimensions.get(&variable.name).copied().map(Slot::Dimension);
+        let slot = |variable: &ResolvedVariable| {
+            let dimension = dimensions.get(&variable.name).copied().map(ColumnSlot::Dimension);
             let column = columns
                 .get(&variable.name)
-                .map(|position| Slot::Column(*position, variable.role.kind()));
+                .map(|position| ColumnSlot::Column(*position, variable.role.kind()));
             match variable.role {
-                Role::Field(_) => column,
-                Role::Tag => dimension.or(column),
-                Role::Unknown => column.or(dimension),
+                NameRole::Field(_) => column,
+                NameRole::Tag => dimension.or(column),
+                NameRole::Unknown => column.or(dimension),
             }
         };
 
         let all = self.arguments.iter().chain(self.variables);
-        let slots: Vec<Slot> = all.map(|variable| slot(variable).unwrap_or(Slot::Null)).collect();
-        if slots.iter().take(self.deciding_columns()).all(|slot| *slot == Slot::Null) {
+        let slots: Vec<ColumnSlot> =
+            all.map(|variable| slot(variable).unwrap_or(ColumnSlot::Null)).collect();
+        if slots.iter().take(self.deciding_columns()).all(|slot| *slot == ColumnSlot::Null) {
             return Ok(None);
         }
 
@@ -283,13 +303,13 @@ impl Input<'_> {
         // the others.
         let is_dimension = |name: &String, cast: Option<Cast>| {
             let is_column =
-                columns.contains_key(name) || matches!(scope.role(name, cast), Role::Field(_));
+                columns.contains_key(name) || matches!(scope.role(name, cast), NameRole::Field(_));
             dimensions.contains_key(name) && !is_column && !inner.reads_column(name)
         };
         let is_other =
             |expr: &Expr| matches!(expr, Expr::Name { name, cast } if !is_dimension(name, *cast));
         // `SLIMIT` in the subquery must count the groups before the outer condition drops any.
-        let passes = |conjunct: &&Arc<Conjunct>| {
+        let passes = |conjunct: &&Arc<WhereConjunct>| {
             inner.series == Page::default() && conjunct.expr.find(&is_other).is_none()
         };
         let (passed, rest): (Vec<_>, Vec<_>) = self.demand.conditions.iter().partition(passes);
@@ -298,8 +318,8 @@ impl Input<'_> {
         let shape =
             self.shape(slots, &rest, plan, |variable| match (slot(variable), variable.role) {
                 (Some(slot), _) => slot,
-                (None, Role::Field(_)) => Slot::Null,
-                (None, _) => Slot::Text(Bytes::new()),
+                (None, NameRole::Field(_)) => ColumnSlot::Null,
+                (None, _) => ColumnSlot::Text(Bytes::new()),
             })?;
 
         let mut demand = self.demand.clone();
@@ -311,25 +331,27 @@ impl Input<'_> {
     /// columns that they read.
     fn shape(
         &self,
-        mut slots: Vec<Slot>,
-        conditions: &[&Conjunct],
-        plan: &Plan,
-        mut slot: impl FnMut(&Variable) -> Slot,
-    ) -> Result<Shape, Error> {
+        mut slots: Vec<ColumnSlot>,
+        conditions: &[&WhereConjunct],
+        plan: &SelectPlan,
+        mut slot: impl FnMut(&ResolvedVariable) -> ColumnSlot,
+    ) -> Result<RowShape, Error> {
         let scope = self.demand.scope(plan);
         self.demand.allowance.hold(conditions.iter().map(|conjunct| conjunct.bytes).sum())?;
         let kept = slots.len();
-        let mut tested = Variables::default();
+        let mut tested = NumberedVariables::default();
         let mut leaf = |expr: &Expr| match expr {
             Expr::Name { name, cast } => {
-                Ok(Expression::Column(kept + tested.number(scope.variable(name, *cast))))
+                Ok(ColumnExpression::Column(kept + tested.number(scope.variable(name, *cast))))
             }
             Expr::Call { arguments, .. } if expr.is_date_part() => date_part(arguments, plan.zone),
-            _ => Ok(Expression::Null),
+            _ => Ok(ColumnExpression::Null),
         };
         let mut conjuncts = conditions
             .iter()
-            .map(|conjunct| lower(&converted(&conjunct.expr, Clause::Where, scope), &mut leaf))
+            .map(|conjunct| {
+                lower(&converted(&conjunct.expr, EnclosingClause::Where, scope), &mut leaf)
+            })
             .collect::<Result<Vec<_>, _>>()?;
 
         let tested_kinds = tested.list.iter().map(|variable| variable.role.kind());
@@ -341,10 +363,16 @@ impl Input<'_> {
         }
 
         slots.extend(tested.list.iter().map(|variable| match variable.role {
-            Role::Unknown if variable.name == NAME => Slot::Text(self.demand.measurement.clone()),
+            NameRole::Unknown if variable.name == NAME => {
+                ColumnSlot::Text(self.demand.measurement.clone())
+            }
             _ => slot(variable),
         }));
-        Ok(Shape { slots, kept, filter: (!conjuncts.is_empty()).then(|| joined(conjuncts, false)) })
+        Ok(RowShape {
+            slots,
+            kept,
+            filter: (!conjuncts.is_empty()).then(|| joined(conjuncts, false)),
+        })
     }
 }
 
@@ -373,12 +401,17 @@ fn escaped(key: &str) -> Bytes {
 }
 
 /// Gives a scan its work, and hands as much of that as possible to the nodes.
-fn push_down(mut scan: Scan, work: Work, measurement: &Measurement, descending: bool) -> Box<Scan> {
+fn push_down(
+    mut scan: ScanNode,
+    work: PerGroupWork,
+    measurement: &Measurement,
+    descending: bool,
+) -> Box<ScanNode> {
     match &work {
         // The engine still has to filter the rows, so the nodes can neither limit nor aggregate
         // them.
         _ if scan.shape.filter.is_some() => {}
-        Work::Sort { keep } => {
+        PerGroupWork::Sort { keep } => {
             scan.query.limit_per_series = *keep;
             scan.query.newest_first = descending && keep.is_some();
             // A probe reads the times of one field, to find how far a read under a `LIMIT` must
@@ -389,7 +422,7 @@ fn push_down(mut scan: Scan, work: Work, measurement: &Measurement, descending: 
                 scan.probed_field = cheapest.map(|field| field.name.clone());
             }
         }
-        Work::Reduce { reductions, grid, beside } => {
+        PerGroupWork::Reduce { reductions, grid, beside } => {
             if let Some(fields) = reduced_fields(&scan, reductions, measurement) {
                 let whole = grid.is_none();
 
@@ -397,7 +430,9 @@ fn push_down(mut scan: Scan, work: Work, measurement: &Measurement, descending: 
                 // has those.
                 let needs_rows = !beside.is_empty()
                     || (whole
-                        && reductions.iter().any(|reduction| reduction.stamp == Stamp::Point));
+                        && reductions
+                            .iter()
+                            .any(|reduction| reduction.stamp == ResultTimestamp::Point));
                 let grid = grid.as_deref().cloned().unwrap_or(Grid::WHOLE);
                 // A node stops reading at the first or last value, whereas a partial aggregate
                 // covers the whole range.
@@ -417,13 +452,13 @@ fn push_down(mut scan: Scan, work: Work, measurement: &Measurement, descending: 
     }
 
     scan.work = work;
-    Box::new(Scan { grouping: tables::grouping(&scan).map(Box::new), ..scan })
+    Box::new(ScanNode { grouping: tables::grouping(&scan).map(Box::new), ..scan })
 }
 
 /// The names of the stored fields that are reduced, unless one is read in another type.
 fn reduced_fields(
-    scan: &Scan,
-    reductions: &[Reduction],
+    scan: &ScanNode,
+    reductions: &[ColumnReduction],
     measurement: &Measurement,
 ) -> Option<Vec<Bytes>> {
     let mut names = BTreeSet::new();
@@ -431,7 +466,7 @@ fn reduced_fields(
     let read = named.chain(measurement.fields.iter().filter(|_| scan.query.fields.is_empty()));
     let stored: HashMap<_, _> = read.map(|field| ((field.id, field.kind), &field.name)).collect();
     for reduction in reductions {
-        if let Some(Slot::Field(id, kind)) = scan.shape.slots.get(reduction.column) {
+        if let Some(ColumnSlot::Field(id, kind)) = scan.shape.slots.get(reduction.column) {
             names.insert(Bytes::clone(stored.get(&(*id, *kind))?));
         }
     }
@@ -439,14 +474,14 @@ fn reduced_fields(
 }
 
 /// Returns the selector if all reductions use the same one, and the nodes can apply it.
-fn common_selector(reductions: &[Reduction]) -> Option<Selector> {
+fn common_selector(reductions: &[ColumnReduction]) -> Option<Selector> {
     let aggregate = reductions.first()?.aggregate;
     match aggregate {
         _ if reductions.iter().any(|other| other.aggregate != aggregate) => None,
-        Aggregate::Min => Some(Selector::Min),
-        Aggregate::Max => Some(Selector::Max),
-        Aggregate::First => Some(Selector::First),
-        Aggregate::Last => Some(Selector::Last),
+        AggregateFunction::Min => Some(Selector::Min),
+        AggregateFunction::Max => Some(Selector::Max),
+        AggregateFunction::First => Some(Selector::First),
+        AggregateFunction::Last => Some(Selector::Last),
         _ => None,
     }
 }

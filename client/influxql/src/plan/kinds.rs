@@ -12,17 +12,17 @@ use bytes::Bytes;
 use quorate_protocol::{map::Measurement, schema::FieldType};
 
 use super::{
-    resolve::Plan,
-    scope::{Origin, Role},
+    resolve::SelectPlan,
+    scope::{NameRole, RowOrigin},
 };
 
 /// The types of fields, by name.
-pub(crate) type Kinds = BTreeMap<String, FieldType>;
+pub(crate) type FieldTypesByName = BTreeMap<String, FieldType>;
 
-impl Plan {
+impl SelectPlan {
     /// Partitions the measurements by their fields that this plan reads in another type. The key of
     /// each set has the stored types of those fields.
-    pub(crate) fn by_stored_kinds(&self) -> BTreeMap<Kinds, BTreeSet<Bytes>> {
+    pub(crate) fn by_stored_kinds(&self) -> BTreeMap<FieldTypesByName, BTreeSet<Bytes>> {
         let stored = self.stored();
         let winners = winners(&stored);
         let mut by_name = BTreeMap::<_, Vec<_>>::new();
@@ -38,7 +38,7 @@ impl Plan {
 
         // The answer has the statement's measurement even if only that of a call exists.
         if partitions.is_empty() && !self.measurements().is_empty() {
-            partitions.insert(Kinds::new(), self.measurements().clone());
+            partitions.insert(FieldTypesByName::new(), self.measurements().clone());
         }
         partitions
     }
@@ -54,14 +54,14 @@ impl Plan {
         }
         let columns: BTreeMap<_, _> = self.names.iter().zip(&self.outputs.roles).collect();
         let stored = self.scope.origins.iter().flat_map(|origin| match origin {
-            Origin::Stored(_, measurements) => &measurements[..],
-            Origin::Subquery(_) => &[],
+            RowOrigin::Stored(_, measurements) => &measurements[..],
+            RowOrigin::Subquery(_) => &[],
         });
         stored.filter(|measurement| measurements.contains(&measurement.name)).find_map(
             |measurement| {
                 measurement.fields.iter().find_map(|field| {
                     let (name, role) = columns.get_key_value(&text(&field.name))?;
-                    let differs = matches!(role, Role::Field(kind) if *kind != field.kind);
+                    let differs = matches!(role, NameRole::Field(kind) if *kind != field.kind);
                     differs.then_some((&measurement.name, *name, field.kind))
                 })
             },
@@ -72,7 +72,7 @@ impl Plan {
     /// transformations.
     pub(crate) fn has_calls(&self) -> bool {
         let computes =
-            |origin: &Origin| matches!(origin, Origin::Subquery(inner) if inner.has_calls());
+            |origin: &RowOrigin| matches!(origin, RowOrigin::Subquery(inner) if inner.has_calls());
         !self.outputs.calls.is_empty() || self.scope.origins.iter().any(computes)
     }
 
@@ -80,7 +80,7 @@ impl Plan {
     pub(crate) fn float_columns(&self) -> BTreeSet<&String> {
         let columns = self.names.iter().zip(&self.outputs.roles);
         columns
-            .filter(|(_, role)| **role == Role::Field(FieldType::Float))
+            .filter(|(_, role)| **role == NameRole::Field(FieldType::Float))
             .map(|(name, _)| name)
             .collect()
     }
@@ -88,18 +88,18 @@ impl Plan {
     /// The stored measurements of the statement and of its subqueries.
     fn stored(&self) -> Vec<&Measurement> {
         let each = self.scope.origins.iter().flat_map(|origin| match origin {
-            Origin::Stored(_, measurements) => {
+            RowOrigin::Stored(_, measurements) => {
                 measurements.iter().map(|measurement| &**measurement).collect()
             }
-            Origin::Subquery(inner) => inner.stored(),
+            RowOrigin::Subquery(inner) => inner.stored(),
         });
         each.collect()
     }
 }
 
 /// The type in which each field of these measurements is read if they are read together.
-fn winners(measurements: &[&Measurement]) -> Kinds {
-    let mut kinds = Kinds::new();
+fn winners(measurements: &[&Measurement]) -> FieldTypesByName {
+    let mut kinds = FieldTypesByName::new();
     for field in measurements.iter().flat_map(|measurement| &measurement.fields) {
         let known = kinds.entry(text(&field.name)).or_insert(field.kind);
         // `FieldType` is ordered by preference, with float first.

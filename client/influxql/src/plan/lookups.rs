@@ -30,7 +30,7 @@ pub(crate) enum LookupKind {
 
 /// One lookup. It is *open* until the shards have answered it, and `found` then has the result.
 #[derive(Debug)]
-pub(crate) struct Lookup {
+pub(crate) struct PlannerLookup {
     pub(crate) query: Query,
     pub(crate) wanted: LookupKind,
     pub(crate) is_open: bool,
@@ -56,11 +56,11 @@ impl FoundNames {
 
 /// The lookups of one statement.
 #[derive(Debug, Default)]
-pub(crate) struct Lookups(Vec<Lookup>);
+pub(crate) struct PlannerLookups(Vec<PlannerLookup>);
 
-impl Lookups {
+impl PlannerLookups {
     /// Returns the lookups that have no result yet.
-    pub(crate) fn open(&mut self) -> Vec<&mut Lookup> {
+    pub(crate) fn open(&mut self) -> Vec<&mut PlannerLookup> {
         self.0.iter_mut().filter(|lookup| lookup.is_open).collect()
     }
 
@@ -77,7 +77,7 @@ impl Lookups {
         wanted: LookupKind,
         budget: &Budget,
     ) -> Result<&BTreeSet<Bytes>, Error> {
-        let is_same = |lookup: &Lookup| {
+        let is_same = |lookup: &PlannerLookup| {
             let known = &lookup.query;
             (known.from, known.to, &lookup.wanted) == (query.from, query.to, &wanted)
                 && (&known.database, &known.policy, &known.condition)
@@ -87,8 +87,8 @@ impl Lookups {
         if at == self.0.len() {
             let count = if let LookupKind::TagKeys(names) = &wanted { names.len() } else { 0 };
             let mut found = FoundNames { names: BTreeSet::new(), held: budget.hold() };
-            found.held.set(2 * size_of::<Lookup>() + count * NAME_BYTES)?;
-            self.0.push(Lookup { query, wanted, is_open: true, found });
+            found.held.set(2 * size_of::<PlannerLookup>() + count * NAME_BYTES)?;
+            self.0.push(PlannerLookup { query, wanted, is_open: true, found });
         }
         Ok(&self.0[at].found.names)
     }

@@ -18,9 +18,9 @@ use super::{
 };
 use crate::{
     ast::{Expr, Operator},
-    column::Frame,
+    column::RowFrame,
     error::Error,
-    operator::{Arm, Choice, DatePart, Expression, Math},
+    operator::{CaseArm, CaseExpression, ColumnExpression, DatePart, MathFunction},
     syntax::additions::{CASE, COALESCE, DATE_PART, is_choice},
 };
 
@@ -31,24 +31,24 @@ const MAX_STEPS: usize = 1 << 16;
 /// Whether a function computes with the values or the time of one row, and does not read rows
 /// itself.
 pub(crate) fn is_scalar(name: &str) -> bool {
-    Math::named(name).is_some() || is_choice(name) || name == DATE_PART
+    MathFunction::named(name).is_some() || is_choice(name) || name == DATE_PART
 }
 
 /// Lowers an expression. `leaf` lowers its names, `date_part()`, and the calls of functions that
 /// are not scalar.
 pub(super) fn lower(
     expr: &Expr,
-    leaf: &mut impl FnMut(&Expr) -> Result<Expression, Error>,
-) -> Result<Expression, Error> {
+    leaf: &mut impl FnMut(&Expr) -> Result<ColumnExpression, Error>,
+) -> Result<ColumnExpression, Error> {
     let mut all = |parts: &[Expr]| -> Result<Vec<_>, Error> {
         parts.iter().map(|part| lower(part, leaf)).collect()
     };
     folded(match expr {
-        Expr::Integer(value) => Expression::Literal(Value::Integer(*value)),
-        Expr::Unsigned(value) => Expression::Literal(Value::Unsigned(*value)),
-        Expr::Float(value) => Expression::Literal(Value::Float(*value)),
-        Expr::Boolean(value) => Expression::Literal(Value::Boolean(*value)),
-        Expr::Text(text) => Expression::Literal(Value::String(text.clone().into())),
+        Expr::Integer(value) => ColumnExpression::Literal(Value::Integer(*value)),
+        Expr::Unsigned(value) => ColumnExpression::Literal(Value::Unsigned(*value)),
+        Expr::Float(value) => ColumnExpression::Literal(Value::Float(*value)),
+        Expr::Boolean(value) => ColumnExpression::Literal(Value::Boolean(*value)),
+        Expr::Text(text) => ColumnExpression::Literal(Value::String(text.clone().into())),
         Expr::Duration(_) => {
             refuse!("the duration {expr} can only be used with time; write a number")
         }
@@ -59,17 +59,17 @@ pub(super) fn lower(
         Expr::Or(parts) => joined(all(parts)?, true),
         Expr::Name { .. } => leaf(expr)?,
         Expr::Call { name, arguments } if is_choice(name) => choice(name, arguments, leaf)?,
-        Expr::Call { name, arguments } => match Math::named(name) {
+        Expr::Call { name, arguments } => match MathFunction::named(name) {
             Some(math) => {
                 arity(name, arguments, math.arguments(), math.arguments())?;
-                Expression::Math(math, all(arguments)?)
+                ColumnExpression::Math(math, all(arguments)?)
             }
             None => leaf(expr)?,
         },
         Expr::Binary { op, left, right } => match &**right {
             Expr::Regex(pattern) if op.compares() => {
                 let of_digits = is_date_number(left).then(|| compared_pattern(pattern)).flatten();
-                Expression::Matches {
+                ColumnExpression::Matches {
                     input: Box::new(lower(left, leaf)?),
                     reads_digits: of_digits.is_some(),
                     regex: of_digits.unwrap_or_else(|| pattern.clone()),
@@ -78,11 +78,13 @@ pub(super) fn lower(
             }
             _ if op.compares() => {
                 let one = compared(left, right, leaf)?;
-                Expression::Binary(*op, Box::new(one), Box::new(compared(right, left, leaf)?))
+                ColumnExpression::Binary(*op, Box::new(one), Box::new(compared(right, left, leaf)?))
             }
-            _ => {
-                Expression::Binary(*op, Box::new(lower(left, leaf)?), Box::new(lower(right, leaf)?))
-            }
+            _ => ColumnExpression::Binary(
+                *op,
+                Box::new(lower(left, leaf)?),
+                Box::new(lower(right, leaf)?),
+            ),
         },
     })
 }
@@ -91,12 +93,12 @@ pub(super) fn lower(
 fn compared(
     side: &Expr,
     other: &Expr,
-    leaf: &mut impl FnMut(&Expr) -> Result<Expression, Error>,
-) -> Result<Expression, Error> {
+    leaf: &mut impl FnMut(&Expr) -> Result<ColumnExpression, Error>,
+) -> Result<ColumnExpression, Error> {
     match side {
-        Expr::Text(text) if is_date_number(other) => {
-            compared_number(text).map(Expression::Literal).map_or_else(|| lower(side, leaf), Ok)
-        }
+        Expr::Text(text) if is_date_number(other) => compared_number(text)
+            .map(ColumnExpression::Literal)
+            .map_or_else(|| lower(side, leaf), Ok),
         _ => lower(side, leaf),
     }
 }
@@ -105,8 +107,8 @@ fn compared(
 fn choice(
     name: &str,
     arguments: &[Expr],
-    leaf: &mut impl FnMut(&Expr) -> Result<Expression, Error>,
-) -> Result<Expression, Error> {
+    leaf: &mut impl FnMut(&Expr) -> Result<ColumnExpression, Error>,
+) -> Result<ColumnExpression, Error> {
     if name == COALESCE && arguments.len() < 2 {
         refuse!("coalesce() takes at least two values, as in coalesce(max(v), 0)");
     }
@@ -118,9 +120,9 @@ fn choice(
         condition.map(check_form).transpose()?;
 
         let condition = condition.map(|condition| lower(condition, leaf)).transpose()?;
-        arms.push(Arm { condition, value: lower(value, leaf)? });
+        arms.push(CaseArm { condition, value: lower(value, leaf)? });
     }
-    Ok(Expression::Choice(Choice::new(arms)))
+    Ok(ColumnExpression::Choice(CaseExpression::new(arms)))
 }
 
 /// Refuses a wildcard in `CASE` or `coalesce`, where it would not say which values belong together.
@@ -136,7 +138,7 @@ pub(super) fn check_choices(expr: &Expr) -> Result<(), Error> {
 }
 
 /// Lowers the arguments of `date_part()` in a statement with this zone.
-pub(super) fn date_part(arguments: &[Expr], zone: Option<Tz>) -> Result<Expression, Error> {
+pub(super) fn date_part(arguments: &[Expr], zone: Option<Tz>) -> Result<ColumnExpression, Error> {
     let name = match arguments {
         [Expr::Text(name), time] if is_time(time) => name,
         _ => refuse!(
@@ -151,12 +153,12 @@ pub(super) fn date_part(arguments: &[Expr], zone: Option<Tz>) -> Result<Expressi
             "date_part() has no part '{name}'; write date_part('hour', time) with one of {known}"
         );
     };
-    Ok(Expression::DatePart(*part, zone))
+    Ok(ColumnExpression::DatePart(*part, zone))
 }
 
 /// Joins conditions with `OR` or `AND`. Comparisons of the same column with numbers by the same
 /// operator are merged into one test.
-pub(super) fn joined(mut parts: Vec<Expression>, is_or: bool) -> Expression {
+pub(super) fn joined(mut parts: Vec<ColumnExpression>, is_or: bool) -> ColumnExpression {
     // Move the mergeable comparisons out of `parts`, into one list of numbers for each column and
     // operator.
     let mut chains = Vec::new();
@@ -174,26 +176,31 @@ pub(super) fn joined(mut parts: Vec<Expression>, is_or: bool) -> Expression {
     for ((column, op), mut numbers) in chains {
         numbers.sort_unstable_by(f64::total_cmp);
         if matches!(op, Operator::Equal | Operator::NotEqual) {
-            parts.push(Expression::Among { column, numbers, negated: !is_or });
+            parts.push(ColumnExpression::Among { column, numbers, negated: !is_or });
             continue;
         }
         // Of several bounds, the loosest decides an `OR`, and the tightest an `AND`.
         let is_lower = matches!(op, Operator::Greater | Operator::AtLeast);
         let bound = if is_lower == is_or { numbers.first() } else { numbers.last() };
-        let bound =
-            bound.map_or(Expression::Null, |bound| Expression::Literal(Value::Float(*bound)));
-        parts.push(Expression::Binary(op, Box::new(Expression::Column(column)), Box::new(bound)));
+        let bound = bound.map_or(ColumnExpression::Null, |bound| {
+            ColumnExpression::Literal(Value::Float(*bound))
+        });
+        parts.push(ColumnExpression::Binary(
+            op,
+            Box::new(ColumnExpression::Column(column)),
+            Box::new(bound),
+        ));
     }
-    if is_or { Expression::Any(parts) } else { Expression::All(parts) }
+    if is_or { ColumnExpression::Any(parts) } else { ColumnExpression::All(parts) }
 }
 
 /// The column, the operator and the number of a comparison that [`joined`] can merge with others.
-fn comparison(part: &Expression, is_or: bool) -> Option<((usize, Operator), f64)> {
+fn comparison(part: &ColumnExpression, is_or: bool) -> Option<((usize, Operator), f64)> {
     /// Below this, integers compare as their floats do.
     const EXACT_INTEGER_LIMIT: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
-    let Expression::Binary(op, left, right) = part else { return None };
-    let Expression::Column(column) = &**left else { return None };
-    let Expression::Literal(value) = &**right else { return None };
+    let ColumnExpression::Binary(op, left, right) = part else { return None };
+    let ColumnExpression::Column(column) = &**left else { return None };
+    let ColumnExpression::Literal(value) = &**right else { return None };
     // `=` merges only under `OR`, and `!=` only under `AND`, where they form a test of membership.
     let merges = op.compares() && *op != if is_or { Operator::NotEqual } else { Operator::Equal };
     Some((
@@ -207,8 +214,8 @@ pub(super) fn constant(expr: &Expr) -> Option<Value> {
     if expr.find(&|part| matches!(part, Expr::Name { .. })).is_some() {
         return None;
     }
-    match lower(expr, &mut |_| Ok(Expression::Null)) {
-        Ok(Expression::Literal(value)) => Some(value),
+    match lower(expr, &mut |_| Ok(ColumnExpression::Null)) {
+        Ok(ColumnExpression::Literal(value)) => Some(value),
         _ => None,
     }
 }
@@ -231,13 +238,13 @@ pub(super) fn arity(
 }
 
 /// Replaces an operation whose operands are all literals with its value.
-fn folded(expression: Expression) -> Result<Expression, Error> {
-    let is_literal = |part: &Expression| matches!(part, Expression::Literal(_));
+fn folded(expression: ColumnExpression) -> Result<ColumnExpression, Error> {
+    let is_literal = |part: &ColumnExpression| matches!(part, ColumnExpression::Literal(_));
     let is_constant = match &expression {
-        Expression::Binary(_, left, right) => is_literal(left) && is_literal(right),
-        Expression::Math(_, arguments) => arguments.iter().all(is_literal),
-        Expression::Matches { input, regex, .. } => {
-            if let Expression::Literal(Value::String(text)) = &**input
+        ColumnExpression::Binary(_, left, right) => is_literal(left) && is_literal(right),
+        ColumnExpression::Math(_, arguments) => arguments.iter().all(is_literal),
+        ColumnExpression::Matches { input, regex, .. } => {
+            if let ColumnExpression::Literal(Value::String(text)) = &**input
                 && text.len().saturating_mul(regex.steps_per_byte()) > MAX_STEPS
             {
                 refuse!(
@@ -252,6 +259,6 @@ fn folded(expression: Expression) -> Result<Expression, Error> {
         return Ok(expression);
     }
     expression.kind(&[]).map_err(|error| Error::statement(format!("type error: {error}")))?;
-    let value = expression.evaluate(&Frame { times: vec![0], columns: Vec::new() })?.value(0);
-    Ok(value.map_or(Expression::Null, Expression::Literal))
+    let value = expression.evaluate(&RowFrame { times: vec![0], columns: Vec::new() })?.value(0);
+    Ok(value.map_or(ColumnExpression::Null, ColumnExpression::Literal))
 }

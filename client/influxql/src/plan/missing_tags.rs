@@ -10,7 +10,7 @@ use std::borrow::Cow;
 
 use super::{
     lower::is_scalar,
-    scope::{Role, Scope},
+    scope::{NameRole, SelectScope},
     time::is_time,
 };
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
 
 /// The clause in which an expression appears.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Clause {
+pub(super) enum EnclosingClause {
     /// Missing tags are read as the empty text.
     Where,
     /// Missing tags are read as null.
@@ -28,7 +28,11 @@ pub(super) enum Clause {
 }
 
 /// Returns the expression with the conversions of missing tags that its clause needs.
-pub(super) fn converted<'e>(expr: &'e Expr, clause: Clause, scope: &Scope) -> Cow<'e, Expr> {
+pub(super) fn converted<'e>(
+    expr: &'e Expr,
+    clause: EnclosingClause,
+    scope: &SelectScope,
+) -> Cow<'e, Expr> {
     let chooses = |part: &Expr| matches!(part, Expr::Call { name, .. } if is_choice(name));
     if expr.find(&chooses).is_none() {
         return Cow::Borrowed(expr);
@@ -39,7 +43,7 @@ pub(super) fn converted<'e>(expr: &'e Expr, clause: Clause, scope: &Scope) -> Co
     Cow::Owned(copy)
 }
 
-fn convert(expr: &mut Expr, clause: Clause, scope: &Scope) {
+fn convert(expr: &mut Expr, clause: EnclosingClause, scope: &SelectScope) {
     match expr {
         Expr::Call { name, arguments } if is_choice(name) => {
             for arm in arguments.chunks_mut(if name == CASE { 2 } else { 1 }) {
@@ -47,10 +51,12 @@ fn convert(expr: &mut Expr, clause: Clause, scope: &Scope) {
                     convert(part, clause, scope);
                 }
                 match (clause, arm) {
-                    (Clause::Where, [.., value]) if may_be_tag(value, scope) => {
+                    (EnclosingClause::Where, [.., value]) if may_be_tag(value, scope) => {
                         *value = null_if_empty(value);
                     }
-                    (Clause::Column, [condition, _]) => compare_as_in_where(condition, scope),
+                    (EnclosingClause::Column, [condition, _]) => {
+                        compare_as_in_where(condition, scope)
+                    }
                     _ => {}
                 }
             }
@@ -72,7 +78,7 @@ fn convert(expr: &mut Expr, clause: Clause, scope: &Scope) {
 }
 
 /// Rewrites a condition, so that a missing tag compares with a text as the empty text.
-fn compare_as_in_where(condition: &mut Expr, scope: &Scope) {
+fn compare_as_in_where(condition: &mut Expr, scope: &SelectScope) {
     let is_text = |side: &Expr| matches!(side, Expr::Text(_) | Expr::Regex(_));
     match condition {
         Expr::And(parts) | Expr::Or(parts) => {
@@ -90,9 +96,9 @@ fn compare_as_in_where(condition: &mut Expr, scope: &Scope) {
     }
 }
 
-fn may_be_tag(expr: &Expr, scope: &Scope) -> bool {
+fn may_be_tag(expr: &Expr, scope: &SelectScope) -> bool {
     let Expr::Name { name, cast } = expr else { return false };
-    !is_time(expr) && matches!(scope.role(name, *cast), Role::Tag | Role::Unknown)
+    !is_time(expr) && matches!(scope.role(name, *cast), NameRole::Tag | NameRole::Unknown)
 }
 
 /// Turns an empty tag value into null. No stored tag has an empty value, so this loses nothing.

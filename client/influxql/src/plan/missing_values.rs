@@ -7,16 +7,16 @@ use std::{collections::BTreeSet, sync::Arc};
 use quorate_client::Query;
 
 use super::{
-    build::Demand,
-    call::Call,
-    condition::Conjunct,
+    build::RowDemand,
+    call::PlannedCall,
+    condition::WhereConjunct,
     input::NAME,
-    resolve::Plan,
-    scope::{Origin, Role, Scope},
+    resolve::SelectPlan,
+    scope::{NameRole, RowOrigin, SelectScope},
     time::is_time,
     tree::{CallFacts, CallSource},
 };
-use crate::{ast::Expr, error::Error, operator::Expression};
+use crate::{ast::Expr, error::Error, operator::ColumnExpression};
 
 const ONLY_IGNORING: &str = "the statement has no series, because a call with IGNORING makes \
     none. Add a call without it, as in sum(kwh) / sum(kwh IGNORING room), or take the tag out of \
@@ -25,36 +25,39 @@ const ONLY_IGNORING: &str = "the statement has no series, because a call with IG
 const ONLY_TAGS: &str = "the statement has no rows, because its CASE or coalesce() reads no field; select a field beside it, \
      or count with a condition in the call, as in count(ms WHERE status = '500')";
 
-impl Plan {
+impl SelectPlan {
     /// Returns the reason if the statement's additions keep it from ever having a row.
     pub(super) fn why_no_rows(&self) -> Option<&'static str> {
         let calls = &self.outputs.calls;
         if !calls.is_empty() {
-            let ignores = |call: &Call| {
+            let ignores = |call: &PlannedCall| {
                 call.rows.is_some_and(|rows| !self.call_rows[rows].ignored.is_empty())
             };
             return calls.iter().all(ignores).then_some(ONLY_IGNORING);
         }
 
-        let chooses =
-            self.outputs.expressions.iter().any(|column| matches!(column, Expression::Choice(_)));
-        let reads_field = self.outputs.inputs().any(|role| matches!(role, Role::Field(_)));
+        let chooses = self
+            .outputs
+            .expressions
+            .iter()
+            .any(|column| matches!(column, ColumnExpression::Choice(_)));
+        let reads_field = self.outputs.inputs().any(|role| matches!(role, NameRole::Field(_)));
         let is_stored =
-            self.scope.origins.iter().all(|origin| matches!(origin, Origin::Stored(..)));
+            self.scope.origins.iter().all(|origin| matches!(origin, RowOrigin::Stored(..)));
         (chooses && is_stored && !reads_field).then_some(ONLY_TAGS)
     }
 
     /// Describes the measurement of a branch, if its calls have `FROM`.
     pub(super) fn call_source(
         &self,
-        reading: &Demand<'_>,
+        reading: &RowDemand<'_>,
     ) -> Result<Option<Arc<CallSource>>, Error> {
         let Some(scope) = reading.rows.and_then(|rows| rows.scope.as_ref()) else {
             return Ok(None);
         };
         let measurement = reading.measurement.clone();
         let query = match &scope.origins[..] {
-            [Origin::Stored(query, found)] if !found.is_empty() => {
+            [RowOrigin::Stored(query, found)] if !found.is_empty() => {
                 Some(Query { measurement: Some(measurement.clone()), ..Query::clone(query) })
             }
             _ => None,
@@ -82,14 +85,14 @@ impl Plan {
     }
 }
 
-impl Call {
+impl PlannedCall {
     /// Describes the call, if it has clauses. `source` and `doubt` are those of its branch.
     pub(super) fn facts(
         &self,
         source: Option<&Arc<CallSource>>,
         doubt: Option<&'static str>,
     ) -> Option<CallFacts> {
-        let is_missing = !matches!(self.argument.role, Role::Field(_));
+        let is_missing = !matches!(self.argument.role, NameRole::Field(_));
         Some(CallFacts {
             text: self.text.clone()?,
             source: source.cloned(),
@@ -100,7 +103,7 @@ impl Call {
 }
 
 /// Returns the names in some conditions that can only be tags in `scope`.
-fn tested_tags(conditions: &[Arc<Conjunct>], scope: &Scope) -> BTreeSet<String> {
+fn tested_tags(conditions: &[Arc<WhereConjunct>], scope: &SelectScope) -> BTreeSet<String> {
     let mut tested = BTreeSet::new();
     let mut unvisited: Vec<&Expr> = conditions.iter().map(|conjunct| &conjunct.expr).collect();
     while let Some(expr) = unvisited.pop() {

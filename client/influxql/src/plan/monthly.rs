@@ -13,29 +13,29 @@
 use quorate_protocol::schema::FieldType;
 
 use super::{
-    allowance::Allowance,
-    call::Call,
-    resolve::Plan,
-    scope::{Origin, Role, Scope, Variable},
-    tree::{LocalMonths, Step},
+    allowance::PlanningAllowance,
+    call::PlannedCall,
+    resolve::SelectPlan,
+    scope::{NameRole, ResolvedVariable, RowOrigin, SelectScope},
+    tree::{LocalMonths, PipelineStep},
 };
 use crate::{
     error::Error,
-    operator::{Aggregate, Expression, Transform},
+    operator::{AggregateFunction, ColumnExpression, SeriesTransform},
 };
 
 /// A column of a subquery whose rows stand for calendar windows.
 #[derive(Clone, Debug)]
-pub(super) struct Monthly {
+pub(super) struct MonthlyColumn {
     windows: LocalMonths,
     /// The column with the times of its selected points. It is missing or null where there are
     /// none.
-    pub(super) points: Variable,
+    pub(super) points: ResolvedVariable,
 }
 
-impl Call {
+impl PlannedCall {
     const fn selects_by_time(&self) -> bool {
-        matches!(self.aggregate, Some(Aggregate::First | Aggregate::Last))
+        matches!(self.aggregate, Some(AggregateFunction::First | AggregateFunction::Last))
     }
 
     /// Whether the call uses the times of its points: to pass them to an outer statement, or
@@ -43,20 +43,26 @@ impl Call {
     fn needs_points(&self) -> bool {
         (self.aggregate.is_none() || self.selects_by_time())
             && (self.gives_times
-                || matches!(self.transforms[..], [Transform::Derivative { .. }, ..]))
+                || matches!(self.transforms[..], [SeriesTransform::Derivative { .. }, ..]))
     }
 }
 
-impl Scope {
+impl SelectScope {
     /// Makes the subqueries also return the times of a column's selected points, if they all give
     /// that column the same calendar windows.
-    fn monthly(&mut self, column: &str, allowance: &Allowance) -> Result<Option<Monthly>, Error> {
+    fn monthly(
+        &mut self,
+        column: &str,
+        allowance: &PlanningAllowance,
+    ) -> Result<Option<MonthlyColumn>, Error> {
         // No field can have this name.
-        let points =
-            Variable { name: format!("\n{column}"), role: Role::Field(FieldType::Integer) };
+        let points = ResolvedVariable {
+            name: format!("\n{column}"),
+            role: NameRole::Field(FieldType::Integer),
+        };
         let mut found = None;
         for origin in &mut self.origins {
-            let Origin::Subquery(inner) = origin else { return Ok(None) };
+            let RowOrigin::Subquery(inner) = origin else { return Ok(None) };
             allowance.spend(1 + inner.names.len() / 64)?;
             let Some(at) = inner.names.iter().position(|name| name == column) else { continue };
             let windows = inner.deliver_points(at, &points, allowance)?;
@@ -65,23 +71,23 @@ impl Scope {
             }
             found = windows;
         }
-        Ok(found.map(|windows| Monthly { windows, points }))
+        Ok(found.map(|windows| MonthlyColumn { windows, points }))
     }
 
     fn has_months(&self) -> bool {
         self.origins.iter().any(|origin| {
-            matches!(origin, Origin::Subquery(plan) if plan.months().is_some() || plan.scope.has_months())
+            matches!(origin, RowOrigin::Subquery(plan) if plan.months().is_some() || plan.scope.has_months())
         })
     }
 }
 
-impl Plan {
+impl SelectPlan {
     fn months(&self) -> Option<LocalMonths> {
         self.windows.and_then(|windows| Some(LocalMonths(windows.months?, windows.zone)))
     }
 
     /// Connects the derivatives of the statement to the calendar windows of its subqueries.
-    pub(super) fn trace_months(&mut self, allowance: &Allowance) -> Result<(), Error> {
+    pub(super) fn trace_months(&mut self, allowance: &PlanningAllowance) -> Result<(), Error> {
         let has_own = self.months().is_some();
         let has_inner = self.scope.has_months();
         for call in &mut self.outputs.calls {
@@ -97,8 +103,8 @@ impl Plan {
     fn deliver_points(
         &mut self,
         column: usize,
-        points: &Variable,
-        allowance: &Allowance,
+        points: &ResolvedVariable,
+        allowance: &PlanningAllowance,
     ) -> Result<Option<LocalMonths>, Error> {
         let own = self.months();
         let is_new = !self.names.contains(&points.name);
@@ -136,16 +142,16 @@ impl Plan {
 
         if let Some(number) = added {
             allowance.spend(names.len())?;
-            allowance.hold(size_of::<Call>() + 3 * points.name.len())?;
+            allowance.hold(size_of::<PlannedCall>() + 3 * points.name.len())?;
             names.push(points.name.clone());
             let all = outputs.expressions.iter().cloned();
-            outputs.expressions = all.chain([Expression::Column(number)]).collect();
+            outputs.expressions = all.chain([ColumnExpression::Column(number)]).collect();
         }
         Ok(windows)
     }
 
     /// Returns the calendar windows that the rows transformed by a call stand for, if any.
-    pub(super) fn months_of(&self, call: &Call) -> Option<LocalMonths> {
+    pub(super) fn months_of(&self, call: &PlannedCall) -> Option<LocalMonths> {
         match call.aggregate {
             None => call.monthly.as_ref().map(|monthly| monthly.windows),
             Some(_) => self.months().filter(|_| call.has_rows_by_window()),
@@ -154,9 +160,9 @@ impl Plan {
 
     /// The step that keeps the times of a call's points, if a derivative over calendar windows
     /// needs them.
-    pub(super) fn noting_points(&self, call: &Call) -> Option<Step> {
+    pub(super) fn noting_points(&self, call: &PlannedCall) -> Option<PipelineStep> {
         let windows = self.months_of(call).filter(|_| call.needs_points())?;
-        Some(Step::NotePoints {
+        Some(PipelineStep::NotePoints {
             windows,
             inner: call.monthly.as_ref().map(|monthly| monthly.windows),
         })
@@ -164,12 +170,16 @@ impl Plan {
 }
 
 /// Returns the number of the first column that an expression computes its value from.
-fn first_input(expression: &Expression) -> Option<usize> {
+fn first_input(expression: &ColumnExpression) -> Option<usize> {
     match expression {
-        Expression::Column(input) => Some(*input),
-        Expression::Binary(_, left, right) => first_input(left).or_else(|| first_input(right)),
-        Expression::Math(_, arguments) => arguments.iter().find_map(first_input),
-        Expression::Choice(choice) => choice.arms.iter().find_map(|arm| first_input(&arm.value)),
+        ColumnExpression::Column(input) => Some(*input),
+        ColumnExpression::Binary(_, left, right) => {
+            first_input(left).or_else(|| first_input(right))
+        }
+        ColumnExpression::Math(_, arguments) => arguments.iter().find_map(first_input),
+        ColumnExpression::Choice(choice) => {
+            choice.arms.iter().find_map(|arm| first_input(&arm.value))
+        }
         _ => None,
     }
 }

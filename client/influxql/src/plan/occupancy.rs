@@ -14,28 +14,28 @@ use bytes::Bytes;
 use quorate_protocol::{point::Value, schema::FieldType, select::Grid};
 
 use super::{
-    condition::Conjunct,
+    condition::WhereConjunct,
     empty_windows::EmptyWindows,
     grouping::span,
-    outputs::Variables,
-    resolve::Plan,
-    scope::{Origin, Role},
+    outputs::NumberedVariables,
+    resolve::SelectPlan,
+    scope::{NameRole, RowOrigin},
     time::{ALWAYS, intersect},
-    tree::Stage,
+    tree::SelectStage,
 };
 use crate::{
     ast::{Expr, Fill, Page},
     error::Error,
-    operator::{Expression, Transform},
+    operator::{ColumnExpression, SeriesTransform},
 };
 
-impl Plan {
+impl SelectPlan {
     /// Returns the tree that has a row in each occupied window of a measurement, and those windows.
     /// Returns `None` if all rows of the statement may be stored.
     pub(crate) fn occupancy_tree(
         &self,
         measurement: &Bytes,
-    ) -> Result<Option<(Stage, Grid)>, Error> {
+    ) -> Result<Option<(SelectStage, Grid)>, Error> {
         let Some(occupancy) = &self.occupancy else { return Ok(None) };
         let Some(grid) = self.stored_windows(&ALWAYS) else { return Ok(None) };
         Ok(Some((occupancy.tree(measurement)?, grid)))
@@ -52,7 +52,7 @@ impl Plan {
     pub(super) fn simplify_to_occupancy(&mut self) {
         let mut has_simplified_source = false;
         for origin in &mut self.scope.origins {
-            if let Origin::Subquery(inner) = origin
+            if let RowOrigin::Subquery(inner) = origin
                 && inner.has_rows_not_to_store()
             {
                 inner.simplify_to_occupancy();
@@ -61,7 +61,7 @@ impl Plan {
         }
 
         let is_column = |expr: &Expr| matches!(expr, Expr::Name { name, .. } if self.scope.column(name).is_some());
-        let is_kept = |conjunct: &Arc<Conjunct>| {
+        let is_kept = |conjunct: &Arc<WhereConjunct>| {
             !has_simplified_source || conjunct.expr.find(&is_column).is_none()
         };
         self.conditions.retain(is_kept);
@@ -79,7 +79,7 @@ impl Plan {
             call.simplify_to_presence();
         }
         if !outputs.calls.is_empty() {
-            outputs.variables = Variables::default();
+            outputs.variables = NumberedVariables::default();
         }
 
         if self.fill == Fill::Null {
@@ -92,8 +92,8 @@ impl Plan {
 
     fn subqueries(&self) -> impl Iterator<Item = &Self> {
         self.scope.origins.iter().filter_map(|origin| match origin {
-            Origin::Subquery(inner) => Some(&**inner),
-            Origin::Stored(..) => None,
+            RowOrigin::Subquery(inner) => Some(&**inner),
+            RowOrigin::Stored(..) => None,
         })
     }
 
@@ -104,7 +104,7 @@ impl Plan {
 
     fn has_forecasts(&self) -> bool {
         let mut transforms = self.outputs.calls.iter().flat_map(|call| &call.transforms);
-        transforms.any(|transform| matches!(transform, Transform::Forecast(_)))
+        transforms.any(|transform| matches!(transform, SeriesTransform::Forecast(_)))
             || self.subqueries().any(Self::has_forecasts)
     }
 
@@ -121,8 +121,8 @@ impl Plan {
 }
 
 /// Returns a constant that an outer statement can read in place of a column with this role.
-fn placeholder(role: Option<Role>) -> Expression {
-    Expression::Literal(match role.and_then(Role::kind) {
+fn placeholder(role: Option<NameRole>) -> ColumnExpression {
+    ColumnExpression::Literal(match role.and_then(NameRole::kind) {
         Some(FieldType::Float) => Value::Float(0.0),
         Some(FieldType::Integer) => Value::Integer(0),
         Some(FieldType::Unsigned) => Value::Unsigned(0),

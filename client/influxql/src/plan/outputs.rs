@@ -10,36 +10,36 @@ use chrono_tz::Tz;
 use quorate_protocol::schema::FieldType;
 
 use super::{
-    call::Call,
+    call::PlannedCall,
     call_rows::CallRows,
-    grouping::Windows,
+    grouping::GroupByWindows,
     lower::{date_part, is_scalar, lower},
-    missing_tags::{Clause, converted},
+    missing_tags::{EnclosingClause, converted},
     refuse,
-    scope::{Role, Scope, Variable},
+    scope::{NameRole, ResolvedVariable, SelectScope},
     time::is_time,
 };
 use crate::{
     ast::{Cast, Expr, Field, Fill, Select},
     error::Error,
-    operator::{Aggregate, Expression},
-    syntax::additions::{Clauses, is_choice},
+    operator::{AggregateFunction, ColumnExpression},
+    syntax::additions::{CallClauses, is_choice},
 };
 
 /// Variables that are numbered in the order of their first use.
 #[derive(Debug, Default)]
-pub(super) struct Variables {
-    pub(super) list: Vec<Variable>,
-    numbers: HashMap<Variable, usize>,
+pub(super) struct NumberedVariables {
+    pub(super) list: Vec<ResolvedVariable>,
+    numbers: HashMap<ResolvedVariable, usize>,
 }
 
-impl Variables {
+impl NumberedVariables {
     /// Returns the number of a variable, and adds the variable if it is new.
-    pub(super) fn number(&mut self, variable: Variable) -> usize {
+    pub(super) fn number(&mut self, variable: ResolvedVariable) -> usize {
         self.numbers.get(&variable).copied().unwrap_or_else(|| self.push(variable))
     }
 
-    fn push(&mut self, variable: Variable) -> usize {
+    fn push(&mut self, variable: ResolvedVariable) -> usize {
         self.numbers.insert(variable.clone(), self.list.len());
         self.list.push(variable);
         self.list.len() - 1
@@ -48,25 +48,25 @@ impl Variables {
 
 /// The columns of one `SELECT`.
 #[derive(Debug, Default)]
-pub(super) struct Outputs {
+pub(super) struct SelectOutputs {
     /// The distinct calls.
-    pub(super) calls: Vec<Call>,
+    pub(super) calls: Vec<PlannedCall>,
     /// The fields and tags outside of calls. The keys of `top` or `bottom` come first.
-    pub(super) variables: Variables,
+    pub(super) variables: NumberedVariables,
     /// The calls that give the times of selected points to an outer derivative. Their columns
     /// follow the variables.
-    pub(super) timing: Vec<Call>,
-    pub(super) expressions: Arc<[Expression]>,
+    pub(super) timing: Vec<PlannedCall>,
+    pub(super) expressions: Arc<[ColumnExpression]>,
     /// The role of each column in an outer query.
-    pub(super) roles: Vec<Role>,
+    pub(super) roles: Vec<NameRole>,
 }
 
 /// The context in which the columns of one `SELECT` are resolved.
 #[derive(Clone, Copy)]
 pub(super) struct OutputContext<'a> {
-    pub(super) scope: &'a Scope,
+    pub(super) scope: &'a SelectScope,
     pub(super) call_rows: &'a [CallRows],
-    pub(super) windows: Option<Windows>,
+    pub(super) windows: Option<GroupByWindows>,
     pub(super) zone: Option<Tz>,
     /// The tag keys of `GROUP BY`, in order.
     pub(super) tags: &'a [String],
@@ -76,21 +76,21 @@ pub(super) struct OutputContext<'a> {
 
 impl OutputContext<'_> {
     /// Returns the value of a name that is the same in all rows of a group, if it is such a tag.
-    fn group_tag(&self, name: &String, cast: Option<Cast>) -> Option<Expression> {
-        if matches!(self.scope.role(name, cast), Role::Field(_)) {
+    fn group_tag(&self, name: &String, cast: Option<Cast>) -> Option<ColumnExpression> {
+        if matches!(self.scope.role(name, cast), NameRole::Field(_)) {
             return None;
         }
         if self.tags.binary_search(name).is_ok() {
-            return Some(Expression::GroupTag(name.clone()));
+            return Some(ColumnExpression::GroupTag(name.clone()));
         }
 
         // A pattern expands only to the tags that the range has, and others are missing everywhere.
         let is_known = self.scope.tags.contains(name) || self.scope.column(name).is_some();
-        (self.groups_by_pattern && !is_known).then_some(Expression::Null)
+        (self.groups_by_pattern && !is_known).then_some(ColumnExpression::Null)
     }
 }
 
-impl Outputs {
+impl SelectOutputs {
     pub(super) fn new(fields: &[Field], context: OutputContext<'_>) -> Result<Self, Error> {
         let OutputContext { scope, zone, .. } = context;
         let mut outputs = Self::default();
@@ -129,9 +129,9 @@ impl Outputs {
             Expr::Name { name, cast: None }
                 if has_choice
                     && name.eq_ignore_ascii_case("null")
-                    && scope.role(name, None) == Role::Unknown =>
+                    && scope.role(name, None) == NameRole::Unknown =>
             {
-                Ok(Expression::Null)
+                Ok(ColumnExpression::Null)
             }
             Expr::Call { arguments, .. } if expr.is_date_part() => date_part(arguments, zone),
             Expr::Name { name, cast } => {
@@ -142,23 +142,23 @@ impl Outputs {
                     return Ok(tag);
                 }
                 let number = outputs.variables.number(scope.variable(name, *cast));
-                Ok(Expression::Column(outputs.calls.len() + number))
+                Ok(ColumnExpression::Column(outputs.calls.len() + number))
             }
             _ => Ok(numbers
                 .get(&expr.to_string())
-                .map_or(Expression::Null, |call| Expression::Column(*call))),
+                .map_or(ColumnExpression::Null, |call| ColumnExpression::Column(*call))),
         };
 
         let chooses = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if is_choice(name));
         let expressions = fields.iter().map(|field| {
             let has_choice = field.expr.find(&chooses).is_some();
-            lower(&converted(&field.expr, Clause::Column, scope), &mut |expr| {
+            lower(&converted(&field.expr, EnclosingClause::Column, scope), &mut |expr| {
                 leaf(expr, has_choice)
             })
         });
         let mut expressions = expressions.collect::<Result<Vec<_>, Error>>()?;
 
-        let kinds: Vec<_> = outputs.inputs().map(Role::kind).collect();
+        let kinds: Vec<_> = outputs.inputs().map(NameRole::kind).collect();
         for (expression, field) in expressions.iter_mut().zip(fields) {
             if let Err(error) = expression.settle_types(&kinds) {
                 refuse!("type error: {}: {error}", field.expr);
@@ -172,15 +172,19 @@ impl Outputs {
     }
 
     /// The roles of the columns that the expressions read.
-    pub(super) fn inputs(&self) -> impl Iterator<Item = Role> {
+    pub(super) fn inputs(&self) -> impl Iterator<Item = NameRole> {
         self.calls
             .iter()
-            .map(Call::role)
+            .map(PlannedCall::role)
             .chain(self.variables.list.iter().map(|variable| variable.role))
     }
 
     /// Refuses combinations that have no meaning.
-    pub(super) fn check(&self, select: &Select, windows: Option<Windows>) -> Result<(), Error> {
+    pub(super) fn check(
+        &self,
+        select: &Select,
+        windows: Option<GroupByWindows>,
+    ) -> Result<(), Error> {
         let exprs = || select.fields.iter().map(|field| &field.expr);
         let reads_data = |expr: &Expr| reads(expr) && !is_time(expr);
         if exprs().any(|expr| expr.find(&Expr::is_date_part).is_some())
@@ -204,7 +208,7 @@ impl Outputs {
         for call in &self.calls {
             check_alone(call, self.calls.len(), has_variables, select.rows.limit)?;
         }
-        if has_variables && !self.calls.iter().all(Call::is_selector) {
+        if has_variables && !self.calls.iter().all(PlannedCall::is_selector) {
             refuse!(
                 "mixing aggregate and non-aggregate queries is not supported; put tags into GROUP BY, and fields into calls"
             );
@@ -230,13 +234,14 @@ impl Outputs {
                 // A call is planned only once, however often its text appears.
                 if *numbers.entry(expr.to_string()).or_insert(self.calls.len()) == self.calls.len()
                 {
-                    let clauses = expr.find(&|part| Clauses::of(part).is_some());
-                    let text = clauses.and_then(Clauses::of).map(|clauses| clauses.to_string());
+                    let clauses = expr.find(&|part| CallClauses::of(part).is_some());
+                    let text = clauses.and_then(CallClauses::of).map(|clauses| clauses.to_string());
                     let rows =
                         text.and_then(|text| call_rows.iter().position(|rows| *rows.text == text));
                     let own_scope = rows.and_then(|rows| call_rows[rows].scope.as_ref());
 
-                    let mut call = Call::new(name, arguments, own_scope.unwrap_or(scope), windows)?;
+                    let mut call =
+                        PlannedCall::new(name, arguments, own_scope.unwrap_or(scope), windows)?;
                     call.rows = rows;
                     call.text = rows.map(|_| expr.to_string().into());
                     self.calls.push(call);
@@ -247,20 +252,20 @@ impl Outputs {
         }
     }
 
-    fn roles_of(&self, fields: &[Field]) -> Result<Vec<Role>, Error> {
-        let inputs: Vec<Role> = self.inputs().collect();
+    fn roles_of(&self, fields: &[Field]) -> Result<Vec<NameRole>, Error> {
+        let inputs: Vec<NameRole> = self.inputs().collect();
         let kinds: Vec<_> = inputs.iter().map(|role| role.kind()).collect();
-        let role = |(expression, field): (&Expression, &Field)| match (
+        let role = |(expression, field): (&ColumnExpression, &Field)| match (
             expression,
             expression.kind(&kinds),
         ) {
             (_, Err(error)) => refuse!("type error: {}: {error}", field.expr),
-            (Expression::Column(input), _) => {
-                Ok(inputs.get(*input).copied().unwrap_or(Role::Unknown))
+            (ColumnExpression::Column(input), _) => {
+                Ok(inputs.get(*input).copied().unwrap_or(NameRole::Unknown))
             }
-            (Expression::Choice(_), Ok(None)) => Ok(Role::Unknown),
+            (ColumnExpression::Choice(_), Ok(None)) => Ok(NameRole::Unknown),
             // Arithmetic with a missing field has a value under fill(0), and that is a number.
-            (_, Ok(kind)) => Ok(Role::Field(kind.unwrap_or(FieldType::Float))),
+            (_, Ok(kind)) => Ok(NameRole::Field(kind.unwrap_or(FieldType::Float))),
         };
         self.expressions.iter().zip(fields).map(role).collect()
     }
@@ -275,11 +280,11 @@ fn reads(expr: &Expr) -> bool {
 }
 
 /// Refuses `fill()` modes and windows that need a function, in a statement that has none.
-fn check_raw(fill: Fill, windows: Option<Windows>) -> Result<(), Error> {
+fn check_raw(fill: Fill, windows: Option<GroupByWindows>) -> Result<(), Error> {
     match (fill, windows) {
         (Fill::None, _) => refuse!("fill(none) must be used with a function"),
         (Fill::Linear, _) => refuse!("fill(linear) must be used with a function"),
-        (_, Some(Windows { is_inherited: false, .. })) => {
+        (_, Some(GroupByWindows { is_inherited: false, .. })) => {
             refuse!("GROUP BY requires at least one aggregate function")
         }
         _ => Ok(()),
@@ -289,19 +294,19 @@ fn check_raw(fill: Fill, windows: Option<Windows>) -> Result<(), Error> {
 /// Checks that `distinct`, `top` or `bottom` is the only call. They give several rows for a window,
 /// which cannot be lined up with the rows of another call.
 fn check_alone(
-    call: &Call,
+    call: &PlannedCall,
     calls: usize,
     has_variables: bool,
     limit: Option<usize>,
 ) -> Result<(), Error> {
     let (name, count) = match call.aggregate {
-        Some(Aggregate::Distinct) if calls > 1 || has_variables => {
+        Some(AggregateFunction::Distinct) if calls > 1 || has_variables => {
             refuse!(
                 "aggregate function distinct() cannot be combined with other functions or fields"
             )
         }
-        Some(Aggregate::Top { count, .. }) => ("top", count),
-        Some(Aggregate::Bottom { count, .. }) => ("bottom", count),
+        Some(AggregateFunction::Top { count, .. }) => ("top", count),
+        Some(AggregateFunction::Bottom { count, .. }) => ("bottom", count),
         _ => return Ok(()),
     };
     if calls > 1 || !call.transforms.is_empty() {

@@ -5,53 +5,54 @@
 
 use quorate_protocol::schema::FieldType;
 
-use super::{call::Call, outputs::Outputs, refuse, scope::Role};
+use super::{call::PlannedCall, outputs::SelectOutputs, refuse, scope::NameRole};
 use crate::{
     ast::{self, Expr, Field, Page, Select},
     error::Error,
-    operator::Aggregate,
+    operator::AggregateFunction,
     syntax::Name,
 };
 
 /// The functions that can reduce a column to the value by which its series is ranked.
-const FUNCTIONS: [(&str, Aggregate); 6] = [
-    ("mean", Aggregate::Mean),
-    ("sum", Aggregate::Sum),
-    ("min", Aggregate::Min),
-    ("max", Aggregate::Max),
-    ("first", Aggregate::First),
-    ("last", Aggregate::Last),
+const FUNCTIONS: [(&str, AggregateFunction); 6] = [
+    ("mean", AggregateFunction::Mean),
+    ("sum", AggregateFunction::Sum),
+    ("min", AggregateFunction::Min),
+    ("max", AggregateFunction::Max),
+    ("first", AggregateFunction::First),
+    ("last", AggregateFunction::Last),
 ];
 
 /// The order of the series of an answer, and which of them it keeps.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ranking {
+pub(crate) struct SeriesRanking {
     pub(crate) column: usize,
     /// One of [`FUNCTIONS`].
-    pub(crate) function: Aggregate,
+    pub(crate) function: AggregateFunction,
     pub(crate) descending: bool,
     /// `SLIMIT` and `SOFFSET`.
     pub(crate) series: Page,
 }
 
 /// The columns by which a statement can be ranked.
-pub(super) struct Candidates<'a> {
+pub(super) struct RankingCandidates<'a> {
     pub(super) fields: &'a [Field],
     pub(super) names: &'a [String],
-    pub(super) outputs: &'a Outputs,
+    pub(super) outputs: &'a SelectOutputs,
     pub(super) has_windows: bool,
 }
 
-impl Ranking {
+impl SeriesRanking {
     pub(super) fn new(
         ranking: &ast::Ranking,
         select: &Select,
-        candidates: &Candidates<'_>,
+        candidates: &RankingCandidates<'_>,
     ) -> Result<Self, Error> {
         let (column, function) = candidates.find(&ranking.key)?;
 
         let role = candidates.outputs.roles.get(column).copied();
-        if let Some(kind @ (FieldType::String | FieldType::Boolean)) = role.and_then(Role::kind) {
+        if let Some(kind @ (FieldType::String | FieldType::Boolean)) = role.and_then(NameRole::kind)
+        {
             refuse!(
                 "ORDER BY {} needs numbers, but the column has the type {}; order by a column such as count(field)",
                 ranking.key,
@@ -70,15 +71,15 @@ impl Ranking {
     }
 }
 
-impl Candidates<'_> {
+impl RankingCandidates<'_> {
     /// Whether each series has one row.
     fn has_one_row(&self) -> bool {
         let calls = &self.outputs.calls;
-        !self.has_windows && !calls.is_empty() && calls.iter().all(Call::gives_one_row)
+        !self.has_windows && !calls.is_empty() && calls.iter().all(PlannedCall::gives_one_row)
     }
 
     /// The column and the function that a key stands for.
-    fn find(&self, key: &Expr) -> Result<(usize, Aggregate), Error> {
+    fn find(&self, key: &Expr) -> Result<(usize, AggregateFunction), Error> {
         let named = |expr: &Expr| match expr {
             Expr::Name { name, cast: None } => self.names.iter().position(|known| known == name),
             _ => None,
@@ -87,7 +88,7 @@ impl Candidates<'_> {
         // If each series has one row, the key may be a column itself, and its first value is the
         // only one.
         if let Some(column) = itself.filter(|_| self.has_one_row()) {
-            return Ok((column, Aggregate::First));
+            return Ok((column, AggregateFunction::First));
         }
 
         if let Expr::Call { name, arguments } = key

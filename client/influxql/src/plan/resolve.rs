@@ -13,22 +13,22 @@ use chrono_tz::Tz;
 
 use super::{
     PlanContext, absent,
-    allowance::{Allowance, COLUMN_COST, NAME_BYTES, SOURCE_COST},
+    allowance::{COLUMN_COST, NAME_BYTES, PlanningAllowance, SOURCE_COST},
     call::most_lookback,
     call_rows::CallRows,
-    columns::{Columns, selects_tags},
-    condition::Conjunct,
+    columns::{ExpandedColumns, selects_tags},
+    condition::WhereConjunct,
     dates,
-    empty_windows::{Destination, EmptyWindows},
-    expand::Expansion,
-    grouping::{self, Windows, is_pattern},
-    lookups::Lookups,
-    outputs::{OutputContext, Outputs},
-    ranking::{Candidates, Ranking},
+    empty_windows::{EmptyWindows, RowDestination},
+    expand::WildcardExpansion,
+    grouping::{self, GroupByWindows, is_pattern},
+    lookups::PlannerLookups,
+    outputs::{OutputContext, SelectOutputs},
+    ranking::{RankingCandidates, SeriesRanking},
     refuse,
-    scope::{Role, Scope},
+    scope::{NameRole, SelectScope},
     seed,
-    time::{self, ALWAYS, Clock, intersect},
+    time::{self, ALWAYS, StatementClock, intersect},
 };
 use crate::{
     ast::{Fill, Input, Order, Page, Select},
@@ -38,7 +38,7 @@ use crate::{
 
 /// A `SELECT` or a subquery that has passed all checks.
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct SelectPlan {
     /// The name of the column of times.
     pub(crate) time: String,
     /// The names of the other columns.
@@ -50,18 +50,18 @@ pub(crate) struct Plan {
     pub(crate) descending: bool,
     /// The order of the series by a value. If it is set, it applies `SLIMIT` and `SOFFSET`, and
     /// `series` does not.
-    pub(crate) ranking: Option<Ranking>,
+    pub(crate) ranking: Option<SeriesRanking>,
     /// The sources in `FROM`, and what the names of the statement mean in them.
-    pub(super) scope: Scope,
+    pub(super) scope: SelectScope,
     /// The distinct sets of clauses by which calls choose their own rows.
     pub(super) call_rows: Vec<CallRows>,
     pub(super) zone: Option<Tz>,
-    pub(super) outputs: Outputs,
+    pub(super) outputs: SelectOutputs,
     /// The statement's own range, without that of the statement around it.
     pub(super) times: Range<i64>,
     /// The conjuncts of `WHERE` that do not test time.
-    pub(super) conditions: Vec<Arc<Conjunct>>,
-    pub(super) windows: Option<Windows>,
+    pub(super) conditions: Vec<Arc<WhereConjunct>>,
+    pub(super) windows: Option<GroupByWindows>,
     pub(super) fill: Fill,
     pub(super) empty_windows: EmptyWindows,
     /// Whether the statement has a form that InfluxDB lacks, and so need not copy its quirks.
@@ -85,24 +85,24 @@ pub(crate) struct Plan {
 }
 
 /// The settings that a subquery inherits from the statement around it.
-struct Inherited<'a> {
+struct InheritedSettings<'a> {
     times: Range<i64>,
     /// The same times, widened by the windows that functions look back at.
     reach: Range<i64>,
     is_subquery: bool,
     /// Whether the outermost statement is a run of a continuous query.
     is_continuous: bool,
-    windows: Option<Windows>,
+    windows: Option<GroupByWindows>,
     descending: bool,
-    allowance: &'a Allowance,
+    allowance: &'a PlanningAllowance,
 }
 
-impl Plan {
+impl SelectPlan {
     /// Plans a statement. The result is valid only if none of the `lookups` is open afterwards.
     pub(crate) fn new(
         select: &Select,
         setting: PlanContext<'_>,
-        lookups: &mut Lookups,
+        lookups: &mut PlannerLookups,
     ) -> Result<Self, Error> {
         // A continuous query is checked when it is created, so that a stored one keeps running.
         if !select.is_continuous {
@@ -110,8 +110,8 @@ impl Plan {
         }
 
         let descending = select.order == Some(Order::Descending);
-        let allowance = Allowance::new(setting.budget);
-        let inherited = Inherited {
+        let allowance = PlanningAllowance::new(setting.budget);
+        let inherited = InheritedSettings {
             times: ALWAYS,
             reach: ALWAYS,
             is_subquery: false,
@@ -121,10 +121,10 @@ impl Plan {
             allowance: &allowance,
         };
         let destination =
-            if select.into.is_some() { Destination::Stored } else { Destination::Shown };
+            if select.into.is_some() { RowDestination::Stored } else { RowDestination::Shown };
         let mut plan = Self::resolve(select, destination, &inherited, setting, lookups)?;
 
-        if destination == Destination::Stored && plan.needs_occupancy() {
+        if destination == RowDestination::Stored && plan.needs_occupancy() {
             let mut occupancy = Self::resolve(select, destination, &inherited, setting, lookups)?;
             occupancy.simplify_to_occupancy();
             plan.occupancy = Some(Box::new(occupancy));
@@ -142,30 +142,30 @@ impl Plan {
     /// Resolves a statement or a subquery.
     fn resolve(
         select: &Select,
-        destination: Destination,
-        outer: &Inherited<'_>,
+        destination: RowDestination,
+        outer: &InheritedSettings<'_>,
         setting: PlanContext<'_>,
-        lookups: &mut Lookups,
+        lookups: &mut PlannerLookups,
     ) -> Result<Self, Error> {
         if select.order.is_some_and(|order| (order == Order::Descending) != outer.descending) {
             refuse!("subqueries must be ordered in the same direction as the query itself");
         }
-        if select.ranking.is_some() && (destination != Destination::Shown || outer.descending) {
+        if select.ranking.is_some() && (destination != RowDestination::Shown || outer.descending) {
             refuse!(
                 "only the outermost SELECT without INTO can have ORDER BY a value; top() selects the greatest values \
                  elsewhere, as in SELECT top(s, room, 5) FROM (SELECT sum(kwh) AS s FROM meter GROUP BY room)"
             );
         }
 
-        let clock = Clock { now: setting.now, zone: select.zone };
+        let clock = StatementClock { now: setting.now, zone: select.zone };
 
-        outer
-            .allowance
-            .hold(size_of::<Self>() + select.condition.as_ref().map_or(0, Conjunct::most_bytes))?;
+        outer.allowance.hold(
+            size_of::<Self>() + select.condition.as_ref().map_or(0, WhereConjunct::most_bytes),
+        )?;
         let (mut times, conditions) = time::split(select.condition.as_ref(), clock)?;
         let conditions =
-            conditions.into_iter().map(Conjunct::new).collect::<Result<Vec<_>, _>>()?;
-        let windows = Windows::of(select, clock, outer.windows)?;
+            conditions.into_iter().map(WhereConjunct::new).collect::<Result<Vec<_>, _>>()?;
+        let windows = GroupByWindows::of(select, clock, outer.windows)?;
         // As in InfluxDB, windows end at `now()` if the range has no end.
         if windows.is_some() && intersect(&times, &outer.times).end == i64::MAX {
             times.end = setting.now.saturating_add(1);
@@ -189,14 +189,14 @@ impl Plan {
             reach.start = reach.start.saturating_sub(look_back);
         }
 
-        let inherited = Inherited {
+        let inherited = InheritedSettings {
             times: intersect(&times, &outer.times),
             reach,
             is_subquery: true,
             windows,
             ..*outer
         };
-        let mut expansion = Expansion {
+        let mut expansion = WildcardExpansion {
             select,
             conditions: &conditions,
             is_subquery: outer.is_subquery,
@@ -215,7 +215,7 @@ impl Plan {
         let is_grouped = |tag: &str| {
             groups_all || tags.binary_search_by(|known| known.as_str().cmp(tag)).is_ok()
         };
-        let columns = Columns::new(&select.fields, &scope, is_grouped, outer.allowance)?;
+        let columns = ExpandedColumns::new(&select.fields, &scope, is_grouped, outer.allowance)?;
         outer.allowance.spend(COLUMN_COST * (columns.fields.len() + tags.len()))?;
 
         let zone = select.zone;
@@ -227,7 +227,7 @@ impl Plan {
             tags: &tags,
             groups_by_pattern: groups_all,
         };
-        let outputs = Outputs::new(&columns.fields, output_context)?;
+        let outputs = SelectOutputs::new(&columns.fields, output_context)?;
         outputs.check(select, windows)?;
         seed::check_calls(&call_rows, outer.descending)?;
         if longest_reach.is_some() {
@@ -236,7 +236,7 @@ impl Plan {
 
         let names = columns.names();
 
-        let candidates = Candidates {
+        let candidates = RankingCandidates {
             fields: &columns.fields,
             names: &names,
             outputs: &outputs,
@@ -244,9 +244,11 @@ impl Plan {
         };
         // A wildcard that finds no field leaves no columns, and the answer is then empty.
         let ranking = select.ranking.as_ref().filter(|_| !names.is_empty());
-        let ranking = ranking.map(|key| Ranking::new(key, select, &candidates)).transpose()?;
+        let ranking =
+            ranking.map(|key| SeriesRanking::new(key, select, &candidates)).transpose()?;
 
-        let is_tag = |column: &usize| !matches!(outputs.roles.get(*column), Some(Role::Field(_)));
+        let is_tag =
+            |column: &usize| !matches!(outputs.roles.get(*column), Some(NameRole::Field(_)));
 
         let mut plan = Self {
             names,
@@ -282,13 +284,13 @@ impl Plan {
     /// Resolves the sources of the statement and of its calls, which includes planning its
     /// subqueries.
     fn scope(
-        expansion: &mut Expansion<'_>,
-        inherited: &Inherited<'_>,
+        expansion: &mut WildcardExpansion<'_>,
+        inherited: &InheritedSettings<'_>,
         call_rows: &mut [CallRows],
-    ) -> Result<Scope, Error> {
+    ) -> Result<SelectScope, Error> {
         let select = expansion.select;
         let setting = expansion.setting;
-        let mut scope = Scope::default();
+        let mut scope = SelectScope::default();
         let lists_all =
             select.fields.iter().any(|field| field.expr.find_in_values(&is_pattern).is_some());
         let times = CallRows::widened(call_rows, &inherited.times);
@@ -299,7 +301,7 @@ impl Plan {
                 Input::Subquery(inner) => {
                     let plan = Self::resolve(
                         inner,
-                        Destination::OuterStatement,
+                        RowDestination::OuterStatement,
                         inherited,
                         setting,
                         expansion.lookups,

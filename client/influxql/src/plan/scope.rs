@@ -15,8 +15,8 @@ use quorate_client::Query;
 use quorate_protocol::{map::Measurement, schema::FieldType};
 
 use super::{
-    allowance::NAME_BYTES, expand::Expansion, grouping::span, kinds::Kinds, resolve::Plan,
-    time::intersect,
+    allowance::NAME_BYTES, expand::WildcardExpansion, grouping::span, kinds::FieldTypesByName,
+    resolve::SelectPlan, time::intersect,
 };
 use crate::{
     ast::{self, Cast},
@@ -36,14 +36,14 @@ const MAX_UNLISTED: usize = 32;
 
 /// The kind of thing that a name refers to. Where sources differ, the role that sorts first wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Role {
+pub(super) enum NameRole {
     Field(FieldType),
     Tag,
     /// A tag, or nothing at all.
     Unknown,
 }
 
-impl Role {
+impl NameRole {
     pub(super) const fn kind(self) -> Option<FieldType> {
         match self {
             Self::Field(kind) => Some(kind),
@@ -55,34 +55,34 @@ impl Role {
 
 /// A name together with its meaning.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Variable {
+pub(super) struct ResolvedVariable {
     pub(super) name: String,
-    pub(super) role: Role,
+    pub(super) role: NameRole,
 }
 
 /// One source.
 #[derive(Debug)]
-pub(super) enum Origin {
+pub(super) enum RowOrigin {
     /// Measurements of one policy, ordered by name. The query names the database, the policy and
     /// the level.
     Stored(Box<Query>, Vec<Arc<Measurement>>),
-    Subquery(Box<Plan>),
+    Subquery(Box<SelectPlan>),
 }
 
 /// All sources of one `SELECT`.
 #[derive(Debug, Default)]
-pub(super) struct Scope {
-    pub(super) origins: Vec<Origin>,
+pub(super) struct SelectScope {
+    pub(super) origins: Vec<RowOrigin>,
     /// The measurements that rows can come from.
     pub(super) measurements: BTreeSet<Bytes>,
     /// The fields of measurements, and the columns of subqueries. The map includes every name that
     /// a wildcard expands to.
-    pub(super) columns: BTreeMap<String, Role>,
+    pub(super) columns: BTreeMap<String, NameRole>,
     /// The measurements whose fields are not all in `columns`.
     unlisted: Vec<Arc<Measurement>>,
     /// The types in which fields of those measurements are read, where these are not the stored
     /// ones.
-    kinds: Kinds,
+    kinds: FieldTypesByName,
     /// The tags that subqueries group by, and the tag keys of measurements if they were asked for.
     pub(super) tags: BTreeSet<String>,
     /// The time range for which tag keys were looked up, and all keys that the statement then knew.
@@ -93,14 +93,14 @@ pub(super) struct Scope {
     pub(super) overhang: i64,
 }
 
-impl Scope {
+impl SelectScope {
     /// Adds the measurements of one source. With `lists_all`, a wildcard or a regular expression
     /// needs all of their fields.
     pub(super) fn add_stored(
         &mut self,
         from: &ast::Measurement,
         lists_all: bool,
-        expansion: &mut Expansion<'_>,
+        expansion: &mut WildcardExpansion<'_>,
     ) -> Result<(), Error> {
         let setting = expansion.setting;
         let allowance = expansion.allowance;
@@ -146,7 +146,8 @@ impl Scope {
             allowance.spend(fields.len())?;
             for field in fields {
                 let name = String::from_utf8_lossy(&field.name);
-                let role = Role::Field(setting.kinds.get(&*name).copied().unwrap_or(field.kind));
+                let role =
+                    NameRole::Field(setting.kinds.get(&*name).copied().unwrap_or(field.kind));
                 if let Some(known) = self.columns.get_mut(&*name) {
                     *known = role.min(*known);
                 } else {
@@ -158,12 +159,12 @@ impl Scope {
 
         let ends = policy.groups.first().zip(policy.groups.last());
         self.widen(ends.map(|(first, last)| first.start..last.end));
-        self.origins.push(Origin::Stored(Box::new(query), measurements));
+        self.origins.push(RowOrigin::Stored(Box::new(query), measurements));
         Ok(())
     }
 
     /// Adds a subquery, of which the statement reads these times.
-    pub(super) fn add_subquery(&mut self, plan: Plan, times: &Range<i64>) {
+    pub(super) fn add_subquery(&mut self, plan: SelectPlan, times: &Range<i64>) {
         self.measurements.extend(plan.scope.measurements.iter().cloned());
         for (name, role) in plan.names.iter().zip(&plan.outputs.roles) {
             self.add_column(name.clone(), *role);
@@ -175,15 +176,18 @@ impl Scope {
             |extent| if is_filled { span(&times, extent) } else { intersect(&times, extent) };
         self.widen(plan.scope.extent.as_ref().map(covered));
         self.overhang = self.overhang.max(plan.overhang());
-        self.origins.push(Origin::Subquery(Box::new(plan)));
+        self.origins.push(RowOrigin::Subquery(Box::new(plan)));
     }
 
     /// Adds the tag keys that the measurements have at the times that are read.
-    pub(super) fn add_tag_keys(&mut self, expansion: &mut Expansion<'_>) -> Result<(), Error> {
+    pub(super) fn add_tag_keys(
+        &mut self,
+        expansion: &mut WildcardExpansion<'_>,
+    ) -> Result<(), Error> {
         let times = expansion.reach;
         let allowance = expansion.allowance;
         for origin in self.origins.iter().filter(|_| !times.is_empty()) {
-            let Origin::Stored(query, measurements) = origin else { continue };
+            let RowOrigin::Stored(query, measurements) = origin else { continue };
             if measurements.is_empty() {
                 continue;
             }
@@ -203,38 +207,40 @@ impl Scope {
 
     /// Whether a subquery can have rows of this measurement.
     pub(super) fn has_subquery(&self, name: &Bytes) -> bool {
-        let reads = |origin: &Origin| matches!(origin, Origin::Subquery(plan) if plan.measurements().contains(name));
+        let reads = |origin: &RowOrigin| matches!(origin, RowOrigin::Subquery(plan) if plan.measurements().contains(name));
         self.origins.iter().any(reads)
     }
 
     /// The role of a field or of a subquery's column, if there is one with this name.
-    pub(super) fn column(&self, name: &str) -> Option<Role> {
+    pub(super) fn column(&self, name: &str) -> Option<NameRole> {
         let stored =
             self.unlisted.iter().filter_map(|measurement| measurement.field(name.as_bytes()));
-        let roles =
-            stored.map(|field| Role::Field(self.kinds.get(name).copied().unwrap_or(field.kind)));
+        let roles = stored
+            .map(|field| NameRole::Field(self.kinds.get(name).copied().unwrap_or(field.kind)));
         roles.chain(self.columns.get(name).copied()).min()
     }
 
     /// Returns what a name refers to. A cast such as `::tag` or `::float` overrides the schema.
-    pub(super) fn role(&self, name: &str, cast: Option<Cast>) -> Role {
+    pub(super) fn role(&self, name: &str, cast: Option<Cast>) -> NameRole {
         let column = self.column(name);
         match cast {
-            None => {
-                column.unwrap_or(if self.tags.contains(name) { Role::Tag } else { Role::Unknown })
-            }
-            Some(Cast::Tag) => Role::Tag,
-            Some(Cast::Field) => column.unwrap_or(Role::Field(FieldType::Float)),
-            Some(Cast::Float) => Role::Field(FieldType::Float),
-            Some(Cast::Integer) => Role::Field(FieldType::Integer),
-            Some(Cast::Unsigned) => Role::Field(FieldType::Unsigned),
-            Some(Cast::String) => Role::Field(FieldType::String),
-            Some(Cast::Boolean) => Role::Field(FieldType::Boolean),
+            None => column.unwrap_or(if self.tags.contains(name) {
+                NameRole::Tag
+            } else {
+                NameRole::Unknown
+            }),
+            Some(Cast::Tag) => NameRole::Tag,
+            Some(Cast::Field) => column.unwrap_or(NameRole::Field(FieldType::Float)),
+            Some(Cast::Float) => NameRole::Field(FieldType::Float),
+            Some(Cast::Integer) => NameRole::Field(FieldType::Integer),
+            Some(Cast::Unsigned) => NameRole::Field(FieldType::Unsigned),
+            Some(Cast::String) => NameRole::Field(FieldType::String),
+            Some(Cast::Boolean) => NameRole::Field(FieldType::Boolean),
         }
     }
 
-    pub(super) fn variable(&self, name: &str, cast: Option<Cast>) -> Variable {
-        Variable { name: name.to_owned(), role: self.role(name, cast) }
+    pub(super) fn variable(&self, name: &str, cast: Option<Cast>) -> ResolvedVariable {
+        ResolvedVariable { name: name.to_owned(), role: self.role(name, cast) }
     }
 
     /// Widens the extent for calls that move rows later by these offsets, in ns.
@@ -245,7 +251,7 @@ impl Scope {
         }
     }
 
-    fn add_column(&mut self, name: String, role: Role) {
+    fn add_column(&mut self, name: String, role: NameRole) {
         let known = self.columns.entry(name).or_insert(role);
         *known = role.min(*known);
     }

@@ -11,24 +11,24 @@
 //! are the same.
 
 use super::{
-    build::Demand,
+    build::RowDemand,
     call_rows::CallRows,
-    grouping::Windows,
-    input::Input,
-    outputs::Outputs,
+    grouping::GroupByWindows,
+    input::BranchInput,
+    outputs::SelectOutputs,
     refuse,
-    resolve::Plan,
-    tree::{Node, Seeded, Work},
+    resolve::SelectPlan,
+    tree::{PerGroupWork, PlanNode, SeededNode},
 };
 use crate::{
     error::Error,
-    operator::{Aggregate, Reduction, Stamp},
+    operator::{AggregateFunction, ColumnReduction, ResultTimestamp},
 };
 
 /// Refuses a statement in which looking before the range has no meaning.
 pub(super) fn check(
-    outputs: &Outputs,
-    windows: Option<Windows>,
+    outputs: &SelectOutputs,
+    windows: Option<GroupByWindows>,
     descending: bool,
 ) -> Result<(), Error> {
     if descending {
@@ -60,16 +60,18 @@ pub(super) fn check_calls(call_rows: &[CallRows], descending: bool) -> Result<()
     Ok(())
 }
 
-impl Plan {
+impl SelectPlan {
     /// Builds the node of a branch, with seeds if the statement or the calls ask for them. The
     /// statement's range begins at `start`, whereas the branch may also read some earlier windows
     /// for its transformations.
-    pub(super) fn seeded(&self, input: Input<'_>, start: i64) -> Result<Node, Error> {
+    pub(super) fn seeded(&self, input: BranchInput<'_>, start: i64) -> Result<PlanNode, Error> {
         let own_reach = input.demand.rows.and_then(CallRows::fill_reach);
         let Some(look_back) = self.fill_reach.max(own_reach) else { return input.node(self) };
-        let Work::Reduce { reductions, beside, .. } = &input.work else { return input.node(self) };
+        let PerGroupWork::Reduce { reductions, beside, .. } = &input.work else {
+            return input.node(self);
+        };
 
-        let Input { arguments, variables, .. } = input;
+        let BranchInput { arguments, variables, .. } = input;
         let floor = self.fill_floor.unwrap_or(i64::MIN);
         let times = start.saturating_sub(look_back).max(floor)..input.demand.times.start;
         let filled: Vec<_> =
@@ -81,24 +83,27 @@ impl Plan {
 
         let demand = self.demand_for(
             times,
-            &Demand { floor: i64::MIN, is_explained: false, ..input.demand.clone() },
+            &RowDemand { floor: i64::MIN, is_explained: false, ..input.demand.clone() },
         );
-        let reduce = |reductions: &[Reduction], grid| {
-            let work =
-                Work::Reduce { reductions: reductions.to_vec(), grid, beside: beside.clone() };
-            Input { demand: demand.clone(), arguments, variables, work }.node(self)
+        let reduce = |reductions: &[ColumnReduction], grid| {
+            let work = PerGroupWork::Reduce {
+                reductions: reductions.to_vec(),
+                grid,
+                beside: beside.clone(),
+            };
+            BranchInput { demand: demand.clone(), arguments, variables, work }.node(self)
         };
 
         // Choose among the three cases in the table at the top of this file.
         let (earlier, window) =
-            if reductions.iter().all(|reduction| reduction.aggregate == Aggregate::Last) {
+            if reductions.iter().all(|reduction| reduction.aggregate == AggregateFunction::Last) {
                 (reduce(reductions, None)?, None)
             } else if self.scope.has_subquery(demand.measurement) {
                 (reduce(reductions, self.grid(&demand.times, &demand)?)?, None)
             } else {
-                let count = |reduction: &Reduction| Reduction {
-                    aggregate: Aggregate::Count,
-                    stamp: Stamp::Window(0),
+                let count = |reduction: &ColumnReduction| ColumnReduction {
+                    aggregate: AggregateFunction::Count,
+                    stamp: ResultTimestamp::Window(0),
                     ..*reduction
                 };
                 // Add a count of the points read, unless a selector has other columns, beside which
@@ -107,16 +112,16 @@ impl Plan {
                 let counted: Vec<_> = reductions.iter().copied().chain(count).collect();
                 let grid = self.grid(&demand.times, &demand)?;
                 match (reduce(&counted, grid.clone())?, grid) {
-                    (Node::Scan(scan), Some(grid)) => {
-                        let last = |reduction: &Reduction| Reduction {
-                            aggregate: Aggregate::Last,
-                            stamp: Stamp::Point,
+                    (PlanNode::Scan(scan), Some(grid)) => {
+                        let last = |reduction: &ColumnReduction| ColumnReduction {
+                            aggregate: AggregateFunction::Last,
+                            stamp: ResultTimestamp::Point,
                             ..*reduction
                         };
                         let reductions = reductions.iter().map(last).collect();
-                        let work = Work::Reduce { reductions, grid: None, beside: 0..0 };
+                        let work = PerGroupWork::Reduce { reductions, grid: None, beside: 0..0 };
                         let lookup =
-                            Input { demand: demand.clone(), arguments, variables: &[], work };
+                            BranchInput { demand: demand.clone(), arguments, variables: &[], work };
                         (lookup.node(self)?, Some((scan, grid)))
                     }
                     // The branch is not a single scan, so read all windows.
@@ -124,6 +129,11 @@ impl Plan {
                 }
             };
 
-        Ok(Node::Seeded(Box::new(Seeded { range: input.node(self)?, earlier, window, filled })))
+        Ok(PlanNode::Seeded(Box::new(SeededNode {
+            range: input.node(self)?,
+            earlier,
+            window,
+            filled,
+        })))
     }
 }

@@ -11,8 +11,8 @@ use chrono::{DateTime, Datelike, Months, NaiveDateTime, TimeDelta};
 use chrono_tz::Tz;
 use quorate_protocol::select::Grid;
 
-use super::{grouping::Windows, refuse, time::instant};
-use crate::{error::Error, syntax::additions::Offset};
+use super::{grouping::GroupByWindows, refuse, time::instant};
+use crate::{error::Error, syntax::additions::CallOffset};
 
 const DAY: i64 = 86_400_000_000_000;
 /// The mean length of a month. Any number of months differs from its mean length by only a few
@@ -21,28 +21,32 @@ const MONTH: i64 = DAY / 4_800 * 146_097;
 
 /// An offset, and how it applies to the windows of its statement.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shift {
-    offset: Offset,
+pub(super) struct TimeShift {
+    offset: CallOffset,
     /// The windows, if the offset follows their calendar.
-    calendar: Option<Windows>,
+    calendar: Option<GroupByWindows>,
     /// The time at which a range without an end ends.
     now: i64,
 }
 
 /// The step that moves the results of a call to the times of its statement.
 #[derive(Clone, Debug)]
-pub(crate) struct Shifting {
-    shift: Shift,
+pub(crate) struct ShiftStep {
+    shift: TimeShift,
     /// The windows that the call reads, and those of the statement.
     grids: Option<(Arc<Grid>, Arc<Grid>)>,
 }
 
-impl Shift {
-    pub(super) fn new(offset: Offset, windows: Option<Windows>, now: i64) -> Result<Self, Error> {
+impl TimeShift {
+    pub(super) fn new(
+        offset: CallOffset,
+        windows: Option<GroupByWindows>,
+        now: i64,
+    ) -> Result<Self, Error> {
         let months = windows.and_then(|windows| windows.months);
         let calendar = match (offset, months) {
-            (Offset::Months(count), Some(months)) if count % months.count() == 0 => windows,
-            (Offset::Months(_), None) => refuse!(
+            (CallOffset::Months(count), Some(months)) if count % months.count() == 0 => windows,
+            (CallOffset::Months(_), None) => refuse!(
                 "months and years differ in length, so OFFSET takes them only with GROUP BY time(1mo) or time(1y); \
                  otherwise write days or weeks, as in OFFSET 30d or OFFSET 52w"
             ),
@@ -52,7 +56,7 @@ impl Shift {
             ),
             // A duration follows the calendar only in a time zone, because in UTC every day has the
             // same length.
-            (Offset::Nanoseconds(ns), None) => windows.filter(|windows| {
+            (CallOffset::Nanoseconds(ns), None) => windows.filter(|windows| {
                 windows.zone.is_some() && windows.every % DAY == 0 && ns % windows.every == 0
             }),
         };
@@ -68,8 +72,8 @@ impl Shift {
     /// The length of the offset in ns, apart from changes of the clock and the lengths of months.
     pub(super) const fn roughly(self) -> i64 {
         match self.offset {
-            Offset::Nanoseconds(ns) => ns,
-            Offset::Months(months) => months.saturating_mul(MONTH),
+            CallOffset::Nanoseconds(ns) => ns,
+            CallOffset::Months(months) => months.saturating_mul(MONTH),
         }
     }
 
@@ -97,8 +101,8 @@ impl Shift {
 
     /// Creates the step that moves results from the windows that were `read` to those that are
     /// `shown`.
-    pub(super) fn step(self, read: Option<Arc<Grid>>, shown: Option<Arc<Grid>>) -> Shifting {
-        Shifting { shift: self, grids: read.zip(shown).filter(|_| self.calendar.is_some()) }
+    pub(super) fn step(self, read: Option<Arc<Grid>>, shown: Option<Arc<Grid>>) -> ShiftStep {
+        ShiftStep { shift: self, grids: read.zip(shown).filter(|_| self.calendar.is_some()) }
     }
 
     /// Moves a time on the calendar, from its window of one grid into the corresponding window of
@@ -129,16 +133,16 @@ impl Shift {
         let local = DateTime::from_timestamp_nanos(time).with_timezone(&zone).naive_local();
 
         let moved = match self.offset {
-            Offset::Nanoseconds(ns) => {
+            CallOffset::Nanoseconds(ns) => {
                 local.checked_add_signed(TimeDelta::nanoseconds(ns.checked_mul(sign)?))
             }
-            Offset::Months(months) => add_months(local, months.checked_mul(sign)?),
+            CallOffset::Months(months) => add_months(local, months.checked_mul(sign)?),
         };
         instant(moved?, zone)
     }
 }
 
-impl Shifting {
+impl ShiftStep {
     /// Converts the time of a call's result to the time of its statement.
     pub(crate) fn later(&self, time: i64) -> i64 {
         match &self.grids {

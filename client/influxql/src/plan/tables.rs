@@ -12,12 +12,12 @@ use quorate_protocol::{
     select::{Grouping, Selector},
 };
 
-use super::tree::{Scan, Work};
-use crate::operator::Aggregate;
+use super::tree::{PerGroupWork, ScanNode};
+use crate::operator::AggregateFunction;
 
 /// The tables that can replace the partial aggregates or the picked rows of a scan.
-pub(super) fn grouping(scan: &Scan) -> Option<Grouping> {
-    let Work::Reduce { reductions, beside, .. } = &scan.work else { return None };
+pub(super) fn grouping(scan: &ScanNode) -> Option<Grouping> {
+    let PerGroupWork::Reduce { reductions, beside, .. } = &scan.work else { return None };
     let grid = match &scan.query.pick {
         // Without windows, a node stops reading a series at its first or last values. For a table
         // it does so only if there is one field, so with more fields the picked rows are cheaper.
@@ -44,9 +44,9 @@ pub(super) fn grouping(scan: &Scan) -> Option<Grouping> {
         return None;
     }
 
-    let sums = reductions
-        .iter()
-        .any(|reduction| matches!(reduction.aggregate, Aggregate::Sum | Aggregate::Mean));
+    let sums = reductions.iter().any(|reduction| {
+        matches!(reduction.aggregate, AggregateFunction::Sum | AggregateFunction::Mean)
+    });
     let tags = scan.dimensions.iter().cloned().map(Bytes::from).collect();
     Some(Grouping { sums, selectors, ..Grouping::new(grid.clone(), tags) })
 }

@@ -11,7 +11,7 @@ use quorate_protocol::{
     select::Matcher,
 };
 
-use super::{condition::pushed, scope::Role};
+use super::{condition::pushed, scope::NameRole};
 use crate::{
     SeriesFilter,
     ast::{Expr, Operator, Pattern},
@@ -19,18 +19,18 @@ use crate::{
 };
 
 /// A tag key, and the values of which the tag must have one.
-type Among = (Bytes, Arc<[Bytes]>);
+type RequiredTagValues = (Bytes, Arc<[Bytes]>);
 
 /// A condition in which every name is a tag.
-pub(super) struct TagTest {
-    test: Test,
+pub(super) struct SeriesKeyTest {
+    test: TagPredicate,
     /// A list of values that the test requires of one tag, by which the index can find candidates.
-    among: Option<Among>,
+    required_values: Option<RequiredTagValues>,
 }
 
-enum Test {
+enum TagPredicate {
     All(Vec<Self>),
-    Any(Alternatives),
+    Any(IndexedAlternatives),
     Matches {
         key: Bytes,
         pattern: Pattern,
@@ -43,8 +43,8 @@ enum Test {
 
 /// Alternatives such as `host = 'a' AND disk = 'x'`, indexed by one tag. A series is tested only
 /// against the alternatives for its own host.
-struct Alternatives {
-    tests: Vec<Test>,
+struct IndexedAlternatives {
+    tests: Vec<TagPredicate>,
     key: Bytes,
     /// The values that the alternatives require for the key, in ascending order, each with the
     /// index of its alternative.
@@ -53,33 +53,36 @@ struct Alternatives {
     others: Vec<usize>,
 }
 
-impl TagTest {
+impl SeriesKeyTest {
     /// Returns `None` if the condition computes with tags.
     pub(super) fn new(expr: &Expr) -> Option<Self> {
-        let test = Test::new(expr)?;
-        Some(Self { among: test.among(), test })
+        let test = TagPredicate::new(expr)?;
+        Some(Self { required_values: test.among(), test })
     }
 
     /// Returns a filter for the series that pass all of these tests, or `None` if there are no
     /// tests. `headroom` is the number of bytes left in a request.
     pub(super) fn filter(tests: Vec<Arc<Self>>, headroom: usize) -> Option<SeriesFilter> {
-        let among = shortest(tests.iter().filter_map(|test| test.among.clone()));
+        let required_values =
+            shortest(tests.iter().filter_map(|test| test.required_values.clone()));
         // If the only test is a plain list, the nodes can apply it in several requests, as long as
         // those have enough space. The engine then need not test any key.
-        let is_list = matches!(tests.first()?.test, Test::Matches { .. } | Test::Plain(_))
-            && tests.len() == 1
-            && headroom >= series_filter::REQUEST_BYTES;
+        let is_list =
+            matches!(tests.first()?.test, TagPredicate::Matches { .. } | TagPredicate::Plain(_))
+                && tests.len() == 1
+                && headroom >= series_filter::REQUEST_BYTES;
         let filter = SeriesFilter::new(move |key| tests.iter().all(|part| part.test.holds(key)));
-        let filter = among.into_iter().fold(filter, |all, (key, values)| all.among(key, values));
+        let filter =
+            required_values.into_iter().fold(filter, |all, (key, values)| all.among(key, values));
         Some(if is_list { filter.without_other_tests() } else { filter })
     }
 }
 
-fn shortest(lists: impl Iterator<Item = Among>) -> Option<Among> {
+fn shortest(lists: impl Iterator<Item = RequiredTagValues>) -> Option<RequiredTagValues> {
     lists.min_by_key(|(_, values)| values.len())
 }
 
-impl Test {
+impl TagPredicate {
     fn new(expr: &Expr) -> Option<Self> {
         let each = |parts: &[Expr]| parts.iter().map(Self::new).collect::<Option<Vec<_>>>();
         if let Expr::Binary { op, left, right } = expr
@@ -91,15 +94,15 @@ impl Test {
         }
         Some(match expr {
             Expr::And(parts) => Self::All(each(parts)?),
-            Expr::Or(parts) => Self::Any(Alternatives::new(each(parts)?)),
-            _ => Self::Plain(Matcher::new(&pushed(expr, &|_, _| Some(Role::Tag))?).ok()?),
+            Expr::Or(parts) => Self::Any(IndexedAlternatives::new(each(parts)?)),
+            _ => Self::Plain(Matcher::new(&pushed(expr, &|_, _| Some(NameRole::Tag))?).ok()?),
         })
     }
 
     fn holds(&self, series: &[u8]) -> bool {
         match self {
             Self::All(tests) => tests.iter().all(|test| test.holds(series)),
-            Self::Any(Alternatives { tests, key, demanded, others }) => {
+            Self::Any(IndexedAlternatives { tests, key, demanded, others }) => {
                 let value = tag(series, key);
                 let from = &demanded
                     [demanded.partition_point(|(demanded_value, _)| demanded_value[..] < *value)..];
@@ -129,25 +132,27 @@ impl Test {
 
     /// Returns a tag and a list of values, of which every accepted series has one, if there is such
     /// a list.
-    fn among(&self) -> Option<Among> {
+    fn among(&self) -> Option<RequiredTagValues> {
         match self {
             Self::All(tests) => shortest(tests.iter().filter_map(Self::among)),
-            Self::Any(Alternatives { key, demanded, others, .. }) => {
+            Self::Any(IndexedAlternatives { key, demanded, others, .. }) => {
                 let values = distinct(demanded).cloned();
                 others.is_empty().then(|| (key.clone(), values.collect()))
             }
             _ => {
-                let mut among = None;
-                self.demands(&mut |key, values| among = Some((key.clone(), values.collect())));
-                among
+                let mut required_values = None;
+                self.demands(&mut |key, values| {
+                    required_values = Some((key.clone(), values.collect()))
+                });
+                required_values
             }
         }
     }
 }
 
-impl Alternatives {
+impl IndexedAlternatives {
     /// Indexes the alternatives by the tag key with the most distinct values.
-    fn new(tests: Vec<Test>) -> Self {
+    fn new(tests: Vec<TagPredicate>) -> Self {
         let mut by_key = BTreeMap::<Bytes, Vec<_>>::new();
         for (at, test) in tests.iter().enumerate() {
             test.demands(&mut |key, values| {

@@ -11,10 +11,10 @@ use quorate_protocol::{
 };
 
 use super::{
-    tree::{Feed, Node, Scan, Stage},
+    tree::{PlanNode, RegroupFeed, ScanNode, SelectStage},
     *,
 };
-use crate::{Bound, Governor, Limits, Statement, operator::Expression, parse};
+use crate::{Bound, Governor, Limits, Statement, operator::ColumnExpression, parse};
 
 const MINUTE: i64 = 60_000_000_000;
 const DAY: i64 = 1_440 * MINUTE;
@@ -57,13 +57,13 @@ fn map() -> ClusterMap {
     ClusterMap { databases: vec![Arc::new(database)], ..ClusterMap::default() }
 }
 
-fn planned(text: &str, keys: &mut Lookups) -> Result<Plan, Error> {
+fn planned(text: &str, keys: &mut PlannerLookups) -> Result<SelectPlan, Error> {
     let Statement::Select(select) = parse(text, &Bound::default()).unwrap().remove(0) else {
         panic!("{text}")
     };
     let map = &map();
     let budget = &Governor::new(Limits::default()).budget();
-    Plan::new(
+    SelectPlan::new(
         &select,
         PlanContext {
             map,
@@ -73,31 +73,31 @@ fn planned(text: &str, keys: &mut Lookups) -> Result<Plan, Error> {
             now: NOW,
             fill_floor: None,
             budget,
-            kinds: &Kinds::new(),
+            kinds: &FieldTypesByName::new(),
         },
         keys,
     )
 }
 
-fn tree(text: &str) -> Result<Stage, Error> {
-    planned(text, &mut Lookups::default())?.tree(&Bytes::from("cpu"))
+fn tree(text: &str) -> Result<SelectStage, Error> {
+    planned(text, &mut PlannerLookups::default())?.tree(&Bytes::from("cpu"))
 }
 
-fn scans(stage: Stage) -> Vec<Scan> {
+fn scans(stage: SelectStage) -> Vec<ScanNode> {
     let of_feed = |feed| match feed {
-        Feed::Scan(scan) => vec![*scan],
-        Feed::Subquery(stage, _) => scans(*stage),
+        RegroupFeed::Scan(scan) => vec![*scan],
+        RegroupFeed::Subquery(stage, _) => scans(*stage),
     };
     let of_node = |node| match node {
-        Node::Scan(scan) => vec![*scan],
-        Node::Regroup(gather) => gather.feeds.into_iter().flat_map(of_feed).collect(),
-        Node::Seeded(_) => panic!("the reads of seeds depend on the data"),
+        PlanNode::Scan(scan) => vec![*scan],
+        PlanNode::Regroup(gather) => gather.feeds.into_iter().flat_map(of_feed).collect(),
+        PlanNode::Seeded(_) => panic!("the reads of seeds depend on the data"),
     };
     stage.branches.into_iter().flat_map(of_node).collect()
 }
 
 /// The only read of a statement.
-fn scan(text: &str) -> Scan {
+fn scan(text: &str) -> ScanNode {
     let mut scans = scans(tree(text).unwrap());
     assert_eq!(scans.len(), 1, "{text}");
     scans.remove(0)
@@ -148,8 +148,8 @@ fn a_long_chain_of_numbers_is_a_few_tests() {
     let terms = (0..3_000).map(|n| format!("usage = {n} OR idle > {n}.5"));
     let scan =
         scan(&format!("SELECT usage FROM cpu WHERE {}", terms.collect::<Vec<_>>().join(" OR ")));
-    let Some(Expression::All(all)) = scan.shape.filter else { panic!() };
-    assert!(matches!(&all[..], [Expression::Any(tests)] if tests.len() == 2));
+    let Some(ColumnExpression::All(all)) = scan.shape.filter else { panic!() };
+    assert!(matches!(&all[..], [ColumnExpression::Any(tests)] if tests.len() == 2));
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn nodes_do_not_reduce_rows_that_are_filtered_or_converted_later() {
         "SELECT sum(usage::integer) FROM cpu",
         "SELECT mean(usage), median(usage) FROM cpu",
     ] {
-        let Scan { query, partials, .. } = scan(text);
+        let ScanNode { query, partials, .. } = scan(text);
         assert_eq!((partials, query.pick, query.limit_per_series), (None, None, None), "{text}");
     }
 }
@@ -200,7 +200,7 @@ fn only_wildcards_ask_for_tag_keys() {
         ("SELECT *::field, host FROM cpu", 0),
         ("SELECT * FROM cpu GROUP BY /h/", 1),
     ] {
-        let mut keys = Lookups::default();
+        let mut keys = PlannerLookups::default();
         planned(text, &mut keys).unwrap();
         assert_eq!(keys.open().len(), lists, "{text}");
     }
@@ -208,7 +208,7 @@ fn only_wildcards_ask_for_tag_keys() {
 
 #[test]
 fn columns_are_named_as_in_influxdb() {
-    let names = |text| planned(text, &mut Lookups::default()).unwrap().names;
+    let names = |text| planned(text, &mut PlannerLookups::default()).unwrap().names;
     assert_eq!(
         names("SELECT idle, time, idle, usage AS idle_1, -idle / usage FROM cpu"),
         ["idle", "idle_2", "idle_1", "idle_usage"]

@@ -21,7 +21,7 @@ pub(super) const ALWAYS: Range<i64> = i64::MIN..i64::MAX;
 
 /// The current time and the time zone, to which the times of a statement are relative.
 #[derive(Clone, Copy)]
-pub(super) struct Clock {
+pub(super) struct StatementClock {
     pub(super) now: i64,
     /// The zone of dates that name no offset; UTC by default.
     pub(super) zone: Option<Tz>,
@@ -51,12 +51,12 @@ pub(super) const fn mirrored(op: Operator) -> Operator {
 /// Splits a `WHERE` into its range of times and the other conditions, all of which must hold.
 pub(super) fn split(
     condition: Option<&Expr>,
-    clock: Clock,
+    clock: StatementClock,
 ) -> Result<(Range<i64>, Vec<Expr>), Error> {
     condition.map_or(Ok((ALWAYS, Vec::new())), |condition| clock.split(condition))
 }
 
-impl Clock {
+impl StatementClock {
     fn split(self, expr: &Expr) -> Result<(Range<i64>, Vec<Expr>), Error> {
         match expr {
             Expr::And(parts) => {

@@ -1,8 +1,8 @@
 //! The tree of reads and operators that answers a statement for one measurement.
 //!
-//! A `Stage` is one `SELECT`. Its inputs are *branches*, and each branch is a `Node` that reads a
-//! measurement or other stages. A *reduction* is one aggregate or selector, and a *grid* is a set
-//! of `GROUP BY time()` windows.
+//! A `SelectStage` is one `SELECT`. Its inputs are *branches*, and each branch is a `PlanNode` that
+//! reads a measurement or other stages. A *reduction* is one aggregate or selector, and a *grid* is
+//! a set of `GROUP BY time()` windows.
 //!
 //! Invariants: every node yields its groups in order, and the rows of each group in order of time.
 //! A *group* is a combination of values of the node's *dimensions*, the tag keys that it groups by.
@@ -21,21 +21,23 @@ use quorate_protocol::{
     select::{Grid, Grouping},
 };
 
-use super::{Months, Shifting};
+use super::{MonthWindows, ShiftStep};
 use crate::{
     SeriesFilter,
     ast::Page,
     limits::Budget,
-    operator::{Expression, Fill, Forecast, Reduction, Transform},
+    operator::{
+        ColumnExpression, ColumnReduction, FillStrategy, ForecastArguments, SeriesTransform,
+    },
     source::Source,
 };
 
 /// One `SELECT`. It runs the output of its branches through its pipelines, joins the pipelines by
 /// time, and computes its columns.
 #[derive(Debug)]
-pub(crate) struct Stage {
+pub(crate) struct SelectStage {
     /// Calls that need different rows, or the same rows in another way, have different branches.
-    pub(crate) branches: Vec<Node>,
+    pub(crate) branches: Vec<PlanNode>,
     /// For each branch, the clauses by which its calls choose their own rows. The list is empty if
     /// no call does.
     pub(crate) clauses: Vec<Option<BranchClauses>>,
@@ -44,10 +46,10 @@ pub(crate) struct Stage {
     /// A message that says why the statement can have no rows.
     pub(crate) message: Option<&'static str>,
     /// One pipeline for each call, or a single one for raw rows.
-    pub(crate) pipelines: Vec<Pipeline>,
+    pub(crate) pipelines: Vec<CallPipeline>,
     /// The fill for the nulls that remain after the join.
-    pub(crate) fill: Fill,
-    pub(crate) columns: Arc<[Expression]>,
+    pub(crate) fill: FillStrategy,
+    pub(crate) columns: Arc<[ColumnExpression]>,
     /// `LIMIT` and `OFFSET`.
     pub(crate) rows: Page,
     /// `SLIMIT` and `SOFFSET`, unless the scans apply them.
@@ -96,17 +98,17 @@ pub(crate) struct CallSource {
 
 /// The steps that one call's values pass between its branch and the join.
 #[derive(Debug)]
-pub(crate) struct Pipeline {
+pub(crate) struct CallPipeline {
     pub(crate) branch: usize,
     pub(crate) output: BranchOutput,
-    pub(crate) steps: Vec<Step>,
+    pub(crate) steps: Vec<PipelineStep>,
     /// The types of the columns that the pipeline delivers, as far as they are known.
     pub(crate) kinds: Vec<Option<FieldType>>,
     /// Whether the first column is the result of a call.
     pub(crate) is_call: bool,
     /// The filling that the join applies in place of a step. It fills only the windows in which
     /// another pipeline has a row, and so makes no empty window.
-    pub(crate) gaps: Option<Box<Filling>>,
+    pub(crate) gaps: Option<Box<FillStep>>,
     /// Set if the call has its own clauses, and the answer may get a message about it.
     pub(crate) facts: Option<Arc<CallFacts>>,
 }
@@ -124,13 +126,13 @@ pub(crate) enum BranchOutput {
 
 /// An operator that needs its rows in order of time.
 #[derive(Debug)]
-pub(crate) enum Step {
+pub(crate) enum PipelineStep {
     /// Aggregates ordered rows by the windows of the grid, as `integral` needs.
-    Reduce(Reduction, Option<Arc<Grid>>),
+    Reduce(ColumnReduction, Option<Arc<Grid>>),
     /// Moves the results of a call with `OFFSET` to the times of its statement.
-    Shift(Shifting),
-    Fill(Filling),
-    Transform(Transform),
+    Shift(ShiftStep),
+    Fill(FillStep),
+    Transform(SeriesTransform),
     /// Moves selected points to the starts of their calendar windows, and records their own times
     /// for the derivative that follows.
     NotePoints {
@@ -143,14 +145,14 @@ pub(crate) enum Step {
     GivePoints,
     /// A derivative over calendar windows. They differ in length, so the distance of their starts
     /// is not that of their values.
-    CalendarDerivative(Transform, LocalMonths),
+    CalendarDerivative(SeriesTransform, LocalMonths),
     /// A forecast, with a grid that also has the windows that it adds.
-    Forecast(Forecast, Arc<Grid>),
+    Forecast(ForecastArguments, Arc<Grid>),
 }
 
 /// Calendar windows in a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LocalMonths(pub(crate) Months, pub(crate) Option<Tz>);
+pub(crate) struct LocalMonths(pub(crate) MonthWindows, pub(crate) Option<Tz>);
 
 impl LocalMonths {
     pub(crate) fn window(self, time: i64) -> Range<i64> {
@@ -160,11 +162,11 @@ impl LocalMonths {
 
 /// Adds a row for each empty window.
 #[derive(Clone, Debug)]
-pub(crate) struct Filling {
-    pub(crate) fill: Fill,
+pub(crate) struct FillStep {
+    pub(crate) fill: FillStrategy,
     /// The fill of the windows before a group's first row, or `None` if they get no rows. It
     /// differs from `fill` only for a call with its own `fill(previous)`, in an ascending answer.
-    pub(crate) leading: Option<Fill>,
+    pub(crate) leading: Option<FillStrategy>,
     pub(crate) grid: Arc<Grid>,
     /// The start of the earliest window. Without one, each group begins with its earliest row.
     pub(crate) earliest: Option<i64>,
@@ -176,30 +178,30 @@ pub(crate) struct Filling {
 
 /// Where the rows of a branch come from.
 #[derive(Debug)]
-pub(crate) enum Node {
-    Scan(Box<Scan>),
-    Regroup(Regroup),
-    Seeded(Box<Seeded>),
+pub(crate) enum PlanNode {
+    Scan(Box<ScanNode>),
+    Regroup(RegroupNode),
+    Seeded(Box<SeededNode>),
 }
 
 /// A branch whose groups begin with a *seed*: the result of their last window with points before
 /// the range.
 #[derive(Debug)]
-pub(crate) struct Seeded {
+pub(crate) struct SeededNode {
     /// The branch itself, which reads the range.
-    pub(crate) range: Node,
+    pub(crate) range: PlanNode,
     /// Reads the times before the range. Its last rows in each group are the seeds, unless there is
     /// a `window`.
-    pub(crate) earlier: Node,
+    pub(crate) earlier: PlanNode,
     /// If this is set, `earlier` only finds the time of the last point. This scan then reduces the
     /// window of the grid that contains that point. It may have one more reduction than the branch,
     /// which counts the points that it reads.
-    pub(crate) window: Option<(Box<Scan>, Arc<Grid>)>,
+    pub(crate) window: Option<(Box<ScanNode>, Arc<Grid>)>,
     /// Whether the empty windows of each reduction are filled. The others get no seed.
     pub(crate) filled: Vec<bool>,
 }
 
-impl Seeded {
+impl SeededNode {
     /// The time of the row that holds a seed. It lies before all windows, and filling leaves it out
     /// of the answer.
     pub(crate) const TIME: i64 = i64::MIN;
@@ -207,7 +209,7 @@ impl Seeded {
 
 /// A read of one measurement.
 #[derive(Clone, Debug)]
-pub(crate) struct Scan {
+pub(crate) struct ScanNode {
     /// The query, with everything that is pushed down. It names no fields if their names do not fit
     /// into a request.
     pub(crate) query: Query,
@@ -225,11 +227,11 @@ pub(crate) struct Scan {
     pub(crate) filter: Option<SeriesFilter>,
     /// The other conditions on tags that could not be pushed down. They are evaluated once for each
     /// series.
-    pub(crate) selector: Shape,
-    pub(crate) shape: Shape,
+    pub(crate) selector: RowShape,
+    pub(crate) shape: RowShape,
     /// The columns that an inlined subquery computes from the shaped rows, before they are reduced.
-    pub(crate) projection: Option<Box<Projection>>,
-    pub(crate) work: Work,
+    pub(crate) projection: Option<Box<SubqueryProjection>>,
+    pub(crate) work: PerGroupWork,
     /// The field whose times show how far a read under a `LIMIT` must reach, if the rows are wide
     /// enough for that to pay.
     pub(crate) probed_field: Option<Bytes>,
@@ -240,12 +242,12 @@ pub(crate) struct Scan {
 /// The columns of a subquery of raw rows, and the shape in which the statement around it reads
 /// them.
 #[derive(Clone, Debug)]
-pub(crate) struct Projection {
-    pub(crate) columns: Vec<Expression>,
-    pub(crate) shape: Shape,
+pub(crate) struct SubqueryProjection {
+    pub(crate) columns: Vec<ColumnExpression>,
+    pub(crate) shape: RowShape,
 }
 
-impl Scan {
+impl ScanNode {
     /// The most columns that are made of a row.
     pub(crate) fn width(&self) -> usize {
         let projected = self.projection.as_ref().map(|projection| projection.shape.slots.len());
@@ -255,7 +257,8 @@ impl Scan {
     /// Returns the fields that the scan expects, if its query names none and so reads all. Its
     /// pushdown is valid only as long as the nodes return no other field.
     pub(crate) fn expected_fields(&self) -> Option<BTreeSet<FieldId>> {
-        let id = |slot: &Slot| if let Slot::Field(id, _) = slot { Some(*id) } else { None };
+        let id =
+            |slot: &ColumnSlot| if let ColumnSlot::Field(id, _) = slot { Some(*id) } else { None };
         let assumes_no_others = self.query.fields.is_empty() && self.shape.filter.is_none();
         assumes_no_others.then(|| self.shape.slots.iter().filter_map(id).collect())
     }
@@ -263,7 +266,7 @@ impl Scan {
     /// Undoes that pushdown, after another field has appeared. The nodes then send all rows, and
     /// the engine drops the rows that have only other fields.
     pub(crate) fn filter_rows(&mut self) {
-        self.shape.filter = Some(Expression::All(Vec::new()));
+        self.shape.filter = Some(ColumnExpression::All(Vec::new()));
         self.partials = None;
         self.grouping = None;
         self.query.pick = None;
@@ -279,35 +282,35 @@ impl Scan {
 
 /// The rows of subqueries or of several sources, in new groups. Without feeds, it has no rows.
 #[derive(Debug)]
-pub(crate) struct Regroup {
-    pub(crate) feeds: Vec<Feed>,
+pub(crate) struct RegroupNode {
+    pub(crate) feeds: Vec<RegroupFeed>,
     /// How many dimensions the new groups have.
     pub(crate) dimensions: usize,
     /// Whether the groups of all feeds are already the new ones.
     pub(crate) keeps_groups: bool,
-    pub(crate) work: Work,
+    pub(crate) work: PerGroupWork,
 }
 
-/// One source of a [`Regroup`].
+/// One source of a [`RegroupNode`].
 #[derive(Debug)]
-pub(crate) enum Feed {
-    Scan(Box<Scan>),
-    Subquery(Box<Stage>, Shape),
+pub(crate) enum RegroupFeed {
+    Scan(Box<ScanNode>),
+    Subquery(Box<SelectStage>, RowShape),
 }
 
 /// Turns the rows of a source into the columns that a branch works on.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Shape {
-    pub(crate) slots: Vec<Slot>,
+pub(crate) struct RowShape {
+    pub(crate) slots: Vec<ColumnSlot>,
     /// How many slots are kept. The others are read only by the filter.
     pub(crate) kept: usize,
     /// The part of `WHERE` that could not be pushed down.
-    pub(crate) filter: Option<Expression>,
+    pub(crate) filter: Option<ColumnExpression>,
 }
 
 /// Where one column comes from.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Slot {
+pub(crate) enum ColumnSlot {
     /// A stored field, in this type.
     Field(FieldId, FieldType),
     /// A tag of the series, by its escaped key, and the default value for a series that lacks it.
@@ -323,16 +326,16 @@ pub(crate) enum Slot {
 
 /// The work that is done on the rows of a group.
 #[derive(Clone, Debug)]
-pub(crate) enum Work {
+pub(crate) enum PerGroupWork {
     /// The rows are put in order of time, as one frame. At most the first `keep` of them are
     /// needed.
     Sort { keep: Option<usize> },
     /// The rows are reduced, to one frame for each reduction. The columns `beside` stay with the
     /// rows that are selected.
-    Reduce { reductions: Vec<Reduction>, grid: Option<Arc<Grid>>, beside: Range<usize> },
+    Reduce { reductions: Vec<ColumnReduction>, grid: Option<Arc<Grid>>, beside: Range<usize> },
 }
 
-impl Work {
+impl PerGroupWork {
     /// The windows between which the times of a group may be cut.
     pub(crate) fn windows(&self) -> Grid {
         match self {

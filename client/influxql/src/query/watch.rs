@@ -27,13 +27,13 @@ pub(super) fn span(context: &Context) -> Span {
 }
 
 /// Records the end of a query when it is dropped.
-struct Report {
+struct QueryEndGuard {
     span: Span,
     began: Instant,
     outcome: &'static str,
 }
 
-impl Drop for Report {
+impl Drop for QueryEndGuard {
     fn drop(&mut self) {
         let took = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.span.record("outcome", self.outcome).record("duration_us", took);
@@ -59,7 +59,7 @@ pub(super) fn watched(
         return stream::iter(statements).flat_map(|(chunks, _)| chunks).boxed();
     }
 
-    let report = Report { span, began: Instant::now(), outcome: "dropped" };
+    let report = QueryEndGuard { span, began: Instant::now(), outcome: "dropped" };
     let first: Chunks = stream::empty().boxed();
     let mut running = Some((first, deadline.map(Deadline::passed), report));
 

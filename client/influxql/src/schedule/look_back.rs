@@ -9,7 +9,7 @@
 use super::reach::{follows_now, is_local};
 use crate::{
     ast::{Expr, Fill, Input, Page, Select},
-    operator::Math,
+    operator::MathFunction,
     plan,
 };
 
@@ -28,7 +28,7 @@ const GAPPY_FUNCTIONS: [&str; 4] = ["stddev", "percentile", "distinct", "integra
 /// The way in which a run can avoid reading points before some time, so that each result is either
 /// unchanged or missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cut {
+pub(crate) enum LookBackCut {
     /// The run looks back less far, and begins later if it must.
     Anywhere,
     /// The run keeps its windows, because its results depend on the first one. A call that has no
@@ -39,7 +39,7 @@ pub(crate) enum Cut {
 /// The conditions under which one run may replace several. In addition, no value that a window
 /// repeats may leave the look-back during those runs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Joining {
+pub(crate) struct RunJoinRules {
     /// Whether the runs may have points in their own windows.
     pub(crate) crosses_points: bool,
     /// Whether a point stops counting once a later window has the same field of its series.
@@ -53,7 +53,7 @@ pub(crate) struct Joining {
 /// A statement and its nested subqueries, called *levels*. Each level has at most one subquery, and
 /// exactly one level looks back. Each window of a subquery lies within one window of the statement
 /// around it.
-pub(super) struct Chain<'a> {
+pub(super) struct SubqueryChain<'a> {
     /// The levels, outermost first.
     levels: Vec<&'a Select>,
     /// The position of the level that looks back.
@@ -62,7 +62,7 @@ pub(super) struct Chain<'a> {
     finest: i64,
 }
 
-impl<'a> Chain<'a> {
+impl<'a> SubqueryChain<'a> {
     /// Returns `None` if the statement does not have the shape of a chain.
     pub(super) fn of(top: &'a Select) -> Option<Self> {
         // Quorate's extensions break the rules below, which assume that each point is a value of
@@ -112,11 +112,11 @@ impl<'a> Chain<'a> {
     }
 
     /// Returns how the look-back may be shortened, or `None` if that could change a result.
-    pub(super) fn cut(&self) -> Option<Cut> {
+    pub(super) fn cut(&self) -> Option<LookBackCut> {
         let (above, own, below) = self.split_levels();
         let is_unlimited = own.rows == Page::default();
         if self.levels.len() == 1 && is_unlimited && all_calls(own, is_bounded) {
-            return Some(Cut::Anywhere);
+            return Some(LookBackCut::Anywhere);
         }
         // Each level must keep the groups of its subquery, because a total over several groups
         // would not show that one is missing.
@@ -128,11 +128,12 @@ impl<'a> Chain<'a> {
                 && above
                     .iter()
                     .all(|level| is_plain(level) && level.condition.is_none() && is_dense(own)));
-        (keeps_groups && is_apart && below.iter().copied().all(is_plain)).then_some(Cut::BeforeRun)
+        (keeps_groups && is_apart && below.iter().copied().all(is_plain))
+            .then_some(LookBackCut::BeforeRun)
     }
 
     /// Returns the conditions for joining runs, or `None` if joining could change a result.
-    pub(super) fn joining(&self) -> Option<Joining> {
+    pub(super) fn joining(&self) -> Option<RunJoinRules> {
         let (above, own, below) = self.split_levels();
         let warm_up = |level: &Select| {
             level.fields.iter().map(|field| plan::least_windows(&field.expr) - 1).max().unwrap_or(0)
@@ -145,7 +146,7 @@ impl<'a> Chain<'a> {
                     is_bounded(name, arguments) || (reads_points && name == "integral")
                 })
         });
-        is_joinable.then(|| Joining {
+        is_joinable.then(|| RunJoinRules {
             crosses_points: is_dense(own) && above.iter().chain(below).copied().all(is_plain),
             repeats_latest: below.is_empty() && (own.from.len() == 1 || is_dense(own)),
             warm_up: i64::try_from(warm_up(self.levels[0])).unwrap_or(i64::MAX),
@@ -184,7 +185,7 @@ fn operands(select: &Select) -> Vec<&Expr> {
     let mut open: Vec<_> = select.fields.iter().map(|field| &field.expr).collect();
     while let Some(expr) = open.pop() {
         match expr {
-            Expr::Call { name, .. } if Math::named(name).is_none() => all.push(expr),
+            Expr::Call { name, .. } if MathFunction::named(name).is_none() => all.push(expr),
             Expr::Name { .. } | Expr::Wildcard(_) | Expr::Regex(_) => all.push(expr),
             _ => open.extend(expr.children()),
         }

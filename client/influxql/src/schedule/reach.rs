@@ -84,11 +84,11 @@ pub(super) fn ahead(select: &Select) -> Result<i64, Error> {
 }
 
 /// Returns a number of windows for one call, given its name and its arguments.
-type Count = fn(&str, &[Expr]) -> i64;
+type WindowCountFn = fn(&str, &[Expr]) -> i64;
 
 /// Sums `count` over the calls of each column of a statement, and returns the largest sum.
-fn own_windows(select: &Select, count: Count) -> i64 {
-    fn of(expr: &Expr, count: Count) -> i64 {
+fn own_windows(select: &Select, count: WindowCountFn) -> i64 {
+    fn of(expr: &Expr, count: WindowCountFn) -> i64 {
         let own =
             if let Expr::Call { name, arguments } = expr { count(name, arguments) } else { 0 };
         expr.children().map(|child| of(child, count)).fold(own, i64::saturating_add)
@@ -98,7 +98,7 @@ fn own_windows(select: &Select, count: Count) -> i64 {
 
 /// Sums [`own_windows`] over a statement and its subqueries. Returns that sum and the longest
 /// window length among them.
-fn windows(select: &Select, count: Count) -> Result<(i64, i64), Error> {
+fn windows(select: &Select, count: WindowCountFn) -> Result<(i64, i64), Error> {
     let length = plan::windows_of(select)?.map_or(0, |(length, _)| length);
     let mut all = (own_windows(select, count), length);
     for input in &select.from {

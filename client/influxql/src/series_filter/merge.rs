@@ -12,7 +12,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::Query;
 use quorate_protocol::select::Listed;
 
-use super::{Filtered, KEY_BYTES, Names, Sublist, for_keys};
+use super::{BudgetedNameSet, FilteredSource, KEY_BYTES, TagValueSublist, for_keys};
 use crate::{
     error::Error,
     source::{Items, Keys},
@@ -22,36 +22,40 @@ use crate::{
 const LISTED_BYTES: usize = 4 << 20;
 
 /// The keys of the accepted series.
-pub(super) fn keys(of: &Filtered, query: &Query, sublists: Vec<Sublist>) -> Items<Bytes> {
-    let most = LISTED_BYTES.min(of.budget.limits().memory_bytes as usize / 8);
+pub(super) fn keys(
+    filtered: &FilteredSource,
+    query: &Query,
+    sublists: Vec<TagValueSublist>,
+) -> Items<Bytes> {
+    let most = LISTED_BYTES.min(filtered.budget.limits().memory_bytes as usize / 8);
     let share = most / sublists.len().max(1);
     let query = Arc::new(for_keys(query));
     let of_sublist = |sublist| {
-        let of = of.clone();
+        let filtered = filtered.clone();
         let query = Arc::clone(&query);
         let after = Some(Bytes::new());
-        let cursor = Cursor { of, query, sublist, share, after };
-        stream::try_unfold(cursor, Cursor::advance).try_flatten().boxed()
+        let cursor = SublistCursor { filtered, query, sublist, share, after };
+        stream::try_unfold(cursor, SublistCursor::advance).try_flatten().boxed()
     };
     union(sublists.into_iter().map(of_sublist).collect())
 }
 
 /// A cursor over the keys of one sublist.
-struct Cursor {
-    of: Filtered,
+struct SublistCursor {
+    filtered: FilteredSource,
     query: Arc<Query>,
-    sublist: Sublist,
+    sublist: TagValueSublist,
     /// The memory for this sublist's buffered keys, in bytes.
     share: usize,
     /// The last key that was listed, which is empty at the start. `None` after the end.
     after: Option<Bytes>,
 }
 
-impl Cursor {
+impl SublistCursor {
     /// Lists as many further keys as fit into the share.
     async fn advance(mut self) -> Result<Option<(Items<Bytes>, Self)>, Error> {
         let Some(after) = self.after.take() else { return Ok(None) };
-        let Filtered { source, filter, budget } = &self.of;
+        let FilteredSource { source, filter, budget } = &self.filtered;
         let later =
             (!after.is_empty()).then(|| source.narrowed(Keys::After(after.clone()))).flatten();
         // A limit keeps the pages small. Set none if the source cannot resume after a key, because
@@ -59,7 +63,7 @@ impl Cursor {
         let limit = later.is_some().then_some(self.share / KEY_BYTES + 1);
         let query = Query { limit, ..self.sublist.narrow(&self.query) };
         let mut keys = later.as_ref().unwrap_or(source).list(query, Listed::Series);
-        let mut found = Names::new(budget);
+        let mut found = BudgetedNameSet::new(budget);
         let mut count = 0;
         while let Some(key) = keys.try_next().await? {
             budget.pause().await;

@@ -14,7 +14,7 @@ use quorate_protocol::{
     map::{ClusterMap, Database, Policy},
 };
 
-use super::{LIST_ROWS, heading, limited, measurement_names, scope::Scope};
+use super::{LIST_ROWS, heading, limited, measurement_names, scope::ShowScope};
 use crate::{
     admin::PolicyMeasurements,
     ast::{Page, Show},
@@ -29,7 +29,7 @@ const COLUMNS: [&str; 3] = ["name", "database", "retention policy"];
 
 /// A measurement, its database and its policy. The texts are shared with the map and with other
 /// rows.
-type Row = [Bytes; 3];
+type PolicyMeasurementRow = [Bytes; 3];
 
 pub(crate) fn run(
     source: Arc<dyn Source>,
@@ -56,7 +56,7 @@ async fn start(
     let unpaged = Show { rows: Page::default(), ..Show::clone(&statement.show) };
 
     let mut held = budget.hold();
-    let mut rows = Vec::<Row>::new();
+    let mut rows = Vec::<PolicyMeasurementRow>::new();
     for (database, policy) in policies(&map, &statement, &context)? {
         if rows.len() >= most {
             break;
@@ -65,12 +65,12 @@ async fn start(
         context.database = Some(database.name.clone());
         let source = Arc::clone(&source);
         let mut scope =
-            Scope::new(source, Arc::clone(&map), &unpaged, &context, budget.clone()).await?;
+            ShowScope::new(source, Arc::clone(&map), &unpaged, &context, budget.clone()).await?;
         scope.keep_to(policy).await?;
         let names = measurement_names(&scope, &mut budget.hold()).await?;
 
         // A vector may have twice the capacity that it needs.
-        held.reserve(2 * (rows.len() + names.len()) * size_of::<Row>()).await?;
+        held.reserve(2 * (rows.len() + names.len()) * size_of::<PolicyMeasurementRow>()).await?;
         let database = Bytes::from(database.name.clone());
         let policy = Bytes::from(policy.name.clone());
         rows.extend(names.into_iter().map(|name| [name, database.clone(), policy.clone()]));
@@ -111,10 +111,13 @@ fn policies<'m>(
 
 /// Returns the chunks of the answer. The memory of the rows stays charged until they have been
 /// sent.
-fn table(mut rows: impl Iterator<Item = Row> + Send + 'static, held: Held) -> Chunks {
+fn table(
+    mut rows: impl Iterator<Item = PolicyMeasurementRow> + Send + 'static,
+    held: Held,
+) -> Chunks {
     let series = Arc::new(heading(Some(b"measurements"), &COLUMNS));
     let chunks = (0..).map_while(move |at: usize| {
-        let rows: Vec<Row> = rows.by_ref().take(LIST_ROWS).collect();
+        let rows: Vec<PolicyMeasurementRow> = rows.by_ref().take(LIST_ROWS).collect();
         if rows.is_empty() {
             return None;
         }

@@ -11,7 +11,7 @@ use std::{
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_protocol::{batch::Values, point::key::SeriesName, select::Listed};
 
-use super::{ENTRY_BYTES, heading, listed, scope::Scope};
+use super::{ENTRY_BYTES, heading, listed, scope::ShowScope};
 use crate::{
     ast::{Cardinality, Expr, Page, Show, Subject},
     error::Error,
@@ -20,10 +20,10 @@ use crate::{
 };
 
 /// A series of the answer: its measurement, if it is named after one, and the tags of `GROUP BY`.
-type Group = (Option<Vec<u8>>, Vec<(String, String)>);
+type CardinalityGroup = (Option<Vec<u8>>, Vec<(String, String)>);
 
 #[derive(Default)]
-struct Tally {
+struct CardinalityTally {
     count: usize,
     /// The names that were counted, if a name can come twice.
     seen: BTreeSet<Vec<u8>>,
@@ -40,17 +40,21 @@ pub(super) fn is_estimate(show: &Show) -> bool {
         && show.rows == Page::default()
 }
 
-pub(super) async fn count(scope: &Scope, show: &Show, held: &mut Held) -> Result<Chunks, Error> {
+pub(super) async fn count(
+    scope: &ShowScope,
+    show: &Show,
+    held: &mut Held,
+) -> Result<Chunks, Error> {
     let mut tallies = tally(scope, show, held).await?;
     let column = if is_estimate(show) {
-        tallies.entry(Group::default()).or_default();
+        tallies.entry(CardinalityGroup::default()).or_default();
         "cardinality estimation"
     } else {
         "count"
     };
     // Each series has one row, so any offset skips it.
     tallies.retain(|_, _| show.rows.offset == 0);
-    let chunk = move |((name, tags), tally): (Group, Tally)| {
+    let chunk = move |((name, tags), tally): (CardinalityGroup, CardinalityTally)| {
         let series = Arc::new(Series { tags, ..heading(name.as_deref(), &[column]) });
         let columns = vec![Values::Integer(vec![tally.count as i64]).into()];
         let mut chunk = Chunk { series, columns, ..Chunk::default() };
@@ -62,10 +66,10 @@ pub(super) async fn count(scope: &Scope, show: &Show, held: &mut Held) -> Result
 
 /// Counts the names in the index for each series of the answer.
 async fn tally(
-    scope: &Scope,
+    scope: &ShowScope,
     show: &Show,
     held: &mut Held,
-) -> Result<BTreeMap<Group, Tally>, Error> {
+) -> Result<BTreeMap<CardinalityGroup, CardinalityTally>, Error> {
     let dimensions = dimensions(show)?;
     let counted = listed(&show.subject);
     let named = show.subject != Subject::Measurements && !is_estimate(show);
@@ -74,7 +78,7 @@ async fn tally(
     // can then yield the same name.
     let repeats = !dimensions.is_empty() && counted != Listed::Series;
     let mut keys = scope.names(if repeats { &Listed::Series } else { &counted });
-    let mut tallies = BTreeMap::<Group, Tally>::new();
+    let mut tallies = BTreeMap::<CardinalityGroup, CardinalityTally>::new();
 
     while let Some(key) = keys.try_next().await? {
         let series = SeriesName::parse(&key);
@@ -86,7 +90,7 @@ async fn tally(
             }
             let tally = tallies.entry(group(&series, named, &dimensions)).or_insert_with(|| {
                 bytes += ENTRY_BYTES * (2 + dimensions.len()) + key.len();
-                Tally::default()
+                CardinalityTally::default()
             });
             if !repeats || tally.seen.insert(name.to_vec()) {
                 tally.count += weight;
@@ -100,7 +104,7 @@ async fn tally(
 }
 
 /// How much a name from the index adds to its count.
-fn weight(scope: &Scope, subject: &Subject, name: &[u8]) -> usize {
+fn weight(scope: &ShowScope, subject: &Subject, name: &[u8]) -> usize {
     match subject {
         Subject::Measurements | Subject::Series => 1,
         Subject::FieldKeys => scope.fields(&SeriesName::parse(name).measurement).len(),
@@ -111,7 +115,7 @@ fn weight(scope: &Scope, subject: &Subject, name: &[u8]) -> usize {
     }
 }
 
-fn group(series: &SeriesName, named: bool, dimensions: &BTreeSet<String>) -> Group {
+fn group(series: &SeriesName, named: bool, dimensions: &BTreeSet<String>) -> CardinalityGroup {
     let tag = |key: &String| {
         let value = series.tag(key.as_bytes()).unwrap_or_default();
         (key.clone(), String::from_utf8_lossy(value).into_owned())

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc};
 use bytes::Bytes;
 use quorate_protocol::select::Condition;
 
-use super::Row;
+use super::ShowRow;
 use crate::{
     SeriesFilter,
     ast::{Cast, Expr, Keys, Matcher, Operator, Pattern, Show, Subject},
@@ -20,7 +20,7 @@ use crate::{
     limits::Budget,
     plan::{self, is_time},
     source::Source,
-    syntax::{Size, shorten},
+    syntax::{SyntaxTreeSize, shorten},
 };
 
 const MEASUREMENT: &str = "_name";
@@ -28,7 +28,7 @@ const KEY: &str = "_tagKey";
 const VALUE: &str = "value";
 
 /// Selects the times, measurements, series and tags that a `SHOW` statement covers.
-pub(super) struct Filter {
+pub(super) struct ShowFilter {
     pub(super) times: Range<i64>,
     /// The condition on series that the nodes evaluate.
     pub(super) series: Option<Condition>,
@@ -36,16 +36,16 @@ pub(super) struct Filter {
     too_long: Option<SeriesFilter>,
     /// The condition of `SHOW MEASUREMENTS`, which tests a measurement as a whole and not each of
     /// its series.
-    pub(super) whole: Option<Test>,
+    pub(super) whole: Option<ShowPredicate>,
     /// Tests of `_name`, all of which must hold.
-    measurements: Vec<Test>,
+    measurements: Vec<ShowPredicate>,
     /// Tests of `_tagKey` and `value`, all of which must hold.
-    tags: Vec<Test>,
+    tags: Vec<ShowPredicate>,
     /// The `WITH KEY` clause of `SHOW TAG VALUES`.
     keys: Option<Keys>,
 }
 
-impl Filter {
+impl ShowFilter {
     pub(super) fn new(show: &Show, now: i64) -> Result<Self, Error> {
         // `of_tags` has the special names by which this statement can test the tags that it lists.
         let (of_tags, keys): (&[&str], _) = match &show.subject {
@@ -76,9 +76,9 @@ impl Filter {
         let mut rest = Vec::new();
         for conjunct in condition.into_iter().flat_map(conjuncts) {
             if names_only(&conjunct, &[MEASUREMENT]) {
-                measurements.push(Test::new(&conjunct)?);
+                measurements.push(ShowPredicate::new(&conjunct)?);
             } else if names_only(&conjunct, of_tags) {
-                tags.push(Test::new(&conjunct)?);
+                tags.push(ShowPredicate::new(&conjunct)?);
             } else {
                 rest.push(conjunct);
             }
@@ -96,14 +96,15 @@ impl Filter {
         }
 
         let (times, series, too_long) = plan::divided_series_filter(rest.as_ref(), now)?;
-        let whole = whole.as_ref().map(Test::new).transpose()?;
+        let whole = whole.as_ref().map(ShowPredicate::new).transpose()?;
         Ok(Self { times, series, too_long, whole, measurements, tags, keys })
     }
 
     /// Returns an upper bound on the memory that [`Self::new`] needs.
     pub(super) fn most_bytes(show: &Show) -> usize {
-        let bytes =
-            |condition| Size::of_expr(condition).tree + plan::series_filter_bytes(condition);
+        let bytes = |condition| {
+            SyntaxTreeSize::of_expr(condition).tree + plan::series_filter_bytes(condition)
+        };
         show.condition.as_ref().map_or(0, bytes)
     }
 
@@ -207,13 +208,13 @@ fn names_only(expr: &Expr, names: &[&str]) -> bool {
 }
 
 /// A condition that the engine evaluates.
-pub(super) enum Test {
+pub(super) enum ShowPredicate {
     All(Vec<Self>),
     Any(Vec<Self>),
     Compare { name: String, matcher: Matcher, wanted: bool },
 }
 
-impl Test {
+impl ShowPredicate {
     fn new(expr: &Expr) -> Result<Self, Error> {
         let each = |list: &[Expr]| list.iter().map(Self::new).collect::<Result<Vec<_>, _>>();
         match expr {
@@ -250,7 +251,11 @@ impl Test {
 
     /// Tests a whole measurement, given all its tags. So `host != 'a'` means that it has hosts, and
     /// that none of them is `a`.
-    pub(super) fn holds_for_measurement(&self, name: &[u8], tags: Option<&BTreeSet<Row>>) -> bool {
+    pub(super) fn holds_for_measurement(
+        &self,
+        name: &[u8],
+        tags: Option<&BTreeSet<ShowRow>>,
+    ) -> bool {
         self.holds(&|key, matcher| {
             if key == MEASUREMENT {
                 return Some(matches(matcher, name));

@@ -21,9 +21,9 @@ use quorate_protocol::{
 };
 
 use super::{
-    Row,
+    ShowRow,
     count::is_estimate,
-    filter::{Filter, matches},
+    filter::{ShowFilter, matches},
 };
 use crate::{
     ast::{Matcher, Measurement, Show, Subject},
@@ -42,19 +42,19 @@ const SEPARATE_READS: usize = 8;
 const NAME_BYTES: usize = 160;
 
 /// The measurements and policies that one `SHOW` statement covers, with its filter.
-pub(super) struct Scope {
+pub(super) struct ShowScope {
     source: Arc<dyn Source>,
     map: Arc<ClusterMap>,
     level: Level,
     /// The measurements, by their database and their policy. `None` stands for all policies.
     selected: BTreeMap<(String, Option<String>), BTreeSet<Bytes>>,
-    pub(super) filter: Filter,
+    pub(super) filter: ShowFilter,
     pub(super) budget: Budget,
     /// The memory of the filter and of the names.
     _held: Held,
 }
 
-impl Scope {
+impl ShowScope {
     pub(super) async fn new(
         source: Arc<dyn Source>,
         map: Arc<ClusterMap>,
@@ -62,8 +62,8 @@ impl Scope {
         context: &Context,
         budget: Budget,
     ) -> Result<Self, Error> {
-        let mut held = budget.reserve(Filter::most_bytes(show)).await?;
-        let filter = Filter::new(show, context.now)?;
+        let mut held = budget.reserve(ShowFilter::most_bytes(show)).await?;
+        let filter = ShowFilter::new(show, context.now)?;
         let level = context.level;
         let source = filter.source(source, &budget);
         let mut selected = BTreeMap::<_, BTreeSet<Bytes>>::new();
@@ -140,7 +140,7 @@ impl Scope {
     }
 
     /// The names and types of the fields of a measurement.
-    pub(super) fn fields(&self, measurement: &[u8]) -> BTreeSet<Row> {
+    pub(super) fn fields(&self, measurement: &[u8]) -> BTreeSet<ShowRow> {
         let places = self.selected.iter().filter(|(_, names)| names.contains(measurement));
         let schemas = places.filter_map(|((database, policy), _)| {
             self.map.schema_named(database, policy.as_deref())
@@ -222,7 +222,7 @@ fn policy(
 }
 
 /// The state of a k-way merge of ascending lists.
-struct Merge {
+struct SortedListMerge {
     lists: Vec<Items<Bytes>>,
     /// The first name of each list that has one, with the list's position.
     heads: BinaryHeap<Reverse<(Bytes, usize)>>,
@@ -230,11 +230,11 @@ struct Merge {
 }
 
 fn merge(lists: Vec<Items<Bytes>>, budget: Budget) -> Items<Bytes> {
-    let names = |merge| stream::try_unfold(merge, Merge::next);
-    stream::once(Merge::start(lists, budget)).map_ok(names).try_flatten().boxed()
+    let names = |merge| stream::try_unfold(merge, SortedListMerge::next);
+    stream::once(SortedListMerge::start(lists, budget)).map_ok(names).try_flatten().boxed()
 }
 
-impl Merge {
+impl SortedListMerge {
     async fn start(mut lists: Vec<Items<Bytes>>, budget: Budget) -> Result<Self, Error> {
         let firsts: Vec<_> = lists.iter_mut().map(TryStreamExt::try_next).collect();
         let firsts = try_join_all(firsts).await?.into_iter().enumerate();

@@ -32,7 +32,7 @@ pub(super) const FILL: &str = "FILL";
 
 /// How much earlier a call reads. A negative offset reads later points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Offset {
+pub(crate) enum CallOffset {
     Nanoseconds(i64),
     Months(i64),
 }
@@ -46,10 +46,10 @@ pub(crate) struct CallFill {
 
 /// The clauses by which a call chooses its own rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Clauses<'a> {
+pub(crate) struct CallClauses<'a> {
     pub(crate) measurement: Option<&'a str>,
     pub(crate) condition: Option<&'a Expr>,
-    pub(crate) offset: Option<Offset>,
+    pub(crate) offset: Option<CallOffset>,
     /// The tags after `IGNORING`, as texts.
     ignored: &'a [Expr],
     pub(crate) fill: Option<CallFill>,
@@ -60,7 +60,7 @@ pub(crate) struct Clauses<'a> {
 pub(super) struct ParsedClauses {
     pub(super) measurement: Option<String>,
     pub(super) condition: Option<Expr>,
-    pub(super) offset: Option<Offset>,
+    pub(super) offset: Option<CallOffset>,
     pub(super) ignored: Option<Vec<String>>,
     pub(super) fill: Option<CallFill>,
 }
@@ -69,8 +69,8 @@ impl ParsedClauses {
     /// The arguments that stand for these clauses.
     pub(super) fn into_arguments(self) -> impl Iterator<Item = Expr> {
         let offset = self.offset.map(|offset| match offset {
-            Offset::Nanoseconds(ns) => Expr::Duration(ns),
-            Offset::Months(months) => Expr::Integer(months),
+            CallOffset::Nanoseconds(ns) => Expr::Duration(ns),
+            CallOffset::Months(months) => Expr::Integer(months),
         });
 
         let all = [
@@ -86,7 +86,7 @@ impl ParsedClauses {
     }
 }
 
-impl<'a> Clauses<'a> {
+impl<'a> CallClauses<'a> {
     /// Divides the arguments of a call into the real ones and the clauses.
     pub(crate) fn split(mut arguments: &'a [Expr]) -> (&'a [Expr], Self) {
         let mut clauses = Self::default();
@@ -94,8 +94,12 @@ impl<'a> Clauses<'a> {
             match (name.as_str(), &inner[..]) {
                 (FROM, [Expr::Text(measurement)]) => clauses.measurement = Some(measurement),
                 (WHERE, [condition]) => clauses.condition = Some(condition),
-                (OFFSET, [Expr::Duration(ns)]) => clauses.offset = Some(Offset::Nanoseconds(*ns)),
-                (OFFSET, [Expr::Integer(months)]) => clauses.offset = Some(Offset::Months(*months)),
+                (OFFSET, [Expr::Duration(ns)]) => {
+                    clauses.offset = Some(CallOffset::Nanoseconds(*ns))
+                }
+                (OFFSET, [Expr::Integer(months)]) => {
+                    clauses.offset = Some(CallOffset::Months(*months))
+                }
                 (IGNORING, tags) => clauses.ignored = tags,
                 (FILL, []) => clauses.fill = Some(CallFill { reach: None }),
                 (FILL, [Expr::Duration(ns)]) => clauses.fill = Some(CallFill { reach: Some(*ns) }),
@@ -123,7 +127,7 @@ impl<'a> Clauses<'a> {
 }
 
 /// Prints each clause with a space before it.
-impl Display for Clauses<'_> {
+impl Display for CallClauses<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         if let Some(measurement) = self.measurement {
             write!(f, " FROM {}", Name(measurement))?;
@@ -132,8 +136,8 @@ impl Display for Clauses<'_> {
             write!(f, " WHERE {condition}")?;
         }
         match self.offset {
-            Some(Offset::Nanoseconds(ns)) => write!(f, " OFFSET {}", Expr::Duration(ns))?,
-            Some(Offset::Months(months)) => write!(f, " OFFSET {months}mo")?,
+            Some(CallOffset::Nanoseconds(ns)) => write!(f, " OFFSET {}", Expr::Duration(ns))?,
+            Some(CallOffset::Months(months)) => write!(f, " OFFSET {months}mo")?,
             None => {}
         }
         for (position, tag) in self.ignored_tags().enumerate() {
@@ -166,7 +170,7 @@ impl Expr {
     /// Whether this expression itself, and not only a subexpression, is one of the additions.
     pub(crate) fn is_addition(&self) -> bool {
         matches!(self, Self::Call { name, .. } if is_choice(name) || name == DATE_PART)
-            || Clauses::of(self).is_some()
+            || CallClauses::of(self).is_some()
     }
 
     /// Like [`Self::find`], but does not look into `date_part()`, whose `time` is neither a column

@@ -13,11 +13,11 @@ use std::{
 use quorate_protocol::point::time::unix_ns;
 use serde_json::{Map, Number, Value};
 
-use super::token::{Keyword, Kind};
+use super::token::{Keyword, TokenKind};
 
 /// The values of the parameters that a query writes as `$name`. The default has none.
 #[derive(Clone, Default)]
-pub struct Bound(HashMap<String, (Kind, String)>);
+pub struct Bound(HashMap<String, (TokenKind, String)>);
 
 /// The value of a parameter. Whatever it contains, it cannot change what its query does.
 ///
@@ -30,17 +30,17 @@ pub struct Bound(HashMap<String, (Kind, String)>);
 /// | [`Self::identifier`] | the name of a measurement, a field or a tag |
 /// | [`Self::regex`] | a regular expression |
 #[derive(Clone)]
-pub struct Parameter(Kind, String);
+pub struct Parameter(TokenKind, String);
 
 impl Parameter {
     /// The name of a measurement, a field or a tag, without quotes.
     pub fn identifier(name: impl Into<String>) -> Self {
-        Self(Kind::Name, name.into())
+        Self(TokenKind::Name, name.into())
     }
 
     /// A regular expression in Go's syntax, without slashes around it.
     pub fn regex(pattern: impl Into<String>) -> Self {
-        Self(Kind::Regex, pattern.into())
+        Self(TokenKind::Regex, pattern.into())
     }
 }
 
@@ -56,15 +56,15 @@ macro_rules! parameters {
 }
 
 parameters! {
-    String => |text| (Kind::Text, text);
-    &str, &String => |text| (Kind::Text, text.to_owned());
-    i8, i16, i32, i64, u8, u16, u32, u64, usize => |value| (Kind::Integer, value.to_string());
-    f64 => |value| (Kind::Number, value.to_string());
+    String => |text| (TokenKind::Text, text);
+    &str, &String => |text| (TokenKind::Text, text.to_owned());
+    i8, i16, i32, i64, u8, u16, u32, u64, usize => |value| (TokenKind::Integer, value.to_string());
+    f64 => |value| (TokenKind::Number, value.to_string());
     // This is the value that a point stores for the same `f32`.
-    f32 => |value| (Kind::Number, f64::from(value).to_string());
+    f32 => |value| (TokenKind::Number, f64::from(value).to_string());
     bool => |value| token(Value::Bool(value));
-    Duration => |length| (Kind::Duration, format!("{}ns", i64::try_from(length.as_nanos()).unwrap_or(i64::MAX)));
-    SystemTime => |time| (Kind::Integer, unix_ns(time).to_string());
+    Duration => |length| (TokenKind::Duration, format!("{}ns", i64::try_from(length.as_nanos()).unwrap_or(i64::MAX)));
+    SystemTime => |time| (TokenKind::Integer, unix_ns(time).to_string());
 }
 
 /// Shows no value, because one may be a password.
@@ -129,15 +129,15 @@ impl Bound {
         sum
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<(Kind, &str)> {
+    pub(super) fn get(&self, name: &str) -> Option<(TokenKind, &str)> {
         self.0.get(name).map(|(kind, text)| (*kind, text.as_str()))
     }
 }
 
 /// Converts a JSON value to the kind and text of the token that replaces its parameter.
-fn token(value: Value) -> (Kind, String) {
+fn token(value: Value) -> (TokenKind, String) {
     match value {
-        Value::String(text) => (Kind::Text, text),
+        Value::String(text) => (TokenKind::Text, text),
         Value::Number(number) => (kind(&number), number.to_string()),
         Value::Bool(true) => (Keyword::True.into(), String::new()),
         Value::Bool(false) => (Keyword::False.into(), String::new()),
@@ -148,41 +148,41 @@ fn token(value: Value) -> (Kind, String) {
 }
 
 /// The token of a value that says its type: `{"duration": "1h"}`.
-fn typed_token(typed: Map<String, Value>) -> (Kind, String) {
+fn typed_token(typed: Map<String, Value>) -> (TokenKind, String) {
     let mut entries = typed.into_iter();
     let has_one_entry = entries.len() == 1;
     let Some((name, value)) = entries.next().filter(|_| has_one_entry) else {
         return wrong("bound object parameter value must have exactly one entry");
     };
     match (name.as_str(), value) {
-        ("ident" | "identifier", Value::String(text)) => (Kind::Name, text),
+        ("ident" | "identifier", Value::String(text)) => (TokenKind::Name, text),
         ("ident" | "identifier", _) => wrong("identifier must be a string value"),
-        ("regex", Value::String(text)) => (Kind::Regex, text),
+        ("regex", Value::String(text)) => (TokenKind::Regex, text),
         ("regex", _) => wrong("regex literal must be a string value"),
-        ("string", Value::String(text)) => (Kind::Text, text),
+        ("string", Value::String(text)) => (TokenKind::Text, text),
         ("string", _) => wrong("string literal must be a string value"),
-        ("float" | "number", Value::Number(number)) => (Kind::Number, number.to_string()),
+        ("float" | "number", Value::Number(number)) => (TokenKind::Number, number.to_string()),
         ("float" | "number", _) => wrong("number literal must be a float value"),
-        ("int" | "integer", Value::Number(number)) if kind(&number) == Kind::Integer => {
-            (Kind::Integer, number.to_string())
+        ("int" | "integer", Value::Number(number)) if kind(&number) == TokenKind::Integer => {
+            (TokenKind::Integer, number.to_string())
         }
         ("int" | "integer", _) => wrong("integer literal must be an integer value"),
-        ("duration", Value::String(text)) => (Kind::Duration, text),
-        ("duration", Value::Number(ns)) if kind(&ns) == Kind::Integer => {
-            (Kind::Duration, format!("{ns}ns"))
+        ("duration", Value::String(text)) => (TokenKind::Duration, text),
+        ("duration", Value::Number(ns)) if kind(&ns) == TokenKind::Integer => {
+            (TokenKind::Duration, format!("{ns}ns"))
         }
         ("duration", _) => wrong("duration literal must be a string or integer value"),
         _ => wrong("unknown bind object type"),
     }
 }
 
-fn kind(number: &Number) -> Kind {
-    if number.is_f64() { Kind::Number } else { Kind::Integer }
+fn kind(number: &Number) -> TokenKind {
+    if number.is_f64() { TokenKind::Number } else { TokenKind::Integer }
 }
 
 /// Returns a token for an unusable value. The parser reports `why` only if the query uses it.
-fn wrong(why: &str) -> (Kind, String) {
-    (Kind::Unbound, why.to_owned())
+fn wrong(why: &str) -> (TokenKind, String) {
+    (TokenKind::Unbound, why.to_owned())
 }
 
 #[cfg(test)]
@@ -200,21 +200,21 @@ mod tests {
     #[test]
     fn values_become_tokens_of_their_type() {
         let cases = [
-            (r#""a;b""#, Kind::Text, "a;b"),
-            ("7", Kind::Integer, "7"),
-            ("-7.5", Kind::Number, "-7.5"),
-            ("true", Kind::Keyword(Keyword::True), ""),
-            (r#"{"identifier":"a\" b"}"#, Kind::Name, "a\" b"),
-            (r#"{"regex":"^a/b"}"#, Kind::Regex, "^a/b"),
-            (r#"{"string":"a b"}"#, Kind::Text, "a b"),
-            (r#"{"number":1}"#, Kind::Number, "1"),
-            (r#"{"integer":1}"#, Kind::Integer, "1"),
-            (r#"{"duration":"1h30m"}"#, Kind::Duration, "1h30m"),
-            (r#"{"duration":1500}"#, Kind::Duration, "1500ns"),
-            (r#"{"integer":1.5}"#, Kind::Unbound, "integer literal must be an integer value"),
-            (r#"{"ident":1}"#, Kind::Unbound, "identifier must be a string value"),
-            ("{}", Kind::Unbound, "bound object parameter value must have exactly one entry"),
-            ("[1]", Kind::Unbound, "unable to bind parameter with type array"),
+            (r#""a;b""#, TokenKind::Text, "a;b"),
+            ("7", TokenKind::Integer, "7"),
+            ("-7.5", TokenKind::Number, "-7.5"),
+            ("true", TokenKind::Keyword(Keyword::True), ""),
+            (r#"{"identifier":"a\" b"}"#, TokenKind::Name, "a\" b"),
+            (r#"{"regex":"^a/b"}"#, TokenKind::Regex, "^a/b"),
+            (r#"{"string":"a b"}"#, TokenKind::Text, "a b"),
+            (r#"{"number":1}"#, TokenKind::Number, "1"),
+            (r#"{"integer":1}"#, TokenKind::Integer, "1"),
+            (r#"{"duration":"1h30m"}"#, TokenKind::Duration, "1h30m"),
+            (r#"{"duration":1500}"#, TokenKind::Duration, "1500ns"),
+            (r#"{"integer":1.5}"#, TokenKind::Unbound, "integer literal must be an integer value"),
+            (r#"{"ident":1}"#, TokenKind::Unbound, "identifier must be a string value"),
+            ("{}", TokenKind::Unbound, "bound object parameter value must have exactly one entry"),
+            ("[1]", TokenKind::Unbound, "unable to bind parameter with type array"),
         ];
         for (json, kind, text) in cases {
             let bound = Bound::read(&format!(r#"{{"x":{json}}}"#)).unwrap();

@@ -12,14 +12,14 @@ use super::{
 };
 
 /// The words that a statement begins with.
-pub(super) struct Form {
+pub(super) struct StatementForm {
     pub(super) words: &'static [Keyword],
-    pub(super) rest: Rest,
+    pub(super) rest: StatementGrammar,
 }
 
 /// Which grammar follows the first words.
 #[derive(Clone, Copy)]
-pub(super) enum Rest {
+pub(super) enum StatementGrammar {
     Select,
     ShowDatabases,
     ShowPolicies,
@@ -64,61 +64,61 @@ pub(super) enum AdminRest {
     Show(&'static List),
 }
 
-impl fmt::Display for Form {
+impl fmt::Display for StatementForm {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let words: Vec<&str> = self.words.iter().map(|word| word.text()).collect();
         f.write_str(&words.join(" "))
     }
 }
 
-const fn form(words: &'static [Keyword], rest: Rest) -> Form {
-    Form { words, rest }
+const fn form(words: &'static [Keyword], rest: StatementGrammar) -> StatementForm {
+    StatementForm { words, rest }
 }
 
-const fn admin(words: &'static [Keyword], rest: AdminRest) -> Form {
-    form(words, Rest::Admin(rest))
+const fn admin(words: &'static [Keyword], rest: AdminRest) -> StatementForm {
+    form(words, StatementGrammar::Admin(rest))
 }
 
 /// The forms of all statements.
-pub(super) static FORMS: [Form; 40] = [
-    form(&[Select], Rest::Select),
-    form(&[Delete], Rest::Delete),
+pub(super) static FORMS: [StatementForm; 40] = [
+    form(&[Select], StatementGrammar::Select),
+    form(&[Delete], StatementGrammar::Delete),
     admin(&[Show, Continuous, Queries], AdminRest::Show(&List::ContinuousQueries)),
-    form(&[Show, Databases], Rest::ShowDatabases),
+    form(&[Show, Databases], StatementGrammar::ShowDatabases),
     admin(&[Show, Diagnostics], AdminRest::ShowDiagnostics),
-    form(&[Show, Field, Key], Rest::CountFieldKeys),
-    form(&[Show, Field, Keys], Rest::ShowFieldKeys),
+    form(&[Show, Field, Key], StatementGrammar::CountFieldKeys),
+    form(&[Show, Field, Keys], StatementGrammar::ShowFieldKeys),
     admin(&[Show, Grants, For], AdminRest::ShowGrants),
-    form(&[Show, Measurement], Rest::CountMeasurements),
-    form(&[Show, Measurements], Rest::ShowMeasurements),
+    form(&[Show, Measurement], StatementGrammar::CountMeasurements),
+    form(&[Show, Measurements], StatementGrammar::ShowMeasurements),
     admin(&[Show, Queries], AdminRest::Show(&List::Queries)),
-    form(&[Show, Retention, Policies], Rest::ShowPolicies),
-    form(&[Show, Series], Rest::ShowSeries),
+    form(&[Show, Retention, Policies], StatementGrammar::ShowPolicies),
+    form(&[Show, Series], StatementGrammar::ShowSeries),
     admin(&[Show, Shard, Groups], AdminRest::Show(&List::ShardGroups)),
     admin(&[Show, Shards], AdminRest::Show(&List::Shards)),
     admin(&[Show, Stats], AdminRest::ShowStats),
     admin(&[Show, Subscriptions], AdminRest::Show(&List::Subscriptions)),
-    form(&[Show, Tag, Key], Rest::CountTagKeys),
-    form(&[Show, Tag, Keys], Rest::ShowTagKeys),
-    form(&[Show, Tag, Values], Rest::ShowTagValues),
+    form(&[Show, Tag, Key], StatementGrammar::CountTagKeys),
+    form(&[Show, Tag, Keys], StatementGrammar::ShowTagKeys),
+    form(&[Show, Tag, Values], StatementGrammar::ShowTagValues),
     admin(&[Show, Users], AdminRest::Show(&List::Users)),
     admin(&[Create, Continuous, Query], AdminRest::CreateQuery),
-    form(&[Create, Database], Rest::CreateDatabase),
+    form(&[Create, Database], StatementGrammar::CreateDatabase),
     admin(&[Create, User], AdminRest::CreateUser),
-    form(&[Create, Retention, Policy], Rest::CreatePolicy),
+    form(&[Create, Retention, Policy], StatementGrammar::CreatePolicy),
     admin(&[Create, Subscription], AdminRest::CreateSubscription),
     admin(&[Drop, Continuous, Query], AdminRest::DropQuery),
-    form(&[Drop, Database], Rest::DropDatabase),
-    form(&[Drop, Measurement], Rest::DropMeasurement),
-    form(&[Drop, Retention, Policy], Rest::DropPolicy),
-    form(&[Drop, Series], Rest::DropSeries),
+    form(&[Drop, Database], StatementGrammar::DropDatabase),
+    form(&[Drop, Measurement], StatementGrammar::DropMeasurement),
+    form(&[Drop, Retention, Policy], StatementGrammar::DropPolicy),
+    form(&[Drop, Series], StatementGrammar::DropSeries),
     admin(&[Drop, Shard], AdminRest::DropShard),
     admin(&[Drop, Subscription], AdminRest::DropSubscription),
     admin(&[Drop, User], AdminRest::DropUser),
-    form(&[Explain], Rest::Explain),
+    form(&[Explain], StatementGrammar::Explain),
     admin(&[Grant], AdminRest::Grant),
     admin(&[Revoke], AdminRest::Revoke),
-    form(&[Alter, Retention, Policy], Rest::AlterPolicy),
+    form(&[Alter, Retention, Policy], StatementGrammar::AlterPolicy),
     admin(&[Set, Password, For], AdminRest::SetPassword),
     admin(&[Kill, Query], AdminRest::KillQuery),
 ];

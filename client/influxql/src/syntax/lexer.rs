@@ -1,8 +1,8 @@
 //! Splits the text of a query into tokens.
 //!
-//! Invariants: every text can be split, in linear time, and the last token is [`Kind::End`].
-//! Invalid input becomes [`Kind::Bad`], which no grammar rule accepts, so only the parser reports
-//! errors. Positions are the same as InfluxDB would report.
+//! Invariants: every text can be split, in linear time, and the last token is [`TokenKind::End`].
+//! Invalid input becomes [`TokenKind::Bad`], which no grammar rule accepts, so only the parser
+//! reports errors. Positions are the same as InfluxDB would report.
 //!
 //! A slash either begins a regex or is the division operator. The previous token decides: a slash
 //! divides only after a value.
@@ -11,7 +11,7 @@ use std::borrow::Cow;
 
 use super::{
     bound::Bound,
-    token::{Keyword, Kind, Position, Symbol, Token},
+    token::{Keyword, QueryToken, Symbol, TextPosition, TokenKind},
 };
 
 /// Reads tokens from the front of a text.
@@ -19,24 +19,24 @@ use super::{
 pub(super) struct Lexer<'a> {
     rest: &'a str,
     /// The position at which `rest` begins.
-    at: Position,
+    at: TextPosition,
     bound: &'a Bound,
     /// Whether the last token was a value.
     after_value: bool,
     /// Whether a scan for the end of a word or of white space has reached the end of the text.
     ran_out: bool,
     /// Where the last token has an invalid escape, if it has one.
-    bad_escape: Option<Position>,
+    bad_escape: Option<TextPosition>,
 }
 
 impl<'a> Lexer<'a> {
     pub(super) fn new(text: &'a str, bound: &'a Bound) -> Self {
-        let at = Position { line: 1, char: 1 };
+        let at = TextPosition { line: 1, char: 1 };
         Self { rest: text, at, bound, after_value: false, ran_out: false, bad_escape: None }
     }
 
-    /// Returns the next token. After the last one, it always returns [`Kind::End`].
-    pub(super) fn token(&mut self) -> Token<'a> {
+    /// Returns the next token. After the last one, it always returns [`TokenKind::End`].
+    pub(super) fn token(&mut self) -> QueryToken<'a> {
         self.skip_blanks();
         let mut at = self.at;
         let quotes = self.rest.starts_with(['\'', '"']);
@@ -46,28 +46,28 @@ impl<'a> Lexer<'a> {
         // opening quote.
         if let Some(escape) = self.bad_escape.take() {
             at = escape;
-        } else if kind == Kind::End && self.ran_out {
+        } else if kind == TokenKind::End && self.ran_out {
             at.char += 1;
-        } else if quotes && kind != Kind::Name {
+        } else if quotes && kind != TokenKind::Name {
             at.char = at.char.saturating_sub(1).max(1);
         }
         self.after_value = is_value(kind);
-        Token { kind, text, at }
+        QueryToken { kind, text, at }
     }
 
-    fn read(&mut self) -> (Kind, Cow<'a, str>) {
+    fn read(&mut self) -> (TokenKind, Cow<'a, str>) {
         let mut characters = self.rest.chars();
         let first = characters.next();
         let second = characters.next();
         match first {
-            None => (Kind::End, "".into()),
+            None => (TokenKind::End, "".into()),
             Some('a'..='z' | 'A'..='Z' | '_') => self.word(),
             Some('0'..='9') => self.number(),
             Some('.') if second.is_some_and(|character| character.is_ascii_digit()) => {
                 self.number()
             }
-            Some('"') => self.quoted(Kind::Name),
-            Some('\'') => self.quoted(Kind::Text),
+            Some('"') => self.quoted(TokenKind::Name),
+            Some('\'') => self.quoted(TokenKind::Text),
             Some('$') => self.parameter(),
             // A comment here is unclosed, because a closed one would have been skipped.
             Some('/') if second == Some('*') => self.unclosed("/*"),
@@ -76,27 +76,28 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    fn word(&mut self) -> (Kind, Cow<'a, str>) {
+    fn word(&mut self) -> (TokenKind, Cow<'a, str>) {
         let word = self.take_while(is_word);
-        Keyword::find(word).map_or((Kind::Name, word.into()), |known| (known.into(), "".into()))
+        Keyword::find(word)
+            .map_or((TokenKind::Name, word.into()), |known| (known.into(), "".into()))
     }
 
-    fn number(&mut self) -> (Kind, Cow<'a, str>) {
+    fn number(&mut self) -> (TokenKind, Cow<'a, str>) {
         let digits = |text: &str| text.bytes().take_while(u8::is_ascii_digit).count();
         let whole = digits(self.rest);
         let behind = &self.rest[whole..];
         if let Some(fraction) = behind.strip_prefix('.') {
-            return (Kind::Number, self.take(whole + 1 + digits(fraction)).into());
+            return (TokenKind::Number, self.take(whole + 1 + digits(fraction)).into());
         }
         let units =
             behind.find(|character: char| !character.is_ascii_alphanumeric() && character != 'µ');
         let units = units.unwrap_or(behind.len());
-        let kind = if units > 0 { Kind::Duration } else { Kind::Integer };
+        let kind = if units > 0 { TokenKind::Duration } else { TokenKind::Integer };
         (kind, self.take(whole + units).into())
     }
 
     /// Reads a quoted name or string, and returns it without its quotes and escapes.
-    fn quoted(&mut self, kind: Kind) -> (Kind, Cow<'a, str>) {
+    fn quoted(&mut self, kind: TokenKind) -> (TokenKind, Cow<'a, str>) {
         let quote = self.take(1);
 
         // Scan to the closing quote, a line break or an invalid escape. `escaped` says that the
@@ -137,7 +138,7 @@ impl<'a> Lexer<'a> {
 
     /// Reads a regex. Only an escaped slash is unescaped here; other backslashes belong to the
     /// regex.
-    fn regex(&mut self) -> (Kind, Cow<'a, str>) {
+    fn regex(&mut self) -> (TokenKind, Cow<'a, str>) {
         let mut last = '/';
         let end = self.rest[1..].find(|character: char| {
             let ends = (character == '/' && last != '\\') || is_break(character);
@@ -148,30 +149,33 @@ impl<'a> Lexer<'a> {
             Some(end) if self.rest[end..].starts_with('/') => {
                 let regex = &self.take(end + 1)[1..end];
                 let escapes = regex.contains("\\/");
-                (Kind::Regex, if escapes { regex.replace("\\/", "/").into() } else { regex.into() })
+                (
+                    TokenKind::Regex,
+                    if escapes { regex.replace("\\/", "/").into() } else { regex.into() },
+                )
             }
             _ => self.unclosed("/"),
         }
     }
 
     /// Reads `$name` or `$"name"`, and returns the parameter's value if it has one.
-    fn parameter(&mut self) -> (Kind, Cow<'a, str>) {
+    fn parameter(&mut self) -> (TokenKind, Cow<'a, str>) {
         self.take(1);
         let (kind, name) = if self.rest.starts_with('"') {
-            self.quoted(Kind::Name)
+            self.quoted(TokenKind::Name)
         } else {
-            (Kind::Name, self.take_while(is_word).into())
+            (TokenKind::Name, self.take_while(is_word).into())
         };
-        if kind == Kind::Bad {
+        if kind == TokenKind::Bad {
             return (kind, name);
         }
         match self.bound.get(&name) {
             Some((kind, value)) => (kind, value.into()),
-            None => (Kind::Unbound, format!("${name}").into()),
+            None => (TokenKind::Unbound, format!("${name}").into()),
         }
     }
 
-    fn symbol(&mut self, first: char) -> (Kind, Cow<'a, str>) {
+    fn symbol(&mut self, first: char) -> (TokenKind, Cow<'a, str>) {
         if self.rest.starts_with("<>") {
             self.take(2);
             return (Symbol::NotEqual.into(), "".into());
@@ -181,15 +185,15 @@ impl<'a> Lexer<'a> {
                 self.take(symbol.text().len());
                 ((*symbol).into(), "".into())
             }
-            None => (Kind::Bad, self.take(first.len_utf8()).into()),
+            None => (TokenKind::Bad, self.take(first.len_utf8()).into()),
         }
     }
 
     /// Returns a bad token for a string, regex or comment that is not closed. It consumes the rest
     /// of the query, so that nothing in it is read as something else.
-    fn unclosed(&mut self, found: &'a str) -> (Kind, Cow<'a, str>) {
+    fn unclosed(&mut self, found: &'a str) -> (TokenKind, Cow<'a, str>) {
         self.take(self.rest.len());
-        (Kind::Bad, found.into())
+        (TokenKind::Bad, found.into())
     }
 
     /// Skips blanks and comments.
@@ -223,7 +227,7 @@ impl<'a> Lexer<'a> {
             match character {
                 // `\r\n` counts as one line break.
                 '\n' if last == Some('\r') => {}
-                '\n' | '\r' => self.at = Position { line: self.at.line + 1, char: 1 },
+                '\n' | '\r' => self.at = TextPosition { line: self.at.line + 1, char: 1 },
                 _ => self.at.char += 1,
             }
             last = Some(character);
@@ -246,16 +250,16 @@ const fn is_break(character: char) -> bool {
 }
 
 /// Whether a token is a value or ends one: `FIELD` and `TAG` end `usage::field`.
-fn is_value(kind: Kind) -> bool {
+fn is_value(kind: TokenKind) -> bool {
     match kind {
-        Kind::Keyword(word) => {
+        TokenKind::Keyword(word) => {
             matches!(
                 word,
                 Keyword::True | Keyword::False | Keyword::Field | Keyword::Tag | Keyword::End
             )
         }
-        Kind::Symbol(symbol) => matches!(symbol, Symbol::Close | Symbol::Times),
-        Kind::End | Kind::Bad => false,
+        TokenKind::Symbol(symbol) => matches!(symbol, Symbol::Close | Symbol::Times),
+        TokenKind::End | TokenKind::Bad => false,
         _ => true,
     }
 }

@@ -10,7 +10,7 @@ use crate::{error::Error, limits::Held};
 pub(crate) const MOST_WORK: usize = 512 << 20;
 
 /// Counts the memory and the work that parsing one query takes, and enforces their limits.
-pub(crate) struct Meter<'h> {
+pub(crate) struct ParseCostMeter<'h> {
     held: Option<&'h mut Held>,
     /// The bytes in use, including those that `held` had before.
     bytes: usize,
@@ -18,22 +18,22 @@ pub(crate) struct Meter<'h> {
     work: usize,
     /// The share of `bytes` that compiled regular expressions keep.
     pub(super) patterns: usize,
-    stop: Option<Stop>,
+    stop: Option<ParseStopCause>,
 }
 
 /// The limit that has stopped the parser: the one on work, or the one on memory.
-pub(crate) enum Stop {
+pub(crate) enum ParseStopCause {
     Work,
     Memory(Error),
 }
 
-impl Default for Meter<'_> {
+impl Default for ParseCostMeter<'_> {
     fn default() -> Self {
         Self { held: None, bytes: 0, work: MOST_WORK, patterns: 0, stop: None }
     }
 }
 
-impl<'h> Meter<'h> {
+impl<'h> ParseCostMeter<'h> {
     /// Creates a meter that allows `work` units of work, and reserves its memory in `held`. The
     /// first `bytes` of `held` are already in use.
     pub(crate) fn new(held: &'h mut Held, bytes: usize, work: usize) -> Self {
@@ -45,7 +45,7 @@ impl<'h> Meter<'h> {
     pub(super) fn work(&mut self, work: usize) -> Option<()> {
         match self.work.checked_sub(work) {
             Some(left) => self.work = left,
-            None => _ = self.stop.get_or_insert(Stop::Work),
+            None => _ = self.stop.get_or_insert(ParseStopCause::Work),
         }
         self.stop.is_none().then_some(())
     }
@@ -58,7 +58,8 @@ impl<'h> Meter<'h> {
         if let Some(held) = self.held.as_mut().filter(|held| held.bytes() < self.bytes) {
             // Reserve in steps of 4 KiB, so that the memory counter that all queries share is not
             // updated for each token.
-            self.stop = held.set(self.bytes.next_multiple_of(4 << 10)).err().map(Stop::Memory);
+            self.stop =
+                held.set(self.bytes.next_multiple_of(4 << 10)).err().map(ParseStopCause::Memory);
         }
         self.stop.is_none().then_some(())
     }
@@ -75,7 +76,7 @@ impl<'h> Meter<'h> {
 
     /// The limit, on work or on memory, that has stopped the parser. Returns `None` if no limit was
     /// exceeded.
-    pub(crate) fn into_stop(self) -> Option<Stop> {
+    pub(crate) fn into_stop(self) -> Option<ParseStopCause> {
         self.stop
     }
 }

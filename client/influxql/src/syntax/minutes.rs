@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{
     Bound, duration,
     lexer::Lexer,
-    token::{Keyword, Kind},
+    token::{Keyword, TokenKind},
 };
 
 /// Returns the retentions that the statements in `text` write as a number with the unit `m`.
@@ -14,11 +14,11 @@ use super::{
 pub fn retentions_in_minutes(text: &str, bound: &Bound) -> Vec<Duration> {
     let mut lexer = Lexer::new(text, bound);
     let mut retentions = Vec::new();
-    let mut previous = Kind::End;
+    let mut previous = TokenKind::End;
     let mut is_retention = false;
     loop {
         let token = lexer.token();
-        if token.kind == Kind::End {
+        if token.kind == TokenKind::End {
             return retentions;
         }
 
@@ -28,8 +28,8 @@ pub fn retentions_in_minutes(text: &str, bound: &Bound) -> Vec<Duration> {
             retentions.extend(duration::parse(&token.text).ok());
         }
 
-        is_retention = token.kind == Kind::Keyword(Keyword::Duration)
-            && previous != Kind::Keyword(Keyword::Shard);
+        is_retention = token.kind == TokenKind::Keyword(Keyword::Duration)
+            && previous != TokenKind::Keyword(Keyword::Shard);
         previous = token.kind;
     }
 }

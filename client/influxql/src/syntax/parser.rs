@@ -13,18 +13,18 @@ mod manage;
 mod select_statement;
 mod show;
 
-pub(super) use self::expression::{Level, OPERATORS};
+pub(super) use self::expression::{OPERATORS, PrecedenceLevel};
 use super::{
     admin::{Admin, Command, Explain, List},
     ast::{Action, DeleteKind, Expr, Input, Select, Statement, Subject, Unsupported},
     bound::Bound,
-    forms::{FORMS, Form, Rest},
+    forms::{FORMS, StatementForm, StatementGrammar},
     lexer::Lexer,
-    meter::{Meter, Stop},
+    meter::{ParseCostMeter, ParseStopCause},
     pattern::Pattern,
     shorten,
-    size::{Size, block},
-    token::{Keyword, Kind, Position, Symbol, Token},
+    size::{SyntaxTreeSize, block},
+    token::{Keyword, QueryToken, Symbol, TextPosition, TokenKind},
 };
 use crate::{error::Error, limits::Held};
 
@@ -43,7 +43,7 @@ const ONLY_AS_COMMAND: &str = "send it to a gateway, or run it with 'quorate ql'
 #[error("{0}")]
 pub struct ParseError(String);
 
-type Parsed<T> = Result<T, ParseError>;
+type ParseResult<T> = Result<T, ParseError>;
 
 /// Reads the statements of a query, which semicolons separate. There may be none.
 ///
@@ -62,8 +62,8 @@ pub fn parse(text: &str, bound: &Bound) -> Result<Vec<Statement>, ParseError> {
 /// # Errors
 /// As [`parse`].
 pub fn parse_measured(text: &str, bound: &Bound) -> Result<(Vec<Statement>, usize), ParseError> {
-    let mut meter = Meter::default();
-    let commands = Parser::new(text, bound, &mut meter).query()?;
+    let mut meter = ParseCostMeter::default();
+    let commands = StatementParser::new(text, bound, &mut meter).query()?;
     Ok((statements_of(commands), meter.patterns))
 }
 
@@ -73,7 +73,7 @@ pub fn parse_measured(text: &str, bound: &Bound) -> Result<(Vec<Statement>, usiz
 /// # Errors
 /// As [`parse`].
 pub fn parse_commands(text: &str, bound: &Bound) -> Result<Vec<Command>, ParseError> {
-    Parser::new(text, bound, &mut Meter::default()).query()
+    StatementParser::new(text, bound, &mut ParseCostMeter::default()).query()
 }
 
 /// Converts commands to statements, for programs that were written before [`Command`] existed.
@@ -89,10 +89,10 @@ pub(crate) fn statements_of(commands: Vec<Command>) -> Vec<Statement> {
         other => {
             let text = other.to_string();
             let none = Bound::default();
-            let mut meter = Meter::default();
-            let words = Parser::new(&text, &none, &mut meter)
+            let mut meter = ParseCostMeter::default();
+            let words = StatementParser::new(&text, &none, &mut meter)
                 .form()
-                .map(Form::to_string)
+                .map(StatementForm::to_string)
                 .unwrap_or_default();
             Statement::Unsupported(Unsupported { words, advice: ONLY_AS_COMMAND })
         }
@@ -109,7 +109,7 @@ pub(crate) fn parse_counted(
     held: &mut Held,
     work: usize,
 ) -> Result<Option<Vec<Command>>, Error> {
-    let mut meter = Meter::new(held, 0, work);
+    let mut meter = ParseCostMeter::new(held, 0, work);
     let parsed = (|| {
         // Blanks and comments take no memory, but they take time.
         meter.work(WORK_PER_BYTE.saturating_mul(text.len() + parameters.len()))?;
@@ -117,7 +117,7 @@ pub(crate) fn parse_counted(
         let bound =
             Bound::read(parameters).map_err(|why| format!("error parsing query parameters: {why}"));
         let mut parsed = bound.and_then(|bound| {
-            let parsed = Parser::new(text, &bound, &mut meter).query();
+            let parsed = StatementParser::new(text, &bound, &mut meter).query();
             parsed.map_err(|why| format!("error parsing query: {why}"))
         });
 
@@ -132,35 +132,45 @@ pub(crate) fn parse_counted(
     })();
 
     let statements = match (parsed, meter.into_stop()) {
-        (_, Some(Stop::Memory(error))) => return Err(error),
+        (_, Some(ParseStopCause::Memory(error))) => return Err(error),
         (Some(parsed), None) => parsed.map_err(Error::Statement)?,
         _ => return Ok(None),
     };
-    held.set(statements.iter().map(Size::of_command).map(|size| size.tree + size.patterns).sum())?;
+    held.set(
+        statements
+            .iter()
+            .map(SyntaxTreeSize::of_command)
+            .map(|size| size.tree + size.patterns)
+            .sum(),
+    )?;
     Ok(Some(statements))
 }
 
 /// The state of the parser, with one token of look-ahead.
-struct Parser<'a, 'h> {
+struct StatementParser<'a, 'h> {
     lexer: Lexer<'a>,
     /// The first token that has not been consumed. It is already charged to the meter.
-    next: Token<'a>,
+    next: QueryToken<'a>,
     /// Whether a password may follow.
     secret: bool,
     /// Whether the last token was the word `NOT`, which is an ordinary name in InfluxQL.
     follows_not: bool,
     /// How many expressions have begun and not ended.
     depth: usize,
-    meter: &'a mut Meter<'h>,
+    meter: &'a mut ParseCostMeter<'h>,
     /// How many more bytes of token text are allowed. Only parameters can exhaust this.
     text_left: usize,
     /// The error that has ended the tokens before the end of the text, if any.
     cut: Option<ParseError>,
 }
 
-impl<'a, 'h> Parser<'a, 'h> {
-    fn new(text: &'a str, bound: &'a Bound, meter: &'a mut Meter<'h>) -> Self {
-        let next = Token { kind: Kind::End, text: "".into(), at: Position { line: 1, char: 1 } };
+impl<'a, 'h> StatementParser<'a, 'h> {
+    fn new(text: &'a str, bound: &'a Bound, meter: &'a mut ParseCostMeter<'h>) -> Self {
+        let next = QueryToken {
+            kind: TokenKind::End,
+            text: "".into(),
+            at: TextPosition { line: 1, char: 1 },
+        };
         let lexer = Lexer::new(text, bound);
         let text_left = text.len() + MAX_INSERTED_BYTES;
         let mut parser = Self {
@@ -177,16 +187,16 @@ impl<'a, 'h> Parser<'a, 'h> {
         parser
     }
 
-    fn query(mut self) -> Parsed<Vec<Command>> {
+    fn query(mut self) -> ParseResult<Vec<Command>> {
         let statements = self.statements();
         self.cut.map_or(statements, Err)
     }
 
-    fn statements(&mut self) -> Parsed<Vec<Command>> {
+    fn statements(&mut self) -> ParseResult<Vec<Command>> {
         let mut statements = Vec::new();
         loop {
             while self.accept(Symbol::Semicolon) {}
-            if self.next.kind == Kind::End {
+            if self.next.kind == TokenKind::End {
                 return Ok(statements);
             }
             if statements.len() == MAX_STATEMENTS {
@@ -199,32 +209,32 @@ impl<'a, 'h> Parser<'a, 'h> {
         }
     }
 
-    fn command(&mut self) -> Parsed<Command> {
+    fn command(&mut self) -> ParseResult<Command> {
         let form = self.form()?;
         let statement = match form.rest {
-            Rest::Admin(rest) => return self.admin(rest).map(Command::Admin),
-            Rest::Select => Ok(Statement::Select(Box::new(self.select(0)?))),
-            Rest::ShowDatabases => Ok(Statement::ShowDatabases),
-            Rest::ShowPolicies => Ok(Statement::ShowPolicies {
+            StatementGrammar::Admin(rest) => return self.admin(rest).map(Command::Admin),
+            StatementGrammar::Select => Ok(Statement::Select(Box::new(self.select(0)?))),
+            StatementGrammar::ShowDatabases => Ok(Statement::ShowDatabases),
+            StatementGrammar::ShowPolicies => Ok(Statement::ShowPolicies {
                 database: self.after_keyword(Keyword::On, Self::name)?,
             }),
-            Rest::ShowMeasurements => return self.show_measurements(),
-            Rest::ShowFieldKeys => self.show(Subject::FieldKeys, None),
-            Rest::ShowTagKeys => self.show(Subject::TagKeys, None),
-            Rest::CountMeasurements => self.count(Subject::Measurements),
-            Rest::CountFieldKeys => self.count(Subject::FieldKeys),
-            Rest::CountTagKeys => self.count(Subject::TagKeys),
-            Rest::ShowTagValues => self.show_tag_values(),
-            Rest::ShowSeries => self.show_series(),
-            Rest::CreateDatabase => self.on_database(Self::create_database),
-            Rest::DropDatabase => self.on_database(|_| Ok(Action::DropDatabase)),
-            Rest::CreatePolicy => self.on_policy(Self::create_policy),
-            Rest::AlterPolicy => self.on_policy(Self::alter_policy),
-            Rest::DropPolicy => self.on_policy(|_, name| Ok(Action::DropPolicy(name))),
-            Rest::Delete => self.delete(DeleteKind::Points),
-            Rest::DropSeries => self.delete(DeleteKind::Series),
-            Rest::DropMeasurement => self.drop_measurement(),
-            Rest::Explain => {
+            StatementGrammar::ShowMeasurements => return self.show_measurements(),
+            StatementGrammar::ShowFieldKeys => self.show(Subject::FieldKeys, None),
+            StatementGrammar::ShowTagKeys => self.show(Subject::TagKeys, None),
+            StatementGrammar::CountMeasurements => self.count(Subject::Measurements),
+            StatementGrammar::CountFieldKeys => self.count(Subject::FieldKeys),
+            StatementGrammar::CountTagKeys => self.count(Subject::TagKeys),
+            StatementGrammar::ShowTagValues => self.show_tag_values(),
+            StatementGrammar::ShowSeries => self.show_series(),
+            StatementGrammar::CreateDatabase => self.on_database(Self::create_database),
+            StatementGrammar::DropDatabase => self.on_database(|_| Ok(Action::DropDatabase)),
+            StatementGrammar::CreatePolicy => self.on_policy(Self::create_policy),
+            StatementGrammar::AlterPolicy => self.on_policy(Self::alter_policy),
+            StatementGrammar::DropPolicy => self.on_policy(|_, name| Ok(Action::DropPolicy(name))),
+            StatementGrammar::Delete => self.delete(DeleteKind::Points),
+            StatementGrammar::DropSeries => self.delete(DeleteKind::Series),
+            StatementGrammar::DropMeasurement => self.drop_measurement(),
+            StatementGrammar::Explain => {
                 let analyze = self.accept(Keyword::Analyze);
                 if self.is_at_word("VERBOSE") {
                     return Err(self.wrong("EXPLAIN VERBOSE is not supported; leave out VERBOSE"));
@@ -238,7 +248,7 @@ impl<'a, 'h> Parser<'a, 'h> {
     }
 
     /// The first words of a statement.
-    fn form(&mut self) -> Parsed<&'static Form> {
+    fn form(&mut self) -> ParseResult<&'static StatementForm> {
         let mut words = Vec::new();
         loop {
             let fitting = || FORMS.iter().filter(|form| form.words.starts_with(&words));
@@ -249,16 +259,16 @@ impl<'a, 'h> Parser<'a, 'h> {
                 fitting().filter_map(|form| form.words.get(words.len()).copied()).collect();
             expected.dedup();
             match self.next.kind {
-                Kind::Keyword(word) if expected.contains(&word) => words.push(word),
+                TokenKind::Keyword(word) if expected.contains(&word) => words.push(word),
                 _ => return Err(self.unexpected_word(&expected)),
             }
             self.take();
         }
     }
 
-    fn name(&mut self) -> Parsed<String> {
+    fn name(&mut self) -> ParseResult<String> {
         match self.next.kind {
-            Kind::Name => Ok(self.take().text.into_owned()),
+            TokenKind::Name => Ok(self.take().text.into_owned()),
             _ => Err(self.unexpected("identifier")),
         }
     }
@@ -266,30 +276,34 @@ impl<'a, 'h> Parser<'a, 'h> {
     /// Whether this word comes next. It is for words that are no keywords in InfluxDB 1.8, and so
     /// stay valid names here.
     fn is_at_word(&self, word: &str) -> bool {
-        self.next.kind == Kind::Name && self.next.text.eq_ignore_ascii_case(word)
+        self.next.kind == TokenKind::Name && self.next.text.eq_ignore_ascii_case(word)
     }
 
     /// Whether a regular expression comes next, even an unclosed one.
     fn is_at_regex(&self) -> bool {
-        self.next.kind == Kind::Regex || (self.next.kind == Kind::Bad && self.next.text == "/")
+        self.next.kind == TokenKind::Regex
+            || (self.next.kind == TokenKind::Bad && self.next.text == "/")
     }
 
-    fn regex(&mut self) -> Parsed<Pattern> {
+    fn regex(&mut self) -> ParseResult<Pattern> {
         if !self.is_at_regex() {
             return Err(self.unexpected("regex"));
         }
-        let Token { kind, text, at } = self.take();
+        let QueryToken { kind, text, at } = self.take();
         let pattern = match kind {
-            Kind::Regex => Pattern::within(&text, self.meter),
+            TokenKind::Regex => Pattern::within(&text, self.meter),
             _ => Err("bad regex: the closing slash is missing".to_owned()),
         };
         // InfluxDB gives the position of the character before the slash.
-        let at = Position { char: at.char.saturating_sub(1).max(1), ..at };
+        let at = TextPosition { char: at.char.saturating_sub(1).max(1), ..at };
         pattern.map_err(|why| self.refuse(format!("{why} at {at}")))
     }
 
     /// One or more items with commas between them.
-    fn list<T>(&mut self, mut item: impl FnMut(&mut Self) -> Parsed<T>) -> Parsed<Vec<T>> {
+    fn list<T>(
+        &mut self,
+        mut item: impl FnMut(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<Vec<T>> {
         let mut items = vec![item(self)?];
         while self.accept(Symbol::Comma) {
             items.push(item(self)?);
@@ -302,17 +316,17 @@ impl<'a, 'h> Parser<'a, 'h> {
     fn after_keyword<T>(
         &mut self,
         word: Keyword,
-        read: impl FnOnce(&mut Self) -> Parsed<T>,
-    ) -> Parsed<Option<T>> {
+        read: impl FnOnce(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<Option<T>> {
         self.accept(word).then(|| read(self)).transpose()
     }
 
     fn is_after_statement(&self) -> bool {
-        matches!(self.next.kind, Kind::End | Kind::Symbol(Symbol::Semicolon))
+        matches!(self.next.kind, TokenKind::End | TokenKind::Symbol(Symbol::Semicolon))
     }
 
     /// Takes the next token if it is this one.
-    fn accept(&mut self, wanted: impl Into<Kind>) -> bool {
+    fn accept(&mut self, wanted: impl Into<TokenKind>) -> bool {
         let accepted = self.next.kind == wanted.into();
         if accepted {
             self.take();
@@ -320,18 +334,18 @@ impl<'a, 'h> Parser<'a, 'h> {
         accepted
     }
 
-    fn expect(&mut self, word: Keyword) -> Parsed<()> {
+    fn expect(&mut self, word: Keyword) -> ParseResult<()> {
         if self.accept(word) { Ok(()) } else { Err(self.unexpected(word.text())) }
     }
 
-    fn expect_symbol(&mut self, symbol: Symbol) -> Parsed<()> {
+    fn expect_symbol(&mut self, symbol: Symbol) -> ParseResult<()> {
         if self.accept(symbol) { Ok(()) } else { Err(self.unexpected(symbol.text())) }
     }
 
     /// Consumes the next token. Once a limit is exceeded, all further tokens are `End`, so the
     /// parser stops, and `query` reports the error in `cut`.
-    fn take(&mut self) -> Token<'a> {
-        self.secret |= self.next.kind == Kind::Keyword(Keyword::Password);
+    fn take(&mut self) -> QueryToken<'a> {
+        self.secret |= self.next.kind == TokenKind::Keyword(Keyword::Password);
         self.follows_not = self.is_at_word("NOT");
 
         let mut next = self.lexer.token();
@@ -339,25 +353,25 @@ impl<'a, 'h> Parser<'a, 'h> {
             self.cut = Some(ParseError(format!("{why} at {}", next.at)));
         }
         if self.cut.is_some() {
-            next.kind = Kind::End;
+            next.kind = TokenKind::End;
         }
         std::mem::replace(&mut self.next, next)
     }
 
     /// Charges the memory that a token can take in the tree. Vectors double as they grow.
-    fn charge(&mut self, token: &Token<'_>) -> Result<(), &'static str> {
+    fn charge(&mut self, token: &QueryToken<'_>) -> Result<(), &'static str> {
         const BOXED: usize = block(size_of::<Expr>());
         self.text_left = (self.text_left.checked_sub(token.text.len()))
             .ok_or("the parameters insert more than 32 MiB; use long ones less often")?;
         let bytes = match token.kind {
-            Kind::Keyword(Keyword::And | Keyword::Or) => 2 * size_of::<Expr>(),
-            Kind::Keyword(Keyword::Select | Keyword::Show) => 2 * size_of::<Select>(),
-            Kind::Keyword(_) => 3 * BOXED,
-            Kind::Symbol(Symbol::Comma) => 2 * size_of::<Input>(),
-            Kind::Symbol(Symbol::Open | Symbol::Plus | Symbol::Minus | Symbol::Times) => BOXED,
-            Kind::Symbol(_) | Kind::End => 0,
+            TokenKind::Keyword(Keyword::And | Keyword::Or) => 2 * size_of::<Expr>(),
+            TokenKind::Keyword(Keyword::Select | Keyword::Show) => 2 * size_of::<Select>(),
+            TokenKind::Keyword(_) => 3 * BOXED,
+            TokenKind::Symbol(Symbol::Comma) => 2 * size_of::<Input>(),
+            TokenKind::Symbol(Symbol::Open | Symbol::Plus | Symbol::Minus | Symbol::Times) => BOXED,
+            TokenKind::Symbol(_) | TokenKind::End => 0,
             // A pattern charges its own memory when it is compiled.
-            Kind::Regex => BOXED,
+            TokenKind::Regex => BOXED,
             _ => BOXED + block(token.text.len()),
         };
         self.meter.take(bytes).ok_or("the query is too large; split it")

@@ -20,8 +20,8 @@ use bytes::Bytes;
 use quorate_protocol::{message::MAX_PATTERN_BYTES, pattern};
 use regex::{Regex, RegexBuilder};
 
-use self::{automaton::Automaton, list::List};
-use super::meter::{MOST_WORK, Meter, Stop};
+use self::{automaton::RegexAutomaton, list::LiteralList};
+use super::meter::{MOST_WORK, ParseCostMeter, ParseStopCause};
 use crate::{error::Error, limits::Held};
 
 /// The bytes that the compiled expressions of one query may take.
@@ -37,23 +37,23 @@ const NODE_BYTES: usize = 2 << 20;
 
 /// A compiled regular expression. It is not anchored, and cheap to clone.
 #[derive(Clone)]
-pub struct Pattern(Arc<Compiled>);
+pub struct Pattern(Arc<CompiledPattern>);
 
-struct Compiled {
+struct CompiledPattern {
     text: String,
-    test: Test,
+    test: PatternMatcher,
     /// The expression translated for the nodes, if they accept it.
     for_nodes: Option<String>,
     regex: OnceLock<Regex>,
 }
 
-enum Test {
-    List(List),
-    Automaton(Box<Automaton>),
+enum PatternMatcher {
+    List(LiteralList),
+    Automaton(Box<RegexAutomaton>),
 }
 
 /// Why an expression cannot be used.
-enum Fault {
+enum PatternFault {
     Invalid(String),
     TooLarge,
 }
@@ -64,7 +64,7 @@ impl Pattern {
     /// # Errors
     /// A sentence that says why the expression is invalid or too large.
     pub fn new(text: &str) -> Result<Self, String> {
-        Self::within(text, &mut Meter::default())
+        Self::within(text, &mut ParseCostMeter::default())
     }
 
     /// Like [`Self::new`], and charges the memory to `held` before it is allocated. A long text can
@@ -75,9 +75,9 @@ impl Pattern {
     /// memory is short.
     pub fn counted(text: &str, held: &mut Held) -> Result<Self, Error> {
         let before = held.bytes();
-        let mut meter = Meter::new(held, before, MOST_WORK);
+        let mut meter = ParseCostMeter::new(held, before, MOST_WORK);
         let pattern = match (Self::within(text, &mut meter), meter.into_stop()) {
-            (_, Some(Stop::Memory(error))) => Err(error),
+            (_, Some(ParseStopCause::Memory(error))) => Err(error),
             (pattern, _) => pattern.map_err(Error::Statement),
         };
         held.set(before + pattern.as_ref().map_or(0, Self::bytes))?;
@@ -95,18 +95,18 @@ impl Pattern {
 
     /// Compiles an expression within the limits of `meter`. After a success, only the memory of the
     /// compiled pattern stays charged.
-    pub(super) fn within(text: &str, meter: &mut Meter<'_>) -> Result<Self, String> {
+    pub(super) fn within(text: &str, meter: &mut ParseCostMeter<'_>) -> Result<Self, String> {
         let before = meter.bytes();
         let charged = Self::compile(text, meter).and_then(|pattern| {
             meter.return_to(before);
             meter.patterns += pattern.bytes();
             let fits =
                 meter.patterns <= MAX_COMPILED_BYTES && meter.take(pattern.bytes()).is_some();
-            fits.then_some(pattern).ok_or(Fault::TooLarge)
+            fits.then_some(pattern).ok_or(PatternFault::TooLarge)
         });
         charged.map_err(|fault| match fault {
-            Fault::Invalid(why) => format!("error parsing regexp: {why}"),
-            Fault::TooLarge => {
+            PatternFault::Invalid(why) => format!("error parsing regexp: {why}"),
+            PatternFault::TooLarge => {
                 "the regular expressions are too large once they are compiled; use fewer or \
                 shorter ones, or lists of plain texts such as /^(a|b\\.c)$/"
                     .to_owned()
@@ -114,34 +114,34 @@ impl Pattern {
         })
     }
 
-    fn compile(text: &str, meter: &mut Meter<'_>) -> Result<Self, Fault> {
+    fn compile(text: &str, meter: &mut ParseCostMeter<'_>) -> Result<Self, PatternFault> {
         let before = meter.bytes();
-        meter.take(text.len() + List::most_bytes(text)).ok_or(Fault::TooLarge)?;
+        meter.take(text.len() + LiteralList::most_bytes(text)).ok_or(PatternFault::TooLarge)?;
         // Use a list only if it is exact or the pattern is too long for the nodes. Otherwise
         // compile the pattern, so that the nodes can test it with their index.
-        let is_worth = |list: &List| list.is_exact() || text.len() > MAX_PATTERN_BYTES;
-        if let Some(list) = List::read(text).filter(is_worth) {
+        let is_worth = |list: &LiteralList| list.is_exact() || text.len() > MAX_PATTERN_BYTES;
+        if let Some(list) = LiteralList::read(text).filter(is_worth) {
             return Ok(Self::of_list(text.to_owned(), list));
         }
         meter.return_to(before);
         // A class such as `\W` becomes seven times as long, in a buffer that doubles as it grows.
-        meter.take(16 * text.len()).ok_or(Fault::TooLarge)?;
-        let go_syntax::Translation { text: translated, wide_classes } =
-            go_syntax::translate(text).map_err(Fault::Invalid)?;
-        let automaton = Automaton::new(&translated, wide_classes, meter)?;
+        meter.take(16 * text.len()).ok_or(PatternFault::TooLarge)?;
+        let go_syntax::TranslatedRegex { text: translated, wide_classes } =
+            go_syntax::translate(text).map_err(PatternFault::Invalid)?;
+        let automaton = RegexAutomaton::new(&translated, wide_classes, meter)?;
         let is_safe = translated.len() < SAFE_BYTES && automaton.states() < SAFE_STATES;
         let is_accepted = is_safe
             || (translated.len() <= MAX_PATTERN_BYTES && {
-                meter.take(automaton.bytes() + NODE_BYTES).ok_or(Fault::TooLarge)?;
+                meter.take(automaton.bytes() + NODE_BYTES).ok_or(PatternFault::TooLarge)?;
                 pattern::compile(&translated).is_ok()
             });
-        let test = Test::Automaton(Box::new(automaton));
+        let test = PatternMatcher::Automaton(Box::new(automaton));
         Ok(Self::of(text.to_owned(), test, is_accepted.then_some(translated)))
     }
 
     /// The expression that matches exactly these texts.
     pub(crate) fn of_values<'t>(values: impl Iterator<Item = &'t str>) -> Self {
-        let list = List::of(values);
+        let list = LiteralList::of(values);
         let mut text = "^(".to_owned();
         for (at, value) in list.texts().enumerate() {
             text.push_str(if at == 0 { "" } else { "|" });
@@ -152,13 +152,13 @@ impl Pattern {
         Self::of_list(text, list)
     }
 
-    fn of_list(text: String, list: List) -> Self {
+    fn of_list(text: String, list: LiteralList) -> Self {
         let for_nodes = (text.len() <= SAFE_LIST_BYTES).then(|| Self::translate(&text).ok());
-        Self::of(text, Test::List(list), for_nodes.flatten())
+        Self::of(text, PatternMatcher::List(list), for_nodes.flatten())
     }
 
-    fn of(text: String, test: Test, for_nodes: Option<String>) -> Self {
-        Self(Arc::new(Compiled { text, test, for_nodes, regex: OnceLock::new() }))
+    fn of(text: String, test: PatternMatcher, for_nodes: Option<String>) -> Self {
+        Self(Arc::new(CompiledPattern { text, test, for_nodes, regex: OnceLock::new() }))
     }
 
     /// The expression as the query wrote it, without its slashes.
@@ -187,12 +187,12 @@ impl Pattern {
     /// All texts that the expression matches, in ascending order, if it lists them as `^(a|b)$`
     /// does.
     pub fn values(&self) -> Option<impl Iterator<Item = Bytes>> {
-        self.list().map(List::values)
+        self.list().map(LiteralList::values)
     }
 
-    pub(crate) fn list(&self) -> Option<&List> {
+    pub(crate) fn list(&self) -> Option<&LiteralList> {
         match &self.0.test {
-            Test::List(list) if list.is_exact() => Some(list),
+            PatternMatcher::List(list) if list.is_exact() => Some(list),
             _ => None,
         }
     }
@@ -210,37 +210,37 @@ impl Pattern {
     /// Like [`Self::finds`], and also returns roughly how many steps that took.
     pub(crate) fn search(&self, text: &[u8]) -> (bool, usize) {
         match &self.0.test {
-            Test::List(list) => (list.finds(text), text.len()),
-            Test::Automaton(automaton) => automaton.search(text),
+            PatternMatcher::List(list) => (list.finds(text), text.len()),
+            PatternMatcher::Automaton(automaton) => automaton.search(text),
         }
     }
 
     /// Whether the expression may match some text that has only digits.
     pub(crate) fn may_match_digits(&self) -> bool {
         match &self.0.test {
-            Test::List(list) => {
+            PatternMatcher::List(list) => {
                 list.texts().any(|text| text.bytes().all(|byte| byte.is_ascii_digit()))
             }
-            Test::Automaton(automaton) => automaton.may_match_digits(),
+            PatternMatcher::Automaton(automaton) => automaton.may_match_digits(),
         }
     }
 
     /// The most steps that a search takes for each byte of a text.
     pub(crate) fn steps_per_byte(&self) -> usize {
         match &self.0.test {
-            Test::List(list) if list.is_exact() => 1,
-            Test::List(list) => list.text_bytes(),
-            Test::Automaton(automaton) => automaton.states(),
+            PatternMatcher::List(list) if list.is_exact() => 1,
+            PatternMatcher::List(list) => list.text_bytes(),
+            PatternMatcher::Automaton(automaton) => automaton.states(),
         }
     }
 
     /// The most memory that the expression takes.
     pub(super) fn bytes(&self) -> usize {
         let test = match &self.0.test {
-            Test::List(list) => list.memory_bytes(),
-            Test::Automaton(automaton) => automaton.bytes(),
+            PatternMatcher::List(list) => list.memory_bytes(),
+            PatternMatcher::Automaton(automaton) => automaton.bytes(),
         };
-        2 * size_of::<Compiled>()
+        2 * size_of::<CompiledPattern>()
             + self.text().len()
             + 2 * self.for_nodes().map_or(0, str::len)
             + test
@@ -333,7 +333,8 @@ mod tests {
         assert!(measured(&many).unwrap().1 < 16 << 20);
         for text in ["((a{100}){100}){100}".to_owned(), r"\pL".repeat(1_000)] {
             let mut held = crate::Governor::new(crate::Limits::default()).budget().hold();
-            let error = Pattern::within(&text, &mut Meter::new(&mut held, 0, 1 << 20)).unwrap_err();
+            let error = Pattern::within(&text, &mut ParseCostMeter::new(&mut held, 0, 1 << 20))
+                .unwrap_err();
             assert!(error.contains("use fewer or shorter ones"), "{error}");
         }
     }

@@ -9,14 +9,14 @@ use std::fmt::{self, Display, Formatter};
 use quorate_client::PolicyOptions;
 
 use super::{
-    additions::{CASE, Clauses},
+    additions::{CASE, CallClauses},
     ast::{
         Action, Calendar, CalendarOffset, Cardinality, Cast, Delete, DeleteKind, Expr, Field, Fill,
         Input, Keys, Manage, Matcher, Measurement, Operator, Order, Page, Pattern, PolicyChange,
         Select, Show, Statement, Subject, Target,
     },
     duration::{clock, short},
-    parser::{Level, OPERATORS},
+    parser::{OPERATORS, PrecedenceLevel},
     token::Keyword,
 };
 
@@ -198,7 +198,7 @@ impl Display for Expr {
             }
             Self::Call { name, arguments } if name == CASE => case(f, arguments),
             Self::Call { name, arguments } => {
-                let (arguments, clauses) = Clauses::split(arguments);
+                let (arguments, clauses) = CallClauses::split(arguments);
                 if name == "distinct" { f.write_str(name) } else { Name(name).fmt(f) }?;
                 f.write_str("(")?;
                 clause(f, "", arguments)?;
@@ -210,8 +210,8 @@ impl Display for Expr {
                 write!(f, " {op} ")?;
                 operand(f, right, level(right) <= op.level())
             }
-            Self::And(list) => chain(f, list, " AND ", Level::And),
-            Self::Or(list) => chain(f, list, " OR ", Level::Or),
+            Self::And(list) => chain(f, list, " AND ", PrecedenceLevel::And),
+            Self::Or(list) => chain(f, list, " OR ", PrecedenceLevel::Or),
         }
     }
 }
@@ -235,12 +235,12 @@ fn case(f: &mut Formatter<'_>, arguments: &[Expr]) -> fmt::Result {
     f.write_str(" END")
 }
 
-fn level(expr: &Expr) -> Level {
+fn level(expr: &Expr) -> PrecedenceLevel {
     match expr {
-        Expr::Or(_) => Level::Or,
-        Expr::And(_) => Level::And,
+        Expr::Or(_) => PrecedenceLevel::Or,
+        Expr::And(_) => PrecedenceLevel::And,
         Expr::Binary { op, .. } => op.level(),
-        _ => Level::Operand,
+        _ => PrecedenceLevel::Operand,
     }
 }
 
@@ -248,7 +248,7 @@ fn operand(f: &mut Formatter<'_>, expr: &Expr, parentheses: bool) -> fmt::Result
     if parentheses { write!(f, "({expr})") } else { expr.fmt(f) }
 }
 
-fn chain(f: &mut Formatter<'_>, list: &[Expr], word: &str, own: Level) -> fmt::Result {
+fn chain(f: &mut Formatter<'_>, list: &[Expr], word: &str, own: PrecedenceLevel) -> fmt::Result {
     list.iter().enumerate().try_for_each(|(at, expr)| {
         f.write_str(if at > 0 { word } else { "" })?;
         operand(f, expr, level(expr) <= own)

@@ -10,21 +10,21 @@ const KEPT_END_BYTES: usize = 400;
 
 /// Formats a message, and leaves out the middle of a long one.
 pub(crate) fn shorten(message: fmt::Arguments<'_>) -> String {
-    let mut ends = Ends::default();
-    // Writing to `Ends` cannot fail.
+    let mut ends = HeadAndTail::default();
+    // Writing to `HeadAndTail` cannot fail.
     let _ = ends.write_fmt(message);
-    let Ends { head, tail, is_cut } = ends;
+    let HeadAndTail { head, tail, is_cut } = ends;
     format!("{head}{}{tail}", if is_cut { " [...] " } else { "" })
 }
 
 #[derive(Default)]
-struct Ends {
+struct HeadAndTail {
     head: String,
     tail: String,
     is_cut: bool,
 }
 
-impl Write for Ends {
+impl Write for HeadAndTail {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for character in text.chars() {
             if self.head.len() < KEPT_END_BYTES { &mut self.head } else { &mut self.tail }

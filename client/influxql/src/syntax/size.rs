@@ -9,7 +9,7 @@ use super::ast::{
 
 /// The memory of a tree.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Size {
+pub(crate) struct SyntaxTreeSize {
     /// The bytes that each clone allocates again.
     pub(crate) tree: usize,
     /// The bytes of regular expressions, which clones share.
@@ -23,7 +23,7 @@ pub(crate) const fn block(bytes: usize) -> usize {
     bytes.next_multiple_of(16) + 16
 }
 
-impl Size {
+impl SyntaxTreeSize {
     pub(crate) fn of(statement: &Statement) -> Self {
         // This covers the statement itself, and the box of a `SHOW`.
         let mut size = Self { tree: size_of::<Statement>() + size_of::<Show>(), ..Self::default() };

@@ -10,16 +10,16 @@ const MAX_QUOTED_CHARS: usize = 100;
 
 /// The smallest part of a query that has a meaning.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Token<'a> {
-    pub(super) kind: Kind,
+pub(super) struct QueryToken<'a> {
+    pub(super) kind: TokenKind,
     /// The text, without quotes and escapes. It is empty for keywords, symbols and the end.
     pub(super) text: Cow<'a, str>,
-    pub(super) at: Position,
+    pub(super) at: TextPosition,
 }
 
 /// What a token is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum TokenKind {
     /// The end of the query.
     End,
     Keyword(Keyword),
@@ -44,33 +44,33 @@ pub(super) enum Kind {
 
 /// Where a token begins, counted from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Position {
+pub(super) struct TextPosition {
     pub(super) line: u32,
     pub(super) char: u32,
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for TextPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "line {}, char {}", self.line, self.char)
     }
 }
 
-impl Token<'_> {
+impl QueryToken<'_> {
     /// Describes the token for an error message. With `secret`, a token with a text is named only
     /// by its kind.
     pub(super) fn found(&self, secret: bool) -> String {
         let kind = match self.kind {
-            Kind::End => return "EOF".to_owned(),
-            Kind::Keyword(word) => return word.text().to_owned(),
-            Kind::Symbol(symbol) => return symbol.text().to_owned(),
-            Kind::Regex => return "/".to_owned(),
-            Kind::Name => "IDENT",
-            Kind::Text => "STRING",
-            Kind::Integer => "INTEGER",
-            Kind::Number => "NUMBER",
-            Kind::Duration => "DURATIONVAL",
-            Kind::Unbound => "BOUNDPARAM",
-            Kind::Bad => "BADSTRING",
+            TokenKind::End => return "EOF".to_owned(),
+            TokenKind::Keyword(word) => return word.text().to_owned(),
+            TokenKind::Symbol(symbol) => return symbol.text().to_owned(),
+            TokenKind::Regex => return "/".to_owned(),
+            TokenKind::Name => "IDENT",
+            TokenKind::Text => "STRING",
+            TokenKind::Integer => "INTEGER",
+            TokenKind::Number => "NUMBER",
+            TokenKind::Duration => "DURATIONVAL",
+            TokenKind::Unbound => "BOUNDPARAM",
+            TokenKind::Bad => "BADSTRING",
         };
         if secret || self.text.is_empty() {
             return kind.to_owned();
@@ -79,13 +79,13 @@ impl Token<'_> {
     }
 }
 
-impl From<Keyword> for Kind {
+impl From<Keyword> for TokenKind {
     fn from(word: Keyword) -> Self {
         Self::Keyword(word)
     }
 }
 
-impl From<Symbol> for Kind {
+impl From<Symbol> for TokenKind {
     fn from(symbol: Symbol) -> Self {
         Self::Symbol(symbol)
     }

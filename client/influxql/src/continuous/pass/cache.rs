@@ -39,29 +39,29 @@ const MEMORY_DIVISOR: usize = 16;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// A cached response: series with their rows in ascending order, or names without rows.
-type Answer = Arc<[(Bytes, Rows)]>;
+type CachedResponse = Arc<[(Bytes, Rows)]>;
 
 #[derive(Clone)]
-pub(in crate::continuous) struct Cache {
+pub(in crate::continuous) struct ReadThroughCache {
     source: Arc<dyn Source>,
     /// The debug form of the key ranges to which the source was narrowed. It is part of each cache
     /// key.
     keys: Arc<str>,
     /// The time range that is read on a miss. It covers the reads of all runs.
     times: Range<i64>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ResponseCacheState>>,
 }
 
-struct State {
+struct ResponseCacheState {
     /// The cached responses. The key is the debug form of the request, which includes every field
     /// of its query.
-    answers: HashMap<String, Answer>,
+    answers: HashMap<String, CachedResponse>,
     held: Held,
     /// The remaining capacity in bytes. It becomes zero once a response has not fitted.
     free_bytes: usize,
 }
 
-impl Cache {
+impl ReadThroughCache {
     /// A cache for the runs of these steps. The caller has confirmed the map of the source.
     pub(in crate::continuous) fn new(
         source: Arc<dyn Source>,
@@ -74,7 +74,7 @@ impl Cache {
         let start = runs.clone().map(|run| run.times.start.saturating_sub(before)).min();
         let end = runs.map(|run| run.times.end.saturating_add(after)).max();
         let free_bytes = MAX_CACHE_BYTES.min(budget.most_bytes() / MEMORY_DIVISOR);
-        let state = Arc::new(Mutex::new(State {
+        let state = Arc::new(Mutex::new(ResponseCacheState {
             answers: HashMap::new(),
             held: budget.hold(),
             free_bytes,
@@ -84,7 +84,7 @@ impl Cache {
 
     /// Reserves memory for an entry. After one failure, the cache accepts no further entries.
     fn try_reserve(&self, bytes: usize) -> bool {
-        let State { held, free_bytes, .. } = &mut *self.state.locked();
+        let ResponseCacheState { held, free_bytes, .. } = &mut *self.state.locked();
         let fits = bytes < *free_bytes && held.set(held.bytes() + bytes).is_ok();
         *free_bytes = if fits { *free_bytes - bytes } else { 0 };
         fits
@@ -96,7 +96,7 @@ impl Cache {
         &self,
         request: String,
         mut items: Items<(Bytes, Rows)>,
-    ) -> Result<Option<Answer>, Error> {
+    ) -> Result<Option<CachedResponse>, Error> {
         let request = request + &self.keys;
         let known = self.state.locked().answers.get(&request).cloned();
         if known.is_some() || !self.try_reserve(ENTRY_OVERHEAD_BYTES + request.capacity()) {
@@ -114,7 +114,7 @@ impl Cache {
                 None => series.push((key, vec![rows])),
             }
         }
-        let answer: Answer =
+        let answer: CachedResponse =
             series.into_iter().map(|(key, pieces)| (key, Rows::merge(pieces))).collect();
         self.state.locked().answers.insert(request, Arc::clone(&answer));
         Ok(Some(answer))
@@ -163,10 +163,10 @@ impl Cache {
     }
 }
 
-impl Source for Cache {
+impl Source for ReadThroughCache {
     forward!(|cache| &*cache.source => map, write);
 
-    fn confirm(&self, _: Level) -> source::Done<'_> {
+    fn confirm(&self, _: Level) -> source::CompletionFuture<'_> {
         Box::pin(std::future::ready(Ok(())))
     }
 

@@ -21,12 +21,12 @@ use quorate_memory::MutexExt;
 use quorate_protocol::select::{Grid, Listed};
 
 use super::{
-    Cache, Executor, Pass,
-    running::{COMPARISON_MEMORY_FACTOR, Results, Running},
+    ComputePass, Executor, ReadThroughCache,
+    running::{COMPARISON_MEMORY_FACTOR, ContinuousRunSource, UncheckedResults},
 };
 use crate::{
     Budget, Held,
-    continuous::{stored::Cells, stride::Step},
+    continuous::{stored::ResultCells, stride::Step},
     error::Error,
     into::BATCH_BYTES,
     source::{self, Items, Source, forward},
@@ -37,7 +37,7 @@ use crate::{
 struct PendingResults {
     /// The results, by floor and then by series. The floor is the time at which a run's look-back
     /// was cut short, if it was.
-    results: BTreeMap<Option<i64>, BTreeMap<Bytes, Cells>>,
+    results: BTreeMap<Option<i64>, BTreeMap<Bytes, ResultCells>>,
     /// The total size of the batches that the results came in.
     bytes: usize,
     /// The memory that is reserved for comparing the results.
@@ -47,11 +47,11 @@ struct PendingResults {
 /// The `Source` for one run of a gathered step. It reads through the cache, and buffers the
 /// results.
 #[derive(Clone)]
-struct Gathering {
-    running: Running,
+struct BufferingRunSource {
+    run_source: ContinuousRunSource,
     /// The windows of the substep that the run belongs to.
     kept: Range<i64>,
-    cache: Cache,
+    cache: ReadThroughCache,
     budget: Budget,
     waiting: Arc<Mutex<PendingResults>>,
 }
@@ -59,7 +59,7 @@ struct Gathering {
 /// Computes the substeps of a gathered step. `has_floors` says whether any of them may have to cut
 /// its look-back.
 pub(super) async fn run(
-    pass: &Arc<Pass>,
+    pass: &Arc<ComputePass>,
     substeps: &[Step],
     has_floors: bool,
 ) -> Result<(), Error> {
@@ -69,12 +69,18 @@ pub(super) async fn run(
     let executor @ Executor { query, computer, .. } = &*pass.executor;
 
     // Begin once and confirm the map once, for all runs.
-    let running = Running::begin(pass, first, None).await?;
+    let run_source = ContinuousRunSource::begin(pass, first, None).await?;
     Source::confirm(&computer.client, Level::Quorum).await?;
 
     let budget = computer.engine.governor().budget();
-    let cache = Cache::new(Arc::new(computer.client.clone()), &query.schedule, substeps, &budget);
-    let mut source = Gathering { running, kept: 0..0, cache, budget, waiting: Arc::default() };
+    let cache = ReadThroughCache::new(
+        Arc::new(computer.client.clone()),
+        &query.schedule,
+        substeps,
+        &budget,
+    );
+    let mut source =
+        BufferingRunSource { run_source, kept: 0..0, cache, budget, waiting: Arc::default() };
 
     for Step { windows, runs, .. } in substeps {
         source.kept = windows.start.max(pass.kept.start)..windows.end.min(pass.kept.end);
@@ -88,8 +94,8 @@ pub(super) async fn run(
             Vec::new()
         };
         for (run, floor, statement) in executor.statements(runs, &floors) {
-            source.running.run = run.clone();
-            source.running.floor = floor;
+            source.run_source.run = run.clone();
+            source.run_source.floor = floor;
             executor
                 .execute(Arc::new(source.clone()), &statement, query.schedule.now_for_run(run))
                 .await?;
@@ -102,7 +108,7 @@ pub(super) async fn run(
     source.flush().await
 }
 
-impl Gathering {
+impl BufferingRunSource {
     /// Buffers a run's results. It flushes first if the buffer would grow too large.
     async fn add(&self, batch: &Batch) -> Result<(), Error> {
         let bytes = batch.approximate_bytes();
@@ -110,12 +116,12 @@ impl Gathering {
             self.flush().await?;
         }
         let held = self.budget.reserve(COMPARISON_MEMORY_FACTOR * bytes).await?;
-        let undecided = self.running.pass.undecided(batch, &self.running.run, &self.kept)?;
+        let undecided = self.run_source.pass.undecided(batch, &self.run_source.run, &self.kept)?;
         let waiting = &mut *self.waiting.locked();
         for (key, cells) in undecided {
             waiting
                 .results
-                .entry(self.running.floor)
+                .entry(self.run_source.floor)
                 .or_default()
                 .entry(key)
                 .or_default()
@@ -130,18 +136,24 @@ impl Gathering {
     async fn flush(&self) -> Result<(), Error> {
         let PendingResults { results, held: _held, .. } = take(&mut *self.waiting.locked());
         for (floor, results) in results {
-            let running = Running { floor, ..self.running.clone() };
-            Box::pin(running.store(Level::Quorum, Results::Gathered(results))).await?;
+            let run_source = ContinuousRunSource { floor, ..self.run_source.clone() };
+            Box::pin(run_source.store(Level::Quorum, UncheckedResults::Gathered(results))).await?;
         }
         Ok(())
     }
 }
 
-impl Source for Gathering {
+impl Source for BufferingRunSource {
     forward!(|wrapper| &wrapper.cache => map, confirm, rows, windows, list, within, narrowed);
-    forward!(|wrapper| &wrapper.running => look_back_floor, copies, skip_failed);
+    forward!(|wrapper| &wrapper.run_source => look_back_floor, copies, skip_failed);
 
-    fn write<'a>(&'a self, _: &'a str, _: &'a str, _: Level, batch: &'a Batch) -> source::Done<'a> {
+    fn write<'a>(
+        &'a self,
+        _: &'a str,
+        _: &'a str,
+        _: Level,
+        batch: &'a Batch,
+    ) -> source::CompletionFuture<'a> {
         Box::pin(self.add(batch))
     }
 }

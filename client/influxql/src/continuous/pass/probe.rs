@@ -34,7 +34,7 @@ use crate::{
 const POINT_BYTES: usize = 256;
 
 #[derive(Clone)]
-pub(in crate::continuous) struct Probe {
+pub(in crate::continuous) struct TimestampProbe {
     source: Arc<dyn Source>,
     values: Arc<Mutex<BTreeSet<(u64, i64)>>>,
     /// How many points the rows read so far count as. Values are counted instead of rows, because
@@ -42,7 +42,7 @@ pub(in crate::continuous) struct Probe {
     weight: Arc<AtomicUsize>,
 }
 
-impl Probe {
+impl TimestampProbe {
     pub(in crate::continuous) fn new(source: Arc<dyn Source>) -> Self {
         Self { source, values: Arc::default(), weight: Arc::default() }
     }
@@ -106,7 +106,7 @@ fn on_tags(condition: Condition) -> Option<Condition> {
     }
 }
 
-impl Source for Probe {
+impl Source for TimestampProbe {
     forward!(|probe| &*probe.source => map, confirm, list);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
@@ -125,7 +125,13 @@ impl Source for Probe {
         self.source.narrowed(keys).map(|source| self.over(source))
     }
 
-    fn write<'a>(&'a self, _: &'a str, _: &'a str, _: Level, _: &'a Batch) -> source::Done<'a> {
+    fn write<'a>(
+        &'a self,
+        _: &'a str,
+        _: &'a str,
+        _: Level,
+        _: &'a Batch,
+    ) -> source::CompletionFuture<'a> {
         Box::pin(std::future::ready(Ok(())))
     }
 }

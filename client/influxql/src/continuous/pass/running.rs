@@ -26,15 +26,15 @@ use quorate_protocol::{
     select::{Grid, Grouping, Listed},
 };
 
-use super::{Executor, Pass};
+use super::{ComputePass, Executor};
 use crate::{
     Run,
     continuous::{
         Purpose,
-        losses::{Losses, RunScope},
+        losses::{RunScope, WindowLosses},
         mode::ComputeMode,
         signed,
-        stored::{Cells, Comparison, Selected},
+        stored::{ResultCells, ResultsToWrite, TargetComparison},
     },
     error::Error,
     source::{self, Items, Source, forward},
@@ -46,20 +46,20 @@ pub(super) const COMPARISON_MEMORY_FACTOR: usize = 12;
 
 /// Results of a continuous query that still have to be checked against the stored values before
 /// they are written.
-pub(super) enum Results<'a> {
+pub(super) enum UncheckedResults<'a> {
     Batch(&'a Batch),
     /// The results of several runs, by series key. If several runs computed the same field and
     /// time, only the result that counts is included. Their memory is already charged to the
     /// query's budget.
-    Gathered(BTreeMap<Bytes, Cells>),
+    Gathered(BTreeMap<Bytes, ResultCells>),
 }
 
 /// The `Source` for one run of a continuous query. It forwards reads to the cluster. It writes a
 /// result only if the result may replace the value that is stored for the same series, field and
 /// time.
 #[derive(Clone)]
-pub(super) struct Running {
-    pub(super) pass: Arc<Pass>,
+pub(super) struct ContinuousRunSource {
+    pub(super) pass: Arc<ComputePass>,
     pub(super) run: Run,
     /// The index of the cluster map when the run began.
     pub(super) index: MetaIndex,
@@ -70,11 +70,11 @@ pub(super) struct Running {
     pub(super) floor: Option<i64>,
 }
 
-impl Running {
+impl ContinuousRunSource {
     /// Begins a run, before it reads anything. Checks the rights of the user that owns the query,
     /// records the current map index, and chooses the version for the run's writes.
     pub(super) async fn begin(
-        pass: &Arc<Pass>,
+        pass: &Arc<ComputePass>,
         run: &Run,
         floor: Option<i64>,
     ) -> Result<Self, Error> {
@@ -92,8 +92,12 @@ impl Running {
     }
 
     /// Checks results against the write rule, and writes those that it allows.
-    pub(super) async fn store(&self, level: Level, results: Results<'_>) -> Result<(), Error> {
-        let Pass { executor, purpose, kept, only, .. } = &*self.pass;
+    pub(super) async fn store(
+        &self,
+        level: Level,
+        results: UncheckedResults<'_>,
+    ) -> Result<(), Error> {
+        let ComputePass { executor, purpose, kept, only, .. } = &*self.pass;
         let Executor { query, computer, .. } = &**executor;
 
         // The run's quorum reads have brought the client's map up to date. So the map has every
@@ -113,7 +117,7 @@ impl Running {
             begun: self.index,
             present: executor.present(now),
         };
-        let losses = Losses::of(query, &history, &map, &recorded, scope);
+        let losses = WindowLosses::of(query, &history, &map, &recorded, scope);
         let losses = losses.ok_or(Error::Interrupted)?.above(self.floor);
 
         // Even an on-time run must read the stored values in two cases. An earlier result may have
@@ -125,7 +129,7 @@ impl Running {
             || (kept.start < executor.defined && history.restores().next().is_some());
 
         // Fast path: an on-time run with a complete source writes without reading the target.
-        if let Results::Batch(batch) = results
+        if let UncheckedResults::Batch(batch) = results
             && matches!(*purpose, Purpose::Punctual(open) if !must_compare && !losses.concern_source(open))
         {
             let writable = self.pass.writable(&self.run, kept);
@@ -141,11 +145,11 @@ impl Running {
 
         let budget = computer.engine.governor().budget();
         let (_held, all) = match results {
-            Results::Batch(batch) => (
+            UncheckedResults::Batch(batch) => (
                 budget.reserve(COMPARISON_MEMORY_FACTOR * batch.approximate_bytes()).await?,
                 self.pass.undecided(batch, &self.run, kept)?,
             ),
-            Results::Gathered(all) => (budget.hold(), all),
+            UncheckedResults::Gathered(all) => (budget.hold(), all),
         };
 
         let reads_itself = executor.relations.locked().reads_itself;
@@ -158,7 +162,7 @@ impl Running {
         let own = executor.first_version.get().filter(|_| query.schedule.has_forecasts());
         let executed = lowest..own.copied().unwrap_or(Version(u64::MAX));
 
-        let comparison = Comparison {
+        let comparison = TargetComparison {
             client: self.client(),
             query,
             losses: &losses,
@@ -180,7 +184,7 @@ impl Running {
             .collect();
         all.cold_sort_by(|one, other| one.1.measurement.cmp(&other.1.measurement));
 
-        let mut selected = Selected::default();
+        let mut selected = ResultsToWrite::default();
         let is_read = comparison.read_together(&map, &mut all).await?;
         for series in all.chunk_by_mut(|one, other| one.1.measurement == other.1.measurement) {
             comparison.select(series, is_read, &mut selected).await?;
@@ -292,7 +296,7 @@ impl Running {
     }
 }
 
-impl Source for Running {
+impl Source for ContinuousRunSource {
     forward!(|running| running.client() => map, confirm, rows, windows, groups, list, within, narrowed);
 
     fn write<'a>(
@@ -302,7 +306,7 @@ impl Source for Running {
         level: Level,
         batch: &'a Batch,
     ) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(self.store(level, Results::Batch(batch)))
+        Box::pin(self.store(level, UncheckedResults::Batch(batch)))
     }
 
     fn look_back_floor(&self) -> Option<i64> {
@@ -310,7 +314,7 @@ impl Source for Running {
     }
 
     fn copies(&self, measurement: &[u8]) -> bool {
-        let Pass { executor, only, .. } = &*self.pass;
+        let ComputePass { executor, only, .. } = &*self.pass;
         // A backfill may be limited to some target measurements. With `INTO :MEASUREMENT`, skip the
         // other source measurements, so that an error in one of them does not fail the backfill.
         let filter =

@@ -20,7 +20,7 @@ use crate::{
     ast::Fill,
     continuous::{
         Query,
-        pass::{Cache, Probe},
+        pass::{ReadThroughCache, TimestampProbe},
     },
     source::{self, Items, Source, forward},
 };
@@ -156,7 +156,7 @@ async fn written(schedule: &Schedule, source: Arc<dyn Source>, steps: &[Step]) -
     let mut all = Results::new();
     for Step { windows, runs, substeps } in steps {
         let budget = Engine::over(Arc::clone(&source), Limits::default()).governor().budget();
-        let cache = Cache::new(Arc::clone(&source), schedule, substeps, &budget);
+        let cache = ReadThroughCache::new(Arc::clone(&source), schedule, substeps, &budget);
         if !substeps.is_empty() {
             all.extend(Box::pin(written(schedule, Arc::new(cache), substeps)).await);
         }
@@ -177,9 +177,9 @@ async fn backfill(query: &Query, memory: &Memory, end: i64) -> Vec<Step> {
         Some(steps.last().map_or(0, |step| step.windows.end)).filter(|done| *done < end)
     {
         match stride.next(schedule, done..end, end) {
-            Next::Step(step) => steps.push(stride.gather(schedule, step, end, end)),
-            Next::Probe(times) => {
-                let probe = Probe::new(Arc::new(memory.clone()));
+            BackfillAction::Step(step) => steps.push(stride.gather(schedule, step, end, end)),
+            BackfillAction::Probe(times) => {
+                let probe = TimestampProbe::new(Arc::new(memory.clone()));
                 results(Arc::new(probe.clone()), schedule.widest_statement(&times).unwrap()).await;
                 let tests_fields = query.lineage.tests_fields(&memory.map());
                 let found =

@@ -11,8 +11,8 @@
 
 use std::{mem::replace, ops::Range};
 
-use super::{Collector, Content, Input, Key, State};
-use crate::{column::Frame, error::Error, limits::Budget, operator::Aggregator};
+use super::{CollectorInput, EncodedGroupKey, GroupBuffer, GroupCollector, GroupContent};
+use crate::{column::RowFrame, error::Error, limits::Budget, operator::GroupAggregator};
 
 /// What a collector does when its groups would take more than a fair share of memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,9 +40,9 @@ pub(in crate::execute) struct KeptTimes {
 
 /// Records what a read has dropped, and how much of its input it still keeps.
 #[derive(Default)]
-pub(super) struct Dropped {
+pub(super) struct DroppedGroups {
     /// The dropped group that comes first in the answer.
-    first: Option<Key>,
+    first: Option<EncodedGroupKey>,
     kept_times: Option<KeptTimes>,
     /// How many rows or cells the read has delivered.
     inputs: usize,
@@ -50,14 +50,14 @@ pub(super) struct Dropped {
     kept_inputs: usize,
 }
 
-impl Dropped {
-    pub(super) const fn note_kept(&mut self, group: &mut State, count: usize) {
+impl DroppedGroups {
+    pub(super) const fn note_kept(&mut self, group: &mut GroupBuffer, count: usize) {
         self.kept_inputs += count;
         group.inputs += count;
         group.last_input = self.inputs + count;
     }
 
-    pub(super) fn note_forgotten(&mut self, key: &Key, group: &State) {
+    pub(super) fn note_forgotten(&mut self, key: &EncodedGroupKey, group: &GroupBuffer) {
         self.kept_inputs -= group.inputs;
         self.first = Some(key.clone());
         self.kept_times = None;
@@ -77,10 +77,10 @@ impl Dropped {
     }
 }
 
-impl Collector {
+impl GroupCollector {
     /// Returns the first dropped group. It and all groups after it in the answer must be read
     /// again, except for [`Self::kept_times`].
-    pub(in crate::execute) const fn first_dropped(&self) -> Option<&Key> {
+    pub(in crate::execute) const fn first_dropped(&self) -> Option<&EncodedGroupKey> {
         self.dropped.first.as_ref()
     }
 
@@ -89,11 +89,11 @@ impl Collector {
     }
 
     pub(in crate::execute) fn has_dropped(&self, group: &[u8]) -> bool {
-        self.first_dropped().is_some_and(|first| !self.reservation.run.precedes(group, first))
+        self.first_dropped().is_some_and(|first| !self.reservation.execution.precedes(group, first))
     }
 
     /// Removes the dropped groups and times from an input, and returns whether any input remains.
-    pub(super) fn takes(&mut self, group: &[u8], input: &mut Input<'_>) -> bool {
+    pub(super) fn takes(&mut self, group: &[u8], input: &mut CollectorInput<'_>) -> bool {
         let is_dropped = self.has_dropped(group);
         let Some(kept) = self.kept_times() else { return !is_dropped };
         // Only a sole group may be kept in part. This input belongs to an earlier group, so the
@@ -114,7 +114,7 @@ impl Collector {
         let WhenFull::Drop { seen: (earliest, latest), is_resumable } = when_full else {
             return Ok(false);
         };
-        self.reservation.run.budget.pause().await;
+        self.reservation.execution.budget.pause().await;
         if self.groups.len() == 1 {
             return self.drop_last_times(earliest, latest).await;
         }
@@ -133,8 +133,9 @@ impl Collector {
     fn arrive_in_order(&self) -> bool {
         let mut groups = self.groups.values();
         let count = self.groups.len().div_ceil(4);
-        let next =
-            || if self.reservation.run.descending { groups.next_back() } else { groups.next() };
+        let next = || {
+            if self.reservation.execution.descending { groups.next_back() } else { groups.next() }
+        };
         std::iter::from_fn(next)
             .take(count)
             .all(|state| state.last_input <= self.dropped.inputs / 2)
@@ -152,7 +153,7 @@ impl Collector {
         // Raw rows are copied when they are filtered, which needs memory. Aggregates shrink in
         // place.
         let copy = match state.content {
-            Content::Rows(_) => state.bytes + state.content.finishing_bytes(),
+            GroupContent::Rows(_) => state.bytes + state.content.finishing_bytes(),
             _ => 0,
         };
         if !dropped.is_worth_finishing() || reservation.held.set(reservation.bytes + copy).is_err()
@@ -160,7 +161,7 @@ impl Collector {
             return Ok(false);
         }
 
-        let mut content = replace(&mut state.content, Content::Rows(Frame::default()));
+        let mut content = replace(&mut state.content, GroupContent::Rows(RowFrame::default()));
         let times = kept.range.clone();
         let retain = move |_: &Budget| (content.retain(&times), content);
         let before = state.bytes;
@@ -183,7 +184,7 @@ impl Collector {
         let latest = latest.min(end - 1);
         let grid = self.work.windows();
         let width = latest.abs_diff(earliest) / 4 * 3;
-        let range = if self.reservation.run.descending {
+        let range = if self.reservation.execution.descending {
             grid.bounds(latest.saturating_sub_unsigned(width)).1..i64::MAX
         } else {
             i64::MIN..grid.bounds(earliest.saturating_add_unsigned(width)).0
@@ -192,7 +193,7 @@ impl Collector {
     }
 }
 
-impl Input<'_> {
+impl CollectorInput<'_> {
     /// Keeps only the rows within `times`, or the windows that start there.
     fn retain(&mut self, times: &Range<i64>) {
         match self {
@@ -212,9 +213,9 @@ impl Input<'_> {
     }
 }
 
-impl Content {
-    /// Like [`Input::retain`], and returns the new size. Vectors of windows keep their capacity for
-    /// later input.
+impl GroupContent {
+    /// Like [`CollectorInput::retain`], and returns the new size. Vectors of windows keep their
+    /// capacity for later input.
     fn retain(&mut self, times: &Range<i64>) -> usize {
         match self {
             Self::Rows(rows) => {
@@ -226,7 +227,7 @@ impl Content {
                 for aggregator in all.iter_mut() {
                     aggregator.retain(times);
                 }
-                all.iter().map(Aggregator::bytes).sum()
+                all.iter().map(GroupAggregator::bytes).sum()
             }
             Self::Cells(cells) => {
                 cells.retain(times);

@@ -12,15 +12,15 @@ use quorate_protocol::map::ClusterMap;
 use crate::{
     execute::text,
     limits::Budget,
-    operator::{Aggregate, Expression},
-    plan::tree::{Feed, Node, Scan, Stage, Work},
+    operator::{AggregateFunction, ColumnExpression},
+    plan::tree::{PerGroupWork, PlanNode, RegroupFeed, ScanNode, SelectStage},
     series_filter::for_keys,
     source::{self, Source},
     syntax::shorten,
 };
 
 /// One read of a measurement.
-pub(super) struct Read {
+pub(super) struct ExplainedRead {
     /// The lines that say what is read.
     pub(super) place: Vec<String>,
     /// The lines that say how much the nodes compute.
@@ -32,7 +32,7 @@ pub(super) struct Read {
 
 /// The consumer of a scan's rows.
 #[derive(Clone, Copy)]
-enum Reader {
+enum RowConsumer {
     /// A statement without calls.
     Rows,
     /// The calls of a statement that has no other source.
@@ -43,11 +43,11 @@ enum Reader {
 
 /// Describes the reads of a tree, in the order of its branches.
 pub(super) fn of(
-    stage: &Stage,
+    stage: &SelectStage,
     map: &ClusterMap,
     source: &Arc<dyn Source>,
     budget: &Budget,
-) -> Vec<Read> {
+) -> Vec<ExplainedRead> {
     let mut scans = Vec::new();
     find_scans(stage, false, None, &mut scans);
     let read = |ScanInTree { scan, reader, clauses }: ScanInTree<'_>| {
@@ -57,7 +57,7 @@ pub(super) fn of(
         }
 
         let source = scan.source(Arc::clone(source), budget);
-        Read { place, work: work(scan, reader), source, query: for_keys(&scan.query) }
+        ExplainedRead { place, work: work(scan, reader), source, query: for_keys(&scan.query) }
     };
     // Take one more than is shown, so that the caller can tell that there are more.
     scans.into_iter().take(super::MAX_DESCRIBED_READS + 1).map(read).collect()
@@ -65,8 +65,8 @@ pub(super) fn of(
 
 /// A scan of a tree.
 struct ScanInTree<'s> {
-    scan: &'s Scan,
-    reader: Reader,
+    scan: &'s ScanNode,
+    reader: RowConsumer,
     /// The per-call clauses of the nearest enclosing calls that have any.
     clauses: Option<&'s str>,
 }
@@ -74,34 +74,36 @@ struct ScanInTree<'s> {
 /// Adds the scans of a stage and of its subqueries to `scans`. `under_calls` says whether an
 /// enclosing statement has function calls.
 fn find_scans<'s>(
-    stage: &'s Stage,
+    stage: &'s SelectStage,
     under_calls: bool,
     outer_clauses: Option<&'s str>,
     scans: &mut Vec<ScanInTree<'s>>,
 ) {
     let has_calls = stage.pipelines.iter().any(|pipeline| pipeline.is_call);
-    let later = if has_calls || under_calls { Reader::LaterCalls } else { Reader::Rows };
+    let later = if has_calls || under_calls { RowConsumer::LaterCalls } else { RowConsumer::Rows };
 
     let mut nodes: Vec<_> = stage.branches.iter().enumerate().rev().collect();
     while let Some((branch, node)) = nodes.pop() {
         let own = stage.clauses.get(branch).and_then(Option::as_ref);
         let clauses = own.map(|clauses| &*clauses.text).or(outer_clauses);
         match node {
-            Node::Scan(scan) => {
-                let reader = if has_calls { Reader::Calls } else { later };
+            PlanNode::Scan(scan) => {
+                let reader = if has_calls { RowConsumer::Calls } else { later };
                 scans.push(ScanInTree { scan, reader, clauses });
             }
-            Node::Regroup(regroup) => {
+            PlanNode::Regroup(regroup) => {
                 for feed in &regroup.feeds {
                     match feed {
-                        Feed::Scan(scan) => scans.push(ScanInTree { scan, reader: later, clauses }),
-                        Feed::Subquery(inner, _) => {
+                        RegroupFeed::Scan(scan) => {
+                            scans.push(ScanInTree { scan, reader: later, clauses })
+                        }
+                        RegroupFeed::Subquery(inner, _) => {
                             find_scans(inner, has_calls || under_calls, clauses, scans);
                         }
                     }
                 }
             }
-            Node::Seeded(seeded) => {
+            PlanNode::Seeded(seeded) => {
                 nodes.extend([(branch, &seeded.earlier), (branch, &seeded.range)]);
             }
         }
@@ -125,7 +127,7 @@ fn place(query: &Query, map: &ClusterMap) -> [String; 3] {
     ]
 }
 
-fn work(scan: &Scan, reader: Reader) -> Vec<String> {
+fn work(scan: &ScanNode, reader: RowConsumer) -> Vec<String> {
     let computed = match &scan.query {
         _ if scan.grouping.is_some() => "the aggregates of each group",
         _ if scan.partials.is_some() => "the aggregates of each series",
@@ -143,7 +145,7 @@ fn work(scan: &Scan, reader: Reader) -> Vec<String> {
 
 /// Lists the reasons why the nodes cannot compute more. This mirrors the choices of `plan::input`
 /// and `plan::tables`.
-fn obstacles(scan: &Scan, reader: Reader) -> Vec<String> {
+fn obstacles(scan: &ScanNode, reader: RowConsumer) -> Vec<String> {
     const ON_ROWS: &str =
         "a condition on fields that has arithmetic, a cast or two names, or is very long";
     const ON_TAGS: &str = "a condition on tags that is very long, or that nodes cannot test";
@@ -158,23 +160,23 @@ fn obstacles(scan: &Scan, reader: Reader) -> Vec<String> {
         }
     };
 
-    let tests_dates = scan.shape.filter.as_ref().is_some_and(Expression::reads_dates);
+    let tests_dates = scan.shape.filter.as_ref().is_some_and(ColumnExpression::reads_dates);
     note(tests_dates, "date_part() in a condition, which nodes cannot test");
     note(tests_rows && !tests_dates, ON_ROWS);
     note(tests_keys, ON_TAGS);
 
     match (&scan.work, reader) {
-        (Work::Sort { .. }, Reader::Rows) => {}
-        (Work::Sort { .. }, Reader::Calls) => {
+        (PerGroupWork::Sort { .. }, RowConsumer::Rows) => {}
+        (PerGroupWork::Sort { .. }, RowConsumer::Calls) => {
             note(
                 true,
                 "integral() or a transformation of raw rows, which needs every row in order",
             );
         }
-        (Work::Sort { .. }, Reader::LaterCalls) => {
+        (PerGroupWork::Sort { .. }, RowConsumer::LaterCalls) => {
             note(true, "a function over several sources, or over a subquery of raw rows");
         }
-        (Work::Reduce { reductions, beside, .. }, _) => {
+        (PerGroupWork::Reduce { reductions, beside, .. }, _) => {
             let is_reduced = scan.partials.is_some() || scan.query.pick.is_some();
             let names = reductions.iter().filter_map(|reduction| needing_rows(reduction.aggregate));
             let names: BTreeSet<_> = names.collect();
@@ -199,17 +201,17 @@ fn obstacles(scan: &Scan, reader: Reader) -> Vec<String> {
 }
 
 /// Returns the name of an aggregate if the nodes cannot compute it.
-fn needing_rows(aggregate: Aggregate) -> Option<&'static str> {
+fn needing_rows(aggregate: AggregateFunction) -> Option<&'static str> {
     Some(match aggregate {
         _ if aggregate.takes_partials() => return None,
-        Aggregate::Stddev => "stddev",
-        Aggregate::Median => "median",
-        Aggregate::Mode => "mode",
-        Aggregate::Percentile(_) => "percentile",
-        Aggregate::Sample(_) => "sample",
-        Aggregate::Top { .. } => "top",
-        Aggregate::Bottom { .. } => "bottom",
-        Aggregate::Distinct | Aggregate::CountDistinct => "distinct",
+        AggregateFunction::Stddev => "stddev",
+        AggregateFunction::Median => "median",
+        AggregateFunction::Mode => "mode",
+        AggregateFunction::Percentile(_) => "percentile",
+        AggregateFunction::Sample(_) => "sample",
+        AggregateFunction::Top { .. } => "top",
+        AggregateFunction::Bottom { .. } => "bottom",
+        AggregateFunction::Distinct | AggregateFunction::CountDistinct => "distinct",
         _ => "integral",
     })
 }

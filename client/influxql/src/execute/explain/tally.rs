@@ -18,13 +18,13 @@ use quorate_client::{
 use crate::source::{self, Items, Keys, Source, forward};
 
 #[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct RequestTally {
     requests: AtomicUsize,
     rows: AtomicUsize,
     bytes: AtomicUsize,
 }
 
-impl Tally {
+impl RequestTally {
     pub(super) fn lines(&self) -> [String; 3] {
         [
             ("REQUESTS", &self.requests),
@@ -35,15 +35,15 @@ impl Tally {
     }
 }
 
-/// A source that passes each request on to another source, and counts it in a `Tally`.
-pub(super) struct Tallied {
+/// A source that passes each request on to another source, and counts it in a `RequestTally`.
+pub(super) struct TallyingSource {
     source: Arc<dyn Source>,
-    tally: Arc<Tally>,
+    tally: Arc<RequestTally>,
 }
 
-impl Tallied {
-    pub(super) fn over(source: Arc<dyn Source>) -> (Arc<dyn Source>, Arc<Tally>) {
-        let tally = Arc::new(Tally::default());
+impl TallyingSource {
+    pub(super) fn over(source: Arc<dyn Source>) -> (Arc<dyn Source>, Arc<RequestTally>) {
+        let tally = Arc::new(RequestTally::default());
         (Arc::new(Self { source, tally: Arc::clone(&tally) }), tally)
     }
 
@@ -69,7 +69,7 @@ impl Tallied {
     }
 }
 
-impl Source for Tallied {
+impl Source for TallyingSource {
     forward!(|wrapper| &*wrapper.source => map, confirm, write);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {

@@ -24,13 +24,13 @@ use quorate_protocol::select::{Condition, Grid};
 
 use super::last_rows;
 use crate::{
-    column::Frame,
+    column::RowFrame,
     error::Error,
     execute::{
-        piece::{Peeked, Piece, Run},
-        scan::Scanning,
+        piece::{GroupPiece, PeekablePieces, QueryExecution},
+        scan::ScanOperator,
     },
-    plan::tree::Scan,
+    plan::tree::ScanNode,
 };
 
 /// The maximum size of the tag values in a request.
@@ -64,9 +64,9 @@ struct MissingResult {
 /// and can share their requests. The value is the estimated work that this has saved in one
 /// statement.
 #[derive(Default)]
-pub(in crate::execute) struct Credit(AtomicI64);
+pub(in crate::execute) struct LookBackCredit(AtomicI64);
 
-impl Credit {
+impl LookBackCredit {
     const MIN_TO_READ_WHOLE: i64 = 4 * REQUEST_WORK;
     const MAX_CREDIT: i64 = 16 * REQUEST_WORK;
 
@@ -88,10 +88,10 @@ impl Credit {
 /// Replaces the last point of each group in `batch` with the aggregate of that point's window. The
 /// groups must ascend.
 pub(super) async fn reduce(
-    batch: &mut [Piece],
-    scan: &Scan,
+    batch: &mut [GroupPiece],
+    scan: &ScanNode,
     grid: &Grid,
-    run: &Arc<Run>,
+    execution: &Arc<QueryExecution>,
 ) -> Result<(), Error> {
     let mut wanted = BTreeSet::new();
     let mut newest = i64::MIN;
@@ -110,22 +110,27 @@ pub(super) async fn reduce(
     let query = &scan.query;
     let is_quiet =
         query.to.abs_diff(newest).saturating_mul(QUIET_DIVISOR) >= query.to.abs_diff(query.from);
-    if !wanted.is_empty() && run.together.shares(query).await && run.seeds.allows(is_quiet) {
-        run.seeds.pay(read(batch, &wanted, Box::new(scan.clone()), run).await?);
+    if !wanted.is_empty()
+        && execution.read_ahead.shares(query).await
+        && execution.look_back_credit.allows(is_quiet)
+    {
+        execution
+            .look_back_credit
+            .pay(read(batch, &wanted, Box::new(scan.clone()), execution).await?);
         return Ok(());
     }
 
     let mut rest = &wanted[..];
     let mut max_area = 0_u128;
     while !rest.is_empty() {
-        let Request { count, times, area, is_area_limited } =
-            Request::first_of(rest, batch, max_area);
+        let SeedWindowRequest { count, times, area, is_area_limited } =
+            SeedWindowRequest::first_of(rest, batch, max_area);
         let some;
         (some, rest) = rest.split_at(count);
         let groups: Vec<_> = some.iter().map(|result| &batch[result.group].group[..]).collect();
         let (start, end) = times;
         let narrow = narrowed(scan, start, end, &groups);
-        let work = read(batch, some, narrow, run).await?;
+        let work = read(batch, some, narrow, execution).await?;
 
         // Shrink the area after an expensive request. Grow it after a cheap one that it has
         // limited.
@@ -140,7 +145,7 @@ pub(super) async fn reduce(
 }
 
 /// Some missing results that are read with one request.
-struct Request {
+struct SeedWindowRequest {
     count: usize,
     times: (i64, i64),
     /// The number of groups, multiplied by the length of the time range in ns.
@@ -149,10 +154,10 @@ struct Request {
     is_area_limited: bool,
 }
 
-impl Request {
+impl SeedWindowRequest {
     /// Builds one request for the newest missing results, which come first in `wanted`. It adds
     /// older windows while groups times duration stays within `max_area`.
-    fn first_of(wanted: &[MissingResult], batch: &[Piece], max_area: u128) -> Self {
+    fn first_of(wanted: &[MissingResult], batch: &[GroupPiece], max_area: u128) -> Self {
         let times = wanted.first().map_or((0, 0), |result| result.window);
         let mut request = Self { count: 0, times, area: 0, is_area_limited: false };
         let mut in_window = 0;
@@ -183,10 +188,10 @@ impl Request {
 
 /// Runs a scan, and puts the wanted results into their groups. Returns the work that the scan took.
 async fn read(
-    batch: &mut [Piece],
+    batch: &mut [GroupPiece],
     wanted: &[MissingResult],
-    scan: Box<Scan>,
-    run: &Arc<Run>,
+    scan: Box<ScanNode>,
+    execution: &Arc<QueryExecution>,
 ) -> Result<i64, Error> {
     let wanted: BTreeMap<_, _> =
         wanted.iter().map(|result| ((result.group, result.reduction), result.window.0)).collect();
@@ -194,16 +199,16 @@ async fn read(
     let mut results = 0_usize;
     let mut points = 0.0_f64;
 
-    let mut seen = |frames: &[Frame]| {
-        results += frames.iter().take(reductions).map(Frame::len).sum::<usize>();
+    let mut seen = |frames: &[RowFrame]| {
+        results += frames.iter().take(reductions).map(RowFrame::len).sum::<usize>();
         // The frame after the reductions counts the points of each window.
         if let Some(counts) = frames.get(reductions).and_then(|frame| frame.columns.first()) {
             points += (0..counts.len()).filter_map(|row| counts.value(row)?.as_f64()).sum::<f64>();
         }
     };
 
-    let mut groups = Peeked::new(Scanning::new(scan, None, run));
-    while let Some(result) = last_rows(&mut groups, run, &mut seen).await? {
+    let mut groups = PeekablePieces::new(ScanOperator::new(scan, None, execution));
+    while let Some(result) = last_rows(&mut groups, execution, &mut seen).await? {
         let Ok(at) = batch.binary_search_by(|piece| piece.group.cmp(&result.group)) else {
             continue;
         };
@@ -216,7 +221,7 @@ async fn read(
             }
         }
 
-        let bytes = seed.frames.iter().map(Frame::bytes).sum();
+        let bytes = seed.frames.iter().map(RowFrame::bytes).sum();
         seed.held.reserve(bytes).await?;
     }
 
@@ -225,7 +230,7 @@ async fn read(
 
 /// Returns the scan restricted to a time range and to some groups. It also reads the other
 /// combinations of their tag values.
-fn narrowed(scan: &Scan, start: i64, end: i64, groups: &[&[Bytes]]) -> Box<Scan> {
+fn narrowed(scan: &ScanNode, start: i64, end: i64, groups: &[&[Bytes]]) -> Box<ScanNode> {
     let mut narrow = Box::new(scan.clone());
     let query = &mut narrow.query;
     query.from = query.from.max(start);

@@ -25,7 +25,7 @@ const MEMORY_SHARE: usize = 128;
 
 /// The result of a probe.
 #[derive(Default)]
-struct Probed {
+struct ProbedTimes {
     /// The first times in the order of the read. The times of a descending read are bitwise
     /// inverted, so that a lesser value always comes first.
     times: Vec<i64>,
@@ -74,8 +74,8 @@ async fn probe(
     wanted: usize,
     newest_first: bool,
     budget: &Budget,
-) -> Result<Probed, Error> {
-    let mut probed = Probed::default();
+) -> Result<ProbedTimes, Error> {
+    let mut probed = ProbedTimes::default();
     let mut held = budget.hold();
     let mut series = Bytes::new();
     let mut series_rows = 0;

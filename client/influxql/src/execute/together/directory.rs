@@ -38,25 +38,25 @@ const MAX_PAGES: usize = 12;
 type ListScope = (String, Option<String>, Level, i64, i64);
 
 /// A cache of series keys by measurement, which is loaded in pages of consecutive measurements.
-pub(super) struct Directory {
+pub(super) struct SeriesKeyDirectory {
     budget: Budget,
     /// The unescaped names of the statement's measurements, in ascending order.
     names: Vec<Bytes>,
     held: Held,
-    pages: Vec<Page>,
+    pages: Vec<KeyDirectoryPage>,
 }
 
 /// The keys of some consecutive measurements.
-struct Page {
+struct KeyDirectoryPage {
     scope: ListScope,
-    /// The positions of the page's measurements in `Directory::names`.
+    /// The positions of the page's measurements in `SeriesKeyDirectory::names`.
     positions: Range<usize>,
     /// The ascending series keys of each measurement, or `None` if they are unknown.
     keys: Vec<Option<Vec<Bytes>>>,
     held: Held,
 }
 
-impl Page {
+impl KeyDirectoryPage {
     fn is_for(&self, query: &Query, at: usize) -> bool {
         let (database, policy, level, from, to) = &self.scope;
         self.positions.contains(&at)
@@ -65,7 +65,7 @@ impl Page {
     }
 }
 
-impl Directory {
+impl SeriesKeyDirectory {
     pub(super) fn new(budget: &Budget) -> Self {
         Self { budget: budget.clone(), names: Vec::new(), held: budget.hold(), pages: Vec::new() }
     }
@@ -125,7 +125,7 @@ impl Directory {
         let length = (share / PAGE.1).clamp(1, PAGE.0);
         let start = at / length * length;
         let Query { database, policy, level, from, to, .. } = query.clone();
-        let mut page = Page {
+        let mut page = KeyDirectoryPage {
             scope: (database, policy, level, from, to),
             positions: start..self.names.len().min(start + length),
             keys: Vec::new(),
@@ -141,7 +141,7 @@ impl Directory {
     async fn list(
         &self,
         source: &dyn Source,
-        page: &mut Page,
+        page: &mut KeyDirectoryPage,
         capacity: usize,
     ) -> Result<(), Error> {
         let names = &self.names[page.positions.clone()];

@@ -8,9 +8,9 @@
 //! A *cell* is the partial result of one call in one window. Numbers are compared by their *rank*,
 //! a `u64` that sorts like the value.
 //!
-//! Invariants: the result equals that of an [`Aggregator`](super::Aggregator) over the original
-//! rows, apart from the rounding of floats. The cells of a window are merged in the order in which
-//! they arrived.
+//! Invariants: the result equals that of a [`GroupAggregator`](super::GroupAggregator) over the
+//! original rows, apart from the rounding of floats. The cells of a window are merged in the order
+//! in which they arrived.
 
 use std::ops::Range;
 
@@ -23,52 +23,54 @@ use quorate_protocol::{
     select::{FieldCells, Grid, Selector},
 };
 
-use super::{Aggregate, Reduction, Stamp, selector::Order, summary::total};
+use super::{
+    AggregateFunction, ColumnReduction, ResultTimestamp, selector::SelectorOrder, summary::total,
+};
 use crate::{
-    column::{BUFFER_BYTES, Column, Frame, capacity_bytes},
+    column::{BUFFER_BYTES, Column, RowFrame, capacity_bytes},
     operator::{
-        Overflow,
-        key::{Key, difference},
+        ArithmeticOverflow,
+        key::{ValueSortKey, difference},
     },
 };
 
-/// A reduction that [takes partials](Aggregate::takes_partials), and its position among those of
-/// the group.
-pub(crate) type Call<'a> = (usize, &'a Reduction);
+/// A reduction that [takes partials](AggregateFunction::takes_partials), and its position among
+/// those of the group.
+pub(crate) type IndexedReduction<'a> = (usize, &'a ColumnReduction);
 
 /// The partial results of all calls of one group.
 #[derive(Debug, Default)]
-pub(crate) struct Cells {
-    cells: Vec<Cell>,
+pub(crate) struct PartialCells {
+    cells: Vec<PartialCell>,
     /// The length of the prefix of `cells` that ascends by key.
     merged: usize,
     text_bytes: usize,
 }
 
 #[derive(Debug)]
-struct Cell {
+struct PartialCell {
     /// The index of the call, and the start of the window.
     sort_key: (usize, i64),
-    summary: Summary,
+    summary: CellSummary,
 }
 
 /// The partial aggregate that a function needs of some values.
 #[derive(Debug)]
-enum Summary {
+enum CellSummary {
     /// The count, and the high and the low half of the compensated sum.
     Floats(u64, f64, f64),
     /// The count, and the bytes of the sum. An `i128` would make every cell larger by its
     /// alignment.
     Integers(u64, [u8; 16]),
     /// The time and the rank of the selected value.
-    Selected(Order, i64, u64),
+    Selected(SelectorOrder, i64, u64),
     /// The time and the text of the selected string.
-    Text(Order, i64, Box<Bytes>),
+    Text(SelectorOrder, i64, Box<Bytes>),
     /// The least and the greatest rank.
     Spread(u64, u64),
 }
 
-impl Cells {
+impl PartialCells {
     pub(crate) const fn bytes(&self) -> usize {
         capacity_bytes(&self.cells) + self.text_bytes
     }
@@ -76,7 +78,7 @@ impl Cells {
     /// Returns the memory that [`Self::reserve`] would newly allocate. Copies of strings are not
     /// included.
     pub(crate) fn growth(&self, cells: usize) -> usize {
-        self.capacity_for(cells).unwrap_or(0) * size_of::<Cell>()
+        self.capacity_for(cells).unwrap_or(0) * size_of::<PartialCell>()
     }
 
     /// Reserves capacity for `cells` further cells.
@@ -95,7 +97,7 @@ impl Cells {
     /// Adds some cells of a table's field. `starts` are those of the whole table.
     pub(crate) fn add_table(
         &mut self,
-        call: Call<'_>,
+        call: IndexedReduction<'_>,
         starts: &[i64],
         field: &FieldCells,
         cells: Range<usize>,
@@ -108,7 +110,7 @@ impl Cells {
 
     /// Adds the windows of one series. A partial does not know the times of its smallest and its
     /// largest value.
-    pub(crate) fn add_partials(&mut self, call: Call<'_>, windows: &[(i64, Partial)]) {
+    pub(crate) fn add_partials(&mut self, call: IndexedReduction<'_>, windows: &[(i64, Partial)]) {
         for (start, partial) in windows {
             self.add(call, *start, partial.count, partial.sum, |selector| {
                 Some(match selector {
@@ -122,7 +124,13 @@ impl Cells {
     }
 
     /// Adds rows, and skips those whose value is null.
-    pub(crate) fn add_rows(&mut self, call: Call<'_>, grid: &Grid, times: &[i64], column: &Column) {
+    pub(crate) fn add_rows(
+        &mut self,
+        call: IndexedReduction<'_>,
+        grid: &Grid,
+        times: &[i64],
+        column: &Column,
+    ) {
         for (row, time) in times.iter().enumerate() {
             if let Some(value) = column.value(row) {
                 let start = grid.bounds(*time).0;
@@ -137,7 +145,7 @@ impl Cells {
     #[inline]
     fn add(
         &mut self,
-        call: Call<'_>,
+        call: IndexedReduction<'_>,
         start: i64,
         count: u64,
         sum: Sum,
@@ -151,31 +159,39 @@ impl Cells {
             } else {
                 Column::constant(&value, 1).cast(reduction.kind).value(0)?
             };
-            Some((time, Key::from(value)))
+            Some((time, ValueSortKey::from(value)))
         };
 
         let summary = match *reduction.aggregate.selectors() {
             _ if count == 0 => return,
-            [] if reduction.aggregate == Aggregate::Count => Summary::Integers(count, [0; 16]),
+            [] if reduction.aggregate == AggregateFunction::Count => {
+                CellSummary::Integers(count, [0; 16])
+            }
             [] => match (sum, reduction.kind == FieldType::Float) {
-                (Sum::Float { high, low }, true) => Summary::Floats(count, high, low),
-                (Sum::Integer(sum), true) => Summary::Floats(count, sum as f64, 0.0),
-                (Sum::Integer(sum), false) => Summary::Integers(count, sum.to_le_bytes()),
+                (Sum::Float { high, low }, true) => CellSummary::Floats(count, high, low),
+                (Sum::Integer(sum), true) => CellSummary::Floats(count, sum as f64, 0.0),
+                (Sum::Integer(sum), false) => CellSummary::Integers(count, sum.to_le_bytes()),
                 (Sum::Float { high, .. }, false) => {
-                    Summary::Integers(count, (high as i128).to_le_bytes())
+                    CellSummary::Integers(count, (high as i128).to_le_bytes())
                 }
                 (Sum::None, _) => return,
             },
             [selector] => match key(selector) {
-                Some((time, Key::Rank(rank))) => Summary::Selected(selector.into(), time, rank),
-                // Copy the string, so that it does not keep the read's response buffer alive.
-                Some((time, Key::Text(text))) => {
-                    Summary::Text(selector.into(), time, Box::new(Bytes::copy_from_slice(&text)))
+                Some((time, ValueSortKey::Rank(rank))) => {
+                    CellSummary::Selected(selector.into(), time, rank)
                 }
+                // Copy the string, so that it does not keep the read's response buffer alive.
+                Some((time, ValueSortKey::Text(text))) => CellSummary::Text(
+                    selector.into(),
+                    time,
+                    Box::new(Bytes::copy_from_slice(&text)),
+                ),
                 None => return,
             },
             _ => match (key(Selector::Min), key(Selector::Max)) {
-                (Some((_, Key::Rank(min))), Some((_, Key::Rank(max)))) => Summary::Spread(min, max),
+                (Some((_, ValueSortKey::Rank(min))), Some((_, ValueSortKey::Rank(max)))) => {
+                    CellSummary::Spread(min, max)
+                }
                 _ => return,
             },
         };
@@ -187,12 +203,12 @@ impl Cells {
             self.merged += 1;
         }
         self.text_bytes += summary.text_bytes();
-        self.cells.push(Cell { sort_key, summary });
+        self.cells.push(PartialCell { sort_key, summary });
     }
 
     /// Discards the windows that start outside `starts`.
     pub(crate) fn retain(&mut self, starts: &Range<i64>) {
-        let is_kept = |cell: &Cell| starts.contains(&cell.sort_key.1);
+        let is_kept = |cell: &PartialCell| starts.contains(&cell.sort_key.1);
         self.merged = self.cells[..self.merged].iter().filter(|cell| is_kept(cell)).count();
         self.cells.retain(is_kept);
         self.text_bytes = self.cells.iter().map(|cell| cell.summary.text_bytes()).sum();
@@ -238,10 +254,10 @@ impl Cells {
     /// Appends the result of each reduction to its frame, by ascending time.
     pub(crate) fn finish_onto(
         mut self,
-        frames: &mut [Frame],
-        reductions: &[Reduction],
+        frames: &mut [RowFrame],
+        reductions: &[ColumnReduction],
         has_grid: bool,
-    ) -> Result<(), Overflow> {
+    ) -> Result<(), ArithmeticOverflow> {
         self.merge();
         let mut rest = &self.cells[..];
 
@@ -254,8 +270,11 @@ impl Cells {
             }
 
             frame.times.extend(cells.iter().map(|cell| match (reduction.stamp, &cell.summary) {
-                (Stamp::Point, Summary::Selected(_, time, _) | Summary::Text(_, time, _)) => *time,
-                (Stamp::Window(time), _) if !has_grid => time,
+                (
+                    ResultTimestamp::Point,
+                    CellSummary::Selected(_, time, _) | CellSummary::Text(_, time, _),
+                ) => *time,
+                (ResultTimestamp::Window(time), _) if !has_grid => time,
                 _ => cell.sort_key.1,
             }));
 
@@ -274,7 +293,7 @@ impl Cells {
     }
 }
 
-impl Summary {
+impl CellSummary {
     fn text_bytes(&self) -> usize {
         if let Self::Text(.., text) = self { 2 * BUFFER_BYTES + text.len() } else { 0 }
     }
@@ -317,8 +336,8 @@ impl Summary {
     }
 
     #[inline]
-    fn value(&self, reduction: &Reduction) -> Result<Option<Value>, Overflow> {
-        let ranked = |rank: u64| Key::Rank(rank).value(reduction.kind);
+    fn value(&self, reduction: &ColumnReduction) -> Result<Option<Value>, ArithmeticOverflow> {
+        let ranked = |rank: u64| ValueSortKey::Rank(rank).value(reduction.kind);
         match *self {
             Self::Floats(count, high, low) => {
                 total(reduction.aggregate, reduction.kind, count, Sum::Float { high, low })

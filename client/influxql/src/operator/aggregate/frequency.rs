@@ -7,20 +7,22 @@ use std::{cmp::Reverse, collections::HashMap};
 use bytes::Bytes;
 use quorate_protocol::{batch::Values, point::Value};
 
-use super::{Aggregate, Output, Run, State, table_bytes, table_growth};
+use super::{
+    AggregateFunction, AggregateOutput, WindowAccumulator, WindowRowRun, table_bytes, table_growth,
+};
 use crate::{
     column::BUFFER_BYTES,
-    operator::key::{Key, each_rank},
+    operator::key::{ValueSortKey, each_rank},
 };
 
 /// How often a value has appeared, and its earliest time.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct ValueOccurrences {
     count: u64,
     first: i64,
 }
 
-impl Seen {
+impl ValueOccurrences {
     const NEVER: Self = Self { count: 0, first: i64::MAX };
 
     fn again(&mut self, time: i64) {
@@ -31,15 +33,15 @@ impl Seen {
 /// Counts each distinct value of a window. Only one of the two maps is used, depending on the type
 /// of the values. The map of ranks takes half the memory.
 #[derive(Clone, Debug)]
-pub(super) struct Tally {
-    function: Aggregate,
-    ranks: HashMap<u64, Seen>,
-    texts: HashMap<Bytes, Seen>,
+pub(super) struct FrequencyAccumulator {
+    function: AggregateFunction,
+    ranks: HashMap<u64, ValueOccurrences>,
+    texts: HashMap<Bytes, ValueOccurrences>,
     text_bytes: usize,
 }
 
-impl Tally {
-    pub(super) fn new(function: Aggregate) -> Self {
+impl FrequencyAccumulator {
+    pub(super) fn new(function: AggregateFunction) -> Self {
         Self { function, ranks: HashMap::new(), texts: HashMap::new(), text_bytes: 0 }
     }
 
@@ -48,30 +50,30 @@ impl Tally {
     }
 
     fn count_text(&mut self, text: &[u8], time: i64) {
-        if let Some(seen) = self.texts.get_mut(text) {
-            return seen.again(time);
+        if let Some(occurrences) = self.texts.get_mut(text) {
+            return occurrences.again(time);
         }
         self.text_bytes += BUFFER_BYTES + text.len();
         // A string is copied, because it would keep the texts of other rows alive.
-        self.texts.insert(Bytes::copy_from_slice(text), Seen { count: 1, first: time });
+        self.texts.insert(Bytes::copy_from_slice(text), ValueOccurrences { count: 1, first: time });
     }
 }
 
-impl State for Tally {
+impl WindowAccumulator for FrequencyAccumulator {
     const GROWS: bool = true;
 
-    fn add(&mut self, run: &Run<'_>) {
+    fn add(&mut self, run: &WindowRowRun<'_>) {
         if let Values::String(texts) = &run.column.values {
             run.rows.clone().for_each(|row| self.count_text(&texts[row], run.times[row]));
         }
         each_rank(&run.column.values, run.rows.clone(), |row, rank| {
-            self.ranks.entry(rank).or_insert(Seen::NEVER).again(run.times[row]);
+            self.ranks.entry(rank).or_insert(ValueOccurrences::NEVER).again(run.times[row]);
         });
     }
 
     fn bytes(&self) -> usize {
-        let ranks = table_bytes::<(u64, Seen)>(self.ranks.capacity());
-        ranks + table_bytes::<(Bytes, Seen)>(self.texts.capacity()) + self.text_bytes
+        let ranks = table_bytes::<(u64, ValueOccurrences)>(self.ranks.capacity());
+        ranks + table_bytes::<(Bytes, ValueOccurrences)>(self.texts.capacity()) + self.text_bytes
     }
 
     fn growth(&self, rows: usize) -> usize {
@@ -83,28 +85,39 @@ impl State for Tally {
     }
 
     fn results(&self) -> (usize, usize) {
-        let sorted = (self.len(), self.len() * size_of::<(i64, Key)>());
-        if self.function == Aggregate::Distinct { sorted } else { (1, 0) }
+        let sorted = (self.len(), self.len() * size_of::<(i64, ValueSortKey)>());
+        if self.function == AggregateFunction::Distinct { sorted } else { (1, 0) }
     }
 
-    fn emit(self, output: &mut Output) {
+    fn emit(self, output: &mut AggregateOutput) {
         let kind = output.input;
         let len = self.len();
-        let ranks = self.ranks.into_iter().map(|(rank, seen)| (Key::Rank(rank), seen));
-        let values =
-            ranks.chain(self.texts.into_iter().map(|(text, seen)| (Key::Text(text), seen)));
+        let ranks = self
+            .ranks
+            .into_iter()
+            .map(|(rank, occurrences)| (ValueSortKey::Rank(rank), occurrences));
+        let values = ranks.chain(
+            self.texts
+                .into_iter()
+                .map(|(text, occurrences)| (ValueSortKey::Text(text), occurrences)),
+        );
         match self.function {
-            Aggregate::CountDistinct => output.computed(Some(Value::Integer(len as i64))),
-            Aggregate::Mode => {
+            AggregateFunction::CountDistinct => output.computed(Some(Value::Integer(len as i64))),
+            AggregateFunction::Mode => {
                 // The most frequent value wins. A tie goes to the earliest, or to the smallest if
                 // no value repeats.
-                let rated = values.map(|(key, seen)| {
-                    (Reverse(seen.count), (seen.count > 1).then_some(seen.first), key)
+                let rated = values.map(|(key, occurrences)| {
+                    (
+                        Reverse(occurrences.count),
+                        (occurrences.count > 1).then_some(occurrences.first),
+                        key,
+                    )
                 });
                 output.computed(rated.min().map(|(_, _, key)| key.value(kind)));
             }
             _ => {
-                let mut values: Vec<_> = values.map(|(key, seen)| (seen.first, key)).collect();
+                let mut values: Vec<_> =
+                    values.map(|(key, occurrences)| (occurrences.first, key)).collect();
                 values.sort_unstable();
                 for (_, key) in values {
                     output.computed(Some(key.value(kind)));

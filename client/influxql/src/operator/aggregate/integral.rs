@@ -6,14 +6,14 @@
 
 use std::ops::Range;
 
-use super::{Output, Reducer, Run};
+use super::{AggregateOutput, WindowReducer, WindowRowRun};
 use crate::{
     column::{capacity_bytes, growth},
     operator::{finite, key::each_float},
 };
 
 #[derive(Debug)]
-pub(super) struct Integral {
+pub(super) struct IntegralReducer {
     /// The nanoseconds that count as a width of 1.
     unit: f64,
     /// The window of the latest point.
@@ -25,7 +25,7 @@ pub(super) struct Integral {
     ended: Vec<(i64, f64)>,
 }
 
-impl Integral {
+impl IntegralReducer {
     pub(super) const fn new(unit: i64) -> Self {
         Self { unit: unit as f64, window: 0..0, area: 0.0, latest: None, ended: Vec::new() }
     }
@@ -46,8 +46,8 @@ impl Integral {
     }
 }
 
-impl Reducer for Integral {
-    fn add(&mut self, window: &Range<i64>, run: &Run<'_>) {
+impl WindowReducer for IntegralReducer {
+    fn add(&mut self, window: &Range<i64>, run: &WindowRowRun<'_>) {
         each_float(&run.column.values, run.rows.clone(), |row, value| {
             if self.window != *window {
                 self.cut_before(run.times[row], value);
@@ -77,7 +77,7 @@ impl Reducer for Integral {
         }
     }
 
-    fn close(&mut self, before: Option<i64>, output: &mut Output) {
+    fn close(&mut self, before: Option<i64>, output: &mut AggregateOutput) {
         // A last point at the very start of its window encloses no area there, so that window has
         // no row.
         if before.is_none() && self.latest.is_some_and(|(time, _)| time != self.window.start) {

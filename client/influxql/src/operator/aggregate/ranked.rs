@@ -3,29 +3,29 @@
 //! Invariant: the result is exact. It is found in linear time by selection (`select_nth_unstable`),
 //! without sorting the window.
 
-use super::{Aggregate, Output, Run, State};
+use super::{AggregateFunction, AggregateOutput, WindowAccumulator, WindowRowRun};
 use crate::{
     column::{Column, capacity_bytes, growth},
     operator::{
         finite,
-        key::{Key, distance, each_rank},
+        key::{ValueSortKey, distance, each_rank},
     },
 };
 
 /// The ranks (order-preserving `u64` encodings) of a window's values. They yield its median, and
 /// any percentile whose row is not needed.
 #[derive(Clone, Debug)]
-pub(super) struct Ranks {
-    function: Aggregate,
+pub(super) struct QuantileAccumulator {
+    function: AggregateFunction,
     ranks: Vec<u64>,
 }
 
-impl Ranks {
-    pub(super) const fn new(function: Aggregate) -> Self {
+impl QuantileAccumulator {
+    pub(super) const fn new(function: AggregateFunction) -> Self {
         Self { function, ranks: Vec::new() }
     }
 
-    fn emit_median(&mut self, output: &mut Output) {
+    fn emit_median(&mut self, output: &mut AggregateOutput) {
         let len = self.ranks.len();
         if len == 0 {
             return;
@@ -33,17 +33,17 @@ impl Ranks {
 
         let (below, &mut upper, _) = self.ranks.select_nth_unstable(len / 2);
         let lower = if len.is_multiple_of(2) { below.iter().copied().max() } else { None };
-        let [lower, upper] =
-            [lower.unwrap_or(upper), upper].map(|rank| Key::Rank(rank).value(output.input));
+        let [lower, upper] = [lower.unwrap_or(upper), upper]
+            .map(|rank| ValueSortKey::Rank(rank).value(output.input));
         let middle = lower.as_f64().map(|low| low + distance(&lower, &upper) / 2.0);
         output.computed(middle.and_then(finite));
     }
 }
 
-impl State for Ranks {
+impl WindowAccumulator for QuantileAccumulator {
     const GROWS: bool = true;
 
-    fn add(&mut self, run: &Run<'_>) {
+    fn add(&mut self, run: &WindowRowRun<'_>) {
         each_rank(&run.column.values, run.rows.clone(), |_, rank| self.ranks.push(rank));
     }
 
@@ -55,16 +55,18 @@ impl State for Ranks {
         growth(&self.ranks, rows)
     }
 
-    fn emit_for(&mut self, function: Aggregate, output: &mut Output) {
-        let Aggregate::Percentile(percent) = function else { return self.emit_median(output) };
+    fn emit_for(&mut self, function: AggregateFunction, output: &mut AggregateOutput) {
+        let AggregateFunction::Percentile(percent) = function else {
+            return self.emit_median(output);
+        };
 
         if let Some(position) = position(self.ranks.len(), percent) {
             let (_, &mut rank, _) = self.ranks.select_nth_unstable(position);
-            output.computed(Some(Key::Rank(rank).value(output.input)));
+            output.computed(Some(ValueSortKey::Rank(rank).value(output.input)));
         }
     }
 
-    fn emit(mut self, output: &mut Output) {
+    fn emit(mut self, output: &mut AggregateOutput) {
         self.emit_for(self.function, output);
     }
 }
@@ -78,7 +80,7 @@ fn position(len: usize, percent: f64) -> Option<usize> {
 
 /// The state of a `percentile` that selects a row. Rows with equal values are ordered by time.
 #[derive(Clone, Debug)]
-pub(super) struct Percentile {
+pub(super) struct PercentileSelector {
     percent: f64,
     /// For each row: the rank of its value, its time, and its index in `beside`.
     rows: Vec<(u64, i64, usize)>,
@@ -86,16 +88,16 @@ pub(super) struct Percentile {
     text_bytes: usize,
 }
 
-impl Percentile {
+impl PercentileSelector {
     pub(super) const fn new(percent: f64) -> Self {
         Self { percent, rows: Vec::new(), beside: Vec::new(), text_bytes: 0 }
     }
 }
 
-impl State for Percentile {
+impl WindowAccumulator for PercentileSelector {
     const GROWS: bool = true;
 
-    fn add(&mut self, run: &Run<'_>) {
+    fn add(&mut self, run: &WindowRowRun<'_>) {
         each_rank(&run.column.values, run.rows.clone(), |row, rank| {
             self.rows.push((rank, run.times[row], self.rows.len()));
         });
@@ -118,11 +120,11 @@ impl State for Percentile {
             + self.beside.iter().map(|column| column.growth(rows)).sum::<usize>()
     }
 
-    fn emit(mut self, output: &mut Output) {
+    fn emit(mut self, output: &mut AggregateOutput) {
         if let Some(position) = position(self.rows.len(), self.percent) {
             let (_, &mut (rank, time, row), _) = self.rows.select_nth_unstable(position);
             let beside = self.beside.iter().map(|column| column.value(row));
-            output.selected(time, Some(Key::Rank(rank).value(output.input)), beside);
+            output.selected(time, Some(ValueSortKey::Rank(rank).value(output.input)), beside);
         }
     }
 }

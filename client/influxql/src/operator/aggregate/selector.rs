@@ -2,7 +2,7 @@
 //! `top`, `bottom` and `sample`. `sample` gives each row a random score, which is reservoir
 //! sampling with random keys.
 //!
-//! Invariants: each row has a [`Score`], and the highest scores win. Among rows with the same
+//! Invariants: each row has a [`RowScore`], and the highest scores win. Among rows with the same
 //! score, the first to arrive wins. The other columns of a row are copied only once the row is
 //! among the best.
 
@@ -19,15 +19,17 @@ use quorate_protocol::{
     select::Selector,
 };
 
-use super::{Output, Run, State, table_bytes, table_growth, tree_bytes};
+use super::{
+    AggregateOutput, WindowAccumulator, WindowRowRun, table_bytes, table_growth, tree_bytes,
+};
 use crate::{
     column::BUFFER_BYTES,
-    operator::key::{Key, each_rank},
+    operator::key::{ValueSortKey, each_rank},
 };
 
 /// Which rows a selector prefers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Order {
+pub(super) enum SelectorOrder {
     Smallest,
     Largest,
     Earliest,
@@ -35,10 +37,10 @@ pub(super) enum Order {
     Random,
 }
 
-/// The primary criterion of an [`Order`], and its tie-breaker.
-type Score = (u64, u64);
+/// The primary criterion of a [`SelectorOrder`], and its tie-breaker.
+type RowScore = (u64, u64);
 
-impl From<Selector> for Order {
+impl From<Selector> for SelectorOrder {
     fn from(selector: Selector) -> Self {
         match selector {
             Selector::Min => Self::Smallest,
@@ -49,10 +51,10 @@ impl From<Selector> for Order {
     }
 }
 
-impl Order {
+impl SelectorOrder {
     /// Returns the score of a row, of which higher is better. `rank` is a `u64` that sorts like the
     /// row's value, and `!` reverses an order.
-    pub(super) fn score(self, time: i64, rank: u64) -> Score {
+    pub(super) fn score(self, time: i64, rank: u64) -> RowScore {
         let lateness = time.abs_diff(i64::MIN);
         match self {
             Self::Smallest => (!rank, !lateness),
@@ -66,7 +68,12 @@ impl Order {
 
     /// Calls `visit` with the index and the score of each of `rows`. All strings have the same
     /// rank.
-    fn each_score(self, run: &Run<'_>, rows: Range<usize>, mut visit: impl FnMut(usize, Score)) {
+    fn each_score(
+        self,
+        run: &WindowRowRun<'_>,
+        rows: Range<usize>,
+        mut visit: impl FnMut(usize, RowScore),
+    ) {
         let mut ranked = |row: usize, rank| visit(row, self.score(run.times[row], rank));
         if run.column.kind() == FieldType::String {
             rows.for_each(|row| ranked(row, 0));
@@ -76,8 +83,8 @@ impl Order {
     }
 
     /// The first of the rows that have the highest score.
-    fn best(self, run: &Run<'_>, rows: Range<usize>) -> (usize, Score) {
-        let mut best = (rows.start, Score::default());
+    fn best(self, run: &WindowRowRun<'_>, rows: Range<usize>) -> (usize, RowScore) {
+        let mut best = (rows.start, RowScore::default());
         self.each_score(run, rows, |row, score| {
             if score > best.1 {
                 best = (row, score);
@@ -89,14 +96,14 @@ impl Order {
 
 /// A copy of a selected row.
 #[derive(Clone, Debug)]
-struct Row {
+struct SelectedRow {
     time: i64,
     value: Option<Value>,
     beside: Vec<Option<Value>>,
 }
 
-impl Row {
-    fn of(run: &Run<'_>, row: usize) -> Self {
+impl SelectedRow {
+    fn of(run: &WindowRowRun<'_>, row: usize) -> Self {
         let beside = run.beside.iter().map(|column| column.get(row).map(ValueRef::to_value));
         let value = run.column.get(row).map(ValueRef::to_value);
         Self { time: run.times[row], value, beside: beside.collect() }
@@ -115,18 +122,18 @@ impl Row {
 
 /// The state of `min`, `max`, `first` or `last`.
 #[derive(Clone, Debug)]
-pub(super) struct Best {
-    order: Order,
-    kept: Option<(Score, Row)>,
+pub(super) struct BestRowSelector {
+    order: SelectorOrder,
+    kept: Option<(RowScore, SelectedRow)>,
 }
 
-impl Best {
-    pub(super) const fn new(order: Order) -> Self {
+impl BestRowSelector {
+    pub(super) const fn new(order: SelectorOrder) -> Self {
         Self { order, kept: None }
     }
 
     /// Whether a value beats the one that is kept. Strings have no rank, so they are compared here.
-    fn is_beaten_by(&self, score: Score, value: Option<&Value>) -> bool {
+    fn is_beaten_by(&self, score: RowScore, value: Option<&Value>) -> bool {
         self.kept.as_ref().is_none_or(|(best, row)| match (value, &row.value) {
             (Some(Value::String(new)), Some(Value::String(old))) => (score, new) > (*best, old),
             _ => score > *best,
@@ -134,15 +141,15 @@ impl Best {
     }
 }
 
-impl State for Best {
-    fn add(&mut self, run: &Run<'_>) {
+impl WindowAccumulator for BestRowSelector {
+    fn add(&mut self, run: &WindowRowRun<'_>) {
         let (best, score) = self.order.best(run, run.rows.clone());
         // In merged series, several strings can have the best time.
         let tied = (best..run.rows.end).take_while(|row| run.times[*row] == run.times[best]);
         let is_text = run.column.kind() == FieldType::String;
         for row in tied.take(if is_text { usize::MAX } else { 1 }) {
             if self.is_beaten_by(score, run.column.value(row).as_ref()) {
-                self.kept = Some((score, Row::of(run, row)));
+                self.kept = Some((score, SelectedRow::of(run, row)));
             }
         }
     }
@@ -151,7 +158,7 @@ impl State for Best {
         self.kept.as_ref().map_or(0, |(_, row)| row.bytes())
     }
 
-    fn emit(self, output: &mut Output) {
+    fn emit(self, output: &mut AggregateOutput) {
         if let Some((_, row)) = self.kept {
             output.selected(row.time, row.value, row.beside);
         }
@@ -160,25 +167,25 @@ impl State for Best {
 
 /// The sort key of a kept row: its score, and the number of rows that were kept before it, which
 /// makes the key unique.
-type Priority = (Score, Reverse<u64>);
+type KeptRowPriority = (RowScore, Reverse<u64>);
 
 /// The state of `top`, `bottom` or `sample`.
 #[derive(Clone, Debug)]
 pub(super) struct BestRows {
-    order: Order,
+    order: SelectorOrder,
     count: usize,
     /// How many of the columns beside the value form a key. Only the best row of each key is kept.
     keys: usize,
     /// At most `count` rows, the worst first.
-    kept: BTreeMap<Priority, Row>,
+    kept: BTreeMap<KeptRowPriority, SelectedRow>,
     /// The priority of each kept row by its key, if the selector has keys.
-    priorities: HashMap<Vec<Option<Key>>, Priority>,
+    priorities: HashMap<Vec<Option<ValueSortKey>>, KeptRowPriority>,
     arrivals: u64,
     row_bytes: usize,
 }
 
 impl BestRows {
-    pub(super) fn new(order: Order, count: usize, keys: usize) -> Self {
+    pub(super) fn new(order: SelectorOrder, count: usize, keys: usize) -> Self {
         Self {
             order,
             count,
@@ -190,22 +197,26 @@ impl BestRows {
         }
     }
 
-    fn key(&self, row: &Row) -> Vec<Option<Key>> {
-        row.beside.iter().take(self.keys).map(|value| value.clone().map(Key::from)).collect()
+    fn key(&self, row: &SelectedRow) -> Vec<Option<ValueSortKey>> {
+        row.beside
+            .iter()
+            .take(self.keys)
+            .map(|value| value.clone().map(ValueSortKey::from))
+            .collect()
     }
 
-    fn would_keep(&self, score: Score) -> bool {
+    fn would_keep(&self, score: RowScore) -> bool {
         self.kept.len() < self.count
             || self.kept.first_key_value().is_some_and(|(worst, _)| score > worst.0)
     }
 
     /// Keeps a row if it is among the best, and evicts the row with the same key, or else the
     /// worst.
-    fn offer(&mut self, run: &Run<'_>, row: usize, score: Score) {
+    fn offer(&mut self, run: &WindowRowRun<'_>, row: usize, score: RowScore) {
         if !self.would_keep(score) {
             return;
         }
-        let row = Row::of(run, row);
+        let row = SelectedRow::of(run, row);
         let priority = (score, Reverse(self.arrivals));
         if self.keys > 0 {
             let key = self.key(&row);
@@ -226,7 +237,7 @@ impl BestRows {
         }
     }
 
-    fn remove(&mut self, priority: Priority) {
+    fn remove(&mut self, priority: KeptRowPriority) {
         if let Some(row) = self.kept.remove(&priority) {
             self.row_bytes -= row.bytes();
             self.priorities.remove(&self.key(&row));
@@ -235,7 +246,7 @@ impl BestRows {
 
     /// Offers the best row of each run of consecutive rows with the same key. The rows of a series
     /// form one such run.
-    fn add_by_key(&mut self, run: &Run<'_>) {
+    fn add_by_key(&mut self, run: &WindowRowRun<'_>) {
         let keys = run.beside.get(..self.keys).unwrap_or(run.beside);
         let mut start = run.rows.start;
         while start < run.rows.end {
@@ -248,10 +259,10 @@ impl BestRows {
     }
 }
 
-impl State for BestRows {
+impl WindowAccumulator for BestRows {
     const GROWS: bool = true;
 
-    fn add(&mut self, run: &Run<'_>) {
+    fn add(&mut self, run: &WindowRowRun<'_>) {
         if self.keys > 0 {
             return self.add_by_key(run);
         }
@@ -274,24 +285,30 @@ impl State for BestRows {
     }
 
     fn bytes(&self) -> usize {
-        let keys = self.priorities.len() * self.keys * size_of::<Option<Key>>();
-        let priorities = table_bytes::<(Vec<Option<Key>>, Priority)>(self.priorities.capacity());
-        tree_bytes::<(Priority, Row)>(self.kept.len()) + self.row_bytes + keys + priorities
+        let keys = self.priorities.len() * self.keys * size_of::<Option<ValueSortKey>>();
+        let priorities =
+            table_bytes::<(Vec<Option<ValueSortKey>>, KeptRowPriority)>(self.priorities.capacity());
+        tree_bytes::<(KeptRowPriority, SelectedRow)>(self.kept.len())
+            + self.row_bytes
+            + keys
+            + priorities
     }
 
     fn growth(&self, rows: usize) -> usize {
         let len = self.kept.len();
         let more = rows.min(self.count.saturating_sub(self.kept.len()));
         let priorities = if self.keys > 0 { table_growth(&self.priorities, more + 1) } else { 0 };
-        tree_bytes::<(Priority, Row)>(len + more) - tree_bytes::<(Priority, Row)>(len) + priorities
+        tree_bytes::<(KeptRowPriority, SelectedRow)>(len + more)
+            - tree_bytes::<(KeptRowPriority, SelectedRow)>(len)
+            + priorities
     }
 
     fn results(&self) -> (usize, usize) {
-        (self.kept.len(), 2 * self.kept.len() * size_of::<Row>())
+        (self.kept.len(), 2 * self.kept.len() * size_of::<SelectedRow>())
     }
 
-    fn emit(self, output: &mut Output) {
-        let mut rows: Vec<Row> = self.kept.into_values().rev().collect();
+    fn emit(self, output: &mut AggregateOutput) {
+        let mut rows: Vec<SelectedRow> = self.kept.into_values().rev().collect();
         rows.sort_by_key(|row| row.time);
         for row in rows {
             output.row(row.time, row.value, row.beside);

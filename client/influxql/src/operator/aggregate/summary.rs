@@ -7,31 +7,31 @@
 
 use quorate_protocol::{aggregate::Sum, batch::Values, point::Value, schema::FieldType};
 
-use super::{Aggregate, Output, Run, State};
+use super::{AggregateFunction, AggregateOutput, WindowAccumulator, WindowRowRun};
 use crate::operator::{
-    Overflow, finite, fitted,
-    key::{Key, difference, each_float, each_rank},
+    ArithmeticOverflow, finite, fitted,
+    key::{ValueSortKey, difference, each_float, each_rank},
 };
 
 /// The state of `count`, `sum` or `mean`.
 #[derive(Clone, Debug)]
-pub(super) struct Total {
-    function: Aggregate,
+pub(super) struct SumAccumulator {
+    function: AggregateFunction,
     count: u64,
     sum: Sum,
 }
 
-impl Total {
-    pub(super) const fn new(function: Aggregate) -> Self {
+impl SumAccumulator {
+    pub(super) const fn new(function: AggregateFunction) -> Self {
         Self { function, count: 0, sum: Sum::None }
     }
 }
 
-impl State for Total {
-    fn add(&mut self, run: &Run<'_>) {
+impl WindowAccumulator for SumAccumulator {
+    fn add(&mut self, run: &WindowRowRun<'_>) {
         let rows = run.rows.clone();
         let sum = match &run.column.values {
-            _ if self.function == Aggregate::Count => Sum::None,
+            _ if self.function == AggregateFunction::Count => Sum::None,
             Values::Float(slots) => compensated_sum(&slots[rows]),
             Values::Integer(slots) => exact_sum(&slots[rows]),
             Values::Unsigned(slots) => exact_sum(&slots[rows]),
@@ -45,7 +45,7 @@ impl State for Total {
         self.count += run.rows.len() as u64;
     }
 
-    fn emit(self, output: &mut Output) {
+    fn emit(self, output: &mut AggregateOutput) {
         output.checked(total(self.function, output.input, self.count, self.sum));
     }
 }
@@ -53,15 +53,15 @@ impl State for Total {
 /// The result of `count`, `sum` or `mean` for values of this type.
 #[inline]
 pub(super) fn total(
-    function: Aggregate,
+    function: AggregateFunction,
     input: FieldType,
     count: u64,
     sum: Sum,
-) -> Result<Option<Value>, Overflow> {
+) -> Result<Option<Value>, ArithmeticOverflow> {
     match (function, sum) {
-        (Aggregate::Count, _) => Ok(Some(Value::Integer(count.cast_signed()))),
-        (Aggregate::Sum, Sum::Integer(sum)) => fitted(sum, input, "sum()").map(Some),
-        (Aggregate::Sum, sum) => Ok(sum.to_f64().map(Value::Float)),
+        (AggregateFunction::Count, _) => Ok(Some(Value::Integer(count.cast_signed()))),
+        (AggregateFunction::Sum, Sum::Integer(sum)) => fitted(sum, input, "sum()").map(Some),
+        (AggregateFunction::Sum, sum) => Ok(sum.to_f64().map(Value::Float)),
         (_, sum) => Ok(sum.to_f64().map(|sum| Value::Float(sum / count as f64))),
     }
 }
@@ -82,42 +82,43 @@ fn compensated_sum(values: &[f64]) -> Sum {
 
 /// The ranks of the smallest and the largest value.
 #[derive(Clone, Debug)]
-pub(super) struct Spread {
+pub(super) struct SpreadAccumulator {
     min: u64,
     max: u64,
 }
 
-impl Default for Spread {
+impl Default for SpreadAccumulator {
     fn default() -> Self {
         Self { min: u64::MAX, max: u64::MIN }
     }
 }
 
-impl State for Spread {
-    fn add(&mut self, run: &Run<'_>) {
+impl WindowAccumulator for SpreadAccumulator {
+    fn add(&mut self, run: &WindowRowRun<'_>) {
         each_rank(&run.column.values, run.rows.clone(), |_, rank| {
             self.min = self.min.min(rank);
             self.max = self.max.max(rank);
         });
     }
 
-    fn emit(self, output: &mut Output) {
-        let [min, max] = [self.min, self.max].map(|rank| Key::Rank(rank).value(output.input));
+    fn emit(self, output: &mut AggregateOutput) {
+        let [min, max] =
+            [self.min, self.max].map(|rank| ValueSortKey::Rank(rank).value(output.input));
         output.checked(difference(&min, &max, "spread()"));
     }
 }
 
 /// The state of `stddev`, by Welford's method, which stays accurate when the mean is large.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Deviation {
+pub(super) struct StddevAccumulator {
     count: f64,
     mean: f64,
     /// The sum of the squared distances from the mean.
     squares: f64,
 }
 
-impl State for Deviation {
-    fn add(&mut self, run: &Run<'_>) {
+impl WindowAccumulator for StddevAccumulator {
+    fn add(&mut self, run: &WindowRowRun<'_>) {
         each_float(&run.column.values, run.rows.clone(), |_, value| {
             let step = value - self.mean;
             self.count += 1.0;
@@ -126,7 +127,7 @@ impl State for Deviation {
         });
     }
 
-    fn emit(self, output: &mut Output) {
+    fn emit(self, output: &mut AggregateOutput) {
         output.computed(finite((self.squares / (self.count - 1.0)).sqrt()));
     }
 }

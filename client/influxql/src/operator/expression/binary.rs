@@ -12,8 +12,8 @@ use quorate_protocol::{batch::Values, schema::FieldType, select::Comparison};
 use super::TypeError;
 use crate::{
     ast::Operator,
-    column::{Column, Slot},
-    operator::{Overflow, is_number},
+    column::{Column, ColumnElement},
+    operator::{ArithmeticOverflow, is_number},
 };
 
 /// The type in which an arithmetic operator computes, which is also the type of its result.
@@ -36,7 +36,11 @@ pub(super) fn result(
     }
 }
 
-pub(super) fn apply(operator: Operator, left: &Column, right: &Column) -> Result<Column, Overflow> {
+pub(super) fn apply(
+    operator: Operator,
+    left: &Column,
+    right: &Column,
+) -> Result<Column, ArithmeticOverflow> {
     let comparison = match operator {
         Operator::Equal => Comparison::Equal,
         Operator::NotEqual => Comparison::NotEqual,
@@ -54,7 +58,11 @@ pub(super) fn apply(operator: Operator, left: &Column, right: &Column) -> Result
 
 /// Adds, subtracts or multiplies two columns of integers. Returns `None` for all other operators
 /// and types.
-fn checked(operator: Operator, left: &Column, right: &Column) -> Option<Result<Column, Overflow>> {
+fn checked(
+    operator: Operator,
+    left: &Column,
+    right: &Column,
+) -> Option<Result<Column, ArithmeticOverflow>> {
     use Values::{Integer, Unsigned};
     let (operation, exact): (_, fn(i128, i128) -> Option<i128>) = match operator {
         Operator::Add => ("an addition", i128::checked_add),
@@ -62,7 +70,7 @@ fn checked(operator: Operator, left: &Column, right: &Column) -> Option<Result<C
         Operator::Multiply => ("a multiplication", i128::checked_mul),
         _ => return None,
     };
-    let sides = Sides(left, right);
+    let sides = BinaryOperands(left, right);
     let (column, fits) = match (&left.values, &right.values) {
         (Integer(a), Integer(b)) => sides.exact::<_, _, i64>(a, b, exact),
         (Integer(a), Unsigned(b)) => sides.exact::<_, _, u64>(a, b, exact),
@@ -70,7 +78,7 @@ fn checked(operator: Operator, left: &Column, right: &Column) -> Option<Result<C
         (Unsigned(a), Unsigned(b)) => sides.exact::<_, _, u64>(a, b, exact),
         _ => return None,
     };
-    Some(if fits { Ok(column) } else { Err(Overflow { operation, kind: column.kind() }) })
+    Some(if fits { Ok(column) } else { Err(ArithmeticOverflow { operation, kind: column.kind() }) })
 }
 
 /// Computes the arithmetic that `checked` leaves: operations on floats, division, remainder and bit
@@ -79,7 +87,7 @@ fn compute(operator: Operator, left: &Column, right: &Column) -> Column {
     let kind = result(operator, left.kind(), right.kind(), true).unwrap_or(FieldType::String);
     let left = converted(left, kind);
     let right = converted(right, kind);
-    let sides = Sides(&left, &right);
+    let sides = BinaryOperands(&left, &right);
 
     macro_rules! integers {
         ($a:ident, $b:ident) => {
@@ -131,16 +139,21 @@ fn compare(comparison: Comparison, left: &Column, right: &Column) -> Column {
 
 /// The two operands of an operator. The methods take their slots as arguments, because only the
 /// caller knows their type.
-struct Sides<'a>(&'a Column, &'a Column);
+struct BinaryOperands<'a>(&'a Column, &'a Column);
 
-impl Sides<'_> {
-    fn map<T: Slot + Copy>(&self, a: &[T], b: &[T], compute: impl Fn(T, T) -> Option<T>) -> Column {
+impl BinaryOperands<'_> {
+    fn map<T: ColumnElement + Copy>(
+        &self,
+        a: &[T],
+        b: &[T],
+        compute: impl Fn(T, T) -> Option<T>,
+    ) -> Column {
         let rows = a.iter().zip(b).enumerate();
         Column::collect(rows.map(|(row, (a, b))| compute(*a, *b).filter(|_| self.has_both(row))))
     }
 
     /// Computes with wide integers, and also says whether all results fit the type `T`.
-    fn exact<A: Copy + Into<i128>, B: Copy + Into<i128>, T: Slot + TryFrom<i128>>(
+    fn exact<A: Copy + Into<i128>, B: Copy + Into<i128>, T: ColumnElement + TryFrom<i128>>(
         &self,
         a: &[A],
         b: &[B],

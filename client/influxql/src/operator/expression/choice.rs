@@ -7,9 +7,9 @@ use std::{borrow::Cow, collections::BTreeSet, mem::take};
 
 use quorate_protocol::{point::ValueRef, schema::FieldType};
 
-use super::{Expression, TypeError, pause};
+use super::{ColumnExpression, TypeError, pause};
 use crate::{
-    column::{Column, Frame},
+    column::{Column, RowFrame},
     error::Error,
     limits::{Budget, Held},
     operator::is_number,
@@ -20,24 +20,24 @@ const ROW_BYTES: usize = 3 * size_of::<usize>();
 
 /// A list of alternatives, of which the first that applies gives the value of a row.
 #[derive(Clone, Debug)]
-pub(crate) struct Choice {
-    pub(crate) arms: Vec<Arm>,
-    /// The type of the result, once [`Expression::settle_types`] has found it. A column of nulls
-    /// does not show its type, so without this the result would be an integer in some frames and a
-    /// float in others.
+pub(crate) struct CaseExpression {
+    pub(crate) arms: Vec<CaseArm>,
+    /// The type of the result, once [`ColumnExpression::settle_types`] has found it. A column of
+    /// nulls does not show its type, so without this the result would be an integer in some frames
+    /// and a float in others.
     pub(super) kind: Option<FieldType>,
 }
 
 /// One alternative.
 #[derive(Clone, Debug)]
-pub(crate) struct Arm {
+pub(crate) struct CaseArm {
     /// Without a condition, the arm applies wherever its value is not null.
-    pub(crate) condition: Option<Expression>,
-    pub(crate) value: Expression,
+    pub(crate) condition: Option<ColumnExpression>,
+    pub(crate) value: ColumnExpression,
 }
 
-impl Choice {
-    pub(crate) const fn new(arms: Vec<Arm>) -> Self {
+impl CaseExpression {
+    pub(crate) const fn new(arms: Vec<CaseArm>) -> Self {
         Self { arms, kind: None }
     }
 
@@ -47,7 +47,7 @@ impl Choice {
         columns: &[Option<FieldType>],
     ) -> Result<Option<FieldType>, TypeError> {
         let mut common = None;
-        for Arm { condition, value } in &self.arms {
+        for CaseArm { condition, value } in &self.arms {
             if let Some(condition) = condition {
                 condition.kind(columns)?;
             }
@@ -67,7 +67,7 @@ impl Choice {
 
     pub(super) async fn compute(
         &self,
-        frame: &Frame,
+        frame: &RowFrame,
         budget: Option<&Budget>,
     ) -> Result<Column, Error> {
         let mut held = budget.map(Budget::hold);
@@ -78,7 +78,7 @@ impl Choice {
         let mut values = Column::new(self.kind.unwrap_or(FieldType::Float));
         let mut places = vec![usize::MAX; frame.len()];
 
-        for Arm { condition, value } in &self.arms {
+        for CaseArm { condition, value } in &self.arms {
             if open.is_empty() {
                 break;
             }
@@ -131,8 +131,8 @@ impl Choice {
 
 /// The values of an expression at some ascending rows of a frame.
 async fn at_rows<'a>(
-    expression: &'a Expression,
-    frame: &'a Frame,
+    expression: &'a ColumnExpression,
+    frame: &'a RowFrame,
     rows: &[usize],
     budget: Option<&'a Budget>,
 ) -> Result<Cow<'a, Column>, Error> {
@@ -148,7 +148,7 @@ async fn at_rows<'a>(
         if inputs.contains(&number) { column.take(rows) } else { Column::new(column.kind()) }
     };
     let columns = frame.columns.iter().take(width).enumerate().map(copy).collect();
-    let subset = Frame { times: rows.iter().map(|row| frame.times[*row]).collect(), columns };
+    let subset = RowFrame { times: rows.iter().map(|row| frame.times[*row]).collect(), columns };
 
     let mut held = budget.map(Budget::hold);
     reserve(&mut held, subset.slot_bytes()).await?;

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::{point::Value, schema::FieldType};
 
-use super::Expression;
-use crate::column::{Column, Frame};
+use super::ColumnExpression;
+use crate::column::{Column, RowFrame};
 
 /// All combinations of zero and null are tried for at most this many counts in one expression.
 const MAX_COMBINED_COUNTS: usize = 6;
@@ -23,7 +23,7 @@ pub(crate) enum EmptyInput {
     Unknown,
 }
 
-impl Expression {
+impl ColumnExpression {
     /// Whether the expression may be other than null, given what each column holds.
     pub(crate) fn may_have_value(&self, inputs: &[EmptyInput]) -> bool {
         if let Some(outcomes) = self.outcomes(inputs) {
@@ -86,6 +86,6 @@ impl Expression {
         // A column that the frame lacks reads as null.
         let mut expression = self.clone();
         expression.renumber(&mut |input| counts.binary_search(&input).unwrap_or(counts.len()));
-        expression.evaluate(&Frame { times: vec![0; rows], columns }).ok()
+        expression.evaluate(&RowFrame { times: vec![0; rows], columns }).ok()
     }
 }

@@ -6,15 +6,19 @@ use super::{frame, full, sparse, texts};
 use crate::{
     ast::Operator::{self, *},
     column::Column,
-    operator::{Expression, Math, expression::TypeError},
+    operator::{ColumnExpression, MathFunction, expression::TypeError},
 };
 
-fn binary(operator: Operator) -> Expression {
-    Expression::Binary(operator, Box::new(Expression::Column(0)), Box::new(Expression::Column(1)))
+fn binary(operator: Operator) -> ColumnExpression {
+    ColumnExpression::Binary(
+        operator,
+        Box::new(ColumnExpression::Column(0)),
+        Box::new(ColumnExpression::Column(1)),
+    )
 }
 
 /// Evaluates an expression, and checks that the result has the type that was announced.
-fn evaluated(expression: &Expression, columns: &[Column]) -> Column {
+fn evaluated(expression: &ColumnExpression, columns: &[Column]) -> Column {
     let kinds: Vec<_> = columns.iter().map(|column| Some(column.kind())).collect();
     let result = expression.evaluate(&frame(&vec![0; columns[0].len()], columns)).unwrap();
     assert_eq!(expression.kind(&kinds), Ok(Some(result.kind())));
@@ -55,14 +59,14 @@ fn a_comparison_is_exact_and_false_for_null_and_for_other_types() {
 #[test]
 fn null_is_false_in_lists_and_patterns() {
     let columns = [sparse(&[None, Some(true), Some(true)]), texts(&["a", "b"]).take(&[1, 0, 2])];
-    let input = Box::new(Expression::Column(1));
+    let input = Box::new(ColumnExpression::Column(1));
     let regex = crate::Pattern::new("a").unwrap();
     let parts = vec![
-        Expression::Column(0),
-        Expression::Matches { input, regex, negated: true, reads_digits: false },
+        ColumnExpression::Column(0),
+        ColumnExpression::Matches { input, regex, negated: true, reads_digits: false },
     ];
-    assert_eq!(evaluated(&Expression::All(parts.clone()), &columns), full(&[false; 3]));
-    assert_eq!(evaluated(&Expression::Any(parts), &columns), full(&[true; 3]));
+    assert_eq!(evaluated(&ColumnExpression::All(parts.clone()), &columns), full(&[false; 3]));
+    assert_eq!(evaluated(&ColumnExpression::Any(parts), &columns), full(&[true; 3]));
 }
 
 #[test]
@@ -73,8 +77,11 @@ fn mathematical_functions_keep_integers_where_they_can() {
         ("sqrt", vec![full(&[-1_i64, 9])], sparse(&[None, Some(3.0)])),
         ("pow", vec![full(&[2_i64, 0]), full(&[3_i64, -1])], sparse(&[Some(8.0), None])),
     ] {
-        let math = Math::named(name).unwrap();
-        let call = Expression::Math(math, (0..math.arguments()).map(Expression::Column).collect());
+        let math = MathFunction::named(name).unwrap();
+        let call = ColumnExpression::Math(
+            math,
+            (0..math.arguments()).map(ColumnExpression::Column).collect(),
+        );
         assert_eq!(evaluated(&call, &columns), expected, "{name}");
     }
 }
@@ -85,8 +92,8 @@ fn types_that_do_not_fit_are_named() {
     let error = binary(BitAnd).kind(&[Some(Float), Some(Integer)]).unwrap_err();
     assert_eq!(error.to_string(), "the operator & does not take float and integer");
     assert_eq!(binary(Add).kind(&[Some(Integer), Some(Unsigned)]), Err(TypeError::Signs(Add)));
-    let one = Box::new(Expression::Literal(Value::Integer(1)));
-    let next = Expression::Binary(Add, Box::new(Expression::Column(0)), one);
+    let one = Box::new(ColumnExpression::Literal(Value::Integer(1)));
+    let next = ColumnExpression::Binary(Add, Box::new(ColumnExpression::Column(0)), one);
     assert_eq!(evaluated(&next, &[full(&[u64::MAX - 1])]), full(&[u64::MAX]));
     assert_eq!(next.kind(&[None]), Ok(None));
 }

@@ -3,7 +3,7 @@
 use quorate_protocol::{point::Value, schema::FieldType};
 
 use super::{frame, full, sparse, texts};
-use crate::column::{Column, Frame};
+use crate::column::{Column, RowFrame};
 
 #[test]
 fn a_column_takes_on_the_type_that_holds_its_values() {
@@ -22,10 +22,10 @@ fn a_join_pairs_the_rows_of_a_time_in_both_directions() {
     let b = frame(&[2, 3], [full(&[4.0, 5.0])]);
     let left = sparse(&[Some(1.0), Some(2.0), Some(2.0), None]);
     let expected = frame(&[1, 2, 2, 3], [left, sparse(&[None, Some(4.0), None, Some(5.0)])]);
-    assert_eq!(Frame::join(vec![a.clone(), b.clone()], false), expected);
+    assert_eq!(RowFrame::join(vec![a.clone(), b.clone()], false), expected);
     let mut reversed = vec![a, b];
-    reversed.iter_mut().for_each(Frame::reverse);
-    let joined = Frame::join(reversed, true);
+    reversed.iter_mut().for_each(RowFrame::reverse);
+    let joined = RowFrame::join(reversed, true);
     assert_eq!(joined.times, [3, 2, 2, 1]);
     assert_eq!(joined.columns[1], sparse(&[Some(5.0), Some(4.0), None, None]));
 }

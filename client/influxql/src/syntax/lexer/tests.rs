@@ -3,15 +3,15 @@ use proptest::prelude::*;
 use super::*;
 
 /// Kinds and texts of all tokens but the end.
-fn read(text: &str, bound: &Bound) -> Vec<(Kind, String)> {
-    let tokens = all(text, bound).into_iter().filter(|token| token.kind != Kind::End);
+fn read(text: &str, bound: &Bound) -> Vec<(TokenKind, String)> {
+    let tokens = all(text, bound).into_iter().filter(|token| token.kind != TokenKind::End);
     tokens.map(|token| (token.kind, token.text.into_owned())).collect()
 }
 
-fn all<'a>(text: &'a str, bound: &'a Bound) -> Vec<Token<'a>> {
+fn all<'a>(text: &'a str, bound: &'a Bound) -> Vec<QueryToken<'a>> {
     let mut lexer = Lexer::new(text, bound);
     let mut tokens = vec![lexer.token()];
-    while tokens.last().is_some_and(|token| token.kind != Kind::End) {
+    while tokens.last().is_some_and(|token| token.kind != TokenKind::End) {
         tokens.push(lexer.token());
     }
     tokens
@@ -19,28 +19,28 @@ fn all<'a>(text: &'a str, bound: &'a Bound) -> Vec<Token<'a>> {
 
 #[test]
 fn each_token_is_told_from_the_others() {
-    let cases: [(&str, Kind, &str); 34] = [
+    let cases: [(&str, TokenKind, &str); 34] = [
         ("seLECT", Keyword::Select.into(), ""),
-        ("Zx12_3U_", Kind::Name, "Zx12_3U_"),
-        ("_time", Kind::Name, "_time"),
-        (r#""select""#, Kind::Name, "select"),
-        (r#""a\"b\\c\nd'e""#, Kind::Name, "a\"b\\c\nd'e"),
-        (r"'it\'s \ n\ot'", Kind::Bad, r"\ "),
-        (r#"'it\'s "so"'"#, Kind::Text, "it's \"so\""),
-        ("''", Kind::Text, ""),
-        ("'open", Kind::Bad, "open"),
-        ("\"open\n\"", Kind::Bad, "open"),
-        ("100", Kind::Integer, "100"),
-        ("100.23", Kind::Number, "100.23"),
-        (".23", Kind::Number, ".23"),
-        ("1h30m", Kind::Duration, "1h30m"),
-        ("10µ", Kind::Duration, "10µ"),
-        ("10x", Kind::Duration, "10x"),
-        ("/^pay\\.(a|b)/", Kind::Regex, "^pay\\.(a|b)"),
-        (r"/foo\/bar\\d/", Kind::Regex, r"foo/bar\\d"),
-        ("/open", Kind::Bad, "/"),
-        ("/open\n/", Kind::Bad, "/"),
-        ("/* open", Kind::Bad, "/*"),
+        ("Zx12_3U_", TokenKind::Name, "Zx12_3U_"),
+        ("_time", TokenKind::Name, "_time"),
+        (r#""select""#, TokenKind::Name, "select"),
+        (r#""a\"b\\c\nd'e""#, TokenKind::Name, "a\"b\\c\nd'e"),
+        (r"'it\'s \ n\ot'", TokenKind::Bad, r"\ "),
+        (r#"'it\'s "so"'"#, TokenKind::Text, "it's \"so\""),
+        ("''", TokenKind::Text, ""),
+        ("'open", TokenKind::Bad, "open"),
+        ("\"open\n\"", TokenKind::Bad, "open"),
+        ("100", TokenKind::Integer, "100"),
+        ("100.23", TokenKind::Number, "100.23"),
+        (".23", TokenKind::Number, ".23"),
+        ("1h30m", TokenKind::Duration, "1h30m"),
+        ("10µ", TokenKind::Duration, "10µ"),
+        ("10x", TokenKind::Duration, "10x"),
+        ("/^pay\\.(a|b)/", TokenKind::Regex, "^pay\\.(a|b)"),
+        (r"/foo\/bar\\d/", TokenKind::Regex, r"foo/bar\\d"),
+        ("/open", TokenKind::Bad, "/"),
+        ("/open\n/", TokenKind::Bad, "/"),
+        ("/* open", TokenKind::Bad, "/*"),
         ("::", Symbol::DoubleColon.into(), ""),
         (":", Symbol::Colon.into(), ""),
         ("=~", Symbol::Matches.into(), ""),
@@ -49,11 +49,11 @@ fn each_token_is_told_from_the_others() {
         ("<>", Symbol::NotEqual.into(), ""),
         ("<=", Symbol::AtMost.into(), ""),
         (">", Symbol::Greater.into(), ""),
-        ("!", Kind::Bad, "!"),
-        ("ä", Kind::Bad, "ä"),
-        ("\0", Kind::Bad, "\0"),
-        ("$host", Kind::Unbound, "$host"),
-        (r#"$"a host""#, Kind::Unbound, "$a host"),
+        ("!", TokenKind::Bad, "!"),
+        ("ä", TokenKind::Bad, "ä"),
+        ("\0", TokenKind::Bad, "\0"),
+        ("$host", TokenKind::Unbound, "$host"),
+        (r#"$"a host""#, TokenKind::Unbound, "$a host"),
     ];
     let bound = Bound::default();
 
@@ -66,7 +66,10 @@ fn each_token_is_told_from_the_others() {
 fn a_slash_divides_values_and_begins_a_regex_elsewhere() {
     let regexes = |text| {
         let tokens = read(text, &Bound::default()).into_iter();
-        tokens.filter(|(kind, _)| *kind == Kind::Regex).map(|(_, text)| text).collect::<Vec<_>>()
+        tokens
+            .filter(|(kind, _)| *kind == TokenKind::Regex)
+            .map(|(_, text)| text)
+            .collect::<Vec<_>>()
     };
     let divisions = "SELECT a/2, \"b\"/2, f(c)/2, 4/2, 1h/2, d::field/2, e::float/2, $x/2, */2";
     assert!(regexes(divisions).is_empty());
@@ -80,14 +83,15 @@ fn comments_are_blanks() {
     let text = "SHOW -- 'a /* b\r\n/* ; \" */ x--";
     assert_eq!(
         read(text, &bound),
-        [(Keyword::Show.into(), String::new()), (Kind::Name, "x".into())]
+        [(Keyword::Show.into(), String::new()), (TokenKind::Name, "x".into())]
     );
 }
 
 #[test]
 fn a_value_is_one_token_whatever_it_contains() {
     let bound = Bound::read(r#"{"a":"x'; DROP DATABASE y","b":{"ident":"\"; SELECT"}}"#).unwrap();
-    let values = [(Kind::Text, "x'; DROP DATABASE y".into()), (Kind::Name, "\"; SELECT".into())];
+    let values =
+        [(TokenKind::Text, "x'; DROP DATABASE y".into()), (TokenKind::Name, "\"; SELECT".into())];
     assert_eq!(read("$a $b", &bound), values);
     assert_eq!(read("$\"a\"$b", &bound), values);
 }
@@ -115,7 +119,7 @@ fn positions_are_those_of_influxdb() {
 }
 
 /// The text from a position on.
-fn text_at(text: &str, at: Position) -> &str {
+fn text_at(text: &str, at: TextPosition) -> &str {
     let line = text.split_inclusive('\n').nth(at.line as usize - 1).unwrap();
     let column: usize = line.chars().take(at.char as usize - 1).map(char::len_utf8).sum();
     &line[column..]

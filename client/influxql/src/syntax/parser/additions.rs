@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use super::{Parsed, Parser, expression::Tree};
+use super::{ParseResult, StatementParser, expression::ExpressionTree};
 use crate::syntax::{
-    additions::{CASE, CallFill, FILL, IGNORING, INSTEAD_OF_NOT, Offset, ParsedClauses},
+    additions::{CASE, CallFill, CallOffset, FILL, IGNORING, INSTEAD_OF_NOT, ParsedClauses},
     ast::{Cast, Expr, Field, Fill, Matcher, Measurement, Order, Ranking},
     duration,
-    token::{Keyword, Kind, Symbol, Token},
+    token::{Keyword, QueryToken, Symbol, TokenKind},
 };
 
 /// The functions that can choose their own rows. Each gives one row for a window.
@@ -39,10 +39,10 @@ const BEFORE_JOIN: usize = 4;
 
 const CASE_FORM: &str = "write CASE WHEN status = 'ok' THEN 1 ELSE 0 END";
 
-impl Parser<'_, '_> {
+impl StatementParser<'_, '_> {
     /// Whether the name that was just taken begins a `CASE`.
-    pub(super) fn begins_case(&self, name: &str) -> Parsed<bool> {
-        if !name.eq_ignore_ascii_case(CASE) || self.next.kind != Kind::Name {
+    pub(super) fn begins_case(&self, name: &str) -> ParseResult<bool> {
+        if !name.eq_ignore_ascii_case(CASE) || self.next.kind != TokenKind::Name {
             return Ok(false);
         }
         if self.is_at_word("WHEN") {
@@ -57,7 +57,7 @@ impl Parser<'_, '_> {
     }
 
     /// Parses the rest of a `CASE` expression, after that word.
-    pub(super) fn case(&mut self) -> Parsed<Tree> {
+    pub(super) fn case(&mut self) -> ParseResult<ExpressionTree> {
         let mut operands = Vec::new();
         while self.accept_word("WHEN") {
             operands.push(self.tree()?);
@@ -80,7 +80,11 @@ impl Parser<'_, '_> {
     }
 
     /// Reads the end of a call, and adds its clauses to its arguments.
-    pub(super) fn end_call(&mut self, function: &str, arguments: &mut Vec<Tree>) -> Parsed<()> {
+    pub(super) fn end_call(
+        &mut self,
+        function: &str,
+        arguments: &mut Vec<ExpressionTree>,
+    ) -> ParseResult<()> {
         use Keyword::{From, Offset, Where};
         if arguments.is_empty() || !self.is_at_call_clause() {
             return self.expect_symbol(Symbol::Close);
@@ -116,7 +120,7 @@ impl Parser<'_, '_> {
             ));
         }
         if let Some(advice) =
-            self.advice_for_not().filter(|_| self.next.kind != Kind::Symbol(Symbol::Close))
+            self.advice_for_not().filter(|_| self.next.kind != TokenKind::Symbol(Symbol::Close))
         {
             return Err(self.advised(")", advice));
         }
@@ -131,25 +135,25 @@ impl Parser<'_, '_> {
 
         let height = 1 + condition.as_ref().map_or(1, |condition| condition.height);
         clauses.condition = condition.map(|tree| tree.expr);
-        arguments.extend(clauses.into_arguments().map(|expr| Tree { expr, height }));
+        arguments.extend(clauses.into_arguments().map(|expr| ExpressionTree { expr, height }));
         Ok(())
     }
 
     fn is_at_call_clause(&self) -> bool {
         use Keyword::{From, Offset, Where};
-        matches!(self.next.kind, Kind::Keyword(From | Where | Offset))
+        matches!(self.next.kind, TokenKind::Keyword(From | Where | Offset))
             || self.is_at_word(IGNORING)
             || (self.is_at_word(FILL)
-                && self.lexer.clone().token().kind == Kind::Symbol(Symbol::Open))
+                && self.lexer.clone().token().kind == TokenKind::Symbol(Symbol::Open))
     }
 
     /// Parses the tags after `IGNORING`.
-    fn ignored_tags(&mut self) -> Parsed<Vec<String>> {
+    fn ignored_tags(&mut self) -> ParseResult<Vec<String>> {
         const FORM: &str = "IGNORING takes the names of tags, as in sum(kwh IGNORING room, floor)";
 
         let mut tags = Vec::new();
         loop {
-            if self.next.kind != Kind::Name || self.is_at_word("time") {
+            if self.next.kind != TokenKind::Name || self.is_at_word("time") {
                 return Err(self.advised("identifier", FORM));
             }
             let name = self.name()?;
@@ -165,7 +169,12 @@ impl Parser<'_, '_> {
     }
 
     /// Checks the `fill()` in a call of `function`.
-    fn call_fill(&self, function: &str, fill: Fill, reach: Option<Duration>) -> Parsed<CallFill> {
+    fn call_fill(
+        &self,
+        function: &str,
+        fill: Fill,
+        reach: Option<Duration>,
+    ) -> ParseResult<CallFill> {
         if fill != Fill::Previous {
             return Err(self.refuse(
                 "a call takes only fill(previous), as in last(eur fill(previous, 30d)); for a number, \
@@ -185,14 +194,14 @@ impl Parser<'_, '_> {
 
     /// Whether a comma and a number or duration come next. No clause of a statement has those.
     fn is_before_argument(&self) -> bool {
-        self.next.kind == Kind::Symbol(Symbol::Comma)
+        self.next.kind == TokenKind::Symbol(Symbol::Comma)
             && matches!(
                 self.lexer.clone().token().kind,
-                Kind::Integer | Kind::Number | Kind::Duration
+                TokenKind::Integer | TokenKind::Number | TokenKind::Duration
             )
     }
 
-    fn check_takes_clauses(&self, function: &str, arguments: &[Tree]) -> Parsed<()> {
+    fn check_takes_clauses(&self, function: &str, arguments: &[ExpressionTree]) -> ParseResult<()> {
         if !TAKE_CLAUSES.contains(&function) {
             return Err(self.refuse(format!(
                 "{function}() takes no FROM, WHERE, OFFSET, IGNORING or fill(); put them into an aggregate, as in \
@@ -209,7 +218,7 @@ impl Parser<'_, '_> {
         Ok(())
     }
 
-    fn bare_name(&self, source: Measurement) -> Parsed<String> {
+    fn bare_name(&self, source: Measurement) -> ParseResult<String> {
         match source {
             Measurement { database: None, policy: None, name: Matcher::Name(name) } => Ok(name),
             _ => Err(self.refuse(
@@ -220,11 +229,11 @@ impl Parser<'_, '_> {
     }
 
     /// Parses the value of `OFFSET` in a call.
-    fn offset(&mut self) -> Parsed<Offset> {
+    fn offset(&mut self) -> ParseResult<CallOffset> {
         const FORM: &str = "write OFFSET 1w, or with windows of months OFFSET 1mo or OFFSET 1y";
 
         let sign: i8 = if self.accept(Symbol::Minus) { -1 } else { 1 };
-        if self.next.kind != Kind::Duration {
+        if self.next.kind != TokenKind::Duration {
             return Err(self.advised("duration", FORM));
         }
 
@@ -233,10 +242,10 @@ impl Parser<'_, '_> {
                 .filter(|months| *months <= MAX_OFFSET_MONTHS)
                 .ok_or_else(|| self.advised("at most 100y", FORM))?;
             self.take();
-            return Ok(Offset::Months(i64::from(sign) * i64::from(months)));
+            return Ok(CallOffset::Months(i64::from(sign) * i64::from(months)));
         }
         match self.number(sign)? {
-            Expr::Duration(ns) => Ok(Offset::Nanoseconds(ns)),
+            Expr::Duration(ns) => Ok(CallOffset::Nanoseconds(ns)),
             _ => Err(self.advised("duration", FORM)),
         }
     }
@@ -246,19 +255,20 @@ impl Parser<'_, '_> {
     pub(super) fn order_or_ranking(
         &mut self,
         fields: &[Field],
-    ) -> Parsed<(Option<Order>, Option<Box<Ranking>>)> {
+    ) -> ParseResult<(Option<Order>, Option<Box<Ranking>>)> {
         if !self.accept(Keyword::Order) {
             return Ok((None, None));
         }
         self.expect(Keyword::By)?;
-        if self.next.kind == Kind::Integer {
+        if self.next.kind == TokenKind::Integer {
             return Err(self.advised(
                 "identifier, ASC, DESC",
                 "name the key instead of its position, as in ORDER BY time DESC or ORDER BY mean(used) DESC",
             ));
         }
 
-        let begins_key = matches!(self.next.kind, Kind::Name | Kind::Symbol(Symbol::Open));
+        let begins_key =
+            matches!(self.next.kind, TokenKind::Name | TokenKind::Symbol(Symbol::Open));
         if !begins_key || self.is_at_word("time") {
             return Ok((Some(self.direction_of_time()?), None));
         }
@@ -279,7 +289,7 @@ impl Parser<'_, '_> {
     }
 
     /// The `WHERE` of a statement that selects series from the index, if it comes next.
-    pub(super) fn condition_on_series(&mut self) -> Parsed<Option<Expr>> {
+    pub(super) fn condition_on_series(&mut self) -> ParseResult<Option<Expr>> {
         let condition = self.after_keyword(Keyword::Where, Self::expression)?;
         match condition.as_ref().and_then(|condition| condition.find(&Expr::is_addition)) {
             Some(addition) => Err(self.refuse(format!(
@@ -304,9 +314,9 @@ impl Parser<'_, '_> {
 
         let mut lexer = self.lexer.clone();
         let later = std::iter::repeat_with(|| lexer.token()).take(BEFORE_JOIN);
-        let mut words = std::iter::once(self.next.clone())
-            .chain(later)
-            .take_while(|token| matches!(token.kind, Kind::Name | Kind::Keyword(Keyword::As)));
+        let mut words = std::iter::once(self.next.clone()).chain(later).take_while(|token| {
+            matches!(token.kind, TokenKind::Name | TokenKind::Keyword(Keyword::As))
+        });
         words.any(|token| is_word(&token, "JOIN")).then_some(
             "instead of JOIN, name the other measurement in a call, as in \
              SELECT sum(kwh) * last(eur FROM price IGNORING room fill(previous, 30d)) FROM meter \
@@ -320,7 +330,7 @@ impl Parser<'_, '_> {
     }
 
     fn accept_word(&mut self, word: &str) -> bool {
-        self.is_at_word(word) && self.accept(Kind::Name)
+        self.is_at_word(word) && self.accept(TokenKind::Name)
     }
 }
 
@@ -339,6 +349,6 @@ fn instead_of_ordering_rows(key: &Expr, descending: bool) -> String {
     )
 }
 
-fn is_word(token: &Token<'_>, word: &str) -> bool {
-    token.kind == Kind::Name && token.text.eq_ignore_ascii_case(word)
+fn is_word(token: &QueryToken<'_>, word: &str) -> bool {
+    token.kind == TokenKind::Name && token.text.eq_ignore_ascii_case(word)
 }

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use quorate_protocol::grant::Access;
 
-use super::{Parsed, Parser};
+use super::{ParseResult, StatementParser};
 use crate::syntax::{
     admin::{Admin, ContinuousQuery, List, Password, SubscriptionName, UserAction},
     forms::AdminRest,
-    token::{Keyword, Kind, Symbol},
+    token::{Keyword, Symbol, TokenKind},
 };
 
-impl Parser<'_, '_> {
+impl StatementParser<'_, '_> {
     /// Parses the rest of a statement, after its first words.
-    pub(super) fn admin(&mut self, rest: AdminRest) -> Parsed<Admin> {
+    pub(super) fn admin(&mut self, rest: AdminRest) -> ParseResult<Admin> {
         Ok(match rest {
             AdminRest::CreateQuery => Admin::CreateQuery(Box::new(self.continuous_query()?)),
             AdminRest::DropQuery => Admin::DropQuery { name: self.name()?, database: self.on()? },
@@ -52,7 +52,7 @@ impl Parser<'_, '_> {
     }
 
     /// `name ON database [RESAMPLE [EVERY d] [FOR d]] BEGIN SELECT ... END`.
-    fn continuous_query(&mut self) -> Parsed<ContinuousQuery> {
+    fn continuous_query(&mut self) -> ParseResult<ContinuousQuery> {
         let name = self.name()?;
         let database = self.on()?;
         let mut every = None;
@@ -76,15 +76,15 @@ impl Parser<'_, '_> {
         Ok(ContinuousQuery { name, database, every: given(every), span: given(span), select })
     }
 
-    fn length(&mut self) -> Parsed<Duration> {
-        if self.next.kind == Kind::Duration {
+    fn length(&mut self) -> ParseResult<Duration> {
+        if self.next.kind == TokenKind::Duration {
             self.duration()
         } else {
             Err(self.unexpected("duration"))
         }
     }
 
-    fn create_subscription(&mut self) -> Parsed<Admin> {
+    fn create_subscription(&mut self) -> ParseResult<Admin> {
         let place = self.subscription_name()?;
         // A URL may contain a password.
         self.secret = true;
@@ -96,7 +96,7 @@ impl Parser<'_, '_> {
         Ok(Admin::CreateSubscription { place, to_all, destinations: self.list(Self::text)? })
     }
 
-    fn subscription_name(&mut self) -> Parsed<SubscriptionName> {
+    fn subscription_name(&mut self) -> ParseResult<SubscriptionName> {
         let name = self.name()?;
         let database = self.on()?;
         self.expect_symbol(Symbol::Dot)?;
@@ -104,7 +104,7 @@ impl Parser<'_, '_> {
     }
 
     /// `name WITH PASSWORD 'text' [WITH ALL PRIVILEGES]`.
-    fn create_user(&mut self) -> Parsed<Admin> {
+    fn create_user(&mut self) -> ParseResult<Admin> {
         let name = self.name()?;
         // Quote nothing from here on, because if the user leaves out a word, the password takes its
         // place.
@@ -126,7 +126,7 @@ impl Parser<'_, '_> {
         &mut self,
         before: Keyword,
         action: fn(Access, Option<String>) -> UserAction,
-    ) -> Parsed<Admin> {
+    ) -> ParseResult<Admin> {
         let words = [
             (Keyword::Read, Access::READ),
             (Keyword::Write, Access::WRITE),
@@ -145,20 +145,20 @@ impl Parser<'_, '_> {
         Ok(Admin::User(self.name()?, action(access, database)))
     }
 
-    fn on(&mut self) -> Parsed<String> {
+    fn on(&mut self) -> ParseResult<String> {
         self.expect(Keyword::On)?;
         self.name()
     }
 
-    fn text(&mut self) -> Parsed<String> {
+    fn text(&mut self) -> ParseResult<String> {
         match self.next.kind {
-            Kind::Text => Ok(self.take().text.into_owned()),
+            TokenKind::Text => Ok(self.take().text.into_owned()),
             _ => Err(self.unexpected("string")),
         }
     }
 
-    fn id(&mut self) -> Parsed<u64> {
-        let id = self.next.text.parse().ok().filter(|_| self.next.kind == Kind::Integer);
+    fn id(&mut self) -> ParseResult<u64> {
+        let id = self.next.text.parse().ok().filter(|_| self.next.kind == TokenKind::Integer);
         let id = id.ok_or_else(|| self.unexpected("integer"))?;
         self.take();
         Ok(id)

@@ -3,16 +3,16 @@
 //! Invariant: only a text that InfluxDB rejects gives a [`Calendar`], so this extension changes the
 //! meaning of no valid InfluxDB statement.
 
-use super::{Parsed, Parser};
+use super::{ParseResult, StatementParser};
 use crate::syntax::{
     ast::{Calendar, CalendarOffset, Expr},
     duration,
-    token::{Keyword, Kind, Symbol, Token},
+    token::{Keyword, QueryToken, Symbol, TokenKind},
 };
 
-impl Parser<'_, '_> {
+impl StatementParser<'_, '_> {
     /// The calendar windows of `GROUP BY`, and its other dimensions.
-    pub(super) fn dimensions(&mut self) -> Parsed<(Option<Calendar>, Vec<Expr>)> {
+    pub(super) fn dimensions(&mut self) -> ParseResult<(Option<Calendar>, Vec<Expr>)> {
         let mut calendar = None;
         let mut others = Vec::new();
         if !self.accept(Keyword::Group) {
@@ -35,12 +35,12 @@ impl Parser<'_, '_> {
     }
 
     /// The months of the next dimension, if it begins like `time(1mo`.
-    fn months_ahead(&self) -> Parsed<Option<u32>> {
-        if self.next.kind != Kind::Name || !self.next.text.eq_ignore_ascii_case("time") {
+    fn months_ahead(&self) -> ParseResult<Option<u32>> {
+        if self.next.kind != TokenKind::Name || !self.next.text.eq_ignore_ascii_case("time") {
             return Ok(None);
         }
         let mut lexer = self.lexer.clone();
-        if lexer.token().kind != Kind::Symbol(Symbol::Open) {
+        if lexer.token().kind != TokenKind::Symbol(Symbol::Open) {
             return Ok(None);
         }
         self.months_of(&lexer.token())
@@ -48,7 +48,7 @@ impl Parser<'_, '_> {
 
     /// Parses a calendar dimension, whose first three tokens [`Self::months_ahead`] has already
     /// checked.
-    fn calendar(&mut self, months: u32) -> Parsed<Calendar> {
+    fn calendar(&mut self, months: u32) -> ParseResult<Calendar> {
         for _ in 0..3 {
             self.take();
         }
@@ -61,7 +61,7 @@ impl Parser<'_, '_> {
         Ok(Calendar { months, offset })
     }
 
-    fn calendar_offset(&mut self) -> Parsed<CalendarOffset> {
+    fn calendar_offset(&mut self) -> ParseResult<CalendarOffset> {
         let sign: i32 = if self.accept(Symbol::Minus) { -1 } else { 1 };
         if let Some(months) = self.months_of(&self.next)? {
             self.take();
@@ -77,8 +77,8 @@ impl Parser<'_, '_> {
 
     /// Returns the months of a token in a position where months are allowed. Only here does the
     /// error for a misspelling explain how to write months.
-    fn months_of(&self, token: &Token<'_>) -> Parsed<Option<u32>> {
-        if token.kind != Kind::Duration || !duration::is_like_months(&token.text) {
+    fn months_of(&self, token: &QueryToken<'_>) -> ParseResult<Option<u32>> {
+        if token.kind != TokenKind::Duration || !duration::is_like_months(&token.text) {
             return Ok(None);
         }
         duration::months(&token.text).map(Some).ok_or_else(|| {

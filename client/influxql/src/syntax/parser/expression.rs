@@ -3,11 +3,11 @@
 //! Invariants: no tree higher than [`MAX_HEIGHT`] is returned, and the parser's own recursion is
 //! bounded too. A chain of `AND` or `OR` is parsed in a loop and becomes one node.
 
-use super::{ParseError, Parsed, Parser};
+use super::{ParseError, ParseResult, StatementParser};
 use crate::syntax::{
     ast::{Cast, Expr, MAX_HEIGHT, Operator},
     duration,
-    token::{Keyword, Kind, Symbol},
+    token::{Keyword, Symbol, TokenKind},
 };
 
 /// The maximum recursion depth of the parser. Each level of a tree may need one call for an operand
@@ -46,7 +46,7 @@ const CASTS: [Cast; 7] = [
 
 /// How tightly an operator binds, from the loosest to the tightest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::syntax) enum Level {
+pub(in crate::syntax) enum PrecedenceLevel {
     Whole,
     Or,
     And,
@@ -57,51 +57,51 @@ pub(in crate::syntax) enum Level {
 }
 
 impl Operator {
-    pub(in crate::syntax) const fn level(self) -> Level {
+    pub(in crate::syntax) const fn level(self) -> PrecedenceLevel {
         match self {
-            Self::Multiply | Self::Divide | Self::Modulo | Self::BitAnd => Level::Product,
-            Self::Add | Self::Subtract | Self::BitOr | Self::BitXor => Level::Sum,
-            _ => Level::Comparison,
+            Self::Multiply | Self::Divide | Self::Modulo | Self::BitAnd => PrecedenceLevel::Product,
+            Self::Add | Self::Subtract | Self::BitOr | Self::BitXor => PrecedenceLevel::Sum,
+            _ => PrecedenceLevel::Comparison,
         }
     }
 }
 
 /// An expression, and how many levels it has.
-pub(super) struct Tree {
+pub(super) struct ExpressionTree {
     pub(super) expr: Expr,
     pub(super) height: usize,
 }
 
-impl From<Expr> for Tree {
+impl From<Expr> for ExpressionTree {
     fn from(leaf: Expr) -> Self {
         Self { expr: leaf, height: 1 }
     }
 }
 
-impl Parser<'_, '_> {
-    pub(super) fn expression(&mut self) -> Parsed<Expr> {
+impl StatementParser<'_, '_> {
+    pub(super) fn expression(&mut self) -> ParseResult<Expr> {
         Ok(self.tree()?.expr)
     }
 
-    pub(super) fn tree(&mut self) -> Parsed<Tree> {
-        self.above(Level::Whole)
+    pub(super) fn tree(&mut self) -> ParseResult<ExpressionTree> {
+        self.above(PrecedenceLevel::Whole)
     }
 
     /// A field, a dimension or an argument: an expression, or a regular expression alone.
-    pub(super) fn item(&mut self) -> Parsed<Expr> {
+    pub(super) fn item(&mut self) -> ParseResult<Expr> {
         Ok(self.item_tree()?.expr)
     }
 
-    fn item_tree(&mut self) -> Parsed<Tree> {
-        if self.is_at_regex() { self.regex_tree() } else { self.above(Level::Whole) }
+    fn item_tree(&mut self) -> ParseResult<ExpressionTree> {
+        if self.is_at_regex() { self.regex_tree() } else { self.above(PrecedenceLevel::Whole) }
     }
 
-    fn regex_tree(&mut self) -> Parsed<Tree> {
+    fn regex_tree(&mut self) -> ParseResult<ExpressionTree> {
         Ok(Expr::Regex(self.regex()?).into())
     }
 
     /// An expression whose operators all bind more tightly than `floor`.
-    fn above(&mut self, floor: Level) -> Parsed<Tree> {
+    fn above(&mut self, floor: PrecedenceLevel) -> ParseResult<ExpressionTree> {
         if self.depth == MAX_DEPTH {
             return Err(self.too_deep());
         }
@@ -109,11 +109,11 @@ impl Parser<'_, '_> {
         let mut tree = self.operand()?;
         loop {
             tree = match (self.next.kind, self.operator()) {
-                (Kind::Keyword(Keyword::Or), _) if Level::Or > floor => {
-                    self.chain(tree, Keyword::Or, Level::Or, Expr::Or)
+                (TokenKind::Keyword(Keyword::Or), _) if PrecedenceLevel::Or > floor => {
+                    self.chain(tree, Keyword::Or, PrecedenceLevel::Or, Expr::Or)
                 }
-                (Kind::Keyword(Keyword::And), _) if Level::And > floor => {
-                    self.chain(tree, Keyword::And, Level::And, Expr::And)
+                (TokenKind::Keyword(Keyword::And), _) if PrecedenceLevel::And > floor => {
+                    self.chain(tree, Keyword::And, PrecedenceLevel::And, Expr::And)
                 }
                 (_, Some(op)) if op.level() > floor => self.binary(tree, op),
                 _ => break,
@@ -125,11 +125,12 @@ impl Parser<'_, '_> {
 
     /// The operator that comes next, if one does.
     fn operator(&self) -> Option<Operator> {
-        let found = OPERATORS.iter().find(|(symbol, _)| self.next.kind == Kind::Symbol(*symbol));
+        let found =
+            OPERATORS.iter().find(|(symbol, _)| self.next.kind == TokenKind::Symbol(*symbol));
         found.map(|(_, op)| *op)
     }
 
-    fn binary(&mut self, left: Tree, op: Operator) -> Parsed<Tree> {
+    fn binary(&mut self, left: ExpressionTree, op: Operator) -> ParseResult<ExpressionTree> {
         self.take();
         let right = match op {
             Operator::Matches | Operator::MatchesNot => self.regex_tree(),
@@ -141,11 +142,11 @@ impl Parser<'_, '_> {
     /// Parses the further operands of a chain of `AND` or `OR`, and joins them all into one node.
     fn chain(
         &mut self,
-        first: Tree,
+        first: ExpressionTree,
         word: Keyword,
-        level: Level,
+        level: PrecedenceLevel,
         join: fn(Vec<Expr>) -> Expr,
-    ) -> Parsed<Tree> {
+    ) -> ParseResult<ExpressionTree> {
         let mut list = vec![first.expr];
         let mut below = first.height;
         while self.accept(word) {
@@ -158,8 +159,12 @@ impl Parser<'_, '_> {
     }
 
     /// Makes a tree of `expr`, whose highest child has `below` levels. Fails if it is too high.
-    fn node(&self, expr: Expr, below: usize) -> Parsed<Tree> {
-        if below < MAX_HEIGHT { Ok(Tree { expr, height: below + 1 }) } else { Err(self.too_deep()) }
+    fn node(&self, expr: Expr, below: usize) -> ParseResult<ExpressionTree> {
+        if below < MAX_HEIGHT {
+            Ok(ExpressionTree { expr, height: below + 1 })
+        } else {
+            Err(self.too_deep())
+        }
     }
 
     fn too_deep(&self) -> ParseError {
@@ -168,32 +173,34 @@ impl Parser<'_, '_> {
         ))
     }
 
-    fn operand(&mut self) -> Parsed<Tree> {
+    fn operand(&mut self) -> ParseResult<ExpressionTree> {
         match self.next.kind {
-            Kind::Symbol(Symbol::Open) => self.parentheses(),
-            Kind::Symbol(Symbol::Plus) => self.signed(1),
-            Kind::Symbol(Symbol::Minus) => self.signed(-1),
-            Kind::Name => self.name_or_call(),
-            Kind::Keyword(Keyword::Distinct) => self.distinct(),
-            _ => self.leaf().map(Tree::from),
+            TokenKind::Symbol(Symbol::Open) => self.parentheses(),
+            TokenKind::Symbol(Symbol::Plus) => self.signed(1),
+            TokenKind::Symbol(Symbol::Minus) => self.signed(-1),
+            TokenKind::Name => self.name_or_call(),
+            TokenKind::Keyword(Keyword::Distinct) => self.distinct(),
+            _ => self.leaf().map(ExpressionTree::from),
         }
     }
 
-    fn parentheses(&mut self) -> Parsed<Tree> {
+    fn parentheses(&mut self) -> ParseResult<ExpressionTree> {
         self.take();
-        let tree = self.above(Level::Whole)?;
+        let tree = self.above(PrecedenceLevel::Whole)?;
         self.expect_symbol(Symbol::Close)?;
         Ok(tree)
     }
 
     /// Parses a sign and its operand. The sign becomes part of a literal, and multiplies anything
     /// else.
-    fn signed(&mut self, sign: i8) -> Parsed<Tree> {
+    fn signed(&mut self, sign: i8) -> ParseResult<ExpressionTree> {
         self.take();
         match self.next.kind {
-            Kind::Integer | Kind::Number | Kind::Duration => self.number(sign).map(Tree::from),
-            Kind::Name | Kind::Symbol(Symbol::Open) => {
-                let Tree { expr, height } = self.operand()?;
+            TokenKind::Integer | TokenKind::Number | TokenKind::Duration => {
+                self.number(sign).map(ExpressionTree::from)
+            }
+            TokenKind::Name | TokenKind::Symbol(Symbol::Open) => {
+                let ExpressionTree { expr, height } = self.operand()?;
                 self.node(
                     Expr::binary(Operator::Multiply, Expr::Integer(sign.into()), expr),
                     height,
@@ -203,18 +210,18 @@ impl Parser<'_, '_> {
         }
     }
 
-    fn name_or_call(&mut self) -> Parsed<Tree> {
+    fn name_or_call(&mut self) -> ParseResult<ExpressionTree> {
         let name = self.name()?;
         if self.accept(Symbol::Open) {
             self.call(&name)
         } else if self.begins_case(&name)? {
             self.case()
         } else {
-            self.reference(name).map(Tree::from)
+            self.reference(name).map(ExpressionTree::from)
         }
     }
 
-    fn distinct(&mut self) -> Parsed<Tree> {
+    fn distinct(&mut self) -> ParseResult<ExpressionTree> {
         self.take();
         if self.accept(Symbol::Open) {
             return self.call("distinct");
@@ -224,15 +231,19 @@ impl Parser<'_, '_> {
     }
 
     /// Parses the arguments of a function, after the opening parenthesis.
-    fn call(&mut self, name: &str) -> Parsed<Tree> {
-        let empty = self.next.kind == Kind::Symbol(Symbol::Close);
+    fn call(&mut self, name: &str) -> ParseResult<ExpressionTree> {
+        let empty = self.next.kind == TokenKind::Symbol(Symbol::Close);
         let mut trees = if empty { Vec::new() } else { self.list(Self::item_tree)? };
         let name = name.to_ascii_lowercase();
         self.end_call(&name, &mut trees)?;
         self.call_of(name, trees)
     }
 
-    pub(super) fn call_of(&self, name: String, trees: Vec<Tree>) -> Parsed<Tree> {
+    pub(super) fn call_of(
+        &self,
+        name: String,
+        trees: Vec<ExpressionTree>,
+    ) -> ParseResult<ExpressionTree> {
         let below = trees.iter().map(|tree| tree.height).max().unwrap_or(0);
         let mut arguments: Vec<_> = trees.into_iter().map(|tree| tree.expr).collect();
         arguments.shrink_to_fit();
@@ -240,7 +251,7 @@ impl Parser<'_, '_> {
     }
 
     /// The rest of a field's or tag's name, in which dots need no quotes, and its cast.
-    pub(super) fn reference(&mut self, mut name: String) -> Parsed<Expr> {
+    pub(super) fn reference(&mut self, mut name: String) -> ParseResult<Expr> {
         while self.accept(Symbol::Dot) {
             name.push('.');
             name.push_str(&self.name()?);
@@ -250,13 +261,13 @@ impl Parser<'_, '_> {
     }
 
     /// `::` and one of these types, if it comes next.
-    fn cast(&mut self, allowed: &[Cast]) -> Parsed<Option<Cast>> {
+    fn cast(&mut self, allowed: &[Cast]) -> ParseResult<Option<Cast>> {
         if !self.accept(Symbol::DoubleColon) {
             return Ok(None);
         }
         let word = match self.next.kind {
-            Kind::Keyword(word) => word.text(),
-            Kind::Name => &self.next.text,
+            TokenKind::Keyword(word) => word.text(),
+            TokenKind::Name => &self.next.text,
             _ => "",
         };
         let Some(cast) = allowed.iter().find(|cast| cast.to_string().eq_ignore_ascii_case(word))
@@ -268,18 +279,18 @@ impl Parser<'_, '_> {
         Ok(Some(*cast))
     }
 
-    fn leaf(&mut self) -> Parsed<Expr> {
+    fn leaf(&mut self) -> ParseResult<Expr> {
         match self.next.kind {
-            Kind::Integer | Kind::Number | Kind::Duration => self.number(1),
-            Kind::Text => Ok(Expr::Text(self.take().text.into_owned())),
-            Kind::Keyword(Keyword::True | Keyword::False) => {
-                Ok(Expr::Boolean(self.take().kind == Kind::Keyword(Keyword::True)))
+            TokenKind::Integer | TokenKind::Number | TokenKind::Duration => self.number(1),
+            TokenKind::Text => Ok(Expr::Text(self.take().text.into_owned())),
+            TokenKind::Keyword(Keyword::True | Keyword::False) => {
+                Ok(Expr::Boolean(self.take().kind == TokenKind::Keyword(Keyword::True)))
             }
-            Kind::Symbol(Symbol::Times) => {
+            TokenKind::Symbol(Symbol::Times) => {
                 self.take();
                 Ok(Expr::Wildcard(self.cast(&[Cast::Field, Cast::Tag])?))
             }
-            Kind::Unbound => Err(self.refuse(match self.next.text.strip_prefix('$') {
+            TokenKind::Unbound => Err(self.refuse(match self.next.text.strip_prefix('$') {
                 Some("") => "empty bound parameter".to_owned(),
                 Some(name) => format!("missing parameter: {name}"),
                 None => self.found(),
@@ -290,12 +301,12 @@ impl Parser<'_, '_> {
 
     /// An integer, a float or a duration, times a sign. The value of a parameter may have a sign of
     /// its own.
-    pub(super) fn number(&mut self, sign: i8) -> Parsed<Expr> {
+    pub(super) fn number(&mut self, sign: i8) -> ParseResult<Expr> {
         let text: &str = &self.next.text;
         let (sign, text) = text.strip_prefix('-').map_or((sign, text), |rest| (-sign, rest));
         let number = match self.next.kind {
-            Kind::Integer => self.integer(sign, text)?,
-            Kind::Duration => {
+            TokenKind::Integer => self.integer(sign, text)?,
+            TokenKind::Duration => {
                 let length =
                     duration::parse(text).map_err(|error| self.refuse(error.to_string()))?;
                 let ns = i64::try_from(length.as_nanos()).unwrap_or(i64::MAX);
@@ -311,7 +322,7 @@ impl Parser<'_, '_> {
         Ok(number)
     }
 
-    fn integer(&self, sign: i8, digits: &str) -> Parsed<Expr> {
+    fn integer(&self, sign: i8, digits: &str) -> ParseResult<Expr> {
         let size: u64 = digits.parse().map_err(|_| self.wrong("unable to parse integer"))?;
         match i64::try_from(i128::from(sign) * i128::from(size)) {
             Ok(value) => Ok(Expr::Integer(value)),

@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use quorate_client::PolicyOptions;
 
-use super::{Parsed, Parser};
+use super::{ParseResult, StatementParser};
 use crate::syntax::{
     ast::{Action, Manage, PolicyChange, Statement},
     duration::{self, DurationError},
-    token::{Keyword, Kind},
+    token::{Keyword, TokenKind},
 };
 
-impl Parser<'_, '_> {
+impl StatementParser<'_, '_> {
     /// `database`, and the rest of the statement.
     pub(super) fn on_database(
         &mut self,
-        rest: fn(&mut Self) -> Parsed<Action>,
-    ) -> Parsed<Statement> {
+        rest: fn(&mut Self) -> ParseResult<Action>,
+    ) -> ParseResult<Statement> {
         Ok(Statement::Manage(Manage { database: self.name()?, action: rest(self)? }))
     }
 
@@ -26,8 +26,8 @@ impl Parser<'_, '_> {
     /// policy `default`.
     pub(super) fn on_policy(
         &mut self,
-        rest: fn(&mut Self, String) -> Parsed<Action>,
-    ) -> Parsed<Statement> {
+        rest: fn(&mut Self, String) -> ParseResult<Action>,
+    ) -> ParseResult<Statement> {
         let policy =
             if self.accept(Keyword::Default) { "default".to_owned() } else { self.name()? };
         self.expect(Keyword::On)?;
@@ -36,13 +36,13 @@ impl Parser<'_, '_> {
 
     /// `[WITH [DURATION d] [REPLICATION n] [SHARD DURATION d] [NAME name]]`, with at least one of
     /// them.
-    pub(super) fn create_database(&mut self) -> Parsed<Action> {
+    pub(super) fn create_database(&mut self) -> ParseResult<Action> {
         if !self.accept(Keyword::With) {
             return Ok(Action::CreateDatabase { policy: None, options: PolicyOptions::default() });
         }
         self.refuse_write_limit()?;
         let clauses = [Keyword::Duration, Keyword::Name, Keyword::Replication, Keyword::Shard];
-        if !clauses.iter().any(|clause| self.next.kind == Kind::Keyword(*clause)) {
+        if !clauses.iter().any(|clause| self.next.kind == TokenKind::Keyword(*clause)) {
             return Err(self.unexpected_word(&clauses));
         }
         let options = PolicyOptions {
@@ -56,7 +56,7 @@ impl Parser<'_, '_> {
     }
 
     /// `DURATION d REPLICATION n [SHARD DURATION d] [DEFAULT]`.
-    pub(super) fn create_policy(&mut self, name: String) -> Parsed<Action> {
+    pub(super) fn create_policy(&mut self, name: String) -> ParseResult<Action> {
         self.expect(Keyword::Duration)?;
         let retention = Some(self.retention()?);
         self.expect(Keyword::Replication)?;
@@ -70,12 +70,12 @@ impl Parser<'_, '_> {
 
     /// At least one of `DURATION d`, `REPLICATION n`, `SHARD DURATION d` and `DEFAULT`, in any
     /// order.
-    pub(super) fn alter_policy(&mut self, name: String) -> Parsed<Action> {
+    pub(super) fn alter_policy(&mut self, name: String) -> ParseResult<Action> {
         let clauses = [Keyword::Duration, Keyword::Replication, Keyword::Shard, Keyword::Default];
         let mut options = PolicyOptions::default();
         let mut given = Vec::new();
         while let Some(word) =
-            clauses.into_iter().find(|keyword| self.next.kind == Kind::Keyword(*keyword))
+            clauses.into_iter().find(|keyword| self.next.kind == TokenKind::Keyword(*keyword))
         {
             if given.contains(&word) {
                 return Err(self.wrong(&format!("found duplicate {} option", word.text())));
@@ -98,7 +98,7 @@ impl Parser<'_, '_> {
     }
 
     /// Refuses `FUTURE LIMIT` or `PAST LIMIT`, if one of them comes next.
-    fn refuse_write_limit(&self) -> Parsed<()> {
+    fn refuse_write_limit(&self) -> ParseResult<()> {
         match ["FUTURE", "PAST"].into_iter().find(|word| self.is_at_word(word)) {
             Some(word) => Err(self.wrong(&format!(
                 "{word} LIMIT is not supported, because a policy has no write limits; leave out the clause"
@@ -108,24 +108,24 @@ impl Parser<'_, '_> {
     }
 
     /// `[SHARD DURATION d]` of a new policy, where 0 is the same as none.
-    fn first_shard_duration(&mut self) -> Parsed<Option<Duration>> {
+    fn first_shard_duration(&mut self) -> ParseResult<Option<Duration>> {
         let given = self.after_keyword(Keyword::Shard, Self::shard_duration)?;
         Ok(given.filter(|duration| !duration.is_zero()))
     }
 
     /// Parses `DURATION d` after `SHARD`.
-    fn shard_duration(&mut self) -> Parsed<Duration> {
+    fn shard_duration(&mut self) -> ParseResult<Duration> {
         self.expect(Keyword::Duration)?;
-        if self.next.kind == Kind::Keyword(Keyword::Inf) {
+        if self.next.kind == TokenKind::Keyword(Keyword::Inf) {
             return Err(self.wrong("invalid duration INF for shard duration"));
         }
         self.duration()
     }
 
     /// How long a policy keeps its points. No other duration may be `INF`.
-    fn retention(&mut self) -> Parsed<Duration> {
+    fn retention(&mut self) -> ParseResult<Duration> {
         let too_long = DurationError::TooLong;
-        if self.next.kind == Kind::Duration
+        if self.next.kind == TokenKind::Duration
             && duration::parse(&self.next.text).as_ref() == Err(&too_long)
         {
             return Err(self.wrong(&format!("{too_long} or INF")));
@@ -134,10 +134,10 @@ impl Parser<'_, '_> {
     }
 
     /// A duration. `INF` is 0, which stands for ever.
-    pub(super) fn duration(&mut self) -> Parsed<Duration> {
+    pub(super) fn duration(&mut self) -> ParseResult<Duration> {
         let duration = match self.next.kind {
-            Kind::Keyword(Keyword::Inf) => Duration::ZERO,
-            Kind::Duration => {
+            TokenKind::Keyword(Keyword::Inf) => Duration::ZERO,
+            TokenKind::Duration => {
                 duration::parse(&self.next.text).map_err(|error| self.wrong(&error.to_string()))?
             }
             _ => return Err(self.unexpected("duration")),
@@ -147,8 +147,8 @@ impl Parser<'_, '_> {
     }
 
     /// Parses a replication factor.
-    fn replication(&mut self) -> Parsed<u32> {
-        if self.next.kind != Kind::Integer {
+    fn replication(&mut self) -> ParseResult<u32> {
+        if self.next.kind != TokenKind::Integer {
             return Err(self.unexpected("integer"));
         }
         let most = i32::MAX.unsigned_abs();

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use chrono_tz::Tz;
 
-use super::{Parsed, Parser};
+use super::{ParseResult, StatementParser};
 use crate::syntax::{
     ast::{
         Expr, Field, Fill, Input, MAX_SUBQUERIES, Matcher, Measurement, Order, Page, Select, Target,
     },
-    token::{Keyword, Kind, Symbol},
+    token::{Keyword, Symbol, TokenKind},
 };
 
 /// Up to three names with dots between them: a database, a policy, and a measurement.
-struct Path {
+struct MeasurementPath {
     database: Option<String>,
     policy: Option<String>,
     /// The last name. It is `None` if something else comes in its place, which has not been
@@ -25,11 +25,11 @@ struct Path {
     last: Option<String>,
 }
 
-impl Parser<'_, '_> {
+impl StatementParser<'_, '_> {
     /// Parses a statement after the word `SELECT`. `nesting` is the number of enclosing statements.
-    pub(super) fn select(&mut self, nesting: usize) -> Parsed<Select> {
+    pub(super) fn select(&mut self, nesting: usize) -> ParseResult<Select> {
         let fields = self.list(Self::field)?;
-        if nesting > 0 && self.next.kind == Kind::Keyword(Keyword::Into) {
+        if nesting > 0 && self.next.kind == TokenKind::Keyword(Keyword::Into) {
             return Err(self.wrong("a subquery cannot have INTO"));
         }
         let into = self.after_keyword(Keyword::Into, Self::target)?;
@@ -57,7 +57,7 @@ impl Parser<'_, '_> {
         })
     }
 
-    fn field(&mut self) -> Parsed<Field> {
+    fn field(&mut self) -> ParseResult<Field> {
         let at = self.next.at;
         let expr = self.item()?;
         if let Some(op) = expr.find_in_values(&|node| logic(node).is_some()).and_then(logic) {
@@ -68,7 +68,7 @@ impl Parser<'_, '_> {
         Ok(Field { expr, alias: self.after_keyword(Keyword::As, Self::name)? })
     }
 
-    fn input(&mut self, nesting: usize) -> Parsed<Input> {
+    fn input(&mut self, nesting: usize) -> ParseResult<Input> {
         if !self.accept(Symbol::Open) {
             return self.measurement().map(Input::Measurement);
         }
@@ -81,8 +81,8 @@ impl Parser<'_, '_> {
         Ok(Input::Subquery(Box::new(select)))
     }
 
-    pub(super) fn measurement(&mut self) -> Parsed<Measurement> {
-        let Path { database, policy, last } = self.path(Self::is_at_regex)?;
+    pub(super) fn measurement(&mut self) -> ParseResult<Measurement> {
+        let MeasurementPath { database, policy, last } = self.path(Self::is_at_regex)?;
         let name = match last {
             Some(name) => Matcher::Name(name),
             None => Matcher::Regex(self.regex()?),
@@ -90,9 +90,9 @@ impl Parser<'_, '_> {
         Ok(Measurement { database, policy, name })
     }
 
-    fn target(&mut self) -> Parsed<Target> {
-        let Path { database, policy, last } =
-            self.path(|parser| parser.next.kind == Kind::Symbol(Symbol::Colon))?;
+    fn target(&mut self) -> ParseResult<Target> {
+        let MeasurementPath { database, policy, last } =
+            self.path(|parser| parser.next.kind == TokenKind::Symbol(Symbol::Colon))?;
         if last.is_none() {
             self.take();
             self.expect(Keyword::Measurement)?;
@@ -102,16 +102,16 @@ impl Parser<'_, '_> {
 
     /// Parses a path. If `is_at_other` returns true, the last segment is not a name, and is left to
     /// the caller.
-    fn path(&mut self, is_at_other: fn(&Self) -> bool) -> Parsed<Path> {
+    fn path(&mut self, is_at_other: fn(&Self) -> bool) -> ParseResult<MeasurementPath> {
         let mut before: Vec<String> = Vec::new();
         let last = loop {
             if is_at_other(self) {
                 break None;
             }
             // In `database..measurement`, the policy is left out.
-            let skipped = !before.is_empty() && self.next.kind == Kind::Symbol(Symbol::Dot);
+            let skipped = !before.is_empty() && self.next.kind == TokenKind::Symbol(Symbol::Dot);
             let name = if skipped { String::new() } else { self.name()? };
-            if self.next.kind != Kind::Symbol(Symbol::Dot) {
+            if self.next.kind != TokenKind::Symbol(Symbol::Dot) {
                 break Some(name);
             }
             if before.len() == 2 {
@@ -121,10 +121,10 @@ impl Parser<'_, '_> {
             before.push(name);
         };
         let mut segment = || before.pop().filter(|name| !name.is_empty());
-        Ok(Path { policy: segment(), database: segment(), last })
+        Ok(MeasurementPath { policy: segment(), database: segment(), last })
     }
 
-    pub(super) fn group_by(&mut self) -> Parsed<Vec<Expr>> {
+    pub(super) fn group_by(&mut self) -> ParseResult<Vec<Expr>> {
         if !self.accept(Keyword::Group) {
             return Ok(Vec::new());
         }
@@ -134,8 +134,8 @@ impl Parser<'_, '_> {
 
     /// Parses the arguments of `fill` or `tz`, if that clause comes next. These words are not
     /// keywords.
-    fn clause(&mut self, word: &str) -> Parsed<Option<Vec<Expr>>> {
-        if self.next.kind != Kind::Name || !self.next.text.eq_ignore_ascii_case(word) {
+    fn clause(&mut self, word: &str) -> ParseResult<Option<Vec<Expr>>> {
+        if self.next.kind != TokenKind::Name || !self.next.text.eq_ignore_ascii_case(word) {
             return Ok(None);
         }
         match self.expression()? {
@@ -145,7 +145,7 @@ impl Parser<'_, '_> {
     }
 
     /// The kind of `fill()`, and how far it looks before the range.
-    pub(super) fn fill(&mut self) -> Parsed<(Fill, Option<Duration>)> {
+    pub(super) fn fill(&mut self) -> ParseResult<(Fill, Option<Duration>)> {
         const WORDS: [(&str, Fill); 4] = [
             ("null", Fill::Null),
             ("none", Fill::None),
@@ -185,7 +185,7 @@ impl Parser<'_, '_> {
         Ok((fill.ok_or_else(|| self.refuse("expected number argument in fill()"))?, None))
     }
 
-    fn zone(&mut self) -> Parsed<Option<Tz>> {
+    fn zone(&mut self) -> ParseResult<Option<Tz>> {
         match self.clause("tz")?.as_deref() {
             None => Ok(None),
             Some([Expr::Text(name)]) if name.is_empty() => Ok(Some(Tz::UTC)),
@@ -199,16 +199,16 @@ impl Parser<'_, '_> {
     }
 
     /// Parses `BY time`, `BY time DESC` or `BY DESC`, after `ORDER`.
-    pub(super) fn order(&mut self) -> Parsed<Order> {
+    pub(super) fn order(&mut self) -> ParseResult<Order> {
         self.expect(Keyword::By)?;
         self.direction_of_time()
     }
 
     /// Parses `time`, `time DESC` or `DESC`, after `ORDER BY`.
-    pub(super) fn direction_of_time(&mut self) -> Parsed<Order> {
+    pub(super) fn direction_of_time(&mut self) -> ParseResult<Order> {
         let by_time = match self.next.kind {
-            Kind::Name => self.take().text.eq_ignore_ascii_case("time"),
-            Kind::Keyword(Keyword::Asc | Keyword::Desc) => true,
+            TokenKind::Name => self.take().text.eq_ignore_ascii_case("time"),
+            TokenKind::Keyword(Keyword::Asc | Keyword::Desc) => true,
             _ => return Err(self.unexpected("identifier, ASC, DESC")),
         };
         let descending = !self.accept(Keyword::Asc) && self.accept(Keyword::Desc);
@@ -218,7 +218,7 @@ impl Parser<'_, '_> {
         Ok(if descending { Order::Descending } else { Order::Ascending })
     }
 
-    pub(super) fn page(&mut self, limit: Keyword, offset: Keyword) -> Parsed<Page> {
+    pub(super) fn page(&mut self, limit: Keyword, offset: Keyword) -> ParseResult<Page> {
         Ok(Page {
             limit: self.after_keyword(limit, Self::amount)?.filter(|limit| *limit > 0),
             offset: self.after_keyword(offset, Self::amount)?.unwrap_or(0),
@@ -226,8 +226,8 @@ impl Parser<'_, '_> {
     }
 
     /// A limit or an offset. It saturates at half of the range, so that their sum cannot overflow.
-    fn amount(&mut self) -> Parsed<usize> {
-        if self.next.kind != Kind::Integer || self.next.text.starts_with('-') {
+    fn amount(&mut self) -> ParseResult<usize> {
+        if self.next.kind != TokenKind::Integer || self.next.text.starts_with('-') {
             return Err(self.unexpected("integer"));
         }
         Ok(self.take().text.parse().unwrap_or(usize::MAX).min(usize::MAX / 2))

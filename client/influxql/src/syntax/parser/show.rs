@@ -3,38 +3,38 @@
 //! Invariant: each statement takes the same clauses as in InfluxDB, in the same order. A list has
 //! no times, so `ORDER BY time` is accepted and ignored, as in InfluxDB.
 
-use super::{Parsed, Parser};
+use super::{ParseResult, StatementParser};
 use crate::syntax::{
     admin::{Command, PolicyMeasurements},
     ast::{
         Cardinality, Expr, Keys, Matcher, Measurement, Operator, Page, Pattern, Show, Statement,
         Subject, Unsupported,
     },
-    token::{Keyword, Kind, Symbol},
+    token::{Keyword, Symbol, TokenKind},
 };
 
-impl Parser<'_, '_> {
+impl StatementParser<'_, '_> {
     /// Parses a statement whose first words must be followed by `[EXACT] CARDINALITY`.
-    pub(super) fn count(&mut self, subject: Subject) -> Parsed<Statement> {
+    pub(super) fn count(&mut self, subject: Subject) -> ParseResult<Statement> {
         match self.cardinality()? {
             None => Err(self.unexpected_word(&[Keyword::Exact, Keyword::Cardinality])),
             cardinality => self.show(subject, cardinality),
         }
     }
 
-    pub(super) fn show_series(&mut self) -> Parsed<Statement> {
+    pub(super) fn show_series(&mut self) -> ParseResult<Statement> {
         let cardinality = self.cardinality()?;
         self.show(Subject::Series, cardinality)
     }
 
-    pub(super) fn show_tag_values(&mut self) -> Parsed<Statement> {
+    pub(super) fn show_tag_values(&mut self) -> ParseResult<Statement> {
         let cardinality = self.cardinality()?;
         // Start without keys. `WITH KEY` comes in the middle of the statement, and fills them in.
         self.show(Subject::TagValues(Keys::Among(Vec::new())), cardinality)
     }
 
     /// `SHOW MEASUREMENTS`, whose `ON` may also have a policy and wildcards.
-    pub(super) fn show_measurements(&mut self) -> Parsed<Command> {
+    pub(super) fn show_measurements(&mut self) -> ParseResult<Command> {
         if !self.accept(Keyword::On) {
             return self.show(Subject::Measurements, None).map(Command::Statement);
         }
@@ -65,7 +65,7 @@ impl Parser<'_, '_> {
     }
 
     /// A name, or `None` for `*`.
-    fn name_or_wildcard(&mut self) -> Parsed<Option<String>> {
+    fn name_or_wildcard(&mut self) -> ParseResult<Option<String>> {
         if self.accept(Symbol::Times) { Ok(None) } else { self.name().map(Some) }
     }
 
@@ -73,14 +73,18 @@ impl Parser<'_, '_> {
         &mut self,
         subject: Subject,
         cardinality: Option<Cardinality>,
-    ) -> Parsed<Statement> {
+    ) -> ParseResult<Statement> {
         let database = self.after_keyword(Keyword::On, Self::name)?;
         let show = Show { database, ..self.clauses(subject, cardinality)? };
         Ok(Statement::Show(Box::new(show)))
     }
 
     /// Parses the clauses after `ON`.
-    fn clauses(&mut self, mut subject: Subject, cardinality: Option<Cardinality>) -> Parsed<Show> {
+    fn clauses(
+        &mut self,
+        mut subject: Subject,
+        cardinality: Option<Cardinality>,
+    ) -> ParseResult<Show> {
         // The clauses differ for `SHOW MEASUREMENTS`, `SHOW FIELD KEYS` and `SHOW TAG KEYS`.
         let lists = |wanted: Subject| cardinality.is_none() && subject == wanted;
         let names = lists(Subject::Measurements);
@@ -94,7 +98,7 @@ impl Parser<'_, '_> {
         if let Subject::TagValues(keys) = &mut subject {
             *keys = self.with_key()?;
         }
-        let has_keys = tags && self.next.kind == Kind::Keyword(Keyword::With);
+        let has_keys = tags && self.next.kind == TokenKind::Keyword(Keyword::With);
         let keys = if has_keys { Some(self.with_key()?) } else { None };
         let mut condition = if fields { None } else { self.condition_on_series()? };
         if let Some(keys) = keys {
@@ -109,7 +113,7 @@ impl Parser<'_, '_> {
         Ok(Show { subject, cardinality, database: None, from, condition, group_by, rows, series })
     }
 
-    fn cardinality(&mut self) -> Parsed<Option<Cardinality>> {
+    fn cardinality(&mut self) -> ParseResult<Option<Cardinality>> {
         if self.accept(Keyword::Exact) {
             return self.expect(Keyword::Cardinality).map(|()| Some(Cardinality::Exact));
         }
@@ -118,7 +122,7 @@ impl Parser<'_, '_> {
 
     /// Parses `MEASUREMENT = ...` after `WITH`. As in InfluxDB, either operator takes a name or a
     /// regular expression.
-    fn with_measurement(&mut self) -> Parsed<Measurement> {
+    fn with_measurement(&mut self) -> ParseResult<Measurement> {
         self.expect(Keyword::Measurement)?;
         if !self.accept(Symbol::Equal) && !self.accept(Symbol::Matches) {
             return Err(self.unexpected("=, =~"));
@@ -126,7 +130,7 @@ impl Parser<'_, '_> {
         self.measurement()
     }
 
-    fn with_key(&mut self) -> Parsed<Keys> {
+    fn with_key(&mut self) -> ParseResult<Keys> {
         self.expect(Keyword::With)?;
         self.expect(Keyword::Key)?;
         let name = |parser: &mut Self| parser.name().map(Matcher::Name);

@@ -4,7 +4,7 @@
 //! thread that has used it. This file therefore uses the engines underneath that crate directly: a
 //! lazy DFA, with an NFA simulation as the fallback when the DFA gives up.
 //!
-//! Invariant: an automaton has one cache, and never uses more than [`Automaton::bytes`].
+//! Invariant: an automaton has one cache, and never uses more than [`RegexAutomaton::bytes`].
 
 use std::{collections::HashSet, error::Error, sync::Mutex};
 
@@ -19,8 +19,8 @@ use regex_automata::{
     util::{look::Look, syntax},
 };
 
-use super::{Fault, list::SPECIAL};
-use crate::syntax::meter::Meter;
+use super::{PatternFault, list::SPECIAL};
+use crate::syntax::meter::ParseCostMeter;
 
 /// The memory that the regex library's syntax trees need for a plain character, for any other
 /// character, and for a class that may hold much of Unicode.
@@ -35,7 +35,7 @@ const WITH_DFA_BYTES: usize = 4 << 20;
 /// The maximum size of an NFA.
 const MOST_NFA_BYTES: usize = 32 << 20;
 
-pub(super) struct Automaton {
+pub(super) struct RegexAutomaton {
     dfa: Option<DFA>,
     simulation: PikeVM,
     caches: Mutex<(Option<dfa::Cache>, Option<pikevm::Cache>)>,
@@ -51,15 +51,15 @@ enum DigitPlace {
     End,
 }
 
-impl Automaton {
+impl RegexAutomaton {
     /// Compiles an expression in the syntax of the `regex` crate. The caller releases the memory
     /// that this charges to the meter.
     pub(super) fn new(
         text: &str,
         wide_classes: usize,
-        meter: &mut Meter<'_>,
-    ) -> Result<Self, Fault> {
-        meter.work(wide_classes.saturating_mul(WIDE_CLASS_WORK)).ok_or(Fault::TooLarge)?;
+        meter: &mut ParseCostMeter<'_>,
+    ) -> Result<Self, PatternFault> {
+        meter.work(wide_classes.saturating_mul(WIDE_CLASS_WORK)).ok_or(PatternFault::TooLarge)?;
 
         // The size of the NFA is not known in advance. Charge a guess and build within it, and
         // triple the guess until the NFA fits.
@@ -68,7 +68,7 @@ impl Automaton {
         let mut limit = (48 * text.len()).clamp(16 << 10, MOST_NFA_BYTES);
         let nfa = loop {
             // The builder's list of states doubles as it grows, and is then copied.
-            meter.take(trees + 3 * limit).ok_or(Fault::TooLarge)?;
+            meter.take(trees + 3 * limit).ok_or(PatternFault::TooLarge)?;
             let config = thompson::Config::new().utf8(false).which_captures(WhichCaptures::None);
             let mut compiler = NFA::compiler();
             compiler.syntax(syntax::Config::new().utf8(false));
@@ -77,7 +77,7 @@ impl Automaton {
             match built {
                 Ok(nfa) => break nfa,
                 Err(error) if error.size_limit().is_none() => return Err(invalid(&error)),
-                Err(_) if limit == MOST_NFA_BYTES => return Err(Fault::TooLarge),
+                Err(_) if limit == MOST_NFA_BYTES => return Err(PatternFault::TooLarge),
                 Err(_) => limit = MOST_NFA_BYTES.min(3 * limit),
             }
         };
@@ -187,9 +187,9 @@ fn tree_bytes(text: &str) -> usize {
     sum
 }
 
-fn invalid(error: &thompson::BuildError) -> Fault {
+fn invalid(error: &thompson::BuildError) -> PatternFault {
     // The lines before the last one show the translation, which the user did not write.
     let message = error.source().map_or_else(|| error.to_string(), ToString::to_string);
     let why = message.lines().next_back().unwrap_or_default();
-    Fault::Invalid(why.trim_start_matches("error: ").to_owned())
+    PatternFault::Invalid(why.trim_start_matches("error: ").to_owned())
 }

@@ -12,7 +12,7 @@ const MAX_QUOTED_CHARS: usize = 100;
 
 /// An expression in the syntax of the `regex` crate.
 #[derive(Default)]
-pub(super) struct Translation {
+pub(super) struct TranslatedRegex {
     pub(super) text: String,
     /// How many of its character classes may hold much of Unicode. Those are costly to compile.
     pub(super) wide_classes: usize,
@@ -20,8 +20,8 @@ pub(super) struct Translation {
 
 /// Translates an expression, or says in Go's words why it is invalid. The `regex` crate finds the
 /// remaining faults.
-pub(super) fn translate(text: &str) -> Result<Translation, String> {
-    let mut translator = Translator { rest: text, out: Translation::default() };
+pub(super) fn translate(text: &str) -> Result<TranslatedRegex, String> {
+    let mut translator = GoRegexTranslator { rest: text, out: TranslatedRegex::default() };
     let mut open = 0_usize;
     loop {
         let start = translator.rest;
@@ -53,12 +53,12 @@ fn fault(why: &str, part: &str) -> String {
 
 /// The state of a translation. Each method begins after the character that selected it. Its `start`
 /// argument is the text from that character on.
-struct Translator<'a> {
+struct GoRegexTranslator<'a> {
     rest: &'a str,
-    out: Translation,
+    out: TranslatedRegex,
 }
 
-impl<'a> Translator<'a> {
+impl<'a> GoRegexTranslator<'a> {
     /// Translates the start of a group, after `(`. Nothing refers to the name of a group, so it is
     /// left out.
     fn group(&mut self, start: &'a str) -> Result<(), String> {

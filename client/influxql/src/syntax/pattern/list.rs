@@ -20,19 +20,19 @@ pub(super) const SPECIAL: &[u8] = br"\^$.|?*+()[]{}";
 
 /// A regular expression that only lists alternative strings, such as `^(a|b)$`. It is stored as a
 /// sorted list of those strings, which are called its values.
-pub(crate) struct List {
+pub(crate) struct LiteralList {
     /// The bytes of all values. Each range in `values` is valid UTF-8.
     bytes: Bytes,
     /// The range of each value in `bytes`. The values are sorted, and have no duplicates.
     values: Vec<Range<u32>>,
-    before: Gap,
-    behind: Gap,
+    before: AllowedGap,
+    behind: AllowedGap,
 }
 
 /// The characters that a matching string may have before or after the listed value. For example,
 /// `^a$` allows nothing after the `a`, and `^a` allows anything.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Gap {
+enum AllowedGap {
     #[default]
     Nothing,
     /// Anything but a line break.
@@ -40,7 +40,7 @@ enum Gap {
     Anything,
 }
 
-impl List {
+impl LiteralList {
     /// An upper bound on the memory that [`Self::read`] needs for `pattern`, in bytes.
     pub(super) fn most_bytes(pattern: &str) -> usize {
         2 * headroom(pattern) + values(pattern) * size_of::<Range<u32>>()
@@ -52,9 +52,10 @@ impl List {
         let headroom = u32::try_from(headroom(pattern)).ok()? as usize;
         let bytes = Vec::with_capacity(pattern.len());
         let values = Vec::with_capacity(values(pattern));
-        let mut reader = Reader { rest: pattern.as_bytes(), bytes, values, headroom };
-        let (start, end) = reader.alternatives(Gap::Line, 0)?;
-        let gap = |edge: Edge| if edge.is_anchored { edge.gap } else { Gap::Anything };
+        let mut reader = LiteralListParser { rest: pattern.as_bytes(), bytes, values, headroom };
+        let (start, end) = reader.alternatives(AllowedGap::Line, 0)?;
+        let gap =
+            |edge: AlternativeEdge| if edge.is_anchored { edge.gap } else { AllowedGap::Anything };
         reader.rest.is_empty().then(|| Self::new(reader.bytes, reader.values, gap(start), gap(end)))
     }
 
@@ -66,10 +67,15 @@ impl List {
             values.push(bytes.len() as u32..(bytes.len() + text.len()) as u32);
             bytes.extend_from_slice(text.as_bytes());
         }
-        Self::new(bytes, values, Gap::Nothing, Gap::Nothing)
+        Self::new(bytes, values, AllowedGap::Nothing, AllowedGap::Nothing)
     }
 
-    fn new(bytes: Vec<u8>, mut values: Vec<Range<u32>>, before: Gap, behind: Gap) -> Self {
+    fn new(
+        bytes: Vec<u8>,
+        mut values: Vec<Range<u32>>,
+        before: AllowedGap,
+        behind: AllowedGap,
+    ) -> Self {
         values.sort_unstable_by_key(|value| &bytes[wide(value)]);
         values.dedup_by_key(|value| &bytes[wide(value)]);
         values.shrink_to_fit();
@@ -78,7 +84,7 @@ impl List {
 
     /// Whether a text matches only if it equals a value.
     pub(super) fn is_exact(&self) -> bool {
-        (self.before, self.behind) == (Gap::Nothing, Gap::Nothing)
+        (self.before, self.behind) == (AllowedGap::Nothing, AllowedGap::Nothing)
     }
 
     pub(crate) const fn len(&self) -> usize {
@@ -109,14 +115,14 @@ impl List {
         }
         let is_break = |byte: &u8| *byte == b'\n';
         let latest_start = match self.before {
-            Gap::Nothing => 0,
-            Gap::Line => text.iter().position(is_break).unwrap_or(text.len()),
-            Gap::Anything => text.len(),
+            AllowedGap::Nothing => 0,
+            AllowedGap::Line => text.iter().position(is_break).unwrap_or(text.len()),
+            AllowedGap::Anything => text.len(),
         };
         let earliest_end = match self.behind {
-            Gap::Nothing => text.len(),
-            Gap::Line => text.iter().rposition(is_break).map_or(0, |at| at + 1),
-            Gap::Anything => 0,
+            AllowedGap::Nothing => text.len(),
+            AllowedGap::Line => text.iter().rposition(is_break).map_or(0, |at| at + 1),
+            AllowedGap::Anything => 0,
         };
         (0..=latest_start)
             .any(|at| self.has_prefix_of(&text[at..], earliest_end.saturating_sub(at)))
@@ -158,17 +164,17 @@ fn values(pattern: &str) -> usize {
 /// Describes the start or the end of one alternative in a regular expression: whether it has an
 /// anchor (`^` or `$`), and whether it has `.*`.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Edge {
+struct AlternativeEdge {
     is_anchored: bool,
-    gap: Gap,
+    gap: AllowedGap,
 }
 
-impl Edge {
+impl AlternativeEdge {
     /// Combines this edge, which is outside a pair of parentheses, with the edge `inner` inside
     /// them. `text` is the literal text between the two, such as the `x` in `^x(a|b)`. Returns
     /// `None` if one edge cannot express the combination.
     fn around(self, text: &Range<u32>, inner: Self) -> Option<Self> {
-        let touches = text.is_empty() && self.gap == Gap::Nothing;
+        let touches = text.is_empty() && self.gap == AllowedGap::Nothing;
         let is_anchored = self.is_anchored || inner.is_anchored;
         (touches || inner == Self::default())
             .then_some(Self { is_anchored, gap: self.gap.max(inner.gap) })
@@ -176,7 +182,7 @@ impl Edge {
 }
 
 /// A recursive descent parser that collects the values of a list from its expression.
-struct Reader<'a> {
+struct LiteralListParser<'a> {
     rest: &'a [u8],
     bytes: Vec<u8>,
     values: Vec<Range<u32>>,
@@ -184,11 +190,15 @@ struct Reader<'a> {
     headroom: usize,
 }
 
-impl Reader<'_> {
+impl LiteralListParser<'_> {
     /// Parses alternatives that are separated by `|`. They must all have the same anchors and `.*`
     /// at their start and end, which are returned. `dots` says what `.*` matches at this point of
     /// the expression.
-    fn alternatives(&mut self, dots: Gap, depth: usize) -> Option<(Edge, Edge)> {
+    fn alternatives(
+        &mut self,
+        dots: AllowedGap,
+        depth: usize,
+    ) -> Option<(AlternativeEdge, AlternativeEdge)> {
         let edges = self.alternative(dots, depth)?;
         while self.accept("|") {
             self.alternative(dots, depth).filter(|other| *other == edges)?;
@@ -197,14 +207,18 @@ impl Reader<'_> {
     }
 
     /// Parses one alternative, such as `^x(a|b)y$`, and returns its start and its end.
-    fn alternative(&mut self, dots: Gap, depth: usize) -> Option<(Edge, Edge)> {
-        let start = Edge { is_anchored: self.accept("^"), gap: self.gap(dots) };
+    fn alternative(
+        &mut self,
+        dots: AllowedGap,
+        depth: usize,
+    ) -> Option<(AlternativeEdge, AlternativeEdge)> {
+        let start = AlternativeEdge { is_anchored: self.accept("^"), gap: self.gap(dots) };
         let first = self.values.len();
         let prefix = self.text()?;
 
         let inner = if depth < MAX_DEPTH && self.accept("(") {
             let dots = if self.accept("?s:") {
-                Gap::Anything
+                AllowedGap::Anything
             } else {
                 _ = self.accept("?:");
                 dots
@@ -236,12 +250,12 @@ impl Reader<'_> {
         Some((start.around(&prefix, inner.0)?, end.around(&suffix, inner.1)?))
     }
 
-    fn end(&mut self, dots: Gap) -> Edge {
-        Edge { gap: self.gap(dots), is_anchored: self.accept("$") }
+    fn end(&mut self, dots: AllowedGap) -> AlternativeEdge {
+        AlternativeEdge { gap: self.gap(dots), is_anchored: self.accept("$") }
     }
 
-    fn gap(&mut self, dots: Gap) -> Gap {
-        if self.accept(".*") { dots } else { Gap::Nothing }
+    fn gap(&mut self, dots: AllowedGap) -> AllowedGap {
+        if self.accept(".*") { dots } else { AllowedGap::Nothing }
     }
 
     /// Parses a run of literal characters, appends them to `bytes` without their escapes, and
@@ -286,18 +300,18 @@ mod tests {
         for pattern in
             [r"^(a|b\.c)$", r"^(?:b\.c|a|a)$", r"^a$|^b\.c$", r"(^a$|^(b\.c)$)", r"^(?s:(a|b\.c))$"]
         {
-            let list = List::read(pattern).unwrap();
+            let list = LiteralList::read(pattern).unwrap();
             assert!(list.is_exact() && list.texts().eq(["a", "b.c"]), "{pattern}");
         }
-        assert!(List::read("^x(a|b):1$").unwrap().texts().eq(["xa:1", "xb:1"]));
+        assert!(LiteralList::read("^x(a|b):1$").unwrap().texts().eq(["xa:1", "xb:1"]));
         for pattern in ["a|b", "(a|b).*", "^(?s:a.*|b.*)$", "^.*(a|b)$"] {
-            assert!(!List::read(pattern).unwrap().is_exact(), "{pattern}");
+            assert!(!LiteralList::read(pattern).unwrap().is_exact(), "{pattern}");
         }
         let repeated = format!("^{}({})$", "x".repeat(1_000), ["a"; 1_000].join("|"));
         for pattern in
             ["^a|b$", "^(a|b)+$", "^(a.b)$", "^(?i:a)$", r"^\d$", "^(a$", "^a)$", &repeated]
         {
-            assert!(List::read(pattern).is_none(), "{pattern}");
+            assert!(LiteralList::read(pattern).is_none(), "{pattern}");
         }
     }
 
@@ -324,7 +338,7 @@ mod tests {
             pattern in pattern(),
             texts in prop::collection::vec("[ab.\n]{0,5}", 30),
         ) {
-            if let Some(list) = List::read(&pattern) {
+            if let Some(list) = LiteralList::read(&pattern) {
                 let regex = regex::Regex::new(&Pattern::translate(&pattern).unwrap()).unwrap();
                 for text in texts {
                     prop_assert_eq!(list.finds(text.as_bytes()), regex.is_match(&text), "{} {:?}", pattern, text);
