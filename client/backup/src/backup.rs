@@ -23,13 +23,13 @@ use quorate_protocol::{
     restore::Metadata,
 };
 
-use self::shard::{Copied, Target};
+use self::shard::{BackupTarget, CopiedShard};
 use crate::{
-    directory::{Directory, blocking},
+    directory::{BackupDirectory, blocking},
     error::Error,
-    format::{Manifest, ShardEntry, shards},
+    format::{ShardEntry, SnapshotManifest, shards},
     snapshot::Snapshot,
-    transfer::{CALL_TIMEOUT, Phase, Run, SHARDS_AT_ONCE, Transfer},
+    transfer::{CALL_TIMEOUT, Phase, SHARDS_AT_ONCE, Transfer, TransferRun},
 };
 
 /// The most passes over the shards. After a deletion during the run, the affected shards are copied
@@ -62,13 +62,14 @@ pub async fn backup(
     dir: &Path,
     options: &BackupOptions,
 ) -> Result<Snapshot, Error> {
-    let run = Run::new(client, &options.transfer);
+    let run = TransferRun::new(client, &options.transfer);
     let only = options.database.as_deref();
     let began_ns = run.now_ns();
     let mut metadata = export(&run, only).await?;
     let root = dir.to_owned();
     let cluster = metadata.cluster;
-    let target = blocking(move || Target::new(Directory::for_backup(&root, cluster)?)).await?;
+    let target =
+        blocking(move || BackupTarget::new(BackupDirectory::for_backup(&root, cluster)?)).await?;
 
     // `due` has the shards to copy: at first all, and then those that a deletion has affected
     // during the last pass.
@@ -103,7 +104,7 @@ pub async fn backup(
 
     let manifest = manifest(metadata, &copies, &due);
     let only = options.database.clone();
-    let manifest = Manifest { began_ns, only, copied_bytes: run.bytes(), ..manifest };
+    let manifest = SnapshotManifest { began_ns, only, copied_bytes: run.bytes(), ..manifest };
     let number = target.number;
     let mut snapshot = Snapshot { dropped_databases, ..Snapshot::of(number, &manifest) };
     for lost in &mut snapshot.lost {
@@ -116,7 +117,7 @@ pub async fn backup(
 }
 
 /// The current metadata, without the databases that are not wanted.
-async fn export(run: &Run, only: Option<&str>) -> Result<Metadata, Error> {
+async fn export(run: &TransferRun, only: Option<&str>) -> Result<Metadata, Error> {
     let mut metadata = run.retry(|| run.client.admin().export_metadata(CALL_TIMEOUT)).await?;
     // From here on, a shard that the client's map lacks is gone, and the owners are asked with
     // these deletions.
@@ -144,10 +145,10 @@ async fn export(run: &Run, only: Option<&str>) -> Result<Metadata, Error> {
 
 /// Brings the copies of these shards up to date. A shard that no longer exists gets no copy.
 async fn copy_all(
-    run: &Run,
-    target: &Target,
+    run: &TransferRun,
+    target: &BackupTarget,
     due: &[ShardId],
-    copies: &mut BTreeMap<ShardId, Copied>,
+    copies: &mut BTreeMap<ShardId, CopiedShard>,
 ) -> Result<(), Error> {
     run.reached(Phase::Copying, 0, due.len());
     let earlier: Vec<_> = due.iter().map(|id| (*id, copies.remove(id))).collect();
@@ -172,7 +173,7 @@ fn has(metadata: &Metadata, database: DatabaseId) -> bool {
 }
 
 /// Leaves out the groups that were created after the run began.
-fn keep_copied_groups(metadata: &mut Metadata, copies: &BTreeMap<ShardId, Copied>) {
+fn keep_copied_groups(metadata: &mut Metadata, copies: &BTreeMap<ShardId, CopiedShard>) {
     for database in &mut metadata.databases {
         for policy in &mut Arc::make_mut(database).policies {
             let groups = &mut Arc::make_mut(policy).groups;
@@ -197,10 +198,10 @@ fn deleted_from(after: MetaIndex, later: &Metadata) -> Vec<ShardId> {
 /// concern them.
 fn manifest(
     metadata: Metadata,
-    copies: &BTreeMap<ShardId, Copied>,
+    copies: &BTreeMap<ShardId, CopiedShard>,
     inexact: &[ShardId],
-) -> Manifest {
-    let mut manifest = Manifest::default();
+) -> SnapshotManifest {
+    let mut manifest = SnapshotManifest::default();
     // A lost shard may have kept files that are older than any deletion.
     let ever_deleted = LazyCell::new(|| deleted_from(MetaIndex(0), &metadata));
     for copy in shards(&metadata, |_, _, _| true).iter().filter_map(|id| copies.get(id)) {
@@ -215,7 +216,7 @@ fn manifest(
         manifest.bytes += copy.bytes;
     }
     drop(ever_deleted);
-    Manifest { metadata, ..manifest }
+    SnapshotManifest { metadata, ..manifest }
 }
 
 /// Resets the continuous queries to the progress that they had when the backup began. They keep the

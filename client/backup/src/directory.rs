@@ -26,11 +26,11 @@ use quorate_protocol::id::{ClusterId, ShardId};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-pub(crate) use self::draft::Draft;
-use self::lock::Lock;
+pub(crate) use self::draft::DraftFile;
+use self::lock::BackupLock;
 use crate::{
     error::Error,
-    format::{FileName, Index, MISMATCH, Manifest},
+    format::{FileName, MISMATCH, ShardFileIndex, SnapshotManifest},
 };
 
 const SNAPSHOTS: &str = "snapshots";
@@ -50,11 +50,11 @@ pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 
 /// An open backup, with the locks that its user needs. All methods but [`Self::run`] block.
 #[derive(Debug)]
-pub(crate) struct Directory {
+pub(crate) struct BackupDirectory {
     root: PathBuf,
     /// The number of drafts so far.
     drafts: AtomicU64,
-    _locks: Vec<Lock>,
+    _locks: Vec<BackupLock>,
 }
 
 /// Runs blocking work on another thread.
@@ -64,18 +64,19 @@ pub(crate) async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(|_| Error::Stopped)?
 }
 
-impl Directory {
-    fn new(root: &Path, locks: Vec<Lock>) -> Arc<Self> {
+impl BackupDirectory {
+    fn new(root: &Path, locks: Vec<BackupLock>) -> Arc<Self> {
         Arc::new(Self { root: root.to_owned(), drafts: AtomicU64::new(0), _locks: locks })
     }
 
     /// Opens a backup without writing to it, so it may be on a read-only medium.
     pub(crate) fn for_reading(root: &Path) -> Result<Arc<Self>, Error> {
-        Ok(Self::new(root, vec![Lock::reader(root)?]))
+        Ok(Self::new(root, vec![BackupLock::reader(root)?]))
     }
 
     pub(crate) fn for_pruning(root: &Path) -> Result<Arc<Self>, Error> {
-        let directory = Self::new(root, vec![Lock::remover(root)?, Lock::writer(root)?]);
+        let directory =
+            Self::new(root, vec![BackupLock::remover(root)?, BackupLock::writer(root)?]);
         directory.clear_partial()?;
         Ok(directory)
     }
@@ -87,7 +88,7 @@ impl Directory {
         // The first check keeps the lock file out of a foreign directory. The second one, under the
         // lock, is authoritative.
         check_owner(root, &marker)?;
-        let directory = Self::new(root, vec![Lock::writer(root)?]);
+        let directory = Self::new(root, vec![BackupLock::writer(root)?]);
         check_owner(root, &marker)?;
 
         let marker = root.join(marker);
@@ -144,24 +145,28 @@ impl Directory {
         Ok(names(&self.root.join(DATA))?.iter().filter_map(|name| FileName::parse(name)).collect())
     }
 
-    pub(crate) fn manifest(&self, number: u64) -> Result<Manifest, Error> {
+    pub(crate) fn manifest(&self, number: u64) -> Result<SnapshotManifest, Error> {
         let read = |path: &Path| fs::read(path).map_err(Error::reading(path));
         let [complete, incomplete] = self.manifest_paths(number);
         if complete.exists() || !incomplete.exists() {
-            return Manifest::unseal(&read(&complete)?, &complete, true);
+            return SnapshotManifest::unseal(&read(&complete)?, &complete, true);
         }
-        Manifest::unseal(&read(&incomplete)?, &incomplete, false)
+        SnapshotManifest::unseal(&read(&incomplete)?, &incomplete, false)
     }
 
-    pub(crate) fn index(&self, name: FileName) -> Result<Index, Error> {
+    pub(crate) fn index(&self, name: FileName) -> Result<ShardFileIndex, Error> {
         let path = self.path(name);
         let file = fs::read(&path).map_err(Error::reading(&path))?;
         self.confirm(name, xxh3_128(&file))?;
-        Index::unseal(&file, &path)
+        ShardFileIndex::unseal(&file, &path)
     }
 
     /// Checks that the files of an index exist and have their lengths, without reading them.
-    pub(crate) fn check_lengths(&self, shard: ShardId, index: &Index) -> Result<(), Error> {
+    pub(crate) fn check_lengths(
+        &self,
+        shard: ShardId,
+        index: &ShardFileIndex,
+    ) -> Result<(), Error> {
         index.files(shard).into_iter().try_for_each(|(name, bytes)| self.check_length(name, bytes))
     }
 

@@ -5,8 +5,8 @@
 //! whose digests are kept by *buckets* of time. To *seal* a record is to encode it with a header
 //! and a checksum.
 //!
-//! A [`Manifest`] names one [`Index`] for each shard, and an index names the files with the shard's
-//! values.
+//! A [`SnapshotManifest`] names one [`ShardFileIndex`] for each shard, and an index names the files
+//! with the shard's values.
 //!
 //! Invariants: every byte of every file is covered by a checksum. These types are stored, so a
 //! change to one of them needs a new format number.
@@ -47,7 +47,7 @@ pub(crate) const MISMATCH: &str = "does not match its checksum";
 
 /// One snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Manifest {
+pub(crate) struct SnapshotManifest {
     /// When the run began, in ns since the Unix epoch.
     pub(crate) began_ns: u64,
     /// The database to which the run was limited.
@@ -70,7 +70,7 @@ pub(crate) struct Manifest {
     pub(crate) has_later_images: bool,
 }
 
-impl Manifest {
+impl SnapshotManifest {
     pub(crate) fn is_lost(&self, shard: ShardId) -> bool {
         self.lost.binary_search(&shard).is_ok()
     }
@@ -147,16 +147,20 @@ pub(crate) struct ShardEntry {
 
 impl ShardEntry {
     pub(crate) const fn index(&self) -> FileName {
-        FileName { shard: self.shard, kind: Kind::Index(self.number), checksum: self.checksum }
+        FileName {
+            shard: self.shard,
+            kind: DataFileKind::Index(self.number),
+            checksum: self.checksum,
+        }
     }
 }
 
 /// The files that together have the values of one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Index {
+pub(crate) enum ShardFileIndex {
     /// A node's file of the finished shard.
     Image {
-        file: Content,
+        file: FileFingerprint,
         sum: Sum,
         /// The format of the shard. Only the index of a later format than 1 has it, behind the
         /// other fields.
@@ -164,7 +168,7 @@ pub(crate) enum Index {
         format: u32,
     },
     /// Rows files, whose buckets do not overlap.
-    Rows(Vec<Piece>),
+    Rows(Vec<RowsFileEntry>),
 }
 
 const fn first_format() -> u32 {
@@ -173,15 +177,15 @@ const fn first_format() -> u32 {
 
 /// Identifies the bytes of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Content {
+pub(crate) struct FileFingerprint {
     pub(crate) bytes: u64,
     pub(crate) checksum: u128,
 }
 
 /// A rows file, and those of its buckets that are still current.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Piece {
-    pub(crate) file: Content,
+pub(crate) struct RowsFileEntry {
+    pub(crate) file: FileFingerprint,
     /// The number of values in the file, including superseded ones.
     pub(crate) values: u64,
     /// The length of a bucket in ns, a power of two.
@@ -190,7 +194,7 @@ pub(crate) struct Piece {
     pub(crate) buckets: Vec<(i64, Sum)>,
 }
 
-impl Piece {
+impl RowsFileEntry {
     pub(crate) fn sum(&self) -> Sum {
         total(self.buckets.iter().map(|(_, sum)| *sum))
     }
@@ -202,7 +206,7 @@ impl Piece {
     }
 }
 
-impl Index {
+impl ShardFileIndex {
     /// Encodes the index's file, in the earliest format that holds everything.
     pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
         match self.shard_format() {
@@ -231,24 +235,24 @@ impl Index {
     pub(crate) fn sum(&self) -> Sum {
         match self {
             Self::Image { sum, .. } => *sum,
-            Self::Rows(pieces) => total(pieces.iter().map(Piece::sum)),
+            Self::Rows(pieces) => total(pieces.iter().map(RowsFileEntry::sum)),
         }
     }
 
     /// The name and the length of each file.
     pub(crate) fn files(&self, shard: ShardId) -> Vec<(FileName, u64)> {
-        let named = |kind, file: &Content| (file.name(shard, kind), file.bytes);
+        let named = |kind, file: &FileFingerprint| (file.name(shard, kind), file.bytes);
         match self {
-            Self::Image { file, .. } => vec![named(Kind::Image, file)],
+            Self::Image { file, .. } => vec![named(DataFileKind::Image, file)],
             Self::Rows(pieces) => {
-                pieces.iter().map(|piece| named(Kind::Rows, &piece.file)).collect()
+                pieces.iter().map(|piece| named(DataFileKind::Rows, &piece.file)).collect()
             }
         }
     }
 }
 
-impl Content {
-    pub(crate) const fn name(&self, shard: ShardId, kind: Kind) -> FileName {
+impl FileFingerprint {
+    pub(crate) const fn name(&self, shard: ShardId, kind: DataFileKind) -> FileName {
         FileName { shard, kind, checksum: self.checksum }
     }
 }
@@ -275,7 +279,7 @@ pub(crate) fn total(sums: impl IntoIterator<Item = Sum>) -> Sum {
 
 /// The kinds of files in `data/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub(crate) enum DataFileKind {
     Image,
     Rows,
     /// An index that was written for the snapshot with this number.
@@ -286,7 +290,7 @@ pub(crate) enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FileName {
     pub(crate) shard: ShardId,
-    pub(crate) kind: Kind,
+    pub(crate) kind: DataFileKind,
     pub(crate) checksum: u128,
 }
 
@@ -296,9 +300,9 @@ impl FileName {
         let (stem, extension) = text.split_once('.')?;
         let (shard, checksum) = stem.split_once('-')?;
         let kind = match extension {
-            "image" => Kind::Image,
-            "rows" => Kind::Rows,
-            other => Kind::Index(other.strip_suffix(".index")?.parse().ok()?),
+            "image" => DataFileKind::Image,
+            "rows" => DataFileKind::Rows,
+            other => DataFileKind::Index(other.strip_suffix(".index")?.parse().ok()?),
         };
         let checksum = u128::from_str_radix(checksum, 16).ok()?;
         Some(Self { shard: ShardId(shard.parse().ok()?), kind, checksum })
@@ -310,9 +314,9 @@ impl fmt::Display for FileName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{:032x}.", self.shard, self.checksum)?;
         match self.kind {
-            Kind::Image => f.write_str("image"),
-            Kind::Rows => f.write_str("rows"),
-            Kind::Index(number) => write!(f, "{number}.index"),
+            DataFileKind::Image => f.write_str("image"),
+            DataFileKind::Rows => f.write_str("rows"),
+            DataFileKind::Index(number) => write!(f, "{number}.index"),
         }
     }
 }

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::{
     Snapshot,
-    format::{self, FileName, Index, Manifest, rows::read_entries},
+    format::{self, FileName, ShardFileIndex, SnapshotManifest, rows::read_entries},
 };
 
 fn sealed(body: &[u8]) -> Vec<u8> {
@@ -23,7 +23,7 @@ fn sealed(body: &[u8]) -> Vec<u8> {
 #[must_use]
 pub fn manifest(body: &[u8]) -> Option<Snapshot> {
     let file = sealed(body);
-    let read = |is_complete| Manifest::unseal(&file, Path::new("file"), is_complete).ok();
+    let read = |is_complete| SnapshotManifest::unseal(&file, Path::new("file"), is_complete).ok();
     let manifest = read(false).or_else(|| read(true))?;
     drop(format::shards(&manifest.metadata, |_, _, _| true));
     Some(Snapshot::of(1, &manifest))
@@ -33,10 +33,10 @@ pub fn manifest(body: &[u8]) -> Option<Snapshot> {
 /// blocks.
 #[must_use]
 pub fn index(body: &[u8], rows: &[u8]) -> Option<Vec<(Bytes, Bytes)>> {
-    let index = Index::unseal(&sealed(body), Path::new("file")).ok()?;
+    let index = ShardFileIndex::unseal(&sealed(body), Path::new("file")).ok()?;
     drop((index.sum(), index.files(ShardId(1))));
     let mut entries = Vec::new();
-    if let Index::Rows(pieces) = index {
+    if let ShardFileIndex::Rows(pieces) = index {
         for piece in pieces {
             entries = read_entries(&mut &*rows, &piece, usize::MAX).ok()?;
         }

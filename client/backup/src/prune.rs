@@ -14,9 +14,9 @@ use std::{
 use quorate_protocol::id::{DatabaseId, ShardId};
 
 use crate::{
-    directory::Directory,
+    directory::BackupDirectory,
     error::{Error, or_damage},
-    format::{FileName, Kind, Manifest},
+    format::{DataFileKind, FileName, SnapshotManifest},
 };
 
 /// The result of [`prune`].
@@ -43,8 +43,11 @@ pub struct Pruned {
 /// A manifest is damaged, or a snapshot that would stay lacks a file; nothing is removed then. Or
 /// the directory is not a backup, or is in use.
 pub fn prune(dir: &Path, keep: NonZeroUsize, dry_run: bool) -> Result<Pruned, Error> {
-    let directory =
-        if dry_run { Directory::for_reading(dir) } else { Directory::for_pruning(dir) }?;
+    let directory = if dry_run {
+        BackupDirectory::for_reading(dir)
+    } else {
+        BackupDirectory::for_pruning(dir)
+    }?;
     let mut pruned = Pruned::default();
 
     // Snapshots are counted by kind: the whole cluster, or one database. Each kind also has the
@@ -54,8 +57,9 @@ pub fn prune(dir: &Path, keep: NonZeroUsize, dry_run: bool) -> Result<Pruned, Er
 
     for number in directory.snapshots()?.into_iter().rev() {
         let manifest = directory.manifest(number)?;
-        let (count, lacking) =
-            kinds.entry(manifest.only.clone()).or_insert_with(|| (0, Scope::lacking_in(&manifest)));
+        let (count, lacking) = kinds
+            .entry(manifest.only.clone())
+            .or_insert_with(|| (0, CompletenessScope::lacking_in(&manifest)));
         *count += 1;
         let is_last_complete =
             lacking.extract_if(.., |scope| scope.is_complete_in(&manifest)).count() > 0;
@@ -73,8 +77,9 @@ pub fn prune(dir: &Path, keep: NonZeroUsize, dry_run: bool) -> Result<Pruned, Er
     // An index with a higher number than the newest snapshot belongs to an interrupted backup.
     let files = directory.files()?;
     let newest = pruned.kept.last().copied().unwrap_or(0);
-    for name in
-        files.iter().filter(|name| matches!(name.kind, Kind::Index(number) if number > newest))
+    for name in files
+        .iter()
+        .filter(|name| matches!(name.kind, DataFileKind::Index(number) if number > newest))
     {
         // No snapshot needs these files, so damaged ones may go.
         let _ = or_damage(mark(&directory, *name, &mut used))?;
@@ -93,15 +98,15 @@ pub fn prune(dir: &Path, keep: NonZeroUsize, dry_run: bool) -> Result<Pruned, Er
 }
 
 /// A scope within which a snapshot can be incomplete.
-enum Scope {
+enum CompletenessScope {
     All,
     Database(DatabaseId),
     Shard(ShardId),
 }
 
-impl Scope {
+impl CompletenessScope {
     /// The scopes in which this snapshot is incomplete.
-    fn lacking_in(manifest: &Manifest) -> Vec<Self> {
+    fn lacking_in(manifest: &SnapshotManifest) -> Vec<Self> {
         let databases =
             manifest.metadata.databases.iter().map(|database| Self::Database(database.id));
         let lost = manifest.lost.iter().copied().map(Self::Shard);
@@ -112,8 +117,8 @@ impl Scope {
             .collect()
     }
 
-    fn is_complete_in(&self, manifest: &Manifest) -> bool {
-        let Manifest { metadata, lost, shards: entries, .. } = manifest;
+    fn is_complete_in(&self, manifest: &SnapshotManifest) -> bool {
+        let SnapshotManifest { metadata, lost, shards: entries, .. } = manifest;
         match *self {
             Self::All => lost.is_empty(),
             Self::Database(id) => {
@@ -133,7 +138,11 @@ impl Scope {
 }
 
 /// Adds an index and its files to `used`, if they are all there.
-fn mark(directory: &Directory, name: FileName, used: &mut BTreeSet<FileName>) -> Result<(), Error> {
+fn mark(
+    directory: &BackupDirectory,
+    name: FileName,
+    used: &mut BTreeSet<FileName>,
+) -> Result<(), Error> {
     if !used.contains(&name) {
         let index = directory.index(name)?;
         directory.check_lengths(name.shard, &index)?;

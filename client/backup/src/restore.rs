@@ -22,12 +22,12 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use self::choose::{Chosen, Stored, choose};
+use self::choose::{RestoreSelection, StoredShard, choose};
 use crate::{
     directory::blocking,
     error::Error,
     snapshot::Snapshot,
-    transfer::{CALL_TIMEOUT, Phase, Run, SHARDS_AT_ONCE, Transfer},
+    transfer::{CALL_TIMEOUT, Phase, SHARDS_AT_ONCE, Transfer, TransferRun},
 };
 
 /// [`Restore::expiring`] looks this far ahead.
@@ -103,8 +103,8 @@ pub struct Restored {
 /// this value lives.
 #[derive(Debug)]
 pub struct Restore {
-    run: Run,
-    chosen: Chosen,
+    run: TransferRun,
+    selection: RestoreSelection,
     options: RestoreOptions,
     is_new_cluster: bool,
 }
@@ -122,15 +122,15 @@ impl Restore {
         dir: &Path,
         options: RestoreOptions,
     ) -> Result<Self, Error> {
-        let run = Run::new(client, &options.transfer);
+        let run = TransferRun::new(client, &options.transfer);
         let root = dir.to_owned();
         let number = options.snapshot;
         let database = options.database.clone();
-        let chosen = blocking(move || choose(&root, number, database.as_deref())).await?;
+        let selection = blocking(move || choose(&root, number, database.as_deref())).await?;
         let map = run.retry(|| client.current_map(CALL_TIMEOUT)).await?;
 
         let format =
-            chosen.shards.values().map(|stored| stored.index.shard_format()).max().unwrap_or(1);
+            selection.shards.values().map(|stored| stored.index.shard_format()).max().unwrap_or(1);
         match run.retry(|| client.admin().check_shard_format(format, None)).await {
             Err(Error::Cluster(cause)) if cause.code() == Code::Unsupported => {
                 return Err(Error::NeedsUpgrade { format, cause: cause.into() });
@@ -144,7 +144,7 @@ impl Restore {
         let is_new_cluster =
             is_new(&map) || (may_be_new && run.retry(|| client.admin().stay_new()).await?);
 
-        let restore = Self { run, chosen, options, is_new_cluster };
+        let restore = Self { run, selection, options, is_new_cluster };
         restore.sources().try_for_each(|source| restore.check_name(&map, source))?;
         Ok(restore)
     }
@@ -152,7 +152,7 @@ impl Restore {
     /// The snapshot that is restored.
     #[must_use]
     pub const fn snapshot(&self) -> &Snapshot {
-        &self.chosen.snapshot
+        &self.selection.snapshot
     }
 
     /// The data that retention will delete when the restore has ended, or within a day.
@@ -172,7 +172,7 @@ impl Restore {
     /// has had a database.
     #[must_use]
     pub fn omits_grants(&self) -> bool {
-        let Metadata { grants, tokens, definitions, .. } = &self.chosen.metadata;
+        let Metadata { grants, tokens, definitions, .. } = &self.selection.metadata;
         let has_access = !grants.is_empty()
             || !tokens.is_empty()
             || definitions.iter().any(|definition| definition.as_user().is_some());
@@ -191,17 +191,18 @@ impl Restore {
         let admin = self.run.client.admin();
         let restores = self.begin().await?;
         // Every shard of the metadata has an index; `choose` has checked that.
-        let stored =
-            |shard: &admin::RestoredShard| Some((*shard, self.chosen.shards.get(&shard.source)?));
+        let stored = |shard: &admin::RestoredShard| {
+            Some((*shard, self.selection.shards.get(&shard.source)?))
+        };
         let shards: Vec<_> =
             restores.iter().flat_map(|restore| &restore.shards).filter_map(stored).collect();
 
         self.load_all(&shards).await?;
         replicas::wait(run, &restores, shards.len()).await?;
-        let compared = replicas::compare_all(run, &shards).await?;
+        let comparison = replicas::compare_all(run, &shards).await?;
 
         run.retry(|| {
-            admin.restore_definitions(&restores, &self.chosen.metadata, self.access().is_some())
+            admin.restore_definitions(&restores, &self.selection.metadata, self.access().is_some())
         })
         .await?;
         run.retry(|| admin.finish_restores(&restores, self.access())).await?;
@@ -209,16 +210,16 @@ impl Restore {
         Ok(Restored {
             databases: self.sources().map(|source| self.name_of(source).to_owned()).collect(),
             shards: shards.len(),
-            values: compared.values,
+            values: comparison.values,
             sent_bytes: run.bytes(),
-            replicas: compared.replicas,
-            missing_replicas: compared.missing,
+            replicas: comparison.replicas,
+            missing_replicas: comparison.missing,
             inexact_shards: shards.iter().filter(|(_, stored)| !stored.is_exact).count(),
         })
     }
 
     fn sources(&self) -> impl Iterator<Item = &Database> {
-        self.chosen.metadata.databases.iter().map(Arc::as_ref)
+        self.selection.metadata.databases.iter().map(Arc::as_ref)
     }
 
     fn name_of<'a>(&'a self, source: &'a Database) -> &'a str {
@@ -228,7 +229,7 @@ impl Restore {
 
     /// Returns the metadata whose tokens and grants are to be restored, or `None` if none are.
     fn access(&self) -> Option<&Metadata> {
-        (self.is_new_cluster || self.options.with_grants).then_some(&self.chosen.metadata)
+        (self.is_new_cluster || self.options.with_grants).then_some(&self.selection.metadata)
     }
 
     /// Checks that the name of a database is free. The cluster checks that again for each database,
@@ -240,7 +241,7 @@ impl Restore {
         }
         let mut unfinished = map.databases.iter().filter_map(|database| Unfinished::of(database));
         match unfinished
-            .find(|restore| restore.name == name && restore.origin != self.chosen.origin(source))
+            .find(|restore| restore.name == name && restore.origin != self.selection.origin(source))
         {
             Some(other) => {
                 Err(Error::Reserved { name: name.to_owned(), working_name: other.working_name() })
@@ -254,7 +255,8 @@ impl Restore {
         let over_at =
             |time: u64| policy.groups.iter().filter(move |group| policy.is_over(group, time, 0));
         let values = |group: &Arc<Group>| -> u64 {
-            let stored = group.shards.iter().filter_map(|shard| self.chosen.shards.get(&shard.id));
+            let stored =
+                group.shards.iter().filter_map(|shard| self.selection.shards.get(&shard.id));
             stored.map(|stored| stored.index.sum().values).sum()
         };
         let soon = now.saturating_add(EXPIRY_HORIZON.as_nanos() as u64);
@@ -280,22 +282,22 @@ impl Restore {
         }
         let sources: Vec<_> = wanted
             .iter()
-            .map(|database| (database, self.name_of(database), self.chosen.origin(database)))
+            .map(|database| (database, self.name_of(database), self.selection.origin(database)))
             .collect();
         let admin = self.run.client.admin();
         if self.is_new_cluster {
             self.run.retry(|| admin.stay_new()).await?;
         }
-        self.run.retry(|| admin.begin_restores(&self.chosen.metadata, &sources)).await
+        self.run.retry(|| admin.begin_restores(&self.selection.metadata, &sources)).await
     }
 
     /// Loads the shards that are not loaded yet. They are marked as loaded in batches, so that the
     /// cluster replicates them meanwhile.
-    async fn load_all(&self, shards: &[(admin::RestoredShard, &Stored)]) -> Result<(), Error> {
-        let Self { run, chosen, .. } = self;
+    async fn load_all(&self, shards: &[(admin::RestoredShard, &StoredShard)]) -> Result<(), Error> {
+        let Self { run, selection, .. } = self;
         let due = shards.iter().filter(|(shard, _)| !shard.is_loaded);
         let loads: Vec<_> = due
-            .map(|(shard, stored)| load::load(run, &chosen.directory, *shard, &stored.index))
+            .map(|(shard, stored)| load::load(run, &selection.directory, *shard, &stored.index))
             .collect();
         run.reached(Phase::Copying, shards.len() - loads.len(), shards.len());
         let batch = loads.len().div_ceil(MARKED_BATCHES);

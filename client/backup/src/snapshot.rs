@@ -9,9 +9,9 @@ use std::{collections::BTreeMap, ops::Range, path::Path};
 use quorate_protocol::id::ShardId;
 
 use crate::{
-    directory::Directory,
+    directory::BackupDirectory,
     error::{Damage, Error, or_damage},
-    format::Manifest,
+    format::SnapshotManifest,
 };
 
 /// A summary of a snapshot.
@@ -65,7 +65,7 @@ pub struct LostShard {
 }
 
 impl Snapshot {
-    pub(crate) fn of(number: u64, manifest: &Manifest) -> Self {
+    pub(crate) fn of(number: u64, manifest: &SnapshotManifest) -> Self {
         Self {
             number,
             began_ns: manifest.began_ns,
@@ -87,7 +87,7 @@ impl Snapshot {
     }
 }
 
-fn lost_shards(manifest: &Manifest) -> Vec<LostShard> {
+fn lost_shards(manifest: &SnapshotManifest) -> Vec<LostShard> {
     let mut lost = Vec::new();
     for database in &manifest.metadata.databases {
         for policy in &database.policies {
@@ -111,7 +111,7 @@ fn lost_shards(manifest: &Manifest) -> Vec<LostShard> {
 /// # Errors
 /// Fails if the directory is not a backup, cannot be read, or is being pruned.
 pub fn list(dir: &Path) -> Result<BTreeMap<u64, Result<Snapshot, Damage>>, Error> {
-    let directory = Directory::for_reading(dir)?;
+    let directory = BackupDirectory::for_reading(dir)?;
     let describe = |number| {
         let manifest = or_damage(directory.manifest(number))?;
         Ok((number, manifest.map(|manifest| Snapshot::of(number, &manifest))))

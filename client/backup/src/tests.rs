@@ -20,10 +20,11 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::{
     Error,
-    directory::Directory,
+    directory::BackupDirectory,
     format::{
-        Content, FileName, Index, Kind, Manifest, Piece, ShardEntry,
-        rows::{Encoder, read_entries},
+        DataFileKind, FileFingerprint, FileName, RowsFileEntry, ShardEntry, ShardFileIndex,
+        SnapshotManifest,
+        rows::{RowsFileEncoder, read_entries},
         seal, unseal,
     },
     list, prune, spec, verify,
@@ -39,24 +40,24 @@ fn rows(times: &[i64], values: Values) -> Rows {
 }
 
 /// The rows file for one series, in buckets of 16 ns.
-fn encode(rows: &Rows) -> (Vec<u8>, Piece) {
-    let mut encoder = Encoder::new(Windows::new(16));
+fn encode(rows: &Rows) -> (Vec<u8>, RowsFileEntry) {
+    let mut encoder = RowsFileEncoder::new(Windows::new(16));
     let mut file = Vec::new();
     encoder.add(b"m,t=a", rows, &mut file);
-    let content = Content { bytes: file.len() as u64, checksum: xxh3_128(&file) };
-    (file, encoder.finish(content))
+    let fingerprint = FileFingerprint { bytes: file.len() as u64, checksum: xxh3_128(&file) };
+    (file, encoder.finish(fingerprint))
 }
 
 /// Writes an index for snapshot `number`, with one rows file for each of these times.
-fn write_shard(directory: &Arc<Directory>, number: u64, times: &[i64]) -> ShardEntry {
+fn write_shard(directory: &Arc<BackupDirectory>, number: u64, times: &[i64]) -> ShardEntry {
     let write = |time: &i64| {
         let (file, piece) = encode(&rows(&[*time], Values::Integer(vec![1])));
         let mut draft = directory.draft().unwrap();
         draft.write(&file).unwrap();
-        assert_eq!(draft.publish(SHARD, Kind::Rows).unwrap(), piece.file);
+        assert_eq!(draft.publish(SHARD, DataFileKind::Rows).unwrap(), piece.file);
         piece
     };
-    let index = Index::Rows(times.iter().map(write).collect());
+    let index = ShardFileIndex::Rows(times.iter().map(write).collect());
     let checksum = directory.write_index(SHARD, number, &index).unwrap();
     ShardEntry { shard: SHARD, number, checksum, is_exact: true }
 }
@@ -64,12 +65,15 @@ fn write_shard(directory: &Arc<Directory>, number: u64, times: &[i64]) -> ShardE
 /// A backup with these snapshots, each given by its only database and the times of its rows files.
 fn backup_of(snapshots: &[(Option<&str>, &[i64])]) -> TempDir {
     let root = TempDir::new().unwrap();
-    let directory = Directory::for_backup(root.path(), CLUSTER).unwrap();
+    let directory = BackupDirectory::for_backup(root.path(), CLUSTER).unwrap();
     for (number, (only, times)) in (1..).zip(snapshots) {
         let only = only.map(str::to_owned);
         let shards = vec![write_shard(&directory, number, times)];
         directory
-            .write_manifest(number, &Manifest { only, shards, ..Manifest::default() })
+            .write_manifest(
+                number,
+                &SnapshotManifest { only, shards, ..SnapshotManifest::default() },
+            )
             .unwrap();
     }
     root
@@ -92,17 +96,17 @@ fn keep(count: usize) -> NonZeroUsize {
 #[test]
 fn the_files_are_those_of_the_specification() {
     let (file, piece) = encode(&rows(&[1, 2, 20], Values::Integer(vec![5, 6, 7])));
-    let rows_name = piece.file.name(SHARD, Kind::Rows);
-    let of_rows = seal(&Index::Rows(vec![piece])).unwrap();
+    let rows_name = piece.file.name(SHARD, DataFileKind::Rows);
+    let of_rows = seal(&ShardFileIndex::Rows(vec![piece])).unwrap();
 
-    let image = |format| Index::Image {
-        file: Content { bytes: 4096, checksum: 1 },
+    let image = |format| ShardFileIndex::Image {
+        file: FileFingerprint { bytes: 4096, checksum: 1 },
         sum: Sum { values: 2, digest: 3 },
         format,
     };
     let [of_image, of_later_image] = [1, 2].map(|format| {
         let file = image(format).seal().unwrap();
-        assert_eq!(Index::unseal(&file, Path::new("f")).unwrap(), image(format));
+        assert_eq!(ShardFileIndex::unseal(&file, Path::new("f")).unwrap(), image(format));
         file
     });
 
@@ -112,7 +116,7 @@ fn the_files_are_those_of_the_specification() {
         checksum: xxh3_128(file),
         is_exact: true,
     };
-    let manifest = Manifest {
+    let manifest = SnapshotManifest {
         began_ns: 1_700_000_000_000_000_000,
         only: None,
         values: 2,
@@ -126,7 +130,7 @@ fn the_files_are_those_of_the_specification() {
             next_field: FieldId(2),
             ..Metadata::default()
         },
-        ..Manifest::default()
+        ..SnapshotManifest::default()
     };
 
     let path = |name: FileName| format!("data/{name}");
@@ -165,7 +169,7 @@ fn a_rows_file_gives_the_buckets_that_count_in_blocks_that_fit_into_frames() {
     let text = |time: &i64| vec![*time as u8; if *time < 40 { 1 } else { 600 << 10 }].into();
     let all = rows(&times, Values::String(times.iter().map(text).collect()));
     let (file, mut piece) = encode(&all);
-    let read = |piece: &Piece| {
+    let read = |piece: &RowsFileEntry| {
         let entries = read_entries(&mut &file[..], piece, usize::MAX).unwrap();
         assert!(entries.iter().all(|(key, block)| key == "m,t=a" && block.len() <= 1 << 20));
         Rows::merge(entries.iter().map(|(_, block)| Rows::decode(block).unwrap()).collect())
@@ -205,7 +209,7 @@ fn verify_finds_a_flipped_bit_in_every_byte_and_every_missing_file() {
 #[test]
 fn prune_keeps_the_newest_of_each_kind_and_the_files_of_an_interrupted_run() {
     let root = backup_of(&[(Some("a"), &[0]), (None, &[100, 200]), (None, &[100, 300])]);
-    write_shard(&Directory::for_backup(root.path(), CLUSTER).unwrap(), 4, &[400]);
+    write_shard(&BackupDirectory::for_backup(root.path(), CLUSTER).unwrap(), 4, &[400]);
     let foreign = ["notes", "data/7-notes.rows", "snapshots/2.manifest", "partial/notes"];
     for name in &foreign {
         fs::write(root.path().join(name), "mine").unwrap();
@@ -224,18 +228,19 @@ fn prune_keeps_the_newest_of_each_kind_and_the_files_of_an_interrupted_run() {
 /// and all others of another.
 fn kept_of(snapshots: &[(&[u64], &[u64])]) -> Vec<u64> {
     let root = TempDir::new().unwrap();
-    let directory = Directory::for_backup(root.path(), CLUSTER).unwrap();
+    let directory = BackupDirectory::for_backup(root.path(), CLUSTER).unwrap();
     for (number, (all, lost)) in (1..).zip(snapshots) {
         let entry = |id: &u64| {
-            let checksum = directory.write_index(ShardId(*id), number, &Index::Rows(Vec::new()));
+            let checksum =
+                directory.write_index(ShardId(*id), number, &ShardFileIndex::Rows(Vec::new()));
             ShardEntry { shard: ShardId(*id), number, checksum: checksum.unwrap(), is_exact: true }
         };
         let databases = vec![database(1, &all[..1]), database(2, &all[1..])];
-        let manifest = Manifest {
+        let manifest = SnapshotManifest {
             shards: all.iter().map(entry).collect(),
             lost: lost.iter().copied().map(ShardId).collect(),
             metadata: Metadata { databases, ..Metadata::default() },
-            ..Manifest::default()
+            ..SnapshotManifest::default()
         };
         directory.write_manifest(number, &manifest).unwrap();
         // Earlier versions read only the files of this name, so they never take an incomplete
@@ -309,17 +314,21 @@ fn prune_removes_nothing_for_a_snapshot_that_lacks_a_file() {
 #[test]
 fn a_backup_runs_beside_readers_and_a_prune_runs_alone() {
     let root = backup_of(&[(None, &[0])]);
-    let in_use = |result: Result<Arc<Directory>, Error>| matches!(result, Err(Error::InUse { .. }));
+    let in_use =
+        |result: Result<Arc<BackupDirectory>, Error>| matches!(result, Err(Error::InUse { .. }));
     let excluded = || {
         let path = root.path();
-        let backup = in_use(Directory::for_backup(path, CLUSTER));
-        let reader = in_use(Directory::for_reading(path));
-        [backup, reader, in_use(Directory::for_pruning(path))]
+        let backup = in_use(BackupDirectory::for_backup(path, CLUSTER));
+        let reader = in_use(BackupDirectory::for_reading(path));
+        [backup, reader, in_use(BackupDirectory::for_pruning(path))]
     };
-    let holding = |_held: Arc<Directory>| excluded();
-    assert_eq!(holding(Directory::for_backup(root.path(), CLUSTER).unwrap()), [true, false, true]);
-    assert_eq!(holding(Directory::for_reading(root.path()).unwrap()), [false, false, true]);
-    assert_eq!(holding(Directory::for_pruning(root.path()).unwrap()), [true; 3]);
+    let holding = |_held: Arc<BackupDirectory>| excluded();
+    assert_eq!(
+        holding(BackupDirectory::for_backup(root.path(), CLUSTER).unwrap()),
+        [true, false, true]
+    );
+    assert_eq!(holding(BackupDirectory::for_reading(root.path()).unwrap()), [false, false, true]);
+    assert_eq!(holding(BackupDirectory::for_pruning(root.path()).unwrap()), [true; 3]);
     assert_eq!(excluded(), [false; 3]);
 }
 
@@ -327,12 +336,12 @@ fn a_backup_runs_beside_readers_and_a_prune_runs_alone() {
 fn other_directories_are_refused_and_left_alone() {
     let root = backup_of(&[(None, &[0])]);
     assert!(matches!(
-        Directory::for_backup(root.path(), ClusterId(2)),
+        BackupDirectory::for_backup(root.path(), ClusterId(2)),
         Err(Error::OtherCluster(_))
     ));
     let home = TempDir::new().unwrap();
     fs::write(home.path().join("notes"), "mine").unwrap();
-    assert!(matches!(Directory::for_backup(home.path(), CLUSTER), Err(Error::Foreign(_))));
+    assert!(matches!(BackupDirectory::for_backup(home.path(), CLUSTER), Err(Error::Foreign(_))));
     assert!(matches!(prune(home.path(), keep(1), false), Err(Error::NoBackup(_))));
     assert_eq!(fs::read_dir(home.path()).unwrap().count(), 1);
 }
@@ -345,7 +354,7 @@ fn only_the_owner_can_read_the_files_and_drafts_leave_nothing() {
         before.iter().all(|path| fs::metadata(path).unwrap().permissions().mode() & 0o077 == 0)
     );
     fs::write(root.path().join("partial/0"), "left by a killed run").unwrap();
-    let directory = Directory::for_backup(root.path(), CLUSTER).unwrap();
+    let directory = BackupDirectory::for_backup(root.path(), CLUSTER).unwrap();
     assert_eq!(files(root.path()).len(), before.len());
     directory.draft().unwrap().write(b"given up").unwrap();
     assert_eq!(files(root.path()).len(), before.len());

@@ -101,14 +101,14 @@ impl fmt::Debug for Transfer {
 
 /// One backup or restore in progress.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct TransferRun {
     pub(crate) client: Client,
     transfer: Transfer,
-    state: Mutex<State>,
+    state: Mutex<TransferRunState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct TransferRunState {
     progress: Progress,
     /// The time at which the bytes transferred so far are within the rate limit.
     due: Instant,
@@ -116,11 +116,14 @@ struct State {
     shard_patience: Duration,
 }
 
-impl Run {
+impl TransferRun {
     pub(crate) fn new(client: &Client, transfer: &Transfer) -> Self {
         let progress = Progress { phase: Phase::Copying, done: 0, total: 0, bytes: 0 };
-        let state =
-            Mutex::new(State { progress, due: Instant::now(), shard_patience: transfer.patience });
+        let state = Mutex::new(TransferRunState {
+            progress,
+            due: Instant::now(),
+            shard_patience: transfer.patience,
+        });
         Self { client: client.clone(), transfer: transfer.clone(), state }
     }
 

@@ -9,9 +9,9 @@ use std::{
 };
 
 use crate::{
-    directory::Directory,
+    directory::BackupDirectory,
     error::{Damage, Error, or_damage},
-    format::{FileName, Kind},
+    format::{DataFileKind, FileName},
     transfer::{Phase, Progress},
 };
 
@@ -45,7 +45,7 @@ pub fn verify(dir: &Path, mut on_progress: impl FnMut(Progress)) -> Result<Verif
 
 /// This is not generic, so that it is compiled and optimised in this crate.
 fn verify_all(dir: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<Verified, Error> {
-    let directory = Directory::for_reading(dir)?;
+    let directory = BackupDirectory::for_reading(dir)?;
     // A backup may be running. In this order, the list of files includes all files of the listed
     // snapshots.
     let snapshots = directory.snapshots()?;
@@ -53,34 +53,37 @@ fn verify_all(dir: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<Verif
 
     let total = files.iter().filter_map(|name| directory.length(*name).ok()).sum();
     let mut progress = Progress { phase: Phase::Verifying, done: 0, total, bytes: 0 };
-    let mut check =
-        Check { directory: &directory, verdicts: BTreeMap::new(), report: Verified::default() };
+    let mut verifier = BackupVerifier {
+        directory: &directory,
+        verdicts: BTreeMap::new(),
+        report: Verified::default(),
+    };
     for name in &files {
         let read = directory.check(*name, |bytes| {
             progress.bytes += bytes;
             progress.done = progress.bytes;
             on_progress(progress);
         });
-        check.file(*name, read)?;
+        verifier.file(*name, read)?;
     }
 
     let mut complete = BTreeSet::new();
     for number in &snapshots {
-        let is_intact = check.snapshot(*number, &mut complete)?;
-        let Verified { intact, broken, .. } = &mut check.report;
+        let is_intact = verifier.snapshot(*number, &mut complete)?;
+        let Verified { intact, broken, .. } = &mut verifier.report;
         if is_intact { intact } else { broken }.push(*number);
     }
-    Ok(Verified { files: files.len() + snapshots.len(), bytes: progress.bytes, ..check.report })
+    Ok(Verified { files: files.len() + snapshots.len(), bytes: progress.bytes, ..verifier.report })
 }
 
-struct Check<'a> {
-    directory: &'a Directory,
+struct BackupVerifier<'a> {
+    directory: &'a BackupDirectory,
     /// Whether each file is intact.
     verdicts: BTreeMap<FileName, bool>,
     report: Verified,
 }
 
-impl Check<'_> {
+impl BackupVerifier<'_> {
     /// Returns the value of a result, or records its damage.
     fn note<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Error> {
         Ok(or_damage(result)?.map_err(|damage| self.report.damage.push(damage)).ok())
@@ -89,7 +92,7 @@ impl Check<'_> {
     /// Records whether a file that was just read is intact.
     fn file(&mut self, name: FileName, read: Result<(), Error>) -> Result<(), Error> {
         // A running backup removes the indexes that it has superseded.
-        let is_index = matches!(name.kind, Kind::Index(_));
+        let is_index = matches!(name.kind, DataFileKind::Index(_));
         if !(read.is_err() && is_index && !self.directory.path(name).exists()) {
             let is_intact = self.note(read)?.is_some();
             self.verdicts.insert(name, is_intact);

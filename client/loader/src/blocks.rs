@@ -11,11 +11,11 @@ use quorate_protocol::boxed;
 use crate::{
     error::Error,
     options::LoadOptions,
-    parse::{chunk::Chunk, cutter::Cutter},
+    parse::{chunk::LineChunk, cutter::ChunkCutter},
     read::ParsedBatch,
-    rejects::Rejects,
+    rejects::RejectsWriter,
     report::Report,
-    send::{InFlight, Sender},
+    send::{InFlight, LoadSender},
 };
 
 /// A batch is sent when it has this many bytes of text, even if it has few lines.
@@ -26,7 +26,7 @@ const BATCH_BYTES: usize = 4 << 20;
 /// The bytes of a block are taken as they are, and the load cannot resume. So the options for the
 /// format, the encoding, the context, CSV and the state file do not apply.
 pub struct BlockLoader {
-    sender: Sender,
+    sender: LoadSender,
     /// The number of lines at which a batch is sent.
     lines: usize,
     /// The batch that is being filled, and the bytes of its text.
@@ -40,8 +40,12 @@ impl BlockLoader {
     /// # Errors
     /// If the rejects file cannot be created.
     pub fn open(client: Option<&Client>, options: &LoadOptions) -> Result<Self, Error> {
-        let mut sender =
-            Sender::new(options, options.parsing(), Rejects::open(options)?, InFlight::One);
+        let mut sender = LoadSender::new(
+            options,
+            options.parsing(),
+            RejectsWriter::open(options)?,
+            InFlight::One,
+        );
         sender.start(client);
         Ok(Self { lines: sender.batch_size.get(), sender, filling: Default::default() })
     }
@@ -53,7 +57,7 @@ impl BlockLoader {
     /// If the rejects file cannot be written.
     #[boxed]
     pub async fn push(&mut self, name: &str, text: &[u8]) -> Result<(), Error> {
-        let mut cutter = Cutter::of(name.into());
+        let mut cutter = ChunkCutter::of(name.into());
         cutter.push(text);
         loop {
             while let Some(chunk) = cutter.take(self.lines) {
@@ -88,7 +92,7 @@ impl BlockLoader {
         self.sender.report(false)
     }
 
-    async fn add(&mut self, chunk: Chunk) -> Result<(), Error> {
+    async fn add(&mut self, chunk: LineChunk) -> Result<(), Error> {
         let (parsed, bytes) = &mut self.filling;
         *bytes += chunk.text.len();
         parsed.add(chunk, self.sender.parsing);

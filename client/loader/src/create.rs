@@ -21,7 +21,7 @@ use quorate_protocol::cold::ColdSort;
 use crate::{
     error::Error,
     event::Event,
-    input::Input,
+    input::OpenInput,
     options::LoadOptions,
     parse::contexts::{INTERNAL, is_statement},
 };
@@ -34,16 +34,16 @@ const MAX_HEAD_BYTES: u64 = 4 << 20;
 const INFLUX_DEFAULT_POLICY: &str = "autogen";
 
 /// A database of the export and one of its policies.
-type Declared = (String, PolicyChange);
+type DeclaredPolicy = (String, PolicyChange);
 
 /// The policies that a load needs. The first one becomes the default policy of a new database.
 #[derive(Debug)]
-pub(crate) struct Creation(Vec<PolicyChange>);
+pub(crate) struct PoliciesToCreate(Vec<PolicyChange>);
 
-impl Creation {
+impl PoliciesToCreate {
     /// Reads the head without consuming it, and makes the input select the database that the head
     /// declares.
-    pub(crate) fn read(input: &mut Input, options: &LoadOptions) -> Result<Self, Error> {
+    pub(crate) fn read(input: &mut OpenInput, options: &LoadOptions) -> Result<Self, Error> {
         let head =
             peek_head(input).map_err(|source| Error::Read { name: input.name.clone(), source })?;
         let declared = declarations(&head, options);
@@ -51,7 +51,7 @@ impl Creation {
             let chosen = choose_database(&declared, &options.database)
                 .map_err(|reason| Error::Content { name: input.name.clone(), reason })?;
             input.reading.context = Some(chosen);
-            input.content = input.reading.content()?;
+            input.selector = input.reading.content()?;
         }
 
         // If the load names a policy, only that policy is created.
@@ -60,7 +60,7 @@ impl Creation {
         }
 
         let chosen = input.reading.context.as_deref().unwrap_or_default();
-        let is_chosen = |(database, policy): &Declared| {
+        let is_chosen = |(database, policy): &DeclaredPolicy| {
             database == chosen || format!("{database}:{}", policy.name) == chosen
         };
         // A wrong context must not leave an empty database behind.
@@ -110,7 +110,7 @@ async fn run_statement(client: &Client, database: &str, action: Action) -> Resul
 
 /// Returns the statements before the first point, each with its line number. The input still begins
 /// with them.
-fn peek_head(input: &mut Input) -> io::Result<Vec<(usize, String)>> {
+fn peek_head(input: &mut OpenInput) -> io::Result<Vec<(usize, String)>> {
     let mut source = BufReader::new(std::mem::replace(&mut input.source, Box::new(io::empty())));
     let mut text = Vec::new();
     let mut statements = Vec::new();
@@ -133,7 +133,7 @@ fn peek_head(input: &mut Input) -> io::Result<Vec<(usize, String)>> {
 
 /// Returns the policies that the statements create. Any other statement causes a warning, which
 /// omits its text because that may contain a password.
-fn declarations(head: &[(usize, String)], options: &LoadOptions) -> Vec<Declared> {
+fn declarations(head: &[(usize, String)], options: &LoadOptions) -> Vec<DeclaredPolicy> {
     let declared = head.iter().filter_map(|(line, text)| {
         let declared = declaration(text);
         if declared.is_none() {
@@ -147,7 +147,7 @@ fn declarations(head: &[(usize, String)], options: &LoadOptions) -> Vec<Declared
     declared.collect()
 }
 
-fn declaration(text: &str) -> Option<Declared> {
+fn declaration(text: &str) -> Option<DeclaredPolicy> {
     let statement = parse(text, &Bound::default()).ok()?.into_iter().next()?;
     let Statement::Manage(Manage { database, action }) = statement else { return None };
     match action {
@@ -166,7 +166,7 @@ const fn policy(name: String, options: PolicyOptions) -> PolicyChange {
 
 /// Chooses the database of the export to load into `target`. It is the database of that name, or
 /// else the export's only database apart from `_internal`.
-fn choose_database(declared: &[Declared], target: &str) -> Result<String, String> {
+fn choose_database(declared: &[DeclaredPolicy], target: &str) -> Result<String, String> {
     let names: BTreeSet<&str> = declared.iter().map(|(database, _)| database.as_str()).collect();
     let mut others = names.iter().filter(|name| **name != INTERNAL);
     match (others.next(), others.next()) {
@@ -176,7 +176,7 @@ fn choose_database(declared: &[Declared], target: &str) -> Result<String, String
     }
 }
 
-fn context_advice(declared: &[Declared]) -> String {
+fn context_advice(declared: &[DeclaredPolicy]) -> String {
     let names: BTreeSet<&str> = declared.iter().map(|(database, _)| database.as_str()).collect();
     let names: Vec<_> = names.into_iter().collect();
     format!("choose one of these with --context: {}", names.join(", "))
@@ -204,10 +204,11 @@ CREATE DATABASE late WITH NAME autogen
     /// The context and the policies of a load, or its error.
     fn plan(text: &str, options: LoadOptions) -> Result<(Option<String>, Vec<String>), String> {
         let source = Source::reader("x", Cursor::new(text.to_owned()));
-        let mut input = Input::open(source, &options.reading).unwrap();
-        let creation = Creation::read(&mut input, &options).map_err(|error| error.to_string())?;
+        let mut input = OpenInput::open(source, &options.reading).unwrap();
+        let new_policies =
+            PoliciesToCreate::read(&mut input, &options).map_err(|error| error.to_string())?;
         assert_eq!(io::read_to_string(input.source).unwrap(), text);
-        Ok((input.reading.context, creation.0.into_iter().map(|policy| policy.name).collect()))
+        Ok((input.reading.context, new_policies.0.into_iter().map(|policy| policy.name).collect()))
     }
 
     #[test]

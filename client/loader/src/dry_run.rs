@@ -14,13 +14,13 @@ use tokio::time::Instant;
 
 use crate::{
     error::Error,
-    input::{Input, Source},
+    input::{OpenInput, Source},
     options::LoadOptions,
-    parse::chunk::Chunk,
+    parse::chunk::LineChunk,
     read::{self, BatchSize, parse},
-    rejects::Rejects,
+    rejects::RejectsWriter,
     report::{Report, Tally},
-    types::{Moves, Survey},
+    types::{FieldTypeSurvey, MixedTypeMoves},
 };
 
 /// Writes the points of `source` to `out` as canonical line protocol, in the order of the input.
@@ -52,18 +52,18 @@ pub async fn dry_run(
     options: &LoadOptions,
     mut out: impl Write,
 ) -> Result<Report, Error> {
-    let input = Input::open(source, &options.reading)?;
+    let input = OpenInput::open(source, &options.reading)?;
     let started = Instant::now();
     let parsing = options.parsing();
     let guesses_times = input.reading.guesses_times();
-    let mut rejects = Rejects::open(options)?;
+    let mut rejects = RejectsWriter::open(options)?;
     let mut tally = Tally::default();
     let mut next_line = 1;
     let mut canonical = Vec::new();
 
     let (moves, mut survey) = match input.for_survey()? {
-        Some(whole) => (Moves::find(whole, options, parsing, None).await?, None),
-        None => (Moves::default(), Some(Survey::default())),
+        Some(whole) => (MixedTypeMoves::find(whole, options, parsing, None).await?, None),
+        None => (MixedTypeMoves::default(), Some(FieldTypeSurvey::default())),
     };
 
     let mut batches = read::start(input, BatchSize::new(options.batch), parsing)?;
@@ -96,12 +96,12 @@ pub async fn dry_run(
 /// Parses the chunks again line by line, because a batch does not keep the order of rows across
 /// measurements.
 fn write_chunks(
-    chunks: Vec<Chunk>,
+    chunks: Vec<LineChunk>,
     parsing: Options,
-    moves: &Moves,
+    moves: &MixedTypeMoves,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
-    for line in chunks.into_iter().flat_map(Chunk::into_lines) {
+    for line in chunks.into_iter().flat_map(LineChunk::into_lines) {
         let mut parsed = parse(line, parsing);
         moves.apply(&mut parsed)?;
         for measurement in parsed.batch.measurements() {

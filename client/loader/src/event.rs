@@ -86,13 +86,13 @@ impl fmt::Display for RejectedLine<'_> {
     }
 }
 
-type Callback = dyn Fn(Event<'_>) + Send + Sync;
+type LoadEventCallback = dyn Fn(Event<'_>) + Send + Sync;
 
 /// The caller's callback, if there is one.
 #[derive(Clone, Default)]
-pub(crate) struct Observer(Option<Arc<Callback>>);
+pub(crate) struct LoadObserver(Option<Arc<LoadEventCallback>>);
 
-impl Observer {
+impl LoadObserver {
     pub(crate) fn new(callback: impl Fn(Event<'_>) + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(callback)))
     }

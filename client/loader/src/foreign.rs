@@ -11,7 +11,7 @@ use std::{
     path::Path,
 };
 
-use crate::input::Decompressor;
+use crate::input::DecompressingReader;
 
 /// The maximum number of entries that are examined below a directory.
 const MAX_ENTRIES: usize = 10_000;
@@ -22,7 +22,7 @@ const HEAD_BYTES: u64 = 512;
 /// A kind of file that a load cannot read. If a directory has several kinds, the variant that is
 /// declared first wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub(crate) enum ForeignFileKind {
     Influx2Data,
     Influx2Backup,
     PortableBackup,
@@ -32,7 +32,7 @@ pub(crate) enum Kind {
     Archive,
 }
 
-impl Kind {
+impl ForeignFileKind {
     /// Recognises a file by its first bytes, after decompression.
     pub(crate) fn of_head(head: &[u8]) -> Option<Self> {
         match head {
@@ -86,7 +86,11 @@ impl Kind {
 
     fn of_file(path: &Path) -> Option<Self> {
         let mut head = Vec::new();
-        Decompressor::new(File::open(path).ok()?).0.take(HEAD_BYTES).read_to_end(&mut head).ok()?;
+        DecompressingReader::new(File::open(path).ok()?)
+            .0
+            .take(HEAD_BYTES)
+            .read_to_end(&mut head)
+            .ok()?;
 
         // The name counts only if the content is JSON or binary, and so cannot be points.
         let has_no_lines = head.starts_with(b"{") || head.iter().any(|byte| (1..9).contains(byte));
@@ -142,5 +146,6 @@ impl Kind {
 pub fn recognise(path: &Path) -> Option<String> {
     // Reading a pipe or a device would take the bytes away from the load.
     let is_regular = path.is_file() && !path.starts_with("/dev");
-    if is_regular { Kind::of_file(path) } else { Kind::of_directory(path, 5) }.map(Kind::advice)
+    if is_regular { ForeignFileKind::of_file(path) } else { ForeignFileKind::of_directory(path, 5) }
+        .map(ForeignFileKind::advice)
 }

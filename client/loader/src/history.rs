@@ -18,7 +18,7 @@ use quorate_protocol::{
 };
 
 use crate::{
-    input::Input,
+    input::OpenInput,
     read::{self, BatchSize},
 };
 
@@ -70,7 +70,7 @@ pub(crate) async fn create_groups(
     client: &Client,
     database: &Database,
     named: Option<&str>,
-    input: Input,
+    input: OpenInput,
     parsing: Options,
 ) {
     if database.policies.iter().all(|policy| policy.group_duration != WEEK) {

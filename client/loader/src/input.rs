@@ -19,19 +19,19 @@ use std::{
 
 use xxhash_rust::xxh3::Xxh3;
 
-use self::decode::Decoded;
+use self::decode::DecodingReader;
 pub use self::options::Format;
 pub(crate) use self::{
-    checkpoint::Checkpoint,
-    decompress::{BLOCK_BYTES, ByteCounter, Decompressor},
+    checkpoint::InputCheckpoint,
+    decompress::{BLOCK_BYTES, ByteCounter, DecompressingReader},
     options::ReadOptions,
 };
-use crate::{error::Error, foreign, parse::content::Content};
+use crate::{error::Error, foreign, parse::content::LineSelector};
 
 /// Where a load reads from. The first bytes show whether the data is compressed with gzip or zstd.
-pub struct Source(Origin);
+pub struct Source(InputOrigin);
 
-enum Origin {
+enum InputOrigin {
     File(PathBuf),
     Reader(String, Box<dyn Read + Send>),
 }
@@ -39,27 +39,27 @@ enum Origin {
 impl Source {
     /// A file. Its name decides the format, unless the options do.
     pub fn file(path: impl Into<PathBuf>) -> Self {
-        Self(Origin::File(path.into()))
+        Self(InputOrigin::File(path.into()))
     }
 
     /// Any stream, such as standard input. Messages call it `name`. It is read on a thread of its
     /// own, which ends after the load as soon as a pending read returns.
     pub fn reader(name: impl Into<String>, reader: impl Read + Send + 'static) -> Self {
-        Self(Origin::Reader(name.into(), Box::new(reader)))
+        Self(InputOrigin::Reader(name.into(), Box::new(reader)))
     }
 }
 
 impl fmt::Debug for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Origin::File(path) => f.debug_tuple("File").field(path).finish(),
-            Origin::Reader(name, _) => f.debug_tuple("Reader").field(name).finish(),
+            InputOrigin::File(path) => f.debug_tuple("File").field(path).finish(),
+            InputOrigin::Reader(name, _) => f.debug_tuple("Reader").field(name).finish(),
         }
     }
 }
 
 /// An open input.
-pub(crate) struct Input {
+pub(crate) struct OpenInput {
     /// The decoded text from the checkpoint on.
     pub(crate) source: Box<dyn Read + Send>,
     /// The name for messages.
@@ -71,37 +71,37 @@ pub(crate) struct Input {
     /// The raw bytes that have been read.
     pub(crate) raw_bytes: ByteCounter,
     /// The position at which reading continues.
-    pub(crate) checkpoint: Checkpoint,
+    pub(crate) checkpoint: InputCheckpoint,
     /// The hash of all text before the checkpoint.
     pub(crate) hash: Xxh3,
     /// The options, with the format decided.
     pub(crate) reading: ReadOptions,
-    pub(crate) content: Content,
+    pub(crate) selector: LineSelector,
 }
 
 /// Whether any text follows a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Remainder {
+pub(crate) enum InputRemainder {
     Nothing,
     More,
 }
 
-impl Input {
+impl OpenInput {
     /// Checks the options and opens the source. It consumes no bytes of a stream.
     pub(crate) fn open(source: Source, reading: &ReadOptions) -> Result<Self, Error> {
         let path = match &source.0 {
-            Origin::File(path) => Some(path.as_path()),
-            Origin::Reader(..) => None,
+            InputOrigin::File(path) => Some(path.as_path()),
+            InputOrigin::Reader(..) => None,
         };
         if let Some((path, reason)) = path.zip(path.and_then(foreign::recognise)) {
             return Err(Error::Content { name: path.display().to_string(), reason });
         }
 
         let reading = reading.for_file(path);
-        let content = reading.content()?;
+        let selector = reading.content()?;
         let (source, name, size, path) = match source.0 {
-            Origin::Reader(name, reader) => (reader, name, None, None),
-            Origin::File(path) => {
+            InputOrigin::Reader(name, reader) => (reader, name, None, None),
+            InputOrigin::File(path) => {
                 let (file, size) = open_file(&path).map_err(|error| Error::read(&path, error))?;
                 // On some systems, a second handle of `/dev/stdin` would share the position of the
                 // first.
@@ -116,11 +116,11 @@ impl Input {
             )));
         }
 
-        let (source, raw_bytes) = Decompressor::new(source);
-        let source = Box::new(Decoded::new(source, reading.decoder(), reading.returns()));
-        let checkpoint = Checkpoint::start();
+        let (source, raw_bytes) = DecompressingReader::new(source);
+        let source = Box::new(DecodingReader::new(source, reading.decoder(), reading.returns()));
+        let checkpoint = InputCheckpoint::start();
         let hash = Xxh3::new();
-        Ok(Self { source, name, path, size, raw_bytes, checkpoint, hash, reading, content })
+        Ok(Self { source, name, path, size, raw_bytes, checkpoint, hash, reading, selector })
     }
 
     /// Opens the input a second time, if it is a regular file whose load begins at its start.
@@ -137,7 +137,7 @@ impl Input {
     }
 
     /// Reads and verifies the text before a checkpoint, and finds out whether more text follows.
-    pub(crate) fn skip(&mut self, to: &Checkpoint) -> Result<Remainder, String> {
+    pub(crate) fn skip(&mut self, to: &InputCheckpoint) -> Result<InputRemainder, String> {
         let failed = |error: io::Error| format!("cannot read {}: {error}", self.name);
         let mut block = vec![0; BLOCK_BYTES];
         let mut left = to.offset;
@@ -160,7 +160,7 @@ impl Input {
 
         let mut next = [0];
         if read(&mut self.source, &mut next).map_err(failed)? == 0 {
-            return Ok(Remainder::Nothing);
+            return Ok(InputRemainder::Nothing);
         }
         if to.open {
             // The last line that was loaded had no newline, and has become longer.
@@ -168,7 +168,7 @@ impl Input {
         }
         let source = std::mem::replace(&mut self.source, Box::new(io::empty()));
         self.source = Box::new(Cursor::new(next).chain(source));
-        Ok(Remainder::More)
+        Ok(InputRemainder::More)
     }
 }
 
@@ -196,15 +196,15 @@ pub(crate) fn read(source: &mut impl Read, buffer: &mut [u8]) -> io::Result<usiz
 mod tests {
     use super::*;
 
-    fn input(text: &str) -> Input {
+    fn input(text: &str) -> OpenInput {
         let source = Source::reader("x", Cursor::new(text.to_owned()));
-        Input::open(source, &ReadOptions::default()).unwrap()
+        OpenInput::open(source, &ReadOptions::default()).unwrap()
     }
 
-    fn checkpoint(text: &str) -> Checkpoint {
+    fn checkpoint(text: &str) -> InputCheckpoint {
         let hash = xxhash_rust::xxh3::xxh3_64(text.as_bytes());
         let line = text.lines().count() + 1;
-        Checkpoint {
+        InputCheckpoint {
             offset: text.len() as u64,
             line,
             hash,
@@ -216,21 +216,21 @@ mod tests {
     #[test]
     fn the_same_input_resumes_at_the_checkpoint() {
         let mut same = input("a v=1\nb v=2\n");
-        assert_eq!(same.skip(&checkpoint("a v=1\n")), Ok(Remainder::More));
+        assert_eq!(same.skip(&checkpoint("a v=1\n")), Ok(InputRemainder::More));
         let mut rest = String::new();
         same.source.read_to_string(&mut rest).unwrap();
         assert_eq!((rest.as_str(), same.checkpoint.line), ("b v=2\n", 2));
-        assert_eq!(input("a v=1\n").skip(&checkpoint("a v=1\n")), Ok(Remainder::Nothing));
-        assert_eq!(input("a v=1").skip(&checkpoint("a v=1")), Ok(Remainder::Nothing));
-        assert_eq!(input("").skip(&Checkpoint::start()), Ok(Remainder::Nothing));
-        assert_eq!(input("a").skip(&Checkpoint::start()), Ok(Remainder::More));
+        assert_eq!(input("a v=1\n").skip(&checkpoint("a v=1\n")), Ok(InputRemainder::Nothing));
+        assert_eq!(input("a v=1").skip(&checkpoint("a v=1")), Ok(InputRemainder::Nothing));
+        assert_eq!(input("").skip(&InputCheckpoint::start()), Ok(InputRemainder::Nothing));
+        assert_eq!(input("a").skip(&InputCheckpoint::start()), Ok(InputRemainder::More));
     }
 
     /// A byte-order mark and Windows line endings do not change the text.
     #[test]
     fn an_input_that_was_saved_again_goes_on() {
         let mut windows = input("\u{feff}a v=1\r\nb v=2\r\n");
-        assert_eq!(windows.skip(&checkpoint("a v=1\n")), Ok(Remainder::More));
+        assert_eq!(windows.skip(&checkpoint("a v=1\n")), Ok(InputRemainder::More));
     }
 
     #[test]

@@ -11,19 +11,19 @@ use quorate_protocol::boxed;
 use tokio::sync::Notify;
 
 use crate::{
-    create::Creation,
+    create::PoliciesToCreate,
     error::Error,
     history,
-    input::{Input, Source},
+    input::{OpenInput, Source},
     options::LoadOptions,
-    parse::contexts::Destination,
+    parse::contexts::DestinationPolicy,
     read,
-    rejects::Rejects,
+    rejects::RejectsWriter,
     report::Report,
-    send::{InFlight, Sender},
-    state::{Checkpointer, Opened},
+    send::{InFlight, LoadSender},
+    state::{LoadCheckpointer, OpenedLoadState},
     tags::{HiddenTags, StoredTags},
-    types::Moves,
+    types::MixedTypeMoves,
 };
 
 /// A load whose files are open. [`Self::load`] runs it.
@@ -31,9 +31,9 @@ use crate::{
 /// Opening needs no cluster, so a program can report a wrong path or option before it connects.
 pub struct Loader {
     options: LoadOptions,
-    input: Input,
-    creation: Option<Creation>,
-    sender: Sender,
+    input: OpenInput,
+    new_policies: Option<PoliciesToCreate>,
+    sender: LoadSender,
     /// Whether the state file shows that earlier runs have loaded all of the input.
     finished: bool,
     interrupter: Interrupter,
@@ -72,24 +72,25 @@ impl Loader {
     /// If an option is invalid, a file cannot be opened, or the state file is in use or belongs to
     /// another load.
     pub fn open(source: Source, options: &LoadOptions) -> Result<Self, Error> {
-        let mut input = Input::open(source, &options.reading)?;
-        let creation = options.reading.create.then(|| Creation::read(&mut input, options));
-        let creation = creation.transpose()?;
+        let mut input = OpenInput::open(source, &options.reading)?;
+        let new_policies =
+            options.reading.create.then(|| PoliciesToCreate::read(&mut input, options));
+        let new_policies = new_policies.transpose()?;
         let parsing = options.parsing();
         let (checkpointer, rejects, finished) = match &options.state {
-            None => (None, Rejects::open(options)?, false),
+            None => (None, RejectsWriter::open(options)?, false),
             Some(path) => {
-                let Opened { checkpointer, rejects, finished } =
-                    Checkpointer::open(path, options, parsing, &mut input)?;
+                let OpenedLoadState { checkpointer, rejects, finished } =
+                    LoadCheckpointer::open(path, options, parsing, &mut input)?;
                 (Some(checkpointer), rejects, finished)
             }
         };
-        let mut sender = Sender::new(options, parsing, rejects, InFlight::adaptive());
+        let mut sender = LoadSender::new(options, parsing, rejects, InFlight::adaptive());
         if let Some(checkpointer) = checkpointer {
             sender.resume(checkpointer);
         }
         let interrupter = Interrupter(Arc::default());
-        Ok(Self { options: options.clone(), input, creation, sender, finished, interrupter })
+        Ok(Self { options: options.clone(), input, new_policies, sender, finished, interrupter })
     }
 
     /// The size of the input in bytes, before decompression; none unless it is a regular file.
@@ -134,11 +135,11 @@ impl Loader {
             return Ok(report);
         }
 
-        let Self { options, mut input, creation, mut sender, interrupter, .. } = self;
+        let Self { options, mut input, new_policies, mut sender, interrupter, .. } = self;
         let guesses_times = input.reading.guesses_times();
         let ended = async {
-            if let Some(creation) = creation {
-                creation.run(client, &options).await?;
+            if let Some(new_policies) = new_policies {
+                new_policies.run(client, &options).await?;
             }
             let database = find_database(client, &options.database, options.write.timeout).await?;
 
@@ -154,10 +155,10 @@ impl Loader {
             let typed = Arc::new(typed);
 
             let tags = StoredTags::new(client, &database, &options);
-            let configure = |input: &mut Input| {
-                input.content.set_tags(tags.for_parser());
-                input.content.set_database(Some(&typed));
-                input.content.set_destination(destination(&options, &database));
+            let configure = |input: &mut OpenInput| {
+                input.selector.set_tags(tags.for_parser());
+                input.selector.set_database(Some(&typed));
+                input.selector.set_destination(destination(&options, &database));
             };
             configure(&mut input);
             sender.start(Some(client));
@@ -168,13 +169,14 @@ impl Loader {
             let history_input = input.reopen();
             let parsing = sender.parsing;
             let prepared = async {
-                let mut moves = Moves::default();
+                let mut moves = MixedTypeMoves::default();
                 if let Some(mut survey_input) = survey_input {
                     configure(&mut survey_input);
                     // An older map could lack the type that a sender has given a field.
                     let map = client.current_map(options.write.timeout).await;
                     let map = map.map_err(|error| Error::Client(Box::new(error)))?;
-                    moves = Moves::find(survey_input, &options, parsing, Some(&map)).await?;
+                    moves =
+                        MixedTypeMoves::find(survey_input, &options, parsing, Some(&map)).await?;
                 }
                 if let Some(mut history_input) = history_input {
                     configure(&mut history_input);
@@ -227,19 +229,19 @@ async fn find_database(
 }
 
 /// The policy that receives the points of an export.
-fn destination(options: &LoadOptions, database: &Database) -> Destination {
+fn destination(options: &LoadOptions, database: &Database) -> DestinationPolicy {
     match (&options.write.retention_policy, database.policy_named(None)) {
-        (None, _) if options.reading.create => Destination::Own,
-        (None, Some(default)) => Destination::Default(default.name.clone()),
-        _ => Destination::Named,
+        (None, _) if options.reading.create => DestinationPolicy::Own,
+        (None, Some(default)) => DestinationPolicy::Default(default.name.clone()),
+        _ => DestinationPolicy::Named,
     }
 }
 
 /// Sends the input until it ends or the load is interrupted, and waits for the answers.
 async fn run(
-    sender: &mut Sender,
-    input: Input,
-    moves: &Moves,
+    sender: &mut LoadSender,
+    input: OpenInput,
+    moves: &MixedTypeMoves,
     mut hidden_tags: HiddenTags,
     interrupts: &Notify,
 ) -> Result<(), Error> {

@@ -90,11 +90,11 @@ pub use self::{
     state::Counts,
 };
 use self::{
-    journal::Journal,
+    journal::RewriteJournal,
     matching::QueryPlan,
-    repeat::Verdict,
+    repeat::RepetitionVerdict,
     runs::SavedRun,
-    state::{Stage, State},
+    state::{RewriteStage, RewriteState},
 };
 
 const SECOND: i64 = 1_000_000_000;
@@ -118,8 +118,8 @@ pub struct Mend<'a> {
     client: &'a Client,
     choices: Choices,
     progress: Progress<'a>,
-    journal: Journal,
-    state: State,
+    journal: RewriteJournal,
+    state: RewriteState,
     /// Whether an earlier process has begun this run.
     is_resumed: bool,
     /// All other saved runs, of any database, in the order in which they began.
@@ -178,16 +178,16 @@ impl<'a> Mend<'a> {
         };
         let others = runs::list(&root, &roots.usual)?;
 
-        let state = State::new(owner, job, choices);
+        let state = RewriteState::new(owner, job, choices);
         let refusal = match repeat::decide(&others, &state, choices) {
-            Verdict::Begin => None,
-            Verdict::Refuse(why) if choices.dry_run => Some(why),
-            Verdict::Refuse(why) => return Err(why),
-            Verdict::Continue(directory) => {
+            RepetitionVerdict::Begin => None,
+            RepetitionVerdict::Refuse(why) if choices.dry_run => Some(why),
+            RepetitionVerdict::Refuse(why) => return Err(why),
+            RepetitionVerdict::Continue(directory) => {
                 drop(lock);
                 let mend = Self::resume(client, &directory, others, choices, progress)?;
                 // Another process may have continued the run while no lock was held.
-                if mend.state.stage != Stage::Applying {
+                if mend.state.stage != RewriteStage::Applying {
                     return Err(Error::new(format!(
                         "another command has just used {}",
                         directory.display()
@@ -198,7 +198,7 @@ impl<'a> Mend<'a> {
             }
         };
 
-        let journal = Journal::create(runs::next_directory(&root, &others), lock);
+        let journal = RewriteJournal::create(runs::next_directory(&root, &others), lock);
         Ok(Self {
             client,
             choices,
@@ -231,7 +231,7 @@ impl<'a> Mend<'a> {
             ))
             .help("check --connect"));
         }
-        if mend.state.stage == Stage::Undone {
+        if mend.state.stage == RewriteStage::Undone {
             stop!("this run was already undone at {}", date(mend.state.at));
         }
         mend.others = runs::around(mend.directory(), usual);
@@ -245,7 +245,7 @@ impl<'a> Mend<'a> {
         choices: Choices,
         progress: Progress<'a>,
     ) -> Result<Self> {
-        let journal = Journal::open(directory)?;
+        let journal = RewriteJournal::open(directory)?;
         let state = journal.files.state()?;
         others.retain(|run| run.files.directory != journal.files.directory);
         Ok(Self {

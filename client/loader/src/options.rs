@@ -12,7 +12,7 @@ use quorate_protocol::{
 };
 
 use crate::{
-    event::{Event, Observer},
+    event::{Event, LoadObserver},
     input::{Format, ReadOptions},
     parse::csv::CsvOptions,
 };
@@ -39,7 +39,7 @@ pub struct LoadOptions {
     pub(crate) state: Option<PathBuf>,
     pub(crate) trace: Option<Duration>,
     pub(crate) env: Env,
-    pub(crate) observer: Observer,
+    pub(crate) observer: LoadObserver,
 }
 
 impl LoadOptions {
@@ -58,7 +58,7 @@ impl LoadOptions {
             state: None,
             trace: None,
             env: Env::system(),
-            observer: Observer::default(),
+            observer: LoadObserver::default(),
         }
     }
 
@@ -187,7 +187,7 @@ impl LoadOptions {
     /// Calls `callback` with progress, warnings and rejected lines. It runs on the tasks of the
     /// load, so it should return quickly.
     pub fn on_event(mut self, callback: impl Fn(Event<'_>) + Send + Sync + 'static) -> Self {
-        self.observer = Observer::new(callback);
+        self.observer = LoadObserver::new(callback);
         self
     }
 

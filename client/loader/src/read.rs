@@ -1,9 +1,9 @@
 //! Reads and parses the input on two dedicated threads, so that neither step delays the network.
 //!
 //! Invariants: memory is bounded by two raw blocks, one batch that is being filled, two batches
-//! that wait, and the hashes of [`Repeats`]. If the input pauses, lines that have arrived wait at
-//! most [`MAX_BATCH_DELAY`]. A line that an input error has cut off is not parsed as if it were
-//! complete.
+//! that wait, and the hashes of [`RepeatedRowDetector`]. If the input pauses, lines that have
+//! arrived wait at most [`MAX_BATCH_DELAY`]. A line that an input error has cut off is not parsed
+//! as if it were complete.
 
 mod batch_size;
 mod repeats;
@@ -19,18 +19,18 @@ use quorate_protocol::{batch::Batch, line::Options};
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3;
 
-use self::repeats::Repeats;
+use self::repeats::RepeatedRowDetector;
 pub(crate) use self::{batch_size::BatchSize, repeats::MAX_REMEMBERED_ROWS};
 use crate::{
     error::Error,
-    input::{self, BLOCK_BYTES, ByteCounter, Checkpoint, Input},
+    input::{self, BLOCK_BYTES, ByteCounter, InputCheckpoint, OpenInput},
     parse::{
-        chunk::{Chunk, Form},
-        content::{Content, Selection, Stop},
-        contexts::Contexts,
-        cutter::Cutter,
+        chunk::{ChunkFormat, LineChunk},
+        content::{LineSelector, LoadStop, SelectedLines},
+        contexts::ExportContexts,
+        cutter::ChunkCutter,
         lines::BadLine,
-        precision::{Span, span},
+        precision::{TimestampSpan, span},
     },
 };
 
@@ -42,7 +42,7 @@ const MAX_WAITING: usize = 2;
 /// Parsed chunks that make one batch.
 #[derive(Debug, Default)]
 pub(crate) struct ParsedBatch {
-    pub(crate) chunks: Vec<Chunk>,
+    pub(crate) chunks: Vec<LineChunk>,
     pub(crate) batch: Batch,
     pub(crate) points: usize,
     /// The policy of the points, if the input decides it.
@@ -52,18 +52,18 @@ pub(crate) struct ParsedBatch {
     /// Warnings about lines that give no points.
     pub(crate) notes: Vec<String>,
     /// The range of the times that the lines state.
-    pub(crate) times: Option<Span>,
+    pub(crate) times: Option<TimestampSpan>,
     /// Number of CSV rows that replace an earlier row with the same tags and time.
     pub(crate) repeated: usize,
     /// The checkpoint after this batch, and the raw bytes read by then. None if the load cannot
     /// resume there.
-    pub(crate) end: Option<(Checkpoint, u64)>,
+    pub(crate) end: Option<(InputCheckpoint, u64)>,
 }
 
 impl ParsedBatch {
     /// Parses one more chunk into the batch. No line continues into the next chunk, even if its
     /// string is still open.
-    pub(crate) fn add(&mut self, chunk: Chunk, options: Options) {
+    pub(crate) fn add(&mut self, chunk: LineChunk, options: Options) {
         let found = chunk.read(&mut self.batch, options);
         let at = self.chunks.len();
         self.points += found.points;
@@ -75,13 +75,13 @@ impl ParsedBatch {
     /// Whether the points come from line protocol, whose integers take the type of their field. CSV
     /// has rules of its own.
     pub(crate) fn is_line_protocol(&self) -> bool {
-        !self.chunks.iter().any(|chunk| matches!(chunk.form, Form::Rows(_)))
+        !self.chunks.iter().any(|chunk| matches!(chunk.format, ChunkFormat::Rows(_)))
     }
 
     /// Counts the rows of CSV that replace an earlier row.
-    fn count_repeats(&mut self, repeats: &mut Repeats) {
-        let tables = self.chunks.iter().filter_map(|chunk| match &chunk.form {
-            Form::Rows(rows) => Some(rows.spreads_points()),
+    fn count_repeats(&mut self, repeats: &mut RepeatedRowDetector) {
+        let tables = self.chunks.iter().filter_map(|chunk| match &chunk.format {
+            ChunkFormat::Rows(rows) => Some(rows.spreads_points()),
             _ => None,
         });
         self.repeated = match tables.max() {
@@ -93,27 +93,27 @@ impl ParsedBatch {
 }
 
 /// Decoded bytes, and the number of raw bytes read so far.
-type Block = io::Result<(Vec<u8>, u64)>;
+type DecodedInputBlock = io::Result<(Vec<u8>, u64)>;
 
 /// Starts reading. The channel delivers the batches, and then an error if reading failed.
 pub(crate) fn start(
-    input: Input,
+    input: OpenInput,
     lines: BatchSize,
     options: Options,
 ) -> Result<mpsc::Receiver<Result<ParsedBatch, Error>>, Error> {
     let (blocks, received) = sync_channel(2);
     let (parsed, out) = mpsc::channel(MAX_WAITING);
 
-    let Input { mut source, name, raw_bytes, checkpoint, hash, mut content, .. } = input;
-    content.set_precision(options.precision);
-    content.resume(checkpoint.before.as_ref());
-    let cutter = content.cutter(checkpoint.line);
+    let OpenInput { mut source, name, raw_bytes, checkpoint, hash, mut selector, .. } = input;
+    selector.set_precision(options.precision);
+    selector.resume(checkpoint.before.as_ref());
+    let cutter = selector.cutter(checkpoint.line);
 
-    let mut parser = Parser {
+    let mut parser = BatchParser {
         name,
         cutter,
-        content,
-        repeats: Repeats::new(MAX_REMEMBERED_ROWS),
+        selector,
+        repeats: RepeatedRowDetector::new(MAX_REMEMBERED_ROWS),
         checkpoint,
         hash,
         read: 0,
@@ -150,7 +150,11 @@ pub(crate) fn start(
     Ok(out)
 }
 
-fn read(mut source: &mut (dyn Read + Send), raw_bytes: &ByteCounter, blocks: &SyncSender<Block>) {
+fn read(
+    mut source: &mut (dyn Read + Send),
+    raw_bytes: &ByteCounter,
+    blocks: &SyncSender<DecodedInputBlock>,
+) {
     loop {
         let mut block = vec![0; BLOCK_BYTES];
         let next = match input::read(&mut source, &mut block) {
@@ -169,14 +173,14 @@ fn read(mut source: &mut (dyn Read + Send), raw_bytes: &ByteCounter, blocks: &Sy
 }
 
 /// Turns blocks into batches. Its methods return none when the thread should end.
-struct Parser {
+struct BatchParser {
     /// The name of the input, for errors.
     name: String,
-    cutter: Cutter,
-    content: Content,
-    repeats: Repeats,
+    cutter: ChunkCutter,
+    selector: LineSelector,
+    repeats: RepeatedRowDetector,
     /// The checkpoint after the last chunk.
-    checkpoint: Checkpoint,
+    checkpoint: InputCheckpoint,
     hash: Xxh3,
     /// Raw bytes read up to the last block.
     read: u64,
@@ -185,7 +189,7 @@ struct Parser {
     out: mpsc::Sender<Result<ParsedBatch, Error>>,
 }
 
-impl Parser {
+impl BatchParser {
     /// Adds a block, and sends the batches that are full.
     fn block(&mut self, block: &[u8], read: u64) -> Option<()> {
         self.read = read;
@@ -215,7 +219,7 @@ impl Parser {
         if let Some(chunk) = self.cutter.rest() {
             self.send(chunk, true)?;
         }
-        let reason = self.content.missing()?;
+        let reason = self.selector.missing()?;
         self.out.blocking_send(Err(Error::Content { name: self.name.clone(), reason })).ok()
     }
 
@@ -236,9 +240,9 @@ impl Parser {
 
     /// Sends a chunk as one batch, or as one for each of its policies. `open` says that the chunk
     /// ends the input without a newline.
-    fn send(&mut self, mut chunk: Chunk, open: bool) -> Option<()> {
+    fn send(&mut self, mut chunk: LineChunk, open: bool) -> Option<()> {
         while let Some(rest) =
-            self.content.contexts().and_then(|contexts| contexts.split_off(&mut chunk))
+            self.selector.contexts().and_then(|contexts| contexts.split_off(&mut chunk))
         {
             let next_line = rest.first_line;
             self.send_batch(std::mem::replace(&mut chunk, rest), next_line, false)?;
@@ -247,22 +251,22 @@ impl Parser {
     }
 
     /// Selects and parses the lines of a chunk, and sends them with the checkpoint after them.
-    fn send_batch(&mut self, chunk: Chunk, next_line: usize, open: bool) -> Option<()> {
+    fn send_batch(&mut self, chunk: LineChunk, next_line: usize, open: bool) -> Option<()> {
         let start = (self.checkpoint.offset, self.hash.clone());
         self.advance(&chunk.text, next_line, open);
-        if matches!(chunk.form, Form::OverlongPiece) {
+        if matches!(chunk.format, ChunkFormat::OverlongPiece) {
             return Some(());
         }
 
         // If the load must stop within the chunk, the checkpoint moves back to that position.
-        let Selection { chunks, notes, stop } = self.content.select(chunk);
-        if let Some(Stop { before, line, .. }) = &stop {
+        let SelectedLines { chunks, notes, stop } = self.selector.select(chunk);
+        if let Some(LoadStop { before, line, .. }) = &stop {
             (self.checkpoint.offset, self.hash) = start;
             self.advance(before, *line, false);
         }
-        self.checkpoint.before = self.content.before();
+        self.checkpoint.before = self.selector.before();
 
-        let policy = self.content.contexts().and_then(Contexts::policy);
+        let policy = self.selector.contexts().and_then(ExportContexts::policy);
         let mut parsed = ParsedBatch { notes, policy, ..ParsedBatch::default() };
         for chunk in chunks {
             parsed.add(chunk, self.options);
@@ -273,11 +277,11 @@ impl Parser {
         // No checkpoint is saved before the header, so that a load of CSV without a header never
         // counts as finished.
         let is_headless =
-            matches!(&self.content, Content::Rows(tables) if tables.missing().is_some());
+            matches!(&self.selector, LineSelector::Rows(tables) if tables.missing().is_some());
         parsed.end = (!is_headless).then(|| (self.checkpoint.clone(), self.read));
         self.out.blocking_send(Ok(parsed)).ok()?;
 
-        let Some(Stop { reason, .. }) = stop else { return Some(()) };
+        let Some(LoadStop { reason, .. }) = stop else { return Some(()) };
         let _ = self.out.blocking_send(Err(Error::Content { name: self.name.clone(), reason }));
         None
     }
@@ -293,7 +297,7 @@ impl Parser {
 }
 
 /// Parses a chunk into a batch of its own.
-pub(crate) fn parse(chunk: Chunk, options: Options) -> ParsedBatch {
+pub(crate) fn parse(chunk: LineChunk, options: Options) -> ParsedBatch {
     let mut parsed = ParsedBatch::default();
     parsed.add(chunk, options);
     parsed

@@ -18,12 +18,12 @@ use quorate_segment::disk::{Disk, SystemDisk, directory_of};
 
 use crate::{
     error::Error,
-    event::{Event, Observer, RejectedLine},
+    event::{Event, LoadObserver, RejectedLine},
     options::LoadOptions,
     parse::{
-        chunk::{Chunk, Form},
+        chunk::{ChunkFormat, LineChunk},
         contexts,
-        csv::Rows,
+        csv::CsvRowFormat,
     },
     read::ParsedBatch,
 };
@@ -32,25 +32,25 @@ use crate::{
 const MAX_WARNINGS: usize = 10;
 
 /// Writes lines that were not written to the rejects file, and reports them to the observer.
-pub(crate) struct Rejects {
+pub(crate) struct RejectsWriter {
     file: Option<(PathBuf, BufWriter<File>)>,
     /// The warnings that were reported, because many batches may have the same warning.
     noted: Vec<String>,
     /// The table whose header was last written to the file.
-    table: Option<Rows>,
+    table: Option<CsvRowFormat>,
     database: String,
     /// The policy of the current batch, if the input decides it.
     policy: Option<String>,
     /// The policy that the last context headers in the file name. They send a corrected line to its
     /// own policy when the file is loaded again.
     header_policy: Option<String>,
-    observer: Observer,
+    observer: LoadObserver,
     /// Whether the file still needs a byte-order mark. Without it, the same options would not read
     /// the file as UTF-8.
     needs_bom: bool,
 }
 
-impl Rejects {
+impl RejectsWriter {
     /// Creates or replaces the rejects file, if there is a path.
     pub(crate) fn open(options: &LoadOptions) -> Result<Self, Error> {
         Self::open_with(options, |path| {
@@ -111,7 +111,7 @@ impl Rejects {
     /// Records one line of `chunk`. `raw` is its text without the newline.
     fn add(
         &mut self,
-        chunk: &Chunk,
+        chunk: &LineChunk,
         at: usize,
         column: usize,
         reason: &str,
@@ -125,7 +125,7 @@ impl Rejects {
         // The line may need a CSV header or context headers before it, so that it loads as before.
         let bom = if std::mem::take(&mut self.needs_bom) { "\u{feff}" } else { "" };
         let mut entry = bom.as_bytes().to_vec();
-        if let Form::Rows(rows) = &chunk.form
+        if let ChunkFormat::Rows(rows) = &chunk.format
             && self.table.as_ref().is_none_or(|last| !last.has_table_of(rows))
         {
             entry.extend_from_slice(format!("{}\n", rows.header()).as_bytes());
@@ -170,7 +170,7 @@ impl Rejects {
     /// Records the lines whose points were refused or failed.
     pub(crate) fn failed(
         &mut self,
-        chunks: Vec<Chunk>,
+        chunks: Vec<LineChunk>,
         options: Options,
         failed: &[FailedRows],
     ) -> Result<(), Error> {
@@ -218,12 +218,15 @@ impl Rejects {
 }
 
 /// Pairs each line that gave a point with the row of that point in the batch of all chunks.
-fn rows_of_lines(chunks: Vec<Chunk>, options: Options) -> impl Iterator<Item = (Chunk, RowId)> {
+fn rows_of_lines(
+    chunks: Vec<LineChunk>,
+    options: Options,
+) -> impl Iterator<Item = (LineChunk, RowId)> {
     let mut batch = Batch::new();
 
     // The number of rows in each measurement so far. The measurement that grows has the line's row.
     let mut rows: Vec<usize> = Vec::new();
-    chunks.into_iter().flat_map(Chunk::into_lines).filter_map(move |line| {
+    chunks.into_iter().flat_map(LineChunk::into_lines).filter_map(move |line| {
         line.read(&mut batch, options);
         let grown = batch.measurements().iter().enumerate().find_map(|(at, measurement)| {
             let before = rows.get(at).copied().unwrap_or(0);
@@ -251,10 +254,15 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("bad.lp");
         let options = LoadOptions::new("db").rejects(&path).encoding(Encoding::Latin1);
-        let mut rejects = Rejects::open(&options).unwrap();
+        let mut rejects = RejectsWriter::open(&options).unwrap();
         let mut parsed = ParsedBatch::default();
         for line in ["ü", "ö"] {
-            let chunk = Chunk { text: line.into(), first_line: 1, form: Form::Text, source: None };
+            let chunk = LineChunk {
+                text: line.into(),
+                first_line: 1,
+                format: ChunkFormat::Text,
+                source: None,
+            };
             parsed.add(chunk, Options::default());
         }
         rejects.unreadable(&parsed).unwrap();
@@ -271,12 +279,12 @@ mod tests {
     #[test]
     fn rows_are_found_again() {
         let text = b"a v=1 1\nb v=1 1\nbroken\n\n# no\na v=2 2\nc s=\"x\ny\" 3\nb v=2 2".to_vec();
-        let first = Chunk { text, first_line: 11, ..Chunk::default() };
-        let second = Chunk {
+        let first = LineChunk { text, first_line: 11, ..LineChunk::default() };
+        let second = LineChunk {
             text: b"b v=3 3".to_vec(),
             first_line: 1,
             source: Some("x".into()),
-            ..Chunk::default()
+            ..LineChunk::default()
         };
         let found: Vec<(usize, u32, u32)> = rows_of_lines(vec![first, second], Options::default())
             .map(|(line, row)| (line.first_line, row.measurement, row.row))

@@ -18,17 +18,17 @@ use tokio::{
 };
 
 pub(crate) use self::in_flight::InFlight;
-use self::retry::{RetryPolicy, Sent};
+use self::retry::{BatchSendOutcome, RetryPolicy};
 use crate::{
     MixedTypes,
     error::Error,
-    event::{Event, Observer, Progress},
-    input::Checkpoint,
+    event::{Event, LoadObserver, Progress},
+    input::InputCheckpoint,
     options::LoadOptions,
     read::{BatchSize, ParsedBatch},
-    rejects::Rejects,
+    rejects::RejectsWriter,
     report::{Report, Tally},
-    state::Checkpointer,
+    state::LoadCheckpointer,
 };
 
 /// A load with a rate limit sends the points of this much time at once. It is short, so that the
@@ -40,15 +40,15 @@ const BURST_DURATION: Duration = Duration::from_millis(100);
 const MAX_UNCOUNTED_FACTOR: u64 = 4;
 
 /// A batch that has its answer. Its rows have been freed.
-struct Answered {
+struct AnsweredBatch {
     number: u64,
     parsed: ParsedBatch,
     /// None if nothing was sent.
-    sent: Option<Sent>,
+    outcome: Option<BatchSendOutcome>,
 }
 
 /// Writes the batches of one run of a load.
-pub(crate) struct Sender {
+pub(crate) struct LoadSender {
     /// Without a client nothing is sent, and parsed points count as written.
     client: Option<Client>,
     database: String,
@@ -60,35 +60,35 @@ pub(crate) struct Sender {
     limiter: RateLimiter,
     /// Batches that take at least this long are traced, and so are failed batches.
     trace: Option<Duration>,
-    observer: Observer,
+    observer: LoadObserver,
     /// How the text is parsed. The lines of failed points are found by parsing it again.
     pub(crate) parsing: Options,
     /// The number of lines in the next batches.
     pub(crate) batch_size: BatchSize,
-    pub(crate) rejects: Rejects,
+    pub(crate) rejects: RejectsWriter,
     tally: Tally,
-    checkpointer: Option<Checkpointer>,
+    checkpointer: Option<LoadCheckpointer>,
     /// Points that earlier runs have written.
     points_before: usize,
     /// Everything before this checkpoint has been counted. It does not move for blocks.
-    checkpoint: Checkpoint,
+    checkpoint: InputCheckpoint,
     /// Raw bytes that had been read at the checkpoint.
     raw_bytes: Option<u64>,
     started: Option<Instant>,
-    tasks: JoinSet<Answered>,
+    tasks: JoinSet<AnsweredBatch>,
     /// Number of batches that have begun.
     begun: u64,
     /// Number of batches that have been counted, which are always the first batches.
     counted: u64,
     /// Answered batches that wait for an earlier batch to be counted.
-    held: BTreeMap<u64, Answered>,
+    held: BTreeMap<u64, AnsweredBatch>,
 }
 
-impl Sender {
+impl LoadSender {
     pub(crate) fn new(
         options: &LoadOptions,
         parsing: Options,
-        rejects: Rejects,
+        rejects: RejectsWriter,
         in_flight: InFlight,
     ) -> Self {
         let convert_integers = options.reading.mixed_types != Some(MixedTypes::Split);
@@ -116,7 +116,7 @@ impl Sender {
             tally: Tally::default(),
             checkpointer: None,
             points_before: 0,
-            checkpoint: Checkpoint::start(),
+            checkpoint: InputCheckpoint::start(),
             raw_bytes: None,
             started: None,
             tasks: JoinSet::new(),
@@ -128,7 +128,7 @@ impl Sender {
 
     /// Continues from the counts and the checkpoint of a state file, and keeps that file up to
     /// date.
-    pub(crate) fn resume(&mut self, checkpointer: Checkpointer) {
+    pub(crate) fn resume(&mut self, checkpointer: LoadCheckpointer) {
         let state = checkpointer.state();
         self.tally = state.tally.clone();
         self.checkpoint = state.checkpoint.clone();
@@ -160,14 +160,14 @@ impl Sender {
         let tally = self.tally.clone();
         let precision = self.parsing.precision;
         Report {
-            state: saved.map(Checkpointer::describe),
+            state: saved.map(LoadCheckpointer::describe),
             ..Report::new(tally, seconds, self.next_line(), precision, guesses_times)
         }
     }
 
     /// Records in the state file that all of the input has been sent and answered.
     pub(crate) fn mark_finished(&mut self) -> Result<(), Error> {
-        self.checkpointer.as_mut().map_or(Ok(()), Checkpointer::finish)
+        self.checkpointer.as_mut().map_or(Ok(()), LoadCheckpointer::finish)
     }
 
     fn is_full(&self) -> bool {
@@ -200,7 +200,7 @@ impl Sender {
         let number = self.begun;
         self.begun += 1;
         let Some(client) = self.client.clone().filter(|_| !parsed.batch.is_empty()) else {
-            return self.answered(Some(Ok(Answered { number, parsed, sent: None })));
+            return self.answered(Some(Ok(AnsweredBatch { number, parsed, outcome: None })));
         };
 
         let database = self.database.clone();
@@ -216,8 +216,8 @@ impl Sender {
         let mut write = Box::pin(async move {
             let mut parsed = parsed;
             let batch = std::mem::take(&mut parsed.batch);
-            let sent = Some(retry.send(&client, &database, &batch, &options).await);
-            Answered { number, parsed, sent }
+            let outcome = Some(retry.send(&client, &database, &batch, &options).await);
+            AnsweredBatch { number, parsed, outcome }
         });
 
         // A write gets its version when it is first polled, so the first poll happens here, in the
@@ -248,10 +248,10 @@ impl Sender {
 
     /// Records an answer, and counts every answered batch that has no unanswered batch before it.
     /// This is not async, so that a cancelled caller cannot lose an answer.
-    fn answered(&mut self, next: Option<Result<Answered, JoinError>>) -> Result<(), Error> {
+    fn answered(&mut self, next: Option<Result<AnsweredBatch, JoinError>>) -> Result<(), Error> {
         let Some(next) = next else { return Ok(()) };
         let next = next.map_err(Error::Task)?;
-        if let Some(client) = self.client.as_ref().filter(|_| next.sent.is_some()) {
+        if let Some(client) = self.client.as_ref().filter(|_| next.outcome.is_some()) {
             let farthest = client.admin().traffic().iter().map(|node| node.rtt).max();
             self.in_flight.answered(Instant::now(), farthest.unwrap_or_default());
         }
@@ -285,28 +285,30 @@ impl Sender {
 
     /// A load that can resume ends at the first batch that may succeed later, because skipping the
     /// batch would lose it.
-    fn stop_at(&self, answered: &mut Answered) -> Option<Error> {
+    fn stop_at(&self, answered: &mut AnsweredBatch) -> Option<Error> {
         let can_resume = self.checkpointer.is_some() && !self.retry.limit.is_zero();
         let may_succeed = |error: &WriteError| error.retryable() || error.blocked().is_some();
         let source =
-            answered.sent.as_mut()?.error.take_if(|error| can_resume && may_succeed(error))?;
+            answered.outcome.as_mut()?.error.take_if(|error| can_resume && may_succeed(error))?;
         Some(Error::Stopped { line: self.next_line(), source })
     }
 
     /// Adds a batch to the tally and the rejects file, and moves the checkpoint past it.
-    fn count(&mut self, answered: Answered) -> Result<(), Error> {
-        let Answered { number, parsed, sent } = answered;
-        if let Some(event) =
-            self.trace.zip(sent.as_ref()).and_then(|(slow, sent)| trace(number, sent, slow))
+    fn count(&mut self, answered: AnsweredBatch) -> Result<(), Error> {
+        let AnsweredBatch { number, parsed, outcome } = answered;
+        if let Some(event) = self
+            .trace
+            .zip(outcome.as_ref())
+            .and_then(|(slow, outcome)| trace(number, outcome, slow))
         {
             self.observer.emit(event);
         }
 
         self.rejects.unreadable(&parsed)?;
         self.tally.count_parsed(&parsed);
-        match sent {
+        match outcome {
             None => self.tally.count_unsent(parsed.points),
-            Some(Sent { receipts, error }) => {
+            Some(BatchSendOutcome { receipts, error }) => {
                 let parts = receipts.first().map_or(0, |receipt| receipt.parts.len());
                 self.batch_size.adapt(parsed.points, parts);
                 self.tally.count_sent(parsed.points, &receipts, error.as_ref());
@@ -332,12 +334,12 @@ fn lines_at(rate: u64, wanted: usize) -> usize {
 }
 
 /// The trace of a batch's last attempt, if that attempt failed or took at least `slow`.
-fn trace(number: u64, sent: &Sent, slow: Duration) -> Option<Event<'_>> {
-    let history = match &sent.error {
+fn trace(number: u64, outcome: &BatchSendOutcome, slow: Duration) -> Option<Event<'_>> {
+    let history = match &outcome.error {
         Some(error) => error.history()?,
-        None => sent.receipts.last()?.history.as_ref()?,
+        None => outcome.receipts.last()?.history.as_ref()?,
     };
-    let failed = sent.error.is_some();
+    let failed = outcome.error.is_some();
     let is_slow = history.took().is_none_or(|took| took >= slow);
     (failed || is_slow).then_some(Event::Trace { batch: number + 1, failed, history })
 }

@@ -13,49 +13,49 @@ use quorate_protocol::line::Options;
 use quorate_segment::disk::SystemDisk;
 
 use self::{
-    file::{LoadPlan, LoadState, Store},
-    lock::Lock,
+    file::{LoadPlan, LoadState, LoadStateStore},
+    lock::StateFileLock,
 };
 use crate::{
     error::Error,
     event::Event,
-    input::{Checkpoint, Input, Remainder},
+    input::{InputCheckpoint, InputRemainder, OpenInput},
     options::LoadOptions,
-    rejects::Rejects,
+    rejects::RejectsWriter,
     report::{SavedState, Tally},
 };
 
 /// Holds the lock on a state file, and saves the checkpoints of one run.
 #[derive(Debug)]
-pub(crate) struct Checkpointer {
-    store: Store,
+pub(crate) struct LoadCheckpointer {
+    store: LoadStateStore,
     state: LoadState,
     /// The line at which this run began, if it is not the first run.
     resumed: Option<usize>,
     /// The seconds that earlier runs took.
     seconds_before: f64,
-    _lock: Lock,
+    _lock: StateFileLock,
 }
 
 /// The files of a run with a state file.
-pub(crate) struct Opened {
-    pub(crate) checkpointer: Checkpointer,
-    pub(crate) rejects: Rejects,
+pub(crate) struct OpenedLoadState {
+    pub(crate) checkpointer: LoadCheckpointer,
+    pub(crate) rejects: RejectsWriter,
     /// Whether earlier runs have loaded all of the input.
     pub(crate) finished: bool,
 }
 
-impl Checkpointer {
+impl LoadCheckpointer {
     /// Creates the state file, or moves `input` to the checkpoint of an existing state file.
     pub(crate) fn open(
         path: &Path,
         options: &LoadOptions,
         parsing: Options,
-        input: &mut Input,
-    ) -> Result<Opened, Error> {
-        let store = Store::new(Arc::new(SystemDisk), path);
-        let lock =
-            Lock::take(path).map_err(|source| Error::Lock { path: path.to_owned(), source })?;
+        input: &mut OpenInput,
+    ) -> Result<OpenedLoadState, Error> {
+        let store = LoadStateStore::new(Arc::new(SystemDisk), path);
+        let lock = StateFileLock::take(path)
+            .map_err(|source| Error::Lock { path: path.to_owned(), source })?;
         let lock = lock.ok_or_else(|| Error::StateInUse(path.to_owned()))?;
 
         let plan = LoadPlan {
@@ -74,17 +74,17 @@ impl Checkpointer {
                 input: input.name.clone(),
                 plan,
                 default_time: parsing.default_time,
-                checkpoint: Checkpoint::start(),
+                checkpoint: InputCheckpoint::start(),
                 finished: false,
                 tally: Tally::default(),
                 seconds: 0.0,
                 rejects_length: 0,
             };
-            let rejects = Rejects::open(options)?;
+            let rejects = RejectsWriter::open(options)?;
             let checkpointer =
                 Self { store, state, resumed: None, seconds_before: 0.0, _lock: lock };
             checkpointer.save()?;
-            return Ok(Opened { checkpointer, rejects, finished: false });
+            return Ok(OpenedLoadState { checkpointer, rejects, finished: false });
         };
 
         let mismatch = |reason: &str| Error::StateMismatch {
@@ -104,16 +104,16 @@ impl Checkpointer {
         }
 
         let remainder = input.skip(&state.checkpoint).map_err(|reason| mismatch(&reason))?;
-        let finished = state.finished && remainder == Remainder::Nothing;
+        let finished = state.finished && remainder == InputRemainder::Nothing;
         let line = state.checkpoint.line;
         if !finished {
             options.observer.emit(Event::Resumed { line, points: state.tally.points });
         }
 
-        let rejects = Rejects::reopen(options, state.rejects_length)?;
+        let rejects = RejectsWriter::reopen(options, state.rejects_length)?;
         let seconds_before = state.seconds;
         let checkpointer = Self { store, state, resumed: Some(line), seconds_before, _lock: lock };
-        Ok(Opened { checkpointer, rejects, finished })
+        Ok(OpenedLoadState { checkpointer, rejects, finished })
     }
 
     /// The state at the last checkpoint.
@@ -129,9 +129,9 @@ impl Checkpointer {
     /// Saves a checkpoint. `tally` and `rejects` have the results of exactly the lines before it.
     pub(crate) fn advance(
         &mut self,
-        checkpoint: &Checkpoint,
+        checkpoint: &InputCheckpoint,
         tally: &Tally,
-        rejects: &mut Rejects,
+        rejects: &mut RejectsWriter,
         elapsed: Duration,
     ) -> Result<(), Error> {
         self.state.rejects_length = rejects.sync()?;

@@ -21,13 +21,13 @@ use quorate_protocol::{
 use tokio::{runtime::Handle, sync::OnceCell};
 
 use crate::{
-    event::{Event, Observer},
+    event::{Event, LoadObserver},
     options::LoadOptions,
-    parse::{chunk::Form, csv::TagLookup},
+    parse::{chunk::ChunkFormat, csv::TagLookup},
     read::ParsedBatch,
 };
 
-type Keys = BTreeSet<Vec<u8>>;
+type TagKeySet = BTreeSet<Vec<u8>>;
 
 /// The tag keys of a database, in all of its policies.
 pub(crate) struct StoredTags {
@@ -38,7 +38,7 @@ pub(crate) struct StoredTags {
     level: Level,
     /// The tag keys of each measurement that existed when the load began. They are looked up at
     /// their first use.
-    keys: HashMap<Vec<u8>, OnceCell<Keys>>,
+    keys: HashMap<Vec<u8>, OnceCell<TagKeySet>>,
     /// Why a lookup has failed. No further measurement is tried, because each could take the whole
     /// timeout.
     failure: OnceLock<String>,
@@ -85,12 +85,12 @@ impl StoredTags {
     }
 
     /// The tag keys of a measurement, as far as they can be read; none if the measurement is new.
-    async fn keys_of(&self, measurement: &[u8]) -> Option<&Keys> {
+    async fn keys_of(&self, measurement: &[u8]) -> Option<&TagKeySet> {
         Some(self.keys.get(measurement)?.get_or_init(|| self.look_up(measurement)).await)
     }
 
-    async fn look_up(&self, measurement: &[u8]) -> Keys {
-        let mut keys = Keys::new();
+    async fn look_up(&self, measurement: &[u8]) -> TagKeySet {
+        let mut keys = TagKeySet::new();
         if self.failure.get().is_none() {
             for policy in &self.database.policies {
                 let query = Query {
@@ -107,7 +107,7 @@ impl StoredTags {
         keys
     }
 
-    async fn list(&self, query: Query, keys: &mut Keys) -> Result<(), Error> {
+    async fn list(&self, query: Query, keys: &mut TagKeySet) -> Result<(), Error> {
         let mut names = self.client.list(query, Listed::TagKeys).await?;
         while let Some(name) = names.next().await.transpose()? {
             keys.extend(SeriesName::parse(&name).tags.into_iter().map(|(key, _)| key));
@@ -122,7 +122,7 @@ impl StoredTags {
 pub(crate) struct HiddenTags {
     stored: Arc<StoredTags>,
     policy: Option<String>,
-    observer: Observer,
+    observer: LoadObserver,
     warned: BTreeSet<String>,
 }
 
@@ -170,7 +170,7 @@ impl HiddenTags {
         }
         // Line protocol marks its tags itself, so a failed lookup affects only CSV.
         if let Some(failure) = stored.failure.get()
-            && parsed.chunks.iter().any(|chunk| matches!(chunk.form, Form::Rows(_)))
+            && parsed.chunks.iter().any(|chunk| matches!(chunk.format, ChunkFormat::Rows(_)))
         {
             self.warn(format!(
                 "warning: the tags of the database cannot be read ({failure}), so new columns \
@@ -195,21 +195,21 @@ fn may_be_tag(parsed: &ParsedBatch, field: &[u8], kind: FieldType) -> bool {
         return false;
     }
 
-    let mut forms = parsed.chunks.iter().map(|chunk| &chunk.form);
-    forms.any(|form| matches!(form, Form::Rows(rows) if rows.may_be_tag(field)))
+    let mut forms = parsed.chunks.iter().map(|chunk| &chunk.format);
+    forms.any(|format| matches!(format, ChunkFormat::Rows(rows) if rows.may_be_tag(field)))
 }
 
 /// The columns that `--tags` names already.
 fn given_tags(parsed: &ParsedBatch) -> &[String] {
-    let given = parsed.chunks.iter().find_map(|chunk| match &chunk.form {
-        Form::Rows(rows) => Some(rows.given_tags()),
+    let given = parsed.chunks.iter().find_map(|chunk| match &chunk.format {
+        ChunkFormat::Rows(rows) => Some(rows.given_tags()),
         _ => None,
     });
     given.unwrap_or_default()
 }
 
 /// The options that declare some columns, either as tags or all as fields.
-struct Declarations {
+struct ColumnDeclarations {
     as_tags: String,
     as_fields: String,
 }
@@ -219,7 +219,7 @@ struct Declarations {
 ///
 /// A column of text is more likely a tag than a column of numbers, so `--tags` names only the
 /// former. Without any text, it has a placeholder.
-fn declarations(given: &[String], columns: &[(&[u8], FieldType)]) -> Declarations {
+fn declarations(given: &[String], columns: &[(&[u8], FieldType)]) -> ColumnDeclarations {
     let has_text = columns.iter().any(|(_, kind)| *kind == FieldType::String);
     let mut tags: Vec<&str> = given.iter().map(String::as_str).collect();
     let mut fields = Vec::new();
@@ -235,7 +235,7 @@ fn declarations(given: &[String], columns: &[(&[u8], FieldType)]) -> Declaration
         tags.push("COLUMN");
     }
 
-    Declarations {
+    ColumnDeclarations {
         as_tags: shell::option("--tags", &tags.join(",")),
         as_fields: shell::option("--columns", &fields.join(",")),
     }
@@ -259,9 +259,9 @@ fn describe_unclear(
     policy: &str,
     measurement: &[u8],
     fields: &[&[u8]],
-    options: &Declarations,
+    options: &ColumnDeclarations,
 ) -> String {
-    let Declarations { as_tags, as_fields } = options;
+    let ColumnDeclarations { as_tags, as_fields } = options;
     let names: Vec<String> =
         fields.iter().map(|field| format!("{:?}", String::from_utf8_lossy(field))).collect();
     let (plural, field) = match fields {

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use crate::{
     error::Error,
     event::{Event, Progress},
-    input::Input,
+    input::OpenInput,
     options::LoadOptions,
     read::{self, BatchSize, ParsedBatch},
 };
@@ -39,11 +39,11 @@ type ByField<T> = BTreeMap<(Option<String>, Bytes), BTreeMap<Bytes, T>>;
 
 /// The types of the fields of an input.
 #[derive(Default)]
-pub(crate) struct Survey(ByField<FieldTypes>);
+pub(crate) struct FieldTypeSurvey(ByField<ObservedFieldTypes>);
 
 /// The types that one field has in an input.
 #[derive(Default)]
-struct FieldTypes {
+struct ObservedFieldTypes {
     /// The types in the order in which they first appear, each with the latest timestamp of a value
     /// of that type.
     kinds: Vec<(FieldType, i64)>,
@@ -52,7 +52,7 @@ struct FieldTypes {
     has_conflict: bool,
 }
 
-impl Survey {
+impl FieldTypeSurvey {
     pub(crate) fn add(&mut self, parsed: &ParsedBatch) {
         for measurement in parsed.batch.measurements() {
             let times: Vec<_> = measurement.rows().map(|(.., time)| time).collect();
@@ -62,7 +62,7 @@ impl Survey {
                 let Some(&time) = column.rows().filter_map(|row| times.get(row)).max() else {
                     continue;
                 };
-                let FieldTypes { kinds, has_conflict } =
+                let ObservedFieldTypes { kinds, has_conflict } =
                     fields.entry(column.name().clone()).or_default();
                 if let Some(&(first, _)) = kinds.first()
                     && first != column.kind()
@@ -85,8 +85,8 @@ impl Survey {
         self,
         options: &LoadOptions,
         map: Option<&ClusterMap>,
-    ) -> (Moves, Vec<String>) {
-        let mut moves = Moves::default();
+    ) -> (MixedTypeMoves, Vec<String>) {
+        let mut moves = MixedTypeMoves::default();
         let mut described = Vec::new();
         let way = options.reading.mixed_types;
 
@@ -110,7 +110,7 @@ impl Survey {
                 name
             };
 
-            for (field, FieldTypes { mut kinds, has_conflict }) in fields {
+            for (field, ObservedFieldTypes { mut kinds, has_conflict }) in fields {
                 if way.is_none() && !has_conflict {
                     continue;
                 }
@@ -154,19 +154,19 @@ impl Survey {
 /// For each field that has several types in the input, the fields that receive its values, one for
 /// each type.
 #[derive(Default)]
-pub(crate) struct Moves(ByField<Targets>);
+pub(crate) struct MixedTypeMoves(ByField<Targets>);
 
-impl Moves {
+impl MixedTypeMoves {
     /// Reads the whole input to find the fields that have several types. It emits a warning for
     /// each field whose values will be moved to other fields. If the input cannot be read or
     /// parsed, the search just ends there, and the load reports the error later.
     pub(crate) async fn find(
-        input: Input,
+        input: OpenInput,
         options: &LoadOptions,
         parsing: Options,
         map: Option<&ClusterMap>,
     ) -> Result<Self, Error> {
-        let mut survey = Survey::default();
+        let mut survey = FieldTypeSurvey::default();
         let started = Instant::now();
         let mut batches = read::start(input, BatchSize::new(options.batch), parsing)?;
         while let Some(Ok(parsed)) = batches.recv().await {

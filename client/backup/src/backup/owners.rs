@@ -21,7 +21,7 @@ use quorate_protocol::{
 };
 use tokio::sync::watch;
 
-use super::plan::Buckets;
+use super::plan::DigestsByBucket;
 use crate::{
     format::total,
     transfer::{CALL_TIMEOUT, DIGEST_TIMEOUT},
@@ -35,14 +35,14 @@ const DAMAGED: u32 = 4;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The owners of a shard, as the client's map had them at one moment.
-pub(super) struct Owners<'a> {
+pub(super) struct ShardReplicas<'a> {
     client: &'a Client,
     shard: Shard,
     /// The times of the shard's group.
     pub(super) times: Range<i64>,
 }
 
-impl<'a> Owners<'a> {
+impl<'a> ShardReplicas<'a> {
     /// Returns `None` if the shard is gone.
     pub(super) fn of(client: &'a Client, id: ShardId) -> Option<Self> {
         let map = client.map();
@@ -115,7 +115,10 @@ impl<'a> Owners<'a> {
     }
 
     /// The digests of each owner whose copy counts for a quorum.
-    pub(super) async fn digests(&self, grid: Windows) -> Result<Vec<(NodeId, Buckets)>, Error> {
+    pub(super) async fn digests(
+        &self,
+        grid: Windows,
+    ) -> Result<Vec<(NodeId, DigestsByBucket)>, Error> {
         let admin = self.client.admin();
         let range = DigestRange::default().bucket(grid.every());
         let answers = self

@@ -1,7 +1,7 @@
 //! Decides which times of a shard must be copied as rows, by comparing digests bucket by bucket.
 //!
-//! A *bucket* is a time range of fixed length, and the *grid* divides time into buckets. A `Piece`
-//! is one rows file of the backup, with the digests of its buckets.
+//! A *bucket* is a time range of fixed length, and the *grid* divides time into buckets. A
+//! `RowsFileEntry` is one rows file of the backup, with the digests of its buckets.
 //!
 //! Bucket lengths are powers of two, so the short buckets of earlier runs add up to the longer ones
 //! of a shard that has grown. A rows file stays in use for those of its buckets that have not
@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use quorate_protocol::{aggregate::Windows, rows::digest::Sum};
 
-use crate::format::Piece;
+use crate::format::RowsFileEntry;
 
 /// The time range of a shard is divided into at most about this many buckets, and at least half as
 /// many.
@@ -24,10 +24,10 @@ const TARGET_BUCKETS: u64 = 256;
 const MAX_PIECE_VALUES: u64 = 16 << 20;
 
 /// Digests by the start of their bucket.
-pub(super) type Buckets = BTreeMap<i64, Sum>;
+pub(super) type DigestsByBucket = BTreeMap<i64, Sum>;
 
 /// The buckets for a shard with rows at these times. They are no shorter than those of any piece.
-pub(super) fn grid(span: &Range<i64>, pieces: &[Piece]) -> Windows {
+pub(super) fn grid(span: &Range<i64>, pieces: &[RowsFileEntry]) -> Windows {
     let length = if span.is_empty() { 0 } else { span.end.abs_diff(span.start) };
     let bucket = length.div_ceil(TARGET_BUCKETS).next_power_of_two();
     Windows::new(pieces.iter().map(|piece| piece.bucket).fold(bucket, u64::max))
@@ -36,19 +36,20 @@ pub(super) fn grid(span: &Range<i64>, pieces: &[Piece]) -> Windows {
 /// Removes the changed buckets from `pieces`, and returns the time ranges that must be copied, one
 /// for each new file. `owners` has the digests of at least `quorum` owners.
 pub(super) fn plan(
-    pieces: &mut Vec<Piece>,
+    pieces: &mut Vec<RowsFileEntry>,
     grid: Windows,
-    owners: &[Buckets],
+    owners: &[DigestsByBucket],
     quorum: usize,
 ) -> Vec<Range<i64>> {
     // `outer` maps the start of a piece's bucket to the start of the grid's bucket around it.
     let outer = |start: i64| grid.bounds(start).0;
     let stored = digests(pieces, grid);
-    let at = |buckets: &Buckets, start: i64| buckets.get(&start).copied().unwrap_or_default();
+    let at =
+        |buckets: &DigestsByBucket, start: i64| buckets.get(&start).copied().unwrap_or_default();
     let values = |start: i64| owners.iter().map(|owner| at(owner, start).values).max().unwrap_or(0);
 
     // A bucket has changed unless a quorum of the owners has the backup's digest for it.
-    let starts = owners.iter().chain([&stored]).flat_map(Buckets::keys).copied();
+    let starts = owners.iter().chain([&stored]).flat_map(DigestsByBucket::keys).copied();
     let agreeing =
         |start: i64| owners.iter().filter(|owner| at(owner, start) == at(&stored, start)).count();
     let mut changed: BTreeMap<i64, bool> =
@@ -57,13 +58,13 @@ pub(super) fn plan(
         |changed: &BTreeMap<i64, bool>, start: i64| changed.get(&outer(start)) == Some(&true);
 
     // A file is abandoned if it has values that were deleted since, or if most of it is superseded.
-    let is_obsolete = |piece: &&Piece| {
+    let is_obsolete = |piece: &&RowsFileEntry| {
         let has_shrunk = |start: i64| values(outer(start)) < at(&stored, outer(start)).values;
         let kept = piece.buckets.iter().filter(|(start, _)| !is_changed(&changed, *start));
         piece.buckets.iter().any(|(start, _)| has_shrunk(*start))
             || kept.map(|(_, sum)| sum.values).sum::<u64>() < piece.values / 2
     };
-    let obsolete: Vec<&Piece> = pieces.iter().filter(is_obsolete).collect();
+    let obsolete: Vec<&RowsFileEntry> = pieces.iter().filter(is_obsolete).collect();
     changed.extend(
         obsolete.iter().flat_map(|piece| &piece.buckets).map(|(start, _)| (outer(*start), true)),
     );
@@ -79,8 +80,8 @@ pub(super) fn plan(
 }
 
 /// The digests of all pieces, in buckets that are no shorter than theirs.
-fn digests(pieces: &[Piece], grid: Windows) -> Buckets {
-    let mut buckets = Buckets::new();
+fn digests(pieces: &[RowsFileEntry], grid: Windows) -> DigestsByBucket {
+    let mut buckets = DigestsByBucket::new();
     for (start, sum) in pieces.iter().flat_map(|piece| &piece.buckets) {
         let bucket = buckets.entry(grid.bounds(*start).0).or_default();
         *bucket = bucket.plus(*sum);
@@ -118,7 +119,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::format::Content;
+    use crate::format::FileFingerprint;
 
     /// A replica, as the times of its values and the hash of each.
     type Replica = BTreeMap<i64, u128>;
@@ -126,8 +127,8 @@ mod tests {
     fn buckets<'a>(
         values: impl IntoIterator<Item = (&'a i64, &'a u128)>,
         grid: Windows,
-    ) -> Buckets {
-        let mut buckets = Buckets::new();
+    ) -> DigestsByBucket {
+        let mut buckets = DigestsByBucket::new();
         for (time, digest) in values {
             let bucket = buckets.entry(grid.bounds(*time).0).or_default();
             *bucket = bucket.plus(Sum { values: 1, digest: *digest });
@@ -138,7 +139,7 @@ mod tests {
     /// A backup of one shard. The checksum of a piece is its position in `files`.
     #[derive(Default)]
     struct Model {
-        pieces: Vec<Piece>,
+        pieces: Vec<RowsFileEntry>,
         files: Vec<Replica>,
     }
 
@@ -154,8 +155,8 @@ mod tests {
             {
                 let file: Replica =
                     merged.range(range).map(|(time, hash)| (*time, *hash)).collect();
-                self.pieces.push(Piece {
-                    file: Content { bytes: 0, checksum: self.files.len() as u128 },
+                self.pieces.push(RowsFileEntry {
+                    file: FileFingerprint { bytes: 0, checksum: self.files.len() as u128 },
                     values: file.len() as u64,
                     bucket: grid.every(),
                     buckets: buckets(&file, grid).into_iter().collect(),

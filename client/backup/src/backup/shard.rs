@@ -20,33 +20,36 @@ use quorate_protocol::{
     rows::{Rows, digest::Sum},
 };
 
-use super::{owners::Owners, plan};
+use super::{owners::ShardReplicas, plan};
 use crate::{
-    directory::{Directory, Draft, blocking},
+    directory::{BackupDirectory, DraftFile, blocking},
     error::{Error, or_damage},
-    format::{Content, FileName, Index, Kind, Piece, ShardEntry, rows::Encoder},
-    transfer::Run,
+    format::{
+        DataFileKind, FileFingerprint, FileName, RowsFileEntry, ShardEntry, ShardFileIndex,
+        rows::RowsFileEncoder,
+    },
+    transfer::TransferRun,
 };
 
 /// Rows are handed to another thread when they take this much memory.
 const BATCH_BYTES: usize = 2 << 20;
 
 /// The directory that a run writes to.
-pub(super) struct Target {
-    pub(super) directory: Arc<Directory>,
+pub(super) struct BackupTarget {
+    pub(super) directory: Arc<BackupDirectory>,
     /// The number of the new snapshot.
     pub(super) number: u64,
     /// The newest index of each shard when the run began. An interrupted run may have written it.
     newest: BTreeMap<ShardId, ShardEntry>,
 }
 
-impl Target {
-    pub(super) fn new(directory: Arc<Directory>) -> Result<Self, Error> {
+impl BackupTarget {
+    pub(super) fn new(directory: Arc<BackupDirectory>) -> Result<Self, Error> {
         let next = directory.snapshots()?.last().map_or(1, |last| last.saturating_add(1));
         let mut newest = BTreeMap::new();
         // The indexes of a shard come in the order of their numbers.
         for FileName { shard, kind, checksum } in directory.files()? {
-            if let Kind::Index(number) = kind {
+            if let DataFileKind::Index(number) = kind {
                 newest.insert(shard, ShardEntry { shard, number, checksum, is_exact: true });
             }
         }
@@ -58,11 +61,11 @@ impl Target {
 }
 
 /// A shard whose copy is as up to date as this run can make it.
-pub(super) struct Copied {
+pub(super) struct CopiedShard {
     pub(super) entry: ShardEntry,
     pub(super) values: u64,
     pub(super) bytes: u64,
-    /// See [`Index::shard_format`].
+    /// See [`ShardFileIndex::shard_format`].
     pub(super) shard_format: u32,
     /// Whether the copy may lack values, because the cluster has lost them or the shard could not
     /// be read.
@@ -74,23 +77,23 @@ pub(super) struct Copied {
 /// Copies the changes of a shard. `earlier` is the result of an earlier pass. Returns `None` if the
 /// shard is gone.
 pub(super) async fn copy(
-    run: &Run,
-    target: &Target,
+    run: &TransferRun,
+    target: &BackupTarget,
     shard: ShardId,
-    earlier: Option<Copied>,
-) -> Result<Option<Copied>, Error> {
+    earlier: Option<CopiedShard>,
+) -> Result<Option<CopiedShard>, Error> {
     let entry = earlier.map(|copied| copied.entry).or_else(|| target.newest.get(&shard).copied());
     let (saved, index) = target.directory.run(move |directory| load(directory, entry)).await?;
     let before = index.clone();
     let mut retries = run.retries_of_shard();
     let mut copy = ShardCopy { run, target, shard, saved, index, progress: Default::default() };
 
-    while let Some(owners) = Owners::of(&run.client, shard) {
-        let (is_lost, unread) = match copy.attempt(&owners).await {
+    while let Some(replicas) = ShardReplicas::of(&run.client, shard) {
+        let (is_lost, unread) = match copy.attempt(&replicas).await {
             Ok(is_lost) => (is_lost, None),
-            Err(Error::Cluster(_)) if Owners::of(&run.client, shard).is_none() => break,
+            Err(Error::Cluster(_)) if ShardReplicas::of(&run.client, shard).is_none() => break,
             // Waiting would not help, and the other shards must still be saved.
-            Err(Error::Cluster(_)) if owners.are_too_few_sound().await => (true, None),
+            Err(Error::Cluster(_)) if replicas.are_too_few_sound().await => (true, None),
             Err(error) => match run.wait(&mut retries, &copy.progress, error).await {
                 Ok(()) => continue,
                 Err(Error::Cluster(error)) => (true, Some(error)),
@@ -111,27 +114,30 @@ pub(super) async fn copy(
         let entry = copy.save().await?;
         let values = copy.index.sum().values;
         let shard_format = copy.index.shard_format();
-        return Ok(Some(Copied { entry, values, bytes, shard_format, is_lost, unread }));
+        return Ok(Some(CopiedShard { entry, values, bytes, shard_format, is_lost, unread }));
     }
     Ok(None)
 }
 
 /// The index that the directory has on disk for a shard, with its entry, if there is one.
-type Saved = Option<(ShardEntry, Index)>;
+type SavedShardIndex = Option<(ShardEntry, ShardFileIndex)>;
 
 /// Reads an index, and also returns that index without the files that are missing. Damaged or
 /// missing data is copied again.
-fn load(directory: &Directory, entry: Option<ShardEntry>) -> Result<(Saved, Index), Error> {
-    let empty = Index::Rows(Vec::new());
+fn load(
+    directory: &BackupDirectory,
+    entry: Option<ShardEntry>,
+) -> Result<(SavedShardIndex, ShardFileIndex), Error> {
+    let empty = ShardFileIndex::Rows(Vec::new());
     let Some(entry) = entry else { return Ok((None, empty)) };
     let Ok(index) = or_damage(directory.index(entry.index()))? else { return Ok((None, empty)) };
-    let is_there = |file: &Content, kind| {
+    let is_there = |file: &FileFingerprint, kind| {
         directory.check_length(file.name(entry.shard, kind), file.bytes).is_ok()
     };
     let usable = match index.clone() {
-        Index::Image { file, .. } if !is_there(&file, Kind::Image) => empty,
-        Index::Rows(pieces) => Index::Rows(
-            pieces.into_iter().filter(|piece| is_there(&piece.file, Kind::Rows)).collect(),
+        ShardFileIndex::Image { file, .. } if !is_there(&file, DataFileKind::Image) => empty,
+        ShardFileIndex::Rows(pieces) => ShardFileIndex::Rows(
+            pieces.into_iter().filter(|piece| is_there(&piece.file, DataFileKind::Rows)).collect(),
         ),
         image => image,
     };
@@ -139,12 +145,12 @@ fn load(directory: &Directory, entry: Option<ShardEntry>) -> Result<(Saved, Inde
 }
 
 struct ShardCopy<'a> {
-    run: &'a Run,
-    target: &'a Target,
+    run: &'a TransferRun,
+    target: &'a BackupTarget,
     shard: ShardId,
-    saved: Saved,
+    saved: SavedShardIndex,
     /// The files that the directory has for the shard.
-    index: Index,
+    index: ShardFileIndex,
     /// Its position is the bytes of the shard's files, with the one that is being written.
     progress: TransferProgress,
 }
@@ -152,29 +158,29 @@ struct ShardCopy<'a> {
 impl ShardCopy<'_> {
     /// Updates the index, and returns whether the shard is lost. The loss is checked last, because
     /// reading may reveal damage.
-    async fn attempt(&mut self, owners: &Owners<'_>) -> Result<bool, Error> {
+    async fn attempt(&mut self, replicas: &ShardReplicas<'_>) -> Result<bool, Error> {
         let earlier = self.index.clone();
-        self.update(owners).await?;
+        self.update(replicas).await?;
 
         // An empty copy replaces the earlier files only if the shard is certainly not lost.
-        let is_lost = owners.answers_despite_loss().await;
+        let is_lost = replicas.answers_despite_loss().await;
         if self.index.sum().values == 0 && !matches!(is_lost, Ok(false)) {
             self.index = earlier;
         }
         Ok(is_lost?)
     }
 
-    async fn update(&mut self, owners: &Owners<'_>) -> Result<(), Error> {
+    async fn update(&mut self, replicas: &ShardReplicas<'_>) -> Result<(), Error> {
         // Nodes store the digest of a finished shard. For any other one it would cost a further
         // read of all values.
-        let has_ended = owners.times.end <= self.run.now_ns().cast_signed();
-        if (has_ended || matches!(self.index, Index::Image { .. }))
-            && let Some((sum, holders)) = owners.agreed().await?
+        let has_ended = replicas.times.end <= self.run.now_ns().cast_signed();
+        if (has_ended || matches!(self.index, ShardFileIndex::Image { .. }))
+            && let Some((sum, holders)) = replicas.agreed().await?
             && (sum == self.index.sum() || self.copy_image(sum, holders).await?)
         {
             return Ok(());
         }
-        self.copy_rows(owners).await
+        self.copy_rows(replicas).await
     }
 
     /// Downloads the *image*, which is a node's file of the finished shard. Returns whether one of
@@ -206,7 +212,7 @@ impl ShardCopy<'_> {
         Ok(false)
     }
 
-    async fn download(&self, node: NodeId, sum: Sum) -> Result<Option<Index>, Error> {
+    async fn download(&self, node: NodeId, sum: Sum) -> Result<Option<ShardFileIndex>, Error> {
         let shard = self.shard;
         let download = self.run.client.admin().download_image(shard, node).await?;
         let has_sum = |download: &ImageDownload| {
@@ -214,7 +220,7 @@ impl ShardCopy<'_> {
         };
         let Some(mut download) = download.filter(has_sum) else { return Ok(None) };
 
-        let mut draft = self.target.directory.run(Directory::draft).await?;
+        let mut draft = self.target.directory.run(BackupDirectory::draft).await?;
         let mut position = 0;
         while let Some(chunk) = download.next().await? {
             let bytes = chunk.len();
@@ -223,26 +229,26 @@ impl ShardCopy<'_> {
             position += bytes as u64;
             self.progress.reach(position);
         }
-        let file = blocking(move || draft.publish(shard, Kind::Image)).await?;
-        Ok(Some(Index::Image { file, sum, format: download.format() }))
+        let file = blocking(move || draft.publish(shard, DataFileKind::Image)).await?;
+        Ok(Some(ShardFileIndex::Image { file, sum, format: download.format() }))
     }
 
     /// Copies the changed time ranges as rows files, and saves the index after each file.
-    async fn copy_rows(&mut self, owners: &Owners<'_>) -> Result<(), Error> {
+    async fn copy_rows(&mut self, replicas: &ShardReplicas<'_>) -> Result<(), Error> {
         let mut pieces = match &self.index {
-            Index::Rows(pieces) => pieces.clone(),
-            Index::Image { .. } => Vec::new(),
+            ShardFileIndex::Rows(pieces) => pieces.clone(),
+            ShardFileIndex::Image { .. } => Vec::new(),
         };
-        let grid = plan::grid(&owners.span().await?, &pieces);
+        let grid = plan::grid(&replicas.span().await?, &pieces);
         let digests: Vec<_> =
-            owners.digests(grid).await?.into_iter().map(|(_, buckets)| buckets).collect();
-        for times in plan::plan(&mut pieces, grid, &digests, owners.quorum()) {
+            replicas.digests(grid).await?.into_iter().map(|(_, buckets)| buckets).collect();
+        for times in plan::plan(&mut pieces, grid, &digests, replicas.quorum()) {
             let position = pieces.iter().map(|piece| piece.file.bytes).sum();
             pieces.extend(self.copy_piece(times, grid, position).await?);
-            self.index = Index::Rows(pieces.clone());
+            self.index = ShardFileIndex::Rows(pieces.clone());
             self.save().await?;
         }
-        self.index = Index::Rows(pieces);
+        self.index = ShardFileIndex::Rows(pieces);
         Ok(())
     }
 
@@ -253,12 +259,12 @@ impl ShardCopy<'_> {
         times: Range<i64>,
         grid: Windows,
         mut position: u64,
-    ) -> Result<Option<Piece>, Error> {
+    ) -> Result<Option<RowsFileEntry>, Error> {
         let shard = self.shard;
         let mut rows = self.run.client.stored_rows(shard, times)?.in_bundles();
         let mut file = RowsFile {
-            draft: self.target.directory.run(Directory::draft).await?,
-            encoder: Encoder::new(grid),
+            draft: self.target.directory.run(BackupDirectory::draft).await?,
+            encoder: RowsFileEncoder::new(grid),
         };
         while let Some(batch) = next_batch(&mut rows).await? {
             let bytes;
@@ -281,7 +287,7 @@ impl ShardCopy<'_> {
             Some((entry, _)) if entry.number == number => Some(entry.index()),
             _ => None,
         };
-        let write = move |directory: &Arc<Directory>| {
+        let write = move |directory: &Arc<BackupDirectory>| {
             let checksum = directory.write_index(shard, number, &index)?;
             superseded.map_or(Ok(()), |name| directory.remove(name))?;
             Ok((ShardEntry { shard, number, checksum, is_exact: true }, index))
@@ -305,8 +311,8 @@ async fn next_batch(rows: &mut StoredRows) -> Result<Option<Vec<(Bytes, Rows)>>,
 
 /// A rows file that is being written. Its methods block.
 struct RowsFile {
-    draft: Draft,
-    encoder: Encoder,
+    draft: DraftFile,
+    encoder: RowsFileEncoder,
 }
 
 impl RowsFile {
@@ -319,10 +325,10 @@ impl RowsFile {
         self.draft.write(&entries).map(|()| entries.len())
     }
 
-    fn publish(self, shard: ShardId) -> Result<Option<Piece>, Error> {
+    fn publish(self, shard: ShardId) -> Result<Option<RowsFileEntry>, Error> {
         if self.encoder.is_empty() {
             return Ok(None);
         }
-        Ok(Some(self.encoder.finish(self.draft.publish(shard, Kind::Rows)?)))
+        Ok(Some(self.encoder.finish(self.draft.publish(shard, DataFileKind::Rows)?)))
     }
 }

@@ -16,12 +16,12 @@ use quorate_protocol::id::ShardId;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{
-    COMPLETE, DATA, Directory, INCOMPLETE, PARTIAL, SNAPSHOTS, is_unsupported,
+    BackupDirectory, COMPLETE, DATA, INCOMPLETE, PARTIAL, SNAPSHOTS, is_unsupported,
     lock::open_or_create, sync,
 };
 use crate::{
     error::Error,
-    format::{Content, Index, Kind, Manifest},
+    format::{DataFileKind, FileFingerprint, ShardFileIndex, SnapshotManifest},
 };
 
 /// A draft is synced after this many bytes, so that no long burst of writes delays a node on the
@@ -29,15 +29,15 @@ use crate::{
 const SYNC_BYTES: u64 = 8 << 20;
 
 /// A file that is being written. Its methods block.
-pub(crate) struct Draft {
-    directory: Arc<Directory>,
+pub(crate) struct DraftFile {
+    directory: Arc<BackupDirectory>,
     path: PathBuf,
     file: File,
     hash: Box<Xxh3>,
     bytes: u64,
 }
 
-impl Draft {
+impl DraftFile {
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.file.write_all(bytes).map_err(Error::at(&self.path))?;
         self.hash.update(bytes);
@@ -51,10 +51,14 @@ impl Draft {
 
     /// Moves the file into `data/`. A file of the same name has the same content, unless it is
     /// damaged, so it is replaced.
-    pub(crate) fn publish(self, shard: ShardId, kind: Kind) -> Result<Content, Error> {
-        let content = Content { bytes: self.bytes, checksum: self.hash.digest128() };
-        self.rename(&self.directory.path(content.name(shard, kind)))?;
-        Ok(content)
+    pub(crate) fn publish(
+        self,
+        shard: ShardId,
+        kind: DataFileKind,
+    ) -> Result<FileFingerprint, Error> {
+        let fingerprint = FileFingerprint { bytes: self.bytes, checksum: self.hash.digest128() };
+        self.rename(&self.directory.path(fingerprint.name(shard, kind)))?;
+        Ok(fingerprint)
     }
 
     fn rename(&self, to: &Path) -> Result<(), Error> {
@@ -73,19 +77,25 @@ impl Draft {
     }
 }
 
-impl Drop for Draft {
+impl Drop for DraftFile {
     fn drop(&mut self) {
         // After a rename there is no such file. If the removal fails, the next run tries again.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-impl Directory {
-    pub(crate) fn draft(self: &Arc<Self>) -> Result<Draft, Error> {
+impl BackupDirectory {
+    pub(crate) fn draft(self: &Arc<Self>) -> Result<DraftFile, Error> {
         let number = self.drafts.fetch_add(1, Ordering::Relaxed);
         let path = self.root.join(PARTIAL).join(number.to_string());
         let file = open_or_create(&path)?;
-        Ok(Draft { directory: Arc::clone(self), path, file, hash: Box::new(Xxh3::new()), bytes: 0 })
+        Ok(DraftFile {
+            directory: Arc::clone(self),
+            path,
+            file,
+            hash: Box::new(Xxh3::new()),
+            bytes: 0,
+        })
     }
 
     /// Writes the index of a shard for the snapshot `number`, and returns its checksum.
@@ -93,16 +103,16 @@ impl Directory {
         self: &Arc<Self>,
         shard: ShardId,
         number: u64,
-        index: &Index,
+        index: &ShardFileIndex,
     ) -> Result<u128, Error> {
-        Ok(self.draft_of(index.seal())?.publish(shard, Kind::Index(number))?.checksum)
+        Ok(self.draft_of(index.seal())?.publish(shard, DataFileKind::Index(number))?.checksum)
     }
 
     /// Completes a snapshot.
     pub(crate) fn write_manifest(
         self: &Arc<Self>,
         number: u64,
-        manifest: &Manifest,
+        manifest: &SnapshotManifest,
     ) -> Result<(), Error> {
         sync(&self.root.join(DATA))?;
         let extension = if manifest.lost.is_empty() { COMPLETE } else { INCOMPLETE };
@@ -111,7 +121,7 @@ impl Directory {
         sync(&self.root.join(SNAPSHOTS))
     }
 
-    fn draft_of(self: &Arc<Self>, sealed: std::io::Result<Vec<u8>>) -> Result<Draft, Error> {
+    fn draft_of(self: &Arc<Self>, sealed: std::io::Result<Vec<u8>>) -> Result<DraftFile, Error> {
         let mut draft = self.draft()?;
         draft.write(&sealed.map_err(Error::at(&self.root))?)?;
         Ok(draft)

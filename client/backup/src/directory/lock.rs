@@ -18,7 +18,7 @@ use super::{HELD, LOCK, SNAPSHOTS, is_unsupported};
 use crate::error::Error;
 
 #[derive(Debug)]
-pub(super) enum Lock {
+pub(super) enum BackupLock {
     /// The file system has locked a file.
     System { _lock: lock::Lock },
     /// This process has created this file.
@@ -27,7 +27,7 @@ pub(super) enum Lock {
     Unavailable,
 }
 
-impl Lock {
+impl BackupLock {
     /// Excludes other writers. It locks a file, because only those locks reach other hosts over
     /// NFS.
     pub(super) fn writer(root: &Path) -> Result<Self, Error> {
@@ -70,7 +70,7 @@ impl Lock {
     }
 }
 
-impl Drop for Lock {
+impl Drop for BackupLock {
     fn drop(&mut self) {
         if let Self::Held(path) = self {
             // If the file stays, the next writer says how to remove it.

@@ -22,19 +22,19 @@ use quorate_protocol::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Content, Piece, total};
+use super::{FileFingerprint, RowsFileEntry, total};
 
 /// Rows that take more memory than this are split into several blocks.
 const BLOCK_BYTES: usize = 1 << 20;
 
 /// Encodes the rows of one file, and sums up their digests.
-pub(crate) struct Encoder {
+pub(crate) struct RowsFileEncoder {
     grid: Windows,
     hasher: Hasher,
     buckets: BTreeMap<i64, Sum>,
 }
 
-impl Encoder {
+impl RowsFileEncoder {
     pub(crate) fn new(grid: Windows) -> Self {
         Self { grid, hasher: Hasher::default(), buckets: BTreeMap::new() }
     }
@@ -69,9 +69,9 @@ impl Encoder {
     }
 
     /// Describes the file that has all the entries.
-    pub(crate) fn finish(self, file: Content) -> Piece {
+    pub(crate) fn finish(self, file: FileFingerprint) -> RowsFileEntry {
         let values = total(self.buckets.values().copied()).values;
-        Piece {
+        RowsFileEntry {
             file,
             values,
             bucket: self.grid.every(),
@@ -93,7 +93,7 @@ fn put(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
 /// file.
 pub(crate) fn read_entries(
     file: &mut impl BufRead,
-    piece: &Piece,
+    piece: &RowsFileEntry,
     bytes: usize,
 ) -> io::Result<Vec<(Bytes, Bytes)>> {
     let is_whole = piece.sum().values == piece.values;

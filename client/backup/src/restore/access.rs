@@ -23,7 +23,7 @@ use quorate_protocol::{
 
 /// The tokens, users and grants of one snapshot.
 #[derive(Debug, Default)]
-pub(super) struct Rights {
+pub(super) struct SnapshotRights {
     /// The ids and names of its databases.
     databases: BTreeMap<DatabaseId, String>,
     /// The database to which the snapshot was limited. It still has the rights in all other
@@ -34,7 +34,7 @@ pub(super) struct Rights {
     users: BTreeMap<String, User>,
 }
 
-impl Rights {
+impl SnapshotRights {
     pub(super) fn of(metadata: &Metadata, only: Option<String>) -> Self {
         let users = metadata.definitions.iter().filter_map(|definition| definition.as_user());
         Self {
@@ -86,9 +86,9 @@ impl Rights {
 }
 
 /// Limits the access in the restored metadata by the newer snapshots, which are in ascending order.
-pub(super) fn limit(restored: &mut Metadata, newer: &[Rights]) {
+pub(super) fn limit(restored: &mut Metadata, newer: &[SnapshotRights]) {
     let Some(newest) = newer.last() else { return };
-    let old = Rights::of(restored, None);
+    let old = SnapshotRights::of(restored, None);
     let last_with = |database: &Arc<Database>| {
         let before_drop = newer.iter().take_while(|snapshot| !snapshot.shows_drop_of(database));
         (database.id, before_drop.last().unwrap_or(&old))
@@ -107,7 +107,7 @@ pub(super) fn limit(restored: &mut Metadata, newer: &[Rights]) {
     restored.tokens = newest
         .tokens
         .values()
-        .map(|token| Arc::new(limiter.holder(token, Rights::token)))
+        .map(|token| Arc::new(limiter.holder(token, SnapshotRights::token)))
         .collect();
     restored.tokens.cold_sort_by(|one, other| one.name.cmp(&other.name));
     // Earlier releases revoked the last token without leaving the lock, which keeps the gateways
@@ -118,23 +118,27 @@ pub(super) fn limit(restored: &mut Metadata, newer: &[Rights]) {
 
     restored.definitions.retain(|definition| definition.as_user().is_none());
     for user in newest.users.values() {
-        let rights = limiter.holder(&user.rights, Rights::user);
+        let rights = limiter.holder(&user.rights, SnapshotRights::user);
         restored.definitions.push(Arc::new(Definition::User(User { rights, ..user.clone() })));
     }
 }
 
 /// Computes the rights that remain when newer snapshots limit those of the restored snapshot.
 struct RightsLimiter<'a> {
-    old: &'a Rights,
-    newest: &'a Rights,
+    old: &'a SnapshotRights,
+    newest: &'a SnapshotRights,
     /// Each restored database, with the last snapshot from before it was dropped.
-    last: Vec<(DatabaseId, &'a Rights)>,
+    last: Vec<(DatabaseId, &'a SnapshotRights)>,
 }
 
 impl<'a> RightsLimiter<'a> {
     /// Computes the remaining rights of a token or a user of the newest snapshot. `find` looks up
     /// the same token or user in another snapshot.
-    fn holder(&self, newest: &Token, find: fn(&'a Rights, &Token) -> Option<&'a Token>) -> Token {
+    fn holder(
+        &self,
+        newest: &Token,
+        find: fn(&'a SnapshotRights, &Token) -> Option<&'a Token>,
+    ) -> Token {
         let old = find(self.old, newest);
         let mut left = Token { databases: Vec::new(), ..newest.clone() };
         for (id, last) in &self.last {

@@ -7,35 +7,35 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 use quorate_protocol::{id::ShardId, map::Database, restore::Metadata};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::access::{self, Rights};
+use super::access::{self, SnapshotRights};
 use crate::{
-    directory::Directory,
+    directory::BackupDirectory,
     error::{Error, or_damage},
-    format::{Index, Manifest, shards},
+    format::{ShardFileIndex, SnapshotManifest, shards},
     snapshot::Snapshot,
 };
 
 /// The databases of a snapshot that are restored, with the indexes of their shards.
 #[derive(Debug)]
-pub(super) struct Chosen {
-    pub(super) directory: Arc<Directory>,
+pub(super) struct RestoreSelection {
+    pub(super) directory: Arc<BackupDirectory>,
     pub(super) snapshot: Snapshot,
     /// The metadata, without the databases that are not wanted, and without the access that newer
     /// snapshots have revoked.
     pub(super) metadata: Metadata,
     /// Each shard of that metadata.
-    pub(super) shards: BTreeMap<ShardId, Stored>,
+    pub(super) shards: BTreeMap<ShardId, StoredShard>,
 }
 
 /// The stored copy of a shard in a snapshot.
 #[derive(Debug)]
-pub(super) struct Stored {
-    pub(super) index: Index,
+pub(super) struct StoredShard {
+    pub(super) index: ShardFileIndex,
     /// See [`ShardEntry::is_exact`](crate::format::ShardEntry::is_exact).
     pub(super) is_exact: bool,
 }
 
-impl Chosen {
+impl RestoreSelection {
     /// Identifies a database of this snapshot, also in a copy of the directory.
     pub(super) fn origin(&self, database: &Database) -> u64 {
         let began = self.snapshot.began_ns.to_le_bytes();
@@ -50,8 +50,8 @@ pub(super) fn choose(
     root: &Path,
     number: Option<u64>,
     database: Option<&str>,
-) -> Result<Chosen, Error> {
-    let directory = Directory::for_reading(root)?;
+) -> Result<RestoreSelection, Error> {
+    let directory = BackupDirectory::for_reading(root)?;
     let numbers = directory.snapshots()?;
     let Some((found, manifest)) = find(&directory, &numbers, number, database)? else {
         let number = number.map(|number| format!(" {number}")).unwrap_or_default();
@@ -63,7 +63,7 @@ pub(super) fn choose(
     };
 
     let snapshot = Snapshot::of(found, &manifest);
-    let Manifest { mut metadata, shards: entries, .. } = manifest;
+    let SnapshotManifest { mut metadata, shards: entries, .. } = manifest;
     metadata.databases.retain(|candidate| database.is_none_or(|name| candidate.name == name));
 
     // Newer snapshots show which rights were revoked since. They are read from the newest
@@ -71,7 +71,7 @@ pub(super) fn choose(
     let mut newer = Vec::new();
     for number in numbers.iter().rev().take_while(|number| **number > found) {
         if let Ok(manifest) = or_damage(directory.manifest(*number))? {
-            let rights = Rights::of(&manifest.metadata, manifest.only);
+            let rights = SnapshotRights::of(&manifest.metadata, manifest.only);
             let is_enough = rights.has_all(&metadata.databases);
             newer.push(rights);
             if is_enough {
@@ -91,20 +91,20 @@ pub(super) fn choose(
             entry.ok_or_else(|| Error::damaged(root, format!("has no index of shard {shard}")))?;
         let index = directory.index(entry.index())?;
         directory.check_lengths(shard, &index)?;
-        Ok((shard, Stored { index, is_exact: entry.is_exact }))
+        Ok((shard, StoredShard { index, is_exact: entry.is_exact }))
     };
     let shards =
         shards(&metadata, |_, _, _| true).into_iter().map(read).collect::<Result<_, Error>>()?;
-    Ok(Chosen { directory, snapshot, metadata, shards })
+    Ok(RestoreSelection { directory, snapshot, metadata, shards })
 }
 
 /// See [`RestoreOptions::snapshot`](super::RestoreOptions::snapshot).
 fn find(
-    directory: &Directory,
+    directory: &BackupDirectory,
     numbers: &[u64],
     wanted: Option<u64>,
     database: Option<&str>,
-) -> Result<Option<(u64, Manifest)>, Error> {
+) -> Result<Option<(u64, SnapshotManifest)>, Error> {
     let mut newest = None;
     for number in
         numbers.iter().rev().filter(|number| wanted.is_none_or(|wanted| wanted == **number))

@@ -13,10 +13,10 @@ use quorate_protocol::id::ShardId;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::{
-    directory::{CHUNK_BYTES, Directory},
+    directory::{BackupDirectory, CHUNK_BYTES},
     error::Error,
-    format::{Content, Index, Kind, Piece, rows::read_entries},
-    transfer::Run,
+    format::{DataFileKind, FileFingerprint, RowsFileEntry, ShardFileIndex, rows::read_entries},
+    transfer::TransferRun,
 };
 
 /// Rows are sent in batches of this size. The node writes a run for each frame, and a batch usually
@@ -25,18 +25,18 @@ const BATCH_BYTES: usize = 3 << 20;
 
 /// Loads a shard, and returns its new id. Data that an earlier attempt has stored does no harm.
 pub(super) async fn load(
-    run: &Run,
-    directory: &Arc<Directory>,
+    run: &TransferRun,
+    directory: &Arc<BackupDirectory>,
     shard: RestoredShard,
-    index: &Index,
+    index: &ShardFileIndex,
 ) -> Result<ShardId, Error> {
     match index {
-        Index::Image { file, format, .. } => {
+        ShardFileIndex::Image { file, format, .. } => {
             let progress = TransferProgress::default();
             let attempt = || upload(run, directory, shard, *file, *format, &progress);
             run.retry_transfer(&progress, attempt).await?;
         }
-        Index::Rows(pieces) => {
+        ShardFileIndex::Rows(pieces) => {
             for piece in pieces {
                 ingest(run, directory, shard, piece).await?;
             }
@@ -47,24 +47,24 @@ pub(super) async fn load(
 
 /// Streams an image to the owner, and finishes the upload only if the checksum matches.
 async fn upload(
-    run: &Run,
-    directory: &Arc<Directory>,
+    run: &TransferRun,
+    directory: &Arc<BackupDirectory>,
     shard: RestoredShard,
-    content: Content,
+    fingerprint: FileFingerprint,
     format: u32,
     progress: &TransferProgress,
 ) -> Result<(), Error> {
     // A node of an earlier version may have joined since the restore was prepared.
     run.client.admin().check_shard_format(format, Some(shard.owner)).await?;
-    let name = content.name(shard.source, Kind::Image);
-    let upload = run.client.admin().upload_image(shard.id, shard.owner, content.bytes).await?;
+    let name = fingerprint.name(shard.source, DataFileKind::Image);
+    let upload = run.client.admin().upload_image(shard.id, shard.owner, fingerprint.bytes).await?;
     let Some(mut upload) = upload else { return Ok(()) };
 
     let mut source =
         (directory.run(move |directory| directory.open(name)).await?, Box::new(Xxh3::new()));
     let mut position = 0;
     loop {
-        let read = move |directory: &Arc<Directory>| {
+        let read = move |directory: &Arc<BackupDirectory>| {
             let (file, mut hash) = source;
             let chunk = directory.chunk(name, &file)?;
             hash.update(&chunk);
@@ -92,20 +92,20 @@ async fn upload(
 
 /// Checks a whole rows file against its checksum, and then sends its current rows to the owner.
 async fn ingest(
-    run: &Run,
-    directory: &Arc<Directory>,
+    run: &TransferRun,
+    directory: &Arc<BackupDirectory>,
     shard: RestoredShard,
-    piece: &Piece,
+    piece: &RowsFileEntry,
 ) -> Result<(), Error> {
-    let name = piece.file.name(shard.source, Kind::Rows);
+    let name = piece.file.name(shard.source, DataFileKind::Rows);
     let piece = piece.clone();
-    let open = move |directory: &Arc<Directory>| {
+    let open = move |directory: &Arc<BackupDirectory>| {
         directory.check(name, |_| {})?;
         Ok((BufReader::with_capacity(CHUNK_BYTES, directory.open(name)?), piece))
     };
     let mut source = directory.run(open).await?;
     loop {
-        let read = move |directory: &Arc<Directory>| {
+        let read = move |directory: &Arc<BackupDirectory>| {
             let (mut file, piece) = source;
             let entries = read_entries(&mut file, &piece, BATCH_BYTES);
             Ok((entries.map_err(Error::reading(&directory.path(name)))?, (file, piece)))

@@ -13,11 +13,11 @@ use quorate_client::{
 use quorate_protocol::{id::ShardId, rows::digest::Sum};
 use tokio::time::{Instant, sleep};
 
-use super::choose::Stored;
+use super::choose::StoredShard;
 use crate::{
     error::Error,
     format::total,
-    transfer::{CALL_TIMEOUT, DIGEST_TIMEOUT, Phase, Run, SHARDS_AT_ONCE},
+    transfer::{CALL_TIMEOUT, DIGEST_TIMEOUT, Phase, SHARDS_AT_ONCE, TransferRun},
 };
 
 /// The pause between two checks of the replicas.
@@ -26,7 +26,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STALL_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Waits until all `shards` have the replicas that the nodes which are up can give them.
-pub(super) async fn wait(run: &Run, restores: &[Restore], shards: usize) -> Result<(), Error> {
+pub(super) async fn wait(
+    run: &TransferRun,
+    restores: &[Restore],
+    shards: usize,
+) -> Result<(), Error> {
     let mut fewest = usize::MAX;
     let mut since = Instant::now();
     loop {
@@ -47,7 +51,7 @@ pub(super) async fn wait(run: &Run, restores: &[Restore], shards: usize) -> Resu
 
 /// The result of a comparison.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Compared {
+pub(super) struct ReplicaComparison {
     pub(super) values: u64,
     /// The number of replicas that have answered.
     pub(super) replicas: usize,
@@ -56,15 +60,15 @@ pub(super) struct Compared {
 }
 
 pub(super) async fn compare_all(
-    run: &Run,
-    shards: &[(RestoredShard, &Stored)],
-) -> Result<Compared, Error> {
+    run: &TransferRun,
+    shards: &[(RestoredShard, &StoredShard)],
+) -> Result<ReplicaComparison, Error> {
     run.reached(Phase::Comparing, 0, shards.len());
     let mut comparisons = Vec::new();
     for &(shard, stored) in shards {
         comparisons.push(run.retry(move || compare(run, shard.id, stored)));
     }
-    let mut all = Compared::default();
+    let mut all = ReplicaComparison::default();
     let mut ended = stream::iter(comparisons).buffer_unordered(SHARDS_AT_ONCE);
     while let Some(one) = ended.try_next().await? {
         all.values += one.values;
@@ -75,7 +79,11 @@ pub(super) async fn compare_all(
     Ok(all)
 }
 
-async fn compare(run: &Run, shard: ShardId, stored: &Stored) -> Result<Compared, Error> {
+async fn compare(
+    run: &TransferRun,
+    shard: ShardId,
+    stored: &StoredShard,
+) -> Result<ReplicaComparison, Error> {
     let map = run.client.map();
     let admin = run.client.admin();
     let refused = |code, what| ClusterError::Refused {
@@ -113,5 +121,5 @@ async fn compare(run: &Run, shard: ShardId, stored: &Stored) -> Result<Compared,
         return Err(refused(Code::Unavailable, "has no replica that is up").into());
     }
     let missing = (place.policy.replication as usize).saturating_sub(replicas);
-    Ok(Compared { values: expected.values, replicas, missing })
+    Ok(ReplicaComparison { values: expected.values, replicas, missing })
 }

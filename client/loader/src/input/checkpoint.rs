@@ -9,7 +9,7 @@ use crate::parse::content::ParserContext;
 /// A position between two lines of the decompressed and decoded input, from which a load can
 /// resume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Checkpoint {
+pub(crate) struct InputCheckpoint {
     /// Number of bytes before this position.
     pub(crate) offset: u64,
     /// The number of the line that begins here, from 1.
@@ -23,7 +23,7 @@ pub(crate) struct Checkpoint {
     pub(crate) before: Option<ParserContext>,
 }
 
-impl Checkpoint {
+impl InputCheckpoint {
     /// The beginning of any input.
     pub(crate) fn start() -> Self {
         let hash = xxhash_rust::xxh3::xxh3_64(&[]);

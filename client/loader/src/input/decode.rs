@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 
 use super::{BLOCK_BYTES, read};
-use crate::foreign::Kind;
+use crate::foreign::ForeignFileKind;
 
 /// The meaning of a carriage return that no newline follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl CarriageReturns {
 }
 
 /// A reader that decodes the bytes of another reader.
-pub(crate) struct Decoded<R> {
+pub(crate) struct DecodingReader<R> {
     source: R,
     /// None at the end of the source.
     decoder: Option<Decoder>,
@@ -59,7 +59,7 @@ pub(crate) struct Decoded<R> {
     has_begun: bool,
 }
 
-impl<R: Read> Decoded<R> {
+impl<R: Read> DecodingReader<R> {
     pub(crate) fn new(source: R, decoder: Decoder, returns: CarriageReturns) -> Self {
         let block = vec![0; BLOCK_BYTES];
         Self {
@@ -82,7 +82,7 @@ impl<R: Read> Decoded<R> {
 
             // The first block shows whether the input is a kind of file that no load can read.
             if !std::mem::replace(&mut self.has_begun, true)
-                && let Some(kind) = self.block.get(..length).and_then(Kind::of_head)
+                && let Some(kind) = self.block.get(..length).and_then(ForeignFileKind::of_head)
             {
                 return Err(io::Error::new(io::ErrorKind::Unsupported, kind.advice()));
             }
@@ -107,7 +107,7 @@ impl<R: Read> Decoded<R> {
     }
 }
 
-impl<R: Read> Read for Decoded<R> {
+impl<R: Read> Read for DecodingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.fill()?;
         let mut rest = self.text.get(self.delivered..).unwrap_or_default();
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn everything_before_an_error_is_delivered() {
         let text = "\u{feff}a v=1\r\nb v=2\r\n";
-        let mut decoded = Decoded::new(
+        let mut decoded = DecodingReader::new(
             Failing(text.into()),
             Decoder::new(Encoding::Auto),
             CarriageReturns::MayEndLines,
@@ -149,7 +149,7 @@ mod tests {
         let mut out = Vec::new();
         assert_eq!(decoded.read_to_end(&mut out).unwrap_err().to_string(), "gone");
         assert_eq!(out, b"a v=1\nb v=2\n");
-        let mut whole = Decoded::new(
+        let mut whole = DecodingReader::new(
             text.as_bytes(),
             Decoder::new(Encoding::Auto),
             CarriageReturns::MayEndLines,

@@ -32,12 +32,12 @@ impl ByteCounter {
 }
 
 /// A reader that counts the bytes that are read from it.
-struct Counted<R> {
+struct CountingReader<R> {
     source: R,
     counter: ByteCounter,
 }
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.source.read(buffer)?;
         self.counter.0.fetch_add(length as u64, Ordering::Relaxed);
@@ -45,33 +45,35 @@ impl<R: Read> Read for Counted<R> {
     }
 }
 
-type Source = Box<dyn BufRead + Send>;
+type BufferedSource = Box<dyn BufRead + Send>;
 
 /// A reader that decompresses gzip and zstd, and passes other data through.
-pub(crate) struct Decompressor(Codec);
+pub(crate) struct DecompressingReader(DetectedCodec);
 
-enum Codec {
+enum DetectedCodec {
     /// The format is not known yet. Detection waits for the first read, because it may block.
-    Unread(Option<Source>),
-    Plain(Source),
-    Gzip(Box<MultiGzDecoder<Source>>),
+    Unread(Option<BufferedSource>),
+    Plain(BufferedSource),
+    Gzip(Box<MultiGzDecoder<BufferedSource>>),
     // libzstd refuses windows above 128 MiB (`zstd --long=28` and more), which bounds its memory.
-    Zstd(zstd::stream::read::Decoder<'static, Source>),
+    Zstd(zstd::stream::read::Decoder<'static, BufferedSource>),
 }
 
-impl Decompressor {
+impl DecompressingReader {
     /// Wraps `source`, and returns a counter of the bytes that are read from it.
     pub(crate) fn new(source: impl Read + Send + 'static) -> (Self, ByteCounter) {
         let stored = ByteCounter::default();
-        let source =
-            BufReader::with_capacity(BLOCK_BYTES, Counted { source, counter: stored.clone() });
-        (Self(Codec::Unread(Some(Box::new(source)))), stored)
+        let source = BufReader::with_capacity(
+            BLOCK_BYTES,
+            CountingReader { source, counter: stored.clone() },
+        );
+        (Self(DetectedCodec::Unread(Some(Box::new(source)))), stored)
     }
 }
 
 /// Detects the format. It reads no more bytes than it needs, because a slow input may have no more
 /// for now.
-fn detect(mut source: Source) -> io::Result<Codec> {
+fn detect(mut source: BufferedSource) -> io::Result<DetectedCodec> {
     let mut head = Vec::new();
     while [GZIP, ZSTD].iter().any(|magic| magic.len() > head.len() && magic.starts_with(&head)) {
         let mut next = [0];
@@ -84,29 +86,29 @@ fn detect(mut source: Source) -> io::Result<Codec> {
     }
     let gzip = head == GZIP;
     let zstd = head == ZSTD;
-    let all: Source = Box::new(Cursor::new(head).chain(source));
+    let all: BufferedSource = Box::new(Cursor::new(head).chain(source));
     Ok(if gzip {
-        Codec::Gzip(Box::new(MultiGzDecoder::new(all)))
+        DetectedCodec::Gzip(Box::new(MultiGzDecoder::new(all)))
     } else if zstd {
-        Codec::Zstd(zstd::stream::read::Decoder::with_buffer(all)?)
+        DetectedCodec::Zstd(zstd::stream::read::Decoder::with_buffer(all)?)
     } else {
-        Codec::Plain(all)
+        DetectedCodec::Plain(all)
     })
 }
 
-impl Read for Decompressor {
+impl Read for DecompressingReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if let Codec::Unread(source) = &mut self.0 {
+        if let DetectedCodec::Unread(source) = &mut self.0 {
             let Some(source) = source.take() else { return Ok(0) };
             self.0 = detect(source)?;
         }
         match &mut self.0 {
-            Codec::Unread(_) => Ok(0),
-            Codec::Plain(source) => source.read(buffer),
-            Codec::Gzip(decoder) => {
+            DetectedCodec::Unread(_) => Ok(0),
+            DetectedCodec::Plain(source) => source.read(buffer),
+            DetectedCodec::Gzip(decoder) => {
                 decoder.read(buffer).map_err(|error| describe_error("gzip", error))
             }
-            Codec::Zstd(decoder) => {
+            DetectedCodec::Zstd(decoder) => {
                 decoder.read(buffer).map_err(|error| describe_error("zstd", error))
             }
         }
@@ -157,7 +159,7 @@ mod tests {
     }
 
     fn unpack(stored: Vec<u8>) -> (Vec<u8>, io::Result<usize>, u64) {
-        let (mut unpack, count) = Decompressor::new(Slow(Cursor::new(stored)));
+        let (mut unpack, count) = DecompressingReader::new(Slow(Cursor::new(stored)));
         let mut content = Vec::new();
         let ended = unpack.read_to_end(&mut content);
         (content, ended, count.bytes())

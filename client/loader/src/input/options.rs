@@ -13,10 +13,10 @@ use super::decode::CarriageReturns;
 use crate::{
     error::Error,
     parse::{
-        chunk::Form,
-        content::Content,
-        contexts::Contexts,
-        csv::{CsvOptions, Settings, Tables},
+        chunk::ChunkFormat,
+        content::LineSelector,
+        contexts::ExportContexts,
+        csv::{CsvOptions, CsvSettings, CsvTables},
     },
 };
 
@@ -85,7 +85,7 @@ impl ReadOptions {
     }
 
     /// Checks the options, and returns the selector for their format.
-    pub(crate) fn content(&self) -> Result<Content, Error> {
+    pub(crate) fn content(&self) -> Result<LineSelector, Error> {
         if !self.is_csv() {
             if self.csv != CsvOptions::default() {
                 return Err(Error::Options(
@@ -93,19 +93,19 @@ impl ReadOptions {
                         .to_owned(),
                 ));
             }
-            let mut contexts = Contexts::new(self.context.clone());
+            let mut contexts = ExportContexts::new(self.context.clone());
             if self.encoding == Encoding::Bytes {
-                contexts.form = Form::Bytes;
+                contexts.format = ChunkFormat::Bytes;
             }
-            return Ok(Content::Lines(contexts));
+            return Ok(LineSelector::Lines(contexts));
         }
         if self.context.is_some() {
             return Err(Error::Options(
                 "--context is for exports in line protocol, not for CSV".to_owned(),
             ));
         }
-        let settings = Settings::new(self.csv.clone()).map_err(Error::Options)?;
-        Ok(Content::Rows(Tables::new(settings)))
+        let settings = CsvSettings::new(self.csv.clone()).map_err(Error::Options)?;
+        Ok(LineSelector::Rows(CsvTables::new(settings)))
     }
 }
 

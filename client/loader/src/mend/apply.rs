@@ -9,13 +9,13 @@
 use quorate_protocol::boxed;
 
 use super::{
-    Advice, Mend, Outcome, Preview, QueryReport, Result, correction::Restored, job::Procedure,
-    matching::Direction, state::Stage, stop,
+    Advice, Mend, Outcome, Preview, QueryReport, Result, correction::RestoredWindows,
+    job::RewriteProcedure, matching::RunDirection, state::RewriteStage, stop,
 };
 
 /// How far earlier processes got with a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Attempt {
+pub(super) enum PieceAttempt {
     First,
     /// An earlier process may have applied some of its values.
     Interrupted,
@@ -29,7 +29,7 @@ impl Mend<'_> {
     #[boxed]
     pub async fn begin(&mut self, preview: &Preview) -> Result<()> {
         preview.check()?;
-        if self.state.stage == Stage::New {
+        if self.state.stage == RewriteStage::New {
             // The cluster is checked again, because the user's confirmation may have taken a long
             // time.
             self.check_cluster().await?;
@@ -40,24 +40,24 @@ impl Mend<'_> {
                 self.state.queries = known.queries().map(|query| query.text.clone()).collect();
             }
         }
-        self.start(Direction::Apply)
+        self.start(RunDirection::Apply)
     }
 
     /// Stores all that a later process needs, before the first change.
-    pub(super) fn start(&mut self, direction: Direction) -> Result<()> {
+    pub(super) fn start(&mut self, direction: RunDirection) -> Result<()> {
         self.journal.seal(&self.state.pieces)?;
         self.journal.store_plans(direction, self.plans.as_deref().unwrap_or_default())?;
         self.store(match direction {
-            Direction::Apply => Stage::Applying,
-            Direction::Undo => Stage::Undoing,
+            RunDirection::Apply => RewriteStage::Applying,
+            RunDirection::Undo => RewriteStage::Undoing,
         })
     }
 
     /// Stores that the run is finished or undone.
-    pub(super) async fn finish(&mut self, stage: Stage) -> Result<()> {
+    pub(super) async fn finish(&mut self, stage: RewriteStage) -> Result<()> {
         let now = Some(self.cluster_time().await?);
         match stage {
-            Stage::Undone => self.state.undo_ended = now,
+            RewriteStage::Undone => self.state.undo_ended = now,
             _ => self.state.ended = now,
         }
         self.store(stage)
@@ -66,7 +66,7 @@ impl Mend<'_> {
     /// Makes the changes, after [`Self::begin`]. The call may be cancelled at any moment.
     #[boxed]
     pub async fn apply(&mut self) -> Result<Outcome> {
-        if self.state.stage != Stage::Applying {
+        if self.state.stage != RewriteStage::Applying {
             stop!("the run has not begun");
         }
         self.apply_pieces().await.map_err(|why| {
@@ -84,7 +84,7 @@ impl Mend<'_> {
 
     async fn apply_pieces(&mut self) -> Result<Outcome> {
         let procedure = self.job().procedure();
-        if let Procedure::Retype(kind) = procedure {
+        if let RewriteProcedure::Retype(kind) = procedure {
             self.drop_old_type(kind).await?;
         }
 
@@ -94,50 +94,50 @@ impl Mend<'_> {
         for index in 0..self.state.pieces.len() {
             let attempt = if index < finished {
                 self.step("checking");
-                Attempt::Finished
+                PieceAttempt::Finished
             } else if index == finished && self.is_resumed {
-                Attempt::Interrupted
+                PieceAttempt::Interrupted
             } else {
-                Attempt::First
+                PieceAttempt::First
             };
 
             let piece = &self.state.pieces[index];
             let unwritten = match procedure {
-                Procedure::Relocate => self.apply_relocation(piece, attempt).await?,
-                Procedure::Overwrite => self.apply_overwrite(piece, attempt).await?,
-                Procedure::Retype(_) => self.apply_retype(piece, attempt).await?,
+                RewriteProcedure::Relocate => self.apply_relocation(piece, attempt).await?,
+                RewriteProcedure::Overwrite => self.apply_overwrite(piece, attempt).await?,
+                RewriteProcedure::Retype(_) => self.apply_retype(piece, attempt).await?,
             };
 
             self.state.unwritten += unwritten;
-            if attempt != Attempt::Finished {
+            if attempt != PieceAttempt::Finished {
                 self.state.done += 1;
-                self.store(Stage::Applying)?;
+                self.store(RewriteStage::Applying)?;
             }
         }
 
         self.step("finishing");
         let left = match procedure {
-            Procedure::Relocate => self.left_by_relocation().await?,
-            Procedure::Overwrite => self.left_by_overwrite().await?,
-            Procedure::Retype(_) => 0,
+            RewriteProcedure::Relocate => self.left_by_relocation().await?,
+            RewriteProcedure::Overwrite => self.left_by_overwrite().await?,
+            RewriteProcedure::Retype(_) => 0,
         };
         let reruns = self.follow_ups().await?;
         let mut results = match procedure {
-            Procedure::Retype(kind) => self.store_deferred(kind).await?,
+            RewriteProcedure::Retype(kind) => self.store_deferred(kind).await?,
             _ => Vec::new(),
         };
-        let advice = self.correct_results(Direction::Apply, &Restored::new()).await?;
+        let advice = self.correct_results(RunDirection::Apply, &RestoredWindows::new()).await?;
         results.extend(advice.results);
         let advice = Advice { reruns, results, conversions: advice.conversions };
-        self.finish(Stage::Finished).await?;
+        self.finish(RewriteStage::Finished).await?;
         Ok(Outcome { left, unwritten: self.state.unwritten, advice })
     }
 
     /// Decides which results of continuous queries the undo computes again, and returns that.
     #[boxed]
     pub async fn plan_undo(&mut self) -> Result<Vec<QueryReport>> {
-        let impacts = self.saved_impacts(Direction::Undo).await?;
-        self.plan_results(Direction::Undo, impacts).await
+        let impacts = self.saved_impacts(RunDirection::Undo).await?;
+        self.plan_results(RunDirection::Undo, impacts).await
     }
 
     /// Refuses an undo that would damage later changes, would need too many deletion records, or
@@ -145,13 +145,13 @@ impl Mend<'_> {
     #[boxed]
     pub async fn check_undo(&self) -> Result<()> {
         self.check_no_later_run()?;
-        if self.state.stage != Stage::Undoing {
+        if self.state.stage != RewriteStage::Undoing {
             self.check_start_of_undo().await?;
         }
         match self.job().procedure() {
-            Procedure::Relocate => self.check_places_of_relocation().await,
-            Procedure::Overwrite => self.check_undo_of_overwrite().await,
-            Procedure::Retype(kind) => self.check_undo_of_retype(kind).await,
+            RewriteProcedure::Relocate => self.check_places_of_relocation().await,
+            RewriteProcedure::Overwrite => self.check_undo_of_overwrite().await,
+            RewriteProcedure::Retype(kind) => self.check_undo_of_retype(kind).await,
         }
     }
 
@@ -170,7 +170,7 @@ impl Mend<'_> {
             let advice = "'quorate write' loads the old values from before.lp.zst in any case";
             return Err(self.capacity_error(needed, capacity).help(advice));
         }
-        if self.job().procedure() == Procedure::Relocate {
+        if self.job().procedure() == RewriteProcedure::Relocate {
             self.check_undo_of_relocation().await?;
         }
         Ok(())
@@ -185,7 +185,7 @@ impl Mend<'_> {
             self.plan_undo().await?;
         }
         self.check_undo().await?;
-        if self.state.stage != Stage::Undoing {
+        if self.state.stage != RewriteStage::Undoing {
             self.state.undo_began = Some(self.cluster_time().await?);
         }
 
@@ -194,7 +194,7 @@ impl Mend<'_> {
         self.state.undo_from = Some(pieces);
         self.state.done = pieces;
         self.state.unwritten = 0;
-        self.start(Direction::Undo)?;
+        self.start(RunDirection::Undo)?;
         self.undo_pieces().await.map_err(|why| {
             why.with_progress(format!(
                 "up to {} values are not restored yet",
@@ -209,28 +209,28 @@ impl Mend<'_> {
         let restored = self.restore_results().await?;
 
         let procedure = self.job().procedure();
-        if let Procedure::Retype(kind) = procedure {
+        if let RewriteProcedure::Retype(kind) = procedure {
             self.drop_new_type(kind).await?;
         }
 
         // The pieces are undone in reverse order.
         while let Some(piece) = self.state.pieces[..self.state.done].last() {
             let unwritten = match procedure {
-                Procedure::Relocate => self.undo_relocation(piece).await?,
-                Procedure::Overwrite => self.undo_overwrite(piece).await?,
-                Procedure::Retype(_) => self.undo_retype(piece).await?,
+                RewriteProcedure::Relocate => self.undo_relocation(piece).await?,
+                RewriteProcedure::Overwrite => self.undo_overwrite(piece).await?,
+                RewriteProcedure::Retype(_) => self.undo_retype(piece).await?,
             };
             self.state.unwritten += unwritten;
             self.state.done -= 1;
-            self.store(Stage::Undoing)?;
+            self.store(RewriteStage::Undoing)?;
         }
 
-        let advice = self.correct_results(Direction::Undo, &restored).await?;
-        self.finish(Stage::Undone).await?;
+        let advice = self.correct_results(RunDirection::Undo, &restored).await?;
+        self.finish(RewriteStage::Undone).await?;
         Ok(Outcome { left: 0, unwritten: self.state.unwritten, advice })
     }
 
-    pub(super) fn store(&mut self, stage: Stage) -> Result<()> {
+    pub(super) fn store(&mut self, stage: RewriteStage) -> Result<()> {
         self.state.stage = stage;
         self.state.at = self.now();
         self.journal.store(&self.state)
@@ -256,7 +256,8 @@ impl Mend<'_> {
     pub(super) fn report(&self, name: &'static str, within_piece: u64) {
         let total = self.saved_values();
         let applied = self.applied_values();
-        let done = if self.state.stage == Stage::Undoing { total - applied } else { applied };
+        let done =
+            if self.state.stage == RewriteStage::Undoing { total - applied } else { applied };
         (self.progress)(name, total.min(done + within_piece), total);
     }
 }

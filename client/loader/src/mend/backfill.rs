@@ -13,17 +13,17 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Advice, Error, Mend, Result,
-    compare::{Chunk, Comparison, ResultFilter},
-    correction::Restored,
-    evidence::Evidence,
+    compare::{ComparedWindows, ResultComparison, ResultFilter},
+    correction::RestoredWindows,
+    evidence::DeletionEvidence,
     followers::ClusterQuery,
-    impact::Impacts,
+    impact::QueryImpacts,
     journal::ResultValues,
-    kept::{KeptByReason, QueryReport, Reason},
-    matching::{Direction, open_from},
+    kept::{KeptByReason, KeptResultReason, QueryReport},
+    matching::{RunDirection, open_from},
     overlap,
-    side::Side,
-    state::Stage,
+    side::StorageLocation,
+    state::RewriteStage,
     stop,
 };
 
@@ -70,9 +70,9 @@ impl Overwritten {
 /// Goes through the results that a backfill replaces, adds or prunes.
 struct BackfillPass<'a> {
     defined: &'a ClusterQuery,
-    comparison: Comparison<'a>,
+    comparison: ResultComparison<'a>,
     /// For `--prune`, the windows that may lose results, and the deletions in their source.
-    pruning: Option<(Range<i64>, Evidence<'a>)>,
+    pruning: Option<(Range<i64>, DeletionEvidence<'a>)>,
     summary: Overwritten,
     kept: KeptByReason,
 }
@@ -80,7 +80,8 @@ struct BackfillPass<'a> {
 impl BackfillPass<'_> {
     /// Returns the old and the new results of the next windows.
     async fn next(&mut self, progress: &(dyn Fn(i64) + Sync)) -> Result<Option<ResultValues>> {
-        let Some(Chunk { windows, outcome, .. }) = self.comparison.next(progress).await? else {
+        let Some(ComparedWindows { windows, outcome, .. }) = self.comparison.next(progress).await?
+        else {
             return Ok(None);
         };
         if let Some(why) = outcome.failures.values().next().filter(|_| self.pruning.is_some()) {
@@ -122,7 +123,10 @@ impl BackfillPass<'_> {
 
                 // The added results may have the same points under a new name.
                 if adds && !query.may_be_filler(&stored.value) {
-                    self.kept.entry(Reason::Emptied).or_default().add(query, &track, time);
+                    self.kept
+                        .entry(KeptResultReason::Emptied)
+                        .or_default()
+                        .add(query, &track, time);
                 }
             }
         }
@@ -141,7 +145,7 @@ impl<'a> Mend<'a> {
     #[boxed]
     pub async fn survey_backfill(&mut self) -> Result<Overwritten> {
         let (backfill, defined) = self.backfill().await?;
-        let mut impacts = Impacts::new(self.queries().await?);
+        let mut impacts = QueryImpacts::new(self.queries().await?);
         let mut pass = self.backfill_pass(&backfill, &defined).await?;
         while let Some(values) = pass.next(&|time| self.report_time("counting", time)).await? {
             impacts.add_changed(defined.query.target(), &values.old);
@@ -149,7 +153,7 @@ impl<'a> Mend<'a> {
         }
 
         let mut summary = pass.summary;
-        summary.advice.results = self.plan_results(Direction::Apply, impacts).await?;
+        summary.advice.results = self.plan_results(RunDirection::Apply, impacts).await?;
         Ok(summary)
     }
 
@@ -159,7 +163,7 @@ impl<'a> Mend<'a> {
         let began = self.cluster_time().await?;
         self.state.began.get_or_insert(began);
         self.journal.create_files(&self.state)?;
-        self.start(Direction::Apply)?;
+        self.start(RunDirection::Apply)?;
 
         self.overwrite_results().await.map_err(|why| {
             why.with_progress("the replaced results are saved").help(format!(
@@ -189,9 +193,9 @@ impl<'a> Mend<'a> {
         let outcome = work.run(true, |percent| progress("computing", percent, 100)).await;
         let outcome = outcome.map_err(Error::new)?;
 
-        let mut advice = self.correct_results(Direction::Apply, &Restored::new()).await?;
+        let mut advice = self.correct_results(RunDirection::Apply, &RestoredWindows::new()).await?;
         advice.results.insert(0, QueryReport::new(&defined, &pass.kept));
-        self.finish(Stage::Finished).await?;
+        self.finish(RewriteStage::Finished).await?;
         Ok(Overwritten { outcome, advice, ..pass.summary })
     }
 
@@ -223,15 +227,17 @@ impl<'a> Mend<'a> {
         let mut pruning = None;
         if backfill.prunes {
             let (database, policy) = query.target();
-            let horizon = Side { client: self.client, database, policy, field: None }.horizon();
+            let horizon =
+                StorageLocation { client: self.client, database, policy, field: None }.horizon();
             let unexpired = query.first_unexpired(&self.client.map(), now).max(horizon);
-            let evidence = Evidence::collect(self.client, query, &windows, &self.others).await?;
+            let evidence =
+                DeletionEvidence::collect(self.client, query, &windows, &self.others).await?;
             pruning = Some((overlap(&times, &(unexpired..open_from(query, now))), evidence));
         }
 
         let filter = ResultFilter::selected(defined, backfill.selection());
         let spans = if times.is_empty() { Vec::new() } else { vec![windows] };
-        let mut comparison = Comparison::new(self.client, filter, spans, false).await?;
+        let mut comparison = ResultComparison::new(self.client, filter, spans, false).await?;
         comparison.includes_empty_windows = backfill.prunes;
         let summary = Overwritten::default();
         Ok(BackfillPass { defined, comparison, pruning, summary, kept: KeptByReason::new() })

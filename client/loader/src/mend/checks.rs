@@ -18,8 +18,8 @@ use quorate_protocol::{
 
 use super::{
     Error, Mend, Preview, Result,
-    points::{Points, Timed, Track},
-    side::Side,
+    points::{PointSet, SeriesField, TimedValue},
+    side::StorageLocation,
     stop,
 };
 
@@ -181,9 +181,9 @@ impl Mend<'_> {
     }
 }
 
-impl Side<'_> {
+impl StorageLocation<'_> {
     /// Adds an obstacle for values whose names are not valid in line protocol.
-    pub(super) fn check_names(points: &Points, preview: &mut Preview) {
+    pub(super) fn check_names(points: &PointSet, preview: &mut Preview) {
         for (track, values) in &points.tracks {
             if let Err(why) = check_new_field(&track.measurement(), &track.field)
                 .and(check_key_len(track.series.len(), track.field.len()))
@@ -197,7 +197,7 @@ impl Side<'_> {
     }
 
     /// Adds an obstacle for values whose field has another type in this policy.
-    pub(super) fn check_types(self, points: &Points, preview: &mut Preview) {
+    pub(super) fn check_types(self, points: &PointSet, preview: &mut Preview) {
         if let Some((line, kind)) = self.find_type_conflict(points) {
             let why = Error::new(format!(
                 "{line} does not fit the target, where that field has the type {kind}"
@@ -208,7 +208,7 @@ impl Side<'_> {
     }
 
     /// Refuses an undo if the type of a field now differs from that of its saved values.
-    pub(super) fn check_old_types(self, points: &Points) -> Result<()> {
+    pub(super) fn check_old_types(self, points: &PointSet) -> Result<()> {
         if let Some((line, kind)) = self.find_type_conflict(points) {
             return Err(Error::new(format!(
                 "{line} cannot be restored, because its field has the type {kind} now in policy \
@@ -221,8 +221,8 @@ impl Side<'_> {
     }
 
     /// Returns the values whose field has another type in this policy.
-    pub(super) fn with_other_types(self, points: &Points) -> Points {
-        let mut conflicting = Points::default();
+    pub(super) fn with_other_types(self, points: &PointSet) -> PointSet {
+        let mut conflicting = PointSet::default();
         for (track, values) in &points.tracks {
             if self.other_type(track, &values[0]).is_some() {
                 conflicting.add(track.clone(), values.clone());
@@ -233,14 +233,14 @@ impl Side<'_> {
 
     /// Finds a value whose field has another type in this policy. Returns the value as a line, and
     /// the name of the field's type.
-    fn find_type_conflict(self, points: &Points) -> Option<(String, &'static str)> {
+    fn find_type_conflict(self, points: &PointSet) -> Option<(String, &'static str)> {
         points.tracks.iter().find_map(|(track, values)| {
             let kind = self.other_type(track, &values[0])?;
             Some((track.show(&values[0]), kind))
         })
     }
 
-    fn other_type(self, track: &Track, timed: &Timed) -> Option<&'static str> {
+    fn other_type(self, track: &SeriesField, timed: &TimedValue) -> Option<&'static str> {
         let map = self.client.map();
         let schema = map.schema_named(self.database, Some(self.policy))?;
         let known = schema.field(&track.measurement(), &track.field)?;

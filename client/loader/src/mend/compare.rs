@@ -14,8 +14,8 @@ use super::{
     Error, Result,
     convert::is_close,
     followers::{ClusterQuery, MAX_RANGES},
-    impact::{Impact, SeriesWindows},
-    points::Track,
+    impact::{QueryImpact, WindowsBySeries},
+    points::SeriesField,
     stop,
 };
 
@@ -57,11 +57,11 @@ impl ResultPair {
 }
 
 /// The results of one window, by track and time.
-pub(super) type WindowResults = BTreeMap<(Track, i64), ResultPair>;
+pub(super) type WindowResults = BTreeMap<(SeriesField, i64), ResultPair>;
 
 /// Some consecutive windows.
 #[derive(Default)]
-pub(super) struct Chunk {
+pub(super) struct ComparedWindows {
     pub(super) times: Range<i64>,
     /// The windows that have results, by their start.
     pub(super) windows: BTreeMap<i64, WindowResults>,
@@ -73,9 +73,9 @@ pub(super) struct ResultFilter<'a> {
     defined: &'a ClusterQuery,
     selection: Selection,
     /// If set, only the fields that it concerns pass.
-    impact: Option<&'a Impact>,
+    impact: Option<&'a QueryImpact>,
     /// If set, only these series and windows pass.
-    results: Option<&'a SeriesWindows>,
+    results: Option<&'a WindowsBySeries>,
     /// The verdicts on the fields so far.
     fields: BTreeMap<Bytes, bool>,
     /// The last series, and its key with only the tags that the query keeps.
@@ -92,19 +92,19 @@ impl<'a> ResultFilter<'a> {
     /// Passes these results, in the fields that `impact` concerns.
     pub(super) fn affected(
         defined: &'a ClusterQuery,
-        impact: &'a Impact,
-        results: &'a SeriesWindows,
+        impact: &'a QueryImpact,
+        results: &'a WindowsBySeries,
     ) -> Self {
         let filter = Self::selected(defined, results.selection()).concerning(impact);
         Self { results: Some(results), ..filter }
     }
 
-    pub(super) const fn concerning(mut self, impact: &'a Impact) -> Self {
+    pub(super) const fn concerning(mut self, impact: &'a QueryImpact) -> Self {
         self.impact = Some(impact);
         self
     }
 
-    fn passes(&mut self, track: &Track, time: i64) -> bool {
+    fn passes(&mut self, track: &SeriesField, time: i64) -> bool {
         let query = &self.defined.query;
         let is_wanted = *self.fields.entry(track.field.clone()).or_insert_with(|| {
             let name = String::from_utf8_lossy(&track.field).into_owned();
@@ -133,7 +133,7 @@ impl<'a> ResultFilter<'a> {
         &mut self,
         client: &Client,
         times: &Range<i64>,
-        visit: &mut (dyn FnMut(&Track, i64, StoredResult) + Send),
+        visit: &mut (dyn FnMut(&SeriesField, i64, StoredResult) + Send),
     ) -> Result<()> {
         if times.is_empty() {
             return Ok(());
@@ -165,7 +165,7 @@ impl<'a> ResultFilter<'a> {
                 let series = Bytes::copy_from_slice(&key);
                 for column in &rows.columns {
                     let field = Bytes::copy_from_slice(&column.name);
-                    let track = Track { series: series.clone(), field };
+                    let track = SeriesField { series: series.clone(), field };
                     let cells = rows.times.iter().zip(&rows.versions).enumerate();
                     for (row, (&time, &version)) in cells {
                         if let Some(value) = column.get(row).filter(|_| self.passes(&track, time)) {
@@ -179,8 +179,8 @@ impl<'a> ResultFilter<'a> {
     }
 }
 
-/// Goes through some windows of a query, one [`Chunk`] at a time.
-pub(super) struct Comparison<'a> {
+/// Goes through some windows of a query, one [`ComparedWindows`] at a time.
+pub(super) struct ResultComparison<'a> {
     client: &'a Client,
     filter: ResultFilter<'a>,
     audit: Overwrite,
@@ -191,7 +191,7 @@ pub(super) struct Comparison<'a> {
     pub(super) includes_empty_windows: bool,
 }
 
-impl<'a> Comparison<'a> {
+impl<'a> ResultComparison<'a> {
     /// Prepares to compare the results that pass `filter` in `windows`. With `includes_open`, it
     /// also computes the present window if no run has reached it yet.
     pub(super) async fn new(
@@ -223,10 +223,14 @@ impl<'a> Comparison<'a> {
     }
 
     /// Returns the next chunk. `progress` gets the time that the computation has reached.
-    pub(super) async fn next(&mut self, progress: &(dyn Fn(i64) + Sync)) -> Result<Option<Chunk>> {
+    pub(super) async fn next(
+        &mut self,
+        progress: &(dyn Fn(i64) + Sync),
+    ) -> Result<Option<ComparedWindows>> {
         let Some(span) = self.spans.pop() else { return Ok(None) };
         let schedule = &self.filter.defined.query.schedule;
-        let mut chunk = Chunk { times: span.start..span.start, ..Chunk::default() };
+        let mut chunk =
+            ComparedWindows { times: span.start..span.start, ..ComparedWindows::default() };
 
         let mut count = 0;
         while chunk.times.end < span.end && count < CHUNK_RESULTS {
@@ -237,7 +241,7 @@ impl<'a> Comparison<'a> {
             chunk.outcome.failures.extend(step.outcome.failures);
 
             for finding in step.findings {
-                let track = Track { series: finding.series, field: finding.field };
+                let track = SeriesField { series: finding.series, field: finding.field };
                 if self.filter.passes(&track, finding.time) {
                     count += 1;
                     let pair = ResultPair {
@@ -259,7 +263,7 @@ impl<'a> Comparison<'a> {
         }
 
         let includes_empty_windows = self.includes_empty_windows;
-        let mut pair_up = |track: &Track, time, stored| {
+        let mut pair_up = |track: &SeriesField, time, stored| {
             let start = schedule.window(time).start;
             if includes_empty_windows || chunk.windows.contains_key(&start) {
                 let window = chunk.windows.entry(start).or_default();

@@ -92,12 +92,12 @@ pub(super) enum ConversionError {
 }
 
 /// A value during a conversion. It stays an exact fraction unless it is read as a float.
-enum Number {
+enum ConversionNumber {
     Exact(Fraction),
     Float(f64),
 }
 
-impl Number {
+impl ConversionNumber {
     /// Reads a value as a number, for a conversion to the type `kind`. Booleans count as 0 and 1,
     /// and strings are parsed.
     fn of(value: &Value, kind: FieldType) -> Option<Self> {
@@ -175,16 +175,19 @@ pub(super) fn convert(
         _ => {}
     }
 
-    let mut number = Number::of(value, kind).ok_or(ConversionError::Invalid)?;
+    let mut number = ConversionNumber::of(value, kind).ok_or(ConversionError::Invalid)?;
     if let Some(scale) = scale {
         number = number.times(scale).ok_or(ConversionError::Invalid)?;
     }
 
     let (new, is_exact) = match (kind, number) {
-        (FieldType::Float, Number::Float(float)) => {
+        (FieldType::Float, ConversionNumber::Float(float)) => {
             (float.is_finite().then_some(Value::Float(float)), true)
         }
-        (FieldType::Float, Number::Exact(Fraction { numerator: above, denominator: below })) => {
+        (
+            FieldType::Float,
+            ConversionNumber::Exact(Fraction { numerator: above, denominator: below }),
+        ) => {
             // An integer must survive the conversion. A quotient may be rounded as any float is.
             let float = above as f64 / below as f64;
             (Some(Value::Float(float)), below > 1 || float as i128 == above)

@@ -16,46 +16,52 @@ use quorate_protocol::{id::Version, point::Value, schema::FieldType};
 
 use super::{
     Advice, Error, Mend, Result,
-    compare::{Comparison, ResultFilter, ResultPair, WindowResults},
+    compare::{ResultComparison, ResultFilter, ResultPair, WindowResults},
     convert::{convert, is_close},
     followers::ClusterQuery,
-    impact::SeriesWindows,
+    impact::WindowsBySeries,
     journal::ResultValues,
-    kept::{Conversion, KeptByReason, QueryReport, Reason},
-    matching::{Direction, LATE_POINT_RANGE, QueryPlan, Upstream, open_from},
-    points::{Points, Timed, Track, measurement_name, parse},
-    side::Side,
-    state::{ResultPiece, Stage},
+    kept::{Conversion, KeptByReason, KeptResultReason, QueryReport},
+    matching::{KeptUpstreamResults, LATE_POINT_RANGE, QueryPlan, RunDirection, open_from},
+    points::{PointSet, SeriesField, TimedValue, measurement_name, parse},
+    side::StorageLocation,
+    state::{ResultPiece, RewriteStage},
     transfer::WRITE_RETRY_LIMIT,
-    windows::Windows,
+    windows::WindowSet,
 };
 
 /// The windows that an undo has restored from the files, by the id of their query.
-pub(super) type Restored = BTreeMap<u64, Windows>;
+pub(super) type RestoredWindows = BTreeMap<u64, WindowSet>;
 
 impl ResultValues {
     /// Adds one result. The results of a track must come in the order of their times.
-    pub(super) fn add(&mut self, track: &Track, time: i64, old: Option<Value>, new: Option<Value>) {
+    pub(super) fn add(
+        &mut self,
+        track: &SeriesField,
+        time: i64,
+        old: Option<Value>,
+        new: Option<Value>,
+    ) {
         for (points, value) in [(&mut self.old, old), (&mut self.new, new)] {
             if let Some(value) = value {
-                points.add(track.clone(), vec![Timed { time, value }]);
+                points.add(track.clone(), vec![TimedValue { time, value }]);
             }
         }
     }
 
     /// The old results that have no new value.
-    pub(super) fn removed(&self) -> Points {
+    pub(super) fn removed(&self) -> PointSet {
         self.old.select(&self.new, |_, new| new.is_none())
     }
 }
 
 /// The correction of one query.
-struct Correction<'a> {
+struct QueryCorrection<'a> {
     defined: &'a ClusterQuery,
     plan: &'a QueryPlan,
     /// The results that are computed from results that stay.
-    dependent: &'a SeriesWindows,
-    restored: &'a Windows,
+    dependent: &'a WindowsBySeries,
+    restored: &'a WindowSet,
     /// Whether only another writer can have given a result a new version without the query's mark.
     is_untouched: bool,
     /// The starts of the first window that is open now, and of the first that has all its points.
@@ -67,7 +73,7 @@ struct Correction<'a> {
     all_fit: Option<bool>,
 }
 
-impl Correction<'_> {
+impl QueryCorrection<'_> {
     /// Takes the results of those fields out of a window whose type is not that of their computed
     /// values, and notes the conversions of those fields.
     fn take_other_types(&mut self, map: &ClusterMap, results: &mut WindowResults) -> WindowResults {
@@ -101,7 +107,7 @@ impl Correction<'_> {
         others
     }
 
-    fn field_type(&self, map: &ClusterMap, track: &Track) -> Option<FieldType> {
+    fn field_type(&self, map: &ClusterMap, track: &SeriesField) -> Option<FieldType> {
         let (database, policy) = self.defined.query.target();
         let schema = map.schema_named(database, Some(policy))?;
         schema.field(&track.measurement(), &track.field).map(|field| field.kind)
@@ -123,17 +129,17 @@ impl Correction<'_> {
     }
 
     /// Returns the reason why a window stays, if it does.
-    fn reason_to_keep(&self, start: i64, results: &WindowResults) -> Option<Reason> {
+    fn reason_to_keep(&self, start: i64, results: &WindowResults) -> Option<KeptResultReason> {
         let Self { defined, plan, .. } = *self;
         if !plan.matched.contains(start) {
-            return Some(plan.obstacle(defined, start).unwrap_or(Reason::Unmatched));
+            return Some(plan.obstacle(defined, start).unwrap_or(KeptResultReason::Unmatched));
         }
         if start < self.unexpired_from {
-            return Some(Reason::Expiring);
+            return Some(KeptResultReason::Expiring);
         }
 
         // The plan has not compared this value of another writer.
-        let is_unchecked = |track: &Track, pair: &ResultPair| {
+        let is_unchecked = |track: &SeriesField, pair: &ResultPair| {
             pair.stored.as_ref().is_some_and(|stored| {
                 let is_newer = stored.version.0 > plan.compared_at.unsigned_abs();
                 !defined.query.has_marked(stored.version)
@@ -142,16 +148,17 @@ impl Correction<'_> {
             })
         };
         if results.iter().any(|((track, _), pair)| is_unchecked(track, pair)) {
-            return Some(Reason::Unmatched);
+            return Some(KeptResultReason::Unmatched);
         }
 
         // If some of its source stays under the old name, a new result would lack that part.
         let adds = results.values().any(|pair| pair.stored.is_none() && !pair.matches(defined));
-        let is_dependent = |(track, time): &(Track, i64)| self.dependent.has(&track.series, *time);
-        (adds && results.keys().any(is_dependent)).then_some(Reason::Partial)
+        let is_dependent =
+            |(track, time): &(SeriesField, i64)| self.dependent.has(&track.series, *time);
+        (adds && results.keys().any(is_dependent)).then_some(KeptResultReason::Partial)
     }
 
-    fn keep(&mut self, reason: Reason, start: i64, results: &WindowResults) {
+    fn keep(&mut self, reason: KeptResultReason, start: i64, results: &WindowResults) {
         let is_unlisted = self.plan.unlisted.contains(start) && !self.plan.matched.contains(start);
         if is_unlisted || self.restored.contains(start) {
             return;
@@ -202,14 +209,14 @@ impl Mend<'_> {
     /// Corrects the results of all planned queries, each after those that feed it.
     pub(super) async fn correct_results(
         &mut self,
-        direction: Direction,
-        restored: &Restored,
+        direction: RunDirection,
+        restored: &RestoredWindows,
     ) -> Result<Advice> {
         let plans = self.plans.clone().unwrap_or_default();
         let queries = self.queries().await?;
-        let none = Windows::default();
+        let none = WindowSet::default();
         let mut advice = Advice::default();
-        let mut upstream = Upstream::default();
+        let mut upstream = KeptUpstreamResults::default();
 
         for plan in plans.iter() {
             let Some(defined) = queries.iter().find(|defined| defined.id == plan.query) else {
@@ -218,15 +225,15 @@ impl Mend<'_> {
             let query = &defined.query;
             let now = self.cluster_time().await?;
             let dependent = upstream.dependent(query);
-            let mut correction = Correction {
+            let mut correction = QueryCorrection {
                 defined,
                 plan,
                 dependent: &dependent,
                 restored: restored.get(&plan.query).unwrap_or(&none),
-                is_untouched: direction == Direction::Apply && !self.writes_results_of(query),
+                is_untouched: direction == RunDirection::Apply && !self.writes_results_of(query),
                 open_from: open_from(query, now),
                 unexpired_from: query.first_unexpired(&*self.map().await?, now),
-                kept: KeptByReason::from([(Reason::Older, plan.older.clone())]),
+                kept: KeptByReason::from([(KeptResultReason::Older, plan.older.clone())]),
                 conversions: Vec::new(),
                 all_fit: None,
             };
@@ -258,11 +265,11 @@ impl Mend<'_> {
     /// has removed. With `skips_equal`, it leaves the windows alone whose results match.
     async fn correct(
         &mut self,
-        correction: &mut Correction<'_>,
-        windows: &Windows,
+        correction: &mut QueryCorrection<'_>,
+        windows: &WindowSet,
         skips_equal: bool,
     ) -> Result<(u64, u64)> {
-        let Correction { defined, plan, .. } = *correction;
+        let QueryCorrection { defined, plan, .. } = *correction;
         let query = &defined.query;
         let mut written = 0;
         let mut removed = 0;
@@ -272,7 +279,7 @@ impl Mend<'_> {
 
         let filter = ResultFilter::affected(defined, &plan.impact, &plan.impact.results);
         let mut comparison =
-            Comparison::new(self.client, filter, windows.iter().collect(), true).await?;
+            ResultComparison::new(self.client, filter, windows.iter().collect(), true).await?;
         loop {
             let mut version = self.version_for_results(query).await?;
             let Some(chunk) = comparison.next(&|_| self.step("computing")).await? else {
@@ -280,7 +287,7 @@ impl Mend<'_> {
             };
 
             let map = self.client.map();
-            let failure = chunk.outcome.failures.into_values().next().map(Reason::Failed);
+            let failure = chunk.outcome.failures.into_values().next().map(KeptResultReason::Failed);
             let mut values = ResultValues::default();
             let mut deferred = ResultValues::default();
             for (start, mut results) in chunk.windows {
@@ -303,7 +310,7 @@ impl Mend<'_> {
                 if fits {
                     results.append(&mut others);
                 } else if !skips_equal {
-                    correction.keep(Reason::OtherType, start, &others);
+                    correction.keep(KeptResultReason::OtherType, start, &others);
                     correction.replace(start, others, &mut deferred);
                 }
 
@@ -343,15 +350,15 @@ impl Mend<'_> {
 
     /// Whether the fields can hold the new results of all matched windows. Otherwise none of
     /// another type is stored, because those that fit by chance would give a field two units.
-    async fn all_fit(&self, correction: &mut Correction<'_>) -> Result<bool> {
+    async fn all_fit(&self, correction: &mut QueryCorrection<'_>) -> Result<bool> {
         if let Some(known) = correction.all_fit {
             return Ok(known);
         }
 
-        let Correction { defined, plan, .. } = *correction;
+        let QueryCorrection { defined, plan, .. } = *correction;
         let filter = ResultFilter::affected(defined, &plan.impact, &plan.impact.results);
         let mut comparison =
-            Comparison::new(self.client, filter, plan.matched.iter().collect(), true).await?;
+            ResultComparison::new(self.client, filter, plan.matched.iter().collect(), true).await?;
         let mut fits = true;
         while fits && let Some(chunk) = comparison.next(&|_| self.step("computing")).await? {
             let map = self.client.map();
@@ -403,7 +410,7 @@ impl Mend<'_> {
             return Ok(());
         }
 
-        let mut windows = Windows::default();
+        let mut windows = WindowSet::default();
         for timed in values.old.tracks.values().chain(values.new.tracks.values()).flatten() {
             if !windows.contains(timed.time) {
                 windows.add(defined.query.schedule.window(timed.time));
@@ -412,7 +419,7 @@ impl Mend<'_> {
 
         let place = defined.query.target().clone();
         let frames = self.journal.append_results(self.state.results.last(), &place, values)?;
-        let is_of_undo = self.state.stage == Stage::Undoing;
+        let is_of_undo = self.state.stage == RewriteStage::Undoing;
         self.state.results.push(ResultPiece {
             query: defined.id,
             place,
@@ -426,7 +433,12 @@ impl Mend<'_> {
         self.store(self.state.stage)
     }
 
-    async fn write_results(&self, place: &Place, results: &Points, version: Version) -> Result<()> {
+    async fn write_results(
+        &self,
+        place: &Place,
+        results: &PointSet,
+        version: Version,
+    ) -> Result<()> {
         let (database, policy) = place;
         let options = WriteOptions::default().retention_policy(policy).retry_for(WRITE_RETRY_LIMIT);
         let options = WriteOptions { version: Some(version), ..options };
@@ -436,9 +448,9 @@ impl Mend<'_> {
     }
 
     /// Deletes results with records that count as no loss, so their query may write them again.
-    pub(super) async fn remove_results(&self, place: &Place, results: Points) -> Result<()> {
+    pub(super) async fn remove_results(&self, place: &Place, results: PointSet) -> Result<()> {
         let (database, policy) = place;
-        let side = Side { client: self.client, database, policy, field: None };
+        let side = StorageLocation { client: self.client, database, policy, field: None };
         for mut to_delete in by_measurement(results) {
             let stored = side.read_stored(&to_delete).await?;
             to_delete.subtract(&to_delete.missing_in(&stored));
@@ -450,9 +462,9 @@ impl Mend<'_> {
 
     /// Brings back the results that the run has replaced, in each window that nobody has changed
     /// since. Returns those windows.
-    pub(super) async fn restore_results(&mut self) -> Result<Restored> {
+    pub(super) async fn restore_results(&mut self) -> Result<RestoredWindows> {
         let queries = self.queries().await?;
-        let mut restored = Restored::new();
+        let mut restored = RestoredWindows::new();
         let is_written = |piece: &&ResultPiece| !piece.is_of_undo && !piece.is_deferred;
         for piece in self.state.results.iter().rev().filter(is_written) {
             self.step("restoring");
@@ -460,9 +472,9 @@ impl Mend<'_> {
             if self.map().await?.schema_named(database, Some(policy)).is_none() {
                 continue;
             }
-            let side = Side { client: self.client, database, policy, field: None };
+            let side = StorageLocation { client: self.client, database, policy, field: None };
             let ResultValues { old, new } = self.journal.files.load_results(piece)?;
-            let mut stored = Points::default();
+            let mut stored = PointSet::default();
             for saved in [&old, &new] {
                 for points in by_measurement(saved.filter(&|_, _| true)) {
                     stored.absorb(
@@ -472,7 +484,7 @@ impl Mend<'_> {
             }
 
             // After an interruption, a result may have either its old or its new value.
-            let differs = |found: &Timed, saved: Option<&Value>| {
+            let differs = |found: &TimedValue, saved: Option<&Value>| {
                 saved.is_none_or(|saved| !is_close(&found.value, saved))
             };
             let mut changed = stored.select(&old, differs).select(&new, differs);
@@ -484,10 +496,10 @@ impl Mend<'_> {
             let defined = queries.iter().find(|defined| defined.id == piece.query);
             let window =
                 |time: i64| defined.map_or(time..time + 1, |own| own.query.schedule.window(time));
-            let mut skipped: Windows =
+            let mut skipped: WindowSet =
                 changed.tracks.values().flatten().map(|timed| window(timed.time)).collect();
             skipped.add(i64::MIN..side.horizon());
-            let is_restored = |_: &Track, time| !skipped.contains(time);
+            let is_restored = |_: &SeriesField, time| !skipped.contains(time);
 
             // The old values get no mark, because they may be corrections by hand.
             let present = self.version_above_deletions(vec![&piece.place]).await?;
@@ -507,8 +519,8 @@ impl Mend<'_> {
 }
 
 /// Splits results, because a read or a deletion covers one measurement.
-fn by_measurement(results: Points) -> Vec<Points> {
-    let mut all = BTreeMap::<Bytes, Points>::new();
+fn by_measurement(results: PointSet) -> Vec<PointSet> {
+    let mut all = BTreeMap::<Bytes, PointSet>::new();
     for (track, values) in results.tracks {
         all.entry(track.measurement()).or_default().add(track, values);
     }

@@ -12,18 +12,18 @@ use quorate_protocol::schema::FieldType;
 
 use super::{
     Mend, QueryReport, Result,
-    compare::{Comparison, ResultFilter},
+    compare::{ResultComparison, ResultFilter},
     convert::{convert, is_close},
     followers::ClusterQuery,
-    impact::Impacts,
-    job::Procedure,
+    impact::QueryImpacts,
+    job::RewriteProcedure,
     journal::ResultValues,
     kept::KeptByReason,
     owner,
-    points::{Points, measurement_name},
+    points::{PointSet, measurement_name},
     recomputed::narrowest_tag,
     runs::SavedRun,
-    state::{ResultPiece, Stage},
+    state::{ResultPiece, RewriteStage},
 };
 
 /// The pieces of deferred results that one query has in the policies of a conversion.
@@ -35,7 +35,10 @@ struct DeferredPieces {
 
 impl Mend<'_> {
     /// Adds the deferred results that the job will store to `impacts`, and counts them.
-    pub(super) async fn plan_deferred(&self, impacts: &mut Impacts) -> Result<Vec<QueryReport>> {
+    pub(super) async fn plan_deferred(
+        &self,
+        impacts: &mut QueryImpacts,
+    ) -> Result<Vec<QueryReport>> {
         let mut reports = Vec::new();
         for DeferredPieces { defined, pieces } in self.deferred_pieces().await? {
             let mut report = QueryReport::new(&defined, &KeptByReason::new());
@@ -92,7 +95,8 @@ impl Mend<'_> {
         };
         let filter = ResultFilter::selected(defined, selection);
         let mut comparison =
-            Comparison::new(self.client, filter, piece.windows.iter().collect(), true).await?;
+            ResultComparison::new(self.client, filter, piece.windows.iter().collect(), true)
+                .await?;
 
         loop {
             let mut version = self.version_for_results(query).await?;
@@ -137,7 +141,7 @@ impl Mend<'_> {
     /// Finds the results that other runs have deferred in the policies that the job converts.
     async fn deferred_pieces(&self) -> Result<Vec<DeferredPieces>> {
         let mut all = Vec::new();
-        if !matches!(self.job().procedure(), Procedure::Retype(_)) {
+        if !matches!(self.job().procedure(), RewriteProcedure::Retype(_)) {
             return Ok(all);
         }
 
@@ -153,7 +157,8 @@ impl Mend<'_> {
             let mut pieces = Vec::new();
             for run in self.others.iter().filter(is_of_cluster) {
                 // An undo makes the results that its run has deferred void.
-                let is_undone = matches!(run.state.stage, Stage::Undoing | Stage::Undone);
+                let is_undone =
+                    matches!(run.state.stage, RewriteStage::Undoing | RewriteStage::Undone);
                 for (index, piece) in run.state.results.iter().enumerate() {
                     if piece.is_deferred
                         && piece.query == defined.id
@@ -175,7 +180,7 @@ impl Mend<'_> {
         Ok(ResultValues { old: self.in_own_field(&old), new: self.in_own_field(&new) })
     }
 
-    fn in_own_field(&self, results: &Points) -> Points {
+    fn in_own_field(&self, results: &PointSet) -> PointSet {
         let job = self.job();
         results.filter(&|track, _| {
             job.field.as_ref().is_some_and(|field| track.field == *field)

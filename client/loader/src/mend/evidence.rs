@@ -18,13 +18,13 @@ use quorate_protocol::{
 
 use super::{
     Result, overlap,
-    points::{Track, measurement_name},
+    points::{SeriesField, measurement_name},
     runs::SavedRun,
-    state::Stage,
+    state::RewriteStage,
 };
 
 /// A deletion record of a query's source.
-struct Record<'e> {
+struct SourceDeletion<'e> {
     place: &'e Place,
     measurements: Vec<String>,
     field: Option<String>,
@@ -37,7 +37,7 @@ struct Record<'e> {
     may_be_rename: bool,
 }
 
-impl<'e> Record<'e> {
+impl<'e> SourceDeletion<'e> {
     /// Describes a deletion in `place` for one query. `stored` lists the measurements of that
     /// policy.
     fn of(
@@ -61,7 +61,8 @@ impl<'e> Record<'e> {
         });
         let is_of_run = makers.clone().next().is_some();
         let may_be_rename = makers.any(|state| {
-            state.job.change.is_some() && (state.stage != Stage::Undone || state.unwritten > 0)
+            state.job.change.is_some()
+                && (state.stage != RewriteStage::Undone || state.unwritten > 0)
         });
 
         Some(Self {
@@ -77,7 +78,7 @@ impl<'e> Record<'e> {
     }
 
     /// Whether this record covers source points of the results in `track`.
-    fn concerns(&self, query: &Query, track: &Track) -> bool {
+    fn concerns(&self, query: &Query, track: &SeriesField) -> bool {
         let (database, policy) = self.place;
         let result_measurement = measurement_name(&track.series);
         let result_field = String::from_utf8_lossy(&track.field);
@@ -95,14 +96,14 @@ impl<'e> Record<'e> {
 }
 
 /// The deletion records that show which points the source of one query has lost.
-pub(super) struct Evidence<'e> {
+pub(super) struct DeletionEvidence<'e> {
     query: &'e Query,
-    records: Vec<Record<'e>>,
+    records: Vec<SourceDeletion<'e>>,
     /// The positions of the records that concern each track.
-    concerning: BTreeMap<Track, Vec<usize>>,
+    concerning: BTreeMap<SeriesField, Vec<usize>>,
 }
 
-impl<'e> Evidence<'e> {
+impl<'e> DeletionEvidence<'e> {
     pub(super) async fn collect(
         client: &Client,
         query: &'e Query,
@@ -122,7 +123,7 @@ impl<'e> Evidence<'e> {
             for deletion in &deletions {
                 let is_near = deletion.predicate().overlaps(policy.id, times.start, times.end);
                 if is_near && !deletion.is_accepted_loss() {
-                    records.extend(Record::of(runs, query, place, &stored, deletion));
+                    records.extend(SourceDeletion::of(runs, query, place, &stored, deletion));
                 }
             }
         }
@@ -130,7 +131,12 @@ impl<'e> Evidence<'e> {
     }
 
     /// Whether a deletion has removed source points of a result since it was written.
-    pub(super) fn shows_deletion(&mut self, track: &Track, time: i64, version: Version) -> bool {
+    pub(super) fn shows_deletion(
+        &mut self,
+        track: &SeriesField,
+        time: i64,
+        version: Version,
+    ) -> bool {
         let Self { query, records, concerning } = self;
         let window = query.schedule.window(time);
         let positions = concerning.entry(track.clone()).or_insert_with(|| {

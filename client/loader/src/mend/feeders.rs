@@ -17,7 +17,7 @@ use super::{
 };
 
 /// A continuous query that may have computed results from the values of a scaled database.
-pub(super) struct Feeder {
+pub(super) struct FeedingQuery {
     pub(super) defined: Arc<ClusterQuery>,
     /// Whether the query still writes those results.
     pub(super) is_present: bool,
@@ -32,7 +32,7 @@ fn renamed(place: &Place, from: &str, to: &str) -> Place {
     (database.to_owned(), policy.clone())
 }
 
-impl Feeder {
+impl FeedingQuery {
     /// Returns the queries that may have read the values of `run`, if those values are now in
     /// `database`. Each query comes after the queries that feed it.
     pub(super) fn all(run: &SavedRun, database: &str, present: &[Arc<ClusterQuery>]) -> Vec<Self> {

@@ -16,7 +16,7 @@ use super::{
     Mend, Result,
     selectors::select,
     senders::{EARLIEST_ROUNDED_WRITE, INTERVAL_LOOKBACK},
-    survey::Series,
+    survey::SurveyedSeries,
 };
 
 /// The maximum number of follow-up commands for one policy. If more are needed, a single command
@@ -77,7 +77,7 @@ impl Mend<'_> {
             let mut settled = Vec::new();
             let mut end = now;
 
-            for Series { key, times, .. } in all {
+            for SurveyedSeries { key, times, .. } in all {
                 let saved = footprints.get(policy.as_str()).and_then(|own| own.series.get(&key));
                 let saved_until =
                     saved.and_then(|saved| saved.as_slice().last()).map(|last| last.end);

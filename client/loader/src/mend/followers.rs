@@ -1,5 +1,5 @@
 //! Finds the continuous queries and subscriptions that a mend affects. It also summarises the
-//! series and times of the mend's values as a [`Footprint`].
+//! series and times of the mend's values as a [`SeriesFootprint`].
 //!
 //! A *mend* is a `quorate rewrite` or `quorate delete --where`. A *track* is one field of one
 //! series, and a *place* is a database with a retention policy.
@@ -19,7 +19,7 @@ use quorate_protocol::{
 use super::{
     Mend, Result,
     journal::SavedFile,
-    points::{Points, Timed, span},
+    points::{PointSet, TimedValue, span},
 };
 
 /// The maximum number of time ranges of a series in a footprint. Beyond that, the ranges with the
@@ -114,24 +114,24 @@ pub(super) fn in_feeding_order<T>(mut open: Vec<T>, query: fn(&T) -> &Query) -> 
 }
 
 /// Ranges that include the times of these values.
-pub(super) fn spans(values: &[Timed]) -> impl Iterator<Item = Range<i64>> {
+pub(super) fn spans(values: &[TimedValue]) -> impl Iterator<Item = Range<i64>> {
     values.chunks(if values.len() <= MAX_SCATTERED_VALUES { 1 } else { usize::MAX }).map(span)
 }
 
 /// A set of series of one policy, each with the time ranges in which it is affected.
 #[derive(Clone, Default)]
-pub(super) struct Footprint {
+pub(super) struct SeriesFootprint {
     pub(super) series: BTreeMap<Bytes, Ranges>,
 }
 
-impl Footprint {
+impl SeriesFootprint {
     pub(super) fn add(&mut self, series: Bytes, times: impl Iterator<Item = Range<i64>>) {
         let ranges = self.series.entry(series).or_default();
         ranges.extend(times);
         ranges.coarsen(MAX_RANGES);
     }
 
-    pub(super) fn add_points(&mut self, points: &Points) {
+    pub(super) fn add_points(&mut self, points: &PointSet) {
         for (track, values) in &points.tracks {
             self.add(track.series.clone(), spans(values));
         }
@@ -225,8 +225,8 @@ impl Mend<'_> {
     }
 
     /// Returns the series and times that the saved values had before the change, by policy.
-    pub(super) fn footprints(&self) -> Result<BTreeMap<&str, Footprint>> {
-        let mut all = BTreeMap::<&str, Footprint>::new();
+    pub(super) fn footprints(&self) -> Result<BTreeMap<&str, SeriesFootprint>> {
+        let mut all = BTreeMap::<&str, SeriesFootprint>::new();
         // The state of an interrupted undo of 0.1.7 does not record how many pieces the undo began
         // with.
         let pieces = match self.state.began {

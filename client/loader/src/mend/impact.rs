@@ -21,16 +21,16 @@ use super::{
     Job, Result,
     followers::ClusterQuery,
     pairs,
-    points::{Points, Timed, Track, measurement_name},
+    points::{PointSet, SeriesField, TimedValue, measurement_name},
     recomputed::narrowest_tag,
-    windows::Windows,
+    windows::WindowSet,
 };
 
 /// Some series of results, each with an exact set of windows.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct SeriesWindows(#[serde(with = "pairs")] pub(super) BTreeMap<Bytes, Windows>);
+pub(super) struct WindowsBySeries(#[serde(with = "pairs")] pub(super) BTreeMap<Bytes, WindowSet>);
 
-impl SeriesWindows {
+impl WindowsBySeries {
     pub(super) fn add(&mut self, series: &Bytes, windows: impl IntoIterator<Item = Range<i64>>) {
         for window in windows {
             self.0.entry(series.clone()).or_default().add(window);
@@ -42,11 +42,11 @@ impl SeriesWindows {
     }
 
     /// The windows of all series together.
-    pub(super) fn windows(&self) -> Windows {
-        self.0.values().flat_map(Windows::iter).collect()
+    pub(super) fn windows(&self) -> WindowSet {
+        self.0.values().flat_map(WindowSet::iter).collect()
     }
 
-    pub(super) fn within(&self, windows: &Windows) -> Self {
+    pub(super) fn within(&self, windows: &WindowSet) -> Self {
         let mut inside = Self::default();
         for (series, own) in &self.0 {
             inside.add(series, own.iter().flat_map(|times| windows.within(times)));
@@ -87,15 +87,15 @@ pub(super) struct ChangedField {
 
 /// The effect that a change of a query's source has on the results of that query.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Impact {
+pub(super) struct QueryImpact {
     /// The results to which the values contribute, before or after the change.
-    pub(super) results: SeriesWindows,
+    pub(super) results: WindowsBySeries,
     pub(super) inputs: BTreeSet<ChangedField>,
     /// The windows from which values move to a place that the query does not read.
-    pub(super) moved_out: Windows,
+    pub(super) moved_out: WindowSet,
 }
 
-impl Impact {
+impl QueryImpact {
     /// Whether the changed values may contribute to the result field of this name.
     pub(super) fn concerns(&self, query: &Query, result: &[u8]) -> bool {
         let result = String::from_utf8_lossy(result);
@@ -106,7 +106,13 @@ impl Impact {
     }
 
     /// Adds the values of a track. Returns whether the query reads them.
-    fn add(&mut self, query: &Query, place: &Place, track: &Track, values: &[Timed]) -> bool {
+    fn add(
+        &mut self,
+        query: &Query,
+        place: &Place,
+        track: &SeriesField,
+        values: &[TimedValue],
+    ) -> bool {
         let field = String::from_utf8_lossy(&track.field).into_owned();
         let Some(result) = query.result_key(place, &track.series, Some(&field)) else {
             return false;
@@ -123,7 +129,7 @@ impl Impact {
 
     /// Adds the totals that include a moving series, at all times of its deletion records. Those
     /// cover the gaps between its values, where older results would no longer follow late points.
-    fn add_totals(&mut self, query: &Query, place: &Place, track: &Track, times: Range<i64>) {
+    fn add_totals(&mut self, query: &Query, place: &Place, track: &SeriesField, times: Range<i64>) {
         let is_total =
             SeriesName::parse(&track.series).tags.iter().any(|(key, _)| !query.keeps_tag(key));
         if let Some(result) = query.result_key(place, &track.series, None).filter(|_| is_total) {
@@ -133,7 +139,7 @@ impl Impact {
 }
 
 /// Returns the windows whose results can depend on these ascending values.
-fn affected_windows(query: &Query, mut values: &[Timed]) -> Vec<Range<i64>> {
+fn affected_windows(query: &Query, mut values: &[TimedValue]) -> Vec<Range<i64>> {
     let mut windows = Vec::new();
     while let [first, rest @ ..] = values {
         let window = query.schedule.window(first.time);
@@ -146,15 +152,15 @@ fn affected_windows(query: &Query, mut values: &[Timed]) -> Vec<Range<i64>> {
 /// All continuous queries, each after those that feed it, with the impact of the values that a
 /// command changes itself.
 #[derive(Default)]
-pub(super) struct Impacts(pub(super) Vec<(Arc<ClusterQuery>, Impact)>);
+pub(super) struct QueryImpacts(pub(super) Vec<(Arc<ClusterQuery>, QueryImpact)>);
 
-impl Impacts {
+impl QueryImpacts {
     pub(super) fn new(queries: Vec<Arc<ClusterQuery>>) -> Self {
-        Self(queries.into_iter().map(|defined| (defined, Impact::default())).collect())
+        Self(queries.into_iter().map(|defined| (defined, QueryImpact::default())).collect())
     }
 
     /// Adds values that are written or deleted in `place`.
-    pub(super) fn add_changed(&mut self, place: &Place, points: &Points) {
+    pub(super) fn add_changed(&mut self, place: &Place, points: &PointSet) {
         for (defined, impact) in &mut self.0 {
             for (track, values) in &points.tracks {
                 impact.add(&defined.query, place, track, values);
@@ -168,7 +174,7 @@ impl Impacts {
         &mut self,
         job: &Job,
         policy: &str,
-        before: &Points,
+        before: &PointSet,
         undone_since: Option<i64>,
     ) -> Result<()> {
         let source = (job.database.clone(), policy.to_owned());

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Backfill, Error, Result, Scale,
-    points::{Collector, Points, Track},
+    points::{PointSet, PointSetBuilder, SeriesField},
     stop,
 };
 
@@ -87,7 +87,7 @@ pub enum OnConflict {
 
 /// How a job changes the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Procedure {
+pub(super) enum RewriteProcedure {
     /// It writes the values to their target, if they have one, and deletes them.
     Relocate,
     /// It writes scaled values over the old ones.
@@ -118,18 +118,18 @@ impl Job {
     /// Whether the job multiplies values where they are, so that a second run would multiply them
     /// again.
     pub fn scales_in_place(&self) -> bool {
-        self.procedure() == Procedure::Overwrite
+        self.procedure() == RewriteProcedure::Overwrite
     }
 
     /// Whether the job writes values to another place.
     pub(super) fn moves_values(&self) -> bool {
-        self.change.is_some() && self.procedure() == Procedure::Relocate
+        self.change.is_some() && self.procedure() == RewriteProcedure::Relocate
     }
 
     /// Whether the job skips values that are already scaled. A change of type cannot skip them,
     /// because it drops the whole field.
     pub(super) fn skips_scaled(&self, choices: Choices) -> bool {
-        choices.skip_scaled && !matches!(self.procedure(), Procedure::Retype(_))
+        choices.skip_scaled && !matches!(self.procedure(), RewriteProcedure::Retype(_))
     }
 
     pub(super) fn scale(&self) -> Option<Scale> {
@@ -145,13 +145,13 @@ impl Job {
             || differs(&change.field, &self.field)
     }
 
-    pub(super) fn procedure(&self) -> Procedure {
-        let Some(change) = &self.change else { return Procedure::Relocate };
+    pub(super) fn procedure(&self) -> RewriteProcedure {
+        let Some(change) = &self.change else { return RewriteProcedure::Relocate };
         let leaves_field = self.leaves_field();
         match change.kind {
-            Some(kind) if !leaves_field => Procedure::Retype(kind),
-            _ if !leaves_field && change.tags.is_empty() => Procedure::Overwrite,
-            _ => Procedure::Relocate,
+            Some(kind) if !leaves_field => RewriteProcedure::Retype(kind),
+            _ if !leaves_field && change.tags.is_empty() => RewriteProcedure::Overwrite,
+            _ => RewriteProcedure::Relocate,
         }
     }
 
@@ -173,13 +173,13 @@ impl Job {
         let is_whole =
             self.tags.is_empty() && self.filter.is_none() && self.times == (i64::MIN..i64::MAX);
         match self.procedure() {
-            Procedure::Overwrite if change.scale.is_none() => {
+            RewriteProcedure::Overwrite if change.scale.is_none() => {
                 return Err(Error::new("this command changes nothing").help(
                     "give --to-measurement, --to-field, --to-rp, --set-tag, --remove-tag, --scale \
                      or --as",
                 ));
             }
-            Procedure::Retype(_) if !is_whole || !change.tags.is_empty() => {
+            RewriteProcedure::Retype(_) if !is_whole || !change.tags.is_empty() => {
                 return Err(Error::new("a type changes only for a whole field")
                     .help("leave out the options for tags, times and values, or add --to-field"));
             }
@@ -270,7 +270,7 @@ impl Job {
         })
     }
 
-    pub(super) fn target(&self, track: &Track) -> Result<Track> {
+    pub(super) fn target(&self, track: &SeriesField) -> Result<SeriesField> {
         // Only the selected field is renamed. The annotations and markers of a metric keep their
         // names.
         let is_selected = self.field.as_ref().is_some_and(|field| track.field == *field);
@@ -278,12 +278,12 @@ impl Job {
             Some(field) => field.to_owned().into(),
             None => track.field.clone(),
         };
-        Ok(Track { series: self.target_series(&track.series)?, field })
+        Ok(SeriesField { series: self.target_series(&track.series)?, field })
     }
 
     /// Returns the same values under the series and fields of their targets.
-    pub(super) fn at_targets(&self, points: &Points) -> Result<Points> {
-        let mut moved = Collector::default();
+    pub(super) fn at_targets(&self, points: &PointSet) -> Result<PointSet> {
+        let mut moved = PointSetBuilder::default();
         for (track, values) in &points.tracks {
             moved.add(self.target(track)?, values.clone());
         }

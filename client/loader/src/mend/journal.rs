@@ -24,19 +24,19 @@ use quorate_segment::disk::{self, Disk, SystemDisk};
 
 use super::{
     Error, Result,
-    matching::{Direction, QueryPlan},
-    points::{Points, parse},
-    state::{Frame, Piece, ResultPiece, State},
+    matching::{QueryPlan, RunDirection},
+    points::{PointSet, parse},
+    state::{ChecksummedRange, ResultPiece, RewritePiece, RewriteState},
 };
-use crate::state::lock::Lock;
+use crate::state::lock::StateFileLock;
 
 const STATE: &str = "state.json";
 const RESULT_FILES: [&str; 2] = ["results-before.lp.zst", "results-after.lp.zst"];
 
-const fn plans_file(direction: Direction) -> &'static str {
+const fn plans_file(direction: RunDirection) -> &'static str {
     match direction {
-        Direction::Apply => "plans.json",
-        Direction::Undo => "undo-plans.json",
+        RunDirection::Apply => "plans.json",
+        RunDirection::Undo => "undo-plans.json",
     }
 }
 
@@ -44,8 +44,8 @@ const fn plans_file(direction: Direction) -> &'static str {
 /// they may belong to several measurements.
 #[derive(Default)]
 pub(super) struct ResultValues {
-    pub(super) old: Points,
-    pub(super) new: Points,
+    pub(super) old: PointSet,
+    pub(super) new: PointSet,
 }
 
 /// One of the three files in which a rewrite saves values. The fields of `SavedFiles` say what each
@@ -81,29 +81,29 @@ pub(super) struct SavedFiles<T> {
 
 /// The values that one of the three files holds for one piece of a rewrite, both as points and as
 /// batches.
-pub(super) struct Saved {
-    pub(super) points: Points,
+pub(super) struct SavedValues {
+    pub(super) points: PointSet,
     pub(super) batches: Vec<Batch>,
 }
 
 /// Reads the files that a rewrite has saved in its directory. Reading needs no lock.
-pub(super) struct Files {
+pub(super) struct SavedRunFiles {
     pub(super) directory: PathBuf,
 }
 
-impl Files {
+impl SavedRunFiles {
     pub(super) fn has_state(&self) -> bool {
         self.directory.join(STATE).try_exists().unwrap_or(true)
     }
 
-    pub(super) fn state(&self) -> Result<State> {
+    pub(super) fn state(&self) -> Result<RewriteState> {
         let path = self.directory.join(STATE);
         let read = || Ok(serde_json::from_slice(&fs::read(&path)?)?);
         read().map_err(failed("read", &path))
     }
 
     /// Reads the plans for the results of continuous queries, if the run has any.
-    pub(super) fn plans(&self, direction: Direction) -> Result<Option<Vec<QueryPlan>>> {
+    pub(super) fn plans(&self, direction: RunDirection) -> Result<Option<Vec<QueryPlan>>> {
         let path = self.directory.join(plans_file(direction));
         let read = || match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -112,13 +112,13 @@ impl Files {
         read().map_err(failed("read", &path))
     }
 
-    pub(super) fn load(&self, piece: &Piece) -> Result<SavedFiles<Saved>> {
+    pub(super) fn load(&self, piece: &RewritePiece) -> Result<SavedFiles<SavedValues>> {
         self.for_each_file("read", |which, path| {
             decode(&read_frame(path, &piece.frames[which as usize])?)
         })
     }
 
-    pub(super) fn load_file(&self, piece: &Piece, which: SavedFile) -> Result<Saved> {
+    pub(super) fn load_file(&self, piece: &RewritePiece, which: SavedFile) -> Result<SavedValues> {
         self.load_frame(which.file_name(), &piece.frames[which as usize])
     }
 
@@ -127,7 +127,7 @@ impl Files {
         Ok(ResultValues { old: load(0)?.points, new: load(1)?.points })
     }
 
-    fn load_frame(&self, name: &str, frame: &Frame) -> Result<Saved> {
+    fn load_frame(&self, name: &str, frame: &ChecksummedRange) -> Result<SavedValues> {
         let path = self.directory.join(name);
         read_frame(&path, frame).and_then(|frame| decode(&frame)).map_err(failed("read", &path))
     }
@@ -155,16 +155,16 @@ impl Files {
 
 /// Writes the saved values and the state of the rewrite that this process runs. Its lock keeps
 /// other processes out.
-pub(super) struct Journal {
-    pub(super) files: Files,
-    _lock: Lock,
+pub(super) struct RewriteJournal {
+    pub(super) files: SavedRunFiles,
+    _lock: StateFileLock,
 }
 
-impl Journal {
+impl RewriteJournal {
     /// Begins a new rewrite in a directory that has no state file, and removes any leftover files
     /// there.
-    pub(super) fn create(directory: PathBuf, lock: Lock) -> Self {
-        let journal = Self { files: Files { directory }, _lock: lock };
+    pub(super) fn create(directory: PathBuf, lock: StateFileLock) -> Self {
+        let journal = Self { files: SavedRunFiles { directory }, _lock: lock };
         journal.discard_draft();
         journal
     }
@@ -173,7 +173,7 @@ impl Journal {
         let directory = directory.canonicalize().map_err(failed("read", directory))?;
         let root = disk::directory_of(&directory);
         let lock = try_lock(root)?.ok_or_else(|| in_use(root))?;
-        let files = Files { directory };
+        let files = SavedRunFiles { directory };
         // Check for the state file before `Self` exists. Dropping `Self` clears a directory without
         // a state file, and that must not happen to an unrelated directory.
         files.state()?;
@@ -184,10 +184,10 @@ impl Journal {
     /// the byte range and the checksum of the piece in each file.
     pub(super) fn append(
         &self,
-        state: &State,
+        state: &RewriteState,
         policy: &str,
-        values: &SavedFiles<&Points>,
-    ) -> Result<Vec<Frame>> {
+        values: &SavedFiles<&PointSet>,
+    ) -> Result<Vec<ChecksummedRange>> {
         let directory = &self.files.directory;
         let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
         created.map_err(failed("write", directory)).map_err(suggest_save_in)?;
@@ -209,8 +209,8 @@ impl Journal {
     }
 
     /// Creates the three files for a run that has no values in them.
-    pub(super) fn create_files(&self, state: &State) -> Result<()> {
-        let none = Points::default();
+    pub(super) fn create_files(&self, state: &RewriteState) -> Result<()> {
+        let none = PointSet::default();
         self.append(state, "", &SavedFiles { before: &none, after: &none, replaced: &none })
             .map(drop)
     }
@@ -221,7 +221,7 @@ impl Journal {
         last: Option<&ResultPiece>,
         place: &Place,
         values: &ResultValues,
-    ) -> Result<[Frame; 2]> {
+    ) -> Result<[ChecksummedRange; 2]> {
         let (database, policy) = place;
         let append = |at: usize, points| {
             let path = self.files.directory.join(RESULT_FILES[at]);
@@ -238,7 +238,7 @@ impl Journal {
     }
 
     /// Makes the files durable, and checks that all pieces can be read from them.
-    pub(super) fn seal(&self, pieces: &[Piece]) -> Result<()> {
+    pub(super) fn seal(&self, pieces: &[RewritePiece]) -> Result<()> {
         self.files.for_each_file("read", |which, path| {
             pieces
                 .iter()
@@ -259,13 +259,13 @@ impl Journal {
         Ok(())
     }
 
-    pub(super) fn store(&self, state: &State) -> Result<()> {
+    pub(super) fn store(&self, state: &RewriteState) -> Result<()> {
         let path = self.files.directory.join(STATE);
         let store = || disk::replace(&SystemDisk, &path, &serde_json::to_vec(state)?);
         store().map_err(failed("write", &path))
     }
 
-    pub(super) fn store_plans(&self, direction: Direction, plans: &[QueryPlan]) -> Result<()> {
+    pub(super) fn store_plans(&self, direction: RunDirection, plans: &[QueryPlan]) -> Result<()> {
         let path = self.files.directory.join(plans_file(direction));
         let store = || disk::replace(&SystemDisk, &path, &serde_json::to_vec(plans)?);
         store().map_err(failed("write", &path))
@@ -279,20 +279,20 @@ impl Journal {
             for which in SavedFile::ALL {
                 let _ = fs::remove_file(self.files.directory.join(which.file_name()));
             }
-            let _ = fs::remove_file(self.files.directory.join(plans_file(Direction::Apply)));
+            let _ = fs::remove_file(self.files.directory.join(plans_file(RunDirection::Apply)));
             let _ = fs::remove_dir(&self.files.directory);
         }
     }
 }
 
-impl Drop for Journal {
+impl Drop for RewriteJournal {
     fn drop(&mut self) {
         self.discard_draft();
     }
 }
 
-pub(super) fn try_lock(root: &Path) -> Result<Option<Lock>> {
-    Lock::take(&root.join("mend")).map_err(failed("write", root))
+pub(super) fn try_lock(root: &Path) -> Result<Option<StateFileLock>> {
+    StateFileLock::take(&root.join("mend")).map_err(failed("write", root))
 }
 
 pub(super) fn in_use(root: &Path) -> Error {
@@ -307,8 +307,8 @@ fn append_frame(
     start: u64,
     database: &str,
     policy: &str,
-    points: &Points,
-) -> io::Result<Frame> {
+    points: &PointSet,
+) -> io::Result<ChecksummedRange> {
     let mut frame = zstd::Encoder::new(Vec::new(), 1)?;
     writeln!(frame, "# CONTEXT-DATABASE:{database}\n# CONTEXT-RETENTION-POLICY:{policy}")?;
     frame.write_all(&points.to_lines())?;
@@ -317,16 +317,19 @@ fn append_frame(
     let mut file = File::options().append(true).create(true).open(path)?;
     file.set_len(start)?;
     file.write_all(&frame)?;
-    Ok(Frame { bytes: start..start + frame.len() as u64, checksum: crc32fast::hash(&frame) })
+    Ok(ChecksummedRange {
+        bytes: start..start + frame.len() as u64,
+        checksum: crc32fast::hash(&frame),
+    })
 }
 
-fn decode(frame: &[u8]) -> io::Result<Saved> {
+fn decode(frame: &[u8]) -> io::Result<SavedValues> {
     let batches = parse(&zstd::decode_all(frame)?).map_err(io::Error::other)?;
-    Ok(Saved { points: Points::of_batches(&batches), batches })
+    Ok(SavedValues { points: PointSet::of_batches(&batches), batches })
 }
 
-fn read_frame(path: &Path, frame: &Frame) -> io::Result<Vec<u8>> {
-    let Frame { bytes, checksum } = frame;
+fn read_frame(path: &Path, frame: &ChecksummedRange) -> io::Result<Vec<u8>> {
+    let ChecksummedRange { bytes, checksum } = frame;
     let mut frame = vec![0; bytes.end.saturating_sub(bytes.start) as usize];
     File::open(path)?.read_exact_at(&mut frame, bytes.start)?;
     if crc32fast::hash(&frame) != *checksum {

@@ -21,15 +21,15 @@ use super::{
     compare::{ResultFilter, StoredResult},
     evidence::tests_only_kept_tags,
     followers::ClusterQuery,
-    impact::{ChangedField, Impact, SeriesWindows},
-    points::{Track, hull, measurement_name},
+    impact::{ChangedField, QueryImpact, WindowsBySeries},
+    points::{SeriesField, hull, measurement_name},
     senders::EARLIEST_ROUNDED_WRITE,
-    side::Side,
+    side::StorageLocation,
 };
 
 /// Why a result is not computed again. Saved plans store the variants by name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Reason {
+pub(super) enum KeptResultReason {
     Unmatched,
     Expiring,
     Older,
@@ -43,7 +43,7 @@ pub(super) enum Reason {
     Dependent,
 }
 
-impl Reason {
+impl KeptResultReason {
     fn description(&self) -> String {
         let text = match self {
             Self::Unmatched => "a result of the window did not match its points",
@@ -68,20 +68,20 @@ impl Reason {
 /// Some stored results of one query.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct KeptResults {
-    pub(super) results: SeriesWindows,
+    pub(super) results: WindowsBySeries,
     fields: BTreeSet<String>,
     count: u64,
 }
 
 impl KeptResults {
-    pub(super) fn add(&mut self, query: &Query, track: &Track, time: i64) {
+    pub(super) fn add(&mut self, query: &Query, track: &SeriesField, time: i64) {
         self.results.add(&track.series, [query.schedule.window(time)]);
         self.fields.insert(String::from_utf8_lossy(&track.field).into_owned());
         self.count += 1;
     }
 }
 
-pub(super) type KeptByReason = BTreeMap<Reason, KeptResults>;
+pub(super) type KeptByReason = BTreeMap<KeptResultReason, KeptResults>;
 
 /// What a command does to the results of one continuous query.
 #[derive(Clone, Debug)]
@@ -119,7 +119,7 @@ impl QueryReport {
             fields: kept.fields.iter().cloned().collect(),
             windows: kept.results.windows().iter().collect(),
             why: reason.description(),
-            stays: *reason != Reason::Dependent,
+            stays: *reason != KeptResultReason::Dependent,
         });
 
         let (_, policy) = defined.query.target();
@@ -154,7 +154,7 @@ pub(super) struct OwnSelectors {
 }
 
 impl OwnSelectors {
-    pub(super) fn select(&self, track: &Track, time: i64) -> bool {
+    pub(super) fn select(&self, track: &SeriesField, time: i64) -> bool {
         self.times.contains(&time)
             && self.field.as_ref().is_none_or(|field| track.field == *field)
             && self.measurements.contains(&measurement_name(&track.series))
@@ -162,7 +162,7 @@ impl OwnSelectors {
     }
 
     /// Whether they select a result together with all times of its window.
-    pub(super) fn select_whole(&self, query: &Query, track: &Track, time: i64) -> bool {
+    pub(super) fn select_whole(&self, query: &Query, track: &SeriesField, time: i64) -> bool {
         !self.measurements.is_empty()
             && self.select(track, time)
             && query.schedule.window(time).end <= self.times.end
@@ -207,7 +207,7 @@ impl Mend<'_> {
     pub(super) async fn results_without_points(
         &self,
         defined: &ClusterQuery,
-        impact: &Impact,
+        impact: &QueryImpact,
         unexpired_from: i64,
     ) -> Result<KeptResults> {
         let job = self.job();
@@ -237,7 +237,7 @@ impl Mend<'_> {
 
         let tags = Matcher::new(&Condition::All(kept_tags)).map_err(Error::new)?;
         let selectors = self.own_selectors(query)?;
-        let mut visit = |track: &Track, time, stored: StoredResult| {
+        let mut visit = |track: &SeriesField, time, stored: StoredResult| {
             let series = defined.project(&track.series);
             let window = query.schedule.window(time);
             let is_in_gap = changes_all_points
@@ -259,7 +259,8 @@ impl Mend<'_> {
         let measurements = names.map(str::to_owned).collect();
         let selection = Selection { measurements, ..Selection::default() };
         let (database, policy) = query.target();
-        let horizon = Side { client: self.client, database, policy, field: None }.horizon();
+        let horizon =
+            StorageLocation { client: self.client, database, policy, field: None }.horizon();
         let times = job.times.start.max(horizon)..job.times.end.min(self.now());
         let mut filter = ResultFilter::selected(defined, selection).concerning(impact);
         filter.read_stored(self.client, &times, &mut visit).await?;
@@ -271,7 +272,7 @@ impl Mend<'_> {
     async fn spans_of_points(
         &self,
         query: &Query,
-        impact: &Impact,
+        impact: &QueryImpact,
         tags: &[Condition],
     ) -> Result<BTreeMap<Bytes, Range<i64>>> {
         let times = &self.job().times;
@@ -314,8 +315,8 @@ impl Mend<'_> {
     pub(super) async fn add_dependent(
         &self,
         defined: &ClusterQuery,
-        impact: &Impact,
-        dependent: &SeriesWindows,
+        impact: &QueryImpact,
+        dependent: &WindowsBySeries,
         kept: &mut KeptByReason,
     ) -> Result<()> {
         let times = dependent.windows().iter().reduce(hull);
@@ -324,7 +325,7 @@ impl Mend<'_> {
         let query = &defined.query;
         let selectors = self.own_selectors(query)?;
         let mut found = KeptResults::default();
-        let mut visit = |track: &Track, time, _| {
+        let mut visit = |track: &SeriesField, time, _| {
             let is_named = kept.values().any(|named| named.results.has(&track.series, time));
             if !is_named && !selectors.select_whole(query, track, time) {
                 found.add(query, track, time);
@@ -333,7 +334,7 @@ impl Mend<'_> {
         let mut filter = ResultFilter::affected(defined, impact, dependent);
         filter.read_stored(self.client, &times, &mut visit).await?;
 
-        kept.insert(Reason::Dependent, found);
+        kept.insert(KeptResultReason::Dependent, found);
         Ok(())
     }
 }

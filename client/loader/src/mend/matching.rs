@@ -16,16 +16,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Error, MINUTE, Mend, Preview, Result,
-    compare::{Comparison, ResultFilter, ResultPair, WindowResults},
+    compare::{ResultComparison, ResultFilter, ResultPair, WindowResults},
     followers::ClusterQuery,
-    impact::{ChangedField, Impact, Impacts, SeriesWindows},
-    job::Procedure,
+    impact::{ChangedField, QueryImpact, QueryImpacts, WindowsBySeries},
+    job::RewriteProcedure,
     journal::SavedFile,
-    kept::{KeptByReason, KeptResults, OwnSelectors, QueryReport, Reason},
-    points::{Points, Track},
-    side::Side,
-    state::Stage,
-    windows::Windows,
+    kept::{KeptByReason, KeptResultReason, KeptResults, OwnSelectors, QueryReport},
+    points::{PointSet, SeriesField},
+    side::StorageLocation,
+    state::RewriteStage,
+    windows::WindowSet,
 };
 
 /// For how long after its window a gateway counts a late point, by default.
@@ -33,7 +33,7 @@ pub(super) const LATE_POINT_RANGE: i64 = 24 * 60 * MINUTE;
 
 /// Whether a run is applied or undone.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Direction {
+pub(super) enum RunDirection {
     Apply,
     Undo,
 }
@@ -46,11 +46,11 @@ pub(super) struct QueryPlan {
     pub(super) target: Place,
     /// The cluster's time when the results were compared.
     pub(super) compared_at: i64,
-    pub(super) impact: Impact,
+    pub(super) impact: QueryImpact,
     /// The windows that are computed again.
-    pub(super) matched: Windows,
+    pub(super) matched: WindowSet,
     /// The windows that need no remark, because the job's selectors change their results.
-    pub(super) unlisted: Windows,
+    pub(super) unlisted: WindowSet,
     /// The fields that the source gave. A stored value of another field is never removed, because
     /// its name only resembles that of a result.
     pub(super) fields: BTreeSet<Bytes>,
@@ -61,13 +61,13 @@ pub(super) struct QueryPlan {
 
 impl QueryPlan {
     /// Returns the reason why a window stays, whatever its results are.
-    pub(super) fn obstacle(&self, defined: &ClusterQuery, start: i64) -> Option<Reason> {
+    pub(super) fn obstacle(&self, defined: &ClusterQuery, start: i64) -> Option<KeptResultReason> {
         if defined.reads_itself {
-            Some(Reason::ReadsItself)
+            Some(KeptResultReason::ReadsItself)
         } else if self.impact.moved_out.contains(start) {
-            Some(Reason::MovedOut)
+            Some(KeptResultReason::MovedOut)
         } else {
-            (start < self.unexpired_from).then_some(Reason::Expiring)
+            (start < self.unexpired_from).then_some(KeptResultReason::Expiring)
         }
     }
 }
@@ -79,16 +79,16 @@ pub(super) fn open_from(query: &Query, now: i64) -> i64 {
 
 /// The results that stay in the queries that were handled so far.
 #[derive(Default)]
-pub(super) struct Upstream(Vec<(Arc<ClusterQuery>, KeptByReason)>);
+pub(super) struct KeptUpstreamResults(Vec<(Arc<ClusterQuery>, KeptByReason)>);
 
-impl Upstream {
+impl KeptUpstreamResults {
     pub(super) fn push(&mut self, defined: &Arc<ClusterQuery>, kept: KeptByReason) {
         self.0.push((Arc::clone(defined), kept));
     }
 
     /// Returns the results of `query` that can depend on those results.
-    pub(super) fn dependent(&self, query: &Query) -> SeriesWindows {
-        let mut dependent = SeriesWindows::default();
+    pub(super) fn dependent(&self, query: &Query) -> WindowsBySeries {
+        let mut dependent = WindowsBySeries::default();
         for (feeder, kept) in self.0.iter().filter(|(feeder, _)| feeder.query.feeds(query)) {
             for own in kept.values() {
                 dependent.add_dependent(query, feeder.query.target(), &own.results);
@@ -103,8 +103,8 @@ impl Mend<'_> {
     /// they will do.
     pub(super) async fn plan_results(
         &mut self,
-        direction: Direction,
-        Impacts(mut open): Impacts,
+        direction: RunDirection,
+        QueryImpacts(mut open): QueryImpacts,
     ) -> Result<Vec<QueryReport>> {
         let mut reports = Vec::new();
         if let Some(plans) = self.saved_plans(direction)? {
@@ -113,12 +113,12 @@ impl Mend<'_> {
         }
 
         let of_run = match direction {
-            Direction::Apply => None,
-            Direction::Undo => self.journal.files.plans(Direction::Apply)?,
+            RunDirection::Apply => None,
+            RunDirection::Undo => self.journal.files.plans(RunDirection::Apply)?,
         };
         let backfilled = self.job().backfill.as_ref().map(|backfill| backfill.query);
         let mut plans = Vec::new();
-        let mut upstream = Upstream::default();
+        let mut upstream = KeptUpstreamResults::default();
         open.reverse();
         while let Some((defined, impact)) = open.pop() {
             if impact.inputs.is_empty() || backfilled == Some(defined.id) {
@@ -130,11 +130,11 @@ impl Mend<'_> {
             let mut plan = self.initial_plan(&defined, impact).await?;
             let mut kept = KeptByReason::new();
             let computed = self.find_matched(&defined, &mut plan, of_run, &mut kept).await?;
-            if direction == Direction::Apply && backfilled.is_none() {
+            if direction == RunDirection::Apply && backfilled.is_none() {
                 let older =
                     self.results_without_points(&defined, &plan.impact, plan.unexpired_from);
                 plan.older = older.await?;
-                kept.insert(Reason::Older, plan.older.clone());
+                kept.insert(KeptResultReason::Older, plan.older.clone());
             }
             self.add_dependent(&defined, &plan.impact, &upstream.dependent(query), &mut kept)
                 .await?;
@@ -152,24 +152,23 @@ impl Mend<'_> {
     }
 
     /// The plans of an earlier process. A run of 0.1.9 has none.
-    fn saved_plans(&self, direction: Direction) -> Result<Option<Vec<QueryPlan>>> {
+    fn saved_plans(&self, direction: RunDirection) -> Result<Option<Vec<QueryPlan>>> {
         match (direction, self.state.stage) {
-            (Direction::Apply, Stage::Applying) | (Direction::Undo, Stage::Undoing) => {
-                self.journal.files.plans(direction)
-            }
+            (RunDirection::Apply, RewriteStage::Applying)
+            | (RunDirection::Undo, RewriteStage::Undoing) => self.journal.files.plans(direction),
             _ => Ok(None),
         }
     }
 
     /// Returns the impacts of the values in the run's files.
-    pub(super) async fn saved_impacts(&self, direction: Direction) -> Result<Impacts> {
-        let mut impacts = Impacts::new(self.queries().await?);
+    pub(super) async fn saved_impacts(&self, direction: RunDirection) -> Result<QueryImpacts> {
+        let mut impacts = QueryImpacts::new(self.queries().await?);
         if impacts.0.is_empty() || self.saved_plans(direction)?.is_some() {
             return Ok(impacts);
         }
 
         // The state of an interrupted undo of 0.1.7 does not record how many pieces it began with.
-        let undone_since = (direction == Direction::Undo).then(|| self.state.moment());
+        let undone_since = (direction == RunDirection::Undo).then(|| self.state.moment());
         let pieces = match undone_since.and(self.state.began) {
             Some(_) => self.state.begun_pieces(),
             None => &self.state.pieces,
@@ -187,13 +186,18 @@ impl Mend<'_> {
         Ok(impacts)
     }
 
-    async fn initial_plan(&self, defined: &ClusterQuery, mut impact: Impact) -> Result<QueryPlan> {
+    async fn initial_plan(
+        &self,
+        defined: &ClusterQuery,
+        mut impact: QueryImpact,
+    ) -> Result<QueryPlan> {
         let query = &defined.query;
         let now = self.cluster_time().await?;
 
         // The target accepts no write before its horizon, and drops those results soon.
         let (database, policy) = query.target();
-        let horizon = Side { client: self.client, database, policy, field: None }.horizon();
+        let horizon =
+            StorageLocation { client: self.client, database, policy, field: None }.horizon();
         let writable = std::iter::once(horizon..i64::MAX).collect();
         impact.results = impact.results.within(&writable);
 
@@ -221,12 +225,12 @@ impl Mend<'_> {
         let affected = plan.impact.results.windows();
         let filter = ResultFilter::affected(defined, &plan.impact, &plan.impact.results);
         let mut comparison =
-            Comparison::new(self.client, filter, affected.iter().collect(), true).await?;
+            ResultComparison::new(self.client, filter, affected.iter().collect(), true).await?;
 
         let mut count = 0;
         let mut staying = plan.impact.moved_out.clone();
         staying.add(i64::MIN..if defined.reads_itself { i64::MAX } else { plan.unexpired_from });
-        let mut unlisted = Windows::default();
+        let mut unlisted = WindowSet::default();
         if let Some(of_run) = of_run {
             // What the run has left as it was is right again after the undo.
             unlisted.extend(of_run.unlisted.iter());
@@ -234,10 +238,10 @@ impl Mend<'_> {
         }
 
         // The windows with a stored value in a field that the source has not given so far.
-        let mut strange = SeriesWindows::default();
+        let mut strange = WindowsBySeries::default();
         let mut fields = of_run.map(|of_run| of_run.fields.clone()).unwrap_or_default();
         while let Some(chunk) = comparison.next(&|_| self.step("computing")).await? {
-            let failure = chunk.outcome.failures.into_values().next().map(Reason::Failed);
+            let failure = chunk.outcome.failures.into_values().next().map(KeptResultReason::Failed);
             if failure.is_some() {
                 staying.add(chunk.times);
             }
@@ -273,7 +277,8 @@ impl Mend<'_> {
 
                 staying.add(window);
                 if !unlisted.contains(start) {
-                    let kept = kept.entry(reason.unwrap_or(Reason::Unmatched)).or_default();
+                    let kept =
+                        kept.entry(reason.unwrap_or(KeptResultReason::Unmatched)).or_default();
                     for ((track, time), _) in stored() {
                         kept.add(query, track, *time);
                     }
@@ -282,7 +287,7 @@ impl Mend<'_> {
         }
 
         for field in &fields {
-            staying.extend(strange.0.get(field).into_iter().flat_map(Windows::iter));
+            staying.extend(strange.0.get(field).into_iter().flat_map(WindowSet::iter));
         }
         plan.matched = affected.iter().flat_map(|times| staying.gaps(times)).collect();
         plan.unlisted = unlisted;
@@ -304,7 +309,7 @@ impl Mend<'_> {
         match of_run {
             // An unfinished run may have changed the points, and not yet their results.
             Some(of_run)
-                if of_run.matched.contains(start) && self.state.stage == Stage::Applying =>
+                if of_run.matched.contains(start) && self.state.stage == RewriteStage::Applying =>
             {
                 return true;
             }
@@ -344,10 +349,10 @@ impl Mend<'_> {
         results: &WindowResults,
     ) -> bool {
         let job = self.job();
-        let leaves_query = |track: &Track, time| match job.procedure() {
-            Procedure::Overwrite => false,
-            Procedure::Retype(_) => true,
-            Procedure::Relocate => !job.target(track).is_ok_and(|target| {
+        let leaves_query = |track: &SeriesField, time| match job.procedure() {
+            RewriteProcedure::Overwrite => false,
+            RewriteProcedure::Retype(_) => true,
+            RewriteProcedure::Relocate => !job.target(track).is_ok_and(|target| {
                 plan.impact.results.has(&target.series, time)
                     && plan.impact.concerns(&defined.query, &target.field)
             }),
@@ -361,7 +366,13 @@ impl Mend<'_> {
     }
 
     /// Adds the results that `plan` computes again to the impact on a query that reads them.
-    fn pass_on(&self, feeder: &Query, plan: &QueryPlan, follower: &Query, impact: &mut Impact) {
+    fn pass_on(
+        &self,
+        feeder: &Query,
+        plan: &QueryPlan,
+        follower: &Query,
+        impact: &mut QueryImpact,
+    ) {
         let place = feeder.target();
         let (database, policy) = place;
 
@@ -395,9 +406,13 @@ impl Mend<'_> {
 
     /// Returns the values that are no results which the command will compute again. A query may
     /// replace such a result at any time, which is no reason to stop.
-    pub(super) fn without_planned(&self, side: Side<'_>, points: &Points) -> Points {
+    pub(super) fn without_planned(
+        &self,
+        location: StorageLocation<'_>,
+        points: &PointSet,
+    ) -> PointSet {
         let plans = self.plans.iter().flat_map(|plans| plans.iter());
-        let place = (side.database.to_owned(), side.policy.to_owned());
+        let place = (location.database.to_owned(), location.policy.to_owned());
         let plans: Vec<&QueryPlan> = plans.filter(|plan| plan.target == place).collect();
         points.filter(&|track, time| {
             !plans.iter().any(|plan| {
@@ -412,7 +427,7 @@ impl Mend<'_> {
     /// the job covers too. A limit for points means nothing for their sums.
     pub(super) fn check_condition_spares_results(
         &self,
-        queries: &Impacts,
+        queries: &QueryImpacts,
         preview: &mut Preview,
     ) -> Result<()> {
         let job = self.job();

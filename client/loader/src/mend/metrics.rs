@@ -20,8 +20,8 @@ use quorate_protocol::{
 
 use super::{
     Error, Job, Mend, Preview, Result,
-    points::{Points, Track, hull},
-    survey::{PieceValues, Series},
+    points::{PointSet, SeriesField, hull},
+    survey::{PieceValues, SurveyedSeries},
 };
 
 fn is_annotation(field: &[u8]) -> bool {
@@ -70,7 +70,7 @@ impl Job {
 
 /// What the schema says about the companions in one policy.
 #[derive(Default)]
-pub(super) struct Metrics {
+pub(super) struct CompanionSchema {
     /// Whether a job for one field must read the other fields too.
     pub(super) reads_whole_rows: bool,
     /// Whether the measurement has other value fields, to which OTLP's markers also apply.
@@ -78,12 +78,12 @@ pub(super) struct Metrics {
 }
 
 /// The times at which each series has a value that is not a companion.
-struct Rows {
+struct ValueTimesBySeries {
     times: BTreeMap<Bytes, BTreeSet<i64>>,
 }
 
-impl Rows {
-    fn of(points: &Points) -> Self {
+impl ValueTimesBySeries {
+    fn of(points: &PointSet) -> Self {
         let mut times = BTreeMap::<Bytes, BTreeSet<i64>>::new();
         for (track, values) in points.tracks.iter().filter(|(track, _)| !is_companion(&track.field))
         {
@@ -98,16 +98,16 @@ impl Rows {
     }
 }
 
-fn has_field(points: &Points, test: impl Fn(&[u8]) -> bool) -> bool {
+fn has_field(points: &PointSet, test: impl Fn(&[u8]) -> bool) -> bool {
     points.tracks.keys().any(|track| test(&track.field))
 }
 
 /// The annotations among `points` whose rows have values in `values`.
-pub(super) fn annotations_of(job: &Job, points: &Points, values: &Points) -> Points {
+pub(super) fn annotations_of(job: &Job, points: &PointSet, values: &PointSet) -> PointSet {
     if !job.keeps_metrics_whole() || !has_field(points, is_annotation) {
-        return Points::default();
+        return PointSet::default();
     }
-    let rows = Rows::of(values);
+    let rows = ValueTimesBySeries::of(values);
     points.filter(&|track, time| is_annotation(&track.field) && rows.has(&track.series, time))
 }
 
@@ -134,9 +134,10 @@ pub(super) fn check_temporality(
     }
 
     // Compare the annotations of source and target at the times at which both have a value.
-    let taken = Rows::of(&found.taken);
-    let annotation = |series: &Bytes| Track { series: series.clone(), field: DELTA.field.into() };
-    for (series, times) in &Rows::of(&found.selected).times {
+    let taken = ValueTimesBySeries::of(&found.taken);
+    let annotation =
+        |series: &Bytes| SeriesField { series: series.clone(), field: DELTA.field.into() };
+    for (series, times) in &ValueTimesBySeries::of(&found.selected).times {
         let target = job.target_series(series)?;
         let mut own = found.others.cursor(&annotation(series));
         let mut theirs = found.taken.cursor(&annotation(&target));
@@ -155,9 +156,9 @@ pub(super) fn check_temporality(
     Ok(())
 }
 
-impl Metrics {
+impl CompanionSchema {
     /// The companions that the target needs for the selected values.
-    pub(super) fn companions(&self, job: &Job, policy: &str, found: &PieceValues) -> Points {
+    pub(super) fn companions(&self, job: &Job, policy: &str, found: &PieceValues) -> PointSet {
         let mut all = annotations_of(job, &found.others, &found.selected);
         if self.reads_whole_rows {
             for (track, values) in &found.others.tracks {
@@ -174,11 +175,16 @@ impl Metrics {
     }
 
     /// Returns the moved companions that no value in `staying` needs.
-    pub(super) fn no_longer_needed(&self, job: &Job, moved: &Points, staying: &Points) -> Points {
+    pub(super) fn no_longer_needed(
+        &self,
+        job: &Job,
+        moved: &PointSet,
+        staying: &PointSet,
+    ) -> PointSet {
         if moved.is_empty() || !job.keeps_metrics_whole() {
-            return Points::default();
+            return PointSet::default();
         }
-        let rows = Rows::of(staying);
+        let rows = ValueTimesBySeries::of(staying);
         moved.filter(&|track, time| {
             if track.field == STALE.field {
                 !self.has_other_values && !rows.times.contains_key(&track.series)
@@ -195,18 +201,18 @@ impl Mend<'_> {
     pub(super) async fn survey_metrics(
         &self,
         policy: &str,
-        selected: &mut Vec<Series>,
+        selected: &mut Vec<SurveyedSeries>,
         preview: &mut Preview,
-    ) -> Result<Metrics> {
+    ) -> Result<CompanionSchema> {
         let job = self.job();
         if job.change.is_none() {
-            return Ok(Metrics::default());
+            return Ok(CompanionSchema::default());
         }
 
         let keys: BTreeSet<Bytes> = selected.iter().map(|series| series.key.clone()).collect();
         self.check_samples(policy, &keys, preview).await?;
         if !job.keeps_metrics_whole() {
-            return Ok(Metrics::default());
+            return Ok(CompanionSchema::default());
         }
 
         // `samples` gets the series with samples that are not finite, and `ends` those with
@@ -248,10 +254,10 @@ impl Mend<'_> {
     }
 
     /// Looks up the companions of the job's source and target measurement in the schema.
-    fn metrics(&self, policy: &str) -> Metrics {
+    fn metrics(&self, policy: &str) -> CompanionSchema {
         let job = self.job();
         let Some((measurement, field)) = job.measurement.as_ref().zip(job.field.as_ref()) else {
-            return Metrics::default();
+            return CompanionSchema::default();
         };
         let map = self.client.map();
         let fields = |policy: &str, measurement: &str| -> Vec<Bytes> {
@@ -261,7 +267,7 @@ impl Mend<'_> {
         };
         let source = fields(policy, measurement);
         let target = fields(job.target_policy(policy), job.target_measurement(measurement));
-        Metrics {
+        CompanionSchema {
             reads_whole_rows: source.iter().chain(&target).any(|name| is_companion(name)),
             has_other_values: source.iter().any(|name| name != field && !is_companion(name)),
         }
@@ -274,7 +280,7 @@ impl Mend<'_> {
         policy: &str,
         field: &'static str,
         filter: Option<Condition>,
-    ) -> Result<Vec<Series>> {
+    ) -> Result<Vec<SurveyedSeries>> {
         let job = self.job();
         let map = self.client.map();
         let schema = map.schema_named(&job.database, Some(policy)).unwrap_or_default();
@@ -393,12 +399,12 @@ fn check_marked_samples(job: &Job, key: &Bytes, preview: &mut Preview) {
 
 /// Extends the counts and time ranges of the selected series by their markers, and adds the series
 /// that have only markers.
-fn include(selected: &mut Vec<Series>, markers: impl Iterator<Item = Series>) {
+fn include(selected: &mut Vec<SurveyedSeries>, markers: impl Iterator<Item = SurveyedSeries>) {
     let mut markers = markers.peekable();
     if markers.peek().is_none() {
         return;
     }
-    let mut all = BTreeMap::<Bytes, Series>::new();
+    let mut all = BTreeMap::<Bytes, SurveyedSeries>::new();
     for series in selected.drain(..).chain(markers) {
         if let Some(known) = all.get_mut(&series.key) {
             known.values += series.values;

@@ -6,21 +6,25 @@
 //! Invariant: a new value replaces only the saved old value, so repeating a piece never scales a
 //! value twice.
 
-use super::{Mend, Result, apply::Attempt, journal::SavedFiles, state::Piece};
+use super::{Mend, Result, apply::PieceAttempt, journal::SavedFiles, state::RewritePiece};
 
 impl Mend<'_> {
     /// Writes the scaled values of a piece. Returns the number of values that were not written.
-    pub(super) async fn apply_overwrite(&self, piece: &Piece, attempt: Attempt) -> Result<u64> {
+    pub(super) async fn apply_overwrite(
+        &self,
+        piece: &RewritePiece,
+        attempt: PieceAttempt,
+    ) -> Result<u64> {
         let SavedFiles { before, mut after, .. } = self.journal.files.load(piece)?;
-        let side = self.source(&piece.policy);
-        if attempt == Attempt::Finished && side.has_all(&after.points).await? {
+        let location = self.source(&piece.policy);
+        if attempt == PieceAttempt::Finished && location.has_all(&after.points).await? {
             return Ok(0);
         }
-        Ok(self.put(side, &mut after, &before.points).await?.count())
+        Ok(self.put(location, &mut after, &before.points).await?.count())
     }
 
     /// Restores the old values of a piece. Returns the number of values that were not written.
-    pub(super) async fn undo_overwrite(&self, piece: &Piece) -> Result<u64> {
+    pub(super) async fn undo_overwrite(&self, piece: &RewritePiece) -> Result<u64> {
         let SavedFiles { mut before, after, .. } = self.journal.files.load(piece)?;
         Ok(self.put(self.source(&piece.policy), &mut before, &after.points).await?.count())
     }

@@ -13,44 +13,44 @@ use quorate_protocol::point::Value;
 use super::{
     Choices, Job, OnConflict, Preview, Result,
     convert::{ConversionError, convert},
-    job::Procedure,
-    points::{Collector, Points, Timed, Track},
-    preview::Trouble,
-    scaled::Suspects,
+    job::RewriteProcedure,
+    points::{PointSet, PointSetBuilder, SeriesField, TimedValue},
+    preview::ValueProblem,
+    scaled::SuspectValues,
 };
 
 /// The new values of a piece, and the old values that are skipped.
 #[derive(Default)]
-pub(super) struct Plan {
-    pub(super) after: Points,
+pub(super) struct PiecePlan {
+    pub(super) after: PointSet,
     /// The old values that get no new value.
-    pub(super) skipped: Points,
+    pub(super) skipped: PointSet,
 }
 
 /// Plans the values of one piece.
-pub(super) struct Planner<'a> {
+pub(super) struct PiecePlanner<'a> {
     pub(super) job: &'a Job,
     pub(super) choices: Choices,
     pub(super) policy: &'a str,
     /// The first time that the target accepts.
     pub(super) horizon: i64,
     /// The values that the target already stores.
-    pub(super) taken: &'a Points,
+    pub(super) taken: &'a PointSet,
     /// The values that may be scaled already.
-    pub(super) suspects: &'a Suspects,
+    pub(super) suspects: &'a SuspectValues,
     pub(super) preview: &'a mut Preview,
 }
 
-impl Planner<'_> {
-    pub(super) fn plan(&mut self, old: &Points) -> Result<Plan> {
-        let mut after = Collector::default();
-        let mut skipped = Points::default();
+impl PiecePlanner<'_> {
+    pub(super) fn plan(&mut self, old: &PointSet) -> Result<PiecePlan> {
+        let mut after = PointSetBuilder::default();
+        let mut skipped = PointSet::default();
         let taken = self.taken;
         // Only a change of tags can give two series one target.
         let may_merge = self.job.change.as_ref().is_some_and(|change| !change.tags.is_empty());
 
         // The times at which each target already gets a value from this piece.
-        let mut filled = BTreeMap::<Track, HashSet<i64>>::new();
+        let mut filled = BTreeMap::<SeriesField, HashSet<i64>>::new();
 
         for (track, values) in &old.tracks {
             let target = self.job.target(track)?;
@@ -63,9 +63,9 @@ impl Planner<'_> {
                 let value = self.convert(track, timed).filter(|value| {
                     // The annotations of two merged points do not count as a separate conflict.
                     if filled.contains(&timed.time) && !self.job.carries(&track.field) {
-                        self.overwrites(Trouble::Merged, track, timed)
+                        self.overwrites(ValueProblem::Merged, track, timed)
                     } else if stored.at(timed.time).is_some_and(|other| other != value) {
-                        self.overwrites(Trouble::Taken, track, timed)
+                        self.overwrites(ValueProblem::Taken, track, timed)
                     } else {
                         true
                     }
@@ -78,26 +78,26 @@ impl Planner<'_> {
                 if may_merge {
                     filled.insert(timed.time);
                 }
-                new.push(Timed { time: timed.time, value });
+                new.push(TimedValue { time: timed.time, value });
             }
 
             after.add(target, new);
             skipped.add(track.clone(), left);
         }
-        Ok(Plan { after: after.finish(), skipped })
+        Ok(PiecePlan { after: after.finish(), skipped })
     }
 
     /// Returns the new value for an old value, or `None` if it must be skipped.
-    fn convert(&mut self, track: &Track, timed: &Timed) -> Option<Value> {
+    fn convert(&mut self, track: &SeriesField, timed: &TimedValue) -> Option<Value> {
         let job = self.job;
         let mut scale = job.scale();
-        if let Some(trouble) = self.suspects.of(track, timed.time) {
-            self.preview.note(trouble, track, timed);
-            match (trouble, job.procedure()) {
-                (Trouble::Corrected, Procedure::Overwrite) => return None,
+        if let Some(problem) = self.suspects.of(track, timed.time) {
+            self.preview.note(problem, track, timed);
+            match (problem, job.procedure()) {
+                (ValueProblem::Corrected, RewriteProcedure::Overwrite) => return None,
                 // The value has the new unit already, but it still needs its new name or type.
-                (Trouble::Corrected, _) => scale = None,
-                (Trouble::Unclear, _) => {}
+                (ValueProblem::Corrected, _) => scale = None,
+                (ValueProblem::Unclear, _) => {}
                 _ if job.skips_scaled(self.choices) => return None,
                 _ => {}
             }
@@ -105,9 +105,9 @@ impl Planner<'_> {
 
         if timed.time < self.horizon {
             let stays_in_policy = job.target_policy(self.policy) == self.policy;
-            let is_rename = job.procedure() == Procedure::Relocate && stays_in_policy;
-            let trouble = if is_rename { Trouble::Outlived } else { Trouble::Expired };
-            self.preview.note(trouble, track, timed);
+            let is_rename = job.procedure() == RewriteProcedure::Relocate && stays_in_policy;
+            let problem = if is_rename { ValueProblem::Outlived } else { ValueProblem::Expired };
+            self.preview.note(problem, track, timed);
             return None;
         }
 
@@ -123,19 +123,24 @@ impl Planner<'_> {
         match convert(&timed.value, scale, kind, false) {
             Ok(value) => Some(value),
             Err(ConversionError::Invalid) => {
-                self.preview.note(Trouble::Invalid, track, timed);
+                self.preview.note(ValueProblem::Invalid, track, timed);
                 None
             }
             Err(ConversionError::Inexact) => {
-                self.preview.note(Trouble::Inexact, track, timed);
+                self.preview.note(ValueProblem::Inexact, track, timed);
                 convert(&timed.value, scale, kind, self.choices.round).ok()
             }
         }
     }
 
     /// Records a conflict, and returns whether the value is written anyway.
-    fn overwrites(&mut self, trouble: Trouble, track: &Track, timed: &Timed) -> bool {
-        self.preview.note(trouble, track, timed);
+    fn overwrites(
+        &mut self,
+        problem: ValueProblem,
+        track: &SeriesField,
+        timed: &TimedValue,
+    ) -> bool {
+        self.preview.note(problem, track, timed);
         self.choices.on_conflict == Some(OnConflict::Overwrite)
     }
 }

@@ -1,6 +1,6 @@
 //! Holds stored values in memory, compares them, and converts them to and from line protocol. A
-//! rewrite saves and applies its values in chunks, called *pieces*, and [`Points`] holds the values
-//! of one piece. A *track* is one field of one series.
+//! rewrite saves and applies its values in chunks, called *pieces*, and [`PointSet`] holds the
+//! values of one piece. A *track* is one field of one series.
 //!
 //! Invariant: all values belong to one measurement. No track is empty, and the times within a track
 //! ascend strictly.
@@ -30,18 +30,18 @@ const BATCH_LIMIT: Portion = Portion { bytes: 2 << 20, ..Portion::ALL };
 
 /// One field of one series.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Track {
+pub(super) struct SeriesField {
     pub(super) series: Bytes,
     pub(super) field: Bytes,
 }
 
-impl Track {
+impl SeriesField {
     pub(super) fn measurement(&self) -> Bytes {
         unescape_measurement(measurement_of(&self.series)).into()
     }
 
     /// Formats a value of this track as an abridged line, for messages.
-    pub(super) fn show(&self, timed: &Timed) -> String {
+    pub(super) fn show(&self, timed: &TimedValue) -> String {
         let mut line = Vec::new();
         write_line(&mut line, &self.series, [(&self.field[..], timed.value.as_ref())], timed.time);
         abridged(&String::from_utf8_lossy(&line)).replace('\n', "\\n")
@@ -55,17 +55,17 @@ pub(super) fn measurement_name(series: &[u8]) -> String {
 
 /// A value with its timestamp.
 #[derive(Clone, Debug)]
-pub(super) struct Timed {
+pub(super) struct TimedValue {
     pub(super) time: i64,
     pub(super) value: Value,
 }
 
 /// Looks up ascending times in a track.
-pub(super) struct Cursor<'a> {
-    rest: &'a [Timed],
+pub(super) struct TimedValueCursor<'a> {
+    rest: &'a [TimedValue],
 }
 
-impl<'a> Cursor<'a> {
+impl<'a> TimedValueCursor<'a> {
     /// Returns the value at `time`, if there is one, and advances past that time.
     pub(super) fn at(&mut self, time: i64) -> Option<&'a Value> {
         if matches!(self.rest, [first, ..] if first.time < time) {
@@ -83,11 +83,11 @@ impl<'a> Cursor<'a> {
 
 /// A set of values, by series and field.
 #[derive(Debug, Default)]
-pub(super) struct Points {
-    pub(super) tracks: BTreeMap<Track, Vec<Timed>>,
+pub(super) struct PointSet {
+    pub(super) tracks: BTreeMap<SeriesField, Vec<TimedValue>>,
 }
 
-impl Points {
+impl PointSet {
     pub(super) fn count(&self) -> u64 {
         self.tracks.values().map(|values| values.len() as u64).sum()
     }
@@ -96,12 +96,12 @@ impl Points {
         self.tracks.is_empty()
     }
 
-    pub(super) fn of(&self, track: &Track) -> &[Timed] {
+    pub(super) fn of(&self, track: &SeriesField) -> &[TimedValue] {
         self.tracks.get(track).map_or(&[], Vec::as_slice)
     }
 
-    pub(super) fn cursor(&self, track: &Track) -> Cursor<'_> {
-        Cursor { rest: self.of(track) }
+    pub(super) fn cursor(&self, track: &SeriesField) -> TimedValueCursor<'_> {
+        TimedValueCursor { rest: self.of(track) }
     }
 
     /// The first value as a line, if there is any.
@@ -119,8 +119,11 @@ impl Points {
         self.tracks.keys().map(|track| track.field.clone()).collect()
     }
 
-    pub(super) fn tracks_of(&self, series: &Bytes) -> impl Iterator<Item = (&Track, &Vec<Timed>)> {
-        let first = Track { series: series.clone(), field: Bytes::new() };
+    pub(super) fn tracks_of(
+        &self,
+        series: &Bytes,
+    ) -> impl Iterator<Item = (&SeriesField, &Vec<TimedValue>)> {
+        let first = SeriesField { series: series.clone(), field: Bytes::new() };
         self.tracks.range(first..).take_while(move |(track, _)| track.series == *series)
     }
 
@@ -130,8 +133,8 @@ impl Points {
     }
 
     /// Adds values in ascending order of time, which replace any values at the same times. To merge
-    /// many lists into one track, use a [`Collector`].
-    pub(super) fn add(&mut self, track: Track, mut values: Vec<Timed>) {
+    /// many lists into one track, use a [`PointSetBuilder`].
+    pub(super) fn add(&mut self, track: SeriesField, mut values: Vec<TimedValue>) {
         let Some(first) = values.first().map(|timed| timed.time) else { return };
         let known = self.tracks.entry(track).or_default();
         let Some(last) = known.last().map(|timed| timed.time) else {
@@ -155,13 +158,13 @@ impl Points {
             let mut values = Vec::with_capacity(column.present.count());
             for (row, &time) in rows.times.iter().enumerate() {
                 if let Some(value) = column.get(row) {
-                    values.push(Timed { time, value: value.to_value() });
+                    values.push(TimedValue { time, value: value.to_value() });
                 }
             }
             // A slice would keep the whole page of the answer in memory.
             let series = Bytes::copy_from_slice(series);
             let field = Bytes::copy_from_slice(&column.name);
-            self.add(Track { series, field }, values);
+            self.add(SeriesField { series, field }, values);
         }
     }
 
@@ -170,7 +173,7 @@ impl Points {
     pub(super) fn select(
         &self,
         other: &Self,
-        test: impl Fn(&Timed, Option<&Value>) -> bool,
+        test: impl Fn(&TimedValue, Option<&Value>) -> bool,
     ) -> Self {
         let mut selected = Self::default();
         for (track, values) in &self.tracks {
@@ -182,7 +185,7 @@ impl Points {
     }
 
     /// The values whose track and time pass a test.
-    pub(super) fn filter(&self, test: &dyn Fn(&Track, i64) -> bool) -> Self {
+    pub(super) fn filter(&self, test: &dyn Fn(&SeriesField, i64) -> bool) -> Self {
         let mut selected = Self::default();
         for (track, values) in &self.tracks {
             let passing = values.iter().filter(|timed| test(track, timed.time));
@@ -198,11 +201,11 @@ impl Points {
     }
 
     /// Removes the values of a track at the times of `gone`.
-    pub(super) fn remove(&mut self, track: &Track, gone: &[Timed]) {
+    pub(super) fn remove(&mut self, track: &SeriesField, gone: &[TimedValue]) {
         if !gone.is_empty()
             && let Some((track, mut values)) = self.tracks.remove_entry(track)
         {
-            let mut gone = Cursor { rest: gone };
+            let mut gone = TimedValueCursor { rest: gone };
             values.retain(|timed| gone.at(timed.time).is_none());
             self.add(track, values);
         }
@@ -221,9 +224,9 @@ impl Points {
         let mut count = 0;
         for (track, values) in &self.tracks {
             let times = span(values);
-            let mut own = Cursor { rest: values };
+            let mut own = TimedValueCursor { rest: values };
             let is_between =
-                |timed: &&Timed| own.at(timed.time).is_none() && times.contains(&timed.time);
+                |timed: &&TimedValue| own.at(timed.time).is_none() && times.contains(&timed.time);
             count += all.of(track).iter().filter(is_between).count() as u64;
         }
         count
@@ -235,7 +238,7 @@ impl Points {
         for series in self.series() {
             let mut cells = Vec::new();
             for (track, values) in self.tracks_of(&series) {
-                cells.extend(values.iter().map(|timed| Cell { field: &track.field, timed }));
+                cells.extend(values.iter().map(|timed| LineCell { field: &track.field, timed }));
             }
             cells.sort_by_key(|cell| cell.timed.time);
             for row in cells.chunk_by(|one, other| one.timed.time == other.timed.time) {
@@ -256,9 +259,10 @@ impl Points {
                 let series = Bytes::copy_from_slice(measurement.series_key(series));
                 for column in measurement.columns() {
                     let values = same.iter().filter_map(|&(row, _, time)| {
-                        Some(Timed { time, value: column.get(row)?.to_value() })
+                        Some(TimedValue { time, value: column.get(row)?.to_value() })
                     });
-                    let track = Track { series: series.clone(), field: column.name().clone() };
+                    let track =
+                        SeriesField { series: series.clone(), field: column.name().clone() };
                     points.add(track, values.collect());
                 }
             }
@@ -268,35 +272,35 @@ impl Points {
 }
 
 /// One value of a line.
-struct Cell<'a> {
+struct LineCell<'a> {
     field: &'a [u8],
-    timed: &'a Timed,
+    timed: &'a TimedValue,
 }
 
 /// Gathers the values of many sources, and sorts each track only once. If a track gets two values
 /// for one time, the value that was added later wins.
 #[derive(Default)]
-pub(super) struct Collector {
-    tracks: BTreeMap<Track, Vec<Timed>>,
+pub(super) struct PointSetBuilder {
+    tracks: BTreeMap<SeriesField, Vec<TimedValue>>,
 }
 
-impl Collector {
-    pub(super) fn add(&mut self, track: Track, mut values: Vec<Timed>) {
+impl PointSetBuilder {
+    pub(super) fn add(&mut self, track: SeriesField, mut values: Vec<TimedValue>) {
         if !values.is_empty() {
             self.tracks.entry(track).or_default().append(&mut values);
         }
     }
 
-    pub(super) fn finish(mut self) -> Points {
+    pub(super) fn finish(mut self) -> PointSet {
         for values in self.tracks.values_mut() {
             keep_latest(values);
         }
-        Points { tracks: self.tracks }
+        PointSet { tracks: self.tracks }
     }
 }
 
 /// Sorts values by time, and keeps only the last value for each time.
-fn keep_latest(values: &mut Vec<Timed>) {
+fn keep_latest(values: &mut Vec<TimedValue>) {
     if !values.is_sorted_by(|one, next| one.time < next.time) {
         // The sort is stable and `dedup` keeps the first of equal times, so reverse beforehand.
         values.reverse();
@@ -308,14 +312,14 @@ fn keep_latest(values: &mut Vec<Timed>) {
 /// A summary of the series and the time range of some values. Comparing summaries rules out most
 /// overlaps between the pieces of two rewrites, without loading their values.
 #[derive(Default)]
-pub(super) struct Outline {
+pub(super) struct PointSetSummary {
     times: Option<Range<i64>>,
     /// Hashes of the policies and series.
     series: HashSet<u64>,
 }
 
-impl Outline {
-    pub(super) fn add(&mut self, policy: &str, points: &Points) {
+impl PointSetSummary {
+    pub(super) fn add(&mut self, policy: &str, points: &PointSet) {
         let seed = xxh3_64(policy.as_bytes());
         for (track, values) in &points.tracks {
             self.series.insert(xxh3_64_with_seed(&track.series, seed));
@@ -332,7 +336,7 @@ impl Outline {
 }
 
 /// The half-open range that covers the times of these sorted values.
-pub(super) fn span(values: &[Timed]) -> Range<i64> {
+pub(super) fn span(values: &[TimedValue]) -> Range<i64> {
     values.first().zip(values.last()).map_or(0..0, |(first, last)| first.time..last.time + 1)
 }
 

@@ -2,8 +2,8 @@
 //! *obstacles*, which are reasons not to begin, with the flags that resolve them. The *survey*
 //! fills the preview while it reads the selected values.
 //!
-//! Invariant: a problem in the data (a `Trouble`) is an obstacle unless a flag says how to handle
-//! it. A run can be resumed only with the flags that resolved its problems.
+//! Invariant: a problem in the data (a `ValueProblem`) is an obstacle unless a flag says how to
+//! handle it. A run can be resumed only with the flags that resolved its problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Error, Mend, OnConflict, QueryReport, Result,
-    job::Procedure,
-    points::{Timed, Track},
+    job::RewriteProcedure,
+    points::{SeriesField, TimedValue},
     repeat,
 };
 
@@ -31,7 +31,7 @@ pub struct Preview {
     /// The total size of the expected deletion records, in bytes.
     pub(super) weight: usize,
     pub(super) is_resumed: bool,
-    findings: BTreeMap<Trouble, Finding>,
+    findings: BTreeMap<ValueProblem, ProblemTally>,
     /// The kinds of the obstacles that are listed once, however many series have them.
     kinds: BTreeSet<&'static str>,
 }
@@ -46,7 +46,7 @@ pub struct Example {
 /// A problem with a single value, which may need a decision by the user. State files store the
 /// variants by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Trouble {
+pub(super) enum ValueProblem {
     /// An earlier run has scaled it.
     Scaled,
     /// An earlier run may have scaled it.
@@ -70,11 +70,11 @@ pub(super) enum Trouble {
 }
 
 /// For each problem of a run, the flag that has resolved it.
-pub(super) type Decisions = BTreeMap<Trouble, String>;
+pub(super) type ProblemDecisions = BTreeMap<ValueProblem, String>;
 
 /// The count, an example and the time range of the values that have one problem.
 #[derive(Debug)]
-struct Finding {
+struct ProblemTally {
     count: u64,
     example: String,
     first: i64,
@@ -82,20 +82,20 @@ struct Finding {
 }
 
 /// A flag that resolves a problem.
-struct Remedy {
+struct RemedyFlag {
     flag: String,
     /// The flag's effect on the values, as the end of a sentence that begins with the flag.
     effect: &'static str,
     is_given: bool,
 }
 
-impl Remedy {
+impl RemedyFlag {
     fn offer(&self) -> String {
         format!("{} {}", self.flag, self.effect)
     }
 }
 
-impl Trouble {
+impl ValueProblem {
     const fn description(self) -> &'static str {
         match self {
             Self::Scaled => "came from an earlier command that has scaled them",
@@ -120,17 +120,17 @@ impl Trouble {
 
 impl Preview {
     /// Records that a value has this problem.
-    pub(super) fn note(&mut self, trouble: Trouble, track: &Track, timed: &Timed) {
+    pub(super) fn note(&mut self, problem: ValueProblem, track: &SeriesField, timed: &TimedValue) {
         let time = timed.time;
-        let new = || Finding { count: 0, example: track.show(timed), first: time, last: time };
-        let finding = self.findings.entry(trouble).or_insert_with(new);
+        let new = || ProblemTally { count: 0, example: track.show(timed), first: time, last: time };
+        let finding = self.findings.entry(problem).or_insert_with(new);
         finding.count += 1;
         finding.first = finding.first.min(time);
         finding.last = finding.last.max(time);
     }
 
-    pub(super) fn count(&self, trouble: Trouble) -> u64 {
-        self.findings.get(&trouble).map_or(0, |finding| finding.count)
+    pub(super) fn count(&self, problem: ValueProblem) -> u64 {
+        self.findings.get(&problem).map_or(0, |finding| finding.count)
     }
 
     /// Adds an obstacle, unless an obstacle of the same kind is listed already.
@@ -153,16 +153,16 @@ impl Mend<'_> {
     /// Turns each problem into a note if a flag has resolved it or it needs no flag, and otherwise
     /// into an obstacle.
     pub(super) fn report_troubles(&mut self, preview: &mut Preview) {
-        for (&trouble, finding) in &preview.findings {
-            let Finding { count, example, first, last } = finding;
+        for (&problem, finding) in &preview.findings {
+            let ProblemTally { count, example, first, last } = finding;
             let plural = if *count == 1 { "" } else { "s" };
             let found =
-                format!("{count} value{plural} {}, such as {example}", trouble.description());
+                format!("{count} value{plural} {}, such as {example}", problem.description());
 
-            let remedies = self.remedies(trouble);
+            let remedies = self.remedies(problem);
             if let Some(given) = remedies.iter().find(|remedy| remedy.is_given) {
                 preview.notes.push(format!("{found}; {}", given.offer()));
-                self.state.decisions.get_or_insert_default().insert(trouble, given.flag.clone());
+                self.state.decisions.get_or_insert_default().insert(problem, given.flag.clone());
                 continue;
             }
             if remedies.is_empty() {
@@ -171,9 +171,12 @@ impl Mend<'_> {
             }
 
             let mut obstacle = Error::new(found);
-            if matches!(trouble, Trouble::Scaled | Trouble::Unclear | Trouble::Recomputed) {
+            if matches!(
+                problem,
+                ValueProblem::Scaled | ValueProblem::Unclear | ValueProblem::Recomputed
+            ) {
                 let way = match self.job().procedure() {
-                    Procedure::Retype(_) => {
+                    RewriteProcedure::Retype(_) => {
                         "change the type without --scale, and then scale other times"
                     }
                     _ => "choose other times with --from and --to",
@@ -183,7 +186,9 @@ impl Mend<'_> {
                 obstacle =
                     obstacle.help(format!("those values lie from {first} to {last}, so {way}"));
             }
-            preview.obstacles.push(remedies.iter().map(Remedy::offer).fold(obstacle, Error::help));
+            preview
+                .obstacles
+                .push(remedies.iter().map(RemedyFlag::offer).fold(obstacle, Error::help));
         }
     }
 
@@ -194,8 +199,8 @@ impl Mend<'_> {
             None => self.decisions_by_files()?,
         };
         let mut lacking = BTreeSet::new();
-        for (trouble, flag) in decisions {
-            let given = self.remedies(trouble).into_iter().find(|remedy| remedy.is_given);
+        for (problem, flag) in decisions {
+            let given = self.remedies(problem).into_iter().find(|remedy| remedy.is_given);
             if given.is_none_or(|given| given.flag != flag) {
                 lacking.insert(flag);
             }
@@ -216,16 +221,16 @@ impl Mend<'_> {
 
     /// Infers the decisions of a run of 0.1.7, whose state does not record them. Its files reveal
     /// `--on-conflict overwrite`, the decision that destroys values.
-    fn decisions_by_files(&self) -> Result<Decisions> {
-        let mut decisions = Decisions::new();
-        if self.job().procedure() != Procedure::Relocate || self.job().change.is_none() {
+    fn decisions_by_files(&self) -> Result<ProblemDecisions> {
+        let mut decisions = ProblemDecisions::new();
+        if self.job().procedure() != RewriteProcedure::Relocate || self.job().change.is_none() {
             return Ok(decisions);
         }
         for piece in &self.state.pieces {
             let saved = self.journal.files.load(piece)?;
             let has_merged = saved.after.points.count() < saved.before.points.count();
             if has_merged || !saved.replaced.points.missing_in(&saved.after.points).is_empty() {
-                decisions.insert(Trouble::Taken, "--on-conflict overwrite".to_owned());
+                decisions.insert(ValueProblem::Taken, "--on-conflict overwrite".to_owned());
                 break;
             }
         }
@@ -234,11 +239,11 @@ impl Mend<'_> {
 
     /// Returns the flags that can resolve a problem. If the user has given several, the first one
     /// applies.
-    fn remedies(&self, trouble: Trouble) -> Vec<Remedy> {
+    fn remedies(&self, problem: ValueProblem) -> Vec<RemedyFlag> {
         let choices = self.choices;
-        let is_retype = matches!(self.job().procedure(), Procedure::Retype(_));
+        let is_retype = matches!(self.job().procedure(), RewriteProcedure::Retype(_));
         let remedy =
-            |flag: &str, effect, is_given| Remedy { flag: flag.to_owned(), effect, is_given };
+            |flag: &str, effect, is_given| RemedyFlag { flag: flag.to_owned(), effect, is_given };
         let skips = if is_retype {
             "removes them, and keeps them only in the saved file"
         } else {
@@ -255,25 +260,27 @@ impl Mend<'_> {
             given_number.is_some(),
         );
 
-        match trouble {
-            Trouble::Scaled | Trouble::Recomputed if !is_retype => {
+        match problem {
+            ValueProblem::Scaled | ValueProblem::Recomputed if !is_retype => {
                 vec![remedy("--skip-scaled", skips, choices.skip_scaled), again]
             }
             // A change of type drops the field, so it cannot skip values. It must not scale the
             // values that the user wants skipped.
-            Trouble::Scaled | Trouble::Recomputed if choices.skip_scaled => {
-                vec![Remedy {
+            ValueProblem::Scaled | ValueProblem::Recomputed if choices.skip_scaled => {
+                vec![RemedyFlag {
                     effect: "without --skip-scaled scales them once more",
                     is_given: false,
                     ..again
                 }]
             }
-            Trouble::Scaled | Trouble::Recomputed | Trouble::Unclear => vec![again],
-            Trouble::Expired => vec![remedy("--skip-expired", skips, choices.skip_expired)],
-            Trouble::Outlived | Trouble::Corrected => Vec::new(),
-            Trouble::Invalid => vec![skip_invalid],
-            Trouble::Inexact => vec![remedy("--round", "rounds them", choices.round), skip_invalid],
-            Trouble::Merged | Trouble::Taken => vec![
+            ValueProblem::Scaled | ValueProblem::Recomputed | ValueProblem::Unclear => vec![again],
+            ValueProblem::Expired => vec![remedy("--skip-expired", skips, choices.skip_expired)],
+            ValueProblem::Outlived | ValueProblem::Corrected => Vec::new(),
+            ValueProblem::Invalid => vec![skip_invalid],
+            ValueProblem::Inexact => {
+                vec![remedy("--round", "rounds them", choices.round), skip_invalid]
+            }
+            ValueProblem::Merged | ValueProblem::Taken => vec![
                 remedy("--on-conflict skip", skips, choices.on_conflict == Some(OnConflict::Skip)),
                 remedy(
                     "--on-conflict overwrite",

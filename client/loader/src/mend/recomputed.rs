@@ -23,24 +23,24 @@ use quorate_protocol::{id::Version, message::TagMatch, point::key::SeriesName};
 
 use super::{
     Job, MINUTE, Mend, Result, SECOND,
-    feeders::Feeder,
-    followers::{ClusterQuery, Footprint},
-    points::Points,
-    preview::Trouble,
-    scaled::{Scaling, Suspects},
-    side::{KEY_BYTES, Side},
-    state::{Stage, State},
+    feeders::FeedingQuery,
+    followers::{ClusterQuery, SeriesFootprint},
+    points::PointSet,
+    preview::ValueProblem,
+    scaled::{EarlierScaling, SuspectValues},
+    side::{KEY_BYTES, StorageLocation},
+    state::{RewriteStage, RewriteState},
 };
 
 /// A field of a measurement in a database and policy.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Column {
+pub(super) struct QualifiedField {
     pub(super) place: Place,
     pub(super) measurement: String,
     pub(super) field: String,
 }
 
-impl Column {
+impl QualifiedField {
     pub(super) fn policy(&self) -> &str {
         let (_, policy) = &self.place;
         policy
@@ -56,38 +56,38 @@ impl Column {
 }
 
 /// The results that a query may have computed from the values of a scaling.
-pub(super) struct Derived {
+pub(super) struct DerivedResults {
     defined: Arc<ClusterQuery>,
     policy: String,
-    results: Footprint,
+    results: SeriesFootprint,
     /// The range of versions that marks a result as recomputed. A result at `pending` or later
     /// counts with any version.
     versions: Range<u64>,
     /// The start of the windows whose runs may have been under way when the scaling began.
     pending: i64,
     /// The problem that the preview reports for these results.
-    trouble: Trouble,
+    problem: ValueProblem,
     /// The lowest version of a result that is skipped without a flag if it has the query's mark.
     corrected_from: Option<u64>,
 }
 
-impl Derived {
+impl DerivedResults {
     fn new(
-        state: &State,
-        feeder: &Feeder,
-        column: &Column,
-        results: &Footprint,
+        state: &RewriteState,
+        feeder: &FeedingQuery,
+        column: &QualifiedField,
+        results: &SeriesFootprint,
         again: u32,
     ) -> Self {
         let defined = Arc::clone(&feeder.defined);
-        let mut projected = Footprint::default();
+        let mut projected = SeriesFootprint::default();
         for (series, times) in &results.series {
             projected.add(defined.project(series), times.as_slice().iter().cloned());
         }
         // A run of 0.1.7 does not record when it began, so every result in its windows counts.
         let since = state.began.map_or(0, |began| (began - SECOND).max(0).cast_unsigned());
         let (until, pending) = match state.stage {
-            Stage::Undone => {
+            RewriteStage::Undone => {
                 (state.undo_began.unwrap_or(state.at).max(0).cast_unsigned(), i64::MAX)
             }
             _ => (u64::MAX, defined.query.schedule.pending_after(state.moment() - MINUTE)),
@@ -95,14 +95,14 @@ impl Derived {
 
         // `--again=N` scales results once more, unless their points have had that scaling too.
         let is_in_effect =
-            feeder.is_present && state.stage != Stage::Undone && state.again >= again;
+            feeder.is_present && state.stage != RewriteStage::Undone && state.again >= again;
         Self {
             defined,
             policy: column.policy().to_owned(),
             results: projected,
             versions: since..until,
             pending,
-            trouble: Trouble::Recomputed,
+            problem: ValueProblem::Recomputed,
             corrected_from: state.began.filter(|_| is_in_effect).map(i64::cast_unsigned),
         }
     }
@@ -110,8 +110,8 @@ impl Derived {
 
 /// The results in the job's field that may come from scaled values.
 #[derive(Default)]
-pub(super) struct Results {
-    pub(super) derived: Vec<Derived>,
+pub(super) struct SuspectResults {
+    pub(super) derived: Vec<DerivedResults>,
 }
 
 impl Mend<'_> {
@@ -119,16 +119,16 @@ impl Mend<'_> {
     /// field.
     pub(super) fn derive(
         &self,
-        scaling: &Scaling,
-        mut footprints: BTreeMap<Column, Footprint>,
-        feeders: &[Feeder],
-    ) -> Vec<Derived> {
+        scaling: &EarlierScaling,
+        mut footprints: BTreeMap<QualifiedField, SeriesFootprint>,
+        feeders: &[FeedingQuery],
+    ) -> Vec<DerivedResults> {
         let job = self.job();
         let state = &scaling.run.state;
         let mut derived = Vec::new();
         // If a scaling has reached the present, its senders have been corrected since or will be.
         // All later results then count as scaled too.
-        let is_open = state.job.times.end >= state.moment() && state.stage != Stage::Undone;
+        let is_open = state.job.times.end >= state.moment() && state.stage != RewriteStage::Undone;
 
         for feeder in feeders {
             for (column, mut results) in self.results_of(scaling, feeder, &footprints) {
@@ -142,19 +142,25 @@ impl Mend<'_> {
                     }
                 }
                 if column.is_selected_by(job) {
-                    derived.push(Derived::new(state, feeder, &column, &results, self.state.again));
+                    derived.push(DerivedResults::new(
+                        state,
+                        feeder,
+                        &column,
+                        &results,
+                        self.state.again,
+                    ));
                 }
 
                 // After an undo, the results of a move have been computed again.
-                if state.stage == Stage::Undone {
+                if state.stage == RewriteStage::Undone {
                     continue;
                 }
                 for (column, moved) in moved_results(scaling, &column, &results) {
                     if column.is_selected_by(job) {
-                        derived.push(Derived {
-                            trouble: Trouble::Unclear,
+                        derived.push(DerivedResults {
+                            problem: ValueProblem::Unclear,
                             corrected_from: None,
-                            ..Derived::new(state, feeder, &column, &moved, self.state.again)
+                            ..DerivedResults::new(state, feeder, &column, &moved, self.state.again)
                         });
                     }
                 }
@@ -166,10 +172,10 @@ impl Mend<'_> {
     /// Returns the results that one query computes from the values in `footprints`.
     fn results_of(
         &self,
-        scaling: &Scaling,
-        feeder: &Feeder,
-        footprints: &BTreeMap<Column, Footprint>,
-    ) -> BTreeMap<Column, Footprint> {
+        scaling: &EarlierScaling,
+        feeder: &FeedingQuery,
+        footprints: &BTreeMap<QualifiedField, SeriesFootprint>,
+    ) -> BTreeMap<QualifiedField, SeriesFootprint> {
         let query = &feeder.defined.query;
         let place = feeder.target();
         let (database, policy) = &place;
@@ -180,7 +186,7 @@ impl Mend<'_> {
         let jobs = scaling.moves.iter().map(|later| &later.run.state.job).chain([self.job()]);
         let named: BTreeSet<String> = jobs.filter_map(|job| job.field.clone()).collect();
 
-        let mut results = BTreeMap::<Column, Footprint>::new();
+        let mut results = BTreeMap::<QualifiedField, SeriesFootprint>::new();
         for (source, footprint) in footprints {
             let written = feeder.as_written(&source.place);
             let measurement = query.result_measurement(&source.measurement);
@@ -193,7 +199,7 @@ impl Mend<'_> {
             for field in fields {
                 if query.derives(&written, &source.measurement, &source.field, &field) {
                     let measurement = measurement.to_owned();
-                    let column = Column { place: place.clone(), measurement, field };
+                    let column = QualifiedField { place: place.clone(), measurement, field };
                     let own = results.entry(column).or_default();
                     own.add_results(query, footprint, &written, Some(&source.field));
                 }
@@ -206,20 +212,20 @@ impl Mend<'_> {
 /// Returns every column, with its series and times, to which later runs have moved some of these
 /// results.
 fn moved_results(
-    scaling: &Scaling,
-    column: &Column,
-    results: &Footprint,
-) -> BTreeMap<Column, Footprint> {
+    scaling: &EarlierScaling,
+    column: &QualifiedField,
+    results: &SeriesFootprint,
+) -> BTreeMap<QualifiedField, SeriesFootprint> {
     let (database, _) = &column.place;
-    let mut all = BTreeMap::<Column, Footprint>::new();
+    let mut all = BTreeMap::<QualifiedField, SeriesFootprint>::new();
     for later in &scaling.moves {
         // The scaled database may be a restored copy, whose moves were made under another name.
         let is_here = *database == later.run.state.job.database || *database == scaling.database;
-        if !is_here || later.run.state.stage == Stage::Undone {
+        if !is_here || later.run.state.stage == RewriteStage::Undone {
             continue;
         }
         let places = all.iter().chain([(column, results)]);
-        let moved: Vec<(Column, Footprint)> =
+        let moved: Vec<(QualifiedField, SeriesFootprint)> =
             places.filter_map(|(column, results)| later.follow_results(column, results)).collect();
         for (column, results) in moved {
             let known = all.entry(column).or_default();
@@ -231,14 +237,14 @@ fn moved_results(
     all
 }
 
-impl Results {
+impl SuspectResults {
     /// Marks the results that were written since a scaling of their source. Their versions are read
     /// after their values, so a result that the query replaces in between counts too.
     pub(super) async fn mark(
         &self,
-        source: Side<'_>,
-        points: &Points,
-        suspects: &mut Suspects,
+        source: StorageLocation<'_>,
+        points: &PointSet,
+        suspects: &mut SuspectValues,
     ) -> Result<()> {
         let in_policy = || self.derived.iter().filter(|derived| derived.policy == source.policy);
         if in_policy().next().is_none() {
@@ -265,17 +271,17 @@ impl Results {
                     // Whether an earlier verdict on this value stands.
                     let is_judged = match verdicts.get(&time) {
                         // `None` says that the value equals the saved old value of a run again.
-                        Some(None | Some(Trouble::Corrected)) => true,
-                        Some(Some(_)) => derived.trouble == Trouble::Unclear,
+                        Some(None | Some(ValueProblem::Corrected)) => true,
+                        Some(Some(_)) => derived.problem == ValueProblem::Unclear,
                         None => false,
                     };
                     if !windows.overlaps(&(time..time + 1)) {
                         continue;
                     }
                     if is_corrected {
-                        verdicts.insert(time, Some(Trouble::Corrected));
+                        verdicts.insert(time, Some(ValueProblem::Corrected));
                     } else if is_later && !is_judged {
-                        verdicts.insert(time, Some(derived.trouble));
+                        verdicts.insert(time, Some(derived.problem));
                     }
                 }
             }
@@ -286,8 +292,8 @@ impl Results {
 
 /// The versions of these values, by series and time.
 async fn read_versions(
-    source: Side<'_>,
-    points: &Points,
+    source: StorageLocation<'_>,
+    points: &PointSet,
 ) -> Result<BTreeMap<Bytes, BTreeMap<i64, u64>>> {
     let series = points.series();
     let mut versions: BTreeMap<Bytes, BTreeMap<i64, u64>> =

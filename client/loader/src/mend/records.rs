@@ -27,8 +27,8 @@ use quorate_protocol::{
 
 use super::{
     Error, Result,
-    points::{Points, Timed},
-    side::{PIECE_BYTES, Side, portions, scan},
+    points::{PointSet, TimedValue},
+    side::{PIECE_BYTES, StorageLocation, portions, scan},
 };
 
 /// With up to this many series, the time range of each deletion record ends with the last value to
@@ -37,13 +37,13 @@ const FEW_SERIES: usize = 16;
 
 /// A planned deletion record. It covers some series within a time range, either in one field or in
 /// all fields.
-pub(super) struct Record {
+pub(super) struct PlannedDeletion {
     series: Vec<Bytes>,
     field: Option<Bytes>,
     times: Range<i64>,
 }
 
-impl Record {
+impl PlannedDeletion {
     pub(super) fn weight(&self, tag_keys: &BTreeSet<Vec<u8>>) -> usize {
         weight(
             SeriesName::parse(&self.series[0]).measurement.into(),
@@ -93,15 +93,15 @@ pub(super) fn weight(measurement: Bytes, field: Option<Bytes>, tags: Condition) 
     deletion.weight()
 }
 
-impl Side<'_> {
+impl StorageLocation<'_> {
     /// Plans deletion records that cover the values in `to_delete`, and no other value in `stored`.
     /// [`Self::delete`] sends them in reverse order.
     pub(super) fn records(
         self,
-        to_delete: &Points,
-        stored: &Points,
+        to_delete: &PointSet,
+        stored: &PointSet,
         is_recent: bool,
-    ) -> Vec<Record> {
+    ) -> Vec<PlannedDeletion> {
         let mut records = match self.field {
             _ if is_recent => single_records(to_delete),
             None => shared_records(to_delete, stored, None),
@@ -139,8 +139,8 @@ impl Side<'_> {
     /// The records also name `marker`, as a tag that their series lack.
     pub(super) async fn delete(
         self,
-        mut records: Vec<Record>,
-        to_delete: &Points,
+        mut records: Vec<PlannedDeletion>,
+        to_delete: &PointSet,
         marker: Option<&[u8]>,
         deleted: &(dyn Fn(u64) + Sync),
     ) -> Result<()> {
@@ -149,7 +149,7 @@ impl Side<'_> {
         tag_keys.extend(marker.map(<[u8]>::to_vec));
 
         let mut count = 0;
-        while let Some(Record { mut series, field, times }) = records.pop() {
+        while let Some(PlannedDeletion { mut series, field, times }) = records.pop() {
             deleted(count);
             let condition = condition(&series, &tag_keys);
             let query = Query {
@@ -159,7 +159,7 @@ impl Side<'_> {
             };
 
             // Read all values that this record would delete.
-            let mut covered = Points::default();
+            let mut covered = PointSet::default();
             let limit = if series.len() > 1 { 2 * PIECE_BYTES } else { usize::MAX };
             let is_whole =
                 scan(self.client, &query, &[], limit, &mut |key, rows| covered.add_rows(key, rows))
@@ -184,7 +184,7 @@ impl Side<'_> {
                     // The condition also matches other values, or too many to check. Try each half
                     // of the series separately.
                     let halves = [series.split_off(series.len() / 2), series];
-                    records.extend(halves.map(|series| Record {
+                    records.extend(halves.map(|series| PlannedDeletion {
                         series,
                         field: field.clone(),
                         times: times.clone(),
@@ -197,10 +197,10 @@ impl Side<'_> {
 }
 
 /// Plans a separate deletion record for each value in `to_delete`.
-fn single_records(to_delete: &Points) -> Vec<Record> {
+fn single_records(to_delete: &PointSet) -> Vec<PlannedDeletion> {
     let mut records = Vec::new();
     for (track, values) in &to_delete.tracks {
-        records.extend(values.iter().map(|timed| Record {
+        records.extend(values.iter().map(|timed| PlannedDeletion {
             series: vec![track.series.clone()],
             field: Some(track.field.clone()),
             times: timed.time..timed.time + 1,
@@ -212,7 +212,7 @@ fn single_records(to_delete: &Points) -> Vec<Record> {
 /// The field and the time range of a deletion record. Series with the same extent can share one
 /// record.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Extent {
+struct DeletedFieldRange {
     field: Option<Bytes>,
     from: i64,
     to: i64,
@@ -221,20 +221,25 @@ struct Extent {
 /// Plans a small number of deletion records that cover the values in `to_delete`, but no other
 /// value in `stored`. A record may cover many series and times. With `field`, the records delete
 /// only that field, and otherwise whole points.
-fn shared_records(to_delete: &Points, stored: &Points, field: Option<&Bytes>) -> Vec<Record> {
+fn shared_records(
+    to_delete: &PointSet,
+    stored: &PointSet,
+    field: Option<&Bytes>,
+) -> Vec<PlannedDeletion> {
     let series = to_delete.series();
     let all = to_delete.times();
     let spared =
         stored.select(to_delete, |own, to_delete| to_delete.is_none() && all.contains(&own.time));
 
-    let mut shared = BTreeMap::<Extent, Vec<Bytes>>::new();
+    let mut shared = BTreeMap::<DeletedFieldRange, Vec<Bytes>>::new();
     for key in &series {
         let mut add = |field: Option<&Bytes>, times: Range<i64>| {
-            let extent = Extent { field: field.cloned(), from: times.start, to: times.end };
+            let extent =
+                DeletedFieldRange { field: field.cloned(), from: times.start, to: times.end };
             shared.entry(extent).or_default().push(key.clone());
         };
 
-        let times_in = |points: &Points| {
+        let times_in = |points: &PointSet| {
             let own = points
                 .tracks_of(key)
                 .filter(|(track, _)| field.is_none_or(|field| track.field == *field));
@@ -264,8 +269,8 @@ fn shared_records(to_delete: &Points, stored: &Points, field: Option<&Bytes>) ->
     }
 
     let mut records = Vec::new();
-    for (Extent { field, from, to }, series) in shared {
-        records.extend(portions(&series).into_iter().map(|series| Record {
+    for (DeletedFieldRange { field, from, to }, series) in shared {
+        records.extend(portions(&series).into_iter().map(|series| PlannedDeletion {
             series: series.to_vec(),
             field: field.clone(),
             times: from..to,
@@ -274,7 +279,7 @@ fn shared_records(to_delete: &Points, stored: &Points, field: Option<&Bytes>) ->
     records
 }
 
-fn times_of<'a>(values: impl Iterator<Item = &'a Timed>) -> Vec<i64> {
+fn times_of<'a>(values: impl Iterator<Item = &'a TimedValue>) -> Vec<i64> {
     let mut times: Vec<i64> = values.map(|timed| timed.time).collect();
     times.sort_unstable();
     times

@@ -9,27 +9,31 @@
 //! read back.
 
 use super::{
-    Error, Mend, Result, apply::Attempt, journal::SavedFiles, metrics::annotations_of,
-    points::Points, side::Side, state::Piece,
+    Error, Mend, Result, apply::PieceAttempt, journal::SavedFiles, metrics::annotations_of,
+    points::PointSet, side::StorageLocation, state::RewritePiece,
 };
 
 /// The values that the cluster stores now in the source and in the target of a piece.
-struct Stored {
-    source: Points,
-    target: Points,
+struct StoredPieceValues {
+    source: PointSet,
+    target: PointSet,
 }
 
 impl Mend<'_> {
     /// Writes the new values of a piece, and deletes the old values. Returns the number of new
     /// values that were not written.
-    pub(super) async fn apply_relocation(&self, piece: &Piece, attempt: Attempt) -> Result<u64> {
+    pub(super) async fn apply_relocation(
+        &self,
+        piece: &RewritePiece,
+        attempt: PieceAttempt,
+    ) -> Result<u64> {
         let SavedFiles { before, mut after, replaced } = self.journal.files.load(piece)?;
         let source = self.source(&piece.policy);
         let mut to_delete = before.points;
 
         // A finished piece is skipped if the old values are still gone and the new values are
         // there.
-        if attempt == Attempt::Finished {
+        if attempt == PieceAttempt::Finished {
             let stored = self.check_none_vanished(piece, &to_delete, &after.points).await?;
             let has_left = to_delete.missing_in(&stored.source).count() == to_delete.count();
             if has_left && after.points.missing_in(&stored.target).is_empty() {
@@ -60,7 +64,8 @@ impl Mend<'_> {
         }
 
         // A killed process may have deleted some values, and others may have expired.
-        let may_lack_before = if attempt == Attempt::First { source.horizon() } else { i64::MAX };
+        let may_lack_before =
+            if attempt == PieceAttempt::First { source.horizon() } else { i64::MAX };
         self.keep_only_stored(source, &mut to_delete, &stored, may_lack_before)?;
 
         // A metric's annotations stay in every row that keeps a value.
@@ -73,12 +78,12 @@ impl Mend<'_> {
 
     /// Restores the old values of a piece, and deletes the new values. Returns the number of old
     /// values that were not written, whose new values stay.
-    pub(super) async fn undo_relocation(&self, piece: &Piece) -> Result<u64> {
+    pub(super) async fn undo_relocation(&self, piece: &RewritePiece) -> Result<u64> {
         let SavedFiles { mut before, after, mut replaced } = self.journal.files.load(piece)?;
         let target = self.target(&piece.policy);
         let mut to_delete = after.points;
         let unwritten =
-            self.put(self.source(&piece.policy), &mut before, &Points::default()).await?;
+            self.put(self.source(&piece.policy), &mut before, &PointSet::default()).await?;
         let not_restored = self.put(target, &mut replaced, &to_delete).await?;
         to_delete.subtract(&replaced.points);
         to_delete.subtract(&not_restored);
@@ -116,7 +121,7 @@ impl Mend<'_> {
             let SavedFiles { before, after, replaced } = self.journal.files.load(piece)?;
             let source = self.source(&piece.policy);
             let target = self.target(&piece.policy);
-            let unwritten = self.check_put(source, &before.points, &Points::default()).await?;
+            let unwritten = self.check_put(source, &before.points, &PointSet::default()).await?;
             self.check_put(target, &replaced.points, &after.points).await?;
 
             let mut to_delete = after.points;
@@ -146,12 +151,12 @@ impl Mend<'_> {
     /// elsewhere, and writing it again would duplicate it.
     async fn check_none_vanished(
         &self,
-        piece: &Piece,
-        before: &Points,
-        after: &Points,
-    ) -> Result<Stored> {
+        piece: &RewritePiece,
+        before: &PointSet,
+        after: &PointSet,
+    ) -> Result<StoredPieceValues> {
         let target = self.target(&piece.policy);
-        let stored = Stored {
+        let stored = StoredPieceValues {
             source: self.source(&piece.policy).read_stored(before).await?,
             target: target.read_stored(after).await?,
         };
@@ -180,15 +185,15 @@ impl Mend<'_> {
     /// change by another writer, unless its time is before `may_lack_before`.
     fn keep_only_stored(
         &self,
-        side: Side<'_>,
-        to_delete: &mut Points,
-        stored: &Points,
+        location: StorageLocation<'_>,
+        to_delete: &mut PointSet,
+        stored: &PointSet,
         may_lack_before: i64,
     ) -> Result<()> {
         let missing = to_delete.missing_in(stored);
         let changed =
             missing.select(stored, |old, found| found.is_some() || old.time >= may_lack_before);
-        if let Some(line) = self.without_planned(side, &changed).example() {
+        if let Some(line) = self.without_planned(location, &changed).example() {
             self.check_change_is_kept(&format!("{line} has changed since it was saved"))?;
         }
         to_delete.subtract(&missing);
@@ -197,12 +202,12 @@ impl Mend<'_> {
 
     async fn delete(
         &self,
-        side: Side<'_>,
-        piece: &Piece,
-        to_delete: &Points,
-        stored: &Points,
+        location: StorageLocation<'_>,
+        piece: &RewritePiece,
+        to_delete: &PointSet,
+        stored: &PointSet,
     ) -> Result<()> {
-        let records = side.records(to_delete, stored, piece.is_recent);
-        side.delete(records, to_delete, None, &|count| self.report("deleting", count)).await
+        let records = location.records(to_delete, stored, piece.is_recent);
+        location.delete(records, to_delete, None, &|count| self.report("deleting", count)).await
     }
 }

@@ -16,8 +16,8 @@ use quorate_protocol::{code::Code, id::FieldId, map::Field, schema::FieldType};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Counts, Error, Mend, Result, apply::Attempt, job::Procedure, journal::SavedFile, state::Piece,
-    survey::Survey,
+    Counts, Error, Mend, Result, apply::PieceAttempt, job::RewriteProcedure, journal::SavedFile,
+    state::RewritePiece, survey::RewriteSurvey,
 };
 
 /// The minimum time for which a field is watched, to notice programs that write past timestamps.
@@ -30,7 +30,7 @@ struct PolicyField {
 }
 
 /// How a field differs from some saved values.
-struct Difference {
+struct FieldDifference {
     /// The number of saved values that the field lacks.
     missing: u64,
     /// The number of the field's values that are not saved.
@@ -43,7 +43,7 @@ impl Mend<'_> {
     pub(super) async fn survey_for_retype(
         &mut self,
         kind: FieldType,
-        survey: &mut Survey,
+        survey: &mut RewriteSurvey,
     ) -> Result<()> {
         for policy in self.policies()? {
             let Some(field) = self.field_in(&*self.map().await?, &policy).cloned() else {
@@ -72,7 +72,7 @@ impl Mend<'_> {
         &mut self,
         policy: &str,
         field: &Field,
-        survey: &mut Survey,
+        survey: &mut RewriteSurvey,
     ) -> Result<()> {
         self.check_no_live_writes(policy, &mut survey.preview).await?;
         self.check_unless_dry_run(&survey.preview)?;
@@ -152,13 +152,17 @@ impl Mend<'_> {
 
     /// Writes the converted values of a piece. Returns the number of saved values for which no new
     /// value was written.
-    pub(super) async fn apply_retype(&self, piece: &Piece, attempt: Attempt) -> Result<u64> {
+    pub(super) async fn apply_retype(
+        &self,
+        piece: &RewritePiece,
+        attempt: PieceAttempt,
+    ) -> Result<u64> {
         let mut after = self.journal.files.load_file(piece, SavedFile::After)?;
-        let side = self.target(&piece.policy);
-        if attempt != Attempt::Finished || !side.has_all(&after.points).await? {
+        let location = self.target(&piece.policy);
+        if attempt != PieceAttempt::Finished || !location.has_all(&after.points).await? {
             // Any value that was written to the field since its drop is newer than the saved value,
             // and stays.
-            self.fill(side, &mut after).await?;
+            self.fill(location, &mut after).await?;
         }
         Ok(piece.values - after.points.count())
     }
@@ -194,7 +198,7 @@ impl Mend<'_> {
     }
 
     /// Restores the old values of a piece. Returns the number of values that were not written.
-    pub(super) async fn undo_retype(&self, piece: &Piece) -> Result<u64> {
+    pub(super) async fn undo_retype(&self, piece: &RewritePiece) -> Result<u64> {
         let mut before = self.journal.files.load_file(piece, SavedFile::Before)?;
         Ok(self.fill(self.source(&piece.policy), &mut before).await?.count())
     }
@@ -224,7 +228,8 @@ impl Mend<'_> {
     }
 
     async fn check_only_converted(&self, policy: &str, exempt: u64) -> Result<()> {
-        let Difference { others, .. } = self.compare_field(policy, None, SavedFile::After).await?;
+        let FieldDifference { others, .. } =
+            self.compare_field(policy, None, SavedFile::After).await?;
         let others = others.saturating_sub(exempt);
         if others > 0 {
             return Err(Error::new(format!(
@@ -246,10 +251,10 @@ impl Mend<'_> {
         policy: &str,
         id: Option<FieldId>,
         which: SavedFile,
-    ) -> Result<Difference> {
+    ) -> Result<FieldDifference> {
         let is_compared =
-            |piece: &&Piece| piece.policy == policy && (id.is_none() || piece.field == id);
-        let pieces: Vec<&Piece> = self.state.pieces.iter().filter(is_compared).collect();
+            |piece: &&RewritePiece| piece.policy == policy && (id.is_none() || piece.field == id);
+        let pieces: Vec<&RewritePiece> = self.state.pieces.iter().filter(is_compared).collect();
         let mut saved = 0;
         let mut missing = 0;
         for (index, piece) in pieces.iter().enumerate() {
@@ -264,14 +269,14 @@ impl Mend<'_> {
         }
 
         let others = self.count(self.job().query(policy)).await?.abs_diff(saved - missing);
-        Ok(Difference { missing, others })
+        Ok(FieldDifference { missing, others })
     }
 
     /// Turns a failed write into a message for the user.
     pub(super) fn write_failed(&self, error: &WriteError) -> Error {
         let is_conflict = error.failed.iter().any(|failed| failed.code == Code::TypeConflict);
         match self.job().procedure() {
-            Procedure::Retype(_) if is_conflict => {
+            RewriteProcedure::Retype(_) if is_conflict => {
                 Error::new("a sender has registered the dropped type again")
                     .help("stop or correct that sender, and leave its values as they are")
             }

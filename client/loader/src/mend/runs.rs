@@ -20,9 +20,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     Error, Mend, Result, date,
-    journal::{Files, failed, suggest_save_in},
-    points::{Outline, Points},
-    state::{Piece, Stage, State},
+    journal::{SavedRunFiles, failed, suggest_save_in},
+    points::{PointSet, PointSetSummary},
+    state::{RewritePiece, RewriteStage, RewriteState},
     undo_command,
 };
 
@@ -59,8 +59,8 @@ impl Roots {
 
 /// A run that an earlier process has saved.
 pub(super) struct SavedRun {
-    pub(super) files: Files,
-    pub(super) state: State,
+    pub(super) files: SavedRunFiles,
+    pub(super) state: RewriteState,
 }
 
 impl SavedRun {
@@ -113,10 +113,10 @@ fn readable(roots: &BTreeSet<PathBuf>) -> impl Iterator<Item = SavedRun> {
 }
 
 /// Lists the directories of runs below `root` that have a state file.
-fn directories(root: &Path) -> io::Result<Vec<Files>> {
+fn directories(root: &Path) -> io::Result<Vec<SavedRunFiles>> {
     let mut all = Vec::new();
     for entry in fs::read_dir(root)? {
-        let files = Files { directory: entry?.path() };
+        let files = SavedRunFiles { directory: entry?.path() };
         if number(&files.directory).is_some() && files.has_state() {
             all.push(files);
         }
@@ -134,22 +134,26 @@ fn known_roots(usual: &[PathBuf]) -> BTreeSet<PathBuf> {
 }
 
 /// Values that a piece has removed from one policy, or written to it.
-struct Changed {
+struct ChangedValues {
     policy: String,
-    points: Points,
+    points: PointSet,
 }
 
-fn changes(files: &Files, state: &State, piece: &Piece) -> Result<Vec<Changed>> {
+fn changes(
+    files: &SavedRunFiles,
+    state: &RewriteState,
+    piece: &RewritePiece,
+) -> Result<Vec<ChangedValues>> {
     let saved = files.load(piece)?;
     let target = state.job.target_policy(&piece.policy).to_owned();
     Ok(vec![
-        Changed { policy: piece.policy.clone(), points: saved.before.points },
-        Changed { policy: target, points: saved.after.points },
+        ChangedValues { policy: piece.policy.clone(), points: saved.before.points },
+        ChangedValues { policy: target, points: saved.after.points },
     ])
 }
 
-fn outline(changes: &[Changed]) -> Outline {
-    let mut outline = Outline::default();
+fn outline(changes: &[ChangedValues]) -> PointSetSummary {
+    let mut outline = PointSetSummary::default();
     for changed in changes {
         outline.add(&changed.policy, &changed.points);
     }
@@ -158,7 +162,7 @@ fn outline(changes: &[Changed]) -> Outline {
 
 /// Finds a value of `own` whose policy, series, field and time also occur in `theirs`, and formats
 /// it as a line.
-fn shared_value(own: &[Changed], theirs: &[Changed]) -> Option<String> {
+fn shared_value(own: &[ChangedValues], theirs: &[ChangedValues]) -> Option<String> {
     own.iter().find_map(|own| {
         let mut near = theirs.iter().filter(|theirs| theirs.policy == own.policy);
         near.find_map(|theirs| own.points.select(&theirs.points, |_, at| at.is_some()).example())
@@ -166,8 +170,8 @@ fn shared_value(own: &[Changed], theirs: &[Changed]) -> Option<String> {
 }
 
 /// Whether two runs have a measurement of a policy in common, by their states alone.
-fn may_share_values(one: &State, other: &State) -> bool {
-    fn measurements(state: &State) -> BTreeSet<(&str, &str)> {
+fn may_share_values(one: &RewriteState, other: &RewriteState) -> bool {
+    fn measurements(state: &RewriteState) -> BTreeSet<(&str, &str)> {
         let mut all = BTreeSet::new();
         for counts in &state.counts {
             let policy = state.job.target_policy(&counts.policy);
@@ -194,7 +198,7 @@ impl Mend<'_> {
     /// names the latest such run.
     pub(super) fn check_no_later_run(&self) -> Result<()> {
         let is_suspect = |run: &&Arc<SavedRun>| {
-            run.state.stage != Stage::Undone
+            run.state.stage != RewriteStage::Undone
                 && self.precedes(run)
                 && may_share_values(&self.state, &run.state)
         };

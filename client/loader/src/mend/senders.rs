@@ -16,7 +16,9 @@ use std::{
 use quorate_client::{Bytes, Query};
 use quorate_protocol::select::Grid;
 
-use super::{Error, MINUTE, Mend, Preview, Result, SECOND, date, points::Points, survey::Series};
+use super::{
+    Error, MINUTE, Mend, Preview, Result, SECOND, date, points::PointSet, survey::SurveyedSeries,
+};
 
 const HOUR: i64 = 60 * MINUTE;
 /// The range of timestamps that live senders may write, relative to the present. A sender may lag,
@@ -30,16 +32,16 @@ pub(super) const INTERVAL_LOOKBACK: i64 = 49 * HOUR;
 
 /// The newest points that senders with rounded times may still replace.
 #[derive(Default)]
-pub(super) struct Unsettled {
+pub(super) struct UnsettledPoints {
     /// For each series, the times of such points that lie on a whole minute or hour.
     points: BTreeMap<Bytes, BTreeSet<i64>>,
     /// How long to wait until such points on a whole second can no longer be replaced.
     pub(super) wait: Duration,
 }
 
-impl Unsettled {
+impl UnsettledPoints {
     /// Moves these points from `selected` to `others`, and returns the number of their values.
-    pub(super) fn hold_back(&self, selected: &mut Points, others: &mut Points) -> u64 {
+    pub(super) fn hold_back(&self, selected: &mut PointSet, others: &mut PointSet) -> u64 {
         if self.points.is_empty() {
             return 0;
         }
@@ -55,9 +57,9 @@ impl Unsettled {
 
 impl Mend<'_> {
     /// Finds the newest selected points of a policy that their senders may still replace.
-    pub(super) async fn unsettled(&self, policy: &str) -> Result<Unsettled> {
+    pub(super) async fn unsettled(&self, policy: &str) -> Result<UnsettledPoints> {
         let now = self.now();
-        let mut unsettled = Unsettled::default();
+        let mut unsettled = UnsettledPoints::default();
         let from = now + EARLIEST_ROUNDED_WRITE;
         if self.job().times.end <= from {
             return Ok(unsettled);
@@ -123,7 +125,7 @@ impl Mend<'_> {
         if self.choices.senders_stopped {
             return Ok(());
         }
-        for Series { key, values, times } in self.series(query).await? {
+        for SurveyedSeries { key, values, times } in self.series(query).await? {
             let last = times.end - 1;
 
             // The mean interval between the values of the series.

@@ -1,6 +1,6 @@
-//! Reads stored values for `quorate rewrite` and `quorate delete --where`. A `Side` is either the
-//! source, where the values are, or the target, to which they move. The command handles its values
-//! in chunks, called *pieces*.
+//! Reads stored values for `quorate rewrite` and `quorate delete --where`. A `StorageLocation` is
+//! either the source, where the values are, or the target, to which they move. The command handles
+//! its values in chunks, called *pieces*.
 //!
 //! Invariant: every read is at quorum, and the series keys in one request are bounded.
 
@@ -14,7 +14,7 @@ use quorate_protocol::{
 
 use super::{
     MINUTE, Mend, Result,
-    points::{Points, Timed},
+    points::{PointSet, TimedValue},
 };
 
 /// The maximum total size of the series keys in one request, in bytes.
@@ -52,7 +52,7 @@ pub(super) async fn scan(
         while let Some((key, rows)) = stream.next().await.transpose()? {
             bytes += rows.approximate_bytes() + rows.len() * key.len();
             for column in &rows.columns {
-                bytes += column.present.count() * (size_of::<Timed>() + column.name.len());
+                bytes += column.present.count() * (size_of::<TimedValue>() + column.name.len());
             }
             if bytes > limit {
                 return Ok(false);
@@ -65,7 +65,7 @@ pub(super) async fn scan(
 
 /// The source or the target of a piece.
 #[derive(Clone, Copy)]
-pub(super) struct Side<'a> {
+pub(super) struct StorageLocation<'a> {
     pub(super) client: &'a Client,
     pub(super) database: &'a str,
     pub(super) policy: &'a str,
@@ -74,19 +74,28 @@ pub(super) struct Side<'a> {
 }
 
 impl Mend<'_> {
-    pub(super) fn source<'s>(&'s self, policy: &'s str) -> Side<'s> {
+    pub(super) fn source<'s>(&'s self, policy: &'s str) -> StorageLocation<'s> {
         let job = self.job();
-        Side { client: self.client, database: &job.database, policy, field: job.field.as_deref() }
+        StorageLocation {
+            client: self.client,
+            database: &job.database,
+            policy,
+            field: job.field.as_deref(),
+        }
     }
 
     /// Returns the target of the values that come from this policy.
-    pub(super) fn target<'s>(&'s self, policy: &'s str) -> Side<'s> {
+    pub(super) fn target<'s>(&'s self, policy: &'s str) -> StorageLocation<'s> {
         let job = self.job();
-        Side { policy: job.target_policy(policy), field: job.target_field(), ..self.source(policy) }
+        StorageLocation {
+            policy: job.target_policy(policy),
+            field: job.target_field(),
+            ..self.source(policy)
+        }
     }
 }
 
-impl Side<'_> {
+impl StorageLocation<'_> {
     /// The query for the measurement of a series.
     pub(super) fn query(self, series: &[u8], times: &Range<i64>) -> Query {
         Query {
@@ -101,8 +110,8 @@ impl Side<'_> {
 
     /// Reads all values that the cluster has now in the series and the time range of `points`. The
     /// read needs no limit, because the survey has bounded the size of a piece.
-    pub(super) async fn read_stored(self, points: &Points) -> Result<Points> {
-        let mut found = Points::default();
+    pub(super) async fn read_stored(self, points: &PointSet) -> Result<PointSet> {
+        let mut found = PointSet::default();
         let series = points.series();
         let Some(first) = series.first() else { return Ok(found) };
         let mut query = self.query(first, &points.times());
@@ -117,7 +126,7 @@ impl Side<'_> {
     }
 
     /// Whether the cluster has all of these values now.
-    pub(super) async fn has_all(self, points: &Points) -> Result<bool> {
+    pub(super) async fn has_all(self, points: &PointSet) -> Result<bool> {
         Ok(points.missing_in(&self.read_stored(points).await?).is_empty())
     }
 

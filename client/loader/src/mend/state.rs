@@ -12,11 +12,13 @@ use quorate_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Choices, Job, MINUTE, job::Procedure, preview::Decisions, windows::Windows};
+use super::{
+    Choices, Job, MINUTE, job::RewriteProcedure, preview::ProblemDecisions, windows::WindowSet,
+};
 
 /// How far a run has got. A `New` run has changed nothing, and its state is not stored yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Stage {
+pub(super) enum RewriteStage {
     New,
     Applying,
     Finished,
@@ -25,11 +27,11 @@ pub(super) enum Stage {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct State {
+pub(super) struct RewriteState {
     /// Identifies the cluster and the database; see [`super::owner`].
     pub(super) owner: String,
     pub(super) job: Job,
-    pub(super) stage: Stage,
+    pub(super) stage: RewriteStage,
     /// When the state was stored.
     pub(super) at: i64,
     /// The cluster's time before the first change.
@@ -44,7 +46,7 @@ pub(super) struct State {
     #[serde(default)]
     pub(super) again: u32,
     /// The flags on which the saved values depend.
-    pub(super) decisions: Option<Decisions>,
+    pub(super) decisions: Option<ProblemDecisions>,
     /// The number of pieces, from the first on, that are applied. The next one may be applied in
     /// part.
     pub(super) done: usize,
@@ -64,21 +66,21 @@ pub(super) struct State {
     #[serde(default)]
     pub(super) results: Vec<ResultPiece>,
     pub(super) counts: Vec<Counts>,
-    pub(super) pieces: Vec<Piece>,
+    pub(super) pieces: Vec<RewritePiece>,
 }
 
-impl State {
+impl RewriteState {
     pub(super) fn new(owner: String, job: Job, choices: Choices) -> Self {
         Self {
             owner,
             job,
-            stage: Stage::New,
+            stage: RewriteStage::New,
             at: 0,
             began: None,
             undo_began: None,
             queries: Vec::new(),
             again: choices.again.unwrap_or(0),
-            decisions: Some(Decisions::new()),
+            decisions: Some(ProblemDecisions::new()),
             done: 0,
             undo_from: None,
             unwritten: 0,
@@ -99,7 +101,7 @@ impl State {
     /// Whether the run or its undo may have made a deletion at this time of the cluster.
     pub(super) fn may_have_deleted(&self, time: i64) -> bool {
         // An interrupted process may have made deletions after it last stored the state.
-        let is_over = matches!(self.stage, Stage::Finished | Stage::Undone);
+        let is_over = matches!(self.stage, RewriteStage::Finished | RewriteStage::Undone);
         let last = if is_over { self.at + MINUTE } else { i64::MAX };
         let applied = self.moment()..=self.ended.unwrap_or(last);
         let undone = self.undo_began.map(|began| began..=self.undo_ended.unwrap_or(last));
@@ -107,11 +109,13 @@ impl State {
     }
 
     /// The pieces that the run may have changed.
-    pub(super) fn begun_pieces(&self) -> &[Piece] {
+    pub(super) fn begun_pieces(&self) -> &[RewritePiece] {
         let count = match (self.stage, self.job.procedure()) {
-            (Stage::Undoing | Stage::Undone, _) => self.undo_from.unwrap_or(self.done),
+            (RewriteStage::Undoing | RewriteStage::Undone, _) => {
+                self.undo_from.unwrap_or(self.done)
+            }
             // A change of type first drops the field, which deletes the values of all pieces.
-            (_, Procedure::Retype(_)) => self.pieces.len(),
+            (_, RewriteProcedure::Retype(_)) => self.pieces.len(),
             _ => self.done + 1,
         };
         &self.pieces[..count.min(self.pieces.len())]
@@ -132,7 +136,7 @@ pub struct Counts {
 
 /// The unit in which values are saved and applied. It covers some series within a time range.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Piece {
+pub(super) struct RewritePiece {
     pub(super) policy: String,
     /// The id that the job's field had. A drop retires it.
     pub(super) field: Option<FieldId>,
@@ -145,7 +149,7 @@ pub(super) struct Piece {
     pub(super) undo_weight: usize,
     /// Its byte range in each file, in the order of [`SavedFile`](super::journal::SavedFile). A dry
     /// run has none.
-    pub(super) frames: Vec<Frame>,
+    pub(super) frames: Vec<ChecksummedRange>,
 }
 
 /// The old and the new results of a continuous query in some windows.
@@ -154,7 +158,7 @@ pub(super) struct ResultPiece {
     /// The id of the query.
     pub(super) query: u64,
     pub(super) place: Place,
-    pub(super) windows: Windows,
+    pub(super) windows: WindowSet,
     /// The version of the new results, if it is known beforehand.
     pub(super) version: Version,
     pub(super) old_values: u64,
@@ -163,26 +167,26 @@ pub(super) struct ResultPiece {
     #[serde(default)]
     pub(super) is_deferred: bool,
     /// Its byte ranges in the files of the old and of the new results.
-    pub(super) frames: [Frame; 2],
+    pub(super) frames: [ChecksummedRange; 2],
 }
 
 /// A byte range of a file, with its checksum. The state file stores it as a pair.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(from = "(Range<u64>, u32)", into = "(Range<u64>, u32)")]
-pub(super) struct Frame {
+pub(super) struct ChecksummedRange {
     pub(super) bytes: Range<u64>,
     pub(super) checksum: u32,
 }
 
-impl From<(Range<u64>, u32)> for Frame {
+impl From<(Range<u64>, u32)> for ChecksummedRange {
     fn from(pair: (Range<u64>, u32)) -> Self {
         let (bytes, checksum) = pair;
         Self { bytes, checksum }
     }
 }
 
-impl From<Frame> for (Range<u64>, u32) {
-    fn from(frame: Frame) -> Self {
+impl From<ChecksummedRange> for (Range<u64>, u32) {
+    fn from(frame: ChecksummedRange) -> Self {
         (frame.bytes, frame.checksum)
     }
 }

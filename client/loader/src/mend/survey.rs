@@ -26,20 +26,20 @@ use quorate_protocol::{
 use super::{
     Counts, Error, Example, Mend, Preview, Result,
     followers::spans,
-    impact::Impacts,
-    job::Procedure,
+    impact::QueryImpacts,
+    job::RewriteProcedure,
     journal::SavedFiles,
-    matching::Direction,
-    metrics::{self, Metrics},
+    matching::RunDirection,
+    metrics::{self, CompanionSchema},
     overlap,
-    plan::{Plan, Planner},
-    points::{Points, Timed, hull, measurement_name},
-    preview::Trouble,
+    plan::{PiecePlan, PiecePlanner},
+    points::{PointSet, TimedValue, hull, measurement_name},
+    preview::ValueProblem,
     records::weight,
-    scaled::{Scalings, Suspects},
-    senders::{LIVE_WRITE_RANGE, Unsettled},
-    side::{KEY_BYTES, PIECE_BYTES, Side, scan},
-    state::Piece,
+    scaled::{EarlierScalings, SuspectValues},
+    senders::{LIVE_WRITE_RANGE, UnsettledPoints},
+    side::{KEY_BYTES, PIECE_BYTES, StorageLocation, scan},
+    state::RewritePiece,
 };
 
 /// The number of values that should be read and saved at a time, as one piece.
@@ -52,31 +52,31 @@ const MAX_RECENT_VALUES: u64 = 1_000;
 const MAX_EXAMPLES: usize = 3;
 
 /// A series, with the number and the time range of its values that a query selects.
-pub(super) struct Series {
+pub(super) struct SurveyedSeries {
     pub(super) key: Bytes,
     pub(super) values: u64,
     pub(super) times: Range<i64>,
 }
 
 /// A series that the command changes, with the key of the series that receives its values.
-struct Source {
-    series: Series,
+struct SourceSeries {
+    series: SurveyedSeries,
     target: Bytes,
 }
 
 /// The findings of a survey, which is the read-only first phase of a rewrite, across all retention
 /// policies.
-pub(super) struct Survey {
+pub(super) struct RewriteSurvey {
     pub(super) preview: Preview,
-    scalings: Scalings,
-    impacts: Impacts,
+    scalings: EarlierScalings,
+    impacts: QueryImpacts,
 }
 
 /// The state of the survey of one retention policy, whose values are read in several pieces.
-struct Scope<'a> {
+struct PolicySurvey<'a> {
     policy: &'a str,
-    metrics: Metrics,
-    unsettled: Unsettled,
+    companion_schema: CompanionSchema,
+    unsettled: UnsettledPoints,
     /// The time range around the present to which running applications may still write. It is empty
     /// unless the command deletes values.
     recent: Range<i64>,
@@ -93,11 +93,11 @@ struct Scope<'a> {
 /// range.
 #[derive(Default)]
 pub(super) struct PieceValues {
-    pub(super) selected: Points,
+    pub(super) selected: PointSet,
     /// The values of the same series that the command does not select.
-    pub(super) others: Points,
+    pub(super) others: PointSet,
     /// The values that are already stored in the series to which the selected values are rewritten.
-    pub(super) taken: Points,
+    pub(super) taken: PointSet,
 }
 
 impl Mend<'_> {
@@ -118,26 +118,26 @@ impl Mend<'_> {
         self.check_unless_dry_run(&preview)?;
 
         let procedure = self.job().procedure();
-        if self.is_resumed && !matches!(procedure, Procedure::Retype(_)) {
+        if self.is_resumed && !matches!(procedure, RewriteProcedure::Retype(_)) {
             return self.with_saved_plans(preview).await;
         }
-        let impacts = Impacts::new(self.queries().await?);
-        let mut survey = Survey { preview, scalings: self.scalings().await?, impacts };
+        let impacts = QueryImpacts::new(self.queries().await?);
+        let mut survey = RewriteSurvey { preview, scalings: self.scalings().await?, impacts };
 
-        if let Procedure::Retype(kind) = procedure {
+        if let RewriteProcedure::Retype(kind) = procedure {
             self.survey_for_retype(kind, &mut survey).await?;
         } else {
             for policy in self.policies()? {
                 self.survey_policy(&policy, &mut survey).await?;
             }
         }
-        let Survey { mut preview, mut impacts, .. } = survey;
+        let RewriteSurvey { mut preview, mut impacts, .. } = survey;
 
         if self.job().skips_scaled(self.choices) {
             self.state.spared +=
-                preview.count(Trouble::Scaled) + preview.count(Trouble::Recomputed);
+                preview.count(ValueProblem::Scaled) + preview.count(ValueProblem::Recomputed);
         }
-        self.state.spared += preview.count(Trouble::Corrected);
+        self.state.spared += preview.count(ValueProblem::Corrected);
         self.report_troubles(&mut preview);
         self.check_condition_spares_results(&impacts, &mut preview)?;
         self.check_deletion_capacity(&mut preview).await?;
@@ -147,7 +147,7 @@ impl Mend<'_> {
         }
         if self.choices.dry_run || preview.obstacles.is_empty() {
             preview.results = self.plan_deferred(&mut impacts).await?;
-            preview.results.extend(self.plan_results(Direction::Apply, impacts).await?);
+            preview.results.extend(self.plan_results(RunDirection::Apply, impacts).await?);
         }
         Ok(preview)
     }
@@ -155,8 +155,8 @@ impl Mend<'_> {
     /// Continues with the plans for the results that an earlier process has made. A run of 0.1.9
     /// has none, and gets them now.
     async fn with_saved_plans(&mut self, mut preview: Preview) -> Result<Preview> {
-        let impacts = self.saved_impacts(Direction::Apply).await?;
-        preview.results = self.plan_results(Direction::Apply, impacts).await?;
+        let impacts = self.saved_impacts(RunDirection::Apply).await?;
+        preview.results = self.plan_results(RunDirection::Apply, impacts).await?;
         Ok(preview)
     }
 
@@ -167,7 +167,7 @@ impl Mend<'_> {
     }
 
     /// Lists the series in which `query` selects at least one value.
-    pub(super) async fn series(&self, query: Query) -> Result<Vec<Series>> {
+    pub(super) async fn series(&self, query: Query) -> Result<Vec<SurveyedSeries>> {
         let mut all = Vec::new();
         if query.from >= query.to {
             return Ok(all);
@@ -177,7 +177,7 @@ impl Mend<'_> {
         while let Some(found) = stream.next().await.transpose()? {
             // Count the key twice, because the key of the series that will receive the values is
             // also kept, and is about as long.
-            bytes += size_of::<Source>() + 2 * found.key.len();
+            bytes += size_of::<SourceSeries>() + 2 * found.key.len();
             if bytes > LIST_BYTES {
                 return Err(Error::new(format!(
                     "this command selects more than {} series",
@@ -189,7 +189,7 @@ impl Mend<'_> {
             let values = windows.clone().map(|(_, window)| window.count).sum();
             let times = windows.map(|(_, window)| window.first.0..window.last.0 + 1).reduce(hull);
             if let Some(times) = times.filter(|_| values > 0) {
-                all.push(Series { key: Bytes::copy_from_slice(&found.key), values, times });
+                all.push(SurveyedSeries { key: Bytes::copy_from_slice(&found.key), values, times });
             }
         }
         Ok(all)
@@ -208,14 +208,19 @@ impl Mend<'_> {
 
     /// Returns the series that the command changes, sorted by the key of the series that receives
     /// their values.
-    fn sources(&self, policy: &str, all: Vec<Series>, preview: &mut Preview) -> Vec<Source> {
+    fn sources(
+        &self,
+        policy: &str,
+        all: Vec<SurveyedSeries>,
+        preview: &mut Preview,
+    ) -> Vec<SourceSeries> {
         let job = self.job();
         let mut sources = Vec::new();
         for series in all {
             match job.target_series(&series.key) {
                 Err(why) => preview.add_obstacle("series key", why),
                 Ok(target) if target != series.key || !job.moves_only_series(policy) => {
-                    sources.push(Source { series, target });
+                    sources.push(SourceSeries { series, target });
                 }
                 // The series would receive scaled values beside its own. If the command were run
                 // again, it could not tell the two apart.
@@ -233,7 +238,11 @@ impl Mend<'_> {
         sources
     }
 
-    pub(super) async fn survey_policy(&mut self, policy: &str, survey: &mut Survey) -> Result<()> {
+    pub(super) async fn survey_policy(
+        &mut self,
+        policy: &str,
+        survey: &mut RewriteSurvey,
+    ) -> Result<()> {
         (self.progress)("counting", 0, 0);
         let preview = &mut survey.preview;
         let procedure = self.job().procedure();
@@ -243,7 +252,7 @@ impl Mend<'_> {
         // limited.
         let mut recent = i64::MAX..i64::MAX;
         let mut leaves_recent = false;
-        if procedure == Procedure::Relocate {
+        if procedure == RewriteProcedure::Relocate {
             let now = self.now();
             recent = now + LIVE_WRITE_RANGE.start..now + LIVE_WRITE_RANGE.end;
             let Range { start: from, end: to } = overlap(&self.job().times, &recent);
@@ -257,30 +266,38 @@ impl Mend<'_> {
         }
 
         let mut all = self.series(query).await?;
-        let metrics = self.survey_metrics(policy, &mut all, preview).await?;
+        let companion_schema = self.survey_metrics(policy, &mut all, preview).await?;
         let sources = self.sources(policy, all, preview);
         let total = sources.iter().map(|source| source.series.values).sum();
-        if procedure == Procedure::Overwrite && self.job().filter.is_some() {
+        if procedure == RewriteProcedure::Overwrite && self.job().filter.is_some() {
             let unfiltered = self.count(self.job().unfiltered(policy)).await?;
             self.state.spared += unfiltered.saturating_sub(total);
         }
 
-        let mut unsettled = Unsettled::default();
-        if !sources.is_empty() && !matches!(procedure, Procedure::Retype(_)) {
+        let mut unsettled = UnsettledPoints::default();
+        if !sources.is_empty() && !matches!(procedure, RewriteProcedure::Retype(_)) {
             unsettled = self.unsettled(policy).await?;
         }
         tokio::time::sleep(unsettled.wait).await;
 
-        let mut scope =
-            Scope { policy, metrics, unsettled, recent, leaves_recent, done: 0, total, held: 0 };
+        let mut policy_survey = PolicySurvey {
+            policy,
+            companion_schema,
+            unsettled,
+            recent,
+            leaves_recent,
+            done: 0,
+            total,
+            held: 0,
+        };
         for sources in by_measurement(&sources) {
-            self.survey_measurement(sources, &mut scope, survey).await?;
+            self.survey_measurement(sources, &mut policy_survey, survey).await?;
         }
 
-        if scope.held > 0 {
+        if policy_survey.held > 0 {
             survey.preview.notes.push(format!(
                 "of the newest values in policy {policy:?}, {} must stay, because a sender that rounds its times may still replace them",
-                scope.held
+                policy_survey.held
             ));
         }
         Ok(())
@@ -288,11 +305,11 @@ impl Mend<'_> {
 
     async fn survey_measurement(
         &mut self,
-        sources: &[Source],
-        scope: &mut Scope<'_>,
-        survey: &mut Survey,
+        sources: &[SourceSeries],
+        policy_survey: &mut PolicySurvey<'_>,
+        survey: &mut RewriteSurvey,
     ) -> Result<()> {
-        let policy = scope.policy;
+        let policy = policy_survey.policy;
         let first = &sources[0].series.key;
         let mut counts = Counts {
             policy: policy.to_owned(),
@@ -305,32 +322,40 @@ impl Mend<'_> {
         let step = if self.choices.dry_run { "reading" } else { "saving" };
         for group in groups(sources) {
             let mut seen = BTreeSet::new();
-            let mut open = windows(group, &scope.recent);
-            open.retain(|times| !(scope.leaves_recent && scope.recent.contains(&times.start)));
+            let mut open = windows(group, &policy_survey.recent);
+            open.retain(|times| {
+                !(policy_survey.leaves_recent && policy_survey.recent.contains(&times.start))
+            });
             while let Some(times) = open.pop() {
-                (self.progress)(step, scope.done.min(scope.total), scope.total);
+                (self.progress)(
+                    step,
+                    policy_survey.done.min(policy_survey.total),
+                    policy_survey.total,
+                );
 
                 // A piece that does not fit into memory is split in half by time.
-                let Some(mut found) = self.read_piece(scope, group, &times).await? else {
+                let Some(mut found) = self.read_piece(policy_survey, group, &times).await? else {
                     let middle = times.start.midpoint(times.end);
                     open.extend([middle..times.end, times.start..middle]);
                     continue;
                 };
 
-                scope.held += scope.unsettled.hold_back(&mut found.selected, &mut found.others);
+                policy_survey.held +=
+                    policy_survey.unsettled.hold_back(&mut found.selected, &mut found.others);
                 let suspects =
                     survey.scalings.suspects(self.source(policy), &found.selected).await?;
-                let after = self.plan_piece(scope, &mut found, &suspects, &mut survey.preview)?;
+                let after =
+                    self.plan_piece(policy_survey, &mut found, &suspects, &mut survey.preview)?;
                 if found.selected.is_empty() && after.is_empty() {
                     continue;
                 }
 
-                let mut piece = Piece {
+                let mut piece = RewritePiece {
                     policy: policy.to_owned(),
                     field: counts.field,
                     values: found.selected.count(),
                     between: found.selected.between(&found.others),
-                    is_recent: scope.recent.contains(&times.start),
+                    is_recent: policy_survey.recent.contains(&times.start),
                     undo_weight: 0,
                     frames: Vec::new(),
                 };
@@ -342,13 +367,13 @@ impl Mend<'_> {
                 counts
                     .times
                     .extend(found.selected.tracks.values().flat_map(|values| spans(values)));
-                scope.done += piece.values;
+                policy_survey.done += piece.values;
                 self.state.pieces.push(piece);
             }
             counts.series += seen.len() as u64;
         }
 
-        if matches!(self.job().procedure(), Procedure::Retype(_)) {
+        if matches!(self.job().procedure(), RewriteProcedure::Retype(_)) {
             let measurement = SeriesName::parse(first).measurement.into();
             let field = self.job().field.clone().map(Bytes::from);
             survey.preview.records += 1;
@@ -364,8 +389,8 @@ impl Mend<'_> {
     /// too much memory, so that the caller must split the time range.
     async fn read_piece(
         &self,
-        scope: &Scope<'_>,
-        group: &[Source],
+        policy_survey: &PolicySurvey<'_>,
+        group: &[SourceSeries],
         times: &Range<i64>,
     ) -> Result<Option<PieceValues>> {
         let job = self.job();
@@ -388,10 +413,10 @@ impl Mend<'_> {
         let limit = if times.start + 1 < times.end { PIECE_BYTES } else { usize::MAX };
         let filter = job.filter.as_ref().map(Matcher::new).transpose();
         let filter = filter.map_err(Error::new)?;
-        let reads_rows = scope.metrics.reads_whole_rows;
+        let reads_rows = policy_survey.companion_schema.reads_whole_rows;
 
         // Besides the selected field, read the fields that the filter or a metric needs.
-        let mut query = self.source(scope.policy).query(&keys[0], times);
+        let mut query = self.source(policy_survey.policy).query(&keys[0], times);
         if reads_rows {
             query.fields.clear();
         } else if let Some(filter) = job.filter.as_ref().filter(|_| job.field.is_some()) {
@@ -423,7 +448,7 @@ impl Mend<'_> {
         if !job.moves_values() || (found.selected.is_empty() && !reads_rows) {
             return Ok(Some(found));
         }
-        let target = self.target(scope.policy);
+        let target = self.target(policy_survey.policy);
         let query = if reads_rows {
             Query { fields: Vec::new(), ..target.query(&targets[0], times) }
         } else {
@@ -438,32 +463,32 @@ impl Mend<'_> {
     /// exactly the old values that will be deleted or overwritten.
     fn plan_piece(
         &self,
-        scope: &Scope<'_>,
+        policy_survey: &PolicySurvey<'_>,
         found: &mut PieceValues,
-        suspects: &Suspects,
+        suspects: &SuspectValues,
         preview: &mut Preview,
-    ) -> Result<Points> {
+    ) -> Result<PointSet> {
         let job = self.job();
         if job.change.is_none() {
-            self.add_examples(&found.selected, &Points::default(), preview)?;
-            return Ok(Points::default());
+            self.add_examples(&found.selected, &PointSet::default(), preview)?;
+            return Ok(PointSet::default());
         }
 
         metrics::set_annotations_aside(job, found);
-        let mut planner = Planner {
+        let mut planner = PiecePlanner {
             job,
             choices: self.choices,
-            policy: scope.policy,
-            horizon: self.target(scope.policy).horizon(),
+            policy: policy_survey.policy,
+            horizon: self.target(policy_survey.policy).horizon(),
             taken: &found.taken,
             suspects,
             preview,
         };
-        let Plan { mut after, skipped } = planner.plan(&found.selected)?;
+        let PiecePlan { mut after, skipped } = planner.plan(&found.selected)?;
 
         // Values that the plan skips normally stay as they are. But a change of type drops the
         // whole field, including those values, so they stay selected and are saved too.
-        if !matches!(job.procedure(), Procedure::Retype(_)) {
+        if !matches!(job.procedure(), RewriteProcedure::Retype(_)) {
             found.selected.subtract(&skipped);
             found.others.absorb(skipped);
         }
@@ -471,25 +496,32 @@ impl Mend<'_> {
 
         // The companions of a metric (see `metrics`) are copied to the target. They are deleted
         // from the source only if no remaining value needs them.
-        let mut companions = scope.metrics.companions(job, scope.policy, found);
+        let mut companions =
+            policy_survey.companion_schema.companions(job, policy_survey.policy, found);
         let carried = planner.plan(&companions)?;
         companions.subtract(&carried.skipped);
         after.absorb(carried.after);
-        metrics::check_temporality(job, scope.policy, found, preview)?;
+        metrics::check_temporality(job, policy_survey.policy, found, preview)?;
 
-        let leaving = scope.metrics.no_longer_needed(job, &companions, &found.others);
+        let leaving =
+            policy_survey.companion_schema.no_longer_needed(job, &companions, &found.others);
         found.others.subtract(&leaving);
         found.selected.absorb(leaving);
         Ok(after)
     }
 
-    fn add_examples(&self, before: &Points, after: &Points, preview: &mut Preview) -> Result<()> {
+    fn add_examples(
+        &self,
+        before: &PointSet,
+        after: &PointSet,
+        preview: &mut Preview,
+    ) -> Result<()> {
         let tracks = before.tracks.iter();
         let all = tracks.flat_map(|(track, values)| values.iter().map(move |old| (track, old)));
         for (track, old) in all.take(MAX_EXAMPLES - preview.examples.len()) {
             let target = self.job().target(track)?;
             let new = after.cursor(&target).at(old.time).cloned();
-            let after = new.map(|value| target.show(&Timed { time: old.time, value }));
+            let after = new.map(|value| target.show(&TimedValue { time: old.time, value }));
             preview.examples.push(Example { before: track.show(old), after });
         }
         Ok(())
@@ -499,17 +531,17 @@ impl Mend<'_> {
     /// deletion records that the piece will need.
     fn save_piece(
         &self,
-        piece: &mut Piece,
+        piece: &mut RewritePiece,
         found: &PieceValues,
-        mut after: Points,
+        mut after: PointSet,
         tag_keys: &BTreeSet<Vec<u8>>,
         preview: &mut Preview,
     ) -> Result<()> {
         let source = self.source(&piece.policy);
         let target = self.target(&piece.policy);
-        let relocates = self.job().procedure() == Procedure::Relocate;
-        Side::check_names(&found.selected, preview);
-        Side::check_names(&after, preview);
+        let relocates = self.job().procedure() == RewriteProcedure::Relocate;
+        StorageLocation::check_names(&found.selected, preview);
+        StorageLocation::check_names(&after, preview);
         let replaced = found.taken.select(&after, |_, new| new.is_some());
         if !self.choices.dry_run {
             let values = SavedFiles { before: &found.selected, after: &after, replaced: &replaced };
@@ -530,8 +562,8 @@ impl Mend<'_> {
     }
 }
 
-fn by_measurement(sources: &[Source]) -> Vec<&[Source]> {
-    let is_same = |one: &Source, next: &Source| {
+fn by_measurement(sources: &[SourceSeries]) -> Vec<&[SourceSeries]> {
+    let is_same = |one: &SourceSeries, next: &SourceSeries| {
         measurement_of(&one.series.key) == measurement_of(&next.series.key)
     };
     sources.chunk_by(is_same).collect()
@@ -539,10 +571,10 @@ fn by_measurement(sources: &[Source]) -> Vec<&[Source]> {
 
 /// Splits the series into groups of about `PIECE_VALUES` values, whose keys fit into one request.
 /// Series that are rewritten to the same series always stay in one group.
-fn groups(sources: &[Source]) -> Vec<&[Source]> {
+fn groups(sources: &[SourceSeries]) -> Vec<&[SourceSeries]> {
     let mut values = 0;
     let mut bytes = 0;
-    let is_joined = |one: &Source, next: &Source| {
+    let is_joined = |one: &SourceSeries, next: &SourceSeries| {
         values += one.series.values;
         bytes += one.series.key.len() + 2;
         let fits = values + next.series.values <= PIECE_VALUES && bytes < KEY_BYTES;
@@ -558,7 +590,7 @@ fn groups(sources: &[Source]) -> Vec<&[Source]> {
 
 /// Splits the time range of some series into ranges of about `PIECE_VALUES` values each, the latest
 /// first. Each range lies completely inside or completely outside `recent`.
-fn windows(group: &[Source], recent: &Range<i64>) -> Vec<Range<i64>> {
+fn windows(group: &[SourceSeries], recent: &Range<i64>) -> Vec<Range<i64>> {
     let spans = group.iter().map(|source| source.series.times.clone());
     let Range { start, end } = spans.reduce(hull).unwrap_or_default();
     let pieces =

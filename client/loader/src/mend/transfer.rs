@@ -15,17 +15,17 @@ use quorate_protocol::point::Value;
 use super::{
     Error, Mend, Result,
     convert::is_close,
-    journal::Saved,
-    points::{Points, parse},
-    side::Side,
+    journal::SavedValues,
+    points::{PointSet, parse},
+    side::StorageLocation,
 };
 
 /// How long a write is retried. This covers the loss of a node and an election.
 pub(super) const WRITE_RETRY_LIMIT: Duration = Duration::from_secs(60);
 
 /// The saved values that cannot be written.
-struct Blocked {
-    values: Points,
+struct BlockedValues {
+    values: PointSet,
     /// An example of a blocked value where another writer has changed the stored value. If there is
     /// none, all blocked values have expired or will be computed again.
     changed: Option<String>,
@@ -36,27 +36,31 @@ impl Mend<'_> {
     /// values that cannot be written are removed from `new`, and returned.
     pub(super) async fn put(
         &self,
-        side: Side<'_>,
-        new: &mut Saved,
-        expected: &Points,
-    ) -> Result<Points> {
+        location: StorageLocation<'_>,
+        new: &mut SavedValues,
+        expected: &PointSet,
+    ) -> Result<PointSet> {
         self.announce_write(&new.points);
-        let blocked = self.find_blocked(side, &new.points, expected).await?;
+        let blocked = self.find_blocked(location, &new.points, expected).await?;
         if let Some(line) = &blocked.changed {
             self.check_change_is_kept(&format!(
                 "the value stored in place of {line} has changed since it was saved"
             ))?;
         }
-        self.write(side, new, &blocked.values).await?;
+        self.write(location, new, &blocked.values).await?;
         Ok(blocked.values)
     }
 
     /// Like [`Self::put`], but writes only where no value is stored. A different stored value
     /// stays, and is not an error.
-    pub(super) async fn fill(&self, side: Side<'_>, new: &mut Saved) -> Result<Points> {
+    pub(super) async fn fill(
+        &self,
+        location: StorageLocation<'_>,
+        new: &mut SavedValues,
+    ) -> Result<PointSet> {
         self.announce_write(&new.points);
-        let blocked = self.find_blocked(side, &new.points, &Points::default()).await?;
-        self.write(side, new, &blocked.values).await?;
+        let blocked = self.find_blocked(location, &new.points, &PointSet::default()).await?;
+        self.write(location, new, &blocked.values).await?;
         Ok(blocked.values)
     }
 
@@ -64,15 +68,15 @@ impl Mend<'_> {
     /// it would leave out.
     pub(super) async fn check_put(
         &self,
-        side: Side<'_>,
-        old: &Points,
-        expected: &Points,
-    ) -> Result<Points> {
-        let blocked = self.find_blocked(side, old, expected).await?;
+        location: StorageLocation<'_>,
+        old: &PointSet,
+        expected: &PointSet,
+    ) -> Result<PointSet> {
+        let blocked = self.find_blocked(location, old, expected).await?;
         if let Some(line) = &blocked.changed {
             self.check_undo_keeps(&format!("the value stored in place of {line}"))?;
         }
-        side.check_old_types(old)?;
+        location.check_old_types(old)?;
         Ok(blocked.values)
     }
 
@@ -90,7 +94,7 @@ impl Mend<'_> {
         Ok(())
     }
 
-    fn announce_write(&self, new: &Points) {
+    fn announce_write(&self, new: &PointSet) {
         if !new.is_empty() {
             self.step("writing");
         }
@@ -100,13 +104,13 @@ impl Mend<'_> {
     /// value is not the `expected` one. A value that is already stored is never blocked.
     async fn find_blocked(
         &self,
-        side: Side<'_>,
-        new: &Points,
-        expected: &Points,
-    ) -> Result<Blocked> {
-        let stored = side.read_stored(new).await?;
-        let horizon = side.horizon();
-        let mut values = Points::default();
+        location: StorageLocation<'_>,
+        new: &PointSet,
+        expected: &PointSet,
+    ) -> Result<BlockedValues> {
+        let stored = location.read_stored(new).await?;
+        let horizon = location.horizon();
+        let mut values = PointSet::default();
         for (track, own) in &new.tracks {
             let mut stored = stored.cursor(track);
             let mut expected = expected.cursor(track);
@@ -125,12 +129,17 @@ impl Mend<'_> {
             values.add(track.clone(), blocked.cloned().collect());
         }
         let unexpired = values.filter(&|_, time| time >= horizon);
-        let changed = self.without_planned(side, &unexpired).example();
-        Ok(Blocked { values, changed })
+        let changed = self.without_planned(location, &unexpired).example();
+        Ok(BlockedValues { values, changed })
     }
 
     /// Writes the values of `new` except `left_out`, and reads them back.
-    async fn write(&self, side: Side<'_>, new: &mut Saved, left_out: &Points) -> Result<()> {
+    async fn write(
+        &self,
+        location: StorageLocation<'_>,
+        new: &mut SavedValues,
+        left_out: &PointSet,
+    ) -> Result<()> {
         if new.points.is_empty() {
             return Ok(());
         }
@@ -141,16 +150,16 @@ impl Mend<'_> {
         // A value that is already there is written too, because a killed process may have stored
         // only one copy of it.
         let options =
-            WriteOptions::default().retention_policy(side.policy).retry_for(WRITE_RETRY_LIMIT);
+            WriteOptions::default().retention_policy(location.policy).retry_for(WRITE_RETRY_LIMIT);
         let mut writes = Vec::new();
         for batch in &new.batches {
-            writes.push(self.client.write(side.database, batch, &options));
+            writes.push(self.client.write(location.database, batch, &options));
         }
         try_join_all(writes).await.map_err(|error| self.write_failed(&error))?;
 
         self.step("verifying");
-        let missing = new.points.missing_in(&side.read_stored(&new.points).await?);
-        if let Some(line) = self.without_planned(side, &missing).example() {
+        let missing = new.points.missing_in(&location.read_stored(&new.points).await?);
+        if let Some(line) = self.without_planned(location, &missing).example() {
             return Err(Error::new(format!("{line} was written, but a read does not show it"))
                 .help("stop the programs that write past timestamps"));
         }

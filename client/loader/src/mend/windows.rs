@@ -12,9 +12,9 @@ use super::{overlap, points::hull};
 
 /// The end of each range by its start. The ranges neither overlap nor touch.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Windows(BTreeMap<i64, i64>);
+pub(super) struct WindowSet(BTreeMap<i64, i64>);
 
-impl Windows {
+impl WindowSet {
     pub(super) fn add(&mut self, mut new: Range<i64>) {
         if new.is_empty() {
             return;
@@ -62,7 +62,7 @@ impl Windows {
     }
 }
 
-impl Extend<Range<i64>> for Windows {
+impl Extend<Range<i64>> for WindowSet {
     fn extend<I: IntoIterator<Item = Range<i64>>>(&mut self, ranges: I) {
         for range in ranges {
             self.add(range);
@@ -70,7 +70,7 @@ impl Extend<Range<i64>> for Windows {
     }
 }
 
-impl FromIterator<Range<i64>> for Windows {
+impl FromIterator<Range<i64>> for WindowSet {
     fn from_iter<I: IntoIterator<Item = Range<i64>>>(ranges: I) -> Self {
         let mut windows = Self::default();
         windows.extend(ranges);
@@ -93,7 +93,7 @@ mod tests {
             start in 0..40_i64,
             end in 0..40_i64,
         ) {
-            let mut windows = Windows::default();
+            let mut windows = WindowSet::default();
             let mut times = BTreeSet::new();
             for (first, length) in added {
                 windows.add(first..first + length);

@@ -6,50 +6,50 @@
 
 use std::{ops::Range, sync::Arc};
 
-use super::{csv::Rows, cutter::Cutter, scan::Scan};
+use super::{csv::CsvRowFormat, cutter::ChunkCutter, scan::LineEndScanner};
 
 /// Whole lines of the stream.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Chunk {
+pub(crate) struct LineChunk {
     /// The lines, each with its newline.
     pub(crate) text: Vec<u8>,
     /// The number of the first line in the stream, from 1.
     pub(crate) first_line: usize,
     /// The name of the stream, if a load has several.
     pub(crate) source: Option<Arc<str>>,
-    pub(crate) form: Form,
+    pub(crate) format: ChunkFormat,
 }
 
 /// How the lines of a chunk are parsed.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) enum Form {
+pub(crate) enum ChunkFormat {
     /// Line protocol that need not be UTF-8.
     #[default]
     Bytes,
     /// Line protocol in UTF-8.
     Text,
     /// CSV.
-    Rows(Rows),
+    Rows(CsvRowFormat),
     /// A piece of a line that exceeds the length limit. More pieces follow.
     OverlongPiece,
     /// The last piece of a line that exceeds the length limit, with the first bytes of that line.
     OverlongEnd(Vec<u8>),
 }
 
-impl Form {
+impl ChunkFormat {
     /// Returns the scanner that finds the line ends of this form.
-    pub(crate) fn scan(&self) -> Scan {
+    pub(crate) fn scan(&self) -> LineEndScanner {
         match self {
             Self::Rows(rows) => rows.scan(),
-            _ => Scan::default(),
+            _ => LineEndScanner::default(),
         }
     }
 }
 
-impl Chunk {
+impl LineChunk {
     /// The byte range of each line, including its newline, and its line number.
     pub(crate) fn lines(&self) -> impl Iterator<Item = (Range<usize>, usize)> {
-        let mut ends = Cutter::new(self.form.scan()).ends_of(&self.text);
+        let mut ends = ChunkCutter::new(self.format.scan()).ends_of(&self.text);
         if ends.last().copied().unwrap_or(0) < self.text.len() {
             ends.push(self.text.len());
         }
@@ -76,7 +76,7 @@ impl Chunk {
             text: self.text.get(range).unwrap_or_default().to_vec(),
             first_line,
             source: self.source.clone(),
-            form: self.form.clone(),
+            format: self.format.clone(),
         }
     }
 
@@ -102,8 +102,8 @@ mod tests {
     use super::*;
 
     fn lines(text: &str) -> Vec<(String, usize)> {
-        let chunk = Chunk { text: text.into(), first_line: 1, ..Chunk::default() };
-        let line = |chunk: Chunk| (String::from_utf8(chunk.text).unwrap(), chunk.first_line);
+        let chunk = LineChunk { text: text.into(), first_line: 1, ..LineChunk::default() };
+        let line = |chunk: LineChunk| (String::from_utf8(chunk.text).unwrap(), chunk.first_line);
         chunk.into_lines().map(line).collect()
     }
 
@@ -131,7 +131,7 @@ mod tests {
                 let outcome = parse_into(&mut batch, text, Options::default());
                 (outcome.lines, outcome.points)
             };
-            let whole = Chunk { text: text.clone().into(), first_line: 1, ..Chunk::default() };
+            let whole = LineChunk { text: text.clone().into(), first_line: 1, ..LineChunk::default() };
             let mut lines = 0;
             let mut points = 0;
             for line in whole.into_lines() {

@@ -12,55 +12,55 @@ use quorate_protocol::{line::Precision, map::Database};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    chunk::{Chunk, Form},
-    contexts::{Contexts, Destination, Position},
-    csv::{TableContext, Tables, TagLookup},
-    cutter::Cutter,
-    scan::Scan,
+    chunk::{ChunkFormat, LineChunk},
+    contexts::{DestinationPolicy, ExportContexts, ExportPosition},
+    csv::{CsvTables, TableContext, TagLookup},
+    cutter::ChunkCutter,
+    scan::LineEndScanner,
 };
 
 /// The selector for the format of an input.
 #[derive(Clone, Debug)]
-pub(crate) enum Content {
-    Lines(Contexts),
-    Rows(Tables),
+pub(crate) enum LineSelector {
+    Lines(ExportContexts),
+    Rows(CsvTables),
 }
 
 /// The parser state that the lines before a checkpoint have set for the lines after it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ParserContext {
-    Context(Position),
+    Context(ExportPosition),
     Heading(TableContext),
 }
 
 /// The result of selecting from one chunk.
 #[derive(Debug, Default)]
-pub(crate) struct Selection {
+pub(crate) struct SelectedLines {
     /// The lines to parse.
-    pub(crate) chunks: Vec<Chunk>,
+    pub(crate) chunks: Vec<LineChunk>,
     /// Warnings about the other lines.
     pub(crate) notes: Vec<String>,
-    pub(crate) stop: Option<Stop>,
+    pub(crate) stop: Option<LoadStop>,
 }
 
 /// The position at which a load must end, and the reason.
 #[derive(Debug)]
-pub(crate) struct Stop {
+pub(crate) struct LoadStop {
     /// The text of the chunk before that position.
     pub(crate) before: Vec<u8>,
     pub(crate) line: usize,
     pub(crate) reason: String,
 }
 
-impl Selection {
+impl SelectedLines {
     /// Selects all lines of a chunk.
-    pub(crate) fn all(chunk: Chunk) -> Self {
+    pub(crate) fn all(chunk: LineChunk) -> Self {
         Self { chunks: vec![chunk], ..Self::default() }
     }
 }
 
-impl Content {
+impl LineSelector {
     /// Sets the target database, whose existing fields keep their types.
     pub(crate) fn set_database(&mut self, database: Option<&Arc<Database>>) {
         if let Self::Rows(tables) = self {
@@ -77,14 +77,14 @@ impl Content {
     }
 
     /// Sets the policy that receives the points of an export.
-    pub(crate) fn set_destination(&mut self, destination: Destination) {
+    pub(crate) fn set_destination(&mut self, destination: DestinationPolicy) {
         if let Self::Lines(contexts) = self {
             contexts.destination = destination;
         }
     }
 
     /// The contexts of an export; none for CSV.
-    pub(crate) const fn contexts(&self) -> Option<&Contexts> {
+    pub(crate) const fn contexts(&self) -> Option<&ExportContexts> {
         match self {
             Self::Lines(contexts) => Some(contexts),
             Self::Rows(_) => None,
@@ -99,10 +99,12 @@ impl Content {
     }
 
     /// A cutter for the rest of the input, which begins with line `line`.
-    pub(crate) fn cutter(&self, line: usize) -> Cutter {
+    pub(crate) fn cutter(&self, line: usize) -> ChunkCutter {
         match self {
-            Self::Lines(contexts) => Cutter::new(Scan::default()).at(line, contexts.form.clone()),
-            Self::Rows(tables) => Cutter::new(tables.form().scan()).at(line, tables.form()),
+            Self::Lines(contexts) => {
+                ChunkCutter::new(LineEndScanner::default()).at(line, contexts.format.clone())
+            }
+            Self::Rows(tables) => ChunkCutter::new(tables.form().scan()).at(line, tables.form()),
         }
     }
 
@@ -125,11 +127,11 @@ impl Content {
         }
     }
 
-    pub(crate) fn select(&mut self, chunk: Chunk) -> Selection {
-        match (self, &chunk.form) {
+    pub(crate) fn select(&mut self, chunk: LineChunk) -> SelectedLines {
+        match (self, &chunk.format) {
             // Only the last piece of an overlong line is left, so it cannot be examined. It is
             // passed on to be rejected.
-            (_, Form::OverlongEnd(_)) => Selection::all(chunk),
+            (_, ChunkFormat::OverlongEnd(_)) => SelectedLines::all(chunk),
             (Self::Lines(contexts), _) => contexts.select(chunk),
             (Self::Rows(tables), _) => tables.select(chunk),
         }

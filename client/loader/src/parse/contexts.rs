@@ -10,8 +10,8 @@ use quorate_protocol::shell;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    chunk::{Chunk, Form},
-    content::{Selection, Stop},
+    chunk::{ChunkFormat, LineChunk},
+    content::{LoadStop, SelectedLines},
 };
 
 const DATABASE: &[u8] = b"# CONTEXT-DATABASE:";
@@ -25,14 +25,14 @@ const MAX_NAMED: usize = 20;
 
 /// A database, and a policy if there is a header for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Context {
+struct ExportContext {
     database: String,
     policy: Option<String>,
     /// The line of its header.
     line: usize,
 }
 
-impl Context {
+impl ExportContext {
     fn name(&self) -> String {
         match &self.policy {
             Some(policy) => format!("{}:{policy}", self.database),
@@ -53,9 +53,9 @@ impl Context {
 
 /// The state that the headers up to some line have set. Checkpoints store it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Position {
+pub(crate) struct ExportPosition {
     /// The context of the next points.
-    now: Option<Context>,
+    now: Option<ExportContext>,
     /// The name of the context whose points are being loaded.
     loaded: Option<String>,
     /// Whether points of a wanted context have been found.
@@ -66,7 +66,7 @@ pub(crate) struct Position {
 
 /// The policy that receives the points of a context.
 #[derive(Clone, Debug, Default)]
-pub(crate) enum Destination {
+pub(crate) enum DestinationPolicy {
     /// The policy that the user named. A dry run, which has no target policy, uses this variant
     /// too.
     #[default]
@@ -79,51 +79,51 @@ pub(crate) enum Destination {
 
 /// Keeps the contexts of one input apart.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Contexts {
+pub(crate) struct ExportContexts {
     /// The context that the user chose, as DB or DB:POLICY.
     chosen: Option<String>,
-    position: Position,
+    position: ExportPosition,
     /// How the lines of the input are parsed.
-    pub(crate) form: Form,
-    pub(crate) destination: Destination,
+    pub(crate) format: ChunkFormat,
+    pub(crate) destination: DestinationPolicy,
 }
 
-enum Verdict {
+enum ContextVerdict {
     Load,
     Skip,
     Stop(String),
 }
 
 /// A line that names a database or a policy.
-enum Header {
+enum ContextHeader {
     Database(String),
     Policy(String),
 }
 
-impl Contexts {
+impl ExportContexts {
     pub(crate) fn new(chosen: Option<String>) -> Self {
-        Self { chosen, form: Form::Text, ..Self::default() }
+        Self { chosen, format: ChunkFormat::Text, ..Self::default() }
     }
 
-    pub(crate) fn resume(&mut self, position: &Position) {
+    pub(crate) fn resume(&mut self, position: &ExportPosition) {
         self.position = position.clone();
     }
 
     /// The position for a checkpoint; none before the first header.
-    pub(crate) fn position(&self) -> Option<&Position> {
+    pub(crate) fn position(&self) -> Option<&ExportPosition> {
         self.position.now.is_some().then_some(&self.position)
     }
 
     /// The policy for the points that were selected last, if it depends on their context.
     pub(crate) fn policy(&self) -> Option<String> {
         let now = self.position.now.as_ref()?;
-        now.policy.clone().filter(|_| matches!(self.destination, Destination::Own))
+        now.policy.clone().filter(|_| matches!(self.destination, DestinationPolicy::Own))
     }
 
     /// If each policy has its own destination, cuts a chunk before the first header that is not its
     /// first line, and returns the rest. A batch then has the points of only one policy.
-    pub(crate) fn split_off(&self, chunk: &mut Chunk) -> Option<Chunk> {
-        if !matches!(self.destination, Destination::Own) {
+    pub(crate) fn split_off(&self, chunk: &mut LineChunk) -> Option<LineChunk> {
+        if !matches!(self.destination, DestinationPolicy::Own) {
             return None;
         }
         memmem::find(&chunk.text, HEADER)?;
@@ -138,7 +138,7 @@ impl Contexts {
     }
 
     /// The lines of a chunk that are to be loaded.
-    pub(crate) fn select(&mut self, chunk: Chunk) -> Selection {
+    pub(crate) fn select(&mut self, chunk: LineChunk) -> SelectedLines {
         if memmem::find(&chunk.text, HEADER).is_some() {
             self.divide(&chunk)
         } else {
@@ -147,25 +147,26 @@ impl Contexts {
     }
 
     /// Loads, skips or refuses a chunk that belongs to one context.
-    fn select_in_context(&mut self, chunk: Chunk) -> Selection {
+    fn select_in_context(&mut self, chunk: LineChunk) -> SelectedLines {
         let is_point = |line: &[u8]| !matches!(line.trim_ascii_start().first(), None | Some(b'#'));
         if !chunk.text.split(|byte| *byte == b'\n').any(is_point) {
-            return Selection::default();
+            return SelectedLines::default();
         }
-        let mut selection = Selection::default();
+        let mut selection = SelectedLines::default();
         match self.verdict(&mut selection.notes) {
-            Verdict::Load => selection.chunks.push(chunk),
-            Verdict::Skip => {}
-            Verdict::Stop(reason) => {
-                selection.stop = Some(Stop { before: Vec::new(), line: chunk.first_line, reason });
+            ContextVerdict::Load => selection.chunks.push(chunk),
+            ContextVerdict::Skip => {}
+            ContextVerdict::Stop(reason) => {
+                selection.stop =
+                    Some(LoadStop { before: Vec::new(), line: chunk.first_line, reason });
             }
         }
         selection
     }
 
     /// Splits a chunk at its headers, and selects the lines of each section.
-    fn divide(&mut self, chunk: &Chunk) -> Selection {
-        let mut selection = Selection::default();
+    fn divide(&mut self, chunk: &LineChunk) -> SelectedLines {
+        let mut selection = SelectedLines::default();
         let lines: Vec<_> = chunk.lines().collect();
         let header = |(range, _): &(std::ops::Range<usize>, usize)| {
             header(chunk.text.get(range.clone()).unwrap_or_default())
@@ -174,10 +175,10 @@ impl Contexts {
         for group in lines.chunk_by(|a, b| header(a).is_none() && header(b).is_none()) {
             let [(first, line), ..] = group else { continue };
             match group.first().and_then(header) {
-                Some(Header::Database(database)) => {
-                    self.position.now = Some(Context { database, policy: None, line: *line });
+                Some(ContextHeader::Database(database)) => {
+                    self.position.now = Some(ExportContext { database, policy: None, line: *line });
                 }
-                Some(Header::Policy(policy)) => {
+                Some(ContextHeader::Policy(policy)) => {
                     if let Some(now) = &mut self.position.now {
                         now.policy = Some(policy);
                     }
@@ -189,7 +190,7 @@ impl Contexts {
                     selection.notes.extend(section.notes);
                     if let Some(stop) = section.stop {
                         let before = chunk.text.get(..first.start).unwrap_or_default().to_vec();
-                        selection.stop = Some(Stop { before, ..stop });
+                        selection.stop = Some(LoadStop { before, ..stop });
                         break;
                     }
                 }
@@ -199,10 +200,10 @@ impl Contexts {
     }
 
     /// Decides what happens to the points of the current context.
-    fn verdict(&mut self, notes: &mut Vec<String>) -> Verdict {
-        let Position { now, loaded, found, others } = &mut self.position;
+    fn verdict(&mut self, notes: &mut Vec<String>) -> ContextVerdict {
+        let ExportPosition { now, loaded, found, others } = &mut self.position;
         let Some(now) = now else {
-            return if self.chosen.is_some() { Verdict::Skip } else { Verdict::Load };
+            return if self.chosen.is_some() { ContextVerdict::Skip } else { ContextVerdict::Load };
         };
 
         let wanted = match &self.chosen {
@@ -217,17 +218,17 @@ impl Contexts {
                 notes.push(format!("the points of {name} (line {line}) are skipped; {how}"));
                 others.push(name);
             }
-            return Verdict::Skip;
+            return ContextVerdict::Skip;
         }
 
         *found = true;
         let name = now.name();
         match (loaded.as_ref(), &self.destination, &now.policy) {
-            (Some(other), Destination::Own, _) if now.has_database_of(other) => {}
+            (Some(other), DestinationPolicy::Own, _) if now.has_database_of(other) => {}
             (Some(other), ..) if *other != name => {
-                return Verdict::Stop(mixed_contexts_message(now, other));
+                return ContextVerdict::Stop(mixed_contexts_message(now, other));
             }
-            (None, Destination::Default(default), Some(policy)) if default != policy => {
+            (None, DestinationPolicy::Default(default), Some(policy)) if default != policy => {
                 notes.push(format!(
                     "the points of {name} go into the default policy {default}; --rp or --create \
                      keeps them in a policy of their own"
@@ -236,7 +237,7 @@ impl Contexts {
             _ => {}
         }
         *loaded = Some(name);
-        Verdict::Load
+        ContextVerdict::Load
     }
 
     /// At the end of the input: the error message if the chosen context was not found.
@@ -254,7 +255,7 @@ impl Contexts {
 
 /// Returns the error message for a load that has written the points of context `other`, and then
 /// reaches context `now`.
-fn mixed_contexts_message(now: &Context, other: &str) -> String {
+fn mixed_contexts_message(now: &ExportContext, other: &str) -> String {
     let name = now.name();
     let line = now.line;
     let or_create = if now.has_database_of(other) { ", or use --create without --rp" } else { "" };
@@ -266,12 +267,12 @@ fn mixed_contexts_message(now: &Context, other: &str) -> String {
     )
 }
 
-fn header(line: &[u8]) -> Option<Header> {
+fn header(line: &[u8]) -> Option<ContextHeader> {
     let text = |name: &[u8]| String::from_utf8_lossy(name.trim_ascii()).into_owned();
     if let Some(name) = line.strip_prefix(DATABASE) {
-        return Some(Header::Database(text(name)));
+        return Some(ContextHeader::Database(text(name)));
     }
-    line.strip_prefix(POLICY).map(|name| Header::Policy(text(name)))
+    line.strip_prefix(POLICY).map(|name| ContextHeader::Policy(text(name)))
 }
 
 /// The lines that begin the points of a policy.
@@ -322,7 +323,7 @@ till,no=1 sum=99 1
     /// Loads the export in chunks of `lines` lines. Returns the loaded sums, all notes, and the
     /// error, if any.
     fn load(chosen: Option<&str>, lines: usize) -> (Vec<String>, Vec<String>, Option<String>) {
-        let mut contexts = Contexts::new(chosen.map(str::to_owned));
+        let mut contexts = ExportContexts::new(chosen.map(str::to_owned));
         let all: Vec<&str> = EXPORT.split_inclusive('\n').collect();
         let mut sums = Vec::new();
         let mut notes = Vec::new();
@@ -330,8 +331,12 @@ till,no=1 sum=99 1
         for (number, piece) in all.chunks(lines).enumerate() {
             let text = piece.concat();
             let first_line = number * lines + 1;
-            let chunk =
-                Chunk { text: text.clone().into(), first_line, form: Form::Text, source: None };
+            let chunk = LineChunk {
+                text: text.clone().into(),
+                first_line,
+                format: ChunkFormat::Text,
+                source: None,
+            };
             let selection = contexts.select(chunk);
 
             for chunk in selection.chunks {
@@ -349,7 +354,7 @@ till,no=1 sum=99 1
 
             // Simulates a load that is resumed after every chunk.
             let position = contexts.position().cloned();
-            contexts = Contexts::new(chosen.map(str::to_owned));
+            contexts = ExportContexts::new(chosen.map(str::to_owned));
             if let Some(position) = &position {
                 contexts.resume(position);
             }
@@ -384,9 +389,10 @@ till,no=1 sum=99 1
     #[test]
     fn a_default_policy_of_another_name_is_reported() {
         for (chosen, warnings) in [("shop:year", 1), ("shop:autogen", 0)] {
-            let mut contexts = Contexts::new(Some(chosen.to_owned()));
-            contexts.destination = Destination::Default("autogen".to_owned());
-            let notes = contexts.select(Chunk { text: EXPORT.into(), ..Chunk::default() }).notes;
+            let mut contexts = ExportContexts::new(Some(chosen.to_owned()));
+            contexts.destination = DestinationPolicy::Default("autogen".to_owned());
+            let notes =
+                contexts.select(LineChunk { text: EXPORT.into(), ..LineChunk::default() }).notes;
             let found = notes.iter().filter(|note| note.contains("default policy autogen"));
             assert_eq!(found.count(), warnings, "{notes:?}");
         }

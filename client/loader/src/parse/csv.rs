@@ -28,7 +28,7 @@ mod value;
 mod zone;
 
 pub use options::{CsvOptions, RepeatedHour};
-pub(crate) use rows::Rows;
-pub(crate) use settings::Settings;
+pub(crate) use rows::CsvRowFormat;
+pub(crate) use settings::CsvSettings;
 pub(crate) use stored::TagLookup;
-pub(crate) use tables::{TableContext, Tables};
+pub(crate) use tables::{CsvTables, TableContext};

@@ -8,8 +8,8 @@
 use std::sync::Arc;
 
 use super::{
-    chunk::{Chunk, Form, newlines},
-    scan::Scan,
+    chunk::{ChunkFormat, LineChunk, newlines},
+    scan::LineEndScanner,
 };
 
 /// The maximum length of a line, in bytes. If a longer line has a newline in a string, it is cut
@@ -22,43 +22,43 @@ const OVERLONG_PREFIX_BYTES: usize = 60;
 
 /// Buffers the bytes of a stream, and returns them as chunks of whole lines.
 #[derive(Debug)]
-pub(crate) struct Cutter {
+pub(crate) struct ChunkCutter {
     buffer: Vec<u8>,
     /// The number of bytes of `buffer` that the scanner has seen.
     scanned: usize,
-    scan: Scan,
+    scanner: LineEndScanner,
     /// The offset after each newline that ends a line.
     ends: Vec<usize>,
     /// The ends of lines that need a chunk of their own, with the form of that chunk. The form is
     /// none for a line with an unclosed string, which would swallow the following lines if the
     /// parser saw them together.
-    alone: Vec<(usize, Option<Form>)>,
+    alone: Vec<(usize, Option<ChunkFormat>)>,
     /// The first bytes of the current line, if that line exceeds the length limit.
     overlong: Option<Vec<u8>>,
     /// The number of the first line in `buffer`.
     line: usize,
     source: Option<Arc<str>>,
-    form: Form,
+    format: ChunkFormat,
 }
 
-impl Default for Cutter {
+impl Default for ChunkCutter {
     fn default() -> Self {
-        Self::new(Scan::default())
+        Self::new(LineEndScanner::default())
     }
 }
 
-impl Cutter {
-    pub(crate) const fn new(scan: Scan) -> Self {
+impl ChunkCutter {
+    pub(crate) const fn new(scanner: LineEndScanner) -> Self {
         Self {
             buffer: Vec::new(),
             scanned: 0,
-            scan,
+            scanner,
             ends: Vec::new(),
             alone: Vec::new(),
             overlong: None,
             line: 1,
             source: None,
-            form: Form::Bytes,
+            format: ChunkFormat::Bytes,
         }
     }
 
@@ -68,8 +68,8 @@ impl Cutter {
     }
 
     /// Sets the number of the next line, and the form of the chunks.
-    pub(crate) fn at(self, line: usize, form: Form) -> Self {
-        Self { line, form, ..self }
+    pub(crate) fn at(self, line: usize, format: ChunkFormat) -> Self {
+        Self { line, format, ..self }
     }
 
     /// Takes the next bytes of the stream.
@@ -88,11 +88,11 @@ impl Cutter {
         self.skip_overlong();
         while let Some(byte) = self.buffer.get(self.scanned) {
             self.scanned += 1;
-            if self.scan.ends(*byte) {
+            if self.scanner.ends(*byte) {
                 self.ends.push(self.scanned);
             }
             let begin = self.ends.last().copied().unwrap_or(0);
-            if self.scanned - begin > MAX_LINE || self.scan.is_stray() {
+            if self.scanned - begin > MAX_LINE || self.scanner.is_stray() {
                 self.end_unclosed_line(begin);
             }
         }
@@ -102,7 +102,7 @@ impl Cutter {
     /// overlong.
     fn end_unclosed_line(&mut self, begin: usize) {
         let line = self.buffer.get(begin..self.scanned).unwrap_or_default();
-        self.scan.restart();
+        self.scanner.restart();
         if let Some(newline) = line.iter().position(|byte| *byte == b'\n') {
             self.scanned = begin + newline + 1;
             self.ends.push(self.scanned);
@@ -121,15 +121,15 @@ impl Cutter {
         let newline = rest.iter().position(|byte| *byte == b'\n');
         let length = newline.map_or(rest.len(), |newline| newline + 1);
         self.scanned += length;
-        let form = if newline.is_some() {
-            Form::OverlongEnd(beginning)
+        let format = if newline.is_some() {
+            ChunkFormat::OverlongEnd(beginning)
         } else {
             self.overlong = Some(beginning);
-            Form::OverlongPiece
+            ChunkFormat::OverlongPiece
         };
         if length > 0 {
             self.ends.push(self.scanned);
-            self.alone.push((self.scanned, Some(form)));
+            self.alone.push((self.scanned, Some(format)));
         }
     }
 
@@ -137,7 +137,7 @@ impl Cutter {
     /// stream, after all whole lines were taken. Returns true if there was such a line; then there
     /// are lines to take again.
     pub(crate) fn end_unclosed(&mut self) -> bool {
-        let open = self.ends.is_empty() && self.scan.is_quoted() && self.buffer.contains(&b'\n');
+        let open = self.ends.is_empty() && self.scanner.is_quoted() && self.buffer.contains(&b'\n');
         if open {
             self.end_unclosed_line(0);
             self.scan();
@@ -156,7 +156,7 @@ impl Cutter {
     }
 
     /// Takes a chunk of at most `lines` lines; none if there is no whole line.
-    pub(crate) fn take(&mut self, lines: usize) -> Option<Chunk> {
+    pub(crate) fn take(&mut self, lines: usize) -> Option<LineChunk> {
         let mut count = self.ends.partition_point(|end| *end <= MAX_CHUNK).min(lines);
         if let Some((alone, _)) = self.alone.first() {
             count = count.min(self.ends.partition_point(|end| end < alone));
@@ -165,35 +165,35 @@ impl Cutter {
         let end = *self.ends.get(count.max(1) - 1)?;
         self.ends.drain(..count.max(1));
         let alone = self.alone.first().is_some_and(|(position, _)| *position == end);
-        let form = if alone { self.alone.remove(0).1 } else { None };
+        let format = if alone { self.alone.remove(0).1 } else { None };
 
         // The chunk leaves the buffer, so all offsets move back by its length.
         for position in self.ends.iter_mut().chain(self.alone.iter_mut().map(|(at, _)| at)) {
             *position -= end;
         }
         self.scanned -= end;
-        Some(self.cut(end, form))
+        Some(self.cut(end, format))
     }
 
     /// Takes the last line of the stream if it has no newline.
-    pub(crate) fn rest(&mut self) -> Option<Chunk> {
+    pub(crate) fn rest(&mut self) -> Option<LineChunk> {
         let end = self.buffer.len();
         self.ends.clear();
         self.alone.clear();
         self.scanned = 0;
-        self.scan.restart();
-        let form = self.overlong.take().map(Form::OverlongEnd);
-        (end > 0 || form.is_some()).then(|| self.cut(end, form))
+        self.scanner.restart();
+        let format = self.overlong.take().map(ChunkFormat::OverlongEnd);
+        (end > 0 || format.is_some()).then(|| self.cut(end, format))
     }
 
-    fn cut(&mut self, end: usize, form: Option<Form>) -> Chunk {
+    fn cut(&mut self, end: usize, format: Option<ChunkFormat>) -> LineChunk {
         // The buffer is reused. A new buffer would grow by doubling for each chunk, and the
         // allocator would retain the freed memory.
         let text = self.buffer.drain(..end).as_slice().to_vec();
         let first_line = self.line;
         self.line += newlines(&text);
-        let form = form.unwrap_or_else(|| self.form.clone());
-        Chunk { text, first_line, source: self.source.clone(), form }
+        let format = format.unwrap_or_else(|| self.format.clone());
+        LineChunk { text, first_line, source: self.source.clone(), format }
     }
 }
 
@@ -207,13 +207,13 @@ mod tests {
 
     use super::*;
 
-    fn chunk(text: &[u8], first_line: usize) -> Chunk {
-        Chunk { text: text.to_vec(), first_line, ..Chunk::default() }
+    fn chunk(text: &[u8], first_line: usize) -> LineChunk {
+        LineChunk { text: text.to_vec(), first_line, ..LineChunk::default() }
     }
 
     #[test]
     fn a_missing_quote_does_not_swallow_the_stream() {
-        let mut cutter = Cutter::default();
+        let mut cutter = ChunkCutter::default();
         cutter.push(b"a s=\"x\nb v=1\n");
         assert!(!cutter.is_full(1));
         let filler = "c v=1\n".repeat(MAX_LINE / 6 + 1);
@@ -226,12 +226,12 @@ mod tests {
     /// A line with an unclosed string gets its own chunk, however many lines are taken at once.
     #[test]
     fn a_missing_quote_costs_its_own_line_only() {
-        let parse = |chunk: &Chunk| {
+        let parse = |chunk: &LineChunk| {
             let mut batch = Batch::new();
             let outcome = parse_into(&mut batch, &chunk.text, Options::default());
             (outcome.points, outcome.errors.len())
         };
-        let mut cutter = Cutter::default();
+        let mut cutter = ChunkCutter::default();
         cutter.push(b"a v=1\nb s=\"x\nc v=1\nd s=\"y\"\n");
         let mut points = 0;
         let mut errors = 0;
@@ -247,10 +247,10 @@ mod tests {
         }
         assert_eq!((points, errors, cutter.rest()), (3, 1, None));
 
-        let mut cutter = Cutter::default();
+        let mut cutter = ChunkCutter::default();
         cutter.push(b"a v=1\nb s=\"x\n");
         cutter.push("c v=1\n".repeat(MAX_LINE / 6 + 1).as_bytes());
-        let taken: Vec<Chunk> = (0..3).filter_map(|_| cutter.take(100)).collect();
+        let taken: Vec<LineChunk> = (0..3).filter_map(|_| cutter.take(100)).collect();
         let lengths: Vec<usize> = taken.iter().map(|chunk| chunk.text.len()).collect();
         assert_eq!(lengths, [6, 7, 600]);
         assert_eq!(taken.iter().map(|chunk| chunk.first_line).collect::<Vec<_>>(), [1, 2, 3]);
@@ -263,7 +263,7 @@ mod tests {
         let overlong = "x".repeat(2 * MAX_LINE + 5);
         for (end, piece) in [("\nb v=1\n", 1 << 20), ("\nb v=1\n", 3 * MAX_LINE), ("", 1 << 20)] {
             let text = format!("a v=1\n{overlong}{end}");
-            let mut cutter = Cutter::default();
+            let mut cutter = ChunkCutter::default();
             let mut taken = Vec::new();
             for piece in text.as_bytes().chunks(piece) {
                 cutter.push(piece);
@@ -275,17 +275,20 @@ mod tests {
             taken.extend(cutter.rest());
             let whole: Vec<u8> = taken.iter().flat_map(|chunk| chunk.text.clone()).collect();
             assert!(whole == text.as_bytes());
-            taken.retain(|chunk| chunk.form != Form::OverlongPiece);
+            taken.retain(|chunk| chunk.format != ChunkFormat::OverlongPiece);
             let lines: Vec<usize> = taken.iter().map(|chunk| chunk.first_line).collect();
             assert_eq!(lines, if end.is_empty() { vec![1, 2] } else { vec![1, 2, 3] });
             let beginning = "x".repeat(OVERLONG_PREFIX_BYTES).into_bytes();
-            assert_eq!(taken.get(1).map(|chunk| &chunk.form), Some(&Form::OverlongEnd(beginning)));
+            assert_eq!(
+                taken.get(1).map(|chunk| &chunk.format),
+                Some(&ChunkFormat::OverlongEnd(beginning))
+            );
         }
     }
 
     #[test]
     fn long_lines_make_pieces_of_fewer_lines() {
-        let mut cutter = Cutter::default();
+        let mut cutter = ChunkCutter::default();
         let line = format!("a s=\"{}\"\n", "x".repeat(MAX_CHUNK / 4));
         cutter.push(line.repeat(9).as_bytes());
         let counts: Vec<usize> = std::iter::from_fn(|| cutter.take(100))
@@ -301,8 +304,8 @@ mod tests {
             cuts in prop::collection::vec(1usize..9, 1..9),
             take in 1usize..4,
         ) {
-            let expected: Vec<Chunk> = chunk(text.as_bytes(), 1).into_lines().collect();
-            let mut cutter = Cutter::default();
+            let expected: Vec<LineChunk> = chunk(text.as_bytes(), 1).into_lines().collect();
+            let mut cutter = ChunkCutter::default();
             let mut rest = text.as_bytes();
             let mut out = Vec::new();
             for cut in cuts.iter().cycle() {
@@ -313,7 +316,7 @@ mod tests {
                 cutter.push(now);
                 rest = later;
                 if cutter.is_full(take) {
-                    out.extend(cutter.take(take).into_iter().flat_map(Chunk::into_lines));
+                    out.extend(cutter.take(take).into_iter().flat_map(LineChunk::into_lines));
                 }
             }
             while let Some(chunk) = cutter.take(take) {

@@ -13,7 +13,7 @@ use quorate_protocol::{
 
 use super::{
     advice::advice,
-    chunk::{Chunk, Form},
+    chunk::{ChunkFormat, LineChunk},
     contexts::is_statement,
 };
 
@@ -38,18 +38,18 @@ pub(crate) struct BadLine {
     pub(crate) reason: String,
 }
 
-impl Chunk {
+impl LineChunk {
     /// Adds the points of the chunk to a batch.
     pub(crate) fn read(&self, batch: &mut Batch, options: Options) -> ParseOutcome {
         let mut found = ParseOutcome::default();
-        match &self.form {
-            Form::Bytes => {
+        match &self.format {
+            ChunkFormat::Bytes => {
                 self.lines_of(0..self.text.len(), self.first_line, batch, options, &mut found)
             }
-            Form::Text if std::str::from_utf8(&self.text).is_ok() => {
+            ChunkFormat::Text if std::str::from_utf8(&self.text).is_ok() => {
                 self.lines_of(0..self.text.len(), self.first_line, batch, options, &mut found);
             }
-            Form::Text => {
+            ChunkFormat::Text => {
                 for (range, line) in self.lines() {
                     match wrong_byte(self.text.get(range.clone()).unwrap_or_default()) {
                         None => self.lines_of(range, line, batch, options, &mut found),
@@ -57,9 +57,9 @@ impl Chunk {
                     }
                 }
             }
-            Form::Rows(rows) => rows.read(self, batch, options, &mut found),
-            Form::OverlongEnd(beginning) => found.errors.extend(self.too_long(beginning)),
-            Form::OverlongPiece => {}
+            ChunkFormat::Rows(rows) => rows.read(self, batch, options, &mut found),
+            ChunkFormat::OverlongEnd(beginning) => found.errors.extend(self.too_long(beginning)),
+            ChunkFormat::OverlongPiece => {}
         }
         found
     }
@@ -124,8 +124,9 @@ impl Chunk {
 mod tests {
     use super::*;
 
-    fn read(text: &[u8], form: Form) -> (usize, Vec<(usize, usize, String)>, Vec<String>) {
-        let chunk = Chunk { text: text.to_vec(), first_line: 5, form, ..Chunk::default() };
+    fn read(text: &[u8], format: ChunkFormat) -> (usize, Vec<(usize, usize, String)>, Vec<String>) {
+        let chunk =
+            LineChunk { text: text.to_vec(), first_line: 5, format, ..LineChunk::default() };
         let found = chunk.read(&mut Batch::new(), Options::default());
         let errors = found.errors.into_iter().map(|bad| (bad.line, bad.column, bad.reason));
         (found.points, errors.collect(), found.notes)
@@ -135,20 +136,20 @@ mod tests {
     fn a_line_that_is_not_utf8_is_refused_alone() {
         let text =
             b"a,t=x v=1 1\n# f\xfcr alle\nenc,ort=M\xfcnchen v=1 5\nb s=\"two\nlines\" 1\nc v=\n";
-        let (points, errors, _) = read(text, Form::Text);
+        let (points, errors, _) = read(text, ChunkFormat::Text);
         assert_eq!((points, errors.len()), (2, 2));
         assert_eq!((errors[0].0, errors[0].1), (7, 10));
         assert!(errors[0].2.contains("--encoding latin1"), "{errors:?}");
         assert_eq!((errors[1].0, errors[1].1), (10, 5));
         // Lines in InfluxDB's hints need not be UTF-8.
-        assert_eq!(read(text, Form::Bytes).0, 3);
+        assert_eq!(read(text, ChunkFormat::Bytes).0, 3);
     }
 
     #[test]
     fn statements_of_an_export_are_notes() {
         let text =
             b"# DDL\nCREATE DATABASE plant WITH NAME autogen\n# DML\nCREATE v=1 1\nnothing here\n";
-        let (points, errors, notes) = read(text, Form::Text);
+        let (points, errors, notes) = read(text, ChunkFormat::Text);
         assert_eq!((points, errors.len()), (1, 1));
         assert_eq!(
             notes,
@@ -158,10 +159,10 @@ mod tests {
 
     #[test]
     fn a_line_beyond_the_limit_is_told_once_unless_it_is_a_comment() {
-        let (points, errors, _) = read(b"rest\n", Form::OverlongEnd(b"cpu,host=a".to_vec()));
+        let (points, errors, _) = read(b"rest\n", ChunkFormat::OverlongEnd(b"cpu,host=a".to_vec()));
         assert_eq!((points, errors.len(), errors[0].0), (0, 1, 5));
         assert!(errors[0].2.contains("longer than 8 MiB"), "{errors:?}");
-        assert!(read(b"rest\n", Form::OverlongEnd(b" # note".to_vec())).1.is_empty());
-        assert!(read(b"rest\n", Form::OverlongPiece).1.is_empty());
+        assert!(read(b"rest\n", ChunkFormat::OverlongEnd(b" # note".to_vec())).1.is_empty());
+        assert!(read(b"rest\n", ChunkFormat::OverlongPiece).1.is_empty());
     }
 }

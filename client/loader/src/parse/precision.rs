@@ -16,10 +16,10 @@ const UNITS: [Precision; 4] =
     [Precision::Seconds, Precision::Milliseconds, Precision::Microseconds, Precision::Nanoseconds];
 
 /// The first and the last time.
-pub(crate) type Span = (i64, i64);
+pub(crate) type TimestampSpan = (i64, i64);
 
 /// The range of the times in a batch, without the default time.
-pub(crate) fn span(batch: &Batch, options: Options) -> Option<Span> {
+pub(crate) fn span(batch: &Batch, options: Options) -> Option<TimestampSpan> {
     let unit = options.precision.nanoseconds();
     let default = options.default_time.div_euclid(unit).saturating_mul(unit);
     let rows = batch.measurements().iter().flat_map(|measurement| measurement.rows());
@@ -27,12 +27,12 @@ pub(crate) fn span(batch: &Batch, options: Options) -> Option<Span> {
     times.map(|time| (time, time)).reduce(join)
 }
 
-pub(crate) fn join(a: Span, b: Span) -> Span {
+pub(crate) fn join(a: TimestampSpan, b: TimestampSpan) -> TimestampSpan {
     (a.0.min(b.0), a.1.max(b.1))
 }
 
 /// The unit that the times of a load most likely have, if it differs from `given`.
-pub(crate) fn suggest(times: Option<Span>, given: Precision) -> Option<Precision> {
+pub(crate) fn suggest(times: Option<TimestampSpan>, given: Precision) -> Option<Precision> {
     let (first, last) = times?;
 
     // Whether the numbers, as they were written, are plausible times in this unit.
@@ -47,7 +47,7 @@ pub(crate) fn suggest(times: Option<Span>, given: Precision) -> Option<Precision
 
 /// Whether all times lie within a year of the Unix epoch, so that the numbers are probably not
 /// times in any unit.
-pub(crate) fn is_near_epoch(times: Option<Span>) -> bool {
+pub(crate) fn is_near_epoch(times: Option<TimestampSpan>) -> bool {
     times.is_some_and(|(first, last)| -YEAR < first && last < YEAR)
 }
 

@@ -7,21 +7,21 @@
 
 /// Where the scanner is within a text.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Scan {
-    Lines(Line),
-    Rows(Row),
+pub(crate) enum LineEndScanner {
+    Lines(LineProtocolScanner),
+    Rows(CsvRowScanner),
 }
 
-impl Default for Scan {
+impl Default for LineEndScanner {
     fn default() -> Self {
-        Self::Lines(Line::default())
+        Self::Lines(LineProtocolScanner::default())
     }
 }
 
-impl Scan {
+impl LineEndScanner {
     /// A scanner for CSV. `separator` is the delimiter, if it is known.
     pub(crate) const fn rows(separator: Option<u8>) -> Self {
-        Self::Rows(Row { separator, position: CellPosition::Start, has_newline: false })
+        Self::Rows(CsvRowScanner { separator, position: CellPosition::Start, has_newline: false })
     }
 
     /// Takes the next byte, and returns true if it ends a line.
@@ -36,7 +36,7 @@ impl Scan {
     /// The next byte begins a line, whatever came before it.
     pub(crate) fn restart(&mut self) {
         match self {
-            Self::Lines(line) => *line = Line::default(),
+            Self::Lines(line) => *line = LineProtocolScanner::default(),
             Self::Rows(row) => {
                 row.position = CellPosition::Start;
                 row.has_newline = false;
@@ -48,7 +48,7 @@ impl Scan {
     /// belongs to a later row, and the opening quote was never closed.
     #[inline]
     pub(crate) const fn is_stray(&self) -> bool {
-        matches!(self, Self::Rows(Row { position: CellPosition::Stray, .. }))
+        matches!(self, Self::Rows(CsvRowScanner { position: CellPosition::Stray, .. }))
     }
 
     /// Whether the scanner is within quotes, where a newline does not end the line.
@@ -63,7 +63,7 @@ impl Scan {
 /// The scanner for line protocol, with the same rules as the parser. Quotes count only in field
 /// values: after the first space, and while there are more equals signs than commas.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Line {
+pub(crate) struct LineProtocolScanner {
     /// Whether the previous byte was a backslash that escapes the next one.
     escaped: bool,
     quoted: bool,
@@ -73,7 +73,7 @@ pub(crate) struct Line {
     commas: usize,
 }
 
-impl Line {
+impl LineProtocolScanner {
     #[inline]
     fn ends(&mut self, byte: u8) -> bool {
         if std::mem::take(&mut self.escaped) {
@@ -97,7 +97,7 @@ impl Line {
 
 /// The scanner for CSV. A quote opens quoted text only at the beginning of a cell.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Row {
+pub(crate) struct CsvRowScanner {
     /// The delimiter. If it is none, commas, semicolons and tabs all separate cells.
     separator: Option<u8>,
     position: CellPosition,
@@ -116,11 +116,11 @@ enum CellPosition {
     Quote,
     /// In spaces after the closing quote.
     Closed,
-    /// See [`Scan::is_stray`].
+    /// See [`LineEndScanner::is_stray`].
     Stray,
 }
 
-impl Row {
+impl CsvRowScanner {
     fn ends(&mut self, byte: u8) -> bool {
         let separates = match self.separator {
             Some(separator) => byte == separator,

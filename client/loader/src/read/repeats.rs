@@ -18,26 +18,26 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Maximum number of rows that are remembered. Their hashes take 9 MiB.
 pub(crate) const MAX_REMEMBERED_ROWS: usize = 900_000;
 
-type Hashes = HashSet<u64, BuildHasherDefault<IdentityHasher>>;
+type RowHashSet = HashSet<u64, BuildHasherDefault<IdentityHasher>>;
 
 /// The hashes of the rows that a load has read.
 #[derive(Debug)]
-pub(crate) struct Repeats {
-    sample: Hashes,
+pub(crate) struct RepeatedRowDetector {
+    sample: RowHashSet,
     /// How often the sample was halved.
     halved: u32,
     most: usize,
 }
 
-impl Repeats {
+impl RepeatedRowDetector {
     /// Remembers at most `most` rows.
     pub(crate) fn new(most: usize) -> Self {
-        Self { sample: Hashes::default(), halved: 0, most }
+        Self { sample: RowHashSet::default(), halved: 0, most }
     }
 
     /// Counts the rows of the next batch that are known to repeat another row.
     pub(crate) fn count(&mut self, batch: &Batch) -> usize {
-        let mut others = Hashes::default();
+        let mut others = RowHashSet::default();
         let rows = batch.rows_iter();
         rows.filter(|(_, _, series, time)| self.is_repeat(*series, *time, &mut others)).count()
     }
@@ -45,7 +45,7 @@ impl Repeats {
     /// Like [`Self::count`], but a row repeats another one only if they also have a field in
     /// common.
     pub(crate) fn count_by_field(&mut self, batch: &Batch) -> usize {
-        let mut others = Hashes::default();
+        let mut others = RowHashSet::default();
         let mut repeats = HashSet::new();
         for (at, measurement) in batch.measurements().iter().enumerate() {
             let rows: Vec<_> = measurement.rows().collect();
@@ -64,10 +64,10 @@ impl Repeats {
 
     /// Remembers a key at a time, and returns whether it is known. `others` has the batch's hashes
     /// outside the sample.
-    fn is_repeat(&mut self, key: u64, time: i64, others: &mut Hashes) -> bool {
+    fn is_repeat(&mut self, key: u64, time: i64, others: &mut RowHashSet) -> bool {
         if self.sample.len() >= self.most {
             self.halved += 1;
-            let (kept, left): (Hashes, Hashes) =
+            let (kept, left): (RowHashSet, RowHashSet) =
                 self.sample.iter().partition(|hash| is_sampled(**hash, self.halved));
             self.sample = kept;
             others.extend(left);
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_repeat_is_found_in_a_later_batch() {
-        let mut repeats = Repeats::new(1000);
+        let mut repeats = RepeatedRowDetector::new(1000);
         for (key, times, expected) in
             [("m", 0..100, 0), ("n", 0..100, 0), ("m,site=b", 0..100, 0), ("m", 99..200, 1)]
         {
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_long_input_is_sampled_in_bounded_memory() {
-        let mut repeats = Repeats::new(100);
+        let mut repeats = RepeatedRowDetector::new(100);
         let mut pass = || -> usize {
             (0..20).map(|at| repeats.count(&batch("m", at * 500..(at + 1) * 500))).sum()
         };

@@ -7,7 +7,7 @@ use std::io::Cursor;
 use quorate_protocol::line::Precision;
 
 use super::*;
-use crate::input::{ReadOptions, Remainder, Source};
+use crate::input::{InputRemainder, ReadOptions, Source};
 
 /// The result of reading a file.
 #[derive(Debug, Default, PartialEq)]
@@ -23,14 +23,14 @@ struct Loaded {
 /// Reads a file in batches of `lines` lines. Calls `at` with every checkpoint and the number of
 /// points before it.
 fn load(
-    mut input: Input,
+    mut input: OpenInput,
     lines: u32,
-    from: &Checkpoint,
-    mut at: impl FnMut(&Checkpoint, usize),
+    from: &InputCheckpoint,
+    mut at: impl FnMut(&InputCheckpoint, usize),
 ) -> Loaded {
     let remainder = input.skip(from).unwrap();
     let mut loaded = Loaded::default();
-    if remainder == Remainder::Nothing && from.offset > 0 {
+    if remainder == InputRemainder::Nothing && from.offset > 0 {
         return loaded;
     }
 
@@ -51,7 +51,7 @@ fn load(
             .errors
             .extend(errors.map(|(_, bad)| format!("{}:{} {}", bad.line, bad.column, bad.reason)));
 
-        for line in parsed.chunks.into_iter().flat_map(Chunk::into_lines) {
+        for line in parsed.chunks.into_iter().flat_map(LineChunk::into_lines) {
             let batch = parse(line, options).batch;
             let point = batch.rows_iter().next().and_then(|(at, row, ..)| batch.point(at, row));
             loaded.points.extend(point.map(|point| String::from_utf8(point.to_line()).unwrap()));
@@ -64,13 +64,14 @@ fn load(
     loaded
 }
 
-fn open(words: &[&str], file: &[u8]) -> Input {
-    Input::open(Source::reader("x", Cursor::new(file.to_vec())), &ReadOptions::by(words)).unwrap()
+fn open(words: &[&str], file: &[u8]) -> OpenInput {
+    OpenInput::open(Source::reader("x", Cursor::new(file.to_vec())), &ReadOptions::by(words))
+        .unwrap()
 }
 
 /// Reads a file with these flags, in one batch.
 fn read_once(words: &[&str], file: &[u8]) -> Loaded {
-    load(open(words, file), 5000, &Checkpoint::start(), |_, _| {})
+    load(open(words, file), 5000, &InputCheckpoint::start(), |_, _| {})
 }
 
 /// The points of a file that has no fault, in canonical form.
@@ -86,7 +87,7 @@ fn read_as(words: &[&str], file: &[u8]) -> Loaded {
     let open = || open(words, file);
     let whole = read_once(words, file);
     let mut checkpoints = Vec::new();
-    load(open(), 2, &Checkpoint::start(), |checkpoint, points| {
+    load(open(), 2, &InputCheckpoint::start(), |checkpoint, points| {
         checkpoints.push((checkpoint.clone(), points))
     });
     for (checkpoint, before) in checkpoints {
@@ -188,7 +189,7 @@ fn a_table_is_read_from_every_checkpoint() {
 fn a_line_beyond_the_limit_is_one_error() {
     let file = format!("a v=1 1\nb s=\"{}\" 1\nc v=1 1\n", "x".repeat(20 << 20));
     let input = open(&[], file.as_bytes());
-    let loaded = load(input, 5000, &Checkpoint::start(), |_, _| {});
+    let loaded = load(input, 5000, &InputCheckpoint::start(), |_, _| {});
     assert_eq!(loaded.points, ["a v=1 1", "c v=1 1"]);
     assert_eq!(loaded.errors.len(), 1, "{:?}", loaded.errors);
     assert!(loaded.errors[0].starts_with("2:1 longer than 8 MiB"), "{:?}", loaded.errors);

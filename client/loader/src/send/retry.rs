@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    event::{Event, Observer},
+    event::{Event, LoadObserver},
     options::LoadOptions,
 };
 
@@ -37,7 +37,7 @@ pub(crate) struct RetryPolicy {
     /// How long a batch is sent again after it last made progress; zero for no retries.
     pub(crate) limit: Duration,
     env: Env,
-    observer: Observer,
+    observer: LoadObserver,
     /// Cancelled when the load is interrupted, which ends all retries.
     pub(crate) stop: CancellationToken,
     /// When an outage was last reported, if no batch has been written since.
@@ -45,7 +45,7 @@ pub(crate) struct RetryPolicy {
 }
 
 /// The result of all attempts to write a batch.
-pub(crate) struct Sent {
+pub(crate) struct BatchSendOutcome {
     /// The receipts of all attempts, except a last attempt that ended in `error`.
     pub(crate) receipts: Vec<Receipt>,
     /// The rows that were not written in the end.
@@ -70,7 +70,7 @@ impl RetryPolicy {
         database: &str,
         batch: &Batch,
         options: &WriteOptions,
-    ) -> Sent {
+    ) -> BatchSendOutcome {
         let mut receipts = Vec::new();
         let mut known = metadata_counters(client);
         let mut left = batch.rows();
@@ -83,7 +83,7 @@ impl RetryPolicy {
                 Ok(receipt) => {
                     *self.reported.locked() = None;
                     receipts.push(receipt);
-                    return Sent { receipts, error: None };
+                    return BatchSendOutcome { receipts, error: None };
                 }
                 Err(error) => error,
             };
@@ -108,12 +108,12 @@ impl RetryPolicy {
                 || until.is_some_and(|until| next > until)
                 || self.stop.is_cancelled()
             {
-                return Sent { receipts, error: Some(error) };
+                return BatchSendOutcome { receipts, error: Some(error) };
             }
 
             self.report(&error, until);
             tokio::select! {
-                () = self.stop.cancelled() => return Sent { receipts, error: Some(error) },
+                () = self.stop.cancelled() => return BatchSendOutcome { receipts, error: Some(error) },
                 () = sleep_until(next) => {}
             }
 

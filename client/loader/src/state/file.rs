@@ -1,7 +1,7 @@
 //! The format of a load's state file, and its atomic replacement.
 //!
-//! Invariants: a crash leaves either the old file or the new file. After [`Store::save`] the new
-//! file survives a power cut. A damaged file is refused as a whole. Every line before the
+//! Invariants: a crash leaves either the old file or the new file. After [`LoadStateStore::save`]
+//! the new file survives a power cut. A damaged file is refused as a whole. Every line before the
 //! checkpoint has a result that was counted, and is in the rejects file if it was not written.
 
 use std::{
@@ -14,7 +14,7 @@ use quorate_segment::disk::{self, Disk, Open};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    input::{Checkpoint, ReadOptions},
+    input::{InputCheckpoint, ReadOptions},
     report::Tally,
 };
 
@@ -47,7 +47,7 @@ pub(crate) struct LoadState {
     /// Time of lines without one. It is kept so that a line has the same time whenever it is sent.
     pub(crate) default_time: i64,
     #[serde(rename = "mark")]
-    pub(crate) checkpoint: Checkpoint,
+    pub(crate) checkpoint: InputCheckpoint,
     /// The input was read to its end.
     pub(crate) finished: bool,
     pub(crate) tally: Tally,
@@ -77,12 +77,12 @@ impl LoadState {
 
 /// Reads and replaces the state file.
 #[derive(Debug)]
-pub(crate) struct Store {
+pub(crate) struct LoadStateStore {
     disk: Arc<dyn Disk>,
     path: PathBuf,
 }
 
-impl Store {
+impl LoadStateStore {
     pub(crate) fn new(disk: Arc<dyn Disk>, path: &Path) -> Self {
         Self { disk, path: path.to_owned() }
     }
@@ -131,11 +131,11 @@ mod tests {
                 reading: ReadOptions::default(),
             },
             default_time: -17,
-            checkpoint: Checkpoint {
+            checkpoint: InputCheckpoint {
                 offset: u64::MAX - 1,
                 line: 12,
                 hash: u64::MAX,
-                ..Checkpoint::start()
+                ..InputCheckpoint::start()
             },
             finished: false,
             tally: Tally { points, rejected: 3, dropped_times: Some((-5, 6)), ..Tally::default() },
@@ -150,8 +150,8 @@ mod tests {
         disk
     }
 
-    fn store(disk: impl Disk + 'static) -> Store {
-        Store::new(Arc::new(disk), Path::new(PATH))
+    fn store(disk: impl Disk + 'static) -> LoadStateStore {
+        LoadStateStore::new(Arc::new(disk), Path::new(PATH))
     }
 
     #[test]

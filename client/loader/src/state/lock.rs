@@ -15,12 +15,12 @@ use quorate_segment::lock::{self, Sharing};
 
 /// An exclusive lock, held until this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Lock {
+pub(crate) struct StateFileLock {
     path: PathBuf,
     _lock: lock::Lock,
 }
 
-impl Lock {
+impl StateFileLock {
     /// Locks the file `PATH.lock`; none if another load holds that lock.
     pub(crate) fn take(path: &Path) -> io::Result<Option<Self>> {
         let mut name = path.as_os_str().to_owned();
@@ -38,7 +38,7 @@ impl Lock {
     }
 }
 
-impl Drop for Lock {
+impl Drop for StateFileLock {
     fn drop(&mut self) {
         // The file is removed while it is still locked. A file that stays behind blocks no later
         // load.
@@ -67,14 +67,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("state");
         for _ in 0..2 {
-            let held = Lock::take(&path).unwrap().unwrap();
-            assert!(Lock::take(&path).unwrap().is_none());
+            let held = StateFileLock::take(&path).unwrap().unwrap();
+            assert!(StateFileLock::take(&path).unwrap().is_none());
             drop(held);
             assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
         }
         // A killed holder leaves its file behind.
         std::fs::write(directory.path().join("state.lock"), "").unwrap();
-        assert!(Lock::take(&path).unwrap().is_some());
+        assert!(StateFileLock::take(&path).unwrap().is_some());
     }
 
     #[test]
@@ -101,7 +101,7 @@ mod tests {
             for _ in 0..4 {
                 scope.spawn(|| {
                     while taken.load(Ordering::SeqCst) < 2_000 {
-                        let Some(lock) = Lock::take(&path).unwrap() else { continue };
+                        let Some(lock) = StateFileLock::take(&path).unwrap() else { continue };
                         assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0);
                         taken.fetch_add(1, Ordering::SeqCst);
                         inside.fetch_sub(1, Ordering::SeqCst);

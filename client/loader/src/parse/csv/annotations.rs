@@ -6,7 +6,7 @@
 use quorate_protocol::schema::FieldType;
 use serde::{Deserialize, Serialize};
 
-use super::{cells::cells, header::Role, pattern::of_layout};
+use super::{cells::cells, header::ColumnRole, pattern::of_layout};
 
 const KNOWN: [&str; 3] = ["#datatype", "#group", "#default"];
 /// Unsupported annotations, each with its alternative.
@@ -22,8 +22,8 @@ const REFUSED: [(&str, &str); 3] = [
 /// The type of a column, as `#datatype`, `NAME|TYPE` and `--columns` give it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ColumnType {
-    pub(super) role: Role,
-    /// The format of the column's cells; see [`super::header::Column::format`].
+    pub(super) role: ColumnRole,
+    /// The format of the column's cells; see [`super::header::CsvColumn::format`].
     pub(super) format: String,
 }
 
@@ -37,7 +37,7 @@ pub(super) struct HeaderCell {
 
 /// The annotation rows above a header, with one entry for each column.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Annotations {
+pub(super) struct CsvAnnotations {
     pub(super) types: Vec<String>,
     pub(super) groups: Vec<String>,
     pub(super) defaults: Vec<String>,
@@ -47,21 +47,21 @@ impl ColumnType {
     /// Reads `TYPE` or `TYPE:FORMAT`.
     pub(super) fn read(text: &str) -> Option<Self> {
         let (name, format) = text.split_once(':').unwrap_or((text, ""));
-        let field = |kind| (Role::Field(Some(kind)), format.to_owned());
+        let field = |kind| (ColumnRole::Field(Some(kind)), format.to_owned());
         // `strict` only asks that fractions are refused, and integer columns always refuse them.
-        let whole = |kind| (Role::Field(Some(kind)), format.replacen("strict", "", 1));
+        let whole = |kind| (ColumnRole::Field(Some(kind)), format.replacen("strict", "", 1));
         let (role, format) = match name {
-            "time" | "dateTime" => (Role::Time, of_layout(format)),
+            "time" | "dateTime" => (ColumnRole::Time, of_layout(format)),
             "float" | "double" => field(FieldType::Float),
             "integer" | "long" => whole(FieldType::Integer),
             "unsigned" | "unsignedLong" => whole(FieldType::Unsigned),
             "boolean" if format.is_empty() || format.contains(':') => field(FieldType::Boolean),
             _ if !format.is_empty() => return None,
             "string" => field(FieldType::String),
-            "ignore" | "ignored" => (Role::Ignored, String::new()),
-            "measurement" => (Role::Measurement, String::new()),
-            "tag" => (Role::Tag, String::new()),
-            "field" | "duration" | "base64Binary" => (Role::Field(None), String::new()),
+            "ignore" | "ignored" => (ColumnRole::Ignored, String::new()),
+            "measurement" => (ColumnRole::Measurement, String::new()),
+            "tag" => (ColumnRole::Tag, String::new()),
+            "field" | "duration" | "base64Binary" => (ColumnRole::Field(None), String::new()),
             _ => return None,
         };
         Some(Self { role, format })
@@ -90,7 +90,7 @@ impl HeaderCell {
     }
 }
 
-impl Annotations {
+impl CsvAnnotations {
     /// Whether a row is an annotation.
     ///
     /// # Errors

@@ -11,7 +11,7 @@ use std::borrow::Cow;
 
 /// One cell of a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Cell<'t> {
+pub(super) struct CsvCell<'t> {
     pub(super) text: Cow<'t, str>,
     /// The byte offset of the cell in its row.
     pub(super) at: usize,
@@ -20,7 +20,7 @@ pub(super) struct Cell<'t> {
 
 /// Splits a row, without its newline, into cells. Returns `None` if a quote is never closed, or is
 /// closed before the end of its cell.
-pub(super) fn cells(row: &str, separator: u8) -> Option<Vec<Cell<'_>>> {
+pub(super) fn cells(row: &str, separator: u8) -> Option<Vec<CsvCell<'_>>> {
     let mut cells = Vec::new();
     let mut at = 0;
     loop {
@@ -37,7 +37,7 @@ pub(super) fn cells(row: &str, separator: u8) -> Option<Vec<Cell<'_>>> {
                 (Cow::Borrowed(rest.get(..length).unwrap_or_default().trim()), at + length)
             }
         };
-        cells.push(Cell { text, at: begin, is_quoted: quoted.is_some() });
+        cells.push(CsvCell { text, at: begin, is_quoted: quoted.is_some() });
         if end >= row.len() {
             return Some(cells);
         }
@@ -98,7 +98,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::parse::scan::Scan;
+    use crate::parse::scan::LineEndScanner;
 
     fn texts(row: &str, separator: u8) -> Option<Vec<String>> {
         let cells = cells(row, separator)?;
@@ -136,8 +136,8 @@ mod tests {
             let quoted: Vec<String> = texts_in.iter().map(|text| quote(text, separator)).collect();
             let row = quoted.join(&char::from(separator).to_string());
             prop_assert_eq!(texts(&row, separator), Some(texts_in));
-            let mut scan = Scan::rows(Some(separator));
-            let ends: Vec<bool> = row.bytes().chain([b'\n']).map(|byte| scan.ends(byte)).collect();
+            let mut scanner = LineEndScanner::rows(Some(separator));
+            let ends: Vec<bool> = row.bytes().chain([b'\n']).map(|byte| scanner.ends(byte)).collect();
             prop_assert_eq!(ends.iter().position(|ends| *ends), Some(row.len()));
         }
     }

@@ -11,17 +11,17 @@ use quorate_protocol::{line::Precision, schema::FieldType, shell};
 
 use super::{
     cells::cells,
-    header::{Column, Role, TIME_COLUMN_NAMES},
+    header::{ColumnRole, CsvColumn, TIME_COLUMN_NAMES},
     number::{
-        DecimalMark, Number, has_leading_zero, is_decorated, is_too_long, number, shows_comma,
+        DecimalMark, ParsedNumber, has_leading_zero, is_decorated, is_too_long, number, shows_comma,
     },
-    rows::{Entry, RowError, Rows, Table},
-    settings::{Settings, declare},
-    stored::Stored,
+    rows::{ColumnEntry, CsvRowError, CsvRowFormat, CsvTable},
+    settings::{CsvSettings, declare},
+    stored::CellMeaning,
     time::is_plain_date,
     value::{ambiguity, is_boolean},
 };
-use crate::parse::{chunk::Chunk, precision::YEAR};
+use crate::parse::{chunk::LineChunk, precision::YEAR};
 
 /// The first cells of each kind in a column, with their lines.
 #[derive(Debug, Default)]
@@ -51,11 +51,11 @@ struct ColumnSamples {
 ///
 /// If `warning` is empty, it is set to a warning about any columns of numbers that become strings.
 pub(super) fn complete(
-    rows: &Rows,
-    chunk: &Chunk,
+    rows: &CsvRowFormat,
+    chunk: &LineChunk,
     warning: &mut Option<String>,
-) -> Result<Option<Table>, String> {
-    let Rows { table, settings, .. } = rows;
+) -> Result<Option<CsvTable>, String> {
+    let CsvRowFormat { table, settings, .. } = rows;
 
     // The positions of the columns whose type is still unknown.
     let open: Vec<usize> = table
@@ -77,7 +77,7 @@ pub(super) fn complete(
         return Ok(None);
     }
 
-    let mut table = Table::clone(table);
+    let mut table = CsvTable::clone(table);
     if table.comma.is_none() {
         check_numeric_times(rows, &all)?;
         check_times(rows, &all)?;
@@ -95,9 +95,9 @@ pub(super) fn complete(
             let measurement = rows.measurement(entries).unwrap_or_default();
             for (entry, seen) in open.iter().filter_map(|at| entries.get(*at)).zip(&mut seen) {
                 match rows.stored(measurement, entries, entry) {
-                    Stored::Field(kind) => seen.known = Some(kind),
-                    Stored::New => seen.note(entry, line, marks),
-                    Stored::Tag(_) | Stored::RepeatedTag => {}
+                    CellMeaning::Field(kind) => seen.known = Some(kind),
+                    CellMeaning::New => seen.note(entry, line, marks),
+                    CellMeaning::Tag(_) | CellMeaning::RepeatedTag => {}
                 }
             }
             Ok(())
@@ -141,25 +141,26 @@ fn describe_decorated(columns: &[(String, String)]) -> Option<String> {
 }
 
 /// Whether the type of a field column is still unknown.
-fn needs_type(column: &Column, settings: &Settings) -> bool {
+fn needs_type(column: &CsvColumn, settings: &CsvSettings) -> bool {
     let known = || {
         settings.measurement().and_then(|name| settings.type_of_field(name, &column.name)).is_some()
     };
-    column.role == Role::Field(None) && column.guess.is_none() && !known()
+    column.role == ColumnRole::Field(None) && column.guess.is_none() && !known()
 }
 
 /// Fails if no row has a readable time, so that the rows are not rejected one by one.
-fn check_times(rows: &Rows, all: &[(&str, usize)]) -> Result<(), String> {
+fn check_times(rows: &CsvRowFormat, all: &[(&str, usize)]) -> Result<(), String> {
     let mut first = None;
     for (row, line) in all {
         match rows.check_time(row) {
             Ok(()) => return Ok(()),
-            Err(RowError { reason, .. }) => {
+            Err(CsvRowError { reason, .. }) => {
                 first = first.or(Some(format!("line {line}: {reason}")))
             }
         }
     }
-    let times: Vec<&Column> = rows.table.columns.iter().filter(|c| c.role == Role::Time).collect();
+    let times: Vec<&CsvColumn> =
+        rows.table.columns.iter().filter(|c| c.role == ColumnRole::Time).collect();
     let hint = match times[..] {
         [a, b] if rows.settings.times().is_empty() => {
             Some(format!("; it joins {:?} and {:?}, and --time takes one of them", a.name, b.name))
@@ -172,9 +173,9 @@ fn check_times(rows: &Rows, all: &[(&str, usize)]) -> Result<(), String> {
 
 /// Refuses a time column whose numbers would all lie in 1970, if the table shows that they mean
 /// something else. Without such evidence, the load only warns at its end.
-fn check_numeric_times(rows: &Rows, all: &[(&str, usize)]) -> Result<(), String> {
-    let Rows { table, settings, .. } = rows;
-    let mut times = table.columns.iter().enumerate().filter(|(_, c)| c.role == Role::Time);
+fn check_numeric_times(rows: &CsvRowFormat, all: &[(&str, usize)]) -> Result<(), String> {
+    let CsvRowFormat { table, settings, .. } = rows;
+    let mut times = table.columns.iter().enumerate().filter(|(_, c)| c.role == ColumnRole::Time);
     let Some((at, column)) = times.next() else { return Ok(()) };
     let has_several_time_columns = times.next().is_some();
     if has_several_time_columns
@@ -214,21 +215,21 @@ fn check_numeric_times(rows: &Rows, all: &[(&str, usize)]) -> Result<(), String>
 }
 
 /// Another column whose name or first cell suggests a time; none if `--time` has chosen the column.
-fn other_time_column<'r>(rows: &'r Rows, all: &[(&str, usize)]) -> Option<&'r str> {
+fn other_time_column<'r>(rows: &'r CsvRowFormat, all: &[(&str, usize)]) -> Option<&'r str> {
     let (row, _) = all.first().filter(|_| rows.settings.times().is_empty())?;
     let cells = cells(row, rows.table.separator)?;
     let mut others = rows.table.columns.iter().zip(&cells);
     let other_time_column = others.find(|(column, cell)| {
         let is_usual = TIME_COLUMN_NAMES.iter().any(|name| column.name.eq_ignore_ascii_case(name));
-        column.role == Role::Field(None) && (is_usual || is_plain_date(&cell.text))
+        column.role == ColumnRole::Field(None) && (is_usual || is_plain_date(&cell.text))
     });
     other_time_column.map(|(column, _)| column.name.as_str())
 }
 
 /// Whether a column may contain numbers whose format no annotation gives.
-fn is_number(column: &Column) -> bool {
+fn is_number(column: &CsvColumn) -> bool {
     match column.role {
-        Role::Field(kind) | Role::Value(kind) => {
+        ColumnRole::Field(kind) | ColumnRole::Value(kind) => {
             kind != Some(FieldType::String) && column.format.is_empty()
         }
         _ => false,
@@ -238,13 +239,14 @@ fn is_number(column: &Column) -> bool {
 /// Refuses a column with both `1.250` and `980` in a table with semicolons, unless another number
 /// shows a decimal point. Spreadsheets use semicolons in the locales where a point separates
 /// thousands.
-fn check_thousands_points(table: &Table, all: &[(&str, usize)]) -> Result<(), String> {
+fn check_thousands_points(table: &CsvTable, all: &[(&str, usize)]) -> Result<(), String> {
     // `grouped` has the columns with a number such as `1.250`, and `small` those with a short
     // number without a point.
     let mut grouped = BTreeMap::new();
     let mut small = BTreeSet::new();
-    let reads =
-        |text, comma| matches!(number(text, DecimalMark { comma, is_given: true }), Number::Is(_));
+    let reads = |text, comma| {
+        matches!(number(text, DecimalMark { comma, is_given: true }), ParsedNumber::Is(_))
+    };
     let rows: Vec<_> = all.iter().filter_map(|(row, _)| cells(row, table.separator)).collect();
     for (column, cell) in rows.iter().flat_map(|cells| table.columns.iter().zip(cells)) {
         match &*cell.text {
@@ -271,7 +273,7 @@ fn check_thousands_points(table: &Table, all: &[(&str, usize)]) -> Result<(), St
 
 /// Whether a cell shows that the decimal mark is a comma. That is never inferred if commas also
 /// separate the cells, because such tables are too rare.
-fn has_comma(table: &Table, all: &[(&str, usize)]) -> bool {
+fn has_comma(table: &CsvTable, all: &[(&str, usize)]) -> bool {
     table.separator != b','
         && all.iter().any(|(row, _)| {
             let cells = cells(row, table.separator).unwrap_or_default();
@@ -283,35 +285,37 @@ fn has_comma(table: &Table, all: &[(&str, usize)]) -> bool {
 
 impl ColumnSamples {
     /// Classifies one cell, and keeps it if it is the first of its kind.
-    fn note(&mut self, entry: &Entry<'_>, line: usize, marks: DecimalMark) {
+    fn note(&mut self, entry: &ColumnEntry<'_>, line: usize, marks: DecimalMark) {
         let text = entry.text;
         // Digits with spaces may be a telephone number, so they count as text unless they have a
         // decimal mark or `--decimal` was given.
         let is_spaced = || text.contains(' ') && !text.contains(marks.chars().0) && !marks.is_given;
-        let number = if entry.is_text { Number::Not } else { number(text, marks) };
+        let number = if entry.is_text { ParsedNumber::Not } else { number(text, marks) };
 
-        if let Number::Is(_) = number {
+        if let ParsedNumber::Is(_) = number {
             self.not_integer |= has_leading_zero(text) || text.parse::<i64>().is_err();
             self.not_unsigned |= has_leading_zero(text) || text.parse::<u64>().is_err();
         }
 
-        if number == Number::Not && is_decorated(text, marks) {
+        if number == ParsedNumber::Not && is_decorated(text, marks) {
             self.decorated.get_or_insert_with(|| text.to_owned());
             self.decorated_cells += 1;
-        } else if number == Number::Not {
+        } else if number == ParsedNumber::Not {
             self.word_cells += 1;
         }
 
         let sample = match number {
-            Number::Missing => return,
-            Number::Is(_) if is_spaced() => &mut self.text,
-            Number::Is(value) if has_leading_zero(text) || is_too_long(text, value, marks) => {
+            ParsedNumber::Missing => return,
+            ParsedNumber::Is(_) if is_spaced() => &mut self.text,
+            ParsedNumber::Is(value)
+                if has_leading_zero(text) || is_too_long(text, value, marks) =>
+            {
                 &mut self.long
             }
-            Number::Is(_) => &mut self.number,
-            Number::Ambiguous => &mut self.ambiguous,
-            Number::Not if is_boolean(text) && !entry.is_text => &mut self.boolean,
-            Number::Not => &mut self.text,
+            ParsedNumber::Is(_) => &mut self.number,
+            ParsedNumber::Ambiguous => &mut self.ambiguous,
+            ParsedNumber::Not if is_boolean(text) && !entry.is_text => &mut self.boolean,
+            ParsedNumber::Not => &mut self.text,
         };
         if sample.is_none() {
             *sample = Some((text.to_owned(), line));

@@ -10,10 +10,10 @@ use quorate_protocol::schema::FieldType;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    annotations::{Annotations, ColumnType, HeaderCell},
+    annotations::{ColumnType, CsvAnnotations, HeaderCell},
     cells::{cells, quote},
     query_output,
-    settings::{Settings, declare},
+    settings::{CsvSettings, declare},
     time::is_plain_date,
 };
 
@@ -25,7 +25,7 @@ pub(super) const TIME_COLUMN_NAMES: [&str; 6] =
 /// What a column contributes to a point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Role {
+pub(super) enum ColumnRole {
     Ignored,
     /// The time or a part of it: date and clock time may have columns of their own.
     Time,
@@ -35,7 +35,7 @@ pub(super) enum Role {
     Tags,
     /// Values of one field, with their type if it was declared.
     Field(Option<FieldType>),
-    /// Names of the fields whose values [`Role::Value`] has.
+    /// Names of the fields whose values [`ColumnRole::Value`] has.
     Name,
     /// The values of the fields that the `Name` column names, with their type if it was declared.
     Value(Option<FieldType>),
@@ -43,9 +43,9 @@ pub(super) enum Role {
 
 /// A column of a table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Column {
+pub(super) struct CsvColumn {
     pub(super) name: String,
-    pub(super) role: Role,
+    pub(super) role: ColumnRole,
     /// The type inferred from the first values, if none was declared.
     pub(super) guess: Option<FieldType>,
     /// The text that replaces an empty cell.
@@ -74,9 +74,9 @@ pub(super) fn is_influxql<'n>(names: impl Iterator<Item = &'n str>) -> bool {
 pub(super) fn columns(
     row: &str,
     separator: u8,
-    annotations: &Annotations,
-    settings: &Settings,
-) -> Result<Option<Vec<Column>>, String> {
+    annotations: &CsvAnnotations,
+    settings: &CsvSettings,
+) -> Result<Option<Vec<CsvColumn>>, String> {
     let heads = heads(row, separator, annotations, settings);
     // The results of queries have their time at a fixed place among the first three columns.
     let fixed_time = if query_output::is_header(row) {
@@ -109,27 +109,30 @@ pub(super) fn columns(
         let declared = kind.as_ref().map(|kind| kind.role);
         let is_group = annotations.groups.get(at).is_some_and(|group| group == "true");
         let role = match declared {
-            _ if time_index.is_some() => Role::Time,
-            Some(role) if role != Role::Time && settings.kind(name).is_some() && !long => role,
+            _ if time_index.is_some() => ColumnRole::Time,
+            Some(role) if role != ColumnRole::Time && settings.kind(name).is_some() && !long => {
+                role
+            }
             _ if influx => influx_role(name, declared, long, is_group),
-            None | Some(Role::Field(_)) if is_group => Role::Tag,
+            None | Some(ColumnRole::Field(_)) if is_group => ColumnRole::Tag,
             Some(role) => role,
-            None if is_result && at > 2 && !name.is_empty() => Role::Field(None),
+            None if is_result && at > 2 && !name.is_empty() => ColumnRole::Field(None),
             None => usual_role(name, at, &heads, settings),
         };
 
         // A further time column is not part of the point's time, and is stored as a string.
-        let is_further = role == Role::Time && time_index.is_none();
-        let role = if is_further { Role::Field(Some(FieldType::String)) } else { role };
-        let fits = |kind: &&ColumnType| (kind.role == Role::Time) == (role == Role::Time);
-        columns.push(Column {
+        let is_further = role == ColumnRole::Time && time_index.is_none();
+        let role = if is_further { ColumnRole::Field(Some(FieldType::String)) } else { role };
+        let fits =
+            |kind: &&ColumnType| (kind.role == ColumnRole::Time) == (role == ColumnRole::Time);
+        columns.push(CsvColumn {
             name: name.clone(),
             role,
             guess: None,
             default: default.clone().unwrap_or_default(),
             format: kind.as_ref().filter(fits).map(|kind| kind.format.clone()).unwrap_or_default(),
             part: time_index.unwrap_or_default(),
-            is_undeclared: declared.is_none() && role == Role::Field(None),
+            is_undeclared: declared.is_none() && role == ColumnRole::Field(None),
         });
     }
 
@@ -141,8 +144,8 @@ pub(super) fn columns(
 fn heads(
     row: &str,
     separator: u8,
-    annotations: &Annotations,
-    settings: &Settings,
+    annotations: &CsvAnnotations,
+    settings: &CsvSettings,
 ) -> Vec<HeaderCell> {
     let cells = cells(row, separator).unwrap_or_default();
     let is_influxql = is_influxql(cells.iter().map(|cell| &*cell.text));
@@ -168,13 +171,14 @@ fn heads(
 }
 
 /// The indexes of the time columns, in the order in which they are joined.
-fn times(heads: &[HeaderCell], fixed_time: Option<usize>, settings: &Settings) -> Vec<usize> {
+fn times(heads: &[HeaderCell], fixed_time: Option<usize>, settings: &CsvSettings) -> Vec<usize> {
     let named = |wanted: &str| heads.iter().position(|head| head.name.eq_ignore_ascii_case(wanted));
     let asked = settings.times();
     if !asked.is_empty() {
         return asked.iter().map(|name| named(name)).collect::<Option<_>>().unwrap_or_default();
     }
-    let is_time = |at: &usize| heads[*at].kind.as_ref().is_some_and(|kind| kind.role == Role::Time);
+    let is_time =
+        |at: &usize| heads[*at].kind.as_ref().is_some_and(|kind| kind.role == ColumnRole::Time);
     let declared: Vec<usize> = (0..heads.len()).filter(is_time).collect();
     if let Some(at) = fixed_time.filter(|at| declared.iter().all(|other| other == at)) {
         return vec![at];
@@ -193,20 +197,20 @@ fn times(heads: &[HeaderCell], fixed_time: Option<usize>, settings: &Settings) -
 
 /// Returns the role of a column in a query result of InfluxDB 2. `long` says that each row has one
 /// field, in the columns `_field` and `_value`.
-fn influx_role(name: &str, declared: Option<Role>, long: bool, is_group: bool) -> Role {
+fn influx_role(name: &str, declared: Option<ColumnRole>, long: bool, is_group: bool) -> ColumnRole {
     let kind = match declared {
-        Some(Role::Field(kind)) => kind,
+        Some(ColumnRole::Field(kind)) => kind,
         _ => None,
     };
     match name {
-        "result" | "table" if declared == Some(Role::Tag) => Role::Tag,
-        "" | "result" | "table" | "_start" | "_stop" => Role::Ignored,
-        "_measurement" => Role::Measurement,
-        "_field" if long => Role::Name,
-        "_value" if long => Role::Value(kind),
-        _ if declared == Some(Role::Ignored) => Role::Ignored,
-        _ if long || is_group => Role::Tag,
-        _ => declared.unwrap_or(Role::Field(None)),
+        "result" | "table" if declared == Some(ColumnRole::Tag) => ColumnRole::Tag,
+        "" | "result" | "table" | "_start" | "_stop" => ColumnRole::Ignored,
+        "_measurement" => ColumnRole::Measurement,
+        "_field" if long => ColumnRole::Name,
+        "_value" if long => ColumnRole::Value(kind),
+        _ if declared == Some(ColumnRole::Ignored) => ColumnRole::Ignored,
+        _ if long || is_group => ColumnRole::Tag,
+        _ => declared.unwrap_or(ColumnRole::Field(None)),
     }
 }
 
@@ -217,11 +221,11 @@ fn begins_like_result(heads: &[HeaderCell]) -> bool {
     let names = first.clone().map(|head| head.name.as_str());
     let declared = first.filter(|head| head.name == "tags").find_map(|head| head.kind.as_ref());
     (is_influxql(names.clone()) || names.eq(query_output::HEADER.split(',')))
-        && declared.is_none_or(|kind| kind.role == Role::Tags)
+        && declared.is_none_or(|kind| kind.role == ColumnRole::Tags)
 }
 
 /// Returns the role that a column has by convention, if nothing declares it.
-fn usual_role(name: &str, at: usize, heads: &[HeaderCell], settings: &Settings) -> Role {
+fn usual_role(name: &str, at: usize, heads: &[HeaderCell], settings: &CsvSettings) -> ColumnRole {
     let is = |at: usize, wanted: &str| {
         heads.get(at).is_some_and(|head| head.name.eq_ignore_ascii_case(wanted))
     };
@@ -232,16 +236,16 @@ fn usual_role(name: &str, at: usize, heads: &[HeaderCell], settings: &Settings) 
     let is_key = settings.measurement().is_none() || begins_like_result(heads);
     let has_name = from_query && (!has_measurement || (is(1, "tags") && is(2, "time")));
     match name.to_ascii_lowercase().as_str() {
-        "" => Role::Ignored,
-        "measurement" if is_key => Role::Measurement,
-        "name" if is_key && at == 0 && has_name => Role::Measurement,
-        "tags" if is_key && (from_query || has_measurement) => Role::Tags,
-        _ => Role::Field(None),
+        "" => ColumnRole::Ignored,
+        "measurement" if is_key => ColumnRole::Measurement,
+        "name" if is_key && at == 0 && has_name => ColumnRole::Measurement,
+        "tags" if is_key && (from_query || has_measurement) => ColumnRole::Tags,
+        _ => ColumnRole::Field(None),
     }
 }
 
 /// Refuses columns that would give no points, or other points than the user intends.
-fn check(columns: &[Column], settings: &Settings) -> Result<(), String> {
+fn check(columns: &[CsvColumn], settings: &CsvSettings) -> Result<(), String> {
     let names = || {
         let names: Vec<&str> = columns.iter().map(|column| column.name.as_str()).collect();
         names.join(", ")
@@ -259,7 +263,7 @@ fn check(columns: &[Column], settings: &Settings) -> Result<(), String> {
                 && name.starts_with(|c: char| c.is_ascii_digit())
                 && !name.contains(char::is_alphabetic))
     };
-    if let Some(time) = columns.iter().find(|c| c.role == Role::Time && is_value(&c.name)) {
+    if let Some(time) = columns.iter().find(|c| c.role == ColumnRole::Time && is_value(&c.name)) {
         return Err(format!(
             "{:?} is a time and not the name of a column, so the table has no header; --header \
              time,NAME,... names its columns",
@@ -270,18 +274,20 @@ fn check(columns: &[Column], settings: &Settings) -> Result<(), String> {
         return Err(format!("there is no column {name:?}; the columns are {}", names()));
     }
 
-    let has = |role: fn(Role) -> bool| columns.iter().any(|column| role(column.role));
-    if settings.measurement().is_none() && !has(|role| role == Role::Measurement) {
+    let has = |role: fn(ColumnRole) -> bool| columns.iter().any(|column| role(column.role));
+    if settings.measurement().is_none() && !has(|role| role == ColumnRole::Measurement) {
         let message =
             "the measurement is missing; --measurement NAME gives it, or a column 'measurement'";
         return Err(message.to_owned());
     }
-    if !has(|role| matches!(role, Role::Field(_) | Role::Value(_))) {
+    if !has(|role| matches!(role, ColumnRole::Field(_) | ColumnRole::Value(_))) {
         return Err(format!("no column is a field; the columns are {}", names()));
     }
 
     let mut seen = BTreeSet::new();
-    let named = columns.iter().filter(|column| matches!(column.role, Role::Tag | Role::Field(_)));
+    let named = columns
+        .iter()
+        .filter(|column| matches!(column.role, ColumnRole::Tag | ColumnRole::Field(_)));
     match named.map(|column| &column.name).find(|name| !seen.insert(*name)) {
         Some(name) => Err(format!("two columns have the name {name:?}")),
         None => Ok(()),
@@ -289,23 +295,23 @@ fn check(columns: &[Column], settings: &Settings) -> Result<(), String> {
 }
 
 /// Writes a header that declares these columns by itself, without annotations or options.
-pub(super) fn describe(columns: &[Column], separator: u8) -> String {
-    let cell = |column: &Column| {
+pub(super) fn describe(columns: &[CsvColumn], separator: u8) -> String {
+    let cell = |column: &CsvColumn| {
         let kind = |kind: Option<FieldType>| kind.or(column.guess).map_or("field", FieldType::name);
         let role = match column.role {
-            Role::Ignored => "ignore",
-            Role::Time => "time",
-            Role::Measurement => "measurement",
-            Role::Tag => "tag",
+            ColumnRole::Ignored => "ignore",
+            ColumnRole::Time => "time",
+            ColumnRole::Measurement => "measurement",
+            ColumnRole::Tag => "tag",
             // The database decides again whether this column is a tag.
-            Role::Field(_) if column.is_undeclared && column.guess.is_none() => {
+            ColumnRole::Field(_) if column.is_undeclared && column.guess.is_none() => {
                 if column.default.is_empty() {
                     return quote(&column.name, separator);
                 }
                 ""
             }
-            Role::Field(declared) | Role::Value(declared) => kind(declared),
-            Role::Tags | Role::Name => return quote(&column.name, separator),
+            ColumnRole::Field(declared) | ColumnRole::Value(declared) => kind(declared),
+            ColumnRole::Tags | ColumnRole::Name => return quote(&column.name, separator),
         };
         let before = |mark: char, text: &str| match text {
             "" => String::new(),

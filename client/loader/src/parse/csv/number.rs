@@ -6,7 +6,7 @@
 
 /// The result of reading a cell as a number.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Number {
+pub(super) enum ParsedNumber {
     Is(f64),
     /// The cell is empty, or has a placeholder such as `N/A`.
     Missing,
@@ -42,32 +42,32 @@ impl DecimalMark {
 }
 
 /// Reads a cell.
-pub(super) fn number(text: &str, marks: DecimalMark) -> Number {
+pub(super) fn number(text: &str, marks: DecimalMark) -> ParsedNumber {
     if let Some(value) = plain(text).filter(|_| !marks.comma || !text.contains('.')) {
-        return Number::Is(value);
+        return ParsedNumber::Is(value);
     }
     if MISSING.iter().any(|missing| text.eq_ignore_ascii_case(missing)) {
-        return Number::Missing;
+        return ParsedNumber::Missing;
     }
 
     // The text is a number once its separators are removed. It remains to check their positions.
-    let Some(value) = plain(&normalised(text, marks)) else { return Number::Not };
+    let Some(value) = plain(&normalised(text, marks)) else { return ParsedNumber::Not };
     let (mark, group) = marks.chars();
     let digits = text.trim_matches(['\u{a0}', '\u{202f}']).trim_start_matches(SIGNS);
     let (whole, decimals) = digits.split_once(mark).unwrap_or((digits, ""));
     let separates = |c: char| c == group || THOUSANDS_SEPARATORS.contains(&c);
     if decimals.contains([group, ' ', '\'']) {
-        return Number::Not;
+        return ParsedNumber::Not;
     }
 
     // `is_single` means one comma or point that could also be the decimal mark, as in `1,234`.
     let is_grouped = !whole.contains(separates) || is_grouped(whole.split(separates), marks);
     let is_single = whole.matches(group).count() == 1 && !digits.contains(mark);
     match (is_grouped, is_single) {
-        (true, false) => Number::Is(value),
-        (true, true) if marks.is_given => Number::Is(value),
-        (_, true) => Number::Ambiguous,
-        (false, false) => Number::Not,
+        (true, false) => ParsedNumber::Is(value),
+        (true, true) if marks.is_given => ParsedNumber::Is(value),
+        (_, true) => ParsedNumber::Ambiguous,
+        (false, false) => ParsedNumber::Not,
     }
 }
 
@@ -126,7 +126,7 @@ pub(super) fn is_decorated(text: &str, marks: DecimalMark) -> bool {
         .trim_matches(|c: char| is_decoration(c) || c.is_whitespace() || SIGNS.contains(&c));
 
     (without_unit.is_some() || text.contains(is_decoration))
-        && matches!(number(bare, marks), Number::Is(_) | Number::Ambiguous)
+        && matches!(number(bare, marks), ParsedNumber::Is(_) | ParsedNumber::Ambiguous)
 }
 
 /// Returns the text before a unit, which is a last word such as `kWh`, `m³/h` or `%H`. A unit
@@ -170,8 +170,8 @@ mod tests {
             for value in [f64::from_bits(bits), usual].into_iter().filter(|value| value.is_finite()) {
                 for text in [format!("{value}"), format!("{value:e}")] {
                     let commas = DecimalMark { comma: true, is_given: false };
-                    assert_eq!(number(&text, DecimalMark::default()), Number::Is(value));
-                    assert_eq!(number(&text.replace('.', ","), commas), Number::Is(value));
+                    assert_eq!(number(&text, DecimalMark::default()), ParsedNumber::Is(value));
+                    assert_eq!(number(&text.replace('.', ","), commas), ParsedNumber::Is(value));
                 }
             }
         }
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn numbers_are_read_in_one_way_only() {
-        use Number::{Ambiguous, Is, Missing, Not};
+        use ParsedNumber::{Ambiguous, Is, Missing, Not};
         for (text, point, comma) in [
             ("20.5", Is(20.5), Ambiguous),
             ("-7", Is(-7.0), Is(-7.0)),
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_given_decimal_mark_makes_the_other_one_a_separator_of_thousands() {
-        use Number::{Ambiguous, Is, Not};
+        use ParsedNumber::{Ambiguous, Is, Not};
         for (text, point, comma) in [
             ("1,250", Is(1250.0), Is(1.25)),
             ("-1.250", Is(-1.25), Is(-1250.0)),
@@ -249,7 +249,7 @@ mod tests {
             ("4.20", false),
         ] {
             let marks = DecimalMark::default();
-            let Number::Is(value) = number(text, marks) else { panic!("{text}") };
+            let ParsedNumber::Is(value) = number(text, marks) else { panic!("{text}") };
             assert_eq!(has_leading_zero(text) || is_too_long(text, value, marks), loses, "{text}");
         }
     }

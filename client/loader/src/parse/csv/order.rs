@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use crate::parse::chunk::{Chunk, Form};
+use crate::parse::chunk::{ChunkFormat, LineChunk};
 
 /// Maximum number of series that are tracked. The state file of a load has room for this many.
 pub(super) const MAX_SERIES: usize = 100_000;
@@ -17,18 +17,18 @@ pub(super) const MAX_SERIES: usize = 100_000;
 /// For the hash of each series: the time of its last row, and whether its times descend within the
 /// repeated hour.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Order(BTreeMap<u64, (i64, Option<bool>)>);
+pub(super) struct RepeatedHourOrder(BTreeMap<u64, (i64, Option<bool>)>);
 
-impl Order {
+impl RepeatedHourOrder {
     /// Chooses the times of a chunk's rows in the repeated hour, and stores them in the chunk.
-    pub(super) fn follow(&mut self, chunk: &mut Chunk) {
-        let Form::Rows(rows) = &chunk.form else { return };
+    pub(super) fn follow(&mut self, chunk: &mut LineChunk) {
+        let ChunkFormat::Rows(rows) = &chunk.format else { return };
         let mut chosen = BTreeMap::new();
         for (row, line) in chunk.rows() {
             let Some((series, instants)) = rows.series_and_time(row) else { continue };
             chosen.extend(self.choose(series, instants).map(|time| (line, time)));
         }
-        if let Form::Rows(rows) = &mut chunk.form {
+        if let ChunkFormat::Rows(rows) = &mut chunk.format {
             rows.chosen = Arc::new(chosen);
         }
     }

@@ -9,7 +9,7 @@ use chrono::{
     format::{Fixed, Item, Numeric, Parsed, StrftimeItems, parse_and_remainder},
 };
 
-use super::zone::{Instants, Zone};
+use super::zone::{DefaultTimeZone, PossibleInstants};
 
 /// The parts of a Go layout, with their patterns. Each part is listed before any part that is a
 /// prefix of it.
@@ -32,7 +32,11 @@ struct ParsedTime<'t> {
 }
 
 /// Parses a time. `zone` applies if the text names no zone.
-pub(super) fn read(text: &str, pattern: &str, zone: Zone) -> Result<Instants, String> {
+pub(super) fn read(
+    text: &str,
+    pattern: &str,
+    zone: DefaultTimeZone,
+) -> Result<PossibleInstants, String> {
     let mut components = ParsedTime::default();
     let rest = StrftimeItems::new(pattern).try_fold(text, |rest, item| components.take(rest, item));
     if rest != Some("") {
@@ -49,7 +53,7 @@ pub(super) fn read(text: &str, pattern: &str, zone: Zone) -> Result<Instants, St
     }
     let local = components.local().ok_or_else(wrong)?;
     match components.parsed.to_fixed_offset() {
-        Ok(offset) => Zone::Offset(offset).at(local),
+        Ok(offset) => DefaultTimeZone::Offset(offset).at(local),
         Err(_) => zone.named(local, components.zone),
     }
 }

@@ -9,7 +9,7 @@ pub use quorate_protocol::text::{guard, is_formula};
 use super::{
     annotations::HeaderCell,
     cells::{quote, quoted},
-    number::{DecimalMark, Number, number},
+    number::{DecimalMark, ParsedNumber, number},
     value::is_boolean,
 };
 
@@ -41,7 +41,7 @@ pub fn name_cell(name: &str) -> String {
 /// The cell for the value of a string field.
 #[must_use]
 pub fn text_cell(text: &str) -> String {
-    let is_text = number(text, DecimalMark::default()) == Number::Not && !is_boolean(text);
+    let is_text = number(text, DecimalMark::default()) == ParsedNumber::Not && !is_boolean(text);
     if is_text { key_cell(text) } else { quoted(text) }
 }
 

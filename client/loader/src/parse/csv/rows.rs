@@ -21,26 +21,26 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     cells::cells,
-    header::{Column, Role, describe},
+    header::{ColumnRole, CsvColumn, describe},
     number::{DecimalMark, has_leading_zero, is_too_long},
     options::RepeatedHour,
     order::MAX_SERIES,
     query_output::unguard,
-    settings::{Settings, declare},
-    stored::Stored,
+    settings::{CsvSettings, declare},
+    stored::CellMeaning,
     value::{by_format, type_of, value},
 };
 use crate::parse::{
-    chunk::Chunk,
+    chunk::LineChunk,
     lines::{BadLine, ParseOutcome},
-    scan::Scan,
+    scan::LineEndScanner,
 };
 
 /// The layout of a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Table {
+pub(crate) struct CsvTable {
     pub(super) separator: u8,
-    pub(super) columns: Vec<Column>,
+    pub(super) columns: Vec<CsvColumn>,
     /// Whether the decimal mark is a comma; none before the first row.
     pub(super) comma: Option<bool>,
     /// Whether the table has the header that `quorate query` writes.
@@ -51,12 +51,12 @@ pub(crate) struct Table {
     pub(super) is_influxql: bool,
 }
 
-/// Describes how the rows of a chunk are parsed. The table has no columns until `Tables` has seen
-/// the chunk.
+/// Describes how the rows of a chunk are parsed. The table has no columns until `CsvTables` has
+/// seen the chunk.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Rows {
-    pub(super) table: Arc<Table>,
-    pub(super) settings: Arc<Settings>,
+pub(crate) struct CsvRowFormat {
+    pub(super) table: Arc<CsvTable>,
+    pub(super) settings: Arc<CsvSettings>,
     /// For `--repeated-hour order`: the times of the rows in that hour, by the numbers of their
     /// lines.
     pub(super) chosen: Arc<BTreeMap<usize, i64>>,
@@ -64,15 +64,15 @@ pub(crate) struct Rows {
 
 /// The reason why a row is rejected, and the byte offset of the fault.
 #[derive(Debug)]
-pub(super) struct RowError {
+pub(super) struct CsvRowError {
     pub(super) at: usize,
     pub(super) reason: String,
 }
 
 /// The content of one column in one row. An empty cell is replaced by the column's default.
 #[derive(Clone, Copy)]
-pub(super) struct Entry<'r> {
-    pub(super) column: &'r Column,
+pub(super) struct ColumnEntry<'r> {
+    pub(super) column: &'r CsvColumn,
     pub(super) text: &'r str,
     /// Whether quotes say that the cell is text, even if it is empty or looks like a number.
     pub(super) is_text: bool,
@@ -126,10 +126,10 @@ impl RowWarnings {
     }
 }
 
-impl Table {
+impl CsvTable {
     /// Whether a header describes the same table, apart from inferred types.
-    pub(super) fn has_same(&self, separator: u8, columns: &[Column]) -> bool {
-        let declared = |column: &Column| Column { guess: None, ..column.clone() };
+    pub(super) fn has_same(&self, separator: u8, columns: &[CsvColumn]) -> bool {
+        let declared = |column: &CsvColumn| CsvColumn { guess: None, ..column.clone() };
         self.separator == separator
             && self.columns.iter().map(declared).eq(columns.iter().map(declared))
     }
@@ -141,14 +141,14 @@ impl Table {
     }
 }
 
-impl Rows {
-    pub(super) fn new(table: Arc<Table>, settings: &Arc<Settings>) -> Self {
+impl CsvRowFormat {
+    pub(super) fn new(table: Arc<CsvTable>, settings: &Arc<CsvSettings>) -> Self {
         Self { table, settings: Arc::clone(settings), chosen: Arc::default() }
     }
 
     /// A scanner that finds the same row ends as the scanner that cut the input.
-    pub(crate) fn scan(&self) -> Scan {
-        Scan::rows(self.settings.separator)
+    pub(crate) fn scan(&self) -> LineEndScanner {
+        LineEndScanner::rows(self.settings.separator)
     }
 
     pub(crate) fn has_table_of(&self, other: &Self) -> bool {
@@ -165,13 +165,13 @@ impl Rows {
         self.table
             .columns
             .iter()
-            .any(|column| column.role == Role::Name || column.name == "_measurement")
+            .any(|column| column.role == ColumnRole::Name || column.name == "_measurement")
     }
 
     /// Adds the points of a chunk to a batch.
     pub(crate) fn read(
         &self,
-        chunk: &Chunk,
+        chunk: &LineChunk,
         batch: &mut Batch,
         options: Options,
         found: &mut ParseOutcome,
@@ -196,7 +196,7 @@ impl Rows {
                         warnings.swallowing = Some(line);
                     }
                 }
-                Err(RowError { at, reason }) => {
+                Err(CsvRowError { at, reason }) => {
                     found.errors.push(BadLine { line, column: at + 1, range, reason });
                 }
             }
@@ -217,7 +217,7 @@ impl Rows {
     }
 
     /// Whether a row of a query result keeps an apostrophe that `--spreadsheet` would remove.
-    fn has_guards(&self, entries: &[Entry<'_>]) -> bool {
+    fn has_guards(&self, entries: &[ColumnEntry<'_>]) -> bool {
         let is_kept = |text: &str| unguard(text).len() < self.settings.unguarded(text).len();
         self.table.is_influxql
             && entries.iter().any(|entry| is_kept(entry.text) || is_kept(&entry.column.name))
@@ -230,7 +230,7 @@ impl Rows {
         line: usize,
         unit: Precision,
         warnings: &mut RowWarnings,
-    ) -> Result<Option<Point>, RowError> {
+    ) -> Result<Option<Point>, CsvRowError> {
         if self.table.is_blank(row) {
             return Ok(None);
         }
@@ -246,40 +246,43 @@ impl Rows {
                 // loop.
                 let (name, declared, known) = match entry.column.role {
                     _ if entry.text.is_empty() && !entry.is_text => continue,
-                    Role::Field(None) => match self.stored(measurement, entries, entry) {
-                        Stored::Field(kind) => (entry.column.name.as_str(), None, Some(kind)),
-                        Stored::New => (entry.column.name.as_str(), None, None),
-                        Stored::Tag(key) if !entry.text.is_empty() => {
+                    ColumnRole::Field(None) => match self.stored(measurement, entries, entry) {
+                        CellMeaning::Field(kind) => (entry.column.name.as_str(), None, Some(kind)),
+                        CellMeaning::New => (entry.column.name.as_str(), None, None),
+                        CellMeaning::Tag(key) if !entry.text.is_empty() => {
                             builder = builder.tag(key, entry.text);
                             continue;
                         }
-                        Stored::Tag(_) | Stored::RepeatedTag => continue,
+                        CellMeaning::Tag(_) | CellMeaning::RepeatedTag => continue,
                     },
-                    Role::Field(declared) => (entry.column.name.as_str(), declared, None),
-                    Role::Value(declared) => {
-                        let name = named(entries, Role::Name, "field")?;
+                    ColumnRole::Field(declared) => (entry.column.name.as_str(), declared, None),
+                    ColumnRole::Value(declared) => {
+                        let name = named(entries, ColumnRole::Name, "field")?;
                         (name, declared, self.settings.type_of_field(measurement, name))
                     }
-                    Role::Measurement
+                    ColumnRole::Measurement
                         if entry.text != measurement
                             && self.settings.lacks_measurement(entry.text) =>
                     {
                         warnings.replaced.get_or_insert_with(|| entry.column.name.clone());
                         continue;
                     }
-                    Role::Tag => {
+                    ColumnRole::Tag => {
                         builder = builder.tag(&entry.column.name, entry.text);
                         continue;
                     }
-                    Role::Tags => {
+                    ColumnRole::Tags => {
                         builder = with_tags(builder, entry)?;
                         continue;
                     }
-                    Role::Ignored if entry.column.name.is_empty() => {
+                    ColumnRole::Ignored if entry.column.name.is_empty() => {
                         warnings.unnamed.insert(at);
                         continue;
                     }
-                    Role::Ignored | Role::Time | Role::Measurement | Role::Name => continue,
+                    ColumnRole::Ignored
+                    | ColumnRole::Time
+                    | ColumnRole::Measurement
+                    | ColumnRole::Name => continue,
                 };
 
                 if let Some(value) = self.value(entry, declared, declared.or(known))? {
@@ -296,14 +299,17 @@ impl Rows {
             builder
                 .at(time)
                 .map(Some)
-                .map_err(|error| RowError { at: 0, reason: error.to_string() })
+                .map_err(|error| CsvRowError { at: 0, reason: error.to_string() })
         })
     }
 
-    pub(super) fn measurement<'r>(&'r self, entries: &[Entry<'r>]) -> Result<&'r str, RowError> {
+    pub(super) fn measurement<'r>(
+        &'r self,
+        entries: &[ColumnEntry<'r>],
+    ) -> Result<&'r str, CsvRowError> {
         match self.settings.measurement() {
             Some(name) => Ok(name),
-            None => named(entries, Role::Measurement, "measurement"),
+            None => named(entries, ColumnRole::Measurement, "measurement"),
         }
     }
 
@@ -311,11 +317,11 @@ impl Rows {
     /// the database's type.
     fn value(
         &self,
-        entry: &Entry<'_>,
+        entry: &ColumnEntry<'_>,
         declared: Option<FieldType>,
         known: Option<FieldType>,
-    ) -> Result<Option<Value>, RowError> {
-        let Entry { column, text, .. } = *entry;
+    ) -> Result<Option<Value>, CsvRowError> {
+        let ColumnEntry { column, text, .. } = *entry;
         let marks = self.settings.marks(self.table.comma);
         let infer = || if entry.is_text { FieldType::String } else { type_of(text, marks) };
         let kind = known.or(column.guess).unwrap_or_else(infer);
@@ -341,11 +347,11 @@ impl Rows {
             Ok(value) => return Ok(value),
             Err(reason) => reason,
         };
-        Err(RowError { at: entry.at, reason: format!("{text:?} in column {name:?} {reason}") })
+        Err(CsvRowError { at: entry.at, reason: format!("{text:?} in column {name:?} {reason}") })
     }
 
     /// Whether the time of a row can be read.
-    pub(super) fn check_time(&self, row: &str) -> Result<(), RowError> {
+    pub(super) fn check_time(&self, row: &str) -> Result<(), CsvRowError> {
         self.with_entries(row, |entries| self.instants(entries, Precision::Nanoseconds).map(drop))
     }
 
@@ -355,10 +361,13 @@ impl Rows {
         let read = self.with_entries(row, |entries| {
             let measurement = self.measurement(entries).unwrap_or_default();
             let key = entries.iter().filter(|entry| match entry.column.role {
-                Role::Field(None) => {
-                    matches!(self.stored(measurement, entries, entry), Stored::Tag(_))
+                ColumnRole::Field(None) => {
+                    matches!(self.stored(measurement, entries, entry), CellMeaning::Tag(_))
                 }
-                role => matches!(role, Role::Measurement | Role::Tag | Role::Tags | Role::Name),
+                role => matches!(
+                    role,
+                    ColumnRole::Measurement | ColumnRole::Tag | ColumnRole::Tags | ColumnRole::Name
+                ),
             });
             let hash = key.fold(0, |hash, entry| xxh3_64_with_seed(entry.text.as_bytes(), hash));
             Ok((hash, self.instants(entries, self.settings.precision)?))
@@ -370,13 +379,13 @@ impl Rows {
     pub(super) fn with_entries<T>(
         &self,
         row: &str,
-        read: impl FnOnce(&[Entry<'_>]) -> Result<T, RowError>,
-    ) -> Result<T, RowError> {
-        let Table { separator, columns, is_query_output, .. } = &*self.table;
+        read: impl FnOnce(&[ColumnEntry<'_>]) -> Result<T, CsvRowError>,
+    ) -> Result<T, CsvRowError> {
+        let CsvTable { separator, columns, is_query_output, .. } = &*self.table;
         let unclosed = || {
             let reason = "a quote is never closed, or text follows the closing quote; a quote \
                           within a quoted cell is written twice";
-            RowError { at: 0, reason: reason.to_owned() }
+            CsvRowError { at: 0, reason: reason.to_owned() }
         };
         let cells = cells(row, *separator).ok_or_else(unclosed)?;
 
@@ -387,22 +396,27 @@ impl Rows {
                 columns.len(),
                 char::from(*separator)
             );
-            return Err(RowError { at: more.at, reason });
+            return Err(CsvRowError { at: more.at, reason });
         }
 
         // Spreadsheets leave out empty cells at the end.
         let entries = columns.iter().enumerate().map(|(at, column)| {
-            let is_string = *is_query_output && matches!(column.role, Role::Field(_));
+            let is_string = *is_query_output && matches!(column.role, ColumnRole::Field(_));
             let is_text = is_string && cells.get(at).is_some_and(|cell| cell.is_quoted);
             let cell = cells.get(at).filter(|cell| !cell.text.is_empty());
             let text = cell.map_or(&*column.default, |cell| self.settings.unguarded(&cell.text));
-            Entry { column, text, is_text, at: cell.map_or(row.len(), |cell| cell.at) }
+            ColumnEntry { column, text, is_text, at: cell.map_or(row.len(), |cell| cell.at) }
         });
         read(&entries.collect::<Vec<_>>())
     }
 
     /// Returns the time of a row. `--repeated-hour` decides if it may mean two instants.
-    fn time(&self, entries: &[Entry<'_>], line: usize, unit: Precision) -> Result<i64, RowError> {
+    fn time(
+        &self,
+        entries: &[ColumnEntry<'_>],
+        line: usize,
+        unit: Precision,
+    ) -> Result<i64, CsvRowError> {
         let [first, second] = self.instants(entries, unit)?;
         let advice = match (self.settings.repeated_hour(), &*self.chosen) {
             _ if first == second => return Ok(first),
@@ -419,37 +433,47 @@ impl Rows {
                           --repeated-hour first or second takes one of them"
                 .to_owned(),
         };
-        let at = entries.iter().find(|entry| entry.column.role == Role::Time).map_or(0, |p| p.at);
-        Err(RowError { at, reason: format!("clocks showed this time twice that day; {advice}") })
+        let at =
+            entries.iter().find(|entry| entry.column.role == ColumnRole::Time).map_or(0, |p| p.at);
+        Err(CsvRowError { at, reason: format!("clocks showed this time twice that day; {advice}") })
     }
 
     /// The earlier and the later instant that a row's time may mean.
-    fn instants(&self, entries: &[Entry<'_>], unit: Precision) -> Result<[i64; 2], RowError> {
-        let all = entries.iter().filter(|entry| entry.column.role == Role::Time);
+    fn instants(
+        &self,
+        entries: &[ColumnEntry<'_>],
+        unit: Precision,
+    ) -> Result<[i64; 2], CsvRowError> {
+        let all = entries.iter().filter(|entry| entry.column.role == ColumnRole::Time);
         let at = all.clone().next().map_or(0, |entry| entry.at);
-        let mut time_cells: Vec<&Entry<'_>> = all.filter(|entry| !entry.text.is_empty()).collect();
+        let mut time_cells: Vec<&ColumnEntry<'_>> =
+            all.filter(|entry| !entry.text.is_empty()).collect();
         if time_cells.is_empty() {
-            return Err(RowError { at, reason: "the row has no time".to_owned() });
+            return Err(CsvRowError { at, reason: "the row has no time".to_owned() });
         }
-        let read = |time_cells: &[&Entry<'_>]| {
+        let read = |time_cells: &[&ColumnEntry<'_>]| {
             let layout = joined(time_cells, |entry| &entry.column.format);
             self.settings.times.read(&joined(time_cells, |entry| entry.text), layout.trim(), unit)
         };
         // The clock time may come before the date in the row, and a pattern may expect either
         // order.
-        let is_clock = |entry: &Entry<'_>| entry.text.bytes().take(3).any(|byte| byte == b':');
+        let is_clock =
+            |entry: &ColumnEntry<'_>| entry.text.bytes().take(3).any(|byte| byte == b':');
         let has_format = self.settings.times.has_format();
         time_cells.sort_by_key(|entry| (!has_format && is_clock(entry), entry.column.part));
         let time = read(&time_cells).or_else(|reason| {
             time_cells.sort_by_key(|entry| is_clock(entry));
             read(&time_cells).map_err(|_| reason)
         });
-        time.map_err(|reason| RowError { at, reason })
+        time.map_err(|reason| CsvRowError { at, reason })
     }
 }
 
 /// Joins one text from each time column, with spaces between them.
-fn joined<'r>(time_cells: &[&Entry<'r>], text: impl Fn(&Entry<'r>) -> &'r str) -> Cow<'r, str> {
+fn joined<'r>(
+    time_cells: &[&ColumnEntry<'r>],
+    text: impl Fn(&ColumnEntry<'r>) -> &'r str,
+) -> Cow<'r, str> {
     match time_cells {
         [only] => text(only).into(),
         _ => time_cells.iter().map(|entry| text(entry)).collect::<Vec<_>>().join(" ").into(),
@@ -457,16 +481,23 @@ fn joined<'r>(time_cells: &[&Entry<'r>], text: impl Fn(&Entry<'r>) -> &'r str) -
 }
 
 /// The text of the first non-empty column with this role.
-fn named<'r>(entries: &[Entry<'r>], role: Role, what: &str) -> Result<&'r str, RowError> {
+fn named<'r>(
+    entries: &[ColumnEntry<'r>],
+    role: ColumnRole,
+    what: &str,
+) -> Result<&'r str, CsvRowError> {
     let entry = entries.iter().find(|entry| entry.column.role == role && !entry.text.is_empty());
     entry
         .map(|entry| entry.text)
-        .ok_or_else(|| RowError { at: 0, reason: format!("the row names no {what}") })
+        .ok_or_else(|| CsvRowError { at: 0, reason: format!("the row names no {what}") })
 }
 
 /// Adds the tags of a cell that is written like a series key. InfluxDB writes absent tags with an
 /// empty value.
-fn with_tags(mut builder: PointBuilder, entry: &Entry<'_>) -> Result<PointBuilder, RowError> {
+fn with_tags(
+    mut builder: PointBuilder,
+    entry: &ColumnEntry<'_>,
+) -> Result<PointBuilder, CsvRowError> {
     for pair in tag_pairs(entry.text) {
         let (key, value) = split_unescaped(pair, '=').ok_or_else(|| {
             let name = &entry.column.name;
@@ -474,7 +505,7 @@ fn with_tags(mut builder: PointBuilder, entry: &Entry<'_>) -> Result<PointBuilde
                 "{pair:?} in column {name:?} is not KEY=VALUE; {} takes the column as text",
                 declare(name, "string")
             );
-            RowError { at: entry.at, reason }
+            CsvRowError { at: entry.at, reason }
         })?;
         if !value.is_empty() {
             builder = builder.tag(unescape_tag(key.as_bytes()), unescape_tag(value.as_bytes()));

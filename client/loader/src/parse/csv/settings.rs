@@ -8,23 +8,23 @@ use quorate_protocol::{line::Precision, map::Database, schema::FieldType, shell}
 
 use super::{
     annotations::ColumnType,
-    header::{Column, Role},
+    header::{ColumnRole, CsvColumn},
     number::DecimalMark,
     options::{CsvOptions, RepeatedHour},
     query_output::unguard,
     stored::TagLookup,
-    time::Times,
+    time::CsvTimeParser,
 };
 
 /// The parsed form of [`CsvOptions`], and the schema of the database.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Settings {
+pub(crate) struct CsvSettings {
     options: CsvOptions,
     /// The columns that `--columns` and `--tags` declare.
     roles: Vec<(String, ColumnType)>,
     /// The unit of numeric times, unless `times` has its own unit.
     pub(super) precision: Precision,
-    pub(super) times: Times,
+    pub(super) times: CsvTimeParser,
     pub(super) separator: Option<u8>,
     /// Whether a comma is the decimal mark.
     pub(super) comma: Option<bool>,
@@ -33,17 +33,17 @@ pub(crate) struct Settings {
     pub(super) tags: TagLookup,
 }
 
-impl Settings {
+impl CsvSettings {
     /// # Errors
     /// A message that names the invalid option.
     pub(crate) fn new(options: CsvOptions) -> Result<Self, String> {
-        let times = Times::new(options.time_format.as_deref(), options.timezone.as_deref())?;
+        let times =
+            CsvTimeParser::new(options.time_format.as_deref(), options.timezone.as_deref())?;
         let separator = options.delimiter.as_deref().map(separator).transpose()?;
         let comma = options.decimal.as_deref().map(is_comma).transpose()?;
-        let tags = options
-            .tags
-            .iter()
-            .map(|name| Ok((name.clone(), ColumnType { role: Role::Tag, format: String::new() })));
+        let tags = options.tags.iter().map(|name| {
+            Ok((name.clone(), ColumnType { role: ColumnRole::Tag, format: String::new() }))
+        });
         let roles = options.columns.iter().map(|text| column(text)).chain(tags);
         let roles = roles.collect::<Result<_, String>>()?;
         Ok(Self { options, roles, times, separator, comma, ..Self::default() })
@@ -107,7 +107,7 @@ impl Settings {
     }
 
     /// The name of a column that the options mention and the table lacks.
-    pub(super) fn unknown(&self, columns: &[Column]) -> Option<&str> {
+    pub(super) fn unknown(&self, columns: &[CsvColumn]) -> Option<&str> {
         let is_there =
             |name: &str| columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
         self.roles.iter().map(|(name, _)| name.as_str()).find(|name| !is_there(name))
@@ -149,7 +149,7 @@ fn is_comma(text: &str) -> Result<bool, String> {
 }
 
 #[cfg(test)]
-impl Settings {
+impl CsvSettings {
     /// The settings that these flags of `quorate write` stand for.
     pub(crate) fn of(words: &[&str]) -> Result<Self, String> {
         Self::new(crate::input::ReadOptions::by(words).csv)
@@ -164,10 +164,10 @@ mod tests {
     fn flags_say_what_columns_are() {
         let words =
             ["--tags", "host,az", "--columns", "n=integer,a=b=ignore", "--delimiter", "tab"];
-        let settings = Settings::of(&words).unwrap();
+        let settings = CsvSettings::of(&words).unwrap();
         let role = |name| settings.kind(name).map(|kind| kind.role);
-        assert_eq!(role("HOST"), Some(Role::Tag));
-        assert_eq!(role("a=b"), Some(Role::Ignored));
+        assert_eq!(role("HOST"), Some(ColumnRole::Tag));
+        assert_eq!(role("a=b"), Some(ColumnRole::Ignored));
         assert_eq!((role("x"), settings.separator), (None, Some(b'\t')));
         for wrong in [
             ["--columns", "n"],
@@ -177,7 +177,7 @@ mod tests {
             ["--timezone", "Mars"],
             ["--time-format", "european"],
         ] {
-            let message = Settings::of(&wrong).unwrap_err();
+            let message = CsvSettings::of(&wrong).unwrap_err();
             assert!(message.contains(wrong[1]), "{message}");
         }
     }

@@ -10,8 +10,8 @@ use std::{fmt, sync::Arc};
 use quorate_protocol::{point::key::unescaped_tag, schema::FieldType};
 
 use super::{
-    header::{Column, Role},
-    rows::{Entry, Rows, split_unescaped, tag_pairs},
+    header::{ColumnRole, CsvColumn},
+    rows::{ColumnEntry, CsvRowFormat, split_unescaped, tag_pairs},
 };
 
 type HasTag = dyn Fn(&str, &str) -> bool + Send + Sync;
@@ -47,7 +47,7 @@ impl PartialEq for TagLookup {
 
 /// The meaning of a cell according to the database, if its column is a field without a declared
 /// type.
-pub(super) enum Stored<'r> {
+pub(super) enum CellMeaning<'r> {
     Field(FieldType),
     /// A value of the tag with this key.
     Tag(&'r str),
@@ -57,21 +57,21 @@ pub(super) enum Stored<'r> {
     New,
 }
 
-impl Rows {
+impl CsvRowFormat {
     /// Looks up whether `entry` is a field or a tag in the database, for a row that is written to
     /// `measurement`.
     pub(super) fn stored<'r>(
         &self,
         measurement: &str,
-        entries: &[Entry<'_>],
-        entry: &Entry<'r>,
-    ) -> Stored<'r> {
+        entries: &[ColumnEntry<'_>],
+        entry: &ColumnEntry<'r>,
+    ) -> CellMeaning<'r> {
         // `original` is the measurement that the row names, if `--measurement` replaces it.
-        let named = entries.iter().filter(|entry| entry.column.role == Role::Measurement);
+        let named = entries.iter().filter(|entry| entry.column.role == ColumnRole::Measurement);
         let original = named.take(1).map(|entry| entry.text).filter(|name| *name != measurement);
         for name in [measurement].into_iter().chain(original) {
             if let Some(kind) = self.settings.type_of_field(name, &entry.column.name) {
-                return Stored::Field(kind);
+                return CellMeaning::Field(kind);
             }
             if let Some(key) = self.tag_key(name, entry.column) {
                 // In a query result of several measurements, a tag's value also fills the column of
@@ -82,14 +82,14 @@ impl Rows {
                         .iter()
                         .any(|other| other.column.name == key && other.text == entry.text);
                 return match listed_value(entries, key) {
-                    None if is_copy => Stored::RepeatedTag,
-                    None => Stored::Tag(key),
-                    Some(value) if is_escaped(value, entry.text) => Stored::RepeatedTag,
-                    Some(_) => Stored::New,
+                    None if is_copy => CellMeaning::RepeatedTag,
+                    None => CellMeaning::Tag(key),
+                    Some(value) if is_escaped(value, entry.text) => CellMeaning::RepeatedTag,
+                    Some(_) => CellMeaning::New,
                 };
             }
         }
-        Stored::New
+        CellMeaning::New
     }
 
     /// Whether a column may have been a tag, because the table is a result of InfluxQL and nothing
@@ -98,7 +98,7 @@ impl Rows {
         let columns = &self.table.columns;
         // The shell of InfluxDB leaves out the column `tags` if the statement has no `GROUP BY`.
         let is_from_shell = matches!(&columns[..], [first, second, ..]
-            if first.name == "name" && first.role == Role::Measurement && second.name == "time");
+            if first.name == "name" && first.role == ColumnRole::Measurement && second.name == "time");
 
         (self.table.is_influxql || is_from_shell)
             && columns.iter().any(|column| column.is_undeclared && column.name.as_bytes() == name)
@@ -110,7 +110,7 @@ impl Rows {
     }
 
     /// The key of the measurement's tag that a column stands for.
-    fn tag_key<'r>(&self, measurement: &str, column: &'r Column) -> Option<&'r str> {
+    fn tag_key<'r>(&self, measurement: &str, column: &'r CsvColumn) -> Option<&'r str> {
         let is_tag = |key: &str| column.is_undeclared && self.settings.tags.has(measurement, key);
         if is_tag(&column.name) {
             return Some(&column.name);
@@ -124,8 +124,8 @@ impl Rows {
 }
 
 /// The escaped value that the cell `tags` gives a key.
-fn listed_value<'r>(entries: &[Entry<'r>], key: &str) -> Option<&'r str> {
-    let cell = entries.iter().find(|entry| entry.column.role == Role::Tags)?;
+fn listed_value<'r>(entries: &[ColumnEntry<'r>], key: &str) -> Option<&'r str> {
+    let cell = entries.iter().find(|entry| entry.column.role == ColumnRole::Tags)?;
     let mut pairs = tag_pairs(cell.text).filter_map(|pair| split_unescaped(pair, '='));
     let (_, value) = pairs.find(|(other, value)| !value.is_empty() && is_escaped(other, key))?;
     Some(value)

@@ -11,21 +11,21 @@ use quorate_protocol::{line::Precision, map::Database};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    annotations::{Annotations, HeaderCell},
+    annotations::{CsvAnnotations, HeaderCell},
     cells::{cells, quote},
     guess::complete,
-    header::{Role, columns, is_influxql},
+    header::{ColumnRole, columns, is_influxql},
     options::RepeatedHour,
-    order::Order,
+    order::RepeatedHourOrder,
     query_output,
-    rows::{Rows, Table},
-    settings::Settings,
+    rows::{CsvRowFormat, CsvTable},
+    settings::CsvSettings,
     stored::TagLookup,
     time::is_plain_date,
 };
 use crate::parse::{
-    chunk::{Chunk, Form},
-    content::{Selection, Stop},
+    chunk::{ChunkFormat, LineChunk},
+    content::{LoadStop, SelectedLines},
 };
 
 /// Maximum number of rows above a header, such as a title or a program's preamble.
@@ -38,12 +38,12 @@ const REJECT_COMMENT_PREFIX: &str = "# line ";
 /// The state that earlier rows have set for the following rows. Checkpoints store it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TableContext {
-    table: Option<Arc<Table>>,
-    annotations: Annotations,
+    table: Option<Arc<CsvTable>>,
+    annotations: CsvAnnotations,
     /// The delimiter from a first row such as `sep=;`.
     separator: Option<u8>,
     #[serde(default)]
-    order: Order,
+    order: RepeatedHourOrder,
 }
 
 /// Consecutive rows of one table within a chunk.
@@ -51,13 +51,13 @@ struct RowRun {
     range: Range<usize>,
     /// The line number of the first row.
     line: usize,
-    table: Arc<Table>,
+    table: Arc<CsvTable>,
 }
 
 /// The tables of one input.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tables {
-    settings: Arc<Settings>,
+pub(crate) struct CsvTables {
+    settings: Arc<CsvSettings>,
     heading: TableContext,
     /// The number of rows before the first header, and the first of those rows.
     above: usize,
@@ -68,8 +68,8 @@ pub(crate) struct Tables {
     decorated: Option<String>,
 }
 
-impl Tables {
-    pub(crate) fn new(settings: Settings) -> Self {
+impl CsvTables {
+    pub(crate) fn new(settings: CsvSettings) -> Self {
         Self { settings: Arc::new(settings), ..Self::default() }
     }
 
@@ -90,8 +90,8 @@ impl Tables {
     }
 
     /// The form of rows whose table is not known yet.
-    pub(crate) fn form(&self) -> Form {
-        Form::Rows(Rows::new(Arc::default(), &self.settings))
+    pub(crate) fn form(&self) -> ChunkFormat {
+        ChunkFormat::Rows(CsvRowFormat::new(Arc::default(), &self.settings))
     }
 
     pub(crate) fn resume(&mut self, heading: &TableContext) {
@@ -125,7 +125,7 @@ impl Tables {
     }
 
     /// Selects the data rows of a chunk. If anything is ambiguous, none of the chunk is loaded.
-    pub(crate) fn select(&mut self, chunk: Chunk) -> Selection {
+    pub(crate) fn select(&mut self, chunk: LineChunk) -> SelectedLines {
         let before = self.clone();
         let line = chunk.first_line;
         match self.divide(chunk) {
@@ -142,20 +142,20 @@ impl Tables {
                 if before.decorated.is_none() {
                     notes.extend(self.decorated.clone());
                 }
-                Selection { chunks, notes, stop: None }
+                SelectedLines { chunks, notes, stop: None }
             }
             Err(reason) => {
                 *self = before;
-                Selection {
-                    stop: Some(Stop { before: Vec::new(), line, reason }),
-                    ..Selection::default()
+                SelectedLines {
+                    stop: Some(LoadStop { before: Vec::new(), line, reason }),
+                    ..SelectedLines::default()
                 }
             }
         }
     }
 
     /// Splits a chunk into chunks of data rows, each of one table.
-    fn divide(&mut self, mut chunk: Chunk) -> Result<Vec<Chunk>, String> {
+    fn divide(&mut self, mut chunk: LineChunk) -> Result<Vec<LineChunk>, String> {
         let only = self.heading.table.clone().filter(|table| has_only_data(&chunk.text, table));
         if let Some(table) = only {
             self.heading.table = Some(self.complete(table, &mut chunk)?);
@@ -165,7 +165,7 @@ impl Tables {
         let mut chunks = Vec::new();
         // The previous table as its header declares it, and the same table with the types inferred
         // from its rows.
-        let mut last: Option<(Arc<Table>, Arc<Table>)> = None;
+        let mut last: Option<(Arc<CsvTable>, Arc<CsvTable>)> = None;
         for RowRun { range, line, table } in self.row_runs(&chunk)? {
             let same = last.filter(|(declared, _)| Arc::ptr_eq(declared, &table));
             let known = same.map_or_else(|| Arc::clone(&table), |(_, known)| known);
@@ -184,7 +184,7 @@ impl Tables {
     }
 
     /// Finds the runs of data rows in a chunk, row by row.
-    fn row_runs(&mut self, chunk: &Chunk) -> Result<Vec<RowRun>, String> {
+    fn row_runs(&mut self, chunk: &LineChunk) -> Result<Vec<RowRun>, String> {
         let mut row_runs: Vec<RowRun> = Vec::new();
         for (range, line) in chunk.lines() {
             let row = String::from_utf8_lossy(chunk.text.get(range.clone()).unwrap_or_default());
@@ -204,12 +204,16 @@ impl Tables {
     }
 
     /// Assigns a chunk to this table, and infers the table's unknown types from its rows.
-    fn complete(&mut self, table: Arc<Table>, chunk: &mut Chunk) -> Result<Arc<Table>, String> {
-        let mut rows = Rows::new(table, &self.settings);
-        chunk.form = Form::Rows(rows.clone());
+    fn complete(
+        &mut self,
+        table: Arc<CsvTable>,
+        chunk: &mut LineChunk,
+    ) -> Result<Arc<CsvTable>, String> {
+        let mut rows = CsvRowFormat::new(table, &self.settings);
+        chunk.format = ChunkFormat::Rows(rows.clone());
         if let Some(table) = complete(&rows, chunk, &mut self.decorated)? {
             rows.table = Arc::new(table);
-            chunk.form = Form::Rows(rows.clone());
+            chunk.format = ChunkFormat::Rows(rows.clone());
         }
         Ok(rows.table)
     }
@@ -219,9 +223,9 @@ impl Tables {
         if row.starts_with(REJECT_COMMENT_PREFIX) {
             return Ok(false);
         }
-        if Annotations::is_annotation(row)? {
+        if CsvAnnotations::is_annotation(row)? {
             if self.heading.table.take().is_some() {
-                self.heading.annotations = Annotations::default();
+                self.heading.annotations = CsvAnnotations::default();
             }
             self.heading.annotations.read(row, self.settings.separator.or(self.heading.separator));
             return Ok(false);
@@ -279,10 +283,10 @@ impl Tables {
             return self.skip_above_header(row);
         };
         let columns = columns?;
-        self.heading.annotations = Annotations::default();
+        self.heading.annotations = CsvAnnotations::default();
         // If the columns are the same as before, their inferred types are kept.
         if !self.heading.table.as_ref().is_some_and(|table| table.has_same(separator, &columns)) {
-            let table = Table {
+            let table = CsvTable {
                 separator,
                 is_influxql: is_influxql(columns.iter().map(|column| column.name.as_str())),
                 columns,
@@ -313,14 +317,15 @@ impl Tables {
 }
 
 /// The indexes and names of the time columns.
-fn times(table: &Table) -> impl Iterator<Item = (usize, &str)> + Clone {
+fn times(table: &CsvTable) -> impl Iterator<Item = (usize, &str)> + Clone {
     let columns = table.columns.iter().enumerate();
-    let times = columns.filter(|(_, column)| column.role == Role::Time && !column.name.is_empty());
+    let times =
+        columns.filter(|(_, column)| column.role == ColumnRole::Time && !column.name.is_empty());
     times.map(|(at, column)| (at, column.name.as_str()))
 }
 
 /// A fast check that no row can be an annotation or a header.
-fn has_only_data(text: &[u8], table: &Table) -> bool {
+fn has_only_data(text: &[u8], table: &CsvTable) -> bool {
     !text.starts_with(b"#")
         && memmem::find(text, b"\n#").is_none()
         && times(table).all(|(_, name)| memmem::find(text, name.as_bytes()).is_none())
@@ -328,7 +333,7 @@ fn has_only_data(text: &[u8], table: &Table) -> bool {
 
 /// Whether a row has the names of the time columns in those columns. In InfluxDB's tables, a new
 /// header may also move `_time` to another column.
-fn repeats_header(row: &str, table: &Table) -> bool {
+fn repeats_header(row: &str, table: &CsvTable) -> bool {
     let mut times = times(table);
     if times.clone().next().is_none() || times.clone().any(|(_, name)| !row.contains(name)) {
         return false;

@@ -12,19 +12,19 @@ use quorate_protocol::line::Precision;
 
 use super::{
     pattern::{self, end_of_day},
-    zone::{Instants, Zone},
+    zone::{DefaultTimeZone, PossibleInstants},
 };
 
 /// The format and the default zone of a table's times.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Times {
+pub(super) struct CsvTimeParser {
     /// None if there is no `--time-format`.
-    format: Option<Format>,
-    zone: Zone,
+    format: Option<CsvTimeFormat>,
+    zone: DefaultTimeZone,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Format {
+enum CsvTimeFormat {
     Rfc3339,
     /// Numbers in this unit.
     Unit(Precision),
@@ -34,7 +34,7 @@ enum Format {
     Pattern(String),
 }
 
-impl Format {
+impl CsvTimeFormat {
     /// Reads `rfc3339`, `s`, `ms`, `us`, `ns`, `spreadsheet`, or a pattern such as
     /// `%d.%m.%Y %H:%M`.
     fn new(text: &str) -> Result<Self, String> {
@@ -58,10 +58,10 @@ impl Format {
     }
 }
 
-impl Times {
+impl CsvTimeParser {
     pub(super) fn new(format: Option<&str>, zone: Option<&str>) -> Result<Self, String> {
-        let zone = zone.map_or(Ok(Zone::default()), str::parse)?;
-        Ok(Self { format: format.map(Format::new).transpose()?, zone })
+        let zone = zone.map_or(Ok(DefaultTimeZone::default()), str::parse)?;
+        Ok(Self { format: format.map(CsvTimeFormat::new).transpose()?, zone })
     }
 
     /// Whether the options give a time format.
@@ -78,8 +78,8 @@ impl Times {
         unit: Precision,
     ) -> Result<[i64; 2], String> {
         let [first, second] = match &self.format {
-            Some(Format::Pattern(pattern)) => pattern::read(text, pattern, self.zone)?,
-            Some(Format::Days) => self.zone.at(days(text).ok_or_else(|| {
+            Some(CsvTimeFormat::Pattern(pattern)) => pattern::read(text, pattern, self.zone)?,
+            Some(CsvTimeFormat::Days) => self.zone.at(days(text).ok_or_else(|| {
                 format!("the time {text:?} is not a day as spreadsheets count them, like 45292.25")
             })?)?,
             None if !layout.is_empty() => {
@@ -89,7 +89,7 @@ impl Times {
                     )
                 })?
             }
-            None | Some(Format::Rfc3339) if is_date(text) => {
+            None | Some(CsvTimeFormat::Rfc3339) if is_date(text) => {
                 return Err(format!(
                     "the time {text:?} may be a date or a number; --time-format '{}' or --time-format \
                      s says which",
@@ -97,7 +97,7 @@ impl Times {
                 ));
             }
             format => {
-                let unit = if let Some(Format::Unit(unit)) = format { *unit } else { unit };
+                let unit = if let Some(CsvTimeFormat::Unit(unit)) = format { *unit } else { unit };
                 match number(text, unit)? {
                     Some(time) => return Ok([time; 2]),
                     None => self.infer(text)?,
@@ -111,7 +111,7 @@ impl Times {
 
     /// Parses a time without a pattern: a date (year first, or day first with dots), then a clock
     /// time, then a zone.
-    fn infer(&self, text: &str) -> Result<Instants, String> {
+    fn infer(&self, text: &str) -> Result<PossibleInstants, String> {
         let unclear = || {
             format!(
                 "the time {text:?} can be read in more than one way, or in none; --time-format \
@@ -132,7 +132,7 @@ impl Times {
 
 /// Whether a cell is a date, with or without a clock time, that needs no pattern.
 pub(super) fn is_plain_date(text: &str) -> bool {
-    Times::default().infer(text).is_ok()
+    CsvTimeParser::default().infer(text).is_ok()
 }
 
 /// Parses a spreadsheet's day number. The result is rounded to milliseconds, because the decimals
@@ -231,7 +231,7 @@ mod tests {
 
     fn read(text: &str, format: Option<&str>, zone: Option<&str>) -> Result<i64, String> {
         let [first, second] =
-            Times::new(format, zone).unwrap().read(text, "", Precision::Seconds)?;
+            CsvTimeParser::new(format, zone).unwrap().read(text, "", Precision::Seconds)?;
         if first == second { Ok(first) } else { Err(format!("twice: {first} and {second}")) }
     }
 
@@ -307,7 +307,7 @@ mod tests {
         }
         assert!(read("x", Some("%d"), None).unwrap_err().contains("not written as"));
         for wrong in ["seconds", "%Q"] {
-            assert!(Times::new(Some(wrong), None).is_err(), "{wrong}");
+            assert!(CsvTimeParser::new(Some(wrong), None).is_err(), "{wrong}");
         }
     }
 
@@ -351,7 +351,11 @@ mod tests {
             ("20060102150405", "20240102000000"),
             ("RFC3339Nano", "2024-01-02T00:00:00Z"),
         ] {
-            let read = Times::default().read(text, &pattern::of_layout(layout), Precision::Seconds);
+            let read = CsvTimeParser::default().read(
+                text,
+                &pattern::of_layout(layout),
+                Precision::Seconds,
+            );
             assert_eq!(read, Ok([NEW_YEAR + 24 * HOUR; 2]), "{layout}");
         }
     }
@@ -366,6 +370,6 @@ mod tests {
         assert!(berlin("2024-03-31 02:30").unwrap_err().contains("skipped"));
         assert_eq!(berlin("2024-01-01T00:00:00Z"), Ok(NEW_YEAR));
         assert_eq!(read("2024-01-01 02:00", None, Some("+02:00")), Ok(NEW_YEAR));
-        assert!(Times::new(None, Some("Mars")).is_err());
+        assert!(CsvTimeParser::new(None, Some("Mars")).is_err());
     }
 }

@@ -5,14 +5,14 @@
 
 use quorate_protocol::{point::Value, schema::FieldType};
 
-use super::number::{DecimalMark, MAX_EXACT_FLOAT, Number, normalised, number, whole};
+use super::number::{DecimalMark, MAX_EXACT_FLOAT, ParsedNumber, normalised, number, whole};
 
 /// The type of a cell whose column has no known type.
 pub(super) fn type_of(text: &str, marks: DecimalMark) -> FieldType {
     match number(text, marks) {
-        Number::Is(_) | Number::Missing => FieldType::Float,
+        ParsedNumber::Is(_) | ParsedNumber::Missing => FieldType::Float,
         _ if is_boolean(text) => FieldType::Boolean,
-        Number::Ambiguous | Number::Not => FieldType::String,
+        ParsedNumber::Ambiguous | ParsedNumber::Not => FieldType::String,
     }
 }
 
@@ -56,15 +56,17 @@ pub(super) fn value(
         return Ok(Some(Value::from(text)));
     }
     let number = number(text, marks);
-    if number == Number::Missing {
+    if number == ParsedNumber::Missing {
         return Ok(None);
     }
     let value = match (kind, number) {
         (FieldType::Boolean, _) => boolean(text).map(Value::Boolean),
-        (_, Number::Ambiguous) => return Err(ambiguity(marks).to_owned()),
-        (FieldType::Float, Number::Is(value)) => Some(Value::Float(value)),
-        (FieldType::Integer, Number::Is(value)) => integer(text, value, marks).map(Value::Integer),
-        (FieldType::Unsigned, Number::Is(value)) => {
+        (_, ParsedNumber::Ambiguous) => return Err(ambiguity(marks).to_owned()),
+        (FieldType::Float, ParsedNumber::Is(value)) => Some(Value::Float(value)),
+        (FieldType::Integer, ParsedNumber::Is(value)) => {
+            integer(text, value, marks).map(Value::Integer)
+        }
+        (FieldType::Unsigned, ParsedNumber::Is(value)) => {
             integer(text, value, marks).map(Value::Unsigned)
         }
         _ => None,

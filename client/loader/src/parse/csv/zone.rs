@@ -10,22 +10,22 @@ use chrono_tz::{OffsetName, TZ_VARIANTS, Tz};
 
 /// The earlier and the later instant that a local time may mean. They differ only in the hour that
 /// clocks repeat.
-pub(super) type Instants = [DateTime<Utc>; 2];
+pub(super) type PossibleInstants = [DateTime<Utc>; 2];
 
 /// The zone of times that name no offset.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Zone {
+pub(super) enum DefaultTimeZone {
     Offset(FixedOffset),
     Named(Tz),
 }
 
-impl Default for Zone {
+impl Default for DefaultTimeZone {
     fn default() -> Self {
         Self::Named(Tz::UTC)
     }
 }
 
-impl FromStr for Zone {
+impl FromStr for DefaultTimeZone {
     type Err = String;
 
     /// Reads `Europe/Berlin` or `+02:00`.
@@ -37,9 +37,9 @@ impl FromStr for Zone {
     }
 }
 
-impl Zone {
+impl DefaultTimeZone {
     /// The instants of a local time in this zone.
-    pub(super) fn at(self, local: NaiveDateTime) -> Result<Instants, String> {
+    pub(super) fn at(self, local: NaiveDateTime) -> Result<PossibleInstants, String> {
         let found = match self {
             Self::Offset(offset) => offset.from_local_datetime(&local).map(|time| time.to_utc()),
             Self::Named(zone) => zone.from_local_datetime(&local).map(|time| time.to_utc()),
@@ -55,7 +55,11 @@ impl Zone {
 
     /// The instants of a local time that is followed by `name`: nothing, an offset, a zone, or an
     /// abbreviation.
-    pub(super) fn named(self, local: NaiveDateTime, name: &str) -> Result<Instants, String> {
+    pub(super) fn named(
+        self,
+        local: NaiveDateTime,
+        name: &str,
+    ) -> Result<PossibleInstants, String> {
         match name {
             "" => return self.at(local),
             "Z" | "z" | "UTC" | "GMT" => return Ok([local.and_utc(); 2]),
@@ -94,9 +98,9 @@ fn abbreviated(zone: Tz, local: NaiveDateTime, name: &str) -> Option<DateTime<Tz
 }
 
 /// Reads an unambiguous zone: `+02:00`, `+0200 CEST`, `UTC+2` or `Europe/Berlin`.
-fn stated(name: &str) -> Option<Zone> {
+fn stated(name: &str) -> Option<DefaultTimeZone> {
     if name.contains('/') {
-        return name.parse().ok().map(Zone::Named);
+        return name.parse().ok().map(DefaultTimeZone::Named);
     }
     let behind = name.strip_prefix("UTC").or_else(|| name.strip_prefix("GMT"));
     let rest = behind.unwrap_or(name).trim_start();
@@ -110,7 +114,7 @@ fn stated(name: &str) -> Option<Zone> {
         let (sign, hour) = word.split_at_checked(1).filter(|_| behind.is_some())?;
         offset(&format!("{sign}0{hour}"))
     };
-    offset(word).or_else(one_digit).map(Zone::Offset)
+    offset(word).or_else(one_digit).map(DefaultTimeZone::Offset)
 }
 
 /// Reads `+02:00`, `+0200` or `+02`.

@@ -90,7 +90,7 @@ fn annotations_are_followed() {
         let mut batches =
             start(open(&words(""), text.as_bytes()), BatchSize::new(None), Options::default());
         let parsed = batches.as_mut().unwrap().blocking_recv().unwrap().unwrap();
-        let Form::Rows(rows) = &parsed.chunks[0].form else { panic!("{parsed:?}") };
+        let ChunkFormat::Rows(rows) = &parsed.chunks[0].format else { panic!("{parsed:?}") };
         let again = format!("{}\n{}", rows.header(), text.lines().last().unwrap());
         assert_eq!(table("", &again), points(&[&expected]), "{again}");
     }
@@ -155,7 +155,7 @@ fn nothing_is_left_out_without_a_word() {
 fn a_late_number_that_would_lose_digits_is_rejected() {
     let late = |flags, number| {
         let text = format!("time,v\n1,1\n2,{number}\n");
-        load(open(&words(flags), text.as_bytes()), 2, &Checkpoint::start(), |_, _| {})
+        load(open(&words(flags), text.as_bytes()), 2, &InputCheckpoint::start(), |_, _| {})
     };
     for number in ["9007199254740993", "-9007199254740993.0", "00042"] {
         let loaded = late("", number);

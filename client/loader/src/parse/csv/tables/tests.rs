@@ -7,20 +7,20 @@ use quorate_protocol::{
 };
 
 use super::*;
-use crate::parse::cutter::Cutter;
+use crate::parse::cutter::ChunkCutter;
 
 /// Reads a table in batches of `lines` rows, and resumes from a checkpoint after each batch.
 /// Returns the points in canonical form, the reasons of rejected rows, and the error that ended the
 /// load, if any.
 fn read_in(
-    tables: &Tables,
+    tables: &CsvTables,
     text: &str,
     lines: usize,
 ) -> (Vec<String>, Vec<String>, Option<String>) {
     let mut points = Vec::new();
     let mut errors = Vec::new();
     let mut heading = TableContext::default();
-    let mut cutter = Cutter::new(tables.form().scan()).at(1, tables.form());
+    let mut cutter = ChunkCutter::new(tables.form().scan()).at(1, tables.form());
     cutter.push(text.as_bytes());
 
     while let Some(chunk) = cutter.take(lines).or_else(|| cutter.rest()) {
@@ -28,7 +28,7 @@ fn read_in(
         tables.resume(&heading);
         let selection = tables.select(chunk);
 
-        for row in selection.chunks.into_iter().flat_map(Chunk::into_lines) {
+        for row in selection.chunks.into_iter().flat_map(LineChunk::into_lines) {
             let mut batch = Batch::new();
             let found = row.read(&mut batch, Options::default());
             errors.extend(
@@ -46,8 +46,8 @@ fn read_in(
     (points, errors, None)
 }
 
-fn tables(words: &[&str]) -> Tables {
-    Tables::new(Settings::of(words).unwrap())
+fn tables(words: &[&str]) -> CsvTables {
+    CsvTables::new(CsvSettings::of(words).unwrap())
 }
 
 /// The points of a table that has no fault.
@@ -262,9 +262,9 @@ fn rejected_rows_can_be_written_again_with_their_header() {
     let mut tables = tables(&FLOORS);
     let text = b"time,floor,temp\n1,1,20.5\n2,2,x\n3,2,y\n".to_vec();
     let chunk =
-        Chunk { text: text[..25].to_vec(), first_line: 1, form: tables.form(), source: None };
+        LineChunk { text: text[..25].to_vec(), first_line: 1, format: tables.form(), source: None };
     let selection = tables.select(chunk);
-    let [Chunk { form: Form::Rows(rows), .. }] = &selection.chunks[..] else {
+    let [LineChunk { format: ChunkFormat::Rows(rows), .. }] = &selection.chunks[..] else {
         panic!("{selection:?}")
     };
     assert_eq!(rows.header(), "time|time,floor|tag,temp|float");
@@ -273,11 +273,11 @@ fn rejected_rows_can_be_written_again_with_their_header() {
 }
 
 /// Selects the rows of the next chunk.
-fn select(tables: &mut Tables, text: impl AsRef<[u8]>) -> Selection {
-    tables.select(Chunk {
+fn select(tables: &mut CsvTables, text: impl AsRef<[u8]>) -> SelectedLines {
+    tables.select(LineChunk {
         text: text.as_ref().to_vec(),
         first_line: 1,
-        form: tables.form(),
+        format: tables.form(),
         source: None,
     })
 }
@@ -301,7 +301,7 @@ fn a_stored_tag_stays_a_tag_in_the_rejects_file() {
     let mut tables = tables(&["--measurement", "m"]);
     tables.set_tags(TagLookup::new(|_, key| key == "id"));
     let selection = select(&mut tables.clone(), "time,id,v\n1,007,1\n2,x,2\n");
-    let Form::Rows(rows) = &selection.chunks[0].form else { panic!("{selection:?}") };
+    let ChunkFormat::Rows(rows) = &selection.chunks[0].format else { panic!("{selection:?}") };
     let (points, ..) = read_in(&tables, &format!("{}\n1,007,1\n", rows.header()), 1);
     assert_eq!(points, ["m,id=007 v=1 1"]);
 }
