@@ -7,7 +7,8 @@
 use quorate_influx_files::{Policy, PolicyName, Reason, Unread};
 
 use crate::{
-    files::Files, options::ImportOptions, plan::Plan, report::Account, span::Span, tasks::Sides,
+    files::SourceFiles, options::ImportOptions, plan::ImportPlan, report::Account, span::TimeSpan,
+    tasks::ImportContext,
 };
 
 /// Each class names at most this many entries, and counts the rest.
@@ -15,8 +16,13 @@ const MAX_NAMED_ENTRIES: usize = 100;
 
 /// Classifies all that the import does not copy from these files. `damage` has the places that the
 /// survey could not read.
-pub(crate) fn settle(sides: &Sides, files: &Files, plan: &Plan, damage: Vec<String>) -> Account {
-    let options = &sides.options;
+pub(crate) fn settle(
+    context: &ImportContext,
+    files: &SourceFiles,
+    plan: &ImportPlan,
+    damage: Vec<String>,
+) -> Account {
+    let options = &context.options;
     let mut account = Account { not_selected: restrictions(files, options), ..Account::default() };
     let mut has_remains = false;
 
@@ -30,7 +36,7 @@ pub(crate) fn settle(sides: &Sides, files: &Files, plan: &Plan, damage: Vec<Stri
             Reason::Dropped => continue,
             _ if !is_wanted => &mut account.not_selected,
             Reason::OtherRun => &mut account.not_selected,
-            Reason::Missing if is_expired(sides, plan, &entry) => {
+            Reason::Missing if is_expired(context, plan, &entry) => {
                 account.dropped.push(format!("this is past its retention: {entry}"));
                 continue;
             }
@@ -57,7 +63,7 @@ pub(crate) fn settle(sides: &Sides, files: &Files, plan: &Plan, damage: Vec<Stri
 }
 
 /// Describes each option that excludes a part of the files.
-fn restrictions(files: &Files, options: &ImportOptions) -> Vec<String> {
+fn restrictions(files: &SourceFiles, options: &ImportOptions) -> Vec<String> {
     let mut restrictions = Vec::new();
 
     let by_default = ImportOptions::default();
@@ -73,22 +79,22 @@ fn restrictions(files: &Files, options: &ImportOptions) -> Vec<String> {
     }
     restrictions.extend(options.excluded.iter().map(|name| format!("the measurement {name:?}")));
 
-    if options.span.first > Span::ALL.first {
+    if options.span.first > TimeSpan::ALL.first {
         restrictions.push("the times before --from".to_owned());
     }
-    if options.span.last < Span::ALL.last {
+    if options.span.last < TimeSpan::ALL.last {
         restrictions.push("the times from --to on".to_owned());
     }
     restrictions
 }
 
 /// Whether the cluster would keep none of the values that a shard may have had.
-fn is_expired(sides: &Sides, plan: &Plan, entry: &Unread) -> bool {
+fn is_expired(context: &ImportContext, plan: &ImportPlan, entry: &Unread) -> bool {
     let Some(PolicyName { database, policy }) = &entry.owner else { return false };
     let Some(schema) = plan.schemas.iter().find(|schema| schema.source == *database) else {
         return false;
     };
 
     let planned = schema.policies.iter().find(|planned| planned.source == *policy);
-    planned.is_some_and(|planned| *entry.times.end() < sides.horizon(planned.retention))
+    planned.is_some_and(|planned| *entry.times.end() < context.horizon(planned.retention))
 }

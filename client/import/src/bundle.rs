@@ -13,9 +13,9 @@ use quorate_client::Query;
 use quorate_protocol::point::key::{measurement_of, unescape_measurement};
 
 use crate::{
-    files::Files,
-    portions::{PORTION_VALUES, Portion, Selection},
-    span::Span,
+    files::SourceFiles,
+    portions::{PORTION_VALUES, PortionSource, TablePortion},
+    span::TimeSpan,
 };
 
 /// The requests for a portion cost about as much as this many values do.
@@ -23,8 +23,8 @@ const REQUEST_VALUES: u64 = 10_000;
 
 /// Portions of one policy, each of another measurement. There is at least one.
 #[derive(Clone, Debug)]
-pub(crate) struct Bundle {
-    portions: Vec<Portion>,
+pub(crate) struct PortionBundle {
+    portions: Vec<TablePortion>,
 }
 
 /// Finds the portion of each series that a read of a whole bundle returns.
@@ -36,7 +36,7 @@ pub(crate) struct SeriesRouter<'a> {
 }
 
 /// Bundles portions that are ordered by policy and time, and keeps that order of their sets.
-pub(crate) fn bundle(portions: Vec<Portion>) -> Vec<Bundle> {
+pub(crate) fn bundle(portions: Vec<TablePortion>) -> Vec<PortionBundle> {
     let mut bundles = Vec::new();
     let mut portions = portions.into_iter().peekable();
 
@@ -50,8 +50,9 @@ pub(crate) fn bundle(portions: Vec<Portion>) -> Vec<Bundle> {
     bundles
 }
 
-fn share_set(one: &Portion, other: &Portion) -> bool {
-    let (Selection::Files(left), Selection::Files(right)) = (&one.selection, &other.selection)
+fn share_set(one: &TablePortion, other: &TablePortion) -> bool {
+    let (PortionSource::Files(left), PortionSource::Files(right)) =
+        (&one.selection, &other.selection)
     else {
         return false;
     };
@@ -62,8 +63,8 @@ fn share_set(one: &Portion, other: &Portion) -> bool {
         && left.set.times() == right.set.times()
 }
 
-fn bundle_set(portions: Vec<Portion>, bundles: &mut Vec<Bundle>) {
-    let is_small = |portion: &Portion| portion.values <= REQUEST_VALUES;
+fn bundle_set(portions: Vec<TablePortion>, bundles: &mut Vec<PortionBundle>) {
+    let is_small = |portion: &TablePortion| portion.values <= REQUEST_VALUES;
     let small = portions.iter().filter(|portion| is_small(portion)).count() as u64;
     let large = portions.iter().filter(|portion| !is_small(portion));
     let large_values: u64 = large.map(|portion| portion.values).sum();
@@ -75,7 +76,7 @@ fn bundle_set(portions: Vec<Portion>, bundles: &mut Vec<Bundle>) {
     let mut open = HashMap::<(usize, bool), (usize, u64)>::new();
     for portion in portions {
         if !is_worthwhile || !is_small(&portion) {
-            bundles.push(Bundle::of(portion));
+            bundles.push(PortionBundle::of(portion));
             continue;
         }
 
@@ -90,38 +91,40 @@ fn bundle_set(portions: Vec<Portion>, bundles: &mut Vec<Bundle>) {
             }
             None => {
                 open.insert(kind, (bundles.len(), portion.values));
-                bundles.push(Bundle::of(portion));
+                bundles.push(PortionBundle::of(portion));
             }
         }
     }
 }
 
-impl Bundle {
-    pub(crate) fn of(portion: Portion) -> Self {
+impl PortionBundle {
+    pub(crate) fn of(portion: TablePortion) -> Self {
         Self { portions: vec![portion] }
     }
 
-    pub(crate) fn portions(&self) -> &[Portion] {
+    pub(crate) fn portions(&self) -> &[TablePortion] {
         &self.portions
     }
 
     /// Keeps only some portions. Returns `None` if none is left.
-    pub(crate) fn filter(mut self, keep: impl FnMut(&Portion) -> bool) -> Option<Self> {
+    pub(crate) fn filter(mut self, keep: impl FnMut(&TablePortion) -> bool) -> Option<Self> {
         self.portions.retain(keep);
         (!self.portions.is_empty()).then_some(self)
     }
 
     /// The files of the portions, if there are several, which can share requests.
-    pub(crate) fn shared_files(&self) -> Option<&Arc<Files>> {
+    pub(crate) fn shared_files(&self) -> Option<&Arc<SourceFiles>> {
         match &self.portions[..] {
-            [Portion { selection: Selection::Files(extent), .. }, _, ..] => Some(&extent.files),
+            [TablePortion { selection: PortionSource::Files(extent), .. }, _, ..] => {
+                Some(&extent.files)
+            }
             _ => None,
         }
     }
 
     /// The query for all measurements within the times of the portions.
     pub(crate) fn query(&self) -> Query {
-        let mut span = Span { first: i64::MAX, last: i64::MIN };
+        let mut span = TimeSpan { first: i64::MAX, last: i64::MIN };
         for portion in &self.portions {
             span.first = span.first.min(portion.span.first);
             span.last = span.last.max(portion.span.last);

@@ -16,53 +16,53 @@ use quorate_protocol::{change::PolicySpec, schema::FieldType};
 
 use crate::{
     error::Error,
-    extent::Extents,
+    extent::MeasurementExtents,
     names::fix_tag,
     options::{Event, ImportOptions},
-    reader::Reader,
-    span::Span,
+    reader::MeasurementReader,
+    span::TimeSpan,
 };
 
 /// The types of each field of a measurement, with the newest type first.
-pub(crate) type Fields = BTreeMap<Bytes, Vec<FieldType>>;
+pub(crate) type TypesByField = BTreeMap<Bytes, Vec<FieldType>>;
 /// The tag keys of a measurement, each with one of its values that Quorate does not allow, if it
 /// has any.
-pub(crate) type Tags = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+pub(crate) type TagKeyFindings = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// A database of InfluxDB.
 #[derive(Debug, Default)]
-pub(crate) struct Database {
+pub(crate) struct CatalogDatabase {
     pub(crate) name: String,
     /// The default policy comes first.
-    pub(crate) policies: Vec<Policy>,
+    pub(crate) policies: Vec<CatalogPolicy>,
     /// For each measurement, the tags whose key or one of whose values Quorate does not allow.
-    pub(crate) tags: BTreeMap<Bytes, Tags>,
+    pub(crate) tags: BTreeMap<Bytes, TagKeyFindings>,
 }
 
 /// A retention policy of InfluxDB.
 #[derive(Debug)]
-pub(crate) struct Policy {
+pub(crate) struct CatalogPolicy {
     pub(crate) spec: PolicySpec,
-    pub(crate) measurements: BTreeMap<Bytes, Measurement>,
+    pub(crate) measurements: BTreeMap<Bytes, CatalogMeasurement>,
 }
 
 /// A measurement in a policy of InfluxDB.
 #[derive(Debug)]
-pub(crate) struct Measurement {
-    pub(crate) fields: Fields,
+pub(crate) struct CatalogMeasurement {
+    pub(crate) fields: TypesByField,
     /// The times at which it may have points.
-    pub(crate) spans: Arc<[Span]>,
-    pub(crate) origin: Origin,
+    pub(crate) spans: Arc<[TimeSpan]>,
+    pub(crate) origin: MeasurementOrigin,
 }
 
 /// The source from which the values of a measurement are read.
 #[derive(Clone, Debug)]
-pub(crate) enum Origin {
-    Server(Arc<Reader>),
-    Files(Arc<Extents>),
+pub(crate) enum MeasurementOrigin {
+    Server(Arc<MeasurementReader>),
+    Files(Arc<MeasurementExtents>),
 }
 
-impl Origin {
+impl MeasurementOrigin {
     /// The number of series in all shards.
     pub(crate) fn series(&self) -> usize {
         match self {
@@ -72,15 +72,15 @@ impl Origin {
     }
 }
 
-impl Database {
+impl CatalogDatabase {
     /// Records the tags of a measurement whose key or value Quorate does not allow, and warns of
     /// tags that have the name of a field.
     pub(crate) fn add_tags(
         &mut self,
         policy: &str,
         measurement: &Bytes,
-        mut tags: Tags,
-        fields: &Fields,
+        mut tags: TagKeyFindings,
+        fields: &TypesByField,
         options: &ImportOptions,
     ) {
         for key in tags.keys().filter(|key| fields.contains_key(&key[..])) {
@@ -102,7 +102,7 @@ impl Database {
 
 /// Records one tag of a series. For each key, the first value that Quorate does not allow is kept
 /// as an example.
-pub(crate) fn note_tag(tags: &mut Tags, key: &[u8], value: &[u8]) {
+pub(crate) fn note_tag(tags: &mut TagKeyFindings, key: &[u8], value: &[u8]) {
     let is_invalid = value != fix_tag(value);
     if is_invalid || !tags.contains_key(key) {
         let known = tags.entry(key.to_vec()).or_default();
@@ -112,7 +112,7 @@ pub(crate) fn note_tag(tags: &mut Tags, key: &[u8], value: &[u8]) {
     }
 }
 
-pub(crate) fn merge_tags(tags: &mut Tags, others: Tags) {
+pub(crate) fn merge_tags(tags: &mut TagKeyFindings, others: TagKeyFindings) {
     for (key, invalid_value) in others {
         let known = tags.entry(key).or_default();
         *known = known.take().or(invalid_value);

@@ -25,7 +25,7 @@ use crate::error::Error;
 
 /// The steps that earlier runs have finished. The default remembers nothing.
 #[derive(Debug, Default)]
-pub(crate) struct Checkpoints {
+pub(crate) struct StepCheckpoints {
     path: Option<PathBuf>,
     /// The encoded results, by the keys of their steps.
     earlier: HashMap<u64, Vec<u8>>,
@@ -33,7 +33,7 @@ pub(crate) struct Checkpoints {
     file: Mutex<Option<File>>,
 }
 
-impl Checkpoints {
+impl StepCheckpoints {
     /// Reads the records of the import with this `id` from the file beside the state file.
     pub(crate) fn read(state: &Path, id: u64) -> Result<Self, Error> {
         let mut path = state.as_os_str().to_owned();
@@ -138,19 +138,19 @@ mod tests {
     fn a_torn_record_loses_only_its_own_step() {
         let directory = tempfile::tempdir().unwrap();
         let state = directory.path().join("new/state");
-        let first = Checkpoints::read(&state, 7).unwrap();
+        let first = StepCheckpoints::read(&state, 7).unwrap();
         first.record(1, &"one").unwrap();
         first.record(2, &"a longer result").unwrap();
 
         let path = first.path.unwrap();
         let text = fs::read(&path).unwrap();
         fs::write(&path, &text[..text.len() - 4]).unwrap();
-        Checkpoints::read(&state, 7).unwrap().record(3, &"three").unwrap();
+        StepCheckpoints::read(&state, 7).unwrap().record(3, &"three").unwrap();
 
-        let last = Checkpoints::read(&state, 7).unwrap();
+        let last = StepCheckpoints::read(&state, 7).unwrap();
         let results = [1, 2, 3].map(|key| last.get::<String>(key));
         assert_eq!(results, [Some("one".to_owned()), None, Some("three".to_owned())]);
-        assert_eq!(Checkpoints::read(&state, 8).unwrap().get::<String>(1), None);
+        assert_eq!(StepCheckpoints::read(&state, 8).unwrap().get::<String>(1), None);
 
         last.remove();
         assert_eq!(fs::read_dir(directory.path().join("new")).unwrap().count(), 0);

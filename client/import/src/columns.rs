@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::{files::check_stop, ids, names::fix_tag};
 
 /// The columns in a range of keys. A *column* is one field of one series.
-pub(crate) struct Columns {
+pub(crate) struct KeyRangeColumns {
     keys: Keys,
     /// The last key of the range, if it has an end.
     last: Option<Box<[u8]>>,
@@ -24,7 +24,7 @@ pub(crate) struct Columns {
     returned: Option<Column>,
 }
 
-impl Columns {
+impl KeyRangeColumns {
     pub(crate) fn new(
         open: &Arc<OpenSet>,
         first: &[u8],

@@ -14,14 +14,14 @@ use quorate_protocol::aggregate::{Partial, Sum};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    bundle::Bundle,
+    bundle::PortionBundle,
     error::Error,
     ids,
-    plan::{MeasurementName, Table},
-    portions::{self, Portion, Selection, Share, Tally},
+    plan::{MeasurementName, PlannedTable},
+    portions::{self, ColumnPartition, ColumnTally, PortionSource, TablePortion},
     report::Counts,
-    span::Span,
-    tasks::Sides,
+    span::TimeSpan,
+    tasks::ImportContext,
 };
 
 /// Values that expire within this many nanoseconds are not expected, because the clocks of the
@@ -32,13 +32,13 @@ const CLOCK_MARGIN: i64 = 60_000_000_000;
 #[derive(Default)]
 pub(crate) struct ClusterCounts {
     values: u64,
-    /// A checksum of the counts of all columns; see [`Portion::census`].
+    /// A checksum of the counts of all columns; see [`TablePortion::census`].
     census: u64,
     /// A hash of the counts, sums and first and last times of all series. It changes if the
     /// cluster's values do.
     pub(crate) fingerprint: u64,
     /// The counts of the columns that were asked for.
-    tally: Tally,
+    tally: ColumnTally,
 }
 
 impl ClusterCounts {
@@ -49,7 +49,7 @@ impl ClusterCounts {
     }
 
     /// Compares the count of each column with InfluxDB's count in `expected`.
-    fn against(&self, expected: &Tally) -> Counts {
+    fn against(&self, expected: &ColumnTally) -> Counts {
         let found = |column| self.tally.get(column).copied().unwrap_or(0);
         let lacks = expected.iter().map(|(column, count)| count.saturating_sub(found(column)));
         let influx = expected.values().sum();
@@ -59,18 +59,21 @@ impl ClusterCounts {
 }
 
 /// Counts the values that the cluster has in a portion.
-pub(crate) async fn find(sides: &Sides, portion: &Portion) -> Result<ClusterCounts, Error> {
-    find_columns(sides, portion, &Tally::new()).await
+pub(crate) async fn find(
+    context: &ImportContext,
+    portion: &TablePortion,
+) -> Result<ClusterCounts, Error> {
+    find_columns(context, portion, &ColumnTally::new()).await
 }
 
 /// Counts the values that the cluster has in each portion of a bundle, with one request as far as
 /// that suffices.
 pub(crate) async fn find_bundle(
-    sides: &Sides,
-    bundle: &Bundle,
+    context: &ImportContext,
+    bundle: &PortionBundle,
 ) -> Result<Vec<ClusterCounts>, Error> {
     let shared = match bundle.shared_files() {
-        Some(_) => sides.retry(|| find_shared(&sides.client, bundle)).await?,
+        Some(_) => context.retry(|| find_shared(&context.client, bundle)).await?,
         None => Vec::new(),
     };
 
@@ -79,7 +82,7 @@ pub(crate) async fn find_bundle(
     for portion in bundle.portions() {
         all.push(match shared.next().flatten() {
             Some(found) => found,
-            None => find(sides, portion).await?,
+            None => find(context, portion).await?,
         });
     }
     Ok(all)
@@ -88,8 +91,8 @@ pub(crate) async fn find_bundle(
 /// Counts the values that the cluster lacks. InfluxDB is asked again only if the two sides have
 /// different series or counts.
 pub(crate) async fn compare(
-    sides: &Sides,
-    portion: &Portion,
+    context: &ImportContext,
+    portion: &TablePortion,
     found: &ClusterCounts,
 ) -> Result<Counts, Error> {
     if found.census == portion.census || found.values == 0 {
@@ -100,26 +103,26 @@ pub(crate) async fn compare(
     }
 
     let span = Some(portion.span);
-    let counts = compare_columns(sides, portion, span).await?;
+    let counts = compare_columns(context, portion, span).await?;
     if counts.missing == 0 || !portion.may_repeat_points() {
         return Ok(counts);
     }
 
     // Overlapping shards make InfluxDB count a point twice, so count again without duplicates.
-    let expected = portions::tally_distinct(sides, portion, span).await?;
-    Ok(find_columns(sides, portion, &expected).await?.against(&expected))
+    let expected = portions::tally_distinct(context, portion, span).await?;
+    Ok(find_columns(context, portion, &expected).await?.against(&expected))
 }
 
 /// Compares the count of each column within a span of a portion.
 async fn compare_columns(
-    sides: &Sides,
-    portion: &Portion,
-    span: Option<Span>,
+    context: &ImportContext,
+    portion: &TablePortion,
+    span: Option<TimeSpan>,
 ) -> Result<Counts, Error> {
     let mut total = Counts::default();
-    for share in portion.shares() {
-        let expected = portions::tally(sides, portion, span, share).await?;
-        let counts = find_columns(sides, portion, &expected).await?.against(&expected);
+    for partition in portion.shares() {
+        let expected = portions::tally(context, portion, span, partition).await?;
+        let counts = find_columns(context, portion, &expected).await?.against(&expected);
         total.influx += counts.influx;
         total.missing += counts.missing;
         total.quorate = counts.quorate;
@@ -130,16 +133,16 @@ async fn compare_columns(
 /// Runs a copy of a portion, and compares its result. Values that expire or are deleted in InfluxDB
 /// meanwhile are not expected.
 pub(crate) async fn compare_after(
-    sides: &Sides,
-    portion: &Portion,
+    context: &ImportContext,
+    portion: &TablePortion,
     copy: impl Future<Output = Result<Counts, Error>>,
 ) -> Result<Counts, Error> {
     // Files do not change, so they can be counted afterwards, in bounded memory.
-    if let Selection::Files(_) = portion.selection {
+    if let PortionSource::Files(_) = portion.selection {
         let copied = copy.await?;
-        let mut counts = compare(sides, portion, &find(sides, portion).await?).await?;
-        if counts.missing > 0 && retained(sides, portion) != Some(portion.span) {
-            counts = compare_columns(sides, portion, retained(sides, portion)).await?;
+        let mut counts = compare(context, portion, &find(context, portion).await?).await?;
+        if counts.missing > 0 && retained(context, portion) != Some(portion.span) {
+            counts = compare_columns(context, portion, retained(context, portion)).await?;
         }
         counts.add(copied);
         return Ok(counts);
@@ -147,11 +150,12 @@ pub(crate) async fn compare_after(
 
     // A running InfluxDB is counted before the copy. If values then seem to be missing, it is
     // counted again, and the lower count of each column is expected.
-    let mut expected = portions::tally(sides, portion, Some(portion.span), Share::ALL).await?;
+    let mut expected =
+        portions::tally(context, portion, Some(portion.span), ColumnPartition::ALL).await?;
     let copied = copy.await?;
-    let found = find_columns(sides, portion, &expected).await?;
+    let found = find_columns(context, portion, &expected).await?;
     if found.against(&expected).missing > 0 {
-        let left = portions::tally_distinct(sides, portion, retained(sides, portion)).await?;
+        let left = portions::tally_distinct(context, portion, retained(context, portion)).await?;
         for (column, count) in &mut expected {
             *count = left.get(column).map_or(0, |left| *left.min(count));
         }
@@ -163,8 +167,11 @@ pub(crate) async fn compare_after(
 }
 
 /// Returns the range within a portion's span whose values the cluster certainly still retains.
-fn retained(sides: &Sides, Portion { table, span, .. }: &Portion) -> Option<Span> {
-    let horizon = sides.horizon(table.retention);
+fn retained(
+    context: &ImportContext,
+    TablePortion { table, span, .. }: &TablePortion,
+) -> Option<TimeSpan> {
+    let horizon = context.horizon(table.retention);
     let first = if table.retention == 0 { horizon } else { horizon + CLOCK_MARGIN };
     span.clip(first, i64::MAX)
 }
@@ -172,19 +179,19 @@ fn retained(sides: &Sides, Portion { table, span, .. }: &Portion) -> Option<Span
 /// Counts the cluster's values in a portion, with retries. Only the `wanted` columns get counts of
 /// their own.
 async fn find_columns(
-    sides: &Sides,
-    portion: &Portion,
-    wanted: &Tally,
+    context: &ImportContext,
+    portion: &TablePortion,
+    wanted: &ColumnTally,
 ) -> Result<ClusterCounts, Error> {
-    sides.retry(|| find_once(&sides.client, portion, wanted)).await
+    context.retry(|| find_once(&context.client, portion, wanted)).await
 }
 
 async fn find_once(
     client: &Client,
-    portion: &Portion,
-    wanted: &Tally,
+    portion: &TablePortion,
+    wanted: &ColumnTally,
 ) -> Result<ClusterCounts, Error> {
-    let Portion { table, span, .. } = portion;
+    let TablePortion { table, span, .. } = portion;
     let target = &table.target;
     let mut found = ClusterCounts::default();
     if !has_policy(client, target) {
@@ -219,7 +226,7 @@ async fn find_once(
 /// values of its measurement outside its own times, and none gets any if the read costs too much.
 async fn find_shared(
     client: &Client,
-    bundle: &Bundle,
+    bundle: &PortionBundle,
 ) -> Result<Vec<Option<ClusterCounts>>, Error> {
     let portions = bundle.portions();
     let mut all: Vec<_> = portions.iter().map(|_| Some(ClusterCounts::default())).collect();
@@ -262,7 +269,7 @@ fn has_policy(client: &Client, target: &MeasurementName) -> bool {
 }
 
 /// Maps the names of a table's fields in Quorate to those in InfluxDB, which identify the columns.
-fn source_names(table: &Table) -> HashMap<&[u8], &[u8]> {
+fn source_names(table: &PlannedTable) -> HashMap<&[u8], &[u8]> {
     let mut sources = HashMap::new();
     for field in &table.fields {
         sources.extend(field.names.iter().map(|name| (&name[..], &field.key[..])));

@@ -22,20 +22,20 @@ use quorate_protocol::{batch::Batch, code::Code, id::Version};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    bundle::Bundle,
+    bundle::PortionBundle,
     dry_run,
     error::Error,
-    extent::Extent,
-    filling::{ADVICE, Filling},
-    influx::Token,
+    extent::ShardSetExtent,
+    filling::{ADVICE, ImportBatchBuilder},
+    influx::MsgpackToken,
     options::Event,
-    plan::{Field, Table},
-    portions::{self, PORTION_VALUES, Portion, Selection, files::Step},
-    precedence::{self, Precedence},
-    reader::Scope,
-    report::{Counts, Recorded},
-    rows::Rows,
-    tasks::{OUTAGE_RETRY_LIMIT, Pool, Sides},
+    plan::{PlannedField, PlannedTable},
+    portions::{self, PORTION_VALUES, PortionSource, TablePortion, files::CopyStep},
+    precedence::{self, WritePrecedence},
+    reader::PeriodScope,
+    report::{Counts, RecordedCounts},
+    rows::CopyStepRows,
+    tasks::{BoundedTaskPool, ImportContext, OUTAGE_RETRY_LIMIT},
 };
 
 /// The maximum number of rounds, of [`OUTAGE_RETRY_LIMIT`] each, in which a write is retried while
@@ -48,7 +48,7 @@ const SERIES_LIMIT_MESSAGE: &str = "the database has too many series; raise shar
 
 /// What happens to the batches of a portion.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub(crate) enum CopyMode {
     Write,
     /// Like `Write`, but without the steps that an interrupted run has finished.
     Resume,
@@ -57,14 +57,14 @@ pub(crate) enum Mode {
 }
 
 /// One attempt to copy a portion.
-struct Attempt<'a> {
-    sides: &'a Arc<Sides>,
-    portion: &'a Portion,
-    mode: Mode,
+struct PortionCopyAttempt<'a> {
+    context: &'a Arc<ImportContext>,
+    portion: &'a TablePortion,
+    mode: CopyMode,
     /// The rules for which stored values may be replaced. It is `None` in a dry run.
-    precedence: Option<Arc<Precedence>>,
+    precedence: Option<Arc<WritePrecedence>>,
     /// The batch that is being written.
-    writes: Pool<Counts>,
+    writes: BoundedTaskPool<Counts>,
     /// The values that were read so far, and the callback that shows them as progress.
     read: u64,
     advance: &'a (dyn Fn(u64) + Sync),
@@ -72,10 +72,10 @@ struct Attempt<'a> {
 
 /// Copies a portion. `shown` is the number of its values that count as progress already.
 pub(crate) async fn copy(
-    sides: &Arc<Sides>,
-    portion: &Portion,
+    context: &Arc<ImportContext>,
+    portion: &TablePortion,
     shown: u64,
-    mode: Mode,
+    mode: CopyMode,
 ) -> Result<Counts, Error> {
     let shown = AtomicU64::new(shown);
     let progress = TransferProgress::default();
@@ -83,7 +83,7 @@ pub(crate) async fn copy(
         progress.reach(read);
         let read = read.min(portion.values);
         let before = shown.fetch_max(read, Ordering::Relaxed);
-        sides.options.emit(Event::Advanced(read.saturating_sub(before)));
+        context.options.emit(Event::Advanced(read.saturating_sub(before)));
     };
 
     // A copy normally writes with a version in the past. If a recent deletion refuses that version,
@@ -93,15 +93,22 @@ pub(crate) async fn copy(
         loop {
             let is_current = meets_deletion.load(Ordering::Relaxed);
             let precedence = match mode {
-                Mode::Write | Mode::Resume => {
-                    Some(Arc::new(Precedence::read(sides, portion, is_current).await?))
+                CopyMode::Write | CopyMode::Resume => {
+                    Some(Arc::new(WritePrecedence::read(context, portion, is_current).await?))
                 }
-                Mode::Rehearse => None,
+                CopyMode::Rehearse => None,
             };
 
-            let writes = Pool::new(1);
-            let attempt =
-                Attempt { sides, portion, mode, precedence, writes, read: 0, advance: &advance };
+            let writes = BoundedTaskPool::new(1);
+            let attempt = PortionCopyAttempt {
+                context,
+                portion,
+                mode,
+                precedence,
+                writes,
+                read: 0,
+                advance: &advance,
+            };
             match attempt.run().await {
                 Err(error) if error.is_deleted() && !is_current => {
                     meets_deletion.store(true, Ordering::Relaxed);
@@ -111,7 +118,7 @@ pub(crate) async fn copy(
         }
     };
 
-    let counts = sides.retry_transfer(&progress, attempt).await;
+    let counts = context.retry_transfer(&progress, attempt).await;
     let counts = counts.map_err(|error| portion.table.explain(error))?;
     advance(portion.values);
     Ok(counts)
@@ -120,18 +127,19 @@ pub(crate) async fn copy(
 /// Copies the portions of a bundle with shared requests, and returns their counts. A portion has
 /// none if it must be copied alone, because it has a refused value, or meets one that must stay.
 pub(crate) async fn copy_bundle(
-    sides: &Sides,
-    bundle: &Bundle,
+    context: &ImportContext,
+    bundle: &PortionBundle,
 ) -> Result<Vec<Option<Counts>>, Error> {
     let portions = bundle.portions();
     let all_alone = vec![None; portions.len()];
     let Some(files) = bundle.shared_files() else { return Ok(all_alone) };
-    let (version, guarded) = sides.retry(|| precedence::read_bundle(sides, bundle)).await?;
+    let (version, guarded) = context.retry(|| precedence::read_bundle(context, bundle)).await?;
 
     let mut packer = BundlePacker { queue: VecDeque::new(), counts: all_alone.clone() };
-    for (position, Portion { table, selection, span, .. }) in portions.iter().enumerate() {
-        if let (Selection::Files(extent), false) = (selection, guarded[position]) {
-            let rows = |step| Rows::new(extent, table, step, *span, sides.options.fix_names);
+    for (position, TablePortion { table, selection, span, .. }) in portions.iter().enumerate() {
+        if let (PortionSource::Files(extent), false) = (selection, guarded[position]) {
+            let rows =
+                |step| CopyStepRows::new(extent, table, step, *span, context.options.fix_names);
             let steps = extent.steps(table, *span).into_iter();
             packer.queue.extend(steps.map(|step| (position, rows(step))));
         }
@@ -145,7 +153,7 @@ pub(crate) async fn copy_bundle(
         }
 
         // The refused rows do not name their portion, so each portion finds its own.
-        match store(sides, &portions[0].table, &batch, version).await {
+        match store(context, &portions[0].table, &batch, version).await {
             Ok(()) => {}
             Err(error) if error.failed.iter().any(concerns_data) => return Ok(all_alone),
             Err(error) => return Err(error.into()),
@@ -159,43 +167,43 @@ pub(crate) async fn copy_bundle(
 /// The rows of a bundle that are not written yet.
 struct BundlePacker {
     /// The rows of each step, with the position of its portion.
-    queue: VecDeque<(usize, Rows)>,
+    queue: VecDeque<(usize, CopyStepRows)>,
     counts: Vec<Option<Counts>>,
 }
 
 impl BundlePacker {
     /// Fills the next batch. This blocks.
     fn fill(&mut self, stop: &AtomicBool) -> Result<Batch, Error> {
-        let mut filling = Filling::default();
+        let mut builder = ImportBatchBuilder::default();
 
         while let Some((position, rows)) = self.queue.front_mut() {
-            let has_more = rows.add_to(&mut filling, stop)?;
-            self.counts[*position].get_or_insert_default().add(filling.end_table());
+            let has_more = rows.add_to(&mut builder, stop)?;
+            self.counts[*position].get_or_insert_default().add(builder.end_table());
             if has_more {
                 break;
             }
             self.queue.pop_front();
         }
-        Ok(filling.batch)
+        Ok(builder.batch)
     }
 }
 
-impl Attempt<'_> {
+impl PortionCopyAttempt<'_> {
     async fn run(mut self) -> Result<Counts, Error> {
         match &self.portion.selection {
-            Selection::Server(scope) => self.copy_from_server(scope).await,
-            Selection::Files(extent) => self.copy_from_files(extent).await,
+            PortionSource::Server(scope) => self.copy_from_server(scope).await,
+            PortionSource::Files(extent) => self.copy_from_files(extent).await,
         }
     }
 
-    async fn copy_from_server(&mut self, scope: &Scope) -> Result<Counts, Error> {
-        let sides = self.sides;
-        let Portion { table, span, .. } = self.portion;
-        let columns: Vec<_> = table.fields.iter().map(Field::column).collect();
+    async fn copy_from_server(&mut self, scope: &PeriodScope) -> Result<Counts, Error> {
+        let context = self.context;
+        let TablePortion { table, span, .. } = self.portion;
+        let columns: Vec<_> = table.fields.iter().map(PlannedField::column).collect();
         let mut read = scope.read(&columns, *span, "*");
-        let mut filling = Filling::default();
+        let mut builder = ImportBatchBuilder::default();
 
-        while let Some(mut answer) = read.next(sides).await? {
+        while let Some(mut answer) = read.next(context).await? {
             let fields = answer.columns.clone();
             while let Some(row) = answer.next().await? {
                 let (time, cells) = row.timed()?;
@@ -203,29 +211,30 @@ impl Attempt<'_> {
                     return Err(Error::malformed());
                 }
                 if row.begins_series {
-                    filling.end_series();
+                    builder.end_series();
                 }
 
-                let cells = fields.clone().zip(cells).filter(|(_, cell)| **cell != Token::Nil);
+                let cells =
+                    fields.clone().zip(cells).filter(|(_, cell)| **cell != MsgpackToken::Nil);
                 let placed = cells.map(|(field, cell)| (field, table.fields[field].place(cell)));
-                filling.push(table, &row.tags, time, placed, sides.options.fix_names)?;
-                if filling.is_full() {
-                    self.send(mem::take(&mut filling)).await?;
+                builder.push(table, &row.tags, time, placed, context.options.fix_names)?;
+                if builder.is_full() {
+                    self.send(mem::take(&mut builder)).await?;
                 }
             }
         }
-        self.finish(filling).await
+        self.finish(builder).await
     }
 
-    async fn copy_from_files(&mut self, extent: &Arc<Extent>) -> Result<Counts, Error> {
-        let sides = self.sides;
+    async fn copy_from_files(&mut self, extent: &Arc<ShardSetExtent>) -> Result<Counts, Error> {
+        let context = self.context;
         let portion = self.portion;
         let mut total = Counts::default();
 
         for step in extent.steps(&portion.table, portion.span) {
             let key = self.key_of(step);
-            if self.mode == Mode::Resume
-                && let Some(recorded) = sides.checkpoints.get::<(u64, Recorded)>(key)
+            if self.mode == CopyMode::Resume
+                && let Some(recorded) = context.checkpoints.get::<(u64, RecordedCounts)>(key)
             {
                 let (values, counts) = recorded;
                 self.read += values;
@@ -240,54 +249,61 @@ impl Attempt<'_> {
             // A small portion needs no checkpoints, because the state file soon records it as a
             // whole, unless one of its values is refused.
             let is_needed = portion.values > PORTION_VALUES || counts.refusal.is_some();
-            if is_needed && self.mode != Mode::Rehearse {
-                sides.checkpoints.record(key, &(self.read - before, Recorded::of(&counts)))?;
+            if is_needed && self.mode != CopyMode::Rehearse {
+                context
+                    .checkpoints
+                    .record(key, &(self.read - before, RecordedCounts::of(&counts)))?;
             }
             total.add(counts);
         }
         Ok(total)
     }
 
-    async fn copy_step(&mut self, extent: &Arc<Extent>, step: Step) -> Result<Counts, Error> {
-        let Portion { table, span, .. } = self.portion;
-        let mut rows = Rows::new(extent, table, step, *span, self.sides.options.fix_names);
+    async fn copy_step(
+        &mut self,
+        extent: &Arc<ShardSetExtent>,
+        step: CopyStep,
+    ) -> Result<Counts, Error> {
+        let TablePortion { table, span, .. } = self.portion;
+        let mut rows =
+            CopyStepRows::new(extent, table, step, *span, self.context.options.fix_names);
         loop {
-            let (filling, rest) = rows.fill().await?;
-            let Some(rest) = rest else { return self.finish(filling).await };
-            self.send(filling).await?;
+            let (builder, rest) = rows.fill().await?;
+            let Some(rest) = rest else { return self.finish(builder).await };
+            self.send(builder).await?;
             rows = rest;
         }
     }
 
     /// Returns the checkpoint key of a step. It hashes everything that decides which values of the
     /// step are copied.
-    fn key_of(&self, Step { span, fingerprint, .. }: Step) -> u64 {
+    fn key_of(&self, CopyStep { span, fingerprint, .. }: CopyStep) -> u64 {
         let table = &self.portion.table;
         let position = table.spans.partition_point(|times| times.last < self.portion.span.first);
         let times = table.spans.get(position);
         let retention = table.retention;
-        let table = portions::identify(self.sides, table);
+        let table = portions::identify(self.context, table);
         xxh3_64(format!("step {table} {times:?} {retention} {span} {fingerprint}").as_bytes())
     }
 
     /// Waits until the previous batch is written, and starts writing this full batch.
-    async fn send(&mut self, filling: Filling) -> Result<(), Error> {
-        self.read += filling.counts.copied;
-        let sides = Arc::clone(self.sides);
+    async fn send(&mut self, builder: ImportBatchBuilder) -> Result<(), Error> {
+        self.read += builder.counts.copied;
+        let context = Arc::clone(self.context);
         let table = Arc::clone(&self.portion.table);
-        self.writes.spawn(write(sides, table, filling, self.precedence.clone())).await?;
+        self.writes.spawn(write(context, table, builder, self.precedence.clone())).await?;
         (self.advance)(self.read);
         Ok(())
     }
 
     /// Writes a last batch, and returns the counts of all batches since the last such call.
-    async fn finish(&mut self, filling: Filling) -> Result<Counts, Error> {
-        self.read += filling.counts.copied;
-        let sides = Arc::clone(self.sides);
+    async fn finish(&mut self, builder: ImportBatchBuilder) -> Result<Counts, Error> {
+        self.read += builder.counts.copied;
+        let context = Arc::clone(self.context);
         let table = Arc::clone(&self.portion.table);
-        let mut counts = write(sides, table, filling, self.precedence.clone()).await?;
+        let mut counts = write(context, table, builder, self.precedence.clone()).await?;
 
-        for written in mem::replace(&mut self.writes, Pool::new(1)).finish().await? {
+        for written in mem::replace(&mut self.writes, BoundedTaskPool::new(1)).finish().await? {
             counts.add(written);
         }
         Ok(counts)
@@ -297,8 +313,8 @@ impl Attempt<'_> {
 /// Writes a batch, and keeps retrying while the cluster is busy. A node with little memory can be
 /// busy with compaction for longer than the retry limit for outages.
 async fn store(
-    sides: &Sides,
-    table: &Table,
+    context: &ImportContext,
+    table: &PlannedTable,
     batch: &Batch,
     version: Version,
 ) -> Result<(), WriteError> {
@@ -306,7 +322,7 @@ async fn store(
         .retention_policy(&table.target.policy)
         .retry_for(OUTAGE_RETRY_LIMIT);
     let options = WriteOptions { version: Some(version), ..options };
-    let client = &sides.client;
+    let client = &context.client;
     let mut round = 1;
     loop {
         let Err(error) = client.write(&table.target.database, batch, &options).await else {
@@ -319,30 +335,30 @@ async fn store(
         {
             return Err(error);
         }
-        sides.options.emit(Event::Retrying(&error.into()));
+        context.options.emit(Event::Retrying(&error.into()));
         round += 1;
     }
 }
 
 async fn write(
-    sides: Arc<Sides>,
-    table: Arc<Table>,
-    filling: Filling,
-    precedence: Option<Arc<Precedence>>,
+    context: Arc<ImportContext>,
+    table: Arc<PlannedTable>,
+    builder: ImportBatchBuilder,
+    precedence: Option<Arc<WritePrecedence>>,
 ) -> Result<Counts, Error> {
-    let Filling { mut batch, mut counts, latest, .. } = filling;
+    let ImportBatchBuilder { mut batch, mut counts, latest, .. } = builder;
     if counts.copied == 0 {
         return Ok(counts);
     }
 
     let Some(precedence) = precedence else {
-        if dry_run::is_too_late(&sides.client, latest.unwrap_or(i64::MIN)).await? {
+        if dry_run::is_too_late(&context.client, latest.unwrap_or(i64::MIN)).await? {
             counts.refusal = Some(FUTURE_TIME_MESSAGE.to_owned());
         }
         return Ok(counts);
     };
 
-    if let Some((rest, left_out)) = precedence.remove_conflicts(&sides.client, &batch).await? {
+    if let Some((rest, left_out)) = precedence.remove_conflicts(&context.client, &batch).await? {
         counts.copied = counts.copied.saturating_sub(left_out.kept + left_out.equal);
         counts.add(left_out);
         batch = rest;
@@ -351,7 +367,7 @@ async fn write(
         return Ok(counts);
     }
 
-    let Err(error) = store(&sides, &table, &batch, precedence.version).await else {
+    let Err(error) = store(&context, &table, &batch, precedence.version).await else {
         return Ok(counts);
     };
 

@@ -19,11 +19,11 @@ use quorate_protocol::{
 
 use crate::{
     error::Error,
-    plan::{Policy, Schema},
+    plan::{DatabaseSchema, PlannedPolicy},
 };
 
 /// Creates one database with its policies and fields, as far as they are missing.
-pub(crate) async fn create(client: &Client, schema: &Schema) -> Result<(), Error> {
+pub(crate) async fn create(client: &Client, schema: &DatabaseSchema) -> Result<(), Error> {
     let name = &schema.name;
     for policy in &schema.policies {
         let map = client.map();
@@ -94,7 +94,7 @@ pub(crate) fn retention_overrun_note(
 }
 
 /// Registers the fields of a policy that the cluster's schema lacks.
-async fn register(client: &Client, name: &str, policy: &Policy) -> Result<(), Error> {
+async fn register(client: &Client, name: &str, policy: &PlannedPolicy) -> Result<(), Error> {
     let map = client.map();
     let database = map.database_named(name);
     let stored_policy =

@@ -6,7 +6,7 @@
 use quorate_client::Client;
 use quorate_protocol::{change::Change, code::Code, id::PolicyId};
 
-use crate::{error::Error, plan::Schema};
+use crate::{error::Error, plan::DatabaseSchema};
 
 /// No policy has this id.
 const NO_POLICY: PolicyId = PolicyId(0);
@@ -24,14 +24,14 @@ pub(crate) async fn is_too_late(client: &Client, time: i64) -> Result<bool, Erro
 /// Returns a message for each of these databases that the client lacks the rights to import.
 pub(crate) async fn lacking_rights(
     client: &Client,
-    schemas: &[Schema],
+    schemas: &[DatabaseSchema],
 ) -> Result<Vec<String>, Error> {
     let map = client.map();
     let admin = client.admin();
 
     let mut lacking = Vec::new();
     let mut lacks_admin = None;
-    for Schema { name, policies, .. } in schemas {
+    for DatabaseSchema { name, policies, .. } in schemas {
         let is_ready = |known: &&quorate_protocol::map::Database| {
             policies.iter().all(|policy| known.policy_named(Some(&policy.spec.name)).is_some())
         };

@@ -15,10 +15,10 @@ use quorate_influx_files::ShardSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    columns::{Columns, FieldCount},
+    columns::{FieldCount, KeyRangeColumns},
     error::Error,
-    files::Files,
-    span::Span,
+    files::SourceFiles,
+    span::TimeSpan,
 };
 
 /// A piece ends after the series with which it reaches this many values.
@@ -26,9 +26,9 @@ pub(crate) const PIECE_VALUES: u64 = 5_000_000;
 
 /// The values of one measurement in all shards of a policy.
 #[derive(Debug, Default)]
-pub(crate) struct Extents {
+pub(crate) struct MeasurementExtents {
     /// The extents are in order of time, and do not overlap.
-    pub(crate) all: Vec<Arc<Extent>>,
+    pub(crate) all: Vec<Arc<ShardSetExtent>>,
     /// The number of series. It is exact up to the limit that decides whether shard groups may
     /// grow.
     pub(crate) series: usize,
@@ -36,27 +36,27 @@ pub(crate) struct Extents {
 
 /// The values of one measurement in one set of shards.
 #[derive(Debug)]
-pub(crate) struct Extent {
-    pub(crate) files: Arc<Files>,
+pub(crate) struct ShardSetExtent {
+    pub(crate) files: Arc<SourceFiles>,
     pub(crate) set: ShardSet,
     /// The measurement's name in InfluxDB.
     pub(crate) measurement: Bytes,
-    pub(crate) pieces: Vec<Piece>,
+    pub(crate) pieces: Vec<KeyRangePiece>,
 }
 
 /// A range of keys that has whole series of one measurement, and no others.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Piece {
+pub(crate) struct KeyRangePiece {
     pub(crate) first: Box<[u8]>,
     pub(crate) last: Box<[u8]>,
     /// The counts are sorted by field and type.
     pub(crate) counts: Vec<FieldCount>,
 }
 
-impl Extents {
+impl MeasurementExtents {
     /// The times at which the measurement may have points.
-    pub(crate) fn spans(&self, within: Span) -> Vec<Span> {
-        let clip = |extent: &Arc<Extent>| {
+    pub(crate) fn spans(&self, within: TimeSpan) -> Vec<TimeSpan> {
+        let clip = |extent: &Arc<ShardSetExtent>| {
             let times = extent.set.times();
             within.clip(*times.start(), *times.end())
         };
@@ -72,16 +72,20 @@ impl Extents {
 
     /// Returns the extent that contains `span`, which must lie within one of the
     /// [spans](Self::spans).
-    pub(crate) fn at(&self, span: Span) -> Option<&Arc<Extent>> {
+    pub(crate) fn at(&self, span: TimeSpan) -> Option<&Arc<ShardSetExtent>> {
         let position = self.all.partition_point(|extent| *extent.set.times().end() < span.first);
         self.all.get(position)
     }
 }
 
-impl Extent {
+impl ShardSetExtent {
     /// The columns of a piece. This blocks.
-    pub(crate) fn open(&self, piece: &Piece, stop: &AtomicBool) -> Result<Columns, Error> {
+    pub(crate) fn open(
+        &self,
+        piece: &KeyRangePiece,
+        stop: &AtomicBool,
+    ) -> Result<KeyRangeColumns, Error> {
         let open = self.files.open(&self.set, stop)?;
-        Ok(Columns::new(&open, &piece.first, Some(&piece.last))?)
+        Ok(KeyRangeColumns::new(&open, &piece.first, Some(&piece.last))?)
     }
 }

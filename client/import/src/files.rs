@@ -105,18 +105,18 @@ impl InfluxFiles {
 
 /// The files of one import, with the sets of shards that are open.
 #[derive(Debug)]
-pub(crate) struct Files {
+pub(crate) struct SourceFiles {
     pub(crate) source: Source,
     /// The directory for unpacked archives and sorted WALs.
     scratch: PathBuf,
     /// The most recently used set comes first.
-    slots: Mutex<VecDeque<Arc<Slot>>>,
+    slots: Mutex<VecDeque<Arc<OpenSetSlot>>>,
 }
 
 /// The cache entry for one set of shards. Its lock makes concurrent readers wait, so that the set
 /// is opened only once.
 #[derive(Debug, Default)]
-struct Slot {
+struct OpenSetSlot {
     digest: u64,
     open: Mutex<Option<Arc<OpenSet>>>,
     is_costly: AtomicBool,
@@ -131,7 +131,7 @@ impl Drop for StopOnDrop {
     }
 }
 
-impl Files {
+impl SourceFiles {
     /// Examines the shards that no metadata knows. Fails if InfluxDB runs on the files, or if the
     /// import would write among them.
     pub(crate) async fn new(
@@ -226,11 +226,12 @@ impl Files {
     }
 
     /// Returns the slot of a set, and evicts the least recently used ones (LRU).
-    fn slot(&self, digest: u64) -> Arc<Slot> {
+    fn slot(&self, digest: u64) -> Arc<OpenSetSlot> {
         let mut slots = self.slots.locked();
         let position = slots.iter().position(|slot| slot.digest == digest);
         let known = position.and_then(|position| slots.remove(position));
-        let slot = known.unwrap_or_else(|| Arc::new(Slot { digest, ..Slot::default() }));
+        let slot =
+            known.unwrap_or_else(|| Arc::new(OpenSetSlot { digest, ..OpenSetSlot::default() }));
         slots.push_front(Arc::clone(&slot));
 
         let recent = RECENT_SETS.min(slots.len());

@@ -12,7 +12,7 @@ use quorate_protocol::{
     point::{PointError, Value},
 };
 
-use crate::{error::Error, names::fix_tag, plan::Table, report::Counts};
+use crate::{error::Error, names::fix_tag, plan::PlannedTable, report::Counts};
 
 /// The size at which a batch is written, counting eight bytes for each cell, and the bytes of
 /// strings and tags.
@@ -23,11 +23,11 @@ pub(crate) const ADVICE: &str =
 /// One value of a row. It has the index of its field in the table, and then the index of its target
 /// field with the converted value. The second element is `None` if the field does not have the
 /// value's type.
-pub(crate) type Cell = (usize, Option<(usize, Value)>);
+pub(crate) type ConvertedCell = (usize, Option<(usize, Value)>);
 
 /// A batch that is being filled.
 #[derive(Default)]
-pub(crate) struct Filling {
+pub(crate) struct ImportBatchBuilder {
     pub(crate) batch: Batch,
     /// The position of the measurement in the batch, and the series of the last row.
     series: Option<(usize, SeriesRef)>,
@@ -45,7 +45,7 @@ pub(crate) struct Filling {
     pub(crate) counts: Counts,
 }
 
-impl Filling {
+impl ImportBatchBuilder {
     pub(crate) const fn is_full(&self) -> bool {
         self.earlier_bytes + self.cell_bytes() + self.text >= BATCH_BYTES
     }
@@ -72,10 +72,10 @@ impl Filling {
     /// Adds a row.
     pub(crate) fn push<T: AsRef<[u8]>>(
         &mut self,
-        table: &Table,
+        table: &PlannedTable,
         tags: &[(T, T)],
         time: i64,
-        cells: impl Iterator<Item = Cell>,
+        cells: impl Iterator<Item = ConvertedCell>,
         fix_names: bool,
     ) -> Result<(), Error> {
         if self.columns.is_empty() {
@@ -118,7 +118,7 @@ impl Filling {
 
     fn begin_series<T: AsRef<[u8]>>(
         &mut self,
-        table: &Table,
+        table: &PlannedTable,
         tags: &[(T, T)],
         fix_names: bool,
     ) -> Result<(usize, SeriesRef), PointError> {

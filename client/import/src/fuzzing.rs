@@ -11,7 +11,7 @@ use quorate_protocol::schema::FieldType::{Boolean, Float, Integer, String as Tex
 
 use crate::{
     error::Error,
-    influx::{Answer, address::Address},
+    influx::{InfluxAnswer, address::InfluxAddress},
     reader::key,
 };
 
@@ -20,7 +20,7 @@ use crate::{
 /// # Errors
 /// The answer is malformed, is cut off, or reports an error.
 pub async fn answer(pieces: Vec<Bytes>, mut each: impl FnMut(&dyn Debug)) -> Result<(), Error> {
-    let mut answer = Answer::new(stream::iter(pieces).map(Ok).boxed());
+    let mut answer = InfluxAnswer::new(stream::iter(pieces).map(Ok).boxed());
     while let Some(row) = answer.next().await? {
         let kinds = [Float, Integer, Unsigned, Boolean, Text];
         let kinds: Vec<_> = row.cells.iter().map(|cell| cell.kind(&kinds)).collect();
@@ -33,11 +33,11 @@ pub async fn answer(pieces: Vec<Bytes>, mut each: impl FnMut(&dyn Debug)) -> Res
 /// The measurement of a series key, and the number of its tags.
 #[must_use]
 pub fn series_key(key: &[u8]) -> (Vec<u8>, usize) {
-    (key::measurement(key).into_owned(), key::Tags::of(key).pairs.len())
+    (key::measurement(key).into_owned(), key::ParsedTags::of(key).pairs.len())
 }
 
 /// The host and the port of a URL.
 #[must_use]
 pub fn address(url: &str) -> Option<(String, u16)> {
-    Address::parse(url).ok().map(|address| (address.host, address.port))
+    InfluxAddress::parse(url).ok().map(|address| (address.host, address.port))
 }

@@ -7,7 +7,7 @@
 
 use serde_json::Value;
 
-use crate::{error::Error, influx::Influx, listeners::items, options::Event, tasks::Sides};
+use crate::{error::Error, influx::Influx, listeners::items, options::Event, tasks::ImportContext};
 
 /// The prefixes of a gateway's authorisation errors. InfluxDB words its errors differently.
 const REFUSALS: [&str; 2] = ["authorization failed: token '", "authorization failed: user '"];
@@ -15,17 +15,17 @@ const REFUSALS: [&str; 2] = ["authorization failed: token '", "authorization fai
 /// Whether the source's answer to `SHOW DIAGNOSTICS` comes from a gateway. Fails if that gateway
 /// belongs to the target cluster.
 pub(crate) fn check(
-    sides: &Sides,
+    context: &ImportContext,
     url: &Influx,
     diagnostics: &Result<Value, Error>,
 ) -> Result<bool, Error> {
-    let own = format!("{:032x}", sides.client.map().cluster.0);
+    let own = format!("{:032x}", context.client.map().cluster.0);
     let is_gateway = match diagnostics {
         // With `--as`, the cluster's own gateway is allowed, because the import then copies a
         // database within the cluster.
         Ok(answer)
             if first_cell(answer, "cluster") == Some(own.as_str())
-                && sides.options.rename.is_none() =>
+                && context.options.rename.is_none() =>
         {
             return Err(Error::Options(format!(
                 "{url} is a gateway of this Quorate cluster, not InfluxDB, so nothing was copied \
@@ -42,7 +42,7 @@ pub(crate) fn check(
     };
 
     if is_gateway {
-        sides.options.emit(Event::Warning(&format!(
+        context.options.emit(Event::Warning(&format!(
             "{url} is a gateway of Quorate, so this run says nothing about what an InfluxDB has. \
              If the gateway has taken InfluxDB's port, run the import again with InfluxDB's new \
              port"

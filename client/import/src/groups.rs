@@ -14,39 +14,39 @@ use quorate_protocol::{
     id::PolicyId,
 };
 
-use crate::{plan::MeasurementName, portions::Portion, tasks::Sides};
+use crate::{plan::MeasurementName, portions::TablePortion, tasks::ImportContext};
 
 /// The number of values over time, and the number of series, that an import has for one policy.
 #[derive(Default)]
-struct Counted<'a> {
+struct PolicyVolume<'a> {
     history: History,
     measurements: BTreeSet<&'a str>,
     series: usize,
 }
 
 /// Creates the shard groups for these portions.
-pub(crate) async fn create(sides: &Sides, portions: &[Portion]) {
-    let growth = sides.client.admin().growth().await;
-    let map = sides.client.map();
-    let mut policies = BTreeMap::<PolicyId, Counted<'_>>::new();
-    for Portion { table, span, values, .. } in portions {
+pub(crate) async fn create(context: &ImportContext, portions: &[TablePortion]) {
+    let growth = context.client.admin().growth().await;
+    let map = context.client.map();
+    let mut policies = BTreeMap::<PolicyId, PolicyVolume<'_>>::new();
+    for TablePortion { table, span, values, .. } in portions {
         let MeasurementName { database, policy, measurement } = &table.target;
         let known =
             map.database_named(database).and_then(|database| database.policy_named(Some(policy)));
         let Some(policy) = known.filter(|policy| growth.get(&policy.id) == Some(&true)) else {
             continue;
         };
-        let counted = policies.entry(policy.id).or_default();
-        counted.history.add(span.first, span.last, *values);
-        if counted.measurements.insert(measurement) {
-            counted.series += table.origin.series();
+        let volume = policies.entry(policy.id).or_default();
+        volume.history.add(span.first, span.last, *values);
+        if volume.measurements.insert(measurement) {
+            volume.series += table.origin.series();
         }
     }
 
     // A policy with many series keeps the usual length of its groups.
-    policies.retain(|_, counted| counted.series <= MOST_SERIES);
-    let now = sides.options.now();
-    for (policy, counted) in &policies {
-        sides.client.admin().create_groups_for(*policy, &counted.history, now).await;
+    policies.retain(|_, volume| volume.series <= MOST_SERIES);
+    let now = context.options.now();
+    for (policy, volume) in &policies {
+        context.client.admin().create_groups_for(*policy, &volume.history, now).await;
     }
 }

@@ -12,23 +12,25 @@ use quorate_protocol::boxed;
 
 use crate::{
     account,
-    catalog::{self, Database, Origin, files::Contents, server::Catalog},
+    catalog::{
+        self, CatalogDatabase, MeasurementOrigin, files::FileCatalog, server::ServerCatalog,
+    },
     create::{create, retention_overrun_note},
     dry_run,
     error::Error,
-    files::{Files, InfluxFiles},
+    files::{InfluxFiles, SourceFiles},
     gateway_check,
     influx::Influx,
     listeners,
     options::{Event, ImportOptions},
-    plan::{self, MeasurementName, Plan, Table},
+    plan::{self, ImportPlan, MeasurementName, PlannedTable},
     queries,
-    recompute::{Findings, Recomputation},
+    recompute::{RecomputeFailures, WindowRecomputation},
     report::{Account, Counts, MeasurementReport, Report},
-    source::Source,
-    state::State,
-    switch::{self, Division, Tail},
-    tasks::Sides,
+    source::InfluxSource,
+    state::ImportStateFile,
+    switch::{self, HeldBackTail, TablesByCopyPhase},
+    tasks::ImportContext,
     transfer::{self, TableCounts, transfer},
     users,
 };
@@ -42,16 +44,16 @@ const NO_PASSWORDS: &str = "a running InfluxDB reveals no passwords; for --passw
 /// An import that has passed its check.
 #[derive(Debug)]
 pub struct Import {
-    sides: Arc<Sides>,
-    plan: Plan,
+    context: Arc<ImportContext>,
+    plan: ImportPlan,
     /// Whether the source shows all of its databases. A server does so only to an admin.
     sees_all: bool,
     is_from_gateway: bool,
     /// For files, what the check has found that is not copied, but does not stop the rest of the
     /// import.
     account: Option<Account>,
-    queries: Vec<queries::Query>,
-    users: users::Users,
+    queries: Vec<queries::ImportedQuery>,
+    users: users::InfluxUsers,
 }
 
 impl Import {
@@ -72,20 +74,22 @@ impl Import {
             return Err(Error::Options(NO_PASSWORDS.to_owned()));
         }
         let influx = Arc::new(influx);
-        let sides = Sides::new(Source::Server(Arc::clone(&influx)), client, options).await?;
+        let context =
+            ImportContext::new(InfluxSource::Server(Arc::clone(&influx)), client, options).await?;
 
         // In MessagePack, InfluxDB leaves the durations out of this answer, and so makes it
         // malformed.
         let diagnostics = influx.query_json("SHOW DIAGNOSTICS").await;
-        let is_from_gateway = gateway_check::check(&sides, &influx, &diagnostics)?;
-        let Catalog { databases, sees_all } = catalog::server::read(&sides, &influx).await?;
-        let mut import = Self { sees_all, is_from_gateway, ..Self::new(sides, databases).await? };
+        let is_from_gateway = gateway_check::check(&context, &influx, &diagnostics)?;
+        let ServerCatalog { databases, sees_all } =
+            catalog::server::read(&context, &influx).await?;
+        let mut import = Self { sees_all, is_from_gateway, ..Self::new(context, databases).await? };
 
         // InfluxDB shows these only to an admin.
         if sees_all {
-            queries::list_subscriptions(&import.sides, &import.plan).await?;
-            listeners::list(&import.sides, &import.plan, diagnostics);
-            import.users = users::read(&import.sides, &import.plan).await?;
+            queries::list_subscriptions(&import.context, &import.plan).await?;
+            listeners::list(&import.context, &import.plan, diagnostics);
+            import.users = users::read(&import.context, &import.plan).await?;
         }
         Ok(import)
     }
@@ -104,45 +108,46 @@ impl Import {
         options: ImportOptions,
     ) -> Result<Self, Error> {
         check(&options)?;
-        let files = Files::new(files, &options).await?;
-        options.state.as_deref().map(State::check).transpose()?;
-        let sides = Sides::new(Source::Files(Arc::clone(&files)), client, options).await?;
+        let files = SourceFiles::new(files, &options).await?;
+        options.state.as_deref().map(ImportStateFile::check).transpose()?;
+        let context =
+            ImportContext::new(InfluxSource::Files(Arc::clone(&files)), client, options).await?;
 
         // Only a first start records the survey. Any other import may turn out to be a dry run,
         // which must leave no file behind.
-        let is_first_start = sides.options.is_first_start;
+        let is_first_start = context.options.is_first_start;
         let checkpoints =
-            if is_first_start { Arc::clone(&sides.checkpoints) } else { Arc::default() };
-        let Contents { mut databases, mut damage } =
-            catalog::files::read(&files, &sides.options, &checkpoints).await?;
+            if is_first_start { Arc::clone(&context.checkpoints) } else { Arc::default() };
+        let FileCatalog { mut databases, mut damage } =
+            catalog::files::read(&files, &context.options, &checkpoints).await?;
         files.check_at_rest().await?;
         if is_first_start {
             damage.extend(plan::cut_to_fit(&mut databases));
         }
 
-        let mut import = Self::new(sides, databases).await?;
-        let account = account::settle(&import.sides, &files, &import.plan, damage);
+        let mut import = Self::new(context, databases).await?;
+        let account = account::settle(&import.context, &files, &import.plan, damage);
         for entry in account.dropped.iter().chain(&account.accepted) {
-            import.sides.options.emit(Event::Note(entry));
+            import.context.options.emit(Event::Note(entry));
         }
         import.account = Some(account);
 
-        queries::list_subscriptions(&import.sides, &import.plan).await?;
-        import.users = users::read(&import.sides, &import.plan).await?;
+        queries::list_subscriptions(&import.context, &import.plan).await?;
+        import.users = users::read(&import.context, &import.plan).await?;
         Ok(import)
     }
 
     /// Checks a catalog against the cluster, and reads the continuous queries.
-    async fn new(sides: Sides, databases: Vec<Database>) -> Result<Self, Error> {
-        let client = &sides.client;
+    async fn new(context: ImportContext, databases: Vec<CatalogDatabase>) -> Result<Self, Error> {
+        let client = &context.client;
         let map = client.current_map(client.options().timeout).await?;
-        let mut plan = plan::plan(&databases, &map, &sides.options);
+        let mut plan = plan::plan(&databases, &map, &context.options);
         if !plan.problems.is_empty() {
             return Err(Error::Problems(plan.problems));
         }
 
         for warning in mem::take(&mut plan.warnings) {
-            sides.options.emit(Event::Warning(&warning));
+            context.options.emit(Event::Warning(&warning));
         }
         let growth = client.admin().growth().await;
         for schema in &plan.schemas {
@@ -150,22 +155,22 @@ impl Import {
             for note in
                 specs.filter_map(|spec| retention_overrun_note(&map, &growth, &schema.name, spec))
             {
-                sides.options.emit(Event::Note(&note));
+                context.options.emit(Event::Note(&note));
             }
         }
 
-        let queries = match queries::read(&sides, &plan).await {
+        let queries = match queries::read(&context, &plan).await {
             Err(error) if error.is_not_implemented() => Vec::new(),
             queries => queries?,
         };
         Ok(Self {
-            sides: Arc::new(sides),
+            context: Arc::new(context),
             plan,
             sees_all: true,
             is_from_gateway: false,
             account: None,
             queries,
-            users: users::Users::default(),
+            users: users::InfluxUsers::default(),
         })
     }
 
@@ -186,7 +191,7 @@ impl Import {
     /// hide some of them. That is the case if the user is not an admin of InfluxDB.
     #[must_use]
     pub fn hidden_databases(&self) -> Option<&'static str> {
-        (!self.sees_all && self.sides.options.databases.is_empty())
+        (!self.sees_all && self.context.options.databases.is_empty())
             .then_some(HIDDEN_DATABASES_MESSAGE)
     }
 
@@ -198,7 +203,7 @@ impl Import {
     #[boxed]
     pub async fn create(&self) -> Result<(), Error> {
         for schema in &self.plan.schemas {
-            self.sides.retry(|| create(&self.sides.client, schema)).await?;
+            self.context.retry(|| create(&self.context.client, schema)).await?;
         }
         Ok(())
     }
@@ -211,27 +216,27 @@ impl Import {
     /// If one of the sides refuses a request, or fails for more than a minute.
     #[boxed]
     pub async fn dry_run(&self) -> Result<Report, Error> {
-        self.sides.options.state.as_deref().map(State::check).transpose()?;
-        let switches = switch::find(&self.sides, &self.plan, &self.queries).await?;
-        let Division { mut tables, tails } =
-            switch::divide(&self.sides, &self.plan, &self.queries, &switches).await?;
+        self.context.options.state.as_deref().map(ImportStateFile::check).transpose()?;
+        let switches = switch::find(&self.context, &self.plan, &self.queries).await?;
+        let TablesByCopyPhase { mut tables, tails } =
+            switch::divide(&self.context, &self.plan, &self.queries, &switches).await?;
         tables
             .extend(tails.into_iter().filter(|tail| tail.results.is_none()).map(|tail| tail.table));
-        let partials = transfer::forecast(&self.sides, &tables).await?;
-        self.sides.source.check_at_rest().await?;
+        let partials = transfer::forecast(&self.context, &tables).await?;
+        self.context.source.check_at_rest().await?;
 
-        users::warn_of_differences(&self.sides, &self.users).await?;
+        users::warn_of_differences(&self.context, &self.users).await?;
         if !self.queries.is_empty() || !self.users.copied.is_empty() {
             let queries = self.queries.len();
             let users = self.users.copied.len();
             let note = format!(
                 "the import also copies continuous queries ({queries}) and users ({users})"
             );
-            self.sides.options.emit(Event::Note(&note));
+            self.context.options.emit(Event::Note(&note));
         }
         let mut report = Report { is_dry_run: true, ..self.report(partials) };
-        let probe = || dry_run::lacking_rights(&self.sides.client, &self.plan.schemas);
-        report.obstacles.extend(self.sides.retry(probe).await?);
+        let probe = || dry_run::lacking_rights(&self.context.client, &self.plan.schemas);
+        report.obstacles.extend(self.context.retry(probe).await?);
         Ok(report)
     }
 
@@ -249,40 +254,45 @@ impl Import {
     /// InfluxDB's files have changed meanwhile.
     #[boxed]
     pub async fn run(&self) -> Result<Report, Error> {
-        let state = self.sides.options.state.as_deref().map(State::open).transpose()?;
+        let state = self.context.options.state.as_deref().map(ImportStateFile::open).transpose()?;
         let state = Arc::new(state.unwrap_or_default());
         self.create().await?;
 
         // Copy everything except the *tails*, which are the results of continuous queries from the
         // time at which the senders switched to Quorate.
-        let sides = &*self.sides;
+        let context = &*self.context;
         let queries = &self.queries[..];
-        let mut switches = switch::find(sides, &self.plan, queries).await?;
-        switch::find_shared_windows(sides, &self.plan, queries, &mut switches).await?;
-        let Division { tables, tails } =
-            switch::divide(sides, &self.plan, queries, &switches).await?;
+        let mut switches = switch::find(context, &self.plan, queries).await?;
+        switch::find_shared_windows(context, &self.plan, queries, &mut switches).await?;
+        let TablesByCopyPhase { tables, tails } =
+            switch::divide(context, &self.plan, queries, &switches).await?;
         let takeovers: Vec<_> = switches.iter().map(|switch| switch.start).collect();
-        let earlier = queries::prepare(sides, queries, &takeovers).await?;
-        let mut partials = transfer(&self.sides, &tables, &state).await?;
-        sides.source.check_at_rest().await?;
+        let earlier = queries::prepare(context, queries, &takeovers).await?;
+        let mut partials = transfer(&self.context, &tables, &state).await?;
+        context.source.check_at_rest().await?;
 
         // Compute those windows from the points of both sides, and only then copy the tails.
-        let created = queries::create(sides, queries, &takeovers).await?;
-        let work =
-            Recomputation { sides, queries, switches: &switches, earlier, created: &created };
-        let Findings { failed, mut obstacles } = work.run().await?;
+        let created = queries::create(context, queries, &takeovers).await?;
+        let work = WindowRecomputation {
+            context,
+            queries,
+            switches: &switches,
+            earlier,
+            created: &created,
+        };
+        let RecomputeFailures { failed, mut obstacles } = work.run().await?;
         let rest = self.tails_to_copy(tails, &created, &failed);
         if !rest.is_empty() {
-            let later = transfer(&self.sides, &rest, &state).await?;
+            let later = transfer(&self.context, &rest, &state).await?;
             if later.iter().any(|(_, counts)| counts.copied > 0) {
                 obstacles.extend(work.follow(&failed).await?);
             }
             partials.extend(later);
         }
 
-        sides.source.check_at_rest().await?;
-        users::create(sides, &self.users).await?;
-        sides.checkpoints.remove();
+        context.source.check_at_rest().await?;
+        users::create(context, &self.users).await?;
+        context.checkpoints.remove();
 
         let mut report = self.report(partials);
         report.obstacles.extend(obstacles);
@@ -293,13 +303,13 @@ impl Import {
     /// by now.
     fn tails_to_copy(
         &self,
-        tails: Vec<Tail>,
+        tails: Vec<HeldBackTail>,
         created: &[bool],
         failed: &[usize],
-    ) -> Vec<Arc<Table>> {
+    ) -> Vec<Arc<PlannedTable>> {
         let mut rest = Vec::new();
         let mut left_out = 0;
-        for Tail { table, writers, results } in tails {
+        for HeldBackTail { table, writers, results } in tails {
             match results.filter(|_| writers.iter().all(|at| created[*at])) {
                 Some(results) => left_out += results,
                 // These are not copied. A partial result of InfluxDB would look like a manual
@@ -309,7 +319,7 @@ impl Import {
             }
         }
         if left_out > 0 {
-            self.sides.options.emit(Event::Note(&format!(
+            self.context.options.emit(Event::Note(&format!(
                 "InfluxDB's results from the window of its last point on ({left_out}) are not \
                  copied where a query chooses its own rows, because Quorate computes those windows \
                  from all points"
@@ -319,11 +329,11 @@ impl Import {
     }
 
     fn report(&self, partials: Vec<TableCounts>) -> Report {
-        let empty = |table: &Arc<Table>| {
+        let empty = |table: &Arc<PlannedTable>| {
             let MeasurementName { database, policy, measurement } = table.target.clone();
             let times = match &table.origin {
-                Origin::Server(_) => None,
-                Origin::Files(extents) => extents.value_times(),
+                MeasurementOrigin::Server(_) => None,
+                MeasurementOrigin::Files(extents) => extents.value_times(),
             };
             MeasurementReport { database, policy, measurement, counts: Counts::default(), times }
         };

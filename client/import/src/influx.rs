@@ -34,10 +34,10 @@ use quorate_memory::MutexExt;
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use tokio::time::timeout;
 
-use self::address::Address;
+use self::address::InfluxAddress;
 pub(crate) use self::{
-    answer::{Answer, Row},
-    msgpack::Token,
+    answer::{AnswerRow, InfluxAnswer},
+    msgpack::MsgpackToken,
 };
 use crate::error::Error;
 
@@ -52,7 +52,7 @@ const RESPONSE_IDLE_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// The address of an InfluxDB server, with the credentials for it. `{}` prints the address, and
 /// `{:?}` no more than that.
 pub struct Influx {
-    address: Address,
+    address: InfluxAddress,
     trust: Option<Trust>,
     /// The idle connections. There are at most as many as there have been concurrent statements.
     idle: Arc<Mutex<Vec<HttpConnection>>>,
@@ -68,7 +68,7 @@ impl Influx {
     /// # Errors
     /// [`Error::Options`] if the URL is invalid, or there is no certificate to trust.
     pub fn new(url: &str, authority: Option<&Path>) -> Result<Self, Error> {
-        let address = Address::parse(url).map_err(Error::Options)?;
+        let address = InfluxAddress::parse(url).map_err(Error::Options)?;
         if authority.is_some() && !address.is_https {
             return Err(Error::Options("--ca needs a URL that begins with https://".to_owned()));
         }
@@ -87,8 +87,12 @@ impl Influx {
     }
 
     /// Sends one statement.
-    pub(crate) async fn query(&self, database: &str, statement: &str) -> Result<Answer, Error> {
-        Ok(Answer::new(self.send(self.request(database, statement)?, MSGPACK).await?))
+    pub(crate) async fn query(
+        &self,
+        database: &str,
+        statement: &str,
+    ) -> Result<InfluxAnswer, Error> {
+        Ok(InfluxAnswer::new(self.send(self.request(database, statement)?, MSGPACK).await?))
     }
 
     /// Sends a statement that has a short answer, and reads that as JSON.
@@ -145,7 +149,7 @@ impl Influx {
             .extend_pairs([("db", database), ("q", statement), ("epoch", "ns")])
             .extend_pairs([("chunked", "true"), ("chunk_size", "1000")])
             .finish();
-        let Address { authority, path, user, password, .. } = &self.address;
+        let InfluxAddress { authority, path, user, password, .. } = &self.address;
         let mut request = Request::post(format!("{path}/query"))
             .header(HOST, authority)
             .header(USER_AGENT, concat!("quorate-import/", env!("CARGO_PKG_VERSION")))
@@ -175,7 +179,7 @@ impl Influx {
 
 impl fmt::Display for Influx {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Address { is_https, authority, path, .. } = &self.address;
+        let InfluxAddress { is_https, authority, path, .. } = &self.address;
         write!(f, "{}://{authority}{path}", if *is_https { "https" } else { "http" })
     }
 }

@@ -6,10 +6,10 @@
 
 use serde_json::Value;
 
-use crate::{error::Error, options::Event, plan::Plan, tasks::Sides};
+use crate::{error::Error, options::Event, plan::ImportPlan, tasks::ImportContext};
 
 /// A kind of listener.
-struct Kind {
+struct InfluxListenerKind {
     /// Its section in InfluxDB's configuration. The gateway's settings begin with the same word.
     section: &'static str,
     /// The default address and database. InfluxDB shows an empty cell for a setting that has its
@@ -20,9 +20,9 @@ struct Kind {
     further: Option<&'static str>,
 }
 
-const KINDS: [Kind; 4] = [
-    Kind { section: "udp", address: ":8089", database: "udp", further: Some("") },
-    Kind {
+const KINDS: [InfluxListenerKind; 4] = [
+    InfluxListenerKind { section: "udp", address: ":8089", database: "udp", further: Some("") },
+    InfluxListenerKind {
         section: "graphite",
         address: ":2003",
         database: "graphite",
@@ -31,7 +31,7 @@ const KINDS: [Kind; 4] = [
              configuration",
         ),
     },
-    Kind {
+    InfluxListenerKind {
         section: "collectd",
         address: ":25826",
         database: "collectd",
@@ -41,12 +41,17 @@ const KINDS: [Kind; 4] = [
              senders to Sign or None first; it does not check signatures",
         ),
     },
-    Kind { section: "opentsdb", address: ":4242", database: "opentsdb", further: None },
+    InfluxListenerKind {
+        section: "opentsdb",
+        address: ":4242",
+        database: "opentsdb",
+        further: None,
+    },
 ];
 
 /// Warns of each listener in the answer to `SHOW DIAGNOSTICS`, which InfluxDB gives only to an
 /// admin.
-pub(crate) fn list(sides: &Sides, plan: &Plan, diagnostics: Result<Value, Error>) {
+pub(crate) fn list(context: &ImportContext, plan: &ImportPlan, diagnostics: Result<Value, Error>) {
     let warnings = match diagnostics {
         Ok(answer) => describe(&answer, plan),
         Err(error) => vec![format!(
@@ -55,7 +60,7 @@ pub(crate) fn list(sides: &Sides, plan: &Plan, diagnostics: Result<Value, Error>
         )],
     };
     for warning in warnings {
-        sides.options.emit(Event::Warning(&warning));
+        context.options.emit(Event::Warning(&warning));
     }
 }
 
@@ -63,7 +68,7 @@ pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn describe(answer: &Value, plan: &Plan) -> Vec<String> {
+fn describe(answer: &Value, plan: &ImportPlan) -> Vec<String> {
     let mut warnings = Vec::new();
     for kind in &KINDS {
         let name = format!("config-{}", kind.section);
@@ -82,12 +87,12 @@ fn describe(answer: &Value, plan: &Plan) -> Vec<String> {
     warnings
 }
 
-impl Kind {
+impl InfluxListenerKind {
     fn describe(
         &self,
         cell: impl Fn(&str) -> Option<String>,
         is_further: bool,
-        plan: &Plan,
+        plan: &ImportPlan,
     ) -> String {
         let section = self.section;
         let address = cell("bind-address").unwrap_or_else(|| self.address.to_owned());

@@ -19,7 +19,7 @@ use crate::{options::INTERNAL, passwords};
 /// The users of an InfluxDB, without their passwords.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct Logins {
-    users: BTreeMap<String, Login>,
+    users: BTreeMap<String, ComparableLogin>,
     /// The databases whose grants count, with their names in Quorate.
     pub(crate) databases: Vec<String>,
     /// Whether all users and databases count. Otherwise InfluxDB's admins and dropped users do
@@ -28,7 +28,7 @@ pub struct Logins {
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
-struct Login {
+struct ComparableLogin {
     is_admin: bool,
     grants: BTreeMap<String, Access>,
     /// `None` if InfluxDB reveals no hash, or has one of an unknown form.
@@ -59,7 +59,7 @@ impl Logins {
                     );
                 }
             }
-            Login { is_admin: user.is_admin, grants, salt: passwords::salt(&user.hash) }
+            ComparableLogin { is_admin: user.is_admin, grants, salt: passwords::salt(&user.hash) }
         };
 
         Self {
@@ -136,7 +136,12 @@ impl Logins {
         missing.keys().map(|name| format!("{name:?} exists only in InfluxDB")).collect()
     }
 
-    fn rights_differ(&self, login: &Login, user: &User, databases: &[Arc<Database>]) -> bool {
+    fn rights_differ(
+        &self,
+        login: &ComparableLogin,
+        user: &User,
+        databases: &[Arc<Database>],
+    ) -> bool {
         if login.is_admin {
             return self.is_whole && !user.rights.admin;
         }

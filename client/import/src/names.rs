@@ -15,9 +15,9 @@ use quorate_protocol::{name, restore::RESTORING};
 const TRUNCATED_NAME_BYTES: usize = name::MAX_BYTES - 8;
 
 /// The names that are already in use in one scope, such as the fields of one measurement.
-pub(crate) struct Names(HashSet<Vec<u8>>);
+pub(crate) struct TakenNames(HashSet<Vec<u8>>);
 
-impl Names {
+impl TakenNames {
     pub(crate) fn new<'a>(taken: impl Iterator<Item = &'a [u8]>) -> Self {
         Self(taken.map(<[u8]>::to_vec).collect())
     }

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, fmt, path::PathBuf, sync::Arc};
 use quorate_client::Env;
 use quorate_influxql::mixed_types::MixedTypes;
 
-use crate::{error::Error, span::Span};
+use crate::{error::Error, span::TimeSpan};
 
 /// The database of InfluxDB's own statistics.
 pub(crate) const INTERNAL: &str = "_internal";
@@ -57,7 +57,7 @@ pub struct ImportOptions {
     pub(crate) databases: Vec<String>,
     pub(crate) rename: Option<String>,
     pub(crate) excluded: BTreeSet<String>,
-    pub(crate) span: Span,
+    pub(crate) span: TimeSpan,
     pub(crate) mixed_types: Option<MixedTypes>,
     pub(crate) fix_names: bool,
     pub(crate) state: Option<PathBuf>,
@@ -78,7 +78,7 @@ impl Default for ImportOptions {
             databases: Vec::new(),
             rename: None,
             excluded: BTreeSet::new(),
-            span: Span::ALL,
+            span: TimeSpan::ALL,
             mixed_types: None,
             fix_names: false,
             state: None,
@@ -121,7 +121,7 @@ impl ImportOptions {
 
     /// Copies only points at or after this time, in nanoseconds since the Unix epoch.
     pub fn from(mut self, time: i64) -> Self {
-        self.span.first = time.max(Span::ALL.first);
+        self.span.first = time.max(TimeSpan::ALL.first);
         self
     }
 

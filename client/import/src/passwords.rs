@@ -24,13 +24,13 @@ const FIRST_RELEASE: [u32; 3] = [0, 1, 9];
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The components of a hash such as `$2a$10$SALTDIGEST`.
-struct Bcrypt {
+struct BcryptComponents {
     cost: u32,
     salt: [u8; 16],
     digest: [u8; 23],
 }
 
-impl Bcrypt {
+impl BcryptComponents {
     fn from_text(text: &str) -> Option<Self> {
         // The three prefixes exist because of bugs in other implementations. InfluxDB computes the
         // same hash for all of them.
@@ -63,7 +63,8 @@ pub(crate) fn parse(text: &str, stamp: [u8; 32]) -> Result<PasswordHash, &'stati
         return Err("InfluxDB has stored no password");
     }
 
-    let hash = Bcrypt::from_text(text).ok_or("the hash of the password has an unknown form")?;
+    let hash =
+        BcryptComponents::from_text(text).ok_or("the hash of the password has an unknown form")?;
     if !PasswordHash::BCRYPT_COSTS.contains(&hash.cost) {
         return Err("the hash of the password has a bcrypt cost outside 4 to 14");
     }
@@ -76,7 +77,7 @@ pub(crate) fn parse(text: &str, stamp: [u8; 32]) -> Result<PasswordHash, &'stati
 
 /// The salt of a hash as InfluxDB stores it.
 pub(crate) fn salt(text: &str) -> Option<[u8; 16]> {
-    Bcrypt::from_text(text).map(|hash| hash.salt)
+    BcryptComponents::from_text(text).map(|hash| hash.salt)
 }
 
 /// The names of the members that are not known to verify bcrypt hashes. A member that is down is

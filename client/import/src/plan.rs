@@ -26,14 +26,14 @@ use quorate_protocol::{
     shell,
 };
 
-pub(crate) use self::{field::Field, limits::cut_to_fit};
+pub(crate) use self::{field::PlannedField, limits::cut_to_fit};
 use crate::{
-    catalog::{self, Origin},
+    catalog::{self, MeasurementOrigin},
     error::{Error, Problem},
-    names::{Names, fix_field, fix_label, fix_measurement, fix_tag, with_bytes_of},
+    names::{TakenNames, fix_field, fix_label, fix_measurement, fix_tag, with_bytes_of},
     options::ImportOptions,
     quoting::{as_queryable, quote},
-    span::Span,
+    span::TimeSpan,
 };
 
 const FIX_NAMES: &str = "--fix-names gives them the names shown; --database DB --as NAME chooses \
@@ -66,7 +66,7 @@ impl fmt::Display for MeasurementName {
 /// One measurement in one policy, with its names in InfluxDB and in Quorate. It may be divided into
 /// several tables, each with some of its fields and times.
 #[derive(Clone, Debug)]
-pub(crate) struct Table {
+pub(crate) struct PlannedTable {
     /// The position of this table in the plan.
     pub(crate) index: usize,
     pub(crate) source: MeasurementName,
@@ -74,19 +74,19 @@ pub(crate) struct Table {
     /// The exact name of the measurement in Quorate. [`Self::target`] has it as text.
     pub(crate) measurement: Bytes,
     /// The fields, sorted by their names in InfluxDB.
-    pub(crate) fields: Vec<Field>,
-    pub(crate) origin: Origin,
+    pub(crate) fields: Vec<PlannedField>,
+    pub(crate) origin: MeasurementOrigin,
     /// The times at which InfluxDB may have points.
-    pub(crate) spans: Arc<[Span]>,
+    pub(crate) spans: Arc<[TimeSpan]>,
     /// The length of InfluxDB's shard groups, in nanoseconds.
     pub(crate) group_duration: u64,
     /// How long the cluster keeps points, in nanoseconds; 0 for ever.
     pub(crate) retention: u64,
     /// The results of continuous queries in the cluster that the copied values may replace.
-    pub(crate) superseded: Vec<Superseded>,
+    pub(crate) superseded: Vec<SupersededResults>,
 }
 
-impl Table {
+impl PlannedTable {
     /// The position of the field that has this name in InfluxDB.
     pub(crate) fn position_of(&self, key: &[u8]) -> Option<usize> {
         self.fields.binary_search_by(|field| field.key[..].cmp(key)).ok()
@@ -100,7 +100,7 @@ impl Table {
 
 /// The results of a continuous query in Quorate that the results of InfluxDB may replace.
 #[derive(Clone, Debug)]
-pub(crate) struct Superseded {
+pub(crate) struct SupersededResults {
     pub(crate) query: Arc<continuous::Query>,
     /// Only results before this time may be replaced.
     pub(crate) before: i64,
@@ -108,17 +108,17 @@ pub(crate) struct Superseded {
 
 /// A database as the cluster needs it.
 #[derive(Debug)]
-pub(crate) struct Schema {
+pub(crate) struct DatabaseSchema {
     /// Its name in InfluxDB.
     pub(crate) source: String,
     pub(crate) name: String,
     /// The default policy comes first.
-    pub(crate) policies: Vec<Policy>,
+    pub(crate) policies: Vec<PlannedPolicy>,
 }
 
 /// A policy as the cluster needs it.
 #[derive(Debug)]
-pub(crate) struct Policy {
+pub(crate) struct PlannedPolicy {
     /// Its name in InfluxDB.
     pub(crate) source: String,
     pub(crate) spec: PolicySpec,
@@ -130,21 +130,21 @@ pub(crate) struct Policy {
 /// The schemas and tables that an import creates and copies. A plan with problems must not be
 /// carried out.
 #[derive(Debug, Default)]
-pub(crate) struct Plan {
-    pub(crate) schemas: Vec<Schema>,
-    pub(crate) tables: Vec<Arc<Table>>,
+pub(crate) struct ImportPlan {
+    pub(crate) schemas: Vec<DatabaseSchema>,
+    pub(crate) tables: Vec<Arc<PlannedTable>>,
     pub(crate) problems: Vec<Problem>,
     pub(crate) warnings: Vec<String>,
 }
 
 /// Plans the import of these databases into a cluster with this map.
 pub(crate) fn plan(
-    databases: &[catalog::Database],
+    databases: &[catalog::CatalogDatabase],
     map: &ClusterMap,
     options: &ImportOptions,
-) -> Plan {
-    let mut planner = Planner { options, plan: Plan::default() };
-    let mut names = Names::new(databases.iter().map(|database| database.name.as_bytes()));
+) -> ImportPlan {
+    let mut planner = ImportPlanner { options, plan: ImportPlan::default() };
+    let mut names = TakenNames::new(databases.iter().map(|database| database.name.as_bytes()));
     for database in databases {
         let target = match &options.rename {
             Some(name) => name.clone(),
@@ -155,19 +155,19 @@ pub(crate) fn plan(
     planner.plan
 }
 
-struct Planner<'a> {
+struct ImportPlanner<'a> {
     options: &'a ImportOptions,
-    plan: Plan,
+    plan: ImportPlan,
 }
 
-impl Planner<'_> {
-    fn database(&mut self, source: &catalog::Database, name: String, map: &ClusterMap) {
+impl ImportPlanner<'_> {
+    fn database(&mut self, source: &catalog::CatalogDatabase, name: String, map: &ClusterMap) {
         let known = map.database_named(&name);
         let measurements = self.measurements(source);
         self.tags(source);
 
         let mut names =
-            Names::new(source.policies.iter().map(|policy| policy.spec.name.as_bytes()));
+            TakenNames::new(source.policies.iter().map(|policy| policy.spec.name.as_bytes()));
         let what = format!("in database {:?}, policy", source.name);
         let mut policies = Vec::new();
         for policy in &source.policies {
@@ -189,7 +189,7 @@ impl Planner<'_> {
                 let measurement = with_bytes_of(key, to);
                 let present = present.measurement(&measurement);
 
-                let table = Table {
+                let table = PlannedTable {
                     index: self.plan.tables.len(),
                     source: place(&source.name, &policy.spec.name, from),
                     target: place(&name, &spec.name, to),
@@ -206,7 +206,7 @@ impl Planner<'_> {
                 new.extend(table.new_fields());
                 self.plan.tables.push(Arc::new(table));
             }
-            policies.push(Policy {
+            policies.push(PlannedPolicy {
                 source: policy.spec.name.clone(),
                 spec,
                 retention,
@@ -215,17 +215,20 @@ impl Planner<'_> {
         }
 
         self.default_policy(known, policies.first().map(|policy| &policy.spec));
-        let schema = Schema { source: source.name.clone(), name, policies };
+        let schema = DatabaseSchema { source: source.name.clone(), name, policies };
         self.plan.problems.extend(limits::database(&schema, measurements.values(), known));
         self.plan.schemas.push(schema);
     }
 
     /// The names of each measurement in InfluxDB and in Quorate, which are the same in all
     /// policies.
-    fn measurements(&mut self, source: &catalog::Database) -> BTreeMap<Bytes, (String, String)> {
+    fn measurements(
+        &mut self,
+        source: &catalog::CatalogDatabase,
+    ) -> BTreeMap<Bytes, (String, String)> {
         let all: BTreeMap<_, _> =
             source.policies.iter().flat_map(|policy| &policy.measurements).collect();
-        let mut names = Names::new(all.keys().map(|name| &name[..]));
+        let mut names = TakenNames::new(all.keys().map(|name| &name[..]));
         let what = format!("in database {:?}, measurement", source.name);
         let mut planned = BTreeMap::new();
         for (key, found) in all {
@@ -242,11 +245,11 @@ impl Planner<'_> {
     /// begins each message.
     fn fields(
         &mut self,
-        catalog::Measurement { fields, origin, .. }: &catalog::Measurement,
+        catalog::CatalogMeasurement { fields, origin, .. }: &catalog::CatalogMeasurement,
         known: Option<&map::Measurement>,
         what: &str,
-    ) -> Vec<Field> {
-        let mut names = Names::new(fields.keys().map(|name| &name[..]));
+    ) -> Vec<PlannedField> {
+        let mut names = TakenNames::new(fields.keys().map(|name| &name[..]));
         let mut planned = Vec::new();
         for (key, kinds) in fields {
             let Some(name) = self.readable(key, origin, &SYSTEM_FIELDS, what) else { continue };
@@ -254,7 +257,7 @@ impl Planner<'_> {
             let known = known.and_then(|known| known.field(&with_bytes_of(key, &target)));
             let known = known.map(|field| field.kind);
             let way = self.options.mixed_types;
-            let field = Field::new(key, kinds, target, known, way, &mut names);
+            let field = PlannedField::new(key, kinds, target, known, way, &mut names);
             if let Some(conflict) = conflict(kinds, "InfluxDB", known) {
                 let text = format!("{what} {name:?} {conflict}");
                 match way {
@@ -270,7 +273,7 @@ impl Planner<'_> {
     }
 
     /// Reports each tag key, and one value of each tag, that Quorate does not allow.
-    fn tags(&mut self, source: &catalog::Database) {
+    fn tags(&mut self, source: &catalog::CatalogDatabase) {
         let lossy = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
         let all =
             source.tags.iter().flat_map(|(name, tags)| tags.iter().map(move |tag| (name, tag)));
@@ -324,7 +327,7 @@ impl Planner<'_> {
             // A shorter retention would drop points, which is accepted only if the user gave
             // `--from`.
             let is_shorter = retention != 0 && (wanted == 0 || retention < wanted);
-            if is_shorter && self.options.span.first == Span::ALL.first {
+            if is_shorter && self.options.span.first == TimeSpan::ALL.first {
                 self.plan.problems.push(Problem { text, remedy: RETENTION });
             } else {
                 self.plan.warnings.push(text);
@@ -354,7 +357,7 @@ impl Planner<'_> {
     /// The name in Quorate for a name in InfluxDB.
     fn name(
         &mut self,
-        names: &mut Names,
+        names: &mut TakenNames,
         name: &str,
         fix: fn(&str) -> String,
         what: &str,
@@ -385,13 +388,13 @@ impl Planner<'_> {
     fn readable(
         &mut self,
         key: &[u8],
-        origin: &Origin,
+        origin: &MeasurementOrigin,
         reserved: &[&str],
         what: &str,
     ) -> Option<String> {
         let name = String::from_utf8_lossy(key).into_owned();
         let is_queryable = as_queryable(key).is_some_and(|name| !reserved.contains(&name));
-        if is_queryable || matches!(origin, Origin::Files(_)) {
+        if is_queryable || matches!(origin, MeasurementOrigin::Files(_)) {
             return Some(name);
         }
 
@@ -401,9 +404,9 @@ impl Planner<'_> {
     }
 }
 
-impl Table {
+impl PlannedTable {
     fn new_fields(&self) -> impl Iterator<Item = NewField> {
-        let targets = self.fields.iter().flat_map(Field::certain_targets);
+        let targets = self.fields.iter().flat_map(PlannedField::certain_targets);
         targets.map(|(field, kind)| NewField { measurement: self.measurement.clone(), field, kind })
     }
 }

@@ -21,36 +21,37 @@ use quorate_protocol::{placement::group_bounds, point::key::series_key, schema::
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    catalog::Origin,
+    catalog::MeasurementOrigin,
     error::Error,
-    extent::Extent,
+    extent::ShardSetExtent,
     ids::{column, series},
-    influx::{Row, Token},
+    influx::{AnswerRow, MsgpackToken},
     names::fix_tag,
-    plan::{Field, Table},
+    plan::{PlannedField, PlannedTable},
     quoting::quote,
-    reader::{Column, Reader, Scope},
-    span::Span,
-    tasks::Sides,
+    reader::{MeasurementReader, PeriodScope, SelectColumn},
+    span::TimeSpan,
+    tasks::ImportContext,
 };
 
 const HOUR: i64 = 3_600_000_000_000;
 /// The times whose hours fit into 64 bits. For the minutes before and after them, `GROUP BY time`
 /// loses or misplaces values.
-const WHOLE_HOURS: Span = Span { first: i64::MIN / HOUR * HOUR, last: i64::MAX / HOUR * HOUR - 1 };
+const WHOLE_HOURS: TimeSpan =
+    TimeSpan { first: i64::MIN / HOUR * HOUR, last: i64::MAX / HOUR * HOUR - 1 };
 /// The number of values at which a portion is full. InfluxDB sends that many in a few seconds, so
 /// an interruption loses only that much work.
 pub(crate) const PORTION_VALUES: u64 = 5_000_000;
-/// In an import of files, the maximum number of columns that one [`Tally`] holds, on average.
+/// In an import of files, the maximum number of columns that one [`ColumnTally`] holds, on average.
 const SHARE_COLUMNS: u64 = 200_000;
 
 /// The values of one table in a range of time. It is the unit that is copied, recorded and
 /// compared.
 #[derive(Clone, Debug)]
-pub(crate) struct Portion {
-    pub(crate) table: Arc<Table>,
-    pub(crate) selection: Selection,
-    pub(crate) span: Span,
+pub(crate) struct TablePortion {
+    pub(crate) table: Arc<PlannedTable>,
+    pub(crate) selection: PortionSource,
+    pub(crate) span: TimeSpan,
     pub(crate) values: u64,
     /// A hash of the counts and sums of all series. It changes if a value is added or moved to
     /// another series, or a number is overwritten. From files, it is a hash of all values.
@@ -62,20 +63,20 @@ pub(crate) struct Portion {
 
 /// The source from which the values of a portion are read.
 #[derive(Clone, Debug)]
-pub(crate) enum Selection {
-    Server(Scope),
-    Files(Arc<Extent>),
+pub(crate) enum PortionSource {
+    Server(PeriodScope),
+    Files(Arc<ShardSetExtent>),
 }
 
 /// A hash partition of the columns: those whose id has one remainder. A portion with very many
 /// columns is compared one share at a time, to bound memory.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Share {
+pub(crate) struct ColumnPartition {
     remainder: u64,
     divisor: u64,
 }
 
-impl Share {
+impl ColumnPartition {
     pub(crate) const ALL: Self = Self { remainder: 0, divisor: 1 };
 
     pub(crate) const fn has(self, column: u64) -> bool {
@@ -84,20 +85,20 @@ impl Share {
 }
 
 /// The number of values in each [`column`].
-pub(crate) type Tally = HashMap<u64, u64>;
+pub(crate) type ColumnTally = HashMap<u64, u64>;
 
 /// A call in a statement that counts or sums a field.
-struct Call<'a> {
+struct CountOrSumCall<'a> {
     text: String,
     field: &'a str,
     kind: FieldType,
     is_count: bool,
 }
 
-impl Portion {
+impl TablePortion {
     /// Whether InfluxDB may count a value twice, because two of its shards have it.
     pub(crate) fn may_repeat_points(&self) -> bool {
-        matches!(&self.selection, Selection::Server(scope) if scope.may_repeat_points())
+        matches!(&self.selection, PortionSource::Server(scope) if scope.may_repeat_points())
     }
 
     /// Whether it may replace results that a continuous query has computed in the cluster.
@@ -106,12 +107,12 @@ impl Portion {
     }
 
     /// The shares that together have all columns.
-    pub(crate) fn shares(&self) -> impl Iterator<Item = Share> + use<> {
+    pub(crate) fn shares(&self) -> impl Iterator<Item = ColumnPartition> + use<> {
         let divisor = match &self.selection {
-            Selection::Server(_) => 1,
-            Selection::Files(extent) => extent.columns(&self.table).div_ceil(SHARE_COLUMNS),
+            PortionSource::Server(_) => 1,
+            PortionSource::Files(extent) => extent.columns(&self.table).div_ceil(SHARE_COLUMNS),
         };
-        (0..divisor).map(move |remainder| Share { remainder, divisor })
+        (0..divisor).map(move |remainder| ColumnPartition { remainder, divisor })
     }
 
     fn add(&mut self, other: &Self) {
@@ -124,17 +125,20 @@ impl Portion {
 
 /// Names a table's source and target in the keys of the state file. A policy that is dropped and
 /// created again gets a new id, and thus new keys.
-pub(crate) fn identify(sides: &Sides, Table { source, target, .. }: &Table) -> String {
-    let map = sides.client.map();
+pub(crate) fn identify(
+    context: &ImportContext,
+    PlannedTable { source, target, .. }: &PlannedTable,
+) -> String {
+    let map = context.client.map();
     let database = map.database_named(&target.database);
     let policy = database.and_then(|database| database.policy_named(Some(&target.policy)));
     let cluster = map.cluster.0;
     let policy = policy.map_or(0, |policy| policy.id.0);
-    format!("{} {:?} {source} {cluster} {policy} {target}", sides.source, source.database)
+    format!("{} {:?} {source} {cluster} {policy} {target}", context.source, source.database)
 }
 
 /// Identifies the series that a row gets in Quorate.
-fn series_of(table: &Table, row: &Row) -> u64 {
+fn series_of(table: &PlannedTable, row: &AnswerRow) -> u64 {
     let tags: Vec<_> = row.tags.iter().map(|(key, value)| (fix_tag(key), fix_tag(value))).collect();
     // The cluster cannot store a series with an invalid key, so all such series count as one
     // missing series.
@@ -143,14 +147,16 @@ fn series_of(table: &Table, row: &Row) -> u64 {
 
 /// The portions of a table within one of its spans, and the number of its expired values there.
 pub(crate) async fn find(
-    sides: &Sides,
-    table: &Arc<Table>,
-    span: Span,
-) -> Result<(Vec<Portion>, u64), Error> {
-    let horizon = sides.horizon(table.retention);
+    context: &ImportContext,
+    table: &Arc<PlannedTable>,
+    span: TimeSpan,
+) -> Result<(Vec<TablePortion>, u64), Error> {
+    let horizon = context.horizon(table.retention);
     let extent = match &table.origin {
-        Origin::Server(reader) => return find_in_server(sides, reader, table, span, horizon).await,
-        Origin::Files(extents) => extents.at(span),
+        MeasurementOrigin::Server(reader) => {
+            return find_in_server(context, reader, table, span, horizon).await;
+        }
+        MeasurementOrigin::Files(extents) => extents.at(span),
     };
     let Some(extent) = extent else { return Ok((Vec::new(), 0)) };
 
@@ -160,34 +166,34 @@ pub(crate) async fn find(
 }
 
 async fn find_in_server(
-    sides: &Sides,
-    reader: &Arc<Reader>,
-    table: &Arc<Table>,
-    span: Span,
+    context: &ImportContext,
+    reader: &Arc<MeasurementReader>,
+    table: &Arc<PlannedTable>,
+    span: TimeSpan,
     horizon: i64,
-) -> Result<(Vec<Portion>, u64), Error> {
+) -> Result<(Vec<TablePortion>, u64), Error> {
     let mut portions = Vec::new();
     let mut expired = 0;
-    let periods = sides.retry(|| reader.periods(span)).await;
+    let periods = context.retry(|| reader.periods(span)).await;
     for period in periods.map_err(|error| table.explain(error))? {
-        let scope = sides.retry(|| reader.scope(sides, period)).await;
+        let scope = context.retry(|| reader.scope(context, period)).await;
         let scope = scope.map_err(|error| table.explain(error))?;
 
         let old = period.span.clip(i64::MIN, horizon.saturating_sub(1));
-        expired += values(&count(sides, table, &scope, old).await?);
+        expired += values(&count(context, table, &scope, old).await?);
         let retained = period.span.clip(horizon, i64::MAX);
-        portions.extend(count(sides, table, &scope, retained).await?);
+        portions.extend(count(context, table, &scope, retained).await?);
     }
     Ok((portions, expired))
 }
 
 /// The portions of a table within a span, in order of time.
 async fn count(
-    sides: &Sides,
-    table: &Arc<Table>,
-    scope: &Scope,
-    span: Option<Span>,
-) -> Result<Vec<Portion>, Error> {
+    context: &ImportContext,
+    table: &Arc<PlannedTable>,
+    scope: &PeriodScope,
+    span: Option<TimeSpan>,
+) -> Result<Vec<TablePortion>, Error> {
     let mut portions = Vec::new();
     let ranges = [
         (i64::MIN, WHOLE_HOURS.first - 1),
@@ -196,7 +202,7 @@ async fn count(
     ];
     for (first, last) in ranges {
         if let Some(clipped) = span.and_then(|span| span.clip(first, last)) {
-            let counted = sides.retry(|| count_once(sides, table, scope, clipped)).await;
+            let counted = context.retry(|| count_once(context, table, scope, clipped)).await;
             portions.extend(counted.map_err(|error| table.explain(error))?);
         }
     }
@@ -204,22 +210,24 @@ async fn count(
 }
 
 /// The values of all portions together.
-pub(crate) fn values(portions: &[Portion]) -> u64 {
+pub(crate) fn values(portions: &[TablePortion]) -> u64 {
     portions.iter().map(|portion| portion.values).sum()
 }
 
 /// Counts the values of each series and field of a share, within a span of a portion.
 pub(crate) async fn tally(
-    sides: &Sides,
-    portion: &Portion,
-    span: Option<Span>,
-    share: Share,
-) -> Result<Tally, Error> {
-    let Some(span) = span else { return Ok(Tally::new()) };
+    context: &ImportContext,
+    portion: &TablePortion,
+    span: Option<TimeSpan>,
+    partition: ColumnPartition,
+) -> Result<ColumnTally, Error> {
+    let Some(span) = span else { return Ok(ColumnTally::new()) };
     let table = &portion.table;
     let tally = match &portion.selection {
-        Selection::Server(scope) => sides.retry(|| tally_once(sides, table, scope, span)).await,
-        Selection::Files(extent) => extent.tally(table, span, share).await,
+        PortionSource::Server(scope) => {
+            context.retry(|| tally_once(context, table, scope, span)).await
+        }
+        PortionSource::Files(extent) => extent.tally(table, span, partition).await,
     };
     tally.map_err(|error| table.explain(error))
 }
@@ -227,31 +235,31 @@ pub(crate) async fn tally(
 /// Like [`tally`] for all columns, but a point that two shards have counts once. For that, InfluxDB
 /// must send the rows.
 pub(crate) async fn tally_distinct(
-    sides: &Sides,
-    portion: &Portion,
-    span: Option<Span>,
-) -> Result<Tally, Error> {
+    context: &ImportContext,
+    portion: &TablePortion,
+    span: Option<TimeSpan>,
+) -> Result<ColumnTally, Error> {
     let table = &portion.table;
     match (&portion.selection, span) {
-        (Selection::Server(scope), Some(span)) if scope.may_repeat_points() => {
-            let tally = sides.retry(|| tally_rows(sides, table, scope, span)).await;
+        (PortionSource::Server(scope), Some(span)) if scope.may_repeat_points() => {
+            let tally = context.retry(|| tally_rows(context, table, scope, span)).await;
             tally.map_err(|error| table.explain(error))
         }
-        _ => tally(sides, portion, span, Share::ALL).await,
+        _ => tally(context, portion, span, ColumnPartition::ALL).await,
     }
 }
 
 /// Counts the values of each column by reading all rows, so that a repeated point counts once.
 async fn tally_rows(
-    sides: &Sides,
-    table: &Table,
-    scope: &Scope,
-    span: Span,
-) -> Result<Tally, Error> {
-    let columns: Vec<_> = table.fields.iter().map(Field::column).collect();
-    let mut tally = Tally::new();
+    context: &ImportContext,
+    table: &PlannedTable,
+    scope: &PeriodScope,
+    span: TimeSpan,
+) -> Result<ColumnTally, Error> {
+    let columns: Vec<_> = table.fields.iter().map(PlannedField::column).collect();
+    let mut tally = ColumnTally::new();
     let mut read = scope.read(&columns, span, "*");
-    while let Some(mut answer) = read.next(sides).await? {
+    while let Some(mut answer) = read.next(context).await? {
         let fields = &table.fields[answer.columns.clone()];
         // The rows of a series come in order of time, so the two copies of a point are adjacent.
         let mut latest = vec![None; fields.len()];
@@ -263,7 +271,9 @@ async fn tally_rows(
 
             let (time, cells) = row.timed()?;
             for ((field, cell), latest) in fields.iter().zip(cells).zip(&mut latest) {
-                if *cell != Token::Nil && latest.replace((series, time)) != Some((series, time)) {
+                if *cell != MsgpackToken::Nil
+                    && latest.replace((series, time)) != Some((series, time))
+                {
                     *tally.entry(column(series, &field.key)).or_default() += 1;
                 }
             }
@@ -274,21 +284,21 @@ async fn tally_rows(
 
 /// Counts the values of each column with InfluxDB's `count()`, in one attempt.
 async fn tally_once(
-    sides: &Sides,
-    table: &Table,
-    scope: &Scope,
-    span: Span,
-) -> Result<Tally, Error> {
+    context: &ImportContext,
+    table: &PlannedTable,
+    scope: &PeriodScope,
+    span: TimeSpan,
+) -> Result<ColumnTally, Error> {
     let calls: Vec<_> = table.fields.iter().flat_map(calls).filter(|call| call.is_count).collect();
     let columns = columns(&calls);
-    let mut tally = Tally::new();
+    let mut tally = ColumnTally::new();
     let mut read = scope.read(&columns, span, "*");
-    while let Some(mut answer) = read.next(sides).await? {
+    while let Some(mut answer) = read.next(context).await? {
         let calls = &calls[answer.columns.clone()];
         while let Some(row) = answer.next().await? {
             let series = series_of(table, row);
             for (call, cell) in calls.iter().zip(row.timed()?.1) {
-                if let Token::Integer(count @ 1..) = *cell {
+                if let MsgpackToken::Integer(count @ 1..) = *cell {
                     *tally.entry(column(series, call.field.as_bytes())).or_default() +=
                         count as u64;
                 }
@@ -300,18 +310,18 @@ async fn tally_once(
 
 /// Has InfluxDB count and sum a span by the hour, and joins the hours into portions.
 async fn count_once(
-    sides: &Sides,
-    table: &Arc<Table>,
-    scope: &Scope,
-    span: Span,
-) -> Result<Vec<Portion>, Error> {
-    let calls: Vec<Call<'_>> = table.fields.iter().flat_map(calls).collect();
+    context: &ImportContext,
+    table: &Arc<PlannedTable>,
+    scope: &PeriodScope,
+    span: TimeSpan,
+) -> Result<Vec<TablePortion>, Error> {
+    let calls: Vec<CountOrSumCall<'_>> = table.fields.iter().flat_map(calls).collect();
     let groups = if is_edge(span) { "*" } else { "time(1h), * fill(none)" };
     let columns = columns(&calls);
-    let mut hours = BTreeMap::<Span, Portion>::new();
+    let mut hours = BTreeMap::<TimeSpan, TablePortion>::new();
     let mut series = 0;
     let mut read = scope.read(&columns, span, groups);
-    while let Some(mut answer) = read.next(sides).await? {
+    while let Some(mut answer) = read.next(context).await? {
         let calls = &calls[answer.columns.clone()];
         while let Some(row) = answer.next().await? {
             if row.begins_series {
@@ -328,21 +338,21 @@ async fn count_once(
     Ok(portions)
 }
 
-fn columns(calls: &[Call<'_>]) -> Vec<Column> {
-    calls.iter().map(|call| Column::new(call.text.clone(), &[call.kind])).collect()
+fn columns(calls: &[CountOrSumCall<'_>]) -> Vec<SelectColumn> {
+    calls.iter().map(|call| SelectColumn::new(call.text.clone(), &[call.kind])).collect()
 }
 
 /// Whether a span lies before or after all whole hours.
-fn is_edge(span: Span) -> bool {
+fn is_edge(span: TimeSpan) -> bool {
     span.clip(WHOLE_HOURS.first, WHOLE_HOURS.last).is_none()
 }
 
 /// Returns the calls that count and sum a field. Each call names a type, because InfluxDB would
 /// otherwise ignore the shards in which the field has another type. InfluxDB casts between numeric
 /// types, so one call covers all of those.
-fn calls(field: &Field) -> Vec<Call<'_>> {
+fn calls(field: &PlannedField) -> Vec<CountOrSumCall<'_>> {
     let is_number = |kind: &FieldType| !matches!(kind, FieldType::Boolean | FieldType::String);
-    let call = |name, kind: FieldType| Call {
+    let call = |name, kind: FieldType| CountOrSumCall {
         text: format!("{name}({}::{})", quote(&field.source), kind.name()),
         field: &field.source,
         kind,
@@ -357,13 +367,13 @@ fn calls(field: &Field) -> Vec<Call<'_>> {
 
 /// Converts one row of the counts, which covers one hour of one series, into a portion.
 fn hour(
-    table: &Arc<Table>,
-    scope: &Scope,
-    within: Span,
-    calls: &[Call<'_>],
+    table: &Arc<PlannedTable>,
+    scope: &PeriodScope,
+    within: TimeSpan,
+    calls: &[CountOrSumCall<'_>],
     series: u64,
-    row: &Row,
-) -> Result<Portion, Error> {
+    row: &AnswerRow,
+) -> Result<TablePortion, Error> {
     let (time, cells) = row.timed()?;
     let span = if is_edge(within) {
         Some(within)
@@ -379,9 +389,9 @@ fn hour(
         let bits = match *cell {
             // Zero counts are ignored. One appears only beside another count of the same statement,
             // so it depends on how the read is divided into statements.
-            Token::Integer(0) if call.is_count => continue,
-            Token::Integer(number) => number as u64,
-            Token::Float(number) => number.to_bits(),
+            MsgpackToken::Integer(0) if call.is_count => continue,
+            MsgpackToken::Integer(number) => number as u64,
+            MsgpackToken::Float(number) => number.to_bits(),
             _ => continue,
         };
 
@@ -394,9 +404,9 @@ fn hour(
         fingerprint = fingerprint.wrapping_add(xxh3_64_with_seed(&bits.to_le_bytes(), seed));
     }
 
-    Ok(Portion {
+    Ok(TablePortion {
         table: Arc::clone(table),
-        selection: Selection::Server(scope.clone()),
+        selection: PortionSource::Server(scope.clone()),
         span,
         values,
         fingerprint,
@@ -405,8 +415,9 @@ fn hour(
 }
 
 /// Adds an hour to the last portion, or begins a new portion with it.
-fn append(portions: &mut Vec<Portion>, hour: Portion) {
-    let group = |portion: &Portion| group_bounds(portion.span.first, portion.table.group_duration);
+fn append(portions: &mut Vec<TablePortion>, hour: TablePortion) {
+    let group =
+        |portion: &TablePortion| group_bounds(portion.span.first, portion.table.group_duration);
     match portions.last_mut() {
         Some(last) if last.values < PORTION_VALUES && group(last) == group(&hour) => {
             last.add(&hour)
@@ -421,32 +432,42 @@ mod tests {
     use crate::plan::MeasurementName;
 
     /// The portions for rows of a time, a count and a sum, in groups of a day.
-    fn portions(series: u64, rows: &[(i64, u64, f64)]) -> Vec<Portion> {
+    fn portions(series: u64, rows: &[(i64, u64, f64)]) -> Vec<TablePortion> {
         let place =
             MeasurementName { database: "d".into(), policy: "p".into(), measurement: "m".into() };
-        let table = Arc::new(Table {
+        let table = Arc::new(PlannedTable {
             index: 0,
             source: place.clone(),
             target: place,
             fields: Vec::new(),
             measurement: "m".into(),
-            origin: Origin::Server(Reader::of([].into_iter(), &[])),
+            origin: MeasurementOrigin::Server(MeasurementReader::of([].into_iter(), &[])),
             spans: Arc::new([]),
             group_duration: 24 * HOUR.cast_unsigned(),
             retention: 0,
             superseded: Vec::new(),
         });
-        let scope = Scope::of(1, &[]);
+        let scope = PeriodScope::of(1, &[]);
         let kind = FieldType::Float;
-        let call =
-            |text: &str, is_count| Call { text: text.to_owned(), field: "f", kind, is_count };
+        let call = |text: &str, is_count| CountOrSumCall {
+            text: text.to_owned(),
+            field: "f",
+            kind,
+            is_count,
+        };
         let calls = [call("count(f)", true), call("sum(f)", false)];
         let mut portions = Vec::new();
         for &(time, count, sum) in rows {
-            let time = Token::Integer(time.into());
-            let count = Token::Integer(count.into());
-            let row = Row { cells: vec![time, count, Token::Float(sum)], ..Row::default() };
-            append(&mut portions, hour(&table, &scope, Span::ALL, &calls, series, &row).unwrap());
+            let time = MsgpackToken::Integer(time.into());
+            let count = MsgpackToken::Integer(count.into());
+            let row = AnswerRow {
+                cells: vec![time, count, MsgpackToken::Float(sum)],
+                ..AnswerRow::default()
+            };
+            append(
+                &mut portions,
+                hour(&table, &scope, TimeSpan::ALL, &calls, series, &row).unwrap(),
+            );
         }
         portions
     }

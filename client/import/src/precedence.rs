@@ -25,8 +25,8 @@ use quorate_protocol::{
 };
 
 use crate::{
-    bundle::Bundle, error::Error, ids, plan::Table, portions::Portion, report::Counts, span::Span,
-    tasks::Sides,
+    bundle::PortionBundle, error::Error, ids, plan::PlannedTable, portions::TablePortion,
+    report::Counts, span::TimeSpan, tasks::ImportContext,
 };
 
 /// The versions of all imports leave the same remainder when divided by this number. A value from
@@ -40,20 +40,20 @@ const KEY_BYTES: usize = 32 << 10;
 
 /// The version that one attempt to copy a portion writes with, and the values of the cluster that
 /// it must not replace.
-pub(crate) struct Precedence {
-    table: Arc<Table>,
+pub(crate) struct WritePrecedence {
+    table: Arc<PlannedTable>,
     /// The version of all writes of the attempt.
     pub(crate) version: Version,
     /// For each series, the time range of its values that must not be replaced.
-    guarded: HashMap<u64, Span>,
+    guarded: HashMap<u64, TimeSpan>,
 }
 
 /// The values of InfluxDB, by series, time and field. The flag is `Some` if the cluster has a value
 /// there that must stay, and says whether the two values are equal. A result that a copied query
 /// has computed counts as equal.
-type Cells = HashMap<(Bytes, i64, Bytes), (Value, Option<bool>)>;
+type ContestedCells = HashMap<(Bytes, i64, Bytes), (Value, Option<bool>)>;
 
-impl Precedence {
+impl WritePrecedence {
     /// Reads the versions of the cluster's values in a portion, and chooses the version for the
     /// copy.
     ///
@@ -62,20 +62,20 @@ impl Precedence {
     /// recent deletion. It is also the present time where a query that was just dropped may still
     /// be running.
     pub(crate) async fn read(
-        sides: &Sides,
-        portion: &Portion,
+        context: &ImportContext,
+        portion: &TablePortion,
         is_current: bool,
     ) -> Result<Self, Error> {
-        let Portion { table, span, .. } = portion;
-        let mut lowest = lowest_version(sides, is_current || portion.supersedes());
-        let mut guarded = HashMap::<u64, Span>::new();
-        if has_only_imported_values(sides, table) {
+        let TablePortion { table, span, .. } = portion;
+        let mut lowest = lowest_version(context, is_current || portion.supersedes());
+        let mut guarded = HashMap::<u64, TimeSpan>::new();
+        if has_only_imported_values(context, table) {
             return Ok(Self { table: Arc::clone(table), version: version_from(lowest), guarded });
         }
 
         let targets = table.fields.iter().flat_map(|field| &field.names);
         let fields: BTreeSet<_> = targets.map(|name| &name[..]).collect();
-        let mut answer = sides.client.query_versions(scan(table, *span)).await?;
+        let mut answer = context.client.query_versions(scan(table, *span)).await?;
         while let Some((key, rows)) = answer.try_next().await? {
             let series = ids::series(&key);
             let columns: Vec<_> =
@@ -87,8 +87,9 @@ impl Precedence {
                 if is_replaceable(table, time, version) {
                     lowest = lowest.max(version.0.saturating_add(1));
                 } else {
-                    let times = guarded.entry(series).or_insert(Span { first: time, last: time });
-                    *times = Span { first: times.first.min(time), last: times.last.max(time) };
+                    let times =
+                        guarded.entry(series).or_insert(TimeSpan { first: time, last: time });
+                    *times = TimeSpan { first: times.first.min(time), last: times.last.max(time) };
                 }
             }
         }
@@ -138,12 +139,12 @@ impl Precedence {
     }
 
     /// Finds the values of these points that would replace a protected value of the cluster.
-    async fn compare(&self, client: &Client, points: &[Point]) -> Result<Cells, Error> {
-        let mut cells = Cells::new();
-        let mut times = Span { first: i64::MAX, last: i64::MIN };
+    async fn compare(&self, client: &Client, points: &[Point]) -> Result<ContestedCells, Error> {
+        let mut cells = ContestedCells::new();
+        let mut times = TimeSpan { first: i64::MAX, last: i64::MIN };
         for point in points {
             let time = point.time();
-            times = Span { first: times.first.min(time), last: times.last.max(time) };
+            times = TimeSpan { first: times.first.min(time), last: times.last.max(time) };
             for (field, value) in point.fields() {
                 cells.insert((point.key().clone(), time, field.clone()), (value.clone(), None));
             }
@@ -176,25 +177,25 @@ impl Precedence {
     }
 }
 
-/// Like [`Precedence::read`], for all portions of a bundle with one request. Returns their common
-/// version, and for each portion whether the cluster may have values in it that must stay.
+/// Like [`WritePrecedence::read`], for all portions of a bundle with one request. Returns their
+/// common version, and for each portion whether the cluster may have values in it that must stay.
 pub(crate) async fn read_bundle(
-    sides: &Sides,
-    bundle: &Bundle,
+    context: &ImportContext,
+    bundle: &PortionBundle,
 ) -> Result<(Version, Vec<bool>), Error> {
     let portions = bundle.portions();
-    let mut lowest = lowest_version(sides, portions.iter().any(Portion::supersedes));
+    let mut lowest = lowest_version(context, portions.iter().any(TablePortion::supersedes));
     let mut guarded = vec![false; portions.len()];
-    if portions.iter().all(|portion| has_only_imported_values(sides, &portion.table)) {
+    if portions.iter().all(|portion| has_only_imported_values(context, &portion.table)) {
         return Ok((version_from(lowest), guarded));
     }
 
     let mut router = bundle.router();
-    let mut answer = sides.client.query_versions(bundle.query()).await?;
+    let mut answer = context.client.query_versions(bundle.query()).await?;
     while let Some((key, rows)) = answer.try_next().await? {
         let mut others = rows.times.len() as u64;
         if let Some(position) = router.position_of(&key) {
-            let Portion { table, span, .. } = &portions[position];
+            let TablePortion { table, span, .. } = &portions[position];
             let all = rows.times.iter().zip(&rows.versions);
 
             for (&time, &version) in all.filter(|(time, _)| span.clip(**time, **time).is_some()) {
@@ -215,23 +216,23 @@ pub(crate) async fn read_bundle(
     Ok((version_from(lowest), guarded))
 }
 
-fn lowest_version(sides: &Sides, is_current: bool) -> u64 {
+fn lowest_version(context: &ImportContext, is_current: bool) -> u64 {
     let age = if is_current { 0 } else { MAX_CLOCK_SKEW_NS };
-    sides.version().0.saturating_sub(age)
+    context.version().0.saturating_sub(age)
 }
 
 /// At a first start, the cluster holds only the values that earlier runs of the same import have
 /// written, and the results of the queries that they have created.
-fn has_only_imported_values(sides: &Sides, table: &Table) -> bool {
-    sides.options.is_first_start && table.superseded.is_empty()
+fn has_only_imported_values(context: &ImportContext, table: &PlannedTable) -> bool {
+    context.options.is_first_start && table.superseded.is_empty()
 }
 
 /// Returns the earliest of these times at which the cluster has a value of a table that no import
 /// has written.
 pub(crate) async fn first_written(
     client: &Client,
-    table: &Table,
-    times: Span,
+    table: &PlannedTable,
+    times: TimeSpan,
 ) -> Result<Option<i64>, Error> {
     let map = client.map();
     let target = &table.target;
@@ -255,7 +256,7 @@ pub(crate) const fn is_imported(version: Version) -> bool {
 }
 
 /// Whether a copy may replace a value of the cluster.
-fn is_replaceable(table: &Table, time: i64, version: Version) -> bool {
+fn is_replaceable(table: &PlannedTable, time: i64, version: Version) -> bool {
     is_imported(version)
         || table
             .superseded
@@ -268,7 +269,7 @@ const fn version_from(lowest: u64) -> Version {
     Version(lowest.saturating_add(IMPORT_MARK.wrapping_sub(lowest) % IMPORT_MARK_MODULUS))
 }
 
-fn scan(Table { target, measurement, .. }: &Table, times: Span) -> Query {
+fn scan(PlannedTable { target, measurement, .. }: &PlannedTable, times: TimeSpan) -> Query {
     Query {
         policy: Some(target.policy.clone()),
         measurement: Some(measurement.clone()),
@@ -312,7 +313,7 @@ fn narrowest_tag(points: &[Point]) -> Option<TagMatch> {
 fn push_rest(
     batch: &mut Batch,
     point: &Point,
-    cells: &Cells,
+    cells: &ContestedCells,
     counts: &mut Counts,
 ) -> Result<(), Error> {
     let mut rest = Vec::new();

@@ -18,9 +18,9 @@ use tokio::time::sleep;
 use crate::{
     error::Error,
     options::Event,
-    plan::{Field, Plan, Table},
+    plan::{ImportPlan, PlannedField, PlannedTable},
     source::PlacedSubscription,
-    tasks::Sides,
+    tasks::ImportContext,
 };
 
 /// How long the import waits for the gateways to notice that a query was dropped.
@@ -28,7 +28,7 @@ const DROP_PROPAGATION_WAIT: Duration = Duration::from_secs(1);
 
 /// A continuous query, with the names that it has in Quorate.
 #[derive(Debug)]
-pub(crate) struct Query {
+pub(crate) struct ImportedQuery {
     pub(crate) statement: ContinuousQuery,
     pub(crate) parsed: Arc<continuous::Query>,
     /// Its dependencies on the other queries of the import.
@@ -44,7 +44,7 @@ pub(crate) struct ExistingQueries {
     pub(crate) are_dropped: bool,
 }
 
-impl Query {
+impl ImportedQuery {
     pub(crate) fn schedule(&self) -> &Schedule {
         &self.parsed.schedule
     }
@@ -58,7 +58,7 @@ impl Query {
         known.queries().find(|query| query.text == text)
     }
 
-    pub(crate) fn reads(&self, Table { target, .. }: &Table) -> bool {
+    pub(crate) fn reads(&self, PlannedTable { target, .. }: &PlannedTable) -> bool {
         self.statement.sources().iter().any(|source| {
             source.database.as_ref() == Some(&target.database)
                 && source.policy.as_ref() == Some(&target.policy)
@@ -72,7 +72,11 @@ impl Query {
     }
 
     /// Whether its results go into this field.
-    pub(crate) fn writes(&self, Table { target, .. }: &Table, field: &Field) -> bool {
+    pub(crate) fn writes(
+        &self,
+        PlannedTable { target, .. }: &PlannedTable,
+        field: &PlannedField,
+    ) -> bool {
         let select = &self.statement.select;
         let (database, policy) = self.parsed.target();
         let name = &target.measurement;
@@ -83,7 +87,7 @@ impl Query {
     }
 }
 
-impl fmt::Display for Query {
+impl fmt::Display for ImportedQuery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ContinuousQuery { name, database, .. } = &self.statement;
         write!(f, "the continuous query {name:?} of database {database:?}")
@@ -113,7 +117,7 @@ fn gives_name(column: &ast::Field, name: &str) -> bool {
 }
 
 /// Returns the indexes of the queries in topological order, each after the queries that feed it.
-pub(crate) fn in_order(queries: &[Query]) -> Vec<usize> {
+pub(crate) fn in_order(queries: &[ImportedQuery]) -> Vec<usize> {
     let mut order = Vec::new();
     let mut is_placed = vec![false; queries.len()];
     // Every cycle has a query that counts as reading its own results, so some query is always
@@ -144,18 +148,21 @@ pub(crate) fn split_temporary_errors<T>(
     }
 }
 
-fn not_copied(sides: &Sides, name: &str, database: &str, why: &dyn fmt::Display) {
+fn not_copied(context: &ImportContext, name: &str, database: &str, why: &dyn fmt::Display) {
     let text =
         format!("the continuous query {name:?} of database {database:?} is not copied: {why}");
-    sides.options.emit(Event::Warning(&text));
+    context.options.emit(Event::Warning(&text));
 }
 
 /// Reads the queries of the planned databases, in the order of their creation.
-pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<Query>, Error> {
+pub(crate) async fn read(
+    context: &ImportContext,
+    plan: &ImportPlan,
+) -> Result<Vec<ImportedQuery>, Error> {
     let Some(first) = plan.schemas.first() else { return Ok(Vec::new()) };
 
     let mut queries = Vec::new();
-    for (database, listed) in sides.source.queries(&first.source).await? {
+    for (database, listed) in context.source.queries(&first.source).await? {
         let Some(own) = plan.schemas.iter().find(|schema| schema.source == database) else {
             continue;
         };
@@ -163,7 +170,7 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<Query>, Error
         let mut query = match ContinuousQuery::parse(&listed.text) {
             Ok(query) => ContinuousQuery { database: own.name.clone(), ..query },
             Err(error) => {
-                not_copied(sides, &listed.name, &own.source, &error);
+                not_copied(context, &listed.name, &own.source, &error);
                 continue;
             }
         };
@@ -185,25 +192,27 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<Query>, Error
 
         match continuous::Query::parse(&query.to_string()) {
             Ok(parsed) => queries.push((query, Arc::new(parsed))),
-            Err(error) => not_copied(sides, &query.name, &own.source, &error),
+            Err(error) => not_copied(context, &query.name, &own.source, &error),
         }
     }
 
     let relations = Relations::of(&queries.iter().map(|(_, parsed)| &**parsed).collect::<Vec<_>>());
     let all = queries.into_iter().zip(relations);
-    Ok(all.map(|((statement, parsed), relations)| Query { statement, parsed, relations }).collect())
+    Ok(all
+        .map(|((statement, parsed), relations)| ImportedQuery { statement, parsed, relations })
+        .collect())
 }
 
 /// Drops the queries of an earlier import if InfluxDB has received more points since then. Those
 /// queries would treat the points that are about to be copied as late points. `takeovers` has the
 /// time from which Quorate computes each query.
 pub(crate) async fn prepare(
-    sides: &Sides,
-    queries: &[Query],
+    context: &ImportContext,
+    queries: &[ImportedQuery],
     takeovers: &[Option<i64>],
 ) -> Result<ExistingQueries, Error> {
-    let admin = sides.client.admin();
-    let known = sides.retry(|| async { Ok(admin.definitions().await?) }).await?;
+    let admin = context.client.admin();
+    let known = context.retry(|| async { Ok(admin.definitions().await?) }).await?;
     let starts: Vec<_> = queries.iter().map(|query| Some(query.among(&known)?.from)).collect();
     let are_dropped = known.is_admin
         && starts.iter().zip(takeovers).any(|(from, takeover)| from.is_some() && takeover > from);
@@ -215,7 +224,7 @@ pub(crate) async fn prepare(
             // A query without a start is not dropped. It would be created again at the current
             // window and leave a gap, and no points are copied for it anyway.
             if from.is_some() && takeover.is_some() {
-                sides.retry(|| async { Ok(admin.define(edit()).await?) }).await?;
+                context.retry(|| async { Ok(admin.define(edit()).await?) }).await?;
             }
         }
         sleep(DROP_PROPAGATION_WAIT).await;
@@ -226,21 +235,21 @@ pub(crate) async fn prepare(
 /// Creates the queries, and returns for each whether the cluster now has it. A refused query causes
 /// a warning.
 pub(crate) async fn create(
-    sides: &Sides,
-    queries: &[Query],
+    context: &ImportContext,
+    queries: &[ImportedQuery],
     takeovers: &[Option<i64>],
 ) -> Result<Vec<bool>, Error> {
-    let engine = Engine::new(sides.client.clone(), Limits::default());
+    let engine = Engine::new(context.client.clone(), Limits::default());
     let mut created = Vec::new();
-    for (Query { statement: query, .. }, start) in queries.iter().zip(takeovers) {
+    for (ImportedQuery { statement: query, .. }, start) in queries.iter().zip(takeovers) {
         let attempt = || async {
             split_temporary_errors(
-                engine.create_continuous_query(query, sides.options.now(), *start).await,
+                engine.create_continuous_query(query, context.options.now(), *start).await,
             )
         };
-        let outcome = sides.retry(attempt).await?;
+        let outcome = context.retry(attempt).await?;
         if let Err(error) = &outcome {
-            not_copied(sides, &query.name, &query.database, error);
+            not_copied(context, &query.name, &query.database, error);
         }
         created.push(outcome.is_ok());
     }
@@ -249,17 +258,20 @@ pub(crate) async fn create(
             "Quorate now runs InfluxDB's continuous queries ({count}), and computes the windows after \
              InfluxDB's last results; see 'quorate cq ls'"
         );
-        sides.options.emit(Event::Note(&note));
+        context.options.emit(Event::Note(&note));
     }
     Ok(created)
 }
 
 /// Prints the statement for each subscription. None is created, because its destination would get
 /// every point twice.
-pub(crate) async fn list_subscriptions(sides: &Sides, plan: &Plan) -> Result<(), Error> {
+pub(crate) async fn list_subscriptions(
+    context: &ImportContext,
+    plan: &ImportPlan,
+) -> Result<(), Error> {
     let mut statements = String::new();
     for PlacedSubscription { database, policy, subscription } in
-        sides.source.subscriptions().await?
+        context.source.subscriptions().await?
     {
         let Some(schema) = plan.schemas.iter().find(|schema| schema.source == database) else {
             continue;
@@ -283,7 +295,7 @@ pub(crate) async fn list_subscriptions(sides: &Sides, plan: &Plan) -> Result<(),
     }
 
     if !statements.is_empty() {
-        sides.options.emit(Event::Note(&format!(
+        context.options.emit(Event::Note(&format!(
             "subscriptions are not copied. Kapacitor creates its own; for others, run these in 'quorate ql' once the \
              senders have switched:{statements}"
         )));

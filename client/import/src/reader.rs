@@ -18,12 +18,12 @@ use bytes::Bytes;
 use quorate_protocol::{placement::group_bounds, schema::FieldType};
 use tokio::sync::SemaphorePermit;
 
-use self::groups::{Group, Sizes};
+use self::groups::{SeriesGroup, SeriesGroupSizes};
 use crate::{
     error::Error,
-    influx::{Answer, Influx, Row},
-    span::Span,
-    tasks::{MAX_CURSORS, Sides},
+    influx::{AnswerRow, Influx, InfluxAnswer},
+    span::TimeSpan,
+    tasks::{ImportContext, MAX_CURSORS},
 };
 
 /// The number of cursors of a typical statement. Larger statements are no faster.
@@ -40,7 +40,7 @@ const MAX_LISTED_SERIES: usize = 10_000;
 
 /// What is known about the shards of a policy.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Shards {
+pub(crate) enum KnownShardLayout {
     /// The policy has only one shard.
     One,
     /// Each span of the policy is one of several shards.
@@ -52,12 +52,12 @@ pub(crate) enum Shards {
 }
 
 /// An expression in a `SELECT`.
-pub(crate) struct Column {
+pub(crate) struct SelectColumn {
     pub(crate) text: String,
     weight: usize,
 }
 
-impl Column {
+impl SelectColumn {
     /// An expression that reads a field with these types.
     pub(crate) fn new(text: String, kinds: &[FieldType]) -> Self {
         Self { text, weight: weight(kinds) }
@@ -70,40 +70,40 @@ fn weight(kinds: &[FieldType]) -> usize {
 
 /// One measurement in one policy of InfluxDB.
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub(crate) struct MeasurementReader {
     influx: Arc<Influx>,
     database: String,
     /// The source of a `SELECT`.
     source: String,
-    shards: Shards,
+    shards: KnownShardLayout,
     /// The weights of all fields together.
     width: usize,
-    sizes: Sizes,
+    sizes: SeriesGroupSizes,
     /// The number of series in all shards.
     series: usize,
-    groups: Arc<[Group]>,
+    groups: Arc<[SeriesGroup]>,
 }
 
 /// A range of time, with the number of shards that InfluxDB opens for it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Period {
-    pub(crate) span: Span,
+pub(crate) struct ShardPeriod {
+    pub(crate) span: TimeSpan,
     shards: usize,
 }
 
-/// The series and shards of a measurement in one [`Period`].
+/// The series and shards of a measurement in one [`ShardPeriod`].
 #[derive(Clone, Debug)]
-pub(crate) struct Scope {
-    reader: Arc<Reader>,
-    groups: Arc<[Group]>,
+pub(crate) struct PeriodScope {
+    reader: Arc<MeasurementReader>,
+    groups: Arc<[SeriesGroup]>,
     shards: usize,
 }
 
 /// The statements of a read that are still to be sent.
-pub(crate) struct Read<'a> {
-    scope: &'a Scope,
-    columns: &'a [Column],
-    span: Span,
+pub(crate) struct PendingStatements<'a> {
+    scope: &'a PeriodScope,
+    columns: &'a [SelectColumn],
+    span: TimeSpan,
     group_by: &'a str,
     /// The group and the first column of the next statement.
     next: (usize, usize),
@@ -113,17 +113,17 @@ pub(crate) struct Read<'a> {
 pub(crate) struct StatementAnswer<'a> {
     /// The positions of its columns among those of the read.
     pub(crate) columns: Range<usize>,
-    answer: Answer,
+    answer: InfluxAnswer,
     _cursors: Option<SemaphorePermit<'a>>,
 }
 
 impl StatementAnswer<'_> {
-    pub(crate) async fn next(&mut self) -> Result<Option<&Row>, Error> {
+    pub(crate) async fn next(&mut self) -> Result<Option<&AnswerRow>, Error> {
         self.answer.next().await
     }
 }
 
-impl Reader {
+impl MeasurementReader {
     /// The number of series in all shards.
     pub(crate) const fn series(&self) -> usize {
         self.series
@@ -134,13 +134,13 @@ impl Reader {
         influx: &Arc<Influx>,
         database: &str,
         source: String,
-        shards: Shards,
+        shards: KnownShardLayout,
         fields: impl Iterator<Item = &'a [FieldType]>,
         keys: &[Bytes],
     ) -> Self {
         let weights: Vec<_> = fields.map(weight).collect();
         let width = weights.iter().sum::<usize>().max(1);
-        let sizes = Sizes {
+        let sizes = SeriesGroupSizes {
             usual: (STATEMENT_CURSORS / width)
                 .saturating_sub(CHUNK_OVERHEAD_SERIES)
                 .max(SMALLEST_GROUP),
@@ -154,15 +154,15 @@ impl Reader {
 
     /// Divides a span of the policy into periods that have one shard each, or few enough for one
     /// statement.
-    pub(crate) async fn periods(&self, span: Span) -> Result<Vec<Period>, Error> {
-        let Shards::Hidden(duration) = self.shards else {
-            return Ok(vec![Period { span, shards: 1 }]);
+    pub(crate) async fn periods(&self, span: TimeSpan) -> Result<Vec<ShardPeriod>, Error> {
+        let KnownShardLayout::Hidden(duration) = self.shards else {
+            return Ok(vec![ShardPeriod { span, shards: 1 }]);
         };
 
         // `few` is the number of shards that fit into one statement. A span with more is halved,
         // and neighbouring spans with few shards are joined again.
         let few = (STATEMENT_CURSORS / (self.width * (self.series + CHUNK_OVERHEAD_SERIES))).max(1);
-        let mut periods = Vec::<Period>::new();
+        let mut periods = Vec::<ShardPeriod>::new();
         let mut open = vec![span];
         while let Some(span) = open.pop() {
             let shards = self.count_shards(span).await?;
@@ -172,7 +172,7 @@ impl Reader {
                     last.span.last = span.last;
                     last.shards += shards;
                 }
-                (None, _) => periods.push(Period { span, shards }),
+                (None, _) => periods.push(ShardPeriod { span, shards }),
             }
         }
         Ok(periods)
@@ -180,7 +180,7 @@ impl Reader {
 
     /// Counts the shards in a span, from the `EXPLAIN` of a statement that selects no series. Any
     /// user who may read the database may run it.
-    async fn count_shards(&self, span: Span) -> Result<usize, Error> {
+    async fn count_shards(&self, span: TimeSpan) -> Result<usize, Error> {
         let source = &self.source;
         let statement =
             format!("EXPLAIN SELECT f::float FROM {source} WHERE {span} AND \" \"::tag = ' '");
@@ -199,15 +199,18 @@ impl Reader {
     /// series and all shards.
     pub(crate) async fn scope(
         self: &Arc<Self>,
-        sides: &Sides,
-        period: Period,
-    ) -> Result<Scope, Error> {
+        context: &ImportContext,
+        period: ShardPeriod,
+    ) -> Result<PeriodScope, Error> {
         let mut groups = Arc::clone(&self.groups);
         // InfluxDB lists the keys with the time 0, and so lists none for a span that ends before
         // it.
-        if groups.len() > 1 && !matches!(self.shards, Shards::One) && period.span.last >= 0 {
+        if groups.len() > 1
+            && !matches!(self.shards, KnownShardLayout::One)
+            && period.span.last >= 0
+        {
             let limit = MAX_LISTED_SERIES.min(self.series / 2);
-            match self.first_keys(sides, period.span, limit).await {
+            match self.first_keys(context, period.span, limit).await {
                 Ok(keys) if keys.len() < limit => groups = groups::divide(&keys, self.sizes).into(),
                 // `max-select-series` refuses the list of a large shard, and may still allow its
                 // groups.
@@ -215,15 +218,15 @@ impl Reader {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Scope { reader: Arc::clone(self), groups, shards: period.shards.max(1) })
+        Ok(PeriodScope { reader: Arc::clone(self), groups, shards: period.shards.max(1) })
     }
 
     /// The keys of the first series in the shards of a span. This is what `SHOW SERIES` runs if it
     /// has a condition on time.
     async fn first_keys(
         &self,
-        sides: &Sides,
-        span: Span,
+        context: &ImportContext,
+        span: TimeSpan,
         limit: usize,
     ) -> Result<Vec<Bytes>, Error> {
         let source = &self.source;
@@ -231,7 +234,8 @@ impl Reader {
             format!("SELECT _seriesKey FROM {source} WHERE {span} GROUP BY * SLIMIT {limit}");
         // A listed series takes a tenth of a cursor's memory, and one that is only sorted a
         // hundredth.
-        let mut answer = self.send(sides, &statement, 0..1, limit / 10 + self.series / 100).await?;
+        let mut answer =
+            self.send(context, &statement, 0..1, limit / 10 + self.series / 100).await?;
         let mut keys = Vec::new();
         while let Some(row) = answer.next().await? {
             keys.push(row.bytes(1)?);
@@ -242,13 +246,13 @@ impl Reader {
     /// Waits until InfluxDB may open `cursors` more cursors, and sends a statement.
     async fn send<'a>(
         &self,
-        sides: &'a Sides,
+        context: &'a ImportContext,
         statement: &str,
         columns: Range<usize>,
         cursors: usize,
     ) -> Result<StatementAnswer<'a>, Error> {
         // The semaphore is never closed.
-        let cursors = sides.cursors.acquire_many(cursors.min(MAX_CURSORS) as u32).await.ok();
+        let cursors = context.cursors.acquire_many(cursors.min(MAX_CURSORS) as u32).await.ok();
         let answer = self.influx.query(&self.database, statement).await?;
         Ok(StatementAnswer { columns, answer, _cursors: cursors })
     }
@@ -256,44 +260,44 @@ impl Reader {
 
 /// Divides a span near its middle, where a shard group of this duration begins. None if it lies
 /// within one such group.
-fn halves(span: Span, duration: u64) -> Option<[Span; 2]> {
+fn halves(span: TimeSpan, duration: u64) -> Option<[TimeSpan; 2]> {
     let (start, end) = group_bounds(span.first.midpoint(span.last), duration);
     let cut = if start > span.first { start } else { end };
     Some([span.clip(i64::MIN, cut - 1)?, span.clip(cut, i64::MAX)?])
 }
 
-impl Scope {
+impl PeriodScope {
     /// Whether two shards may have the same point, which InfluxDB then returns and counts twice.
     pub(crate) fn may_repeat_points(&self) -> bool {
-        matches!(self.reader.shards, Shards::Overlapping | Shards::Hidden(_))
+        matches!(self.reader.shards, KnownShardLayout::Overlapping | KnownShardLayout::Hidden(_))
     }
 
     /// Reads columns within a span of the period. `group_by` must include `*`.
     pub(crate) const fn read<'a>(
         &'a self,
-        columns: &'a [Column],
-        span: Span,
+        columns: &'a [SelectColumn],
+        span: TimeSpan,
         group_by: &'a str,
-    ) -> Read<'a> {
-        Read { scope: self, columns, span, group_by, next: (0, 0) }
+    ) -> PendingStatements<'a> {
+        PendingStatements { scope: self, columns, span, group_by, next: (0, 0) }
     }
 }
 
-impl Read<'_> {
+impl PendingStatements<'_> {
     /// Sends the next statement. The caller must have dropped the previous response, because this
     /// call may wait for that response's cursors.
     pub(crate) async fn next<'s>(
         &mut self,
-        sides: &'s Sides,
+        context: &'s ImportContext,
     ) -> Result<Option<StatementAnswer<'s>>, Error> {
         let Some((statement, columns, cursors)) = self.next_statement() else { return Ok(None) };
-        self.scope.reader.send(sides, &statement, columns, cursors).await.map(Some)
+        self.scope.reader.send(context, &statement, columns, cursors).await.map(Some)
     }
 
     /// The next statement, with its columns and the number of its cursors.
     fn next_statement(&mut self) -> Option<(String, Range<usize>, usize)> {
         let Self { scope, span, group_by, next: (position, first), .. } = *self;
-        let Group { condition, page, series } = scope.groups.get(position)?;
+        let SeriesGroup { condition, page, series } = scope.groups.get(position)?;
 
         // Take columns until the statement is full, but always at least one.
         let mut texts = Vec::new();
@@ -318,25 +322,25 @@ impl Read<'_> {
 }
 
 #[cfg(test)]
-impl Reader {
+impl MeasurementReader {
     /// A reader of one shard, which is never asked.
     pub(crate) fn of<'a>(
         fields: impl Iterator<Item = &'a [FieldType]>,
         keys: &[Bytes],
     ) -> Arc<Self> {
         let influx = Arc::new(Influx::new("http://localhost:8086", None).unwrap());
-        Arc::new(Self::new(&influx, "d", "m".to_owned(), Shards::One, fields, keys))
+        Arc::new(Self::new(&influx, "d", "m".to_owned(), KnownShardLayout::One, fields, keys))
     }
 }
 
 #[cfg(test)]
-impl Scope {
+impl PeriodScope {
     /// The scope of so many series with fields of these types, in one shard.
     pub(crate) fn of(series: usize, kinds: &[FieldType]) -> Self {
         let keys: Vec<_> =
             (0..series).map(|n| format!("m,a={},b={}", n / 50, n % 50).into()).collect();
         let fields = kinds.iter().map(std::slice::from_ref);
-        let reader = Reader::of(fields, &keys);
+        let reader = MeasurementReader::of(fields, &keys);
         Self { groups: Arc::clone(&reader.groups), reader, shards: 1 }
     }
 }
@@ -349,10 +353,10 @@ mod tests {
     fn statements_are_small_and_their_number_is_linear() {
         for kind in [FieldType::Float, FieldType::String] {
             for (series, fields) in [(1, 1_024), (600, 20), (1_000, 1), (10_000, 1), (10_000, 10)] {
-                let scope = Scope::of(series, &vec![kind; fields]);
+                let scope = PeriodScope::of(series, &vec![kind; fields]);
                 let columns: Vec<_> =
-                    (0..fields).map(|_| Column::new("f".into(), &[kind])).collect();
-                let mut read = scope.read(&columns, Span::ALL, "*");
+                    (0..fields).map(|_| SelectColumn::new("f".into(), &[kind])).collect();
+                let mut read = scope.read(&columns, TimeSpan::ALL, "*");
                 let mut cells = 0;
                 let mut statements = 0;
                 while let (group, Some((_, columns, cursors))) =
@@ -374,8 +378,8 @@ mod tests {
     #[test]
     fn halving_ends_at_shard_groups() {
         const HOUR: i64 = 3_600_000_000_000;
-        for time in [Span::ALL.first, -1, 0, Span::ALL.last] {
-            let mut span = Span::ALL;
+        for time in [TimeSpan::ALL.first, -1, 0, TimeSpan::ALL.last] {
+            let mut span = TimeSpan::ALL;
             while let Some([early, late]) = halves(span, HOUR.cast_unsigned()) {
                 assert_eq!((early.last + 1, late.first % HOUR), (late.first, 0));
                 span = if time <= early.last { early } else { late };

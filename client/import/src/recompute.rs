@@ -20,16 +20,16 @@ use crate::{
     error::Error,
     options::{Event, Phase},
     precedence::is_imported,
-    queries::{self, ExistingQueries, Query},
-    switch::Switch,
-    tasks::Sides,
+    queries::{self, ExistingQueries, ImportedQuery},
+    switch::QuerySwitchover,
+    tasks::ImportContext,
 };
 
 /// The queries of an import, once its points are copied.
-pub(crate) struct Recomputation<'a> {
-    pub(crate) sides: &'a Sides,
-    pub(crate) queries: &'a [Query],
-    pub(crate) switches: &'a [Switch],
+pub(crate) struct WindowRecomputation<'a> {
+    pub(crate) context: &'a ImportContext,
+    pub(crate) queries: &'a [ImportedQuery],
+    pub(crate) switches: &'a [QuerySwitchover],
     pub(crate) earlier: ExistingQueries,
     /// Which of the queries the cluster has.
     pub(crate) created: &'a [bool],
@@ -37,7 +37,7 @@ pub(crate) struct Recomputation<'a> {
 
 /// The queries and windows that could not be computed.
 #[derive(Default)]
-pub(crate) struct Findings {
+pub(crate) struct RecomputeFailures {
     /// The positions of the queries that have failed.
     pub(crate) failed: Vec<usize>,
     pub(crate) obstacles: Vec<String>,
@@ -46,21 +46,21 @@ pub(crate) struct Findings {
 /// A query whose windows at the switch must be computed.
 struct DueQuery {
     at: usize,
-    /// See [`Switch`].
+    /// See [`QuerySwitchover`].
     windows: Range<i64>,
     start: i64,
     /// The windows to compute.
     times: Range<i64>,
 }
 
-impl Recomputation<'_> {
+impl WindowRecomputation<'_> {
     /// Computes the windows of the queries that were created.
-    pub(crate) async fn run(&self) -> Result<Findings, Error> {
-        let sides = self.sides;
+    pub(crate) async fn run(&self) -> Result<RecomputeFailures, Error> {
+        let context = self.context;
         let due = self.due();
-        let mut findings = Findings::default();
+        let mut findings = RecomputeFailures::default();
         if !due.is_empty() {
-            sides.options.emit(Event::Began(Phase::Computing, due.len() as u64));
+            context.options.emit(Event::Began(Phase::Computing, due.len() as u64));
         }
 
         for DueQuery { at, windows, start, times } in due {
@@ -71,7 +71,7 @@ impl Recomputation<'_> {
             let ran_from = self.earlier.starts[at];
             let (tally, mut failure) = self.compute(at, times.clone()).await?;
             if failure.is_none() {
-                let deleted = sides.retry(|| deleted_from(sides, query, windows.end)).await?;
+                let deleted = context.retry(|| deleted_from(context, query, windows.end)).await?;
                 if let Some(deleted) = deleted {
                     failure = self.compute(at, deleted).await?.1;
                 }
@@ -83,7 +83,7 @@ impl Recomputation<'_> {
             findings.obstacles.extend(failure);
 
             if tally.incomplete > 0 {
-                let Saving { save, load } = saving(sides, query, &times);
+                let Saving { save, load } = saving(context, query, &times);
                 findings.obstacles.push(format!(
                     "{query} keeps results at the switch that may come from a part of their points, \
                      because points of its source were deleted in Quorate or have expired. To compute \
@@ -95,7 +95,7 @@ impl Recomputation<'_> {
 
             if start > windows.start {
                 let from = date(windows.start);
-                sides.options.emit(Event::Warning(&format!(
+                context.options.emit(Event::Warning(&format!(
                     "{query} cannot compute the window of InfluxDB's last point again, because \
                      its points have begun to expire. If senders kept writing, its results from \
                      {from} on may not include all points"
@@ -105,15 +105,15 @@ impl Recomputation<'_> {
             if let Some(why) = query.relations.unrepeatable {
                 // Each import may create the query again with a new start, so only its results show
                 // since when it has run.
-                let own = sides.retry(|| first_result(sides, query, start)).await?;
+                let own = context.retry(|| first_result(context, query, start)).await?;
                 let first = own.into_iter().chain(ran_from).fold(start, i64::min);
                 if first < start || tally.unrepeatable > 0 {
-                    let text = unrepeatable(sides, query, why, &(first..windows.end));
-                    sides.options.emit(Event::Warning(&text));
+                    let text = unrepeatable(context, query, why, &(first..windows.end));
+                    context.options.emit(Event::Warning(&text));
                 }
             }
 
-            sides.options.emit(Event::Advanced(1));
+            context.options.emit(Event::Advanced(1));
         }
         Ok(findings)
     }
@@ -154,10 +154,10 @@ impl Recomputation<'_> {
         at: usize,
         times: Range<i64>,
     ) -> Result<(Tally, Option<String>), Error> {
-        let sides = self.sides;
+        let context = self.context;
         let query = &self.queries[at];
         let has_history = self.earlier.starts[at].is_some() && !self.earlier.are_dropped;
-        let outcome = sides.retry(|| compute(sides, query, times.clone(), has_history)).await?;
+        let outcome = context.retry(|| compute(context, query, times.clone(), has_history)).await?;
         let (tally, why) = match outcome {
             Ok(Outcome { tally, failures }) => (tally, failures.into_values().next()),
             Err(error) => (Tally::default(), Some(error.to_string())),
@@ -174,14 +174,14 @@ impl Recomputation<'_> {
 
 /// The times from `first` on at which results of a query may have been deleted.
 async fn deleted_from(
-    sides: &Sides,
-    query: &Query,
+    context: &ImportContext,
+    query: &ImportedQuery,
     first: i64,
 ) -> Result<Option<Range<i64>>, Error> {
-    let map = sides.client.map();
+    let map = context.client.map();
     let mut all = None::<Range<i64>>;
     let Some((database, policy)) = find(&map, query.parsed.target()) else { return Ok(None) };
-    let deletions = sides.client.admin().deletions(&database.name).await?;
+    let deletions = context.client.admin().deletions(&database.name).await?;
     for deletion in &deletions {
         let predicate = deletion.predicate();
         let names = predicate.measurement.as_deref().zip(query.measurement());
@@ -198,7 +198,11 @@ async fn deleted_from(
 }
 
 /// The start of the first window before `end` in which the query has written a result in Quorate.
-async fn first_result(sides: &Sides, query: &Query, end: i64) -> Result<Option<i64>, Error> {
+async fn first_result(
+    context: &ImportContext,
+    query: &ImportedQuery,
+    end: i64,
+) -> Result<Option<i64>, Error> {
     let (database, policy) = query.parsed.target();
     let scan = quorate_client::Query {
         policy: Some(policy.clone()),
@@ -206,7 +210,7 @@ async fn first_result(sides: &Sides, query: &Query, end: i64) -> Result<Option<i
         to: end,
         ..quorate_client::Query::all(database)
     };
-    let mut answer = sides.client.query_versions(scan).await?;
+    let mut answer = context.client.query_versions(scan).await?;
     let mut first = end;
     while let Some((_, rows)) = answer.try_next().await? {
         for (&time, &version) in rows.times.iter().zip(&rows.versions) {
@@ -221,12 +225,12 @@ async fn first_result(sides: &Sides, query: &Query, end: i64) -> Result<Option<i
 /// Computes some windows of a query once. The outer error may be temporary, and the inner error is
 /// final.
 async fn compute(
-    sides: &Sides,
-    query: &Query,
+    context: &ImportContext,
+    query: &ImportedQuery,
     times: Range<i64>,
     has_history: bool,
 ) -> Result<Result<Outcome, quorate_influxql::Error>, Error> {
-    let client = &sides.client;
+    let client = &context.client;
     let mut history = None;
     let known = client.admin().definitions().await?;
     let Some(stored) = query.among(&known) else { return Ok(Ok(Outcome::default())) };
@@ -244,10 +248,15 @@ async fn compute(
 }
 
 /// Builds the warning for a query whose windows cannot be computed a second time.
-fn unrepeatable(sides: &Sides, query: &Query, why: &str, times: &Range<i64>) -> String {
+fn unrepeatable(
+    context: &ImportContext,
+    query: &ImportedQuery,
+    why: &str,
+    times: &Range<i64>,
+) -> String {
     let from = date(times.start);
     let to = date(times.end);
-    let Saving { save, load } = saving(sides, query, times);
+    let Saving { save, load } = saving(context, query, times);
     format!(
         "{query} cannot be computed twice, because {why}. Its results from {from} to {to} may come \
          from a part of their points. After the last import, save them with '{save}', delete them, and \
@@ -257,13 +266,13 @@ fn unrepeatable(sides: &Sides, query: &Query, why: &str, times: &Range<i64>) -> 
 }
 
 /// The commands that save the results of these windows, and load them back.
-fn saving(sides: &Sides, query: &Query, times: &Range<i64>) -> Saving {
+fn saving(context: &ImportContext, query: &ImportedQuery, times: &Range<i64>) -> Saving {
     let options = format!("--from {} --to {}", date(times.start), date(times.end));
-    query.parsed.saving(&options, "", sides.client.env().clock.wall_ns())
+    query.parsed.saving(&options, "", context.client.env().clock.wall_ns())
 }
 
 /// Returns the command that recomputes these windows from the points that their source has now.
-fn backfill(query: &Query, times: &Range<i64>) -> String {
+fn backfill(query: &ImportedQuery, times: &Range<i64>) -> String {
     let from = date(times.start);
     let to = date(times.end);
     let database = &query.statement.database;

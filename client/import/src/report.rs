@@ -37,14 +37,14 @@ pub struct Counts {
 
 /// The [`Counts`] of a finished step, in the form that a checkpoint has.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Recorded {
+pub(crate) struct RecordedCounts {
     influx: u64,
     quorate: u64,
     missing: u64,
     refusal: Option<String>,
 }
 
-impl Recorded {
+impl RecordedCounts {
     pub(crate) fn of(counts: &Counts) -> Self {
         let Counts { influx, quorate, missing, refusal, .. } = counts.clone();
         Self { influx, quorate, missing, refusal }

@@ -11,23 +11,23 @@ use quorate_influx_files::{Block, Column, Error as FileError, Values};
 use quorate_protocol::point::Value;
 
 use crate::{
-    columns::Columns, error::Error, extent::Extent, files::check_stop, filling::Filling,
-    plan::Table, portions::files::Step, span::Span,
+    columns::KeyRangeColumns, error::Error, extent::ShardSetExtent, files::check_stop,
+    filling::ImportBatchBuilder, plan::PlannedTable, portions::files::CopyStep, span::TimeSpan,
 };
 
 /// The maximum number of fields that are joined into one row.
 const MAX_JOINED_FIELDS: usize = 128;
 
 /// The rows of one step of a copy.
-pub(crate) struct Rows {
-    extent: Arc<Extent>,
-    table: Arc<Table>,
+pub(crate) struct CopyStepRows {
+    extent: Arc<ShardSetExtent>,
+    table: Arc<PlannedTable>,
     /// The position of the step's piece.
     piece: usize,
-    span: Span,
+    span: TimeSpan,
     fix_names: bool,
     /// The columns that have not been read yet. It is `None` before the first read.
-    columns: Option<Columns>,
+    columns: Option<KeyRangeColumns>,
     /// The tags of the current series.
     tags: Vec<(Vec<u8>, Vec<u8>)>,
     /// The columns of the current series that have values left.
@@ -45,13 +45,13 @@ struct ColumnCursor {
     index: usize,
 }
 
-impl Rows {
+impl CopyStepRows {
     /// The rows that a step has within a span. Nothing is read yet.
     pub(crate) fn new(
-        extent: &Arc<Extent>,
-        table: &Arc<Table>,
-        step: Step,
-        within: Span,
+        extent: &Arc<ShardSetExtent>,
+        table: &Arc<PlannedTable>,
+        step: CopyStep,
+        within: TimeSpan,
         fix_names: bool,
     ) -> Self {
         Self {
@@ -68,12 +68,12 @@ impl Rows {
     }
 
     /// Fills a batch. Returns it, with the remaining rows if there may be any.
-    pub(crate) async fn fill(mut self) -> Result<(Filling, Option<Self>), Error> {
+    pub(crate) async fn fill(mut self) -> Result<(ImportBatchBuilder, Option<Self>), Error> {
         let files = Arc::clone(&self.extent.files);
         let work = move |stop: &AtomicBool| {
-            let mut filling = Filling::default();
-            let has_more = self.add_to(&mut filling, stop)?;
-            Ok((filling, has_more.then_some(self)))
+            let mut builder = ImportBatchBuilder::default();
+            let has_more = self.add_to(&mut builder, stop)?;
+            Ok((builder, has_more.then_some(self)))
         };
         files.read(work).await
     }
@@ -81,17 +81,17 @@ impl Rows {
     /// Adds rows to a batch until it is full, and returns whether there may be more. This blocks.
     pub(crate) fn add_to(
         &mut self,
-        filling: &mut Filling,
+        builder: &mut ImportBatchBuilder,
         stop: &AtomicBool,
     ) -> Result<bool, Error> {
-        while !filling.is_full() {
+        while !builder.is_full() {
             if self.cursors.is_empty() {
                 if !self.begin_columns(stop)? {
                     return Ok(false);
                 }
-                filling.end_series();
+                builder.end_series();
             }
-            self.push_row(filling)?;
+            self.push_row(builder)?;
         }
         Ok(true)
     }
@@ -135,13 +135,13 @@ impl Rows {
     }
 
     /// Adds the earliest row of the current columns to a batch, and moves past it.
-    fn push_row(&mut self, filling: &mut Filling) -> Result<(), Error> {
+    fn push_row(&mut self, builder: &mut ImportBatchBuilder) -> Result<(), Error> {
         let Some(time) = self.cursors.iter().map(ColumnCursor::time).min() else { return Ok(()) };
         let fields = &self.table.fields;
         let cursors = self.cursors.iter().filter(|cursor| cursor.time() == time);
         let cells = cursors
             .map(|cursor| (cursor.field, fields[cursor.field].targets.place(cursor.value())));
-        filling.push(&self.table, &self.tags, time, cells, self.fix_names)?;
+        builder.push(&self.table, &self.tags, time, cells, self.fix_names)?;
 
         // Advance the cursors of this row, and remove those that have reached their end.
         let mut position = 0;

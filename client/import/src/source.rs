@@ -9,16 +9,16 @@ use quorate_influx_files::{ContinuousQuery, Grant, Subscription, User};
 
 use crate::{
     error::Error,
-    files::Files,
-    influx::{Influx, Token},
+    files::SourceFiles,
+    influx::{Influx, MsgpackToken},
     quoting::quote,
 };
 
 /// Where an import reads. It is displayed as its identity in the state file.
 #[derive(Debug)]
-pub(crate) enum Source {
+pub(crate) enum InfluxSource {
     Server(Arc<Influx>),
-    Files(Arc<Files>),
+    Files(Arc<SourceFiles>),
 }
 
 /// A subscription, with the names of its database and policy in InfluxDB.
@@ -28,7 +28,7 @@ pub(crate) struct PlacedSubscription {
     pub(crate) subscription: Subscription,
 }
 
-impl Source {
+impl InfluxSource {
     /// Fails if the source is files that InfluxDB uses, or has changed since the import began.
     pub(crate) async fn check_at_rest(&self) -> Result<(), Error> {
         match self {
@@ -91,7 +91,7 @@ impl Source {
     }
 }
 
-impl fmt::Display for Source {
+impl fmt::Display for InfluxSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Server(influx) => write!(f, "{influx}"),
@@ -120,7 +120,7 @@ async fn show_users(influx: &Influx) -> Result<Vec<User>, Error> {
     let mut answer = influx.query("", "SHOW USERS").await?;
     let mut users = Vec::new();
     while let Some(row) = answer.next().await? {
-        let is_admin = row.cells.get(1) == Some(&Token::Boolean(true));
+        let is_admin = row.cells.get(1) == Some(&MsgpackToken::Boolean(true));
         users.push(User { name: row.text(0)?, hash: String::new(), is_admin, grants: Vec::new() });
     }
 

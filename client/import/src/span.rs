@@ -9,12 +9,12 @@ use quorate_protocol::point::{MAX_TIME, MIN_TIME};
 
 /// A range of time in nanoseconds since the Unix epoch. It is displayed as a condition in InfluxQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Span {
+pub(crate) struct TimeSpan {
     pub(crate) first: i64,
     pub(crate) last: i64,
 }
 
-impl Span {
+impl TimeSpan {
     /// InfluxDB and Quorate allow the same times.
     pub(crate) const ALL: Self = Self { first: MIN_TIME, last: MAX_TIME };
 
@@ -33,7 +33,7 @@ impl Span {
     }
 }
 
-impl fmt::Display for Span {
+impl fmt::Display for TimeSpan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "time >= {} AND time <= {}", self.first, self.last)
     }
@@ -45,7 +45,8 @@ mod tests {
 
     #[test]
     fn the_parts_of_a_span_cover_it_once() {
-        for span in [Span::ALL, Span { first: -3, last: 7 }, Span { first: 5, last: 5 }] {
+        for span in [TimeSpan::ALL, TimeSpan { first: -3, last: 7 }, TimeSpan { first: 5, last: 5 }]
+        {
             for count in [1, 2, 3, 100] {
                 let slices: Vec<_> = span.divide(count).collect();
 

@@ -24,12 +24,12 @@ const HEADER: &str = "quorate-import 1";
 
 /// The portions that earlier runs have copied. The default remembers nothing.
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct ImportStateFile {
     copied: HashSet<u64>,
     file: Option<(PathBuf, File)>,
 }
 
-impl State {
+impl ImportStateFile {
     /// Reads the file, or creates it and its directory.
     pub(crate) fn open(path: &Path) -> Result<Self, Error> {
         Self::read(path).map_err(|source| Error::State { path: path.to_owned(), source })
@@ -97,14 +97,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("new/state");
         let keys = [u64::MAX, u64::MAX - 1, 7];
-        let state = State::open(&path).unwrap();
+        let state = ImportStateFile::open(&path).unwrap();
         for key in &keys[..2] {
             state.record(*key).unwrap();
         }
         let text = fs::read(&path).unwrap();
         fs::write(&path, &text[..text.len() - 3]).unwrap();
-        State::open(&path).unwrap().record(keys[2]).unwrap();
-        let state = State::open(&path).unwrap();
+        ImportStateFile::open(&path).unwrap().record(keys[2]).unwrap();
+        let state = ImportStateFile::open(&path).unwrap();
         assert_eq!(keys.map(|key| state.has(key)), [true, false, true]);
     }
 
@@ -112,8 +112,8 @@ mod tests {
     fn another_file_is_left_alone() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, "cpu usage=1\n").unwrap();
-        assert!(matches!(State::open(file.path()), Err(Error::State { .. })));
-        assert!(matches!(State::check(file.path()), Err(Error::State { .. })));
+        assert!(matches!(ImportStateFile::open(file.path()), Err(Error::State { .. })));
+        assert!(matches!(ImportStateFile::check(file.path()), Err(Error::State { .. })));
         assert_eq!(fs::read(&file).unwrap(), b"cpu usage=1\n");
     }
 }

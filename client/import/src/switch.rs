@@ -16,21 +16,21 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 pub(crate) use self::shared::find_shared_windows;
 use crate::{
-    catalog::Origin,
+    catalog::MeasurementOrigin,
     error::Error,
-    influx::Token,
-    plan::{Field, Plan, Superseded, Table},
+    influx::MsgpackToken,
+    plan::{ImportPlan, PlannedField, PlannedTable, SupersededResults},
     precedence,
-    queries::{self, Query},
-    reader::Reader,
-    span::Span,
-    tasks::Sides,
+    queries::{self, ImportedQuery},
+    reader::MeasurementReader,
+    span::TimeSpan,
+    tasks::ImportContext,
 };
 
 /// The times at which Quorate takes over one query from InfluxDB. All ranges consist of whole
 /// windows.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Switch {
+pub(crate) struct QuerySwitchover {
     /// The time of InfluxDB's last raw point, if it has one.
     last: Option<i64>,
     /// The windows that depend on that point, and the earlier windows that InfluxDB had yet to
@@ -47,16 +47,16 @@ pub(crate) struct Switch {
 
 /// The tables of a plan, divided by when they are copied.
 #[derive(Default)]
-pub(crate) struct Division {
+pub(crate) struct TablesByCopyPhase {
     /// The tables that are copied before the queries are computed.
-    pub(crate) tables: Vec<Arc<Table>>,
-    pub(crate) tails: Vec<Tail>,
+    pub(crate) tables: Vec<Arc<PlannedTable>>,
+    pub(crate) tails: Vec<HeldBackTail>,
 }
 
 /// The values that some result fields of a table have from the switch on. They are held back until
 /// the queries are computed.
-pub(crate) struct Tail {
-    pub(crate) table: Arc<Table>,
+pub(crate) struct HeldBackTail {
+    pub(crate) table: Arc<PlannedTable>,
     /// The positions of the queries that write these fields.
     pub(crate) writers: Vec<usize>,
     /// The number of the values, if they are not copied at all. That is the case if they look like
@@ -67,14 +67,15 @@ pub(crate) struct Tail {
 
 /// Finds the switch of each query.
 pub(crate) async fn find(
-    sides: &Sides,
-    plan: &Plan,
-    queries: &[Query],
-) -> Result<Vec<Switch>, Error> {
-    let mut switches = vec![Switch::default(); queries.len()];
+    context: &ImportContext,
+    plan: &ImportPlan,
+    queries: &[ImportedQuery],
+) -> Result<Vec<QuerySwitchover>, Error> {
+    let mut switches = vec![QuerySwitchover::default(); queries.len()];
     for at in queries::in_order(queries) {
-        let windows = sides.retry(|| last_windows(sides, plan, queries, &switches, at)).await?;
-        let switch = sides.retry(|| with_start(sides, plan, &queries[at], windows.clone())).await?;
+        let windows = context.retry(|| last_windows(context, plan, queries, &switches, at)).await?;
+        let switch =
+            context.retry(|| with_start(context, plan, &queries[at], windows.clone())).await?;
         switches[at] = switch;
     }
     Ok(switches)
@@ -83,24 +84,24 @@ pub(crate) async fn find(
 /// Finds the last raw point in the sources of a query, or of the queries that feed it. Returns its
 /// time, and the windows of the switch at that point.
 async fn last_windows(
-    sides: &Sides,
-    plan: &Plan,
-    queries: &[Query],
-    switches: &[Switch],
+    context: &ImportContext,
+    plan: &ImportPlan,
+    queries: &[ImportedQuery],
+    switches: &[QuerySwitchover],
     at: usize,
 ) -> Result<Option<(i64, Range<i64>)>, Error> {
     let query = &queries[at];
     let mut sources = Vec::new();
     for table in &plan.tables {
         if query.reads(table) {
-            let is_raw = |field: &&Field| writers(queries, table, field).is_empty();
+            let is_raw = |field: &&PlannedField| writers(queries, table, field).is_empty();
             sources.push((&**table, table.fields.iter().filter(is_raw).collect::<Vec<_>>()));
         }
     }
 
     // A point with a time in the future says nothing about the switch.
-    let now = sides.options.now();
-    let raw = last_time(sides, sources, now).await?;
+    let now = context.options.now();
+    let raw = last_time(context, sources, now).await?;
 
     // `fed` has the queries that feed this query, each with its last point and its windows.
     let upstream = query.relations.upstream.iter().filter(|_| !query.relations.reads_itself);
@@ -110,7 +111,7 @@ async fn last_windows(
     let Some(last) = fed.iter().map(|(_, last, _)| *last).chain(raw).max() else { return Ok(None) };
 
     // The start of the first window that a query had not finished at the last point.
-    let pending = |query: &Query| match query.relations.unrepeatable {
+    let pending = |query: &ImportedQuery| match query.relations.unrepeatable {
         Some(_) => query.schedule().window(last).start,
         None => query.schedule().pending_after(last),
     };
@@ -122,7 +123,7 @@ async fn last_windows(
     let end = fed.iter().map(|(.., windows)| windows.end).fold(last.saturating_add(1), i64::max);
     let windows = query.schedule().window(first).start..query.schedule().affected(first..end).end;
 
-    if fed.is_empty() && influx_has_later_results(sides, plan, query, &windows, now).await? {
+    if fed.is_empty() && influx_has_later_results(context, plan, query, &windows, now).await? {
         return Ok(None);
     }
     Ok(Some((last, windows)))
@@ -132,9 +133,9 @@ async fn last_windows(
 /// any of them. The senders then did not switch in these windows, and InfluxDB may have lost the
 /// last points from which it computed them.
 async fn influx_has_later_results(
-    sides: &Sides,
-    plan: &Plan,
-    query: &Query,
+    context: &ImportContext,
+    plan: &ImportPlan,
+    query: &ImportedQuery,
     windows: &Range<i64>,
     now: i64,
 ) -> Result<bool, Error> {
@@ -142,13 +143,13 @@ async fn influx_has_later_results(
     if until < windows.end {
         return Ok(false);
     }
-    let last = last_time(sides, targets(plan, query), until).await?;
+    let last = last_time(context, targets(plan, query), until).await?;
     let last = last.map(|time| query.schedule().window(time));
     let Some(last) = last.filter(|last| last.end > windows.end) else { return Ok(false) };
-    let times = Span { first: windows.start, last: last.end.saturating_sub(1) };
+    let times = TimeSpan { first: windows.start, last: last.end.saturating_sub(1) };
     for table in &plan.tables {
         if query.reads(table)
-            && precedence::first_written(&sides.client, table, times).await?.is_some()
+            && precedence::first_written(&context.client, table, times).await?.is_some()
         {
             return Ok(false);
         }
@@ -157,7 +158,10 @@ async fn influx_has_later_results(
 }
 
 /// Each table, with those of its fields that a query writes.
-fn targets<'p>(plan: &'p Plan, query: &Query) -> Vec<(&'p Table, Vec<&'p Field>)> {
+fn targets<'p>(
+    plan: &'p ImportPlan,
+    query: &ImportedQuery,
+) -> Vec<(&'p PlannedTable, Vec<&'p PlannedField>)> {
     let mut targets = Vec::new();
     for table in &plan.tables {
         let fields: Vec<_> =
@@ -167,21 +171,21 @@ fn targets<'p>(plan: &'p Plan, query: &Query) -> Vec<(&'p Table, Vec<&'p Field>)
     targets
 }
 
-/// Builds the [`Switch`] of a query from its last point and windows, by finding the end of the
-/// results that are copied.
+/// Builds the [`QuerySwitchover`] of a query from its last point and windows, by finding the end of
+/// the results that are copied.
 async fn with_start(
-    sides: &Sides,
-    plan: &Plan,
-    query: &Query,
+    context: &ImportContext,
+    plan: &ImportPlan,
+    query: &ImportedQuery,
     found: Option<(i64, Range<i64>)>,
-) -> Result<Switch, Error> {
+) -> Result<QuerySwitchover, Error> {
     let schedule = query.schedule();
 
     // `complete` is the start of the first window whose source has not begun to expire.
     let mut complete = i64::MIN;
     for table in &plan.tables {
         if table.retention > 0 && query.reads(table) {
-            complete = complete.max(schedule.window(sides.horizon(table.retention)).end);
+            complete = complete.max(schedule.window(context.horizon(table.retention)).end);
         }
     }
 
@@ -194,15 +198,15 @@ async fn with_start(
 
     // Find InfluxDB's last result before the switch and before the current window.
     let first = windows.as_ref().map(|windows| windows.start);
-    let open = schedule.window(sides.options.now()).start;
+    let open = schedule.window(context.options.now()).start;
     let end = first.map_or(open, |first| first.max(complete).min(open));
-    let last = last_time(sides, targets(plan, query), end.saturating_sub(1)).await?;
+    let last = last_time(context, targets(plan, query), end.saturating_sub(1)).await?;
     let last = last.map(|time| schedule.window(time));
 
     // The last point may have expired, so its time is estimated. It cannot lie further before the
     // last result than one run of the query reaches back.
     let guess = last.clone().map(|last| schedule.affected(last).start);
-    Ok(Switch {
+    Ok(QuerySwitchover {
         last: point,
         windows,
         start: last.map(|window| window.end).or(first),
@@ -213,15 +217,15 @@ async fn with_start(
 
 /// The time of the latest value that any of these fields has up to the time `until`.
 async fn last_time(
-    sides: &Sides,
-    tables: Vec<(&Table, Vec<&Field>)>,
+    context: &ImportContext,
+    tables: Vec<(&PlannedTable, Vec<&PlannedField>)>,
     until: i64,
 ) -> Result<Option<i64>, Error> {
     let mut last = None::<i64>;
     for (table, fields) in tables {
-        let later = Span::ALL.clip(last.map_or(i64::MIN, |time| time.saturating_add(1)), until);
+        let later = TimeSpan::ALL.clip(last.map_or(i64::MIN, |time| time.saturating_add(1)), until);
         if let Some(later) = later.filter(|_| !fields.is_empty()) {
-            let time = last_time_of(sides, table, &fields, later).await;
+            let time = last_time_of(context, table, &fields, later).await;
             let time = time.map_err(|error| table.explain(error))?;
             last = time.or(last);
         }
@@ -231,20 +235,20 @@ async fn last_time(
 
 /// The time of the latest value that some fields of one table have within a span.
 async fn last_time_of(
-    sides: &Sides,
-    table: &Table,
-    fields: &[&Field],
-    within: Span,
+    context: &ImportContext,
+    table: &PlannedTable,
+    fields: &[&PlannedField],
+    within: TimeSpan,
 ) -> Result<Option<i64>, Error> {
     let extents = match &table.origin {
-        Origin::Server(reader) => {
-            return last_time_in_server(sides, reader, table, fields, within).await;
+        MeasurementOrigin::Server(reader) => {
+            return last_time_in_server(context, reader, table, fields, within).await;
         }
-        Origin::Files(extents) => extents,
+        MeasurementOrigin::Files(extents) => extents,
     };
 
     let fields = fields.iter().copied().cloned().collect();
-    let table = Arc::new(Table { fields, ..table.clone() });
+    let table = Arc::new(PlannedTable { fields, ..table.clone() });
     for span in table.spans.iter().rev().filter_map(|span| span.clip(within.first, within.last)) {
         if let Some(extent) = extents.at(span)
             && let Some(last) = extent.last_time(&table, span).await?
@@ -257,20 +261,20 @@ async fn last_time_of(
 
 /// Like [`last_time_of`], for a running InfluxDB.
 async fn last_time_in_server(
-    sides: &Sides,
-    reader: &Arc<Reader>,
-    table: &Table,
-    fields: &[&Field],
-    within: Span,
+    context: &ImportContext,
+    reader: &Arc<MeasurementReader>,
+    table: &PlannedTable,
+    fields: &[&PlannedField],
+    within: TimeSpan,
 ) -> Result<Option<i64>, Error> {
     let columns: Vec<_> = fields.iter().map(|field| field.column()).collect();
     let mut last = None;
     for span in table.spans.iter().rev() {
         let Some(span) = span.clip(within.first, within.last) else { continue };
         for period in reader.periods(span).await?.into_iter().rev() {
-            let scope = reader.scope(sides, period).await?;
+            let scope = reader.scope(context, period).await?;
             let mut read = scope.read(&columns, period.span, "* ORDER BY time DESC LIMIT 1");
-            while let Some(mut answer) = read.next(sides).await? {
+            while let Some(mut answer) = read.next(context).await? {
                 while let Some(row) = answer.next().await? {
                     last = last.max(Some(row.timed()?.0));
                 }
@@ -285,20 +289,21 @@ async fn last_time_in_server(
 
 /// Returns the indexes of the queries that write a field. A query that reads its own results does
 /// not count, because its results cannot be distinguished from its points.
-fn writers(queries: &[Query], table: &Table, field: &Field) -> Vec<usize> {
-    let writes = |query: &Query| !query.relations.reads_itself && query.writes(table, field);
+fn writers(queries: &[ImportedQuery], table: &PlannedTable, field: &PlannedField) -> Vec<usize> {
+    let writes =
+        |query: &ImportedQuery| !query.relations.reads_itself && query.writes(table, field);
     (0..queries.len()).filter(|at| writes(&queries[*at])).collect()
 }
 
 /// Splits each table with results of continuous queries into the values before the switch and a
-/// [`Tail`].
+/// [`HeldBackTail`].
 pub(crate) async fn divide(
-    sides: &Sides,
-    plan: &Plan,
-    queries: &[Query],
-    switches: &[Switch],
-) -> Result<Division, Error> {
-    let mut division = Division::default();
+    context: &ImportContext,
+    plan: &ImportPlan,
+    queries: &[ImportedQuery],
+    switches: &[QuerySwitchover],
+) -> Result<TablesByCopyPhase, Error> {
+    let mut division = TablesByCopyPhase::default();
     for table in &plan.tables {
         let superseded = superseded(table, queries, switches);
         if superseded.is_empty() {
@@ -307,7 +312,7 @@ pub(crate) async fn divide(
         }
 
         // Fields that the same queries write are split at the same time.
-        let mut groups = BTreeMap::<Vec<usize>, Vec<Field>>::new();
+        let mut groups = BTreeMap::<Vec<usize>, Vec<PlannedField>>::new();
         for field in &table.fields {
             let mut writers = writers(queries, table, field);
             writers.retain(|at| switches[*at].windows.is_some());
@@ -315,7 +320,11 @@ pub(crate) async fn divide(
         }
 
         for (writers, fields) in groups {
-            let whole = Table { fields, superseded: superseded.clone(), ..Table::clone(table) };
+            let whole = PlannedTable {
+                fields,
+                superseded: superseded.clone(),
+                ..PlannedTable::clone(table)
+            };
             // The split is at the latest start, because at least one of the queries computes
             // nothing before it.
             let Some(start) = writers.iter().filter_map(|at| switches[*at].start).max() else {
@@ -327,12 +336,12 @@ pub(crate) async fn divide(
             let table = within(&whole, start, i64::MAX);
             let own: Vec<_> = writers.iter().map(|at| (&queries[*at], &switches[*at])).collect();
             let results = if own.iter().any(|(query, _)| query.relations.unrepeatable.is_some()) {
-                let results = sides.retry(|| count_results(sides, &table, &own)).await;
+                let results = context.retry(|| count_results(context, &table, &own)).await;
                 results.map_err(|error| table.explain(error))?
             } else {
                 None
             };
-            division.tails.push(Tail { table, writers, results });
+            division.tails.push(HeldBackTail { table, writers, results });
         }
     }
     Ok(division)
@@ -340,27 +349,31 @@ pub(crate) async fn divide(
 
 /// Returns the queries that write a table, each with the time before which InfluxDB's results may
 /// replace those that Quorate has computed.
-fn superseded(table: &Table, queries: &[Query], switches: &[Switch]) -> Vec<Superseded> {
+fn superseded(
+    table: &PlannedTable,
+    queries: &[ImportedQuery],
+    switches: &[QuerySwitchover],
+) -> Vec<SupersededResults> {
     let all = queries.iter().zip(switches);
     let own = all.filter(|(query, _)| table.fields.iter().any(|field| query.writes(table, field)));
     own.filter_map(|(query, switch)| {
-        Some(Superseded { query: Arc::clone(&query.parsed), before: switch.whole_before? })
+        Some(SupersededResults { query: Arc::clone(&query.parsed), before: switch.whole_before? })
     })
     .collect()
 }
 
 /// Returns a copy of the table that is limited to the times `first..=last`.
-fn within(table: &Table, first: i64, last: i64) -> Arc<Table> {
+fn within(table: &PlannedTable, first: i64, last: i64) -> Arc<PlannedTable> {
     let spans = table.spans.iter().filter_map(|span| span.clip(first, last)).collect();
-    Arc::new(Table { spans, ..table.clone() })
+    Arc::new(PlannedTable { spans, ..table.clone() })
 }
 
 /// Counts the values of a table. Returns `None` if a value has a time at which none of these
 /// queries can have written a result.
 async fn count_results(
-    sides: &Sides,
-    table: &Arc<Table>,
-    writers: &[(&Query, &Switch)],
+    context: &ImportContext,
+    table: &Arc<PlannedTable>,
+    writers: &[(&ImportedQuery, &QuerySwitchover)],
 ) -> Result<Option<u64>, Error> {
     let tests: Vec<_> = writers.iter().map(|(query, switch)| result_test(query, switch)).collect();
     let may_be_result = Arc::new(move |time| tests.iter().any(|test| test(time)));
@@ -368,10 +381,10 @@ async fn count_results(
     let mut count = 0;
     for span in table.spans.iter() {
         let counted = match &table.origin {
-            Origin::Server(reader) => {
-                count_rows_if_all(sides, reader, table, *span, &*may_be_result).await?
+            MeasurementOrigin::Server(reader) => {
+                count_rows_if_all(context, reader, table, *span, &*may_be_result).await?
             }
-            Origin::Files(extents) => {
+            MeasurementOrigin::Files(extents) => {
                 let Some(extent) = extents.at(*span) else { continue };
                 extent.count_if_all(table, *span, may_be_result.clone()).await?
             }
@@ -385,24 +398,24 @@ async fn count_results(
 /// Counts the values that a running InfluxDB has within a span. None if the time of one of them
 /// fails a test.
 async fn count_rows_if_all(
-    sides: &Sides,
-    reader: &Arc<Reader>,
-    table: &Table,
-    span: Span,
+    context: &ImportContext,
+    reader: &Arc<MeasurementReader>,
+    table: &PlannedTable,
+    span: TimeSpan,
     test: &(dyn Fn(i64) -> bool + Sync),
 ) -> Result<Option<u64>, Error> {
-    let columns: Vec<_> = table.fields.iter().map(Field::column).collect();
+    let columns: Vec<_> = table.fields.iter().map(PlannedField::column).collect();
     let mut count = 0;
     for period in reader.periods(span).await? {
-        let scope = reader.scope(sides, period).await?;
+        let scope = reader.scope(context, period).await?;
         let mut read = scope.read(&columns, period.span, "*");
-        while let Some(mut answer) = read.next(sides).await? {
+        while let Some(mut answer) = read.next(context).await? {
             while let Some(row) = answer.next().await? {
                 let (time, cells) = row.timed()?;
                 if !test(time) {
                     return Ok(None);
                 }
-                count += cells.iter().filter(|cell| **cell != Token::Nil).count() as u64;
+                count += cells.iter().filter(|cell| **cell != MsgpackToken::Nil).count() as u64;
             }
         }
     }
@@ -410,7 +423,10 @@ async fn count_rows_if_all(
 }
 
 /// Returns a test of whether a query can have written a result with a given time.
-fn result_test(query: &Query, switch: &Switch) -> impl Fn(i64) -> bool + Send + Sync + use<> {
+fn result_test(
+    query: &ImportedQuery,
+    switch: &QuerySwitchover,
+) -> impl Fn(i64) -> bool + Send + Sync + use<> {
     // A function such as `top` keeps the times of its points.
     let has_own_times = query.relations.unrepeatable.is_some();
     let end = switch.windows.as_ref().map(|windows| windows.end);

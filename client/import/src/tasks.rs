@@ -1,7 +1,8 @@
 //! The state that the tasks of an import share, the limit on their concurrency, and their retries
 //! with exponential backoff.
 //!
-//! Invariants: dropping a [`Pool`] ends its tasks. A request is retried only for a bounded time.
+//! Invariants: dropping a [`BoundedTaskPool`] ends its tasks. A request is retried only for a
+//! bounded time.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,10 +16,10 @@ use tokio::{sync::Semaphore, task::JoinSet, time::sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    checkpoints::Checkpoints,
+    checkpoints::StepCheckpoints,
     error::Error,
     options::{Event, ImportOptions},
-    source::Source,
+    source::InfluxSource,
 };
 
 /// The maximum number of cursors that InfluxDB may have open for an import. A cursor on numbers
@@ -35,11 +36,11 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
 /// The two sides of an import, and its options.
 #[derive(Debug)]
-pub(crate) struct Sides {
-    pub(crate) source: Source,
+pub(crate) struct ImportContext {
+    pub(crate) source: InfluxSource,
     pub(crate) client: Client,
     pub(crate) options: ImportOptions,
-    pub(crate) checkpoints: Arc<Checkpoints>,
+    pub(crate) checkpoints: Arc<StepCheckpoints>,
     /// The cursors that InfluxDB may still open for this import.
     pub(crate) cursors: Semaphore,
     /// How far the cluster's clock is ahead of this process, in ns.
@@ -48,10 +49,10 @@ pub(crate) struct Sides {
     pub(crate) lead: u64,
 }
 
-impl Sides {
+impl ImportContext {
     /// Reads the cluster's clock, and the checkpoints of an unfinished import of files.
     pub(crate) async fn new(
-        source: Source,
+        source: InfluxSource,
         client: &Client,
         options: ImportOptions,
     ) -> Result<Self, Error> {
@@ -65,11 +66,11 @@ impl Sides {
         let lead = options.env.clock.wall_ns().saturating_sub(trusted.unwrap_or(0));
 
         let checkpoints = match (&source, &options.state) {
-            (Source::Files(_), Some(state)) => {
+            (InfluxSource::Files(_), Some(state)) => {
                 let import = format!("{source} {}", client.map().cluster.0);
-                Checkpoints::read(state, xxh3_64(import.as_bytes()))?
+                StepCheckpoints::read(state, xxh3_64(import.as_bytes()))?
             }
-            _ => Checkpoints::default(),
+            _ => StepCheckpoints::default(),
         };
 
         Ok(Self {
@@ -137,13 +138,13 @@ impl Sides {
 }
 
 /// Runs a limited number of tasks at once, and collects their results in any order.
-pub(crate) struct Pool<T> {
+pub(crate) struct BoundedTaskPool<T> {
     tasks: JoinSet<Result<T, Error>>,
     limit: usize,
     results: Vec<T>,
 }
 
-impl<T: Send + 'static> Pool<T> {
+impl<T: Send + 'static> BoundedTaskPool<T> {
     pub(crate) fn new(limit: usize) -> Self {
         Self { tasks: JoinSet::new(), limit, results: Vec::new() }
     }

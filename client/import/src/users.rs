@@ -20,8 +20,8 @@ use quorate_protocol::{
 use tokio::task::spawn_blocking;
 
 use crate::{
-    error::Error, logins::Logins, options::Event, passwords, plan::Plan, source::Source,
-    tasks::Sides,
+    error::Error, logins::Logins, options::Event, passwords, plan::ImportPlan,
+    source::InfluxSource, tasks::ImportContext,
 };
 
 const FIRST_PASSWORD: &str = "--passwords sets the first passwords of this cluster, so all senders \
@@ -31,14 +31,14 @@ const NO_ADMIN: &str = "; none of these users is an admin, so create one in 'quo
 
 /// The users of InfluxDB.
 #[derive(Debug, Default)]
-pub(crate) struct Users {
-    pub(crate) copied: Vec<User>,
+pub(crate) struct InfluxUsers {
+    pub(crate) copied: Vec<ImportedUser>,
     /// All of them, for the comparison with the cluster.
     logins: Logins,
 }
 
 #[derive(Debug)]
-pub(crate) struct User {
+pub(crate) struct ImportedUser {
     name: String,
     admin: bool,
     /// Whether the user is an admin in InfluxDB, but does not become an admin in Quorate.
@@ -48,14 +48,14 @@ pub(crate) struct User {
     /// Whether the user gets InfluxDB's login even if it has one in Quorate.
     is_replaced: bool,
     /// The hash of the password that the user keeps.
-    hash: Option<Hash>,
+    hash: Option<RedactedHash>,
 }
 
 /// A hash in bcrypt's text form, which `{:?}` does not show.
 #[derive(Clone)]
-struct Hash(String);
+struct RedactedHash(String);
 
-impl fmt::Debug for Hash {
+impl fmt::Debug for RedactedHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Hash").finish_non_exhaustive()
     }
@@ -63,14 +63,15 @@ impl fmt::Debug for Hash {
 
 /// Reads all users. An import of selected databases takes only the users with grants in them, and
 /// makes no user an admin.
-pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Users, Error> {
-    let takes_all = sides.options.databases.is_empty();
-    let all = sides.source.users().await?;
+pub(crate) async fn read(context: &ImportContext, plan: &ImportPlan) -> Result<InfluxUsers, Error> {
+    let takes_all = context.options.databases.is_empty();
+    let all = context.source.users().await?;
     let names = plan.schemas.iter().map(|schema| (schema.source.as_str(), schema.name.as_str()));
     // Metadata that is lost or outdated does not show that a user was dropped.
-    let recovers = matches!(&sides.source, Source::Files(files) if files.source.recovers_shards());
+    let recovers =
+        matches!(&context.source, InfluxSource::Files(files) if files.source.recovers_shards());
     let logins = Logins::new(&all, &names.collect::<Vec<_>>(), takes_all && !recovers);
-    check_replaced(sides, &logins).await?;
+    check_replaced(context, &logins).await?;
 
     let mut users = Vec::new();
     for listed in all {
@@ -83,30 +84,31 @@ pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Users, Error> {
             }
         }
 
-        let is_replaced = sides.options.replaced_users.contains(&listed.name);
-        users.push(User {
+        let is_replaced = context.options.replaced_users.contains(&listed.name);
+        users.push(ImportedUser {
             name: listed.name,
             admin: listed.is_admin && takes_all,
             is_demoted: listed.is_admin && !takes_all,
             grants,
             is_replaced,
-            hash: (sides.options.keeps_passwords || is_replaced).then_some(Hash(listed.hash)),
+            hash: (context.options.keeps_passwords || is_replaced)
+                .then_some(RedactedHash(listed.hash)),
         });
     }
 
-    warn_of_losses(sides, &users);
+    warn_of_losses(context, &users);
     users.retain(|user| takes_all || user.is_replaced || !user.grants.is_empty());
     if users.iter().any(|user| user.hash.is_some()) {
-        check_passwords(sides, &mut users).await?;
+        check_passwords(context, &mut users).await?;
     }
-    Ok(Users { copied: users, logins })
+    Ok(InfluxUsers { copied: users, logins })
 }
 
 /// Refuses to replace a user whom InfluxDB neither has nor has dropped.
-async fn check_replaced(sides: &Sides, logins: &Logins) -> Result<(), Error> {
-    let options = &sides.options;
+async fn check_replaced(context: &ImportContext, logins: &Logins) -> Result<(), Error> {
+    let options = &context.options;
     for name in options.replaced_users.iter().filter(|name| !logins.has(name)) {
-        let cluster = export_metadata(sides).await?;
+        let cluster = export_metadata(context).await?;
         let mut users = cluster.definitions.iter().filter_map(|definition| definition.as_user());
         let is_droppable = match users.find(|user| user.rights.name == *name) {
             Some(user) => logins.has_dropped(user, &options.imported_users),
@@ -128,17 +130,20 @@ async fn check_replaced(sides: &Sides, logins: &Logins) -> Result<(), Error> {
 }
 
 /// Only the metadata for a backup has the hashes of the passwords.
-async fn export_metadata(sides: &Sides) -> Result<Metadata, Error> {
-    let timeout = sides.client.options().timeout;
-    sides.retry(|| async { Ok(sides.client.admin().export_metadata(timeout).await?) }).await
+async fn export_metadata(context: &ImportContext) -> Result<Metadata, Error> {
+    let timeout = context.client.options().timeout;
+    context.retry(|| async { Ok(context.client.admin().export_metadata(timeout).await?) }).await
 }
 
 /// Names each user whose login in Quorate differs from that in InfluxDB.
-pub(crate) async fn warn_of_differences(sides: &Sides, users: &Users) -> Result<(), Error> {
+pub(crate) async fn warn_of_differences(
+    context: &ImportContext,
+    users: &InfluxUsers,
+) -> Result<(), Error> {
     if users.logins.is_empty() {
         return Ok(());
     }
-    let mut cluster = match export_metadata(sides).await {
+    let mut cluster = match export_metadata(context).await {
         // Such a client changes no user either.
         Err(Error::Client(error))
             if [Code::Unauthorised, Code::Unsupported].contains(&error.code()) =>
@@ -149,24 +154,26 @@ pub(crate) async fn warn_of_differences(sides: &Sides, users: &Users) -> Result<
     };
 
     // A dry run has not replaced these users, but the import will.
-    let replaced = &sides.options.replaced_users;
+    let replaced = &context.options.replaced_users;
     cluster.definitions.retain(|definition| {
         definition.as_user().is_none_or(|user| !replaced.contains(&user.rights.name))
     });
 
-    let imported = &sides.options.imported_users;
+    let imported = &context.options.imported_users;
     let lines = users.logins.differences(&cluster.definitions, &cluster.databases, imported);
     if lines.is_empty() {
         return Ok(());
     }
 
-    let remedy = match sides.source {
-        Source::Server(_) => "Use GRANT, REVOKE or DROP USER in 'quorate ql' to follow InfluxDB",
-        Source::Files(_) => {
+    let remedy = match context.source {
+        InfluxSource::Server(_) => {
+            "Use GRANT, REVOKE or DROP USER in 'quorate ql' to follow InfluxDB"
+        }
+        InfluxSource::Files(_) => {
             "Add --replace-user NAME for each one who is to get InfluxDB's password and grants, or to be dropped as there"
         }
     };
-    sides.options.emit(Event::Warning(&format!(
+    context.options.emit(Event::Warning(&format!(
         "these users keep the logins that they have in Quorate. {remedy}:\n  {}",
         lines.join("\n  ")
     )));
@@ -175,8 +182,8 @@ pub(crate) async fn warn_of_differences(sides: &Sides, users: &Users) -> Result<
 
 /// Withholds the passwords if a member cannot verify them. Otherwise it warns if they will make the
 /// gateways require logins.
-async fn check_passwords(sides: &Sides, users: &mut [User]) -> Result<(), Error> {
-    let older = sides.retry(|| passwords::older_members(&sides.client)).await?;
+async fn check_passwords(context: &ImportContext, users: &mut [ImportedUser]) -> Result<(), Error> {
+    let older = context.retry(|| passwords::older_members(&context.client)).await?;
     if !older.is_empty() && users.iter().any(|user| user.is_replaced) {
         return Err(Error::Options(format!(
             "--replace-user needs all nodes up and at 0.1.9 or later; upgrade or start {}",
@@ -184,7 +191,7 @@ async fn check_passwords(sides: &Sides, users: &mut [User]) -> Result<(), Error>
         )));
     }
     if !older.is_empty() {
-        sides.options.emit(Event::Warning(&format!(
+        context.options.emit(Event::Warning(&format!(
             "the users stay locked, because these nodes are down or older than 0.1.9, and may not \
              be able to verify InfluxDB's passwords: {}. Upgrade or start them, and run the \
              import again",
@@ -197,25 +204,25 @@ async fn check_passwords(sides: &Sides, users: &mut [User]) -> Result<(), Error>
     }
 
     // At a first start, the container prints its own message about logins.
-    let known = sides.retry(|| async { Ok(sides.client.admin().definitions().await?) }).await?;
-    if !sides.options.is_first_start && known.users().all(|user| user.is_locked()) {
+    let known = context.retry(|| async { Ok(context.client.admin().definitions().await?) }).await?;
+    if !context.options.is_first_start && known.users().all(|user| user.is_locked()) {
         let has_admin = users.iter().any(|user| user.admin && user.hash.is_some());
         let further = if has_admin { "" } else { NO_ADMIN };
-        sides.options.emit(Event::Warning(&format!("{FIRST_PASSWORD}{further}")));
+        context.options.emit(Event::Warning(&format!("{FIRST_PASSWORD}{further}")));
     }
     Ok(())
 }
 
 /// Warns of each user who may run a statement in InfluxDB that Quorate would refuse.
-fn warn_of_losses(sides: &Sides, users: &[User]) {
+fn warn_of_losses(context: &ImportContext, users: &[ImportedUser]) {
     let mut losses = String::new();
-    for User { name, is_demoted, grants, .. } in users.iter().filter(|user| !user.admin) {
+    for ImportedUser { name, is_demoted, grants, .. } in users.iter().filter(|user| !user.admin) {
         if *is_demoted {
             losses += &format!("\n  {name:?}: the rights of an admin, because of --database");
             continue;
         }
         // With `--database`, such a user is not copied.
-        if grants.is_empty() && sides.options.databases.is_empty() {
+        if grants.is_empty() && context.options.databases.is_empty() {
             losses += &format!("\n  {name:?}: the SHOW ... CARDINALITY statements");
         }
 
@@ -233,7 +240,7 @@ fn warn_of_losses(sides: &Sides, users: &[User]) {
     }
 
     if !losses.is_empty() {
-        sides.options.emit(Event::Warning(&format!(
+        context.options.emit(Event::Warning(&format!(
             "these users lose rights; GRANT ALL gives them back to a user who needs them:{losses}"
         )));
     }
@@ -243,39 +250,39 @@ fn warn_of_losses(sides: &Sides, users: &[User]) {
         .filter(|user| !user.admin && user.grants.iter().any(|(_, access)| access.read));
     let readers = readers.map(|user| format!("{:?}", user.name)).collect::<Vec<_>>().join(", ");
     if !readers.is_empty() {
-        sides.options.emit(Event::Note(&format!(
+        context.options.emit(Event::Note(&format!(
             "only an admin may run SHOW QUERIES, so these users lose it: {readers}"
         )));
     }
 }
 
 /// Creates and replaces the users, and names those whose logins still differ.
-pub(crate) async fn create(sides: &Sides, users: &Users) -> Result<(), Error> {
-    create_missing(sides, &users.copied).await?;
-    for name in &sides.options.replaced_users {
-        replace(sides, users, name).await?;
+pub(crate) async fn create(context: &ImportContext, users: &InfluxUsers) -> Result<(), Error> {
+    create_missing(context, &users.copied).await?;
+    for name in &context.options.replaced_users {
+        replace(context, users, name).await?;
     }
-    warn_of_differences(sides, users).await
+    warn_of_differences(context, users).await
 }
 
 /// Gives a user InfluxDB's login, or drops it as InfluxDB has. A refusal is an error, because the
 /// old password may have leaked.
-async fn replace(sides: &Sides, users: &Users, name: &str) -> Result<(), Error> {
+async fn replace(context: &ImportContext, users: &InfluxUsers, name: &str) -> Result<(), Error> {
     let own = || name.to_owned();
     let drop = Edit::DropUser { name: own() };
     let Some(user) = users.copied.iter().find(|user| user.name == name) else {
-        return apply(sides, &[drop], &format!("the user {name:?} is dropped, as in InfluxDB"))
+        return apply(context, &[drop], &format!("the user {name:?} is dropped, as in InfluxDB"))
             .await;
     };
 
-    let cluster = export_metadata(sides).await?;
+    let cluster = export_metadata(context).await?;
     let mut known = cluster.definitions.iter().filter_map(|definition| definition.as_user());
     let present = known.find(|present| present.rights.name == name).map(|present| &present.rights);
-    let password = password_of(sides, user, false).await?;
+    let password = password_of(context, user, false).await?;
     let taken = if password.is_some() { "password and grants" } else { "grants" };
     let note = format!("the user {name:?} has InfluxDB's {taken} now");
     let Some(present) = present else {
-        return apply(sides, &edits(user, true, password), &note).await;
+        return apply(context, &edits(user, true, password), &note).await;
     };
 
     // An import of selected databases makes nobody an admin, but the password of an ordinary user
@@ -308,26 +315,26 @@ async fn replace(sides: &Sides, users: &Users, name: &str) -> Result<(), Error> 
         let added = grant.map_or(Access::NONE, |(_, access)| *access);
         all.push(Edit::SetAccess { name: own(), database, removed: Access::ALL, added });
     }
-    apply(sides, &all, &note).await
+    apply(context, &all, &note).await
 }
 
 /// Applies edits that must succeed, and then says so.
-async fn apply(sides: &Sides, edits: &[Edit], note: &str) -> Result<(), Error> {
-    if let Some(refusal) = sides.retry(|| define(sides, edits)).await? {
+async fn apply(context: &ImportContext, edits: &[Edit], note: &str) -> Result<(), Error> {
+    if let Some(refusal) = context.retry(|| define(context, edits)).await? {
         return Err(refusal.into());
     }
-    sides.options.emit(Event::Note(note));
+    context.options.emit(Event::Note(note));
     Ok(())
 }
 
 /// Creates the users, and prints the statements that unlock the users without a password. A user
 /// whom the cluster refuses causes a warning.
-async fn create_missing(sides: &Sides, users: &[User]) -> Result<(), Error> {
+async fn create_missing(context: &ImportContext, users: &[ImportedUser]) -> Result<(), Error> {
     if users.is_empty() {
         return Ok(());
     }
-    let admin = sides.client.admin();
-    let known = sides.retry(|| async { Ok(admin.definitions().await?) }).await?;
+    let admin = context.client.admin();
+    let known = context.retry(|| async { Ok(admin.definitions().await?) }).await?;
 
     // The first password makes the gateways require logins, so an admin must get it.
     let mut users: Vec<_> = users.iter().filter(|user| !user.is_replaced).collect();
@@ -342,13 +349,13 @@ async fn create_missing(sides: &Sides, users: &[User]) -> Result<(), Error> {
         }
 
         let is_admin_here = present.is_some_and(|existing| existing.rights.admin);
-        let password = password_of(sides, user, is_admin_here).await?;
+        let password = password_of(context, user, is_admin_here).await?;
         let is_locked = password.is_none();
         let edits = edits(user, present.is_none(), password);
-        match sides.retry(|| define(sides, &edits)).await? {
+        match context.retry(|| define(context, &edits)).await? {
             Some(error) => {
                 let warning = format!("the user {:?} is not copied: {error}", user.name);
-                sides.options.emit(Event::Warning(&warning));
+                context.options.emit(Event::Warning(&warning));
             }
             None if is_locked => locked.push(user),
             None => unlocked.push(format!("{:?}", user.name)),
@@ -357,24 +364,24 @@ async fn create_missing(sides: &Sides, users: &[User]) -> Result<(), Error> {
 
     if !unlocked.is_empty() {
         let note = format!("these users keep their InfluxDB passwords: {}", unlocked.join(", "));
-        sides.options.emit(Event::Note(&note));
+        context.options.emit(Event::Note(&note));
     }
     if !locked.is_empty() {
-        tell_how_to_unlock(sides, &locked);
+        tell_how_to_unlock(context, &locked);
     }
     Ok(())
 }
 
 /// Returns the password hash that a user keeps, and warns if it cannot be kept.
 async fn password_of(
-    sides: &Sides,
-    user: &User,
+    context: &ImportContext,
+    user: &ImportedUser,
     is_admin_here: bool,
 ) -> Result<Option<PasswordHash>, Error> {
-    let Some(Hash(text)) = user.hash.clone() else { return Ok(None) };
+    let Some(RedactedHash(text)) = user.hash.clone() else { return Ok(None) };
     let mut stamp = [0; 32];
     for half in stamp.chunks_exact_mut(16) {
-        half.copy_from_slice(&sides.options.env.next_u128().to_le_bytes());
+        half.copy_from_slice(&context.options.env.next_u128().to_le_bytes());
     }
 
     let parsed = if is_admin_here && !user.admin && !user.is_demoted {
@@ -384,13 +391,13 @@ async fn password_of(
     };
     if let Err(why) = &parsed {
         let warning = format!("the user {:?} stays locked, because {why}", user.name);
-        sides.options.emit(Event::Warning(&warning));
+        context.options.emit(Event::Warning(&warning));
     }
     Ok(parsed.ok())
 }
 
 /// Returns the edits that create a user if it is new, add its grants, and set its password last.
-fn edits(user: &User, is_new: bool, password: Option<PasswordHash>) -> Vec<Edit> {
+fn edits(user: &ImportedUser, is_new: bool, password: Option<PasswordHash>) -> Vec<Edit> {
     let name = || user.name.clone();
     let mut edits = Vec::new();
     if is_new {
@@ -406,9 +413,12 @@ fn edits(user: &User, is_new: bool, password: Option<PasswordHash>) -> Vec<Edit>
 }
 
 /// Applies edits, and returns the first final refusal.
-async fn define(sides: &Sides, edits: &[Edit]) -> Result<Option<quorate_client::Error>, Error> {
+async fn define(
+    context: &ImportContext,
+    edits: &[Edit],
+) -> Result<Option<quorate_client::Error>, Error> {
     for edit in edits {
-        match sides.client.admin().define(edit.clone()).await {
+        match context.client.admin().define(edit.clone()).await {
             Err(error) if !error.retryable() && error.blocked().is_none() => {
                 return Ok(Some(error));
             }
@@ -418,26 +428,26 @@ async fn define(sides: &Sides, edits: &[Edit]) -> Result<Option<quorate_client::
     Ok(None)
 }
 
-fn tell_how_to_unlock(sides: &Sides, locked: &[&User]) {
-    let lead = match sides.source {
-        Source::Server(_) => {
+fn tell_how_to_unlock(context: &ImportContext, locked: &[&ImportedUser]) {
+    let lead = match context.source {
+        InfluxSource::Server(_) => {
             "InfluxDB reveals no passwords, so its users are locked. Type these in 'quorate ql', \
              with each old password in single quotes"
         }
-        Source::Files(_) if sides.options.keeps_passwords => {
+        InfluxSource::Files(_) if context.options.keeps_passwords => {
             "some users are locked. To unlock them, type these in 'quorate ql', with each password \
              in single quotes"
         }
-        Source::Files(_) => {
+        InfluxSource::Files(_) => {
             "InfluxDB's users are locked. To give them their old passwords, run the import again \
              with --passwords. Or type these in 'quorate ql', with each password in single quotes"
         }
     };
 
     let statement =
-        |user: &&User| format!("\n  SET PASSWORD FOR {} = <password>", Name(&user.name));
+        |user: &&ImportedUser| format!("\n  SET PASSWORD FOR {} = <password>", Name(&user.name));
     let statements: String = locked.iter().map(statement).collect();
-    sides.options.emit(Event::Note(&format!(
+    context.options.emit(Event::Note(&format!(
         "{lead}. After the first one, gateways without --open ask every sender to log in:{statements}"
     )));
 }

@@ -22,10 +22,10 @@ use tar::EntryType;
 use crate::{
     Error, PolicyName,
     error::poll,
-    report::{Printable, Report},
-    scratch::Scratch,
+    report::{DamageReport, PrintableBytes},
+    scratch::ScratchFile,
     set::{NamedPlace, TsmFile},
-    store::{Listed, Place},
+    store::{ByteLocation, ListedFile},
     tsm::FileNumber,
 };
 
@@ -36,14 +36,14 @@ const MAX_EXTENSION_BYTES: u64 = 64 << 10;
 
 /// The archive of one shard from one run of a backup.
 #[derive(Clone, Debug)]
-pub(crate) struct Archive {
-    pub(crate) file: Arc<Listed>,
+pub(crate) struct ShardArchive {
+    pub(crate) file: Arc<ListedFile>,
     pub(crate) is_gzip: bool,
     /// The shard that its name or its manifest gives.
     pub(crate) shard: u64,
 }
 
-impl Archive {
+impl ShardArchive {
     /// The database and policy in the path of its first file, if it has one that can be read.
     pub(crate) fn owner(&self) -> Option<PolicyName> {
         let path = self.first_path().ok()??;
@@ -78,12 +78,12 @@ impl Archive {
 /// Unpacks the archives of a shard, which are ordered from old to new. Returns its files, from
 /// the one that loses to the one that wins.
 pub(crate) fn unpack(
-    archives: &[Archive],
-    scratch: &mut Scratch,
-    report: &mut Report,
+    archives: &[ShardArchive],
+    scratch: &mut ScratchFile,
+    report: &mut DamageReport,
     stop: &AtomicBool,
 ) -> Result<Vec<TsmFile>, Error> {
-    let mut unpacker = Unpacker::new(scratch, stop);
+    let mut unpacker = ArchiveUnpacker::new(scratch, stop);
 
     // Of equal copies of a file, only the first one that is read is kept.
     for archive in archives.iter().rev() {
@@ -114,15 +114,15 @@ pub(crate) fn unpack(
 
 /// The copies of one TSM file and of its tombstone that are found so far, from new to old.
 #[derive(Default)]
-struct Found {
-    tsm: Vec<Member>,
-    tombstones: Vec<Member>,
+struct TsmFileCopies {
+    tsm: Vec<ArchiveMember>,
+    tombstones: Vec<ArchiveMember>,
     /// The age of the oldest run that has the TSM file.
     oldest: usize,
 }
 
 /// A file of an archive.
-struct Member {
+struct ArchiveMember {
     name: String,
     /// Its place in the temporary file.
     bytes: Range<u64>,
@@ -131,16 +131,16 @@ struct Member {
     is_cut: bool,
 }
 
-impl Member {
+impl ArchiveMember {
     fn place(&self) -> NamedPlace {
-        NamedPlace { name: self.name.clone(), place: Place::Scratch(self.bytes.clone()) }
+        NamedPlace { name: self.name.clone(), place: ByteLocation::Scratch(self.bytes.clone()) }
     }
 }
 
-impl Found {
+impl TsmFileCopies {
     /// The tombstones for a copy of the TSM file. A tombstone only grows, so the newest one stands
     /// for all later runs. Returns `None` if one is cut off, so that no deleted point returns.
-    fn tombstones_of(&self, copy: &Member) -> Option<Vec<NamedPlace>> {
+    fn tombstones_of(&self, copy: &ArchiveMember) -> Option<Vec<NamedPlace>> {
         let newest = self.tombstones.first().filter(|tombstone| tombstone.age < copy.age);
         let own = self.tombstones.iter().find(|tombstone| tombstone.age == copy.age);
 
@@ -150,35 +150,35 @@ impl Found {
 }
 
 /// Why the reading of an archive has ended early.
-enum Interruption {
+enum UnpackInterruption {
     Damage(io::Error),
     Failure(Error),
 }
 
-impl From<io::Error> for Interruption {
+impl From<io::Error> for UnpackInterruption {
     fn from(error: io::Error) -> Self {
         Self::Damage(error)
     }
 }
 
-impl From<Error> for Interruption {
+impl From<Error> for UnpackInterruption {
     fn from(error: Error) -> Self {
         Self::Failure(error)
     }
 }
 
-pub(crate) struct Unpacker<'a> {
-    scratch: &'a mut Scratch,
+pub(crate) struct ArchiveUnpacker<'a> {
+    scratch: &'a mut ScratchFile,
     stop: &'a AtomicBool,
-    files: BTreeMap<FileNumber, Found>,
+    files: BTreeMap<FileNumber, TsmFileCopies>,
     archives_read: usize,
     /// The shard of the present archive, if it is known.
     shard: Option<u64>,
     buffer: Vec<u8>,
 }
 
-impl<'a> Unpacker<'a> {
-    pub(crate) fn new(scratch: &'a mut Scratch, stop: &'a AtomicBool) -> Self {
+impl<'a> ArchiveUnpacker<'a> {
+    pub(crate) fn new(scratch: &'a mut ScratchFile, stop: &'a AtomicBool) -> Self {
         Self {
             scratch,
             stop,
@@ -196,7 +196,7 @@ impl<'a> Unpacker<'a> {
         is_gzip: bool,
         shard: Option<u64>,
         name: &str,
-        report: &mut Report,
+        report: &mut DamageReport,
     ) -> Result<(), Error> {
         self.archives_read += 1;
         self.shard = shard;
@@ -208,12 +208,12 @@ impl<'a> Unpacker<'a> {
 
         match result {
             Ok(()) => Ok(()),
-            Err(Interruption::Failure(error)) => Err(error),
-            Err(Interruption::Damage(error)) => {
+            Err(UnpackInterruption::Failure(error)) => Err(error),
+            Err(UnpackInterruption::Damage(error)) => {
                 let reason = error.to_string();
                 report.damage(format_args!(
                     "the archive {name} is damaged or cut off ({}), so values of its shard may be left out",
-                    Printable(reason.as_bytes())
+                    PrintableBytes(reason.as_bytes())
                 ));
                 Ok(())
             }
@@ -256,7 +256,11 @@ impl<'a> Unpacker<'a> {
         restarts
     }
 
-    fn read_tar(&mut self, reader: &mut dyn Read, archive_name: &str) -> Result<(), Interruption> {
+    fn read_tar(
+        &mut self,
+        reader: &mut dyn Read,
+        archive_name: &str,
+    ) -> Result<(), UnpackInterruption> {
         let mut archive = tar::Archive::new(reader);
         let mut long_path = None;
         let mut has_entries = false;
@@ -296,7 +300,7 @@ impl<'a> Unpacker<'a> {
 
     /// Reads what follows the first block of zeros, and returns whether the second one is there.
     /// This also makes gzip verify its checksum.
-    fn read_end(&mut self, rest: &mut dyn Read) -> Result<bool, Interruption> {
+    fn read_end(&mut self, rest: &mut dyn Read) -> Result<bool, UnpackInterruption> {
         let mut has_end = false;
 
         loop {
@@ -319,7 +323,7 @@ impl<'a> Unpacker<'a> {
         size: u64,
         path: &str,
         archive_name: &str,
-    ) -> Result<(), Interruption> {
+    ) -> Result<(), UnpackInterruption> {
         let mut components = path.trim_end_matches('\0').rsplit(['/', '\\']);
         let file_name = components.next().unwrap_or_default();
         let directory = components.next().unwrap_or_default();
@@ -350,7 +354,7 @@ impl<'a> Unpacker<'a> {
         let bytes = start..self.scratch.len();
         let is_duplicate = twin.is_some() && bytes.is_empty();
         let name = format!("{file_name} in {archive_name}");
-        let member = Member { name, bytes, age, is_cut: result.is_err() };
+        let member = ArchiveMember { name, bytes, age, is_cut: result.is_err() };
 
         let found = self.files.entry(number).or_default();
         if tombstone_number.is_some() {
@@ -372,7 +376,7 @@ impl<'a> Unpacker<'a> {
         content: &mut dyn Read,
         size: u64,
         mut twin: Option<Range<u64>>,
-    ) -> Result<(), Interruption> {
+    ) -> Result<(), UnpackInterruption> {
         let mut stored = Vec::new();
         let mut copied = 0;
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 /// The type of a value, with the number that a TSM file gives it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Type {
+pub(crate) enum TsmValueType {
     Float = 0,
     Integer = 1,
     Boolean = 2,
@@ -13,7 +13,7 @@ pub(crate) enum Type {
     Unsigned = 4,
 }
 
-impl Type {
+impl TsmValueType {
     pub(crate) fn from_number(number: u8) -> Option<Self> {
         let all = [Self::Float, Self::Integer, Self::Boolean, Self::String, Self::Unsigned];
         all.get(usize::from(number)).copied()
@@ -126,29 +126,29 @@ impl Values {
         self.len() == 0
     }
 
-    pub(crate) fn value_type(&self) -> Type {
+    pub(crate) fn value_type(&self) -> TsmValueType {
         match self {
-            Self::Float(_) => Type::Float,
-            Self::Integer(_) => Type::Integer,
-            Self::Unsigned(_) => Type::Unsigned,
-            Self::Boolean(_) => Type::Boolean,
-            Self::String(_) => Type::String,
+            Self::Float(_) => TsmValueType::Float,
+            Self::Integer(_) => TsmValueType::Integer,
+            Self::Unsigned(_) => TsmValueType::Unsigned,
+            Self::Boolean(_) => TsmValueType::Boolean,
+            Self::String(_) => TsmValueType::String,
         }
     }
 }
 
 impl Block {
     /// Empties the block for values of a type. The buffers stay if the type does.
-    pub(crate) fn reset(&mut self, value_type: Type) {
+    pub(crate) fn reset(&mut self, value_type: TsmValueType) {
         self.times.clear();
 
         if self.values.value_type() != value_type {
             self.values = match value_type {
-                Type::Float => Values::Float(Vec::new()),
-                Type::Integer => Values::Integer(Vec::new()),
-                Type::Unsigned => Values::Unsigned(Vec::new()),
-                Type::Boolean => Values::Boolean(Vec::new()),
-                Type::String => Values::String(Strings::default()),
+                TsmValueType::Float => Values::Float(Vec::new()),
+                TsmValueType::Integer => Values::Integer(Vec::new()),
+                TsmValueType::Unsigned => Values::Unsigned(Vec::new()),
+                TsmValueType::Boolean => Values::Boolean(Vec::new()),
+                TsmValueType::String => Values::String(Strings::default()),
             };
         }
 

@@ -15,13 +15,13 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use self::deleted::Deleted;
+use self::deleted::DeletedRanges;
 use crate::{
     Block, Damage, Error, OpenSet,
-    input::Malformed,
-    report::{KeyName, Period, Report},
+    input::MalformedBytes,
+    report::{DamageReport, DisplayTimeRange, KeyName},
     series,
-    table::{Content, Entry, reader::EntryReader},
+    table::{BlockIndexEntry, TableContentKind, reader::EntryReader},
 };
 
 /// A merged block ends when it has about this weight, which is that of 1,000 numbers.
@@ -35,7 +35,7 @@ const MIN_SLICE_VALUES: usize = 64;
 
 /// The record of a key in one table.
 #[derive(Debug)]
-pub(crate) struct Part {
+pub(crate) struct KeyRecord {
     pub(crate) table: usize,
     pub(crate) entries: EntryReader,
 }
@@ -47,29 +47,29 @@ pub struct Column {
     key: Vec<u8>,
     series_bytes: usize,
     /// In the order of their tables.
-    parts: Vec<Part>,
+    records: Vec<KeyRecord>,
     wanted: RangeInclusive<i64>,
     has_begun: bool,
-    deleted: Deleted,
-    pending: BinaryHeap<Pending>,
+    deleted: DeletedRanges,
+    pending: BinaryHeap<PendingBlock>,
     /// The time of the last value that was returned.
     reached: Option<i64>,
-    report: Report,
+    report: DamageReport,
 }
 
 impl Column {
-    pub(crate) fn new(set: Arc<OpenSet>, key: Vec<u8>, parts: Vec<Part>) -> Self {
+    pub(crate) fn new(set: Arc<OpenSet>, key: Vec<u8>, records: Vec<KeyRecord>) -> Self {
         Self {
             set,
             series_bytes: series::find_separator(&key).unwrap_or(key.len()),
             key,
-            parts,
+            records,
             wanted: i64::MIN..=i64::MAX,
             has_begun: false,
-            deleted: Deleted::default(),
+            deleted: DeletedRanges::default(),
             pending: BinaryHeap::new(),
             reached: None,
-            report: Report::default(),
+            report: DamageReport::default(),
         }
     }
 
@@ -156,28 +156,28 @@ impl Column {
 
     fn begin(&mut self) -> Result<(), Error> {
         // The table of deletions is the last one.
-        let first_deletion = self
-            .parts
-            .partition_point(|part| self.set.tables[part.table].content != Content::Deletions);
-        self.deleted = Deleted::read(&self.set, &mut self.parts[first_deletion..])?;
-        self.parts.truncate(first_deletion);
+        let first_deletion = self.records.partition_point(|record| {
+            self.set.tables[record.table].content != TableContentKind::Deletions
+        });
+        self.deleted = DeletedRanges::read(&self.set, &mut self.records[first_deletion..])?;
+        self.records.truncate(first_deletion);
 
-        self.pending.reserve_exact(self.parts.len());
-        (0..self.parts.len()).try_for_each(|part| self.queue_next_entry(part))
+        self.pending.reserve_exact(self.records.len());
+        (0..self.records.len()).try_for_each(|record| self.queue_next_entry(record))
     }
 
     /// Puts the next block of a part into the heap, skipping those without a wanted value.
-    fn queue_next_entry(&mut self, part: usize) -> Result<(), Error> {
-        let Part { table, entries } = &mut self.parts[part];
+    fn queue_next_entry(&mut self, record: usize) -> Result<(), Error> {
+        let KeyRecord { table, entries } = &mut self.records[record];
 
         // A damaged entry may have any times, so one that is too late does not end the search.
         while let Some(entry) = entries.next(&self.set.store, &self.set.tables[*table])? {
             let is_wanted = entry.first <= *self.wanted.end() && entry.last >= *self.wanted.start();
 
             if is_wanted && !self.deleted.covers(*table, entry.first, entry.last) {
-                self.pending.push(Pending {
+                self.pending.push(PendingBlock {
                     time: entry.first,
-                    part,
+                    record,
                     entry,
                     is_first_visit: true,
                     held: None,
@@ -191,34 +191,34 @@ impl Column {
 
     /// Replaces `block` with the values of a pending block that count, and returns whether there
     /// are any.
-    fn decode(&mut self, pending: &Pending, block: &mut Block) -> Result<bool, Error> {
+    fn decode(&mut self, pending: &PendingBlock, block: &mut Block) -> Result<bool, Error> {
         if pending.is_first_visit {
-            self.queue_next_entry(pending.part)?;
+            self.queue_next_entry(pending.record)?;
         }
 
-        let part = &self.parts[pending.part];
-        let table = &self.set.tables[part.table];
-        let mut result = load::load(&self.set, part, pending.entry, block)?;
+        let record = &self.records[pending.record];
+        let table = &self.set.tables[record.table];
+        let mut result = load::load(&self.set, record, pending.entry, block)?;
         if self.reached.is_some_and(|reached| reached >= pending.time) {
-            result = result.and(Err(Malformed("the index has it out of order")));
+            result = result.and(Err(MalformedBytes("the index has it out of order")));
         }
 
-        if let Err(Malformed(reason)) = result {
+        if let Err(MalformedBytes(reason)) = result {
             self.report.damage(format_args!(
                 "a block of {} is damaged ({reason}), so the values of {} {} are left out",
                 table.name,
                 KeyName(&self.key),
-                Period(pending.entry.first..=pending.entry.last)
+                DisplayTimeRange(pending.entry.first..=pending.entry.last)
             ));
             block.reset(block.values.value_type());
             return Ok(false);
         }
 
-        self.deleted.remove_from(part.table, block);
+        self.deleted.remove_from(record.table, block);
         block.trim(pending.time.max(*self.wanted.start()), *self.wanted.end());
 
         let count = block.times.len();
-        let bounds = &self.set.bounds[part.table];
+        let bounds = &self.set.bounds[record.table];
         block.trim(*bounds.times.start(), *bounds.times.end());
         if block.times.len() < count && pending.is_first_visit && !bounds.has_other_times {
             self.report.damage(format_args!(
@@ -226,7 +226,7 @@ impl Column {
                  --recover-shards copies them",
                 table.name,
                 KeyName(&self.key),
-                Period(pending.entry.first..=pending.entry.last)
+                DisplayTimeRange(pending.entry.first..=pending.entry.last)
             ));
         }
 
@@ -239,7 +239,7 @@ impl Column {
     }
 
     /// Puts a decoded block back into the heap.
-    fn hold(&mut self, pending: Pending, mut block: Block) {
+    fn hold(&mut self, pending: PendingBlock, mut block: Block) {
         let Some(&time) = block.times.first() else { return };
 
         let mut length = block.times.len();
@@ -247,7 +247,12 @@ impl Column {
             length = length.min((length / SLICES_PER_BLOCK).max(MIN_SLICE_VALUES));
         }
         if let Some(&rest) = block.times.get(length) {
-            self.pending.push(Pending { time: rest, is_first_visit: false, held: None, ..pending });
+            self.pending.push(PendingBlock {
+                time: rest,
+                is_first_visit: false,
+                held: None,
+                ..pending
+            });
         }
 
         // A few values must not keep the buffers of a whole block.
@@ -259,16 +264,21 @@ impl Column {
         }
 
         self.set.held_bytes.fetch_add(block.weight(), Ordering::Relaxed);
-        self.pending.push(Pending {
+        self.pending.push(PendingBlock {
             time,
-            held: Some(Box::new(Held { block, position: 0 })),
+            held: Some(Box::new(HeldBlock { block, position: 0 })),
             ..pending
         });
     }
 
     /// Moves values from the earliest block to `output`, until another block has its turn. Returns
     /// false if `output` takes no more.
-    fn merge(&mut self, mut pending: Pending, mut held: Box<Held>, output: &mut Block) -> bool {
+    fn merge(
+        &mut self,
+        mut pending: PendingBlock,
+        mut held: Box<HeldBlock>,
+        output: &mut Block,
+    ) -> bool {
         let value_type = held.block.values.value_type();
         if output.times.is_empty() {
             output.reset(value_type);
@@ -316,46 +326,46 @@ impl Drop for Column {
 
 /// A block that has values left.
 #[derive(Debug)]
-struct Pending {
+struct PendingBlock {
     /// No value that is left is earlier. In a decoded block, this is the time of the next one.
     time: i64,
-    part: usize,
-    entry: Entry,
+    record: usize,
+    entry: BlockIndexEntry,
     /// False for the rest of a block that was cut into slices.
     is_first_visit: bool,
-    held: Option<Box<Held>>,
+    held: Option<Box<HeldBlock>>,
 }
 
 #[derive(Debug)]
-struct Held {
+struct HeldBlock {
     block: Block,
     position: usize,
 }
 
-impl Pending {
+impl PendingBlock {
     /// The greatest rank is next. At one time, all blocks are decoded first, and then the one that
     /// wins leads.
     fn rank(&self) -> impl Ord + use<> {
-        (Reverse(self.time), self.held.is_none(), self.part, self.entry.offset)
+        (Reverse(self.time), self.held.is_none(), self.record, self.entry.offset)
     }
 }
 
-impl Ord for Pending {
+impl Ord for PendingBlock {
     fn cmp(&self, other: &Self) -> cmp::Ordering {
         self.rank().cmp(&other.rank())
     }
 }
 
-impl PartialOrd for Pending {
+impl PartialOrd for PendingBlock {
     fn partial_cmp(&self, other: &Self) -> Option<cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Pending {
+impl PartialEq for PendingBlock {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Pending {}
+impl Eq for PendingBlock {}

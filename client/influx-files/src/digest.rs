@@ -4,19 +4,19 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use xxhash_rust::xxh3::Xxh3Default;
 
-use crate::store::Listed;
+use crate::store::ListedFile;
 
 /// A hash that is the same on all hosts and in all versions, because callers store it.
 #[derive(Default)]
-pub(crate) struct Digest(Xxh3Default);
+pub(crate) struct StableHasher(Xxh3Default);
 
-impl Digest {
+impl StableHasher {
     pub(crate) fn add_number(&mut self, number: u64) {
         self.0.update(&number.to_be_bytes());
     }
 
     /// Adds the last part of a file's path, and its size.
-    pub(crate) fn add_file(&mut self, file: &Listed) {
+    pub(crate) fn add_file(&mut self, file: &ListedFile) {
         let name = file.path.file_name().unwrap_or_default().as_encoded_bytes();
 
         self.add_number(name.len() as u64);

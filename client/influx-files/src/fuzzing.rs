@@ -5,17 +5,17 @@ use std::sync::{Arc, atomic::AtomicBool};
 
 use crate::{
     Block, Error, Meta, OpenSet,
-    archive::Unpacker,
-    scratch::Scratch,
-    set::{NamedPlace, Opener, TsmFile},
-    sort::Limits,
+    archive::ArchiveUnpacker,
+    scratch::ScratchFile,
+    set::{NamedPlace, ShardSetOpener, TsmFile},
+    sort::SortLimits,
     source::{legacy, portable},
-    store::Place,
+    store::ByteLocation,
     tsm,
 };
 
 /// So little memory that even a short input is sorted in several passes.
-const LIMITS: Limits = Limits { buffer_bytes: 2 << 10, fan_in: 3 };
+const LIMITS: SortLimits = SortLimits { buffer_bytes: 2 << 10, fan_in: 3 };
 
 static NEVER: AtomicBool = AtomicBool::new(false);
 
@@ -49,7 +49,7 @@ pub fn shard(tsm: &[u8], tombstone: &[u8], wal: &[u8]) -> Result<Arc<OpenSet>, E
     let mut opener = opener();
     let mut place = |name: &str, bytes| {
         let range = opener.store.scratch.append(bytes)?;
-        Ok::<_, Error>(NamedPlace { name: name.to_owned(), place: Place::Scratch(range) })
+        Ok::<_, Error>(NamedPlace { name: name.to_owned(), place: ByteLocation::Scratch(range) })
     };
 
     let file = TsmFile {
@@ -71,7 +71,7 @@ pub fn shard(tsm: &[u8], tombstone: &[u8], wal: &[u8]) -> Result<Arc<OpenSet>, E
 pub fn archive(bytes: &[u8], is_gzip: bool) -> Result<Arc<OpenSet>, Error> {
     let mut opener = opener();
 
-    let mut unpacker = Unpacker::new(&mut opener.store.scratch, &NEVER);
+    let mut unpacker = ArchiveUnpacker::new(&mut opener.store.scratch, &NEVER);
     unpacker.read_archive(bytes, is_gzip, None, "the archive", &mut opener.report)?;
     for file in unpacker.finish() {
         opener.add_tsm(file);
@@ -80,6 +80,6 @@ pub fn archive(bytes: &[u8], is_gzip: bool) -> Result<Arc<OpenSet>, Error> {
     opener.finish(i64::MIN..=i64::MAX)
 }
 
-fn opener() -> Opener<'static> {
-    Opener::new(Scratch::new(&std::env::temp_dir()), LIMITS, &NEVER)
+fn opener() -> ShardSetOpener<'static> {
+    ShardSetOpener::new(ScratchFile::new(&std::env::temp_dir()), LIMITS, &NEVER)
 }

@@ -7,22 +7,22 @@ const SNAPPY_MAX_RATIO: usize = 22;
 
 /// Why some bytes do not follow their format, as a clause for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Malformed(pub(crate) &'static str);
+pub(crate) struct MalformedBytes(pub(crate) &'static str);
 
-pub(crate) const TOO_SHORT: Malformed = Malformed("it ends too early");
-pub(crate) const BAD_SNAPPY: Malformed = Malformed("it cannot be decompressed");
+pub(crate) const TOO_SHORT: MalformedBytes = MalformedBytes("it ends too early");
+pub(crate) const BAD_SNAPPY: MalformedBytes = MalformedBytes("it cannot be decompressed");
 
 /// The bytes that are not read yet. Numbers of fixed width are big-endian.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Input<'a>(pub(crate) &'a [u8]);
+pub(crate) struct ByteInput<'a>(pub(crate) &'a [u8]);
 
-impl<'a> Input<'a> {
+impl<'a> ByteInput<'a> {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     #[inline]
-    pub(crate) fn bytes(&mut self, length: u64) -> Result<&'a [u8], Malformed> {
+    pub(crate) fn bytes(&mut self, length: u64) -> Result<&'a [u8], MalformedBytes> {
         let length = usize::try_from(length).map_err(|_| TOO_SHORT)?;
         let (taken, rest) = self.0.split_at_checked(length).ok_or(TOO_SHORT)?;
 
@@ -31,7 +31,7 @@ impl<'a> Input<'a> {
     }
 
     #[inline]
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], MalformedBytes> {
         let (taken, rest) = self.0.split_first_chunk().ok_or(TOO_SHORT)?;
 
         self.0 = rest;
@@ -39,33 +39,33 @@ impl<'a> Input<'a> {
     }
 
     #[inline]
-    pub(crate) fn u8(&mut self) -> Result<u8, Malformed> {
+    pub(crate) fn u8(&mut self) -> Result<u8, MalformedBytes> {
         self.array().map(u8::from_be_bytes)
     }
 
     #[inline]
-    pub(crate) fn u16(&mut self) -> Result<u16, Malformed> {
+    pub(crate) fn u16(&mut self) -> Result<u16, MalformedBytes> {
         self.array().map(u16::from_be_bytes)
     }
 
     #[inline]
-    pub(crate) fn u32(&mut self) -> Result<u32, Malformed> {
+    pub(crate) fn u32(&mut self) -> Result<u32, MalformedBytes> {
         self.array().map(u32::from_be_bytes)
     }
 
     #[inline]
-    pub(crate) fn u64(&mut self) -> Result<u64, Malformed> {
+    pub(crate) fn u64(&mut self) -> Result<u64, MalformedBytes> {
         self.array().map(u64::from_be_bytes)
     }
 
     #[inline]
-    pub(crate) fn i64(&mut self) -> Result<i64, Malformed> {
+    pub(crate) fn i64(&mut self) -> Result<i64, MalformedBytes> {
         self.array().map(i64::from_be_bytes)
     }
 
     /// Reads an unsigned LEB128.
     #[inline]
-    pub(crate) fn varint(&mut self) -> Result<u64, Malformed> {
+    pub(crate) fn varint(&mut self) -> Result<u64, MalformedBytes> {
         let mut number = 0;
 
         for shift in (0..64).step_by(7) {
@@ -76,12 +76,12 @@ impl<'a> Input<'a> {
             }
         }
 
-        Err(Malformed("a number is too long"))
+        Err(MalformedBytes("a number is too long"))
     }
 
     /// Reads a varint, and then that many bytes.
     #[inline]
-    pub(crate) fn counted_bytes(&mut self) -> Result<&'a [u8], Malformed> {
+    pub(crate) fn counted_bytes(&mut self) -> Result<&'a [u8], MalformedBytes> {
         let length = self.varint()?;
         self.bytes(length)
     }
@@ -113,7 +113,7 @@ pub(crate) fn unzigzag(number: u64) -> i64 {
 }
 
 /// Replaces `output` with the content of a raw Snappy block.
-pub(crate) fn decompress(compressed: &[u8], output: &mut Vec<u8>) -> Result<(), Malformed> {
+pub(crate) fn decompress(compressed: &[u8], output: &mut Vec<u8>) -> Result<(), MalformedBytes> {
     let length = snap::raw::decompress_len(compressed).map_err(|_| BAD_SNAPPY)?;
     if length / SNAPPY_MAX_RATIO > compressed.len() {
         return Err(BAD_SNAPPY);

@@ -9,8 +9,8 @@ use std::{
 
 use crate::{
     Column, Error, OpenSet,
-    column::Part,
-    table::{Content, reader::RecordReader},
+    column::KeyRecord,
+    table::{TableContentKind, reader::RecordReader},
 };
 
 /// The buffers of one cursor share this much memory, within the limits for each.
@@ -22,22 +22,22 @@ const MAX_READ_AHEAD_BYTES: usize = 8 << 10;
 #[derive(Debug)]
 pub struct Keys {
     set: Arc<OpenSet>,
-    positions: BinaryHeap<Box<Position>>,
+    cursors: BinaryHeap<Box<TableKeyCursor>>,
 }
 
 impl Keys {
     pub(crate) fn seek(set: Arc<OpenSet>, first: &[u8]) -> Result<Self, Error> {
         let read_ahead = (BUFFER_BYTES / set.tables.len().max(1))
             .clamp(MIN_READ_AHEAD_BYTES, MAX_READ_AHEAD_BYTES);
-        let mut positions = BinaryHeap::new();
+        let mut cursors = BinaryHeap::new();
 
         for (number, table) in set.tables.iter().enumerate() {
             if let Some(reader) = RecordReader::seek(&set.store, table, first, read_ahead)? {
-                positions.push(Box::new(Position { table: number, reader }));
+                cursors.push(Box::new(TableKeyCursor { table: number, reader }));
             }
         }
 
-        Ok(Self { set, positions })
+        Ok(Self { set, cursors })
     }
 
     /// The column of the next key. All its values may turn out to be deleted.
@@ -46,13 +46,16 @@ impl Keys {
     ///
     /// Fails if a file cannot be read or has changed.
     pub fn next_column(&mut self) -> Result<Option<Column>, Error> {
-        while let Some(smallest) = self.positions.peek() {
+        while let Some(smallest) = self.cursors.peek() {
             let key = smallest.reader.key().to_vec();
-            let parts = self.take_parts(&key)?;
+            let records = self.take_parts(&key)?;
 
             // A tombstone may name a key that no file has.
-            if parts.iter().any(|part| self.set.tables[part.table].content != Content::Deletions) {
-                return Ok(Some(Column::new(Arc::clone(&self.set), key, parts)));
+            if records
+                .iter()
+                .any(|record| self.set.tables[record.table].content != TableContentKind::Deletions)
+            {
+                return Ok(Some(Column::new(Arc::clone(&self.set), key, records)));
             }
         }
 
@@ -60,53 +63,53 @@ impl Keys {
     }
 
     /// Moves all tables past `key`, and returns their records of it.
-    fn take_parts(&mut self, key: &[u8]) -> Result<Vec<Part>, Error> {
-        let mut parts = Vec::new();
+    fn take_parts(&mut self, key: &[u8]) -> Result<Vec<KeyRecord>, Error> {
+        let mut records = Vec::new();
 
-        while let Some(mut position) = self.positions.peek_mut() {
-            if position.reader.key() != key {
+        while let Some(mut cursor) = self.cursors.peek_mut() {
+            if cursor.reader.key() != key {
                 break;
             }
 
-            let table = &self.set.tables[position.table];
-            parts.push(Part {
-                table: position.table,
-                entries: position.reader.entries(&self.set.store, table)?,
+            let table = &self.set.tables[cursor.table];
+            records.push(KeyRecord {
+                table: cursor.table,
+                entries: cursor.reader.entries(&self.set.store, table)?,
             });
 
-            if !position.reader.advance(&self.set.store, table)? {
-                PeekMut::pop(position);
+            if !cursor.reader.advance(&self.set.store, table)? {
+                PeekMut::pop(cursor);
             }
         }
 
-        Ok(parts)
+        Ok(records)
     }
 }
 
 /// The next record of a table. The greatest position has the smallest key, and of those the first
 /// table.
 #[derive(Debug)]
-struct Position {
+struct TableKeyCursor {
     table: usize,
     reader: RecordReader,
 }
 
-impl Ord for Position {
+impl Ord for TableKeyCursor {
     fn cmp(&self, other: &Self) -> Ordering {
         (other.reader.key(), other.table).cmp(&(self.reader.key(), self.table))
     }
 }
 
-impl PartialOrd for Position {
+impl PartialOrd for TableKeyCursor {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Position {
+impl PartialEq for TableKeyCursor {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Position {}
+impl Eq for TableKeyCursor {}

@@ -9,7 +9,7 @@ use quorate_memory::MutexExt;
 
 use crate::{
     Error,
-    store::{Place, Store},
+    store::{ByteLocation, FileStore},
 };
 
 const PAGE_BYTES: u64 = 8 << 10;
@@ -19,17 +19,17 @@ const CACHED_PAGES: usize = 128;
 const MAX_CACHED_BYTES: usize = 512;
 
 #[derive(Default)]
-struct Page {
+struct CachedFilePage {
     /// The number of the table, and the offset in it.
     origin: Option<(usize, u64)>,
     bytes: Vec<u8>,
 }
 
-pub(crate) struct Pages {
-    slots: Box<[Mutex<Page>]>,
+pub(crate) struct FilePageCache {
+    slots: Box<[Mutex<CachedFilePage>]>,
 }
 
-impl Pages {
+impl FilePageCache {
     pub(crate) fn new() -> Self {
         Self { slots: (0..CACHED_PAGES).map(|_| Mutex::default()).collect() }
     }
@@ -38,9 +38,9 @@ impl Pages {
     /// within that place.
     pub(crate) fn read_at(
         &self,
-        store: &Store,
+        store: &FileStore,
         table: usize,
-        place: &Place,
+        place: &ByteLocation,
         offset: u64,
         buffer: &mut [u8],
     ) -> Result<(), Error> {
@@ -65,7 +65,7 @@ impl Pages {
     }
 }
 
-impl fmt::Debug for Pages {
+impl fmt::Debug for FilePageCache {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Pages").finish_non_exhaustive()
     }

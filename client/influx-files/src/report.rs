@@ -48,14 +48,14 @@ impl fmt::Display for Remark {
 
 /// Collects damage and remarks.
 #[derive(Debug, Default)]
-pub(crate) struct Report {
+pub(crate) struct DamageReport {
     damage: Vec<Damage>,
     unlisted_damage: u64,
     remarks: Vec<Remark>,
     unlisted_remarks: u64,
 }
 
-impl Report {
+impl DamageReport {
     pub(crate) fn damage(&mut self, text: fmt::Arguments<'_>) {
         if self.damage.len() < MAX_LISTED {
             self.damage.push(Damage(text.to_string()));
@@ -101,9 +101,9 @@ impl Report {
 }
 
 /// Displays bytes from a file, without the control characters that would act on a terminal.
-pub(crate) struct Printable<'a>(pub(crate) &'a [u8]);
+pub(crate) struct PrintableBytes<'a>(pub(crate) &'a [u8]);
 
-impl fmt::Display for Printable<'_> {
+impl fmt::Display for PrintableBytes<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = &self.0[..self.0.len().min(MAX_NAME_BYTES)];
 
@@ -134,16 +134,16 @@ impl fmt::Display for KeyName<'_> {
         write!(
             formatter,
             "the field \"{}\" of the series \"{}\"",
-            Printable(field),
-            Printable(series)
+            PrintableBytes(field),
+            PrintableBytes(series)
         )
     }
 }
 
 /// Displays a range of times in RFC 3339.
-pub(crate) struct Period(pub(crate) RangeInclusive<i64>);
+pub(crate) struct DisplayTimeRange(pub(crate) RangeInclusive<i64>);
 
-impl fmt::Display for Period {
+impl fmt::Display for DisplayTimeRange {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "from {} to {}", rfc3339(*self.0.start()), rfc3339(*self.0.end()))
     }

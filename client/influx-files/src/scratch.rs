@@ -16,7 +16,7 @@ use crate::{Error, platform};
 /// Up to this size, no file is needed.
 const MEMORY_BYTES: usize = 1 << 20;
 
-pub(crate) struct Scratch {
+pub(crate) struct ScratchFile {
     directory: PathBuf,
     file: Option<File>,
     file_bytes: u64,
@@ -24,7 +24,7 @@ pub(crate) struct Scratch {
     tail: Vec<u8>,
 }
 
-impl Scratch {
+impl ScratchFile {
     pub(crate) fn new(directory: &Path) -> Self {
         Self { directory: directory.to_owned(), file: None, file_bytes: 0, tail: Vec::new() }
     }
@@ -104,7 +104,7 @@ impl Scratch {
     }
 }
 
-impl fmt::Debug for Scratch {
+impl fmt::Debug for ScratchFile {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter
             .debug_struct("Scratch")

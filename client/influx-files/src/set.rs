@@ -14,18 +14,18 @@ use std::{
 
 use crate::{
     Damage, Error, Keys, Remark,
-    archive::{self, Archive},
-    digest::Digest,
+    archive::{self, ShardArchive},
+    digest::StableHasher,
     error::poll,
-    pages::Pages,
-    report::{Period, Report},
-    scratch::Scratch,
-    sort::Limits,
-    store::{Listed, Place, Store},
-    table::{Content, Table},
-    tombstone::Deletions,
-    tsm::index::{self, Scan},
-    wal::{Segment, replay::Replay},
+    pages::FilePageCache,
+    report::{DamageReport, DisplayTimeRange},
+    scratch::ScratchFile,
+    sort::SortLimits,
+    store::{ByteLocation, FileStore, ListedFile},
+    table::{IndexTable, TableContentKind},
+    tombstone::TombstoneCollector,
+    tsm::index::{self, TsmIndexScan},
+    wal::{WalSegmentReader, replay::WalReplay},
 };
 
 /// A seek reads half a span of each table on average.
@@ -39,12 +39,15 @@ const MAX_SPANS: u64 = 1 << 16;
 #[derive(Clone, Debug)]
 pub(crate) struct NamedPlace {
     pub(crate) name: String,
-    pub(crate) place: Place,
+    pub(crate) place: ByteLocation,
 }
 
 impl NamedPlace {
-    fn of(file: &Arc<Listed>) -> Self {
-        Self { name: file.path.display().to_string(), place: Place::Source(Arc::clone(file)) }
+    fn of(file: &Arc<ListedFile>) -> Self {
+        Self {
+            name: file.path.display().to_string(),
+            place: ByteLocation::Source(Arc::clone(file)),
+        }
     }
 }
 
@@ -58,20 +61,20 @@ pub(crate) struct TsmFile {
 /// A TSM file in a directory.
 #[derive(Clone, Debug)]
 pub(crate) struct ListedTsm {
-    pub(crate) values: Arc<Listed>,
-    pub(crate) tombstone: Option<Arc<Listed>>,
+    pub(crate) values: Arc<ListedFile>,
+    pub(crate) tombstone: Option<Arc<ListedFile>>,
 }
 
 /// The files of a shard. Each list goes from old to new.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardFiles {
     pub(crate) tsm: Vec<ListedTsm>,
-    pub(crate) wal: Vec<Arc<Listed>>,
-    pub(crate) archives: Vec<Archive>,
+    pub(crate) wal: Vec<Arc<ListedFile>>,
+    pub(crate) archives: Vec<ShardArchive>,
 }
 
 impl ShardFiles {
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Listed>> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<ListedFile>> {
         let tsm =
             self.tsm.iter().flat_map(|file| std::iter::once(&file.values).chain(&file.tombstone));
         tsm.chain(&self.wal).chain(self.archives.iter().map(|archive| &archive.file))
@@ -89,14 +92,14 @@ impl ShardFiles {
 
 /// The times to which the values of a table are limited.
 #[derive(Clone, Debug)]
-pub(crate) struct Bounds {
+pub(crate) struct TableTimeBounds {
     pub(crate) times: RangeInclusive<i64>,
     /// Whether values at other times have an account of their own. Otherwise they are damage.
     pub(crate) has_other_times: bool,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Shard {
+pub(crate) struct SourceShard {
     pub(crate) id: u64,
     pub(crate) times: RangeInclusive<i64>,
     pub(crate) files: ShardFiles,
@@ -110,12 +113,12 @@ pub(crate) struct Shard {
 pub struct ShardSet {
     times: RangeInclusive<i64>,
     /// In the order of their ids.
-    shards: Arc<[Shard]>,
+    shards: Arc<[SourceShard]>,
 }
 
 impl ShardSet {
     /// Joins the shards of a policy into disjoint sets, in the order of time.
-    pub(crate) fn join(mut shards: Vec<Shard>) -> Vec<Self> {
+    pub(crate) fn join(mut shards: Vec<SourceShard>) -> Vec<Self> {
         shards.sort_unstable_by_key(|shard| *shard.times.start());
 
         let mut sets = Vec::new();
@@ -136,11 +139,11 @@ impl ShardSet {
         sets
     }
 
-    pub(crate) fn of(shard: Shard) -> Self {
+    pub(crate) fn of(shard: SourceShard) -> Self {
         Self { times: shard.times.clone(), shards: [shard].into() }
     }
 
-    pub(crate) fn shards(&self) -> &[Shard] {
+    pub(crate) fn shards(&self) -> &[SourceShard] {
         &self.shards
     }
 
@@ -160,7 +163,7 @@ impl ShardSet {
     /// files.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        let mut digest = Digest::default();
+        let mut digest = StableHasher::default();
 
         for shard in self.shards.iter() {
             digest.add_number(shard.id);
@@ -185,17 +188,17 @@ impl ShardSet {
     /// Fails if a file cannot be read or has changed, if the temporary file fails, or with
     /// [`Error::Stopped`] soon after `stop` is set.
     pub fn open(&self, scratch: &Path, stop: &AtomicBool) -> Result<Arc<OpenSet>, Error> {
-        self.open_with(Limits::default(), scratch, stop)
+        self.open_with(SortLimits::default(), scratch, stop)
     }
 
     pub(crate) fn open_with(
         &self,
-        limits: Limits,
+        limits: SortLimits,
         scratch: &Path,
         stop: &AtomicBool,
     ) -> Result<Arc<OpenSet>, Error> {
         poll(stop)?;
-        let mut opener = Opener::new(Scratch::new(scratch), limits, stop);
+        let mut opener = ShardSetOpener::new(ScratchFile::new(scratch), limits, stop);
 
         for shard in self.shards.iter() {
             for file in archive::unpack(
@@ -217,8 +220,10 @@ impl ShardSet {
             let segments: Vec<_> = shard.files.wal.iter().map(NamedPlace::of).collect();
             opener.add_wal(&segments)?;
 
-            let bounds =
-                Bounds { times: shard.times.clone(), has_other_times: shard.has_other_times };
+            let bounds = TableTimeBounds {
+                times: shard.times.clone(),
+                has_other_times: shard.has_other_times,
+            };
             opener.bounds.resize(opener.tables.len(), bounds);
         }
 
@@ -227,23 +232,23 @@ impl ShardSet {
 }
 
 /// Collects the tables of a set, from the one that loses to the one that wins.
-pub(crate) struct Opener<'a> {
-    pub(crate) store: Store,
-    pub(crate) report: Report,
-    limits: Limits,
+pub(crate) struct ShardSetOpener<'a> {
+    pub(crate) store: FileStore,
+    pub(crate) report: DamageReport,
+    limits: SortLimits,
     stop: &'a AtomicBool,
-    tables: Vec<Table>,
-    bounds: Vec<Bounds>,
+    tables: Vec<IndexTable>,
+    bounds: Vec<TableTimeBounds>,
     /// Each tombstone with the number of its table.
     tombstones: Vec<(usize, NamedPlace)>,
     has_sorted_wal: bool,
 }
 
-impl<'a> Opener<'a> {
-    pub(crate) fn new(scratch: Scratch, limits: Limits, stop: &'a AtomicBool) -> Self {
+impl<'a> ShardSetOpener<'a> {
+    pub(crate) fn new(scratch: ScratchFile, limits: SortLimits, stop: &'a AtomicBool) -> Self {
         Self {
-            store: Store::new(scratch),
-            report: Report::default(),
+            store: FileStore::new(scratch),
+            report: DamageReport::default(),
             limits,
             stop,
             tables: Vec::new(),
@@ -259,13 +264,18 @@ impl<'a> Opener<'a> {
         }
 
         let NamedPlace { name, place } = file.values;
-        self.tables.push(Table { name, content: Content::Tsm, place, spans: Vec::new() });
+        self.tables.push(IndexTable {
+            name,
+            content: TableContentKind::Tsm,
+            place,
+            spans: Vec::new(),
+        });
     }
 
     pub(crate) fn add_wal(&mut self, segments: &[NamedPlace]) -> Result<(), Error> {
-        let mut replay = Replay::new(self.limits);
+        let mut replay = WalReplay::new(self.limits);
         for segment in segments {
-            Segment::new(&mut self.store, &segment.place, self.stop).read(
+            WalSegmentReader::new(&mut self.store, &segment.place, self.stop).read(
                 &segment.name,
                 &mut replay,
                 &mut self.report,
@@ -288,15 +298,17 @@ impl<'a> Opener<'a> {
         self.scan_indexes()?;
         self.read_tombstones()?;
         self.store.scratch.finish()?;
-        self.bounds
-            .resize(self.tables.len(), Bounds { times: times.clone(), has_other_times: false });
+        self.bounds.resize(
+            self.tables.len(),
+            TableTimeBounds { times: times.clone(), has_other_times: false },
+        );
 
         Ok(Arc::new(OpenSet {
-            damage: self.report.take_damage(format_args!("the shards {}", Period(times))),
+            damage: self.report.take_damage(format_args!("the shards {}", DisplayTimeRange(times))),
             remarks: self.report.into_remarks(),
             has_sorted_wal: self.has_sorted_wal,
             store: self.store,
-            pages: Pages::new(),
+            pages: FilePageCache::new(),
             tables: self.tables,
             bounds: self.bounds,
             held_bytes: AtomicUsize::new(0),
@@ -307,7 +319,7 @@ impl<'a> Opener<'a> {
         let mut indexes = Vec::new();
         let mut index_bytes = 0_u64;
 
-        for table in self.tables.iter_mut().filter(|table| table.content == Content::Tsm) {
+        for table in self.tables.iter_mut().filter(|table| table.content == TableContentKind::Tsm) {
             poll(self.stop)?;
 
             let index = index::locate(&self.store, &table.place)?;
@@ -319,17 +331,14 @@ impl<'a> Opener<'a> {
 
         let span_bytes = MIN_SPAN_BYTES.max(index_bytes / MAX_SPANS);
         for (table, index) in indexes {
-            table.spans = Scan::new(&self.store, &table.place, &table.name, self.stop).run(
-                index,
-                span_bytes,
-                &mut self.report,
-            )?;
+            table.spans = TsmIndexScan::new(&self.store, &table.place, &table.name, self.stop)
+                .run(index, span_bytes, &mut self.report)?;
         }
         Ok(())
     }
 
     fn read_tombstones(&mut self) -> Result<(), Error> {
-        let mut deletions = Deletions::new(self.limits);
+        let mut deletions = TombstoneCollector::new(self.limits);
 
         for (number, tombstone) in &self.tombstones {
             if deletions.read(&mut self.store, &tombstone.place, *number, self.stop)? {
@@ -353,11 +362,11 @@ impl<'a> Opener<'a> {
 /// A set whose values can be read, by several threads at once.
 #[derive(Debug)]
 pub struct OpenSet {
-    pub(crate) store: Store,
-    pub(crate) pages: Pages,
-    pub(crate) tables: Vec<Table>,
+    pub(crate) store: FileStore,
+    pub(crate) pages: FilePageCache,
+    pub(crate) tables: Vec<IndexTable>,
     /// The bounds of each table.
-    pub(crate) bounds: Vec<Bounds>,
+    pub(crate) bounds: Vec<TableTimeBounds>,
     /// The memory of the overlapping blocks that all its columns hold decoded.
     pub(crate) held_bytes: AtomicUsize,
     damage: Vec<Damage>,

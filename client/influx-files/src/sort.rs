@@ -11,8 +11,8 @@ use std::{collections::HashMap, ops::Range, sync::atomic::AtomicBool};
 use self::run::RunWriter;
 use crate::{
     Error,
-    input::{Input, put_counted_bytes},
-    scratch::Scratch,
+    input::{ByteInput, put_counted_bytes},
+    scratch::ScratchFile,
 };
 
 /// What a key costs in the buffer besides its bytes: its allocation, its slot in the map, and its
@@ -21,46 +21,46 @@ const KEY_OVERHEAD_BYTES: usize = 96;
 
 /// How much memory a sort takes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
+pub(crate) struct SortLimits {
     pub(crate) buffer_bytes: usize,
     /// How many runs are merged at once. Each takes a page of memory.
     pub(crate) fan_in: usize,
 }
 
-impl Default for Limits {
+impl Default for SortLimits {
     fn default() -> Self {
         Self { buffer_bytes: 5 << 20, fan_in: 128 }
     }
 }
 
 /// Receives items in their sorted order.
-pub(crate) trait Sink {
+pub(crate) trait SortedItemSink {
     /// Announces the key of the following items.
-    fn begin_key(&mut self, scratch: &mut Scratch, key: &[u8]) -> Result<(), Error>;
+    fn begin_key(&mut self, scratch: &mut ScratchFile, key: &[u8]) -> Result<(), Error>;
 
-    fn item(&mut self, scratch: &mut Scratch, time: i64, payload: &[u8]) -> Result<(), Error>;
+    fn item(&mut self, scratch: &mut ScratchFile, time: i64, payload: &[u8]) -> Result<(), Error>;
 }
 
 #[derive(Clone, Copy)]
-struct Item {
+struct SortItem {
     key: u32,
     /// Where the payload is in the buffer, which also gives the order of arrival.
     payload: u32,
     time: i64,
 }
 
-pub(crate) struct Sorter {
-    limits: Limits,
+pub(crate) struct KeyTimeSorter {
+    limits: SortLimits,
     /// Each key is stored once, and has a number.
     keys: HashMap<Box<[u8]>, u32>,
     key_bytes: usize,
-    items: Vec<Item>,
+    items: Vec<SortItem>,
     payloads: Vec<u8>,
     runs: Vec<Range<u64>>,
 }
 
-impl Sorter {
-    pub(crate) fn new(limits: Limits) -> Self {
+impl KeyTimeSorter {
+    pub(crate) fn new(limits: SortLimits) -> Self {
         Self {
             limits,
             keys: HashMap::new(),
@@ -74,7 +74,7 @@ impl Sorter {
     /// Adds an item. Its payload must be small, because the merge holds one of each run.
     pub(crate) fn push(
         &mut self,
-        scratch: &mut Scratch,
+        scratch: &mut ScratchFile,
         key: &[u8],
         time: i64,
         payload: &[u8],
@@ -89,10 +89,10 @@ impl Sorter {
             }
         };
 
-        self.items.push(Item { key, payload: self.payloads.len() as u32, time });
+        self.items.push(SortItem { key, payload: self.payloads.len() as u32, time });
         put_counted_bytes(&mut self.payloads, payload);
 
-        if self.key_bytes + self.items.len() * size_of::<Item>() + self.payloads.len()
+        if self.key_bytes + self.items.len() * size_of::<SortItem>() + self.payloads.len()
             > self.limits.buffer_bytes
         {
             self.spill(scratch)?;
@@ -103,8 +103,8 @@ impl Sorter {
     /// Gives all items to `sink`.
     pub(crate) fn finish(
         mut self,
-        scratch: &mut Scratch,
-        sink: &mut dyn Sink,
+        scratch: &mut ScratchFile,
+        sink: &mut dyn SortedItemSink,
         stop: &AtomicBool,
     ) -> Result<(), Error> {
         if self.runs.is_empty() {
@@ -123,7 +123,7 @@ impl Sorter {
         run::merge(scratch, &runs, sink, stop)
     }
 
-    fn spill(&mut self, scratch: &mut Scratch) -> Result<(), Error> {
+    fn spill(&mut self, scratch: &mut ScratchFile) -> Result<(), Error> {
         let mut writer = RunWriter::new(scratch);
         self.drain(scratch, &mut writer)?;
 
@@ -132,7 +132,11 @@ impl Sorter {
     }
 
     /// Sorts the buffer, and empties it into `sink`.
-    fn drain(&mut self, scratch: &mut Scratch, sink: &mut dyn Sink) -> Result<(), Error> {
+    fn drain(
+        &mut self,
+        scratch: &mut ScratchFile,
+        sink: &mut dyn SortedItemSink,
+    ) -> Result<(), Error> {
         let mut keys: Vec<_> = self.keys.drain().collect();
         keys.sort_unstable();
 
@@ -151,7 +155,7 @@ impl Sorter {
             sink.begin_key(scratch, key)?;
 
             for item in items {
-                let payload = Input(&self.payloads[item.payload as usize..])
+                let payload = ByteInput(&self.payloads[item.payload as usize..])
                     .counted_bytes()
                     .unwrap_or_default();
                 sink.item(scratch, item.time, payload)?;
@@ -168,7 +172,7 @@ impl Sorter {
 /// Merges neighbouring runs, but no more of them than it takes to leave `fan_in`. A few more runs
 /// thus cost only a little more.
 fn shorten(
-    scratch: &mut Scratch,
+    scratch: &mut ScratchFile,
     mut runs: &[Range<u64>],
     fan_in: usize,
     stop: &AtomicBool,

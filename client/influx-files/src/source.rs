@@ -22,9 +22,9 @@ use std::{
 };
 
 pub use self::listing::UnknownShards;
-use self::listing::{INTERNAL, Listing, LiveShard, UnknownShard};
+use self::listing::{INTERNAL, LiveShard, SourceListing, UnknownShard};
 use crate::{
-    Error, Meta, PolicyName, Remark, ShardSet, Unread, running, set::Shard, store::Listed,
+    Error, Meta, PolicyName, Remark, ShardSet, Unread, running, set::SourceShard, store::ListedFile,
 };
 
 /// The three directories of an InfluxDB, which can be configured apart.
@@ -70,7 +70,7 @@ pub enum Kind {
 
 /// Where a source is.
 #[derive(Clone, Debug)]
-enum Location {
+enum SourceLocation {
     Directory(Directories),
     /// With a `manifest`, only that run is read.
     Portable {
@@ -80,8 +80,8 @@ enum Location {
     Legacy(PathBuf),
 }
 
-impl Location {
-    fn list(&self, unknown: UnknownShards) -> Result<Listing, Error> {
+impl SourceLocation {
+    fn list(&self, unknown: UnknownShards) -> Result<SourceListing, Error> {
         match self {
             Self::Directory(directories) => directory::list(directories, unknown),
             Self::Portable { directory, manifest } => {
@@ -104,11 +104,11 @@ impl Location {
 /// The files of one InfluxDB 1.x. Nothing ever changes them.
 #[derive(Debug)]
 pub struct Source {
-    location: Location,
+    location: SourceLocation,
     meta: Meta,
     /// The sets of each policy of each database.
     sets: HashMap<String, HashMap<String, Vec<ShardSet>>>,
-    files: Vec<Arc<Listed>>,
+    files: Vec<Arc<ListedFile>>,
     digest: u64,
     remarks: Vec<Remark>,
     unknown: UnknownShards,
@@ -157,20 +157,20 @@ impl Source {
         directories: &Directories,
         unknown: UnknownShards,
     ) -> Result<Self, Error> {
-        Self::open_location(Location::Directory(directories.clone()), unknown)
+        Self::open_location(SourceLocation::Directory(directories.clone()), unknown)
     }
 
-    fn open_location(location: Location, unknown: UnknownShards) -> Result<Self, Error> {
+    fn open_location(location: SourceLocation, unknown: UnknownShards) -> Result<Self, Error> {
         let mut listing = location.list(unknown)?;
         let files = listing.files().cloned().collect();
         let digest = listing.digest();
 
         let shared = listing.unknown.iter().filter(|shard| shard.live_times.is_some());
         let shared: BTreeSet<_> = shared.map(|shard| shard.id).collect();
-        let mut live = BTreeMap::<PolicyName, Vec<Shard>>::new();
+        let mut live = BTreeMap::<PolicyName, Vec<SourceShard>>::new();
         for LiveShard { id, owner, times } in LiveShard::all(&listing.meta) {
             if let Some(files) = listing.shards.remove(&id).filter(|files| !files.is_empty()) {
-                let shard = Shard { id, times, files, has_other_times: shared.contains(&id) };
+                let shard = SourceShard { id, times, files, has_other_times: shared.contains(&id) };
                 live.entry(owner).or_default().push(shard);
             }
         }
@@ -198,7 +198,7 @@ impl Source {
         Ok(source)
     }
 
-    fn add_shards(&mut self, shards: BTreeMap<PolicyName, Vec<Shard>>) {
+    fn add_shards(&mut self, shards: BTreeMap<PolicyName, Vec<SourceShard>>) {
         for (PolicyName { database, policy }, mut shards) in shards {
             let sets = self.sets.entry(database).or_default().entry(policy).or_default();
             shards.extend(sets.iter().flat_map(ShardSet::shards).cloned());
@@ -222,7 +222,7 @@ impl Source {
     ) -> Result<(), Error> {
         let wanted = self.unexamined.iter().filter(|shard| is_wanted(&shard.owner.database));
         let total_bytes = wanted.map(|shard| shard.files.bytes()).fold(0, u64::saturating_add);
-        let mut recovered = BTreeMap::<PolicyName, Vec<Shard>>::new();
+        let mut recovered = BTreeMap::<PolicyName, Vec<SourceShard>>::new();
         let mut unread = Vec::new();
 
         for shard in &self.unexamined {
@@ -274,9 +274,9 @@ impl Source {
     #[must_use]
     pub fn kind(&self) -> Kind {
         match self.location {
-            Location::Directory(_) => Kind::Directory,
-            Location::Portable { .. } => Kind::PortableBackup,
-            Location::Legacy(_) => Kind::LegacyBackup,
+            SourceLocation::Directory(_) => Kind::Directory,
+            SourceLocation::Portable { .. } => Kind::PortableBackup,
+            SourceLocation::Legacy(_) => Kind::LegacyBackup,
         }
     }
 
@@ -350,7 +350,7 @@ impl Source {
     ///
     /// Fails with [`Error::Running`] if a process has one of its files open for writing.
     pub fn check_stopped(&self) -> Result<(), Error> {
-        let Location::Directory(directories) = &self.location else { return Ok(()) };
+        let SourceLocation::Directory(directories) = &self.location else { return Ok(()) };
 
         let shards =
             self.sets.values().flat_map(HashMap::values).flatten().flat_map(ShardSet::shards);
@@ -370,10 +370,10 @@ impl Source {
     #[must_use]
     pub fn can_see_server(&self) -> bool {
         match &self.location {
-            Location::Directory(_) => {
+            SourceLocation::Directory(_) => {
                 running::is_visible(self.files.first().map(|file| file.path.as_path()))
             }
-            Location::Portable { .. } | Location::Legacy(_) => true,
+            SourceLocation::Portable { .. } | SourceLocation::Legacy(_) => true,
         }
     }
 

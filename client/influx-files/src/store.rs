@@ -11,14 +11,14 @@ use std::{
 
 use quorate_memory::MutexExt;
 
-use crate::{Error, platform, scratch::Scratch};
+use crate::{Error, platform, scratch::ScratchFile};
 
 /// A set closes the least recently used file when it has this many open.
 const MAX_OPEN_FILES: usize = 32;
 
 /// A file of the source, as it was when the source was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Listed {
+pub(crate) struct ListedFile {
     pub(crate) path: PathBuf,
     pub(crate) size: u64,
     pub(crate) modified: Option<SystemTime>,
@@ -26,12 +26,12 @@ pub(crate) struct Listed {
 
 /// Where the bytes of a file are.
 #[derive(Clone, Debug)]
-pub(crate) enum Place {
-    Source(Arc<Listed>),
+pub(crate) enum ByteLocation {
+    Source(Arc<ListedFile>),
     Scratch(Range<u64>),
 }
 
-impl Place {
+impl ByteLocation {
     pub(crate) fn len(&self) -> u64 {
         match self {
             Self::Source(listed) => listed.size,
@@ -41,27 +41,27 @@ impl Place {
 }
 
 #[derive(Debug)]
-pub(crate) struct Store {
-    pub(crate) scratch: Scratch,
+pub(crate) struct FileStore {
+    pub(crate) scratch: ScratchFile,
     /// The most recently used file is the last one.
-    open_files: Mutex<Vec<(Arc<Listed>, Arc<File>)>>,
+    open_files: Mutex<Vec<(Arc<ListedFile>, Arc<File>)>>,
 }
 
-impl Store {
-    pub(crate) fn new(scratch: Scratch) -> Self {
+impl FileStore {
+    pub(crate) fn new(scratch: ScratchFile) -> Self {
         Self { scratch, open_files: Mutex::default() }
     }
 
     /// Fills `buffer`. The caller has checked that the range lies within the place.
     pub(crate) fn read_at(
         &self,
-        place: &Place,
+        place: &ByteLocation,
         offset: u64,
         buffer: &mut [u8],
     ) -> Result<(), Error> {
         match place {
-            Place::Scratch(range) => self.scratch.read_at(range.start + offset, buffer),
-            Place::Source(listed) => self
+            ByteLocation::Scratch(range) => self.scratch.read_at(range.start + offset, buffer),
+            ByteLocation::Source(listed) => self
                 .open(listed)
                 .and_then(|file| platform::read_at(&file, offset, buffer))
                 .map_err(|source| Error::of_listed(&listed.path, source)),
@@ -69,14 +69,14 @@ impl Store {
     }
 
     /// The error for bytes that were sound when they were first read, and are not now.
-    pub(crate) fn changed(&self, place: &Place) -> Error {
+    pub(crate) fn changed(&self, place: &ByteLocation) -> Error {
         match place {
-            Place::Source(listed) => Error::Changed { path: listed.path.clone() },
-            Place::Scratch(_) => self.scratch.corrupted(),
+            ByteLocation::Source(listed) => Error::Changed { path: listed.path.clone() },
+            ByteLocation::Scratch(_) => self.scratch.corrupted(),
         }
     }
 
-    fn open(&self, listed: &Arc<Listed>) -> io::Result<Arc<File>> {
+    fn open(&self, listed: &Arc<ListedFile>) -> io::Result<Arc<File>> {
         let mut open_files = self.open_files.locked();
 
         let position = open_files.iter().rposition(|(open, _)| Arc::ptr_eq(open, listed));
@@ -95,13 +95,13 @@ impl Store {
 
 /// A buffer for many small reads of one place, at offsets that mostly ascend.
 #[derive(Debug)]
-pub(crate) struct Window {
+pub(crate) struct ReadAheadWindow {
     start: u64,
     bytes: Vec<u8>,
     read_ahead: usize,
 }
 
-impl Window {
+impl ReadAheadWindow {
     pub(crate) fn new(read_ahead: usize) -> Self {
         Self { start: 0, bytes: Vec::new(), read_ahead }
     }
@@ -110,8 +110,8 @@ impl Window {
     #[inline]
     pub(crate) fn get(
         &mut self,
-        store: &Store,
-        place: &Place,
+        store: &FileStore,
+        place: &ByteLocation,
         offset: u64,
         length: usize,
     ) -> Result<&[u8], Error> {

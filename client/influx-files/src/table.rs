@@ -11,15 +11,15 @@ pub(crate) mod writer;
 use std::ops::Range;
 
 use crate::{
-    input::{Input, Malformed},
-    store::Place,
+    input::{ByteInput, MalformedBytes},
+    store::ByteLocation,
 };
 
 pub(crate) const ENTRY_BYTES: usize = 28;
 
 /// What the entries of a table stand for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Content {
+pub(crate) enum TableContentKind {
     /// Blocks of a TSM file.
     Tsm,
     /// Blocks that the replay of a WAL has written.
@@ -29,30 +29,30 @@ pub(crate) enum Content {
 }
 
 #[derive(Debug)]
-pub(crate) struct Table {
+pub(crate) struct IndexTable {
     /// The file, for messages.
     pub(crate) name: String,
-    pub(crate) content: Content,
-    pub(crate) place: Place,
+    pub(crate) content: TableContentKind,
+    pub(crate) place: ByteLocation,
     /// Ranges of whole records, in the order of their keys. Only tables that this crate writes
     /// repeat a key.
     pub(crate) spans: Vec<Range<u64>>,
 }
 
 /// The part of a record before its entries.
-pub(crate) struct Head<'a> {
+pub(crate) struct IndexRecordHead<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) type_number: u8,
     pub(crate) count: u16,
 }
 
-impl<'a> Head<'a> {
+impl<'a> IndexRecordHead<'a> {
     pub(crate) fn size(key_bytes: u16) -> usize {
         usize::from(key_bytes) + 5
     }
 
     #[inline]
-    pub(crate) fn read(input: &mut Input<'a>) -> Result<Self, Malformed> {
+    pub(crate) fn read(input: &mut ByteInput<'a>) -> Result<Self, MalformedBytes> {
         let key_bytes = input.u16()?;
         Ok(Self {
             key: input.bytes(key_bytes.into())?,
@@ -73,16 +73,16 @@ impl<'a> Head<'a> {
 /// A block's first and last time, and where it is. The entries of a record are sorted by their
 /// first times.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Entry {
+pub(crate) struct BlockIndexEntry {
     pub(crate) first: i64,
     pub(crate) last: i64,
     pub(crate) offset: u64,
     pub(crate) size: u32,
 }
 
-impl Entry {
+impl BlockIndexEntry {
     #[inline]
-    pub(crate) fn read(input: &mut Input<'_>) -> Result<Self, Malformed> {
+    pub(crate) fn read(input: &mut ByteInput<'_>) -> Result<Self, MalformedBytes> {
         Ok(Self {
             first: input.i64()?,
             last: input.i64()?,

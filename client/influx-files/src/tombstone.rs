@@ -15,12 +15,12 @@ use flate2::bufread::MultiGzDecoder;
 use crate::{
     Error,
     error::poll,
-    input::Input,
-    scratch::Scratch,
+    input::ByteInput,
+    scratch::ScratchFile,
     series,
-    sort::{Limits, Sink, Sorter},
-    store::{Place, Store},
-    table::{Content, Entry, Table, writer::TableWriter},
+    sort::{KeyTimeSorter, SortLimits, SortedItemSink},
+    store::{ByteLocation, FileStore},
+    table::{BlockIndexEntry, IndexTable, TableContentKind, writer::TableWriter},
 };
 
 const PLAIN: [u8; 4] = [0, 0, 0x15, 2];
@@ -30,21 +30,21 @@ const GZIP_MEMBERS: [u8; 4] = [0, 0, 0x15, 4];
 const MAX_KEY_BYTES: usize = u16::MAX as usize;
 
 /// The deletions of a set that are read so far.
-pub(crate) struct Deletions {
-    sorter: Sorter,
+pub(crate) struct TombstoneCollector {
+    sorter: KeyTimeSorter,
 }
 
-impl Deletions {
-    pub(crate) fn new(limits: Limits) -> Self {
-        Self { sorter: Sorter::new(limits) }
+impl TombstoneCollector {
+    pub(crate) fn new(limits: SortLimits) -> Self {
+        Self { sorter: KeyTimeSorter::new(limits) }
     }
 
     /// Adds the deletions of a file, which apply to the table with the number `table`. Returns
     /// whether the file is sound.
     pub(crate) fn read(
         &mut self,
-        store: &mut Store,
-        place: &Place,
+        store: &mut FileStore,
+        place: &ByteLocation,
         table: usize,
         stop: &AtomicBool,
     ) -> Result<bool, Error> {
@@ -98,11 +98,15 @@ impl Deletions {
         failure.map_or(Ok(is_sound), Err)
     }
 
-    pub(crate) fn finish(self, scratch: &mut Scratch, stop: &AtomicBool) -> Result<Table, Error> {
+    pub(crate) fn finish(
+        self,
+        scratch: &mut ScratchFile,
+        stop: &AtomicBool,
+    ) -> Result<IndexTable, Error> {
         let mut writer = DeletionWriter(TableWriter::default());
         self.sorter.finish(scratch, &mut writer, stop)?;
 
-        writer.0.finish(scratch, "the tombstones".to_owned(), Content::Deletions)
+        writer.0.finish(scratch, "the tombstones".to_owned(), TableContentKind::Deletions)
     }
 }
 
@@ -150,8 +154,8 @@ fn read_array<const N: usize>(content: &mut dyn BufRead) -> io::Result<[u8; N]> 
 /// Reads a place as a stream. It keeps a failure of the disk aside, so that it is not taken for
 /// damage of the content.
 struct PlaceReader<'a, 'b> {
-    store: &'a RefCell<&'b mut Store>,
-    place: &'a Place,
+    store: &'a RefCell<&'b mut FileStore>,
+    place: &'a ByteLocation,
     position: u64,
     failure: &'a mut Option<Error>,
 }
@@ -174,16 +178,16 @@ impl Read for PlaceReader<'_, '_> {
 
 struct DeletionWriter(TableWriter);
 
-impl Sink for DeletionWriter {
-    fn begin_key(&mut self, scratch: &mut Scratch, key: &[u8]) -> Result<(), Error> {
+impl SortedItemSink for DeletionWriter {
+    fn begin_key(&mut self, scratch: &mut ScratchFile, key: &[u8]) -> Result<(), Error> {
         self.0.begin_key(scratch, key)
     }
 
-    fn item(&mut self, scratch: &mut Scratch, first: i64, payload: &[u8]) -> Result<(), Error> {
-        let mut input = Input(payload);
+    fn item(&mut self, scratch: &mut ScratchFile, first: i64, payload: &[u8]) -> Result<(), Error> {
+        let mut input = ByteInput(payload);
         let last = input.i64().map_err(|_| scratch.corrupted())?;
         let table = input.u64().map_err(|_| scratch.corrupted())?;
 
-        self.0.add(scratch, 0, Entry { first, last, offset: table, size: 0 })
+        self.0.add(scratch, 0, BlockIndexEntry { first, last, offset: table, size: 0 })
     }
 }

@@ -10,20 +10,20 @@ mod times;
 
 use crate::{
     Block, Strings, Values,
-    block::Type,
-    input::{self, Input, Malformed},
+    block::TsmValueType,
+    input::{self, ByteInput, MalformedBytes},
 };
 
 pub(crate) const HEADER: [u8; 5] = [0x16, 0xD1, 0x16, 0xD1, 1];
 pub(crate) const CHECKSUM_BYTES: usize = 4;
-pub(crate) const WRONG_CHECKSUM: Malformed = Malformed("its checksum is wrong");
+pub(crate) const WRONG_CHECKSUM: MalformedBytes = MalformedBytes("its checksum is wrong");
 
 /// InfluxDB writes 1,000 values into a block. Other writers may use more, but a few bytes must not
 /// claim all memory.
 const MAX_VALUES: usize = 1 << 16;
 
-const UNKNOWN_ENCODING: Malformed = Malformed("its encoding is unknown");
-const WRONG_COUNT: Malformed = Malformed("it does not have one value for each time");
+const UNKNOWN_ENCODING: MalformedBytes = MalformedBytes("its encoding is unknown");
+const WRONG_COUNT: MalformedBytes = MalformedBytes("it does not have one value for each time");
 
 /// The position of a file among those of its shard. A later file wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,13 +46,14 @@ impl FileNumber {
 }
 
 /// Verifies a block, and replaces `block` with its values, whose times are then strictly ascending.
-pub(crate) fn decode_block(bytes: &[u8], block: &mut Block) -> Result<(), Malformed> {
-    let mut input = Input(bytes);
+pub(crate) fn decode_block(bytes: &[u8], block: &mut Block) -> Result<(), MalformedBytes> {
+    let mut input = ByteInput(bytes);
     if input.u32()? != crc32fast::hash(input.0) {
         return Err(WRONG_CHECKSUM);
     }
 
-    let value_type = Type::from_number(input.u8()?).ok_or(Malformed("its type is unknown"))?;
+    let value_type =
+        TsmValueType::from_number(input.u8()?).ok_or(MalformedBytes("its type is unknown"))?;
     block.reset(value_type);
     times::decode(input.counted_bytes()?, &mut block.times)?;
 
@@ -71,12 +72,12 @@ pub(crate) fn decode_block(bytes: &[u8], block: &mut Block) -> Result<(), Malfor
     remove_repeated_times(block)
 }
 
-fn remove_repeated_times(block: &mut Block) -> Result<(), Malformed> {
+fn remove_repeated_times(block: &mut Block) -> Result<(), MalformedBytes> {
     if block.times.is_sorted_by(|earlier, later| earlier < later) {
         return Ok(());
     }
     if !block.times.is_sorted() {
-        return Err(Malformed("its times are out of order"));
+        return Err(MalformedBytes("its times are out of order"));
     }
 
     let is_last_of_its_time: Vec<_> =
@@ -86,10 +87,10 @@ fn remove_repeated_times(block: &mut Block) -> Result<(), Malformed> {
 }
 
 fn decode_booleans(
-    mut input: Input<'_>,
+    mut input: ByteInput<'_>,
     count: usize,
     values: &mut Vec<bool>,
-) -> Result<(), Malformed> {
+) -> Result<(), MalformedBytes> {
     if input.u8()? >> 4 != 1 {
         return Err(UNKNOWN_ENCODING);
     }
@@ -103,16 +104,16 @@ fn decode_booleans(
 }
 
 fn decode_strings(
-    mut input: Input<'_>,
+    mut input: ByteInput<'_>,
     count: usize,
     values: &mut Strings,
-) -> Result<(), Malformed> {
+) -> Result<(), MalformedBytes> {
     if input.u8()? >> 4 != 1 {
         return Err(UNKNOWN_ENCODING);
     }
     input::decompress(input.0, &mut values.bytes)?;
 
-    let mut rest = Input(&values.bytes);
+    let mut rest = ByteInput(&values.bytes);
     values.ranges.reserve(count);
     for _ in 0..count {
         let length = rest.counted_bytes()?.len();

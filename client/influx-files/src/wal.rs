@@ -12,18 +12,18 @@ pub(crate) mod replay;
 use std::sync::atomic::AtomicBool;
 
 use self::{
-    content::Content,
-    entry::{Kind, Operation, Parser},
-    replay::Replay,
+    content::WalEntryContent,
+    entry::{WalEntryKind, WalEntryParser, WalOperation},
+    replay::WalReplay,
 };
 use crate::{
     Error,
     error::poll,
-    input::{Input, TOO_SHORT},
-    report::Report,
-    scratch::Scratch,
+    input::{ByteInput, TOO_SHORT},
+    report::DamageReport,
+    scratch::ScratchFile,
     series,
-    store::{Place, Store, Window},
+    store::{ByteLocation, FileStore, ReadAheadWindow},
 };
 
 const HEADER_BYTES: usize = 5;
@@ -34,28 +34,32 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
     name.strip_prefix('_')?.strip_suffix(".wal")?.parse().ok()
 }
 
-pub(crate) struct Segment<'a> {
-    store: &'a mut Store,
-    place: &'a Place,
+pub(crate) struct WalSegmentReader<'a> {
+    store: &'a mut FileStore,
+    place: &'a ByteLocation,
     stop: &'a AtomicBool,
-    window: Window,
+    window: ReadAheadWindow,
     /// The content of the entry that was found last.
-    content: Content,
+    content: WalEntryContent,
 }
 
 struct ValidEntry {
-    kind: Kind,
+    kind: WalEntryKind,
     end: u64,
 }
 
-impl<'a> Segment<'a> {
-    pub(crate) fn new(store: &'a mut Store, place: &'a Place, stop: &'a AtomicBool) -> Self {
+impl<'a> WalSegmentReader<'a> {
+    pub(crate) fn new(
+        store: &'a mut FileStore,
+        place: &'a ByteLocation,
+        stop: &'a AtomicBool,
+    ) -> Self {
         Self {
             store,
             place,
             stop,
-            window: Window::new(READ_AHEAD_BYTES),
-            content: Content::default(),
+            window: ReadAheadWindow::new(READ_AHEAD_BYTES),
+            content: WalEntryContent::default(),
         }
     }
 
@@ -63,8 +67,8 @@ impl<'a> Segment<'a> {
     pub(crate) fn read(
         mut self,
         name: &str,
-        replay: &mut Replay,
-        report: &mut Report,
+        replay: &mut WalReplay,
+        report: &mut DamageReport,
     ) -> Result<(), Error> {
         let mut valid_end = 0;
         let mut position = 0;
@@ -102,7 +106,10 @@ impl<'a> Segment<'a> {
 
         // A torn first write still begins with the kind of its entry.
         let first_byte = self.window.get(self.store, self.place, 0, 1)?.first().copied();
-        if valid_end == 0 && has_skipped_data && first_byte.and_then(Kind::from_number).is_none() {
+        if valid_end == 0
+            && has_skipped_data
+            && first_byte.and_then(WalEntryKind::from_number).is_none()
+        {
             report.damage(format_args!(
                 "{name} is no segment of a WAL, so the writes that it should have are left out"
             ));
@@ -118,8 +125,11 @@ impl<'a> Segment<'a> {
     /// Returns the entry at `position` if it is valid. `is_guess` means that no entry is known to
     /// begin there.
     fn check_entry(&mut self, position: u64, is_guess: bool) -> Result<Option<ValidEntry>, Error> {
-        let mut header = Input(self.window.get(self.store, self.place, position, HEADER_BYTES)?);
-        let Some(kind) = header.u8().ok().and_then(Kind::from_number) else { return Ok(None) };
+        let mut header =
+            ByteInput(self.window.get(self.store, self.place, position, HEADER_BYTES)?);
+        let Some(kind) = header.u8().ok().and_then(WalEntryKind::from_number) else {
+            return Ok(None);
+        };
         let Ok(length) = header.u32() else { return Ok(None) };
 
         let start = position + HEADER_BYTES as u64;
@@ -134,7 +144,7 @@ impl<'a> Segment<'a> {
         // a key.
         let mut is_credible = !is_guess;
         let is_well_formed = self.parse(kind, |_, operation| {
-            let (Operation::Write { key, .. } | Operation::Delete { key, .. }) = operation;
+            let (WalOperation::Write { key, .. } | WalOperation::Delete { key, .. }) = operation;
             is_credible = is_credible || series::is_key(key);
             Ok(())
         })?;
@@ -146,15 +156,15 @@ impl<'a> Segment<'a> {
     /// well-formed.
     fn parse(
         &mut self,
-        kind: Kind,
-        mut visit: impl FnMut(&mut Scratch, Operation<'_>) -> Result<(), Error>,
+        kind: WalEntryKind,
+        mut visit: impl FnMut(&mut ScratchFile, WalOperation<'_>) -> Result<(), Error>,
     ) -> Result<bool, Error> {
-        let mut parser = Parser::new(kind);
+        let mut parser = WalEntryParser::new(kind);
 
         loop {
             let is_complete = self.content.is_complete();
             let available = self.content.available();
-            let mut rest = Input(available);
+            let mut rest = ByteInput(available);
 
             while !rest.is_empty() {
                 let mut attempt = rest;

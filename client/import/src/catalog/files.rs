@@ -18,44 +18,45 @@ use quorate_influx_files::{self as format, Kind, ShardSet};
 use quorate_protocol::{cold::ColdSort, growth::MOST_SERIES, schema::FieldType};
 
 use super::{
-    Database, Fields, Measurement, Origin, Policy, Tags, choose_databases, merge_tags, policy_spec,
-    survey::{MAX_NAMED_DAMAGE, Stage, survey},
+    CatalogDatabase, CatalogMeasurement, CatalogPolicy, MeasurementOrigin, TagKeyFindings,
+    TypesByField, choose_databases, merge_tags, policy_spec,
+    survey::{MAX_NAMED_DAMAGE, SurveyStage, survey},
     warn_of_write_limits,
 };
 use crate::{
-    checkpoints::Checkpoints,
+    checkpoints::StepCheckpoints,
     error::Error,
-    extent::{Extent, Extents},
-    files::Files,
+    extent::{MeasurementExtents, ShardSetExtent},
+    files::SourceFiles,
     options::{Event, ImportOptions, Phase},
-    tasks::Pool,
+    tasks::BoundedTaskPool,
 };
 
 /// The maximum number of sets of shards that are surveyed at once, because each takes memory.
 const MAX_SURVEY_JOBS: usize = 4;
 
 /// The databases in the files, and the damage that the survey has found.
-pub(crate) struct Contents {
-    pub(crate) databases: Vec<Database>,
+pub(crate) struct FileCatalog {
+    pub(crate) databases: Vec<CatalogDatabase>,
     /// The places whose values cannot be read.
     pub(crate) damage: Vec<String>,
 }
 
 /// What the survey has found of one measurement in one policy.
 #[derive(Default)]
-struct Collected {
-    extents: Vec<Extent>,
+struct CollectedMeasurement {
+    extents: Vec<ShardSetExtent>,
     series: usize,
-    tags: Tags,
+    tags: TagKeyFindings,
     /// The time of the latest value of each field and type.
     newest: BTreeMap<(Arc<[u8]>, FieldType), i64>,
 }
 
 /// Collects the stages of the survey, one policy at a time.
-struct Collector<'a> {
-    files: &'a Arc<Files>,
+struct SurveyCollector<'a> {
+    files: &'a Arc<SourceFiles>,
     options: &'a ImportOptions,
-    measurements: BTreeMap<Bytes, Collected>,
+    measurements: BTreeMap<Bytes, CollectedMeasurement>,
     /// The ids of the policy's first series, up to the number that decides whether its shard groups
     /// may grow.
     series: HashSet<u64>,
@@ -65,10 +66,10 @@ struct Collector<'a> {
 
 /// Reads the databases that the options choose.
 pub(crate) async fn read(
-    files: &Arc<Files>,
+    files: &Arc<SourceFiles>,
     options: &ImportOptions,
-    checkpoints: &Arc<Checkpoints>,
-) -> Result<Contents, Error> {
+    checkpoints: &Arc<StepCheckpoints>,
+) -> Result<FileCatalog, Error> {
     for remark in files.source.remarks() {
         emit_remark(options, &remark.to_string(), remark.is_warning());
     }
@@ -97,7 +98,7 @@ pub(crate) async fn read(
     }
     options.emit(Event::Began(Phase::Reading, bytes));
 
-    let mut collector = Collector {
+    let mut collector = SurveyCollector {
         files,
         options,
         measurements: BTreeMap::new(),
@@ -115,12 +116,12 @@ pub(crate) async fn read(
     if unnamed > 0 {
         damage.push(format!("InfluxDB's files are damaged in {unnamed} more places"));
     }
-    Ok(Contents { databases, damage })
+    Ok(FileCatalog { databases, damage })
 }
 
 /// The sets of a policy that may have values within the times of the import.
 fn sets<'a>(
-    files: &'a Files,
+    files: &'a SourceFiles,
     database: &format::Database,
     policy: &format::Policy,
     options: &ImportOptions,
@@ -134,13 +135,14 @@ fn emit_remark(options: &ImportOptions, text: &str, is_warning: bool) {
     options.emit(if is_warning { Event::Warning(text) } else { Event::Note(text) });
 }
 
-impl Collector<'_> {
+impl SurveyCollector<'_> {
     async fn database(
         &mut self,
         database: &format::Database,
-        checkpoints: &Arc<Checkpoints>,
-    ) -> Result<Database, Error> {
-        let mut found = Database { name: database.name.clone(), ..Database::default() };
+        checkpoints: &Arc<StepCheckpoints>,
+    ) -> Result<CatalogDatabase, Error> {
+        let mut found =
+            CatalogDatabase { name: database.name.clone(), ..CatalogDatabase::default() };
         for policy in &database.policies {
             self.survey(sets(self.files, database, policy, self.options), checkpoints).await?;
             let collected = self.policy(&mut found, policy);
@@ -164,10 +166,10 @@ impl Collector<'_> {
     async fn survey(
         &mut self,
         sets: Vec<&ShardSet>,
-        checkpoints: &Arc<Checkpoints>,
+        checkpoints: &Arc<StepCheckpoints>,
     ) -> Result<(), Error> {
         let options = Arc::new(self.options.clone());
-        let mut pool = Pool::new(options.jobs.min(MAX_SURVEY_JOBS));
+        let mut pool = BoundedTaskPool::new(options.jobs.min(MAX_SURVEY_JOBS));
         for set in sets {
             let stages = survey(
                 Arc::clone(self.files),
@@ -188,7 +190,7 @@ impl Collector<'_> {
         Ok(())
     }
 
-    fn add(&mut self, set: &ShardSet, stages: Vec<Stage>) {
+    fn add(&mut self, set: &ShardSet, stages: Vec<SurveyStage>) {
         for stage in stages {
             for (text, is_warning) in &stage.remarks {
                 emit_remark(self.options, text, *is_warning);
@@ -209,7 +211,7 @@ impl Collector<'_> {
                 }
                 merge_tags(&mut collected.tags, surveyed.tags);
 
-                let extent = Extent {
+                let extent = ShardSetExtent {
                     files: Arc::clone(self.files),
                     set: set.clone(),
                     measurement: name,
@@ -221,7 +223,7 @@ impl Collector<'_> {
     }
 
     /// Builds a policy from the surveys of its sets, and resets the collector for the next policy.
-    fn policy(&mut self, database: &mut Database, policy: &format::Policy) -> Policy {
+    fn policy(&mut self, database: &mut CatalogDatabase, policy: &format::Policy) -> CatalogPolicy {
         let spec = policy_spec(
             policy.name.clone(),
             policy.retention_ns,
@@ -240,18 +242,18 @@ impl Collector<'_> {
 
             collected.extents.cold_sort_by_key(|extent| *extent.set.times().start());
             let all = collected.extents.into_iter().map(Arc::new).collect();
-            let extents = Extents { all, series: collected.series };
+            let extents = MeasurementExtents { all, series: collected.series };
             let spans = extents.spans(self.options.span).into();
-            let origin = Origin::Files(Arc::new(extents));
-            measurements.insert(name, Measurement { fields, spans, origin });
+            let origin = MeasurementOrigin::Files(Arc::new(extents));
+            measurements.insert(name, CatalogMeasurement { fields, spans, origin });
         }
-        Policy { spec, measurements }
+        CatalogPolicy { spec, measurements }
     }
 }
 
-impl Collected {
+impl CollectedMeasurement {
     /// Adds the findings of one stage. The stages of a set arrive consecutively.
-    fn add(&mut self, mut extent: Extent) {
+    fn add(&mut self, mut extent: ShardSetExtent) {
         for piece in &mut extent.pieces {
             piece.counts.shrink_to_fit();
             for count in &mut piece.counts {
@@ -275,11 +277,11 @@ impl Collected {
     }
 
     /// Returns the types of each field, with the type of its latest value first.
-    fn fields(&self) -> Fields {
+    fn fields(&self) -> TypesByField {
         let mut kinds: Vec<_> = self.newest.iter().collect();
         kinds.cold_sort_by_key(|(_, last)| Reverse(**last));
 
-        let mut fields = Fields::new();
+        let mut fields = TypesByField::new();
         for ((name, kind), _) in kinds {
             fields.entry(Bytes::copy_from_slice(name)).or_default().push(*kind);
         }

@@ -15,35 +15,38 @@ use chrono::DateTime;
 use quorate_protocol::{change::PolicySpec, cold::ColdSort, schema::FieldType};
 
 use super::{
-    Database, Fields, Measurement, Origin, Policy, Tags, choose_databases, is_excluded, note_tag,
-    policy_spec, warn_of_write_limits,
+    CatalogDatabase, CatalogMeasurement, CatalogPolicy, MeasurementOrigin, TagKeyFindings,
+    TypesByField, choose_databases, is_excluded, note_tag, policy_spec, warn_of_write_limits,
 };
 use crate::{
     error::Error,
-    influx::{Influx, Row, Token},
+    influx::{AnswerRow, Influx, MsgpackToken},
     options::{Event, ImportOptions},
     quoting::{as_queryable, quote},
-    reader::{Column, Reader, Scope, Shards, key},
-    span::Span,
-    tasks::Sides,
+    reader::{KnownShardLayout, MeasurementReader, PeriodScope, SelectColumn, key},
+    span::TimeSpan,
+    tasks::ImportContext,
 };
 
 /// The keys of the series of each measurement.
-type Series = HashMap<Vec<u8>, Vec<Bytes>>;
+type SeriesByMeasurement = HashMap<Vec<u8>, Vec<Bytes>>;
 /// The times of the shard groups, by database and policy.
-type Groups = BTreeMap<(String, String), Vec<Span>>;
+type ShardGroupSpans = BTreeMap<(String, String), Vec<TimeSpan>>;
 
 /// The databases that InfluxDB shows to this user.
-pub(crate) struct Catalog {
-    pub(crate) databases: Vec<Database>,
+pub(crate) struct ServerCatalog {
+    pub(crate) databases: Vec<CatalogDatabase>,
     /// Whether the user is an admin. InfluxDB shows any other user only the databases that were
     /// granted.
     pub(crate) sees_all: bool,
 }
 
 /// Reads the databases that the options choose.
-pub(crate) async fn read(sides: &Sides, influx: &Arc<Influx>) -> Result<Catalog, Error> {
-    let options = &sides.options;
+pub(crate) async fn read(
+    context: &ImportContext,
+    influx: &Arc<Influx>,
+) -> Result<ServerCatalog, Error> {
+    let options = &context.options;
     let names = database_names(influx, options).await?;
     if names.is_empty() {
         options.emit(Event::Warning("InfluxDB shows this user no database to copy"));
@@ -52,40 +55,43 @@ pub(crate) async fn read(sides: &Sides, influx: &Arc<Influx>) -> Result<Catalog,
     let groups = shard_groups(influx, options).await?;
     let mut databases = Vec::new();
     for name in names {
-        let mut database = Database { name, ..Database::default() };
+        let mut database = CatalogDatabase { name, ..CatalogDatabase::default() };
         for spec in policy_specs(influx, options, &database.name).await? {
             let place = (database.name.clone(), spec.name.clone());
             let own = groups.as_ref().map(|all| all.get(&place).cloned().unwrap_or_default());
-            let policy = read_policy(sides, influx, &mut database, spec, own).await?;
+            let policy = read_policy(context, influx, &mut database, spec, own).await?;
             database.policies.push(policy);
         }
         databases.push(database);
     }
-    Ok(Catalog { databases, sees_all: groups.is_some() })
+    Ok(ServerCatalog { databases, sees_all: groups.is_some() })
 }
 
 /// Reads the measurements of a policy, and adds their tags to its database. `groups` has the times
 /// of its shard groups, and is `None` if the user cannot list them.
 async fn read_policy(
-    sides: &Sides,
+    context: &ImportContext,
     influx: &Arc<Influx>,
-    database: &mut Database,
+    database: &mut CatalogDatabase,
     spec: PolicySpec,
-    groups: Option<Vec<Span>>,
-) -> Result<Policy, Error> {
-    let options = &sides.options;
+    groups: Option<Vec<TimeSpan>>,
+) -> Result<CatalogPolicy, Error> {
+    let options = &context.options;
     let (groups, shards) = match groups {
-        Some(groups) if have_overlap(&groups) => (groups, Shards::Overlapping),
-        Some(groups) if groups.len() > 1 => (groups, Shards::Listed),
-        Some(groups) => (groups, Shards::One),
-        None => (vec![Span::ALL], Shards::Hidden(spec.group_duration)),
+        Some(groups) if have_overlap(&groups) => (groups, KnownShardLayout::Overlapping),
+        Some(groups) if groups.len() > 1 => (groups, KnownShardLayout::Listed),
+        Some(groups) => (groups, KnownShardLayout::One),
+        None => (vec![TimeSpan::ALL], KnownShardLayout::Hidden(spec.group_duration)),
     };
-    let spans: Arc<[Span]> = disjoint(groups, options.span).into();
+    let spans: Arc<[TimeSpan]> = disjoint(groups, options.span).into();
 
     let name = database.name.clone();
     let all = field_types(influx, options, &name, &spec.name).await?;
-    let mut series =
-        if all.is_empty() { Series::new() } else { series(influx, &name, &spec.name).await? };
+    let mut series = if all.is_empty() {
+        SeriesByMeasurement::new()
+    } else {
+        series(influx, &name, &spec.name).await?
+    };
 
     let mut measurements = BTreeMap::new();
     for (measurement, mut fields) in all {
@@ -95,16 +101,18 @@ async fn read_policy(
         let source =
             [spec.name.as_str(), &*String::from_utf8_lossy(&measurement)].map(quote).join(".");
         let kinds = fields.values().map(Vec::as_slice);
-        let reader = Arc::new(Reader::new(influx, &name, source.clone(), shards, kinds, &keys));
+        let reader =
+            Arc::new(MeasurementReader::new(influx, &name, source.clone(), shards, kinds, &keys));
         if as_queryable(&measurement).is_some() {
-            let sorted = put_newest_types_first(sides, &mut fields, &reader, &spans).await;
+            let sorted = put_newest_types_first(context, &mut fields, &reader, &spans).await;
             sorted.map_err(|error| error.reading(&name, &source))?;
         }
 
-        let origin = Origin::Server(reader);
-        measurements.insert(measurement, Measurement { fields, spans: Arc::clone(&spans), origin });
+        let origin = MeasurementOrigin::Server(reader);
+        measurements
+            .insert(measurement, CatalogMeasurement { fields, spans: Arc::clone(&spans), origin });
     }
-    Ok(Policy { spec, measurements })
+    Ok(CatalogPolicy { spec, measurements })
 }
 
 async fn database_names(influx: &Influx, options: &ImportOptions) -> Result<Vec<String>, Error> {
@@ -117,7 +125,10 @@ async fn database_names(influx: &Influx, options: &ImportOptions) -> Result<Vec<
 }
 
 /// The shard groups; none if the user may not list them, or if the server cannot.
-async fn shard_groups(influx: &Influx, options: &ImportOptions) -> Result<Option<Groups>, Error> {
+async fn shard_groups(
+    influx: &Influx,
+    options: &ImportOptions,
+) -> Result<Option<ShardGroupSpans>, Error> {
     let warning = match listed_groups(influx).await {
         Err(Error::Denied(_)) => {
             "this user is not an admin of InfluxDB, so InfluxDB may have databases that it does \
@@ -135,9 +146,9 @@ async fn shard_groups(influx: &Influx, options: &ImportOptions) -> Result<Option
     Ok(None)
 }
 
-async fn listed_groups(influx: &Influx) -> Result<Groups, Error> {
+async fn listed_groups(influx: &Influx) -> Result<ShardGroupSpans, Error> {
     let mut answer = influx.query("", "SHOW SHARD GROUPS").await?;
-    let mut groups = Groups::new();
+    let mut groups = ShardGroupSpans::new();
     while let Some(row) = answer.next().await? {
         let span = group_span(&row.text(3)?, &row.text(4)?).ok_or_else(Error::malformed)?;
         groups.entry((row.text(1)?, row.text(2)?)).or_default().push(span);
@@ -146,7 +157,7 @@ async fn listed_groups(influx: &Influx) -> Result<Groups, Error> {
 }
 
 /// The times of a shard group, whose bounds InfluxDB shows in whole seconds.
-fn group_span(start: &str, end: &str) -> Option<Span> {
+fn group_span(start: &str, end: &str) -> Option<TimeSpan> {
     const SECOND: i64 = 1_000_000_000;
     let seconds = |text: &str| Some(DateTime::parse_from_rfc3339(text).ok()?.timestamp());
     let start = seconds(start)?;
@@ -154,10 +165,10 @@ fn group_span(start: &str, end: &str) -> Option<Span> {
     // The start of the earliest possible group overflows when InfluxDB stores it.
     let first = if start < end { start.saturating_mul(SECOND) } else { i64::MIN };
     let last = if end < i64::MAX / SECOND { end.saturating_mul(SECOND) } else { i64::MAX };
-    Some(Span { first, last: last.saturating_sub(1) })
+    Some(TimeSpan { first, last: last.saturating_sub(1) })
 }
 
-fn have_overlap(groups: &[Span]) -> bool {
+fn have_overlap(groups: &[TimeSpan]) -> bool {
     let mut groups = groups.to_vec();
     groups.cold_sort();
     groups.windows(2).any(|pair| pair[1].first <= pair[0].last)
@@ -165,9 +176,9 @@ fn have_overlap(groups: &[Span]) -> bool {
 
 /// Clips the groups to the range `within`, and removes their overlaps. Groups can overlap after
 /// their duration was changed.
-fn disjoint(mut groups: Vec<Span>, within: Span) -> Vec<Span> {
+fn disjoint(mut groups: Vec<TimeSpan>, within: TimeSpan) -> Vec<TimeSpan> {
     groups.cold_sort();
-    let mut spans: Vec<Span> = Vec::new();
+    let mut spans: Vec<TimeSpan> = Vec::new();
     for group in groups {
         let first = spans.last().map_or(within.first, |before| before.last + 1);
         spans.extend(group.clip(first, within.last));
@@ -184,7 +195,8 @@ async fn policy_specs(
     let mut answer = influx.query(database, &statement).await?;
     let mut specs = Vec::new();
     while let Some(row) = answer.next().await? {
-        let [_, _, _, Token::Integer(copies), .., Token::Boolean(is_default)] = row.cells[..]
+        let [_, _, _, MsgpackToken::Integer(copies), .., MsgpackToken::Boolean(is_default)] =
+            row.cells[..]
         else {
             return Err(Error::malformed());
         };
@@ -202,8 +214,9 @@ async fn policy_specs(
 
 /// The write limits in a row of `SHOW RETENTION POLICIES`, if it has any. Older versions of
 /// InfluxDB lack their two columns.
-fn write_limits(row: &Row) -> Option<String> {
-    let [_, _, _, _, Token::Text(future), Token::Text(past), _] = &row.cells[..] else {
+fn write_limits(row: &AnswerRow) -> Option<String> {
+    let [_, _, _, _, MsgpackToken::Text(future), MsgpackToken::Text(past), _] = &row.cells[..]
+    else {
         return None;
     };
 
@@ -232,7 +245,7 @@ async fn show(
     database: &str,
     policy: &str,
     what: &str,
-    mut each: impl FnMut(&Row) -> Result<(), Error>,
+    mut each: impl FnMut(&AnswerRow) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut has_rows = false;
     for (source, is_last) in [("\"\"", false), ("/(?s).*/", true)] {
@@ -262,9 +275,9 @@ async fn field_types(
     options: &ImportOptions,
     database: &str,
     policy: &str,
-) -> Result<BTreeMap<Bytes, Fields>, Error> {
-    let mut measurements = BTreeMap::<Bytes, Fields>::new();
-    let add = |row: &Row| {
+) -> Result<BTreeMap<Bytes, TypesByField>, Error> {
+    let mut measurements = BTreeMap::<Bytes, TypesByField>::new();
+    let add = |row: &AnswerRow| {
         let name = row.text(1)?;
         let kind = (0..).map_while(FieldType::from_u8).find(|kind| kind.name() == name);
         let fields = measurements.entry(row.name.clone()).or_default();
@@ -281,9 +294,13 @@ async fn field_types(
 }
 
 /// Lists the series keys of a policy, by measurement.
-async fn series(influx: &Influx, database: &str, policy: &str) -> Result<Series, Error> {
-    let mut series = Series::new();
-    let add = |row: &Row| {
+async fn series(
+    influx: &Influx,
+    database: &str,
+    policy: &str,
+) -> Result<SeriesByMeasurement, Error> {
+    let mut series = SeriesByMeasurement::new();
+    let add = |row: &AnswerRow| {
         let key = row.bytes(0)?;
         series.entry(key::measurement(&key).into_owned()).or_default().push(key);
         Ok(())
@@ -293,9 +310,9 @@ async fn series(influx: &Influx, database: &str, policy: &str) -> Result<Series,
 }
 
 /// The tags of the series with these keys.
-fn tags_of(keys: &[Bytes]) -> Tags {
-    let mut tags = Tags::new();
-    for (key, value) in keys.iter().flat_map(|key| key::Tags::of(key).pairs) {
+fn tags_of(keys: &[Bytes]) -> TagKeyFindings {
+    let mut tags = TagKeyFindings::new();
+    for (key, value) in keys.iter().flat_map(|key| key::ParsedTags::of(key).pairs) {
         note_tag(&mut tags, &key, &value);
     }
     tags
@@ -304,10 +321,10 @@ fn tags_of(keys: &[Bytes]) -> Tags {
 /// For each field with several types, moves the type of its latest value to the front. It searches
 /// backwards in time.
 async fn put_newest_types_first(
-    sides: &Sides,
-    fields: &mut Fields,
-    reader: &Arc<Reader>,
-    spans: &[Span],
+    context: &ImportContext,
+    fields: &mut TypesByField,
+    reader: &Arc<MeasurementReader>,
+    spans: &[TimeSpan],
 ) -> Result<(), Error> {
     let mut mixed = Vec::new();
     for (field, kinds) in fields {
@@ -326,9 +343,9 @@ async fn put_newest_types_first(
             continue;
         };
 
-        let scope = reader.scope(sides, period).await?;
+        let scope = reader.scope(context, period).await?;
         for (field, kinds) in std::mem::take(&mut mixed) {
-            match last_value(sides, &scope, field, kinds, period.span).await? {
+            match last_value(context, &scope, field, kinds, period.span).await? {
                 Some(last) => {
                     let newest = last.kind(kinds);
                     kinds.cold_sort_by_key(|kind| Some(*kind) != newest);
@@ -345,35 +362,36 @@ async fn put_newest_types_first(
 /// A query over several shards casts or ignores the values of all types but one. So this finds the
 /// latest time of any type first, and then reads that time alone.
 async fn last_value(
-    sides: &Sides,
-    scope: &Scope,
+    context: &ImportContext,
+    scope: &PeriodScope,
     field: &str,
     kinds: &[FieldType],
-    span: Span,
-) -> Result<Option<Token>, Error> {
-    let column = |cast: &str| Column::new(format!("last({}::{cast})", quote(field)), kinds);
+    span: TimeSpan,
+) -> Result<Option<MsgpackToken>, Error> {
+    let column = |cast: &str| SelectColumn::new(format!("last({}::{cast})", quote(field)), kinds);
     let mut latest = None;
     for kind in kinds {
-        let last = last_in(sides, scope, column(kind.name()), span).await?;
+        let last = last_in(context, scope, column(kind.name()), span).await?;
         latest = latest.max(last.map(|(time, _)| time));
     }
     let Some(time) = latest else { return Ok(None) };
-    let last = last_in(sides, scope, column("field"), Span { first: time, last: time }).await?;
-    Ok(Some(last.map_or(Token::Nil, |(_, value)| value)))
+    let last =
+        last_in(context, scope, column("field"), TimeSpan { first: time, last: time }).await?;
+    Ok(Some(last.map_or(MsgpackToken::Nil, |(_, value)| value)))
 }
 
 /// Runs a `last()` call for every series in a span, and returns the time and the value of the
 /// latest row.
 async fn last_in(
-    sides: &Sides,
-    scope: &Scope,
-    column: Column,
-    span: Span,
-) -> Result<Option<(i64, Token)>, Error> {
+    context: &ImportContext,
+    scope: &PeriodScope,
+    column: SelectColumn,
+    span: TimeSpan,
+) -> Result<Option<(i64, MsgpackToken)>, Error> {
     let columns = [column];
-    let mut last = None::<(i64, Token)>;
+    let mut last = None::<(i64, MsgpackToken)>;
     let mut read = scope.read(&columns, span, "*");
-    while let Some(mut answer) = read.next(sides).await? {
+    while let Some(mut answer) = read.next(context).await? {
         while let Some(row) = answer.next().await? {
             let (time, cells) = row.timed()?;
             if last.as_ref().is_none_or(|(latest, _)| time > *latest) {
@@ -390,23 +408,28 @@ mod tests {
 
     #[test]
     fn groups_reach_both_ends_of_time() {
-        let within_all = |start, end| disjoint(vec![group_span(start, end).unwrap()], Span::ALL)[0];
+        let within_all =
+            |start, end| disjoint(vec![group_span(start, end).unwrap()], TimeSpan::ALL)[0];
         for start in ["1677-09-20T00:00:00Z", "2262-04-10T23:34:33Z"] {
-            assert_eq!(within_all(start, "1677-09-27T00:00:00Z").first, Span::ALL.first);
+            assert_eq!(within_all(start, "1677-09-27T00:00:00Z").first, TimeSpan::ALL.first);
         }
-        assert_eq!(within_all("2262-04-07T00:00:00Z", "2262-04-11T23:47:16Z").last, Span::ALL.last);
+        assert_eq!(
+            within_all("2262-04-07T00:00:00Z", "2262-04-11T23:47:16Z").last,
+            TimeSpan::ALL.last
+        );
         let span = within_all("1969-12-31T23:59:59Z", "1970-01-01T00:00:00Z");
-        assert_eq!(span, Span { first: -1_000_000_000, last: -1 });
+        assert_eq!(span, TimeSpan { first: -1_000_000_000, last: -1 });
     }
 
     #[test]
     fn only_write_limits_that_are_set_are_named() {
         let limits = |columns: &[&'static str]| {
-            let text = |text: &'static str| Token::Text(text.into());
-            let mut cells = vec![text("raw"), text("0s"), text("168h0m0s"), Token::Integer(1)];
+            let text = |text: &'static str| MsgpackToken::Text(text.into());
+            let mut cells =
+                vec![text("raw"), text("0s"), text("168h0m0s"), MsgpackToken::Integer(1)];
             cells.extend(columns.iter().copied().map(text));
-            cells.push(Token::Boolean(true));
-            write_limits(&Row { cells, ..Row::default() })
+            cells.push(MsgpackToken::Boolean(true));
+            write_limits(&AnswerRow { cells, ..AnswerRow::default() })
         };
 
         assert_eq!(limits(&[]), None);
@@ -417,7 +440,7 @@ mod tests {
 
     #[test]
     fn overlapping_groups_are_read_once() {
-        let span = |(first, last)| Span { first, last };
+        let span = |(first, last)| TimeSpan { first, last };
         let groups = [(20, 29), (0, 9), (0, 4), (5, 7), (40, 49)].map(span).into();
         assert_eq!(disjoint(groups, span((2, 24))), [(2, 4), (5, 9), (20, 24)].map(span));
     }

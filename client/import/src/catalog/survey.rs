@@ -18,13 +18,13 @@ use quorate_protocol::growth::MOST_SERIES;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Tags, is_excluded, note_tag};
+use super::{TagKeyFindings, is_excluded, note_tag};
 use crate::{
-    checkpoints::Checkpoints,
-    columns::{Columns, count_column, series_id},
+    checkpoints::StepCheckpoints,
+    columns::{KeyRangeColumns, count_column, series_id},
     error::Error,
-    extent::{PIECE_VALUES, Piece},
-    files::{Files, check_stop},
+    extent::{KeyRangePiece, PIECE_VALUES},
+    files::{SourceFiles, check_stop},
     names::fix_measurement_bytes,
     options::{Event, ImportOptions},
 };
@@ -38,8 +38,8 @@ const VALUE_BYTES: u64 = 2;
 
 /// What one stage of the survey has found.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Stage {
-    pub(super) measurements: BTreeMap<Vec<u8>, Surveyed>,
+pub(super) struct SurveyStage {
+    pub(super) measurements: BTreeMap<Vec<u8>, SurveyedMeasurement>,
     /// The first [`MAX_NAMED_DAMAGE`] damaged places.
     pub(super) damage: Vec<String>,
     pub(super) damage_count: u64,
@@ -53,9 +53,9 @@ pub(super) struct Stage {
 
 /// What one stage has found of one measurement.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Surveyed {
-    pub(super) pieces: Vec<Piece>,
-    pub(super) tags: Tags,
+pub(super) struct SurveyedMeasurement {
+    pub(super) pieces: Vec<KeyRangePiece>,
+    pub(super) tags: TagKeyFindings,
     /// The ids of its series. At most one more than `MOST_SERIES` are kept, which is enough to show
     /// that the import has too many series for shard groups of several weeks.
     pub(super) series: BTreeSet<u64>,
@@ -63,11 +63,11 @@ pub(super) struct Surveyed {
 
 /// Surveys a set, and returns its stages in order.
 pub(super) async fn survey(
-    files: Arc<Files>,
+    files: Arc<SourceFiles>,
     set: ShardSet,
     options: Arc<ImportOptions>,
-    checkpoints: Arc<Checkpoints>,
-) -> Result<Vec<Stage>, Error> {
+    checkpoints: Arc<StepCheckpoints>,
+) -> Result<Vec<SurveyStage>, Error> {
     let mut stages = Vec::new();
     let mut bytes_left = set.bytes();
     let mut next = Some(Vec::new());
@@ -101,12 +101,12 @@ pub(super) async fn survey(
 /// Reads the stage that begins at the key `first`. `open` keeps the set open between its stages,
 /// even if the cache evicts it.
 async fn read_stage(
-    files: &Arc<Files>,
+    files: &Arc<SourceFiles>,
     set: &ShardSet,
     open: &mut Option<Arc<OpenSet>>,
     first: Vec<u8>,
     options: &Arc<ImportOptions>,
-) -> Result<Stage, Error> {
+) -> Result<SurveyStage, Error> {
     let opened = match open {
         Some(opened) => Arc::clone(opened),
         None => {
@@ -118,10 +118,10 @@ async fn read_stage(
     *open = Some(Arc::clone(&opened));
 
     let options = Arc::clone(options);
-    files.read(move |stop| Stage::read(&opened, &first, &options, stop)).await
+    files.read(move |stop| SurveyStage::read(&opened, &first, &options, stop)).await
 }
 
-impl Stage {
+impl SurveyStage {
     /// Decodes whole series from the key `first` on, until the stage's cost reaches
     /// `PIECE_VALUES` or the set ends.
     fn read(
@@ -140,7 +140,7 @@ impl Stage {
             stage.remarks = remarks.map(|text| (text.to_string(), text.is_warning())).collect();
         }
 
-        let mut columns = Columns::new(open, first, None)?;
+        let mut columns = KeyRangeColumns::new(open, first, None)?;
         let mut block = Block::default();
         let mut previous = None;
         while let Some((column, name)) = columns.next()? {
@@ -172,7 +172,9 @@ impl Stage {
     fn begin_piece(&mut self, name: &SeriesName, column: &Column, continues: bool) {
         if !continues {
             let surveyed = self.measurements.entry(name.measurement.clone()).or_default();
-            surveyed.pieces.push(Piece { first: column.key().into(), ..Piece::default() });
+            surveyed
+                .pieces
+                .push(KeyRangePiece { first: column.key().into(), ..KeyRangePiece::default() });
         }
     }
 
@@ -181,7 +183,7 @@ impl Stage {
         &mut self,
         name: &SeriesName,
         first: Column,
-        columns: &mut Columns,
+        columns: &mut KeyRangeColumns,
         block: &mut Block,
         options: &ImportOptions,
         stop: &AtomicBool,

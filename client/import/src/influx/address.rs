@@ -7,7 +7,7 @@ use percent_encoding::percent_decode_str;
 use quorate_influxql::admin::DestinationUrl;
 
 /// The parts of a URL. It has no `Debug`, because of the password.
-pub(crate) struct Address {
+pub(crate) struct InfluxAddress {
     pub(crate) is_https: bool,
     /// The host and the port as the URL spells them.
     pub(crate) authority: String,
@@ -20,7 +20,7 @@ pub(crate) struct Address {
     pub(crate) password: Option<String>,
 }
 
-impl Address {
+impl InfluxAddress {
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
         Self::parse_components(url).ok_or_else(|| {
             "the URL must have the form http://HOST:8086 or https://HOST:8086, without \
@@ -59,11 +59,11 @@ mod tests {
 
     #[test]
     fn urls_are_read() {
-        let address = Address::parse("HTTPS://me:a/b@c#%25@[::1]/influx/").unwrap();
+        let address = InfluxAddress::parse("HTTPS://me:a/b@c#%25@[::1]/influx/").unwrap();
         assert_eq!((address.is_https, address.host.as_str(), address.port), (true, "::1", 443));
         assert_eq!((address.authority.as_str(), address.path.as_str()), ("[::1]", "/influx"));
         assert_eq!(address.password.as_deref(), Some("a/b@c#%"));
-        let address = Address::parse("http://db:8086").unwrap();
+        let address = InfluxAddress::parse("http://db:8086").unwrap();
         assert_eq!((address.port, address.path.as_str(), address.user), (8086, "", None));
     }
 
@@ -74,7 +74,7 @@ mod tests {
         for url in
             urls.iter().map(String::as_str).chain(["me:secret@db:8086", "ftp://db", "udp://db:1"])
         {
-            assert!(!Address::parse(url).err().unwrap().contains("secret"), "{url}");
+            assert!(!InfluxAddress::parse(url).err().unwrap().contains("secret"), "{url}");
         }
     }
 }

@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 
-use super::msgpack::{Token, Tokens, broken_off};
+use super::msgpack::{MsgpackToken, MsgpackTokenStream, broken_off};
 use crate::error::Error;
 
 /// Maximum number of cells in a row, and of tags in a series.
@@ -20,18 +20,18 @@ const MAX_WIDTH: u32 = 1 << 16;
 
 /// A row, with its series.
 #[derive(Debug, Default)]
-pub(crate) struct Row {
+pub(crate) struct AnswerRow {
     pub(crate) name: Bytes,
     /// The tags that the series has. InfluxDB also lists those that it lacks, with empty values.
     pub(crate) tags: Vec<(Bytes, Bytes)>,
     /// Whether the name and the tags may differ from those of the row before.
     pub(crate) begins_series: bool,
-    pub(crate) cells: Vec<Token>,
+    pub(crate) cells: Vec<MsgpackToken>,
 }
 
 /// A container in a document.
 #[derive(Clone, Copy)]
-enum Level {
+enum AnswerContainer {
     Document,
     Results,
     Result,
@@ -41,30 +41,30 @@ enum Level {
 }
 
 /// The answer to one statement.
-pub(crate) struct Answer {
-    tokens: Tokens,
+pub(crate) struct InfluxAnswer {
+    tokens: MsgpackTokenStream,
     /// The containers around the next token, each with the number of its remaining entries.
-    open: Vec<(Level, u32)>,
+    open: Vec<(AnswerContainer, u32)>,
     /// Whether the latest result is the last one.
     is_complete: bool,
-    row: Row,
+    row: AnswerRow,
 }
 
-impl Answer {
+impl InfluxAnswer {
     pub(crate) fn new(pieces: BoxStream<'static, Result<Bytes, Error>>) -> Self {
-        let tokens = Tokens::new(pieces);
-        Self { tokens, open: Vec::new(), is_complete: false, row: Row::default() }
+        let tokens = MsgpackTokenStream::new(pieces);
+        Self { tokens, open: Vec::new(), is_complete: false, row: AnswerRow::default() }
     }
 
     /// The next row. It must not be called again after the end or an error.
-    pub(crate) async fn next(&mut self) -> Result<Option<&Row>, Error> {
+    pub(crate) async fn next(&mut self) -> Result<Option<&AnswerRow>, Error> {
         self.row.begins_series = false;
         loop {
             let Some((level, left)) = self.open.pop() else {
                 if self.tokens.is_at_end().await? {
                     return if self.is_complete { Ok(None) } else { Err(broken_off()) };
                 }
-                self.open.push((Level::Document, self.tokens.map().await?));
+                self.open.push((AnswerContainer::Document, self.tokens.map().await?));
                 continue;
             };
 
@@ -72,25 +72,27 @@ impl Answer {
             let Some(left) = left.checked_sub(1) else { continue };
             self.open.push((level, left));
             match level {
-                Level::Results => {
+                AnswerContainer::Results => {
                     self.is_complete = true;
-                    self.open.push((Level::Result, self.tokens.map().await?));
+                    self.open.push((AnswerContainer::Result, self.tokens.map().await?));
                 }
-                Level::SeriesList => {
-                    self.row = Row { begins_series: true, ..Row::default() };
-                    self.open.push((Level::Series, self.tokens.map().await?));
+                AnswerContainer::SeriesList => {
+                    self.row = AnswerRow { begins_series: true, ..AnswerRow::default() };
+                    self.open.push((AnswerContainer::Series, self.tokens.map().await?));
                 }
-                Level::Rows => {
+                AnswerContainer::Rows => {
                     self.read_cells().await?;
                     return Ok(Some(&self.row));
                 }
-                Level::Document | Level::Result | Level::Series => self.read_entry(level).await?,
+                AnswerContainer::Document | AnswerContainer::Result | AnswerContainer::Series => {
+                    self.read_entry(level).await?
+                }
             }
         }
     }
 
     /// Reads a key of a map, and reads or opens its value.
-    async fn read_entry(&mut self, level: Level) -> Result<(), Error> {
+    async fn read_entry(&mut self, level: AnswerContainer) -> Result<(), Error> {
         let Self { tokens, open, is_complete, row } = self;
         let key = tokens.text().await?;
         match (level, &key[..]) {
@@ -98,19 +100,25 @@ impl Answer {
                 let error = tokens.text().await?;
                 return Err(Error::Statement(String::from_utf8_lossy(&error).into_owned()));
             }
-            (Level::Document, b"results") => open.push((Level::Results, tokens.array().await?)),
-            (Level::Result, b"series") => open.push((Level::SeriesList, tokens.array().await?)),
-            (Level::Result, b"partial") => {
-                *is_complete = tokens.next().await? == Token::Boolean(false);
+            (AnswerContainer::Document, b"results") => {
+                open.push((AnswerContainer::Results, tokens.array().await?))
             }
-            (Level::Series, b"name") => row.name = tokens.text().await?,
-            (Level::Series, b"tags") => {
+            (AnswerContainer::Result, b"series") => {
+                open.push((AnswerContainer::SeriesList, tokens.array().await?))
+            }
+            (AnswerContainer::Result, b"partial") => {
+                *is_complete = tokens.next().await? == MsgpackToken::Boolean(false);
+            }
+            (AnswerContainer::Series, b"name") => row.name = tokens.text().await?,
+            (AnswerContainer::Series, b"tags") => {
                 for _ in 0..bounded(tokens.map().await?)? {
                     row.tags.push((tokens.text().await?, tokens.text().await?));
                 }
                 row.tags.retain(|(_, value)| !value.is_empty());
             }
-            (Level::Series, b"values") => open.push((Level::Rows, tokens.array().await?)),
+            (AnswerContainer::Series, b"values") => {
+                open.push((AnswerContainer::Rows, tokens.array().await?))
+            }
             _ => tokens.skip().await?,
         }
         Ok(())
@@ -121,14 +129,15 @@ impl Answer {
         for later in (0..bounded(self.tokens.array().await?)?).rev() {
             match self.tokens.next().await? {
                 // The URLs of a subscription become further cells.
-                Token::Array(texts)
-                    if later == 0 && matches!(self.row.cells.first(), Some(Token::Text(_))) =>
+                MsgpackToken::Array(texts)
+                    if later == 0
+                        && matches!(self.row.cells.first(), Some(MsgpackToken::Text(_))) =>
                 {
                     for _ in 0..bounded(texts)? {
-                        self.row.cells.push(Token::Text(self.tokens.text().await?));
+                        self.row.cells.push(MsgpackToken::Text(self.tokens.text().await?));
                     }
                 }
-                Token::Array(_) | Token::Map(_) => return Err(Error::malformed()),
+                MsgpackToken::Array(_) | MsgpackToken::Map(_) => return Err(Error::malformed()),
                 cell => self.row.cells.push(cell),
             }
         }
@@ -140,10 +149,10 @@ fn bounded(width: u32) -> Result<u32, Error> {
     if width <= MAX_WIDTH { Ok(width) } else { Err(Error::malformed()) }
 }
 
-impl Row {
+impl AnswerRow {
     /// The time of a row of `SELECT`, and its other cells.
-    pub(crate) fn timed(&self) -> Result<(i64, &[Token]), Error> {
-        let [Token::Integer(time), cells @ ..] = &self.cells[..] else {
+    pub(crate) fn timed(&self) -> Result<(i64, &[MsgpackToken]), Error> {
+        let [MsgpackToken::Integer(time), cells @ ..] = &self.cells[..] else {
             return Err(Error::malformed());
         };
         Ok((i64::try_from(*time).map_err(|_| Error::malformed())?, cells))
@@ -151,7 +160,7 @@ impl Row {
 
     /// The cell in a column of strings.
     pub(crate) fn bytes(&self, column: usize) -> Result<Bytes, Error> {
-        let Some(Token::Text(text)) = self.cells.get(column) else {
+        let Some(MsgpackToken::Text(text)) = self.cells.get(column) else {
             return Err(Error::malformed());
         };
         Ok(text.clone())
@@ -180,7 +189,7 @@ mod tests {
     fn rows(answer: &[u8], size: usize) -> Result<Vec<String>, Error> {
         let pieces: Vec<_> =
             answer.chunks(size).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect();
-        let mut answer = Answer::new(stream::iter(pieces).boxed());
+        let mut answer = InfluxAnswer::new(stream::iter(pieces).boxed());
         let mut rows = Vec::new();
         while let Some(row) = answer.next().now_or_never().unwrap()? {
             rows.push(format!("{} {:?} {:?}", row.begins_series, row.tags, row.cells));

@@ -14,7 +14,7 @@ const MAX_TOKEN: usize = 64 << 20;
 
 /// A scalar, or the beginning of a container with its length.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Token {
+pub(crate) enum MsgpackToken {
     Nil,
     Boolean(bool),
     /// Signed and unsigned integers have the same encoding where their ranges overlap.
@@ -26,7 +26,7 @@ pub(crate) enum Token {
     Map(u32),
 }
 
-impl Token {
+impl MsgpackToken {
     /// The type of a value of a field that has these types. None if it is not a value, or has
     /// another type.
     pub(crate) fn kind(&self, kinds: &[FieldType]) -> Option<FieldType> {
@@ -42,12 +42,12 @@ impl Token {
 }
 
 /// The tokens of a stream.
-pub(super) struct Tokens {
+pub(super) struct MsgpackTokenStream {
     pieces: BoxStream<'static, Result<Bytes, Error>>,
     buffer: BytesMut,
 }
 
-impl Tokens {
+impl MsgpackTokenStream {
     pub(super) fn new(pieces: BoxStream<'static, Result<Bytes, Error>>) -> Self {
         Self { pieces, buffer: BytesMut::new() }
     }
@@ -63,7 +63,7 @@ impl Tokens {
         Ok(false)
     }
 
-    pub(super) async fn next(&mut self) -> Result<Token, Error> {
+    pub(super) async fn next(&mut self) -> Result<MsgpackToken, Error> {
         loop {
             let mut rest = &self.buffer[..];
             if let Some(token) = read(&mut rest)? {
@@ -81,19 +81,21 @@ impl Tokens {
     }
 
     pub(super) async fn text(&mut self) -> Result<Bytes, Error> {
-        let Token::Text(text) = self.next().await? else { return Err(Error::malformed()) };
+        let MsgpackToken::Text(text) = self.next().await? else { return Err(Error::malformed()) };
         Ok(text)
     }
 
     /// Reads the beginning of an array, and returns its length.
     pub(super) async fn array(&mut self) -> Result<u32, Error> {
-        let Token::Array(length) = self.next().await? else { return Err(Error::malformed()) };
+        let MsgpackToken::Array(length) = self.next().await? else {
+            return Err(Error::malformed());
+        };
         Ok(length)
     }
 
     /// Reads the beginning of a map, and returns the number of its entries.
     pub(super) async fn map(&mut self) -> Result<u32, Error> {
-        let Token::Map(length) = self.next().await? else { return Err(Error::malformed()) };
+        let MsgpackToken::Map(length) = self.next().await? else { return Err(Error::malformed()) };
         Ok(length)
     }
 
@@ -102,8 +104,8 @@ impl Tokens {
         let mut left = 1_u64;
         while left > 0 {
             left = (left - 1).saturating_add(match self.next().await? {
-                Token::Array(length) => u64::from(length),
-                Token::Map(length) => 2 * u64::from(length),
+                MsgpackToken::Array(length) => u64::from(length),
+                MsgpackToken::Map(length) => 2 * u64::from(length),
                 _ => 0,
             });
         }
@@ -123,26 +125,28 @@ pub(super) fn broken_off() -> Error {
 }
 
 /// Reads a token from the beginning of `bytes`; none if it is incomplete.
-fn read(bytes: &mut &[u8]) -> Result<Option<Token>, Error> {
+fn read(bytes: &mut &[u8]) -> Result<Option<MsgpackToken>, Error> {
     use Marker as M;
     let Some(first) = bytes.first() else { return Ok(None) };
     // Each decoder gets only its own markers, so it fails only for lack of bytes.
     Ok(match Marker::from_u8(*first) {
-        M::Null => decode::read_nil(bytes).ok().map(|()| Token::Nil),
-        M::True | M::False => decode::read_bool(bytes).ok().map(Token::Boolean),
-        M::FixPos(_) | M::U8 | M::U16 | M::U32 | M::U64 => {
-            decode::read_int::<u64, _>(bytes).ok().map(|number| Token::Integer(number.into()))
-        }
-        M::FixNeg(_) | M::I8 | M::I16 | M::I32 | M::I64 => {
-            decode::read_int::<i64, _>(bytes).ok().map(|number| Token::Integer(number.into()))
-        }
-        M::F32 => decode::read_f32(bytes).ok().map(|number| Token::Float(number.into())),
-        M::F64 => decode::read_f64(bytes).ok().map(Token::Float),
-        M::FixStr(_) | M::Str8 | M::Str16 | M::Str32 => read_text(bytes).map(Token::Text),
+        M::Null => decode::read_nil(bytes).ok().map(|()| MsgpackToken::Nil),
+        M::True | M::False => decode::read_bool(bytes).ok().map(MsgpackToken::Boolean),
+        M::FixPos(_) | M::U8 | M::U16 | M::U32 | M::U64 => decode::read_int::<u64, _>(bytes)
+            .ok()
+            .map(|number| MsgpackToken::Integer(number.into())),
+        M::FixNeg(_) | M::I8 | M::I16 | M::I32 | M::I64 => decode::read_int::<i64, _>(bytes)
+            .ok()
+            .map(|number| MsgpackToken::Integer(number.into())),
+        M::F32 => decode::read_f32(bytes).ok().map(|number| MsgpackToken::Float(number.into())),
+        M::F64 => decode::read_f64(bytes).ok().map(MsgpackToken::Float),
+        M::FixStr(_) | M::Str8 | M::Str16 | M::Str32 => read_text(bytes).map(MsgpackToken::Text),
         M::FixArray(_) | M::Array16 | M::Array32 => {
-            decode::read_array_len(bytes).ok().map(Token::Array)
+            decode::read_array_len(bytes).ok().map(MsgpackToken::Array)
         }
-        M::FixMap(_) | M::Map16 | M::Map32 => decode::read_map_len(bytes).ok().map(Token::Map),
+        M::FixMap(_) | M::Map16 | M::Map32 => {
+            decode::read_map_len(bytes).ok().map(MsgpackToken::Map)
+        }
         _ => return Err(Error::malformed()),
     })
 }

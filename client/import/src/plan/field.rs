@@ -8,15 +8,15 @@ use quorate_influxql::mixed_types::{MixedTypes, Targets};
 use quorate_protocol::{point::Value, schema::FieldType};
 
 use crate::{
-    influx::Token,
-    names::{Names, with_bytes_of},
+    influx::MsgpackToken,
+    names::{TakenNames, with_bytes_of},
     quoting::quote,
-    reader::Column,
+    reader::SelectColumn,
 };
 
 /// A field of InfluxDB.
 #[derive(Clone, Debug)]
-pub(crate) struct Field {
+pub(crate) struct PlannedField {
     /// Its name in InfluxDB.
     pub(crate) key: Bytes,
     /// The same name as text. The two differ only for a name that is not UTF-8, which only an
@@ -30,7 +30,7 @@ pub(crate) struct Field {
     pub(crate) names: Vec<Bytes>,
 }
 
-impl Field {
+impl PlannedField {
     /// `kinds` has the newest type first. `known` is the type that the field `name` has in Quorate
     /// already.
     pub(super) fn new(
@@ -39,7 +39,7 @@ impl Field {
         name: String,
         known: Option<FieldType>,
         way: Option<MixedTypes>,
-        names: &mut Names,
+        names: &mut TakenNames,
     ) -> Self {
         let prefers_floats = way == Some(MixedTypes::Float);
         let targets =
@@ -56,21 +56,21 @@ impl Field {
 
     /// Returns the `SELECT` expression that reads this field. `::field` distinguishes a field from
     /// a tag of the same name, and casts nothing.
-    pub(crate) fn column(&self) -> Column {
-        Column::new(format!("{}::field", quote(&self.source)), &self.kinds)
+    pub(crate) fn column(&self) -> SelectColumn {
+        SelectColumn::new(format!("{}::field", quote(&self.source)), &self.kinds)
     }
 
     /// The position of the target for a cell, and the value for it. None if the field does not have
     /// the cell's type.
-    pub(crate) fn place(&self, cell: &Token) -> Option<(usize, Value)> {
+    pub(crate) fn place(&self, cell: &MsgpackToken) -> Option<(usize, Value)> {
         let value = match (cell, cell.kind(&self.kinds)?) {
-            (Token::Float(number), _) => Value::Float(*number),
-            (Token::Integer(number), FieldType::Unsigned) => {
+            (MsgpackToken::Float(number), _) => Value::Float(*number),
+            (MsgpackToken::Integer(number), FieldType::Unsigned) => {
                 Value::Unsigned(u64::try_from(*number).ok()?)
             }
-            (Token::Integer(number), _) => Value::Integer(i64::try_from(*number).ok()?),
-            (Token::Boolean(truth), _) => Value::Boolean(*truth),
-            (Token::Text(text), _) => Value::String(text.clone()),
+            (MsgpackToken::Integer(number), _) => Value::Integer(i64::try_from(*number).ok()?),
+            (MsgpackToken::Boolean(truth), _) => Value::Boolean(*truth),
+            (MsgpackToken::Text(text), _) => Value::String(text.clone()),
             _ => return None,
         };
         self.targets.place(value)

@@ -10,8 +10,8 @@ use quorate_protocol::{
     schema::{MAX_FIELDS, MAX_MEASUREMENTS},
 };
 
-use super::{Schema, Table};
-use crate::{catalog::Database, error::Problem};
+use super::{DatabaseSchema, PlannedTable};
+use crate::{catalog::CatalogDatabase, error::Problem};
 
 const MAX_POLICIES: usize = 100;
 /// A problem names at most this many of the items that do not fit.
@@ -25,7 +25,7 @@ pub(super) const POLICIES: &str =
 /// Returns a problem if a measurement would have too many fields in its policy.
 pub(super) fn fields(
     what: &str,
-    table: &Table,
+    table: &PlannedTable,
     known: Option<&map::Measurement>,
 ) -> Option<Problem> {
     let present = known.into_iter().flat_map(|known| &known.fields).map(|field| field.name.clone());
@@ -38,7 +38,7 @@ pub(super) fn fields(
 /// Returns problems if a database would have too many measurements or policies. `measurements` has
 /// the name of each in InfluxDB and in Quorate.
 pub(super) fn database<'a>(
-    schema: &Schema,
+    schema: &DatabaseSchema,
     measurements: impl Iterator<Item = &'a (String, String)>,
     known: Option<&map::Database>,
 ) -> Vec<Problem> {
@@ -64,9 +64,9 @@ pub(super) fn database<'a>(
 
 /// Removes the policies, measurements and fields that exceed the limits of an empty cluster, and
 /// returns messages about them.
-pub(crate) fn cut_to_fit(databases: &mut [Database]) -> Vec<String> {
+pub(crate) fn cut_to_fit(databases: &mut [CatalogDatabase]) -> Vec<String> {
     let mut left_out = Vec::new();
-    for Database { name, policies, .. } in databases {
+    for CatalogDatabase { name, policies, .. } in databases {
         let names: Vec<_> = policies.iter().map(|policy| policy.spec.name.as_str()).collect();
         left_out.extend(excess(name, "policies", 0, &names, MAX_POLICIES));
         policies.truncate(MAX_POLICIES);

@@ -8,28 +8,28 @@ use quorate_protocol::{
 };
 
 use super::*;
-use crate::{influx::Token, reader::Reader};
+use crate::{influx::MsgpackToken, reader::MeasurementReader};
 
 const DAY: u64 = 86_400_000_000_000;
 
 /// A policy for 30 days whose measurement `m` has these fields.
-fn policy(name: &str, fields: &[(&'static str, &[FieldType])]) -> catalog::Policy {
+fn policy(name: &str, fields: &[(&'static str, &[FieldType])]) -> catalog::CatalogPolicy {
     let fields = fields.iter().map(|(name, kinds)| (Bytes::from(*name), kinds.to_vec()));
     let name = name.to_owned();
     let duration = 30 * DAY;
-    catalog::Policy {
+    catalog::CatalogPolicy {
         spec: PolicySpec { name, duration, group_duration: DAY, replication: 0 },
         measurements: [("m".into(), measurement(fields.collect()))].into(),
     }
 }
 
-fn measurement(fields: catalog::Fields) -> catalog::Measurement {
-    let origin = Origin::Server(Reader::of([].into_iter(), &[]));
-    catalog::Measurement { fields, spans: Arc::new([]), origin }
+fn measurement(fields: catalog::TypesByField) -> catalog::CatalogMeasurement {
+    let origin = MeasurementOrigin::Server(MeasurementReader::of([].into_iter(), &[]));
+    catalog::CatalogMeasurement { fields, spans: Arc::new([]), origin }
 }
 
-fn database(name: &str, policies: Vec<catalog::Policy>) -> catalog::Database {
-    catalog::Database { name: name.to_owned(), policies, tags: BTreeMap::new() }
+fn database(name: &str, policies: Vec<catalog::CatalogPolicy>) -> catalog::CatalogDatabase {
+    catalog::CatalogDatabase { name: name.to_owned(), policies, tags: BTreeMap::new() }
 }
 
 /// A cluster whose database `db` has the policy `autogen` and the field `f` of `m`.
@@ -54,12 +54,12 @@ fn cluster(kind: FieldType, duration: u64) -> ClusterMap {
     ClusterMap { databases: vec![Arc::new(database)], ..ClusterMap::default() }
 }
 
-fn remedies(plan: &Plan) -> Vec<&'static str> {
+fn remedies(plan: &ImportPlan) -> Vec<&'static str> {
     plan.problems.iter().map(|problem| problem.remedy).collect()
 }
 
 /// The field and the value that a cell of the first field becomes.
-fn place(plan: &Plan, cell: Token) -> Option<(&str, Value)> {
+fn place(plan: &ImportPlan, cell: MsgpackToken) -> Option<(&str, Value)> {
     let field = &plan.tables[0].fields[0];
     field.place(&cell).map(|(target, value)| (field.targets.all[target].1.as_str(), value))
 }
@@ -76,18 +76,24 @@ fn a_field_of_several_types_loses_no_value() {
 
     let split = with(ImportOptions::default().mixed_types(MixedTypes::Split));
     assert_eq!((split.problems.len(), split.warnings.len()), (0, 1));
-    assert_eq!(place(&split, Token::Integer(2)), Some(("f", Value::Integer(2))));
-    assert_eq!(place(&split, Token::Float(2.0)), Some(("f_float_", Value::Float(2.0))));
-    assert_eq!(place(&split, Token::Boolean(true)), Some(("f_boolean", Value::Boolean(true))));
-    assert_eq!(place(&split, Token::Text("new".into())), None);
-    assert_eq!(split.tables[0].fields[1].place(&Token::Integer(2)), Some((0, Value::Unsigned(2))));
+    assert_eq!(place(&split, MsgpackToken::Integer(2)), Some(("f", Value::Integer(2))));
+    assert_eq!(place(&split, MsgpackToken::Float(2.0)), Some(("f_float_", Value::Float(2.0))));
+    assert_eq!(
+        place(&split, MsgpackToken::Boolean(true)),
+        Some(("f_boolean", Value::Boolean(true)))
+    );
+    assert_eq!(place(&split, MsgpackToken::Text("new".into())), None);
+    assert_eq!(
+        split.tables[0].fields[1].place(&MsgpackToken::Integer(2)),
+        Some((0, Value::Unsigned(2)))
+    );
 
     assert_eq!(split.tables[1].fields[0].targets.all, [(Float, "f".to_owned())]);
 
     let float = with(ImportOptions::default().mixed_types(MixedTypes::Float));
-    assert_eq!(place(&float, Token::Integer(2)), Some(("f", Value::Float(2.0))));
+    assert_eq!(place(&float, MsgpackToken::Integer(2)), Some(("f", Value::Float(2.0))));
     for large in [(1 << 53) + 1, i64::MAX] {
-        let placed = place(&float, Token::Integer(large.into()));
+        let placed = place(&float, MsgpackToken::Integer(large.into()));
         assert_eq!(placed, Some(("f_integer", Value::Integer(large))));
     }
     assert!(float.schemas[0].policies[0].fields.iter().all(|new| new.field != "f_integer"));
@@ -106,7 +112,7 @@ fn what_the_cluster_has_already_decides() {
     assert_eq!(remedies(&plan(&source, &other, &options())), [RETENTION, MIXED_TYPES]);
     let solved = plan(&source, &other, &options().mixed_types(MixedTypes::Float).from(0));
     assert_eq!((solved.problems.len(), solved.tables[0].retention), (0, DAY));
-    assert_eq!(place(&solved, Token::Float(1.5)), Some(("f_float", Value::Float(1.5))));
+    assert_eq!(place(&solved, MsgpackToken::Float(1.5)), Some(("f_float", Value::Float(1.5))));
 }
 
 #[test]
@@ -117,7 +123,7 @@ fn fixed_names_merge_nothing() {
     assert_eq!(remedies(&plan(&source, &map, &ImportOptions::default())), [FIX_NAMES; 3]);
     let fixed = plan(&source, &map, &ImportOptions::default().fix_names(true));
     assert_eq!((fixed.problems.len(), fixed.warnings.len()), (0, 3));
-    let Schema { name, policies, .. } = &fixed.schemas[0];
+    let DatabaseSchema { name, policies, .. } = &fixed.schemas[0];
     assert_eq!([name, &policies[0].spec.name, &policies[1].spec.name], ["my_db_", "a_b_", "a_b"]);
     assert_eq!(policies[1].fields[0].field, "x_");
 }

@@ -9,40 +9,40 @@ use std::sync::{Arc, atomic::AtomicBool};
 
 use quorate_influx_files::{Block, Column};
 
-use super::{Portion, Selection, Share, Tally};
+use super::{ColumnPartition, ColumnTally, PortionSource, TablePortion};
 use crate::{
     columns::{FieldCount, count_column, series_id},
     error::Error,
-    extent::{Extent, PIECE_VALUES, Piece},
+    extent::{KeyRangePiece, PIECE_VALUES, ShardSetExtent},
     files::check_stop,
     ids,
     names::fix_measurement_bytes,
-    plan::Table,
-    span::Span,
+    plan::PlannedTable,
+    span::TimeSpan,
 };
 
 /// A slice of an extent that is copied as one unit. An interruption loses at most one step.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Step {
+pub(crate) struct CopyStep {
     /// The position of its piece.
     pub(crate) piece: usize,
-    pub(crate) span: Span,
+    pub(crate) span: TimeSpan,
     /// A hash that changes if any value of its piece changes.
     pub(crate) fingerprint: u64,
 }
 
-impl Extent {
+impl ShardSetExtent {
     /// The portion that a table has in this extent within a span, if it has values there.
     pub(crate) async fn portion(
         self: &Arc<Self>,
-        table: &Arc<Table>,
-        span: Option<Span>,
-    ) -> Result<Option<Portion>, Error> {
+        table: &Arc<PlannedTable>,
+        span: Option<TimeSpan>,
+    ) -> Result<Option<TablePortion>, Error> {
         let Some(span) = span else { return Ok(None) };
-        let mut portion = Portion {
+        let mut portion = TablePortion {
             table: Arc::clone(table),
-            selection: Selection::Files(Arc::clone(self)),
-            span: Span { first: i64::MAX, last: i64::MIN },
+            selection: PortionSource::Files(Arc::clone(self)),
+            span: TimeSpan { first: i64::MAX, last: i64::MIN },
             values: 0,
             fingerprint: 0,
             census: 0,
@@ -72,8 +72,8 @@ impl Extent {
     /// The time of the latest value that a table has within a span.
     pub(crate) async fn last_time(
         self: &Arc<Self>,
-        table: &Arc<Table>,
-        span: Span,
+        table: &Arc<PlannedTable>,
+        span: TimeSpan,
     ) -> Result<Option<i64>, Error> {
         let mut last = None;
         for (position, piece) in self.pieces.iter().enumerate() {
@@ -89,26 +89,26 @@ impl Extent {
 
     /// Returns an upper bound of the number of a table's columns, which is close to the true
     /// number.
-    pub(crate) fn columns(&self, table: &Table) -> u64 {
-        let counts = self.pieces.iter().flat_map(|piece| piece.counts_of(table, Span::ALL));
+    pub(crate) fn columns(&self, table: &PlannedTable) -> u64 {
+        let counts = self.pieces.iter().flat_map(|piece| piece.counts_of(table, TimeSpan::ALL));
         counts.map(|count| u64::from(count.columns)).sum()
     }
 
     /// Counts the values of each column of a table that belongs to a share.
     pub(crate) async fn tally(
         self: &Arc<Self>,
-        table: &Arc<Table>,
-        span: Span,
-        share: Share,
-    ) -> Result<Tally, Error> {
+        table: &Arc<PlannedTable>,
+        span: TimeSpan,
+        partition: ColumnPartition,
+    ) -> Result<ColumnTally, Error> {
         let extent = Arc::clone(self);
         let table = Arc::clone(table);
         let work = move |stop: &AtomicBool| {
-            let mut tally = Tally::new();
+            let mut tally = ColumnTally::new();
             let mut block = Block::default();
             let mut add = |column: &mut Column, series| {
                 let id = ids::column(series, column.field());
-                while share.has(id) && column.next_block(&mut block)? {
+                while partition.has(id) && column.next_block(&mut block)? {
                     *tally.entry(id).or_default() += block.times.len() as u64;
                 }
                 Ok(())
@@ -125,8 +125,8 @@ impl Extent {
     /// `test`.
     pub(crate) async fn count_if_all(
         self: &Arc<Self>,
-        table: &Arc<Table>,
-        span: Span,
+        table: &Arc<PlannedTable>,
+        span: TimeSpan,
         test: Arc<dyn Fn(i64) -> bool + Send + Sync>,
     ) -> Result<Option<u64>, Error> {
         let extent = Arc::clone(self);
@@ -152,10 +152,10 @@ impl Extent {
 
     /// Returns the steps that cover the values of a table within a span. Their bounds do not depend
     /// on the span, because the span shrinks from run to run as values expire.
-    pub(crate) fn steps(&self, table: &Table, span: Span) -> Vec<Step> {
+    pub(crate) fn steps(&self, table: &PlannedTable, span: TimeSpan) -> Vec<CopyStep> {
         let mut steps = Vec::new();
         for (position, piece) in self.pieces.iter().enumerate() {
-            let counts: Vec<_> = piece.counts_of(table, Span::ALL).collect();
+            let counts: Vec<_> = piece.counts_of(table, TimeSpan::ALL).collect();
             let Some(first) = counts.iter().map(|count| count.first).min() else { continue };
             let Some(last) = counts.iter().map(|count| count.last).max() else { continue };
             let values: u64 = counts.iter().map(|count| count.values).sum();
@@ -164,9 +164,9 @@ impl Extent {
 
             // A piece ends after the series that fills it. So it is large, and must be divided by
             // time, only if a single series is dense.
-            let slices = Span { first, last }.divide(values.div_ceil(2 * PIECE_VALUES));
+            let slices = TimeSpan { first, last }.divide(values.div_ceil(2 * PIECE_VALUES));
             let wanted = slices.filter(|slice| slice.clip(span.first, span.last).is_some());
-            steps.extend(wanted.map(|span| Step { piece: position, span, fingerprint }));
+            steps.extend(wanted.map(|span| CopyStep { piece: position, span, fingerprint }));
         }
         steps
     }
@@ -174,9 +174,9 @@ impl Extent {
     /// Decodes a piece again, to count only the values of a table within a span.
     async fn recount(
         self: &Arc<Self>,
-        table: &Arc<Table>,
+        table: &Arc<PlannedTable>,
         piece: usize,
-        span: Span,
+        span: TimeSpan,
     ) -> Result<Vec<FieldCount>, Error> {
         let extent = Arc::clone(self);
         let table = Arc::clone(table);
@@ -198,9 +198,9 @@ impl Extent {
     /// Passes each column of a table in a piece to `each`, with the id of its series. This blocks.
     fn each_column(
         &self,
-        table: &Table,
-        piece: &Piece,
-        span: Span,
+        table: &PlannedTable,
+        piece: &KeyRangePiece,
+        span: TimeSpan,
         stop: &AtomicBool,
         each: &mut dyn FnMut(&mut Column, u64) -> Result<(), Error>,
     ) -> Result<(), Error> {
@@ -224,12 +224,12 @@ impl Extent {
     }
 }
 
-impl Piece {
+impl KeyRangePiece {
     /// The counts of a table's fields that may have values within a span.
     fn counts_of<'a>(
         &'a self,
-        table: &'a Table,
-        span: Span,
+        table: &'a PlannedTable,
+        span: TimeSpan,
     ) -> impl Iterator<Item = &'a FieldCount> {
         self.counts.iter().filter(move |count| {
             span.clip(count.first, count.last).is_some()

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::key::Tags;
+use super::key::ParsedTags;
 use crate::quoting::{as_queryable, quote};
 
 /// In InfluxDB's conditions, these tag keys have a special meaning, as does `time` in upper or
@@ -24,7 +24,7 @@ const MAX_BYTES: usize = 256 << 10;
 
 /// Some series of a measurement.
 #[derive(Debug, Default)]
-pub(super) struct Group {
+pub(super) struct SeriesGroup {
     /// Conditions on tags, each after ` AND `.
     pub(super) condition: String,
     /// The `SLIMIT` and `SOFFSET` that follow `GROUP BY *`, if any.
@@ -34,7 +34,7 @@ pub(super) struct Group {
 
 /// How many series a group has.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sizes {
+pub(super) struct SeriesGroupSizes {
     /// A group is filled up to this size.
     pub(super) usual: usize,
     /// The series that share a tag value stay together up to this size.
@@ -42,16 +42,16 @@ pub(super) struct Sizes {
 }
 
 /// The number of series for each value of each tag key.
-type Census<'a> = BTreeMap<&'a [u8], BTreeMap<&'a [u8], usize>>;
+type TagValueCounts<'a> = BTreeMap<&'a [u8], BTreeMap<&'a [u8], usize>>;
 
 /// Divides the series with these keys into groups.
-pub(super) fn divide(keys: &[Bytes], sizes: Sizes) -> Vec<Group> {
+pub(super) fn divide(keys: &[Bytes], sizes: SeriesGroupSizes) -> Vec<SeriesGroup> {
     if keys.len() <= sizes.usual {
-        return vec![Group { series: keys.len(), ..Group::default() }];
+        return vec![SeriesGroup { series: keys.len(), ..SeriesGroup::default() }];
     }
-    let tags: Vec<_> = keys.iter().map(|key| Tags::of(key)).collect();
+    let tags: Vec<_> = keys.iter().map(|key| ParsedTags::of(key)).collect();
     let all: Vec<_> = tags.iter().collect();
-    let mut divider = Divider { sizes, all: census(&all), groups: Vec::new() };
+    let mut divider = SeriesDivider { sizes, all: census(&all), groups: Vec::new() };
     if tags.iter().any(|tags| tags.is_ambiguous) {
         divider.pages(all.len(), "");
     } else {
@@ -60,20 +60,20 @@ pub(super) fn divide(keys: &[Bytes], sizes: Sizes) -> Vec<Group> {
     divider.groups
 }
 
-struct Divider<'a> {
-    sizes: Sizes,
+struct SeriesDivider<'a> {
+    sizes: SeriesGroupSizes,
     /// The counts for all series of the measurement.
-    all: Census<'a>,
-    groups: Vec<Group>,
+    all: TagValueCounts<'a>,
+    groups: Vec<SeriesGroup>,
 }
 
-impl Divider<'_> {
+impl SeriesDivider<'_> {
     /// Divides the series that the condition `within` selects.
-    fn divide(&mut self, series: &[&Tags<'_>], within: &str, depth: usize) {
+    fn divide(&mut self, series: &[&ParsedTags<'_>], within: &str, depth: usize) {
         let Some(key) = best_key(series).filter(|_| depth < MAX_DEPTH) else {
             return self.pages(series.len(), within);
         };
-        let mut by_value = BTreeMap::<&[u8], Vec<&Tags<'_>>>::new();
+        let mut by_value = BTreeMap::<&[u8], Vec<&ParsedTags<'_>>>::new();
         for tags in series {
             by_value.entry(tags.value(key)).or_default().push(tags);
         }
@@ -105,7 +105,7 @@ impl Divider<'_> {
     fn group(&mut self, within: &str, key: &[u8], values: &[&[u8]], series: usize) {
         if series > 0 {
             let condition = self.condition(within, key, values, series);
-            self.groups.push(Group { condition, page: String::new(), series });
+            self.groups.push(SeriesGroup { condition, page: String::new(), series });
         }
     }
 
@@ -128,13 +128,13 @@ impl Divider<'_> {
             // listed.
             let limit = if offset + most < count { most } else { 1 << 30 };
             let page = format!(" SLIMIT {limit} SOFFSET {offset}");
-            Group { condition: within.to_owned(), page, series: most.min(count - offset) }
+            SeriesGroup { condition: within.to_owned(), page, series: most.min(count - offset) }
         }));
     }
 }
 
-fn census<'a>(series: &[&'a Tags<'_>]) -> Census<'a> {
-    let mut census = Census::new();
+fn census<'a>(series: &[&'a ParsedTags<'_>]) -> TagValueCounts<'a> {
+    let mut census = TagValueCounts::new();
     for (key, value) in series.iter().flat_map(|tags| &tags.pairs) {
         *census.entry(key).or_default().entry(value).or_default() += 1;
     }
@@ -143,7 +143,7 @@ fn census<'a>(series: &[&'a Tags<'_>]) -> Census<'a> {
 
 /// Returns the tag key that divides these series most finely. Only keys that a statement can name
 /// with all their values are considered.
-fn best_key<'a>(series: &[&'a Tags<'_>]) -> Option<&'a [u8]> {
+fn best_key<'a>(series: &[&'a ParsedTags<'_>]) -> Option<&'a [u8]> {
     let is_plain = |key: &str| !key.eq_ignore_ascii_case("time") && !SYSTEM_KEYS.contains(&key);
     let candidates = census(series).into_iter().filter_map(|(key, values)| {
         let without = series.len().saturating_sub(values.values().sum());
@@ -179,9 +179,9 @@ mod tests {
     /// The groups for series with these tags, of usually two series and at most three.
     fn groups(series: &str) -> Vec<String> {
         let keys: Vec<_> = series.split(' ').map(|tags| Bytes::from(format!("m,{tags}"))).collect();
-        let groups = divide(&keys, Sizes { usual: 2, most: 3 });
+        let groups = divide(&keys, SeriesGroupSizes { usual: 2, most: 3 });
         assert_eq!(groups.iter().map(|group| group.series).sum::<usize>(), keys.len());
-        let text = |group: &Group| format!("{}{}", group.condition, group.page);
+        let text = |group: &SeriesGroup| format!("{}{}", group.condition, group.page);
         groups.iter().map(|group| text(group).replace("::tag", "").replace('"', "")).collect()
     }
 

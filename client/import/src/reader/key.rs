@@ -6,17 +6,17 @@
 use std::borrow::Cow;
 
 /// A name without its escapes.
-pub(crate) type Name<'a> = Cow<'a, [u8]>;
+pub(crate) type UnescapedName<'a> = Cow<'a, [u8]>;
 
 /// The tags of a series.
-pub(crate) struct Tags<'a> {
-    pub(crate) pairs: Vec<(Name<'a>, Name<'a>)>,
+pub(crate) struct ParsedTags<'a> {
+    pub(crate) pairs: Vec<(UnescapedName<'a>, UnescapedName<'a>)>,
     /// Whether InfluxDB's index may have other tags. A backslash at the end of a name looks like an
     /// escape in the key.
     pub(super) is_ambiguous: bool,
 }
 
-impl<'a> Tags<'a> {
+impl<'a> ParsedTags<'a> {
     pub(crate) fn of(key: &'a [u8]) -> Self {
         let mut rest = cut(key, b',').1;
         let mut tags = Self { pairs: Vec::new(), is_ambiguous: false };
@@ -42,7 +42,7 @@ impl<'a> Tags<'a> {
     }
 }
 
-pub(crate) fn measurement(key: &[u8]) -> Name<'_> {
+pub(crate) fn measurement(key: &[u8]) -> UnescapedName<'_> {
     unescape(cut(key, b',').0, b", ")
 }
 
@@ -55,7 +55,7 @@ fn cut(text: &[u8], separator: u8) -> (&[u8], Option<&[u8]>) {
     }
 }
 
-fn unescape<'a>(text: &'a [u8], escaped: &[u8]) -> Name<'a> {
+fn unescape<'a>(text: &'a [u8], escaped: &[u8]) -> UnescapedName<'a> {
     if !text.contains(&b'\\') {
         return Cow::Borrowed(text);
     }
@@ -73,7 +73,7 @@ mod tests {
     fn only_separators_are_escaped() {
         let key = br#"a\ "b"\,c\d\=,k\ \=\,"=v\ \=\\,"\w,z=C:\"#;
         assert_eq!(*measurement(key), *br#"a "b",c\d\="#);
-        let tags = Tags::of(key);
+        let tags = ParsedTags::of(key);
         assert_eq!((tags.pairs.len(), tags.is_ambiguous), (2, false));
         assert_eq!(tags.value(br#"k =,""#), br#"v =\,"\w"#);
         assert_eq!((tags.value(b"z"), tags.value(b"y")), (&br"C:\"[..], &b""[..]));
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn a_backslash_before_a_separator_is_ambiguous() {
         for key in [r"m,disk=C:\,host=a", r"m,disk\=C", r"m,disk\=C,host=a"] {
-            assert!(Tags::of(key.as_bytes()).is_ambiguous, "{key}");
+            assert!(ParsedTags::of(key.as_bytes()).is_ambiguous, "{key}");
         }
     }
 }

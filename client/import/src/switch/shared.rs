@@ -8,27 +8,27 @@
 //! Invariant: the answer depends only on the points that senders have written into Quorate, so
 //! every run computes the same windows again after it has copied InfluxDB's results over them.
 
-use super::{Switch, writers};
+use super::{QuerySwitchover, writers};
 use crate::{
     error::Error,
-    plan::{Plan, Table},
+    plan::{ImportPlan, PlannedTable},
     precedence::first_written,
-    queries::{self, Query},
-    source::Source,
-    span::Span,
-    tasks::Sides,
+    queries::{self, ImportedQuery},
+    source::InfluxSource,
+    span::TimeSpan,
+    tasks::ImportContext,
 };
 
-/// Sets [`Switch::shared_from`] for each query. Call it before the points are copied, when there is
-/// least to read.
+/// Sets [`QuerySwitchover::shared_from`] for each query. Call it before the points are copied, when
+/// there is least to read.
 pub(crate) async fn find_shared_windows(
-    sides: &Sides,
-    plan: &Plan,
-    queries: &[Query],
-    switches: &mut [Switch],
+    context: &ImportContext,
+    plan: &ImportPlan,
+    queries: &[ImportedQuery],
+    switches: &mut [QuerySwitchover],
 ) -> Result<(), Error> {
     // Senders switch away from a running InfluxDB only once, and have not begun at a first start.
-    if matches!(sides.source, Source::Server(_)) || sides.options.is_first_start {
+    if matches!(context.source, InfluxSource::Server(_)) || context.options.is_first_start {
         return Ok(());
     }
 
@@ -46,9 +46,9 @@ pub(crate) async fn find_shared_windows(
         let mut first = fed.map(|time| query.schedule().window(time).start);
         let mut complete_from = i64::MIN;
         for table in plan.tables.iter().filter(|table| query.reads(table)) {
-            complete_from = complete_from.max(first_complete_window(sides, plan, query, table));
+            complete_from = complete_from.max(first_complete_window(context, plan, query, table));
             if table.fields.iter().any(|field| writers(queries, table, field).is_empty()) {
-                let written = sides.retry(|| first_point(sides, query, table, start)).await?;
+                let written = context.retry(|| first_point(context, query, table, start)).await?;
                 let pending = written.map(|time| query.schedule().pending_after(time));
                 first = first.into_iter().chain(pending).min();
             }
@@ -61,26 +61,31 @@ pub(crate) async fn find_shared_windows(
 }
 
 /// The start of the first window whose points neither side has begun to expire.
-fn first_complete_window(sides: &Sides, plan: &Plan, query: &Query, table: &Table) -> i64 {
+fn first_complete_window(
+    context: &ImportContext,
+    plan: &ImportPlan,
+    query: &ImportedQuery,
+    table: &PlannedTable,
+) -> i64 {
     let schema = plan.schemas.iter().find(|schema| schema.source == table.source.database);
     let mut policies = schema.into_iter().flat_map(|schema| &schema.policies);
     let policy = policies.find(|policy| policy.source == table.source.policy);
 
     let retentions = [table.retention, policy.map_or(0, |policy| policy.spec.duration)];
     let shortest = retentions.into_iter().filter(|retention| *retention > 0).min();
-    shortest.map_or(i64::MIN, |retention| query.schedule().window(sides.horizon(retention)).end)
+    shortest.map_or(i64::MIN, |retention| query.schedule().window(context.horizon(retention)).end)
 }
 
 /// The time of the first point before `end` that a sender has written into Quorate, among the
 /// windows that the import touches.
 async fn first_point(
-    sides: &Sides,
-    query: &Query,
-    table: &Table,
+    context: &ImportContext,
+    query: &ImportedQuery,
+    table: &PlannedTable,
     end: i64,
 ) -> Result<Option<i64>, Error> {
-    let mut from = sides.options.span.first;
-    if from > Span::ALL.first {
+    let mut from = context.options.span.first;
+    if from > TimeSpan::ALL.first {
         from = query.schedule().window(from).start;
     }
 
@@ -88,8 +93,8 @@ async fn first_point(
     // to be able to stop early.
     let ends = table.spans.iter().map(|span| span.last).filter(|last| *last < end);
     for last in ends.chain([end.saturating_sub(1)]) {
-        let Some(times) = Span::ALL.clip(from, last) else { continue };
-        if let Some(time) = first_written(&sides.client, table, times).await? {
+        let Some(times) = TimeSpan::ALL.clip(from, last) else { continue };
+        if let Some(time) = first_written(&context.client, table, times).await? {
             return Ok(Some(time));
         }
         from = times.last.saturating_add(1);

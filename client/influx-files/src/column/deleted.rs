@@ -1,29 +1,29 @@
 //! The deleted ranges of one key. Each applies to one table, and the ranges of a table are sorted
 //! and disjoint.
 
-use super::Part;
+use super::KeyRecord;
 use crate::{Block, Error, OpenSet};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Range {
+struct DeletedRange {
     table: usize,
     first: i64,
     last: i64,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Deleted {
-    ranges: Vec<Range>,
+pub(super) struct DeletedRanges {
+    ranges: Vec<DeletedRange>,
 }
 
-impl Deleted {
+impl DeletedRanges {
     /// Reads the key's records in the table of deletions.
-    pub(super) fn read(set: &OpenSet, parts: &mut [Part]) -> Result<Self, Error> {
+    pub(super) fn read(set: &OpenSet, records: &mut [KeyRecord]) -> Result<Self, Error> {
         let mut ranges = Vec::new();
-        for part in parts {
-            while let Some(entry) = part.entries.next(&set.store, &set.tables[part.table])? {
+        for record in records {
+            while let Some(entry) = record.entries.next(&set.store, &set.tables[record.table])? {
                 if entry.first <= entry.last {
-                    ranges.push(Range {
+                    ranges.push(DeletedRange {
                         table: entry.offset as usize,
                         first: entry.first,
                         last: entry.last,
@@ -70,7 +70,7 @@ impl Deleted {
         block.retain(&is_kept);
     }
 
-    fn touching(&self, table: usize, first: i64, last: i64) -> &[Range] {
+    fn touching(&self, table: usize, first: i64, last: i64) -> &[DeletedRange] {
         let start = self.ranges.partition_point(|range| (range.table, range.last) < (table, first));
         let later = &self.ranges[start..];
 

@@ -1,41 +1,41 @@
 //! Reads and decodes the block that an entry names. The index has no checksum, so nothing in the
 //! entry is trusted before the block confirms it.
 
-use super::Part;
+use super::KeyRecord;
 use crate::{
     Block, Error, OpenSet,
-    block::Type,
-    input::Malformed,
-    store::Store,
-    table::{Content, Entry, Table},
+    block::TsmValueType,
+    input::MalformedBytes,
+    store::FileStore,
+    table::{BlockIndexEntry, IndexTable, TableContentKind},
     tsm, wal,
 };
 
 /// A block above this size gets memory only after its checksum was verified in pieces.
 const MAX_UNVERIFIED_BYTES: usize = 1 << 20;
 
-const CONTRADICTION: Malformed = Malformed("it contradicts the index");
+const CONTRADICTION: MalformedBytes = MalformedBytes("it contradicts the index");
 
 /// Replaces `block` with the values of `entry`. The inner error is damage, after which `block` has
 /// any content.
 pub(super) fn load(
     set: &OpenSet,
-    part: &Part,
-    entry: Entry,
+    record: &KeyRecord,
+    entry: BlockIndexEntry,
     block: &mut Block,
-) -> Result<Result<(), Malformed>, Error> {
+) -> Result<Result<(), MalformedBytes>, Error> {
     let store = &set.store;
-    let table = &set.tables[part.table];
+    let table = &set.tables[record.table];
 
-    let Some(value_type) = Type::from_number(part.entries.type_number) else {
+    let Some(value_type) = TsmValueType::from_number(record.entries.type_number) else {
         return Ok(Err(CONTRADICTION));
     };
     if entry.offset.saturating_add(entry.size.into()) > table.place.len() {
-        return Ok(Err(Malformed("the index puts it outside the file")));
+        return Ok(Err(MalformedBytes("the index puts it outside the file")));
     }
 
     let size = entry.size as usize;
-    if table.content == Content::Tsm
+    if table.content == TableContentKind::Tsm
         && size > MAX_UNVERIFIED_BYTES
         && !has_right_checksum(store, table, entry)?
     {
@@ -43,10 +43,10 @@ pub(super) fn load(
     }
 
     let mut bytes = vec![0; size];
-    set.pages.read_at(store, part.table, &table.place, entry.offset, &mut bytes)?;
+    set.pages.read_at(store, record.table, &table.place, entry.offset, &mut bytes)?;
 
     let decoded = match table.content {
-        Content::Wal => wal::replay::decode_block(&bytes, value_type, entry.first, block),
+        TableContentKind::Wal => wal::replay::decode_block(&bytes, value_type, entry.first, block),
         _ => tsm::decode_block(&bytes, block),
     };
 
@@ -56,7 +56,11 @@ pub(super) fn load(
     Ok(decoded.and(if agrees { Ok(()) } else { Err(CONTRADICTION) }))
 }
 
-fn has_right_checksum(store: &Store, table: &Table, entry: Entry) -> Result<bool, Error> {
+fn has_right_checksum(
+    store: &FileStore,
+    table: &IndexTable,
+    entry: BlockIndexEntry,
+) -> Result<bool, Error> {
     let mut stored = [0; tsm::CHECKSUM_BYTES];
     store.read_at(&table.place, entry.offset, &mut stored)?;
 

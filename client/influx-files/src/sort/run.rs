@@ -12,12 +12,12 @@ use std::{
     sync::atomic::AtomicBool,
 };
 
-use super::Sink;
+use super::SortedItemSink;
 use crate::{
     Error,
     error::poll,
-    input::{self, Input, Malformed, put_counted_bytes, put_varint, unzigzag, zigzag},
-    scratch::Scratch,
+    input::{self, ByteInput, MalformedBytes, put_counted_bytes, put_varint, unzigzag, zigzag},
+    scratch::ScratchFile,
 };
 
 const PAGE_BYTES: usize = 16 << 10;
@@ -32,7 +32,7 @@ pub(super) struct RunWriter {
 }
 
 impl RunWriter {
-    pub(super) fn new(scratch: &Scratch) -> Self {
+    pub(super) fn new(scratch: &ScratchFile) -> Self {
         Self {
             start: scratch.len(),
             page: Vec::new(),
@@ -42,14 +42,14 @@ impl RunWriter {
         }
     }
 
-    pub(super) fn finish(mut self, scratch: &mut Scratch) -> Result<Range<u64>, Error> {
+    pub(super) fn finish(mut self, scratch: &mut ScratchFile) -> Result<Range<u64>, Error> {
         if !self.page.is_empty() {
             self.write_page(scratch)?;
         }
         Ok(self.start..scratch.len())
     }
 
-    fn write_page(&mut self, scratch: &mut Scratch) -> Result<(), Error> {
+    fn write_page(&mut self, scratch: &mut ScratchFile) -> Result<(), Error> {
         self.compressed.resize(snap::raw::max_compress_len(self.page.len()), 0);
         let length = self
             .encoder
@@ -63,14 +63,14 @@ impl RunWriter {
     }
 }
 
-impl Sink for RunWriter {
-    fn begin_key(&mut self, _scratch: &mut Scratch, key: &[u8]) -> Result<(), Error> {
+impl SortedItemSink for RunWriter {
+    fn begin_key(&mut self, _scratch: &mut ScratchFile, key: &[u8]) -> Result<(), Error> {
         self.page.push(0);
         put_counted_bytes(&mut self.page, key);
         Ok(())
     }
 
-    fn item(&mut self, scratch: &mut Scratch, time: i64, payload: &[u8]) -> Result<(), Error> {
+    fn item(&mut self, scratch: &mut ScratchFile, time: i64, payload: &[u8]) -> Result<(), Error> {
         put_varint(&mut self.page, payload.len() as u64 + 1);
         put_varint(&mut self.page, zigzag(time.wrapping_sub(self.time)));
         self.page.extend_from_slice(payload);
@@ -80,7 +80,7 @@ impl Sink for RunWriter {
     }
 }
 
-enum Record {
+enum RunRecordKind {
     /// The key is the reader's `content`.
     Key,
     /// The payload is the reader's `content`.
@@ -89,7 +89,7 @@ enum Record {
 }
 
 #[derive(Default)]
-struct RunReader {
+struct SortedRunReader {
     unread: Range<u64>,
     page: Vec<u8>,
     /// The key or payload of the present record. The next record follows it.
@@ -97,16 +97,20 @@ struct RunReader {
     time: i64,
 }
 
-impl RunReader {
+impl SortedRunReader {
     fn content(&self) -> &[u8] {
         &self.page[self.content.clone()]
     }
 
     /// Moves to the next record. All readers share the buffer `compressed`.
-    fn advance(&mut self, scratch: &Scratch, compressed: &mut Vec<u8>) -> Result<Record, Error> {
+    fn advance(
+        &mut self,
+        scratch: &ScratchFile,
+        compressed: &mut Vec<u8>,
+    ) -> Result<RunRecordKind, Error> {
         if self.content.end == self.page.len() {
             if self.unread.is_empty() {
-                return Ok(Record::End);
+                return Ok(RunRecordKind::End);
             }
             self.read_page(scratch, compressed)?;
         }
@@ -114,7 +118,7 @@ impl RunReader {
         self.parse_record().map_err(|_| scratch.corrupted())
     }
 
-    fn read_page(&mut self, scratch: &Scratch, compressed: &mut Vec<u8>) -> Result<(), Error> {
+    fn read_page(&mut self, scratch: &ScratchFile, compressed: &mut Vec<u8>) -> Result<(), Error> {
         let mut length = [0; 4];
         scratch.read_at(self.unread.start, &mut length)?;
         let length = u32::from_be_bytes(length);
@@ -131,14 +135,14 @@ impl RunReader {
         input::decompress(compressed, &mut self.page).map_err(|_| scratch.corrupted())
     }
 
-    fn parse_record(&mut self) -> Result<Record, Malformed> {
-        let mut input = Input(&self.page[self.content.end..]);
+    fn parse_record(&mut self) -> Result<RunRecordKind, MalformedBytes> {
+        let mut input = ByteInput(&self.page[self.content.end..]);
 
         let (record, content) = match input.varint()? {
-            0 => (Record::Key, input.counted_bytes()?),
+            0 => (RunRecordKind::Key, input.counted_bytes()?),
             length => {
                 self.time = self.time.wrapping_add(unzigzag(input.varint()?));
-                (Record::Item, input.bytes(length - 1)?)
+                (RunRecordKind::Item, input.bytes(length - 1)?)
             }
         };
 
@@ -150,13 +154,15 @@ impl RunReader {
 
 /// Gives the items of all `runs` to `sink`.
 pub(super) fn merge(
-    scratch: &mut Scratch,
+    scratch: &mut ScratchFile,
     runs: &[Range<u64>],
-    sink: &mut dyn Sink,
+    sink: &mut dyn SortedItemSink,
     stop: &AtomicBool,
 ) -> Result<(), Error> {
-    let mut readers: Vec<_> =
-        runs.iter().map(|run| RunReader { unread: run.clone(), ..RunReader::default() }).collect();
+    let mut readers: Vec<_> = runs
+        .iter()
+        .map(|run| SortedRunReader { unread: run.clone(), ..SortedRunReader::default() })
+        .collect();
     let mut compressed = Vec::new();
 
     // A run waits in the first heap for its key's turn, and then in the second one until it has no
@@ -166,7 +172,7 @@ pub(super) fn merge(
     let mut key_buffers = vec![Vec::new(); runs.len()];
 
     for (number, reader) in readers.iter_mut().enumerate() {
-        if let Record::Key = reader.advance(scratch, &mut compressed)? {
+        if let RunRecordKind::Key = reader.advance(scratch, &mut compressed)? {
             by_key.push(Reverse((reader.content().to_vec(), number)));
         }
     }
@@ -192,9 +198,9 @@ pub(super) fn merge(
             sink.item(scratch, time, reader.content())?;
 
             match reader.advance(scratch, &mut compressed)? {
-                Record::Item => *earliest = Reverse((reader.time, number)),
-                Record::End => drop(PeekMut::pop(earliest)),
-                Record::Key => {
+                RunRecordKind::Item => *earliest = Reverse((reader.time, number)),
+                RunRecordKind::End => drop(PeekMut::pop(earliest)),
+                RunRecordKind::Key => {
                     PeekMut::pop(earliest);
 
                     let mut key = std::mem::take(&mut key_buffers[number]);

@@ -11,15 +11,15 @@ use std::{
 };
 
 use super::{
-    files::{self, Child},
+    files::{self, DirectoryChild},
     legacy,
-    listing::{INTERNAL, Listing, LiveShard, UnknownShard, UnknownShards, dropped_shards},
+    listing::{INTERNAL, LiveShard, SourceListing, UnknownShard, UnknownShards, dropped_shards},
     strays,
 };
-use crate::{Error, Meta, PolicyName, Reason, Unread, archive::Archive, set::ShardFiles};
+use crate::{Error, Meta, PolicyName, Reason, Unread, archive::ShardArchive, set::ShardFiles};
 
 /// An archive, and the shard that it claims to have.
-pub(super) struct Claim {
+pub(super) struct ArchiveClaim {
     pub(super) path: PathBuf,
     pub(super) shard: u64,
     /// Whether its run has saved only this shard, without naming a database.
@@ -27,9 +27,9 @@ pub(super) struct Claim {
 }
 
 /// Collects the runs of a backup, from old to new.
-pub(super) struct Runs {
-    pub(super) listing: Listing,
-    pub(super) claims: Vec<Claim>,
+pub(super) struct BackupRuns {
+    pub(super) listing: SourceListing,
+    pub(super) claims: Vec<ArchiveClaim>,
     /// The files that a run was still writing when it ended.
     unfinished: Vec<PathBuf>,
     unknown: UnknownShards,
@@ -40,10 +40,10 @@ pub(super) struct Runs {
     ever_live: BTreeMap<u64, PolicyName>,
 }
 
-impl Runs {
+impl BackupRuns {
     pub(super) fn new(unknown: UnknownShards, is_gzip: bool) -> Self {
         Self {
-            listing: Listing::default(),
+            listing: SourceListing::default(),
             claims: Vec::new(),
             unfinished: Vec::new(),
             unknown,
@@ -78,7 +78,7 @@ impl Runs {
     }
 
     /// Examines a file or directory that is no archive of a run.
-    pub(super) fn add_other_file(&mut self, child: &Child) {
+    pub(super) fn add_other_file(&mut self, child: &DirectoryChild) {
         if child.name.ends_with(".pending") && !strays::is_clutter(&child.name) {
             self.unfinished.push(child.path.clone());
         } else {
@@ -87,12 +87,16 @@ impl Runs {
     }
 
     /// `way_out` says how to read a single run.
-    pub(super) fn finish(mut self, directory: &Path, way_out: &str) -> Result<Listing, Error> {
+    pub(super) fn finish(
+        mut self,
+        directory: &Path,
+        way_out: &str,
+    ) -> Result<SourceListing, Error> {
         if self.newest.is_none() && self.unknown == UnknownShards::LeaveOut {
             return Err(Error::metadata(directory, "the backup has no file with metadata"));
         }
 
-        let mut claims = BTreeMap::<u64, Vec<Claim>>::new();
+        let mut claims = BTreeMap::<u64, Vec<ArchiveClaim>>::new();
         for claim in mem::take(&mut self.claims) {
             claims.entry(claim.shard).or_default().push(claim);
         }
@@ -139,7 +143,7 @@ impl Runs {
 
     /// An unfinished archive is only a temporary file if another run has saved its shard. Otherwise
     /// it proves that the backup lacks that shard.
-    fn add_unfinished(&mut self, claims: &BTreeMap<u64, Vec<Claim>>) {
+    fn add_unfinished(&mut self, claims: &BTreeMap<u64, Vec<ArchiveClaim>>) {
         let live = LiveShard::all(&self.listing.meta);
 
         for path in mem::take(&mut self.unfinished) {
@@ -167,7 +171,7 @@ impl Runs {
         }
     }
 
-    fn add_live(&mut self, shard: &LiveShard, claims: &[Claim]) -> Result<(), Error> {
+    fn add_live(&mut self, shard: &LiveShard, claims: &[ArchiveClaim]) -> Result<(), Error> {
         let mut files = ShardFiles::default();
         for claim in claims {
             match self.list_archive(claim) {
@@ -198,15 +202,15 @@ impl Runs {
     fn add_other(
         &mut self,
         id: u64,
-        claims: &[Claim],
+        claims: &[ArchiveClaim],
         dropped_from: Option<&PolicyName>,
     ) -> Result<bool, Error> {
         let is_recovered = self.unknown == UnknownShards::Recover;
-        let mut by_owner = BTreeMap::<PolicyName, Vec<Archive>>::new();
+        let mut by_owner = BTreeMap::<PolicyName, Vec<ShardArchive>>::new();
 
         for claim in claims {
             let archive = self.list_archive(claim);
-            let named = archive.as_ref().ok().and_then(Archive::owner);
+            let named = archive.as_ref().ok().and_then(ShardArchive::owner);
             if let Some(owner) = dropped_from
                 && named.as_ref().is_none_or(|named| named == owner)
             {
@@ -245,9 +249,9 @@ impl Runs {
         Ok(has_several_runs)
     }
 
-    fn list_archive(&self, claim: &Claim) -> Result<Archive, Error> {
+    fn list_archive(&self, claim: &ArchiveClaim) -> Result<ShardArchive, Error> {
         let file = files::list_readable(&claim.path)?;
-        Ok(Archive { file, is_gzip: self.is_gzip, shard: claim.shard })
+        Ok(ShardArchive { file, is_gzip: self.is_gzip, shard: claim.shard })
     }
 }
 

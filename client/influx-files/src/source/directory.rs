@@ -16,20 +16,20 @@ use std::{
 };
 
 use super::{
-    files::{self, Child},
-    listing::{INTERNAL, Listing, LiveShard, UnknownShard, UnknownShards, dropped_shards},
+    files::{self, DirectoryChild},
+    listing::{INTERNAL, LiveShard, SourceListing, UnknownShard, UnknownShards, dropped_shards},
     strays,
 };
 use crate::{
     Directories, Error, Meta, PolicyName, Reason, Unread,
     set::{ListedTsm, ShardFiles},
-    store::Listed,
+    store::ListedFile,
     tsm::FileNumber,
     wal,
 };
 
 /// The directories of shards below `data` or `wal` that are not classified yet.
-type Unclassified = BTreeMap<u64, Vec<ShardDirectory>>;
+type UnclassifiedShards = BTreeMap<u64, Vec<ShardDirectory>>;
 
 /// The directory of a shard below `data` or `wal`.
 struct ShardDirectory {
@@ -44,10 +44,10 @@ struct DirectoryPair {
     wal: Option<ShardDirectory>,
 }
 
-struct Lister<'a> {
+struct DataDirectoryLister<'a> {
     directories: &'a Directories,
     unknown: UnknownShards,
-    listing: Listing,
+    listing: SourceListing,
     /// The resolved paths of `meta`, `data` and `wal`. One of them may lie inside another.
     roots: [PathBuf; 3],
     /// How many shards outside `_internal` are read from a directory below `data`, and below `wal`.
@@ -55,8 +55,11 @@ struct Lister<'a> {
     wal_directories: usize,
 }
 
-pub(super) fn list(directories: &Directories, unknown: UnknownShards) -> Result<Listing, Error> {
-    let mut listing = Listing::default();
+pub(super) fn list(
+    directories: &Directories,
+    unknown: UnknownShards,
+) -> Result<SourceListing, Error> {
+    let mut listing = SourceListing::default();
     let meta_path = directories.meta.join("meta.db");
     let is_engine = files::resolve(&directories.data).ends_with("engine/data");
     let meta = if is_engine && unknown == UnknownShards::Recover && !directories.meta.exists() {
@@ -73,8 +76,14 @@ pub(super) fn list(directories: &Directories, unknown: UnknownShards) -> Result<
     let live = LiveShard::all(&listing.meta);
     let roots = [&directories.meta, &directories.data, &directories.wal];
     let roots = roots.map(|root| files::resolve(root));
-    let mut lister =
-        Lister { directories, unknown, listing, roots, data_directories: 0, wal_directories: 0 };
+    let mut lister = DataDirectoryLister {
+        directories,
+        unknown,
+        listing,
+        roots,
+        data_directories: 0,
+        wal_directories: 0,
+    };
 
     let mut data = lister.walk(&directories.data);
     let mut wal = lister.walk(&directories.wal);
@@ -144,7 +153,7 @@ fn shard_path(root: &Path, owner: &PolicyName, id: u64) -> PathBuf {
     root.join(&owner.database).join(&owner.policy).join(id.to_string())
 }
 
-fn shard_id(child: &Child) -> Option<u64> {
+fn shard_id(child: &DirectoryChild) -> Option<u64> {
     let id: u64 = child.name.parse().ok()?;
     (id.to_string() == child.name && child.path.is_dir()).then_some(id)
 }
@@ -152,7 +161,7 @@ fn shard_id(child: &Child) -> Option<u64> {
 /// Takes the directory of a live shard. Like InfluxDB, this finds it by its id if it is not where
 /// the metadata says.
 fn take_live(
-    unclassified: &mut Unclassified,
+    unclassified: &mut UnclassifiedShards,
     root: &Path,
     shard: &LiveShard,
 ) -> Result<Option<ShardDirectory>, Error> {
@@ -172,10 +181,10 @@ fn take_live(
     Ok(if candidates.len() == 1 { candidates.pop() } else { None })
 }
 
-impl Lister<'_> {
+impl DataDirectoryLister<'_> {
     /// Returns the directories of shards below `data` or `wal`, and records the strays beside them.
-    fn walk(&mut self, root: &Path) -> Unclassified {
-        let mut found = Unclassified::new();
+    fn walk(&mut self, root: &Path) -> UnclassifiedShards {
+        let mut found = UnclassifiedShards::new();
 
         for database in self.subdirectories(root, false) {
             let is_internal = database.name == INTERNAL;
@@ -199,7 +208,7 @@ impl Lister<'_> {
 
     /// Returns the directories that may lead to shards, and examines all else as strays. The files
     /// of `_internal` are not imported, so they need no account.
-    fn subdirectories(&mut self, directory: &Path, is_internal: bool) -> Vec<Child> {
+    fn subdirectories(&mut self, directory: &Path, is_internal: bool) -> Vec<DirectoryChild> {
         let mut strays = Vec::new();
         let children = files::children(directory).unwrap_or_else(|error| {
             strays.push(strays::unreadable(&error));
@@ -265,7 +274,11 @@ impl Lister<'_> {
     }
 
     /// Classifies the directories that belong to no live shard.
-    fn add_others(&mut self, data: Unclassified, wal: Unclassified) -> Result<(), Error> {
+    fn add_others(
+        &mut self,
+        data: UnclassifiedShards,
+        wal: UnclassifiedShards,
+    ) -> Result<(), Error> {
         let mut pairs = BTreeMap::new();
         for (is_data, unclassified) in [(true, data), (false, wal)] {
             for (id, directories) in unclassified {
@@ -357,8 +370,8 @@ impl Lister<'_> {
         let data = children(&pair.data)?;
         let wal = children(&pair.wal)?;
 
-        let has_tsm = |children: &[Child]| children.iter().any(is_tsm);
-        let has_segment = |children: &[Child]| children.iter().any(is_segment);
+        let has_tsm = |children: &[DirectoryChild]| children.iter().any(is_tsm);
+        let has_segment = |children: &[DirectoryChild]| children.iter().any(is_segment);
         if (has_tsm(&wal) && !has_tsm(&data)) || (has_segment(&data) && !has_segment(&wal)) {
             let Directories { data, wal, .. } = self.directories.clone();
             return Err(Error::SwappedDirectories { data, wal });
@@ -419,11 +432,11 @@ fn missing_directory(shard: &dyn fmt::Display, path: &Path, lost: &str) -> Unrea
     Unread::new(Reason::Missing, text)
 }
 
-fn is_tsm(child: &Child) -> bool {
+fn is_tsm(child: &DirectoryChild) -> bool {
     FileNumber::parse(&child.name, ".tsm").is_some()
 }
 
-fn is_segment(child: &Child) -> bool {
+fn is_segment(child: &DirectoryChild) -> bool {
     wal::segment_number(&child.name).is_some()
 }
 
@@ -434,7 +447,7 @@ fn has_values(directory: &Path) -> bool {
 }
 
 /// The TSM files of which only the tombstone is left, although no compaction has replaced them.
-fn lost_tsm_files(children: &[Child]) -> Vec<Unread> {
+fn lost_tsm_files(children: &[DirectoryChild]) -> Vec<Unread> {
     let numbers =
         |suffix| children.iter().filter_map(move |file| FileNumber::parse(&file.name, suffix));
     let present: BTreeSet<_> = numbers(".tsm").chain(numbers(".tsm.bad")).collect();
@@ -455,7 +468,7 @@ fn lost_tsm_files(children: &[Child]) -> Vec<Unread> {
     lost
 }
 
-fn list_tsm(children: &[Child]) -> Result<Vec<ListedTsm>, Error> {
+fn list_tsm(children: &[DirectoryChild]) -> Result<Vec<ListedTsm>, Error> {
     let mut numbered = Vec::new();
 
     for child in children {
@@ -473,7 +486,7 @@ fn list_tsm(children: &[Child]) -> Result<Vec<ListedTsm>, Error> {
     Ok(numbered.into_iter().map(|(_, file)| file).collect())
 }
 
-fn list_wal(children: &[Child]) -> Result<Vec<Arc<Listed>>, Error> {
+fn list_wal(children: &[DirectoryChild]) -> Result<Vec<Arc<ListedFile>>, Error> {
     // The numbers can outgrow their five digits, so the order of names is not enough.
     let mut numbered: Vec<_> = children
         .iter()

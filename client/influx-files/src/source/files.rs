@@ -8,19 +8,19 @@ use std::{
     sync::Arc,
 };
 
-use crate::{Error, platform, store::Listed};
+use crate::{Error, platform, store::ListedFile};
 
 /// The metadata of a hundred thousand shards takes about 5 MiB.
 const MAX_METADATA_BYTES: u64 = 64 << 20;
 
 /// A name in a directory.
-pub(super) struct Child {
+pub(super) struct DirectoryChild {
     pub(super) name: String,
     pub(super) path: PathBuf,
 }
 
 /// The content of a directory in the order of names, or `None` if it does not exist.
-pub(super) fn children(directory: &Path) -> Result<Option<Vec<Child>>, Error> {
+pub(super) fn children(directory: &Path) -> Result<Option<Vec<DirectoryChild>>, Error> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         // A link that leads nowhere stands for a disk that is not mounted.
@@ -33,7 +33,7 @@ pub(super) fn children(directory: &Path) -> Result<Option<Vec<Child>>, Error> {
     let mut children = Vec::new();
     for entry in entries {
         let entry = entry.map_err(|source| Error::io(directory, source))?;
-        children.push(Child {
+        children.push(DirectoryChild {
             name: entry.file_name().to_string_lossy().into_owned(),
             path: entry.path(),
         });
@@ -49,18 +49,22 @@ fn has_broken_link(path: &Path) -> bool {
         .is_some_and(|existing| !existing.exists())
 }
 
-pub(super) fn stat(path: &Path) -> io::Result<Listed> {
+pub(super) fn stat(path: &Path) -> io::Result<ListedFile> {
     let metadata = fs::metadata(path)?;
 
     // Opening a pipe would block for ever.
     if !metadata.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    Ok(Listed { path: path.to_owned(), size: metadata.len(), modified: metadata.modified().ok() })
+    Ok(ListedFile {
+        path: path.to_owned(),
+        size: metadata.len(),
+        modified: metadata.modified().ok(),
+    })
 }
 
 /// Lists a file, and proves that it can be opened.
-pub(super) fn list_readable(path: &Path) -> Result<Arc<Listed>, Error> {
+pub(super) fn list_readable(path: &Path) -> Result<Arc<ListedFile>, Error> {
     let listed = stat(path).map_err(|source| Error::io(path, source))?;
     File::open(path).map_err(|source| Error::io(path, source))?;
 
@@ -68,7 +72,7 @@ pub(super) fn list_readable(path: &Path) -> Result<Arc<Listed>, Error> {
 }
 
 /// Lists a file of metadata and then reads it, so that a change in between shows later.
-pub(super) fn read_metadata(path: &Path) -> Result<(Arc<Listed>, Vec<u8>), Error> {
+pub(super) fn read_metadata(path: &Path) -> Result<(Arc<ListedFile>, Vec<u8>), Error> {
     let listed = list_readable(path)?;
     if listed.size > MAX_METADATA_BYTES {
         return Err(Error::metadata(path, "it is far too large"));

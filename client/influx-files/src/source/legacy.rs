@@ -6,14 +6,14 @@
 use std::path::Path;
 
 use super::{
-    backup::{Claim, Runs},
+    backup::{ArchiveClaim, BackupRuns},
     files,
-    listing::{Listing, UnknownShards},
+    listing::{SourceListing, UnknownShards},
     strays,
 };
 use crate::{
     Error, Meta,
-    input::{Input, Malformed},
+    input::{ByteInput, MalformedBytes},
 };
 
 const MAGIC: u64 = 0x5959_0101;
@@ -23,21 +23,21 @@ pub(super) fn meta_number(name: &str) -> Option<u64> {
 }
 
 pub(crate) fn decode_meta(bytes: &[u8]) -> Result<Meta, String> {
-    let content = meta_content(Input(bytes)).map_err(|Malformed(reason)| reason)?;
+    let content = meta_content(ByteInput(bytes)).map_err(|MalformedBytes(reason)| reason)?;
     Meta::decode(content)
 }
 
-fn meta_content(mut input: Input<'_>) -> Result<&[u8], Malformed> {
+fn meta_content(mut input: ByteInput<'_>) -> Result<&[u8], MalformedBytes> {
     if input.u64()? != MAGIC {
-        return Err(Malformed("it does not begin like the metadata of a backup"));
+        return Err(MalformedBytes("it does not begin like the metadata of a backup"));
     }
 
     let length = input.u64()?;
     input.bytes(length)
 }
 
-pub(super) fn list(directory: &Path, unknown: UnknownShards) -> Result<Listing, Error> {
-    let mut runs = Runs::new(unknown, false);
+pub(super) fn list(directory: &Path, unknown: UnknownShards) -> Result<SourceListing, Error> {
+    let mut runs = BackupRuns::new(unknown, false);
     let mut metas = Vec::new();
     let mut claims = Vec::new();
 
@@ -73,12 +73,15 @@ pub(super) fn archive_shard(name: &str) -> Option<u64> {
 
 /// Returns the run and the shard of an archive. The names of databases and policies may have dots,
 /// so it reads from the right. Both are empty after `influxd backup -shard ID` without `-db`.
-fn parse_archive_name(name: &str, path: &Path) -> Option<(u64, Claim)> {
+fn parse_archive_name(name: &str, path: &Path) -> Option<(u64, ArchiveClaim)> {
     let (rest, run) = name.rsplit_once('.').filter(|_| !strays::is_clutter(name))?;
     let (owner, shard) = rest.rsplit_once('.').filter(|(owner, _)| owner.contains('.'))?;
 
     let shard = parse_digits(shard, 5)?;
-    Some((parse_digits(run, 2)?, Claim { path: path.to_owned(), shard, is_single: owner == "." }))
+    Some((
+        parse_digits(run, 2)?,
+        ArchiveClaim { path: path.to_owned(), shard, is_single: owner == "." },
+    ))
 }
 
 fn parse_digits(text: &str, min_digits: usize) -> Option<u64> {

@@ -14,10 +14,10 @@ use std::{
 use super::files;
 use crate::{
     Error, Meta, PolicyName, Reason, Unread,
-    digest::Digest,
-    report::{Period, Report},
+    digest::StableHasher,
+    report::{DamageReport, DisplayTimeRange},
     set::ShardFiles,
-    store::Listed,
+    store::ListedFile,
 };
 
 /// The database in which InfluxDB keeps statistics about itself.
@@ -35,15 +35,15 @@ pub enum UnknownShards {
 
 /// The files of a source.
 #[derive(Default)]
-pub(super) struct Listing {
+pub(super) struct SourceListing {
     pub(super) meta: Meta,
     /// The files of the metadata and the manifests.
-    pub(super) meta_files: Vec<Arc<Listed>>,
+    pub(super) meta_files: Vec<Arc<ListedFile>>,
     /// The files of live shards, by id.
     pub(super) shards: BTreeMap<u64, ShardFiles>,
     pub(super) unknown: Vec<UnknownShard>,
     pub(super) unread: Vec<Unread>,
-    pub(super) report: Report,
+    pub(super) report: DamageReport,
 }
 
 /// Files that may have values which the metadata does not account for.
@@ -60,14 +60,14 @@ pub(super) struct UnknownShard {
     pub(super) live_times: Option<RangeInclusive<i64>>,
 }
 
-impl Listing {
-    pub(super) fn files(&self) -> impl Iterator<Item = &Arc<Listed>> {
+impl SourceListing {
+    pub(super) fn files(&self) -> impl Iterator<Item = &Arc<ListedFile>> {
         let unknown = self.unknown.iter().map(|shard| &shard.files);
         self.meta_files.iter().chain(self.shards.values().chain(unknown).flat_map(ShardFiles::all))
     }
 
     pub(super) fn digest(&self) -> u64 {
-        let mut digest = Digest::default();
+        let mut digest = StableHasher::default();
         for file in &self.meta_files {
             digest.add_file(file);
         }
@@ -187,7 +187,7 @@ impl LiveShard {
 impl fmt::Display for LiveShard {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let PolicyName { database, policy } = &self.owner;
-        let period = Period(self.times.clone());
+        let period = DisplayTimeRange(self.times.clone());
         write!(formatter, "shard {} of {database:?}.{policy:?} ({period})", self.id)
     }
 }

@@ -7,10 +7,10 @@ use prost::Message;
 use serde::Deserialize;
 
 use super::{
-    backup::{Claim, Runs},
-    files::{self, Child},
+    backup::{ArchiveClaim, BackupRuns},
+    files::{self, DirectoryChild},
     legacy,
-    listing::{Listing, UnknownShards},
+    listing::{SourceListing, UnknownShards},
     strays,
 };
 use crate::{Error, Meta, Reason, Unread};
@@ -85,7 +85,7 @@ pub(super) fn list(
     directory: &Path,
     only: Option<&Path>,
     unknown: UnknownShards,
-) -> Result<Listing, Error> {
+) -> Result<SourceListing, Error> {
     let children = match only {
         Some(_) => files::children(directory).ok().flatten().unwrap_or_default(),
         None => files::children(directory)?.unwrap_or_default(),
@@ -93,7 +93,7 @@ pub(super) fn list(
     let all = children.iter().filter(|child| is_manifest_name(&child.name));
     let all: Vec<_> = all.map(|child| child.path.as_path()).collect();
 
-    let mut runs = Runs::new(unknown, true);
+    let mut runs = BackupRuns::new(unknown, true);
     let mut named = HashSet::new();
 
     for path in only.as_ref().map_or(&all[..], std::slice::from_ref) {
@@ -108,7 +108,7 @@ pub(super) fn list(
             let path = directory.join(&archive.file_name);
             let is_single = archive.database.is_empty();
             if named.insert(archive.file_name) {
-                runs.claims.push(Claim { path, shard: archive.shard, is_single });
+                runs.claims.push(ArchiveClaim { path, shard: archive.shard, is_single });
             }
         }
     }
@@ -130,12 +130,12 @@ pub(super) fn list(
 }
 
 /// Classifies a file that no manifest names.
-fn add_unnamed(child: &Child, runs: &mut Runs, unknown: UnknownShards) {
+fn add_unnamed(child: &DirectoryChild, runs: &mut BackupRuns, unknown: UnknownShards) {
     let path = child.path.display();
 
     let text = match archive_shard(&child.name) {
         Some(shard) if unknown == UnknownShards::Recover => {
-            runs.claims.push(Claim { path: child.path.clone(), shard, is_single: false });
+            runs.claims.push(ArchiveClaim { path: child.path.clone(), shard, is_single: false });
             return;
         }
         Some(_) => format!(

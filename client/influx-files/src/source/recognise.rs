@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    Directories, Location, directory, files, legacy, listing::UnknownShards, portable, strays,
+    Directories, SourceLocation, directory, files, legacy, listing::UnknownShards, portable, strays,
 };
 use crate::{Error, report::rfc3339};
 
@@ -20,24 +20,24 @@ const MAX_LEVELS_UP: usize = 7;
 const MAX_LEVELS_DOWN: usize = 3;
 const MAX_VISITS: usize = 500;
 
-enum Finding {
-    Readable(Location),
+enum RecognisedLayout {
+    Readable(SourceLocation),
     /// Shards of InfluxDB 1.x whose metadata should be at this path.
-    WithoutMetadata(Location, PathBuf),
+    WithoutMetadata(SourceLocation, PathBuf),
     /// The directory `engine` of InfluxDB 2.
     Engine(Directories),
     OtherVersion(u8),
 }
 
-impl Finding {
+impl RecognisedLayout {
     /// Returns the source at `path`, or why it cannot be read.
-    fn accept(self, path: &Path, unknown: UnknownShards) -> Result<Location, Error> {
+    fn accept(self, path: &Path, unknown: UnknownShards) -> Result<SourceLocation, Error> {
         let is_recovered = unknown == UnknownShards::Recover;
         match self {
             Self::Readable(location) => Ok(location),
             Self::WithoutMetadata(location, _) if is_recovered => Ok(location),
             Self::WithoutMetadata(_, path) => Err(Error::NoMetadata { path }),
-            Self::Engine(directories) if is_recovered => Ok(Location::Directory(directories)),
+            Self::Engine(directories) if is_recovered => Ok(SourceLocation::Directory(directories)),
             Self::Engine(_) => Err(Error::OtherVersion { path: path.to_owned(), version: 2 }),
             Self::OtherVersion(version) => {
                 Err(Error::OtherVersion { path: path.to_owned(), version })
@@ -48,14 +48,14 @@ impl Finding {
     fn is_backup(&self) -> bool {
         match self {
             Self::Readable(location) | Self::WithoutMetadata(location, _) => {
-                !matches!(location, Location::Directory(_))
+                !matches!(location, SourceLocation::Directory(_))
             }
             Self::Engine(_) | Self::OtherVersion(_) => false,
         }
     }
 }
 
-pub(super) fn recognise(path: &Path, unknown: UnknownShards) -> Result<Location, Error> {
+pub(super) fn recognise(path: &Path, unknown: UnknownShards) -> Result<SourceLocation, Error> {
     let metadata = fs::metadata(path).map_err(|source| Error::io(path, source))?;
     let finding = if metadata.is_dir() { examine_directory(path)? } else { examine_manifest(path) };
     if let Some(finding) = finding {
@@ -96,26 +96,30 @@ fn written_at(source: &Path) -> String {
     rfc3339(nanoseconds - nanoseconds % 1_000_000_000).replace(['-', ':'], "")
 }
 
-fn examine_manifest(path: &Path) -> Option<Finding> {
+fn examine_manifest(path: &Path) -> Option<RecognisedLayout> {
     if path.extension()? != "manifest" {
         return None;
     }
     if is_manifest_of_version_2(path) {
-        return Some(Finding::OtherVersion(2));
+        return Some(RecognisedLayout::OtherVersion(2));
     }
 
     let directory =
         path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    Some(Finding::Readable(Location::Portable {
+    Some(RecognisedLayout::Readable(SourceLocation::Portable {
         directory: directory.to_owned(),
         manifest: Some(path.to_owned()),
     }))
 }
 
-fn examine_directory(path: &Path) -> Result<Option<Finding>, Error> {
+fn examine_directory(path: &Path) -> Result<Option<RecognisedLayout>, Error> {
     let meta = path.join("meta/meta.db");
     match fs::metadata(&meta) {
-        Ok(_) => return Ok(Some(Finding::Readable(Location::Directory(Directories::below(path))))),
+        Ok(_) => {
+            return Ok(Some(RecognisedLayout::Readable(SourceLocation::Directory(
+                Directories::below(path),
+            ))));
+        }
         Err(error)
             if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
         Err(error) => return Err(Error::io(&meta, error)),
@@ -126,20 +130,23 @@ fn examine_directory(path: &Path) -> Result<Option<Finding>, Error> {
 
     if let Some(manifest) = children.iter().find(|child| portable::is_manifest_name(&child.name)) {
         return Ok(Some(if is_manifest_of_version_2(&manifest.path) {
-            Finding::OtherVersion(2)
+            RecognisedLayout::OtherVersion(2)
         } else {
-            Finding::Readable(Location::Portable { directory: path.to_owned(), manifest: None })
+            RecognisedLayout::Readable(SourceLocation::Portable {
+                directory: path.to_owned(),
+                manifest: None,
+            })
         }));
     }
     if children.iter().any(|child| legacy::meta_number(&child.name).is_some()) {
-        return Ok(Some(Finding::Readable(Location::Legacy(path.to_owned()))));
+        return Ok(Some(RecognisedLayout::Readable(SourceLocation::Legacy(path.to_owned()))));
     }
 
     if path.join("engine/data").is_dir() {
-        return Ok(Some(Finding::Engine(Directories::below(&path.join("engine")))));
+        return Ok(Some(RecognisedLayout::Engine(Directories::below(&path.join("engine")))));
     }
     if has("influxd.bolt") {
-        return Ok(Some(Finding::OtherVersion(2)));
+        return Ok(Some(RecognisedLayout::OtherVersion(2)));
     }
     let has_catalog = has("catalog") || has("catalogs") || has("_catalog_checkpoint");
     if has_catalog
@@ -149,23 +156,26 @@ fn examine_directory(path: &Path) -> Result<Option<Finding>, Error> {
             || has("table-snapshots")
             || has("_catalog_checkpoint"))
     {
-        return Ok(Some(Finding::OtherVersion(3)));
+        return Ok(Some(RecognisedLayout::OtherVersion(3)));
     }
 
     let directories = Directories::below(path);
     if has("data") && files::resolve(path).ends_with("engine") {
-        return Ok(Some(Finding::Engine(directories)));
+        return Ok(Some(RecognisedLayout::Engine(directories)));
     }
     if directory::has_shards(&directories.data) || directory::has_shards(&directories.wal) {
-        return Ok(Some(Finding::WithoutMetadata(Location::Directory(directories), meta)));
+        return Ok(Some(RecognisedLayout::WithoutMetadata(
+            SourceLocation::Directory(directories),
+            meta,
+        )));
     }
     if children.iter().any(|child| portable::archive_shard(&child.name).is_some()) {
-        let location = Location::Portable { directory: path.to_owned(), manifest: None };
-        return Ok(Some(Finding::WithoutMetadata(location, path.join("*.manifest"))));
+        let location = SourceLocation::Portable { directory: path.to_owned(), manifest: None };
+        return Ok(Some(RecognisedLayout::WithoutMetadata(location, path.join("*.manifest"))));
     }
     if children.iter().any(|child| legacy::is_archive_name(&child.name)) {
-        let location = Location::Legacy(path.to_owned());
-        return Ok(Some(Finding::WithoutMetadata(location, path.join("meta.00"))));
+        let location = SourceLocation::Legacy(path.to_owned());
+        return Ok(Some(RecognisedLayout::WithoutMetadata(location, path.join("meta.00"))));
     }
 
     Ok(None)
@@ -173,17 +183,17 @@ fn examine_directory(path: &Path) -> Result<Option<Finding>, Error> {
 
 fn is_manifest_of_version_2(path: &Path) -> bool {
     #[derive(serde::Deserialize)]
-    struct Keys {
+    struct Version2ManifestKeys {
         kv: Option<serde::de::IgnoredAny>,
         buckets: Option<serde::de::IgnoredAny>,
     }
 
     let Ok((_, bytes)) = files::read_metadata(path) else { return false };
-    serde_json::from_slice::<Keys>(&bytes)
+    serde_json::from_slice::<Version2ManifestKeys>(&bytes)
         .is_ok_and(|keys| keys.kv.is_some() || keys.buckets.is_some())
 }
 
-fn search_above(path: &Path) -> Option<(PathBuf, Finding)> {
+fn search_above(path: &Path) -> Option<(PathBuf, RecognisedLayout)> {
     let path = files::resolve(path);
 
     for (level, ancestor) in path.ancestors().enumerate().skip(1).take(MAX_LEVELS_UP) {
@@ -199,7 +209,7 @@ fn search_above(path: &Path) -> Option<(PathBuf, Finding)> {
 }
 
 /// Returns all sources on the nearest level that has one, by a breadth-first search.
-fn search_below(path: &Path) -> Vec<(PathBuf, Finding)> {
+fn search_below(path: &Path) -> Vec<(PathBuf, RecognisedLayout)> {
     let mut level = vec![path.to_owned()];
     let mut found = Vec::new();
     let mut visits = 0;

@@ -12,7 +12,7 @@ use std::{
 
 use flate2::read::GzDecoder;
 
-use super::files::{self, Child};
+use super::files::{self, DirectoryChild};
 use crate::{Error, Reason, Unread, tsm::FileNumber, wal};
 
 /// The search goes this many directories deep beside a backup, which may lie in a large tree of
@@ -77,7 +77,7 @@ fn is_expendable(name: &str) -> bool {
 
 /// The strays at or below `child`, which lies in a shard's directory, and is not read. There, every
 /// unknown file counts unless it is empty.
-pub(super) fn in_shard(child: &Child) -> Vec<Unread> {
+pub(super) fn in_shard(child: &DirectoryChild) -> Vec<Unread> {
     let mut strays = Vec::new();
     if !INDEXES.contains(&child.name.as_str()) {
         search(child, true, usize::MAX, &mut strays);
@@ -87,14 +87,14 @@ pub(super) fn in_shard(child: &Child) -> Vec<Unread> {
 
 /// The strays at or below `child`, which lies outside all shards. There, a file counts only if it
 /// is seen to begin like one with values.
-pub(super) fn elsewhere(child: &Child) -> Vec<Unread> {
+pub(super) fn elsewhere(child: &DirectoryChild) -> Vec<Unread> {
     let mut strays = Vec::new();
     search(child, false, usize::MAX, &mut strays);
     strays
 }
 
 /// Like [`elsewhere`], for a file or directory that lies beside the archives of a backup.
-pub(super) fn beside_backup(child: &Child) -> Vec<Unread> {
+pub(super) fn beside_backup(child: &DirectoryChild) -> Vec<Unread> {
     let mut strays = Vec::new();
     search(child, false, MAX_BACKUP_DEPTH, &mut strays);
     strays
@@ -105,7 +105,7 @@ pub(super) fn unreadable(error: &Error) -> Unread {
     Unread::new(Reason::Remains, error)
 }
 
-fn search(child: &Child, is_in_shard: bool, depth: usize, strays: &mut Vec<Unread>) {
+fn search(child: &DirectoryChild, is_in_shard: bool, depth: usize, strays: &mut Vec<Unread>) {
     // The target of a link does not go when the source is removed, and may lie in a loop.
     let Ok(metadata) = child.path.symlink_metadata() else { return };
     if is_expendable(&child.name) || metadata.is_symlink() {
@@ -132,7 +132,7 @@ fn search(child: &Child, is_in_shard: bool, depth: usize, strays: &mut Vec<Unrea
     }
 }
 
-fn describe(child: &Child) -> Unread {
+fn describe(child: &DirectoryChild) -> Unread {
     let path = child.path.display();
     let original = child.name.strip_suffix(".bad");
 
@@ -150,7 +150,7 @@ fn describe(child: &Child) -> Unread {
     Unread::new(Reason::Remains, text)
 }
 
-fn looks_like_values(child: &Child) -> io::Result<bool> {
+fn looks_like_values(child: &DirectoryChild) -> io::Result<bool> {
     // A segment of a WAL has no header, so only its name tells.
     if wal::segment_number(&child.name).is_some() {
         return Ok(true);

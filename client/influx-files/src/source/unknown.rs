@@ -9,7 +9,7 @@ use std::{ops::RangeInclusive, path::Path, sync::atomic::AtomicBool};
 use super::listing::UnknownShard;
 use crate::{
     Block, Database, Error, Meta, Policy, PolicyName, Reason, ShardSet, Unread, error::poll,
-    report::Period, set::Shard,
+    report::DisplayTimeRange, set::SourceShard,
 };
 
 /// The name and the group duration of the policy that InfluxDB gives to a new database.
@@ -18,7 +18,7 @@ const DEFAULT_GROUP_NS: u64 = 7 * 86_400 * 1_000_000_000;
 
 /// What the files of an unknown shard have within a range of times.
 #[derive(Default)]
-struct Content {
+struct UnknownShardContent {
     /// The times of the first and the last value that was read.
     times: Option<RangeInclusive<i64>>,
     damage: Option<String>,
@@ -38,7 +38,7 @@ impl UnknownShard {
                 "{path} has values outside the times of its shard group ({}), which are left out. \
                  The metadata may be newer than those values, and an import with --recover-shards \
                  copies them into the database of that path",
-                Period(times.clone())
+                DisplayTimeRange(times.clone())
             ),
         };
         Unread::new(Reason::Remains, text).of(&self.owner)
@@ -67,16 +67,16 @@ impl UnknownShard {
         unread: &mut Vec<Unread>,
         scratch: &Path,
         stop: &AtomicBool,
-    ) -> Result<Vec<Shard>, Error> {
+    ) -> Result<Vec<SourceShard>, Error> {
         let mut shards = Vec::new();
 
         for times in self.unknown_times() {
             match self.read(times, true, scratch, stop)? {
-                Content { times: Some(times), .. } => shards.push(self.within(times)),
-                Content { damage: Some(text), .. } => {
+                UnknownShardContent { times: Some(times), .. } => shards.push(self.within(times)),
+                UnknownShardContent { damage: Some(text), .. } => {
                     unread.push(Unread::new(Reason::Missing, text).of(&self.owner));
                 }
-                Content { .. } => {}
+                UnknownShardContent { .. } => {}
             }
         }
         Ok(shards)
@@ -90,8 +90,8 @@ impl UnknownShard {
         before.into_iter().chain(after).collect()
     }
 
-    fn within(&self, times: RangeInclusive<i64>) -> Shard {
-        Shard { id: self.id, times, files: self.files.clone(), has_other_times: true }
+    fn within(&self, times: RangeInclusive<i64>) -> SourceShard {
+        SourceShard { id: self.id, times, files: self.files.clone(), has_other_times: true }
     }
 
     fn read(
@@ -100,9 +100,9 @@ impl UnknownShard {
         reads_all: bool,
         scratch: &Path,
         stop: &AtomicBool,
-    ) -> Result<Content, Error> {
+    ) -> Result<UnknownShardContent, Error> {
         let set = ShardSet::of(self.within(times.clone())).open(scratch, stop)?;
-        let mut content = Content::default();
+        let mut content = UnknownShardContent::default();
 
         // The live shard reports what is found when the same files are opened.
         if self.live_times.is_none() {
@@ -130,7 +130,7 @@ impl UnknownShard {
     }
 }
 
-impl Content {
+impl UnknownShardContent {
     fn add(&mut self, block: &Block) {
         let Some((&first, &last)) = block.times.first().zip(block.times.last()) else { return };
         self.times = Some(match &self.times {

@@ -9,11 +9,11 @@
 
 use std::ops::Range;
 
-use super::{ENTRY_BYTES, Entry, Head, Table};
+use super::{BlockIndexEntry, ENTRY_BYTES, IndexRecordHead, IndexTable};
 use crate::{
     Error,
-    input::Input,
-    store::{Store, Window},
+    input::ByteInput,
+    store::{FileStore, ReadAheadWindow},
 };
 
 /// A record with at most this many entries hands them over at once, which saves a read for each
@@ -29,7 +29,7 @@ const PROBE_BYTES: usize = 256;
 /// A position at a record of a table.
 #[derive(Debug)]
 pub(crate) struct RecordReader {
-    window: Window,
+    window: ReadAheadWindow,
     /// The number of the span after the present one.
     next_span: usize,
     /// The bytes of the present span that follow the present record.
@@ -42,12 +42,12 @@ pub(crate) struct RecordReader {
 impl RecordReader {
     /// Returns a reader at the first record whose key is at least `first`, if there is one.
     pub(crate) fn seek(
-        store: &Store,
-        table: &Table,
+        store: &FileStore,
+        table: &IndexTable,
         first: &[u8],
         read_ahead: usize,
     ) -> Result<Option<Self>, Error> {
-        let mut probe = Window::new(PROBE_BYTES);
+        let mut probe = ReadAheadWindow::new(PROBE_BYTES);
 
         // The wanted record is in the last span that begins below `first`, or begins the span after
         // it.
@@ -61,7 +61,7 @@ impl RecordReader {
             }
         }
 
-        let window = Window::new(read_ahead);
+        let window = ReadAheadWindow::new(read_ahead);
         let mut reader = Self {
             window,
             next_span: candidates.start,
@@ -83,7 +83,7 @@ impl RecordReader {
     }
 
     /// Moves to the next record, and returns whether there is one.
-    pub(crate) fn advance(&mut self, store: &Store, table: &Table) -> Result<bool, Error> {
+    pub(crate) fn advance(&mut self, store: &FileStore, table: &IndexTable) -> Result<bool, Error> {
         if self.unread.is_empty() {
             let Some(span) = table.spans.get(self.next_span) else { return Ok(false) };
             self.unread = span.clone();
@@ -96,8 +96,8 @@ impl RecordReader {
         self.type_number = head.type_number;
         self.count = head.count;
 
-        self.unread.start +=
-            (Head::size(head.key.len() as u16) + usize::from(head.count) * ENTRY_BYTES) as u64;
+        self.unread.start += (IndexRecordHead::size(head.key.len() as u16)
+            + usize::from(head.count) * ENTRY_BYTES) as u64;
         if self.unread.start > self.unread.end {
             return Err(store.changed(&table.place));
         }
@@ -105,7 +105,11 @@ impl RecordReader {
     }
 
     /// The entries of the present record.
-    pub(crate) fn entries(&mut self, store: &Store, table: &Table) -> Result<EntryReader, Error> {
+    pub(crate) fn entries(
+        &mut self,
+        store: &FileStore,
+        table: &IndexTable,
+    ) -> Result<EntryReader, Error> {
         let length = usize::from(self.count) * ENTRY_BYTES;
         // The entries are the last part of the record, so they end where the unread bytes begin.
         let offset = self.unread.start - length as u64;
@@ -128,14 +132,18 @@ impl RecordReader {
 pub(crate) struct EntryReader {
     pub(crate) type_number: u8,
     /// The loaded entries in reverse order, so that `pop` returns the next one.
-    batch: Vec<Entry>,
+    batch: Vec<BlockIndexEntry>,
     /// Where the entries after the batch are, and their number.
     offset: u64,
     unread: u16,
 }
 
 impl EntryReader {
-    pub(crate) fn next(&mut self, store: &Store, table: &Table) -> Result<Option<Entry>, Error> {
+    pub(crate) fn next(
+        &mut self,
+        store: &FileStore,
+        table: &IndexTable,
+    ) -> Result<Option<BlockIndexEntry>, Error> {
         if self.batch.is_empty() && self.unread > 0 {
             let mut buffer = [0; BATCH_ENTRIES as usize * ENTRY_BYTES];
             let bytes = &mut buffer[..usize::from(self.unread.min(BATCH_ENTRIES)) * ENTRY_BYTES];
@@ -150,7 +158,8 @@ impl EntryReader {
     fn load(&mut self, bytes: &[u8]) {
         let entries = bytes.chunks_exact(ENTRY_BYTES).rev();
         self.batch.reserve_exact(entries.len());
-        self.batch.extend(entries.filter_map(|entry| Entry::read(&mut Input(entry)).ok()));
+        self.batch
+            .extend(entries.filter_map(|entry| BlockIndexEntry::read(&mut ByteInput(entry)).ok()));
 
         self.offset += bytes.len() as u64;
         self.unread -= (bytes.len() / ENTRY_BYTES) as u16;
@@ -160,13 +169,14 @@ impl EntryReader {
 /// Reads the head of the record at `position`. Its first two bytes are the length of the key, which
 /// decides the size of the head.
 fn read_head<'a>(
-    window: &'a mut Window,
-    store: &Store,
-    table: &Table,
+    window: &'a mut ReadAheadWindow,
+    store: &FileStore,
+    table: &IndexTable,
     position: u64,
-) -> Result<Head<'a>, Error> {
-    let key_bytes = Input(window.get(store, &table.place, position, 2)?).u16().unwrap_or_default();
-    let bytes = window.get(store, &table.place, position, Head::size(key_bytes))?;
+) -> Result<IndexRecordHead<'a>, Error> {
+    let key_bytes =
+        ByteInput(window.get(store, &table.place, position, 2)?).u16().unwrap_or_default();
+    let bytes = window.get(store, &table.place, position, IndexRecordHead::size(key_bytes))?;
 
-    Head::read(&mut Input(bytes)).map_err(|_| store.changed(&table.place))
+    IndexRecordHead::read(&mut ByteInput(bytes)).map_err(|_| store.changed(&table.place))
 }

@@ -3,8 +3,8 @@
 
 use std::ops::Range;
 
-use super::{Content, ENTRY_BYTES, Entry, Head, Table};
-use crate::{Error, scratch::Scratch, store::Place};
+use super::{BlockIndexEntry, ENTRY_BYTES, IndexRecordHead, IndexTable, TableContentKind};
+use crate::{Error, scratch::ScratchFile, store::ByteLocation};
 
 const SPAN_BYTES: usize = 16 << 10;
 
@@ -22,7 +22,7 @@ pub(crate) struct TableWriter {
 
 impl TableWriter {
     /// Begins the entries of a key, which must be larger than the one before.
-    pub(crate) fn begin_key(&mut self, scratch: &mut Scratch, key: &[u8]) -> Result<(), Error> {
+    pub(crate) fn begin_key(&mut self, scratch: &mut ScratchFile, key: &[u8]) -> Result<(), Error> {
         self.end_record(scratch)?;
 
         self.key.clear();
@@ -32,9 +32,9 @@ impl TableWriter {
 
     pub(crate) fn add(
         &mut self,
-        scratch: &mut Scratch,
+        scratch: &mut ScratchFile,
         type_number: u8,
-        entry: Entry,
+        entry: BlockIndexEntry,
     ) -> Result<(), Error> {
         if type_number != self.type_number || self.entries.len() == MAX_ENTRIES * ENTRY_BYTES {
             self.end_record(scratch)?;
@@ -47,25 +47,31 @@ impl TableWriter {
 
     pub(crate) fn finish(
         mut self,
-        scratch: &mut Scratch,
+        scratch: &mut ScratchFile,
         name: String,
-        content: Content,
-    ) -> Result<Table, Error> {
+        content: TableContentKind,
+    ) -> Result<IndexTable, Error> {
         self.end_record(scratch)?;
         if !self.span.is_empty() {
             self.spans.push(scratch.append(&self.span)?);
         }
 
-        Ok(Table { name, content, place: Place::Scratch(0..scratch.len()), spans: self.spans })
+        Ok(IndexTable {
+            name,
+            content,
+            place: ByteLocation::Scratch(0..scratch.len()),
+            spans: self.spans,
+        })
     }
 
-    fn end_record(&mut self, scratch: &mut Scratch) -> Result<(), Error> {
+    fn end_record(&mut self, scratch: &mut ScratchFile) -> Result<(), Error> {
         if self.entries.is_empty() {
             return Ok(());
         }
 
         let count = (self.entries.len() / ENTRY_BYTES) as u16;
-        Head { key: &self.key, type_number: self.type_number, count }.write(&mut self.span);
+        IndexRecordHead { key: &self.key, type_number: self.type_number, count }
+            .write(&mut self.span);
         self.span.append(&mut self.entries);
 
         if self.span.len() >= SPAN_BYTES {

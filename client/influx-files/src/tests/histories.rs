@@ -11,7 +11,7 @@ use super::{
     Contents, KEY, Reading, Server, integers, one_key, read_column, seeded, tsm,
     writer::{self, Point, Value, put},
 };
-use crate::{Error, sort::Limits};
+use crate::{Error, sort::SortLimits};
 
 const KEYS: [&[u8]; 4] = [b"m#!~#v", b"m%#!~#v", b"m,h=a!#!~#v", b"m,h=a#!~#v"];
 const END: i64 = 400;
@@ -211,7 +211,7 @@ proptest! {
             prop_assert!(model.is_empty());
             return Ok(());
         };
-        let limits = Limits { buffer_bytes, fan_in: 3 };
+        let limits = SortLimits { buffer_bytes, fan_in: 3 };
         let set = set.open_with(limits, &server.path("scratch"), &AtomicBool::new(false)).unwrap();
 
         let reading = Reading::of_set(&set);

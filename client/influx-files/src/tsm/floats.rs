@@ -2,23 +2,23 @@
 //! differs from the one before.
 
 use super::{UNKNOWN_ENCODING, WRONG_COUNT};
-use crate::input::{Input, Malformed, TOO_SHORT};
+use crate::input::{ByteInput, MalformedBytes, TOO_SHORT};
 
 /// The NaN that ends the stream.
 const END: u64 = 0x7FF8_0000_0000_0001;
 
 /// Fills the empty `values` with at most `count` values.
 pub(super) fn decode(
-    mut input: Input<'_>,
+    mut input: ByteInput<'_>,
     count: usize,
     values: &mut Vec<f64>,
-) -> Result<(), Malformed> {
+) -> Result<(), MalformedBytes> {
     if input.u8()? >> 4 != 1 {
         return Err(UNKNOWN_ENCODING);
     }
 
     let mut value = input.u64()?;
-    let mut bits = Bits { bytes: input.0, position: 0 };
+    let mut bits = GorillaBitReader { bytes: input.0, position: 0 };
     let mut width = 64;
     let mut trailing_zeros = 0;
 
@@ -40,7 +40,7 @@ pub(super) fn decode(
                 };
                 trailing_zeros = (64 - width)
                     .checked_sub(leading_zeros)
-                    .ok_or(Malformed("a float has more than 64 bits"))?;
+                    .ok_or(MalformedBytes("a float has more than 64 bits"))?;
                 bits.position += 13;
             }
             _ => {
@@ -60,12 +60,12 @@ pub(super) fn decode(
 }
 
 /// A stream that begins with the highest bit of each byte.
-struct Bits<'a> {
+struct GorillaBitReader<'a> {
     bytes: &'a [u8],
     position: u64,
 }
 
-impl Bits<'_> {
+impl GorillaBitReader<'_> {
     /// The next 64 bits. Zeros follow the end, so the decoder checks the position only once.
     #[inline]
     fn peek(&self) -> u64 {

@@ -9,20 +9,20 @@ use std::{ops::Range, sync::atomic::AtomicBool};
 use super::{CHECKSUM_BYTES, HEADER};
 use crate::{
     Error,
-    block::Type,
+    block::TsmValueType,
     error::poll,
-    input::Input,
-    report::{KeyName, Report},
+    input::ByteInput,
+    report::{DamageReport, KeyName},
     series,
-    store::{Place, Store, Window},
-    table::{ENTRY_BYTES, Entry, Head},
+    store::{ByteLocation, FileStore, ReadAheadWindow},
+    table::{BlockIndexEntry, ENTRY_BYTES, IndexRecordHead},
 };
 
 const FOOTER_BYTES: u64 = 8;
 const READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// Where the footer says that the index is, if that is possible.
-pub(crate) fn locate(store: &Store, place: &Place) -> Result<Option<Range<u64>>, Error> {
+pub(crate) fn locate(store: &FileStore, place: &ByteLocation) -> Result<Option<Range<u64>>, Error> {
     let Some(end) = place.len().checked_sub(FOOTER_BYTES) else { return Ok(None) };
 
     let mut footer = [0; FOOTER_BYTES as usize];
@@ -33,31 +33,38 @@ pub(crate) fn locate(store: &Store, place: &Place) -> Result<Option<Range<u64>>,
 }
 
 /// The scan of one file.
-pub(crate) struct Scan<'a> {
-    store: &'a Store,
-    place: &'a Place,
+pub(crate) struct TsmIndexScan<'a> {
+    store: &'a FileStore,
+    place: &'a ByteLocation,
     name: &'a str,
     stop: &'a AtomicBool,
-    window: Window,
+    window: ReadAheadWindow,
     /// Where the index ends.
     end: u64,
 }
 
 /// A record that is plausible by itself.
 #[derive(Default)]
-struct Record {
+struct PlausibleRecord {
     key: Vec<u8>,
     bytes: Range<u64>,
 }
 
-impl<'a> Scan<'a> {
+impl<'a> TsmIndexScan<'a> {
     pub(crate) fn new(
-        store: &'a Store,
-        place: &'a Place,
+        store: &'a FileStore,
+        place: &'a ByteLocation,
         name: &'a str,
         stop: &'a AtomicBool,
     ) -> Self {
-        Self { store, place, name, stop, window: Window::new(READ_AHEAD_BYTES), end: place.len() }
+        Self {
+            store,
+            place,
+            name,
+            stop,
+            window: ReadAheadWindow::new(READ_AHEAD_BYTES),
+            end: place.len(),
+        }
     }
 
     /// Returns spans of about `span_bytes` each. `index` is the result of [`locate`].
@@ -65,10 +72,10 @@ impl<'a> Scan<'a> {
         mut self,
         index: Option<Range<u64>>,
         span_bytes: u64,
-        report: &mut Report,
+        report: &mut DamageReport,
     ) -> Result<Vec<Range<u64>>, Error> {
-        let mut spans = Spans { span_bytes, ..Spans::default() };
-        let mut record = Record::default();
+        let mut spans = IndexSpanBuilder { span_bytes, ..IndexSpanBuilder::default() };
+        let mut record = PlausibleRecord::default();
         let mut position = self.find_start(index, &mut record, report)?;
 
         while position < self.end {
@@ -105,8 +112,8 @@ impl<'a> Scan<'a> {
     fn find_start(
         &mut self,
         index: Option<Range<u64>>,
-        record: &mut Record,
-        report: &mut Report,
+        record: &mut PlausibleRecord,
+        report: &mut DamageReport,
     ) -> Result<u64, Error> {
         if let Some(index) = index {
             self.end = index.end;
@@ -131,7 +138,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Returns the position of the next plausible record, or the end.
-    fn search(&mut self, from: u64, record: &mut Record) -> Result<u64, Error> {
+    fn search(&mut self, from: u64, record: &mut PlausibleRecord) -> Result<u64, Error> {
         for position in from..self.end {
             poll(self.stop)?;
 
@@ -146,7 +153,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Reads the record at `position` into `record`, if it is plausible.
-    fn read_record(&mut self, position: u64, record: &mut Record) -> Result<bool, Error> {
+    fn read_record(&mut self, position: u64, record: &mut PlausibleRecord) -> Result<bool, Error> {
         let Some(extent) = self.read_head(position, false)? else { return Ok(false) };
 
         let key = self.window.get(self.store, self.place, position + 2, extent.key_bytes)?;
@@ -169,37 +176,48 @@ impl<'a> Scan<'a> {
 
     /// Checks the key, type and count at `position`. `is_strict` is for a position that is only a
     /// guess.
-    fn read_head(&mut self, position: u64, is_strict: bool) -> Result<Option<Extent>, Error> {
-        let Ok(key_bytes) = Input(self.window.get(self.store, self.place, position, 2)?).u16()
+    fn read_head(
+        &mut self,
+        position: u64,
+        is_strict: bool,
+    ) -> Result<Option<IndexRecordExtent>, Error> {
+        let Ok(key_bytes) = ByteInput(self.window.get(self.store, self.place, position, 2)?).u16()
         else {
             return Ok(None);
         };
-        let head_bytes = Head::size(key_bytes);
+        let head_bytes = IndexRecordHead::size(key_bytes);
 
-        let mut input =
-            Input(self.window.get(self.store, self.place, position, head_bytes + ENTRY_BYTES)?);
-        let Ok(head) = Head::read(&mut input) else { return Ok(None) };
+        let mut input = ByteInput(self.window.get(
+            self.store,
+            self.place,
+            position,
+            head_bytes + ENTRY_BYTES,
+        )?);
+        let Ok(head) = IndexRecordHead::read(&mut input) else { return Ok(None) };
 
         let end = position + (head_bytes + usize::from(head.count) * ENTRY_BYTES) as u64;
-        if Type::from_number(head.type_number).is_none() || head.count == 0 || end > self.end {
+        if TsmValueType::from_number(head.type_number).is_none()
+            || head.count == 0
+            || end > self.end
+        {
             return Ok(None);
         }
         if is_strict && (!is_plausible(input.0, position) || head.key.contains(&0)) {
             return Ok(None);
         }
 
-        Ok(series::is_key(head.key).then_some(Extent { key_bytes: head.key.len(), end }))
+        Ok(series::is_key(head.key).then_some(IndexRecordExtent { key_bytes: head.key.len(), end }))
     }
 }
 
-struct Extent {
+struct IndexRecordExtent {
     key_bytes: usize,
     end: u64,
 }
 
 /// Whether an entry names a block that lies before the record at `position`.
 fn is_plausible(entry: &[u8], position: u64) -> bool {
-    Entry::read(&mut Input(entry)).is_ok_and(|entry| {
+    BlockIndexEntry::read(&mut ByteInput(entry)).is_ok_and(|entry| {
         entry.first <= entry.last
             && entry.size as usize > CHECKSUM_BYTES
             && entry.offset >= HEADER.len() as u64
@@ -210,16 +228,16 @@ fn is_plausible(entry: &[u8], position: u64) -> bool {
 /// Joins records into spans. A record waits for the next one, because a damaged key may be too
 /// large as well as too small.
 #[derive(Default)]
-struct Spans {
+struct IndexSpanBuilder {
     span_bytes: u64,
     spans: Vec<Range<u64>>,
     /// The last key in the spans. No real key is empty.
     accepted_key: Vec<u8>,
     /// Its key is empty if no record waits.
-    waiting: Record,
+    waiting: PlausibleRecord,
 }
 
-impl Spans {
+impl IndexSpanBuilder {
     fn last_key(&self) -> Option<&[u8]> {
         [&self.waiting.key, &self.accepted_key]
             .into_iter()
@@ -228,7 +246,7 @@ impl Spans {
     }
 
     /// Takes a record, and leaves any content in its place.
-    fn add(&mut self, record: &mut Record, reject: &mut dyn FnMut(&[u8])) {
+    fn add(&mut self, record: &mut PlausibleRecord, reject: &mut dyn FnMut(&[u8])) {
         if record.key <= self.accepted_key {
             reject(&record.key);
         } else if record.key <= self.waiting.key {

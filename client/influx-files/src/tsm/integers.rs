@@ -2,15 +2,15 @@
 //! Unsigned values have the same bits.
 
 use super::{UNKNOWN_ENCODING, WRONG_COUNT, simple8b};
-use crate::input::{Input, Malformed, unzigzag};
+use crate::input::{ByteInput, MalformedBytes, unzigzag};
 
 /// Fills the empty `values` with at most `count` values. `count` is not 0.
 pub(super) fn decode<T>(
-    mut input: Input<'_>,
+    mut input: ByteInput<'_>,
     count: usize,
     values: &mut Vec<T>,
     convert: impl Fn(i64) -> T,
-) -> Result<(), Malformed> {
+) -> Result<(), MalformedBytes> {
     let encoding = input.u8()? >> 4;
 
     let mut value = 0_i64;

@@ -1,7 +1,7 @@
 //! Simple8b: words of 64 bits, whose top four bits say how many numbers of which width the other 60
 //! hold.
 
-use crate::input::{Input, Malformed};
+use crate::input::{ByteInput, MalformedBytes};
 
 /// The count and the width in bits, for each selector. A width of 0 stands for the number one.
 const LAYOUTS: [(usize, usize); 16] = [
@@ -26,16 +26,16 @@ const LAYOUTS: [(usize, usize); 16] = [
 /// Appends `convert` of each number to `output`, which may reach the length `limit`.
 #[inline]
 pub(super) fn decode<T>(
-    mut input: Input<'_>,
+    mut input: ByteInput<'_>,
     limit: usize,
     output: &mut Vec<T>,
     mut convert: impl FnMut(u64) -> T,
-) -> Result<(), Malformed> {
+) -> Result<(), MalformedBytes> {
     while !input.is_empty() {
         let word = input.u64()?;
         let (count, width) = LAYOUTS[(word >> 60) as usize];
         if output.len() + count > limit {
-            return Err(Malformed("it has too many values"));
+            return Err(MalformedBytes("it has too many values"));
         }
 
         if width == 0 {

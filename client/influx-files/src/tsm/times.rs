@@ -2,13 +2,13 @@
 //! when they were written.
 
 use super::{MAX_VALUES, UNKNOWN_ENCODING, simple8b};
-use crate::input::{Input, Malformed};
+use crate::input::{ByteInput, MalformedBytes};
 
-const IMPOSSIBLE_COUNT: Malformed = Malformed("it has an impossible number of times");
+const IMPOSSIBLE_COUNT: MalformedBytes = MalformedBytes("it has an impossible number of times");
 
 /// Fills the empty `times` with at least one time.
-pub(super) fn decode(bytes: &[u8], times: &mut Vec<i64>) -> Result<(), Malformed> {
-    let mut input = Input(bytes);
+pub(super) fn decode(bytes: &[u8], times: &mut Vec<i64>) -> Result<(), MalformedBytes> {
+    let mut input = ByteInput(bytes);
     let header = input.u8()?;
     let unit = 10_u64.pow(u32::from(header & 0x0F));
 

@@ -8,8 +8,8 @@ use std::ops::Range;
 
 use crate::{
     Error,
-    input::{self, BAD_SNAPPY, Input, Malformed},
-    store::{Place, Store, Window},
+    input::{self, BAD_SNAPPY, ByteInput, MalformedBytes},
+    store::{ByteLocation, FileStore, ReadAheadWindow},
 };
 
 /// An entry up to this size is decompressed at once.
@@ -22,7 +22,7 @@ const MAX_ELEMENT_BYTES: usize = 5;
 
 /// The decompressed bytes of one entry that are not consumed yet.
 #[derive(Default)]
-pub(super) struct Content {
+pub(super) struct WalEntryContent {
     bytes: Vec<u8>,
     consumed: usize,
     /// The Snappy elements of the entry, and those that are not decoded yet.
@@ -35,20 +35,20 @@ pub(super) struct Content {
     literal_bytes: u64,
 }
 
-impl Content {
+impl WalEntryContent {
     /// Begins with the Snappy block at `block`. The inner error means that the block is invalid.
     pub(super) fn begin(
         &mut self,
-        window: &mut Window,
-        store: &Store,
-        place: &Place,
+        window: &mut ReadAheadWindow,
+        store: &FileStore,
+        place: &ByteLocation,
         block: Range<u64>,
-    ) -> Result<Result<(), Malformed>, Error> {
+    ) -> Result<Result<(), MalformedBytes>, Error> {
         let length = block.end - block.start;
         let header = window.get(store, place, block.start, length.min(10) as usize)?;
 
         // The length must suit the size with which the block begins, before that much is read.
-        let mut input = Input(header);
+        let mut input = ByteInput(header);
         let Ok(size) = input.varint() else { return Ok(Err(BAD_SNAPPY)) };
         if size > u64::from(u32::MAX) || length > size + size / 6 + 32 {
             return Ok(Err(BAD_SNAPPY));
@@ -96,10 +96,10 @@ impl Content {
     /// Makes the next piece available. The inner error means that the block is invalid.
     pub(super) fn extend(
         &mut self,
-        window: &mut Window,
-        store: &Store,
-        place: &Place,
-    ) -> Result<Result<(), Malformed>, Error> {
+        window: &mut ReadAheadWindow,
+        store: &FileStore,
+        place: &ByteLocation,
+    ) -> Result<Result<(), MalformedBytes>, Error> {
         let obsolete = self.consumed.min(self.bytes.len().saturating_sub(HISTORY_BYTES));
         self.bytes.drain(..obsolete);
         self.consumed -= obsolete;
@@ -109,10 +109,10 @@ impl Content {
         Ok(self.decode_piece(compressed))
     }
 
-    fn decode_piece(&mut self, compressed: &[u8]) -> Result<(), Malformed> {
+    fn decode_piece(&mut self, compressed: &[u8]) -> Result<(), MalformedBytes> {
         let is_last_input = self.unread.start + compressed.len() as u64 == self.unread.end;
         let start = self.bytes.len();
-        let mut input = Input(compressed);
+        let mut input = ByteInput(compressed);
 
         while !input.is_empty() && self.bytes.len() - start < PIECE_BYTES {
             if self.literal_bytes > 0 {
@@ -138,7 +138,7 @@ impl Content {
     }
 
     /// The low two bits of a tag tell a literal from the three forms of a copy.
-    fn decode_element(&mut self, input: &mut Input<'_>) -> Result<(), Malformed> {
+    fn decode_element(&mut self, input: &mut ByteInput<'_>) -> Result<(), MalformedBytes> {
         let tag = input.u8()?;
         let upper = u64::from(tag >> 2);
 
@@ -170,6 +170,6 @@ impl Content {
     }
 }
 
-fn little_endian(input: &mut Input<'_>, length: u64) -> Result<u64, Malformed> {
+fn little_endian(input: &mut ByteInput<'_>, length: u64) -> Result<u64, MalformedBytes> {
     Ok(input.bytes(length)?.iter().rfold(0, |number, &byte| number << 8 | u64::from(byte)))
 }

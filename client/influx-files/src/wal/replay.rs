@@ -7,14 +7,14 @@
 
 use std::{collections::BinaryHeap, sync::atomic::AtomicBool};
 
-use super::entry::Operation;
+use super::entry::WalOperation;
 use crate::{
     Block, Error, Values,
-    block::Type,
-    input::{Input, Malformed, put_counted_bytes, put_varint},
-    scratch::Scratch,
-    sort::{Limits, Sink, Sorter},
-    table::{Content, Entry, Table, writer::TableWriter},
+    block::TsmValueType,
+    input::{ByteInput, MalformedBytes, put_counted_bytes, put_varint},
+    scratch::ScratchFile,
+    sort::{KeyTimeSorter, SortLimits, SortedItemSink},
+    table::{BlockIndexEntry, IndexTable, TableContentKind, writer::TableWriter},
 };
 
 /// A payload begins with the number of its value's type, or with one of these tags. Its epoch
@@ -28,24 +28,26 @@ const MAX_SORTED_STRING_BYTES: usize = 4 << 10;
 const BLOCK_VALUES: usize = 1000;
 const BLOCK_BYTES: usize = 32 << 10;
 
-pub(crate) struct Replay {
-    sorter: Sorter,
+pub(crate) struct WalReplay {
+    sorter: KeyTimeSorter,
     epoch: u64,
     payload: Vec<u8>,
 }
 
-impl Replay {
-    pub(crate) fn new(limits: Limits) -> Self {
-        Self { sorter: Sorter::new(limits), epoch: 0, payload: Vec::new() }
+impl WalReplay {
+    pub(crate) fn new(limits: SortLimits) -> Self {
+        Self { sorter: KeyTimeSorter::new(limits), epoch: 0, payload: Vec::new() }
     }
 
     pub(super) fn apply(
         &mut self,
-        scratch: &mut Scratch,
-        operation: Operation<'_>,
+        scratch: &mut ScratchFile,
+        operation: WalOperation<'_>,
     ) -> Result<(), Error> {
         match operation {
-            Operation::Write { key, time, value, .. } if value.len() > MAX_SORTED_STRING_BYTES => {
+            WalOperation::Write { key, time, value, .. }
+                if value.len() > MAX_SORTED_STRING_BYTES =>
+            {
                 let stored = scratch.append(value)?;
 
                 self.begin_payload(LONG_STRING);
@@ -53,14 +55,14 @@ impl Replay {
                 put_varint(&mut self.payload, value.len() as u64);
                 self.sorter.push(scratch, key, time, &self.payload)
             }
-            Operation::Write { key, time, value_type, value } => {
+            WalOperation::Write { key, time, value_type, value } => {
                 self.begin_payload(value_type as u8);
                 self.payload.extend_from_slice(value);
                 self.sorter.push(scratch, key, time, &self.payload)
             }
             // No write can have so long a key.
-            Operation::Delete { key, .. } if key.len() > usize::from(u16::MAX) => Ok(()),
-            Operation::Delete { key, first, last } => {
+            WalOperation::Delete { key, .. } if key.len() > usize::from(u16::MAX) => Ok(()),
+            WalOperation::Delete { key, first, last } => {
                 self.epoch += 1;
 
                 self.begin_payload(DELETION);
@@ -72,15 +74,15 @@ impl Replay {
 
     pub(crate) fn finish(
         self,
-        scratch: &mut Scratch,
+        scratch: &mut ScratchFile,
         name: String,
         stop: &AtomicBool,
-    ) -> Result<Table, Error> {
-        let mut sweep = Sweep::default();
+    ) -> Result<IndexTable, Error> {
+        let mut sweep = ReplaySweep::default();
         self.sorter.finish(scratch, &mut sweep, stop)?;
         sweep.end_key(scratch)?;
 
-        sweep.table.finish(scratch, name, Content::Wal)
+        sweep.table.finish(scratch, name, TableContentKind::Wal)
     }
 
     fn begin_payload(&mut self, tag: u8) {
@@ -91,65 +93,67 @@ impl Replay {
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Deletion {
+struct ActiveDeletion {
     epoch: u64,
     last: i64,
 }
 
 /// The latest write of a time. It waits for the next time, because a write or deletion may still
 /// follow.
-struct Candidate {
+struct CandidateWrite {
     time: i64,
     tag: u8,
     epoch: u64,
 }
 
 #[derive(Default)]
-struct Sweep {
+struct ReplaySweep {
     table: TableWriter,
     /// The deletions that have begun, with the latest on top.
-    deletions: BinaryHeap<Deletion>,
-    candidate: Option<Candidate>,
+    deletions: BinaryHeap<ActiveDeletion>,
+    candidate: Option<CandidateWrite>,
     candidate_value: Vec<u8>,
     /// The block that is being written, its number of values, their type and their times.
     block: Vec<u8>,
     count: usize,
     type_number: u8,
-    entry: Entry,
+    entry: BlockIndexEntry,
 }
 
-impl Sink for Sweep {
-    fn begin_key(&mut self, scratch: &mut Scratch, key: &[u8]) -> Result<(), Error> {
+impl SortedItemSink for ReplaySweep {
+    fn begin_key(&mut self, scratch: &mut ScratchFile, key: &[u8]) -> Result<(), Error> {
         self.end_key(scratch)?;
         self.table.begin_key(scratch, key)
     }
 
-    fn item(&mut self, scratch: &mut Scratch, time: i64, payload: &[u8]) -> Result<(), Error> {
+    fn item(&mut self, scratch: &mut ScratchFile, time: i64, payload: &[u8]) -> Result<(), Error> {
         if self.candidate.as_ref().is_some_and(|candidate| candidate.time < time) {
             self.settle_candidate(scratch)?;
         }
 
-        self.take_item(time, Input(payload)).map_err(|_| scratch.corrupted())
+        self.take_item(time, ByteInput(payload)).map_err(|_| scratch.corrupted())
     }
 }
 
-impl Sweep {
-    fn take_item(&mut self, time: i64, mut payload: Input<'_>) -> Result<(), Malformed> {
+impl ReplaySweep {
+    fn take_item(&mut self, time: i64, mut payload: ByteInput<'_>) -> Result<(), MalformedBytes> {
         let tag = payload.u8()?;
         let epoch = payload.varint()?;
 
         if tag == DELETION {
-            self.deletions.push(Deletion { epoch, last: payload.i64()? });
+            self.deletions.push(ActiveDeletion { epoch, last: payload.i64()? });
         } else {
-            self.candidate = Some(Candidate { time, tag, epoch });
+            self.candidate = Some(CandidateWrite { time, tag, epoch });
             payload.0.clone_into(&mut self.candidate_value);
         }
         Ok(())
     }
 
     /// Writes the candidate, unless it is deleted.
-    fn settle_candidate(&mut self, scratch: &mut Scratch) -> Result<(), Error> {
-        let Some(Candidate { time, tag, epoch }) = self.candidate.take() else { return Ok(()) };
+    fn settle_candidate(&mut self, scratch: &mut ScratchFile) -> Result<(), Error> {
+        let Some(CandidateWrite { time, tag, epoch }) = self.candidate.take() else {
+            return Ok(());
+        };
 
         while self.deletions.peek().is_some_and(|deletion| deletion.last < time) {
             self.deletions.pop();
@@ -160,14 +164,14 @@ impl Sweep {
 
         if tag == LONG_STRING {
             self.fetch_long_string(scratch)?;
-            self.write_value(scratch, time, Type::String as u8)
+            self.write_value(scratch, time, TsmValueType::String as u8)
         } else {
             self.write_value(scratch, time, tag)
         }
     }
 
-    fn fetch_long_string(&mut self, scratch: &Scratch) -> Result<(), Error> {
-        let mut input = Input(&self.candidate_value);
+    fn fetch_long_string(&mut self, scratch: &ScratchFile) -> Result<(), Error> {
+        let mut input = ByteInput(&self.candidate_value);
         let offset = input.varint().map_err(|_| scratch.corrupted())?;
         let length = input.varint().map_err(|_| scratch.corrupted())?;
         if length > scratch.len() {
@@ -180,7 +184,7 @@ impl Sweep {
 
     fn write_value(
         &mut self,
-        scratch: &mut Scratch,
+        scratch: &mut ScratchFile,
         time: i64,
         type_number: u8,
     ) -> Result<(), Error> {
@@ -192,7 +196,7 @@ impl Sweep {
         }
         if self.count == 0 {
             self.type_number = type_number;
-            self.entry = Entry { first: time, last: time, offset: 0, size: 0 };
+            self.entry = BlockIndexEntry { first: time, last: time, offset: 0, size: 0 };
         }
 
         put_varint(&mut self.block, time.abs_diff(self.entry.last));
@@ -202,7 +206,7 @@ impl Sweep {
         Ok(())
     }
 
-    fn end_block(&mut self, scratch: &mut Scratch) -> Result<(), Error> {
+    fn end_block(&mut self, scratch: &mut ScratchFile) -> Result<(), Error> {
         if self.count == 0 {
             return Ok(());
         }
@@ -215,7 +219,7 @@ impl Sweep {
         self.table.add(scratch, self.type_number, self.entry)
     }
 
-    fn end_key(&mut self, scratch: &mut Scratch) -> Result<(), Error> {
+    fn end_key(&mut self, scratch: &mut ScratchFile) -> Result<(), Error> {
         self.settle_candidate(scratch)?;
         self.deletions.clear();
         self.end_block(scratch)
@@ -226,11 +230,11 @@ impl Sweep {
 /// time, a length, and its bytes.
 pub(crate) fn decode_block(
     bytes: &[u8],
-    value_type: Type,
+    value_type: TsmValueType,
     first: i64,
     block: &mut Block,
-) -> Result<(), Malformed> {
-    let mut input = Input(bytes);
+) -> Result<(), MalformedBytes> {
+    let mut input = ByteInput(bytes);
     let mut time = first;
     block.reset(value_type);
 
@@ -238,7 +242,7 @@ pub(crate) fn decode_block(
         time = time.wrapping_add_unsigned(input.varint()?);
         block.times.push(time);
 
-        let mut value = Input(input.counted_bytes()?);
+        let mut value = ByteInput(input.counted_bytes()?);
         match &mut block.values {
             Values::Float(values) => values.push(f64::from_bits(value.u64()?)),
             Values::Integer(values) => values.push(value.i64()?),
