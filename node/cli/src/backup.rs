@@ -21,9 +21,9 @@ use quorate_protocol::name::shell_word;
 use rustix::process::geteuid;
 use serde_json::{Value, json};
 
-use self::progress::Meter;
+use self::progress::TransferProgressBar;
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     host::handover::NodeUser,
     output::Output,
@@ -54,9 +54,9 @@ Examples:
 /// snapshot as incomplete, and exits with 1. It needs the role admin.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-pub(crate) struct Backup {
+pub(crate) struct BackupArgs {
     #[command(subcommand)]
-    upkeep: Option<offline::Upkeep>,
+    upkeep: Option<offline::OfflineBackupCommand>,
     /// The directory of the backup; it is created if it is missing
     #[arg(value_name = "DIR", required = true)]
     dir: Option<PathBuf>,
@@ -67,7 +67,7 @@ pub(crate) struct Backup {
     #[arg(long, value_name = "R", value_parser = parse_byte_rate)]
     rate: Option<NonZeroU64>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 /// Lets a node on the same machine run first. Only threads that start afterwards inherit the
@@ -77,17 +77,18 @@ pub(crate) fn lower_priority() {
     let _ = rustix::process::nice(10);
 }
 
-pub(crate) async fn run(args: Backup, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(args: BackupArgs, env: Env) -> Result<(), Fail> {
     let dir = match (args.upkeep, args.dir) {
         (Some(upkeep), _) => return offline::run(upkeep),
         (None, dir) => dir.ok_or_else(|| Fail::usage("name the directory of the backup"))?,
     };
-    let meter = Meter::new();
+    let progress_bar = TransferProgressBar::new();
     let began = Instant::now();
-    let options = BackupOptions { database: args.database, transfer: meter.transfer(args.rate) };
+    let options =
+        BackupOptions { database: args.database, transfer: progress_bar.transfer(args.rate) };
     let backup = async |client: &Client| Ok(quorate_backup::backup(client, &dir, &options).await);
     let ended = args.connect.with(&env, backup).await;
-    meter.clear();
+    progress_bar.clear();
     let seconds = began.elapsed().as_secs_f64();
 
     let ended = ended?;

@@ -18,17 +18,17 @@ use super::{block_on, fail::Fail};
 
 /// Measure how fast a cluster takes writes, and the limits of this machine
 #[derive(Debug, Subcommand)]
-pub(crate) enum Bench {
-    Write(Box<write::Write>),
-    Limits(limits::Limits),
+pub(crate) enum BenchCommand {
+    Write(Box<write::BenchWriteArgs>),
+    Limits(limits::BenchLimitsArgs),
     #[command(hide = true)]
-    Peer(peer::Peer),
+    Peer(peer::BenchPeerArgs),
 }
 
-pub(crate) fn run(command: &Bench, env: &Env) -> Result<(), Fail> {
+pub(crate) fn run(command: &BenchCommand, env: &Env) -> Result<(), Fail> {
     match command {
-        Bench::Write(args) => block_on(write::run(args, env)),
-        Bench::Limits(args) => limits::run(args, env),
-        Bench::Peer(args) => block_on(peer::run(args, env)),
+        BenchCommand::Write(args) => block_on(write::run(args, env)),
+        BenchCommand::Limits(args) => limits::run(args, env),
+        BenchCommand::Peer(args) => block_on(peer::run(args, env)),
     }
 }

@@ -45,31 +45,31 @@ directory (pki/n1, pki/app), which is what --certs takes.";
 /// Create and inspect certificates and their certificate authority (CA)
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
-pub(crate) enum Certs {
+pub(crate) enum CertsCommand {
     /// Create the cluster's certificate authority (CA): DIR/ca.crt and DIR/ca.key
-    Ca(Ca),
+    Ca(CreateCaArgs),
     /// Create a node's certificate: DIR/NAME/{ca.crt,tls.crt,tls.key}
-    Node(Node),
+    Node(NodeCertArgs),
     /// Create a client's certificate: DIR/NAME/{ca.crt,tls.crt,tls.key}
-    Client(Client),
+    Client(ClientCertArgs),
     /// Create a key and a request for a certificate, without the CA: DIR/NAME/{tls.key,tls.csr}
-    Request(Request),
+    Request(CertRequestArgs),
     /// Sign a request from another machine: DIR/NAME/{tls.crt,ca.crt}
-    Sign(Sign),
+    Sign(SignCertArgs),
     /// Replace certificates with new ones that last longer
-    Renew(renew::Renew),
+    Renew(renew::RenewCertArgs),
     /// Make the certificates of a single node that has its CA's key valid at all times
-    Extend(extend::Extend),
+    Extend(extend::ExtendCertsArgs),
     /// Revoke certificates, so that nodes and clients refuse them
-    Revoke(revoke::Revoke),
+    Revoke(revoke::RevokeCertArgs),
     /// Replace the CA while the cluster runs
-    Rollover(rollover::Rollover),
+    Rollover(rollover::CaRolloverArgs),
     /// Show the content of certificates; never reads keys
-    Show(Show),
+    Show(ShowCertArgs),
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Ca {
+pub(crate) struct CreateCaArgs {
     /// Directory for the CA
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -80,22 +80,22 @@ pub(crate) struct Ca {
     #[arg(long, value_name = "DAYS", default_value_t = Config::default().ca_validity_days)]
     days: u32,
     #[command(flatten)]
-    common: Common,
+    common: CertOutputFlags,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Node {
+pub(crate) struct NodeCertArgs {
     #[command(flatten)]
-    leaf: Leaf,
+    leaf: LeafCertFlags,
     /// DNS name or IP address that the certificate is also valid for; may repeat
     #[arg(long, value_name = "NAME")]
     san: Vec<String>,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Client {
+pub(crate) struct ClientCertArgs {
     #[command(flatten)]
-    leaf: Leaf,
+    leaf: LeafCertFlags,
     /// What the client may do: admin, write or read; may repeat [default: write and read]
     #[arg(long, value_name = "ROLE")]
     role: Vec<Role>,
@@ -105,7 +105,7 @@ pub(crate) struct Client {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Request {
+pub(crate) struct CertRequestArgs {
     /// Directory for the key and the request
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -116,17 +116,17 @@ pub(crate) struct Request {
     #[arg(long, value_name = "NAME")]
     san: Vec<String>,
     #[command(flatten)]
-    common: Common,
+    common: CertOutputFlags,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Sign {
+pub(crate) struct SignCertArgs {
     /// Directory of the CA
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Whether the certificate is for a node or a client
     #[arg(long = "as", value_name = "KIND")]
-    kind: Kind,
+    kind: CertHolderKind,
     /// What the client may do: admin, write or read; may repeat [default: write and read]
     #[arg(long, value_name = "ROLE")]
     role: Vec<Role>,
@@ -137,17 +137,17 @@ pub(crate) struct Sign {
     #[arg(value_name = "FILE")]
     file: PathBuf,
     #[command(flatten)]
-    common: Common,
+    common: CertOutputFlags,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Kind {
+enum CertHolderKind {
     Node,
     Client,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Leaf {
+pub(crate) struct LeafCertFlags {
     /// Directory of the CA
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -158,11 +158,11 @@ pub(crate) struct Leaf {
     #[arg(long, value_name = "DAYS", default_value_t = Config::default().leaf_validity_days)]
     days: u32,
     #[command(flatten)]
-    common: Common,
+    common: CertOutputFlags,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Common {
+pub(crate) struct CertOutputFlags {
     /// Replace existing files
     #[arg(long)]
     force: bool,
@@ -172,7 +172,7 @@ pub(crate) struct Common {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Show {
+pub(crate) struct ShowCertArgs {
     /// A certificate, or a directory made by 'quorate certs'
     #[arg(value_name = "PATH", default_value = ".")]
     path: PathBuf,
@@ -181,7 +181,7 @@ pub(crate) struct Show {
     json: bool,
 }
 
-impl Common {
+impl CertOutputFlags {
     fn existing(&self) -> Existing {
         if self.force { Existing::Replace } else { Existing::Refuse }
     }
@@ -198,17 +198,17 @@ impl Common {
     }
 }
 
-impl Leaf {
+impl LeafCertFlags {
     fn authority(&self) -> Result<Authority, Fail> {
         let config = Config { leaf_validity_days: self.days, ..Config::default() };
         Authority::open(&self.dir, config).map_err(Fail::failed)
     }
 }
 
-pub(crate) fn run(command: &Certs, env: &Env) -> Result<(), Fail> {
+pub(crate) fn run(command: &CertsCommand, env: &Env) -> Result<(), Fail> {
     let now = unix_time(env);
     match command {
-        Certs::Ca(ca) => {
+        CertsCommand::Ca(ca) => {
             // A cluster that has such a name may need a second CA, so this is no refusal.
             if let Err(why) = crate::host::init::check_cluster_name(&ca.cluster) {
                 crate::tell(&format!("warning: {why}"));
@@ -218,12 +218,12 @@ pub(crate) fn run(command: &Certs, env: &Env) -> Result<(), Fail> {
                 .map_err(Fail::failed)?;
             ca.common.made("CA of cluster", &ca.cluster, &ca.dir)
         }
-        Certs::Node(Node { leaf, san }) => {
+        CertsCommand::Node(NodeCertArgs { leaf, san }) => {
             let existing = leaf.common.existing();
             let made = leaf.authority()?.issue_node(&leaf.dir, &leaf.name, san, now, existing);
             leaf.common.made("node", &leaf.name, &made.map_err(Fail::failed)?)
         }
-        Certs::Client(Client { leaf, role, san }) => {
+        CertsCommand::Client(ClientCertArgs { leaf, role, san }) => {
             if !san.is_empty() {
                 return Err(Fail::usage(
                     "a client accepts no connections, so it needs no address: leave --san out",
@@ -234,19 +234,19 @@ pub(crate) fn run(command: &Certs, env: &Env) -> Result<(), Fail> {
             let made = leaf.authority()?.issue_client(&leaf.dir, &leaf.name, roles, now, existing);
             leaf.common.made("client", &leaf.name, &made.map_err(Fail::failed)?)
         }
-        Certs::Extend(args) => extend::run(args),
-        Certs::Request(asked) => {
+        CertsCommand::Extend(args) => extend::run(args),
+        CertsCommand::Request(asked) => {
             let made = request(&asked.dir, &asked.name, &asked.san, asked.common.existing());
             asked.common.made("request of", &asked.name, &made.map_err(Fail::failed)?)
         }
-        Certs::Sign(sign) => {
-            if sign.kind == Kind::Node && !sign.role.is_empty() {
+        CertsCommand::Sign(sign) => {
+            if sign.kind == CertHolderKind::Node && !sign.role.is_empty() {
                 return Err(Fail::usage("a node has no other role: leave --role out"));
             }
 
             let bearer = match sign.kind {
-                Kind::Node => Bearer::Node,
-                Kind::Client => Bearer::Client(roles(&sign.role)),
+                CertHolderKind::Node => Bearer::Node,
+                CertHolderKind::Client => Bearer::Client(roles(&sign.role)),
             };
             let config = Config { leaf_validity_days: sign.days, ..Config::default() };
             let authority = Authority::open(&sign.dir, config).map_err(Fail::failed)?;
@@ -257,10 +257,10 @@ pub(crate) fn run(command: &Certs, env: &Env) -> Result<(), Fail> {
             let name = made.file_name().unwrap_or_default().to_string_lossy().into_owned();
             sign.common.made("certificate of", &name, &made)
         }
-        Certs::Renew(renew) => renew::run(renew, now),
-        Certs::Revoke(revoke) => revoke::run(revoke, env),
-        Certs::Rollover(rollover) => rollover::run(rollover, now),
-        Certs::Show(show) => print(show, now),
+        CertsCommand::Renew(renew) => renew::run(renew, now),
+        CertsCommand::Revoke(revoke) => revoke::run(revoke, env),
+        CertsCommand::Rollover(rollover) => rollover::run(rollover, now),
+        CertsCommand::Show(show) => print(show, now),
     }
 }
 
@@ -268,7 +268,7 @@ pub(crate) fn roles(given: &[Role]) -> Roles {
     if given.is_empty() { Roles::default() } else { given.iter().copied().collect() }
 }
 
-fn print(args: &Show, now: UnixTime) -> Result<(), Fail> {
+fn print(args: &ShowCertArgs, now: UnixTime) -> Result<(), Fail> {
     let mut found = show(&args.path, now).map_err(Fail::failed)?;
     // The holder's own certificate comes before its CAs, because people and scripts take the first
     // serial number.

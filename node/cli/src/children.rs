@@ -36,14 +36,14 @@ pub(crate) fn node_name(index: usize) -> String {
 }
 
 /// A node and its process.
-pub(crate) struct Member {
+pub(crate) struct ChildNode {
     pub(crate) name: String,
     pub(crate) id: NodeId,
     pub(crate) addr: String,
     child: Option<Child>,
 }
 
-impl Member {
+impl ChildNode {
     /// The id of the node's process, while the node runs.
     pub(crate) fn pid(&self) -> Option<u32> {
         self.child.as_ref().and_then(Child::id)
@@ -51,14 +51,14 @@ impl Member {
 }
 
 /// The nodes of a cluster, with the directory of their data, certificates and logs.
-pub(crate) struct Cluster {
+pub(crate) struct ChildCluster {
     dir: PathBuf,
     program: PathBuf,
-    pub(crate) members: Vec<Member>,
+    pub(crate) members: Vec<ChildNode>,
 }
 
 /// The description of a new cluster.
-pub(crate) struct Setup<'a> {
+pub(crate) struct ChildClusterSpec<'a> {
     /// The cluster's name.
     pub(crate) name: &'a str,
     /// The number of nodes, which are called n1, n2 and so on.
@@ -67,7 +67,7 @@ pub(crate) struct Setup<'a> {
     pub(crate) clients: &'a [(&'a str, &'a [Role])],
 }
 
-impl Cluster {
+impl ChildCluster {
     /// A cluster in this directory, without any running node yet.
     pub(crate) fn new(dir: &Path) -> Result<Self, Fail> {
         let program = std::env::current_exe()
@@ -76,7 +76,11 @@ impl Cluster {
     }
 
     /// Creates the certificates of a new cluster and starts its nodes.
-    pub(crate) async fn start(dir: &Path, setup: &Setup<'_>, now: UnixTime) -> Result<Self, Fail> {
+    pub(crate) async fn start(
+        dir: &Path,
+        setup: &ChildClusterSpec<'_>,
+        now: UnixTime,
+    ) -> Result<Self, Fail> {
         let names: Vec<String> = (0..setup.nodes).map(node_name).collect();
         make_certificates(&dir.join(PKI), setup, &names, now).map_err(Fail::failed)?;
         let mut cluster = Self::new(dir)?;
@@ -95,7 +99,7 @@ impl Cluster {
         name: &str,
         listen: &str,
         flags: &[&str],
-    ) -> Result<&Member, Fail> {
+    ) -> Result<&ChildNode, Fail> {
         let member = self.launch(name, listen, flags).await?;
         self.members.push(member);
         Ok(&self.members[self.members.len() - 1])
@@ -128,16 +132,16 @@ impl Cluster {
     }
 
     /// The command line with which a user can start this node again.
-    pub(crate) fn command(&self, member: &Member) -> String {
+    pub(crate) fn command(&self, member: &ChildNode) -> String {
         let dir = self.dir.display();
-        let Member { name, addr, .. } = member;
+        let ChildNode { name, addr, .. } = member;
         let data = shell::option("--data", &format!("{dir}/{name}"));
         let certs = shell::option("--certs", &format!("{dir}/{PKI}/{name}"));
         format!("quorate node {data} --listen {addr} {certs}")
     }
 
     /// The member with this id.
-    pub(crate) fn member(&self, id: NodeId) -> Result<&Member, Fail> {
+    pub(crate) fn member(&self, id: NodeId) -> Result<&ChildNode, Fail> {
         let found = self.members.iter().find(|member| member.id == id);
         found.ok_or_else(|| Fail::failed(format!("node {id} is not a node of this cluster")))
     }
@@ -205,7 +209,7 @@ impl Cluster {
         ended
     }
 
-    async fn launch(&self, name: &str, listen: &str, extra: &[&str]) -> Result<Member, Fail> {
+    async fn launch(&self, name: &str, listen: &str, extra: &[&str]) -> Result<ChildNode, Fail> {
         let log_file = self.log_file(name);
         let failed = |what: &str, error: std::io::Error| {
             Fail::failed(format!("cannot {what} for node {name}: {error}"))
@@ -238,7 +242,7 @@ impl Cluster {
             let status = status.ok().and_then(Result::ok);
             return Err(Fail::failed(not_ready(name, status, &log_file)));
         };
-        Ok(Member { name: name.to_owned(), id, addr, child: Some(child) })
+        Ok(ChildNode { name: name.to_owned(), id, addr, child: Some(child) })
     }
 }
 
@@ -287,7 +291,7 @@ fn not_ready(name: &str, status: Option<ExitStatus>, log: &Path) -> String {
 /// Creates a CA, and a certificate for each node and each client.
 fn make_certificates(
     dir: &Path,
-    setup: &Setup<'_>,
+    setup: &ChildClusterSpec<'_>,
     names: &[String],
     now: UnixTime,
 ) -> Result<(), quorate_certs::IssueError> {

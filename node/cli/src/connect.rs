@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::{
     dev::directory,
     fail::{Fail, in_one_line},
-    host::Host,
+    host::HostDirectory,
     tell, tell_with_help,
 };
 
@@ -50,7 +50,7 @@ const NEW_DATABASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The flags that name a cluster and a client certificate.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Seeds {
+pub(crate) struct SeedFlags {
     /// Addresses of nodes; one that answers is enough [default: the cluster of this machine]
     #[arg(long, env = CONNECT_VARIABLE, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub(crate) connect: Vec<String>,
@@ -68,9 +68,9 @@ pub(crate) struct Seeds {
 
 /// The flags of a command that talks to a cluster and prints a result.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Connect {
+pub(crate) struct ConnectFlags {
     #[command(flatten)]
-    pub(crate) seeds: Seeds,
+    pub(crate) seeds: SeedFlags,
     /// Print JSON for scripts
     #[arg(long)]
     pub(crate) json: bool,
@@ -78,13 +78,13 @@ pub(crate) struct Connect {
 
 /// The addresses of a cluster, and the directory of a certificate for it.
 #[derive(Default)]
-pub(crate) struct Reached {
+pub(crate) struct ClusterContact {
     /// The node of this host, which is not among the seeds.
     pub(crate) local_node: Option<LocalNode>,
     pub(crate) seeds: Vec<String>,
     pub(crate) certs: PathBuf,
     /// The directory from which the cluster was taken.
-    pub(crate) host: Option<Host>,
+    pub(crate) host: Option<HostDirectory>,
 }
 
 /// Where the client certificate of a command comes from.
@@ -95,8 +95,8 @@ enum CertificateSource {
 }
 
 /// The cluster that a command uses, with its checked certificate.
-struct Target {
-    host: Option<Host>,
+struct ConnectTarget {
+    host: Option<HostDirectory>,
     local_node: Option<LocalNode>,
     seeds: Vec<String>,
     certificate: CertificateSource,
@@ -104,7 +104,7 @@ struct Target {
     translation: Translation,
 }
 
-impl Target {
+impl ConnectTarget {
     fn client(self, env: &Env, mut config: ClientConfig) -> ClientBuilder {
         config.transport.plain_cubic |=
             std::env::var_os(CUBIC_VARIABLE).is_some_and(|value| !value.is_empty() && value != "0");
@@ -122,7 +122,7 @@ impl Target {
     }
 }
 
-impl Connect {
+impl ConnectFlags {
     /// Connects with the default configuration.
     pub(crate) async fn open(&self, env: &Env) -> Result<Client, Fail> {
         self.open_with(env, ClientConfig::default()).await
@@ -224,7 +224,7 @@ impl Connect {
     }
 }
 
-impl Seeds {
+impl SeedFlags {
     /// Returns a client at once; it keeps connecting in the background.
     pub(crate) fn open_lazy(&self, env: &Env, config: ClientConfig) -> Result<Client, Fail> {
         Ok(self.target(env)?.client(env, config).connect_lazy()?)
@@ -234,7 +234,7 @@ impl Seeds {
     /// members. It follows the map and goes on working, so nothing else would show that before its
     /// next start.
     pub(crate) async fn warn_when_outdated(&self, client: &Client, env: &Env) {
-        let Ok(Target { host: None, seeds, .. }) = self.target(env) else { return };
+        let Ok(ConnectTarget { host: None, seeds, .. }) = self.target(env) else { return };
 
         let mut watch = client.watch();
         let has_left = |map: &Arc<ClusterMap>| seeds.iter().all(|seed| is_former(map, seed));
@@ -258,7 +258,7 @@ impl Seeds {
     /// cluster that merely runs on this machine is not named.
     pub(crate) fn name_a_cluster(&self) -> bool {
         self.have_addresses()
-            || Host::from_env().is_ok_and(|host| host.is_named && host.is_set_up())
+            || HostDirectory::from_env().is_ok_and(|host| host.is_named && host.is_set_up())
     }
 
     fn have_addresses(&self) -> bool {
@@ -273,7 +273,7 @@ impl Seeds {
         Ok(self.target(env)?.credentials)
     }
 
-    fn target(&self, env: &Env) -> Result<Target, Fail> {
+    fn target(&self, env: &Env) -> Result<ConnectTarget, Fail> {
         let translation = self.translate.clone().unwrap_or_default();
         let invitation = match (&self.invite, &self.certs) {
             (Some(file), _) => Invitation::read(file).map(Some),
@@ -285,7 +285,7 @@ impl Seeds {
             let credentials = invitation.credentials(unix_time(env)).map_err(Fail::failed)?;
             let own = std::mem::take(&mut invitation.seeds);
             let seeds = if self.connect.is_empty() { own } else { self.connect.clone() };
-            return Ok(Target {
+            return Ok(ConnectTarget {
                 host: None,
                 local_node: None,
                 seeds,
@@ -295,10 +295,10 @@ impl Seeds {
             });
         }
 
-        let Reached { local_node, seeds, certs, host } =
+        let ClusterContact { local_node, seeds, certs, host } =
             if self.are_given() { self.given()? } else { local_cluster()? };
         let credentials = Credentials::load(&certs, unix_time(env)).map_err(Fail::failed)?;
-        Ok(Target {
+        Ok(ConnectTarget {
             host,
             local_node,
             seeds,
@@ -308,7 +308,7 @@ impl Seeds {
         })
     }
 
-    fn given(&self) -> Result<Reached, Fail> {
+    fn given(&self) -> Result<ClusterContact, Fail> {
         if self.connect.is_empty() {
             return Err(Fail::usage("no cluster given")
                 .help("use --connect HOST:PORT or set QUORATE_CONNECT")
@@ -322,14 +322,18 @@ impl Seeds {
                 .help("use --certs DIR or set QUORATE_CERTS")
                 .help("'quorate certs client' creates a certificate"));
         };
-        Ok(Reached { seeds: self.connect.clone(), certs: certs.clone(), ..Reached::default() })
+        Ok(ClusterContact {
+            seeds: self.connect.clone(),
+            certs: certs.clone(),
+            ..ClusterContact::default()
+        })
     }
 }
 
 /// The addresses and the certificate of the cluster of this machine.
-fn local_cluster() -> Result<Reached, Fail> {
+fn local_cluster() -> Result<ClusterContact, Fail> {
     static NOTE: Once = Once::new();
-    let host = Host::from_env()?;
+    let host = HostDirectory::from_env()?;
     let dev = if host.is_named { None } else { directory::find_running()? };
     let Some(cluster) = dev else {
         return host.cluster()?.ok_or_else(|| {
@@ -346,7 +350,7 @@ fn local_cluster() -> Result<Reached, Fail> {
     NOTE.call_once(|| {
         tell(&format!("note: using the cluster of 'quorate dev' in {}", cluster.dir.display()));
     });
-    Ok(Reached { seeds: cluster.seeds, certs: cluster.certs, ..Reached::default() })
+    Ok(ClusterContact { seeds: cluster.seeds, certs: cluster.certs, ..ClusterContact::default() })
 }
 
 /// Whether a former member had this address, and no present one has it.

@@ -8,9 +8,9 @@ use clap::Subcommand;
 use quorate_client::{Client, Env};
 use serde_json::Value;
 
-use self::backfill::Backfill;
+use self::backfill::BackfillArgs;
 use crate::{
-    connect::Connect, fail::Fail, output::Output, table::Table, tell, tell_with_help,
+    connect::ConnectFlags, fail::Fail, output::Output, table::Table, tell, tell_with_help,
     time::format_duration,
 };
 
@@ -22,19 +22,19 @@ const NO_RUNNER: &str = "no gateway runs continuous queries, which needs one who
 #[command(
     after_help = "InfluxQL creates and drops them, for example:\n  quorate ql metrics 'CREATE CONTINUOUS QUERY hourly ON metrics BEGIN\n    SELECT mean(*) INTO year.:MEASUREMENT FROM /.*/ GROUP BY time(1h), * END'"
 )]
-pub(crate) enum Cq {
+pub(crate) enum CqCommand {
     /// List the continuous queries with their lag and their last error
     #[command(visible_alias = "list")]
-    Ls(Connect),
-    Backfill(Backfill),
+    Ls(ConnectFlags),
+    Backfill(BackfillArgs),
 }
 
-pub(crate) async fn run(command: Cq, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(command: CqCommand, env: Env) -> Result<(), Fail> {
     match command {
-        Cq::Ls(connect) => {
+        CqCommand::Ls(connect) => {
             connect.with(&env, async |client| list(client, connect.json).await).await
         }
-        Cq::Backfill(args) => {
+        CqCommand::Backfill(args) => {
             args.connect.with(&env, async |client| backfill::run(client, &args).await).await
         }
     }

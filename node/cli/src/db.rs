@@ -15,8 +15,8 @@ use quorate_protocol::{
 use serde_json::json;
 
 use super::{
-    connect::{Connect, database, map_with},
-    deletion::{Sizes, delete},
+    connect::{ConnectFlags, database, map_with},
+    deletion::{ReportedShardSizes, delete},
     fail::Fail,
     output::Output,
     rp,
@@ -41,18 +41,18 @@ dropped database; 'quorate token grant' gives them rights in a new one of the sa
 /// Create, list and drop databases
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
-pub(crate) enum Db {
+pub(crate) enum DbCommand {
     /// Create a database
-    Create(Create),
+    Create(CreateDatabaseArgs),
     /// List databases
     #[command(visible_alias = "list")]
-    Ls(Connect),
+    Ls(ConnectFlags),
     /// Drop a database with everything in it
-    Drop(Drop),
+    Drop(DropDatabaseArgs),
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Create {
+pub(crate) struct CreateDatabaseArgs {
     /// Name: up to 255 bytes of printable text, without '/' and '\'
     name: String,
     /// Copies of each shard; at most one on each node
@@ -67,29 +67,29 @@ pub(crate) struct Create {
     #[arg(long, value_name = "D", value_parser = rp::parse_shard_duration)]
     shard_duration: Option<u64>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Drop {
+pub(crate) struct DropDatabaseArgs {
     /// The database
     name: String,
     /// Do not ask for confirmation on a terminal
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(crate) async fn run(command: Db, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(command: DbCommand, env: Env) -> Result<(), Fail> {
     match command {
-        Db::Create(create) => create_database(create, env).await,
-        Db::Ls(connect) => list(connect, env).await,
-        Db::Drop(drop) => drop_database(drop, env).await,
+        DbCommand::Create(create) => create_database(create, env).await,
+        DbCommand::Ls(connect) => list(connect, env).await,
+        DbCommand::Drop(drop) => drop_database(drop, env).await,
     }
 }
 
-async fn create_database(args: Create, env: Env) -> Result<(), Fail> {
+async fn create_database(args: CreateDatabaseArgs, env: Env) -> Result<(), Fail> {
     let policy = PolicySpec {
         name: FIRST_POLICY.to_owned(),
         duration: args.retention,
@@ -118,11 +118,11 @@ async fn create_database(args: Create, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-async fn drop_database(args: Drop, env: Env) -> Result<(), Fail> {
+async fn drop_database(args: DropDatabaseArgs, env: Env) -> Result<(), Fail> {
     let drop = args.connect.with(&env, async |client| {
         let map = map_with(client, &args.name).await?;
         let groups = database(&map, &args.name)?.policies.iter().flat_map(|policy| &policy.groups);
-        let data = Sizes::ask(client).await.describe(groups);
+        let data = ReportedShardSizes::ask(client).await.describe(groups);
         let effect = format!("dropping database '{}' deletes {data}", args.name);
         delete(&effect, args.yes, async { Ok(client.admin().drop_database(&args.name).await?) })
             .await
@@ -137,7 +137,7 @@ async fn drop_database(args: Drop, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-async fn list(connect: Connect, env: Env) -> Result<(), Fail> {
+async fn list(connect: ConnectFlags, env: Env) -> Result<(), Fail> {
     let client = connect.open(&env).await?;
     let growth = client.admin().growth().await;
     let map = client.map();

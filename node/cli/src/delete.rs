@@ -30,14 +30,14 @@ use serde_json::{Value, json};
 
 pub(crate) use self::{
     advice::connection,
-    drop::{DropField, DropMeasurement, drop_field, drop_measurement},
-    list::{Deletions, list},
+    drop::{DropFieldArgs, DropMeasurementArgs, drop_field, drop_measurement},
+    list::{ListDeletionsArgs, list},
     mend::{explain_mend, usual_roots},
-    rewrite::{Rewrite, rewrite},
+    rewrite::{RewriteArgs, rewrite},
 };
 use crate::{
     confirm::confirm,
-    connect::{Connect, resolve},
+    connect::{ConnectFlags, resolve},
     fail::Fail,
     output::Output,
     query::filter::{NO_NEGATION, Scope, measurement},
@@ -69,25 +69,25 @@ and measurement: policy, measurement, series, values.";
 /// Delete points by measurement, tags, time and value
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Delete {
+pub(crate) struct DeleteArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
     #[command(flatten)]
-    selectors: Selectors,
+    selectors: SelectorFlags,
     /// Only the series with exactly this key, such as cpu,host=a
     #[arg(long, value_name = "KEY", value_parser = series::parse_key)]
     #[arg(conflicts_with_all = ["measurement", "field", "tag", "not_tag", "filter"])]
     series: Option<SeriesName>,
     #[command(flatten)]
-    procedure: Procedure,
+    procedure: ExecutionFlags,
     #[command(flatten, next_help_heading = "With --where")]
-    saving: mend::Saving,
+    saving: mend::SavedRunFlags,
 }
 
 // The options that select the values to delete or rewrite.
 #[derive(Args, Debug)]
-struct Selectors {
+struct SelectorFlags {
     /// Only this measurement [default: all]
     #[arg(long, value_name = "M", value_parser = NonEmptyStringValueParser::new())]
     measurement: Option<String>,
@@ -106,7 +106,7 @@ struct Selectors {
 
 // The options of every command that deletes.
 #[derive(Args, Debug)]
-struct Procedure {
+struct ExecutionFlags {
     /// Show what would happen, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -114,10 +114,10 @@ struct Procedure {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-impl Selectors {
+impl SelectorFlags {
     /// The first time, if that was given as a bare number other than zero.
     fn numeric_start(&self) -> Option<i64> {
         self.scope.numeric_start().filter(|number| *number != 0)
@@ -141,10 +141,10 @@ impl Selectors {
     }
 }
 
-pub(crate) async fn run(args: Delete, env: Env) -> Result<(), Fail> {
-    let Delete { database, selectors, series, procedure, saving } = &args;
+pub(crate) async fn run(args: DeleteArgs, env: Env) -> Result<(), Fail> {
+    let DeleteArgs { database, selectors, series, procedure, saving } = &args;
     if selectors.filter.is_some() {
-        let command = mend::Command::new(&env, procedure, saving, Choices::default());
+        let command = mend::RewriteConsole::new(&env, procedure, saving, Choices::default());
         return command.run(database, selectors, None).await;
     }
     if saving.is_given() {
@@ -162,12 +162,12 @@ pub(crate) async fn run(args: Delete, env: Env) -> Result<(), Fail> {
         procedure.check_not_everything(selectors, "delete")?;
     }
     let work = async |client: &Client| client.admin().delete(&query).await;
-    procedure.run(&env, &query, Removal::Values { start }, work).await
+    procedure.run(&env, &query, RemovalKind::Values { start }, work).await
 }
 
 /// What a command does with the values that it selects.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Removal {
+enum RemovalKind {
     /// It deletes them. `start` is the first time, if that was given as a bare number other than
     /// zero.
     Values { start: Option<i64> },
@@ -175,9 +175,9 @@ enum Removal {
     Drop,
 }
 
-impl Procedure {
+impl ExecutionFlags {
     /// Refuses a script that selects a whole database without `--yes`.
-    fn check_not_everything(&self, selectors: &Selectors, verb: &str) -> Result<(), Fail> {
+    fn check_not_everything(&self, selectors: &SelectorFlags, verb: &str) -> Result<(), Fail> {
         let is_everything = selectors.measurement.is_none() && selectors.scope.is_everything();
         if is_everything && !self.dry_run && !self.yes && !std::io::stdin().is_terminal() {
             return Err(Fail::usage(format!("this would {verb} every point"))
@@ -192,10 +192,10 @@ impl Procedure {
         &self,
         env: &Env,
         query: &DeleteQuery,
-        removal: Removal,
+        removal: RemovalKind,
         work: impl AsyncFnOnce(&Client) -> Result<Deleted, quorate_client::Error>,
     ) -> Result<(), Fail> {
-        let is_drop = removal == Removal::Drop;
+        let is_drop = removal == RemovalKind::Drop;
         let what = if is_drop { describe::dropped(query) } else { describe::values(query) };
 
         let all = async |client: &Client| {
@@ -204,7 +204,7 @@ impl Procedure {
                 if is_drop { drop::check_policy(map, query) } else { Ok(()) }
             };
             resolve(client, &query.database, Level::Quorum, check).await?;
-            if let Removal::Values { start } = removal {
+            if let RemovalKind::Values { start } = removal {
                 check_slips(client, query, start).await?;
             }
 

@@ -18,9 +18,9 @@ use crate::{
 };
 
 /// The sizes of shards, as the nodes report them.
-pub(crate) struct Sizes(Replicas);
+pub(crate) struct ReportedShardSizes(Replicas);
 
-impl Sizes {
+impl ReportedShardSizes {
     pub(crate) async fn ask(client: &Client) -> Self {
         Self(Survey::with_replicas(client, STATUS_TIMEOUT).await.1)
     }
@@ -100,7 +100,7 @@ mod tests {
             };
             replicas.add(NodeId(node), vec![state], &[]);
         }
-        let sizes = Sizes(replicas);
+        let sizes = ReportedShardSizes(replicas);
         let known = group(1, &[1, 2, 3]);
         let unknown = group(2, &[3]);
         assert_eq!(

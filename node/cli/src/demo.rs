@@ -23,16 +23,16 @@ use quorate_cli_base::demo::{fleet, ledger, verify};
 use quorate_client::{Client, Env};
 
 use super::{
-    children::{Cluster, Setup},
+    children::{ChildCluster, ChildClusterSpec},
     connect::unix_time,
     fail::Fail,
     output::Output,
     signals::stop_signal,
 };
 use fleet::Generator;
-use report::Facts;
-use scenario::{DEFAULT_SECONDS, Story, StoryPlan};
-use screen::Screen;
+use report::DemoResults;
+use scenario::{DEFAULT_SECONDS, DemoScenario, StoryPlan};
+use screen::DemoScreen;
 
 const ABOUT: &str = "\
 Creates certificates, starts three nodes, and writes to them: live metrics of this host, and the
@@ -49,7 +49,7 @@ Examples:
   quorate demo --json | jq .points_missing";
 
 /// Three nodes, one client that may do everything and two that may write.
-const SETUP: Setup<'_> = Setup {
+const SETUP: ChildClusterSpec<'_> = ChildClusterSpec {
     name: "demo",
     nodes: 3,
     clients: &[("admin", &[Role::Admin]), ("live", &[Role::Write]), ("fleet", &[Role::Write])],
@@ -58,7 +58,7 @@ const SETUP: Setup<'_> = Setup {
 /// Start three local nodes, kill one under load, and check every value
 #[derive(Args, Debug)]
 #[command(long_about = ABOUT, after_help = EXAMPLES)]
-pub(crate) struct Demo {
+pub(crate) struct DemoArgs {
     /// Directory for certificates, data and logs; it is kept [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
@@ -75,7 +75,7 @@ pub(crate) struct Demo {
     json: bool,
 }
 
-pub(crate) async fn run(args: Demo, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(args: DemoArgs, env: Env) -> Result<(), Fail> {
     let stop = stop_signal(false)?;
     let dir = match &args.dir {
         Some(dir) => own_directory(dir)?,
@@ -85,7 +85,7 @@ pub(crate) async fn run(args: Demo, env: Env) -> Result<(), Fail> {
     if let Err(fail @ Fail::Failed(_)) = ended {
         let dir = dir.display();
         return Err(
-            fail.map_facts(|facts| format!("{facts}; data and the nodes' logs are in {dir}"))
+            fail.map_facts(|results| format!("{results}; data and the nodes' logs are in {dir}"))
         );
     }
     if args.dir.is_none() {
@@ -102,16 +102,16 @@ pub(crate) async fn run(args: Demo, env: Env) -> Result<(), Fail> {
 /// Starts the nodes, runs the scenario, reports on it, and stops the nodes. Returns the commands
 /// that start the nodes again, or none if the user interrupts the scenario.
 async fn perform(
-    args: &Demo,
+    args: &DemoArgs,
     dir: &Path,
     env: &Env,
     mut stop: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<Option<Vec<String>>, Fail> {
     let began = Instant::now();
-    let mut screen = Screen::new();
+    let mut screen = DemoScreen::new();
     let mut cluster = tokio::select! {
         biased;
-        started = Cluster::start(dir, &SETUP, unix_time(env)) => started?,
+        started = ChildCluster::start(dir, &SETUP, unix_time(env)) => started?,
         () = &mut stop => return Ok(None),
     };
 
@@ -120,7 +120,7 @@ async fn perform(
     screen.say(&format!("started {}", addresses.join(", ")));
     let commands = cluster.members.iter().map(|member| cluster.command(member)).collect();
 
-    let mut story = Story {
+    let mut scenario = DemoScenario {
         cluster: &mut cluster,
         screen: &mut screen,
         env: env.clone(),
@@ -128,14 +128,14 @@ async fn perform(
     };
     let told = tokio::select! {
         biased;
-        told = story.tell() => Some(told),
+        told = scenario.tell() => Some(told),
         () = &mut stop => None,
     };
     screen.clear();
 
     let finish = async {
-        let Some((facts, ledger)) = told.transpose()? else { return Ok(None) };
-        report(&facts, began.elapsed().as_secs_f64(), args.json)?;
+        let Some((results, ledger)) = told.transpose()? else { return Ok(None) };
+        report(&results, began.elapsed().as_secs_f64(), args.json)?;
         if args.stay {
             let generator = Generator::resume(ledger.fleet.fleet, ledger.fleet.ticks());
             drop(ledger);
@@ -150,15 +150,15 @@ async fn perform(
 }
 
 /// Prints the facts. Fails if they show that something was lost.
-fn report(facts: &Facts, seconds: f64, json: bool) -> Result<(), Fail> {
+fn report(results: &DemoResults, seconds: f64, json: bool) -> Result<(), Fail> {
     let mut out = Output::new();
     if json {
-        out.json(&facts.describe(seconds))?;
+        out.json(&results.describe(seconds))?;
     } else {
-        out.bytes(facts.text(seconds).as_bytes())?;
+        out.bytes(results.text(seconds).as_bytes())?;
     }
     out.flush()?;
-    let complaints = facts.complaints();
+    let complaints = results.complaints();
     if complaints.is_empty() {
         return Ok(());
     }
@@ -166,7 +166,7 @@ fn report(facts: &Facts, seconds: f64, json: bool) -> Result<(), Fail> {
 }
 
 /// Connects as one of the clients of [`SETUP`].
-async fn connect(cluster: &Cluster, name: &str, env: &Env) -> Result<Client, Fail> {
+async fn connect(cluster: &ChildCluster, name: &str, env: &Env) -> Result<Client, Fail> {
     let credentials = cluster.credentials(name, unix_time(env))?;
     let client = Client::builder().seeds(cluster.seeds()).credentials(credentials);
     Ok(client.env(env.clone()).connect().await?)

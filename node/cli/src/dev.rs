@@ -25,14 +25,14 @@ use quorate_node::config::HttpConfig;
 use quorate_status::Survey;
 use tokio::time::{Instant, sleep};
 
-use self::{banner::Banner, directory::DevDir};
+use self::{banner::StartupBanner, directory::DevDir};
 use crate::{
-    children::Cluster,
+    children::ChildCluster,
     fail::Fail,
     files,
-    http::{Http, Subject},
+    http::{HealthSubject, MetricsServer},
     output::announce,
-    stop::{Stop, USUAL_LIMIT},
+    stop::{StopDeadline, USUAL_LIMIT},
     tell,
 };
 
@@ -75,7 +75,7 @@ names another address. They keep their ports unless another program takes them."
 /// Start a node and an HTTP gateway on this machine, without any setup
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Dev {
+pub(crate) struct DevArgs {
     /// Directory for data, certificates and logs [default: $XDG_DATA_HOME/quorate/dev, or
     /// ~/.local/share/quorate/dev]
     #[arg(long, value_name = "DIR")]
@@ -94,7 +94,7 @@ pub(crate) struct Dev {
     json: bool,
 }
 
-impl Dev {
+impl DevArgs {
     fn gateway_config(&self) -> Result<GatewayConfig, Fail> {
         let mut config = GatewayConfig {
             create_databases: true,
@@ -110,10 +110,10 @@ impl Dev {
     }
 }
 
-pub(crate) async fn run(args: Dev, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(args: DevArgs, env: Env) -> Result<(), Fail> {
     files::raise();
     let config = args.gateway_config()?;
-    let stop = Stop::within(USUAL_LIMIT, false)?;
+    let stop = StopDeadline::within(USUAL_LIMIT, false)?;
     let dir = DevDir::lock(args.dir.as_deref())?;
     let addresses = nodes::plan(&dir, args.nodes, args.listen == DEFAULT_LISTEN)?;
 
@@ -121,7 +121,7 @@ pub(crate) async fn run(args: Dev, env: Env) -> Result<(), Fail> {
     let port = TcpListener::bind(args.listen)
         .map_err(|source| explain(GatewayError::Bind { addr: args.listen, source }))?;
 
-    let mut cluster = Cluster::new(dir.path())?;
+    let mut cluster = ChildCluster::new(dir.path())?;
     let start = async {
         certificates::ensure(&dir.pki(), addresses.len(), env.unix_time())?;
         nodes::start(&mut cluster, &dir, addresses.clone()).await?;
@@ -157,14 +157,14 @@ pub(crate) async fn run(args: Dev, env: Env) -> Result<(), Fail> {
 
 /// Starts the gateway on the reserved port, once the nodes have a leader.
 async fn start_gateway(
-    cluster: &Cluster,
+    cluster: &ChildCluster,
     dir: &DevDir,
     port: TcpListener,
     config: GatewayConfig,
     env: &Env,
-) -> Result<(Gateway, Client, Http), Fail> {
+) -> Result<(Gateway, Client, MetricsServer), Fail> {
     // The recorder comes before the client, so that it counts from the beginning.
-    let metrics = Http::start(None, HttpConfig::default()).await?;
+    let metrics = MetricsServer::start(None, HttpConfig::default()).await?;
     let client_config = ClientConfig { close_timeout: CLOSE_TIMEOUT, ..config.client_config() };
     let client = Client::builder().seeds(cluster.seeds()).certificates(dir.admin_certs());
     let client = client.config(client_config).env(env.clone()).connect().await?;
@@ -173,7 +173,7 @@ async fn start_gateway(
         Fail::failed(format!("the cluster is not ready: {why}"))
             .help(format!("see the nodes' logs in {dir}"))
     })?;
-    metrics.watch(Subject::Gateway(client.clone(), config.consistency));
+    metrics.watch(HealthSubject::Gateway(client.clone(), config.consistency));
     let listen = port.local_addr().map_err(Fail::failed)?;
     drop(port);
     let gateway = Gateway::start(client.clone(), listen, config).await.map_err(explain)?;
@@ -202,22 +202,22 @@ async fn wait_for_leader(client: &Client, running: usize) -> Result<(), String> 
 
 /// Tells other commands and the user that the cluster is ready.
 async fn report_ready(
-    args: &Dev,
+    args: &DevArgs,
     dir: &DevDir,
-    cluster: &Cluster,
+    cluster: &ChildCluster,
     gateway: &Gateway,
     client: &Client,
 ) -> Result<(), Fail> {
     dir.publish(&cluster.seeds())?;
     let tokens = client.admin().tokens_if_changed(0, LEADER_TIMEOUT).await?;
     let needs_token = !args.open && tokens.any;
-    let banner = Banner { dir, cluster, gateway: gateway.addr(), needs_token };
+    let banner = StartupBanner { dir, cluster, gateway: gateway.addr(), needs_token };
     if args.json { announce(&banner.json()) } else { banner.print() }
 }
 
 /// Reports nodes that end, and renews certificates. Returns only when no node is left.
 async fn supervise(
-    cluster: &mut Cluster,
+    cluster: &mut ChildCluster,
     dir: &DevDir,
     nodes: usize,
     env: &Env,

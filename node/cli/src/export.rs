@@ -9,7 +9,7 @@ use quorate_client::{Client, Env, Query};
 use quorate_protocol::{consistency::Level, id::NodeId, map::ClusterMap};
 
 use super::{
-    connect::{Connect, resolve},
+    connect::{ConnectFlags, resolve},
     fail::Fail,
     time::{Time, parse_time},
 };
@@ -28,7 +28,7 @@ Are the replicas the same? Each node answers from its own disk:
 /// Print a whole database as line protocol, sorted by series and time
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Export {
+pub(crate) struct ExportDatabaseArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
@@ -48,7 +48,7 @@ pub(crate) struct Export {
     #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
     to: Option<Time>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 /// Resolves the name or id of a node.
@@ -59,12 +59,12 @@ pub(crate) fn node_id(map: &ClusterMap, text: &str) -> Result<NodeId, Fail> {
     })
 }
 
-pub(crate) async fn run(args: Export, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(args: ExportDatabaseArgs, env: Env) -> Result<(), Fail> {
     let now = env.clock.wall_ns();
     args.connect.with(&env, async |client| export(client, &args, now).await).await
 }
 
-async fn export(client: &Client, args: &Export, now: u64) -> Result<(), Fail> {
+async fn export(client: &Client, args: &ExportDatabaseArgs, now: u64) -> Result<(), Fail> {
     let level = if args.node.is_some() { Level::One } else { args.consistency };
     let node = |map: &ClusterMap| args.node.as_deref().map(|text| node_id(map, text)).transpose();
     let node = resolve(client, &args.database, level, node).await?;

@@ -17,15 +17,15 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use toml::{Table, Value};
 
 use crate::{
-    connect::{self, SEEDS_MAY_BE_GONE, Seeds},
+    connect::{self, SEEDS_MAY_BE_GONE, SeedFlags},
     fail::Fail,
     files,
-    http::{self, Http, Subject},
-    memory::Memory,
+    http::{self, HealthSubject, MetricsServer},
+    memory::MemoryAllowance,
     node::{notify, print::print_gateway, settings},
     output::{Output, announce},
-    serving::Serving,
-    stop::Stop,
+    serving::ServingFlags,
+    stop::StopDeadline,
     time::parse_duration,
 };
 
@@ -84,7 +84,7 @@ Changed certificates take effect without a restart: on SIGHUP, or within 30 s.";
 #[command(after_help = EXAMPLES)]
 pub(crate) struct GatewayArgs {
     #[command(flatten)]
-    cluster: Seeds,
+    cluster: SeedFlags,
     /// TCP address to listen on; :PORT means all addresses, and port 0 takes a free port
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8086")]
     listen: ListenAddress,
@@ -121,7 +121,7 @@ pub(crate) struct GatewayArgs {
     #[arg(long, value_name = "IP:PORT")]
     http: Option<SocketAddr>,
     #[command(flatten)]
-    serving: Serving,
+    serving: ServingFlags,
     #[command(flatten)]
     limits: LimitArgs,
 }
@@ -177,8 +177,8 @@ impl LimitArgs {
 
 impl GatewayArgs {
     /// The settings of the configuration file, overridden by the flags.
-    fn settings(&self) -> Result<(GatewayConfig, Memory), Fail> {
-        let memory = Memory::new(self.serving.memory, Machine::read());
+    fn settings(&self) -> Result<(GatewayConfig, MemoryAllowance), Fail> {
+        let memory = MemoryAllowance::new(self.serving.memory, Machine::read());
         let read = |text: &str| settings::read_gateway(text, memory, self.limits.table());
         let (mut config, memory) = settings::open(self.serving.config.as_deref(), read)?;
         if self.tls_cert.is_some() {
@@ -221,12 +221,12 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
     // Subscriptions may take a fifth more than the requests. With the defaults, the sum is 28 s.
     let requests = Duration::from_millis(config.stop_timeout_ms) * 6 / 5;
     let limit = requests + config.client_config().close_timeout + STOP_MARGIN;
-    let stop = Stop::within(limit, args.serving.exit_with_stdin)?;
+    let stop = StopDeadline::within(limit, args.serving.exit_with_stdin)?;
 
     // The metrics recorder starts before the client, so that it counts from the beginning.
-    let http = Http::start(args.http, HttpConfig::default()).await?;
+    let http = MetricsServer::start(args.http, HttpConfig::default()).await?;
     let client = args.cluster.open_lazy(&env, config.client_config())?;
-    http.watch(Subject::Gateway(client.clone(), config.consistency));
+    http.watch(HealthSubject::Gateway(client.clone(), config.consistency));
     let is_tls = config.tls_cert.is_some();
     let gateway = Gateway::start_at(client.clone(), &args.listen, config).await.map_err(refused)?;
     http.share_with(&gateway);

@@ -18,15 +18,15 @@ use quorate_protocol::{
 };
 use serde_json::{Value, json};
 
-pub(crate) use self::{give::Grant, ls::Grants, take::Revoke};
-use super::{connect::Connect, fail::Fail, output::Output};
+pub(crate) use self::{give::GrantArgs, ls::ListGrantsArgs, take::RevokeGrantArgs};
+use super::{connect::ConnectFlags, fail::Fail, output::Output};
 
 /// Timeout for reading the list of grants.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What can be granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Role {
+enum GrantableRole {
     /// Query, export, subscribe
     Read,
     /// Write
@@ -34,11 +34,14 @@ enum Role {
 }
 
 /// The access that these roles give; full access if the list is empty.
-fn access(roles: &[Role]) -> Access {
+fn access(roles: &[GrantableRole]) -> Access {
     if roles.is_empty() {
         return Access::ALL;
     }
-    Access { read: roles.contains(&Role::Read), write: roles.contains(&Role::Write) }
+    Access {
+        read: roles.contains(&GrantableRole::Read),
+        write: roles.contains(&GrantableRole::Write),
+    }
 }
 
 /// Parses the name of a client, or `*`.
@@ -50,21 +53,21 @@ fn client_name(text: &str) -> Result<String, String> {
     Err("a client's name as in its certificate (letters, digits, '.', '_', '-'), or '*'".to_owned())
 }
 
-pub(super) async fn grant(args: Grant, env: Env) -> Result<(), Fail> {
+pub(super) async fn grant(args: GrantArgs, env: Env) -> Result<(), Fail> {
     give::run(args, env).await
 }
 
-pub(super) async fn revoke(args: Revoke, env: Env) -> Result<(), Fail> {
+pub(super) async fn revoke(args: RevokeGrantArgs, env: Env) -> Result<(), Fail> {
     take::run(args, env).await
 }
 
-pub(super) async fn list(args: Grants, env: Env) -> Result<(), Fail> {
+pub(super) async fn list(args: ListGrantsArgs, env: Env) -> Result<(), Fail> {
     ls::run(args, env).await
 }
 
 /// Applies the changes in order, and prints the resulting rights of the client.
 async fn change(
-    connect: &Connect,
+    connect: &ConnectFlags,
     env: &Env,
     name: &str,
     changes: Vec<Change>,

@@ -112,7 +112,7 @@ mod tests {
 
     /// The help of `quorate` at 80 columns, without styles.
     fn top_level_help() -> String {
-        let help = grouped(crate::Cli::command()).render_help().ansi().to_string();
+        let help = grouped(crate::CommandLine::command()).render_help().ansi().to_string();
         StyledStr::from(wrap::wrap(&help, 80)).to_string()
     }
 
@@ -135,7 +135,7 @@ mod tests {
         }
 
         // Clap adds the subcommand `help` when it builds the command.
-        let mut root = crate::Cli::command();
+        let mut root = crate::CommandLine::command();
         root.build();
         let mut all: Vec<_> = root.get_subcommands().map(Command::get_name).collect();
 
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn every_help_fits_80_columns_and_keeps_its_words() {
-        let mut root = grouped(crate::Cli::command());
+        let mut root = grouped(crate::CommandLine::command());
         root.build();
 
         let mut commands = vec![root];

@@ -29,27 +29,27 @@ A hint that its target refuses permanently is quarantined. Look at it, remove th
 /// Inspect and manage hints: writes that are kept for nodes that are down
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
-pub(crate) enum Hints {
+pub(crate) enum HintsCommand {
     #[command(visible_alias = "list")]
     Ls(ls::LsArgs),
     Show(show::ShowArgs),
-    Verify(verify::VerifyArgs),
+    Verify(verify::VerifyHintsArgs),
     Export(export::ExportArgs),
     Retry(retry::RetryArgs),
     Drop(drop::DropArgs),
     HandOn(hand_on::HandOnArgs),
-    Import(hints_import::Import),
+    Import(hints_import::ImportHintsArgs),
 }
 
-pub(crate) async fn run(command: Hints, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(command: HintsCommand, env: Env) -> Result<(), Fail> {
     match command {
-        Hints::Ls(args) => ls::run(args, env).await,
-        Hints::Show(args) => show::run(args, env).await,
-        Hints::Verify(args) => verify::run(args, env).await,
-        Hints::Export(args) => export::run(args, env).await,
-        Hints::Retry(args) => retry::run(args, env).await,
-        Hints::Drop(args) => drop::run(args, env).await,
-        Hints::HandOn(args) => hand_on::run(args, env).await,
-        Hints::Import(args) => hints_import::run(args, env).await,
+        HintsCommand::Ls(args) => ls::run(args, env).await,
+        HintsCommand::Show(args) => show::run(args, env).await,
+        HintsCommand::Verify(args) => verify::run(args, env).await,
+        HintsCommand::Export(args) => export::run(args, env).await,
+        HintsCommand::Retry(args) => retry::run(args, env).await,
+        HintsCommand::Drop(args) => drop::run(args, env).await,
+        HintsCommand::HandOn(args) => hand_on::run(args, env).await,
+        HintsCommand::Import(args) => hints_import::run(args, env).await,
     }
 }

@@ -19,7 +19,7 @@ use quorate_loader::{BlockLoader, LoadOptions, Precision, Report};
 use serde_json::{Value, json};
 
 use super::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     legacy::{
         self,
@@ -28,7 +28,7 @@ use super::{
     output::Output,
     table::{Table, bytes, count, grouped},
     time::parse_positive,
-    write::{Console, WithFlag, describe, sentence, verdict},
+    write::{LoadConsole, WithFlag, describe, sentence, verdict},
 };
 
 /// Maximum size of a segment file. InfluxDB wrote none above 10 MiB.
@@ -48,7 +48,7 @@ them before you write newer values of the same points.";
 /// Import the hint queues of InfluxDB 0.11
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Import {
+pub(crate) struct ImportHintsArgs {
     /// The directory 'hh', or the directory of one node in it
     #[arg(long, value_name = "DIR")]
     legacy: PathBuf,
@@ -80,7 +80,7 @@ pub(crate) struct Import {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 fn parse_node(text: &str) -> Result<(u64, String), String> {
@@ -89,7 +89,7 @@ fn parse_node(text: &str) -> Result<(u64, String), String> {
         .ok_or_else(|| format!("{text:?} is not ID=NAME"))
 }
 
-pub(crate) async fn run(args: Import, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(args: ImportHintsArgs, env: Env) -> Result<(), Fail> {
     let found = files::find(&args.legacy).map_err(|error| cannot_read(&args.legacy, &error))?;
     if found.queues.is_empty() {
         return Err(Fail::failed(format!("{} has no hint segments", args.legacy.display()))
@@ -109,12 +109,12 @@ pub(crate) async fn run(args: Import, env: Env) -> Result<(), Fail> {
 
 /// Imports the queues and prints the report. Without a client, nothing is sent.
 async fn import(
-    args: &Import,
+    args: &ImportHintsArgs,
     found: &Found,
     client: Option<&Client>,
     env: &Env,
 ) -> Result<(), Fail> {
-    let console = Console::new(args.rejects.as_deref(), None);
+    let console = LoadConsole::new(args.rejects.as_deref(), None);
     let options = LoadOptions::new(&args.database)
         .with(args.rp.as_ref(), LoadOptions::retention_policy)
         .precision(args.precision)
@@ -125,7 +125,7 @@ async fn import(
     let loader = BlockLoader::open(client, &console.follow(options))?;
 
     let size = found.queues.iter().flat_map(|queue| &queue.files).map(|file| file.bytes).sum();
-    let mut importer = Importer {
+    let mut importer = LegacyHintImporter {
         args,
         loader,
         console: &console,
@@ -165,7 +165,7 @@ fn check_names(names: &[(u64, String)], map: &ClusterMap) -> Result<(), Fail> {
 
 /// What was found in one node's queue.
 #[derive(Debug, Default)]
-struct Counts {
+struct LegacyQueueCounts {
     segments: usize,
     blocks: usize,
     /// Blocks that InfluxDB had already delivered, and that were skipped.
@@ -175,19 +175,19 @@ struct Counts {
     unread: usize,
 }
 
-struct Importer<'a> {
-    args: &'a Import,
+struct LegacyHintImporter<'a> {
+    args: &'a ImportHintsArgs,
     loader: BlockLoader,
-    console: &'a Console,
+    console: &'a LoadConsole,
     bar: &'a ProgressBar,
-    queues: Vec<(Option<u64>, Counts)>,
+    queues: Vec<(Option<u64>, LegacyQueueCounts)>,
     /// The number of imported blocks for each of InfluxDB's shards.
     shards: BTreeMap<u64, usize>,
     /// The number of files, or ends of files, that could not be imported.
     unread: usize,
 }
 
-impl Importer<'_> {
+impl LegacyHintImporter<'_> {
     async fn all(&mut self, found: &Found) -> Result<(), Fail> {
         for path in &found.strangers {
             self.tell_unread(path, "not a hint segment, ignored");
@@ -208,7 +208,7 @@ impl Importer<'_> {
     }
 
     async fn queue(&mut self, queue: &Queue) -> Result<(), Fail> {
-        self.queues.push((queue.node, Counts::default()));
+        self.queues.push((queue.node, LegacyQueueCounts::default()));
         for file in &queue.files {
             let name = match queue.node {
                 Some(node) => format!("{node}/{}", file.number),
@@ -275,7 +275,7 @@ impl Importer<'_> {
     /// The object for `--json`: the counts of `write`, and the queues and shards that the points
     /// came from.
     fn describe(&self, report: &Report) -> Value {
-        let node = |(node, counts): &(Option<u64>, Counts)| {
+        let node = |(node, counts): &(Option<u64>, LegacyQueueCounts)| {
             json!({
                 "node": node,
                 "node_name": self.name(*node),
@@ -291,7 +291,7 @@ impl Importer<'_> {
 
         let shard = |(shard, blocks): (&u64, &usize)| json!({ "shard": shard, "blocks": blocks });
         let shards: Vec<Value> = self.shards.iter().map(shard).collect();
-        let sum = |figure: fn(&Counts) -> usize| -> usize {
+        let sum = |figure: fn(&LegacyQueueCounts) -> usize| -> usize {
             self.queues.iter().map(|(_, counts)| figure(counts)).sum()
         };
 

@@ -56,9 +56,9 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    connect::Reached,
+    connect::ClusterContact,
     fail::Fail,
-    memory::Memory,
+    memory::MemoryAllowance,
     node::{directories::has_identity, settings},
 };
 
@@ -83,7 +83,7 @@ fn lasting() -> Config {
 /// The content of `host.json`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
-struct Record {
+struct HostRecord {
     /// The name of the node.
     name: String,
     /// The nodes of its last invitation. It is empty on the host that has founded the cluster.
@@ -99,7 +99,7 @@ struct Record {
     place: Option<String>,
 }
 
-impl Record {
+impl HostRecord {
     /// The flags that tell the node how to find its cluster.
     fn start_flags(&self) -> Vec<String> {
         match &self.seeds[..] {
@@ -111,13 +111,13 @@ impl Record {
 
 /// The directory of a host, which need not exist.
 #[derive(Clone)]
-pub(crate) struct Host {
+pub(crate) struct HostDirectory {
     dir: PathBuf,
     /// Whether the user has named the directory.
     pub(crate) is_named: bool,
 }
 
-impl Host {
+impl HostDirectory {
     /// The directory of `QUORATE_DIR`, or else that of the system.
     pub(crate) fn from_env() -> Result<Self, Fail> {
         Self::at(env::var_os(DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from))
@@ -199,7 +199,8 @@ impl Host {
     fn setting(&self, name: &str) -> Option<String> {
         let file = Some(self.config()).filter(|file| file.exists());
         let written = |text: &str| {
-            settings::read(text, Memory::default(), true).map(|_| text.parse::<toml::Table>().ok())
+            settings::read(text, MemoryAllowance::default(), true)
+                .map(|_| text.parse::<toml::Table>().ok())
         };
         // The systemd unit does not get the variables of this process. A file that the node refuses
         // still says where it is.
@@ -231,7 +232,7 @@ impl Host {
         has_identity(&self.data()) || self.cluster_file().exists()
     }
 
-    fn record(&self) -> Result<Option<Record>, Fail> {
+    fn record(&self) -> Result<Option<HostRecord>, Fail> {
         let file = self.dir.join(RECORD);
         match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -245,8 +246,8 @@ impl Host {
     }
 
     /// Writes the record. One without a place gets that of this directory.
-    fn save(&self, record: &Record) -> Result<(), Fail> {
-        let with_place = |mut record: Record| {
+    fn save(&self, record: &HostRecord) -> Result<(), Fail> {
+        let with_place = |mut record: HostRecord| {
             record.place.get_or_insert_with(|| self.dir.to_string_lossy().into_owned());
             record
         };
@@ -278,7 +279,7 @@ impl Host {
     }
 
     /// Creates and locks the directory, and returns the lock with the record of an earlier set-up.
-    fn lock(&self) -> Result<(File, Option<Record>), Fail> {
+    fn lock(&self) -> Result<(File, Option<HostRecord>), Fail> {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -287,7 +288,7 @@ impl Host {
         let lock = self.lock_directory()?;
 
         let data = self.data();
-        self.adopt(&data, moved::Choice::Unmade)?;
+        self.adopt(&data, moved::CopyDataChoice::Unmade)?;
         let record = self.record()?;
         if Inventory::left(&data) {
             return Err(Fail::failed(
@@ -329,16 +330,16 @@ impl Host {
     }
 
     /// How commands on this host reach its cluster, if it has one.
-    pub(crate) fn cluster(&self) -> Result<Option<Reached>, Fail> {
-        let reached = self.addresses_and_certificate()?;
-        if reached.is_some() {
-            self.check_directory(own_node::Purpose::Use)?;
+    pub(crate) fn cluster(&self) -> Result<Option<ClusterContact>, Fail> {
+        let contact = self.addresses_and_certificate()?;
+        if contact.is_some() {
+            self.check_directory(own_node::NodeUsePurpose::Use)?;
         }
-        Ok(reached)
+        Ok(contact)
     }
 
     /// Like [`Self::cluster`], also for a copy whose node is still to be started.
-    fn addresses_and_certificate(&self) -> Result<Option<Reached>, Fail> {
+    fn addresses_and_certificate(&self) -> Result<Option<ClusterContact>, Fail> {
         let Some(record) = self.record()? else {
             // A container that waits for its cluster has only made the directory. `status --wait`
             // waits for it too.
@@ -368,7 +369,7 @@ impl Host {
         let certs = Some(self.dir.join(ADMIN))
             .filter(|admin| admin.join(LEAF_CERT).exists())
             .unwrap_or_else(|| self.certs());
-        Ok(Some(Reached {
+        Ok(Some(ClusterContact {
             local_node: Some(self.node()),
             seeds: others,
             certs,
@@ -384,7 +385,7 @@ impl Host {
 
     /// A client that acts as the node itself, and connects in the background.
     fn client(&self, env: &Env) -> Result<Client, Fail> {
-        self.check_directory(own_node::Purpose::Start)?;
+        self.check_directory(own_node::NodeUsePurpose::Start)?;
 
         Ok(Client::builder()
             .local_node(self.node())

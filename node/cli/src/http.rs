@@ -32,7 +32,7 @@ use quorate_node::config::HttpConfig;
 
 use crate::fail::Fail;
 
-pub(crate) use subject::Subject;
+pub(crate) use subject::HealthSubject;
 
 /// Maximum bytes of a request's head. hyper accepts no smaller limit.
 const MAX_HEAD: usize = 8 << 10;
@@ -43,34 +43,34 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Why HTTP is not served.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum HttpError {
+pub(crate) enum MetricsServerError {
     #[error("cannot serve HTTP on {addr}: {source}")]
     Bind { addr: SocketAddr, source: std::io::Error },
     #[error("cannot collect metrics: {0}")]
     Recorder(String),
 }
 
-impl From<HttpError> for Fail {
-    fn from(error: HttpError) -> Self {
+impl From<MetricsServerError> for Fail {
+    fn from(error: MetricsServerError) -> Self {
         let fail = Self::failed(&error);
         match error {
-            HttpError::Bind { .. } => fail.help("choose another --http"),
-            HttpError::Recorder(_) => fail,
+            MetricsServerError::Bind { .. } => fail.help("choose another --http"),
+            MetricsServerError::Recorder(_) => fail,
         }
     }
 }
 
 /// The metrics and the health that requests are answered from.
-struct Source {
+struct MonitoringSource {
     metrics: PrometheusHandle,
     transient: Transient,
     config: HttpConfig,
     /// The node or gateway whose health is reported. It changes at each start, and once that has
     /// finished.
-    subject: ArcSwapOption<Subject>,
+    subject: ArcSwapOption<HealthSubject>,
 }
 
-impl Source {
+impl MonitoringSource {
     /// All metrics, as Prometheus reads them.
     fn page(&self) -> String {
         if let Some(subject) = self.subject.load_full() {
@@ -105,30 +105,30 @@ pub(crate) fn check(addr: SocketAddr) -> Result<(), Fail> {
 }
 
 /// A server; it stops when this is dropped.
-pub(crate) struct Http {
+pub(crate) struct MetricsServer {
     /// None if only a gateway serves the metrics.
     addr: Option<SocketAddr>,
-    source: Arc<Source>,
+    source: Arc<MonitoringSource>,
     task: JoinHandle<()>,
 }
 
-impl Http {
+impl MetricsServer {
     /// Starts to collect this process's metrics, and serves them if there is an address. `/health`
     /// fails until [`Self::watch`] is called.
     pub(crate) async fn start(
         addr: Option<SocketAddr>,
         config: HttpConfig,
-    ) -> Result<Self, HttpError> {
+    ) -> Result<Self, MetricsServerError> {
         let mut listener = None;
         if let Some(addr) = addr {
             let bound = TcpListener::bind(addr).await;
-            listener = Some(bound.map_err(|source| HttpError::Bind { addr, source })?);
+            listener = Some(bound.map_err(|source| MetricsServerError::Bind { addr, source })?);
         }
         let exporter = PrometheusBuilder::new().build_recorder();
         let transient = Transient::default();
         let metrics = exporter.handle();
         metrics::set_global_recorder(Router { transient: transient.clone(), exporter })
-            .map_err(|error| HttpError::Recorder(error.to_string()))?;
+            .map_err(|error| MetricsServerError::Recorder(error.to_string()))?;
         help::describe();
         Ok(Self::serve(listener, metrics, transient, config))
     }
@@ -140,8 +140,12 @@ impl Http {
         config: HttpConfig,
     ) -> Self {
         let addr = listener.as_ref().and_then(|listener| listener.local_addr().ok());
-        let source =
-            Arc::new(Source { metrics, transient, config, subject: ArcSwapOption::empty() });
+        let source = Arc::new(MonitoringSource {
+            metrics,
+            transient,
+            config,
+            subject: ArcSwapOption::empty(),
+        });
         let task = tokio::spawn(accept_all(listener, Arc::clone(&source)));
         Self { addr, source, task }
     }
@@ -158,19 +162,19 @@ impl Http {
     }
 
     /// Sets the node or gateway whose health `/health` reports.
-    pub(crate) fn watch(&self, subject: Subject) {
+    pub(crate) fn watch(&self, subject: HealthSubject) {
         self.source.subject.store(Some(Arc::new(subject)));
     }
 }
 
-impl Drop for Http {
+impl Drop for MetricsServer {
     fn drop(&mut self) {
         // The task owns the connections, so they end with it.
         self.task.abort();
     }
 }
 
-async fn accept_all(listener: Option<TcpListener>, source: Arc<Source>) {
+async fn accept_all(listener: Option<TcpListener>, source: Arc<MonitoringSource>) {
     let slots = Arc::new(Semaphore::new(source.config.max_connections.max(1) as usize));
     let mut connections = JoinSet::new();
     let mut upkeep = interval(source.config.upkeep());
@@ -205,7 +209,7 @@ async fn accept(
     }
 }
 
-async fn serve_one(stream: TcpStream, _slot: OwnedSemaphorePermit, source: Arc<Source>) {
+async fn serve_one(stream: TcpStream, _slot: OwnedSemaphorePermit, source: Arc<MonitoringSource>) {
     let config = source.config.clone();
     let service = service_fn(|request| {
         let answer = answer::answer(&source, request.method(), request.uri().path());

@@ -19,13 +19,13 @@ use rustix::{
 use tokio::time::Instant;
 
 use self::{
-    progress::Progress,
-    source::{Source, SourceArgs},
+    progress::ImportProgressBar,
+    source::{InfluxImportSource, SourceArgs},
 };
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
-    host::{Host, container::notices},
+    host::{HostDirectory, container::notices},
     signals::stop_signal,
     time::{Time, parse_time},
     write::{MixedTypesFlag, WithFlag},
@@ -62,14 +62,14 @@ changes meanwhile, or if the user is not an admin of InfluxDB and --database doe
 
 /// Copy data from another system
 #[derive(Debug, Subcommand)]
-pub(crate) enum Import {
-    Influx(Box<FromInflux>),
+pub(crate) enum ImportCommand {
+    Influx(Box<ImportInfluxArgs>),
 }
 
 /// Copy the databases of InfluxDB 1.x, from a server, its directory or a backup
 #[derive(Args, Debug)]
 #[command(override_usage = USAGE, after_help = EXAMPLES)]
-pub(crate) struct FromInflux {
+pub(crate) struct ImportInfluxArgs {
     #[command(flatten)]
     source: SourceArgs,
     /// Copy only this database; may be repeated [default: all except _internal]
@@ -122,12 +122,12 @@ pub(crate) struct FromInflux {
     #[arg(long, conflicts_with_all = ["schema_only", "again"])]
     dry_run: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 impl WithFlag for ImportOptions {}
 
-impl FromInflux {
+impl ImportInfluxArgs {
     fn options(&self, env: &Env) -> ImportOptions {
         let time = |time: Time| time.resolve(env.clock.wall_ns());
         let is_recorded = !self.dry_run && !self.schema_only;
@@ -149,22 +149,27 @@ impl FromInflux {
             .env(env.clone())
     }
 
-    async fn import(&self, source: Source, client: &Client, env: &Env) -> Result<(), Fail> {
+    async fn import(
+        &self,
+        source: InfluxImportSource,
+        client: &Client,
+        env: &Env,
+    ) -> Result<(), Fail> {
         let json = self.connect.json;
         let started = Instant::now();
-        let progress = Progress::new(json);
+        let progress = ImportProgressBar::new(json);
         let mut options = progress.follow(self.options(env));
 
         let digest = match &source {
-            Source::Server(_) => None,
-            Source::Files(files) => Some(files.digest()),
+            InfluxImportSource::Server(_) => None,
+            InfluxImportSource::Files(files) => Some(files.digest()),
         };
         if let Some(digest) = digest.filter(|_| !self.connect.seeds.are_given()) {
             options = options.imported_users(notices::imported_users(digest));
         }
         let plan = match source {
-            Source::Server(influx) => Plan::plan(*influx, client, options).await,
-            Source::Files(files) => Plan::plan_files(*files, client, options).await,
+            InfluxImportSource::Server(influx) => Plan::plan(*influx, client, options).await,
+            InfluxImportSource::Files(files) => Plan::plan_files(*files, client, options).await,
         };
         let plan = match plan {
             Ok(plan) => plan,
@@ -225,7 +230,7 @@ fn default_state(is_recorded: bool) -> Option<PathBuf> {
         nearest.is_some_and(|ancestor| access(ancestor, Access::WRITE_OK).is_ok())
     };
     let of_host = || {
-        let host = Host::from_env().ok()?;
+        let host = HostDirectory::from_env().ok()?;
         let file = host.import_state().filter(is_writable)?;
         if is_recorded && geteuid().is_root() {
             // If this fails, the import creates the file itself, or says why it cannot.
@@ -236,7 +241,7 @@ fn default_state(is_recorded: bool) -> Option<PathBuf> {
     of_home.clone().filter(|file| file.exists()).or_else(of_host).or(of_home)
 }
 
-pub(crate) async fn run(Import::Influx(args): Import, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(ImportCommand::Influx(args): ImportCommand, env: Env) -> Result<(), Fail> {
     let source = args.source.open()?;
     let import = async |client: &Client| {
         let stop = stop_signal(false)?;

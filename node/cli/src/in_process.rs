@@ -9,20 +9,21 @@ use std::pin::Pin;
 use clap::Parser;
 use quorate_client::Env;
 
-use crate::{Cli, Command, db, fail::Fail, node_ctl, repair, restore, rp, status};
+use crate::{CommandLine, TopLevelCommand, db, fail::Fail, node_ctl, repair, restore, rp, status};
 
 /// Runs a command line, whose first word is the program's name. The error is the command's message.
 pub fn run(words: Vec<String>, env: Env) -> Pin<Box<dyn Future<Output = Result<(), String>>>> {
     Box::pin(async move {
-        let ended = match Cli::try_parse_from(words).map_err(|error| error.to_string())?.command {
-            Command::Db(command) => db::run(command, env).await,
-            Command::NodeCtl(command) => node_ctl::run(command, env).await,
-            Command::Repair(command) => repair::run(command, env).await,
-            Command::Restore(command) => restore::run(command, env).await,
-            Command::Rp(command) => rp::run(command, env).await,
-            Command::Status(command) => status::run(command, env).await,
-            _ => Err(Fail::usage("this command needs a process of its own")),
-        };
+        let ended =
+            match CommandLine::try_parse_from(words).map_err(|error| error.to_string())?.command {
+                TopLevelCommand::Db(command) => db::run(command, env).await,
+                TopLevelCommand::NodeCtl(command) => node_ctl::run(command, env).await,
+                TopLevelCommand::Repair(command) => repair::run(command, env).await,
+                TopLevelCommand::Restore(command) => restore::run(command, env).await,
+                TopLevelCommand::Rp(command) => rp::run(command, env).await,
+                TopLevelCommand::Status(command) => status::run(command, env).await,
+                _ => Err(Fail::usage("this command needs a process of its own")),
+            };
         match ended {
             Ok(()) | Err(Fail::Closed) => Ok(()),
             Err(Fail::Told) => Err("the command has printed its error".to_owned()),

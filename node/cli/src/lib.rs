@@ -72,7 +72,7 @@ use quorate_client::Env;
 use quorate_protocol::hello::MINOR;
 
 use fail::Fail;
-use host::handover::Handover;
+use host::handover::OwnershipHandover;
 
 const NOTES: &str = "\
 Begin with 'quorate dev'. 'quorate help COMMAND' explains each command.
@@ -86,70 +86,70 @@ static VERSION: LazyLock<String> =
 /// Quorate: a replicated time-series database.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version = VERSION.as_str(), after_help = NOTES)]
-struct Cli {
+struct CommandLine {
     /// Filter for the log on standard error, for example 'info' or 'quorate_node=debug' [env:
     /// RUST_LOG]
     #[arg(long, global = true, value_name = "FILTER", display_order = 900)]
     log: Option<String>,
     #[command(subcommand)]
-    command: Command,
+    command: TopLevelCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
-    Dev(dev::Dev),
-    Demo(demo::Demo),
-    Init(host::init::Init),
-    Invite(host::invite::Invite),
-    Join(host::join::Join),
-    Reset(host::reset::Reset),
-    TakeOver(host::take_over::TakeOver),
-    Container(host::container::Container),
+enum TopLevelCommand {
+    Dev(dev::DevArgs),
+    Demo(demo::DemoArgs),
+    Init(host::init::InitArgs),
+    Invite(host::invite::InviteArgs),
+    Join(host::join::JoinArgs),
+    Reset(host::reset::ResetArgs),
+    TakeOver(host::take_over::TakeOverArgs),
+    Container(host::container::ContainerArgs),
     #[command(subcommand)]
-    Pods(host::pods::Pods),
+    Pods(host::pods::PodsCommand),
     #[command(subcommand)]
-    Certs(certs::Certs),
+    Certs(certs::CertsCommand),
     Node(node::NodeArgs),
     Gateway(gateway::GatewayArgs),
-    Status(status::Status),
-    Usage(usage::Usage),
+    Status(status::StatusArgs),
+    Usage(usage::UsageArgs),
     #[command(subcommand)]
-    Db(db::Db),
+    Db(db::DbCommand),
     #[command(subcommand)]
-    Rp(rp::Rp),
+    Rp(rp::PolicyCommand),
     #[command(subcommand)]
-    Cq(cq::Cq),
-    Grant(grants::Grant),
-    Revoke(grants::Revoke),
-    Grants(grants::Grants),
+    Cq(cq::CqCommand),
+    Grant(grants::GrantArgs),
+    Revoke(grants::RevokeGrantArgs),
+    Grants(grants::ListGrantsArgs),
     #[command(subcommand)]
-    Token(token::Token),
-    Schema(schema::Schema),
-    Write(Box<write::Write>),
+    Token(token::TokenCommand),
+    Schema(schema::SchemaArgs),
+    Write(Box<write::WriteArgs>),
     Query(query::QueryArgs),
-    Ql(ql::Ql),
+    Ql(ql::QlArgs),
     Series(series::SeriesArgs),
-    Export(export::Export),
-    Backup(backup::Backup),
+    Export(export::ExportDatabaseArgs),
+    Backup(backup::BackupArgs),
     Restore(restore::RestoreArgs),
     #[command(subcommand)]
-    Import(import::Import),
-    Rewrite(delete::Rewrite),
-    Delete(delete::Delete),
-    DropField(delete::DropField),
-    DropMeasurement(delete::DropMeasurement),
-    Deletions(delete::Deletions),
+    Import(import::ImportCommand),
+    Rewrite(delete::RewriteArgs),
+    Delete(delete::DeleteArgs),
+    DropField(delete::DropFieldArgs),
+    DropMeasurement(delete::DropMeasurementArgs),
+    Deletions(delete::ListDeletionsArgs),
     #[command(subcommand)]
-    Hints(hints::Hints),
+    Hints(hints::HintsCommand),
     #[command(subcommand)]
-    NodeCtl(node_ctl::NodeCtl),
+    NodeCtl(node_ctl::NodeCtlCommand),
     #[command(subcommand)]
-    Shard(shard::Shard),
+    Shard(shard::ShardCommand),
     Repair(repair::RepairArgs),
     #[command(subcommand)]
-    Bench(bench::Bench),
-    Completions(manual::Completions),
-    Man(manual::Man),
+    Bench(bench::BenchCommand),
+    Completions(manual::CompletionsArgs),
+    Man(manual::ManPageArgs),
     /// Print the version
     Version,
 }
@@ -157,7 +157,7 @@ enum Command {
 /// Parses a command line. `backup list` is no alias of `backup ls`, because it backs up into a
 /// directory named `list`. It means `ls` only where that reading fails, as in `backup list DIR`.
 fn parse_line(line: &[std::ffi::OsString]) -> Result<clap::ArgMatches, clap::Error> {
-    let parse = |line| help::grouped(Cli::command()).try_get_matches_from(line);
+    let parse = |line| help::grouped(CommandLine::command()).try_get_matches_from(line);
     let error = match parse(line) {
         Ok(matches) => return Ok(matches),
         Err(error) => error,
@@ -180,7 +180,8 @@ pub fn main() -> ExitCode {
     };
 
     let matches = parse_line(&line);
-    let parsed = matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+    let parsed =
+        matches.and_then(|matches| Ok((CommandLine::from_arg_matches(&matches)?, matches)));
     let (cli, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => {
@@ -199,19 +200,22 @@ pub fn main() -> ExitCode {
     let default = match cli.command {
         // The log would format the span of every write, although a write logs nothing at this
         // level.
-        Command::Node(_) | Command::Gateway(_) => {
+        TopLevelCommand::Node(_) | TopLevelCommand::Gateway(_) => {
             "info,openraft=off,quorate_client::write::report=warn"
         }
-        Command::Dev(_) => "warn,quorate::audit=info",
+        TopLevelCommand::Dev(_) => "warn,quorate::audit=info",
         _ => "error",
     };
-    if matches!(cli.command, Command::Node(_) | Command::Gateway(_) | Command::Dev(_)) {
+    if matches!(
+        cli.command,
+        TopLevelCommand::Node(_) | TopLevelCommand::Gateway(_) | TopLevelCommand::Dev(_)
+    ) {
         logging::start_queue();
     }
 
     // A node's files belong to the user who runs it.
-    let runs_node = matches!(cli.command, Command::Container(_) | Command::Node(_));
-    let handover = if runs_node { None } else { Handover::prepare(&matches) };
+    let runs_node = matches!(cli.command, TopLevelCommand::Container(_) | TopLevelCommand::Node(_));
+    let handover = if runs_node { None } else { OwnershipHandover::prepare(&matches) };
     let ended = logging::start(cli.log.as_deref(), default).and_then(|()| run(cli.command));
     if let Some(handover) = handover {
         handover.finish();
@@ -234,55 +238,59 @@ fn exit_code(ended: Result<(), Fail>) -> ExitCode {
     ExitCode::from(code)
 }
 
-fn run(command: Command) -> Result<(), Fail> {
+fn run(command: TopLevelCommand) -> Result<(), Fail> {
     let env = Env::system();
     match command {
-        Command::Bench(command) => bench::run(&command, &env),
-        Command::Certs(command) => certs::run(&command, &env),
-        Command::Completions(command) => manual::completions(&command, Cli::command()),
-        Command::Man(command) => manual::man(&command, Cli::command()),
-        Command::Version => version::run(&Cli::command()),
-        Command::Dev(command) => block_on(dev::run(command, env)),
-        Command::Demo(command) => block_on(demo::run(command, env)),
-        Command::Init(command) => block_on(host::init::run(command, env)),
-        Command::Invite(command) => block_on(host::invite::run(command, env)),
-        Command::Join(command) => block_on(host::join::run(command, env)),
-        Command::Reset(command) => host::reset::run(&command),
-        Command::TakeOver(command) => host::take_over::run(&command),
-        Command::Container(command) => block_on(host::container::run(command, env)),
-        Command::Pods(command) => block_on(host::pods::run(command, env)),
-        Command::Node(command) => block_on(node::run(command)),
-        Command::Gateway(command) => block_on(gateway::run(command, env)),
-        Command::Status(command) => block_on(status::run(command, env)),
-        Command::Usage(command) => block_on(usage::run(command, env)),
-        Command::Db(command) => block_on(db::run(command, env)),
-        Command::Rp(command) => block_on(rp::run(command, env)),
-        Command::Cq(command) => block_on(cq::run(command, env)),
-        Command::Grant(command) => block_on(grants::grant(command, env)),
-        Command::Revoke(command) => block_on(grants::revoke(command, env)),
-        Command::Grants(command) => block_on(grants::list(command, env)),
-        Command::Token(command) => block_on(token::run(command, env)),
-        Command::Schema(command) => block_on(schema::run(command, env)),
-        Command::Write(command) => block_on(write::run(*command, env)),
-        Command::Query(command) => block_on(query::run(command, env)),
-        Command::Ql(command) => block_on(ql::run(command, env)),
-        Command::Series(command) => block_on(series::run(command, env)),
-        Command::Export(command) => block_on(export::run(command, env)),
-        Command::Rewrite(command) => block_on(delete::rewrite(command, env)),
-        Command::Delete(command) => block_on(delete::run(command, env)),
-        Command::DropField(command) => block_on(delete::drop_field(command, env)),
-        Command::DropMeasurement(command) => block_on(delete::drop_measurement(command, env)),
-        Command::Deletions(command) => block_on(delete::list(command, env)),
-        Command::Import(command) => block_on(import::run(command, env)),
-        Command::Backup(command) => {
+        TopLevelCommand::Bench(command) => bench::run(&command, &env),
+        TopLevelCommand::Certs(command) => certs::run(&command, &env),
+        TopLevelCommand::Completions(command) => {
+            manual::completions(&command, CommandLine::command())
+        }
+        TopLevelCommand::Man(command) => manual::man(&command, CommandLine::command()),
+        TopLevelCommand::Version => version::run(&CommandLine::command()),
+        TopLevelCommand::Dev(command) => block_on(dev::run(command, env)),
+        TopLevelCommand::Demo(command) => block_on(demo::run(command, env)),
+        TopLevelCommand::Init(command) => block_on(host::init::run(command, env)),
+        TopLevelCommand::Invite(command) => block_on(host::invite::run(command, env)),
+        TopLevelCommand::Join(command) => block_on(host::join::run(command, env)),
+        TopLevelCommand::Reset(command) => host::reset::run(&command),
+        TopLevelCommand::TakeOver(command) => host::take_over::run(&command),
+        TopLevelCommand::Container(command) => block_on(host::container::run(command, env)),
+        TopLevelCommand::Pods(command) => block_on(host::pods::run(command, env)),
+        TopLevelCommand::Node(command) => block_on(node::run(command)),
+        TopLevelCommand::Gateway(command) => block_on(gateway::run(command, env)),
+        TopLevelCommand::Status(command) => block_on(status::run(command, env)),
+        TopLevelCommand::Usage(command) => block_on(usage::run(command, env)),
+        TopLevelCommand::Db(command) => block_on(db::run(command, env)),
+        TopLevelCommand::Rp(command) => block_on(rp::run(command, env)),
+        TopLevelCommand::Cq(command) => block_on(cq::run(command, env)),
+        TopLevelCommand::Grant(command) => block_on(grants::grant(command, env)),
+        TopLevelCommand::Revoke(command) => block_on(grants::revoke(command, env)),
+        TopLevelCommand::Grants(command) => block_on(grants::list(command, env)),
+        TopLevelCommand::Token(command) => block_on(token::run(command, env)),
+        TopLevelCommand::Schema(command) => block_on(schema::run(command, env)),
+        TopLevelCommand::Write(command) => block_on(write::run(*command, env)),
+        TopLevelCommand::Query(command) => block_on(query::run(command, env)),
+        TopLevelCommand::Ql(command) => block_on(ql::run(command, env)),
+        TopLevelCommand::Series(command) => block_on(series::run(command, env)),
+        TopLevelCommand::Export(command) => block_on(export::run(command, env)),
+        TopLevelCommand::Rewrite(command) => block_on(delete::rewrite(command, env)),
+        TopLevelCommand::Delete(command) => block_on(delete::run(command, env)),
+        TopLevelCommand::DropField(command) => block_on(delete::drop_field(command, env)),
+        TopLevelCommand::DropMeasurement(command) => {
+            block_on(delete::drop_measurement(command, env))
+        }
+        TopLevelCommand::Deletions(command) => block_on(delete::list(command, env)),
+        TopLevelCommand::Import(command) => block_on(import::run(command, env)),
+        TopLevelCommand::Backup(command) => {
             backup::lower_priority();
             block_on(backup::run(command, env))
         }
-        Command::Restore(command) => block_on(restore::run(command, env)),
-        Command::Hints(command) => block_on(hints::run(command, env)),
-        Command::NodeCtl(command) => block_on(node_ctl::run(command, env)),
-        Command::Repair(command) => block_on(repair::run(command, env)),
-        Command::Shard(command) => block_on(shard::run(command, env)),
+        TopLevelCommand::Restore(command) => block_on(restore::run(command, env)),
+        TopLevelCommand::Hints(command) => block_on(hints::run(command, env)),
+        TopLevelCommand::NodeCtl(command) => block_on(node_ctl::run(command, env)),
+        TopLevelCommand::Repair(command) => block_on(repair::run(command, env)),
+        TopLevelCommand::Shard(command) => block_on(shard::run(command, env)),
     }
 }
 
@@ -296,12 +304,12 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
+        CommandLine::command().debug_assert();
     }
 
     #[test]
     fn list_is_accepted_wherever_ls_is() {
-        let mut commands = vec![Cli::command()];
+        let mut commands = vec![CommandLine::command()];
         let mut checked = 0;
         while let Some(command) = commands.pop() {
             if command.find_subcommand("ls").is_some() && command.get_name() != "backup" {
@@ -313,8 +321,8 @@ mod tests {
         }
         assert!(checked >= 7, "only {checked} commands have 'ls'");
 
-        let cli = Cli::try_parse_from(["quorate", "db", "list"]).unwrap();
-        assert!(matches!(cli.command, Command::Db(db::Db::Ls(_))));
+        let cli = CommandLine::try_parse_from(["quorate", "db", "list"]).unwrap();
+        assert!(matches!(cli.command, TopLevelCommand::Db(db::DbCommand::Ls(_))));
     }
 
     #[test]
@@ -341,6 +349,6 @@ mod tests {
             });
             own.count() + command.get_subcommands().map(check).sum::<usize>()
         }
-        assert!(check(&Cli::command()) >= 7);
+        assert!(check(&CommandLine::command()) >= 7);
     }
 }

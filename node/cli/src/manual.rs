@@ -45,7 +45,7 @@ If man does not find your own pages, add ~/.local/share/man to MANPATH.";
 /// Print a script that completes commands and flags in your shell
 #[derive(Args, Debug)]
 #[command(after_help = COMPLETIONS_HELP)]
-pub(crate) struct Completions {
+pub(crate) struct CompletionsArgs {
     /// The shell
     #[arg(value_name = "SHELL")]
     shell: Shell,
@@ -54,13 +54,13 @@ pub(crate) struct Completions {
 /// Write a man page for each command
 #[derive(Args, Debug)]
 #[command(after_help = MAN_HELP)]
-pub(crate) struct Man {
+pub(crate) struct ManPageArgs {
     /// Directory for the pages; created if missing
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 }
 
-pub(crate) fn completions(args: &Completions, mut root: Command) -> Result<(), Fail> {
+pub(crate) fn completions(args: &CompletionsArgs, mut root: Command) -> Result<(), Fail> {
     // The generator panics if a write fails, so it writes to memory.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut root, "quorate", &mut script);
@@ -69,7 +69,7 @@ pub(crate) fn completions(args: &Completions, mut root: Command) -> Result<(), F
     out.flush()
 }
 
-pub(crate) fn man(args: &Man, root: Command) -> Result<(), Fail> {
+pub(crate) fn man(args: &ManPageArgs, root: Command) -> Result<(), Fail> {
     let mut root = root.disable_help_subcommand(true);
     root.build();
     let dir = args.dir.display();

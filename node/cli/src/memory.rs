@@ -39,15 +39,15 @@ pub(crate) struct MemorySetting {
     /// Default: five eighths of the cgroup's limit. Without such a limit it is five eighths of the
     /// machine's memory, and at most 1,280 MiB. The budgets below are derived from it. A budget
     /// that is set to more raises the total. Leave the rest of the machine to the page cache.
-    pub(crate) memory: Option<Size>,
+    pub(crate) memory: Option<MemorySize>,
 }
 
 /// A valid value of the setting, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "ByteSize", into = "String")]
-pub(crate) struct Size(u64);
+pub(crate) struct MemorySize(u64);
 
-impl TryFrom<ByteSize> for Size {
+impl TryFrom<ByteSize> for MemorySize {
     type Error = String;
 
     fn try_from(ByteSize(bytes): ByteSize) -> Result<Self, String> {
@@ -61,7 +61,7 @@ impl TryFrom<ByteSize> for Size {
     }
 }
 
-impl FromStr for Size {
+impl FromStr for MemorySize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -70,21 +70,21 @@ impl FromStr for Size {
     }
 }
 
-impl From<Size> for String {
-    fn from(Size(bytes): Size) -> Self {
+impl From<MemorySize> for String {
+    fn from(MemorySize(bytes): MemorySize) -> Self {
         format!("{}MiB", bytes >> 20)
     }
 }
 
 /// The setting, and the machine that decides its default.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryAllowance {
     pub(crate) setting: MemorySetting,
     pub(crate) machine: Option<Machine>,
 }
 
-impl Memory {
-    pub(crate) const fn new(flag: Option<Size>, machine: Option<Machine>) -> Self {
+impl MemoryAllowance {
+    pub(crate) const fn new(flag: Option<MemorySize>, machine: Option<Machine>) -> Self {
         Self { setting: MemorySetting { memory: flag }, machine }
     }
 
@@ -95,7 +95,7 @@ impl Memory {
 
     fn bytes(self) -> u64 {
         match (self.setting.memory, self.machine) {
-            (Some(Size(bytes)), _) => bytes,
+            (Some(MemorySize(bytes)), _) => bytes,
             (None, Some(machine)) if machine.is_cgroup => machine.share().max(LEAST),
             (None, Some(machine)) => machine.share().clamp(LEAST, MOST_BY_DEFAULT),
             (None, None) => MOST_BY_DEFAULT,

@@ -24,14 +24,14 @@ use super::{
     connect::{is_host_port, unix_time},
     fail::Fail,
     output::{Output, announce},
-    stop::Stop,
+    stop::StopDeadline,
 };
 use crate::{
     files,
     host::container::{first_import, notices},
-    http::{self, Http, Subject},
-    memory::Memory,
-    serving::Serving,
+    http::{self, HealthSubject, MetricsServer},
+    memory::MemoryAllowance,
+    serving::ServingFlags,
     writers::Clients,
 };
 use quorate_gateway::{Gateway, ListenAddress};
@@ -40,7 +40,7 @@ use quorate_node::{
     Node, NodeEnv, StartMode,
     tools::{CLUSTER_FILE, Obstacle, copies},
 };
-use settings::Settings;
+use settings::NodeFileSettings;
 
 /// The time for a stop, beside the two settings that say how long requests may take. Their defaults
 /// make it 25 s.
@@ -120,12 +120,12 @@ pub(crate) struct NodeArgs {
     #[arg(long, value_name = "ZONE")]
     zone: Option<String>,
     #[command(flatten)]
-    serving: Serving,
+    serving: ServingFlags,
 }
 
 impl NodeArgs {
     /// The settings of the configuration file, overridden by the flags.
-    fn settings_on(&self, machine: Option<Machine>) -> Result<Settings, Fail> {
+    fn settings_on(&self, machine: Option<Machine>) -> Result<NodeFileSettings, Fail> {
         let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let needed = [
             (self.data.is_some(), "--data DIR", "QUORATE__DATA"),
@@ -140,9 +140,9 @@ impl NodeArgs {
                 .help(format!("give that flag, or --config FILE, or set {name}")));
         }
 
-        let memory = Memory::new(self.serving.memory, machine);
+        let memory = MemoryAllowance::new(self.serving.memory, machine);
         let read = |text: &str| settings::read(text, memory, self.gateway.is_some());
-        let Settings { node: mut config, mut hosted, memory } =
+        let NodeFileSettings { node: mut config, mut hosted, memory } =
             settings::open(self.serving.config.as_deref(), read)?;
 
         if let Some(data) = &self.data {
@@ -180,7 +180,7 @@ impl NodeArgs {
         config.http.map_or(Ok(()), http::check)?;
         hosted.gateway = self.gateway.clone().or(hosted.gateway);
 
-        Ok(Settings { node: config, hosted, memory })
+        Ok(NodeFileSettings { node: config, hosted, memory })
     }
 
     fn mode(&self) -> StartMode {
@@ -216,7 +216,11 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
 }
 
 /// Runs the node, and starts it again whenever it asks for that.
-async fn serve(args: &NodeArgs, mut settings: Settings, mut hangups: Signal) -> Result<(), Fail> {
+async fn serve(
+    args: &NodeArgs,
+    mut settings: NodeFileSettings,
+    mut hangups: Signal,
+) -> Result<(), Fail> {
     files::raise();
     settings.hosted.check()?;
     settings.hosted.try_port()?;
@@ -224,12 +228,12 @@ async fn serve(args: &NodeArgs, mut settings: Settings, mut hangups: Signal) -> 
     settings.memory.install(Some(&settings.node), gateway);
     let limit = STOP_TIME + Duration::from_millis(settings.hosted.gateway_settings.stop_timeout_ms);
     let limit = limit.saturating_add(settings.node.transport.drain_timeout);
-    let stop = Stop::within(limit, args.serving.exit_with_stdin)?;
+    let stop = StopDeadline::within(limit, args.serving.exit_with_stdin)?;
     // The metrics recorder starts before the node, so that it counts from the beginning.
     let mut http = None;
     if settings.node.http.is_some() || settings.hosted.gateway.is_some() {
         let limits = settings.node.http_limits.clone();
-        http = Some(Http::start(settings.node.http, limits).await?);
+        http = Some(MetricsServer::start(settings.node.http, limits).await?);
     }
     let mut is_first = true;
     while let Some(again) =
@@ -246,7 +250,7 @@ async fn serve(args: &NodeArgs, mut settings: Settings, mut hangups: Signal) -> 
 }
 
 /// The addresses on which the node and its gateway listen.
-struct Addresses {
+struct BoundAddresses {
     node: SocketAddr,
     gateway: Option<SocketAddr>,
 }
@@ -255,12 +259,12 @@ struct Addresses {
 /// [`Node::outlived`].
 async fn run_once(
     args: &NodeArgs,
-    settings: &Settings,
-    http: Option<&Http>,
-    stop: &Stop,
+    settings: &NodeFileSettings,
+    http: Option<&MetricsServer>,
+    stop: &StopDeadline,
     hangups: &mut Signal,
     is_first: bool,
-) -> Result<Option<Addresses>, Fail> {
+) -> Result<Option<BoundAddresses>, Fail> {
     stop.waits_for("its start");
     let env = settings.hosted.env();
     let plain_cubic = settings.node.transport.plain_cubic;
@@ -276,7 +280,7 @@ async fn run_once(
 
     let obstacle = Obstacle::default();
     if let Some(http) = http {
-        http.watch(Subject::Starting(obstacle.clone()));
+        http.watch(HealthSubject::Starting(obstacle.clone()));
     }
     let config = settings.node.clone();
     let start = Node::start_reporting(config, credentials, world, args.mode(), obstacle);
@@ -305,7 +309,7 @@ async fn run_once(
     };
     // `/ready` must not pass before the gateway listens.
     if let Some(http) = http {
-        http.watch(Subject::Node(node.view()));
+        http.watch(HealthSubject::Node(node.view()));
     }
     if let (Some(http), Some(gateway)) = (http, &gateway) {
         http.share_with(gateway);
@@ -337,7 +341,8 @@ async fn run_once(
         () = notices::show(&node, args.serving.config.as_deref()) => {}
         () = reload(&node, gateway.as_ref(), args, settings, hangups) => {}
     }
-    let addresses = Addresses { node: node.addr(), gateway: gateway.as_ref().map(Gateway::addr) };
+    let addresses =
+        BoundAddresses { node: node.addr(), gateway: gateway.as_ref().map(Gateway::addr) };
 
     if is_twin {
         // The gateway would still act through the other members, so it does not even finish its
@@ -379,14 +384,19 @@ pub(crate) fn advised(error: &dyn std::error::Error, advice: &[&str]) -> Fail {
 }
 
 /// Prints the line that says that the node is ready.
-fn announce_ready(node: &Node, http: Option<&Http>, gateway: Option<&Gateway>) -> Result<(), Fail> {
+fn announce_ready(
+    node: &Node,
+    http: Option<&MetricsServer>,
+    gateway: Option<&Gateway>,
+) -> Result<(), Fail> {
     let mut ready = json!({
         "ready": true,
         "id": node.id(),
         "name": node.name(),
         "addr": node.addr().to_string(),
     });
-    let others = [("http", http.and_then(Http::addr)), ("gateway", gateway.map(Gateway::addr))];
+    let others =
+        [("http", http.and_then(MetricsServer::addr)), ("gateway", gateway.map(Gateway::addr))];
     for (name, addr) in others {
         if let (Some(addr), Some(ready)) = (addr, ready.as_object_mut()) {
             ready.insert(name.to_owned(), json!(addr.to_string()));
@@ -400,7 +410,7 @@ async fn reload(
     node: &Node,
     gateway: Option<&Gateway>,
     args: &NodeArgs,
-    settings: &Settings,
+    settings: &NodeFileSettings,
     hangups: &mut Signal,
 ) {
     while hangups.recv().await.is_some() {
@@ -449,7 +459,7 @@ mod tests {
         args: NodeArgs,
     }
 
-    fn settings(extra: &[&str]) -> Result<Settings, Fail> {
+    fn settings(extra: &[&str]) -> Result<NodeFileSettings, Fail> {
         let base = ["node", "--data", "d", "--certs", "c"];
         let line = base.iter().chain(extra);
         Line::try_parse_from(line).map_err(Fail::failed)?.args.settings_on(None)

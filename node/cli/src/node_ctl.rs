@@ -21,7 +21,7 @@ use clap::Subcommand;
 use quorate_client::Env;
 
 pub(crate) use self::moves::ask;
-use super::{connect::Connect, fail::Fail};
+use super::{connect::ConnectFlags, fail::Fail};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,40 +44,40 @@ start with an empty --data directory, a certificate with a new name, and --join.
 /// Manage the nodes of the cluster: list, drain, rebalance, remove, replace, recover, votes, zones
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
-pub(crate) enum NodeCtl {
+pub(crate) enum NodeCtlCommand {
     /// List the nodes of the cluster, and former ones
     #[command(visible_alias = "list")]
-    Ls(Connect),
-    Drain(moves::Drain),
-    Rebalance(moves::Rebalance),
-    Moves(moves::Moves),
-    Leave(leave::Leave),
-    Remove(remove::Remove),
-    Replace(replace::Replace),
-    Recover(recover::Recover),
+    Ls(ConnectFlags),
+    Drain(moves::DrainArgs),
+    Rebalance(moves::RebalanceArgs),
+    Moves(moves::MovesArgs),
+    Leave(leave::LeaveArgs),
+    Remove(remove::RemoveNodeArgs),
+    Replace(replace::ReplaceNodeArgs),
+    Recover(recover::RecoverArgs),
     /// Let a node vote on metadata again, as soon as there is a free seat among the voters
-    Promote(voting::Voting),
+    Promote(voting::VotingArgs),
     /// Take away a node's vote on metadata; it keeps its shards
-    Demote(voting::Voting),
-    Zone(zone::Zone),
-    ConfirmTime(confirm_time::ConfirmTime),
-    AcceptVersions(accept_versions::AcceptVersions),
+    Demote(voting::VotingArgs),
+    Zone(zone::SetZoneArgs),
+    ConfirmTime(confirm_time::ConfirmTimeArgs),
+    AcceptVersions(accept_versions::AcceptVersionsArgs),
 }
 
-pub(crate) async fn run(command: NodeCtl, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(command: NodeCtlCommand, env: Env) -> Result<(), Fail> {
     match command {
-        NodeCtl::Ls(connect) => ls::run(connect, env).await,
-        NodeCtl::Drain(args) => moves::drain(args, env).await,
-        NodeCtl::Rebalance(args) => moves::rebalance(args, env).await,
-        NodeCtl::Moves(args) => moves::moves(args, env).await,
-        NodeCtl::Leave(args) => leave::run(args, env).await,
-        NodeCtl::Remove(args) => remove::run(args, env).await,
-        NodeCtl::Replace(args) => replace::run(args, env).await,
-        NodeCtl::Recover(args) => recover::run(args, env).await,
-        NodeCtl::Promote(args) => voting::run(args, true, env).await,
-        NodeCtl::Demote(args) => voting::run(args, false, env).await,
-        NodeCtl::AcceptVersions(args) => accept_versions::run(args, env).await,
-        NodeCtl::Zone(args) => zone::run(args, env).await,
-        NodeCtl::ConfirmTime(args) => confirm_time::run(args, env).await,
+        NodeCtlCommand::Ls(connect) => ls::run(connect, env).await,
+        NodeCtlCommand::Drain(args) => moves::drain(args, env).await,
+        NodeCtlCommand::Rebalance(args) => moves::rebalance(args, env).await,
+        NodeCtlCommand::Moves(args) => moves::moves(args, env).await,
+        NodeCtlCommand::Leave(args) => leave::run(args, env).await,
+        NodeCtlCommand::Remove(args) => remove::run(args, env).await,
+        NodeCtlCommand::Replace(args) => replace::run(args, env).await,
+        NodeCtlCommand::Recover(args) => recover::run(args, env).await,
+        NodeCtlCommand::Promote(args) => voting::run(args, true, env).await,
+        NodeCtlCommand::Demote(args) => voting::run(args, false, env).await,
+        NodeCtlCommand::AcceptVersions(args) => accept_versions::run(args, env).await,
+        NodeCtlCommand::Zone(args) => zone::run(args, env).await,
+        NodeCtlCommand::ConfirmTime(args) => confirm_time::run(args, env).await,
     }
 }

@@ -36,12 +36,12 @@ pub(crate) fn animate(bar: &ProgressBar, template: &str) {
 }
 
 /// Keeps lines of one kind apart in time.
-pub(crate) struct Throttle {
+pub(crate) struct LineThrottle {
     gap: Duration,
     next: Mutex<Instant>,
 }
 
-impl Throttle {
+impl LineThrottle {
     /// Allows the first line after `first`, and then one in each `gap`.
     pub(crate) fn new(first: Duration, gap: Duration) -> Self {
         Self { gap, next: Mutex::new(Instant::now() + first) }
@@ -60,14 +60,17 @@ impl Throttle {
 }
 
 /// Says now and then what a command waits for.
-pub(crate) struct Reminder {
-    throttle: Throttle,
+pub(crate) struct WaitReminder {
+    throttle: LineThrottle,
     told: String,
 }
 
-impl Reminder {
+impl WaitReminder {
     pub(crate) fn new() -> Self {
-        Self { throttle: Throttle::new(REMINDER_INTERVAL, REMINDER_INTERVAL), told: String::new() }
+        Self {
+            throttle: LineThrottle::new(REMINDER_INTERVAL, REMINDER_INTERVAL),
+            told: String::new(),
+        }
     }
 
     pub(crate) fn waits_for(&mut self, reason: &str) {
@@ -78,16 +81,16 @@ impl Reminder {
     }
 }
 
-/// Shows what a command waits for, in one line on a terminal and otherwise as a [`Reminder`].
+/// Shows what a command waits for, in one line on a terminal and otherwise as a [`WaitReminder`].
 /// Dropping it clears the line.
-pub(crate) struct Spinner {
+pub(crate) struct WaitSpinner {
     bar: ProgressBar,
-    reminder: Reminder,
+    reminder: WaitReminder,
 }
 
-impl Spinner {
+impl WaitSpinner {
     pub(crate) fn new() -> Self {
-        Self { bar: ProgressBar::new_spinner(), reminder: Reminder::new() }
+        Self { bar: ProgressBar::new_spinner(), reminder: WaitReminder::new() }
     }
 
     pub(crate) fn waits_for(&mut self, reason: &str) {
@@ -99,7 +102,7 @@ impl Spinner {
     }
 }
 
-impl Drop for Spinner {
+impl Drop for WaitSpinner {
     fn drop(&mut self) {
         self.bar.finish_and_clear();
     }

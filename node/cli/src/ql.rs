@@ -22,8 +22,8 @@ use quorate_influxql::{
 use quorate_protocol::{consistency::Level, text};
 use serde_json::Value;
 
-use self::script::{Step, read};
-use crate::{confirm::confirm, connect::Connect, delete::full_disks, fail::Fail, tell};
+use self::script::{ScriptStep, read};
+use crate::{confirm::confirm, connect::ConnectFlags, delete::full_disks, fail::Fail, tell};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -46,7 +46,7 @@ const MAX_INPUT: u64 = 16 << 20;
 /// Run InfluxQL statements, or open a prompt for them
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Ql {
+pub(crate) struct QlArgs {
     /// The database of statements that name none
     #[arg(value_name = "DB")]
     database: Option<String>,
@@ -87,10 +87,10 @@ pub(crate) struct Ql {
     #[arg(long, hide = true, value_name = "IS_OPEN")]
     start_up: Option<bool>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-impl Ql {
+impl QlArgs {
     fn look(&self) -> Result<Look, Fail> {
         let format = match self.format {
             Some(format) => format,
@@ -109,14 +109,14 @@ impl Ql {
     }
 }
 
-pub(crate) async fn run(mut args: Ql, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(mut args: QlArgs, env: Env) -> Result<(), Fail> {
     let look = args.look()?;
     let limits = limits(&args.set)?;
     let bound = Bound::read(args.params.as_deref().unwrap_or("null"));
     let bound = bound.map_err(|error| Fail::usage(format!("--params: {error}")))?;
 
     if args.database.as_ref().is_some_and(|first| {
-        read(first, &bound).is_ok_and(|steps| !matches!(steps[..], [Step::Use(_)]))
+        read(first, &bound).is_ok_and(|steps| !matches!(steps[..], [ScriptStep::Use(_)]))
     }) {
         if args.text.is_some() {
             return Err(Fail::usage("name the database first: quorate ql DB 'SELECT ...'"));
@@ -142,7 +142,7 @@ pub(crate) async fn run(mut args: Ql, env: Env) -> Result<(), Fail> {
         let engine = Engine::new(client.clone(), limits).deleting_in_policy();
         let engine = engine.open(args.start_up == Some(true));
         let asks = !args.yes && stdin().is_terminal();
-        let mut session = Session {
+        let mut session = QlSession {
             client: client.clone(),
             engine,
             context,
@@ -196,7 +196,7 @@ fn input() -> Result<String, Fail> {
 }
 
 /// What the statements of one command share.
-struct Session {
+struct QlSession {
     client: Client,
     engine: Engine,
     context: Context,
@@ -212,11 +212,11 @@ struct Session {
     has_deleted: bool,
 }
 
-impl Session {
+impl QlSession {
     /// Runs statements without a prompt. A signal must not end an `INTO` without a word.
-    async fn run_script(&mut self, steps: &[Step]) -> Result<(), Fail> {
+    async fn run_script(&mut self, steps: &[ScriptStep]) -> Result<(), Fail> {
         let has = |test: fn(&Command) -> bool| {
-            steps.iter().any(|step| matches!(step, Step::Command(command) if test(command)))
+            steps.iter().any(|step| matches!(step, ScriptStep::Command(command) if test(command)))
         };
         // A question blocks this thread, so only the default action of a signal ends it.
         if !has(Command::has_into)
@@ -240,7 +240,7 @@ impl Session {
     /// loss.
     async fn run(
         &mut self,
-        steps: &[Step],
+        steps: &[ScriptStep],
         mut confirm: impl FnMut() -> Result<(), Fail>,
     ) -> Result<(), Fail> {
         self.context.now = self.env.clock.wall_ns().try_into().unwrap_or(i64::MAX);
@@ -249,12 +249,13 @@ impl Session {
 
         for (number, step) in steps.iter().enumerate() {
             let statement = match step {
-                Step::Command(command) => &**command,
-                Step::Insert(insert) => match insert.write(&self.client, &self.context).await {
+                ScriptStep::Command(command) => &**command,
+                ScriptStep::Insert(insert) => match insert.write(&self.client, &self.context).await
+                {
                     Ok(()) => continue,
                     Err(fail) => return printer.finish().and(Err(fail)),
                 },
-                Step::Use(name) => match prompt::choose_database(self, name).await {
+                ScriptStep::Use(name) => match prompt::choose_database(self, name).await {
                     Ok(()) => continue,
                     Err(fail) => return printer.finish().and(Err(fail)),
                 },

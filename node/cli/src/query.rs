@@ -26,12 +26,12 @@ use quorate_protocol::{
 };
 
 use super::{
-    connect::{Connect, resolve},
+    connect::{ConnectFlags, resolve},
     fail::Fail,
     fields::FieldNames,
     time::parse_positive,
 };
-use filter::{Filter, incomplete, parse_limit};
+use filter::{ReadFilterFlags, incomplete, parse_limit};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -63,7 +63,7 @@ pub(crate) struct QueryArgs {
     #[arg(long, value_name = "F")]
     field: Vec<String>,
     #[command(flatten)]
-    filter: Filter,
+    filter: ReadFilterFlags,
     /// Length of windows to aggregate over: 10s, 5m, 1d
     #[arg(long, value_name = "D", value_parser = parse_positive, requires = "agg")]
     every: Option<u64>,
@@ -92,7 +92,7 @@ pub(crate) struct QueryArgs {
     #[arg(long)]
     dates: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 impl QueryArgs {

@@ -19,11 +19,11 @@ use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 
 use crate::{
     confirm::confirm,
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     output::Output,
-    shard::selection::{Wanted, name_of, wanted},
-    signals::Signals,
+    shard::selection::{SelectedShard, name_of, wanted},
+    signals::StopSignals,
     table::{Table, bytes, count, counted, grouped},
     time::{Time, parse_time},
 };
@@ -72,7 +72,7 @@ pub(crate) struct RepairArgs {
     #[arg(long, requires = "accept_loss")]
     yes: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 /// An owner, and the result of repairing its replica.
@@ -105,9 +105,9 @@ async fn repair(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
         shard.owners.retain(|owner| !alone && only.is_none_or(|only| only == *owner));
     }
     shards.retain(|shard| !shard.owners.is_empty());
-    let mut signals = Signals::new()
+    let mut signals = StopSignals::new()
         .map_err(|error| Fail::failed(format!("cannot wait for signals: {error}")))?;
-    let mut report = Report::new(&map, args, shards.len());
+    let mut report = RepairReporter::new(&map, args, shards.len());
     for (at, shard) in shards.iter().enumerate() {
         let ended = tokio::select! {
             biased;
@@ -182,9 +182,9 @@ fn node(map: &ClusterMap, name: &str) -> Result<NodeId, Fail> {
 /// Lets all owners of a shard repair their replicas concurrently.
 async fn owners(
     client: &Client,
-    shard: &Wanted,
+    shard: &SelectedShard,
     range: RepairRange,
-    report: &Report<'_>,
+    report: &RepairReporter<'_>,
 ) -> Vec<OwnerResult> {
     let (sender, mut updates) = mpsc::unbounded_channel();
     let mut asked = JoinSet::new();
@@ -215,7 +215,11 @@ async fn owners(
 }
 
 /// After Ctrl-C, asks the owners to repair the remaining shards by themselves.
-async fn interrupted(client: &Client, rest: &[Wanted], range: RepairRange) -> Result<(), Fail> {
+async fn interrupted(
+    client: &Client,
+    rest: &[SelectedShard],
+    range: RepairRange,
+) -> Result<(), Fail> {
     if range.mode == RepairMode::Look {
         return Err(Fail::Told);
     }
@@ -263,7 +267,7 @@ pub(crate) fn so_far(progress: &Repaired) -> String {
 }
 
 /// Collects the results and prints them.
-struct Report<'a> {
+struct RepairReporter<'a> {
     map: &'a ClusterMap,
     json: bool,
     dry_run: bool,
@@ -279,7 +283,7 @@ struct Report<'a> {
     unheard: BTreeMap<(NodeId, NodeId), (String, usize)>,
 }
 
-impl<'a> Report<'a> {
+impl<'a> RepairReporter<'a> {
     fn new(map: &'a ClusterMap, args: &RepairArgs, shards: usize) -> Self {
         Self {
             map,
@@ -303,7 +307,7 @@ impl<'a> Report<'a> {
         self.bar.set_message(so_far(&all));
     }
 
-    fn add(&mut self, shard: &Wanted, ended: Vec<OwnerResult>) -> Result<(), Fail> {
+    fn add(&mut self, shard: &SelectedShard, ended: Vec<OwnerResult>) -> Result<(), Fail> {
         for (owner, ended) in ended {
             let (done, unheard) = match ended {
                 Ok(RepairReport { done, unheard, .. }) => (done, unheard),

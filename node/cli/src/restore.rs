@@ -10,9 +10,9 @@ use quorate_client::{Client, Env};
 use serde_json::json;
 
 use crate::{
-    backup::{began, explain, parse_byte_rate, progress::Meter, warn_of_lost},
+    backup::{began, explain, parse_byte_rate, progress::TransferProgressBar, warn_of_lost},
     confirm::confirm,
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     output::Output,
     table::{bytes, count, counted, first_few, grouped},
@@ -63,7 +63,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 pub(crate) async fn run(args: RestoreArgs, env: Env) -> Result<(), Fail> {
@@ -71,21 +71,21 @@ pub(crate) async fn run(args: RestoreArgs, env: Env) -> Result<(), Fail> {
 }
 
 async fn restore(client: &Client, args: &RestoreArgs) -> Result<(), Fail> {
-    let meter = Meter::new();
+    let progress_bar = TransferProgressBar::new();
     let options = RestoreOptions {
         snapshot: args.snapshot,
         database: args.database.clone(),
         rename: args.rename.clone(),
         keep_expired: args.keep_expired,
         with_grants: args.with_grants,
-        transfer: meter.transfer(args.rate),
+        transfer: progress_bar.transfer(args.rate),
     };
     let restore = Restore::prepare(client, &args.dir, options).await.map_err(explain)?;
     announce(&restore, args)?;
     let number = restore.snapshot().number;
     let began = Instant::now();
     let restored = restore.run().await;
-    meter.clear();
+    progress_bar.clear();
     report(&restored?, number, began.elapsed().as_secs_f64(), args.connect.json)
 }
 

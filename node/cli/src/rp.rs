@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::{alter::effect as retention_effect, overstay::tell_of_growth};
 use super::{
-    connect::{self, Connect, map_with},
+    connect::{self, ConnectFlags, map_with},
     fail::Fail,
     output::Output,
     time::{format_duration, parse_positive},
@@ -53,26 +53,26 @@ In a duration, m is minutes and y is 365 days.";
 /// Manage retention policies: how long points are kept, and in how many copies
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
-pub(crate) enum Rp {
+pub(crate) enum PolicyCommand {
     #[command(visible_alias = "list")]
-    Ls(ls::Ls),
-    Create(create::Create),
-    Alter(alter::Alter),
-    Drop(drop::Drop),
-    Groups(groups::Groups),
-    Truncate(truncate::Truncate),
-    DeleteGroup(delete_group::DeleteGroup),
+    Ls(ls::ListPoliciesArgs),
+    Create(create::CreatePolicyArgs),
+    Alter(alter::AlterPolicyArgs),
+    Drop(drop::DropPolicyArgs),
+    Groups(groups::ListGroupsArgs),
+    Truncate(truncate::TruncateArgs),
+    DeleteGroup(delete_group::DeleteGroupArgs),
 }
 
-pub(crate) async fn run(command: Rp, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(command: PolicyCommand, env: Env) -> Result<(), Fail> {
     match command {
-        Rp::Ls(args) => ls::run(args, env).await,
-        Rp::Create(args) => create::run(args, env).await,
-        Rp::Alter(args) => alter::run(args, env).await,
-        Rp::Drop(args) => drop::run(args, env).await,
-        Rp::Groups(args) => groups::run(args, env).await,
-        Rp::Truncate(args) => truncate::run(args, env).await,
-        Rp::DeleteGroup(args) => delete_group::run(args, env).await,
+        PolicyCommand::Ls(args) => ls::run(args, env).await,
+        PolicyCommand::Create(args) => create::run(args, env).await,
+        PolicyCommand::Alter(args) => alter::run(args, env).await,
+        PolicyCommand::Drop(args) => drop::run(args, env).await,
+        PolicyCommand::Groups(args) => groups::run(args, env).await,
+        PolicyCommand::Truncate(args) => truncate::run(args, env).await,
+        PolicyCommand::DeleteGroup(args) => delete_group::run(args, env).await,
     }
 }
 
@@ -121,7 +121,7 @@ fn policy<'m>(map: &'m ClusterMap, database: &str, name: Option<&str>) -> Result
 }
 
 /// Reports that a policy was created, altered or dropped.
-fn report(connect: &Connect, database: &str, what: &str, name: &str) -> Result<(), Fail> {
+fn report(connect: &ConnectFlags, database: &str, what: &str, name: &str) -> Result<(), Fail> {
     let mut out = Output::new();
     if connect.json {
         out.json(&json!({ what: name, "database": database }))?;

@@ -11,7 +11,7 @@ use quorate_protocol::{consistency::Level, point::key::SeriesName};
 use serde_json::json;
 
 use super::{
-    connect::{Connect, database, map_with},
+    connect::{ConnectFlags, database, map_with},
     fail::Fail,
     output::Output,
     table::{pack, printable},
@@ -20,7 +20,7 @@ use super::{
 
 /// Show the measurements of a database with their fields, types and tag keys
 #[derive(Args, Debug)]
-pub(crate) struct Schema {
+pub(crate) struct SchemaArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
@@ -32,12 +32,12 @@ pub(crate) struct Schema {
     #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
     from: Option<Time>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 type TagKeys = BTreeMap<Vec<u8>, BTreeSet<String>>;
 
-pub(crate) async fn run(args: Schema, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(args: SchemaArgs, env: Env) -> Result<(), Fail> {
     let from = args.from.map_or(i64::MIN, |time| time.resolve(env.clock.wall_ns()));
     let look = args.connect.with(&env, async |client| {
         let map = map_with(client, &args.database).await?;
@@ -71,7 +71,7 @@ pub(crate) async fn run(args: Schema, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-async fn tag_keys(client: &Client, args: &Schema, from: i64) -> Result<TagKeys, Fail> {
+async fn tag_keys(client: &Client, args: &SchemaArgs, from: i64) -> Result<TagKeys, Fail> {
     let query = Query {
         from,
         policy: args.rp.clone(),

@@ -9,9 +9,9 @@ use quorate_client::{Client, Env, Query, read::Listed};
 use quorate_protocol::map::ClusterMap;
 
 use crate::{
-    connect::{Connect, resolve},
+    connect::{ConnectFlags, resolve},
     fail::Fail,
-    query::filter::{Filter, incomplete, parse_limit},
+    query::filter::{ReadFilterFlags, incomplete, parse_limit},
 };
 
 const EXAMPLES: &str = "\
@@ -47,9 +47,9 @@ pub(crate) struct SeriesArgs {
     #[arg(long, value_name = "N", value_parser = parse_limit)]
     limit: Option<usize>,
     #[command(flatten)]
-    filter: Filter,
+    filter: ReadFilterFlags,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 impl SeriesArgs {

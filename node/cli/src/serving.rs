@@ -4,18 +4,18 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::memory::Size;
+use crate::memory::MemorySize;
 
 /// The flags for the configuration file, for memory and for stopping.
 #[derive(Args, Debug)]
-pub(crate) struct Serving {
+pub(crate) struct ServingFlags {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Memory that the process may allocate, such as 256MiB [default: 5/8 of the cgroup's limit, or
     /// else 5/8 of the machine's memory and at most 1280MiB]
     #[arg(long, value_name = "SIZE")]
-    pub(crate) memory: Option<Size>,
+    pub(crate) memory: Option<MemorySize>,
     /// Print the common settings with their meanings as a configuration file, and exit
     #[arg(long)]
     pub(crate) print_config: bool,

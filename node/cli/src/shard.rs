@@ -11,24 +11,24 @@ mod verify;
 use clap::Subcommand;
 use quorate_client::Env;
 
-use super::{connect::Connect, fail::Fail};
+use super::{connect::ConnectFlags, fail::Fail};
 
 /// List shards, compare their copies, and check or convert their files
 #[derive(Debug, Subcommand)]
-pub(crate) enum Shard {
+pub(crate) enum ShardCommand {
     /// List shards with their replicas and sizes
     #[command(visible_alias = "list")]
-    Ls(Connect),
+    Ls(ConnectFlags),
     Digest(digest::DigestArgs),
-    Verify(verify::VerifyArgs),
+    Verify(verify::VerifyShardsArgs),
     Convert(convert::ConvertArgs),
 }
 
-pub(crate) async fn run(command: Shard, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(command: ShardCommand, env: Env) -> Result<(), Fail> {
     match command {
-        Shard::Ls(connect) => ls::run(connect, env).await,
-        Shard::Digest(args) => digest::run(args, env).await,
-        Shard::Verify(args) => verify::run(args, env).await,
-        Shard::Convert(args) => convert::run(args, env).await,
+        ShardCommand::Ls(connect) => ls::run(connect, env).await,
+        ShardCommand::Digest(args) => digest::run(args, env).await,
+        ShardCommand::Verify(args) => verify::run(args, env).await,
+        ShardCommand::Convert(args) => convert::run(args, env).await,
     }
 }

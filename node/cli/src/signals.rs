@@ -19,12 +19,12 @@ use crate::fail::Fail;
 
 /// Waits for SIGINT and SIGTERM.
 #[derive(Debug)]
-pub(crate) struct Signals {
+pub(crate) struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
 }
 
-impl Signals {
+impl StopSignals {
     pub(crate) fn new() -> io::Result<Self> {
         let interrupt = signal(SignalKind::interrupt())?;
         Ok(Self { interrupt, terminate: signal(SignalKind::terminate())? })
@@ -43,7 +43,7 @@ impl Signals {
 /// `nohup`, SIGHUP stays ignored.
 pub(crate) fn interruption() -> Result<impl Future<Output = ()>, Fail> {
     let cannot = |error| Fail::failed(format!("cannot handle signals: {error}"));
-    let mut signals = Signals::new().map_err(cannot)?;
+    let mut signals = StopSignals::new().map_err(cannot)?;
     let hangup = SignalKind::hangup();
     let mut hangups = if is_ignored(hangup) { None } else { Some(signal(hangup).map_err(cannot)?) };
     Ok(async move {

@@ -22,10 +22,12 @@ use quorate_status::{Snapshot, describe};
 
 pub(crate) use self::watch::redraw;
 use self::{
-    overview::{Size, overview},
-    wait::Wait,
+    overview::{ScreenSize, overview},
+    wait::WaitCondition,
 };
-use super::{connect::Connect, fail::Fail, output::Output, table::WIDTH, time::parse_positive};
+use super::{
+    connect::ConnectFlags, fail::Fail, output::Output, table::WIDTH, time::parse_positive,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -133,13 +135,13 @@ const RESERVED_LINES: usize = 3;
 /// Show the health of the cluster: problems, nodes, shards and hints
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES, after_long_help = long_help())]
-pub(crate) struct Status {
+pub(crate) struct StatusArgs {
     /// Show every problem, database and hint queue, even if they do not fit on one screen
     #[arg(long, conflicts_with = "json")]
     all: bool,
     /// Wait until the cluster is in this state (see below)
     #[arg(long, value_name = "STATE")]
-    wait: Option<Wait>,
+    wait: Option<WaitCondition>,
     /// Also wait until this many nodes are members and answer
     #[arg(long, value_name = "N", requires = "wait")]
     members: Option<usize>,
@@ -165,14 +167,14 @@ pub(crate) struct Status {
     )]
     every: u64,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 fn long_help() -> String {
     format!("{EXAMPLES}\n\n{KEYS}")
 }
 
-pub(crate) async fn run(args: Status, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(args: StatusArgs, env: Env) -> Result<(), Fail> {
     if let Some(wait) = args.wait {
         return wait::run(wait, &args, &env).await;
     }
@@ -185,7 +187,7 @@ pub(crate) async fn run(args: Status, env: Env) -> Result<(), Fail> {
     show(&status, &args, &mut Output::new())
 }
 
-fn show(status: &Snapshot, args: &Status, out: &mut Output) -> Result<(), Fail> {
+fn show(status: &Snapshot, args: &StatusArgs, out: &mut Output) -> Result<(), Fail> {
     if args.connect.json {
         out.json(&describe(status))?;
     } else {
@@ -195,7 +197,7 @@ fn show(status: &Snapshot, args: &Status, out: &mut Output) -> Result<(), Fail> 
 }
 
 /// The status in the form that suits the flags and standard output.
-fn text(status: &Snapshot, args: &Status, out: &Output) -> String {
+fn text(status: &Snapshot, args: &StatusArgs, out: &Output) -> String {
     if !args.all && !stdout().is_terminal() {
         return report::report(status);
     }
@@ -204,6 +206,6 @@ fn text(status: &Snapshot, args: &Status, out: &Output) -> String {
     let (lines, columns): (usize, usize) =
         screen.map_or((24, WIDTH), |(rows, cols)| (rows.into(), cols.into()));
     let lines = (!args.all).then_some(lines.saturating_sub(RESERVED_LINES).max(1));
-    let lines = overview(status, Size { lines, columns }).into_iter();
+    let lines = overview(status, ScreenSize { lines, columns }).into_iter();
     lines.map(|(style, line)| out.paint(style, &line) + "\n").collect()
 }

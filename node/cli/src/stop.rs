@@ -22,12 +22,12 @@ const LAST_LINE: Duration = Duration::from_millis(500);
 
 /// See the module.
 #[derive(Clone)]
-pub(crate) struct Stop {
+pub(crate) struct StopDeadline {
     begun: CancellationToken,
     awaited: Arc<Mutex<&'static str>>,
 }
 
-impl Stop {
+impl StopDeadline {
     /// Handles the events of [`stop_signal`] from now on, and ends the process `limit` after the
     /// first of them.
     pub(crate) fn within(limit: Duration, with_stdin: bool) -> Result<Self, Fail> {

@@ -39,22 +39,22 @@ const CLOSED: &str = "note: no token is left, so gateways refuse every sender; '
 /// Manage the tokens that HTTP senders use at a gateway
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
-pub(crate) enum Token {
-    Create(create::Create),
-    Grant(grant::Grant),
+pub(crate) enum TokenCommand {
+    Create(create::CreateTokenArgs),
+    Grant(grant::GrantTokenArgs),
     #[command(visible_alias = "list")]
-    Ls(ls::Ls),
-    Open(open::Open),
-    Revoke(revoke::Revoke),
+    Ls(ls::ListTokensArgs),
+    Open(open::TokenOpenArgs),
+    Revoke(revoke::RevokeTokenArgs),
 }
 
-pub(crate) async fn run(command: Token, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(command: TokenCommand, env: Env) -> Result<(), Fail> {
     match command {
-        Token::Create(args) => create::run(args, env).await,
-        Token::Grant(args) => grant::run(args, env).await,
-        Token::Ls(args) => ls::run(args, env).await,
-        Token::Open(args) => open::run(args, env).await,
-        Token::Revoke(args) => revoke::run(args, env).await,
+        TokenCommand::Create(args) => create::run(args, env).await,
+        TokenCommand::Grant(args) => grant::run(args, env).await,
+        TokenCommand::Ls(args) => ls::run(args, env).await,
+        TokenCommand::Open(args) => open::run(args, env).await,
+        TokenCommand::Revoke(args) => revoke::run(args, env).await,
     }
 }
 

@@ -13,7 +13,7 @@ use quorate_protocol::code::Code;
 use quorate_status::usage::{Advice, advice, describe, figure, gaps};
 
 use crate::{
-    connect::{Connect, map_with},
+    connect::{ConnectFlags, map_with},
     fail::Fail,
     output::Output,
     style::HEADING,
@@ -57,7 +57,7 @@ const KEY_WIDTH: usize = 24;
 /// Show what uses disk space: series, values and bytes by measurement, and the largest tags
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES, after_long_help = format!("{EXAMPLES}\n\n{KEYS}"))]
-pub(crate) struct Usage {
+pub(crate) struct UsageArgs {
     /// The database [default: all that you may read]
     #[arg(value_name = "DB")]
     database: Option<String>,
@@ -65,14 +65,14 @@ pub(crate) struct Usage {
     #[arg(long)]
     all: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(crate) async fn run(args: Usage, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(args: UsageArgs, env: Env) -> Result<(), Fail> {
     args.connect.with(&env, async |client| show_databases(client, &args).await).await
 }
 
-async fn show_databases(client: &Client, args: &Usage) -> Result<(), Fail> {
+async fn show_databases(client: &Client, args: &UsageArgs) -> Result<(), Fail> {
     let names = match &args.database {
         Some(name) => map_with(client, name).await.map(|_| vec![name.clone()])?,
         None => client.admin().databases().await?,

@@ -12,7 +12,7 @@ use super::{
     table::{Table, count, grouped},
 };
 
-pub(crate) struct Findings {
+pub(crate) struct VerifyReporter {
     json: bool,
     out: Output,
     table: Table,
@@ -22,7 +22,7 @@ pub(crate) struct Findings {
     bar: ProgressBar,
 }
 
-impl Findings {
+impl VerifyReporter {
     /// Starts a report with a progress bar of `steps` steps. It becomes JSON lines, or a table with
     /// this header.
     pub(crate) fn new(json: bool, steps: usize, header: &[&str]) -> Self {

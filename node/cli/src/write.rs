@@ -22,14 +22,14 @@ use tokio::time::Instant;
 use self::flags::ReadFlags;
 pub(crate) use self::{
     flags::{MixedTypesFlag, WithFlag, parse_rate},
-    progress::Console,
+    progress::LoadConsole,
     report::{describe, sentence, verdict},
 };
 use super::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     output::Output,
-    signals::Signals,
+    signals::StopSignals,
     table::printable_lines,
     tell, tell_with_help,
     time::{parse_duration, parse_positive},
@@ -90,7 +90,7 @@ and the same command continues there. Without --state, or with --retry 0, it ski
 /// Write line protocol or CSV from a file or standard input
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Write {
+pub(crate) struct WriteArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
@@ -142,10 +142,10 @@ pub(crate) struct Write {
     #[arg(long, conflicts_with_all = ["rate", "state", "retry", "trace", "create"])]
     dry_run: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-impl Write {
+impl WriteArgs {
     fn source(&self) -> Source {
         match self.file.as_deref().filter(|path| *path != Path::new("-")) {
             Some(path) => Source::file(path),
@@ -200,9 +200,9 @@ impl Write {
 
 /// The output of a dry run, which writes whole batches of lines. Only a terminal gets their control
 /// characters as text.
-struct Preview(io::Stdout);
+struct DryRunOutput(io::Stdout);
 
-impl io::Write for Preview {
+impl io::Write for DryRunOutput {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
         if self.0.is_terminal() {
             self.0.write_all(printable_lines(&String::from_utf8_lossy(lines)).as_bytes())?;
@@ -217,11 +217,11 @@ impl io::Write for Preview {
     }
 }
 
-pub(crate) async fn run(args: Write, env: Env) -> Result<(), Fail> {
-    let console = Console::new(args.rejects.as_deref(), args.state.as_deref());
+pub(crate) async fn run(args: WriteArgs, env: Env) -> Result<(), Fail> {
+    let console = LoadConsole::new(args.rejects.as_deref(), args.state.as_deref());
     let options = console.follow(args.options(&env));
     if args.dry_run {
-        let out = Preview(io::stdout());
+        let out = DryRunOutput(io::stdout());
         return args.conclude(&dry_run(args.source(), &options, out).await?);
     }
 
@@ -241,7 +241,7 @@ pub(crate) async fn run(args: Write, env: Env) -> Result<(), Fail> {
         args.connect.open_for_write(&env, &args.database).await?.0
     };
 
-    let signals = Signals::new()
+    let signals = StopSignals::new()
         .map_err(|error| Fail::failed(format!("cannot watch for signals: {error}")))?;
     let bar = console.start_bar(loader.size(), loader.position());
     if args.connect.json {
@@ -261,7 +261,11 @@ pub(crate) async fn run(args: Write, env: Env) -> Result<(), Fail> {
 }
 
 /// Runs a load, and passes SIGINT and SIGTERM on to it.
-async fn load(loader: Loader, client: &Client, mut signals: Signals) -> Result<Report, LoadError> {
+async fn load(
+    loader: Loader,
+    client: &Client,
+    mut signals: StopSignals,
+) -> Result<Report, LoadError> {
     let interrupter = loader.interrupter();
     let mut load = std::pin::pin!(loader.load(client));
     loop {
@@ -278,9 +282,9 @@ pub(crate) fn canonical_lines(flags: &[&str], text: &str) -> String {
     use clap::FromArgMatches;
     use quorate_loader::Event;
 
-    let command = Write::augment_args(clap::Command::new("write"));
+    let command = WriteArgs::augment_args(clap::Command::new("write"));
     let matches = command.try_get_matches_from([&["write", "db"], flags].concat()).unwrap();
-    let options = Write::from_arg_matches(&matches).unwrap().options(&Env::system());
+    let options = WriteArgs::from_arg_matches(&matches).unwrap().options(&Env::system());
     let options = options.on_event(|event| {
         assert!(!matches!(event, Event::Warning(_) | Event::Rejected(_)), "{event:?}");
     });

@@ -125,9 +125,9 @@ impl Default for Shape {
 
 /// A generator of numbers: splitmix64.
 #[derive(Clone, Copy, Debug)]
-struct Numbers(u64);
+struct FleetRng(u64);
 
-impl Numbers {
+impl FleetRng {
     const fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -160,19 +160,19 @@ impl Numbers {
 /// The tags of a host of the fleet with this seed.
 #[must_use]
 pub fn tags(seed: u64, host: usize) -> [(&'static str, String); 10] {
-    let mut numbers = Numbers(seed ^ (host as u64).wrapping_mul(0xa076_1d64_78bd_642f));
-    let (region, letters) = REGIONS[numbers.below(REGIONS.len() as u64) as usize];
+    let mut rng = FleetRng(seed ^ (host as u64).wrapping_mul(0xa076_1d64_78bd_642f));
+    let (region, letters) = REGIONS[rng.below(REGIONS.len() as u64) as usize];
     let values = [
         format!("host_{host}"),
         region.to_owned(),
-        format!("{region}{}", numbers.pick(letters)),
-        numbers.below(100).to_string(),
-        numbers.pick(&SYSTEMS).to_owned(),
-        numbers.pick(&["x64", "x86"]).to_owned(),
-        numbers.pick(&TEAMS).to_owned(),
-        numbers.below(20).to_string(),
-        numbers.below(2).to_string(),
-        numbers.pick(&ENVIRONMENTS).to_owned(),
+        format!("{region}{}", rng.pick(letters)),
+        rng.below(100).to_string(),
+        rng.pick(&SYSTEMS).to_owned(),
+        rng.pick(&["x64", "x86"]).to_owned(),
+        rng.pick(&TEAMS).to_owned(),
+        rng.below(20).to_string(),
+        rng.below(2).to_string(),
+        rng.pick(&ENVIRONMENTS).to_owned(),
     ];
     let mut values = values.into_iter();
     TAGS.map(|tag| (tag, values.next().unwrap_or_default()))
@@ -191,23 +191,23 @@ pub struct Row {
 
 /// The values of one host, from its first report on.
 #[derive(Clone, Debug)]
-pub(crate) struct Walk {
-    numbers: Numbers,
+pub(crate) struct RandomWalk {
+    rng: FleetRng,
     values: [f64; FIELDS.len()],
     rounding: Values,
 }
 
-impl Walk {
+impl RandomWalk {
     pub(crate) fn new(shape: &Shape, host: usize) -> Self {
-        let mut numbers = Numbers(shape.seed ^ (host as u64).wrapping_mul(0xd6e8_feb8_6659_fd93));
-        let values = [(); FIELDS.len()].map(|()| numbers.unit() * 100.0);
-        Self { numbers, values, rounding: shape.values }
+        let mut rng = FleetRng(shape.seed ^ (host as u64).wrapping_mul(0xd6e8_feb8_6659_fd93));
+        let values = [(); FIELDS.len()].map(|()| rng.unit() * 100.0);
+        Self { rng, values, rounding: shape.values }
     }
 
     /// The values of the next report.
     pub(crate) fn step(&mut self) -> [f64; FIELDS.len()] {
         for pair in self.values.chunks_mut(2) {
-            let (first, second) = self.numbers.normal();
+            let (first, second) = self.rng.normal();
             for (value, step) in pair.iter_mut().zip([first, second]) {
                 *value = (*value + step).clamp(0.0, 100.0);
             }
@@ -219,7 +219,7 @@ impl Walk {
 /// The reports of all hosts, in order of (time, host), without an end.
 pub struct Rows {
     shape: Shape,
-    walks: Vec<Walk>,
+    walks: Vec<RandomWalk>,
     step: i64,
     host: usize,
 }
@@ -228,7 +228,7 @@ impl Rows {
     /// From the first report on.
     #[must_use]
     pub fn new(shape: Shape) -> Self {
-        let walks = (0..shape.hosts).map(|host| Walk::new(&shape, host)).collect();
+        let walks = (0..shape.hosts).map(|host| RandomWalk::new(&shape, host)).collect();
         Self { shape, walks, step: 0, host: 0 }
     }
 

@@ -29,11 +29,11 @@ pub(crate) static STDERR: LogQueue = LogQueue::new();
 
 /// See the module. Until it is started, lines go straight to standard error.
 pub(crate) struct LogQueue {
-    state: Mutex<State>,
+    state: Mutex<LogQueueState>,
     changed: Condvar,
 }
 
-struct State {
+struct LogQueueState {
     bytes: Vec<u8>,
     queued: u64,
     written: u64,
@@ -45,7 +45,7 @@ struct State {
 
 impl LogQueue {
     const fn new() -> Self {
-        let state = State {
+        let state = LogQueueState {
             bytes: Vec::new(),
             queued: 0,
             written: 0,
@@ -69,9 +69,9 @@ impl LogQueue {
 
     fn wait_until_written<'a>(
         &self,
-        state: MutexGuard<'a, State>,
+        state: MutexGuard<'a, LogQueueState>,
         limit: Duration,
-    ) -> MutexGuard<'a, State> {
+    ) -> MutexGuard<'a, LogQueueState> {
         let last = state.queued;
         let waited = self.changed.wait_timeout_while(state, limit, |state| state.written < last);
         ignore_poison(waited).0

@@ -20,9 +20,9 @@ use tracing_subscriber::{
 use crate::{fail::Fail, journald, log_queue, style, table};
 
 /// Standard error, for whole lines of one level.
-struct Lines(Level);
+struct StderrLineWriter(Level);
 
-impl Write for Lines {
+impl Write for StderrLineWriter {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
         (&log_queue::STDERR).write_all(&journald::marked(self.0, lines)).map(|()| lines.len())
     }
@@ -32,7 +32,7 @@ impl Write for Lines {
     }
 }
 
-impl<'a> MakeWriter<'a> for Lines {
+impl<'a> MakeWriter<'a> for StderrLineWriter {
     type Writer = Self;
 
     fn make_writer(&'a self) -> Self {
@@ -45,9 +45,9 @@ impl<'a> MakeWriter<'a> for Lines {
 }
 
 /// The time of a line, unless journald adds its own.
-struct Timestamp;
+struct LogTimeFormat;
 
-impl FormatTime for Timestamp {
+impl FormatTime for LogTimeFormat {
     fn format_time(&self, out: &mut Writer<'_>) -> fmt::Result {
         if journald::reads_stderr() { Ok(()) } else { SystemTime.format_time(out) }
     }
@@ -76,8 +76,8 @@ pub fn start(filter: Option<&str>, default: &str) -> Result<(), Fail> {
     }
     let logs = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(Lines(Level::INFO))
-        .with_timer(Timestamp)
+        .with_writer(StderrLineWriter(Level::INFO))
+        .with_timer(LogTimeFormat)
         .with_ansi(style::has_colour(&io::stderr()));
     // This fails only if the process has a subscriber already, which then does the logging.
     let _ = logs.try_init();
@@ -91,7 +91,7 @@ pub fn start(filter: Option<&str>, default: &str) -> Result<(), Fail> {
 pub fn tell_journald(error: &str) -> bool {
     if journald::reads_stderr() {
         // If standard error is closed, there is nowhere to report that.
-        let _ = Lines(Level::ERROR).write_all(error.as_bytes());
+        let _ = StderrLineWriter(Level::ERROR).write_all(error.as_bytes());
     }
     journald::reads_stderr()
 }
@@ -109,7 +109,7 @@ pub fn tell(line: &str) {
         line = style::paint_label(&line).into();
     }
     // If standard error is closed, there is nowhere to report that.
-    let _ = Lines(level).write_all(format!("{line}\n").as_bytes());
+    let _ = StderrLineWriter(level).write_all(format!("{line}\n").as_bytes());
 }
 
 /// Like [`tell`], with a `help:` line for each piece of advice.

@@ -25,21 +25,21 @@ use quorate_memory::MutexExt;
 const LABELS: [&str; 3] = ["database", "shard", "target"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum TransientMetricKind {
     Counter,
     /// The value has the bits of a float.
     Gauge,
 }
 
-type Lines = BTreeMap<(String, Vec<Label>), (Kind, Arc<AtomicU64>)>;
+type TransientMetricMap = BTreeMap<(String, Vec<Label>), (TransientMetricKind, Arc<AtomicU64>)>;
 
 /// The counters and gauges that have one of `LABELS`. Clones share them.
 #[derive(Clone, Default)]
-pub struct Transient(Arc<Mutex<Lines>>);
+pub struct Transient(Arc<Mutex<TransientMetricMap>>);
 
 impl Transient {
     /// The value of a line, if the line belongs here.
-    fn value(&self, key: &Key, kind: Kind) -> Option<Arc<AtomicU64>> {
+    fn value(&self, key: &Key, kind: TransientMetricKind) -> Option<Arc<AtomicU64>> {
         key.labels().find(|label| LABELS.contains(&label.key()))?;
         let key = (key.name().to_owned(), key.labels().cloned().collect());
         Some(Arc::clone(&self.0.locked().entry(key).or_insert_with(|| (kind, Arc::default())).1))
@@ -48,8 +48,8 @@ impl Transient {
     /// Forgets the lines that have ended. `is_gone` gets the name and the value of a label.
     pub fn forget(&self, is_gone: &dyn Fn(&str, &str) -> bool) {
         self.0.locked().retain(|(_, labels), (kind, value)| {
-            let is_nan =
-                *kind == Kind::Gauge && f64::from_bits(value.load(Ordering::Acquire)).is_nan();
+            let is_nan = *kind == TransientMetricKind::Gauge
+                && f64::from_bits(value.load(Ordering::Acquire)).is_nan();
             !is_nan && !labels.iter().any(|label| is_gone(label.key(), label.value()))
         });
     }
@@ -62,8 +62,8 @@ impl Transient {
         for ((name, labels), (kind, value)) in lines.iter() {
             let bits = value.load(Ordering::Acquire);
             let (kind, value) = match kind {
-                Kind::Counter => ("counter", bits.to_string()),
-                Kind::Gauge => ("gauge", f64::from_bits(bits).to_string()),
+                TransientMetricKind::Counter => ("counter", bits.to_string()),
+                TransientMetricKind::Gauge => ("gauge", f64::from_bits(bits).to_string()),
             };
             if last.replace(name) != Some(name) {
                 let help = sanitize_description(meaning(name));
@@ -101,12 +101,12 @@ impl Recorder for Router {
     }
 
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
-        let value = self.transient.value(key, Kind::Counter);
+        let value = self.transient.value(key, TransientMetricKind::Counter);
         value.map_or_else(|| self.exporter.register_counter(key, metadata), Counter::from_arc)
     }
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
-        let value = self.transient.value(key, Kind::Gauge);
+        let value = self.transient.value(key, TransientMetricKind::Gauge);
         value.map_or_else(|| self.exporter.register_gauge(key, metadata), Gauge::from_arc)
     }
 

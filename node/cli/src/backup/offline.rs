@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use quorate_backup::{Damage, Error, Verified};
 use serde_json::{Value, json};
 
-use super::{began, document, explain, progress::Meter};
+use super::{began, document, explain, progress::TransferProgressBar};
 use crate::{
     fail::Fail,
     output::Output,
@@ -21,15 +21,15 @@ use crate::{
 };
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Upkeep {
+pub(super) enum OfflineBackupCommand {
     /// List the snapshots of a backup
-    Ls(Location),
+    Ls(BackupDirArgs),
     /// Check every file of a backup against its checksum
-    Verify(Location),
+    Verify(BackupDirArgs),
     /// Remove old snapshots, and the files that only they use
     Prune {
         #[command(flatten)]
-        location: Location,
+        location: BackupDirArgs,
         /// Number of snapshots to keep, of the whole cluster and of each database that was backed
         /// up alone. The last complete one always stays
         #[arg(long, value_name = "N", value_parser = parse_keep)]
@@ -41,7 +41,7 @@ pub(super) enum Upkeep {
 }
 
 #[derive(Args, Debug)]
-pub(super) struct Location {
+pub(super) struct BackupDirArgs {
     /// The directory of the backup
     #[arg(value_name = "DIR")]
     dir: PathBuf,
@@ -55,12 +55,14 @@ fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
         .map_err(|_| "use a number from 1 up; to remove all snapshots, remove the directory")
 }
 
-pub(super) fn run(command: Upkeep) -> Result<(), Fail> {
+pub(super) fn run(command: OfflineBackupCommand) -> Result<(), Fail> {
     let mut out = Output::new();
     let done = match command {
-        Upkeep::Ls(Location { dir, json }) => list(&dir, json, &mut out),
-        Upkeep::Verify(Location { dir, json }) => verify(&dir, json, &mut out),
-        Upkeep::Prune { location, keep, dry_run } => prune(&location, keep, dry_run, &mut out),
+        OfflineBackupCommand::Ls(BackupDirArgs { dir, json }) => list(&dir, json, &mut out),
+        OfflineBackupCommand::Verify(BackupDirArgs { dir, json }) => verify(&dir, json, &mut out),
+        OfflineBackupCommand::Prune { location, keep, dry_run } => {
+            prune(&location, keep, dry_run, &mut out)
+        }
     };
     // A closed standard output must not turn damage into success.
     let flushed = out.flush();
@@ -103,9 +105,9 @@ fn list(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
 }
 
 fn verify(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
-    let meter = Meter::new();
-    let verified = quorate_backup::verify(dir, |progress| meter.show(progress));
-    meter.clear();
+    let progress_bar = TransferProgressBar::new();
+    let verified = quorate_backup::verify(dir, |progress| progress_bar.show(progress));
+    progress_bar.clear();
     let verified = verified.map_err(explain)?;
     let printed = if json { out.json(&verdict(&verified)) } else { describe(&verified, out) };
     if !verified.damage.is_empty() {
@@ -159,7 +161,7 @@ fn describe(verified: &Verified, out: &mut Output) -> Result<(), Fail> {
 }
 
 fn prune(
-    location: &Location,
+    location: &BackupDirArgs,
     keep: NonZeroUsize,
     dry_run: bool,
     out: &mut Output,

@@ -9,7 +9,7 @@ use indicatif::ProgressBar;
 use quorate_backup::{Event, Phase, Progress, Transfer};
 
 use crate::{
-    progress::{Throttle, animate},
+    progress::{LineThrottle, animate},
     table::bytes,
     tell,
 };
@@ -17,29 +17,29 @@ use crate::{
 /// The shortest time between two lines of the same kind.
 const MIN_LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(crate) struct Meter {
+pub(crate) struct TransferProgressBar {
     bar: ProgressBar,
-    progress_lines: Throttle,
-    retry_lines: Throttle,
+    progress_lines: LineThrottle,
+    retry_lines: LineThrottle,
 }
 
-impl Meter {
+impl TransferProgressBar {
     /// The bar appears with the first progress, so that questions can be asked before it.
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             bar: ProgressBar::no_length(),
-            progress_lines: Throttle::new(MIN_LINE_INTERVAL, MIN_LINE_INTERVAL),
-            retry_lines: Throttle::new(Duration::ZERO, MIN_LINE_INTERVAL),
+            progress_lines: LineThrottle::new(MIN_LINE_INTERVAL, MIN_LINE_INTERVAL),
+            retry_lines: LineThrottle::new(Duration::ZERO, MIN_LINE_INTERVAL),
         })
     }
 
     /// A transfer at this rate that reports to this meter.
     pub(crate) fn transfer(self: &Arc<Self>, rate: Option<NonZeroU64>) -> Transfer {
-        let meter = Arc::clone(self);
+        let progress_bar = Arc::clone(self);
         let on_event = move |event: Event<'_>| match event {
-            Event::Progress(progress) => meter.show(progress),
-            Event::Retrying(error) if meter.retry_lines.allows() => {
-                meter.bar.suspend(|| tell(&format!("warning: {error}; trying again")));
+            Event::Progress(progress) => progress_bar.show(progress),
+            Event::Retrying(error) if progress_bar.retry_lines.allows() => {
+                progress_bar.bar.suspend(|| tell(&format!("warning: {error}; trying again")));
             }
             _ => {}
         };

@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 use super::{
     append::{self, FileState},
     memory::{self, Memory},
-    quic::{self, Link},
+    quic::{self, BenchPeerConnection},
     samples::Samples,
 };
 use crate::{
@@ -57,7 +57,7 @@ Examples:
 /// Measure disk, network and memory of this machine, as a baseline for Quorate's figures
 #[derive(Args, Debug)]
 #[command(long_about = ABOUT, after_help = EXAMPLES)]
-pub(crate) struct Limits {
+pub(crate) struct BenchLimitsArgs {
     /// Directory on the disk to measure; needs about 64 MiB [default: the current directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
@@ -70,14 +70,14 @@ pub(crate) struct Limits {
 }
 
 /// All results, under the keys of the JSON object.
-struct Figures {
+struct MachineMeasurements {
     append: Vec<(FileState, &'static str, Samples)>,
     quic: Vec<(&'static str, usize, Samples)>,
     mtu: u16,
     memory: Memory,
 }
 
-pub(super) fn run(args: &Limits, env: &Env) -> Result<(), Fail> {
+pub(super) fn run(args: &BenchLimitsArgs, env: &Env) -> Result<(), Fail> {
     if !(args.seconds > 0.0 && args.seconds <= 3600.0) {
         return Err(Fail::usage("--seconds must be over 0 and at most 3600"));
     }
@@ -102,7 +102,7 @@ fn advise(dir: &Path, error: &io::Error) -> Fail {
     Fail::failed(format!("cannot measure {}: {error}", dir.display())).help("choose another --dir")
 }
 
-fn measure(args: &Limits, env: &Env, dir: &Path) -> Result<Figures, Fail> {
+fn measure(args: &BenchLimitsArgs, env: &Env, dir: &Path) -> Result<MachineMeasurements, Fail> {
     let time = Duration::from_secs_f64(args.seconds);
     let steps =
         FileState::ALL.len() * append::SIZES.len() + quic::SIZES.len() * quic::IN_FLIGHT.len();
@@ -122,25 +122,25 @@ fn measure(args: &Limits, env: &Env, dir: &Path) -> Result<Figures, Fail> {
     let mut messages = Vec::new();
     let mut mtu = 0;
     block_on(async {
-        let link = Link::open(&dir.join("pki"), env).await?;
+        let connection = BenchPeerConnection::open(&dir.join("pki"), env).await?;
         for (name, size) in quic::SIZES {
             for in_flight in quic::IN_FLIGHT {
                 bar.set_message(format!("quic, {name}, {in_flight} in flight"));
-                messages.push((name, in_flight, link.measure(size, in_flight, time).await?));
+                messages.push((name, in_flight, connection.measure(size, in_flight, time).await?));
                 bar.inc(1);
             }
         }
-        mtu = link.mtu();
-        link.close().await
+        mtu = connection.mtu();
+        connection.close().await
     })?;
 
     bar.set_message("memory");
     let memory = memory::measure(time);
     bar.finish_and_clear();
-    Ok(Figures { append: files, quic: messages, mtu, memory })
+    Ok(MachineMeasurements { append: files, quic: messages, mtu, memory })
 }
 
-impl Figures {
+impl MachineMeasurements {
     fn describe(&self, seconds: f64) -> Value {
         let named = |(name, samples): (String, &Samples)| (name, samples.describe());
         let append = self

@@ -16,13 +16,13 @@ use quorate_node::endpoint;
 
 /// The other process of 'quorate bench limits'
 #[derive(Args, Debug)]
-pub(crate) struct Peer {
+pub(crate) struct BenchPeerArgs {
     /// Directory with ca.crt, tls.crt and tls.key of a node
     #[arg(long, value_name = "DIR")]
     certs: PathBuf,
 }
 
-pub(super) async fn run(args: &Peer, env: &Env) -> Result<(), Fail> {
+pub(super) async fn run(args: &BenchPeerArgs, env: &Env) -> Result<(), Fail> {
     let stop = stop_signal(true)?;
     let credentials = Credentials::load(&args.certs, unix_time(env)).map_err(Fail::failed)?;
     let addr = SocketAddr::from(([127, 0, 0, 1], 0));

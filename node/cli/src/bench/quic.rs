@@ -34,7 +34,7 @@ pub(super) const IN_FLIGHT: [usize; 2] = [1, 32];
 const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection to another process.
-pub(super) struct Link {
+pub(super) struct BenchPeerConnection {
     connection: quinn::Connection,
     endpoint: quinn::Endpoint,
     child: Child,
@@ -44,7 +44,7 @@ fn failed(what: &str) -> impl Fn(&dyn std::fmt::Display) -> Fail {
     move |error| Fail::failed(format!("cannot {what}: {error}"))
 }
 
-impl Link {
+impl BenchPeerConnection {
     /// Makes certificates in `dir`, starts the other process and connects to it.
     pub(super) async fn open(dir: &Path, env: &Env) -> Result<Self, Fail> {
         let now = unix_time(env);

@@ -19,19 +19,19 @@ use quorate_client::{Env, WriteOptions};
 use quorate_protocol::consistency::Level;
 
 use super::super::{
-    connect::Connect, fail::Fail, output::Output, signals::interruption, time::parse_positive,
+    connect::ConnectFlags, fail::Fail, output::Output, signals::interruption, time::parse_positive,
     write::parse_rate,
 };
 use crate::{
     fleet::{Shape, Table, Values},
     tell,
 };
-use cluster::{Scene, Spread};
+use cluster::{BenchPlacement, BenchTarget};
 use drive::BenchPlan;
-use fault::Fault;
-use figures::Figures;
+use fault::BenchFault;
+use figures::WriteBenchReport;
 use submit::Input;
-use watch::Watch;
+use watch::ResourceSampler;
 
 /// Maximum number of rows that are generated in advance. Later rows reuse their values, going
 /// through them forwards and backwards in turn.
@@ -100,7 +100,7 @@ Examples:
 #[derive(Args, Debug)]
 #[command(long_about = ABOUT, after_help = EXAMPLES)]
 #[command(mut_arg("connect", |arg| arg.help("Addresses of the nodes of a cluster to measure [default: start new nodes]")))]
-pub(crate) struct Write {
+pub(crate) struct BenchWriteArgs {
     /// Number of hosts; each is one series
     #[arg(long, value_name = "N", default_value = "1000", value_parser = parse_count)]
     hosts: u64,
@@ -126,13 +126,13 @@ pub(crate) struct Write {
     input: Input,
     /// How values are rounded
     #[arg(long, value_name = "KIND", default_value = "integer")]
-    values: Rounding,
+    values: ValueRounding,
     /// Rows per second, such as 50k or 1.5M [default: as many as possible]
     #[arg(long, value_name = "N", value_parser = parse_rate)]
     rate: Option<u64>,
     /// What fails during the load; not in a named cluster
     #[arg(long, value_name = "KIND", default_value = "none")]
-    fault: Fault,
+    fault: BenchFault,
     /// Nodes to start [default: 3, unless a cluster is named]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
     nodes: Option<u32>,
@@ -161,12 +161,12 @@ pub(crate) struct Write {
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 /// How values are rounded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Rounding {
+enum ValueRounding {
     /// Whole numbers
     Integer,
     /// Two decimals
@@ -175,7 +175,7 @@ enum Rounding {
     Full,
 }
 
-impl Rounding {
+impl ValueRounding {
     const fn values(self) -> Values {
         match self {
             Self::Integer => Values::Integer,
@@ -190,7 +190,7 @@ fn parse_count(text: &str) -> Result<u64, String> {
     parse_rate(text).map_err(|_| format!("{text:?} is not a count: use 500, 20k or 1.5M"))
 }
 
-impl Write {
+impl BenchWriteArgs {
     fn shape(&self) -> Result<Shape, Fail> {
         let most = 10_000_000;
         if self.hosts > most {
@@ -226,8 +226,8 @@ impl Write {
         BenchPlan { rows, distinct, batch, tasks, rate: self.rate, input: self.input, options }
     }
 
-    const fn spread(&self) -> Spread {
-        Spread { replication: self.replication, shard_duration: self.shard_duration }
+    const fn spread(&self) -> BenchPlacement {
+        BenchPlacement { replication: self.replication, shard_duration: self.shard_duration }
     }
 
     /// The number of nodes that the benchmark starts itself, or `None` if the user has named an
@@ -242,7 +242,7 @@ impl Write {
     }
 }
 
-pub(super) async fn run(args: &Write, env: &Env) -> Result<(), Fail> {
+pub(super) async fn run(args: &BenchWriteArgs, env: &Env) -> Result<(), Fail> {
     let shape = args.shape()?;
 
     let bar = ProgressBar::new(args.rows);
@@ -258,59 +258,59 @@ pub(super) async fn run(args: &Write, env: &Env) -> Result<(), Fail> {
     let start = async {
         match args.own_nodes() {
             Some(nodes) => {
-                Scene::start(args.dir.as_deref(), nodes, args.spread(), args.fault, env).await
+                BenchTarget::start(args.dir.as_deref(), nodes, args.spread(), args.fault, env).await
             }
-            None if args.fault != Fault::None => Err(Fail::usage(
+            None if args.fault != BenchFault::None => Err(Fail::usage(
                 "--fault needs --nodes, because the benchmark kills only nodes that it has started",
             )),
-            None => Scene::connect(&args.connect, args.spread(), env).await,
+            None => BenchTarget::connect(&args.connect, args.spread(), env).await,
         }
     };
 
     // The database is created only after this `select!`. From then on, `scene.end()` always runs
     // and drops it, so an interruption never leaves the database behind.
-    let mut scene = tokio::select! {
-        scene = start => scene?,
+    let mut target = tokio::select! {
+        target = start => target?,
         () = &mut interrupted => return Err(Fail::failed("interrupted")),
     };
-    let measured = match scene.create_database().await {
+    let measured = match target.create_database().await {
         Err(fail) => Err(fail),
         Ok(()) => tokio::select! {
             biased;
             () = &mut interrupted => Err(Fail::failed("interrupted")),
-            measured = measure(args, shape, &mut scene, &bar, env) => measured,
+            measured = measure(args, shape, &mut target, &bar, env) => measured,
         },
     };
 
     bar.finish_and_clear();
-    let ended = scene.end().await;
+    let ended = target.end().await;
     if measured.is_err()
         && let Err(Fail::Failed(left_behind)) = &ended
     {
         tell(&format!("warning: {left_behind}"));
     }
-    let figures = measured?;
+    let report = measured?;
     ended?;
 
     let mut out = Output::new();
     if args.connect.json {
-        out.json(&figures.describe())?;
+        out.json(&report.describe())?;
     } else {
-        out.bytes(figures.text().as_bytes())?;
+        out.bytes(report.text().as_bytes())?;
     }
     out.flush()?;
-    figures.verdict()
+    report.verdict()
 }
 
 async fn measure(
-    args: &Write,
+    args: &BenchWriteArgs,
     shape: Shape,
-    scene: &mut Scene,
+    target: &mut BenchTarget,
     bar: &ProgressBar,
     env: &Env,
-) -> Result<Figures, Fail> {
+) -> Result<WriteBenchReport, Fail> {
     let plan = args.plan();
-    let limit = match scene.directory() {
+    let baseline = match target.directory() {
         Some(dir) => {
             bar.set_message("measuring the machine");
             Some(limit::measure(dir, env).await?)
@@ -321,46 +321,47 @@ async fn measure(
     bar.set_message("making points");
     let made = MADE_ROWS.min(args.rows).div_ceil(args.hosts);
     let table = Arc::new(Table::new(shape, usize::try_from(made).map_err(Fail::failed)?));
-    let feeds = submit::feeds(&plan, &table, &scene.client, &scene.database)?;
-    fault::before(args.fault, scene).await?;
+    let feeds = submit::feeds(&plan, &table, &target.client, &target.database)?;
+    fault::before(args.fault, target).await?;
 
     bar.set_message("writing");
-    let watch = Watch::start(scene);
-    let driving = drive::start(&plan, &scene.client, &scene.database, feeds, bar);
-    let back = fault::amid(args.fault, scene, &driving, &watch).await?;
+    let sampler = ResourceSampler::start(target);
+    let driving = drive::start(&plan, &target.client, &target.database, feeds, bar);
+    let node_return = fault::amid(args.fault, target, &driving, &sampler).await?;
     let driven = driving.ended().await?;
-    let load = watch.so_far();
-    let grown = watch.line();
+    let usage = sampler.so_far();
+    let timeline = sampler.line();
 
     bar.set_message("waiting for every copy");
-    let drained = fault::after(args.fault, scene, &driven, &watch, back).await?;
+    let hint_drain = fault::after(args.fault, target, &driven, &sampler, node_return).await?;
     if let Some(rest) = args.read_after {
         bar.set_message("resting");
         tokio::time::sleep(Duration::from_nanos(rest)).await;
     }
 
     bar.set_message("reading back");
-    let most = [if scene.are_all_up() { Level::All } else { Level::Quorum }];
+    let most = [if target.are_all_up() { Level::All } else { Level::Quorum }];
     let levels = if args.read_consistency.is_empty() { &most } else { &args.read_consistency[..] };
     let checked =
-        verify::verify(&scene.client, &scene.database, &table, &plan, &driven, levels, bar).await?;
-    let disk_bytes = scene.disk_bytes().await;
+        verify::verify(&target.client, &target.database, &table, &plan, &driven, levels, bar)
+            .await?;
+    let disk_bytes = target.disk_bytes().await;
 
-    Ok(Figures {
+    Ok(WriteBenchReport {
         plan,
-        subject: scene.subject(),
+        measured_cluster: target.subject(),
         hosts: args.hosts,
         shard_duration: args.shard_duration,
         fault: args.fault,
         values: args.values,
-        nodes: scene.nodes(),
-        copies: scene.copies(),
+        nodes: target.nodes(),
+        copies: target.copies(),
         driven,
-        load,
-        grown,
-        drained,
+        usage,
+        timeline,
+        hint_drain,
         checked,
         disk_bytes,
-        limit,
+        baseline,
     })
 }

@@ -22,7 +22,7 @@ and converts ca.key too. For a key on another machine, run 'certs request --forc
 
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Renew {
+pub(crate) struct RenewCertArgs {
     /// Directory of the CA
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -40,7 +40,7 @@ pub(crate) struct Renew {
     json: bool,
 }
 
-pub(super) fn run(args: &Renew, now: UnixTime) -> Result<(), Fail> {
+pub(super) fn run(args: &RenewCertArgs, now: UnixTime) -> Result<(), Fail> {
     let open = |days| {
         Authority::open(&args.dir, Config { leaf_validity_days: days, ..Config::default() })
             .map_err(Fail::failed)

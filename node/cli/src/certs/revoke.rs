@@ -21,7 +21,9 @@ use quorate_protocol::{
 };
 use serde_json::json;
 
-use crate::{connect::Connect, fail::Fail, host::Host, output::Output, tell, tell_with_help};
+use crate::{
+    connect::ConnectFlags, fail::Fail, host::HostDirectory, output::Output, tell, tell_with_help,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -42,7 +44,7 @@ numbers are in the output of 'quorate certs show'. A CA's number is refused; see
 
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Revoke {
+pub(crate) struct RevokeCertArgs {
     /// Directory of a CA, to revoke in its list and not in the cluster
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
@@ -53,14 +55,14 @@ pub(crate) struct Revoke {
     #[arg(long, value_name = "HEX", value_parser = serial)]
     serial: Vec<Serial>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 fn serial(text: &str) -> Result<Serial, String> {
     Serial::parse(text).ok_or_else(|| "not a hexadecimal number".to_owned())
 }
 
-pub(super) fn run(args: &Revoke, env: &Env) -> Result<(), Fail> {
+pub(super) fn run(args: &RevokeCertArgs, env: &Env) -> Result<(), Fail> {
     match &args.dir {
         Some(dir) => in_list(args, dir, env.unix_time()),
         None => crate::block_on(
@@ -69,7 +71,7 @@ pub(super) fn run(args: &Revoke, env: &Env) -> Result<(), Fail> {
     }
 }
 
-fn in_list(args: &Revoke, dir: &Path, now: UnixTime) -> Result<(), Fail> {
+fn in_list(args: &RevokeCertArgs, dir: &Path, now: UnixTime) -> Result<(), Fail> {
     let ca = Authority::open(dir, Config::default()).map_err(Fail::failed)?;
     let mut serials = args.serial.clone();
     for name in &args.name {
@@ -82,9 +84,9 @@ fn in_list(args: &Revoke, dir: &Path, now: UnixTime) -> Result<(), Fail> {
     report(args, &serials, &earlier, listed, &next)
 }
 
-async fn in_cluster(args: &Revoke, client: &Client, env: &Env) -> Result<(), Fail> {
+async fn in_cluster(args: &RevokeCertArgs, client: &Client, env: &Env) -> Result<(), Fail> {
     let known = client.admin().definitions().await?;
-    let pki = Host::from_env()?.pki();
+    let pki = HostDirectory::from_env()?.pki();
     let now = env.unix_time();
 
     let mut wanted: BTreeMap<_, _> =
@@ -179,7 +181,7 @@ fn base_name(name: &str) -> &str {
 /// Prints the outcome for `serials`. `earlier` has all certificates that were revoked before this
 /// command.
 fn report(
-    args: &Revoke,
+    args: &RevokeCertArgs,
     serials: &[Serial],
     earlier: &[Serial],
     listed: usize,

@@ -20,7 +20,7 @@ at once on SIGHUP, as their logs say, and connect again within 5 s. So begin the
 
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Rollover {
+pub(crate) struct CaRolloverArgs {
     /// Directory of the CA
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -35,7 +35,7 @@ pub(crate) struct Rollover {
     json: bool,
 }
 
-pub(super) fn run(args: &Rollover, now: UnixTime) -> Result<(), Fail> {
+pub(super) fn run(args: &CaRolloverArgs, now: UnixTime) -> Result<(), Fail> {
     let config = Config { ca_validity_days: args.days, ..Config::default() };
     let ca = Authority::open(&args.dir, config.clone()).map_err(Fail::failed)?;
     let ca = if args.finish {

@@ -16,23 +16,23 @@ const MAX_LISTED_RANGES: usize = 5;
 
 /// Whether a command has changed the results, or only shows what it would do.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tense {
+pub(crate) enum AdviceTense {
     Planned,
     Done,
 }
 
-pub(crate) fn result_lines(reports: &[QueryReport], tense: Tense) -> Vec<String> {
+pub(crate) fn result_lines(reports: &[QueryReport], tense: AdviceTense) -> Vec<String> {
     let mut lines = Vec::new();
     for report in reports {
         let name = shell_word(&report.name);
         let computed = results(report.computed);
         match (tense, report.computed, report.removed) {
             (_, 0, 0) => {}
-            (Tense::Planned, ..) => {
+            (AdviceTense::Planned, ..) => {
                 lines.push(format!("{name}: {computed} would be computed again"))
             }
-            (Tense::Done, _, 0) => lines.push(format!("{name}: {computed} computed again")),
-            (Tense::Done, _, removed) => lines.push(format!(
+            (AdviceTense::Done, _, 0) => lines.push(format!("{name}: {computed} computed again")),
+            (AdviceTense::Done, _, removed) => lines.push(format!(
                 "{name}: {computed} computed again, and {removed} without points removed"
             )),
         }

@@ -24,15 +24,15 @@ use serde_json::json;
 
 use super::{
     NO_RUNNER,
-    advice::{Tense, add_results, conversion_command, result_lines, results},
+    advice::{AdviceTense, add_results, conversion_command, result_lines, results},
 };
 use crate::{
     confirm::confirm,
-    connect::{Connect, database, map_with},
+    connect::{ConnectFlags, database, map_with},
     delete::{connection, explain_mend, usual_roots},
     fail::Fail,
     output::Output,
-    progress::{Throttle, animate},
+    progress::{LineThrottle, animate},
     query::tags::parse_tag,
     tell, tell_with_help,
     time::{Time, parse_time},
@@ -47,7 +47,7 @@ const LINE_GAP: Duration = Duration::from_secs(10);
 #[command(
     after_help = "A gateway does the work, and continues if this command is interrupted. It skips a result, and reports\nthat, if the result's source has lost points, if the result was deleted, or if somebody else has\nwritten it. With --overwrite, --measurement, --tag or --field, this command does the work itself.\n\nTo correct a mean after deleting a false reading:\n  quorate cq backfill metrics hourly --overwrite --from 2026-03-01T10:00:00Z --to 2026-03-01T11:00:00Z --tag room=attic"
 )]
-pub(crate) struct Backfill {
+pub(crate) struct BackfillArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
@@ -84,10 +84,10 @@ pub(crate) struct Backfill {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    pub(super) connect: Connect,
+    pub(super) connect: ConnectFlags,
 }
 
-pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
+pub(super) async fn run(client: &Client, args: &BackfillArgs) -> Result<(), Fail> {
     let map = map_with(client, &args.database).await?;
     let known = client.admin().definitions().await?;
     let id = database(&map, &args.database)?.id;
@@ -95,7 +95,7 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
     let query = query.ok_or_else(|| args.missing())?;
     let times = args.times(&known, query, &map)?;
 
-    let Report { tally, pruned, failure, advice, undo } = if args.overwrite {
+    let BackfillSummary { tally, pruned, failure, advice, undo } = if args.overwrite {
         overwrite(client, args, query, times.clone()).await?
     } else if args.works_here() {
         compute(client, args, &known, query, times.clone()).await?
@@ -123,7 +123,7 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
         });
         let name = shell_word(&args.name);
         out.line(&format!("computed the past windows of {name}{}", counts.unwrap_or_default()))?;
-        for line in result_lines(&advice.results, Tense::Done) {
+        for line in result_lines(&advice.results, AdviceTense::Done) {
             out.line(&line)?;
         }
         if let Some(undo) = &undo {
@@ -142,7 +142,7 @@ pub(super) async fn run(client: &Client, args: &Backfill) -> Result<(), Fail> {
     failure.map_or(Ok(()), |why| Err(Fail::failed(why)))
 }
 
-impl Backfill {
+impl BackfillArgs {
     fn selection(&self) -> Selection {
         Selection {
             measurements: self.measurement.clone(),
@@ -270,15 +270,15 @@ impl Backfill {
 }
 
 /// Shows the percentage of a step as a bar, or as a line now and then.
-struct Percentage<'a> {
-    args: &'a Backfill,
+struct PercentageBar<'a> {
+    args: &'a BackfillArgs,
     bar: Mutex<Option<ProgressBar>>,
-    lines: Throttle,
+    lines: LineThrottle,
 }
 
-impl<'a> Percentage<'a> {
-    fn new(args: &'a Backfill) -> Self {
-        Self { args, bar: Mutex::default(), lines: Throttle::new(LINE_GAP, LINE_GAP) }
+impl<'a> PercentageBar<'a> {
+    fn new(args: &'a BackfillArgs) -> Self {
+        Self { args, bar: Mutex::default(), lines: LineThrottle::new(LINE_GAP, LINE_GAP) }
     }
 
     fn show(&self, step: &'static str, done: u64, total: u64) {
@@ -342,7 +342,7 @@ fn warn_of_retention(query: &ContinuousQuery, map: &ClusterMap, from: i64, now_n
 
 /// How a backfill has ended.
 #[derive(Default)]
-struct Report {
+struct BackfillSummary {
     /// What it has done, if that is known.
     tally: Option<Tally>,
     /// The number of results that it has deleted.
@@ -355,7 +355,7 @@ struct Report {
     undo: Option<String>,
 }
 
-impl Report {
+impl BackfillSummary {
     fn of(Outcome { tally, failures }: Outcome) -> Self {
         let failure =
             failures.into_values().next().map(|why| format!("some windows have failed: {why}"));
@@ -366,16 +366,16 @@ impl Report {
 /// Computes the selected results in this process, under the write rule.
 async fn compute(
     client: &Client,
-    args: &Backfill,
+    args: &BackfillArgs,
     known: &Definitions,
     query: &ContinuousQuery,
     times: Range<i64>,
-) -> Result<Report, Fail> {
+) -> Result<BackfillSummary, Fail> {
     args.check_selectors(query)?;
     let work = Overwrite::plain(client, known, query, times, &args.selection()).await;
     let work = work.map_err(Fail::failed)?;
 
-    let percentage = Percentage::new(args);
+    let percentage = PercentageBar::new(args);
     let outcome = work.run(true, |percent| percentage.show("computing", percent, 100)).await;
     percentage.clear();
 
@@ -383,16 +383,16 @@ async fn compute(
         Fail::failed(format!("computing has stopped: {why}"))
             .help("the same command starts the computation again")
     })?;
-    Ok(Report::of(outcome))
+    Ok(BackfillSummary::of(outcome))
 }
 
 /// Overwrites the selected results in this process, as a run that can be undone.
 async fn overwrite(
     client: &Client,
-    args: &Backfill,
+    args: &BackfillArgs,
     query: &ContinuousQuery,
     times: Range<i64>,
-) -> Result<Report, Fail> {
+) -> Result<BackfillSummary, Fail> {
     args.check_selectors(query)?;
     let Selection { measurements, tags, fields } = args.selection();
     let typed = |time: Option<Time>| time.map_or(0, |time| time.resolve(0));
@@ -409,7 +409,7 @@ async fn overwrite(
         ..Job::all(&args.database)
     };
 
-    let percentage = Percentage::new(args);
+    let percentage = PercentageBar::new(args);
     let progress = |step, done, total| percentage.show(step, done, total);
     let roots = args.roots();
     let mut run =
@@ -429,14 +429,14 @@ async fn overwrite(
         "this would replace {}{deleted} and add {added}, from the points that the source has now",
         results(replaced)
     ));
-    for line in result_lines(&planned.advice.results, Tense::Planned) {
+    for line in result_lines(&planned.advice.results, AdviceTense::Planned) {
         tell(&line);
     }
 
     // Without a confirmation nothing is written, not even a result that has changed since it was
     // counted.
     if planned.changes_nothing() && run.is_new() {
-        return Ok(Report::of(planned.outcome));
+        return Ok(BackfillSummary::of(planned.outcome));
     }
     if !args.yes {
         confirm(&args.name)?;
@@ -445,16 +445,16 @@ async fn overwrite(
     let Overwritten { outcome, pruned, advice, .. } =
         percentage.ended(run.apply_backfill().await)?;
     let undo = Some(run.undo_command() + &connection());
-    Ok(Report { pruned, advice, undo, ..Report::of(outcome) })
+    Ok(BackfillSummary { pruned, advice, undo, ..BackfillSummary::of(outcome) })
 }
 
 /// Asks the gateway for a backfill, and waits for it.
 async fn have_computed(
     client: &Client,
-    args: &Backfill,
+    args: &BackfillArgs,
     id: u64,
     times: Range<i64>,
-) -> Result<Report, Fail> {
+) -> Result<BackfillSummary, Fail> {
     let admin = client.admin();
     let Range { start: from, end: to } = times;
     let database = args.database.clone();
@@ -463,7 +463,7 @@ async fn have_computed(
     let mut known = admin.definitions().await?;
 
     let bar = args.bar("computing {wide_bar} {pos}%");
-    let [lines, warnings] = [(); 2].map(|()| Throttle::new(LINE_GAP, LINE_GAP));
+    let [lines, warnings] = [(); 2].map(|()| LineThrottle::new(LINE_GAP, LINE_GAP));
     loop {
         let query = known.queries().find(|query| query.id == id).ok_or_else(|| args.missing())?;
         let asked = query.backfill.filter(|backfill| (backfill.from, backfill.to) == (from, to));
@@ -485,7 +485,7 @@ async fn have_computed(
                 )
             });
             let tally = state.map(|state| state.backfill.1);
-            return Ok(Report { tally, failure, ..Report::default() });
+            return Ok(BackfillSummary { tally, failure, ..BackfillSummary::default() });
         }
 
         bar.set_position(

@@ -6,7 +6,7 @@ use clap::{Args, builder::NonEmptyStringValueParser};
 use quorate_client::{Client, Env, admin::DeleteQuery};
 use quorate_protocol::{map::ClusterMap, shell};
 
-use super::{Procedure, Removal};
+use super::{ExecutionFlags, RemovalKind};
 use crate::fail::Fail;
 
 const HELP: &str = "\
@@ -16,7 +16,7 @@ correct the senders that write the wrong one. --json prints what 'quorate delete
 /// Delete all values of a field, so that its name can have another type
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
-pub(crate) struct DropField {
+pub(crate) struct DropFieldArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
@@ -28,38 +28,38 @@ pub(crate) struct DropField {
     #[arg(long, value_name = "POLICY", value_parser = NonEmptyStringValueParser::new())]
     rp: Option<String>,
     #[command(flatten)]
-    procedure: Procedure,
+    procedure: ExecutionFlags,
 }
 
 /// Delete a measurement with all its series, and the types of its fields
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
-pub(crate) struct DropMeasurement {
+pub(crate) struct DropMeasurementArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
     /// The measurement
     measurement: String,
     #[command(flatten)]
-    procedure: Procedure,
+    procedure: ExecutionFlags,
 }
 
-pub(crate) async fn drop_field(args: DropField, env: Env) -> Result<(), Fail> {
-    let DropField { database, measurement, field, rp, procedure } = &args;
+pub(crate) async fn drop_field(args: DropFieldArgs, env: Env) -> Result<(), Fail> {
+    let DropFieldArgs { database, measurement, field, rp, procedure } = &args;
     let mut query = DeleteQuery::all(database).measurement(measurement).field(field);
     query.policy.clone_from(rp);
     let work = async |client: &Client| match rp {
         Some(rp) => client.admin().drop_field_in_policy(database, rp, measurement, field).await,
         None => client.admin().drop_field(database, measurement, field).await,
     };
-    procedure.run(&env, &query, Removal::Drop, work).await
+    procedure.run(&env, &query, RemovalKind::Drop, work).await
 }
 
-pub(crate) async fn drop_measurement(args: DropMeasurement, env: Env) -> Result<(), Fail> {
-    let DropMeasurement { database, measurement, procedure } = &args;
+pub(crate) async fn drop_measurement(args: DropMeasurementArgs, env: Env) -> Result<(), Fail> {
+    let DropMeasurementArgs { database, measurement, procedure } = &args;
     let query = DeleteQuery::all(database).measurement(measurement);
     let work = async |client: &Client| client.admin().drop_measurement(database, measurement).await;
-    procedure.run(&env, &query, Removal::Drop, work).await
+    procedure.run(&env, &query, RemovalKind::Drop, work).await
 }
 
 /// Refuses to drop a field in a policy that does not exist, or that lacks the field.

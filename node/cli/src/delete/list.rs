@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::describe;
 use crate::{
-    connect::{Connect, database, map_with},
+    connect::{ConnectFlags, database, map_with},
     fail::Fail,
     output::Output,
     table::Table,
@@ -31,15 +31,15 @@ the tag _lost_shard.";
 /// List the deletions that the cluster keeps for a database
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
-pub(crate) struct Deletions {
+pub(crate) struct ListDeletionsArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(crate) async fn list(args: Deletions, env: Env) -> Result<(), Fail> {
+pub(crate) async fn list(args: ListDeletionsArgs, env: Env) -> Result<(), Fail> {
     let listed = args.connect.with(&env, async |client| {
         map_with(client, &args.database).await?;
         let deletions = client.admin().deletions(&args.database).await?;

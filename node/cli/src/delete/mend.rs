@@ -22,17 +22,17 @@ use rustix::fs::{Access, access};
 use serde_json::{Value, json};
 
 use super::{
-    Procedure, Selectors,
+    ExecutionFlags, SelectorFlags,
     advice::{connection, rerun_command, section},
     check_names, check_slips, describe,
 };
 use crate::{
     confirm::confirm,
-    cq::advice::{Tense, add_results, conversion_command, result_lines},
+    cq::advice::{AdviceTense, add_results, conversion_command, result_lines},
     fail::Fail,
-    host::Host,
+    host::HostDirectory,
     output::Output,
-    progress::{Throttle, animate},
+    progress::{LineThrottle, animate},
     table::{Table, count, grouped},
     tell, tell_with_help,
 };
@@ -42,7 +42,7 @@ const LINE_GAP: Duration = Duration::from_secs(10);
 
 // The options of the commands that save what they change.
 #[derive(Args, Debug)]
-pub(super) struct Saving {
+pub(super) struct SavedRunFlags {
     /// Save the old values below this directory [default: in $QUORATE_DIR, $XDG_STATE_HOME or
     /// ~/.local/state]
     #[arg(long, value_name = "DIR")]
@@ -55,7 +55,7 @@ pub(super) struct Saving {
     keep_changed: bool,
 }
 
-impl Saving {
+impl SavedRunFlags {
     pub(super) const fn is_given(&self) -> bool {
         self.save_in.is_some() || self.again.is_some() || self.keep_changed
     }
@@ -78,26 +78,26 @@ pub(crate) fn usual_roots() -> Vec<PathBuf> {
     let is_writable = |root: &PathBuf| {
         root.parent().is_some_and(|parent| access(parent, Access::WRITE_OK).is_ok())
     };
-    let of_host = Host::from_env().ok().and_then(|host| host.mends()).filter(is_writable);
+    let of_host = HostDirectory::from_env().ok().and_then(|host| host.mends()).filter(is_writable);
     of_host.into_iter().chain(of_home).collect()
 }
 
-pub(super) struct Command<'a> {
+pub(super) struct RewriteConsole<'a> {
     env: &'a Env,
-    procedure: &'a Procedure,
-    saving: &'a Saving,
+    procedure: &'a ExecutionFlags,
+    saving: &'a SavedRunFlags,
     choices: Choices,
     bar: ProgressBar,
-    lines: Throttle,
+    lines: LineThrottle,
     /// The steps that have had a line.
     steps: Mutex<BTreeSet<&'static str>>,
 }
 
-impl<'a> Command<'a> {
+impl<'a> RewriteConsole<'a> {
     pub(super) fn new(
         env: &'a Env,
-        procedure: &'a Procedure,
-        saving: &'a Saving,
+        procedure: &'a ExecutionFlags,
+        saving: &'a SavedRunFlags,
         choices: Choices,
     ) -> Self {
         let choices = Choices {
@@ -107,7 +107,7 @@ impl<'a> Command<'a> {
             ..choices
         };
         let bar = ProgressBar::new(0);
-        let lines = Throttle::new(LINE_GAP, LINE_GAP);
+        let lines = LineThrottle::new(LINE_GAP, LINE_GAP);
         bar.finish_and_clear();
         Self { env, procedure, saving, choices, bar, lines, steps: Mutex::default() }
     }
@@ -116,7 +116,7 @@ impl<'a> Command<'a> {
     pub(super) async fn run(
         &self,
         database: &str,
-        selectors: &Selectors,
+        selectors: &SelectorFlags,
         change: Option<Change>,
     ) -> Result<(), Fail> {
         let query = selectors.query(database, self.env.clock.wall_ns())?;
@@ -292,7 +292,7 @@ impl<'a> Command<'a> {
         let advice = &outcome.advice;
         let reruns: Vec<String> = advice.reruns.iter().map(rerun_command).collect();
         let conversions: Vec<String> = advice.conversions.iter().map(conversion_command).collect();
-        lines.extend(result_lines(&advice.results, Tense::Done));
+        lines.extend(result_lines(&advice.results, AdviceTense::Done));
         lines.extend(section(
             "to scale what senders have written since; if you correct them later, give that time as --to:",
             &reruns,
@@ -370,7 +370,7 @@ fn in_words(mend: &Mend<'_>, preview: &Preview, followers: &Followers, what: &st
         ));
     }
 
-    lines.extend(result_lines(&preview.results, Tense::Planned));
+    lines.extend(result_lines(&preview.results, AdviceTense::Planned));
     lines.extend(preview.notes.iter().map(|note| format!("note: {note}")));
     if !is_empty {
         let warning = "programs that write past timestamps, such as imports and replayed buffers, must be \

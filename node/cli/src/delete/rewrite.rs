@@ -12,7 +12,7 @@ use clap::{
 use quorate_client::{Env, read::FieldType};
 use quorate_loader::mend::{Change, Choices, OnConflict, Scale};
 
-use super::{Procedure, Selectors, mend};
+use super::{ExecutionFlags, SelectorFlags, mend};
 use crate::fail::Fail;
 
 const EXAMPLES: &str = "\
@@ -34,12 +34,12 @@ Without --dry-run also saved, undo, left and unwritten.";
 /// Rename, move, scale or convert stored values
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Rewrite {
+pub(crate) struct RewriteArgs {
     /// The database
     #[arg(value_name = "DB", required_unless_present = "undo")]
     database: Option<String>,
     #[command(flatten)]
-    selectors: Selectors,
+    selectors: SelectorFlags,
     /// Undo the rewrite, deletion with --where or backfill with --overwrite whose old values are
     /// saved in this directory
     #[arg(long, value_name = "DIR", conflicts_with_all = [
@@ -47,9 +47,9 @@ pub(crate) struct Rewrite {
     ])]
     undo: Option<PathBuf>,
     #[command(flatten)]
-    saving: mend::Saving,
+    saving: mend::SavedRunFlags,
     #[command(flatten)]
-    procedure: Procedure,
+    procedure: ExecutionFlags,
     #[command(flatten, next_help_heading = "Changes")]
     changes: Changes,
 }
@@ -110,8 +110,8 @@ fn parse_type(text: &str) -> Result<FieldType, &'static str> {
         .ok_or("the types are float, integer, unsigned, boolean and string")
 }
 
-pub(crate) async fn rewrite(args: Rewrite, env: Env) -> Result<(), Fail> {
-    let Rewrite { database, selectors, undo, saving, procedure, changes } = args;
+pub(crate) async fn rewrite(args: RewriteArgs, env: Env) -> Result<(), Fail> {
+    let RewriteArgs { database, selectors, undo, saving, procedure, changes } = args;
     let Changes {
         scale,
         kind,
@@ -134,7 +134,7 @@ pub(crate) async fn rewrite(args: Rewrite, env: Env) -> Result<(), Fail> {
         ..Choices::default()
     };
 
-    let command = mend::Command::new(&env, &procedure, &saving, choices);
+    let command = mend::RewriteConsole::new(&env, &procedure, &saving, choices);
     if let Some(directory) = undo {
         return command.undo(&directory).await;
     }

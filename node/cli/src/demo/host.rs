@@ -15,7 +15,7 @@ use crate::platform::HAS_HOST_METRICS;
 pub(super) const SOURCE: &str = if HAS_HOST_METRICS { "this machine" } else { "a model host" };
 
 /// Ticks of one CPU since boot, in the order of `/proc/stat`.
-type Ticks = [i64; 8];
+type CpuTicks = [i64; 8];
 const TICKS: [&str; 8] = ["user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal"];
 /// Positions of the ticks in which a CPU did nothing.
 const IDLE: [usize; 2] = [3, 4];
@@ -23,12 +23,12 @@ const IDLE: [usize; 2] = [3, 4];
 const SECTOR: i64 = 512;
 
 /// Samples this host; remembers the last ticks of each CPU for its usage in between.
-pub(super) struct Host {
+pub(super) struct HostMetricsSampler {
     name: Bytes,
-    last: HashMap<String, Ticks>,
+    last: HashMap<String, CpuTicks>,
 }
 
-impl Host {
+impl HostMetricsSampler {
     /// This host, by its name.
     pub(super) fn new() -> io::Result<Self> {
         let name = if HAS_HOST_METRICS {
@@ -108,7 +108,7 @@ fn with(mut point: PointBuilder, fields: Vec<(&'static str, i64)>) -> PointBuild
 }
 
 /// `/proc/stat`: each CPU with its ticks, without the line of all together.
-fn cpus(text: &str) -> Vec<(String, Ticks)> {
+fn cpus(text: &str) -> Vec<(String, CpuTicks)> {
     let cpu = |line: &str| {
         let mut words = line.split_ascii_whitespace();
         let name = words.next()?;
@@ -125,7 +125,7 @@ fn cpus(text: &str) -> Vec<(String, Ticks)> {
 }
 
 /// Percent of the time between two samples in which a CPU was busy.
-fn usage(before: &Ticks, now: &Ticks) -> Option<f64> {
+fn usage(before: &CpuTicks, now: &CpuTicks) -> Option<f64> {
     let spent: i64 = now.iter().zip(before).map(|(now, before)| now - before).sum();
     let idle: i64 = IDLE.iter().map(|at| now[*at] - before[*at]).sum();
     (spent > 0).then(|| 100.0 * (spent - idle) as f64 / spent as f64)
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn this_host_can_be_read() {
-        let mut host = Host::new().unwrap();
+        let mut host = HostMetricsSampler::new().unwrap();
         let points = host.sample(5).unwrap();
         assert!(points.iter().any(|point| point.key().starts_with(b"host_cpu,")));
         assert!(points.iter().all(|point| point.time() == 5 && !point.fields().is_empty()));

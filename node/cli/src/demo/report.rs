@@ -7,24 +7,24 @@ use quorate_protocol::message::QueueStatus;
 use serde_json::{Value, json};
 
 use super::{
-    scenario::{Drama, Replica},
-    writers::{Acks, percentile_ms},
+    scenario::{OutageSummary, ReplicaContents},
+    writers::{AckStatistics, percentile_ms},
 };
 use crate::table::{grouped, round};
 
 /// Everything that was found out.
 #[derive(Clone, Debug)]
-pub(super) struct Facts {
+pub(super) struct DemoResults {
     pub(super) points_acked: u64,
     /// All queues of all nodes, as they report them.
     pub(super) hints: QueueStatus,
-    pub(super) replicas: Vec<Replica>,
+    pub(super) replicas: Vec<ReplicaContents>,
     pub(super) compare_seconds: f64,
-    pub(super) acks: Acks,
-    pub(super) drama: Drama,
+    pub(super) acks: AckStatistics,
+    pub(super) outage: OutageSummary,
 }
 
-impl Facts {
+impl DemoResults {
     /// Acknowledged points that some replica lacks or has with another value, counted per replica.
     fn missing(&self) -> u64 {
         self.replicas.iter().map(|replica| replica.found.missing + replica.found.wrong).sum()
@@ -55,7 +55,7 @@ impl Facts {
         if self.unexpected() > 0 {
             out.push(format!("the nodes have {} points that were never sent", self.unexpected()));
         }
-        if self.replicas.len() != 3 || !Replica::identical(&self.replicas) {
+        if self.replicas.len() != 3 || !ReplicaContents::identical(&self.replicas) {
             out.push("the replicas differ".to_owned());
         }
         if self.hints.delivered == 0 {
@@ -72,7 +72,7 @@ impl Facts {
     }
 
     fn latencies(&self) -> [f64; 3] {
-        let Acks { healthy_us, down_us, .. } = &self.acks;
+        let AckStatistics { healthy_us, down_us, .. } = &self.acks;
         [
             percentile_ms(healthy_us, 0.5),
             percentile_ms(healthy_us, 0.99),
@@ -90,7 +90,7 @@ impl Facts {
             "points_missing": self.missing(),
             "points_unexpected": self.unexpected(),
             "values_compared": self.values(),
-            "replicas_identical": Replica::identical(&self.replicas),
+            "replicas_identical": ReplicaContents::identical(&self.replicas),
             "replicas": self.replicas.iter().map(|replica| json!({
                 "node": replica.name,
                 "bytes": replica.bytes,
@@ -99,16 +99,16 @@ impl Facts {
             "hints_accepted": self.hints.accepted,
             "hints_delivered": self.hints.delivered,
             "hints_pending": self.hints.pending,
-            "hints_pending_before_restart": self.drama.waiting,
+            "hints_pending_before_restart": self.outage.waiting,
             "write_errors": self.acks.errors,
             "ack_p50_ms": round(p50, 3),
             "ack_p99_ms": round(p99, 3),
             "ack_p99_ms_node_down": round(p99_down, 3),
-            "killed": self.drama.victim,
-            "new_leader": self.drama.new_leader,
-            "election_seconds": round(self.drama.election.as_secs_f64(), 3),
-            "node_down_seconds": round(self.drama.down.as_secs_f64(), 3),
-            "drain_seconds": round(self.drama.drain.as_secs_f64(), 3),
+            "killed": self.outage.victim,
+            "new_leader": self.outage.new_leader,
+            "election_seconds": round(self.outage.election.as_secs_f64(), 3),
+            "node_down_seconds": round(self.outage.down.as_secs_f64(), 3),
+            "drain_seconds": round(self.outage.drain.as_secs_f64(), 3),
             "compare_seconds": round(self.compare_seconds, 3),
             "seconds": round(seconds, 3),
             "ok": self.complaints().is_empty(),
@@ -118,10 +118,11 @@ impl Facts {
     /// The report for people.
     pub(super) fn text(&self, seconds: f64) -> String {
         let [p50, p99, p99_down] = self.latencies();
-        let Drama { victim, new_leader, .. } = &self.drama;
+        let OutageSummary { victim, new_leader, .. } = &self.outage;
         let verdict =
             if self.complaints().is_empty() { "Nothing was lost." } else { "Something is wrong." };
-        let identical = if Replica::identical(&self.replicas) { "identical" } else { "DIFFERENT" };
+        let identical =
+            if ReplicaContents::identical(&self.replicas) { "identical" } else { "DIFFERENT" };
         let sha256 = self.replicas.first().map_or("", |replica| replica.sha256.as_str());
 
         format!(
@@ -139,8 +140,8 @@ impl Facts {
              copies     {identical}, SHA-256 {}...\n",
             grouped(self.points_acked),
             grouped(self.acks.points_down),
-            self.drama.down.as_secs_f64(),
-            self.drama.election.as_secs_f64(),
+            self.outage.down.as_secs_f64(),
+            self.outage.election.as_secs_f64(),
             self.acks.errors,
             grouped(self.hints.accepted),
             grouped(self.hints.delivered),
@@ -160,25 +161,25 @@ mod tests {
     use super::*;
     use crate::{demo::verify::Found, table::WIDTH};
 
-    fn good() -> Facts {
-        let replica = |name: &str| Replica {
+    fn good() -> DemoResults {
+        let replica = |name: &str| ReplicaContents {
             name: name.to_owned(),
             found: Found { verified: 1_234_567, values: 12_345_670, ..Found::default() },
             sha256: "0123456789abcdef0123".to_owned(),
             bytes: 9,
         };
-        Facts {
+        DemoResults {
             points_acked: 1_234_567,
             hints: QueueStatus { accepted: 2_345, delivered: 2_345, ..QueueStatus::default() },
             replicas: ["n1", "n2", "n3"].map(replica).to_vec(),
             compare_seconds: 5.0,
-            acks: Acks {
+            acks: AckStatistics {
                 healthy_us: vec![12_345; 10],
                 down_us: vec![23_456; 10],
                 points_down: 400_000,
-                ..Acks::default()
+                ..AckStatistics::default()
             },
-            drama: Drama {
+            outage: OutageSummary {
                 victim: "n1".to_owned(),
                 new_leader: "n2".to_owned(),
                 election: Duration::from_millis(800),
@@ -192,22 +193,22 @@ mod tests {
     #[test]
     fn what_must_hold() {
         assert_eq!(good().complaints(), Vec::<String>::new());
-        let broken: [fn(&mut Facts); 9] = [
-            |facts| facts.replicas[1].found.missing = 1,
-            |facts| facts.replicas[1].found.wrong = 1,
-            |facts| facts.replicas[2].found.verified -= 1,
-            |facts| facts.replicas[0].found.unexpected = 1,
-            |facts| facts.replicas[0].sha256.push('0'),
-            |facts| drop(facts.replicas.pop()),
-            |facts| facts.hints.delivered = 0,
-            |facts| facts.hints.pending = 1,
-            |facts| facts.acks.errors = 1,
+        let broken: [fn(&mut DemoResults); 9] = [
+            |results| results.replicas[1].found.missing = 1,
+            |results| results.replicas[1].found.wrong = 1,
+            |results| results.replicas[2].found.verified -= 1,
+            |results| results.replicas[0].found.unexpected = 1,
+            |results| results.replicas[0].sha256.push('0'),
+            |results| drop(results.replicas.pop()),
+            |results| results.hints.delivered = 0,
+            |results| results.hints.pending = 1,
+            |results| results.acks.errors = 1,
         ];
         for (at, change) in broken.iter().enumerate() {
-            let mut facts = good();
-            change(&mut facts);
-            assert_eq!(facts.complaints().len(), 1, "{at}");
-            assert_eq!(facts.describe(1.0)["ok"], false);
+            let mut results = good();
+            change(&mut results);
+            assert_eq!(results.complaints().len(), 1, "{at}");
+            assert_eq!(results.describe(1.0)["ok"], false);
         }
     }
 

@@ -31,13 +31,13 @@ use super::{
     connect,
     fleet::Fleet,
     ledger::Ledger,
-    report::Facts,
-    screen::Screen,
+    report::DemoResults,
+    screen::DemoScreen,
     verify::{Found, Verifier, hosts},
-    writers::{self, DATABASE, Desk, Progress},
+    writers::{self, DATABASE, DemoProgress, DemoWriterContext},
 };
 use crate::{
-    children::Cluster, fail::Fail, fields::FieldNames, fleet::INTERVAL, piece, table::grouped,
+    children::ChildCluster, fail::Fail, fields::FieldNames, fleet::INTERVAL, piece, table::grouped,
 };
 
 /// The points to acknowledge before the leader is killed, while it is dead, and in total. The
@@ -72,16 +72,16 @@ impl StoryPlan {
 }
 
 /// The cluster, the screen and the plan of one demo.
-pub(super) struct Story<'a> {
-    pub(super) cluster: &'a mut Cluster,
-    pub(super) screen: &'a mut Screen,
+pub(super) struct DemoScenario<'a> {
+    pub(super) cluster: &'a mut ChildCluster,
+    pub(super) screen: &'a mut DemoScreen,
     pub(super) env: Env,
     pub(super) plan: StoryPlan,
 }
 
-impl Story<'_> {
+impl DemoScenario<'_> {
     /// Runs the scenario, from the creation of the database to the comparison of the replicas.
-    pub(super) async fn tell(&mut self) -> Result<(Facts, Arc<Ledger>), Fail> {
+    pub(super) async fn tell(&mut self) -> Result<(DemoResults, Arc<Ledger>), Fail> {
         let admin = connect(self.cluster, "admin", &self.env).await?;
         self.create_database(&admin).await?;
         let now = i64::try_from(self.env.clock.wall_ns()).unwrap_or(0);
@@ -90,11 +90,11 @@ impl Story<'_> {
         let begin =
             now - now % INTERVAL - INTERVAL * 60 * i64::try_from(self.plan.seconds).unwrap_or(0);
         let fleet = Fleet { seed: self.env.entropy.next_u64(), start: begin };
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(DemoProgress::default());
         let stop = CancellationToken::new();
         // The guard stops the writers on every way out of this function.
         let _stop = stop.clone().drop_guard();
-        let desk = |client: &Client| Desk {
+        let desk = |client: &Client| DemoWriterContext {
             client: client.clone(),
             progress: Arc::clone(&progress),
             stop: stop.clone(),
@@ -110,7 +110,7 @@ impl Story<'_> {
         stop.cancel();
         let live = live.await;
         let fleet = generated.await;
-        let drama = act?;
+        let outage = act?;
         let (live, live_acks) = live.map_err(Fail::failed)??;
         let (fleet, fleet_acks) = fleet.map_err(Fail::failed)??;
         live_client.close().await;
@@ -127,15 +127,15 @@ impl Story<'_> {
         let replicas = self.compare(&admin, &ledger).await?;
         admin.close().await;
         let acks = live_acks.merge(fleet_acks);
-        let facts = Facts {
+        let results = DemoResults {
             points_acked: ledger.points(),
             hints,
             replicas,
             compare_seconds: compared.elapsed().as_secs_f64(),
             acks,
-            drama,
+            outage,
         };
-        Ok((facts, ledger))
+        Ok((results, ledger))
     }
 
     async fn create_database(&self, admin: &Client) -> Result<(), Fail> {
@@ -160,7 +160,11 @@ impl Story<'_> {
     }
 
     /// Kills the leader, lets the writers continue, and starts the killed node again.
-    async fn disaster(&mut self, admin: &Client, progress: &Progress) -> Result<Drama, Fail> {
+    async fn disaster(
+        &mut self,
+        admin: &Client,
+        progress: &DemoProgress,
+    ) -> Result<OutageSummary, Fail> {
         self.watch(admin, progress, self.plan.part(0.36), self.plan.points(0)).await?;
         let survey = Survey::take(admin).await;
         let victim = survey.leader().ok_or_else(|| Fail::failed("the nodes have no leader"))?;
@@ -204,14 +208,14 @@ impl Story<'_> {
             .say(&format!("{name} has received the writes that it missed, {seconds:.1} s later"));
         let rest = self.plan.part(0.28).saturating_sub(drain);
         self.watch(admin, progress, rest, self.plan.points(2)).await?;
-        Ok(Drama { victim: name, new_leader: leader, election, down, drain, waiting })
+        Ok(OutageSummary { victim: name, new_leader: leader, election, down, drain, waiting })
     }
 
     /// Lets the writers write for this long and until this many points are acknowledged.
     async fn watch(
         &mut self,
         admin: &Client,
-        progress: &Progress,
+        progress: &DemoProgress,
         time: Duration,
         points: u64,
     ) -> Result<(), Fail> {
@@ -231,7 +235,7 @@ impl Story<'_> {
     }
 
     /// Surveys the nodes and updates the progress lines.
-    async fn look(&mut self, admin: &Client, progress: &Progress) -> Survey {
+    async fn look(&mut self, admin: &Client, progress: &DemoProgress) -> Survey {
         let survey = Survey::take(admin).await;
         let QueueStatus { accepted, delivered, pending, .. } = survey.hints();
         let hints = format!(
@@ -245,7 +249,11 @@ impl Story<'_> {
     }
 
     /// Waits until all nodes answer and no hint is pending.
-    async fn drained(&mut self, admin: &Client, progress: &Progress) -> Result<QueueStatus, Fail> {
+    async fn drained(
+        &mut self,
+        admin: &Client,
+        progress: &DemoProgress,
+    ) -> Result<QueueStatus, Fail> {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
             let survey = self.look(admin, progress).await;
@@ -281,7 +289,11 @@ impl Story<'_> {
     }
 
     /// Compares all replicas with the ledger concurrently.
-    async fn compare(&self, admin: &Client, ledger: &Arc<Ledger>) -> Result<Vec<Replica>, Fail> {
+    async fn compare(
+        &self,
+        admin: &Client,
+        ledger: &Arc<Ledger>,
+    ) -> Result<Vec<ReplicaContents>, Fail> {
         let hosts = Arc::new(hosts(ledger.fleet.fleet).map_err(Fail::failed)?);
         let mut tasks = JoinSet::new();
         let read = Arc::new(AtomicU64::new(0));
@@ -304,7 +316,7 @@ impl Story<'_> {
 
 /// The events of the outage.
 #[derive(Clone, Debug)]
-pub(super) struct Drama {
+pub(super) struct OutageSummary {
     pub(super) victim: String,
     pub(super) new_leader: String,
     pub(super) election: Duration,
@@ -316,7 +328,7 @@ pub(super) struct Drama {
 
 /// The data that one node has on its own disk.
 #[derive(Clone, Debug)]
-pub(super) struct Replica {
+pub(super) struct ReplicaContents {
     pub(super) name: String,
     pub(super) found: Found,
     /// SHA-256 of the bytes of its export.
@@ -325,7 +337,7 @@ pub(super) struct Replica {
     pub(super) bytes: u64,
 }
 
-impl Replica {
+impl ReplicaContents {
     /// Whether all exports are the same, byte for byte.
     pub(super) fn identical(replicas: &[Self]) -> bool {
         let exports: BTreeSet<(&str, u64)> =
@@ -342,7 +354,7 @@ async fn replica(
     ledger: &Ledger,
     hosts: &HashMap<Vec<u8>, usize>,
     read: &AtomicU64,
-) -> Result<Replica, Fail> {
+) -> Result<ReplicaContents, Fail> {
     let query = Query { node: Some(id), level: Level::One, ..Query::all(DATABASE) };
     let mut names = FieldNames::new(client, DATABASE);
     let mut stream = client.query(query).await?;
@@ -359,7 +371,7 @@ async fn replica(
         read.fetch_add(piece.times.len() as u64, Ordering::Relaxed);
     }
     let sha256 = digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(Replica { name, found: verifier.finish(), sha256, bytes })
+    Ok(ReplicaContents { name, found: verifier.finish(), sha256, bytes })
 }
 
 /// SHA-256, from the library that TLS has loaded anyway.

@@ -14,8 +14,8 @@ use indicatif::{MultiProgress, ProgressBar};
 use std::io::IsTerminal;
 use tokio::time::timeout;
 
-use super::writers::Progress;
-use crate::{progress::Throttle, table::grouped, tell};
+use super::writers::DemoProgress;
+use crate::{progress::LineThrottle, table::grouped, tell};
 
 /// Time between two updates of the comparison's progress on a terminal.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
@@ -23,7 +23,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
 /// The lines on the terminal.
-pub(super) struct Screen {
+pub(super) struct DemoScreen {
     all: MultiProgress,
     fleet: ProgressBar,
     live: ProgressBar,
@@ -35,7 +35,7 @@ pub(super) struct Screen {
     last: (u64, Instant),
 }
 
-impl Screen {
+impl DemoScreen {
     pub(super) fn new() -> Self {
         let all = MultiProgress::new();
         let line = |name: &'static str| {
@@ -68,7 +68,7 @@ impl Screen {
     }
 
     /// Brings the progress lines up to date.
-    pub(super) fn update(&mut self, progress: &Progress, hints: &str) {
+    pub(super) fn update(&mut self, progress: &DemoProgress, hints: &str) {
         let now = Instant::now();
         let fleet = progress.fleet.load(Ordering::Relaxed);
         let spent = now.duration_since(self.last.1);
@@ -98,7 +98,7 @@ impl Screen {
         for bar in [&self.fleet, &self.live, &self.hints] {
             bar.finish_and_clear();
         }
-        let throttle = Throttle::new(LOG_EVERY, LOG_EVERY);
+        let throttle = LineThrottle::new(LOG_EVERY, LOG_EVERY);
         let mut comparison = pin!(comparison);
         loop {
             let ended = timeout(REDRAW_INTERVAL, comparison.as_mut()).await.ok();

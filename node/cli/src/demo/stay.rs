@@ -18,11 +18,11 @@ use tokio::time::sleep;
 use super::{
     connect,
     fleet::{Generator, Slot},
-    host::Host,
+    host::HostMetricsSampler,
     writers::DATABASE,
 };
 use crate::{
-    children::Cluster,
+    children::ChildCluster,
     fail::Fail,
     output::{Output, announce},
     style::GOOD,
@@ -39,7 +39,7 @@ const QUERY: &str = "#db=demo&m=cpu&field=usage_user&by=region&tag.team=NYC&rang
 
 /// Serves the page until `stop` resolves.
 pub(super) async fn run(
-    cluster: &mut Cluster,
+    cluster: &mut ChildCluster,
     generator: Generator,
     env: &Env,
     json: bool,
@@ -66,7 +66,7 @@ pub(super) async fn run(
 }
 
 /// Prints the address of the page, and how to see a node fail there.
-fn invite(cluster: &Cluster, page: &str, json: bool) -> Result<(), Fail> {
+fn invite(cluster: &ChildCluster, page: &str, json: bool) -> Result<(), Fail> {
     let pids: Vec<u32> = cluster.members.iter().filter_map(|member| member.pid()).collect();
     if json {
         return announce(&json!({ "ready": true, "page": page, "pids": pids }));
@@ -98,7 +98,7 @@ async fn write_fleet(client: &Client, mut generator: Generator, env: &Env) -> Re
 
 async fn write_host(client: &Client, env: &Env) -> Result<(), Fail> {
     let failed = |error| Fail::failed(format!("cannot read this host's metrics: {error}"));
-    let mut host = Host::new().map_err(failed)?;
+    let mut host = HostMetricsSampler::new().map_err(failed)?;
     loop {
         let mut batch = Batch::new();
         for point in &host.sample(now(env)).map_err(failed)? {
@@ -118,7 +118,7 @@ async fn write(client: &Client, batch: &Batch) {
 }
 
 /// Starts nodes again some time after they have ended.
-async fn revive(cluster: &mut Cluster) -> Result<(), Fail> {
+async fn revive(cluster: &mut ChildCluster) -> Result<(), Fail> {
     loop {
         sleep(SAMPLE_INTERVAL).await;
         let Some(ended) = cluster.reap() else { continue };

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     fleet::{Fleet, Generator, HOSTS, Slot, TICKS},
-    host::Host,
+    host::HostMetricsSampler,
     ledger::{FleetLedger, LiveLedger},
 };
 use crate::fail::Fail;
@@ -43,7 +43,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// What the writers tell while they run.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct DemoProgress {
     pub(super) fleet: AtomicU64,
     pub(super) live: AtomicU64,
     pub(super) errors: AtomicU64,
@@ -51,7 +51,7 @@ pub(super) struct Progress {
     pub(super) node_down: AtomicBool,
 }
 
-impl Progress {
+impl DemoProgress {
     /// Points acknowledged so far.
     pub(super) fn points(&self) -> u64 {
         self.fleet.load(Ordering::Relaxed) + self.live.load(Ordering::Relaxed)
@@ -60,7 +60,7 @@ impl Progress {
 
 /// Acknowledgements of one writer.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Acks {
+pub(super) struct AckStatistics {
     /// Microseconds of each acknowledged write that began while all nodes ran.
     pub(super) healthy_us: Vec<u64>,
     /// Microseconds of each that began while one was dead.
@@ -73,7 +73,7 @@ pub(super) struct Acks {
     pub(super) first_error: Option<String>,
 }
 
-impl Acks {
+impl AckStatistics {
     /// Both together.
     pub(super) fn merge(mut self, other: Self) -> Self {
         self.healthy_us.extend(other.healthy_us);
@@ -84,7 +84,7 @@ impl Acks {
         self
     }
 
-    fn add(&mut self, attempt: &Attempt, points: u64) {
+    fn add(&mut self, attempt: &DemoBatchOutcome, points: u64) {
         self.errors += attempt.errors;
         if self.first_error.is_none() {
             self.first_error.clone_from(&attempt.error);
@@ -102,7 +102,7 @@ impl Acks {
 }
 
 /// What became of one batch.
-struct Attempt {
+struct DemoBatchOutcome {
     acked: bool,
     node_down: bool,
     micros: u64,
@@ -112,19 +112,20 @@ struct Attempt {
 
 /// What the writers share.
 #[derive(Clone)]
-pub(super) struct Desk {
+pub(super) struct DemoWriterContext {
     pub(super) client: Client,
-    pub(super) progress: Arc<Progress>,
+    pub(super) progress: Arc<DemoProgress>,
     pub(super) stop: CancellationToken,
 }
 
-impl Desk {
+impl DemoWriterContext {
     /// Writes a batch at quorum, again if it fails.
-    async fn write(&self, batch: &Batch) -> Attempt {
+    async fn write(&self, batch: &Batch) -> DemoBatchOutcome {
         let options = WriteOptions::default();
         let node_down = self.progress.node_down.load(Ordering::Relaxed);
         let started = Instant::now();
-        let mut attempt = Attempt { acked: false, node_down, micros: 0, errors: 0, error: None };
+        let mut attempt =
+            DemoBatchOutcome { acked: false, node_down, micros: 0, errors: 0, error: None };
         for _ in 0..ATTEMPTS {
             let result: Result<Receipt, WriteError> =
                 self.client.write(DATABASE, batch, &options).await;
@@ -148,16 +149,19 @@ impl Desk {
 }
 
 /// Writes this host's metrics until told to stop.
-pub(super) async fn live(desk: Desk, env: Env) -> Result<(LiveLedger, Acks), Fail> {
+pub(super) async fn live(
+    context: DemoWriterContext,
+    env: Env,
+) -> Result<(LiveLedger, AckStatistics), Fail> {
     let failed =
         |error: std::io::Error| Fail::failed(format!("cannot read this host's metrics: {error}"));
-    let mut host = Host::new().map_err(failed)?;
+    let mut host = HostMetricsSampler::new().map_err(failed)?;
     let mut ledger = LiveLedger::default();
-    let mut acks = Acks::default();
+    let mut acks = AckStatistics::default();
     let mut ticker = interval(SAMPLE_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last = 0;
-    while next_tick(&mut ticker, &desk.stop).await {
+    while next_tick(&mut ticker, &context.stop).await {
         let now = i64::try_from(env.clock.wall_ns()).unwrap_or(i64::MAX);
         // Also if the clock is set back: the ledger's times only grow.
         last = now.max(last + 1);
@@ -167,11 +171,11 @@ pub(super) async fn live(desk: Desk, env: Env) -> Result<(LiveLedger, Acks), Fai
             batch.push(point);
         }
         ledger.sent(&points);
-        let attempt = desk.write(&batch).await;
+        let attempt = context.write(&batch).await;
         let count = points.len() as u64;
         if attempt.acked {
             ledger.acked(&points);
-            desk.progress.live.fetch_add(count, Ordering::Relaxed);
+            context.progress.live.fetch_add(count, Ordering::Relaxed);
         }
         acks.add(&attempt, count);
     }
@@ -179,25 +183,28 @@ pub(super) async fn live(desk: Desk, env: Env) -> Result<(LiveLedger, Acks), Fai
 }
 
 /// Writes the fleet's ticks, some batches at a time, until told to stop.
-pub(super) async fn fleet(desk: Desk, fleet: Fleet) -> Result<(FleetLedger, Acks), Fail> {
+pub(super) async fn fleet(
+    context: DemoWriterContext,
+    fleet: Fleet,
+) -> Result<(FleetLedger, AckStatistics), Fail> {
     let mut ledger = FleetLedger::new(fleet);
-    let mut acks = Acks::default();
+    let mut acks = AckStatistics::default();
     let mut generator = Generator::new(fleet);
     let slots: Result<Vec<Slot>, _> = (0..IN_FLIGHT).map(|_| Slot::new(fleet)).collect();
     let mut slots = slots.map_err(Fail::failed)?;
-    let mut writes: JoinSet<(Slot, Range<usize>, Attempt)> = JoinSet::new();
+    let mut writes: JoinSet<(Slot, Range<usize>, DemoBatchOutcome)> = JoinSet::new();
 
     let mut ticker = interval(BATCH_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut running = true;
     while running || !writes.is_empty() {
-        running = running && next_tick(&mut ticker, &desk.stop).await;
+        running = running && next_tick(&mut ticker, &context.stop).await;
         if running && let Some(mut slot) = slots.pop() {
             let ticks = generator.fill(&mut slot, TICKS).map_err(Fail::failed)?;
             ledger.sent(ticks.clone());
-            let desk = desk.clone();
+            let context = context.clone();
             writes.spawn(async move {
-                let attempt = desk.write(&slot.batch).await;
+                let attempt = context.write(&slot.batch).await;
                 (slot, ticks, attempt)
             });
         }
@@ -210,7 +217,7 @@ pub(super) async fn fleet(desk: Desk, fleet: Fleet) -> Result<(FleetLedger, Acks
             let points = (HOSTS * TICKS) as u64;
             if attempt.acked {
                 ledger.acked(ticks);
-                desk.progress.fleet.fetch_add(points, Ordering::Relaxed);
+                context.progress.fleet.fetch_add(points, Ordering::Relaxed);
             }
             acks.add(&attempt, points);
             slots.push(slot);

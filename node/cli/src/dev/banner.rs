@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::directory::DevDir;
 use crate::{
-    children::Cluster,
+    children::ChildCluster,
     connect::{CERTS_VARIABLE, CONNECT_VARIABLE},
     fail::Fail,
     node::hosted::local_address,
@@ -22,15 +22,15 @@ use crate::{
 const POINT: &str = "'room,floor=2 temperature=21.5'";
 
 /// The facts to print.
-pub(super) struct Banner<'a> {
+pub(super) struct StartupBanner<'a> {
     pub(super) dir: &'a DevDir,
-    pub(super) cluster: &'a Cluster,
+    pub(super) cluster: &'a ChildCluster,
     pub(super) gateway: SocketAddr,
     /// Whether the cluster has tokens, so that the gateway would refuse a plain `curl`.
     pub(super) needs_token: bool,
 }
 
-impl Banner<'_> {
+impl StartupBanner<'_> {
     /// The object of `--json`.
     pub(super) fn json(&self) -> Value {
         let nodes = self.cluster.members.iter();

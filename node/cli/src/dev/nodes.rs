@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{POLL_INTERVAL, directory::DevDir};
 use crate::{
-    children::{Cluster, node_name},
+    children::{ChildCluster, node_name},
     fail::Fail,
     host::members_in,
     node::directories::has_identity,
@@ -59,7 +59,7 @@ pub(super) fn plan(
 /// Starts the nodes one after the other. If only some of them fail, the others go on, as in any
 /// cluster.
 pub(super) async fn start(
-    cluster: &mut Cluster,
+    cluster: &mut ChildCluster,
     dir: &DevDir,
     mut addresses: Vec<SocketAddr>,
 ) -> Result<(), Fail> {

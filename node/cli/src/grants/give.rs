@@ -4,8 +4,8 @@ use clap::Args;
 use quorate_client::Env;
 use quorate_protocol::change::Change;
 
-use super::{Role, access, change, client_name};
-use crate::{connect::Connect, fail::Fail};
+use super::{GrantableRole, access, change, client_name};
+use crate::{connect::ConnectFlags, fail::Fail};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -26,7 +26,7 @@ needs a certificate with role admin.";
 /// Allow a client to read or write a database
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Grant {
+pub(crate) struct GrantArgs {
     /// The client's name in its certificate, or '*' for all clients without grants of their own
     #[arg(value_name = "CLIENT", value_parser = client_name)]
     client: String,
@@ -41,13 +41,13 @@ pub(crate) struct Grant {
     by_certificate: bool,
     /// What the client may do; may repeat [default: both]
     #[arg(long, value_name = "ROLE")]
-    role: Vec<Role>,
+    role: Vec<GrantableRole>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Grant, env: Env) -> Result<(), Fail> {
-    let Grant { client, databases, all_databases, by_certificate, role, connect } = args;
+pub(super) async fn run(args: GrantArgs, env: Env) -> Result<(), Fail> {
+    let GrantArgs { client, databases, all_databases, by_certificate, role, connect } = args;
     let access = access(&role);
     let grant = |database| Change::Grant { client: client.clone(), database, access };
     let changes = if by_certificate {

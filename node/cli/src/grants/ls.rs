@@ -4,7 +4,7 @@ use clap::Args;
 use quorate_client::Env;
 
 use super::{LIST_TIMEOUT, client_name, database, describe, roles};
-use crate::{connect::Connect, fail::Fail, output::Output, table::Table};
+use crate::{connect::ConnectFlags, fail::Fail, output::Output, table::Table};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -21,15 +21,15 @@ roles}].";
 /// List the grants of clients
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Grants {
+pub(crate) struct ListGrantsArgs {
     /// Only the grants of this client, or of '*'
     #[arg(value_name = "CLIENT", value_parser = client_name)]
     client: Option<String>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Grants, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: ListGrantsArgs, env: Env) -> Result<(), Fail> {
     let client = args.connect.open(&env).await?;
     let map = client.map();
     let grants = client.admin().grants(LIST_TIMEOUT).await;

@@ -4,8 +4,8 @@ use clap::Args;
 use quorate_client::Env;
 use quorate_protocol::{change::Change, grant::GrantScope};
 
-use super::{Role, access, change, client_name};
-use crate::{connect::Connect, fail::Fail};
+use super::{GrantableRole, access, change, client_name};
+use crate::{connect::ConnectFlags, fail::Fail};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -22,7 +22,7 @@ revoke its certificate ('quorate certs revoke'). This command needs a certificat
 /// Revoke a client's access to a database
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Revoke {
+pub(crate) struct RevokeGrantArgs {
     /// The client's name in its certificate, or '*' for all clients without grants of their own
     #[arg(value_name = "CLIENT", value_parser = client_name)]
     client: String,
@@ -37,13 +37,13 @@ pub(crate) struct Revoke {
     everything: bool,
     /// What the client may no longer do; may repeat [default: both]
     #[arg(long, value_name = "ROLE")]
-    role: Vec<Role>,
+    role: Vec<GrantableRole>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Revoke, env: Env) -> Result<(), Fail> {
-    let Revoke { client, databases, all_databases, everything, role, connect } = args;
+pub(super) async fn run(args: RevokeGrantArgs, env: Env) -> Result<(), Fail> {
+    let RevokeGrantArgs { client, databases, all_databases, everything, role, connect } = args;
     let access = access(&role);
     let revoke = |scope| Change::Revoke { client: client.clone(), scope, access };
     let changes = if everything {

@@ -19,7 +19,7 @@ const EXPLANATION_INDENT: usize = 8;
 
 /// The kinds of text in a help.
 #[derive(Clone, Copy, PartialEq)]
-enum Section {
+enum HelpTextKind {
     /// Text that this crate has written: paragraphs, and indented examples and tables.
     Text,
     /// The usage lines.
@@ -30,18 +30,19 @@ enum Section {
 
 /// Returns `help` with lines of at most `width` columns, except for those that must stay whole.
 pub(super) fn wrap(help: &str, width: usize) -> String {
-    let mut out = Lines { text: String::new(), width };
-    let mut section = Section::Text;
+    let mut out = WrappedText { text: String::new(), width };
+    let mut section = HelpTextKind::Text;
 
     let mut lines = help.lines().peekable();
     while let Some(line) = lines.next() {
         if line.trim().is_empty() {
             out.whole("");
         } else if is_heading(line) {
-            section = if line.contains("Usage:") { Section::Usage } else { Section::List };
+            section =
+                if line.contains("Usage:") { HelpTextKind::Usage } else { HelpTextKind::List };
             out.whole(line);
         } else if is_prose(line) {
-            section = Section::Text;
+            section = HelpTextKind::Text;
             let mut paragraph = line.to_owned();
             while let Some(next) = lines.next_if(|next| is_prose(next) && !next.starts_with("- ")) {
                 paragraph = format!("{paragraph} {next}");
@@ -49,9 +50,9 @@ pub(super) fn wrap(help: &str, width: usize) -> String {
             out.paragraph(&paragraph);
         } else {
             match section {
-                Section::Text => out.example_or_row(line),
-                Section::Usage => out.whole(line),
-                Section::List => out.entry(line),
+                HelpTextKind::Text => out.example_or_row(line),
+                HelpTextKind::Usage => out.whole(line),
+                HelpTextKind::List => out.entry(line),
             }
         }
     }
@@ -87,12 +88,12 @@ fn split_columns(line: &str) -> Option<(&str, &str)> {
 }
 
 /// The wrapped text so far.
-struct Lines {
+struct WrappedText {
     text: String,
     width: usize,
 }
 
-impl Lines {
+impl WrappedText {
     /// Adds a line without breaking it.
     fn whole(&mut self, line: &str) {
         self.text.push_str(line.trim_end());

@@ -8,9 +8,9 @@ use quorate_client::{Client, Env};
 use quorate_protocol::message::HintAction;
 use serde_json::json;
 
-use super::holders::Holders;
+use super::holders::SelectedHintQueues;
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     output::Output,
     table::{Table, count, grouped},
@@ -50,7 +50,7 @@ pub(crate) struct DropArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 pub(super) async fn run(args: DropArgs, env: Env) -> Result<(), Fail> {
@@ -66,7 +66,7 @@ pub(super) async fn run(args: DropArgs, env: Env) -> Result<(), Fail> {
 }
 
 async fn drop(client: &Client, args: &DropArgs) -> Result<(), Fail> {
-    let holders = Holders::find(client, Some(&args.target), args.on.as_deref()).await?;
+    let holders = SelectedHintQueues::find(client, Some(&args.target), args.on.as_deref()).await?;
     let mut out = Output::new();
     let mut table = Table::new(&["on", "for", ">dropped", ">kept for any", ">damaged"]);
     let mut any = 0;

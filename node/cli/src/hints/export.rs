@@ -12,8 +12,8 @@ use quorate_client::{Client, Env};
 use quorate_protocol::message::Hints;
 use quorate_status::STATUS_TIMEOUT;
 
-use super::holders::{Holders, policy_names, stopped, stopped_target};
-use crate::{connect::Connect, fail::Fail};
+use super::holders::{SelectedHintQueues, policy_names, stopped, stopped_target};
+use crate::{connect::ConnectFlags, fail::Fail};
 use quorate_node::tools::info_of;
 
 const ABOUT: &str = "\
@@ -44,7 +44,7 @@ pub(crate) struct ExportArgs {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 pub(super) async fn run(args: ExportArgs, env: Env) -> Result<(), Fail> {
@@ -60,7 +60,8 @@ pub(super) async fn run(args: ExportArgs, env: Env) -> Result<(), Fail> {
 }
 
 async fn online(client: &Client, args: &ExportArgs) -> Result<(), Fail> {
-    let holders = Holders::find(client, args.target.as_deref(), args.on.as_deref()).await?;
+    let holders =
+        SelectedHintQueues::find(client, args.target.as_deref(), args.on.as_deref()).await?;
     let mut lines = Lines::new();
     for (holder, target) in holders.pairs() {
         let origin = format!("on {} for {}", holders.name(holder), holders.name(target));

@@ -13,11 +13,11 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     export::node_id,
     fail::Fail,
     output::Output,
-    progress::Spinner,
+    progress::WaitSpinner,
     table::{counted, grouped},
 };
 
@@ -46,7 +46,7 @@ pub(crate) struct HandOnArgs {
     #[arg(long, value_name = "D", default_value = "5m", value_parser = crate::time::parse_seconds)]
     timeout: Duration,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 pub(super) async fn run(args: HandOnArgs, env: Env) -> Result<(), Fail> {
@@ -93,7 +93,7 @@ pub(crate) fn check_none_left(handed: HandedOn, name: &str) -> Result<(), Fail> 
 }
 
 async fn show_progress(client: &Client, node: NodeId) -> Infallible {
-    let mut spinner = Spinner::new();
+    let mut spinner = WaitSpinner::new();
     let mut ended_before = 0;
     let mut last_progress = Instant::now();
     loop {

@@ -19,12 +19,12 @@ use quorate_node::{disk::SystemDisk, handoff::Stopped, tools::DataDir};
 const ACTION_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The hint queues that a command line selects.
-pub(super) struct Holders {
+pub(super) struct SelectedHintQueues {
     survey: Survey,
     target: Option<NodeId>,
 }
 
-impl Holders {
+impl SelectedHintQueues {
     /// Asks the members that may keep such hints. The target itself is not asked, because no node
     /// keeps hints for itself, and so a target that is down causes no delay. Without `target`, the
     /// hints for all nodes are selected. `on` limits the search to one holder.

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     output::Output,
     table::{Table, bytes},
@@ -36,7 +36,7 @@ pub(crate) struct LsArgs {
     #[arg(long)]
     marks: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 pub(super) async fn run(args: LsArgs, env: Env) -> Result<(), Fail> {

@@ -5,9 +5,9 @@ use quorate_client::{Client, Code, Env};
 use quorate_protocol::{message::HintAction, shell};
 use serde_json::json;
 
-use super::holders::Holders;
+use super::holders::SelectedHintQueues;
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     output::Output,
     table::{Table, count, grouped},
@@ -39,7 +39,7 @@ pub(crate) struct RetryArgs {
     #[arg(long, value_name = "N")]
     shard: Option<u64>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 pub(super) async fn run(args: RetryArgs, env: Env) -> Result<(), Fail> {
@@ -47,7 +47,7 @@ pub(super) async fn run(args: RetryArgs, env: Env) -> Result<(), Fail> {
 }
 
 async fn retry(client: &Client, args: &RetryArgs) -> Result<(), Fail> {
-    let holders = Holders::find(client, Some(&args.target), args.on.as_deref()).await?;
+    let holders = SelectedHintQueues::find(client, Some(&args.target), args.on.as_deref()).await?;
     let mut out = Output::new();
     let mut table = Table::new(&["on", "for", ">retried", ">damaged"]);
     let mut damaged = 0;

@@ -12,9 +12,9 @@ use quorate_protocol::{
 use quorate_status::STATUS_TIMEOUT;
 use serde_json::{Value, json};
 
-use super::holders::{Holders, policy_names};
+use super::holders::{SelectedHintQueues, policy_names};
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     output::Output,
     table::{bytes, count, pack, printable},
@@ -49,7 +49,7 @@ pub(crate) struct ShowArgs {
     #[arg(long, value_name = "N", default_value_t = 100)]
     limit: u64,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 pub(super) async fn run(args: ShowArgs, env: Env) -> Result<(), Fail> {
@@ -57,7 +57,7 @@ pub(super) async fn run(args: ShowArgs, env: Env) -> Result<(), Fail> {
 }
 
 async fn show(client: &Client, args: &ShowArgs) -> Result<(), Fail> {
-    let holders = Holders::find(client, Some(&args.target), args.on.as_deref()).await?;
+    let holders = SelectedHintQueues::find(client, Some(&args.target), args.on.as_deref()).await?;
     let mut out = Output::new();
     for (holder, target) in holders.pairs() {
         // The request asks for one hint more than is shown, to learn whether there are more.
@@ -86,7 +86,7 @@ async fn show(client: &Client, args: &ShowArgs) -> Result<(), Fail> {
     holders.complete()
 }
 
-fn object(holders: &Holders, node: NodeId, target: NodeId, info: &HintInfo) -> Value {
+fn object(holders: &SelectedHintQueues, node: NodeId, target: NodeId, info: &HintInfo) -> Value {
     let batch = info.batch.as_ref();
     let names_in_map = batch.and_then(|batch| policy_names(holders.map(), batch));
     let names = batch.map(|batch| {
@@ -121,7 +121,12 @@ fn object(holders: &Holders, node: NodeId, target: NodeId, info: &HintInfo) -> V
 }
 
 /// Describes a hint for people, in two lines or more.
-fn paragraph(holders: &Holders, node: NodeId, target: NodeId, info: &HintInfo) -> String {
+fn paragraph(
+    holders: &SelectedHintQueues,
+    node: NodeId,
+    target: NodeId,
+    info: &HintInfo,
+) -> String {
     let what = match &info.batch {
         None => "damaged".to_owned(),
         Some(batch) => {

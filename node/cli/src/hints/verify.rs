@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use super::holders::stopped;
-use crate::{connect::Connect, fail::Fail, table::grouped, verify_report::Findings};
+use crate::{connect::ConnectFlags, fail::Fail, table::grouped, verify_report::VerifyReporter};
 
 /// Timeout for the check of one node.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -38,15 +38,15 @@ something could not be read.";
 /// Check the files of hint queues and repair marks
 #[derive(Args, Debug)]
 #[command(after_help = ABOUT)]
-pub(crate) struct VerifyArgs {
+pub(crate) struct VerifyHintsArgs {
     /// Read the data directory of a stopped node instead of a running cluster
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: VerifyArgs, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: VerifyHintsArgs, env: Env) -> Result<(), Fail> {
     if let Some(data) = &args.data {
         return offline(data, &args);
     }
@@ -54,7 +54,7 @@ pub(super) async fn run(args: VerifyArgs, env: Env) -> Result<(), Fail> {
 }
 
 /// Checks all running nodes concurrently.
-async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
+async fn online(client: &Client, args: &VerifyHintsArgs) -> Result<(), Fail> {
     let map = client.map();
     let mut asked = JoinSet::new();
     for node in map.active_nodes() {
@@ -63,10 +63,10 @@ async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
         asked.spawn(async move { (id, client.admin().verify_hints(id, VERIFY_TIMEOUT).await) });
     }
 
-    let mut findings = Findings::new(args.connect.json, asked.len(), &HEADER);
+    let mut reporter = VerifyReporter::new(args.connect.json, asked.len(), &HEADER);
     let mut answers = Vec::new();
     while let Some(answer) = asked.join_next().await {
-        findings.step(String::new());
+        reporter.step(String::new());
         answers.push(answer.map_err(Fail::failed)?);
     }
     answers.sort_by_key(|(node, _)| *node);
@@ -77,31 +77,31 @@ async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
             Ok(queues) => {
                 for queue in &queues {
                     let target = self::name(&map, queue.target);
-                    add(&mut findings, Some((node, &name)), &target, queue)?;
+                    add(&mut reporter, Some((node, &name)), &target, queue)?;
                 }
             }
             Err(error) => {
                 let why = error.to_string();
                 let line = json!({ "node": node, "node_name": name, "error": why });
-                findings.unread(&name, &why, &line)?;
+                reporter.unread(&name, &why, &line)?;
             }
         }
     }
 
-    findings.finish()
+    reporter.finish()
 }
 
 /// Checks every queue in the data directory of a stopped node.
-fn offline(data: &Path, args: &VerifyArgs) -> Result<(), Fail> {
+fn offline(data: &Path, args: &VerifyHintsArgs) -> Result<(), Fail> {
     let (found, _locked) = stopped(data)?;
     let targets = found.targets();
-    let mut findings = Findings::new(args.connect.json, targets.len() + 1, &HEADER);
-    add(&mut findings, None, "", &found.verify_marks())?;
+    let mut reporter = VerifyReporter::new(args.connect.json, targets.len() + 1, &HEADER);
+    add(&mut reporter, None, "", &found.verify_marks())?;
     for target in targets {
-        findings.step(String::new());
-        add(&mut findings, None, &target.to_string(), &found.verify(target))?;
+        reporter.step(String::new());
+        add(&mut reporter, None, &target.to_string(), &found.verify(target))?;
     }
-    findings.finish()
+    reporter.finish()
 }
 
 fn name(map: &ClusterMap, id: NodeId) -> String {
@@ -111,7 +111,7 @@ fn name(map: &ClusterMap, id: NodeId) -> String {
 /// Adds the report of one queue. Target 0 stands for the repair marks. `on` is the node, or none
 /// for a data directory.
 fn add(
-    findings: &mut Findings,
+    reporter: &mut VerifyReporter,
     on: Option<(NodeId, &str)>,
     target: &str,
     queue: &QueueVerified,
@@ -122,7 +122,7 @@ fn add(
         Some((_, on)) => format!("{on} for {target}"),
         None => format!("for {target}"),
     };
-    findings.problems(&location, queue.found, queue.problems.iter().cloned(), ADVICE);
+    reporter.problems(&location, queue.found, queue.problems.iter().cloned(), ADVICE);
 
     let line = json!({
         "node": on.map(|(node, _)| node), "node_name": on.map(|(_, name)| name),
@@ -145,7 +145,7 @@ fn add(
         if queue.torn { "torn" } else { "whole" }.to_owned(),
         if queue.balanced { "ok" } else { "wrong" }.to_owned(),
     ];
-    findings.entry(&line, row)
+    reporter.entry(&line, row)
 }
 
 const HEADER: [&str; 10] = [

@@ -12,7 +12,7 @@ use clap::Args;
 use rustls::pki_types::ServerName;
 use serde_json::json;
 
-use super::{DIR_VARIABLE, Host, write};
+use super::{DIR_VARIABLE, HostDirectory, write};
 use crate::fail::Fail;
 
 const NODE_PORT: u16 = 7100;
@@ -20,13 +20,13 @@ pub(super) const GATEWAY_PORT: u16 = 8086;
 
 /// The address at which others dial a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Advertised {
+pub(super) struct AdvertisedAddress {
     /// A name or an IP address, without brackets.
     pub(super) host: String,
     pub(super) port: u16,
 }
 
-impl Advertised {
+impl AdvertisedAddress {
     /// Reads `HOST` or `HOST:PORT`.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let split = text
@@ -115,7 +115,7 @@ pub(super) fn are_families_apart() -> bool {
 
 /// The flags that `init` and `join` share.
 #[derive(Args, Debug)]
-pub(super) struct Place {
+pub(super) struct NodeSetupFlags {
     /// Keep everything in this directory, and run the node without systemd and without root
     #[arg(long, env = DIR_VARIABLE, value_name = "DIR")]
     pub(super) dir: Option<PathBuf>,
@@ -127,13 +127,13 @@ pub(super) struct Place {
     gateway: Option<SocketAddr>,
 }
 
-impl Place {
+impl NodeSetupFlags {
     /// The text of the configuration file, after a check of the addresses. It is `None` if the node
     /// has run with the file that it has, which then belongs to the operator.
     pub(super) fn configuration(
         &self,
-        host: &Host,
-        advertised: &Advertised,
+        host: &HostDirectory,
+        advertised: &AdvertisedAddress,
     ) -> Result<Option<String>, Fail> {
         if let Some(present) = host.setting("advertise").filter(|_| host.has_run()) {
             if present == advertised.address() {
@@ -175,11 +175,11 @@ impl Place {
     }
 }
 
-impl Host {
+impl HostDirectory {
     /// The lines that every configuration file of these commands has.
     pub(super) fn common_settings(
         &self,
-        advertised: &Advertised,
+        advertised: &AdvertisedAddress,
         listen: SocketAddr,
         gateway: impl fmt::Display,
     ) -> String {
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn an_advertised_address_needs_no_port() {
-        let read = |text| Advertised::parse(text).map(|advertised| advertised.address());
+        let read = |text| AdvertisedAddress::parse(text).map(|advertised| advertised.address());
         for (text, address) in [
             ("n1.lan", "n1.lan:7100"),
             ("10.0.0.1:1", "10.0.0.1:1"),

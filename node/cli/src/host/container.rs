@@ -40,23 +40,23 @@ use quorate_memory::Machine;
 pub(super) use self::last_start::LAST_START;
 pub(crate) use self::{first_import::notices, influxd::command_line};
 use self::{
-    first_import::{FirstImport, InfluxDirectories, Reader},
-    variables::{Setup, Variables},
+    first_import::{FirstImport, InfluxDirectories, InfluxReaderHandle},
+    variables::{ContainerVariables, InitialSetup},
 };
 use super::{
-    DIALLED, DIR_VARIABLE, Host, Record,
-    addresses::{Advertised, GATEWAY_PORT, are_families_apart, is_own},
+    DIALLED, DIR_VARIABLE, HostDirectory, HostRecord,
+    addresses::{AdvertisedAddress, GATEWAY_PORT, are_families_apart, is_own},
     init,
-    join::Invited,
-    pods::invitations::Patience,
+    join::InvitedNode,
+    pods::invitations::WaitPacer,
     unusable,
 };
 use crate::{
     connect::host_port,
     fail::Fail,
-    memory::Memory,
-    node::settings::{self, Settings},
-    stop::{Stop, USUAL_LIMIT},
+    memory::MemoryAllowance,
+    node::settings::{self, NodeFileSettings},
+    stop::{StopDeadline, USUAL_LIMIT},
     tell, tell_with_help,
 };
 
@@ -100,14 +100,14 @@ The command 'influxd' of InfluxDB's image means this command.";
 /// Run a node in a container, with the variables of InfluxDB's image
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Container {
+pub(crate) struct ContainerArgs {
     /// Directory for the data, the certificates and the CA
     #[arg(long, env = DIR_VARIABLE, value_name = "DIR")]
     dir: PathBuf,
     /// Name or IP address at which other containers reach this node, if a cluster is to grow from
     /// it [default: 127.0.0.1]
-    #[arg(long, value_name = "HOST[:PORT]", value_parser = Advertised::parse)]
-    advertise: Option<Advertised>,
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = AdvertisedAddress::parse)]
+    advertise: Option<AdvertisedAddress>,
     /// Directory of the cluster's invitations, on another volume; if this node loses its data, it
     /// rejoins with its own invitation. Without --advertise, the node is a pod that finds its
     /// invitation by its host name; see 'quorate pods'
@@ -145,8 +145,8 @@ pub(crate) struct Container {
     reader: bool,
 }
 
-pub(crate) async fn run(args: Container, env: Env) -> Result<(), Fail> {
-    let host = Host::at(Some(args.dir.clone()))?;
+pub(crate) async fn run(args: ContainerArgs, env: Env) -> Result<(), Fail> {
+    let host = HostDirectory::at(Some(args.dir.clone()))?;
     if args.health_check {
         return health::check().await;
     }
@@ -159,7 +159,7 @@ pub(crate) async fn run(args: Container, env: Env) -> Result<(), Fail> {
         let directories =
             InfluxDirectories::of_configuration(&host, args.influxdb_config.as_deref());
         if FirstImport::root_lacks_capabilities(&args, &host, &directories) {
-            let variables = Variables::read(&args, &host)?;
+            let variables = ContainerVariables::read(&args, &host)?;
             let mut import = FirstImport::new(&host, &variables)?;
             import.decide(&args, &variables, &env).await?;
             import.close();
@@ -167,19 +167,19 @@ pub(crate) async fn run(args: Container, env: Env) -> Result<(), Fail> {
 
         volume::hand_over(&host.dir, uid)?;
         if FirstImport::needs_reader(&args, &host, &directories) {
-            Reader::new(&host, &directories)?.pass_on(&mut next)?;
+            InfluxReaderHandle::new(&host, &directories)?.pass_on(&mut next)?;
         }
         next.args(command_line()?.iter().skip(1)).env(volume::WAS_ROOT, "1").uid(uid).gid(uid);
     } else {
         // The first process of a container ignores the signals that it does not handle.
-        let stop = Stop::within(USUAL_LIMIT, false)?;
+        let stop = StopDeadline::within(USUAL_LIMIT, false)?;
         for flag in &args.ignored {
             tell_with_help(
                 &format!("warning: InfluxDB's {flag} has no effect"),
                 &["variables such as QUORATE__MEMORY change settings"],
             );
         }
-        let variables = Variables::read(&args, &host)?;
+        let variables = ContainerVariables::read(&args, &host)?;
         let mut import = FirstImport::new(&host, &variables)?;
         let record = tokio::select! {
             () = stop.wanted() => return Ok(()),
@@ -188,7 +188,7 @@ pub(crate) async fn run(args: Container, env: Env) -> Result<(), Fail> {
 
         variables.service.begin(&host)?;
         import.close();
-        Reader::withhold_from(&mut next);
+        InfluxReaderHandle::withhold_from(&mut next);
         next.arg("node")
             .arg("--config")
             .arg(host.config())
@@ -200,12 +200,12 @@ pub(crate) async fn run(args: Container, env: Env) -> Result<(), Fail> {
 }
 
 async fn prepare(
-    args: &Container,
-    host: &Host,
-    variables: &Variables,
+    args: &ContainerArgs,
+    host: &HostDirectory,
+    variables: &ContainerVariables,
     import: &mut FirstImport,
     env: &Env,
-) -> Result<Record, Fail> {
+) -> Result<HostRecord, Fail> {
     import.decide(args, variables, env).await?;
     volume::warn_of_mounts(&host.dir);
     volume::check(host)?;
@@ -220,15 +220,18 @@ async fn prepare(
     if let Some(file) = args.join.as_ref().filter(|_| !host.has_run()) {
         wait_for_invitation(file).await?;
     }
-    let invited = match args.join.as_ref().map(|file| Invited::read(Some(file), env)).transpose() {
-        // A member needs no invitation, so its file may be gone, empty or expired. Docker puts a
-        // directory in its place.
-        Err(Fail::Failed(why)) if host.has_run() => {
-            tell(&format!("note: this node has joined, and starts without an invitation ({why})"));
-            None
-        }
-        read => read?,
-    };
+    let invited =
+        match args.join.as_ref().map(|file| InvitedNode::read(Some(file), env)).transpose() {
+            // A member needs no invitation, so its file may be gone, empty or expired. Docker puts
+            // a directory in its place.
+            Err(Fail::Failed(why)) if host.has_run() => {
+                tell(&format!(
+                    "note: this node has joined, and starts without an invitation ({why})"
+                ));
+                None
+            }
+            read => read?,
+        };
 
     // Installing it again would take back the CAs that were added since.
     let invited =
@@ -264,37 +267,37 @@ async fn prepare(
 /// Waits while the directory of an invitation is there, and the file is not. Another container may
 /// be about to write it.
 async fn wait_for_invitation(file: &Path) -> Result<(), Fail> {
-    let mut patience = Patience::new(INVITATION_TIMEOUT);
+    let mut pacer = WaitPacer::new(INVITATION_TIMEOUT);
     while file.parent().is_some_and(Path::is_dir) && matches!(file.try_exists(), Ok(false)) {
         let file = file.display();
         let why = format!(
             "the invitation {file} does not exist. Make it with 'quorate invite NAME --advertise \
              HOST' on the node that has the CA"
         );
-        patience.pause(&why).await?;
+        pacer.pause(&why).await?;
     }
     Ok(())
 }
 
 /// The address of a node that has no invitation. A node that others dial keeps its address unless
 /// it is given another.
-fn advertised(args: &Container, host: &Host) -> Result<Advertised, Fail> {
+fn advertised(args: &ContainerArgs, host: &HostDirectory) -> Result<AdvertisedAddress, Fail> {
     let is_dialled = args.join.is_some() || !host.members().is_empty();
     let present = host.setting("advertise").filter(|_| is_dialled);
-    let default = || Advertised::parse(present.as_deref().unwrap_or("127.0.0.1"));
+    let default = || AdvertisedAddress::parse(present.as_deref().unwrap_or("127.0.0.1"));
     args.advertise.clone().map_or_else(default, Ok).map_err(Fail::failed)
 }
 
 /// Prepares the node that founds the cluster, or has founded it.
 async fn found(
-    args: &Container,
-    host: &Host,
-    earlier: Option<Record>,
-    variables: &Variables,
+    args: &ContainerArgs,
+    host: &HostDirectory,
+    earlier: Option<HostRecord>,
+    variables: &ContainerVariables,
     import: &mut FirstImport,
-    advertised: &Advertised,
+    advertised: &AdvertisedAddress,
     env: &Env,
-) -> Result<Record, Fail> {
+) -> Result<HostRecord, Fail> {
     // Once the node has a certificate, the commands beside it may be the ones that dial.
     if !host.has_run() && !host.certs().exists() && !advertised.is_loopback() {
         let time = Duration::from_secs(load(None, None)?.node.found_after_s);
@@ -312,22 +315,22 @@ async fn found(
     start_first(args, host, record, variables, import, certify, env).await
 }
 
-fn load(file: Option<&Path>, machine: Option<Machine>) -> Result<Settings, Fail> {
-    settings::open(file, |text| settings::read(text, Memory::new(None, machine), true))
+fn load(file: Option<&Path>, machine: Option<Machine>) -> Result<NodeFileSettings, Fail> {
+    settings::open(file, |text| settings::read(text, MemoryAllowance::new(None, machine), true))
 }
 
 /// Takes the configured founder through its first start, unless that is over. `certify` gives the
 /// node its certificate.
 async fn start_first(
-    args: &Container,
-    host: &Host,
-    mut record: Record,
-    variables: &Variables,
+    args: &ContainerArgs,
+    host: &HostDirectory,
+    mut record: HostRecord,
+    variables: &ContainerVariables,
     import: &mut FirstImport,
     certify: impl FnOnce() -> Result<(), Fail>,
     env: &Env,
-) -> Result<Record, Fail> {
-    let Settings { node, hosted, memory } = load(Some(&host.config()), Machine::read())?;
+) -> Result<HostRecord, Fail> {
+    let NodeFileSettings { node, hosted, memory } = load(Some(&host.config()), Machine::read())?;
     let is_open = hosted.gateway_settings.open;
     if record.is_finished && (is_open || record.is_closed) {
         variables.note_that_they_are_unused("the first start is over");
@@ -342,7 +345,7 @@ async fn start_first(
     }
 
     // An unreadable file stops a first start before it founds a cluster.
-    let setup = if record.is_finished { None } else { Some(Setup::read()?) };
+    let setup = if record.is_finished { None } else { Some(InitialSetup::read()?) };
     import.begin()?;
     certify()?;
 
@@ -355,8 +358,12 @@ async fn start_first(
     }
 
     let least_free = node.journal.segment_bytes;
-    let inputs =
-        first_start::Inputs { variables, scripts: &scripts, setup: setup.as_ref(), import };
+    let inputs = first_start::FirstStartInputs {
+        variables,
+        scripts: &scripts,
+        setup: setup.as_ref(),
+        import,
+    };
     let ended =
         first_start::run(host, &mut record, node, &hosted.gateway_settings, inputs, env).await;
     ended.map_err(|fail| import.explain(fail, least_free))?;
@@ -368,7 +375,11 @@ async fn start_first(
     Ok(record)
 }
 
-fn configure(host: &Host, advertised: &Advertised, variables: &Variables) -> Result<(), Fail> {
+fn configure(
+    host: &HostDirectory,
+    advertised: &AdvertisedAddress,
+    variables: &ContainerVariables,
+) -> Result<(), Fail> {
     let service = &variables.service;
     let (listen, usual) = wildcards(advertised);
     let gateway = service.endpoints.address.clone().unwrap_or_else(|| usual.into());
@@ -383,13 +394,13 @@ fn configure(host: &Host, advertised: &Advertised, variables: &Variables) -> Res
 }
 
 /// Where the node will listen.
-fn listen_address(host: &Host, advertised: &Advertised) -> SocketAddr {
+fn listen_address(host: &HostDirectory, advertised: &AdvertisedAddress) -> SocketAddr {
     let set = host.setting("listen").and_then(|address| address.parse().ok());
     set.unwrap_or_else(|| wildcards(advertised).0)
 }
 
 /// The addresses on which the node and its gateway listen. The wildcard of IPv6 takes IPv4 too.
-fn wildcards(advertised: &Advertised) -> (SocketAddr, SocketAddr) {
+fn wildcards(advertised: &AdvertisedAddress) -> (SocketAddr, SocketAddr) {
     let any = |is_both, port| {
         if is_both {
             SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))

@@ -19,7 +19,7 @@ use quorate_certs::{
 use rustix::{fs::Mode, process::umask};
 
 use super::{
-    ADMIN, DIR_VARIABLE, Host, lasting,
+    ADMIN, DIR_VARIABLE, HostDirectory, lasting,
     service::{PUBLIC_CA, publish_ca},
 };
 use crate::{fail::Fail, output::Output, tell};
@@ -34,16 +34,16 @@ and revocations stay. Every start of such a node does this by itself.";
 
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Extend {
+pub(crate) struct ExtendCertsArgs {
     /// Directory of the host [default: /etc/quorate]
     #[arg(long, env = DIR_VARIABLE, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: &Extend) -> Result<(), Fail> {
+pub(crate) fn run(args: &ExtendCertsArgs) -> Result<(), Fail> {
     // Root may write the certificates, and the node must read them. No key is written.
     umask(Mode::WGRP | Mode::WOTH);
-    let host = Host::at(args.dir.clone())?;
+    let host = HostDirectory::at(args.dir.clone())?;
     let mut out = Output::new();
     out.line(&match host.extend()? {
         Some(true) => host.extended(),
@@ -59,14 +59,14 @@ pub(crate) fn run(args: &Extend) -> Result<(), Fail> {
 /// Extends the certificates with which a node is about to start, if they are those of a host.
 pub(crate) fn before_start(certs: &Path) {
     let Ok(certs) = std::path::absolute(certs) else { return };
-    if let Some(Ok(host)) = certs.parent().map(|dir| Host::at(Some(dir.to_owned())))
+    if let Some(Ok(host)) = certs.parent().map(|dir| HostDirectory::at(Some(dir.to_owned())))
         && host.certs() == certs
     {
         host.try_to_extend();
     }
 }
 
-impl Host {
+impl HostDirectory {
     /// Extends the certificates, and tells the user of a change or a failure.
     pub(super) fn try_to_extend(&self) {
         match self.extend() {

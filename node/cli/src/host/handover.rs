@@ -20,7 +20,7 @@ use clap::ArgMatches;
 use rustix::process::geteuid;
 
 use super::{
-    Host,
+    HostDirectory,
     container::volume::{UID_VARIABLE, give, walk},
 };
 use crate::tell_with_help;
@@ -36,7 +36,7 @@ impl NodeUser {
     /// The owner of the node's directory, if this process runs in a container.
     pub(crate) fn of_container() -> Option<Self> {
         let uid = env::var(UID_VARIABLE).ok()?.parse().ok()?;
-        let directory = Host::from_env().ok().and_then(|host| fs::metadata(host.dir).ok());
+        let directory = HostDirectory::from_env().ok().and_then(|host| fs::metadata(host.dir).ok());
         let owner = directory.filter(|directory| directory.uid() != 0);
         Some(
             owner.map_or(Self { uid, gid: uid }, |owner| Self {
@@ -75,7 +75,7 @@ impl NodeUser {
 
 /// An entry of a directory. A file that is replaced gets another inode or owner.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Entry {
+struct DirEntryIdentity {
     path: PathBuf,
     inode: u64,
     uid: u32,
@@ -86,7 +86,7 @@ struct OutputPlace {
     directory: PathBuf,
     /// The beginning of their names. A state file has a lock beside it, for example.
     prefix: OsString,
-    before: BTreeSet<Entry>,
+    before: BTreeSet<DirEntryIdentity>,
 }
 
 impl OutputPlace {
@@ -104,25 +104,25 @@ impl OutputPlace {
         Some(place)
     }
 
-    fn entries(&self) -> BTreeSet<Entry> {
+    fn entries(&self) -> BTreeSet<DirEntryIdentity> {
         let prefix = self.prefix.as_encoded_bytes();
         let all = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         all.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(prefix))
             .filter_map(|entry| {
                 let found = entry.metadata().ok()?;
-                Some(Entry { path: entry.path(), inode: found.ino(), uid: found.uid() })
+                Some(DirEntryIdentity { path: entry.path(), inode: found.ino(), uid: found.uid() })
             })
             .collect()
     }
 }
 
 /// What root must look at when its command has ended.
-pub(crate) struct Handover {
+pub(crate) struct OwnershipHandover {
     user: NodeUser,
     places: Vec<OutputPlace>,
 }
 
-impl Handover {
+impl OwnershipHandover {
     /// Notes what exists at each path of the command line. Returns `None` unless root runs the
     /// command in a container.
     pub(crate) fn prepare(matches: &ArgMatches) -> Option<Self> {
@@ -148,7 +148,7 @@ impl Handover {
         }
 
         // A node that runs as root keeps its files.
-        let host = Host::from_env().ok().filter(|host| host.is_named && host.is_set_up());
+        let host = HostDirectory::from_env().ok().filter(|host| host.is_named && host.is_set_up());
         if let Some(dir) = host.and_then(|host| host.dir.canonicalize().ok())
             && fs::metadata(&dir).is_ok_and(|found| !is_of_root(&found))
         {

@@ -17,8 +17,8 @@ use quorate_protocol::name;
 use serde_json::json;
 
 use super::{
-    ADMIN, Host, Record,
-    addresses::{Advertised, Place},
+    ADMIN, HostDirectory, HostRecord,
+    addresses::{AdvertisedAddress, NodeSetupFlags},
     invite::record_certificate,
     lasting,
 };
@@ -38,10 +38,10 @@ Other commands on this host find the cluster without flags. After --dir, set QUO
 /// Create a cluster on this host, and start its first node
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Init {
+pub(crate) struct InitArgs {
     /// Name or IP address at which clients and other hosts reach this one; the default port is 7100
-    #[arg(long, value_name = "HOST[:PORT]", value_parser = Advertised::parse)]
-    advertise: Advertised,
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = AdvertisedAddress::parse)]
+    advertise: AdvertisedAddress,
     /// Name of this node
     #[arg(long, value_name = "NAME", default_value = "n1", value_parser = plain_name)]
     name: String,
@@ -52,7 +52,7 @@ pub(crate) struct Init {
     #[arg(long, value_name = "NAME")]
     san: Vec<String>,
     #[command(flatten)]
-    place: Place,
+    place: NodeSetupFlags,
     /// Print JSON for scripts
     #[arg(long)]
     json: bool,
@@ -75,8 +75,8 @@ pub(crate) fn check_cluster_name(name: &str) -> Result<(), String> {
     ))
 }
 
-pub(crate) async fn run(args: Init, env: Env) -> Result<(), Fail> {
-    let host = Host::at(args.place.dir.clone())?;
+pub(crate) async fn run(args: InitArgs, env: Env) -> Result<(), Fail> {
+    let host = HostDirectory::at(args.place.dir.clone())?;
     host.check_service()?;
     if !host.has_run() {
         check_cluster_name(&args.cluster).map_err(Fail::usage)?;
@@ -107,11 +107,15 @@ pub(crate) async fn run(args: Init, env: Env) -> Result<(), Fail> {
 
 /// The record of the founder of this name. A host that has been anything else, or has lost its
 /// data, is refused.
-pub(super) fn founder(host: &Host, earlier: Option<Record>, name: &str) -> Result<Record, Fail> {
+pub(super) fn founder(
+    host: &HostDirectory,
+    earlier: Option<HostRecord>,
+    name: &str,
+) -> Result<HostRecord, Fail> {
     match earlier.filter(|record| {
         host.has_run() || record.is_finished || (!record.seeds.is_empty() && host.certs().exists())
     }) {
-        Some(Record { name, .. }) if !host.has_run() => {
+        Some(HostRecord { name, .. }) if !host.has_run() => {
             Err(Fail::failed(format!("this host was set up as node {name}, whose data is gone"))
                 .help(
                     "to return to its cluster, invite the host again and run 'quorate join FILE \
@@ -121,7 +125,7 @@ pub(super) fn founder(host: &Host, earlier: Option<Record>, name: &str) -> Resul
         }
         None if name == ADMIN => Err(Fail::usage("the name admin is reserved for the first admin")
             .help("choose another --name")),
-        None => Ok(Record { name: name.to_owned(), ..Record::default() }),
+        None => Ok(HostRecord { name: name.to_owned(), ..HostRecord::default() }),
         Some(record) if record.seeds.is_empty() && record.name == name => Ok(record),
         Some(record) => Err(Fail::failed(format!(
             "this host is node {} of a cluster, so nothing was changed",
@@ -135,7 +139,7 @@ pub(super) fn founder(host: &Host, earlier: Option<Record>, name: &str) -> Resul
 /// Creates the CA and the certificates of the node and the admin, unless the node has run with
 /// them.
 pub(super) fn certify(
-    host: &Host,
+    host: &HostDirectory,
     cluster: &str,
     name: &str,
     sans: &[String],
@@ -163,7 +167,7 @@ pub(super) fn certify(
 
 /// Tells the cluster of the certificates of [`certify`].
 pub(super) async fn record_certificates(
-    host: &Host,
+    host: &HostDirectory,
     client: &Client,
     now: UnixTime,
 ) -> Result<(), Fail> {
@@ -188,7 +192,7 @@ pub(super) async fn admin_token(client: &Client, name: &str) -> Result<String, F
     Ok(secret?.reveal().to_owned())
 }
 
-fn report(args: &Init, host: &Host, token: Option<&str>) -> Result<(), Fail> {
+fn report(args: &InitArgs, host: &HostDirectory, token: Option<&str>) -> Result<(), Fail> {
     let mut out = Output::new();
     let pki = host.pki();
     if args.json {

@@ -12,8 +12,10 @@ use quorate_protocol::definition::{Certificate, Edit};
 use rustix::fs::{FileType, Mode, fchmod, fstat};
 use serde_json::json;
 
-use super::{Host, addresses::Advertised, init::plain_name, lasting, loopback};
-use crate::{certs::roles, connect::Connect, fail::Fail, output::Output, tell, tell_with_help};
+use super::{HostDirectory, addresses::AdvertisedAddress, init::plain_name, lasting, loopback};
+use crate::{
+    certs::roles, connect::ConnectFlags, fail::Fail, output::Output, tell, tell_with_help,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -31,14 +33,14 @@ file that QUORATE_INVITE_FILE names, or in QUORATE_INVITE itself.";
 /// Print an invitation for another host, an application or an operator
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Invite {
+pub(crate) struct InviteArgs {
     /// Name of the node or client: letters, digits, '.', '_' and '-'
     #[arg(value_parser = plain_name)]
     name: String,
     /// Name or IP address at which clients and other hosts reach the new node; the default port is
     /// 7100
-    #[arg(long, value_name = "HOST[:PORT]", value_parser = Advertised::parse, required_unless_present = "client")]
-    advertise: Option<Advertised>,
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = AdvertisedAddress::parse, required_unless_present = "client")]
+    advertise: Option<AdvertisedAddress>,
     /// Additional DNS name or IP address of the node's gateway, for its certificate; may repeat
     #[arg(long, value_name = "NAME")]
     san: Vec<String>,
@@ -52,12 +54,13 @@ pub(crate) struct Invite {
     #[arg(long, value_name = "DIR")]
     ca: Option<PathBuf>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(args: InviteArgs, env: Env) -> Result<(), Fail> {
     let own = args.connect.seeds.check(&env)?;
-    let pki = args.ca.clone().map_or_else(|| Host::from_env().map(|host| host.pki()), Ok)?;
+    let pki =
+        args.ca.clone().map_or_else(|| HostDirectory::from_env().map(|host| host.pki()), Ok)?;
     if !pki.join(CA_KEY).exists() {
         return Err(Fail::failed(format!("the CA's key is not in {}", pki.display()))
             .help(
@@ -80,7 +83,7 @@ pub(crate) async fn run(args: Invite, env: Env) -> Result<(), Fail> {
         };
 
         let map = client.map();
-        let advertise = args.advertise.as_ref().map(Advertised::address);
+        let advertise = args.advertise.as_ref().map(AdvertisedAddress::address);
         if let Some(other) = map
             .active_nodes()
             .find(|node| Some(&node.addr) == advertise.as_ref() && node.name != *name)

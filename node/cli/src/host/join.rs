@@ -20,8 +20,8 @@ use quorate_node::{NodeConfig, start::StandIn};
 use tokio::time::timeout;
 
 use super::{
-    Host, Record,
-    addresses::{Advertised, Place},
+    HostDirectory, HostRecord,
+    addresses::{AdvertisedAddress, NodeSetupFlags},
     loopback, reach,
 };
 use crate::{
@@ -54,7 +54,7 @@ Next, on the host that has the CA:
 /// Make this host a node of the cluster that has invited it
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Join {
+pub(crate) struct JoinArgs {
     /// File of the invitation, or - for standard input [default: QUORATE_INVITE, or the file in
     /// QUORATE_INVITE_FILE]
     #[arg(value_name = "FILE")]
@@ -66,20 +66,20 @@ pub(crate) struct Join {
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = host_port)]
     connect: Vec<String>,
     #[command(flatten)]
-    place: Place,
+    place: NodeSetupFlags,
 }
 
 /// A node's invitation that was checked.
-pub(super) struct Invited {
+pub(super) struct InvitedNode {
     invitation: Invitation,
     pub(super) name: String,
-    pub(super) advertised: Advertised,
+    pub(super) advertised: AdvertisedAddress,
     /// Where the node will listen. If this is set, the members must reach the host there before it
     /// joins.
     pub(super) listen: Option<SocketAddr>,
 }
 
-impl Invited {
+impl InvitedNode {
     pub(super) fn read(file: Option<&Path>, env: &Env) -> Result<Self, Fail> {
         let file =
             file.map(|file| if file == Path::new("-") { Path::new("/dev/stdin") } else { file });
@@ -98,8 +98,10 @@ impl Invited {
             .identity()
             .name()
             .to_owned();
-        let Some(advertised) =
-            invitation.advertise.as_deref().and_then(|address| Advertised::parse(address).ok())
+        let Some(advertised) = invitation
+            .advertise
+            .as_deref()
+            .and_then(|address| AdvertisedAddress::parse(address).ok())
         else {
             return Err(Fail::failed(format!("this invitation is for the client {name}")).help(
                 "make an invitation for a host with 'quorate invite NAME --advertise HOST'",
@@ -129,7 +131,7 @@ impl Invited {
     }
 
     /// Gives the host the certificate of this invitation.
-    pub(super) fn install(&self, host: &Host) -> Result<(), Fail> {
+    pub(super) fn install(&self, host: &HostDirectory) -> Result<(), Fail> {
         self.invitation.install(&host.certs()).map_err(|error| match error {
             IssueError::OtherAuthority(_) => Fail::failed(error).help(host.afresh()),
             other => Fail::failed(other),
@@ -137,7 +139,7 @@ impl Invited {
     }
 
     /// Whether the host has the certificate of this invitation.
-    pub(super) fn is_installed(&self, host: &Host, env: &Env) -> bool {
+    pub(super) fn is_installed(&self, host: &HostDirectory, env: &Env) -> bool {
         let present = Credentials::load(&host.certs(), env.unix_time()).ok();
         let both = present.zip(self.invitation.credentials(env.unix_time()).ok());
         both.is_some_and(|(present, invited)| present.chain() == invited.chain())
@@ -147,15 +149,15 @@ impl Invited {
     /// certificate.
     pub(super) async fn accept(
         &self,
-        host: &Host,
-        earlier: Option<Record>,
+        host: &HostDirectory,
+        earlier: Option<HostRecord>,
         replace: bool,
         env: &Env,
-    ) -> Result<Record, Fail> {
+    ) -> Result<HostRecord, Fail> {
         let earlier = earlier.filter(|_| host.has_run());
         let is_founder = earlier.as_ref().is_some_and(|record| record.seeds.is_empty());
-        let mut record =
-            earlier.unwrap_or_else(|| Record { name: self.name.clone(), ..Record::default() });
+        let mut record = earlier
+            .unwrap_or_else(|| HostRecord { name: self.name.clone(), ..HostRecord::default() });
         if record.name != self.name {
             return Err(Fail::failed(format!(
                 "this host is node {} of a cluster, and the invitation is for {}, so nothing was \
@@ -231,7 +233,12 @@ impl Invited {
         member
     }
 
-    async fn check_name(&self, host: &Host, client: &Client, replace: bool) -> Result<(), Fail> {
+    async fn check_name(
+        &self,
+        host: &HostDirectory,
+        client: &Client,
+        replace: bool,
+    ) -> Result<(), Fail> {
         if !replace {
             let current = client.current_map(ClientConfig::default().connect_timeout).await;
             current.map_err(|error| {
@@ -269,10 +276,10 @@ impl Invited {
     }
 }
 
-pub(crate) async fn run(args: Join, env: Env) -> Result<(), Fail> {
-    let mut invited = Invited::read(args.file.as_deref(), &env)?;
+pub(crate) async fn run(args: JoinArgs, env: Env) -> Result<(), Fail> {
+    let mut invited = InvitedNode::read(args.file.as_deref(), &env)?;
     invited.connect_to(&args.connect);
-    let host = Host::at(args.place.dir.clone())?;
+    let host = HostDirectory::at(args.place.dir.clone())?;
     host.check_service()?;
     let (_lock, earlier) = host.lock()?;
     let configuration = args.place.configuration(&host, &invited.advertised)?;

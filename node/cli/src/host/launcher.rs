@@ -18,7 +18,7 @@ use std::{
 use quorate_protocol::name::shell_word;
 
 use super::{
-    Host,
+    HostDirectory,
     moved::{is_host, is_same},
     script::{self, quoted},
     unusable,
@@ -33,7 +33,7 @@ const PLAIN_START: &str = "'quorate node --certs DIR/certs --config DIR/node.tom
 pub(crate) fn follow() -> Result<(), Fail> {
     let line: Vec<_> = env::args_os().skip(1).collect();
     let Some((dir, flags)) = script::released_line(&line) else { return Ok(()) };
-    let origin = Host::at(Some(dir.to_owned()))?;
+    let origin = HostDirectory::at(Some(dir.to_owned()))?;
     // The package's unit and a container have such a line, but no script.
     if origin.is_system() || (is_host(dir) && origin.script().is_empty()) {
         return Ok(());
@@ -48,10 +48,10 @@ pub(crate) fn follow() -> Result<(), Fail> {
 }
 
 /// The directory whose script has started this process, if the launcher says so.
-fn started(origin: &Host) -> Result<Option<Host>, Fail> {
+fn started(origin: &HostDirectory) -> Result<Option<HostDirectory>, Fail> {
     let host_of = |file: PathBuf| {
         let file = fs::canonicalize(file).ok().filter(|file| file.ends_with("run"))?;
-        let host = Host::at(Some(file.parent()?.to_owned())).ok()?;
+        let host = HostDirectory::at(Some(file.parent()?.to_owned())).ok()?;
         (is_host(&host.dir) && script::is_released(&host.script(), &origin.dir)).then_some(host)
     };
 
@@ -70,7 +70,9 @@ fn started(origin: &Host) -> Result<Option<Host>, Fail> {
         return Ok(named.pop());
     }
 
-    named.extend(["run".into(), Host::from_env()?.dir.join("run")].into_iter().filter_map(host_of));
+    named.extend(
+        ["run".into(), HostDirectory::from_env()?.dir.join("run")].into_iter().filter_map(host_of),
+    );
     let dir = origin.dir.display();
     if let Some(copy) = named.iter().find(|host| !is_same(&host.dir, &origin.dir)) {
         return Err(Fail::failed(format!(

@@ -5,7 +5,7 @@
 
 use quorate_client::Error;
 
-use super::addresses::Advertised;
+use super::addresses::AdvertisedAddress;
 use crate::{fail::Fail, tell_with_help};
 
 /// How a cluster gets an address that others reach.
@@ -18,7 +18,7 @@ const ADVICE: [&str; 3] = [
 /// Describes the problem if all of these addresses of members are loopback addresses.
 fn problem(members: &[String]) -> Option<String> {
     let is_loopback = |address: &String| {
-        Advertised::parse(address).is_ok_and(|advertised| advertised.is_loopback())
+        AdvertisedAddress::parse(address).is_ok_and(|advertised| advertised.is_loopback())
     };
     let first = members.first().filter(|_| members.iter().all(is_loopback))?;
     Some(format!(
@@ -33,14 +33,14 @@ fn refusal(facts: String) -> Fail {
 
 /// Names that problem if a joining host has reached nobody, because 0.1.3 has made such
 /// invitations.
-pub(super) fn explain(error: &Error, members: &[String], node: &Advertised) -> Option<Fail> {
+pub(super) fn explain(error: &Error, members: &[String], node: &AdvertisedAddress) -> Option<Fail> {
     let problem = problem(members).filter(|_| !node.is_loopback())?;
     Some(refusal(format!("{problem} ({error})")))
 }
 
 /// Refuses to invite a node on another host into such a cluster. A client may be meant for this
 /// host, so it gets a warning.
-pub(super) fn check(members: &[String], node: Option<&Advertised>) -> Result<(), Fail> {
+pub(super) fn check(members: &[String], node: Option<&AdvertisedAddress>) -> Result<(), Fail> {
     match (problem(members), node) {
         (Some(problem), Some(node)) if !node.is_here() => return Err(refusal(problem)),
         (Some(problem), None) => {

@@ -25,7 +25,7 @@ use quorate_protocol::shell;
 use serde_json::json;
 use toml::de::DeTable;
 
-use super::{Host, RECORD, Record, script, unusable};
+use super::{HostDirectory, HostRecord, RECORD, script, unusable};
 use crate::{fail::Fail, node::directories::IDENTITY, tell};
 
 const DATA: &str = "data";
@@ -36,24 +36,24 @@ const PATHS: [&str; 5] =
     [DATA, MEMBERS, CERTIFICATE, "gateway_settings.tls_key", "gateway_settings.collectd_typesdb"];
 
 /// An absolute path in `node.toml`.
-struct Written {
+struct ConfiguredPath {
     setting: &'static str,
     /// The place of its value in the file.
     place: Range<usize>,
     path: PathBuf,
 }
 
-fn absolute_paths(text: &str) -> Vec<Written> {
+fn absolute_paths(text: &str) -> Vec<ConfiguredPath> {
     let Ok(file) = DeTable::parse(text) else { return Vec::new() };
-    let written = |setting: &'static str| {
+    let configured = |setting: &'static str| {
         let value = match setting.split_once('.') {
             Some((table, name)) => file.get_ref().get(table)?.get_ref().as_table()?.get(name)?,
             None => file.get_ref().get(setting)?,
         };
         let path = PathBuf::from(value.get_ref().as_str()?);
-        path.is_absolute().then(|| Written { setting, place: value.span(), path })
+        path.is_absolute().then(|| ConfiguredPath { setting, place: value.span(), path })
     };
-    PATHS.into_iter().filter_map(written).collect()
+    PATHS.into_iter().filter_map(configured).collect()
 }
 
 pub(super) fn is_host(dir: &Path) -> bool {
@@ -66,19 +66,19 @@ fn is_there(setting: &str, path: &Path) -> bool {
 }
 
 /// What the files of a directory say about where it comes from.
-struct Move<'h> {
+struct DirectoryMove<'h> {
     dir: &'h Path,
     /// The text of `node.toml`.
     text: String,
-    paths: Vec<Written>,
+    paths: Vec<ConfiguredPath>,
     /// There are several if the files were corrected at different times.
     origins: Vec<PathBuf>,
     /// Whether `host.json` has a place.
     is_recorded: bool,
 }
 
-impl<'h> Move<'h> {
-    fn of(host: &'h Host) -> Self {
+impl<'h> DirectoryMove<'h> {
+    fn of(host: &'h HostDirectory) -> Self {
         let text = fs::read_to_string(host.config()).unwrap_or_default();
         let record = host.record().ok().flatten();
         let recorded = record.and_then(|record| record.place).map(PathBuf::from);
@@ -105,7 +105,10 @@ impl<'h> Move<'h> {
     }
 
     fn path(&self, setting: &str) -> Option<&Path> {
-        self.paths.iter().find(|written| written.setting == setting).map(|written| &*written.path)
+        self.paths
+            .iter()
+            .find(|configured| configured.setting == setting)
+            .map(|configured| &*configured.path)
     }
 
     /// The directory for which `cluster_file` has its default, unless the user has chosen that
@@ -132,7 +135,7 @@ impl<'h> Move<'h> {
     }
 
     /// The path in this directory that takes the place of one in an origin.
-    fn own(&self, Written { setting, path, .. }: &Written) -> Option<PathBuf> {
+    fn own(&self, ConfiguredPath { setting, path, .. }: &ConfiguredPath) -> Option<PathBuf> {
         let holds = |origin: &&PathBuf| {
             // A copy may lie inside its origin.
             path.starts_with(origin)
@@ -160,21 +163,21 @@ fn shared_with(dir: &Path, data: &Path) -> Option<PathBuf> {
 
 /// Whether the operator has chosen between the data of a copy and the newer data of its origin.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Choice {
+pub(super) enum CopyDataChoice {
     Unmade,
     OwnData,
 }
 
-impl Host {
+impl HostDirectory {
     /// The path that a setting means in this directory, whether or not the file has been rewritten.
     pub(super) fn own_path(&self, setting: &str, path: PathBuf) -> PathBuf {
         let variable = env::var_os(format!("QUORATE__{}", setting.to_uppercase()));
         if variable.is_some_and(|value| !value.is_empty()) {
             return path;
         }
-        let found = Move::of(self);
-        let written = found.paths.iter().find(|written| written.setting == setting);
-        written.and_then(|written| found.own(written)).unwrap_or(path)
+        let found = DirectoryMove::of(self);
+        let configured = found.paths.iter().find(|configured| configured.setting == setting);
+        configured.and_then(|configured| found.own(configured)).unwrap_or(path)
     }
 
     /// The original of a copy whose node has never started. A directory with only settings and
@@ -184,14 +187,14 @@ impl Host {
         let is_original = |dir: &PathBuf| {
             is_host(dir) && self.has_authority_of(&Self { dir: dir.clone(), is_named: true })
         };
-        let original = Move::of(self).origins.into_iter().find(is_original)?;
+        let original = DirectoryMove::of(self).origins.into_iter().find(is_original)?;
         // An earlier release may run here without having rewritten the files.
         (is_whole && !self.has_process()).then(|| original.display().to_string())
     }
 
     /// Refuses a copy that still shares a store with the original.
     pub(super) fn check_own(&self, data: &Path) -> Result<(), Fail> {
-        let origins = Move::of(self).origins;
+        let origins = DirectoryMove::of(self).origins;
         let shared = origins.iter().find_map(|origin| Some((origin, shared_with(origin, data)?)));
         let Some((origin, store)) = shared else { return Ok(()) };
         let dir = self.dir.display();
@@ -212,7 +215,7 @@ impl Host {
 
     /// Refuses a copy whose origin has later writes. Under 0.1.6 or earlier, the copy's own node
     /// may have put them there.
-    fn check_newest(&self, found: &Move<'_>, data: &Path) -> Result<(), Fail> {
+    fn check_newest(&self, found: &DirectoryMove<'_>, data: &Path) -> Result<(), Fail> {
         let of_origins =
             found.origins.iter().flat_map(|origin| [data_of(origin), Some(origin.join(DATA))]);
         let Some(newer) = of_origins.flatten().find(|other| copies::has_later_writes(other, data))
@@ -235,14 +238,14 @@ impl Host {
 
     /// Rewrites `node.toml`, `run` and the recorded place for this directory. `data` is the
     /// directory that the node is going to open.
-    pub(super) fn adopt(&self, data: &Path, choice: Choice) -> Result<(), Fail> {
+    pub(super) fn adopt(&self, data: &Path, choice: CopyDataChoice) -> Result<(), Fail> {
         if !is_host(&self.dir) {
             return Ok(());
         }
 
         self.check_own(data)?;
-        let found = Move::of(self);
-        if !found.is_recorded && choice == Choice::Unmade {
+        let found = DirectoryMove::of(self);
+        if !found.is_recorded && choice == CopyDataChoice::Unmade {
             self.check_newest(&found, data)?;
         }
         if let Some(original) = found.origins.iter().find_map(|origin| data_of(origin)) {
@@ -252,7 +255,7 @@ impl Host {
         let mut edits: Vec<_> = found
             .paths
             .iter()
-            .filter_map(|written| Some((written.place.clone(), found.own(written)?)))
+            .filter_map(|configured| Some((configured.place.clone(), found.own(configured)?)))
             .collect();
         edits.sort_by_key(|(place, _)| place.start);
         let mut text = found.text.clone();
@@ -291,7 +294,7 @@ impl Host {
     fn record_place(&self) -> Result<(), Fail> {
         // The node itself needs no record, so a damaged one does not stop it.
         let Ok(Some(record)) = self.record() else { return Ok(()) };
-        self.save(&Record { place: None, ..record })
+        self.save(&HostRecord { place: None, ..record })
     }
 
     pub(super) fn script(&self) -> String {
@@ -315,8 +318,8 @@ pub(crate) fn before_start(config: &Path, data: Option<&Path>) -> Result<(), Fai
     let Some(dir) = file.as_deref().and_then(Path::parent).filter(|dir| is_host(dir)) else {
         return Ok(());
     };
-    let host = Host::at(Some(dir.to_owned()))?;
-    host.adopt(&data.map_or_else(|| host.data(), Path::to_owned), Choice::Unmade)
+    let host = HostDirectory::at(Some(dir.to_owned()))?;
+    host.adopt(&data.map_or_else(|| host.data(), Path::to_owned), CopyDataChoice::Unmade)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use quorate_client::Client;
 use quorate_node::tools::copies;
 use tokio::time::timeout;
 
-use super::{DIR_VARIABLE, Host};
+use super::{DIR_VARIABLE, HostDirectory};
 use crate::fail::Fail;
 
 /// How long a command waits for its own node, once another member has answered.
@@ -23,17 +23,17 @@ const OWN_NODE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a command wants with the node of a directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum NodeUsePurpose {
     /// The command starts the node, which finds out for itself whether it is a copy.
     Start,
     /// The command acts on the node's cluster.
     Use,
 }
 
-impl Host {
+impl HostDirectory {
     /// Refuses a directory whose commands would reach a twin of its node, as far as this machine's
     /// files and processes show.
-    pub(super) fn check_directory(&self, purpose: Purpose) -> Result<(), Fail> {
+    pub(super) fn check_directory(&self, purpose: NodeUsePurpose) -> Result<(), Fail> {
         let own = self.dir.display();
         if let Some(other) = self.stand_in() {
             let other = other.display();
@@ -45,7 +45,7 @@ impl Host {
                 .help(format!("stop that node and start this one, or set {DIR_VARIABLE}={other}")),
             );
         }
-        if purpose == Purpose::Start {
+        if purpose == NodeUsePurpose::Start {
             return Ok(());
         }
 

@@ -17,8 +17,8 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, Subcommand};
 use quorate_client::Env;
 
-use self::invitations::{Answer, Invitations, Patience};
-use super::{DIR_VARIABLE, Host, Record};
+use self::invitations::{PodInvitations, PodProbeAnswer, WaitPacer};
+use super::{DIR_VARIABLE, HostDirectory, HostRecord};
 use crate::{fail::Fail, output::Output};
 
 /// How long `found` waits for the pods to answer, and then for them to join.
@@ -33,15 +33,15 @@ in none, so repeating it does no harm. It returns when all of them have joined."
 
 /// Set up a cluster on Kubernetes
 #[derive(Debug, Subcommand)]
-pub(crate) enum Pods {
-    Invite(invite::Invite),
-    Found(Found),
+pub(crate) enum PodsCommand {
+    Invite(invite::InvitePodsArgs),
+    Found(FoundClusterArgs),
 }
 
 /// Create the cluster that the pods are waiting for
 #[derive(Args, Debug)]
 #[command(after_help = FOUND)]
-pub(crate) struct Found {
+pub(crate) struct FoundClusterArgs {
     /// Directory of this pod's node
     #[arg(long, env = DIR_VARIABLE, value_name = "DIR")]
     dir: PathBuf,
@@ -50,21 +50,21 @@ pub(crate) struct Found {
     invitations: PathBuf,
 }
 
-pub(crate) async fn run(command: Pods, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(command: PodsCommand, env: Env) -> Result<(), Fail> {
     let text = match command {
-        Pods::Invite(args) => invite::run(&args, &env)?,
-        Pods::Found(args) => found(args, &env).await?,
+        PodsCommand::Invite(args) => invite::run(&args, &env)?,
+        PodsCommand::Found(args) => found(args, &env).await?,
     };
     let mut out = Output::new();
     out.line(&text)?;
     out.flush()
 }
 
-async fn found(args: Found, env: &Env) -> Result<String, Fail> {
+async fn found(args: FoundClusterArgs, env: &Env) -> Result<String, Fail> {
     const EXISTS: &str =
         "The cluster exists, so nothing was changed. Empty pods join it by themselves.";
-    let host = Host::at(Some(args.dir))?;
-    let all = Invitations::read(&args.invitations, env)?;
+    let host = HostDirectory::at(Some(args.dir))?;
+    let all = PodInvitations::read(&args.invitations, env)?;
     host.check_namespace()?;
     if host.has_run() {
         return Ok(EXISTS.to_owned());
@@ -76,10 +76,10 @@ async fn found(args: Found, env: &Env) -> Result<String, Fail> {
             .help(format!("run this in {first}")));
     }
 
-    let mut patience = Patience::new(TIME_LIMIT);
+    let mut pacer = WaitPacer::new(TIME_LIMIT);
     loop {
         let answers = all.ask_others(env).await?;
-        if answers.iter().any(|(_, answer)| *answer == Answer::Member) {
+        if answers.iter().any(|(_, answer)| *answer == PodProbeAnswer::Member) {
             return Ok(EXISTS.to_owned());
         }
         let Some(why) = answers.iter().find_map(|(_, answer)| answer.silence()) else { break };
@@ -91,21 +91,22 @@ async fn found(args: Found, env: &Env) -> Result<String, Fail> {
              its invitation from the Secret. The silent ones are: {}",
             names.join(", ")
         );
-        patience.pause(&why).await?;
+        pacer.pause(&why).await?;
     }
 
     // The waiting process has the lock of the directory, and writes nothing before a cluster or
     // this record exists.
     if host.record()?.is_none() {
-        host.save(&Record { name: all.oldest()?.name.clone(), ..Record::default() })?;
+        host.save(&HostRecord { name: all.oldest()?.name.clone(), ..HostRecord::default() })?;
     }
 
-    let mut patience = Patience::new(TIME_LIMIT);
+    let mut pacer = WaitPacer::new(TIME_LIMIT);
     loop {
         let answers = all.ask(all.addresses(), env).await?;
-        let Some((late, _)) = answers.iter().find(|(_, answer)| *answer != Answer::Member) else {
+        let Some((late, _)) = answers.iter().find(|(_, answer)| *answer != PodProbeAnswer::Member)
+        else {
             return Ok("The cluster is founded, and all pods have joined it.".to_owned());
         };
-        patience.pause(&format!("{late} is not a member yet; its log says why")).await?;
+        pacer.pause(&format!("{late} is not a member yet; its log says why")).await?;
     }
 }

@@ -14,7 +14,7 @@ use quorate_protocol::{map::Node, message::Relay};
 use quorate_status::{STATUS_TIMEOUT, Survey, cannot_reach};
 use tokio::time::{Instant, sleep};
 
-use super::Host;
+use super::HostDirectory;
 use crate::{fail::Fail, tell, tell_with_help};
 
 /// For how long a direction may fail before the node has joined, and afterwards.
@@ -42,7 +42,10 @@ async fn insist(limit: Duration, check: impl AsyncFn() -> Vec<String>) -> Result
 
 /// Where the node of a host will listen: as its new `configuration` says, or else as the file that
 /// it has.
-pub(super) fn listen_address(host: &Host, configuration: Option<&str>) -> Option<SocketAddr> {
+pub(super) fn listen_address(
+    host: &HostDirectory,
+    configuration: Option<&str>,
+) -> Option<SocketAddr> {
     let Some(text) = configuration else { return host.setting("listen")?.parse().ok() };
     text.parse::<toml::Table>().ok()?.get("listen")?.as_str()?.parse().ok()
 }

@@ -21,14 +21,14 @@ use quorate_node::tools::{CLUSTER_FILE, DataError, Files, Inventory, Owner, fina
 use quorate_protocol::{name::shell_word, shell};
 
 use super::{
-    ADMIN, DIALLED, DIR_VARIABLE, Host, IMPORT_STATE, RECORD, Record,
+    ADMIN, DIALLED, DIR_VARIABLE, HostDirectory, HostRecord, IMPORT_STATE, RECORD,
     container::{LAST_START, first_import},
     service::PUBLIC_CA,
 };
 use crate::{
     confirm::confirm,
     fail::Fail,
-    memory::Memory,
+    memory::MemoryAllowance,
     node::{directories::has_identity, settings},
     output::Output,
     tell, tell_with_help,
@@ -48,7 +48,7 @@ only two members.";
 /// Delete the node of this host, to start afresh
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Reset {
+pub(crate) struct ResetArgs {
     /// Directory that 'quorate init', 'join' or 'container' was given [default: those of the
     /// systemd unit]
     #[arg(long, env = DIR_VARIABLE, value_name = "DIR")]
@@ -62,8 +62,8 @@ pub(crate) struct Reset {
     yes: bool,
 }
 
-pub(crate) fn run(args: &Reset) -> Result<(), Fail> {
-    let host = Host::at(args.dir.clone())?;
+pub(crate) fn run(args: &ResetArgs) -> Result<(), Fail> {
+    let host = HostDirectory::at(args.dir.clone())?;
     let mut out = Output::new();
     let _lock = host.dir.exists().then(|| host.lock_directory()).transpose()?;
     host.check_settings()?;
@@ -150,7 +150,7 @@ const fn held(inventory: &Inventory) -> &'static str {
 }
 
 /// Names what cannot be had back.
-fn warn(host: &Host, inventory: &Inventory, files: &Files, name: &str) {
+fn warn(host: &HostDirectory, inventory: &Inventory, files: &Files, name: &str) {
     if inventory.may_lose_writes() {
         tell(&format!("warning: this deletes {}, which may exist nowhere else", held(inventory)));
     }
@@ -182,7 +182,7 @@ fn warn(host: &Host, inventory: &Inventory, files: &Files, name: &str) {
     }
 }
 
-impl Host {
+impl HostDirectory {
     /// The advice with which refusals end. It names `reset` only if that cannot lose a point.
     pub(super) fn afresh(&self) -> String {
         let data = self.data();
@@ -209,7 +209,7 @@ impl Host {
     /// Refuses settings that the node would refuse, because they say where its data is.
     fn check_settings(&self) -> Result<(), Fail> {
         let file = Some(self.config()).filter(|file| file.symlink_metadata().is_ok());
-        let read = |text: &str| settings::read(text, Memory::default(), true).map(drop);
+        let read = |text: &str| settings::read(text, MemoryAllowance::default(), true).map(drop);
         match settings::open(file.as_deref(), read) {
             Err(Fail::Usage(why) | Fail::Failed(why)) => Err(Fail::failed(format!(
                 "{why}; the settings say where the node's data is, so nothing was deleted; correct them, and repeat this \
@@ -229,7 +229,7 @@ impl Host {
         &self,
         inventory: &Inventory,
         files: &Files,
-        record: Option<&Record>,
+        record: Option<&HostRecord>,
         name: &str,
     ) -> Vec<String> {
         let data = self.data();

@@ -11,17 +11,17 @@ use std::{
 
 use quorate_certs::files::CA_CERT;
 
-use super::{Host, moved::is_same};
+use super::{HostDirectory, moved::is_same};
 use crate::node::directories::has_identity;
 
-struct Running {
+struct NodeProcessPaths {
     /// Its directory in `/proc`.
     process: PathBuf,
     /// The directory of its settings, as it names that.
     dir: PathBuf,
 }
 
-impl Running {
+impl NodeProcessPaths {
     fn all() -> impl Iterator<Item = Self> {
         fs::read_dir("/proc")
             .into_iter()
@@ -48,7 +48,7 @@ impl Running {
         }
     }
 
-    fn is_of(&self, host: &Host) -> bool {
+    fn is_of(&self, host: &HostDirectory) -> bool {
         match fs::metadata(self.seen()) {
             Ok(_) => is_same(&self.seen(), &host.dir),
             Err(error) => error.kind() == io::ErrorKind::PermissionDenied && self.dir == host.dir,
@@ -72,8 +72,8 @@ impl Running {
 
     /// Whether the commands of a host would take this node for their own, although it has other
     /// data.
-    fn stands_in_for(&self, host: &Host) -> bool {
-        let other = Host { dir: self.seen(), is_named: true };
+    fn stands_in_for(&self, host: &HostDirectory) -> bool {
+        let other = HostDirectory { dir: self.seen(), is_named: true };
         is_same(&self.process.join("ns/net"), Path::new("/proc/self/ns/net"))
             && other.has_authority_of(host)
             && other.setting("advertise") == host.setting("advertise")
@@ -82,7 +82,7 @@ impl Running {
     }
 }
 
-impl Host {
+impl HostDirectory {
     /// Whether the nodes of both hosts trust the same CAs.
     pub(super) fn has_authority_of(&self, other: &Self) -> bool {
         let authority = |host: &Self| fs::read(host.certs().join(CA_CERT)).ok();
@@ -91,12 +91,12 @@ impl Host {
 
     /// Whether a node runs with the settings of this host.
     pub(super) fn has_process(&self) -> bool {
-        Running::all().any(|node| node.is_of(self))
+        NodeProcessPaths::all().any(|node| node.is_of(self))
     }
 
     /// Whether the node of this host runs with other data, which a flag or a variable has given it.
     pub(super) fn runs_without(&self, data: &Path) -> bool {
-        Running::all().any(|node| {
+        NodeProcessPaths::all().any(|node| {
             node.is_of(self) && node.is_told_its_data() && node.lacks(&data.join("LOCK"))
         })
     }
@@ -108,6 +108,6 @@ impl Host {
             return None;
         }
 
-        Running::all().find(|node| node.stands_in_for(self)).map(|node| node.dir)
+        NodeProcessPaths::all().find(|node| node.stands_in_for(self)).map(|node| node.dir)
     }
 }

@@ -21,9 +21,9 @@ use quorate_status::Survey;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    Host, Record,
-    addresses::Advertised,
-    own_node::Purpose,
+    HostDirectory, HostRecord,
+    addresses::AdvertisedAddress,
+    own_node::NodeUsePurpose,
     script::{self, quoted},
     unusable, write,
 };
@@ -61,7 +61,7 @@ pub(super) fn publish_ca(directory: &Path) -> Result<(), Fail> {
     disk::replace_with_mode(public, &text, 0o644).map_err(unusable(public))
 }
 
-impl Host {
+impl HostDirectory {
     /// Refuses to set up the system's directory where its service could not be started.
     pub(super) fn check_service(&self) -> Result<(), Fail> {
         let refusal = if !self.is_system() {
@@ -83,7 +83,7 @@ impl Host {
     }
 
     /// Starts the node unless it runs, and returns when it and its gateway work.
-    pub(super) async fn start(&self, record: &Record, client: &Client) -> Result<(), Fail> {
+    pub(super) async fn start(&self, record: &HostRecord, client: &Client) -> Result<(), Fail> {
         // A node that runs already may just have got the certificate of an invitation.
         self.try_to_extend();
         let flags = record.start_flags();
@@ -140,7 +140,7 @@ impl Host {
         })?;
 
         // The process that has answered may be the original of this directory.
-        self.check_directory(Purpose::Use)?;
+        self.check_directory(NodeUsePurpose::Use)?;
         self.check_reached(client).await
     }
 
@@ -211,7 +211,7 @@ impl Host {
     }
 
     /// The lines that say where the page is, and how to reach and control the node.
-    pub(super) fn summary(&self, advertised: &Advertised) -> String {
+    pub(super) fn summary(&self, advertised: &AdvertisedAddress) -> String {
         let port = self.gateway();
         let page =
             port.map(|address| format!("  web page  https://{}/\n", advertised.at(address.port())));
@@ -234,7 +234,7 @@ impl Host {
 
 /// Waits until the node of this record answers, follows a leader, has finished joining, and can do
 /// its work.
-pub(super) async fn wait_for_member(client: &Client, record: &Record) -> Result<(), String> {
+pub(super) async fn wait_for_member(client: &Client, record: &HostRecord) -> Result<(), String> {
     let name = record.name.as_str();
     let begun = Instant::now();
     let mut told = Instant::now();
@@ -300,14 +300,14 @@ mod tests {
     async fn the_network_is_blamed_for_a_silent_node_only_if_there_are_others() {
         let directory = tempfile::tempdir().unwrap();
         let env = Env::system();
-        let host = Host::at(Some(directory.path().to_owned())).unwrap();
+        let host = HostDirectory::at(Some(directory.path().to_owned())).unwrap();
         certify(&host, "prod", "n1", &[], env.unix_time()).unwrap();
         let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = silent.local_addr().unwrap().to_string();
         let client = Client::builder().seed(address.clone()).certificates(host.certs());
         let client = client.connect_lazy().unwrap();
         for (seeds, words) in [(Vec::new(), "starting"), (vec![address], "UDP")] {
-            let record = Record { name: "n1".to_owned(), seeds, ..Record::default() };
+            let record = HostRecord { name: "n1".to_owned(), seeds, ..HostRecord::default() };
             let why = wait_for_member(&client, &record).await.unwrap_err();
             assert!(why.contains(words), "{why}");
         }

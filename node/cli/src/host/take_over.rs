@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate_node::tools::copies;
 
-use super::{DIR_VARIABLE, Host, moved::Choice, unusable};
+use super::{DIR_VARIABLE, HostDirectory, moved::CopyDataChoice, unusable};
 use crate::{fail::Fail, node::directories::has_identity, output::Output};
 
 const EXAMPLES: &str = "\
@@ -29,7 +29,7 @@ copy start with its own data.";
 /// Let a copied or displaced directory serve as its node
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct TakeOver {
+pub(crate) struct TakeOverArgs {
     /// Directory that 'quorate init', 'join' or 'container' has set up [default: that of the
     /// systemd unit]
     #[arg(long, env = DIR_VARIABLE, value_name = "DIR")]
@@ -39,8 +39,8 @@ pub(crate) struct TakeOver {
     data: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: &TakeOver) -> Result<(), Fail> {
-    let host = Host::at(args.dir.clone())?;
+pub(crate) fn run(args: &TakeOverArgs) -> Result<(), Fail> {
+    let host = HostDirectory::at(args.dir.clone())?;
     let data = args.data.clone().unwrap_or_else(|| host.data());
     if !has_identity(&data) {
         return Err(Fail::failed(format!(
@@ -50,7 +50,7 @@ pub(crate) fn run(args: &TakeOver) -> Result<(), Fail> {
         .help("name the copy with --dir or --data, or use sudo"));
     }
     if args.data.is_none() {
-        host.adopt(&data, Choice::OwnData)?;
+        host.adopt(&data, CopyDataChoice::OwnData)?;
     }
     let had_twin = copies::forget_twin(&data).map_err(unusable(&data))?;
     let mut out = Output::new();

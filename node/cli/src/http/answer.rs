@@ -7,16 +7,16 @@ use hyper::{
     header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue},
 };
 
-use super::{Source, subject};
+use super::{MonitoringSource, subject};
 
 const METRICS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-type Answer = Response<Full<Bytes>>;
+type MonitoringResponse = Response<Full<Bytes>>;
 
 /// hyper leaves the body away where the method is HEAD.
-pub(super) fn answer(source: &Source, method: &Method, path: &str) -> Answer {
+pub(super) fn answer(source: &MonitoringSource, method: &Method, path: &str) -> MonitoringResponse {
     if method != Method::GET && method != Method::HEAD {
         let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, TEXT, "use GET\n".to_owned());
         answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
@@ -42,14 +42,14 @@ pub(super) fn answer(source: &Source, method: &Method, path: &str) -> Answer {
 }
 
 /// Builds the answer to `/health` or `/ready` from the result of the check and its JSON body.
-fn health(is_ok: bool, body: String) -> Answer {
+fn health(is_ok: bool, body: String) -> MonitoringResponse {
     let status = if is_ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let mut answer = text(status, JSON, body + "\n");
     answer.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     answer
 }
 
-fn text(status: StatusCode, kind: HeaderValue, body: String) -> Answer {
+fn text(status: StatusCode, kind: HeaderValue, body: String) -> MonitoringResponse {
     let mut answer = Response::new(Full::new(Bytes::from(body)));
     *answer.status_mut() = status;
     answer.headers_mut().insert(CONTENT_TYPE, kind);

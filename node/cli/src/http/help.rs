@@ -12,18 +12,19 @@ mod shard;
 
 /// The type of a metric.
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum ExportedMetricKind {
     Counter,
     Gauge,
     Histogram,
 }
 
-use Kind::{Counter, Gauge, Histogram};
+use ExportedMetricKind::{Counter, Gauge, Histogram};
 
 /// The name, type and meaning of a metric.
-type Metric = (&'static str, Kind, &'static str);
+type MetricDescription = (&'static str, ExportedMetricKind, &'static str);
 
-const TABLES: [&[Metric]; 4] = [client::METRICS, gateway::METRICS, node::METRICS, shard::METRICS];
+const TABLES: [&[MetricDescription]; 4] =
+    [client::METRICS, gateway::METRICS, node::METRICS, shard::METRICS];
 
 /// The meaning of a metric.
 pub(super) fn meaning(name: &str) -> &'static str {

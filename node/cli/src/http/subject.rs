@@ -11,7 +11,7 @@ use quorate_node::tools::{Health, Obstacle, View};
 use serde_json::{Value, json};
 
 /// The node or gateway whose health is reported.
-pub(crate) enum Subject {
+pub(crate) enum HealthSubject {
     /// A node that does not serve yet.
     Starting(Obstacle),
     /// A container whose first start imports InfluxDB's files, with the text of its progress.
@@ -21,7 +21,7 @@ pub(crate) enum Subject {
     Gateway(Client, Level),
 }
 
-impl Subject {
+impl HealthSubject {
     /// Whether the subject can do its work, and the details as JSON.
     pub(super) fn health(&self) -> (bool, String) {
         match self {

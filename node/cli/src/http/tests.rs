@@ -13,16 +13,16 @@ use tokio::{
 use super::*;
 
 /// A server with metrics of its own: the process has only one recorder.
-async fn server() -> (Http, metrics_exporter_prometheus::PrometheusRecorder) {
+async fn server() -> (MetricsServer, metrics_exporter_prometheus::PrometheusRecorder) {
     server_with(HttpConfig::default()).await
 }
 
 async fn server_with(
     config: HttpConfig,
-) -> (Http, metrics_exporter_prometheus::PrometheusRecorder) {
+) -> (MetricsServer, metrics_exporter_prometheus::PrometheusRecorder) {
     let recorder = PrometheusBuilder::new().build_recorder();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    (Http::serve(Some(listener), recorder.handle(), Default::default(), config), recorder)
+    (MetricsServer::serve(Some(listener), recorder.handle(), Default::default(), config), recorder)
 }
 
 /// What comes back for these bytes until the server closes.
@@ -69,7 +69,7 @@ async fn a_gateway_without_a_node_is_as_well_as_its_client() {
     let credentials = ca.issue_client_in_memory("gateway", Role::Write.into(), now).unwrap();
     let client = Client::builder().seed(silent.local_addr().unwrap().to_string());
     let client = client.credentials(credentials).connect_lazy().unwrap();
-    http.watch(Subject::Gateway(client.clone(), quorate_client::Level::Quorum));
+    http.watch(HealthSubject::Gateway(client.clone(), quorate_client::Level::Quorum));
     let answer = send(http.addr().unwrap(), b"GET /health HTTP/1.0\r\n\r\n").await;
     assert!(answer.contains(" 503 ") && answer.contains("\"reason\":\"no_node\""), "{answer}");
     client.close().await;

@@ -1,8 +1,8 @@
 //! Shows the events of an import on standard error: a progress bar for each phase, and messages
 //! above it.
 //!
-//! Invariant: the bar appears only on a terminal, and disappears when the [`Progress`] is dropped.
-//! Elsewhere, a line says how far the import has come, twice a minute.
+//! Invariant: the bar appears only on a terminal, and disappears when the [`ImportProgressBar`] is
+//! dropped. Elsewhere, a line says how far the import has come, twice a minute.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget};
 use quorate_import::{Event, ImportOptions, Phase};
 
 use crate::{
-    progress::{Throttle, animate, short},
+    progress::{LineThrottle, animate, short},
     table::grouped,
     tell,
 };
@@ -20,9 +20,9 @@ const LINE_EVERY: Duration = Duration::from_secs(30);
 const RETRY_LINE_EVERY: Duration = Duration::from_secs(10);
 
 /// The bar of one import.
-pub(super) struct Progress(ProgressBar);
+pub(super) struct ImportProgressBar(ProgressBar);
 
-impl Progress {
+impl ImportProgressBar {
     pub(super) fn new(is_hidden: bool) -> Self {
         let target =
             if is_hidden { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
@@ -34,8 +34,8 @@ impl Progress {
     /// Makes an import with these options report to this bar.
     pub(super) fn follow(&self, options: ImportOptions) -> ImportOptions {
         let bar = self.0.clone();
-        let lines = Throttle::new(LINE_EVERY, LINE_EVERY);
-        let retry_lines = Throttle::new(Duration::ZERO, RETRY_LINE_EVERY);
+        let lines = LineThrottle::new(LINE_EVERY, LINE_EVERY);
+        let retry_lines = LineThrottle::new(Duration::ZERO, RETRY_LINE_EVERY);
         options.on_event(move |event| match event {
             Event::Began(phase, steps) => begin(&bar, phase, steps),
             Event::Advanced(steps) => advance(&bar, steps, &lines),
@@ -49,7 +49,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ImportProgressBar {
     fn drop(&mut self) {
         self.0.finish_and_clear();
     }
@@ -70,7 +70,7 @@ fn begin(bar: &ProgressBar, phase: Phase, steps: u64) {
     animate(bar, "{prefix} {wide_bar} {percent}% {msg}{elapsed} left {eta}");
 }
 
-fn advance(bar: &ProgressBar, steps: u64, lines: &Throttle) {
+fn advance(bar: &ProgressBar, steps: u64, lines: &LineThrottle) {
     bar.inc(steps);
     let done = bar.position();
     let all = bar.length().unwrap_or_default();

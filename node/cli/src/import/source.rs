@@ -44,13 +44,13 @@ pub(super) struct SourceArgs {
     ca: Option<PathBuf>,
 }
 
-pub(super) enum Source {
+pub(super) enum InfluxImportSource {
     Server(Box<Influx>),
     Files(Box<InfluxFiles>),
 }
 
 impl SourceArgs {
-    pub(super) fn open(&self) -> Result<Source, Fail> {
+    pub(super) fn open(&self) -> Result<InfluxImportSource, Fail> {
         let root = self.source.as_deref().unwrap_or(Path::new(""));
         let names_directories =
             self.meta_dir.is_some() || self.data_dir.is_some() || self.wal_dir.is_some();
@@ -68,7 +68,7 @@ impl SourceArgs {
             }
             let influx = Influx::new(url, self.ca.as_deref()).map_err(Fail::usage)?;
             let password = secret::from_env(PASSWORD_VARIABLE)?;
-            return Ok(Source::Server(Box::new(
+            return Ok(InfluxImportSource::Server(Box::new(
                 influx.credentials(self.username.clone(), password),
             )));
         }
@@ -93,7 +93,7 @@ impl SourceArgs {
         } else {
             InfluxFiles::open(root)
         };
-        Ok(Source::Files(Box::new(files.map_err(explain)?)))
+        Ok(InfluxImportSource::Files(Box::new(files.map_err(explain)?)))
     }
 }
 

@@ -85,7 +85,7 @@ pub(crate) fn mounts() -> String {
 }
 
 /// A line of `mountinfo`.
-pub(crate) struct Mount<'m> {
+pub(crate) struct MountEntry<'m> {
     /// The directory of the file system that is mounted.
     pub(super) root: &'m str,
     /// The type of the file system.
@@ -94,7 +94,7 @@ pub(crate) struct Mount<'m> {
     pub(super) is_protected: bool,
 }
 
-impl<'m> Mount<'m> {
+impl<'m> MountEntry<'m> {
     /// The mount that `path` is on.
     pub(crate) fn of(path: &Path, mounts: &'m str) -> Option<Self> {
         let is_read_only = |options: &str| options.split(',').next() == Some("ro");
@@ -127,7 +127,7 @@ impl<'m> Mount<'m> {
 
 /// The type of the file system that `path` is on, if that is a network file system.
 fn network<'m>(path: &Path, mounts: &'m str) -> Option<&'m str> {
-    Mount::of(path, mounts).map(|mount| mount.kind).filter(|kind| NETWORK.contains(kind))
+    MountEntry::of(path, mounts).map(|mount| mount.kind).filter(|kind| NETWORK.contains(kind))
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
     Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields,
 )]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Hosted {
+pub(crate) struct HostedGatewayConfig {
     /// The address of a gateway in this node's process: HTTP for Telegraf, Prometheus and others,
     /// see 'quorate gateway --help'. None by default. `:8086` means all addresses, and port 0 takes
     /// a free port.
@@ -39,7 +39,7 @@ pub(crate) struct Hosted {
     pub(crate) gateway_settings: GatewayConfig,
 }
 
-impl Hosted {
+impl HostedGatewayConfig {
     /// The names of its fields.
     pub(super) const NAMES: [&str; 2] = ["gateway", "gateway_settings"];
 
@@ -148,27 +148,35 @@ mod tests {
     #[test]
     fn a_taken_port_is_told_before_the_node_starts() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-        let hosted =
-            Hosted { gateway: taken.local_addr().ok().map(Into::into), ..Hosted::default() };
+        let hosted = HostedGatewayConfig {
+            gateway: taken.local_addr().ok().map(Into::into),
+            ..HostedGatewayConfig::default()
+        };
         let Err(Fail::Failed(why)) = hosted.try_port() else { panic!("it was taken") };
         assert!(why.contains("choose another address"), "{why}");
 
         // A child process of another test can hold the listener for a moment after it is dropped,
         // so the free port is one that the system chooses.
-        let free = Hosted { gateway: "127.0.0.1:0".parse().ok(), ..Hosted::default() };
+        let free = HostedGatewayConfig {
+            gateway: "127.0.0.1:0".parse().ok(),
+            ..HostedGatewayConfig::default()
+        };
         assert!(free.try_port().is_ok());
     }
 
     #[test]
     fn an_address_that_others_reach_needs_tls_or_a_word() {
-        let mut hosted = Hosted { gateway: "0.0.0.0:8086".parse().ok(), ..Hosted::default() };
+        let mut hosted = HostedGatewayConfig {
+            gateway: "0.0.0.0:8086".parse().ok(),
+            ..HostedGatewayConfig::default()
+        };
         let Err(Fail::Usage(why)) = hosted.check() else { panic!("it was taken") };
         for way in ["gateway_settings.tls_cert", "gateway_settings.plain"] {
             assert!(why.contains(way), "{why}");
         }
         hosted.gateway_settings.plain = true;
         assert!(hosted.check().is_ok());
-        assert_eq!(hosted.differences(&Hosted::default()), Hosted::NAMES);
+        assert_eq!(hosted.differences(&HostedGatewayConfig::default()), HostedGatewayConfig::NAMES);
         assert!(hosted.differences(&hosted).is_empty());
     }
 }

@@ -10,8 +10,8 @@ use quorate_gateway::GatewayConfig;
 use quorate_protocol::shell;
 use toml::{Table, Value};
 
-use super::{reference::sections, settings::Settings};
-use crate::{fail::Fail, memory::Memory};
+use super::{reference::sections, settings::NodeFileSettings};
+use crate::{fail::Fail, memory::MemoryAllowance};
 
 const HEAD: &str = "\
 # Settings of a Quorate node, for 'quorate node --config FILE'.
@@ -105,7 +105,7 @@ const EXAMPLES: [(&str, &str); 17] = [
 /// The file for a gateway that runs by itself.
 pub(crate) fn print_gateway(
     config: &GatewayConfig,
-    memory: Memory,
+    memory: MemoryAllowance,
     all: bool,
 ) -> Result<String, Fail> {
     let table = |config: &GatewayConfig| Table::try_from(config).map_err(Fail::failed);
@@ -114,30 +114,30 @@ pub(crate) fn print_gateway(
     values.extend(Table::try_from(memory.setting).map_err(Fail::failed)?);
     let name_of: NameOf =
         |full| full.strip_prefix("gateway_settings.").or((full == "memory").then_some(full));
-    Ok(File { values, defaults, name_of }.print(GATEWAY_HEAD, all))
+    Ok(ConfigFilePrinter { values, defaults, name_of }.print(GATEWAY_HEAD, all))
 }
 
 /// The file for a node.
-pub(super) fn print(settings: &Settings, all: bool) -> Result<String, Fail> {
-    let table = |settings: &Settings| settings.table().map_err(Fail::failed);
-    let derived = Settings::derived(settings.memory, settings.hosted.gateway.is_some());
+pub(super) fn print(settings: &NodeFileSettings, all: bool) -> Result<String, Fail> {
+    let table = |settings: &NodeFileSettings| settings.table().map_err(Fail::failed);
+    let derived = NodeFileSettings::derived(settings.memory, settings.hosted.gateway.is_some());
     let values = table(settings)?;
     let mut defaults = table(&derived)?;
     defaults.remove("memory");
-    Ok(File { values, defaults, name_of: |full| Some(full) }.print(HEAD, all))
+    Ok(ConfigFilePrinter { values, defaults, name_of: |full| Some(full) }.print(HEAD, all))
 }
 
 /// Gives the name that a setting of a node's file has in another file, or `None` if that file lacks
 /// it.
 type NameOf = fn(&str) -> Option<&str>;
 
-struct File {
+struct ConfigFilePrinter {
     values: Table,
     defaults: Table,
     name_of: NameOf,
 }
 
-impl File {
+impl ConfigFilePrinter {
     /// Prints the common settings, and then the others: all of them, or those that are set.
     fn print(&self, head: &str, all: bool) -> String {
         let mut out = head.to_owned();

@@ -13,13 +13,13 @@ use quorate_node::config::{
 use quorate_transport::config::{CertificatesConfig, TransportConfig};
 
 use super::{
-    hosted::Hosted,
+    hosted::HostedGatewayConfig,
     settings::{HINT_DELIVERY, RELEASED_NAME},
 };
 use crate::memory::MemorySetting;
 
 /// The settings of one table of the file.
-pub(super) struct Section {
+pub(super) struct SettingsSection {
     /// The name of the table. It is empty for the settings outside all tables.
     pub(super) table: &'static str,
     pub(super) about: String,
@@ -27,7 +27,7 @@ pub(super) struct Section {
     pub(super) settings: Vec<(String, String)>,
 }
 
-impl Section {
+impl SettingsSection {
     fn of<T: Documented + DocumentedFields>(table: &'static str) -> Self {
         let dot = if table.is_empty() { "" } else { "." };
         let fields = T::FIELD_NAMES.iter().zip(T::FIELD_DOCS);
@@ -38,25 +38,25 @@ impl Section {
 }
 
 /// All settings, table by table.
-pub(super) fn sections() -> Vec<Section> {
-    let mut top = Section::of::<NodeConfig>("");
-    top.settings.extend(Section::of::<MemorySetting>("").settings);
-    top.settings.extend(Section::of::<Hosted>("").settings);
+pub(super) fn sections() -> Vec<SettingsSection> {
+    let mut top = SettingsSection::of::<NodeConfig>("");
+    top.settings.extend(SettingsSection::of::<MemorySetting>("").settings);
+    top.settings.extend(SettingsSection::of::<HostedGatewayConfig>("").settings);
     let mut sections = vec![
         top,
-        Section::of::<TransportConfig>("transport"),
-        Section::of::<CertificatesConfig>("certificates"),
-        Section::of::<LimitsConfig>("limits"),
-        Section::of::<JournalConfig>("journal"),
-        Section::of::<ShardConfig>("shard"),
-        Section::of::<FeedConfig>("feed"),
-        Section::of::<HandoffConfig>("handoff"),
-        Section::of::<DrainConfig>(HINT_DELIVERY),
-        Section::of::<MetaConfig>("meta"),
-        Section::of::<LeavingConfig>("leaving"),
-        Section::of::<HttpConfig>("http_limits"),
-        Section::of::<GatewayConfig>("gateway_settings"),
-        Section::of::<Limits>("gateway_settings.query"),
+        SettingsSection::of::<TransportConfig>("transport"),
+        SettingsSection::of::<CertificatesConfig>("certificates"),
+        SettingsSection::of::<LimitsConfig>("limits"),
+        SettingsSection::of::<JournalConfig>("journal"),
+        SettingsSection::of::<ShardConfig>("shard"),
+        SettingsSection::of::<FeedConfig>("feed"),
+        SettingsSection::of::<HandoffConfig>("handoff"),
+        SettingsSection::of::<DrainConfig>(HINT_DELIVERY),
+        SettingsSection::of::<MetaConfig>("meta"),
+        SettingsSection::of::<LeavingConfig>("leaving"),
+        SettingsSection::of::<HttpConfig>("http_limits"),
+        SettingsSection::of::<GatewayConfig>("gateway_settings"),
+        SettingsSection::of::<Limits>("gateway_settings.query"),
     ];
     let tables: Vec<&str> =
         sections.iter().map(|section| section.table).chain([RELEASED_NAME]).collect();

@@ -10,13 +10,13 @@ use std::{collections::BTreeSet, env, path::Path};
 use quorate_node::tools::CLUSTER_FILE;
 
 use super::{
-    directories::{Mount, existing, mounts},
-    settings::Settings,
+    directories::{MountEntry, existing, mounts},
+    settings::NodeFileSettings,
 };
 use crate::fail::Fail;
 
 /// The advice for a node with these settings and certificates, if the sandbox is in its way.
-pub(super) fn advice(settings: &Settings, certs: Option<&Path>) -> Option<String> {
+pub(super) fn advice(settings: &NodeFileSettings, certs: Option<&Path>) -> Option<String> {
     env::var_os("INVOCATION_ID")?;
     let node = &settings.node;
     let gateway = &settings.hosted.gateway_settings;
@@ -39,7 +39,7 @@ pub(super) fn advice(settings: &Settings, certs: Option<&Path>) -> Option<String
     let mut lines = BTreeSet::<String>::new();
     for (path, is_written) in paths {
         let Some(path) = path.and_then(|path| std::path::absolute(path).ok()) else { continue };
-        let Some(mount) = Mount::of(&existing(&path), &mounts) else { continue };
+        let Some(mount) = MountEntry::of(&existing(&path), &mounts) else { continue };
         let needed = drop_in(&mount, &path, is_written);
         if !needed.is_empty() {
             blocked.push(path.display().to_string());
@@ -67,7 +67,7 @@ pub(super) fn explain(fail: Fail, advice: Option<String>) -> Fail {
 }
 
 /// The lines of a drop-in that a path on this mount needs.
-fn drop_in(mount: &Mount<'_>, path: &Path, is_written: bool) -> Vec<String> {
+fn drop_in(mount: &MountEntry<'_>, path: &Path, is_written: bool) -> Vec<String> {
     let mut lines = Vec::new();
     if mount.root.ends_with("/inaccessible/dir") {
         lines.push("ProtectHome=read-only".to_owned());
@@ -105,7 +105,7 @@ mod tests {
             ("/tmp/data", true, "PrivateTmp=no\nReadWritePaths=/tmp/data"),
             ("/failed/quorate", true, ""),
         ] {
-            let mount = Mount::of(Path::new(path), mounts).unwrap();
+            let mount = MountEntry::of(Path::new(path), mounts).unwrap();
             assert_eq!(drop_in(&mount, Path::new(path), is_written).join("\n"), lines, "{path}");
         }
     }

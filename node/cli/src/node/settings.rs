@@ -14,25 +14,26 @@ use toml::{
     de::{DeTable, DeValue},
 };
 
-use super::{hosted::Hosted, variables};
+use super::{hosted::HostedGatewayConfig, variables};
 use crate::{
     fail::Fail,
-    memory::{Memory, MemorySetting, overlay},
+    memory::{MemoryAllowance, MemorySetting, overlay},
 };
 
 /// The content of a node's configuration file: the settings of the node's library, and those of the
 /// command.
 #[derive(Clone, Debug)]
-pub(crate) struct Settings {
+pub(crate) struct NodeFileSettings {
     pub(crate) node: NodeConfig,
-    pub(crate) hosted: Hosted,
-    pub(crate) memory: Memory,
+    pub(crate) hosted: HostedGatewayConfig,
+    pub(crate) memory: MemoryAllowance,
 }
 
-impl Settings {
+impl NodeFileSettings {
     /// The settings of an empty file.
-    pub(super) fn derived(memory: Memory, has_gateway: bool) -> Self {
-        let hosted = Hosted { gateway: None, gateway_settings: memory.for_gateway(true) };
+    pub(super) fn derived(memory: MemoryAllowance, has_gateway: bool) -> Self {
+        let hosted =
+            HostedGatewayConfig { gateway: None, gateway_settings: memory.for_gateway(true) };
         Self { node: memory.for_node(has_gateway), hosted, memory }
     }
 
@@ -63,27 +64,27 @@ const RATE: &str = "_per_s";
 
 /// What is wrong with a file.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Problem {
+pub(crate) struct ConfigFileProblem {
     /// The number of the line, counted from 1.
     line: usize,
     pub(super) message: String,
 }
 
 /// A range of the text, and its replacement.
-type Edit = (Range<usize>, String);
+type TextEdit = (Range<usize>, String);
 
 /// Reads the file at this path, applies the variables of the environment, and parses the result
 /// with `read`. Without a path, the file counts as empty.
 pub(crate) fn open<T>(
     file: Option<&Path>,
-    read: impl Fn(&str) -> Result<T, Problem>,
+    read: impl Fn(&str) -> Result<T, ConfigFileProblem>,
 ) -> Result<T, Fail> {
     let shown = file.unwrap_or(Path::new("")).display();
     let text = file.map(fs::read_to_string).transpose();
     let text = text
         .map_err(|error| Fail::failed(format!("cannot read {shown}: {error}")))?
         .unwrap_or_default();
-    let settings = read(&text).map_err(|Problem { line, message }| match file {
+    let settings = read(&text).map_err(|ConfigFileProblem { line, message }| match file {
         Some(_) => Fail::usage(format!("{shown} line {line}: {message}")),
         None => Fail::usage(message),
     })?;
@@ -97,7 +98,7 @@ pub(crate) fn open<T>(
 /// `read`.
 pub(crate) fn with_variables<T>(
     text: &str,
-    read: impl Fn(&str) -> Result<T, Problem>,
+    read: impl Fn(&str) -> Result<T, ConfigFileProblem>,
 ) -> Result<T, Fail> {
     let read = |text: &str| read(text).map_err(|problem| problem.message);
     read(&variables::apply(text, &variables::all(), |text| read(text).map(drop))?)
@@ -105,25 +106,30 @@ pub(crate) fn with_variables<T>(
 }
 
 /// Reads a node's file. `memory` and `has_gateway` say what the flags have set.
-pub(crate) fn read(text: &str, memory: Memory, has_gateway: bool) -> Result<Settings, Problem> {
-    let mut known = Settings::derived(memory, true).table().unwrap_or_default();
+pub(crate) fn read(
+    text: &str,
+    memory: MemoryAllowance,
+    has_gateway: bool,
+) -> Result<NodeFileSettings, ConfigFileProblem> {
+    let mut known = NodeFileSettings::derived(memory, true).table().unwrap_or_default();
     known.extend(known.get(HINT_DELIVERY).cloned().map(|table| (RELEASED_NAME.to_owned(), table)));
     let plain = with_units(text, &known)?;
     let mut node = DeTable::parse(&plain).map_err(|error| problem(&plain, &error))?;
     let memory = memory.or(take::<MemorySetting>(&plain, split_off(&mut node, &["memory"]))?);
-    let hosted = split_off(&mut node, &Hosted::NAMES);
-    let hosted = apply(&plain, hosted, &Settings::derived(memory, true).hosted, Table::new())?;
+    let hosted = split_off(&mut node, &HostedGatewayConfig::NAMES);
+    let hosted =
+        apply(&plain, hosted, &NodeFileSettings::derived(memory, true).hosted, Table::new())?;
     let derived = memory.for_node(has_gateway || hosted.gateway.is_some());
-    Ok(Settings { node: apply(&plain, node, &derived, Table::new())?, hosted, memory })
+    Ok(NodeFileSettings { node: apply(&plain, node, &derived, Table::new())?, hosted, memory })
 }
 
 /// Reads the file of a gateway that runs by itself. `memory` and the settings of `query` come from
 /// its flags.
 pub(crate) fn read_gateway(
     text: &str,
-    memory: Memory,
+    memory: MemoryAllowance,
     query: Table,
-) -> Result<(GatewayConfig, Memory), Problem> {
+) -> Result<(GatewayConfig, MemoryAllowance), ConfigFileProblem> {
     let plain = with_units(text, &Table::try_from(GatewayConfig::default()).unwrap_or_default())?;
     let mut all = DeTable::parse(&plain).map_err(|error| problem(&plain, &error))?;
     let memory = memory.or(take::<MemorySetting>(&plain, split_off(&mut all, &["memory"]))?);
@@ -143,7 +149,7 @@ fn apply<T: Serialize + DeserializeOwned>(
     table: Spanned<DeTable<'_>>,
     derived: &T,
     query: Table,
-) -> Result<T, Problem> {
+) -> Result<T, ConfigFileProblem> {
     // Only the table as it is written knows the lines of errors.
     take::<T>(text, table.clone())?;
     let mut written: Table = take(text, table)?;
@@ -153,15 +159,18 @@ fn apply<T: Serialize + DeserializeOwned>(
     {
         all.extend(query);
     }
-    overlay(derived, written).map_err(|message| Problem { line: 1, message })
+    overlay(derived, written).map_err(|message| ConfigFileProblem { line: 1, message })
 }
 
-fn take<T: DeserializeOwned>(text: &str, table: Spanned<DeTable<'_>>) -> Result<T, Problem> {
+fn take<T: DeserializeOwned>(
+    text: &str,
+    table: Spanned<DeTable<'_>>,
+) -> Result<T, ConfigFileProblem> {
     T::deserialize(Deserializer::from(table)).map_err(|error| problem(text, &error))
 }
 
 /// Rewrites the text so that every duration has its unit in the name of its setting.
-fn with_units(text: &str, known: &Table) -> Result<String, Problem> {
+fn with_units(text: &str, known: &Table) -> Result<String, ConfigFileProblem> {
     let table = DeTable::parse(text).map_err(|error| problem(text, &error))?;
     let mut edits = Vec::new();
     in_units(text, table.get_ref(), known, &mut edits)?;
@@ -179,8 +188,8 @@ fn in_units(
     text: &str,
     written: &DeTable<'_>,
     known: &Table,
-    edits: &mut Vec<Edit>,
-) -> Result<(), Problem> {
+    edits: &mut Vec<TextEdit>,
+) -> Result<(), ConfigFileProblem> {
     for (key, value) in written {
         let name: &str = key.get_ref();
         match (known.get(name), value.get_ref()) {
@@ -196,7 +205,7 @@ fn in_units(
 
                 let number = whole(time, *unit).map_err(|why| {
                     let line = line(text, value.span().start);
-                    Problem { line, message: format!("{name} = {time:?}: {why}") }
+                    ConfigFileProblem { line, message: format!("{name} = {time:?}: {why}") }
                 })?;
                 edits.push((key.span(), format!("{name}{end}")));
                 edits.push((value.span(), number.to_string()));
@@ -219,9 +228,9 @@ fn whole(time: &str, unit: u128) -> Result<u128, String> {
     }
 }
 
-fn problem(text: &str, error: &toml::de::Error) -> Problem {
+fn problem(text: &str, error: &toml::de::Error) -> ConfigFileProblem {
     let line = error.span().map_or(1, |span| line(text, span.start));
-    Problem { line, message: error.message().replace('\n', " ") }
+    ConfigFileProblem { line, message: error.message().replace('\n', " ") }
 }
 
 fn line(text: &str, at: usize) -> usize {
@@ -232,14 +241,15 @@ fn line(text: &str, at: usize) -> usize {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Settings, Problem> {
-        super::read(text, Memory::default(), false)
+    fn read(text: &str) -> Result<NodeFileSettings, ConfigFileProblem> {
+        super::read(text, MemoryAllowance::default(), false)
     }
 
     #[test]
     fn the_delivery_of_hints_keeps_its_released_name() {
-        let read =
-            |text: &str| super::read(text, Memory::default(), false).map(|all| all.node.drain);
+        let read = |text: &str| {
+            super::read(text, MemoryAllowance::default(), false).map(|all| all.node.drain)
+        };
         for table in ["drain", "hint_delivery"] {
             let config = read(&format!("[{table}]\nrate_limit = 5\ntimeout = \"2s\"")).unwrap();
             assert_eq!((config.rate_limit, config.timeout_ms), (5, 2_000));
@@ -284,7 +294,7 @@ mod tests {
         assert_eq!(both.hosted.gateway_settings.timeout_ms, 2_000);
         let wrong = read("zone = \"a\"\n[gateway_settings]\n\ntimeuot_ms = 5\n").unwrap_err();
         assert_eq!((wrong.line, wrong.message.contains("timeuot_ms")), (4, true), "{wrong:?}");
-        let read_alone = |text| read_gateway(text, Memory::default(), Table::new());
+        let read_alone = |text| read_gateway(text, MemoryAllowance::default(), Table::new());
         let (alone, _) = read_alone("timeout = \"2s\"\nopen = true\n").unwrap();
         assert_eq!((alone.timeout_ms, alone.open), (2_000, true));
         assert!(read_alone("zone = \"a\"").unwrap_err().message.contains("zone"));

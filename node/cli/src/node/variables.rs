@@ -76,13 +76,14 @@ fn flatten(prefix: &str, table: Table, lines: &mut BTreeMap<String, String>) {
 mod tests {
     use super::*;
     use crate::{
-        memory::Memory,
-        node::settings::{Settings, read},
+        memory::MemoryAllowance,
+        node::settings::{NodeFileSettings, read},
     };
 
-    fn settings(file: &str, variables: &[(String, String)]) -> Result<Settings, Fail> {
-        let read =
-            |text: &str| read(text, Memory::default(), true).map_err(|problem| problem.message);
+    fn settings(file: &str, variables: &[(String, String)]) -> Result<NodeFileSettings, Fail> {
+        let read = |text: &str| {
+            read(text, MemoryAllowance::default(), true).map_err(|problem| problem.message)
+        };
         Ok(read(&apply(file, variables, |text| read(text).map(drop))?).unwrap())
     }
 
@@ -95,7 +96,7 @@ mod tests {
 
     #[test]
     fn every_setting_can_come_from_a_variable() {
-        let expected = Settings::derived(Memory::default(), true);
+        let expected = NodeFileSettings::derived(MemoryAllowance::default(), true);
         let mut lines = BTreeMap::new();
         flatten("", expected.table().unwrap(), &mut lines);
         let variables: Vec<_> = lines
@@ -118,7 +119,7 @@ mod tests {
             ("ZONE", "1"),
             ("GATEWAY_SETTINGS__ALLOWED_HOSTS", "a.lan, b.lan"),
         ]);
-        let Settings { node, hosted, .. } = settings(file, &variables).unwrap();
+        let NodeFileSettings { node, hosted, .. } = settings(file, &variables).unwrap();
         assert_eq!(
             (node.future_limit_s, node.meta.heartbeat_ms, node.zone.as_deref()),
             (5, 300, Some("1"))

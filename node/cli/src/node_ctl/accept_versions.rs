@@ -8,7 +8,7 @@ use clap::Args;
 use quorate_client::Env;
 use serde_json::json;
 
-use crate::{confirm::confirm, connect::Connect, fail::Fail, output::Output};
+use crate::{confirm::confirm, connect::ConnectFlags, fail::Fail, output::Output};
 
 const ABOUT: &str = "\
 A node that was cut off while its clock was ahead may have values that win over all later writes and
@@ -19,17 +19,17 @@ those of these values. That cannot be undone, and clients up to 0.1.4 do not fol
 /// Let later writes win over the values that a node stored while its clock was wrong
 #[derive(Args, Debug)]
 #[command(after_help = ABOUT)]
-pub(crate) struct AcceptVersions {
+pub(crate) struct AcceptVersionsArgs {
     /// The name of the node
     node: String,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: AcceptVersions, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: AcceptVersionsArgs, env: Env) -> Result<(), Fail> {
     let name = &args.node;
     if !args.yes {
         eprintln!(

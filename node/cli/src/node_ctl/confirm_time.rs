@@ -7,7 +7,9 @@ use quorate_client::Env;
 use quorate_protocol::map::Policy;
 use serde_json::json;
 
-use crate::{confirm::confirm, connect::Connect, fail::Fail, output::Output, time::format_time};
+use crate::{
+    confirm::confirm, connect::ConnectFlags, fail::Fail, output::Output, time::format_time,
+};
 
 const ABOUT: &str = "\
 After its clocks have jumped ahead by more than an hour, or after it was off for that long, a cluster
@@ -18,15 +20,15 @@ It shows the cluster's time and the number of shard groups that will be deleted,
 /// Confirm that the cluster's time is right after a jump, so that data expires by it
 #[derive(Args, Debug)]
 #[command(after_help = ABOUT)]
-pub(crate) struct ConfirmTime {
+pub(crate) struct ConfirmTimeArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: ConfirmTime, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: ConfirmTimeArgs, env: Env) -> Result<(), Fail> {
     let date = |ns: u64| format_time((ns - ns % 1_000_000_000).cast_signed());
     let read = args.connect.with(&env, async |client| {
         let time = client.admin().cluster_time().await?;

@@ -30,12 +30,12 @@ use super::{
     plan,
 };
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     export::node_id,
     fail::Fail,
     hints::hand_on,
     output::Output,
-    progress::Spinner,
+    progress::WaitSpinner,
     table::{count, counted},
     tell,
 };
@@ -70,7 +70,7 @@ If the node is dead, use 'quorate node-ctl remove'. Needs a certificate with rol
 /// Remove a running node for good, after it has handed on its shards and hints
 #[derive(Args, Debug)]
 #[command(after_help = ABOUT)]
-pub(crate) struct Leave {
+pub(crate) struct LeaveArgs {
     /// The node that leaves: its name or id
     #[arg(value_name = "NODE")]
     node: String,
@@ -81,10 +81,10 @@ pub(crate) struct Leave {
     #[arg(long, value_name = "D", default_value = "5m", value_parser = crate::time::parse_seconds)]
     timeout: Duration,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Leave, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: LeaveArgs, env: Env) -> Result<(), Fail> {
     let (node, moved) = args.connect.with(&env, async |client| leave(client, &args).await).await?;
     let mut out = Output::new();
     if args.connect.json {
@@ -96,7 +96,7 @@ pub(super) async fn run(args: Leave, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
+async fn leave(client: &Client, args: &LeaveArgs) -> Result<(NodeId, u64), Fail> {
     let node = node_id(&client.map(), &args.node)?;
     if has_left(client, node) {
         // An earlier run may have ended before the vote was dropped.
@@ -158,7 +158,7 @@ async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), S
 
     let wish = Wish::Drain { node, leave: false };
     let mut plan = client.admin().wish(wish).await.map_err(|error| error.to_string())?;
-    let mut spinner = Spinner::new();
+    let mut spinner = WaitSpinner::new();
     let left = loop {
         let owns = client.map().shards().any(|place| place.shard.owners.contains(&node));
         let is_moving = plan.moves.iter().any(|planned| planned.from == Some(node));
@@ -233,7 +233,7 @@ async fn spread_on_released_nodes(client: &Client, node: NodeId, name: &str) -> 
 
 /// Removes a node once other owners have its points.
 async fn leave_after_copying(client: &Client, node: NodeId) -> Result<(), Error> {
-    let mut spinner = Spinner::new();
+    let mut spinner = WaitSpinner::new();
     loop {
         match client.admin().change_metadata(Change::LeaveNode { node }).await {
             // The cluster would take a node that has died meanwhile for one that is being removed.
@@ -272,7 +272,7 @@ fn has_left(client: &Client, node: NodeId) -> bool {
 async fn wait_until_vote_is_dropped(client: &Client, node: NodeId) -> Result<(), Fail> {
     let name = client.map().name_of(node);
     let deadline = Instant::now() + VOTE_TIMEOUT;
-    let mut spinner = Spinner::new();
+    let mut spinner = WaitSpinner::new();
     while Instant::now() < deadline {
         spinner.waits_for(&format!(
             "the other voters have not yet agreed to continue without the vote of {name}"

@@ -5,9 +5,9 @@ use quorate_protocol::map::NodeState;
 use quorate_status::Survey;
 use serde_json::json;
 
-use crate::{connect::Connect, fail::Fail, output::Output, table::Table};
+use crate::{connect::ConnectFlags, fail::Fail, output::Output, table::Table};
 
-pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(connect: ConnectFlags, env: Env) -> Result<(), Fail> {
     let client = connect.open(&env).await?;
     let survey = Survey::take(&client).await;
     client.close().await;

@@ -16,8 +16,10 @@ use quorate_client::{
 };
 use tokio::time::sleep;
 
-use super::plan::{self, Shown};
-use crate::{connect::Connect, export::node_id, fail::Fail, output::Output, status::redraw, tell};
+use super::plan::{self, PlanOccasion};
+use crate::{
+    connect::ConnectFlags, export::node_id, fail::Fail, output::Output, status::redraw, tell,
+};
 
 /// How long the nodes may take to report the plan.
 pub(super) const PLAN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,7 +58,7 @@ the others finish or are rolled back. The cluster still replaces missing copies.
 /// Move all shards off a node
 #[derive(Args, Debug)]
 #[command(after_help = DRAIN)]
-pub(crate) struct Drain {
+pub(crate) struct DrainArgs {
     /// The node: its name or id
     #[arg(value_name = "NODE")]
     node: String,
@@ -67,24 +69,24 @@ pub(crate) struct Drain {
     #[arg(long, conflicts_with = "leave")]
     stop: bool,
     #[command(flatten)]
-    request: Request,
+    request: MoveRequestFlags,
 }
 
 /// Spread shards evenly over the nodes and zones
 #[derive(Args, Debug)]
 #[command(after_help = REBALANCE)]
-pub(crate) struct Rebalance {
+pub(crate) struct RebalanceArgs {
     /// End the rebalance; shards that have moved stay where they are
     #[arg(long)]
     stop: bool,
     #[command(flatten)]
-    request: Request,
+    request: MoveRequestFlags,
 }
 
 /// Show the moves of shards, and what they wait for
 #[derive(Args, Debug)]
 #[command(after_help = MOVES)]
-pub(crate) struct Moves {
+pub(crate) struct MovesArgs {
     /// Keep showing the moves, and exit when none is left
     #[arg(long, conflicts_with = "dry_run")]
     watch: bool,
@@ -92,20 +94,21 @@ pub(crate) struct Moves {
     #[arg(long)]
     cancel: bool,
     #[command(flatten)]
-    request: Request,
+    request: MoveRequestFlags,
 }
 
 #[derive(Args, Debug)]
-struct Request {
+struct MoveRequestFlags {
     /// Only show the moves, their bytes and time, and the free disk afterwards
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn drain(args: Drain, env: Env) -> Result<(), Fail> {
-    let Drain { node: name, leave, stop, request: Request { dry_run, connect } } = &args;
+pub(super) async fn drain(args: DrainArgs, env: Env) -> Result<(), Fail> {
+    let DrainArgs { node: name, leave, stop, request: MoveRequestFlags { dry_run, connect } } =
+        &args;
     let done = match (stop, leave) {
         (true, _) => format!("node {name} may get shards again"),
         (_, true) => format!("node {name} is being drained, and leaves once it is empty"),
@@ -120,8 +123,8 @@ pub(super) async fn drain(args: Drain, env: Env) -> Result<(), Fail> {
     connect.with(&env, drain).await
 }
 
-pub(super) async fn rebalance(args: Rebalance, env: Env) -> Result<(), Fail> {
-    let Request { dry_run, connect } = &args.request;
+pub(super) async fn rebalance(args: RebalanceArgs, env: Env) -> Result<(), Fail> {
+    let MoveRequestFlags { dry_run, connect } = &args.request;
     let (wish, done) = if args.stop {
         (Wish::StopRebalance, "the rebalance is stopped")
     } else {
@@ -130,8 +133,8 @@ pub(super) async fn rebalance(args: Rebalance, env: Env) -> Result<(), Fail> {
     connect.with(&env, async |client| ask(client, wish, *dry_run, connect.json, done).await).await
 }
 
-pub(super) async fn moves(args: Moves, env: Env) -> Result<(), Fail> {
-    let Request { dry_run, connect } = &args.request;
+pub(super) async fn moves(args: MovesArgs, env: Env) -> Result<(), Fail> {
+    let MoveRequestFlags { dry_run, connect } = &args.request;
     let moves = async |client: &Client| {
         if args.cancel {
             let done = "all drains and the rebalance are stopped";
@@ -143,7 +146,7 @@ pub(super) async fn moves(args: Moves, env: Env) -> Result<(), Fail> {
             Ok(())
         } else {
             let plan = client.admin().moves(PLAN_TIMEOUT).await?;
-            plan::print(&plan, &client.map(), Shown::State, connect.json)
+            plan::print(&plan, &client.map(), PlanOccasion::State, connect.json)
         }
     };
     connect.with(&env, moves).await
@@ -157,12 +160,12 @@ pub(crate) async fn ask(
     json: bool,
     done: &str,
 ) -> Result<(), Fail> {
-    let (plan, shown) = if dry_run {
-        (client.admin().preview_wish(wish).await?, Shown::DryRun)
+    let (plan, occasion) = if dry_run {
+        (client.admin().preview_wish(wish).await?, PlanOccasion::DryRun)
     } else {
-        (client.admin().wish(wish).await?, Shown::Wish(done))
+        (client.admin().wish(wish).await?, PlanOccasion::Wish(done))
     };
-    plan::print(&plan, &client.map(), shown, json)
+    plan::print(&plan, &client.map(), occasion, json)
 }
 
 /// The plan by a map that is current, so that it has a wish which another command has just made.
@@ -190,10 +193,10 @@ async fn watch(client: &Client, json: bool) -> Result<(), Fail> {
         let map = client.map();
         let state = Some((plan.count, plan::waits(&plan)));
         if in_place {
-            out.bytes(redraw(&plan::text(&plan, &map, Shown::State)).as_bytes())?;
+            out.bytes(redraw(&plan::text(&plan, &map, PlanOccasion::State)).as_bytes())?;
             out.flush()?;
         } else if json || state != last || plan.is_settled() {
-            plan::print(&plan, &map, Shown::Progress, json)?;
+            plan::print(&plan, &map, PlanOccasion::Progress, json)?;
         }
         if plan.is_settled() {
             return Ok(());

@@ -23,7 +23,7 @@ const MAX_LISTED_MOVES: usize = 12;
 
 /// The occasion on which a plan is shown.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Shown<'a> {
+pub(super) enum PlanOccasion<'a> {
     /// A wish was recorded, and this sentence says which.
     Wish(&'a str),
     DryRun,
@@ -35,36 +35,36 @@ pub(super) enum Shown<'a> {
 pub(super) fn print(
     plan: &MovePlan,
     map: &ClusterMap,
-    shown: Shown<'_>,
+    occasion: PlanOccasion<'_>,
     json: bool,
 ) -> Result<(), Fail> {
     let mut out = Output::new();
     if json {
         let mut object = describe_moves(plan, map);
-        object["dry_run"] = matches!(shown, Shown::DryRun).into();
+        object["dry_run"] = matches!(occasion, PlanOccasion::DryRun).into();
         out.json(&object)?;
     } else {
-        out.bytes(text(plan, map, shown).as_bytes())?;
+        out.bytes(text(plan, map, occasion).as_bytes())?;
     }
     out.flush()
 }
 
 /// The plan in lines, with control characters shown as text.
-pub(super) fn text(plan: &MovePlan, map: &ClusterMap, shown: Shown<'_>) -> String {
+pub(super) fn text(plan: &MovePlan, map: &ClusterMap, occasion: PlanOccasion<'_>) -> String {
     let mut lines = Vec::new();
-    if plan.count > 0 && !matches!(shown, Shown::Progress) {
+    if plan.count > 0 && !matches!(occasion, PlanOccasion::Progress) {
         lines.extend([moves_table(plan, map), nodes_table(plan, map)]);
     }
-    if matches!(shown, Shown::State) {
+    if matches!(occasion, PlanOccasion::State) {
         lines.extend(wishes(plan, map));
     }
     lines.extend(waits(plan));
-    match shown {
-        Shown::DryRun => lines.push(format!("dry run: {}", summary(plan))),
-        Shown::Wish(done) => lines.push(format!("{done}; {}", summary(plan))),
-        Shown::State | Shown::Progress => lines.push(summary(plan)),
+    match occasion {
+        PlanOccasion::DryRun => lines.push(format!("dry run: {}", summary(plan))),
+        PlanOccasion::Wish(done) => lines.push(format!("{done}; {}", summary(plan))),
+        PlanOccasion::State | PlanOccasion::Progress => lines.push(summary(plan)),
     }
-    if matches!(shown, Shown::Wish(_)) && plan.count > 0 {
+    if matches!(occasion, PlanOccasion::Wish(_)) && plan.count > 0 {
         lines.push("'quorate node-ctl moves --watch' shows the progress".to_owned());
     }
     printable_lines(&(lines.join("\n") + "\n")).into_owned()
@@ -172,7 +172,7 @@ mod tests {
         let moves = (1..=20).map(planned).collect();
         let plan =
             MovePlan { moves, count: 2_000, bytes: 3 << 30, seconds: 90, ..MovePlan::default() };
-        let text = text(&plan, &ClusterMap::default(), Shown::DryRun);
+        let text = text(&plan, &ClusterMap::default(), PlanOccasion::DryRun);
         for part in ["filling 25%", "and 1,988 more", r"shard 1 waits: node \u{1b} is down"] {
             assert!(text.contains(part), "{text}");
         }

@@ -17,7 +17,7 @@ use quorate_status::STATUS_TIMEOUT;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::{confirm::confirm, connect::Connect, fail::Fail, output::Output, table::Table};
+use crate::{confirm::confirm, connect::ConnectFlags, fail::Fail, output::Output, table::Table};
 
 const ABOUT: &str = "\
 Use this when more than half of the voting nodes are lost for good. Without a majority, the others can
@@ -44,15 +44,15 @@ const CONFIRMATION_WORD: &str = "recover";
 /// Recover a cluster that has lost the majority of its voting nodes
 #[derive(Args, Debug)]
 #[command(after_help = ABOUT)]
-pub(crate) struct Recover {
+pub(crate) struct RecoverArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Recover, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: RecoverArgs, env: Env) -> Result<(), Fail> {
     let (map, node, cluster) =
         args.connect.with(&env, async |client| recover(client, &args).await).await?;
     let mut out = Output::new();
@@ -70,7 +70,7 @@ pub(super) async fn run(args: Recover, env: Env) -> Result<(), Fail> {
 
 async fn recover(
     client: &Client,
-    args: &Recover,
+    args: &RecoverArgs,
 ) -> Result<(Arc<ClusterMap>, NodeId, ClusterId), Fail> {
     let map = client.map();
     let (status_report, standings) = client.admin().recovery_status(ANSWER_TIMEOUT).await?;

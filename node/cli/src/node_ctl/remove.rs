@@ -8,7 +8,7 @@ use quorate_protocol::{id::NodeId, shell};
 use quorate_status::STATUS_TIMEOUT;
 use serde_json::json;
 
-use crate::{connect::Connect, export::node_id, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, export::node_id, fail::Fail, output::Output};
 
 const ABOUT: &str = "\
 Use this for a dead node that does not come back. Its shards continue with their other replicas, which also
@@ -34,7 +34,7 @@ Needs a certificate with role admin.";
 /// Remove a dead node for good
 #[derive(Args, Debug)]
 #[command(after_help = ABOUT)]
-pub(crate) struct Remove {
+pub(crate) struct RemoveNodeArgs {
     /// The dead node: its name or id
     #[arg(value_name = "NODE")]
     node: String,
@@ -42,10 +42,10 @@ pub(crate) struct Remove {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Remove, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: RemoveNodeArgs, env: Env) -> Result<(), Fail> {
     if !args.yes {
         return Err(Fail::usage(format!(
             "removing {} is final, and the data that only it has is lost",
@@ -63,7 +63,7 @@ pub(super) async fn run(args: Remove, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-async fn remove(client: &Client, args: &Remove) -> Result<NodeId, Fail> {
+async fn remove(client: &Client, args: &RemoveNodeArgs) -> Result<NodeId, Fail> {
     let node = node_id(&client.map(), &args.node)?;
     if client.admin().node_status(node, STATUS_TIMEOUT).await.is_ok() {
         return Err(Fail::failed(format!("node {} is still running", args.node)).help(format!(

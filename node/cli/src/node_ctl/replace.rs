@@ -10,7 +10,7 @@ use quorate_protocol::{
 };
 use serde_json::json;
 
-use crate::{connect::Connect, export::node_id, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, export::node_id, fail::Fail, output::Output};
 
 const ABOUT: &str = "\
 Use this for a dead node whose shards go to a new node with another name. Start the new node first:
@@ -26,7 +26,7 @@ A node that only lost its disk needs no command: start it with its usual command
 /// Let a new node take over the shards of a dead one
 #[derive(Args, Debug)]
 #[command(after_help = ABOUT)]
-pub(crate) struct Replace {
+pub(crate) struct ReplaceNodeArgs {
     /// The dead node: its name or id
     #[arg(value_name = "NODE")]
     node: String,
@@ -34,10 +34,10 @@ pub(crate) struct Replace {
     #[arg(long, value_name = "NODE")]
     with: String,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Replace, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: ReplaceNodeArgs, env: Env) -> Result<(), Fail> {
     let (old, new) = args.connect.with(&env, async |client| replace(client, &args).await).await?;
     let mut out = Output::new();
     if args.connect.json {
@@ -52,7 +52,7 @@ pub(super) async fn run(args: Replace, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-async fn replace(client: &Client, args: &Replace) -> Result<(NodeId, NodeId), Fail> {
+async fn replace(client: &Client, args: &ReplaceNodeArgs) -> Result<(NodeId, NodeId), Fail> {
     let map = client.map();
     let old = node_id(&map, &args.node)?;
     let new = node_id(&map, &args.with)?;

@@ -9,7 +9,7 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-use crate::Cli;
+use crate::CommandLine;
 
 /// Adds the tip to clap's error for an unexpected argument, as in `quorate node ls`.
 pub(crate) fn add_tip(mut error: Error, line: &[OsString]) -> Error {
@@ -27,7 +27,7 @@ fn misplaced_subcommand(error: &Error, line: &[OsString]) -> Option<String> {
     }
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidArg) else { return None };
 
-    let root = Cli::command();
+    let root = CommandLine::command();
     let name = root.find_subcommand("node-ctl")?.find_subcommand(word)?.get_name().to_owned();
 
     // The error does not name the command that has refused the word, so the line is parsed again.
@@ -43,7 +43,7 @@ mod tests {
 
     fn refusal(line: &str) -> String {
         let line: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        let error = Cli::try_parse_from(&line).unwrap_err();
+        let error = CommandLine::try_parse_from(&line).unwrap_err();
         add_tip(error, &line).to_string()
     }
 

@@ -5,19 +5,19 @@ use quorate_client::Env;
 use quorate_protocol::change::Change;
 use serde_json::json;
 
-use crate::{connect::Connect, export::node_id, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, export::node_id, fail::Fail, output::Output};
 
 /// The node
 #[derive(Args, Debug)]
-pub(crate) struct Voting {
+pub(crate) struct VotingArgs {
     /// The name or id of a node
     #[arg(value_name = "NODE")]
     node: String,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Voting, votes: bool, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: VotingArgs, votes: bool, env: Env) -> Result<(), Fail> {
     let change = args.connect.with(&env, async |client| {
         let node = node_id(&client.map(), &args.node)?;
         client.admin().change_metadata(Change::SetVoting { node, votes }).await?;

@@ -5,7 +5,7 @@ use quorate_client::Env;
 use quorate_protocol::change::Change;
 use serde_json::json;
 
-use crate::{connect::Connect, export::node_id, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, export::node_id, fail::Fail, output::Output};
 
 const ABOUT: &str = "\
 The votes and the replicas of a shard are spread over the zones. A change applies to the votes and to new
@@ -18,7 +18,7 @@ When the node starts with --zone, or with zone in its configuration, that value 
 /// Set the failure domain of a node
 #[derive(Args, Debug)]
 #[command(after_help = ABOUT)]
-pub(crate) struct Zone {
+pub(crate) struct SetZoneArgs {
     /// The name or id of a node
     #[arg(value_name = "NODE")]
     node: String,
@@ -26,10 +26,10 @@ pub(crate) struct Zone {
     #[arg(value_name = "ZONE")]
     zone: Option<String>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Zone, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: SetZoneArgs, env: Env) -> Result<(), Fail> {
     let change = args.connect.with(&env, async |client| {
         let node = node_id(&client.map(), &args.node)?;
         client.admin().change_metadata(Change::SetZone { node, zone: args.zone.clone() }).await?;

@@ -11,13 +11,13 @@ use rustyline::{
     validate::Validator,
 };
 
-pub(super) struct Words {
+pub(super) struct PromptCompleter {
     pub(super) client: Client,
     /// The database whose policies, measurements and fields are offered.
     pub(super) database: Option<String>,
 }
 
-impl Completer for Words {
+impl Completer for PromptCompleter {
     type Candidate = String;
 
     fn complete(
@@ -30,13 +30,13 @@ impl Completer for Words {
     }
 }
 
-impl Hinter for Words {
+impl Hinter for PromptCompleter {
     type Hint = String;
 }
 
-impl Highlighter for Words {}
-impl Validator for Words {}
-impl Helper for Words {}
+impl Highlighter for PromptCompleter {}
+impl Validator for PromptCompleter {}
+impl Helper for PromptCompleter {}
 
 fn names(map: &ClusterMap, database: Option<&str>) -> BTreeSet<String> {
     let mut names: BTreeSet<_> =

@@ -9,7 +9,7 @@ use clap::ValueEnum;
 use quorate_cli_base::query::printer::Format;
 use rustyline::{CompletionType, Config, error::ReadlineError, history::FileHistory};
 
-use super::{Session, complete::Words, read};
+use super::{QlSession, complete::PromptCompleter, read};
 use crate::{
     confirm::{check_answer, question},
     connect::map_with,
@@ -29,17 +29,17 @@ Other commands:
   exit                    leave, as Ctrl-D does; Ctrl-C stops a query
 Tab completes a word, and Enter runs the line. A statement that destroys data asks first.";
 
-type Editor = rustyline::Editor<Words, FileHistory>;
+type PromptEditor = rustyline::Editor<PromptCompleter, FileHistory>;
 
 /// The number of lines that the history keeps.
 const HISTORY_LINES: usize = 1_000;
 
 /// Reads and runs lines until the user leaves.
-pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
+pub(super) async fn run(session: &mut QlSession) -> Result<(), Fail> {
     let terminal = |error| Fail::failed(format!("cannot use the terminal: {error}"));
     let config = Config::builder().max_history_size(HISTORY_LINES).map_err(terminal)?;
     let config = config.completion_type(CompletionType::List).build();
-    let mut editor = Editor::with_config(config).map_err(terminal)?;
+    let mut editor = PromptEditor::with_config(config).map_err(terminal)?;
 
     let mut history = history_file();
     if let Some(file) = &history {
@@ -51,7 +51,7 @@ pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
     loop {
         let client = session.client.clone();
         let database = session.context.database.clone();
-        editor.set_helper(Some(Words { client, database }));
+        editor.set_helper(Some(PromptCompleter { client, database }));
         let prompt =
             format!("{}> ", printable(session.context.database.as_deref().unwrap_or_default()));
         let line = match tokio::task::block_in_place(|| editor.readline(&prompt)) {
@@ -93,9 +93,9 @@ pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
 }
 
 async fn run_until_interrupted(
-    session: &mut Session,
+    session: &mut QlSession,
     line: &str,
-    editor: &mut Editor,
+    editor: &mut PromptEditor,
 ) -> Result<(), Fail> {
     let statements = read(line, &session.bound)?;
     // The editor reads the answer, so that Ctrl-C and Ctrl-D mean no.
@@ -110,7 +110,7 @@ async fn run_until_interrupted(
 }
 
 /// Changes to `DB` or `DB.POLICY`. The name of a database that exists may itself have a dot.
-pub(super) async fn choose_database(session: &mut Session, name: &str) -> Result<(), Fail> {
+pub(super) async fn choose_database(session: &mut QlSession, name: &str) -> Result<(), Fail> {
     let name = name.replace('"', "");
     let map = session.client.map();
     let (database, policy) = match name.rsplit_once('.') {
@@ -123,7 +123,7 @@ pub(super) async fn choose_database(session: &mut Session, name: &str) -> Result
     Ok(())
 }
 
-fn choose_format(session: &mut Session, name: &str) -> Result<(), Fail> {
+fn choose_format(session: &mut QlSession, name: &str) -> Result<(), Fail> {
     let format = Format::from_str(name, true);
     session.look.format = format.map_err(|_| Fail::usage("the formats are table, csv and json"))?;
     Ok(())

@@ -13,23 +13,23 @@ pub(super) const NAME_A_DATABASE: &str =
     "name a database: 'quorate ql DB', or 'use DB' at the prompt";
 
 /// One statement.
-pub(super) enum Step {
+pub(super) enum ScriptStep {
     Command(Box<Command>),
-    Insert(Insert),
+    Insert(InsertStatement),
     /// `USE DB[.POLICY]`.
     Use(String),
 }
 
 /// `INSERT [INTO [DB.]POLICY] LINE`.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Insert {
+pub(super) struct InsertStatement {
     database: Option<String>,
     policy: Option<String>,
     line: String,
 }
 
 /// The statements of a text that must have one.
-pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
+pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<ScriptStep>, Fail> {
     let steps = steps(text, bound)?;
     if steps.is_empty() {
         return Err(Fail::usage("there is no statement").help("try 'SHOW MEASUREMENTS'"));
@@ -37,9 +37,9 @@ pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
     Ok(steps)
 }
 
-pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
+pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<ScriptStep>, Fail> {
     let commands = |text: &str| {
-        let step = |command: Command| Step::Command(command.into());
+        let step = |command: Command| ScriptStep::Command(command.into());
         parse_commands(text, bound).map(|all| all.into_iter().map(step).collect::<Vec<_>>())
     };
     // The error of a text that has this many lines before it.
@@ -73,11 +73,11 @@ pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
         let mut before = 0;
         for (at, line) in text.split_inclusive('\n').enumerate() {
             let step = if let Some(rest) = after(line, "insert") {
-                let insert = Insert::new(rest);
+                let insert = InsertStatement::new(rest);
                 insert.batch(0)?;
-                Step::Insert(insert)
+                ScriptStep::Insert(insert)
             } else if let Some(name) = after(line, "use") {
-                Step::Use(name.trim_end_matches(';').to_owned())
+                ScriptStep::Use(name.trim_end_matches(';').to_owned())
             } else {
                 // The files of InfluxDB's shell have comments that begin with `#`.
                 pending.push_str(if line.trim_start().starts_with('#') { "\n" } else { line });
@@ -113,7 +113,7 @@ fn name(text: &str) -> (String, &str) {
     (name.to_owned(), rest)
 }
 
-impl Insert {
+impl InsertStatement {
     fn new(text: &str) -> Self {
         let Some(place) = after(text, "into") else {
             return Self { line: text.to_owned(), ..Self::default() };
@@ -166,9 +166,9 @@ mod tests {
         let text = "SHOW DATABASES;\ninsert m s=\"a;b\"\nINSERT INTO \"my db\".p m v=1\nINSERT INTO p m v=2\nSHOW USERS\n-- b\nCREATE DATABASE b\nUSE b;";
         let steps = read(text, &Bound::default()).unwrap();
         let shown = steps.iter().map(|step| match step {
-            Step::Command(command) => command.to_string(),
-            Step::Use(name) => format!("use {name}"),
-            Step::Insert(insert) => {
+            ScriptStep::Command(command) => command.to_string(),
+            ScriptStep::Use(name) => format!("use {name}"),
+            ScriptStep::Insert(insert) => {
                 format!("{:?} {:?} {}", insert.database, insert.policy, insert.line)
             }
         });

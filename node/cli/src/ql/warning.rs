@@ -8,7 +8,7 @@ use quorate_influxql::Loss;
 
 use crate::{
     delete::{describe, show_counts},
-    deletion::Sizes,
+    deletion::ReportedShardSizes,
     fail::Fail,
     rp::retention_effect,
     tell,
@@ -27,19 +27,19 @@ pub(super) async fn show(client: &Client, loss: &Loss, now_ns: u64) -> Result<()
         }
         Loss::Database(database) => {
             let groups = database.policies.iter().flat_map(|policy| &policy.groups);
-            let data = Sizes::ask(client).await.describe(groups);
+            let data = ReportedShardSizes::ask(client).await.describe(groups);
             format!("dropping database '{}' deletes {data}", database.name)
         }
         Loss::Policy(policy) => {
-            let data = Sizes::ask(client).await.describe(&policy.groups);
+            let data = ReportedShardSizes::ask(client).await.describe(&policy.groups);
             format!("dropping policy '{}' deletes {data}", policy.name)
         }
         Loss::Expired(policy) => {
-            let effect = retention_effect(policy, &Sizes::ask(client).await, now_ns);
+            let effect = retention_effect(policy, &ReportedShardSizes::ask(client).await, now_ns);
             format!("in policy '{}', {effect}", policy.name)
         }
         Loss::Shard(policy, group) => {
-            let data = Sizes::ask(client).await.describe([group]);
+            let data = ReportedShardSizes::ask(client).await.describe([group]);
             format!("dropping this shard of policy '{policy}' deletes {data}")
         }
         _ => "this statement deletes data, and cannot be undone".to_owned(),

@@ -69,7 +69,7 @@ impl Scope {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Filter {
+pub(crate) struct ReadFilterFlags {
     #[command(flatten)]
     pub(super) scope: Scope,
     /// How many replicas of each shard must be read: one, quorum or all
@@ -83,7 +83,7 @@ pub(crate) struct Filter {
     node: Option<String>,
 }
 
-impl Filter {
+impl ReadFilterFlags {
     /// The level at which the read happens.
     pub(crate) const fn level(&self) -> Level {
         if self.node.is_some() { Level::One } else { self.consistency }

@@ -10,7 +10,7 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-use crate::{Cli, fail::Fail};
+use crate::{CommandLine, fail::Fail};
 
 /// The first words of the common statements.
 const KEYWORDS: [&str; 7] = ["SELECT", "SHOW", "EXPLAIN", "CREATE", "ALTER", "DROP", "DELETE"];
@@ -40,7 +40,7 @@ pub(crate) fn add_tip(mut error: Error, line: &[OsString]) -> Error {
     }
 
     // The error does not have the values of the arguments, so the line is parsed again.
-    let Ok(matches) = Cli::command().ignore_errors(true).try_get_matches_from(line) else {
+    let Ok(matches) = CommandLine::command().ignore_errors(true).try_get_matches_from(line) else {
         return error;
     };
     let first = matches.subcommand_matches("query").and_then(|query| query.get_one("database"));
@@ -59,7 +59,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{Command, query::plan};
+    use crate::{TopLevelCommand, query::plan};
 
     /// Plans a query in a database whose only measurement has the name `SELECT * FROM odd`.
     fn plan_query(measurement: &str) -> Result<(), Fail> {
@@ -82,8 +82,8 @@ mod tests {
         };
         let map = ClusterMap { databases: vec![database.into()], ..ClusterMap::default() };
 
-        let cli = Cli::try_parse_from(["quorate", "query", "db", measurement]).unwrap();
-        let Command::Query(args) = cli.command else { panic!("not a query") };
+        let cli = CommandLine::try_parse_from(["quorate", "query", "db", measurement]).unwrap();
+        let TopLevelCommand::Query(args) = cli.command else { panic!("not a query") };
         plan(&map, &args, 0).map(drop)
     }
 
@@ -107,7 +107,7 @@ mod tests {
     fn a_statement_as_the_only_argument_gets_a_tip() {
         let has_tip = |words: &[&str]| {
             let line: Vec<OsString> = ["quorate"].iter().chain(words).map(Into::into).collect();
-            let error = Cli::try_parse_from(&line).unwrap_err();
+            let error = CommandLine::try_parse_from(&line).unwrap_err();
             add_tip(error, &line).to_string().contains("'quorate ql DB STATEMENT'")
         };
 

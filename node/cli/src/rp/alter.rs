@@ -12,10 +12,10 @@ use quorate_protocol::{
     placement::default_group_duration,
 };
 
-use super::{followers::Followers, make, overstay, parse_shard_duration, policy, report};
+use super::{followers::LeftBehindWarnings, make, overstay, parse_shard_duration, policy, report};
 use crate::{
-    connect::{Connect, database, map_with},
-    deletion::{Sizes, delete},
+    connect::{ConnectFlags, database, map_with},
+    deletion::{ReportedShardSizes, delete},
     fail::Fail,
     node_ctl,
     time::{format_duration, parse_retention},
@@ -28,7 +28,7 @@ const RETENTIONS: RangeInclusive<u64> = 60_000_000_000..=i64::MAX.cast_unsigned(
 
 /// Change settings of a policy; existing shard groups keep theirs, unless --existing says otherwise
 #[derive(Args, Debug)]
-pub(crate) struct Alter {
+pub(crate) struct AlterPolicyArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
@@ -58,10 +58,10 @@ pub(crate) struct Alter {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Alter, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: AlterPolicyArgs, env: Env) -> Result<(), Fail> {
     if let Some(copies) = args.replication.filter(|_| args.existing) {
         return args.connect.with(&env, async |client| recopy(client, &args, copies).await).await;
     }
@@ -101,15 +101,15 @@ pub(super) async fn run(args: Alter, env: Env) -> Result<(), Fail> {
 }
 
 /// Sets the number of copies of new and existing groups.
-async fn recopy(client: &Client, args: &Alter, copies: u32) -> Result<(), Fail> {
-    let Alter { database, name, .. } = args;
+async fn recopy(client: &Client, args: &AlterPolicyArgs, copies: u32) -> Result<(), Fail> {
+    let AlterPolicyArgs { database, name, .. } = args;
     let map = map_with(client, database).await?;
     let wish = Wish::Copies { policy: policy(&map, database, Some(name))?.id, copies };
     let done = format!("policy '{name}' of '{database}' is altered");
     node_ctl::ask(client, wish, args.dry_run, args.connect.json, &done).await
 }
 
-async fn apply(client: &Client, args: &Alter, changes: Vec<Change>) -> Result<(), Fail> {
+async fn apply(client: &Client, args: &AlterPolicyArgs, changes: Vec<Change>) -> Result<(), Fail> {
     let map = map_with(client, &args.database).await?;
     let old = policy(&map, &args.database, Some(&args.name))?;
     let is_auto = args.shard_duration == Some(0);
@@ -126,12 +126,12 @@ async fn apply(client: &Client, args: &Alter, changes: Vec<Change>) -> Result<()
             )
             .help("'quorate status' shows the versions"));
         }
-        let followers = if args.default {
-            Followers::of_default(client, database(&map, &args.database)?, &old.name).await
+        let warnings = if args.default {
+            LeftBehindWarnings::of_default(client, database(&map, &args.database)?, &old.name).await
         } else {
-            Followers::default()
+            LeftBehindWarnings::default()
         };
-        make(client, &args.database, changes).await.map(|()| followers.tell())
+        make(client, &args.database, changes).await.map(|()| warnings.tell())
     };
 
     // A retention of 0 keeps points forever.
@@ -157,12 +157,17 @@ async fn apply(client: &Client, args: &Alter, changes: Vec<Change>) -> Result<()
         sooner = overstay::describe(&args.database, &new, now) + &held;
     }
 
-    delete(&(effect(&new, &Sizes::ask(client).await, now_ns) + &sooner), args.yes, work).await
+    delete(
+        &(effect(&new, &ReportedShardSizes::ask(client).await, now_ns) + &sooner),
+        args.yes,
+        work,
+    )
+    .await
 }
 
 /// Describes the data that the retention of a policy deletes. Nodes delete whole groups, so some
 /// old points outlive it for a while.
-pub(crate) fn effect(policy: &Policy, sizes: &Sizes, now_ns: u64) -> String {
+pub(crate) fn effect(policy: &Policy, sizes: &ReportedShardSizes, now_ns: u64) -> String {
     let horizon = i128::from(now_ns) - i128::from(policy.duration);
     let old = policy.groups.iter().filter(|group| i128::from(group.start) < horizon);
     let (over, partly): (Vec<_>, Vec<_>) = old.partition(|group| policy.is_over(group, now_ns, 0));

@@ -4,16 +4,16 @@ use clap::Args;
 use quorate_client::Env;
 use quorate_protocol::change::{Change, PolicySpec};
 
-use super::{followers::Followers, make, parse_shard_duration, report, tell_of_growth};
+use super::{followers::LeftBehindWarnings, make, parse_shard_duration, report, tell_of_growth};
 use crate::{
-    connect::{self, Connect, map_with},
+    connect::{self, ConnectFlags, map_with},
     fail::Fail,
     time::parse_retention,
 };
 
 /// Create a policy; succeeds if it exists with the same settings
 #[derive(Args, Debug)]
-pub(crate) struct Create {
+pub(crate) struct CreatePolicyArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
@@ -34,10 +34,10 @@ pub(crate) struct Create {
     #[arg(long)]
     default: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: CreatePolicyArgs, env: Env) -> Result<(), Fail> {
     let policy = PolicySpec {
         name: args.name.clone(),
         duration: args.retention,
@@ -50,13 +50,13 @@ pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
     let created = args.connect.with(&env, async |client| {
         let map = map_with(client, &args.database).await?;
         let database = connect::database(&map, &args.database)?;
-        let followers = if default {
-            Followers::of_default(client, database, &args.name).await
+        let warnings = if default {
+            LeftBehindWarnings::of_default(client, database, &args.name).await
         } else {
-            Followers::default()
+            LeftBehindWarnings::default()
         };
         make(client, &args.database, vec![create]).await?;
-        followers.tell();
+        warnings.tell();
         tell_of_growth(client, &args.database, &args.name).await;
         Ok(())
     });

@@ -7,15 +7,15 @@ use serde_json::json;
 
 use super::make;
 use crate::{
-    connect::{Connect, database, map_with},
-    deletion::{self, Sizes},
+    connect::{ConnectFlags, database, map_with},
+    deletion::{self, ReportedShardSizes},
     fail::Fail,
     output::Output,
 };
 
 /// Delete one shard group with every point in it, now and on all nodes
 #[derive(Args, Debug)]
-pub(crate) struct DeleteGroup {
+pub(crate) struct DeleteGroupArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
@@ -26,10 +26,10 @@ pub(crate) struct DeleteGroup {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: DeleteGroup, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: DeleteGroupArgs, env: Env) -> Result<(), Fail> {
     if !args.yes {
         return Err(Fail::usage(format!(
             "deleting group {} deletes every point in it",
@@ -47,7 +47,7 @@ pub(super) async fn run(args: DeleteGroup, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-async fn delete(args: &DeleteGroup, client: &Client) -> Result<(), Fail> {
+async fn delete(args: &DeleteGroupArgs, client: &Client) -> Result<(), Fail> {
     let map = map_with(client, &args.database).await?;
     let group = GroupId(args.group);
     let policies = &database(&map, &args.database)?.policies;
@@ -63,7 +63,8 @@ async fn delete(args: &DeleteGroup, client: &Client) -> Result<(), Fail> {
             shell::operand(&args.database)
         )));
     };
-    let effect = format!("this deletes {}", Sizes::ask(client).await.describe([found]));
+    let effect =
+        format!("this deletes {}", ReportedShardSizes::ask(client).await.describe([found]));
     let change = make(client, &args.database, vec![Change::DeleteGroup { group }]);
     deletion::delete(&effect, args.yes, change).await
 }

@@ -4,16 +4,16 @@ use clap::Args;
 use quorate_client::Env;
 use quorate_protocol::change::Change;
 
-use super::{followers::Followers, make, policy, report};
+use super::{followers::LeftBehindWarnings, make, policy, report};
 use crate::{
-    connect::{self, Connect, map_with},
-    deletion::{Sizes, delete},
+    connect::{self, ConnectFlags, map_with},
+    deletion::{ReportedShardSizes, delete},
     fail::Fail,
 };
 
 /// Drop a policy with all its data; refused for the default policy
 #[derive(Args, Debug)]
-pub(crate) struct Drop {
+pub(crate) struct DropPolicyArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
@@ -23,10 +23,10 @@ pub(crate) struct Drop {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Drop, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: DropPolicyArgs, env: Env) -> Result<(), Fail> {
     if !args.yes {
         return Err(Fail::usage(format!(
             "dropping {} deletes everything that was written to it",
@@ -40,12 +40,12 @@ pub(super) async fn run(args: Drop, env: Env) -> Result<(), Fail> {
     let dropped = args.connect.with(&env, async |client| {
         let map = map_with(client, &args.database).await?;
         let old = policy(&map, &args.database, Some(&args.name))?;
-        let data = Sizes::ask(client).await.describe(&old.groups);
+        let data = ReportedShardSizes::ask(client).await.describe(&old.groups);
         let database = connect::database(&map, &args.database)?;
-        let followers = Followers::of_dropped(client, database, old).await;
+        let warnings = LeftBehindWarnings::of_dropped(client, database, old).await;
         let effect = format!("dropping policy '{}' deletes {data}", args.name);
         delete(&effect, args.yes, make(client, &args.database, vec![drop])).await?;
-        followers.tell();
+        warnings.tell();
         Ok::<_, Fail>(())
     });
     dropped.await?;

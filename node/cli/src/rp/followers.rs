@@ -22,7 +22,7 @@ use crate::{delete::connection, tell};
 
 /// What has happened to a policy.
 #[derive(Clone, Copy)]
-enum Event {
+enum PolicyEvent {
     /// Another policy has become the default in its place.
     Replaced,
     Dropped,
@@ -32,14 +32,15 @@ enum Event {
 /// subscriptions with it.
 #[must_use]
 #[derive(Default)]
-pub(super) struct Followers(Vec<String>);
+pub(super) struct LeftBehindWarnings(Vec<String>);
 
-impl Followers {
+impl LeftBehindWarnings {
     /// The followers of the present default policy, if the policy `new` is another one.
     pub(super) async fn of_default(client: &Client, database: &Database, new: &str) -> Self {
         match database.policy_named(None).filter(|old| old.name != new) {
             Some(old) => {
-                Self::of(client, Move { database, old, new, event: Event::Replaced }).await
+                Self::of(client, PolicySwitch { database, old, new, event: PolicyEvent::Replaced })
+                    .await
             }
             None => Self::default(),
         }
@@ -48,10 +49,14 @@ impl Followers {
     /// The followers of a policy that is to be dropped.
     pub(super) async fn of_dropped(client: &Client, database: &Database, old: &Policy) -> Self {
         let Some(default) = database.policy_named(None) else { return Self::default() };
-        Self::of(client, Move { database, old, new: &default.name, event: Event::Dropped }).await
+        Self::of(
+            client,
+            PolicySwitch { database, old, new: &default.name, event: PolicyEvent::Dropped },
+        )
+        .await
     }
 
-    async fn of(client: &Client, change: Move<'_>) -> Self {
+    async fn of(client: &Client, change: PolicySwitch<'_>) -> Self {
         let known = match client.admin().definitions().await {
             Ok(known) => known,
             Err(error) => {
@@ -79,14 +84,14 @@ impl Followers {
 }
 
 /// A policy that is left, and the default policy afterwards.
-struct Move<'a> {
+struct PolicySwitch<'a> {
     database: &'a Database,
     old: &'a Policy,
     new: &'a str,
-    event: Event,
+    event: PolicyEvent,
 }
 
-impl Move<'_> {
+impl PolicySwitch<'_> {
     fn command(&self, statements: &str) -> String {
         format!("\n  quorate ql {}", shell::arguments(&[&self.database.name, statements], ""))
     }
@@ -110,8 +115,8 @@ impl Move<'_> {
         let name = &stored.name;
         let database = &stored.database;
         let state = match self.event {
-            Event::Replaced => format!("still uses '{old}'"),
-            Event::Dropped => format!("cannot work without '{old}'"),
+            PolicyEvent::Replaced => format!("still uses '{old}'"),
+            PolicyEvent::Dropped => format!("cannot work without '{old}'"),
         };
         let subject = format!("the continuous query '{name}' of '{database}' {state}");
         let drop = Admin::DropQuery { name: name.clone(), database: database.clone() };
@@ -119,8 +124,10 @@ impl Move<'_> {
         let reads_itself = |text: &str| Query::parse(text).is_ok_and(|query| query.feeds(&query));
         if reads_itself(&moved.to_string()) && !reads_itself(text) {
             let advice = match self.event {
-                Event::Replaced => format!("so senders that it should follow must name '{old}'"),
-                Event::Dropped => format!("so drop it:{}", self.command(&drop.to_string())),
+                PolicyEvent::Replaced => {
+                    format!("so senders that it should follow must name '{old}'")
+                }
+                PolicyEvent::Dropped => format!("so drop it:{}", self.command(&drop.to_string())),
             };
             return Some(format!("{subject}; in '{new}' it would read its own results, {advice}"));
         }
@@ -148,8 +155,10 @@ impl Move<'_> {
         let new = self.new;
         let Subscription { name, to_all, destinations, .. } = subscription;
         let subject = match self.event {
-            Event::Replaced => format!("the subscription '{name}' forwards the writes of '{old}'"),
-            Event::Dropped => format!("the subscription '{name}' is removed with '{old}'"),
+            PolicyEvent::Replaced => {
+                format!("the subscription '{name}' forwards the writes of '{old}'")
+            }
+            PolicyEvent::Dropped => format!("the subscription '{name}' is removed with '{old}'"),
         };
 
         let policy = self.database.policy_named(Some(new)).map(|policy| policy.id);

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::policy;
 use crate::{
-    connect::{Connect, map_with},
+    connect::{ConnectFlags, map_with},
     fail::Fail,
     output::Output,
     table::Table,
@@ -21,7 +21,7 @@ use crate::{
 
 /// List the shard groups of a policy, or those that were deleted recently
 #[derive(Args, Debug)]
-pub(crate) struct Groups {
+pub(crate) struct ListGroupsArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
@@ -32,10 +32,10 @@ pub(crate) struct Groups {
     #[arg(long)]
     deleted: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Groups, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: ListGroupsArgs, env: Env) -> Result<(), Fail> {
     let map =
         args.connect.with(&env, async |client| map_with(client, &args.database).await).await?;
     let policy = policy(&map, &args.database, args.rp.as_deref())?;

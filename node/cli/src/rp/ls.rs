@@ -5,7 +5,7 @@ use quorate_client::Env;
 
 use super::{describe, shard_duration};
 use crate::{
-    connect::{Connect, database, map_with},
+    connect::{ConnectFlags, database, map_with},
     fail::Fail,
     output::Output,
     table::Table,
@@ -14,15 +14,15 @@ use crate::{
 
 /// List a database's policies
 #[derive(Args, Debug)]
-pub(crate) struct Ls {
+pub(crate) struct ListPoliciesArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Ls, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: ListPoliciesArgs, env: Env) -> Result<(), Fail> {
     let read = args.connect.with(&env, async |client| {
         Ok((map_with(client, &args.database).await?, client.admin().growth().await))
     });

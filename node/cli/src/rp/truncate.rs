@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::policy;
 use crate::{
-    connect::{Connect, map_with},
+    connect::{ConnectFlags, map_with},
     fail::Fail,
     output::Output,
     time::{format_time, parse_duration, parse_positive},
@@ -42,7 +42,7 @@ end wait, which is why the default leaves 60 s.";
 /// End the current shard groups early, so that new settings and new nodes take effect
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
-pub(crate) struct Truncate {
+pub(crate) struct TruncateArgs {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
@@ -56,12 +56,12 @@ pub(crate) struct Truncate {
     #[arg(long, value_name = "D", default_value = "60s", value_parser = parse_positive)]
     timeout: u64,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 /// The outcome of the truncation for one group.
 #[derive(Debug, PartialEq)]
-enum Ending {
+enum TruncationOutcome {
     /// The group now ends at this time.
     Cut(i64),
     /// The group was empty, and is deleted.
@@ -76,11 +76,11 @@ enum Ending {
     Waiting(Vec<NodeId>),
 }
 
-pub(super) async fn run(args: Truncate, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: TruncateArgs, env: Env) -> Result<(), Fail> {
     args.connect.with(&env, async |client| truncate(&args, &env, client).await).await
 }
 
-async fn truncate(args: &Truncate, env: &Env, client: &Client) -> Result<(), Fail> {
+async fn truncate(args: &TruncateArgs, env: &Env, client: &Client) -> Result<(), Fail> {
     let map = map_with(client, &args.database).await?;
     let policy = policy(&map, &args.database, args.rp.as_deref())?;
     let delay = i64::try_from(args.delay).unwrap_or(i64::MAX);
@@ -118,7 +118,7 @@ async fn truncate(args: &Truncate, env: &Env, client: &Client) -> Result<(), Fai
         } else {
             out.line(&sentence(group, &ending, &map))?;
         }
-        if let Ending::Reopened(nodes) | Ending::Waiting(nodes) = ending {
+        if let TruncationOutcome::Reopened(nodes) | TruncationOutcome::Waiting(nodes) = ending {
             failed.extend(nodes.iter().filter(|node| !failed.contains(node)).collect::<Vec<_>>());
             if nodes.is_empty() {
                 failed.push(NodeId(0));
@@ -140,23 +140,23 @@ async fn truncate(args: &Truncate, env: &Env, client: &Client) -> Result<(), Fai
 }
 
 /// Reads the outcome for one group from the map.
-fn ending(before: &Group, map: &ClusterMap) -> Ending {
+fn ending(before: &Group, map: &ClusterMap) -> TruncationOutcome {
     let Some((_, group)) = map.group(before.id) else {
         let stones = map.policies().flat_map(|policy| &policy.deleted);
         let emptied = stones.filter(|stone| stone.reason == DeleteReason::Emptied);
         let is_it = |group: GroupId| group == before.id;
         let found = emptied.map(|stone| stone.group).any(is_it);
-        return if found { Ending::Emptied } else { Ending::Gone };
+        return if found { TruncationOutcome::Emptied } else { TruncationOutcome::Gone };
     };
     match &group.truncation {
         // If the first answer was lost, a repeated request may have left a later state on a group
         // that is cut already.
-        _ if group.end < before.end => Ending::Cut(group.end),
-        None => Ending::Cut(group.end),
+        _ if group.end < before.end => TruncationOutcome::Cut(group.end),
+        None => TruncationOutcome::Cut(group.end),
         Some(truncation) => match truncation.state {
-            TruncationState::Kept => Ending::Kept(truncation.highest),
-            TruncationState::Reopened => Ending::Reopened(group.unanswered(map)),
-            TruncationState::Closing => Ending::Waiting(group.unanswered(map)),
+            TruncationState::Kept => TruncationOutcome::Kept(truncation.highest),
+            TruncationState::Reopened => TruncationOutcome::Reopened(group.unanswered(map)),
+            TruncationState::Closing => TruncationOutcome::Waiting(group.unanswered(map)),
         },
     }
 }
@@ -172,35 +172,37 @@ fn names(nodes: &[NodeId], map: &ClusterMap) -> String {
     nodes.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-fn sentence(group: &Group, ending: &Ending, map: &ClusterMap) -> String {
+fn sentence(group: &Group, ending: &TruncationOutcome, map: &ClusterMap) -> String {
     let id = group.id;
     let end = format_time(group.end);
     match ending {
-        Ending::Cut(at) => format!("group {id} ends at {} now, instead of {end}", format_time(*at)),
-        Ending::Emptied => format!("group {id} was empty and is deleted"),
-        Ending::Gone => format!("group {id} was deleted meanwhile"),
-        Ending::Kept(Some(time)) => format!(
+        TruncationOutcome::Cut(at) => {
+            format!("group {id} ends at {} now, instead of {end}", format_time(*at))
+        }
+        TruncationOutcome::Emptied => format!("group {id} was empty and is deleted"),
+        TruncationOutcome::Gone => format!("group {id} was deleted meanwhile"),
+        TruncationOutcome::Kept(Some(time)) => format!(
             "group {id} stays as it is, until {end}: it has points or hints up to {}",
             format_time(*time)
         ),
-        Ending::Kept(None) => format!("group {id} stays as it is, until {end}"),
-        Ending::Reopened(nodes) => {
+        TruncationOutcome::Kept(None) => format!("group {id} stays as it is, until {end}"),
+        TruncationOutcome::Reopened(nodes) => {
             format!("group {id} stays as it is, until {end}: no answer from {}", names(nodes, map))
         }
-        Ending::Waiting(nodes) => {
+        TruncationOutcome::Waiting(nodes) => {
             format!("group {id} still waits for the answer of {}", names(nodes, map))
         }
     }
 }
 
-fn describe(group: &Group, ending: &Ending) -> Value {
+fn describe(group: &Group, ending: &TruncationOutcome) -> Value {
     let (outcome, end, highest, nodes) = match ending {
-        Ending::Cut(at) => ("cut", *at, None, &[][..]),
-        Ending::Emptied => ("deleted", group.end, None, &[][..]),
-        Ending::Gone => ("gone", group.end, None, &[][..]),
-        Ending::Kept(time) => ("kept", group.end, *time, &[][..]),
-        Ending::Reopened(nodes) => ("reopened", group.end, None, &nodes[..]),
-        Ending::Waiting(nodes) => ("waiting", group.end, None, &nodes[..]),
+        TruncationOutcome::Cut(at) => ("cut", *at, None, &[][..]),
+        TruncationOutcome::Emptied => ("deleted", group.end, None, &[][..]),
+        TruncationOutcome::Gone => ("gone", group.end, None, &[][..]),
+        TruncationOutcome::Kept(time) => ("kept", group.end, *time, &[][..]),
+        TruncationOutcome::Reopened(nodes) => ("reopened", group.end, None, &nodes[..]),
+        TruncationOutcome::Waiting(nodes) => ("waiting", group.end, None, &nodes[..]),
     };
     json!({
         "group": group.id,

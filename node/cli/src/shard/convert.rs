@@ -12,12 +12,12 @@ use quorate_protocol::id::{NodeId, ShardId};
 use serde_json::{Value, json};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::selection::{Wanted, name_of, wanted};
+use super::selection::{SelectedShard, name_of, wanted};
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     output::Output,
-    progress::Throttle,
+    progress::LineThrottle,
     repair::progress_bar,
     table::{bytes, count},
     tell,
@@ -52,7 +52,7 @@ pub(crate) struct ConvertArgs {
     #[arg(value_name = "DB|SHARD")]
     target: Option<String>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 pub(super) async fn run(args: ConvertArgs, env: Env) -> Result<(), Fail> {
@@ -66,9 +66,9 @@ async fn convert_all(client: &Client, args: &ConvertArgs) -> Result<(), Fail> {
     client.admin().check_shard_format(FORMAT, None).await?;
 
     let bar = progress_bar(shards.len());
-    let log = Throttle::new(LOG_GAP, LOG_GAP);
+    let log = LineThrottle::new(LOG_GAP, LOG_GAP);
     let mut out = Output::new();
-    let mut tally = Tally::default();
+    let mut tally = ConversionTally::default();
 
     for shard in &shards {
         for (owner, result) in convert_copies(client, shard).await {
@@ -103,7 +103,7 @@ async fn convert_all(client: &Client, args: &ConvertArgs) -> Result<(), Fail> {
 /// The outcome on each owner of a shard. A shard that has expired meanwhile has none.
 async fn convert_copies(
     client: &Client,
-    shard: &Wanted,
+    shard: &SelectedShard,
 ) -> Vec<(NodeId, Result<Conversion, Error>)> {
     let mut asked = JoinSet::new();
     // Moves go on during a long run, so the owners are those of the newest map.
@@ -132,7 +132,7 @@ async fn convert_copy(client: &Client, shard: ShardId, owner: NodeId) -> Result<
 
 /// The numbers of copies by their outcome.
 #[derive(Default)]
-struct Tally {
+struct ConversionTally {
     done: usize,
     /// The bytes of the converted files.
     before: u64,
@@ -143,7 +143,7 @@ struct Tally {
     left: Vec<String>,
 }
 
-impl Tally {
+impl ConversionTally {
     /// Counts a copy, and returns its line of JSON.
     fn add(&mut self, shard: ShardId, node: &str, result: Result<Conversion, Error>) -> Value {
         let mut line = json!({ "shard": shard, "node": node });

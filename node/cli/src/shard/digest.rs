@@ -18,9 +18,9 @@ use quorate_status::STATUS_TIMEOUT;
 use serde_json::{Value, json};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::selection::{Wanted, name_of, wanted};
+use super::selection::{SelectedShard, name_of, wanted};
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     output::Output,
     table::{Table, count},
@@ -74,11 +74,11 @@ pub(crate) struct DigestArgs {
     #[arg(long, value_name = "POLICY")]
     rp: Option<String>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 /// The digests or the error of each owner.
-type Answers = BTreeMap<NodeId, Result<Vec<BucketDigest>, Error>>;
+type DigestsByReplica = BTreeMap<NodeId, Result<Vec<BucketDigest>, Error>>;
 
 pub(super) async fn run(args: DigestArgs, env: Env) -> Result<(), Fail> {
     let now = env.clock.wall_ns();
@@ -101,7 +101,7 @@ async fn compare(client: &Client, args: &DigestArgs, mut range: DigestRange) -> 
     let policy = policy(&map, args)?;
     let shards = wanted(&map, Some(&args.target), policy, range.from, range.to)?;
 
-    let mut report = Report::new(&map, &shards, args.connect.json);
+    let mut report = DigestReporter::new(&map, &shards, args.connect.json);
     let mut unequal = Vec::new();
     for shard in &shards {
         let mut answers = ask(client, shard, range).await;
@@ -130,12 +130,12 @@ async fn compare(client: &Client, args: &DigestArgs, mut range: DigestRange) -> 
 
 /// Advises how to make these shards equal. Waiting helps only if hints for their owners are
 /// pending.
-async fn advice(client: &Client, unequal: &[&Wanted], args: &DigestArgs) -> String {
+async fn advice(client: &Client, unequal: &[&SelectedShard], args: &DigestArgs) -> String {
     let members = client.admin().cluster_status(STATUS_TIMEOUT).await.map(|report| report.members);
     let reports = members.into_iter().flatten().filter_map(|(_, said)| said.ok());
     let is_awaited = |lacking: Lacking| {
         // Hints whose shard has not been looked up are listed under shard 0.
-        let is_for = |shard: &&Wanted| {
+        let is_for = |shard: &&SelectedShard| {
             [shard.id, ShardId(0)].contains(&lacking.shard) && shard.owners.contains(&lacking.owner)
         };
         lacking.hints > 0 && unequal.iter().any(is_for)
@@ -164,7 +164,7 @@ fn policy(map: &ClusterMap, args: &DigestArgs) -> Result<Option<PolicyId>, Fail>
 }
 
 /// Asks all owners at the same time.
-async fn ask(client: &Client, shard: &Wanted, range: DigestRange) -> Answers {
+async fn ask(client: &Client, shard: &SelectedShard, range: DigestRange) -> DigestsByReplica {
     let mut asked = JoinSet::new();
     for owner in shard.owners.iter().copied() {
         let client = client.clone();
@@ -197,14 +197,14 @@ async fn read(
 }
 
 /// Whether all owners that answered have the same digests.
-fn agree(answers: &Answers) -> bool {
+fn agree(answers: &DigestsByReplica) -> bool {
     let mut good = answers.values().flatten();
     let first = good.next();
     good.all(|other| Some(other) == first)
 }
 
 /// Collects the results and prints them.
-struct Report<'a> {
+struct DigestReporter<'a> {
     map: &'a ClusterMap,
     /// All owners of all shards.
     nodes: Vec<NodeId>,
@@ -215,8 +215,8 @@ struct Report<'a> {
     errors: BTreeMap<NodeId, String>,
 }
 
-impl<'a> Report<'a> {
-    fn new(map: &'a ClusterMap, shards: &[Wanted], json: bool) -> Self {
+impl<'a> DigestReporter<'a> {
+    fn new(map: &'a ClusterMap, shards: &[SelectedShard], json: bool) -> Self {
         let mut nodes: Vec<NodeId> =
             shards.iter().flat_map(|shard| shard.owners.iter().copied()).collect();
         nodes.sort_unstable();
@@ -233,7 +233,7 @@ impl<'a> Report<'a> {
         Self { map, nodes, json, out, table, differing: 0, errors: BTreeMap::new() }
     }
 
-    fn add(&mut self, shard: &Wanted, answers: &Answers) -> Result<(), Fail> {
+    fn add(&mut self, shard: &SelectedShard, answers: &DigestsByReplica) -> Result<(), Fail> {
         for (node, answer) in answers {
             if let Err(error) = answer {
                 self.errors.entry(*node).or_insert_with(|| error.to_string());

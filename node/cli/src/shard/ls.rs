@@ -7,7 +7,7 @@ use quorate_status::{STATUS_TIMEOUT, Survey};
 use serde_json::{Value, json};
 
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     output::Output,
     table::{Table, bytes, grouped},
@@ -29,7 +29,7 @@ fn ago(now_ns: u64, then_ns: i64) -> String {
     format!("{}{unit} ago", seconds / length)
 }
 
-pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(connect: ConnectFlags, env: Env) -> Result<(), Fail> {
     let client = connect.open(&env).await?;
     let (survey, states) = Survey::with_replicas(&client, STATUS_TIMEOUT).await;
     client.close().await;

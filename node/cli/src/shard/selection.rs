@@ -8,7 +8,7 @@ use quorate_protocol::{
 use crate::fail::Fail;
 
 /// A shard that the command line selects.
-pub(crate) struct Wanted {
+pub(crate) struct SelectedShard {
     pub(crate) id: ShardId,
     /// The start of its time range, in ns.
     pub(crate) start: i64,
@@ -16,7 +16,7 @@ pub(crate) struct Wanted {
 }
 
 /// The meaning of the name on the command line.
-enum Target {
+enum ShardSelector {
     All,
     Policies(Vec<PolicyId>),
     Shard(ShardId),
@@ -31,37 +31,37 @@ pub(crate) fn wanted(
     policy: Option<PolicyId>,
     from: i64,
     to: i64,
-) -> Result<Vec<Wanted>, Fail> {
+) -> Result<Vec<SelectedShard>, Fail> {
     let target = match name {
-        None => Target::All,
+        None => ShardSelector::All,
         Some(name) => target(map, name, policy)?,
     };
     let places = map.shards().filter(|place| match &target {
-        Target::All => true,
-        Target::Policies(policies) => policies.contains(&place.policy.id),
-        Target::Shard(shard) => place.shard.id == *shard,
+        ShardSelector::All => true,
+        ShardSelector::Policies(policies) => policies.contains(&place.policy.id),
+        ShardSelector::Shard(shard) => place.shard.id == *shard,
     });
     let within = places.filter(|place| place.group.start < to && from < place.group.end);
-    let wanted = within.map(|place| Wanted {
+    let selected = within.map(|place| SelectedShard {
         id: place.shard.id,
         start: place.group.start,
         owners: place.shard.owners.clone(),
     });
-    let mut shards: Vec<Wanted> = wanted.collect();
+    let mut shards: Vec<SelectedShard> = selected.collect();
     shards.sort_by_key(|shard| (shard.start, shard.id));
     Ok(shards)
 }
 
-fn target(map: &ClusterMap, name: &str, policy: Option<PolicyId>) -> Result<Target, Fail> {
+fn target(map: &ClusterMap, name: &str, policy: Option<PolicyId>) -> Result<ShardSelector, Fail> {
     if let Some(database) = map.database_named(name) {
         let all = database.policies.iter().map(|policy| policy.id);
-        return Ok(Target::Policies(
+        return Ok(ShardSelector::Policies(
             all.filter(|id| policy.is_none_or(|one| one == *id)).collect(),
         ));
     }
     let number = name.parse().ok().map(ShardId);
     let shard = number.filter(|number| map.shards().any(|place| place.shard.id == *number));
-    shard.map(Target::Shard).ok_or_else(|| {
+    shard.map(ShardSelector::Shard).ok_or_else(|| {
         Fail::failed(format!("{name:?} is neither a database nor a shard"))
             .help("'quorate shard ls' lists the shards with their databases")
     })

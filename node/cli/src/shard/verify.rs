@@ -20,10 +20,10 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     table::{bytes, grouped},
-    verify_report::Findings,
+    verify_report::VerifyReporter,
 };
 use quorate_node::{
     disk::SystemDisk,
@@ -49,7 +49,7 @@ something could not be read. Reads of a damaged block are answered by the other 
 /// Check all stored data of shards
 #[derive(Args, Debug)]
 #[command(after_help = ABOUT)]
-pub(crate) struct VerifyArgs {
+pub(crate) struct VerifyShardsArgs {
     /// Ids of shards [default: all]
     #[arg(value_name = "SHARD")]
     shards: Vec<u64>,
@@ -57,10 +57,10 @@ pub(crate) struct VerifyArgs {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: VerifyArgs, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(args: VerifyShardsArgs, env: Env) -> Result<(), Fail> {
     if let Some(data) = &args.data {
         return offline(data, &args);
     }
@@ -68,7 +68,7 @@ pub(super) async fn run(args: VerifyArgs, env: Env) -> Result<(), Fail> {
 }
 
 /// Checks the shards one after the other, each on all of its owners concurrently.
-async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
+async fn online(client: &Client, args: &VerifyShardsArgs) -> Result<(), Fail> {
     let map = client.map();
     let mut shards: Vec<(ShardId, Vec<NodeId>)> = map
         .shards()
@@ -83,7 +83,7 @@ async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
     }
 
     let steps = shards.iter().map(|(_, owners)| owners.len()).sum();
-    let mut findings = Findings::new(args.connect.json, steps, &HEADER);
+    let mut reporter = VerifyReporter::new(args.connect.json, steps, &HEADER);
     for (shard, owners) in shards {
         let mut asked = JoinSet::new();
         for owner in owners {
@@ -97,15 +97,15 @@ async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
         answers.sort_by_key(|(owner, _)| *owner);
         for (owner, answer) in answers {
             let name = map.node(owner).map_or_else(|| owner.to_string(), |node| node.name.clone());
-            add(&mut findings, shard, &name, answer.map_err(|error| error.to_string()))?;
+            add(&mut reporter, shard, &name, answer.map_err(|error| error.to_string()))?;
         }
     }
 
-    findings.finish()
+    reporter.finish()
 }
 
 /// Checks the shards in the data directory of a stopped node.
-fn offline(data: &Path, args: &VerifyArgs) -> Result<(), Fail> {
+fn offline(data: &Path, args: &VerifyShardsArgs) -> Result<(), Fail> {
     let root = data.join("shards");
     let entries = std::fs::read_dir(&root).map_err(|error| {
         Fail::failed(format!("cannot read {}: {error}", root.display()))
@@ -130,22 +130,22 @@ fn offline(data: &Path, args: &VerifyArgs) -> Result<(), Fail> {
         return Err(Fail::failed(format!("there is no shard {unknown} in {root}")));
     }
 
-    let mut findings = Findings::new(args.connect.json, found.len(), &HEADER);
+    let mut reporter = VerifyReporter::new(args.connect.json, found.len(), &HEADER);
     for (shard, path) in found {
         let answer = verify_dir(&path).map(verified).map_err(|error| error.to_string());
-        add(&mut findings, shard, "", answer)?;
+        add(&mut reporter, shard, "", answer)?;
     }
-    findings.finish()
+    reporter.finish()
 }
 
 /// Adds the report of one replica. `node` is empty for a data directory.
 fn add(
-    findings: &mut Findings,
+    reporter: &mut VerifyReporter,
     shard: ShardId,
     node: &str,
     answer: Result<Verified, String>,
 ) -> Result<(), Fail> {
-    findings.step(format!("shard {shard}"));
+    reporter.step(format!("shard {shard}"));
     let location = match node {
         "" => format!("shard {shard}"),
         node => format!("shard {shard} on {node}"),
@@ -155,13 +155,13 @@ fn add(
         Ok(report) => report,
         Err(why) => {
             let line = json!({ "shard": shard, "node": node, "error": why });
-            return findings.unread(&location, &why, &line);
+            return reporter.unread(&location, &why, &line);
         }
     };
 
     let texts =
         report.problems.iter().map(|problem| format!("{}: {}", problem.kind, problem.detail));
-    findings.problems(&location, report.found, texts, ADVICE);
+    reporter.problems(&location, report.found, texts, ADVICE);
 
     let problems = report.problems.iter();
     let problems: Vec<_> =
@@ -184,7 +184,7 @@ fn add(
         grouped(report.values),
         grouped(report.found),
     ];
-    findings.entry(&line, row)
+    reporter.entry(&line, row)
 }
 
 const HEADER: [&str; 9] =

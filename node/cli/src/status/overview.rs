@@ -20,28 +20,28 @@ use crate::{
 };
 
 /// A line of text and its colour.
-pub(super) type Line = (Style, String);
+pub(super) type StyledLine = (Style, String);
 
 /// The room that the overview may take.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Size {
+pub(super) struct ScreenSize {
     /// None for no limit.
     pub(super) lines: Option<usize>,
     pub(super) columns: usize,
 }
 
 /// A list of which the first entries are shown.
-struct Section {
+struct OverviewSection {
     header: Option<String>,
     /// An entry is shown with all of its lines, or not at all.
-    entries: Vec<Line>,
+    entries: Vec<StyledLine>,
     /// The name of one entry and of several, for the line that counts the hidden ones.
     nouns: (&'static str, &'static str),
     shown: usize,
 }
 
-impl Section {
-    fn new(entries: Vec<Line>, nouns: (&'static str, &'static str)) -> Self {
+impl OverviewSection {
+    fn new(entries: Vec<StyledLine>, nouns: (&'static str, &'static str)) -> Self {
         Self { header: None, entries, nouns, shown: 0 }
     }
 
@@ -59,7 +59,7 @@ impl Section {
 
     /// The visible lines, after an empty one. A section without visible entries has no lines at
     /// all.
-    fn lines(&self) -> Vec<Line> {
+    fn lines(&self) -> Vec<StyledLine> {
         if self.shown == 0 {
             return Vec::new();
         }
@@ -76,7 +76,7 @@ impl Section {
     }
 }
 
-pub(super) fn overview(status: &Snapshot, size: Size) -> Vec<Line> {
+pub(super) fn overview(status: &Snapshot, size: ScreenSize) -> Vec<StyledLine> {
     let problems = problems(status);
     let mut sections = [
         problem_section(&problems, size.columns),
@@ -98,7 +98,7 @@ pub(super) fn overview(status: &Snapshot, size: Size) -> Vec<Line> {
         share_lines(&mut sections, room, size.columns);
     }
 
-    let body = sections.iter().flat_map(Section::lines);
+    let body = sections.iter().flat_map(OverviewSection::lines);
     let all = [headline(status, &problems)].into_iter().chain(body).chain(footer);
     let all = all.map(|(style, text)| (style, printable(&text).into_owned()));
     // Without a limit on lines, nothing is cut: the terminal wraps long lines.
@@ -126,17 +126,17 @@ fn rows_of_line(text: &str, columns: usize) -> usize {
     if is_command { text.chars().count().div_ceil(columns.max(1)) } else { 1 }
 }
 
-fn rows(lines: &[Line], columns: usize) -> usize {
+fn rows(lines: &[StyledLine], columns: usize) -> usize {
     lines.iter().map(|(_, text)| rows_of_line(text, columns)).sum()
 }
 
-fn height(sections: &[Section], columns: usize) -> usize {
+fn height(sections: &[OverviewSection], columns: usize) -> usize {
     sections.iter().map(|section| rows(&section.lines(), columns)).sum()
 }
 
 /// Decides how many entries of each section are shown: first the problems, then the nodes and the
 /// information, then the others in turn.
-fn share_lines(sections: &mut [Section; 6], room: usize, columns: usize) {
+fn share_lines(sections: &mut [OverviewSection; 6], room: usize, columns: usize) {
     for section in sections.iter_mut() {
         section.shown = 0;
     }
@@ -155,7 +155,7 @@ fn share_lines(sections: &mut [Section; 6], room: usize, columns: usize) {
     while grow(2) | grow(3) | grow(4) {}
 }
 
-fn headline(status: &Snapshot, problems: &[(Severity, String)]) -> Line {
+fn headline(status: &Snapshot, problems: &[(Severity, String)]) -> StyledLine {
     let (style, verdict) = match problems.first() {
         None => (GOOD, "healthy".to_owned()),
         Some((worst, _)) => (colour(*worst).bold(), count(problems.len(), "problem", "problems")),
@@ -170,28 +170,28 @@ const fn colour(severity: Severity) -> Style {
     }
 }
 
-fn problem_section(problems: &[(Severity, String)], columns: usize) -> Section {
+fn problem_section(problems: &[(Severity, String)], columns: usize) -> OverviewSection {
     let entry = |(severity, text): &(Severity, String)| {
         let label = severity.word();
         (colour(*severity), wrap(&format!("{label}: {}", printable(text)), columns))
     };
-    Section::new(problems.iter().map(entry).collect(), ("problem", "problems"))
+    OverviewSection::new(problems.iter().map(entry).collect(), ("problem", "problems"))
 }
 
-fn information_section(status: &Snapshot, columns: usize) -> Section {
+fn information_section(status: &Snapshot, columns: usize) -> OverviewSection {
     let entry = |text: &String| (PLAIN, wrap(&format!("note: {}", printable(text)), columns));
-    Section::new(status.information().iter().map(entry).collect(), ("note", "notes"))
+    OverviewSection::new(status.information().iter().map(entry).collect(), ("note", "notes"))
 }
 
-fn node_section(status: &Snapshot) -> Section {
+fn node_section(status: &Snapshot) -> OverviewSection {
     let works = |node: &&Node| status.survey.answer(node.id).is_some_and(|answer| !answer.poisoned);
     let mut nodes: Vec<&Node> = status.survey.map.active_nodes().collect();
     nodes.sort_by_key(works);
     let styles = nodes.iter().map(|node| if works(node) { PLAIN } else { ERROR });
-    Section::of_table(&node_table(status, nodes.iter().copied()), styles, ("node", "nodes"))
+    OverviewSection::of_table(&node_table(status, nodes.iter().copied()), styles, ("node", "nodes"))
 }
 
-fn policy_section(status: &Snapshot) -> Section {
+fn policy_section(status: &Snapshot) -> OverviewSection {
     let mut policies = status.policy_totals();
     policies.sort_by_key(|(_, totals)| {
         Reverse((totals.without_quorum, totals.replicas - totals.sound))
@@ -201,25 +201,25 @@ fn policy_section(status: &Snapshot) -> Section {
         _ if totals.sound < totals.replicas => WARNING,
         _ => PLAIN,
     });
-    Section::of_table(&policy_table(&policies), styles, ("policy", "policies"))
+    OverviewSection::of_table(&policy_table(&policies), styles, ("policy", "policies"))
 }
 
-fn shard_section(status: &Snapshot) -> Section {
+fn shard_section(status: &Snapshot) -> OverviewSection {
     let entries = status.unsound_shards().into_iter().map(|line| (PLAIN, line)).collect();
     let header = Some("shards with replicas that are not in sync".to_owned());
-    Section { header, ..Section::new(entries, ("shard", "shards")) }
+    OverviewSection { header, ..OverviewSection::new(entries, ("shard", "shards")) }
 }
 
-fn queue_section(status: &Snapshot) -> Section {
+fn queue_section(status: &Snapshot) -> OverviewSection {
     let queues = status.open_queues();
     let styles = queues.iter().map(|(holder, queue)| {
         if status.survey.quarantined_now(*holder, queue) > 0 { WARNING } else { PLAIN }
     });
-    Section::of_table(&queue_table(status, &queues), styles, ("queue", "queues"))
+    OverviewSection::of_table(&queue_table(status, &queues), styles, ("queue", "queues"))
 }
 
 /// The totals, which also count the entries that the sections leave out.
-fn footer(status: &Snapshot, columns: usize) -> Vec<Line> {
+fn footer(status: &Snapshot, columns: usize) -> Vec<StyledLine> {
     let survey = &status.survey;
     let policies = status.policy_totals();
     let sum =

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::{
     KEYS,
-    overview::{Size, overview},
+    overview::{ScreenSize, overview},
     report::report,
 };
 use crate::table::WIDTH;
@@ -263,7 +263,7 @@ fn what_is_missing_is_told_in_full() {
 
 /// The lines of the overview.
 fn screen(status: &Snapshot, lines: Option<usize>, columns: usize) -> Vec<String> {
-    overview(status, Size { lines, columns }).into_iter().map(|(_, line)| line).collect()
+    overview(status, ScreenSize { lines, columns }).into_iter().map(|(_, line)| line).collect()
 }
 
 /// Replaces the databases by 200 with one shard each. Only the last one has a replica on node 5.

@@ -11,11 +11,11 @@ use quorate_client::{Client, Env, Error, admin::MovePlan, error::Code};
 use quorate_status::{AwaitedMarks, STATUS_TIMEOUT};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Snapshot, Status, show};
+use super::{Snapshot, StatusArgs, show};
 use crate::{
     fail::{Fail, in_one_line},
     output::Output,
-    progress::Reminder,
+    progress::WaitReminder,
     table::first_few,
     time::format_duration,
 };
@@ -28,13 +28,13 @@ const DEV_GRACE: Duration = Duration::from_secs(3);
 const MAX_LISTED: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Wait {
+pub(super) enum WaitCondition {
     Healthy,
     Replicated,
     Drained,
 }
 
-impl Wait {
+impl WaitCondition {
     /// Takes a snapshot, and returns it with the conditions of this state that are not met yet.
     async fn look(self, client: &Client, timeout: Duration) -> (Snapshot, Vec<String>) {
         let moves = async {
@@ -69,7 +69,7 @@ async fn current_moves(client: &Client, timeout: Duration) -> Result<Option<Move
     }
 }
 
-pub(super) async fn run(wait: Wait, args: &Status, env: &Env) -> Result<(), Fail> {
+pub(super) async fn run(wait: WaitCondition, args: &StatusArgs, env: &Env) -> Result<(), Fail> {
     let deadline = Instant::now() + Duration::from_nanos(args.timeout);
     // A mistake on the command line is reported at once, but a cluster that is not up yet is waited
     // for.
@@ -90,8 +90,8 @@ pub(super) async fn run(wait: Wait, args: &Status, env: &Env) -> Result<(), Fail
 /// Asks until the state is reached. `missing` keeps the latest reason why it is not, for the error
 /// after a timeout.
 async fn reach(
-    wait: Wait,
-    args: &Status,
+    wait: WaitCondition,
+    args: &StatusArgs,
     env: &Env,
     missing: &mut String,
 ) -> Result<(Client, Snapshot), Fail> {
@@ -110,7 +110,7 @@ async fn reach(
     // A snapshot must finish even within a short --timeout, so that the error can name the node
     // that did not answer.
     let timeout = STATUS_TIMEOUT.min(Duration::from_nanos(args.timeout) / 4);
-    let mut reminder = Reminder::new();
+    let mut reminder = WaitReminder::new();
     let mut marks = None;
     loop {
         let (status, mut unmet) = wait.look(&client, timeout).await;
@@ -119,7 +119,7 @@ async fn reach(
             unmet.insert(0, format!("{up} of {members} members answer"));
         }
 
-        if wait == Wait::Drained {
+        if wait == WaitCondition::Drained {
             // Hints can still turn into marks, so the marks are chosen only when the hints are
             // gone.
             if marks.is_none() && unmet.is_empty() {

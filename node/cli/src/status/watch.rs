@@ -11,7 +11,7 @@ use std::{
 use quorate_client::Client;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{Snapshot, Status, show, text};
+use super::{Snapshot, StatusArgs, show, text};
 use crate::{fail::Fail, output::Output, time::format_duration};
 
 /// Moves the cursor to the top left corner.
@@ -22,7 +22,7 @@ const CLEAR_LINE: &str = "\x1b[K";
 const CLEAR_BELOW: &str = "\x1b[J";
 
 /// Runs until the process is stopped or standard output is closed.
-pub(super) async fn run(client: &Client, args: &Status) -> Result<(), Fail> {
+pub(super) async fn run(client: &Client, args: &StatusArgs) -> Result<(), Fail> {
     // The output of --all may be higher than the screen, and then it cannot be redrawn.
     let in_place = stdout().is_terminal() && !args.connect.json && !args.all;
     let mut timer = interval(Duration::from_nanos(args.every));

@@ -13,7 +13,7 @@ use quorate_client::{Access, Client, Code, Env, Error, TokenRights, token_hash};
 use quorate_protocol::{change::Change, text};
 use serde_json::json;
 
-use crate::{connect::Connect, fail::Fail, grants::roles, output::Output};
+use crate::{connect::ConnectFlags, fail::Fail, grants::roles, output::Output};
 
 /// The cluster stores a fast hash of a secret, so a short one could be guessed from that hash.
 const MIN_SECRET_CHARACTERS: usize = 24;
@@ -42,7 +42,7 @@ This command needs a certificate with role admin.";
 /// Create a token, and print its secret once
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Create {
+pub(crate) struct CreateTokenArgs {
     /// Name: 1 to 64 letters, digits, '.', '_' and '-'
     name: String,
     /// A database that the token is for; may repeat
@@ -53,17 +53,17 @@ pub(crate) struct Create {
     all_databases: bool,
     /// What the token allows; may repeat [default: write]
     #[arg(long, value_name = "ROLE")]
-    role: Vec<Role>,
+    role: Vec<TokenRole>,
     /// Take the secret from this file, or with '-' from standard input, instead of generating one
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
 /// What a token can allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Role {
+pub(super) enum TokenRole {
     /// Query
     Read,
     /// Write
@@ -72,8 +72,8 @@ pub(super) enum Role {
     Admin,
 }
 
-pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
-    let Create { name, databases, all_databases, role, secret_file, connect } = args;
+pub(super) async fn run(args: CreateTokenArgs, env: Env) -> Result<(), Fail> {
+    let CreateTokenArgs { name, databases, all_databases, role, secret_file, connect } = args;
     let rights = rights(databases, all_databases, &role)?;
     let given = secret_file.as_deref().map(read_secret).transpose()?;
 
@@ -178,17 +178,17 @@ fn parse_secret(bytes: &[u8]) -> Result<String, String> {
 pub(super) fn rights(
     databases: Vec<String>,
     all: bool,
-    role: &[Role],
+    role: &[TokenRole],
 ) -> Result<TokenRights, Fail> {
-    let admin = role.contains(&Role::Admin);
+    let admin = role.contains(&TokenRole::Admin);
     if admin && !databases.is_empty() {
         return Err(Fail::usage("--role admin is for all databases: leave --database out"));
     }
     if !admin && !all && databases.is_empty() {
         return Err(Fail::usage("say which databases: --database DB, or --all-databases"));
     }
-    let read = admin || role.contains(&Role::Read);
-    let write = admin || role.is_empty() || role.contains(&Role::Write);
+    let read = admin || role.contains(&TokenRole::Read);
+    let write = admin || role.is_empty() || role.contains(&TokenRole::Write);
     let access = Access { read, write };
     let databases = databases.into_iter().map(|name| (name, access)).collect();
     Ok(TokenRights { admin, all: if all || admin { access } else { Access::NONE }, databases })
@@ -211,7 +211,7 @@ pub(super) fn sentence(rights: &TokenRights) -> String {
 mod tests {
     use super::*;
 
-    fn said(databases: &[&str], all: bool, role: &[Role]) -> Result<String, String> {
+    fn said(databases: &[&str], all: bool, role: &[TokenRole]) -> Result<String, String> {
         let databases = databases.iter().map(|name| (*name).to_owned()).collect();
         match rights(databases, all, role) {
             Ok(rights) => Ok(sentence(&rights)),
@@ -222,9 +222,9 @@ mod tests {
 
     #[test]
     fn a_token_writes_unless_something_else_is_said() {
-        let read = Role::Read;
-        let write = Role::Write;
-        let admin = Role::Admin;
+        let read = TokenRole::Read;
+        let write = TokenRole::Write;
+        let admin = TokenRole::Admin;
         assert_eq!(said(&["a", "b"], false, &[]).unwrap(), "write 'a', 'b'");
         assert_eq!(said(&["a"], false, &[read]).unwrap(), "read 'a'");
         assert_eq!(said(&[], true, &[write, read]).unwrap(), "read and write all databases");
@@ -254,7 +254,9 @@ mod tests {
 
     #[test]
     fn what_makes_no_sense_is_told_with_what_to_type() {
-        assert!(said(&[], false, &[Role::Read]).unwrap_err().contains("--all-databases"));
-        assert!(said(&["a"], false, &[Role::Admin]).unwrap_err().contains("leave --database out"));
+        assert!(said(&[], false, &[TokenRole::Read]).unwrap_err().contains("--all-databases"));
+        assert!(
+            said(&["a"], false, &[TokenRole::Admin]).unwrap_err().contains("leave --database out")
+        );
     }
 }

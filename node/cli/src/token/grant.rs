@@ -7,10 +7,10 @@ use quorate_client::Env;
 use serde_json::json;
 
 use super::{
-    create::{Role, rights, sentence},
+    create::{TokenRole, rights, sentence},
     fail,
 };
-use crate::{connect::Connect, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, fail::Fail, output::Output};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -25,7 +25,7 @@ This command needs a certificate with role admin.";
 /// Let a token use more databases
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Grant {
+pub(crate) struct GrantTokenArgs {
     /// The token's name, as 'quorate token ls' shows it
     name: String,
     /// A database that the token may use; may repeat
@@ -36,14 +36,14 @@ pub(crate) struct Grant {
     all_databases: bool,
     /// What the token may do there: read or write; may repeat [default: write]
     #[arg(long, value_name = "ROLE", hide_possible_values = true)]
-    role: Vec<Role>,
+    role: Vec<TokenRole>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(args: Grant, env: Env) -> Result<(), Fail> {
-    let Grant { name, databases, all_databases, role, connect } = args;
-    if role.contains(&Role::Admin) {
+pub(super) async fn run(args: GrantTokenArgs, env: Env) -> Result<(), Fail> {
+    let GrantTokenArgs { name, databases, all_databases, role, connect } = args;
+    if role.contains(&TokenRole::Admin) {
         return Err(Fail::usage(
             "only a new token can have the role admin: use 'quorate token create NAME --role admin'",
         ));

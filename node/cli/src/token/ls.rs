@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::LIST_TIMEOUT;
 use crate::{
-    connect::Connect,
+    connect::ConnectFlags,
     fail::Fail,
     grants::{database, roles},
     output::Output,
@@ -29,12 +29,12 @@ const NONE_LISTED: &str = "note: gateways require a token; once all tokens are r
 /// List tokens, without their secrets
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
-pub(crate) struct Ls {
+pub(crate) struct ListTokensArgs {
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(Ls { connect }: Ls, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(ListTokensArgs { connect }: ListTokensArgs, env: Env) -> Result<(), Fail> {
     let listed = connect.with(&env, async |client| {
         let news = client.admin().tokens_if_changed(0, LIST_TIMEOUT).await?;
         Ok((client.map(), news))

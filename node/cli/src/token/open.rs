@@ -5,7 +5,7 @@ use quorate_client::Env;
 use serde_json::json;
 
 use super::fail;
-use crate::{connect::Connect, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, fail::Fail, output::Output};
 
 const HELP: &str = "\
 Gateways keep requiring a token after the last one is revoked. This command ends that: every program on
@@ -18,12 +18,12 @@ This command needs a certificate with role admin.";
 /// Let gateways serve their own machine without a token again
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
-pub(crate) struct Open {
+pub(crate) struct TokenOpenArgs {
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(Open { connect }: Open, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(TokenOpenArgs { connect }: TokenOpenArgs, env: Env) -> Result<(), Fail> {
     connect.with(&env, async |client| client.admin().open_gateways().await.map_err(fail)).await?;
     let mut out = Output::new();
     if connect.json {

@@ -5,7 +5,7 @@ use quorate_client::Env;
 use serde_json::json;
 
 use super::{CLOSED, LIST_TIMEOUT, fail};
-use crate::{connect::Connect, fail::Fail, output::Output};
+use crate::{connect::ConnectFlags, fail::Fail, output::Output};
 
 const HELP: &str = "\
 Every gateway that reaches the cluster refuses the secret within a second. Requests in progress finish.
@@ -15,14 +15,17 @@ This command needs a certificate with role admin.";
 /// Revoke a token, so that gateways refuse its secret
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
-pub(crate) struct Revoke {
+pub(crate) struct RevokeTokenArgs {
     /// The token's name, as 'quorate token ls' shows it
     name: String,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectFlags,
 }
 
-pub(super) async fn run(Revoke { name, connect }: Revoke, env: Env) -> Result<(), Fail> {
+pub(super) async fn run(
+    RevokeTokenArgs { name, connect }: RevokeTokenArgs,
+    env: Env,
+) -> Result<(), Fail> {
     let last = connect.with(&env, async |client| {
         client.admin().revoke_token(&name).await.map_err(fail)?;
         // It is revoked, whether this can be told or not.

@@ -28,7 +28,7 @@ use crate::{
 const MAX_SHOWN: usize = 10;
 
 /// Shows the events of one load.
-pub(crate) struct Console {
+pub(crate) struct LoadConsole {
     /// Unset until the load starts, and in a dry run of `write`.
     bar: OnceLock<ProgressBar>,
     state: PathBuf,
@@ -36,7 +36,7 @@ pub(crate) struct Console {
     rejected: AtomicUsize,
 }
 
-impl Console {
+impl LoadConsole {
     pub(crate) fn new(rejects: Option<&Path>, state: Option<&Path>) -> Arc<Self> {
         Arc::new(Self {
             bar: OnceLock::new(),

@@ -74,7 +74,7 @@ impl BenchPlan {
 }
 
 /// What all tasks add to.
-struct Shared {
+struct SharedBenchState {
     client: Client,
     database: String,
     plan: BenchPlan,
@@ -84,12 +84,12 @@ struct Shared {
     rows: AtomicU64,
     failed: AtomicU64,
     parts: AtomicU64,
-    line: Vec<Moment>,
+    line: Vec<TimelineStep>,
 }
 
 /// One step of the time line.
 #[derive(Default)]
-struct Moment {
+struct TimelineStep {
     rows: AtomicU64,
     /// The longest latency of a batch that was acknowledged in it, in µs.
     worst_us: AtomicU64,
@@ -97,7 +97,7 @@ struct Moment {
 
 /// A load that is under way.
 pub struct Driving {
-    shared: Arc<Shared>,
+    shared: Arc<SharedBenchState>,
     tasks: JoinSet<Result<Histogram<u64>, Fail>>,
 }
 
@@ -154,7 +154,7 @@ pub fn start(
     bar: &ProgressBar,
 ) -> Driving {
     bar.reset();
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(SharedBenchState {
         client: client.clone(),
         database: database.to_owned(),
         plan: plan.clone(),
@@ -164,7 +164,7 @@ pub fn start(
         rows: AtomicU64::new(0),
         failed: AtomicU64::new(0),
         parts: AtomicU64::new(0),
-        line: (0..MAX_STEPS).map(|_| Moment::default()).collect(),
+        line: (0..MAX_STEPS).map(|_| TimelineStep::default()).collect(),
     });
     let mut tasks = JoinSet::new();
     for feed in feeds {
@@ -174,7 +174,7 @@ pub fn start(
 }
 
 async fn write(
-    shared: Arc<Shared>,
+    shared: Arc<SharedBenchState>,
     mut feed: Feed,
     bar: ProgressBar,
 ) -> Result<Histogram<u64>, Fail> {
@@ -217,7 +217,7 @@ async fn write(
     }
 }
 
-impl Shared {
+impl SharedBenchState {
     fn acked(&self, number: u64, rows: u64, parts: u64, now: Instant, micros: u64) {
         if let Some(acked) = usize::try_from(number).ok().and_then(|at| self.acked.get(at)) {
             acked.store(true, Ordering::Relaxed);

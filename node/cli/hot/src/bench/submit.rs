@@ -44,18 +44,18 @@ impl Input {
 /// Fills batches and writes them.
 pub struct Feed {
     table: Arc<Table>,
-    kind: Kind,
+    kind: SubmitMode,
     batch: Batch,
 }
 
 /// The tags of every host.
-type Hosts = Arc<Vec<[(&'static str, String); 10]>>;
+type HostTagSets = Arc<Vec<[(&'static str, String); 10]>>;
 
 #[derive(Clone)]
-enum Kind {
-    Api(Hosts),
+enum SubmitMode {
+    Api(HostTagSets),
     /// And the points of the next batch.
-    Writer(Hosts, Writer, Vec<Point>),
+    Writer(HostTagSets, Writer, Vec<Point>),
     Columns(Layout, Arc<Vec<Series>>),
     /// The text of every batch, and which is next.
     Lines(Arc<Vec<Vec<u8>>>, usize),
@@ -68,18 +68,18 @@ pub fn feeds(
     client: &Client,
     database: &str,
 ) -> Result<Vec<Feed>, Fail> {
-    let hosts = || -> Hosts {
+    let hosts = || -> HostTagSets {
         let hosts = (0..table.shape().hosts).map(|host| tags(table.shape().seed, host));
         Arc::new(hosts.collect())
     };
     let kind = match plan.input {
-        Input::Api => Kind::Api(hosts()),
+        Input::Api => SubmitMode::Api(hosts()),
         Input::Writer => {
             let config = WriterConfig { options: plan.options.clone(), ..WriterConfig::default() };
-            Kind::Writer(hosts(), client.writer(database, config), Vec::new())
+            SubmitMode::Writer(hosts(), client.writer(database, config), Vec::new())
         }
         Input::Columns => columns(table).map_err(Fail::failed)?,
-        Input::Lines => Kind::Lines(Arc::new(lines(plan, table)), 0),
+        Input::Lines => SubmitMode::Lines(Arc::new(lines(plan, table)), 0),
     };
     let feed = |_| {
         let mut feed = Feed { table: Arc::clone(table), kind: kind.clone(), batch: Batch::new() };
@@ -89,14 +89,14 @@ pub fn feeds(
     (0..plan.tasks).map(feed).collect()
 }
 
-fn columns(table: &Table) -> Result<Kind, PointError> {
+fn columns(table: &Table) -> Result<SubmitMode, PointError> {
     let layout =
         FIELDS.iter().fold(Layout::builder(MEASUREMENT), |layout, field| layout.float(field));
     let layout = layout.build()?;
     let seed = table.shape().seed;
     let series = (0..table.shape().hosts).map(|host| layout.series(&tags(seed, host)));
     let series = series.collect::<Result<Vec<Series>, _>>()?;
-    Ok(Kind::Columns(layout, Arc::new(series)))
+    Ok(SubmitMode::Columns(layout, Arc::new(series)))
 }
 
 fn lines(plan: &BenchPlan, table: &Table) -> Vec<Vec<u8>> {
@@ -124,7 +124,7 @@ impl Feed {
     /// Makes a batch that keeps its series know all of them, so that its memory is there before the
     /// load begins and is not taken for the client's.
     fn meet(&mut self, plan: &BenchPlan) -> Result<(), Fail> {
-        if matches!(self.kind, Kind::Columns(..)) {
+        if matches!(self.kind, SubmitMode::Columns(..)) {
             let all = (self.table.shape().hosts as u64).min(plan.distinct);
             for number in 0..all.div_ceil(plan.batch) {
                 self.fill(number, plan.range(number))?;
@@ -137,17 +137,17 @@ impl Feed {
     pub(super) fn fill(&mut self, number: u64, rows: Range<u64>) -> Result<(), Fail> {
         let Self { table, kind, batch } = self;
         match kind {
-            Kind::Api(hosts) => {
+            SubmitMode::Api(hosts) => {
                 *batch = Batch::new();
                 for row in rows {
                     batch.push(&point(table, hosts, row).map_err(Fail::failed)?);
                 }
             }
-            Kind::Writer(hosts, _, points) => {
+            SubmitMode::Writer(hosts, _, points) => {
                 let made = rows.map(|row| point(table, hosts, row));
                 *points = made.collect::<Result<_, _>>().map_err(Fail::failed)?;
             }
-            Kind::Columns(layout, series) => {
+            SubmitMode::Columns(layout, series) => {
                 batch.clear_rows();
                 let mut filler = batch.fill(layout);
                 for row in rows {
@@ -157,7 +157,7 @@ impl Feed {
                     pushed.map_err(Fail::failed)?;
                 }
             }
-            Kind::Lines(texts, next) => {
+            SubmitMode::Lines(texts, next) => {
                 *next =
                     usize::try_from(number % texts.len().max(1) as u64).map_err(Fail::failed)?;
             }
@@ -171,9 +171,9 @@ impl Feed {
         client: &Client,
         database: &str,
         plan: &BenchPlan,
-    ) -> Result<usize, Unwritten> {
+    ) -> Result<usize, BatchSubmitError> {
         let receipt = match &self.kind {
-            Kind::Writer(_, writer, points) => {
+            SubmitMode::Writer(_, writer, points) => {
                 let mut pending = Vec::with_capacity(points.len());
                 for point in points {
                     pending.push(writer.push(point).await?);
@@ -183,7 +183,7 @@ impl Feed {
                 }
                 return Ok(1);
             }
-            Kind::Lines(texts, next) => {
+            SubmitMode::Lines(texts, next) => {
                 let options = LineOptions::from(&plan.options);
                 let written = client.write_lines(database, &texts[*next], &options).await;
                 written.map(|written| written.receipt).map_err(|error| error.write)
@@ -196,14 +196,14 @@ impl Feed {
 
 /// Why a batch was not written.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unwritten {
+pub(super) enum BatchSubmitError {
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error(transparent)]
     Push(#[from] PushError),
 }
 
-fn point(table: &Table, hosts: &Hosts, row: u64) -> Result<Point, PointError> {
+fn point(table: &Table, hosts: &HostTagSets, row: u64) -> Result<Point, PointError> {
     let (step, host) = place(table, row);
     let mut point = Point::builder(MEASUREMENT);
     for (key, value) in &hosts[host] {

@@ -12,7 +12,7 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-use crate::fleet::{FIELDS, INTERVAL, MEASUREMENT, Rows, Shape, Walk, tags};
+use crate::fleet::{FIELDS, INTERVAL, MEASUREMENT, RandomWalk, Rows, Shape, tags};
 
 /// Hosts, which is rows per tick.
 pub const HOSTS: usize = 1000;
@@ -49,8 +49,8 @@ impl Fleet {
     }
 
     /// A host's values, from the first tick on.
-    pub(super) fn walk(&self, host: usize) -> Walk {
-        Walk::new(&self.shape(), host)
+    pub(super) fn walk(&self, host: usize) -> RandomWalk {
+        RandomWalk::new(&self.shape(), host)
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
     fn what_was_written_can_be_computed_again() {
         let mut generator = Generator::new(FLEET);
         let mut slot = Slot::new(FLEET).unwrap();
-        let mut walks: Vec<Walk> = (0..HOSTS).map(|host| FLEET.walk(host)).collect();
+        let mut walks: Vec<RandomWalk> = (0..HOSTS).map(|host| FLEET.walk(host)).collect();
         let keys = FLEET.keys().unwrap();
         for batch in 0..3 {
             if batch == 2 {

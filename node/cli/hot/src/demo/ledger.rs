@@ -14,7 +14,7 @@ use super::fleet::{Fleet, HOSTS};
 
 /// What is known of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum WriteAckState {
     /// Sent, and not acknowledged: it may be there or not.
     Sent,
     /// Acknowledged: it must be there.
@@ -25,7 +25,7 @@ pub(super) enum Fate {
 #[derive(Clone, Debug)]
 pub struct FleetLedger {
     pub fleet: Fleet,
-    ticks: Vec<Fate>,
+    ticks: Vec<WriteAckState>,
 }
 
 impl FleetLedger {
@@ -36,19 +36,19 @@ impl FleetLedger {
     /// Ticks are about to be sent.
     pub fn sent(&mut self, ticks: Range<usize>) {
         if ticks.end > self.ticks.len() {
-            self.ticks.resize(ticks.end, Fate::Sent);
+            self.ticks.resize(ticks.end, WriteAckState::Sent);
         }
     }
 
     /// Ticks were acknowledged.
     pub fn acked(&mut self, ticks: Range<usize>) {
-        for fate in self.ticks.get_mut(ticks).into_iter().flatten() {
-            *fate = Fate::Acked;
+        for ack_state in self.ticks.get_mut(ticks).into_iter().flatten() {
+            *ack_state = WriteAckState::Acked;
         }
     }
 
     /// The fate of a tick; none if it was never sent.
-    pub(super) fn fate(&self, tick: usize) -> Option<Fate> {
+    pub(super) fn fate(&self, tick: usize) -> Option<WriteAckState> {
         self.ticks.get(tick).copied()
     }
 
@@ -60,7 +60,7 @@ impl FleetLedger {
     /// Acknowledged ticks at or behind this one: what each host still owes.
     pub(super) fn acked_from(&self, tick: usize) -> u64 {
         let rest = self.ticks.get(tick..).unwrap_or_default();
-        rest.iter().filter(|fate| **fate == Fate::Acked).count() as u64
+        rest.iter().filter(|ack_state| **ack_state == WriteAckState::Acked).count() as u64
     }
 
     fn points(&self) -> u64 {
@@ -74,7 +74,7 @@ pub(super) struct LivePoint {
     pub time: i64,
     /// By name, sorted.
     pub fields: Vec<(Bytes, Value)>,
-    pub(super) fate: Fate,
+    pub(super) ack_state: WriteAckState,
 }
 
 /// The live metrics' part: every point by series, in order of time.
@@ -90,7 +90,7 @@ impl LiveLedger {
             let time = point.time();
             let fields = point.fields().to_vec();
             let series = self.series.entry(point.key().clone()).or_default();
-            series.push(LivePoint { time, fields, fate: Fate::Sent });
+            series.push(LivePoint { time, fields, ack_state: WriteAckState::Sent });
         }
     }
 
@@ -103,7 +103,7 @@ impl LiveLedger {
             if let Ok(at) = series.binary_search_by_key(&point.time(), |live| live.time)
                 && let Some(live) = series.get_mut(at)
             {
-                live.fate = Fate::Acked;
+                live.ack_state = WriteAckState::Acked;
             }
         }
     }
@@ -121,7 +121,7 @@ impl LiveLedger {
 
 /// How many of these points were acknowledged.
 pub(super) fn acked(points: &[LivePoint]) -> u64 {
-    points.iter().filter(|point| point.fate == Fate::Acked).count() as u64
+    points.iter().filter(|point| point.ack_state == WriteAckState::Acked).count() as u64
 }
 
 /// Both parts.
@@ -150,7 +150,7 @@ mod tests {
         fleet.acked(0..1);
         fleet.acked(2..3);
         fleet.acked(9..10);
-        assert_eq!(fleet.fate(1), Some(Fate::Sent));
+        assert_eq!(fleet.fate(1), Some(WriteAckState::Sent));
         assert_eq!(fleet.fate(3), None);
         assert_eq!(fleet.acked_from(1), 1);
         let points: Vec<Point> =

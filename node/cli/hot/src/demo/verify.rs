@@ -13,10 +13,10 @@ use quorate_protocol::{
 
 use super::{
     fleet::Fleet,
-    ledger::{Fate, Ledger, LivePoint, acked},
+    ledger::{Ledger, LivePoint, WriteAckState, acked},
 };
 use crate::{
-    fleet::{FIELDS, Walk},
+    fleet::{FIELDS, RandomWalk},
     piece::Series,
 };
 
@@ -37,7 +37,7 @@ pub struct Found {
 
 /// Where the comparison of a series is.
 enum SeriesPlace<'a> {
-    Host { tick: usize, walk: Walk },
+    Host { tick: usize, walk: RandomWalk },
     Live { points: &'a [LivePoint], at: usize },
     Unknown,
 }
@@ -141,7 +141,7 @@ fn host_row(
     found: &mut Found,
     ledger: &Ledger,
     next: &mut usize,
-    walk: &mut Walk,
+    walk: &mut RandomWalk,
     columns: Option<[&[f64]; FIELDS.len()]>,
     row: usize,
     time: i64,
@@ -154,7 +154,7 @@ fn host_row(
     };
     for skipped in *next..tick {
         walk.step();
-        found.missing += u64::from(fleet.fate(skipped) == Some(Fate::Acked));
+        found.missing += u64::from(fleet.fate(skipped) == Some(WriteAckState::Acked));
     }
     *next = tick + 1;
     let expected = walk.step();
@@ -175,7 +175,7 @@ fn live_row(
     time: i64,
 ) {
     while let Some(skipped) = points.get(*at).filter(|point| point.time < time) {
-        found.missing += u64::from(skipped.fate == Fate::Acked);
+        found.missing += u64::from(skipped.ack_state == WriteAckState::Acked);
         *at += 1;
     }
     let Some(point) = points.get(*at).filter(|point| point.time == time) else {
@@ -186,15 +186,15 @@ fn live_row(
     let there = columns.iter().filter_map(|c| c.get(row).map(|value| (c.name.as_ref(), value)));
     let sent = point.fields.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
     let same = there.eq(sent);
-    judge(found, same, Some(point.fate), point.fields.len());
+    judge(found, same, Some(point.ack_state), point.fields.len());
 }
 
-fn judge(found: &mut Found, same: bool, fate: Option<Fate>, values: usize) {
+fn judge(found: &mut Found, same: bool, ack_state: Option<WriteAckState>, values: usize) {
     if !same {
         found.wrong += 1;
     } else {
         found.values += values as u64;
-        found.verified += u64::from(fate == Some(Fate::Acked));
+        found.verified += u64::from(ack_state == Some(WriteAckState::Acked));
     }
 }
 

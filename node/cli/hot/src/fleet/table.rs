@@ -11,11 +11,11 @@ use super::{FIELDS, INTERVAL, Rows, Shape, Values, append_line, head};
 pub struct Table {
     shape: Shape,
     steps: usize,
-    values: Compact,
+    values: CompactValues,
 }
 
 /// In order of (step, host, field).
-enum Compact {
+enum CompactValues {
     Whole(Vec<u8>),
     Hundredths(Vec<u16>),
     Full(Vec<f64>),
@@ -30,11 +30,11 @@ impl Table {
         let values = rows.flat_map(|row| row.values);
         // Walks stay between 0 and 100.
         let values = match shape.values {
-            Values::Integer => Compact::Whole(values.map(|value| value as u8).collect()),
-            Values::TwoDecimals => {
-                Compact::Hundredths(values.map(|value| (value * 100.0).round() as u16).collect())
-            }
-            Values::Full => Compact::Full(values.collect()),
+            Values::Integer => CompactValues::Whole(values.map(|value| value as u8).collect()),
+            Values::TwoDecimals => CompactValues::Hundredths(
+                values.map(|value| (value * 100.0).round() as u16).collect(),
+            ),
+            Values::Full => CompactValues::Full(values.collect()),
         };
         Self { shape, steps, values }
     }
@@ -58,9 +58,9 @@ impl Table {
         let made = if turn < self.steps { turn } else { 2 * self.steps - 1 - turn };
         let first = (made * self.shape.hosts + host) * FIELDS.len();
         std::array::from_fn(|field| match &self.values {
-            Compact::Whole(values) => f64::from(values[first + field]),
-            Compact::Hundredths(values) => f64::from(values[first + field]) / 100.0,
-            Compact::Full(values) => values[first + field],
+            CompactValues::Whole(values) => f64::from(values[first + field]),
+            CompactValues::Hundredths(values) => f64::from(values[first + field]) / 100.0,
+            CompactValues::Full(values) => values[first + field],
         })
     }
 

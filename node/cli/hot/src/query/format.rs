@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use quorate_protocol::point::{ValueRef, key::SeriesName};
 use serde_json::{Map, Number, Value, json};
 
-use super::{csv::Csv, series_table::SeriesTable, zone::Zone};
+use super::{csv::Csv, series_table::SeriesTableLayout, zone::Zone};
 use crate::{
     fail::Fail,
     logging::tell_with_help,
@@ -38,7 +38,7 @@ pub struct Formatter {
     /// Whether the warning about formulas has been given.
     has_warned: bool,
     last_key: Bytes,
-    table: SeriesTable,
+    table: SeriesTableLayout,
     buffer: Vec<u8>,
 }
 
@@ -58,7 +58,7 @@ impl Formatter {
             zone,
             has_warned: false,
             last_key: Bytes::new(),
-            table: SeriesTable::default(),
+            table: SeriesTableLayout::default(),
             buffer: Vec::new(),
         })
     }
@@ -148,7 +148,7 @@ impl Formatter {
 
 /// The rows of one part of a series, as a table.
 pub fn table(series: &Series, zone: Zone) -> String {
-    let mut table = SeriesTable::default();
+    let mut table = SeriesTableLayout::default();
     table.add(series, zone) + &table.flush()
 }
 

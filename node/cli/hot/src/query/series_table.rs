@@ -23,7 +23,7 @@ const WAITING_ROWS: usize = 10_000;
 type ByColumn<T> = BTreeMap<Option<Bytes>, T>;
 
 #[derive(Default)]
-pub(super) struct SeriesTable {
+pub(super) struct SeriesTableLayout {
     widths: ByColumn<usize>,
     /// The columns of the last header.
     shown: ByColumn<usize>,
@@ -32,7 +32,7 @@ pub(super) struct SeriesTable {
     waiting_rows: usize,
 }
 
-impl SeriesTable {
+impl SeriesTableLayout {
     /// Takes a part, and returns the text that need not wait any longer.
     pub(super) fn add(&mut self, part: &Series, zone: Zone) -> String {
         let Some((own, columns)) = in_columns(part, zone) else {
@@ -143,7 +143,7 @@ mod tests {
     /// The headers and the number of lines for parts that each have one field, with one text in so
     /// many rows.
     fn shown(parts: &[(&'static str, &str, usize)]) -> (Vec<String>, usize) {
-        let mut table = SeriesTable::default();
+        let mut table = SeriesTableLayout::default();
         let mut text = String::new();
         for &(field, value, rows) in parts {
             let mut column = Column::new(FieldId(1), Bytes::from(field), FieldType::String);

@@ -19,11 +19,11 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::fault::Fault;
+use super::fault::BenchFault;
 use crate::{
     bench::process,
-    children::{Cluster, Setup},
-    connect::{Connect, unix_time},
+    children::{ChildCluster, ChildClusterSpec},
+    connect::{ConnectFlags, unix_time},
     fail::Fail,
     tell,
 };
@@ -37,7 +37,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const GROUP_DURATION_NS: u64 = 5200 * 7 * 86_400 * 1_000_000_000;
 
 /// The cluster and the database that receive the rows.
-pub(super) struct Scene {
+pub(super) struct BenchTarget {
     pub(super) client: Client,
     pub(super) database: String,
     copies: usize,
@@ -46,7 +46,7 @@ pub(super) struct Scene {
 }
 
 /// What a run has measured.
-pub(super) enum Subject {
+pub(super) enum MeasuredCluster {
     /// Nodes that the run has started on this machine.
     OwnNodes,
     /// The cluster that the user has named.
@@ -55,7 +55,7 @@ pub(super) enum Subject {
 
 /// How rows are spread.
 #[derive(Clone, Copy)]
-pub(super) struct Spread {
+pub(super) struct BenchPlacement {
     /// Copies of every row. The default is 3, or the number of nodes if that is smaller.
     pub(super) replication: Option<u32>,
     /// Time range of one shard in ns. By default one shard holds all rows.
@@ -65,7 +65,7 @@ pub(super) struct Spread {
 /// The nodes that this run has started. The order of the fields ends the processes before their
 /// directory is removed.
 struct OwnNodes {
-    cluster: Cluster,
+    cluster: ChildCluster,
     directory: TempDirectory,
 }
 
@@ -80,16 +80,16 @@ impl Drop for TempDirectory {
     }
 }
 
-impl Scene {
+impl BenchTarget {
     /// Starts nodes, with data in a new directory in `dir`.
     pub(super) async fn start(
         dir: Option<&Path>,
         nodes: usize,
-        spread: Spread,
-        fault: Fault,
+        placement: BenchPlacement,
+        fault: BenchFault,
         env: &Env,
     ) -> Result<Self, Fail> {
-        if fault != Fault::None && nodes < 3 {
+        if fault != BenchFault::None && nodes < 3 {
             return Err(Fail::usage(
                 "--fault needs --nodes 3 or more: two of them must keep running",
             ));
@@ -105,9 +105,9 @@ impl Scene {
         fs::create_dir(&path).map_err(cannot)?;
         let directory = TempDirectory(path);
 
-        let setup = Setup { name: CLIENT, nodes, clients: &[(CLIENT, &[Role::Admin])] };
+        let setup = ChildClusterSpec { name: CLIENT, nodes, clients: &[(CLIENT, &[Role::Admin])] };
         let now = unix_time(env);
-        let cluster = Cluster::start(&directory.0, &setup, now).await?;
+        let cluster = ChildCluster::start(&directory.0, &setup, now).await?;
         let credentials = cluster.credentials(CLIENT, now)?;
         let client = Client::builder()
             .seeds(cluster.seeds())
@@ -124,23 +124,23 @@ impl Scene {
             sleep(Duration::from_millis(20)).await;
         }
 
-        Ok(Self::new(client, spread, Some(OwnNodes { cluster, directory }), env))
+        Ok(Self::new(client, placement, Some(OwnNodes { cluster, directory }), env))
     }
 
     /// Uses an existing cluster.
     pub(super) async fn connect(
-        connect: &Connect,
-        spread: Spread,
+        connect: &ConnectFlags,
+        placement: BenchPlacement,
         env: &Env,
     ) -> Result<Self, Fail> {
-        Ok(Self::new(connect.open(env).await?, spread, None, env))
+        Ok(Self::new(connect.open(env).await?, placement, None, env))
     }
 
-    fn new(client: Client, spread: Spread, own: Option<OwnNodes>, env: &Env) -> Self {
+    fn new(client: Client, placement: BenchPlacement, own: Option<OwnNodes>, env: &Env) -> Self {
         let database = format!("bench_{:016x}", env.entropy.next_u64());
         let nodes = client.map().active_nodes().count();
-        let copies = spread.replication.map_or(3, |copies| copies as usize).min(nodes).max(1);
-        let shard_duration = spread.shard_duration.unwrap_or(GROUP_DURATION_NS);
+        let copies = placement.replication.map_or(3, |copies| copies as usize).min(nodes).max(1);
+        let shard_duration = placement.shard_duration.unwrap_or(GROUP_DURATION_NS);
         Self { client, database, copies, shard_duration, own }
     }
 
@@ -156,13 +156,13 @@ impl Scene {
         Ok(())
     }
 
-    pub(super) fn subject(&self) -> Subject {
+    pub(super) fn subject(&self) -> MeasuredCluster {
         if self.own.is_some() {
-            return Subject::OwnNodes;
+            return MeasuredCluster::OwnNodes;
         }
         let map = self.client.map();
         let addresses = map.active_nodes().map(|node| node.addr.clone()).collect();
-        Subject::Cluster { name: map.name.clone(), addresses }
+        MeasuredCluster::Cluster { name: map.name.clone(), addresses }
     }
 
     /// The directory of the nodes, if this run has started them.
@@ -220,7 +220,7 @@ impl Scene {
 
     /// The nodes that this run has started, and the target of faults: the last node, which is not
     /// the leader.
-    pub(super) fn victim(&mut self) -> Result<(&mut Cluster, NodeId), Fail> {
+    pub(super) fn victim(&mut self) -> Result<(&mut ChildCluster, NodeId), Fail> {
         let own = self.own.as_mut();
         let found = own.and_then(|own| {
             let id = own.cluster.members.last()?.id;
@@ -230,12 +230,12 @@ impl Scene {
     }
 
     /// The totals of all hint queues.
-    pub(super) async fn hints(client: &Client) -> Result<Hints, Fail> {
+    pub(super) async fn hints(client: &Client) -> Result<ClusterHintTotals, Fail> {
         let report = client.admin().cluster_status(STATUS_TIMEOUT).await?;
         if report.meta_index < client.map().index {
             return Err(Fail::failed(format!("node {} has not caught up", report.node)));
         }
-        let mut hints = Hints::default();
+        let mut hints = ClusterHintTotals::default();
         for (node, report) in report.members {
             let report = report.map_err(|why| Fail::failed(format!("node {node}: {why}")))?;
             for QueueStatus { accepted, delivered, pending, .. } in report.status.queues {
@@ -274,7 +274,7 @@ impl Scene {
 
 /// Hints of all nodes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Hints {
+pub(super) struct ClusterHintTotals {
     pub(super) accepted: u64,
     pub(super) delivered: u64,
     pub(super) pending: u64,

@@ -14,9 +14,9 @@ use tokio::{
 
 use super::{
     DELIVERY_TIMEOUT,
-    cluster::{Hints, Scene},
+    cluster::{BenchTarget, ClusterHintTotals},
     drive::{Driven, Driving},
-    watch::Watch,
+    watch::ResourceSampler,
 };
 use crate::fail::Fail;
 
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Fault {
+pub(super) enum BenchFault {
     /// No fault
     None,
     /// A node is down during the whole load
@@ -36,7 +36,7 @@ pub(super) enum Fault {
     Drain,
 }
 
-impl Fault {
+impl BenchFault {
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::None => "none",
@@ -49,30 +49,30 @@ impl Fault {
 
 /// The outcome of the hints that a fault has caused.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Drained {
-    pub(super) hints: Hints,
+pub(super) struct HintDrainResult {
+    pub(super) hints: ClusterHintTotals,
     /// Rows per second, from the return of the node until nothing was pending.
     pub(super) rows_per_s: Option<f64>,
 }
 
 /// The moment when a node came back, and the task that waits for its hints to be delivered.
-pub(super) struct Back {
+pub(super) struct NodeReturn {
     at: Instant,
-    empty: JoinHandle<Result<Empty, Fail>>,
+    empty: JoinHandle<Result<QueuesEmptied, Fail>>,
 }
 
 /// The moment when all queues were found empty.
-struct Empty {
+struct QueuesEmptied {
     at: Instant,
-    hints: Hints,
+    hints: ClusterHintTotals,
     /// Whether hints were still pending at the first check.
     waited: bool,
 }
 
 /// Causes the part of a fault that comes before the load.
-pub(super) async fn before(fault: Fault, scene: &mut Scene) -> Result<(), Fail> {
-    if matches!(fault, Fault::NodeDown | Fault::Drain) {
-        let (cluster, victim) = scene.victim()?;
+pub(super) async fn before(fault: BenchFault, target: &mut BenchTarget) -> Result<(), Fail> {
+    if matches!(fault, BenchFault::NodeDown | BenchFault::Drain) {
+        let (cluster, victim) = target.victim()?;
         cluster.kill(victim).await?;
     }
     Ok(())
@@ -80,59 +80,59 @@ pub(super) async fn before(fault: Fault, scene: &mut Scene) -> Result<(), Fail> 
 
 /// Causes the part of a fault that comes during the load.
 pub(super) async fn amid(
-    fault: Fault,
-    scene: &mut Scene,
+    fault: BenchFault,
+    target: &mut BenchTarget,
     driving: &Driving,
-    watch: &Watch,
-) -> Result<Option<Back>, Fail> {
+    sampler: &ResourceSampler,
+) -> Result<Option<NodeReturn>, Fail> {
     match fault {
-        Fault::None | Fault::NodeDown => Ok(None),
-        Fault::NodeStopped => {
+        BenchFault::None | BenchFault::NodeDown => Ok(None),
+        BenchFault::NodeStopped => {
             driving.reached(0.25).await;
-            let (cluster, victim) = scene.victim()?;
+            let (cluster, victim) = target.victim()?;
             cluster.freeze(victim, true)?;
             Ok(None)
         }
-        Fault::Drain => {
+        BenchFault::Drain => {
             driving.reached(1.0 / 3.0).await;
-            back(scene, watch).await.map(Some)
+            back(target, sampler).await.map(Some)
         }
     }
 }
 
 /// Ends the fault after the load: all nodes run again, and nothing is left to deliver.
 pub(super) async fn after(
-    fault: Fault,
-    scene: &mut Scene,
+    fault: BenchFault,
+    target: &mut BenchTarget,
     driven: &Driven,
-    watch: &Watch,
-    mut came: Option<Back>,
-) -> Result<Drained, Fail> {
+    sampler: &ResourceSampler,
+    mut came: Option<NodeReturn>,
+) -> Result<HintDrainResult, Fail> {
     match fault {
-        Fault::None | Fault::Drain => {}
-        Fault::NodeDown => came = Some(back(scene, watch).await?),
-        Fault::NodeStopped => {
-            let (cluster, victim) = scene.victim()?;
+        BenchFault::None | BenchFault::Drain => {}
+        BenchFault::NodeDown => came = Some(back(target, sampler).await?),
+        BenchFault::NodeStopped => {
+            let (cluster, victim) = target.victim()?;
             cluster.freeze(victim, false)?;
-            came = Some(follow(scene));
+            came = Some(follow(target));
         }
     }
 
-    if !scene.client.settle(DELIVERY_TIMEOUT).await {
+    if !target.client.settle(DELIVERY_TIMEOUT).await {
         return Err(Fail::failed("some replicas have not received all writes after the load"));
     }
     // The hints for a member that was down from the start would never arrive.
-    if fault == Fault::None && !scene.are_all_up() {
-        return Ok(Drained { hints: Hints::default(), rows_per_s: None });
+    if fault == BenchFault::None && !target.are_all_up() {
+        return Ok(HintDrainResult { hints: ClusterHintTotals::default(), rows_per_s: None });
     }
 
     let mut took = None;
     let mut first = None;
-    if let Some(Back { at, empty }) = came {
+    if let Some(NodeReturn { at, empty }) = came {
         first = Some((at, empty.await.map_err(Fail::failed)??));
     }
     // The last hints of the load may have arrived after the queues were seen empty.
-    let last = empty_queues(&scene.client).await?;
+    let last = empty_queues(&target.client).await?;
     let hints = last.hints;
     if let Some((at, first)) = first {
         let end = if last.waited { last.at } else { first.at };
@@ -141,32 +141,32 @@ pub(super) async fn after(
 
     let rows = hints.delivered as f64 * driven.rows as f64 / driven.parts.max(1) as f64;
     let rows_per_s = took.map(|took| rows / took.as_secs_f64().max(0.001));
-    Ok(Drained { hints, rows_per_s: rows_per_s.filter(|_| hints.delivered > 0) })
+    Ok(HintDrainResult { hints, rows_per_s: rows_per_s.filter(|_| hints.delivered > 0) })
 }
 
 /// Starts the node again.
-async fn back(scene: &mut Scene, watch: &Watch) -> Result<Back, Fail> {
-    let (cluster, victim) = scene.victim()?;
+async fn back(target: &mut BenchTarget, sampler: &ResourceSampler) -> Result<NodeReturn, Fail> {
+    let (cluster, victim) = target.victim()?;
     cluster.restart(victim).await?;
-    watch.follow(scene);
-    Ok(follow(scene))
+    sampler.follow(target);
+    Ok(follow(target))
 }
 
-fn follow(scene: &Scene) -> Back {
-    let client = scene.client.clone();
+fn follow(target: &BenchTarget) -> NodeReturn {
+    let client = target.client.clone();
     let empty = async move { empty_queues(&client).await };
-    Back { at: Instant::now(), empty: tokio::spawn(empty) }
+    NodeReturn { at: Instant::now(), empty: tokio::spawn(empty) }
 }
 
 /// Waits until no hint is pending.
-async fn empty_queues(client: &Client) -> Result<Empty, Fail> {
+async fn empty_queues(client: &Client) -> Result<QueuesEmptied, Fail> {
     let end = Instant::now() + DELIVERY_TIMEOUT;
     let mut waited = false;
     loop {
         // A node that just came back may not answer yet.
-        match Scene::hints(client).await {
-            Ok(hints @ Hints { pending: 0, .. }) => {
-                return Ok(Empty { at: Instant::now(), hints, waited });
+        match BenchTarget::hints(client).await {
+            Ok(hints @ ClusterHintTotals { pending: 0, .. }) => {
+                return Ok(QueuesEmptied { at: Instant::now(), hints, waited });
             }
             Ok(_) => waited = true,
             Err(error) if Instant::now() > end => return Err(error),

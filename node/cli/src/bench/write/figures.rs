@@ -7,13 +7,13 @@ use quorate_protocol::consistency::Level;
 use serde_json::{Value, json};
 
 use super::{
-    Rounding,
-    cluster::Subject,
+    ValueRounding,
+    cluster::MeasuredCluster,
     drive::{BenchPlan, Driven, STEP},
-    fault::{Drained, Fault},
-    limit::Limit,
+    fault::{BenchFault, HintDrainResult},
+    limit::BaselineThroughput,
     verify::Checked,
-    watch::{Line, Load},
+    watch::{ResourceTimeline, ResourceUsage},
 };
 use crate::{
     fail::Fail,
@@ -27,26 +27,26 @@ const NODE_METRICS: &str = "read process_cpu_seconds_total and quorate_memory_us
                             before and during a run";
 
 /// The settings and the measurements of one run of the write benchmark.
-pub(super) struct Figures {
+pub(super) struct WriteBenchReport {
     pub(super) plan: BenchPlan,
-    pub(super) subject: Subject,
+    pub(super) measured_cluster: MeasuredCluster,
     pub(super) hosts: u64,
     /// The time range of one shard, in ns. `None` if all rows go into one shard.
     pub(super) shard_duration: Option<u64>,
-    pub(super) fault: Fault,
-    pub(super) values: Rounding,
+    pub(super) fault: BenchFault,
+    pub(super) values: ValueRounding,
     pub(super) nodes: usize,
     pub(super) copies: usize,
     pub(super) driven: Driven,
-    pub(super) load: Load,
-    pub(super) grown: Line,
-    pub(super) drained: Drained,
+    pub(super) usage: ResourceUsage,
+    pub(super) timeline: ResourceTimeline,
+    pub(super) hint_drain: HintDrainResult,
     pub(super) checked: Checked,
     pub(super) disk_bytes: Option<u64>,
-    pub(super) limit: Option<Limit>,
+    pub(super) baseline: Option<BaselineThroughput>,
 }
 
-impl Figures {
+impl WriteBenchReport {
     fn rows_per_s(&self) -> f64 {
         self.driven.rows as f64 / self.driven.took.as_secs_f64().max(1e-9)
     }
@@ -58,7 +58,7 @@ impl Figures {
     }
 
     fn wire_bytes_per_value(&self) -> f64 {
-        self.load.sent_bytes as f64 / self.values(self.driven.rows)
+        self.usage.sent_bytes as f64 / self.values(self.driven.rows)
     }
 
     fn disk_bytes_per_value(&self) -> Option<f64> {
@@ -72,8 +72,8 @@ impl Figures {
     /// Returns the measured throughput as a fraction of the machine's limit. That limit is the
     /// lower of two rates in bytes per second: appending to a synced file, and sending over QUIC.
     fn limit_share(&self) -> Option<f64> {
-        let Limit { append, quic } = self.limit?;
-        let bytes_per_row = self.load.sent_bytes as f64 / self.driven.rows.max(1) as f64;
+        let BaselineThroughput { append, quic } = self.baseline?;
+        let bytes_per_row = self.usage.sent_bytes as f64 / self.driven.rows.max(1) as f64;
         Some(self.rows_per_s() * bytes_per_row / append.min(quic))
     }
 
@@ -92,20 +92,20 @@ impl Figures {
             "ack_p999_ms": self.latency_ms(0.999),
             "wire_bytes_per_value": round(self.wire_bytes_per_value(), 3),
             "disk_bytes_per_value": self.disk_bytes_per_value().map(|bytes| round(bytes, 3)),
-            "client_cpu_s": round(self.load.client_cpu_s, 2),
-            "node_cpu_s": list(&self.load.node_cpu_s, 2),
-            "client_rss_anon_mb": round(self.load.client_rss_anon_mb, 1),
-            "node_rss_anon_mb": list(&self.load.node_rss_anon_mb, 1),
+            "client_cpu_s": round(self.usage.client_cpu_s, 2),
+            "node_cpu_s": list(&self.usage.node_cpu_s, 2),
+            "client_rss_anon_mb": round(self.usage.client_rss_anon_mb, 1),
+            "node_rss_anon_mb": list(&self.usage.node_rss_anon_mb, 1),
             "errors": self.driven.failed,
-            "hints_accepted": self.drained.hints.accepted,
-            "hints_delivered": self.drained.hints.delivered,
-            "drain_rows_per_s": self.drained.rows_per_s.map(f64::round),
+            "hints_accepted": self.hint_drain.hints.accepted,
+            "hints_delivered": self.hint_drain.hints.delivered,
+            "drain_rows_per_s": self.hint_drain.rows_per_s.map(f64::round),
             "verified_rows": self.checked.verified,
             "missing_rows": self.checked.missing,
             "limit_share": self.limit_share().map(|share| round(share, 4)),
             "read_rows_per_s": self.checked.rates.first().map(|(_, rate)| rate.round()),
             "read_rows_per_s_at": self.read_rates(),
-            "client_rss_anon_before_mb": round(self.load.client_rss_anon_before_mb, 1),
+            "client_rss_anon_before_mb": round(self.usage.client_rss_anon_before_mb, 1),
             "hosts": self.hosts,
             "distinct": self.plan.distinct,
             "batch": self.plan.batch,
@@ -118,13 +118,13 @@ impl Figures {
             "nodes": self.nodes,
             "replication": self.copies,
             "shard_duration_s": self.shard_duration.map(|ns| ns as f64 / 1e9),
-            "limit_append_bytes_per_s": self.limit.map(|limit| limit.append.round()),
-            "limit_quic_bytes_per_s": self.limit.map(|limit| limit.quic.round()),
+            "limit_append_bytes_per_s": self.baseline.map(|baseline| baseline.append.round()),
+            "limit_quic_bytes_per_s": self.baseline.map(|baseline| baseline.quic.round()),
         });
 
-        let cluster = match &self.subject {
-            Subject::OwnNodes => None,
-            Subject::Cluster { name, .. } => Some(name),
+        let cluster = match &self.measured_cluster {
+            MeasuredCluster::OwnNodes => None,
+            MeasuredCluster::Cluster { name, .. } => Some(name),
         };
         let mut timeline = json!({
             "cluster": cluster,
@@ -133,9 +133,9 @@ impl Figures {
             "timeline_rows": self.driven.line.iter().map(|(rows, _)| *rows).collect::<Value>(),
             "timeline_worst_ms":
                 self.driven.line.iter().map(|(_, worst)| *worst).collect::<Value>(),
-            "timeline_client_rss_anon_mb": list(&self.grown.client_rss_anon_mb, 1),
-            "timeline_nodes_rss_anon_mb": list(&self.grown.nodes_rss_anon_mb, 1),
-            "timeline_disk_mb": list(&self.grown.disk_mb, 1),
+            "timeline_client_rss_anon_mb": list(&self.timeline.client_rss_anon_mb, 1),
+            "timeline_nodes_rss_anon_mb": list(&self.timeline.nodes_rss_anon_mb, 1),
+            "timeline_disk_mb": list(&self.timeline.disk_mb, 1),
         });
 
         if let (Some(figures), Some(timeline)) = (figures.as_object_mut(), timeline.as_object_mut())
@@ -191,31 +191,31 @@ impl Figures {
                 "processor",
                 format!(
                     "client {:.1} s, nodes {}",
-                    self.load.client_cpu_s,
-                    list(&self.load.node_cpu_s, " s")
+                    self.usage.client_cpu_s,
+                    list(&self.usage.node_cpu_s, " s")
                 ),
             ),
             (
                 "memory",
                 format!(
                     "client {:.0} MB, {:.0} of them the points to be written; nodes {}",
-                    self.load.client_rss_anon_mb,
-                    self.load.client_rss_anon_before_mb,
-                    list(&self.load.node_rss_anon_mb, " MB")
+                    self.usage.client_rss_anon_mb,
+                    self.usage.client_rss_anon_before_mb,
+                    list(&self.usage.node_rss_anon_mb, " MB")
                 ),
             ),
         ];
 
-        if matches!(self.subject, Subject::Cluster { .. }) {
+        if matches!(self.measured_cluster, MeasuredCluster::Cluster { .. }) {
             lines.push(("nodes", NODE_METRICS.to_owned()));
         }
         if let Some(total) = self.disk_bytes {
             lines.push(("disk", format!("{} on all nodes together", bytes(total))));
         }
 
-        let hints = self.drained.hints;
+        let hints = self.hint_drain.hints;
         if hints.accepted > 0 {
-            let rate = self.drained.rows_per_s.map_or_else(String::new, |rate| {
+            let rate = self.hint_drain.rows_per_s.map_or_else(String::new, |rate| {
                 format!(", {} rows/s from the node's return on", number(rate))
             });
             let accepted = grouped(hints.accepted);
@@ -246,11 +246,11 @@ impl Figures {
     fn subject_text(&self) -> String {
         let nodes = count(self.nodes, "node", "nodes");
         let copies = count(self.copies, "copy", "copies");
-        match &self.subject {
-            Subject::OwnNodes => {
+        match &self.measured_cluster {
+            MeasuredCluster::OwnNodes => {
                 format!("{nodes} that this command has started on this machine, with {copies}")
             }
-            Subject::Cluster { name, addresses } => {
+            MeasuredCluster::Cluster { name, addresses } => {
                 format!(
                     "the cluster {name:?} of {nodes} at {}, with {copies}",
                     first_few(addresses, 3)

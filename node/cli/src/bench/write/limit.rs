@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use quorate_client::Env;
 
 use crate::{
-    bench::{append, quic::Link},
+    bench::{append, quic::BenchPeerConnection},
     fail::Fail,
 };
 
@@ -19,23 +19,25 @@ const MESSAGES_IN_FLIGHT: usize = 32;
 
 /// Bytes per second.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limit {
+pub(super) struct BaselineThroughput {
     /// Appended and synced.
     pub(super) append: f64,
     /// Over QUIC, to another process of this machine.
     pub(super) quic: f64,
 }
 
-pub(super) async fn measure(dir: &Path, env: &Env) -> Result<Limit, Fail> {
+pub(super) async fn measure(dir: &Path, env: &Env) -> Result<BaselineThroughput, Fail> {
     let disk = dir.join("limit");
     std::fs::create_dir(&disk).map_err(Fail::failed)?;
     let append =
         append::measure(&disk, append::FileState::Preallocated, APPEND_BYTES, MEASURING_TIME);
     let append = append.map_err(Fail::failed)?.bytes_per_second();
     std::fs::remove_dir_all(&disk).map_err(Fail::failed)?;
-    let link = Link::open(&dir.join("limit-pki"), env).await?;
-    let quic =
-        link.measure(MESSAGE_BYTES, MESSAGES_IN_FLIGHT, MEASURING_TIME).await?.bytes_per_second();
-    link.close().await?;
-    Ok(Limit { append, quic })
+    let connection = BenchPeerConnection::open(&dir.join("limit-pki"), env).await?;
+    let quic = connection
+        .measure(MESSAGE_BYTES, MESSAGES_IN_FLIGHT, MEASURING_TIME)
+        .await?
+        .bytes_per_second();
+    connection.close().await?;
+    Ok(BaselineThroughput { append, quic })
 }

@@ -16,14 +16,14 @@ use quorate_protocol::id::NodeId;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{cluster::Scene, drive::STEP};
+use super::{cluster::BenchTarget, drive::STEP};
 use crate::bench::process::{cpu_seconds, disk_bytes, rss_anon_mb};
 
 /// Time between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Takes samples until it is dropped.
-pub(super) struct Watch {
+pub(super) struct ResourceSampler {
     state: Arc<Mutex<WatchState>>,
     client: Client,
     _stop: DropGuard,
@@ -31,19 +31,19 @@ pub(super) struct Watch {
 
 #[derive(Default)]
 struct WatchState {
-    own: Process,
-    nodes: BTreeMap<NodeId, Vec<Process>>,
+    own: ProcessUsage,
+    nodes: BTreeMap<NodeId, Vec<ProcessUsage>>,
     /// Bytes sent, by connection.
     sent: BTreeMap<u64, u64>,
     /// The part of those bytes that was sent before the load.
     before: u64,
     own_before_mb: f64,
-    line: Line,
+    line: ResourceTimeline,
 }
 
 /// The memory and disk in use at the beginning of each step of the timeline.
 #[derive(Clone, Default)]
-pub(super) struct Line {
+pub(super) struct ResourceTimeline {
     pub(super) client_rss_anon_mb: Vec<f64>,
     /// The memory of all nodes together.
     pub(super) nodes_rss_anon_mb: Vec<f64>,
@@ -52,7 +52,7 @@ pub(super) struct Line {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Process {
+struct ProcessUsage {
     pid: u32,
     /// The processor time of the process at its first and at its latest sample.
     cpu: (f64, f64),
@@ -60,7 +60,7 @@ struct Process {
 }
 
 /// The resources that the load has used.
-pub(super) struct Load {
+pub(super) struct ResourceUsage {
     pub(super) client_cpu_s: f64,
     /// The client's memory before the load, which is mostly the generated input.
     pub(super) client_rss_anon_before_mb: f64,
@@ -72,7 +72,7 @@ pub(super) struct Load {
     pub(super) sent_bytes: u64,
 }
 
-impl Process {
+impl ProcessUsage {
     fn new(pid: u32) -> Self {
         let cpu = cpu_seconds(pid).unwrap_or(0.0);
         Self { pid, cpu: (cpu, cpu), rss_anon_mb: 0.0 }
@@ -89,26 +89,26 @@ impl Process {
     }
 }
 
-impl Watch {
-    pub(super) fn start(scene: &Scene) -> Self {
-        let own = Process::new(std::process::id());
+impl ResourceSampler {
+    pub(super) fn start(target: &BenchTarget) -> Self {
+        let own = ProcessUsage::new(std::process::id());
         let state = Arc::new(Mutex::new(WatchState { own, ..WatchState::default() }));
         let stop = CancellationToken::new();
-        let watch = Self {
+        let sampler = Self {
             state: Arc::clone(&state),
-            client: scene.client.clone(),
+            client: target.client.clone(),
             _stop: stop.clone().drop_guard(),
         };
 
-        watch.follow(scene);
-        sample(&state, &watch.client);
+        sampler.follow(target);
+        sample(&state, &sampler.client);
         let mut first = state.locked();
         first.before = first.sent.values().sum();
         first.own_before_mb = first.own.rss_anon_mb;
         drop(first);
 
-        let client = scene.client.clone();
-        let directories = scene.directories();
+        let client = target.client.clone();
+        let directories = target.directories();
         let began = Instant::now();
         tokio::spawn(async move {
             while stop.run_until_cancelled(tokio::time::sleep(SAMPLE_INTERVAL)).await.is_some() {
@@ -122,31 +122,32 @@ impl Watch {
             }
         });
 
-        watch
+        sampler
     }
 
     /// Starts to follow the processes that are not followed yet.
-    pub(super) fn follow(&self, scene: &Scene) {
+    pub(super) fn follow(&self, target: &BenchTarget) {
         let mut state = self.state.locked();
-        for (node, pid) in scene.processes() {
+        for (node, pid) in target.processes() {
             let known = state.nodes.entry(node).or_default();
             if known.iter().all(|process| process.pid != pid) {
-                known.push(Process::new(pid));
+                known.push(ProcessUsage::new(pid));
             }
         }
     }
 
     /// The memory and disk in use over time.
-    pub(super) fn line(&self) -> Line {
+    pub(super) fn line(&self) -> ResourceTimeline {
         self.state.locked().line.clone()
     }
 
-    pub(super) fn so_far(&self) -> Load {
+    pub(super) fn so_far(&self) -> ResourceUsage {
         sample(&self.state, &self.client);
         let state = self.state.locked();
-        let cpu = |runs: &Vec<Process>| runs.iter().map(Process::cpu_s).sum();
-        let rss = |runs: &Vec<Process>| runs.iter().map(|run| run.rss_anon_mb).fold(0.0, f64::max);
-        Load {
+        let cpu = |runs: &Vec<ProcessUsage>| runs.iter().map(ProcessUsage::cpu_s).sum();
+        let rss =
+            |runs: &Vec<ProcessUsage>| runs.iter().map(|run| run.rss_anon_mb).fold(0.0, f64::max);
+        ResourceUsage {
             client_cpu_s: state.own.cpu_s(),
             client_rss_anon_before_mb: state.own_before_mb,
             client_rss_anon_mb: state.own.rss_anon_mb,
@@ -159,7 +160,7 @@ impl Watch {
 
 impl WatchState {
     fn step(&mut self, disk: Option<u64>) {
-        let held = |process: &Process| rss_anon_mb(process.pid).unwrap_or(0.0);
+        let held = |process: &ProcessUsage| rss_anon_mb(process.pid).unwrap_or(0.0);
         self.line.client_rss_anon_mb.push(held(&self.own));
         self.line.nodes_rss_anon_mb.push(self.nodes.values().flatten().map(held).sum());
         self.line.disk_mb.extend(disk.map(|bytes| bytes as f64 / 1e6));
@@ -170,7 +171,7 @@ fn sample(state: &Mutex<WatchState>, client: &Client) {
     let traffic = client.admin().traffic();
     let mut state = state.locked();
     state.own.sample();
-    state.nodes.values_mut().flatten().for_each(Process::sample);
+    state.nodes.values_mut().flatten().for_each(ProcessUsage::sample);
     for connection in traffic {
         state.sent.insert(connection.connection, connection.sent_bytes);
     }

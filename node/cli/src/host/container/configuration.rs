@@ -15,19 +15,19 @@ use std::{
 use quorate_gateway::ListenAddress;
 use serde::{Deserialize, Serialize};
 
-use self::keys::{AUTHENTICATION, Class, HTTP_SWITCH, PREFIX};
+use self::keys::{AUTHENTICATION, ConfigKeyClass, HTTP_SWITCH, PREFIX};
 use crate::{fail::Fail, secret};
 
 /// A variable, or a key of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) struct Setting {
+pub(super) struct InfluxSetting {
     /// What the user has written, such as `INFLUXDB_HTTP_ENABLED` or `[http] enabled`.
     pub(super) label: String,
     pub(super) value: String,
     pub(super) is_from_file: bool,
 }
 
-impl Setting {
+impl InfluxSetting {
     pub(super) fn is_true(&self) -> Result<bool, Fail> {
         switch(&self.label, &self.value)
     }
@@ -43,14 +43,14 @@ impl Setting {
 /// The settings of one origin, by the names of their variables.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(transparent)]
-pub(super) struct Layer {
-    settings: BTreeMap<String, Setting>,
+pub(super) struct SettingsLayer {
+    settings: BTreeMap<String, InfluxSetting>,
     /// The variables whose `_FILE` has failed. That is an error only if they are needed.
     #[serde(skip)]
     unreadable: BTreeSet<String>,
 }
 
-impl Layer {
+impl SettingsLayer {
     /// InfluxDB's variables in the environment of this process.
     pub(super) fn of_variables() -> Self {
         let mut layer = Self::default();
@@ -60,7 +60,7 @@ impl Layer {
             };
 
             let stem = name.strip_suffix("_FILE").unwrap_or(name);
-            if keys::class(stem) == Class::Tuning {
+            if keys::class(stem) == ConfigKeyClass::Tuning {
                 layer.set_variable(name, &value.to_string_lossy());
             } else if let Ok(Some(value)) = secret::from_env(stem) {
                 layer.set_variable(stem, &value);
@@ -73,7 +73,7 @@ impl Layer {
 
     pub(super) fn set_variable(&mut self, name: &str, value: &str) {
         let setting =
-            Setting { label: name.to_owned(), value: value.to_owned(), is_from_file: false };
+            InfluxSetting { label: name.to_owned(), value: value.to_owned(), is_from_file: false };
         self.settings.insert(name.to_owned(), setting);
     }
 
@@ -87,7 +87,7 @@ impl Layer {
 
     /// The part that decides how the container serves. It has no secret.
     pub(super) fn followed(&self) -> Self {
-        self.filtered(|name| keys::class(name) == Class::Followed || name == HTTP_SWITCH)
+        self.filtered(|name| keys::class(name) == ConfigKeyClass::Followed || name == HTTP_SWITCH)
     }
 
     /// Whether it changes the gateway.
@@ -104,12 +104,12 @@ impl Layer {
 
 /// One of the sections of a kind that may be repeated, such as the second `[[udp]]`.
 #[derive(Clone, Copy)]
-pub(super) struct Section {
+pub(super) struct RepeatedSection {
     pub(super) kind: &'static str,
     pub(super) number: usize,
 }
 
-impl Section {
+impl RepeatedSection {
     /// The variables of a key. The one with the number of the section wins.
     fn variables(self, key: &str) -> [String; 2] {
         let Self { kind, number } = self;
@@ -119,37 +119,41 @@ impl Section {
 }
 
 /// All settings, and which of them the container has used.
-pub(super) struct Configuration {
+pub(super) struct InfluxConfiguration {
     /// The first layer that has a setting wins.
-    layers: Vec<Layer>,
+    layers: Vec<SettingsLayer>,
     used: BTreeSet<String>,
 }
 
-impl Configuration {
-    pub(super) const fn new(layers: Vec<Layer>) -> Self {
+impl InfluxConfiguration {
+    pub(super) const fn new(layers: Vec<SettingsLayer>) -> Self {
         Self { layers, used: BTreeSet::new() }
     }
 
     /// The setting of this variable, which counts as used from now on.
-    pub(super) fn take(&mut self, name: &str) -> Result<Option<Setting>, Fail> {
+    pub(super) fn take(&mut self, name: &str) -> Result<Option<InfluxSetting>, Fail> {
         self.used.insert(name.to_owned());
         self.find(&[name.to_owned()])
     }
 
     /// Like [`Self::take`], for a key of a section.
-    pub(super) fn take_in(&mut self, section: Section, key: &str) -> Result<Option<Setting>, Fail> {
+    pub(super) fn take_in(
+        &mut self,
+        section: RepeatedSection,
+        key: &str,
+    ) -> Result<Option<InfluxSetting>, Fail> {
         let names = section.variables(key);
         self.used.extend(names.clone());
         self.find(&names)
     }
 
     /// The setting of this variable, unless it has its default.
-    pub(super) fn changed(&self, name: &str) -> Option<Setting> {
+    pub(super) fn changed(&self, name: &str) -> Option<InfluxSetting> {
         match self.find(&[name.to_owned()]) {
             Ok(found) => found.filter(|setting| !keys::is_default(name, &setting.value)),
             Err(_) => {
                 let label = format!("{name}_FILE");
-                Some(Setting { label, value: String::new(), is_from_file: false })
+                Some(InfluxSetting { label, value: String::new(), is_from_file: false })
             }
         }
     }
@@ -162,7 +166,7 @@ impl Configuration {
     }
 
     /// The setting of the first of these variables that the winning layer has.
-    pub(super) fn find(&self, names: &[String]) -> Result<Option<Setting>, Fail> {
+    pub(super) fn find(&self, names: &[String]) -> Result<Option<InfluxSetting>, Fail> {
         for layer in &self.layers {
             for name in names {
                 if layer.unreadable.contains(name) {
@@ -178,10 +182,13 @@ impl Configuration {
 
     /// The sections of this kind that are turned on, each with the setting that does so. As in
     /// InfluxDB, only the file can add a section to the first one.
-    pub(super) fn enabled(&mut self, kind: &'static str) -> Result<Vec<(Section, Setting)>, Fail> {
+    pub(super) fn enabled(
+        &mut self,
+        kind: &'static str,
+    ) -> Result<Vec<(RepeatedSection, InfluxSetting)>, Fail> {
         let mut enabled = Vec::new();
         for number in 0.. {
-            let section = Section { kind, number };
+            let section = RepeatedSection { kind, number };
             let [name, _] = section.variables("enabled");
             let mut written = self.layers.iter().filter_map(|layer| layer.settings.get(&name));
             if number > 0 && !written.any(|setting| setting.is_from_file) {
@@ -212,7 +219,7 @@ impl Configuration {
 }
 
 /// Whether a setting counts as set.
-fn counts(name: &str, setting: &Setting) -> bool {
+fn counts(name: &str, setting: &InfluxSetting) -> bool {
     let is_default = setting.value.is_empty() || keys::is_default(name, &setting.value);
     !setting.is_from_file || !is_default || name == AUTHENTICATION
 }

@@ -15,7 +15,9 @@ use tokio::{net::UdpSocket, time::timeout};
 
 use crate::{
     fail::Fail,
-    host::{addresses::Advertised, join::Invited, pods::invitations::in_directory, write},
+    host::{
+        addresses::AdvertisedAddress, join::InvitedNode, pods::invitations::in_directory, write,
+    },
     tell, tell_with_help,
 };
 
@@ -34,9 +36,9 @@ fn refusal(facts: &str) -> Fail {
 /// invited no other node.
 pub(super) fn invitation(
     dir: &Path,
-    advertised: &Advertised,
+    advertised: &AdvertisedAddress,
     env: &Env,
-) -> Result<Option<Invited>, Fail> {
+) -> Result<Option<InvitedNode>, Fail> {
     let mut own = None;
     let mut others = Vec::new();
     for invitation in in_directory(dir)? {
@@ -61,11 +63,11 @@ pub(super) fn invitation(
         &["more than half of that cluster's nodes must be up", anew],
     );
     own.seeds = others;
-    Invited::of(own, env).map(Some)
+    InvitedNode::of(own, env).map(Some)
 }
 
 /// Whether [`invitation`] would keep the node at this address from founding a cluster.
-pub(super) fn has_invited_others(dir: &Path, advertised: &Advertised) -> bool {
+pub(super) fn has_invited_others(dir: &Path, advertised: &AdvertisedAddress) -> bool {
     let invitations = in_directory(dir).unwrap_or_default();
     let mut addresses =
         invitations.into_iter().filter_map(|invitation| invitation.advertise.clone());

@@ -14,16 +14,16 @@ use serde_json::json;
 
 use super::{
     configuration::{
-        Configuration, Setting,
-        keys::{self, HTTP_SWITCH, USUAL_CERTIFICATE, When},
+        InfluxConfiguration, InfluxSetting,
+        keys::{self, HTTP_SWITCH, NeededCondition, USUAL_CERTIFICATE},
     },
-    listeners::Listeners,
+    listeners::TranslatedListeners,
 };
 use crate::{
     fail::Fail,
     host::addresses::GATEWAY_PORT,
-    memory::Memory,
-    node::{hosted::Hosted, settings},
+    memory::MemoryAllowance,
+    node::{hosted::HostedGatewayConfig, settings},
 };
 
 const ADDRESS: &str = "INFLUXDB_HTTP_BIND_ADDRESS";
@@ -33,7 +33,7 @@ const KEY: &str = "INFLUXDB_HTTP_HTTPS_PRIVATE_KEY";
 /// The variables that releases up to 0.1.9 have ignored.
 pub(super) const HTTP_VARIABLES: [&str; 5] = [HTTP_SWITCH, ADDRESS, HTTPS, CERTIFICATE, KEY];
 
-enum Scheme {
+enum GatewayScheme {
     Plain,
     /// HTTPS with InfluxDB's files. Without a key, the certificate's file has it.
     Https {
@@ -45,16 +45,16 @@ enum Scheme {
 }
 
 /// Where and how the gateway takes requests and points.
-pub(super) struct Endpoints {
+pub(super) struct GatewayEndpoints {
     /// `None` stands for the usual port on all addresses.
     pub(super) address: Option<ListenAddress>,
-    scheme: Scheme,
-    pub(super) listeners: Listeners,
+    scheme: GatewayScheme,
+    pub(super) listeners: TranslatedListeners,
 }
 
-impl Endpoints {
-    pub(super) fn read(config: &mut Configuration) -> Result<Self, Fail> {
-        let mut address = config.take(ADDRESS)?.as_ref().map(Setting::address).transpose()?;
+impl GatewayEndpoints {
+    pub(super) fn read(config: &mut InfluxConfiguration) -> Result<Self, Fail> {
+        let mut address = config.take(ADDRESS)?.as_ref().map(InfluxSetting::address).transpose()?;
         address.take_if(|address| address.to_string() == format!(":{GATEWAY_PORT}"));
 
         // A gateway has no listeners without HTTP, but other machines need not reach that.
@@ -63,16 +63,16 @@ impl Endpoints {
             address = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into());
         }
 
-        Ok(Self { address, scheme: scheme(config)?, listeners: Listeners::read(config)? })
+        Ok(Self { address, scheme: scheme(config)?, listeners: TranslatedListeners::read(config)? })
     }
 
     /// The lines for the node's file, except for the address.
     pub(super) fn settings(&self, is_open: bool) -> String {
-        let is_plain = matches!(self.scheme, Scheme::Plain);
+        let is_plain = matches!(self.scheme, GatewayScheme::Plain);
         let mut lines =
             format!("gateway_settings.plain = {is_plain}\ngateway_settings.open = {is_open}\n");
 
-        if let Scheme::Https { certificate, key } = &self.scheme {
+        if let GatewayScheme::Https { certificate, key } = &self.scheme {
             lines += &format!("gateway_settings.tls_cert = {}\n", json!(certificate));
             if let Some(key) = key {
                 lines += &format!("gateway_settings.tls_key = {}\n", json!(key));
@@ -82,20 +82,20 @@ impl Endpoints {
     }
 
     /// The gateway that results from these endpoints and Quorate's own variables.
-    pub(super) fn gateway(&self, is_open: bool) -> Result<Hosted, Fail> {
+    pub(super) fn gateway(&self, is_open: bool) -> Result<HostedGatewayConfig, Fail> {
         let address = self.address.as_ref().map_or(format!(":{GATEWAY_PORT}"), ToString::to_string);
         let text = format!("gateway = {}\n{}", json!(address), self.settings(is_open));
 
-        let read = |text: &str| settings::read(text, Memory::default(), true);
+        let read = |text: &str| settings::read(text, MemoryAllowance::default(), true);
         Ok(settings::with_variables(&text, read)?.hosted)
     }
 
     pub(super) const fn has_influxdb_certificate(&self) -> bool {
-        matches!(self.scheme, Scheme::Https { .. })
+        matches!(self.scheme, GatewayScheme::Https { .. })
     }
 
     /// Says why this gateway would not start, with the remedy.
-    pub(super) fn obstacle(&self, gateway: &Hosted) -> Option<String> {
+    pub(super) fn obstacle(&self, gateway: &HostedGatewayConfig) -> Option<String> {
         let mut settings = gateway.gateway_settings.clone();
         // Quorate's own variable may name a certificate that this start has yet to create.
         if !self.has_influxdb_certificate() {
@@ -118,29 +118,31 @@ impl Endpoints {
     /// A sentence for each needed key that Quorate does not follow. None has the value of a secret.
     pub(super) fn differences(
         &self,
-        config: &mut Configuration,
+        config: &mut InfluxConfiguration,
         is_open: bool,
     ) -> Result<Vec<String>, Fail> {
-        let has_https = !matches!(self.scheme, Scheme::Plain);
+        let has_https = !matches!(self.scheme, GatewayScheme::Plain);
         let mut differences = self.listeners.differences.clone();
-        for (name, when, instead) in keys::needed() {
-            let settings = if let When::Section(kind) = when {
+        for (name, condition, instead) in keys::needed() {
+            let settings = if let NeededCondition::Section(kind) = condition {
                 config.enabled(kind)?.into_iter().map(|(_, setting)| setting).collect()
             } else {
                 // The items of a list have numbers.
                 let names = [name.clone(), format!("{name}_0")];
-                let matters = |setting: &Setting| match when {
-                    When::Always | When::Section(_) => true,
-                    When::Public => !is_loopback(&setting.value),
-                    When::Logins => !is_open,
-                    When::Https => has_https,
-                    When::HttpsUnless(own) => has_https && !setting.value.eq_ignore_ascii_case(own),
+                let matters = |setting: &InfluxSetting| match condition {
+                    NeededCondition::Always | NeededCondition::Section(_) => true,
+                    NeededCondition::Public => !is_loopback(&setting.value),
+                    NeededCondition::Logins => !is_open,
+                    NeededCondition::Https => has_https,
+                    NeededCondition::HttpsUnless(own) => {
+                        has_https && !setting.value.eq_ignore_ascii_case(own)
+                    }
                 };
                 let found = names.iter().find_map(|name| config.changed(name));
                 found.into_iter().filter(matters).collect::<Vec<_>>()
             };
 
-            for Setting { label, .. } in settings {
+            for InfluxSetting { label, .. } in settings {
                 config.dismiss(&label);
                 differences.push(format!("{label} is set, but {instead}"));
             }
@@ -149,20 +151,20 @@ impl Endpoints {
     }
 }
 
-fn scheme(config: &mut Configuration) -> Result<Scheme, Fail> {
+fn scheme(config: &mut InfluxConfiguration) -> Result<GatewayScheme, Fail> {
     let own =
         |setting| env::var(format!("QUORATE__GATEWAY_SETTINGS__{setting}")).unwrap_or_default();
 
     let is_on = config.take(HTTPS)?.map_or(Ok(false), |setting| setting.is_true())?;
     if !is_on || own("PLAIN") == "true" {
-        return Ok(Scheme::Plain);
+        return Ok(GatewayScheme::Plain);
     }
     if !own("TLS_CERT").is_empty() {
-        return Ok(Scheme::OwnHttps);
+        return Ok(GatewayScheme::OwnHttps);
     }
 
     let certificate = config.take(CERTIFICATE)?;
-    Ok(Scheme::Https {
+    Ok(GatewayScheme::Https {
         certificate: certificate.map_or(USUAL_CERTIFICATE.to_owned(), |setting| setting.value),
         key: config.take(KEY)?.map(|setting| setting.value),
     })
@@ -177,17 +179,20 @@ fn is_loopback(address: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::container::configuration::{Layer, file};
+    use crate::host::container::configuration::{SettingsLayer, file};
 
     /// What a file and some variables give: the gateway, the differences and the unused keys.
-    fn read(text: &str, variables: &[(&str, &str)]) -> (Hosted, Vec<String>, Vec<String>) {
-        let mut layer = Layer::default();
+    fn read(
+        text: &str,
+        variables: &[(&str, &str)],
+    ) -> (HostedGatewayConfig, Vec<String>, Vec<String>) {
+        let mut layer = SettingsLayer::default();
         for (name, value) in variables {
             layer.set_variable(&format!("INFLUXDB_{name}"), value);
         }
-        let mut config = Configuration::new(vec![layer, file::parse(text).unwrap()]);
+        let mut config = InfluxConfiguration::new(vec![layer, file::parse(text).unwrap()]);
 
-        let endpoints = Endpoints::read(&mut config).unwrap();
+        let endpoints = GatewayEndpoints::read(&mut config).unwrap();
         let differences = endpoints.differences(&mut config, false).unwrap();
         (endpoints.gateway(false).unwrap(), differences, config.unused(|_| false))
     }

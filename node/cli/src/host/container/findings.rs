@@ -5,7 +5,7 @@
 
 /// What keeps the container from starting, and the additions to the service that remove it.
 #[derive(Clone, Default)]
-pub(super) struct Findings {
+pub(super) struct StartupObstacles {
     pub(super) obstacles: Vec<String>,
     pub(super) needs_root: bool,
     pub(super) capabilities: Vec<&'static str>,
@@ -15,7 +15,7 @@ pub(super) struct Findings {
     pub(super) mount: Option<String>,
 }
 
-impl Findings {
+impl StartupObstacles {
     /// Lists the obstacles and the additions between two sentences.
     pub(super) fn message(&self, head: &str, tail: &str) -> String {
         let mut text = format!("{head}:\n");

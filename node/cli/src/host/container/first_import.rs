@@ -34,24 +34,24 @@ use quorate_node::NodeConfig;
 use tokio::time::sleep;
 
 pub(in crate::host) use self::ledger::{REPORT, mark_reset};
-pub(super) use self::{files::InfluxDirectories, link::Reader, reader::serve};
+pub(super) use self::{files::InfluxDirectories, link::InfluxReaderHandle, reader::serve};
 use self::{
-    files::Scope,
-    ledger::{Ledger, Stage},
-    link::{Outcome, Survey},
-    notices::Kind,
+    files::SuggestedImportRange,
+    ledger::{FirstImportLedger, FirstImportStage},
+    link::{FirstImportOutcome, InfluxFilesSurvey},
+    notices::ContainerNoticeKind,
 };
 use super::{
-    Container,
+    ContainerArgs,
     configuration::{keys::AUTHENTICATION, own_switch},
     earlier_cluster,
-    service::Service,
-    variables::Variables,
+    service::ServicePlan,
+    variables::ContainerVariables,
 };
 use crate::{
     fail::Fail,
-    host::{Host, write},
-    http::{Http, Subject},
+    host::{HostDirectory, write},
+    http::{HealthSubject, MetricsServer},
     table::bytes,
     tell, tell_with_help,
 };
@@ -66,7 +66,7 @@ const FULL_MEASUREMENTS: u32 = 5;
 
 /// What a start has to do about InfluxDB's files.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Task {
+enum FirstImportAction {
     Nothing,
     /// Begin the import, or continue it.
     Import,
@@ -76,43 +76,43 @@ enum Task {
 
 /// The first-start import, as one start of a container sees it.
 pub(super) struct FirstImport {
-    host: Host,
+    host: HostDirectory,
     directories: InfluxDirectories,
-    reader: Reader,
-    ledger: Option<Ledger>,
-    task: Task,
+    reader: InfluxReaderHandle,
+    ledger: Option<FirstImportLedger>,
+    task: FirstImportAction,
     /// The answer of `/ready` while the import runs.
     progress: Arc<Mutex<String>>,
 }
 
 impl FirstImport {
-    pub(super) fn new(host: &Host, variables: &Variables) -> Result<Self, Fail> {
+    pub(super) fn new(host: &HostDirectory, variables: &ContainerVariables) -> Result<Self, Fail> {
         let directories = variables.service.directories.clone();
         Ok(Self {
             host: host.clone(),
-            reader: Reader::new(host, &directories)?,
+            reader: InfluxReaderHandle::new(host, &directories)?,
             directories,
             ledger: None,
-            task: Task::Nothing,
+            task: FirstImportAction::Nothing,
             progress: Arc::new(Mutex::new("starting the node".to_owned())),
         })
     }
 
     /// Whether this start may read InfluxDB's files, so that root must leave a reader behind.
     pub(super) fn needs_reader(
-        args: &Container,
-        host: &Host,
+        args: &ContainerArgs,
+        host: &HostDirectory,
         directories: &InfluxDirectories,
     ) -> bool {
-        let may_read = if host.has_run() { Ledger::exists(host) } else { founds(args) };
+        let may_read = if host.has_run() { FirstImportLedger::exists(host) } else { founds(args) };
         may_read && directories.exist()
     }
 
     /// Whether root would fail to hand an import on to the node's user. [`Self::decide`] then says
     /// all that is missing.
     pub(super) fn root_lacks_capabilities(
-        args: &Container,
-        host: &Host,
+        args: &ContainerArgs,
+        host: &HostDirectory,
         directories: &InfluxDirectories,
     ) -> bool {
         !host.has_run()
@@ -124,8 +124,8 @@ impl FirstImport {
     /// founds nothing.
     pub(super) async fn decide(
         &mut self,
-        args: &Container,
-        variables: &Variables,
+        args: &ContainerArgs,
+        variables: &ContainerVariables,
         env: &Env,
     ) -> Result<(), Fail> {
         let is_on = own_switch(SWITCH)?.unwrap_or(true);
@@ -133,40 +133,42 @@ impl FirstImport {
 
         // The checks that follow explain a directory that this user cannot read.
         let Ok(record) = self.host.record() else { return Ok(()) };
-        self.ledger = Ledger::load(&self.host)?;
+        self.ledger = FirstImportLedger::load(&self.host)?;
         if let (Some(ledger), None) = (&mut self.ledger, &record)
-            && ledger.stage != Stage::Reset
+            && ledger.stage != FirstImportStage::Reset
         {
             // The `reset` of 0.1.8 deletes the node, and leaves the files that it does not know.
-            *ledger = Ledger::at(Stage::Reset);
+            *ledger = FirstImportLedger::at(FirstImportStage::Reset);
             ledger.save(&self.host)?;
-            Kind::ALL.into_iter().try_for_each(|kind| notices::end(&self.host, kind))?;
+            ContainerNoticeKind::ALL
+                .into_iter()
+                .try_for_each(|kind| notices::end(&self.host, kind))?;
         }
         let is_finished = record.as_ref().is_some_and(|record| record.is_finished);
         let has_joined = record.as_ref().is_some_and(|record| !record.seeds.is_empty());
 
         match self.ledger.as_ref().map(|ledger| ledger.stage) {
             // Only a release without the import can have finished the first start meanwhile.
-            Some(Stage::Pending) if is_finished => self.record_abandoned(Vec::new()),
-            Some(Stage::Pending) if joins(args) => Err(Fail::failed(
+            Some(FirstImportStage::Pending) if is_finished => self.record_abandoned(Vec::new()),
+            Some(FirstImportStage::Pending) if joins(args) => Err(Fail::failed(
                 "this node has not finished the import of InfluxDB's files, so it cannot join a \
                  cluster",
             )
             .help("start the node as before to finish the import")
             .help(format!("or delete {} to discard the import", self.host.dir.display()))),
-            Some(Stage::Pending) if !is_on => {
-                self.task = Task::Abandon;
+            Some(FirstImportStage::Pending) if !is_on => {
+                self.task = FirstImportAction::Abandon;
                 Ok(())
             }
-            Some(Stage::Pending) => self.check(args, variables).await,
-            Some(Stage::Finished) => {
+            Some(FirstImportStage::Pending) => self.check(args, variables).await,
+            Some(FirstImportStage::Finished) => {
                 if let Err(Fail::Failed(why)) = self.look_for_newer_points(env).await {
                     tell(&format!("warning: cannot check whether InfluxDB has run again: {why}"));
                 }
                 Ok(())
             }
-            Some(Stage::Abandoned) => Ok(()),
-            Some(Stage::Reset) => self.decline("'quorate reset' has emptied this node"),
+            Some(FirstImportStage::Abandoned) => Ok(()),
+            Some(FirstImportStage::Reset) => self.decline("'quorate reset' has emptied this node"),
             None if !self.directories.exist() => {
                 self.directories.warn_of_missing_meta();
                 Ok(())
@@ -192,7 +194,7 @@ impl FirstImport {
                 &[
                     &format!(
                         "to copy their points and users, stop InfluxDB and run '{}'",
-                        self.directories.command(Scope::Everything)
+                        self.directories.command(SuggestedImportRange::Everything)
                     ),
                     "with --passwords, the users keep their passwords",
                     "if InfluxDB must keep running, give that command its URL instead of the path",
@@ -203,9 +205,13 @@ impl FirstImport {
     }
 
     /// Makes the import the task of this start, if it can run.
-    async fn check(&mut self, args: &Container, variables: &Variables) -> Result<(), Fail> {
+    async fn check(
+        &mut self,
+        args: &ContainerArgs,
+        variables: &ContainerVariables,
+    ) -> Result<(), Fail> {
         let survey = self.reader.survey().await?;
-        if self.ledger.is_none() && matches!(survey, Survey::Running) {
+        if self.ledger.is_none() && matches!(survey, InfluxFilesSurvey::Running) {
             tell_with_help(
                 &format!(
                     "warning: {} has the files of an InfluxDB that is running, so this start \
@@ -219,7 +225,7 @@ impl FirstImport {
         }
 
         check::everything(args, &self.host, &self.directories, variables, &survey)?;
-        self.task = Task::Import;
+        self.task = FirstImportAction::Import;
         Ok(())
     }
 
@@ -228,7 +234,7 @@ impl FirstImport {
         if !self.directories.exist() {
             return Ok(());
         }
-        let Survey::Stopped(now) = self.reader.survey().await? else { return Ok(()) };
+        let InfluxFilesSurvey::Stopped(now) = self.reader.survey().await? else { return Ok(()) };
         let Some(ledger) = &mut self.ledger else { return Ok(()) };
 
         // A removed file changes only the digest, and a copy of the volume only the times. A new
@@ -245,17 +251,17 @@ impl FirstImport {
             return ledger.save(&self.host);
         }
 
-        if !notices::is_raised(&self.host, Kind::Newer) {
+        if !notices::is_raised(&self.host, ContainerNoticeKind::Newer) {
             ledger.newer_from_s = ledger.earliest_new_point_s();
         }
-        let command = self.directories.command(Scope::From(ledger.newer_from_s));
+        let command = self.directories.command(SuggestedImportRange::From(ledger.newer_from_s));
         let text = format!(
             "InfluxDB has written to {} since the import, and Quorate lacks those points. The \
              command below copies them. Without --from, it also finds points with earlier times. \
              Points and users that were deleted in Quorate can return with it. Run '{command}'",
             self.directories
         );
-        notices::raise(&self.host, Kind::Newer, &text)?;
+        notices::raise(&self.host, ContainerNoticeKind::Newer, &text)?;
 
         ledger.saw(&now, env);
         ledger.save(&self.host)
@@ -263,13 +269,14 @@ impl FirstImport {
 
     /// Whether this start copies the files.
     pub(super) fn is_due(&self) -> bool {
-        self.task == Task::Import
+        self.task == FirstImportAction::Import
     }
 
     /// Whether the databases are InfluxDB's. As in its image, scripts and `INFLUXDB_DB` then create
     /// nothing.
     pub(super) fn is_used_volume(&self) -> bool {
-        self.is_due() || self.ledger.as_ref().is_some_and(|ledger| ledger.stage == Stage::Finished)
+        self.is_due()
+            || self.ledger.as_ref().is_some_and(|ledger| ledger.stage == FirstImportStage::Finished)
     }
 
     /// Whether the import has created this user.
@@ -280,16 +287,18 @@ impl FirstImport {
     /// Records a due import as pending. This must precede the first start of the node.
     pub(super) fn begin(&mut self) -> Result<(), Fail> {
         if self.is_due() && self.ledger.is_none() {
-            self.ledger.insert(Ledger::at(Stage::Pending)).save(&self.host)?;
+            self.ledger
+                .insert(FirstImportLedger::at(FirstImportStage::Pending))
+                .save(&self.host)?;
         }
         Ok(())
     }
 
     /// Serves `/ready` during the first start, so that the health check waits for its end.
-    pub(super) async fn serve_progress(&self, config: &NodeConfig) -> Result<Http, Fail> {
-        let http = Http::start(config.http, config.http_limits.clone()).await?;
+    pub(super) async fn serve_progress(&self, config: &NodeConfig) -> Result<MetricsServer, Fail> {
+        let http = MetricsServer::start(config.http, config.http_limits.clone()).await?;
         if self.is_due() {
-            http.watch(Subject::Importing(Arc::clone(&self.progress)));
+            http.watch(HealthSubject::Importing(Arc::clone(&self.progress)));
         }
         Ok(http)
     }
@@ -302,9 +311,9 @@ impl FirstImport {
         env: &Env,
     ) -> Result<(), Fail> {
         let outcome = match self.task {
-            Task::Nothing => return Ok(()),
-            Task::Abandon => None,
-            Task::Import => {
+            FirstImportAction::Nothing => return Ok(()),
+            FirstImportAction::Abandon => None,
+            FirstImportAction::Import => {
                 let show = |text| *self.progress.locked() = text;
                 Some(self.reader.import(node, show).await?)
             }
@@ -321,7 +330,7 @@ impl FirstImport {
 
     fn record_finished(
         &mut self,
-        outcome: &Outcome,
+        outcome: &FirstImportOutcome,
         users: Vec<String>,
         env: &Env,
     ) -> Result<(), Fail> {
@@ -333,7 +342,7 @@ impl FirstImport {
                  missing",
                 report.display()
             );
-            notices::raise(&self.host, Kind::Incomplete, &text)?;
+            notices::raise(&self.host, ContainerNoticeKind::Incomplete, &text)?;
         }
 
         // A kill may repeat these lines, but does not lose them.
@@ -341,7 +350,8 @@ impl FirstImport {
             tell(&line);
         }
 
-        let mut ledger = Ledger { users, ..Ledger::at(Stage::Finished) };
+        let mut ledger =
+            FirstImportLedger { users, ..FirstImportLedger::at(FirstImportStage::Finished) };
         ledger.saw(&outcome.files, env);
         self.end(ledger)
     }
@@ -350,17 +360,17 @@ impl FirstImport {
         let text = format!(
             "the history is incomplete, because the first-start import of InfluxDB's files was ended before it had \
              finished. To copy the rest, run '{} --passwords'",
-            self.directories.command(Scope::Everything)
+            self.directories.command(SuggestedImportRange::Everything)
         );
-        notices::raise(&self.host, Kind::Incomplete, &text)?;
+        notices::raise(&self.host, ContainerNoticeKind::Incomplete, &text)?;
 
-        self.end(Ledger { users, ..Ledger::at(Stage::Abandoned) })
+        self.end(FirstImportLedger { users, ..FirstImportLedger::at(FirstImportStage::Abandoned) })
     }
 
-    fn end(&mut self, ledger: Ledger) -> Result<(), Fail> {
+    fn end(&mut self, ledger: FirstImportLedger) -> Result<(), Fail> {
         ledger.save(&self.host)?;
         self.ledger = Some(ledger);
-        self.task = Task::Nothing;
+        self.task = FirstImportAction::Nothing;
 
         // Nothing reads these files again, so one that stays only takes space.
         for file in ledger::state_files(&self.host) {
@@ -395,7 +405,7 @@ impl FirstImport {
     }
 
     /// Warns the user of a closed gateway who has never chosen that.
-    pub(super) fn warn_of_passwords(&self, service: &Service) {
+    pub(super) fn warn_of_passwords(&self, service: &ServicePlan) {
         if self.is_used_volume() && !service.is_open && !service.has_chosen_logins {
             tell_with_help(
                 "warning: senders and dashboards now need their passwords, although InfluxDB may \
@@ -417,22 +427,22 @@ impl FirstImport {
 /// Records that a node with this configuration file starts its gateway although an import is
 /// pending. Only a node that was started by hand does that.
 pub(crate) fn record_gateway(config: Option<&Path>) -> Result<(), Fail> {
-    let Some(host) = Host::of_config(config) else { return Ok(()) };
-    match Ledger::load(&host) {
-        Ok(Some(ledger)) if ledger.stage == Stage::Pending => {
-            Ledger { has_served: true, ..ledger }.save(&host)
+    let Some(host) = HostDirectory::of_config(config) else { return Ok(()) };
+    match FirstImportLedger::load(&host) {
+        Ok(Some(ledger)) if ledger.stage == FirstImportStage::Pending => {
+            FirstImportLedger { has_served: true, ..ledger }.save(&host)
         }
         _ => Ok(()),
     }
 }
 
 /// Whether the container is told to join a cluster, or is a pod.
-const fn joins(args: &Container) -> bool {
+const fn joins(args: &ContainerArgs) -> bool {
     args.join.is_some() || (args.invitations.is_some() && args.advertise.is_none())
 }
 
 /// Whether the container founds a cluster if its volume has no node.
-fn founds(args: &Container) -> bool {
+fn founds(args: &ContainerArgs) -> bool {
     let returns = match (&args.invitations, &args.advertise) {
         (Some(dir), Some(advertised)) => earlier_cluster::has_invited_others(dir, advertised),
         _ => false,

@@ -25,11 +25,11 @@ use quorate_transport::local_node::LocalNode;
 
 use super::{
     first_import::{self, FirstImport},
-    variables::{Setup, User, Variables},
+    variables::{ContainerVariables, InitialSetup, InitialUser},
 };
 use crate::{
     fail::Fail,
-    host::{DIR_VARIABLE, Host, Record, init, service::wait_for_member, unusable},
+    host::{DIR_VARIABLE, HostDirectory, HostRecord, init, service::wait_for_member, unusable},
     tell,
 };
 
@@ -38,7 +38,7 @@ use crate::{
 const TOKEN: &str = "first-start";
 
 /// The scripts that have still to run, in the order of their names.
-pub(super) fn scripts(dir: &Path, record: &Record) -> Result<Vec<PathBuf>, Fail> {
+pub(super) fn scripts(dir: &Path, record: &HostRecord) -> Result<Vec<PathBuf>, Fail> {
     if record.is_finished || !dir.exists() {
         return Ok(Vec::new());
     }
@@ -58,26 +58,26 @@ pub(super) fn scripts(dir: &Path, record: &Record) -> Result<Vec<PathBuf>, Fail>
 }
 
 /// The variables and scripts that the user has given to the container.
-pub(super) struct Inputs<'a> {
-    pub(super) variables: &'a Variables,
+pub(super) struct FirstStartInputs<'a> {
+    pub(super) variables: &'a ContainerVariables,
     /// The scripts that have still to run.
     pub(super) scripts: &'a [PathBuf],
     /// `None` once the first start is over. The setup is then read only if no user or token exists.
-    pub(super) setup: Option<&'a Setup>,
+    pub(super) setup: Option<&'a InitialSetup>,
     pub(super) import: &'a mut FirstImport,
 }
 
 /// Starts the node, runs the import, creates the database and the users, runs the scripts, and
 /// stops the node again.
 pub(super) async fn run(
-    host: &Host,
-    record: &mut Record,
+    host: &HostDirectory,
+    record: &mut HostRecord,
     config: NodeConfig,
     gateway: &GatewayConfig,
-    inputs: Inputs<'_>,
+    inputs: FirstStartInputs<'_>,
     env: &Env,
 ) -> Result<(), Fail> {
-    let Inputs { variables, scripts, setup, import } = inputs;
+    let FirstStartInputs { variables, scripts, setup, import } = inputs;
     let data = config.data.clone();
     let least_free = config.journal.segment_bytes;
 
@@ -107,7 +107,7 @@ pub(super) async fn run(
         let generated = match setup {
             Some(setup) => create(&client, setup, import).await?,
             None if is_closed().await? => Vec::new(),
-            None => create(&client, &Setup::read()?, import).await?,
+            None => create(&client, &InitialSetup::read()?, import).await?,
         };
 
         let database = setup.and_then(|setup| setup.database.as_deref());
@@ -185,7 +185,11 @@ async fn create_place(
 }
 
 /// Returns the notes that tell the generated passwords.
-async fn create(client: &Client, setup: &Setup, import: &FirstImport) -> Result<Vec<String>, Fail> {
+async fn create(
+    client: &Client,
+    setup: &InitialSetup,
+    import: &FirstImport,
+) -> Result<Vec<String>, Fail> {
     let admin = client.admin();
     let mut notes = Vec::new();
     let mut database = setup.database.clone();
@@ -203,7 +207,7 @@ async fn create(client: &Client, setup: &Setup, import: &FirstImport) -> Result<
 
     let (imported, users): (Vec<_>, Vec<_>) =
         setup.users.iter().partition(|user| import.has_user(&user.name));
-    for User { name, .. } in imported {
+    for InitialUser { name, .. } in imported {
         tell(&format!(
             "note: the user {name} is imported, and keeps InfluxDB's password and grants whatever the variables say"
         ));
@@ -213,7 +217,7 @@ async fn create(client: &Client, setup: &Setup, import: &FirstImport) -> Result<
     }
 
     init::admin_token(client, TOKEN).await?;
-    for User { name, password: (variable, given), access } in users {
+    for InitialUser { name, password: (variable, given), access } in users {
         let password =
             given.clone().unwrap_or_else(|| format!("{:032x}", client.env().next_u128()));
         let hash = admin
@@ -256,7 +260,7 @@ async fn create(client: &Client, setup: &Setup, import: &FirstImport) -> Result<
 }
 
 async fn run_script(
-    host: &Host,
+    host: &HostDirectory,
     script: &Path,
     database: Option<&str>,
     is_open: bool,

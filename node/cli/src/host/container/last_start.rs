@@ -7,10 +7,10 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::configuration::Layer;
+use super::configuration::SettingsLayer;
 use crate::{
     fail::Fail,
-    host::{Host, unusable, write},
+    host::{HostDirectory, unusable, write},
 };
 
 pub(in crate::host) const LAST_START: &str = "influxdb-config.json";
@@ -22,15 +22,15 @@ pub(super) const FOLLOWS: &str = "# The gateway follows InfluxDB's configuration
 #[serde(default)]
 pub(super) struct LastStart {
     /// The followed variables of the last start that could read the file, and of those since.
-    pub(super) variables: Layer,
+    pub(super) variables: SettingsLayer,
     /// The followed keys of that file.
-    pub(super) file: Layer,
+    pub(super) file: SettingsLayer,
     /// Whether any start has required logins.
     pub(super) has_required_logins: bool,
 }
 
 /// Who has used the volume before.
-pub(super) enum History {
+pub(super) enum VolumeHistory {
     /// No gateway has served from it.
     New,
     /// A release up to 0.1.9 has served last, and has ignored the file and some variables.
@@ -40,8 +40,8 @@ pub(super) enum History {
     Followed(LastStart),
 }
 
-impl History {
-    pub(super) fn of(host: &Host) -> Result<Self, Fail> {
+impl VolumeHistory {
+    pub(super) fn of(host: &HostDirectory) -> Result<Self, Fail> {
         let has_served = host.record()?.is_some_and(|record| {
             record.is_finished || (!record.seeds.is_empty() && host.has_run())
         });
@@ -63,7 +63,7 @@ impl History {
 }
 
 impl LastStart {
-    pub(super) fn load(host: &Host) -> Result<Option<Self>, Fail> {
+    pub(super) fn load(host: &HostDirectory) -> Result<Option<Self>, Fail> {
         let file = host.dir.join(LAST_START);
         match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -71,7 +71,7 @@ impl LastStart {
         }
     }
 
-    pub(super) fn save(&self, host: &Host) -> Result<(), Fail> {
+    pub(super) fn save(&self, host: &HostDirectory) -> Result<(), Fail> {
         let text = serde_json::to_string_pretty(self).map_err(Fail::failed)?;
         write(&host.dir.join(LAST_START), &text)
     }

@@ -6,7 +6,7 @@
 use quorate_gateway::{GatewayConfig, ListenAddress};
 use serde_json::{Value, json};
 
-use super::configuration::{Configuration, Section, Setting};
+use super::configuration::{InfluxConfiguration, InfluxSetting, RepeatedSection};
 use crate::fail::Fail;
 
 /// The section of each listener, its default address, and its settings that are texts in both
@@ -18,17 +18,17 @@ const KINDS: [(&str, &str, &[&str]); 3] = [
 ];
 
 #[derive(Default)]
-pub(super) struct Listeners {
+pub(super) struct TranslatedListeners {
     /// Lines for the node's file.
     pub(super) settings: String,
     /// A sentence for each listener that the gateway cannot express, and that stays off.
     pub(super) differences: Vec<String>,
     /// The sections that are turned on.
-    enabled: Vec<Section>,
+    enabled: Vec<RepeatedSection>,
 }
 
-impl Listeners {
-    pub(super) fn read(config: &mut Configuration) -> Result<Self, Fail> {
+impl TranslatedListeners {
+    pub(super) fn read(config: &mut InfluxConfiguration) -> Result<Self, Fail> {
         let mut all = Self::default();
         let mut read_buffer = None;
         for (kind, address, texts) in KINDS {
@@ -38,7 +38,7 @@ impl Listeners {
             let address = match config.take_in(section, "bind_address")? {
                 Some(setting) if setting.is_from_file => setting.address()?,
                 // Releases have taken the wildcard of a variable literally.
-                Some(Setting { label, value, .. }) => {
+                Some(InfluxSetting { label, value, .. }) => {
                     value.parse().map_err(|why| Fail::usage(format!("{label}: {why}")))?
                 }
                 None => address.parse::<ListenAddress>().map_err(Fail::failed)?,
@@ -55,7 +55,7 @@ impl Listeners {
             }
 
             let key = if kind == "graphite" { "udp_read_buffer" } else { "read_buffer" };
-            if let Some(Setting { label, value, .. }) = config.take_in(section, key)? {
+            if let Some(InfluxSetting { label, value, .. }) = config.take_in(section, key)? {
                 let wrong = |_| {
                     Fail::usage(format!("{label} is {value:?}")).help("set it to a number of bytes")
                 };
@@ -83,15 +83,16 @@ impl Listeners {
     /// The first section of this kind that is turned on, and that the gateway can express.
     fn choose(
         &mut self,
-        config: &mut Configuration,
+        config: &mut InfluxConfiguration,
         kind: &'static str,
-    ) -> Result<Option<Section>, Fail> {
+    ) -> Result<Option<RepeatedSection>, Fail> {
         let mut chosen = None;
         for (section, enabled) in config.enabled(kind)? {
             let level =
                 if kind == "collectd" { config.take_in(section, "security_level")? } else { None };
 
-            if let Some(Setting { label, value, .. }) = level.filter(|level| level.value != "none")
+            if let Some(InfluxSetting { label, value, .. }) =
+                level.filter(|level| level.value != "none")
             {
                 self.differences.push(format!(
                     "{label} is {value:?}, but Quorate checks no signatures and drops encrypted \
@@ -137,7 +138,11 @@ impl Listeners {
 /// The items of a list, which are separated by commas, or are settings with their numbers. InfluxDB
 /// takes a numbered template only in the place of a listed one, so both forms occur together, and
 /// the numbered one wins for its filter. A variable with the whole list replaces that of the file.
-fn list(config: &mut Configuration, section: Section, key: &str) -> Result<Vec<String>, Fail> {
+fn list(
+    config: &mut InfluxConfiguration,
+    section: RepeatedSection,
+    key: &str,
+) -> Result<Vec<String>, Fail> {
     let whole = config.take_in(section, key)?;
     let mut items: Vec<String> = Vec::new();
     for piece in whole.iter().flat_map(|setting| setting.value.split(',')) {

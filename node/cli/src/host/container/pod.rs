@@ -15,31 +15,31 @@ use quorate_client::{Client, ClientConfig, Env};
 use quorate_node::{start::StandIn, tools::Inventory};
 
 use super::{
-    Container, configure, first_import::FirstImport, listen_address, start_first,
-    variables::Variables,
+    ContainerArgs, configure, first_import::FirstImport, listen_address, start_first,
+    variables::ContainerVariables,
 };
 use crate::{
     fail::Fail,
     host::{
-        Host, Record,
-        addresses::Advertised,
+        HostDirectory, HostRecord,
+        addresses::AdvertisedAddress,
         invite::record_certificate,
-        pods::invitations::{Answer, Invitations, Patience, in_directory},
+        pods::invitations::{PodInvitations, PodProbeAnswer, WaitPacer, in_directory},
     },
     tell,
 };
 
 /// The stand-in of a waiting pod, with the certificate that it shows.
-type Listening = Option<(StandIn, Credentials)>;
+type ListeningStandIn = Option<(StandIn, Credentials)>;
 
 pub(super) async fn prepare(
-    args: &Container,
+    args: &ContainerArgs,
     dir: &Path,
-    host: &Host,
-    variables: &Variables,
+    host: &HostDirectory,
+    variables: &ContainerVariables,
     import: &mut FirstImport,
     env: &Env,
-) -> Result<Record, Fail> {
+) -> Result<HostRecord, Fail> {
     if Inventory::left(&host.data()) {
         return Err(Fail::failed("the node of this pod has left its cluster")
             .help("scale the StatefulSet down, and delete the pod's volume claim")
@@ -49,9 +49,9 @@ pub(super) async fn prepare(
             ));
     }
 
-    let mut patience = Patience::new(Duration::MAX);
+    let mut pacer = WaitPacer::new(Duration::MAX);
     while let Err(Fail::Failed(why)) = host.check_namespace() {
-        patience.pause(&why).await?;
+        pacer.pause(&why).await?;
     }
     let (_lock, _) = host.lock()?;
 
@@ -77,14 +77,14 @@ pub(super) async fn prepare(
             Ok((record, advertised)) => {
                 return configure(host, &advertised, variables).map(|()| record);
             }
-            Err(Fail::Failed(why)) => patience.pause(&why).await?,
+            Err(Fail::Failed(why)) => pacer.pause(&why).await?,
             Err(other) => return Err(other),
         }
     }
 }
 
 /// Frees the node's port.
-async fn close(stand_in: &mut Listening) {
+async fn close(stand_in: &mut ListeningStandIn) {
     if let Some((stand_in, _)) = stand_in.take() {
         stand_in.close().await;
     }
@@ -92,7 +92,7 @@ async fn close(stand_in: &mut Listening) {
 
 /// Gives a member's certificate the names that `quorate pods invite --san` has added to its
 /// invitation.
-fn install_host_names(dir: &Path, host: &Host) -> Result<(), Fail> {
+fn install_host_names(dir: &Path, host: &HostDirectory) -> Result<(), Fail> {
     for invitation in in_directory(dir)? {
         let added = invitation.install_host_names(&host.certs()).map_err(Fail::failed)?;
         if !added.is_empty() {
@@ -103,9 +103,13 @@ fn install_host_names(dir: &Path, host: &Host) -> Result<(), Fail> {
 }
 
 /// Prepares a member, which keeps its address.
-fn resume(host: &Host, mut record: Record, variables: &Variables) -> Result<Record, Fail> {
+fn resume(
+    host: &HostDirectory,
+    mut record: HostRecord,
+    variables: &ContainerVariables,
+) -> Result<HostRecord, Fail> {
     let address = host.setting("advertise").unwrap_or_default();
-    let advertised = Advertised::parse(&address)
+    let advertised = AdvertisedAddress::parse(&address)
         .map_err(|why| Fail::failed(format!("advertise in {}: {why}", host.config().display())))?;
     variables.note_that_they_are_unused("the first start is over");
     configure(host, &advertised, variables)?;
@@ -118,15 +122,15 @@ fn resume(host: &Host, mut record: Record, variables: &Variables) -> Result<Reco
 
 /// Carries out the order of `quorate pods found`, or continues with it.
 async fn found(
-    args: &Container,
+    args: &ContainerArgs,
     dir: &Path,
-    host: &Host,
-    record: Record,
-    variables: &Variables,
+    host: &HostDirectory,
+    record: HostRecord,
+    variables: &ContainerVariables,
     import: &mut FirstImport,
     env: &Env,
-) -> Result<Record, Fail> {
-    let all = Invitations::read(dir, env)?;
+) -> Result<HostRecord, Fail> {
+    let all = PodInvitations::read(dir, env)?;
     let own = all.oldest()?;
     tell(&format!("note: founding the cluster as {}", own.name));
     let install = || own.install(host);
@@ -140,11 +144,11 @@ async fn found(
 /// this pod has none.
 async fn try_to_join(
     dir: &Path,
-    host: &Host,
-    stand_in: &mut Listening,
+    host: &HostDirectory,
+    stand_in: &mut ListeningStandIn,
     env: &Env,
-) -> Result<(Record, Advertised), Fail> {
-    let all = Invitations::read(dir, env)?;
+) -> Result<(HostRecord, AdvertisedAddress), Fail> {
+    let all = PodInvitations::read(dir, env)?;
     let newest = all.newest()?;
     let credentials = all.newest()?.credentials(env)?;
     let listen = listen_address(host, &newest.advertised);
@@ -158,7 +162,7 @@ async fn try_to_join(
     }
 
     let answers = all.ask_others(env).await?;
-    let members = answers.iter().filter(|(_, answer)| *answer == Answer::Member);
+    let members = answers.iter().filter(|(_, answer)| *answer == PodProbeAnswer::Member);
     let members: Vec<_> = members.map(|(address, _)| address.clone()).collect();
     if members.is_empty() {
         let silence = answers.iter().find_map(|(_, answer)| answer.silence());

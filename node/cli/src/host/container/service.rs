@@ -8,15 +8,19 @@
 use std::path::Path;
 
 use super::{
-    Container,
-    configuration::{Configuration, Layer, Setting, file, keys::AUTHENTICATION, own_switch},
-    endpoints::{Endpoints, HTTP_VARIABLES},
-    findings::Findings,
+    ContainerArgs,
+    configuration::{
+        InfluxConfiguration, InfluxSetting, SettingsLayer, file, keys::AUTHENTICATION, own_switch,
+    },
+    endpoints::{GatewayEndpoints, HTTP_VARIABLES},
+    findings::StartupObstacles,
     first_import::{InfluxDirectories, notices},
-    last_start::{FOLLOWS, History, LastStart},
+    last_start::{FOLLOWS, LastStart, VolumeHistory},
     volume,
 };
-use crate::{fail::Fail, host::Host, node::hosted::Hosted, tell, tell_with_help};
+use crate::{
+    fail::Fail, host::HostDirectory, node::hosted::HostedGatewayConfig, tell, tell_with_help,
+};
 
 /// The variable that accepts the needed keys which Quorate does not follow.
 const ACCEPT: &str = "QUORATE_ACCEPT_CONFIG_DIFFERENCES";
@@ -24,8 +28,8 @@ const ACCEPT: &str = "QUORATE_ACCEPT_CONFIG_DIFFERENCES";
 const ADOPT: &str = "QUORATE_ADOPT_INFLUXDB_CONFIG";
 
 /// What this start makes of InfluxDB's configuration.
-pub(super) struct Service {
-    pub(super) endpoints: Endpoints,
+pub(super) struct ServicePlan {
+    pub(super) endpoints: GatewayEndpoints,
     pub(super) directories: InfluxDirectories,
     /// Whether the gateway checks no passwords. Quorate's own variable may have decided that.
     pub(super) is_open: bool,
@@ -34,7 +38,7 @@ pub(super) struct Service {
     /// Whether the file cannot be read.
     pub(super) lacks_file: bool,
     /// What keeps this start from serving.
-    pub(super) findings: Findings,
+    pub(super) findings: StartupObstacles,
     /// The sentences of the notice.
     remarks: Vec<String>,
     /// What this start leaves for the next one. It is `None` while the volume serves as under
@@ -45,39 +49,43 @@ pub(super) struct Service {
 }
 
 /// The settings that count for this start.
-struct Sources {
-    config: Configuration,
-    /// See [`Service::memory`].
+struct SettingSources {
+    config: InfluxConfiguration,
+    /// See [`ServicePlan::memory`].
     memory: Option<LastStart>,
     /// Why the file cannot be read, with the remedy.
     trouble: Option<String>,
 }
 
-impl Sources {
-    fn read(path: &Path, history: &History, adopts: bool) -> Self {
-        let variables = Layer::of_variables();
+impl SettingSources {
+    fn read(path: &Path, history: &VolumeHistory, adopts: bool) -> Self {
+        let variables = SettingsLayer::of_variables();
         let file = match (file::read(path), history) {
-            (Ok(None), History::Followed(last)) if last.file.has_effect() => Err(format!(
+            (Ok(None), VolumeHistory::Followed(last)) if last.file.has_effect() => Err(format!(
                 "{} is gone; mount it again, or an empty file to do without it",
                 path.display()
             )),
             (read, _) => read.and_then(|file| checked(path, &variables, file.unwrap_or_default())),
         };
 
-        if let (Err(trouble), History::Followed(last)) = (&file, history) {
+        if let (Err(trouble), VolumeHistory::Followed(last)) = (&file, history) {
             let mut memory = last.clone();
             memory.variables.extend(variables.followed());
             let layers = vec![variables, last.variables.clone(), last.file.clone()];
             let trouble = Some(trouble.clone());
-            return Self { config: Configuration::new(layers), memory: Some(memory), trouble };
+            return Self {
+                config: InfluxConfiguration::new(layers),
+                memory: Some(memory),
+                trouble,
+            };
         }
 
         let trouble = file.as_ref().err().cloned();
         let file = file.unwrap_or_default();
         let has_required_logins = match history {
-            History::New => Some(false),
-            History::Followed(last) => Some(last.has_required_logins),
-            History::Ignored { has_required_logins } => {
+            VolumeHistory::New => Some(false),
+            VolumeHistory::Followed(last) => Some(last.has_required_logins),
+            VolumeHistory::Ignored { has_required_logins } => {
                 (adopts && trouble.is_none()).then_some(*has_required_logins)
             }
         };
@@ -86,16 +94,20 @@ impl Sources {
             file: file.followed(),
             has_required_logins,
         });
-        Self { config: Configuration::new(vec![variables, file]), memory, trouble }
+        Self { config: InfluxConfiguration::new(vec![variables, file]), memory, trouble }
     }
 }
 
 /// Returns the file, unless one of its values cannot be used. The error has the remedy.
-fn checked(path: &Path, variables: &Layer, file: Layer) -> Result<Layer, String> {
+fn checked(
+    path: &Path,
+    variables: &SettingsLayer,
+    file: SettingsLayer,
+) -> Result<SettingsLayer, String> {
     let check = |layers| {
-        let mut config = Configuration::new(layers);
-        config.take(AUTHENTICATION)?.as_ref().map(Setting::is_true).transpose()?;
-        Endpoints::read(&mut config)?.differences(&mut config, false)
+        let mut config = InfluxConfiguration::new(layers);
+        config.take(AUTHENTICATION)?.as_ref().map(InfluxSetting::is_true).transpose()?;
+        GatewayEndpoints::read(&mut config)?.differences(&mut config, false)
     };
 
     match check(vec![variables.clone(), file.clone()]) {
@@ -107,34 +119,34 @@ fn checked(path: &Path, variables: &Layer, file: Layer) -> Result<Layer, String>
     }
 }
 
-impl Service {
+impl ServicePlan {
     /// Logs the settings that have no effect. `is_known` names the variables that others read.
     pub(super) fn read(
-        args: &Container,
-        host: &Host,
+        args: &ContainerArgs,
+        host: &HostDirectory,
         is_known: impl Fn(&str) -> bool,
     ) -> Result<Self, Fail> {
-        let history = match History::of(host) {
+        let history = match VolumeHistory::of(host) {
             Ok(history) => history,
             // That check has the remedy for a directory that this user cannot read.
             Err(fail) => return volume::check(host).and(Err(fail)),
         };
-        let is_first = matches!(history, History::New);
+        let is_first = matches!(history, VolumeHistory::New);
         let adopts = own_switch(ADOPT)?;
         let path = file::path(args.influxdb_config.as_deref());
-        let Sources { mut config, memory, trouble } =
-            Sources::read(&path, &history, adopts == Some(true));
+        let SettingSources { mut config, memory, trouble } =
+            SettingSources::read(&path, &history, adopts == Some(true));
 
         let directories = InfluxDirectories::take(host, &mut config)?;
         let authentication = config.take(AUTHENTICATION)?;
-        let is_on = authentication.as_ref().map(Setting::is_true).transpose()?;
+        let is_on = authentication.as_ref().map(InfluxSetting::is_true).transpose()?;
         let is_from_file = authentication.is_some_and(|setting| setting.is_from_file);
         let may_file_open = memory.as_ref().is_some_and(|memory| !memory.has_required_logins);
         let is_opened_by_influxdb = is_on == Some(false) && (!is_from_file || may_file_open);
 
         let mut remarks = Vec::new();
         let (endpoints, differences) = if memory.is_some() {
-            let endpoints = Endpoints::read(&mut config)?;
+            let endpoints = GatewayEndpoints::read(&mut config)?;
             let differences = endpoints.differences(&mut config, is_opened_by_influxdb)?;
             (endpoints, differences)
         } else {
@@ -160,7 +172,7 @@ impl Service {
             is_open,
             has_chosen_logins: is_on.is_some(),
             lacks_file: trouble.is_some(),
-            findings: Findings::default(),
+            findings: StartupObstacles::default(),
             remarks,
             memory,
             is_opened_by_influxdb,
@@ -239,12 +251,12 @@ impl Service {
 
     /// Saves the settings for a later start that cannot read the file. This must precede the
     /// writing of [`Self::settings`].
-    pub(super) fn remember(&self, host: &Host) -> Result<(), Fail> {
+    pub(super) fn remember(&self, host: &HostDirectory) -> Result<(), Fail> {
         self.memory.as_ref().map_or(Ok(()), |memory| memory.save(host))
     }
 
     /// Records that the gateway is about to serve, and raises or ends the notice.
-    pub(super) fn begin(&self, host: &Host) -> Result<(), Fail> {
+    pub(super) fn begin(&self, host: &HostDirectory) -> Result<(), Fail> {
         if let Some(memory) = &self.memory
             && !self.is_open
             && !memory.has_required_logins
@@ -264,16 +276,16 @@ impl Service {
 /// The endpoints that a release up to 0.1.9 would have, and the needed keys of the whole
 /// configuration. Adds a remark if that configuration would give another gateway.
 fn as_released(
-    config: &mut Configuration,
+    config: &mut InfluxConfiguration,
     is_open: bool,
     remarks: &mut Vec<String>,
-) -> Result<(Endpoints, Vec<String>), Fail> {
-    let variables = Layer::of_variables().filtered(|name| !HTTP_VARIABLES.contains(&name));
-    let released = Endpoints::read(&mut Configuration::new(vec![variables]))?;
+) -> Result<(GatewayEndpoints, Vec<String>), Fail> {
+    let variables = SettingsLayer::of_variables().filtered(|name| !HTTP_VARIABLES.contains(&name));
+    let released = GatewayEndpoints::read(&mut InfluxConfiguration::new(vec![variables]))?;
     let present = released.gateway(is_open)?;
 
     // A mistake in a setting that has always been ignored must not stop the node.
-    let wanted = Endpoints::read(config).ok();
+    let wanted = GatewayEndpoints::read(config).ok();
     let gateway = wanted.as_ref().and_then(|wanted| wanted.gateway(is_open).ok());
     if gateway.as_ref() != Some(&present) {
         let asked = gateway.map_or("other settings".to_owned(), |gateway| describe(&gateway));
@@ -291,7 +303,7 @@ fn as_released(
 }
 
 /// The scheme, the address and the listeners of a gateway, for a sentence.
-fn describe(gateway: &Hosted) -> String {
+fn describe(gateway: &HostedGatewayConfig) -> String {
     let settings = &gateway.gateway_settings;
     let scheme = if settings.tls_cert.is_some() { "HTTPS" } else { "plain HTTP" };
     let names = [scheme, "UDP", "Graphite", "collectd"];

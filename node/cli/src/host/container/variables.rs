@@ -8,8 +8,8 @@ use std::env;
 
 use quorate_client::Access;
 
-use super::{Container, configuration::keys::AUTHENTICATION, service::Service};
-use crate::{fail::Fail, host::Host, secret, tell, tell_with_help};
+use super::{ContainerArgs, configuration::keys::AUTHENTICATION, service::ServicePlan};
+use crate::{fail::Fail, host::HostDirectory, secret, tell, tell_with_help};
 
 const DATABASE: &str = "INFLUXDB_DB";
 /// The variables of each user's name and password, and its rights in the database. The admin comes
@@ -22,18 +22,18 @@ const USERS: [(&str, &str, Option<Access>); 4] = [
 ];
 
 /// The variables that count at every start.
-pub(super) struct Variables {
+pub(super) struct ContainerVariables {
     pub(super) has_users: bool,
-    pub(super) service: Service,
+    pub(super) service: ServicePlan,
 }
 
 /// The database and the users that the variables ask for.
-pub(super) struct Setup {
+pub(super) struct InitialSetup {
     pub(super) database: Option<String>,
-    pub(super) users: Vec<User>,
+    pub(super) users: Vec<InitialUser>,
 }
 
-pub(super) struct User {
+pub(super) struct InitialUser {
     pub(super) name: String,
     /// The variable of the password, and its value.
     pub(super) password: (&'static str, Option<String>),
@@ -41,13 +41,13 @@ pub(super) struct User {
     pub(super) access: Option<Access>,
 }
 
-impl Setup {
+impl InitialSetup {
     pub(super) fn read() -> Result<Self, Fail> {
         let mut users = Vec::new();
         for (name, password, access) in USERS {
             if let Some(name) = secret::from_env(name)? {
                 let password = (password, secret::from_env(password)?);
-                users.push(User { name, password, access });
+                users.push(InitialUser { name, password, access });
             }
         }
         // InfluxDB's image pastes the name into a statement, so a name such as my-db needs quotes
@@ -60,8 +60,8 @@ impl Setup {
     }
 }
 
-impl Variables {
-    pub(super) fn read(args: &Container, host: &Host) -> Result<Self, Fail> {
+impl ContainerVariables {
+    pub(super) fn read(args: &ContainerArgs, host: &HostDirectory) -> Result<Self, Fail> {
         for (name, password, _) in USERS {
             // A stored password stays as it is, because senders that share the variable may send
             // the line break too.
@@ -86,7 +86,7 @@ impl Variables {
         let known = USERS.iter().flat_map(|(name, password, _)| [*name, *password]);
         let known: Vec<_> = known.chain([DATABASE]).collect();
         let service =
-            Service::read(args, host, |name| known.contains(&name.trim_end_matches("_FILE")))?;
+            ServicePlan::read(args, host, |name| known.contains(&name.trim_end_matches("_FILE")))?;
         if has_users && !service.has_chosen_logins {
             tell(&format!(
                 "note: unlike InfluxDB, Quorate checks passwords unless {AUTHENTICATION} is false"

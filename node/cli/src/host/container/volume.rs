@@ -22,7 +22,7 @@ use rustix::{
 use super::LAST_START;
 use crate::{
     fail::Fail,
-    host::{ADMIN, Host, RECORD},
+    host::{ADMIN, HostDirectory, RECORD},
     node::directories,
     tell,
 };
@@ -115,15 +115,15 @@ pub(super) fn has_had_root() -> bool {
 }
 
 /// A file of the node that this user cannot use.
-pub(super) struct Obstacle {
+pub(super) struct VolumeObstacle {
     pub(super) what: String,
     /// The remedy, unless that is a start as root.
     pub(super) advice: Option<&'static str>,
 }
 
 /// Checks that this user can use the node's files.
-pub(super) fn check(host: &Host) -> Result<(), Fail> {
-    let Some(Obstacle { what, advice }) = obstacle(host) else { return Ok(()) };
+pub(super) fn check(host: &HostDirectory) -> Result<(), Fail> {
+    let Some(VolumeObstacle { what, advice }) = obstacle(host) else { return Ok(()) };
 
     let as_root = format!(
         "start the container once as root ('--user 0', or 'user: root' in a Compose file) with QUORATE_UID={}, and it \
@@ -135,12 +135,12 @@ pub(super) fn check(host: &Host) -> Result<(), Fail> {
 }
 
 /// Checks that a new node's data is on a local disk.
-pub(super) fn check_disk(host: &Host) -> Result<(), Fail> {
+pub(super) fn check_disk(host: &HostDirectory) -> Result<(), Fail> {
     directories::check_disk(&host.data(), "mount a volume of a local disk or a block device")
         .map(drop)
 }
 
-pub(super) fn obstacle(host: &Host) -> Option<Obstacle> {
+pub(super) fn obstacle(host: &HostDirectory) -> Option<VolumeObstacle> {
     let dir = &host.dir;
     let me = geteuid();
     let needs = |rights: Access| {
@@ -176,7 +176,7 @@ pub(super) fn obstacle(host: &Host) -> Option<Obstacle> {
         None
     };
     let what = format!("the user {} cannot use {}: {error}", me.as_raw(), path.display());
-    Some(Obstacle { what, advice })
+    Some(VolumeObstacle { what, advice })
 }
 
 /// Warns of mounts that would keep InfluxDB's data but do not keep Quorate's.

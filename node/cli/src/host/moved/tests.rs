@@ -48,8 +48,8 @@ fn sh(root: &TempDir, script: &str) {
     assert!(status.unwrap().success(), "{script}");
 }
 
-fn host(root: &TempDir, name: &str) -> Host {
-    Host::at(Some(root.path().join(name))).unwrap()
+fn host(root: &TempDir, name: &str) -> HostDirectory {
+    HostDirectory::at(Some(root.path().join(name))).unwrap()
 }
 
 /// Starts a host twice, and returns the paths of its file from the root.
@@ -65,7 +65,8 @@ fn paths_after_start(root: &TempDir, name: &str) -> Result<Vec<String>, Fail> {
     assert!(script::directory(&host.script()).is_none_or(|dir| dir == host.dir));
     let place = host.record().unwrap().unwrap().place.unwrap();
     assert!(is_same(Path::new(&place), &host.dir), "{place}");
-    let shown = |written: Written| written.path.strip_prefix(root).unwrap().display().to_string();
+    let shown =
+        |written: ConfiguredPath| written.path.strip_prefix(root).unwrap().display().to_string();
     Ok(absolute_paths(&text).into_iter().map(shown).collect())
 }
 

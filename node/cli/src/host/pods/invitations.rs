@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use super::namespace;
 use crate::{
     fail::Fail,
-    host::{join::Invited, unusable},
+    host::{join::InvitedNode, unusable},
     tell,
 };
 
@@ -45,13 +45,13 @@ pub(in crate::host) fn in_directory(dir: &Path) -> Result<Vec<Invitation>, Fail>
 
 /// What a pod says when it is dialled.
 #[derive(PartialEq, Eq)]
-pub(in crate::host) enum Answer {
+pub(in crate::host) enum PodProbeAnswer {
     Member,
     NoCluster,
     Silent(String),
 }
 
-impl Answer {
+impl PodProbeAnswer {
     /// Why the pod has not answered.
     pub(in crate::host) fn silence(&self) -> Option<&str> {
         if let Self::Silent(why) = self { Some(why) } else { None }
@@ -59,11 +59,11 @@ impl Answer {
 }
 
 /// The invitations of all pods, as one of them sees them.
-pub(in crate::host) struct Invitations {
+pub(in crate::host) struct PodInvitations {
     pod: String,
     /// The invitations of nodes, by the number of their pod, and then from the oldest to the
     /// newest.
-    nodes: Vec<Invited>,
+    nodes: Vec<InvitedNode>,
     /// The certificates of all invitations, also those of clients.
     pub(in crate::host) certificates: Vec<Credentials>,
 }
@@ -73,11 +73,11 @@ pub(super) fn is_first(pod: &str) -> bool {
     pod.ends_with("-0")
 }
 
-fn pod_of(invited: &Invited) -> &str {
+fn pod_of(invited: &InvitedNode) -> &str {
     invited.advertised.host.split('.').next().unwrap_or_default()
 }
 
-impl Invitations {
+impl PodInvitations {
     /// Reads the directory. It must have an invitation for this pod, in this pod's namespace.
     pub(in crate::host) fn read(dir: &Path, env: &Env) -> Result<Self, Fail> {
         let host = fs::read_to_string(HOST_NAME).map_err(unusable(Path::new(HOST_NAME)))?;
@@ -88,8 +88,9 @@ impl Invitations {
             .filter_map(|invitation| invitation.credentials(env.unix_time()).ok())
             .collect();
         let nodes = all.into_iter().filter(|invitation| invitation.advertise.is_some());
-        let mut nodes =
-            nodes.map(|invitation| Invited::of(invitation, env)).collect::<Result<Vec<_>, _>>()?;
+        let mut nodes = nodes
+            .map(|invitation| InvitedNode::of(invitation, env))
+            .collect::<Result<Vec<_>, _>>()?;
         // Of two numbers, the shorter is the lower.
         nodes.sort_by_key(|invited| {
             (
@@ -105,7 +106,7 @@ impl Invitations {
         Ok(read)
     }
 
-    fn own(&self) -> impl Iterator<Item = &Invited> {
+    fn own(&self) -> impl Iterator<Item = &InvitedNode> {
         self.nodes.iter().filter(|invited| pod_of(invited) == self.pod)
     }
 
@@ -116,18 +117,18 @@ impl Invitations {
         ))
     }
 
-    pub(in crate::host) fn oldest(&self) -> Result<&Invited, Fail> {
+    pub(in crate::host) fn oldest(&self) -> Result<&InvitedNode, Fail> {
         self.own().next().ok_or_else(|| self.invite_it("this pod has no invitation"))
     }
 
     /// The invitation with which this pod dials, because the cluster may refuse the earlier ones.
-    pub(in crate::host) fn newest(&self) -> Result<&Invited, Fail> {
+    pub(in crate::host) fn newest(&self) -> Result<&InvitedNode, Fail> {
         self.own().last().map_or_else(|| self.oldest(), Ok)
     }
 
     /// The invitation under which this pod joins a cluster: that of the member at its address,
     /// whose data is gone, or else the oldest whose name has not left.
-    pub(in crate::host) fn choose(&self, map: &ClusterMap) -> Result<&Invited, Fail> {
+    pub(in crate::host) fn choose(&self, map: &ClusterMap) -> Result<&InvitedNode, Fail> {
         let address = self.oldest()?.advertised.address();
         let Some(member) = map.active_nodes().find(|node| node.addr == address) else {
             let unused =
@@ -217,7 +218,7 @@ impl Invitations {
     pub(in crate::host) async fn ask_others(
         &self,
         env: &Env,
-    ) -> Result<Vec<(String, Answer)>, Fail> {
+    ) -> Result<Vec<(String, PodProbeAnswer)>, Fail> {
         self.ask(self.others(), env).await
     }
 
@@ -226,16 +227,16 @@ impl Invitations {
         &self,
         addresses: Vec<String>,
         env: &Env,
-    ) -> Result<Vec<(String, Answer)>, Fail> {
+    ) -> Result<Vec<(String, PodProbeAnswer)>, Fail> {
         let dialer = self.dialer(env)?;
         let asked = addresses.into_iter().map(async |address| {
             let answer = match dialer.dial(&address, NodeId(0)).await {
                 Ok(connection) => {
                     connection.close(Close::Done, "");
                     let is_outside = connection.welcome().cluster == ClusterId(0);
-                    if is_outside { Answer::NoCluster } else { Answer::Member }
+                    if is_outside { PodProbeAnswer::NoCluster } else { PodProbeAnswer::Member }
                 }
-                Err(error) => Answer::Silent(error.to_string()),
+                Err(error) => PodProbeAnswer::Silent(error.to_string()),
             };
             (address, answer)
         });
@@ -246,13 +247,13 @@ impl Invitations {
 }
 
 /// Paces a wait, and says from time to time what it is for.
-pub(in crate::host) struct Patience {
+pub(in crate::host) struct WaitPacer {
     limit: Duration,
     begun: Instant,
     told: Option<(String, Instant)>,
 }
 
-impl Patience {
+impl WaitPacer {
     pub(in crate::host) fn new(limit: Duration) -> Self {
         Self { limit, begun: Instant::now(), told: None }
     }

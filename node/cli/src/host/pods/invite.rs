@@ -22,7 +22,7 @@ use quorate_node::disk;
 use super::invitations::{in_directory, is_first};
 use crate::{
     fail::Fail,
-    host::{ADMIN, addresses::Advertised, lasting, unusable},
+    host::{ADMIN, addresses::AdvertisedAddress, lasting, unusable},
 };
 
 const EXAMPLES: &str = "\
@@ -46,7 +46,7 @@ removed, the next one is 'admin.2'.";
 /// Create the invitations of pods, and their CA on the first run
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Invite {
+pub(crate) struct InvitePodsArgs {
     /// Directory for the CA and the invitations
     #[arg(value_name = "DIR")]
     dir: PathBuf,
@@ -79,7 +79,9 @@ fn pod(text: &str) -> Result<String, &'static str> {
 
 /// The name of a pod's StatefulSet.
 fn set_of(pod: &str) -> Option<&str> {
-    pod.rsplit_once('-').filter(|(_, number)| number.parse::<u32>().is_ok()).map(|(set, _)| set)
+    pod.rsplit_once('-')
+        .filter(|(_, number)| number.parse::<u32>().is_ok())
+        .map(|(stateful_set, _)| stateful_set)
 }
 
 /// The pod in an address of the form `POD.SET-nodes.NAMESPACE.svc:PORT`.
@@ -93,18 +95,18 @@ fn pod_of(invitation: &Invitation) -> Option<&str> {
 }
 
 /// A StatefulSet, and the names that its two Services give it in DNS.
-struct Set<'a> {
+struct StatefulSetName<'a> {
     name: &'a str,
     namespace: &'a str,
 }
 
-impl Set<'_> {
+impl StatefulSetName<'_> {
     fn headless_service(&self) -> String {
         format!("{}-nodes.{}.svc", self.name, self.namespace)
     }
 
-    fn address(&self, pod: &str) -> Result<Advertised, Fail> {
-        Advertised::parse(&format!("{pod}.{}", self.headless_service())).map_err(Fail::usage)
+    fn address(&self, pod: &str) -> Result<AdvertisedAddress, Fail> {
+        AdvertisedAddress::parse(&format!("{pod}.{}", self.headless_service())).map_err(Fail::usage)
     }
 
     /// The addresses of the earlier and the new pods, which must all belong to this StatefulSet.
@@ -172,7 +174,7 @@ fn shared_host_names(invitations: &[Invitation]) -> Vec<String> {
 }
 
 /// The CA with its directory, and the directory of the invitations.
-struct Issuer {
+struct InvitationIssuer {
     ca: Authority,
     pki: PathBuf,
     out: PathBuf,
@@ -180,7 +182,7 @@ struct Issuer {
     now: UnixTime,
 }
 
-impl Issuer {
+impl InvitationIssuer {
     /// The names `BASE`, `BASE.2`, `BASE.3` and so on that were given out, and the next one.
     fn names(&self, base: &str) -> (Vec<String>, String) {
         let mut used = Vec::new();
@@ -245,7 +247,7 @@ fn save(file: &Path, invitation: &Invitation) -> Result<(), Fail> {
     disk::replace_with_mode(file, line.as_bytes(), 0o600).map_err(unusable(file))
 }
 
-pub(super) fn run(args: &Invite, env: &Env) -> Result<String, Fail> {
+pub(super) fn run(args: &InvitePodsArgs, env: &Env) -> Result<String, Fail> {
     let pki = args.dir.join("pki");
     let out = args.dir.join("invitations");
     let earlier = in_directory(&out)?;
@@ -254,8 +256,8 @@ pub(super) fn run(args: &Invite, env: &Env) -> Result<String, Fail> {
         return Err(Fail::usage(format!("{} has no invitations of pods", args.dir.display()))
             .help("name the cluster's directory of secrets, or the pods of a new cluster"));
     };
-    let set = Set { name, namespace: &args.namespace };
-    let seeds = set.seeds(&earlier, &args.pods)?;
+    let stateful_set = StatefulSetName { name, namespace: &args.namespace };
+    let seeds = stateful_set.seeds(&earlier, &args.pods)?;
 
     let is_new = earlier.is_empty() && !pki.join(CA_CERT).exists();
     if is_new && !args.pods.iter().any(|pod| is_first(pod)) {
@@ -273,12 +275,12 @@ pub(super) fn run(args: &Invite, env: &Env) -> Result<String, Fail> {
     } else {
         Authority::open(&pki, lasting())
     };
-    let issuer = Issuer { ca: ca.map_err(Fail::failed)?, pki, out, seeds, now };
+    let issuer = InvitationIssuer { ca: ca.map_err(Fail::failed)?, pki, out, seeds, now };
 
-    let updated = update_pods(args, &set, &earlier, &issuer)?;
+    let updated = update_pods(args, &stateful_set, &earlier, &issuer)?;
     // A pod that is named for the sake of `--san` needs no second credential.
     let new = args.pods.iter().map(String::as_str).filter(|pod| !updated.contains(pod));
-    let invited = invite_pods(new, &args.san, &set, &earlier, &issuer)?;
+    let invited = invite_pods(new, &args.san, &stateful_set, &earlier, &issuer)?;
     let mut lines = Vec::new();
     if !invited.is_empty() {
         lines.push(format!("Invited {}.", invited.join(", ")));
@@ -306,10 +308,10 @@ pub(super) fn run(args: &Invite, env: &Env) -> Result<String, Fail> {
 /// Adds host names to the earlier invitations of the named pods, or of all pods. Returns the pods
 /// that got a name.
 fn update_pods<'a>(
-    args: &Invite,
-    set: &Set<'_>,
+    args: &InvitePodsArgs,
+    stateful_set: &StatefulSetName<'_>,
     earlier: &'a [Invitation],
-    issuer: &Issuer,
+    issuer: &InvitationIssuer,
 ) -> Result<Vec<&'a str>, Fail> {
     let mut updated = Vec::new();
     for invitation in earlier {
@@ -318,7 +320,9 @@ fn update_pods<'a>(
         let present = invitation.host_names();
         let lacks_name = args.san.iter().any(|name| !present.contains(name));
         let is_meant = args.pods.is_empty() || (is_named && lacks_name);
-        if is_meant && issuer.add_host_names(invitation, set.host_names(pod, &args.san)?)? {
+        if is_meant
+            && issuer.add_host_names(invitation, stateful_set.host_names(pod, &args.san)?)?
+        {
             updated.push(pod);
         }
     }
@@ -332,17 +336,22 @@ fn update_pods<'a>(
 fn invite_pods<'a>(
     pods: impl Iterator<Item = &'a str>,
     host_names: &[String],
-    set: &Set<'_>,
+    stateful_set: &StatefulSetName<'_>,
     earlier: &[Invitation],
-    issuer: &Issuer,
+    issuer: &InvitationIssuer,
 ) -> Result<Vec<String>, Fail> {
     let mut further = shared_host_names(earlier);
     further.extend_from_slice(host_names);
     let mut invited = Vec::new();
     for pod in pods {
         let (_, name) = issuer.names(pod);
-        let address = set.address(pod)?.address();
-        issuer.issue(&name, Bearer::Node, &set.host_names(pod, &further)?, Some(address))?;
+        let address = stateful_set.address(pod)?.address();
+        issuer.issue(
+            &name,
+            Bearer::Node,
+            &stateful_set.host_names(pod, &further)?,
+            Some(address),
+        )?;
         invited.push(name);
     }
     Ok(invited)

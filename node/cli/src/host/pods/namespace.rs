@@ -7,7 +7,7 @@
 
 use std::{env, fs};
 
-use crate::{fail::Fail, host::Host};
+use crate::{fail::Fail, host::HostDirectory};
 
 /// The manifest sets this variable to the pod's namespace.
 const VARIABLE: &str = "POD_NAMESPACE";
@@ -40,7 +40,7 @@ pub(super) fn check_invitation(address: &str) -> Result<(), Fail> {
     ))
 }
 
-impl Host {
+impl HostDirectory {
     /// Refuses a directory whose node is a pod of another namespace.
     pub(in crate::host) fn check_namespace(&self) -> Result<(), Fail> {
         // A variable can change the advertised address, but not the identity. So only the file

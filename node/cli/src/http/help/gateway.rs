@@ -3,11 +3,11 @@
 //! Invariant: the table is sorted by name.
 
 use super::{
-    Kind::{Counter, Gauge, Histogram},
-    Metric,
+    ExportedMetricKind::{Counter, Gauge, Histogram},
+    MetricDescription,
 };
 
-pub(super) const METRICS: &[Metric] = &[
+pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_gateway_connections",
         Gauge,

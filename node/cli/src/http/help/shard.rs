@@ -3,11 +3,11 @@
 //! Invariant: the table is sorted by name.
 
 use super::{
-    Kind::{Counter, Gauge},
-    Metric,
+    ExportedMetricKind::{Counter, Gauge},
+    MetricDescription,
 };
 
-pub(super) const METRICS: &[Metric] = &[
+pub(super) const METRICS: &[MetricDescription] = &[
     ("quorate_shard_bad_blocks_total", Counter, "Damaged blocks found in shards."),
     (
         "quorate_shard_copies_missing",

@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 
 use super::{super::settings, *};
 
-fn read(text: &str) -> Result<Settings, settings::Problem> {
-    settings::read(text, Memory::default(), false)
+fn read(text: &str) -> Result<NodeFileSettings, settings::ConfigFileProblem> {
+    settings::read(text, MemoryAllowance::default(), false)
 }
 
 fn read_gateway(text: &str) -> GatewayConfig {
-    settings::read_gateway(text, Memory::default(), Table::new()).unwrap().0
+    settings::read_gateway(text, MemoryAllowance::default(), Table::new()).unwrap().0
 }
 
 /// The settings of a machine with 2 GiB or more.
-fn defaults() -> Settings {
-    Settings::derived(Memory::default(), false)
+fn defaults() -> NodeFileSettings {
+    NodeFileSettings::derived(MemoryAllowance::default(), false)
 }
 
 /// The full names of the settings in a table.
@@ -65,7 +65,7 @@ fn take_listeners(config: &mut GatewayConfig) {
 }
 
 /// Whether two files say the same.
-fn same(one: &Settings, other: &Settings) -> bool {
+fn same(one: &NodeFileSettings, other: &NodeFileSettings) -> bool {
     one.node.differences(&other.node).is_empty()
         && one.node.drain == other.node.drain
         && one.hosted == other.hosted
@@ -80,7 +80,7 @@ fn what_is_printed_is_what_is_read() {
         assert_eq!(found, 1, "{name}");
     }
     assert!(same(&read(&printed).unwrap(), &default));
-    let Settings { mut node, mut hosted, memory } = read(&spelt_out(&printed)).unwrap();
+    let NodeFileSettings { mut node, mut hosted, memory } = read(&spelt_out(&printed)).unwrap();
     assert_eq!(node.http.take().unwrap().port(), 7180);
     node.advertise = None;
     node.zone = None;
@@ -91,7 +91,7 @@ fn what_is_printed_is_what_is_read() {
     assert_eq!(gateway.database.take().as_deref(), Some("metrics"));
     take_listeners(gateway);
     assert!(gateway.tls_cert.take().is_some() && gateway.tls_key.take().is_some());
-    assert!(same(&Settings { node, hosted, memory }, &default));
+    assert!(same(&NodeFileSettings { node, hosted, memory }, &default));
 
     let mut other = defaults();
     other.node.zone = Some("a \"b\" \\".to_owned());
@@ -115,9 +115,13 @@ fn what_is_printed_is_what_is_read() {
 
 #[test]
 fn the_file_of_a_gateway_is_read_back() {
-    let mut config = GatewayConfig { timeout_ms: 5, ..Memory::default().for_gateway(false) };
-    assert_eq!(read_gateway(&print_gateway(&config, Memory::default(), false).unwrap()), config);
-    let printed = print_gateway(&config, Memory::default(), true).unwrap();
+    let mut config =
+        GatewayConfig { timeout_ms: 5, ..MemoryAllowance::default().for_gateway(false) };
+    assert_eq!(
+        read_gateway(&print_gateway(&config, MemoryAllowance::default(), false).unwrap()),
+        config
+    );
+    let printed = print_gateway(&config, MemoryAllowance::default(), true).unwrap();
     assert!(printed.contains("\ntimeout_ms = 5\n"), "{printed}");
     assert_eq!(read_gateway(&printed), config);
     config.database = Some("metrics".to_owned());

@@ -13,7 +13,7 @@ use rustix::process::geteuid;
 use toml::{Table, Value};
 
 use super::{
-    Layer, Setting,
+    InfluxSetting, SettingsLayer,
     keys::{PREFIX, REPEATED},
 };
 
@@ -31,7 +31,7 @@ pub(in crate::host::container) fn path(flag: Option<&Path>) -> PathBuf {
 }
 
 /// Returns `None` if the usual file is not mounted. An error has its remedy.
-pub(in crate::host::container) fn read(path: &Path) -> Result<Option<Layer>, String> {
+pub(in crate::host::container) fn read(path: &Path) -> Result<Option<SettingsLayer>, String> {
     let shown = path.display();
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
@@ -56,14 +56,14 @@ pub(in crate::host::container) fn read(path: &Path) -> Result<Option<Layer>, Str
     parse(&text).map(Some).map_err(|why| format!("cannot parse {shown}: {why}; correct that line"))
 }
 
-pub(in crate::host::container) fn parse(text: &str) -> Result<Layer, String> {
+pub(in crate::host::container) fn parse(text: &str) -> Result<SettingsLayer, String> {
     let table = text.parse::<Table>().map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         let line = 1 + before.matches('\n').count();
         format!("line {line}: {}", error.message().replace('\n', " "))
     })?;
 
-    let mut layer = Layer::default();
+    let mut layer = SettingsLayer::default();
     for (name, value) in table {
         let is_repeated = REPEATED.contains(&name.to_lowercase().as_str());
         match value {
@@ -79,7 +79,7 @@ pub(in crate::host::container) fn parse(text: &str) -> Result<Layer, String> {
     Ok(layer)
 }
 
-fn add_sections(layer: &mut Layer, kind: &str, sections: Vec<Value>) {
+fn add_sections(layer: &mut SettingsLayer, kind: &str, sections: Vec<Value>) {
     let is_single = sections.len() == 1;
     for (number, section) in sections.into_iter().enumerate() {
         let Value::Table(keys) = section else { continue };
@@ -96,7 +96,7 @@ fn add_sections(layer: &mut Layer, kind: &str, sections: Vec<Value>) {
     }
 }
 
-fn add_keys(layer: &mut Layer, section: &str, label: &str, keys: Table) {
+fn add_keys(layer: &mut SettingsLayer, section: &str, label: &str, keys: Table) {
     for (key, value) in keys {
         add(layer, &format!("{section}_{}", escaped(&key)), &format!("{label} {key}"), value);
     }
@@ -108,7 +108,7 @@ fn escaped(key: &str) -> String {
     key.replace('_', "__")
 }
 
-fn add(layer: &mut Layer, name: &str, label: &str, value: Value) {
+fn add(layer: &mut SettingsLayer, name: &str, label: &str, value: Value) {
     let value = match value {
         Value::Table(keys) => return add_keys(layer, name, label, keys),
         Value::Array(items) => {
@@ -125,5 +125,7 @@ fn add(layer: &mut Layer, name: &str, label: &str, value: Value) {
     };
 
     let variable = format!("{PREFIX}{}", name.to_uppercase().replace('-', "_"));
-    layer.settings.insert(variable, Setting { label: label.to_owned(), value, is_from_file: true });
+    layer
+        .settings
+        .insert(variable, InfluxSetting { label: label.to_owned(), value, is_from_file: true });
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the file and the variables use this one table. A key that it lacks is tuning.
 
-use self::Class::{Followed, Needed, Tuning};
+use self::ConfigKeyClass::{Followed, Needed, Tuning};
 
 pub(in crate::host::container) const PREFIX: &str = "INFLUXDB_";
 pub(in crate::host::container) const AUTHENTICATION: &str = "INFLUXDB_HTTP_AUTH_ENABLED";
@@ -12,19 +12,19 @@ pub(in crate::host::container) const USUAL_CERTIFICATE: &str = "/etc/ssl/influxd
 pub(super) const REPEATED: [&str; 4] = ["udp", "graphite", "collectd", "opentsdb"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::host::container) enum Class {
+pub(in crate::host::container) enum ConfigKeyClass {
     /// The container does what InfluxDB did, as far as the gateway can express that.
     Followed,
     /// The key decides who can connect, or where points come from. The text says what Quorate does
     /// instead.
-    Needed(When, &'static str),
+    Needed(NeededCondition, &'static str),
     /// The key has no effect.
     Tuning,
 }
 
 /// When a needed key that has not its default makes a difference. Otherwise it is tuning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::host::container) enum When {
+pub(in crate::host::container) enum NeededCondition {
     Always,
     /// It is an address that other machines reach.
     Public,
@@ -39,7 +39,7 @@ pub(in crate::host::container) enum When {
 }
 
 /// Each key as its variable, without the prefix and without the numbers of sections and items.
-const KEYS: &[(&str, &str, Class)] = &[
+const KEYS: &[(&str, &str, ConfigKeyClass)] = &[
     ("META_DIR", "/var/lib/influxdb/meta", Followed),
     ("DATA_DIR", "/var/lib/influxdb/data", Followed),
     ("DATA_WAL_DIR", "/var/lib/influxdb/wal", Followed),
@@ -74,25 +74,41 @@ const KEYS: &[(&str, &str, Class)] = &[
     (
         "BIND_ADDRESS",
         "127.0.0.1:8088",
-        Needed(When::Public, "Quorate has no port for 'influxd backup'"),
+        Needed(NeededCondition::Public, "Quorate has no port for 'influxd backup'"),
     ),
-    ("HTTP_ENABLED", "true", Needed(When::Always, "Quorate serves HTTP on the loopback address")),
-    ("HTTP_UNIX_SOCKET_ENABLED", "false", Needed(When::Always, "Quorate has no Unix socket")),
-    ("HTTP_SHARED_SECRET", "", Needed(When::Logins, "Quorate takes no JSON web tokens")),
+    (
+        "HTTP_ENABLED",
+        "true",
+        Needed(NeededCondition::Always, "Quorate serves HTTP on the loopback address"),
+    ),
+    (
+        "HTTP_UNIX_SOCKET_ENABLED",
+        "false",
+        Needed(NeededCondition::Always, "Quorate has no Unix socket"),
+    ),
+    ("HTTP_SHARED_SECRET", "", Needed(NeededCondition::Logins, "Quorate takes no JSON web tokens")),
     (
         "HTTP_PING_AUTH_ENABLED",
         "false",
-        Needed(When::Logins, "Quorate answers /ping without a login"),
+        Needed(NeededCondition::Logins, "Quorate answers /ping without a login"),
     ),
-    ("TLS_CIPHERS", "", Needed(When::Https, "Quorate chooses its own ciphers")),
-    ("TLS_MIN_VERSION", "", Needed(When::HttpsUnless("tls1.2"), "Quorate speaks TLS 1.2 and 1.3")),
-    ("TLS_MAX_VERSION", "", Needed(When::HttpsUnless("tls1.3"), "Quorate speaks TLS 1.2 and 1.3")),
+    ("TLS_CIPHERS", "", Needed(NeededCondition::Https, "Quorate chooses its own ciphers")),
+    (
+        "TLS_MIN_VERSION",
+        "",
+        Needed(NeededCondition::HttpsUnless("tls1.2"), "Quorate speaks TLS 1.2 and 1.3"),
+    ),
+    (
+        "TLS_MAX_VERSION",
+        "",
+        Needed(NeededCondition::HttpsUnless("tls1.3"), "Quorate speaks TLS 1.2 and 1.3"),
+    ),
     (
         "OPENTSDB_ENABLED",
         "false",
-        Needed(When::Section("opentsdb"), "Quorate has no OpenTSDB listener"),
+        Needed(NeededCondition::Section("opentsdb"), "Quorate has no OpenTSDB listener"),
     ),
-    ("IFQL_ENABLED", "false", Needed(When::Always, "Quorate has no port for IFQL")),
+    ("IFQL_ENABLED", "false", Needed(NeededCondition::Always, "Quorate has no port for IFQL")),
     ("REPORTING_DISABLED", "false", Tuning),
     ("REPORTING_ENABLED", "false", Tuning),
     ("META_RETENTION_AUTOCREATE", "true", Tuning),
@@ -186,7 +202,7 @@ const KEYS: &[(&str, &str, Class)] = &[
 ];
 
 /// The default and the class of a variable.
-fn find(variable: &str) -> Option<(&'static str, Class)> {
+fn find(variable: &str) -> Option<(&'static str, ConfigKeyClass)> {
     let words = variable.strip_prefix(PREFIX)?.split('_');
     let words: Vec<_> = words.filter(|word| word.parse::<usize>().is_err()).collect();
     let name = words.join("_");
@@ -194,12 +210,13 @@ fn find(variable: &str) -> Option<(&'static str, Class)> {
     KEYS.iter().find(|(key, ..)| *key == name).map(|&(_, default, class)| (default, class))
 }
 
-pub(in crate::host::container) fn class(variable: &str) -> Class {
+pub(in crate::host::container) fn class(variable: &str) -> ConfigKeyClass {
     find(variable).map_or(Tuning, |(_, class)| class)
 }
 
 /// The variables of the needed keys, each with its condition and with what Quorate does instead.
-pub(in crate::host::container) fn needed() -> impl Iterator<Item = (String, When, &'static str)> {
+pub(in crate::host::container) fn needed()
+-> impl Iterator<Item = (String, NeededCondition, &'static str)> {
     KEYS.iter().filter_map(|&(key, _, class)| match class {
         Needed(when, instead) => Some((format!("{PREFIX}{key}"), when, instead)),
         Followed | Tuning => None,

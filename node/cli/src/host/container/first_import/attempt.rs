@@ -18,31 +18,31 @@ use quorate_protocol::definition::Edit;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ledger::{self, Ledger},
-    link::Listing,
+    ledger::{self, FirstImportLedger},
+    link::InfluxFileListing,
 };
 use crate::{
     fail::Fail,
-    host::{Host, unusable},
+    host::{HostDirectory, unusable},
     tell,
 };
 
 /// What the starts of a pending import have done so far. Each start appends it as a line of JSON,
 /// because root may not leave a new file of its own.
 #[derive(Clone, Default, PartialEq, Deserialize, Serialize)]
-pub(super) struct Attempt {
+pub(super) struct ImportAttempt {
     /// The digests of the files and of `meta.db`. They are `None` if other files were read.
     digests: Option<(u64, u64)>,
     databases: BTreeSet<String>,
     users: BTreeSet<String>,
 }
 
-impl Attempt {
+impl ImportAttempt {
     /// Returns the attempt that this start continues, which is a new one if the files have changed.
     pub(super) async fn resume(
-        host: &Host,
+        host: &HostDirectory,
         client: &Client,
-        files: &Listing,
+        files: &InfluxFileListing,
         meta: &Meta,
     ) -> Result<Self, Fail> {
         let digests = Some((files.digest, files.meta_digest));
@@ -60,7 +60,7 @@ impl Attempt {
             return Ok(earlier);
         }
 
-        if Ledger::load(host)?.is_some_and(|ledger| ledger.has_served) {
+        if FirstImportLedger::load(host)?.is_some_and(|ledger| ledger.has_served) {
             tell(
                 "warning: InfluxDB's files have changed since the import began, so Quorate may \
                  keep points and users that InfluxDB has deleted. The import continues, because \
@@ -73,8 +73,9 @@ impl Attempt {
     }
 
     /// The attempt of 0.1.9, which has recorded neither the files nor its creations.
-    fn of_release(host: &Host, files: &Listing, meta: &Meta) -> Self {
-        let is_unchanged = Ledger::saved_s(host).is_some_and(|begun| files.modified_s < begun);
+    fn of_release(host: &HostDirectory, files: &InfluxFileListing, meta: &Meta) -> Self {
+        let is_unchanged =
+            FirstImportLedger::saved_s(host).is_some_and(|begun| files.modified_s < begun);
         Self {
             digests: is_unchanged.then_some((files.digest, files.meta_digest)),
             databases: meta.databases.iter().map(|database| database.name.clone()).collect(),
@@ -85,7 +86,7 @@ impl Attempt {
     /// Records those of these databases and of InfluxDB's users that the cluster lacks.
     pub(super) async fn record(
         mut self,
-        host: &Host,
+        host: &HostDirectory,
         client: &Client,
         databases: &[&str],
         users: Vec<String>,
@@ -110,7 +111,7 @@ impl Attempt {
         Ok(Self { digests: None, databases, users })
     }
 
-    async fn discard(&self, host: &Host, client: &Client) -> Result<(), Fail> {
+    async fn discard(&self, host: &HostDirectory, client: &Client) -> Result<(), Fail> {
         let admin = client.admin();
         let present = Self::present(client).await?;
         let databases = &self.databases & &present.databases;
@@ -154,7 +155,7 @@ impl Attempt {
         files.iter().try_for_each(|file| fs::remove_file(file).map_err(unusable(file)))
     }
 
-    fn load(host: &Host) -> Result<Option<Self>, Fail> {
+    fn load(host: &HostDirectory) -> Result<Option<Self>, Fail> {
         let file = record_file(host);
         let bytes = match fs::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -166,7 +167,7 @@ impl Attempt {
         Ok(lines.find_map(|line| serde_json::from_slice(line).ok()))
     }
 
-    fn append(&self, host: &Host) -> Result<(), Fail> {
+    fn append(&self, host: &HostDirectory) -> Result<(), Fail> {
         let path = record_file(host);
         let line = serde_json::to_string(self).map_err(Fail::failed)?;
         host.create_for_owner(&path)?;
@@ -181,12 +182,12 @@ impl Attempt {
     }
 }
 
-fn record_file(host: &Host) -> PathBuf {
+fn record_file(host: &HostDirectory) -> PathBuf {
     ledger::state_file(host).with_extension("attempt")
 }
 
 /// Whether a start has begun to create databases. The import writes its state file just before.
-fn has_copied(host: &Host) -> bool {
+fn has_copied(host: &HostDirectory) -> bool {
     fs::metadata(ledger::state_file(host)).is_ok_and(|state| state.len() > 0)
 }
 

@@ -12,22 +12,22 @@ use rustix::{fs::statvfs, process::geteuid};
 use super::{
     SWITCH,
     files::InfluxDirectories,
-    link::{Accounts, Survey},
+    link::{InfluxFilesSurvey, InfluxUserKinds},
     reader::accounts,
 };
 use crate::{
     fail::Fail,
     host::{
-        Host,
+        HostDirectory,
         container::{
-            Container,
+            ContainerArgs,
             configuration::keys::AUTHENTICATION,
-            findings::Findings,
-            variables::{Setup, Variables},
+            findings::StartupObstacles,
+            variables::{ContainerVariables, InitialSetup},
             volume,
         },
     },
-    node::directories::{self, Mount},
+    node::directories::{self, MountEntry},
     secret,
     table::bytes,
 };
@@ -43,11 +43,11 @@ const CAPABILITIES: [(&str, u32); 4] =
 
 /// Fails unless the import can run, and somebody can log in afterwards.
 pub(super) fn everything(
-    args: &Container,
-    host: &Host,
+    args: &ContainerArgs,
+    host: &HostDirectory,
     directories: &InfluxDirectories,
-    variables: &Variables,
-    survey: &Survey,
+    variables: &ContainerVariables,
+    survey: &InfluxFilesSurvey,
 ) -> Result<(), Fail> {
     let mut findings = variables.service.findings.clone();
     findings.check_files(survey);
@@ -57,13 +57,13 @@ pub(super) fn everything(
         findings.check_space(host, survey)?;
     }
     findings.check_root(args);
-    if let Err(Fail::Failed(why) | Fail::Usage(why)) = Setup::read() {
+    if let Err(Fail::Failed(why) | Fail::Usage(why)) = InitialSetup::read() {
         findings.obstacles.push(why);
     }
 
     // Every user may read `meta.db`, even one that can read no value.
     let accounts = match survey {
-        Survey::Stopped(files) => Some(files.accounts),
+        InfluxFilesSurvey::Stopped(files) => Some(files.accounts),
         _ => directories.paths.read_meta().ok().map(|meta| accounts(&meta)),
     };
     if let Some(accounts) = accounts {
@@ -83,25 +83,25 @@ pub(super) fn everything(
     Err(Fail::failed(findings.message(&head, &tail)))
 }
 
-impl Findings {
-    fn check_files(&mut self, survey: &Survey) {
+impl StartupObstacles {
+    fn check_files(&mut self, survey: &InfluxFilesSurvey) {
         let user = geteuid().as_raw();
         let obstacle = match survey {
-            Survey::Stopped(_) => return,
-            Survey::Running => "InfluxDB is running on them; stop it".to_owned(),
-            Survey::Denied(path) if volume::has_had_root() => {
+            InfluxFilesSurvey::Stopped(_) => return,
+            InfluxFilesSurvey::Running => "InfluxDB is running on them; stop it".to_owned(),
+            InfluxFilesSurvey::Denied(path) if volume::has_had_root() => {
                 format!("root may not read {path}; give it that right from outside the container")
             }
-            Survey::Denied(path) => {
+            InfluxFilesSurvey::Denied(path) => {
                 self.needs_root = true;
                 format!("the user {user} may not read {path}")
             }
-            Survey::Unusable(why) => why.clone(),
+            InfluxFilesSurvey::Unusable(why) => why.clone(),
         };
         self.obstacles.push(obstacle);
     }
 
-    fn check_directory(&mut self, host: &Host) {
+    fn check_directory(&mut self, host: &HostDirectory) {
         if let Some(obstacle) = volume::obstacle(host) {
             self.needs_root |= obstacle.advice.is_none();
             self.obstacles.push(match obstacle.advice {
@@ -116,10 +116,11 @@ impl Findings {
     }
 
     /// Refuses to copy a history that outlives the container into a directory that does not.
-    fn check_mounts(&mut self, host: &Host, directories: &InfluxDirectories) {
+    fn check_mounts(&mut self, host: &HostDirectory, directories: &InfluxDirectories) {
         let mounts = directories::mounts();
         let is_kept = |path: &Path| {
-            Mount::of(&directories::existing(path), &mounts).is_none_or(|mount| mount.is_kept())
+            MountEntry::of(&directories::existing(path), &mounts)
+                .is_none_or(|mount| mount.is_kept())
         };
         if is_kept(&host.dir) || !is_kept(&directories.paths.data) {
             return;
@@ -135,13 +136,19 @@ impl Findings {
         self.needs_root |= !volume::has_had_root();
     }
 
-    fn check_space(&mut self, host: &Host, survey: &Survey) -> Result<(), Fail> {
+    fn check_space(
+        &mut self,
+        host: &HostDirectory,
+        survey: &InfluxFilesSurvey,
+    ) -> Result<(), Fail> {
         let needed = match (secret::from_env(SPACE)?, survey) {
             (Some(size), _) => {
                 let wrong = |_| Fail::usage(format!("{SPACE} is {size:?}; write it as in 500MiB"));
                 size.parse::<ByteSize>().map_err(wrong)?.as_u64()
             }
-            (None, Survey::Stopped(files)) => NODE_BYTES.saturating_add(files.value_bytes),
+            (None, InfluxFilesSurvey::Stopped(files)) => {
+                NODE_BYTES.saturating_add(files.value_bytes)
+            }
             (None, _) => NODE_BYTES,
         };
 
@@ -159,7 +166,7 @@ impl Findings {
     }
 
     /// Adds what a start as root needs besides its user.
-    fn check_root(&mut self, args: &Container) {
+    fn check_root(&mut self, args: &ContainerArgs) {
         let user = geteuid();
         if self.needs_root && args.uid != Some(user.as_raw()) {
             self.variables.push(format!("QUORATE_UID={}", user.as_raw()));
@@ -175,7 +182,7 @@ impl Findings {
     }
 
     /// This comes last, because one of its remarks only accompanies other obstacles.
-    fn check_logins(&mut self, accounts: Accounts, variables: &Variables) {
+    fn check_logins(&mut self, accounts: InfluxUserKinds, variables: &ContainerVariables) {
         // A file that cannot be read may have the answer.
         let service = &variables.service;
         if service.is_open || service.lacks_file || accounts.has_admin {

@@ -17,9 +17,9 @@ use quorate_protocol::shell;
 use crate::{
     fail::Fail,
     host::{
-        Host,
+        HostDirectory,
         container::{
-            configuration::{Configuration, Layer, Setting, file},
+            configuration::{InfluxConfiguration, InfluxSetting, SettingsLayer, file},
             last_start::LastStart,
             volume,
         },
@@ -37,7 +37,7 @@ const VOLUME_OF_VERSION_2: &str = "/var/lib/influxdb2";
 
 /// The points that a suggested command copies.
 #[derive(Clone, Copy)]
-pub(super) enum Scope {
+pub(super) enum SuggestedImportRange {
     Everything,
     /// The points from this time on, in seconds since the Unix epoch.
     From(u64),
@@ -53,31 +53,35 @@ pub(in crate::host::container) struct InfluxDirectories {
 
 impl InfluxDirectories {
     /// The directories for a process beside the container's first one, which lacks its `-config`.
-    pub(super) fn of(host: &Host) -> Self {
+    pub(super) fn of(host: &HostDirectory) -> Self {
         match LastStart::load(host) {
-            Ok(Some(last)) => {
-                Self::of_layers(host, vec![Layer::of_variables(), last.variables, last.file])
-            }
+            Ok(Some(last)) => Self::of_layers(
+                host,
+                vec![SettingsLayer::of_variables(), last.variables, last.file],
+            ),
             _ => Self::of_configuration(host, None),
         }
     }
 
     /// The directories of the variables, and of the file if it can be read. `flag` is the value of
     /// `-config`. Root uses these, because the node's user cannot change them.
-    pub(in crate::host::container) fn of_configuration(host: &Host, flag: Option<&Path>) -> Self {
+    pub(in crate::host::container) fn of_configuration(
+        host: &HostDirectory,
+        flag: Option<&Path>,
+    ) -> Self {
         let file = file::read(&file::path(flag)).ok().flatten().unwrap_or_default();
-        Self::of_layers(host, vec![Layer::of_variables(), file])
+        Self::of_layers(host, vec![SettingsLayer::of_variables(), file])
     }
 
-    fn of_layers(host: &Host, layers: Vec<Layer>) -> Self {
-        let config = Configuration::new(layers);
+    fn of_layers(host: &HostDirectory, layers: Vec<SettingsLayer>) -> Self {
+        let config = InfluxConfiguration::new(layers);
         Self::named(host, VARIABLES.map(|name| config.find(&[name.to_owned()]).ok().flatten()))
     }
 
     /// The directories of a start. It warns if they suggest that Quorate's data is in them.
     pub(in crate::host::container) fn take(
-        host: &Host,
-        config: &mut Configuration,
+        host: &HostDirectory,
+        config: &mut InfluxConfiguration,
     ) -> Result<Self, Fail> {
         let [meta, data, wal] = VARIABLES.map(|name| config.take(name));
         let settings = [meta?, data?, wal?];
@@ -96,7 +100,7 @@ impl InfluxDirectories {
         Ok(directories)
     }
 
-    fn named(host: &Host, settings: [Option<Setting>; 3]) -> Self {
+    fn named(host: &HostDirectory, settings: [Option<InfluxSetting>; 3]) -> Self {
         let volume = host.dir.parent().unwrap_or(&host.dir).to_owned();
         let mut paths = Directories::below(&volume);
 
@@ -165,14 +169,14 @@ impl InfluxDirectories {
                 "warning: {} has files of an InfluxDB, but not its {}. Mount that file, and run '{}'. If the file is lost, add --recover-shards",
                 self.paths.wal.display(),
                 self.meta_file().display(),
-                self.command(Scope::Everything)
+                self.command(SuggestedImportRange::Everything)
             ));
         }
     }
 
     /// The command that imports the files as the first start does. Only the node's user can know
     /// whether it needs root.
-    pub(super) fn command(&self, scope: Scope) -> String {
+    pub(super) fn command(&self, scope: SuggestedImportRange) -> String {
         let needs_root =
             Source::open_directories(&self.paths).is_err_and(|error| denied_path(&error).is_some());
         let user = if needs_root { "-u 0 " } else { "" };
@@ -188,7 +192,7 @@ impl InfluxDirectories {
                 options.push(shell::option(flag, &path.to_string_lossy()));
             }
         }
-        if let Scope::From(seconds) = scope {
+        if let SuggestedImportRange::From(seconds) = scope {
             let ns = i64::try_from(seconds.saturating_mul(1_000_000_000)).unwrap_or(i64::MAX);
             options.push(shell::option("--from", &format_time(ns)));
         }

@@ -13,10 +13,10 @@ use quorate_client::Env;
 use quorate_import::Logins;
 use serde::{Deserialize, Serialize};
 
-use super::{files::InfluxDirectories, link::Listing};
+use super::{files::InfluxDirectories, link::InfluxFileListing};
 use crate::{
     fail::Fail,
-    host::{Host, IMPORT_STATE, unusable, write},
+    host::{HostDirectory, IMPORT_STATE, unusable, write},
 };
 
 const LEDGER: &str = "first-start-import.json";
@@ -27,7 +27,7 @@ const SENDER_DELAY_S: u64 = 600;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Stage {
+pub(super) enum FirstImportStage {
     Pending,
     /// Everything that can be copied is copied.
     Finished,
@@ -39,8 +39,8 @@ pub(super) enum Stage {
 
 /// The content of the file.
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) struct Ledger {
-    pub(super) stage: Stage,
+pub(super) struct FirstImportLedger {
+    pub(super) stage: FirstImportStage,
     /// The users that the import has created.
     #[serde(default)]
     pub(super) users: Vec<String>,
@@ -64,8 +64,8 @@ pub(super) struct Ledger {
     pub(super) has_served: bool,
 }
 
-impl Ledger {
-    pub(super) const fn at(stage: Stage) -> Self {
+impl FirstImportLedger {
+    pub(super) const fn at(stage: FirstImportStage) -> Self {
         Self {
             stage,
             users: Vec::new(),
@@ -78,17 +78,17 @@ impl Ledger {
         }
     }
 
-    pub(super) fn exists(host: &Host) -> bool {
+    pub(super) fn exists(host: &HostDirectory) -> bool {
         host.dir.join(LEDGER).exists()
     }
 
     /// When the file was written, in seconds since the Unix epoch.
-    pub(super) fn saved_s(host: &Host) -> Option<u64> {
+    pub(super) fn saved_s(host: &HostDirectory) -> Option<u64> {
         let modified = fs::metadata(host.dir.join(LEDGER)).ok()?.modified().ok()?;
         Some(modified.duration_since(UNIX_EPOCH).ok()?.as_secs())
     }
 
-    pub(super) fn load(host: &Host) -> Result<Option<Self>, Fail> {
+    pub(super) fn load(host: &HostDirectory) -> Result<Option<Self>, Fail> {
         let file = host.dir.join(LEDGER);
         match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -96,7 +96,7 @@ impl Ledger {
         }
     }
 
-    pub(super) fn save(&self, host: &Host) -> Result<(), Fail> {
+    pub(super) fn save(&self, host: &HostDirectory) -> Result<(), Fail> {
         let text = serde_json::to_string_pretty(self).map_err(Fail::failed)?;
         let file = host.dir.join(LEDGER);
         write(&file, &text)?;
@@ -104,7 +104,7 @@ impl Ledger {
     }
 
     /// Remembers the present files, to notice when InfluxDB writes again.
-    pub(super) fn saw(&mut self, files: &Listing, env: &Env) {
+    pub(super) fn saw(&mut self, files: &InfluxFileListing, env: &Env) {
         self.digest = files.digest;
         self.meta_digest = Some(files.meta_digest);
         self.logins = Some(files.logins.clone());
@@ -120,21 +120,21 @@ impl Ledger {
 
 /// Keeps a later container from importing InfluxDB's files, which would bring back deleted points
 /// and users.
-pub(in crate::host) fn mark_reset(host: &Host) -> Result<(), Fail> {
-    if !Ledger::exists(host) && !InfluxDirectories::of(host).exist() {
+pub(in crate::host) fn mark_reset(host: &HostDirectory) -> Result<(), Fail> {
+    if !FirstImportLedger::exists(host) && !InfluxDirectories::of(host).exist() {
         return Ok(());
     }
 
-    Ledger::at(Stage::Reset).save(host)
+    FirstImportLedger::at(FirstImportStage::Reset).save(host)
 }
 
 /// The state file of the import. The names of its further files begin with this one.
-pub(super) fn state_file(host: &Host) -> PathBuf {
+pub(super) fn state_file(host: &HostDirectory) -> PathBuf {
     host.dir.join(format!("{IMPORT_STATE}first-start"))
 }
 
 /// The files from which a pending import continues.
-pub(super) fn state_files(host: &Host) -> Vec<PathBuf> {
+pub(super) fn state_files(host: &HostDirectory) -> Vec<PathBuf> {
     let state = state_file(host);
     let prefix = state.as_os_str().as_encoded_bytes();
     let entries = fs::read_dir(&host.dir).into_iter().flatten().flatten();

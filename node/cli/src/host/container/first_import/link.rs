@@ -26,25 +26,25 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 
 use super::files::InfluxDirectories;
-use crate::{fail::Fail, host::Host};
+use crate::{fail::Fail, host::HostDirectory};
 
 /// The variable by which root tells the process that follows it the id of the reader. Standard
 /// input is then the socket.
 const READER_PID: &str = "QUORATE_READER_PID";
 
 #[derive(Deserialize, Serialize)]
-pub(super) enum Request {
-    /// The answer is a [`Survey`].
+pub(super) enum ReaderRequest {
+    /// The answer is an [`InfluxFilesSurvey`].
     Survey,
-    /// Copy the files into the node at this address. The answers are [`Update`]s.
+    /// Copy the files into the node at this address. The answers are [`ImportUpdate`]s.
     Import(SocketAddr),
 }
 
 /// The state of InfluxDB's files.
 #[derive(Deserialize, Serialize)]
-pub(super) enum Survey {
+pub(super) enum InfluxFilesSurvey {
     /// No InfluxDB is known to use the files.
-    Stopped(Listing),
+    Stopped(InfluxFileListing),
     Running,
     /// The reader's user may not read this path.
     Denied(String),
@@ -54,7 +54,7 @@ pub(super) enum Survey {
 
 /// What the names, sizes and times of the files say.
 #[derive(Deserialize, Serialize)]
-pub(super) struct Listing {
+pub(super) struct InfluxFileListing {
     /// The size of the files that have values to import.
     pub(super) value_bytes: u64,
     pub(super) disk_bytes: u64,
@@ -64,27 +64,27 @@ pub(super) struct Listing {
     pub(super) logins: Logins,
     /// The last write, in seconds since the Unix epoch.
     pub(super) modified_s: u64,
-    pub(super) accounts: Accounts,
+    pub(super) accounts: InfluxUserKinds,
 }
 
 /// The kinds of users that InfluxDB has.
 #[derive(Clone, Copy, Deserialize, Serialize)]
-pub(super) struct Accounts {
+pub(super) struct InfluxUserKinds {
     pub(super) has_user: bool,
     pub(super) has_admin: bool,
 }
 
 #[derive(Deserialize, Serialize)]
-pub(super) enum Update {
+pub(super) enum ImportUpdate {
     Progress(String),
     Failed(String),
-    Finished(Outcome),
+    Finished(FirstImportOutcome),
 }
 
 /// The result of an import that has copied all that it can.
 #[derive(Deserialize, Serialize)]
-pub(super) struct Outcome {
-    pub(super) files: Listing,
+pub(super) struct FirstImportOutcome {
+    pub(super) files: InfluxFileListing,
     /// The values that Quorate has got.
     pub(super) values: u64,
     /// The values that were left out because they are past their retention.
@@ -95,9 +95,9 @@ pub(super) struct Outcome {
 }
 
 /// One end of the socket.
-pub(super) struct Channel(Lines<BufReader<tokio::net::UnixStream>>);
+pub(super) struct JsonLineChannel(Lines<BufReader<tokio::net::UnixStream>>);
 
-impl Channel {
+impl JsonLineChannel {
     fn new(socket: UnixStream) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         Ok(Self(BufReader::new(tokio::net::UnixStream::from_std(socket)?).lines()))
@@ -124,30 +124,30 @@ fn stdin_socket() -> io::Result<UnixStream> {
 }
 
 /// A running reader, which is a child of this process.
-struct Process {
+struct ReaderProcess {
     pid: Pid,
     socket: UnixStream,
 }
 
 /// The reader of a host's volume. It starts at the first request, unless root has left one.
-pub(in crate::host::container) struct Reader {
+pub(in crate::host::container) struct InfluxReaderHandle {
     dir: PathBuf,
     directories: InfluxDirectories,
     /// The user and group of a reader that is still to start, if they are not those of this
     /// process.
     owner: Option<(u32, u32)>,
-    process: Option<Process>,
+    process: Option<ReaderProcess>,
 }
 
-impl Reader {
+impl InfluxReaderHandle {
     /// The reader that root has left, or else one of this user.
     pub(in crate::host::container) fn new(
-        host: &Host,
+        host: &HostDirectory,
         directories: &InfluxDirectories,
     ) -> Result<Self, Fail> {
         let pid = env::var(READER_PID).ok().and_then(|pid| Pid::from_raw(pid.parse().ok()?));
         let process = match pid {
-            Some(pid) => Some(Process { pid, socket: stdin_socket().map_err(broken)? }),
+            Some(pid) => Some(ReaderProcess { pid, socket: stdin_socket().map_err(broken)? }),
             None => None,
         };
         Ok(Self { dir: host.dir.clone(), directories: directories.clone(), owner: None, process })
@@ -155,7 +155,7 @@ impl Reader {
 
     /// A reader that runs as this user and group.
     pub(super) fn of_user(
-        host: &Host,
+        host: &HostDirectory,
         directories: &InfluxDirectories,
         uid: u32,
         gid: u32,
@@ -170,7 +170,7 @@ impl Reader {
 
     /// Starts the reader now, for the program that replaces this process.
     pub(in crate::host::container) fn pass_on(self, next: &mut Command) -> Result<(), Fail> {
-        let Process { pid, socket } = self.spawn().map_err(broken)?;
+        let ReaderProcess { pid, socket } = self.spawn().map_err(broken)?;
         next.env(READER_PID, pid.as_raw_nonzero().to_string()).stdin(OwnedFd::from(socket));
         Ok(())
     }
@@ -182,7 +182,7 @@ impl Reader {
         }
     }
 
-    fn spawn(&self) -> io::Result<Process> {
+    fn spawn(&self) -> io::Result<ReaderProcess> {
         let (socket, theirs) = UnixStream::pair()?;
         let mut command = Command::new(env::current_exe()?);
         command.args(["container", "--reader", "--dir"]).arg(&self.dir);
@@ -192,23 +192,23 @@ impl Reader {
         }
 
         let child = command.stdin(OwnedFd::from(theirs)).spawn()?;
-        Ok(Process { pid: Pid::from_child(&child), socket })
+        Ok(ReaderProcess { pid: Pid::from_child(&child), socket })
     }
 
-    async fn ask(&mut self, request: &Request) -> io::Result<Channel> {
+    async fn ask(&mut self, request: &ReaderRequest) -> io::Result<JsonLineChannel> {
         let process = match self.process.take() {
             Some(process) => process,
             None => self.spawn()?,
         };
         let process = self.process.insert(process);
 
-        let mut channel = Channel::new(process.socket.try_clone()?)?;
+        let mut channel = JsonLineChannel::new(process.socket.try_clone()?)?;
         channel.send(request).await?;
         Ok(channel)
     }
 
-    pub(super) async fn survey(&mut self) -> Result<Survey, Fail> {
-        let mut channel = self.ask(&Request::Survey).await.map_err(broken)?;
+    pub(super) async fn survey(&mut self) -> Result<InfluxFilesSurvey, Fail> {
+        let mut channel = self.ask(&ReaderRequest::Survey).await.map_err(broken)?;
         channel.receive().await.map_err(broken)
     }
 
@@ -218,20 +218,20 @@ impl Reader {
         &mut self,
         node: SocketAddr,
         show: impl Fn(String),
-    ) -> Result<Outcome, Fail> {
-        let mut channel = self.ask(&Request::Import(node)).await.map_err(broken)?;
+    ) -> Result<FirstImportOutcome, Fail> {
+        let mut channel = self.ask(&ReaderRequest::Import(node)).await.map_err(broken)?;
         loop {
             match channel.receive().await.map_err(broken)? {
-                Update::Progress(text) => show(text),
-                Update::Failed(why) => return Err(Fail::Failed(why)),
-                Update::Finished(outcome) => return Ok(outcome),
+                ImportUpdate::Progress(text) => show(text),
+                ImportUpdate::Failed(why) => return Err(Fail::Failed(why)),
+                ImportUpdate::Finished(outcome) => return Ok(outcome),
             }
         }
     }
 
     /// Ends the reader and waits for it, because the node would leave it as a zombie.
     pub(super) fn close(self) {
-        let Some(Process { pid, socket }) = self.process else { return };
+        let Some(ReaderProcess { pid, socket }) = self.process else { return };
 
         // Both calls fail only if the reader is gone already.
         let _ = socket.shutdown(Shutdown::Both);

@@ -16,10 +16,10 @@ use quorate_node::Node;
 use quorate_protocol::{message::Notice, shell};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{files::InfluxDirectories, ledger::Ledger};
+use super::{files::InfluxDirectories, ledger::FirstImportLedger};
 use crate::{
     fail::Fail,
-    host::{Host, unusable, write},
+    host::{HostDirectory, unusable, write},
     tell,
 };
 
@@ -29,7 +29,7 @@ pub(in crate::host) const PREFIX: &str = "notice-";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy)]
-pub(super) enum Kind {
+pub(super) enum ContainerNoticeKind {
     /// Quorate lacks some of the values that InfluxDB had at the first start.
     Incomplete,
     /// InfluxDB has written since then.
@@ -38,7 +38,7 @@ pub(super) enum Kind {
     Configuration,
 }
 
-impl Kind {
+impl ContainerNoticeKind {
     pub(super) const ALL: [Self; 3] = [Self::Incomplete, Self::Newer, Self::Configuration];
 
     const fn name(self) -> &'static str {
@@ -54,27 +54,31 @@ impl Kind {
     }
 }
 
-pub(super) fn raise(host: &Host, kind: Kind, text: &str) -> Result<(), Fail> {
+pub(super) fn raise(
+    host: &HostDirectory,
+    kind: ContainerNoticeKind,
+    text: &str,
+) -> Result<(), Fail> {
     write(&kind.file(&host.dir), text)
 }
 
 /// Raises the notice of the configuration, or ends it if the text is empty.
 pub(in crate::host::container) fn set_for_configuration(
-    host: &Host,
+    host: &HostDirectory,
     text: &str,
 ) -> Result<(), Fail> {
     if text.is_empty() {
-        end(host, Kind::Configuration)
+        end(host, ContainerNoticeKind::Configuration)
     } else {
-        raise(host, Kind::Configuration, text)
+        raise(host, ContainerNoticeKind::Configuration, text)
     }
 }
 
-pub(super) fn is_raised(host: &Host, kind: Kind) -> bool {
+pub(super) fn is_raised(host: &HostDirectory, kind: ContainerNoticeKind) -> bool {
     kind.file(&host.dir).exists()
 }
 
-pub(super) fn end(host: &Host, kind: Kind) -> Result<(), Fail> {
+pub(super) fn end(host: &HostDirectory, kind: ContainerNoticeKind) -> Result<(), Fail> {
     let file = kind.file(&host.dir);
     match fs::remove_file(&file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -85,10 +89,11 @@ pub(super) fn end(host: &Host, kind: Kind) -> Result<(), Fail> {
 /// Lets a node show the notices in the directory of its configuration file, while their files last.
 /// Never returns.
 pub(crate) async fn show(node: &Node, config: Option<&Path>) {
-    let Some(host) = Host::of_config(config) else { return std::future::pending().await };
-    let ledger = Ledger::load(&host).ok().flatten();
-    let read = |kind: Kind| Some((kind, fs::read_to_string(kind.file(&host.dir)).ok()?));
-    let mut shown: Vec<_> = Kind::ALL.into_iter().filter_map(read).collect();
+    let Some(host) = HostDirectory::of_config(config) else { return std::future::pending().await };
+    let ledger = FirstImportLedger::load(&host).ok().flatten();
+    let read =
+        |kind: ContainerNoticeKind| Some((kind, fs::read_to_string(kind.file(&host.dir)).ok()?));
+    let mut shown: Vec<_> = ContainerNoticeKind::ALL.into_iter().filter_map(read).collect();
 
     // The logins may change while their notice lasts.
     let mut reported = BTreeMap::new();
@@ -97,9 +102,11 @@ pub(crate) async fn show(node: &Node, config: Option<&Path>) {
             let path = shell::operand(&kind.file(&host.dir).to_string_lossy());
             let ending = format!("To end this notice, run 'docker exec CONTAINER rm {path}'");
             let detail = match kind {
-                Kind::Incomplete => format!("{text}. {ending}"),
-                Kind::Newer => format!("{text}. {}{ending}", other_logins(node, ledger.as_ref())),
-                Kind::Configuration => text.clone(),
+                ContainerNoticeKind::Incomplete => format!("{text}. {ending}"),
+                ContainerNoticeKind::Newer => {
+                    format!("{text}. {}{ending}", other_logins(node, ledger.as_ref()))
+                }
+                ContainerNoticeKind::Configuration => text.clone(),
             };
             if reported.insert(kind.name(), detail.clone()).as_ref() != Some(&detail) {
                 node.report_host(Notice { kind: kind.name().to_owned(), detail, stops: false });
@@ -123,8 +130,10 @@ pub(crate) async fn show(node: &Node, config: Option<&Path>) {
 
 /// The sentences that name each user whose login differs from that in InfluxDB's files, if any
 /// does.
-fn other_logins(node: &Node, ledger: Option<&Ledger>) -> String {
-    let Some(Ledger { logins: Some(logins), users, .. }) = ledger else { return String::new() };
+fn other_logins(node: &Node, ledger: Option<&FirstImportLedger>) -> String {
+    let Some(FirstImportLedger { logins: Some(logins), users, .. }) = ledger else {
+        return String::new();
+    };
     let map = node.map();
     let mut lines = logins.differences(&map.definitions, &map.databases, users);
     lines.extend(logins.missing(&map.definitions));
@@ -140,9 +149,9 @@ fn other_logins(node: &Node, ledger: Option<&Ledger>) -> String {
 }
 
 /// This host and its ledger, if the files with this digest are those of its first-start import.
-fn own_import(digest: u64) -> Option<(Host, Ledger)> {
-    let host = Host::from_env().ok()?;
-    let ledger = Ledger::load(&host).ok()??;
+fn own_import(digest: u64) -> Option<(HostDirectory, FirstImportLedger)> {
+    let host = HostDirectory::from_env().ok()?;
+    let ledger = FirstImportLedger::load(&host).ok()??;
 
     // The command may have read another InfluxDB's files.
     let own = Source::open_directories(&InfluxDirectories::of(&host).paths).ok()?;
@@ -160,11 +169,11 @@ pub(crate) fn end_after_import(digest: u64, from_ns: Option<i64>) {
     let Some((host, ledger)) = own_import(digest) else { return };
 
     let from_s = from_ns.map(|ns| u64::try_from(ns / 1_000_000_000).unwrap_or(0));
-    for kind in Kind::ALL {
+    for kind in ContainerNoticeKind::ALL {
         let is_answered = match kind {
-            Kind::Incomplete => from_s.is_none(),
-            Kind::Newer => from_s.is_none_or(|from| from <= ledger.newer_from_s),
-            Kind::Configuration => false,
+            ContainerNoticeKind::Incomplete => from_s.is_none(),
+            ContainerNoticeKind::Newer => from_s.is_none_or(|from| from <= ledger.newer_from_s),
+            ContainerNoticeKind::Configuration => false,
         };
         if is_answered && let Err(Fail::Failed(why)) = end(&host, kind) {
             tell(&format!("warning: the notice {} stays: {why}", kind.name()));

@@ -16,7 +16,7 @@ const LONGEST_WINDOW: Duration = Duration::from_secs(30);
 const SHORTEST_WINDOW: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct FirstImportProgress {
     phase: Option<Phase>,
     steps: u64,
     done: u64,
@@ -24,7 +24,7 @@ pub(super) struct Progress {
     samples: VecDeque<(Instant, u64)>,
 }
 
-impl Progress {
+impl FirstImportProgress {
     pub(super) fn begin(&mut self, phase: Phase, steps: u64) {
         *self = Self { phase: Some(phase), steps, ..Self::default() };
     }
@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn the_work_of_an_earlier_start_does_not_shorten_the_time_left() {
         let start = Instant::now();
-        let mut progress = Progress::default();
+        let mut progress = FirstImportProgress::default();
         progress.begin(Phase::Copying, 1_000);
         progress.advance(500);
         assert!(progress.describe(start).ends_with("50 %, the time left is not known yet"));

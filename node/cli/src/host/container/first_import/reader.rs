@@ -21,17 +21,20 @@ use rustix::process::geteuid;
 use tokio::time::interval;
 
 use super::{
-    attempt::Attempt,
+    attempt::ImportAttempt,
     files::{InfluxDirectories, VARIABLES, denied_path},
     ledger,
-    link::{Accounts, Channel, Listing, Outcome, Reader, Request, Survey, Update},
-    progress::Progress,
+    link::{
+        FirstImportOutcome, ImportUpdate, InfluxFileListing, InfluxFilesSurvey, InfluxReaderHandle,
+        InfluxUserKinds, JsonLineChannel, ReaderRequest,
+    },
+    progress::FirstImportProgress,
     report,
 };
 use crate::{
     fail::Fail,
-    host::{DIR_VARIABLE, Host},
-    progress::Throttle,
+    host::{DIR_VARIABLE, HostDirectory},
+    progress::LineThrottle,
     table::bytes,
     tell,
 };
@@ -42,13 +45,13 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the events of the import have said so far.
 #[derive(Default)]
-struct Events {
-    progress: Progress,
+struct ImportEventLog {
+    progress: FirstImportProgress,
     /// The notes and warnings, for the report.
     remarks: Vec<String>,
 }
 
-impl Events {
+impl ImportEventLog {
     fn record(&mut self, event: Event<'_>) {
         match event {
             Event::Began(phase, steps) => self.progress.begin(phase, steps),
@@ -67,16 +70,18 @@ impl Events {
 }
 
 /// Answers the requests on standard input.
-pub(in crate::host::container) async fn serve(host: &Host, env: &Env) -> Result<(), Fail> {
+pub(in crate::host::container) async fn serve(host: &HostDirectory, env: &Env) -> Result<(), Fail> {
     crate::files::raise();
     let directories = InfluxDirectories::of(host);
-    let mut channel = Channel::of_stdin().map_err(Fail::failed)?;
+    let mut channel = JsonLineChannel::of_stdin().map_err(Fail::failed)?;
 
     // The socket fails only when the parent is done or gone.
     while let Ok(request) = channel.receive().await {
         let answered = match request {
-            Request::Survey => channel.send(&survey(host, &directories).await).await,
-            Request::Import(node) => report_on(&mut channel, host, &directories, node, env).await,
+            ReaderRequest::Survey => channel.send(&survey(host, &directories).await).await,
+            ReaderRequest::Import(node) => {
+                report_on(&mut channel, host, &directories, node, env).await
+            }
         };
         if answered.is_err() {
             break;
@@ -85,27 +90,27 @@ pub(in crate::host::container) async fn serve(host: &Host, env: &Env) -> Result<
     Ok(())
 }
 
-async fn survey(host: &Host, directories: &InfluxDirectories) -> Survey {
+async fn survey(host: &HostDirectory, directories: &InfluxDirectories) -> InfluxFilesSurvey {
     let source = match Source::open_directories(&directories.paths) {
         Ok(source) => source,
         Err(error) => return refusal(&error),
     };
     if source.contains(&host.dir) {
-        return Survey::Unusable(format!(
+        return InfluxFilesSurvey::Unusable(format!(
             "{} lies inside InfluxDB's directories, which must not change; name another directory of a volume in {DIR_VARIABLE}",
             host.dir.display()
         ));
     }
 
     if source.check_stopped().is_err() || is_running_for_owner(host, directories).await {
-        return Survey::Running;
+        return InfluxFilesSurvey::Running;
     }
-    Survey::Stopped(listing(&source, directories))
+    InfluxFilesSurvey::Stopped(listing(&source, directories))
 }
 
-fn refusal(error: &FileError) -> Survey {
+fn refusal(error: &FileError) -> InfluxFilesSurvey {
     if let Some(path) = denied_path(error) {
-        return Survey::Denied(path.display().to_string());
+        return InfluxFilesSurvey::Denied(path.display().to_string());
     }
 
     // The survey travels to the container's main process as text.
@@ -115,26 +120,26 @@ fn refusal(error: &FileError) -> Survey {
         let [_, data, wal] = VARIABLES;
         clauses.push(format!("the variables for that are {data} and {wal}"));
     }
-    Survey::Unusable(clauses.join("; "))
+    InfluxFilesSurvey::Unusable(clauses.join("; "))
 }
 
 /// Only the owner of the files can see that InfluxDB has them open, because root in a container
 /// lacks `CAP_LEASE`.
-async fn is_running_for_owner(host: &Host, directories: &InfluxDirectories) -> bool {
+async fn is_running_for_owner(host: &HostDirectory, directories: &InfluxDirectories) -> bool {
     let Ok(meta) = fs::metadata(directories.meta_file()) else { return false };
     if !geteuid().is_root() || meta.uid() == 0 {
         return false;
     }
 
-    let mut reader = Reader::of_user(host, directories, meta.uid(), meta.gid());
+    let mut reader = InfluxReaderHandle::of_user(host, directories, meta.uid(), meta.gid());
     let survey = reader.survey().await;
     reader.close();
-    matches!(survey, Ok(Survey::Running))
+    matches!(survey, Ok(InfluxFilesSurvey::Running))
 }
 
-fn listing(source: &Source, directories: &InfluxDirectories) -> Listing {
+fn listing(source: &Source, directories: &InfluxDirectories) -> InfluxFileListing {
     let modified = source.last_modified().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    Listing {
+    InfluxFileListing {
         value_bytes: source.value_bytes(),
         disk_bytes: source.disk_bytes(),
         digest: source.digest(),
@@ -145,8 +150,8 @@ fn listing(source: &Source, directories: &InfluxDirectories) -> Listing {
     }
 }
 
-pub(super) fn accounts(meta: &Meta) -> Accounts {
-    Accounts {
+pub(super) fn accounts(meta: &Meta) -> InfluxUserKinds {
+    InfluxUserKinds {
         has_user: !meta.users.is_empty(),
         has_admin: meta.users.iter().any(|user| user.is_admin),
     }
@@ -154,21 +159,21 @@ pub(super) fn accounts(meta: &Meta) -> Accounts {
 
 /// Runs the import, and sends its progress and its end.
 async fn report_on(
-    channel: &mut Channel,
-    host: &Host,
+    channel: &mut JsonLineChannel,
+    host: &HostDirectory,
     directories: &InfluxDirectories,
     node: SocketAddr,
     env: &Env,
 ) -> io::Result<()> {
-    let events = Arc::new(Mutex::new(Events::default()));
+    let events = Arc::new(Mutex::new(ImportEventLog::default()));
     let mut work = Box::pin(import(host, directories, node, &events, env));
     let mut ticks = interval(UPDATE_INTERVAL);
-    let lines = Throttle::new(LOG_INTERVAL / 2, LOG_INTERVAL);
+    let lines = LineThrottle::new(LOG_INTERVAL / 2, LOG_INTERVAL);
 
     let ended = loop {
         tokio::select! {
             ended = &mut work => break ended,
-            closed = channel.receive::<Request>() => return closed.map(drop),
+            closed = channel.receive::<ReaderRequest>() => return closed.map(drop),
             _ = ticks.tick() => {}
         }
 
@@ -176,24 +181,24 @@ async fn report_on(
         if lines.allows() {
             tell(&format!("note: importing InfluxDB's files: {text}"));
         }
-        channel.send(&Update::Progress(text)).await?;
+        channel.send(&ImportUpdate::Progress(text)).await?;
     };
 
     let update = match ended {
-        Ok(outcome) => Update::Finished(outcome),
-        Err(Fail::Failed(why) | Fail::Usage(why)) => Update::Failed(why),
-        Err(Fail::Told | Fail::Closed) => Update::Failed("see above".to_owned()),
+        Ok(outcome) => ImportUpdate::Finished(outcome),
+        Err(Fail::Failed(why) | Fail::Usage(why)) => ImportUpdate::Failed(why),
+        Err(Fail::Told | Fail::Closed) => ImportUpdate::Failed("see above".to_owned()),
     };
     channel.send(&update).await
 }
 
 async fn import(
-    host: &Host,
+    host: &HostDirectory,
     directories: &InfluxDirectories,
     node: SocketAddr,
-    events: &Arc<Mutex<Events>>,
+    events: &Arc<Mutex<ImportEventLog>>,
     env: &Env,
-) -> Result<Outcome, Fail> {
+) -> Result<FirstImportOutcome, Fail> {
     let source =
         Source::open_directories(&directories.paths).map_err(|error| explain(error.into()))?;
     let files = listing(&source, directories);
@@ -216,7 +221,7 @@ async fn import(
     let client = Client::builder().local_node(LocalNode::on_host(node, host.setting("advertise")));
     let client = client.certificates(host.certs()).env(env.clone()).connect().await?;
     let copy = async {
-        let attempt = Attempt::resume(host, &client, &files, source.meta()).await?;
+        let attempt = ImportAttempt::resume(host, &client, &files, source.meta()).await?;
         for file in ledger::state_files(host).iter().chain([&state]) {
             host.create_for_owner(file)?;
         }

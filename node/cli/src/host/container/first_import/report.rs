@@ -9,12 +9,16 @@ use quorate_import::{MeasurementReport, Report, Verdict};
 
 use super::{
     files::InfluxDirectories,
-    link::{Listing, Outcome},
+    link::{FirstImportOutcome, InfluxFileListing},
 };
 use crate::table::{bytes, grouped, printable_lines};
 
 /// Sums up an import that has run to its end. `remarks` are its notes and warnings.
-pub(super) fn outcome(files: Listing, counts: &Report, remarks: &[String]) -> Outcome {
+pub(super) fn outcome(
+    files: InfluxFileListing,
+    counts: &Report,
+    remarks: &[String],
+) -> FirstImportOutcome {
     let total = counts.total();
     let values = total.influx.saturating_sub(total.missing);
     let losses = losses(counts);
@@ -45,7 +49,7 @@ pub(super) fn outcome(files: Listing, counts: &Report, remarks: &[String]) -> Ou
 
     let is_complete =
         matches!(counts.verdict(), Verdict::Complete | Verdict::CompleteWithinRetention);
-    Outcome { files, values, expired: total.expired, is_complete, report }
+    FirstImportOutcome { files, values, expired: total.expired, is_complete, report }
 }
 
 fn losses(report: &Report) -> Vec<String> {
@@ -82,7 +86,7 @@ fn name(report: &MeasurementReport) -> String {
 
 /// The lines with which the log ends the import.
 pub(super) fn last_lines(
-    outcome: &Outcome,
+    outcome: &FirstImportOutcome,
     directories: &InfluxDirectories,
     report: &Path,
 ) -> [String; 2] {
