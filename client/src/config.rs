@@ -60,10 +60,11 @@ pub(crate) use setters;
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
     /// Maximum encoded bytes of writes in flight, including background copies. Each part and each
-    /// owner's copy of it count 2 KiB extra. Default 64 MiB, and at most 4 GiB. When the budget is
-    /// full, a write waits until its deadline. A larger budget rides out longer pauses of a node,
-    /// but takes more memory. Small writes, of at most 1/512 of the budget, do not wait behind
-    /// larger ones. Together they may exceed the budget by 1/128 of it, and by 1 MiB at most.
+    /// replica's copy of it count 2 KiB extra. Default 64 MiB, and at most 4 GiB. When the budget
+    /// is full, a write waits until its deadline. A larger budget rides out longer pauses of a
+    /// node, but takes more memory. Small writes, of at most 1/512 of the budget, do not wait
+    /// behind larger ones. Together they may exceed the budget by 1/128 of it, and by 1 MiB at
+    /// most.
     ///
     /// A part is in memory once, whether it is queued, sent or hinted. Writing therefore takes at
     /// most this budget, plus about 16 MiB for the client itself, plus the callers' batches and 8
@@ -75,10 +76,10 @@ pub struct ClientConfig {
     /// within twice `mute_after`.
     ///
     /// Above this limit, or when a write waits for the budget, the client gives up the oldest
-    /// copies for a slow node and leaves repair marks on a co-owner. It keeps waiting for a node
-    /// that answers in time. A higher limit rides out longer pauses without the need for a repair.
-    /// At `budget_bytes` or above, copies are given up only when the budget is full, so writes then
-    /// wait until the marks are written.
+    /// copies for a slow node and leaves repair marks on another replica. It keeps waiting for a
+    /// node that answers in time. A higher limit rides out longer pauses without the need for a
+    /// repair. At `budget_bytes` or above, copies are given up only when the budget is full, so
+    /// writes then wait until the marks are written.
     pub node_budget_bytes: Option<usize>,
     /// Maximum number of rows in one encoded part. Larger parts are split. Default 20,000.
     pub max_part_rows: usize,
@@ -97,7 +98,7 @@ pub struct ClientConfig {
     /// node accepts. Default 60 s. The client then gives the copy up, and counts it in a metric.
     pub abandon_after: Duration,
     /// How long [`Client::close`](crate::Client::close) waits for writers and for copies in flight.
-    /// Default 20 s, which is enough to leave a repair mark for a slow owner if the write has a
+    /// Default 20 s, which is enough to leave a repair mark for a slow replica if the write has a
     /// timeout of 10 s. A shorter time closes sooner when no node is reachable, but gives up the
     /// copies that are still in flight.
     pub close_timeout: Duration,
@@ -210,8 +211,8 @@ pub struct WriteOptions {
     pub retry_for: Duration,
     /// The retention policy. `None` means the database's default policy.
     pub retention_policy: Option<String>,
-    /// Number of nodes that keep a hint for an owner that is down. The default, 0, means 2 at level
-    /// `any` and 1 otherwise.
+    /// Number of nodes that keep a hint for a replica that is down. The default, 0, means 2 at
+    /// level `any` and 1 otherwise.
     pub hint_copies: usize,
     /// The version of an earlier attempt, from its receipt. With it, sending the batch again
     /// overwrites nothing that was written in between. The default, `None`, takes a new version.

@@ -94,8 +94,9 @@ pub struct NodeConfig {
     /// How often the node releases folded journal segments and removes dropped shards, in seconds.
     /// Default 5.
     pub housekeeping_s: u64,
-    /// How often the node compares its recent writes with the other owners, in seconds. Default 10.
-    /// With 0 it never compares, and a replica can lack data unnoticed until 'quorate repair' runs.
+    /// How often the node compares its recent writes with the other replicas, in seconds. Default
+    /// 10. With 0 it never compares, and a replica can lack data unnoticed until 'quorate repair'
+    /// runs.
     pub compare_s: u64,
     /// How often the node looks for hints that are too old, in seconds. Default 60.
     pub expiry_s: u64,

@@ -99,8 +99,8 @@ pub struct Config {
     /// and slows live writes more.
     pub repair_nice: u8,
     /// The share of one CPU core that the repair of a lost copy is guaranteed, in percent; default
-    /// 50, and at most 90. More refills a lost disk sooner under a flood of writes, and slows those
-    /// writes more.
+    /// 50, and at most 90. More rebuilds a lost disk sooner under a flood of writes, and slows
+    /// those writes more.
     pub heal_percent: u32,
     /// How long a background merge pauses after each transaction, in percent of the time that the
     /// transaction took; default 100. Less delays acknowledgements, and more lets merges fall
@@ -128,7 +128,7 @@ pub struct Config {
     /// default 1 MiB. The node makes pages smaller if `limits.query_bytes` is small.
     pub scan_bytes: usize,
     /// Series that a database may have in one shard group, counted in the shards that this node
-    /// owns. Default 10,000,000. At this number the node refuses live writes that add a series,
+    /// holds. Default 10,000,000. At this number the node refuses live writes that add a series,
     /// with `SeriesLimit`. A group can exceed the limit a little: fresh series do not count, and
     /// hints are never refused. Each series takes disk for its key and its place in the index, and
     /// time in every fold.

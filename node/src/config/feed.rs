@@ -18,8 +18,8 @@ pub struct FeedConfig {
     /// Bytes of batches that are on their way to one client. Default 1 MiB; a larger batch travels
     /// alone. More suits longer round trips.
     pub send_bytes: u32,
-    /// Followers at the same time: one for each subscription to shards that this node owns. Default
-    /// 8,192. The node answers further ones with "busy".
+    /// Followers at the same time: one for each subscription to shards that this node holds.
+    /// Default 8,192. The node answers further ones with "busy".
     pub max_followers: usize,
     /// How long "busy" tells a follower to wait, in milliseconds. Default 1,000.
     pub busy_retry_ms: u32,

@@ -15,15 +15,15 @@ pub struct HandoffConfig {
     /// Bytes of disk for the hints of one target, which are writes that this node keeps for another
     /// node that is down. Default 10 GiB, and less on a disk with little free space. When they are
     /// used up, the node keeps repair marks instead, and the target gets those writes by repair. A
-    /// write at level `any` fails at this limit if none of its owners is up.
+    /// write at level `any` fails at this limit if none of its replicas is up.
     pub max_bytes: u64,
     /// Bytes of disk for the hints of all targets together. Default 20 GiB. Hints that move to the
-    /// new owners of their shard may exceed it by one segment for each owner.
+    /// new replicas of their shard may exceed it by one segment for each replica.
     pub max_total_bytes: u64,
     /// Age at which the node gives a hint up, in seconds. Default 604,800 (a week). A repair mark
     /// then says what the target lacks, and the nodes repair it. A hint that may be the only copy
     /// of a write at level `any` goes to quarantine instead. Any other stays for another term if no
-    /// intact owner of its shard is up.
+    /// intact replica of its shard is up.
     pub max_age_seconds: u64,
     /// Bytes of hints one sync may cover. Default: derived from `memory`.
     pub group_bytes: usize,
