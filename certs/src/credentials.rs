@@ -45,10 +45,10 @@ pub const SERVER_NAME: &str = "quorate-node";
 pub struct Credentials {
     identity: Identity,
     not_after: Moment,
-    certified: Arc<CertifiedKey>,
+    certified_key: Arc<CertifiedKey>,
     roots: Arc<RootCertStore>,
     /// The full certificates of the roots, against which revocation lists are verified.
-    trusted: Arc<[CertificateDer<'static>]>,
+    root_certificates: Arc<[CertificateDer<'static>]>,
     revoked: Revocations,
     provider: Arc<CryptoProvider>,
     time: Arc<dyn TimeProvider>,
@@ -72,9 +72,9 @@ impl Credentials {
         Ok(Self {
             identity,
             not_after,
-            certified,
+            certified_key: certified,
             roots: Arc::new(roots),
-            trusted: trusted.into(),
+            root_certificates: trusted.into(),
             revoked: Revocations::default(),
             provider,
             time: Arc::new(DefaultTimeProvider),
@@ -90,7 +90,8 @@ impl Credentials {
 
     /// Also refuses the certificates on the list in `dir`, if it has any new ones.
     pub(crate) fn revoking_by(&self, dir: &Path) -> Result<Option<Self>, LoadError> {
-        let all = self.revoked.union(&Revocations::load(dir, &self.trusted, &self.provider)?);
+        let all =
+            self.revoked.union(&Revocations::load(dir, &self.root_certificates, &self.provider)?);
         Ok((all != self.revoked).then(|| self.clone().revoking(&all)))
     }
 
@@ -114,7 +115,7 @@ impl Credentials {
     /// because peers do not send that certificate.
     #[must_use]
     pub fn is_authority(&self, serial: &Serial) -> bool {
-        serial.is_among(&self.trusted)
+        serial.is_among(&self.root_certificates)
     }
 
     /// Judges peers' certificates by this clock instead of the system's: for runs on virtual time.
@@ -133,7 +134,7 @@ impl Credentials {
     /// The certificates presented to peers, leaf first.
     #[must_use]
     pub fn chain(&self) -> &[CertificateDer<'static>] {
-        &self.certified.cert
+        &self.certified_key.cert
     }
 
     /// The last moment at which peers accept this certificate.
@@ -291,7 +292,7 @@ impl Credentials {
     }
 
     fn presented(&self) -> SingleCertAndKey {
-        Arc::clone(&self.certified).into()
+        Arc::clone(&self.certified_key).into()
     }
 
     fn client_verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, rustls::Error> {

@@ -67,7 +67,7 @@ pub struct Folder {
     /// Whether `dir` is the file of an invitation.
     is_invitation: bool,
     current: Credentials,
-    taken: FolderFingerprint,
+    loaded_fingerprint: FolderFingerprint,
     /// The state that the last poll could not use, and whether that was reported.
     unusable: Option<(FolderFingerprint, bool)>,
 }
@@ -89,7 +89,13 @@ impl Folder {
         if let Some(time) = time {
             current = current.with_time(time);
         }
-        Ok(Self { dir: dir.to_owned(), is_invitation: false, current, taken, unusable: None })
+        Ok(Self {
+            dir: dir.to_owned(),
+            is_invitation: false,
+            current,
+            loaded_fingerprint: taken,
+            unusable: None,
+        })
     }
 
     /// Follows the file of an invitation, from which `current` was made. The first poll reads it
@@ -97,7 +103,13 @@ impl Folder {
     #[must_use]
     pub fn of_invitation(file: &Path, current: Credentials) -> Self {
         let taken = FolderFingerprint([None; 4]);
-        Self { dir: file.to_owned(), is_invitation: true, current, taken, unusable: None }
+        Self {
+            dir: file.to_owned(),
+            is_invitation: true,
+            current,
+            loaded_fingerprint: taken,
+            unusable: None,
+        }
     }
 
     /// The credentials that were last loaded.
@@ -124,12 +136,12 @@ impl Folder {
         } else {
             FolderFingerprint::of(&self.dir)
         };
-        if stamp == self.taken {
+        if stamp == self.loaded_fingerprint {
             return Ok(None);
         }
         match self.read(now) {
             Ok(new) => {
-                self.taken = stamp;
+                self.loaded_fingerprint = stamp;
                 self.unusable = None;
                 if self.is_invitation && new.chain() == self.current.chain() {
                     return Ok(None);

@@ -11,7 +11,7 @@ use rustls_pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::X509Certificate;
 
-const SCHEME: &str = "spiffe://";
+const URI_SCHEME: &str = "spiffe://";
 
 /// The longest cluster, node or client name, in bytes: what a common name may hold (RFC 5280).
 pub const MAX_NAME: usize = 64;
@@ -217,9 +217,9 @@ impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cluster = &self.cluster;
         match &self.kind {
-            Kind::Node { name } => write!(f, "{SCHEME}{cluster}/node/{name}"),
+            Kind::Node { name } => write!(f, "{URI_SCHEME}{cluster}/node/{name}"),
             Kind::Client { name, roles } => {
-                write!(f, "{SCHEME}{cluster}/client/{name}")?;
+                write!(f, "{URI_SCHEME}{cluster}/client/{name}")?;
                 for (i, role) in roles.iter().enumerate() {
                     write!(f, "{}role={role}", if i == 0 { '?' } else { '&' })?;
                 }
@@ -234,7 +234,7 @@ impl FromStr for Identity {
 
     fn from_str(uri: &str) -> Result<Self, IdentityError> {
         let malformed = || IdentityError::Malformed(shorten(uri));
-        let rest = uri.strip_prefix(SCHEME).ok_or_else(malformed)?;
+        let rest = uri.strip_prefix(URI_SCHEME).ok_or_else(malformed)?;
         let (cluster, rest) = rest.split_once('/').ok_or_else(malformed)?;
         match rest.split_once('/').ok_or_else(malformed)? {
             ("node", name) => Ok(Self::node(cluster, name)?),
@@ -269,7 +269,7 @@ pub fn peer_identity(chain: &[CertificateDer<'_>]) -> Result<Identity, IdentityE
 /// The URI in a CA's certificate.
 #[cfg(feature = "authority")]
 pub(crate) fn cluster_uri(cluster: &str) -> String {
-    format!("{SCHEME}{cluster}")
+    format!("{URI_SCHEME}{cluster}")
 }
 
 /// The cluster that a CA's certificate names; `None` if it names none.
@@ -278,7 +278,8 @@ pub(crate) fn cluster_of(ca: &X509Certificate<'_>) -> Result<Option<String>, Ide
         Err(IdentityError::UriCount(0)) => return Ok(None),
         other => other?,
     };
-    let name = uri.strip_prefix(SCHEME).ok_or_else(|| IdentityError::Malformed(shorten(uri)))?;
+    let name =
+        uri.strip_prefix(URI_SCHEME).ok_or_else(|| IdentityError::Malformed(shorten(uri)))?;
     Ok(Some(valid_name(name)?.to_owned()))
 }
 

@@ -227,8 +227,8 @@ fn signed_by(
             .all
             .iter()
             .filter(|algorithm| {
-                is(algorithm.signature_alg_id(), list.signature_algorithm.algorithm.as_bytes())
-                    && is(algorithm.public_key_alg_id(), key.algorithm.algorithm.as_bytes())
+                has_oid(algorithm.signature_alg_id(), list.signature_algorithm.algorithm.as_bytes())
+                    && has_oid(algorithm.public_key_alg_id(), key.algorithm.algorithm.as_bytes())
             })
             .any(|algorithm| {
                 let signature = &list.signature_value.data;
@@ -239,7 +239,7 @@ fn signed_by(
 }
 
 /// Whether an algorithm has this object identifier. Its parameters are the verification's concern.
-fn is(algorithm: AlgorithmIdentifier, oid: &[u8]) -> bool {
+fn has_oid(algorithm: AlgorithmIdentifier, oid: &[u8]) -> bool {
     let Ok(length) = u8::try_from(oid.len()) else { return false };
     algorithm.as_ref().strip_prefix(&[0x06, length]).is_some_and(|rest| rest.starts_with(oid))
 }

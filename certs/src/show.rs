@@ -129,7 +129,7 @@ pub fn show(path: &Path, now: UnixTime) -> Result<Vec<CertificateInfo>, LoadErro
     let missing = || "name a certificate, or a directory of 'quorate certs'".to_owned();
     let mut shown = Vec::new();
     for file in files {
-        let revoked = beside(&file)?;
+        let revoked = revoked_serials_beside(&file)?;
         for der in read_certificates(&file, &missing)?.0 {
             let mut info = describe(&der, now)
                 .map_err(|source| LoadError::Identity { file: file.clone(), source })?;
@@ -145,7 +145,7 @@ pub fn show(path: &Path, now: UnixTime) -> Result<Vec<CertificateInfo>, LoadErro
 }
 
 /// The serial numbers on the revocation lists beside a file.
-fn beside(file: &Path) -> Result<Revocations, LoadError> {
+fn revoked_serials_beside(file: &Path) -> Result<Revocations, LoadError> {
     let dir = file.parent().unwrap_or(Path::new(""));
     let ca = dir.join(CA_CERT);
     if !ca.is_file() || !dir.join(CRL).is_file() {

@@ -81,7 +81,7 @@ pub(crate) struct ClientCore {
     confirmations: MapConfirmations,
     /// A weak reference to this state, so that a method with only `&self` can spawn a task that
     /// owns it.
-    this: Weak<Self>,
+    weak_self: Weak<Self>,
     lockout: LockoutDetector,
     /// The seed addresses, as the application gave them.
     pub(crate) seeds: Vec<String>,
@@ -94,7 +94,7 @@ pub(crate) struct ClientCore {
     /// decides the type.
     pub(crate) field_claims: FieldClaims,
     pub(crate) versions: Arc<VersionAssigner>,
-    stamps: TimestampSource,
+    timestamps: TimestampSource,
     pub(crate) digest_seed: DigestSeed,
     clock_check: ClockCheck,
     trusted_time: TrustedTime,
@@ -105,9 +105,9 @@ pub(crate) struct ClientCore {
     pub(crate) backlog: Arc<SlowReplicaBacklog>,
     /// A reserve beyond the budget, in bytes. Small writes use it while large writes fill the
     /// budget.
-    pub(crate) spare: Arc<Semaphore>,
+    pub(crate) small_write_budget: Arc<Semaphore>,
     /// Nodes that have recently refused a write because of their disks.
-    pub(crate) refusals: RecentDiskRefusals,
+    pub(crate) disk_refusals: RecentDiskRefusals,
     /// The ranking of the nodes by health, and the state of the probes that maintain it.
     probes: HealthProber,
     /// Shares pings and map fetches among all subscriptions of this client.
@@ -117,7 +117,7 @@ pub(crate) struct ClientCore {
     /// Set when the runtime has dropped the client's tasks while the client was open.
     has_lost_runtime: AtomicBool,
     /// Wakes the task that reloads the certificates.
-    pub(crate) certificates: Notify,
+    pub(crate) reload_certificates: Notify,
     pub(crate) tasks: TaskTracker,
     pub(crate) cancel: CancellationToken,
 }
@@ -158,23 +158,23 @@ impl ClientCore {
             topology,
             lineage: VerifiedMapLineage::default(),
             confirmations: MapConfirmations::default(),
-            this: core,
+            weak_self: core,
             seeds,
             foreign_seeds: OnceLock::new(),
             metadata_requests: MetadataRequests::default(),
             field_claims: FieldClaims::default(),
-            spare: Arc::new(Semaphore::new(config.spare_bytes() as usize)),
-            refusals: RecentDiskRefusals::default(),
+            small_write_budget: Arc::new(Semaphore::new(config.spare_bytes() as usize)),
+            disk_refusals: RecentDiskRefusals::default(),
             probes: HealthProber::default(),
             subscribers: SubscriptionUpkeep::default(),
             versions,
-            stamps: TimestampSource::default(),
+            timestamps: TimestampSource::default(),
             digest_seed: DigestSeed::default(),
             clock_check: ClockCheck::default(),
             trusted_time: TrustedTime::default(),
             gave_up: AtomicBool::new(false),
             has_lost_runtime: AtomicBool::new(false),
-            certificates: Notify::new(),
+            reload_certificates: Notify::new(),
             tasks: TaskTracker::new(),
             cancel: CancellationToken::new(),
             config,
@@ -199,7 +199,7 @@ impl ClientCore {
         self.check_open()?;
         self.pool.awake().await;
         if self.topology.is_known() {
-            self.redialled(deadline).await;
+            self.wait_for_redial(deadline).await;
             return self
                 .lockout()
                 .map_or(Ok(()), |why| Err(Error::refused(Code::Unavailable, why)));
@@ -217,7 +217,7 @@ impl ClientCore {
 
     /// Waits for a new connection if the process has just resumed from a suspension, during which
     /// its old connections may have died.
-    pub(crate) async fn redialled(&self, deadline: Instant) {
+    pub(crate) async fn wait_for_redial(&self, deadline: Instant) {
         // Ignore a timeout. The caller then finds the nodes down, and reports that.
         let _ = timeout_at(deadline, self.pool.redialled()).await;
     }
@@ -264,7 +264,7 @@ impl ClientCore {
     /// The timestamp for a point that has none: the present time, but different from this client's
     /// earlier stamps.
     pub(crate) fn stamp(&self) -> i64 {
-        self.stamps.next(&*self.env.clock)
+        self.timestamps.next(&*self.env.clock)
     }
 
     pub(crate) fn next_batch_id(&self) -> BatchId {

@@ -65,7 +65,7 @@ pub(crate) use self::{
 pub use crate::certainty::Certainty;
 
 /// The code of [`Error::Unreachable`].
-const UNREACHABLE: Code = Code::DeadlineExceeded;
+const UNREACHABLE_CODE: Code = Code::DeadlineExceeded;
 
 /// Why a call failed. Writes have errors of their own, which convert into this one. `{}` prints
 /// the facts, `{:#}` and `{:?}` add the [advice](Self::advice), and `{:#?}` adds the code.
@@ -216,8 +216,10 @@ impl Error {
     pub(crate) fn into_reason(self) -> (Code, String) {
         match self {
             Self::Refused { code, detail } => (code, detail),
-            Self::Unreachable { reason, .. } if Blocked::of(UNREACHABLE, &reason).is_some() => {
-                (UNREACHABLE, reason)
+            Self::Unreachable { reason, .. }
+                if Blocked::of(UNREACHABLE_CODE, &reason).is_some() =>
+            {
+                (UNREACHABLE_CODE, reason)
             }
             other => (other.code(), format!("{other:#}")),
         }
@@ -228,7 +230,7 @@ impl Error {
     pub const fn code(&self) -> Code {
         match self {
             Self::Refused { code, .. } | Self::ReadLevel { code, .. } => *code,
-            Self::Unreachable { .. } => UNREACHABLE,
+            Self::Unreachable { .. } => UNREACHABLE_CODE,
             Self::Closed => Code::ShuttingDown,
             Self::Setup(_) => Code::Malformed,
             Self::Query(_) | Self::Row(_) | Self::Point(_) | Self::Fill(_) => Code::Invalid,

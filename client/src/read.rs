@@ -122,7 +122,10 @@ use crate::{
 
 /// The range of sensible memory limits for this query, in bytes.
 pub(crate) fn useful_bytes(core: &ClientCore, query: &Query) -> RangeInclusive<usize> {
-    PageBudget::useful(plan::replicas(&core.topology.map(), query), core.config.query_bytes)
+    PageBudget::useful_memory_range(
+        plan::replicas(&core.topology.map(), query),
+        core.config.query_bytes,
+    )
 }
 
 /// Restricts the reads of a client handle to certain series, or to the names after a given one.

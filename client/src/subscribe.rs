@@ -358,14 +358,14 @@ struct SharedSubscriptionState {
     events: Mutex<SubscriberEventQueue>,
     /// Notified when the subscription must choose again which owner sends the batches of each
     /// shard.
-    changed: Notify,
+    replan_needed: Notify,
     /// Notified when an owner starts to answer for a shard, or a node fails.
     progress: Notify,
     /// Notified when an owner has announced that it has stored a batch, without sending the batch's
     /// content.
-    named: Notify,
+    batch_announced: Notify,
     /// Notified when a batch is held back to be delivered in order.
-    held: Notify,
+    batch_held_back: Notify,
 }
 
 impl SharedSubscriptionState {
@@ -429,10 +429,10 @@ async fn start(
         events: Mutex::new(SubscriberEventQueue::new(limit)),
         filter: MeasurementFilter::of(&options.measurements),
         options,
-        changed: Notify::new(),
+        replan_needed: Notify::new(),
         progress: Notify::new(),
-        named: Notify::new(),
-        held: Notify::new(),
+        batch_announced: Notify::new(),
+        batch_held_back: Notify::new(),
     });
 
     let stop = core.cancel.child_token();

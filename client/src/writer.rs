@@ -78,7 +78,7 @@ use crate::{
 
 /// Memory that a point takes in addition to its own bytes: its row, its result channel and its
 /// permit.
-const OVERHEAD: usize = 256;
+const POINT_OVERHEAD_BYTES: usize = 256;
 
 /// Collects single points from any number of tasks into batches. Clones share the batches and the
 /// memory budget.
@@ -258,7 +258,8 @@ impl Writer {
         let begun = Instant::now();
         let deadline = begun + self.shared.config.options.timeout;
         let budget = Arc::clone(&self.shared.budget);
-        match timeout_at(deadline, budget.acquire_many_owned(self.shared.cost(point))).await {
+        match timeout_at(deadline, budget.acquire_many_owned(self.shared.budget_cost(point))).await
+        {
             Ok(Ok(share)) => self.shared.add(point, begun, share),
             Ok(Err(_)) => Err(self.shared.closed()),
             Err(_) => Err(full()),
@@ -274,7 +275,7 @@ impl Writer {
         use tokio::sync::TryAcquireError;
         let point = &*self.point(value)?;
         let budget = Arc::clone(&self.shared.budget);
-        match budget.try_acquire_many_owned(self.shared.cost(point)) {
+        match budget.try_acquire_many_owned(self.shared.budget_cost(point)) {
             Ok(share) => self.shared.add(point, Instant::now(), share),
             Err(TryAcquireError::Closed) => Err(self.shared.closed()),
             Err(TryAcquireError::NoPermits) => Err(full()),
@@ -369,13 +370,13 @@ struct AfterPushWork {
 impl SharedWriterState {
     /// A point's share of the budget. It never exceeds the whole budget, so that a huge point does
     /// not wait forever.
-    fn cost(&self, point: &Point) -> u32 {
+    fn budget_cost(&self, point: &Point) -> u32 {
         let value = |value: &Value| match value {
             Value::String(text) => text.len(),
             _ => size_of::<u64>(),
         };
         let fields = point.fields().iter().map(|(name, of)| name.len() + value(of));
-        let bytes = OVERHEAD + point.key().len() + fields.sum::<usize>();
+        let bytes = POINT_OVERHEAD_BYTES + point.key().len() + fields.sum::<usize>();
         let all = self.config.budget_bytes.clamp(1, Semaphore::MAX_PERMITS);
         u32::try_from(bytes.min(all)).unwrap_or(u32::MAX)
     }

@@ -130,7 +130,7 @@ fn another_ca_is_refused_by_either_side() {
         // The acceptor refuses a stranger's client, even one that trusts the acceptor.
         let stranger = client(&theirs, "app");
         let mut trusting = client(&ours, "app");
-        trusting.certified = stranger.certified;
+        trusting.certified_key = stranger.certified_key;
         let outcome = between(&trusting, &n1);
         assert_eq!(certificate_error(&outcome.acceptor), &expected);
         assert!(matches!(outcome.dialler, Err(Error::AlertReceived(_))));

@@ -52,7 +52,7 @@ pub struct PolicyOptions {
 }
 
 /// Converts a duration to the nanoseconds that the cluster stores, saturating at 584 years.
-fn ns(duration: Duration) -> u64 {
+fn saturating_nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
@@ -77,8 +77,10 @@ impl PolicyOptions {
 
     fn change(&self) -> PolicyChange {
         PolicyChange {
-            duration: self.retention.map(|kept| if kept == Duration::MAX { 0 } else { ns(kept) }),
-            group_duration: self.shard_duration.map(ns),
+            duration: self
+                .retention
+                .map(|kept| if kept == Duration::MAX { 0 } else { saturating_nanos(kept) }),
+            group_duration: self.shard_duration.map(saturating_nanos),
             replication: self.replication,
         }
     }
@@ -100,7 +102,7 @@ impl PolicyOptions {
     }
 
     /// Describes the first given setting that differs from the policy's.
-    fn differs(&self, policy: &Policy) -> Option<String> {
+    fn describe_difference(&self, policy: &Policy) -> Option<String> {
         let PolicyChange { duration, group_duration, replication } = self.change();
         let say = |time: u64| match time {
             0 => "for ever".to_owned(),
@@ -174,7 +176,7 @@ impl Admin<'_> {
         name: &str,
         options: &PolicyOptions,
     ) -> Result<(), Error> {
-        self.ensure(name, None, options, options.new_database(name)).await
+        self.ensure_policy(name, None, options, options.new_database(name)).await
     }
 
     /// Creates a retention policy. If the policy exists, checks that it has these settings. Writes
@@ -194,7 +196,7 @@ impl Admin<'_> {
     ) -> Result<(), Error> {
         let policy = options.spec(name);
         let change = Change::CreatePolicy { database: database.to_owned(), policy, default: false };
-        self.ensure(database, Some(name), options, change).await
+        self.ensure_policy(database, Some(name), options, change).await
     }
 
     /// Changes the given settings of a retention policy. They apply to shard groups that are
@@ -278,7 +280,7 @@ impl Admin<'_> {
 
     /// Applies `change` unless the policy exists already. A `policy` of `None` means the database's
     /// default policy.
-    async fn ensure(
+    async fn ensure_policy(
         self,
         database: &str,
         policy: Option<&str>,
@@ -287,7 +289,7 @@ impl Admin<'_> {
     ) -> Result<(), Error> {
         let known = |map: &ClusterMap| {
             let policy = map.database_named(database)?.policy_named(policy)?;
-            let differs = options.differs(policy);
+            let differs = options.describe_difference(policy);
             Some(differs.map_or(Ok(()), |differs| Err(mismatch(database, policy, &differs))))
         };
         let map = self.fresh_map().await?;
@@ -335,14 +337,14 @@ mod tests {
         let policy = Policy {
             id: PolicyId(1),
             name: "autogen".to_owned(),
-            duration: ns(48 * HOUR),
-            group_duration: ns(HOUR),
+            duration: saturating_nanos(48 * HOUR),
+            group_duration: saturating_nanos(HOUR),
             replication: 2,
             groups: Vec::new(),
             deleted: Vec::new(),
         };
         let differs = |retention, shard_duration, replication| {
-            PolicyOptions { retention, shard_duration, replication }.differs(&policy)
+            PolicyOptions { retention, shard_duration, replication }.describe_difference(&policy)
         };
         assert_eq!(differs(None, None, None), None);
         assert_eq!(differs(Some(48 * HOUR), Some(HOUR), Some(2)), None);

@@ -296,7 +296,7 @@ impl Admin<'_> {
         let request = |meta_index, deadline_ms| Delete { meta_index, deadline_ms };
         let answer =
             self.core.ask_one_at_a_time(wanted.minor(), request, payload.into(), deadline).await;
-        let (connection, (deleted, _)) = answer.map_err(explain)?;
+        let (connection, (deleted, _)) = answer.map_err(explain_deletion_error)?;
         let timeout = deadline.saturating_duration_since(Instant::now());
         self.core.versions.move_past(deleted.version, &connection, timeout).await;
         if self.core.topology.map().index < deleted.index {
@@ -317,7 +317,7 @@ fn extended(mut set: Arc<Deletions>, new: Vec<Deletion>) -> Result<Arc<Deletions
 }
 
 /// Adds to the error of a failed deletion what it means for the deletion.
-fn explain(error: Error) -> Error {
+fn explain_deletion_error(error: Error) -> Error {
     let (outcome, advice) = match error.code() {
         Code::Unsupported => ("this deletion needs all nodes upgraded", Advice::UpgradeNodes),
         _ if error.retryable() => ("the deletion may not have taken effect", Advice::TryAgain),

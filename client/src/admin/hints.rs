@@ -230,8 +230,8 @@ impl Stream for HintStream {
 
 /// Takes the first entry off the buffer, if it is complete.
 fn take(buffer: &mut BytesMut) -> Result<(HintInfo, Bytes), EntryError> {
-    let (info, rest) = piece(buffer)?;
-    let (batch, _) = piece(rest)?;
+    let (info, rest) = split_length_prefixed(buffer)?;
+    let (batch, _) = split_length_prefixed(rest)?;
     let decoded = postcard::from_bytes(info).map_err(|_| EntryError::Malformed)?;
     let info = info.len();
     let batch = batch.len();
@@ -240,7 +240,7 @@ fn take(buffer: &mut BytesMut) -> Result<(HintInfo, Bytes), EntryError> {
 }
 
 /// Splits a length-prefixed piece from the bytes that follow it.
-fn piece(bytes: &[u8]) -> Result<(&[u8], &[u8]), EntryError> {
+fn split_length_prefixed(bytes: &[u8]) -> Result<(&[u8], &[u8]), EntryError> {
     let (length, rest) = bytes.split_first_chunk().ok_or(EntryError::Incomplete)?;
     let length = u32::from_le_bytes(*length) as usize;
     if length > MAX_ENTRY {

@@ -55,7 +55,8 @@ impl<'a> Admin<'a> {
         let peers = if core.has_lost_runtime() { Vec::new() } else { core.pool.peers() };
         Usage {
             budget_bytes: core.config.budget_bytes.saturating_sub(core.budget.available_permits())
-                + (core.config.spare_bytes() as usize - core.spare.available_permits()),
+                + (core.config.spare_bytes() as usize
+                    - core.small_write_budget.available_permits()),
             tasks: core.tasks.len(),
             connections: core.pool.dialer().endpoint().open_connections(),
             peers: peers.iter().map(used).collect(),
@@ -113,6 +114,6 @@ impl<'a> Admin<'a> {
     /// [`poll`](crate::config::CertificatesConfig::poll). They are read from the directory given to
     /// [`certificates`](crate::ClientBuilder::certificates), or from the client's invitation file.
     pub fn reload_certificates(self) {
-        self.core.certificates.notify_one();
+        self.core.reload_certificates.notify_one();
     }
 }

@@ -235,14 +235,14 @@ impl Admin<'_> {
             self.let_groups_grow(policy).await?;
         }
 
-        let groups = place(source, new, owners);
+        let groups = assign_shards(source, new, owners);
         self.take_steps(groups, |groups| RestoreStep::Groups { database, groups }).await?;
         let deletions = deletions_of(metadata, source, new);
         self.take_steps(deletions, |deletions| RestoreStep::Deletions { database, deletions })
             .await?;
 
         let map = self.core.topology.map();
-        map.database(database).and_then(|new| pair(source, new)).ok_or_else(changed)
+        map.database(database).and_then(|new| pair_shards(source, new)).ok_or_else(changed)
     }
 
     /// Records that shards have all of their rows. The cluster then makes the other copies that
@@ -584,7 +584,7 @@ fn spec_of(policy: &Policy) -> PolicySpec {
 
 /// Assigns the shards of a database's groups to `nodes` round-robin. A shard that the `new`
 /// database already has keeps its owner, if that owner is among `nodes`.
-fn place(source: &Database, new: &Database, nodes: &[NodeId]) -> Vec<RestoredGroup> {
+fn assign_shards(source: &Database, new: &Database, nodes: &[NodeId]) -> Vec<RestoredGroup> {
     let mut turns = nodes.iter().copied().cycle();
     let mut groups = Vec::new();
     for old in &source.policies {
@@ -655,7 +655,7 @@ fn split_retired(mut deletion: Deletion) -> Vec<Deletion> {
 
 /// Pairs the shards of a database with those of its restored copy. Returns `None` if the copy lacks
 /// some.
-fn pair(source: &Database, new: &Database) -> Option<Restore> {
+fn pair_shards(source: &Database, new: &Database) -> Option<Restore> {
     let mut shards = Vec::new();
     let mut durations = Vec::new();
     for old in &source.policies {

@@ -158,7 +158,7 @@ impl Admin<'_> {
                 concurrently(requests.into_iter().map(ask).collect(), MAX_CONCURRENT_REQUESTS);
             progress(shards.len() - wanted.len(), shards.len());
             while let Some((asked, answer)) = answers.next().await {
-                footprint.add(settle(&mut wanted, &asked, answer)?);
+                footprint.add(remove_measured(&mut wanted, &asked, answer)?);
                 progress(shards.len() - wanted.len(), shards.len());
             }
         }
@@ -269,7 +269,7 @@ fn next_requests(
 
 /// Removes the shards that a node has measured from `wanted`, and returns their disk usage. A shard
 /// that the node could not measure stays in `wanted`, with the reason.
-fn settle(
+fn remove_measured(
     wanted: &mut BTreeMap<ShardId, UnmeasuredShard>,
     asked: &[ShardId],
     answer: Result<Measures, Error>,

@@ -342,7 +342,7 @@ async fn reload_certificates(
     let apply = |new| core.pool.dialer().set_credentials(new);
     let config = &core.config.certificates;
     let follow =
-        |folder| certificates::follow(folder, config, &core.env, &core.certificates, apply);
+        |folder| certificates::follow(folder, config, &core.env, &core.reload_certificates, apply);
 
     let reload = async {
         if let Some(loaded_at) = loaded_at {

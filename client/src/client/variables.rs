@@ -10,8 +10,8 @@ use quorate_certs::Invitation;
 use super::builder::ClientBuilder;
 use crate::{config::Translation, error::SetupError};
 
-const CONNECT: &str = "QUORATE_CONNECT";
-const CERTS: &str = "QUORATE_CERTS";
+const CONNECT_VARIABLE: &str = "QUORATE_CONNECT";
+const CERTS_VARIABLE: &str = "QUORATE_CERTS";
 
 impl ClientBuilder {
     /// Reads the environment variables of [`Client::from_env`](crate::Client::from_env), for
@@ -24,10 +24,10 @@ impl ClientBuilder {
     pub fn from_env() -> Result<Self, SetupError> {
         let builder = Self::new().translate(Translation::from_env()?);
         let get = |name| env::var_os(name).filter(|value| !value.is_empty());
-        if get(CERTS).is_none()
+        if get(CERTS_VARIABLE).is_none()
             && let Some(mut invitation) = Invitation::from_env()?
         {
-            if let Some(seeds) = get(CONNECT) {
+            if let Some(seeds) = get(CONNECT_VARIABLE) {
                 invitation.seeds =
                     seeds.to_string_lossy().split(',').map(|seed| seed.trim().to_owned()).collect();
             }
@@ -43,10 +43,11 @@ impl ClientBuilder {
             value.ok_or(SetupError::Variable { name, fault, wanted })
         };
         let wanted = "HOST:PORT[,HOST:PORT...], nodes of the cluster, or set QUORATE_INVITE_FILE";
-        let seeds = get(CONNECT, wanted)?.into_string();
+        let seeds = get(CONNECT_VARIABLE, wanted)?.into_string();
         let fault = "is not text";
-        let seeds = seeds.map_err(|_| SetupError::Variable { name: CONNECT, fault, wanted })?;
-        let certs = get(CERTS, "the directory that 'quorate certs client' makes")?;
+        let seeds =
+            seeds.map_err(|_| SetupError::Variable { name: CONNECT_VARIABLE, fault, wanted })?;
+        let certs = get(CERTS_VARIABLE, "the directory that 'quorate certs client' makes")?;
         Ok(self.seeds(seeds.split(',').map(str::trim)).certificates(PathBuf::from(certs)))
     }
 }
@@ -67,16 +68,20 @@ mod tests {
 
     #[tokio::test]
     async fn a_missing_or_wrong_variable_is_reported_by_its_name() {
-        let unset = refusal(&[(CERTS, "pki/app")]).await;
+        let unset = refusal(&[(CERTS_VARIABLE, "pki/app")]).await;
         assert!(
             unset.starts_with("QUORATE_CONNECT is not set; help: set it to HOST:PORT"),
             "{unset}"
         );
-        let empty = refusal(&[(CONNECT, "n1:7101"), (CERTS, "")]).await;
+        let empty = refusal(&[(CONNECT_VARIABLE, "n1:7101"), (CERTS_VARIABLE, "")]).await;
         assert!(empty.starts_with("QUORATE_CERTS is not set"), "{empty}");
-        let bad = refusal(&[(CONNECT, "n1:7101, n2"), (CERTS, "/nowhere/at/all")]).await;
+        let bad =
+            refusal(&[(CONNECT_VARIABLE, "n1:7101, n2"), (CERTS_VARIABLE, "/nowhere/at/all")])
+                .await;
         assert!(bad.contains("\"n2\" is not HOST:PORT"), "{bad}");
-        let nowhere = refusal(&[(CONNECT, "n1:7101, n2:7101"), (CERTS, "/nowhere/at/all")]).await;
+        let nowhere =
+            refusal(&[(CONNECT_VARIABLE, "n1:7101, n2:7101"), (CERTS_VARIABLE, "/nowhere/at/all")])
+                .await;
         assert!(nowhere.contains("/nowhere/at/all"), "{nowhere}");
     }
 }

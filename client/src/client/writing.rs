@@ -213,7 +213,8 @@ impl Client {
         let all = u32::try_from(self.core.config.budget_bytes).unwrap_or(u32::MAX);
         let everything = async {
             let _budget = self.core.budget.acquire_many(all).await;
-            let _spare = self.core.spare.acquire_many(self.core.config.spare_bytes()).await;
+            let _spare =
+                self.core.small_write_budget.acquire_many(self.core.config.spare_bytes()).await;
         };
         tokio::time::timeout(timeout, everything).await.is_ok()
     }

@@ -100,7 +100,7 @@ impl ClientCore {
         let mut last = None;
         let attempt = |connection| self.attempt(connection, minor, &request, &payload, deadline);
         let options = HedgeOptions {
-            persists: true,
+            retries_failed_nodes: true,
             is_heavy: R::OP == CheckPassword::OP,
             ..HedgeOptions::until(deadline)
         };
@@ -108,7 +108,7 @@ impl ClientCore {
             last.insert(failure.error).code().class() != Class::Never
         });
         let answer = answer.await;
-        answer.ok_or_else(|| self.unanswered(last))
+        answer.ok_or_else(|| self.no_answer_error(last))
     }
 
     /// Sends a request to one node at a time, and returns the first reply. Use this instead of
@@ -147,7 +147,7 @@ impl ClientCore {
             }
 
             if Instant::now() + RETRY_PAUSE >= deadline {
-                return Err(self.unanswered(last));
+                return Err(self.no_answer_error(last));
             }
             sleep(RETRY_PAUSE).await;
         }
@@ -171,7 +171,7 @@ impl ClientCore {
         };
 
         if !tried.is_empty() {
-            let options = HedgeOptions { except: tried, ..HedgeOptions::until(deadline) };
+            let options = HedgeOptions { excluded_nodes: tried, ..HedgeOptions::until(deadline) };
             let other = self.first_answer(options, attempt, |_| true);
             let end = deadline.min(Instant::now() + self.patience());
             if let Ok(Some(connection)) = timeout_at(end, other).await {
@@ -242,7 +242,7 @@ impl ClientCore {
 
     /// Builds the error of a call that got no answer, from its `last` failure. If no node is
     /// connected any more, reports the reason for that instead, unless `last` is permanent.
-    fn unanswered(&self, last: Option<Error>) -> Error {
+    fn no_answer_error(&self, last: Option<Error>) -> Error {
         let is_final = last.as_ref().is_some_and(|error| error.code().class() == Class::Never);
         match self.last_failure().filter(|_| !is_final && self.pool.up().is_empty()) {
             Some(why) => Error::refused(Code::NoLeader, why),

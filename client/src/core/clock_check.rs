@@ -30,7 +30,7 @@ const READ_TIME_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct ClockCheck {
     /// Held by the task that reads the cluster's time, so that only one task does so at a time.
-    turn: tokio::sync::Mutex<()>,
+    read_lock: tokio::sync::Mutex<()>,
     /// True while versions are being replaced, until the writers' spools have saved the replacement
     /// on disk.
     is_renewing: AtomicBool,
@@ -66,7 +66,7 @@ impl ClientCore {
         // The check runs in its own task, so that cancelling the caller cannot leave it half done.
         let core = Arc::clone(self);
         let check = async move {
-            let _turn = core.clock_check.turn.lock().await;
+            let _turn = core.clock_check.read_lock.lock().await;
             if core.versions.knows_cluster_time()
                 || core.cancel.run_until_cancelled(core.read_clock()).await == Some(true)
             {

@@ -38,7 +38,7 @@ pub(crate) struct FieldClaims {
 /// The new fields of one write, with the types that it wants for them.
 #[derive(Debug)]
 pub(crate) struct FieldTypeClaim<'a> {
-    all: &'a FieldClaims,
+    registry: &'a FieldClaims,
     priority: ClaimPriority,
     fields: Vec<(MissingItem, FieldType)>,
     _over: watch::Sender<()>,
@@ -56,7 +56,7 @@ impl FieldClaims {
         let entries =
             fields.iter().map(|(field, kind)| ((field.clone(), *kind, priority), end.clone()));
         self.claims.locked().extend(entries);
-        FieldTypeClaim { all: self, priority, fields, _over: over }
+        FieldTypeClaim { registry: self, priority, fields, _over: over }
     }
 }
 
@@ -75,7 +75,7 @@ impl FieldTypeClaim<'_> {
     }
 
     fn rival(&self, field: &MissingItem, own: FieldType) -> Option<watch::Receiver<()>> {
-        let claims = self.all.claims.locked();
+        let claims = self.registry.claims.locked();
         let mut others = (0..=u8::MAX).map_while(FieldType::from_u8).filter(|kind| *kind != own);
         others.find_map(|kind| {
             let key = |priority: ClaimPriority| (field.clone(), kind, priority);
@@ -87,7 +87,7 @@ impl FieldTypeClaim<'_> {
 
 impl Drop for FieldTypeClaim<'_> {
     fn drop(&mut self) {
-        let mut claims = self.all.claims.locked();
+        let mut claims = self.registry.claims.locked();
         for (field, kind) in self.fields.drain(..) {
             claims.remove(&(field, kind, self.priority));
         }

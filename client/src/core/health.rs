@@ -78,7 +78,7 @@ impl ClientCore {
     /// Asks each owner's circuit breaker for permission to send a part; `None` means that the owner
     /// counts as down. If the breakers admit too few owners for `level`, other connected owners get
     /// permission anyway.
-    pub(crate) fn passes(&self, owners: &[NodeId], level: Level) -> Vec<Option<Pass>> {
+    pub(crate) fn breaker_passes(&self, owners: &[NodeId], level: Level) -> Vec<Option<Pass>> {
         let up = |node: &NodeId| self.pool.peer(*node).filter(|peer| peer.connection().is_some());
         let peers: Vec<Option<PeerHandle>> = owners.iter().map(up).collect();
         let mut passes: Vec<Option<Pass>> =
@@ -116,17 +116,17 @@ impl ClientCore {
         if !peers.iter().any(|peer| matches!(peer.state(), PeerState::Connecting)) {
             return true;
         }
-        let moment = Instant::now() + self.stretched(self.config.settle);
+        let moment = Instant::now() + self.scaled_to_round_trip(self.config.settle);
         let mut all_tried = true;
         for peer in peers {
-            all_tried &= tried(&peer, moment.min(deadline)).await;
+            all_tried &= wait_for_first_dial(&peer, moment.min(deadline)).await;
         }
         let live = self.live().len();
         let all = self.pool.peers().len();
         if live * 2 <= all {
             all_tried = true;
             for peer in self.pool.peers() {
-                all_tried &= tried(&peer, deadline).await;
+                all_tried &= wait_for_first_dial(&peer, deadline).await;
             }
         }
         all_tried
@@ -135,7 +135,11 @@ impl ClientCore {
     /// Waits until enough owners have reported their highest versions, which a node does when the
     /// client connects to it. `shards` lists the owners of each shard. The wait for a shard ends
     /// when a quorum of its owners is connected, or when the first dial of each owner has ended.
-    pub(crate) async fn heard(&self, shards: &[Vec<NodeId>], deadline: Instant) {
+    pub(crate) async fn wait_for_highest_versions(
+        &self,
+        shards: &[Vec<NodeId>],
+        deadline: Instant,
+    ) {
         let mut changes = self.pool.changes();
         let open = |owners: &Vec<NodeId>| {
             let peers: Vec<PeerHandle> =
@@ -168,7 +172,7 @@ impl ClientCore {
         self.reached(deadline).await?;
         let mut connection = None;
         if let Some(peer) = self.pool.peer(node) {
-            tried(&peer, deadline).await;
+            wait_for_first_dial(&peer, deadline).await;
             connection = peer.connection();
         }
         connection.ok_or_else(|| Error::Unreachable {
@@ -257,7 +261,7 @@ fn refusal(peer: &PeerHandle) -> Option<String> {
 }
 
 /// Waits until the first dial of a node has succeeded or failed. Returns false at the deadline.
-async fn tried(peer: &PeerHandle, deadline: Instant) -> bool {
+async fn wait_for_first_dial(peer: &PeerHandle, deadline: Instant) -> bool {
     if matches!(peer.state(), PeerState::Connecting) {
         let mut watch = peer.watch();
         let tried = watch.wait_for(|state| !matches!(state, PeerState::Connecting));

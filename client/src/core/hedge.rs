@@ -32,9 +32,9 @@ pub(crate) struct HedgeOptions<'a> {
     /// Nodes of an earlier minor version are not asked.
     pub(crate) minor: u16,
     /// Nodes that must not be asked.
-    pub(crate) except: &'a [NodeId],
+    pub(crate) excluded_nodes: &'a [NodeId],
     /// Whether nodes that have failed are asked again until the deadline.
-    pub(crate) persists: bool,
+    pub(crate) retries_failed_nodes: bool,
     /// Whether the answer may be so large that two of them would fill the client's link.
     pub(crate) is_large: bool,
     /// Whether the request takes so much CPU time that a late answer is no reason to ask another
@@ -45,7 +45,14 @@ pub(crate) struct HedgeOptions<'a> {
 impl HedgeOptions<'_> {
     /// Asks each node at most once for a small answer.
     pub(crate) const fn until(deadline: Instant) -> Self {
-        Self { deadline, minor: 0, except: &[], persists: false, is_large: false, is_heavy: false }
+        Self {
+            deadline,
+            minor: 0,
+            excluded_nodes: &[],
+            retries_failed_nodes: false,
+            is_large: false,
+            is_heavy: false,
+        }
     }
 }
 
@@ -103,8 +110,9 @@ impl ClientCore {
 
         loop {
             changes.mark_unchanged();
-            let is_over =
-                options.persists && !tried.is_empty() && Instant::now() >= options.deadline;
+            let is_over = options.retries_failed_nodes
+                && !tried.is_empty()
+                && Instant::now() >= options.deadline;
             let next = self.next_node(options, &open, &tried).filter(|_| !is_over);
             let has_next = next.is_some();
             if let Some(connection) = next.filter(|_| due.is_some_and(|at| at <= Instant::now())) {
@@ -117,7 +125,8 @@ impl ClientCore {
                 continue;
             }
 
-            let waits = options.persists && Instant::now() + RETRY_PAUSE < options.deadline;
+            let waits =
+                options.retries_failed_nodes && Instant::now() + RETRY_PAUSE < options.deadline;
             if open.is_empty() && !waits {
                 return;
             }
@@ -157,8 +166,10 @@ impl ClientCore {
             open.remove(position);
             tried.retain(|other| *other != node);
             tried.push(node);
-            due =
-                Some(Instant::now() + if options.persists { RETRY_PAUSE } else { Duration::ZERO });
+            due = Some(
+                Instant::now()
+                    + if options.retries_failed_nodes { RETRY_PAUSE } else { Duration::ZERO },
+            );
         }
     }
 
@@ -172,10 +183,12 @@ impl ClientCore {
         let mut able = self.ranked();
         able.retain(|connection| {
             connection.welcome().minor >= options.minor
-                && !options.except.contains(&connection.node())
+                && !options.excluded_nodes.contains(&connection.node())
         });
         able.retain(|connection| open.iter().all(|(asked, _)| asked.node() != connection.node()));
-        able.retain(|connection| options.persists || !tried.contains(&connection.node()));
+        able.retain(|connection| {
+            options.retries_failed_nodes || !tried.contains(&connection.node())
+        });
         able.into_iter()
             .min_by_key(|connection| tried.iter().position(|node| *node == connection.node()))
     }

@@ -13,7 +13,7 @@ use crate::error::Error;
 
 impl ClientCore {
     /// Scales `wait` to the round-trip time of the nearest node.
-    pub(crate) fn stretched(&self, wait: Duration) -> Duration {
+    pub(crate) fn scaled_to_round_trip(&self, wait: Duration) -> Duration {
         let nearest = self.pool.up().iter().map(|connection| connection.rtt()).min();
         stretch(wait, nearest.unwrap_or_else(|| self.pool.dialer().quickest_answer()))
     }
@@ -26,6 +26,6 @@ impl ClientCore {
             return reached;
         }
         let usual = self.config.connect_timeout;
-        self.reached(deadline + self.stretched(usual).saturating_sub(usual)).await
+        self.reached(deadline + self.scaled_to_round_trip(usual).saturating_sub(usual)).await
     }
 }

@@ -27,7 +27,7 @@ use tokio::{
 
 use super::{
     ClientCore,
-    ranking::{HealthRank, HealthRanking, ProbeFinding, median, tolerated},
+    ranking::{HealthRank, HealthRanking, ProbeFinding, max_healthy_latency, median},
 };
 
 /// An answer is late after this many round trips, and after [`MIN_PATIENCE`] at the earliest.
@@ -43,7 +43,7 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(super) struct HealthProber {
     ranking: Mutex<HealthRanking>,
-    wanted: Notify,
+    probe_requested: Notify,
     /// Wakes all waiting callers when a rank has changed.
     pub(super) changed: Notify,
 }
@@ -53,7 +53,7 @@ impl HealthProber {
         let mut ranking = self.ranking.locked();
         let result = act(&mut ranking);
         if !ranking.wanted.is_empty() {
-            self.wanted.notify_one();
+            self.probe_requested.notify_one();
         }
         result
     }
@@ -104,7 +104,7 @@ impl ClientCore {
     /// Returns the nodes that probes have found slow or stalled. Leaves out nodes that have
     /// disconnected or reconnected since, because the finding no longer applies to them.
     pub(crate) fn slow_nodes(&self) -> Vec<NodeId> {
-        let mut sick = self.probes.with(|ranking| ranking.sick(Instant::now()));
+        let mut sick = self.probes.with(|ranking| ranking.slow_or_stalled(Instant::now()));
         sick.retain(|(node, id)| {
             self.connection(*node).is_some_and(|connection| connection.stable_id() == *id)
         });
@@ -157,7 +157,7 @@ impl ClientCore {
             tokio::select! {
                 biased;
                 Some(node) = running.next() => drop(nodes.remove(&node)),
-                () = self.probes.wanted.notified() => {}
+                () = self.probes.probe_requested.notified() => {}
             }
 
             let members: Vec<_> = self.pool.peers().iter().map(PeerHandle::node).collect();
@@ -171,7 +171,7 @@ impl ClientCore {
             for node in wanted {
                 if nodes.insert(node) {
                     running.push(async move {
-                        self.examine(node).await;
+                        self.probe_node(node).await;
                         if let Some(traffic) =
                             self.connection(node).map(|connection| connection.traffic())
                         {
@@ -185,7 +185,7 @@ impl ClientCore {
     }
 
     /// Probes one node, and compares it with the others if it does not look healthy.
-    async fn examine(&self, node: NodeId) {
+    async fn probe_node(&self, node: NodeId) {
         let up = self.ranked();
         let Some(connection) = up.iter().find(|connection| connection.node() == node) else {
             return;
@@ -193,11 +193,12 @@ impl ClientCore {
         let usual = ProbeFinding { took: self.round_trip(), ..ProbeFinding::default() };
         let mut index = self.topology.map().index;
         let before = connection.traffic();
-        match self.probe(connection, before, Instant::now() + tolerated(usual.took)).await {
+        match self.probe(connection, before, Instant::now() + max_healthy_latency(usual.took)).await
+        {
             Some((_, finding)) if finding.rank(&usual) == HealthRank::Well => {
                 self.probes.with(|ranking| ranking.round_trip = finding.took);
                 if finding.vitals.meta_index >= index {
-                    self.probes.with(|ranking| ranking.cleared(node, Instant::now()));
+                    self.probes.with(|ranking| ranking.record_healthy(node, Instant::now()));
                     return self.promote(node, HealthRank::Well);
                 }
                 sleep(FOLLOWER_LAG + usual.took).await;
@@ -235,7 +236,7 @@ impl ClientCore {
         while let Ok(Some(answer)) = timeout_at(end, probes.next()).await {
             found.extend(answer);
             end = ProbeFinding::usual(&found, up.len())
-                .map_or(end, |usual| begun + tolerated(usual.took));
+                .map_or(end, |usual| begun + max_healthy_latency(usual.took));
         }
 
         let Some(mut usual) = ProbeFinding::usual(&found, up.len()) else { return };
@@ -248,7 +249,7 @@ impl ClientCore {
             // too. While one node is unhealthy, the client must notice quickly if a second one
             // stalls.
             if rank == HealthRank::Well && finding.rank(&usual) == HealthRank::Well {
-                self.probes.with(|ranking| ranking.cleared(*node, Instant::now()));
+                self.probes.with(|ranking| ranking.record_healthy(*node, Instant::now()));
             }
             self.promote(*node, finding.rank(&usual));
         }

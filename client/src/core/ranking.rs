@@ -94,7 +94,7 @@ impl ProbeFinding {
         let exceeds = |ms: fn(&Vitals) -> u32| {
             let [own, usual] =
                 [self, usual].map(|finding| Duration::from_millis(ms(&finding.vitals).into()));
-            own > tolerated(usual)
+            own > max_healthy_latency(usual)
         };
 
         let slow_download = MIN_DOWNLOAD_BYTES..self.took.as_millis() * NARROW_LINK_BYTES_PER_MS;
@@ -150,7 +150,7 @@ impl ProbeFinding {
 }
 
 /// The longest time that still counts as healthy if the other nodes take `usual`.
-pub(super) fn tolerated(usual: Duration) -> Duration {
+pub(super) fn max_healthy_latency(usual: Duration) -> Duration {
     usual * OUTLIER_FACTOR + OUTLIER_MARGIN
 }
 
@@ -201,7 +201,7 @@ struct LatencyComparison {
     connection: u64,
     /// When probes last found the node stalled while the client was downloading from it. That
     /// indicates a link with low bandwidth.
-    narrow: Option<Instant>,
+    stalled_during_download: Option<Instant>,
 }
 
 /// The client's record of each node's health, with the rate limits for probes and hedges.
@@ -209,8 +209,8 @@ struct LatencyComparison {
 pub(super) struct HealthRanking {
     demoted: BTreeMap<NodeId, NodeDemotion>,
     /// When each node was last probed, and when a request to it was last hedged.
-    probed: BTreeMap<NodeId, Instant>,
-    hedged: BTreeMap<NodeId, Instant>,
+    last_probed: BTreeMap<NodeId, Instant>,
+    last_hedged: BTreeMap<NodeId, Instant>,
     comparisons: BTreeMap<NodeId, LatencyComparison>,
     /// For each node, the traffic counters from which its packet losses are measured.
     counted_from: BTreeMap<NodeId, NodeTraffic>,
@@ -245,7 +245,7 @@ impl HealthRanking {
     /// Returns the nodes that were recently found slow or stalled, each with the id of the
     /// connection that showed it. This method must not trigger a probe. A link with low bandwidth
     /// looks healthy while it is idle, so the probe would wrongly restore the node's rank.
-    pub(super) fn sick(&self, now: Instant) -> Vec<(NodeId, u64)> {
+    pub(super) fn slow_or_stalled(&self, now: Instant) -> Vec<(NodeId, u64)> {
         let is_sick = |demotion: &NodeDemotion| {
             demotion.rank >= HealthRank::Slow && now - demotion.since < 2 * LONGEST_PAUSE
         };
@@ -256,9 +256,9 @@ impl HealthRanking {
     /// Schedules a probe of a node that keeps a caller waiting, unless it was probed within `gap`
     /// or the token bucket forbids it.
     pub(super) fn suspect(&mut self, node: NodeId, gap: Duration, now: Instant) {
-        let last = self.probed.get(&node).copied();
+        let last = self.last_probed.get(&node).copied();
         if last.is_none_or(|at| now - at >= gap) && self.probes.allow(last, self.round_trip, now) {
-            self.probed.insert(node, now);
+            self.last_probed.insert(node, now);
             self.wanted.push(node);
         }
     }
@@ -273,10 +273,11 @@ impl HealthRanking {
     /// Returns whether a request to this node may be hedged now, and if so charges the token
     /// bucket.
     pub(super) fn try_hedge(&mut self, node: NodeId, now: Instant) -> bool {
-        let is_allowed = self.hedges.allow(self.hedged.get(&node).copied(), self.round_trip, now);
+        let is_allowed =
+            self.hedges.allow(self.last_hedged.get(&node).copied(), self.round_trip, now);
         if is_allowed {
             self.hedges.add(-TOKENS_PER_EXTRA);
-            self.hedged.insert(node, now);
+            self.last_hedged.insert(node, now);
         }
         is_allowed
     }
@@ -302,13 +303,13 @@ impl HealthRanking {
         let comparison = self.comparisons.entry(node).or_default();
         comparison.connection = connection;
         if rank == HealthRank::Stalled && u128::from(downloaded) >= MIN_DOWNLOAD_BYTES {
-            comparison.narrow = Some(now);
+            comparison.stalled_during_download = Some(now);
         }
     }
 
     /// Records that a probe has found the node healthy, which postpones its next probe.
-    pub(super) fn cleared(&mut self, node: NodeId, now: Instant) {
-        self.probed.insert(node, now);
+    pub(super) fn record_healthy(&mut self, node: NodeId, now: Instant) {
+        self.last_probed.insert(node, now);
     }
 
     /// Improves the rank of a node after a better probe. A slow or stalled node only rises to
@@ -316,7 +317,8 @@ impl HealthRanking {
     /// longer, because such a link passes every probe while it is idle.
     pub(super) fn promote(&mut self, node: NodeId, found: HealthRank, now: Instant) {
         let rank = self.rank(node);
-        let narrow = self.comparisons.get(&node).and_then(|comparison| comparison.narrow);
+        let narrow =
+            self.comparisons.get(&node).and_then(|comparison| comparison.stalled_during_download);
         let is_narrow = narrow.is_some_and(|at| now - at < LONGEST_PAUSE);
         let found = if is_narrow { found.max(HealthRank::Doubted) } else { found };
         if found < rank {
@@ -350,9 +352,9 @@ impl HealthRanking {
     /// Forgets the nodes that have left the cluster.
     pub(super) fn retain(&mut self, members: &[NodeId]) {
         self.demoted.retain(|node, _| members.contains(node));
-        self.probed.retain(|node, _| members.contains(node));
+        self.last_probed.retain(|node, _| members.contains(node));
         self.counted_from.retain(|node, _| members.contains(node));
-        self.hedged.retain(|node, _| members.contains(node));
+        self.last_hedged.retain(|node, _| members.contains(node));
         self.comparisons.retain(|node, _| members.contains(node));
     }
 }

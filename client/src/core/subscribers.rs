@@ -28,9 +28,9 @@ pub(crate) struct SubscriptionUpkeep {
     /// The tasks that send pings, keyed by their interval.
     pingers: Mutex<BTreeMap<Duration, Weak<DropGuard>>>,
     /// The number of map fetches that have begun.
-    begun: AtomicU64,
+    fetches_started: AtomicU64,
     /// The number of the last map fetch that has ended. A running fetch holds this lock.
-    ended: tokio::sync::Mutex<u64>,
+    last_finished_fetch: tokio::sync::Mutex<u64>,
 }
 
 impl SubscriptionUpkeep {
@@ -38,10 +38,12 @@ impl SubscriptionUpkeep {
     /// fetch is skipped if another caller's fetch has both started and finished since this call
     /// began.
     pub(crate) async fn coalesced(&self, fetch: impl Future<Output = ()>, deadline: Instant) {
-        let before = self.begun.load(Ordering::SeqCst);
-        let Ok(mut ended) = timeout_at(deadline, self.ended.lock()).await else { return };
+        let before = self.fetches_started.load(Ordering::SeqCst);
+        let Ok(mut ended) = timeout_at(deadline, self.last_finished_fetch.lock()).await else {
+            return;
+        };
         if *ended <= before {
-            let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
+            let number = self.fetches_started.fetch_add(1, Ordering::SeqCst) + 1;
             fetch.await;
             *ended = number;
         }
@@ -75,7 +77,8 @@ impl ClientCore {
     fn ping_all(&self) {
         // A client with a subscription is not idle.
         self.pool.wake();
-        let deadline = Instant::now() + 2 * self.stretched(self.config.transport.mute_after);
+        let deadline =
+            Instant::now() + 2 * self.scaled_to_round_trip(self.config.transport.mute_after);
         for connection in self.live().into_iter().filter_map(|node| self.connection(node)) {
             self.spawn_cold(async move {
                 let _ = connection.request(&Ping {}, Bytes::new(), deadline).await;

@@ -26,7 +26,7 @@ const READING_LIFETIME_NS: u64 = 10_000_000_000;
 #[derive(Default)]
 pub(super) struct TrustedTime {
     /// Held by the call that asks the cluster, so that only one call asks at a time.
-    turn: tokio::sync::Mutex<()>,
+    request_lock: tokio::sync::Mutex<()>,
     /// The last trusted time that a node reported, and the monotonic time of the request, both in
     /// ns.
     reading: Mutex<Option<(u64, u64)>>,
@@ -51,7 +51,7 @@ impl ClientCore {
     }
 
     async fn renew_trusted_time(&self, deadline: Instant) {
-        let _turn = self.trusted_time.turn.lock().await;
+        let _turn = self.trusted_time.request_lock.lock().await;
         let now = self.env.clock.steady_ns();
         let last = *self.trusted_time.reading.locked();
         if last.is_some_and(|(_, asked)| now.saturating_sub(asked) < READING_LIFETIME_NS) {

@@ -64,10 +64,10 @@ const READING_LIFETIME_NS: u64 = 10_000_000_000;
 
 /// The version source of one client.
 pub(crate) struct VersionAssigner {
-    wall: Arc<dyn Clock>,
+    wall_clock: Arc<dyn Clock>,
     order: Mutex<WriteOrder>,
     /// How far a version may be ahead of the cluster's time, in ns.
-    skew: u64,
+    max_skew_ns: u64,
     reading: Mutex<Option<ClusterTimeReading>>,
     /// The cluster's floor (its high-water mark of versions), extrapolated back to the moment when
     /// the monotonic clock showed 0. The value is 0 if the floor was not ahead of the clocks when
@@ -135,7 +135,7 @@ impl WriteOrderTicket {
     /// is called when a point is added to the batch, because that point must win over all earlier
     /// writes.
     pub(crate) fn refresh(&mut self) {
-        let wall = self.versions.at(self.versions.wall.wall_ns());
+        let wall = self.versions.at(self.versions.wall_clock.wall_ns());
         self.number = self.versions.order.locked().refresh(self.number, wall);
     }
 
@@ -222,9 +222,9 @@ impl VersionAssigner {
     pub(crate) fn new(wall: Arc<dyn Clock>, max_clock_skew: Duration) -> Self {
         let skew = u64::try_from(max_clock_skew.as_nanos()).unwrap_or(u64::MAX);
         Self {
-            wall,
+            wall_clock: wall,
             order: Mutex::new(WriteOrder::new(skew)),
-            skew,
+            max_skew_ns: skew,
             reading: Mutex::new(None),
             floor_origin: AtomicU64::new(0),
             was_refused: AtomicBool::new(false),
@@ -235,7 +235,7 @@ impl VersionAssigner {
     /// The last reading of the cluster's time, with its age in ns.
     fn last_reading(&self) -> Option<(ClusterTimeReading, u64)> {
         let reading = (*self.reading.locked())?;
-        Some((reading, self.wall.steady_ns().saturating_sub(reading.asked)))
+        Some((reading, self.wall_clock.steady_ns().saturating_sub(reading.requested_at)))
     }
 
     /// The time against which the cluster checks versions, or `None` if the last reading is more
@@ -248,8 +248,9 @@ impl VersionAssigner {
 
     /// The wall clock, or the time that a majority of the cluster has confirmed if that is later.
     fn cluster_time(&self) -> u64 {
-        self.wall.wall_ns().max(
-            self.last_reading().map_or(0, |(reading, age)| reading.vouched.saturating_add(age)),
+        self.wall_clock.wall_ns().max(
+            self.last_reading()
+                .map_or(0, |(reading, age)| reading.majority_time.saturating_add(age)),
         )
     }
 
@@ -258,21 +259,21 @@ impl VersionAssigner {
     pub(crate) fn at(&self, time: u64) -> u64 {
         match self.floor_origin.load(Ordering::Relaxed) {
             0 => time,
-            origin => time.max(origin.saturating_add(self.wall.steady_ns() / 2)),
+            origin => time.max(origin.saturating_add(self.wall_clock.steady_ns() / 2)),
         }
     }
 
     /// Reads and stores a node's view of the cluster's time. Returns the median of the nodes'
     /// clocks.
     pub(super) async fn read(&self, connection: &Connection, deadline: Instant) -> Option<u64> {
-        let reading = ClusterTimeReading::ask(connection, &*self.wall, deadline).await?;
-        let ClusterTimeReading { median, floor, asked, .. } = reading;
-        let wall = self.wall.wall_ns();
+        let reading = ClusterTimeReading::ask(connection, &*self.wall_clock, deadline).await?;
+        let ClusterTimeReading { median, floor, requested_at: asked, .. } = reading;
+        let wall = self.wall_clock.wall_ns();
         *self.reading.locked() = Some(reading);
         let origin = if floor > wall.min(median) { floor.saturating_sub(asked / 2) } else { 0 };
         self.floor_origin.store(origin, Ordering::Relaxed);
         if self.was_refused.swap(false, Ordering::Relaxed) && floor > 0 {
-            self.order.locked().unbind(wall.max(reading.time(0)));
+            self.order.locked().forget_implausible_reports(wall.max(reading.time(0)));
         }
         Some(median)
     }
@@ -284,7 +285,7 @@ impl VersionAssigner {
 
     /// Whether a version is further ahead of this machine's clock than the allowed skew.
     fn is_far_ahead(&self, version: Version) -> bool {
-        version.0 > self.wall.wall_ns().saturating_add(self.skew)
+        version.0 > self.wall_clock.wall_ns().saturating_add(self.max_skew_ns)
     }
 
     pub(super) fn knows_cluster_time(&self) -> bool {
@@ -295,7 +296,7 @@ impl VersionAssigner {
     /// ahead of the wall clock, unless a node has recently reported a cluster time that is late
     /// enough for it.
     pub(super) fn is_in_doubt(&self) -> bool {
-        let wall = self.wall.wall_ns();
+        let wall = self.wall_clock.wall_ns();
         let is_beyond = |time| self.order.locked().is_out_of_reach(time);
         (is_beyond(wall) || self.was_refused.load(Ordering::Relaxed))
             && self.read_time(READING_LIFETIME_NS).is_none_or(is_beyond)
@@ -303,7 +304,7 @@ impl VersionAssigner {
 
     /// Replaces the versions that are too far ahead of both the wall clock and the cluster's time.
     pub(super) fn renew(&self) -> Option<VersionRenewal> {
-        let wall = self.wall.wall_ns();
+        let wall = self.wall_clock.wall_ns();
         let cluster = self.read_time(u64::MAX)?;
         self.order.locked().renew(wall.max(cluster), self.at(wall.min(cluster)))
     }
@@ -326,7 +327,7 @@ impl VersionAssigner {
     }
 
     fn ticket(self: &Arc<Self>, is_batch: bool) -> WriteOrderTicket {
-        let wall = self.at(self.wall.wall_ns());
+        let wall = self.at(self.wall_clock.wall_ns());
         let number = self.order.locked().begin(wall, is_batch);
         WriteOrderTicket {
             versions: Arc::clone(self),
@@ -337,7 +338,7 @@ impl VersionAssigner {
 
     /// How long it takes the clock to reach a version.
     pub(crate) fn lead(&self, version: Version) -> Duration {
-        Duration::from_nanos(version.0.saturating_sub(self.wall.wall_ns()))
+        Duration::from_nanos(version.0.saturating_sub(self.wall_clock.wall_ns()))
     }
 
     /// Whether a write with this version must be flagged as ahead of the clock.
@@ -356,7 +357,12 @@ impl VersionAssigner {
     /// ahead too. For such a version, this method asks the node for the floor, which the write
     /// needs to choose its final version. Later calls ask again from time to time, for as long as
     /// the floor stays ahead of the clock.
-    pub(crate) async fn hear(&self, version: Version, connection: &Connection, deadline: Instant) {
+    pub(crate) async fn observe_reported(
+        &self,
+        version: Version,
+        connection: &Connection,
+        deadline: Instant,
+    ) {
         if self.is_far_ahead(version)
             && connection.welcome().minor >= ReadTimes::MINOR
             && !(self.observe(version) && self.knows_cluster_time())

@@ -54,7 +54,7 @@ const TRANSLATE_ADDRESS: &str = "behind a NAT, translate the address ";
 const CREATE_DATABASE: &str = "create the database ";
 
 /// The variants that have no value.
-const PLAIN: [Advice; 15] = [
+const UNIT_VARIANTS: [Advice; 15] = [
     Advice::CheckNodes,
     Advice::RestoreMajority,
     Advice::TryAgain,
@@ -115,7 +115,7 @@ impl Advice {
             return Self::CreateDatabase(name.to_owned());
         }
 
-        let plain = PLAIN.into_iter().find(|advice| advice.to_string() == text);
+        let plain = UNIT_VARIANTS.into_iter().find(|advice| advice.to_string() == text);
         plain.unwrap_or_else(|| Self::other(text))
     }
 }

@@ -28,7 +28,7 @@ impl fmt::Display for WriteHistory {
             let of_part: Vec<&HistoryEntry> =
                 entries.iter().filter(|entry| entry.part == Some(*part)).collect();
             write!(f, "\n{knot} part {}", part + 1)?;
-            branch(f, trunk, &of_part, &recorder.names)?;
+            print_part(f, trunk, &of_part, &recorder.names)?;
         }
         if left_out > 0 {
             write!(
@@ -42,7 +42,7 @@ impl fmt::Display for WriteHistory {
 }
 
 /// Prints one part and its owners.
-fn branch(
+fn print_part(
     f: &mut fmt::Formatter<'_>,
     trunk: &str,
     entries: &[&HistoryEntry],

@@ -48,7 +48,7 @@ pub(super) struct ShardRequestBatcher {
     meta_index: MetaIndex,
     question: Question,
     limit: u32,
-    cut: Option<u32>,
+    cut_bytes: Option<u32>,
     unsent: BTreeMap<NodeId, (Vec<QueuedShardRequest>, BTreeSet<OtherOwners>)>,
     requests: Vec<AbortOnDropHandle<Option<()>>>,
 }
@@ -63,7 +63,7 @@ impl ShardRequestBatcher {
             meta_index: shard.index,
             question,
             limit: shard.budget.first(),
-            cut: shard.budget.cut(),
+            cut_bytes: shard.budget.cut(),
             unsent: BTreeMap::new(),
             requests: Vec::new(),
         }
@@ -92,7 +92,7 @@ impl ShardRequestBatcher {
                 let request = Gather { meta_index, shards, question: self.question.clone(), limit };
                 let core = Arc::clone(&self.core);
                 let others = others.clone();
-                let cut = self.cut;
+                let cut = self.cut_bytes;
                 let read_context = self.read_context.clone();
                 let span = self.read_context.page_span(node);
                 let count = request.shards.len();

@@ -176,18 +176,18 @@ impl<T> ResultReceiver<T> {
 pub(super) struct ResultSender<J: SeriesJoin> {
     join: J,
     sender: mpsc::Sender<ResultMessage<J::Item>>,
-    headroom: Arc<Semaphore>,
+    buffer_permits: Arc<Semaphore>,
     most_bytes: usize,
     batch: Vec<(Bytes, J::Item)>,
     batch_bytes: usize,
     /// Whether the query limits its number of results, in total or per series. Results are counted
     /// only if it does.
-    counts: bool,
+    has_result_limit: bool,
     /// How many more rows, windows or names the limit of the whole query allows.
-    left: usize,
+    remaining_results: usize,
     per_series: usize,
     /// How many rows or windows of the current series were sent.
-    sent: usize,
+    sent_in_series: usize,
 }
 
 impl<J: SeriesJoin> ResultSender<J> {
@@ -199,14 +199,14 @@ impl<J: SeriesJoin> ResultSender<J> {
         let results = Self {
             join,
             sender,
-            headroom: Arc::new(Semaphore::new(most_bytes)),
+            buffer_permits: Arc::new(Semaphore::new(most_bytes)),
             most_bytes,
             batch: Vec::new(),
             batch_bytes: 0,
-            counts: query.limit.or(query.limit_per_series).is_some(),
-            left: query.limit.unwrap_or(usize::MAX),
+            has_result_limit: query.limit.or(query.limit_per_series).is_some(),
+            remaining_results: query.limit.unwrap_or(usize::MAX),
             per_series: query.limit_per_series.unwrap_or(usize::MAX),
-            sent: 0,
+            sent_in_series: 0,
         };
         (results, ResultReceiver::new(receiver))
     }
@@ -223,12 +223,12 @@ impl<J: SeriesJoin> ResultSender<J> {
 
     /// Whether no further series is wanted.
     pub(super) const fn is_closed(&self) -> bool {
-        self.left == 0
+        self.remaining_results == 0
     }
 
     /// Makes the outlet refuse further series.
     pub(super) const fn close(&mut self) {
-        self.left = 0;
+        self.remaining_results = 0;
     }
 
     /// Adds the next piece of a series, and sends the batch if it is full.
@@ -247,7 +247,7 @@ impl<J: SeriesJoin> ResultSender<J> {
         {
             self.flush().await;
         }
-        self.sent = 0;
+        self.sent_in_series = 0;
     }
 
     /// Awaits `work`. If it is not ready at once, first sends the series that are buffered so far.
@@ -269,13 +269,15 @@ impl<J: SeriesJoin> ResultSender<J> {
     /// Adds an item to the batch of series that is sent next, shortened to what the query's limits
     /// still allow. Returns whether that batch is full.
     fn push(&mut self, key: &Bytes, mut item: J::Item) -> bool {
-        if self.counts {
-            let count = self.join.keep(&mut item, self.left.min(self.per_series - self.sent));
+        if self.has_result_limit {
+            let count = self
+                .join
+                .keep(&mut item, self.remaining_results.min(self.per_series - self.sent_in_series));
             if count == 0 {
                 return false;
             }
-            self.left -= count;
-            self.sent += count;
+            self.remaining_results -= count;
+            self.sent_in_series += count;
         }
         self.batch_bytes += size_of::<(Bytes, J::Item)>() + key.len() + J::bytes(&item);
         self.batch.push((key.clone(), item));
@@ -290,8 +292,10 @@ impl<J: SeriesJoin> ResultSender<J> {
         }
         let share = u32::try_from(take(&mut self.batch_bytes).min(self.most_bytes));
         // Acquiring cannot fail, because the semaphore is never closed.
-        let share =
-            Arc::clone(&self.headroom).acquire_many_owned(share.unwrap_or(u32::MAX)).await.ok();
+        let share = Arc::clone(&self.buffer_permits)
+            .acquire_many_owned(share.unwrap_or(u32::MAX))
+            .await
+            .ok();
         if self.sender.send(Ok(Some((take(&mut self.batch), share)))).await.is_err() {
             self.close();
         }

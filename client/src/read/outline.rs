@@ -57,7 +57,7 @@ pub(super) async fn refine(shards: Vec<ShardReadPlan>, question: Question) -> Ve
             outlines.extend(section.await.ok().and_then(ReplicaOutline::read));
         }
         let is_known = !outlines.is_empty() && outlines.len() == shard.required();
-        refined.extend(if is_known { outlined(shard, owners, &outlines) } else { Some(shard) });
+        refined.extend(if is_known { with_outline(shard, owners, &outlines) } else { Some(shard) });
     }
     refined
 }
@@ -80,7 +80,7 @@ impl ReplicaOutline {
 /// Returns the shard, updated with what its owners have reported: a lower bound for its series
 /// keys, and whether their copies are equal. If no owner has rows for the query, gives the shard's
 /// share of the memory to the other shards and returns `None`.
-fn outlined(
+fn with_outline(
     shard: ShardReadPlan,
     owners: Vec<NodeId>,
     outlines: &[ReplicaOutline],

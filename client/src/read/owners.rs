@@ -50,7 +50,7 @@ pub(super) struct QuorumReader<R: PagedRequest> {
     shard: ShardReadPlan,
     request: Arc<R>,
     /// Owners that were not tried yet.
-    unused: Vec<NodeId>,
+    untried_replicas: Vec<NodeId>,
     /// The answers that are being read, one for each chosen owner.
     sources: Vec<ReplicaPager<R>>,
     last_key: Option<Bytes>,
@@ -59,7 +59,7 @@ pub(super) struct QuorumReader<R: PagedRequest> {
     has_old_owner: bool,
     /// How long the read waits for a stalled owner. This doubles each time the read abandons an
     /// owner, so it finishes even if only a slow owner can answer.
-    grace: Duration,
+    stall_timeout: Duration,
 }
 
 /// Whether a read has failed because too few owners support its request, so that a plain scan may
@@ -79,14 +79,14 @@ impl<R: PagedRequest> QuorumReader<R> {
     pub(super) fn new(mut shard: ShardReadPlan, request: Arc<R>, after: Option<Bytes>) -> Self {
         let after = after.or(shard.after.take());
         Self {
-            unused: shard.owners.clone(),
+            untried_replicas: shard.owners.clone(),
             shard,
             request,
             sources: Vec::new(),
             last_key: after,
             retries: OwnerRetries::default(),
             has_old_owner: false,
-            grace: Duration::ZERO,
+            stall_timeout: Duration::ZERO,
         }
     }
 
@@ -130,7 +130,7 @@ impl<R: PagedRequest> QuorumReader<R> {
             let is_outdated =
                 matches!(why.code, Code::StaleEpoch | Code::NotOwner | Code::ShardGone);
             if !is_outdated || !Box::pin(self.restart_with_newer_map(why.index)).await {
-                self.dismiss(source, &why);
+                self.abandon_replica(source, &why);
                 last = why.after(&last);
             }
         }
@@ -186,12 +186,17 @@ impl<R: PagedRequest> QuorumReader<R> {
     /// met.
     fn choose(&mut self) -> bool {
         let required = self.shard.required();
-        while self.sources.len() < required && !self.unused.is_empty() {
-            self.shard.order.sort(&mut self.unused, |node| self.shard.core.rank(node));
-            let node = self.unused.remove(0);
+        while self.sources.len() < required && !self.untried_replicas.is_empty() {
+            self.shard.order.sort(&mut self.untried_replicas, |node| self.shard.core.rank(node));
+            let node = self.untried_replicas.remove(0);
             let request = Arc::clone(&self.request);
-            let pages =
-                ReplicaPager::new(&self.shard, node, request, self.last_key.as_ref(), self.grace);
+            let pages = ReplicaPager::new(
+                &self.shard,
+                node,
+                request,
+                self.last_key.as_ref(),
+                self.stall_timeout,
+            );
             self.sources.push(pages.beside(&self.sources));
         }
         self.sources.len() >= required
@@ -212,7 +217,7 @@ impl<R: PagedRequest> QuorumReader<R> {
                 .read_context
                 .wait(|| format!("a replica of shard {shard} to become readable"));
             let Some(node) = self.retries.next(&self.shard.core).await else { return false };
-            self.unused.push(node);
+            self.untried_replicas.push(node);
         }
         true
     }
@@ -251,7 +256,7 @@ impl<R: PagedRequest> QuorumReader<R> {
 
     /// Stops reading from an owner that has failed or stalled, and records whether it may be
     /// retried.
-    fn dismiss(&mut self, source: usize, why: &OwnerFailure) {
+    fn abandon_replica(&mut self, source: usize, why: &OwnerFailure) {
         let node = self.sources.swap_remove(source).node();
         self.shard.order.note_failure(node);
         let core = &self.shard.core;
@@ -260,13 +265,14 @@ impl<R: PagedRequest> QuorumReader<R> {
         } else if why.outlook == RetryOutlook::Stalled {
             why.count();
             core.note_detour();
-            self.grace = core.patience().max(self.grace * 2);
+            self.stall_timeout = core.patience().max(self.stall_timeout * 2);
             // Give the owners that failed earlier another chance, by putting them back into
-            // `unused`. Clear `retries` too, because it could otherwise add one of them to `unused`
+            // `untried_replicas`. Clear `retries` too, because it could otherwise add one of them to `untried_replicas`
             // a second time.
             self.retries = OwnerRetries::default();
-            self.unused.clone_from(&self.shard.owners);
-            self.unused.retain(|owner| self.sources.iter().all(|pages| pages.node() != *owner));
+            self.untried_replicas.clone_from(&self.shard.owners);
+            self.untried_replicas
+                .retain(|owner| self.sources.iter().all(|pages| pages.node() != *owner));
         } else {
             why.count();
             core.note_failure(node, why.code);
@@ -274,7 +280,10 @@ impl<R: PagedRequest> QuorumReader<R> {
             // The owner has asked for a later retry, as it does during a repair. If no healthy
             // owner is left to replace it, the read depends on that repair.
             if matches!(why.outlook, RetryOutlook::Deferred(_))
-                && self.unused.iter().all(|other| core.rank(*other) >= HealthRank::Stalled)
+                && self
+                    .untried_replicas
+                    .iter()
+                    .all(|other| core.rank(*other) >= HealthRank::Stalled)
             {
                 self.demand_repair(node);
             }

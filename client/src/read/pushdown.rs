@@ -82,7 +82,7 @@ pub(super) fn reading(
 /// Reads the results that a shard's owners have computed for a query, series by series. If a node
 /// has returned only the first piece of a long series, this also fetches the remaining pieces.
 pub(super) struct PushdownReader {
-    all: ShardAnswerReader,
+    answers: ShardAnswerReader,
     /// How to read the remaining times of the last series, if its answer was cut.
     rest: Option<SeriesRemainder>,
     second_pieces: Option<Box<SecondPieces>>,
@@ -99,7 +99,7 @@ impl PushdownReader {
     /// Starts to read the shard at the series after `after`, or at the first series.
     fn new(shard: ShardReadPlan, comparison: ComparisonContext, after: Option<Bytes>) -> Self {
         Self {
-            all: ShardAnswerReader::new(shard, comparison, after),
+            answers: ShardAnswerReader::new(shard, comparison, after),
             rest: None,
             second_pieces: None,
         }
@@ -114,12 +114,12 @@ impl PushdownReader {
         self.second_pieces.take_if(|pieces| !pieces.reaches(&first.key));
         let Some(times) = first.rest.clone() else { return Ok(None) };
         if self.second_pieces.is_none() {
-            self.second_pieces = Box::pin(SecondPieces::ask(&mut self.all, first)).await?;
+            self.second_pieces = Box::pin(SecondPieces::ask(&mut self.answers, first)).await?;
         }
         if self.second_pieces.as_ref().is_some_and(|pieces| pieces.has(&first.key, &times)) {
             return Ok(Some(SeriesRemainder::Shared(first.key.clone(), times)));
         }
-        Ok(self.all.continuation(first)?.map(SeriesRemainder::Alone))
+        Ok(self.answers.continuation(first)?.map(SeriesRemainder::Alone))
     }
 }
 
@@ -127,7 +127,7 @@ impl ShardSeriesReader for PushdownReader {
     type Piece = Content;
 
     fn paging(&mut self) -> &mut dyn PageScheduling {
-        self.all.paging()
+        self.answers.paging()
     }
 
     fn bytes(piece: &Content) -> usize {
@@ -135,7 +135,7 @@ impl ShardSeriesReader for PushdownReader {
     }
 
     fn keep(&self, key: &Bytes, kept: &mut Vec<Content>, piece: Content) {
-        kept::keep(&self.all.comparison.evaluator.selection().output, key, kept, piece);
+        kept::keep(&self.answers.comparison.evaluator.selection().output, key, kept, piece);
     }
 
     async fn read(&mut self) -> Result<Option<(Bytes, Content)>, Error> {
@@ -146,7 +146,7 @@ impl ShardSeriesReader for PushdownReader {
                     Box::pin(pieces.take(key, times.clone())).await?
                 }
                 (Some(SeriesRemainder::Alone(answers)), _) => Box::pin(answers.next()).await?,
-                _ => self.all.next().await?,
+                _ => self.answers.next().await?,
             };
             let Some(answer) = answer else {
                 if rest.is_none() {
@@ -160,7 +160,7 @@ impl ShardSeriesReader for PushdownReader {
                     answers.continuation(&answer)?.map(SeriesRemainder::Alone)
                 }
                 Some(SeriesRemainder::Shared(..)) => {
-                    self.all.continuation(&answer)?.map(SeriesRemainder::Alone)
+                    self.answers.continuation(&answer)?.map(SeriesRemainder::Alone)
                 }
                 None => self.rest_of(&answer).await?,
             };

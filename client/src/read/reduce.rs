@@ -78,7 +78,8 @@ pub(crate) async fn reduce(
         // With too little memory for all shards, the read visits them a few at a time, and may stop
         // and resume at any series. A table of aggregates covers many series and cannot be split
         // there. So such a read aggregates each series separately.
-        if read_plan.shards.first().is_some_and(|shard| shard.budget.sweeping().is_some()) {
+        if read_plan.shards.first().is_some_and(|shard| shard.budget.multi_pass_limits().is_some())
+        {
             let read_plan = super::pushdown::reading(core, &query, &by_series, bytes)?;
             let receiver =
                 merged(core, &query, read_plan, PassThroughJoin(groups::piece), preparation);

@@ -186,8 +186,10 @@ impl Row {
             Ok(value) => return Ok(Some(value)),
             Err(_) => format!("cannot be parsed as {}", type_name::<T>()),
         };
-        let detail =
-            format!("tag {name:?} is {}, which {reason}", shown(ValueRef::String(text.as_bytes())));
+        let detail = format!(
+            "tag {name:?} is {}, which {reason}",
+            display_value(ValueRef::String(text.as_bytes()))
+        );
         Err(self.error(RowErrorKind::InvalidTag, name, detail))
     }
 
@@ -247,7 +249,7 @@ impl Row {
         let Some(value) = self.field(name) else { return Ok(None) };
         T::from_value(value).map(Some).ok_or_else(|| {
             let kind = value.field_type().name();
-            let value = shown(value);
+            let value = display_value(value);
             let detail = format!(
                 "field {name:?} has the {kind} value {value}, but the type expects {}",
                 T::EXPECTED
@@ -263,7 +265,7 @@ impl Row {
 }
 
 /// Formats a value for an error message. A string is quoted and shortened.
-fn shown(value: ValueRef<'_>) -> String {
+fn display_value(value: ValueRef<'_>) -> String {
     let ValueRef::String(bytes) = value else { return value.to_string() };
     let text = String::from_utf8_lossy(bytes);
     match text.char_indices().nth(MAX_SHOWN_CHARS) {

@@ -118,13 +118,13 @@ pub(super) fn scanned<R: ShardSeriesReader<Piece = Content>>(
 /// span several shards, so the selector is applied again here.
 pub(super) struct JoinRows {
     newest_first: bool,
-    pick: Option<Evaluator>,
+    selector: Option<Evaluator>,
     /// The first rows that have arrived for the current series, in a query with a selector. If no
     /// more follow, the selector need not be applied again.
     first: Option<Rows>,
     /// Applies the selector again to all rows of the current series, once they have arrived in more
     /// than one piece.
-    picked: Option<SeriesEvaluator>,
+    series_selector: Option<SeriesEvaluator>,
 }
 
 impl JoinRows {
@@ -132,7 +132,12 @@ impl JoinRows {
         let again = |pick| Selection { output: Output::Picked(pick), ..Selection::default() };
         let pick = query.pick.clone().map(again).map(Evaluator::new).transpose()?;
         let pick = pick.map(|evaluator| evaluator.cut_after(usize::MAX));
-        Ok(Self { newest_first: query.newest_first, pick, first: None, picked: None })
+        Ok(Self {
+            newest_first: query.newest_first,
+            selector: pick,
+            first: None,
+            series_selector: None,
+        })
     }
 }
 
@@ -149,16 +154,16 @@ impl SeriesJoin for JoinRows {
 
     fn add(&mut self, key: &Bytes, piece: Content) -> Option<Rows> {
         let rows = rows_of(piece)?;
-        let Some(pick) = &self.pick else { return Some(rows) };
-        if self.picked.is_none() {
+        let Some(pick) = &self.selector else { return Some(rows) };
+        if self.series_selector.is_none() {
             let Some(first) = self.first.take() else {
                 self.first = Some(rows);
                 return None;
             };
-            self.picked = pick.begin(key.clone());
-            self.picked.as_mut()?.push(first);
+            self.series_selector = pick.begin(key.clone());
+            self.series_selector.as_mut()?.push(first);
         }
-        let picked = self.picked.as_mut()?;
+        let picked = self.series_selector.as_mut()?;
         picked.push(rows);
         // The selector returns its windows from oldest to newest, so a newest-first read must wait
         // for the end of the series.
@@ -166,7 +171,7 @@ impl SeriesJoin for JoinRows {
     }
 
     fn end(&mut self, _: &Bytes) -> Option<Rows> {
-        self.first.take().or_else(|| rows_of(self.picked.take()?.finish()?.content))
+        self.first.take().or_else(|| rows_of(self.series_selector.take()?.finish()?.content))
     }
 
     fn keep(&self, rows: &mut Rows, most: usize) -> usize {

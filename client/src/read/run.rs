@@ -105,7 +105,7 @@ pub struct Deadline(Arc<ReadDeadlineState>);
 #[derive(Debug)]
 struct ReadDeadlineState {
     timeout: Duration,
-    at: Instant,
+    deadline: Instant,
     waits: Mutex<PendingWaits>,
     /// The client that runs the query. It knows which nodes do not answer, for the error text.
     core: OnceLock<Weak<ClientCore>>,
@@ -142,7 +142,13 @@ impl Deadline {
         let at = deadline_in(timeout);
         let core = OnceLock::new();
         let reason = OnceLock::new();
-        Self(Arc::new(ReadDeadlineState { timeout, at, waits: Mutex::default(), core, reason }))
+        Self(Arc::new(ReadDeadlineState {
+            timeout,
+            deadline: at,
+            waits: Mutex::default(),
+            core,
+            reason,
+        }))
     }
 
     /// Attaches the client that runs the query, so that the error can name unresponsive nodes.
@@ -155,8 +161,8 @@ impl Deadline {
     #[doc(hidden)]
     pub fn passed(self) -> BoxFuture<'static, Error> {
         Box::pin(async move {
-            if Instant::now() < self.0.at {
-                sleep_until(self.0.at).await;
+            if Instant::now() < self.0.deadline {
+                sleep_until(self.0.deadline).await;
             }
             let reason = self.0.reason.get_or_init(|| self.explain()).clone();
             Error::refused(Code::DeadlineExceeded, reason)

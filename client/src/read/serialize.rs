@@ -34,7 +34,7 @@ impl Serialize for PlainValue<'_> {
             Some(ValueRef::Integer(value)) => serializer.serialize_i64(value),
             Some(ValueRef::Unsigned(value)) => serializer.serialize_u64(value),
             Some(ValueRef::Boolean(value)) => serializer.serialize_bool(value),
-            Some(ValueRef::String(text)) => serializer.serialize_str(&spelled(text)),
+            Some(ValueRef::String(text)) => serializer.serialize_str(&lossless_text(text)),
         }
     }
 }
@@ -61,7 +61,7 @@ impl<V: Serialize> Serialize for SerializeInOrder<'_, V> {
 /// UTF-8 becomes U+FFFD and two hexadecimal digits, and a real U+FFFD is doubled. An escape such as
 /// `\xff` would be ambiguous, because those four characters are also a valid name, and valid names
 /// must stay unchanged.
-fn spelled(bytes: &[u8]) -> Cow<'_, str> {
+fn lossless_text(bytes: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = str::from_utf8(bytes)
         && !text.contains('\u{fffd}')
     {
@@ -79,18 +79,18 @@ fn spelled(bytes: &[u8]) -> Cow<'_, str> {
 
 fn measurement(tags: &Tags) -> Cow<'_, str> {
     match tags.binary() {
-        Some(name) => Cow::Owned(spelled(&name.measurement).into_owned()),
-        None => spelled(tags.measurement().as_bytes()),
+        Some(name) => Cow::Owned(lossless_text(&name.measurement).into_owned()),
+        None => lossless_text(tags.measurement().as_bytes()),
     }
 }
 
 fn tag_map(tags: &Tags) -> SerializeInOrder<'_, Cow<'_, str>> {
-    let owned = |bytes: &[u8]| Cow::Owned(spelled(bytes).into_owned());
+    let owned = |bytes: &[u8]| Cow::Owned(lossless_text(bytes).into_owned());
     SerializeInOrder::sorted(match tags.binary() {
         Some(name) => name.tags.iter().map(|(name, value)| (owned(name), owned(value))).collect(),
         None => tags
             .iter()
-            .map(|(name, value)| (spelled(name.as_bytes()), spelled(value.as_bytes())))
+            .map(|(name, value)| (lossless_text(name.as_bytes()), lossless_text(value.as_bytes())))
             .collect(),
     })
 }
@@ -118,7 +118,7 @@ fn tag_map(tags: &Tags) -> SerializeInOrder<'_, Cow<'_, str>> {
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields: Vec<_> =
-            self.cells().map(|(name, value)| (spelled(name), PlainValue(value))).collect();
+            self.cells().map(|(name, value)| (lossless_text(name), PlainValue(value))).collect();
         // A field with several types has one column for each type, and at most one of them has a
         // value in this row. Sort the values before the nulls, because `SerializeInOrder::sorted`
         // keeps only the first entry of each name.
@@ -189,7 +189,7 @@ struct SerializeField<'a>(&'a FieldWindows);
 impl Serialize for SerializeField<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut field = serializer.serialize_struct("Field", 2)?;
-        field.serialize_field("name", &spelled(&self.0.name))?;
+        field.serialize_field("name", &lossless_text(&self.0.name))?;
         field.serialize_field(
             "windows",
             &self.0.windows.iter().map(SerializeWindow).collect::<Vec<_>>(),
@@ -231,7 +231,7 @@ impl Serialize for Affected {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut affected = serializer.serialize_struct("Affected", 4)?;
         affected.serialize_field("policy", &self.policy)?;
-        affected.serialize_field("measurement", &spelled(&self.measurement))?;
+        affected.serialize_field("measurement", &lossless_text(&self.measurement))?;
         affected.serialize_field("series", &self.series)?;
         affected.serialize_field("values", &self.values)?;
         affected.end()

@@ -183,7 +183,7 @@ async fn read_all<R: ShardSeriesReader, J: SeriesJoin<Piece = R::Piece>>(
     results: &mut ResultSender<J>,
 ) -> Result<(), Error> {
     let QueryReadPlan { mut shards, outline, first_pages, mut open } = read_plan;
-    let sweeping = shards.first().and_then(|shard| shard.budget.sweeping());
+    let sweeping = shards.first().and_then(|shard| shard.budget.multi_pass_limits());
     let way = if sweeping.is_some() { "sweeps" } else { "merge" };
     metrics::counter!("quorate_client_reads_total", "way" => way).increment(1);
     if let Some(size) = sweeping {
@@ -235,7 +235,7 @@ pub(super) struct ShardMerge<R: ShardSeriesReader> {
     /// A lower bound for the sort key of each shard that was not started, in descending order.
     unstarted: Vec<MergeSortKey>,
     /// The number of shards that are started next.
-    wave: usize,
+    next_start_count: usize,
     batcher: Option<ShardRequestBatcher>,
     ahead: ReadAhead,
 }
@@ -249,7 +249,15 @@ impl<R: ShardSeriesReader> ShardMerge<R> {
         unstarted.sort_unstable_by(|one, other| other.cmp(one));
         let heads = readers.iter().map(|_| None).collect();
         let next = BinaryHeap::new();
-        Self { readers, heads, next, unstarted, wave, batcher, ahead: ReadAhead::default() }
+        Self {
+            readers,
+            heads,
+            next,
+            unstarted,
+            next_start_count: wave,
+            batcher,
+            ahead: ReadAhead::default(),
+        }
     }
 
     /// Merges the shards by series key, until they end or the outlet takes no more.
@@ -294,9 +302,11 @@ impl<R: ShardSeriesReader> ShardMerge<R> {
     /// starts more shards than the one before, so that a long read needs few round trips.
     async fn start_due(&mut self) -> Result<(), Error> {
         while self.is_due() {
-            let mut wave = self.unstarted.split_off(self.unstarted.len().saturating_sub(self.wave));
+            let mut wave = self
+                .unstarted
+                .split_off(self.unstarted.len().saturating_sub(self.next_start_count));
             wave.reverse();
-            self.wave = self.wave.saturating_mul(WAVE_GROWTH_FACTOR);
+            self.next_start_count = self.next_start_count.saturating_mul(WAVE_GROWTH_FACTOR);
             if let Some(batcher) =
                 self.batcher.as_mut().filter(|_| wave.len() >= MIN_GATHERED_SHARDS)
             {

@@ -26,7 +26,7 @@ use crate::{Point, error::PushError};
 
 /// One millisecond, in ns. The points of the metrics get timestamps in whole milliseconds, which
 /// compress better than nanoseconds.
-const MILLISECOND: i64 = 1_000_000;
+const MILLISECOND_NS: i64 = 1_000_000;
 
 pub(super) struct MetricRegistry {
     tags: BTreeMap<String, String>,
@@ -137,9 +137,9 @@ impl MetricRegistry {
     /// so that no point is overwritten. But if the clock was set back by a second or more, the
     /// rounded `now` is used anyway.
     fn report_time(&self, now: i64) -> i64 {
-        let now = now - now % MILLISECOND;
-        let next = |last: i64| match last.saturating_sub(now) / MILLISECOND {
-            0..1_000 => last.saturating_add(MILLISECOND),
+        let now = now - now % MILLISECOND_NS;
+        let next = |last: i64| match last.saturating_sub(now) / MILLISECOND_NS {
+            0..1_000 => last.saturating_add(MILLISECOND_NS),
             _ => now,
         };
         let order = Ordering::Relaxed;

@@ -48,7 +48,7 @@ pub(crate) type DirectWriteAck = oneshot::Receiver<()>;
 pub(super) struct SpoolCatalog {
     state: Mutex<SpoolCatalogState>,
     /// Notified when new records become readable.
-    pub(super) more: Notify,
+    pub(super) records_available: Notify,
 }
 
 #[derive(Debug)]
@@ -65,9 +65,9 @@ struct SpoolCatalogState {
     read: u64,
     /// The number of points that were read from the spool, and are neither stored in the cluster
     /// nor saved as refused yet.
-    out: u64,
+    points_in_flight: u64,
     /// Bytes of damaged segments and refused points.
-    aside: u64,
+    set_aside_bytes: u64,
     refused: u64,
     damaged: u64,
 }
@@ -80,14 +80,14 @@ pub(super) struct SpoolCursor {
     /// The sequence of the next expected record.
     pub(super) sequence: u64,
     /// Records before this sequence number were already sent, and are skipped.
-    floor: u64,
+    first_unsent: u64,
     /// Consecutive failed reads at this position.
     pub(super) failures: u32,
 }
 
 impl SpoolCursor {
     pub(super) const fn new(floor: u64) -> Self {
-        Self { number: 0, offset: header::LENGTH, sequence: 0, floor, failures: 0 }
+        Self { number: 0, offset: header::LENGTH, sequence: 0, first_unsent: floor, failures: 0 }
     }
 
     const fn at(self, segment: &SpoolSegment) -> Self {
@@ -117,19 +117,20 @@ impl SpoolCatalog {
             in_flight: BTreeMap::new(),
             points,
             read: 0,
-            out: 0,
-            aside,
+            points_in_flight: 0,
+            set_aside_bytes: aside,
             refused: 0,
             damaged: 0,
         };
-        Self { state: Mutex::new(state), more: Notify::new() }
+        Self { state: Mutex::new(state), records_available: Notify::new() }
     }
 
     /// The total size of all files in bytes, including the short marker after each segment's
     /// records that shows how far it was synced.
     pub(super) fn bytes(&self) -> u64 {
         let state = self.state.locked();
-        state.aside + state.segments.iter().map(|segment| segment.end + proof::MARK).sum::<u64>()
+        state.set_aside_bytes
+            + state.segments.iter().map(|segment| segment.end + proof::MARK).sum::<u64>()
     }
 
     /// Bytes of the segments.
@@ -141,7 +142,7 @@ impl SpoolCatalog {
         let bytes = self.bytes();
         let state = self.state.locked();
         SpoolStats {
-            points: state.points.saturating_sub(state.read) + state.out,
+            points: state.points.saturating_sub(state.read) + state.points_in_flight,
             bytes,
             refused: state.refused,
             damaged: state.damaged,
@@ -173,7 +174,7 @@ impl SpoolCatalog {
         state.points = totals.points;
         state.in_flight.extend(in_flight);
         drop(state);
-        self.more.notify_one();
+        self.records_available.notify_one();
     }
 
     /// Removes the segments whose records all lie before `floor`. Returns them, and the first
@@ -189,12 +190,12 @@ impl SpoolCatalog {
 
     /// Adds the size of a new damaged or refused file to the spool's total.
     pub(super) fn kept(&self, bytes: u64) {
-        self.state.locked().aside += bytes;
+        self.state.locked().set_aside_bytes += bytes;
     }
 
     /// Sets the measured size of damaged and refused files.
     pub(super) fn set_aside(&self, bytes: u64) {
-        self.state.locked().aside = bytes;
+        self.state.locked().set_aside_bytes = bytes;
     }
 
     /// Takes the receiver for the result of the writer's own attempt to send this record's points,
@@ -207,7 +208,7 @@ impl SpoolCatalog {
     /// record. The record had `points` points, of which `refused` were refused.
     pub(super) fn ended(&self, points: u32, refused: u32) {
         let mut state = self.state.locked();
-        state.out = state.out.saturating_sub(u64::from(points));
+        state.points_in_flight = state.points_in_flight.saturating_sub(u64::from(points));
         state.refused += u64::from(refused);
     }
 
@@ -337,10 +338,10 @@ impl SpoolCatalog {
                 continue;
             };
 
-            let has_ended = sequence < cursor.floor;
+            let has_ended = sequence < cursor.first_unsent;
             let mut state = self.state.locked();
             state.read = before.with(&entry).points;
-            state.out += if has_ended { 0 } else { u64::from(entry.points) };
+            state.points_in_flight += if has_ended { 0 } else { u64::from(entry.points) };
             drop(state);
             if !has_ended && !take(StoredEntry { sequence, place: place_of(&record.meta), entry }) {
                 return Ok(SegmentReadEnd::Paused);

@@ -33,21 +33,21 @@ use super::{
 /// The format version of the directory.
 const FORMAT: u32 = 1;
 /// The start of the `identity` file, which names the spool's cluster and database.
-const TITLE: &str = "quorate spool ";
+const IDENTITY_HEADER: &str = "quorate spool ";
 /// The name prefix of segments that are kept because they are damaged.
-const DAMAGED: &str = "damaged-";
+const DAMAGED_PREFIX: &str = "damaged-";
 /// If a crash interrupted an append, the unfinished end of the file is saved for inspection. These
 /// saved copies may take at most 1/`UNFINISHED_PARTS` of a spool's size limit.
 const UNFINISHED_PARTS: u64 = 16;
 /// The subdirectory in which refused points are saved.
-const REFUSED: &str = "refused";
+const REFUSED_DIR: &str = "refused";
 /// The ending of the files in `refused/`, after their number.
 const REFUSED_ENDING: &str = ".lp";
 /// The file in `refused/` in which the next one is prepared. An operator corrects files there, and
 /// may well save a copy under the usual name of a draft, which ends in `.new`.
 const REFUSED_DRAFT: &str = ".quorate-draft";
 /// The file that records how the versions of records were replaced after a clock correction.
-const RENEWED: &str = "renewed";
+const RENEWED_FILE: &str = "renewed";
 /// The maximum number of bytes read from the `renewed` file. That is enough for half a million
 /// clock corrections.
 const MAX_RENEWED: usize = 16 << 20;
@@ -88,7 +88,7 @@ pub(super) struct OpenedSpoolFiles {
     pub(super) floor: u64,
     /// Bytes of the files that are kept only for inspection: damaged segments, appends that a crash
     /// interrupted, and refused points.
-    pub(super) aside: u64,
+    pub(super) set_aside_bytes: u64,
     pub(super) next_refused: u64,
 }
 
@@ -138,13 +138,13 @@ impl SpoolDirectory {
             last: LastSpoolRecord::default(),
             renewals: SpoolRenewals::default(),
             floor: 0,
-            aside: 0,
+            set_aside_bytes: 0,
             next_refused: 1,
         };
 
         for entry in self.disk.read_directory(&self.path).map_err(failed)? {
             let path = self.path.join(&entry.name);
-            let kept = entry.name.strip_prefix(DAMAGED);
+            let kept = entry.name.strip_prefix(DAMAGED_PREFIX);
             let Some(number) = name::parse(kept.unwrap_or(&entry.name)) else { continue };
             opened.next_number = opened.next_number.max(number.saturating_add(1));
             if kept.is_none() && !entry.directory {
@@ -154,10 +154,10 @@ impl SpoolDirectory {
         opened.segments.cold_sort_by_key(|segment| segment.header.number);
 
         opened.floor = self.floor(&opened.segments);
-        self.settle(&mut opened, max_bytes / UNFINISHED_PARTS).map_err(failed)?;
+        self.recover_last_segment(&mut opened, max_bytes / UNFINISHED_PARTS).map_err(failed)?;
         self.find_last(&mut opened).map_err(failed)?;
         opened.next_refused = self.open_refused().map_err(failed)?;
-        opened.aside = self.aside().map_err(failed)?;
+        opened.set_aside_bytes = self.measure_set_aside_bytes().map_err(failed)?;
         opened.renewals = self.renewals(opened.totals.points > 0).map_err(failed)?;
         Ok(opened)
     }
@@ -167,7 +167,7 @@ impl SpoolDirectory {
     /// records by number, and an empty spool starts its numbering again, so the file would match
     /// the wrong records.
     fn renewals(&self, has_records: bool) -> io::Result<SpoolRenewals> {
-        let path = self.path.join(RENEWED);
+        let path = self.path.join(RENEWED_FILE);
         let bytes = match self.disk.open(&path, Open::Read) {
             Ok(file) => read_bytes(&*file, MAX_RENEWED)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -189,7 +189,7 @@ impl SpoolDirectory {
     /// Durably replaces the file `renewed`, which says how the versions of records were replaced
     /// after clock corrections.
     pub(super) fn save_renewals(&self, renewals: &SpoolRenewals) -> io::Result<()> {
-        disk::replace(&*self.disk, &self.path.join(RENEWED), &renewals.encode())
+        disk::replace(&*self.disk, &self.path.join(RENEWED_FILE), &renewals.encode())
     }
 
     /// The free bytes of the disk. Unknown free space counts as enough.
@@ -200,10 +200,11 @@ impl SpoolDirectory {
     /// Measures the current size of damaged segments, unfinished writes and refused points. An
     /// operator may move, replace or protect these files at any time, so a file that cannot be
     /// opened counts as empty.
-    pub(super) fn aside(&self) -> io::Result<u64> {
+    pub(super) fn measure_set_aside_bytes(&self) -> io::Result<u64> {
         let mut files = Vec::new();
         for entry in self.disk.read_directory(&self.path)? {
-            let is_damaged = entry.name.strip_prefix(DAMAGED).and_then(name::parse).is_some();
+            let is_damaged =
+                entry.name.strip_prefix(DAMAGED_PREFIX).and_then(name::parse).is_some();
             let is_unfinished = tail::number_of_copy(&entry.name).is_some();
             if !entry.directory && (is_damaged || is_unfinished) {
                 files.push(self.path.join(&entry.name));
@@ -213,7 +214,7 @@ impl SpoolDirectory {
         for entry in self.refused_entries()? {
             let is_ours = entry.name.strip_suffix(REFUSED_ENDING).and_then(name::parse).is_some();
             if !entry.directory && is_ours {
-                files.push(self.path.join(REFUSED).join(&entry.name));
+                files.push(self.path.join(REFUSED_DIR).join(&entry.name));
             }
         }
 
@@ -225,7 +226,7 @@ impl SpoolDirectory {
     fn refused_entries(&self) -> io::Result<Vec<disk::Entry>> {
         use io::ErrorKind::{NotADirectory, NotFound};
 
-        match self.disk.read_directory(&self.path.join(REFUSED)) {
+        match self.disk.read_directory(&self.path.join(REFUSED_DIR)) {
             Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(Vec::new()),
             entries => entries,
         }
@@ -237,7 +238,7 @@ impl SpoolDirectory {
         let entries = self.refused_entries()?;
         if entries.iter().any(|entry| entry.name == REFUSED_DRAFT) {
             // A draft that stays is overwritten by the next one.
-            let _ = self.disk.remove(&self.path.join(REFUSED).join(REFUSED_DRAFT));
+            let _ = self.disk.remove(&self.path.join(REFUSED_DIR).join(REFUSED_DRAFT));
         }
 
         // A file that an operator has given another ending keeps its number, so that the names stay
@@ -274,7 +275,11 @@ impl SpoolDirectory {
 
     /// Finds the end of the last segment, makes its records durable, and cleans up a write that a
     /// crash left unfinished.
-    fn settle(&self, opened: &mut OpenedSpoolFiles, max_bytes: u64) -> io::Result<()> {
+    fn recover_last_segment(
+        &self,
+        opened: &mut OpenedSpoolFiles,
+        max_bytes: u64,
+    ) -> io::Result<()> {
         let Some(last) = opened.segments.last_mut() else { return Ok(()) };
         let disk = &*self.disk;
         let directory = &self.path;
@@ -351,7 +356,7 @@ impl SpoolDirectory {
         // The file `sent` is only an optimisation. Without it, records that the cluster already has
         // are sent again, which is harmless.
         let Ok(Some(bytes)) = read() else { return 0 };
-        let noted = segments.iter().find_map(|segment| noted(&segment.header, &bytes));
+        let noted = segments.iter().find_map(|segment| decode_sent_file(&segment.header, &bytes));
         noted.unwrap_or(0)
     }
 
@@ -364,7 +369,7 @@ impl SpoolDirectory {
     /// Renames a damaged segment, so that it is no longer read but can be inspected.
     pub(super) fn keep_damaged(&self, number: u64) -> io::Result<()> {
         let name = name::of(number);
-        let kept = self.path.join(format!("{DAMAGED}{name}"));
+        let kept = self.path.join(format!("{DAMAGED_PREFIX}{name}"));
         self.disk.rename(&self.path.join(name), &kept)?;
         tracing::error!(file = %kept.display(), "kept a damaged file of a spool for inspection; \
             delete it when you no longer need it");
@@ -373,7 +378,7 @@ impl SpoolDirectory {
 
     /// Saves refused points as a file of line protocol, and returns its path.
     pub(super) fn keep_refused(&self, number: u64, text: &[u8]) -> io::Result<PathBuf> {
-        let refused = self.path.join(REFUSED);
+        let refused = self.path.join(REFUSED_DIR);
         self.disk.create_directory(&refused)?;
         self.disk.sync_directory(&self.path)?;
 
@@ -416,7 +421,8 @@ impl SpoolDirectory {
         }
 
         let mut lines = found.lines();
-        let format = lines.next().and_then(|line| line.strip_prefix(TITLE)?.parse::<u32>().ok());
+        let format =
+            lines.next().and_then(|line| line.strip_prefix(IDENTITY_HEADER)?.parse::<u32>().ok());
         if format.is_some_and(|format| format > FORMAT) {
             return Err(SpoolError::Newer(self.path.clone()));
         }
@@ -444,7 +450,7 @@ impl SpoolOwner {
 
     fn text(&self) -> String {
         let Self { cluster, database } = self.escaped();
-        format!("{TITLE}{FORMAT}\ncluster {cluster}\ndatabase {database}\n")
+        format!("{IDENTITY_HEADER}{FORMAT}\ncluster {cluster}\ndatabase {database}\n")
     }
 }
 
@@ -505,7 +511,7 @@ pub(super) fn note(header: &Header, floor: u64) -> [u8; SENT_FILE_BYTES] {
 }
 
 /// Decodes the `sent` file. Returns `None` if it is damaged or refers to another segment.
-pub(super) fn noted(header: &Header, bytes: &[u8; SENT_FILE_BYTES]) -> Option<u64> {
+pub(super) fn decode_sent_file(header: &Header, bytes: &[u8; SENT_FILE_BYTES]) -> Option<u64> {
     let floor = u64::from_le_bytes(bytes.get(8..16)?.try_into().ok()?);
     (note(header, floor) == *bytes).then_some(floor)
 }

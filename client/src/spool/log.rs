@@ -70,7 +70,7 @@ struct UnsyncedRecord {
     /// The record's index in the commit group.
     index: usize,
     sequence: u64,
-    before: SpoolTotals,
+    totals_before: SpoolTotals,
     in_flight: Option<DirectWriteAck>,
 }
 
@@ -198,7 +198,7 @@ impl SpoolLog {
         // that shows how far it was synced.
         let needed = header::LENGTH + proof::MARK + record::total(entry.encoded_len() as u64);
         if bytes + needed > self.max_bytes
-            && let Ok(aside) = self.directory.aside()
+            && let Ok(aside) = self.directory.measure_set_aside_bytes()
         {
             // Measure the files again, because an operator may have deleted damaged or refused
             // ones.
@@ -265,7 +265,7 @@ impl SpoolLog {
         writer.push(&meta, &entry.encode(before));
         self.next_sequence += 1;
         self.totals = before.with(entry);
-        Some(UnsyncedRecord { index, sequence, before, in_flight })
+        Some(UnsyncedRecord { index, sequence, totals_before: before, in_flight })
     }
 
     /// Syncs the pushed records and makes them readable. On failure, sets the error as their
@@ -274,7 +274,7 @@ impl SpoolLog {
         let Some(writer) = self.writer.as_mut() else { return };
         let Some(first) = pushed.first() else { return };
         let sequence = first.sequence;
-        let before = first.before;
+        let before = first.totals_before;
         let error = match writer.flush() {
             Ok(()) => {
                 let in_flight = pushed.drain(..);

@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The first line of a note. No point has such a line, because it lacks fields.
-const TITLE: &str = "refused\n";
+const NOTE_HEADER: &str = "refused\n";
 
 /// The reasons of a record may take this many bytes more than its lines. Beyond that, each is
 /// truncated.
@@ -16,7 +16,7 @@ const SPARE_BYTES: usize = 4 << 10;
 
 /// Encodes the note for lines of `line_bytes` bytes, with one reason for each point.
 pub(super) fn encode(reasons: &[String], line_bytes: usize) -> Vec<u8> {
-    let mut note = format!("{TITLE}#");
+    let mut note = format!("{NOTE_HEADER}#");
     let mut numbers = BTreeMap::new();
     let mut different = Vec::new();
     for reason in reasons {
@@ -38,9 +38,11 @@ pub(super) fn encode(reasons: &[String], line_bytes: usize) -> Vec<u8> {
 /// Decodes the note at the start of `text`. Returns the reason for each point, and the length of
 /// the note. Both are empty if there is no note, and the result is `None` if the note is malformed.
 pub(super) fn decode(text: &[u8]) -> Option<(Vec<Arc<str>>, usize)> {
-    let Some(rest) = text.strip_prefix(TITLE.as_bytes()) else { return Some((Vec::new(), 0)) };
+    let Some(rest) = text.strip_prefix(NOTE_HEADER.as_bytes()) else {
+        return Some((Vec::new(), 0));
+    };
     let mut lines = rest.split_inclusive(|byte| *byte == b'\n');
-    let mut length = TITLE.len();
+    let mut length = NOTE_HEADER.len();
     let mut next_comment = || {
         let line = lines.next()?;
         length += line.len();

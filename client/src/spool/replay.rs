@@ -49,15 +49,15 @@ pub(crate) struct SpoolReplay {
     open: BTreeSet<u64>,
     /// The sequence number of the oldest unfinished record, as last reported to the `SpoolStore`,
     /// which may remove all earlier records.
-    floor: u64,
+    oldest_unfinished: u64,
     in_flight: JoinSet<RecordDelivery>,
     /// For each record in flight, its position in the order of writes, and its sequence number in
     /// the spool.
     sending: BTreeSet<(u64, u64)>,
     /// Records whose points the cluster has refused while an earlier record is still in flight.
     /// They wait here for that record, so that refused lines are saved in their original order.
-    early: BTreeMap<(u64, u64), RecordDelivery>,
-    /// Bytes of lines in flight and in `early`.
+    refused_out_of_order: BTreeMap<(u64, u64), RecordDelivery>,
+    /// Bytes of lines in flight and in `refused_out_of_order`.
     bytes: usize,
     refusals: UnsavedRefusals,
     /// Whether this task must stop sending, because a record could not be sent while the writer was
@@ -80,10 +80,10 @@ impl SpoolReplay {
             cursor: recovered.cursor,
             open: recovered.first.iter().map(|stored| stored.sequence).collect(),
             ready: recovered.first.into(),
-            floor: 0,
+            oldest_unfinished: 0,
             in_flight: JoinSet::new(),
             sending: BTreeSet::new(),
-            early: BTreeMap::new(),
+            refused_out_of_order: BTreeMap::new(),
             bytes: 0,
             refusals: UnsavedRefusals::default(),
             is_over: false,
@@ -113,7 +113,7 @@ impl SpoolReplay {
                 () = store.stopped.cancelled() => return,
                 () = core.cancel.cancelled() => return,
                 Some(sent) = self.in_flight.join_next() => match sent {
-                    Ok(sent) => self.note(sent).await,
+                    Ok(sent) => self.handle_delivery(sent).await,
                     Err(error) => {
                         // Only a bug can make a send task fail. The next writer that opens the
                         // spool sends the remaining records.
@@ -123,7 +123,8 @@ impl SpoolReplay {
                     }
                 },
                 () = store.closing.cancelled(), if is_idle => {}
-                () = store.catalog.more.notified(), if self.has_room() && self.cursor.failures == 0 => {}
+                () = store.catalog.records_available.notified(),
+                    if self.has_room() && self.cursor.failures == 0 => {}
                 () = sleep(RETRY_DELAY), if self.cursor.failures > 0 => {}
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     self.keep_refused().await;
@@ -154,7 +155,7 @@ impl SpoolReplay {
     }
 
     /// Handles the result of sending one record.
-    async fn note(&mut self, sent: RecordDelivery) {
+    async fn handle_delivery(&mut self, sent: RecordDelivery) {
         let key = (sent.place, sent.sequence);
         // A record that was given up stays in the spool, and so do the later ones. The next writer
         // saves their refused points, so they must keep waiting here, or they would be saved once
@@ -164,7 +165,7 @@ impl SpoolReplay {
         }
 
         if sent.refused.points > 0 {
-            self.early.insert(key, sent);
+            self.refused_out_of_order.insert(key, sent);
         } else {
             self.bytes -= sent.bytes;
             if sent.has_ended {
@@ -173,7 +174,7 @@ impl SpoolReplay {
                 self.is_over = true;
             }
         }
-        while let Some(first) = self.early.first_entry()
+        while let Some(first) = self.refused_out_of_order.first_entry()
             && self.sending.first().is_none_or(|earliest| earliest > first.key())
         {
             let sent = first.remove();
@@ -194,8 +195,8 @@ impl SpoolReplay {
                 .increment(refused.into());
         }
         let floor = self.open.first().copied().unwrap_or(self.cursor.sequence);
-        if floor > self.floor {
-            self.floor = floor;
+        if floor > self.oldest_unfinished {
+            self.oldest_unfinished = floor;
             self.sender.store.ended(floor).await;
         }
     }

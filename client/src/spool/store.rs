@@ -31,7 +31,7 @@ use crate::core::versions::VersionRenewal;
 
 /// The limits of group commit. `group_bytes` is the amount that one sync covers, which the last
 /// record may exceed. `queue_bytes` is the amount that may wait for a sync.
-const LIMITS: Limits = Limits { group_bytes: 4 << 20, queue_bytes: 16 << 20 };
+const GROUP_COMMIT_LIMITS: Limits = Limits { group_bytes: 4 << 20, queue_bytes: 16 << 20 };
 /// Bytes of lines that are read at once.
 const READ_BYTES: usize = 1 << 20;
 /// The assumed maximum distance, in writes, by which a record can be appended out of order. Batches
@@ -47,7 +47,7 @@ pub(crate) struct SpoolStore {
     /// The offset between two numberings of writes, given as the two numbers of one write. The
     /// first is its number in this client (its ticket). The second is its number in the spool (its
     /// place), which survives restarts.
-    origin: (u64, u64),
+    numbering_origin: (u64, u64),
     renewals: Mutex<SpoolRenewals>,
     /// How long the cluster may take before points go to the disk.
     pub(crate) cluster_timeout: Duration,
@@ -121,8 +121,12 @@ impl SpoolStore {
         });
         let mut opened = directory.open(owner, spool.max_bytes)?;
         let segments = std::mem::take(&mut opened.segments);
-        let catalog =
-            SpoolCatalog::new(segments, opened.next_sequence, opened.totals.points, opened.aside);
+        let catalog = SpoolCatalog::new(
+            segments,
+            opened.next_sequence,
+            opened.totals.points,
+            opened.set_aside_bytes,
+        );
         let catalog = Arc::new(catalog);
 
         // Read the first record now. It stores how many points came before it, which is needed to
@@ -147,7 +151,7 @@ impl SpoolStore {
         let max_bytes = spool.max_bytes;
         let log =
             SpoolLog::new(Arc::clone(&directory), Arc::clone(&catalog), opened, max_bytes, salt);
-        let committer = Committer::start(log, spool.executor, "quorate-spool", LIMITS);
+        let committer = Committer::start(log, spool.executor, "quorate-spool", GROUP_COMMIT_LIMITS);
         let committer = committer
             .map_err(|source| SpoolError::Io { folder: spool.directory.clone(), source })?;
 
@@ -155,7 +159,7 @@ impl SpoolStore {
             directory,
             catalog,
             committer,
-            origin: (0, places.end),
+            numbering_origin: (0, places.end),
             renewals: Mutex::new(renewals),
             cluster_timeout: spool.cluster_timeout,
             close_timeout: spool.close_timeout,
@@ -171,13 +175,13 @@ impl SpoolStore {
     /// `ticket` is the first of the numbers that the client has reserved for the records in
     /// `recovered`.
     pub(crate) const fn number_from(&mut self, ticket: u64, recovered: &RecoveredSpool) {
-        self.origin = (ticket, recovered.places.start);
+        self.numbering_origin = (ticket, recovered.places.start);
     }
 
     /// Converts a write's number in this client to its number in the spool, which survives
     /// restarts. The write must have begun after the spool was opened.
     const fn place(&self, ticket: u64) -> u64 {
-        self.origin.1.saturating_add(ticket.saturating_sub(self.origin.0))
+        self.numbering_origin.1.saturating_add(ticket.saturating_sub(self.numbering_origin.0))
     }
 
     /// The version with which a record is sent now.

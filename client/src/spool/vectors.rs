@@ -15,7 +15,7 @@ use quorate_segment::{
 
 use super::{
     Executor, Spool, SpoolOwner, SpoolStore,
-    directory::{note, noted},
+    directory::{decode_sent_file, note},
     entry::{SpoolEntry, SpoolTotals},
 };
 use crate::core::versions::VersionRenewal;
@@ -112,10 +112,10 @@ fn how_far_it_was_sent_is_noted_as_specified() {
         let sequence = vector.number("sequence");
         assert_eq!(note(&header, sequence)[..], vector.bytes, "{}", vector.name);
         let mut bytes = *vector.bytes.first_chunk().unwrap();
-        assert_eq!(noted(&header, &bytes), Some(sequence), "{}", vector.name);
+        assert_eq!(decode_sent_file(&header, &bytes), Some(sequence), "{}", vector.name);
         let other = Header { salt: header.salt + 1, ..header };
-        assert_eq!(noted(&other, &bytes), None, "{}: of another segment", vector.name);
+        assert_eq!(decode_sent_file(&other, &bytes), None, "{}: of another segment", vector.name);
         bytes[9] ^= 1;
-        assert_eq!(noted(&header, &bytes), None, "{}: damaged", vector.name);
+        assert_eq!(decode_sent_file(&header, &bytes), None, "{}: damaged", vector.name);
     }
 }

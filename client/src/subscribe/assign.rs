@@ -94,7 +94,7 @@ pub(super) async fn run(shared: &Arc<SharedSubscriptionState>, stop: &Cancellati
         // check periodically for as long as any announced batch has not arrived.
         let lag_check = async {
             if !shared.shards.locked().has_pending() {
-                shared.named.notified().await;
+                shared.batch_announced.notified().await;
             }
             sleep(shared.options.patience.max(MIN_LAG_TIMEOUT) / 4).await;
         };
@@ -103,7 +103,7 @@ pub(super) async fn run(shared: &Arc<SharedSubscriptionState>, stop: &Cancellati
             true = async { maps.wait_for(is_changed).await.is_ok() } => {}
             Ok(()) = peers.changed() => {}
             Ok(()) = reloads.changed() => {}
-            () = shared.changed.notified() => {}
+            () = shared.replan_needed.notified() => {}
             () = lag_check => {}
             () = sleep_until(again.unwrap_or_else(Instant::now)), if again.is_some() => {}
         }

@@ -77,7 +77,7 @@ impl StoredBatch {
 
     /// Whether the batch has a measurement that passes the filter.
     pub(super) fn is_wanted(&self) -> bool {
-        self.filter.finds(&self.encoded)
+        self.filter.matches_batch(&self.encoded)
     }
 
     /// Decodes the batch. Yields the canonical key of each series with its rows in order of time.

@@ -19,7 +19,7 @@ use quorate_protocol::{
 
 /// The subscription id that stands for all subscriptions. A batch that is remembered under this id
 /// counts as received by every subscription that shares the set.
-const ALL: u32 = u32::MAX;
+const ALL_SUBSCRIPTIONS: u32 = u32::MAX;
 
 /// Identifies a batch across its owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -74,20 +74,21 @@ impl SeenBatches {
     /// Creates the view for another subscription, which has seen no batch yet.
     pub(super) fn join(&self) -> Self {
         let mut set = self.set.locked();
-        set.members = (set.members + 1) % ALL;
+        set.members = (set.members + 1) % ALL_SUBSCRIPTIONS;
         Self { set: Arc::clone(&self.set), member: set.members }
     }
 
     /// Returns a view for marking batches as received by all subscriptions that share the set.
     pub(super) fn of_all(&self) -> Self {
-        Self { set: Arc::clone(&self.set), member: ALL }
+        Self { set: Arc::clone(&self.set), member: ALL_SUBSCRIPTIONS }
     }
 
     /// Remembers a batch, and returns whether it is new.
     pub(super) fn insert(&mut self, name: ReceivedBatchName) -> bool {
         let mut set = self.set.locked();
         let name = ReceivedBatchName { member: self.member, ..name };
-        if set.names.contains(&ReceivedBatchName { member: ALL, ..name }) || !set.names.insert(name)
+        if set.names.contains(&ReceivedBatchName { member: ALL_SUBSCRIPTIONS, ..name })
+            || !set.names.insert(name)
         {
             return false;
         }
@@ -102,7 +103,7 @@ impl SeenBatches {
 
     pub(super) fn contains(&self, name: &ReceivedBatchName) -> bool {
         let set = self.set.locked();
-        [self.member, ALL]
+        [self.member, ALL_SUBSCRIPTIONS]
             .into_iter()
             .any(|member| set.names.contains(&ReceivedBatchName { member, ..*name }))
     }

@@ -29,7 +29,7 @@ impl MeasurementFilter {
     }
 
     /// Whether a batch has a wanted measurement.
-    pub(super) fn finds(&self, batch: &EncodedBatch) -> bool {
+    pub(super) fn matches_batch(&self, batch: &EncodedBatch) -> bool {
         let any = |names: Vec<&[u8]>| names.into_iter().any(|name| self.wants(name));
         self.0.is_none() || batch.measurement_names().map_or(true, any)
     }

@@ -97,7 +97,7 @@ async fn release_in_time(shared: &SharedSubscriptionState) {
         let next = shared.shards.locked().next_release();
         match next {
             Some(at) => sleep_until(at.max(Instant::now() + POLL_INTERVAL)).await,
-            None => shared.held.notified().await,
+            None => shared.batch_held_back.notified().await,
         }
         release(shared);
     }

@@ -57,7 +57,7 @@ pub(super) struct SubscribedShards {
     reorder_buffer: Option<ReorderBuffer>,
     /// When the subscription last stopped taking batches from an owner because the consumer was too
     /// slow. Only the time since then counts when the subscription decides whether an owner lags.
-    paused: Option<Instant>,
+    paused_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -91,7 +91,7 @@ struct FollowedReplica {
     begun: bool,
     /// Whether the current request asks for the content of the batches, and not only for their
     /// identifiers.
-    whole: bool,
+    requests_content: bool,
 }
 
 /// A failed node, which is not asked again before `until`.
@@ -113,7 +113,7 @@ pub(super) struct AnswerActions {
     pub(super) begun: bool,
     /// The owner has skipped some announcements of batches. The request must be sent again, from
     /// the last journal position up to which nothing is missing.
-    pub(super) again: bool,
+    pub(super) must_resend: bool,
 }
 
 /// The reason why a subscription has not finished starting.
@@ -182,7 +182,7 @@ impl SubscribedShards {
             starting: true,
             planned: false,
             reorder_buffer: None,
-            paused: None,
+            paused_at: None,
         }
     }
 
@@ -228,8 +228,9 @@ impl SubscribedShards {
             let waiting = owners.iter().filter(|node| usable(node)).filter_map(|node| {
                 let owner = shard.owners.get(node)?;
                 let (_, _, named, _) = owner.pending.front()?;
-                let since = self.paused.map_or(*named, |paused| paused.max(*named));
-                (!owner.whole && since + self.lag_timeout <= now).then_some((*named, *node))
+                let since = self.paused_at.map_or(*named, |paused| paused.max(*named));
+                (!owner.requests_content && since + self.lag_timeout <= now)
+                    .then_some((*named, *node))
             });
             if let Some((_, ahead)) = waiting.min() {
                 shard.source = Some(ahead);
@@ -260,7 +261,7 @@ impl SubscribedShards {
             // again in its new answer.
             owner.pending.clear();
             owner.begun = false;
-            owner.whole = *whole;
+            owner.requests_content = *whole;
             let first = owner.floor.is_none();
             let (after, bodies) = match (first, *whole) {
                 (true, _) if shard.is_new => (Some(Sequence(0)), Bodies::All),
@@ -313,7 +314,7 @@ impl SubscribedShards {
             owner.begun = true;
             actions.begun = true;
             self.failed.remove(&node);
-            if owner.whole && owner.unproven && is_due {
+            if owner.requests_content && owner.unproven && is_due {
                 actions.gap =
                     Some(Gap { shard: notice.shard, reason: GapReason::Unknown, missed: None });
                 // This gap also covers the batches that other owners may have had until now.
@@ -325,8 +326,8 @@ impl SubscribedShards {
         }
 
         if notice.missed > 0 {
-            if !owner.whole {
-                actions.again = true;
+            if !owner.requests_content {
+                actions.must_resend = true;
                 return actions;
             }
             let missed = Some(notice.missed);
@@ -334,11 +335,11 @@ impl SubscribedShards {
         }
 
         let name = ReceivedBatchName::from(notice);
-        if owner.whole && body && self.reorder_buffer.is_some() {
+        if owner.requests_content && body && self.reorder_buffer.is_some() {
             // A forwarding subscription holds the batch back for ordering. So do not mark it as
             // seen yet: `SubscribedShards::release` does that when it delivers the batch.
             actions.deliver = !self.seen.contains(&name);
-        } else if owner.whole {
+        } else if owner.requests_content {
             actions.deliver = self.seen.insert(name) && body;
         }
 

@@ -59,7 +59,7 @@ pub(super) async fn run(
             tracing::debug!(node = shared.core.name_of(node), %why, "the subscription switches to other replicas for the shards of this node");
             let reason = why.of(&shared.core.name_of(node));
             let until = shared.shards.locked().failed(node, why.code(), reason, Instant::now());
-            shared.changed.notify_one();
+            shared.replan_needed.notify_one();
             shared.progress.notify_one();
             // Back off before asking this node again. Meanwhile the `assign` task, which was just
             // notified, may give this node's shards to other owners.
@@ -230,18 +230,18 @@ fn take(
         forwarding::release(shared);
     }
     if taken.deliver {
-        shared.held.notify_one();
+        shared.batch_held_back.notify_one();
     }
     if taken.gap.is_some() || taken.deliver {
         shared.wake_consumer();
     }
     if notice.length > 0 && body.is_empty() {
-        shared.named.notify_one();
+        shared.batch_announced.notify_one();
     }
     if taken.begun {
         shared.progress.notify_one();
     }
-    Ok(taken.again)
+    Ok(taken.must_resend)
 }
 
 /// The time range of a shard's group, or all times if the client's map does not have the shard yet.

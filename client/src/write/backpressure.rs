@@ -21,7 +21,8 @@ impl WriteCoordinator<'_> {
             return Some(reservation);
         }
         if bytes <= self.core.config.spare_bytes() / 4
-            && let Some(reservation) = BudgetReservation::at_once(&self.core.spare, bytes)
+            && let Some(reservation) =
+                BudgetReservation::at_once(&self.core.small_write_budget, bytes)
         {
             return Some(reservation);
         }

@@ -105,7 +105,7 @@ pub(super) struct WriteCoordinator<'a> {
     pub(super) started: Instant,
     pub(super) version: Version,
     /// Whether `version` is fixed, so that all attempts are sent with it.
-    pub(super) stamped: bool,
+    pub(super) is_version_fixed: bool,
     /// The time against which the retention of rows is checked: the client's clock, or the time by
     /// which the cluster expires data if that is earlier.
     pub(super) latest_time: u64,
@@ -116,7 +116,7 @@ pub(super) struct WriteCoordinator<'a> {
     /// `Writer`, which retries a batch with further calls that share one `ticket`.
     pub(super) ends_ticket: bool,
     /// The dropped fields whose values this write leaves out.
-    pub(super) drops: DroppedNames,
+    pub(super) dropped_fields: DroppedNames,
     convert_integers: bool,
     /// A guard that announces the types that this write wants for its new fields, until the fields
     /// are registered. A later write of this client that wants different types for those fields
@@ -154,11 +154,11 @@ impl<'a> WriteCoordinator<'a> {
             create: None,
             started,
             version: options.version.unwrap_or(Version(0)),
-            stamped: options.version.is_some(),
+            is_version_fixed: options.version.is_some(),
             latest_time: core.env.clock.wall_ns(),
             ticket: options.version.is_none().then(|| Arc::new(core.versions.begin())),
             ends_ticket: true,
-            drops: DroppedNames::default(),
+            dropped_fields: DroppedNames::default(),
             convert_integers: options.convert_integers,
             claim: None,
             recorder: HistoryRecorder::new(options.history_bytes, database, level, || {
@@ -401,17 +401,17 @@ impl<'a> WriteCoordinator<'a> {
         let all_tried = self.first_dials().await;
         self.core.check_versions(self.halfway_deadline()).await;
         self.take_version();
-        if self.stamped {
+        if self.is_version_fixed {
             return self.route(map, database, policy, only);
         }
         let routed = self.route(map, database, policy, only);
         if routed.shards.is_empty() {
             return routed;
         }
-        self.stamped = true;
+        self.is_version_fixed = true;
         if !all_tried {
             let owners: Vec<_> = routed.shards.iter().map(|shard| shard.owners.clone()).collect();
-            self.core.heard(&owners, self.halfway_deadline()).await;
+            self.core.wait_for_highest_versions(&owners, self.halfway_deadline()).await;
         }
         self.version = self.ticket.as_deref().map_or(self.version, WriteOrderTicket::send);
         routed
@@ -421,7 +421,7 @@ impl<'a> WriteCoordinator<'a> {
         if let Some(version) = self.ticket.as_deref().map(WriteOrderTicket::version) {
             // A write that was sent keeps its version, unless a clock correction has replaced it
             // with a lower one.
-            self.version = if self.stamped { version.min(self.version) } else { version };
+            self.version = if self.is_version_fixed { version.min(self.version) } else { version };
         }
     }
 
@@ -447,7 +447,8 @@ impl<'a> WriteCoordinator<'a> {
             };
         };
         let schema = map.schema(database, policy.id);
-        let rules = FieldRules { drops: &self.drops, convert_integers: self.convert_integers };
+        let rules =
+            FieldRules { drops: &self.dropped_fields, convert_integers: self.convert_integers };
         let routed = route(database, schema, policy, self.batch, self.latest_time, rules, only);
         if !routed.new_fields.is_empty() && self.claim.is_none() {
             self.claim_fields(schema, policy.id);

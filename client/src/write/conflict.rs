@@ -19,10 +19,10 @@ pub struct TypeConflict<'a> {
     pub(super) schema: Schema<'a>,
     pub(super) measurement: &'a [u8],
     pub(super) field: &'a Field,
-    pub(super) given: FieldType,
+    pub(super) written_type: FieldType,
 }
 
-const SHARED: &str = "the policies of this database share their types until an upgrade of all nodes has separated them";
+const SHARED_TYPES_REASON: &str = "the policies of this database share their types until an upgrade of all nodes has separated them";
 
 impl<'a> TypeConflict<'a> {
     /// The conflict of a value of the type `given` with its field, if it has one. `None` is the
@@ -40,7 +40,7 @@ impl<'a> TypeConflict<'a> {
         let policy = database.policy_named(policy)?;
         let schema = map.schema(database, policy.id);
         let field = schema.field(measurement, field).filter(|field| field.kind != given)?;
-        Some(Self { database, policy, schema, measurement, field, given })
+        Some(Self { database, policy, schema, measurement, field, written_type: given })
     }
 
     /// Names the field and both types.
@@ -49,7 +49,7 @@ impl<'a> TypeConflict<'a> {
         let field = String::from_utf8_lossy(&self.field.name);
         let measurement = String::from_utf8_lossy(self.measurement);
         let stored = self.field.kind.name();
-        format!("field {field:?} of {measurement:?} is {stored}, not {}", self.given.name())
+        format!("field {field:?} of {measurement:?} is {stored}, not {}", self.written_type.name())
     }
 
     /// What to do about a sender's value. `converts_integers` says whether the field accepts the
@@ -60,7 +60,7 @@ impl<'a> TypeConflict<'a> {
 
         let stored = self.field.kind;
         let correct = format!("correct the sender, so that it writes the type {}", stored.name());
-        match (stored, self.given) {
+        match (stored, self.written_type) {
             (Float | Integer | Unsigned, Integer | Unsigned) if converts_integers => {
                 "correct the sender, because the field's type cannot hold this integer exactly"
                     .to_owned()
@@ -73,14 +73,14 @@ impl<'a> TypeConflict<'a> {
             (Unsigned, Integer) => {
                 format!("{correct}: with the suffix u in line protocol, and as a u64 in Rust")
             }
-            _ if self.is_shared() => format!("{correct}; {SHARED}"),
+            _ if self.is_shared() => format!("{correct}; {SHARED_TYPES_REASON}"),
             (Integer | Unsigned, Float)
             | (Text | Boolean, Float | Integer | Unsigned)
             | (Text, Boolean) => {
                 format!(
                     "{correct}; if {} is the right type, '{}' converts the stored values",
-                    self.given.name(),
-                    self.conversion("")
+                    self.written_type.name(),
+                    self.rewrite_command("")
                 )
             }
             // A conversion would turn all good numbers into the type of one stray value.
@@ -93,15 +93,15 @@ impl<'a> TypeConflict<'a> {
     #[must_use]
     pub fn advice_for_query(&self, has_values: bool) -> String {
         if self.is_shared() {
-            return format!("give the column another name with AS; {SHARED}");
+            return format!("give the column another name with AS; {SHARED_TYPES_REASON}");
         }
 
         // The query is the only sender of its results, and none of them is lost, because it repeats
         // its failed runs.
         let remedy = if has_values {
-            format!("convert its results with '{}'", self.conversion(" --senders-stopped"))
+            format!("convert its results with '{}'", self.rewrite_command(" --senders-stopped"))
         } else {
-            format!("free the type of this empty field with '{}'", self.drop())
+            format!("free the type of this empty field with '{}'", self.drop_command())
         };
         format!("correct the query, or {remedy}")
     }
@@ -115,23 +115,24 @@ impl<'a> TypeConflict<'a> {
             && own.zip(shared).is_some_and(|(own, shared)| std::ptr::eq(own, shared))
     }
 
-    fn conversion(&self, flags: &str) -> String {
+    fn rewrite_command(&self, flags: &str) -> String {
         format!(
             "quorate rewrite --as {}{flags} {} {} {} {}",
-            self.given.name(),
-            shell::option("--rp", plain(self.policy.name.as_bytes(), "POLICY")),
-            shell::option("--measurement", plain(self.measurement, "MEASUREMENT")),
-            shell::option("--field", plain(&self.field.name, "FIELD")),
-            shell::operand(plain(self.database.name.as_bytes(), "DB"))
+            self.written_type.name(),
+            shell::option("--rp", name_or_placeholder(self.policy.name.as_bytes(), "POLICY")),
+            shell::option("--measurement", name_or_placeholder(self.measurement, "MEASUREMENT")),
+            shell::option("--field", name_or_placeholder(&self.field.name, "FIELD")),
+            shell::operand(name_or_placeholder(self.database.name.as_bytes(), "DB"))
         )
     }
 
-    fn drop(&self) -> String {
-        let policy = shell::option("--rp", plain(self.policy.name.as_bytes(), "POLICY"));
+    fn drop_command(&self) -> String {
+        let policy =
+            shell::option("--rp", name_or_placeholder(self.policy.name.as_bytes(), "POLICY"));
         let names = [
-            plain(self.database.name.as_bytes(), "DB"),
-            plain(self.measurement, "MEASUREMENT"),
-            plain(&self.field.name, "FIELD"),
+            name_or_placeholder(self.database.name.as_bytes(), "DB"),
+            name_or_placeholder(self.measurement, "MEASUREMENT"),
+            name_or_placeholder(&self.field.name, "FIELD"),
         ];
         format!("quorate drop-field {policy} {}", shell::arguments(&names, ""))
     }
@@ -139,7 +140,7 @@ impl<'a> TypeConflict<'a> {
 
 /// People paste the advice into a shell, also from logs and JSON. So a name with special characters
 /// becomes a placeholder.
-fn plain<'a>(name: &'a [u8], placeholder: &'a str) -> &'a str {
+fn name_or_placeholder<'a>(name: &'a [u8], placeholder: &'a str) -> &'a str {
     let is_safe = |byte: &u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
     str::from_utf8(name).ok().filter(|_| name.iter().all(is_safe)).unwrap_or(placeholder)
 }

@@ -32,7 +32,7 @@ use tracing::Span;
 use self::message::{WriteMessageRefusal, write};
 pub(crate) use self::{
     event::ReplicaWriteEvent,
-    message::{carry, mark, refusal_detail},
+    message::{mark, refusal_detail, send_hints_only},
 };
 use crate::{
     core::ClientCore,
@@ -261,7 +261,7 @@ impl CopyTask {
             let error = match write(
                 &self.core,
                 &self.part,
-                self.extended(requirements),
+                self.extended_deadline(requirements),
                 self.owner,
                 true,
                 piggybacked,
@@ -272,7 +272,7 @@ impl CopyTask {
                     copy: Some(Answer { error: None, sequence, .. }), buffered, ..
                 }) => {
                     let owner = self.index;
-                    self.part.gate.keep_open();
+                    self.part.hint_gate.keep_open();
                     if let Some(pass) = pass {
                         pass.worked();
                     }
@@ -301,7 +301,7 @@ impl CopyTask {
             };
 
             if error.sent {
-                self.part.gate.keep_open();
+                self.part.hint_gate.keep_open();
             }
             self.core.note_failure(self.owner, error.code);
             let is_over = match error.code {
@@ -353,7 +353,7 @@ impl CopyTask {
                 }
             }
 
-            self.core.refusals.note(self.owner, error.code);
+            self.core.disk_refusals.note(self.owner, error.code);
             if cannot_store(error.code)
                 && !is_withdrawn
                 && let Some(pass) = pass
@@ -381,8 +381,8 @@ impl CopyTask {
     async fn hint(&self, mut holders: Vec<NodeId>, why: Code) {
         let mut backoff = Backoff::new(RETRY_PAUSE, Duration::from_secs(1));
         loop {
-            self.core.redialled(self.background_goal().deadline).await;
-            let candidates = self.candidates(&holders);
+            self.core.wait_for_redial(self.background_goal().deadline).await;
+            let candidates = self.hint_candidates(&holders);
             let wanted = self.requirements.hint_copies.saturating_sub(holders.len());
             if wanted == 0 || (candidates.is_empty() && !holders.is_empty()) {
                 return;
@@ -399,7 +399,7 @@ impl CopyTask {
                     break;
                 }
 
-                let Some(under_way) = self.part.gate.enter() else { return };
+                let Some(under_way) = self.part.hint_gate.enter() else { return };
                 let (done, wait) = oneshot::channel();
                 let mut piggybacked =
                     vec![PiggybackedHint { target: self.owner, done, under_way, why }];
@@ -462,7 +462,7 @@ impl CopyTask {
             if !closing {
                 self.send(ReplicaWriteEvent::NoHolder { owner: self.index, is_full }).await;
             }
-            if self.part.gate.closed() || self.is_owner_gone() {
+            if self.part.hint_gate.closed() || self.is_owner_gone() {
                 return;
             }
             if self.is_overdue() || self.core.cancel.is_cancelled() {
@@ -472,7 +472,7 @@ impl CopyTask {
             sleep(backoff.step()).await;
             // This attempt may store the part. Count it as a hint in flight, so that the write is
             // not reported as definitely failed meanwhile.
-            let Some(_under_way) = self.part.gate.enter() else { return };
+            let Some(_under_way) = self.part.hint_gate.enter() else { return };
             if self.core.is_live(self.owner)
                 && matches!(
                     self.store(None, &mut Vec::new(), self.background_goal()).await,
@@ -526,7 +526,7 @@ impl CopyTask {
     /// Leaves a repair mark for this owner on a co-owner. Falls back to a hint if no co-owner takes
     /// the mark.
     async fn mark(&self, why: Code) {
-        if self.part.gate.closed() {
+        if self.part.hint_gate.closed() {
             return;
         }
         let part = &self.part;
@@ -546,7 +546,7 @@ impl CopyTask {
     /// hint queue stays full while its target is down. The owner that gets the mark must have
     /// stored the part, because repair reads the part from there.
     async fn mark_instead_of_hint(&self, full: FullNode) -> bool {
-        if self.part.gate.closed() {
+        if self.part.hint_gate.closed() {
             return false;
         }
         // Try the node with the full hint queue first. When it refused the hint, it stored a repair
@@ -572,7 +572,7 @@ impl CopyTask {
 
     /// Live nodes that may keep a hint. Healthy nodes come first, and among equals co-owners come
     /// first.
-    fn candidates(&self, not: &[NodeId]) -> Vec<NodeId> {
+    fn hint_candidates(&self, not: &[NodeId]) -> Vec<NodeId> {
         let mut live = self.core.live();
         live.retain(|node| *node != self.owner && !not.contains(node));
         let owns = |node: &NodeId| self.part.owners.contains(node);
@@ -583,7 +583,7 @@ impl CopyTask {
     /// Extends the deadline of one attempt until the transport has had time to detect a dead
     /// connection. A dead owner then gets a hint, and is not mistaken for a slow owner, which gets
     /// a repair mark. The write's caller does not wait for the extra time.
-    fn extended(&self, requirements: WriteRequirements) -> WriteRequirements {
+    fn extended_deadline(&self, requirements: WriteRequirements) -> WriteRequirements {
         let rtt =
             self.core.connection(self.owner).map(|connection| connection.rtt()).unwrap_or_default();
         let usual = self.core.config.transport.mute_after;

@@ -120,7 +120,7 @@ impl WriteCoordinator<'_> {
 
         // The other fields of these rows are already stored, so a later failure must not be
         // reported as definite.
-        self.retries.doubtful.extend(again.iter().copied());
+        self.retries.possibly_stored.extend(again.iter().copied());
         again
     }
 

@@ -110,7 +110,7 @@ impl WriteCoordinator<'_> {
         rows.extend(conflicts.into_iter().flat_map(|failed| failed.rows));
         match drops {
             Ok(drops) => {
-                self.drops = drops;
+                self.dropped_fields = drops;
                 let map = self.core.topology.map();
                 let rows = selection(self.batch, rows.iter());
                 Some(self.send_known(&map, database, policy, Some(&rows)).await)
@@ -129,7 +129,7 @@ impl WriteCoordinator<'_> {
         policy: PolicyId,
     ) -> Result<DroppedNames, Error> {
         // A write whose version is not fixed yet will be newer than all drops.
-        if !self.stamped {
+        if !self.is_version_fixed {
             return Ok(DroppedNames::default());
         }
         let version = self.version;

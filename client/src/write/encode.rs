@@ -83,8 +83,14 @@ impl WriteCoordinator<'_> {
                     epoch: shard.epoch,
                 };
                 let rows: usize = selection.iter().map(Vec::len).sum();
-                let encoded =
-                    encode(self.batch, &conversions, &header, &selection, schema, &self.drops);
+                let encoded = encode(
+                    self.batch,
+                    &conversions,
+                    &header,
+                    &selection,
+                    schema,
+                    &self.dropped_fields,
+                );
                 let bytes = match encoded {
                     Ok(bytes) if bytes.len() <= MAX_PAYLOAD => bytes,
                     Ok(_) | Err(EncodeError::TooLarge { .. }) if rows > 1 => {
@@ -105,7 +111,7 @@ impl WriteCoordinator<'_> {
                         continue;
                     }
                     Err(EncodeError::Empty)
-                        if !self.drops.rows(self.batch, &selection).is_empty() =>
+                        if !self.dropped_fields.rows(self.batch, &selection).is_empty() =>
                     {
                         self.fail(row_ids(&selection), Code::Deleted, covered::REASON.to_owned());
                         continue;
@@ -143,7 +149,7 @@ impl WriteCoordinator<'_> {
                     to,
                     renewed: false,
                     is_stored: false.into(),
-                    gate: HintGate::default(),
+                    hint_gate: HintGate::default(),
                     coverage: CoveredRowsCollector::default(),
                     refusals: RefusedRowsCollector::default(),
                     reported: ReportedVersions::default(),
@@ -153,7 +159,7 @@ impl WriteCoordinator<'_> {
                 let result =
                     part::start(self.core, part, requirements, reservation, self.ticket.clone());
                 let shard = shard.shard;
-                let dropped = self.drops.rows(self.batch, &selection);
+                let dropped = self.dropped_fields.rows(self.batch, &selection);
                 self.outcomes.started.push(StartedPart { shard, rows: selection, dropped, result });
             }
         }

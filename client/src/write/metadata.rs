@@ -199,7 +199,7 @@ impl WriteCoordinator<'_> {
                     Ok(question) => Some(question),
                     Err(asked) => {
                         heard = left;
-                        self.hear(asked).await;
+                        self.wait_for_other_request(asked).await;
                         continue;
                     }
                 }
@@ -207,7 +207,7 @@ impl WriteCoordinator<'_> {
                 None
             };
 
-            let left_out = self.ask(&mut awaiting.missing, mem::take(&mut step)).await;
+            let left_out = self.propose_step(&mut awaiting.missing, mem::take(&mut step)).await;
             drop(question);
             not_created.join(left_out);
         }
@@ -255,7 +255,7 @@ impl WriteCoordinator<'_> {
     }
 
     /// Waits for another write's request, for at most half of the remaining time.
-    async fn hear(&self, asked: OtherRequest) {
+    async fn wait_for_other_request(&self, asked: OtherRequest) {
         let begun = Instant::now();
         // After a timeout, this write sends its own request.
         let _ = timeout_at(self.halfway_deadline(), asked.over()).await;
@@ -268,7 +268,11 @@ impl WriteCoordinator<'_> {
     /// some were not created. If the command for groups fails, the write requests no further
     /// groups, and likewise for fields. If any group was not created, the write requests no further
     /// fields either.
-    async fn ask(&self, missing: &mut MissingMetadata, step: MetadataToCreate) -> NotCreated {
+    async fn propose_step(
+        &self,
+        missing: &mut MissingMetadata,
+        step: MetadataToCreate,
+    ) -> NotCreated {
         let MetadataToCreate { fields, times } = step;
         let counts = (fields.len(), times.len());
         self.recorder.add(|| Note::MetaAsked { fields: counts.0, groups: counts.1 });
@@ -304,7 +308,7 @@ impl WriteCoordinator<'_> {
                 .await
         {
             missing.fields.clear();
-            note(&mut not_created.fields, refusal);
+            record_refusal(&mut not_created.fields, refusal);
         }
 
         let refused =
@@ -349,7 +353,7 @@ impl WriteCoordinator<'_> {
             );
             match self.propose(change).await {
                 Ok(Proposed { outcome: Outcome::Partly { code, detail }, .. }) => {
-                    note(left_out, (code, detail));
+                    record_refusal(left_out, (code, detail));
                 }
                 Ok(_) => {}
                 Err(error) if error.code() == Code::TooLarge && fields.len() > 1 => {
@@ -377,10 +381,10 @@ impl NotCreated {
     /// Merges the refusals of another request.
     fn join(&mut self, other: Self) {
         if let Some(refusal) = other.fields {
-            note(&mut self.fields, refusal);
+            record_refusal(&mut self.fields, refusal);
         }
         if let Some(refusal) = other.groups {
-            note(&mut self.groups, refusal);
+            record_refusal(&mut self.groups, refusal);
         }
     }
 }
@@ -388,7 +392,7 @@ impl NotCreated {
 /// Stores a refusal in `told`, which keeps the single error with which all waiting rows will fail.
 /// The first refusal is kept, except that a retryable refusal replaces a permanent one. A permanent
 /// error would make the caller discard all those rows, although some may succeed on a retry.
-fn note(told: &mut Option<CreationRefusal>, refusal: CreationRefusal) {
+fn record_refusal(told: &mut Option<CreationRefusal>, refusal: CreationRefusal) {
     let stays = |(code, _): &CreationRefusal| code.class() == Class::Never;
     if told.as_ref().is_none_or(|told| stays(told) && !stays(&refusal)) {
         *told = Some(refusal);
@@ -525,7 +529,7 @@ mod tests {
         let told = |codes: &[Code]| {
             let mut told = None;
             for code in codes.iter() {
-                note(&mut told, (*code, code.to_string()));
+                record_refusal(&mut told, (*code, code.to_string()));
             }
             told.map(|(code, _)| code)
         };

@@ -88,7 +88,7 @@ pub(crate) struct OutgoingPart {
     /// Set once an owner has stored the part. From then on, no hint is its only copy.
     pub(crate) is_stored: AtomicBool,
     /// Whether hints may still be placed.
-    pub(crate) gate: HintGate,
+    pub(crate) hint_gate: HintGate,
     /// The rows that nodes have so far reported as covered by a deletion.
     pub(crate) coverage: CoveredRowsCollector,
     /// The rows that nodes have so far reported as the reason for refusing the part.
@@ -107,7 +107,7 @@ impl OutgoingPart {
             bytes: self.bytes.clone(),
             renewed: true,
             is_stored: AtomicBool::new(false),
-            gate: HintGate::default(),
+            hint_gate: HintGate::default(),
             coverage: CoveredRowsCollector::default(),
             refusals: RefusedRowsCollector::default(),
             reported: ReportedVersions::default(),
@@ -195,14 +195,14 @@ fn begin(
         states: vec![CopyState::Outstanding; part.owners.len()],
         progress: ProgressPublisher::new(part.owners.len()),
         standby: None,
-        holders: BTreeSet::new(),
-        alone: Vec::new(),
+        hint_holders: BTreeSet::new(),
+        locally_refusing: Vec::new(),
         by_hint: BTreeMap::new(),
         refusal: None,
         moved: None,
         outdated: false,
-        unanimous: None,
-        hopeless: BTreeSet::new(),
+        refusal_deadline: None,
+        without_hint_holder: BTreeSet::new(),
         has_met_full_queue: false,
         failure: None,
         decided: CancellationToken::new(),
@@ -240,16 +240,16 @@ struct AckCollector {
     /// The owners that are asked only if the level turns out to depend on them.
     standby: Option<StandbyOwners>,
     /// Nodes that keep a hint of this part for any owner.
-    holders: BTreeSet<NodeId>,
+    hint_holders: BTreeSet<NodeId>,
     /// The indexes of owners that refused the part because of their own clock, limit or map. Other
     /// owners may have accepted it.
-    alone: Vec<usize>,
+    locally_refusing: Vec<usize>,
     /// The owners that refused their copy but would accept it as a hint, by index. They refused
     /// because of their clock or the shard's epoch. A node skips both checks when it receives a
     /// hint.
     by_hint: BTreeMap<usize, Code>,
     /// Owners for whom no live node takes a hint at the moment.
-    hopeless: BTreeSet<usize>,
+    without_hint_holder: BTreeSet<usize>,
     has_met_full_queue: bool,
     failure: Option<(Code, String)>,
     /// The code and text from an owner that refused the part because of its own clock, limit or
@@ -261,7 +261,7 @@ struct AckCollector {
     outdated: bool,
     /// The deadline for hearing whether the remaining owners refuse the part too, after one has
     /// refused. It is set if the reason for the refusal may be specific to one owner.
-    unanimous: Option<Instant>,
+    refusal_deadline: Option<Instant>,
     /// Cancelled once the outcome is known, which stops the retries to owners that take no writes
     /// because their disks are unhealthy.
     decided: CancellationToken,
@@ -280,7 +280,7 @@ impl AckCollector {
             self.core.first_dials(Instant::now() + left / 2).await;
         }
 
-        let passes = self.core.passes(&self.part.owners, self.requirements.level);
+        let passes = self.core.breaker_passes(&self.part.owners, self.requirements.level);
         let up: Vec<bool> = passes.iter().map(Option::is_some).collect();
         if !self.can_reach_level(&up) {
             let down = up.iter().filter(|up| !**up).count();
@@ -320,7 +320,7 @@ impl AckCollector {
             let certainty = self.certainty();
             self.reply(certainty);
         }
-        if !self.part.gate.closed() {
+        if !self.part.hint_gate.closed() {
             self.hint_refusing_owners().await;
             self.mark_refusing_owners().await;
         }
@@ -362,7 +362,7 @@ impl AckCollector {
                 // Getting permission to place a hint always succeeds here. Hints are forbidden only
                 // after the part has failed or another attempt has taken it over, and nothing has
                 // been sent yet.
-                let Some(under_way) = self.part.gate.enter() else { continue };
+                let Some(under_way) = self.part.hint_gate.enter() else { continue };
                 let (done, wait) = oneshot::channel();
                 let piggybacked =
                     PiggybackedHint { target: *owner, done, under_way, why: Code::Unavailable };
@@ -396,7 +396,8 @@ impl AckCollector {
             let part = Arc::clone(&self.part);
             let requirements = self.requirements;
             self.core.spawn_cold(async move {
-                crate::write::copy::carry(core, part, requirements, node, piggybacked).await
+                crate::write::copy::send_hints_only(core, part, requirements, node, piggybacked)
+                    .await
             });
         }
         events
@@ -432,7 +433,7 @@ impl AckCollector {
 
         if self.caller.is_some() {
             let until = self
-                .unanimous
+                .refusal_deadline
                 .unwrap_or(self.requirements.deadline)
                 .min(self.requirements.deadline);
             match timeout_at(until, events.recv()).await {
@@ -490,10 +491,10 @@ impl AckCollector {
                 }
 
                 self.tracker.copy(owner, Copy::Refused);
-                self.hopeless.insert(owner);
+                self.without_hint_holder.insert(owner);
                 if takes_hint || matches!(code, Code::SeriesLimit | Code::OutOfGroup) {
-                    if !self.alone.contains(&owner) {
-                        self.alone.push(owner);
+                    if !self.locally_refusing.contains(&owner) {
+                        self.locally_refusing.push(owner);
                     }
                     self.refusal = Some((code, detail.clone()));
                 }
@@ -508,7 +509,7 @@ impl AckCollector {
                     self.states[owner] = CopyState::Hinted { holder, sequence };
                 }
                 self.progress.note(owner, |copy| copy.hints.push((holder, sequence)));
-                if self.holders.insert(holder) {
+                if self.hint_holders.insert(holder) {
                     self.tracker.hinted();
                 }
                 // Recompute the number of holders needed, because a node that has fallen silent can
@@ -528,7 +529,7 @@ impl AckCollector {
             }
             ReplicaWriteEvent::NoHolder { owner, is_full } => {
                 self.has_met_full_queue |= is_full;
-                self.hopeless.insert(owner);
+                self.without_hint_holder.insert(owner);
             }
             ReplicaWriteEvent::Ended { owner } if self.by_hint.contains_key(&owner) => {}
             ReplicaWriteEvent::Ended { owner } => {
@@ -536,7 +537,7 @@ impl AckCollector {
             }
         }
 
-        if self.hopeless.len() == self.states.len() {
+        if self.without_hint_holder.len() == self.states.len() {
             self.tracker.no_more_hints();
         }
     }
@@ -558,10 +559,11 @@ impl AckCollector {
                 // The level is out of reach, but some owners have not answered. They will probably
                 // refuse for the same reason, so wait briefly. If all refuse, the caller can be
                 // told that the part is definitely not stored.
-                let differ = !self.alone.is_empty() || self.moved.is_some();
+                let differ = !self.locally_refusing.is_empty() || self.moved.is_some();
                 if certainty == Certainty::Indefinite && differ && self.tracker.may_be_definite() {
-                    let grace = self.core.stretched(self.core.config.transport.mute_after);
-                    self.unanimous.get_or_insert_with(|| Instant::now() + grace);
+                    let grace =
+                        self.core.scaled_to_round_trip(self.core.config.transport.mute_after);
+                    self.refusal_deadline.get_or_insert_with(|| Instant::now() + grace);
                     return;
                 }
                 self.reply(certainty);
@@ -581,7 +583,7 @@ impl AckCollector {
     }
 
     fn certainty(&self) -> Certainty {
-        let definite = !self.part.renewed && self.tracker.definite() && self.part.gate.close();
+        let definite = !self.part.renewed && self.tracker.definite() && self.part.hint_gate.close();
         if definite { Certainty::Definite } else { Certainty::Indefinite }
     }
 
@@ -595,7 +597,7 @@ impl AckCollector {
         let Some(caller) = self.caller.take() else { return false };
         metrics::counter!("quorate_client_rerouted_total").increment(1);
         part.recorder.add(|| Step::Rerouted { index: part.meta_index });
-        self.part.gate.hand_over();
+        self.part.hint_gate.hand_over();
         begin(&self.core, part, self.requirements, Arc::clone(&self.reservation), caller);
         true
     }

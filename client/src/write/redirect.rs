@@ -78,7 +78,7 @@ mod tests {
             to: 0,
             renewed: false,
             is_stored: false.into(),
-            gate: HintGate::default(),
+            hint_gate: HintGate::default(),
             coverage: CoveredRowsCollector::default(),
             refusals: RefusedRowsCollector::default(),
             reported: ReportedVersions::default(),

@@ -60,10 +60,10 @@ pub(crate) struct RefusedRowsCollector(Mutex<BTreeMap<NodeId, Option<RefusedRows
 #[derive(Debug)]
 pub(crate) struct RefusedPart {
     part: Bytes,
-    named: Vec<(NodeId, RefusedRows)>,
+    refusals_by_node: Vec<(NodeId, RefusedRows)>,
     /// The number of nodes that must refuse a row before that row is known to be at fault. With
     /// that many refusals, the row would miss the consistency level even if it were sent alone.
-    decisive: usize,
+    refusals_needed: usize,
 }
 
 impl OutgoingPart {
@@ -90,7 +90,11 @@ impl OutgoingPart {
         let spare = self.owners.len().saturating_sub(level.required(self.owners.len()));
         let decisive = nodes.len().clamp(1, spare + 1);
         let named = nodes.into_iter().filter_map(|(node, rows)| Some((node, rows?))).collect();
-        Some(Box::new(RefusedPart { part: self.bytes.clone(), named, decisive }))
+        Some(Box::new(RefusedPart {
+            part: self.bytes.clone(),
+            refusals_by_node: named,
+            refusals_needed: decisive,
+        }))
     }
 }
 
@@ -110,13 +114,13 @@ impl RefusedPart {
             .flat_map(|part| &part.measurements)
             .flat_map(|measurement| &measurement.series);
         for (at, series) in series.enumerate() {
-            let nodes = self.named.iter().filter(|(_, named)| named.has_series(at));
+            let nodes = self.refusals_by_node.iter().filter(|(_, named)| named.has_series(at));
             new_series.extend(nodes.map(|(node, _)| (*node, series.hash)));
         }
         let mut groups: BTreeMap<Vec<_>, Vec<_>> = BTreeMap::new();
         for row in rows {
             let (series, time) = place(&row);
-            let verdicts = self.named.iter().filter_map(|(node, named)| {
+            let verdicts = self.refusals_by_node.iter().filter_map(|(node, named)| {
                 if time > named.latest_time {
                     return Some((*node, RowRefusalCause::Time));
                 }
@@ -185,7 +189,7 @@ impl WriteCoordinator<'_> {
         let is_divided = groups.len() > 1;
         let mut at_fault = Vec::new();
         for (verdicts, rows) in groups {
-            if let Some(&(node, fault)) = verdicts.get(refused.decisive - 1) {
+            if let Some(&(node, fault)) = verdicts.get(refused.refusals_needed - 1) {
                 let code = if fault == RowRefusalCause::Time {
                     Code::FutureTime
                 } else {
@@ -196,7 +200,7 @@ impl WriteCoordinator<'_> {
                 at_fault.push(FailedRows { rows, code, detail, ..failed.clone() });
             } else if is_divided {
                 self.outcomes.pieces.push(rows);
-            } else if let Some(halves) = halves(&rows, failed.code, place) {
+            } else if let Some(halves) = split_in_half(&rows, failed.code, place) {
                 self.outcomes.pieces.extend(halves);
             } else {
                 at_fault.push(FailedRows { rows, ..failed.clone() });
@@ -213,7 +217,7 @@ impl WriteCoordinator<'_> {
 
 /// Splits rows in half by series or by time, whichever `code` is about. Returns `None` if they all
 /// have the same series or time.
-fn halves(
+fn split_in_half(
     rows: &[RowId],
     code: Code,
     place: impl Fn(&RowId) -> SeriesHashAndTime,

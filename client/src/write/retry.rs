@@ -28,13 +28,13 @@ pub(super) struct WriteRetries {
     /// The timeout of one attempt.
     timeout: Duration,
     /// The deadline of all attempts, or `None` if there is only one attempt.
-    until: Option<Instant>,
+    deadline: Option<Instant>,
     backoff: Backoff,
     /// The time at which the process last resumed from a suspension. It is read when an attempt
     /// starts, so that a suspension during the attempt can be detected.
     resumed: Option<Instant>,
     /// Rows that an earlier attempt may have stored.
-    pub(super) doubtful: HashSet<RowId>,
+    pub(super) possibly_stored: HashSet<RowId>,
 }
 
 impl WriteRetries {
@@ -44,34 +44,34 @@ impl WriteRetries {
         let backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         Self {
             timeout: options.timeout.min(FOREVER),
-            until,
+            deadline: until,
             backoff,
             resumed,
-            doubtful: HashSet::new(),
+            possibly_stored: HashSet::new(),
         }
     }
 
     /// The deadline of an attempt that starts at `now`.
     pub(super) fn deadline(&self, now: Instant) -> Instant {
         let own = now + self.timeout;
-        self.until.map_or(own, |until| until.min(own))
+        self.deadline.map_or(own, |until| until.min(own))
     }
 
     /// Remembers the rows of an indefinite failure before they are sent again, because they may
     /// already be stored.
     pub(super) fn note_doubt(&mut self, failed: &FailedRows) {
         if failed.certainty == Certainty::Indefinite {
-            self.doubtful.extend(failed.rows.iter().copied());
+            self.possibly_stored.extend(failed.rows.iter().copied());
         }
     }
 
     /// Marks a failure as indefinite if an earlier attempt may have stored one of its rows.
     pub(super) fn doubt(&self, failed: &mut [FailedRows]) {
-        if self.doubtful.is_empty() {
+        if self.possibly_stored.is_empty() {
             return;
         }
         for failed in failed {
-            if failed.rows.iter().any(|row| self.doubtful.contains(row)) {
+            if failed.rows.iter().any(|row| self.possibly_stored.contains(row)) {
                 failed.certainty = Certainty::Indefinite;
             }
         }
@@ -87,7 +87,7 @@ impl WriteCoordinator<'_> {
         }
         let resumed = self.core.pool.dialer().resumed();
         let was_paused = mem::replace(&mut self.retries.resumed, resumed) != resumed;
-        let until = self.retries.until.or(was_paused.then_some(self.requirements.deadline))?;
+        let until = self.retries.deadline.or(was_paused.then_some(self.requirements.deadline))?;
         let next = Instant::now() + self.retries.backoff.failed(&*self.core.env.entropy);
         if next >= until {
             return None;

@@ -92,21 +92,22 @@ pub(crate) fn route(
     let measurements = batch.measurements().len();
     let mut router = RowRouter {
         policy,
-        horizon: i128::from(now_ns) - i128::from(policy.duration),
+        expiry_cutoff: i128::from(now_ns) - i128::from(policy.duration),
         groups: Vec::new(),
         by_id: HashMap::new(),
-        last: 0,
+        last_group_index: 0,
         missing: HashMap::new(),
-        gap: (0, 0),
+        last_missing_range: (0, 0),
         measurements,
-        out: RoutedRows { waiting: vec![Vec::new(); measurements], ..RoutedRows::default() },
+        routed: RoutedRows { waiting: vec![Vec::new(); measurements], ..RoutedRows::default() },
     };
 
     // Skip empty measurements, which a reused batch keeps from its earlier rows.
     for (index, measurement) in
         batch.measurements().iter().enumerate().filter(|(_, measurement)| !measurement.is_empty())
     {
-        let dispositions = fates(database, schema, measurement, index, rules, only, &mut router);
+        let dispositions =
+            classify_rows(database, schema, measurement, index, rules, only, &mut router);
         if dispositions.is_none() && only.is_none() && router.all_rows(index, measurement) {
             continue;
         }
@@ -125,14 +126,14 @@ pub(crate) fn route(
         }
     }
 
-    router.out.new_times = router.missing.into_values().collect();
-    router.out.new_times.sort_unstable();
-    router.out
+    router.routed.new_times = router.missing.into_values().collect();
+    router.routed.new_times.sort_unstable();
+    router.routed
 }
 
 /// Decides for each row of a measurement whether it is sent, waits for a new field, or is refused.
 /// Returns `None` if all rows can be sent.
-fn fates(
+fn classify_rows(
     database: &Database,
     schema: Schema<'_>,
     measurement: &MeasurementBuilder,
@@ -161,7 +162,7 @@ fn fates(
         let mut rows = Vec::new();
         for (row, value) in column.values() {
             if target.is_some_and(|kind| value.convert_to(kind).is_some()) {
-                router.out.has_conversions = true;
+                router.routed.has_conversions = true;
                 continue;
             }
             let dispositions =
@@ -183,7 +184,7 @@ fn fates(
                     schema,
                     measurement: measurement.name(),
                     field,
-                    given: column.kind(),
+                    written_type: column.kind(),
                 };
                 let advice = conflict.advice_for_sender(rules.convert_integers);
                 let detail = with_remedy(&conflict.describe(), &advice);
@@ -201,7 +202,7 @@ fn fates(
         });
         let known = known.map_or(0, |known| known.fields.len());
         let choice = choose(measurement, &new, known, waits.collect(), rules.convert_integers);
-        router.out.new_fields.extend(choice.fields);
+        router.routed.new_fields.extend(choice.fields);
         for (fault, rows) in choice.refused {
             for row in &rows {
                 dispositions[*row] = RowDisposition::Refused;
@@ -217,7 +218,7 @@ fn fates(
         for row in with_duplicates(measurement, waiting) {
             if dispositions[row] == RowDisposition::Go {
                 dispositions[row] = RowDisposition::Wait;
-                router.out.held.push(id(row));
+                router.routed.held.push(id(row));
             }
         }
     }
@@ -227,21 +228,21 @@ fn fates(
 struct RowRouter<'a> {
     policy: &'a Policy,
     /// Rows before this time are dropped as expired, if the policy has a duration.
-    horizon: i128,
+    expiry_cutoff: i128,
     /// The groups that rows go to.
     groups: Vec<DestinationGroup<'a>>,
     /// The index of each group in `groups`.
     by_id: HashMap<GroupId, usize>,
     /// The index of the previous row's group, which is usually also the next row's group.
-    last: usize,
+    last_group_index: usize,
     /// The earliest time in each missing group, by the start of the group.
     missing: HashMap<i64, i64>,
     /// A cache for the missing shard group that was seen last. The range runs from the earliest row
     /// time in that group to the group's end. A row in this range cannot change `missing`, so the
     /// update is skipped.
-    gap: (i64, i64),
+    last_missing_range: (i64, i64),
     measurements: usize,
-    out: RoutedRows,
+    routed: RoutedRows,
 }
 
 /// A group that rows go to.
@@ -260,23 +261,23 @@ impl RowRouter<'_> {
         if measurement.is_empty() || self.is_dropped(first) || !self.find(first) {
             return false;
         }
-        let group = self.groups[self.last].group;
+        let group = self.groups[self.last_group_index].group;
         if last >= group.end || group.shards.len() > 1 {
             return false;
         }
         let at = self.shard(0);
         // The cast is lossless, because a batch numbers its rows with `u32`.
-        self.out.shards[at].selection[index].extend(0..measurement.len() as u32);
+        self.routed.shards[at].selection[index].extend(0..measurement.len() as u32);
         true
     }
 
     fn refuse(&mut self, rows: Vec<RowId>, code: Code, detail: String) {
         let certainty = Certainty::Definite;
-        self.out.refused.push(FailedRows { rows, shard: None, code, certainty, detail });
+        self.routed.refused.push(FailedRows { rows, shard: None, code, certainty, detail });
     }
 
     fn is_dropped(&self, time: i64) -> bool {
-        self.policy.duration > 0 && i128::from(time) < self.horizon
+        self.policy.duration > 0 && i128::from(time) < self.expiry_cutoff
     }
 
     fn row(
@@ -291,32 +292,32 @@ impl RowRouter<'_> {
             return;
         }
         if self.is_dropped(time) {
-            return Dropped::add(&mut self.out.dropped, time);
+            return Dropped::add(&mut self.routed.dropped, time);
         }
         let known = self.find(time);
-        if !known && !(self.gap.0..self.gap.1).contains(&time) {
+        if !known && !(self.last_missing_range.0..self.last_missing_range.1).contains(&time) {
             let (start, end) = self.policy.new_group_at(time);
             let earliest = self.missing.entry(start).or_insert(time);
             *earliest = time.min(*earliest);
-            self.gap = (*earliest, end);
+            self.last_missing_range = (*earliest, end);
         }
         if known && disposition == RowDisposition::Go {
             let at = self.shard(hash);
-            self.out.shards[at].selection[measurement].push(row);
+            self.routed.shards[at].selection[measurement].push(row);
         } else {
-            self.out.waiting[measurement].push(row);
+            self.routed.waiting[measurement].push(row);
         }
     }
 
-    /// Points `last` at the group of this time, and returns whether that group exists.
+    /// Points `last_group_index` at the group of this time, and returns whether that group exists.
     fn find(&mut self, time: i64) -> bool {
         let same =
             |target: &DestinationGroup<'_>| (target.group.start..target.group.end).contains(&time);
-        if self.groups.get(self.last).is_some_and(same) {
+        if self.groups.get(self.last_group_index).is_some_and(same) {
             return true;
         }
         let Some(group) = self.policy.group_at(time) else { return false };
-        self.last = *self.by_id.entry(group.id).or_insert_with(|| {
+        self.last_group_index = *self.by_id.entry(group.id).or_insert_with(|| {
             let shards = vec![None; group.shards.len().max(1)];
             self.groups.push(DestinationGroup { group, shards });
             self.groups.len() - 1
@@ -324,22 +325,22 @@ impl RowRouter<'_> {
         true
     }
 
-    /// Finds the shard for a series hash in the shard group `self.last`, and returns its index in
+    /// Finds the shard for a series hash in the shard group `self.last_group_index`, and returns its index in
     /// [`RoutedRows::shards`].
     fn shard(&mut self, hash: u64) -> usize {
-        let DestinationGroup { group, shards } = &mut self.groups[self.last];
+        let DestinationGroup { group, shards } = &mut self.groups[self.last_group_index];
         // The remainder is below the number of shards, so it fits into a usize.
         let index = (hash % shards.len() as u64) as usize;
         *shards[index].get_or_insert_with(|| {
             // A group without shards cannot be written to; its rows fail by having no owners.
             let shard = group.shards.get(index);
-            self.out.shards.push(ShardRows {
+            self.routed.shards.push(ShardRows {
                 shard: shard.map(|shard| shard.id).unwrap_or_default(),
                 epoch: shard.map(|shard| shard.epoch).unwrap_or_default(),
                 owners: shard.map(|shard| shard.owners.clone()).unwrap_or_default(),
                 selection: vec![Vec::new(); self.measurements],
             });
-            self.out.shards.len() - 1
+            self.routed.shards.len() - 1
         })
     }
 }

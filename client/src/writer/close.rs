@@ -85,24 +85,24 @@ impl Writer {
 pub(crate) struct WriterRegistry {
     pub(super) core: Arc<ClientCore>,
     pub(super) alive: Arc<DropGuard>,
-    all: Mutex<Vec<Weak<SharedWriterState>>>,
+    writers: Mutex<Vec<Weak<SharedWriterState>>>,
 }
 
 impl WriterRegistry {
     /// Every writer holds a clone of `alive`, so the client's tasks run as long as any writer does.
     pub(crate) fn new(core: Arc<ClientCore>, alive: Arc<DropGuard>) -> Self {
-        Self { core, alive, all: Mutex::default() }
+        Self { core, alive, writers: Mutex::default() }
     }
 
     pub(super) fn add(&self, writer: &Arc<SharedWriterState>) {
-        let mut all = self.all.locked();
+        let mut all = self.writers.locked();
         all.retain(|writer| writer.strong_count() > 0);
         all.push(Arc::downgrade(writer));
     }
 
     /// Makes every writer refuse further points and send its queued points.
     pub(crate) fn close(&self) -> ClosingWriters {
-        let alive = self.all.locked().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
+        let alive = self.writers.locked().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
         let writers: Vec<Writer> = alive.into_iter().map(Writer::new).collect();
         for writer in &writers {
             writer.shared.state.locked().closed_with_client = true;

@@ -58,7 +58,7 @@ pub(super) async fn open(delay: SendDelayGuard) {
         let shards = shared.state.locked().shards();
         let owners =
             shards.iter().filter_map(|shard| Some(map.shard(*shard)?.shard.owners.clone()));
-        core.heard(&owners.collect::<Vec<_>>(), deadline).await;
+        core.wait_for_highest_versions(&owners.collect::<Vec<_>>(), deadline).await;
     };
     tokio::select! {
         biased;

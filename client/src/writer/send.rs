@@ -63,7 +63,7 @@ pub(super) struct InFlightSlot {
     pub(super) key: BatchingKey,
     number: u64,
     /// The number of points in the batch that have no result yet.
-    pub(super) waiting: usize,
+    pub(super) unresolved_points: usize,
     ended: bool,
 }
 
@@ -75,7 +75,7 @@ impl InFlightSlot {
         number: u64,
         waiting: usize,
     ) -> Self {
-        Self { shared, key, number, waiting, ended: false }
+        Self { shared, key, number, unresolved_points: waiting, ended: false }
     }
 
     pub(super) fn end(mut self) {
@@ -88,7 +88,7 @@ impl InFlightSlot {
 impl Drop for InFlightSlot {
     fn drop(&mut self) {
         if !self.ended {
-            self.shared.give_up(self.waiting);
+            self.shared.give_up(self.unresolved_points);
         }
     }
 }
@@ -142,7 +142,7 @@ async fn write(slot: &mut InFlightSlot, points: BatchedPoints) {
             return fail(&shared, failed);
         }
 
-        slot.waiting = failed.len();
+        slot.unresolved_points = failed.len();
         pushes = failed.into_iter().map(|(push, _)| push).collect();
         only = Some(selection(&batch, pushes.iter().map(|push| &push.row)));
         let rows = pushes.len() as u64;
@@ -276,7 +276,7 @@ pub(super) fn fail(shared: &SharedWriterState, failed: Vec<(PendingPush, PushErr
 
 /// The failures of one attempt, by row.
 struct FailuresByRow<'a> {
-    all: &'a [FailedRows],
+    failures: &'a [FailedRows],
     by_row: HashMap<RowId, usize>,
     details: Vec<Arc<str>>,
 }
@@ -286,11 +286,11 @@ impl<'a> FailuresByRow<'a> {
         let rows =
             (0..).zip(all).flat_map(|(at, failed)| failed.rows.iter().map(move |r| (*r, at)));
         let details = all.iter().map(|failed| failed.detail.as_str().into()).collect();
-        Self { all, by_row: rows.collect(), details }
+        Self { failures: all, by_row: rows.collect(), details }
     }
 
     fn error(&self, at: usize, version: Version) -> PushError {
-        let FailedRows { code, certainty, .. } = self.all[at];
+        let FailedRows { code, certainty, .. } = self.failures[at];
         PushError { code, certainty, version: Some(version), detail: Arc::clone(&self.details[at]) }
     }
 }

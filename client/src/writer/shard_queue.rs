@@ -17,7 +17,7 @@ struct UnsentBatch<B> {
     batch: B,
     rows: usize,
     /// Whether the batch has waited long enough for more points (`WriterConfig::linger`).
-    due: bool,
+    linger_elapsed: bool,
 }
 
 /// The batches of one shard.
@@ -29,13 +29,19 @@ pub(super) struct ShardQueue<B> {
     /// The number of batches that may be in flight beyond the limit, because they were closed
     /// early. That happens when the client makes a write outside the writer, such as
     /// `Client::write`.
-    extra: usize,
-    last: u64,
+    extra_in_flight: usize,
+    last_batch_number: u64,
 }
 
 impl<B> Default for ShardQueue<B> {
     fn default() -> Self {
-        Self { full: VecDeque::new(), filling: None, in_flight: 0, extra: 0, last: 0 }
+        Self {
+            full: VecDeque::new(),
+            filling: None,
+            in_flight: 0,
+            extra_in_flight: 0,
+            last_batch_number: 0,
+        }
     }
 }
 
@@ -44,15 +50,15 @@ impl<B> ShardQueue<B> {
     /// its number if it is new.
     pub(super) fn fill(&mut self, rows: usize, new: impl FnOnce() -> B) -> (&mut B, Option<u64>) {
         let begun = self.filling.is_none().then(|| {
-            self.last += 1;
-            self.last
+            self.last_batch_number += 1;
+            self.last_batch_number
         });
-        let number = self.last;
+        let number = self.last_batch_number;
         let filling = self.filling.get_or_insert_with(|| UnsentBatch {
             number,
             batch: new(),
             rows: 0,
-            due: false,
+            linger_elapsed: false,
         });
         filling.rows += rows;
         (&mut filling.batch, begun)
@@ -71,7 +77,7 @@ impl<B> ShardQueue<B> {
         if let Some(filling) = &mut self.filling
             && number.is_none_or(|number| filling.number == number)
         {
-            filling.due = true;
+            filling.linger_elapsed = true;
         }
     }
 
@@ -84,7 +90,7 @@ impl<B> ShardQueue<B> {
     /// in-flight limit. If batches are often closed early, many tiny batches would otherwise use up
     /// that limit.
     pub(super) fn cut(&mut self) {
-        self.extra += usize::from(self.filling.is_some());
+        self.extra_in_flight += usize::from(self.filling.is_some());
         self.freeze();
     }
 
@@ -101,14 +107,14 @@ impl<B> ShardQueue<B> {
     /// Returns the next batch that may be sent now. After each event, the caller repeats this until
     /// it returns `None`.
     pub(super) fn send(&mut self, max_in_flight: usize) -> Option<(u64, B)> {
-        if self.in_flight >= max_in_flight.max(1) + self.extra {
+        if self.in_flight >= max_in_flight.max(1) + self.extra_in_flight {
             return None;
         }
         let idle = self.in_flight == 0;
         let next = self
             .full
             .pop_front()
-            .or_else(|| self.filling.take_if(|filling| filling.due || idle))?;
+            .or_else(|| self.filling.take_if(|filling| filling.linger_elapsed || idle))?;
         self.in_flight += 1;
         Some((next.number, next.batch))
     }
@@ -116,7 +122,7 @@ impl<B> ShardQueue<B> {
     /// Records that a batch in flight has finished.
     pub(super) fn sent(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
-        self.extra = self.extra.saturating_sub(1);
+        self.extra_in_flight = self.extra_in_flight.saturating_sub(1);
     }
 
     /// Whether the batch with this number, or any batch if `number` is `None`, still takes rows.

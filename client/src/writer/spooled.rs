@@ -120,14 +120,14 @@ pub(super) async fn send(mut slot: InFlightSlot, points: BatchedPoints, store: A
     };
 
     let failed = resolve(&shared, pushes, &result, version, |_| true);
-    slot.waiting = failed.len();
+    slot.unresolved_points = failed.len();
     let (refused, failed): (Vec<_>, Vec<_>) =
         failed.into_iter().partition(|(_, error)| is_permanent_refusal(error.code, &shared.target));
     if !refused.is_empty() {
         // Rows that a deletion covers must keep the version with which they were sent.
         let sent = version.min(ticket.version());
         set_aside(&shared, &store, &batch, sent, ticket.number(), refused).await;
-        slot.waiting = failed.len();
+        slot.unresolved_points = failed.len();
     }
 
     if !failed.is_empty() {

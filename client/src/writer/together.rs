@@ -24,7 +24,8 @@ impl Writer {
         let shared = &self.shared;
         let begun = Instant::now();
         let all = shared.config.budget_bytes.clamp(1, Semaphore::MAX_PERMITS);
-        let cost = points.iter().fold(0, |sum: u32, point| sum.saturating_add(shared.cost(point)));
+        let cost =
+            points.iter().fold(0, |sum: u32, point| sum.saturating_add(shared.budget_cost(point)));
         let cost = cost.min(u32::try_from(all).unwrap_or(u32::MAX));
         let wanted = Arc::clone(&shared.budget).acquire_many_owned(cost);
         let shares = timeout_at(begun + shared.config.options.timeout, wanted).await;
@@ -60,7 +61,7 @@ impl Writer {
                 .map(BatchingKey::Fields)
                 .filter(|fields_key| batches.contains_key(fields_key))
                 .unwrap_or(key);
-            let bytes = shares.num_permits().min(shared.cost(point) as usize);
+            let bytes = shares.num_permits().min(shared.budget_cost(point) as usize);
             let (done, result) = oneshot::channel();
             let share = shares.split(bytes).ok_or_else(full)?;
             batches.entry(key).or_default().push((point, done, share));

@@ -100,9 +100,9 @@ pub(crate) struct HeldMark {
 #[derive(Clone, Debug, Default)]
 pub struct Replicas {
     /// The replicas that each node has reported. A node that has not answered has no entry.
-    kept: BTreeMap<NodeId, BTreeMap<ShardId, ShardState>>,
+    reported_by_node: BTreeMap<NodeId, BTreeMap<ShardId, ShardState>>,
     /// The writes that each replica lacks. Hints whose shard is unknown are listed under shard 0.
-    behind: BTreeMap<(ShardId, NodeId), Behind>,
+    missing_writes: BTreeMap<(ShardId, NodeId), Behind>,
     marks: BTreeSet<HeldMark>,
     /// The replicas that their own nodes report as incomplete.
     incomplete: BTreeSet<(ShardId, NodeId)>,
@@ -115,9 +115,9 @@ impl Replicas {
     /// on any owner.
     pub fn add(&mut self, node: NodeId, states: Vec<ShardState>, lacking: &[Lacking]) {
         let states = states.into_iter().map(|state| (state.shard, state)).collect();
-        self.kept.insert(node, states);
+        self.reported_by_node.insert(node, states);
         for lack in lacking {
-            let behind = self.behind.entry((lack.shard, lack.owner)).or_default();
+            let behind = self.missing_writes.entry((lack.shard, lack.owner)).or_default();
             behind.hints += lack.hints;
             behind.marks += lack.marks;
             if lack.marks > 0 {
@@ -139,7 +139,7 @@ impl Replicas {
     }
 
     /// The result of a node's comparisons for one shard, if it has reported any.
-    fn proof(&self, node: NodeId, shard: ShardId) -> Option<&ShardProof> {
+    fn comparison_result(&self, node: NodeId, shard: ShardId) -> Option<&ShardProof> {
         let proofs = &self.comparisons.get(&node)?.shards;
         proofs.get(proofs.binary_search_by_key(&shard, |proof| proof.shard).ok()?)
     }
@@ -148,15 +148,19 @@ impl Replicas {
     /// none.
     pub fn is_uncompared(&self, node: NodeId, shard: &Shard) -> bool {
         let Some(Comparisons { unheard, .. }) = self.comparisons.get(&node) else { return false };
-        let is_missed = |owner| unheard.contains(owner) && self.kept.contains_key(owner);
+        let is_missed =
+            |owner| unheard.contains(owner) && self.reported_by_node.contains_key(owner);
         shard.owners.iter().any(is_missed)
-            || self.proof(node, shard.id).is_some_and(|proof| proof.pending)
+            || self.comparison_result(node, shard.id).is_some_and(|proof| proof.pending)
     }
 
     /// When a replica was last proved to have what all other owners have, in ns since the Unix
     /// epoch.
     pub fn proved(&self, node: NodeId, shard: ShardId) -> Option<i64> {
-        let ms = self.proof(node, shard).map(|proof| proof.proved_ms).filter(|ms| *ms > 0)?;
+        let ms = self
+            .comparison_result(node, shard)
+            .map(|proof| proof.proved_ms)
+            .filter(|ms| *ms > 0)?;
         i64::try_from(ms).ok()?.checked_mul(1_000_000)
     }
 
@@ -167,18 +171,18 @@ impl Replicas {
 
     /// The bytes of the files of all replicas on a node; none if the node has not answered.
     pub fn bytes(&self, node: NodeId) -> Option<u64> {
-        Some(self.kept.get(&node)?.values().map(|state| state.bytes).sum())
+        Some(self.reported_by_node.get(&node)?.values().map(|state| state.bytes).sum())
     }
 
     /// The writes that a replica lacks.
     pub fn behind(&self, node: NodeId, shard: ShardId) -> Behind {
-        let of = |shard| self.behind.get(&(shard, node)).copied().unwrap_or_default();
+        let of = |shard| self.missing_writes.get(&(shard, node)).copied().unwrap_or_default();
         Behind { others: of(ShardId(0)).hints, ..of(shard) }
     }
 
     /// The reported state and the condition of a node's replica.
     pub fn of(&self, node: NodeId, shard: ShardId) -> (Option<&ShardState>, Health) {
-        match self.kept.get(&node) {
+        match self.reported_by_node.get(&node) {
             None => (None, Health::Down),
             Some(states) if self.incomplete.contains(&(shard, node)) => {
                 (states.get(&shard), Health::Incomplete)

@@ -88,7 +88,8 @@ impl Survey {
                 let map = caught_up(client, report.meta_index, timeout).await;
                 let (mut survey, replicas) = Self::of_report(map, report);
                 survey.minors =
-                    minors(client, survey.answers().map(|answer| answer.node).collect()).await;
+                    minor_versions(client, survey.answers().map(|answer| answer.node).collect())
+                        .await;
                 survey.slow = client.admin().slow_nodes();
                 (survey, replicas)
             }
@@ -336,7 +337,7 @@ impl Survey {
 
 /// The minor protocol version of each node. A node reports it only in the greeting of a connection,
 /// so this connects where necessary.
-async fn minors(client: &Client, nodes: Vec<NodeId>) -> BTreeMap<NodeId, u16> {
+async fn minor_versions(client: &Client, nodes: Vec<NodeId>) -> BTreeMap<NodeId, u16> {
     let admin = client.admin();
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     for node in nodes.iter().filter(|node| admin.minor_version(**node).is_none()) {

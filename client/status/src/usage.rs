@@ -54,11 +54,11 @@ fn advise(database: &str, measurement: &MeasurementUsage) -> Option<Advice> {
          field, and delete the series that have the tag.",
         figure(*values)
     );
-    Some(Advice { text, command: deletion(database, &measurement.name, tag) })
+    Some(Advice { text, command: deletion_command(database, &measurement.name, tag) })
 }
 
 /// The dry run of the command that deletes the series of a measurement that have a tag.
-fn deletion(database: &str, measurement: &[u8], tag: &[u8]) -> Option<String> {
+fn deletion_command(database: &str, measurement: &[u8], tag: &[u8]) -> Option<String> {
     let measurement = shell::option("--measurement", shell::pasteable(measurement)?);
     let key = shell::pasteable(tag).filter(|key| !key.contains('='))?;
     let tag = shell::option("--tag", &format!("{key}=~."));
@@ -132,11 +132,11 @@ mod tests {
     #[test]
     fn a_suggested_command_names_exactly_its_series_or_is_left_out() {
         assert_eq!(
-            deletion("m", b"-it's $(x)", "größe".as_bytes()).unwrap(),
+            deletion_command("m", b"-it's $(x)", "größe".as_bytes()).unwrap(),
             r#"quorate delete m --measurement='-it'\''s $(x)' --tag "größe=~." --dry-run"#
         );
         for (measurement, tag) in [(&b"a\x1b"[..], &b"id"[..]), (b"a", b"\xff"), (b"a", b"x=y")] {
-            assert_eq!(deletion("m", measurement, tag), None);
+            assert_eq!(deletion_command("m", measurement, tag), None);
         }
     }
 }

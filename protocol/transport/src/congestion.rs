@@ -60,8 +60,8 @@ impl ControllerFactory for BoundedCubicFactory {
         Box::new(BoundedCubic {
             cubic,
             path: PathEstimator::new(now),
-            bounds: NO_BOUNDS,
-            marked: None,
+            window_bounds: NO_BOUNDS,
+            last_congestion_mark: None,
             mtu,
         })
     }
@@ -71,9 +71,9 @@ struct BoundedCubic {
     cubic: Box<dyn Controller>,
     path: PathEstimator,
     /// The smallest and the largest window, in bytes.
-    bounds: (u64, u64),
+    window_bounds: (u64, u64),
     /// When the path last marked a packet as congested.
-    marked: Option<Instant>,
+    last_congestion_mark: Option<Instant>,
     mtu: u16,
 }
 
@@ -97,8 +97,9 @@ impl Controller for BoundedCubic {
             return;
         };
         let holds = estimate.rate * estimate.min_rtt.as_secs_f64();
-        let is_marked =
-            self.marked.is_some_and(|at| now.saturating_duration_since(at) < MARK_LIFETIME);
+        let is_marked = self
+            .last_congestion_mark
+            .is_some_and(|at| now.saturating_duration_since(at) < MARK_LIFETIME);
         let gain = if is_marked { 0.0 } else { LOWER_GAIN };
         let lower = holds * gain * (1.0 - LOSS_PENALTY * estimate.loss);
         let upper = if estimate.is_remeasuring {
@@ -106,7 +107,7 @@ impl Controller for BoundedCubic {
         } else {
             holds * UPPER_GAIN + estimate.rate * LATE_ACKS.as_secs_f64()
         };
-        self.bounds = if estimate.min_rtt < MIN_BOUNDED_RTT {
+        self.window_bounds = if estimate.min_rtt < MIN_BOUNDED_RTT {
             NO_BOUNDS
         } else {
             (lower as u64, upper as u64)
@@ -118,11 +119,11 @@ impl Controller for BoundedCubic {
         self.path.lost(lost);
         if is_persistent {
             self.path = PathEstimator::new(now);
-            self.bounds = NO_BOUNDS;
+            self.window_bounds = NO_BOUNDS;
         } else if lost == 0 {
             // quinn reports a mark as congestion without a loss.
-            self.marked = Some(now);
-            self.bounds.0 = 0;
+            self.last_congestion_mark = Some(now);
+            self.window_bounds.0 = 0;
         }
     }
 
@@ -132,7 +133,7 @@ impl Controller for BoundedCubic {
     }
 
     fn window(&self) -> u64 {
-        let (lower, upper) = self.bounds;
+        let (lower, upper) = self.window_bounds;
         self.cubic.window().max(lower).min(upper.max(MIN_PACKETS * u64::from(self.mtu)))
     }
 

@@ -86,26 +86,26 @@ pub struct Connection {
     /// The identity in that certificate.
     own_identity: Identity,
     lanes: [Arc<MultiplexedLane>; LANES.len()],
-    /// Payload bytes that the peer still accepts. Together with `spare` they are at most `limit`.
+    /// Payload bytes that the peer still accepts. Together with `small_write_credit` they are at most `credit_limit`.
     credit: Arc<Semaphore>,
     /// The part of the credit that is kept for small writes beside a bulk load.
-    spare: Arc<Semaphore>,
-    limit: usize,
+    small_write_credit: Arc<Semaphore>,
+    credit_limit: usize,
     /// Slots for open requests.
-    requests: Arc<Semaphore>,
+    request_slots: Arc<Semaphore>,
     /// Slots for dedicated streams.
-    streams: Arc<Semaphore>,
+    stream_slots: Arc<Semaphore>,
     /// The share of the stream slots that queries may use. The rest is reserved for metadata, which
     /// writes wait for.
-    queries: Arc<Semaphore>,
+    query_slots: Arc<Semaphore>,
     /// The places of slow queries, by [`Slowness`].
-    slow: [Arc<Semaphore>; 2],
+    slow_query_slots: [Arc<Semaphore>; 2],
     /// Slots for dedicated streams whose answers have no end.
-    endless: Arc<Semaphore>,
+    subscription_slots: Arc<Semaphore>,
     /// The endless answers that share a stream.
-    calls: Arc<StreamingCalls>,
+    streaming_calls: Arc<StreamingCalls>,
     /// Total number of request slots, of stream slots, and of slots for endless streams.
-    slots: (usize, usize, usize),
+    slot_totals: (usize, usize, usize),
     state: Arc<ConnectionState>,
     id: u64,
 }
@@ -130,11 +130,11 @@ struct ConnectionState {
     /// Why this side closed the connection, if it did.
     given_up: OnceLock<Lost>,
     /// Number of dedicated streams that are waiting for a frame from the peer.
-    owed: AtomicUsize,
+    streams_awaiting_frame: AtomicUsize,
     /// Wakes the silence detector when a request starts to wait for the peer.
     request_started: Notify,
     /// Cancelled when the CA of the peer's certificate is no longer trusted.
-    outdated: CancellationToken,
+    ca_distrusted: CancellationToken,
     /// The traffic of a direct connection, which QUIC does not see.
     byte_counts: PipeByteCounts,
 }
@@ -209,23 +209,23 @@ impl Connection {
             own_identity,
             lanes: LANES.map(|_| MultiplexedLane::new()),
             credit: Arc::new(Semaphore::new(limit - spare)),
-            spare: Arc::new(Semaphore::new(spare)),
-            limit,
-            requests: Arc::new(Semaphore::new(requests)),
-            streams,
-            endless: Arc::new(Semaphore::new(endless)),
-            calls,
-            queries: Arc::new(Semaphore::new(query_streams)),
-            slow: slow::places(query_streams),
-            slots,
+            small_write_credit: Arc::new(Semaphore::new(spare)),
+            credit_limit: limit,
+            request_slots: Arc::new(Semaphore::new(requests)),
+            stream_slots: streams,
+            subscription_slots: Arc::new(Semaphore::new(endless)),
+            streaming_calls: calls,
+            query_slots: Arc::new(Semaphore::new(query_streams)),
+            slow_query_slots: slow::slow_query_semaphores(query_streams),
+            slot_totals: slots,
             state: Arc::new(state),
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
         };
 
         for ((class, lane), (writer, reader)) in LANES.iter().zip(&connection.lanes).zip(lanes) {
             writer.set_priority(class.priority());
-            tasks.spawn(connection.guard(Arc::clone(lane).write(*class, writer)));
-            tasks.spawn(connection.guard(Arc::clone(lane).read(reader)));
+            tasks.spawn(connection.run_lane_half(Arc::clone(lane).write(*class, writer)));
+            tasks.spawn(connection.run_lane_half(Arc::clone(lane).read(reader)));
         }
         tasks.spawn(unresponsive::watch(
             connection.quic.clone(),
@@ -247,7 +247,7 @@ impl Connection {
     }
 
     /// Runs the reading or writing half of a lane. When the half ends, the whole connection ends.
-    fn guard(
+    fn run_lane_half(
         &self,
         half: impl Future<Output = Result<(), StreamError>> + Send + 'static,
     ) -> impl Future<Output = ()> + Send + 'static {
@@ -316,7 +316,7 @@ impl Connection {
     /// Waits until the peer's CA is no longer trusted. This connection then ends soon; a new
     /// connection succeeds if the peer has a new certificate.
     pub(crate) async fn outdated(&self) {
-        self.state.outdated.cancelled().await;
+        self.state.ca_distrusted.cancelled().await;
     }
 
     /// The address of the peer.
@@ -370,7 +370,7 @@ impl Connection {
     /// Payload bytes that can be sent now without waiting for credit.
     #[must_use]
     pub fn credit_left(&self) -> usize {
-        self.credit.available_permits() + self.spare.available_permits()
+        self.credit.available_permits() + self.small_write_credit.available_permits()
     }
 
     /// Number of unanswered requests, including abandoned requests.
@@ -385,11 +385,15 @@ impl Connection {
         let taken = |of: usize, left: &Semaphore| of.saturating_sub(left.available_permits());
         ConnectionUsage {
             requests: self.open_requests(),
-            places: taken(self.slots.0, &self.requests),
-            credit_bytes: self.limit.saturating_sub(self.credit_left()),
-            streams: taken(self.slots.1, &self.streams)
-                + if self.calls.is_apart() { taken(self.slots.2, &self.endless) } else { 0 },
-            owed: self.state.owed.load(Ordering::Relaxed),
+            places: taken(self.slot_totals.0, &self.request_slots),
+            credit_bytes: self.credit_limit.saturating_sub(self.credit_left()),
+            streams: taken(self.slot_totals.1, &self.stream_slots)
+                + if self.streaming_calls.is_apart() {
+                    taken(self.slot_totals.2, &self.subscription_slots)
+                } else {
+                    0
+                },
+            owed: self.state.streams_awaiting_frame.load(Ordering::Relaxed),
         }
     }
 
@@ -418,12 +422,13 @@ impl Connection {
     /// the connection is lost.
     pub async fn reserve(&self, bytes: usize, deadline: Instant) -> Result<Permit, RequestError> {
         let need = self.need(bytes)?;
-        if self.requests.available_permits() == 0 || self.credit.available_permits() < need as usize
+        if self.request_slots.available_permits() == 0
+            || self.credit.available_permits() < need as usize
         {
             metrics::counter!("quorate_client_credit_waits_total").increment(1);
         }
         let acquire = async {
-            let request = Arc::clone(&self.requests).acquire_owned().await;
+            let request = Arc::clone(&self.request_slots).acquire_owned().await;
             let credit = match need {
                 0 => None,
                 need => Some(match self.credit_at_once(need) {
@@ -455,7 +460,7 @@ impl Connection {
             return Err(RequestError::NotSent(NotSent::Disconnected(lost)));
         }
         let full = |_: TryAcquireError| RequestError::NotSent(NotSent::Full);
-        let request = Arc::clone(&self.requests).try_acquire_owned().map_err(full)?;
+        let request = Arc::clone(&self.request_slots).try_acquire_owned().map_err(full)?;
         let credit = match need {
             0 => None,
             need => Some(self.credit_at_once(need).map_err(full)?),
@@ -467,14 +472,14 @@ impl Connection {
     fn credit_at_once(&self, bytes: u32) -> Result<OwnedSemaphorePermit, TryAcquireError> {
         match Arc::clone(&self.credit).try_acquire_many_owned(bytes) {
             Err(_) if passes_bulk(&self.lanes, bytes as usize) => {
-                Arc::clone(&self.spare).try_acquire_many_owned(bytes)
+                Arc::clone(&self.small_write_credit).try_acquire_many_owned(bytes)
             }
             taken => taken,
         }
     }
 
     fn need(&self, bytes: usize) -> Result<u32, RequestError> {
-        let limit = self.limit.min(MAX_PAYLOAD);
+        let limit = self.credit_limit.min(MAX_PAYLOAD);
         match u32::try_from(bytes) {
             Ok(need) if bytes <= limit => Ok(need),
             _ => Err(RequestError::NotSent(NotSent::TooLarge { bytes, limit })),

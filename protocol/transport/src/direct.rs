@@ -37,9 +37,9 @@ use crate::{
 };
 
 /// The label of the secret, as in RFC 5705.
-const LABEL: &[u8] = b"EXPORTER-quorate-direct";
+const EXPORTER_LABEL: &[u8] = b"EXPORTER-quorate-direct";
 /// Streams that may wait for the node to accept them.
-const BACKLOG: usize = 64;
+const ACCEPT_BACKLOG: usize = 64;
 
 type DirectOfferSecret = [u8; 32];
 /// The pipes of a stream's requests and of its answers.
@@ -58,7 +58,7 @@ impl fmt::Debug for Neighbours {
 
 fn secret(quic: &quinn::Connection) -> Option<DirectOfferSecret> {
     let mut secret = [0; 32];
-    quic.export_keying_material(&mut secret, LABEL, b"").ok()?;
+    quic.export_keying_material(&mut secret, EXPORTER_LABEL, b"").ok()?;
     Some(secret)
 }
 
@@ -82,7 +82,7 @@ pub(crate) struct DirectOffer {
 impl DirectOffer {
     pub(crate) fn new(neighbours: Arc<Neighbours>, quic: &quinn::Connection) -> Option<Self> {
         let secret = secret(quic)?;
-        let (streams, opened) = mpsc::channel(BACKLOG);
+        let (streams, opened) = mpsc::channel(ACCEPT_BACKLOG);
         neighbours.0.locked().insert(secret, opened);
         Some(Self { neighbours, secret, streams })
     }

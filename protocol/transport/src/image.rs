@@ -100,7 +100,7 @@ pub struct Download {
     image: Image,
     format: u32,
     /// The bytes that were asked for, and those that were handed to the caller.
-    asked: u64,
+    requested_bytes: u64,
     received: u64,
     window: TransferWindow,
     hasher: Box<Xxh3Default>,
@@ -133,7 +133,7 @@ impl Download {
             shard,
             image,
             format,
-            asked: 0,
+            requested_bytes: 0,
             received: 0,
             window,
             hasher,
@@ -161,11 +161,12 @@ impl Download {
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
         let Image { stamp, bytes, checksum, .. } = self.image;
-        while self.asked < bytes && !self.window.is_full() {
-            let length = (bytes - self.asked).min(IMAGE_PIECE.into()) as u32;
-            let request = ReadImage { shard: self.shard, stamp, offset: self.asked, length };
+        while self.requested_bytes < bytes && !self.window.is_full() {
+            let length = (bytes - self.requested_bytes).min(IMAGE_PIECE.into()) as u32;
+            let request =
+                ReadImage { shard: self.shard, stamp, offset: self.requested_bytes, length };
             self.window.send(&self.connection, request, Bytes::new());
-            self.asked += u64::from(length);
+            self.requested_bytes += u64::from(length);
         }
         let piece = self.window.next().await?;
         if let Some(piece) = &piece {

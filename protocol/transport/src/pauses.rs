@@ -28,10 +28,10 @@ const MIN_DETECTABLE_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct ProcessPauseDetector {
     clock: Arc<dyn Clock>,
     /// A gap between ticks that is longer than this counts as a pause.
-    limit: Duration,
+    pause_threshold: Duration,
     /// When the runtime was last seen running, and how long the machine had been suspended until
     /// then.
-    seen: Mutex<(Instant, u64)>,
+    last_seen_running: Mutex<(Instant, u64)>,
     /// When the last pause ended.
     resumed: watch::Sender<Option<Instant>>,
 }
@@ -41,8 +41,8 @@ impl ProcessPauseDetector {
         let seen = Mutex::new((Instant::now(), clock.suspended_ns()));
         Self {
             clock,
-            limit: limit.max(MIN_DETECTABLE_PAUSE),
-            seen,
+            pause_threshold: limit.max(MIN_DETECTABLE_PAUSE),
+            last_seen_running: seen,
             resumed: watch::Sender::new(None),
         }
     }
@@ -50,8 +50,10 @@ impl ProcessPauseDetector {
     /// Records periodically that the runtime runs, until the last strong reference to `pauses` is
     /// dropped.
     pub(crate) async fn tick(pauses: Weak<Self>) {
-        while let Some(limit) =
-            pauses.upgrade().inspect(|pauses| pauses.check(true)).map(|pauses| pauses.limit)
+        while let Some(limit) = pauses
+            .upgrade()
+            .inspect(|pauses| pauses.check(true))
+            .map(|pauses| pauses.pause_threshold)
         {
             sleep(limit / 4).await;
         }
@@ -76,18 +78,18 @@ impl ProcessPauseDetector {
     }
 
     fn check(&self, is_tick: bool) {
-        let mut seen = self.seen.locked();
+        let mut seen = self.last_seen_running.locked();
         let now = Instant::now();
         let suspended = self.clock.suspended_ns();
         let gap = (now - seen.0) + Duration::from_nanos(suspended.saturating_sub(seen.1));
-        if gap > self.limit {
+        if gap > self.pause_threshold {
             tracing::debug!(
                 ?gap,
                 "this process was suspended for a while, and reconnects to its peers"
             );
             self.resumed.send_replace(Some(now));
         }
-        if is_tick || gap > self.limit {
+        if is_tick || gap > self.pause_threshold {
             *seen = (now, suspended);
         }
     }

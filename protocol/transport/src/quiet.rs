@@ -12,18 +12,18 @@ use quinn::{ConnectionId, ConnectionIdGenerator, Incoming};
 use quinn_proto::RandomConnectionIdGenerator;
 
 /// The beginning of the first connection id of a quiet connection.
-const MARK: &[u8; 8] = b"q-quiet1";
+const QUIET_ID_PREFIX: &[u8; 8] = b"q-quiet1";
 /// The rest of the id. QUIC requires at least eight unpredictable bytes.
 const RANDOM_BYTES: usize = 12;
 
 /// A connection id that asks for a quiet connection.
 pub(crate) fn first_id() -> ConnectionId {
     let random = RandomConnectionIdGenerator::new(RANDOM_BYTES).generate_cid();
-    ConnectionId::new(&[&MARK[..], &random[..]].concat())
+    ConnectionId::new(&[&QUIET_ID_PREFIX[..], &random[..]].concat())
 }
 
 /// Whether a dialler asks for a quiet connection.
 #[must_use]
 pub fn is_wanted(incoming: &Incoming) -> bool {
-    incoming.orig_dst_cid().starts_with(MARK)
+    incoming.orig_dst_cid().starts_with(QUIET_ID_PREFIX)
 }

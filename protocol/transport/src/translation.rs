@@ -54,7 +54,10 @@ impl Translation {
             let advertised = advertised.as_ref();
             let reachable = reachable.as_ref();
             if table
-                .insert(spelling(checked(advertised)?), checked(reachable)?.to_owned())
+                .insert(
+                    canonical_address(checked_host_port(advertised)?),
+                    checked_host_port(reachable)?.to_owned(),
+                )
                 .is_some()
             {
                 return Err(TranslationError {
@@ -62,7 +65,7 @@ impl Translation {
                 });
             }
         }
-        Ok(Self::function(move |addr| table.get(&spelling(addr)).cloned()))
+        Ok(Self::function(move |addr| table.get(&canonical_address(addr)).cloned()))
     }
 
     /// Translates by a function, which gets an advertised address or a seed. It returns the
@@ -119,7 +122,7 @@ impl fmt::Debug for TranslationError {
 
 /// Refuses everything but `HOST:PORT`, such as a URL, or two entries that lack the comma between
 /// them.
-fn checked(addr: &str) -> Result<&str, TranslationError> {
+fn checked_host_port(addr: &str) -> Result<&str, TranslationError> {
     let is_in_name =
         |character: char| character.is_alphanumeric() || matches!(character, '.' | '-' | '_');
     let is_valid = addr.rsplit_once(':').is_some_and(|(host, port)| {
@@ -135,7 +138,7 @@ fn checked(addr: &str) -> Result<&str, TranslationError> {
 }
 
 /// The one spelling of an address by which a table finds it.
-fn spelling(addr: &str) -> String {
+fn canonical_address(addr: &str) -> String {
     addr.parse::<SocketAddr>()
         .map_or_else(|_| addr.to_ascii_lowercase(), |parsed| parsed.to_string())
 }

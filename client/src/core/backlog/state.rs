@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //!
-//! - `held` is the total size of all parts, and `leaving` is the total size of the released parts.
+//! - `held_bytes` is the total size of all parts, and `leaving_bytes` is the total size of the released parts.
 //! - `ready` lists the parts that have reached their level, still wait for an owner and were not
 //!   released. `nodes` has the total size of these parts for each node that they wait for.
 //! - Ids grow with time, so the oldest parts come first.
@@ -25,10 +25,10 @@ struct BackloggedPart {
     shard: ShardId,
     bytes: usize,
     started: Instant,
-    reached: bool,
+    reached_level: bool,
     leaving: bool,
     /// The owners that have not answered for their copies yet.
-    waits: Vec<NodeId>,
+    pending_replicas: Vec<NodeId>,
     let_go: CancellationToken,
 }
 
@@ -43,12 +43,12 @@ struct ReplicaBacklog {
 
 #[derive(Debug)]
 pub(super) struct BacklogState {
-    budget: usize,
+    budget_bytes: usize,
     node_budget: usize,
     slow_after: Duration,
-    last: u64,
-    held: usize,
-    leaving: usize,
+    last_part_id: u64,
+    held_bytes: usize,
+    leaving_bytes: usize,
     /// The bytes of budget that blocked writes are waiting for.
     pub(super) wanted: usize,
     parts: BTreeMap<u64, BackloggedPart>,
@@ -60,12 +60,12 @@ pub(super) struct BacklogState {
 impl BacklogState {
     pub(super) fn new(budget: usize, node_budget: usize, slow_after: Duration) -> Self {
         Self {
-            budget,
+            budget_bytes: budget,
             node_budget,
             slow_after,
-            last: 0,
-            held: 0,
-            leaving: 0,
+            last_part_id: 0,
+            held_bytes: 0,
+            leaving_bytes: 0,
             wanted: 0,
             parts: BTreeMap::new(),
             ready: BTreeSet::new(),
@@ -75,35 +75,35 @@ impl BacklogState {
     }
 
     pub(super) fn enter(&mut self, shard: ShardId, bytes: usize, started: Instant) -> u64 {
-        self.last += 1;
-        self.held += bytes;
+        self.last_part_id += 1;
+        self.held_bytes += bytes;
         let part = BackloggedPart {
             shard,
             bytes,
             started,
-            reached: false,
+            reached_level: false,
             leaving: false,
-            waits: Vec::new(),
+            pending_replicas: Vec::new(),
             let_go: CancellationToken::new(),
         };
-        self.parts.insert(self.last, part);
-        self.last
+        self.parts.insert(self.last_part_id, part);
+        self.last_part_id
     }
 
     pub(super) fn leave(&mut self, id: u64) {
         self.ready.remove(&id);
         let Some(part) = self.parts.remove(&id) else { return };
-        self.held -= part.bytes;
+        self.held_bytes -= part.bytes;
         if part.leaving {
-            self.leaving -= part.bytes;
+            self.leaving_bytes -= part.bytes;
         }
     }
 
     pub(super) fn wait(&mut self, id: u64, owner: NodeId) -> CancellationToken {
         let Some(part) = self.parts.get_mut(&id) else { return CancellationToken::new() };
-        part.waits.push(owner);
+        part.pending_replicas.push(owner);
         self.owners.entry((owner, part.shard)).or_default().parts.insert(id);
-        if part.reached && !part.leaving {
+        if part.reached_level && !part.leaving {
             self.ready.insert(id);
             *self.nodes.entry(owner).or_default() += part.bytes;
         }
@@ -111,9 +111,9 @@ impl BacklogState {
     }
 
     pub(super) fn reach(&mut self, id: u64) {
-        let Some(part) = self.parts.get_mut(&id).filter(|part| !part.reached) else { return };
-        part.reached = true;
-        for owner in &part.waits {
+        let Some(part) = self.parts.get_mut(&id).filter(|part| !part.reached_level) else { return };
+        part.reached_level = true;
+        for owner in &part.pending_replicas {
             self.ready.insert(id);
             *self.nodes.entry(*owner).or_default() += part.bytes;
         }
@@ -131,9 +131,11 @@ impl BacklogState {
     /// Records that a copy no longer waits.
     pub(super) fn end(&mut self, id: u64, owner: NodeId, now: Instant) {
         let Some(part) = self.parts.get_mut(&id) else { return };
-        let Some(at) = part.waits.iter().position(|waits| *waits == owner) else { return };
-        part.waits.swap_remove(at);
-        if part.waits.is_empty() {
+        let Some(at) = part.pending_replicas.iter().position(|waits| *waits == owner) else {
+            return;
+        };
+        part.pending_replicas.swap_remove(at);
+        if part.pending_replicas.is_empty() {
             self.ready.remove(&id);
         }
         let place = (owner, part.shard);
@@ -145,7 +147,7 @@ impl BacklogState {
                 self.owners.remove(&place);
             }
         }
-        if part.reached && !part.leaving {
+        if part.reached_level && !part.leaving {
             subtract(&mut self.nodes, owner, part.bytes);
         }
     }
@@ -157,7 +159,8 @@ impl BacklogState {
         let mut next = self.ready.first().copied();
         let mut any_slow = self.owners.values().any(|owner| owner.slow);
         while let Some(id) = next
-            && (self.shortfall() > 0 || self.nodes.values().any(|bytes| *bytes > self.node_budget))
+            && (self.shortfall_bytes() > 0
+                || self.nodes.values().any(|bytes| *bytes > self.node_budget))
         {
             next = self.ready.range(id + 1..).next().copied();
             let Some(part) = self.parts.get(&id) else { continue };
@@ -166,12 +169,12 @@ impl BacklogState {
                 break;
             }
             let over = |node| self.nodes.get(node).is_some_and(|bytes| *bytes > self.node_budget);
-            let reason = match self.shortfall() {
-                0 if !part.waits.iter().any(over) => continue,
+            let reason = match self.shortfall_bytes() {
+                0 if !part.pending_replicas.iter().any(over) => continue,
                 0 => "node",
                 _ => "room",
             };
-            if part.waits.iter().all(|owner| self.is_over(id, part, *owner, now)) {
+            if part.pending_replicas.iter().all(|owner| self.is_over(id, part, *owner, now)) {
                 tokens.extend(self.release(id, reason));
                 any_slow = true;
             }
@@ -184,21 +187,22 @@ impl BacklogState {
     pub(super) fn late_owners(&self, patience: Duration, now: Instant) -> BTreeSet<NodeId> {
         let parts = self.ready.iter().filter_map(|id| self.parts.get(id));
         let late = parts.take_while(|part| now - part.started >= patience);
-        late.flat_map(|part| part.waits.iter().copied()).collect()
+        late.flat_map(|part| part.pending_replicas.iter().copied()).collect()
     }
 
     /// Gives up the remaining copies of the parts that have reached their level and wait only for
     /// owners in `sick`. Returns the tokens that cancel the waits of those copies.
     pub(super) fn leave_behind(&mut self, sick: &BTreeSet<NodeId>) -> Vec<CancellationToken> {
-        let is_held = |part: &BackloggedPart| part.waits.iter().all(|owner| sick.contains(owner));
+        let is_held =
+            |part: &BackloggedPart| part.pending_replicas.iter().all(|owner| sick.contains(owner));
         let mut held = self.ready.clone();
         held.retain(|id| self.parts.get(id).is_some_and(is_held));
         held.into_iter().filter_map(|id| self.release(id, "sick")).collect()
     }
 
     /// The bytes that writes wait for, minus the bytes that are free or already being released.
-    fn shortfall(&self) -> usize {
-        let free = self.budget.saturating_sub(self.held) + self.leaving;
+    fn shortfall_bytes(&self) -> usize {
+        let free = self.budget_bytes.saturating_sub(self.held_bytes) + self.leaving_bytes;
         self.wanted.saturating_sub(free)
     }
 
@@ -214,14 +218,14 @@ impl BacklogState {
         let part = self.parts.get_mut(&id)?;
         self.ready.remove(&id);
         part.leaving = true;
-        self.leaving += part.bytes;
-        for owner in &part.waits {
+        self.leaving_bytes += part.bytes;
+        for owner in &part.pending_replicas {
             subtract(&mut self.nodes, *owner, part.bytes);
             if let Some(of_owner) = self.owners.get_mut(&(*owner, part.shard)) {
                 of_owner.slow = true;
             }
         }
-        let copies = part.waits.len() as u64;
+        let copies = part.pending_replicas.len() as u64;
         metrics::counter!("quorate_client_copies_let_go_total", "reason" => reason)
             .increment(copies);
         Some(part.let_go.clone())

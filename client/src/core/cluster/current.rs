@@ -126,7 +126,7 @@ pub(crate) async fn confirm(
 async fn shared_attempt(core: &ClientCore, timeout: Duration) -> Result<(), UnconfirmedReason> {
     let timeout = timeout.min(MAX_ATTEMPT_TIME);
     let spawn = move |next: ConfirmationSender| {
-        let Some(owned) = core.this.upgrade() else { return };
+        let Some(owned) = core.weak_self.upgrade() else { return };
         core.spawn_cold(async move {
             let shared = owned.confirmations.run(next, attempt(&owned, timeout));
             owned.cancel.run_until_cancelled(shared).await;
@@ -145,7 +145,7 @@ async fn attempt(core: &ClientCore, timeout: Duration) -> Result<(), Unconfirmed
     let end = Instant::now() + timeout;
     let options = HedgeOptions {
         minor: MetaSync::MINOR,
-        ..HedgeOptions::until(end + core.stretched(ANSWER_GRACE))
+        ..HedgeOptions::until(end + core.scaled_to_round_trip(ANSWER_GRACE))
     };
     let ask = |connection| async move {
         sync(core, &connection, end.saturating_duration_since(Instant::now()).max(MIN_ATTEMPT_TIME))

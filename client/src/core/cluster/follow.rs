@@ -80,7 +80,7 @@ async fn first_map(core: &ClientCore) {
     for seed in seeds.into_iter().filter(|seed| Some(seed.welcome().meta_index) < newest) {
         core.doubt(seed.node());
     }
-    let deadline = Instant::now() + core.stretched(core.config.connect_timeout);
+    let deadline = Instant::now() + core.scaled_to_round_trip(core.config.connect_timeout);
     let attempt = |connection| async move { receive(core, &connection).await };
     let asked = core.first_answer(
         HedgeOptions { is_large: true, ..HedgeOptions::until(deadline) },
@@ -137,7 +137,7 @@ async fn listen(core: &ClientCore, connection: &Arc<Connection>) {
             }
             let index = *wanted.borrow();
             if index > core.topology.map().index {
-                sleep(core.stretched(MAX_LAG)).await;
+                sleep(core.scaled_to_round_trip(MAX_LAG)).await;
                 if index > core.topology.map().index {
                     return core.doubt(connection.node());
                 }

@@ -45,17 +45,17 @@ pub(crate) struct VerifiedMapLineage(Mutex<BTreeMap<NodeId, u128>>);
 
 impl VerifiedMapLineage {
     fn has(&self, connection: &Connection) -> bool {
-        self.0.locked().get(&connection.node()) == Some(&process(connection))
+        self.0.locked().get(&connection.node()) == Some(&process_identity(connection))
     }
 
     fn add(&self, connection: &Connection) {
-        self.0.locked().insert(connection.node(), process(connection));
+        self.0.locked().insert(connection.node(), process_identity(connection));
     }
 }
 
 /// Returns a number that identifies the node's process. A node of minor protocol version 0 sends no
 /// such number, so each connection to it counts as a new process.
-fn process(connection: &Connection) -> u128 {
+fn process_identity(connection: &Connection) -> u128 {
     connection
         .introduction()
         .map_or_else(|| connection.stable_id().into(), |introduction| introduction.start)
@@ -135,7 +135,7 @@ impl ClientCore {
         if connections.len() < needed {
             return false;
         }
-        let deadline = Instant::now() + self.stretched(self.config.transport.mute_after);
+        let deadline = Instant::now() + self.scaled_to_round_trip(self.config.transport.mute_after);
         let mut pings = Vec::new();
         for connection in &connections {
             pings.push(connection.request(&Ping {}, Bytes::new(), deadline));

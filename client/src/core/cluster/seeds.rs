@@ -123,7 +123,7 @@ pub(crate) async fn find(core: &ClientCore) {
         // A dead node never answers a dial. So once one seed has answered, the others get only a
         // short time.
         if known.iter().any(|seed| matches!(seed, SeedDialState::Of(_))) {
-            deadline.get_or_insert(Instant::now() + core.stretched(core.config.settle));
+            deadline.get_or_insert(Instant::now() + core.scaled_to_round_trip(core.config.settle));
         } else {
             deadline = None;
         }

@@ -27,7 +27,7 @@ pub(crate) fn cannot_write(core: &ClientCore, level: Level) -> Option<String> {
             None => core.with_expiry(unreachable.to_owned()),
         });
     }
-    able.retain(|node| !core.refusals.has(*node));
+    able.retain(|node| !core.disk_refusals.has(*node));
     let now = i64::try_from(core.env.clock.wall_ns()).unwrap_or(i64::MAX);
     if can_write(&map, &able, level, now) {
         return None;

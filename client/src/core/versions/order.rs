@@ -37,14 +37,17 @@ pub(crate) struct ShardVersions {
     pub(crate) highest: Version,
     /// The shards in which the write keeps a lower version than `highest`, each with that version,
     /// in ascending order of version. A shard of `None` stands for all shards.
-    pins: Vec<(Option<ShardId>, Version)>,
+    pinned_versions: Vec<(Option<ShardId>, Version)>,
 }
 
 impl ShardVersions {
     /// The version in a shard. Without a shard, the lowest one.
     pub(crate) fn of(&self, shard: Option<ShardId>) -> Version {
         let applies = |of: Option<ShardId>| of.is_none() || shard.is_none() || of == shard;
-        self.pins.iter().find(|(of, _)| applies(*of)).map_or(self.highest, |(_, version)| *version)
+        self.pinned_versions
+            .iter()
+            .find(|(of, _)| applies(*of))
+            .map_or(self.highest, |(_, version)| *version)
     }
 }
 
@@ -57,12 +60,12 @@ struct UnfinishedWrite {
 pub(super) struct WriteOrder {
     clock: HybridClock,
     /// The highest version that was adopted from elsewhere.
-    adopted: Version,
+    highest_adopted: Version,
     /// A correction of the clock never replaces a version up to this one. Nodes have reported such
     /// versions, or the client has issued them to exceed a reported version.
-    binding: Version,
+    irreplaceable_up_to: Version,
     leaps: VersionLeaps,
-    skew: u64,
+    max_skew_ns: u64,
     open: BTreeMap<u64, UnfinishedWrite>,
     tickets: u64,
     /// The ticket (write number) that follows the ticket of the latest write that was sent.
@@ -80,10 +83,10 @@ impl WriteOrder {
     pub(super) const fn new(skew: u64) -> Self {
         Self {
             clock: HybridClock::new(skew),
-            adopted: Version(0),
-            binding: Version(0),
+            highest_adopted: Version(0),
+            irreplaceable_up_to: Version(0),
             leaps: VersionLeaps::new(),
-            skew,
+            max_skew_ns: skew,
             open: BTreeMap::new(),
             tickets: 0,
             first_unsent: 0,
@@ -106,9 +109,9 @@ impl WriteOrder {
         let from = self.clock.last();
         let ticket = self.tickets;
         let version = self.clock.next(wall);
-        self.leaps.note(VersionLeap { from, to: version, ticket }, self.binding);
+        self.leaps.note(VersionLeap { from, to: version, ticket }, self.irreplaceable_up_to);
         self.tickets += 1;
-        let versions = ShardVersions { highest: version, pins: Vec::new() };
+        let versions = ShardVersions { highest: version, pinned_versions: Vec::new() };
         self.open.insert(ticket, UnfinishedWrite { versions, was_idle });
         ticket
     }
@@ -121,8 +124,10 @@ impl WriteOrder {
         let from = self.clock.last();
         self.tickets = ticket.saturating_add(count);
         if *versions.end() > from {
-            self.leaps
-                .note(VersionLeap { from, to: from.max(*versions.start()), ticket }, self.binding);
+            self.leaps.note(
+                VersionLeap { from, to: from.max(*versions.start()), ticket },
+                self.irreplaceable_up_to,
+            );
             self.clock.next(versions.end().0);
         }
         ticket
@@ -130,15 +135,21 @@ impl WriteOrder {
 
     /// The highest version that a node can have accepted by this time.
     fn limit(&self, time: u64) -> Version {
-        Version(time.saturating_add(self.skew).max(self.binding.0).saturating_add(IN_FLIGHT_NS))
+        Version(
+            time.saturating_add(self.max_skew_ns)
+                .max(self.irreplaceable_up_to.0)
+                .saturating_add(IN_FLIGHT_NS),
+        )
     }
 
     /// Forgets the versions that nodes have reported, if they are so far ahead of `time` that the
     /// cluster would refuse them. Such versions came from a node that was cut off from the others.
-    pub(super) fn unbind(&mut self, time: u64) {
-        if self.binding.0 > time.saturating_add(self.skew).saturating_add(IN_FLIGHT_NS) {
-            self.binding = Version(0);
-            self.adopted = Version(0);
+    pub(super) fn forget_implausible_reports(&mut self, time: u64) {
+        if self.irreplaceable_up_to.0
+            > time.saturating_add(self.max_skew_ns).saturating_add(IN_FLIGHT_NS)
+        {
+            self.irreplaceable_up_to = Version(0);
+            self.highest_adopted = Version(0);
         }
     }
 
@@ -158,18 +169,18 @@ impl WriteOrder {
             return None;
         }
         let (floor, first) = self.leaps.split(limit);
-        let above = floor.max(self.binding).0.saturating_add(1);
+        let above = floor.max(self.irreplaceable_up_to).0.saturating_add(1);
         let top = Version(above.saturating_add(end - first).max(earliest));
         let renewal = VersionRenewal { limit, highest, end, top };
         for (ticket, UnfinishedWrite { versions, .. }) in &mut self.open {
-            let pins = versions.pins.iter_mut().map(|(_, version)| version);
+            let pins = versions.pinned_versions.iter_mut().map(|(_, version)| version);
             for version in pins.chain([&mut versions.highest]) {
                 *version = renewal.apply(*ticket, *version);
             }
         }
-        self.clock = HybridClock::new(self.skew);
+        self.clock = HybridClock::new(self.max_skew_ns);
         self.leaps = VersionLeaps::new();
-        self.binding = top;
+        self.irreplaceable_up_to = top;
         self.clock.next(top.0);
         Some(renewal)
     }
@@ -192,7 +203,7 @@ impl WriteOrder {
 
     /// The versions of a write, if they differ between shards.
     pub(super) fn split(&self, ticket: u64) -> Option<ShardVersions> {
-        self.versions(ticket).filter(|versions| !versions.pins.is_empty())
+        self.versions(ticket).filter(|versions| !versions.pinned_versions.is_empty())
     }
 
     pub(super) fn was_idle(&self, ticket: u64) -> bool {
@@ -207,7 +218,7 @@ impl WriteOrder {
     /// new ticket.
     pub(super) fn refresh(&mut self, ticket: u64, wall: u64) -> u64 {
         let version = self.version(ticket, None);
-        if version > self.adopted && wall <= version.0.saturating_add(FRESH_VERSION_NS) {
+        if version > self.highest_adopted && wall <= version.0.saturating_add(FRESH_VERSION_NS) {
             return ticket;
         }
         let was_idle = self.was_idle(ticket);
@@ -225,8 +236,8 @@ impl WriteOrder {
     pub(super) fn observe(&mut self, seen: Version, wall: u64) -> bool {
         let is_adopted = self.clock.observe(seen, wall);
         if is_adopted {
-            self.adopted = self.adopted.max(seen);
-            self.binding = self.binding.max(seen);
+            self.highest_adopted = self.highest_adopted.max(seen);
+            self.irreplaceable_up_to = self.irreplaceable_up_to.max(seen);
         }
         is_adopted
     }
@@ -270,13 +281,13 @@ impl WriteOrder {
                 return;
             }
             for (shard, _) in self.finished.iter().filter(|(_, last)| *last >= ticket) {
-                if versions.pins.iter().all(|(pinned, _)| pinned != shard) {
-                    versions.pins.push((*shard, versions.highest));
+                if versions.pinned_versions.iter().all(|(pinned, _)| pinned != shard) {
+                    versions.pinned_versions.push((*shard, versions.highest));
                 }
             }
             above = Version(above.0.saturating_add(1));
             versions.highest = above;
-            self.binding = self.binding.max(above);
+            self.irreplaceable_up_to = self.irreplaceable_up_to.max(above);
             if self.clock.last() < above {
                 self.clock.next(above.0);
             }

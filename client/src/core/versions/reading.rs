@@ -19,10 +19,10 @@ pub(super) struct ClusterTimeReading {
     /// elsewhere only if it is not too far ahead of this time. `median`, the median of the nodes'
     /// clocks, is not safe for that check, because a node that is cut off reports its own clock as
     /// the median.
-    pub(super) vouched: u64,
+    pub(super) majority_time: u64,
     /// The monotonic time at which the request was sent. Advancing the reading from here can only
     /// overestimate the time.
-    pub(super) asked: u64,
+    pub(super) requested_at: u64,
 }
 
 impl ClusterTimeReading {
@@ -37,7 +37,12 @@ impl ClusterTimeReading {
             let (said, _) = node.request(&ReadTimes {}, Bytes::new(), deadline).await.ok()?;
             let median = said.clock.median_ns;
             let floor = said.floor_ns;
-            return Some(Self { median, floor, vouched: floor.max(said.trusted_ns), asked });
+            return Some(Self {
+                median,
+                floor,
+                majority_time: floor.max(said.trusted_ns),
+                requested_at: asked,
+            });
         }
         let median = if minor >= ReadClock::MINOR {
             node.request(&ReadClock {}, Bytes::new(), deadline).await.ok()?.0.median_ns
@@ -45,7 +50,7 @@ impl ClusterTimeReading {
             // Nodes of the first release report no time, so use this machine's clock.
             clock.wall_ns()
         };
-        Some(Self { median, floor: 0, vouched: median, asked })
+        Some(Self { median, floor: 0, majority_time: median, requested_at: asked })
     }
 
     /// The time against which the node checks versions, `age` ns after it was asked.

@@ -70,12 +70,12 @@ pub(crate) struct MultiPassLimits {
 pub(crate) struct PageBudget {
     size: PageSizing,
     /// Bytes of an owner's first page, if the query has a limit.
-    few: Option<u32>,
+    limited_first_page_bytes: Option<u32>,
     /// Whether this budget is for fetching the rest of the long series that the application is
     /// receiving now. That series may come in larger pieces than the series that still wait for
     /// their turn.
     is_for_front: bool,
-    ahead: Arc<Semaphore>,
+    read_ahead_permits: Arc<Semaphore>,
     permits: Arc<Semaphore>,
 }
 
@@ -99,7 +99,7 @@ struct WholeQueryLimit {
     /// size, so the nodes are asked to cut a series into smaller pieces.
     has_windows: bool,
     owners: usize,
-    ended: AtomicUsize,
+    finished_replicas: AtomicUsize,
     /// Whether the read visits its shards a few at a time (see `sweep`). If so, it buffers series
     /// in a second allowance of the same size as `bytes`, and `owners` counts only the owners that
     /// are read at once.
@@ -110,7 +110,7 @@ struct WholeQueryLimit {
 
 impl WholeQueryLimit {
     fn live(&self) -> usize {
-        self.owners.saturating_sub(self.ended.load(Relaxed)).max(1)
+        self.owners.saturating_sub(self.finished_replicas.load(Relaxed)).max(1)
     }
 
     /// The bytes that each unfinished owner may use.
@@ -143,7 +143,13 @@ impl PageBudget {
     fn of(size: PageSizing, ahead: usize) -> Self {
         let [ahead, permits] =
             [ahead, MAX_CONCURRENT_PAGES].map(|count| Arc::new(Semaphore::new(count)));
-        Self { size, few: None, is_for_front: false, ahead, permits }
+        Self {
+            size,
+            limited_first_page_bytes: None,
+            is_for_front: false,
+            read_ahead_permits: ahead,
+            permits,
+        }
     }
 
     /// Creates the budget of a query that the nodes evaluate, or that lists names. The query's
@@ -156,7 +162,7 @@ impl PageBudget {
     ) -> Self {
         let owners = owners.max(1);
         let covers_read_ahead = bytes.is_some();
-        let bytes = bytes.unwrap_or(query_bytes).max(Self::least(owners));
+        let bytes = bytes.unwrap_or(query_bytes).max(Self::min_memory_bytes(owners));
         let is_swept = bytes < MIN_FIXED_BYTES + owners * MIN_BYTES_PER_REPLICA;
         let (bytes, owners) = if is_swept {
             let half = (bytes - owners * SWEEP_BYTES_PER_REPLICA) / 2;
@@ -165,8 +171,14 @@ impl PageBudget {
             (bytes, owners)
         };
         let ended = AtomicUsize::new(0);
-        let size =
-            WholeQueryLimit { bytes, has_windows, owners, ended, is_swept, covers_read_ahead };
+        let size = WholeQueryLimit {
+            bytes,
+            has_windows,
+            owners,
+            finished_replicas: ended,
+            is_swept,
+            covers_read_ahead,
+        };
         Self::of(PageSizing::Own(Arc::new(size)), owners.div_ceil(2))
     }
 
@@ -180,11 +192,11 @@ impl PageBudget {
         // series, and `own.bytes` is only the other half. Both halves are available here.
         let most = if own.is_swept { 2 * own.bytes } else { own.bytes };
         (MIN_FIXED_BYTES + answers * MIN_BYTES_PER_REPLICA <= most)
-            .then_some(Self { few: self.few, ..budget })
+            .then_some(Self { limited_first_page_bytes: self.limited_first_page_bytes, ..budget })
     }
 
     /// The minimum memory of a read from this many owners, in bytes.
-    const fn least(owners: usize) -> usize {
+    const fn min_memory_bytes(owners: usize) -> usize {
         if owners > MAX_OPEN_REPLICAS {
             SWEEP_FIXED_BYTES + owners * SWEEP_BYTES_PER_REPLICA
         } else {
@@ -194,7 +206,7 @@ impl PageBudget {
 
     /// The limits for reading the shards a few at a time, or `None` if there is enough memory to
     /// read all at once.
-    pub(crate) fn sweeping(&self) -> Option<MultiPassLimits> {
+    pub(crate) fn multi_pass_limits(&self) -> Option<MultiPassLimits> {
         let own = self.own().filter(|own| own.is_swept)?;
         Some(MultiPassLimits { owners: own.owners, kept_bytes: own.bytes })
     }
@@ -207,7 +219,7 @@ impl PageBudget {
     /// immediately, because they lack the query's measurement.
     pub(crate) fn release(&self, owners: usize) {
         if let Some(own) = self.own() {
-            own.ended.fetch_add(owners, Relaxed);
+            own.finished_replicas.fetch_add(owners, Relaxed);
         }
     }
 
@@ -223,8 +235,8 @@ impl PageBudget {
 
     /// The range of sensible memory limits for a read from `owners` owners, in a client with this
     /// `query_bytes`.
-    pub(crate) fn useful(owners: usize, query_bytes: usize) -> RangeInclusive<usize> {
-        let least = Self::least(owners.max(1));
+    pub(crate) fn useful_memory_range(owners: usize, query_bytes: usize) -> RangeInclusive<usize> {
+        let least = Self::min_memory_bytes(owners.max(1));
         let ample = AMPLE_FIXED_BYTES + owners.max(1) * AMPLE_BYTES_PER_REPLICA;
         least..=ample.min(query_bytes).max(least)
     }
@@ -261,12 +273,12 @@ impl PageBudget {
         let few = limit.and_then(|limit| {
             u32::try_from(limit.saturating_mul(BYTES_PER_ITEM).max(MIN_FIRST_PAGE_BYTES)).ok()
         });
-        Self { few, ..self }
+        Self { limited_first_page_bytes: few, ..self }
     }
 
     /// Bytes of an owner's first page.
     pub(crate) fn first(&self) -> u32 {
-        self.few.unwrap_or(u32::MAX).min(self.page())
+        self.limited_first_page_bytes.unwrap_or(u32::MAX).min(self.page())
     }
 
     /// The size of the page that follows a page of `bytes`.
@@ -275,7 +287,9 @@ impl PageBudget {
         // first page. Its later pages may therefore be larger.
         let swept = self.own().filter(|own| own.is_swept).map_or(0, |own| own.bytes / 48);
         let most = self.page().max(swept.min(PAGE_BYTES.end) as u32);
-        self.few.map_or(u32::MAX, |_| bytes.saturating_mul(PAGE_GROWTH_FACTOR)).min(most)
+        self.limited_first_page_bytes
+            .map_or(u32::MAX, |_| bytes.saturating_mul(PAGE_GROWTH_FACTOR))
+            .min(most)
     }
 
     /// Whether a page of `bytes` has the maximum size. Only then is it worth fetching the next page
@@ -290,8 +304,8 @@ impl PageBudget {
         // larger pages for the remaining owners, so the permits of the finished owners must stay
         // unused.
         let unused = self.own().map_or(0, |own| own.owners.div_ceil(2) - own.live().div_ceil(2));
-        let has_room = self.ahead.available_permits() > unused;
-        has_room.then(|| Arc::clone(&self.ahead).try_acquire_owned().ok())?
+        let has_room = self.read_ahead_permits.available_permits() > unused;
+        has_room.then(|| Arc::clone(&self.read_ahead_permits).try_acquire_owned().ok())?
     }
 
     /// Waits until another page may be fetched.
@@ -309,17 +323,20 @@ mod tests {
     fn pages_and_what_is_ahead_fit_into_what_a_query_may_have() {
         for (bytes, owners) in [(64 << 20, 1), (64 << 20, 2), (64 << 20, 40), (64 << 20, 128)] {
             let budget = PageBudget::new(bytes, owners);
-            let pages = owners + budget.ahead.available_permits();
+            let pages = owners + budget.read_ahead_permits.available_permits();
             assert!(budget.page() as usize * pages <= bytes, "{owners}: {budget:?}");
-            assert!(budget.ahead.available_permits() >= owners.min(6), "{owners}: {budget:?}");
+            assert!(
+                budget.read_ahead_permits.available_permits() >= owners.min(6),
+                "{owners}: {budget:?}"
+            );
         }
         // Pages have a minimum size, so memory grows with the number of owners.
         for owners in [300, 3_000] {
             let budget = PageBudget::new(64 << 20, owners);
             assert_eq!(budget.page(), 256 << 10);
-            assert_eq!(budget.ahead.available_permits(), owners / 16);
+            assert_eq!(budget.read_ahead_permits.available_permits(), owners / 16);
         }
-        assert_eq!(PageBudget::new(1, 2).ahead.available_permits(), 0);
+        assert_eq!(PageBudget::new(1, 2).read_ahead_permits.available_permits(), 0);
     }
 
     #[test]
@@ -339,20 +356,20 @@ mod tests {
 
     #[test]
     fn a_read_of_many_shards_opens_as_many_as_its_size_allows() {
-        let least = |owners| *PageBudget::useful(owners, 64 << 20).start();
+        let min_bytes = |owners| *PageBudget::useful_memory_range(owners, 64 << 20).start();
         let open = |bytes, owners| {
             PageBudget::within(Some(bytes), 0, owners, false)
-                .sweeping()
+                .multi_pass_limits()
                 .map(|sweeping| sweeping.owners)
         };
         assert!(
-            least(10_000) < 7 << 20
+            min_bytes(10_000) < 7 << 20
                 && size_of::<crate::read::plan::ShardReadPlan>() + 32 <= SWEEP_BYTES_PER_REPLICA
         );
         assert_eq!([open(0, 128), open(0, 129), open(0, 10_000)], [None, Some(37), Some(37)]);
         assert_eq!([open(64 << 20, 1_000), open(64 << 20, 10_000)], [None, Some(128)]);
         let by_default = PageBudget::within(None, 64 << 20, 10_000, false);
-        assert_eq!(by_default.sweeping().map(|sweeping| sweeping.owners), Some(128));
+        assert_eq!(by_default.multi_pass_limits().map(|sweeping| sweeping.owners), Some(128));
     }
 
     #[test]

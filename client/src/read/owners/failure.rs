@@ -50,9 +50,9 @@ const MAX_DEFERRAL: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(crate) struct OwnerRetries {
     /// Owners whose connection was lost, each with the deadline for a new connection.
-    lost: Vec<(NodeId, Instant)>,
-    /// The number of entries in `lost` that have been retried.
-    asked: usize,
+    disconnected: Vec<(NodeId, Instant)>,
+    /// The number of entries in `disconnected` that have been retried.
+    retried_count: usize,
     /// Owners that are not ready to answer yet, and when each may be asked again.
     deferred: VecDeque<(NodeId, Instant)>,
     /// When the read stops waiting for the deferred owners.
@@ -66,8 +66,8 @@ impl OwnerRetries {
             RetryOutlook::Deferred(pause) => {
                 self.deferred.push_back((node, Instant::now() + pause))
             }
-            RetryOutlook::Lost if self.lost.iter().all(|(known, _)| *known != node) => {
-                self.lost.push((node, Instant::now() + core.config.connect_timeout));
+            RetryOutlook::Lost if self.disconnected.iter().all(|(known, _)| *known != node) => {
+                self.disconnected.push((node, Instant::now() + core.config.connect_timeout));
             }
             _ => {}
         }
@@ -76,7 +76,7 @@ impl OwnerRetries {
     /// Records that a series has arrived. A long read may lose the same owner again later, and then
     /// retries it again.
     pub(crate) fn progressed(&mut self) {
-        self.lost.drain(..std::mem::take(&mut self.asked));
+        self.disconnected.drain(..std::mem::take(&mut self.retried_count));
         self.deadline = None;
     }
 
@@ -88,8 +88,8 @@ impl OwnerRetries {
             tokio::time::sleep_until(at).await;
             return Some(node);
         }
-        while let Some((node, deadline)) = self.lost.get(self.asked).copied() {
-            self.asked += 1;
+        while let Some((node, deadline)) = self.disconnected.get(self.retried_count).copied() {
+            self.retried_count += 1;
             if core.reconnects(node, deadline).await {
                 return Some(node);
             }

@@ -152,7 +152,7 @@ struct UnreadTimeRange {
 
 impl UnreadTimeRange {
     /// The part of `times` that lies within the time range of the shard's shard group.
-    fn used(&self) -> Option<Range<i64>> {
+    fn clamp_to_group(&self) -> Option<Range<i64>> {
         let map = self.shard.core.topology.map();
         let group = &map.shard(self.shard.id)?.group;
         Some(group.start.max(self.times.start)..group.end.min(self.times.end))
@@ -237,12 +237,23 @@ impl ShardSeriesReader for GroupByReader {
                 Ok(Some((last, Ok((table, differences)))))
                     if table.fits(&self.context.grouping) =>
                 {
-                    let table = self.corrected(table, differences, shard, after.as_ref(), &last)?;
+                    let table = self.without_disputed_cells(
+                        table,
+                        differences,
+                        shard,
+                        after.as_ref(),
+                        &last,
+                    )?;
                     let place = after.unwrap_or_default().max(self.place.clone());
                     return Ok(Some((self.reach(place), Reduced::Groups(table))));
                 }
                 Ok(Some((_, Err(NoTable::Declined)))) => {
-                    self.halve(UnreadTimeRange { shard, times, after, series: self.series })?;
+                    self.split_time_range(UnreadTimeRange {
+                        shard,
+                        times,
+                        after,
+                        series: self.series,
+                    })?;
                 }
                 Err(error) if !needs_scan(&error) => return Err(error),
                 _ => {
@@ -268,8 +279,8 @@ impl GroupByReader {
     /// Splits a time range that had too many windows for one table, and reads its earlier half
     /// next. A range that lies within one window cannot be split, and is read series by series
     /// instead.
-    fn halve(&mut self, whole: UnreadTimeRange) -> Result<(), Error> {
-        self.width = whole.used().map_or(0, |used| used.end.abs_diff(used.start) / 2);
+    fn split_time_range(&mut self, whole: UnreadTimeRange) -> Result<(), Error> {
+        self.width = whole.clamp_to_group().map_or(0, |used| used.end.abs_diff(used.start) / 2);
         match self.cut(&whole) {
             Some(middle) => self.read_before(middle, whole),
             None => self.read_series(whole),
@@ -291,7 +302,7 @@ impl GroupByReader {
     /// Finds where to split a time range: at a window boundary about `self.width` ns after its
     /// start. Returns `None` if that boundary is not inside the range.
     fn cut(&self, span: &UnreadTimeRange) -> Option<i64> {
-        let used = span.used()?;
+        let used = span.clamp_to_group()?;
         let (before, after) =
             self.context.grouping.grid.bounds(used.start.checked_add_unsigned(self.width)?);
         [before, after].into_iter().find(|at| used.start < *at && *at < used.end)
@@ -333,7 +344,7 @@ impl GroupByReader {
 
     /// Returns the table of aggregates without the cells on which the owners disagree, and queues a
     /// second read of those cells. The table covers the series keys in the range `(after, last]`.
-    fn corrected(
+    fn without_disputed_cells(
         &mut self,
         mut table: Table,
         differences: Vec<(i64, Bytes)>,

@@ -70,7 +70,7 @@ pub(super) fn keep(output: &Output, key: &Bytes, kept: &mut Vec<Content>, mut pi
         (Output::Picked(pick), Some(Content::Rows(known)), Content::Rows(new))
             if pick.grid.every() == 0 =>
         {
-            match picked(output, key, [known.clone(), new.clone()]) {
+            match combine_selector_results(output, key, [known.clone(), new.clone()]) {
                 Some(rows) => *known = rows,
                 None => kept.push(Content::Rows(new)),
             }
@@ -102,7 +102,7 @@ fn merge_window(known: &mut Vec<FieldWindows>, new: FieldWindows) {
 
 /// Combines two partial results of a selector, such as `max` or `last`, by applying the selector
 /// again to the rows of both.
-fn picked(output: &Output, key: &Bytes, pieces: [Rows; 2]) -> Option<Rows> {
+fn combine_selector_results(output: &Output, key: &Bytes, pieces: [Rows; 2]) -> Option<Rows> {
     let again =
         Evaluator::new(Selection { output: output.clone(), ..Selection::default() }).ok()?;
     let mut series = again.cut_after(usize::MAX).begin(key.clone())?;

@@ -42,7 +42,7 @@ pub(super) struct SecondPieces {
     times: Range<i64>,
     answers: ShardAnswerReader,
     /// A series that has arrived before it was needed.
-    early: Option<SeriesAnswer>,
+    prefetched: Option<SeriesAnswer>,
 }
 
 impl SecondPieces {
@@ -105,7 +105,7 @@ impl SecondPieces {
         let comparison = all.comparison.with(Evaluator::new(selection)?);
         let mut answers = ShardAnswerReader::new(all.shard(), comparison, None);
         answers.paging().ask();
-        Ok(Some(Box::new(Self { keys, times, answers, early: None })))
+        Ok(Some(Box::new(Self { keys, times, answers, prefetched: None })))
     }
 
     /// Whether this request covers the series `key`, and all of the time range `rest` that is still
@@ -127,13 +127,13 @@ impl SecondPieces {
         key: &Bytes,
         own: Range<i64>,
     ) -> Result<Option<SeriesAnswer>, Error> {
-        while self.early.as_ref().is_none_or(|answer| answer.key < key) {
-            self.early = self.answers.next().await?;
-            if self.early.is_none() {
+        while self.prefetched.as_ref().is_none_or(|answer| answer.key < key) {
+            self.prefetched = self.answers.next().await?;
+            if self.prefetched.is_none() {
                 break;
             }
         }
-        let Some(mut answer) = self.early.take_if(|answer| answer.key == key) else {
+        let Some(mut answer) = self.prefetched.take_if(|answer| answer.key == key) else {
             return Ok(None);
         };
         if let Content::Rows(rows) = &mut answer.content

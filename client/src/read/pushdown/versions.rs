@@ -38,7 +38,7 @@ pub(super) struct DisputedSeriesFetch {
     keys: Vec<Bytes>,
     owners: QuorumReader<Select>,
     /// A series that has arrived before it was needed.
-    early: Option<(Bytes, MergedSeriesChunk)>,
+    prefetched: Option<(Bytes, MergedSeriesChunk)>,
 }
 
 /// The merged rows of a series, and the time range in which some owner has further rows.
@@ -75,7 +75,7 @@ impl DisputedSeriesFetch {
             None => evaluator,
         };
         let owners = QuorumReader::new(shard, request(selection, None), None);
-        Self { evaluator, keys, owners, early: None }
+        Self { evaluator, keys, owners, prefetched: None }
     }
 
     pub(super) fn has(&self, key: &Bytes) -> bool {
@@ -121,11 +121,11 @@ impl DisputedSeriesFetch {
     /// read has switched to other owners meanwhile, some requested series may no longer be needed,
     /// or may have no rows.
     async fn first_piece(&mut self, key: &Bytes) -> Result<MergedSeriesChunk, Error> {
-        while self.early.as_ref().is_none_or(|(early, _)| early < key) {
+        while self.prefetched.as_ref().is_none_or(|(early, _)| early < key) {
             let Some(next) = self.owners.next(merge).await? else { break };
-            self.early = Some(next);
+            self.prefetched = Some(next);
         }
-        let found = self.early.take_if(|(early, _)| *early == *key);
+        let found = self.prefetched.take_if(|(early, _)| *early == *key);
         Ok(found.map(|(_, piece)| piece).unwrap_or_default())
     }
 }

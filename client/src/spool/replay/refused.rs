@@ -36,7 +36,8 @@ const DISK_BLOCK_BYTES: usize = 4 << 10;
 
 /// The heading for refused lines that have the same series and time, but different reasons. They
 /// must keep their order, so they cannot be listed under their separate reasons.
-const MIXED: &str = "for the reasons above, in their order, because they share series and times";
+const MIXED_REASONS_HEADING: &str =
+    "for the reasons above, in their order, because they share series and times";
 
 /// A refused line.
 struct RefusedSpoolLine {
@@ -55,7 +56,7 @@ pub(super) struct RefusedSpoolPoints {
     lines: Vec<RefusedSpoolLine>,
     pub(super) points: u32,
     /// The size of the record on disk.
-    record: usize,
+    record_bytes: usize,
 }
 
 impl RefusedSpoolPoints {
@@ -89,7 +90,7 @@ impl RefusedSpoolPoints {
     fn new(entry: &SpoolEntry, points: u32, lines: Vec<RefusedSpoolLine>) -> Self {
         let policy = entry.policy.as_ref().map(|policy| format!("in policy {policy}: "));
         let record = record::total(entry.encoded_len() as u64) as usize;
-        Self { policy: policy.unwrap_or_default(), lines, points, record }
+        Self { policy: policy.unwrap_or_default(), lines, points, record_bytes: record }
     }
 
     /// Estimates the size in bytes: all lines, plus the first reason, which most other lines share.
@@ -104,7 +105,7 @@ impl RefusedSpoolPoints {
 pub(super) struct UnsavedRefusals {
     records: Vec<RecordDelivery>,
     bytes: usize,
-    due: Option<Instant>,
+    save_at: Option<Instant>,
 }
 
 impl UnsavedRefusals {
@@ -112,9 +113,9 @@ impl UnsavedRefusals {
         self.bytes += sent.refused.bytes();
         self.records.push(sent);
         let now = Instant::now();
-        let due = *self.due.get_or_insert(now + FLUSH_DELAY);
+        let due = *self.save_at.get_or_insert(now + FLUSH_DELAY);
         if self.bytes > MAX_BYTES && due <= now + FLUSH_DELAY {
-            self.due = Some(now);
+            self.save_at = Some(now);
         }
     }
 
@@ -128,7 +129,7 @@ impl UnsavedRefusals {
 
     /// When the collected lines are to be saved, or `None` if there are none.
     pub(super) const fn due(&self) -> Option<Instant> {
-        self.due
+        self.save_at
     }
 
     /// The content of the file. Each reason appears once, above its lines. If there are many
@@ -140,7 +141,7 @@ impl UnsavedRefusals {
         let mut lines = Vec::<(&str, &RefusedSpoolLine)>::new();
         let mut room = DISK_BLOCK_BYTES;
         for refused in records.into_iter().map(|sent| &sent.refused) {
-            room += refused.record;
+            room += refused.record_bytes;
             lines.extend(refused.lines.iter().map(|line| (refused.policy.as_str(), line)));
         }
 
@@ -157,7 +158,7 @@ impl UnsavedRefusals {
 
         for &(policy, line) in &lines {
             let reason = shared.get(&(policy, line.point)).copied().flatten();
-            let section = (policy, reason.is_none(), reason.unwrap_or(MIXED));
+            let section = (policy, reason.is_none(), reason.unwrap_or(MIXED_REASONS_HEADING));
             sections.entry(section).or_default().push(&line.text);
             room = room.saturating_sub(line.text.len());
         }
@@ -180,7 +181,7 @@ impl UnsavedRefusals {
 
     /// Schedules another attempt after a failed save.
     pub(super) fn wait(&mut self) {
-        self.due = Some(Instant::now() + RETRY_DELAY);
+        self.save_at = Some(Instant::now() + RETRY_DELAY);
     }
 }
 
@@ -223,7 +224,9 @@ mod tests {
         let mut refusals = UnsavedRefusals::default();
         refusals.add(refused(2, None, "m v=3 1\nm v=5 2", &["a"]));
         refusals.add(refused(1, None, "m v=1 1\nm v=4 2\nm v=2 1", &["b", "a", "a"]));
-        let text = format!("# a\nm v=4 2\nm v=5 2\n# b\n# {MIXED}\nm v=1 1\nm v=2 1\nm v=3 1\n");
+        let text = format!(
+            "# a\nm v=4 2\nm v=5 2\n# b\n# {MIXED_REASONS_HEADING}\nm v=1 1\nm v=2 1\nm v=3 1\n"
+        );
         assert_eq!(String::from_utf8(refusals.lines()).unwrap(), text);
     }
 
@@ -237,7 +240,7 @@ mod tests {
                 refusals.add(refused(1, Some("a policy"), &lines, &[&reason]));
             }
             let text = refusals.lines();
-            let freed: usize = refusals.records.iter().map(|sent| sent.refused.record).sum();
+            let freed: usize = refusals.records.iter().map(|sent| sent.refused.record_bytes).sum();
             assert!(text.len() <= freed + DISK_BLOCK_BYTES, "{} bytes for {freed}", text.len());
             assert_eq!(points(&text), 2_000);
             let reasons = text.iter().filter(|sign| **sign == b'#').count();

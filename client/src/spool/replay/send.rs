@@ -45,7 +45,7 @@ pub(super) struct SpoolRecordSender {
     options: WriteOptions,
     pub(super) store: Arc<SpoolStore>,
     /// The shared backoff. Only the record that holds this lock may retry.
-    permit: Mutex<Backoff>,
+    retry_backoff: Mutex<Backoff>,
     /// The number of successful attempts, by any record.
     successes: AtomicU64,
     /// Whether the current outage has been logged.
@@ -74,7 +74,7 @@ impl SpoolRecordSender {
             target,
             options,
             store,
-            permit: Mutex::new(Backoff::new(BACKOFF_MIN, BACKOFF_MAX)),
+            retry_backoff: Mutex::new(Backoff::new(BACKOFF_MIN, BACKOFF_MAX)),
             successes: AtomicU64::new(0),
             has_warned: AtomicBool::new(false),
         }
@@ -121,9 +121,13 @@ impl SpoolRecordSender {
     /// Waits until this record may retry. `successes` is the value that `self.successes` had before
     /// this record's failed attempt. Returns `None` if the writer is closing, which ends the
     /// waiting.
-    async fn permit(&self, successes: u64, why: &FailedRows) -> Option<MutexGuard<'_, Backoff>> {
+    async fn wait_for_retry(
+        &self,
+        successes: u64,
+        why: &FailedRows,
+    ) -> Option<MutexGuard<'_, Backoff>> {
         let wait = async {
-            let mut permit = self.permit.lock().await;
+            let mut permit = self.retry_backoff.lock().await;
             // If another record has succeeded in the meantime, the cluster is back and no delay is
             // needed.
             if self.successes.load(Ordering::Relaxed) == successes {
@@ -217,7 +221,7 @@ pub(super) async fn send(sender: Arc<SpoolRecordSender>, stored: StoredEntry) ->
 
         only = Some(selection(&batch, again.iter().flat_map(|failed| &failed.rows)));
         drop(permit.take());
-        permit = sender.permit(successes, why).await;
+        permit = sender.wait_for_retry(successes, why).await;
         if permit.is_some() {
             continue;
         }

@@ -63,7 +63,7 @@ impl SubscribedShards {
     /// Records that the subscription has stopped taking batches from an owner because the consumer
     /// is too slow. That delay then does not count as lag of the owner.
     pub(in crate::subscribe) const fn pause(&mut self, now: Instant) {
-        self.paused = Some(now);
+        self.paused_at = Some(now);
     }
 
     /// Finds the shards in which the subscription may have missed batches of every live owner, and

@@ -173,7 +173,7 @@ fn a_new_shard_is_asked_for_from_its_beginning() {
 fn names_that_were_left_out_are_asked_for_again_and_batches_are_a_gap() {
     let mut shards = begun(100);
     let missed = |batch| Followed { missed: 2, ..notice(40, batch) };
-    assert!(shards.take(TWO, &missed(9), false, Instant::now()).again);
+    assert!(shards.take(TWO, &missed(9), false, Instant::now()).must_resend);
     let actions = shards.take(ONE, &missed(9), true, Instant::now());
     let gap = Gap { shard: SHARD, reason: GapReason::Slow, missed: Some(2) };
     assert_eq!((actions.gap, actions.deliver), (Some(gap), true));

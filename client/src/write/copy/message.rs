@@ -30,8 +30,8 @@ use crate::{
 
 /// Timeout for one node to store a repair mark.
 const MARK_TIMEOUT: Duration = Duration::from_secs(5);
-const MARKS: &str = "quorate_client_marks_total";
-const HINTS: &str = "quorate_client_hints_total";
+const MARKS_METRIC: &str = "quorate_client_marks_total";
+const HINTS_METRIC: &str = "quorate_client_hints_total";
 
 /// The detail of a refusal by `place`, which is a node or a shard.
 pub(crate) fn refusal_detail(place: &str, code: Option<Code>) -> String {
@@ -57,16 +57,16 @@ pub(crate) async fn mark(
         let deadline = Instant::now() + MARK_TIMEOUT;
         let reply = connection.request(&request, bytes::Bytes::new(), deadline).await;
         if reply.is_ok_and(|(marked, _)| marked.answer.error.is_none()) {
-            metrics::counter!(MARKS, "outcome" => "kept").increment(1);
+            metrics::counter!(MARKS_METRIC, "outcome" => "kept").increment(1);
             return Some(*holder);
         }
     }
-    metrics::counter!(MARKS, "outcome" => "refused").increment(1);
+    metrics::counter!(MARKS_METRIC, "outcome" => "refused").increment(1);
     None
 }
 
 /// Sends hints without a copy, to a node that is not an owner.
-pub(crate) async fn carry(
+pub(crate) async fn send_hints_only(
     core: Arc<ClientCore>,
     part: Arc<OutgoingPart>,
     requirements: WriteRequirements,
@@ -184,7 +184,7 @@ pub(super) async fn write(
     })?;
 
     let highest = written.highest_version.max(ahead.unwrap_or_default());
-    core.versions.hear(highest, &connection, deadline).await;
+    core.versions.observe_reported(highest, &connection, deadline).await;
     core.observe(written.highest_version, written.meta_index);
     part.reported.add(written.highest_version, ahead);
     part.note_rows(node, &written, &covered);
@@ -198,7 +198,7 @@ pub(super) async fn write(
         };
         match answer.error {
             Some(code) => hint_refused(part, *target, node, code),
-            None => metrics::counter!(HINTS, "outcome" => "kept").increment(1),
+            None => metrics::counter!(HINTS_METRIC, "outcome" => "kept").increment(1),
         }
         match answer.error {
             None => {
@@ -240,6 +240,6 @@ pub(super) async fn write(
 }
 
 fn hint_refused(part: &OutgoingPart, target: NodeId, holder: NodeId, code: Code) {
-    metrics::counter!(HINTS, "outcome" => "refused").increment(1);
+    metrics::counter!(HINTS_METRIC, "outcome" => "refused").increment(1);
     part.recorder.of(target, || Step::HintRefused { holder, code });
 }

@@ -37,7 +37,7 @@ impl AckCollector {
     pub(super) fn send_with_version(&self, part: OutgoingPart, caller: WaitingWrite) {
         metrics::counter!("quorate_client_new_versions_total").increment(1);
         part.recorder.add(|| Step::NewVersion { version: part.version });
-        self.part.gate.hand_over();
+        self.part.hint_gate.hand_over();
         begin(&self.core, part, self.requirements, Arc::clone(&self.reservation), caller);
     }
 

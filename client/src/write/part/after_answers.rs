@@ -49,7 +49,7 @@ impl AckCollector {
         if holders.is_empty() {
             return;
         }
-        for owner in self.alone.iter().filter(|at| !stored(at) && !has_ended(at)) {
+        for owner in self.locally_refusing.iter().filter(|at| !stored(at) && !has_ended(at)) {
             if crate::write::copy::mark(&self.core, &self.part, owners[*owner], &holders)
                 .await
                 .is_none()

@@ -162,7 +162,7 @@ fn a_conflict_blames_the_sender_first_and_names_a_conversion_only_where_it_fits(
         schema: database.schema(),
         measurement: b"m",
         field: &field,
-        given: FieldType::Float,
+        written_type: FieldType::Float,
     };
     let text = conflict.advice_for_sender(false);
     let conversion =

@@ -45,9 +45,9 @@ pub(super) struct PathEstimator {
     /// The value of `delivered` at each recent acknowledgement.
     history: VecDeque<(Instant, u64)>,
     /// When the newest packet of the current acknowledgement was sent.
-    newest: Option<Instant>,
+    newest_sent_at: Option<Instant>,
     /// The highest rates in the current and in the previous [`RATE_ROUNDS`].
-    rates: [f64; 2],
+    peak_rates: [f64; 2],
     full_rounds: u32,
     min_rtt: Duration,
     min_rtt_at: Instant,
@@ -82,8 +82,8 @@ impl PathEstimator {
         Self {
             delivered: 0,
             history: VecDeque::new(),
-            newest: None,
-            rates: [0.0; 2],
+            newest_sent_at: None,
+            peak_rates: [0.0; 2],
             full_rounds: 0,
             min_rtt: Duration::MAX,
             min_rtt_at: now,
@@ -102,7 +102,7 @@ impl PathEstimator {
         }
         self.delivered += bytes;
         self.round.delivered += bytes;
-        self.newest = self.newest.max(Some(sent));
+        self.newest_sent_at = self.newest_sent_at.max(Some(sent));
     }
 
     /// Counts lost packets.
@@ -112,7 +112,7 @@ impl PathEstimator {
 
     /// Ends an acknowledgement. There is a new estimate if it covered any packet.
     pub(super) fn estimate(&mut self, now: Instant, uses_window: bool) -> Option<PathEstimate> {
-        let sent = self.newest.take()?;
+        let sent = self.newest_sent_at.take()?;
         let rtt = now.saturating_duration_since(sent).max(Duration::from_micros(1));
         if rtt <= self.min_rtt {
             self.min_rtt = rtt;
@@ -128,7 +128,8 @@ impl PathEstimator {
         }
         let before = self.history.front().map_or(0, |&(_, delivered)| delivered);
         self.history.push_back((now, self.delivered));
-        self.rates[0] = self.rates[0].max((self.delivered - before) as f64 / rtt.as_secs_f64());
+        self.peak_rates[0] =
+            self.peak_rates[0].max((self.delivered - before) as f64 / rtt.as_secs_f64());
 
         // After the link has become slower, flow control may keep the sender far below its outdated
         // window.
@@ -137,7 +138,7 @@ impl PathEstimator {
             self.end_round(now);
         }
         Some(PathEstimate {
-            rate: self.rates[0].max(self.rates[1]),
+            rate: self.peak_rates[0].max(self.peak_rates[1]),
             min_rtt: self.min_rtt,
             loss: self.loss,
             is_remeasuring: self.remeasurement.is_some(),
@@ -164,7 +165,7 @@ impl PathEstimator {
             None if round.is_full => {
                 self.full_rounds = (self.full_rounds + 1) % RATE_ROUNDS;
                 if self.full_rounds == 0 {
-                    self.rates = [0.0, self.rates[0]];
+                    self.peak_rates = [0.0, self.peak_rates[0]];
                 }
             }
             None => {}

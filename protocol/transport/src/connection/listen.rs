@@ -41,11 +41,11 @@ pub(super) struct StreamingCalls {
     /// Wakes the writer of the stream.
     queued: Notify,
     /// The places of the calls that the peer counts as requests.
-    counted: Arc<Semaphore>,
+    request_slots: Arc<Semaphore>,
     /// Whether the peer stops counting a call before it sends the first answer.
     is_apart: bool,
     /// With an earlier peer, the stream takes one of these slots.
-    streams: Arc<Semaphore>,
+    stream_slots: Arc<Semaphore>,
     tasks: TaskTracker,
 }
 
@@ -98,7 +98,7 @@ impl Connection {
             Err(error) => ControlFlow::Break(Err(error)),
         });
 
-        let calls = &self.calls;
+        let calls = &self.streaming_calls;
         let (end, ended) = oneshot::channel();
         let (_guard, had_stream) = {
             let mut table = calls.table.locked();
@@ -122,13 +122,13 @@ impl Connection {
         deadline: Instant,
     ) -> Result<[OwnedSemaphorePermit; 2], RequestError> {
         let full = || RequestError::NotSent(NotSent::Full);
-        let counted = Arc::clone(&self.calls.counted).acquire_owned();
-        let counted = if self.calls.is_apart {
+        let counted = Arc::clone(&self.streaming_calls.request_slots).acquire_owned();
+        let counted = if self.streaming_calls.is_apart {
             counted.await
         } else {
             timeout_at(deadline, counted).await.map_err(|_| full())?
         };
-        let request = Arc::clone(&self.requests).acquire_owned().await;
+        let request = Arc::clone(&self.request_slots).acquire_owned().await;
         // The semaphores are never closed.
         Ok([counted.map_err(|_| full())?, request.map_err(|_| full())?])
     }
@@ -147,9 +147,9 @@ impl StreamingCalls {
         Arc::new(Self {
             table: Mutex::default(),
             queued: Notify::new(),
-            counted: Arc::new(Semaphore::new(counted)),
+            request_slots: Arc::new(Semaphore::new(counted)),
             is_apart,
-            streams: Arc::clone(streams),
+            stream_slots: Arc::clone(streams),
             tasks: tasks.clone(),
         })
     }
@@ -174,7 +174,7 @@ impl StreamingCalls {
     /// Carries the calls until the stream fails, and then ends them all. The next call opens
     /// another stream.
     async fn run(self: Arc<Self>, opener: StreamOpener, state: Arc<ConnectionState>) {
-        let _slot = if self.is_apart { None } else { self.streams.acquire().await.ok() };
+        let _slot = if self.is_apart { None } else { self.stream_slots.acquire().await.ok() };
         let error = match opener.open().await {
             Ok((writer, reader)) => tokio::select! {
                 biased;

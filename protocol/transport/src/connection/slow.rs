@@ -35,7 +35,7 @@ pub struct SlowPlace {
 }
 
 /// The places of slow queries, by [`Slowness`].
-pub(super) fn places(query_streams: usize) -> [Arc<Semaphore>; 2] {
+pub(super) fn slow_query_semaphores(query_streams: usize) -> [Arc<Semaphore>; 2] {
     [(); 2].map(|()| Arc::new(Semaphore::new((query_streams / 3).max(1))))
 }
 
@@ -43,7 +43,12 @@ impl Connection {
     /// Waits for a place among the slow queries. The caller should have no stream open meanwhile.
     pub async fn slow_place(&self, slowness: Slowness) -> SlowPlace {
         // The semaphores are never closed.
-        SlowPlace { _permit: Arc::clone(&self.slow[slowness as usize]).acquire_owned().await.ok() }
+        SlowPlace {
+            _permit: Arc::clone(&self.slow_query_slots[slowness as usize])
+                .acquire_owned()
+                .await
+                .ok(),
+        }
     }
 
     /// Like [`Self::slow_place`], for a query with an open stream. Returns `None` once no other
@@ -51,7 +56,7 @@ impl Connection {
     /// again.
     pub async fn slow_place_unless_crowded(&self, slowness: Slowness) -> Option<SlowPlace> {
         let crowded = async {
-            while self.queries.available_permits() > 0 {
+            while self.query_slots.available_permits() > 0 {
                 sleep(LOOK_EVERY).await;
             }
         };

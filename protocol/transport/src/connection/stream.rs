@@ -100,10 +100,10 @@ impl Connection {
         let opened = timeout_at(deadline, async {
             // The semaphores are never closed. If the connection is lost, the opener reports it.
             let (share, slots) = match (is_query(op), is_endless(op)) {
-                (true, _) => (Some(&self.queries), &self.streams),
-                (_, true) if self.calls.is_apart() => (None, &self.endless),
-                (_, true) => (Some(&self.endless), &self.streams),
-                _ => (None, &self.streams),
+                (true, _) => (Some(&self.query_slots), &self.stream_slots),
+                (_, true) if self.streaming_calls.is_apart() => (None, &self.subscription_slots),
+                (_, true) => (Some(&self.subscription_slots), &self.stream_slots),
+                _ => (None, &self.stream_slots),
             };
             let share = match share {
                 Some(share) => Arc::clone(share).acquire_owned().await.ok(),
@@ -308,7 +308,7 @@ struct AwaitingPeerGuard<'a>(&'a ConnectionState);
 
 impl<'a> AwaitingPeerGuard<'a> {
     fn new(state: &'a ConnectionState) -> Self {
-        state.owed.fetch_add(1, Ordering::Relaxed);
+        state.streams_awaiting_frame.fetch_add(1, Ordering::Relaxed);
         state.request_started.notify_one();
         Self(state)
     }
@@ -316,6 +316,6 @@ impl<'a> AwaitingPeerGuard<'a> {
 
 impl Drop for AwaitingPeerGuard<'_> {
     fn drop(&mut self) {
-        self.0.owed.fetch_sub(1, Ordering::Relaxed);
+        self.0.streams_awaiting_frame.fetch_sub(1, Ordering::Relaxed);
     }
 }

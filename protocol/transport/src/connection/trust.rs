@@ -42,7 +42,7 @@ pub(super) async fn watch<const N: usize>(
             Ok(()) => end = None,
             Err(PeerError::Distrusted { .. }) if !over => {
                 end.get_or_insert(Instant::now() + grace);
-                state.outdated.cancel();
+                state.ca_distrusted.cancel();
             }
             Err(why) => {
                 let addr = canonical(quic.remote_address());

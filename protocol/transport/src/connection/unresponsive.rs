@@ -20,7 +20,7 @@ use super::{ConnectionState, Lost, close};
 use crate::{config::TransportConfig, lane::MultiplexedLane, patience::stretch};
 
 /// The time after which a peer is mute is divided into this many ticks.
-const TICKS: u32 = 8;
+const TICKS_UNTIL_MUTE: u32 = 8;
 /// The pause between the keep-alives of a quiet connection is divided into this many ticks.
 const QUIET_TICKS: u32 = 32;
 /// A peer may always take this many round trips to answer.
@@ -41,7 +41,7 @@ pub(super) async fn watch<const N: usize>(
         biased;
         lost = quic.closed() => if lost != quinn::ConnectionError::LocallyClosed { return },
         () = stop.cancelled() => state.give_up(&quic, &lanes, Lost::Local, Close::Done, ""),
-        () = mute(&quic, &state, &lanes, &config) => return silent(Lost::Mute),
+        () = wait_until_mute(&quic, &state, &lanes, &config) => return silent(Lost::Mute),
         // QUIC itself times the other connections out.
         () = timed_out(&quic, &config), if is_quiet => return silent(Lost::TimedOut),
     }
@@ -49,7 +49,7 @@ pub(super) async fn watch<const N: usize>(
 }
 
 /// How long the peer may take to acknowledge a packet, on this link.
-fn patience(quic: &quinn::Connection, config: &TransportConfig) -> Duration {
+fn ack_timeout(quic: &quinn::Connection, config: &TransportConfig) -> Duration {
     let rtt = quic.rtt();
     let most = config.idle_timeout.max(config.mute_after).max(rtt * ROUND_TRIPS);
     stretch(config.mute_after, rtt).min(most)
@@ -69,15 +69,17 @@ fn probe(quic: &quinn::Connection, config: &TransportConfig) {
     }
 }
 
-/// Waits until the peer has owed an answer and sent nothing for [`TICKS`] ticks.
-async fn mute(
+/// Waits until the peer has owed an answer and sent nothing for [`TICKS_UNTIL_MUTE`] ticks.
+async fn wait_until_mute(
     quic: &quinn::Connection,
     state: &ConnectionState,
     lanes: &[Arc<MultiplexedLane>],
     config: &TransportConfig,
 ) {
-    let owed =
-        || state.owed.load(Ordering::Relaxed) > 0 || lanes.iter().any(|lane| lane.open() > 0);
+    let owed = || {
+        state.streams_awaiting_frame.load(Ordering::Relaxed) > 0
+            || lanes.iter().any(|lane| lane.open() > 0)
+    };
     let heard = || received(quic) + state.byte_counts.received();
 
     loop {
@@ -88,7 +90,7 @@ async fn mute(
         let mut last = heard();
         let mut silent = 0;
         while owed() {
-            sleep(patience(quic, config) / TICKS).await;
+            sleep(ack_timeout(quic, config) / TICKS_UNTIL_MUTE).await;
             let now = heard();
             if now != last {
                 last = now;
@@ -97,7 +99,7 @@ async fn mute(
             }
 
             silent += 1;
-            if silent >= TICKS {
+            if silent >= TICKS_UNTIL_MUTE {
                 return;
             }
             // QUIC retransmits at growing intervals, which would make a short outage look like a
@@ -113,7 +115,7 @@ async fn timed_out(quic: &quinn::Connection, config: &TransportConfig) {
     let tick = (pause / QUIET_TICKS).max(Duration::from_millis(1));
     let mut last = received(quic);
     let mut silent = Duration::ZERO;
-    while silent < config.idle_timeout || silent < pause + patience(quic, config) {
+    while silent < config.idle_timeout || silent < pause + ack_timeout(quic, config) {
         sleep(tick).await;
         let now = received(quic);
         silent = if now == last { silent + tick } else { Duration::ZERO };

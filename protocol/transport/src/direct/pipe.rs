@@ -28,7 +28,7 @@ const READ_BYTES: usize = 64 << 10;
 pub(crate) struct MemoryPipe {
     state: Mutex<PipeState>,
     /// Counts the bytes that are written.
-    carried: Arc<AtomicU64>,
+    written_bytes: Arc<AtomicU64>,
 }
 
 /// Why nothing more is written.
@@ -43,7 +43,7 @@ enum PipeEndReason {
 struct PipeState {
     chunks: VecDeque<Bytes>,
     /// The part of the window that is free.
-    room: usize,
+    free_bytes: usize,
     end: Option<PipeEndReason>,
     reader: Option<Waker>,
     writer: Option<Waker>,
@@ -62,8 +62,8 @@ fn wake(waker: Option<Waker>, state: MutexGuard<'_, PipeState>) {
 impl MemoryPipe {
     pub(super) fn new(window: usize, carried: Arc<AtomicU64>) -> Arc<Self> {
         Arc::new(Self {
-            state: Mutex::new(PipeState { room: window, ..PipeState::default() }),
-            carried,
+            state: Mutex::new(PipeState { free_bytes: window, ..PipeState::default() }),
+            written_bytes: carried,
         })
     }
 
@@ -95,7 +95,7 @@ impl MemoryPipe {
                 return Poll::Ready(Err(StreamError::GivenUp(cancelled())));
             }
             Some(PipeEndReason::Finished) => return Poll::Ready(Err(StreamError::Ended)),
-            None if state.room == 0 => {
+            None if state.free_bytes == 0 => {
                 state.writer = Some(context.waker().clone());
                 return Poll::Pending;
             }
@@ -104,11 +104,11 @@ impl MemoryPipe {
 
         let mut written = Written::default();
         for chunk in chunks {
-            let length = chunk.len().min(state.room);
+            let length = chunk.len().min(state.free_bytes);
             if length > 0 {
                 state.chunks.push_back(chunk.split_to(length));
             }
-            state.room -= length;
+            state.free_bytes -= length;
             written.bytes += length;
             if !chunk.is_empty() {
                 break;
@@ -116,7 +116,7 @@ impl MemoryPipe {
             written.chunks += 1;
         }
 
-        self.carried.fetch_add(written.bytes as u64, Ordering::Relaxed);
+        self.written_bytes.fetch_add(written.bytes as u64, Ordering::Relaxed);
         wake(state.reader.take(), state);
         Poll::Ready(Ok(written))
     }
@@ -150,7 +150,7 @@ impl MemoryPipe {
             count += 1;
         }
 
-        state.room += bytes;
+        state.free_bytes += bytes;
         wake(state.writer.take(), state);
         Poll::Ready(Ok(Some(count)))
     }

@@ -87,7 +87,7 @@ fn receives(at: SocketAddr, from: SocketAddr, to: SocketAddr) -> bool {
 }
 
 /// An address as a socket that is bound `at` sees it.
-fn seen(at: SocketAddr, addr: SocketAddr) -> SocketAddr {
+fn address_seen_from(at: SocketAddr, addr: SocketAddr) -> SocketAddr {
     match addr.ip().to_canonical() {
         IpAddr::V4(ip) if at.is_ipv6() => (ip.to_ipv6_mapped(), addr.port()).into(),
         IpAddr::V4(ip) => (ip, addr.port()).into(),
@@ -106,8 +106,8 @@ impl AsyncUdpSocket for LocalSocket {
         };
         let mut source = if self.addr.ip().is_unspecified() { destination } else { self.addr };
         source.set_port(self.addr.port());
-        let addr = seen(at, source);
-        let dst_ip = Some(seen(at, destination).ip());
+        let addr = address_seen_from(at, source);
+        let dst_ip = Some(address_seen_from(at, destination).ip());
         for datagram in contents.chunks(segment_size.unwrap_or(contents.len()).max(1)) {
             let meta = RecvMeta { addr, dst_ip, ecn, ..RecvMeta::default() };
             // QUIC repeats what a full queue drops.

@@ -107,7 +107,7 @@ pub struct Pace {
 #[derive(Debug)]
 pub struct Progress {
     pace: Pace,
-    moved: usize,
+    moved_bytes: usize,
     until: Instant,
 }
 
@@ -115,7 +115,7 @@ impl Pace {
     /// Starts to track a transfer.
     #[must_use]
     pub fn begin(self) -> Progress {
-        Progress { pace: self, moved: 0, until: Instant::now() + self.within }
+        Progress { pace: self, moved_bytes: 0, until: Instant::now() + self.within }
     }
 }
 
@@ -128,8 +128,8 @@ impl Progress {
 
     /// Records transferred bytes, and starts a new period once the minimum is reached.
     pub fn moved(&mut self, bytes: usize) {
-        self.moved += bytes;
-        if self.moved >= self.pace.bytes {
+        self.moved_bytes += bytes;
+        if self.moved_bytes >= self.pace.bytes {
             *self = self.pace.begin();
         }
     }
@@ -147,13 +147,13 @@ struct DeliveredByteCounter {
     /// The connection's numbers of bytes and of stream frames at the last look.
     last: Option<(u64, u64)>,
     /// The bytes that have counted since the stream last took any.
-    counted: u64,
+    counted_bytes: u64,
 }
 
 impl DeliveredByteCounter {
     /// The bytes that count since the last look. quinn does not report acknowledged bytes. They are
     /// those that were sent and not lost, apart from at most one congestion window.
-    fn look(&mut self, quic: &quinn::Connection) -> usize {
+    fn newly_delivered_bytes(&mut self, quic: &quinn::Connection) -> usize {
         let stats = quic.stats();
         let bytes = stats.udp_tx.bytes.saturating_sub(stats.path.lost_bytes);
         let new = match self.last.replace((bytes, stats.frame_tx.stream)) {
@@ -163,8 +163,8 @@ impl DeliveredByteCounter {
             }
             _ => 0,
         };
-        self.counted = self.counted.saturating_add(new);
-        if self.counted <= MAX_DELIVERED { new as usize } else { 0 }
+        self.counted_bytes = self.counted_bytes.saturating_add(new);
+        if self.counted_bytes <= MAX_DELIVERED { new as usize } else { 0 }
     }
 }
 
@@ -176,7 +176,7 @@ pub struct FrameReader {
     buffer: BytesMut,
     /// The bytes that have arrived behind the frame that `buffer` ends with. Appending them would
     /// double its allocation.
-    behind: BytesMut,
+    following_bytes: BytesMut,
     ended: bool,
 }
 
@@ -190,7 +190,7 @@ impl FrameReader {
     pub(crate) fn over(stream: RecvHalf) -> Self {
         let buffer = BytesMut::new();
         let behind = BytesMut::new();
-        Self { stream, codec: FrameCodec::default(), buffer, behind, ended: false }
+        Self { stream, codec: FrameCodec::default(), buffer, following_bytes: behind, ended: false }
     }
 
     /// Returns the next frame, or `None` at a clean end of the stream. This method is cancel safe.
@@ -221,7 +221,7 @@ impl FrameReader {
         };
         if frame.is_some() && self.buffer.is_empty() {
             // An idle stream must not keep the allocation of its largest frame.
-            self.buffer = std::mem::take(&mut self.behind);
+            self.buffer = std::mem::take(&mut self.following_bytes);
         }
         Ok(frame)
     }
@@ -239,14 +239,14 @@ impl FrameReader {
         };
         let mut missing = match self.begun() {
             Some(total) => total - self.buffer.len(),
-            None if self.behind.is_empty() => usize::MAX,
+            None if self.following_bytes.is_empty() => usize::MAX,
             None => 0,
         };
         for chunk in chunks.iter().take(count) {
             let (own, behind) = chunk.split_at(missing.min(chunk.len()));
             missing -= own.len();
             self.buffer.extend_from_slice(own);
-            self.behind.extend_from_slice(behind);
+            self.following_bytes.extend_from_slice(behind);
         }
         Ok(chunks.iter().take(count).map(Bytes::len).sum())
     }
@@ -284,7 +284,7 @@ pub struct FrameWriter {
     stream: SendHalf,
     scratch: BytesMut,
     /// False while a frame may be half-written.
-    whole: bool,
+    at_frame_boundary: bool,
 }
 
 impl FrameWriter {
@@ -295,7 +295,7 @@ impl FrameWriter {
     }
 
     pub(crate) fn over(stream: SendHalf) -> Self {
-        Self { stream, scratch: BytesMut::new(), whole: true }
+        Self { stream, scratch: BytesMut::new(), at_frame_boundary: true }
     }
 
     /// Sets the priority of subsequent frames; see [`super::Class::priority`].
@@ -311,12 +311,12 @@ impl FrameWriter {
     pub async fn write(&mut self, frames: &[Frame]) -> Result<(), StreamError> {
         let mut chunks = self.chunks(frames)?;
         let mut left = &mut chunks[..];
-        self.whole = false;
+        self.at_frame_boundary = false;
         while !left.is_empty() {
             let written = self.stream.write_chunks(left).await?;
             left = &mut left[written.chunks..];
         }
-        self.whole = true;
+        self.at_frame_boundary = true;
         Ok(())
     }
 
@@ -346,19 +346,19 @@ impl FrameWriter {
         let mut delivered = DeliveredByteCounter::default();
         let mut look = Instant::now() + pace.within / CHECKS_PER_PERIOD;
 
-        self.whole = false;
+        self.at_frame_boundary = false;
         while !left.is_empty() {
             let written =
                 timeout_at(look.min(progress.until()), self.stream.write_chunks(left)).await;
             if let Ok(written) = written {
                 let written = written?;
                 progress.moved(written.bytes);
-                delivered.counted = 0;
+                delivered.counted_bytes = 0;
                 left = &mut left[written.chunks..];
                 continue;
             }
 
-            progress.moved(quic.map_or(0, |quic| delivered.look(quic)));
+            progress.moved(quic.map_or(0, |quic| delivered.newly_delivered_bytes(quic)));
             let now = Instant::now();
             if now >= progress.until() {
                 return Err(progress.stalled());
@@ -366,7 +366,7 @@ impl FrameWriter {
             look = now + pace.within / CHECKS_PER_PERIOD;
         }
 
-        self.whole = true;
+        self.at_frame_boundary = true;
         Ok(())
     }
 
@@ -410,7 +410,7 @@ impl FrameWriter {
 
 impl Drop for FrameWriter {
     fn drop(&mut self) {
-        if !self.whole {
+        if !self.at_frame_boundary {
             self.reset();
         }
     }

@@ -53,7 +53,7 @@ pub(super) struct OutgoingFrames {
 
 #[derive(Debug, Default)]
 pub(super) struct LaneRequestTable {
-    last: u64,
+    last_request_id: u64,
     queue: BTreeMap<u64, Frame>,
     cancels: VecDeque<u64>,
     open: BTreeMap<u64, OpenLaneRequest>,
@@ -72,17 +72,17 @@ impl LaneRequestTable {
         if let Some(lost) = &self.failed {
             return Err(RequestError::NotSent(NotSent::Disconnected(lost.clone())));
         }
-        self.last += 1;
-        frame.id = self.last;
+        self.last_request_id += 1;
+        frame.id = self.last_request_id;
         let open = OpenLaneRequest {
             answer: Some(answer),
             payload_bytes: frame.payload.len(),
             _held: held,
         };
         self.open_bytes += open.payload_bytes;
-        self.queue.insert(self.last, frame);
-        self.open.insert(self.last, open);
-        Ok(self.last)
+        self.queue.insert(self.last_request_id, frame);
+        self.open.insert(self.last_request_id, open);
+        Ok(self.last_request_id)
     }
 
     pub(super) fn take(&mut self, bytes: usize) -> OutgoingFrames {

@@ -16,12 +16,12 @@ pub(super) struct CandidateAddresses {
     /// All addresses, in dialling order.
     all: Vec<String>,
     /// The address at which the node was last reached, if it differs from `mapped`.
-    elsewhere: Option<String>,
+    alternative_address: Option<String>,
 }
 
 impl CandidateAddresses {
     pub(super) fn new(mapped: String) -> Self {
-        Self { all: vec![mapped.clone()], mapped, elsewhere: None }
+        Self { all: vec![mapped.clone()], mapped, alternative_address: None }
     }
 
     /// The address in the cluster map.
@@ -31,7 +31,7 @@ impl CandidateAddresses {
 
     /// Whether the node was last reached at its address in the cluster map.
     pub(super) const fn is_mapped(&self) -> bool {
-        self.elsewhere.is_none()
+        self.alternative_address.is_none()
     }
 
     /// All addresses, in dialling order. The list is never empty.
@@ -45,7 +45,8 @@ impl CandidateAddresses {
             return false;
         }
         let before = std::mem::replace(&mut self.mapped, addr.to_owned());
-        self.elsewhere = self.elsewhere.take().or(Some(before)).filter(|reached| reached != addr);
+        self.alternative_address =
+            self.alternative_address.take().or(Some(before)).filter(|reached| reached != addr);
         self.put_first(addr);
         true
     }
@@ -71,7 +72,7 @@ impl CandidateAddresses {
 
     /// Records that the node was reached at `addr`.
     pub(super) fn reached(&mut self, addr: &str) {
-        self.elsewhere = (addr != self.mapped).then(|| addr.to_owned());
+        self.alternative_address = (addr != self.mapped).then(|| addr.to_owned());
         self.put_first(addr);
     }
 

@@ -43,7 +43,7 @@ pub(super) enum BreakerOutcome {
 pub(super) struct BreakerTicket {
     epoch: u64,
     /// Whether the write occupies one of the slots of a trial.
-    counted: bool,
+    holds_trial_slot: bool,
 }
 
 #[derive(Debug)]
@@ -102,12 +102,12 @@ impl CircuitBreaker {
             }
             BreakerState::HalfOpen { .. } | BreakerState::Open => return None,
         };
-        Some(BreakerTicket { epoch: self.epoch, counted })
+        Some(BreakerTicket { epoch: self.epoch, holds_trial_slot: counted })
     }
 
     /// Admits a write regardless of the state, because no other node can take it.
     pub(super) fn insist(&mut self) -> BreakerTicket {
-        self.admit().unwrap_or(BreakerTicket { epoch: self.epoch, counted: false })
+        self.admit().unwrap_or(BreakerTicket { epoch: self.epoch, holds_trial_slot: false })
     }
 
     /// Records the outcome of a write.
@@ -129,7 +129,7 @@ impl CircuitBreaker {
                 BreakerOutcome::Unknown => {}
             },
             BreakerState::HalfOpen { allowed, in_flight, passed } => {
-                *in_flight -= u32::from(ticket.counted);
+                *in_flight -= u32::from(ticket.holds_trial_slot);
                 match outcome {
                     // A flapping node also succeeds between its failures, so a success proves
                     // nothing.
@@ -314,7 +314,9 @@ mod tests {
                     Step::Held => breaker.held(),
                 }
                 if let BreakerState::HalfOpen { allowed, in_flight, .. } = breaker.state {
-                    let counted = |ticket: &&BreakerTicket| ticket.counted && ticket.epoch == breaker.epoch;
+                    let counted = |ticket: &&BreakerTicket| {
+                        ticket.holds_trial_slot && ticket.epoch == breaker.epoch
+                    };
                     prop_assert_eq!(in_flight as usize, open.iter().filter(counted).count());
                     prop_assert!(in_flight <= allowed && allowed <= trials);
                     prop_assert!(breaker.trips < 2 || allowed == 1);

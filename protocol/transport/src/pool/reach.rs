@@ -40,7 +40,7 @@ pub(super) async fn reach(
 ) -> Result<(Arc<Connection>, String), ConnectError> {
     let known = addresses.borrow_and_update().all().to_vec();
     let mut dials =
-        RacingDials { dialer, peer, first: known.first().cloned(), all: vec![], failed: None };
+        RacingDials { dialer, peer, first: known.first().cloned(), dials: vec![], failed: None };
     for (position, addr) in (0..).zip(&known) {
         dials.begin(addr, HEAD_START * position);
     }
@@ -77,7 +77,7 @@ struct RacingDials<'a> {
     dialer: &'a Dialer,
     peer: &'a PooledPeer,
     first: Option<String>,
-    all: Vec<(String, DialFuture<'a>)>,
+    dials: Vec<(String, DialFuture<'a>)>,
     /// The failure to report, with its address.
     failed: Option<(String, ConnectError)>,
 }
@@ -93,7 +93,7 @@ impl<'a> RacingDials<'a> {
             }
             dialer.dial_named(&to, peer.node, peer.name.as_deref()).await
         });
-        self.all.push((addr.to_owned(), dial));
+        self.dials.push((addr.to_owned(), dial));
     }
 
     /// Returns the first connection to the node, or an error once all dials have failed.
@@ -102,12 +102,12 @@ impl<'a> RacingDials<'a> {
         context: &mut Context<'_>,
     ) -> Poll<Result<(Arc<Connection>, String), ConnectError>> {
         let mut at = 0;
-        while let Some((_, dial)) = self.all.get_mut(at) {
+        while let Some((_, dial)) = self.dials.get_mut(at) {
             let Poll::Ready(ended) = dial.as_mut().poll(context) else {
                 at += 1;
                 continue;
             };
-            let (addr, _) = self.all.remove(at);
+            let (addr, _) = self.dials.remove(at);
             match ended {
                 Ok(connection) => return Poll::Ready(Ok((connection, addr))),
                 Err(error) if self.failed.is_none() || self.first.as_ref() == Some(&addr) => {
@@ -116,7 +116,7 @@ impl<'a> RacingDials<'a> {
                 Err(_) => {}
             }
         }
-        if !self.all.is_empty() {
+        if !self.dials.is_empty() {
             return Poll::Pending;
         }
         let nowhere = || ConnectError::Local { addr: String::new(), detail: "no address".into() };

@@ -119,7 +119,7 @@ impl ReconnectTask {
             }
             let short = since.elapsed() < config.breaker_hold;
             self.short_lived = if short { self.short_lived.saturating_add(1) } else { 0 };
-            let suspicious = suspicious(&lost, self.short_lived);
+            let suspicious = suggests_instability(&lost, self.short_lived);
             self.peer.breaker(|breaker| breaker.lost(suspicious));
             tracing::info!(node = %self.peer.label(), addr = %self.peer.addr(), "connection lost: {lost}");
             self.down(DownReason::Lost(lost));
@@ -336,7 +336,7 @@ async fn ping(dialer: &Dialer, peer: &PooledPeer, connection: &Connection) -> bo
 /// Whether this loss of a connection suggests that the node will fail again soon. `short_lived`
 /// counts consecutive short connections. One or two restarts are normal; more in a row indicate a
 /// flapping node.
-const fn suspicious(lost: &Lost, short_lived: u32) -> bool {
+const fn suggests_instability(lost: &Lost, short_lived: u32) -> bool {
     match lost {
         Lost::Local => false,
         Lost::Closed { .. } | Lost::Reset => short_lived > 2,

@@ -51,7 +51,7 @@ async fn the_oldest_go_as_many_as_needed_and_none_in_time() {
         state.end(*id, THREE, late);
         state.leave(*id);
     }
-    assert_eq!((state.held, state.leaving, state.nodes.len()), (50, 0, 0));
+    assert_eq!((state.held_bytes, state.leaving_bytes, state.nodes.len()), (50, 0, 0));
 }
 
 #[tokio::test(start_paused = true)]
