@@ -384,7 +384,7 @@ impl fmt::Display for ExpiresSoon {
 #[non_exhaustive]
 pub enum PeerError {
     /// Its certificate has no valid identity.
-    #[error("the peer's certificate is not of a Quorate cluster: {0}")]
+    #[error("the peer's certificate does not belong to a Quorate cluster: {0}")]
     Identity(#[from] IdentityError),
     /// Its certificate was revoked.
     #[error("the certificate of {peer} was revoked (serial number {serial})")]

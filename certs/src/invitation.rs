@@ -194,11 +194,11 @@ pub enum InvitationError {
     InPlaceOfFile,
     /// The text is something else.
     #[error(
-        "this is no invitation; help: save the output of 'quorate invite', which is one line that begins with '{PREFIX}'"
+        "this is not an invitation; help: save the output of 'quorate invite', which is one line that begins with '{PREFIX}'"
     )]
     Foreign,
     /// The text was cut or changed.
-    #[error("the invitation was cut or changed; help: copy all of it again")]
+    #[error("the invitation was truncated or modified; help: copy all of it again")]
     Damaged,
     /// Peers would refuse its certificate.
     #[error(

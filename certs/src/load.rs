@@ -452,7 +452,7 @@ pub enum LoadError {
     },
     /// The certificate is not valid yet, which more likely means a wrong clock than a wrong
     /// certificate.
-    #[error("{} is valid only from {not_before}, and here it is {now}; help: set this machine's clock", file.display())]
+    #[error("{} is valid only from {not_before}, but this machine's clock says {now}; help: set this machine's clock", file.display())]
     NotYetValid {
         /// The path of the file.
         file: PathBuf,

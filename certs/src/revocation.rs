@@ -109,7 +109,10 @@ impl Revocations {
                 parse_der(root).is_ok_and(|root| signed_by(&list, &root, provider))
             };
             if !roots.iter().any(ours) {
-                return Err(damaged(&file, "no CA in the ca.crt beside it has signed it"));
+                return Err(damaged(
+                    &file,
+                    "it is not signed by any CA in the ca.crt of its directory",
+                ));
             }
             serials.extend(
                 list.iter_revoked_certificates().map(|entry| Serial::new(entry.raw_serial())),

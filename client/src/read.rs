@@ -171,7 +171,8 @@ pub(crate) async fn query_versions(
     time: &TimeLimit,
 ) -> Result<RowStream, Error> {
     if query.check_rows()?.is_some() {
-        let detail = "versions are read only by measurement, tags, fields and times";
+        let detail =
+            "a read with versions can only filter by measurement, tags, fields and time range";
         return Err(Error::refused(quorate_protocol::code::Code::Invalid, detail));
     }
     let start =

@@ -75,7 +75,7 @@ pub struct Recorder(Arc<MetricRegistry>);
 
 /// Collects the settings of a [`Recorder`]. Needs the feature `recorder`.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is recorded before install or build"]
+#[must_use = "no metrics are recorded until `install` or `build` is called"]
 pub struct RecorderBuilder {
     tags: BTreeMap<String, String>,
     max_series: usize,

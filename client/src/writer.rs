@@ -485,7 +485,7 @@ impl SharedWriterState {
             tracing::warn!(
                 points,
                 db = self.target.database,
-                "the runtime stopped before a writer's points had an outcome; await Writer::close before the end"
+                "the runtime stopped before a writer's points were confirmed or failed; await Writer::close before stopping the runtime"
             );
         }
     }

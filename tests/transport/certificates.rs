@@ -113,7 +113,7 @@ fn a_client_follows_a_recovery_within_one_dial_and_a_node_does_not() {
             dialer_with(&net.env(host(3)), node_credentials("n3"), TransportConfig::default());
         peer.set_local(Local { cluster: lost, node: NodeId(3), ..Local::default() });
         let error = peer.dial(&addr, NodeId(1)).await.unwrap_err();
-        assert!(error.to_string().contains("was recovered as that one"), "{error}");
+        assert!(error.to_string().contains("was recovered as the peer's cluster"), "{error}");
     });
 }
 

@@ -110,7 +110,7 @@ fn a_list_of_somebody_else_or_half_of_one_is_refused() {
     let certificate = fs::read(fixture.dir.path().join("ca.crt")).unwrap();
     let cut = good.len() / 2;
     for (content, why) in [
-        (&foreign[..], "has signed it"),
+        (&foreign[..], "not signed by any CA"),
         (&good.as_bytes()[..cut], "PEM"),
         (b"", "no PEM revocation list"),
         (&certificate, "something other"),

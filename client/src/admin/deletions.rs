@@ -319,7 +319,9 @@ fn extended(mut set: Arc<Deletions>, new: Vec<Deletion>) -> Result<Arc<Deletions
 /// Adds to the error of a failed deletion what it means for the deletion.
 fn explain_deletion_error(error: Error) -> Error {
     let (outcome, advice) = match error.code() {
-        Code::Unsupported => ("this deletion needs all nodes upgraded", Advice::UpgradeNodes),
+        Code::Unsupported => {
+            ("all nodes must be upgraded before this deletion can run", Advice::UpgradeNodes)
+        }
         _ if error.retryable() => ("the deletion may not have taken effect", Advice::TryAgain),
         _ => return error,
     };

@@ -51,7 +51,7 @@ impl Admin<'_> {
     pub async fn growth(self) -> BTreeMap<PolicyId, bool> {
         let mut known = Definitions::default();
         if let Err(error) = self.update_definitions(&mut known, REQUEST_TIMEOUT).await {
-            tracing::debug!(%error, "cannot find out which policies have shard groups that grow");
+            tracing::debug!(%error, "cannot determine which retention policies have a growing shard duration");
         }
         let map = self.core.topology.map();
         let of = |policy: &Policy| {

@@ -76,7 +76,7 @@ impl Admin<'_> {
         let request = |meta_index| ListMoves { meta_index, deadline_ms };
         let (_, plan) = self.core.ask_any(MakeWish::MINOR, request, timeout).await?;
         postcard::from_bytes(&plan).map_err(|why| {
-            Error::refused(Code::Malformed, format!("the moves cannot be read: {why}"))
+            Error::refused(Code::Malformed, format!("cannot decode the list of shard moves: {why}"))
         })
     }
 

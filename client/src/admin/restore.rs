@@ -332,7 +332,7 @@ impl Admin<'_> {
             Some((shard, why, database)) => {
                 let detail = with_remedy(
                     &format!("restored shard {shard} waits{why}"),
-                    &format!("or give the restore up with 'quorate db drop {database}'"),
+                    &format!("or abort the restore with 'quorate db drop {database}'"),
                 );
                 Err(Error::refused(Code::Unavailable, detail))
             }

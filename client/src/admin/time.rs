@@ -72,7 +72,7 @@ impl Admin<'_> {
         self.core.forget_trusted_time();
         if time.trusted_ns < time.now_ns {
             let detail = with_remedy(
-                "the cluster's time is more than an hour after the confirmed one",
+                "the cluster's time is more than an hour ahead of the time that was confirmed",
                 "check the clocks of the nodes",
             );
             return Err(Error::refused(Code::Invalid, detail));

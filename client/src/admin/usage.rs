@@ -214,7 +214,7 @@ impl Admin<'_> {
         self.core.dialled_connection(node, Instant::now() + LIVENESS_TIMEOUT).await?;
         let name = self.core.name_of(node);
         if self.is_of_earlier_release(node) {
-            let detail = format!("node {name} is of an earlier release, and needs an upgrade");
+            let detail = format!("node {name} runs an earlier release, and needs an upgrade");
             return Err(Error::refused(Code::Unsupported, detail));
         }
         let (Measured {}, payload) = self.exchange(node, request, MEASURE_TIMEOUT).await?;

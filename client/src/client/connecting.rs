@@ -152,7 +152,7 @@ impl Client {
             let bytes = self.admin().usage().budget_bytes;
             tracing::warn!(
                 bytes,
-                "closing the client: gave up the writes to replicas that had not finished within \
+                "closing the client: abandoned the replica writes that did not finish within \
                  close_timeout"
             );
         }

@@ -107,8 +107,7 @@ impl ClientCore {
             let ahead = Duration::from_nanos(renewal.highest.0.saturating_sub(renewal.top.0));
             tracing::warn!(
                 ?ahead,
-                "this machine's clock was ahead and has been set back, so waiting points get new \
-                 versions, and keep their times"
+                "this machine's clock was ahead and has been set back, so unsent points get new write versions (their timestamps do not change)"
             );
             for spool in spools {
                 spool.renew(renewal).await;

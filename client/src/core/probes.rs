@@ -285,8 +285,7 @@ impl ClientCore {
             tracing::debug!(
                 ?before,
                 ?rank,
-                "the health of node {name} has changed, and with it the order in which nodes are \
-                 asked"
+                "the health of node {name} has changed, so its priority for requests has changed too"
             );
         }
     }

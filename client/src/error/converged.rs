@@ -88,7 +88,7 @@ impl Lacking {
     fn advice(self) -> Vec<Advice> {
         let remedy = match self {
             Self::Quarantined { .. } => "see 'quorate hints show', then retry or drop the hint",
-            Self::Discarded { .. } => "send the batch again if it is still wanted",
+            Self::Discarded { .. } => "retry the write if the points are still needed",
             Self::Expired { .. } | Self::Marked { .. } => {
                 "send the batch again, or wait for repair"
             }
@@ -119,9 +119,9 @@ impl Lacking {
             Self::HolderSilent { holder } => {
                 format!("node {}, which keeps its hint, does not answer", name(holder))
             }
-            Self::Refused => "the write was refused there, or never sent".to_owned(),
+            Self::Refused => "the node refused the write, or it was never sent".to_owned(),
             Self::Abandoned => {
-                "the client gave the write up, or was closed or lost its runtime".to_owned()
+                "the client abandoned the write, was closed, or lost its Tokio runtime".to_owned()
             }
             Self::UnderWay => "the client is still sending the write".to_owned(),
             Self::NewOwner => "the node became a replica after the write".to_owned(),

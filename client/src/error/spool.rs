@@ -79,7 +79,11 @@ impl fmt::Display for SpoolError {
                 write!(f, "spool {} is in use by {}", folder.display(), holder(*process))
             }
             Self::OtherOwner { folder, found, expected } => {
-                write!(f, "spool {} is for {found}, this writer for {expected}", folder.display())
+                write!(
+                    f,
+                    "spool {} is for {found}, but this writer is for {expected}",
+                    folder.display()
+                )
             }
             Self::Newer(folder) => {
                 write!(f, "spool {} was written by a later version", folder.display())

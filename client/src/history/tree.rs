@@ -103,7 +103,9 @@ impl Step {
     fn write_text(&self, f: &mut fmt::Formatter<'_>, names: &ClusterMap) -> fmt::Result {
         match self {
             Self::MapAsked => f.write_str("asked for a newer map"),
-            Self::NodesAwaited { took } => write!(f, "waited {took:.1?} for the first dials"),
+            Self::NodesAwaited { took } => {
+                write!(f, "waited {took:.1?} for the initial connections")
+            }
             Self::MetaAwaited { took } => {
                 write!(f, "waited {took:.1?} for another write's metadata request")
             }
@@ -180,7 +182,7 @@ impl Step {
                 write!(f, "node {} keeps no hint: {code}", names.name_of(*holder))
             }
             Self::NoHolder => f.write_str("no node that is up keeps a hint"),
-            Self::LetGo => f.write_str("given up: other writes need its memory"),
+            Self::LetGo => f.write_str("abandoned: other writes need its memory"),
             Self::MarkAsked => f.write_str("too slow: asked for a repair mark"),
             Self::Marked { holder } => {
                 write!(f, "node {} has marked it for repair", names.name_of(*holder))

@@ -348,7 +348,7 @@ impl PagedRequest for Select {
             if answer.has_windows != matches!((output, grouping), (Output::Windows(_), None))
                 || !answer.rest.as_ref().is_none_or(shrinks)
             {
-                return Err("an answer that does not fit its request".to_owned());
+                return Err("a response that does not match its request".to_owned());
             }
             entries.push_back(answer);
         }

@@ -237,7 +237,7 @@ fn check_tag(tag: &TagMatch) -> Result<(), QueryError> {
 
 /// Builds a query; [`Query::builder`] creates the builder. Names and values are unescaped.
 #[derive(Clone, Debug)]
-#[must_use = "a builder asks nothing by itself"]
+#[must_use = "a query builder does nothing until the query is run"]
 pub struct QueryBuilder {
     query: Query,
 }

@@ -78,7 +78,7 @@ from_value! {
     String, "a string in UTF-8", |value| value.as_str().map(str::to_owned);
     Vec<u8>, "a string", |value| bytes(value).map(<[u8]>::to_vec);
     Bytes, "a string", |value| bytes(value).map(Self::copy_from_slice);
-    Duration, "a duration: an integer of nanoseconds from 0 on", |value| value.as_u64().map(Self::from_nanos);
+    Duration, "a duration: a non-negative integer of nanoseconds", |value| value.as_u64().map(Self::from_nanos);
     IpAddr, "a string with an IP address", |value| value.as_str()?.parse().ok();
     Ipv4Addr, "a string with an IPv4 address", |value| value.as_str()?.parse().ok();
     Ipv6Addr, "a string with an IPv6 address", |value| value.as_str()?.parse().ok();

@@ -114,8 +114,7 @@ impl MetricRegistry {
         self.refused.counter().increment(1);
         if !self.has_warned_of_limit.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "the metrics recorder has {} series and ignores new ones, beginning with one of \
-                 {:?}; use fewer label values, or raise max_series",
+                "the metrics recorder has {} series and ignores new series, starting with a series of the metric {:?}; use fewer label values, or raise max_series",
                 self.max_series,
                 key.name()
             );

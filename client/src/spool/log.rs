@@ -26,10 +26,10 @@ use super::{
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum KeepError {
     /// The spool has reached `max_bytes`.
-    #[error("the spool {} is full: {bytes} of {limit} bytes; help: raise max_bytes, or free what is in 'refused'", .directory.display())]
+    #[error("the spool {} is full: {bytes} of {limit} bytes; help: raise max_bytes, or delete files from the spool's 'refused' directory", .directory.display())]
     Full { directory: PathBuf, bytes: u64, limit: u64 },
     /// The file system has too little free space.
-    #[error("too little space on the disk of the spool {}; help: free some, for example in 'refused'", .0.display())]
+    #[error("too little space on the disk of the spool {}; help: free disk space, for example in the spool's 'refused' directory", .0.display())]
     DiskFull(PathBuf),
     /// The disk has failed. Unlike after the other errors, the record may be on disk, and the next
     /// process may send it.
@@ -325,7 +325,7 @@ impl SpoolLog {
         if let Some(first) = first
             && let Err(error) = self.directory.note(&first.header, floor)
         {
-            tracing::debug!(%error, "cannot record how much of a spool was sent");
+            tracing::debug!(%error, "cannot save the replay position of a spool");
         }
     }
 

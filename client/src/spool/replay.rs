@@ -212,7 +212,7 @@ impl SpoolReplay {
                 self.end(records).await;
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot move refused points to 'refused'; they stay in the \
+                tracing::warn!(%error, "cannot move refused points to the spool's 'refused' directory; they stay in the \
                     spool until that succeeds");
                 self.refusals.wait();
             }

@@ -99,7 +99,7 @@ fn check_room(
         let directory = spool.directory.display();
         tracing::warn!(
             %directory, bytes, max_bytes, free,
-            "a spool has no room for more points; raise max_bytes, or free some space, for example in 'refused'"
+            "a spool has no room for more points; raise max_bytes, or free disk space, for example in the spool's 'refused' directory"
         );
     }
     Ok(())

@@ -335,7 +335,7 @@ async fn only_its_owner_may_use_a_directory() {
     assert_eq!(
         refusal(&owner("other")),
         "spool /spool is for database db of cluster tested, \
-         this writer for database other of cluster tested; help: use another directory"
+         but this writer is for database other of cluster tested; help: use another directory"
     );
     let elsewhere = SpoolOwner { cluster: "a\nb".to_owned(), ..owner("db") };
     assert!(refusal(&elsewhere).contains("for database db of cluster a\\nb;"));

@@ -122,8 +122,7 @@ impl FollowError {
             }
             (Self::Request(RequestError::NotSent(NotSent::Full)), _) => {
                 let facts = format!(
-                    "node {node} runs an earlier version, which takes no more subscriptions of \
-                     this client"
+                    "node {node} runs an earlier version, which accepts no further subscriptions from this client"
                 );
                 Advice::attach(&facts, [Advice::UpgradeNodes])
             }

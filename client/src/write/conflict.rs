@@ -22,7 +22,8 @@ pub struct TypeConflict<'a> {
     pub(super) written_type: FieldType,
 }
 
-const SHARED_TYPES_REASON: &str = "the policies of this database share their types until an upgrade of all nodes has separated them";
+const SHARED_TYPES_REASON: &str =
+    "the retention policies of this database share their field types until all nodes are upgraded";
 
 impl<'a> TypeConflict<'a> {
     /// The conflict of a value of the type `given` with its field, if it has one. `None` is the

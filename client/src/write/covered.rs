@@ -38,7 +38,7 @@ use crate::{
 
 /// The detail text for rows that fail with [`Code::Deleted`].
 pub(super) const REASON: &str = "the write is older than the deletion, so the values that it covers are not stored; \
-                                 help: write them anew if they are wanted";
+                                 help: write them again as a new write if they are still needed";
 
 /// Collects the rows of one part that nodes report as covered by a deletion.
 #[derive(Debug, Default)]

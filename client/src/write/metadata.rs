@@ -436,7 +436,7 @@ impl MissingMetadata {
         let policy = database.policy(self.policy)?;
         let arguments = shell::arguments(&[&database.name, &policy.name], "--shard-duration D");
         let remedy = format!(
-            "if the times are right, send it again, or first make groups longer with \
+            "if the timestamps are correct, retry the write, or first increase the shard duration with \
              'quorate rp alter {arguments}'"
         );
         Some(with_remedy(

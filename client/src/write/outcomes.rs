@@ -157,7 +157,7 @@ impl WriteOutcomes {
             certainty: Certainty::Indefinite,
             detail: with_remedy(
                 "a deletion covers some of these rows",
-                "send them again to learn which",
+                "retry the write to find out which rows are affected",
             ),
         };
         self.parts.push((PartReceipt { reached: false, ..receipt }, Some(failed)));

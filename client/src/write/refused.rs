@@ -160,8 +160,7 @@ impl WriteCoordinator<'_> {
         }
         if Instant::now() >= self.requirements.deadline {
             let rows = mem::take(waiting).concat();
-            let detail = "nodes have refused some rows, and no time was left to send the others \
-                          without them";
+            let detail = "nodes have refused some rows, and the write timed out before the remaining rows could be resent";
             self.fail(rows, Code::DeadlineExceeded, detail.to_owned());
             return false;
         }

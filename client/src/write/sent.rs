@@ -28,7 +28,7 @@ use crate::{
 
 /// A write that is on its way; see [`Client::send`](crate::Client::send). Dropping it does not stop
 /// the write.
-#[must_use = "only its outcome says whether the rows are stored"]
+#[must_use = "await the outcome to learn whether the rows are stored"]
 pub struct Sent {
     version: Version,
     ticket: Option<Arc<WriteOrderTicket>>,

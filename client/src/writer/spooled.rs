@@ -145,7 +145,7 @@ pub(super) async fn send(mut slot: InFlightSlot, points: BatchedPoints, store: A
             Err(why) => {
                 let both = |(push, error): (PendingPush, PushError)| {
                     let outcome = match error.certainty {
-                        Certainty::Definite => "the cluster has not taken the point",
+                        Certainty::Definite => "the cluster has not stored the point",
                         Certainty::Indefinite => "the cluster may or may not have the point",
                     };
                     let detail = join(&why.to_string(), &format!("{outcome}: {error:#}"));

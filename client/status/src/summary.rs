@@ -151,8 +151,7 @@ impl Snapshot {
         let text = count(replicas, "replica", "replicas");
         (replicas > 0).then(|| {
             format!(
-                "not compared yet: {text}; nodes do that by themselves, with each replica that is \
-                 up"
+                "not compared yet: {text}; nodes automatically compare their shards with each replica that is up"
             )
         })
     }

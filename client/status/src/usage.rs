@@ -50,7 +50,7 @@ fn advise(database: &str, measurement: &MeasurementUsage) -> Option<Advice> {
     let key = String::from_utf8_lossy(tag);
     let name = String::from_utf8_lossy(&measurement.name);
     let text = format!(
-        "The tag {key:?} has {} values, and makes most series of {name:?}.\nIf that is a mistake, write it as a \
+        "The tag {key:?} has {} values, and accounts for most series of {name:?}.\nIf that is a mistake, write it as a \
          field, and delete the series that have the tag.",
         figure(*values)
     );

@@ -33,7 +33,7 @@ class Starts(unittest.TestCase):
     def test_only_a_new_node_needs_its_invitation(self) -> None:
         n1, n2 = Host(self, "n1"), Host(self, "n2")
         serve(n1, "exec quorate container --advertise n1", **OPEN)
-        n2.refuses("touch invite; quorate container --join invite", "this is no invitation", **OPEN)
+        n2.refuses("touch invite; quorate container --join invite", "is not an invitation", **OPEN)
         # A missing file is waited for, and so is the node by a command beside it.
         process = n2.start(["quorate", "container", "--join", "./late"], **OPEN)
         wait_until("the wait", lambda: "./late does not exist" in n2.log())

@@ -263,7 +263,7 @@ pub(crate) fn take(core: &ClientCore, connection: &Connection, updates: &[u8]) {
         return;
     }
     if let Err(why) = core.topology.update(&core.pool, connection.own_identity(), updates) {
-        tracing::debug!(%why, "ignoring the updates of the cluster map in an answer");
+        tracing::debug!(%why, "ignoring the cluster map updates in a node's response");
     }
 }
 

@@ -25,7 +25,7 @@ use super::shard_finder::ShardFinder;
 pub(crate) enum MapError {
     #[error(transparent)]
     Update(#[from] UpdateError),
-    #[error("the map is of another cluster")]
+    #[error("the cluster map belongs to another cluster")]
     OtherCluster,
 }
 

@@ -408,4 +408,4 @@ impl<R: PagedRequest> ReplicaPager<R> {
     }
 }
 
-pub(super) const CUT_OFF: &str = "a page that ends within an entry";
+pub(super) const CUT_OFF: &str = "a page of results that ends in the middle of an entry";

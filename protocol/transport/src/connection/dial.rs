@@ -621,7 +621,9 @@ fn check(
     }
     if !local.is_ours(welcome.cluster) {
         let detail = match local.cluster.kin(welcome.cluster) {
-            Kin::Successor => "our cluster lost its majority and was recovered as that one",
+            Kin::Successor => {
+                "this cluster lost its majority and was recovered as the peer's cluster"
+            }
             Kin::Predecessor => "that cluster lost its majority and was recovered as our cluster",
             Kin::Same | Kin::Stranger => "it has the same name but was bootstrapped separately",
         };

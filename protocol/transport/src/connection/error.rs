@@ -153,7 +153,7 @@ impl ConnectError {
             }
             Self::Unauthorised { addr, detail } => format!("{addr} cannot be used: {detail}"),
             Self::Refused { addr, reason, .. } => {
-                format!("{addr} takes no connection now: {reason}")
+                format!("{addr} is not accepting connections: {reason}")
             }
             Self::Garbled { addr, detail } => format!("{addr} broke the protocol: {detail}"),
             Self::Broken { addr, detail } => {
@@ -169,11 +169,13 @@ impl ConnectError {
     pub const fn remedy(&self) -> Option<&'static str> {
         Some(match self {
             Self::Resolve { .. } => "give HOST:PORT of a node",
-            Self::Unreachable { .. } => "is the node running and UDP let through?",
+            Self::Unreachable { .. } => "is the node running, and does the firewall allow UDP?",
             Self::Untrusted { alert: OUT_OF_DATE, .. } => {
                 "check this machine's clock, or renew the node's certificate"
             }
-            Self::Untrusted { .. } => "check that ca.crt here is the one of the node's cluster",
+            Self::Untrusted { .. } => {
+                "check that the local ca.crt is the CA certificate of the node's cluster"
+            }
             Self::CertificateRefused { alert: OUT_OF_DATE, .. } => {
                 "check the clocks of this machine and of the node, or issue one with \
                  `quorate certs` from the CA of the node's cluster"
@@ -293,9 +295,7 @@ pub enum Lost {
     },
     /// The peer does not know the connection any more. It has restarted, or its close frame was
     /// lost.
-    #[error(
-        "the peer has forgotten the connection, so it has restarted or has closed the connection"
-    )]
+    #[error("the peer reset the connection, because it has restarted or had already closed it")]
     Reset,
     /// The peer broke the protocol.
     #[error("the peer broke the protocol: {0}")]

@@ -42,7 +42,7 @@ pub async fn probe(
     timeout_at(deadline, answered).await.err()?;
 
     let reason = match find(node).map(|peer| peer.state()) {
-        None => Some("the node is not in its cluster map yet".to_owned()),
+        None => Some("the node is not in its own cluster map yet".to_owned()),
         Some(PeerState::Down { reason: DownReason::Connect(error), .. }) => {
             (!matches!(*error, ConnectError::Unreachable { .. })).then(|| error.to_string())
         }

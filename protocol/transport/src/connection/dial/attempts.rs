@@ -227,7 +227,7 @@ impl Dialer {
         let limit = stretch(limit, first_answer);
         timeout_at(begun + limit, handshake).await.unwrap_or_else(|_| {
             let detail = format!(
-                "the node answered, but did not finish within {limit:.1?}, so it is overloaded, \
+                "the node answered, but did not finish the handshake within {limit:.1?}, so it is overloaded, \
                  or the link is slow or loses packets"
             );
             Err(ConnectError::Broken { addr: addr.into(), detail })
