@@ -43,7 +43,7 @@ use crate::{
 pub(crate) use self::log::WriteExtent;
 
 /// The name of the ledger's file in the data directory.
-const FILE: &str = "compared";
+const LEDGER_FILE: &str = "compared";
 const FORMAT: u32 = 1;
 /// How far the counter that numbers the log entries jumps ahead at each start. Other nodes may have
 /// seen numbers that were not saved before a crash, and those must not be used again.
@@ -169,7 +169,7 @@ impl ArrivalLedger {
     /// Loads the ledger from its file. The caller must then pass each replayed journal record to
     /// [`Self::note`], and finally call [`Self::replayed`].
     pub(crate) fn open(data: &DataDir, cluster: ClusterId, wall_ns: u64) -> Self {
-        let bytes = data.read(&data.join(FILE)).ok().flatten();
+        let bytes = data.read(&data.join(LEDGER_FILE)).ok().flatten();
         let saved = bytes.and_then(|bytes| decode(&bytes));
         let saved = saved.filter(|saved| saved.format == FORMAT && saved.cluster == cluster.0);
         let has_gap = saved.as_ref().is_none_or(|saved| saved.repairing);
@@ -387,7 +387,7 @@ impl ArrivalLedger {
             // If the write fails, the disk may have the old or the new content, so forget what is
             // known about the file.
             *written = LedgerFileState::default();
-            data.replace(&data.join(FILE), &[&hash.to_le_bytes()[..], &body].concat())
+            data.replace(&data.join(LEDGER_FILE), &[&hash.to_le_bytes()[..], &body].concat())
                 .inspect_err(|_| self.state.locked().is_urgent = true)?;
             *written = LedgerFileState { hash, repairing: saved.repairing };
         }

@@ -181,7 +181,7 @@ impl ClusterClock {
     /// Describes the problems of the clocks for operators. `name` is this node's name, and clocks
     /// may be `tolerance` apart.
     pub(crate) fn problems(&self, name: &str, tolerance: Duration) -> Vec<String> {
-        const ADVICE: &str = "set it with 'chronyc makestep', and keep chrony running";
+        const SET_CLOCK_ADVICE: &str = "set it with 'chronyc makestep', and keep chrony running";
         let known = self.known.load();
         let (own, median) = self.median(&known);
         let tolerance = u64::try_from(tolerance.as_nanos()).unwrap_or(u64::MAX);
@@ -204,19 +204,23 @@ impl ClusterClock {
         if self.is_unset(latest) && self.uptime_ns() >= STARTUP_GRACE_NS {
             problems.push(format!(
                 "the cluster's clock shows a date before this program's release, so no data \
-                 expires; on each node, {ADVICE}"
+                 expires; on each node, {SET_CLOCK_ADVICE}"
             ));
         } else if own.saturating_sub(latest) > tolerance {
             let by = format_span(own - latest);
-            problems.push(format!("the clock of {name} is {by} ahead of the cluster's; {ADVICE}"));
+            problems.push(format!(
+                "the clock of {name} is {by} ahead of the cluster's; {SET_CLOCK_ADVICE}"
+            ));
         } else if earliest.saturating_sub(own) > tolerance {
             let by = format_span(earliest - own);
-            problems.push(format!("the clock of {name} is {by} behind the cluster's; {ADVICE}"));
+            problems.push(format!(
+                "the clock of {name} is {by} behind the cluster's; {SET_CLOCK_ADVICE}"
+            ));
         } else if latest - earliest > tolerance {
             let by = format_span(latest - earliest);
             problems.push(format!(
                 "the clocks of {name} and another member are {by} apart, and no majority confirms \
-                 either; compare 'date -u' on each, and where it is wrong, {ADVICE}"
+                 either; compare 'date -u' on each, and where it is wrong, {SET_CLOCK_ADVICE}"
             ));
         }
         problems

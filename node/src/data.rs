@@ -301,10 +301,10 @@ impl DataDir {
     /// It does not look into the shards, because there may be many, and each unreadable shard is
     /// reported by itself.
     pub(crate) fn check_rights(&self) -> Result<(), DataError> {
-        const OWN: [&str; 8] =
+        const OWN_ENTRIES: [&str; 8] =
             [LOCK, "identity.json", "version", "reset.key", "meta", "journal", "handoff", "stored"];
         check_rights(&self.join("shards"), false)?;
-        OWN.iter().try_for_each(|name| check_rights(&self.join(name), true))
+        OWN_ENTRIES.iter().try_for_each(|name| check_rights(&self.join(name), true))
     }
 
     /// The watch that times all calls of [`Self::disk`].

@@ -36,8 +36,8 @@ use crate::{config::FeedConfig, shard::ShardStore};
 
 pub(crate) use self::answer::{FeedFlowControl, FeedFollower, FollowerDisconnected};
 
-const FOLLOWERS: &str = "quorate_feed_followers";
-const BYTES: &str = "quorate_feed_kept_bytes";
+const FOLLOWERS_METRIC: &str = "quorate_feed_followers";
+const BYTES_METRIC: &str = "quorate_feed_kept_bytes";
 
 /// The memory of a follower, and of each of its shards, in bytes.
 const FOLLOWER_BYTES: (u64, u64) = (4 << 10, 128);
@@ -56,16 +56,16 @@ pub(crate) struct ChangeFeeds {
     by_shard: RwLock<ByShard>,
     /// The shards that have a feed even without followers. This lock is held while feeds are added
     /// or removed.
-    kept: Mutex<HashSet<ShardId>>,
+    pinned_shards: Mutex<HashSet<ShardId>>,
     /// A time, and the last synced record at that time. Records up to that one expire once
     /// `keep_ms` have passed.
-    aging: Mutex<(Instant, Sequence)>,
+    expiry_checkpoint: Mutex<(Instant, Sequence)>,
     /// The feeds that have received a batch since the last sync.
     unsynced: Mutex<Vec<Arc<ShardFeed>>>,
     /// The last synced record of the journal.
     durable: AtomicU64,
     /// Damage may have destroyed records up to this one.
-    distrusted: AtomicU64,
+    damaged_through: AtomicU64,
     /// For each shard that has ingested repaired rows since the start: the last synced record at
     /// the latest ingest. Followers that join later learn of the gap from this.
     added: Mutex<HashMap<ShardId, Sequence>>,
@@ -73,7 +73,7 @@ pub(crate) struct ChangeFeeds {
     /// The memory that the followers use, which is not available for batches.
     follower_bytes: AtomicU64,
     /// The bytes in all feeds at the last trim, plus those that were added since.
-    counted: AtomicU64,
+    estimated_bytes: AtomicU64,
 }
 
 /// The feed of one shard.
@@ -120,7 +120,7 @@ impl Drop for FollowerSlot {
     fn drop(&mut self) {
         self.0.followers.fetch_sub(1, Ordering::Relaxed);
         self.0.follower_bytes.fetch_sub(self.1, Ordering::Relaxed);
-        metrics::gauge!(FOLLOWERS).decrement(1.0);
+        metrics::gauge!(FOLLOWERS_METRIC).decrement(1.0);
     }
 }
 
@@ -149,15 +149,15 @@ impl ChangeFeeds {
             config,
             shards,
             by_shard: RwLock::default(),
-            kept: Mutex::default(),
-            aging: Mutex::new((Instant::now(), Sequence(0))),
+            pinned_shards: Mutex::default(),
+            expiry_checkpoint: Mutex::new((Instant::now(), Sequence(0))),
             unsynced: Mutex::default(),
             durable: AtomicU64::new(0),
-            distrusted: AtomicU64::new(0),
+            damaged_through: AtomicU64::new(0),
             added: Mutex::default(),
             followers: AtomicUsize::new(0),
             follower_bytes: AtomicU64::new(0),
-            counted: AtomicU64::new(0),
+            estimated_bytes: AtomicU64::new(0),
         })
     }
 
@@ -197,29 +197,29 @@ impl ChangeFeeds {
     /// Counts bytes that were added to a feed. If all feeds together exceed the limit, the oldest
     /// batches are evicted, so idle shards give up their memory to the shards that get writes.
     fn count(&self, bytes: u64) {
-        let counted = self.counted.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let estimated_bytes = self.estimated_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let followers = self.follower_bytes.load(Ordering::Relaxed);
         // Followers share the total, but always leave a quarter of it for batches.
         let limit = self.config.total_bytes - followers.min(self.config.total_bytes / 4 * 3);
-        if counted <= limit {
+        if estimated_bytes <= limit {
             return;
         }
 
         // A min-heap has the first batch of each feed, so the oldest of all is evicted first.
-        let mut kept = self.kept_bytes();
+        let mut kept_bytes = self.kept_bytes();
         let by_shard = self.by_shard();
         let first =
             |shard: &ShardId| Some(Reverse((by_shard[shard].inner.locked().ring.first()?, *shard)));
         let mut oldest: BinaryHeap<_> = by_shard.keys().filter_map(first).collect();
-        while kept > trimmed(limit)
+        while kept_bytes > bytes_after_trim(limit)
             && let Some(Reverse((_, shard))) = oldest.pop()
         {
-            kept = kept.saturating_sub(by_shard[&shard].inner.locked().ring.evict());
+            kept_bytes = kept_bytes.saturating_sub(by_shard[&shard].inner.locked().ring.evict());
             oldest.extend(first(&shard));
         }
         // Another thread may have counted more meanwhile.
-        let settle = |now: u64| Some(now.saturating_sub(counted) + kept);
-        let _ = self.counted.fetch_update(Ordering::Relaxed, Ordering::Relaxed, settle);
+        let settle = |now: u64| Some(now.saturating_sub(estimated_bytes) + kept_bytes);
+        let _ = self.estimated_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, settle);
     }
 
     /// Records that the journal is synced up to `through`, so that followers may get those batches.
@@ -257,7 +257,7 @@ impl ChangeFeeds {
 
     /// Records that some records up to `through` may have been lost.
     pub(crate) fn distrust(&self, through: Sequence) {
-        self.distrusted.fetch_max(through.0, Ordering::Relaxed);
+        self.damaged_through.fetch_max(through.0, Ordering::Relaxed);
     }
 
     /// The last record of the journal that is synced.
@@ -270,7 +270,7 @@ impl ChangeFeeds {
         let bytes = FOLLOWER_BYTES.0 + FOLLOWER_BYTES.1 * shards as u64;
         let count = self.followers.fetch_add(1, Ordering::Relaxed);
         let total = self.follower_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        metrics::gauge!(FOLLOWERS).increment(1.0);
+        metrics::gauge!(FOLLOWERS_METRIC).increment(1.0);
         let slot = FollowerSlot(Arc::clone(self), bytes);
         if count >= self.config.max_followers {
             Err("this node has too many subscribers; raise its feed.max_followers")
@@ -289,7 +289,7 @@ impl ChangeFeeds {
         waker: &Arc<FollowerWaker>,
         index: usize,
     ) -> FeedMembership {
-        let _guard = self.kept.locked();
+        let _guard = self.pinned_shards.locked();
         let durable = self.durable();
         let feed = self.feed(shard).unwrap_or_else(|| self.create_feed(shard));
         let mut inner = feed.inner.locked();
@@ -314,7 +314,7 @@ impl ChangeFeeds {
 
     /// Creates a feed, beginning with the batches that the store has not folded yet.
     fn create_feed(&self, shard: ShardId) -> Arc<ShardFeed> {
-        let share = self.config.shard_bytes.min(trimmed(self.config.total_bytes));
+        let share = self.config.shard_bytes.min(bytes_after_trim(self.config.total_bytes));
         let feed = Arc::new(ShardFeed {
             inner: Mutex::new(ShardFeedState {
                 ring: BatchRing::new(Sequence(0), share),
@@ -327,12 +327,12 @@ impl ChangeFeeds {
         self.by_shard_mut().insert(shard, Arc::clone(&feed));
         // From here on the sink adds to the feed, and earlier batches are in the store. Reading
         // them takes time, so the feed is not locked meanwhile.
-        let (begins, kept) = self.shards.unfolded(shard);
+        let (begins, batches) = self.shards.unfolded(shard);
         let mut ring = BatchRing::new(begins, share);
-        for (sequence, batch) in kept {
+        for (sequence, batch) in batches {
             ring.push(FeedEntry { sequence, batch });
         }
-        ring.distrust(Sequence(self.distrusted.load(Ordering::Relaxed)));
+        ring.distrust(Sequence(self.damaged_through.load(Ordering::Relaxed)));
         let bytes = ring.bytes();
         feed.inner.locked().ring.begin_with(ring);
         self.count(bytes);
@@ -341,28 +341,28 @@ impl ChangeFeeds {
 
     /// Removes the feed of a shard that is gone.
     fn remove(&self, shard: ShardId) {
-        let _guard = self.kept.locked();
+        let _guard = self.pinned_shards.locked();
         let removed = self.by_shard_mut().remove(&shard);
         drop(removed);
     }
 
     /// Sets the shards that have a feed even without followers.
     pub(crate) fn keep(&self, shards: HashSet<ShardId>) {
-        let mut kept = self.kept.locked();
+        let mut pinned_shards = self.pinned_shards.locked();
         for shard in shards.iter().filter(|shard| self.feed(**shard).is_none()) {
             self.create_feed(*shard);
         }
-        *kept = shards;
+        *pinned_shards = shards;
     }
 
     /// Removes the feeds that have had no follower for `keep_ms`, and most batches that are older
     /// than that.
-    pub(crate) fn tidy(&self) {
+    pub(crate) fn expire_idle(&self) {
         let keep = Duration::from_millis(self.config.keep_ms);
-        let kept = self.kept.locked();
+        let pinned_shards = self.pinned_shards.locked();
         let unused = |(shard, feed): (&ShardId, &Arc<ShardFeed>)| {
             let inner = feed.inner.locked();
-            let is_unused = inner.followers.is_empty() && !kept.contains(shard);
+            let is_unused = inner.followers.is_empty() && !pinned_shards.contains(shard);
             (is_unused && inner.idle.elapsed() >= keep).then_some(*shard)
         };
         let unused: Vec<_> = self.by_shard().iter().filter_map(unused).collect();
@@ -373,9 +373,10 @@ impl ChangeFeeds {
         }
 
         // The records that were synced at least one period ago are old now.
-        let mut aging = self.aging.locked();
-        if aging.0.elapsed() >= keep {
-            let (_, old) = std::mem::replace(&mut *aging, (Instant::now(), self.durable()));
+        let mut expiry_checkpoint = self.expiry_checkpoint.locked();
+        if expiry_checkpoint.0.elapsed() >= keep {
+            let (_, old) =
+                std::mem::replace(&mut *expiry_checkpoint, (Instant::now(), self.durable()));
             for feed in self.by_shard().values() {
                 feed.inner.locked().ring.expire(old, MAX_OLD_BYTES);
             }
@@ -389,12 +390,12 @@ impl ChangeFeeds {
 
     /// Sets the gauge of kept bytes, which no event sets.
     pub(crate) fn publish(&self) {
-        metrics::gauge!(BYTES).set(self.kept_bytes() as f64);
+        metrics::gauge!(BYTES_METRIC).set(self.kept_bytes() as f64);
     }
 }
 
 /// The bytes that remain after a trim. The distance to the limit makes trims rare.
-const fn trimmed(limit: u64) -> u64 {
+const fn bytes_after_trim(limit: u64) -> u64 {
     limit - limit / 8
 }
 

@@ -106,7 +106,7 @@ struct PeerSession {
 
 impl PeerSession {
     /// Closes the connection because its peer broke the rules.
-    fn violated(&self, code: Close, why: &'static str, reason: &str) {
+    fn close_for_violation(&self, code: Close, why: &'static str, reason: &str) {
         if self.quic.close_reason().is_none() {
             limits::closed(why);
             let line = format_args!("closed connection of {}: {reason}", self.peer);
@@ -166,7 +166,7 @@ pub(crate) async fn run(
     shared: Arc<SharedServerState>,
 ) {
     let _slot = admitted.slot;
-    let windows = widen(&quic, &admitted.peer, &shared);
+    let windows = enlarge_windows(&quic, &admitted.peer, &shared);
     let session = Arc::new(PeerSession {
         author: peer_chain(&quic).iter().filter_map(Serial::of).collect(),
         quic,
@@ -204,7 +204,7 @@ pub(crate) async fn run(
             false
         }
         why = session.shared.service.dismissed(&session.peer) => {
-            session.violated(Close::Superseded, "two_processes", &why);
+            session.close_for_violation(Close::Superseded, "two_processes", &why);
             false
         }
         why = session.shared.service.stepped_back(&session.peer) => {
@@ -214,7 +214,7 @@ pub(crate) async fn run(
         () = session.report_address() => false,
         why = refused(&session, credentials) => {
             metrics::counter!("quorate_tls_sessions_revoked_total").increment(1);
-            session.violated(Close::Unauthorised, "certificate", &why);
+            session.close_for_violation(Close::Unauthorised, "certificate", &why);
             false
         }
     };
@@ -276,7 +276,7 @@ async fn refused(
 
 /// Enlarges the QUIC flow-control windows once a peer is authenticated. A node gets the largest
 /// windows. A client gets a share of the memory that is set aside for the windows of all clients.
-fn widen(
+fn enlarge_windows(
     quic: &quinn::Connection,
     peer: &Peer,
     shared: &SharedServerState,

@@ -165,7 +165,7 @@ pub(crate) async fn housekeeping(replicas: Arc<LocalReplicas>) {
     loop {
         timer.tick().await;
         mark_finished_shards(&replicas);
-        replicas.feeds.tidy();
+        replicas.feeds.expire_idle();
         drop_dead_shards(&replicas).await;
         series.note(&replicas.cx, &replicas.shards);
         checkpoints.advance(&replicas).await;

@@ -87,7 +87,7 @@ struct LeaderTermState {
     /// The term to which the other fields apply.
     term: Option<u64>,
     /// The end of the log when this process first appended a command in this term.
-    inherited: u64,
+    inherited_log_end: u64,
     /// The certificates whose revocations this leader has appended in this term. The map may not
     /// show them yet.
     revoked: BTreeSet<Serial>,
@@ -196,14 +196,14 @@ impl Meta {
                 }
 
                 if term_state.term != Some(now.current_term) {
-                    let inherited = now.last_log_index.unwrap_or_default();
+                    let inherited_log_end = now.last_log_index.unwrap_or_default();
                     *term_state = LeaderTermState {
                         term: Some(now.current_term),
-                        inherited,
+                        inherited_log_end,
                         ..LeaderTermState::default()
                     };
                 }
-                if now.last_applied.is_some_and(|id| id.index >= term_state.inherited) {
+                if now.last_applied.is_some_and(|id| id.index >= term_state.inherited_log_end) {
                     return Ok(term_state);
                 }
             }

@@ -31,7 +31,7 @@ use super::{MetaConfig, Ticks, command::MetaRaft};
 /// The time when this node last heard from a leader, and the flags that keep it from campaigning.
 pub(super) struct ElectionTimer {
     /// The start of the current silence. Messages of a leader and changes of the vote reset it.
-    last: Mutex<Instant>,
+    silent_since: Mutex<Instant>,
     /// The node has barred itself from campaigning, with `Meta::hold_elections`.
     is_held: AtomicBool,
     /// The node has stepped down, and reaches no majority ([`super::lease`]).
@@ -50,7 +50,7 @@ impl ElectionTimer {
         let [is_held, is_isolated, is_led, has_resigned, is_loyal] =
             [false; 5].map(AtomicBool::new);
         Self {
-            last: Mutex::new(Instant::now()),
+            silent_since: Mutex::new(Instant::now()),
             is_held,
             is_isolated,
             is_led,
@@ -107,12 +107,12 @@ impl ElectionTimer {
 
     /// Restarts the timer that `silence` reads.
     pub(super) fn note(&self) {
-        *self.last.locked() = Instant::now();
+        *self.silent_since.locked() = Instant::now();
     }
 
     /// The time since a leader was last heard from.
     pub(super) fn silence(&self) -> Duration {
-        self.last.locked().elapsed()
+        self.silent_since.locked().elapsed()
     }
 }
 

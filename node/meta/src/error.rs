@@ -173,7 +173,7 @@ pub enum StoreError {
 impl StoreError {
     /// Whether the error is transient: a retry may succeed, at most after disk space has been
     /// freed.
-    pub(super) const fn passes(&self) -> bool {
+    pub(super) const fn is_transient(&self) -> bool {
         match self {
             // Nothing was committed, and a retry writes and syncs the whole transaction again.
             Self::Env(EnvError::Sync { .. }) => true,

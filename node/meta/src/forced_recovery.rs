@@ -30,15 +30,15 @@ use super::{
     error::StoreError,
     former::last_entry,
     inspect,
-    log::{PURGED, VOTE},
-    machine::{APPLIED, MEMBERSHIP, MapStateMachine},
+    log::{PURGED_KEY, VOTE_KEY},
+    machine::{APPLIED_KEY, MEMBERSHIP_KEY, MapStateMachine},
     rows, state,
-    store::{LEVEL, MetaTables, unseal},
+    store::{LEVEL_KEY, MetaTables, unseal},
     version_gate::VersionGate,
 };
 
 /// The key in the `state` table of the id ranges that recoveries have skipped.
-pub(super) const GAPS: &str = "gaps";
+pub(super) const GAPS_KEY: &str = "gaps";
 
 /// The ids skipped between a lost cluster and its successor. The lost nodes may have assigned them,
 /// so they are never assigned again.
@@ -149,9 +149,9 @@ fn go_on(
     }
 
     // Apply the rest of the log, committed or not, and find its highest index and term.
-    let applied: Option<LogId> = store.get_in::<Option<LogId>>(txn, APPLIED)?.flatten();
-    let vote: Option<TermVote> = store.get_in(txn, VOTE)?;
-    let mut level: u16 = store.get_in(txn, LEVEL)?.unwrap_or_default();
+    let applied: Option<LogId> = store.get_in::<Option<LogId>>(txn, APPLIED_KEY)?.flatten();
+    let vote: Option<TermVote> = store.get_in(txn, VOTE_KEY)?;
+    let mut level: u16 = store.get_in(txn, LEVEL_KEY)?.unwrap_or_default();
     let mut last = map.index.0;
     let mut term = vote.map_or(0, |vote| vote.leader_id().term);
     let behind = applied.map_or(0, |id| id.index + 1);
@@ -174,9 +174,9 @@ fn go_on(
     let lost = map.cluster;
     let from = map.next;
     map.cluster = cluster;
-    map.next = beyond(from, cluster);
-    map.index = MetaIndex(last.saturating_add(stride(cluster)));
-    let mut gaps: Vec<Gap> = store.get_in(txn, GAPS)?.unwrap_or_default();
+    map.next = successor_next_ids(from, cluster);
+    map.index = MetaIndex(last.saturating_add(id_skip_distance(cluster)));
+    let mut gaps: Vec<Gap> = store.get_in(txn, GAPS_KEY)?.unwrap_or_default();
     gaps.push(Gap { cluster: lost, from, to: map.next });
 
     // The cluster cannot count as new, because the lost nodes may have had databases and
@@ -200,27 +200,27 @@ fn go_on(
     let members = openraft::Membership::new(vec![BTreeSet::from([node])], nodes);
     rows::replace(store, txn, &map)?;
     store.log.clear(txn)?;
-    store.put(txn, GAPS, &gaps)?;
+    store.put(txn, GAPS_KEY, &gaps)?;
     store.put_level(txn, level)?;
-    store.put(txn, APPLIED, &Some(at))?;
-    store.put(txn, MEMBERSHIP, &RaftMembership::new(Some(at), members))?;
-    store.put(txn, PURGED, &at)?;
+    store.put(txn, APPLIED_KEY, &Some(at))?;
+    store.put(txn, MEMBERSHIP_KEY, &RaftMembership::new(Some(at), members))?;
+    store.put(txn, PURGED_KEY, &at)?;
 
     // This node is the only voter, so it can lead without an election.
-    store.put(txn, VOTE, &TermVote::new_committed(term, node))
+    store.put(txn, VOTE_KEY, &TermVote::new_committed(term, node))
 }
 
 /// How far indexes and 64-bit ids skip ahead. The stride depends on the new cluster's random id, so
 /// two recoveries of one cluster are unlikely to assign the same ids.
-const fn stride(cluster: ClusterId) -> u64 {
+const fn id_skip_distance(cluster: ClusterId) -> u64 {
     let since = (cluster.0 >> 16) as u64 & 0xfff;
     let tail = cluster.0 as u64 & 0xffff;
     (tail + 1) << 32 | since << 20
 }
 
 /// The next ids of the successor cluster, given the last known next ids of the lost cluster.
-fn beyond(from: NextIds, cluster: ClusterId) -> NextIds {
-    let far = |next: u64| next.saturating_add(stride(cluster));
+fn successor_next_ids(from: NextIds, cluster: ClusterId) -> NextIds {
+    let far = |next: u64| next.saturating_add(id_skip_distance(cluster));
     // 32-bit ids are scarce, so only a small part of the remaining range is skipped.
     let near = |next: u32| {
         let wanted = ((cluster.0 as u32 & 0xff) + 1) << 20;
@@ -257,7 +257,7 @@ mod tests {
         let mut ids = NextIds::default();
         for round in 0..1_000 {
             cluster = cluster.successor(1_800_000_000 + round, 0xffff);
-            let next = beyond(ids, cluster);
+            let next = successor_next_ids(ids, cluster);
             assert!(next.shard >= ids.shard + (1 << 32), "round {round}");
             assert!(next.field > ids.field && next.field < u32::MAX, "round {round}");
             if round < 5 {
@@ -353,10 +353,10 @@ mod tests {
     #[test]
     fn what_two_recoveries_give_lies_apart() {
         let lost = ClusterId(0x0123_4567_89ab_cdef_0011_3210_fedc_ba98);
-        let first = beyond(NextIds::default(), lost.successor(1_800_000_000, 7));
+        let first = successor_next_ids(NextIds::default(), lost.successor(1_800_000_000, 7));
         let others = [(1_800_000_001, 7), (1_800_000_000, 8)];
         for (since, tail) in others {
-            let second = beyond(NextIds::default(), lost.successor(since, tail));
+            let second = successor_next_ids(NextIds::default(), lost.successor(since, tail));
             assert!(first.shard.abs_diff(second.shard) >= 1 << 20);
         }
         let gap = Gap { cluster: lost, from: NextIds::default(), to: first };

@@ -19,7 +19,7 @@ use super::{
     command::{LogId, MetaLogEntry},
     error::StoreError,
     inspect,
-    machine::APPLIED,
+    machine::APPLIED_KEY,
     state,
     store::{TABLES, unseal},
 };
@@ -62,8 +62,8 @@ impl Former {
 
         // Apply the entries that the stored map does not include yet.
         let [log, state, _] = TABLES;
-        let applied = records(state).find(|(key, _)| key == APPLIED.as_bytes());
-        let applied = applied.map(|(_, value)| unseal::<Option<LogId>>(APPLIED, value));
+        let applied = records(state).find(|(key, _)| key == APPLIED_KEY.as_bytes());
+        let applied = applied.map(|(_, value)| unseal::<Option<LogId>>(APPLIED_KEY, value));
         let mut end = applied.transpose()?.flatten().map(last_entry).unwrap_or_default();
         for (_, value) in records(log) {
             let entry: MetaLogEntry = unseal("log entry", value)?;

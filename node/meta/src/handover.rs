@@ -71,7 +71,9 @@ impl RaftControl {
         }
 
         for successor in successors {
-            if self.has_all(successor, deadline).await && self.ask(map, successor, deadline).await {
+            if self.has_all(successor, deadline).await
+                && self.request_takeover(map, successor, deadline).await
+            {
                 tracing::info!(node = successor, "transferred the metadata leadership");
                 return HandoverOutcome::Done;
             }
@@ -87,7 +89,7 @@ impl RaftControl {
     }
 
     /// Asks a voter to stand for election, and returns whether another node leads by the deadline.
-    async fn ask(&self, map: &ClusterMap, id: u64, deadline: Instant) -> bool {
+    async fn request_takeover(&self, map: &ClusterMap, id: u64, deadline: Instant) -> bool {
         let now = self.metrics();
         let member = now.membership_config.membership().get_node(&id);
         let known = map.node(NodeId(id)).map(|node| &node.addr);
@@ -128,7 +130,8 @@ impl RaftControl {
         let freed = |taken: &BTreeSet<u64>| {
             decides(&configs, &taken.iter().copied().chain([self.node]).collect())
         };
-        let taken = self.network.tell(vote, others.collect::<Vec<_>>(), limit, freed).await;
+        let taken =
+            self.network.announce_vote(vote, others.collect::<Vec<_>>(), limit, freed).await;
         if taken.is_empty() {
             return Err(MetaError::NoLeader);
         }
@@ -164,7 +167,11 @@ fn successors(map: &ClusterMap, now: &MetaRaftMetrics, up: &BTreeSet<u64>) -> Ve
 
 /// Whether the voters that are up have a majority without `node`. Otherwise a handover would only
 /// leave the group without a leader.
-pub(super) fn spares(configs: &[BTreeSet<u64>], node: u64, up: &BTreeSet<u64>) -> bool {
+pub(super) fn has_majority_without(
+    configs: &[BTreeSet<u64>],
+    node: u64,
+    up: &BTreeSet<u64>,
+) -> bool {
     let others: BTreeSet<u64> = up.iter().copied().filter(|id| *id != node).collect();
     configs.iter().all(|voters| majority(voters, &others))
 }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::{Meta, command::LogCommand};
 
 /// The key of the inherited drains in the `state` table.
-pub(super) const INHERITED: &str = "inherited";
+pub(super) const INHERITED_DRAINS_KEY: &str = "inherited";
 /// How long a drain is remembered, in ns. A node that replays an old log must not revive a drain
 /// that an earlier version dropped long ago.
 const REMEMBERED_NS: u64 = 3_600_000_000_000;

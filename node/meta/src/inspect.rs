@@ -12,20 +12,30 @@ use serde::de::DeserializeOwned;
 use super::{
     command::{LogId, RaftMembership},
     error::StoreError,
-    forced_recovery::GAPS,
-    inherited_drains::INHERITED,
-    log::{PURGED, VOTE},
-    machine::{APPLIED, MEMBERSHIP},
+    forced_recovery::GAPS_KEY,
+    inherited_drains::INHERITED_DRAINS_KEY,
+    log::{PURGED_KEY, VOTE_KEY},
+    machine::{APPLIED_KEY, MEMBERSHIP_KEY},
     rows,
-    start::{FORGOT, IDENTITY, MetaIdentity},
-    store::{FORMAT_KEY, LEVEL, TABLES, check_readable, unseal},
-    version_gate::SPOKEN,
+    start::{FORGOT_KEY, IDENTITY_KEY, MetaIdentity},
+    store::{FORMAT_KEY, LEVEL_KEY, TABLES, check_readable, unseal},
+    version_gate::NODE_VERSIONS_KEY,
 };
 use crate::lmdb::{Audit, EnvError, is_uninitialized};
 
 /// The keys of the table `state`.
-const RECORDS: [&str; 11] = [
-    FORMAT_KEY, IDENTITY, VOTE, PURGED, APPLIED, MEMBERSHIP, LEVEL, GAPS, SPOKEN, FORGOT, INHERITED,
+const STATE_KEYS: [&str; 11] = [
+    FORMAT_KEY,
+    IDENTITY_KEY,
+    VOTE_KEY,
+    PURGED_KEY,
+    APPLIED_KEY,
+    MEMBERSHIP_KEY,
+    LEVEL_KEY,
+    GAPS_KEY,
+    NODE_VERSIONS_KEY,
+    FORGOT_KEY,
+    INHERITED_DRAINS_KEY,
 ];
 
 /// What a metadata directory holds.
@@ -90,7 +100,7 @@ struct InspectedRecords {
     rows: Vec<(Vec<u8>, Vec<u8>)>,
     has_log: bool,
     /// Damage that counts only if the file has this version's format.
-    doubt: Option<&'static str>,
+    suspected_damage: Option<&'static str>,
 }
 
 impl InspectedRecords {
@@ -104,12 +114,12 @@ impl InspectedRecords {
                 // An entry begins with its id.
                 let id = unseal::<LogId>("log entry", value);
                 if !id.is_ok_and(|id| id.index.to_be_bytes() == key) {
-                    self.doubt = Some("key of a log entry");
+                    self.suspected_damage = Some("key of a log entry");
                 }
             }
             Some(1) => drop(self.state.insert(key.to_vec(), value.to_vec())),
             Some(_) => self.rows.push((key.to_vec(), value.to_vec())),
-            None => self.doubt = Some("name of a table"),
+            None => self.suspected_damage = Some("name of a table"),
         }
         Ok(())
     }
@@ -122,15 +132,15 @@ impl InspectedRecords {
     fn judge(self) -> Result<Stored, StoreError> {
         self.get(FORMAT_KEY)?.map_or(Ok(()), check_readable)?;
         let misspelt = self.state.keys().any(|key| is_misspelt(key)).then_some("name of a record");
-        if let Some(what) = self.doubt.or(misspelt) {
+        if let Some(what) = self.suspected_damage.or(misspelt) {
             return Err(StoreError::Corrupt { what });
         }
-        let Some(MetaIdentity { node, .. }) = self.get(IDENTITY)? else {
+        let Some(MetaIdentity { node, .. }) = self.get(IDENTITY_KEY)? else {
             let is_used = self.has_log || !self.rows.is_empty();
-            return Ok(if is_used { Stored::Damaged(IDENTITY) } else { Stored::Nothing });
+            return Ok(if is_used { Stored::Damaged(IDENTITY_KEY) } else { Stored::Nothing });
         };
         let map = rows::assemble(self.rows.iter().map(|(key, row)| Ok((&key[..], &row[..]))))?;
-        let votes_alone = votes_alone(&self.get(MEMBERSHIP)?.unwrap_or_default(), node);
+        let votes_alone = votes_alone(&self.get(MEMBERSHIP_KEY)?.unwrap_or_default(), node);
         Ok(Stored::Intact(Box::new(Intact { node, map, votes_alone })))
     }
 }
@@ -139,7 +149,7 @@ impl InspectedRecords {
 /// version.
 fn is_misspelt(key: &[u8]) -> bool {
     let differences = |known: &str| known.bytes().zip(key).filter(|(a, b)| a != *b).count();
-    RECORDS.iter().any(|known| known.len() == key.len() && differences(known) == 1)
+    STATE_KEYS.iter().any(|known| known.len() == key.len() && differences(known) == 1)
 }
 
 #[cfg(test)]

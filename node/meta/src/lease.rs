@@ -30,7 +30,7 @@ use super::{
 
 /// No node has this id. A vote for it is the lowest of its term, so it stands in no candidate's
 /// way.
-const NOBODY: u64 = 0;
+const NO_NODE_ID: u64 = 0;
 
 /// Whether this node leads, and no majority has answered it for so long that the others may have
 /// elected another leader.
@@ -88,7 +88,7 @@ async fn step_down_unless_confirmed(control: &RaftControl, election_timer: &Elec
          answers"
     );
     // The library has no call for stepping down, but it steps down when it sees a higher term.
-    let higher = TermVote::new(before.current_term + 1, NOBODY);
+    let higher = TermVote::new(before.current_term + 1, NO_NODE_ID);
     election_timer.isolate(true);
     control.raft.runtime_config().elect(false);
     // An error means that Raft has stopped, which `Meta::failure` reports.

@@ -216,7 +216,7 @@ impl Meta {
         let gate = Arc::new(version_gate::VersionGate::load(&store)?);
         machine::MapStateMachine::open(store.clone(), Arc::clone(&map_history), Arc::clone(&gate))?;
         let stall = Arc::clone(&store.stall);
-        let forgotten = AtomicBool::new(store.get(start::FORGOT)?.unwrap_or_default());
+        let forgotten = AtomicBool::new(store.get(start::FORGOT_KEY)?.unwrap_or_default());
 
         Ok(Self {
             config: Arc::new(config),
@@ -324,7 +324,7 @@ impl Meta {
 
     /// The minor version that a node speaks, as far as it has ever said so.
     pub fn minor_of(&self, node: NodeId) -> Option<u16> {
-        self.gate.said(node)
+        self.gate.announced_minor(node)
     }
 
     /// Whether every member has said that it speaks this minor version.

@@ -23,9 +23,9 @@ use super::{
 };
 
 /// The key of Raft's vote in the `state` table.
-pub(super) const VOTE: &str = "vote";
+pub(super) const VOTE_KEY: &str = "vote";
 /// The key in the `state` table of the id of the last entry that was purged from the log.
-pub(super) const PURGED: &str = "purged";
+pub(super) const PURGED_KEY: &str = "purged";
 
 /// The log. Clones read the same environment.
 #[derive(Clone)]
@@ -98,7 +98,7 @@ impl RaftLogStore {
     /// The ids of the last purged entry and of the last entry.
     pub(super) fn last(&self) -> Result<LogState<Types>, StoreError> {
         self.store.read(|store, txn| {
-            let last_purged_log_id: Option<LogId> = store.get_in(txn, PURGED)?;
+            let last_purged_log_id: Option<LogId> = store.get_in(txn, PURGED_KEY)?;
             let last: Option<MetaLogEntry> = match store.log.last(txn)? {
                 Some((_, record)) => Some(unseal("log entry", record)?),
                 None => None,
@@ -119,7 +119,7 @@ impl RaftLogStore {
 
     /// Whether neither an entry nor a vote was ever written.
     pub(super) fn is_pristine(&self) -> Result<bool, StoreError> {
-        let vote: Option<TermVote> = self.store.get(VOTE)?;
+        let vote: Option<TermVote> = self.store.get(VOTE_KEY)?;
         Ok(vote.is_none() && self.last()?.last_log_id.is_none())
     }
 }
@@ -154,13 +154,13 @@ impl RaftLogStorage<Types> for RaftLogStore {
 
     async fn save_vote(&mut self, vote: &TermVote) -> Result<(), StorageError> {
         let vote = *vote;
-        let written = self.store.persist(move |store, txn| store.put(txn, VOTE, &vote));
+        let written = self.store.persist(move |store, txn| store.put(txn, VOTE_KEY, &vote));
         written.await.map_err(|error| StorageIOError::write_vote(&error).into())
     }
 
     async fn read_vote(&mut self) -> Result<Option<TermVote>, StorageError> {
         let vote: Option<TermVote> =
-            self.store.get(VOTE).map_err(|error| StorageIOError::read_vote(&error))?;
+            self.store.get(VOTE_KEY).map_err(|error| StorageIOError::read_vote(&error))?;
         let is_won =
             |vote: &TermVote| vote.committed && Some(vote.leader_id.node_id) == self.resigned;
         Ok(vote
@@ -202,7 +202,7 @@ impl RaftLogStorage<Types> for RaftLogStore {
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let written = self.store.persist(move |store, txn| {
-            store.put(txn, PURGED, &log_id)?;
+            store.put(txn, PURGED_KEY, &log_id)?;
             Ok(store.log.delete_range(txn, &(..=log_id.index))?)
         });
         written.await.map_err(write_error).map(drop)

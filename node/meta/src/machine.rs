@@ -24,18 +24,18 @@ use super::{
         AppliedEntry, LogId, MetaLogEntry, RaftMembership, SnapshotMeta, StorageError, Types,
     },
     error::StoreError,
-    forced_recovery::{GAPS, Gap},
-    inherited_drains::{self, INHERITED, InheritedDrain},
+    forced_recovery::{GAPS_KEY, Gap},
+    inherited_drains::{self, INHERITED_DRAINS_KEY, InheritedDrain},
     map_history::MapHistory,
     rows, state,
-    store::{LEVEL, MetaStore, seal, unseal_part},
+    store::{LEVEL_KEY, MetaStore, seal, unseal_part},
     version_gate::VersionGate,
 };
 
 /// The key in the `state` table of the id of the last applied entry.
-pub(super) const APPLIED: &str = "applied";
+pub(super) const APPLIED_KEY: &str = "applied";
 /// The key in the `state` table of the last applied Raft membership.
-pub(super) const MEMBERSHIP: &str = "membership";
+pub(super) const MEMBERSHIP_KEY: &str = "membership";
 
 /// The state after the applied entries.
 #[derive(Clone)]
@@ -66,11 +66,11 @@ impl AppliedState {
         store.read(|store, txn| {
             Ok(Self {
                 map: Arc::new(rows::load(store, txn)?),
-                applied: store.get_in::<Option<LogId>>(txn, APPLIED)?.flatten(),
-                membership: store.get_in(txn, MEMBERSHIP)?.unwrap_or_default(),
-                level: store.get_in(txn, LEVEL)?.unwrap_or_default(),
-                gaps: store.get_in::<Vec<Gap>>(txn, GAPS)?.unwrap_or_default().into(),
-                inherited: store.get_in(txn, INHERITED)?.unwrap_or_default(),
+                applied: store.get_in::<Option<LogId>>(txn, APPLIED_KEY)?.flatten(),
+                membership: store.get_in(txn, MEMBERSHIP_KEY)?.unwrap_or_default(),
+                level: store.get_in(txn, LEVEL_KEY)?.unwrap_or_default(),
+                gaps: store.get_in::<Vec<Gap>>(txn, GAPS_KEY)?.unwrap_or_default().into(),
+                inherited: store.get_in(txn, INHERITED_DRAINS_KEY)?.unwrap_or_default(),
             })
         })
     }
@@ -229,13 +229,13 @@ impl MapStateMachine {
                 Some(steps) => rows::save(store, txn, steps)?,
                 None => rows::replace(store, txn, &new.map)?,
             }
-            store.put(txn, APPLIED, &new.applied)?;
-            store.put(txn, MEMBERSHIP, &new.membership)?;
+            store.put(txn, APPLIED_KEY, &new.applied)?;
+            store.put(txn, MEMBERSHIP_KEY, &new.membership)?;
             if !new.gaps.is_empty() {
-                store.put(txn, GAPS, &&new.gaps[..])?;
+                store.put(txn, GAPS_KEY, &&new.gaps[..])?;
             }
             if inherited_differs {
-                store.put(txn, INHERITED, &new.inherited)?;
+                store.put(txn, INHERITED_DRAINS_KEY, &new.inherited)?;
             }
             store.put_level(txn, new.level)
         });

@@ -33,7 +33,7 @@ use super::{
 
 /// An index that no log reaches. An append that names it as its previous entry always conflicts,
 /// and so changes no log.
-const NOWHERE: u64 = u64::MAX / 2;
+const UNREACHABLE_INDEX: u64 = u64::MAX / 2;
 /// The first and the longest pause after a peer was unreachable.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
@@ -136,7 +136,7 @@ impl RaftConnector {
         Self { transport, map, append_timeout }
     }
 
-    fn way(&self, target: u64, node: &BasicNode) -> PeerRoute {
+    fn choose_route(&self, target: u64, node: &BasicNode) -> PeerRoute {
         PeerRoute {
             transport: Arc::clone(&self.transport),
             map: self.map.clone(),
@@ -148,7 +148,7 @@ impl RaftConnector {
     /// Sends `peers` a vote and nothing else, and returns the peers that accept it. Returns as soon
     /// as they are `enough`, all have answered, or `limit` has passed. A leader sends its own vote
     /// to find out which peers are up.
-    pub(super) async fn tell(
+    pub(super) async fn announce_vote(
         &self,
         vote: TermVote,
         peers: impl IntoIterator<Item = (u64, BasicNode)>,
@@ -158,7 +158,7 @@ impl RaftConnector {
         let message = announcement(vote);
         let mut asked = JoinSet::new();
         for (id, node) in peers {
-            let answer = self.way(id, &node).call(RaftOp::Append, &message, limit);
+            let answer = self.choose_route(id, &node).call(RaftOp::Append, &message, limit);
             asked.spawn(async move {
                 // The append continues no log, so a peer that accepts the vote answers with a
                 // conflict.
@@ -180,7 +180,7 @@ impl RaftConnector {
 /// An append that carries a vote and nothing else. It fits no log, so it changes none.
 pub(super) fn announcement(vote: TermVote) -> append::AppendRequest {
     let leader = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
-    let prev_log_id = Some(LogId::new(leader, NOWHERE));
+    let prev_log_id = Some(LogId::new(leader, UNREACHABLE_INDEX));
     append::AppendRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None }
 }
 
@@ -188,7 +188,7 @@ impl RaftNetworkFactory<Types> for RaftConnector {
     type Network = RaftConnection;
 
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> RaftConnection {
-        let route = self.way(target, node);
+        let route = self.choose_route(target, node);
         let pause =
             PeerBackoff { lengths: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), running: None };
         RaftConnection {

@@ -46,7 +46,8 @@ impl RaftControl {
 
         // Wait as long as a follower waits for a message from its leader.
         let limit = Duration::from_millis(self.config.election_timeout_ms);
-        let up = self.network.tell(now.vote, others, limit, |up| enough(&with_me(up))).await;
+        let up =
+            self.network.announce_vote(now.vote, others, limit, |up| enough(&with_me(up))).await;
         with_me(&up)
     }
 }
@@ -98,7 +99,7 @@ impl Meta {
             return;
         }
         let configs = now.membership_config.membership().get_joint_config();
-        let spared = |up: &_| handover::spares(configs, id.0, up);
+        let spared = |up: &_| handover::has_majority_without(configs, id.0, up);
 
         // With fewer than three voters, the others have no majority without this node.
         if configs.iter().all(|voters| voters.len() < 3) {

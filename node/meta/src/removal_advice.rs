@@ -41,7 +41,7 @@ pub fn if_gone_for_good(map: &ClusterMap, node: NodeId) -> String {
         );
     }
 
-    let mut commands = deletions(&needed);
+    let mut commands = delete_commands(&needed);
     let more = match commands.len().saturating_sub(NAMED_COMMANDS) {
         0 => String::new(),
         more => format!(" and {more} more"),
@@ -84,7 +84,7 @@ pub(super) fn last_taker(map: &ClusterMap, change: &Change) -> Option<String> {
 }
 
 /// The commands that delete these shards.
-fn deletions(places: &[ShardPlace<'_>]) -> Vec<String> {
+fn delete_commands(places: &[ShardPlace<'_>]) -> Vec<String> {
     let mut by_policy: BTreeMap<PolicyId, Vec<ShardPlace<'_>>> = BTreeMap::new();
     for place in places.iter() {
         by_policy.entry(place.policy.id).or_default().push(*place);

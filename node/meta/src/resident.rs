@@ -12,8 +12,8 @@ use quorate_memory::MutexExt;
 
 use super::{
     command::LogId,
-    forced_recovery::{GAPS, Gap},
-    inherited_drains::{INHERITED, InheritedDrain},
+    forced_recovery::{GAPS_KEY, Gap},
+    inherited_drains::{INHERITED_DRAINS_KEY, InheritedDrain},
     log::RaftLogStore,
     store::MetaStore,
 };
@@ -51,9 +51,9 @@ impl RecordCache {
         let _turn = self.renewal.locked();
         let old = self.get();
         self.records.store(Arc::new(CachedRecords {
-            gaps: store.get(GAPS).map_or_else(|_| old.gaps.clone(), Option::unwrap_or_default),
+            gaps: store.get(GAPS_KEY).map_or_else(|_| old.gaps.clone(), Option::unwrap_or_default),
             inherited: store
-                .get(INHERITED)
+                .get(INHERITED_DRAINS_KEY)
                 .map_or_else(|_| old.inherited.clone(), Option::unwrap_or_default),
             last: RaftLogStore::new(store.clone(), 0).last().ok().map(|state| state.last_log_id),
             file_bytes: store.used_bytes().unwrap_or(old.file_bytes),

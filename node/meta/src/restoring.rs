@@ -23,7 +23,7 @@ pub fn unfinished_restore(map: &ClusterMap, database: DatabaseId) -> Option<Stri
 
 /// The database whose points, fields or policies a change alters. Dropping it and the steps of a
 /// restore do not count.
-fn altered(map: &ClusterMap, change: &Change) -> Option<DatabaseId> {
+fn altered_database(map: &ClusterMap, change: &Change) -> Option<DatabaseId> {
     let of_policy =
         |policy| map.databases.iter().find(|database| database.policy(policy).is_some());
     let database: &Database = match change {
@@ -61,7 +61,7 @@ impl Meta {
     ) -> Option<String> {
         let why = || {
             let map = self.map();
-            unfinished_restore(&map, altered(&map, change)?)
+            unfinished_restore(&map, altered_database(&map, change)?)
         };
         why()?;
         // A new leader may not have applied the last step of the restore yet.

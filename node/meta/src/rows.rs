@@ -46,28 +46,28 @@ use super::{
 
 /// The first byte of the head's key. The constants below are the other first bytes in the table
 /// above.
-const HEAD: u8 = 1;
-const CLUSTER: u8 = 2;
-const NODE: u8 = 3;
-const DATABASE: u8 = 4;
-const POLICY: u8 = 5;
-const GROUP: u8 = 6;
-const FIELD: u8 = 7;
-const GRANTS: u8 = 8;
+const HEAD_TAG: u8 = 1;
+const CLUSTER_TAG: u8 = 2;
+const NODE_TAG: u8 = 3;
+const DATABASE_TAG: u8 = 4;
+const POLICY_TAG: u8 = 5;
+const GROUP_TAG: u8 = 6;
+const FIELD_TAG: u8 = 7;
+const GRANTS_TAG: u8 = 8;
 const NOT_WHOLE: u8 = 9;
-const TOKEN: u8 = 10;
-const DELETION: u8 = 11;
-const MOVE: u8 = 12;
-const WISHES: u8 = 13;
-const SCHEMA: u8 = 14;
+const TOKEN_TAG: u8 = 10;
+const DELETION_TAG: u8 = 11;
+const MOVE_TAG: u8 = 12;
+const WISHES_TAG: u8 = 13;
+const SCHEMA_TAG: u8 = 14;
 const POLICY_FIELD: u8 = 15;
-const DEFINITION: u8 = 16;
-const RUNS: u8 = 17;
+const DEFINITION_TAG: u8 = 16;
+const RUNS_TAG: u8 = 17;
 const ALL_NAMES: u8 = 18;
-const CHECKPOINT: u8 = 19;
+const CHECKPOINT_TAG: u8 = 19;
 const MANY_FIELDS: u8 = 20;
 const MANY_MEASUREMENTS: u8 = 21;
-const FORGETTING: u8 = 22;
+const FORGETTING_TAG: u8 = 22;
 
 #[derive(Serialize, Deserialize)]
 struct MapHeadRow {
@@ -86,7 +86,7 @@ pub(super) fn save(
     }
     let Some(last) = steps.last() else { return Ok(()) };
     let head = MapHeadRow { index: last.index, next: last.next };
-    Ok(store.map.put(txn, &[HEAD], &seal("map head", &head)?)?)
+    Ok(store.map.put(txn, &[HEAD_TAG], &seal("map head", &head)?)?)
 }
 
 /// Replaces all rows, whatever they were.
@@ -135,7 +135,7 @@ fn add<'r>(
     record: &'r [u8],
 ) -> Result<(), StoreError> {
     let corrupt = StoreError::Corrupt { what: "map row" };
-    if key == [HEAD] {
+    if key == [HEAD_TAG] {
         let head: MapHeadRow = unseal("map head", record)?;
         map.index = head.index;
         map.next = head.next;
@@ -162,29 +162,29 @@ fn add<'r>(
 /// The key of a change that is stored as one row.
 fn key_of(change: &MapChange) -> Option<Vec<u8>> {
     Some(match change {
-        MapChange::Cluster { .. } => vec![CLUSTER],
-        MapChange::Node(node) => [&[NODE], &node.id.0.to_be_bytes()[..]].concat(),
-        MapChange::Database { id, .. } => of_database(DATABASE, *id),
-        MapChange::Policy { database, policy } => of_policy(POLICY, *database, policy.id),
+        MapChange::Cluster { .. } => vec![CLUSTER_TAG],
+        MapChange::Node(node) => [&[NODE_TAG], &node.id.0.to_be_bytes()[..]].concat(),
+        MapChange::Database { id, .. } => of_database(DATABASE_TAG, *id),
+        MapChange::Policy { database, policy } => of_policy(POLICY_TAG, *database, policy.id),
         MapChange::Group { database, policy, group } => {
-            [&of_policy(GROUP, *database, *policy)[..], &group.id.0.to_be_bytes()].concat()
+            [&of_policy(GROUP_TAG, *database, *policy)[..], &group.id.0.to_be_bytes()].concat()
         }
         MapChange::Fields { database, fields, .. } => of_field(*database, fields.first()?.id),
-        MapChange::Grants(grants) => [&[GRANTS], grants.client.as_bytes()].concat(),
+        MapChange::Grants(grants) => [&[GRANTS_TAG], grants.client.as_bytes()].concat(),
         MapChange::NotWhole(known) => of_shard(NOT_WHOLE, known.shard),
-        MapChange::Move(known) => of_shard(MOVE, known.shard),
-        MapChange::Wishes(_) => vec![WISHES],
-        MapChange::Token(token) => [&[TOKEN], token.name.as_bytes()].concat(),
+        MapChange::Move(known) => of_shard(MOVE_TAG, known.shard),
+        MapChange::Wishes(_) => vec![WISHES_TAG],
+        MapChange::Token(token) => [&[TOKEN_TAG], token.name.as_bytes()].concat(),
         MapChange::Deletion(deletion) => of_deletion(deletion.request.database, deletion.id),
-        MapChange::Schema(schema) => of_schema(SCHEMA, schema.policy),
+        MapChange::Schema(schema) => of_schema(SCHEMA_TAG, schema.policy),
         MapChange::PolicyFields { policy, fields, .. } => {
             of_policy_field(*policy, fields.first()?.id)
         }
         MapChange::Definition(definition) => of_definition(&definition.key()),
-        MapChange::Runs(_) => vec![RUNS],
-        MapChange::Forgetting(_) => vec![FORGETTING],
+        MapChange::Runs(_) => vec![RUNS_TAG],
+        MapChange::Forgetting(_) => vec![FORGETTING_TAG],
         MapChange::AllNames => vec![ALL_NAMES],
-        MapChange::Checkpoint(_) => vec![CHECKPOINT],
+        MapChange::Checkpoint(_) => vec![CHECKPOINT_TAG],
         MapChange::ManyFields => vec![MANY_FIELDS],
         MapChange::ManyMeasurements => vec![MANY_MEASUREMENTS],
         _ => return None,
@@ -209,33 +209,33 @@ fn write(store: &MetaTables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<
             }
         }
         MapChange::DatabaseGone(id) => {
-            for kind in [DATABASE, POLICY, GROUP, FIELD] {
+            for kind in [DATABASE_TAG, POLICY_TAG, GROUP_TAG, FIELD_TAG] {
                 remove(store, txn, &of_database(kind, *id))?;
             }
         }
         MapChange::PolicyGone { database, policy } => {
-            for kind in [POLICY, GROUP] {
+            for kind in [POLICY_TAG, GROUP_TAG] {
                 remove(store, txn, &of_policy(kind, *database, *policy))?;
             }
         }
         MapChange::GroupsGone { database, policy, groups } => {
             for group in groups {
-                let mut key = of_policy(GROUP, *database, *policy);
+                let mut key = of_policy(GROUP_TAG, *database, *policy);
                 key.extend(group.0.to_be_bytes());
                 store.map.delete(txn, &key)?;
             }
         }
         MapChange::GrantsGone(client) => {
-            store.map.delete(txn, &[&[GRANTS], client.as_bytes()].concat())?;
+            store.map.delete(txn, &[&[GRANTS_TAG], client.as_bytes()].concat())?;
         }
         MapChange::WholeAgain(shard) => {
             store.map.delete(txn, &of_shard(NOT_WHOLE, *shard))?;
         }
         MapChange::MoveGone(shard) => {
-            store.map.delete(txn, &of_shard(MOVE, *shard))?;
+            store.map.delete(txn, &of_shard(MOVE_TAG, *shard))?;
         }
         MapChange::TokenGone(name) => {
-            store.map.delete(txn, &[&[TOKEN], name.as_bytes()].concat())?;
+            store.map.delete(txn, &[&[TOKEN_TAG], name.as_bytes()].concat())?;
         }
         MapChange::FieldsGone { database, fields, .. } => {
             for field in fields {
@@ -248,7 +248,7 @@ fn write(store: &MetaTables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<
             }
         }
         MapChange::Wishes(wishes) if *wishes == Wishes::default() => {
-            store.map.delete(txn, &[WISHES])?;
+            store.map.delete(txn, &[WISHES_TAG])?;
         }
         MapChange::PolicyFields { database, policy, measurement, fields } => {
             for field in fields {
@@ -269,7 +269,7 @@ fn write(store: &MetaTables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<
             }
         }
         MapChange::SchemaGone { policy, .. } => {
-            for kind in [SCHEMA, POLICY_FIELD] {
+            for kind in [SCHEMA_TAG, POLICY_FIELD] {
                 remove(store, txn, &of_schema(kind, *policy))?;
             }
         }
@@ -297,11 +297,11 @@ fn of_database(kind: u8, database: DatabaseId) -> Vec<u8> {
 }
 
 fn of_field(database: DatabaseId, field: FieldId) -> Vec<u8> {
-    [&of_database(FIELD, database)[..], &field.0.to_be_bytes()].concat()
+    [&of_database(FIELD_TAG, database)[..], &field.0.to_be_bytes()].concat()
 }
 
 fn of_deletion(database: DatabaseId, deletion: DeletionId) -> Vec<u8> {
-    [&of_database(DELETION, database)[..], &deletion.0.to_be_bytes()].concat()
+    [&of_database(DELETION_TAG, database)[..], &deletion.0.to_be_bytes()].concat()
 }
 
 fn of_schema(kind: u8, policy: PolicyId) -> Vec<u8> {
@@ -314,7 +314,7 @@ fn of_policy_field(policy: PolicyId, field: FieldId) -> Vec<u8> {
 
 fn of_definition(key: &DefinitionKey) -> Vec<u8> {
     // A key is plain data: encoding fails only where memory does.
-    postcard::to_extend(key, vec![DEFINITION]).unwrap_or_default()
+    postcard::to_extend(key, vec![DEFINITION_TAG]).unwrap_or_default()
 }
 
 fn of_shard(kind: u8, shard: ShardId) -> Vec<u8> {

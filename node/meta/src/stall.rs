@@ -46,7 +46,7 @@ struct DiskStatus {
     /// The disk is full.
     full: bool,
     /// The file's reserve of disk space is smaller than configured.
-    short: bool,
+    is_reserve_short: bool,
     /// See [`super::resign`].
     has_resigned: bool,
 }
@@ -132,8 +132,10 @@ impl DiskStallTracker {
     }
 
     /// Records whether the reserve is smaller than configured.
-    pub(super) fn set_short(&self, short: bool) {
-        self.state.send_if_modified(|state| std::mem::replace(&mut state.short, short) != short);
+    pub(super) fn set_short(&self, is_reserve_short: bool) {
+        self.state.send_if_modified(|state| {
+            std::mem::replace(&mut state.is_reserve_short, is_reserve_short) != is_reserve_short
+        });
     }
 
     pub(super) fn is_withdrawn(&self) -> bool {
@@ -164,7 +166,7 @@ impl DiskStallTracker {
         let dir = self.dir.display();
         let mib = self.reserve.div_ceil(1 << 20);
         let (stops, detail) = match &*state {
-            DiskStatus { waiting: 0, short: false, .. } => return None,
+            DiskStatus { waiting: 0, is_reserve_short: false, .. } => return None,
             DiskStatus { waiting: 0, .. } => (
                 false,
                 format!(
@@ -183,7 +185,7 @@ impl DiskStallTracker {
                 (true, format!("metadata cannot be written ({cause}): check the disk of {dir}"))
             }
         };
-        Some(Trouble { full: state.full || state.short, stops, detail })
+        Some(Trouble { full: state.full || state.is_reserve_short, stops, detail })
     }
 
     async fn until(&self, holds: impl FnMut(&DiskStatus) -> bool) {
@@ -218,7 +220,7 @@ pub(super) async fn hold(
     let stall = Arc::clone(&store.stall);
     let work = async {
         loop {
-            stall.until(|state| state.is_quiet() || state.short).await;
+            stall.until(|state| state.is_quiet() || state.is_reserve_short).await;
             if !stall.state.borrow().is_quiet() {
                 // Only the reserve is short. Try to take it again after a pause.
                 let begins = stall.until(DiskStatus::is_quiet);

@@ -36,9 +36,9 @@ use super::{
 const FIRST_NODE: NodeId = NodeId(1);
 
 /// The key in the `state` table of the record that says which node owns this directory.
-pub(super) const IDENTITY: &str = "identity";
+pub(super) const IDENTITY_KEY: &str = "identity";
 /// The key in the `state` table of the flag that `Meta::has_forgotten` returns.
-pub(super) const FORGOT: &str = "forgot";
+pub(super) const FORGOT_KEY: &str = "forgot";
 
 /// The node that owns this directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ impl Meta {
     /// # Errors
     /// [`MetaError::Store`] if it cannot be read.
     pub fn identity(&self) -> Result<Option<NodeId>, MetaError> {
-        let identity: Option<MetaIdentity> = self.store()?.get(IDENTITY)?;
+        let identity: Option<MetaIdentity> = self.store()?.get(IDENTITY_KEY)?;
         Ok(identity.filter(|id| id.complete).map(|id| id.node))
     }
 
@@ -78,7 +78,7 @@ impl Meta {
     pub async fn set_forgotten(&self, forgotten: bool) -> Result<(), MetaError> {
         let store = self.store()?;
         store
-            .run(move |store| store.write(|store, txn| store.put(txn, FORGOT, &forgotten)))
+            .run(move |store| store.write(|store, txn| store.put(txn, FORGOT_KEY, &forgotten)))
             .await?;
         self.forgotten.store(forgotten, Ordering::Relaxed);
         Ok(())
@@ -196,7 +196,7 @@ impl Meta {
 
         let store = self.store()?;
         let log = log::RaftLogStore::new(store.clone(), self.config.append_bytes as usize);
-        match store.get::<MetaIdentity>(IDENTITY)? {
+        match store.get::<MetaIdentity>(IDENTITY_KEY)? {
             Some(identity) if identity.node != node => {
                 return Err(MetaError::WrongNode { stored: identity.node, asked: node });
             }
@@ -211,7 +211,7 @@ impl Meta {
         }
 
         let entries = log.indexes()?;
-        let members = store.get(machine::MEMBERSHIP)?.unwrap_or_default();
+        let members = store.get(machine::MEMBERSHIP_KEY)?.unwrap_or_default();
 
         // A former leader must be elected again, unless it is the only voter.
         let log = if inspect::votes_alone(&members, node) { log } else { log.resigned(node.0) };
@@ -292,8 +292,8 @@ impl Meta {
     async fn set_identity(&self, node: NodeId, complete: bool) -> Result<(), MetaError> {
         let identity = MetaIdentity { node, complete };
         let store = self.store()?;
-        let written =
-            store.run(move |store| store.write(|store, txn| store.put(txn, IDENTITY, &identity)));
+        let written = store
+            .run(move |store| store.write(|store, txn| store.put(txn, IDENTITY_KEY, &identity)));
         Ok(written.await?)
     }
 

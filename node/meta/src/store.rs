@@ -36,7 +36,7 @@ const FORMAT: u16 = 2;
 const MARKED_FORMAT: u16 = 3;
 const MARKED_LEVEL: u16 = 6;
 /// The record that holds the highest minor version of any applied command.
-pub(super) const LEVEL: &str = "level";
+pub(super) const LEVEL_KEY: &str = "level";
 /// The record of the `state` database that holds the format version.
 pub(super) const FORMAT_KEY: &str = "format";
 /// The names of the databases.
@@ -97,7 +97,7 @@ impl MetaTables {
         if level >= MARKED_LEVEL {
             self.put(txn, FORMAT_KEY, &MARKED_FORMAT)?;
         }
-        if level > 0 { self.put(txn, LEVEL, &level) } else { Ok(()) }
+        if level > 0 { self.put(txn, LEVEL_KEY, &level) } else { Ok(()) }
     }
 }
 
@@ -187,7 +187,7 @@ impl MetaStore {
             let again = Arc::clone(&work);
             self.disk.simulate(Call::Metadata).await;
             match self.run(move |store| store.write(&*again)).await {
-                Err(error) if error.passes() => self.stall.wait(&mut waiting, &error).await?,
+                Err(error) if error.is_transient() => self.stall.wait(&mut waiting, &error).await?,
                 done => {
                     self.stall.note_end(&done);
                     return done;
@@ -209,7 +209,7 @@ impl MetaStore {
                 .run(move || store.disk.time(Call::File, || store.read(read)))
                 .await?
             {
-                Err(error) if error.passes() => self.stall.wait(&mut waiting, &error).await?,
+                Err(error) if error.is_transient() => self.stall.wait(&mut waiting, &error).await?,
                 done => {
                     self.stall.note_end(&done);
                     return done;
@@ -282,11 +282,11 @@ impl MetaStore {
 pub(super) fn seal<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, StoreError> {
     let record = postcard::to_extend(value, vec![0; 4])
         .map_err(|source| StoreError::Codec { what, source })?;
-    Ok(stamp(record))
+    Ok(write_checksum(record))
 }
 
 /// Fills the first four bytes of a record with the crc32 of the rest.
-fn stamp(mut record: Vec<u8>) -> Vec<u8> {
+fn write_checksum(mut record: Vec<u8>) -> Vec<u8> {
     if let Some((head, body)) = record.split_first_chunk_mut::<4>() {
         *head = crc32fast::hash(body).to_le_bytes();
     }

@@ -31,7 +31,7 @@ use super::{
 };
 
 /// The key in the `state` table of the minor version that each node has announced.
-pub(super) const SPOKEN: &str = "spoken";
+pub(super) const NODE_VERSIONS_KEY: &str = "spoken";
 
 /// The minor versions that the cluster's members speak.
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ pub(super) struct VersionGate {
 
 impl VersionGate {
     pub(super) fn load(store: &MetaStore) -> Result<Self, StoreError> {
-        let spoken: Vec<(NodeId, u16)> = store.get(SPOKEN)?.unwrap_or_default();
+        let spoken: Vec<(NodeId, u16)> = store.get(NODE_VERSIONS_KEY)?.unwrap_or_default();
         let spoken = Mutex::new(spoken.into_iter().collect());
         Ok(Self { spoken, ..Self::default() })
     }
@@ -68,7 +68,7 @@ impl VersionGate {
     }
 
     /// The minor version that a node has last announced, even before this process started.
-    pub(super) fn said(&self, node: NodeId) -> Option<u16> {
+    pub(super) fn announced_minor(&self, node: NodeId) -> Option<u16> {
         self.spoken.locked().get(&node).copied()
     }
 
@@ -83,8 +83,8 @@ impl VersionGate {
         let mut spoken = self.spoken.locked().clone();
         spoken.insert(node, minor);
         let spoken: Vec<(NodeId, u16)> = spoken.into_iter().collect();
-        let written =
-            store.run(move |store| store.write(|store, txn| store.put(txn, SPOKEN, &spoken)));
+        let written = store
+            .run(move |store| store.write(|store, txn| store.put(txn, NODE_VERSIONS_KEY, &spoken)));
         written.await?;
         self.spoken.locked().insert(node, minor);
         self.changes.send_replace(());

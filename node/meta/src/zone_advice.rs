@@ -100,7 +100,7 @@ impl<'m> ZoneCounts<'m> {
 
 impl VoterConfig {
     /// The votes in each zone after the leader has made all its changes, if these nodes may vote.
-    fn settled<'m>(&self, eligible: &[&'m Node]) -> ZoneCounts<'m> {
+    fn final_votes_by_zone<'m>(&self, eligible: &[&'m Node]) -> ZoneCounts<'m> {
         // The leader takes no vote away because `max_voters` was lowered.
         let staying = eligible.iter().filter(|node| self.voters.contains(&node.id)).count();
         ZoneCounts::of(eligible.iter().copied()).spread(self.max_voters.max(staying))
@@ -114,7 +114,7 @@ fn may_vote(node: &Node) -> bool {
 /// Says which zone has too many votes, if promotions and demotions can change that.
 fn majority_risk(map: &ClusterMap, votes: &VoterConfig) -> Option<String> {
     let eligible: Vec<&Node> = map.active_nodes().filter(|node| may_vote(node)).collect();
-    let settled = votes.settled(&eligible);
+    let settled = votes.final_votes_by_zone(&eligible);
     let (zone, count) = settled.decisive_zone()?;
 
     // Promotions come first, so that the number of voters is never lower than at the end.
@@ -150,8 +150,8 @@ fn safe_electorate<'m>(
         map.active_nodes().filter(|node| !may_vote(node) && !map.is_draining(node.id)).collect();
 
     // More voters survive more faults, so first use the demoted nodes of the other zones.
-    while !votes.settled(&eligible).survives_any_loss() {
-        let most_votes = votes.settled(&eligible).0.into_values().max().unwrap_or(0);
+    while !votes.final_votes_by_zone(&eligible).survives_any_loss() {
+        let most_votes = votes.final_votes_by_zone(&eligible).0.into_values().max().unwrap_or(0);
         let counts = ZoneCounts::of(eligible.iter().copied());
         let emptiest = (0..demoted.len()).min_by_key(|at| counts.in_zone_of(demoted[*at]));
         match emptiest {
@@ -163,7 +163,7 @@ fn safe_electorate<'m>(
     }
 
     // Then thin out the fullest zone. The order prefers the node whose demotion changes the least.
-    while !votes.settled(&eligible).survives_any_loss() {
+    while !votes.final_votes_by_zone(&eligible).survives_any_loss() {
         let counts = ZoneCounts::of(eligible.iter().copied());
         let cost = |node: &Node| {
             (may_vote(node), votes.voters.contains(&node.id), node.id == votes.leader)

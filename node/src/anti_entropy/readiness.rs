@@ -81,7 +81,7 @@ impl AntiEntropy {
             // assume that it needs this replica.
             let is_needed = reader_minor < hint_limit::MINOR || !self.has_quorum_elsewhere(shard);
             if is_needed {
-                self.hurry(shard);
+                self.lift_throttle(shard);
             }
             if Instant::now() >= deadline || (!is_needed && self.repairs.hint_limit.covers(shard)) {
                 let detail = format!(
@@ -100,7 +100,7 @@ impl AntiEntropy {
 
     /// Lets the comparisons of a shard run at full speed, because a read cannot do without this
     /// replica.
-    pub(crate) fn hurry(&self, shard: ShardId) {
+    pub(crate) fn lift_throttle(&self, shard: ShardId) {
         self.repairs.hint_limit.lift(shard);
         self.shards.hurry_repairs(HURRIED_FOR);
         self.wake.notify_one();

@@ -94,10 +94,10 @@ struct LastRequest {
 struct ComparisonScheduler {
     anti_entropy: Arc<AntiEntropy>,
     running: JoinSet<AntiEntropyEvent>,
-    asked: BTreeMap<NodeId, LastRequest>,
+    last_requests: BTreeMap<NodeId, LastRequest>,
     /// The running comparisons, by shard and co-owner. Cancelling the token restarts a comparison.
     comparing: BTreeMap<(ShardId, NodeId), (ComparisonKind, CancellationToken)>,
-    planned: Instant,
+    planned_at: Instant,
 }
 
 /// Runs for as long as the node does.
@@ -110,9 +110,9 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
     let mut scheduler = ComparisonScheduler {
         anti_entropy: Arc::clone(&anti_entropy),
         running: JoinSet::new(),
-        asked: BTreeMap::new(),
+        last_requests: BTreeMap::new(),
         comparing: BTreeMap::new(),
-        planned: Instant::now(),
+        planned_at: Instant::now(),
     };
 
     loop {
@@ -191,8 +191,8 @@ impl ComparisonScheduler {
             let node = connection.node();
             let id = connection.stable_id();
             let backlog = backlogs.entry(node).or_default();
-            let is_due = self.asked.get(&node).is_none_or(|asked| {
-                let pause = if asked.has_failed {
+            let is_due = self.last_requests.get(&node).is_none_or(|last_request| {
+                let pause = if last_request.has_failed {
                     RETRY_PAUSE
                 } else if has_pending && backlog.has_hints {
                     let left = anti_entropy.repairs.hint_limit.time_left(node);
@@ -200,7 +200,8 @@ impl ComparisonScheduler {
                 } else {
                     period
                 };
-                !asked.is_open && (asked.connection != id || asked.at.elapsed() >= pause)
+                !last_request.is_open
+                    && (last_request.connection != id || last_request.at.elapsed() >= pause)
             });
             if !is_due {
                 continue;
@@ -209,13 +210,13 @@ impl ComparisonScheduler {
             if backlog.process != Some(process(&connection)) {
                 backlog.cursors = anti_entropy.ledger.cursors(node);
             }
-            let asked = LastRequest {
+            let last_request = LastRequest {
                 connection: id,
                 at: Instant::now(),
                 is_open: true,
                 has_failed: false,
             };
-            self.asked.insert(node, asked);
+            self.last_requests.insert(node, last_request);
 
             let anti_entropy = Arc::clone(&anti_entropy);
             let cursors = backlog.cursors.clone();
@@ -233,9 +234,9 @@ impl ComparisonScheduler {
     fn answered(&mut self, connection: &Connection, answer: Result<ArrivalsAnswer, RequestError>) {
         let anti_entropy = &self.anti_entropy;
         let node = connection.node();
-        if let Some(asked) = self.asked.get_mut(&node) {
-            asked.is_open = false;
-            asked.has_failed = answer.is_err();
+        if let Some(last_request) = self.last_requests.get_mut(&node) {
+            last_request.is_open = false;
+            last_request.has_failed = answer.is_err();
         }
 
         let mut backlogs = anti_entropy.backlogs.locked();
@@ -456,10 +457,10 @@ impl ComparisonScheduler {
     /// Schedules comparisons of whole shards, after their dense pass and weekly. They find
     /// differences that no log of arrivals records.
     fn plan_whole_shards(&mut self) {
-        if self.planned.elapsed() < self.period() {
+        if self.planned_at.elapsed() < self.period() {
             return;
         }
-        self.planned = Instant::now();
+        self.planned_at = Instant::now();
         let anti_entropy = &self.anti_entropy;
         let now_ms = self.now_ms();
         let ledger = &anti_entropy.ledger;

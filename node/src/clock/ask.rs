@@ -74,7 +74,8 @@ impl ClusterClock {
         let deadline = Instant::now() + timeout;
         let answer = if connection.welcome().minor >= ReadTimes::MINOR {
             let answer = connection.request(&ReadTimes {}, Bytes::new(), deadline).await;
-            let answer = answer.inspect(|(reply, _)| self.floor.hear(connection.node(), reply));
+            let answer = answer
+                .inspect(|(reply, _)| self.floor.record_member_floor(connection.node(), reply));
             answer.map(|(reply, _)| (reply.clock.wall_ns, reply.trusted_ns))
         } else {
             let answer = connection.request(&ReadClock {}, Bytes::new(), deadline).await;

@@ -42,7 +42,7 @@ struct FloorState {
     /// was accepted.
     reached: Version,
     /// The value of `reached` that each other member has reported.
-    heard: BTreeMap<NodeId, Version>,
+    reached_by_member: BTreeMap<NodeId, Version>,
     /// The other members, once this node knows them.
     others: Option<Vec<NodeId>>,
     /// Whether all members support floors. A member of an earlier release would refuse the versions
@@ -62,8 +62,9 @@ impl FloorState {
     /// few were heard.
     fn reached_by_majority(&self) -> Option<Version> {
         let others = self.others.as_ref()?;
-        let heard = others.iter().filter_map(|node| self.heard.get(node).copied());
-        let mut all: Vec<_> = heard.chain([self.reached]).collect();
+        let reached_by_member =
+            others.iter().filter_map(|node| self.reached_by_member.get(node).copied());
+        let mut all: Vec<_> = reached_by_member.chain([self.reached]).collect();
         all.cold_sort();
         all.into_iter().nth_back(others.len().div_ceil(2))
     }
@@ -130,17 +131,17 @@ impl VersionFloor {
 
     /// Records a member's answer, without adding the time since it was sent. That errs on the low
     /// side, so that members do not push each other ahead.
-    pub(crate) fn hear(&self, node: NodeId, reply: &TimesRead) {
+    pub(crate) fn record_member_floor(&self, node: NodeId, reply: &TimesRead) {
         let mut state = self.state();
         state.floor_ns = state.floor_ns.max(reply.floor_ns);
-        state.heard.insert(node, reply.reached);
+        state.reached_by_member.insert(node, reply.reached);
         state.follow_majority();
     }
 
     /// Sets the other members, and whether all of them support floors.
     pub(crate) fn judge_by(&self, others: Vec<NodeId>, may_begin: bool) {
         let mut state = self.state();
-        state.heard.retain(|node, _| others.contains(node));
+        state.reached_by_member.retain(|node, _| others.contains(node));
         state.others = Some(others);
         state.may_begin = may_begin;
         state.follow_majority();

@@ -105,7 +105,7 @@ impl TrustedTimeState {
 
         // Trust the latest jump that has held for long enough.
         let held = self.jumps.iter().rfind(|jump| jump.held_ns >= HOLD_NS);
-        self.believe(held.map_or(0, |jump| jump.time_ns));
+        self.trust_at_least(held.map_or(0, |jump| jump.time_ns));
 
         // A small step forwards moves the latest jump, or the trusted time if there is none. A
         // large step is a new jump.
@@ -119,7 +119,7 @@ impl TrustedTimeState {
     }
 
     /// Trusts that the time is at least `time_ns`.
-    pub(super) fn believe(&mut self, time_ns: u64) {
+    pub(super) fn trust_at_least(&mut self, time_ns: u64) {
         self.time_ns = self.time_ns.max(time_ns);
         self.jumps.retain(|jump| is_jump(self.time_ns, jump.time_ns));
     }

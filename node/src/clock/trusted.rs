@@ -17,7 +17,7 @@ use crate::{
     meta::Meta,
 };
 
-const FILE: &str = "time";
+const TRUSTED_TIME_FILE: &str = "time";
 
 pub(super) struct TrustedClock {
     /// This node's wall clock and steady clock at its start.
@@ -63,7 +63,7 @@ impl ClusterClock {
     /// Continues from the saved time, or else from the newest time of the metadata. This call
     /// blocks.
     pub(crate) fn resume(&self, data: &DataDir, meta: &Meta) {
-        let saved = data.read_json::<TrustedTimeState>(FILE).unwrap_or_else(|error| {
+        let saved = data.read_json::<TrustedTimeState>(TRUSTED_TIME_FILE).unwrap_or_else(|error| {
             tracing::warn!(
                 %error,
                 "cannot read the saved time by which data expires; using the newest time in the \
@@ -74,7 +74,7 @@ impl ClusterClock {
         let trust = saved.or_else(|| {
             let trust = TrustedTimeState::new(meta.newest_time()?);
             // Save the file at once, because this start may write a wrong time into the metadata.
-            if let Err(error) = data.write_json(FILE, &trust) {
+            if let Err(error) = data.write_json(TRUSTED_TIME_FILE, &trust) {
                 tracing::warn!(
                     %error,
                     help = "check the disk",
@@ -94,8 +94,10 @@ impl ClusterClock {
         let mut saved = self.trusted_clock.saved.lock().await;
         let Some((trust, _)) = self.trusted_clock.state.locked().clone() else { return Ok(()) };
         if is_forced || saved.as_ref().is_none_or(|saved| trust.needs_saving(saved)) {
-            *saved =
-                Some(data.run(move |data| data.update_json(FILE, &trust).map(|()| trust)).await?);
+            *saved = Some(
+                data.run(move |data| data.update_json(TRUSTED_TIME_FILE, &trust).map(|()| trust))
+                    .await?,
+            );
         }
         Ok(())
     }
@@ -152,7 +154,7 @@ impl ClusterClock {
         if let Some(median) = self.earliest().filter(|median| *median <= up_to_ns)
             && let Some((trust, _)) = &mut *self.trusted_clock.state.locked()
         {
-            trust.believe(median);
+            trust.trust_at_least(median);
         }
     }
 
@@ -179,7 +181,7 @@ impl ClusterClock {
         let Some((earliest, _)) = bounds else { return };
         // Adopt the latest time that more than half of the other members trust.
         if let Some(shared) = reported.iter().rev().nth(others / 2) {
-            trust.believe(earliest.min(*shared));
+            trust.trust_at_least(earliest.min(*shared));
         }
         let lag = earliest.saturating_sub(trust.time_ns());
         metrics::gauge!("quorate_clock_unconfirmed_seconds").set(lag as f64 / 1e9);

@@ -12,42 +12,42 @@ use super::NodeConfig;
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 /// The minimum memory for requests and for answers: one frame.
-const FRAME: u64 = MAX_FRAME as u64 + 4;
+const FRAME_BYTES: u64 = MAX_FRAME as u64 + 4;
 /// The memory for the headers of all requests that a connection may have open. The connection's
 /// credit counts only payloads.
-const HEADERS: u64 = 256 * KIB;
+const HEADER_BYTES: u64 = 256 * KIB;
 /// The memory of a fold for each of `shard.fold_cells`, with its encoded blocks.
 const CELL_BYTES: u64 = 17;
 
-/// A component's budget in KiB, for a node of each of the [`SIZES`]. Budgets do not grow in
+/// A component's budget in KiB, for a node of each of the [`NODE_SIZES`]. Budgets do not grow in
 /// proportion, because even the smallest node needs memory for a whole frame and a whole block.
 type BudgetByNodeSize = [u64; 3];
 
-const SIZES: BudgetByNodeSize = [49_152, 122_880, 692_224];
-const READS: BudgetByNodeSize = [8_800, 22_100, 124_600];
-const FRESH: BudgetByNodeSize = [6_144, 20_480, 131_072];
-const FOLDS: BudgetByNodeSize = [4_608, 14_336, 138_240];
-const COMPACTION: BudgetByNodeSize = [8_192, 32_768, 57_344];
+const NODE_SIZES: BudgetByNodeSize = [49_152, 122_880, 692_224];
+const READ_BUDGET: BudgetByNodeSize = [8_800, 22_100, 124_600];
+const FRESH_DATA_BUDGET: BudgetByNodeSize = [6_144, 20_480, 131_072];
+const FOLD_BUDGET: BudgetByNodeSize = [4_608, 14_336, 138_240];
+const COMPACTION_BUDGET: BudgetByNodeSize = [8_192, 32_768, 57_344];
 const SERIES_IDS: BudgetByNodeSize = [1_536, 3_072, 57_344];
 const CHECKED_SERIES: BudgetByNodeSize = [400, 1_024, 8_192];
 const OPEN_SHARDS: BudgetByNodeSize = [2_560, 4_200, 16_384];
-const REQUESTS: BudgetByNodeSize = [4_400, 5_120, 24_576];
-const ANSWERS: BudgetByNodeSize = [4_200, 4_200, 12_288];
-const WINDOWS: BudgetByNodeSize = [2_048, 4_096, 20_480];
-const HINTS: BudgetByNodeSize = [1_600, 2_240, 8_192];
+const REQUEST_BUDGET: BudgetByNodeSize = [4_400, 5_120, 24_576];
+const ANSWER_BUDGET: BudgetByNodeSize = [4_200, 4_200, 12_288];
+const WINDOW_BUDGET: BudgetByNodeSize = [2_048, 4_096, 20_480];
+const HINT_BUDGET: BudgetByNodeSize = [1_600, 2_240, 8_192];
 /// The last size holds 30 seconds of 10,000 points a second, which a gateway needs to take over
 /// after another one has died.
-const FEEDS: BudgetByNodeSize = [1_024, 3_072, 61_440];
-const REPAIRS: BudgetByNodeSize = [3_200, 6_144, 32_000];
+const FEED_BUDGET: BudgetByNodeSize = [1_024, 3_072, 61_440];
+const REPAIR_BUDGET: BudgetByNodeSize = [3_200, 6_144, 32_000];
 
 /// A component's budget in a node with `bytes` of memory. It is interpolated linearly between the
 /// nearest sizes, and scaled in proportion outside them.
 fn budget(plan: BudgetByNodeSize, bytes: u64) -> u64 {
-    let point = |at: usize| (u128::from(SIZES[at] * KIB), u128::from(plan[at] * KIB));
-    let ((from, least), (to, most)) = match SIZES.iter().position(|size| bytes < size * KIB) {
+    let point = |at: usize| (u128::from(NODE_SIZES[at] * KIB), u128::from(plan[at] * KIB));
+    let ((from, least), (to, most)) = match NODE_SIZES.iter().position(|size| bytes < size * KIB) {
         Some(0) => ((0, 0), point(0)),
         Some(at) => (point(at - 1), point(at)),
-        None => ((0, 0), point(SIZES.len() - 1)),
+        None => ((0, 0), point(NODE_SIZES.len() - 1)),
     };
     // The cast is safe, because no budget exceeds the node's memory.
     (least + (most - least) * (u128::from(bytes) - from) / (to - from)) as u64
@@ -64,45 +64,46 @@ impl NodeConfig {
         let mut config = Self::default();
 
         let shard = &mut config.shard;
-        shard.fresh_bytes = of(FRESH, 1024 * MIB);
+        shard.fresh_bytes = of(FRESH_DATA_BUDGET, 1024 * MIB);
         shard.fold_bytes = shard.fold_bytes.min(shard.fresh_bytes / 8);
         shard.fold_limit_bytes = 2 * shard.fold_bytes;
-        shard.fold_cells = of(FOLDS, 512 * MIB) / CELL_BYTES;
-        shard.compaction_bytes = of(COMPACTION, 1024 * MIB);
+        shard.fold_cells = of(FOLD_BUDGET, 512 * MIB) / CELL_BYTES;
+        shard.compaction_bytes = of(COMPACTION_BUDGET, 1024 * MIB);
         shard.block_bytes = shard.block_bytes.min(size(shard.compaction_bytes / 64));
         shard.txn_bytes = shard.block_bytes / 2;
         shard.series_cache_bytes = size(of(SERIES_IDS, u64::MAX));
         shard.checked_series_bytes = size(of(CHECKED_SERIES, 256 * MIB));
         shard.open_bytes = of(OPEN_SHARDS, 256 * MIB);
-        shard.repair_bytes = of(REPAIRS, 256 * MIB);
+        shard.repair_bytes = of(REPAIR_BUDGET, 256 * MIB);
 
         // The records in this queue have already reserved memory within `fresh_bytes`, so a queue
         // of that size refuses none of them.
         config.journal.queue_bytes = config.journal.queue_bytes.min(size(shard.fresh_bytes));
 
         // The largest values here fit into u32.
-        let requests = of(REQUESTS, 512 * MIB);
-        let answers = of(ANSWERS, 256 * MIB);
-        let peer_requests = (requests / 4 * 3).max(FRAME + HEADERS);
+        let requests = of(REQUEST_BUDGET, 512 * MIB);
+        let answers = of(ANSWER_BUDGET, 256 * MIB);
+        let peer_requests = (requests / 4 * 3).max(FRAME_BYTES + HEADER_BYTES);
         let limits = &mut config.limits;
-        limits.query_bytes = of(READS, u64::MAX);
+        limits.query_bytes = of(READ_BUDGET, u64::MAX);
         limits.request_bytes = requests as u32;
         limits.peer_request_bytes = peer_requests as u32;
         limits.answer_bytes = answers as u32;
-        limits.peer_answer_bytes = (answers / 4 * 3).max(FRAME) as u32;
-        limits.window_bytes = (of(WINDOWS, 1024 * MIB) / 2) as u32;
+        limits.peer_answer_bytes = (answers / 4 * 3).max(FRAME_BYTES) as u32;
+        limits.window_bytes = (of(WINDOW_BUDGET, 1024 * MIB) / 2) as u32;
         limits.requests = (bytes / (32 * KIB)).clamp(1_024, limits.requests.into()) as u32;
         limits.peer_requests = (limits.requests / 4).max(1_024);
         // A client with one connection then waits for its credit, and never for memory on the node.
-        config.transport.credit = config.transport.credit.min((peer_requests - HEADERS) as u32);
+        config.transport.credit =
+            config.transport.credit.min((peer_requests - HEADER_BYTES) as u32);
 
-        let hints = of(HINTS, 64 * MIB);
+        let hints = of(HINT_BUDGET, 64 * MIB);
         config.hint_receive_bytes = (hints / 2) as u32;
         config.handoff.group_bytes = size(hints / 4);
         config.handoff.queue_bytes = size(hints);
         config.drain.message_bytes = config.drain.message_bytes.min(size(hints / 16));
         config.drain.aside_records = size(hints / KIB);
-        config.feed.total_bytes = of(FEEDS, 1024 * MIB);
+        config.feed.total_bytes = of(FEED_BUDGET, 1024 * MIB);
         config
     }
 
@@ -128,10 +129,10 @@ impl NodeConfig {
             shard.version_bytes(),
         ];
 
-        let requests = FRAME.max(limits.request_bytes.max(limits.peer_request_bytes).into());
+        let requests = FRAME_BYTES.max(limits.request_bytes.max(limits.peer_request_bytes).into());
         let network = [
             requests.max(self.handoff.queue_bytes as u64),
-            FRAME.max(limits.answer_bytes.max(limits.peer_answer_bytes).into()),
+            FRAME_BYTES.max(limits.answer_bytes.max(limits.peer_answer_bytes).into()),
             2 * u64::from(limits.window_bytes),
             self.feed.total_bytes,
         ];

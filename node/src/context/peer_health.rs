@@ -61,20 +61,21 @@ struct PeerProbes {
     open_since: Option<Instant>,
     ended: Option<Instant>,
     /// How long the last probe took, and the one before it.
-    took: [Duration; 2],
+    last_durations: [Duration; 2],
     vitals: Vitals,
 }
 
 impl PeerProbes {
     /// The duration of the last probe, or of the running one if that is longer.
     fn latest(&self) -> Duration {
-        self.open_since.map_or(self.took[0], |since| since.elapsed().max(self.took[0]))
+        self.open_since
+            .map_or(self.last_durations[0], |since| since.elapsed().max(self.last_durations[0]))
     }
 
     /// An estimate of the peer's response time. A single slow probe counts for less than two in a
     /// row, because its packet may have been lost.
     fn delay(&self) -> Duration {
-        self.took[0].min(self.took[1]).max(self.latest() / 3)
+        self.last_durations[0].min(self.last_durations[1]).max(self.latest() / 3)
     }
 
     /// Whether this peer is late or has a blocked read, while `other` has answered and is not
@@ -162,7 +163,7 @@ async fn probe(health: PeerHealth, connection: Arc<Connection>) {
     {
         probes.open_since = None;
         probes.ended = Some(Instant::now());
-        probes.took = [begun.elapsed(), probes.took[0]];
+        probes.last_durations = [begun.elapsed(), probes.last_durations[0]];
         probes.vitals = vitals;
     }
 }

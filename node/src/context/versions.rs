@@ -112,7 +112,7 @@ impl NodeContext {
                 asked.push(async move {
                     let answer = connection.request(&ReadTimes {}, Bytes::new(), deadline).await;
                     if let Ok((reply, _)) = answer {
-                        self.clocks.floor.hear(connection.node(), &reply);
+                        self.clocks.floor.record_member_floor(connection.node(), &reply);
                     }
                 });
             }

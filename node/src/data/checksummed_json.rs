@@ -9,7 +9,7 @@ use serde::{
     de::{DeserializeOwned, Error},
 };
 
-const OPENING: &str = "{\n  \"checksum\": \"";
+const CHECKSUM_PREFIX: &str = "{\n  \"checksum\": \"";
 
 fn checksum(rest: &[u8]) -> String {
     format!("{:08x}\",", crc32fast::hash(rest))
@@ -20,17 +20,17 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> serde_json::Result<Vec<u8>> {
     let mut text = serde_json::to_vec_pretty(value)?;
     text.push(b'\n');
     let rest = text.strip_prefix(b"{").ok_or_else(|| Error::custom("it is not an object"))?;
-    Ok([OPENING.as_bytes(), checksum(rest).as_bytes(), rest].concat())
+    Ok([CHECKSUM_PREFIX.as_bytes(), checksum(rest).as_bytes(), rest].concat())
 }
 
 /// Whether a file was written with a checksum.
 pub(crate) fn has_checksum(bytes: &[u8]) -> bool {
-    bytes.starts_with(OPENING.as_bytes())
+    bytes.starts_with(CHECKSUM_PREFIX.as_bytes())
 }
 
 /// Decodes a file that [`encode`] wrote, or that an earlier release wrote without a checksum.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<T> {
-    if let Some(text) = bytes.strip_prefix(OPENING.as_bytes()) {
+    if let Some(text) = bytes.strip_prefix(CHECKSUM_PREFIX.as_bytes()) {
         let split = text.split_at_checked(checksum(&[]).len());
         if split.is_none_or(|(stored, rest)| stored != checksum(rest).as_bytes()) {
             return Err(Error::custom("its checksum does not match"));

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::{DataDir, DataError, checksummed_json};
 use crate::disk::Open;
 
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// The files whose last update by this process has succeeded. The directory entry of any other file
 /// may not be durable yet.
@@ -42,7 +42,7 @@ impl DataDir {
     /// Overwrites a file durably. Returns `false` if it must be replaced instead.
     fn overwrite(&self, name: &str, text: &[u8]) -> io::Result<bool> {
         let Ok(file) = self.disk.open(&self.join(name), Open::Existing) else { return Ok(false) };
-        let fits = text.len() <= SECTOR && file.length()? == text.len() as u64;
+        let fits = text.len() <= SECTOR_BYTES && file.length()? == text.len() as u64;
         // A write that fails may have changed a part of the file, so it is replaced at once.
         if !fits || file.write_at(0, text).is_err() {
             return Ok(false);
@@ -73,7 +73,7 @@ mod tests {
             inode() == before
         };
         data.write_json("file", &value("a")).unwrap();
-        let long = "x".repeat(SECTOR);
+        let long = "x".repeat(SECTOR_BYTES);
         let found = ["b", "c", long.as_str(), long.as_str(), "d", "e"].map(is_in_place);
         assert_eq!(found, [false, true, false, false, false, true]);
         disk.fail_write(1, 20);

@@ -29,9 +29,10 @@ pub(crate) const TWIN_FILE: &str = "twin.json";
 pub(crate) const RELEASE_FILE: &str = "taken-over";
 /// The prefix of the line in `LOCK` that holds the start id, which identifies one process of the
 /// node. Every release empties that file when it takes the lock.
-const START: &str = "start ";
+const START_ID_PREFIX: &str = "start ";
 /// The entries of a data directory that no other directory may share.
-const STORES: [&str; 6] = ["identity.json", "meta", "journal", "shards", "stored", "handoff"];
+const EXCLUSIVE_ENTRIES: [&str; 6] =
+    ["identity.json", "meta", "journal", "shards", "stored", "handoff"];
 /// The deepest file of a store is `shards/N/dense/data.mdb`.
 const STORE_DEPTH: usize = 3;
 
@@ -205,7 +206,7 @@ fn write(file: &Path, value: &impl Serialize) -> io::Result<()> {
 /// earlier release or a tool has locked the directory since, because that empties the file.
 pub(crate) fn last_start(data: &Path) -> Option<u128> {
     let text = fs::read_to_string(data.join(LOCK)).ok()?;
-    let digits = text.lines().find_map(|line| line.strip_prefix(START))?;
+    let digits = text.lines().find_map(|line| line.strip_prefix(START_ID_PREFIX))?;
     u128::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 32)
 }
 
@@ -218,7 +219,9 @@ pub fn is_same_file(one: &Path, other: &Path) -> bool {
 /// Finds a file or subdirectory of the stores in `data` that the data directory `other` uses too,
 /// for example through a link.
 pub fn shared_store(data: &Path, other: &Path) -> Option<PathBuf> {
-    STORES.iter().find_map(|name| shared_file(&data.join(name), &other.join(name), STORE_DEPTH))
+    EXCLUSIVE_ENTRIES
+        .iter()
+        .find_map(|name| shared_file(&data.join(name), &other.join(name), STORE_DEPTH))
 }
 
 /// Searches both trees, up to `depth` levels down, for an entry that is the same file in both.
@@ -249,7 +252,7 @@ impl DataDir {
     /// Writes the id of this process into `LOCK`, so that commands can tell it from another process
     /// that runs as the same node. Errors are ignored, because a full disk must not stop the start.
     pub(crate) fn note_start(&self, start: u128) {
-        let _ = self.lock.file().write_all(format!("{START}{start:032x}\n").as_bytes());
+        let _ = self.lock.file().write_all(format!("{START_ID_PREFIX}{start:032x}\n").as_bytes());
     }
 }
 

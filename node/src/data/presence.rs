@@ -20,8 +20,8 @@ use crate::disk_watch::Precondition;
 
 /// A directory counts as emptied if it lacks this file, and also its lock or its metadata. The next
 /// start repairs the loss of only one of them.
-const IDENTITY: &str = "identity.json";
-const METADATA: &str = "meta";
+const IDENTITY_FILE: &str = "identity.json";
+const METADATA_PATH: &str = "meta";
 
 /// The device and the inode of a file.
 type FileId = (u64, u64);
@@ -49,7 +49,8 @@ impl DirectoryPresence {
         let lacks = |name| file_id(&self.path.join(name)).is_err_and(|error| is_missing(&error));
         match file_id(&self.path) {
             Ok(found) => {
-                found != self.directory || (lacks(IDENTITY) && (lacks(LOCK) || lacks(METADATA)))
+                found != self.directory
+                    || (lacks(IDENTITY_FILE) && (lacks(LOCK) || lacks(METADATA_PATH)))
             }
             Err(error) => is_missing(&error),
         }

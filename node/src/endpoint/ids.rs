@@ -18,7 +18,7 @@ use quinn_proto::{
 const RANDOM_BYTES: usize = 5;
 /// The rest of an id is a signature. The length is that of quinn's ids, because a packet does not
 /// state it.
-const LENGTH: usize = 8;
+const ID_BYTES: usize = 8;
 
 /// Makes and recognises the ids of one key.
 #[derive(Clone)]
@@ -38,7 +38,7 @@ impl ConnectionIds {
     /// Builds an id from `random` and a truncated signature. Reset tokens sign whole ids with the
     /// same key, so the signature of a shorter input reveals nothing about them.
     fn signed(&self, random: &[u8]) -> ConnectionId {
-        let mut id = [0; LENGTH];
+        let mut id = [0; ID_BYTES];
         let signature = hmac::sign(&self.key, random);
         for (to, byte) in id.iter_mut().zip(random.iter().chain(signature.as_ref())) {
             *to = *byte;
@@ -53,7 +53,7 @@ impl ConnectionIdGenerator for ConnectionIds {
     }
 
     fn validate(&self, id: &ConnectionId) -> Result<(), InvalidCid> {
-        if id.len() != LENGTH {
+        if id.len() != ID_BYTES {
             return Err(InvalidCid);
         }
         if self.signed(&id[..RANDOM_BYTES]) == *id {
@@ -63,7 +63,7 @@ impl ConnectionIdGenerator for ConnectionIds {
     }
 
     fn cid_len(&self) -> usize {
-        LENGTH
+        ID_BYTES
     }
 
     fn cid_lifetime(&self) -> Option<Duration> {

@@ -15,15 +15,15 @@ use super::ids::ConnectionIds;
 use crate::disk;
 
 /// The file in the data directory.
-const FILE: &str = "reset.key";
-const LENGTH: usize = 64;
+const RESET_KEY_FILE: &str = "reset.key";
+const KEY_BYTES: usize = 64;
 /// The shortest time between two resets. Each reset is smaller than the packet that it answers, so
 /// resets cannot be used for amplification.
 const MIN_RESET_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The key of a data directory.
 #[derive(Clone)]
-pub struct ResetKey([u8; LENGTH]);
+pub struct ResetKey([u8; KEY_BYTES]);
 
 impl ResetKey {
     /// Reads the key of this data directory, or makes one.
@@ -31,7 +31,7 @@ impl ResetKey {
     /// # Errors
     /// If it can be neither read nor written.
     pub fn open(data: &Path, entropy: &dyn Entropy) -> io::Result<Self> {
-        let path = data.join(FILE);
+        let path = data.join(RESET_KEY_FILE);
         match fs::read(&path) {
             Ok(bytes) => {
                 if let Ok(key) = bytes.try_into() {
@@ -43,7 +43,7 @@ impl ResetKey {
             Err(error) => return Err(error),
         }
 
-        let mut key = [0; LENGTH];
+        let mut key = [0; KEY_BYTES];
         for chunk in key.chunks_exact_mut(8) {
             chunk.copy_from_slice(&entropy.next_u64().to_le_bytes());
         }
@@ -78,7 +78,7 @@ mod tests {
         let open = || ResetKey::open(data.path(), &*Env::system().entropy).unwrap().0;
         let first = open();
         assert_eq!(open(), first);
-        let file = data.path().join(FILE);
+        let file = data.path().join(RESET_KEY_FILE);
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         fs::write(&file, b"torn").unwrap();
         let second = open();

@@ -30,7 +30,7 @@ const BATCHES_IN_A_ROW: usize = 16;
 
 const SENT_BATCHES: &str = "quorate_feed_told_batches_total";
 const SENT_BYTES: &str = "quorate_feed_sent_bytes_total";
-const MISSED: &str = "quorate_feed_missed_batches_total";
+const MISSED_METRIC: &str = "quorate_feed_missed_batches_total";
 
 /// One shard of a follower.
 struct FollowedShard {
@@ -211,7 +211,7 @@ impl ChangeFeeds {
             };
 
             shard.missed += missed;
-            metrics::counter!(MISSED).increment(missed);
+            metrics::counter!(MISSED_METRIC).increment(missed);
             let Some(FeedEntry { sequence, batch }) = entry else { return Ok(false) };
 
             let has_body = match shard.wanted.bodies {

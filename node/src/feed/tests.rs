@@ -129,10 +129,10 @@ async fn all_feeds_keep_no_more_than_they_may_and_nothing_when_nobody_follows() 
     assert_eq!((kept(0), kept(7)), (0, 20), "the oldest batches make room for the newest");
 
     drop(membership);
-    world.feeds.tidy();
+    world.feeds.expire_idle();
     assert!(world.feeds.kept_bytes() > 0);
     tokio::time::advance(keep).await;
-    world.feeds.tidy();
+    world.feeds.expire_idle();
     assert_eq!(world.feeds.kept_bytes(), 0);
     world.store(1, sequence + 1);
     assert_eq!(world.feeds.kept_bytes(), 0);

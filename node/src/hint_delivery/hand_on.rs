@@ -41,7 +41,7 @@ const MAX_BYTES_IN_FLIGHT: usize = 4 << 20;
 /// The pause while the deliveries have all hints in flight, or no node accepts any.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A pass may move hints to the queues of new owners, so a second one follows.
-const PASSES: usize = 2;
+const MAX_PASSES: usize = 2;
 
 impl HintDeliveries {
     /// Hands the hints that this node has now to other nodes, until none of them is left or the
@@ -51,11 +51,11 @@ impl HintDeliveries {
         let handover = Arc::new(HintHandover {
             deliveries: Arc::clone(self),
             deadline: Instant::now() + Duration::from_millis(request.deadline_ms.into()),
-            full: Mutex::default(),
+            full_queues: Mutex::default(),
         });
 
         let mut moved = 0;
-        let mut passes_left = PASSES;
+        let mut passes_left = MAX_PASSES;
         while passes_left > 0 {
             let requeues = self.handoff.requeues();
             let pass = handover.pass().await;
@@ -79,7 +79,7 @@ struct HintHandover {
     deadline: Instant,
     /// The queues on other nodes that were full, by holder and target. No more hints are offered to
     /// them.
-    full: Mutex<BTreeSet<(NodeId, NodeId)>>,
+    full_queues: Mutex<BTreeSet<(NodeId, NodeId)>>,
 }
 
 /// A holder's answer to a hint.
@@ -120,7 +120,7 @@ impl HintHandover {
 
             if progress == 0 {
                 // An operator may free some space meanwhile.
-                self.full.locked().clear();
+                self.full_queues.locked().clear();
                 sleep(RETRY_PAUSE).await;
             }
         }
@@ -148,7 +148,7 @@ impl HintHandover {
             for record in triaged.left {
                 let handover = Arc::clone(self);
                 under_way.spawn(async move {
-                    let end = handover.give(target, &record).await?;
+                    let end = handover.hand_over_hint(target, &record).await?;
                     Some((record.sequence, end))
                 });
             }
@@ -166,7 +166,7 @@ impl HintHandover {
 
     /// Hands one hint to the first holder that accepts it, or else to an owner. Returns the hint's
     /// outcome on this node.
-    async fn give(&self, target: NodeId, record: &HintRecord) -> Option<Terminal> {
+    async fn hand_over_hint(&self, target: NodeId, record: &HintRecord) -> Option<Terminal> {
         let batch = EncodedBatch::parse(record.bytes.clone()).ok()?;
         let holders = holders(self.cx(), target, record);
 
@@ -205,7 +205,7 @@ impl HintHandover {
         // A hint that is the only copy of its points may be accepted by a queue that is full for
         // other hints.
         let queue = (holder.node(), target);
-        if !record.any_ack && self.full.locked().contains(&queue) {
+        if !record.any_ack && self.full_queues.locked().contains(&queue) {
             return OfferOutcome::NoSpace;
         }
 
@@ -240,7 +240,7 @@ impl HintHandover {
             // No owner will ever accept the hint, so it is kept for an operator.
             Some(code @ Code::OutOfGroup) => OfferOutcome::Ended(quarantined(code)),
             Some(Code::QueueFull | Code::DiskFull) => {
-                self.full.locked().insert(queue);
+                self.full_queues.locked().insert(queue);
                 OfferOutcome::NoSpace
             }
             Some(Code::TooLarge) => OfferOutcome::NoSpace,

@@ -37,7 +37,7 @@ pub(super) struct HintSendOutcome {
 
 impl HintSendOutcome {
     /// The result of a message without a usable answer.
-    fn lost() -> Self {
+    fn unanswered_outcome() -> Self {
         Self { stop: true, ..Self::default() }
     }
 }
@@ -75,10 +75,10 @@ pub(super) async fn send(
     let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
     let answers = match connection.request(&request, join(&records), deadline).await {
         Ok((delivered, _)) if delivered.answers.len() == records.len() => delivered.answers,
-        Ok(_) => return HintSendOutcome::lost(),
+        Ok(_) => return HintSendOutcome::unanswered_outcome(),
         Err(error) => {
             tracing::debug!(%target, %error, "hints not delivered");
-            return HintSendOutcome::lost();
+            return HintSendOutcome::unanswered_outcome();
         }
     };
 

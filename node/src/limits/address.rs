@@ -54,7 +54,7 @@ struct AddressUsage {
     /// The token buckets that limit the rate of handshakes, indexed like `handshakes`. One
     /// handshake costs a million tokens.
     tokens: [u64; 2],
-    filled: Instant,
+    last_refill: Instant,
 }
 
 /// The numbers of connections and handshakes of each remote IP address.
@@ -62,7 +62,7 @@ struct AddressUsage {
 pub(super) struct AddressLimiter {
     all: HashMap<AddressKey, AddressUsage>,
     /// When idle addresses were last removed from `all`.
-    swept: Option<Instant>,
+    last_sweep: Option<Instant>,
     /// The admitted connections of each address that has any, and their sum.
     admitted_by_key: HashMap<AddressKey, u32>,
     admitted: u32,
@@ -86,8 +86,8 @@ impl AddressLimiter {
         if self.all.len() >= max_addresses && !self.all.contains_key(&key) {
             // The table is full, so remove idle addresses. That is done at most once in
             // `SWEEP_INTERVAL`, because it costs more than a handshake.
-            if self.swept.is_none_or(|swept| now - swept >= SWEEP_INTERVAL) {
-                self.swept = Some(now);
+            if self.last_sweep.is_none_or(|last_sweep| now - last_sweep >= SWEEP_INTERVAL) {
+                self.last_sweep = Some(now);
                 self.all.retain(|_, counts| {
                     counts.fill(rate, full, now);
                     counts.connections > 0 || counts.tokens.iter().any(|tokens| *tokens < full)
@@ -102,7 +102,7 @@ impl AddressLimiter {
             connections: 0,
             handshakes: [0; 2],
             tokens: [full; 2],
-            filled: now,
+            last_refill: now,
         });
         counts.fill(rate, full, now);
 
@@ -169,8 +169,8 @@ impl AddressLimiter {
 impl AddressUsage {
     /// Refills both token buckets, by `rate` tokens for each microsecond and up to `full`.
     fn fill(&mut self, rate: u32, full: u64, now: Instant) {
-        let micros = u64::try_from((now - self.filled).as_micros()).unwrap_or(u64::MAX);
-        self.filled = now;
+        let micros = u64::try_from((now - self.last_refill).as_micros()).unwrap_or(u64::MAX);
+        self.last_refill = now;
         for tokens in &mut self.tokens {
             *tokens = tokens.saturating_add(micros.saturating_mul(rate.into())).min(full);
         }

@@ -29,7 +29,7 @@ use crate::{
 /// The name of the cluster file in a directory of certificates.
 pub const NAME: &str = "cluster.json";
 const FORMAT: u32 = 1;
-const ABOUT: &str = "Kept by this quorate node, so that it makes no second cluster if its data \
+const ABOUT_TEXT: &str = "Kept by this quorate node, so that it makes no second cluster if its data \
                      directory is lost. Without this file, it asks nobody before it makes one.";
 /// How often the node checks that the file still exists, because directories of certificates get
 /// replaced.
@@ -120,7 +120,7 @@ impl ClusterFile {
         let members = others.map(|o| RecordedMember { name: o.name.clone(), addr: o.addr.clone() });
         let former = map.nodes.iter().filter(|other| !other.is_member());
         Some(Self {
-            about: ABOUT.to_owned(),
+            about: ABOUT_TEXT.to_owned(),
             format: FORMAT,
             cluster_name: map.name.clone(),
             node: me.name.clone(),

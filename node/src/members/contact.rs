@@ -95,7 +95,7 @@ pub(crate) async fn run(membership: Arc<ClusterMembership>) {
 }
 
 /// Reports this node's extent to all members once more, before the node stops.
-pub(crate) async fn farewell(membership: &ClusterMembership) {
+pub(crate) async fn send_final_contact(membership: &ClusterMembership) {
     let mut asked = JoinSet::new();
     for connection in members(&membership.cx) {
         let extent = membership.extent_for(connection.node());

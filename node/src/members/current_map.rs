@@ -91,7 +91,7 @@ impl ClusterMembership {
             for node in members {
                 let connection = self.cx.pool.peer(node).and_then(|peer| peer.connection());
                 if let Some(connection) = connection.filter(|_| asked.insert(node)) {
-                    answers.spawn(ask(node, connection, Duration::ZERO, deadline));
+                    answers.spawn(request_log_end(node, connection, Duration::ZERO, deadline));
                 }
             }
 
@@ -107,7 +107,7 @@ impl ClusterMembership {
                     let better = end.filter(is_better);
                     ends.extend(better.map(|end| (node, end)));
                     match self.cx.pool.peer(node).and_then(|peer| peer.connection()) {
-                        Some(connection) => drop(answers.spawn(ask(node, connection, RETRY_PAUSE, deadline))),
+                        Some(connection) => drop(answers.spawn(request_log_end(node, connection, RETRY_PAUSE, deadline))),
                         None => drop(asked.remove(&node)),
                     }
                 }
@@ -131,7 +131,7 @@ impl ClusterMembership {
 }
 
 /// Asks a member for the end of its log, after a pause.
-async fn ask(
+async fn request_log_end(
     node: NodeId,
     connection: Arc<Connection>,
     pause: Duration,

@@ -35,7 +35,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{ClusterMembership, succession::FORMER};
+use super::{ClusterMembership, succession::FORMER_META_DIR};
 use crate::{
     context::NodeContext,
     data::DataDir,
@@ -47,18 +47,18 @@ use crate::{
 
 /// The name of a marker file in a directory of old metadata. It says that the recovered cluster has
 /// been given that metadata's revocations.
-const SETTLED: &str = "revocations-settled";
+const SETTLED_FILE: &str = "revocations-settled";
 /// The name of the file, in a directory of old metadata, that lists the possible revocations that
 /// an operator must decide on, one in each line.
-const UNDECIDED: &str = "undecided.txt";
+const UNDECIDED_FILE: &str = "undecided.txt";
 /// The pause before a failed attempt is repeated, and between two checks whether an operator has
-/// deleted the `UNDECIDED` files.
+/// deleted the `UNDECIDED_FILE` files.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How often the node checks whether it has the map of its cluster yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a change of metadata may take, in ms.
 const PROPOSE_MS: u32 = 10_000;
-/// The most lines of the `UNDECIDED` file that a notice quotes.
+/// The most lines of the `UNDECIDED_FILE` file that a notice quotes.
 const MAX_QUOTED_DOUBTS: usize = 3;
 
 /// This node's progress in giving the recovered cluster the revocations from the node's old
@@ -121,14 +121,14 @@ pub(crate) async fn run(membership: Arc<ClusterMembership>) {
     let unsettled = membership.data.run(|data| {
         Ok(former_directories(data)
             .into_iter()
-            .filter(|directory| !directory.join(SETTLED).exists())
+            .filter(|directory| !directory.join(SETTLED_FILE).exists())
             .collect::<Vec<_>>())
     });
     // This work fails only if the runtime is ending.
     let Ok(unsettled) = unsettled.await else { return };
 
     for directory in &unsettled {
-        while let Err(why) = settle(&membership, directory).await {
+        while let Err(why) = reapply_revocations(&membership, directory).await {
             stage.send_replace(RevocationStage::Waiting(why));
             sleep(RETRY_PAUSE).await;
         }
@@ -138,7 +138,7 @@ pub(crate) async fn run(membership: Arc<ClusterMembership>) {
         let doubts = membership.data.run(|data| {
             Ok(former_directories(data)
                 .iter()
-                .find_map(|directory| undecided_notice(&directory.join(UNDECIDED))))
+                .find_map(|directory| undecided_notice(&directory.join(UNDECIDED_FILE))))
         });
         let Ok(doubts) = doubts.await else { return };
         let is_over = doubts.is_none();
@@ -152,7 +152,7 @@ pub(crate) async fn run(membership: Arc<ClusterMembership>) {
 
 /// The directories in which this node keeps the metadata of its earlier clusters, sorted by name.
 fn former_directories(data: &DataDir) -> Vec<PathBuf> {
-    let entries = fs::read_dir(data.join(FORMER)).into_iter().flatten().flatten();
+    let entries = fs::read_dir(data.join(FORMER_META_DIR)).into_iter().flatten().flatten();
     let mut former_directories: Vec<_> =
         entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
     former_directories.cold_sort();
@@ -177,7 +177,10 @@ fn undecided_notice(file: &Path) -> Option<String> {
 
 /// Gives the recovered cluster the revocations from one directory of old metadata, and marks that
 /// directory as done.
-async fn settle(membership: &ClusterMembership, directory: &Path) -> Result<(), String> {
+async fn reapply_revocations(
+    membership: &ClusterMembership,
+    directory: &Path,
+) -> Result<(), String> {
     let path = directory.to_owned();
     let former = membership.data.run(move |_| Ok(Former::read(&path))).await;
     let doubts = match former.map_err(|error| error.to_string())? {
@@ -204,9 +207,9 @@ fn record(directory: &Path, doubts: &[String]) -> Result<(), String> {
         for doubt in doubts {
             tracing::warn!("after the recovery: {doubt}");
         }
-        write(UNDECIDED, doubts.join("\n") + "\n")?;
+        write(UNDECIDED_FILE, doubts.join("\n") + "\n")?;
     }
-    write(SETTLED, String::new())
+    write(SETTLED_FILE, String::new())
 }
 
 /// Repeats the revocations of the old metadata `former` in the recovered cluster. Returns a

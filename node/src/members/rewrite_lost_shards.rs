@@ -31,7 +31,7 @@ use tokio::time::sleep;
 
 use super::ClusterMembership;
 use crate::{
-    members::succession::FORMER,
+    members::succession::FORMER_META_DIR,
     meta::{Gap, former_map},
     notice::notice,
     proposals,
@@ -179,7 +179,7 @@ impl ClusterMembership {
 
 /// The maps that this node had in earlier clusters.
 async fn former_maps(membership: &ClusterMembership) -> Result<Vec<ClusterMap>, WriterError> {
-    let path = membership.data.join(FORMER);
+    let path = membership.data.join(FORMER_META_DIR);
     let read = move || -> Result<Vec<ClusterMap>, WriterError> {
         fs::read_dir(path)?.map(|directory| Ok(former_map(&directory?.path())?)).collect()
     };
@@ -189,7 +189,7 @@ async fn former_maps(membership: &ClusterMembership) -> Result<Vec<ClusterMap>, 
 /// Records the deletions of lost clusters that the recovered one lacks. A dropped field keeps the
 /// type that it has now, because the recovered cluster may have acknowledged later values of it.
 async fn delete_again(membership: &ClusterMembership) -> Result<(), WriterError> {
-    if !membership.data.run(|data| Ok(data.join(FORMER).exists())).await? {
+    if !membership.data.run(|data| Ok(data.join(FORMER_META_DIR).exists())).await? {
         return Ok(());
     }
 
@@ -253,7 +253,7 @@ async fn write_all(
     for shard in kept {
         let found = former.iter().find_map(|map| Some((map, map.shard(*shard)?)));
         let (map, place) =
-            found.ok_or_else(|| format!("no metadata in {FORMER} has shard {shard}"))?;
+            found.ok_or_else(|| format!("no metadata in {FORMER_META_DIR} has shard {shard}"))?;
         if ensure_policy(client, &place, &gaps).await? {
             write(membership, client, map, &place).await?;
         }

@@ -116,7 +116,7 @@ fn copy_commands(map: &ClusterMap, from: &str, to: &str) -> Vec<String> {
         let name = database.name.as_str();
         for policy in database.policies.iter().filter(|policy| !policy.groups.is_empty()) {
             let is_default = policy.id == database.default_policy;
-            let options = format!("{} --connect {to}", settings(policy));
+            let options = format!("{} --connect {to}", policy_flags(policy));
             let mut rp = String::new();
             if is_default {
                 commands.push(format!("quorate db create {}", shell::arguments(&[name], &options)));
@@ -137,7 +137,7 @@ fn copy_commands(map: &ClusterMap, from: &str, to: &str) -> Vec<String> {
 }
 
 /// The flags that create a policy with the same settings. Default values are left out.
-fn settings(policy: &Policy) -> String {
+fn policy_flags(policy: &Policy) -> String {
     let mut flags = String::new();
     let mut add = |flag: String| flags.extend([" ", &flag]);
     if policy.replication != 3 {

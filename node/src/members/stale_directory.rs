@@ -50,7 +50,7 @@ use crate::{
 };
 
 /// The file in the data directory.
-const FILE: &str = "members.json";
+const EXTENTS_FILE: &str = "members.json";
 /// The extents of other members are saved this long after a change, and when the node stops.
 const WRITE_AFTER: Duration = Duration::from_secs(30);
 /// How long a vote waits for the candidate's opinion of this directory. An answer takes a round
@@ -116,12 +116,12 @@ pub(crate) struct DirectoryFreshness {
     /// When the directory was opened.
     since: Instant,
     /// The end of the journal when the directory was opened.
-    opened: Sequence,
+    journal_end_at_open: Sequence,
     saved: Mutex<SavedExtents>,
     /// Since when `saved` has differed from the file.
     dirty_since: Mutex<Option<Instant>>,
     /// Wakes the task that writes the file, so that it writes at once.
-    urgent: Notify,
+    write_now: Notify,
     opinions: watch::Sender<BTreeMap<NodeId, RememberedExtent>>,
     /// The extent in the first opinion of each member since this node started, by the member's
     /// name.
@@ -169,12 +169,12 @@ impl DirectoryFreshness {
         cluster: ClusterId,
         node: NodeId,
         remembered: Option<&ClusterFile>,
-        opened: Sequence,
+        journal_end_at_open: Sequence,
     ) -> Self {
         let replaced = remembered.is_some_and(|file| file.has_replaced(node, cluster));
         let cluster = format!("{:032x}", cluster.0);
         let mut was_old = false;
-        let mut saved = match data.read_json::<SavedExtents>(FILE) {
+        let mut saved = match data.read_json::<SavedExtents>(EXTENTS_FILE) {
             Ok(Some(saved)) if saved.cluster == cluster => saved,
             Ok(before) => {
                 was_old = before.is_some_and(|before| before.lacks.is_some());
@@ -189,7 +189,7 @@ impl DirectoryFreshness {
             }
         };
         saved.lacks = saved.lacks.filter(|lacks| lacks.node == node);
-        Self { replaced, was_old, opened, ..Self::of(node, saved) }
+        Self { replaced, was_old, journal_end_at_open, ..Self::of(node, saved) }
     }
 
     fn of(node: NodeId, saved: SavedExtents) -> Self {
@@ -201,10 +201,10 @@ impl DirectoryFreshness {
             superseded: AtomicBool::new(false),
             was_old: false,
             since: Instant::now(),
-            opened: Sequence::default(),
+            journal_end_at_open: Sequence::default(),
             saved: Mutex::new(saved),
             dirty_since: Mutex::default(),
-            urgent: Notify::new(),
+            write_now: Notify::new(),
             opinions: watch::Sender::default(),
             first_known: Mutex::default(),
             verdict: watch::Sender::new(before),
@@ -290,12 +290,12 @@ impl DirectoryFreshness {
 /// Saves the file for as long as the node runs. This is a separate task, so that no `Contact`
 /// message waits for the disk.
 pub(crate) async fn keep_saved(membership: Arc<ClusterMembership>) {
-    let DirectoryFreshness { dirty_since, urgent, .. } = &membership.freshness;
+    let DirectoryFreshness { dirty_since, write_now, .. } = &membership.freshness;
     loop {
         let since = *dirty_since.locked();
         let due = since.unwrap_or_else(Instant::now) + WRITE_AFTER;
         // Save when woken, or when a change has waited long enough.
-        if timeout_at(due, urgent.notified()).await.is_ok() || since.is_some() {
+        if timeout_at(due, write_now.notified()).await.is_ok() || since.is_some() {
             membership.save_extents().await;
         }
     }
@@ -314,7 +314,7 @@ impl ClusterMembership {
     /// remembers a larger one from before the start.
     fn extent_at_start(&self) -> Extent {
         let lacks = self.freshness.saved.locked().lacks;
-        let journal = lacks.map_or(self.freshness.opened, |lacks| lacks.journal);
+        let journal = lacks.map_or(self.freshness.journal_end_at_open, |lacks| lacks.journal);
         Extent { journal, meta_index: self.cx.meta.map().index }
     }
 
@@ -383,7 +383,7 @@ impl ClusterMembership {
 
         if changed {
             self.freshness.dirty_since.locked().get_or_insert_with(Instant::now);
-            self.freshness.urgent.notify_one();
+            self.freshness.write_now.notify_one();
         }
 
         // Only a change between "newest" and "old" affects elections.
@@ -403,7 +403,8 @@ impl ClusterMembership {
             return;
         }
         let saved = self.freshness.saved.locked().clone();
-        if let Err(error) = self.data.run(move |data| data.update_json(FILE, &saved)).await {
+        if let Err(error) = self.data.run(move |data| data.update_json(EXTENTS_FILE, &saved)).await
+        {
             tracing::warn!(%error, "cannot save the state of the other members; will retry");
             self.freshness.dirty_since.locked().get_or_insert_with(Instant::now);
         }

@@ -20,7 +20,7 @@ use crate::data::{DataError, PendingSuccession};
 /// The pause before the node tries again to save a decision.
 const SAVE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The directory that keeps the node's metadata from earlier clusters.
-pub(crate) const FORMER: &str = "former";
+pub(crate) const FORMER_META_DIR: &str = "former";
 
 impl ClusterMembership {
     /// Saves the decision that this node founds the successor `cluster` alone, and stops answering

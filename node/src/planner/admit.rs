@@ -93,7 +93,7 @@ impl Plan<'_> {
         let must_heal = known.is_some_and(|known| !is_lost || !known.lacking.is_empty());
         let healing =
             must_heal.then(|| "the replicas of the shard are still being compared".to_owned());
-        self.absence(planned).or(healing)
+        self.silent_node_message(planned).or(healing)
     }
 
     /// The reason why a running move cannot advance.
@@ -103,11 +103,11 @@ impl Plan<'_> {
         progress: &ProgressByShard<'_>,
     ) -> Option<String> {
         let reported = || progress.get(&running.place.shard.id)?.waits_for.clone();
-        self.absence(running).or_else(reported)
+        self.silent_node_message(running).or_else(reported)
     }
 
     /// The message that names a silent node which the move needs, if there is one.
-    fn absence(&self, planned: &ShardMove<'_>) -> Option<String> {
+    fn silent_node_message(&self, planned: &ShardMove<'_>) -> Option<String> {
         Some(format!(
             "node {} does not answer",
             self.map.name_of(self.silent_participant(planned)?)

@@ -50,7 +50,7 @@ pub(super) fn without_room(layout: &mut PlannedLayout<'_>) -> Option<NodeId> {
     let rebalancer = Rebalancer::new(layout);
     let hosts = &rebalancer.layout.hosts;
     let emptiest = rebalancer.hosts.iter().copied().min_by_key(|host| hosts[*host].bytes)?;
-    let lacks_room = rebalancer.spare(emptiest) < rebalancer.largest_shard();
+    let lacks_room = rebalancer.receivable_bytes(emptiest) < rebalancer.largest_shard();
     (lacks_room && !rebalancer.keeps_promise()).then(|| hosts[emptiest].node.id)
 }
 
@@ -127,14 +127,19 @@ impl<'l, 'm> Rebalancer<'l, 'm> {
         order.cold_sort_by_key(|host| self.layout.hosts[*host].bytes);
         for &from in order.iter().rev() {
             for &to in order.iter().filter(|to| **to != from) {
-                self.give(from, to, limit);
+                self.move_shards(from, to, limit);
             }
         }
     }
 
     /// Moves shards from one node to another, always the largest that `limit` allows, until none is
     /// left that fits.
-    fn give(&mut self, from: usize, to: usize, limit: fn(&Self, usize, usize) -> MoveSizeLimit) {
+    fn move_shards(
+        &mut self,
+        from: usize,
+        to: usize,
+        limit: fn(&Self, usize, usize) -> MoveSizeLimit,
+    ) {
         let mut next = 0;
         loop {
             let (max_bytes, reason) = limit(self, from, to);
@@ -164,7 +169,7 @@ impl<'l, 'm> Rebalancer<'l, 'm> {
 
     /// The bytes that a node may receive in a rebalance. It keeps twice its reserve free, or it
     /// would soon have to give the shards away again.
-    fn spare(&self, host: usize) -> u64 {
+    fn receivable_bytes(&self, host: usize) -> u64 {
         let host = &self.layout.hosts[host];
         host.room.saturating_sub(host.reserved_bytes).saturating_sub(1)
     }
@@ -173,7 +178,10 @@ impl<'l, 'm> Rebalancer<'l, 'm> {
     fn up_to_mean(&self, from: usize, to: usize) -> MoveSizeLimit {
         let above = self.layout.hosts[from].bytes.saturating_sub(self.mean);
         let below = self.mean.saturating_sub(self.layout.hosts[to].bytes);
-        (above.min(below).min(self.gap(from, to)).min(self.spare(to)), MoveReason::Balance)
+        (
+            above.min(below).min(self.gap(from, to)).min(self.receivable_bytes(to)),
+            MoveReason::Balance,
+        )
     }
 
     /// Once the nodes differ by no more than one shard, a move must not reverse their order.
@@ -181,7 +189,7 @@ impl<'l, 'm> Rebalancer<'l, 'm> {
         let largest = self.owned[from].first().map_or(0, |(bytes, _)| *bytes);
         let gap = self.gap(from, to);
         let max_bytes = if gap > largest { largest } else { gap / 2 };
-        (max_bytes.min(self.spare(to)), MoveReason::Balance)
+        (max_bytes.min(self.receivable_bytes(to)), MoveReason::Balance)
     }
 
     /// The rule of the last pass: a node that is short of its reserve gives away whatever fits on
@@ -189,6 +197,6 @@ impl<'l, 'm> Rebalancer<'l, 'm> {
     fn for_room(&self, from: usize, to: usize) -> MoveSizeLimit {
         let host = &self.layout.hosts[from];
         let is_full = host.free_bytes_after().is_some_and(|free| free < host.reserved_bytes);
-        (if is_full { self.spare(to) } else { 0 }, MoveReason::Room)
+        (if is_full { self.receivable_bytes(to) } else { 0 }, MoveReason::Room)
     }
 }

@@ -128,7 +128,7 @@ impl<'m> PlannedLayout<'m> {
                 MoveStep::Releasing => bytes,
                 _ => copied.get(&place.shard.id).map_or(0, |copied| bytes.min(*copied)),
             };
-            self.shift(at, source, target, bytes - copied_bytes);
+            self.apply_move(at, source, target, bytes - copied_bytes);
             self.running.push(ShardMove { place, from, to, reason, bytes, copied_bytes });
         }
     }
@@ -146,7 +146,7 @@ impl<'m> PlannedLayout<'m> {
         reason: MoveReason,
     ) {
         let PlannedShard { place, bytes, .. } = self.shards[planned];
-        self.shift(planned, from, to, bytes);
+        self.apply_move(planned, from, to, bytes);
         let id = |host: Option<usize>| host.map(|host| self.hosts[host].node.id);
         let from = id(from);
         let to = id(to);
@@ -155,7 +155,7 @@ impl<'m> PlannedLayout<'m> {
 
     /// Applies the part of a move that has not happened yet to the model. `missing` is the number
     /// of bytes that are still to be copied.
-    fn shift(&mut self, planned: usize, from: Option<usize>, to: Option<usize>, missing: u64) {
+    fn apply_move(&mut self, planned: usize, from: Option<usize>, to: Option<usize>, missing: u64) {
         let PlannedShard { bytes, owners, .. } = &mut self.shards[planned];
         if let Some(from) = from {
             self.hosts[from].freed += *bytes;

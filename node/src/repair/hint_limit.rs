@@ -89,7 +89,7 @@ struct HolderReport {
 struct HintLimitState {
     reports: BTreeMap<NodeId, HolderReport>,
     /// Until when a read needs each shard.
-    needed: BTreeMap<ShardId, Instant>,
+    needed_until: BTreeMap<ShardId, Instant>,
     /// The shards that a limited repair is working on.
     claimed: BTreeSet<ShardId>,
     /// The limiter that all repairs share, and the rate at which it was last used.
@@ -165,13 +165,13 @@ impl HintLimit {
     pub(crate) fn lift(&self, shard: ShardId) {
         let mut state = self.state.locked();
         let now = Instant::now();
-        state.needed.retain(|_, until| *until > now);
-        state.needed.insert(shard, now + LIFT_DURATION);
+        state.needed_until.retain(|_, until| *until > now);
+        state.needed_until.insert(shard, now + LIFT_DURATION);
     }
 
     /// Whether a limit applies to this replica, or would apply if no read needed it.
     pub(crate) fn covers(&self, shard: ShardId) -> bool {
-        self.demand(shard).is_some()
+        self.strictest_restriction(shard).is_some()
     }
 
     /// How a repair of the shard may run; `None` while it has to wait for hints.
@@ -183,15 +183,19 @@ impl HintLimit {
         }
     }
 
-    /// Like `demand`, but `None` while a read has lifted the limit of the shard.
+    /// Like `strictest_restriction`, but `None` while a read has lifted the limit of the shard.
     fn demand_on_repairs(&self, shard: ShardId) -> Option<RepairRestriction> {
-        let is_needed =
-            self.state.locked().needed.get(&shard).is_some_and(|until| *until > Instant::now());
-        self.demand(shard).filter(|_| !is_needed)
+        let is_needed = self
+            .state
+            .locked()
+            .needed_until
+            .get(&shard)
+            .is_some_and(|until| *until > Instant::now());
+        self.strictest_restriction(shard).filter(|_| !is_needed)
     }
 
     /// The strictest restriction that any other member's hints put on the shard.
-    fn demand(&self, shard: ShardId) -> Option<RepairRestriction> {
+    fn strictest_restriction(&self, shard: ShardId) -> Option<RepairRestriction> {
         let snapshot = self.cx.routing.current();
         let state = self.state.locked();
         let others = snapshot.map.active_nodes().filter(|node| node.id != self.cx.node);

@@ -135,7 +135,7 @@ async fn work_off_for(repairs: Arc<RepairService>, owner: NodeId) {
             // keep it open.
             let known = last.filter(|last| last.added == seen.added);
             let since = known.map_or_else(|| repairs.cx.highest_credible(), |last| last.since);
-            let outcome = settle(&repairs, &seen.mark, since).await;
+            let outcome = repair_until_agreed(&repairs, &seen.mark, since).await;
             if outcome == MarkAttemptOutcome::Settled && !needs_rebuild(&repairs, &seen.mark) {
                 end(&repairs, seen).await;
             } else {
@@ -259,7 +259,11 @@ fn may_drop_mark(answers: &[Option<Code>]) -> bool {
 }
 
 /// Asks the owners to repair the marked times until they agree.
-async fn settle(repairs: &Arc<RepairService>, mark: &Mark, since: Version) -> MarkAttemptOutcome {
+async fn repair_until_agreed(
+    repairs: &Arc<RepairService>,
+    mark: &Mark,
+    since: Version,
+) -> MarkAttemptOutcome {
     let snapshot = repairs.cx.routing.current();
     // A node that rebuilds its metadata sees maps from before it joined.
     if snapshot.map.node(repairs.cx.node).is_none() {

@@ -276,12 +276,14 @@ async fn copy_from(
 ) -> Result<(), ReconcileError> {
     let progress = repairs.incoming_moves.with(known, |incoming| incoming.progress.clone());
     let from = [source];
-    if !measured(repairs, known, image::fill(repairs, known.shard, &from, &progress)).await? {
+    if !add_pass_totals(repairs, known, image::fill(repairs, known.shard, &from, &progress)).await?
+    {
         let _rows_guard = repairs.incoming_moves.rows.lock().await;
         for _ in 0..MAX_PASSES {
             let began = Instant::now();
             let pass = bulk::fetch(repairs, known.shard, &from, &progress);
-            if measured(repairs, known, pass).await?.is_empty() || began.elapsed() <= MAX_LAG {
+            if add_pass_totals(repairs, known, pass).await?.is_empty() || began.elapsed() <= MAX_LAG
+            {
                 break;
             }
         }
@@ -302,7 +304,11 @@ async fn copy_from(
 }
 
 /// Adds the time and the bytes of one pass to those of its move.
-async fn measured<T>(repairs: &RepairService, known: &Move, pass: impl Future<Output = T>) -> T {
+async fn add_pass_totals<T>(
+    repairs: &RepairService,
+    known: &Move,
+    pass: impl Future<Output = T>,
+) -> T {
     let began = Instant::now();
     let before = repairs.incoming_moves.with(known, |incoming| {
         incoming.copying_since = Some(began);

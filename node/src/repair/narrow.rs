@@ -108,9 +108,9 @@ impl RegionGrid {
             let Some(region) = self.cell(cell.part, cell.start) else { continue };
             if values <= cell.cells / 2 || self.is_one_cell() {
                 missing.push((region, cell.cells));
-                lacking += lacks(values, cell.cells);
+                lacking += missing_values(values, cell.cells);
             } else {
-                differing.push((region, cell.cells, lacks(values, cell.cells)));
+                differing.push((region, cell.cells, missing_values(values, cell.cells)));
             }
         }
 
@@ -178,7 +178,7 @@ fn unevenness(regions: &[CountedRegion], lacking: impl Fn(&ShardRegion) -> u64) 
 /// The number of values that this copy lacks in a cell that differs. It is at least one, because
 /// values may differ. It is zero if this copy has more values, because then the other copy is
 /// behind.
-fn lacks(here: u64, there: u64) -> u64 {
+fn missing_values(here: u64, there: u64) -> u64 {
     if here > there { 0 } else { (there - here).max(1) }
 }
 

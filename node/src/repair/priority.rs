@@ -25,12 +25,16 @@ impl RepairService {
         work: F,
     ) -> impl Future<Output = F::Output> + use<F> {
         let map = &self.cx.routing.current().map;
-        healing::scope(heals(map, shard, asker) || heals(map, shard, self.cx.node), work)
+        healing::scope(
+            is_replacing_lost_copy(map, shard, asker)
+                || is_replacing_lost_copy(map, shard, self.cx.node),
+            work,
+        )
     }
 }
 
 /// Whether a node is replacing a lost copy of a shard.
-fn heals(map: &ClusterMap, shard: ShardId, node: NodeId) -> bool {
+fn is_replacing_lost_copy(map: &ClusterMap, shard: ShardId, node: NodeId) -> bool {
     let planned = map.move_of(shard).filter(|known| known.reason != MoveReason::LostCopy);
     // A client has no id, and the new owner of a planned move replaces no lost data.
     if node == NodeId(0) || planned.is_some_and(|known| known.to == Some(node)) {
@@ -70,8 +74,11 @@ mod tests {
                 vouches: false,
             })
         }));
-        assert!((0..=4).all(|node| !heals(&map, ShardId(8), NodeId(node))), "another shard");
-        (0..=4).filter(|node| heals(&map, SHARD, NodeId(*node))).collect()
+        assert!(
+            (0..=4).all(|node| !is_replacing_lost_copy(&map, ShardId(8), NodeId(node))),
+            "another shard"
+        );
+        (0..=4).filter(|node| is_replacing_lost_copy(&map, SHARD, NodeId(*node))).collect()
     }
 
     #[test]

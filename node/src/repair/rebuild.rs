@@ -277,7 +277,7 @@ fn pending_jobs(repairs: &RepairService, map: &ClusterMap) -> Vec<RebuildJob> {
     for place in map.shards().filter(wanted) {
         let owners: Vec<NodeId> =
             place.shard.owners.iter().copied().filter(|owner| repairs.cx.is_up(*owner)).collect();
-        if gatherer(map, &place, &owners) == Some(repairs.cx.node) {
+        if choose_reconciler(map, &place, &owners) == Some(repairs.cx.node) {
             all.push((place.group.start, RebuildJob::of(repairs, map, &place)));
         }
     }
@@ -297,7 +297,7 @@ pub(super) fn pending_shards(repairs: &RepairService, map: &ClusterMap) -> Vec<S
 /// Chooses the owner that reconciles a shard by collecting the rows of the other owners. Among the
 /// owners in `up`, it prefers the first that lacks data, because that owner must fetch the most
 /// anyway. If none lacks data, it takes the first.
-fn gatherer(map: &ClusterMap, place: &ShardPlace<'_>, up: &[NodeId]) -> Option<NodeId> {
+fn choose_reconciler(map: &ClusterMap, place: &ShardPlace<'_>, up: &[NodeId]) -> Option<NodeId> {
     let mut lacking = up.iter().filter(|owner| map.is_lacking(place.shard.id, **owner));
     lacking.next().or(up.first()).copied()
 }

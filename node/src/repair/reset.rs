@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BLOCK_REMOVAL_DELAY: Duration = Duration::from_secs(5);
 /// The timeout and the largest size of another owner's answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-const ANSWER_BYTES: usize = 1024;
+const MAX_ANSWER_BYTES: usize = 1024;
 
 /// Moves damaged files and blocks away for as long as the node runs.
 pub(crate) async fn run(repairs: Arc<RepairService>) {
@@ -119,7 +119,7 @@ async fn has_readable_other_copy(cx: &NodeContext, shard: ShardId) -> bool {
         let connection = cx.connection(*other);
         let Some(connection) = connection else { return false };
         let deadline = Instant::now() + ANSWER_TIMEOUT;
-        match connection.exchange(&request, Bytes::new(), deadline, ANSWER_BYTES).await {
+        match connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER_BYTES).await {
             Ok(_) => can_read = true,
             // The other node owns the shard, but its own files are damaged.
             Err(error) if error.code() == Code::Io => {}
@@ -134,7 +134,10 @@ async fn has_readable_other_copy(cx: &NodeContext, shard: ShardId) -> bool {
         let request =
             Compare { shard, meta_index, from, to, bucket, up_to, slice: Slice::ALL, parts: 1 };
         let deadline = Instant::now() + ANSWER_TIMEOUT;
-        return connection.exchange(&request, Bytes::new(), deadline, ANSWER_BYTES).await.is_ok();
+        return connection
+            .exchange(&request, Bytes::new(), deadline, MAX_ANSWER_BYTES)
+            .await
+            .is_ok();
     }
     can_read
 }

@@ -36,7 +36,7 @@ impl InFlightWriteCounts {
 
     /// Sends new writes to the other side, unless that side still has writes. Returns the side
     /// whose writes must now end.
-    fn flip(&mut self) -> Option<usize> {
+    fn switch_side(&mut self) -> Option<usize> {
         let old = self.current;
         let new = 1 - self.current;
         if self.under_way[new] > 0 {
@@ -58,7 +58,7 @@ pub(crate) struct WriteFences {
     ended: Notify,
     /// All writes that were admitted under a map before this index have ended. A fence holds this
     /// lock while it waits, so only one fence waits at a time.
-    passed: tokio::sync::Mutex<MetaIndex>,
+    fenced_index: tokio::sync::Mutex<MetaIndex>,
 }
 
 /// Counts a write as in progress until it is dropped.
@@ -77,14 +77,14 @@ impl WriteFences {
     /// Waits until all writes that were admitted under a map before `index` have ended. `installed`
     /// returns the index of the newest map that writes can see, which must be at least `index`.
     pub(crate) async fn pass(&self, index: MetaIndex, installed: impl Fn() -> MetaIndex) {
-        let mut passed = self.passed.lock().await;
-        if *passed >= index {
+        let mut fenced_index = self.fenced_index.lock().await;
+        if *fenced_index >= index {
             return;
         }
         // This is read before the sides switch, so every write on the new side sees this map.
         let installed = installed();
         let old = loop {
-            if let Some(old) = self.counts.locked().flip() {
+            if let Some(old) = self.counts.locked().switch_side() {
                 break old;
             }
             // An earlier fence was cancelled, and its side still has writes.
@@ -93,7 +93,7 @@ impl WriteFences {
         while !self.counts.locked().has_ended(old) {
             self.ended.notified().await;
         }
-        *passed = installed;
+        *fenced_index = installed;
     }
 }
 

@@ -34,7 +34,7 @@ pub(crate) struct TransferPacer {
 
 /// Yields one piece of a file in chunks, each at its scheduled time.
 pub(crate) struct PacedChunks {
-    rest: Bytes,
+    unsent: Bytes,
     /// When the next chunk is due, and the interval between chunks. `None` if the piece is not
     /// throttled, and so is a single chunk.
     schedule: Option<(Instant, Duration)>,
@@ -53,7 +53,7 @@ impl TransferPacer {
             let first_at = limiter.reserve(piece.len(), rate, Instant::now());
             (first_at, Duration::from_secs_f64(CHUNK_BYTES as f64 / rate))
         });
-        PacedChunks { rest: piece, schedule }
+        PacedChunks { unsent: piece, schedule }
     }
 }
 
@@ -64,12 +64,12 @@ impl PacedChunks {
 
     /// Waits until the next chunk is due. Returns the chunk, and whether it is the last one.
     pub(crate) async fn next(&mut self) -> (Bytes, bool) {
-        let mut length = self.rest.len();
+        let mut length = self.unsent.len();
         if let Some((due_at, interval)) = &mut self.schedule {
             sleep_until(*due_at).await;
             *due_at += *interval;
             length = length.min(CHUNK_BYTES);
         }
-        (self.rest.split_to(length), self.rest.is_empty())
+        (self.unsent.split_to(length), self.unsent.is_empty())
     }
 }

@@ -21,8 +21,10 @@ pub(crate) fn meets_every_quorum(
 ) -> bool {
     let owners = shard.owners.iter().filter(|owner| nodes.contains(owner)).count();
     let trusted = map.trusted(shard).filter(|owner| nodes.contains(owner)).count();
-    owners >= Level::Quorum.required(shard.owners.len())
-        && trusted >= map.trusted(shard).count().min(map.may_lack(shard) + 1)
+    // At most `may_lack` owners can miss an acknowledged write, so one more includes an owner that
+    // has it.
+    let trusted_needed = map.trusted(shard).count().min(map.may_lack(shard) + 1);
+    owners >= Level::Quorum.required(shard.owners.len()) && trusted >= trusted_needed
 }
 
 #[cfg(test)]

@@ -113,7 +113,7 @@ impl NodeServices {
         if let Err((code, detail)) = checked {
             // Answer with a refusal, because a client would retry a failure on the next node, which
             // would begin the copying again.
-            let news = self.news(asker, request.after);
+            let news = self.map_updates(asker, request.after);
             let outcome = Outcome::Refused { code, detail };
             return Ok((Proposed { index: news.index, outcome }, news.joined()));
         }
@@ -153,9 +153,9 @@ impl NodeServices {
             // is allowed or able to read.
             Some(_) => {
                 let _ = self.cx.meta.wait_for(proposed.index, deadline).await;
-                self.news(asker, request.after).joined()
+                self.map_updates(asker, request.after).joined()
             }
-            None => self.news(asker, request.after).joined(),
+            None => self.map_updates(asker, request.after).joined(),
         };
 
         // If `check` has removed some items, the change has succeeded only in part.

@@ -29,7 +29,7 @@ impl NodeServices {
     ) -> Result<(MetaSynced, Bytes), Failure> {
         let timeout = Duration::from_millis(request.deadline_ms.into()).min(MAX_TIMEOUT);
         self.membership.catch_up(Instant::now() + timeout).await?;
-        let news = self.news(peer, request.after);
+        let news = self.map_updates(peer, request.after);
         Ok((MetaSynced { index: news.index }, news.joined()))
     }
 

@@ -92,12 +92,12 @@ impl NodeServices {
             heard.insert(node);
             highest = highest.max(version);
             // The others can add only versions that no quorum has acknowledged.
-            if shortfall(map, request, &heard).is_none() {
+            if shard_without_quorum(map, request, &heard).is_none() {
                 until = until.min(Instant::now() + 2 * STRAGGLER_GRACE);
             }
         }
 
-        if let Some(why) = shortfall(map, request, &heard) {
+        if let Some(why) = shard_without_quorum(map, request, &heard) {
             let detail = format!("nothing was deleted, because {why}");
             return Err(self.cx.failure(Code::Unavailable, detail));
         }
@@ -142,7 +142,7 @@ impl NodeServices {
         let mut fences: FuturesUnordered<_> =
             members.iter().map(|node| self.fence_member(*node, map.index)).collect();
         let mut fenced = BTreeSet::new();
-        while let Some(why) = shortfall(map, request, &fenced) {
+        while let Some(why) = shard_without_quorum(map, request, &fenced) {
             let Ok(Some(node)) = timeout_at(deadline, fences.next()).await else {
                 let detail = format!(
                     "the deletion is recorded, but reads may still show its values, because \
@@ -247,7 +247,7 @@ fn recorded<'m>(map: &'m ClusterMap, request: &DeletionRequest) -> Option<&'m De
 
 /// Finds a shard that the deletion affects and for which these nodes are not a quorum. Returns a
 /// message that names it and its other owners.
-fn shortfall(
+fn shard_without_quorum(
     map: &ClusterMap,
     request: &DeletionRequest,
     nodes: &BTreeSet<NodeId>,

@@ -70,7 +70,9 @@ pub(super) async fn dispatch(
             let median_ns = work.cx.clocks.now();
             Ok((ClockRead { wall_ns, median_ns }, Bytes::new()))
         }),
-        ReadTimes::OP => answer!(ReadTimes, |_body| async move { Ok(bare(work.read_times())) }),
+        ReadTimes::OP => {
+            answer!(ReadTimes, |_body| async move { Ok(without_payload(work.read_times())) })
+        }
         ConfirmTime::OP => answer!(ConfirmTime, |body| async move {
             let action = (body.up_to_ns > 0).then(|| "confirm the time".to_owned());
             let entry = AuditEntry::begin(peer, action);
@@ -89,7 +91,7 @@ pub(super) async fn dispatch(
         ReportLoss::OP => match frame.message_with_more::<ReportLoss, bool>() {
             Ok((body, is_refusal)) => {
                 services.reports.add(peer.identity.name(), &body, is_refusal == Some(true));
-                encode::<ReportLoss>(Ok(bare(LossReported {})))
+                encode::<ReportLoss>(Ok(without_payload(LossReported {})))
             }
             Err(error) => Err(malformed(&services, &error)),
         },
@@ -283,7 +285,7 @@ pub(super) async fn dispatch(
         Ingest::OP => answer!(Ingest, |body| work.ingest(body, payload)),
         ConvertShard::OP => answer!(ConvertShard, |body| Box::pin(work.convert(body)).map_ok(bare)),
         CheckFormat::OP => answer!(CheckFormat, |body| async move {
-            work.cx.check_format(body.format).map(|()| bare(FormatChecked {}))
+            work.cx.check_format(body.format).map(|()| without_payload(FormatChecked {}))
         }),
         Recover::OP => answer!(Recover, |body| async move {
             let task = Arc::clone(&work);
@@ -339,7 +341,7 @@ pub(super) async fn dispatch(
 }
 
 /// An answer without a payload.
-const fn bare<T>(message: T) -> (T, Bytes) {
+const fn without_payload<T>(message: T) -> (T, Bytes) {
     (message, Bytes::new())
 }
 

@@ -135,7 +135,7 @@ impl NodeServices {
     }
 
     /// The updates that bring a peer's map from `after` to the newest map.
-    pub(crate) fn news(&self, asker: &Peer, after: MetaIndex) -> News {
+    pub(crate) fn map_updates(&self, asker: &Peer, after: MetaIndex) -> News {
         visible(self.cx.meta.since_for(after, asker.minor), &asker.identity)
     }
 

@@ -40,7 +40,7 @@ impl NodeServices {
         } else if peer.minor >= hint_limit::MINOR {
             // Clients of earlier releases send this to report rows that a read has missed. The
             // comparisons find those anyway.
-            self.anti_entropy.hurry(request.shard);
+            self.anti_entropy.lift_throttle(request.shard);
         }
         Ok(Rechecked {})
     }

@@ -28,7 +28,7 @@ const MAX_ANSWER_BYTES: usize = 64 << 20;
 /// The longest deadline of a survey, in milliseconds.
 const MAX_DEADLINE_MS: u32 = 60_000;
 /// The text that replaces a notice's details for a client that may not see them.
-const WITHHELD: &str =
+const WITHHELD_TEXT: &str =
     "the details need a certificate that may read all databases: run 'quorate status' with one";
 
 impl NodeServices {
@@ -48,7 +48,7 @@ impl NodeServices {
                 let peer = self.cx.pool.peer(node.id);
                 let id = node.id;
                 asked.spawn(async move {
-                    let answer = ask(peer, id, deadline).await;
+                    let answer = request_report(peer, id, deadline).await;
                     answer.unwrap_or_else(|why| Member::silent(id, why))
                 });
             }
@@ -117,7 +117,7 @@ fn without_texts(member: Member) -> Member {
     let answer = member.report().and_then(|mut report| {
         if let Some(notices) = &mut report.notices {
             for notice in notices.iter_mut() {
-                notice.detail = format!("{}: {WITHHELD}", notice.kind);
+                notice.detail = format!("{}: {WITHHELD_TEXT}", notice.kind);
             }
             notices.dedup();
         }
@@ -127,7 +127,11 @@ fn without_texts(member: Member) -> Member {
 }
 
 /// Asks a member for its report. The error is the reason why there is none.
-async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Result<Member, String> {
+async fn request_report(
+    peer: Option<PeerHandle>,
+    node: NodeId,
+    deadline: Instant,
+) -> Result<Member, String> {
     let peer = peer.ok_or("no connection to it was tried yet")?;
     let connection = reach(&peer, deadline).await?;
     let left = deadline.saturating_duration_since(Instant::now());

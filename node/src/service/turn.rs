@@ -38,7 +38,7 @@ const LEASE_DURATION: Duration = Duration::from_nanos(KeepTurn::LEASE_NS);
 /// The most ranges of one policy in an answer to [`ListArrivedTimes`].
 const MAX_RANGES: usize = 64;
 /// The file that keeps the handover from a clean stop to the next start.
-const FILE: &str = "handover";
+const HANDOVER_FILE: &str = "handover";
 
 /// The renewals that this node has received from gateways since it started.
 pub(crate) struct LeaseRenewals(Mutex<RenewalState>);
@@ -53,15 +53,15 @@ struct RenewalState {
     /// That gateway's handover, and the last synced record when it arrived.
     handover: (Bytes, Sequence),
     /// When any gateway last used [`KeepTurn`], which earlier versions do not know.
-    asked: Option<Instant>,
+    last_keep_turn: Option<Instant>,
 }
 
 impl LeaseRenewals {
     /// Loads the handover of a clean stop. The file is deleted, because it would be outdated after
     /// a crash. If it cannot be read, the next gateway reports a gap.
     pub(crate) fn open(data: &DataDir) -> Self {
-        let file = data.read(&data.join(FILE)).ok().flatten();
-        if let Some(Err(error)) = file.as_ref().map(|_| data.remove(FILE)) {
+        let file = data.read(&data.join(HANDOVER_FILE)).ok().flatten();
+        if let Some(Err(error)) = file.as_ref().map(|_| data.remove(HANDOVER_FILE)) {
             tracing::warn!(
                 %error,
                 "cannot delete the file with the subscriptions' forwarding position"
@@ -80,7 +80,7 @@ impl LeaseRenewals {
             at,
             progress: Vec::new(),
             handover,
-            asked: None,
+            last_keep_turn: None,
         }))
     }
 }
@@ -142,7 +142,7 @@ impl NodeServices {
             heard.progress = progress;
             heard.handover = (Bytes::copy_from_slice(handover), self.feeds.durable());
         }
-        heard.asked = is_in_use.then(Instant::now);
+        heard.last_keep_turn = is_in_use.then(Instant::now);
 
         let until_ns = heard.until_ns(&map, now_ns);
         let heard_ns = match renewing(&map) {
@@ -169,7 +169,9 @@ impl NodeServices {
             return;
         }
         let file = [&xxh3_64(&handover).to_le_bytes(), &handover[..]].concat();
-        if let Err(error) = self.data.run(move |data| data.replace(&data.join(FILE), &file)).await {
+        if let Err(error) =
+            self.data.run(move |data| data.replace(&data.join(HANDOVER_FILE), &file)).await
+        {
             tracing::warn!(%error, "cannot save the subscriptions' forwarding position");
         }
     }
@@ -181,7 +183,7 @@ impl NodeServices {
         let map = self.cx.meta.map();
         let heard = self.renewals.0.locked();
         let is_kept = renewing(&map).is_some() && heard.at.elapsed() < LEASE_DURATION;
-        if is_kept || heard.asked.is_some_and(|at| at.elapsed() < LEASE_DURATION) {
+        if is_kept || heard.last_keep_turn.is_some_and(|at| at.elapsed() < LEASE_DURATION) {
             return Err(
                 "a gateway of a later version runs the continuous queries and subscriptions; \
                  upgrade this one"
@@ -198,7 +200,12 @@ impl NodeServices {
         let turn = map.runs.turn_at(self.cx.clocks.now())?;
         let is_earlier = renewing(&map).is_none()
             && self.cx.meta.all_speak(&map, KeepTurn::MINOR)
-            && self.renewals.0.locked().asked.is_none_or(|at| at.elapsed() >= LEASE_DURATION);
+            && self
+                .renewals
+                .0
+                .locked()
+                .last_keep_turn
+                .is_none_or(|at| at.elapsed() >= LEASE_DURATION);
         (is_earlier && self.cx.meta.role() == RaftRole::Leader).then(|| {
             let detail = format!(
                 "gateway {} runs the continuous queries with version 0.1.3, which can spoil finished results; upgrade it",

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use super::NodeServices;
 use crate::session::{Gone, Peer, ReplySink};
 
-const WATCHERS: &str = "quorate_meta_watchers";
+const WATCHERS_METRIC: &str = "quorate_meta_watchers";
 const SENT_BYTES: &str = "quorate_meta_news_bytes_total";
 /// How often a watch checks whether its node has a leader. The watch ends if there is none twice in
 /// a row.
@@ -29,7 +29,7 @@ impl NodeServices {
     /// Returns the updates since the requester's map.
     pub(crate) async fn meta_get(&self, peer: &Peer, request: MetaGet) -> (MetaState, Bytes) {
         self.catch_up_for(peer).await;
-        let news = self.news(peer, request.after);
+        let news = self.map_updates(peer, request.after);
         (MetaState { index: news.index }, news.joined())
     }
 
@@ -92,7 +92,7 @@ impl NodeServices {
         }
         let mut watch = self.cx.meta.watch();
         loop {
-            let news = self.news(peer, have);
+            let news = self.map_updates(peer, have);
             let deleted = news.map.deleted_version();
             for (index, update) in news.updates {
                 send(reply, index, update, deleted).await?;
@@ -133,7 +133,7 @@ struct WatcherGuard(metrics::Gauge);
 
 impl WatcherGuard {
     fn new() -> Self {
-        let gauge = metrics::gauge!(WATCHERS);
+        let gauge = metrics::gauge!(WATCHERS_METRIC);
         gauge.increment(1.0);
         Self(gauge)
     }

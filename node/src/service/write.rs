@@ -44,10 +44,10 @@ const MAX_DELIVER_RECORDS: usize = 1024;
 /// owners.
 const FIRST_DIAL_TIMEOUT: Duration = Duration::from_millis(250);
 
-const COPIES: &str = "quorate_write_copies_total";
-const HINTS: &str = "quorate_write_hints_total";
-const DELIVERIES: &str = "quorate_write_deliveries_total";
-const MARKS: &str = "quorate_write_marks_total";
+const COPIES_METRIC: &str = "quorate_write_copies_total";
+const HINTS_METRIC: &str = "quorate_write_hints_total";
+const DELIVERIES_METRIC: &str = "quorate_write_deliveries_total";
+const MARKS_METRIC: &str = "quorate_write_marks_total";
 
 /// Builds the answer to one copy, hint or mark, and counts its outcome under `metric`.
 fn answer(metric: &'static str, result: Result<Sequence, BatchRefusal>) -> Answer {
@@ -218,7 +218,7 @@ impl NodeServices {
             let origin = BatchOrigin::Live { refused, epoch: request.epoch };
             let stored = self.replicas.store(snapshot, batch.clone(), origin).await;
             let buffered = stored.as_ref().is_ok_and(|appended| appended.buffered);
-            (Some(answer(COPIES, stored.map(|appended| appended.sequence))), buffered)
+            (Some(answer(COPIES_METRIC, stored.map(|appended| appended.sequence))), buffered)
         };
 
         // If this node stores its own copy too, a hint is not the only copy, so a repair mark may
@@ -230,9 +230,9 @@ impl NodeServices {
                 let result = match refused {
                     // A batch that this owner refuses must not reach another owner as a hint.
                     Some(code) => Err(code.into()),
-                    None => self.hint(snapshot, *target, &batch, is_only_copy, gone).await,
+                    None => self.append_hint(snapshot, *target, &batch, is_only_copy, gone).await,
                 };
-                answers.push(HintAnswer { target: *target, answer: answer(HINTS, result) });
+                answers.push(HintAnswer { target: *target, answer: answer(HINTS_METRIC, result) });
             }
             if request.store {
                 // The mark is synced in parallel with the copy, as the hint would have been.
@@ -251,7 +251,7 @@ impl NodeServices {
         } else if request.any && request.store && refused.is_none() {
             self.hint_as_only_copies(snapshot, &batch, &mut hints, gone).await;
         }
-        self.written(copy, hints, buffered)
+        self.write_response(copy, hints, buffered)
     }
 
     /// Stores the hints of a write at level `any` again, as only copies, because this node's own
@@ -266,13 +266,13 @@ impl NodeServices {
     ) {
         for hint in hints {
             let may_be_on_disk = matches!(hint.answer.error, None | Some(Code::Io));
-            let mut result = self.hint(snapshot, hint.target, batch, true, gone).await;
+            let mut result = self.append_hint(snapshot, hint.target, batch, true, gone).await;
             if result.is_err() && may_be_on_disk {
                 // The client must not treat the failure as definite, because the earlier hint can
                 // still be delivered.
                 result = Err(Code::Io.into());
             }
-            hint.answer = answer(HINTS, result);
+            hint.answer = answer(HINTS_METRIC, result);
         }
     }
 
@@ -280,10 +280,15 @@ impl NodeServices {
     fn uniform_answer(&self, request: &Write, error: Option<Code>) -> Written {
         let answer = Answer { error, sequence: Sequence(0), retry_after_ms: 0 };
         let hints = request.hint_for.iter().map(|&target| HintAnswer { target, answer });
-        self.written(request.store.then_some(answer), hints.collect(), false)
+        self.write_response(request.store.then_some(answer), hints.collect(), false)
     }
 
-    fn written(&self, copy: Option<Answer>, hints: Vec<HintAnswer>, buffered: bool) -> Written {
+    fn write_response(
+        &self,
+        copy: Option<Answer>,
+        hints: Vec<HintAnswer>,
+        buffered: bool,
+    ) -> Written {
         let highest_version = self.replicas.highest_version();
         let meta_index = self.cx.routing.index();
         Written { copy, hints, highest_version, meta_index, buffered }
@@ -308,7 +313,8 @@ impl NodeServices {
                 code: Code::Busy,
                 retry_after_ms: self.cx.config.shard.busy_retry_ms,
             };
-            let answers = request.items.iter().map(|_| answer(DELIVERIES, Err(busy))).collect();
+            let answers =
+                request.items.iter().map(|_| answer(DELIVERIES_METRIC, Err(busy))).collect();
             return Ok(Delivered { answers });
         };
 
@@ -332,7 +338,8 @@ impl NodeServices {
 
         let mut answers = Vec::with_capacity(stores.len());
         for store in stores {
-            answers.push(answer(DELIVERIES, store.await.unwrap_or(Err(Code::Internal.into()))));
+            answers
+                .push(answer(DELIVERIES_METRIC, store.await.unwrap_or(Err(Code::Internal.into()))));
         }
 
         if answers.iter().any(|answer| answer.error.is_none()) {
@@ -355,7 +362,7 @@ impl NodeServices {
                 None if request.shard.0 >= snapshot.map.next.shard => Code::StaleMeta,
                 None => Code::ShardGone,
             };
-            return Marked { answer: answer(MARKS, Err(code.into())) };
+            return Marked { answer: answer(MARKS_METRIC, Err(code.into())) };
         }
         // The request names no reason. After a refused hint, this node's own mark usually covers
         // the times already.
@@ -371,7 +378,7 @@ impl NodeServices {
         self.cx.disk.simulate_sync().await;
         let added = self.marks.add(mark).await;
         let added = added.map(|()| Sequence(0)).map_err(|error| error.code().into());
-        Marked { answer: answer(MARKS, added) }
+        Marked { answer: answer(MARKS_METRIC, added) }
     }
 
     /// Adds repair marks for the targets whose hints were refused for lack of space, because
@@ -406,7 +413,7 @@ impl NodeServices {
     }
 
     /// Appends the batch to the hint queue for `target`, and returns its sequence number there.
-    async fn hint(
+    async fn append_hint(
         &self,
         snapshot: &RoutingSnapshot,
         target: NodeId,

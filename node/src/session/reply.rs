@@ -66,7 +66,7 @@ impl ReplySink {
         match frame {
             Ok(frame) => self.request.send(frame.with_flags(flags::MORE)).await,
             Err(error) => {
-                self.broken(&error).await;
+                self.fail_unencodable(&error).await;
                 Err(Gone)
             }
         }
@@ -97,7 +97,7 @@ impl ReplySink {
             Ok(())
         };
         if let Err(error) = sent.await {
-            self.broken(&error).await;
+            self.fail_unencodable(&error).await;
         }
     }
 
@@ -134,7 +134,7 @@ impl ReplySink {
     }
 
     /// Ends the request with a failure, because its answer cannot be encoded.
-    async fn broken(&self, error: &FrameError) {
+    async fn fail_unencodable(&self, error: &FrameError) {
         let failure = failure(Code::Internal, format!("answer cannot be encoded: {error}"));
         self.request.fail(&failure).await;
     }

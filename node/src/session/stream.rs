@@ -62,8 +62,8 @@ pub(super) fn spawn(session: &Arc<PeerSession>, writer: FrameWriter, reader: Fra
     session.streams.spawn(async move {
         if let Err(error) = stream.read(reader).await {
             stream.gone.cancel();
-            if let Some((code, why)) = blame(&error) {
-                stream.session.violated(code, why, &error.to_string());
+            if let Some((code, why)) = peer_fault(&error) {
+                stream.session.close_for_violation(code, why, &error.to_string());
             }
         }
         // Dropping `stream` drops its sender of answers. If the peer has ended the stream normally,
@@ -98,7 +98,7 @@ enum RequestStreamError {
 
 /// If the error is the peer's fault, returns the code and the reason with which to close the
 /// connection.
-const fn blame(error: &RequestStreamError) -> Option<(Close, &'static str)> {
+const fn peer_fault(error: &RequestStreamError) -> Option<(Close, &'static str)> {
     match error {
         RequestStreamError::Stream(stream) if !stream.is_violation() => None,
         RequestStreamError::Credit(_) => Some((Close::Overloaded, "credit")),
@@ -167,7 +167,7 @@ impl RequestStream {
         reader: &mut FrameReader,
     ) -> Result<Option<(Frame, Option<QuotaPermit>)>, RequestStreamError> {
         let mut held = None;
-        let pace = pace(&self.session);
+        let pace = minimum_speed(&self.session);
         let mut progress = pace.begin();
         loop {
             if let Some(total) =
@@ -407,7 +407,7 @@ async fn permit_of(queries: &PeerQuota) -> Option<QuotaPermit> {
 }
 
 /// The least speed at which a peer must send or read a frame, or else counts as stalled.
-fn pace(session: &PeerSession) -> Pace {
+fn minimum_speed(session: &PeerSession) -> Pace {
     let limits = &session.shared.limits.config;
     Pace { bytes: limits.stall_bytes.max(1) as usize, within: limits.stall() }
 }
@@ -423,7 +423,7 @@ async fn write(
     let unwanted = writer.unwanted();
     let work = async {
         let mut class = Some(class);
-        let pace = pace(&session);
+        let pace = minimum_speed(&session);
         let mut answers = Vec::new();
         let mut frames = Vec::new();
         while queued.recv_many(&mut answers, MAX_QUEUED_ANSWERS).await > 0 {
@@ -434,7 +434,7 @@ async fn write(
             if let Err(error) = writer.write_over(&frames, pace, Some(&session.quic)).await {
                 if matches!(error, StreamError::Stalled { .. }) {
                     let reason = format!("answers are not being read: {error} (stall_ms)");
-                    session.violated(Close::Overloaded, "stalled", &reason);
+                    session.close_for_violation(Close::Overloaded, "stalled", &reason);
                 }
                 return;
             }

@@ -12,16 +12,16 @@ use std::time::Duration;
 
 use crate::data::{DataDir, DataError};
 
-const FILE: &str = "running";
+const HISTORY_FILE: &str = "running";
 /// The file that records when the node last stopped in order to be restarted.
-const RESTARTED: &str = "restarted";
+const RESTARTED_FILE: &str = "restarted";
 /// Crashes within this time count together.
 const CRASH_WINDOW: Duration = Duration::from_secs(600);
 
 /// Records a start at `now`, in ns since the Unix epoch. Returns whether earlier processes may have
 /// crashed on an unreadable file.
 pub(crate) fn begin(data: &DataDir, now: u64) -> bool {
-    let before = match data.read(&data.join(FILE)) {
+    let before = match data.read(&data.join(HISTORY_FILE)) {
         Ok(before) => before,
         Err(error) => {
             tracing::warn!(
@@ -36,7 +36,7 @@ pub(crate) fn begin(data: &DataDir, now: u64) -> bool {
     }
     let starts_after_crash = starts_after_crash(before.as_deref(), now);
     let lines: String = starts_after_crash.iter().map(|at| format!("{at}\n")).collect();
-    if let Err(error) = data.replace(&data.join(FILE), lines.as_bytes()) {
+    if let Err(error) = data.replace(&data.join(HISTORY_FILE), lines.as_bytes()) {
         tracing::warn!(%error, "cannot record this start in the data directory");
     }
     starts_after_crash.len() > 1
@@ -44,13 +44,13 @@ pub(crate) fn begin(data: &DataDir, now: u64) -> bool {
 
 /// Records a clean stop.
 pub(crate) fn end(data: &DataDir) -> Result<(), DataError> {
-    data.remove(FILE)
+    data.remove(HISTORY_FILE)
 }
 
 /// Whether the node may stop at `now` in order to be restarted. It may do so once in ten minutes,
 /// and only if it can record that.
 pub(crate) fn may_restart(data: &DataDir, now: u64) -> bool {
-    let path = data.join(RESTARTED);
+    let path = data.join(RESTARTED_FILE);
     let Ok(last) = data.read(&path) else { return false };
     let last = String::from_utf8_lossy(&last.unwrap_or_default()).trim().parse::<u64>();
     let is_recent = last.is_ok_and(|last| u128::from(now.abs_diff(last)) < CRASH_WINDOW.as_nanos());

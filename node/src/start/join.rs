@@ -91,7 +91,7 @@ pub(super) async fn join_until(
             return Ok(joined);
         }
 
-        let unjoined = attempt.unjoined();
+        let unjoined = attempt.round_failure();
         if attempt.is_final() || Instant::now() + JOIN_PAUSE >= deadline {
             return Err(unjoined);
         }
@@ -353,7 +353,7 @@ impl JoinAttempt<'_> {
     }
 
     /// Why this round has failed: the permanent refusal, or else the last few reasons.
-    fn unjoined(&self) -> JoinFailure {
+    fn round_failure(&self) -> JoinFailure {
         if let Some((refusal, code)) = self.refusal() {
             return JoinFailure { reason: refusal.reason.clone(), refused: Some(code) };
         }

@@ -16,7 +16,7 @@ use crate::{
     losses::{Losses, Owner},
 };
 
-const FILE: &str = "queues.json";
+const PENDING_HINTS_FILE: &str = "queues.json";
 
 #[derive(Serialize, Deserialize)]
 struct PendingHintsRecord {
@@ -34,11 +34,11 @@ pub(super) fn save(data: &DataDir, cluster: ClusterId, handoff: &Handoff) -> Res
         waiting.map(|(target, queue)| (target, queue.accepted)).collect();
     if !accepted.is_empty() {
         data.write_json(
-            FILE,
+            PENDING_HINTS_FILE,
             &PendingHintsRecord { cluster: format!("{:032x}", cluster.0), accepted },
         )
-    } else if data.read(&data.join(FILE))?.is_some() {
-        data.remove(FILE)
+    } else if data.read(&data.join(PENDING_HINTS_FILE))?.is_some() {
+        data.remove(PENDING_HINTS_FILE)
     } else {
         Ok(())
     }
@@ -46,7 +46,7 @@ pub(super) fn save(data: &DataDir, cluster: ClusterId, handoff: &Handoff) -> Res
 
 /// Notes a loss for each recorded queue that is missing, or was rolled back. This call blocks.
 pub(super) fn check(data: &DataDir, cluster: ClusterId, handoff: &Handoff, losses: &Losses) {
-    let Ok(Some(record)) = data.read_json::<PendingHintsRecord>(FILE) else { return };
+    let Ok(Some(record)) = data.read_json::<PendingHintsRecord>(PENDING_HINTS_FILE) else { return };
     let is_own = record.cluster == format!("{:032x}", cluster.0);
     let mut lost = record.accepted;
     let found = handoff.stats();
@@ -64,7 +64,7 @@ pub(super) fn check(data: &DataDir, cluster: ClusterId, handoff: &Handoff, losse
     // After a loss the record stays, because the node may crash before it has marked that loss, and
     // the next start must then find it again.
     if lost.is_empty()
-        && let Err(error) = data.remove(FILE)
+        && let Err(error) = data.remove(PENDING_HINTS_FILE)
     {
         tracing::warn!(%error, "cannot remove the file that lists the hint queues of the last stop");
     }

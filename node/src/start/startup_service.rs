@@ -42,7 +42,7 @@ const RETRY_MS: u32 = 300;
 pub(super) struct StartupService {
     dialer: Arc<Dialer>,
     /// Whether the node is in no cluster.
-    outside: AtomicBool,
+    has_no_cluster: AtomicBool,
     node: OnceLock<NodeService>,
     open: watch::Sender<bool>,
     /// The address of a member that has looked for this node.
@@ -50,12 +50,12 @@ pub(super) struct StartupService {
 }
 
 impl StartupService {
-    /// Creates the service of a node that has no cluster yet (`outside`), or of a member that is
+    /// Creates the service of a node that has no cluster yet (`has_no_cluster`), or of a member that is
     /// not open yet.
-    pub(super) fn new(dialer: Arc<Dialer>, outside: bool) -> Self {
+    pub(super) fn new(dialer: Arc<Dialer>, has_no_cluster: bool) -> Self {
         Self {
             dialer,
-            outside: AtomicBool::new(outside),
+            has_no_cluster: AtomicBool::new(has_no_cluster),
             node: OnceLock::new(),
             open: watch::Sender::new(false),
             sought_by: watch::Sender::new(None),
@@ -64,7 +64,7 @@ impl StartupService {
 
     /// Records that the node has a cluster and will open soon.
     pub(super) fn enter(&self) {
-        self.outside.store(false, Ordering::Release);
+        self.has_no_cluster.store(false, Ordering::Release);
     }
 
     /// Passes all requests to the service from now on.
@@ -92,8 +92,8 @@ impl StartupService {
 
     /// Decides on a peer's `Hello` before the node is open. The error is the reason for a refusal.
     async fn admit(&self, who: &Identity, hello: &Hello, addr: SocketAddr) -> Result<(), String> {
-        let outside = self.outside.load(Ordering::Acquire);
-        if outside && who.is_node() {
+        let has_no_cluster = self.has_no_cluster.load(Ordering::Acquire);
+        if has_no_cluster && who.is_node() {
             if hello.cluster == ClusterId(0) {
                 return Ok(());
             }
@@ -114,8 +114,12 @@ impl StartupService {
         if timeout(OPEN_TIMEOUT, open.wait_for(|open| *open)).await.is_ok() {
             return Ok(());
         }
-        Err(if outside { "this node waits to join a cluster" } else { "this node is starting" }
-            .to_owned())
+        Err(if has_no_cluster {
+            "this node waits to join a cluster"
+        } else {
+            "this node is starting"
+        }
+        .to_owned())
     }
 
     /// Refuses every other process while a member is not open, because the greeting would say that
@@ -123,7 +127,7 @@ impl StartupService {
     fn admit_early(&self, peer: &Peer) -> Result<(), String> {
         let own = self.dialer.introduction().start;
         let is_own = peer.introduction.as_ref().is_some_and(|theirs| theirs.start == own);
-        if is_own || self.outside.load(Ordering::Acquire) {
+        if is_own || self.has_no_cluster.load(Ordering::Acquire) {
             return Ok(());
         }
         Err("this node is starting".to_owned())
@@ -132,8 +136,9 @@ impl StartupService {
 
 impl Service for StartupService {
     fn greeting(&self) -> Greeting {
-        let outside = || Greeting { minor: self.dialer.local().minor, ..Greeting::default() };
-        self.node.get().map_or_else(outside, Service::greeting)
+        let default_greeting =
+            || Greeting { minor: self.dialer.local().minor, ..Greeting::default() };
+        self.node.get().map_or_else(default_greeting, Service::greeting)
     }
 
     fn introduction(&self) -> Arc<Introduction> {

@@ -39,7 +39,7 @@ impl Node {
         let cx = &self.services.cx;
         wait_for("another leader", cx.meta.hand_over()).await;
         wait_for("running requests", self.server.shutdown()).await;
-        contact::farewell(&services.membership).await;
+        contact::send_final_contact(&services.membership).await;
 
         cx.cancel.cancel();
         cx.tasks.close();

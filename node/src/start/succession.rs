@@ -13,7 +13,7 @@ use super::{StartError, salvage};
 use crate::{
     data::{DataDir, NodeIdentity},
     disk::{self, SystemDisk},
-    members::succession::FORMER,
+    members::succession::FORMER_META_DIR,
     meta::{Meta, Stored},
 };
 
@@ -41,7 +41,7 @@ pub(super) fn begin(data: &DataDir, identity: &mut NodeIdentity) -> Result<(), S
         identity.take_next_instance();
         identity.succession = None;
     } else if !succession.recovers {
-        let aside = data.join(FORMER).join(format!("{:032x}-{}", former.0, identity.node));
+        let aside = data.join(FORMER_META_DIR).join(format!("{:032x}-{}", former.0, identity.node));
         put_aside(&data.join("meta"), &aside).map_err(|source| data.failed(source))?;
         identity.succession = None;
     }

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::{context::NodeContext, shard::ShardStore};
 
 /// The minor version that introduced the checksum of a shard's tables.
-const MINOR: u16 = 3;
+const TABLE_CHECKSUM_MINOR: u16 = 3;
 /// The pause before each round. After a start, comparing replicas comes first.
 const ROUND_PAUSE: Duration = Duration::from_secs(10);
 
@@ -20,7 +20,7 @@ const ROUND_PAUSE: Duration = Duration::from_secs(10);
 pub(crate) async fn keep(cx: Arc<NodeContext>, shards: ShardStore) {
     loop {
         sleep(ROUND_PAUSE).await;
-        let migrate = cx.meta.all_speak(&cx.routing.current().map, MINOR);
+        let migrate = cx.meta.all_speak(&cx.routing.current().map, TABLE_CHECKSUM_MINOR);
         for shard in shards.unverified(migrate) {
             if let Err(error) = shards.certify(shard, migrate).await {
                 tracing::warn!(%shard, %error, "the shard could not be verified");

@@ -38,7 +38,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const ANSWER_BYTES: usize = 1024;
 
 /// The last truncation of a group, if it failed because the group had points up to its end.
-fn kept(group: &Group) -> Option<&Truncation> {
+fn failed_truncation(group: &Group) -> Option<&Truncation> {
     group.truncation.as_ref().filter(|last| last.state == TruncationState::Kept)
 }
 
@@ -65,7 +65,7 @@ pub(super) async fn fold_deleted(cx: &NodeContext, shards: &ShardStore, shard: S
 /// Whether a group could not end because of its last point, and another attempt would probably fail
 /// too.
 pub(super) async fn is_still_held(cx: &NodeContext, shards: &ShardStore, group: &Group) -> bool {
-    let Some(last) = kept(group) else { return false };
+    let Some(last) = failed_truncation(group) else { return false };
     let map = cx.meta.map();
     let point = group.end.saturating_sub(1);
     // Only an attempt reveals hints, and times that nodes of earlier releases remember. The pauses
@@ -176,7 +176,7 @@ impl HeldGroupNotice {
         } else {
             // This node does not know the series, so any deletion that it suggested could cover
             // other data.
-            let last = kept(group)?.highest.filter(|time| *time >= from)?;
+            let last = failed_truncation(group)?.highest.filter(|time| *time >= from)?;
             holder = format!("a member has reported a point or a hint at {}", date(last));
             let options = format!("{} --from {}", shell::option("--rp", &policy.name), date(last));
             advice = format!(

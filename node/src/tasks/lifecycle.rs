@@ -38,7 +38,7 @@ pub(crate) async fn expire(cx: Arc<NodeContext>) {
             // The clocks are read again, so that a clock that was corrected since deletes nothing.
             cx.read_clocks(Duration::ZERO).await;
             if cx.clocks.trusted().is_some_and(is_over) {
-                ask(&cx, Change::ExpireGroups { grace_ns }).await;
+                propose_change(&cx, Change::ExpireGroups { grace_ns }).await;
             }
         }
 
@@ -48,7 +48,7 @@ pub(crate) async fn expire(cx: Arc<NodeContext>) {
         let keep_ns = cx.config.tombstone_keep_ns().max(least_ns);
         let is_old = |now| has_old_tombstones(&cx.meta.map(), now, keep_ns);
         if cx.meta.role() == RaftRole::Leader && cx.clocks.trusted().is_some_and(is_old) {
-            ask(&cx, Change::PruneTombstones { keep_ns }).await;
+            propose_change(&cx, Change::PruneTombstones { keep_ns }).await;
         }
     }
 }
@@ -63,13 +63,13 @@ pub(crate) async fn precreate(cx: Arc<NodeContext>, shards: ShardStore) {
         let lead = cx.config.precreate_lead_ns();
         let wanted = groups_to_precreate(&cx.meta.map(), cx.node, &written, now, lead);
         if !wanted.is_empty() {
-            ask(&cx, Change::PrecreateGroups { wanted }).await;
+            propose_change(&cx, Change::PrecreateGroups { wanted }).await;
         }
     }
 }
 
 /// Proposes a change. The next tick retries after a failure.
-async fn ask(cx: &NodeContext, change: Change) {
+async fn propose_change(cx: &NodeContext, change: Change) {
     if let Err(failure) = proposals::propose(cx, change, TIMEOUT_MS).await {
         let code = failure.code;
         let detail = failure.detail;

@@ -9,7 +9,7 @@ use quorate_protocol::message::Notice;
 
 /// The log target of notices. Operators filter and alert by this released name, so it must not
 /// change.
-const TARGET: &str = "quorate_node::service::health::notices";
+const LOG_TARGET: &str = "quorate_node::service::health::notices";
 /// How often the node checks whether a notice has begun or ended.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -23,16 +23,16 @@ pub(crate) async fn watch(ticks: Ticks, present: impl Fn() -> Vec<Notice>) {
             present().into_iter().map(|notice| (notice.kind.clone(), notice)).collect();
         for (kind, notice) in now.iter().filter(|(kind, _)| !known.contains_key(*kind)) {
             if notice.stops {
-                tracing::error!(target: TARGET, kind, "{}", notice.detail);
+                tracing::error!(target: LOG_TARGET, kind, "{}", notice.detail);
             } else if notice.is_information() {
-                tracing::info!(target: TARGET, kind, "{}", notice.detail);
+                tracing::info!(target: LOG_TARGET, kind, "{}", notice.detail);
             } else {
-                tracing::warn!(target: TARGET, kind, "{}", notice.detail);
+                tracing::warn!(target: LOG_TARGET, kind, "{}", notice.detail);
             }
             gauge(notice).set(1.0);
         }
         for (kind, notice) in known.iter().filter(|(kind, _)| !now.contains_key(*kind)) {
-            tracing::info!(target: TARGET, kind, "this notice is resolved");
+            tracing::info!(target: LOG_TARGET, kind, "this notice is resolved");
             gauge(notice).set(0.0);
         }
         known = now;

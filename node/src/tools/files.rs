@@ -102,7 +102,7 @@ impl Files {
 }
 
 fn check_deletable(path: &Path) -> io::Result<()> {
-    const STICKY: u32 = 0o1000;
+    const STICKY_BIT: u32 = 0o1000;
     let parent = path.parent().unwrap_or(path);
     access(parent, Access::WRITE_OK | Access::EXEC_OK).map_err(|errno| at(parent)(errno.into()))?;
 
@@ -110,7 +110,7 @@ fn check_deletable(path: &Path) -> io::Result<()> {
     let around = fs::metadata(parent).map_err(at(parent))?;
     let found = fs::symlink_metadata(path).map_err(at(path))?;
     let me = geteuid().as_raw();
-    if around.mode() & STICKY != 0 && ![0, around.uid(), found.uid()].contains(&me) {
+    if around.mode() & STICKY_BIT != 0 && ![0, around.uid(), found.uid()].contains(&me) {
         return Err(at(path)(Errno::PERM.into()));
     }
     if found.is_dir() {

@@ -29,10 +29,10 @@ use crate::{
     },
 };
 
-const IDENTITY: &str = "identity.json";
-const LOCK: &str = "LOCK";
-const RESERVE: &str = "reserve";
-const QUARANTINE: &str = "quarantine";
+const IDENTITY_FILE: &str = "identity.json";
+const LOCK_FILE: &str = "LOCK";
+const RESERVE_FILE: &str = "reserve";
+const QUARANTINE_DIR: &str = "quarantine";
 
 /// The content of a data directory.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ impl Inventory {
     /// Locks and reads a data directory, which need not exist. It is refused while its node runs.
     pub fn take(data: &Path) -> Result<Self, DataError> {
         let failed = |source| DataError::Io { path: data.to_owned(), source };
-        let lock = match File::open(data.join(LOCK)) {
+        let lock = match File::open(data.join(LOCK_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             file => {
                 let lock =
@@ -69,13 +69,14 @@ impl Inventory {
 
         // Names such as `version` prove nothing in a directory that no node has opened.
         let was_used =
-            [LOCK, IDENTITY, "meta/data.mdb"].iter().any(|name| data.join(name).exists());
+            [LOCK_FILE, IDENTITY_FILE, "meta/data.mdb"].iter().any(|name| data.join(name).exists());
         let rule = |path: &Path| match owner(path) {
             Owner::Quorate if !was_used => Owner::Other,
             owner => owner,
         };
         let mut files = Files::sort(data, &rule).map_err(failed)?;
-        let is_last = |path: &mut PathBuf| path.ends_with(LOCK) || path.ends_with(IDENTITY);
+        let is_last =
+            |path: &mut PathBuf| path.ends_with(LOCK_FILE) || path.ends_with(IDENTITY_FILE);
         let last = files.own.extract_if(.., is_last).collect();
 
         Ok(Self {
@@ -104,7 +105,7 @@ impl Inventory {
     /// Whether the node of a data directory has left its cluster.
     #[must_use]
     pub fn left(data: &Path) -> bool {
-        let bytes = fs::read(data.join(IDENTITY)).unwrap_or_default();
+        let bytes = fs::read(data.join(IDENTITY_FILE)).unwrap_or_default();
         checksummed_json::decode(&bytes).is_ok_and(|identity: NodeIdentity| identity.left)
     }
 
@@ -118,9 +119,9 @@ impl Inventory {
 /// The owner of an entry at the top of a data directory.
 fn owner(path: &Path) -> Owner {
     match final_name(path) {
-        LOCK | IDENTITY | "version" | "reset.key" | "running" | "restarted" | "compared"
-        | "members.json" | "time" | "bounds" | "queues.json" | "handover" | PLACE_FILE
-        | RELEASE_FILE | TWIN_FILE => Owner::Quorate,
+        LOCK_FILE | IDENTITY_FILE | "version" | "reset.key" | "running" | "restarted"
+        | "compared" | "members.json" | "time" | "bounds" | "queues.json" | "handover"
+        | PLACE_FILE | RELEASE_FILE | TWIN_FILE => Owner::Quorate,
         "meta" | "meta.damaged" => Owner::Mixed(of_environment),
         "former" => Owner::Mixed(|path| match final_name(path).split_once('-') {
             Some((cluster, _)) if u128::from_str_radix(cluster, 16).is_ok() => {
@@ -136,11 +137,11 @@ fn owner(path: &Path) -> Owner {
         "shards" => Owner::Mixed(|path| match is_of_a_shard(path) {
             true if path.is_file() => Owner::Quorate,
             true => Owner::Mixed(of_shard),
-            false if final_name(path) == RESERVE => Owner::Mixed(of_reserve),
+            false if final_name(path) == RESERVE_FILE => Owner::Mixed(of_reserve),
             false => Owner::Other,
         }),
         "stored" => Owner::Mixed(|entry| match final_name(entry) {
-            RESERVE => Owner::Mixed(of_reserve),
+            RESERVE_FILE => Owner::Mixed(of_reserve),
             name => {
                 Owner::own_if(entry.is_file() && (is_of_a_shard(entry) || name == "verification"))
             }
@@ -165,7 +166,7 @@ fn of_reserve(path: &Path) -> Owner {
 /// The owner of an entry of the journal, of a queue of hints, or of their quarantines.
 fn of_segments(path: &Path) -> Owner {
     let file = final_name(path);
-    if file == QUARANTINE {
+    if file == QUARANTINE_DIR {
         return Owner::Mixed(of_segments);
     }
     // A word may stand before the name of a segment, and an offset behind it.
@@ -178,7 +179,7 @@ fn of_shard(path: &Path) -> Owner {
         "format" | "summary" => Owner::Quorate,
         "dense" => Owner::Mixed(of_shard),
         // The reason for each copy is written before it.
-        QUARANTINE => Owner::Mixed(|path| {
+        QUARANTINE_DIR => Owner::Mixed(|path| {
             let file = final_name(path);
             let is_reason = Path::new(file).extension().is_some_and(|extension| extension == "why");
             Owner::own_if(is_reason || path.with_file_name(format!("{file}.why")).exists())
@@ -240,7 +241,7 @@ fn journal_has_records(directory: &Path) -> io::Result<bool> {
             return Ok(true);
         }
     }
-    Ok(!entries(&directory.join(QUARANTINE))?.is_empty())
+    Ok(!entries(&directory.join(QUARANTINE_DIR))?.is_empty())
 }
 
 fn has_hints(directory: &Path) -> io::Result<bool> {

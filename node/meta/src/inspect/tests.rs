@@ -55,8 +55,8 @@ fn commit(store: &MetaStore, round: u64) {
             store.log.put(txn, &index, &seal("log entry", &entry)?)?;
         }
         store.log.delete_range(txn, &(..round / 50 * 450))?;
-        store.put(txn, IDENTITY, &MetaIdentity { node: NodeId(1), complete: true })?;
-        store.put(txn, VOTE, &TermVote::new(round, 1))?;
+        store.put(txn, IDENTITY_KEY, &MetaIdentity { node: NodeId(1), complete: true })?;
+        store.put(txn, VOTE_KEY, &TermVote::new(round, 1))?;
         rows::replace(store, txn, &map)
     });
     written.unwrap();

@@ -23,9 +23,9 @@ use super::{
 };
 
 /// A limit is reported once this percentage of it is used.
-const PERCENT: u128 = 80;
+const WARNING_PERCENT: u128 = 80;
 
-const UPGRADE: &str = "upgrade every node, which raises the limit";
+const UPGRADE_ADVICE: &str = "upgrade every node, which raises the limit";
 const DROP_NAMES: &str = "remove those that you do not need with DROP MEASUREMENT";
 
 /// The limits that are nearly reached. Each has the kind of its notice (a warning for operators),
@@ -42,12 +42,12 @@ impl NearlyFull {
         let fields = if all_speak(Change::AllowManyFields.minor()) {
             (MAX_FIELDS, "remove those that you do not need with 'quorate drop-field'")
         } else {
-            (MAX_FIELDS_AT_FIRST, UPGRADE)
+            (MAX_FIELDS_AT_FIRST, UPGRADE_ADVICE)
         };
         let measurements = if all_speak(Change::AllowManyMeasurements.minor()) {
             (MAX_MEASUREMENTS, DROP_NAMES)
         } else {
-            (MAX_MEASUREMENTS_AT_FIRST, UPGRADE)
+            (MAX_MEASUREMENTS_AT_FIRST, UPGRADE_ADVICE)
         };
         for database in &map.databases {
             found.check_database(map, database, measurements, fields);
@@ -74,7 +74,7 @@ impl NearlyFull {
         what: impl FnOnce() -> String,
     ) {
         let percent = used as u128 * 100 / most.max(1) as u128;
-        if percent >= PERCENT
+        if percent >= WARNING_PERCENT
             && !self
                 .0
                 .iter()
@@ -91,7 +91,7 @@ impl NearlyFull {
         let (rules, way_out) = if are_shared {
             (DeletionRules::Shared, deletions::way_out(map))
         } else {
-            (DeletionRules::First, UPGRADE.to_owned())
+            (DeletionRules::First, UPGRADE_ADVICE.to_owned())
         };
         let heaviest = map.deletions.iter().map(|set| set.shared_weight()).max().unwrap_or(0);
         for (keeper, (used, most)) in [

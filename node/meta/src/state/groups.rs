@@ -53,7 +53,7 @@ pub(super) fn create_within(
     asked: &[(i64, (i64, i64))],
 ) -> Result<Outcome, ChangeRefusal> {
     let known = map.policies().find(|known| known.id == policy).ok_or_else(unknown)?;
-    let missing = missing(known, asked)?;
+    let missing = missing_group_bounds(known, asked)?;
     if missing.is_empty() {
         return Ok(Outcome::Done);
     }
@@ -114,7 +114,7 @@ pub(super) fn expire(
         let over = |group: &&Arc<Group>| is_over(policy, group);
         let over: Vec<GroupId> = policy.groups.iter().filter(over).map(|group| group.id).collect();
         for group in over {
-            bury(policy, group, now_ns, DeleteReason::Expired);
+            replace_with_tombstone(policy, group, now_ns, DeleteReason::Expired);
         }
     }
     Ok(Outcome::Done)
@@ -131,13 +131,18 @@ pub(super) fn delete(
     }
     let policy = map.group(group).map(|(policy, _)| policy.id);
     if let Some(policy) = policy.and_then(|id| map.policy_mut(id)) {
-        bury(policy, group, now_ns, DeleteReason::Asked);
+        replace_with_tombstone(policy, group, now_ns, DeleteReason::Asked);
     }
     Ok(Outcome::Done)
 }
 
 /// Takes a live group out of its policy and leaves a tombstone.
-pub(super) fn bury(policy: &mut Policy, group: GroupId, now_ns: u64, reason: DeleteReason) {
+pub(super) fn replace_with_tombstone(
+    policy: &mut Policy,
+    group: GroupId,
+    now_ns: u64,
+    reason: DeleteReason,
+) {
     let Some(at) = policy.groups.iter().position(|live| live.id == group) else { return };
     let gone = policy.groups.remove(at);
     policy.deleted.push(Tombstone {
@@ -169,7 +174,10 @@ pub(super) fn prune(
 }
 
 /// Bounds of the groups that are needed so that each time has one, in the order of the times.
-fn missing(policy: &Policy, asked: &[(i64, (i64, i64))]) -> Result<Vec<(i64, i64)>, ChangeRefusal> {
+fn missing_group_bounds(
+    policy: &Policy,
+    asked: &[(i64, (i64, i64))],
+) -> Result<Vec<(i64, i64)>, ChangeRefusal> {
     let mut wanted: Vec<(i64, i64)> = Vec::new();
     for (time, bounds) in asked {
         let inside = |(start, end): &(i64, i64)| start <= time && time < end;

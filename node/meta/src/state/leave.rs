@@ -34,16 +34,16 @@ const MAX_NAMED_SHARDS: usize = 8;
 /// the owner only if some shard is already recorded as not fully replicated.
 pub(super) fn leave_uncounted(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, ChangeRefusal> {
     let counts = !map.not_whole.is_empty();
-    go(map, id, counts)
+    remove_member(map, id, counts)
 }
 
 pub(super) fn leave(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, ChangeRefusal> {
-    go(map, id, true)
+    remove_member(map, id, true)
 }
 
 /// Removes a member. With `counts`, each of its shards begins a new epoch and counts the lost
 /// owner.
-fn go(map: &mut ClusterMap, id: NodeId, counts: bool) -> Result<Outcome, ChangeRefusal> {
+fn remove_member(map: &mut ClusterMap, id: NodeId, counts: bool) -> Result<Outcome, ChangeRefusal> {
     match map.node(id) {
         None => return Err(not_found(id)),
         Some(node) if !node.is_member() => return Ok(Outcome::Done),
@@ -57,7 +57,7 @@ fn go(map: &mut ClusterMap, id: NodeId, counts: bool) -> Result<Outcome, ChangeR
         return Err(refuse(Code::Invalid, sole_owner(map, id, &only)));
     }
     if counts {
-        spare(map, id)?;
+        check_removable(map, id)?;
     }
     keep_a_voter(map, id)?;
 
@@ -90,7 +90,7 @@ fn go(map: &mut ClusterMap, id: NodeId, counts: bool) -> Result<Outcome, ChangeR
 
 /// Refuses if a shard could lose acknowledged writes without this member, because the shard is not
 /// fully replicated.
-fn spare(map: &ClusterMap, id: NodeId) -> Result<(), ChangeRefusal> {
+fn check_removable(map: &ClusterMap, id: NodeId) -> Result<(), ChangeRefusal> {
     let needs = |place: &ShardPlace<'_>| {
         place.shard.owners.contains(&id) && !map.can_spare(place.shard, id)
     };

@@ -24,7 +24,7 @@ use super::whole;
 /// Begins moves. A move is skipped if it was planned in another epoch, if its shard is moving
 /// already, or if its nodes do not fit the shard's owners.
 pub(super) fn begin(map: &mut ClusterMap, at_ns: u64, moves: &[NewMove]) -> Outcome {
-    let shards = live(map, moves.iter().map(|new| new.shard));
+    let shards = live_shards(map, moves.iter().map(|new| new.shard));
     let mut changes = Vec::new();
     for &NewMove { shard, epoch, from, to, reason, counts_at_once } in moves {
         let Some(known) = shards.get(&shard).filter(|known| known.epoch == epoch) else { continue };
@@ -53,7 +53,7 @@ pub(super) fn count(
     at_ns: u64,
     filled: &[(ShardId, Epoch, NodeId)],
 ) -> Outcome {
-    let shards = live(map, filled.iter().map(|(shard, ..)| *shard));
+    let shards = live_shards(map, filled.iter().map(|(shard, ..)| *shard));
     let mut changes = Vec::new();
     for &(shard, epoch, node) in filled {
         let Some(known) = shards.get(&shard).filter(|known| known.epoch == epoch) else { continue };
@@ -70,7 +70,7 @@ pub(super) fn count(
 /// owner again, if the shard can spare it. A move that is `Releasing` cannot be undone.
 pub(super) fn cancel(map: &mut ClusterMap, at_ns: u64, shards: &[ShardId]) -> Outcome {
     let mut changes = Vec::new();
-    for (id, shard) in live(map, shards.iter().copied()) {
+    for (id, shard) in live_shards(map, shards.iter().copied()) {
         match map.move_of(id).copied() {
             Some(Move { step: MoveStep::Filling, .. }) => end(map, id),
             Some(known @ Move { step: MoveStep::Counting, to, .. }) => {
@@ -89,7 +89,7 @@ pub(super) fn advance(map: &mut ClusterMap, at_ns: u64, shards: &[ShardId], agre
     let moving: Vec<ShardId> =
         shards.iter().copied().filter(|id| map.move_of(*id).is_some()).collect();
     let mut changes = Vec::new();
-    for (id, shard) in live(map, moving) {
+    for (id, shard) in live_shards(map, moving) {
         let Some(&known) = map.move_of(id) else { continue };
         match (known.step, known.from) {
             (MoveStep::Releasing, Some(from)) if !agreed.contains(&from) => {
@@ -152,7 +152,7 @@ fn change_owners(map: &mut ClusterMap, changes: Vec<NextReplicas>) -> Outcome {
 /// Updates the moves after `new` has replaced the lost owner `old`. It takes that node's place in
 /// the moves that are `Counting`. A move from `old` that is still `Filling` ends.
 pub(super) fn hand_over(map: &mut ClusterMap, old: NodeId, new: NodeId) {
-    for known in copies(map) {
+    for known in cloned_moves(map) {
         let swap = |node: Option<NodeId>| node.map(|node| if node == old { new } else { node });
         match known.step {
             MoveStep::Counting => {
@@ -175,8 +175,8 @@ pub(super) fn distrust(map: &mut ClusterMap, shard: ShardId) {
 /// Ends the moves that cannot go on, because their shard is gone, or their node has left or was
 /// made an owner otherwise.
 pub(super) fn forget_impossible(map: &mut ClusterMap) {
-    let shards = live(map, map.moves.iter().map(|known| known.shard));
-    for known in copies(map) {
+    let shards = live_shards(map, map.moves.iter().map(|known| known.shard));
+    for known in cloned_moves(map) {
         let Some(shard) = shards.get(&known.shard) else {
             end(map, known.shard);
             continue;
@@ -198,12 +198,15 @@ pub(super) fn forget_impossible(map: &mut ClusterMap) {
 }
 
 /// A copy of the list of moves, so that the caller can change the map while it iterates.
-fn copies(map: &ClusterMap) -> Vec<Move> {
+fn cloned_moves(map: &ClusterMap) -> Vec<Move> {
     map.moves.iter().map(|known| **known).collect()
 }
 
 /// The shards with these ids that still exist.
-fn live(map: &ClusterMap, ids: impl IntoIterator<Item = ShardId>) -> BTreeMap<ShardId, Shard> {
+fn live_shards(
+    map: &ClusterMap,
+    ids: impl IntoIterator<Item = ShardId>,
+) -> BTreeMap<ShardId, Shard> {
     let mut ids: Vec<ShardId> = ids.into_iter().collect();
     if ids.is_empty() {
         return BTreeMap::new();

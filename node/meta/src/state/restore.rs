@@ -36,13 +36,13 @@ pub(super) fn apply(
 ) -> Result<Outcome, ChangeRefusal> {
     // The step works on a copy, so that a refusal half-way changes nothing.
     let mut next = map.clone();
-    let outcome = take(&mut next, index, at_ns, step)?;
+    let outcome = apply_step(&mut next, index, at_ns, step)?;
     *map = next;
     Ok(outcome)
 }
 
 /// Applies one step. After a refusal, the map may be half changed.
-fn take(
+fn apply_step(
     map: &mut ClusterMap,
     index: u64,
     at_ns: u64,

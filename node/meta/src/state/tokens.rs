@@ -78,7 +78,7 @@ pub(super) fn grant(
     for grant in &known.databases {
         token.set(grant.database, grant.access.without(token.all));
     }
-    allow(map, &mut token, databases)?;
+    add_database_rights(map, &mut token, databases)?;
     check_room(map, &token)?;
     if **known != token {
         map.tokens[at] = Arc::new(token);
@@ -114,12 +114,12 @@ fn token(map: &ClusterMap, at_ns: u64, request: &TokenRequest<'_>) -> Result<Tok
     if all.is_none() && databases.is_empty() {
         return Err(refuse(Code::Invalid, "the token would allow nothing"));
     }
-    allow(map, &mut token, databases)?;
+    add_database_rights(map, &mut token, databases)?;
     Ok(token)
 }
 
 /// Adds rights in single databases to a token.
-fn allow(
+fn add_database_rights(
     map: &ClusterMap,
     token: &mut Token,
     databases: &[(String, Access)],

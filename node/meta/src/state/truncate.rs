@@ -105,14 +105,20 @@ pub(super) fn consent(
 
     for (id, answer) in due {
         if let Some(policy) = map.policy_mut(id) {
-            take(policy, node, &answer, &members, now_ns);
+            record_consent(policy, node, &answer, &members, now_ns);
         }
     }
     Ok(Outcome::Done)
 }
 
 /// Records one answer. The answer of the last member decides the group's new end.
-fn take(policy: &mut Policy, node: NodeId, answer: &Consent, members: &[NodeId], now_ns: u64) {
+fn record_consent(
+    policy: &mut Policy,
+    node: NodeId,
+    answer: &Consent,
+    members: &[NodeId],
+    now_ns: u64,
+) {
     let Some(group) = policy.groups.iter_mut().find(|group| group.id == answer.group) else {
         return;
     };
@@ -132,7 +138,7 @@ fn take(policy: &mut Policy, node: NodeId, answer: &Consent, members: &[NodeId],
     let cut = truncation.at.max(behind);
     if cut <= group.start {
         let id = group.id;
-        groups::bury(policy, id, now_ns, DeleteReason::Emptied);
+        groups::replace_with_tombstone(policy, id, now_ns, DeleteReason::Emptied);
     } else if cut < group.end {
         group.end = cut;
         group.truncation = None;

@@ -42,7 +42,7 @@ pub(super) fn run(
     progress: &[Progress],
 ) -> Result<Outcome, ChangeRefusal> {
     check_free(map.runs.turn_at(at_ns), request.runner)?;
-    take(map, at_ns, request, progress)
+    store_turn(map, at_ns, request, progress)
 }
 
 /// Like `run`, but also stores the states of the queries and the cursors. A turn that ends
@@ -56,7 +56,7 @@ pub(super) fn checkpoint(
     cursors: Option<&[Cursor]>,
 ) -> Result<Outcome, ChangeRefusal> {
     check_free(map.runs.turn_at(at_ns).filter(|turn| turn.is_credible(at_ns)), request.runner)?;
-    take(map, at_ns, request, progress)?;
+    store_turn(map, at_ns, request, progress)?;
     let mut stored = Arc::clone(&map.checkpoint);
     let changed = Arc::make_mut(&mut stored);
     changed.runner = if request.for_ns == 0 { 0 } else { request.runner };
@@ -158,7 +158,7 @@ fn check_free(turn: Option<&Turn>, runner: u128) -> Result<(), ChangeRefusal> {
 }
 
 /// Validates the request, and stores the turn and the progress.
-fn take(
+fn store_turn(
     map: &mut ClusterMap,
     at_ns: u64,
     request: TurnRequest<'_>,

@@ -12,7 +12,7 @@ impl NodeServices {
     pub(crate) fn folds_notice(&self) -> Option<Notice> {
         let stalled = self.shards.stalled();
         let first = stalled.first()?;
-        let others = others(stalled.len());
+        let others = more_shards_suffix(stalled.len());
         // Writes are refused once the next one does not fit, so test with a typical size.
         let bytes = (self.cx.config.shard.fresh_bytes / 8).min(1 << 20);
         let refuses = self.shards.refuses(first.shard, bytes);
@@ -32,7 +32,7 @@ impl NodeServices {
     pub(crate) fn compactions_notice(&self) -> Option<Notice> {
         let failed = self.shards.failed_compactions();
         let (shard, cause) = failed.first()?;
-        let others = others(failed.len());
+        let others = more_shards_suffix(failed.len());
         let detail = format!(
             "shard {shard}{others} cannot be compacted: {cause}. Its stored data is unchanged and can be read, and the node \
              keeps trying"
@@ -43,7 +43,7 @@ impl NodeServices {
     pub(crate) fn purges_notice(&self) -> Option<Notice> {
         let failed = self.shards.failed_purges();
         let (shard, cause) = failed.first()?;
-        let others = others(failed.len());
+        let others = more_shards_suffix(failed.len());
         let detail = format!(
             "deleted values stay in the file of shard {shard}{others}, though reads do not show \
              them: {cause}. The node keeps trying, and needs free space for the shard's remaining \
@@ -60,7 +60,7 @@ impl NodeServices {
             snapshot.shard(*shard).is_some_and(|at| self.shards.has_strays(*shard, at.end))
         });
         let shard = shards.first()?;
-        let others = others(shards.len());
+        let others = more_shards_suffix(shards.len());
         let detail = format!(
             "shard {shard}{others} holds points after the end of its shard group, which this node \
              is moving. That needs a quorum of replicas, and space for a copy of the shard: start \
@@ -71,6 +71,6 @@ impl NodeServices {
 }
 
 /// The suffix for a message that names only the first of `shards` shards.
-fn others(shards: usize) -> String {
+fn more_shards_suffix(shards: usize) -> String {
     if shards > 1 { format!(" (and {})", counted(shards - 1, "more shard")) } else { String::new() }
 }

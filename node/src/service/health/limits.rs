@@ -106,26 +106,32 @@ impl NodeServices {
     }
 
     fn check_connections(&self, server: &ServerLimits, found: &mut NearlyFull) {
-        const KIND: &str = "limit_connections";
+        const NOTICE_KIND: &str = "limit_connections";
         let counts = server.count_connections();
         let config = &self.cx.config;
 
         let remedy = "let applications write through gateways, or raise max_connections in \
                       [transport] on all nodes";
         let limit = (config.transport.max_connections as usize, remedy);
-        found.check(KIND, counts.all as usize, limit, || "connections of this node".to_owned());
+        found.check(NOTICE_KIND, counts.all as usize, limit, || {
+            "connections of this node".to_owned()
+        });
 
         if let Some((address, count)) = counts.fullest_address {
             let remedy = "raise address_connections in [limits] on all nodes";
             let limit = (config.limits.address_connections as usize, remedy);
-            found.check(KIND, count as usize, limit, || format!("connections from {address}"));
+            found.check(NOTICE_KIND, count as usize, limit, || {
+                format!("connections from {address}")
+            });
         }
 
         if let Some((name, count)) = counts.fullest_certificate {
             let remedy = "give the programs certificates of their own, or raise peer_connections \
                           in [limits] on all nodes";
             let limit = (config.limits.peer_connections as usize, remedy);
-            found.check(KIND, count, limit, || format!("connections with the certificate {name}"));
+            found.check(NOTICE_KIND, count, limit, || {
+                format!("connections with the certificate {name}")
+            });
         }
     }
 

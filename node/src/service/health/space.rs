@@ -72,17 +72,17 @@ impl NodeServices {
     }
 
     fn space_remedy(&self) -> String {
-        const LOCAL: &str = "free some space there, or expire old data with \
+        const FREE_SPACE_ADVICE: &str = "free some space there, or expire old data with \
              'quorate rp alter DB POLICY --retention D'";
         let map = self.cx.meta.map();
         if map.is_nearly_full(self.cx.node) && map.nodes_with_room().next().is_some() {
             format!(
                 "new shard groups avoid this node, and 'quorate node-ctl rebalance' moves shards \
-                 to nodes with free space; or {LOCAL}{}",
+                 to nodes with free space; or {FREE_SPACE_ADVICE}{}",
                 self.blocked_group_end(&map).unwrap_or_default()
             )
         } else {
-            format!("add a node, {LOCAL}")
+            format!("add a node, {FREE_SPACE_ADVICE}")
         }
     }
 }

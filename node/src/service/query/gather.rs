@@ -30,7 +30,7 @@ use crate::{
 /// The shards that one thread reads in one go, and that share a frame.
 const SHARDS_PER_FRAME: usize = 32;
 /// The threads that read for one request.
-const THREADS: usize = 2;
+const THREADS_PER_REQUEST: usize = 2;
 /// A compiled condition of up to this size needs no memory lease.
 const UNLEASED_BYTES: usize = 16 << 10;
 
@@ -126,7 +126,7 @@ impl NodeServices {
         let frames: Vec<_> =
             shards.chunks(shards_per_frame).map(|chunk| self.sections(&checked, chunk)).collect();
         let mut left = frames.len();
-        let mut frames = stream::iter(frames).buffered(THREADS);
+        let mut frames = stream::iter(frames).buffered(THREADS_PER_REQUEST);
         while let Some((mut payload, _lease)) = frames.next().await {
             left -= 1;
             if left == 0 {

@@ -92,14 +92,14 @@ pub(super) trait PageEntry {
 /// not sent yet, and tracks how many more bytes and rows the request allows.
 pub(super) struct PageBuilder {
     /// The full frames, each with the number of its entries.
-    full: Vec<(u32, Bytes)>,
+    full_frames: Vec<(u32, Bytes)>,
     /// The number of entries in the frame that is being filled. The next field is that frame's
     /// payload.
     entries: u32,
     payload: BytesMut,
     scratch: Vec<u8>,
     /// The payload bytes that may still be added before no new series may begin.
-    left: usize,
+    bytes_left: usize,
     /// The number of rows that may still be added before the request's limit is reached.
     rows: usize,
     /// The series key of the last entry that was added. The next field is the time of that entry's
@@ -120,11 +120,11 @@ impl PageBuilder {
     /// payload bytes, and at most `rows` rows. For both, 0 means no limit.
     pub(super) fn new(after: Option<Bytes>, limit: u32, rows: u32) -> Self {
         Self {
-            full: Vec::new(),
+            full_frames: Vec::new(),
             entries: 0,
             payload: BytesMut::new(),
             scratch: Vec::new(),
-            left: or_unlimited(limit),
+            bytes_left: or_unlimited(limit),
             rows: or_unlimited(rows),
             last: Bytes::new(),
             last_time: None,
@@ -170,7 +170,7 @@ impl PageBuilder {
             if self.is_rewound && !self.is_new(&mut entry) {
                 continue;
             }
-            if self.rows == 0 || !self.enters::<E>(entry.key()) {
+            if self.rows == 0 || !self.accepts_series::<E>(entry.key()) {
                 return Ok(Some(false));
             }
             self.rows -= entry.cut(self.rows);
@@ -182,7 +182,7 @@ impl PageBuilder {
         if self.rows == 0 {
             return Ok(Some(false));
         }
-        Ok((is_over || (E::FRAMING == Framing::Joined && self.left == 0)).then_some(is_over))
+        Ok((is_over || (E::FRAMING == Framing::Joined && self.bytes_left == 0)).then_some(is_over))
     }
 
     /// Ends an entry, which consists of the bytes appended since the last call. If the current
@@ -191,7 +191,7 @@ impl PageBuilder {
         self.entries += 1;
         if self.payload.len() >= FRAME_BYTES {
             let frame = self.seal();
-            self.full.push(frame);
+            self.full_frames.push(frame);
         }
     }
 
@@ -206,11 +206,11 @@ impl PageBuilder {
 
     /// Whether an entry of the series `key` may still be added. The current series is always
     /// continued, but a new series begins only if the page has bytes left.
-    fn enters<E: PageEntry>(&mut self, key: &Bytes) -> bool {
+    fn accepts_series<E: PageEntry>(&mut self, key: &Bytes) -> bool {
         if self.last == *key {
             return true;
         }
-        let enters = self.left > 0;
+        let enters = self.bytes_left > 0;
         if enters {
             let before = std::mem::replace(&mut self.last, key.clone());
             if E::FRAMING == Framing::Separate && !before.is_empty() {
@@ -227,7 +227,7 @@ impl PageBuilder {
         // block of rows or windows, which is split when it is large.
         self.payload.put_u32_le(piece.len() as u32);
         self.payload.put_slice(piece);
-        self.left = self.left.saturating_sub(4 + piece.len());
+        self.bytes_left = self.bytes_left.saturating_sub(4 + piece.len());
     }
 
     /// Appends the bytes that `encode` writes to the current frame, prefixed with their length.
@@ -251,7 +251,7 @@ impl PageBuilder {
     pub(super) fn frames<E: PageEntry>(&mut self, all: bool) -> Vec<(E::Answer, Bytes)> {
         let open = (all && !self.payload.is_empty()).then(|| self.seal());
         let mut frames = Vec::new();
-        for (entries, mut payload) in take(&mut self.full).into_iter().chain(open) {
+        for (entries, mut payload) in take(&mut self.full_frames).into_iter().chain(open) {
             while E::FRAMING == Framing::Joined && payload.len() > MAX_PAYLOAD {
                 frames.push((E::answer(entries, false), payload.split_to(MAX_PAYLOAD)));
             }

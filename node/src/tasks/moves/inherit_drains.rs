@@ -33,7 +33,7 @@ pub(crate) async fn run(cx: Arc<NodeContext>, membership: Arc<ClusterMembership>
         if cx.meta.role() != RaftRole::Leader {
             sleep(RETRY_PAUSE).await;
         }
-        if let Err(failure) = ask(&cx, &membership).await {
+        if let Err(failure) = propose_inherited_drains(&cx, &membership).await {
             tracing::debug!(why = failure.detail, "a drain was not passed on to a new id yet");
             sleep(RETRY_PAUSE).await;
         }
@@ -41,7 +41,10 @@ pub(crate) async fn run(cx: Arc<NodeContext>, membership: Arc<ClusterMembership>
 }
 
 /// Catches up with the map, and proposes each drain that a new id should continue.
-async fn ask(cx: &NodeContext, membership: &ClusterMembership) -> Result<(), Failure> {
+async fn propose_inherited_drains(
+    cx: &NodeContext,
+    membership: &ClusterMembership,
+) -> Result<(), Failure> {
     membership.catch_up(Instant::now() + ANSWER_TIMEOUT).await?;
     let map = cx.meta.map();
     for wish in cx.meta.inherited_drains(&map) {

@@ -43,7 +43,7 @@ const MOVES_PER_COMMAND: usize = 1_000;
 struct PlanCarryover {
     stuck_since: BTreeMap<ShardId, Instant>,
     /// See [`Plan::limit_rebalance`].
-    foreseen: Option<usize>,
+    rebalance_limit: Option<usize>,
 }
 
 /// Runs for as long as the node does.
@@ -84,14 +84,14 @@ async fn lead(
     carryover: &mut PlanCarryover,
 ) -> Result<(), Failure> {
     let loads = shared.loads(map, Instant::now() + ANSWER_TIMEOUT).await;
-    let left = carryover.foreseen;
+    let left = carryover.rebalance_limit;
     let decide = move |mut plan: Plan<'_>| {
         (plan.limit_rebalance(left), plan.next_moves(), plan.stuck_moves(), plan.has_balanced())
     };
     let (left, next, stuck, has_balanced) =
         shared.with_plan(Arc::clone(map), loads, decide).await?;
-    let PlanCarryover { stuck_since, foreseen } = carryover;
-    *foreseen = left;
+    let PlanCarryover { stuck_since, rebalance_limit } = carryover;
+    *rebalance_limit = left;
 
     // A move keeps its time only while it stays stuck.
     let since = |shard| (shard, stuck_since.get(&shard).copied().unwrap_or_else(Instant::now));
@@ -116,7 +116,7 @@ async fn lead(
     let next = shared.repairs.after_verification(map, next).await;
     for moves in after_fence(shared, map, next).await.chunks(MOVES_PER_COMMAND) {
         propose(&shared.cx, Change::BeginMoves { moves: moves.to_vec() }).await?;
-        *foreseen = foreseen.map(|left| left.saturating_sub(moves.len()));
+        *rebalance_limit = rebalance_limit.map(|left| left.saturating_sub(moves.len()));
         tracing::debug!(moves = moves.len(), "shards begin to move");
     }
 

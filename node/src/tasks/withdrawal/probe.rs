@@ -19,7 +19,7 @@ use crate::disk::Open;
 
 /// The name of the file in the data directory that a probe writes and syncs. It exists only during
 /// the probe.
-const FILE: &str = "probe";
+const PROBE_FILE: &str = "probe";
 /// The least pause between two probes.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A member that compares its disk with this node's sends `ReadVitals` repeatedly. A request
@@ -29,13 +29,13 @@ const COMPARISON_GAP: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct DiskSyncProbe {
-    wanted: Notify,
+    probe_requested: Notify,
     compared: Mutex<Option<Instant>>,
 }
 
 impl DiskSyncProbe {
     pub(super) fn request(&self) {
-        self.wanted.notify_one();
+        self.probe_requested.notify_one();
     }
 
     /// Requests a probe when another member begins to compare its disk's latency with this node's.
@@ -52,10 +52,10 @@ impl DiskSyncProbe {
 /// Probes on request, for as long as the node runs.
 pub(crate) async fn run(disk_health: Arc<DiskHealthMonitor>) {
     loop {
-        disk_health.probe.wanted.notified().await;
+        disk_health.probe.probe_requested.notified().await;
         disk_health.cx.disk.simulate_sync().await;
         let disk = disk_health.replicas.data.disk();
-        let path = disk_health.replicas.data.join(FILE);
+        let path = disk_health.replicas.data.join(PROBE_FILE);
         let probe = move || {
             let file = disk.open(&path, Open::Create)?;
             let synced = file.write_at(0, b"\n").and_then(|()| file.sync_data());
