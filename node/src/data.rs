@@ -62,7 +62,8 @@ pub enum DataError {
     Denied(PathBuf),
     /// The directory belongs to another node.
     #[error(
-        "data directory {path} belongs to node {found:?}, this certificate is for {expected:?}"
+        "data directory {path} belongs to node {found:?}, but the certificate is for node \
+         {expected:?}"
     )]
     OtherNode {
         /// The directory.
@@ -74,7 +75,8 @@ pub enum DataError {
     },
     /// The directory belongs to another cluster.
     #[error(
-        "data directory {path} belongs to cluster {found:?}, this certificate is of {expected:?}"
+        "data directory {path} belongs to cluster {found:?}, but the node's certificate is for \
+         cluster {expected:?}"
     )]
     OtherCluster {
         /// The directory.
@@ -95,7 +97,7 @@ pub enum DataError {
         store: PathBuf,
     },
     /// A later version has written the directory.
-    #[error("data directory {path} has format {found}, this version knows {FORMAT}")]
+    #[error("data directory {path} has format {found}, but this version supports format {FORMAT}")]
     NewerFormat {
         /// The directory.
         path: PathBuf,

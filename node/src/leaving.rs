@@ -122,7 +122,7 @@ pub(crate) async fn run(departure: Arc<NodeDeparture>) {
         }
         tracing::warn!(
             handed.pending,
-            "this node still has hints or repair marks: no running node accepts them; retrying"
+            "no running node accepts this node's remaining hints or repair marks; retrying"
         );
         sleep(POLL_INTERVAL).await;
     }

@@ -251,7 +251,7 @@ impl RepairService {
         reached.map_err(|code| {
             self.cx.failure(
                 code,
-                format!("this node has not received the metadata of index {index} yet"),
+                format!("this node has not received the metadata up to log index {index} yet"),
             )
         })?;
         self.replicas.fences.pass(index, || self.cx.routing.index()).await;
@@ -262,8 +262,8 @@ impl RepairService {
             return Err(self.cx.failure(Code::NotReady, detail));
         }
         if self.has_unreported_losses() {
-            let detail =
-                "this node has lost the files of some shards, and has not told the cluster yet";
+            let detail = "this node has lost the files of some shards, and has not \
+                          reported the loss to the cluster yet";
             return Err(self.cx.failure(Code::NotReady, detail));
         }
         Ok(Fenced {})

@@ -68,7 +68,7 @@ impl LocalReplicas {
         let replicas = Arc::clone(self);
         let work = move || replicas.ledger.save(&replicas.data, &replicas.shards);
         if let Ok(Err(error)) = self.executor.run(work).await {
-            tracing::debug!(%error, "cannot save the state of replica comparisons");
+            tracing::debug!(%error, "cannot save the anti-entropy state");
         }
     }
 }

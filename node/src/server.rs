@@ -277,7 +277,7 @@ async fn serve(
             session::run(quic, greeted, credentials, Arc::clone(&shared)).await;
         }
         Ok(Err(refused)) if refused.has_left() => {
-            tracing::debug!("{remote} left before it was served");
+            tracing::debug!("{remote} disconnected before its session began");
         }
         Ok(Err(refused)) => {
             refuse(refused.reason(), format_args!("{refused}"));

@@ -129,7 +129,7 @@ pub(crate) async fn save_trusted_time(cx: Arc<NodeContext>, data: Arc<DataDir>) 
             tracing::warn!(
                 %error,
                 help = "check the disk",
-                "cannot save the time by which data expires; retrying"
+                "cannot save the clock reading that retention uses; retrying"
             );
             sleep(60 * CLOCK_POLL_INTERVAL).await;
         }

@@ -370,7 +370,7 @@ fn deletions_and_the_texts_of_jobs_reach_their_limits_in_bytes() {
     let deletions = Count {
         what: "deletions",
         size: fit,
-        limit: Some((fit, "the database keeps 16 MiB of deletions")),
+        limit: Some((fit, "the database has reached its limit of 16 MiB of deletion records")),
         add: deletion,
         // The refusal suggests a wider deletion.
         remove: Some(|| Step::Delete(DeleteQuery::all("metrics").range(..1))),

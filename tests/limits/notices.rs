@@ -75,7 +75,7 @@ fn a_database_that_is_full_of_deletions_leaves_the_others_a_reserve() {
             delete("other", n, n + 1).await.unwrap();
         }
         let refusal = delete("other", 8, 9).await.unwrap_err().to_string();
-        assert!(refusal.contains("the cluster keeps 24 MiB"), "{refusal}");
+        assert!(refusal.contains("the cluster has reached its limit of 24 MiB"), "{refusal}");
 
         delete("metrics", 0, 17).await.unwrap();
         delete("other", 8, 9).await.unwrap();

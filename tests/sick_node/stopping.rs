@@ -34,7 +34,7 @@ use crate::gateway::{
 };
 
 const ONE: NodeId = NodeId(1);
-const CRASHED: &str = "crashed, or its stop was cut short";
+const CRASHED: &str = "crashed, or its shutdown was interrupted";
 
 /// A process whose calls can be made to hang.
 struct Patient {

@@ -142,8 +142,8 @@ pub enum StoreError {
     Directory(#[from] std::io::Error),
     /// A checksum or an invariant does not hold.
     #[error(
-        "the metadata has a corrupt {what}: restart the node, which restores it from the other \
-         members"
+        "the metadata has a corrupt {what}: restart the node to restore the metadata from the \
+         other members"
     )]
     Corrupt {
         /// Which record.

@@ -412,10 +412,14 @@ impl Meta {
             return silent.then_some("the last known leader no longer answers");
         }
         if self.has_resigned() {
-            return Some("this node has resigned as leader, and does not know its successor yet");
+            return Some(
+                "this node stepped down as metadata leader, and no new leader is known yet",
+            );
         }
         let answered = metrics.millis_since_quorum_ack.is_some_and(|ms| ms < silence_limit_ms);
-        (!answered).then_some("this node is the leader, but no majority answers it")
+        (!answered).then_some(
+            "this node is the metadata leader, but cannot reach a majority of the voting nodes",
+        )
     }
 
     /// Whether this node has led, or followed a leader, since it has started.

@@ -253,7 +253,7 @@ impl MetaStore {
                 if matches!(error, EnvError::Sync { .. })
                     && let Err(error) = self.env.reopen()
                 {
-                    tracing::debug!(%error, "the metadata environment could not be opened again");
+                    tracing::debug!(%error, "cannot reopen the metadata store's LMDB environment");
                 }
                 self.record_cache.renew(self);
                 Err(own.unwrap_or(error.into()))

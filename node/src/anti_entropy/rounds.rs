@@ -127,7 +127,7 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
                         %shard,
                         %owner,
                         reason,
-                        "another node did not repair its replica"
+                        "a repair request to another replica failed"
                     );
                 }
                 Err(error) => tracing::error!(
@@ -248,7 +248,7 @@ impl ComparisonScheduler {
                 return tracing::debug!(
                     %node,
                     %error,
-                    "another node did not list its recent writes"
+                    "cannot fetch the list of recent writes from another replica"
                 );
             }
         };

@@ -66,8 +66,8 @@ impl ClusterClock {
         let saved = data.read_json::<TrustedTimeState>(TRUSTED_TIME_FILE).unwrap_or_else(|error| {
             tracing::warn!(
                 %error,
-                "cannot read the saved time by which data expires; using the newest time in the \
-                 metadata"
+                "cannot read the saved clock reading that retention uses; using the newest time \
+                 in the metadata"
             );
             None
         });
@@ -78,7 +78,7 @@ impl ClusterClock {
                 tracing::warn!(
                     %error,
                     help = "check the disk",
-                    "cannot save the time by which data expires"
+                    "cannot save the clock reading that retention uses"
                 );
             }
             Some(trust)

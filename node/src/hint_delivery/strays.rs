@@ -63,7 +63,7 @@ async fn write(
     // The start of a group never changes, so a hint before it was never valid.
     let place =
         map.shard(record.shard).filter(|place| place.group.start <= batch.header().min_time);
-    let place = place.ok_or("a hint does not belong to its shard")?;
+    let place = place.ok_or("a hint does not match the shard that it is addressed to")?;
     let rows = batch.decode()?.into_rows().map(|(key, _, rows)| SeriesRows { key, rows }).collect();
     deliveries.membership.write_again(client, map, &place, rows).await
 }

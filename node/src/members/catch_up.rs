@@ -69,7 +69,7 @@ pub(crate) async fn run(membership: Arc<ClusterMembership>) {
         } else if is_confirmed(membership.cx.node, lead, &standings) {
             match membership.cx.meta.set_forgotten(false).await {
                 Ok(()) => {
-                    tracing::info!("this node has its metadata back, and votes again");
+                    tracing::info!("this node's metadata is restored, and the node votes again");
                     return membership.hold_elections();
                 }
                 Err(error) => {

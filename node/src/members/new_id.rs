@@ -93,7 +93,7 @@ async fn request_new_id(
         Ok(proposed) => match proposed.outcome {
             Outcome::Node(node) => Ok(node),
             Outcome::Refused { detail, .. } => Err(detail),
-            _ => Err("the cluster has answered without a new id".to_owned()),
+            _ => Err("the cluster's response contains no new node id".to_owned()),
         },
         Err(failure) if failure.detail.is_empty() => Err(failure.code.to_string()),
         Err(failure) => Err(failure.detail),

@@ -208,7 +208,7 @@ impl ClusterMembership {
 /// The state of a member's log, or the reason why it is unknown.
 async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> RaftLogReport {
     let Some(peer) = peer else {
-        return unanswered(node, "no connection to it was tried yet".to_owned());
+        return unanswered(node, "no connection to the node has been attempted yet".to_owned());
     };
     match reach(&peer, deadline).await {
         Ok(connection) => standing_of(&connection, deadline).await,
@@ -300,10 +300,7 @@ fn judge(standings: &[RaftLogReport], map: &ClusterMap) -> (NodeId, Option<Strin
         .clone()
         .max_by_key(|report| (report.rank(standings), report.applied, u64::MAX - report.node.0));
     let Some(newest) = newest else {
-        return (
-            NodeId(0),
-            Some("no member has reported the state of its metadata log".to_owned()),
-        );
+        return (NodeId(0), Some("no node has reported the state of its metadata log".to_owned()));
     };
 
     let refuse = |why: String| (newest.node, Some(why));

@@ -79,7 +79,7 @@ pub(crate) async fn watch(membership: Arc<ClusterMembership>) {
     while let Err(error) = delete_again(&membership).await {
         tracing::warn!(
             %error,
-            "cannot yet restore the deletions that only the lost nodes had recorded; retrying"
+            "cannot yet reapply deletions that are missing from the recovered metadata; retrying"
         );
         sleep(POLL_INTERVAL).await;
     }
@@ -97,13 +97,14 @@ pub(crate) async fn watch(membership: Arc<ClusterMembership>) {
             Ok(()) => {
                 tracing::info!(
                     shards = kept.len(),
-                    "rewrote the shards that only the lost nodes knew into the recovered cluster"
+                    "re-imported local shards that were missing from the recovered metadata"
                 )
             }
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "cannot yet rewrite the shards that only the lost nodes knew; retrying"
+                    "cannot yet re-import local shards that are missing from the recovered \
+                     metadata; retrying"
                 )
             }
         }
@@ -214,7 +215,10 @@ async fn delete_again(membership: &ClusterMembership) -> Result<(), WriterError>
             Outcome::Refused { detail, .. } => Some(detail.as_str()),
             _ => None,
         };
-        tracing::info!(refusal, "proposed a deletion again that only the lost nodes had recorded");
+        tracing::info!(
+            refusal,
+            "resubmitted a deletion that was missing from the recovered metadata"
+        );
     }
     Ok(())
 }

@@ -183,7 +183,7 @@ impl DirectoryFreshness {
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "cannot read the saved state of the other members; starting without it"
+                    "cannot read the saved log positions of the other nodes; starting without it"
                 );
                 SavedExtents { cluster, ..SavedExtents::default() }
             }
@@ -405,7 +405,7 @@ impl ClusterMembership {
         let saved = self.freshness.saved.locked().clone();
         if let Err(error) = self.data.run(move |data| data.update_json(EXTENTS_FILE, &saved)).await
         {
-            tracing::warn!(%error, "cannot save the state of the other members; will retry");
+            tracing::warn!(%error, "cannot save the log positions of the other nodes; will retry");
             self.freshness.dirty_since.locked().get_or_insert_with(Instant::now);
         }
     }

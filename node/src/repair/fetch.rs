@@ -235,7 +235,7 @@ impl UnfetchedRows {
             return Ok(Vec::new());
         }
         let LastPiece { key, from, offset } =
-            last_piece(page)?.ok_or(ReconcileError::Malformed("it has a page without rows"))?;
+            last_piece(page)?.ok_or(ReconcileError::Malformed("it contains an empty page"))?;
         let hash = series_hash(&key);
         let region = self.region;
         let mut rest = vec![Self { region, after: Some(key) }];

@@ -22,7 +22,7 @@ impl RepairService {
         self.ingest_page(shard, page).await.map_err(|error| match error {
             ReconcileError::Here(failure) => failure,
             ReconcileError::Full => {
-                self.cx.failure(Code::Busy, "the compaction of the shard is behind")
+                self.cx.failure(Code::Busy, "the shard has a compaction backlog")
             }
             ReconcileError::Stopped(_) => self.cx.failure(Code::ShuttingDown, ""),
             _ => self.cx.failure(Code::Corrupt, format!("rows for shard {shard} cannot be read")),

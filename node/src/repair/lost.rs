@@ -73,7 +73,7 @@ async fn report_once(repairs: &Arc<RepairService>, losses: u64) {
                     tracing::debug!(
                         %code,
                         why,
-                        "this node has not told the cluster about its lost shards yet"
+                        "this node has not reported its lost shards to the cluster yet"
                     );
                 }
             }

@@ -210,7 +210,7 @@ async fn ended(repairs: &RepairService, known: &Move) {
 /// Fills the shard, and asks to count for its quorums. An error says what the move is waiting for.
 async fn advance(repairs: &Arc<RepairService>, known: &Move) -> Result<(), String> {
     if repairs.membership.freshness.is_old() {
-        return Err("the data directory of the node that receives it is an old copy".to_owned());
+        return Err("the data directory of the destination node is an old copy".to_owned());
     }
     if repairs.shards.lacks(known.shard) {
         // The owners have everything, so a copy that has lost data simply begins again.
@@ -261,7 +261,10 @@ async fn copy(repairs: &Arc<RepairService>, known: &Move) -> Result<(), String> 
         }
     }
     if !sources.is_empty() {
-        tracing::info!(shard = %known.shard, why, "a shard could not be copied yet");
+        tracing::info!(
+            shard = %known.shard, why,
+            "cannot copy a shard that is moving to this node yet"
+        );
         repairs.incoming_moves.with(known, |incoming| incoming.pause.begin());
     }
     Err(why)

@@ -80,7 +80,7 @@ pub(crate) async fn include(
             %owner,
             lacking,
             rows,
-            "fetched missing rows from another replica"
+            "repair copied rows that this replica was missing from another replica"
         );
         metrics::counter!("quorate_compare_pulled_rows_total").increment(rows);
     }

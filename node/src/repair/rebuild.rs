@@ -386,7 +386,7 @@ impl RebuildAttempt<'_> {
                 Err(why) => tracing::debug!(
                     %owner,
                     why,
-                    "a replica cannot confirm that it is complete"
+                    "a replica did not confirm that it has all of the shard's data"
                 ),
             }
         }

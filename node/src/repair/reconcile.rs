@@ -59,7 +59,7 @@ pub(super) enum ReconcileError {
     Old,
     #[error("{0}")]
     There(#[from] RequestError),
-    #[error("it stopped in the middle of its answer")]
+    #[error("its response ended prematurely")]
     Silent,
     #[error("its answer cannot be read: {0}")]
     Malformed(&'static str),

@@ -66,8 +66,8 @@ async fn remove_blocks(repairs: &RepairService) {
             Ok(blocks) => tracing::warn!(
                 %shard,
                 blocks,
-                "damaged blocks were moved to quarantine; the shard gets their rows from its \
-                 other replicas"
+                "damaged blocks were moved to quarantine; their rows will be restored from the \
+                 shard's other replicas"
             ),
             Err(error) => {
                 tracing::warn!(%shard, %error, "cannot move the damaged blocks of a shard to quarantine")
@@ -93,7 +93,7 @@ async fn move_files(repairs: &RepairService) {
                  other replicas"
             ),
             Err(error) => {
-                tracing::debug!(%shard, %error, "damaged files could not be put aside");
+                tracing::debug!(%shard, %error, "cannot move the damaged files of a shard aside");
             }
         }
     }
@@ -204,7 +204,7 @@ impl RepairService {
         if is_over {
             tracing::info!(
                 shard = %mark.shard,
-                "repaired a damaged replica from the only other one"
+                "repaired a damaged replica from the shard's only other replica"
             );
             self.mark_ended(&mark).await;
         }

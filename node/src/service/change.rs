@@ -244,7 +244,10 @@ impl NodeServices {
                 let refused = self.cx.failure(code, detail);
                 Err(if lost.is_some() { as_temporary(refused) } else { refused })
             }
-            Ok(_) => Err(self.cx.failure(Code::Internal, "the join had an unexpected outcome")),
+            Ok(_) => Err(self.cx.failure(
+                Code::Internal,
+                "the metadata store returned an unexpected result for the join request",
+            )),
             Err(MetaError::Forward { leader }) if request.forwarded_for.is_none() => {
                 let request = Join { forwarded_for: Some(name), ..request };
                 let asked =
@@ -268,7 +271,7 @@ impl NodeServices {
         }
         Err(self.cx.failure(
             Code::Unauthorised,
-            format!("only node {} itself may report this", map.name_of(node)),
+            format!("only node {} itself may send this report", map.name_of(node)),
         ))
     }
 

@@ -132,7 +132,7 @@ async fn request_report(
     node: NodeId,
     deadline: Instant,
 ) -> Result<Member, String> {
-    let peer = peer.ok_or("no connection to it was tried yet")?;
+    let peer = peer.ok_or("no connection to the node has been attempted yet")?;
     let connection = reach(&peer, deadline).await?;
     let left = deadline.saturating_duration_since(Instant::now());
     let deadline_ms = u32::try_from(left.as_millis()).unwrap_or(MAX_DEADLINE_MS);
@@ -142,5 +142,5 @@ async fn request_report(
     let members: Result<Vec<Member>, _> = postcard::from_bytes(&payload);
     let members = members.map_err(|error| format!("its answer cannot be read: {error}"))?;
     let own = members.into_iter().find(|member| member.node == node);
-    own.ok_or_else(|| "its answer is about another node".to_owned())
+    own.ok_or_else(|| "its response describes a different node".to_owned())
 }

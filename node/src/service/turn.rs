@@ -208,7 +208,8 @@ impl NodeServices {
                 .is_none_or(|at| at.elapsed() >= LEASE_DURATION);
         (is_earlier && self.cx.meta.role() == RaftRole::Leader).then(|| {
             let detail = format!(
-                "gateway {} runs the continuous queries with version 0.1.3, which can spoil finished results; upgrade it",
+                "gateway {} runs the continuous queries with version 0.1.3, which can corrupt \
+                 results that are already complete; upgrade it",
                 turn.name
             );
             notice("old_runner", false, detail)

@@ -109,7 +109,9 @@ impl NodeServices {
         let batch = EncodedBatch::parse(payload)
             .map_err(|error| self.cx.failure(Code::Corrupt, error.to_string()))?;
         if batch.header().part.shard != request.shard {
-            return Err(self.cx.failure(Code::Corrupt, "the batch is for another shard"));
+            return Err(self
+                .cx
+                .failure(Code::Corrupt, "the batch and the write request name different shards"));
         }
         let unique: BTreeSet<NodeId> = request.hint_for.iter().copied().collect();
         if unique.len() != request.hint_for.len() {

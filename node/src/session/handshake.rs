@@ -262,7 +262,7 @@ pub(crate) fn refusal(error: &ConnectionError) -> String {
             Some(alert) => format!("it does not accept our certificate: {}", alert_text(alert)),
             None => close.to_string(),
         },
-        ConnectionError::TimedOut => "it went silent during the handshake".into(),
+        ConnectionError::TimedOut => "it stopped responding during the handshake".into(),
         other => other.to_string(),
     }
 }

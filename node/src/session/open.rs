@@ -124,7 +124,7 @@ impl OpenRequest {
             OverloadReason::Credit
         } else if all_others > credit {
             OverloadReason::Requests(
-                "too many bytes are open on this connection (transport.credit)",
+                "too many request bytes are in flight on this connection (transport.credit)",
             )
         } else if count > config.max_requests.max(1) as usize {
             OverloadReason::Requests(

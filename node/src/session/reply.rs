@@ -21,7 +21,7 @@ use crate::feed::{FeedFlowControl, FollowerSlot};
 
 /// The requester has disconnected or cancelled the request, so no more work is needed for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the requester no longer wants the answer")]
+#[error("the requester cancelled the request")]
 pub struct Gone;
 
 /// The handle through which a request is answered.

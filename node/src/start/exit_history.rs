@@ -32,7 +32,7 @@ pub(crate) fn begin(data: &DataDir, now: u64) -> bool {
         }
     };
     if before.is_some() {
-        tracing::info!("the last process of this node crashed, or its stop was cut short");
+        tracing::info!("the last process of this node crashed, or its shutdown was interrupted");
     }
     let starts_after_crash = starts_after_crash(before.as_deref(), now);
     let lines: String = starts_after_crash.iter().map(|at| format!("{at}\n")).collect();

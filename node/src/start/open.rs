@@ -131,7 +131,7 @@ pub(super) async fn open(
     if let Err(error) = ledger.save(&data, &shards) {
         tracing::warn!(
             %error,
-            "cannot save the state of replica comparisons; the next start may compare more data"
+            "cannot save the anti-entropy state; the next start may compare more data"
         );
     }
     feeds.synced(recovery.highest);

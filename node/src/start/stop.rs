@@ -67,14 +67,14 @@ impl Node {
                 tracing::warn!(
                     %error,
                     help = "check the disk",
-                    "cannot save the highest version of the writes"
+                    "cannot save the highest write version"
                 );
             }
             if let Err(error) = cx.clocks.save(&services.data, true).await {
                 tracing::warn!(
                     %error,
                     help = "check the disk",
-                    "cannot save the time by which data expires"
+                    "cannot save the clock reading that retention uses"
                 );
             }
         })

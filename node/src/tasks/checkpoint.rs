@@ -58,7 +58,7 @@ impl JournalCheckpointer {
                     tracing::warn!(
                         %error,
                         help = "check the disk",
-                        "cannot save the highest version of the writes"
+                        "cannot save the highest write version"
                     )
                 }
             }

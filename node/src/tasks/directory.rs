@@ -33,7 +33,7 @@ pub(crate) async fn watch(
         // The directory must be back at two checks in a row, which leaves time for files that are
         // moved back one by one.
         if is_back && was_back {
-            tracing::warn!("the data directory is back, so the node starts again");
+            tracing::warn!("the data directory is available again, so the node restarts");
             membership.restart_needed.send_replace(true);
             return;
         }

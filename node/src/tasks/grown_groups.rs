@@ -164,7 +164,7 @@ pub(crate) async fn end_outdated(cx: Arc<NodeContext>, shards: ShardStore) {
                     tracing::info!(
                         group = %id,
                         end_ns,
-                        "an extended shard group ends early, because its policy or the cluster \
+                        "truncated an extended shard group, because its policy or the cluster \
                          has changed"
                     );
                     metrics::counter!("quorate_groups_ended_early_total").increment(1);
@@ -175,7 +175,7 @@ pub(crate) async fn end_outdated(cx: Arc<NodeContext>, shards: ShardStore) {
                         tracing::warn!(
                             group = %id,
                             detail = failure.detail,
-                            "cannot yet end an extended shard group that no longer suits its \
+                            "cannot yet truncate an extended shard group that no longer suits its \
                              policy or the cluster"
                         );
                     }

@@ -145,7 +145,7 @@ impl LargeShard {
                     %shard,
                     bytes,
                     end_ns,
-                    "a large shard group ends early"
+                    "truncated a large shard group"
                 );
                 metrics::counter!("quorate_groups_ended_early_total").increment(1);
             }
@@ -156,7 +156,7 @@ impl LargeShard {
                     %shard,
                     bytes,
                     detail,
-                    "a large shard group cannot end yet"
+                    "cannot truncate a large shard group yet"
                 );
             }
             Ok(None) | Err(_) => {}

@@ -62,7 +62,10 @@ pub(crate) async fn run(schemas: Arc<InventoryService>) {
             continue;
         }
         if let Err(failure) = schemas.advance(&map, &mut found).await {
-            tracing::debug!(why = failure.detail, "the fields of a policy are not separated yet");
+            tracing::debug!(
+                why = failure.detail,
+                "cannot yet give a retention policy its own list of fields"
+            );
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -147,8 +147,8 @@ async fn answer_for_silent(cx: &NodeContext, patience_ns: u64) {
                 tracing::info!(
                     groups,
                     node,
-                    "shard groups on a nearly full disk end without waiting for a node that does \
-                     not answer"
+                    "disk nearly full: truncated shard groups without waiting for an unresponsive \
+                     node"
                 );
             }
         }
@@ -214,7 +214,7 @@ async fn consents(
                 tracing::warn!(
                     shard = %shard.id,
                     %error,
-                    "cannot read the latest time of the shard, so its group is not truncated"
+                    "cannot read the shard's latest timestamp, so its shard group is not truncated"
                 );
                 Some(end)
             });

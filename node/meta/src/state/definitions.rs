@@ -120,7 +120,12 @@ pub(super) fn edit(
             map.define(Definition::StatedCopies { database, policy });
         }
         Edit::RecordCertificate(certificate) => record(map, certificate.clone())?,
-        _ => return Err(refuse(Code::Unsupported, "this version does not implement the edit")),
+        _ => {
+            return Err(refuse(
+                Code::Unsupported,
+                "this version does not support the requested change of a definition",
+            ));
+        }
     }
     Ok(())
 }

@@ -253,7 +253,7 @@ fn check_room(
     let most = most >> 20;
     let way_out = way_out(map);
     let detail =
-        format!("the {keeper} keeps {most} MiB of deletions, which is the limit; {way_out}");
+        format!("the {keeper} has reached its limit of {most} MiB of deletion records; {way_out}");
     Err(refuse(Code::LimitExceeded, detail))
 }
 

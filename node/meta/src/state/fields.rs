@@ -82,7 +82,10 @@ impl NameAllowance {
     ) -> Result<(), ChangeRefusal> {
         let valid = 1..=MAX_NAME;
         if !valid.contains(&new.measurement.len()) || !valid.contains(&new.field.len()) {
-            return Err(refuse(Code::Invalid, format!("names must have 1 to {MAX_NAME} bytes")));
+            return Err(refuse(
+                Code::Invalid,
+                format!("measurement and field names must have 1 to {MAX_NAME} bytes"),
+            ));
         }
         let exceeded = |detail: String| Err(refuse(Code::LimitExceeded, detail));
         if database.measurements.len() >= self.measurements

@@ -127,7 +127,7 @@ pub(super) fn delete(
     now_ns: u64,
 ) -> Result<Outcome, ChangeRefusal> {
     if group == GroupId(0) || group.0 >= map.next.group {
-        return Err(refuse(Code::Invalid, format!("there was never a shard group {group}")));
+        return Err(refuse(Code::Invalid, format!("shard group {group} has never existed")));
     }
     let policy = map.group(group).map(|(policy, _)| policy.id);
     if let Some(policy) = policy.and_then(|id| map.policy_mut(id)) {
@@ -186,9 +186,13 @@ fn missing_group_bounds(
         }
         let bounds = clip(policy, &wanted, *time, *bounds);
         if !inside(&bounds) {
+            let (start, end) = bounds;
             return Err(refuse(
                 Code::Invalid,
-                format!("time {time} is outside the range of times"),
+                format!(
+                    "timestamp {time} ns is outside the range that its shard group can cover, \
+                     {start} to {end} ns (exclusive)"
+                ),
             ));
         }
         if wanted.len() == MAX_NEW_GROUPS {

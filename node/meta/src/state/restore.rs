@@ -145,7 +145,7 @@ fn restoring(map: &mut ClusterMap, id: DatabaseId) -> Result<&mut Database, Chan
 }
 
 pub(super) fn ended() -> ChangeRefusal {
-    refuse(Code::DatabaseNotFound, "this restore has ended, or its database was dropped")
+    refuse(Code::DatabaseNotFound, "the restore is no longer running, or its database was dropped")
 }
 
 /// Registers fields under the ids that they have in the backup, because the backup's rows use those

@@ -82,7 +82,10 @@ pub(super) fn create(
     version: u64,
 ) -> Result<Outcome, ChangeRefusal> {
     let Edit::CreateQuery { database, name, .. } = edit else {
-        return Err(refuse(Code::Invalid, "only the creation of a continuous query has a version"));
+        return Err(refuse(
+            Code::Invalid,
+            "a version may be given only when a continuous query is created",
+        ));
     };
     let id = |map: &ClusterMap| Some(query_named(map, map.database_named(database)?.id, name)?.id);
     let is_new = id(map).is_none();

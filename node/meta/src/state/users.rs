@@ -71,7 +71,7 @@ pub(super) fn store(map: &mut ClusterMap, mut user: User) -> Result<(), ChangeRe
     {
         return Err(refuse(
             Code::Invalid,
-            "the hash of the password has too few or too many rounds",
+            "the iteration count of the password hash is outside the supported range",
         ));
     }
 

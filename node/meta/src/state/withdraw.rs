@@ -44,7 +44,8 @@ pub struct Withdrawn {
 }
 
 pub(super) fn apply(map: &mut ClusterMap, lost: &LostAccess) -> Result<Outcome, ChangeRefusal> {
-    let detail = "this cluster has no record of a recovery from that cluster";
+    let detail =
+        "this cluster has no record of being recovered from the cluster that the request names";
     let recovery = *map.recovery(lost.cluster).ok_or_else(|| refuse(Code::Invalid, detail))?;
     let mut done = Withdrawn::default();
     withdraw(map, &recovery, lost, &mut done);
@@ -224,7 +225,8 @@ impl<'a> RevocationPass<'a> {
         }
         if most.is_none() {
             self.done.doubts.insert(format!(
-                "{holder} was revoked on the lost nodes, but granted more after the recovery, and keeps only that"
+                "{holder} was revoked on the lost nodes, but was granted rights after the \
+                 recovery, and keeps only those rights"
             ));
         }
 
@@ -247,7 +249,8 @@ impl<'a> RevocationPass<'a> {
         let was_dropped = most.is_none_or(|allowed| allowed.rights.at_ns != now.rights.at_ns);
         if was_dropped && self.has_later_parts(&holder) {
             self.done.doubts.insert(format!(
-                "{holder} was dropped on the lost nodes, but got a password or a right after the recovery, and keeps that"
+                "{holder} was dropped on the lost nodes, but keeps the password or rights that \
+                 were set after the recovery"
             ));
         } else if most.is_none() {
             users::drop(self.map, &now.rights.name);
@@ -281,8 +284,8 @@ impl<'a> RevocationPass<'a> {
         if self.lost.is_closed && self.map.tokens.is_empty() && self.concerns(&Holder::Local) {
             self.lock();
             self.note(Holder::Local, Ok(()));
-            let doubt = "gateways are closed again, but their tokens and users were created on the lost nodes alone, \
-                         and must be created again";
+            let doubt = "gateways require authentication again, but their tokens and users \
+                         existed only on the lost nodes, and must be created again";
             self.done.doubts.insert(doubt.to_owned());
         }
     }
@@ -299,10 +302,9 @@ impl<'a> RevocationPass<'a> {
     fn note(&mut self, holder: Holder, stored: Result<(), ChangeRefusal>) {
         match stored {
             Ok(()) => self.done.holders.insert(holder),
-            Err(ChangeRefusal { detail, .. }) => self
-                .done
-                .doubts
-                .insert(format!("{holder} keeps what the lost nodes had revoked ({detail})")),
+            Err(ChangeRefusal { detail, .. }) => self.done.doubts.insert(format!(
+                "{holder} still has access that the lost nodes had revoked ({detail})"
+            )),
         };
     }
 }

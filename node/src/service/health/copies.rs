@@ -40,9 +40,8 @@ impl NodeServices {
             )
         };
         let detail = format!(
-            "shards of this node with fewer copies than their policy wants: {shards}, such as \
-             shard {} with {} of {wanted}; keep their other replicas ('quorate shard ls'), \
-             {remedy}",
+            "under-replicated shards on this node: {shards} (for example, shard {} has {} of \
+             {wanted} replicas); keep their other replicas ('quorate shard ls'), {remedy}",
             first.shard.id,
             first.shard.owners.len(),
         );

@@ -34,7 +34,10 @@ pub(crate) async fn run(cx: Arc<NodeContext>, membership: Arc<ClusterMembership>
             sleep(RETRY_PAUSE).await;
         }
         if let Err(failure) = propose_inherited_drains(&cx, &membership).await {
-            tracing::debug!(why = failure.detail, "a drain was not passed on to a new id yet");
+            tracing::debug!(
+                why = failure.detail,
+                "cannot yet transfer a node's drain to its new node id"
+            );
             sleep(RETRY_PAUSE).await;
         }
     }

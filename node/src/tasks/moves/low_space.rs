@@ -34,7 +34,10 @@ pub(crate) async fn run(shared: Arc<MoveCoordinator>, trend: Arc<SpaceTrend>) {
         let Some(free) = shared.replicas.data.free_bytes() else { continue };
         trend.note(Instant::now(), free);
         if let Err(failure) = update_room(&shared, free).await {
-            tracing::debug!(why = failure.detail, "new data could not be kept off this node yet");
+            tracing::debug!(
+                why = failure.detail,
+                "cannot yet exclude this node from new shard groups"
+            );
         }
     }
 }
@@ -86,7 +89,7 @@ async fn end_growing_groups(shared: &MoveCoordinator, map: &ClusterMap) -> Resul
             tracing::info!(
                 group = %group.id,
                 end_ns,
-                "a shard group ends early, because this node's disk is nearly full"
+                "disk nearly full: truncated a shard group"
             );
             metrics::counter!("quorate_groups_ended_early_total").increment(1);
         }

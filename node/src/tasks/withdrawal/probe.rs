@@ -64,7 +64,7 @@ pub(crate) async fn run(disk_health: Arc<DiskHealthMonitor>) {
         // The disk watchdog times the sync, so the result is not needed here. An error is only
         // logged, because the stores report a full or failing disk when they use it.
         if let Ok(Err(error)) = disk_health.replicas.executor.run(probe).await {
-            tracing::debug!(%error, "the disk could not be probed");
+            tracing::debug!(%error, "the disk health probe failed");
         }
         sleep(MIN_PROBE_INTERVAL).await;
     }
