@@ -96,7 +96,7 @@ pub struct DiskWatch(Arc<DiskWatchShared>);
 struct DiskWatchShared {
     state: Mutex<DiskCallTable>,
     /// Wakes `DiskWatch::run` when a call begins while it sleeps.
-    begun: Notify,
+    call_begun: Notify,
     /// Wakes the simulated calls that wait because of a fault.
     fault_changed: Notify,
     precondition: OnceLock<Arc<dyn Precondition>>,
@@ -106,13 +106,13 @@ struct DiskWatchShared {
 struct DiskCallTable {
     /// The running calls by kind and number. Numbers grow, so the oldest call of a kind comes
     /// first.
-    running: BTreeMap<(Call, u64), RunningDiskCall>,
+    running_calls: BTreeMap<(Call, u64), RunningDiskCall>,
     /// The number of the newest call.
     next: u64,
     /// Whether `DiskWatch::run` is polling, or has been woken to do so.
     is_looking: bool,
     /// When the last syncs ended, and what they took.
-    syncs: VecDeque<(Instant, Duration)>,
+    recent_syncs: VecDeque<(Instant, Duration)>,
     /// The fault that a simulation has injected.
     fault: Option<DiskFault>,
 }
@@ -121,7 +121,7 @@ struct DiskCallTable {
 struct RunningDiskCall {
     began: Instant,
     /// For how long the call has not advanced.
-    waited: Duration,
+    stalled_for: Duration,
     /// The thread of a call that also computes.
     thread: Option<ThreadProcDir>,
     /// The thread's progress counter at the last poll (see `ThreadProcDir::inspect`).
@@ -140,17 +140,23 @@ pub struct Running<'a> {
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         let mut state = self.watch.0.state.locked();
-        let Some(entry) = state.running.remove(&self.key) else { return };
+        let Some(entry) = state.running_calls.remove(&self.key) else { return };
         let took = entry.began.elapsed();
         // A simulated sync waits first, and its real call then takes no time.
         let is_counted = state.fault.is_none() || !took.is_zero();
         if matches!(self.key.0, Call::Sync | Call::Metadata) && is_counted {
             // The quick syncs before a very slow one say nothing about the present.
-            state.syncs.truncate(if entry.waited >= 2 * SUSPECT { 0 } else { SYNC_SAMPLES - 1 });
+            state.recent_syncs.truncate(if entry.stalled_for >= 2 * SUSPECT {
+                0
+            } else {
+                SYNC_SAMPLES - 1
+            });
 
             // The sample is capped near the polled age, so that a suspended process does not
             // inflate it.
-            state.syncs.push_front((entry.began + took, took.min(entry.waited + LONGEST_STEP)));
+            state
+                .recent_syncs
+                .push_front((entry.began + took, took.min(entry.stalled_for + LONGEST_STEP)));
         }
     }
 }
@@ -173,11 +179,16 @@ impl DiskWatch {
     fn insert(&self, state: &mut DiskCallTable, key: (Call, u64), thread: Option<ThreadProcDir>) {
         let began = Instant::now();
         let is_behind = key.0 == Call::BehindFold;
-        let entry =
-            RunningDiskCall { began, waited: Duration::ZERO, thread, progress: None, is_behind };
-        state.running.entry(key).or_insert(entry);
+        let entry = RunningDiskCall {
+            began,
+            stalled_for: Duration::ZERO,
+            thread,
+            progress: None,
+            is_behind,
+        };
+        state.running_calls.entry(key).or_insert(entry);
         if !std::mem::replace(&mut state.is_looking, true) {
-            self.0.begun.notify_one();
+            self.0.call_begun.notify_one();
         }
     }
 
@@ -219,7 +230,7 @@ impl DiskWatch {
         let state = self.0.state.locked();
         let mut times = Times::default();
         let mut behind = Duration::ZERO;
-        for ((call, _), entry) in &state.running {
+        for ((call, _), entry) in &state.running_calls {
             let longest = match call {
                 Call::Sync | Call::File => &mut times.small,
                 Call::Metadata => &mut times.metadata,
@@ -229,14 +240,15 @@ impl DiskWatch {
                 Call::Read | Call::BehindFold => &mut behind,
                 Call::Admission => &mut times.blocked_read,
             };
-            *longest = entry.waited.max(*longest);
+            *longest = entry.stalled_for.max(*longest);
         }
         times.small = times.small.max(times.metadata);
 
         // A read that waits for another thread counts only for as long as bulk work has slept on
         // the disk. If that thread is computing, the disk is not the cause.
         times.blocked_read = times.blocked_read.max(times.read).max(behind.min(times.bulk));
-        let recent = state.syncs.iter().filter(|(ended, _)| ended.elapsed() < SYNC_SAMPLE_LIFETIME);
+        let recent =
+            state.recent_syncs.iter().filter(|(ended, _)| ended.elapsed() < SYNC_SAMPLE_LIFETIME);
         times.sync = recent.map(|(_, took)| *took).min().unwrap_or_default().max(times.small);
         times
     }
@@ -245,12 +257,12 @@ impl DiskWatch {
     #[boxed]
     pub async fn run(self) {
         loop {
-            self.0.begun.notified().await;
+            self.0.call_begun.notified().await;
             let mut last = Instant::now();
             loop {
                 sleep(POLL_INTERVAL).await;
                 let now = Instant::now();
-                if !self.look(now - std::mem::replace(&mut last, now)) {
+                if !self.poll_running_calls(now - std::mem::replace(&mut last, now)) {
                     break;
                 }
             }
@@ -259,7 +271,7 @@ impl DiskWatch {
 
     /// Ages the calls that have not advanced in the time that has `passed`. Returns whether any
     /// call runs.
-    fn look(&self, passed: Duration) -> bool {
+    fn poll_running_calls(&self, passed: Duration) -> bool {
         let step = |entry: &RunningDiskCall| passed.min(LONGEST_STEP).min(entry.began.elapsed());
 
         // Calls that also compute are judged by their threads. Collect those first, so that `/proc`
@@ -268,7 +280,7 @@ impl DiskWatch {
         for call in [Call::Bulk, Call::Read] {
             let state = self.0.state.locked();
             let oldest =
-                state.running.range((call, 0)..=(call, u64::MAX)).take(MAX_INSPECTED_THREADS);
+                state.running_calls.range((call, 0)..=(call, u64::MAX)).take(MAX_INSPECTED_THREADS);
             let long = oldest.filter(|(_, entry)| entry.began.elapsed() >= POLL_INTERVAL / 2);
             threads.extend(long.filter_map(|(key, entry)| Some((*key, entry.thread.clone()?))));
         }
@@ -278,23 +290,23 @@ impl DiskWatch {
         for (key, thread) in threads {
             let Some((activity, progress)) = thread.inspect() else { continue };
             let mut state = self.0.state.locked();
-            let Some(entry) = state.running.get_mut(&key) else { continue };
+            let Some(entry) = state.running_calls.get_mut(&key) else { continue };
             let has_advanced =
                 entry.progress.replace(progress).is_some_and(|previous| previous != progress);
             let is_behind = activity == ThreadActivity::WaitsForThread;
             if has_advanced || std::mem::replace(&mut entry.is_behind, is_behind) != is_behind {
-                entry.waited = Duration::ZERO;
+                entry.stalled_for = Duration::ZERO;
             } else if activity != ThreadActivity::Runnable {
-                entry.waited += step(entry);
+                entry.stalled_for += step(entry);
             }
         }
 
         // All other calls only wait, so they always age.
         let mut state = self.0.state.locked();
-        for entry in state.running.values_mut().filter(|entry| entry.thread.is_none()) {
-            entry.waited += step(entry);
+        for entry in state.running_calls.values_mut().filter(|entry| entry.thread.is_none()) {
+            entry.stalled_for += step(entry);
         }
-        state.is_looking = !state.running.is_empty();
+        state.is_looking = !state.running_calls.is_empty();
         state.is_looking
     }
 }

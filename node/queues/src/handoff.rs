@@ -140,7 +140,7 @@ impl Handoff {
             disk: Arc::clone(&disk),
             shared: Arc::clone(&shared),
             tails: BTreeMap::new(),
-            broken: BTreeSet::new(),
+            unopened_queues: BTreeSet::new(),
             losses,
         };
 

@@ -101,9 +101,9 @@ pub struct Environment<const N: usize> {
     /// The names of the tables.
     names: [&'static str; N],
     /// The offset up to which disk space is allocated for the file.
-    reserved: AtomicU64,
+    allocated_bytes: AtomicU64,
     /// The size of the map.
-    mapped: AtomicUsize,
+    map_bytes: AtomicUsize,
 }
 
 impl<const N: usize> OpenEnv<N> {
@@ -132,7 +132,7 @@ impl<const N: usize> OpenEnv<N> {
             match tables {
                 Ok(tables) => {
                     let opened = Self { env, tables, _claim: claim };
-                    opened.lengthen().map_err(wrap)?;
+                    opened.extend_short_file().map_err(wrap)?;
                     return Ok(opened);
                 }
                 Err(heed::Error::Mdb(MdbError::MapFull)) if map < limits.max_map_bytes => {
@@ -146,7 +146,7 @@ impl<const N: usize> OpenEnv<N> {
     fn open_read_only(path: &Path, names: [&str; N]) -> Result<ReadOnly<Self>, EnvError> {
         let wrap = |source| open_error(path, source);
         let claim = EnvPathClaim::take(path).map_err(wrap)?;
-        let file = path.join(files::DATA).metadata().map_err(|e| wrap(e.into()))?;
+        let file = path.join(files::DATA_FILE).metadata().map_err(|e| wrap(e.into()))?;
         let map = round_up(usize::try_from(file.len()).unwrap_or(usize::MAX));
         let mut options = EnvOpenOptions::new().read_txn_without_tls();
         options.map_size(map).max_dbs(u32::try_from(N).unwrap_or(u32::MAX));
@@ -168,7 +168,7 @@ impl<const N: usize> OpenEnv<N> {
 
     /// Extends a file that ends before its last page. The audit has shown that the missing pages
     /// are free.
-    fn lengthen(&self) -> heed::Result<()> {
+    fn extend_short_file(&self) -> heed::Result<()> {
         let file = self.env.try_clone_inner_file()?;
         let used = self.used_bytes();
         if file.metadata()?.len() < used {
@@ -208,7 +208,7 @@ fn write_meta_pages(file: &Path) -> heed::Result<()> {
 /// discard the file after a crash.
 #[doc(hidden)]
 pub fn initialize_in_place(path: &Path) -> Result<(), EnvError> {
-    write_meta_pages(&path.join(files::DATA)).map_err(|source| open_error(path, source))
+    write_meta_pages(&path.join(files::DATA_FILE)).map_err(|source| open_error(path, source))
 }
 
 /// Gives the memory of closed environments back to the operating system. LMDB allocates the pages
@@ -243,7 +243,7 @@ impl<const N: usize> Environment<N> {
         limits: EnvLimits,
         names: [&'static str; N],
     ) -> Result<Self, EnvError> {
-        let data = path.join(files::DATA);
+        let data = path.join(files::DATA_FILE);
         if data.exists() && !is_uninitialized(&data) {
             Audit::begin(path)?.run(&names)?.check_large(|_| true)?;
         }
@@ -287,8 +287,8 @@ impl<const N: usize> Environment<N> {
             path: path.to_owned(),
             limits,
             names,
-            reserved,
-            mapped,
+            allocated_bytes: reserved,
+            map_bytes: mapped,
         }
     }
 
@@ -307,7 +307,7 @@ impl<const N: usize> Environment<N> {
             // Close it first, because a path cannot be open twice.
             *exclusive = None;
             let opened = exclusive.insert(OpenEnv::open(&self.path, self.limits, self.names)?);
-            self.mapped.store(opened.env.info().map_size, Ordering::Relaxed);
+            self.map_bytes.store(opened.env.info().map_size, Ordering::Relaxed);
             self.is_writable.store(true, Ordering::Release);
         }
         Ok(())
@@ -325,7 +325,7 @@ impl<const N: usize> Environment<N> {
 
     /// The size of the map, in bytes. This never waits.
     pub fn map_bytes(&self) -> usize {
-        self.mapped.load(Ordering::Relaxed)
+        self.map_bytes.load(Ordering::Relaxed)
     }
 
     /// The end of the last page that was ever used, in bytes.
@@ -382,7 +382,7 @@ impl<const N: usize> Environment<N> {
     pub fn reserve(&self, bytes: u64) -> Result<(), EnvError> {
         self.with(|opened| {
             let used = opened.used_bytes();
-            let from = self.reserved.load(Ordering::Relaxed).max(used);
+            let from = self.allocated_bytes.load(Ordering::Relaxed).max(used);
             let to = used + bytes;
             if from >= used + bytes / 2 {
                 return Ok(());
@@ -392,7 +392,7 @@ impl<const N: usize> Environment<N> {
             // part of it has no room.
             match allocate(&file, from, to - from) {
                 Ok(()) => {
-                    self.reserved.store(to, Ordering::Relaxed);
+                    self.allocated_bytes.store(to, Ordering::Relaxed);
                     Ok(())
                 }
                 Err(error) if is_full(&error) => Err(self.full("the disk is full")),
@@ -508,7 +508,7 @@ impl<const N: usize> Environment<N> {
 
     fn grow(&self) -> Result<(), EnvError> {
         let now = self.with(|opened| Ok(opened.env.info().map_size))?;
-        let next = round_up(grown(now).min(self.limits.max_map_bytes));
+        let next = round_up(next_map_size(now).min(self.limits.max_map_bytes));
         if next <= now {
             return Err(self.full("max_map_bytes is reached"));
         }
@@ -521,7 +521,7 @@ impl<const N: usize> Environment<N> {
         // SAFETY: resizing is sound while this process has no transaction in the environment. All
         // transactions hold `opened` shared, and it is held exclusively here.
         let resized = unsafe { opened.env.resize(bytes) };
-        resized.map(|()| self.mapped.store(bytes, Ordering::Relaxed)).map_err(|error| {
+        resized.map(|()| self.map_bytes.store(bytes, Ordering::Relaxed)).map_err(|error| {
             // LMDB has unmapped the old map and has no new one.
             *exclusive = None;
             self.wrap(error)
@@ -621,7 +621,7 @@ fn disk_full(error: &heed::Error) -> bool {
 
 /// The next size of a full map. The step is limited so that the maps of the open shards take little
 /// more address space than their files take disk space.
-fn grown(bytes: usize) -> usize {
+fn next_map_size(bytes: usize) -> usize {
     let step = usize::try_from(16_u64 << 30).unwrap_or(usize::MAX);
     bytes.saturating_add(bytes.min(step))
 }

@@ -34,9 +34,9 @@ pub struct Losses(Arc<UnmarkedLosses>);
 #[derive(Debug, Default)]
 struct UnmarkedLosses {
     /// The lost times by owner and shard. No shard means every shard of that owner.
-    waiting: Mutex<BTreeMap<(Owner, Option<ShardId>), Range>>,
+    unmarked_times: Mutex<BTreeMap<(Owner, Option<ShardId>), Range>>,
     /// Wakes the task that turns losses into marks.
-    wanted: Notify,
+    loss_reported: Notify,
     /// Shards whose files on this node may be damaged, and how often that was reported.
     suspects: Mutex<BTreeMap<ShardId, u64>>,
 }
@@ -54,7 +54,7 @@ impl Losses {
         // range.
         *known = known.zip(range).map(|(a, b)| (a.0.min(b.0), a.1.max(b.1)));
         drop(waiting);
-        self.0.wanted.notify_one();
+        self.0.loss_reported.notify_one();
     }
 
     /// Notes that the files of a shard may be damaged. The shard uses no stored digests until it is
@@ -79,12 +79,12 @@ impl Losses {
 
     /// Waits until a loss was noted since the last call.
     pub async fn noted(&self) {
-        self.0.wanted.notified().await;
+        self.0.loss_reported.notified().await;
     }
 
     /// The losses that have no mark yet.
     pub fn waiting(&self) -> MutexGuard<'_, BTreeMap<(Owner, Option<ShardId>), Range>> {
-        self.0.waiting.locked()
+        self.0.unmarked_times.locked()
     }
 }
 

@@ -42,7 +42,7 @@ use crate::{
 pub const FILE: &str = "marks";
 
 /// The bytes of a stored mark: its owner, reason, first time and last time.
-const PAYLOAD: usize = 32;
+const PAYLOAD_BYTES: usize = 32;
 /// A rewrite numbers its records so that the last one has this sequence. A file that ends earlier
 /// was therefore truncated. Earlier releases number their records from 1, so the truncation of
 /// their files cannot be detected.
@@ -136,10 +136,10 @@ impl Mark {
         (self.shard, self.owner, self.reason)
     }
 
-    fn payload(&self) -> [u8; PAYLOAD] {
+    fn payload(&self) -> [u8; PAYLOAD_BYTES] {
         let words =
             [self.owner.0, self.reason.code(), self.from.cast_unsigned(), self.to.cast_unsigned()];
-        let mut bytes = [0; PAYLOAD];
+        let mut bytes = [0; PAYLOAD_BYTES];
         let (places, _) = bytes.as_chunks_mut::<8>();
         places.iter_mut().zip(words).for_each(|(place, word)| *place = word.to_le_bytes());
         bytes
@@ -167,7 +167,7 @@ struct MarkTable {
     /// The number of additions to each mark, including ranges that it covered already.
     added: BTreeMap<MarkKey, u64>,
     /// Whether the file may lack some marks, because its replacement has failed half-way.
-    unsure: bool,
+    file_may_be_stale: bool,
 }
 
 impl MarkTable {
@@ -178,7 +178,7 @@ impl MarkTable {
 
     /// Whether a durable mark includes the range of `mark` already.
     fn covers(&self, mark: &Mark) -> bool {
-        let known = self.marks.get(&mark.key()).filter(|_| !self.unsure);
+        let known = self.marks.get(&mark.key()).filter(|_| !self.file_may_be_stale);
         known.is_some_and(|known| known.from <= mark.from && mark.to <= known.to)
     }
 }
@@ -205,7 +205,7 @@ pub struct Marks {
     committer: Committer<MarksLog>,
     table: SharedMarkTable,
     /// Wakes the task that waits in `added`.
-    wanted: Notify,
+    mark_added: Notify,
     was_damaged: bool,
 }
 
@@ -255,7 +255,7 @@ impl Marks {
             Err(FlushError::Failed(error)) => return Err(error.into()),
         }
         let committer = Committer::start(log, executor, "marks", LIMITS)?;
-        Ok(Self { committer, table, wanted: Notify::new(), was_damaged })
+        Ok(Self { committer, table, mark_added: Notify::new(), was_damaged })
     }
 
     /// Whether the file was damaged when it was opened, so that marks may be missing.
@@ -273,12 +273,12 @@ impl Marks {
             let mut table = self.table.locked();
             if table.covers(&mark) {
                 table.add(mark);
-                self.wanted.notify_one();
+                self.mark_added.notify_one();
                 return Ok(());
             }
         }
         self.submit(MarkRequest::Add(mark)).await?;
-        self.wanted.notify_one();
+        self.mark_added.notify_one();
         Ok(())
     }
 
@@ -292,7 +292,7 @@ impl Marks {
 
     /// Waits until something was added since the last call.
     pub async fn added(&self) {
-        self.wanted.notified().await;
+        self.mark_added.notified().await;
     }
 
     /// Ends a mark, durably, unless something was added to it since it was seen.
@@ -302,7 +302,7 @@ impl Marks {
     }
 
     async fn submit(&self, item: MarkRequest) -> Result<(), HandoffError> {
-        match self.committer.submit(item, PAYLOAD).await {
+        match self.committer.submit(item, PAYLOAD_BYTES).await {
             Ok(output) => output,
             Err(SubmitError::Closed) => Err(HandoffError::Closed),
             Err(SubmitError::Died) => Err(io::Error::other(SubmitError::Died).into()),
@@ -419,7 +419,7 @@ impl MarksLog {
     }
 
     fn set_unsure(&self, unsure: bool) {
-        self.table.locked().unsure = unsure;
+        self.table.locked().file_may_be_stale = unsure;
     }
 
     /// Writes the marks to a temporary file, and renames it over the old one. Returns its writer

@@ -31,7 +31,7 @@ use super::{
 };
 use crate::lmdb;
 
-const DATA: &str = "data.mdb";
+const DATA_FILE: &str = "data.mdb";
 
 impl ShardStore {
     /// Verifies and describes the file of a shard that has had its dense pass. Returns `None` if
@@ -55,7 +55,7 @@ impl ShardStore {
 
         // Examine the file without a lock, and look at the errors only after the stamp was
         // compared.
-        let sum = checksum(&inner.open.path(shard).join(DATA));
+        let sum = checksum(&inner.open.path(shard).join(DATA_FILE));
         let checked = sum.and_then(|sum| Ok((sum, inner.check_blocks(&slot)?)));
         let digests = self.digest(shard, DigestFilter::default());
         // A file that has changed meanwhile explains any failure.
@@ -91,7 +91,7 @@ impl ShardStore {
         stamp: ImageStamp,
         (offset, length): (u64, u32),
     ) -> Result<Bytes, ShardError> {
-        let path = self.inner.open.path(shard).join(DATA);
+        let path = self.inner.open.path(shard).join(DATA_FILE);
         let read = move || {
             let file = File::open(&path).map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => ShardError::ImageChanged(shard),
@@ -126,7 +126,7 @@ impl StoreState {
         }
         let pinned = self.open.pin(slot.id).map_err(|error| self.stop_if_damaged(slot, error));
         let Some(shard) = pinned? else { return Ok(None) };
-        let path = shard.path.join(DATA);
+        let path = shard.path.join(DATA_FILE);
         let stamp = File::open(&path).and_then(|file| stamp_of(&file));
         let stamp = stamp.map_err(io_error("read", &path))?;
         let state = shard.state()?;

@@ -54,7 +54,7 @@ const FILE_BYTES: u64 = 16 << 20;
 pub struct Verification {
     shard: ShardId,
     /// The offset at which reading the file continues, or `None` once it was read to its end.
-    unread: Option<u64>,
+    next_read_offset: Option<u64>,
     /// The `OpenShard::opening` number for which `progress` is valid.
     opening: Option<u64>,
     progress: VerifyProgress,
@@ -141,7 +141,8 @@ impl VerifyProgress {
                 }
                 VerifyPhase::Checksum => {
                     if checksum::matches(txn, tables).map_err(wrap)? == Some(false) {
-                        report.problem(ProblemKind::Checksum, || precheck::MISMATCH.into());
+                        report
+                            .problem(ProblemKind::Checksum, || precheck::CHECKSUM_MISMATCH.into());
                     }
                     Some(VerifyPhase::Done)
                 }
@@ -162,8 +163,8 @@ impl Verification {
         if store.inner.is_dropped(self.shard) {
             return Err(ShardError::Gone(self.shard));
         }
-        if let Some(at) = self.unread {
-            self.unread = self.read_file(store, at)?;
+        if let Some(at) = self.next_read_offset {
+            self.next_read_offset = self.read_file(store, at)?;
             return Ok(None);
         }
         let Some(shard) = store.inner.open.pin(self.shard)? else {
@@ -195,7 +196,7 @@ impl Verification {
         let problems = done.as_ref().map_or(&[][..], |report| &report.problems);
         if problems.iter().any(|problem| problem.kind.is_of_tables()) {
             let path = inner.open.path(self.shard);
-            inner.stop_if_damaged(&slot, precheck::damaged(&path, precheck::DISAGREE));
+            inner.stop_if_damaged(&slot, precheck::damaged(&path, precheck::TABLES_DISAGREE));
         } else if !problems.is_empty() {
             inner.note_damaged_blocks(self.shard);
         }
@@ -250,7 +251,12 @@ impl ShardStore {
     }
 
     fn verifying(&self, shard: ShardId) -> Verification {
-        Verification { shard, unread: Some(0), opening: None, progress: VerifyProgress::default() }
+        Verification {
+            shard,
+            next_read_offset: Some(0),
+            opening: None,
+            progress: VerifyProgress::default(),
+        }
     }
 
     /// Begins the asynchronous form of [`Self::verify`].

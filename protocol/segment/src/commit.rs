@@ -106,14 +106,14 @@ struct CommitThreadHandle<L: Log> {
     room: Arc<Semaphore>,
     units: u32,
     /// Closed when the thread is gone, whichever way.
-    gone: watch::Receiver<()>,
+    thread_exited: watch::Receiver<()>,
 }
 
 /// What callers and the thread share.
 struct SharedCommitQueue<L: Log> {
     state: Mutex<CommitState<L>>,
     /// Wakes the thread when there is work and no caller is committing it.
-    wanted: Condvar,
+    work_available: Condvar,
     group_bytes: usize,
     /// Whether a caller may commit itself.
     in_place: bool,
@@ -127,7 +127,7 @@ struct CommitState<L: Log> {
     /// Whether the thread waits without a timer, so that it must be woken when a proof becomes due.
     is_asleep: bool,
     /// The log panicked.
-    died: bool,
+    log_panicked: bool,
 }
 
 /// Bytes per permit: keeps the largest queue within the semaphore's range.
@@ -171,11 +171,11 @@ impl<L: Log> Committer<L> {
             log: Some(log),
             stopping: false,
             is_asleep: false,
-            died: false,
+            log_panicked: false,
         };
         let shared = Arc::new(SharedCommitQueue {
             state: Mutex::new(state),
-            wanted: Condvar::new(),
+            work_available: Condvar::new(),
             group_bytes: l.group_bytes,
             in_place: here,
         });
@@ -187,7 +187,14 @@ impl<L: Log> Committer<L> {
         })?;
         let units = units(l.queue_bytes);
         let room = Arc::new(Semaphore::new(units as usize));
-        Ok(Self { mode: CommitMode::Thread(CommitThreadHandle { shared, room, units, gone }) })
+        Ok(Self {
+            mode: CommitMode::Thread(CommitThreadHandle {
+                shared,
+                room,
+                units,
+                thread_exited: gone,
+            }),
+        })
     }
 
     /// Submits an item that holds `bytes` bytes, waiting for room, and waits for its outcome.
@@ -265,7 +272,7 @@ impl<L: Log> Committer<L> {
             CommitMode::Thread(front) => {
                 front.stop();
                 // An error means that the thread has ended, which is the event awaited here.
-                while front.gone.clone().changed().await.is_ok() {}
+                while front.thread_exited.clone().changed().await.is_ok() {}
             }
         }
     }
@@ -301,7 +308,7 @@ impl<L: Log> CommitThreadHandle<L> {
     fn stop(&self) {
         self.room.close();
         self.shared.state.locked().stopping = true;
-        self.shared.wanted.notify_one();
+        self.shared.work_available.notify_one();
     }
 }
 
@@ -318,7 +325,7 @@ impl<L: Log> SharedCommitQueue<L> {
     /// Queues a job. Returns the turn to commit, if it is free and the caller may take it.
     fn enqueue(&self, job: CommitJob<L>) -> Result<Option<CommitGuard<'_, L>>, SubmitError> {
         let mut state = self.state.locked();
-        if state.died {
+        if state.log_panicked {
             return Err(SubmitError::Died);
         }
         if state.stopping {
@@ -331,7 +338,7 @@ impl<L: Log> SharedCommitQueue<L> {
         if self.in_place && may_block() {
             return Ok(self.round(&mut state));
         }
-        self.wanted.notify_one();
+        self.work_available.notify_one();
         Ok(None)
     }
 
@@ -358,7 +365,7 @@ impl<L: Log> SharedCommitQueue<L> {
     fn work(&self) {
         let mut state = self.state.locked();
         loop {
-            if state.died {
+            if state.log_panicked {
                 return;
             }
 
@@ -381,10 +388,10 @@ impl<L: Log> SharedCommitQueue<L> {
                 drop(state);
                 return log.close();
             } else if let Some(left) = left {
-                (state, _) = ignore_poison(self.wanted.wait_timeout(state, left));
+                (state, _) = ignore_poison(self.work_available.wait_timeout(state, left));
             } else {
                 state.is_asleep = true;
-                state = ignore_poison(self.wanted.wait(state));
+                state = ignore_poison(self.work_available.wait(state));
                 state.is_asleep = false;
             }
         }
@@ -439,12 +446,12 @@ impl<L: Log> Drop for CommitGuard<'_, L> {
             }
             None => {
                 // Waiting callers notice because their reply channels are dropped.
-                state.died = true;
+                state.log_panicked = true;
                 state.jobs.clear();
             }
         }
         drop(state);
-        self.shared.wanted.notify_one();
+        self.shared.work_available.notify_one();
     }
 }
 

@@ -35,7 +35,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    const fn code(self) -> u8 {
+    const fn to_byte(self) -> u8 {
         match self {
             Self::Journal => 1,
             Self::Hints => 2,
@@ -45,7 +45,7 @@ impl Kind {
         }
     }
 
-    const fn from_code(code: u8) -> Option<Self> {
+    const fn from_byte(code: u8) -> Option<Self> {
         Some(match code {
             1 => Self::Journal,
             2 => Self::Hints,
@@ -87,7 +87,7 @@ pub enum Parsed {
     Damaged,
 }
 
-fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+fn read_field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     let mut field = [0; N];
     if let Some(source) = bytes.get(at..at + N) {
         field.copy_from_slice(source);
@@ -95,29 +95,29 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     field
 }
 
-fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
+fn write_field(bytes: &mut [u8], at: usize, value: &[u8]) {
     bytes.iter_mut().skip(at).zip(value).for_each(|(to, from)| *to = *from);
 }
 
 impl Header {
     /// The checksummed part of one copy.
-    fn body(&self) -> [u8; CHECKSUMMED_BYTES] {
+    fn checksummed_bytes(&self) -> [u8; CHECKSUMMED_BYTES] {
         let mut body = [0; CHECKSUMMED_BYTES];
-        put(&mut body, 0, &MAGIC);
-        put(&mut body, 4, &VERSION.to_le_bytes());
-        put(&mut body, 6, &[self.kind.code()]);
-        put(&mut body, 8, &self.owner.to_le_bytes());
-        put(&mut body, 16, &self.number.to_le_bytes());
-        put(&mut body, 24, &self.first_sequence.to_le_bytes());
-        put(&mut body, 32, &self.capacity.to_le_bytes());
-        put(&mut body, 40, &self.salt.to_le_bytes());
+        write_field(&mut body, 0, &MAGIC);
+        write_field(&mut body, 4, &VERSION.to_le_bytes());
+        write_field(&mut body, 6, &[self.kind.to_byte()]);
+        write_field(&mut body, 8, &self.owner.to_le_bytes());
+        write_field(&mut body, 16, &self.number.to_le_bytes());
+        write_field(&mut body, 24, &self.first_sequence.to_le_bytes());
+        write_field(&mut body, 32, &self.capacity.to_le_bytes());
+        write_field(&mut body, 40, &self.salt.to_le_bytes());
         body
     }
 
     /// The checksum of the header, from which all others in the file continue.
     #[must_use]
     pub fn seed(&self) -> u32 {
-        crc32fast::hash(&self.body())
+        crc32fast::hash(&self.checksummed_bytes())
     }
 
     /// Both copies.
@@ -125,8 +125,8 @@ impl Header {
     pub fn encode(&self) -> [u8; LENGTH as usize] {
         let mut bytes = [0; LENGTH as usize];
         for at in [0, COPY] {
-            put(&mut bytes, at, &self.body());
-            put(&mut bytes, at + CHECKSUMMED_BYTES, &self.seed().to_le_bytes());
+            write_field(&mut bytes, at, &self.checksummed_bytes());
+            write_field(&mut bytes, at + CHECKSUMMED_BYTES, &self.seed().to_le_bytes());
         }
         bytes
     }
@@ -151,26 +151,28 @@ impl Header {
 
     fn parse_copy(copy: &[u8]) -> Parsed {
         let (body, crc) = copy.split_at(CHECKSUMMED_BYTES.min(copy.len()));
-        if field(copy, 0) != MAGIC || u32::from_le_bytes(field(crc, 0)) != crc32fast::hash(body) {
+        if read_field(copy, 0) != MAGIC
+            || u32::from_le_bytes(read_field(crc, 0)) != crc32fast::hash(body)
+        {
             return Parsed::Damaged;
         }
-        let version = u16::from_le_bytes(field(copy, 4));
+        let version = u16::from_le_bytes(read_field(copy, 4));
         if version > VERSION {
             return Parsed::Newer(version);
         }
-        let Some(kind) = Kind::from_code(field::<1>(copy, 6)[0]) else {
+        let Some(kind) = Kind::from_byte(read_field::<1>(copy, 6)[0]) else {
             return Parsed::Damaged;
         };
         let header = Self {
             kind,
-            owner: u64::from_le_bytes(field(copy, 8)),
-            number: u64::from_le_bytes(field(copy, 16)),
-            first_sequence: u64::from_le_bytes(field(copy, 24)),
-            capacity: u64::from_le_bytes(field(copy, 32)),
-            salt: u64::from_le_bytes(field(copy, 40)),
+            owner: u64::from_le_bytes(read_field(copy, 8)),
+            number: u64::from_le_bytes(read_field(copy, 16)),
+            first_sequence: u64::from_le_bytes(read_field(copy, 24)),
+            capacity: u64::from_le_bytes(read_field(copy, 32)),
+            salt: u64::from_le_bytes(read_field(copy, 40)),
         };
         // The seed is computed from the fields, so bytes that the fields do not hold must be 0.
-        if header.body() == *body { Parsed::Header(header) } else { Parsed::Damaged }
+        if header.checksummed_bytes() == *body { Parsed::Header(header) } else { Parsed::Damaged }
     }
 
     /// Reads the header of a file.

@@ -5,7 +5,7 @@
 //! reported.
 
 /// Digits of the largest number.
-const DIGITS: usize = 20;
+const MAX_DIGITS: usize = 20;
 
 /// The file name of a segment.
 #[must_use]
@@ -16,7 +16,7 @@ pub fn of(number: u64) -> String {
 /// The number in a file name, if it is one that [`of`] makes.
 #[must_use]
 pub fn parse(name: &str) -> Option<u64> {
-    let ours = name.len() == DIGITS && name.bytes().all(|byte| byte.is_ascii_digit());
+    let ours = name.len() == MAX_DIGITS && name.bytes().all(|byte| byte.is_ascii_digit());
     ours.then(|| name.parse().ok()).flatten()
 }
 

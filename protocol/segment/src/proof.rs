@@ -20,40 +20,41 @@ pub const MAGIC: [u8; 4] = *b"QSYN";
 pub const PAUSE: Duration = Duration::from_millis(10);
 
 /// The upper half of the salt of a segment that has proofs.
-const TAG: u64 = u32::from_le_bytes(MAGIC) as u64;
+const SALT_TAG: u64 = u32::from_le_bytes(MAGIC) as u64;
 /// The flag bits below this one belong to the kind of the segment.
-const SHIFT: u32 = 8;
+const PROOF_FLAG_SHIFT: u32 = 8;
 /// The value of a record that is too far from the last sync to say where that was.
-const TOO_FAR: u32 = u32::MAX >> SHIFT;
+const TOO_FAR: u32 = u32::MAX >> PROOF_FLAG_SHIFT;
 
 /// A salt that gives its segment proofs. It keeps 32 random bits, which is as many as the checksums
 /// have.
 #[must_use]
 pub const fn salt(random: u64) -> u64 {
-    (TAG << 32) | (random & u32::MAX as u64)
+    (SALT_TAG << 32) | (random & u32::MAX as u64)
 }
 
 /// Whether a segment has proofs. Those of 0.1.5 and earlier have none.
 #[must_use]
 pub const fn is_in(header: &Header) -> bool {
-    header.salt >> 32 == TAG
+    header.salt >> 32 == SALT_TAG
 }
 
 /// The flag bits of a record that has `unsynced` bytes between the last sync and its start.
 pub(crate) fn flags(unsynced: u64) -> u32 {
-    u32::try_from(unsynced / ALIGNMENT + 1).map_or(TOO_FAR, |value| value.min(TOO_FAR)) << SHIFT
+    u32::try_from(unsynced / ALIGNMENT + 1).map_or(TOO_FAR, |value| value.min(TOO_FAR))
+        << PROOF_FLAG_SHIFT
 }
 
 /// Splits the flags of a record at `offset` into the offset that they prove, and the flags of its
 /// kind.
 pub(crate) fn split(offset: u64, flags: u32) -> (u64, u32) {
-    let proven = match flags >> SHIFT {
+    let proven = match flags >> PROOF_FLAG_SHIFT {
         // An earlier release has appended this record, so its rule holds: every fault is damage.
         0 => u64::MAX,
         TOO_FAR => 0,
         value => offset.saturating_sub(u64::from(value - 1) * ALIGNMENT),
     };
-    (proven, flags & ((1 << SHIFT) - 1))
+    (proven, flags & ((1 << PROOF_FLAG_SHIFT) - 1))
 }
 
 /// The mark that says that everything before `offset` is durable.

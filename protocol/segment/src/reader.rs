@@ -178,8 +178,8 @@ impl<'a> Reader<'a> {
         let start = self.position;
         let Some(header) = self.header_at(start)? else {
             let mark = if self.is_proof_at(start)? { proof::MARK } else { 0 };
-            let gap = self.gap(start + mark)?;
-            return Ok(self.pass(start, gap, None));
+            let gap = self.find_next_record(start + mark)?;
+            return Ok(self.classify_skipped_bytes(start, gap, None));
         };
         if header.meta.sequence > self.last + 1 {
             // Records are missing, but no bytes: a file in the middle of the log was shortened.
@@ -201,8 +201,8 @@ impl<'a> Reader<'a> {
             self.position = start + total;
             return Ok(self.damaged(start..start + total, header.meta.sequence, Some(header)));
         }
-        let gap = self.gap(start + ALIGNMENT)?;
-        Ok(self.pass(start, gap, Some(header)))
+        let gap = self.find_next_record(start + ALIGNMENT)?;
+        Ok(self.classify_skipped_bytes(start, gap, Some(header)))
     }
 
     /// See the field.
@@ -229,7 +229,12 @@ impl<'a> Reader<'a> {
     }
 
     /// Decides what the bytes from `start` to the next record were.
-    fn pass(&mut self, start: u64, gap: DamagedGap, header: Option<RecordHeader>) -> Found {
+    fn classify_skipped_bytes(
+        &mut self,
+        start: u64,
+        gap: DamagedGap,
+        header: Option<RecordHeader>,
+    ) -> Found {
         if let Some((offset, next)) = gap.next {
             self.position = offset;
             let lost = next.meta.sequence - 1;
@@ -281,7 +286,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Looks for the next intact record header or proof from `offset` on.
-    fn gap(&mut self, mut offset: u64) -> io::Result<DamagedGap> {
+    fn find_next_record(&mut self, mut offset: u64) -> io::Result<DamagedGap> {
         let mut gap = DamagedGap { blank: true, ..DamagedGap::default() };
         let mark = record::end_mark(self.seed).to_le_bytes();
         while offset < self.limit {

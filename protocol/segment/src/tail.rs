@@ -19,7 +19,7 @@ use crate::renew::renew;
 use crate::{name, proof};
 
 /// The prefix of the names of the files that hold unfinished writes.
-const UNFINISHED: &str = "unfinished-";
+const UNFINISHED_PREFIX: &str = "unfinished-";
 /// The most files of unfinished writes in one directory, and the most bytes that they have
 /// together.
 const KEPT_FILES: usize = 16;
@@ -65,7 +65,7 @@ pub struct Quarantine<'a> {
 /// The number in the name of a copy of an unfinished write.
 #[must_use]
 pub fn number_of_copy(file: &str) -> Option<u64> {
-    file.strip_prefix(UNFINISHED).and_then(name::parse)
+    file.strip_prefix(UNFINISHED_PREFIX).and_then(name::parse)
 }
 
 impl Tail {
@@ -212,7 +212,7 @@ impl Quarantine<'_> {
         let entries = self.disk.read_directory(self.directory)?;
         let numbers: Vec<u64> =
             entries.iter().filter_map(|entry| number_of_copy(&entry.name)).collect();
-        let path = |number| self.directory.join(format!("{UNFINISHED}{}", name::of(number)));
+        let path = |number| self.directory.join(format!("{UNFINISHED_PREFIX}{}", name::of(number)));
         let mut total = bytes.len() as u64;
         for (number, files) in numbers.iter().rev().zip(2..) {
             total += self.disk.open(&path(*number), disk::Open::Read)?.length()?;

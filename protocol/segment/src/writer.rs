@@ -40,18 +40,18 @@ pub struct Writer {
     seed: u32,
     /// Where the next group goes.
     position: u64,
-    /// The bytes of the group, except for the payloads in `shared`.
+    /// The bytes of the group, except for the payloads in `shared_payloads`.
     buffer: Vec<u8>,
     /// Payloads that are written from where they are, each with its place in the buffer.
-    shared: Vec<(usize, Bytes)>,
+    shared_payloads: Vec<(usize, Bytes)>,
     /// Bytes of the group.
-    pushed: usize,
+    group_bytes: usize,
     /// Something was written since the last sync.
     unsynced: bool,
     /// The file's capacity is not allocated, and must be before the next write.
-    cut: bool,
+    needs_allocation: bool,
     /// The end of the records that are synced.
-    synced: u64,
+    synced_offset: u64,
     proof: ProofMarkState,
 }
 
@@ -84,7 +84,7 @@ impl Writer {
             let _ = disk.remove(path);
             return Err(error);
         }
-        writer.cut = false;
+        writer.needs_allocation = false;
         Ok(writer)
     }
 
@@ -102,7 +102,7 @@ impl Writer {
             return Err(error);
         }
         let cut = header.capacity > 0;
-        Ok(Self { cut, ..Self::resume(file, header, header::LENGTH) })
+        Ok(Self { needs_allocation: cut, ..Self::resume(file, header, header::LENGTH) })
     }
 
     /// Goes on in an existing file at `position`, behind which there must be nothing but zeros or
@@ -116,11 +116,11 @@ impl Writer {
             seed,
             position,
             buffer: Vec::new(),
-            shared: Vec::new(),
-            pushed: 0,
+            shared_payloads: Vec::new(),
+            group_bytes: 0,
             unsynced: false,
-            cut: false,
-            synced: position,
+            needs_allocation: false,
+            synced_offset: position,
             proof: ProofMarkState::Needless,
         }
     }
@@ -158,19 +158,19 @@ impl Writer {
     /// Bytes the file takes.
     #[must_use]
     pub fn allocated(&self) -> u64 {
-        if self.cut { self.position } else { self.header.capacity.max(self.position) }
+        if self.needs_allocation { self.position } else { self.header.capacity.max(self.position) }
     }
 
     /// Bytes pushed but not flushed.
     #[must_use]
     pub fn pushed(&self) -> usize {
-        self.pushed
+        self.group_bytes
     }
 
     /// Whether a payload of `length` bytes still fits behind what was pushed.
     #[must_use]
     pub fn fits(&self, length: usize) -> bool {
-        let end = self.position + self.pushed as u64 + record::total(length as u64);
+        let end = self.position + self.group_bytes as u64 + record::total(length as u64);
         self.header.capacity == 0 || end <= records_end(&self.header)
     }
 
@@ -195,7 +195,7 @@ impl Writer {
         if payload.len() < COPY_THRESHOLD_BYTES {
             self.buffer.extend_from_slice(payload);
         } else {
-            self.shared.push((self.buffer.len(), payload.clone()));
+            self.shared_payloads.push((self.buffer.len(), payload.clone()));
         }
         record::encode_tail(self.seed, payload.len(), &mut self.buffer);
         let elsewhere = if payload.len() < COPY_THRESHOLD_BYTES { 0 } else { payload.len() };
@@ -203,22 +203,22 @@ impl Writer {
     }
 
     fn with_proof(&self, meta: &RecordMeta) -> RecordMeta {
-        let unsynced = self.position + self.pushed as u64 - self.synced;
+        let unsynced = self.position + self.group_bytes as u64 - self.synced_offset;
         let proof = if proof::is_in(&self.header) { proof::flags(unsynced) } else { 0 };
         RecordMeta { flags: meta.flags | proof, ..*meta }
     }
 
     fn grow(&mut self, bytes: usize) -> u64 {
-        let offset = self.position + self.pushed as u64;
-        self.pushed += bytes;
+        let offset = self.position + self.group_bytes as u64;
+        self.group_bytes += bytes;
         offset
     }
 
     /// Forgets the pushed group.
     pub fn discard(&mut self) {
         self.buffer.clear();
-        self.shared.clear();
-        self.pushed = 0;
+        self.shared_payloads.clear();
+        self.group_bytes = 0;
     }
 
     /// Writes the group without a sync: for notes whose loss is harmless until the next one.
@@ -251,7 +251,7 @@ impl Writer {
     }
 
     fn note_synced(&mut self) {
-        self.synced = self.position;
+        self.synced_offset = self.position;
         if proof::is_in(&self.header) && self.position > header::LENGTH {
             self.proof = ProofMarkState::Due(Instant::now() + proof::PAUSE);
         }
@@ -295,9 +295,9 @@ impl Writer {
     /// # Errors
     /// Any I/O error; the file is then as long as it was, and usable.
     pub fn shrink(&mut self) -> io::Result<()> {
-        if self.header.capacity > 0 && !self.cut {
+        if self.header.capacity > 0 && !self.needs_allocation {
             self.file.set_length(self.position)?;
-            self.cut = true;
+            self.needs_allocation = true;
             if !self.unsynced {
                 self.note_synced();
             }
@@ -308,7 +308,7 @@ impl Writer {
     fn put(&mut self, sync: bool) -> Result<(), FlushError> {
         let result = self.write_group().and_then(|()| if sync { self.sync() } else { Ok(()) });
         if result.is_ok() {
-            self.position += self.pushed as u64;
+            self.position += self.group_bytes as u64;
             if sync {
                 self.note_synced();
             }
@@ -322,21 +322,21 @@ impl Writer {
     }
 
     fn write_group(&mut self) -> Result<(), FlushError> {
-        if self.cut {
+        if self.needs_allocation {
             match self.file.allocate(self.header.capacity) {
-                Ok(()) => self.cut = false,
+                Ok(()) => self.needs_allocation = false,
                 Err(error) if is_full(&error) => return Err(FlushError::Full),
                 Err(error) => return Err(FlushError::Failed(error)),
             }
         }
 
-        let written = if self.shared.is_empty() {
+        let written = if self.shared_payloads.is_empty() {
             self.file.write_at(self.position, &self.buffer)
         } else {
-            let mut parts = Vec::with_capacity(2 * self.shared.len() + 1);
+            let mut parts = Vec::with_capacity(2 * self.shared_payloads.len() + 1);
             let mut rest = self.buffer.as_slice();
             let mut from = 0;
-            for (place, payload) in &self.shared {
+            for (place, payload) in &self.shared_payloads {
                 let (before, after) = rest.split_at((place - from).min(rest.len()));
                 parts.extend([IoSlice::new(before), IoSlice::new(payload)]);
                 rest = after;
@@ -357,7 +357,7 @@ impl Writer {
 
     /// Cuts off what a failed write left, durably: a crash must not bring it back.
     fn take_back(&mut self) -> Result<(), FlushError> {
-        self.cut = self.header.capacity > 0;
+        self.needs_allocation = self.header.capacity > 0;
         self.file.set_length(self.position).map_err(FlushError::Failed)?;
         self.sync()?;
         Err(FlushError::Full)

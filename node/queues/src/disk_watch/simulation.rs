@@ -27,14 +27,14 @@ pub enum DiskFault {
 
 /// The number under which a hung call is registered. Like a blocked thread, it stays registered
 /// when its caller goes away.
-const HUNG: u64 = 0;
+const HUNG_CALL_NUMBER: u64 = 0;
 
 impl DiskWatch {
     /// Begins or ends a fault. The calls that are waiting because of the previous fault continue.
     pub fn set_fault(&self, fault: Option<DiskFault>) {
         let mut state = self.0.state.locked();
         state.fault = fault;
-        state.running.retain(|(_, number), _| *number != HUNG);
+        state.running_calls.retain(|(_, number), _| *number != HUNG_CALL_NUMBER);
         self.0.fault_changed.notify_waiters();
     }
 
@@ -48,11 +48,11 @@ impl DiskWatch {
         let fault = self.0.state.locked().fault;
         if let Some(fault) = fault {
             // The box keeps the futures of real nodes small.
-            Box::pin(self.suffer(fault, call)).await;
+            Box::pin(self.apply_injected_fault(fault, call)).await;
         }
     }
 
-    async fn suffer(&self, fault: DiskFault, call: Call) {
+    async fn apply_injected_fault(&self, fault: DiskFault, call: Call) {
         let changed = self.0.fault_changed.notified();
         match (fault, call == Call::Read) {
             (DiskFault::SlowSyncs(time), false) => {
@@ -60,7 +60,7 @@ impl DiskWatch {
                 let _ = timeout(time, changed).await;
             }
             (DiskFault::HungSyncs, false) | (DiskFault::HungReads, true) => {
-                self.insert(&mut self.0.state.locked(), (call, HUNG), None);
+                self.insert(&mut self.0.state.locked(), (call, HUNG_CALL_NUMBER), None);
                 changed.await;
             }
             _ => {}

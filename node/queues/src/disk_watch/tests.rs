@@ -15,7 +15,7 @@ use super::*;
 fn look_until(watch: &DiskWatch, most: u32, wanted: impl Fn(Times) -> bool) -> Times {
     for _ in 0..most {
         thread::sleep(POLL_INTERVAL);
-        watch.look(LONGEST_STEP);
+        watch.poll_running_calls(LONGEST_STEP);
         if wanted(watch.times()) {
             break;
         }

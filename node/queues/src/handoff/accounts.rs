@@ -18,11 +18,11 @@ use super::undelivered::UndeliveredHints;
 const MAX_TALLIES: usize = 4096;
 
 /// The flag of a stored record that holds the whole state.
-pub(super) const SNAPSHOT: u32 = 1;
+pub(super) const SNAPSHOT_FLAG: u32 = 1;
 /// The flag of a stored record that holds a list of `EndedHintRange` entries.
-pub(super) const ENTRIES: u32 = 2;
+pub(super) const ENTRIES_FLAG: u32 = 2;
 /// The flag of a stored record that says which hints of the preceding snapshot were not delivered.
-pub(super) const EXCEPTIONS: u32 = 3;
+pub(super) const EXCEPTIONS_FLAG: u32 = 3;
 
 /// A range of consecutive hints that ended in the same way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub(super) struct HintAccounts {
     floor: u64,
     /// The ranges of ended hints above `floor`, as a map from start to exclusive end. They neither
     /// touch nor overlap.
-    ended: BTreeMap<u64, u64>,
+    ended_ranges: BTreeMap<u64, u64>,
     /// The number of ended hints, by outcome and shard.
     tallies: BTreeMap<(Terminal, u64), u64>,
     /// The latest hints that ended without delivery.
@@ -55,7 +55,7 @@ impl Default for HintAccounts {
         Self {
             next: 1,
             floor: 1,
-            ended: BTreeMap::new(),
+            ended_ranges: BTreeMap::new(),
             tallies: BTreeMap::new(),
             undelivered: UndeliveredHints::default(),
         }
@@ -76,7 +76,7 @@ impl HintAccounts {
     }
 
     pub(super) fn pending(&self) -> u64 {
-        let above: u64 = self.ended.iter().map(|(first, end)| end - first).sum();
+        let above: u64 = self.ended_ranges.iter().map(|(first, end)| end - first).sum();
         self.next - self.floor - above
     }
 
@@ -108,8 +108,9 @@ impl HintAccounts {
 
         // Walk the ended ranges from the last one that begins at or before `at`, and collect the
         // gaps.
-        let before = self.ended.range(..=at).next_back();
-        for (from, to) in before.into_iter().chain(self.ended.range(at.saturating_add(1)..)) {
+        let before = self.ended_ranges.range(..=at).next_back();
+        for (from, to) in before.into_iter().chain(self.ended_ranges.range(at.saturating_add(1)..))
+        {
             if at >= end || *from >= end {
                 break;
             }
@@ -163,19 +164,20 @@ impl HintAccounts {
         // Merge the range with the ended ranges that touch it. If it begins at the floor, the floor
         // rises instead.
         let mut run = range;
-        if let Some((first, end)) = self.ended.range(..run.start).next_back().map(|(a, b)| (*a, *b))
+        if let Some((first, end)) =
+            self.ended_ranges.range(..run.start).next_back().map(|(a, b)| (*a, *b))
             && end == run.start
         {
-            self.ended.remove(&first);
+            self.ended_ranges.remove(&first);
             run.start = first;
         }
-        if let Some(end) = self.ended.remove(&run.end) {
+        if let Some(end) = self.ended_ranges.remove(&run.end) {
             run.end = end;
         }
         if run.start == self.floor {
             self.floor = run.end;
         } else {
-            self.ended.insert(run.start, run.end);
+            self.ended_ranges.insert(run.start, run.end);
         }
         true
     }
@@ -185,8 +187,8 @@ impl HintAccounts {
         let mut out = Vec::new();
         out.extend_from_slice(&self.next.to_le_bytes());
         out.extend_from_slice(&self.floor.to_le_bytes());
-        out.extend_from_slice(&(self.ended.len() as u64).to_le_bytes());
-        for (first, end) in &self.ended {
+        out.extend_from_slice(&(self.ended_ranges.len() as u64).to_le_bytes());
+        for (first, end) in &self.ended_ranges {
             out.extend_from_slice(&first.to_le_bytes());
             out.extend_from_slice(&end.to_le_bytes());
         }
@@ -214,7 +216,7 @@ impl HintAccounts {
                 return None;
             }
             above = end;
-            accounts.ended.insert(first, end);
+            accounts.ended_ranges.insert(first, end);
         }
 
         while let Some(code) = words.next() {
@@ -376,8 +378,11 @@ mod tests {
             let accounts = HintAccounts::from_snapshot(&vector.bytes).unwrap();
             assert_eq!(accounts.next, vector.number::<u64>("next"));
             assert_eq!(accounts.floor, vector.number::<u64>("floor"));
-            let ended: Vec<String> =
-                accounts.ended.iter().map(|(first, end)| format!("{first}..{end}")).collect();
+            let ended: Vec<String> = accounts
+                .ended_ranges
+                .iter()
+                .map(|(first, end)| format!("{first}..{end}"))
+                .collect();
             assert_eq!(ended, vector.all("ended"));
             let tallies: Vec<Vec<u64>> = accounts
                 .tallies()

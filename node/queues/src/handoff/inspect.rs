@@ -143,7 +143,9 @@ impl HintListPosition {
         let mut page = HintPage::default();
         match self {
             Self::Pending { queue, at, until } => queue.look(disk, at, *until, &mut page)?,
-            Self::Quarantined { queue, files, at } => aside(disk, queue, files, at, &mut page)?,
+            Self::Quarantined { queue, files, at } => {
+                fill_quarantine_page(disk, queue, files, at, &mut page)?
+            }
         }
         Ok(page.seen)
     }
@@ -175,7 +177,7 @@ impl HintPage {
     }
 
     /// Adds hints whose bytes are lost, with the header of their record if that is known.
-    fn lost(&mut self, pending: Vec<Range<u64>>, meta: RecordMeta) {
+    fn add_lost(&mut self, pending: Vec<Range<u64>>, meta: RecordMeta) {
         for range in pending {
             self.add(Seen {
                 sequence: Sequence(range.start),
@@ -191,7 +193,7 @@ impl HintPage {
     }
 
     /// Adds a quarantined hint.
-    fn kept(&mut self, hint: Quarantined) {
+    fn add_quarantined(&mut self, hint: Quarantined) {
         let damaged = hint.reason == Terminal::Quarantined(QuarantineReason::Damaged);
         self.add(Seen {
             sequence: hint.sequence,
@@ -216,13 +218,13 @@ impl HintQueue {
         page: &mut HintPage,
     ) -> io::Result<()> {
         while !page.is_full()
-            && let Some((segment, end)) = self.ahead(at, until, page)
+            && let Some((segment, end)) = self.next_pending_segment(at, until, page)
         {
             let number = segment.header.number;
             let file = match self.open_to_read(disk, &segment) {
                 Ok(file) => file,
                 Err(error) if self.is_gone(number, &error) => {
-                    *at = behind(number, end);
+                    *at = position_after(number, end);
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -241,11 +243,14 @@ impl HintQueue {
                     Found::Damaged(damage) => {
                         at.sequence = damage.first_sequence + damage.records;
                         let lost = self.pending(damage.first_sequence..at.sequence.min(end));
-                        page.lost(lost, damage.header.map_or_else(RecordMeta::default, |h| h.meta));
+                        page.add_lost(
+                            lost,
+                            damage.header.map_or_else(RecordMeta::default, |h| h.meta),
+                        );
                     }
                     Found::Record(_) | Found::End { .. } => {
-                        page.lost(self.pending(at.sequence..end), RecordMeta::default());
-                        *at = behind(number, end);
+                        page.add_lost(self.pending(at.sequence..end), RecordMeta::default());
+                        *at = position_after(number, end);
                         break;
                     }
                 }
@@ -262,7 +267,7 @@ impl HintQueue {
     /// Advances `at` to the next segment that has pending hints. Returns that segment and the
     /// exclusive end of its sequences, or `None` at the end of the listing. Pending hints that no
     /// segment holds are added to the page as lost.
-    fn ahead(
+    fn next_pending_segment(
         &self,
         at: &mut Cursor,
         until: u64,
@@ -275,7 +280,7 @@ impl HintQueue {
             let first = segment.map_or(until, |segment| segment.header.first_sequence.min(until));
             if segment.is_none_or(|segment| segment.header.number > at.number) {
                 // No segment holds the sequences in between.
-                page.lost(state.accounts.pending_in(at.sequence..first), RecordMeta::default());
+                page.add_lost(state.accounts.pending_in(at.sequence..first), RecordMeta::default());
             }
             let Some(segment) = segment else {
                 at.sequence = at.sequence.max(until);
@@ -290,19 +295,19 @@ impl HintQueue {
             if !state.accounts.pending_in(at.sequence..end).is_empty() {
                 return Some((segment.clone(), end));
             }
-            *at = behind(number, at.sequence.max(end));
+            *at = position_after(number, at.sequence.max(end));
             index += 1;
         }
     }
 }
 
 /// The position after a segment.
-const fn behind(number: u64, sequence: u64) -> Cursor {
+const fn position_after(number: u64, sequence: u64) -> Cursor {
     Cursor { number: number.saturating_add(1), offset: header::LENGTH, sequence }
 }
 
 /// Fills a page with the next hints of a quarantine.
-fn aside(
+fn fill_quarantine_page(
     disk: &dyn Disk,
     queue: &Path,
     files: &mut Option<VecDeque<u64>>,
@@ -319,7 +324,7 @@ fn aside(
     {
         let ended = quarantine::read_file(disk, queue, *number, at, &mut |kept| {
             match kept {
-                QuarantineItem::Hint(hint) => page.kept(hint),
+                QuarantineItem::Hint(hint) => page.add_quarantined(hint),
                 QuarantineItem::Damaged { records, bytes } => page.add(Seen {
                     sequence: Sequence(0),
                     count: records,

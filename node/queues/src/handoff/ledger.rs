@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::accounts::{
-    ENTRIES, EXCEPTIONS, EndedHintRange, HintAccounts, SNAPSHOT, decode_entries, encode_entries,
+    ENTRIES_FLAG, EXCEPTIONS_FLAG, EndedHintRange, HintAccounts, SNAPSHOT_FLAG, decode_entries,
+    encode_entries,
 };
 use crate::disk::{Disk, Open};
 use crate::segment::header::{self, Header, Kind, Parsed};
@@ -18,13 +19,13 @@ use crate::segment::record::RecordMeta;
 use crate::segment::writer::{FlushError, capacity_for};
 use crate::segment::{Found, Reader, Writer};
 
-pub(super) const SLOTS: [&str; 2] = ["accounts-0", "accounts-1"];
+pub(super) const SLOT_FILES: [&str; 2] = ["accounts-0", "accounts-1"];
 /// The size of a slot in bytes. A slot grows for a larger snapshot.
 const SLOT_BYTES: u64 = 256 << 10;
 
 /// Whether a file name is a slot's.
 pub fn is_slot(file: &str) -> bool {
-    SLOTS.contains(&file)
+    SLOT_FILES.contains(&file)
 }
 
 /// The open ledger of one queue.
@@ -47,7 +48,7 @@ pub(super) struct HintLedger {
 }
 
 fn slot(directory: &Path, number: u64) -> PathBuf {
-    let [even, odd] = SLOTS;
+    let [even, odd] = SLOT_FILES;
     directory.join(if number.is_multiple_of(2) { even } else { odd })
 }
 
@@ -80,8 +81,8 @@ fn read_slot(disk: &dyn Disk, path: &Path, owner: u64) -> io::Result<Option<Ledg
     let mut contradictory = false;
     while let Found::Record(record) = reader.next_found()? {
         match (record.meta.flags, &mut accounts) {
-            (SNAPSHOT, _) => accounts = HintAccounts::from_snapshot(&record.payload),
-            (EXCEPTIONS, Some(accounts)) => {
+            (SNAPSHOT_FLAG, _) => accounts = HintAccounts::from_snapshot(&record.payload),
+            (EXCEPTIONS_FLAG, Some(accounts)) => {
                 if !accounts.take_exceptions(&record.payload) {
                     tracing::warn!(
                         owner,
@@ -90,7 +91,7 @@ fn read_slot(disk: &dyn Disk, path: &Path, owner: u64) -> io::Result<Option<Ledg
                     );
                 }
             }
-            (ENTRIES, Some(accounts)) => {
+            (ENTRIES_FLAG, Some(accounts)) => {
                 let Some(entries) = decode_entries(&record.payload) else {
                     break;
                 };
@@ -113,7 +114,7 @@ pub(super) fn current(
     owner: u64,
 ) -> io::Result<Option<LedgerSlot>> {
     let mut best: Option<LedgerSlot> = None;
-    for file in SLOTS {
+    for file in SLOT_FILES {
         let found = read_slot(disk, &directory.join(file), owner)?;
         if found.as_ref().map(|slot| slot.number) > best.as_ref().map(|slot| slot.number) {
             best = found;
@@ -148,7 +149,7 @@ impl HintLedger {
 
     /// Creates both slots, so that switching between them needs no free space later.
     pub(super) fn create(&self) -> io::Result<()> {
-        for file in SLOTS {
+        for file in SLOT_FILES {
             self.disk.open(&self.directory.join(file), Open::Create)?.allocate(SLOT_BYTES)?;
         }
         self.disk.sync_directory(&self.directory)
@@ -156,7 +157,7 @@ impl HintLedger {
 
     /// Writes a snapshot of the accounts to the other slot, syncs it, and makes that slot the
     /// current one.
-    pub(super) fn turn(&mut self, accounts: &HintAccounts) -> Result<(), FlushError> {
+    pub(super) fn switch_slot(&mut self, accounts: &HintAccounts) -> Result<(), FlushError> {
         let number = self.number + 1;
         let snapshot = accounts.snapshot();
         let undelivered = accounts.exceptions();
@@ -182,11 +183,13 @@ impl HintLedger {
         })?;
 
         let mut writer = Writer::resume(file, header, header::LENGTH);
-        writer
-            .push(&RecordMeta { sequence: 1, flags: SNAPSHOT, ..RecordMeta::default() }, &snapshot);
+        writer.push(
+            &RecordMeta { sequence: 1, flags: SNAPSHOT_FLAG, ..RecordMeta::default() },
+            &snapshot,
+        );
         let mut next_record = 2;
         if let Some(undelivered) = undelivered {
-            let meta = RecordMeta { sequence: 2, flags: EXCEPTIONS, ..RecordMeta::default() };
+            let meta = RecordMeta { sequence: 2, flags: EXCEPTIONS_FLAG, ..RecordMeta::default() };
             writer.push(&meta, &undelivered);
             next_record = 3;
         }
@@ -216,14 +219,14 @@ impl HintLedger {
             for entry in entries {
                 accounts.end(entry);
             }
-            return self.turn(&accounts);
+            return self.switch_slot(&accounts);
         }
 
         let Some(writer) = self.writer.as_mut() else {
             return Ok(());
         };
         let meta =
-            RecordMeta { sequence: self.next_record, flags: ENTRIES, ..RecordMeta::default() };
+            RecordMeta { sequence: self.next_record, flags: ENTRIES_FLAG, ..RecordMeta::default() };
         writer.push(&meta, &payload);
         match if sync { writer.flush() } else { writer.write() } {
             Ok(()) => {
@@ -244,7 +247,7 @@ impl HintLedger {
     pub(super) fn sync(&mut self, accounts: &HintAccounts) -> Result<(), FlushError> {
         match &self.writer {
             _ if !self.unsynced => Ok(()),
-            None => self.turn(accounts),
+            None => self.switch_slot(accounts),
             Some(writer) => match writer.file().sync_data() {
                 Ok(()) => {
                     self.unsynced = false;
@@ -297,7 +300,7 @@ mod tests {
         let memory = disk();
         let (mut ledger, mut accounts) = open(Arc::new(memory.clone()));
         ledger.create().unwrap();
-        ledger.turn(&accounts).unwrap();
+        ledger.switch_slot(&accounts).unwrap();
         let mut synced = 0;
         for count in 1..=9000u64 {
             let sync = count % 100 == 0;
@@ -322,7 +325,7 @@ mod tests {
         let memory = disk();
         let (mut ledger, mut accounts) = open(Arc::new(memory.clone()));
         ledger.create().unwrap();
-        ledger.turn(&accounts).unwrap();
+        ledger.switch_slot(&accounts).unwrap();
         let growth = |paths: Vec<PathBuf>| {
             paths.iter().map(|path| memory.content(path).unwrap().len()).sum::<usize>()
         };
@@ -339,7 +342,7 @@ mod tests {
         let disk = FaultDisk::new(Arc::new(memory.clone()));
         let (mut ledger, mut accounts) = open(Arc::new(disk.clone()));
         ledger.create().unwrap();
-        ledger.turn(&accounts).unwrap();
+        ledger.switch_slot(&accounts).unwrap();
         accounts.accept(3);
         ledger.store(&accounts, &[delivered(1)], true).unwrap();
         assert!(accounts.end(&delivered(1)));

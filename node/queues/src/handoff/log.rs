@@ -101,7 +101,7 @@ pub(super) struct SharedQueues {
     /// The bytes that the node wants to keep free. Without them, there is no share.
     pub(super) low_space_bytes: OnceLock<u64>,
     /// How often hints were requeued; see `spare.rs`.
-    pub(super) requeues: AtomicU64,
+    pub(super) requeue_count: AtomicU64,
 }
 
 impl SharedQueues {
@@ -111,7 +111,7 @@ impl SharedQueues {
             changed: watch::Sender::new(0),
             share: AtomicU64::new(u64::MAX),
             low_space_bytes: OnceLock::new(),
-            requeues: AtomicU64::new(0),
+            requeue_count: AtomicU64::new(0),
         }
     }
 
@@ -157,7 +157,7 @@ pub(super) struct HandoffLog {
     pub(super) shared: Arc<SharedQueues>,
     pub(super) tails: BTreeMap<NodeId, QueueWriter>,
     /// Queues that could not be opened; left alone until a restart.
-    pub(super) broken: BTreeSet<NodeId>,
+    pub(super) unopened_queues: BTreeSet<NodeId>,
     /// Collects the hints that are unreadable or missing.
     pub(super) losses: Losses,
 }
@@ -224,7 +224,7 @@ impl Log for HandoffLog {
                     touched.insert(target);
                     self.take(target, number, choice, action)
                 }
-                HandoffRequest::Tidy => self.tidy().map(|()| Taken::default()),
+                HandoffRequest::Tidy => self.remove_drained_segments().map(|()| Taken::default()),
                 HandoffRequest::Append { .. } => continue,
             };
             let output = output.map(|taken| HandoffOutcome { taken, ..HandoffOutcome::default() });
@@ -258,7 +258,7 @@ impl Log for HandoffLog {
             // Only a snapshot records the sequence of the newest hint. With it, the next start
             // notices if the last pending hints are missing from the disk.
             if accounts.pending() > 0 {
-                stored = tail.ledger.turn(&accounts);
+                stored = tail.ledger.switch_slot(&accounts);
             }
             if let Err(FlushError::Failed(error)) = stored {
                 tracing::warn!(
@@ -340,7 +340,7 @@ impl HandoffLog {
         if self.tails.contains_key(&target) {
             return Ok(());
         }
-        if self.broken.contains(&target) {
+        if self.unopened_queues.contains(&target) {
             let reason = "the hint queue could not be opened when the node started";
             return Err(HandoffError::Io(Arc::new(io::Error::other(reason))));
         }
@@ -351,7 +351,7 @@ impl HandoffLog {
             HintLedger::open(Arc::clone(&self.disk), &directory, target.0, self.salt)?;
         ledger.create()?;
         let accounts = HintAccounts::default();
-        ledger.turn(&accounts).map_err(refused)?;
+        ledger.switch_slot(&accounts).map_err(refused)?;
         let mut state = QueueState::new(accounts);
         state.quarantine_counts = QuarantineCounts::of_new_queue();
         let queue = HintQueue::new(target, directory.clone(), state);
@@ -424,7 +424,7 @@ impl HandoffLog {
             // Queues without pending hints free their space before a hint is refused. That may
             // close the segment into which this hint would fit, so the check is repeated only for a
             // hint that opens a new segment anyway.
-            self.tidy()?;
+            self.remove_drained_segments()?;
             if segment_bytes > 0 {
                 space = check(self);
             }

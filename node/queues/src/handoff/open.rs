@@ -25,7 +25,7 @@ use serde::Serialize;
 use super::HandoffError;
 use super::ledger::{HintLedger, is_slot};
 use super::log::{HandoffLog, HandoffOutcome};
-use super::quarantine::{self, DIRECTORY as QUARANTINE, UNREADABLE};
+use super::quarantine::{self, DIRECTORY as QUARANTINE, UNREADABLE_PREFIX};
 use super::queue::{Cursor, HintQueue, HintSegment, QueueState};
 use crate::disk::{self, Disk, DiskFile, Open, is_full};
 use crate::handoff_error::refused;
@@ -84,7 +84,7 @@ impl HandoffLog {
                 }
                 Err(error) => {
                     self.losses.note(Owner::At(target), None, None);
-                    self.broken.insert(target);
+                    self.unopened_queues.insert(target);
                     report.failed.push((target, error.to_string()));
                 }
             }
@@ -150,7 +150,7 @@ impl HandoffLog {
 
         // A new slot is begun, so that the bytes after a torn record in the old one no longer
         // matter.
-        ledger.turn(&accounts).map_err(refused)?;
+        ledger.switch_slot(&accounts).map_err(refused)?;
         let mut state = QueueState::new(accounts);
         state.segments = segments.into();
         state.cursor = first_pending(&*disk, directory, &state);
@@ -223,7 +223,7 @@ impl HandoffLog {
                 Parsed::Header(_) | Parsed::Damaged => {
                     let aside = directory.join(QUARANTINE);
                     self.disk.create_directory(&aside)?;
-                    let name = format!("{UNREADABLE}{}", entry.name);
+                    let name = format!("{UNREADABLE_PREFIX}{}", entry.name);
                     disk::rename(&*self.disk, &path, &aside.join(name))?;
                     report.unreadable_segments += 1;
                     self.losses.note(Owner::At(target), None, None);
@@ -277,7 +277,7 @@ fn first_pending(disk: &dyn Disk, directory: &Path, state: &QueueState) -> Curso
 
     // Start at the read position that the segment's trailer has saved, and skip the ended records
     // after it.
-    let mut cursor = noted(&*file, header, segment.end, floor).unwrap_or(start);
+    let mut cursor = saved_read_position(&*file, header, segment.end, floor).unwrap_or(start);
     // Sequences before the first segment have no file any more.
     if floor < cursor.sequence {
         return Cursor { number: 0, offset: header::LENGTH, sequence: floor };
@@ -294,7 +294,12 @@ fn first_pending(disk: &dyn Disk, directory: &Path, state: &QueueState) -> Curso
 
 /// Returns the read position that was saved in a segment's trailer, if its record is at or before
 /// `floor`. A trailer that is ahead of the accounts would skip pending hints.
-fn noted(file: &dyn DiskFile, header: &Header, end: u64, floor: u64) -> Option<Cursor> {
+fn saved_read_position(
+    file: &dyn DiskFile,
+    header: &Header,
+    end: u64,
+    floor: u64,
+) -> Option<Cursor> {
     let offset = trailer::read(file, header).ok()?;
     let mut reader = Reader::within(file, header, offset, end, header.first_sequence);
     let sequence = reader.header().ok()??.meta.sequence;
@@ -319,7 +324,7 @@ mod tests {
             assert_eq!(next_sequence, 3, "{}", vector.name);
             let start = (header::LENGTH, header.first_sequence);
             let at = |floor| {
-                let noted = noted(&*file, &header, end, floor);
+                let noted = saved_read_position(&*file, &header, end, floor);
                 let (offset, sequence) =
                     noted.map_or(start, |noted| (noted.offset, noted.sequence));
                 format!("offset={offset} sequence={sequence}")

@@ -100,7 +100,7 @@ impl HintQueue {
     ) -> Result<Option<Next>, HandoffError> {
         let found: Vec<(u64, RecordLocation)> = {
             let state = self.state();
-            let returned = state.returned.range(from..);
+            let returned = state.handed_back.range(from..);
             let others = returned.filter(|(_, location)| !kept.contains(&ShardId(location.shard)));
             others.map(|(sequence, place)| (*sequence, *place)).collect()
         };
@@ -112,7 +112,7 @@ impl HintQueue {
             // A damaged record is reported when the delivery reads it.
             let Some(record) = self.reread(disk, sequence, &place)? else { continue };
             let mut state = self.state();
-            if state.returned.remove(&sequence).is_some() {
+            if state.handed_back.remove(&sequence).is_some() {
                 state.in_flight.insert(sequence, place);
                 bytes += record.payload.len();
                 picked.push(hint_of(record));

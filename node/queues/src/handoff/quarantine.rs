@@ -27,12 +27,12 @@ use crate::segment::{Found, Reader, Writer, name, proof};
 /// The name of the quarantine's directory, inside the directory of its queue.
 pub(super) const DIRECTORY: &str = "quarantine";
 /// The extension of a file that will replace another.
-pub(super) const NEW: &str = "new";
+pub(super) const REPLACEMENT_EXTENSION: &str = "new";
 /// The prefix of the names of segments that could not be read at all.
-pub(super) const UNREADABLE: &str = "unreadable-";
+pub(super) const UNREADABLE_PREFIX: &str = "unreadable-";
 /// The length of the fields before the batch in a record: the hint's sequence and the code of its
 /// reason.
-const PREFIX: usize = 16;
+const RECORD_PREFIX_BYTES: usize = 16;
 
 /// A quarantined hint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -191,7 +191,7 @@ impl QuarantineWriter {
             self.disk.remove(&path).map_err(failed)?;
             return self.disk.sync_directory(&self.directory).map_err(failed);
         }
-        let new = path.with_extension(NEW);
+        let new = path.with_extension(REPLACEMENT_EXTENSION);
         match self.disk.remove(&new) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
             _ => {}
@@ -252,7 +252,7 @@ pub(super) fn unreadable(disk: &dyn Disk, queue: &Path) -> io::Result<Vec<PathBu
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         other => other?,
     };
-    let is_ours = |name: &str| name.strip_prefix(UNREADABLE).and_then(name::parse).is_some();
+    let is_ours = |name: &str| name.strip_prefix(UNREADABLE_PREFIX).and_then(name::parse).is_some();
     let ours = entries.iter().filter(|entry| !entry.directory && is_ours(&entry.name));
     Ok(ours.map(|entry| directory.join(&entry.name)).collect())
 }
@@ -345,7 +345,7 @@ pub(super) fn read(
 
 /// The stored form of a hint.
 fn payload_of(hint: &Quarantined) -> Vec<u8> {
-    let mut payload = Vec::with_capacity(PREFIX + hint.bytes.len());
+    let mut payload = Vec::with_capacity(RECORD_PREFIX_BYTES + hint.bytes.len());
     payload.extend_from_slice(&hint.sequence.0.to_le_bytes());
     payload.extend_from_slice(&u64::from(hint.reason.code()).to_le_bytes());
     payload.extend_from_slice(&hint.bytes);
@@ -354,7 +354,7 @@ fn payload_of(hint: &Quarantined) -> Vec<u8> {
 
 /// Reads the stored form. Returns `None` for a hint that a later version has quarantined.
 pub(super) fn hint_of(meta: RecordMeta, payload: &Bytes) -> Option<Quarantined> {
-    let (words, _) = payload.get(..PREFIX)?.as_chunks::<8>();
+    let (words, _) = payload.get(..RECORD_PREFIX_BYTES)?.as_chunks::<8>();
     let [sequence, code] = words else { return None };
     let reason = Terminal::from_code(u32::try_from(u64::from_le_bytes(*code)).ok()?)?;
     Some(Quarantined {
@@ -363,7 +363,7 @@ pub(super) fn hint_of(meta: RecordMeta, payload: &Bytes) -> Option<Quarantined> 
         appended_at: meta.stamp,
         any_ack: meta.flags & ANY_ACK != 0,
         reason,
-        bytes: payload.slice(PREFIX..),
+        bytes: payload.slice(RECORD_PREFIX_BYTES..),
     })
 }
 

@@ -102,7 +102,7 @@ pub(super) struct QueueState {
     /// The hints that the delivery has set aside. Only expiry may take them.
     pub(super) aside: BTreeMap<u64, RecordLocation>,
     /// The hints that were handed back. They are handed out again before those at the cursor.
-    pub(super) returned: BTreeMap<u64, RecordLocation>,
+    pub(super) handed_back: BTreeMap<u64, RecordLocation>,
     /// The unreadable records that the committer has not quarantined yet.
     pub(super) lost: Vec<UnreadableHints>,
     /// Reads that failed in a row at the cursor.
@@ -145,7 +145,7 @@ impl HintQueue {
     /// Whether [`hand_out`](Self::hand_out) has something to give.
     pub(super) fn ready(&self) -> bool {
         let state = self.state();
-        !state.returned.is_empty() || state.cursor.sequence < state.accounts.next()
+        !state.handed_back.is_empty() || state.cursor.sequence < state.accounts.next()
     }
 
     /// Makes records in flight available again.
@@ -153,7 +153,7 @@ impl HintQueue {
         let mut state = self.state();
         for sequence in sequences {
             if let Some(place) = state.in_flight.remove(&sequence) {
-                state.returned.insert(sequence, place);
+                state.handed_back.insert(sequence, place);
             }
         }
     }
@@ -173,7 +173,7 @@ impl HintQueue {
         let mut state = self.state();
         for sequence in sequences {
             if let Some(place) = state.aside.remove(&sequence) {
-                state.returned.insert(sequence, place);
+                state.handed_back.insert(sequence, place);
             }
         }
     }
@@ -183,8 +183,8 @@ impl HintQueue {
         let mut state = self.state();
         let mut in_flight = std::mem::take(&mut state.in_flight);
         let mut aside = std::mem::take(&mut state.aside);
-        state.returned.append(&mut in_flight);
-        state.returned.append(&mut aside);
+        state.handed_back.append(&mut in_flight);
+        state.handed_back.append(&mut aside);
     }
 
     /// The figures, without the age of the oldest hint.
@@ -268,7 +268,7 @@ impl QueueState {
             cursor,
             in_flight: BTreeMap::new(),
             aside: BTreeMap::new(),
-            returned: BTreeMap::new(),
+            handed_back: BTreeMap::new(),
             lost: Vec::new(),
             read_failures: 0,
             last_hints: LastHints::default(),
@@ -313,21 +313,21 @@ impl QueueState {
     /// Where a record that was handed out lies.
     pub(super) fn place(&self, sequence: u64) -> Option<RecordLocation> {
         let held = self.in_flight.get(&sequence).or_else(|| self.aside.get(&sequence));
-        held.or_else(|| self.returned.get(&sequence)).copied()
+        held.or_else(|| self.handed_back.get(&sequence)).copied()
     }
 
     /// The next record to hand out again: one that was handed back, or, if `before` is given, an
     /// older one that is set aside.
-    pub(super) fn again(&self, before: Option<u64>) -> Option<(u64, RecordLocation)> {
+    pub(super) fn next_redelivery(&self, before: Option<u64>) -> Option<(u64, RecordLocation)> {
         let old = before
             .and_then(|before| self.aside.iter().find(|(_, location)| location.stamp < before));
-        let next = old.or_else(|| self.returned.first_key_value());
+        let next = old.or_else(|| self.handed_back.first_key_value());
         next.map(|(sequence, place)| (*sequence, *place))
     }
 
-    /// Takes the record that [`Self::again`] has named, if it is still there.
+    /// Takes the record that [`Self::next_redelivery`] has named, if it is still there.
     pub(super) fn take_again(&mut self, sequence: u64) -> Option<RecordLocation> {
-        self.aside.remove(&sequence).or_else(|| self.returned.remove(&sequence))
+        self.aside.remove(&sequence).or_else(|| self.handed_back.remove(&sequence))
     }
 
     /// The segment number and the offset of the lowest pending record, if they are known.

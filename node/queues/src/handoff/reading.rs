@@ -96,7 +96,7 @@ impl HintQueue {
     ) -> Result<ReadFlow, HandoffError> {
         loop {
             let (sequence, place) = {
-                let Some(next) = self.state().again(collected.limits.before) else {
+                let Some(next) = self.state().next_redelivery(collected.limits.before) else {
                     return Ok(ReadFlow::On);
                 };
                 next
@@ -181,7 +181,7 @@ impl HintQueue {
                         }
                     }
                     Ok(Found::Damaged(damage)) if damage.first_sequence < sequences_end => {
-                        self.lose(&segment, damage, sequences_end, &reader);
+                        self.skip_damaged_range(&segment, damage, sequences_end, &reader);
                     }
                     // This is the end of the segment, or the remains of a failed append after it.
                     Ok(Found::Record(_) | Found::Damaged(_) | Found::End { .. }) => break,
@@ -261,7 +261,13 @@ impl HintQueue {
     }
 
     /// Notes a damaged range as lost, and moves the cursor past it.
-    fn lose(&self, segment: &HintSegment, damage: Damage, sequences_end: u64, reader: &Reader<'_>) {
+    fn skip_damaged_range(
+        &self,
+        segment: &HintSegment,
+        damage: Damage,
+        sequences_end: u64,
+        reader: &Reader<'_>,
+    ) {
         let mut state = self.state();
         let sequences =
             damage.first_sequence..sequences_end.min(damage.first_sequence + damage.records);

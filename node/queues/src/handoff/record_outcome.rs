@@ -65,7 +65,7 @@ impl HandoffLog {
         }
 
         tail.put_in_quarantine(&aside)?;
-        tail.book(&entries)?;
+        tail.store_outcomes(&entries)?;
         self.collect(target)?;
         self.tail(target)?.note_position(&*disk);
         stranger.map_or(Ok(()), |sequence| Err(HandoffError::NotPending { target, sequence }))
@@ -89,7 +89,7 @@ impl HandoffLog {
                 add(&mut entries, sequence.0, terminal, shard.0);
             }
         }
-        tail.book(&entries)?;
+        tail.store_outcomes(&entries)?;
         self.collect(target)?;
         self.tail(target)?.note_position(&*disk);
         Ok(entries.iter().map(|entry| entry.count).sum())
@@ -148,7 +148,7 @@ impl HandoffLog {
         tail.put_in_quarantine(&aside)?;
         let records: u64 = entries.iter().map(|entry| entry.count).sum();
         tracing::warn!(target_node = %target, records, "damaged hints were quarantined");
-        tail.book(&entries)?;
+        tail.store_outcomes(&entries)?;
         tail.queue.state().lost.drain(..lost.len());
 
         self.collect(target)?;
@@ -195,7 +195,7 @@ impl HandoffLog {
     }
 
     /// Removes even the last segment of queues in which nothing is pending.
-    pub(super) fn tidy(&mut self) -> Result<(), HandoffError> {
+    pub(super) fn remove_drained_segments(&mut self) -> Result<(), HandoffError> {
         let targets: Vec<NodeId> = self.tails.keys().copied().collect();
         for target in targets {
             let tail = self.tail(target)?;
@@ -230,7 +230,7 @@ fn add(entries: &mut Vec<EndedHintRange>, first: u64, terminal: Terminal, shard:
 impl QueueWriter {
     /// Stores ends in the ledger, and then in memory. Deliveries need no sync of their own: if a
     /// power cut loses one, the hint is delivered again and counted once.
-    fn book(&mut self, entries: &[EndedHintRange]) -> Result<(), HandoffError> {
+    fn store_outcomes(&mut self, entries: &[EndedHintRange]) -> Result<(), HandoffError> {
         if entries.is_empty() {
             return Ok(());
         }
@@ -294,7 +294,7 @@ impl QueueWriter {
             return disk::rename(
                 disk,
                 &path,
-                &directory.join(format!("{}{file}", quarantine::UNREADABLE)),
+                &directory.join(format!("{}{file}", quarantine::UNREADABLE_PREFIX)),
             );
         }
         disk.remove(&path)?;

@@ -73,9 +73,9 @@ struct SplitQuarantineFile {
     chosen: Vec<(usize, Quarantined)>,
     rest: Vec<Quarantined>,
     /// The number of selected items that are too damaged to be hints.
-    rubble: u64,
+    damaged_items: u64,
     /// Whether the file has an item of a later version, so that it must stay as it is.
-    newer: bool,
+    has_newer_format: bool,
     taken: Taken,
 }
 
@@ -185,7 +185,13 @@ impl HandoffLog {
             },
         )?;
 
-        let SplitQuarantineFile { chosen, rest, rubble, newer, mut taken } = split;
+        let SplitQuarantineFile {
+            chosen,
+            rest,
+            damaged_items: rubble,
+            has_newer_format: newer,
+            mut taken,
+        } = split;
         if newer {
             taken.damaged += chosen.len() as u64 + rubble;
             return Ok(taken);
@@ -311,13 +317,13 @@ impl SplitQuarantineFile {
         let hint = match kept {
             QuarantineItem::Hint(hint) => hint,
             QuarantineItem::Newer => {
-                self.newer = true;
+                self.has_newer_format = true;
                 return;
             }
             QuarantineItem::Damaged { records, bytes } => {
                 // The shard of a damaged item is unknown.
                 if action == QuarantineAction::Drop && choice.shard.is_none() {
-                    self.rubble += records;
+                    self.damaged_items += records;
                     return;
                 }
                 self.taken.damaged += if choice.shard.is_none() { records } else { 0 };

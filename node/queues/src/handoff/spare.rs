@@ -51,7 +51,7 @@ impl Handoff {
     #[doc(hidden)]
     #[must_use]
     pub fn requeues(&self) -> u64 {
-        self.shared.requeues.load(Ordering::SeqCst)
+        self.shared.requeue_count.load(Ordering::SeqCst)
     }
 }
 
@@ -91,7 +91,7 @@ impl HandoffLog {
             self.tail(target)?.push(meta, &hint.bytes, index);
         }
         self.tail(target)?.flush(&mut answers);
-        self.shared.requeues.fetch_add(1, Ordering::SeqCst);
+        self.shared.requeue_count.fetch_add(1, Ordering::SeqCst);
         self.shared.notify();
 
         let synced = hints.iter().zip(&answers).filter(|(_, answer)| answer.is_ok());

@@ -5,7 +5,7 @@
 //! as expired or discarded.
 //!
 //! Invariant: ranges ascend and do not overlap. A hint was delivered if it is no longer pending,
-//! its sequence number is at least `forgotten`, and no range contains it. The size is bounded,
+//! its sequence number is at least `forgotten_below`, and no range contains it. The size is bounded,
 //! because the ranges with the lowest sequence numbers are forgotten first. [`super::accounts`]
 //! counts all hints in any case.
 
@@ -20,7 +20,7 @@ const MAX_RUNS: usize = 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct UndeliveredHints {
     /// The outcomes of hints with a lower sequence number than this are no longer known.
-    forgotten: u64,
+    forgotten_below: u64,
     /// Ranges of consecutive hints with the same outcome. The key is the first sequence number of a
     /// range. The value is the sequence number after the range, and the outcome.
     runs: BTreeMap<u64, (u64, Terminal)>,
@@ -35,12 +35,12 @@ impl Default for UndeliveredHints {
 impl UndeliveredHints {
     /// Creates an empty record, in which the outcomes of all hints below `sequence` are unknown.
     pub(super) const fn forgotten(sequence: u64) -> Self {
-        Self { forgotten: sequence, runs: BTreeMap::new() }
+        Self { forgotten_below: sequence, runs: BTreeMap::new() }
     }
 
     /// Records `terminal` as the outcome of the hints `first..end`, which were pending until now.
     pub(super) fn add(&mut self, first: u64, mut end: u64, terminal: Terminal) {
-        let mut first = first.max(self.forgotten);
+        let mut first = first.max(self.forgotten_below);
         if terminal == Terminal::Delivered || first >= end {
             return;
         }
@@ -59,7 +59,7 @@ impl UndeliveredHints {
         while self.runs.len() > MAX_RUNS
             && let Some((_, (end, _))) = self.runs.pop_first()
         {
-            self.forgotten = end;
+            self.forgotten_below = end;
         }
     }
 
@@ -67,7 +67,7 @@ impl UndeliveredHints {
     /// must no longer be pending. Returns `None` if the hint is so old that its outcome is no
     /// longer remembered.
     pub(super) fn of(&self, sequence: u64) -> Option<Terminal> {
-        if sequence < self.forgotten {
+        if sequence < self.forgotten_below {
             return None;
         }
         let run = self.runs.range(..=sequence).next_back();
@@ -82,7 +82,7 @@ impl UndeliveredHints {
             return None;
         }
         let mut out = Vec::with_capacity(8 + 32 * self.runs.len());
-        out.extend_from_slice(&self.forgotten.to_le_bytes());
+        out.extend_from_slice(&self.forgotten_below.to_le_bytes());
         for (first, (end, terminal)) in &self.runs {
             for word in [*first, end - first, terminal.code().into(), 0] {
                 out.extend_from_slice(&word.to_le_bytes());
@@ -98,7 +98,7 @@ impl UndeliveredHints {
         };
         let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
         let mut all = Self::forgotten(words.next()?);
-        let mut at = all.forgotten;
+        let mut at = all.forgotten_below;
         while let Some(first) = words.next() {
             let count = words.next()?;
             let code = words.next()?;

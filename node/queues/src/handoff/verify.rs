@@ -15,9 +15,9 @@ use quorate_protocol::message::QueueVerified;
 use quorate_protocol::{boxed, cold::ColdSort, id::NodeId};
 
 use super::accounts::HintAccounts;
-use super::ledger::{self, SLOTS, is_slot};
+use super::ledger::{self, SLOT_FILES, is_slot};
 use super::open::target_of;
-use super::quarantine::{self, NEW, hint_of};
+use super::quarantine::{self, REPLACEMENT_EXTENSION, hint_of};
 use super::queue::{HintQueue, HintSegment};
 use super::{Handoff, HandoffError, stopped};
 use crate::disk::{Disk, DiskFile, Open};
@@ -96,7 +96,7 @@ pub(super) fn queue(disk: &dyn Disk, queue: &HintQueue, limit: LastSegmentLimit)
     let read = files(disk, queue, &mut report)
         .and_then(|()| segments(disk, queue, limit, &mut report))
         .and_then(|()| quarantined(disk, queue, &mut report))
-        .and_then(|()| books(disk, queue, &mut report));
+        .and_then(|()| check_ledger(disk, queue, &mut report));
     if let Err(error) = read {
         problem(&mut report, format!("it cannot be read: {error}"));
     }
@@ -107,7 +107,7 @@ pub(super) fn queue(disk: &dyn Disk, queue: &HintQueue, limit: LastSegmentLimit)
 pub(super) fn marks(disk: &dyn Disk, directory: &Path) -> QueueVerified {
     let mut report = QueueVerified { balanced: true, ..QueueVerified::default() };
     let read = (|| -> io::Result<()> {
-        let leftover = format!("{}.{NEW}", marks::FILE);
+        let leftover = format!("{}.{REPLACEMENT_EXTENSION}", marks::FILE);
         let entries = match disk.read_directory(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             other => other?,
@@ -195,7 +195,7 @@ fn segments(
         };
 
         at = segment.header.number;
-        missing(queue, expected..segment.header.first_sequence, report);
+        report_missing(queue, expected..segment.header.first_sequence, report);
         expected = until;
         let file = match queue.open_to_read(disk, &segment) {
             Err(error) if queue.is_gone(at, &error) => continue,
@@ -219,17 +219,17 @@ fn segments(
         report.records += findings.records;
         report.pending += pending;
         report.torn |= findings.torn && last;
-        missing(queue, findings.next..until, report);
+        report_missing(queue, findings.next..until, report);
         position(&*file, &segment, &what, report)?;
     }
 
     let next = queue.state().accounts.next();
-    missing(queue, expected..next, report);
+    report_missing(queue, expected..next, report);
     Ok(())
 }
 
 /// Reports pending hints that no segment holds.
-fn missing(queue: &HintQueue, sequences: Range<u64>, report: &mut QueueVerified) {
+fn report_missing(queue: &HintQueue, sequences: Range<u64>, report: &mut QueueVerified) {
     for range in queue.state().accounts.pending_in(sequences) {
         let count = range.end - range.start;
         report.damaged += count;
@@ -266,9 +266,9 @@ fn quarantined(disk: &dyn Disk, queue: &HintQueue, report: &mut QueueVerified) -
     for entry in entries {
         // `bare` is the name without the prefix of an unreadable segment or the extension of a
         // replacement. Only files without either are read.
-        let unread = entry.name.strip_prefix(quarantine::UNREADABLE);
+        let unread = entry.name.strip_prefix(quarantine::UNREADABLE_PREFIX);
         let bare = unread.unwrap_or(&entry.name);
-        let bare = bare.strip_suffix(&format!(".{NEW}")).unwrap_or(bare);
+        let bare = bare.strip_suffix(&format!(".{REPLACEMENT_EXTENSION}")).unwrap_or(bare);
         let Some(number) = name::parse(bare).filter(|_| !entry.directory) else {
             report.unknown += u64::from(tail::number_of_copy(bare).is_none());
             continue;
@@ -307,7 +307,7 @@ fn quarantined(disk: &dyn Disk, queue: &HintQueue, report: &mut QueueVerified) -
 
 /// Checks the accounts: the valid slot, a damaged slot that should have been valid, and the
 /// balance.
-fn books(disk: &dyn Disk, queue: &HintQueue, report: &mut QueueVerified) -> io::Result<()> {
+fn check_ledger(disk: &dyn Disk, queue: &HintQueue, report: &mut QueueVerified) -> io::Result<()> {
     for attempt in 1.. {
         let Some(current) = ledger::current(disk, &queue.directory, queue.target.0)? else {
             problem(
@@ -320,7 +320,7 @@ fn books(disk: &dyn Disk, queue: &HintQueue, report: &mut QueueVerified) -> io::
         };
 
         let mut found = QueueVerified::default();
-        for what in SLOTS {
+        for what in SLOT_FILES {
             let Some(file) = present(disk, &queue.directory.join(what))? else { continue };
             let header = match Header::read(&*file)? {
                 // The bytes after a torn record in an older slot do not matter.

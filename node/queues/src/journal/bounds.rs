@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::disk::{Disk, Open, directory_of};
 
 const MAGIC: [u8; 4] = *b"QBND";
-const LENGTH: usize = 49;
+const FILE_BYTES: usize = 49;
 /// The pause between two writes of the file. It is just under a minute, so that for a sender with
 /// that interval the file system stores the file and the record in one commit.
 const SAVE_INTERVAL: Duration = Duration::from_secs(55);
@@ -63,7 +63,7 @@ impl BoundsFile {
     /// Reads the bounds. Returns `None` if the file is missing, damaged or from another data
     /// directory.
     pub(super) fn read(&self, disk: &dyn Disk) -> Option<JournalBounds> {
-        let mut bytes = [0; LENGTH];
+        let mut bytes = [0; FILE_BYTES];
         disk.open(&self.path, Open::Read).ok()?.read_at(0, &mut bytes).ok()?;
         let word = |at: usize| bytes[at..].first_chunk().copied().map(u64::from_le_bytes);
         let released = word(20)?;
@@ -83,7 +83,12 @@ impl BoundsFile {
     /// Overwrites the file without a sync, about once a minute while records arrive. `begins` is
     /// the first sequence of the newest segment. The file is written as soon as that record is
     /// synced, so that the loss of the whole segment always shows.
-    pub(super) fn follow(&mut self, disk: &dyn Disk, bounds: JournalBounds, begins: u64) {
+    pub(super) fn save_periodically(
+        &mut self,
+        disk: &dyn Disk,
+        bounds: JournalBounds,
+        begins: u64,
+    ) {
         let is_due = |(written, at): (JournalBounds, Instant)| {
             written.synced < bounds.synced
                 && (written.synced < begins || at.elapsed() >= SAVE_INTERVAL)

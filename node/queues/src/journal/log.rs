@@ -144,7 +144,7 @@ impl Log for JournalLog {
         }
 
         if let (Some(file), Some(active)) = (&mut self.bounds_file, &self.active) {
-            file.follow(&*self.disk, self.bounds, active.header().first_sequence);
+            file.save_periodically(&*self.disk, self.bounds, active.header().first_sequence);
         }
         self.publish();
         outputs

@@ -28,7 +28,7 @@ use crate::segment::{Damage, FlushError, Found, Reader, Record, RecordMeta, name
 
 /// The most damaged ranges that are described. All of them are counted.
 const MAX_DESCRIBED_RANGES: usize = 1000;
-const QUARANTINE: &str = "quarantine";
+const QUARANTINE_DIRECTORY: &str = "quarantine";
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> JournalOpenError {
     let path = path.to_owned();
@@ -84,7 +84,7 @@ impl JournalLog {
             .collect();
 
         // Report the records that are missing before the oldest segment.
-        let expected = self.expected(headers.last());
+        let expected = self.load_expected_bounds(headers.last());
         if let (Some(released), Some(oldest)) = (expected.released, headers.first()) {
             note_missing(&mut recovery, oldest.number, released + 1..oldest.first_sequence);
         }
@@ -100,8 +100,9 @@ impl JournalLog {
                     let mut end = u64::MAX;
                     if headers.last() == Some(&header) {
                         let tail;
-                        (tail, intact) =
-                            self.settle(&path, &header, expected.synced).map_err(failed(&path))?;
+                        (tail, intact) = self
+                            .clear_unfinished_write(&path, &header, expected.synced)
+                            .map_err(failed(&path))?;
                         end = tail.end + proof::MARK;
                         recovery.torn = tail.is_torn && tail.next_sequence > expected.synced;
                     }
@@ -153,7 +154,7 @@ impl JournalLog {
 
     /// Reads the bounds file, and combines it with the sequence that the shards have applied.
     /// `newest` is the header of the newest segment.
-    fn expected(&mut self, newest: Option<&Header>) -> ExpectedExtent {
+    fn load_expected_bounds(&mut self, newest: Option<&Header>) -> ExpectedExtent {
         let found = self.bounds_file.as_ref().and_then(|file| file.read(&*self.disk));
         self.bounds = found.unwrap_or_default();
 
@@ -194,7 +195,7 @@ impl JournalLog {
                 records,
                 "journal records that were not synced yet were lost in a power cut"
             );
-            self.skip(&progress.ends)?;
+            self.record_expected_gap(&progress.ends)?;
         }
         Ok(())
     }
@@ -227,20 +228,28 @@ impl JournalLog {
     }
 
     /// Clears an unfinished write from the last segment, and returns its intact records.
-    fn settle(&self, path: &Path, header: &Header, synced: u64) -> io::Result<(Tail, Vec<Record>)> {
+    fn clear_unfinished_write(
+        &self,
+        path: &Path,
+        header: &Header,
+        synced: u64,
+    ) -> io::Result<(Tail, Vec<Record>)> {
         let file = self.disk.open(path, Open::Existing)?;
         let tail = Tail::read(&*file, header, synced.saturating_add(1))?;
-        let directory = &self.home.directory.join(QUARANTINE);
-        let intact =
-            tail.settle(&*file, Quarantine { disk: &*self.disk, directory, max_bytes: u64::MAX })?;
+        let directory = &self.home.directory.join(QUARANTINE_DIRECTORY);
+        let intact = tail.clear_unfinished_write(
+            &*file,
+            Quarantine { disk: &*self.disk, directory, max_bytes: u64::MAX },
+        )?;
         self.disk.sync_directory(&self.home.directory)?;
         Ok((tail, intact))
     }
 
     /// Records in these segments that the gap before `next_sequence` is expected (see
     /// `skipped.rs`).
-    fn skip(&self, ends: &[SegmentEnd]) -> io::Result<()> {
-        match ends.iter().try_for_each(|end| end.skip_to(&*self.disk, self.next_sequence)) {
+    fn record_expected_gap(&self, ends: &[SegmentEnd]) -> io::Result<()> {
+        match ends.iter().try_for_each(|end| end.record_gap_until(&*self.disk, self.next_sequence))
+        {
             // The node must start on a full disk, even if its next start then reports the gap.
             Err(error) if is_full(&error) => Ok(()),
             other => other,
@@ -283,7 +292,7 @@ impl JournalLog {
             } else if is_spare(&entry.name) {
                 let bytes = self.config.segment_bytes;
                 self.spares.adopt(&*self.disk, path.clone(), bytes).map_err(failed(&path))?;
-            } else if entry.name != QUARANTINE {
+            } else if entry.name != QUARANTINE_DIRECTORY {
                 recovery.unknown_files.push(entry.name);
             }
         }
@@ -332,7 +341,7 @@ impl JournalLog {
         let before = header.first_sequence.saturating_sub(1);
         if let Some((last, end)) = progress.last.zip(progress.ends.last())
             && last < before
-            && !end.skips_to(&*self.disk, first).map_err(failed(&end.path))?
+            && !end.has_gap_until(&*self.disk, first).map_err(failed(&end.path))?
         {
             note_missing(recovery, header.number, last + 1..first);
         }
@@ -381,7 +390,7 @@ impl JournalLog {
     }
 
     fn quarantine(&self) -> io::Result<PathBuf> {
-        let directory = self.home.directory.join(QUARANTINE);
+        let directory = self.home.directory.join(QUARANTINE_DIRECTORY);
         self.disk.create_directory(&directory)?;
         Ok(directory)
     }

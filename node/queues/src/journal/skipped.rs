@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use crate::disk::{Disk, Open};
 use crate::segment::proof;
 
-const MAGIC: [u8; 4] = *b"QGAP";
+const GAP_RECORD_MAGIC: [u8; 4] = *b"QGAP";
 
 /// The end of the records of a segment.
 #[derive(Clone, Debug)]
@@ -25,16 +25,16 @@ pub(super) struct SegmentEnd {
 
 impl SegmentEnd {
     /// Notes durably that the journal continues with the sequence `next`.
-    pub(super) fn skip_to(&self, disk: &dyn Disk, next: u64) -> io::Result<()> {
+    pub(super) fn record_gap_until(&self, disk: &dyn Disk, next: u64) -> io::Result<()> {
         let file = disk.open(&self.path, Open::Existing)?;
-        file.write_at(self.offset + proof::MARK, &proof::word(MAGIC, self.seed, next))?;
+        file.write_at(self.offset + proof::MARK, &proof::word(GAP_RECORD_MAGIC, self.seed, next))?;
         file.sync_data()
     }
 
     /// Whether the segment has a note that the journal continues with the sequence `next`.
-    pub(super) fn skips_to(&self, disk: &dyn Disk, next: u64) -> io::Result<bool> {
+    pub(super) fn has_gap_until(&self, disk: &dyn Disk, next: u64) -> io::Result<bool> {
         let mut found = [0; proof::MARK as usize];
         disk.open(&self.path, Open::Read)?.read_at(self.offset + proof::MARK, &mut found)?;
-        Ok(found == proof::word(MAGIC, self.seed, next))
+        Ok(found == proof::word(GAP_RECORD_MAGIC, self.seed, next))
     }
 }

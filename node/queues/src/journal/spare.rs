@@ -16,7 +16,7 @@ use crate::disk::{Disk, Open};
 use crate::segment::header::{self, Header};
 use crate::segment::{Writer, name};
 
-const PREFIX: &str = "spare-";
+const SPARE_FILE_PREFIX: &str = "spare-";
 
 /// The spares of a journal's directory.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl SurplusSegments {
 
 /// Whether a file name is a spare's.
 pub(super) fn is_spare(file: &str) -> bool {
-    file.strip_prefix(PREFIX).and_then(name::parse).is_some()
+    file.strip_prefix(SPARE_FILE_PREFIX).and_then(name::parse).is_some()
 }
 
 impl SpareSegments {
@@ -82,7 +82,7 @@ impl SpareSegments {
     /// needed.
     pub(super) fn give_back(&mut self, disk: &dyn Disk, path: &Path, keep: bool) -> io::Result<()> {
         let file = path.file_name().map(|file| file.to_string_lossy()).unwrap_or_default();
-        let spare = path.with_file_name(format!("{PREFIX}{file}"));
+        let spare = path.with_file_name(format!("{SPARE_FILE_PREFIX}{file}"));
         disk.rename(path, &spare)?;
         if keep && self.paths.len() < self.limit {
             self.paths.push_back(spare);

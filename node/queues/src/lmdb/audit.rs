@@ -19,7 +19,7 @@ use quorate_protocol::cold::ColdSort;
 
 use super::{
     EnvError,
-    files::DATA,
+    files::DATA_FILE,
     page::{self, BTreeHeader, MetaPage, PageNode},
 };
 
@@ -61,10 +61,10 @@ pub struct Audit {
     /// The number of whole pages in the file.
     in_file: usize,
     /// One bit for each page of the file whose use is known.
-    used: Vec<u64>,
+    used_pages: Vec<u64>,
     /// The number of free pages after the end of the file. LMDB does not write a page that is freed
     /// before its commit.
-    unwritten: usize,
+    unwritten_pages: usize,
     /// The last transaction in the free list.
     last_freed: usize,
     tables: Vec<(Vec<u8>, BTreeHeader)>,
@@ -80,12 +80,12 @@ impl Audit {
     /// # Errors
     /// [`EnvError::Damaged`] or [`EnvError::Unreadable`], or the file cannot be opened.
     pub fn begin(directory: &Path) -> Result<Self, EnvError> {
-        let path = directory.join(DATA);
+        let path = directory.join(DATA_FILE);
         let opening =
             |error: io::Error| EnvError::Open { path: directory.to_owned(), source: error.into() };
         let file = File::open(&path).map_err(opening)?;
         let length = file.metadata().map_err(opening)?.len();
-        let [newest, older] = metas(&file, &path)?;
+        let [newest, older] = meta_pages(&file, &path)?;
         let mut audit = Self::of(file, path, newest, length);
         // The older commit is read only to confirm that it is older, so damage in its free list
         // does not matter.
@@ -98,7 +98,7 @@ impl Audit {
         if audit.last_freed > newest.transaction || before.last_freed > audit.last_freed {
             return Err(audit.damaged("its last commit has a wrong transaction id"));
         }
-        if newest.last_page >= audit.in_file + audit.unwritten {
+        if newest.last_page >= audit.in_file + audit.unwritten_pages {
             return Err(audit.cut_short());
         }
         Ok(audit)
@@ -112,8 +112,8 @@ impl Audit {
             path,
             meta,
             in_file,
-            used,
-            unwritten: 0,
+            used_pages: used,
+            unwritten_pages: 0,
             last_freed: 0,
             tables: Vec::new(),
             large: Vec::new(),
@@ -169,7 +169,7 @@ impl Audit {
     fn tree(&mut self, tree: BTreeHeader, kind: LeafKind) -> Result<(), EnvError> {
         let entries = match tree.root {
             Some(root) if (1..=MAX_DEPTH).contains(&tree.depth) => {
-                Some(self.subtree(root, tree.depth, (None, None), kind)?)
+                Some(self.check_subtree(root, tree.depth, (None, None), kind)?)
             }
             None if tree.depth == 0 => Some(0),
             _ => None,
@@ -181,7 +181,7 @@ impl Audit {
     }
 
     /// Checks a page and all pages below it, and returns the number of their entries.
-    fn subtree(
+    fn check_subtree(
         &mut self,
         number: usize,
         depth: usize,
@@ -194,7 +194,7 @@ impl Audit {
         let nodes = page::nodes(&bytes, number, is_leaf).ok_or_else(|| self.malformed(number))?;
         // LMDB ignores the first key of a branch.
         let keys = nodes.iter().skip(usize::from(!is_leaf)).map(|node| node.key);
-        if !ascend(keys, bounds, kind) {
+        if !keys_ascend(keys, bounds, kind) {
             return Err(self.damaged(format!("the keys of page {number} are out of order")));
         }
         if is_leaf {
@@ -205,7 +205,7 @@ impl Audit {
         for (at, node) in nodes.iter().enumerate() {
             let from = if at == 0 { bounds.0 } else { Some(node.key) };
             let below = nodes.get(at + 1).map(|next| next.key).or(bounds.1);
-            entries += self.subtree(node.child(), depth - 1, (from, below), kind)?;
+            entries += self.check_subtree(node.child(), depth - 1, (from, below), kind)?;
         }
         Ok(entries)
     }
@@ -225,7 +225,9 @@ impl Audit {
                 self.large.push(LargeValue { key: node.key.to_vec(), page, pages });
                 self.claim(page, pages)?;
                 if let Some(mut records) = self.records.take() {
-                    let value = self.read(page, page::HEADER + node.size)?.split_off(page::HEADER);
+                    let value = self
+                        .read(page, page::PAGE_HEADER_BYTES + node.size)?
+                        .split_off(page::PAGE_HEADER_BYTES);
                     records.push((node.key.to_vec(), value));
                     self.records = Some(records);
                 }
@@ -240,8 +242,8 @@ impl Audit {
             (LeafKind::FreePages, page::LARGE, Some(first)) => {
                 self.claim(first, pages)?;
                 self.check_header(first, pages)?;
-                let bytes = self.read(first, page::HEADER + node.size)?;
-                self.free_list(leaf, node.key, &bytes[page::HEADER..])
+                let bytes = self.read(first, page::PAGE_HEADER_BYTES + node.size)?;
+                self.free_list(leaf, node.key, &bytes[page::PAGE_HEADER_BYTES..])
             }
             _ => Err(self.malformed(leaf)),
         }
@@ -255,7 +257,7 @@ impl Audit {
         self.last_freed = transaction;
         for page in pages {
             if (self.in_file..=self.meta.last_page).contains(&page) {
-                self.unwritten += 1;
+                self.unwritten_pages += 1;
             } else {
                 self.claim(page, 1)?;
             }
@@ -267,7 +269,7 @@ impl Audit {
     /// overwritten by a shorter one keeps its pages, so the header may count more than `needed`,
     /// and these further pages are claimed too.
     fn check_header(&mut self, first: usize, needed: usize) -> Result<(), EnvError> {
-        let pages = page::large_pages(&self.read(first, page::HEADER)?, first);
+        let pages = page::large_pages(&self.read(first, page::PAGE_HEADER_BYTES)?, first);
         let spare = pages.and_then(|pages| pages.checked_sub(needed));
         self.claim(first + needed, spare.ok_or_else(|| self.malformed(first))?)
     }
@@ -275,7 +277,7 @@ impl Audit {
     /// Marks `count` pages as used. They must lie within the file and have no other use.
     fn claim(&mut self, first: usize, count: usize) -> Result<(), EnvError> {
         let end = first.saturating_add(count);
-        if first < page::METAS || end - 1 > self.meta.last_page {
+        if first < page::META_PAGES || end - 1 > self.meta.last_page {
             return Err(self.damaged(format!("it refers to page {first}, which it does not have")));
         }
         if end > self.in_file {
@@ -284,10 +286,10 @@ impl Audit {
         for page in first..end {
             let word = page / 64;
             let bit = 1 << (page % 64);
-            if self.used[word] & bit != 0 {
+            if self.used_pages[word] & bit != 0 {
                 return Err(self.damaged(format!("page {page} is used twice")));
             }
-            self.used[word] |= bit;
+            self.used_pages[word] |= bit;
         }
         Ok(())
     }
@@ -321,7 +323,7 @@ pub fn last_commits(file: &File) -> io::Result<Vec<u8>> {
 }
 
 /// The two meta pages, the newer one first. Commits alternate between them.
-fn metas(file: &File, path: &Path) -> Result<[MetaPage; 2], EnvError> {
+fn meta_pages(file: &File, path: &Path) -> Result<[MetaPage; 2], EnvError> {
     let damaged = || EnvError::Damaged {
         path: path.to_owned(),
         why: "its first two pages are not LMDB's meta pages".to_owned(),
@@ -351,7 +353,7 @@ fn read(file: &File, path: &Path, at: u64, bytes: usize) -> Result<Vec<u8>, EnvE
 }
 
 /// Whether the keys ascend strictly and lie within the bounds.
-fn ascend<'a>(
+fn keys_ascend<'a>(
     keys: impl Iterator<Item = &'a [u8]>,
     bounds: PageKeyBounds<'a>,
     kind: LeafKind,

@@ -15,7 +15,7 @@ use super::{EnvError, page};
 use crate::disk::{self, Disk, SystemDisk};
 
 /// The file that has all committed data.
-pub(super) const DATA: &str = "data.mdb";
+pub(super) const DATA_FILE: &str = "data.mdb";
 
 /// The minimum size of LMDB's two meta pages.
 const META_BYTES: u64 = 2 * 4096;
@@ -44,7 +44,7 @@ pub(super) fn create_data(
     path: &Path,
     initialize: fn(&Path) -> heed::Result<()>,
 ) -> heed::Result<bool> {
-    let data = path.join(DATA);
+    let data = path.join(DATA_FILE);
     if data.try_exists()? && !is_uninitialized(&data) {
         return Ok(false);
     }
@@ -82,7 +82,7 @@ const READ_BYTES: usize = 1 << 20;
 /// # Errors
 /// [`EnvError::Unreadable`].
 pub fn read_through(path: &Path, at: u64, most: u64) -> Result<Option<u64>, EnvError> {
-    let path = path.join(DATA);
+    let path = path.join(DATA_FILE);
     let failed = |at, source| EnvError::Unreadable { path: path.clone(), at, source };
     let file = File::open(&path).map_err(|source| failed(at, source))?;
     let mut piece = vec![0; READ_BYTES];

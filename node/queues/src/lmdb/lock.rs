@@ -22,7 +22,7 @@ use std::{
 
 use quorate_memory::MutexExt;
 
-use super::files::DATA;
+use super::files::DATA_FILE;
 use crate::{
     disk::is_full,
     platform::{HAS_SHARED_MEMORY, allocate},
@@ -30,7 +30,7 @@ use crate::{
 
 /// The file system in memory that Linux distributions and container engines provide.
 pub(super) const SHARED_MEMORY: &str = "/dev/shm";
-const LOCK: &str = "lock.mdb";
+const LOCK_FILE: &str = "lock.mdb";
 const LOCK_DRAFT: &str = "lock.new";
 
 /// The canonical paths of the open environments. heed has such a list too, but it sees only their
@@ -106,8 +106,8 @@ impl LockStagingDir {
         DirBuilder::new().mode(0o700).create(&directory)?;
         let stage = Self { directory };
 
-        symlink(environment.join(DATA), stage.directory.join(DATA))?;
-        create_lock(&stage.directory.join(LOCK), readers)?;
+        symlink(environment.join(DATA_FILE), stage.directory.join(DATA_FILE))?;
+        create_lock(&stage.directory.join(LOCK_FILE), readers)?;
         Ok(stage)
     }
 }
@@ -136,7 +136,7 @@ fn create_lock(path: &Path, readers: u32) -> io::Result<()> {
 /// Replaces the lock file beside the data. If the disk is full, the old file is used if it can be
 /// written. LMDB then initialises it again, because no other process has it open.
 fn renew_on_disk(path: &Path, readers: u32) -> io::Result<()> {
-    let lock = path.join(LOCK);
+    let lock = path.join(LOCK_FILE);
     let draft = path.join(LOCK_DRAFT);
     let error = match create_lock(&draft, readers).and_then(|()| fs::rename(&draft, &lock)) {
         Err(error) if is_full(&error) => error,
@@ -161,15 +161,15 @@ fn renew_on_disk(path: &Path, readers: u32) -> io::Result<()> {
 /// needs shared memory or free space to open.
 #[doc(hidden)]
 pub fn move_lock(from: &Path, to: &Path) {
-    if !to.join(LOCK).exists() {
-        let _ = fs::rename(from.join(LOCK), to.join(LOCK));
+    if !to.join(LOCK_FILE).exists() {
+        let _ = fs::rename(from.join(LOCK_FILE), to.join(LOCK_FILE));
     }
 }
 
 /// Removes the lock file of an environment that nobody has open. If that fails, the file only takes
 /// some room.
 pub fn remove_lock(path: &Path) {
-    let _ = fs::remove_file(path.join(LOCK));
+    let _ = fs::remove_file(path.join(LOCK_FILE));
 }
 
 #[cfg(test)]
@@ -190,7 +190,7 @@ mod tests {
         let memory = tempfile::tempdir().unwrap();
         open(data.path(), memory.path()).unwrap();
 
-        assert!(fs::metadata(data.path().join(DATA)).unwrap().len() > 0);
+        assert!(fs::metadata(data.path().join(DATA_FILE)).unwrap().len() > 0);
         assert_eq!(fs::read_dir(data.path()).unwrap().count(), 1);
         assert_eq!(fs::read_dir(memory.path()).unwrap().count(), 0);
     }
@@ -199,7 +199,7 @@ mod tests {
     fn without_shared_memory_the_lock_file_lies_beside_the_data_and_serves_on_a_full_disk() {
         let Some(disk) = SmallDisk::mount(1 << 20) else { return };
         let missing = disk.path().join("missing");
-        fs::write(disk.path().join(LOCK), [0x5a; 9000]).unwrap();
+        fs::write(disk.path().join(LOCK_FILE), [0x5a; 9000]).unwrap();
         open(disk.path(), &missing).unwrap();
 
         disk.leave(0);

@@ -5,30 +5,30 @@
 #![expect(clippy::host_endian_bytes, reason = "LMDB's files have the byte order of their machine")]
 
 /// Page numbers, transaction ids and counts have the size of a pointer.
-const WORD: usize = size_of::<usize>();
+const WORD_BYTES: usize = size_of::<usize>();
 /// Each page begins with its number, two unused bytes, its flags, and the bounds of its free space.
-pub(super) const HEADER: usize = WORD + 8;
+pub(super) const PAGE_HEADER_BYTES: usize = WORD_BYTES + 8;
 /// The number of meta pages at the start of the file.
-pub(super) const METAS: usize = 2;
+pub(super) const META_PAGES: usize = 2;
 /// The used part of a meta page: header, magic, version, address, map size, two trees, last page,
 /// transaction id.
-pub(super) const META_BYTES: usize = TREES + 2 * TREE + 2 * WORD;
+pub(super) const META_BYTES: usize = TREES_OFFSET + 2 * TREE_HEADER_BYTES + 2 * WORD_BYTES;
 /// The offset of the two tree descriptions in a meta page.
-pub(super) const TREES: usize = HEADER + 8 + 2 * WORD;
+pub(super) const TREES_OFFSET: usize = PAGE_HEADER_BYTES + 8 + 2 * WORD_BYTES;
 /// A tree is described by a page size, flags, its depth, three counts of pages, its entries and its
 /// root.
-const TREE: usize = 8 + 5 * WORD;
+const TREE_HEADER_BYTES: usize = 8 + 5 * WORD_BYTES;
 /// A node begins with the size of its value, its flags, and the size of its key.
-const NODE: usize = 8;
+const NODE_HEADER_BYTES: usize = 8;
 
 const MAGIC: u32 = 0xbeef_c0de;
 const VERSION: u32 = 1;
 
 // Flags of pages.
-const BRANCH: u16 = 1;
-const LEAF: u16 = 2;
-const OVERFLOW: u16 = 4;
-const META: u16 = 8;
+const BRANCH_PAGE: u16 = 1;
+const LEAF_PAGE: u16 = 2;
+const OVERFLOW_PAGE: u16 = 4;
+const META_PAGE: u16 = 8;
 
 // Flags of the nodes of a leaf: the value is in the node, has pages of its own, or describes a
 // named table.
@@ -40,11 +40,11 @@ pub(super) const TABLE: u16 = 2;
 const INTEGER_KEYS: u16 = 8;
 const NO_SUBDIRECTORY: u16 = 0x4000;
 
-fn short(bytes: &[u8], at: usize) -> Option<u16> {
+fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-fn long(bytes: &[u8], at: usize) -> Option<u32> {
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
@@ -53,7 +53,7 @@ pub(super) fn word(bytes: &[u8], at: usize) -> Option<usize> {
 }
 
 fn is_page(bytes: &[u8], number: usize, flags: u16) -> bool {
-    word(bytes, 0) == Some(number) && short(bytes, WORD + 2) == Some(flags)
+    word(bytes, 0) == Some(number) && read_u16(bytes, WORD_BYTES + 2) == Some(flags)
 }
 
 /// The description of a B-tree.
@@ -69,12 +69,12 @@ pub(super) struct BTreeHeader {
 impl BTreeHeader {
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let tree = Self {
-            flags: short(bytes, 4)?,
-            depth: short(bytes, 6)?.into(),
-            entries: word(bytes, 8 + 3 * WORD)?,
-            root: Some(word(bytes, 8 + 4 * WORD)?).filter(|root| *root != usize::MAX),
+            flags: read_u16(bytes, 4)?,
+            depth: read_u16(bytes, 6)?.into(),
+            entries: word(bytes, 8 + 3 * WORD_BYTES)?,
+            root: Some(word(bytes, 8 + 4 * WORD_BYTES)?).filter(|root| *root != usize::MAX),
         };
-        (bytes.len() == TREE).then_some(tree)
+        (bytes.len() == TREE_HEADER_BYTES).then_some(tree)
     }
 
     /// Whether the tree has the flags of the free list or, if `free_pages` is false, those of a
@@ -98,18 +98,22 @@ pub(super) struct MetaPage {
 
 impl MetaPage {
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
-        let tree = |at| BTreeHeader::parse(bytes.get(at..at + TREE)?);
+        let tree = |at| BTreeHeader::parse(bytes.get(at..at + TREE_HEADER_BYTES)?);
         let meta = Self {
-            page_bytes: long(bytes, TREES)? as usize,
-            free: tree(TREES)?,
-            main: tree(TREES + TREE)?,
-            last_page: word(bytes, TREES + 2 * TREE)?,
-            transaction: word(bytes, TREES + 2 * TREE + WORD)?,
+            page_bytes: read_u32(bytes, TREES_OFFSET)? as usize,
+            free: tree(TREES_OFFSET)?,
+            main: tree(TREES_OFFSET + TREE_HEADER_BYTES)?,
+            last_page: word(bytes, TREES_OFFSET + 2 * TREE_HEADER_BYTES)?,
+            transaction: word(bytes, TREES_OFFSET + 2 * TREE_HEADER_BYTES + WORD_BYTES)?,
         };
-        let kind = (short(bytes, WORD + 2)?, long(bytes, HEADER)?, long(bytes, HEADER + 4)?);
+        let kind = (
+            read_u16(bytes, WORD_BYTES + 2)?,
+            read_u32(bytes, PAGE_HEADER_BYTES)?,
+            read_u32(bytes, PAGE_HEADER_BYTES + 4)?,
+        );
         let has_size =
             meta.page_bytes.is_power_of_two() && (512..=65_536).contains(&meta.page_bytes);
-        (kind == (META, MAGIC, VERSION) && has_size).then_some(meta)
+        (kind == (META_PAGE, MAGIC, VERSION) && has_size).then_some(meta)
     }
 }
 
@@ -125,12 +129,13 @@ pub(super) struct PageNode<'a> {
 
 impl<'a> PageNode<'a> {
     fn parse(bytes: &'a [u8], is_leaf: bool) -> Option<Self> {
-        let size = long(bytes, 0)? as usize;
-        let flags = short(bytes, 4)?;
-        let (key, rest) = bytes.get(NODE..)?.split_at_checked(short(bytes, 6)?.into())?;
+        let size = read_u32(bytes, 0)? as usize;
+        let flags = read_u16(bytes, 4)?;
+        let (key, rest) =
+            bytes.get(NODE_HEADER_BYTES..)?.split_at_checked(read_u16(bytes, 6)?.into())?;
         let data = match (is_leaf, flags) {
             (false, _) => &[],
-            (true, LARGE) => rest.get(..WORD)?,
+            (true, LARGE) => rest.get(..WORD_BYTES)?,
             (true, _) => rest.get(..size)?,
         };
         Some(Self { size, flags, key, data })
@@ -146,19 +151,20 @@ impl<'a> PageNode<'a> {
 /// page without gaps, so a wrong offset, size or count shows as a gap or an overlap.
 pub(super) fn nodes(page: &[u8], number: usize, is_leaf: bool) -> Option<Vec<PageNode<'_>>> {
     // The offsets of the nodes end at `lower`, and the nodes themselves begin at `upper`.
-    let lower = usize::from(short(page, WORD + 4)?);
-    let upper = usize::from(short(page, WORD + 6)?);
-    let has_nodes = HEADER < lower && lower <= upper && lower % 2 == 0;
-    if !is_page(page, number, if is_leaf { LEAF } else { BRANCH }) || !has_nodes {
+    let lower = usize::from(read_u16(page, WORD_BYTES + 4)?);
+    let upper = usize::from(read_u16(page, WORD_BYTES + 6)?);
+    let has_nodes = PAGE_HEADER_BYTES < lower && lower <= upper && lower % 2 == 0;
+    if !is_page(page, number, if is_leaf { LEAF_PAGE } else { BRANCH_PAGE }) || !has_nodes {
         return None;
     }
 
     let mut nodes = Vec::new();
     let mut places = Vec::new();
-    for pointer in (HEADER..lower).step_by(2) {
-        let at = usize::from(short(page, pointer)?);
+    for pointer in (PAGE_HEADER_BYTES..lower).step_by(2) {
+        let at = usize::from(read_u16(page, pointer)?);
         let node = PageNode::parse(page.get(at..)?, is_leaf)?;
-        places.push((at, (NODE + node.key.len() + node.data.len()).next_multiple_of(2)));
+        places
+            .push((at, (NODE_HEADER_BYTES + node.key.len() + node.data.len()).next_multiple_of(2)));
         nodes.push(node);
     }
 
@@ -169,16 +175,16 @@ pub(super) fn nodes(page: &[u8], number: usize, is_leaf: bool) -> Option<Vec<Pag
 
 /// The number of pages that a large value of `size` bytes needs.
 pub(super) const fn pages_for(size: usize, page_bytes: usize) -> usize {
-    size.saturating_add(HEADER).div_ceil(page_bytes)
+    size.saturating_add(PAGE_HEADER_BYTES).div_ceil(page_bytes)
 }
 
 /// The number of pages that a large value has, according to the header of its first page.
 pub(super) fn large_pages(header: &[u8], number: usize) -> Option<usize> {
-    let pages = long(header, WORD + 4)? as usize;
-    is_page(header, number, OVERFLOW).then_some(pages)
+    let pages = read_u32(header, WORD_BYTES + 4)? as usize;
+    is_page(header, number, OVERFLOW_PAGE).then_some(pages)
 }
 
 /// The page numbers in a value of the free list, which begins with their count.
 pub(super) fn free_pages(list: &[u8]) -> Option<Vec<usize>> {
-    (1..=word(list, 0)?).map(|at| word(list, at * WORD)).collect()
+    (1..=word(list, 0)?).map(|at| word(list, at * WORD_BYTES)).collect()
 }

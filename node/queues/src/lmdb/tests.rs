@@ -157,12 +157,13 @@ fn a_file_to_which_nothing_was_committed_is_recreated_and_a_damaged_lock_file_is
 #[expect(clippy::host_endian_bytes, reason = "LMDB's files have the byte order of their machine")]
 fn create_with_pages_of(dir: &Path, page_bytes: usize) {
     drop(open(dir, 1 << 20, 1, 1).unwrap());
-    let file = dir.join(files::DATA);
+    let file = dir.join(files::DATA_FILE);
     let own = fs::read(&file).unwrap();
     let mut other = vec![0; 2 * page_bytes];
     for (from, to) in own.chunks(own.len() / 2).zip(other.chunks_mut(page_bytes)) {
         to[..page::META_BYTES].copy_from_slice(&from[..page::META_BYTES]);
-        to[page::TREES..][..4].copy_from_slice(&u32::try_from(page_bytes).unwrap().to_ne_bytes());
+        to[page::TREES_OFFSET..][..4]
+            .copy_from_slice(&u32::try_from(page_bytes).unwrap().to_ne_bytes());
     }
     fs::write(file, other).unwrap();
 }
@@ -175,7 +176,7 @@ fn a_file_from_a_machine_with_another_page_size_keeps_its_length_and_takes_write
         for round in 1..=2 {
             let env = Environment::open(dir.path(), LIMITS, ["t"]).unwrap();
             let used = env.with(|opened| Ok::<_, EnvError>(opened.used_bytes())).unwrap();
-            assert_eq!(used, fs::metadata(dir.path().join(files::DATA)).unwrap().len());
+            assert_eq!(used, fs::metadata(dir.path().join(files::DATA_FILE)).unwrap().len());
             fill(&env, 100 * round, 100).unwrap();
             assert_eq!(rows(&env), u64::from(100 * round));
         }

@@ -138,7 +138,7 @@ pub(crate) struct RowGroupAssembler<S> {
     current_rows: usize,
     current_bytes: usize,
     /// Whether the current series has row groups of its own.
-    solo: bool,
+    has_own_groups: bool,
     /// The waiting rows, once the current series has turned out to be sparse. `current` is empty
     /// then.
     sparse: Option<SparseSeries>,
@@ -160,7 +160,7 @@ impl<S: RowGroupSink> RowGroupAssembler<S> {
             current: Vec::new(),
             current_rows: 0,
             current_bytes: 0,
-            solo: false,
+            has_own_groups: false,
             sparse: None,
         }
     }
@@ -197,7 +197,7 @@ impl<S: RowGroupSink> RowGroupAssembler<S> {
         // A block of many measurements has the columns of all of them. If they counted for each of
         // its series, every series with rows in two such blocks would get a group of its own. So
         // the rows are first copied into a source that has only the columns that they use.
-        if !self.solo && sources.get(source).is_sparse(&rows) {
+        if !self.has_own_groups && sources.get(source).is_sparse(&rows) {
             let narrow = sources.get(source).rows(rows.clone());
             let count = rows.end - rows.start;
             let narrow = sources.add(RowSource::of_rows(narrow));
@@ -238,15 +238,16 @@ impl<S: RowGroupSink> RowGroupAssembler<S> {
 
         // The series is too large to share a group. The waiting packed group has earlier series, so
         // it must reach the sink first.
-        if !self.solo && (self.current_rows >= SOLO_ROWS || self.current_bytes > self.limits.bytes)
+        if !self.has_own_groups
+            && (self.current_rows >= SOLO_ROWS || self.current_bytes > self.limits.bytes)
         {
             self.flush(sources)?;
-            self.solo = true;
+            self.has_own_groups = true;
         }
 
         // Cut a group only when the rows fill two, so that the last group of the series is not
         // tiny.
-        while self.solo
+        while self.has_own_groups
             && (self.current_rows >= 2 * self.limits.rows
                 || self.current_bytes >= 2 * self.limits.bytes)
             && !self.turns_sparse(sources)
@@ -265,7 +266,7 @@ impl<S: RowGroupSink> RowGroupAssembler<S> {
         // A series with few cells is smaller in a packed block, which describes each field only
         // once for all its series.
         let rows: usize = row_sets.iter().map(Rows::len).sum();
-        let is_long = self.solo || self.current_rows + rows >= SOLO_ROWS;
+        let is_long = self.has_own_groups || self.current_rows + rows >= SOLO_ROWS;
         let is_large = |cells: usize| is_long || cells > self.limits.bytes / 8;
 
         if self.sparse.is_none()
@@ -326,7 +327,7 @@ impl<S: RowGroupSink> RowGroupAssembler<S> {
             sparse.add(sources.get(source).borrowed(), rows.start as usize..rows.end as usize);
             sources.release(source);
         }
-        self.solo = true;
+        self.has_own_groups = true;
         self.current_rows = 0;
         self.current_bytes = 0;
     }
@@ -350,9 +351,9 @@ impl<S: RowGroupSink> RowGroupAssembler<S> {
         sources: &mut RowSourceTable,
         block: EncodedGroup,
     ) -> Result<(), ShardError> {
-        if !self.solo {
+        if !self.has_own_groups {
             self.flush(sources)?;
-            self.solo = true;
+            self.has_own_groups = true;
         }
         self.put_rest(sources)?;
         self.sink.put_encoded(block)
@@ -452,9 +453,9 @@ impl<S: RowGroupSink> RowGroupAssembler<S> {
     /// Ends the current series. A solo series goes to the sink, and a small one joins the packed
     /// group.
     fn end(&mut self, sources: &mut RowSourceTable) -> Result<(), ShardError> {
-        if self.solo {
+        if self.has_own_groups {
             self.put_rest(sources)?;
-            self.solo = false;
+            self.has_own_groups = false;
             return Ok(());
         }
 
@@ -491,7 +492,7 @@ impl<S: RowGroupSink> RowGroupAssembler<S> {
         if self.packed.is_empty() && 8 * self.heads.len() * self.current_rows > self.limits.bytes {
             self.heads.clear();
             self.group_number += 1;
-            self.solo = true;
+            self.has_own_groups = true;
             return self.end(sources);
         }
 

@@ -226,7 +226,7 @@ struct SourceEntry {
     /// The number of the last packed group to which its columns were added.
     counted_for: u64,
     /// The number of its pieces that wait for a row group.
-    uses: u32,
+    waiting_pieces: u32,
     /// Whether no further pieces will be taken from it.
     retired: bool,
 }
@@ -236,20 +236,24 @@ struct SourceEntry {
 pub(crate) struct RowSourceTable {
     slots: Vec<Option<SourceEntry>>,
     /// The empty positions in `slots`, whose numbers are reused.
-    free: Vec<u32>,
+    free_slots: Vec<u32>,
     /// The columns of the most recent layouts, with the newest last.
-    recent: VecDeque<(u32, Vec<SourceColumnHead>)>,
+    recent_layouts: VecDeque<(u32, Vec<SourceColumnHead>)>,
     /// The last layout number that was assigned.
-    layouts: u32,
+    last_layout: u32,
 }
 
 impl RowSourceTable {
     /// Stores a source, and returns its number.
     pub(crate) fn add(&mut self, mut source: RowSource) -> u32 {
         source.layout = self.layout(&source);
-        let source =
-            SourceEntry { source: Arc::new(source), counted_for: 0, uses: 0, retired: false };
-        if let Some(number) = self.free.pop() {
+        let source = SourceEntry {
+            source: Arc::new(source),
+            counted_for: 0,
+            waiting_pieces: 0,
+            retired: false,
+        };
+        if let Some(number) = self.free_slots.pop() {
             self.slots[number as usize] = Some(source);
             return number;
         }
@@ -275,14 +279,14 @@ impl RowSourceTable {
 
     /// Records that a piece of the source waits for a row group.
     pub(crate) fn hold(&mut self, number: u32) {
-        self.get_mut(number).uses += 1;
+        self.get_mut(number).waiting_pieces += 1;
     }
 
     /// Records that a piece of the source was copied.
     pub(crate) fn release(&mut self, number: u32) {
         let source = self.get_mut(number);
-        source.uses -= 1;
-        if source.retired && source.uses == 0 {
+        source.waiting_pieces -= 1;
+        if source.retired && source.waiting_pieces == 0 {
             self.remove(number);
         }
     }
@@ -291,7 +295,7 @@ impl RowSourceTable {
     pub(crate) fn retire(&mut self, number: u32) {
         let source = self.get_mut(number);
         source.retired = true;
-        if source.uses == 0 {
+        if source.waiting_pieces == 0 {
             self.remove(number);
         }
     }
@@ -299,22 +303,22 @@ impl RowSourceTable {
     /// The layout number for the source's columns. It is a new number unless a recent source had
     /// the same columns.
     fn layout(&mut self, source: &RowSource) -> u32 {
-        let known = self.recent.iter().rev().find(|(_, heads)| is_layout(heads, source));
+        let known = self.recent_layouts.iter().rev().find(|(_, heads)| is_layout(heads, source));
         if let Some((layout, _)) = known {
             return *layout;
         }
-        self.layouts += 1;
-        if self.recent.len() == RECENT_LAYOUTS {
-            self.recent.pop_front();
+        self.last_layout += 1;
+        if self.recent_layouts.len() == RECENT_LAYOUTS {
+            self.recent_layouts.pop_front();
         }
         let mut heads = Vec::with_capacity(source.columns.len());
         add_heads(&mut heads, source);
-        self.recent.push_back((self.layouts, heads));
-        self.layouts
+        self.recent_layouts.push_back((self.last_layout, heads));
+        self.last_layout
     }
 
     fn remove(&mut self, number: u32) {
         self.slots[number as usize] = None;
-        self.free.push(number);
+        self.free_slots.push(number);
     }
 }

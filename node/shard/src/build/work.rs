@@ -42,7 +42,7 @@ static THREADS: LazyLock<usize> = LazyLock::new(|| {
 impl StoreState {
     /// Stops all writes to a shard until a restart has recovered it.
     pub(crate) fn poison(&self, slot: &ShardStateSlot, cause: &dyn Display) -> ShardError {
-        self.open.distrust(slot.id);
+        self.open.mark_poisoned(slot.id);
         let advice = "check the disk, then restart the node";
         slot.set_poison(&format!("a sync failed ({cause}); {advice}"))
     }
@@ -130,7 +130,7 @@ impl<'a> WriteJob<'a> {
 
     /// Pauses after a transaction, so that other writers get the disk. The pause ends early when
     /// the store closes.
-    fn rest(&self, began: Instant) {
+    fn pause_after_transaction(&self, began: Instant) {
         let pause = self.pause();
         let mut left = began.elapsed().saturating_mul(pause) / 100;
         while !left.is_zero() && !self.store.cancel.is_cancelled() {
@@ -195,7 +195,7 @@ impl<'a> WriteJob<'a> {
     }
 
     /// Converts the error of a write, and poisons the shard if its sync failed.
-    fn classify(&self, error: EnvError) -> ShardError {
+    fn convert_write_error(&self, error: EnvError) -> ShardError {
         match error {
             EnvError::Sync { .. } if !self.draft => self.store.poison(self.slot, &error),
             other => other.into(),
@@ -203,7 +203,7 @@ impl<'a> WriteJob<'a> {
     }
 
     /// Runs a write while the disk watchdog times it.
-    fn watched<T>(&self, write: impl FnOnce() -> Result<T, EnvError>) -> Result<T, ShardError> {
+    fn run_watched<T>(&self, write: impl FnOnce() -> Result<T, EnvError>) -> Result<T, ShardError> {
         let failed = |error: std::io::Error| EnvError::Sync {
             path: self.shard.path.clone(),
             source: error.into(),
@@ -211,7 +211,7 @@ impl<'a> WriteJob<'a> {
         let disk = &self.store.disk;
         let written =
             disk.simulate_failure().map_err(failed).and_then(|()| disk.time(Call::Bulk, write));
-        written.map_err(|error| self.classify(error))
+        written.map_err(|error| self.convert_write_error(error))
     }
 
     /// Commits one transaction.
@@ -228,7 +228,7 @@ impl<'a> WriteJob<'a> {
             Err(stop) => return Err(stop.into()),
         }
         let began = Instant::now();
-        let done = self.watched(|| self.shard.write(body))?;
+        let done = self.run_watched(|| self.shard.write(body))?;
         self.end(began);
         Ok(done)
     }
@@ -236,7 +236,7 @@ impl<'a> WriteJob<'a> {
     /// Ends a transaction with a pause, and with the small merges that must not wait.
     fn end(&self, began: Instant) {
         self.slot.note_progress();
-        self.rest(began);
+        self.pause_after_transaction(began);
         if let Some(busy) = self.long {
             self.store.merge_small_runs_first(self, busy);
         }
@@ -249,7 +249,7 @@ impl<'a> WriteJob<'a> {
         while self.shard.has_dead(among)? {
             self.check_cancelled()?;
             let began = Instant::now();
-            self.watched(|| self.shard.delete_dead(among))?;
+            self.run_watched(|| self.shard.delete_dead(among))?;
             self.at(Step::Deleted)?;
             self.end(began);
         }
@@ -314,7 +314,7 @@ mod tests {
             let slot = store.inner.slot(SHARD).unwrap();
             let shard = store.inner.open.pin_or_create(SHARD).unwrap();
             let job = WriteJob { pause: 360_000, ..WriteJob::new(&store.inner, &slot, &shard) };
-            job.rest(Instant::now() - Duration::from_secs(1));
+            job.pause_after_transaction(Instant::now() - Duration::from_secs(1));
             rested.send(()).unwrap();
         });
         over.recv_timeout(Duration::from_secs(60)).unwrap();

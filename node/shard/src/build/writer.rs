@@ -61,7 +61,7 @@ pub(crate) struct SortedRunWriter<'a> {
     encoder: RowGroupEncoder<'a>,
     /// The row groups that wait to be encoded until there are enough to keep all threads busy. The
     /// next field is their size, in units of 8 bytes.
-    waiting: Vec<RowGroup>,
+    unencoded_groups: Vec<RowGroup>,
     waiting_cells: usize,
     /// The entries for the next transaction.
     pending: Vec<NewBlock>,
@@ -70,7 +70,7 @@ pub(crate) struct SortedRunWriter<'a> {
     pages: usize,
     /// The series and time at which the previous block ends. All rows of the next block must come
     /// after it.
-    after: (SeriesId, i64),
+    previous_block_end: (SeriesId, i64),
 }
 
 /// Encodes row groups for a [`SortedRunWriter`], on any thread.
@@ -231,12 +231,12 @@ impl<'a> SortedRunWriter<'a> {
             building,
             run,
             encoder,
-            waiting: Vec::new(),
+            unencoded_groups: Vec::new(),
             waiting_cells: 0,
             pending: Vec::new(),
             pending_bytes: 0,
             pages: 0,
-            after: (0, i64::MAX),
+            previous_block_end: (0, i64::MAX),
         };
 
         writer.write_versions(versions)?;
@@ -336,10 +336,10 @@ impl<'a> SortedRunWriter<'a> {
 
     /// Encodes and adds the row groups that wait.
     fn encode_waiting(&mut self) -> Result<(), ShardError> {
-        if self.waiting.is_empty() {
+        if self.unencoded_groups.is_empty() {
             return Ok(());
         }
-        let groups = std::mem::take(&mut self.waiting);
+        let groups = std::mem::take(&mut self.unencoded_groups);
         let encoder = self.encoder();
         let useful = std::mem::take(&mut self.waiting_cells).div_ceil(CELLS_PER_THREAD);
         let threads = self.job.threads().min(useful.max(groups.len() / GROUPS_PER_THREAD));
@@ -387,7 +387,7 @@ impl<'a> SortedRunWriter<'a> {
             [_, .., last] => ((block.series, i64::MIN), (last.series, i64::MAX)),
             _ => ((block.series, start), (block.series, times.1)),
         };
-        if from <= std::mem::replace(&mut self.after, to) {
+        if from <= std::mem::replace(&mut self.previous_block_end, to) {
             return Err(InvalidBlock::Invalid("it overlaps the block before"));
         }
         Ok(())
@@ -425,9 +425,9 @@ impl RowGroupSink for SortedRunWriter<'_> {
         let strings: usize =
             group.columns.iter().map(|column| string_bytes(column, 0..group.times.len())).sum();
         self.waiting_cells += group.times.len() * group.columns.len() + strings / 8;
-        self.waiting.push(group);
+        self.unencoded_groups.push(group);
         if self.waiting_cells >= threads * CELLS_PER_THREAD
-            || self.waiting.len() >= threads * GROUPS_PER_THREAD
+            || self.unencoded_groups.len() >= threads * GROUPS_PER_THREAD
         {
             self.encode_waiting()?;
         }

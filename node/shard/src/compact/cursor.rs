@@ -122,7 +122,7 @@ pub(crate) struct CompactionCursor<'a> {
     /// The index of the current span in the current block, and its remaining rows.
     remaining: Option<(usize, Range<u32>)>,
     /// The key of the block that was read last.
-    after: BlockKey,
+    last_block_key: BlockKey,
     /// No rows remain, because the run has ended or does not have the series that was sought.
     ended: bool,
     /// Blocks that begin with this series or a later one are not read.
@@ -147,7 +147,7 @@ impl<'a> CompactionCursor<'a> {
             locations: Vec::new(),
             copies: Vec::new(),
             remaining: None,
-            after: BlockKey::before_blocks(run),
+            last_block_key: BlockKey::before_blocks(run),
             ended: false,
             end: SeriesId::MAX,
             blocks_read: 0,
@@ -177,7 +177,7 @@ impl<'a> CompactionCursor<'a> {
         sources: &mut RowSourceTable,
     ) -> Result<Option<SeriesId>, CursorError> {
         if self.remaining.is_none() && !self.ended {
-            let after = self.after;
+            let after = self.last_block_key;
             let found = self.shard.env.read(|txn, tables| {
                 run::block_after(txn, &tables.runs, after)
                     .map_err(|error| self.shard.env.wrap(error))
@@ -199,7 +199,7 @@ impl<'a> CompactionCursor<'a> {
     /// Reads the first block of the run that may have rows of `series`.
     fn block_of(&self, series: SeriesId) -> Result<Option<(BlockKey, Vec<u8>)>, EnvError> {
         self.shard.env.read(|txn, tables| {
-            run::block_of(txn, &tables.runs, self.after.run, series)
+            run::block_of(txn, &tables.runs, self.last_block_key.run, series)
                 .map_err(|error| self.shard.env.wrap(error))
         })
     }
@@ -281,7 +281,11 @@ impl<'a> CompactionCursor<'a> {
             let spans = vec![SeriesSpan { series, rows }];
             self.enter(
                 sources,
-                LoadedBlock { key: self.after, spans, content: BlockContent::Ahead(source) },
+                LoadedBlock {
+                    key: self.last_block_key,
+                    spans,
+                    content: BlockContent::Ahead(source),
+                },
                 0,
             );
             self.ended = true;
@@ -296,7 +300,7 @@ impl<'a> CompactionCursor<'a> {
 
     /// Makes a block the current one, and moves to its span with the index `span`.
     fn enter(&mut self, sources: &mut RowSourceTable, block: LoadedBlock, span: usize) {
-        self.after = block.key;
+        self.last_block_key = block.key;
         self.remaining = block.spans.get(span).map(|of| (span, of.rows.clone()));
         self.ended = false;
         if let Some(old) = self.block.replace(block) {

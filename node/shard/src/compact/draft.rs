@@ -30,17 +30,17 @@ use crate::{
 };
 
 /// The subdirectory of the shard that holds the draft.
-const DRAFT: &str = "dense.new";
+const DRAFT_DIRECTORY: &str = "dense.new";
 /// The name of the old file in that subdirectory, after the draft has replaced it.
-const OLD: &str = "old.mdb";
-const DATA: &str = "data.mdb";
+const REPLACED_FILE: &str = "old.mdb";
+const DATA_FILE: &str = "data.mdb";
 /// The size of a draft's transactions, as a multiple of [`Config::txn_bytes`]. They can be larger
 /// because each costs a sync, and only the small merges that run in between wait for them.
 pub(crate) const DRAFT_TXN_FACTOR: usize = 4;
 
 /// Removes the draft in a shard's directory, if there is one.
 pub(crate) fn remove(shard: &Path) -> Result<(), ShardError> {
-    let draft = shard.join(DRAFT);
+    let draft = shard.join(DRAFT_DIRECTORY);
     if draft.exists() { directory::delete(&draft) } else { Ok(()) }
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn remove(shard: &Path) -> Result<(), ShardError> {
 pub(super) fn create(shard: &OpenShard, format: u32) -> Result<OpenShard, ShardError> {
     let format = shard.raise_format(format)?;
     remove(&shard.path)?;
-    let path = shard.path.join(DRAFT);
+    let path = shard.path.join(DRAFT_DIRECTORY);
     fs::create_dir(&path).map_err(directory::io_error("create", &path))?;
     let txn_bytes = shard.config.txn_bytes.saturating_mul(DRAFT_TXN_FACTOR);
     OpenShard::open_draft(path, Config { txn_bytes, ..shard.config }, format)
@@ -60,7 +60,7 @@ pub(super) fn create(shard: &OpenShard, format: u32) -> Result<OpenShard, ShardE
 pub(super) fn create_from_reserve(source: WriteJob<'_>) -> Result<OpenShard, ShardError> {
     let WriteJob { store, shard, .. } = source;
     remove(&shard.path)?;
-    let path = shard.path.join(DRAFT);
+    let path = shard.path.join(DRAFT_DIRECTORY);
     if store.reserve.get().is_none_or(|reserve| reserve.take(&path).is_err()) {
         return create(shard, 1);
     }
@@ -70,7 +70,7 @@ pub(super) fn create_from_reserve(source: WriteJob<'_>) -> Result<OpenShard, Sha
 
 /// Closes a draft, and frees the preallocated space after the end of its file.
 pub(super) fn close_and_trim(draft: OpenShard) -> Result<(), ShardError> {
-    let path = draft.path.join(DATA);
+    let path = draft.path.join(DATA_FILE);
     drop(draft);
     let file = File::options().write(true).open(&path);
     file.and_then(|file| file.set_len(file.metadata()?.len()))
@@ -98,8 +98,8 @@ pub(super) fn abandon(job: WriteJob<'_>, error: CursorError) -> Result<(), Shard
 
 /// Makes the complete and closed draft of a shard durable.
 pub(super) fn sync(job: WriteJob<'_>) -> Result<(), ShardError> {
-    let draft = job.shard.path.join(DRAFT);
-    let file = draft.join(DATA);
+    let draft = job.shard.path.join(DRAFT_DIRECTORY);
+    let file = draft.join(DATA_FILE);
     File::open(&file)
         .and_then(|file| file.sync_all())
         .map_err(directory::io_error("sync", &file))?;
@@ -119,13 +119,13 @@ pub(super) fn install(
 ) -> Result<bool, ShardError> {
     let path = shard.path.clone();
     drop(shard);
-    let draft = path.join(DRAFT);
+    let draft = path.join(DRAFT_DIRECTORY);
 
     let replaced = store.open.replace(slot.id, || {
         store.probe.at(Step::Replace)?;
         // The link keeps the old file alive. Otherwise the rename would free all of it while no
         // shard can be opened.
-        let _ = fs::hard_link(path.join(DATA), draft.join(OLD));
+        let _ = fs::hard_link(path.join(DATA_FILE), draft.join(REPLACED_FILE));
         // A finished shard has no lock file. Without shared memory, the new file needs one, also
         // while the disk is full.
         lmdb::move_lock(&draft, &path);
@@ -152,8 +152,8 @@ pub(super) fn install(
 
 /// Moves the synced file of an environment into the directory of a closed shard, durably.
 pub(crate) fn move_file(store: &StoreState, from: &Path, to: &Path) -> Result<(), ShardError> {
-    let file = to.join(DATA);
-    disk::install(&SystemDisk, &from.join(DATA), &file)
+    let file = to.join(DATA_FILE);
+    disk::install(&SystemDisk, &from.join(DATA_FILE), &file)
         .map_err(directory::io_error("replace", &file))?;
     Ok(store.probe.at(Step::Replaced)?)
 }

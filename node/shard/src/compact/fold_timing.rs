@@ -33,7 +33,7 @@ pub(super) struct FoldDelays(BTreeMap<ShardId, FoldDelay>);
 #[derive(Default)]
 struct FoldDelay {
     /// For how many scheduler ticks the shard's oldest unfolded batch has waited.
-    ticks: u32,
+    ticks_waited: u32,
     /// The total bytes that the node had folded when this delay began.
     folded_before: u64,
     /// The journal sequence number of the shard's newest batch at the previous scheduler tick. If
@@ -69,17 +69,17 @@ impl FoldDelay {
             *self = Self::default();
             return;
         }
-        if self.ticks == 0 {
+        if self.ticks_waited == 0 {
             self.folded_before = folded;
         }
-        self.ticks = self.ticks.saturating_add(1);
+        self.ticks_waited = self.ticks_waited.saturating_add(1);
 
         let last = slot.fresh().last();
         let has_paused = std::mem::replace(&mut self.last, last) == last;
         let is_busy = folded - self.folded_before >= config.fold_bytes.saturating_mul(BUSY_FOLDS);
         let is_short = slot.is_over() || is_busy;
-        self.has_ended |=
-            self.ticks >= LONG_TICKS || (is_short && (has_paused || self.ticks >= SHORT_TICKS));
+        self.has_ended |= self.ticks_waited >= LONG_TICKS
+            || (is_short && (has_paused || self.ticks_waited >= SHORT_TICKS));
     }
 }
 

@@ -28,7 +28,7 @@ use crate::{
 pub(super) struct OverlappingRuns<'a> {
     shard: &'a OpenShard,
     /// The run whose rows are examined.
-    of: SortedRun,
+    examined_run: SortedRun,
     others: Vec<OverlapCursor>,
 }
 
@@ -36,10 +36,10 @@ pub(super) struct OverlappingRuns<'a> {
 struct OverlapCursor {
     run: SortedRun,
     versions: Option<VersionTable>,
-    /// The block with the run's rows from the position up to `until`.
+    /// The block with the run's rows from the position up to `next_block_start`.
     block: Option<LazyBlock>,
     /// The series and the time at which the next block begins.
-    until: (SeriesId, i64),
+    next_block_start: (SeriesId, i64),
 }
 
 /// A block that is decoded only if it has rows of a wanted series.
@@ -61,7 +61,7 @@ pub(super) const fn overlaps(run: &SortedRun, other: &SortedRun) -> bool {
 
 impl<'a> OverlappingRuns<'a> {
     pub(super) const fn new(shard: &'a OpenShard, of: SortedRun) -> Self {
-        Self { shard, of, others: Vec::new() }
+        Self { shard, examined_run: of, others: Vec::new() }
     }
 
     /// For each row of a block, whether it is replaced. Only the rows of `spans` are examined.
@@ -92,14 +92,14 @@ impl<'a> OverlappingRuns<'a> {
     fn follow_merges(&mut self) -> Result<(), ShardError> {
         let state = self.shard.state()?;
         self.others.retain(|other| state.is_live(other.run.id));
-        for run in state.runs.iter().filter(|run| overlaps(&self.of, run)) {
+        for run in state.runs.iter().filter(|run| overlaps(&self.examined_run, run)) {
             if self.others.iter().all(|other| other.run.id != run.id) {
                 let versions = self.shard.versions(run.id)?;
                 self.others.push(OverlapCursor {
                     run: *run,
                     versions,
                     block: None,
-                    until: (0, i64::MIN),
+                    next_block_start: (0, i64::MIN),
                 });
             }
         }
@@ -127,10 +127,14 @@ impl OverlapCursor {
         let end = before(self.run.max_time.saturating_add(1));
         while from < end {
             let time = old.times[from];
-            if (series, time) >= self.until {
+            if (series, time) >= self.next_block_start {
                 self.seek(shard, series, time)?;
             }
-            let to = if self.until.0 == series { before(self.until.1) } else { end };
+            let to = if self.next_block_start.0 == series {
+                before(self.next_block_start.1)
+            } else {
+                end
+            };
             // Damaged keys may be out of order, so this makes sure that the loop advances.
             let to = to.clamp(from + 1, end);
             if let Some((new, new_rows)) = self.rows(shard, series, time) {
@@ -155,7 +159,8 @@ impl OverlapCursor {
             let found = found.and_then(|(key, bytes)| Some((ours(key)?, bytes.to_vec())));
             Ok::<_, EnvError>((found, next.and_then(|(key, _)| ours(key))))
         })?;
-        self.until = next.map_or((SeriesId::MAX, i64::MAX), |key| (key.series, key.start));
+        self.next_block_start =
+            next.map_or((SeriesId::MAX, i64::MAX), |key| (key.series, key.start));
         self.block = found.and_then(|(key, bytes)| {
             let view = BlockView::parse(&bytes).ok().filter(|view| !view.is_sparse())?;
             let spans = view.spans().to_vec();

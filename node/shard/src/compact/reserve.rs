@@ -21,7 +21,7 @@ use quorate_memory::MutexExt;
 
 use crate::{ShardStore, StoreState, lmdb};
 
-const DIRECTORY: &str = "reserve";
+const RESERVE_DIRECTORY: &str = "reserve";
 const SPARE_COUNT: usize = 6;
 /// The size of a spare's data file. An empty shard takes seven pages of up to 64 KiB each.
 const DATA_BYTES: u64 = 512 << 10;
@@ -73,13 +73,13 @@ impl DiskReserve {
             SpareFile { name: "data", bytes: DATA_BYTES },
             SpareFile { name: "lock", bytes: lmdb::lock_bytes(store.config.readers) },
         ];
-        Self { directory: Mutex::new(parent.join(DIRECTORY)), files }
+        Self { directory: Mutex::new(parent.join(RESERVE_DIRECTORY)), files }
     }
 
     /// Moves a spare to the path of a new draft. The draft does not exist after an error.
     pub(super) fn take(&self, draft: &Path) -> io::Result<()> {
         let directory = self.directory.locked();
-        let spare = spares(&directory).find(|spare| self.is_ready(spare));
+        let spare = spare_files(&directory).find(|spare| self.is_ready(spare));
         fs::rename(spare.ok_or(io::ErrorKind::NotFound)?, draft)?;
         let renamed = self.files.iter().try_for_each(|file| {
             let path = draft.join(file.name);
@@ -102,7 +102,7 @@ impl DiskReserve {
 
     fn refill(&self, store: &StoreState) -> io::Result<()> {
         let directory = self.directory.locked();
-        for spare in spares(&directory).filter(|spare| !self.is_ready(spare)) {
+        for spare in spare_files(&directory).filter(|spare| !self.is_ready(spare)) {
             store.disk.check_precondition()?;
             create_directory(&directory)?;
             create_directory(&spare)?;
@@ -132,7 +132,7 @@ impl DiskReserve {
     }
 }
 
-fn spares(directory: &Path) -> impl Iterator<Item = PathBuf> {
+fn spare_files(directory: &Path) -> impl Iterator<Item = PathBuf> {
     (0..SPARE_COUNT).map(|number| directory.join(number.to_string()))
 }
 

@@ -73,26 +73,26 @@ struct JobSchedule {
     /// The shards with a running merge, purge or dense pass.
     merging: BTreeSet<ShardId>,
     /// The number of purges and dense passes among them.
-    dense: usize,
+    running_rewrites: usize,
     /// The shards that get no fold or merge until the next tick, because a job has failed or a fold
     /// has found nothing to do.
     failed: BTreeSet<ShardId>,
     /// The shards whose last merge failed. Their folds do not wait for the next merge.
     unmergeable: BTreeSet<ShardId>,
     /// The last accepted record at each of the last two ticks, the newer first.
-    seen: [Sequence; 2],
+    accepted_at_ticks: [Sequence; 2],
     /// How long the shards have collected rows for their next folds.
     fold_delays: FoldDelays,
     /// The shard that was merged last. The round-robin search begins after it.
-    turn: ShardId,
+    last_merged_shard: ShardId,
     /// The idle shards that wait for a dense pass.
-    quiet: BTreeMap<ShardId, Arc<ShardStateSlot>>,
+    awaiting_dense_pass: BTreeMap<ShardId, Arc<ShardStateSlot>>,
     /// The shards that wait for a purge.
     unpurged: BTreeMap<ShardId, Arc<ShardStateSlot>>,
     /// The shards that wait after a purge, and when the next one may begin.
-    resting: BTreeMap<ShardId, Instant>,
+    purge_cooldowns: BTreeMap<ShardId, Instant>,
     /// The compactions that have produced an unreadable block, and when they may be tried again.
-    refused: BTreeMap<(ShardId, CompactionKind), Instant>,
+    refused_until: BTreeMap<(ShardId, CompactionKind), Instant>,
     /// The shards whose folds are paused.
     resting_folds: BTreeMap<ShardId, FoldPause>,
     /// The next time at which a shard's load counts as ended, unless it gets more writes.
@@ -103,7 +103,7 @@ impl JobSchedule {
     /// Whether the shard has no running compaction, and need not wait after one of this kind has
     /// produced an unreadable block.
     fn is_free_for(&self, shard: ShardId, kind: CompactionKind) -> bool {
-        !self.merging.contains(&shard) && !self.refused.contains_key(&(shard, kind))
+        !self.merging.contains(&shard) && !self.refused_until.contains_key(&(shard, kind))
     }
 
     /// The next time at which a job may become due without a notification.
@@ -124,11 +124,11 @@ struct FoldPause {
 struct CompactionPool {
     store: Arc<StoreState>,
     /// The maximum number of concurrent merges, and also of dense passes.
-    merges: usize,
+    max_merges: usize,
     /// The maximum number of merges and dense passes together.
-    compactions: usize,
+    max_compactions: usize,
     /// The number of ticks without a fold after which a shard is idle.
-    idle: u32,
+    idle_after_ticks: u32,
     schedule: Mutex<JobSchedule>,
 }
 
@@ -144,13 +144,18 @@ pub(crate) fn start(store: &Arc<StoreState>) {
     let merges = (threads - 1).min(most).max(1);
     let spare = usize::from(threads > 1 && merges < most);
     let mut schedule = JobSchedule::default();
-    schedule.seen[0] = store.accepted();
+    schedule.accepted_at_ticks[0] = store.accepted();
     let schedule = Mutex::new(schedule);
     let idle = u128::from(store.config.dense_idle_ms).div_ceil(store.config.tick().as_millis());
     let idle = u32::try_from(idle).unwrap_or(u32::MAX);
     let compactions = merges + spare;
-    let pool =
-        Arc::new(CompactionPool { store: Arc::clone(store), merges, compactions, idle, schedule });
+    let pool = Arc::new(CompactionPool {
+        store: Arc::clone(store),
+        max_merges: merges,
+        max_compactions: compactions,
+        idle_after_ticks: idle,
+        schedule,
+    });
     for _ in 0..threads + spare {
         store.tasks.spawn(work(Arc::clone(&pool)).boxed());
     }
@@ -235,23 +240,23 @@ impl CompactionPool {
     /// Finds the shards that need a purge or a dense pass, and ends the waits that have expired.
     fn tick(&self) {
         let slots = self.store.slots_snapshot();
-        let quiet = slots.iter().filter(|slot| slot.is_quiet(self.idle));
+        let quiet = slots.iter().filter(|slot| slot.is_quiet(self.idle_after_ticks));
         let quiet: Vec<Arc<ShardStateSlot>> = quiet.map(Arc::clone).collect();
         let unpurged = slots.iter().filter(|slot| self.store.needs_purge(slot));
         let mut unpurged: BTreeMap<_, _> =
             unpurged.map(|slot| (slot.id, Arc::clone(slot))).collect();
         let mut schedule = self.schedule.locked();
         let now = Instant::now();
-        schedule.resting.retain(|_, until| *until > now);
-        schedule.refused.retain(|_, until| *until > now);
-        unpurged.retain(|id, _| !schedule.resting.contains_key(id));
+        schedule.purge_cooldowns.retain(|_, until| *until > now);
+        schedule.refused_until.retain(|_, until| *until > now);
+        unpurged.retain(|id, _| !schedule.purge_cooldowns.contains_key(id));
         schedule.unpurged = unpurged;
-        schedule.seen = [self.store.accepted(), schedule.seen[0]];
+        schedule.accepted_at_ticks = [self.store.accepted(), schedule.accepted_at_ticks[0]];
         schedule.fold_delays.tick(&slots, self.store.budget.folded(), &self.store.config);
         schedule.failed.clear();
         // A shard reports only once that it is idle, so the plan remembers it until its dense pass
         // runs.
-        schedule.quiet.extend(quiet.into_iter().map(|slot| (slot.id, slot)));
+        schedule.awaiting_dense_pass.extend(quiet.into_iter().map(|slot| (slot.id, slot)));
     }
 
     /// Takes the most urgent job, if there is one.
@@ -269,37 +274,39 @@ impl CompactionPool {
             return Some(ShardJob::Fold(slot));
         }
 
-        if schedule.merging.len() >= self.compactions {
+        if schedule.merging.len() >= self.max_compactions {
             return None;
         }
 
         // A purge goes before merges, because a hot shard may always have one to do.
-        if schedule.dense < self.merges
+        if schedule.running_rewrites < self.max_merges
             && let Some(id) =
                 schedule.unpurged.keys().copied().find(|id| !schedule.merging.contains(id))
         {
             schedule.merging.insert(id);
-            schedule.dense += 1;
+            schedule.running_rewrites += 1;
             return schedule.unpurged.remove(&id).map(ShardJob::Purge);
         }
 
         if let Some(slot) = self.next_merge(&slots, schedule) {
-            schedule.turn = slot.id;
+            schedule.last_merged_shard = slot.id;
             schedule.merging.insert(slot.id);
             return Some(ShardJob::Merge(slot));
         }
 
-        if schedule.dense >= self.merges {
+        if schedule.running_rewrites >= self.max_merges {
             return None;
         }
 
         // A shard that was folded meanwhile has to become idle again.
-        schedule.quiet.retain(|_, slot| slot.stays_quiet(self.idle));
-        let id =
-            *schedule.quiet.keys().find(|id| schedule.is_free_for(**id, CompactionKind::Dense))?;
+        schedule.awaiting_dense_pass.retain(|_, slot| slot.stays_quiet(self.idle_after_ticks));
+        let id = *schedule
+            .awaiting_dense_pass
+            .keys()
+            .find(|id| schedule.is_free_for(**id, CompactionKind::Dense))?;
         schedule.merging.insert(id);
-        schedule.dense += 1;
-        schedule.quiet.remove(&id).map(ShardJob::Dense)
+        schedule.running_rewrites += 1;
+        schedule.awaiting_dense_pass.remove(&id).map(ShardJob::Dense)
     }
 
     /// The next shard in round-robin order that may have runs to merge.
@@ -308,14 +315,14 @@ impl CompactionPool {
         slots: &[Arc<ShardStateSlot>],
         schedule: &JobSchedule,
     ) -> Option<Arc<ShardStateSlot>> {
-        if schedule.merging.len() >= self.merges + schedule.dense {
+        if schedule.merging.len() >= self.max_merges + schedule.running_rewrites {
             return None;
         }
         let is_free = |id: ShardId| {
             schedule.is_free_for(id, CompactionKind::Merge) && !schedule.failed.contains(&id)
         };
         let (before, after) =
-            slots.split_at(slots.partition_point(|slot| slot.id <= schedule.turn));
+            slots.split_at(slots.partition_point(|slot| slot.id <= schedule.last_merged_shard));
         let mut in_turn = after.iter().chain(before);
         in_turn
             .find(|slot| is_free(slot.id) && slot.poisoned().is_none() && slot.take_unmerged())
@@ -371,7 +378,7 @@ impl CompactionPool {
             let has_ended = load_ends.is_some_and(|end| end <= now);
             schedule.next_pause =
                 load_ends.filter(|_| !has_ended).into_iter().chain(schedule.next_pause).min();
-            let is_due = first <= schedule.seen[1]
+            let is_due = first <= schedule.accepted_at_ticks[1]
                 && (is_early || !schedule.fold_delays.is_delayed(slot.id));
             let worth = bytes >= enough || is_due || has_ended;
             if worth && best.is_none_or(|(most, _)| bytes > most) {
@@ -429,7 +436,8 @@ impl CompactionPool {
         }
 
         let mut schedule = self.schedule.locked();
-        schedule.dense -= usize::from(matches!(job, ShardJob::Purge(_) | ShardJob::Dense(_)));
+        schedule.running_rewrites -=
+            usize::from(matches!(job, ShardJob::Purge(_) | ShardJob::Dense(_)));
         if more && matches!(job, ShardJob::Fold(_)) {
             schedule.fold_delays.restart(slot.id);
         }
@@ -437,13 +445,15 @@ impl CompactionPool {
         if let Some(kind) = refused {
             // The same rows would fail again, perhaps only after minutes of work.
             schedule
-                .refused
+                .refused_until
                 .insert((slot.id, kind), Instant::now() + purge::rest(began.elapsed(), true));
         }
 
         if matches!(job, ShardJob::Purge(_)) {
             schedule.unpurged.remove(&slot.id);
-            schedule.resting.insert(slot.id, Instant::now() + purge::rest(began.elapsed(), failed));
+            schedule
+                .purge_cooldowns
+                .insert(slot.id, Instant::now() + purge::rest(began.elapsed(), failed));
         }
 
         match &job {

@@ -33,20 +33,21 @@ struct ShardProgress {
     /// The shard's progress counter.
     progress: u64,
     /// For how long the counter has had this value.
-    waited: Duration,
+    unchanged_for: Duration,
     /// For how much of that time a job has been running, or `None` if none is.
-    ran: Option<Duration>,
+    job_running_for: Option<Duration>,
 }
 
 impl ShardProgress {
     /// The state of a shard one check after `before`.
     fn after(before: Option<&Self>, progress: u64, is_running: bool) -> Self {
         let unchanged = before.filter(|before| before.progress == progress);
-        let waited = unchanged.map_or(Duration::ZERO, |before| before.waited + CHECK_INTERVAL);
+        let waited =
+            unchanged.map_or(Duration::ZERO, |before| before.unchanged_for + CHECK_INTERVAL);
         let ran = unchanged
-            .and_then(|before| before.ran)
+            .and_then(|before| before.job_running_for)
             .map_or(Duration::ZERO, |ran| ran + CHECK_INTERVAL);
-        Self { progress, waited, ran: is_running.then_some(ran) }
+        Self { progress, unchanged_for: waited, job_running_for: is_running.then_some(ran) }
     }
 }
 
@@ -67,11 +68,12 @@ impl Watchdog {
 
         // Without a hung job, no shard is stalled. With one, every shard that has waited too long
         // is.
-        let Some((hung, _)) = self.seen.iter().find(|(_, seen)| seen.ran >= Some(HANG_TIMEOUT))
+        let Some((hung, _)) =
+            self.seen.iter().find(|(_, seen)| seen.job_running_for >= Some(HANG_TIMEOUT))
         else {
             return store.stalls.set_hung(&[], "");
         };
-        let overdue = self.seen.iter().filter(|(_, seen)| seen.waited >= HANG_TIMEOUT);
+        let overdue = self.seen.iter().filter(|(_, seen)| seen.unchanged_for >= HANG_TIMEOUT);
         let overdue: Vec<ShardId> = overdue.map(|(shard, _)| *shard).collect();
         let cause = format!(
             "writing {} has made no progress for over {} s; check whether its disk answers",

@@ -42,9 +42,9 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct OversizedFindings {
     /// The shards whose only known damage were oversized blocks.
-    cleared: Mutex<BTreeSet<ShardId>>,
+    cleared_shards: Mutex<BTreeSet<ShardId>>,
     /// The oversized blocks that are only in quarantine.
-    removed: Mutex<BTreeSet<(ShardId, PathBuf)>>,
+    quarantined_blocks: Mutex<BTreeSet<(ShardId, PathBuf)>>,
     /// Notified when either set has gained an entry.
     changed: Notify,
 }
@@ -61,13 +61,13 @@ impl ShardStore {
     /// The shards that were found intact since the last call, and whose files show no other cause
     /// for a repair mark than oversized blocks.
     pub fn take_cleared(&self) -> BTreeSet<ShardId> {
-        std::mem::take(&mut self.inner.oversized.cleared.locked())
+        std::mem::take(&mut self.inner.oversized.cleared_shards.locked())
     }
 
     /// The oversized blocks that an earlier release has moved to quarantine, as of the last
     /// refresh.
     pub fn removed_oversized(&self) -> BTreeSet<(ShardId, PathBuf)> {
-        self.inner.oversized.removed.locked().clone()
+        self.inner.oversized.quarantined_blocks.locked().clone()
     }
 
     /// Forgets the quarantined blocks whose files the operator has removed.
@@ -77,7 +77,7 @@ impl ShardStore {
         let mut gone = self.removed_oversized();
         let refresh = move || {
             gone.retain(|(_, path)| !path.exists());
-            inner.oversized.removed.locked().retain(|one| !gone.contains(one));
+            inner.oversized.quarantined_blocks.locked().retain(|one| !gone.contains(one));
         };
         // It fails only when the node stops.
         let _ = self.inner.executor.run(refresh).await;
@@ -111,7 +111,7 @@ pub(crate) fn fix_blocks(job: WriteJob<'_>) -> Result<(), ShardError> {
         if !runs.is_empty() && verify::is_intact(job)? {
             clear_marks(job)?;
             if others == 0 && !slot.is_lacking() {
-                store.oversized.cleared.locked().insert(slot.id);
+                store.oversized.cleared_shards.locked().insert(slot.id);
                 store.oversized.changed.notify_one();
             }
         }
@@ -185,7 +185,7 @@ fn classify_copies(job: WriteJob<'_>) -> Result<(Vec<PathBuf>, usize), ShardErro
             kept.push(path);
         } else {
             others += 1;
-            store.oversized.removed.locked().insert((slot.id, path));
+            store.oversized.quarantined_blocks.locked().insert((slot.id, path));
             store.oversized.changed.notify_one();
         }
     }

@@ -15,12 +15,12 @@ use crate::{
 };
 
 /// The name of the subdirectory in the shard's directory.
-const NAME: &str = "quarantine";
+const DIRECTORY_NAME: &str = "quarantine";
 
 /// Writes `bytes` to `quarantine/NAME`, and the reason to `quarantine/NAME.why`. Returns false if
 /// the copy already exists.
 pub(crate) fn keep(shard: &Path, name: &str, bytes: &[u8], why: &str) -> Result<bool, ShardError> {
-    let dir = shard.join(NAME);
+    let dir = shard.join(DIRECTORY_NAME);
     let path = dir.join(name);
     if path.exists() {
         return Ok(false);
@@ -39,7 +39,7 @@ pub(crate) fn block_name(key: BlockKey) -> String {
 
 /// The files in a shard's quarantine, each with its key if it is a block.
 pub(super) fn list(shard: &Path) -> Result<Vec<(PathBuf, Option<BlockKey>)>, ShardError> {
-    let dir = shard.join(NAME);
+    let dir = shard.join(DIRECTORY_NAME);
     let paths = match fs::read_dir(&dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.and_then(|all| all.map(|entry| Ok(entry?.path())).collect()),

@@ -33,7 +33,7 @@ struct DamagedBlocks {
     /// The keys of its damaged blocks, and of its version table if that is damaged.
     damaged: BTreeSet<[u8; KEY_LEN]>,
     /// The run without them.
-    rest: SortedRun,
+    intact_run: SortedRun,
     has_oversized: bool,
 }
 
@@ -137,13 +137,13 @@ fn examine(job: WriteJob<'_>, run: SortedRun) -> Result<DamagedBlocks, ShardErro
         rest.max_time = rest.max_time.max(view.time_range().1);
     }
 
-    Ok(DamagedBlocks { damaged, rest, has_oversized })
+    Ok(DamagedBlocks { damaged, intact_run: rest, has_oversized })
 }
 
 /// Removes the damaged blocks from a run, and returns their number.
 fn remove(
     job: WriteJob<'_>,
-    DamagedBlocks { damaged, rest, .. }: &DamagedBlocks,
+    DamagedBlocks { damaged, intact_run: rest, .. }: &DamagedBlocks,
 ) -> Result<usize, ShardError> {
     let WriteJob { store, slot, shard, .. } = job;
 

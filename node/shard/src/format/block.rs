@@ -49,7 +49,7 @@ const VERSIONS_MASK: u8 = 3;
 const TIMES_IN_LIST: u8 = 4;
 const VERSIONS_IN_LIST: u8 = 8;
 /// The block consists of bundles, each with flags of its own.
-const BUNDLES: u8 = 16;
+const BUNDLES_FLAG: u8 = 16;
 
 /// How much CPU time the encoder spends on a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

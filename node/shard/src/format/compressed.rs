@@ -12,12 +12,13 @@ use zstd::bulk::{Compressor, Decompressor};
 const MAX_INPUT_BYTES: usize = 16 << 20;
 const MAX_RATIO: usize = 64;
 /// Higher levels gain a few percent on logs and series keys, and take several times the memory.
-const LEVEL: i32 = 1;
+const COMPRESSION_LEVEL: i32 = 1;
 
 thread_local! {
     // The contexts are reused, because a new one asks the CPU for its features. In a virtual
     // machine, that takes longer than the work on a page.
-    static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(LEVEL).ok());
+    static COMPRESSOR: RefCell<Option<Compressor<'static>>> =
+        RefCell::new(Compressor::new(COMPRESSION_LEVEL).ok());
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
 }
 

@@ -26,13 +26,13 @@ use crate::{
 
 /// The newest format this release reads and writes.
 pub const FORMAT: u32 = 2;
-const MARKER: &str = "format";
+const FORMAT_MARKER_FILE: &str = "format";
 const MARKER_DRAFT: &str = "format.new";
 const MAGIC: &[u8; 8] = b"QSHARD\r\n";
 /// The extension of a directory that is about to be deleted.
-const DROPPED: &str = "dropped";
+const DROPPED_EXTENSION: &str = "dropped";
 /// The extension of a directory with a file that is being received.
-pub(crate) const INCOMING: &str = "incoming";
+pub(crate) const INCOMING_EXTENSION: &str = "incoming";
 
 /// The directory of a shard.
 pub(crate) fn path(root: &Path, shard: ShardId) -> PathBuf {
@@ -62,7 +62,9 @@ pub(crate) fn list(root: &Path) -> Result<Vec<ShardId>, ShardError> {
         let entry = entry.map_err(io_error("list", root))?;
         let name = entry.file_name();
         let path = entry.path();
-        if path.extension().is_some_and(|extension| extension == DROPPED || extension == INCOMING) {
+        if path.extension().is_some_and(|extension| {
+            extension == DROPPED_EXTENSION || extension == INCOMING_EXTENSION
+        }) {
             delete(&path)?;
         } else if let Some(id) = name.to_str().and_then(|name| name.parse().ok()) {
             shards.push(ShardId(id));
@@ -87,7 +89,7 @@ pub(crate) fn check(path: &Path) -> Result<bool, ShardError> {
 
 /// The format that the marker names, or `None` if the directory has no shard yet.
 pub(crate) fn format(path: &Path) -> Result<Option<u32>, ShardError> {
-    let marker = path.join(MARKER);
+    let marker = path.join(FORMAT_MARKER_FILE);
 
     let bytes = match fs::read(&marker) {
         Ok(bytes) => bytes,
@@ -129,7 +131,7 @@ pub(crate) fn format(path: &Path) -> Result<Option<u32>, ShardError> {
 /// crash leaves it old or new.
 pub(crate) fn raise(path: &Path, wanted: u32) -> Result<u32, ShardError> {
     let format = format(path)?.unwrap_or(1).max(wanted);
-    let marker = path.join(MARKER);
+    let marker = path.join(FORMAT_MARKER_FILE);
     let write = || {
         let file = File::options().write(true).open(&marker)?;
         // The bytes are written even if they are there, because an earlier write may never have
@@ -145,15 +147,15 @@ pub(crate) fn raise(path: &Path, wanted: u32) -> Result<u32, ShardError> {
 }
 
 /// This byte follows the format number once `data.mdb` has rows.
-const FILLED: u8 = b'+';
+const HAS_ROWS_BYTE: u8 = b'+';
 /// The offset of the note in the marker.
 const NOTE_AT: usize = MAGIC.len() + 4;
 
-/// The end of the marker once the shard has rows: [`FILLED`], and the checksum of the bytes before
+/// The end of the marker once the shard has rows: [`HAS_ROWS_BYTE`], and the checksum of the bytes before
 /// it.
 fn filled_note(format: u32) -> Vec<u8> {
     let checksum = crc32fast::hash(&[&MAGIC[..], &format.to_le_bytes()].concat());
-    [&[FILLED][..], &checksum.to_le_bytes()].concat()
+    [&[HAS_ROWS_BYTE][..], &checksum.to_le_bytes()].concat()
 }
 
 /// Records in the marker that the shard has rows, so that a missing `data.mdb` counts as a loss
@@ -161,7 +163,7 @@ fn filled_note(format: u32) -> Vec<u8> {
 /// notice.
 pub(crate) fn note_filled(path: &Path) {
     let Ok(Some(format)) = format(path) else { return };
-    let marker = path.join(MARKER);
+    let marker = path.join(FORMAT_MARKER_FILE);
     let note = filled_note(format);
     if fs::read(&marker).is_ok_and(|bytes| bytes.get(NOTE_AT..).is_some_and(|found| found != note))
     {
@@ -172,13 +174,14 @@ pub(crate) fn note_filled(path: &Path) {
 
 /// Whether the marker says that the shard has ever had rows.
 pub(crate) fn is_filled(path: &Path) -> bool {
-    fs::read(path.join(MARKER)).is_ok_and(|marker| marker.get(NOTE_AT) == Some(&FILLED))
+    fs::read(path.join(FORMAT_MARKER_FILE))
+        .is_ok_and(|marker| marker.get(NOTE_AT) == Some(&HAS_ROWS_BYTE))
 }
 
 /// Creates a directory with the marker of format 1, durably.
 pub(crate) fn create(root: &Path, path: &Path) -> Result<(), ShardError> {
     fs::create_dir_all(path).map_err(io_error("create", path))?;
-    let marker = path.join(MARKER);
+    let marker = path.join(FORMAT_MARKER_FILE);
     let bytes = [&MAGIC[..], &1_u32.to_le_bytes()].concat();
     disk::replace(&SystemDisk, &marker, &bytes)
         .map_err(io_error("write", &disk::draft_of(&marker)))?;
@@ -201,7 +204,7 @@ pub(crate) fn rename_dropped(path: &Path) -> Result<Option<PathBuf>, ShardError>
     if !path.exists() {
         return Ok(None);
     }
-    let dropped = path.with_extension(DROPPED);
+    let dropped = path.with_extension(DROPPED_EXTENSION);
     disk::rename(&SystemDisk, path, &dropped).map_err(io_error("rename", path))?;
     Ok(Some(dropped))
 }
@@ -258,13 +261,14 @@ mod tests {
         assert!(!check(&path).unwrap());
         create(root.path(), &path).unwrap();
         assert!(check(&path).unwrap());
-        fs::write(path.join(MARKER), [MAGIC.as_slice(), &3_u32.to_le_bytes()].concat()).unwrap();
+        fs::write(path.join(FORMAT_MARKER_FILE), [MAGIC.as_slice(), &3_u32.to_le_bytes()].concat())
+            .unwrap();
         assert!(matches!(check(&path), Err(ShardError::NewerFormat { found: 3, .. })));
         for damaged in [&b""[..], b"QSHARD\r\n\x01", b"QSHARD\r\n\0\0\0\0", b"junkjunk\x01\0\0\0"] {
-            fs::write(path.join(MARKER), damaged).unwrap();
+            fs::write(path.join(FORMAT_MARKER_FILE), damaged).unwrap();
             assert!(matches!(check(&path), Err(ShardError::BadDirectory { .. })));
         }
-        fs::remove_file(path.join(MARKER)).unwrap();
+        fs::remove_file(path.join(FORMAT_MARKER_FILE)).unwrap();
         fs::write(path.join("data.mdb"), "x").unwrap();
         assert!(matches!(check(&path), Err(ShardError::BadDirectory { .. })));
     }
@@ -276,11 +280,11 @@ mod tests {
         create(root.path(), &path).unwrap();
         note_filled(&path);
         assert_eq!([1, 2, 1].map(|wanted| raise(&path, wanted).unwrap()), [1, 2, 2]);
-        let mut marker = fs::read(path.join(MARKER)).unwrap();
+        let mut marker = fs::read(path.join(FORMAT_MARKER_FILE)).unwrap();
         // With the checksum of format 1, earlier releases would take the shard for damaged.
         assert_eq!(marker, [&MAGIC[..], &[2, 0, 0, 0], &filled_note(2)].concat());
         marker[MAGIC.len()] ^= 1;
-        fs::write(path.join(MARKER), marker).unwrap();
+        fs::write(path.join(FORMAT_MARKER_FILE), marker).unwrap();
         assert!(matches!(check(&path), Err(ShardError::BadDirectory { .. })));
     }
 

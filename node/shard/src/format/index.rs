@@ -28,11 +28,11 @@ const NAME_MAX: usize = 150;
 /// The length to which the encoding of a longer name is truncated. Its hash follows.
 const NAME_CUT: usize = 132;
 /// Ends a name that is stored in full, as in the table `keys`.
-const END: [u8; 2] = [0, 1];
+const NAME_END: [u8; 2] = [0, 1];
 /// Ends a truncated name. Its hash follows.
-const CUT: [u8; 2] = [0, 2];
-/// Follows each zero byte of a name, to tell it apart from `END` and `CUT`.
-const ZERO: u8 = 0xff;
+const TRUNCATED_NAME_END: [u8; 2] = [0, 2];
+/// Follows each zero byte of a name, to tell it apart from `NAME_END` and `TRUNCATED_NAME_END`.
+const ZERO_ESCAPE: u8 = 0xff;
 
 /// Appends a name in an encoding that preserves its sort order, unless the name is truncated.
 fn put_name(out: &mut Vec<u8>, name: &[u8]) {
@@ -40,21 +40,21 @@ fn put_name(out: &mut Vec<u8>, name: &[u8]) {
     for &byte in name {
         out.push(byte);
         if byte == 0 {
-            out.push(ZERO);
+            out.push(ZERO_ESCAPE);
         }
-        if out.len() - start > NAME_MAX - END.len() {
+        if out.len() - start > NAME_MAX - NAME_END.len() {
             out.truncate(start + NAME_CUT);
             // A zero byte keeps its escape, because otherwise the end of the name could not be
             // found.
             if out.last() == Some(&0) {
-                out.push(ZERO);
+                out.push(ZERO_ESCAPE);
             }
-            out.extend(CUT);
+            out.extend(TRUNCATED_NAME_END);
             out.extend(xxhash_rust::xxh3::xxh3_128(name).to_be_bytes());
             return;
         }
     }
-    out.extend(END);
+    out.extend(NAME_END);
 }
 
 /// A name from the index, or `None` if it is truncated.
@@ -74,9 +74,9 @@ fn take_name(form: &[u8]) -> Option<(IndexedName<'_>, &[u8])> {
         let (mark, tail) = tail.split_first_chunk()?;
         rest = tail;
         match *mark {
-            END => return Some((Some(name), rest)),
-            CUT => return Some((None, rest.get(16..)?)),
-            [_, ZERO] => name.to_mut().push(0),
+            NAME_END => return Some((Some(name), rest)),
+            TRUNCATED_NAME_END => return Some((None, rest.get(16..)?)),
+            [_, ZERO_ESCAPE] => name.to_mut().push(0),
             _ => return None,
         }
     }
@@ -85,7 +85,7 @@ fn take_name(form: &[u8]) -> Option<(IndexedName<'_>, &[u8])> {
 /// Whether a name is stored in full, so that the index is exact for it.
 fn is_exact(name: &[u8]) -> bool {
     let zeros = name.iter().filter(|byte| **byte == 0).count();
-    name.len() + zeros <= NAME_MAX - END.len()
+    name.len() + zeros <= NAME_MAX - NAME_END.len()
 }
 
 /// The common prefix of the keys of all chunks of a tag. `measurement` is escaped, and `tag` is

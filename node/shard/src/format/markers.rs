@@ -25,17 +25,17 @@ use quorate_protocol::id::ShardId;
 use super::directory::{io_error, sync};
 use crate::error::ShardError;
 
-const STORED: &str = "stored";
-const LACKING: &str = "lacking";
+const STORED_EXTENSION: &str = "stored";
+const LACKING_EXTENSION: &str = "lacking";
 const DAMAGED: &str = "damaged";
 
 /// The markers of all shards of a store.
 #[derive(Debug, Default)]
 pub(crate) struct ShardMarkers {
     /// The shards that have a marker, and whether each is lacking.
-    pub(crate) named: BTreeMap<ShardId, bool>,
+    pub(crate) lacking_by_shard: BTreeMap<ShardId, bool>,
     /// Damaged directories that were moved away.
-    pub(crate) aside: Vec<(ShardId, PathBuf)>,
+    pub(crate) damaged_directories: Vec<(ShardId, PathBuf)>,
 }
 
 /// Reads the markers in `names`, and lists the damaged directories in `root`.
@@ -52,18 +52,18 @@ pub(crate) fn list(names: &Path, root: &Path) -> Result<ShardMarkers, ShardError
     let known = if names.exists() { entries(names)? } else { Vec::new() };
     for (id, kind, _) in known {
         match &kind[..] {
-            STORED => {
-                outside.named.entry(id).or_insert(false);
+            STORED_EXTENSION => {
+                outside.lacking_by_shard.entry(id).or_insert(false);
             }
-            LACKING => {
-                outside.named.insert(id, true);
+            LACKING_EXTENSION => {
+                outside.lacking_by_shard.insert(id, true);
             }
             _ => {}
         }
     }
     let aside = entries(root)?.into_iter().filter(|(_, kind, _)| kind.starts_with(DAMAGED));
-    outside.aside = aside.map(|(id, _, path)| (id, path)).collect();
-    outside.aside.sort_unstable();
+    outside.damaged_directories = aside.map(|(id, _, path)| (id, path)).collect();
+    outside.damaged_directories.sort_unstable();
     Ok(outside)
 }
 
@@ -86,7 +86,7 @@ fn entries(directory: &Path) -> Result<Vec<(ShardId, String, PathBuf)>, ShardErr
 
 /// Whether the shard has stored rows and is not lacking.
 pub(crate) fn is_stored(name: &Path) -> bool {
-    name.with_extension(STORED).exists()
+    name.with_extension(STORED_EXTENSION).exists()
 }
 
 /// Records durably that the shard has stored rows.
@@ -97,8 +97,8 @@ pub(crate) fn note_stored(name: &Path) -> Result<(), ShardError> {
 /// Like [`note_stored`] without the sync, so that a caller can sync many markers at once. Returns
 /// whether the marker is new.
 pub(crate) fn create_stored(name: &Path) -> Result<bool, ShardError> {
-    let stored = name.with_extension(STORED);
-    if stored.exists() || name.with_extension(LACKING).exists() {
+    let stored = name.with_extension(STORED_EXTENSION);
+    if stored.exists() || name.with_extension(LACKING_EXTENSION).exists() {
         return Ok(false);
     }
     let created = File::create(&stored).or_else(|error| match stored.parent() {
@@ -115,8 +115,8 @@ pub(crate) fn create_stored(name: &Path) -> Result<bool, ShardError> {
 
 /// Records durably that the shard has lost data.
 pub(crate) fn note_lacking(name: &Path) -> Result<(), ShardError> {
-    let stored = name.with_extension(STORED);
-    let lacking = name.with_extension(LACKING);
+    let stored = name.with_extension(STORED_EXTENSION);
+    let lacking = name.with_extension(LACKING_EXTENSION);
     // A rename needs no free space, so it works on a full disk.
     match fs::rename(&stored, &lacking) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -132,9 +132,9 @@ pub(crate) fn note_lacking(name: &Path) -> Result<(), ShardError> {
 
 /// Records durably that repair has fetched everything. `stores` says whether the shard has rows.
 pub(crate) fn note_repaired(name: &Path, stores: bool) -> Result<(), ShardError> {
-    let lacking = name.with_extension(LACKING);
+    let lacking = name.with_extension(LACKING_EXTENSION);
     if stores {
-        let stored = name.with_extension(STORED);
+        let stored = name.with_extension(STORED_EXTENSION);
         fs::rename(&lacking, stored).map_err(io_error("rename", &lacking))?;
     } else {
         remove(&lacking)?;
@@ -145,8 +145,8 @@ pub(crate) fn note_repaired(name: &Path, stores: bool) -> Result<(), ShardError>
 /// Removes the markers of a dropped shard. If a crash brings a marker back without its directory,
 /// the shard is dropped again.
 pub(crate) fn forget(name: &Path) -> Result<(), ShardError> {
-    remove(&name.with_extension(STORED))?;
-    remove(&name.with_extension(LACKING))
+    remove(&name.with_extension(STORED_EXTENSION))?;
+    remove(&name.with_extension(LACKING_EXTENSION))
 }
 
 /// Renames the damaged directory of a closed shard to an unused name, and returns the new path.

@@ -292,7 +292,7 @@ pub(crate) struct PagePacker {
     entries: Vec<(Vec<u8>, Vec<u8>)>,
     bytes: usize,
     /// The estimated number of entries that fill a page, from how well the last page compressed.
-    guess: Option<usize>,
+    estimated_page_entries: Option<usize>,
 }
 
 impl PagePacker {
@@ -307,12 +307,14 @@ impl PagePacker {
         let first = &self.entries.first().filter(|_| is_full || is_over)?.0;
         let key = [&PREFIX, &first[..]].concat();
         let mut sum = 0;
-        let fitting = self.entries.iter().take(self.guess.unwrap_or(MAX_ENTRIES)).take_while(
-            |(key, value)| {
+        let fitting = self
+            .entries
+            .iter()
+            .take(self.estimated_page_entries.unwrap_or(MAX_ENTRIES))
+            .take_while(|(key, value)| {
                 sum += key.len() + value.len();
                 sum <= PAGE_BYTES
-            },
-        );
+            });
         let mut count = fitting.count().max(1);
 
         // The compressed size is known only after encoding, so retry with fewer entries until the
@@ -321,7 +323,7 @@ impl PagePacker {
             let value = encode(&key, &self.entries[..count]);
             let stored = key.len() + value.len();
             let guess = (count * (STORED_BYTES - STORED_BYTES / 20) / stored).clamp(1, MAX_ENTRIES);
-            self.guess = Some(guess);
+            self.estimated_page_entries = Some(guess);
             if stored <= STORED_BYTES || count == 1 {
                 break value;
             }

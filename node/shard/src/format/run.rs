@@ -19,7 +19,7 @@ use crate::lmdb::Table;
 
 pub(crate) const KEY_LEN: usize = 20;
 /// Flipping this bit makes signed times sort correctly as unsigned bytes.
-const SIGN: u64 = 1 << 63;
+const SIGN_BIT: u64 = 1 << 63;
 
 /// The key of a block in the table `runs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -50,7 +50,7 @@ impl BlockKey {
         let mut out = [0; KEY_LEN];
         out[..4].copy_from_slice(&self.run.to_be_bytes());
         out[4..12].copy_from_slice(&self.series.to_be_bytes());
-        out[12..].copy_from_slice(&(self.start.cast_unsigned() ^ SIGN).to_be_bytes());
+        out[12..].copy_from_slice(&(self.start.cast_unsigned() ^ SIGN_BIT).to_be_bytes());
         out
     }
 
@@ -58,7 +58,7 @@ impl BlockKey {
     pub(crate) fn decode(key: &[u8]) -> Option<Self> {
         let (run, rest) = key.split_first_chunk()?;
         let (series, rest) = rest.split_first_chunk()?;
-        let start = u64::from_be_bytes(rest.try_into().ok()?) ^ SIGN;
+        let start = u64::from_be_bytes(rest.try_into().ok()?) ^ SIGN_BIT;
         Some(Self {
             run: u32::from_be_bytes(*run),
             series: SeriesId::from_be_bytes(*series),

@@ -150,7 +150,7 @@ pub(crate) struct KeyConfirmer<'txn> {
     /// The id after the last confirmed one.
     next: SeriesId,
     /// The entries of `ids` from `next` on.
-    following: Option<AllEntries<'txn>>,
+    remaining_entries: Option<AllEntries<'txn>>,
 }
 
 impl<'txn> KeyConfirmer<'txn> {
@@ -162,13 +162,13 @@ impl<'txn> KeyConfirmer<'txn> {
         key: &[u8],
         id: SeriesId,
     ) -> heed::Result<()> {
-        let following = self.following.take();
+        let following = self.remaining_entries.take();
         let encoded = id.to_be_bytes();
 
         // If this id follows the previous one, use the cursor. Otherwise look the id up.
         let is_same = if std::mem::replace(&mut self.next, id.wrapping_add(1)) == id {
             let seek = || AllEntries::new(txn, &tables.ids, Bound::Included(&encoded));
-            let following = self.following.insert(following.map_or_else(seek, Ok)?);
+            let following = self.remaining_entries.insert(following.map_or_else(seek, Ok)?);
             following.next().transpose()? == Some((encoded[..].into(), key.into()))
         } else {
             key_of(txn, tables, id)?.as_deref() == Some(key)
@@ -276,7 +276,7 @@ pub(crate) struct KeyPacker {
     packer: PagePacker,
     /// The number of series in the pages so far, not counting the first series of each page.
     /// [`count`] adds it to the number of entries in `ids`.
-    further: u64,
+    extra_series_in_pages: u64,
 }
 
 impl KeyPacker {
@@ -288,9 +288,12 @@ impl KeyPacker {
     pub(crate) fn take(&mut self, is_over: bool) -> Option<[NewEntry; 2]> {
         let page = self.packer.take(is_over)?;
         let (id, key) = page.entries.first()?;
-        self.further += page.entries.len() as u64 - 1;
-        let in_order =
-            (TableId::Keys, order::page_key(key, id), self.further.to_le_bytes().to_vec());
+        self.extra_series_in_pages += page.entries.len() as u64 - 1;
+        let in_order = (
+            TableId::Keys,
+            order::page_key(key, id),
+            self.extra_series_in_pages.to_le_bytes().to_vec(),
+        );
         Some([in_order, (TableId::Ids, page.key, page.value)])
     }
 }

@@ -55,8 +55,8 @@ pub(crate) struct StateRecord {
 /// The encoded length of a run, in bytes.
 const RUN_LEN: usize = 45;
 /// The bits of a run's flags.
-const DAMAGED: u8 = 1;
-const DENSE: u8 = 2;
+const DAMAGED_FLAG: u8 = 1;
+const DENSE_FLAG: u8 = 2;
 const FORMAT_2: u8 = 4;
 
 impl StateRecord {
@@ -71,8 +71,8 @@ impl StateRecord {
             out.extend(run.id.to_le_bytes());
             let flag = |set: bool, flag: u8| if set { flag } else { 0 };
             out.push(
-                flag(run.damaged, DAMAGED)
-                    | flag(run.dense, DENSE)
+                flag(run.damaged, DAMAGED_FLAG)
+                    | flag(run.dense, DENSE_FLAG)
                     | flag(run.is_format_2, FORMAT_2),
             );
             out.extend(run.blocks.to_le_bytes());
@@ -104,13 +104,13 @@ impl StateRecord {
         while !record.is_empty() {
             let id = record.try_get_u32_le().ok()?;
             let flags = record.try_get_u8().ok()?;
-            if flags & !(DAMAGED | DENSE | FORMAT_2) != 0 {
+            if flags & !(DAMAGED_FLAG | DENSE_FLAG | FORMAT_2) != 0 {
                 return None;
             }
             runs.push(SortedRun {
                 id,
-                damaged: flags & DAMAGED != 0,
-                dense: flags & DENSE != 0,
+                damaged: flags & DAMAGED_FLAG != 0,
+                dense: flags & DENSE_FLAG != 0,
                 is_format_2: flags & FORMAT_2 != 0,
                 blocks: record.try_get_u64_le().ok()?,
                 rows: record.try_get_u64_le().ok()?,

@@ -21,7 +21,7 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::store::slot::StoredSize;
 
-const NAME: &str = "summary";
+const FILE_NAME: &str = "summary";
 
 /// The counters of the state record, and the size of the stored data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl FileStamp {
 
 /// Reads the summary of a closed shard, if it has a valid one.
 pub(crate) fn read(shard: &Path) -> Option<ShardSummary> {
-    let bytes = read_quietly(&shard.join(NAME)).ok()?;
+    let bytes = read_quietly(&shard.join(FILE_NAME)).ok()?;
     let (summary, stamp) = decode(&bytes)?;
     (FileStamp::of(shard).ok()? == stamp).then_some(summary)
 }
@@ -76,14 +76,14 @@ fn read_quietly(path: &Path) -> io::Result<Vec<u8>> {
 
 /// Whether the file of a closed shard has changed since it was closed.
 pub(crate) fn is_outdated(shard: &Path) -> bool {
-    shard.join(NAME).exists() && read(shard).is_none()
+    shard.join(FILE_NAME).exists() && read(shard).is_none()
 }
 
 /// Removes the summary of a shard that is about to be written.
 pub(crate) fn remove(shard: &Path) {
     // If the removal fails, the next write changes the modification time, which invalidates the
     // summary.
-    let _ = fs::remove_file(shard.join(NAME));
+    let _ = fs::remove_file(shard.join(FILE_NAME));
 }
 
 /// Writes the summary of a shard that was closed. `opened` is the stamp from before it was opened.
@@ -98,9 +98,9 @@ pub(crate) fn write(
         // LMDB syncs the data of the file, but not its modification time.
         File::open(shard.join("data.mdb"))?.sync_all()?;
     }
-    let draft = shard.join(format!("{NAME}.new"));
+    let draft = shard.join(format!("{FILE_NAME}.new"));
     fs::write(&draft, encode(summary, stamp))?;
-    fs::rename(&draft, shard.join(NAME))
+    fs::rename(&draft, shard.join(FILE_NAME))
 }
 
 fn encode(summary: ShardSummary, stamp: FileStamp) -> Vec<u8> {
@@ -188,14 +188,14 @@ mod tests {
         write(shard, summary, None).unwrap();
         assert_eq!(read(shard), Some(summary));
 
-        let good = fs::read(shard.join(NAME)).unwrap();
+        let good = fs::read(shard.join(FILE_NAME)).unwrap();
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 4;
-            fs::write(shard.join(NAME), &bad).unwrap();
+            fs::write(shard.join(FILE_NAME), &bad).unwrap();
             assert_eq!(read(shard), None);
         }
-        fs::write(shard.join(NAME), &good).unwrap();
+        fs::write(shard.join(FILE_NAME), &good).unwrap();
         assert_eq!(read(shard), Some(summary));
 
         fs::write(&data, "more rows").unwrap();

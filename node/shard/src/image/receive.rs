@@ -31,7 +31,7 @@ use quorate_protocol::{
     point::key::is_series_key,
 };
 
-use super::{DATA, checksum};
+use super::{DATA_FILE, checksum};
 use crate::{
     Config, ShardError, ShardStore, StoreState,
     compact::draft::move_file,
@@ -168,7 +168,7 @@ impl ShardStore {
 impl StoreState {
     fn receive_image(&self, shard: ShardId, bytes: u64) -> Result<Incoming, ShardError> {
         let number = RECEIVED.fetch_add(1, Ordering::Relaxed);
-        let extension = format!("{number}.{}", directory::INCOMING);
+        let extension = format!("{number}.{}", directory::INCOMING_EXTENSION);
         let directory = self.open.path(shard).with_extension(extension);
         let executor = self.executor;
         let config = self.config;
@@ -176,7 +176,7 @@ impl StoreState {
             Incoming { shard, directory, bytes, file: RwLock::default(), executor, config };
         let create = || {
             fs::create_dir(&incoming.directory)?;
-            let file = File::create_new(incoming.directory.join(DATA))?;
+            let file = File::create_new(incoming.directory.join(DATA_FILE))?;
             lmdb::allocate(&file, 0, bytes.max(1)).map(|()| file)
         };
         let file = create().map_err(|error| incoming.write_error(error))?;
@@ -194,7 +194,7 @@ impl StoreState {
         let file = ignore_poison(incoming.file.write()).take();
         let file = file.ok_or_else(|| incoming.refuse("its upload has ended"))?;
         let directory = &incoming.directory;
-        if checksum(&directory.join(DATA))? != (incoming.bytes, expected) {
+        if checksum(&directory.join(DATA_FILE))? != (incoming.bytes, expected) {
             return Err(incoming.refuse("it does not match its checksum"));
         }
 

@@ -53,7 +53,7 @@ pub(super) struct PendingDeletions<'a> {
 
 impl<'a> PendingDeletions<'a> {
     /// Whether a pending deletion may cover a stored value that a read wants.
-    pub(super) fn concerns(&self, scope: &ScanScope) -> bool {
+    pub(super) fn may_hide_wanted_values(&self, scope: &ScanScope) -> bool {
         let wanted = scope.measurement.as_deref().map(unescape_measurement);
         self.deletions.pending(self.purged).map(Deletion::predicate).any(|predicate| {
             let names = predicate.measurement.as_deref().zip(wanted.as_deref());
@@ -126,7 +126,7 @@ impl Access {
             && !slot.is_lacking()
             && !slot.is_unread()
             && slot.poisoned().is_none()
-            && !self.pending().is_some_and(|pending| pending.concerns(scope))
+            && !self.pending().is_some_and(|pending| pending.may_hide_wanted_values(scope))
     }
 
     /// The outline (time range and first keys) of the stored rows, if it is known without any I/O.

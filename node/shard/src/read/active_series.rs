@@ -38,9 +38,9 @@ pub(super) struct ActiveSeriesSearch {
     runs: Vec<RunCursor>,
     found: IdSet,
     /// The number of idle series that the walk has visited.
-    idle: u64,
-    /// The value of `idle` at which the next step is due.
-    due: u64,
+    idle_series_visited: u64,
+    /// The value of `idle_series_visited` at which the next step is due.
+    next_step_at: u64,
 }
 
 /// The position of the search in one run.
@@ -82,18 +82,24 @@ impl ActiveSeriesSearch {
             blocks: 0,
         };
         let runs = runs.map(cursor).collect();
-        Some(Self { times: times.clone(), runs, found: IdSet::default(), idle: 0, due })
+        Some(Self {
+            times: times.clone(),
+            runs,
+            found: IdSet::default(),
+            idle_series_visited: 0,
+            next_step_at: due,
+        })
     }
 
     /// Counts the visit of an idle series, and returns whether the next step is due.
     pub(super) const fn count_idle(&mut self) -> bool {
-        self.idle += 1;
-        self.idle >= self.due
+        self.idle_series_visited += 1;
+        self.idle_series_visited >= self.next_step_at
     }
 
     /// Takes the next step, if it is due.
     pub(super) fn advance(&mut self, at: ShardSnapshot<'_>) -> heed::Result<ActiveSearchStep> {
-        if self.idle < self.due {
+        if self.idle_series_visited < self.next_step_at {
             return Ok(ActiveSearchStep::NotDue);
         }
 
@@ -128,7 +134,7 @@ impl ActiveSeriesSearch {
         // All blocks are read. The last step, which looks up the keys of the found ids, must be
         // paid for too. A step is due only directly after an idle series, so the walk never changes
         // its source within a series.
-        self.due = self.idle + 1 + KEY_COST * self.found.len() as u64;
+        self.next_step_at = self.idle_series_visited + 1 + KEY_COST * self.found.len() as u64;
         Ok(ActiveSearchStep::NotDue)
     }
 

@@ -51,7 +51,7 @@ pub enum Class {
 pub(super) struct ReadAdmission {
     by_class: [ClassSeats; 3],
     /// The capacity of each class, in units of [`UNIT_BYTES`].
-    units: usize,
+    units_per_class: usize,
     /// Limits the threads of reads that are not quick. There are more of them than CPU cores,
     /// because some wait for the disk.
     threads: Arc<Semaphore>,
@@ -71,13 +71,15 @@ impl ReadAdmission {
         let class_seats =
             |()| ClassSeats { free: Arc::new(Semaphore::new(units)), waiting: AtomicUsize::new(0) };
         let threads = Arc::new(Semaphore::new(2 * available_parallelism().map_or(1, usize::from)));
-        Self { by_class: [(); 3].map(class_seats), units, threads }
+        Self { by_class: [(); 3].map(class_seats), units_per_class: units, threads }
     }
 
     pub(super) fn taken_bytes(&self) -> usize {
         self.by_class
             .iter()
-            .map(|class_seats| (self.units - class_seats.free.available_permits()) * UNIT_BYTES)
+            .map(|class_seats| {
+                (self.units_per_class - class_seats.free.available_permits()) * UNIT_BYTES
+            })
             .sum()
     }
 }
@@ -295,7 +297,7 @@ impl Seat {
     /// The units of the read's seat. A very large read takes all of its class.
     fn units(&self) -> u32 {
         let units = self.expected_bytes.saturating_add(self.extra_bytes).div_ceil(UNIT_BYTES);
-        u32::try_from(units.min(self.store.reads().seats.units)).unwrap_or(u32::MAX)
+        u32::try_from(units.min(self.store.reads().seats.units_per_class)).unwrap_or(u32::MAX)
     }
 
     fn occupy(&mut self, class: Class, units: Option<OwnedSemaphorePermit>) {

@@ -40,7 +40,7 @@ struct BlockCacheEntry {
     packed: CachedBlock,
     bytes: usize,
     /// The value of `BlockCache::clock` at the last use.
-    used: u64,
+    last_used: u64,
 }
 
 /// Decoded packed blocks by run and first series.
@@ -52,12 +52,19 @@ pub(super) struct BlockCache {
     /// Counts the uses of entries, so that the least recently used one can be evicted.
     clock: u64,
     /// The highest series that was asked for, or `None` once a lower one has followed.
-    highest: Option<SeriesId>,
+    highest_requested: Option<SeriesId>,
 }
 
 impl BlockCache {
     pub(super) const fn new(max_bytes: usize, lease: Lease) -> Self {
-        Self { entries: BTreeMap::new(), bytes: 0, max_bytes, lease, clock: 0, highest: Some(0) }
+        Self {
+            entries: BTreeMap::new(),
+            bytes: 0,
+            max_bytes,
+            lease,
+            clock: 0,
+            highest_requested: Some(0),
+        }
     }
 
     /// The bytes that the cache had to take although there was no spare memory.
@@ -67,14 +74,15 @@ impl BlockCache {
 
     /// The cached block that covers a series in a run.
     pub(super) fn get(&mut self, run: u32, series: SeriesId) -> Option<CachedBlock> {
-        self.highest = self.highest.filter(|highest| *highest <= series).map(|_| series);
+        self.highest_requested =
+            self.highest_requested.filter(|highest| *highest <= series).map(|_| series);
         let range = (Bound::Included((run, 0)), Bound::Included((run, series)));
         let (_, entry) = self.entries.range_mut(range).next_back()?;
         if series >= entry.until {
             return None;
         }
         self.clock += 1;
-        entry.used = self.clock;
+        entry.last_used = self.clock;
         Some(entry.packed.clone())
     }
 
@@ -93,11 +101,13 @@ impl BlockCache {
 
         // While the scan has only moved forward, it is unlikely to need the run's previous block.
         let passed = self.entries.range((key.run, 0)..(key.run, key.series)).next_back();
-        if let Some(passed) = passed.map(|(key, _)| *key).filter(|_| self.highest.is_some()) {
+        if let Some(passed) =
+            passed.map(|(key, _)| *key).filter(|_| self.highest_requested.is_some())
+        {
             self.remove(passed);
         }
         self.clock += 1;
-        let entry = BlockCacheEntry { until, packed, bytes, used: self.clock };
+        let entry = BlockCacheEntry { until, packed, bytes, last_used: self.clock };
         if let Some(old) = self.entries.insert((key.run, key.series), entry) {
             self.bytes -= old.bytes;
         }
@@ -111,7 +121,7 @@ impl BlockCache {
         {
             // A linear search is fine: there are few entries, because each takes some hundred
             // kilobytes.
-            let oldest = self.entries.iter().min_by_key(|(_, entry)| entry.used);
+            let oldest = self.entries.iter().min_by_key(|(_, entry)| entry.last_used);
             let Some(oldest) = oldest.map(|(key, _)| *key) else { break };
             self.remove(oldest);
         }

@@ -207,7 +207,7 @@ impl ShardStore {
         let stored = move |shard: ShardId| {
             let plan = inner.plan_digest(shard, &DigestFilter::default());
             let is_whole = inner.slot(shard).is_some_and(|slot| !slot.is_lacking());
-            (is_whole && plan.unread.is_empty()).then_some(plan.known.digest)
+            (is_whole && plan.unread.is_empty()).then_some(plan.stored_sum.digest)
         };
         Ok(self.inner.run_read(move || shards.into_iter().map(stored).collect()).await?)
     }
@@ -227,7 +227,8 @@ impl ShardStore {
     ) -> Result<Vec<BucketDigest>, ScanError> {
         let plan = self.inner.plan_digest(shard, &filter);
         let scans = plan.unread.into_iter().map(|times| self.scan(shard, filter.rows(times)));
-        let mut digesting = self.digesting(scans.collect::<Result<_, _>>()?, plan.known, filter);
+        let mut digesting =
+            self.digesting(scans.collect::<Result<_, _>>()?, plan.stored_sum, filter);
         loop {
             if let Some(done) = digesting.step()? {
                 return Ok(done);
@@ -267,7 +268,7 @@ impl ShardStore {
             let scope = filter.rows(times).into();
             scans.push(Scan::new(self.begin_folded(shard, scope).await?));
         }
-        Ok(self.digesting(scans, plan.known, filter))
+        Ok(self.digesting(scans, plan.stored_sum, filter))
     }
 
     /// Digests about one page of rows. The last call returns the buckets.

@@ -96,7 +96,7 @@ impl ShardStore {
 struct StoredFieldSearch {
     fields: BTreeSet<FieldId>,
     /// The runs that were read completely.
-    done: Vec<SortedRun>,
+    finished_runs: Vec<SortedRun>,
     /// The run that is being read, the last block that was read from it, and the number of its
     /// blocks so far.
     current: Option<(SortedRun, BlockKey, u64)>,
@@ -108,13 +108,13 @@ struct StoredFieldSearch {
 impl StoredFieldSearch {
     /// Reads some more blocks, and returns whether the search is over.
     fn advance(&mut self, at: ShardSnapshot<'_>) -> heed::Result<bool> {
-        self.done.retain(|run| at.runs.contains(run));
+        self.finished_runs.retain(|run| at.runs.contains(run));
         let mut bytes = 0;
 
         loop {
             // Continue the current run if it is still live, or else begin one that was not read
             // yet.
-            let next = at.runs.iter().find(|run| !self.done.contains(run));
+            let next = at.runs.iter().find(|run| !self.finished_runs.contains(run));
             let current = self.current.take().filter(|(run, ..)| at.runs.contains(run));
             let Some((run, after, mut blocks)) =
                 current.or_else(|| next.map(|run| (*run, BlockKey::before_blocks(run.id), 0)))
@@ -144,7 +144,7 @@ impl StoredFieldSearch {
             }
 
             self.has_missed_blocks |= blocks < run.blocks;
-            self.done.push(run);
+            self.finished_runs.push(run);
         }
     }
 }

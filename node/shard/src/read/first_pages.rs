@@ -92,9 +92,14 @@ impl ShardStore {
     ) -> (Vec<Option<FirstPage>>, Lease) {
         let left = shards.iter().map(|id| self.access(*id).ok()).collect::<Vec<_>>().into_iter();
         let headroom = shards.len().saturating_mul(request.page_bytes);
-        let mut reading =
-            FirstPagesJob { left, pages: Vec::new(), bytes: 0, headroom, lease: self.lease() };
-        while reading.left.len() > 0 && reading.bytes < reading.headroom {
+        let mut reading = FirstPagesJob {
+            left,
+            pages: Vec::new(),
+            bytes: 0,
+            max_total_bytes: headroom,
+            lease: self.lease(),
+        };
+        while reading.left.len() > 0 && reading.bytes < reading.max_total_bytes {
             let page_bytes = Selecting::page_bytes(request.page_bytes);
             let mut seat = self.seat(Class::Quick, page_bytes, request.answer_bytes);
             if seat.take().await.is_err()
@@ -119,14 +124,14 @@ struct FirstPagesJob {
     bytes: usize,
     /// The limit on the total size of the pages. A page ends with the entry that fills it, and that
     /// entry alone may be many times as large.
-    headroom: usize,
+    max_total_bytes: usize,
     lease: Lease,
 }
 
 impl FirstPagesJob {
     /// Reads shards until the time slice is over. This call blocks.
     fn advance(mut self, request: &FirstPages, time_slice: &TimeSlice) -> Self {
-        while self.bytes < self.headroom
+        while self.bytes < self.max_total_bytes
             && let Some(access) = self.left.next()
         {
             // Each shard gets a whole time slice.
@@ -141,7 +146,7 @@ impl FirstPagesJob {
             let leased = 3 * self.bytes.saturating_sub(UNLEASED_BYTES);
             if !self.lease.cover(leased) {
                 self.lease.hold(leased);
-                self.headroom = 0;
+                self.max_total_bytes = 0;
             }
             if time_slice.is_over_now() {
                 request.time_slices.fetch_add(1, Relaxed);

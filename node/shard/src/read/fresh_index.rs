@@ -262,9 +262,9 @@ struct FreshMeasurement {
     /// The series, by number.
     series: Vec<IndexedSeries>,
     /// The number of each series, by hash.
-    numbers: HashMap<u64, u32>,
+    numbers_by_hash: HashMap<u64, u32>,
     /// The number of each series, by key.
-    order: BTreeMap<Bytes, u32>,
+    numbers_by_key: BTreeMap<Bytes, u32>,
     /// The ascending numbers of the series that have a tag value, by [`posting`].
     postings: HashMap<u64, Vec<u32>>,
     /// The series numbers for each distinct encoded list of series, by its hash. Most batches
@@ -315,7 +315,7 @@ impl FreshMeasurement {
             return Some(Arc::clone(known));
         }
         let keys = measurement.series().decode().ok()?.keys();
-        let new = keys.iter().filter(|(_, hash)| !self.numbers.contains_key(hash));
+        let new = keys.iter().filter(|(_, hash)| !self.numbers_by_hash.contains_key(hash));
         let bytes = new.map(|(key, _)| key.len() + SERIES_BYTES).sum();
         if bytes > 0 {
             self.charges.push(charge(budget, bytes)?);
@@ -352,14 +352,14 @@ impl FreshMeasurement {
     /// The number of a series, which is added if it is new. Returns `None` if another key has its
     /// hash.
     fn number(&mut self, key: &[u8], hash: u64) -> Option<u32> {
-        if let Some(&number) = self.numbers.get(&hash) {
+        if let Some(&number) = self.numbers_by_hash.get(&hash) {
             return (self.series.get(number as usize)?.key == key).then_some(number);
         }
         let number = u32::try_from(self.series.len()).ok()?;
-        self.numbers.insert(hash, number);
+        self.numbers_by_hash.insert(hash, number);
         // Copy the key, because the original keeps the buffer with all keys of its batch alive.
         let copy = Bytes::copy_from_slice(key);
-        self.order.insert(copy.clone(), number);
+        self.numbers_by_key.insert(copy.clone(), number);
         self.series.push(IndexedSeries { hash, key: copy, pieces: Arc::default() });
         for (tag, value) in tags_of(key) {
             let list = posting(&unescaped_tag(tag), &unescaped_tag(value));
@@ -381,7 +381,7 @@ impl FreshMeasurement {
                 |(count, _): &(usize, _)| count.saturating_mul(*count) / limit <= self.series.len();
             let Some((_, lists)) = self.candidates(&scope.condition).filter(is_few) else {
                 let after = round.after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-                let later = self.order.range::<Bytes, _>((after, Bound::Unbounded));
+                let later = self.numbers_by_key.range::<Bytes, _>((after, Bound::Unbounded));
                 return later
                     .filter_map(|(_, number)| series(number))
                     .take(limit)
@@ -390,7 +390,7 @@ impl FreshMeasurement {
             };
             lists.concat()
         } else {
-            let number = |key: &Bytes| self.numbers.get(&series_hash(key)).copied();
+            let number = |key: &Bytes| self.numbers_by_hash.get(&series_hash(key)).copied();
             scope.series.iter().filter_map(number).collect()
         };
         numbers.sort_unstable();

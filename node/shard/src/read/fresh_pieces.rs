@@ -23,7 +23,7 @@ pub(super) struct FreshPiece {
 pub(super) struct FreshPieceList {
     list: Vec<FreshPiece>,
     /// The largest distance between the first and the last time of a piece.
-    longest: u64,
+    longest_time_span: u64,
     /// The first and the last time of any piece.
     first: i64,
     last: i64,
@@ -31,7 +31,7 @@ pub(super) struct FreshPieceList {
 
 impl Default for FreshPieceList {
     fn default() -> Self {
-        Self { list: Vec::new(), longest: 0, first: i64::MAX, last: i64::MIN }
+        Self { list: Vec::new(), longest_time_span: 0, first: i64::MAX, last: i64::MIN }
     }
 }
 
@@ -49,7 +49,7 @@ impl FreshPieceList {
             self.list.partition_point(|piece| piece.first <= first)
         };
         self.list.insert(at, FreshPiece { first, source, rows });
-        self.longest = self.longest.max(last.abs_diff(first));
+        self.longest_time_span = self.longest_time_span.max(last.abs_diff(first));
         self.first = self.first.min(first);
         self.last = self.last.max(last);
     }
@@ -68,7 +68,7 @@ impl FreshPieceList {
             return *self = Self::default();
         };
         self.first = first.first;
-        self.last = self.last.min(last.first.saturating_add_unsigned(self.longest));
+        self.last = self.last.min(last.first.saturating_add_unsigned(self.longest_time_span));
     }
 
     /// The pieces that may have rows within `times`.
@@ -77,8 +77,8 @@ impl FreshPieceList {
             return &[];
         }
 
-        // A piece that begins up to `longest` before the range may still reach into it.
-        let start = self.count_before(times.start.saturating_sub_unsigned(self.longest));
+        // A piece that begins up to `longest_time_span` before the range may still reach into it.
+        let start = self.count_before(times.start.saturating_sub_unsigned(self.longest_time_span));
         self.list.get(start..self.count_before(times.end)).unwrap_or_default()
     }
 
@@ -127,7 +127,8 @@ impl FreshPieceList {
         }
         let near = self.near(times);
         let first = near.first()?.first.max(times.start);
-        let last = near.last()?.first.saturating_add_unsigned(self.longest).min(self.last);
+        let last =
+            near.last()?.first.saturating_add_unsigned(self.longest_time_span).min(self.last);
         Some((first, last.min(times.end.saturating_sub(1)))).filter(|(first, last)| first <= last)
     }
 }

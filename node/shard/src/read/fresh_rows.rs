@@ -87,7 +87,11 @@ impl FreshRows {
 
     /// Makes the read leave out the values that deletions cover. If no deletion can cover these
     /// batches, as is usual for new ones, it costs nothing later.
-    pub(super) fn hide(&mut self, deletions: Option<&ShardDeletions>, scope: &ScanScope) {
+    pub(super) fn apply_deletions(
+        &mut self,
+        deletions: Option<&ShardDeletions>,
+        scope: &ScanScope,
+    ) {
         self.deletions =
             deletions.filter(|deletions| may_cover(deletions, &self.sources, scope)).cloned();
     }
@@ -233,7 +237,7 @@ impl FreshRowCollector {
 
             // If the rows do not fit, fold or take fewer series. If a single series is too large,
             // fold it.
-            let leased = attempt.leased();
+            let leased = attempt.leased_bytes();
             if self.limit.is_none_or(|limit| attempt.bytes <= limit && attempt.lease.cover(leased))
             {
                 attempt.lease.hold(leased);
@@ -404,7 +408,7 @@ impl CollectAttempt {
     }
 
     /// The memory of this attempt beyond the `CACHE_BYTES` that every read may use without a lease.
-    fn leased(&self) -> usize {
+    fn leased_bytes(&self) -> usize {
         let series = self.series.len() * SERIES_BYTES + self.positions.len() * 96;
         (self.bytes + series + size_of_val(&self.sources[..])).saturating_sub(CACHE_BYTES)
     }
@@ -415,7 +419,7 @@ impl CollectAttempt {
         let unindexed_series = self.unindexed_series.iter().map(|at| &self.series[*at].key);
         // If the memory is used up by many series from the index, leaving some of them out helps
         // too.
-        let mut keys: Vec<_> = if self.bytes < self.leased() / 2 {
+        let mut keys: Vec<_> = if self.bytes < self.leased_bytes() / 2 {
             self.series.iter().map(|series| &series.key).collect()
         } else {
             unindexed_series.collect()
@@ -427,7 +431,7 @@ impl CollectAttempt {
     /// Drops the series without wanted rows, and sorts the others so that the smallest key is last.
     fn finish(mut self, scope: &ScanScope) -> FreshRows {
         self.positions.clear();
-        self.lease.hold(self.leased());
+        self.lease.hold(self.leased_bytes());
         let wanted = |IndexedSeries { key, pieces, .. }| {
             Some(FreshSeries { key, times: pieces.bounds(&scope.times)?, pieces })
         };

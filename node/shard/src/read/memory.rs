@@ -110,25 +110,26 @@ impl ShardStore {
 
 /// The estimated memory of a condition, compiled and in use.
 pub fn condition_bytes(condition: &Condition) -> usize {
-    const TERM: usize = 256;
-    TERM + match condition {
-        Condition::All(operands) | Condition::Any(operands) => {
-            operands.iter().map(condition_bytes).sum()
+    const TERM_BYTES: usize = 256;
+    TERM_BYTES
+        + match condition {
+            Condition::All(operands) | Condition::Any(operands) => {
+                operands.iter().map(condition_bytes).sum()
+            }
+            Condition::Not(inner) => condition_bytes(inner),
+            Condition::TagIn { values, .. } => {
+                values.iter().map(|value| TERM_BYTES / 2 + 2 * value.len()).sum()
+            }
+            Condition::TagMatches { pattern, .. } | Condition::FieldMatches { pattern, .. } => {
+                // The automata of a pattern and their caches take at most 1 MiB. Even a short pattern
+                // reaches that if it has repetitions or classes of Unicode.
+                let is_large = ["{", r"\p", r"\P", r"\w", r"\W", "(?i"]
+                    .iter()
+                    .any(|syntax| pattern.contains(syntax));
+                if is_large { 1 << 20 } else { ((128 << 10) + 256 * pattern.len()).min(1 << 20) }
+            }
+            _ => 0,
         }
-        Condition::Not(inner) => condition_bytes(inner),
-        Condition::TagIn { values, .. } => {
-            values.iter().map(|value| TERM / 2 + 2 * value.len()).sum()
-        }
-        Condition::TagMatches { pattern, .. } | Condition::FieldMatches { pattern, .. } => {
-            // The automata of a pattern and their caches take at most 1 MiB. Even a short pattern
-            // reaches that if it has repetitions or classes of Unicode.
-            let is_large = ["{", r"\p", r"\P", r"\w", r"\W", "(?i"]
-                .iter()
-                .any(|syntax| pattern.contains(syntax));
-            if is_large { 1 << 20 } else { ((128 << 10) + 256 * pattern.len()).min(1 << 20) }
-        }
-        _ => 0,
-    }
 }
 
 /// Some spare memory, which is given back when the lease is dropped.
@@ -166,7 +167,7 @@ impl Lease {
     }
 
     /// Grows towards `bytes` by at most half of the free memory, and returns the size.
-    pub(super) fn approach(&mut self, bytes: usize) -> usize {
+    pub(super) fn grow_towards(&mut self, bytes: usize) -> usize {
         let spare = self.share.counter();
         let held = self.share.bytes();
         let free = spare.limit().saturating_sub(spare.used());
@@ -191,7 +192,7 @@ mod tests {
         let mut other = memory.lease();
         let limit = memory.spare.limit();
         assert!(one.cover(limit - 1000) && !other.cover(1001));
-        assert_eq!(other.approach(usize::MAX), 500);
+        assert_eq!(other.grow_towards(usize::MAX), 500);
         other.hold(5000);
         assert_eq!((other.overdraft(), one.overdraft()), (5000, 0));
         assert!(!one.cover(limit - 999), "nothing grows during an overdraft");

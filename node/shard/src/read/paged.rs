@@ -11,7 +11,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use super::{access::Access, memory::Lease, stored::EXPANSION, time_slice::TimeSlice};
+use super::{access::Access, memory::Lease, stored::DECODED_SIZE_RATIO, time_slice::TimeSlice};
 use crate::error::{ScanError, ShardError};
 
 /// The number of steps after which the time slice of a query ends, even without results and under a
@@ -35,29 +35,30 @@ pub(super) struct StepOutput<T> {
     /// The results, each with its approximate size in bytes.
     items: VecDeque<(usize, Result<T, ScanError>)>,
     /// The stored bytes that the step may still read.
-    allowance: usize,
+    read_bytes_left: usize,
     /// The bytes of results that the step may still make.
-    headroom: usize,
+    result_bytes_left: usize,
     pub(super) time_slice: TimeSlice,
 }
 
 impl<T> StepOutput<T> {
     /// Adds a result of about this many bytes.
     pub(super) fn push(&mut self, bytes: usize, item: Result<T, ScanError>) {
-        self.spend(bytes / EXPANSION);
-        self.headroom =
-            self.headroom.saturating_sub(bytes + size_of::<(usize, Result<T, ScanError>)>());
+        self.spend(bytes / DECODED_SIZE_RATIO);
+        self.result_bytes_left = self
+            .result_bytes_left
+            .saturating_sub(bytes + size_of::<(usize, Result<T, ScanError>)>());
         self.items.push_back((bytes, item));
     }
 
     /// Counts work that costs as much as reading this many stored bytes.
     pub(super) const fn spend(&mut self, bytes: usize) {
-        self.allowance = self.allowance.saturating_sub(bytes);
+        self.read_bytes_left = self.read_bytes_left.saturating_sub(bytes);
     }
 
     /// Whether the step should end.
     pub(super) fn is_full(&self) -> bool {
-        self.allowance == 0 || self.headroom == 0 || self.time_slice.is_over()
+        self.read_bytes_left == 0 || self.result_bytes_left == 0 || self.time_slice.is_over()
     }
 }
 
@@ -83,8 +84,8 @@ impl<S: SteppedRead> PagedRead<S> {
         let page_bytes = page_bytes.clamp(1, step_bytes.min(access.store.reads().step_bytes));
         let output = StepOutput {
             items: VecDeque::new(),
-            allowance: 0,
-            headroom: 0,
+            read_bytes_left: 0,
+            result_bytes_left: 0,
             time_slice: TimeSlice::default(),
         };
         Self { access, read, output, page_bytes, step_bytes, has_ended: false, _unseated: None }
@@ -119,9 +120,10 @@ impl<S: SteppedRead> PagedRead<S> {
     /// Performs one step with a new allowance. An error replaces its results, and ends the read.
     fn step(&mut self) {
         self.access.store.reads().lend_to_windows();
-        self.output.allowance = self.step_bytes;
+        self.output.read_bytes_left = self.step_bytes;
         let most = self.access.store.reads().step_bytes;
-        self.output.headroom = self.page_bytes.saturating_mul(EXPANSION).clamp(4 << 10, most);
+        self.output.result_bytes_left =
+            self.page_bytes.saturating_mul(DECODED_SIZE_RATIO).clamp(4 << 10, most);
         self.access.time_slice.count_step();
         // Steps grow, because a read with a small page may have to go far before it finds a row.
         let most = self.access.store.config.scan_bytes.max(1);

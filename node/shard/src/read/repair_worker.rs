@@ -24,21 +24,21 @@ pub(crate) struct RepairThreads {
     /// The threads without a job, each with its priority. They are reused, because each new thread
     /// would touch new memory. A thread cannot raise its priority, so a job with another priority
     /// needs another thread.
-    idle: Mutex<Vec<(u8, Worker)>>,
+    idle_workers: Mutex<Vec<(u8, Worker)>>,
     /// The time until which a request waits for a repair.
     awaited_until: Mutex<Option<Instant>>,
 }
 
 impl RepairThreads {
     fn take(&self, nice: u8) -> Option<Worker> {
-        let mut idle = self.idle.locked();
+        let mut idle = self.idle_workers.locked();
         let at = idle.iter().rposition(|(known, _)| *known == nice)?;
         Some(idle.remove(at).1)
     }
 
     /// Ends the threads that have no job, and waits for them.
     pub(crate) async fn end_idle(&self) {
-        let idle = std::mem::take(&mut *self.idle.locked());
+        let idle = std::mem::take(&mut *self.idle_workers.locked());
         for (_, thread) in idle {
             thread.end().await;
         }
@@ -89,7 +89,7 @@ impl ShardStore {
             threads.take(nice).unwrap_or_else(|| store.executor.worker("repair", nice));
         let measured = move || if is_measured { store.healing_share.measure(work) } else { work() };
         let done = thread.run(measured).await?;
-        threads.idle.locked().push((nice, thread));
+        threads.idle_workers.locked().push((nice, thread));
         Ok(done)
     }
 }

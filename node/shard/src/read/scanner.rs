@@ -29,7 +29,7 @@ use super::{
     memory::ReadMemory,
     paged::{PagedRead, StepOutput, SteppedRead},
     scope::ScanScope,
-    stored::{DecodedBlocks, EXPANSION, StoredRowReader, StoredWindow, WindowChunk},
+    stored::{DECODED_SIZE_RATIO, DecodedBlocks, StoredRowReader, StoredWindow, WindowChunk},
     walk::{SeriesWalk, VisitOutcome, WalkPosition},
 };
 use crate::{
@@ -182,7 +182,7 @@ fn collect(
     scope: &ScanScope,
 ) -> Result<Option<FreshRows>, ShardError> {
     let Some(mut fresh) = collector.advance(access, scope)? else { return Ok(None) };
-    fresh.hide(access.deletions.as_ref(), scope);
+    fresh.apply_deletions(access.deletions.as_ref(), scope);
     access.store.probe.at(Step::ScanBegins)?;
     Ok(Some(fresh))
 }
@@ -316,7 +316,7 @@ impl<C: ScanConsumer> ShardScanner<C> {
             return Ok(());
         }
         blocks.restrict_to(walk.ids());
-        let pending = at.pending.filter(|pending| pending.concerns(scope));
+        let pending = at.pending.filter(|pending| pending.may_hide_wanted_values(scope));
         let mut reader = StoredRowReader::new(
             at.shard,
             at.txn,
@@ -337,7 +337,7 @@ impl<C: ScanConsumer> ShardScanner<C> {
 struct OpenSeries {
     key: Bytes,
     /// The times that are still to be read.
-    left: Range<i64>,
+    unread_times: Range<i64>,
     fresh: Option<FreshSeries>,
     /// Whether the consumer accepts the statistics of a block in place of its rows.
     takes_summaries: bool,
@@ -387,7 +387,7 @@ impl<C: ScanConsumer> FreshStoredMerger<C> {
         loop {
             let fresh = series.fresh.as_ref().map(|fresh| fresh.times);
             let grid = scope.grid.as_ref().filter(|_| series.takes_summaries);
-            let window = reader.window(id, &series.left, fresh, grid)?;
+            let window = reader.window(id, &series.unread_times, fresh, grid)?;
             output.spend(std::mem::take(&mut reader.bytes));
 
             // One empty window spans the whole time range, so the series has no wanted rows. The
@@ -399,11 +399,12 @@ impl<C: ScanConsumer> FreshStoredMerger<C> {
             }
 
             if scope.newest_first {
-                series.left.end = window.times.start;
+                series.unread_times.end = window.times.start;
             } else {
-                series.left.start = window.times.end;
+                series.unread_times.start = window.times.end;
             }
-            if !self.feed_window(&series, window, cover.as_ref(), output) || series.left.is_empty()
+            if !self.feed_window(&series, window, cover.as_ref(), output)
+                || series.unread_times.is_empty()
             {
                 return Ok(self.end(output));
             }
@@ -426,7 +427,7 @@ impl<C: ScanConsumer> FreshStoredMerger<C> {
         let key =
             fresh.as_ref().map_or_else(|| Bytes::copy_from_slice(key), |fresh| fresh.key.clone());
         let takes_summaries = self.consumer.begin(key.clone());
-        OpenSeries { key, left: scope.times.clone(), fresh, takes_summaries }
+        OpenSeries { key, unread_times: scope.times.clone(), fresh, takes_summaries }
     }
 
     /// Feeds the series that have only fresh rows to the consumer, up to the key `before`. Returns
@@ -439,7 +440,7 @@ impl<C: ScanConsumer> FreshStoredMerger<C> {
     ) -> bool {
         // If a series is still open here, the last step ended within it, and a purge has removed it
         // from the file since. Only its fresh rows are left to feed.
-        if let Some(OpenSeries { left, fresh, .. }) = self.open.take() {
+        if let Some(OpenSeries { unread_times: left, fresh, .. }) = self.open.take() {
             let rows = fresh.map(|fresh| self.fresh.rows(&fresh, &left)).unwrap_or_default();
             self.feed_rows(rows, None, output);
             self.consumer.end(output);
@@ -548,7 +549,9 @@ impl<C: ScanConsumer> FreshStoredMerger<C> {
         if row_sets.is_empty() {
             return true;
         }
-        output.spend(row_sets.iter().map(Rows::approximate_bytes).sum::<usize>() / EXPANSION);
+        output.spend(
+            row_sets.iter().map(Rows::approximate_bytes).sum::<usize>() / DECODED_SIZE_RATIO,
+        );
         if sparse::are_sparse(&row_sets) {
             return self.feed_bundles(sparse::bundles(row_sets), cover, output);
         }
@@ -587,7 +590,7 @@ impl<C: ScanConsumer> FreshStoredMerger<C> {
                 );
                 return false;
             };
-            output.spend(rows.approximate_bytes() / EXPANSION);
+            output.spend(rows.approximate_bytes() / DECODED_SIZE_RATIO);
             self.consumer.take(ScanPiece::Rows(rows), output)
         };
         if newest_first { steps.rev().all(feed) } else { steps.all(feed) }

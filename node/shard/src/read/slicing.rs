@@ -19,14 +19,18 @@ const ENTRIES_PER_TXN: usize = 8192;
 pub(super) struct HashRangeSearch {
     slice: Slice,
     /// The last entry that was visited.
-    after: Option<[u8; 12]>,
+    last_visited_entry: Option<[u8; 12]>,
     found: IdSet,
 }
 
 impl HashRangeSearch {
     /// Returns `None` if the slice has all series.
     pub(super) fn new(slice: Slice) -> Option<Self> {
-        (slice != Slice::ALL).then(|| Self { slice, after: None, found: IdSet::default() })
+        (slice != Slice::ALL).then(|| Self {
+            slice,
+            last_visited_entry: None,
+            found: IdSet::default(),
+        })
     }
 
     /// Visits some more entries. Returns the selected ids when it is done.
@@ -39,10 +43,10 @@ impl HashRangeSearch {
             return Ok(Some(IdSet::default()));
         }
         let mut visits = 0;
-        for entry in series::of_slice(txn, tables, self.slice, self.after)? {
+        for entry in series::of_slice(txn, tables, self.slice, self.last_visited_entry)? {
             let (key, id) = entry?;
             self.found.insert(id);
-            self.after = Some(key);
+            self.last_visited_entry = Some(key);
             visits += 1;
             if visits == ENTRIES_PER_TXN {
                 return Ok(None);

@@ -49,7 +49,7 @@ use crate::{
 
 /// The assumed ratio of decoded to stored bytes. The work of a read is counted in stored bytes, so
 /// the memory of decoded rows is divided by this.
-pub(super) const EXPANSION: usize = 8;
+pub(super) const DECODED_SIZE_RATIO: usize = 8;
 
 /// The lookup of a block takes about as long as reading this many bytes.
 const SEEK_BYTES: usize = 128;
@@ -60,7 +60,7 @@ pub(super) struct DecodedBlocks {
     /// The decoded packed blocks.
     cache: BlockCache,
     /// The blocks of the current series, whose remaining rows a later page needs.
-    kept: BTreeMap<BlockKey, RowGroup>,
+    blocks_for_next_page: BTreeMap<BlockKey, RowGroup>,
     /// The rows that are decoded from each block. It is `None` if blocks are decoded whole, with
     /// their versions.
     rows: Option<WantedRows>,
@@ -69,7 +69,7 @@ pub(super) struct DecodedBlocks {
     /// The lease for the memory of the largest window, beyond the allowance of every read.
     windows: Lease,
     /// The memory of the largest window so far, in bytes.
-    largest: usize,
+    largest_window_bytes: usize,
 }
 
 impl DecodedBlocks {
@@ -78,7 +78,14 @@ impl DecodedBlocks {
         let kept = BTreeMap::new();
         let rows = (!scope.needs_versions).then(|| scope.rows());
         let times = LastTimes::default();
-        Self { cache, kept, rows, times, windows: memory.lease(), largest: 0 }
+        Self {
+            cache,
+            blocks_for_next_page: kept,
+            rows,
+            times,
+            windows: memory.lease(),
+            largest_window_bytes: 0,
+        }
     }
 
     /// The bytes that the read had to take although there was no spare memory.
@@ -88,7 +95,7 @@ impl DecodedBlocks {
 
     pub(super) fn clear(&mut self) {
         self.cache.clear();
-        self.kept.clear();
+        self.blocks_for_next_page.clear();
     }
 
     /// From now on, decodes only these series from the blocks.
@@ -120,7 +127,7 @@ struct RunReadState<'txn> {
     run: SortedRun,
     position: RunPosition<'txn>,
     /// The key of the last block that turned out to have only one series.
-    solo: Option<BlockKey>,
+    last_solo_block: Option<BlockKey>,
     times: LastTimes,
 }
 
@@ -137,9 +144,9 @@ pub(super) struct StoredRowReader<'txn, 'a> {
     /// The work done since the caller last took this count, in stored bytes.
     pub(super) bytes: usize,
     /// The number of solo blocks that were decoded, for the metrics.
-    decoded: u64,
+    decoded_blocks: u64,
     /// The number of blocks whose aggregates came from the window cache, for the metrics.
-    hits: u64,
+    window_cache_hits: u64,
     /// Whether a deletion may cover values of the current series, so that no header can answer for
     /// its rows.
     is_covered: bool,
@@ -165,7 +172,7 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
         let runs = runs.into_iter().map(|run| RunReadState {
             run,
             position: RunPosition::Unknown,
-            solo: None,
+            last_solo_block: None,
             times: std::mem::take(&mut blocks.times),
         });
         let runs = runs.collect();
@@ -179,8 +186,8 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
             windows,
             runs,
             bytes: 0,
-            decoded: 0,
-            hits: 0,
+            decoded_blocks: 0,
+            window_cache_hits: 0,
             is_covered: false,
         }
     }
@@ -189,9 +196,10 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
     /// reader, and updates the metrics.
     pub(super) fn finish(self) {
         self.blocks.times = self.runs.into_iter().next().map(|run| run.times).unwrap_or_default();
-        metrics::counter!("quorate_shard_decoded_blocks_total").increment(self.decoded);
-        if self.hits > 0 {
-            metrics::counter!("quorate_shard_window_cache_hits_total").increment(self.hits);
+        metrics::counter!("quorate_shard_decoded_blocks_total").increment(self.decoded_blocks);
+        if self.window_cache_hits > 0 {
+            metrics::counter!("quorate_shard_window_cache_hits_total")
+                .increment(self.window_cache_hits);
         }
     }
 
@@ -205,7 +213,7 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
         for run in &mut self.runs {
             run.position = RunPosition::Unknown;
         }
-        self.blocks.kept.retain(|key, _| key.series == series);
+        self.blocks.blocks_for_next_page.retain(|key, _| key.series == series);
     }
 
     /// Saves the decoded blocks for the next page, which continues within this series. With many
@@ -216,7 +224,7 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
             if let RunPosition::Solo(solo) = &mut of.position
                 && let Some(rows) = solo.rows.take()
             {
-                self.blocks.kept.insert(solo.key, rows);
+                self.blocks.blocks_for_next_page.insert(solo.key, rows);
             }
         }
     }
@@ -275,8 +283,8 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
             _ => None,
         });
         let bytes = chunks.iter().map(WindowChunk::bytes).chain(kept).sum::<usize>();
-        self.blocks.largest = self.blocks.largest.max(bytes);
-        self.blocks.windows.hold(self.blocks.largest.saturating_sub(WINDOW_BYTES));
+        self.blocks.largest_window_bytes = self.blocks.largest_window_bytes.max(bytes);
+        self.blocks.windows.hold(self.blocks.largest_window_bytes.saturating_sub(WINDOW_BYTES));
     }
 
     /// Finds the blocks of the next window, and returns its times.
@@ -358,9 +366,11 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
             Some(WindowCacheLookup::Hit(recording)) => {
                 // All bytes of the block were counted as read, but only its checksum was computed.
                 // So count less.
-                let spared = self.runs[at].position.solo_bytes() / EXPANSION * (EXPANSION - 1);
-                self.bytes = self.bytes.saturating_sub(spared) + recording.bytes() / EXPANSION;
-                self.hits += 1;
+                let spared = self.runs[at].position.solo_bytes() / DECODED_SIZE_RATIO
+                    * (DECODED_SIZE_RATIO - 1);
+                self.bytes =
+                    self.bytes.saturating_sub(spared) + recording.bytes() / DECODED_SIZE_RATIO;
+                self.window_cache_hits += 1;
                 return Ok(Ok(WindowChunk::Recorded(recording)));
             }
             Some(WindowCacheLookup::Vacant(vacancy)) => Some(vacancy),
@@ -488,7 +498,7 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
                     || BlockView::claimed_start(found.bytes) != Some(found.key.start)
             } else {
                 // A block that begins with another series matters only if it may be a packed block.
-                of.solo != Some(found.key) && found.end.is_none()
+                of.last_solo_block != Some(found.key) && found.end.is_none()
             }
         };
         found.filter(matters).map_or(Ok(()), |found| self.open(at, series, found))
@@ -511,7 +521,7 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
             // An intact solo block.
             Some(view) if view.spans().len() == 1 => {
                 confirm_start(key, view.time_range().0)?;
-                of.solo = Some(key);
+                of.last_solo_block = Some(key);
                 if key.series == series {
                     RunPosition::Solo(SoloBlock { key, end, bytes, view, rows: None })
                 } else {
@@ -522,7 +532,7 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
             // A damaged block whose neighbour begins with the same series. A series in a packed
             // block has no second block in the run, so the damage affects only this series.
             None if end.is_some() || follows(self.txn, self.tables, key)? => {
-                of.solo = Some(key);
+                of.last_solo_block = Some(key);
                 if key.series == series {
                     RunPosition::Damaged(damaged(), false)
                 } else {
@@ -542,7 +552,7 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
                 let packed = match group {
                     Some(group) => {
                         of.times.first().map_or(Ok(()), |first| confirm_start(key, first))?;
-                        self.bytes += bytes_of(&group) / EXPANSION;
+                        self.bytes += bytes_of(&group) / DECODED_SIZE_RATIO;
                         CachedBlock::Group(Arc::new(group))
                     }
                     None => CachedBlock::Damaged(damaged()),
@@ -619,11 +629,13 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
     ) -> heed::Result<Result<Vec<RowGroup>, Arc<UnreadableBlock>>> {
         let of = &mut self.runs[at];
         let RunPosition::Solo(solo) = &mut of.position else { return Ok(Ok(Vec::new())) };
-        if let Some(group) = solo.rows.take().or_else(|| self.blocks.kept.remove(&solo.key)) {
+        if let Some(group) =
+            solo.rows.take().or_else(|| self.blocks.blocks_for_next_page.remove(&solo.key))
+        {
             return Ok(Ok(vec![group]));
         }
 
-        self.decoded += 1;
+        self.decoded_blocks += 1;
         let versions = self.shard.versions_in(self.txn, self.tables, of.run.id)?;
         let entries = RunEntries { txn: self.txn, runs: &self.tables.runs, run: of.run.id };
         let shared = SharedRunParts { table: versions.as_ref(), entries: &entries };
@@ -651,7 +663,7 @@ impl<'txn, 'a> StoredRowReader<'txn, 'a> {
             return Ok(Err(damaged));
         };
 
-        self.bytes += groups.iter().map(bytes_of).sum::<usize>() / EXPANSION;
+        self.bytes += groups.iter().map(bytes_of).sum::<usize>() / DECODED_SIZE_RATIO;
         Ok(Ok(groups))
     }
 

@@ -32,10 +32,10 @@ struct TimeSliceState {
     /// Alive while the caller waits.
     caller: Option<Weak<()>>,
     /// When the time slice began, if its time is limited.
-    begun: Option<Instant>,
+    started_at: Option<Instant>,
     is_over: AtomicBool,
     /// The number of calls of `TimeSlice::is_over`.
-    rounds: AtomicU32,
+    deadline_checks: AtomicU32,
     /// The number of steps that the read has taken in this time slice.
     steps: AtomicU32,
     /// The most bytes that the read had to take although there was no spare memory.
@@ -59,7 +59,7 @@ impl TimeSlice {
     pub(super) fn timed(&self) -> Self {
         let caller = self.0.caller.clone();
         let begun = Some(Instant::now());
-        Self(Arc::new(TimeSliceState { caller, begun, ..TimeSliceState::default() }))
+        Self(Arc::new(TimeSliceState { caller, started_at: begun, ..TimeSliceState::default() }))
     }
 
     /// A time slice that is over from the start, so that a read pauses wherever it can.
@@ -77,8 +77,8 @@ impl TimeSlice {
     /// few rounds late.
     pub(super) fn is_over(&self) -> bool {
         // Only one thread works in a time slice.
-        let rounds = self.0.rounds.load(Relaxed).wrapping_add(1);
-        self.0.rounds.store(rounds, Relaxed);
+        let rounds = self.0.deadline_checks.load(Relaxed).wrapping_add(1);
+        self.0.deadline_checks.store(rounds, Relaxed);
         self.0.is_over.load(Relaxed)
             || (rounds.is_multiple_of(ROUNDS_PER_CLOCK_READ) && self.is_over_now())
     }
@@ -86,7 +86,7 @@ impl TimeSlice {
     /// Like [`Self::is_over`], but never late.
     pub(super) fn is_over_now(&self) -> bool {
         let is_over = self.is_abandoned()
-            || self.0.begun.is_some_and(|begun| begun.elapsed() >= SLICE_DURATION);
+            || self.0.started_at.is_some_and(|begun| begun.elapsed() >= SLICE_DURATION);
         self.0.is_over.fetch_or(is_over, Relaxed) || is_over
     }
 
@@ -96,7 +96,7 @@ impl TimeSlice {
 
     /// The work that was done in this time slice.
     pub(super) fn work(&self) -> Duration {
-        let time = self.0.begun.map(|begun| begun.elapsed()).unwrap_or_default();
+        let time = self.0.started_at.map(|begun| begun.elapsed()).unwrap_or_default();
         time.max(MIN_STEP_WORK * self.0.steps.load(Relaxed))
     }
 

@@ -107,7 +107,7 @@ impl FootprintJob {
     fn step(&mut self) -> Result<Option<Footprint>, ShardError> {
         // With less memory, more counts are estimates.
         let wanted = 2 * self.tally.bytes() + STEP_BYTES;
-        self.tally.allow(CACHE_BYTES + self.lease.approach(wanted));
+        self.tally.allow(CACHE_BYTES + self.lease.grow_towards(wanted));
 
         let Self { access, tally, blocks, scope, walk, index_bytes, .. } = self;
         match self.pass {

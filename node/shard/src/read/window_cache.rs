@@ -68,8 +68,8 @@ struct WindowCacheEntry {
     key: WindowCacheKey,
     recording: Arc<Recording>,
     bytes: usize,
-    /// The value of `WindowCacheState::now` at the last use.
-    used: u32,
+    /// The value of `WindowCacheState::age_seconds` at the last use.
+    last_used: u32,
 }
 
 /// The result of looking up a block in the cache.
@@ -101,9 +101,9 @@ struct WindowCacheState {
     max_bytes: usize,
     max_misses: usize,
     /// The age of the cache in seconds.
-    now: u32,
+    age_seconds: u32,
     /// The state of the random number generator for eviction.
-    random: u64,
+    random_state: u64,
 }
 
 impl WindowCache {
@@ -135,17 +135,17 @@ impl WindowCache {
         let state = &mut *self.0.locked();
 
         if let Some(entry) = state.entries.get_mut(&hash).filter(|entry| entry.key == key) {
-            entry.used = state.now;
+            entry.last_used = state.age_seconds;
             return Some(WindowCacheLookup::Hit(Arc::clone(&entry.recording)));
         }
 
         // Apply the admission policy that the header of this file describes.
         let missed = state.misses.get(&hash).copied();
-        let may_evict = missed.is_some_and(|then| state.now - then >= PROBATION_S);
+        let may_evict = missed.is_some_and(|then| state.age_seconds - then >= PROBATION_S);
         let is_wanted = if missed.is_some() {
             may_evict || state.bytes < state.max_bytes - state.max_bytes / 64
         } else {
-            state.misses.insert(hash, state.now);
+            state.misses.insert(hash, state.age_seconds);
             state.trim();
             rows as u64 / CHEAP_WINDOW_ROWS >= windows + ENTRY_WINDOWS
                 && state.bytes < state.max_bytes / 4
@@ -168,8 +168,12 @@ impl WindowCache {
         if bytes > room && !(may_evict && bytes <= state.max_bytes / 8) {
             return;
         }
-        let entry =
-            WindowCacheEntry { key, recording: Arc::new(recording), bytes, used: state.now };
+        let entry = WindowCacheEntry {
+            key,
+            recording: Arc::new(recording),
+            bytes,
+            last_used: state.age_seconds,
+        };
         let replaced = state.entries.insert(hash, entry).map_or(0, |old| old.bytes);
         state.bytes = state.bytes + bytes - replaced;
         state.misses.remove(&hash);
@@ -190,10 +194,12 @@ impl WindowCache {
     /// does not affect it.
     pub(crate) fn age(&self, time: Duration) {
         let state = &mut *self.0.locked();
-        let now = state.now.saturating_add(time.as_secs() as u32);
-        if std::mem::replace(&mut state.now, now) / EXPIRY_INTERVAL_S < now / EXPIRY_INTERVAL_S {
+        let now = state.age_seconds.saturating_add(time.as_secs() as u32);
+        if std::mem::replace(&mut state.age_seconds, now) / EXPIRY_INTERVAL_S
+            < now / EXPIRY_INTERVAL_S
+        {
             state.misses.retain(|_, missed| now - *missed < UNUSED_LIFETIME_S);
-            state.entries.retain(|_, entry| now - entry.used < UNUSED_LIFETIME_S);
+            state.entries.retain(|_, entry| now - entry.last_used < UNUSED_LIFETIME_S);
             state.bytes = state.entries.values().map(|entry| entry.bytes).sum();
         }
         let bytes = state.bytes + state.misses.len() * MISS_BYTES;
@@ -205,12 +211,12 @@ impl WindowCacheState {
     /// Evicts random entries and misses until both are within their limits.
     fn trim(&mut self) {
         while self.bytes > self.max_bytes
-            && let Some(entry) = remove_random(&mut self.entries, &mut self.random)
+            && let Some(entry) = remove_random(&mut self.entries, &mut self.random_state)
         {
             self.bytes -= entry.bytes;
         }
         while self.misses.len() > self.max_misses {
-            remove_random(&mut self.misses, &mut self.random);
+            remove_random(&mut self.misses, &mut self.random_state);
         }
     }
 }

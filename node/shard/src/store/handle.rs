@@ -41,7 +41,7 @@ use crate::{
 };
 
 /// The stored names of a shard's tables, in the order in which they are created.
-pub(crate) const NAMES: [&str; 6] = ["runs", "series", "ids", "keys", "index", "state"];
+pub(crate) const TABLE_NAMES: [&str; 6] = ["runs", "series", "ids", "keys", "index", "state"];
 
 /// The LMDB tables of a shard. Each field has the stored name of its table.
 pub(crate) struct ShardTables {
@@ -60,8 +60,8 @@ pub(crate) struct ShardTables {
 }
 
 impl ShardTables {
-    /// Names the tables that were opened in the order of [`NAMES`].
-    const fn new(opened: &[Table; NAMES.len()]) -> Self {
+    /// Names the tables that were opened in the order of [`TABLE_NAMES`].
+    const fn new(opened: &[Table; TABLE_NAMES.len()]) -> Self {
         let [runs, series, ids, keys, index, state] = *opened;
         Self { runs, series, ids, keys, index, state }
     }
@@ -77,18 +77,18 @@ impl ShardTables {
         }
     }
 
-    /// All tables, in the order of [`NAMES`].
-    pub(crate) const fn all(&self) -> [&Table; NAMES.len()] {
+    /// All tables, in the order of [`TABLE_NAMES`].
+    pub(crate) const fn all(&self) -> [&Table; TABLE_NAMES.len()] {
         [&self.runs, &self.series, &self.ids, &self.keys, &self.index, &self.state]
     }
 }
 
 /// The LMDB environment of a shard. Its transactions get the tables by name, as [`ShardTables`].
-pub(crate) struct ShardEnv(Environment<{ NAMES.len() }>);
+pub(crate) struct ShardEnv(Environment<{ TABLE_NAMES.len() }>);
 
 impl ShardEnv {
-    /// Wraps an environment that was opened with [`NAMES`].
-    pub(crate) const fn new(env: Environment<{ NAMES.len() }>) -> Self {
+    /// Wraps an environment that was opened with [`TABLE_NAMES`].
+    pub(crate) const fn new(env: Environment<{ TABLE_NAMES.len() }>) -> Self {
         Self(env)
     }
 
@@ -118,7 +118,7 @@ impl ShardEnv {
 }
 
 impl Deref for ShardEnv {
-    type Target = Environment<{ NAMES.len() }>;
+    type Target = Environment<{ TABLE_NAMES.len() }>;
 
     fn deref(&self) -> &Self::Target {
         &self.0
@@ -126,7 +126,7 @@ impl Deref for ShardEnv {
 }
 
 /// The reason in the error for a shard whose file is missing or empty.
-pub(crate) const GONE: &str = "the content of its data.mdb is gone";
+pub(crate) const FILE_GONE_REASON: &str = "the content of its data.mdb is gone";
 
 /// An open shard.
 pub(crate) struct OpenShard {
@@ -141,7 +141,7 @@ pub(crate) struct OpenShard {
     /// The id of the next run. Runs that were never finished use up ids too.
     next_run: AtomicU32,
     /// The runs that are being written. They are not live yet, but must not be deleted as garbage.
-    building: Mutex<BTreeSet<u32>>,
+    runs_being_written: Mutex<BTreeSet<u32>>,
     /// The version tables of the runs that were read so far, with `None` for a run without a
     /// readable table. `version_cache` owns the tables, and may evict them.
     versions: Mutex<BTreeMap<u32, Option<Weak<VersionTable>>>>,
@@ -158,7 +158,7 @@ pub(crate) struct OpenShard {
     /// others in this process.
     opening: u64,
     /// The number of write transactions of this opening that have ended.
-    writes: AtomicU64,
+    finished_writes: AtomicU64,
     /// The last outline, with the number of writes that it covers.
     outline: Mutex<Option<(u64, Arc<StoredOutline>)>>,
 }
@@ -177,7 +177,7 @@ impl RunGuard<'_> {
 
 impl Drop for RunGuard<'_> {
     fn drop(&mut self) {
-        self.shard.building.locked().remove(&self.run);
+        self.shard.runs_being_written.locked().remove(&self.run);
     }
 }
 
@@ -212,14 +212,14 @@ impl OpenShard {
         // only.
         let stamp = FileStamp::of(&path).ok();
         let env = if summary::read(&path).is_some() {
-            Environment::open_lazily(&path, limits(&config), NAMES)?
+            Environment::open_lazily(&path, limits(&config), TABLE_NAMES)?
         } else {
             let data = path.join("data.mdb");
             let had_rows = directory::is_filled(&path) || is_stored;
             if had_rows && (!data.exists() || is_uninitialized(&data)) {
-                return Err(ShardError::BadDirectory { path, why: GONE });
+                return Err(ShardError::BadDirectory { path, why: FILE_GONE_REASON });
             }
-            Environment::open_audited(&path, limits(&config), NAMES)?
+            Environment::open_audited(&path, limits(&config), TABLE_NAMES)?
         };
 
         if env.is_writable() {
@@ -275,7 +275,7 @@ impl OpenShard {
         config: Config,
         format: u32,
     ) -> Result<Self, ShardError> {
-        let env = Environment::open_audited(&path, limits(&config), NAMES)?;
+        let env = Environment::open_audited(&path, limits(&config), TABLE_NAMES)?;
         Ok(Self { format: Mutex::new(format), is_draft: true, ..Self::of(env, path, config, 0)? })
     }
 
@@ -291,7 +291,7 @@ impl OpenShard {
 
     /// Creates the handle for an open environment, and deletes the runs that were left unfinished.
     fn of(
-        env: Environment<{ NAMES.len() }>,
+        env: Environment<{ TABLE_NAMES.len() }>,
         path: PathBuf,
         config: Config,
         opening: u64,
@@ -303,7 +303,7 @@ impl OpenShard {
             format: Mutex::new(0),
             is_draft: false,
             next_run: AtomicU32::new(1),
-            building: Mutex::default(),
+            runs_being_written: Mutex::default(),
             versions: Mutex::default(),
             version_cache: VersionCache::new(0),
             series_count: AtomicU64::new(0),
@@ -311,7 +311,7 @@ impl OpenShard {
             folded: AtomicU64::new(0),
             opening,
             stamp: None,
-            writes: AtomicU64::new(0),
+            finished_writes: AtomicU64::new(0),
             outline: Mutex::default(),
         };
 
@@ -365,7 +365,7 @@ impl OpenShard {
     /// The outline, if it was made after the last write.
     pub(crate) fn known_outline(&self) -> Option<Arc<StoredOutline>> {
         let (writes, outline) = self.outline.locked().clone()?;
-        (writes == self.writes.load(Ordering::Acquire)).then_some(outline)
+        (writes == self.finished_writes.load(Ordering::Acquire)).then_some(outline)
     }
 
     /// The outline, which is made from the tables if it is not known.
@@ -375,7 +375,7 @@ impl OpenShard {
         }
         // The count is read first, so that a write during the transaction makes the outline
         // outdated.
-        let writes = self.writes.load(Ordering::Acquire);
+        let writes = self.finished_writes.load(Ordering::Acquire);
         self.check_if_small()?;
         let outline = Arc::new(self.env.read(|txn, tables| {
             let runs = self.state_in(txn, tables)?.runs;
@@ -401,12 +401,12 @@ impl OpenShard {
     /// Reserves the id of a new run.
     pub(crate) fn begin_run(&self) -> RunGuard<'_> {
         let run = self.next_run.fetch_add(1, Ordering::Relaxed);
-        self.building.locked().insert(run);
+        self.runs_being_written.locked().insert(run);
         RunGuard { shard: self, run }
     }
 
     pub(crate) fn is_building(&self, run: u32) -> bool {
-        self.building.locked().contains(&run)
+        self.runs_being_written.locked().contains(&run)
     }
 
     /// Whether there are blocks of a dead run, which is neither live nor being written. `among`
@@ -439,7 +439,7 @@ impl OpenShard {
             checksum::carry_over(txn, tables)?;
             body(txn, tables)
         });
-        self.writes.fetch_add(1, Ordering::Release);
+        self.finished_writes.fetch_add(1, Ordering::Release);
         written
     }
 

@@ -41,7 +41,7 @@ pub fn further_shard_files(limit: Option<u64>) -> u64 {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenShardLimits {
     /// The number of shards that may be open regardless of memory.
-    pub(crate) assured: usize,
+    pub(crate) guaranteed_open: usize,
     /// The maximum number of open shards.
     pub(crate) most: usize,
     /// The maximum number of shards that are open for writing.
@@ -75,7 +75,7 @@ impl OpenShardLimits {
         let address_bytes = (addresses.saturating_sub(RESERVED_ADDRESSES) / 2).max(addresses / 16);
         let bytes = config.writer_bytes();
         let address_bytes = address_bytes as usize;
-        Self { assured, most: assured + further, writable, bytes, address_bytes }
+        Self { guaranteed_open: assured, most: assured + further, writable, bytes, address_bytes }
     }
 }
 
@@ -92,7 +92,7 @@ mod tests {
             assert!((limits.most + 2 * limits.writable) as u64 <= files * 3 / 8, "{limits:?}");
         }
         let usual = within(1 << 20, 1 << 47);
-        assert_eq!((usual.assured, usual.most, usual.writable), (256, 256 + 8_192, 64));
+        assert_eq!((usual.guaranteed_open, usual.most, usual.writable), (256, 256 + 8_192, 64));
         assert_eq!(within(1_024, 6 << 30).address_bytes, 384 << 20);
         assert_eq!(within(1_024, 512 << 30).address_bytes, 253 << 30);
     }

@@ -36,7 +36,7 @@ pub(crate) struct StoredOutline {
     pub(crate) span: Spanned,
     /// Series keys in ascending order. They include the first key of each measurement, up to the
     /// last measurement that fits.
-    firsts: Box<[Bytes]>,
+    first_keys: Box<[Bytes]>,
     omitted: OmittedNamesFilter,
 }
 
@@ -96,7 +96,7 @@ impl StoredOutline {
             }
             ControlFlow::Continue(())
         })?;
-        Ok(Self { span, firsts: firsts.into(), omitted })
+        Ok(Self { span, first_keys: firsts.into(), omitted })
     }
 
     /// Whether a stored row may lie within these times.
@@ -108,7 +108,7 @@ impl StoredOutline {
     /// no such key, and `None` if the outline does not have the answer.
     pub(crate) fn first_key(&self, measurement: Option<&[u8]>) -> Option<Option<Bytes>> {
         let is_wanted = |key: &&Bytes| measurement.is_none_or(|name| name == measurement_of(key));
-        let first = self.firsts.iter().find(is_wanted).cloned();
+        let first = self.first_keys.iter().find(is_wanted).cloned();
         (first.is_some() || !self.omitted.may_have(measurement)).then_some(first)
     }
 }

@@ -19,7 +19,7 @@ use quorate_memory::{MutexExt, ignore_poison};
 use quorate_protocol::id::ShardId;
 
 use super::{
-    handle::{GONE, OpenShard},
+    handle::{FILE_GONE_REASON, OpenShard},
     limits::OpenShardLimits,
     outline::StoredOutline,
     registry::{OpenShardRegistry, PoolVacancy, UnusedShard},
@@ -206,7 +206,7 @@ impl OpenShards {
     pub(crate) fn check_present(&self, id: ShardId) -> Result<(), ShardError> {
         let path = self.path(id);
         match path.join("data.mdb").try_exists() {
-            Ok(false) => Err(ShardError::BadDirectory { path, why: GONE }),
+            Ok(false) => Err(ShardError::BadDirectory { path, why: FILE_GONE_REASON }),
             Ok(true) | Err(_) => Ok(()),
         }
     }
@@ -300,7 +300,7 @@ impl OpenShards {
         let is_stored = markers::is_stored(&self.marker(id));
         if !directory::check(&path)? {
             return if is_stored {
-                Err(ShardError::BadDirectory { path, why: GONE })
+                Err(ShardError::BadDirectory { path, why: FILE_GONE_REASON })
             } else {
                 Ok(None)
             };
@@ -322,7 +322,7 @@ impl OpenShards {
 
     /// Closes a shard that is not in use, and keeps its outline so that reads can skip it.
     fn close_unpinned(&self, registry: RegistryGuard<'_>, id: ShardId) {
-        let trusted = !registry.distrusted.contains(&id);
+        let trusted = !registry.poisoned_shards.contains(&id);
         let (_claim, shard) = self.claim(registry, id, false);
         let purged = self.marks.get(id).map(|held| held.mark);
         let unchanged =
@@ -410,9 +410,9 @@ impl OpenShards {
 
     /// Records that the shard is poisoned, so that it gets no summary file when it is closed. The
     /// next start must then open and recover it.
-    pub(crate) fn distrust(&self, id: ShardId) {
+    pub(crate) fn mark_poisoned(&self, id: ShardId) {
         // A thread that is closing the shard has not seen this, and may still write a summary.
-        self.lock_unclaimed(id).distrusted.insert(id);
+        self.lock_unclaimed(id).poisoned_shards.insert(id);
         summary::remove(&self.path(id));
     }
 
@@ -438,11 +438,11 @@ impl OpenShards {
         }
     }
 
-    /// Closes shards until the rest fit into their memory; see [`OpenShardRegistry::surplus`].
+    /// Closes shards until the rest fit into their memory; see [`OpenShardRegistry::shard_over_limit`].
     pub(crate) fn close_surplus(&self) {
         loop {
             let mut registry = self.lock();
-            let Some(id) = registry.surplus(&self.limits) else { return };
+            let Some(id) = registry.shard_over_limit(&self.limits) else { return };
             self.close_unpinned(registry, id);
         }
     }

@@ -76,7 +76,7 @@ struct StoreDirectories<'a> {
     /// The directory that holds the shards.
     dir: &'a Path,
     /// The directory that holds the shards' marker files. It may be the same as `dir`.
-    names: &'a Path,
+    marker_directory: &'a Path,
 }
 
 impl ShardStore {
@@ -104,7 +104,7 @@ impl ShardStore {
     ) -> Result<Self, ShardError> {
         Self::open_as(
             config,
-            StoreDirectories { dir, names: dir },
+            StoreDirectories { dir, marker_directory: dir },
             executor,
             DiskWatch::default(),
             Arc::new(NoProbe),
@@ -126,7 +126,7 @@ impl ShardStore {
     ) -> Result<Self, ShardError> {
         Self::open_as(
             config,
-            StoreDirectories { dir, names },
+            StoreDirectories { dir, marker_directory: names },
             executor,
             disk,
             Arc::new(NoProbe),
@@ -147,7 +147,7 @@ impl ShardStore {
     ) -> Result<Self, ShardError> {
         Self::open_as(
             config,
-            StoreDirectories { dir, names: dir },
+            StoreDirectories { dir, marker_directory: dir },
             executor,
             DiskWatch::default(),
             probe,
@@ -158,7 +158,7 @@ impl ShardStore {
 
     fn open_as(
         config: Config,
-        StoreDirectories { dir, names }: StoreDirectories<'_>,
+        StoreDirectories { dir, marker_directory: names }: StoreDirectories<'_>,
         executor: Executor,
         disk: DiskWatch,
         probe: Arc<dyn Probe>,
@@ -175,7 +175,8 @@ impl ShardStore {
             }
         }
 
-        let ShardMarkers { named, aside } = markers::list(names, dir)?;
+        let ShardMarkers { lacking_by_shard: named, damaged_directories: aside } =
+            markers::list(names, dir)?;
         ids.extend(named.keys());
         ids.cold_sort();
         ids.dedup();
@@ -288,7 +289,7 @@ fn stop(
 ) -> ShardError {
     let cause = damage_advice(error, &open.path(slot.id));
     losses.note(Owner::Here, Some(slot.id), None);
-    open.distrust(slot.id);
+    open.mark_poisoned(slot.id);
     let stopped = slot.set_poison(&cause);
     if error.is_damage() {
         // Reading the shard may kill the process, or return rows that were never written.

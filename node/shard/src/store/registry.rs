@@ -37,7 +37,7 @@ use crate::error::ShardError;
 struct OpenShardEntry {
     shard: Arc<OpenShard>,
     /// The value of [`OpenShardRegistry::clock`] when a thread last began to use the shard.
-    used: u64,
+    last_used: u64,
     /// The number of calls of `OpenShardRegistry::sweep` since the shard was last used.
     sweeps: u32,
 }
@@ -82,7 +82,7 @@ pub(super) struct OpenShardRegistry {
     active: BTreeSet<ShardId>,
     /// The open shards that are not in `active`, keyed by the `clock` value of their last use. The
     /// next field is the total size of their memory maps.
-    resting: BTreeMap<u64, ShardId>,
+    inactive_by_last_use: BTreeMap<u64, ShardId>,
     resting_map_bytes: usize,
     /// The shards to whose files one thread has exclusive access, in order to check, open, close or
     /// replace them. The `bool` is true if the shard counts against the limit on open shards,
@@ -102,7 +102,7 @@ pub(super) struct OpenShardRegistry {
     pub(super) outlines: BTreeMap<ShardId, (Arc<StoredOutline>, Option<u64>)>,
     /// The shards that were poisoned by a failed sync or by damage. No summary of their state is
     /// saved when they are closed, so the next start must open and recover them.
-    pub(super) distrusted: BTreeSet<ShardId>,
+    pub(super) poisoned_shards: BTreeSet<ShardId>,
     /// The shards that must not be opened again, with the reason. Reading their files may kill the
     /// process.
     pub(super) blocked: BTreeMap<ShardId, Arc<str>>,
@@ -130,7 +130,7 @@ impl OpenShardRegistry {
     }
 
     pub(super) fn outline(&self, id: ShardId) -> Option<Arc<StoredOutline>> {
-        if self.closed || self.distrusted.contains(&id) {
+        if self.closed || self.poisoned_shards.contains(&id) {
             return None;
         }
         self.get(id).map_or_else(
@@ -151,23 +151,23 @@ impl OpenShardRegistry {
         let now = self.tick();
         self.activate(id);
         Ok(self.open.get_mut(&id).map(|entry| {
-            entry.used = now;
+            entry.last_used = now;
             entry.sweeps = 0;
             Arc::clone(&entry.shard)
         }))
     }
 
-    /// Moves a shard from `resting` to `active`, if it is in `resting`.
+    /// Moves a shard from `inactive_by_last_use` to `active`, if it is in `inactive_by_last_use`.
     fn activate(&mut self, id: ShardId) {
         if let Some(entry) = self.open.get(&id)
-            && self.resting.remove(&entry.used).is_some()
+            && self.inactive_by_last_use.remove(&entry.last_used).is_some()
         {
             self.resting_map_bytes -= entry.shard.env.map_bytes();
             self.active.insert(id);
         }
     }
 
-    /// Moves the shards that are read-only and no longer in use from `active` to `resting`.
+    /// Moves the shards that are read-only and no longer in use from `active` to `inactive_by_last_use`.
     pub(super) fn settle(&mut self) {
         self.active.retain(|id| {
             let Some(entry) = self.open.get(id).filter(|entry| !entry.is_pinned()) else {
@@ -177,7 +177,7 @@ impl OpenShardRegistry {
             // writable just before. The fence makes that change visible here.
             fence(Ordering::Acquire);
             if !entry.is_writable() {
-                self.resting.insert(entry.used, *id);
+                self.inactive_by_last_use.insert(entry.last_used, *id);
                 self.resting_map_bytes += entry.shard.env.map_bytes();
             }
             entry.is_writable()
@@ -200,7 +200,8 @@ impl OpenShardRegistry {
         let used = self.tick();
         self.claimed.insert(id, false);
         self.active.insert(id);
-        self.open.insert(id, OpenShardEntry { shard: Arc::clone(&shard), used, sweeps: 0 });
+        self.open
+            .insert(id, OpenShardEntry { shard: Arc::clone(&shard), last_used: used, sweeps: 0 });
         shard
     }
 
@@ -220,7 +221,7 @@ impl OpenShardRegistry {
 
     /// Allows a shard to be opened and trusted again, after its damaged files were moved away.
     pub(super) fn clear_damage(&mut self, id: ShardId) {
-        self.distrusted.remove(&id);
+        self.poisoned_shards.remove(&id);
         self.blocked.remove(&id);
     }
 
@@ -244,7 +245,7 @@ impl OpenShardRegistry {
     /// Whether the pool is full, and all of its shards are in use.
     pub(super) fn is_taken(&self, limits: &OpenShardLimits) -> bool {
         self.is_full(limits)
-            && self.resting.is_empty()
+            && self.inactive_by_last_use.is_empty()
             && self.active_entries().all(|(_, entry)| entry.is_pinned())
     }
 
@@ -270,7 +271,7 @@ impl OpenShardRegistry {
         }
 
         // If the memory maps take too much address space, close the least recently used shard.
-        let reader = self.resting.first_key_value().map(|(used, id)| (*used, *id));
+        let reader = self.inactive_by_last_use.first_key_value().map(|(used, id)| (*used, *id));
         let oldest = writer.into_iter().chain(reader).min();
         let maps = self.active_entries().map(|(_, entry)| entry.shard.env.map_bytes());
         let mapped = self.resting_map_bytes + maps.sum::<usize>();
@@ -283,7 +284,7 @@ impl OpenShardRegistry {
         }
 
         // The pool is full. Close a writable shard only if it is the oldest and is not spared.
-        let is_spared = writers <= limits.assured / 4 && reader.is_some();
+        let is_spared = writers <= limits.guaranteed_open / 4 && reader.is_some();
         match writer.filter(|_| writer == oldest && !is_spared) {
             Some((_, id)) => PoolVacancy::Close(id),
             None => self.draw_reader().map_or(PoolVacancy::Taken, PoolVacancy::Close),
@@ -294,7 +295,7 @@ impl OpenShardRegistry {
     /// value of its last use, and its id.
     fn oldest_writer(&self) -> Option<(u64, ShardId)> {
         let unpinned = self.writers().filter(|(_, entry)| !entry.is_pinned());
-        unpinned.map(|(id, entry)| (entry.used, id)).min()
+        unpinned.map(|(id, entry)| (entry.last_used, id)).min()
     }
 
     fn writer_bytes(&self) -> u64 {
@@ -307,20 +308,20 @@ impl OpenShardRegistry {
     fn draw_reader(&self) -> Option<ShardId> {
         let old = (self.open.len() / 2).saturating_sub(self.active.len()).max(1);
         let lot = xxh3_64_with_seed(&[], self.clock) % old as u64;
-        self.resting.values().nth(lot as usize).copied()
+        self.inactive_by_last_use.values().nth(lot as usize).copied()
     }
 
     /// Returns a read-only shard to close if memory is short. Memory is short if the open shards,
     /// plus `more` that are about to be opened, need more than the writable shards leave free.
     fn surplus_reader(&self, limits: &OpenShardLimits, more: usize) -> Option<ShardId> {
-        let further = (self.open.len() + more).saturating_sub(limits.assured) as u64;
+        let further = (self.open.len() + more).saturating_sub(limits.guaranteed_open) as u64;
         let fits = further == 0 || further * READER_BYTES + self.writer_bytes() <= limits.bytes;
         if fits { None } else { self.draw_reader() }
     }
 
     /// Returns the shard to close after a write, if the pool now exceeds a limit. A write may have
     /// made its shard writable, or increased its memory use. The last writable shard stays open.
-    pub(super) fn surplus(&mut self, limits: &OpenShardLimits) -> Option<ShardId> {
+    pub(super) fn shard_over_limit(&mut self, limits: &OpenShardLimits) -> Option<ShardId> {
         self.settle();
         let writers = self.writers().count();
         let are_too_many =

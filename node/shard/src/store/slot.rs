@@ -58,7 +58,7 @@ pub(crate) struct ShardStateSlot {
     /// The thread that folds for a read holds this lock.
     pub(crate) read_fold: Arc<tokio::sync::Mutex<()>>,
     /// The number of threads that wait for the write lock or for a fold.
-    waiting: AtomicUsize,
+    waiting_threads: AtomicUsize,
     /// Why the shard takes no writes, if it is poisoned.
     poison: Mutex<Option<Arc<str>>>,
     /// Whether `poison` has a cause. The scheduler asks this of every shard for each job, so it
@@ -71,26 +71,26 @@ pub(crate) struct ShardStateSlot {
     /// The file has changed while the node was stopped, and was not verified since.
     suspect: AtomicBool,
     /// How often the shard has lost data since the start.
-    losses: AtomicU64,
+    loss_count: AtomicU64,
     /// The shard has lost data that repair has not fetched again.
     lacking: AtomicBool,
     /// The shard's files could not be opened since the start; see [`super::recovery`].
-    unread: AtomicBool,
+    never_opened: AtomicBool,
     /// The shard's copy was deleted, and it has no new file; see [`super::delete_copy`].
-    forgotten: AtomicBool,
+    copy_deleted: AtomicBool,
     /// Whether a compaction is running.
     merging: Mutex<bool>,
     /// Signals the end of a compaction.
-    merged: Condvar,
+    compaction_ended: Condvar,
     /// The shard's time range is over, so only late rows can arrive.
-    over: AtomicBool,
+    time_range_ended: AtomicBool,
     /// The number of scheduler ticks for which the shard has been idle since its last fold. They
     /// count only once its time range is over.
-    quiet: AtomicU32,
+    idle_ticks: AtomicU32,
     /// A run was added since the last search for runs to merge.
-    unmerged: AtomicBool,
+    has_new_run: AtomicBool,
     /// The number of live runs that can be merged, as of the last write to the file.
-    mergeable: AtomicUsize,
+    mergeable_runs: AtomicUsize,
     /// The size of the runs when they were last found to have few replaced rows, or their smallest
     /// size since.
     pub(crate) examined_bytes: AtomicU64,
@@ -135,7 +135,7 @@ pub(crate) struct MergeGuard<'a>(&'a ShardStateSlot);
 impl Drop for MergeGuard<'_> {
     fn drop(&mut self) {
         *self.0.merging.locked() = false;
-        self.0.merged.notify_all();
+        self.0.compaction_ended.notify_all();
     }
 }
 
@@ -153,7 +153,7 @@ impl ShardStateSlot {
         Self {
             id,
             fresh: Mutex::new(Memtable::new(budget)),
-            waiting: AtomicUsize::new(0),
+            waiting_threads: AtomicUsize::new(0),
             write_lock: Mutex::default(),
             next: Mutex::default(),
             read_fold: Arc::default(),
@@ -162,16 +162,16 @@ impl ShardStateSlot {
             damaged: AtomicBool::new(false),
             damaged_blocks: AtomicBool::new(false),
             suspect: AtomicBool::new(false),
-            losses: AtomicU64::new(0),
+            loss_count: AtomicU64::new(0),
             lacking: AtomicBool::new(false),
-            unread: AtomicBool::new(false),
-            forgotten: AtomicBool::new(false),
+            never_opened: AtomicBool::new(false),
+            copy_deleted: AtomicBool::new(false),
             merging: Mutex::default(),
-            merged: Condvar::new(),
-            over: AtomicBool::new(false),
-            quiet: AtomicU32::new(0),
-            unmerged: AtomicBool::new(true),
-            mergeable: AtomicUsize::new(0),
+            compaction_ended: Condvar::new(),
+            time_range_ended: AtomicBool::new(false),
+            idle_ticks: AtomicU32::new(0),
+            has_new_run: AtomicBool::new(true),
+            mergeable_runs: AtomicUsize::new(0),
             examined_bytes: AtomicU64::new(0),
             arrivals: AtomicU64::new(0),
             is_overwritten: AtomicBool::new(false),
@@ -208,8 +208,8 @@ impl ShardStateSlot {
 
     /// Records that this thread waits for work on the shard. That work then stops yielding the CPU.
     pub(crate) fn wait(&self) -> WaitGuard<'_> {
-        self.waiting.fetch_add(1, Ordering::Relaxed);
-        WaitGuard(&self.waiting)
+        self.waiting_threads.fetch_add(1, Ordering::Relaxed);
+        WaitGuard(&self.waiting_threads)
     }
 
     /// Tells the watchdog that work on the shard is advancing.
@@ -230,7 +230,7 @@ impl ShardStateSlot {
     }
 
     pub(crate) fn is_waited_for(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0
+        self.waiting_threads.load(Ordering::Relaxed) > 0
     }
 
     fn usable(&self) -> Result<(), ShardError> {
@@ -260,7 +260,7 @@ impl ShardStateSlot {
     pub(crate) fn begin_merge(&self) -> Result<MergeGuard<'_>, ShardError> {
         let mut taken = self.merging.locked();
         while *taken {
-            taken = ignore_poison(self.merged.wait(taken));
+            taken = ignore_poison(self.compaction_ended.wait(taken));
         }
         *taken = true;
         drop(taken);
@@ -330,13 +330,13 @@ impl ShardStateSlot {
         self.reset();
         self.set_read();
         self.set_lacking(false);
-        self.losses.fetch_add(1, Ordering::AcqRel);
-        self.forgotten.store(true, Ordering::Release);
+        self.loss_count.fetch_add(1, Ordering::AcqRel);
+        self.copy_deleted.store(true, Ordering::Release);
     }
 
     /// Whether the shard's copy was deleted, and the shard has received nothing since.
     pub(crate) fn is_vacant(&self) -> bool {
-        self.fresh().first().is_none() && self.forgotten.load(Ordering::Acquire)
+        self.fresh().first().is_none() && self.copy_deleted.load(Ordering::Acquire)
     }
 
     pub(crate) fn set_damaged_blocks(&self, found: bool) {
@@ -357,13 +357,13 @@ impl ShardStateSlot {
 
     pub(crate) fn set_lacking(&self, lacking: bool) {
         self.lacking.store(lacking, Ordering::Release);
-        self.losses.fetch_add(lacking.into(), Ordering::AcqRel);
+        self.loss_count.fetch_add(lacking.into(), Ordering::AcqRel);
     }
 
     /// How often the shard has lost data. Work that sees this number change has seen an incomplete
     /// shard.
     pub(crate) fn losses(&self) -> u64 {
-        self.losses.load(Ordering::Acquire)
+        self.loss_count.load(Ordering::Acquire)
     }
 
     pub(crate) fn is_lacking(&self) -> bool {
@@ -372,39 +372,39 @@ impl ShardStateSlot {
 
     /// Records that the shard's files could not be opened.
     pub(crate) fn set_unread(&self) {
-        self.unread.store(true, Ordering::Release);
+        self.never_opened.store(true, Ordering::Release);
     }
 
     /// Records that the shard has been recovered after all.
     pub(crate) fn set_read(&self) {
-        self.unread.store(false, Ordering::Release);
+        self.never_opened.store(false, Ordering::Release);
     }
 
     pub(crate) fn is_unread(&self) -> bool {
-        self.unread.load(Ordering::Acquire)
+        self.never_opened.load(Ordering::Acquire)
     }
 
     /// Records that a fold has added a run.
     pub(crate) fn set_folded(&self) {
-        self.quiet.store(0, Ordering::Relaxed);
+        self.idle_ticks.store(0, Ordering::Relaxed);
         self.set_unmerged();
     }
 
     pub(crate) fn set_unmerged(&self) {
-        self.unmerged.store(true, Ordering::Relaxed);
+        self.has_new_run.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn set_over(&self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.time_range_ended.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_over(&self) -> bool {
-        self.over.load(Ordering::Relaxed)
+        self.time_range_ended.load(Ordering::Relaxed)
     }
 
     /// Makes the shard wait for another idle period, after a dense pass could not finish.
     pub(crate) fn restart_idle_count(&self) {
-        self.quiet.store(0, Ordering::Relaxed);
+        self.idle_ticks.store(0, Ordering::Relaxed);
     }
 
     /// Counts a tick. Returns true once, when a shard whose time range is over has had no fold and
@@ -413,23 +413,23 @@ impl ShardStateSlot {
         if !self.is_over() || self.fresh().first().is_some() {
             return false;
         }
-        self.quiet.fetch_add(1, Ordering::Relaxed) == ticks
+        self.idle_ticks.fetch_add(1, Ordering::Relaxed) == ticks
     }
 
     /// Whether the shard has stayed idle since [`Self::is_quiet`] returned true for the same
     /// `ticks`.
     pub(crate) fn stays_quiet(&self, ticks: u32) -> bool {
-        self.quiet.load(Ordering::Relaxed) > ticks && self.fresh().first().is_none()
+        self.idle_ticks.load(Ordering::Relaxed) > ticks && self.fresh().first().is_none()
     }
 
     /// Whether the shard may have runs to merge.
     pub(crate) fn is_unmerged(&self) -> bool {
-        self.unmerged.load(Ordering::Relaxed)
+        self.has_new_run.load(Ordering::Relaxed)
     }
 
     /// Like [`Self::is_unmerged`], and clears the flag.
     pub(crate) fn take_unmerged(&self) -> bool {
-        self.unmerged.swap(false, Ordering::Relaxed)
+        self.has_new_run.swap(false, Ordering::Relaxed)
     }
 
     /// The size of the stored data.
@@ -478,17 +478,17 @@ impl ShardStateSlot {
 
     /// The number of live runs that can be merged.
     pub(crate) fn mergeable(&self) -> usize {
-        self.mergeable.load(Ordering::Relaxed)
+        self.mergeable_runs.load(Ordering::Relaxed)
     }
 
     pub(crate) fn set_mergeable(&self, runs: usize) {
-        self.mergeable.store(runs, Ordering::Relaxed);
+        self.mergeable_runs.store(runs, Ordering::Relaxed);
     }
 
     pub(crate) fn set_stored(&self, stored: StoredSize) {
         *self.stored.locked() = stored;
         // The shard has a file again, which a purge may leave without runs.
-        self.forgotten.store(false, Ordering::Release);
+        self.copy_deleted.store(false, Ordering::Release);
     }
 }
 

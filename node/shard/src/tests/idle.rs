@@ -252,7 +252,8 @@ fn further_read_only_shards_get_the_memory_that_written_ones_leave() {
     let mut store = open(Config::default(), dir.path());
     let pool = &mut Arc::get_mut(&mut store.inner).unwrap().open;
     // The memory is enough for one written shard and one further shard.
-    pool.limits = OpenShardLimits { assured: 2, most: 100, bytes: 392 << 10, ..pool.limits };
+    pool.limits =
+        OpenShardLimits { guaranteed_open: 2, most: 100, bytes: 392 << 10, ..pool.limits };
     let read_all = || (1..6).for_each(|shard| drop(scan(&store, ShardId(shard))));
     read_all();
     assert_eq!(store.stats().open, 5);

@@ -15,7 +15,7 @@ use crate::{
     TimeSlice,
     format::{checksum, run::BlockKey},
     lmdb::{EnvLimits, Environment},
-    store::handle::{NAMES, ShardEnv, ShardTables},
+    store::handle::{ShardEnv, ShardTables, TABLE_NAMES},
     verify_dir,
 };
 
@@ -44,7 +44,7 @@ fn filled(root: &Path) -> Journal {
 
 /// Commits to a closed shard as an earlier release would, which knows nothing of the checksum.
 fn as_earlier_release(root: &Path, change: impl Fn(&mut heed::RwTxn<'_>, &ShardTables)) {
-    let env = ShardEnv::new(Environment::open(&root.join("7"), LIMITS, NAMES).unwrap());
+    let env = ShardEnv::new(Environment::open(&root.join("7"), LIMITS, TABLE_NAMES).unwrap());
     let commit = env.write(|txn, tables| {
         change(txn, tables);
         Ok(())
@@ -220,13 +220,13 @@ fn a_cut_file_is_refused_by_a_verification_and_by_any_environment() {
     file.set_len(3 * PAGE as u64).unwrap();
     let error = verify_dir(&path).unwrap_err();
     assert!(error.to_string().contains("truncated"), "{error}");
-    assert!(matches!(Environment::open(&path, LIMITS, NAMES), Err(EnvError::Damaged { .. })));
+    assert!(matches!(Environment::open(&path, LIMITS, TABLE_NAMES), Err(EnvError::Damaged { .. })));
     assert_eq!(file.metadata().unwrap().len(), 3 * PAGE as u64, "the evidence was changed");
 }
 
 #[test]
 fn a_flipped_name_of_a_table_or_a_record_does_not_empty_the_shard() {
-    for name in NAMES.iter().chain(&["next_series"]) {
+    for name in TABLE_NAMES.iter().chain(&["next_series"]) {
         for old in [false, true] {
             let dir = scratch();
             filled(dir.path());
@@ -300,7 +300,7 @@ pub(super) fn open_copy(root: &Path) -> (tempfile::TempDir, ShardStore) {
 /// The entries of a table as the file has them: each key, followed by its value unless that is a
 /// block.
 pub(super) fn entries(store: &ShardStore, table: &str) -> Vec<Vec<u8>> {
-    let at = NAMES.iter().position(|name| *name == table).unwrap();
+    let at = TABLE_NAMES.iter().position(|name| *name == table).unwrap();
     let stored =
         |(key, value): (&[u8], &[u8])| [key, if table == "runs" { &[] } else { value }].concat();
     let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
@@ -327,7 +327,7 @@ fn assert_scan_finds_damage(store: &ShardStore, filter: ScanFilter, what: &str) 
 fn a_bit_that_flips_in_any_entry_of_an_open_shard_fails_the_next_scan() {
     let original = scratch();
     filled(original.path());
-    for table in &NAMES[..5] {
+    for table in &TABLE_NAMES[..5] {
         let entries = entries(&open_copy(original.path()).1, table);
         assert!(entries.len() >= 4, "{table}");
         for entry in entries.iter().step_by(if soak() { 1 } else { 3 }) {
@@ -349,7 +349,7 @@ fn a_bit_that_flips_in_any_entry_of_an_open_shard_fails_the_next_scan() {
 fn a_name_that_flips_while_the_store_runs_fails_the_next_scan() {
     let original = scratch();
     filled(original.path());
-    for (name, is_closed) in NAMES.iter().flat_map(|name| [(name, false), (name, true)]) {
+    for (name, is_closed) in TABLE_NAMES.iter().flat_map(|name| [(name, false), (name, true)]) {
         let (dir, store) = open_copy(original.path());
         if is_closed {
             // The store checks a file only when it opens it for the first time.

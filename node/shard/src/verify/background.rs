@@ -16,7 +16,7 @@ use super::{FILE_BYTES, PAGE_BYTES, Verification, VerifyPhase, VerifyReport, run
 use crate::{ShardStore, error::ShardError, format::run::BlockKey};
 
 /// The name of the progress file, in the directory of the shards' marker files.
-const FILE: &str = "verification";
+const PROGRESS_FILE: &str = "verification";
 
 /// The position from which the verification of one shard continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,7 +89,7 @@ impl ShardStore {
     /// The saved state of the pass; `None` if there is no file. A damaged file makes a pass due.
     #[boxed]
     pub async fn load_pass(&self) -> Result<Option<Pass>, ShardError> {
-        let path = self.inner.open.marker_directory().join(FILE);
+        let path = self.inner.open.marker_directory().join(PROGRESS_FILE);
         let bytes = self.inner.executor.run(move || fs::read(path).ok()).await?;
         let due = Pass { began_ns: 0, ended_ns: 0, checkpoint: None };
         Ok(bytes.map(|bytes| Pass::decode(&bytes).unwrap_or(due)))
@@ -99,7 +99,7 @@ impl ShardStore {
     /// twice.
     #[boxed]
     pub async fn save_pass(&self, pass: Pass) {
-        let path = self.inner.open.marker_directory().join(FILE);
+        let path = self.inner.open.marker_directory().join(PROGRESS_FILE);
         let save = move || {
             let file = fs::File::options().write(true).create(true).truncate(false).open(path);
             let mut file = file?;
@@ -122,7 +122,7 @@ impl ShardStore {
         };
         let (file_bytes, was_open) = self.inner.executor.run(look).await?;
         let verification =
-            Verification { unread: Some(checkpoint.offset), ..self.verify_begin(shard) };
+            Verification { next_read_offset: Some(checkpoint.offset), ..self.verify_begin(shard) };
         let suspicion =
             self.losses().suspicion(shard).filter(|_| checkpoint == Checkpoint::start_of(shard));
         Ok(ShardCheck { verification, checkpoint, file_bytes, was_open, suspicion })
@@ -137,7 +137,7 @@ impl ShardStore {
     ) -> Result<(u64, Option<VerifyReport>), ShardError> {
         let shard = check.checkpoint.shard;
         let before = std::mem::replace(&mut check.verification, self.verify_begin(shard));
-        let unread = before.unread;
+        let unread = before.next_read_offset;
         let opening = before.opening;
         let (after, report) = self.verify_page(before).await?;
         check.verification = after;
@@ -166,7 +166,7 @@ impl ShardStore {
 impl ShardCheck {
     /// Notes that the file was read from `offset` on, and returns the number of bytes.
     fn note_file(&mut self, offset: u64) -> u64 {
-        let unread = &mut self.verification.unread;
+        let unread = &mut self.verification.next_read_offset;
         *unread = unread.filter(|next| *next < self.file_bytes);
         self.checkpoint.offset = unread.unwrap_or(self.file_bytes);
         self.file_bytes.saturating_sub(offset).min(FILE_BYTES)
@@ -248,7 +248,7 @@ mod tests {
     fn any_cut_or_flip_of_the_progress_file_makes_a_whole_pass_due() {
         let dir = scratch();
         let store = open(tiny(), dir.path());
-        let path = dir.path().join(FILE);
+        let path = dir.path().join(PROGRESS_FILE);
         let saved =
             Pass { began_ns: 5, ended_ns: 3, checkpoint: Some(Checkpoint::start_of(SHARD)) };
         now(store.save_pass(saved));

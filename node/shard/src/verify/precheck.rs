@@ -23,7 +23,7 @@ use crate::{
     },
     lmdb::{Audit, EnvError, Environment, ReadOnly, is_uninitialized},
     store::{
-        handle::{GONE, NAMES, OpenShard, ShardTables},
+        handle::{FILE_GONE_REASON, OpenShard, ShardTables, TABLE_NAMES},
         slot::ShardStateSlot,
     },
 };
@@ -32,8 +32,8 @@ use crate::{
 /// many takes some tens of microseconds.
 const ENTRIES_PER_SCAN: u64 = 1024;
 
-pub(super) const MISMATCH: &str = "its tables do not match their checksum";
-pub(super) const DISAGREE: &str = "its tables contradict each other";
+pub(super) const CHECKSUM_MISMATCH: &str = "its tables do not match their checksum";
+pub(super) const TABLES_DISAGREE: &str = "its tables contradict each other";
 
 pub(super) fn damaged(path: &Path, why: &'static str) -> ShardError {
     ShardError::BadDirectory { path: path.to_owned(), why }
@@ -48,13 +48,17 @@ pub(super) fn open_closed(
     let data = path.join("data.mdb");
     if data.exists() && !is_uninitialized(&data) {
         let audit = Audit::begin(path)?.run(&[])?;
-        match Environment::open_read_only(path, NAMES)? {
+        match Environment::open_read_only(path, TABLE_NAMES)? {
             ReadOnly::Whole(env) => return Ok(Some((ShardEnv::new(env), audit))),
             ReadOnly::Incomplete => return Err(damaged(path, "a table is missing")),
             ReadOnly::Unwritten => {}
         }
     }
-    if is_stored || directory::is_filled(path) { Err(damaged(path, GONE)) } else { Ok(None) }
+    if is_stored || directory::is_filled(path) {
+        Err(damaged(path, FILE_GONE_REASON))
+    } else {
+        Ok(None)
+    }
 }
 
 /// Checks the directory of a shard before the node opens it, and changes nothing. Runs of more than
@@ -75,7 +79,7 @@ pub(crate) fn check_closed(
     // them.
     check_tables(&env, path, VerifyPhase::Ids(IdsCheck::default()))?;
     if !read_tables(&env, |txn, tables| has_all_blocks(txn, tables, &state))? {
-        return Err(damaged(path, DISAGREE));
+        return Err(damaged(path, TABLES_DISAGREE));
     }
     Ok(())
 }
@@ -110,7 +114,7 @@ impl OpenShard {
                 tables.all().iter().map(|table| table.len(txn)).sum::<heed::Result<u64>>()?;
             if is_due(entries) { checksum::matches(txn, tables) } else { Ok(None) }
         })?;
-        if matches == Some(false) { Err(damaged(&self.path, MISMATCH)) } else { Ok(()) }
+        if matches == Some(false) { Err(damaged(&self.path, CHECKSUM_MISMATCH)) } else { Ok(()) }
     }
 
     /// Whether the tables of series agree with each other, whatever their checksum says.
@@ -138,9 +142,13 @@ pub(super) fn check_tables(
     let compared =
         env.read_long(|txn, tables| checksum::matches(txn, tables).map_err(|e| env.wrap(e)));
     if let Some(matches) = compared? {
-        return if matches { Ok(()) } else { Err(damaged(path, MISMATCH)) };
+        return if matches { Ok(()) } else { Err(damaged(path, CHECKSUM_MISMATCH)) };
     }
-    if tables_agree(env, path, from, &|| Ok(()))? { Ok(()) } else { Err(damaged(path, DISAGREE)) }
+    if tables_agree(env, path, from, &|| Ok(()))? {
+        Ok(())
+    } else {
+        Err(damaged(path, TABLES_DISAGREE))
+    }
 }
 
 /// Verifies the tables against each other from the phase `from` on, and logs the first problem.
@@ -156,7 +164,7 @@ fn tables_agree(
     }
     let problem = progress.report.problems.iter().find(|problem| problem.kind.is_of_tables());
     if let Some(problem) = problem {
-        tracing::error!(shard = %path.display(), %problem, "{DISAGREE}");
+        tracing::error!(shard = %path.display(), %problem, "{TABLES_DISAGREE}");
     }
     Ok(problem.is_none())
 }

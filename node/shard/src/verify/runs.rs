@@ -27,7 +27,7 @@ use crate::{
 #[derive(Default)]
 pub(super) struct RunsCheck {
     /// The runs that were checked to their end.
-    done: BTreeSet<u32>,
+    finished_runs: BTreeSet<u32>,
     current: Option<RunCheck>,
     coverage: RunsCoverage,
 }
@@ -96,7 +96,7 @@ impl RunsCheck {
             .runs
             .iter()
             .map(|run| run.id)
-            .find(|id| wanted.contains(id) && !self.done.contains(id))
+            .find(|id| wanted.contains(id) && !self.finished_runs.contains(id))
     }
 
     /// Checks some more blocks. Returns whether all live runs are done.
@@ -133,10 +133,10 @@ impl RunsCheck {
             return Ok(false);
         }
 
-        self.done.insert(current.run);
+        self.finished_runs.insert(current.run);
         let recorded = state.runs.iter().find(|run| run.id == current.run && !current.is_partial);
         if let Some(run) = recorded {
-            current.compare(run);
+            current.compare_totals(run);
         }
         current.add_to(report);
 
@@ -256,7 +256,7 @@ impl RunCheck {
             }
         };
 
-        self.order(key, &view, &groups);
+        self.check_order(key, &view, &groups);
         self.rows += view.rows() as u64;
 
         let columns = || {
@@ -296,7 +296,7 @@ impl RunCheck {
     }
 
     /// Checks that the block matches its key and follows the previous block.
-    fn order(&mut self, key: BlockKey, view: &BlockView<'_>, groups: &[RowGroup]) {
+    fn check_order(&mut self, key: BlockKey, view: &BlockView<'_>, groups: &[RowGroup]) {
         let Some(first) = view.spans().first() else { return };
         let Some(last) = view.spans().last() else { return };
         let packed = view.spans().len() > 1;
@@ -321,7 +321,7 @@ impl RunCheck {
     }
 
     /// Compares the totals with those in the state record.
-    fn compare(&mut self, run: &SortedRun) {
+    fn compare_totals(&mut self, run: &SortedRun) {
         let seen = SortedRun {
             blocks: self.blocks,
             bytes: self.bytes,

@@ -141,7 +141,7 @@ impl IdAssignment {
 
         let mut from = 0;
         while from < self.tags.len() {
-            let to = self.tags.fitting(from, max).min(from + entries);
+            let to = self.tags.fitting_range_end(from, max).min(from + entries);
             commit(&mut |txn, tables| self.tags.enter(txn, tables, from..to))?;
             from = to;
         }

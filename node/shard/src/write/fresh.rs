@@ -54,7 +54,7 @@ pub(crate) struct MemtableBudget {
     /// The bytes of accepted batches that were folded or dropped since the start.
     folded: AtomicU64,
     /// The level to which the memory in use must fall before a refused batch fits, or `u64::MAX`.
-    wanted: AtomicU64,
+    retry_level_bytes: AtomicU64,
     throttle: WriteThrottle,
 }
 
@@ -69,7 +69,7 @@ impl MemtableBudget {
         Arc::new(Self {
             counter: Counter::new(usize::try_from(limit).unwrap_or(usize::MAX)),
             folded: AtomicU64::new(0),
-            wanted: AtomicU64::new(u64::MAX),
+            retry_level_bytes: AtomicU64::new(u64::MAX),
             throttle: WriteThrottle::new(),
         })
     }
@@ -84,7 +84,7 @@ impl MemtableBudget {
 
     /// Whether shards should be folded before they are large or old enough.
     pub(crate) fn is_short(&self) -> bool {
-        self.used() > (self.limit() / 2).min(self.wanted.load(Ordering::Relaxed))
+        self.used() > (self.limit() / 2).min(self.retry_level_bytes.load(Ordering::Relaxed))
     }
 
     /// Reserves memory for a batch if the total stays within `percent` of the limit. A batch that
@@ -102,7 +102,8 @@ impl MemtableBudget {
             // Ask for folds until the batch would fit, but only down to a sixteenth of the limit.
             // Steady writes never let the budget become empty, so waiting for that would cause
             // endless tiny folds.
-            self.wanted.fetch_min(limit.saturating_sub(bytes).max(limit / 16), Ordering::Relaxed);
+            self.retry_level_bytes
+                .fetch_min(limit.saturating_sub(bytes).max(limit / 16), Ordering::Relaxed);
         }
         taken.map(|share| Admission { _share: share })
     }
@@ -111,8 +112,8 @@ impl MemtableBudget {
     pub(crate) fn fold(&self, bytes: u64) {
         self.counter.release(bytes as usize);
         self.folded.fetch_add(bytes, Ordering::Relaxed);
-        if self.used() <= self.wanted.load(Ordering::Relaxed) {
-            self.wanted.store(u64::MAX, Ordering::Relaxed);
+        if self.used() <= self.retry_level_bytes.load(Ordering::Relaxed) {
+            self.retry_level_bytes.store(u64::MAX, Ordering::Relaxed);
         }
         self.throttle.freed();
     }
@@ -231,7 +232,7 @@ pub(crate) struct Memtable {
     /// Whether a read has used entries since the last fold.
     was_read: bool,
     /// Whether the shard was dropped, and so takes no more batches.
-    gone: bool,
+    is_dropped: bool,
     budget: Arc<MemtableBudget>,
     /// The index of the entries, which reads build.
     index: Arc<FreshIndex>,
@@ -249,7 +250,7 @@ impl Memtable {
             longest_gap: Duration::ZERO,
             folded_weight: 0,
             was_read: false,
-            gone: false,
+            is_dropped: false,
             budget,
             index: Arc::default(),
         }
@@ -262,7 +263,7 @@ impl Memtable {
         batch: EncodedBatch,
         config: &Config,
     ) -> bool {
-        if self.gone {
+        if self.is_dropped {
             return false;
         }
         if sequence > self.last().max(self.applied) {
@@ -384,7 +385,7 @@ impl Memtable {
 
     /// Removes all entries of a dropped shard, and refuses new ones.
     pub(crate) fn drop_all(&mut self) {
-        self.gone = true;
+        self.is_dropped = true;
         let memory = self.memory();
         self.entries = VecDeque::new();
         self.index = Arc::default();
@@ -395,7 +396,7 @@ impl Memtable {
     }
 
     pub(crate) const fn is_gone(&self) -> bool {
-        self.gone
+        self.is_dropped
     }
 
     pub(crate) const fn bytes(&self) -> u64 {

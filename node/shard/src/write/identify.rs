@@ -85,7 +85,7 @@ pub(crate) struct UnknownSeries {
     pub(crate) hash: u64,
     pub(crate) key: Bytes,
     /// The hash under which the cache will store the series.
-    pub(crate) print: KeyFingerprint,
+    pub(crate) fingerprint: KeyFingerprint,
 }
 
 /// The series without a cached id, in the order of their temporary numbers.
@@ -222,7 +222,7 @@ impl<'a> SeriesIdResolver<'a> {
         let keys = Bytes::from(unknown.keys);
         let series = |(print, range): (KeyFingerprint, Range<usize>)| {
             let key = keys.slice(range);
-            UnknownSeries { hash: series_hash(&key), key, print }
+            UnknownSeries { hash: series_hash(&key), key, fingerprint: print }
         };
         unknown.series.into_iter().map(series).collect()
     }

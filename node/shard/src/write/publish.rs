@@ -86,7 +86,7 @@ pub(crate) fn make_live(
 
     // Cache the ids of the series that were looked up, evicting the caches of idle shards if
     // needed.
-    let known = || unknown.iter().map(|series| series.print).zip(ids.iter().copied());
+    let known = || unknown.iter().map(|series| series.fingerprint).zip(ids.iter().copied());
     let mut all = cache.extend(known());
     while !all && job.store.open.evict_series_cache() {
         all = cache.extend(known());

@@ -73,7 +73,7 @@ impl FingerprintTable {
     }
 
     /// The new number of slots, if the table has to grow for one more series.
-    fn growth(&self) -> Option<usize> {
+    fn grown_slot_count(&self) -> Option<usize> {
         let now = self.slots.len();
         (4 * (self.used + 1) > 3 * now).then(|| (2 * now).max(MIN_SLOTS))
     }
@@ -100,7 +100,7 @@ pub(crate) struct SeriesCache {
     hasher: SipHasher13,
     memory: Share,
     /// The number of series that did not fit since the cache was last empty.
-    refused: usize,
+    refused_series: usize,
     complete: bool,
 }
 
@@ -111,7 +111,7 @@ impl SeriesCache {
             tables: std::array::from_fn(|_| FingerprintTable::default()),
             hasher: SipHasher13::new_with_keys(key, !key),
             memory: budget.share(),
-            refused: 0,
+            refused_series: 0,
             complete,
         }
     }
@@ -185,10 +185,10 @@ impl SeriesCache {
                 all = false;
                 continue;
             };
-            if let Some(count) = table.growth() {
+            if let Some(count) = table.grown_slot_count() {
                 let more = (count - table.slots.len()) * size_of::<FingerprintSlot>();
                 if !self.memory.grow(more) {
-                    self.refused += 1;
+                    self.refused_series += 1;
                     all = false;
                     continue;
                 }
@@ -204,7 +204,7 @@ impl SeriesCache {
     /// an eighth to the lookups on disk.
     pub(crate) fn renew_if_stale(&mut self) {
         let held: usize = self.tables.iter().map(|table| table.used).sum();
-        if self.refused > 8 * held {
+        if self.refused_series > 8 * held {
             self.clear();
         }
     }
@@ -215,7 +215,7 @@ impl SeriesCache {
             *table = FingerprintTable::default();
         }
         self.complete = false;
-        self.refused = 0;
+        self.refused_series = 0;
         self.memory.resize(0);
     }
 }

@@ -134,7 +134,7 @@ impl WriteThrottle {
         let mut schedule = self.schedule.locked();
         let now = Instant::now();
         schedule.folds.sample(now, budget.folded());
-        let due = schedule.due(budget, slow);
+        let due = schedule.next_admission_time(budget, slow);
         let early = due.saturating_duration_since(now + MIN_WAIT);
         if !early.is_zero() {
             return Err(early.min(MAX_SLEEP));
@@ -149,7 +149,7 @@ impl WriteThrottle {
 
 impl AdmissionSchedule {
     /// The time at which the next write may be admitted.
-    fn due(&self, budget: &MemtableBudget, slow: u64) -> Instant {
+    fn next_admission_time(&self, budget: &MemtableBudget, slow: u64) -> Instant {
         let limit = budget.limit();
         let used = budget.used();
         if used < slow {

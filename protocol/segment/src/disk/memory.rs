@@ -35,20 +35,20 @@ pub enum Keep {
 }
 
 /// The size of a sector in bytes. A disk writes a sector either completely or not at all.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// Chooses at random which unsynced changes survive a power cut. The random generator is
 /// SplitMix64.
 struct PowerCutRng {
     state: u64,
     /// The probability that an unsynced sector survives, in eighths.
-    eighths: u64,
+    survival_eighths: u64,
 }
 
 impl PowerCutRng {
     fn new(seed: u64) -> Self {
-        let mut dice = Self { state: seed, eighths: 0 };
-        dice.eighths = 1 + dice.next() % 7;
+        let mut dice = Self { state: seed, survival_eighths: 0 };
+        dice.survival_eighths = 1 + dice.next() % 7;
         dice
     }
 
@@ -60,7 +60,7 @@ impl PowerCutRng {
     }
 
     fn keeps(&mut self) -> bool {
-        self.next() % 8 < self.eighths
+        self.next() % 8 < self.survival_eighths
     }
 
     /// Returns the content of a file after the power cut.
@@ -75,9 +75,11 @@ impl PowerCutRng {
                 UnsyncedChange::Write(offset, bytes) => {
                     let from = *offset as usize;
                     let to = *offset as usize + bytes.len();
-                    for at in (from / SECTOR * SECTOR..to).step_by(SECTOR).filter(|_| self.keeps())
+                    for at in (from / SECTOR_BYTES * SECTOR_BYTES..to)
+                        .step_by(SECTOR_BYTES)
+                        .filter(|_| self.keeps())
                     {
-                        let sector = cached.iter().skip(at).take(SECTOR).copied().collect();
+                        let sector = cached.iter().skip(at).take(SECTOR_BYTES).copied().collect();
                         UnsyncedChange::Write(at as u64, sector).apply(&mut image);
                     }
                 }
@@ -436,14 +438,16 @@ mod tests {
     fn a_power_cut_keeps_any_subset_of_the_sectors_and_old_bytes_in_the_others() {
         let disk = MemoryDisk::new();
         let path = Path::new("/f");
-        disk.replace(path, vec![1; 3 * SECTOR]);
-        disk.open(path, Open::Existing).unwrap().write_at(0, &[2; 3 * SECTOR]).unwrap();
+        disk.replace(path, vec![1; 3 * SECTOR_BYTES]);
+        disk.open(path, Open::Existing).unwrap().write_at(0, &[2; 3 * SECTOR_BYTES]).unwrap();
         let sectors = |seed| -> Vec<u8> {
             let image = disk.crash(Keep::Sectors(seed)).content(path).unwrap();
             assert!(
-                image.chunks(SECTOR).all(|sector| sector == [1; SECTOR] || sector == [2; SECTOR])
+                image
+                    .chunks(SECTOR_BYTES)
+                    .all(|sector| sector == [1; SECTOR_BYTES] || sector == [2; SECTOR_BYTES])
             );
-            image.into_iter().step_by(SECTOR).collect()
+            image.into_iter().step_by(SECTOR_BYTES).collect()
         };
         assert_eq!((0..100).map(sectors).collect::<BTreeSet<_>>().len(), 8);
         assert_eq!(sectors(5), sectors(5));

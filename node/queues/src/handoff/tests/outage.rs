@@ -28,7 +28,7 @@ fn size(handoff: &Handoff) -> Size {
     let state = queue.state();
     Size {
         segments: state.segments.len(),
-        handed_out: state.in_flight.len() + state.returned.len(),
+        handed_out: state.in_flight.len() + state.handed_back.len(),
         lost: state.lost.len(),
         books: state.accounts.snapshot().len(),
     }

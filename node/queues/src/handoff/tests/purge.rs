@@ -105,7 +105,7 @@ fn a_queue_that_is_taking_a_hint_gives_no_room_back_to_others() {
         disk: Arc::new(MemoryDisk::new()),
         shared: Arc::clone(&shared),
         tails: BTreeMap::new(),
-        broken: BTreeSet::new(),
+        unopened_queues: BTreeSet::new(),
         losses: Losses::default(),
     };
     log.recover().unwrap();

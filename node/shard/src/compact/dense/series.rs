@@ -33,10 +33,10 @@ pub(super) struct DraftSeries<'a> {
     packer: Option<KeyPacker>,
     /// The series that were added since the sorters were last given entries. The next field is the
     /// memory that their postings will take.
-    recent: Vec<(SeriesId, Vec<u8>)>,
+    unsorted_series: Vec<(SeriesId, Vec<u8>)>,
     bytes: usize,
     /// The value of `bytes` at which the recent series go to the sorters.
-    memory: usize,
+    spill_threshold_bytes: usize,
     postings: ExternalSorter,
     hashes: ExternalSorter,
 }
@@ -48,7 +48,16 @@ impl<'a> DraftSeries<'a> {
             ["postings", "hashes"].map(|name| ExternalSorter::new(job.shard.path.join(name)));
         let tables = TableAppender::new(job);
         let packer = is_format_2.then(KeyPacker::default);
-        Self { tables, count: 0, packer, recent: Vec::new(), bytes: 0, memory, postings, hashes }
+        Self {
+            tables,
+            count: 0,
+            packer,
+            unsorted_series: Vec::new(),
+            bytes: 0,
+            spill_threshold_bytes: memory,
+            postings,
+            hashes,
+        }
     }
 
     /// The id of the next series.
@@ -67,9 +76,9 @@ impl<'a> DraftSeries<'a> {
             self.tables.add(TableId::Ids, self.count.to_be_bytes().to_vec(), key.to_vec())?;
             self.tables.add(TableId::Keys, ordered, value.to_vec())?;
         }
-        self.recent.push((self.count, key.to_vec()));
+        self.unsorted_series.push((self.count, key.to_vec()));
         self.bytes += new_series_bytes(key);
-        if self.bytes >= self.memory {
+        if self.bytes >= self.spill_threshold_bytes {
             let (postings, hashes) = self.end_stretch();
             self.postings.add(postings.entries())?;
             self.hashes.add(hashes)?;
@@ -86,7 +95,7 @@ impl<'a> DraftSeries<'a> {
     /// Takes the recent series, and returns their postings and their entries for the table of
     /// hashes.
     fn end_stretch(&mut self) -> (NewPostings, impl Iterator<Item = SortEntry> + use<>) {
-        let recent = std::mem::take(&mut self.recent);
+        let recent = std::mem::take(&mut self.unsorted_series);
         self.bytes = 0;
         let mut hashes: Vec<_> = recent.iter().map(|(id, key)| (series_hash(key), *id)).collect();
         hashes.sort_unstable();
@@ -103,7 +112,9 @@ impl<'a> DraftSeries<'a> {
     pub(super) fn finish(mut self) -> Result<(TableAppender<'a>, SeriesId), ShardError> {
         self.write_pages(true)?;
         let (last_postings, last_hashes) = self.end_stretch();
-        let Self { mut tables, count, packer, memory, postings, hashes, .. } = self;
+        let Self {
+            mut tables, count, packer, spill_threshold_bytes: memory, postings, hashes, ..
+        } = self;
 
         // Series with the same hash are told apart by an ordinal, counted from 0. `next` has the
         // previous hash and its next ordinal.

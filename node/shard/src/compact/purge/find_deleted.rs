@@ -52,7 +52,7 @@ pub(super) struct AffectedSeries {
     /// The remaining rows of the series in each group of the block.
     pub(super) rest: Vec<Rows>,
     /// The number of covered values.
-    covered: usize,
+    covered_values: usize,
 }
 
 /// A block that has deleted values: its decoded rows, as one group or as bundles, and the affected
@@ -71,7 +71,8 @@ impl AffectedBlock {
 
     /// Estimates how many of the block's `bytes` its covered values take. The result is at least 1.
     fn covered_bytes(&self, bytes: usize) -> u64 {
-        let covered: usize = self.affected_series.iter().map(|affected| affected.covered).sum();
+        let covered: usize =
+            self.affected_series.iter().map(|affected| affected.covered_values).sum();
         let all: usize = self.groups.iter().map(|group| values(&group.columns)).sum();
         (bytes as u64 * covered as u64).div_ceil(all.max(1) as u64)
     }
@@ -215,7 +216,7 @@ impl<'a> DeletionFilter<'a> {
                 self.deletions.apply(&key, rows);
                 covered += before - values(&rows.columns);
             }
-            (covered > 0).then_some(AffectedSeries { series, key, rest, covered })
+            (covered > 0).then_some(AffectedSeries { series, key, rest, covered_values: covered })
         });
         let affected_series: Vec<AffectedSeries> = affected_series.collect();
         Ok((!affected_series.is_empty()).then_some(AffectedBlock { groups, affected_series }))

@@ -12,9 +12,9 @@ use crate::{Config, ScanFilter, ShardStore, fault::Step, healing, tests::support
 fn pool(store: &ShardStore, idle: u32) -> CompactionPool {
     CompactionPool {
         store: Arc::clone(&store.inner),
-        merges: 1,
-        compactions: 1,
-        idle,
+        max_merges: 1,
+        max_compactions: 1,
+        idle_after_ticks: idle,
         schedule: Mutex::default(),
     }
 }
@@ -24,7 +24,7 @@ fn merges_continue_beside_a_dense_pass() {
     let dir = scratch();
     let store = open(tiny(), dir.path());
     let mut journal = Journal::default();
-    let pool = CompactionPool { compactions: 2, ..pool(&store, 0) };
+    let pool = CompactionPool { max_compactions: 2, ..pool(&store, 0) };
     let mut write = |shard| {
         journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1)]));
         fold(&store, shard).unwrap();
@@ -117,7 +117,7 @@ fn shards_that_are_quiet_wait_for_their_dense_passes_however_long_others_take() 
     let end_pass = || {
         let mut schedule = pool.schedule.locked();
         schedule.merging.clear();
-        schedule.dense = 0;
+        schedule.running_rewrites = 0;
     };
 
     for shard in [1, 3].map(ShardId) {

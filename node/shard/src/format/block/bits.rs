@@ -12,7 +12,7 @@ use quorate_protocol::batch::{
 use super::InvalidBlock;
 
 /// Every bit is set.
-const ALL: u8 = 0;
+const ALL_SET: u8 = 0;
 /// The bits follow.
 const BITMAP: u8 = 1;
 /// The lengths of runs of equal bits follow.
@@ -21,7 +21,7 @@ const RUNS: u8 = 2;
 /// Appends the bits in the shortest form.
 pub(super) fn encode(out: &mut Vec<u8>, bits: &Presence) {
     let Some(words) = bits.words() else {
-        out.push(ALL);
+        out.push(ALL_SET);
         return;
     };
 
@@ -30,7 +30,7 @@ pub(super) fn encode(out: &mut Vec<u8>, bits: &Presence) {
 
     // Each run takes at least one byte, so runs can win only if there are few. The lengths
     // alternate between clear and set bits, and begin with clear ones.
-    if flips(words) < bitmap {
+    if count_bit_flips(words) < bitmap {
         out.push(RUNS);
         let mut lengths = Vec::new();
         let mut end = 0;
@@ -59,7 +59,7 @@ pub(super) fn encode(out: &mut Vec<u8>, bits: &Presence) {
 }
 
 /// Counts the bits that differ from the previous bit.
-fn flips(words: &[u64]) -> usize {
+fn count_bit_flips(words: &[u64]) -> usize {
     let mut carry = 0;
     let mut flips = 0;
     for word in words {
@@ -72,7 +72,7 @@ fn flips(words: &[u64]) -> usize {
 /// Reads `len` bits.
 pub(super) fn decode(reader: &mut Reader<'_>, len: usize) -> Result<Presence, InvalidBlock> {
     match reader.u8()? {
-        ALL => Ok(Presence::all(len)),
+        ALL_SET => Ok(Presence::all(len)),
         BITMAP => {
             let words = reader.take(len.div_ceil(8))?.chunks(8).map(|chunk| {
                 let mut word = [0; 8];

@@ -19,12 +19,12 @@ use quorate_protocol::batch::codec::{Reader, zigzag};
 use super::{InvalidBlock, excerpt::ListExcerpt};
 
 /// The compression level. Higher levels are slower and save less than one percent.
-const LEVEL: usize = 6;
+const COMPRESSION_LEVEL: usize = 6;
 /// The highest order of delta encoding.
 const MAX_ORDER: usize = 2;
 /// The modes that the decoder accepts, by the number at the start of a chunk: plain, multiples of a
 /// float, and floats with few bits.
-const MODES: [u8; 3] = [0, 2, 3];
+const ACCEPTED_MODES: [u8; 3] = [0, 2, 3];
 
 /// For each order of delta encoding, whether to try it.
 pub(super) type DeltaOrders = [bool; MAX_ORDER + 1];
@@ -101,7 +101,7 @@ pub(super) fn encode<T: Number>(
 fn chunk<T: Number>(numbers: &[T], mode: ModeSpec, order: usize) -> Result<Vec<u8>, PcoError> {
     let delta = if order == 0 { DeltaSpec::NoOp } else { DeltaSpec::TryConsecutive(order) };
     let config = ChunkConfig::default()
-        .with_compression_level(LEVEL)
+        .with_compression_level(COMPRESSION_LEVEL)
         .with_mode_spec(mode)
         .with_delta_spec(delta)
         .with_paging_spec(pco::PagingSpec::Exact(vec![numbers.len()]));
@@ -120,15 +120,16 @@ pub(super) fn decode<T: Number + Default>(
 ) -> Result<Vec<T>, InvalidBlock> {
     let count = excerpt.count;
     let needed = excerpt.needed();
-    const DAMAGED: InvalidBlock = InvalidBlock::Invalid("a chunk of dense numbers is damaged");
+    const DAMAGED_CHUNK: InvalidBlock =
+        InvalidBlock::Invalid("a chunk of dense numbers is damaged");
     let bytes = reader.rest();
-    let (file, rest) = FileDecompressor::new(bytes).map_err(|_| DAMAGED)?;
+    let (file, rest) = FileDecompressor::new(bytes).map_err(|_| DAMAGED_CHUNK)?;
 
     // Check the mode before pco allocates a dictionary for it.
-    if !rest.first().is_some_and(|first| MODES.contains(&(first & 0xf))) {
+    if !rest.first().is_some_and(|first| ACCEPTED_MODES.contains(&(first & 0xf))) {
         return Err(InvalidBlock::Invalid("a mode of dense numbers is unknown"));
     }
-    let (mut chunk, rest) = file.chunk_decompressor::<T, _>(rest).map_err(|_| DAMAGED)?;
+    let (mut chunk, rest) = file.chunk_decompressor::<T, _>(rest).map_err(|_| DAMAGED_CHUNK)?;
     if !matches!(
         chunk.meta().delta_encoding,
         DeltaEncoding::NoOp | DeltaEncoding::Consecutive { .. }
@@ -136,11 +137,11 @@ pub(super) fn decode<T: Number + Default>(
         return Err(InvalidBlock::Invalid("a form of differences is unknown"));
     }
 
-    let mut page = chunk.page_decompressor(rest, count).map_err(|_| DAMAGED)?;
+    let mut page = chunk.page_decompressor(rest, count).map_err(|_| DAMAGED_CHUNK)?;
     let mut numbers = vec![T::default(); needed];
-    let progress = page.read(&mut numbers).map_err(|_| DAMAGED)?;
+    let progress = page.read(&mut numbers).map_err(|_| DAMAGED_CHUNK)?;
     if progress.finished != (needed == count) || progress.n_processed != needed {
-        return Err(DAMAGED);
+        return Err(DAMAGED_CHUNK);
     }
 
     let left = page.into_src().len();

@@ -7,8 +7,8 @@
 use quorate_protocol::batch::codec::{packed, put_bytes, put_varint};
 
 use super::{
-    BUNDLES, EncodingDensity, RowGroup, SharedLists, TIMES_IN_LIST, VERSIONS_IN_LIST, VersionIndex,
-    columns, seal, statistics::ColumnStatistics, timestamps, versions,
+    BUNDLES_FLAG, EncodingDensity, RowGroup, SharedLists, TIMES_IN_LIST, VERSIONS_IN_LIST,
+    VersionIndex, columns, seal, statistics::ColumnStatistics, timestamps, versions,
 };
 
 /// A bundle with fewer rows has no statistics, which would be larger than its values.
@@ -60,7 +60,7 @@ pub(crate) fn encode(
         // Several groups are bundles. The block has a single span, and then a body for each bundle.
         let series = groups.iter().flat_map(|group| &group.spans).take(1);
         put_spans(out, series.map(|span| (span.series, rows)), &mut scratch.integers);
-        out.push(BUNDLES);
+        out.push(BUNDLES_FLAG);
         for group in groups {
             put_varint(out, group.times.len() as u64);
             let range = (group.times.len() >= MIN_ROWS_FOR_STATISTICS).then_some((first, last));

@@ -102,7 +102,7 @@ pub(crate) struct SharedLists(Mutex<SeenSections>);
 struct SeenSections {
     /// The sections that were seen, by the hash of their numbers. A section that has a shared list
     /// has its slot and its flags here.
-    seen: HashMap<u128, Option<(u32, u8)>>,
+    sections_by_hash: HashMap<u128, Option<(u32, u8)>>,
     /// The number of lists so far, which is the slot of the next one.
     count: u32,
     /// The entries that the writer has not taken yet.
@@ -126,7 +126,7 @@ impl SharedLists {
         encode: impl FnOnce(&mut Vec<u8>) -> u8,
     ) -> u8 {
         let hash = xxh3_128(numbers.collect::<Vec<_>>().as_flattened()) ^ u128::from(in_list);
-        let listed = self.0.locked().seen.get(&hash).copied().flatten();
+        let listed = self.0.locked().sections_by_hash.get(&hash).copied().flatten();
 
         let start = out.len();
         let (slot, flags) = match listed {
@@ -139,7 +139,10 @@ impl SharedLists {
                     MAX_UNSHARED_BYTES
                 };
                 let is_long = out.len() - start > short;
-                match is_long.then(|| self.0.locked().note(hash, &out[start..], flags)).flatten() {
+                match is_long
+                    .then(|| self.0.locked().remember_section(hash, &out[start..], flags))
+                    .flatten()
+                {
                     Some(listed) => listed,
                     None => return flags,
                 }
@@ -154,14 +157,15 @@ impl SharedLists {
 
 impl SeenSections {
     /// Remembers a section, and gives it a list if it was seen before.
-    fn note(&mut self, hash: u128, section: &[u8], flags: u8) -> Option<(u32, u8)> {
-        let Some(listed) = self.seen.get_mut(&hash) else {
-            if self.seen.len() >= MAX_REMEMBERED_SECTIONS {
+    fn remember_section(&mut self, hash: u128, section: &[u8], flags: u8) -> Option<(u32, u8)> {
+        let Some(listed) = self.sections_by_hash.get_mut(&hash) else {
+            if self.sections_by_hash.len() >= MAX_REMEMBERED_SECTIONS {
                 // Forget only about a quarter. Forgetting everything would find no repeats at all
                 // if there are slightly more lists than fit.
-                self.seen.retain(|known, _| !(known ^ hash).count_ones().is_multiple_of(4));
+                self.sections_by_hash
+                    .retain(|known, _| !(known ^ hash).count_ones().is_multiple_of(4));
             }
-            self.seen.insert(hash, None);
+            self.sections_by_hash.insert(hash, None);
             return None;
         };
         if listed.is_none() {

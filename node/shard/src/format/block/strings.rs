@@ -23,7 +23,7 @@ const PLAIN: u8 = 0;
 /// The number, lengths and bytes of the distinct strings, then an index for each value.
 const DICTIONARY: u8 = 1;
 /// Added to either of them if the bytes are compressed.
-const COMPRESSED: u8 = 2;
+const COMPRESSED_FLAG: u8 = 2;
 
 /// Fewer bytes than this are not compressed.
 const MIN_COMPRESSED_BYTES: usize = 64;
@@ -72,7 +72,7 @@ fn dictionary(values: &[Bytes]) -> Option<(Vec<&Bytes>, Vec<i64>)> {
     Some((distinct, indices))
 }
 
-/// Appends lengths and bytes, and returns [`COMPRESSED`] or 0.
+/// Appends lengths and bytes, and returns [`COMPRESSED_FLAG`] or 0.
 fn put<B: AsRef<[u8]>>(out: &mut Vec<u8>, values: &[B], options: EncodeOptions<'_>) -> u8 {
     let lengths: Vec<i64> = values.iter().map(|value| value.as_ref().len() as i64).collect();
     integers::encode(out, &lengths, options.density);
@@ -91,14 +91,14 @@ fn put<B: AsRef<[u8]>>(out: &mut Vec<u8>, values: &[B], options: EncodeOptions<'
     }
     out.truncate(start);
     out.append(&mut shorter);
-    COMPRESSED
+    COMPRESSED_FLAG
 }
 
 /// Reads `count` strings.
 pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Bytes>, InvalidBlock> {
     let encoding = reader.u8()?;
-    let is_compressed = encoding & COMPRESSED != 0;
-    match encoding & !COMPRESSED {
+    let is_compressed = encoding & COMPRESSED_FLAG != 0;
+    match encoding & !COMPRESSED_FLAG {
         PLAIN => take(reader, count, is_compressed),
         DICTIONARY => {
             let distinct = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);

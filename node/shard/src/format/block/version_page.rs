@@ -120,18 +120,18 @@ pub(super) fn resolve(
     shared: SharedRunParts<'_>,
     positions: Vec<i64>,
 ) -> Result<Vec<Version>, InvalidBlock> {
-    const ABSENT: InvalidBlock = InvalidBlock::Invalid("a version is not in the table");
+    const VERSION_NOT_FOUND: InvalidBlock = InvalidBlock::Invalid("a version is not in the table");
     // The series in one block come back to the same few pages, so a direct-mapped cache keeps them.
     let mut recent: [Option<(usize, VersionPage<'_>)>; 64] = [const { None }; 64];
     let version = |position: i64| {
-        let position = usize::try_from(position).map_err(|_| ABSENT)?;
+        let position = usize::try_from(position).map_err(|_| VERSION_NOT_FOUND)?;
         let number = position / VERSIONS;
         let at = position % VERSIONS;
         let version = match &mut recent[number % 64] {
             Some((known, page)) if *known == number => page.get(at),
             other => other.insert((number, VersionPage::of(shared, number)?)).1.get(at),
         };
-        version.ok_or(ABSENT)
+        version.ok_or(VERSION_NOT_FOUND)
     };
     positions.into_iter().map(version).collect()
 }

@@ -24,9 +24,9 @@ use quorate_protocol::{
 };
 
 use super::{
-    BUNDLES, InvalidBlock, LastTimes, MAX_CELLS, MAX_ROWS, OWN_VERSIONS, PAGED_VERSIONS, RowGroup,
-    SeriesSpan, SharedRunParts, TABLE_VERSIONS, TIMES_IN_LIST, VERSIONS_IN_LIST, VERSIONS_MASK,
-    bits, columns,
+    BUNDLES_FLAG, InvalidBlock, LastTimes, MAX_CELLS, MAX_ROWS, OWN_VERSIONS, PAGED_VERSIONS,
+    RowGroup, SeriesSpan, SharedRunParts, TABLE_VERSIONS, TIMES_IN_LIST, VERSIONS_IN_LIST,
+    VERSIONS_MASK, bits, columns,
     excerpt::{ListExcerpt, WantedRows},
     limits::may_be_one_point,
     shared,
@@ -105,7 +105,7 @@ impl<'a> BlockView<'a> {
             layouts: Vec::new(),
         };
 
-        if format == 2 && view.spans.len() == 1 && reader.rest().first() == Some(&BUNDLES) {
+        if format == 2 && view.spans.len() == 1 && reader.rest().first() == Some(&BUNDLES_FLAG) {
             reader.u8()?;
             let mut left = rows;
             while left > 0 {

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use heed::{MdbError, RoTxn};
 use quorate_protocol::point::key::{measurement_of, tags_of, unescaped_tag};
 
-use super::{CUT, IndexedName, chunk, put_name, take_name};
+use super::{IndexedName, TRUNCATED_NAME_END, chunk, put_name, take_name};
 use crate::{
     format::{
         packed::AllEntries,
@@ -33,7 +33,7 @@ pub(crate) struct PostingChunk<'a> {
     /// The first id, from the chunk's key.
     first: SeriesId,
     /// The other ids, still encoded.
-    rest: &'a [u8],
+    encoded_other_ids: &'a [u8],
     /// Whether the chunk comes from a packed page, whose checksum was verified.
     is_from_page: bool,
 }
@@ -41,7 +41,7 @@ pub(crate) struct PostingChunk<'a> {
 impl PostingChunk<'_> {
     /// The series in the chunk.
     pub(crate) fn ids(&self) -> heed::Result<Vec<SeriesId>> {
-        Ok(chunk::decode(self.first, self.rest).ok_or(MdbError::Corrupted)?)
+        Ok(chunk::decode(self.first, self.encoded_other_ids).ok_or(MdbError::Corrupted)?)
     }
 
     /// Confirms the names of the chunk: fails unless the key of its first series has them. Returns
@@ -95,7 +95,7 @@ pub(crate) enum BrowseStep {
 /// A pass over the index.
 pub(crate) struct IndexBrowser {
     /// The prefix of all keys to visit, or `None` for the whole index.
-    within: Option<Vec<u8>>,
+    key_prefix: Option<Vec<u8>>,
     /// The first key that was not visited yet.
     from: Vec<u8>,
 }
@@ -111,7 +111,7 @@ impl IndexBrowser {
         });
         // LMDB does not accept an empty key.
         let from = within.as_deref().unwrap_or(&[0]).max(least).to_vec();
-        Self { within, from }
+        Self { key_prefix: within, from }
     }
 
     /// Visits some more chunks, or fewer if `should_pause` says so, and returns whether the pass is
@@ -130,7 +130,7 @@ impl IndexBrowser {
             let mut entries = AllEntries::new(txn, index, Bound::Included(&self.from))?;
             while let Some(entry) = entries.next() {
                 let (key, rest) = &entry?;
-                if self.within.as_ref().is_some_and(|prefix| !key.starts_with(prefix)) {
+                if self.key_prefix.as_ref().is_some_and(|prefix| !key.starts_with(prefix)) {
                     break;
                 }
 
@@ -150,16 +150,27 @@ impl IndexBrowser {
                 let first = SeriesId::from_be_bytes(*first);
                 let before = |rest: &[u8], cut: usize| &list[..list.len() - rest.len() - cut];
                 let is_from_page = entries.is_from_page();
-                let chunk = PostingChunk { measurement, tag, value, first, rest, is_from_page };
+                let chunk = PostingChunk {
+                    measurement,
+                    tag,
+                    value,
+                    first,
+                    encoded_other_ids: rest,
+                    is_from_page,
+                };
 
-                // To skip all lists of a name, replace its end mark with `CUT`, which is the next
+                // To skip all lists of a name, replace its end mark with `TRUNCATED_NAME_END`, which is the next
                 // mark in sort order.
                 self.from = match visit(&chunk)? {
                     BrowseStep::Chunk => continue,
                     BrowseStep::End => return Ok(true),
                     BrowseStep::Value(value) => [before(values, 0), &value[..]].concat(),
-                    BrowseStep::Tag => [before(values, CUT.len()), &CUT[..]].concat(),
-                    BrowseStep::Measurement => [before(tags, CUT.len()), &CUT[..]].concat(),
+                    BrowseStep::Tag => {
+                        [before(values, TRUNCATED_NAME_END.len()), &TRUNCATED_NAME_END[..]].concat()
+                    }
+                    BrowseStep::Measurement => {
+                        [before(tags, TRUNCATED_NAME_END.len()), &TRUNCATED_NAME_END[..]].concat()
+                    }
                 };
                 continue 'seek;
             }

@@ -73,7 +73,7 @@ struct PostingCollector<'a> {
     /// The measurement of the previous series.
     measurement: &'a [u8],
     /// The tags of the previous series in the order of its key, with their indices in `tags`.
-    recent: Vec<(&'a [u8], u32)>,
+    previous_tags: Vec<(&'a [u8], u32)>,
 }
 
 /// The posting lists of one tag of one measurement, while they are collected.
@@ -92,19 +92,19 @@ impl<'a> PostingCollector<'a> {
         let measurement = measurement_of(key);
         if measurement != self.measurement {
             self.measurement = measurement;
-            self.recent.clear();
+            self.previous_tags.clear();
         }
 
         // Every series also gets the empty tag with the empty value, which lists the whole
         // measurement.
         let all = (&b""[..], &b""[..]);
         for (at, (tag, value)) in std::iter::once(all).chain(tags_of(key)).enumerate() {
-            let number = match self.recent.get(at) {
+            let number = match self.previous_tags.get(at) {
                 Some((known, number)) if *known == tag => *number,
                 _ => {
                     let number = self.number(tag);
-                    self.recent.truncate(at);
-                    self.recent.push((tag, number));
+                    self.previous_tags.truncate(at);
+                    self.previous_tags.push((tag, number));
                     number
                 }
             };
@@ -209,7 +209,7 @@ impl NewPostings {
 
     /// The end of the range of lists that starts at `from` and fits into a transaction of about
     /// `max` bytes.
-    pub(crate) fn fitting(&self, from: usize, max: usize) -> usize {
+    pub(crate) fn fitting_range_end(&self, from: usize, max: usize) -> usize {
         let mut end = from;
         let mut bytes = 0;
         for list in self.lists.get(from..).unwrap_or_default() {

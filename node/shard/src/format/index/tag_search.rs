@@ -28,7 +28,7 @@ const MAX_CONCURRENT_CONDITIONS: usize = 8;
 pub(crate) struct TagSearch {
     root: ConditionNode,
     /// The key prefix of the list of all series of the measurement.
-    all: Vec<u8>,
+    all_series_prefix: Vec<u8>,
 }
 
 impl TagSearch {
@@ -36,7 +36,10 @@ impl TagSearch {
     /// keys of the escaped `measurement`.
     pub(crate) fn new(measurement: &[u8], condition: &Matcher) -> Option<Self> {
         let all = value_prefix(&tag_prefix(measurement, b""), b"");
-        Some(Self { root: ConditionNode::new(measurement, condition, true)?, all })
+        Some(Self {
+            root: ConditionNode::new(measurement, condition, true)?,
+            all_series_prefix: all,
+        })
     }
 
     /// Visits some more chunks. Returns the selected ids when it is done.
@@ -52,7 +55,11 @@ impl TagSearch {
             }
 
             // The result is "all series except these", so intersect it with the whole measurement.
-            let all = ConditionNode::Lists(PostingUnion::of(vec![self.all.clone()], None, false));
+            let all = ConditionNode::Lists(PostingUnion::of(
+                vec![self.all_series_prefix.clone()],
+                None,
+                false,
+            ));
             self.root =
                 ConditionNode::Group(BooleanGroup { found, ..BooleanGroup::new(true, vec![all]) });
         }
@@ -141,7 +148,7 @@ struct BooleanGroup {
     /// Whether this is a conjunction.
     is_all: bool,
     /// The unfinished conditions, with the next one first.
-    left: VecDeque<ConditionNode>,
+    unfinished_conditions: VecDeque<ConditionNode>,
     /// The result of the finished conditions.
     found: SeriesSet,
     /// How many more chunks are worth a visit. Checking the key of a selected series costs about as
@@ -154,7 +161,7 @@ impl BooleanGroup {
     fn new(is_all: bool, nodes: Vec<ConditionNode>) -> Self {
         // A conjunction starts with all series, and a disjunction with none.
         let found = SeriesSet { ids: IdSet::default(), is_complement: is_all };
-        Self { is_all, left: nodes.into(), found, visit_budget: usize::MAX }
+        Self { is_all, unfinished_conditions: nodes.into(), found, visit_budget: usize::MAX }
     }
 
     fn advance(
@@ -164,7 +171,7 @@ impl BooleanGroup {
         visits: &mut usize,
     ) -> heed::Result<Option<SeriesSet>> {
         while self.visit_budget > 0
-            && let Some(mut node) = self.left.pop_front()
+            && let Some(mut node) = self.unfinished_conditions.pop_front()
         {
             let turn = if self.is_all { CHUNKS_PER_TURN.min(*visits) } else { *visits };
             let mut unspent = turn;
@@ -173,10 +180,11 @@ impl BooleanGroup {
             self.visit_budget = self.visit_budget.saturating_sub(turn - unspent);
             match found {
                 Some(found) => self.add(found),
-                None if self.is_all => {
-                    self.left.insert(self.left.len().min(MAX_CONCURRENT_CONDITIONS - 1), node)
-                }
-                None => self.left.push_front(node),
+                None if self.is_all => self.unfinished_conditions.insert(
+                    self.unfinished_conditions.len().min(MAX_CONCURRENT_CONDITIONS - 1),
+                    node,
+                ),
+                None => self.unfinished_conditions.push_front(node),
             }
             if *visits == 0 {
                 return Ok(None);
@@ -202,7 +210,7 @@ struct PostingUnion {
     /// value to join the union.
     test: Option<(Matcher, bool)>,
     /// The last key that was visited under the next prefix.
-    after: Option<Vec<u8>>,
+    last_visited_key: Option<Vec<u8>>,
     found: SeriesSet,
 }
 
@@ -238,7 +246,7 @@ impl PostingUnion {
         Self {
             prefixes,
             test,
-            after: None,
+            last_visited_key: None,
             found: SeriesSet { ids: IdSet::default(), is_complement },
         }
     }
@@ -254,7 +262,7 @@ impl PostingUnion {
                 return Ok(None);
             }
 
-            let from = self.after.take();
+            let from = self.last_visited_key.take();
             let from = Bound::Excluded(&from.as_ref().unwrap_or(prefix)[..]);
             for entry in AllEntries::new(txn, index, from)? {
                 let (key, value) = entry?;
@@ -271,7 +279,7 @@ impl PostingUnion {
 
                 *visits -= 1;
                 if *visits == 0 {
-                    self.after = Some(key.to_vec());
+                    self.last_visited_key = Some(key.to_vec());
                     return Ok(None);
                 }
             }

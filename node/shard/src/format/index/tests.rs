@@ -17,7 +17,7 @@ fn add(env: &Environment<1>, series: &[(SeriesId, Vec<u8>)], max: usize) {
     let postings = NewPostings::of(series.iter().map(|(id, key)| (*id, &key[..])));
     let mut from = 0;
     while from < postings.len() {
-        let to = postings.fitting(from, max);
+        let to = postings.fitting_range_end(from, max);
         env.write(|txn, [index]| postings.put(txn, index, from..to)).unwrap();
         from = to;
     }

@@ -28,10 +28,10 @@ use crate::{
 /// limit of 511 bytes.
 const ORDERED_MAX: usize = 480;
 /// Ends an encoded key that was not truncated. It sorts before any continuation of a longer key,
-/// because a zero byte within a key is followed by [`ZERO`].
-const END: [u8; 2] = [0, 1];
-/// Follows each zero byte of a key, to tell it apart from `END`.
-const ZERO: u8 = 0xff;
+/// because a zero byte within a key is followed by [`ZERO_ESCAPE`].
+const KEY_END: [u8; 2] = [0, 1];
+/// Follows each zero byte of a key, to tell it apart from `KEY_END`.
+const ZERO_ESCAPE: u8 = 0xff;
 /// A short entry has this many bytes more than it needs, so that it seldom has to be extended for a
 /// later key.
 const MARGIN_BYTES: usize = 8;
@@ -155,18 +155,18 @@ pub(super) fn page_key(key: &[u8], id: &[u8]) -> Vec<u8> {
 
 /// The order-preserving encoding of a key, and whether it was truncated.
 fn ordered(key: &[u8]) -> (Vec<u8>, bool) {
-    let mut out = Vec::with_capacity(key.len() + END.len() + 8);
+    let mut out = Vec::with_capacity(key.len() + KEY_END.len() + 8);
     for &byte in key {
         out.push(byte);
         if byte == 0 {
-            out.push(ZERO);
+            out.push(ZERO_ESCAPE);
         }
-        if out.len() > ORDERED_MAX - END.len() {
+        if out.len() > ORDERED_MAX - KEY_END.len() {
             out.truncate(ORDERED_MAX);
             return (out, true);
         }
     }
-    out.extend(END);
+    out.extend(KEY_END);
     (out, false)
 }
 
@@ -176,14 +176,14 @@ fn restore<'a>(ordered: &'a [u8], value: &'a [u8]) -> Option<Cow<'a, [u8]>> {
     if !value.is_empty() {
         return Some(value.into());
     }
-    let escaped = ordered.strip_suffix(&END)?;
+    let escaped = ordered.strip_suffix(&KEY_END)?;
     if !escaped.contains(&0) {
         return Some(escaped.into());
     }
     let mut key = Vec::with_capacity(escaped.len());
     let mut bytes = escaped.iter();
     while let Some(&byte) = bytes.next() {
-        if byte == 0 && bytes.next() != Some(&ZERO) {
+        if byte == 0 && bytes.next() != Some(&ZERO_ESCAPE) {
             return None;
         }
         key.push(byte);
@@ -216,7 +216,7 @@ impl<'txn> InOrder<'txn> {
             Bound::Included(key) | Bound::Excluded(key) => {
                 let (mut form, cut) = ordered(key);
                 if !cut {
-                    form.truncate(form.len() - END.len());
+                    form.truncate(form.len() - KEY_END.len());
                 }
                 form
             }
@@ -232,7 +232,8 @@ impl<'txn> InOrder<'txn> {
             .transpose()?;
         let ready = VecDeque::new();
         let behind = before.filter(OrderedKeyEntry::is_short);
-        let plain = PlainInOrder { txn, ids: tables.ids, entries, ready, behind, from };
+        let plain =
+            PlainInOrder { txn, ids: tables.ids, entries, ready, preceding_entry: behind, from };
 
         // The packed series are read from `ids`, beginning with the last page before the start.
         let page =
@@ -288,7 +289,7 @@ struct PlainInOrder<'txn> {
     /// encoding.
     ready: VecDeque<KeyAndId<'txn>>,
     /// The entry that comes before those of `entries`.
-    behind: Option<OrderedKeyEntry<'txn>>,
+    preceding_entry: Option<OrderedKeyEntry<'txn>>,
     from: Bound<&'txn [u8]>,
 }
 
@@ -334,7 +335,7 @@ impl<'txn> OrderedKeyEntry<'txn> {
 
 impl<'txn> PlainInOrder<'txn> {
     fn entry(&mut self) -> heed::Result<Option<OrderedKeyEntry<'txn>>> {
-        if let Some(entry) = self.behind.take() {
+        if let Some(entry) = self.preceding_entry.take() {
             return Ok(Some(entry));
         }
         self.entries
@@ -363,7 +364,7 @@ impl<'txn> PlainInOrder<'txn> {
             let mut next = Some(first);
             while let Some(entry) = next {
                 if entry.ordered != group {
-                    self.behind = Some(entry);
+                    self.preceding_entry = Some(entry);
                     break;
                 }
                 self.ready.push_back((entry.key(self.txn, &self.ids)?, entry.id));

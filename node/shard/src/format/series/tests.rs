@@ -7,7 +7,7 @@ use super::*;
 use crate::{
     lmdb::{EnvError, EnvLimits, Environment, Table},
     spec::{unhex, vectors},
-    store::handle::{NAMES, ShardEnv},
+    store::handle::{ShardEnv, TABLE_NAMES},
 };
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
@@ -36,7 +36,7 @@ proptest! {
     ) {
         let dir = tempfile::tempdir().unwrap();
         let limits = EnvLimits { map_bytes: 1 << 20, max_map_bytes: 1 << 30, readers: 8 };
-        let env = ShardEnv::new(Environment::open(dir.path(), limits, NAMES).unwrap());
+        let env = ShardEnv::new(Environment::open(dir.path(), limits, TABLE_NAMES).unwrap());
         // There are few hashes, so that keys collide.
         let hash = |key: &[u8]| key.len() as u64 % hashes;
         // The keys come in four parts, so that ids do not follow their order.
@@ -122,7 +122,7 @@ proptest! {
 fn with_keys(keys: &[&[u8]], check: impl Fn(&mut RwTxn<'_>, &ShardTables)) {
     let dir = tempfile::tempdir().unwrap();
     let limits = EnvLimits { map_bytes: 64 << 20, max_map_bytes: 1 << 30, readers: 8 };
-    let env = ShardEnv::new(Environment::open(dir.path(), limits, NAMES).unwrap());
+    let env = ShardEnv::new(Environment::open(dir.path(), limits, TABLE_NAMES).unwrap());
     let written = env.write(|txn, tables| {
         for (key, id) in keys.iter().zip(1..) {
             let new = NewSeries { hash: 0, key: Bytes::copy_from_slice(key), id };

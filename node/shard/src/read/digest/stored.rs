@@ -46,11 +46,11 @@ const BUCKET_COUNT: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DigestBuckets {
     /// No row has a higher version.
-    highest: Version,
+    highest_version: Version,
     /// The first time of the first bucket, in ns.
     origin: i64,
-    /// The length of a bucket is two to the power of `shift`, in ns.
-    shift: u8,
+    /// The length of a bucket is two to the power of `bucket_length_log2`, in ns.
+    bucket_length_log2: u8,
     sums: [Sum; BUCKET_COUNT],
 }
 
@@ -61,17 +61,22 @@ impl DigestBuckets {
         let last = state.runs.iter().map(|run| run.max_time).max().unwrap_or(0);
         let bits = u64::BITS - last.abs_diff(origin).leading_zeros();
         let shift = bits.saturating_sub(BUCKET_COUNT.ilog2()) as u8;
-        Self { highest: state.highest_version, origin, shift, sums: [Sum::default(); BUCKET_COUNT] }
+        Self {
+            highest_version: state.highest_version,
+            origin,
+            bucket_length_log2: shift,
+            sums: [Sum::default(); BUCKET_COUNT],
+        }
     }
 
     /// The index of the bucket that has `time`.
     const fn index(&self, time: i64) -> u64 {
-        time.wrapping_sub(self.origin).cast_unsigned() >> self.shift
+        time.wrapping_sub(self.origin).cast_unsigned() >> self.bucket_length_log2
     }
 
     /// The first time of the bucket with this index.
     fn start(&self, index: usize) -> i64 {
-        let start = i128::from(self.origin) + ((index as i128) << self.shift);
+        let start = i128::from(self.origin) + ((index as i128) << self.bucket_length_log2);
         i64::try_from(start).unwrap_or(i64::MAX)
     }
 
@@ -121,9 +126,9 @@ impl DigestBuckets {
     pub(crate) fn encode(&self, run: &SortedRun) -> Vec<u8> {
         let mut out = vec![0; 4];
         out.extend(identity(run));
-        out.extend(self.highest.0.to_le_bytes());
+        out.extend(self.highest_version.0.to_le_bytes());
         out.extend(self.origin.to_le_bytes());
-        out.push(self.shift);
+        out.push(self.bucket_length_log2);
         for sum in &self.sums {
             out.extend(sum.values.to_le_bytes());
             out.extend(sum.digest.to_le_bytes());
@@ -147,7 +152,12 @@ impl DigestBuckets {
             *sum =
                 Sum { values: rest.try_get_u64_le().ok()?, digest: rest.try_get_u128_le().ok()? };
         }
-        (rest.is_empty() && shift < 64).then_some(Self { highest, origin, shift, sums })
+        (rest.is_empty() && shift < 64).then_some(Self {
+            highest_version: highest,
+            origin,
+            bucket_length_log2: shift,
+            sums,
+        })
     }
 
     /// Uses the buckets that lie within `wanted` and outside of `late`, and plans to read the rest.
@@ -155,13 +165,13 @@ impl DigestBuckets {
     fn plan(&self, run: &SortedRun, wanted: Range<i64>, late: Option<Range<i64>>) -> DigestPlan {
         let rows = times(run.min_time, run.max_time);
         let is_late = |times: &Range<i64>| late.as_ref().is_some_and(|late| overlap(late, times));
-        let mut plan = DigestPlan { known: Sum::default(), unread: Vec::new() };
+        let mut plan = DigestPlan { stored_sum: Sum::default(), unread: Vec::new() };
         let mut next = wanted.start;
         for (index, sum) in self.sums.iter().enumerate() {
             let bucket = self.start(index).max(rows.start)..self.start(index + 1).min(rows.end);
             let is_wanted = wanted.start <= bucket.start && bucket.end <= wanted.end;
             if !bucket.is_empty() && is_wanted && !is_late(&bucket) {
-                plan.known = plan.known.plus(*sum);
+                plan.stored_sum = plan.stored_sum.plus(*sum);
                 plan.unread.push(next..bucket.start);
                 next = bucket.end;
             }
@@ -201,7 +211,7 @@ fn overlap(a: &Range<i64>, b: &Range<i64>) -> bool {
 #[derive(Debug)]
 pub(super) struct DigestPlan {
     /// The sum of the stored buckets that count.
-    pub(super) known: Sum,
+    pub(super) stored_sum: Sum,
     /// The times that have to be read: three ranges at most.
     pub(super) unread: Vec<Range<i64>>,
 }
@@ -213,7 +223,7 @@ impl StoreState {
             filter.slice == Slice::ALL && filter.parts == 1 && filter.buckets.every() == 0;
         let stored = if is_total { self.plan_stored(shard, filter) } else { None };
         let all = || std::iter::once(filter.from..filter.to).collect();
-        stored.unwrap_or_else(|| DigestPlan { known: Sum::default(), unread: all() })
+        stored.unwrap_or_else(|| DigestPlan { stored_sum: Sum::default(), unread: all() })
     }
 
     /// Plans a digest that uses the stored buckets, if the shard has valid ones. Returns `None` on
@@ -243,7 +253,7 @@ impl StoreState {
         let (runs, record) = found.ok()?;
         let dense = runs.iter().find(|run| run.dense)?;
         let buckets = DigestBuckets::decode(&record?, dense)?;
-        if runs.iter().any(|run| run.damaged) || filter.up_to < buckets.highest {
+        if runs.iter().any(|run| run.damaged) || filter.up_to < buckets.highest_version {
             return None;
         }
 

@@ -252,7 +252,7 @@ impl CachedUnion {
 struct NameCacheEntry {
     union: Arc<CachedUnion>,
     /// The time since the union was last used.
-    unused: Duration,
+    unused_for: Duration,
 }
 
 /// The unions that were used most recently.
@@ -326,7 +326,7 @@ impl NameCache {
         {
             bytes -= oldest.union.bytes;
         }
-        entries.push_back(NameCacheEntry { union: Arc::clone(union), unused: Duration::ZERO });
+        entries.push_back(NameCacheEntry { union: Arc::clone(union), unused_for: Duration::ZERO });
     }
 
     /// Advances the age of the entries by `time`, and frees the unions that are unused or outdated.
@@ -337,8 +337,8 @@ impl NameCache {
             entries.clear();
         }
         entries.retain_mut(|entry| {
-            entry.unused += time;
-            entry.unused < UNUSED_LIFETIME
+            entry.unused_for += time;
+            entry.unused_for < UNUSED_LIFETIME
                 && !entry.union.members.values().all(UnionMember::is_outdated)
         });
         metrics::gauge!("quorate_shard_name_cache_bytes").set(bytes_of(&entries) as f64);

@@ -28,7 +28,7 @@ use crate::{
 
 /// The bytes that get a backslash before them in a tag, ascending. All of them sort before the
 /// backslash, so escaping never moves a value forward.
-const SPECIAL: [u8; 3] = *b" ,=";
+const ESCAPED_BYTES: [u8; 3] = *b" ,=";
 /// The index keeps the order of at least this many first bytes of a value, even if it truncates the
 /// value.
 const ORDERED_BYTES: usize = 64;
@@ -155,11 +155,11 @@ fn name_and_next(
 /// The jump stops at each special byte, because the values that have it there may sort later once
 /// they are escaped.
 fn skip(value: &[u8], after: &[u8]) -> BrowseStep {
-    let is_plain = |byte: &u8| *byte != 0 && !SPECIAL.contains(byte);
+    let is_plain = |byte: &u8| *byte != 0 && !ESCAPED_BYTES.contains(byte);
     let plain = value.iter().take(ORDERED_BYTES).take_while(|byte| is_plain(byte));
     let Some(at) = plain.zip(after).position(|(byte, other)| byte != other) else {
         return BrowseStep::Chunk;
     };
-    let special = SPECIAL.into_iter().find(|special| *special > value[at]);
+    let special = ESCAPED_BYTES.into_iter().find(|special| *special > value[at]);
     BrowseStep::Value([&value[..at], &[special.unwrap_or(u8::MAX).min(after[at])]].concat())
 }

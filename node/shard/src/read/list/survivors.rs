@@ -38,7 +38,7 @@ pub(super) fn begin(access: &Access, scope: &ScanScope) -> Option<ShardScanner<S
     };
     let is_emptied =
         fresh.iter().any(|entry| entry.batch.header().part.version <= deletions.set.version())
-            || access.pending().is_some_and(|pending| pending.concerns(scope));
+            || access.pending().is_some_and(|pending| pending.may_hide_wanted_values(scope));
     is_emptied.then(|| {
         let scope = ScanScope {
             newest_first: true,

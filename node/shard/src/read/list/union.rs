@@ -102,11 +102,11 @@ impl UnionListing {
             lister,
             cursors,
             visit: None,
-            remembered,
-            wanted,
+            cached_union: remembered,
+            listed_shards: wanted,
             waiting: UndeliveredNames::default(),
             lease: memory.lease(),
-            delivered: after,
+            delivered_through: after,
             round_bytes,
         };
         Some(Self(PagedRead::new(first.clone(), merger, page_bytes)))
@@ -169,14 +169,14 @@ struct NameMerger {
     cursors: Vec<ShardNameCursor>,
     visit: Option<ShardVisit>,
     /// The cached names, which this list extends with the rounds that it reads.
-    remembered: Arc<CachedUnion>,
-    /// The shards of `remembered` that belong to this list.
-    wanted: ShardBitmap,
+    cached_union: Arc<CachedUnion>,
+    /// The shards of `cached_union` that belong to this list.
+    listed_shards: ShardBitmap,
     waiting: UndeliveredNames,
     /// The memory of `waiting`.
     lease: Lease,
     /// All names up to this one were delivered. No frontier is less.
-    delivered: Bytes,
+    delivered_through: Bytes,
     /// The size of the largest round.
     round_bytes: usize,
 }
@@ -187,7 +187,7 @@ impl SteppedRead for NameMerger {
     fn step(&mut self, _: &mut Access, output: &mut StepOutput<Bytes>) -> Result<bool, ShardError> {
         // No frontier is less than the delivered name, so the search for the least one can stop at
         // the first that equals it.
-        let delivered = ListingFrontier::Through(self.delivered.clone());
+        let delivered = ListingFrontier::Through(self.delivered_through.clone());
         let Some(index) = self.cursors.iter().position(|cursor| cursor.frontier == delivered)
         else {
             let least = self.cursors.iter().map(|cursor| &cursor.frontier).min();
@@ -227,11 +227,11 @@ impl NameMerger {
         } else {
             // Each round visits all fresh or surviving series, so it is as large as spare memory
             // allows.
-            let leased = self.lease.approach(self.waiting.bytes + 2 * self.round_bytes);
+            let leased = self.lease.grow_towards(self.waiting.bytes + 2 * self.round_bytes);
             leased.saturating_sub(self.waiting.bytes) / 2
         };
         cursor.round_bytes = affordable.max(share).min(self.round_bytes);
-        self.lister.names = SmallestNames::new(self.delivered.clone(), cursor.round_bytes);
+        self.lister.names = SmallestNames::new(self.delivered_through.clone(), cursor.round_bytes);
         let outline = if is_settled { cursor.access.outline()? } else { None };
         Ok(ShardVisit { cursor: index, outline })
     }
@@ -258,7 +258,7 @@ impl NameMerger {
             Some(last) if !is_last => ListingFrontier::Through(last.clone()),
             _ => ListingFrontier::End,
         };
-        Ok(Some(NameBatch { after: self.delivered.clone(), names, frontier }))
+        Ok(Some(NameBatch { after: self.delivered_through.clone(), names, frontier }))
     }
 
     /// Advances the shard's frontier. The names of the round go into the cached union if the shard
@@ -270,8 +270,8 @@ impl NameMerger {
                 && access.known_outline().is_some_and(|now| Arc::ptr_eq(before, &now))
         });
         let memory = self.store.reads();
-        match unchanged.and_then(|outline| self.remembered.record(&outline, &round, memory)) {
-            Some(slot) => self.wanted.insert(slot),
+        match unchanged.and_then(|outline| self.cached_union.record(&outline, &round, memory)) {
+            Some(slot) => self.listed_shards.insert(slot),
             None => round.names.into_iter().for_each(|name| self.waiting.insert(name)),
         }
         if round.frontier == ListingFrontier::End {
@@ -285,11 +285,11 @@ impl NameMerger {
     /// whether the list has ended.
     fn deliver(&mut self, mut frontier: ListingFrontier, output: &mut StepOutput<Bytes>) -> bool {
         let mut bytes = 0;
-        for (name, slots) in self.remembered.names_after(&self.delivered) {
+        for (name, slots) in self.cached_union.names_after(&self.delivered_through) {
             if !frontier.covers(name) {
                 break;
             }
-            if slots.intersection(self.wanted).is_some() {
+            if slots.intersection(self.listed_shards).is_some() {
                 self.waiting.insert(Bytes::copy_from_slice(name));
             }
             bytes += NAME_BYTES + name.len();
@@ -301,7 +301,7 @@ impl NameMerger {
             output.push(size_of::<Bytes>() + name.len(), Ok(name));
         }
         let ListingFrontier::Through(last) = frontier else { return true };
-        self.delivered = last;
+        self.delivered_through = last;
         false
     }
 }
@@ -310,6 +310,6 @@ impl Drop for NameMerger {
     /// Caches the rounds even if the list ends early, so that the request for its next page does
     /// not read them again.
     fn drop(&mut self) {
-        self.store.reads().names.insert(&self.remembered);
+        self.store.reads().names.insert(&self.cached_union);
     }
 }

@@ -45,7 +45,7 @@ pub(super) struct BlockUsagePass {
     /// The runs that are left to count, with the current one last.
     runs: Vec<SortedRun>,
     /// The last counted block of the current run.
-    after: Option<BlockKey>,
+    last_counted_block: Option<BlockKey>,
     /// One in this many blocks of each measurement is read.
     stride: u64,
     /// The last journal record that the runs have.
@@ -70,7 +70,8 @@ impl BlockUsagePass {
         }
         let mut visits = 0;
         while let Some(run) = self.runs.last().map(|run| run.id) {
-            let after = self.after.take().unwrap_or(BlockKey::before_blocks(run)).encode();
+            let after =
+                self.last_counted_block.take().unwrap_or(BlockKey::before_blocks(run)).encode();
             for entry in
                 at.tables.runs.range(at.txn, &(Bound::Excluded(&after[..]), Bound::Unbounded))?
             {
@@ -78,7 +79,7 @@ impl BlockUsagePass {
                 let Some(key) = BlockKey::decode(key).filter(|key| key.run == run) else { break };
                 visits += self.count(at, key.series, block, tally)?;
                 if visits >= VISITS_PER_TXN {
-                    self.after = Some(key);
+                    self.last_counted_block = Some(key);
                     return Ok(false);
                 }
             }
@@ -96,7 +97,7 @@ impl BlockUsagePass {
         let sample_bytes = SAMPLE_BLOCKS * at.shard.config.block_bytes.max(1) as u64;
         let stride = runs.iter().map(|run| run.bytes).sum::<u64>() / sample_bytes + 1;
         let rows = runs.iter().map(|run| run.rows).sum();
-        Ok(Self { runs, after: None, stride, applied, rows, is_sampled: false })
+        Ok(Self { runs, last_counted_block: None, stride, applied, rows, is_sampled: false })
     }
 
     /// Counts a block that begins with the series `first`, and returns the cost of that in visits.

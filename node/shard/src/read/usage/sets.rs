@@ -19,7 +19,7 @@ const SMALL_SET_HASHES: usize = 16;
 struct SampledSet {
     hashes: HashSet<u64>,
     /// The set keeps only hashes with at least this many leading zero bits.
-    zeros: u32,
+    min_leading_zeros: u32,
 }
 
 /// The number of a set.
@@ -59,7 +59,8 @@ impl DistinctCounters {
     pub(super) fn insert(&mut self, SetId(at): SetId, member: &[u8]) {
         let set = &mut self.sets[at];
         let hash = xxh3_64(member);
-        self.hashes += usize::from(hash.leading_zeros() >= set.zeros && set.hashes.insert(hash));
+        self.hashes +=
+            usize::from(hash.leading_zeros() >= set.min_leading_zeros && set.hashes.insert(hash));
         let limit = self.budget + SMALL_SET_HASHES * self.sets.len();
         if self.hashes > limit {
             // Freeing a quarter at once keeps the cost of an insertion constant on average.
@@ -74,7 +75,8 @@ impl DistinctCounters {
     fn halve_largest(&mut self) {
         let largest = self.sets.iter().map(|set| set.hashes.len()).max().unwrap_or(0);
         let is_large = |set: &&mut SampledSet| set.hashes.len() > SMALL_SET_HASHES.max(largest / 2);
-        for SampledSet { hashes, zeros } in self.sets.iter_mut().filter(is_large) {
+        for SampledSet { hashes, min_leading_zeros: zeros } in self.sets.iter_mut().filter(is_large)
+        {
             *zeros += 1;
             hashes.retain(|hash| hash.leading_zeros() >= *zeros);
             hashes.shrink_to_fit();
@@ -84,7 +86,7 @@ impl DistinctCounters {
 
     /// Removes the members of a set, and returns their count and sample.
     pub(super) fn take(&mut self, SetId(at): SetId) -> Distinct {
-        let SampledSet { hashes, zeros } = std::mem::take(&mut self.sets[at]);
+        let SampledSet { hashes, min_leading_zeros: zeros } = std::mem::take(&mut self.sets[at]);
         self.hashes -= hashes.len();
         Distinct::of(hashes.into_iter().collect(), zeros)
     }

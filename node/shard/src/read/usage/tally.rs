@@ -75,11 +75,11 @@ struct MeasurementCounts {
 pub(super) struct FootprintTally {
     measurements: Vec<MeasurementCounts>,
     /// The positions in `measurements`, by escaped name.
-    names: BTreeMap<Vec<u8>, usize>,
+    positions_by_name: BTreeMap<Vec<u8>, usize>,
     sets: DistinctCounters,
     tag_bytes: usize,
     /// The memory that the tag keys may take, if that is limited.
-    allowed: Option<usize>,
+    max_tag_key_bytes: Option<usize>,
     stored_series: u64,
 }
 
@@ -92,16 +92,16 @@ impl FootprintTally {
 
     /// Limits the memory for counting to `bytes`. The tag keys get at most half of it.
     pub(super) fn allow(&mut self, bytes: usize) {
-        self.allowed = Some(MAX_TAG_BYTES.min(bytes / 2));
+        self.max_tag_key_bytes = Some(MAX_TAG_BYTES.min(bytes / 2));
         self.sets.allow(bytes - self.tag_bytes.min(bytes / 2));
     }
 
     /// The position of the measurement with this escaped name, which is added if it is new.
     fn position(&mut self, name: &[u8]) -> usize {
-        if let Some(at) = self.names.get(name) {
+        if let Some(at) = self.positions_by_name.get(name) {
             return *at;
         }
-        self.names.insert(name.to_vec(), self.measurements.len());
+        self.positions_by_name.insert(name.to_vec(), self.measurements.len());
         self.measurements.push(MeasurementCounts {
             series: self.sets.begin(),
             tags: BTreeMap::new(),
@@ -144,7 +144,7 @@ impl FootprintTally {
             let set = match tags.get(tag).copied() {
                 Some(set) => set,
                 None if tags.len() >= MAX_TAGS
-                    || self.tag_bytes >= self.allowed.unwrap_or(MAX_TAG_BYTES) =>
+                    || self.tag_bytes >= self.max_tag_key_bytes.unwrap_or(MAX_TAG_BYTES) =>
                 {
                     continue;
                 }
@@ -175,8 +175,8 @@ impl FootprintTally {
         let unread_rows = files.rows.saturating_sub(sum(|measurement| measurement.blocks.rows));
         let guessed_rows = sum(|measurement| measurement.blocks.unread_rows());
 
-        let mut measurements = Vec::with_capacity(self.names.len());
-        for (name, at) in &self.names {
+        let mut measurements = Vec::with_capacity(self.positions_by_name.len());
+        for (name, at) in &self.positions_by_name {
             let counted = &self.measurements[*at];
             let stored = on_disk(counted.blocks.bytes(), counted.index_weight, index_weight);
             let rows = scale(unread_rows, counted.blocks.unread_rows(), guessed_rows);

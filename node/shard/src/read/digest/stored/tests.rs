@@ -115,7 +115,10 @@ fn a_late_row_costs_its_bucket_and_a_merge_ends_the_record() {
     shard.write(6, &[cell(0, 300, 0, -1)]);
     for _ in ["fresh", "folded"] {
         let plan = shard.store.inner.plan_digest(SHARD, &DigestFilter::default());
-        assert_eq!((plan.known.values, plan.unread.len(), &plan.unread[0]), (624, 1, &(288..304)));
+        assert_eq!(
+            (plan.stored_sum.values, plan.unread.len(), &plan.unread[0]),
+            (624, 1, &(288..304))
+        );
         assert!(shard.reads(DigestFilter::default()) && !shard.reads(between(304, 640)));
         fold(&shard.store, SHARD).unwrap();
     }
