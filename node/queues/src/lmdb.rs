@@ -411,7 +411,7 @@ impl<const N: usize> Environment<N> {
         let mut body = Some(body);
         let mut result = None;
         self.snapshot(&mut |txn, tables| result = body.take().map(|body| body(txn, tables)))?;
-        result.unwrap_or_else(|| unreachable!("a snapshot that was taken has run its body"))
+        result.unwrap_or_else(|| unreachable!("a successful snapshot has called its closure"))
     }
 
     /// The part of [`Self::read`] that is compiled once, and not for each caller.
@@ -468,7 +468,7 @@ impl<const N: usize> Environment<N> {
             result = Some(body(txn, tables)?);
             Ok(())
         })?;
-        Ok(result.unwrap_or_else(|| unreachable!("a committed transaction has run its body")))
+        Ok(result.unwrap_or_else(|| unreachable!("a committed transaction has called its closure")))
     }
 
     /// The part of [`Self::write`] that is compiled once, and not for each caller.

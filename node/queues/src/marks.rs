@@ -351,7 +351,10 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<MarkKey, Mark
         Parsed::Blank | Parsed::Damaged | Parsed::Header(_) => return Ok((0, marks, true)),
         Parsed::Newer(format) => {
             let path = path.display();
-            let text = format!("{path} has format {format} of a later version; run that version");
+            let text = format!(
+                "{path} has format {format}, which only a newer release can read; \
+                run that release"
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
     };

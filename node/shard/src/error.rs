@@ -78,7 +78,7 @@ pub enum ShardError {
         limit: usize,
     },
     /// Merges are behind; ingests have to wait for them.
-    #[error("the compaction of shard {0} is behind; try again when it has caught up")]
+    #[error("the compaction of shard {0} is behind; retry when the backlog has cleared")]
     TooManyRuns(ShardId),
     /// The requested digest has too many buckets.
     #[error(
@@ -98,11 +98,12 @@ pub enum ShardError {
     /// A new block has failed the checks of a reader, so its run was not made live. The shard is
     /// unchanged.
     #[error(
-        "a new block was not stored, because it could not be read again ({0}); please report this bug"
+        "a newly encoded block was not stored, because decoding it failed ({0}); please report \
+         this bug"
     )]
     UnreadableBlock(String),
     /// The file of a shard has changed while it was being sent.
-    #[error("the file of shard {0} has changed during its transfer; begin again")]
+    #[error("the file of shard {0} has changed during its transfer; restart the transfer")]
     ImageChanged(ShardId),
     /// A received file is damaged, or does not belong into its shard. The shard is unchanged.
     #[error("the file for shard {shard} is refused: {why}")]
@@ -186,7 +187,7 @@ pub enum AdmitError {
         retry_after_ms: u32,
     },
     /// Folds of a shard fail or hang, so its fresh data cannot leave memory.
-    #[error("shard {shard} cannot be written to its file; 'quorate status' says why")]
+    #[error("shard {shard} cannot be flushed to disk; 'quorate status' says why")]
     Stalled {
         /// The shard that cannot be folded.
         shard: ShardId,
@@ -213,8 +214,8 @@ pub enum ScanError {
     /// A stored block is damaged, so its rows must be read from another owner. The scan can
     /// continue with the intact blocks.
     #[error(
-        "shard {shard} lost rows of {} from {from} to {to} to a damaged block; run \
-         'quorate shard verify {shard}' to see what to do",
+        "shard {shard} has a damaged block, so rows of series {} between timestamps {from} and \
+         {to} are unreadable; run 'quorate shard verify {shard}' for repair advice",
         key.escape_ascii()
     )]
     Damaged {

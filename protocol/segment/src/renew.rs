@@ -22,7 +22,7 @@ const WRITE_BYTES: usize = 1 << 20;
 pub fn renew(file: &dyn DiskFile, length: u64) -> io::Result<()> {
     match write_again(file, length) {
         Err(error) if is_full(&error) => {
-            tracing::warn!(%error, "the disk is too full to rewrite the end of a log; syncing it without the rewrite");
+            tracing::warn!(%error, "the disk is too full to rewrite the tail of a log file; syncing the file without rewriting it");
         }
         other => other?,
     }

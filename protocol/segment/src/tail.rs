@@ -147,7 +147,7 @@ impl Tail {
                 Err(error) => format!("none in {}: {error}", quarantine.directory.display()),
             };
             let cause = if self.is_short {
-                "damage has cut a synced write short"
+                "a write that was already synced is truncated by file damage"
             } else {
                 "a crash has left an unfinished write"
             };
@@ -237,7 +237,7 @@ fn read(file: &dyn DiskFile, range: Range<u64>) -> io::Result<Vec<u8>> {
 fn unless_full(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if is_full(&error) => {
-            tracing::warn!(%error, "cannot record how far a log file is synced; check the disk");
+            tracing::warn!(%error, "cannot record the synced offset of a log file; check the disk");
             Ok(())
         }
         other => other,

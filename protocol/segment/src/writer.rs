@@ -286,7 +286,7 @@ impl Writer {
         if self.proof == ProofMarkState::Written
             && let Err(error) = self.file.sync_data()
         {
-            tracing::warn!(%error, "cannot record how far a log file is synced; check the disk");
+            tracing::warn!(%error, "cannot record the synced offset of a log file; check the disk");
         }
     }
 

@@ -265,7 +265,7 @@ impl Log for HandoffLog {
                     %error,
                     target_node = %tail.queue.target,
                     help = "check the disk",
-                    "cannot sync the counters of a hint queue"
+                    "cannot sync the delivery statistics of a hint queue to disk"
                 );
             }
         }

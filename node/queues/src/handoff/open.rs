@@ -180,8 +180,8 @@ impl HandoffLog {
             tail.opened_at = tail.next_sequence;
         }
         if let Some(error) = pushed.err().or_else(|| outputs.into_iter().find_map(Result::err)) {
-            tracing::warn!(%error, target_node = %target, "cannot store the hints of an \
-                unfinished write again; they were never acknowledged, and are dropped");
+            tracing::warn!(%error, target_node = %target, "dropped the unacknowledged hints of \
+                an interrupted write, because rewriting them failed");
         }
     }
 

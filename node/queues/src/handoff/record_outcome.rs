@@ -184,7 +184,7 @@ impl HandoffLog {
             let removed = tail.remove(&*disk, &segment);
             if let Err(error) = removed {
                 // The next start finds the file again, with nothing pending in it.
-                tracing::warn!(%error, target_node = %target, number, "cannot remove a finished hint segment; the next start tries again");
+                tracing::warn!(%error, target_node = %target, number, "cannot remove a finished hint segment; will retry when the node restarts");
             }
             let mut state = tail.queue.state();
             if let Some(index) = state.index(number) {

@@ -79,7 +79,10 @@ fn out_of_service(disk: &dyn Disk, target: NodeId, directory: &Path) -> QueueVer
         Ok(found) => queue(disk, &found, LastSegmentLimit::File),
         Err(error) => unread(target, &error),
     };
-    problem(&mut report, "it could not be opened at the start; restart the node".to_owned());
+    problem(
+        &mut report,
+        "the hint queue could not be opened at startup; restart the node".to_owned(),
+    );
     report
 }
 
@@ -136,7 +139,7 @@ pub(super) fn marks(disk: &dyn Disk, directory: &Path) -> QueueVerified {
         if strange > 0 {
             problem(
                 &mut report,
-                format!("{}: {strange} repair marks of a later version", marks::FILE),
+                format!("{}: {strange} repair marks were written by a newer release", marks::FILE),
             );
         }
         Ok(())
@@ -299,7 +302,7 @@ fn quarantined(disk: &dyn Disk, queue: &HintQueue, report: &mut QueueVerified) -
         })?;
         report.aside += findings.records;
         if newer > 0 {
-            problem(report, format!("{what}: {newer} hints of a later version"));
+            problem(report, format!("{what}: {newer} hints were written by a newer release"));
         }
     }
     Ok(())

@@ -175,7 +175,7 @@ impl Audit {
             _ => None,
         };
         if entries != Some(tree.entries) || !tree.has_flags_of(kind == LeafKind::FreePages) {
-            return Err(self.damaged("a table does not match its description"));
+            return Err(self.damaged("a table's contents do not match its B-tree header"));
         }
         Ok(())
     }
@@ -278,7 +278,9 @@ impl Audit {
     fn claim(&mut self, first: usize, count: usize) -> Result<(), EnvError> {
         let end = first.saturating_add(count);
         if first < page::META_PAGES || end - 1 > self.meta.last_page {
-            return Err(self.damaged(format!("it refers to page {first}, which it does not have")));
+            return Err(self.damaged(format!(
+                "it refers to page {first}, which is outside the file's data pages"
+            )));
         }
         if end > self.in_file {
             return Err(self.cut_short());

@@ -84,8 +84,8 @@ fn warn_of_lock_files_on_disk(memory: &Path, error: &io::Error) {
         tracing::warn!(
             %error,
             help = format!("make {} a writable tmpfs", memory.display()),
-            "lock files are kept on the data disk, because {} cannot be used, so a full btrfs or \
-             ZFS can kill the node with SIGBUS",
+            "cannot use {} for LMDB lock files, so they stay on the data disk; on btrfs or ZFS, \
+             a full disk can then crash the node with SIGBUS",
             memory.display()
         );
     });

@@ -264,12 +264,17 @@ impl RowSourceTable {
     /// The source with a number from [`Self::add`]. It must still be in use.
     #[expect(clippy::expect_used, reason = "the invariant of the file")]
     pub(crate) fn get(&self, number: u32) -> &RowSource {
-        &self.slots[number as usize].as_ref().expect("a source stays while it is used").source
+        &self.slots[number as usize]
+            .as_ref()
+            .expect("a row source is not freed while a queued piece refers to it")
+            .source
     }
 
     #[expect(clippy::expect_used, reason = "the invariant of the file")]
     fn get_mut(&mut self, number: u32) -> &mut SourceEntry {
-        self.slots[number as usize].as_mut().expect("a source stays while it is used")
+        self.slots[number as usize]
+            .as_mut()
+            .expect("a row source is not freed while a queued piece refers to it")
     }
 
     /// The number of the last packed group to which the columns of the source were added.

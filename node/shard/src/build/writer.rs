@@ -379,7 +379,7 @@ impl<'a> SortedRunWriter<'a> {
         let times = view.time_range();
         let first = spans.first().map(|span| span.series);
         if (first, times, view.rows()) != (Some(block.series), block.times, block.rows) {
-            return Err(InvalidBlock::Invalid("its head does not describe its rows"));
+            return Err(InvalidBlock::Invalid("its header does not match its rows"));
         }
         // If a block has several series, none of them may have another block in the run. So such a
         // block counts as covering all times of its series.

@@ -135,7 +135,8 @@ pub(super) fn compare(
     }
 
     // Report an I/O error and not damage, because the shard keeps its old file.
-    let why = "the new file does not have the values of the old one; check the disk and the memory";
+    let why = "the converted shard file does not have the same values as the original; check the \
+        disk and the memory";
     Err(io_error("convert", &old.path)(io::Error::other(why)).into())
 }
 

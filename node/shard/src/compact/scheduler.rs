@@ -480,7 +480,7 @@ pub(crate) fn log_failure(shard: ShardId, done: Result<bool, ShardError>) -> boo
         Ok(done) => done,
         Err(ShardError::Gone(_) | ShardError::Closed) => false,
         Err(error) => {
-            tracing::warn!(%shard, %error, "a compaction of the shard failed; trying again later");
+            tracing::warn!(%shard, %error, "a compaction of the shard failed; will retry");
             metrics::counter!("quorate_shard_failed_folds_total").increment(1);
             false
         }

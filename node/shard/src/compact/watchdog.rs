@@ -76,7 +76,7 @@ impl Watchdog {
         let overdue = self.seen.iter().filter(|(_, seen)| seen.unchanged_for >= HANG_TIMEOUT);
         let overdue: Vec<ShardId> = overdue.map(|(shard, _)| *shard).collect();
         let cause = format!(
-            "writing {} has made no progress for over {} s; check whether its disk answers",
+            "writing {} has made no progress for over {} s; check whether the disk is responding",
             store.open.path(*hung).display(),
             HANG_TIMEOUT.as_secs()
         );

@@ -76,7 +76,7 @@ pub(crate) enum InvalidBlock {
     #[error("the block ends too early")]
     Truncated,
     /// A rule of the format is broken.
-    #[error("the block breaks a rule of its format: {0}")]
+    #[error("the block is malformed: {0}")]
     Invalid(&'static str),
     /// A count exceeds its limit.
     #[error("the block is too large: {0}")]
@@ -85,7 +85,10 @@ pub(crate) enum InvalidBlock {
     #[error("the run's version table is missing")]
     NoVersionTable,
     /// The block refers to a list or a page of versions of its run that is missing or damaged.
-    #[error("an entry that the block shares with others is missing or damaged")]
+    #[error(
+        "a shared list of timestamps or versions that the block refers to is missing or \
+        damaged"
+    )]
     NoSharedEntry,
 }
 

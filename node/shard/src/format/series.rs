@@ -179,7 +179,7 @@ impl<'txn> KeyConfirmer<'txn> {
 
 /// Checks a result of [`key_of`] for damage. It passes if it comes from a page, which has a
 /// checksum, or if `keys` has the same id for the key.
-#[expect(clippy::ptr_arg, reason = "only keys from pages are owned")]
+#[expect(clippy::ptr_arg, reason = "`Cow::Owned` tells that the key came from a checksummed page")]
 pub(crate) fn confirm_by_key(
     txn: &RoTxn<'_>,
     tables: &ShardTables,

@@ -318,7 +318,7 @@ impl Incoming {
 
     fn write(&self, offset: u64, piece: &[u8], sync: bool) -> Result<(), ShardError> {
         let end = offset.checked_add(piece.len() as u64).filter(|end| *end <= self.bytes);
-        let end = end.ok_or_else(|| self.refuse("it is longer than was announced"))?;
+        let end = end.ok_or_else(|| self.refuse("it is longer than its declared size"))?;
         let file = ignore_poison(self.file.read());
         let file = file.as_ref().ok_or_else(|| self.refuse("its upload has ended"))?;
         let mut written = file.write_all_at(piece, offset);

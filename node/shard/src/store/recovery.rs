@@ -224,7 +224,7 @@ impl ShardStore {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(shard = %id, %error, "cannot open the shard; trying again");
+                    tracing::warn!(shard = %id, %error, "cannot open the shard; will retry");
                     slot.set_unread();
                 }
             }
@@ -375,7 +375,7 @@ impl StoreState {
             Err(error) => return Err(error),
         }
         slot.set_read();
-        tracing::info!(shard = %slot.id, "opened the shard that could not be opened at the start");
+        tracing::info!(shard = %slot.id, "opened the shard after it had failed to open at startup");
         Ok(true)
     }
 

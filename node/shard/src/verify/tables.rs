@@ -90,7 +90,7 @@ impl IdsCheck {
             let mut lookup = [SeriesLookup { hash: series_hash(key), key, id: 0 }];
             series::find(txn, tables, &mut lookup)?;
             if lookup[0].id != id {
-                bad("it is not found by its key");
+                bad("a lookup of its series key does not return its id");
             }
             if !series::is_in_order(txn, tables, &found, id)? {
                 bad("it is missing from the sorted table of keys");
@@ -148,7 +148,10 @@ impl SeriesCheck {
             let parsed = entry.split_first_chunk().zip(id.try_into().ok());
             let Some(((hash, ordinal), id)) = parsed else {
                 report.problem(ProblemKind::Series, || {
-                    format!("{} is not a valid entry of the table of hashes", entry.escape_ascii())
+                    format!(
+                        "{} is not a valid entry of the series hash table",
+                        entry.escape_ascii()
+                    )
                 });
                 continue;
             };

@@ -55,7 +55,7 @@ impl ShardStore {
         let _writer = slot.lock_writes()?;
         let Some(open) = inner.open.pin(shard)? else { return Ok(()) };
         WriteJob::new(inner, &slot, &open).urgently().commit(Step::Flip, checksum::create)?;
-        tracing::info!(%shard, "the shard was verified, and its tables have a checksum now");
+        tracing::info!(%shard, "verified the shard and stored a checksum for its tables");
         inner.note_stored(&slot, &open)
     }
 }

@@ -87,17 +87,19 @@ pub(super) fn decode(reader: &mut Reader<'_>, len: usize) -> Result<Presence, In
             for at in 0..reader.count(1)? {
                 let length = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
                 if length > len - bits.len() || (length == 0 && at > 0) {
-                    return Err(InvalidBlock::Invalid("a run of bits has an impossible length"));
+                    return Err(InvalidBlock::Invalid(
+                        "a run-length encoded bitmap has an invalid run length",
+                    ));
                 }
                 bits.extend_with(at % 2 == 1, length);
             }
             if bits.len() == len {
                 Ok(bits)
             } else {
-                Err(InvalidBlock::Invalid("runs of bits end too early"))
+                Err(InvalidBlock::Invalid("a run-length encoded bitmap is truncated"))
             }
         }
-        _ => Err(InvalidBlock::Invalid("an encoding of bits is unknown")),
+        _ => Err(InvalidBlock::Invalid("unknown bitmap encoding")),
     }
 }
 

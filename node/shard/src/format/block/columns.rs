@@ -225,7 +225,7 @@ fn decode_floats(reader: &mut Reader<'_>, excerpt: &ListExcerpt) -> Result<Vec<f
             }
             Ok(floats::unscale(integers::decode_excerpt(reader, excerpt)?, scale))
         }
-        _ => Err(InvalidBlock::Invalid("an encoding of floats is unknown")),
+        _ => Err(InvalidBlock::Invalid("unknown float encoding")),
     }
 }
 

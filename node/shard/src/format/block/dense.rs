@@ -121,20 +121,20 @@ pub(super) fn decode<T: Number + Default>(
     let count = excerpt.count;
     let needed = excerpt.needed();
     const DAMAGED_CHUNK: InvalidBlock =
-        InvalidBlock::Invalid("a chunk of dense numbers is damaged");
+        InvalidBlock::Invalid("a pco-compressed chunk of numbers is damaged");
     let bytes = reader.rest();
     let (file, rest) = FileDecompressor::new(bytes).map_err(|_| DAMAGED_CHUNK)?;
 
     // Check the mode before pco allocates a dictionary for it.
     if !rest.first().is_some_and(|first| ACCEPTED_MODES.contains(&(first & 0xf))) {
-        return Err(InvalidBlock::Invalid("a mode of dense numbers is unknown"));
+        return Err(InvalidBlock::Invalid("unknown pco compression mode"));
     }
     let (mut chunk, rest) = file.chunk_decompressor::<T, _>(rest).map_err(|_| DAMAGED_CHUNK)?;
     if !matches!(
         chunk.meta().delta_encoding,
         DeltaEncoding::NoOp | DeltaEncoding::Consecutive { .. }
     ) {
-        return Err(InvalidBlock::Invalid("a form of differences is unknown"));
+        return Err(InvalidBlock::Invalid("unknown pco delta encoding"));
     }
 
     let mut page = chunk.page_decompressor(rest, count).map_err(|_| DAMAGED_CHUNK)?;

@@ -247,7 +247,7 @@ pub(super) fn decode_excerpt(
         DENSE_16 => above::<u16>(reader, excerpt),
         DENSE_32 => above::<u32>(reader, excerpt),
         DENSE_64 => above::<u64>(reader, excerpt),
-        _ => Err(InvalidBlock::Invalid("an encoding of integers is unknown")),
+        _ => Err(InvalidBlock::Invalid("unknown integer encoding")),
     }
 }
 

@@ -111,7 +111,7 @@ pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Bytes>
             let values = indices.into_iter().map(|index| value(index).cloned());
             values.collect::<Option<_>>().ok_or(InvalidBlock::Invalid("a string is not there"))
         }
-        _ => Err(InvalidBlock::Invalid("an encoding of strings is unknown")),
+        _ => Err(InvalidBlock::Invalid("unknown string encoding")),
     }
 }
 

@@ -112,7 +112,7 @@ pub(super) fn decode(
     match form {
         DISTANCES => times::restore(&mut times, spans.iter().map(|span| span.rows.len())),
         PLAIN => {}
-        _ => return Err(InvalidBlock::Invalid("a form of times is unknown")),
+        _ => return Err(InvalidBlock::Invalid("unknown timestamp encoding")),
     }
 
     // This loop has no early exit, which makes it several times faster.

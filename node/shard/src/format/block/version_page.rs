@@ -86,7 +86,7 @@ impl<'a> VersionPage<'a> {
         let step = reader.varint()?;
         let bits = reader.rest();
         if width > 64 || bits.len() != (count * width).div_ceil(8) {
-            return Err(InvalidBlock::Invalid("a page of versions has a wrong length"));
+            return Err(InvalidBlock::Invalid("a page of the version table has the wrong length"));
         }
         Ok(Self { count, width, base, step, bits })
     }
@@ -120,7 +120,8 @@ pub(super) fn resolve(
     shared: SharedRunParts<'_>,
     positions: Vec<i64>,
 ) -> Result<Vec<Version>, InvalidBlock> {
-    const VERSION_NOT_FOUND: InvalidBlock = InvalidBlock::Invalid("a version is not in the table");
+    const VERSION_NOT_FOUND: InvalidBlock =
+        InvalidBlock::Invalid("a row's version is not in the version table");
     // The series in one block come back to the same few pages, so a direct-mapped cache keeps them.
     let mut recent: [Option<(usize, VersionPage<'_>)>; 64] = [const { None }; 64];
     let version = |position: i64| {

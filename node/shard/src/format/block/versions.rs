@@ -179,7 +179,7 @@ pub(super) fn decode_rows(
         .iter()
         .fold(false, |any, position| any | (position.cast_unsigned() >= table.len() as u64))
     {
-        return Err(InvalidBlock::Invalid("a version is not in the table"));
+        return Err(InvalidBlock::Invalid("a row's version is not in the version table"));
     }
     Ok(positions.into_iter().map(|position| table[position as usize]).collect())
 }

@@ -152,7 +152,7 @@ impl<'a> BlockView<'a> {
             _ => flags & !(TIMES_IN_LIST | VERSIONS_IN_LIST) <= PAGED_VERSIONS,
         };
         if !is_known {
-            return Err(InvalidBlock::Invalid("a kind of versions is unknown"));
+            return Err(InvalidBlock::Invalid("unknown encoding of row versions"));
         }
 
         let times = reader.varint()?;
@@ -288,7 +288,9 @@ impl<'a> BlockView<'a> {
         let others = (times.len() < self.rows).then_some(self.range);
         let range = ends.chain(others).reduce(|all, ends| (all.0.min(ends.0), all.1.max(ends.1)));
         if range != Some(self.range) {
-            return Err(InvalidBlock::Invalid("times are not in the range that the head says"));
+            return Err(InvalidBlock::Invalid(
+                "timestamps are outside the time range in the block header",
+            ));
         }
         Ok(())
     }
@@ -366,7 +368,9 @@ impl<'a> BlockView<'a> {
         }
         let bundles = self.bundles(shared, true, &|_| true)?;
         if super::range(&bundles) != self.range {
-            return Err(InvalidBlock::Invalid("times are not in the range that the head says"));
+            return Err(InvalidBlock::Invalid(
+                "timestamps are outside the time range in the block header",
+            ));
         }
         Ok(bundles)
     }
@@ -396,7 +400,9 @@ impl<'a> BlockView<'a> {
             let (times, has_repeats) =
                 timestamps::decode(layout.times(shared)?, &whole, layout.rows)?;
             if times[0] < self.range.0 || times[layout.rows - 1] > self.range.1 {
-                return Err(InvalidBlock::Invalid("times are not in the range that the head says"));
+                return Err(InvalidBlock::Invalid(
+                    "timestamps are outside the time range in the block header",
+                ));
             }
             let versions =
                 if needs_versions || has_repeats { layout.versions(shared)? } else { Vec::new() };
@@ -409,7 +415,9 @@ impl<'a> BlockView<'a> {
                 // A stored bundle has no gaps, so its columns are taken as they are.
                 if self.layouts.len() > 1 {
                     if !rows.is_all() || has_repeats {
-                        return Err(InvalidBlock::Invalid("a bundle has a gap, or a time twice"));
+                        return Err(InvalidBlock::Invalid(
+                            "a column bundle has a missing value or a duplicate timestamp",
+                        ));
                     }
                     stored.columns.push(column);
                     continue;
@@ -505,7 +513,7 @@ impl<'a> BlockView<'a> {
         let is_ordered =
             |span: &SeriesSpan| (span.range().start + 1..span.range().end).all(ascends);
         if has_repeats && !self.spans.iter().all(is_ordered) {
-            return Err(InvalidBlock::Invalid("rows do not ascend by time and version"));
+            return Err(InvalidBlock::Invalid("rows are not sorted by time and version"));
         }
         let wanted = (0..self.heads.len()).filter(|at| wanted(&self.heads[*at]));
         let columns = wanted.map(|at| self.column(at)).collect::<Result<_, _>>()?;

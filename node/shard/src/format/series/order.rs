@@ -121,7 +121,7 @@ pub(crate) fn has_format_2(txn: &RoTxn<'_>, tables: &ShardTables) -> heed::Resul
 
 /// Whether `keys` has the series. `key` must come from [`super::key_of`], which returns an owned
 /// key only for a series in a packed page.
-#[expect(clippy::ptr_arg, reason = "only keys from pages are owned")]
+#[expect(clippy::ptr_arg, reason = "`Cow::Owned` tells that the key came from a checksummed page")]
 pub(crate) fn is_in_order(
     txn: &RoTxn<'_>,
     tables: &ShardTables,
