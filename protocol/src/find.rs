@@ -3,19 +3,19 @@
 //!
 //! Invariant: the result is the same as that of a search byte by byte.
 
-const ONES: u64 = 0x0101_0101_0101_0101;
-const HIGHS: u64 = 0x8080_8080_8080_8080;
+const LOW_BITS: u64 = 0x0101_0101_0101_0101;
+const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
 
 /// The position of the first byte of `text` that equals `a` or `b`.
 #[inline]
 pub(crate) fn find(text: &[u8], a: u8, b: u8) -> Option<usize> {
-    let zero = |word: u64| word.wrapping_sub(ONES) & !word & HIGHS;
+    let zero = |word: u64| word.wrapping_sub(LOW_BITS) & !word & HIGH_BITS;
     let (words, tail) = text.as_chunks::<8>();
     for (at, word) in words.iter().enumerate() {
         let word = u64::from_le_bytes(*word);
         // The zero-byte test can report false matches after a real one, but its lowest set bit is
         // always correct.
-        let hit = zero(word ^ (ONES * u64::from(a))) | zero(word ^ (ONES * u64::from(b)));
+        let hit = zero(word ^ (LOW_BITS * u64::from(a))) | zero(word ^ (LOW_BITS * u64::from(b)));
         if hit != 0 {
             return Some(at * 8 + hit.trailing_zeros() as usize / 8);
         }

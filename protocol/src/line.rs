@@ -319,7 +319,7 @@ impl<'b, 't> LineProtocolParser<'b, 't> {
                 }
                 Err(strict::SyntaxErrorAt { reason, at: position }) => {
                     outcome.lines += 1;
-                    line += newlines(&self.text[counted..at]);
+                    line += count_newlines(&self.text[counted..at]);
                     counted = at;
                     let column = position.saturating_sub(at) + 1;
                     outcome.errors.push(LineError { line, column, range: at..end, reason });
@@ -376,7 +376,7 @@ fn column_of(measurement: &mut MeasurementBuilder, cell: &LineField<'_>) -> Colu
         .unwrap_or_else(|| measurement.add_column(&cell.name, kind))
 }
 
-fn newlines(text: &[u8]) -> usize {
+fn count_newlines(text: &[u8]) -> usize {
     text.iter().filter(|byte| **byte == b'\n').count()
 }
 

@@ -38,7 +38,7 @@ impl ListenAddress {
         let (host, port) = match &self.0 {
             IpOrHostName::Ip(addr) => return Ok(vec![*addr]),
             IpOrHostName::Name(host, port) if host.is_empty() => {
-                return Ok(wildcards().into_iter().map(|ip| (ip, *port).into()).collect());
+                return Ok(wildcard_addresses().into_iter().map(|ip| (ip, *port).into()).collect());
             }
             IpOrHostName::Name(host, port) => (host.as_str(), *port),
         };
@@ -62,7 +62,7 @@ impl ListenAddress {
 }
 
 /// The wildcard addresses that together cover every address family of this machine.
-fn wildcards() -> Vec<IpAddr> {
+fn wildcard_addresses() -> Vec<IpAddr> {
     let four = Ipv4Addr::UNSPECIFIED.into();
     let six = Ipv6Addr::UNSPECIFIED.into();
     match Socket::new(Domain::IPV6, Type::DGRAM, None).and_then(|socket| socket.only_v6()) {

@@ -49,7 +49,7 @@ const KINDS: [(&str, MemberKind); 4] = [
 ];
 
 /// Calls `logic` for every item of every `#[point(...)]`.
-fn each(
+fn for_each_attribute(
     attributes: &[Attribute],
     mut logic: impl FnMut(ParseNestedMeta<'_>) -> Result<()>,
 ) -> Result<()> {
@@ -74,7 +74,7 @@ impl StructAttributes {
     pub(crate) fn read(ident: &Ident, attributes: &[Attribute]) -> Result<Self> {
         let mut measurement = None;
         let mut client = None;
-        each(attributes, |meta| {
+        for_each_attribute(attributes, |meta| {
             if meta.path.is_ident("measurement") {
                 read_name(&meta, "measurement", &mut measurement)
             } else if meta.path.is_ident("crate") {
@@ -101,7 +101,7 @@ impl<'a> StructMember<'a> {
         let mut kind = None;
         let mut rename = None;
         let mut signed = None;
-        each(&field.attrs, |meta| {
+        for_each_attribute(&field.attrs, |meta| {
             if meta.path.is_ident("rename") {
                 return read_name(&meta, "rename", &mut rename);
             }

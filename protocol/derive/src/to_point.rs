@@ -21,7 +21,7 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
     }
 
     let (generics, types, bounds) = input.generics.split_for_impl();
-    let parts = members.iter().filter_map(|member| part(member, &client));
+    let parts = members.iter().filter_map(|member| member_statement(member, &client));
     let time = if let Some(member) = members.iter().find(|member| member.kind == MemberKind::Time) {
         let time = time(member, &client);
         quote! {
@@ -56,7 +56,7 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
 }
 
 /// The statement that adds a tag or field.
-fn part(member: &StructMember<'_>, client: &Path) -> Option<TokenStream> {
+fn member_statement(member: &StructMember<'_>, client: &Path) -> Option<TokenStream> {
     let StructMember { ident, ty, kind, name, optional, signed, .. } = member;
     // Errors point at the type, and names resolve at the call site even if a macro has made the
     // struct.

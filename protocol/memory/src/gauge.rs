@@ -25,9 +25,9 @@ pub(crate) struct ProcessMemoryGauge {
 struct MemoryReading {
     used: u64,
     /// Bytes that were asked for since the measurement.
-    asked: u64,
-    measured: Option<Instant>,
-    released: Option<Instant>,
+    requested_bytes: u64,
+    measured_at: Option<Instant>,
+    released_at: Option<Instant>,
 }
 
 impl ProcessMemoryGauge {
@@ -45,16 +45,16 @@ impl ProcessMemoryGauge {
         let now = Instant::now();
         let is_old = |then: Option<Instant>| then.is_none_or(|then| now - then >= MEASURE_INTERVAL);
         let mut last = self.last.locked();
-        last.asked = last.asked.saturating_add(bytes);
-        if last.asked >= MAX_UNMEASURED_BYTES || is_old(last.measured) {
+        last.requested_bytes = last.requested_bytes.saturating_add(bytes);
+        if last.requested_bytes >= MAX_UNMEASURED_BYTES || is_old(last.measured_at) {
             last.used = measure().unwrap_or(0);
-            last.asked = 0;
-            last.measured = Some(now);
+            last.requested_bytes = 0;
+            last.measured_at = Some(now);
         }
-        if !fits(last.used) && is_old(last.released) {
+        if !fits(last.used) && is_old(last.released_at) {
             (self.limit.release)();
             last.used = measure().unwrap_or(0);
-            last.released = Some(Instant::now());
+            last.released_at = Some(Instant::now());
         }
         if !fits(last.used) {
             metrics::counter!("quorate_memory_short_total", "purpose" => purpose.name())
@@ -66,10 +66,10 @@ impl ProcessMemoryGauge {
     pub(crate) fn is_tight(&self, measure: impl Fn() -> Option<u64>) -> bool {
         let mut last = self.last.locked();
         // Whatever takes much memory measures by itself, so an older measurement will do.
-        if last.measured.is_none_or(|then| then.elapsed() >= 100 * MEASURE_INTERVAL) {
+        if last.measured_at.is_none_or(|then| then.elapsed() >= 100 * MEASURE_INTERVAL) {
             last.used = measure().unwrap_or(0);
-            last.asked = 0;
-            last.measured = Some(Instant::now());
+            last.requested_bytes = 0;
+            last.measured_at = Some(Instant::now());
         }
         last.used + self.limit.bytes / 16 > Purpose::Query.threshold(self.limit.bytes)
     }

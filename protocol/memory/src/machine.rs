@@ -94,14 +94,14 @@ pub fn used() -> Option<u64> {
     if let Some(bytes) = resident_less_shared() {
         return Some(bytes);
     }
-    anonymous()
+    anonymous_bytes()
 }
 
-fn anonymous() -> Option<u64> {
+fn anonymous_bytes() -> Option<u64> {
     Some(number_in(Path::new("/proc/self/status"), "RssAnon:")? << 10)
 }
 
-/// The same as [`anonymous`] for a tenth of its cost, which counts on a small machine that measures
+/// The same as [`anonymous_bytes`] for a tenth of its cost, which counts on a small machine that measures
 /// at every write.
 #[cfg(target_os = "linux")]
 fn resident_less_shared() -> Option<u64> {
@@ -109,7 +109,7 @@ fn resident_less_shared() -> Option<u64> {
 
     // A sandbox that does not tell anonymous memory apart would count the mapped shards here.
     static FILE: LazyLock<Option<fs::File>> =
-        LazyLock::new(|| anonymous().and_then(|_| fs::File::open("/proc/self/statm").ok()));
+        LazyLock::new(|| anonymous_bytes().and_then(|_| fs::File::open("/proc/self/statm").ok()));
     let mut text = [0; 256];
     let len = FILE.as_ref()?.read_at(&mut text, 0).ok()?;
     let mut pages = str::from_utf8(&text[..len]).ok()?.split(' ').skip(1).map(str::parse::<u64>);
@@ -172,7 +172,7 @@ mod tests {
     fn both_ways_to_measure_agree() {
         let _written = std::hint::black_box(vec![1_u8; 32 << 20]);
         let quick = resident_less_shared().unwrap();
-        let slow = anonymous().unwrap();
+        let slow = anonymous_bytes().unwrap();
         assert!(quick >= 30 << 20 && quick.abs_diff(slow) < 2 << 20, "{quick} and {slow}");
     }
 }

@@ -103,7 +103,7 @@ impl FieldWindows {
             let start = match windows.last() {
                 None => reader.zigzag()?,
                 Some((before, partial)) => {
-                    let start = after(*before, reader.varint()?)?;
+                    let start = time_after(*before, reader.varint()?)?;
                     if start <= partial.last.0 {
                         return Err(DecodeError::Invalid("windows overlap"));
                     }
@@ -130,7 +130,7 @@ const fn distance(from: i64, to: i64) -> u64 {
 }
 
 /// The time that lies `distance` ns after `from`.
-fn after(from: i64, distance: u64) -> Result<i64, DecodeError> {
+fn time_after(from: i64, distance: u64) -> Result<i64, DecodeError> {
     from.checked_add_unsigned(distance).ok_or(DecodeError::Invalid("a time is out of range"))
 }
 
@@ -163,7 +163,7 @@ fn decode_partial(
     kind: FieldType,
 ) -> Result<Partial, DecodeError> {
     let count = reader.varint()?;
-    let time = after(start, reader.varint()?)?;
+    let time = time_after(start, reader.varint()?)?;
     let mut partial = Partial::one(time, value(reader, kind)?);
     let in_range = |time: i64| (MIN_TIME..=MAX_TIME).contains(&time);
     if count == 0 || !in_range(time) {
@@ -173,7 +173,7 @@ fn decode_partial(
         return Ok(partial);
     }
 
-    let last = after(time, reader.varint()?)?;
+    let last = time_after(time, reader.varint()?)?;
     if last == time || !in_range(last) {
         return Err(DecodeError::Invalid("a window has impossible times"));
     }

@@ -7,8 +7,8 @@
 
 use crate::hash::series_hash;
 
-const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
-const PRIME: u64 = 0x0000_0100_0000_01b3;
+const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 
 /// Hashes keys that are concatenated in `keys`. `ends` holds the end offset of each key.
 pub(super) fn series_hashes(keys: &[u8], ends: &[usize]) -> Vec<u64> {
@@ -29,10 +29,10 @@ pub(super) fn series_hashes(keys: &[u8], ends: &[usize]) -> Vec<u64> {
 
 /// The hashes of four keys.
 pub(super) fn hash_four(keys: [&[u8]; 4]) -> [u64; 4] {
-    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(PRIME);
+    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
     let shortest = keys.iter().map(|key| key.len()).min().unwrap_or(0);
     let [a, b, c, d] = keys.map(|key| &key[..shortest]);
-    let mut hashes = [OFFSET; 4];
+    let mut hashes = [FNV_OFFSET; 4];
     for (((a, b), c), d) in a.iter().zip(b).zip(c).zip(d) {
         hashes[0] = step(hashes[0], *a);
         hashes[1] = step(hashes[1], *b);

@@ -50,7 +50,7 @@ struct LayoutDefinition {
     escaped: Vec<u8>,
     columns: Vec<(Bytes, FieldType)>,
     /// The length of the longest name of a column.
-    longest: usize,
+    longest_name_len: usize,
     /// All series that were created from this layout. A handle's id is its index in this table.
     series: Mutex<SeriesKeyTable>,
 }
@@ -83,7 +83,7 @@ impl Layout {
     {
         let mut table = self.table();
         let id = table.by_tags(tags)?;
-        check_key_len(table.key(id).len(), self.0.longest)?;
+        check_key_len(table.key(id).len(), self.0.longest_name_len)?;
         drop(table);
         Ok(Series { layout: self.clone(), id })
     }
@@ -225,9 +225,14 @@ impl LayoutBuilder {
                 return Err(PointError::DuplicateField(name.clone()));
             }
         }
-        let longest = self.columns.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-        check_key_len(escaped.len(), longest)?;
+        let longest_name_len = self.columns.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
+        check_key_len(escaped.len(), longest_name_len)?;
         let series = Mutex::new(SeriesKeyTable::new(&escaped));
-        Ok(Layout(Arc::new(LayoutDefinition { escaped, columns: self.columns, longest, series })))
+        Ok(Layout(Arc::new(LayoutDefinition {
+            escaped,
+            columns: self.columns,
+            longest_name_len,
+            series,
+        })))
     }
 }

@@ -132,7 +132,7 @@ impl Presence {
             if present {
                 return;
             }
-            self.bits = Some(ones(row));
+            self.bits = Some(full_bitmap(row));
         }
         if let Some(words) = &mut self.bits {
             words.resize(self.len.div_ceil(64), 0);
@@ -188,7 +188,7 @@ impl Presence {
             return;
         }
         if self.is_all() {
-            self.bits = Some(ones(start));
+            self.bits = Some(full_bitmap(start));
         }
         self.len = end;
         if let Some(words) = &mut self.bits {
@@ -234,7 +234,7 @@ impl Presence {
 }
 
 /// A bitmap in which the first `len` bits are set.
-fn ones(len: usize) -> Vec<u64> {
+fn full_bitmap(len: usize) -> Vec<u64> {
     let mut words = vec![u64::MAX; len.div_ceil(64)];
     if !len.is_multiple_of(64)
         && let Some(last) = words.last_mut()

@@ -152,7 +152,7 @@ impl SeriesKeyTable {
             key::append_tags(&mut scratch, tags).and_then(|()| check_key_len(scratch.len(), 0)).map(
                 |()| {
                     let series = self.by_key(&scratch);
-                    self.learn(tags);
+                    self.remember_tag_keys(tags);
                     series
                 },
             )
@@ -188,7 +188,7 @@ impl SeriesKeyTable {
     }
 
     /// Remembers the keys and the order of these tags for the next call.
-    fn learn<K: AsRef<[u8]>, V>(&mut self, tags: &[(K, V)]) {
+    fn remember_tag_keys<K: AsRef<[u8]>, V>(&mut self, tags: &[(K, V)]) {
         let escaped = |at: usize| {
             let mut escaped = Vec::new();
             key::escape_tag(&mut escaped, tags[at].0.as_ref());

@@ -40,20 +40,20 @@ type RequiredTag = (Vec<u8>, u64);
 #[derive(Clone, Debug, Default)]
 pub(super) struct DeletionTagIndex {
     /// The records that require no particular tag value.
-    general: CompiledDeletions<DeletionId>,
+    without_tag_value: CompiledDeletions<DeletionId>,
     /// The records that require a tag value, by escaped tag key and then by the hash of the value.
     by_tag: BTreeMap<Vec<u8>, CompiledDeletions<(u64, DeletionId)>>,
 }
 
 impl DeletionTagIndex {
     pub(super) fn is_empty(&self) -> bool {
-        self.general.is_empty() && self.by_tag.is_empty()
+        self.without_tag_value.is_empty() && self.by_tag.is_empty()
     }
 
     pub(super) fn add(&mut self, entry: &Arc<CompiledDeletion>) {
         let id = entry.deletion.id;
         let Some(tags) = self.required_tags(&entry.matcher) else {
-            return self.general.insert(id, Arc::clone(entry));
+            return self.without_tag_value.insert(id, Arc::clone(entry));
         };
         for (key, value) in tags {
             self.by_tag.entry(key).or_default().insert((value, id), Arc::clone(entry));
@@ -63,7 +63,7 @@ impl DeletionTagIndex {
     /// Removes a record from the index. [`Self::add`] may have indexed it under any tag value of
     /// its condition, so this looks under all of them.
     pub(super) fn remove(&mut self, id: DeletionId, matcher: &Matcher) {
-        self.general.remove(&id);
+        self.without_tag_value.remove(&id);
         match matcher {
             Matcher::All(parts) | Matcher::Any(parts) => {
                 for part in parts {
@@ -124,7 +124,7 @@ impl DeletionTagIndex {
     ) -> impl Iterator<Item = &'s CompiledDeletion> {
         let tags = tags_of(series).filter(|(key, _)| self.by_tag.contains_key(*key));
         let listed = tags.flat_map(|(key, value)| self.listed(key, series_hash(value)));
-        self.general.iter().map(|(_, entry)| &**entry).chain(listed)
+        self.without_tag_value.iter().map(|(_, entry)| &**entry).chain(listed)
     }
 }
 

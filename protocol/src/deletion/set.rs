@@ -30,7 +30,7 @@ use crate::{
     select::Matcher,
 };
 
-const LAST: DeletionId = DeletionId(u64::MAX);
+const MAX_DELETION_ID: DeletionId = DeletionId(u64::MAX);
 
 /// A set of deletion records of one database. It may hold all of them, or a subset.
 #[derive(Clone, Debug, Default)]
@@ -44,7 +44,7 @@ pub struct Deletions {
     by_nonce: SharedMap<(u128, DeletionId), ()>,
     /// An index for finding the records that match only values which a new deletion also matches.
     /// The key is a hash, the start of a record's time range, and its id. A record has one entry
-    /// for each hash of its [`restrictions`]: its measurement, field and conditions on tags.
+    /// for each hash of its [`restriction_hashes`]: its measurement, field and conditions on tags.
     by_restriction: SharedMap<(u64, i64, DeletionId), ()>,
     version: Version,
     weight: usize,
@@ -68,7 +68,7 @@ fn scope_of(deletion: &Deletion) -> Bytes {
 /// One hash for each restriction of a predicate: its measurement, its field, and each of its
 /// conditions on tags. If predicate A includes the narrower predicate B, then B has all the hashes
 /// of A. The first hash is always 0, so that even an unrestricted predicate has one.
-fn restrictions(predicate: &Predicate) -> impl Iterator<Item = u64> {
+fn restriction_hashes(predicate: &Predicate) -> impl Iterator<Item = u64> {
     let names = predicate.measurement.iter().chain(&predicate.field).map(|name| series_hash(name));
     let parts = conjuncts(&predicate.tags)
         .iter()
@@ -124,9 +124,9 @@ impl Deletions {
     /// The records within the bounds of `reach`, ascending, each with its compiled condition.
     #[doc(hidden)]
     pub fn within(&self, reach: Reach) -> impl Iterator<Item = (&Deletion, &Matcher)> {
-        let found = self
-            .entries
-            .search(reach.first_id, LAST, reach, |entry| DeletionExtent::of(&entry.deletion));
+        let found = self.entries.search(reach.first_id, MAX_DELETION_ID, reach, |entry| {
+            DeletionExtent::of(&entry.deletion)
+        });
         found.map(|entry| (&entry.deletion, &*entry.matcher))
     }
 
@@ -178,7 +178,7 @@ impl Deletions {
                 })
                 .map(|((_, _, id), ())| *id)
         };
-        let hashes: Vec<u64> = restrictions(predicate).collect();
+        let hashes: Vec<u64> = restriction_hashes(predicate).collect();
         let mut lists: Vec<_> = hashes.iter().copied().map(listed).collect();
         // Advance all lists in lockstep, which finds the shortest without reading the longer ones
         // to their ends.
@@ -332,7 +332,7 @@ impl Deletions {
         let predicate = entry.deletion.predicate();
         self.change_subject(&entry, true);
         self.by_nonce.insert((deletion.request.nonce, id), ());
-        for hash in restrictions(predicate) {
+        for hash in restriction_hashes(predicate) {
             self.by_restriction.insert((hash, predicate.from, id), ());
         }
         self.retired.add(&entry);
@@ -361,7 +361,7 @@ impl Deletions {
             self.change_subject(&entry, false);
             self.retired.remove(deletion);
             self.by_nonce.remove(&(deletion.request.nonce, id));
-            for hash in restrictions(predicate) {
+            for hash in restriction_hashes(predicate) {
                 self.by_restriction.remove(&(hash, predicate.from, id));
             }
             had_highest_version |= deletion.version == self.version;
@@ -447,7 +447,7 @@ impl Deletions {
         });
         subjects.flat_map(move |oldest| {
             let first = (oldest.subject, reach.first_id);
-            let last = (oldest.subject, LAST);
+            let last = (oldest.subject, MAX_DELETION_ID);
             let found = self
                 .by_subject
                 .search(first, last, reach, |entry| DeletionExtent::of(&entry.deletion));

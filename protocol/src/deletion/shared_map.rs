@@ -5,7 +5,7 @@
 //! therefore copy all earlier ones. This map is a list of reference-counted chunks, and a change
 //! copies only the chunk that it touches.
 //!
-//! Invariants: no chunk is empty or longer than [`CHUNK`], and the keys ascend through all chunks.
+//! Invariants: no chunk is empty or longer than [`CHUNK_LEN`], and the keys ascend through all chunks.
 
 use std::{
     ops::Deref,
@@ -14,7 +14,7 @@ use std::{
 
 use super::{Reach, reach::DeletionExtent};
 
-const CHUNK: usize = 128;
+const CHUNK_LEN: usize = 128;
 
 #[derive(Clone, Debug)]
 pub(super) struct SharedMap<K, V> {
@@ -142,8 +142,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
             Some(known) => known.1 = value,
             None => items.insert(at, (key, value)),
         }
-        if items.len() > CHUNK {
-            let upper = items.split_off(CHUNK / 2);
+        if items.len() > CHUNK_LEN {
+            let upper = items.split_off(CHUNK_LEN / 2);
             items.shrink_to_fit();
             self.chunks.insert(chunk + 1, SharedMapChunk::of(upper));
         }

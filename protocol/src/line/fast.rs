@@ -48,7 +48,7 @@ impl<'t> LineProtocolParser<'_, 't> {
         let end = self.fields(line, key_len + 1, measurement)?;
         let longest = self.plain.iter().map(|cell| cell.name.len()).max()?;
         check_key_len(key_len, longest).ok()?;
-        let (end, time) = self.rest(line, end)?;
+        let (end, time) = self.read_line_end(line, end)?;
 
         let (measurement, series) = match (measurement, series) {
             (Some(measurement), Some(series)) => (measurement, series),
@@ -130,7 +130,7 @@ impl<'t> LineProtocolParser<'_, 't> {
         let measurement = measurement.map(|at| &self.batch.measurements()[at]);
         let mut next = 0;
         loop {
-            let (name, column) = match expected(measurement, next, &line[at..]) {
+            let (name, column) = match expected_field_name(measurement, next, &line[at..]) {
                 Some(name) => (name, Some(ColumnRef(next))),
                 None => (plain_name(&line[at..])?, None),
             };
@@ -151,7 +151,7 @@ impl<'t> LineProtocolParser<'_, 't> {
     }
 
     /// Reads the time at `at`, if there is one; returns where the line ends.
-    fn rest(&self, line: &[u8], at: usize) -> Option<(usize, i64)> {
+    fn read_line_end(&self, line: &[u8], at: usize) -> Option<(usize, i64)> {
         if line.get(at) != Some(&b' ') {
             return Some((at, self.time_of_default()?));
         }
@@ -168,7 +168,7 @@ impl<'t> LineProtocolParser<'_, 't> {
 /// `next`. This guess is usually right, because lines tend to list their fields in the order of the
 /// columns.
 #[inline]
-fn expected<'t>(
+fn expected_field_name<'t>(
     measurement: Option<&MeasurementBuilder>,
     next: u32,
     text: &'t [u8],

@@ -7,13 +7,13 @@
 use crate::schema::FieldType;
 
 /// The powers of ten that a double holds exactly.
-const POWERS: [f64; 23] = [
+const POWERS_OF_TEN: [f64; 23] = [
     1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16,
     1e17, 1e18, 1e19, 1e20, 1e21, 1e22,
 ];
 
 /// Eight ASCII `0` characters in one word.
-const ZEROS: u64 = 0x3030_3030_3030_3030;
+const ASCII_ZEROS: u64 = 0x3030_3030_3030_3030;
 
 /// A parsed number as its type and raw bits, which is small enough to stay in registers.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,7 @@ pub(super) fn scan(text: &[u8]) -> Option<RawNumber> {
 #[inline]
 fn short_float(eight: [u8; 8]) -> Option<RawNumber> {
     const ONES: u64 = 0x0101_0101_0101_0101;
-    let values = u64::from_le_bytes(eight) ^ ZEROS;
+    let values = u64::from_le_bytes(eight) ^ ASCII_ZEROS;
     // Set the top bit of each byte that is not a digit.
     let others = (((values & (0x7f * ONES)) + 0x76 * ONES) | values) & (0x80 * ONES);
     let whole = others.trailing_zeros() as usize / 8;
@@ -58,7 +58,7 @@ fn short_float(eight: [u8; 8]) -> Option<RawNumber> {
     let before = (1 << (8 * whole)) - 1;
     let digits = (values & before) | (values >> 8 & !before);
     let mantissa = join_digits(digits << (64 - 8 * count)) as i32;
-    Some(RawNumber::float(f64::from(mantissa) / POWERS[count - whole], len))
+    Some(RawNumber::float(f64::from(mantissa) / POWERS_OF_TEN[count - whole], len))
 }
 
 #[inline]
@@ -97,11 +97,11 @@ fn any_number(text: &[u8]) -> Option<RawNumber> {
             Some(RawNumber { kind: FieldType::Unsigned, bits: mantissa, len: at + 1 })
         }
         Some(b'e' | b'E') => long_float(text),
-        _ if mantissa <= 1 << 53 && decimals < POWERS.len() => {
+        _ if mantissa <= 1 << 53 && decimals < POWERS_OF_TEN.len() => {
             // Both operands are exact, so the quotient is the nearest double. Whole numbers skip
             // the division, which is slow.
             let whole = mantissa as f64;
-            let value = if decimals == 0 { whole } else { whole / POWERS[decimals] };
+            let value = if decimals == 0 { whole } else { whole / POWERS_OF_TEN[decimals] };
             Some(RawNumber::float(if negative { -value } else { value }, at))
         }
         _ => long_float(text),
@@ -140,12 +140,14 @@ fn digits(text: &[u8], mut at: usize, mut number: u64) -> (u64, usize) {
 #[inline]
 const fn eight_digits(bytes: u64) -> Option<u64> {
     const SIXES: u64 = 0x0606_0606_0606_0606;
-    const HIGH: u64 = 0xf0f0_f0f0_f0f0_f0f0;
+    const HIGH_NIBBLES: u64 = 0xf0f0_f0f0_f0f0_f0f0;
     // A byte is a digit exactly if its high nibble is 3, both before and after adding 6.
-    if bytes & HIGH != ZEROS || bytes.wrapping_add(SIXES) & HIGH != ZEROS {
+    if bytes & HIGH_NIBBLES != ASCII_ZEROS
+        || bytes.wrapping_add(SIXES) & HIGH_NIBBLES != ASCII_ZEROS
+    {
         return None;
     }
-    Some(join_digits(bytes - ZEROS))
+    Some(join_digits(bytes - ASCII_ZEROS))
 }
 
 /// The number with these eight digits, each a byte from 0 to 9, with the first digit in the lowest

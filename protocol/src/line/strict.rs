@@ -71,7 +71,7 @@ impl<'t> LineProtocolParser<'_, 't> {
         }
         let fields = scan_fields(line, key_end)?;
         self.cells.clear();
-        self.walk(line, fields.clone(), key.len())?;
+        self.parse_fields(line, fields.clone(), key.len())?;
         let time = self.scan_time(line, fields.end)?;
         let (measurement, series) = self.add_series(&key, &line[start..key_end]);
         self.measurement = Some(measurement);
@@ -113,7 +113,7 @@ impl<'t> LineProtocolParser<'_, 't> {
     }
 
     /// Parses the fields in this range of the line into `self.cells`.
-    fn walk(
+    fn parse_fields(
         &mut self,
         line: &'t [u8],
         range: Range<usize>,
@@ -122,7 +122,7 @@ impl<'t> LineProtocolParser<'_, 't> {
         let mut at = range.start;
         let end = range.end;
         while at < end {
-            let name_end = bare(&line[..end], at, at, b'=');
+            let name_end = find_unescaped(&line[..end], at, at, b'=');
             // InfluxDB requires a value of at least one byte.
             if name_end + 1 >= end {
                 return fail(Reason::InvalidFieldValue, at);
@@ -169,7 +169,7 @@ fn skip_blanks(line: &[u8], mut at: usize) -> usize {
 
 /// The position of the first unescaped `stop` from `at` on, or the end of the line. The byte at
 /// `start` never counts as escaped.
-fn bare(line: &[u8], start: usize, mut at: usize, stop: u8) -> usize {
+fn find_unescaped(line: &[u8], start: usize, mut at: usize, stop: u8) -> usize {
     while at < line.len() && !(line[at] == stop && (at == start || line[at - 1] != b'\\')) {
         at += 1;
     }
@@ -315,7 +315,7 @@ fn scan_fields(line: &[u8], key_end: usize) -> Result<Range<usize>, SyntaxErrorA
                     Some(b'"') => {}
                     Some(b'0'..=b'9' | b'.' | b'-' | b'N' | b'n') => {
                         let end = token_end(line, at + 1);
-                        numeric(&line[at + 1..end])
+                        parse_number(&line[at + 1..end])
                             .map_err(|reason| SyntaxErrorAt { reason, at: at + 1 })?;
                         at = end;
                         continue;
@@ -382,12 +382,12 @@ fn value(text: &[u8]) -> Result<Value, Reason> {
             }
             Ok(Value::String(string.into()))
         }
-        Some(b'0'..=b'9' | b'-' | b'.' | b'n' | b'N') => numeric(text),
+        Some(b'0'..=b'9' | b'-' | b'.' | b'n' | b'N') => parse_number(text),
         Some(_) => boolean(text).map(Value::Boolean).ok_or(Reason::InvalidBoolean),
     }
 }
 
-fn numeric(text: &[u8]) -> Result<Value, Reason> {
+fn parse_number(text: &[u8]) -> Result<Value, Reason> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let integer = |suffix: u8| {
         let digits = digits.strip_suffix(&[suffix])?;

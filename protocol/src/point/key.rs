@@ -296,7 +296,7 @@ pub(crate) fn is_escaped_tag_value(name: &[u8]) -> bool {
 /// Whether a name has any byte that matters for escaping. Most names have none, and this loop has
 /// no branch.
 fn may_be_special(name: &[u8]) -> bool {
-    const SPECIAL: [bool; 256] = {
+    const IS_SPECIAL_BYTE: [bool; 256] = {
         let mut table = [false; 256];
         let mut byte = 0;
         while byte < table.len() {
@@ -305,7 +305,7 @@ fn may_be_special(name: &[u8]) -> bool {
         }
         table
     };
-    name.iter().fold(false, |found, byte| found | SPECIAL[usize::from(*byte)])
+    name.iter().fold(false, |found, byte| found | IS_SPECIAL_BYTE[usize::from(*byte)])
 }
 
 fn no_bare(name: &[u8], special: impl Fn(u8) -> bool) -> bool {

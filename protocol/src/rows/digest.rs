@@ -21,7 +21,7 @@ use crate::{
 /// field, type and value.
 const NUMBER_BYTES: u64 = 45;
 /// The first 64 bytes of XXH3's default secret, as little-endian words.
-const SECRET: [[u64; 2]; 4] = [
+const XXH3_SECRET: [[u64; 2]; 4] = [
     [0xbe4b_a423_396c_feb8, 0x1cad_21f7_2c81_017c],
     [0xdb97_9083_e96d_d4de, 0x1f67_b3b7_a4a4_4072],
     [0x78e5_c0cc_4ee6_79cb, 0x2172_ffcc_7dd0_5a82],
@@ -149,7 +149,7 @@ struct RowHashState {
     low: u64,
     high: u64,
     /// Bytes 29 to 31 of the hash input, which are the last three bytes of the version.
-    rest: u64,
+    version_tail: u64,
 }
 
 impl RowHashState {
@@ -163,18 +163,23 @@ impl RowHashState {
         let aligned = [time, version];
         let shifted = [series[1] >> 40 | time << 24, time >> 40 | version << 24];
         let seeded = NUMBER_BYTES.wrapping_mul(PRIME_1);
-        let low = seeded.wrapping_add(mix(aligned, SECRET[2])) ^ added(shifted);
-        let high = mix(shifted, SECRET[3]) ^ added(aligned);
-        Self { at, low: low.wrapping_add(mix(series, SECRET[0])), high, rest: version >> 40 }
+        let low = seeded.wrapping_add(mix(aligned, XXH3_SECRET[2])) ^ added(shifted);
+        let high = mix(shifted, XXH3_SECRET[3]) ^ added(aligned);
+        Self {
+            at,
+            low: low.wrapping_add(mix(series, XXH3_SECRET[0])),
+            high,
+            version_tail: version >> 40,
+        }
     }
 
     /// Mixes in the last 16 bytes of the input, which include the field and the value, and finishes
     /// the hash.
     #[inline]
     fn hash(&self, series: u64, field: u64, value: u64) -> u128 {
-        let last = [self.rest | field, value];
+        let last = [self.version_tail | field, value];
         let low = self.low ^ added(last);
-        let high = self.high.wrapping_add(mix(last, SECRET[1])) ^ series;
+        let high = self.high.wrapping_add(mix(last, XXH3_SECRET[1])) ^ series;
         let upper = added([low.wrapping_mul(PRIME_1), high.wrapping_mul(PRIME_4)]);
         let upper = avalanche(upper.wrapping_add(NUMBER_BYTES.wrapping_mul(PRIME_2)));
         u128::from(upper.wrapping_neg()) << 64 | u128::from(avalanche(added([low, high])))

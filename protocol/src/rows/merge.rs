@@ -61,7 +61,7 @@ struct RowMergeCursor {
 
 impl RowMergeCursor {
     /// The times and versions from the cursor's current row to its end.
-    fn rest(self, parts: &[Rows]) -> (&[i64], &[Version]) {
+    fn remaining_rows(self, parts: &[Rows]) -> (&[i64], &[Version]) {
         let part = &parts[self.part as usize];
         let rows = self.row as usize..self.end as usize;
         (&part.times[rows.clone()], &part.versions[rows])
@@ -69,7 +69,7 @@ impl RowMergeCursor {
 
     /// Advances the cursor by `count` rows. Returns `None` if that reaches its end.
     fn skip(self, parts: &[Rows], count: usize) -> Option<Self> {
-        let (times, versions) = self.rest(parts);
+        let (times, versions) = self.remaining_rows(parts);
         let time = *times.get(count)?;
         let version = *versions.get(count)?;
         Some(Self { time, version, row: self.row + count as u32, ..self })
@@ -88,7 +88,7 @@ pub(super) fn merge(mut parts: Vec<Rows>) -> Rows {
     };
     let is_in_order = parts.windows(2).all(apart) && parts.iter().all(once);
     if is_in_order && let [only] = &mut parts[..] {
-        return tidy(std::mem::take(only));
+        return without_empty(std::mem::take(only));
     }
     let columns = MergeColumnMap::of(&parts);
     let plan = if is_in_order {
@@ -121,7 +121,7 @@ pub(super) fn cuts(parts: &[Rows]) -> Vec<i64> {
 }
 
 /// Drops columns without values and rows without fields.
-fn tidy(mut rows: Rows) -> Rows {
+fn without_empty(mut rows: Rows) -> Rows {
     rows.columns.retain(|column| column.present.any());
     let order = |column: &Column| (column.field, column.kind());
     if !rows.columns.is_sorted_by_key(order) {
@@ -143,9 +143,9 @@ fn tidy(mut rows: Rows) -> Rows {
 /// The mapping between the columns of the result and the columns of each part.
 struct MergeColumnMap<'a> {
     /// For each column of the result, the parts that have this field, each with its column.
-    holders: Vec<Vec<(u32, &'a Column)>>,
+    source_columns: Vec<Vec<(u32, &'a Column)>>,
     /// For each part and each of its columns, the index of the result's column.
-    places: Vec<Vec<usize>>,
+    result_indices: Vec<Vec<usize>>,
 }
 
 impl<'a> MergeColumnMap<'a> {
@@ -154,17 +154,17 @@ impl<'a> MergeColumnMap<'a> {
         let mut keys = BTreeSet::new();
         keys.extend(parts.iter().flat_map(|part| &part.columns).map(key));
         let keys: Vec<_> = keys.into_iter().collect();
-        let mut holders = vec![Vec::new(); keys.len()];
-        let places = (0_u32..).zip(parts).map(|(part, rows)| {
+        let mut source_columns = vec![Vec::new(); keys.len()];
+        let result_indices = (0_u32..).zip(parts).map(|(part, rows)| {
             let place = |column| {
                 let at = keys.partition_point(|other| *other < key(column));
-                holders[at].push((part, column));
+                source_columns[at].push((part, column));
                 at
             };
             rows.columns.iter().map(place).collect()
         });
-        let places = places.collect();
-        Self { holders, places }
+        let result_indices = result_indices.collect();
+        Self { source_columns, result_indices }
     }
 
     /// Builds the result column by column.
@@ -172,13 +172,14 @@ impl<'a> MergeColumnMap<'a> {
         &self,
         RowMergePlan { times, versions, copied, winners, .. }: RowMergePlan<'_>,
     ) -> Rows {
-        let mut of_part = vec![None; self.places.len()];
+        let mut of_part = vec![None; self.result_indices.len()];
         let mut columns = Vec::new();
         let mut winners = winners.into_iter();
-        for holders in &self.holders {
+        for source_columns in &self.source_columns {
             // A field should have the same name in all parts. If the names do differ, taking the
             // smallest keeps the result independent of the order of the parts.
-            let Some((_, head)) = holders.iter().min_by_key(|(_, column)| &column.name) else {
+            let Some((_, head)) = source_columns.iter().min_by_key(|(_, column)| &column.name)
+            else {
                 continue;
             };
             let values = Values::with_capacity(head.kind(), times.len());
@@ -193,7 +194,7 @@ impl<'a> MergeColumnMap<'a> {
                 column.extend(from, rows);
             };
 
-            for (part, own) in holders {
+            for (part, own) in source_columns {
                 of_part[*part as usize] = Some(*own);
             }
             let mut copied = copied.iter().peekable();
@@ -210,7 +211,7 @@ impl<'a> MergeColumnMap<'a> {
                 }
             }
 
-            for (part, _) in holders {
+            for (part, _) in source_columns {
                 of_part[*part as usize] = None;
             }
             if column.present.any() {
@@ -218,7 +219,7 @@ impl<'a> MergeColumnMap<'a> {
                 columns.push(column);
             }
         }
-        tidy(Rows { times, versions, columns })
+        without_empty(Rows { times, versions, columns })
     }
 }
 
@@ -228,13 +229,13 @@ struct RowMergePlan<'a> {
     times: Vec<i64>,
     versions: Vec<Version>,
     copied: Vec<CopiedRowRange>,
-    /// For each column of the result, its winning values, ascending by row. This and `best` stay
+    /// For each column of the result, its winning values, ascending by row. This and `best_values` stay
     /// empty until a time has to be resolved field by field.
     winners: Vec<Vec<WinningValue<'a>>>,
     /// For each column of the result, the best value so far for the time that is being resolved.
-    best: Vec<Option<(RowMergeCursor, &'a Column)>>,
-    /// The columns that have a value in `best`.
-    contested: Vec<usize>,
+    best_values: Vec<Option<(RowMergeCursor, &'a Column)>>,
+    /// The columns that have a value in `best_values`.
+    contested_columns: Vec<usize>,
 }
 
 impl<'a> RowMergePlan<'a> {
@@ -245,7 +246,7 @@ impl<'a> RowMergePlan<'a> {
         let times = Vec::with_capacity(rows);
         let versions = Vec::with_capacity(rows);
         let mut plan = Self { times, versions, ..Self::default() };
-        stretches(parts).for_each(|first| plan.take(parts, first, first.end as usize));
+        ascending_ranges(parts).for_each(|first| plan.take(parts, first, first.end as usize));
         plan
     }
 
@@ -253,11 +254,11 @@ impl<'a> RowMergePlan<'a> {
     /// can.
     fn of(parts: &'a [Rows], columns: &MergeColumnMap<'_>) -> Self {
         let is_complete = |part: &Rows| {
-            part.columns.len() == columns.holders.len()
+            part.columns.len() == columns.source_columns.len()
                 && part.columns.iter().all(|column| column.present.is_all())
         };
         let complete: Vec<bool> = parts.iter().map(is_complete).collect();
-        let mut next: BinaryHeap<_> = stretches(parts).map(Reverse).collect();
+        let mut next: BinaryHeap<_> = ascending_ranges(parts).map(Reverse).collect();
         let mut plan = Self::default();
         let mut group = Vec::new();
         while let Some(Reverse(mut newest)) = next.pop() {
@@ -309,16 +310,16 @@ impl<'a> RowMergePlan<'a> {
             return self.take(parts, *only, 1);
         }
 
-        self.winners.resize_with(columns.holders.len(), Vec::new);
-        self.best.resize(columns.holders.len(), None);
+        self.winners.resize_with(columns.source_columns.len(), Vec::new);
+        self.best_values.resize(columns.source_columns.len(), None);
         // Visit the newest version first: an older one can win only the fields that no newer one
         // has.
         for entry in group.iter().rev() {
             let part = entry.part as usize;
-            for (column, &place) in parts[part].columns.iter().zip(&columns.places[part]) {
+            for (column, &place) in parts[part].columns.iter().zip(&columns.result_indices[part]) {
                 let Some(new) = column.get(entry.row as usize) else { continue };
-                match self.best[place] {
-                    None => self.contested.push(place),
+                match self.best_values[place] {
+                    None => self.contested_columns.push(place),
                     Some((old, of)) if old.version == entry.version => {
                         let is_less = |old| new.canonical_cmp(old).is_le();
                         if of.get(old.row as usize).is_some_and(is_less) {
@@ -327,12 +328,12 @@ impl<'a> RowMergePlan<'a> {
                     }
                     Some(_) => continue,
                 }
-                self.best[place] = Some((*entry, column));
+                self.best_values[place] = Some((*entry, column));
             }
         }
 
-        for place in self.contested.drain(..).rev() {
-            let Some((entry, column)) = self.best[place].take() else { continue };
+        for place in self.contested_columns.drain(..).rev() {
+            let Some((entry, column)) = self.best_values[place].take() else { continue };
             if self.times.last().zip(self.versions.last()) != Some((&entry.time, &entry.version)) {
                 self.times.push(entry.time);
                 self.versions.push(entry.version);
@@ -346,7 +347,7 @@ impl<'a> RowMergePlan<'a> {
 
 /// Splits each input into ranges of rows with strictly ascending times, and returns a cursor at the
 /// start of each range.
-fn stretches(parts: &[Rows]) -> impl Iterator<Item = RowMergeCursor> {
+fn ascending_ranges(parts: &[Rows]) -> impl Iterator<Item = RowMergeCursor> {
     (0_u32..).zip(parts).flat_map(|(part, rows)| {
         let mut end = 0;
         rows.times.chunk_by(|a, b| a < b).map(move |times| {
@@ -366,10 +367,10 @@ fn winning_rows(
     older: &[RowMergeCursor],
     until: Option<i64>,
 ) -> usize {
-    let (times, versions) = newest.rest(parts);
+    let (times, versions) = newest.remaining_rows(parts);
     let wins = |at: &usize| {
         let is_replaced = |old: &RowMergeCursor| {
-            let (old_times, old_versions) = old.rest(parts);
+            let (old_times, old_versions) = old.remaining_rows(parts);
             old_times.get(*at) == Some(&times[*at]) && old_versions[*at] < versions[*at]
         };
         until.is_none_or(|until| times[*at] < until) && older.iter().all(is_replaced)
@@ -393,7 +394,7 @@ fn is_duplicate(
         (one, other) => one.is_none() && other.is_none(),
     };
     one.version == other.version
-        && columns.places[one.part as usize] == columns.places[other.part as usize]
+        && columns.result_indices[one.part as usize] == columns.result_indices[other.part as usize]
         && values(one).zip(values(other)).all(is_same)
 }
 

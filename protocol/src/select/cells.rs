@@ -14,7 +14,7 @@ use super::Grid;
 
 /// The memory of a group, apart from its key and its cells.
 const GROUP_BYTES: usize = 96;
-/// The additional memory of a cell that is stored in the `late` tree, in bytes.
+/// The additional memory of a cell that is stored in the `out_of_order` tree, in bytes.
 const LATE_BYTES: usize = 16;
 
 /// The index of a cell (one time window of one group of series), and the consecutive rows that fall
@@ -44,7 +44,7 @@ pub(super) struct CellIndex {
     ascending: Vec<Vec<WindowCell>>,
     /// The cells that were created out of order, by group and start. Inserting them into
     /// `ascending` would take quadratic time.
-    late: BTreeMap<(usize, i64), WindowCell>,
+    out_of_order: BTreeMap<(usize, i64), WindowCell>,
     len: usize,
     bytes: usize,
 }
@@ -139,7 +139,7 @@ impl CellIndex {
             return new;
         }
 
-        *self.late.entry((group, start)).or_insert_with(|| {
+        *self.out_of_order.entry((group, start)).or_insert_with(|| {
             self.len += 1;
             self.bytes += LATE_BYTES;
             new
@@ -148,7 +148,7 @@ impl CellIndex {
 
     /// The groups in ascending order, each with its cells in order of time.
     pub(super) fn into_sorted(mut self) -> Vec<(Box<[u8]>, Vec<WindowCell>)> {
-        for ((group, _), cell) in self.late {
+        for ((group, _), cell) in self.out_of_order {
             self.ascending[group].push(cell);
         }
         let groups = self.numbers.into_iter().map(|(key, number)| {

@@ -54,7 +54,7 @@ struct SelectorCandidate {
     field: FieldId,
     /// The field's position among the sorted names of [`Pick::fields`], or `None` if that list is
     /// empty.
-    named: Option<usize>,
+    name_index: Option<usize>,
     value: Value,
     /// A copy of the whole row. Fields that pick the same row share one copy.
     row: Arc<Rows>,
@@ -70,7 +70,7 @@ pub(super) struct SeriesCollector {
     times: u64,
     pieces: Vec<Rows>,
     /// The start of the window that may still get rows.
-    open: Option<i64>,
+    open_window: Option<i64>,
     /// The size of the open window's partial aggregates, in bytes.
     open_bytes: usize,
     /// The start of a window that was read but is left for the next answer, because the rows chosen
@@ -200,7 +200,7 @@ impl SeriesCollector {
 
         let mut copies = BTreeMap::new();
         for (start, (rows, range)) in parts {
-            if self.open != Some(start) {
+            if self.open_window != Some(start) {
                 copies.clear();
             }
             if !self.enter_window(start) {
@@ -212,9 +212,9 @@ impl SeriesCollector {
                 Arc::clone(copies.entry(time).or_insert_with(|| Arc::new(copy(row, time))))
             };
             for column in rows.columns {
-                let named = names.binary_search(&&column.name).ok();
-                if names.is_empty() || named.is_some() {
-                    self.pick(rows, &mut shared, column, named, range.clone(), pick.selector);
+                let name_index = names.binary_search(&&column.name).ok();
+                if names.is_empty() || name_index.is_some() {
+                    self.pick(rows, &mut shared, column, name_index, range.clone(), pick.selector);
                 }
             }
         }
@@ -224,7 +224,10 @@ impl SeriesCollector {
             return None;
         }
         let mut is_picked = vec![false; names.len()];
-        self.picks.iter().filter_map(|picked| picked.named).for_each(|at| is_picked[at] = true);
+        self.picks
+            .iter()
+            .filter_map(|picked| picked.name_index)
+            .for_each(|at| is_picked[at] = true);
         if is_picked.contains(&false) {
             return None;
         }
@@ -242,7 +245,7 @@ impl SeriesCollector {
         rows: RowsRef<'_>,
         shared: &mut impl FnMut(usize) -> Arc<Rows>,
         column: &Column,
-        named: Option<usize>,
+        name_index: Option<usize>,
         range: Range<usize>,
         selector: Selector,
     ) {
@@ -256,7 +259,7 @@ impl SeriesCollector {
         };
         let field = column.field;
         let mut picked =
-            || SelectorCandidate { field, named, value: value.to_value(), row: shared(row) };
+            || SelectorCandidate { field, name_index, value: value.to_value(), row: shared(row) };
         match self.picks.binary_search_by_key(&field, |picked| picked.field) {
             Ok(at) if beats(&self.picks[at]) => self.picks[at] = picked(),
             Ok(_) => {}
@@ -320,17 +323,17 @@ impl SeriesCollector {
     /// Makes the window that begins at `start` the one that receives rows. Returns false if it is a
     /// new window and the answer is already full.
     fn enter_window(&mut self, start: i64) -> bool {
-        if self.open != Some(start) {
+        if self.open_window != Some(start) {
             self.close_window();
             let has_room = self.size.is_below(self.most_bytes) && self.deferred_window.is_none();
-            self.open = has_room.then_some(start);
+            self.open_window = has_room.then_some(start);
         }
-        self.open.is_some()
+        self.open_window.is_some()
     }
 
     /// Finishes the window that has been receiving rows, and adds it to the result.
     pub(super) fn close_window(&mut self) {
-        let Some(open) = self.open.take() else { return };
+        let Some(open_window) = self.open_window.take() else { return };
         self.size.bytes += std::mem::take(&mut self.open_bytes);
         if !self.picks.is_empty() {
             // `Arc::into_inner` succeeds only for the last reference, so a row that several fields
@@ -340,7 +343,7 @@ impl SeriesCollector {
             if self.size.add_unless_too_wide(rows.borrowed(), 0..rows.len(), self.most_bytes) {
                 self.pieces.push(rows);
             } else {
-                self.deferred_window = Some(open);
+                self.deferred_window = Some(open_window);
             }
         }
     }

@@ -214,15 +214,15 @@ impl Condition {
 
     /// Rebuilds one condition from the front of `terms`, which lists a tree in prefix order.
     /// Returns `None` if the terms run out, or nest deeper than `levels`.
-    fn nest(terms: &mut std::vec::IntoIter<Term>, levels: usize) -> Option<Self> {
+    fn from_terms(terms: &mut std::vec::IntoIter<Term>, levels: usize) -> Option<Self> {
         let levels = levels.checked_sub(1)?;
         let term = terms.next()?;
         let mut parts =
-            |count| (0..count).map(|_| Self::nest(terms, levels)).collect::<Option<_>>();
+            |count| (0..count).map(|_| Self::from_terms(terms, levels)).collect::<Option<_>>();
         Some(match term {
             Term::All(count) => Self::All(parts(count)?),
             Term::Any(count) => Self::Any(parts(count)?),
-            Term::Not => Self::Not(Box::new(Self::nest(terms, levels)?)),
+            Term::Not => Self::Not(Box::new(Self::from_terms(terms, levels)?)),
             Term::TagIn(key, values) => Self::TagIn { key, values },
             Term::TagMatches(key, pattern) => Self::TagMatches { key, pattern },
             Term::TagsEqual(one, other) => Self::TagsEqual(one, other),
@@ -299,7 +299,7 @@ impl Serialize for Condition {
 impl<'de> Deserialize<'de> for Condition {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut terms = Vec::<Term>::deserialize(deserializer)?.into_iter();
-        let condition = Self::nest(&mut terms, MAX_DEPTH).filter(|_| terms.len() == 0);
+        let condition = Self::from_terms(&mut terms, MAX_DEPTH).filter(|_| terms.len() == 0);
         condition
             .ok_or_else(|| D::Error::custom("the terms are not one condition, or nest too deep"))
     }

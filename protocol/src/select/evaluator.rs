@@ -43,7 +43,7 @@ struct CompiledSelection {
     /// The measurement, escaped as in series keys.
     measurement: Option<Vec<u8>>,
     /// The fields of the answer, sorted; empty for all.
-    answered: Vec<Bytes>,
+    answer_fields: Vec<Bytes>,
     /// The fields to read, which are those of the answer and those that the condition tests. The
     /// list is sorted, and empty for all.
     read: Vec<Bytes>,
@@ -67,9 +67,9 @@ impl Evaluator {
             Output::Windows(grid) => grid.check().map(|()| &[][..])?,
             Output::Rows { .. } | Output::Versions { .. } => &[],
         };
-        let answered = widened(&selection.fields, picking);
+        let answer_fields = with_fields(&selection.fields, picking);
         let tested = selection.condition.fields();
-        let read = widened(&answered, &tested);
+        let read = with_fields(&answer_fields, &tested);
         let measurement = selection.measurement.as_ref().map(|name| {
             let mut escaped = Vec::new();
             escape_measurement(&mut escaped, name);
@@ -77,8 +77,14 @@ impl Evaluator {
         });
         // A condition on tags alone is decided once for a series.
         let tests = if tested.is_empty() { (0, 0) } else { tests_of(&matcher) };
-        let compiled =
-            Arc::new(CompiledSelection { selection, matcher, measurement, answered, read, tests });
+        let compiled = Arc::new(CompiledSelection {
+            selection,
+            matcher,
+            measurement,
+            answer_fields,
+            read,
+            tests,
+        });
         Ok(Self { compiled, seed: None, most_bytes: ANSWER_BYTES })
     }
 
@@ -144,7 +150,7 @@ impl Evaluator {
     /// selected.
     #[must_use]
     pub fn begin(&self, key: Bytes) -> Option<SeriesEvaluator> {
-        let filters = match self.verdict(&key) {
+        let filters_rows = match self.verdict(&key) {
             Some(false) => return None,
             Some(true) => false,
             None => !self.keeps_versions(),
@@ -153,7 +159,7 @@ impl Evaluator {
         Some(SeriesEvaluator {
             evaluator: self.clone(),
             key,
-            filters,
+            filters_rows,
             collector,
             digest: None,
             stop: None,
@@ -241,7 +247,7 @@ impl Evaluator {
 
     /// Whether the field with this name is part of the answer.
     pub(super) fn answers(&self, name: &Bytes) -> bool {
-        is_named(&self.compiled.answered, name)
+        is_named(&self.compiled.answer_fields, name)
     }
 
     /// `Some(true)` if all rows of a series are selected, `Some(false)` if none is, and `None` if
@@ -269,7 +275,7 @@ fn tests_of(matcher: &Matcher) -> (usize, usize) {
 
 /// Adds names to a list of fields, unless it is the empty list, which already stands for all
 /// fields.
-fn widened(fields: &[Bytes], more: &[Bytes]) -> Vec<Bytes> {
+fn with_fields(fields: &[Bytes], more: &[Bytes]) -> Vec<Bytes> {
     let mut fields = if fields.is_empty() { Vec::new() } else { [fields, more].concat() };
     fields.sort_unstable();
     fields.dedup();
@@ -298,7 +304,7 @@ pub struct SeriesEvaluator {
     key: Bytes,
     /// Whether the condition must be tested on each row, because the series key alone does not
     /// decide it.
-    filters: bool,
+    filters_rows: bool,
     collector: SeriesCollector,
     /// The digest of the values so far, or `None` before the first value.
     digest: Option<u64>,
@@ -322,7 +328,7 @@ impl SeriesEvaluator {
     /// for. The rows must be the result of a merge, and all rows with the same time must come in
     /// the same call. Times and fields that are not selected are ignored.
     pub fn push(&mut self, rows: Rows) {
-        let CompiledSelection { selection, matcher, answered, read, .. } =
+        let CompiledSelection { selection, matcher, answer_fields, read, .. } =
             &*self.evaluator.compiled;
         if rows.is_empty() || self.stop.is_some() {
             return;
@@ -330,12 +336,12 @@ impl SeriesEvaluator {
         let rows = self.evaluator.selected(rows);
         let keeps_versions = self.evaluator.keeps_versions();
         let mut kept = Cow::Borrowed(&rows);
-        if self.filters {
+        if self.filters_rows {
             kept = Cow::Owned(rows.filter(&matcher.rows(&self.key, &rows)));
         }
         if !keeps_versions
-            && answered.len() < read.len()
-            && let Some(fewer) = projected(&kept, answered)
+            && answer_fields.len() < read.len()
+            && let Some(fewer) = projected(&kept, answer_fields)
         {
             kept = Cow::Owned(fewer);
         }
@@ -349,7 +355,7 @@ impl SeriesEvaluator {
     #[must_use]
     pub fn push_in_place(&mut self, rows: RowsRef<'_>, range: Range<usize>) -> bool {
         let selection = self.evaluator.selection();
-        let fits = !self.filters && self.evaluator.is_plain(rows, &range);
+        let fits = !self.filters_rows && self.evaluator.is_plain(rows, &range);
         if fits && self.stop.is_none() {
             self.stop = self.collector.add(&selection.output, (rows, range.clone()));
             self.add_digest(rows, range);
@@ -362,9 +368,9 @@ impl SeriesEvaluator {
     #[doc(hidden)]
     #[must_use]
     pub fn takes_bundles(&self) -> bool {
-        let CompiledSelection { selection, answered, read, .. } = &*self.evaluator.compiled;
+        let CompiledSelection { selection, answer_fields, read, .. } = &*self.evaluator.compiled;
         let reduces = matches!(selection.output, Output::Windows(_) | Output::Picked(_));
-        reduces && !self.filters && answered.len() == read.len()
+        reduces && !self.filters_rows && answer_fields.len() == read.len()
     }
 
     /// Adds the next rows of a sparse series, which are split by field into several `Rows`
@@ -405,16 +411,16 @@ impl SeriesEvaluator {
     #[must_use]
     pub fn takes_summaries(&self) -> bool {
         let has_windows = matches!(self.evaluator.selection().output, Output::Windows(_));
-        has_windows && !self.filters && self.evaluator.seed.is_none()
+        has_windows && !self.filters_rows && self.evaluator.seed.is_none()
     }
 
     /// Adds a precomputed aggregate of one field, in place of the next rows of the series. Those
     /// rows must lie within one window and within the selected times. Call it only if
     /// [`Self::takes_summaries`] returns true.
     pub fn push_summary(&mut self, field: FieldId, name: &Bytes, partial: Partial) {
-        let CompiledSelection { selection, answered, .. } = &*self.evaluator.compiled;
+        let CompiledSelection { selection, answer_fields, .. } = &*self.evaluator.compiled;
         if let (Output::Windows(grid), None) = (&selection.output, self.stop)
-            && is_named(answered, name)
+            && is_named(answer_fields, name)
         {
             let (start, _) = grid.bounds(partial.first.0);
             self.stop = self.collector.add_summary(start, field, name, partial);

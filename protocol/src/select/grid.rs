@@ -20,7 +20,7 @@ const SECOND: i64 = 1_000_000_000;
 /// and changes it back within a day.
 const OFFSET_SAMPLE_INTERVAL: i64 = 86_400 * SECOND;
 /// The years 1840 to 2100, outside which zone databases list no changes.
-const CHANGES: Range<i64> = -4_102_444_800 * SECOND..4_133_980_800 * SECOND;
+const ZONE_CHANGE_YEARS: Range<i64> = -4_102_444_800 * SECOND..4_133_980_800 * SECOND;
 
 /// Cuts time into windows. The default is [`Grid::WHOLE`].
 ///
@@ -42,12 +42,12 @@ pub struct Grid {
 struct UtcOffsetPeriod {
     /// The times in which this period's window boundaries are valid. It excludes local times that
     /// are repeated after the clock was set back.
-    counted: Range<i128>,
+    valid_times: Range<i128>,
     /// The time of any one window boundary under this period's offset. It need not lie in the
     /// period.
     origin: i128,
     /// The start of the period, if the clock change at that moment skipped a window boundary.
-    skipped: Option<i128>,
+    skipped_boundary: Option<i128>,
 }
 
 impl Grid {
@@ -70,7 +70,7 @@ impl Grid {
         }
         // Add a margin, because the first and the last window extend beyond `times`.
         let margin = self.every.saturating_add_signed(2 * OFFSET_SAMPLE_INTERVAL);
-        let within = |time: i64| time.clamp(CHANGES.start, CHANGES.end);
+        let within = |time: i64| time.clamp(ZONE_CHANGE_YEARS.start, ZONE_CHANGE_YEARS.end);
         let mut time = within(times.start.saturating_sub_unsigned(margin));
         let end = within(times.end.saturating_add_unsigned(margin));
         let mut current = ahead(time);
@@ -172,14 +172,19 @@ impl Grid {
         let time = i128::from(time);
         let stretches = self.zone.len().max(1);
         let start = (0..=now).rev().find_map(|index| {
-            let UtcOffsetPeriod { counted, origin, skipped } = self.stretch(index);
-            let boundary = self.floor(time.min(counted.end - 1), origin);
-            if boundary >= counted.start { Some(boundary) } else { skipped }
+            let UtcOffsetPeriod { valid_times, origin, skipped_boundary } =
+                self.offset_period(index);
+            let boundary = self.floor(time.min(valid_times.end - 1), origin);
+            if boundary >= valid_times.start { Some(boundary) } else { skipped_boundary }
         });
         let end = (now..stretches).find_map(|index| {
-            let UtcOffsetPeriod { counted, origin, skipped } = self.stretch(index);
-            let boundary = self.floor(time.max(counted.start - 1), origin) + i128::from(self.every);
-            skipped.filter(|at| *at > time).or((boundary < counted.end).then_some(boundary))
+            let UtcOffsetPeriod { valid_times, origin, skipped_boundary } =
+                self.offset_period(index);
+            let boundary =
+                self.floor(time.max(valid_times.start - 1), origin) + i128::from(self.every);
+            skipped_boundary
+                .filter(|at| *at > time)
+                .or((boundary < valid_times.end).then_some(boundary))
         });
         let fit =
             |time: Option<i128>, limit| time.and_then(|time| time.try_into().ok()).unwrap_or(limit);
@@ -225,7 +230,7 @@ impl Grid {
         }
     }
 
-    fn stretch(&self, index: usize) -> UtcOffsetPeriod {
+    fn offset_period(&self, index: usize) -> UtcOffsetPeriod {
         const FAR: i128 = 1 << 100;
         let origin_of = |index: usize| {
             let ahead = self.zone.get(index).map_or(0, |(_, seconds)| *seconds);
@@ -234,7 +239,7 @@ impl Grid {
         let origin = origin_of(index);
         let end = self.zone.get(index + 1).map_or(FAR, |(from, _)| i128::from(*from));
         let Some(before) = index.checked_sub(1).map(origin_of) else {
-            return UtcOffsetPeriod { counted: -FAR..end, origin, skipped: None };
+            return UtcOffsetPeriod { valid_times: -FAR..end, origin, skipped_boundary: None };
         };
         let start = i128::from(self.zone[index].0);
         // A window that is no longer than the clock change needs no adjustment, and simply follows
@@ -243,9 +248,9 @@ impl Grid {
             Some(before - origin).filter(|shift| shift.abs() < self.every.into()).unwrap_or(0);
         let skips = self.floor(start + forward - 1, before) >= start;
         UtcOffsetPeriod {
-            counted: start + (-forward).max(0)..end,
+            valid_times: start + (-forward).max(0)..end,
             origin,
-            skipped: skips.then_some(start),
+            skipped_boundary: skips.then_some(start),
         }
     }
 }

@@ -56,7 +56,7 @@ pub struct Reducer {
     end: Option<Selector>,
     table: OpenTable,
     /// The encoded table that ended just before the current series, until `end` outputs it.
-    ended: Vec<u8>,
+    finished_table: Vec<u8>,
     series: Option<SeriesInProgress>,
     runs: Vec<CellRowRun>,
     has_declined: bool,
@@ -113,7 +113,7 @@ impl Reducer {
             most_bytes: evaluator.most_bytes.min(grouping.bytes as usize),
             end: evaluator.selection().end(),
             table: OpenTable::default(),
-            ended: Vec::new(),
+            finished_table: Vec::new(),
             series: None,
             runs: Vec::new(),
             has_declined: false,
@@ -288,11 +288,11 @@ impl Reducer {
         let Some(series) = self.series.take() else { return };
         if self.has_declined {
             self.table = OpenTable::default();
-            self.ended = Vec::new();
+            self.finished_table = Vec::new();
             put_bytes(out, &series.key);
             return out.push(0);
         }
-        out.append(&mut take(&mut self.ended));
+        out.append(&mut take(&mut self.finished_table));
         if series.group.is_none() {
             return;
         }
@@ -398,9 +398,9 @@ impl Reducer {
         }
         let OpenTable { cells, is_full, is_closed, .. } = &self.table;
         if *is_closed || (*is_full && !cells.has(self.grouper.of(&series.key))) {
-            let mut ended = Vec::new();
-            self.finish(&mut ended);
-            self.ended = ended;
+            let mut finished_table = Vec::new();
+            self.finish(&mut finished_table);
+            self.finished_table = finished_table;
         }
         let bytes = self.bytes();
         let series = self.series.as_mut()?;

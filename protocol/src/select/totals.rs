@@ -17,7 +17,7 @@ use crate::{
     schema::FieldType,
 };
 
-const SIGN: u64 = 1 << 63;
+const SIGN_BIT: u64 = 1 << 63;
 /// The number of float sums that are computed in parallel.
 const LANES: usize = 4;
 /// If one window has at least this many consecutive rows, their values are spread over `LANES`
@@ -82,8 +82,9 @@ impl TotalsByCell {
             } else {
                 for (cell, rows) in runs {
                     let present = rows.clone().filter(|row| column.present.get(*row));
-                    let run = present.fold((0.0, 0.0), |sum, row| plus(sum, (slots[row], 0.0)));
-                    sums[*cell] = plus(sums[*cell], run);
+                    let run = present
+                        .fold((0.0, 0.0), |sum, row| add_compensated(sum, (slots[row], 0.0)));
+                    sums[*cell] = add_compensated(sums[*cell], run);
                 }
             }
         }
@@ -109,7 +110,7 @@ impl TotalsByCell {
             }
             Values::Integer(slots) => {
                 self.add_whole(runs.clone(), |row| slots[row].into());
-                self.select(times, runs, |row| slots[row].cast_unsigned() ^ SIGN);
+                self.select(times, runs, |row| slots[row].cast_unsigned() ^ SIGN_BIT);
             }
             Values::Unsigned(slots) => {
                 self.add_whole(runs.clone(), |row| slots[row].into());
@@ -169,7 +170,7 @@ impl TotalsByCell {
         }
         each(&mut self.counts, &other.counts, runs, |one, more| one + more);
         if let (Some(ours), Some(theirs)) = (&mut self.floats, &other.floats) {
-            each(ours, theirs, runs, plus);
+            each(ours, theirs, runs, add_compensated);
         }
         if let (Some(ours), Some(theirs)) = (&mut self.integers, &other.integers) {
             each(ours, theirs, runs, |one, more| one + more);
@@ -190,7 +191,9 @@ impl TotalsByCell {
     pub(super) fn add_summary(&mut self, cell: usize, partial: &Partial) {
         self.counts[cell] += partial.count;
         match (partial.sum, &mut self.floats, &mut self.integers) {
-            (Sum::Float { high, low }, Some(sums), _) => sums[cell] = plus(sums[cell], (high, low)),
+            (Sum::Float { high, low }, Some(sums), _) => {
+                sums[cell] = add_compensated(sums[cell], (high, low))
+            }
             (Sum::Integer(sum), _, Some(sums)) => sums[cell] = sums[cell].saturating_add(sum),
             _ => {}
         }
@@ -203,7 +206,7 @@ impl TotalsByCell {
             };
             let rank = match *value {
                 Value::Float(value) => float_rank(value),
-                Value::Integer(value) => value.cast_unsigned() ^ SIGN,
+                Value::Integer(value) => value.cast_unsigned() ^ SIGN_BIT,
                 Value::Unsigned(value) => value,
                 Value::Boolean(value) => value.into(),
                 Value::String(_) => 0,
@@ -244,11 +247,11 @@ impl TotalsByCell {
                     Selector::Last => (first, second),
                 };
                 let bits = match kind {
-                    FieldType::Float if rank & SIGN == 0 => !rank,
-                    FieldType::Float | FieldType::Integer => rank ^ SIGN,
+                    FieldType::Float if rank & SIGN_BIT == 0 => !rank,
+                    FieldType::Float | FieldType::Integer => rank ^ SIGN_BIT,
                     _ => rank,
                 };
-                put(lateness ^ SIGN, bits);
+                put(lateness ^ SIGN_BIT, bits);
             }
         }
     }
@@ -258,7 +261,7 @@ impl TotalsByCell {
 /// ranges of equal length are summed side by side, one in each SIMD lane. The values of a range
 /// keep their order, so every sum has exactly the bits that [`sum_of`] would give.
 fn add_floats(sums: &mut [(f64, f64)], slots: &[f64], runs: &[CellRowRun]) {
-    let mut add = |cell: usize, run: (f64, f64)| sums[cell] = plus(sums[cell], run);
+    let mut add = |cell: usize, run: (f64, f64)| sums[cell] = add_compensated(sums[cell], run);
     let (groups, rest) = runs.as_chunks::<LANES>();
     for group in groups {
         let len = group[0].1.len();
@@ -309,7 +312,7 @@ fn sum_of(values: &[f64]) -> (f64, f64) {
         for chunk in chunks {
             add_lanes(&mut highs, &mut lows, chunk);
         }
-        let all = highs.into_iter().zip(lows).fold(sum, plus);
+        let all = highs.into_iter().zip(lows).fold(sum, add_compensated);
         // Keep the result only if it is finite. One of the parallel sums can overflow even though
         // the sum in the original order would not.
         if all.0.is_finite() {
@@ -317,12 +320,12 @@ fn sum_of(values: &[f64]) -> (f64, f64) {
             rest = tail;
         }
     }
-    rest.iter().fold(sum, |sum, value| plus(sum, (*value, 0.0)))
+    rest.iter().fold(sum, |sum, value| add_compensated(sum, (*value, 0.0)))
 }
 
 /// Adds two compensated sums, each given as its value and its rounding error.
 #[inline]
-fn plus(total: (f64, f64), addend: (f64, f64)) -> (f64, f64) {
+fn add_compensated(total: (f64, f64), addend: (f64, f64)) -> (f64, f64) {
     let (high, low) = total;
     let (addend_high, addend_low) = addend;
     let (sum, error) = two_sum(high, addend_high);
@@ -333,14 +336,14 @@ fn plus(total: (f64, f64), addend: (f64, f64)) -> (f64, f64) {
 #[inline]
 const fn float_rank(value: f64) -> u64 {
     let bits = value.to_bits();
-    if bits & SIGN == 0 { bits | SIGN } else { !bits }
+    if bits & SIGN_BIT == 0 { bits | SIGN_BIT } else { !bits }
 }
 
 /// The score of a value for a selector. Among equal values the earliest wins, and among equal times
 /// the largest value wins.
 #[inline]
 const fn score(selector: Selector, time: i64, rank: u64) -> SelectorScore {
-    let lateness = time.cast_unsigned() ^ SIGN;
+    let lateness = time.cast_unsigned() ^ SIGN_BIT;
     match selector {
         Selector::Min => (!rank, !lateness),
         Selector::Max => (rank, !lateness),
@@ -373,7 +376,7 @@ mod tests {
             let mut expected = [(0.0, 0.0); 5];
             add_floats(&mut sums, &slots, &runs);
             for (cell, rows) in runs {
-                expected[cell] = plus(expected[cell], sum_of(&slots[rows]));
+                expected[cell] = add_compensated(expected[cell], sum_of(&slots[rows]));
             }
             let bits = |(high, low): (f64, f64)| (high.to_bits(), low.to_bits());
             prop_assert_eq!(sums.map(bits), expected.map(bits));

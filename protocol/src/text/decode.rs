@@ -15,7 +15,7 @@ const NO_CHARACTER: u8 = 0xff;
 
 /// The characters of Windows-1252 for the bytes 0x80 to 0x9f. For all other bytes, that encoding
 /// equals Latin-1. The five bytes that it leaves undefined map to control characters.
-const WINDOWS: [char; 32] = [
+const WINDOWS_1252: [char; 32] = [
     '€', '\u{81}', '‚', 'ƒ', '„', '…', '†', '‡', 'ˆ', '‰', 'Š', '‹', 'Œ', '\u{8d}', 'Ž', '\u{8f}',
     '\u{90}', '‘', '’', '“', '”', '•', '–', '—', '˜', '™', 'š', '›', 'œ', '\u{9d}', 'ž', 'Ÿ',
 ];
@@ -23,7 +23,7 @@ const WINDOWS: [char; 32] = [
 /// A streaming decoder for one text.
 #[derive(Clone, Debug)]
 pub struct Decoder {
-    asked: Encoding,
+    requested_encoding: Encoding,
     detected: Option<DetectedEncoding>,
     /// The first bytes of the text, which are buffered until its encoding can be detected.
     head: Vec<u8>,
@@ -36,7 +36,7 @@ impl Decoder {
     #[must_use]
     pub fn new(encoding: Encoding) -> Self {
         Self {
-            asked: encoding,
+            requested_encoding: encoding,
             detected: None,
             head: Vec::new(),
             utf16: Utf16Remainder::default(),
@@ -73,7 +73,7 @@ impl Decoder {
     }
 
     fn begin(&mut self, whole: bool, out: &mut Vec<u8>) {
-        self.detected = detect(&self.head, self.asked, whole);
+        self.detected = detect(&self.head, self.requested_encoding, whole);
         if let Some(detected) = self.detected {
             let head = std::mem::take(&mut self.head);
             self.decode(detected, &head, out);
@@ -100,7 +100,7 @@ impl Decoder {
 
 fn latin1(byte: u8) -> char {
     match byte {
-        0x80..=0x9f => WINDOWS[usize::from(byte - 0x80)],
+        0x80..=0x9f => WINDOWS_1252[usize::from(byte - 0x80)],
         other => char::from(other),
     }
 }

@@ -58,7 +58,7 @@ pub(super) enum DetectedEncoding {
 
 /// Detects the encoding from the first bytes of a text. Returns `None` if more bytes are needed.
 pub(super) fn detect(head: &[u8], asked: Encoding, whole: bool) -> Option<DetectedEncoding> {
-    const MARKS: [(&[u8], DetectedEncoding); 3] = [
+    const BYTE_ORDER_MARKS: [(&[u8], DetectedEncoding); 3] = [
         (BYTE_ORDER_MARK, DetectedEncoding::Utf8),
         (b"\xff\xfe", DetectedEncoding::Utf16Le),
         (b"\xfe\xff", DetectedEncoding::Utf16Be),
@@ -67,7 +67,7 @@ pub(super) fn detect(head: &[u8], asked: Encoding, whole: bool) -> Option<Detect
         return Some(DetectedEncoding::Bytes);
     }
 
-    for (mark, detected) in MARKS {
+    for (mark, detected) in BYTE_ORDER_MARKS {
         if head.starts_with(mark) {
             return Some(detected);
         }

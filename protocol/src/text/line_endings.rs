@@ -28,14 +28,14 @@ enum BareReturnMeaning {
 /// A streaming filter that normalises the line endings of UTF-8 text.
 #[derive(Clone, Debug)]
 pub(super) struct LineEndings {
-    bare: BareReturnMeaning,
+    bare_return: BareReturnMeaning,
     /// Whether carriage returns before newlines are removed. It is `None` until the first line has
     /// ended.
-    windows: Option<bool>,
+    strips_returns: Option<bool>,
     /// Buffered bytes from the end of the input so far, whose meaning depends on what follows.
-    held: Vec<u8>,
+    pending_bytes: Vec<u8>,
     /// Whether the next byte begins a line.
-    begins: bool,
+    at_line_start: bool,
 }
 
 /// What to do with the next bytes.
@@ -48,40 +48,49 @@ enum LineEndingAction {
 
 impl Default for LineEndings {
     fn default() -> Self {
-        Self { bare: BareReturnMeaning::Text, windows: None, held: Vec::new(), begins: true }
+        Self {
+            bare_return: BareReturnMeaning::Text,
+            strips_returns: None,
+            pending_bytes: Vec::new(),
+            at_line_start: true,
+        }
     }
 }
 
 impl LineEndings {
     /// Creates a filter for a text whose lines may end in carriage returns only.
     pub(super) fn perhaps_bare() -> Self {
-        Self { bare: BareReturnMeaning::Unknown, windows: Some(true), ..Self::default() }
+        Self {
+            bare_return: BareReturnMeaning::Unknown,
+            strips_returns: Some(true),
+            ..Self::default()
+        }
     }
 
     pub(super) fn push(&mut self, text: &[u8], out: &mut Vec<u8>) {
-        if self.held.is_empty() && self.windows.is_some() {
+        if self.pending_bytes.is_empty() && self.strips_returns.is_some() {
             return self.take(text, out);
         }
-        let mut joined = std::mem::take(&mut self.held);
+        let mut joined = std::mem::take(&mut self.pending_bytes);
         joined.extend_from_slice(text);
-        self.windows = self.windows.or_else(|| is_from_windows(&joined));
-        match self.windows {
+        self.strips_returns = self.strips_returns.or_else(|| is_from_windows(&joined));
+        match self.strips_returns {
             Some(_) => self.take(&joined, out),
-            None => self.held = joined,
+            None => self.pending_bytes = joined,
         }
     }
 
     /// Flushes the buffered bytes at the end of the text. A final carriage return counts as the end
     /// of the last line.
     pub(super) fn finish(&mut self, out: &mut Vec<u8>) {
-        self.windows.get_or_insert(false);
-        if self.bare == BareReturnMeaning::Unknown {
-            self.bare = BareReturnMeaning::End;
+        self.strips_returns.get_or_insert(false);
+        if self.bare_return == BareReturnMeaning::Unknown {
+            self.bare_return = BareReturnMeaning::End;
         }
         self.push(&[], out);
-        let held = std::mem::take(&mut self.held);
-        if !held.starts_with(b"\r") {
-            out.extend_from_slice(&held);
+        let pending_bytes = std::mem::take(&mut self.pending_bytes);
+        if !pending_bytes.starts_with(b"\r") {
+            out.extend_from_slice(&pending_bytes);
         }
     }
 
@@ -95,8 +104,9 @@ impl LineEndings {
             let step = if text[at] == b'\r' {
                 self.carriage_return(&text[..at], &text[at..])
             } else {
-                let begins = if at == 0 { self.begins } else { text[at - 1] == b'\n' };
-                mark(&text[at..], begins)
+                let at_line_start =
+                    if at == 0 { self.at_line_start } else { text[at - 1] == b'\n' };
+                byte_order_mark_action(&text[at..], at_line_start)
             };
 
             match step {
@@ -109,7 +119,7 @@ impl LineEndings {
                 }
                 LineEndingAction::Wait => {
                     out.extend_from_slice(&text[done..at]);
-                    self.held = text[at..].to_vec();
+                    self.pending_bytes = text[at..].to_vec();
                     return self.pass(&text[..at]);
                 }
             }
@@ -121,9 +131,9 @@ impl LineEndings {
 
     /// Updates the state that the next piece depends on, after `text` has been processed.
     fn pass(&mut self, text: &[u8]) {
-        self.begins = text.last().map_or(self.begins, |last| *last == b'\n');
-        if self.bare == BareReturnMeaning::Unknown && text.contains(&b'\n') {
-            self.bare = BareReturnMeaning::Text;
+        self.at_line_start = text.last().map_or(self.at_line_start, |last| *last == b'\n');
+        if self.bare_return == BareReturnMeaning::Unknown && text.contains(&b'\n') {
+            self.bare_return = BareReturnMeaning::Text;
         }
     }
 
@@ -133,23 +143,23 @@ impl LineEndings {
         let count = rest.iter().take_while(|byte| **byte == b'\r').count();
         match rest.get(count) {
             None => return LineEndingAction::Wait,
-            Some(b'\n') if self.windows == Some(true) => {
+            Some(b'\n') if self.strips_returns == Some(true) => {
                 return LineEndingAction::Replace(count, b"");
             }
             Some(b'\n') => return LineEndingAction::Keep(count),
             Some(_) => {}
         }
-        if self.bare == BareReturnMeaning::Unknown {
+        if self.bare_return == BareReturnMeaning::Unknown {
             let near = &rest[..rest.len().min(LOOKAHEAD_BYTES)];
             if before.contains(&b'\n') || near.contains(&b'\n') {
-                self.bare = BareReturnMeaning::Text;
+                self.bare_return = BareReturnMeaning::Text;
             } else if near.len() == LOOKAHEAD_BYTES {
-                self.bare = BareReturnMeaning::End;
+                self.bare_return = BareReturnMeaning::End;
             } else {
                 return LineEndingAction::Wait;
             }
         }
-        if self.bare == BareReturnMeaning::End {
+        if self.bare_return == BareReturnMeaning::End {
             LineEndingAction::Replace(1, b"\n")
         } else {
             LineEndingAction::Keep(count)
@@ -172,12 +182,12 @@ pub(super) fn is_from_windows(text: &[u8]) -> Option<bool> {
     }
 }
 
-/// Decides what to do with a possible byte-order mark at the start of `rest`. `begins` says whether
+/// Decides what to do with a possible byte-order mark at the start of `rest`. `at_line_start` says whether
 /// a line begins there.
-fn mark(rest: &[u8], begins: bool) -> LineEndingAction {
-    if begins && rest.starts_with(BYTE_ORDER_MARK) {
+fn byte_order_mark_action(rest: &[u8], at_line_start: bool) -> LineEndingAction {
+    if at_line_start && rest.starts_with(BYTE_ORDER_MARK) {
         LineEndingAction::Replace(BYTE_ORDER_MARK.len(), b"")
-    } else if begins && BYTE_ORDER_MARK.starts_with(rest) {
+    } else if at_line_start && BYTE_ORDER_MARK.starts_with(rest) {
         LineEndingAction::Wait
     } else {
         LineEndingAction::Keep(1)

@@ -15,7 +15,7 @@ use hyper::{
     header::{ACCEPT_LANGUAGE, CONNECTION, HOST, ORIGIN, REFERER, USER_AGENT},
 };
 
-const SITE: &str = "sec-fetch-site";
+const FETCH_SITE_HEADER: &str = "sec-fetch-site";
 
 /// Whether a browser has sent a request, or may have.
 pub(crate) fn is_browser(method: &Method, headers: &HeaderMap) -> bool {
@@ -32,7 +32,7 @@ pub(crate) fn is_browser(method: &Method, headers: &HeaderMap) -> bool {
     // which no browser does.
     let has_language =
         headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key("sec-fetch-mode");
-    headers.contains_key(SITE) || has_language || agent.starts_with(b"Mozilla/")
+    headers.contains_key(FETCH_SITE_HEADER) || has_language || agent.starts_with(b"Mozilla/")
 }
 
 /// Whether the headers show that a request comes from a page whose origin is not the request's
@@ -44,7 +44,10 @@ pub(super) fn is_from_other_origin(headers: &HeaderMap) -> bool {
         let authority = rest.and_then(|rest| rest.split(|byte| *byte == b'/').next());
         authority.is_none_or(|authority| !authority.eq_ignore_ascii_case(host))
     };
-    let by_site = headers.get_all(SITE).iter().any(|site| site != "same-origin" && site != "none");
+    let by_site = headers
+        .get_all(FETCH_SITE_HEADER)
+        .iter()
+        .any(|site| site != "same-origin" && site != "none");
     let mut addresses = headers.get_all(ORIGIN).iter().chain(headers.get_all(REFERER));
     by_site || addresses.any(|address| is_other(address.as_bytes()))
 }
@@ -53,5 +56,6 @@ pub(super) fn is_from_other_origin(headers: &HeaderMap) -> bool {
 /// a browser.
 pub(super) fn is_from_page(headers: &HeaderMap) -> bool {
     // A browser sends no `Origin` for some requests, such as for an image.
-    headers.contains_key(ORIGIN) || headers.get(SITE).is_some_and(|site| site != "none")
+    headers.contains_key(ORIGIN)
+        || headers.get(FETCH_SITE_HEADER).is_some_and(|site| site != "none")
 }

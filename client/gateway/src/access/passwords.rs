@@ -107,16 +107,16 @@ struct QueuedLogin {
 #[derive(Default)]
 struct PasswordCheckState {
     /// The answers that the nodes have given.
-    checked: PasswordAnswerCache<()>,
+    answer_cache: PasswordAnswerCache<()>,
     /// The answers that each address has received.
     by_address: PasswordAnswerCache<IpAddr>,
     /// The checks that wait for a node. Addresses with the same login share one.
-    checks: HashMap<PasswordClaim, Arc<OnceCell<PasswordCheckAnswer>>>,
+    pending_checks: HashMap<PasswordClaim, Arc<OnceCell<PasswordCheckAnswer>>>,
     /// The checks that have been sent to a node.
     sent: HashSet<PasswordClaim>,
     addresses: HashMap<IpAddr, AddressThrottle>,
     /// The number of logins in the queues of all addresses.
-    waiting: usize,
+    queued_logins: usize,
 }
 
 /// The rate limit and the queue of one client address.
@@ -131,19 +131,22 @@ struct AddressThrottle {
 /// of wrong logins cannot displace the right ones.
 struct PasswordAnswerCache<T> {
     /// The stamp changes with the password, so an old answer is never found again.
-    right: HashSet<(T, PasswordCacheKey)>,
+    accepted: HashSet<(T, PasswordCacheKey)>,
     /// A node also denies a password while its user shares no right with this gateway, so these
     /// entries expire when the user changes.
-    wrong: HashSet<(T, PasswordClaim)>,
+    denied: HashSet<(T, PasswordClaim)>,
 }
 
 impl PasswordVerifier {
     pub(super) fn new(client: Client) -> Self {
         let salt = client.env().next_u128();
-        Self::over(salt, Box::new(move |login, index| ask(client.clone(), login, index).boxed()))
+        Self::with_node_check(
+            salt,
+            Box::new(move |login, index| ask_node(client.clone(), login, index).boxed()),
+        )
     }
 
-    fn over(salt: u128, nodes: CheckAtNode) -> Self {
+    fn with_node_check(salt: u128, nodes: CheckAtNode) -> Self {
         let checker = SharedPasswordChecker {
             nodes,
             check_slots: Semaphore::new(MAX_CONCURRENT_CHECKS),
@@ -163,7 +166,7 @@ impl PasswordVerifier {
             return Ok(false);
         }
 
-        let address = network(address);
+        let address = throttled_network(address);
         let stamp = user.rights.hash;
         let number = u128::from_le_bytes(std::array::from_fn(|at| stamp[at]));
         let hash = token_hash(&format!("{} {number} {}", self.salt, login.secret));
@@ -201,7 +204,7 @@ impl Drop for PasswordVerifier {
     }
 }
 
-async fn ask(client: Client, login: PresentedLogin, index: MetaIndex) -> NodeVerdict {
+async fn ask_node(client: Client, login: PresentedLogin, index: MetaIndex) -> NodeVerdict {
     // The request names the client's map. A node with an older map could deny a password that has
     // just been set.
     if timeout(CHECK_TIMEOUT, client.watch().wait_for(|map| map.index >= index)).await.is_err() {
@@ -227,10 +230,10 @@ impl SharedPasswordChecker {
         let check = {
             let mut state = self.state.locked();
             state.address(address).check_limit()?;
-            if let Some(is_right) = state.checked.get((), waiting.claim) {
+            if let Some(is_right) = state.answer_cache.get((), waiting.claim) {
                 return Ok(is_right);
             }
-            Arc::clone(state.checks.entry(waiting.claim).or_default())
+            Arc::clone(state.pending_checks.entry(waiting.claim).or_default())
         };
 
         let begun = Instant::now();
@@ -261,9 +264,9 @@ impl SharedPasswordChecker {
         };
 
         let mut state = self.state.locked();
-        state.checks.remove(claim);
+        state.pending_checks.remove(claim);
         state.sent.remove(claim);
-        answer.inspect(|is_right| state.checked.put((), *claim, *is_right))
+        answer.inspect(|is_right| state.answer_cache.put((), *claim, *is_right))
     }
 }
 
@@ -297,11 +300,11 @@ impl PasswordCheckState {
         own.check_limit()?;
         // If the queues have no capacity for a wrong password, a right one must be refused too.
         // Otherwise guesses would cost nothing.
-        if !own.queue.is_empty() || self.waiting >= MAX_QUEUED_LOGINS {
+        if !own.queue.is_empty() || self.queued_logins >= MAX_QUEUED_LOGINS {
             return Ok(None);
         }
         Ok(self
-            .checked
+            .answer_cache
             .get((), claim)
             .inspect(|is_right| self.record_answer(address, claim, *is_right)))
     }
@@ -319,7 +322,7 @@ impl PasswordCheckState {
         address: IpAddr,
         login: QueuedLogin,
     ) -> Result<(watch::Receiver<Option<PasswordCheckAnswer>>, bool), HttpRefusal> {
-        let all = self.waiting;
+        let all = self.queued_logins;
         let queue = &mut self.address(address).queue;
         if let Some(same) = queue.iter().find(|waiting| waiting.claim == login.claim) {
             return Ok((same.answer.subscribe(), false));
@@ -333,7 +336,7 @@ impl PasswordCheckState {
             ));
         }
         queue.push_back(login);
-        self.waiting += 1;
+        self.queued_logins += 1;
         Ok((answer, is_first))
     }
 
@@ -347,7 +350,7 @@ impl PasswordCheckState {
         if let Ok(is_right) = answer {
             self.record_answer(address, claim, *is_right);
         }
-        self.waiting -= 1;
+        self.queued_logins -= 1;
         let queue = &mut self.address(address).queue;
         queue.pop_front();
         if queue.is_empty() {
@@ -382,21 +385,21 @@ impl AddressThrottle {
 
 impl<T> Default for PasswordAnswerCache<T> {
     fn default() -> Self {
-        Self { right: HashSet::new(), wrong: HashSet::new() }
+        Self { accepted: HashSet::new(), denied: HashSet::new() }
     }
 }
 
 impl<T: Copy + Eq + Hash> PasswordAnswerCache<T> {
     fn get(&self, scope: T, claim: PasswordClaim) -> Option<bool> {
-        let is_right = self.right.contains(&(scope, claim.key));
-        (is_right || self.wrong.contains(&(scope, claim))).then_some(is_right)
+        let is_right = self.accepted.contains(&(scope, claim.key));
+        (is_right || self.denied.contains(&(scope, claim))).then_some(is_right)
     }
 
     fn put(&mut self, scope: T, claim: PasswordClaim, is_right: bool) {
         if is_right {
-            insert_bounded(&mut self.right, (scope, claim.key));
+            insert_bounded(&mut self.accepted, (scope, claim.key));
         } else {
-            insert_bounded(&mut self.wrong, (scope, claim));
+            insert_bounded(&mut self.denied, (scope, claim));
         }
     }
 }
@@ -411,7 +414,7 @@ fn insert_bounded<T: Eq + Hash>(set: &mut HashSet<T>, item: T) {
 
 /// Returns an IPv4 address unchanged, and the /64 of an IPv6 address, because one machine can use
 /// that whole network.
-fn network(address: IpAddr) -> IpAddr {
+fn throttled_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
         other => other,

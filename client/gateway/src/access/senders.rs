@@ -12,7 +12,7 @@ use quorate_protocol::cold::ColdSort;
 const MAX_TOKENS: usize = 256;
 /// The labels of senders without a token, and of all further tokens. No token can have these names.
 pub(crate) const NO_TOKEN: &str = "(none)";
-const OTHERS: &str = "(others)";
+const OTHER_SENDERS_LABEL: &str = "(others)";
 
 /// The stored points by label, since the gateway started.
 #[derive(Default)]
@@ -28,7 +28,7 @@ impl SenderPointCounts {
         let label = match token {
             None => NO_TOKEN,
             Some(name) if counts.len() < MAX_TOKENS || counts.contains_key(name) => name,
-            Some(_) => OTHERS,
+            Some(_) => OTHER_SENDERS_LABEL,
         };
         *counts.entry(label.to_owned()).or_default() += points as u64;
         drop(counts);
@@ -59,6 +59,9 @@ mod tests {
         senders.count(None, 5);
         let points = senders.points();
         assert_eq!(points.len(), MAX_TOKENS + 2);
-        assert_eq!(points[..3], [(OTHERS.into(), 50), ("t0".into(), 10), (NO_TOKEN.into(), 5)]);
+        assert_eq!(
+            points[..3],
+            [(OTHER_SENDERS_LABEL.into(), 50), ("t0".into(), 10), (NO_TOKEN.into(), 5)]
+        );
     }
 }

@@ -12,7 +12,7 @@
 #[error("{0}")]
 pub(crate) struct MalformedBody(pub(crate) &'static str);
 
-const DAMAGED: MalformedBody = MalformedBody("the body is not the expected protobuf message");
+const NOT_PROTOBUF: MalformedBody = MalformedBody("the body is not the expected protobuf message");
 
 /// The value of a protobuf field, by wire type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl ProtobufValue<'_> {
             Self::Bytes(packed) => {
                 let (packed, rest) = packed.as_chunks::<8>();
                 if !rest.is_empty() {
-                    return Err(DAMAGED);
+                    return Err(NOT_PROTOBUF);
                 }
                 numbers
                     .extend(packed.iter().take(remaining).map(|bytes| u64::from_le_bytes(*bytes)));
@@ -88,11 +88,11 @@ impl<'a> ProtobufFields<'a> {
             5 => ProtobufValue::Fixed32(u32::from_le_bytes(*self.chunk()?)),
             // Wire types 3 and 4 delimit protobuf's deprecated groups, which none of the supported
             // protocols uses. Wire types 6 and 7 are undefined.
-            _ => return Err(DAMAGED),
+            _ => return Err(NOT_PROTOBUF),
         };
         match u32::try_from(key >> 3) {
             Ok(number) if number > 0 => Ok((number, value)),
-            _ => Err(DAMAGED),
+            _ => Err(NOT_PROTOBUF),
         }
     }
 
@@ -117,20 +117,20 @@ impl<'a> ProtobufFields<'a> {
                 return Ok(value);
             }
         }
-        Err(DAMAGED)
+        Err(NOT_PROTOBUF)
     }
 
     #[inline]
     fn bytes(&mut self) -> Result<&'a [u8], MalformedBody> {
-        let length = usize::try_from(self.varint()?).map_err(|_| DAMAGED)?;
-        let (bytes, rest) = self.0.split_at_checked(length).ok_or(DAMAGED)?;
+        let length = usize::try_from(self.varint()?).map_err(|_| NOT_PROTOBUF)?;
+        let (bytes, rest) = self.0.split_at_checked(length).ok_or(NOT_PROTOBUF)?;
         self.0 = rest;
         Ok(bytes)
     }
 
     #[inline]
     fn chunk<const N: usize>(&mut self) -> Result<&'a [u8; N], MalformedBody> {
-        let (chunk, rest) = self.0.split_first_chunk().ok_or(DAMAGED)?;
+        let (chunk, rest) = self.0.split_first_chunk().ok_or(NOT_PROTOBUF)?;
         self.0 = rest;
         Ok(chunk)
     }
@@ -286,7 +286,7 @@ mod tests {
             b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", // longer than any memory
         ];
         for bytes in damaged {
-            assert_eq!(ProtobufFields::of(bytes).last(), Some(Err(DAMAGED)), "{bytes:?}");
+            assert_eq!(ProtobufFields::of(bytes).last(), Some(Err(NOT_PROTOBUF)), "{bytes:?}");
         }
     }
 
@@ -296,6 +296,6 @@ mod tests {
         ProtobufValue::Bytes(&[1; 8 * 100]).add_to(&mut numbers, 10).unwrap();
         ProtobufValue::Fixed64(1).add_to(&mut numbers, 10).unwrap();
         assert_eq!(numbers.len(), 11);
-        assert_eq!(ProtobufValue::Bytes(&[1; 9]).add_to(&mut numbers, 10), Err(DAMAGED));
+        assert_eq!(ProtobufValue::Bytes(&[1; 9]).add_to(&mut numbers, 10), Err(NOT_PROTOBUF));
     }
 }

@@ -36,11 +36,11 @@ pub(crate) fn explain_job(error: &impl fmt::Display, mut advice: Vec<Advice>) ->
 
 /// The advice that a sender can use, on one line.
 pub(crate) fn worded(advice: &[Advice]) -> Option<String> {
-    let clauses: Vec<String> = advice.iter().filter_map(word).collect();
+    let clauses: Vec<String> = advice.iter().filter_map(advice_text).collect();
     (!clauses.is_empty()).then(|| clauses.join("; "))
 }
 
-fn word(advice: &Advice) -> Option<String> {
+fn advice_text(advice: &Advice) -> Option<String> {
     Some(match advice {
         // The status 503 and `Retry-After` say that the nodes have trouble and when to try again.
         Advice::CheckNodes | Advice::TryAgain | Advice::UseGateway => return None,

@@ -32,7 +32,7 @@ pub(crate) struct ConnectionMemory {
     memory_budget: MemoryBudget,
     has_tls: bool,
     /// The size of a large buffer, in bytes.
-    wide: usize,
+    large_buffer_bytes: usize,
 }
 
 /// The memory reservation for the buffers of an active connection.
@@ -52,7 +52,7 @@ impl ConnectionMemory {
                 u32::try_from(config.connection_bytes()).unwrap_or(u32::MAX),
             ),
             has_tls: config.tls_cert.is_some(),
-            wide: LARGE_BUFFER_BYTES.min(head::max_bytes(config)),
+            large_buffer_bytes: LARGE_BUFFER_BYTES.min(head::max_bytes(config)),
         }
     }
 
@@ -75,11 +75,12 @@ impl ConnectionMemory {
         requests: &MemoryBudget,
     ) -> Result<BufferReservation, HttpRefusal> {
         let fixed = REQUEST_BYTES + usize::from(self.has_tls) * TLS_BUFFER_BYTES;
-        let wide = self
-            .memory_budget
-            .take_within(fixed + BUFFER_COPIES * self.wide, self.memory_budget.total() / 2);
-        let (head_bytes, is_wide, share) = match wide {
-            Some(share) => (self.wide, true, share),
+        let large_buffer_bytes = self.memory_budget.take_within(
+            fixed + BUFFER_COPIES * self.large_buffer_bytes,
+            self.memory_budget.total() / 2,
+        );
+        let (head_bytes, is_wide, share) = match large_buffer_bytes {
+            Some(share) => (self.large_buffer_bytes, true, share),
             None => (
                 READ_STEP_BYTES,
                 false,

@@ -94,13 +94,13 @@ impl ResponseBody {
         pieces: BodyPieceStream,
         unsent: &mut UnsentBytes,
     ) -> Result<Self, HttpRefusal> {
-        let mut pieces = pieces.map_ok(slices).try_flatten().boxed();
-        match gather(&mut pieces, HELD_BYTES, |bytes| unsent.set(bytes)).await {
+        let mut pieces = pieces.map_ok(split_large_piece).try_flatten().boxed();
+        match join_pieces(&mut pieces, HELD_BYTES, |bytes| unsent.set(bytes)).await {
             (whole, Some(end)) => end.map(|()| Self::Whole(whole)),
             (first, None) => {
                 let rest = stream::unfold(Some(pieces), |pieces| async {
                     let mut pieces = pieces?;
-                    let (piece, end) = gather(&mut pieces, PIECE_BYTES, |_| ()).await;
+                    let (piece, end) = join_pieces(&mut pieces, PIECE_BYTES, |_| ()).await;
                     let rest = end.is_none().then_some(pieces);
                     let failure = end.and_then(Result::err).map(Err);
                     Some((stream::iter([Ok(piece)].into_iter().chain(failure)), rest))
@@ -219,7 +219,7 @@ fn gzip(plain: &[u8]) -> Vec<u8> {
 }
 
 /// Cuts a large piece, so that no copy of all of it is made.
-fn slices(mut piece: Bytes) -> impl Stream<Item = Result<Bytes, HttpRefusal>> {
+fn split_large_piece(mut piece: Bytes) -> impl Stream<Item = Result<Bytes, HttpRefusal>> {
     stream::iter(std::iter::from_fn(move || match piece.len() {
         0 => None,
         length if length < 2 * PIECE_BYTES => Some(Ok(take(&mut piece))),
@@ -229,7 +229,7 @@ fn slices(mut piece: Bytes) -> impl Stream<Item = Result<Bytes, HttpRefusal>> {
 
 /// Joins pieces until they have `bytes` bytes, and reports their memory to `count` meanwhile. The
 /// second value says how the stream has ended, if it has.
-async fn gather(
+async fn join_pieces(
     pieces: &mut BodyPieceStream,
     bytes: usize,
     mut count: impl FnMut(usize),

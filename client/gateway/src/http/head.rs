@@ -60,12 +60,12 @@ pub(crate) async fn read(
 
         let end = scan.advance(buffer.bytes());
         let query = scan.query.len();
-        let line = scan.line_end.unwrap_or(scan.at);
+        let line = scan.line_end.unwrap_or(scan.scanned_bytes);
         if query > MAX_ENCODED_BYTES || line - query > MAX_LINE_BYTES {
             let text = "the URL is too long; a query may have 1 MiB, and a path 60 KiB";
             return Err(HttpRefusal::new(StatusCode::URI_TOO_LONG, text));
         }
-        if scan.at - query > most {
+        if scan.scanned_bytes - query > most {
             let text = format!("the headers have more than {most} bytes (max_head_bytes)");
             return Err(HttpRefusal::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text));
         }
@@ -104,7 +104,7 @@ pub(crate) fn too_many_headers() -> HttpRefusal {
 #[derive(Default)]
 struct RequestHeadScan {
     /// The number of bytes that have been scanned.
-    at: usize,
+    scanned_bytes: usize,
     /// The query string so far, without its question mark.
     query: Range<usize>,
     is_in_query: bool,
@@ -115,22 +115,22 @@ struct RequestHeadScan {
 impl RequestHeadScan {
     /// Searches the bytes that are new. Returns the length of the head once that is complete.
     fn advance(&mut self, bytes: &[u8]) -> Option<usize> {
-        while let Some(&byte) = bytes.get(self.at) {
-            self.at += 1;
+        while let Some(&byte) = bytes.get(self.scanned_bytes) {
+            self.scanned_bytes += 1;
             match byte {
                 b' ' | b'\n' if self.is_in_query => self.is_in_query = false,
-                _ if self.is_in_query => self.query.end = self.at,
+                _ if self.is_in_query => self.query.end = self.scanned_bytes,
                 b'?' if self.line_end.is_none() && self.query.start == 0 => {
-                    self.query = self.at..self.at;
+                    self.query = self.scanned_bytes..self.scanned_bytes;
                     self.is_in_query = true;
                 }
                 _ => {}
             }
             if byte == b'\n' {
-                self.line_end.get_or_insert(self.at);
-                let head = &bytes[..self.at];
+                self.line_end.get_or_insert(self.scanned_bytes);
+                let head = &bytes[..self.scanned_bytes];
                 if head.ends_with(b"\n\n") || head.ends_with(b"\n\r\n") {
-                    return Some(self.at);
+                    return Some(self.scanned_bytes);
                 }
             }
         }

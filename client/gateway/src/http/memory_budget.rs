@@ -28,7 +28,7 @@ pub(crate) struct MemoryBudget {
     /// Counts the bytes of all queries, which are also in `by_all`.
     by_queries: Counter,
     /// Counts the bytes of this request alone, against the limit for a single request.
-    own: Counter,
+    request_usage: Counter,
     purpose: Purpose,
 }
 
@@ -38,24 +38,28 @@ pub(crate) struct MemoryBudgetShare {
     memory_budget: MemoryBudget,
     of_all: quorate_memory::Share,
     of_queries: quorate_memory::Share,
-    own: quorate_memory::Share,
+    request_usage: quorate_memory::Share,
 }
 
 impl MemoryBudget {
     pub(crate) fn new(bytes: u32) -> Self {
-        let [by_all, by_queries, own] =
+        let [by_all, by_queries, request_usage] =
             [bytes, bytes / 2, bytes].map(|limit| Counter::new(limit as usize));
-        Self { by_all, by_queries, own, purpose: Purpose::Write }
+        Self { by_all, by_queries, request_usage, purpose: Purpose::Write }
     }
 
     /// A handle to the same budget for a new request, which holds no memory yet.
     pub(crate) fn for_request(&self) -> Self {
-        Self { own: Counter::new(self.total()), purpose: Purpose::Write, ..self.clone() }
+        Self { request_usage: Counter::new(self.total()), purpose: Purpose::Write, ..self.clone() }
     }
 
     /// A handle to the same budget for a new query, which may take at most half of the budget.
     pub(crate) fn for_query(&self) -> Self {
-        Self { own: Counter::new(self.by_queries.limit()), purpose: Purpose::Query, ..self.clone() }
+        Self {
+            request_usage: Counter::new(self.by_queries.limit()),
+            purpose: Purpose::Query,
+            ..self.clone()
+        }
     }
 
     /// The size of the budget: the most bytes that all requests may hold together.
@@ -67,15 +71,15 @@ impl MemoryBudget {
     /// budget would then be in use.
     pub(crate) fn take_within(&self, bytes: usize, ceiling: usize) -> Option<MemoryBudgetShare> {
         let mut share = self.for_request().share();
-        share.own.resize(bytes);
+        share.request_usage.resize(bytes);
         share.of_all.grow_if(bytes, |then| then <= ceiling).then_some(share)
     }
 
     /// Creates a reservation of zero bytes for this request, which can grow later.
     pub(crate) fn share(&self) -> MemoryBudgetShare {
-        let [of_all, of_queries, own] =
-            [&self.by_all, &self.by_queries, &self.own].map(Counter::share);
-        MemoryBudgetShare { memory_budget: self.clone(), of_all, of_queries, own }
+        let [of_all, of_queries, request_usage] =
+            [&self.by_all, &self.by_queries, &self.request_usage].map(Counter::share);
+        MemoryBudgetShare { memory_budget: self.clone(), of_all, of_queries, request_usage }
     }
 
     /// Reserves memory for something that the gateway builds, such as a batch. The sender cannot
@@ -95,14 +99,14 @@ impl MemoryBudget {
 
     /// How many more bytes this request could take if it were the only one.
     pub(crate) fn max_additional_bytes(&self) -> usize {
-        self.own.limit().saturating_sub(self.own.used())
+        self.request_usage.limit().saturating_sub(self.request_usage.used())
     }
 
     /// The answer to a request that needs more than [`Self::max_additional_bytes`].
     pub(crate) fn never_fits(&self) -> HttpRefusal {
         HttpRefusal::too_large(format!(
             "the request takes more than {} bytes of memory while it is read (buffer_bytes); send less at once{}",
-            self.own.limit(),
+            self.request_usage.limit(),
             advice()
         ))
     }
@@ -116,8 +120,8 @@ impl MemoryBudgetShare {
             return Err(memory_budget.never_fits());
         }
 
-        let MemoryBudget { by_all, own, purpose, .. } = memory_budget;
-        let is_short = own.used() + bytes <= SHORT_QUERY_BYTES;
+        let MemoryBudget { by_all, request_usage, purpose, .. } = memory_budget;
+        let is_short = request_usage.used() + bytes <= SHORT_QUERY_BYTES;
         // The real memory of the process is checked only for a larger request while much of the
         // budget is in use. The process may be short of memory for other reasons, and some requests
         // must still get through then.
@@ -129,18 +133,18 @@ impl MemoryBudgetShare {
         if !self.of_all.grow(bytes) {
             return Err(HttpRefusal::busy("too many bytes of requests at once (buffer_bytes)"));
         }
-        let fits = |then| is_short || then <= own.limit();
+        let fits = |then| is_short || then <= request_usage.limit();
         if *purpose == Purpose::Query && !self.of_queries.grow_if(bytes, fits) {
-            self.of_all.resize(self.own.bytes());
+            self.of_all.resize(self.request_usage.bytes());
             return Err(HttpRefusal::busy("too many long queries at once (buffer_bytes)"));
         }
-        self.own.resize(self.of_all.bytes());
+        self.request_usage.resize(self.of_all.bytes());
         Ok(())
     }
 
     /// Shrinks the reservation to at most `bytes`.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
-        for share in [&mut self.of_all, &mut self.of_queries, &mut self.own] {
+        for share in [&mut self.of_all, &mut self.of_queries, &mut self.request_usage] {
             share.resize(share.bytes().min(bytes));
         }
     }
@@ -171,7 +175,7 @@ impl MemoryBudgetShare {
     }
 
     pub(crate) const fn bytes(&self) -> usize {
-        self.own.bytes()
+        self.request_usage.bytes()
     }
 }
 

@@ -216,7 +216,7 @@ impl PhaseTracker {
     /// Watches the bytes that pass through a stream.
     pub(crate) fn watch<S>(self, stream: S) -> PhaseTrackingStream<S> {
         let shared = Arc::new(Mutex::new(SharedStream { stream, read_ahead: VecDeque::new() }));
-        PhaseTrackingStream { shared, phase_tracker: self, step: usize::MAX }
+        PhaseTrackingStream { shared, phase_tracker: self, max_read_bytes: usize::MAX }
     }
 }
 
@@ -227,7 +227,7 @@ pub(crate) struct PhaseTrackingStream<S> {
     shared: Arc<Mutex<SharedStream<S>>>,
     phase_tracker: PhaseTracker,
     /// The most bytes of one read.
-    step: usize,
+    max_read_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -239,14 +239,18 @@ struct SharedStream<S> {
 
 impl<S> Clone for PhaseTrackingStream<S> {
     fn clone(&self) -> Self {
-        self.in_steps(self.step)
+        self.in_steps(self.max_read_bytes)
     }
 }
 
 impl<S> PhaseTrackingStream<S> {
-    /// A clone whose reads return at most `step` bytes.
-    pub(crate) fn in_steps(&self, step: usize) -> Self {
-        Self { shared: Arc::clone(&self.shared), phase_tracker: self.phase_tracker.clone(), step }
+    /// A clone whose reads return at most `max_read_bytes` bytes.
+    pub(crate) fn in_steps(&self, max_read_bytes: usize) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            phase_tracker: self.phase_tracker.clone(),
+            max_read_bytes,
+        }
     }
 
     /// Puts bytes back in front of those that have not been read.
@@ -329,8 +333,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for PhaseTrackingStream<S> {
     ) -> Poll<io::Result<()>> {
         let mut shared = self.shared.locked();
         let before = buffer.filled().len();
-        let read = if buffer.remaining() > self.step {
-            let mut limited = ReadBuf::new(buffer.initialize_unfilled_to(self.step));
+        let read = if buffer.remaining() > self.max_read_bytes {
+            let mut limited = ReadBuf::new(buffer.initialize_unfilled_to(self.max_read_bytes));
             let read = shared.poll_read(context, &mut limited);
             let length = limited.filled().len();
             buffer.advance(length);

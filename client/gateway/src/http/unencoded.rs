@@ -34,8 +34,8 @@ pub(crate) struct PausingReader<'a, R> {
     is_stopped: &'a AtomicBool,
     search: UnencodedUrlSearch,
     /// Bytes that were read beyond a pause.
-    held: Bytes,
-    /// Whether `held` begins at a pause.
+    read_ahead: Bytes,
+    /// Whether `read_ahead` begins at a pause.
     is_at_pause: bool,
 }
 
@@ -47,13 +47,20 @@ impl<'a, R> PausingReader<'a, R> {
         is_stopped: &'a AtomicBool,
         checked: usize,
     ) -> Self {
-        let search = UnencodedUrlSearch { skip: checked, state: UrlScanState::Outside };
-        Self { reader, phase_tracker, is_stopped, search, held: Bytes::new(), is_at_pause: false }
+        let search = UnencodedUrlSearch { bytes_to_skip: checked, state: UrlScanState::Outside };
+        Self {
+            reader,
+            phase_tracker,
+            is_stopped,
+            search,
+            read_ahead: Bytes::new(),
+            is_at_pause: false,
+        }
     }
 
     /// The bytes that were read, but not passed on.
     pub(crate) fn into_held(self) -> Bytes {
-        self.held
+        self.read_ahead
     }
 }
 
@@ -65,13 +72,13 @@ impl<R: AsyncRead + Unpin> AsyncRead for PausingReader<'_, R> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let start = buffer.filled().len();
-        if this.held.is_empty() {
+        if this.read_ahead.is_empty() {
             // An exhausted `Bytes` would keep its allocation.
-            this.held = Bytes::new();
+            this.read_ahead = Bytes::new();
             ready!(Pin::new(&mut this.reader).poll_read(context, buffer))?;
             let read = &buffer.filled()[start..];
             let Some(pause) = this.search.find_pause(read) else { return Poll::Ready(Ok(())) };
-            this.held = Bytes::copy_from_slice(&read[pause..]);
+            this.read_ahead = Bytes::copy_from_slice(&read[pause..]);
             this.is_at_pause = true;
             buffer.set_filled(start + pause);
         }
@@ -83,11 +90,11 @@ impl<R: AsyncRead + Unpin> AsyncRead for PausingReader<'_, R> {
                 return Poll::Pending;
             }
 
-            let available = this.held.len().min(buffer.remaining());
-            let pause = this.search.find_pause(&this.held[..available]);
+            let available = this.read_ahead.len().min(buffer.remaining());
+            let pause = this.search.find_pause(&this.read_ahead[..available]);
             let length = pause.unwrap_or(available);
-            buffer.put_slice(&this.held[..length]);
-            this.held.advance(length);
+            buffer.put_slice(&this.read_ahead[..length]);
+            this.read_ahead.advance(length);
             this.is_at_pause = pause.is_some();
         }
         Poll::Ready(Ok(()))
@@ -108,7 +115,7 @@ enum UrlScanState {
 /// The search for pauses, which continues from one read to the next.
 struct UnencodedUrlSearch {
     /// The number of bytes that pass before the search begins.
-    skip: usize,
+    bytes_to_skip: usize,
     state: UrlScanState,
 }
 
@@ -116,8 +123,8 @@ impl UnencodedUrlSearch {
     /// Returns the position of the first pause in the next bytes. The following call must begin at
     /// that position.
     fn find_pause(&mut self, bytes: &[u8]) -> Option<usize> {
-        let mut at = self.skip.min(bytes.len());
-        self.skip -= at;
+        let mut at = self.bytes_to_skip.min(bytes.len());
+        self.bytes_to_skip -= at;
         loop {
             if self.state == UrlScanState::Outside {
                 at += memchr(b'?', &bytes[at..])?;

@@ -78,7 +78,7 @@ pub(super) struct WindowBacklog {
     /// measurements.
     pub(super) failed: BTreeMap<String, (Ranges, String)>,
     /// The last error, if it was temporary.
-    temporary: Option<String>,
+    temporary_error: Option<String>,
     /// The range of past windows that a user has asked to compute.
     pub(super) backfill: Option<Backfill>,
     /// The id of a backfill, the time up to which it is done, and its counts.
@@ -217,10 +217,10 @@ impl ContinuousQueryJob {
     ) -> bool {
         let mut backlog = self.backlog.locked();
         let was_failing = backlog.error().is_some();
-        let temporary = outcome.as_ref().err().filter(|error| error.may_pass());
-        backlog.temporary =
-            temporary.map(|error| truncated_error(&explain_job(error, error.advice())));
-        let is_final = backlog.temporary.is_none();
+        let temporary_error = outcome.as_ref().err().filter(|error| error.may_pass());
+        backlog.temporary_error =
+            temporary_error.map(|error| truncated_error(&explain_job(error, error.advice())));
+        let is_final = backlog.temporary_error.is_none();
 
         // Forget the old failure of these windows. If they have failed again, they are added back
         // below.
@@ -294,7 +294,7 @@ impl ContinuousQueryJob {
             ..Progress::default()
         };
         progress.set_left_alone(backlog.left_alone);
-        self.publish(now.saturating_sub(progress.due).max(0), progress.error.is_some());
+        self.update_metrics(now.saturating_sub(progress.due).max(0), progress.error.is_some());
 
         let mut candidates = backlog.candidates.clone();
         candidates.add(backlog.working.clone());
@@ -309,7 +309,7 @@ impl ContinuousQueryJob {
         (progress, state)
     }
 
-    fn publish(&self, lag_ns: i64, is_failing: bool) {
+    fn update_metrics(&self, lag_ns: i64, is_failing: bool) {
         metrics::gauge!("quorate_gateway_continuous_query_lag_seconds", &self.labels)
             .set(lag_ns as f64 / 1e9);
         metrics::gauge!("quorate_gateway_continuous_query_failing", &self.labels)
@@ -333,6 +333,6 @@ impl WindowBacklog {
             1 => truncated_error(error),
             _ => truncated_error(&format_args!("several measurements fail, among them {error}")),
         });
-        self.temporary.clone().or(lasting)
+        self.temporary_error.clone().or(lasting)
     }
 }

@@ -29,7 +29,7 @@ const MAX_DATAGRAM_BYTES: usize = 65_507;
 /// The most bytes that are read of a response.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// The characters that a user may write in a URL, but that a request cannot carry.
-const UNSENDABLE: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
+const URL_ESCAPE_SET: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
 type HttpSendResult<T> = Result<T, HttpError>;
 
@@ -105,7 +105,7 @@ fn target(url: &DestinationUrl<'_>, policy_name: &Place) -> String {
             target.extend(["&", parameter]);
         }
     }
-    utf8_percent_encode(&target, UNSENDABLE).to_string()
+    utf8_percent_encode(&target, URL_ESCAPE_SET).to_string()
 }
 
 /// Sends lines once. `kept` holds the connection from one attempt to the next.
@@ -150,9 +150,10 @@ async fn attempt(
 
 /// The system's root certificates, which are loaded once.
 fn system_trust() -> Result<&'static Trust, String> {
-    const ADVICE: &str = "start the gateway with SSL_CERT_FILE naming its certificate or CA";
-    static TRUST: LazyLock<Option<Trust>> = LazyLock::new(|| Trust::new(None, ADVICE));
-    TRUST.as_ref().ok_or_else(|| format!("the system trusts no certificate; {ADVICE}"))
+    const CERTIFICATE_ADVICE: &str =
+        "start the gateway with SSL_CERT_FILE naming its certificate or CA";
+    static TRUST: LazyLock<Option<Trust>> = LazyLock::new(|| Trust::new(None, CERTIFICATE_ADVICE));
+    TRUST.as_ref().ok_or_else(|| format!("the system trusts no certificate; {CERTIFICATE_ADVICE}"))
 }
 
 /// Sends lines over UDP. UDP has no response, so this returns the HTTP status that describes the
@@ -166,7 +167,7 @@ async fn send_datagrams(
     let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
     let mut status = StatusCode::NO_CONTENT;
     while !lines.is_empty() {
-        let (first, rest) = datagram(lines);
+        let (first, rest) = split_datagram(lines);
         // A line that no datagram can hold would fail for ever.
         if first.len() > MAX_DATAGRAM_BYTES {
             status = StatusCode::PAYLOAD_TOO_LARGE;
@@ -180,7 +181,7 @@ async fn send_datagrams(
 
 /// Splits off the whole lines that fit into a datagram, or else one line. A newline inside a string
 /// does not end a line.
-fn datagram(lines: &[u8]) -> (&[u8], &[u8]) {
+fn split_datagram(lines: &[u8]) -> (&[u8], &[u8]) {
     let mut end = 0;
     let mut is_escaped = false;
     let mut has_fields = false;
@@ -213,9 +214,9 @@ mod tests {
     fn a_datagram_has_whole_lines() {
         let long = format!("m,t=\"x s=\"{}\" 1\n", "a\\\"\n".repeat(DATAGRAM_BYTES));
         let lines = format!("m v=1 1\nm v=2 2\n{long}m v=3 3\n");
-        let (first, rest) = datagram(lines.as_bytes());
-        let (second, rest) = datagram(rest);
+        let (first, rest) = split_datagram(lines.as_bytes());
+        let (second, rest) = split_datagram(rest);
         assert_eq!([first, second], ["m v=1 1\nm v=2 2\n".as_bytes(), long.as_bytes()]);
-        assert_eq!(datagram(rest), ("m v=3 3\n".as_bytes(), &[][..]));
+        assert_eq!(split_datagram(rest), ("m v=3 3\n".as_bytes(), &[][..]));
     }
 }

@@ -124,7 +124,7 @@ pub(super) struct SubscriptionForwarder {
     all: Arc<FollowerContext>,
     /// The positions that the previous gateway has handed over. They are kept until the first
     /// subscriptions start.
-    inherited: InheritedPositions,
+    inherited_positions: InheritedPositions,
     /// The memory that subscriptions take while they are idle.
     idle_memory: MemorySubpool,
     queue_memory: QueueMemory,
@@ -132,12 +132,15 @@ pub(super) struct SubscriptionForwarder {
     /// The running subscriptions, by id.
     jobs: BTreeMap<u64, RunningSubscription>,
     /// The records of the subscriptions that cannot run.
-    refused: Vec<Progress>,
+    refused_records: Vec<Progress>,
     followers: BTreeMap<PolicyId, (FollowerHandle, SubpoolReservation)>,
 }
 
 impl SubscriptionForwarder {
-    pub(super) fn new(shared: &SharedGatewayState, inherited: InheritedPositions) -> Self {
+    pub(super) fn new(
+        shared: &SharedGatewayState,
+        inherited_positions: InheritedPositions,
+    ) -> Self {
         let client = shared.store.client().clone();
         let budget = &shared.memory_budget;
         let options = SubscribeOptions::default();
@@ -150,20 +153,20 @@ impl SubscriptionForwarder {
         let group = Group::new(&client, options.remembered(remembered).pending(pending));
 
         let all = FollowerContext { group, recent: RecentBatchNames::default() };
-        all.group.skip(inherited.batches.iter().copied());
-        for name in &inherited.batches {
+        all.group.skip(inherited_positions.batches.iter().copied());
+        for name in &inherited_positions.batches {
             all.recent.add(*name);
         }
 
         Self {
             is_on: shared.config.subscriptions,
             all: Arc::new(all),
-            inherited,
+            inherited_positions,
             idle_memory: MemorySubpool::new(budget, 4),
             queue_memory: QueueMemory::new(budget),
             senders: Arc::new(SenderLimits::new(budget)),
             jobs: BTreeMap::new(),
-            refused: Vec::new(),
+            refused_records: Vec::new(),
             followers: BTreeMap::new(),
             client,
         }
@@ -186,8 +189,8 @@ impl SubscriptionForwarder {
         }
         self.jobs.retain(|id, _| ids.contains(id));
 
-        self.refused.clear();
-        let inherited = std::mem::take(&mut self.inherited);
+        self.refused_records.clear();
+        let inherited_positions = std::mem::take(&mut self.inherited_positions);
         let mut new = BTreeMap::new();
         for subscription in known.subscriptions() {
             let id = subscription.id;
@@ -197,9 +200,10 @@ impl SubscriptionForwarder {
             let Some(policy_name) = policy_name_of(subscription, map) else { continue };
             let recorded =
                 known.runs.of(id).cloned().unwrap_or(Progress { id, ..Progress::default() });
-            if let Err(why) = self.start(subscription, policy_name, &recorded, &inherited, &mut new)
+            if let Err(why) =
+                self.start(subscription, policy_name, &recorded, &inherited_positions, &mut new)
             {
-                self.refused.push(Progress { error: Some(why.to_owned()), ..recorded });
+                self.refused_records.push(Progress { error: Some(why.to_owned()), ..recorded });
             }
         }
 
@@ -209,7 +213,7 @@ impl SubscriptionForwarder {
                 &self.all,
                 policy_name,
                 targets,
-                inherited.position(oldest, map),
+                inherited_positions.position(oldest, map),
             );
             self.followers.insert(policy, (follower, memory));
         }
@@ -222,7 +226,7 @@ impl SubscriptionForwarder {
         subscription: &'k Subscription,
         policy_name: QualifiedPolicyName,
         recorded: &Progress,
-        inherited: &InheritedPositions,
+        inherited_positions: &InheritedPositions,
         new: &mut BTreeMap<PolicyId, NewPolicy<'k>>,
     ) -> Result<(), &'static str> {
         if !self.is_on {
@@ -237,8 +241,9 @@ impl SubscriptionForwarder {
         let groups = destinations.chunks(if *to_all { 1 } else { usize::MAX });
         let outbox = |destination| {
             let name = ForwardingQueue { subscription: *id, destination };
-            let awaited_until =
-                inherited.continues(*policy, name).then(|| Instant::now() + CATCH_UP_TIMEOUT);
+            let awaited_until = inherited_positions
+                .continues(*policy, name)
+                .then(|| Instant::now() + CATCH_UP_TIMEOUT);
             DestinationOutbox {
                 name,
                 queue: self.queue_memory.queue(),
@@ -264,7 +269,7 @@ impl SubscriptionForwarder {
 
         // The subscription is older than this turn, and a queue has no position to resume from, so
         // writes may have been missed.
-        if *at_ns <= inherited.old_until
+        if *at_ns <= inherited_positions.old_until
             && !target.outboxes.iter().all(DestinationOutbox::is_continued)
         {
             report_gap(std::slice::from_ref(&target), &policy_name, ForwardingIncident::Takeover);
@@ -280,11 +285,11 @@ impl SubscriptionForwarder {
     /// The current records of all subscriptions.
     pub(super) fn progress(&self) -> Vec<Progress> {
         let running = self.jobs.values().map(|job| job.target.report.progress());
-        running.chain(self.refused.iter().cloned()).collect()
+        running.chain(self.refused_records.iter().cloned()).collect()
     }
 
     /// The queues of each policy, each with the record of its subscription.
-    fn outlets(&self) -> BTreeMap<PolicyId, Vec<(&DestinationOutbox, &ForwardingReport)>> {
+    fn queues_by_policy(&self) -> BTreeMap<PolicyId, Vec<(&DestinationOutbox, &ForwardingReport)>> {
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for RunningSubscription { policy, target, .. } in self.jobs.values() {
             all.entry(*policy)
@@ -300,7 +305,7 @@ impl SubscriptionForwarder {
         let reached = |(outbox, _): (&DestinationOutbox, _)| {
             Some((outbox.name, outbox.bookmarks.locked().reached(outbox.queue.counts().0)?))
         };
-        let policies = self.outlets().into_iter().filter_map(|(policy, outboxes)| {
+        let policies = self.queues_by_policy().into_iter().filter_map(|(policy, outboxes)| {
             let (bookmark, queues) =
                 bookmarks::common(&outboxes.into_iter().filter_map(reached).collect::<Vec<_>>())?;
             Some((policy, bookmark, queues))
@@ -357,7 +362,7 @@ impl SubscriptionForwarder {
         }
         let mut left = BTreeSet::new();
         let mut dropped = 0;
-        for outboxes in self.outlets().into_values() {
+        for outboxes in self.queues_by_policy().into_values() {
             let is_done = outboxes.iter().any(|(outbox, _)| outbox.queue.is_empty());
             for (DestinationOutbox { queue, .. }, report) in outboxes {
                 let batches = queue.remove(if is_done { usize::MAX } else { 0 });

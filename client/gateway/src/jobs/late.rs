@@ -43,7 +43,7 @@ struct ArrivalLogReader {
     client: Client,
     clock: Arc<ScheduleClock>,
     /// How late a point may be, in ns.
-    horizon: i64,
+    max_lateness_ns: i64,
     cursors: Mutex<Vec<Cursor>>,
     jobs: Mutex<Vec<Arc<ContinuousQueryJob>>>,
 }
@@ -52,18 +52,19 @@ impl LatePoints {
     pub(super) fn new(
         client: Client,
         clock: Arc<ScheduleClock>,
-        horizon: Duration,
+        max_lateness_ns: Duration,
         cursors: Vec<Cursor>,
     ) -> Self {
-        let horizon = saturating_i64(horizon.as_nanos());
+        let max_lateness_ns = saturating_i64(max_lateness_ns.as_nanos());
         let cursors = Mutex::new(cursors);
-        let reader = ArrivalLogReader { client, clock, horizon, cursors, jobs: Mutex::default() };
+        let reader =
+            ArrivalLogReader { client, clock, max_lateness_ns, cursors, jobs: Mutex::default() };
         Self { reader: Arc::new(reader), task: None }
     }
 
     /// Looks for the late points of these queries from now on, instead of the previous ones.
     pub(super) fn follow(&mut self, mut jobs: Vec<Arc<ContinuousQueryJob>>) {
-        jobs.retain(|job| job.executor.is_repeatable() && self.reader.horizon > 0);
+        jobs.retain(|job| job.executor.is_repeatable() && self.reader.max_lateness_ns > 0);
         let start = || AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self.reader).run().boxed()));
         let is_needed = !jobs.is_empty();
         *self.reader.jobs.locked() = jobs;
@@ -72,7 +73,7 @@ impl LatePoints {
 
     /// Marks all windows in which a query may have missed a late point.
     pub(super) fn mark_horizon(&self, job: &ContinuousQueryJob) {
-        if self.reader.horizon > 0 {
+        if self.reader.max_lateness_ns > 0 {
             self.reader.mark_horizon(job, self.reader.clock.now());
         }
     }
@@ -94,15 +95,15 @@ impl ArrivalLogReader {
                     .iter()
                     .find(|cursor| cursor.node == node)
                     .map_or(asked, |cursor| cursor.at_ns);
-                self.mark(list, &times, read.min(asked));
-                self.advance(node, list.position, asked);
+                self.mark_late_windows(list, &times, read.min(asked));
+                self.store_cursor(node, list.position, asked);
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Marks the windows of the points that have arrived at a node since the time `read`.
-    fn mark(&self, list: ArrivedTimesList, arrived: &[ArrivedTimes], read: i64) {
+    fn mark_late_windows(&self, list: ArrivedTimesList, arrived: &[ArrivedTimes], read: i64) {
         let map = self.client.map();
         let now = self.clock.now();
         let jobs = self.jobs.locked().clone();
@@ -127,11 +128,11 @@ impl ArrivalLogReader {
             {
                 let oldest = match times.from {
                     // The node does not know the first timestamp of these rows.
-                    i64::MIN => read.saturating_sub(self.horizon),
+                    i64::MIN => read.saturating_sub(self.max_lateness_ns),
                     // The result of another query is as late as the point that caused it, whatever
                     // its own timestamp is.
                     _ if job.executor.is_fed() => i64::MIN,
-                    _ => read.min(trusted).saturating_sub(self.horizon),
+                    _ => read.min(trusted).saturating_sub(self.max_lateness_ns),
                 };
                 let arrival = now.saturating_sub(i64::from(times.age_ms) * 1_000_000);
                 job.mark_late(times.from.max(oldest)..times.to, arrival);
@@ -140,12 +141,12 @@ impl ArrivalLogReader {
     }
 
     fn mark_horizon(&self, job: &ContinuousQueryJob, since: i64) {
-        job.mark_late(since.saturating_sub(self.horizon)..i64::MAX, self.clock.now());
+        job.mark_late(since.saturating_sub(self.max_lateness_ns)..i64::MAX, self.clock.now());
     }
 
     /// Stores the new cursor of a node, and forgets the cursors of nodes that have left the
     /// cluster.
-    fn advance(&self, node: NodeId, position: u64, at_ns: i64) {
+    fn store_cursor(&self, node: NodeId, position: u64, at_ns: i64) {
         let map = self.client.map();
         let mut cursors = self.cursors.locked();
         cursors.retain(|cursor| {

@@ -57,20 +57,20 @@ pub(super) type NextDueSender = watch::Sender<i64>;
 /// Limits the runs of all queries.
 pub(super) struct QueryRunSlots {
     /// Limits the runs that have just begun. A run holds this slot for `MAX_SLOT_TIME` at most.
-    beginning: Semaphore,
+    starting_runs: Semaphore,
     /// Limits all runs in progress.
     running: Semaphore,
     /// Background work queues here, and runs one step at a time.
-    idle: Semaphore,
+    background_steps: Semaphore,
 }
 
 impl QueryRunSlots {
     pub(super) fn new(limits: &Limits) -> Self {
         let running =
             (limits.max_running.saturating_add(limits.max_waiting) / 2).clamp(1, MAX_RUNNING);
-        let beginning = Semaphore::new(START_SLOTS);
-        let idle = Semaphore::new(1);
-        Self { beginning, running: Semaphore::new(running as usize), idle }
+        let starting_runs = Semaphore::new(START_SLOTS);
+        let background_steps = Semaphore::new(1);
+        Self { starting_runs, running: Semaphore::new(running as usize), background_steps }
     }
 
     async fn run<T>(&self, work: impl Future<Output = T>) -> T {
@@ -81,15 +81,15 @@ impl QueryRunSlots {
     /// Runs `work` in the slot of a run, without counting it as a run in the metric.
     async fn read<T>(&self, work: impl Future<Output = T>) -> T {
         let _running = self.running.acquire().await;
-        let slot = self.beginning.acquire().await;
+        let slot = self.starting_runs.acquire().await;
         within(slot, work).await
     }
 
     /// Waits until a step of background work may begin, which is when no run waits for a slot.
-    async fn idle(&self) -> impl Sized {
-        let slot = self.idle.acquire().await;
+    async fn idle_slot(&self) -> impl Sized {
+        let slot = self.background_steps.acquire().await;
         sleep(IDLE_PAUSE).await;
-        while self.beginning.available_permits() == 0 || self.running.available_permits() == 0 {
+        while self.starting_runs.available_permits() == 0 || self.running.available_permits() == 0 {
             sleep(MAX_SLOT_TIME / 10).await;
         }
         slot
@@ -171,7 +171,7 @@ struct ContinuousQueryTask<'a> {
 }
 
 impl<'a> ContinuousQueryTask<'a> {
-    fn due(&self) -> i64 {
+    fn next_due_time(&self) -> i64 {
         *self.done.borrow()
     }
 
@@ -182,7 +182,7 @@ impl<'a> ContinuousQueryTask<'a> {
     /// Rewinds progress that lies in the future because a clock was ahead. The runs under that
     /// clock found their windows empty or unfinished, so they must be repeated.
     fn correct_progress(&mut self) {
-        let due = self.due();
+        let due = self.next_due_time();
         let now = self.clock.now();
         if due <= self.schedule().next_due(now.saturating_add(MAX_AHEAD_NS)).max(self.job.first_due)
         {
@@ -206,7 +206,7 @@ impl<'a> ContinuousQueryTask<'a> {
     async fn run_due(&mut self) -> bool {
         let job = self.job;
         let schedule = self.schedule();
-        let due = self.due();
+        let due = self.next_due_time();
         let mut until = self.clock.now().saturating_sub(RUN_DELAY_NS);
         if due > until {
             return false;
@@ -266,7 +266,7 @@ impl<'a> ContinuousQueryTask<'a> {
     fn late_step(&self, only_urgent: bool) -> Option<Range<i64>> {
         let schedule = self.schedule();
         let backlog = self.job.backlog.locked();
-        let finished = schedule.open_before(self.due());
+        let finished = schedule.open_before(self.next_due_time());
         let all = if only_urgent { &backlog.urgent } else { &backlog.candidates };
         let last = all.within(i64::MIN..finished).next_back()?;
         Some(
@@ -352,7 +352,8 @@ impl<'a> ContinuousQueryTask<'a> {
 
     /// Waits for work, and meanwhile does one step of background work.
     async fn wait_for_work(&mut self) {
-        let left = self.due().saturating_add(RUN_DELAY_NS).saturating_sub(self.clock.now());
+        let left =
+            self.next_due_time().saturating_add(RUN_DELAY_NS).saturating_sub(self.clock.now());
         // The cluster's time may jump, so it is read again now and then.
         let mut wake =
             Instant::now() + Duration::from_nanos(left.max(0).unsigned_abs()).min(RETRY_INTERVAL);
@@ -365,7 +366,7 @@ impl<'a> ContinuousQueryTask<'a> {
         let slot = tokio::select! {
             () = sleep_until(wake) => return,
             () = self.job.wake.notified() => return,
-            slot = slots.idle(), if backfill.is_some() || self.late_step(false).is_some() => slot,
+            slot = slots.idle_slot(), if backfill.is_some() || self.late_step(false).is_some() => slot,
         };
 
         // A long backfill must not keep late points waiting.
@@ -397,7 +398,7 @@ impl<'a> ContinuousQueryTask<'a> {
 
         let job = self.job;
         let slots = self.slots;
-        let due = self.due();
+        let due = self.next_due_time();
         let step = slots.read(job.executor.next_step(&mut self.stride.1, (times, due))).await;
         let windows = step.windows.clone();
 
@@ -439,7 +440,7 @@ impl<'a> ContinuousQueryTask<'a> {
         windows: &Range<i64>,
         only: Option<&str>,
     ) -> Result<Outcome, Error> {
-        let step = (windows.clone(), self.due());
+        let step = (windows.clone(), self.next_due_time());
         let only = only.filter(|name| !name.is_empty());
         self.slots.run(self.job.executor.repeat(purpose, step, only)).await
     }

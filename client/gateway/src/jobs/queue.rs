@@ -69,7 +69,7 @@ impl QueueMemory {
         let state = BatchQueueState {
             batches: VecDeque::new(),
             bytes: 0,
-            removed: 0,
+            removed_batches: 0,
             advanced_at: Instant::now(),
         };
         BoundedBatchQueue {
@@ -100,7 +100,7 @@ struct BatchQueueState<T> {
     batches: VecDeque<(T, SubpoolReservation)>,
     bytes: usize,
     /// The number of batches that have ever left.
-    removed: u64,
+    removed_batches: u64,
     /// When the oldest batch became the oldest.
     advanced_at: Instant,
 }
@@ -117,7 +117,7 @@ impl<T: Clone> BoundedBatchQueue<T> {
         }
         // A queue within its reserved share may fill the whole pool. Beyond its share, it gets
         // memory only while the pool is at most half full.
-        let is_own = state.bytes == 0 || state.bytes + bytes <= self.share();
+        let is_own = state.bytes == 0 || state.bytes + bytes <= self.bytes_per_queue();
         let taken = self.pool.take_within(bytes, if is_own { limit } else { limit / 2 });
         state.batches.push_back((batch, taken.ok_or(QueueFullCause::Memory)?));
         if state.bytes == 0 {
@@ -129,7 +129,7 @@ impl<T: Clone> BoundedBatchQueue<T> {
     }
 
     /// The bytes that are reserved for each queue.
-    fn share(&self) -> usize {
+    fn bytes_per_queue(&self) -> usize {
         self.pool.used.limit() / 2 / (Arc::strong_count(&self.pool) - 1).max(1)
     }
 
@@ -137,7 +137,8 @@ impl<T: Clone> BoundedBatchQueue<T> {
     /// Otherwise returns `None`.
     pub(super) fn busy_since(&self) -> Option<Instant> {
         let state = self.state.locked();
-        (state.bytes > BUSY_QUEUE_BYTES.min(self.share() / 2)).then_some(state.advanced_at)
+        (state.bytes > BUSY_QUEUE_BYTES.min(self.bytes_per_queue() / 2))
+            .then_some(state.advanced_at)
     }
 
     /// The batch at this distance from the oldest one.
@@ -157,7 +158,7 @@ impl<T: Clone> BoundedBatchQueue<T> {
         let bytes: usize =
             state.batches.drain(..count).map(|(_, taken)| taken.of_pool.bytes()).sum();
         state.bytes -= bytes;
-        state.removed += count as u64;
+        state.removed_batches += count as u64;
         state.advanced_at = Instant::now();
         // An idle queue keeps no allocation.
         if state.batches.is_empty() {
@@ -169,7 +170,7 @@ impl<T: Clone> BoundedBatchQueue<T> {
     /// The numbers of batches that have ever left the queue, and that have ever entered it.
     pub(super) fn counts(&self) -> (u64, u64) {
         let state = self.state.locked();
-        (state.removed, state.removed + state.batches.len() as u64)
+        (state.removed_batches, state.removed_batches + state.batches.len() as u64)
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -45,10 +45,10 @@ pub(super) struct JobRunner {
     /// The start of this turn.
     began: i64,
     /// The edition of the definitions and the index of the map that the tasks follow.
-    followed: Option<(u64, MetaIndex)>,
+    applied_versions: Option<(u64, MetaIndex)>,
     jobs: BTreeMap<u64, (Arc<ContinuousQueryJob>, AbortOnDropHandle<()>)>,
     /// The records of the queries whose text this gateway cannot parse.
-    unreadable: BTreeMap<u64, Progress>,
+    unparsable_queries: BTreeMap<u64, Progress>,
     late: LatePoints,
     forwarding: SubscriptionForwarder,
 }
@@ -84,9 +84,9 @@ impl JobRunner {
             clock,
             stored: (runs, checkpoint),
             previous_end,
-            followed: None,
+            applied_versions: None,
             jobs: BTreeMap::new(),
-            unreadable: BTreeMap::new(),
+            unparsable_queries: BTreeMap::new(),
         }
     }
 
@@ -124,21 +124,22 @@ impl JobRunner {
         let now = self.clock.now();
         let records = self.jobs.values().map(|(job, _)| job.records(&map, now, stores_states));
         let (mut progress, queries): (Vec<_>, _) = records.unzip();
-        progress.extend(self.unreadable.values().cloned());
+        progress.extend(self.unparsable_queries.values().cloned());
         ChangedJobRecords { progress, queries, cursors }
     }
 
     /// Whether [`Self::follow`] would start a query.
     pub(super) fn has_new_queries(&self, known: &Definitions, map: &ClusterMap) -> bool {
-        let is_known = |id| self.jobs.contains_key(&id) || self.unreadable.contains_key(&id);
-        ready(known, map).any(|query| !is_known(query.id))
+        let is_known =
+            |id| self.jobs.contains_key(&id) || self.unparsable_queries.contains_key(&id);
+        runnable_queries(known, map).any(|query| !is_known(query.id))
     }
 
     /// Starts and stops tasks to match these definitions.
     pub(super) fn follow(&mut self, known: &Definitions, map: &ClusterMap) {
         self.forwarding.follow(known, map);
-        let before = self.followed.replace((known.edition, map.index));
-        if before == self.followed {
+        let before = self.applied_versions.replace((known.edition, map.index));
+        if before == self.applied_versions {
             return;
         }
 
@@ -151,11 +152,11 @@ impl JobRunner {
         let ids: BTreeSet<_> = known.queries().map(|query| query.id).collect();
         let count = self.jobs.len();
         self.jobs.retain(|id, _| ids.contains(id));
-        self.unreadable.retain(|id, _| ids.contains(id));
+        self.unparsable_queries.retain(|id, _| ids.contains(id));
 
         let mut new = Vec::new();
         let has_fewer = self.jobs.len() < count;
-        for definition in ready(known, map) {
+        for definition in runnable_queries(known, map) {
             if let Some((job, _)) = self.jobs.get(&definition.id) {
                 job.ask_for_backfill(definition.backfill);
                 continue;
@@ -167,7 +168,7 @@ impl JobRunner {
                 Ok(query) => query,
                 Err(error) => {
                     let recorded = runs.of(id).cloned().unwrap_or_default();
-                    self.unreadable.insert(
+                    self.unparsable_queries.insert(
                         id,
                         Progress { id, error: Some(truncated_error(&error)), ..recorded },
                     );
@@ -228,7 +229,7 @@ impl JobRunner {
 }
 
 /// The queries whose databases are not being restored.
-fn ready<'k>(
+fn runnable_queries<'k>(
     known: &'k Definitions,
     map: &ClusterMap,
 ) -> impl Iterator<Item = &'k ContinuousQuery> {

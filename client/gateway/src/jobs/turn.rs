@@ -150,7 +150,7 @@ impl LeaseContender {
             return self.renew().await;
         }
         self.end();
-        let answers = self.turn_client.keep(&[], &HandoversByNode::new()).await;
+        let answers = self.turn_client.renew_at_nodes(&[], &HandoversByNode::new()).await;
         let is_free = if self.turn_client.is_upgraded {
             answers.has_ended()
         } else {
@@ -227,7 +227,7 @@ impl LeaseContender {
 
         let is_renewed = self
             .turn_client
-            .keep(changes.latest_progress(), &runner.handovers())
+            .renew_at_nodes(changes.latest_progress(), &runner.handovers())
             .await
             .is_renewed();
         if is_renewed {
@@ -264,34 +264,40 @@ impl LeaseContender {
             };
 
             if !handovers.is_empty() {
-                let _ = timeout(LAST_COMMAND_TIMEOUT, self.turn_client.keep(&[], &handovers)).await;
+                let _ =
+                    timeout(LAST_COMMAND_TIMEOUT, self.turn_client.renew_at_nodes(&[], &handovers))
+                        .await;
             }
             let _ = self
                 .turn_client
                 .commit(0, &records.changes(snapshot, is_upgraded), LAST_COMMAND_TIMEOUT)
                 .await;
-            self.turn_client.leave();
+            self.turn_client.draw_new_id();
         }
     }
 
     /// Stops all jobs at once, without storing their records.
     fn end(&mut self) {
         if self.held.take().is_some() {
-            self.turn_client.leave();
+            self.turn_client.draw_new_id();
         }
     }
 }
 
 impl TurnClient {
     /// Draws a new id, so that the turn which has ended can never be renewed.
-    fn leave(&mut self) {
+    fn draw_new_id(&mut self) {
         self.id = self.client.env().next_u128();
         tracing::info!("this gateway no longer runs continuous queries and subscriptions");
     }
 
     /// Asks every node to renew the turn in its memory, and returns the answers of the voters. A
     /// gateway without the turn learns from them whether the turn is free.
-    async fn keep(&mut self, progress: &[Progress], handovers: &HandoversByNode) -> LeaseAnswers {
+    async fn renew_at_nodes(
+        &mut self,
+        progress: &[Progress],
+        handovers: &HandoversByNode,
+    ) -> LeaseAnswers {
         let map = self.client.map();
         let voters: Vec<_> = map
             .nodes
@@ -318,7 +324,7 @@ impl TurnClient {
     async fn keep_while_stopping(&mut self, handovers: &HandoversByNode) {
         loop {
             sleep(POLL_INTERVAL).await;
-            if !self.keep(&[], handovers).await.is_renewed()
+            if !self.renew_at_nodes(&[], handovers).await.is_renewed()
                 && self
                     .commit(KeepTurn::LEASE_NS, &ChangedJobRecords::default(), REQUEST_TIMEOUT)
                     .await

@@ -18,16 +18,16 @@ mod types;
 
 /// The kinds of parts. All others are skipped: intervals, notifications, and signatures, which
 /// precede plain parts.
-const HOST: u16 = 0;
-const TIME: u16 = 1;
-const PLUGIN: u16 = 2;
+const PART_HOST: u16 = 0;
+const PART_TIME: u16 = 1;
+const PART_PLUGIN: u16 = 2;
 const PLUGIN_INSTANCE: u16 = 3;
-const TYPE: u16 = 4;
+const PART_TYPE: u16 = 4;
 const TYPE_INSTANCE: u16 = 5;
-const VALUES: u16 = 6;
+const PART_VALUES: u16 = 6;
 /// A time in units of 2^-30 seconds.
 const FINE_TIME: u16 = 8;
-const ENCRYPTED: u16 = 0x210;
+const PART_ENCRYPTED: u16 = 0x210;
 
 /// The longest name. collectd's own limit is 128 bytes. Each value of a packet gets a copy of the
 /// names.
@@ -37,7 +37,7 @@ const NS_PER_SECOND: u128 = 1_000_000_000;
 pub(super) struct CollectdParser {
     types: CollectdTypesDb,
     /// Whether the values of a list are the fields of one point.
-    joins: bool,
+    joins_values: bool,
 }
 
 /// The names and the time that earlier parts have set for the next list of values.
@@ -53,7 +53,7 @@ struct ValueListHeader<'p> {
 
 impl CollectdParser {
     pub(super) fn new(config: &GatewayConfig) -> Result<Self, GatewayError> {
-        let joins = match config.collectd_parse_multivalue_plugin.as_str() {
+        let joins_values = match config.collectd_parse_multivalue_plugin.as_str() {
             "split" => false,
             "join" => true,
             other => {
@@ -62,20 +62,23 @@ impl CollectdParser {
             }
         };
         let types = CollectdTypesDb::load(&config.collectd_typesdb);
-        Ok(Self { types: types.map_err(|why| invalid_setting("collectd_typesdb", why))?, joins })
+        Ok(Self {
+            types: types.map_err(|why| invalid_setting("collectd_typesdb", why))?,
+            joins_values,
+        })
     }
 
     /// A parser that knows the types in a text.
-    pub(super) fn with_types(text: &str, joins: bool) -> Self {
+    pub(super) fn with_types(text: &str, joins_values: bool) -> Self {
         let mut types = CollectdTypesDb::default();
         types.add(text);
-        Self { types, joins }
+        Self { types, joins_values }
     }
 
     pub(super) fn parse(&self, mut packet: &[u8], now: i64, sink: ParsedPointSink<'_>) {
         let mut header = ValueListHeader { time: now, ..ValueListHeader::default() };
         while !packet.is_empty() {
-            let Some(rest) = self.part(packet, &mut header, sink) else {
+            let Some(rest) = self.read_part(packet, &mut header, sink) else {
                 return sink(Err(DroppedInput::malformed(
                     "a packet is not in collectd's binary protocol",
                 )));
@@ -85,7 +88,7 @@ impl CollectdParser {
     }
 
     /// Reads the first part, and returns what follows it. Returns `None` if the part is broken.
-    fn part<'p>(
+    fn read_part<'p>(
         &self,
         packet: &'p [u8],
         header: &mut ValueListHeader<'p>,
@@ -99,23 +102,23 @@ impl CollectdParser {
         let name = || body.strip_suffix(b"\0").filter(|name| name.len() <= MAX_NAME_BYTES);
         let number = || body.try_into().ok().map(|bytes| u128::from(u64::from_be_bytes(bytes)));
         match u16::from_be_bytes(*kind) {
-            HOST => header.host = name()?,
-            PLUGIN => header.plugin = name()?,
+            PART_HOST => header.host = name()?,
+            PART_PLUGIN => header.plugin = name()?,
             PLUGIN_INSTANCE => header.plugin_instance = name()?,
-            TYPE => header.kind = name()?,
+            PART_TYPE => header.kind = name()?,
             TYPE_INSTANCE => header.type_instance = name()?,
-            TIME => header.time = (number()? * NS_PER_SECOND).try_into().ok()?,
+            PART_TIME => header.time = (number()? * NS_PER_SECOND).try_into().ok()?,
             // Adding half of the divisor rounds to the nearest nanosecond.
             FINE_TIME => {
                 header.time = ((number()? * NS_PER_SECOND + (1 << 29)) >> 30).try_into().ok()?
             }
-            VALUES => {
+            PART_VALUES => {
                 let values = values(body)?;
                 if let Err(dropped) = self.points(header, &values, sink) {
                     sink(Err(dropped));
                 }
             }
-            ENCRYPTED => sink(Err(DroppedInput {
+            PART_ENCRYPTED => sink(Err(DroppedInput {
                 loss: ListenerLossKind::Encrypted,
                 why: "a packet is encrypted; set the sender's SecurityLevel to None or Sign".into(),
             })),
@@ -165,7 +168,7 @@ impl CollectdParser {
             );
         };
 
-        if self.joins {
+        if self.joins_values {
             add(plugin, &names.iter().map(String::as_str).collect::<Vec<_>>(), values);
         } else {
             for (name, value) in names.iter().zip(values) {

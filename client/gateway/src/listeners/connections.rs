@@ -163,11 +163,11 @@ async fn read(
 
         // Reserve memory for the unfinished line. Without memory, that line is skipped.
         held.clear();
-        if let bytes @ 1.. = lines.unfinished.len() {
+        if let bytes @ 1.. = lines.partial_line.len() {
             if let Some(share) = for_lines.take_within(bytes, for_lines.total()) {
                 held = vec![share, reserve(&queue.memory_budget, bytes).await];
             } else {
-                lines = TcpLineSplitter { unfinished: Vec::new(), is_skipping: true };
+                lines = TcpLineSplitter { partial_line: Vec::new(), is_skipping: true };
                 losses.count(
                     ListenerLossKind::Busy,
                     1,
@@ -182,7 +182,7 @@ async fn read(
         }
     }
 
-    let is_cut = !lines.unfinished.trim_ascii().is_empty();
+    let is_cut = !lines.partial_line.trim_ascii().is_empty();
     losses.count(
         ListenerLossKind::Malformed,
         is_cut.into(),
@@ -194,7 +194,7 @@ async fn read(
 /// Splits a byte stream into whole lines.
 #[derive(Default)]
 pub(super) struct TcpLineSplitter {
-    unfinished: Vec<u8>,
+    partial_line: Vec<u8>,
     /// Whether the stream is within a line that is too long.
     is_skipping: bool,
 }
@@ -211,13 +211,13 @@ impl TcpLineSplitter {
         let mut whole = Vec::new();
         let rest = bytes.iter().rposition(is_newline).map_or(0, |at| at + 1);
         if rest > 0 {
-            whole = [&take(&mut self.unfinished)[..], &bytes[..rest]].concat();
+            whole = [&take(&mut self.partial_line)[..], &bytes[..rest]].concat();
         }
-        self.is_skipping = self.unfinished.len() + bytes.len() - rest > LINE_BYTES;
-        self.unfinished = if self.is_skipping {
+        self.is_skipping = self.partial_line.len() + bytes.len() - rest > LINE_BYTES;
+        self.partial_line = if self.is_skipping {
             Vec::new()
         } else {
-            [&self.unfinished[..], &bytes[rest..]].concat()
+            [&self.partial_line[..], &bytes[rest..]].concat()
         };
         (whole, self.is_skipping)
     }

@@ -106,7 +106,7 @@ struct KernelDropCounter {
     /// The kernel's table, and the socket's number in it.
     path: &'static str,
     inode: Option<u64>,
-    counted: u32,
+    reported_drops: u32,
 }
 
 impl KernelDropCounter {
@@ -119,7 +119,7 @@ impl KernelDropCounter {
                 "datagrams that the kernel drops are not counted, because there is no {path}"
             );
         }
-        Self { path, inode, counted: 0 }
+        Self { path, inode, reported_drops: 0 }
     }
 
     /// The kernel does not say whose datagrams it has dropped, so `sender` is the sender of the
@@ -128,14 +128,14 @@ impl KernelDropCounter {
         let Some(inode) = self.inode else { return };
         // A socket can be missing from a table that changes while it is read.
         let table = tokio::fs::read_to_string(self.path).await.unwrap_or_default();
-        if let Some(drops) = drops(&table, inode) {
+        if let Some(drops) = kernel_drop_count(&table, inode) {
             losses.count(
                 ListenerLossKind::Overflow,
-                drops.wrapping_sub(self.counted).into(),
+                drops.wrapping_sub(self.reported_drops).into(),
                 sender,
                 OVERFLOW,
             );
-            self.counted = drops;
+            self.reported_drops = drops;
         }
     }
 }
@@ -155,7 +155,7 @@ fn inode(_: &UdpSocket) -> Option<u64> {
 
 /// The column `drops` of a socket in the kernel's table. It has 32 bits, and old kernels print it
 /// with a sign.
-fn drops(table: &str, inode: u64) -> Option<u32> {
+fn kernel_drop_count(table: &str, inode: u64) -> Option<u32> {
     table.lines().find_map(|line| {
         let mut columns = line.split_whitespace();
         let is_own = columns.nth(9)?.parse() == Ok(inode);

@@ -31,7 +31,7 @@ const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone)]
 pub(super) struct InputQueueSender {
     chunks: UnboundedSender<InputChunk>,
-    free: Arc<Semaphore>,
+    free_capacity: Arc<Semaphore>,
     capacity: usize,
     pub(super) memory_budget: MemoryBudget,
 }
@@ -39,7 +39,7 @@ pub(super) struct InputQueueSender {
 /// The receiving end of a queue. It ends when all sockets are closed.
 pub(super) struct InputQueueReceiver {
     pub(super) receiver: UnboundedReceiver<InputChunk>,
-    free: Arc<Semaphore>,
+    free_capacity: Arc<Semaphore>,
     capacity: usize,
 }
 
@@ -61,17 +61,18 @@ pub(super) struct InputReservation {
 impl InputQueueSender {
     pub(super) fn new(memory_budget: &MemoryBudget) -> (Self, InputQueueReceiver) {
         let capacity = (memory_budget.total() / 16).clamp(1, QUEUE_BYTES);
-        let free = Arc::new(Semaphore::new(capacity));
+        let free_capacity = Arc::new(Semaphore::new(capacity));
         let (chunks, receiver) = unbounded_channel();
-        let other_end = InputQueueReceiver { receiver, free: Arc::clone(&free), capacity };
-        (Self { chunks, free, capacity, memory_budget: memory_budget.clone() }, other_end)
+        let other_end =
+            InputQueueReceiver { receiver, free_capacity: Arc::clone(&free_capacity), capacity };
+        (Self { chunks, free_capacity, capacity, memory_budget: memory_budget.clone() }, other_end)
     }
 
     /// Waits until the queue has capacity for a parcel of at most `bytes`, and reserves it.
     pub(super) async fn reservation(&self, bytes: usize) -> InputReservation {
         let cost = (bytes + PARCEL_OVERHEAD_BYTES).min(self.capacity);
         // The semaphore is never closed.
-        let permit = Arc::clone(&self.free).acquire_many_owned(cost as u32).await.ok();
+        let permit = Arc::clone(&self.free_capacity).acquire_many_owned(cost as u32).await.ok();
         InputReservation { permit, share: reserve(&self.memory_budget, cost).await }
     }
 
@@ -95,7 +96,7 @@ impl InputQueueSender {
 impl InputQueueReceiver {
     /// Whether the queue is more than half full.
     pub(super) fn is_crowded(&self) -> bool {
-        self.free.available_permits() < self.capacity / 2
+        self.free_capacity.available_permits() < self.capacity / 2
     }
 }
 

@@ -16,7 +16,7 @@ use hyper::{
 
 use crate::http::answer::{self, HttpAnswer};
 
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'; trusted-types 'none'";
 
@@ -91,7 +91,7 @@ pub(crate) fn answer(asset: &PageAsset, request: &HeaderMap) -> HttpAnswer {
         if is_current { (StatusCode::NOT_MODIFIED, "") } else { (StatusCode::OK, asset.text) };
     let mut answer = answer::body(status, asset.media_type(), Bytes::from_static(text.as_bytes()));
     let fixed = [
-        (CONTENT_SECURITY_POLICY, POLICY),
+        (CONTENT_SECURITY_POLICY, CSP),
         (X_FRAME_OPTIONS, "DENY"),
         // With `no-referrer`, a browser may hide the origin of the page's own requests from the
         // gateway.

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 /// Measures one query, from its start until this is dropped.
 struct QueryTimer {
     endpoint: &'static str,
-    begun: Instant,
+    started_at: Instant,
     /// The label for the metric. It is "abandoned" until the stream ends or fails.
     outcome: &'static str,
 }
@@ -21,11 +21,11 @@ pub(crate) fn metered<T: 'static>(
     items: BoxStream<'static, Result<T, Error>>,
 ) -> BoxStream<'static, Result<T, Error>> {
     metrics::gauge!("quorate_gateway_open_queries").increment(1.0);
-    let mut timer = QueryTimer { endpoint, begun: Instant::now(), outcome: "abandoned" };
+    let mut timer = QueryTimer { endpoint, started_at: Instant::now(), outcome: "abandoned" };
     let mut items = items.fuse();
     let counted = stream::poll_fn(move |context| {
         items.poll_next_unpin(context).map(|item| {
-            timer.note(item.as_ref());
+            timer.record_outcome(item.as_ref());
             item
         })
     });
@@ -33,7 +33,7 @@ pub(crate) fn metered<T: 'static>(
 }
 
 impl QueryTimer {
-    fn note<T>(&mut self, item: Option<&Result<T, Error>>) {
+    fn record_outcome<T>(&mut self, item: Option<&Result<T, Error>>) {
         self.outcome = match item.map(|result| result.as_ref().map_err(Error::reason)) {
             None if self.outcome == "abandoned" => "done",
             None | Some(Ok(_)) => return,
@@ -51,11 +51,11 @@ impl QueryTimer {
 
 impl Drop for QueryTimer {
     fn drop(&mut self) {
-        let Self { endpoint, begun, outcome } = *self;
+        let Self { endpoint, started_at, outcome } = *self;
         metrics::gauge!("quorate_gateway_open_queries").decrement(1.0);
         metrics::counter!("quorate_gateway_queries_total", "endpoint" => endpoint, "outcome" => outcome)
             .increment(1);
         metrics::histogram!("quorate_gateway_query_seconds", "endpoint" => endpoint)
-            .record(begun.elapsed().as_secs_f64());
+            .record(started_at.elapsed().as_secs_f64());
     }
 }

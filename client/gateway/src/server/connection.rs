@@ -82,14 +82,14 @@ impl ServedConnection<'_> {
             // The requests are polled first, because they start the queries that `abandoned`
             // watches.
             biased;
-            () = self.alternate(&stream, self.phase_tracker) => {}
+            () = self.wait_and_serve(&stream, self.phase_tracker) => {}
             () = self.phase_tracker.overdue(&self.shared.config) => {}
             () = stream.clone().abandoned() => {}
         }
     }
 
     /// Alternates between waiting without buffers and serving.
-    async fn alternate<S>(&self, stream: &PhaseTrackingStream<S>, phase_tracker: &PhaseTracker)
+    async fn wait_and_serve<S>(&self, stream: &PhaseTrackingStream<S>, phase_tracker: &PhaseTracker)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {

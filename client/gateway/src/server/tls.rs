@@ -46,7 +46,7 @@ const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// failure.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(600);
 /// The first byte of a TLS connection. No HTTP method begins with it.
-const HANDSHAKE: u8 = 22;
+const TLS_HANDSHAKE_BYTE: u8 = 22;
 /// The `Retry-After` value, in seconds, for a client that sent plain HTTP to the TLS port. An
 /// earlier retry is pointless, because somebody must first change the client's URL to `https://`.
 const PLAIN_RETRY_AFTER_SECONDS: u32 = 30;
@@ -137,7 +137,7 @@ impl TlsTerminator {
         if stream.peek(&mut first).await? == 0 {
             return Ok(None);
         }
-        if first == [HANDSHAKE] {
+        if first == [TLS_HANDSHAKE_BYTE] {
             let limit = |tls: &mut ServerConnection| tls.set_buffer_limit(Some(UNSENT_BYTES));
             return self.acceptor.accept_with(stream, limit).await.map(Some);
         }

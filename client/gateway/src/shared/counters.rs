@@ -12,16 +12,16 @@ use quorate_protocol::cold::ColdSort;
 use crate::{access::senders::SenderPointCounts, http::endpoint::HttpEndpoint};
 
 /// The counters of requests, by name.
-const NAMES: [&str; 7] =
+const COUNTER_NAMES: [&str; 7] =
     ["authFail", "clientError", "pingReq", "queryReq", "req", "serverError", "writeReq"];
 
 /// The requests since the gateway started.
 #[derive(Default)]
-pub(crate) struct RequestCounters([AtomicU64; NAMES.len()]);
+pub(crate) struct RequestCounters([AtomicU64; COUNTER_NAMES.len()]);
 
 impl RequestCounters {
     pub(crate) fn count(&self, endpoint: HttpEndpoint, status: StatusCode) {
-        // These conditions are in the order of `NAMES`.
+        // These conditions are in the order of `COUNTER_NAMES`.
         let counts = [
             status == StatusCode::UNAUTHORIZED,
             status.is_client_error(),
@@ -37,8 +37,10 @@ impl RequestCounters {
     }
 
     pub(crate) fn statistic(&self, senders: &SenderPointCounts) -> Statistic {
-        let mut values: Vec<_> =
-            NAMES.into_iter().zip(self.0.iter().map(|counter| counter.load(Relaxed))).collect();
+        let mut values: Vec<_> = COUNTER_NAMES
+            .into_iter()
+            .zip(self.0.iter().map(|counter| counter.load(Relaxed)))
+            .collect();
         values.push(("pointsWrittenOK", senders.points().iter().map(|(_, points)| points).sum()));
         values.cold_sort();
         Statistic { name: "httpd", tags: Vec::new(), values }

@@ -53,8 +53,8 @@ struct LossLogEntry<W: LossWording> {
     source: u64,
     total: u64,
     /// When the last log line was written, and the number of losses since then.
-    logged: Instant,
-    unlogged: u64,
+    logged_at: Instant,
+    unlogged_losses: u64,
 }
 
 /// The recent losses of one way of writing.
@@ -84,12 +84,19 @@ impl<W: LossWording> LossLog<W> {
             entry.latest = latest;
             entry.at = at;
             entry.total += count;
-            entry.unlogged += count;
+            entry.unlogged_losses += count;
             return;
         }
         self.wording.log(&latest, count);
         let source = self.client.env().next_u128() as u64;
-        entries.push(LossLogEntry { latest, at, source, total: count, logged: at, unlogged: 0 });
+        entries.push(LossLogEntry {
+            latest,
+            at,
+            source,
+            total: count,
+            logged_at: at,
+            unlogged_losses: 0,
+        });
     }
 
     /// Keeps the log and the nodes informed until it is dropped.
@@ -103,7 +110,7 @@ impl<W: LossWording> LossLog<W> {
     /// Tells the nodes of the recent losses, and logs those whose last line is at least `quiet`
     /// old.
     pub(crate) async fn report(&self, quiet: Duration) {
-        let reports = self.review(quiet);
+        let reports = self.collect_reports(quiet);
         let admin = self.client.admin();
         join_all(
             reports.iter().map(|report| admin.report_loss(report, W::IS_REFUSAL, REPORT_TIMEOUT)),
@@ -113,13 +120,13 @@ impl<W: LossWording> LossLog<W> {
 
     /// Writes the log lines that are due, forgets the kinds that have ended, and returns the
     /// reports about the others.
-    fn review(&self, quiet: Duration) -> Vec<ReportLoss> {
+    fn collect_reports(&self, quiet: Duration) -> Vec<ReportLoss> {
         let mut reports = Vec::new();
         self.entries.locked().retain_mut(|entry| {
-            if entry.unlogged > 0 && entry.logged.elapsed() >= quiet {
-                self.wording.log(&entry.latest, entry.unlogged);
-                entry.logged = Instant::now();
-                entry.unlogged = 0;
+            if entry.unlogged_losses > 0 && entry.logged_at.elapsed() >= quiet {
+                self.wording.log(&entry.latest, entry.unlogged_losses);
+                entry.logged_at = Instant::now();
+                entry.unlogged_losses = 0;
             }
             let Some(left) = SHOWN_FOR.checked_sub(entry.at.elapsed()) else { return false };
             if let Some(detail) = self.wording.notice(&entry.latest, entry.total) {

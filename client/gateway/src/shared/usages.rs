@@ -34,7 +34,7 @@ const MAX_TAGS: usize = 3;
 #[derive(Default)]
 pub(crate) struct DiskUsageCache {
     /// Each result with the moment until which it is reused.
-    kept: Mutex<BTreeMap<DatabaseId, (Instant, Value)>>,
+    cached_results: Mutex<BTreeMap<DatabaseId, (Instant, Value)>>,
     measuring: tokio::sync::Mutex<()>,
 }
 
@@ -44,13 +44,13 @@ impl DiskUsageCache {
         client: &Client,
         database: &Database,
     ) -> Result<Value, HttpRefusal> {
-        if let Some(known) = self.known(database.id) {
+        if let Some(known) = self.cached_usage(database.id) {
             return Ok(known);
         }
 
         let _measuring = self.measuring.lock().await;
         // The request that had the lock before may have been for the same database.
-        if let Some(known) = self.known(database.id) {
+        if let Some(known) = self.cached_usage(database.id) {
             return Ok(known);
         }
 
@@ -62,24 +62,24 @@ impl DiskUsageCache {
         object["measured"] =
             humantime::format_rfc3339_seconds(SystemTime::now()).to_string().into();
 
-        let mut kept = self.current();
-        if kept.len() >= MAX_CACHED {
-            kept.pop_first();
+        let mut cached_results = self.unexpired_results();
+        if cached_results.len() >= MAX_CACHED {
+            cached_results.pop_first();
         }
         let until = Instant::now() + MIN_REUSE_TIME.max(begun.elapsed() * REUSE_FACTOR);
-        kept.insert(database.id, (until, object.clone()));
+        cached_results.insert(database.id, (until, object.clone()));
         Ok(object)
     }
 
-    fn known(&self, database: DatabaseId) -> Option<Value> {
-        self.current().get(&database).map(|(_, object)| object.clone())
+    fn cached_usage(&self, database: DatabaseId) -> Option<Value> {
+        self.unexpired_results().get(&database).map(|(_, object)| object.clone())
     }
 
     /// The results that may still be used.
-    fn current(&self) -> MutexGuard<'_, BTreeMap<DatabaseId, (Instant, Value)>> {
-        let mut kept = self.kept.locked();
+    fn unexpired_results(&self) -> MutexGuard<'_, BTreeMap<DatabaseId, (Instant, Value)>> {
+        let mut cached_results = self.cached_results.locked();
         let now = Instant::now();
-        kept.retain(|_, (until, _)| *until > now);
-        kept
+        cached_results.retain(|_, (until, _)| *until > now);
+        cached_results
     }
 }

@@ -14,7 +14,7 @@ const ROWS_PER_SERIES: usize = 8;
 #[derive(Debug, Default)]
 pub(crate) struct ActiveSeries {
     /// Whether each series has had a row, by measurement and series.
-    seen: Vec<Vec<bool>>,
+    has_had_row: Vec<Vec<bool>>,
     rows: usize,
 }
 
@@ -33,17 +33,18 @@ impl ActiveSeries {
 
     /// `kept_series` gives the number of series that stay in the measurement with an index.
     fn note_rows(&mut self, batch: &Batch, kept_series: impl Fn(usize) -> usize) -> bool {
-        self.seen.resize_with(batch.measurements().len(), Vec::new);
+        self.has_had_row.resize_with(batch.measurements().len(), Vec::new);
         let mut series = 0;
-        for (at, (seen, measurement)) in self.seen.iter_mut().zip(batch.measurements()).enumerate()
+        for (at, (has_had_row, measurement)) in
+            self.has_had_row.iter_mut().zip(batch.measurements()).enumerate()
         {
-            seen.resize(kept_series(at), false);
+            has_had_row.resize(kept_series(at), false);
             for (_, series, _) in measurement.rows() {
-                if let Some(was_seen) = seen.get_mut(series.index() as usize) {
+                if let Some(was_seen) = has_had_row.get_mut(series.index() as usize) {
                     *was_seen = true;
                 }
             }
-            series += seen.len();
+            series += has_had_row.len();
             self.rows += measurement.len();
         }
         if self.rows < ROWS_PER_SERIES * series {
@@ -51,7 +52,12 @@ impl ActiveSeries {
         }
 
         // The check also resets the counts for the next period.
-        let alive = std::mem::take(self).seen.iter().flatten().filter(|seen| **seen).count();
+        let alive = std::mem::take(self)
+            .has_had_row
+            .iter()
+            .flatten()
+            .filter(|has_had_row| **has_had_row)
+            .count();
         4 * alive >= 3 * series
     }
 }

@@ -29,13 +29,13 @@ use super::{
 const MIN_REQUEST_BYTES: usize = 1 << 10;
 /// A request of fewer bytes uses the cache only if a batch is free, because a wait would take
 /// longer than its own work.
-const SMALL_BYTES: usize = 16 << 10;
+const MIN_BYTES_TO_WAIT: usize = 16 << 10;
 
 /// A batch without rows, and the index of its series.
 #[derive(Debug, Default)]
 pub(crate) struct CachedBatch {
     pub(crate) batch: Batch,
-    pub(crate) known: SeriesIndex,
+    pub(crate) series_index: SeriesIndex,
 }
 
 #[derive(Debug)]
@@ -43,9 +43,9 @@ struct CachedBatchPool {
     /// Each batch with the time of its last use.
     batches: Vec<(CachedBatch, Instant)>,
     /// The number of batches that may exist. They get equal shares of the allowance.
-    copies: u16,
+    batch_limit: u16,
     /// The time at which a request last asked for a batch.
-    asked: Option<Instant>,
+    last_requested_at: Option<Instant>,
 }
 
 /// The batches that are cached between requests.
@@ -54,19 +54,19 @@ pub(crate) struct KnownSeries {
     /// The memory that this cache may use, which depends on the cache for line protocol.
     allowance: CacheAllowance,
     /// The bounds of the number of batches.
-    min_copies: u16,
-    max_copies: u16,
+    min_batches: u16,
+    max_batches: u16,
     pool: Mutex<CachedBatchPool>,
-    /// `max_copies` permits, which are divided among the batches that may exist.
+    /// `max_batches` permits, which are divided among the batches that may exist.
     permits: Semaphore,
 }
 
 impl KnownSeries {
-    /// A cache of `copies` batches. If `copies` is 0, the number of CPU cores decides, and falls if
+    /// A cache of `batch_limit` batches. If `batch_limit` is 0, the number of CPU cores decides, and falls if
     /// the series do not fit.
-    pub(crate) fn new(allowance: impl Into<CacheAllowance>, copies: u16) -> Self {
-        if copies > 0 {
-            return Self::with_copies(allowance, copies, copies);
+    pub(crate) fn new(allowance: impl Into<CacheAllowance>, batch_limit: u16) -> Self {
+        if batch_limit > 0 {
+            return Self::with_copies(allowance, batch_limit, batch_limit);
         }
         let for_cores = available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, 4);
         Self::with_copies(allowance, 1, for_cores as u16)
@@ -74,22 +74,26 @@ impl KnownSeries {
 
     pub(crate) fn with_copies(
         allowance: impl Into<CacheAllowance>,
-        min_copies: u16,
-        max_copies: u16,
+        min_batches: u16,
+        max_batches: u16,
     ) -> Self {
-        let pool = CachedBatchPool { batches: Vec::new(), copies: max_copies, asked: None };
+        let pool = CachedBatchPool {
+            batches: Vec::new(),
+            batch_limit: max_batches,
+            last_requested_at: None,
+        };
         Self {
             allowance: allowance.into(),
-            min_copies,
-            max_copies,
+            min_batches,
+            max_batches,
             pool: Mutex::new(pool),
-            permits: Semaphore::new(max_copies.into()),
+            permits: Semaphore::new(max_batches.into()),
         }
     }
 
     /// Maximum bytes of each of so many batches.
-    fn share(&self, copies: u16) -> usize {
-        self.allowance.max_bytes() / usize::from(copies)
+    fn bytes_per_batch(&self, batch_limit: u16) -> usize {
+        self.allowance.max_bytes() / usize::from(batch_limit)
     }
 
     /// Waits for the right to [`Self::take`] a batch. Returns `None` if the request, which has
@@ -99,16 +103,16 @@ impl KnownSeries {
             return None;
         }
 
-        let copies = self.pool.locked().copies;
-        if self.share(copies) == 0 {
+        let batch_limit = self.pool.locked().batch_limit;
+        if self.bytes_per_batch(batch_limit) == 0 {
             // The other cache shrinks when it learns that this one is in use.
-            self.pool.locked().asked = Some(Instant::now());
+            self.pool.locked().last_requested_at = Some(Instant::now());
             self.allowance.claim(0);
             return None;
         }
 
-        let permits = u32::from(self.max_copies / copies);
-        if bytes < SMALL_BYTES {
+        let permits = u32::from(self.max_batches / batch_limit);
+        if bytes < MIN_BYTES_TO_WAIT {
             // Each measurement of a cached batch costs a request about as much time as parsing one
             // byte without the cache. So a batch with very many measurements would slow a small
             // request down.
@@ -130,13 +134,16 @@ impl KnownSeries {
     /// A cached batch, or an empty batch if there is none.
     pub(crate) fn take(&self) -> CachedBatch {
         let mut pool = self.pool.locked();
-        pool.asked = Some(Instant::now());
-        let share = self.share(pool.copies);
+        pool.last_requested_at = Some(Instant::now());
+        let bytes_per_batch = self.bytes_per_batch(pool.batch_limit);
 
         let Some((mut cached, _)) = pool.batches.pop() else {
-            return CachedBatch { batch: Batch::new(), known: SeriesIndex::new(share) };
+            return CachedBatch {
+                batch: Batch::new(),
+                series_index: SeriesIndex::new(bytes_per_batch),
+            };
         };
-        cached.known.set_max_bytes(share);
+        cached.series_index.set_max_bytes(bytes_per_batch);
         cached
     }
 
@@ -147,29 +154,32 @@ impl KnownSeries {
         let mut pool = self.pool.locked();
 
         // Another batch may have freed capacity for this one meanwhile.
-        cached.known.set_max_bytes(self.share(pool.copies));
-        if cached.known.is_full() {
-            pool.copies = (pool.copies / 2).max(self.min_copies);
-        } else if cached.known.is_empty() && pool.batches.is_empty() {
+        cached.series_index.set_max_bytes(self.bytes_per_batch(pool.batch_limit));
+        if cached.series_index.is_full() {
+            pool.batch_limit = (pool.batch_limit / 2).max(self.min_batches);
+        } else if cached.series_index.is_empty() && pool.batches.is_empty() {
             // The cache has dropped its ended series, and the others may fit into more copies.
-            pool.copies = self.max_copies;
+            pool.batch_limit = self.max_batches;
         }
 
         // An index that one large request has filled at once has kept nothing, and must learn
         // again.
-        let is_useless = cached.known.is_full() && cached.known.is_empty();
-        if cached.known.is_on() && !is_useless && cached.known.bytes() <= self.share(pool.copies) {
+        let is_useless = cached.series_index.is_full() && cached.series_index.is_empty();
+        if cached.series_index.is_on()
+            && !is_useless
+            && cached.series_index.bytes() <= self.bytes_per_batch(pool.batch_limit)
+        {
             pool.batches.push((cached, Instant::now()));
         }
-        while pool.batches.len() > usize::from(pool.copies) {
-            let sizes = pool.batches.iter().map(|(cached, _)| cached.known.bytes());
+        while pool.batches.len() > usize::from(pool.batch_limit) {
+            let sizes = pool.batches.iter().map(|(cached, _)| cached.series_index.bytes());
             let smallest = sizes.enumerate().min_by_key(|(_, bytes)| *bytes);
             dropped.extend(smallest.map(|(at, _)| pool.batches.remove(at)));
         }
 
         // Batches that are in use are about as large as the others.
-        let largest = pool.batches.iter().map(|(cached, _)| cached.known.bytes()).max();
-        self.allowance.claim(largest.unwrap_or(0) * usize::from(pool.copies));
+        let largest = pool.batches.iter().map(|(cached, _)| cached.series_index.bytes()).max();
+        self.allowance.claim(largest.unwrap_or(0) * usize::from(pool.batch_limit));
         drop(pool);
     }
 
@@ -178,8 +188,10 @@ impl KnownSeries {
         let mut pool = self.pool.locked();
         let old = pool.batches.partition_point(|(_, used)| used.elapsed() >= UNUSED_FOR);
         let _dropped: Vec<_> = pool.batches.drain(..old).collect();
-        if pool.batches.is_empty() && pool.asked.is_none_or(|at| at.elapsed() >= UNUSED_FOR) {
-            pool.copies = self.max_copies;
+        if pool.batches.is_empty()
+            && pool.last_requested_at.is_none_or(|at| at.elapsed() >= UNUSED_FOR)
+        {
+            pool.batch_limit = self.max_batches;
             self.allowance.release();
         }
         // Large batches are freed after the lock is released.

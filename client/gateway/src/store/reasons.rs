@@ -114,7 +114,9 @@ impl<'a> ProvisionalFieldTypes<'a> {
         let measurement = SeriesName::parse(point.key()).measurement;
         let stored = stored_conflict(self.target, self.schema, &measurement, point)
             .map(FieldTypeConflict::Stored);
-        if let Some(conflict) = stored.or_else(|| self.disagreement(&measurement, point, line)) {
+        if let Some(conflict) =
+            stored.or_else(|| self.conflict_in_request(&measurement, point, line))
+        {
             return Some(conflict);
         }
         for (field, value) in point.fields() {
@@ -131,7 +133,7 @@ impl<'a> ProvisionalFieldTypes<'a> {
 
     /// Finds a new field of the point to which an earlier line of the request has given an
     /// incompatible type.
-    fn disagreement(
+    fn conflict_in_request(
         &self,
         measurement: &[u8],
         point: &Point,
@@ -199,14 +201,14 @@ pub(crate) struct RejectedPoints {
     /// The distinct reasons, in order of appearance.
     reasons: Vec<String>,
     /// The number of further reasons that did not fit into `reasons`.
-    unlisted: usize,
+    unlisted_reasons: usize,
     /// The distinct advice for the first reasons, in order of appearance.
     advice: Vec<String>,
     /// The advice for the reason that `tallies` quotes for a cause, if that reason has any.
     tally_advice: Vec<(RefusalCause, String)>,
     /// The number of points that are older than their policy's retention, and whether all of them
     /// may have been sent in another unit.
-    old: usize,
+    expired_points: usize,
     old_is_early: bool,
     /// The least certainty with which the cluster has refused points, if it has. The points that a
     /// deletion covers do not count.
@@ -222,18 +224,18 @@ impl RejectedPoints {
     }
 
     /// Adds a reason. The caller counts the points.
-    fn note(&mut self, reason: String) {
+    fn add_reason(&mut self, reason: String) {
         if self.reasons.contains(&reason) {
             return;
         }
         if self.reasons.len() < MAX_REASONS {
             self.reasons.push(reason);
         } else {
-            self.unlisted += 1;
+            self.unlisted_reasons += 1;
         }
     }
 
-    fn advise(&mut self, advice: String) {
+    fn add_advice(&mut self, advice: String) {
         if self.advice.len() < MAX_ADVICE && !self.advice.contains(&advice) {
             self.advice.push(advice);
         }
@@ -253,13 +255,13 @@ impl RejectedPoints {
                 self.tally_advice.push((cause, advice.clone()));
             }
             self.tallies.add(cause, points, || text.clone());
-            self.note(text);
+            self.add_reason(text);
             if let Some(advice) = advice {
-                self.advise(advice);
+                self.add_advice(advice);
             }
         } else {
             self.tallies.add(cause, points, String::new);
-            self.unlisted += 1;
+            self.unlisted_reasons += 1;
         }
     }
 
@@ -284,9 +286,9 @@ impl RejectedPoints {
     /// Adds a point that is older than its policy's retention.
     pub(crate) fn add_old(&mut self, time: i64) {
         self.old_is_early =
-            time.abs() < WRONG_UNIT_BEFORE_NS && (self.old == 0 || self.old_is_early);
+            time.abs() < WRONG_UNIT_BEFORE_NS && (self.expired_points == 0 || self.old_is_early);
         self.points += 1;
-        self.old += 1;
+        self.expired_points += 1;
         self.tallies.add(RefusalCause::Expired, 1, || BEYOND_RETENTION.to_owned());
     }
 
@@ -303,18 +305,19 @@ impl RejectedPoints {
 
     /// Adds the refused points of another batch of the request.
     pub(crate) fn join(&mut self, other: Self) {
-        if other.old > 0 {
-            self.old_is_early = other.old_is_early && (self.old == 0 || self.old_is_early);
+        if other.expired_points > 0 {
+            self.old_is_early =
+                other.old_is_early && (self.expired_points == 0 || self.old_is_early);
         }
         self.points += other.points;
-        self.old += other.old;
-        self.unlisted += other.unlisted;
+        self.expired_points += other.expired_points;
+        self.unlisted_reasons += other.unlisted_reasons;
         self.certainty = self.certainty.max(other.certainty);
         for reason in other.reasons {
-            self.note(reason);
+            self.add_reason(reason);
         }
         for advice in other.advice {
-            self.advise(advice);
+            self.add_advice(advice);
         }
         for (cause, advice) in other.tally_advice {
             if !self.tallies.has(cause) {
@@ -344,10 +347,10 @@ impl RejectedPoints {
     /// All reasons, a line each.
     pub(crate) fn reasons(&self) -> String {
         let mut lines = self.reasons.clone();
-        if self.unlisted > 0 {
-            lines.push(format!("and {} more", self.unlisted));
+        if self.unlisted_reasons > 0 {
+            lines.push(format!("and {} more", self.unlisted_reasons));
         }
-        if self.old > 0 {
+        if self.expired_points > 0 {
             lines.push(BEYOND_RETENTION.to_owned());
         }
         lines.join("\n")
@@ -357,7 +360,7 @@ impl RejectedPoints {
     /// reasons by InfluxDB's wording.
     pub(crate) fn hint(&self) -> String {
         let mut hint = String::new();
-        if self.old > 0 && self.old_is_early {
+        if self.expired_points > 0 && self.old_is_early {
             hint.push_str(UNIT_HINT);
         }
         for advice in &self.advice {
@@ -416,7 +419,7 @@ mod tests {
     fn reasons_are_told_once_and_not_without_end() {
         let mut rejected = RejectedPoints::default();
         for number in 0..50 {
-            rejected.note(format!("reason {}", number % 30));
+            rejected.add_reason(format!("reason {}", number % 30));
         }
         let text = rejected.reasons();
         assert_eq!(text.lines().count(), MAX_REASONS + 1);

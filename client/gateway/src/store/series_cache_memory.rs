@@ -18,45 +18,46 @@ pub(crate) const UNUSED_FOR: Duration = Duration::from_secs(30);
 /// The shared memory as one cache sees it.
 #[derive(Debug)]
 pub(crate) struct CacheAllowance {
-    total: usize,
+    total_bytes: usize,
     /// The bytes that this cache has claimed.
-    own: Arc<AtomicUsize>,
+    own_bytes: Arc<AtomicUsize>,
     /// The bytes that the other cache has claimed.
-    other: Arc<AtomicUsize>,
+    other_cache_bytes: Arc<AtomicUsize>,
 }
 
 /// The allowance of a cache that is alone.
 impl From<usize> for CacheAllowance {
-    fn from(total: usize) -> Self {
-        Self { total, own: Arc::default(), other: Arc::default() }
+    fn from(total_bytes: usize) -> Self {
+        Self { total_bytes, own_bytes: Arc::default(), other_cache_bytes: Arc::default() }
     }
 }
 
 impl CacheAllowance {
-    /// The allowances of two caches that share `total` bytes.
-    pub(crate) fn pair(total: usize) -> [Self; 2] {
+    /// The allowances of two caches that share `total_bytes` bytes.
+    pub(crate) fn pair(total_bytes: usize) -> [Self; 2] {
         let one = Arc::default();
         let two = Arc::default();
-        let first = Self { total, own: Arc::clone(&one), other: Arc::clone(&two) };
-        [first, Self { total, own: two, other: one }]
+        let first =
+            Self { total_bytes, own_bytes: Arc::clone(&one), other_cache_bytes: Arc::clone(&two) };
+        [first, Self { total_bytes, own_bytes: two, other_cache_bytes: one }]
     }
 
     /// The most bytes that the cache may hold now.
     pub(crate) fn max_bytes(&self) -> usize {
-        self.total.saturating_sub(self.other.load(Relaxed))
+        self.total_bytes.saturating_sub(self.other_cache_bytes.load(Relaxed))
     }
 
     /// Notes that the cache is in use and holds `bytes`.
     pub(crate) fn claim(&self, bytes: usize) {
         // Claim twice the present size and a little more, so that the cache can grow. The earlier
         // claim stays when a cache is emptied because it has outgrown its limit.
-        let wanted = (2 * bytes + self.total / 16).max(self.own.load(Relaxed));
-        self.own.store(wanted.min(self.total / 2).max(bytes), Relaxed);
+        let wanted = (2 * bytes + self.total_bytes / 16).max(self.own_bytes.load(Relaxed));
+        self.own_bytes.store(wanted.min(self.total_bytes / 2).max(bytes), Relaxed);
     }
 
     /// Notes that the cache is empty and not in use.
     pub(crate) fn release(&self) {
-        self.own.store(0, Relaxed);
+        self.own_bytes.store(0, Relaxed);
     }
 }
 

@@ -40,7 +40,7 @@ type LabelsHash = (u64, u64);
 struct CachedSeries {
     hash: LabelsHash,
     /// The length of the encoded labels.
-    length: u32,
+    label_bytes: u32,
     slot: SeriesSlot,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct SeriesIndex {
     next: usize,
     /// The series of the batch when it last fitted, and how many of them this index had.
     checkpoint: SeriesCheckpoint,
-    kept: usize,
+    series_at_checkpoint: usize,
     /// The bytes of this index and its batch after their last use.
     bytes: usize,
     is_full: bool,
@@ -121,7 +121,7 @@ impl SeriesIndex {
     /// of a target has its series in the same order.
     #[inline]
     pub(crate) fn expected_length(&self) -> Option<usize> {
-        self.series.get(self.next).map(|expected| expected.length as usize)
+        self.series.get(self.next).map(|expected| expected.label_bytes as usize)
     }
 
     /// Adds a series, unless the index is full or has it already. Returns whether it is cached.
@@ -138,8 +138,8 @@ impl SeriesIndex {
 
         // Both fit into u32, because the sizes of a request and of the cache do.
         let position = self.series.len() as u32;
-        let length = labels.len() as u32;
-        self.series.push(CachedSeries { hash, length, slot });
+        let label_bytes = labels.len() as u32;
+        self.series.push(CachedSeries { hash, label_bytes, slot });
         self.positions.insert_unique(hash.0, position, |at| self.series[*at as usize].hash.0);
         true
     }
@@ -153,29 +153,29 @@ impl SeriesIndex {
 
         // Learning stops short of the limit, because the buffers of the batch still grow a little.
         if !self.is_full {
-            self.bytes = self.measure(batch);
+            self.bytes = self.measure_bytes(batch);
             self.is_full = self.bytes > self.max_bytes - self.max_bytes / 9;
             if self.is_full {
                 self.forget_newest();
-            } else if self.series.len() > self.kept {
+            } else if self.series.len() > self.series_at_checkpoint {
                 self.checkpoint = batch.series_checkpoint();
-                self.kept = self.series.len();
+                self.series_at_checkpoint = self.series.len();
             }
         }
 
         let is_current = self.active_series.is_current_with(batch, &self.checkpoint);
         batch.roll_back(&self.checkpoint);
         if self.is_full {
-            self.bytes = self.measure(batch);
+            self.bytes = self.measure_bytes(batch);
         }
         is_current && self.bytes <= self.max_bytes
     }
 
     /// Forgets the series that were learned after the checkpoint.
     fn forget_newest(&mut self) {
-        let kept = self.kept;
-        self.series.truncate(kept);
-        self.positions.retain(|at| (*at as usize) < kept);
+        let series_at_checkpoint = self.series_at_checkpoint;
+        self.series.truncate(series_at_checkpoint);
+        self.positions.retain(|at| (*at as usize) < series_at_checkpoint);
     }
 
     fn position(&self, hash: LabelsHash) -> Option<usize> {
@@ -187,10 +187,13 @@ impl SeriesIndex {
         self.hasher.hash(labels).as_u64()
     }
 
-    fn measure(&self, batch: &Batch) -> usize {
+    fn measure_bytes(&self, batch: &Batch) -> usize {
         // Vectors that grow by doubling have spare capacity, but a large one never touches it.
-        let own = size_of_val(&self.series[..]) + self.positions.allocation_size();
+        let index_bytes = size_of_val(&self.series[..]) + self.positions.allocation_size();
         let flags = self.series.len();
-        own + flags + batch.approximate_bytes() + MEASUREMENT_BYTES * batch.measurements().len()
+        index_bytes
+            + flags
+            + batch.approximate_bytes()
+            + MEASUREMENT_BYTES * batch.measurements().len()
     }
 }

@@ -16,7 +16,7 @@ pub(super) struct SmallWrites(Mutex<HashMap<WriteDestination, usize>>);
 /// A guard that counts a write as in progress until it is dropped.
 #[derive(Debug)]
 pub(super) struct SmallWrite<'a> {
-    all: &'a SmallWrites,
+    small_writes: &'a SmallWrites,
     to: &'a WriteDestination,
     /// Whether its destination had no other write when it began.
     pub(super) is_lone: bool,
@@ -32,13 +32,13 @@ impl SmallWrites {
             }
             None => counts.insert(to.clone(), 1).is_none(),
         };
-        SmallWrite { all: self, to, is_lone }
+        SmallWrite { small_writes: self, to, is_lone }
     }
 }
 
 impl Drop for SmallWrite<'_> {
     fn drop(&mut self) {
-        let mut counts = self.all.0.locked();
+        let mut counts = self.small_writes.0.locked();
         match counts.get_mut(self.to) {
             Some(count) if *count > 1 => *count -= 1,
             _ => {

@@ -42,7 +42,7 @@ const MAX_UNUSED_FIELDS: usize = 1_024;
 struct BatchUsageHistory {
     database: String,
     active_series: ActiveSeries,
-    uses: usize,
+    use_count: usize,
     given_back: Option<Instant>,
 }
 
@@ -138,7 +138,7 @@ impl BatchLoan {
         batch.clear_rows();
         let bytes = store::memory(&batch);
         let mut history = take(&mut self.history);
-        history.uses += 1;
+        history.use_count += 1;
 
         // Large batches are freed after the lock is released.
         let mut dropped = Vec::new();
@@ -150,8 +150,8 @@ impl BatchLoan {
             && let Some((batch, history, bytes)) = state.spare.pop_front()
         {
             state.bytes -= bytes;
-            if history.uses < REPAID_USES {
-                state.bypasses_left += BYPASSES_PER_USE * history.uses;
+            if history.use_count < REPAID_USES {
+                state.bypasses_left += BYPASSES_PER_USE * history.use_count;
             }
             dropped.push(batch);
         }

@@ -62,7 +62,7 @@ pub(crate) async fn write(
     let length = request.body.bytes.len();
     let body = request.body;
     let (body, is_utf8) = body::work(length, move || {
-        let body = cleaned(body)?;
+        let body = normalised_body(body)?;
         let is_utf8 = body.bytes.is_ascii() || std::str::from_utf8(&body.bytes).is_ok();
         Ok((body, is_utf8))
     })
@@ -88,8 +88,9 @@ pub(crate) async fn write(
         .await?;
     }
 
-    let spare = (length >= MIN_REQUEST_BYTES).then_some((&shared.spare_batches, &to.database[..]));
-    let mut lines = LineBatcher { spare, ..LineBatcher::new(&body.bytes, settings) };
+    let spare_pool =
+        (length >= MIN_REQUEST_BYTES).then_some((&shared.spare_batches, &to.database[..]));
+    let mut lines = LineBatcher { spare_pool, ..LineBatcher::new(&body.bytes, settings) };
     let deadline = shared.with_time_left(deadline);
     let context = pipeline::WriteContext {
         shared,
@@ -102,7 +103,7 @@ pub(crate) async fn write(
 
 /// Decodes a body and normalises its line endings. The result replaces the original bytes and takes
 /// over their memory reservation.
-fn cleaned(mut body: RequestBody) -> Result<RequestBody, HttpRefusal> {
+fn normalised_body(mut body: RequestBody) -> Result<RequestBody, HttpRefusal> {
     let length = body.bytes.len();
     // If the beginning shows that the text will be copied, reserve memory for the copy first.
     if matches!(clean(&body.bytes[..length.min(SNIFF_BYTES)]), Cow::Owned(_)) {
@@ -175,15 +176,15 @@ struct LineBatcher<'a> {
     settings: ParseSettings,
     /// The pool that lends batches, and the database to ask it for. Without a pool, each batch is
     /// new.
-    spare: Option<(&'a SpareBatches, &'a str)>,
+    spare_pool: Option<(&'a SpareBatches, &'a str)>,
     /// The loan of the last batch.
     loan: Option<BatchLoan>,
     /// Points that were parsed, including points that were refused later.
     points: usize,
     /// Bad lines, quoted, with reasons.
-    bad: Vec<String>,
+    bad_lines: Vec<String>,
     /// Number of bad lines that are not quoted.
-    unquoted: usize,
+    unquoted_bad_lines: usize,
     intake: BatchIntake,
 }
 
@@ -192,17 +193,17 @@ impl<'a> LineBatcher<'a> {
         Self {
             rest: text,
             settings,
-            spare: None,
+            spare_pool: None,
             loan: None,
             points: 0,
-            bad: Vec::new(),
-            unquoted: 0,
+            bad_lines: Vec::new(),
+            unquoted_bad_lines: 0,
             intake: BatchIntake::default(),
         }
     }
 
     /// Records a line that does not parse, both for the response and for the operator.
-    fn note(&mut self, error: &LineError) {
+    fn record_bad_line(&mut self, error: &LineError) {
         let line = self.rest.get(error.range.clone()).unwrap_or_default();
         let cause = match error.reason {
             Reason::KeyTooLong | Reason::TooManyFields | Reason::StringTooLong => {
@@ -224,10 +225,10 @@ impl<'a> LineBatcher<'a> {
 
     /// Adds a bad line to the answer, or only counts it if enough are quoted.
     fn quote(&mut self, fault: impl FnOnce() -> String) {
-        if self.bad.len() < MAX_QUOTED {
-            self.bad.push(fault());
+        if self.bad_lines.len() < MAX_QUOTED {
+            self.bad_lines.push(fault());
         } else {
-            self.unquoted += 1;
+            self.unquoted_bad_lines += 1;
         }
     }
 
@@ -274,7 +275,7 @@ impl<'a> LineBatcher<'a> {
             self.note_conflicts(target);
         }
 
-        let faults = self.faults();
+        let faults = self.error_lines();
         if faults.is_empty() {
             return Ok(());
         }
@@ -293,10 +294,10 @@ impl<'a> LineBatcher<'a> {
     }
 
     /// The bad lines and the reasons for refused points, one on each line.
-    fn faults(&self) -> String {
-        let mut lines = self.bad.clone();
-        if self.unquoted > 0 {
-            lines.push(format!("and {}", counted(self.unquoted, "more line")));
+    fn error_lines(&self) -> String {
+        let mut lines = self.bad_lines.clone();
+        if self.unquoted_bad_lines > 0 {
+            lines.push(format!("and {}", counted(self.unquoted_bad_lines, "more line")));
         }
         if !self.intake.rejected.is_empty() {
             lines.push(self.intake.rejected.reasons());
@@ -307,10 +308,10 @@ impl<'a> LineBatcher<'a> {
     /// Builds the response: 204 if every line was stored, and otherwise 400 in InfluxDB's wording.
     fn answer(&self) -> Result<HttpAnswer, HttpRefusal> {
         let rejected = &self.intake.rejected;
-        if self.bad.is_empty() && rejected.is_empty() {
+        if self.bad_lines.is_empty() && rejected.is_empty() {
             return Ok(answer::done());
         }
-        let faults = self.faults();
+        let faults = self.error_lines();
         let dropped = rejected.points;
         let hint = rejected.hint();
         let text = match self.points {
@@ -327,11 +328,12 @@ impl BatchSource for LineBatcher<'_> {
             return Ok(None);
         }
         let ParseSettings { options, portion, guesses_unit } = self.settings;
-        let (batch, loan) = self.spare.and_then(|(spare, database)| spare.lend(database)).unzip();
+        let (batch, loan) =
+            self.spare_pool.and_then(|(spare_pool, database)| spare_pool.lend(database)).unzip();
         let mut batch = batch.unwrap_or_default();
         let (read, length) = line::parse_some(&mut batch, self.rest, options, portion);
         for error in &read.errors {
-            self.note(error);
+            self.record_bad_line(error);
         }
 
         self.points += read.points;
@@ -437,12 +439,16 @@ mod tests {
         let mut body = RequestBody::empty(&MemoryBudget::new(1_000));
         body.share.grow(sent.len()).unwrap();
         body.bytes = sent.clone();
-        let body = cleaned(body).unwrap();
+        let body = normalised_body(body).unwrap();
         assert_eq!((body.bytes.len(), body.share.bytes()), (306, sent.len() * 3 / 2));
         let mut body = RequestBody::empty(&MemoryBudget::new(2 * sent.len() as u32));
         body.share.grow(sent.len()).unwrap();
         body.bytes = sent;
-        assert_eq!(cleaned(body).unwrap_err().status, 413, "both texts count while both exist");
+        assert_eq!(
+            normalised_body(body).unwrap_err().status,
+            413,
+            "both texts count while both exist"
+        );
     }
 
     #[test]
@@ -457,7 +463,7 @@ mod tests {
             let mut body = RequestBody::empty(&memory_budget);
             body.share.grow(sent.len()).unwrap();
             body.bytes = sent.clone();
-            let body = cleaned(body).unwrap();
+            let body = normalised_body(body).unwrap();
             assert_eq!(body.bytes, text);
             assert_eq!(sent.is_unique(), is_other, "{text:?}");
             assert!(

@@ -65,20 +65,20 @@ pub(crate) async fn write(
         memory_budget,
         to,
         in_flight: FuturesOrdered::new(),
-        lone: None,
-        window: FIRST_WINDOW,
+        only_batch: None,
+        max_in_flight: FIRST_WINDOW,
         first_deadline: Some(deadline),
         failure: None,
     };
 
-    let read = pipeline.feed(request, deadline + shared.config.body_timeout()).await;
+    let read = pipeline.start_batches(request, deadline + shared.config.body_timeout()).await;
     let intake = request.intake();
-    if let Some(lone) = pipeline.lone.take() {
-        let ended = lone.await;
-        pipeline.settle(ended, intake);
+    if let Some(only_batch) = pipeline.only_batch.take() {
+        let ended = only_batch.await;
+        pipeline.record_outcome(ended, intake);
     }
     while let Some(ended) = pipeline.in_flight.next().await {
-        pipeline.settle(ended, intake);
+        pipeline.record_outcome(ended, intake);
     }
 
     shared.senders.count(caller.token_name(), intake.stored);
@@ -106,9 +106,9 @@ struct BatchPipeline<'a> {
     in_flight: FuturesOrdered<BoxFuture<'a, BatchResult>>,
     /// The last batch, if no other is in flight. `in_flight` would wake its own task whenever that
     /// batch has to wait, and the runtime would then wake another thread.
-    lone: Option<BoxFuture<'a, BatchResult>>,
+    only_batch: Option<BoxFuture<'a, BatchResult>>,
     /// Maximum number of batches in flight.
-    window: usize,
+    max_in_flight: usize,
     /// The deadline of the first batches. It is `None` after the first answer.
     first_deadline: Option<Instant>,
     /// Why the request fails. No batch begins after that.
@@ -117,7 +117,7 @@ struct BatchPipeline<'a> {
 
 impl<'a> BatchPipeline<'a> {
     /// Starts the batches one after the other, until the request is fully read or has failed.
-    async fn feed(
+    async fn start_batches(
         &mut self,
         request: &mut impl BatchSource,
         end: Instant,
@@ -195,7 +195,7 @@ impl<'a> BatchPipeline<'a> {
         });
 
         if is_last && self.in_flight.is_empty() {
-            self.lone = Some(writing);
+            self.only_batch = Some(writing);
         } else {
             self.in_flight.push_back(writing);
         }
@@ -207,32 +207,36 @@ impl<'a> BatchPipeline<'a> {
     async fn wait_for_turn(&mut self, intake: &mut BatchIntake) {
         // This also starts the newest batch.
         while let Some(Some(ended)) = self.in_flight.next().now_or_never() {
-            self.settle(ended, intake);
+            self.record_outcome(ended, intake);
         }
         yield_now().await;
-        while (self.in_flight.len() >= self.window || !self.memory_budget.has_spare())
+        while (self.in_flight.len() >= self.max_in_flight || !self.memory_budget.has_spare())
             && let Some(ended) = self.in_flight.next().await
         {
-            self.settle(ended, intake);
+            self.record_outcome(ended, intake);
         }
     }
 
     /// Adds the outcome of a batch to the request, and adjusts the window.
-    fn settle(&mut self, ended: BatchResult, intake: &mut BatchIntake) {
+    fn record_outcome(&mut self, ended: BatchResult, intake: &mut BatchIntake) {
         let (written, result, took) = ended;
         intake.add(written);
         if let Err(refusal) = result {
             self.failure.get_or_insert(refusal);
         }
         self.first_deadline = None;
-        self.window = next_window(self.window, took, self.shared.config.timeout());
+        self.max_in_flight = next_window(self.max_in_flight, took, self.shared.config.timeout());
     }
 }
 
 /// The window doubles with every round trip until batches get slow. On a narrow link, more batches
 /// would wait for each other until they time out.
-fn next_window(window: usize, took: Duration, timeout: Duration) -> usize {
-    if took < timeout / 4 { (window + 1).min(MAX_WINDOW) } else { (window / 2).max(1) }
+fn next_window(max_in_flight: usize, took: Duration, timeout: Duration) -> usize {
+    if took < timeout / 4 {
+        (max_in_flight + 1).min(MAX_WINDOW)
+    } else {
+        (max_in_flight / 2).max(1)
+    }
 }
 
 fn too_long() -> HttpRefusal {
@@ -358,9 +362,11 @@ mod tests {
 
     #[test]
     fn the_window_grows_while_batches_are_quick_and_shrinks_when_they_are_slow() {
-        let after = |window, millis, batches| {
+        let after = |max_in_flight, millis, batches| {
             let took = Duration::from_millis(millis);
-            (0..batches).fold(window, |window, _| next_window(window, took, Duration::from_secs(4)))
+            (0..batches).fold(max_in_flight, |max_in_flight, _| {
+                next_window(max_in_flight, took, Duration::from_secs(4))
+            })
         };
         assert_eq!([after(2, 50, 2), after(2, 50, 100)], [4, MAX_WINDOW]);
         assert_eq!([after(MAX_WINDOW, 1_000, 1), after(MAX_WINDOW, 1_000, 100)], [16, 1]);

@@ -50,10 +50,11 @@ use self::{
     message::{RemoteWriteMessage, RemoteWriteVersion},
 };
 
-const SAMPLES: HeaderName = HeaderName::from_static("x-prometheus-remote-write-samples-written");
-const HISTOGRAMS: HeaderName =
+const SAMPLES_HEADER: HeaderName =
+    HeaderName::from_static("x-prometheus-remote-write-samples-written");
+const HISTOGRAMS_HEADER: HeaderName =
     HeaderName::from_static("x-prometheus-remote-write-histograms-written");
-const EXEMPLARS: HeaderName =
+const EXEMPLARS_HEADER: HeaderName =
     HeaderName::from_static("x-prometheus-remote-write-exemplars-written");
 
 /// The most that a batch of version 2.0 may cost for each byte of its request. A series of 35 bytes
@@ -106,7 +107,7 @@ pub(crate) async fn write(
 /// The answer to a request of which nothing was written.
 pub(crate) fn refused(headers: &HeaderMap, refusal: &HttpRefusal) -> HttpAnswer {
     let version = message_version(headers).unwrap_or(RemoteWriteVersion::V1);
-    counted(answer::refused(refusal, InfluxDialect::V1), version, 0)
+    with_count_headers(answer::refused(refusal, InfluxDialect::V1), version, 0)
 }
 
 /// Writes a request with the cache of series from earlier requests. Returns `None` if the request
@@ -202,7 +203,7 @@ fn answer(
         Ok(()) => answer::done(),
         Err(refusal) => answer::refused(&refusal, InfluxDialect::V1),
     };
-    counted(answer, version, mapping.intake.stored)
+    with_count_headers(answer, version, mapping.intake.stored)
 }
 
 /// Fails if parts of a request will never be stored, and names those parts.
@@ -235,12 +236,16 @@ fn check_complete(mapping: &RemoteWriteMapping<'_>) -> Result<(), HttpRefusal> {
 }
 
 /// Adds the headers with the written counts, which version 2.0 requires.
-fn counted(mut answer: HttpAnswer, version: RemoteWriteVersion, samples: usize) -> HttpAnswer {
+fn with_count_headers(
+    mut answer: HttpAnswer,
+    version: RemoteWriteVersion,
+    samples: usize,
+) -> HttpAnswer {
     if version == RemoteWriteVersion::V2 {
         let headers = answer.headers_mut();
-        headers.insert(SAMPLES, HeaderValue::from(samples));
-        headers.insert(HISTOGRAMS, HeaderValue::from_static("0"));
-        headers.insert(EXEMPLARS, HeaderValue::from_static("0"));
+        headers.insert(SAMPLES_HEADER, HeaderValue::from(samples));
+        headers.insert(HISTOGRAMS_HEADER, HeaderValue::from_static("0"));
+        headers.insert(EXEMPLARS_HEADER, HeaderValue::from_static("0"));
     }
     answer
 }

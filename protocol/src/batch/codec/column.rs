@@ -174,7 +174,7 @@ pub(crate) fn decode(
     let OpenedColumn { field, name, kind, present, count } = open(reader, rows)?;
     let name = string(name);
     let values = decode_values(reader, kind, count, string)?;
-    let values = if present.is_all() { values } else { spread(values, &present) };
+    let values = if present.is_all() { values } else { expand_to_rows(values, &present) };
     Ok(Column { field, name, present, values })
 }
 
@@ -271,7 +271,7 @@ fn decode_values(
 ) -> Result<Values, DecodeError> {
     let encoding = reader.u8()?;
     Ok(match (kind, encoding) {
-        (FieldType::Float, RAW) => Values::Float(floats(reader, count)?.collect()),
+        (FieldType::Float, RAW) => Values::Float(read_floats(reader, count)?.collect()),
         (FieldType::Float, SCALED) => {
             let scale = scale(reader)?;
             Values::Float(floats::unscale(packed::decode(reader, count)?, scale))
@@ -294,7 +294,7 @@ fn decode_values(
         }
         (FieldType::String, RAW) => {
             let mut values = Vec::with_capacity(count);
-            strings(reader, count, |bytes| values.push(string(bytes)))?;
+            read_strings(reader, count, |bytes| values.push(string(bytes)))?;
             Values::String(values)
         }
         _ => return Err(WRONG_ENCODING),
@@ -305,7 +305,7 @@ fn decode_values(
 fn check_values(reader: &mut Reader<'_>, kind: FieldType, count: usize) -> Result<(), DecodeError> {
     let encoding = reader.u8()?;
     match (kind, encoding) {
-        (FieldType::Float, RAW) => floats(reader, count).map(drop),
+        (FieldType::Float, RAW) => read_floats(reader, count).map(drop),
         (FieldType::Float, SCALED) => {
             // Scaled floats need no check for finiteness: any integer divided by a power of ten is
             // finite.
@@ -315,7 +315,7 @@ fn check_values(reader: &mut Reader<'_>, kind: FieldType, count: usize) -> Resul
         (FieldType::Integer | FieldType::Unsigned, RAW) => raw(reader, count).map(drop),
         (FieldType::Integer | FieldType::Unsigned, PACKED) => packed::check(reader, count),
         (FieldType::Boolean, RAW) => bits(reader, count).map(drop),
-        (FieldType::String, RAW) => strings(reader, count, |_| ()),
+        (FieldType::String, RAW) => read_strings(reader, count, |_| ()),
         _ => Err(WRONG_ENCODING),
     }
 }
@@ -323,7 +323,7 @@ fn check_values(reader: &mut Reader<'_>, kind: FieldType, count: usize) -> Resul
 const WRONG_ENCODING: DecodeError = DecodeError::Invalid("an encoding does not suit its type");
 
 /// Reads `count` floats of eight bytes each, and checks that they are finite.
-fn floats<'a>(
+fn read_floats<'a>(
     reader: &mut Reader<'a>,
     count: usize,
 ) -> Result<impl Iterator<Item = f64> + Clone + use<'a>, DecodeError> {
@@ -355,7 +355,7 @@ fn bits<'a>(reader: &mut Reader<'a>, count: usize) -> Result<&'a [u8], DecodeErr
 
 /// Reads `count` strings, which are encoded as all lengths and then all bytes, and passes each to
 /// `each`.
-fn strings<'a>(
+fn read_strings<'a>(
     reader: &mut Reader<'a>,
     count: usize,
     mut each: impl FnMut(&'a [u8]),
@@ -380,7 +380,7 @@ fn raw<'a>(
 }
 
 /// Expands the present values to one slot per row, with a default value for each absent row.
-fn spread(values: Values, present: &Presence) -> Values {
+fn expand_to_rows(values: Values, present: &Presence) -> Values {
     fn each<T: Clone + Default>(values: Vec<T>, present: &Presence) -> Vec<T> {
         let mut values = values.into_iter();
         (0..present.len())

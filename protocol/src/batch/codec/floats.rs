@@ -15,12 +15,13 @@ pub const MAX_SCALE: u8 = 9;
 const TRIED_SCALE: u8 = 6;
 /// How many values are sampled to choose the first scale to try.
 const SAMPLE_VALUES: usize = 8;
-/// The magnitude (2^51) above which adding `ROUND` no longer rounds to whole numbers.
+/// The magnitude (2^51) above which adding `ROUNDING_OFFSET` no longer rounds to whole numbers.
 const ROUNDING_LIMIT: f64 = 2_251_799_813_685_248.0;
 /// 1.5 * 2^52: adding and subtracting it rounds a double to a whole number.
-const ROUND: f64 = 6_755_399_441_055_744.0;
+const ROUNDING_OFFSET: f64 = 6_755_399_441_055_744.0;
 
-const POWERS: [f64; MAX_SCALE as usize + 1] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
+const POWERS_OF_TEN: [f64; MAX_SCALE as usize + 1] =
+    [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 
 /// Finds a decimal scale that fits all values, and stores the scaled integers in `out`. Returns
 /// `None` if there is no such scale.
@@ -53,11 +54,11 @@ fn whole(values: &[f64], out: &mut Vec<i64>) -> bool {
         let start = out.len();
         let mut wrong = 0;
         out.extend(chunk.iter().map(|value| {
-            // If the value is within 2^51, the low bits of `value + ROUND` are the value as an
+            // If the value is within 2^51, the low bits of `value + ROUNDING_OFFSET` are the value as an
             // integer. That saves a conversion from float to integer.
-            let sum = value + ROUND;
-            let integer = sum.to_bits().wrapping_sub(ROUND.to_bits()).cast_signed();
-            wrong |= (sum - ROUND).to_bits() ^ value.to_bits();
+            let sum = value + ROUNDING_OFFSET;
+            let integer = sum.to_bits().wrapping_sub(ROUNDING_OFFSET.to_bits()).cast_signed();
+            wrong |= (sum - ROUNDING_OFFSET).to_bits() ^ value.to_bits();
             wrong |= integer.wrapping_add(1 << 51).cast_unsigned() >> 52;
             integer
         }));
@@ -78,17 +79,17 @@ fn whole(values: &[f64], out: &mut Vec<i64>) -> bool {
 }
 
 fn decimals(values: &[f64], scale: u8, out: &mut Vec<i64>) -> bool {
-    let power = POWERS[usize::from(scale)];
+    let power = POWERS_OF_TEN[usize::from(scale)];
     let mut fits = true;
     for chunk in values.chunks(64) {
         out.extend(chunk.iter().map(|value| {
             let scaled = value * power;
-            let sum = scaled + ROUND;
+            let sum = scaled + ROUNDING_OFFSET;
             // This has no branch and no conversion, so that the compiler can vectorise the
             // divisions.
             fits &= (scaled.abs() < ROUNDING_LIMIT)
-                & (((sum - ROUND) / power).to_bits() == value.to_bits());
-            sum.to_bits().wrapping_sub(ROUND.to_bits()).cast_signed()
+                & (((sum - ROUNDING_OFFSET) / power).to_bits() == value.to_bits());
+            sum.to_bits().wrapping_sub(ROUNDING_OFFSET.to_bits()).cast_signed()
         }));
         if !fits {
             return false;
@@ -100,7 +101,7 @@ fn decimals(values: &[f64], scale: u8, out: &mut Vec<i64>) -> bool {
 /// Converts scaled integers back to floats. The scale is at most [`MAX_SCALE`].
 #[must_use]
 pub fn unscale(integers: Vec<i64>, scale: u8) -> Vec<f64> {
-    let power = POWERS[usize::from(scale.min(MAX_SCALE))];
+    let power = POWERS_OF_TEN[usize::from(scale.min(MAX_SCALE))];
     // The result reuses the allocation of the integers.
     if scale == 0 {
         integers.into_iter().map(|integer| integer as f64).collect()
@@ -160,7 +161,7 @@ mod tests {
                 (prop::collection::vec(-1_000_000_000_i64..1_000_000_000, 0..100), 0_u8..=6)
         ) {
             let values: Vec<f64> =
-                integers.iter().map(|i| *i as f64 / POWERS[usize::from(scale)]).collect();
+                integers.iter().map(|i| *i as f64 / POWERS_OF_TEN[usize::from(scale)]).collect();
             prop_assert!(check(&values).is_some_and(|found| found <= scale));
         }
 

@@ -13,17 +13,17 @@ use super::{Reader, put_varint, zigzag};
 use crate::batch::DecodeError;
 
 /// Numbers per chunk.
-const CHUNK: usize = 64;
+const CHUNK_LEN: usize = 64;
 /// The largest width in bits at which eight numbers fit into one 64-bit word.
 const MAX_NARROW_WIDTH: u8 = 8;
 /// The bit in a chunk's first byte that says that the chunk stores differences between neighbours.
 /// The other bits hold the width of the packed numbers.
-const DELTA: u8 = 0x80;
+const DELTA_FLAG: u8 = 0x80;
 
 /// Appends the numbers.
 pub fn encode(out: &mut Vec<u8>, numbers: &[i64]) {
     let mut last = 0;
-    for chunk in numbers.chunks(CHUNK) {
+    for chunk in numbers.chunks(CHUNK_LEN) {
         if !chunk.try_into().is_ok_and(|whole| short::encode(out, whole, last)) {
             encode_chunk(out, chunk, last);
         }
@@ -34,7 +34,7 @@ pub fn encode(out: &mut Vec<u8>, numbers: &[i64]) {
 fn encode_chunk(out: &mut Vec<u8>, chunk: &[i64], last: i64) {
     let plain = frame(chunk);
     if plain.width > 0 {
-        let mut deltas = [0; CHUNK];
+        let mut deltas = [0; CHUNK_LEN];
         for (delta, two) in deltas.iter_mut().zip(chunk.windows(2)) {
             *delta = two[1].wrapping_sub(two[0]);
         }
@@ -72,7 +72,7 @@ impl FrameOfReference {
 
     /// Writes the header of a delta chunk. `last` is the last number of the previous chunk.
     fn put_delta(self, out: &mut Vec<u8>, first: i64, last: i64) {
-        out.push(DELTA | self.width);
+        out.push(DELTA_FLAG | self.width);
         put_varint(out, zigzag(first.wrapping_sub(last)));
         put_varint(out, zigzag(self.base));
     }
@@ -109,7 +109,7 @@ fn pack(out: &mut Vec<u8>, numbers: &[i64], FrameOfReference { base, width }: Fr
         return;
     }
 
-    let mut buffer = [0_u8; CHUNK * 8 + 8];
+    let mut buffer = [0_u8; CHUNK_LEN * 8 + 8];
     if width <= MAX_NARROW_WIDTH {
         // Eight numbers of `width` bits fill exactly `width` bytes.
         for (at, eight) in numbers.chunks(8).enumerate() {
@@ -153,7 +153,7 @@ const fn packed_len(count: usize, width: u8) -> usize {
 /// The fewest bytes that `count` numbers can take.
 #[must_use]
 pub const fn least_len(count: usize) -> usize {
-    count.div_ceil(CHUNK) * 2
+    count.div_ceil(CHUNK_LEN) * 2
 }
 
 /// Reads `count` numbers.
@@ -173,7 +173,7 @@ pub(crate) fn decode_start(
     count: usize,
     wanted: usize,
 ) -> Result<Vec<i64>, DecodeError> {
-    decode(reader, count.min(wanted.next_multiple_of(CHUNK)))
+    decode(reader, count.min(wanted.next_multiple_of(CHUNK_LEN)))
 }
 
 /// Reads `count` numbers into `out`, replacing its content.
@@ -191,17 +191,17 @@ pub(crate) fn decode_into(
     let mut last = 0_i64;
     let mut left = count;
     while left > 0 {
-        let len = left.min(CHUNK);
+        let len = left.min(CHUNK_LEN);
         let head = reader.u8()?;
-        let width = head & !DELTA;
+        let width = head & !DELTA_FLAG;
         if width > 64 {
             return Err(TOO_WIDE);
         }
 
         let first = last.wrapping_add(reader.zigzag()?);
-        let step = if head & DELTA == 0 { None } else { Some(reader.zigzag()?) };
+        let step = if head & DELTA_FLAG == 0 { None } else { Some(reader.zigzag()?) };
         let bytes = bits(reader, len - usize::from(step.is_some()), width)?;
-        if let Some(unpack) = short::unpacker(width).filter(|_| len == CHUNK) {
+        if let Some(unpack) = short::unpacker(width).filter(|_| len == CHUNK_LEN) {
             unpack(out, bytes, first, step);
         } else if let Some(step) = step {
             out.push(first);
@@ -232,14 +232,14 @@ pub fn check(reader: &mut Reader<'_>, count: usize) -> Result<(), DecodeError> {
     }
     let mut left = count;
     while left > 0 {
-        let len = left.min(CHUNK);
+        let len = left.min(CHUNK_LEN);
         let head = reader.u8()?;
-        let width = head & !DELTA;
+        let width = head & !DELTA_FLAG;
         if width > 64 {
             return Err(TOO_WIDE);
         }
         reader.varint()?;
-        if head & DELTA == 0 {
+        if head & DELTA_FLAG == 0 {
             bits(reader, len, width)?;
         } else {
             reader.varint()?;
@@ -273,7 +273,7 @@ fn unpack(
     }
 
     // The buffer is padded, so that even the last number can be read with a full word.
-    let mut buffer = [0_u8; CHUNK * 8 + 16];
+    let mut buffer = [0_u8; CHUNK_LEN * 8 + 16];
     buffer[..bytes.len()].copy_from_slice(bytes);
     let width = usize::from(width);
     let word = |at: usize| {
@@ -284,7 +284,7 @@ fn unpack(
 
     if width <= usize::from(MAX_NARROW_WIDTH) {
         let mask = (1_u64 << width) - 1;
-        let mut numbers = [0_i64; CHUNK];
+        let mut numbers = [0_i64; CHUNK_LEN];
         for (at, eight) in numbers.as_chunks_mut::<8>().0.iter_mut().enumerate() {
             let word = word(at * width);
             for (index, number) in eight.iter_mut().enumerate() {
@@ -365,7 +365,7 @@ mod tests {
 
         #[test]
         fn short_chunks_have_the_bytes_of_the_general_way(
-            noise in prop::collection::vec(any::<i64>(), CHUNK),
+            noise in prop::collection::vec(any::<i64>(), CHUNK_LEN),
             start in prop_oneof![Just(0), Just(i64::MIN), Just(i64::MAX), any::<i64>()],
             slope in prop_oneof![Just(0), -300..300_i64],
             last: i64,

@@ -40,17 +40,17 @@ struct CachedSeriesList {
 #[derive(Debug, Default)]
 pub struct DecodedKeys {
     /// The remaining capacity of the cache, in bytes.
-    headroom: usize,
+    free_bytes: usize,
     /// The cached lists, by the checksum of their encoded bytes. Entries are never evicted or
     /// replaced.
     sections: HashMap<u32, CachedSeriesList>,
 }
 
 impl DecodedKeys {
-    /// Creates a cache of about `headroom` bytes. Once it is full, it adds no more lists.
+    /// Creates a cache of about `free_bytes` bytes. Once it is full, it adds no more lists.
     #[must_use]
-    pub fn new(headroom: usize) -> Self {
-        Self { headroom, sections: HashMap::new() }
+    pub fn new(free_bytes: usize) -> Self {
+        Self { free_bytes, sections: HashMap::new() }
     }
 
     /// Reads the series keys of a measurement, from the cache if possible. `reader` must be
@@ -63,7 +63,7 @@ impl DecodedKeys {
         series: usize,
         budget: &mut DecodeBudget,
     ) -> Result<SeriesList, DecodeError> {
-        let is_used = self.headroom > 0 || !self.sections.is_empty();
+        let is_used = self.free_bytes > 0 || !self.sections.is_empty();
         let section = is_used.then(|| SeriesSection::find(block, reader, series)).flatten();
         if let Some(section) = &section
             && let Some(known) = self.sections.get(&section.sum)
@@ -80,8 +80,8 @@ impl DecodedKeys {
         if let Some(section) = section.filter(|section| !self.sections.contains_key(&section.sum)) {
             let key_bytes = list.keys.iter().map(|(key, _)| key.len()).sum();
             let bytes = section.bytes.len() + key_bytes + size_of_val(&list.keys[..]);
-            if let Some(headroom) = self.headroom.checked_sub(bytes) {
-                self.headroom = headroom;
+            if let Some(free_bytes) = self.free_bytes.checked_sub(bytes) {
+                self.free_bytes = free_bytes;
                 list.number = Some(self.sections.len());
                 let known = CachedSeriesList {
                     section: section.bytes.into(),
@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn parts_decode_to_the_same_whatever_is_remembered() {
-        for (headroom, remembered) in [(0, 0), (1_500, 1), (1 << 20, 3)] {
-            let mut keys = DecodedKeys::new(headroom);
+        for (free_bytes, remembered) in [(0, 0), (1_500, 1), (1 << 20, 3)] {
+            let mut keys = DecodedKeys::new(free_bytes);
             for time in 1..4 {
                 for part in [part("a", 0, time), part("b", 0, time), part("a", 1, time)] {
                     let with = part.decode_with(&mut keys);

@@ -106,16 +106,16 @@ struct ValidatedSections {
 /// A size-limited cache of the series lists of parts that have passed their check.
 #[derive(Debug)]
 pub struct KnownSeries {
-    headroom: usize,
+    capacity_bytes: usize,
     entries: Mutex<ValidatedSections>,
     misses: CacheMissStreak<4096>,
 }
 
 impl KnownSeries {
-    /// Creates an empty cache of at most `headroom` bytes. With 0, nothing is cached.
+    /// Creates an empty cache of at most `capacity_bytes` bytes. With 0, nothing is cached.
     #[must_use]
-    pub fn new(headroom: usize) -> Self {
-        Self { headroom, entries: Mutex::default(), misses: CacheMissStreak::default() }
+    pub fn new(capacity_bytes: usize) -> Self {
+        Self { capacity_bytes, entries: Mutex::default(), misses: CacheMissStreak::default() }
     }
 
     /// Returns the cache key for the encoded measurement `block`, which is its name and tags (see
@@ -149,7 +149,7 @@ impl KnownSeries {
     pub(super) fn add(&self, section: &SeriesSection<'_>, place: ShardSlot, key_bytes: usize) {
         let size = section.bytes.len() + ENTRY_BYTES;
         // A single part must not take up the whole cache.
-        if size > self.headroom / 4 {
+        if size > self.capacity_bytes / 4 {
             return;
         }
         let sum = (section.sum, place);
@@ -163,7 +163,7 @@ impl KnownSeries {
         // Evict pseudo-randomly. Writers repeat their lists of series in a cycle. If the cycle were
         // slightly larger than the cache, FIFO eviction would give no hit at all.
         let mut draw = section.sum as usize;
-        while entries.bytes > self.headroom && !entries.sums.is_empty() {
+        while entries.bytes > self.capacity_bytes && !entries.sums.is_empty() {
             let at = draw % entries.sums.len();
             let victim = entries.sums.swap_remove(at);
             if let Some(gone) = entries.by_sum.remove(&victim) {

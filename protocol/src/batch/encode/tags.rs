@@ -52,19 +52,19 @@ impl Clone for EncodedTags {
 }
 
 impl EncodedTags {
-    fn kept(&self) -> MutexGuard<'_, CachedTagEncodings> {
+    fn cache(&self) -> MutexGuard<'_, CachedTagEncodings> {
         // Poisoning can be ignored, because no code panics while it holds this lock.
         self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(in crate::batch) fn approximate_bytes(&self) -> usize {
-        self.kept().bytes
+        self.cache().bytes
     }
 
     /// Caches the encoded tags of a list. If the cache would then have more than `most` series, it
     /// is cleared first.
-    fn keep(&self, list: &[u32], bytes: &[u8], most: usize) {
-        let mut cached = self.kept();
+    fn cache_tags(&self, list: &[u32], bytes: &[u8], most: usize) {
+        let mut cached = self.cache();
         if cached.series + list.len() > most {
             *cached = CachedTagEncodings::default();
         }
@@ -88,13 +88,13 @@ pub(super) fn write(
     let Some(encoded) = encoded.filter(|encoded| encoded.misses.is_worth_trying()) else {
         return encode(out, measurement, list, scratch);
     };
-    if let Some(bytes) = encoded.kept().lists.get(list) {
+    if let Some(bytes) = encoded.cache().lists.get(list) {
         encoded.misses.reset();
         return out.extend_from_slice(bytes);
     }
     let start = out.len();
     encode(out, measurement, list, scratch);
-    encoded.keep(list, &out[start..], CACHE_SIZE_FACTOR * measurement.table.len());
+    encoded.cache_tags(list, &out[start..], CACHE_SIZE_FACTOR * measurement.table.len());
 }
 
 /// A fast path that gives the same bytes as [`encode`] for a single series. It reads the tags from
@@ -210,7 +210,7 @@ mod tests {
                 }
                 prop_assert_eq!(encode(&used), encode(&new));
                 let measurement = &used.measurements()[0];
-                let cached = measurement.encoded.as_ref().map_or(0, |encoded| encoded.kept().series);
+                let cached = measurement.encoded.as_ref().map_or(0, |encoded| encoded.cache().series);
                 prop_assert!(cached <= CACHE_SIZE_FACTOR * measurement.table.len());
                 prop_assert!(cached >= count || time == 0 || count < MIN_CACHED_SERIES);
                 used.clear_rows();

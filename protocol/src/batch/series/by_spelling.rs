@@ -20,7 +20,7 @@ pub(super) struct LineTagShape {
     sorted: Vec<(usize, usize)>,
     /// A reused buffer for the tags of the current line. For each tag, it has the offsets at which
     /// the tag begins, its value begins, and the tag ends.
-    found: Vec<(usize, usize, usize)>,
+    tag_offsets: Vec<(usize, usize, usize)>,
     /// The number of consecutive new series whose tag keys differed from `tags`.
     misses: u8,
 }
@@ -32,10 +32,10 @@ const MAX_MISSES: u8 = 3;
 
 impl LineTagShape {
     /// Locates the tags in `spelling`, a line's series key, and stores their offsets in
-    /// `self.found`. `name` is the length of the measurement name. Returns false if the line's tag
+    /// `self.tag_offsets`. `name` is the length of the measurement name. Returns false if the line's tag
     /// keys differ from `self.tags`.
     fn find(&mut self, spelling: &[u8], name: usize) -> bool {
-        self.found.clear();
+        self.tag_offsets.clear();
         let mut at = name;
         for tag in &self.tags {
             if !spelling[at..].starts_with(tag) {
@@ -50,7 +50,7 @@ impl LineTagShape {
             if end == value {
                 return false;
             }
-            self.found.push((at, value, end));
+            self.tag_offsets.push((at, value, end));
             at = end;
         }
         at == spelling.len() && !self.tags.is_empty()
@@ -109,13 +109,13 @@ impl SeriesKeyTable {
         canonical.clear();
         canonical.extend_from_slice(&self.escaped);
         for &(at, _) in &shape.sorted {
-            let (start, _, end) = shape.found[at];
+            let (start, _, end) = shape.tag_offsets[at];
             canonical.extend_from_slice(&spelling[start..end]);
         }
         let (series, new) = self.intern_without_hash(&canonical, true);
         if new {
             for &(at, column) in &shape.sorted {
-                let (_, value, end) = shape.found[at];
+                let (_, value, end) = shape.tag_offsets[at];
                 self.tags[column].add(series, &spelling[value..end]);
             }
             if self.series.len() - self.hashes.len() >= 4 {

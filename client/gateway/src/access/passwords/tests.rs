@@ -44,7 +44,7 @@ impl Scene {
                 Ok((login.secret == "right").then(|| token_hash(&login.user)))
             })
         });
-        Self { node, passwords: PasswordVerifier::over(7, nodes) }
+        Self { node, passwords: PasswordVerifier::with_node_check(7, nodes) }
     }
 
     /// The status of a login from a host, as a user who was last changed at an index.
@@ -177,7 +177,7 @@ async fn full_queues_refuse_for_the_moment_and_show_nobody_which_password_is_rig
         .chain((3..3_000).map(|number| (number, number)));
     let statuses = join_all(crowd.map(|(host, user)| scene.status(host, user, "right"))).await;
     assert!(statuses.iter().all(|status| *status == 503));
-    assert_eq!(scene.passwords.checker.state.locked().waiting, MAX_QUEUED_LOGINS);
+    assert_eq!(scene.passwords.checker.state.locked().queued_logins, MAX_QUEUED_LOGINS);
     assert_eq!(
         [scene.status(0, 0, "right").await, scene.status(5_000, 0, "right").await],
         [204, 503]
@@ -185,5 +185,5 @@ async fn full_queues_refuse_for_the_moment_and_show_nobody_which_password_is_rig
     drop(stalled);
     sleep(3_000 * HASH_TIME).await;
     let state = scene.passwords.checker.state.locked();
-    assert_eq!((state.waiting, state.checks.len()), (0, 0));
+    assert_eq!((state.queued_logins, state.pending_checks.len()), (0, 0));
 }

@@ -39,7 +39,7 @@ pub(super) struct QueueBookmarks(VecDeque<(u64, Arc<JournalBookmark>)>);
 pub(super) struct ReachedBookmark {
     bookmark: Arc<JournalBookmark>,
     /// Whether the queue's next bookmark is older than `MAX_LAG`.
-    lags: bool,
+    is_lagging: bool,
 }
 
 impl QueueBookmarks {
@@ -58,8 +58,8 @@ impl QueueBookmarks {
             self.0.pop_front();
         }
         let (_, bookmark) = self.0.front().filter(|(entered, _)| *entered <= left)?;
-        let lags = self.0.get(1).is_some_and(|(_, next)| next.at.elapsed() > MAX_LAG);
-        Some(ReachedBookmark { bookmark: Arc::clone(bookmark), lags })
+        let is_lagging = self.0.get(1).is_some_and(|(_, next)| next.at.elapsed() > MAX_LAG);
+        Some(ReachedBookmark { bookmark: Arc::clone(bookmark), is_lagging })
     }
 }
 
@@ -70,8 +70,10 @@ pub(super) fn common<Q: Copy>(
 ) -> Option<(Arc<JournalBookmark>, Vec<Q>)> {
     // Take the slowest queue that does not lag. If all queues lag, take the fastest.
     let all = queues.iter().map(|(_, reached)| reached);
-    let slowest =
-        all.clone().filter(|reached| !reached.lags).min_by_key(|reached| reached.bookmark.number);
+    let slowest = all
+        .clone()
+        .filter(|reached| !reached.is_lagging)
+        .min_by_key(|reached| reached.bookmark.number);
     let bookmark = &slowest.or_else(|| all.max_by_key(|reached| reached.bookmark.number))?.bookmark;
     let up_to_date =
         queues.iter().filter(|(_, reached)| reached.bookmark.number >= bookmark.number);

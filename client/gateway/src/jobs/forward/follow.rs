@@ -58,7 +58,7 @@ pub(super) struct FollowerContext {
 /// The state of one follower, which its task shares with its handle.
 struct FollowedPolicy {
     policy_name: QualifiedPolicyName,
-    all: Arc<FollowerContext>,
+    context: Arc<FollowerContext>,
     targets: Mutex<Vec<Arc<ForwardingTarget>>>,
     /// The bookmark from which following begins, and the number of the next bookmark.
     first: Option<Arc<JournalBookmark>>,
@@ -69,7 +69,7 @@ impl FollowerHandle {
     /// Follows a policy from a position, or from now on. It begins when all of its first
     /// subscriptions are known.
     pub(super) fn start(
-        all: &Arc<FollowerContext>,
+        context: &Arc<FollowerContext>,
         policy_name: QualifiedPolicyName,
         targets: Vec<Arc<ForwardingTarget>>,
         from: Option<Position>,
@@ -83,10 +83,10 @@ impl FollowerHandle {
             outbox.bookmark(first);
         }
 
-        let all = Arc::clone(all);
+        let context = Arc::clone(context);
         let targets = Mutex::new(targets);
         let bookmarks = AtomicU64::new(1);
-        let policy = Arc::new(FollowedPolicy { policy_name, all, targets, first, bookmarks });
+        let policy = Arc::new(FollowedPolicy { policy_name, context, targets, first, bookmarks });
         let (finish, deadline) = oneshot::channel();
         let task = tokio::spawn(Arc::clone(&policy).run(deadline).boxed());
         Self { policy, finish, task: AbortOnDropHandle::new(task) }
@@ -137,13 +137,13 @@ impl FollowedPolicy {
         let mut from = self.first.as_ref().map(|bookmark| &bookmark.position[..]);
         let mut is_first = true;
         loop {
-            let error = match Box::pin(self.all.group.forward((database, policy), from)).await {
+            let error = match Box::pin(self.context.group.forward((database, policy), from)).await {
                 Ok(subscription) => {
                     self.interruption(None);
                     // A stream that is reopened without a position starts at the present, so it
                     // misses the writes since the failure.
                     if from.take().is_none() && !is_first {
-                        self.gap();
+                        self.record_gap();
                     }
                     self.read(current.insert(subscription)).await
                 }
@@ -227,7 +227,7 @@ impl FollowedPolicy {
     fn take(&self, event: Event) {
         match event {
             Event::Batch(batch) => {
-                self.all.recent.add(batch.name());
+                self.context.recent.add(batch.name());
                 for target in &*self.targets.locked() {
                     for outbox in &target.outboxes {
                         let Err(full) = outbox.queue.push(batch.clone(), batch.bytes().len())
@@ -242,7 +242,7 @@ impl FollowedPolicy {
                 }
             }
             Event::Gap(gap) => {
-                let Some(missed) = gap.missed else { return self.gap() };
+                let Some(missed) = gap.missed else { return self.record_gap() };
                 for target in &*self.targets.locked() {
                     target.report.dropped(missed * target.outboxes.len() as u64);
                     target.report.incident(ForwardingIncident::Behind);
@@ -252,7 +252,7 @@ impl FollowedPolicy {
         }
     }
 
-    fn gap(&self) {
+    fn record_gap(&self) {
         report_gap(&self.targets.locked(), &self.policy_name, ForwardingIncident::Gap);
     }
 

@@ -87,7 +87,7 @@ impl SenderLimits {
             } else {
                 UnsignedFormat::Unsigned
             },
-            open: None,
+            open_client: None,
         };
         let limits = Arc::clone(self);
         let target = Arc::clone(target);
@@ -109,7 +109,7 @@ struct DestinationLink {
     /// The spelling of unsigned integers that the destination last accepted.
     unsigned_format: UnsignedFormat,
     /// The destination with its open connection, and the memory that is reserved for it.
-    open: Option<(DestinationClient, SubpoolReservation)>,
+    open_client: Option<(DestinationClient, SubpoolReservation)>,
 }
 
 struct ForwardingSender {
@@ -148,7 +148,7 @@ impl ForwardingSender {
             if queue.is_empty() {
                 if timeout(CONNECTION_IDLE_TIMEOUT, queue.filled()).await.is_err() {
                     for link in &mut self.links {
-                        link.open = None;
+                        link.open_client = None;
                     }
                     queue.filled().await;
                 }
@@ -265,7 +265,7 @@ impl ForwardingSender {
         // Sending frees memory, so it proceeds even if HTTP requests have exhausted the budget.
         let _share = limits.budget.take_within(bytes, limits.budget.total());
         let link = &mut links[at];
-        let (mut destination, memory) = match link.open.take() {
+        let (mut destination, memory) = match link.open_client.take() {
             Some((destination, memory)) => (destination, Some(memory)),
             None => (DestinationClient::new(&link.url, policy_name), None),
         };
@@ -280,7 +280,7 @@ impl ForwardingSender {
 
         // If there is no memory to keep the connection open, it serves only this request.
         let memory = memory.or_else(|| limits.connections.take(CONNECTION_BYTES));
-        link.open = memory.map(|memory| (destination, memory));
+        link.open_client = memory.map(|memory| (destination, memory));
         ForwardOutcome { batches: lines.batches, has_unsigned: lines.has_unsigned, result }
     }
 }

@@ -38,7 +38,7 @@ struct TemplateFilterNode {
 }
 
 pub(super) struct GraphiteTemplates {
-    all: Vec<GraphiteTemplate>,
+    templates: Vec<GraphiteTemplate>,
     filters: TemplateFilterNode,
     /// The index of the template without a filter.
     default: Option<usize>,
@@ -127,7 +127,7 @@ impl GraphiteTemplate {
 
 impl GraphiteTemplates {
     pub(super) fn new(texts: &[String], separator: &str) -> Result<Self, String> {
-        let mut all = Vec::new();
+        let mut templates = Vec::new();
         let mut filters = TemplateFilterNode::default();
         let mut default = None;
         let mut seen = BTreeSet::new();
@@ -139,13 +139,13 @@ impl GraphiteTemplates {
                     "{text:?}: an earlier template has the same filter; remove one"
                 ));
             }
-            all.push(template);
+            templates.push(template);
             match filter {
                 Some(filter) => filters.insert(filter, index),
                 None => default = Some(index),
             }
         }
-        Ok(Self { all, filters, default, separator: separator.to_owned() })
+        Ok(Self { templates, filters, default, separator: separator.to_owned() })
     }
 
     pub(super) fn apply(&self, name: &str) -> AppliedTemplate<'_> {
@@ -155,7 +155,7 @@ impl GraphiteTemplates {
         let mut tags = BTreeMap::new();
 
         if let Some(index) = self.filters.find(&parts).or(self.default) {
-            let template = &self.all[index];
+            let template = &self.templates[index];
             tags.extend(template.tags.iter().map(|(key, value)| (&key[..], value.clone())));
             for (at, (role, part)) in template.roles.iter().zip(&parts).enumerate() {
                 match role {

@@ -71,10 +71,10 @@ pub(super) async fn frames(
 fn chunk(samples: &[PromSample]) -> Option<PromChunk> {
     let (first, rest) = samples.split_first()?;
     let mut encoder = XorChunkEncoder::default();
-    encoder.put(samples.len() as u64, 16);
+    encoder.write_bits(samples.len() as u64, 16);
     // The first time is zigzag-encoded.
     encoder.put_varint(((first.time << 1) ^ (first.time >> 63)).cast_unsigned());
-    encoder.put(first.bits, 64);
+    encoder.write_bits(first.bits, 64);
 
     let mut previous = first;
     let mut previous_interval = None;
@@ -106,7 +106,7 @@ struct XorChunkEncoder {
 
 impl XorChunkEncoder {
     /// Writes the lowest `count` bits of a number, at most 64.
-    fn put(&mut self, number: u64, count: u32) {
+    fn write_bits(&mut self, number: u64, count: u32) {
         self.buffer = (self.buffer << count) | (u128::from(number) & ((1 << count) - 1));
         self.pending += count;
         while self.pending >= 8 {
@@ -117,27 +117,27 @@ impl XorChunkEncoder {
 
     fn put_varint(&mut self, number: u64) {
         for byte in varint(number) {
-            self.put(byte.into(), 8);
+            self.write_bits(byte.into(), 8);
         }
     }
 
     fn put_interval_change(&mut self, change: i64) {
         if change == 0 {
-            return self.put(0, 1);
+            return self.write_bits(0, 1);
         }
         // Unlike two's complement, a code has one more positive number than negative ones.
         let fits = |bits: u32| -(1 << (bits - 1)) < change && change <= 1 << (bits - 1);
         let code = INTERVAL_CODES.into_iter().find(|(_, _, bits)| fits(*bits));
         let (prefix, prefix_bits, bits) = code.unwrap_or((0b1111, 4, 64));
-        self.put(prefix, prefix_bits);
-        self.put(change.cast_unsigned(), bits);
+        self.write_bits(prefix, prefix_bits);
+        self.write_bits(change.cast_unsigned(), bits);
     }
 
     /// Writes the XOR of a value and its predecessor, without its leading and trailing zeros. The
     /// previous window of significant bits is reused if the new bits lie within it.
     fn put_difference(&mut self, difference: u64) {
         if difference == 0 {
-            return self.put(0, 1);
+            return self.write_bits(0, 1);
         }
         let leading = difference.leading_zeros().min(31);
         let trailing = difference.trailing_zeros();
@@ -145,18 +145,18 @@ impl XorChunkEncoder {
         let (leading, trailing) = *self.window.insert(reusable.unwrap_or((leading, trailing)));
         let width = 64 - leading - trailing;
         if reusable.is_some() {
-            self.put(0b10, 2);
+            self.write_bits(0b10, 2);
         } else {
-            self.put(0b11, 2);
-            self.put(leading.into(), 5);
+            self.write_bits(0b11, 2);
+            self.write_bits(leading.into(), 5);
             // The format writes a width of 64 as 0, which is what its lowest six bits are.
-            self.put(width.into(), 6);
+            self.write_bits(width.into(), 6);
         }
-        self.put(difference >> trailing, width);
+        self.write_bits(difference >> trailing, width);
     }
 
     fn finish(mut self) -> Vec<u8> {
-        self.put(0, (8 - self.pending) % 8);
+        self.write_bits(0, (8 - self.pending) % 8);
         self.bytes
     }
 }

@@ -46,7 +46,7 @@ impl CompiledMatcher {
         // The operators 0 to 3 are `=`, `!=`, `=~` and `!~`.
         let test = match operator {
             0 | 1 => Ok(LabelValueTest::OneOf([value.into()].into())),
-            2 | 3 => anchored(&value, reader, held),
+            2 | 3 => compile_anchored(&value, reader, held),
             _ => Err(Error::statement(format!("its type is {operator}; use =, !=, =~ or !~"))),
         };
         let test = test.map_err(|error| match error {
@@ -153,7 +153,7 @@ impl CompiledMatcher {
 
 /// Compiles a pattern so that it matches whole values. A pattern that only lists values, such as
 /// `a|b`, becomes a list.
-fn anchored(
+fn compile_anchored(
     text: &str,
     reader: ReaderGeneration,
     held: &mut Held,

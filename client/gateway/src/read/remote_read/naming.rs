@@ -193,7 +193,7 @@ fn metric(
     let (name, spelled) = if origin.keeps_names(reader) {
         (text(&name), None)
     } else {
-        (classic(&text(&name), ":"), spelled(&name))
+        (classic_name(&text(&name), ":"), code_point_name(&name))
     };
     let semantics = FieldSemantics::of(measurement, field, is_bits);
     FieldMetric { origin, field: field.name.clone(), semantics, name, spelled, bound_label }
@@ -241,13 +241,13 @@ fn add(labels: &mut BTreeMap<String, String>, name: String, value: &str) {
 
 /// The classic name of the label for a tag.
 pub(super) fn label_name(key: &[u8]) -> String {
-    let name = classic(&text(key), "");
+    let name = classic_name(&text(key), "");
     if name == NAME_LABEL { EXPORTED_NAME.to_owned() } else { name }
 }
 
 /// Replaces all characters except ASCII letters, digits and `allowed` by underscores, and puts one
 /// before a first digit.
-fn classic(name: &str, allowed: &str) -> String {
+fn classic_name(name: &str, allowed: &str) -> String {
     let prefix = name.starts_with(|first: char| first.is_ascii_digit()).then_some('_');
     let replace = |character: char| {
         if character.is_ascii_alphanumeric() || allowed.contains(character) {
@@ -266,7 +266,7 @@ fn is_spelled(character: char) -> bool {
 
 /// The classic name in which such characters appear as their code points, like `_b0_C` for `°C`. A
 /// byte that is not UTF-8 appears like `_xb0_`. Returns `None` if the name has neither.
-fn spelled(name: &[u8]) -> Option<String> {
+fn code_point_name(name: &[u8]) -> Option<String> {
     if !name.iter().any(|byte| is_spelled(char::from(*byte))) {
         return None;
     }
@@ -281,7 +281,7 @@ fn spelled(name: &[u8]) -> Option<String> {
         }
         spelled.extend(chunk.invalid().iter().map(|byte| format!("_x{byte:x}_")));
     }
-    Some(classic(&spelled, ":"))
+    Some(classic_name(&spelled, ":"))
 }
 
 fn text(bytes: &[u8]) -> String {

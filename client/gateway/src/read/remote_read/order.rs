@@ -59,7 +59,7 @@ impl SortKey {
 }
 
 /// The memory of an allocation. The allocator rounds its size up.
-const fn allocated(bytes: usize) -> usize {
+const fn allocation_bytes(bytes: usize) -> usize {
     bytes + bytes / 8
 }
 
@@ -90,7 +90,7 @@ struct MetricScan {
 struct SeriesSampleSlot {
     samples: Vec<PromSample>,
     /// How many of its feeds may still get rows.
-    open: usize,
+    open_sources: usize,
 }
 
 /// The series of an answer, while they are being listed.
@@ -130,7 +130,8 @@ impl SeriesListing {
         if self.sorter.only_labels {
             let LabelOrderSorter { series, held, .. } = &mut self.sorter;
             if !series.contains_key(&labels) {
-                held.reserve(held.bytes() + SERIES_BYTES + allocated(labels.0.len())).await?;
+                held.reserve(held.bytes() + SERIES_BYTES + allocation_bytes(labels.0.len()))
+                    .await?;
             }
             return self.sorter.slot(labels).map(drop);
         }
@@ -139,7 +140,8 @@ impl SeriesListing {
         let positions = self.positions.entry(measurement.clone()).or_default();
         let position = positions.get(&metric.name).copied();
         let scan_bytes = position.map_or(SCAN_BYTES + metric.name.len() + labels.0.len(), |_| 0);
-        let bytes = SERIES_BYTES + FEED_BYTES + allocated(labels.0.len() + key.len()) + scan_bytes;
+        let bytes =
+            SERIES_BYTES + FEED_BYTES + allocation_bytes(labels.0.len() + key.len()) + scan_bytes;
         held.reserve(held.bytes() + bytes).await?;
 
         let position = position.unwrap_or_else(|| {
@@ -161,7 +163,7 @@ impl SeriesListing {
         }
 
         let slot = self.sorter.slot(labels)?;
-        self.sorter.slots[slot].open += 1;
+        self.sorter.slots[slot].open_sources += 1;
         let scan = &mut self.sorter.scans[position];
         scan.fields.insert(metric.field.clone());
         let field = metric.field.clone();
@@ -230,7 +232,7 @@ impl LabelOrderSorter {
         // Rows arrive in key order, so the feeds before this key will get no more rows.
         let passed = sources.partition_point(|source| source.key[..] < *key);
         for source in sources.drain(..passed) {
-            slots[source.slot].open -= 1;
+            slots[source.slot].open_sources -= 1;
         }
         let own = sources.partition_point(|source| source.key[..] == *key);
 
@@ -280,7 +282,7 @@ impl LabelOrderSorter {
     /// Notes that the present scan has no more rows.
     pub(super) fn end_scan(&mut self) {
         for source in self.scans.pop_front().into_iter().flat_map(|scan| scan.sources) {
-            self.slots[source.slot].open -= 1;
+            self.slots[source.slot].open_sources -= 1;
         }
     }
 
@@ -288,7 +290,7 @@ impl LabelOrderSorter {
     pub(super) async fn pop(&mut self) -> Result<Option<(SortKey, PromSeries)>, Error> {
         self.held.set(self.held.bytes() - std::mem::take(&mut self.returned_bytes))?;
         while let Some(next) =
-            self.series.first_entry().filter(|entry| self.slots[*entry.get()].open == 0)
+            self.series.first_entry().filter(|entry| self.slots[*entry.get()].open_sources == 0)
         {
             let (key, slot) = next.remove_entry();
             let mut samples = std::mem::take(&mut self.slots[slot].samples);

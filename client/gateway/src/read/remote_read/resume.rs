@@ -64,7 +64,7 @@ struct ResumableResponse {
     deadline: Instant,
     /// How long the present read may wait for the client before it is dropped.
     unread_timeout: Duration,
-    waiting: ParkedRead,
+    parked_read: ParkedRead,
     /// The task that drops a waiting read. It is `None` until the first read has begun.
     watchdog: Option<AbortOnDropHandle<()>>,
 }
@@ -86,7 +86,7 @@ pub(super) fn frames(
         position: ResponsePosition::default(),
         deadline: Instant::now() + timeout,
         unread_timeout: MIN_UNREAD_TIMEOUT / 2,
-        waiting: ParkedRead::default(),
+        parked_read: ParkedRead::default(),
         watchdog: None,
     };
     let next = |mut answer: ResumableResponse| async {
@@ -100,9 +100,9 @@ impl ResumableResponse {
         let most = self.governor.limits().timeout_ms;
         let late = || Error::Limit { limit: Limit::Time, most };
 
-        let waiting = self.waiting.locked().take();
+        let parked_read = self.parked_read.locked().take();
         let mut next = None;
-        if let Some((mut frames, _)) = waiting {
+        if let Some((mut frames, _)) = parked_read {
             match frames.try_next().await {
                 // The read has run out of memory. Drop it and begin a new read, which holds no
                 // memory while it waits.
@@ -124,7 +124,7 @@ impl ResumableResponse {
             return Err(late());
         }
         self.position = position;
-        *self.waiting.locked() = Some((frames, now));
+        *self.parked_read.locked() = Some((frames, now));
         Ok(Some(bytes))
     }
 
@@ -137,8 +137,13 @@ impl ResumableResponse {
         let mut frames = self.governor.run_repeatable(move |budget| {
             let selectors = Arc::clone(&selectors);
             let source = budget.reading(Arc::clone(&source));
-            let read =
-                ResponseRead { selectors, source, budget, position: position.clone(), open: None };
+            let read = ResponseRead {
+                selectors,
+                source,
+                budget,
+                position: position.clone(),
+                selector_read: None,
+            };
             // Charge the new read for the series and samples that earlier reads have sent.
             let counted = read.budget.count(position.series, position.samples).err().map(Err);
             let next = |mut read: ResponseRead| async {
@@ -150,20 +155,22 @@ impl ResumableResponse {
 
         self.unread_timeout =
             self.unread_timeout.saturating_mul(2).min(self.deadline - Instant::now());
-        let waiting = Arc::clone(&self.waiting);
+        let parked_read = Arc::clone(&self.parked_read);
         let is_unread = Arc::clone(&self.is_unread);
-        let watchdog = tokio::spawn(drop_unread(waiting, is_unread, self.unread_timeout).boxed());
+        let watchdog =
+            tokio::spawn(drop_unread(parked_read, is_unread, self.unread_timeout).boxed());
         self.watchdog = Some(AbortOnDropHandle::new(watchdog));
         Ok((first, frames))
     }
 }
 
 /// Drops a read once it has waited for its client for `unread_timeout`.
-async fn drop_unread(waiting: ParkedRead, is_unread: IsUnread, unread_timeout: Duration) {
+async fn drop_unread(parked_read: ParkedRead, is_unread: IsUnread, unread_timeout: Duration) {
     loop {
-        let since = waiting.locked().as_ref().map(|(_, since)| *since);
+        let since = parked_read.locked().as_ref().map(|(_, since)| *since);
         sleep(unread_timeout.max(MIN_UNREAD_TIMEOUT)).await;
-        let unread = waiting.locked().take_if(|(_, still)| Some(*still) == since && is_unread());
+        let unread =
+            parked_read.locked().take_if(|(_, still)| Some(*still) == since && is_unread());
         if unread.is_some() {
             return;
         }
@@ -177,18 +184,19 @@ struct ResponseRead {
     budget: Budget,
     position: ResponsePosition,
     /// The selector that is being read.
-    open: Option<SelectorRead>,
+    selector_read: Option<SelectorRead>,
 }
 
 impl ResponseRead {
     async fn next(&mut self) -> Result<Option<(Bytes, ResponsePosition)>, Error> {
-        let Self { selectors, source, budget, position, open } = self;
+        let Self { selectors, source, budget, position, selector_read } = self;
         while let Some(selector) = selectors.get(position.selector) {
-            let reading = match open {
+            let reading = match selector_read {
                 Some(reading) => reading,
                 None => {
                     let after = position.last.take();
-                    open.insert(selector.read(Arc::clone(source), budget.clone(), after).await?)
+                    selector_read
+                        .insert(selector.read(Arc::clone(source), budget.clone(), after).await?)
                 }
             };
             if let Some((key, series)) = reading.next().await? {
@@ -200,7 +208,7 @@ impl ResponseRead {
                     ResponsePosition { last: Some(key), ..position.clone() },
                 )));
             }
-            *open = None;
+            *selector_read = None;
             position.selector += 1;
         }
         Ok(None)

@@ -32,7 +32,7 @@ pub(super) async fn answer(
     let mut total = 0;
     for selector in selectors.iter() {
         let mut reading = selector.read(Arc::clone(&source), budget.clone(), None).await?;
-        let first = compressor.packed.len();
+        let first = compressor.compressed_blocks.len();
         let mut length = 0;
         while let Some((_, series)) = reading.next().await? {
             length += compressor.add(series).await?;
@@ -40,66 +40,66 @@ pub(super) async fn answer(
 
         // The length of this selector's result is known only now. Compress it as a block of its
         // own, and rotate that block in front of the result.
-        compressor.pack().await?;
+        compressor.compress_block().await?;
         let head = first_field(length);
-        compressor.plain.push(&head).await?;
-        compressor.pack().await?;
-        compressor.packed[first..].rotate_right(1);
+        compressor.uncompressed.push(&head).await?;
+        compressor.compress_block().await?;
+        compressor.compressed_blocks[first..].rotate_right(1);
         total += head.len() + length;
     }
 
     if u32::try_from(total).is_err() {
         return Err(Error::statement("the answer has more than 4 GiB; shorten the time range"));
     }
-    compressor.packed.insert(0, varint(total as u64).collect());
-    Ok(compressor.packed)
+    compressor.compressed_blocks.insert(0, varint(total as u64).collect());
+    Ok(compressor.compressed_blocks)
 }
 
 struct SnappyCompressor {
-    plain: ResponseBuffer,
+    uncompressed: ResponseBuffer,
     /// Snappy blocks without their length prefixes.
-    packed: Vec<Bytes>,
+    compressed_blocks: Vec<Bytes>,
     encoder: snap::raw::Encoder,
     budget: Budget,
 }
 
 impl SnappyCompressor {
     fn new(budget: &Budget) -> Self {
-        let plain = ResponseBuffer::new(budget);
+        let uncompressed = ResponseBuffer::new(budget);
         let encoder = snap::raw::Encoder::new();
-        Self { plain, packed: Vec::new(), encoder, budget: budget.clone() }
+        Self { uncompressed, compressed_blocks: Vec::new(), encoder, budget: budget.clone() }
     }
 
     /// Adds a series of a `QueryResult`, and returns its encoded size.
     async fn add(&mut self, series: PromSeries) -> Result<usize, Error> {
         let length = series.encoded_len();
         let head = first_field(length);
-        self.plain.push(&head).await?;
+        self.uncompressed.push(&head).await?;
         let mut piece = PromSeries { labels: series.labels, samples: Vec::new() };
         for samples in pieces(&series.samples, STEP_SAMPLES) {
             piece.samples.extend_from_slice(samples);
-            self.plain.encode(&piece).await?;
+            self.uncompressed.encode(&piece).await?;
             piece.clear();
-            if self.plain.as_ref().len() >= BLOCK_BYTES {
-                self.pack().await?;
+            if self.uncompressed.as_ref().len() >= BLOCK_BYTES {
+                self.compress_block().await?;
             }
         }
         Ok(head.len() + length)
     }
 
-    /// Compresses the bytes in `plain`, and appends the block to `packed`.
-    async fn pack(&mut self) -> Result<(), Error> {
-        let plain = self.plain.as_ref();
-        if plain.is_empty() {
+    /// Compresses the bytes in `uncompressed`, and appends the block to `compressed_blocks`.
+    async fn compress_block(&mut self) -> Result<(), Error> {
+        let uncompressed = self.uncompressed.as_ref();
+        if uncompressed.is_empty() {
             return Ok(());
         }
-        let _work = self.budget.reserve(snap::raw::max_compress_len(plain.len())).await?;
-        let block = self.encoder.compress_vec(plain);
+        let _work = self.budget.reserve(snap::raw::max_compress_len(uncompressed.len())).await?;
+        let block = self.encoder.compress_vec(uncompressed);
         let block = block.map_err(|error| Error::statement(error.to_string()))?;
-        let mut packed = ResponseBuffer::new(&self.budget);
-        packed.push(&block[varint(plain.len() as u64).count()..]).await?;
-        self.packed.push(packed.into_bytes());
-        self.plain.clear();
+        let mut compressed_blocks = ResponseBuffer::new(&self.budget);
+        compressed_blocks.push(&block[varint(uncompressed.len() as u64).count()..]).await?;
+        self.compressed_blocks.push(compressed_blocks.into_bytes());
+        self.uncompressed.clear();
         self.budget.pause().await;
         Ok(())
     }

@@ -139,7 +139,8 @@ impl SeriesSelector {
             let whole = Query { measurement: scope.clone(), ..query.clone() };
             let tags = self.tags(&*source, whole, &candidates).await?;
             if !known.contains_key(&tags) {
-                let narrowed = self.narrowed(query.clone(), &tags, &source, &budget, &mut held)?;
+                let narrowed =
+                    self.with_tag_condition(query.clone(), &tags, &source, &budget, &mut held)?;
                 known.insert(tags.clone(), narrowed);
             }
             let (query, source) = &*known[&tags];
@@ -274,7 +275,7 @@ impl SeriesSelector {
 
     /// Turns the matchers on tags into a condition of `query`, which the nodes apply. Matchers that
     /// are too large to send become a filter around `source`.
-    fn narrowed(
+    fn with_tag_condition(
         &self,
         mut query: Query,
         tags: &FilterInputs,
@@ -360,7 +361,7 @@ impl<'a> MatchingSeriesLister<'a> {
     /// which nodes can do from the summaries of their blocks.
     async fn add_confirmed(&mut self, source: &dyn Source, query: Query) -> Result<(), Error> {
         let metrics = metrics_in(self.candidates, query.measurement.as_ref());
-        let fields = named(metrics.map(|metric| &metric.field).collect());
+        let fields = field_names(metrics.map(|metric| &metric.field).collect());
         let mut first = source.rows(Query { fields, limit_per_series: Some(1), ..query.clone() });
         let mut in_doubt = BTreeMap::<&Bytes, BTreeSet<&Bytes>>::new();
         while let Some((key, rows)) = first.try_next().await? {
@@ -374,7 +375,7 @@ impl<'a> MatchingSeriesLister<'a> {
 
         for (measurement, fields) in in_doubt {
             let measurement = Some(measurement.clone());
-            let fields = named(fields);
+            let fields = field_names(fields);
             let mut counted =
                 source.windows(Query { measurement, fields, ..query.clone() }, Grid::WHOLE);
             while let Some(series) = counted.try_next().await? {
@@ -449,7 +450,7 @@ fn metrics_in<'a>(
 
 /// The list of field names for a query. If the names do not fit into a request, the list is empty,
 /// which reads all fields.
-fn named(fields: BTreeSet<&Bytes>) -> Vec<Bytes> {
+fn field_names(fields: BTreeSet<&Bytes>) -> Vec<Bytes> {
     let bytes: usize = fields.iter().map(|field| field.len() + FIELD_OVERHEAD).sum();
     if bytes <= FIELDS_BYTES { fields.into_iter().cloned().collect() } else { Vec::new() }
 }

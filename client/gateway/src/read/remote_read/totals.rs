@@ -51,7 +51,7 @@ pub(super) struct DeltaEvaluation {
     now: i64,
     /// The range of the selector, or 0. Idle exports further than this from a delta share no range
     /// with it.
-    reach: i64,
+    selector_range: i64,
     /// Whether the reader extrapolates the totals as counters.
     is_extrapolated: bool,
     /// Whether it does so over a subquery.
@@ -64,8 +64,9 @@ impl DeltaEvaluation {
         let is_subquery = is_extrapolated && hints.range == 0;
         // No range is longer than all times that a point can have, so sums of times do not
         // overflow.
-        let reach = if is_subquery { SUBQUERY_REACH_MS } else { hints.range.clamp(0, 1 << 45) };
-        Self { times, now, reach, is_extrapolated, is_subquery }
+        let selector_range =
+            if is_subquery { SUBQUERY_REACH_MS } else { hints.range.clamp(0, 1 << 45) };
+        Self { times, now, selector_range, is_extrapolated, is_subquery }
     }
 
     /// Sorts deltas by time, and assigns an interval to those without a start time, such as
@@ -74,7 +75,7 @@ impl DeltaEvaluation {
     pub(super) fn prepare(&self, deltas: &mut [DeltaSample]) {
         deltas.sort_by_key(|delta| delta.time);
         let distances = deltas.windows(2).map(|pair| pair[1].time - pair[0].time);
-        let most = if self.is_subquery { SUBQUERY_STEP_MS } else { self.reach / 2 };
+        let most = if self.is_subquery { SUBQUERY_STEP_MS } else { self.selector_range / 2 };
         let least = distances.filter(|distance| (1..=most).contains(distance)).min();
         let guess = least.unwrap_or(DEFAULT_EXPORT_INTERVAL_MS.min(most));
         for delta in deltas.iter_mut().filter(|delta| delta.interval == 0) {
@@ -118,8 +119,8 @@ impl DeltaEvaluation {
             // idle exports before it.
             let start = delta.start();
             if delta.interval > 0 && start >= floor && start - delta.interval / 2 > latest {
-                let step = self.step(deltas, at);
-                let earliest = (start - self.reach).max(floor).max(latest + step / 2 + 1);
+                let step = self.idle_spacing(deltas, at);
+                let earliest = (start - self.selector_range).max(floor).max(latest + step / 2 + 1);
                 for count in (0..=((start - earliest) / step).max(0)).rev() {
                     emit(start - count * step, total);
                 }
@@ -151,14 +152,14 @@ impl DeltaEvaluation {
 
     /// The spacing of the idle exports around a delta. A sender's first export and a flush have
     /// shorter intervals than the others, so this is the median of the neighbours.
-    fn step(&self, deltas: &[DeltaSample], at: usize) -> i64 {
+    fn idle_spacing(&self, deltas: &[DeltaSample], at: usize) -> i64 {
         if self.is_subquery {
             return SUBQUERY_STEP_MS;
         }
         let near = &deltas[at.saturating_sub(2)..deltas.len().min(at + 3)];
         let mut intervals: Vec<_> = near.iter().map(|delta| delta.interval).collect();
         intervals.sort_unstable();
-        intervals[intervals.len() / 2].max(self.reach / MAX_IDLE_EXPORTS_PER_RANGE).max(1)
+        intervals[intervals.len() / 2].max(self.selector_range / MAX_IDLE_EXPORTS_PER_RANGE).max(1)
     }
 
     /// The times of the idle exports between a delta and the `next` sample.
@@ -169,8 +170,8 @@ impl DeltaEvaluation {
         next: Option<i64>,
     ) -> impl Iterator<Item = i64> {
         let DeltaSample { time, interval, .. } = deltas[at];
-        let is_idle = self.reach > 0 && next.is_none_or(|next| next > time + interval);
-        let step = if is_idle { self.step(deltas, at) } else { i64::MAX };
+        let is_idle = self.selector_range > 0 && next.is_none_or(|next| next > time + interval);
+        let step = if is_idle { self.idle_spacing(deltas, at) } else { i64::MAX };
         let (count, step) = match next {
             _ if !is_idle => (0, step),
             // Intervals jitter, so the exports are spread evenly over a gap whose end is known.
@@ -182,7 +183,7 @@ impl DeltaEvaluation {
             None if self.now < time + step + MAX_DELIVERY_DELAY_MS.min(step / 2) => (0, step),
             None => ((self.now.min(*self.times.end()) - time) / step, step),
         };
-        (1..=count.min(self.reach / step)).map(move |number| time + number * step)
+        (1..=count.min(self.selector_range / step)).map(move |number| time + number * step)
     }
 }
 

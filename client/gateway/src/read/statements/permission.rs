@@ -34,7 +34,7 @@ pub(super) fn check(
     if super::reads_data(statement)
         || statement.as_statement().is_none()
         || statement.needs_post()
-        || redirects(statement)
+        || replaces_default_policy(statement)
     {
         caller.may_query()?;
     }
@@ -109,7 +109,7 @@ pub(super) fn check_method(
             "INTO, DELETE, DROP and ALTER need a POST request from a browser; send it again with POST",
         ));
     }
-    if redirects(statement) {
+    if replaces_default_policy(statement) {
         return Err(HttpRefusal::needs_post(
             "a policy that replaces the default one needs a POST request; send it again with POST",
         ));
@@ -120,7 +120,7 @@ pub(super) fn check_method(
 /// Whether a statement creates a policy that takes over the queries and writes of another one, and
 /// so hides its points. The name `autogen` stands for the default policy until a policy has that
 /// name.
-fn redirects(statement: &Command) -> bool {
+fn replaces_default_policy(statement: &Command) -> bool {
     matches!(statement.as_statement(), Some(Statement::Manage(Manage { action: Action::CreatePolicy(policy), .. }))
         if policy.default || policy.name == FIRST_POLICY)
 }

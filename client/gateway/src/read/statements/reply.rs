@@ -76,14 +76,14 @@ pub(super) struct StatementsReply {
     context: Context,
     options: ReplyOptions,
     /// The statements that have not begun.
-    waiting: vec::IntoIter<Command>,
+    pending_statements: vec::IntoIter<Command>,
     state: StatementPhase,
     encoder: Encoder,
     /// The memory reserved for the output that the encoder buffers until the answer is complete,
     /// and the budget that it is taken from.
     held: Option<(Held, Budget)>,
     /// The number of bytes of the response that were produced so far.
-    sent: usize,
+    sent_bytes: usize,
     /// Whether a statement has begun.
     has_begun: bool,
     /// Whether a `SELECT INTO` has begun. Running it twice may store other values, so the client
@@ -91,7 +91,7 @@ pub(super) struct StatementsReply {
     has_written: bool,
     /// The audit log entry of the running statement, if the statement is administrative or deletes
     /// data.
-    entry: Option<PendingAuditEntry>,
+    audit_entry: Option<PendingAuditEntry>,
     /// Keeps the memory of the parsed statements reserved until the reply is dropped.
     _memory: Box<dyn Send>,
 }
@@ -122,20 +122,20 @@ impl StatementsReply {
         memory: impl Send + 'static,
     ) -> Self {
         let encoder = Encoder::with_dates(options.style, options.dates);
-        let waiting = statements.into_iter();
+        let pending_statements = statements.into_iter();
         let budget = encoder.is_holding().then(|| engine.governor().budget());
         Self {
             engine,
             context,
             options,
-            waiting,
+            pending_statements,
             state: StatementPhase::Ready,
             encoder,
             held: budget.map(|budget| (budget.hold(), budget)),
-            sent: 0,
+            sent_bytes: 0,
             has_begun: false,
             has_written: false,
-            entry: None,
+            audit_entry: None,
             _memory: Box::new(memory),
         }
     }
@@ -192,7 +192,7 @@ impl StatementsReply {
             let is_running = matches!(self.state, StatementPhase::Running { .. });
             let text = if is_running { self.encoder.pull_full() } else { self.encoder.pull() };
             if let Some(text) = text {
-                self.sent = self.sent.saturating_add(text.len());
+                self.sent_bytes = self.sent_bytes.saturating_add(text.len());
                 return Some(Ok(text.into()));
             }
 
@@ -202,7 +202,7 @@ impl StatementsReply {
                 }
                 StatementPhase::Broken(refusal) => return Some(Err(refusal)),
                 StatementPhase::Ended => return None,
-                state => match (self.waiting.next(), state) {
+                state => match (self.pending_statements.next(), state) {
                     (None, state) if self.encoder.is_holding() => {
                         self.encoder.release();
                         state
@@ -229,7 +229,7 @@ impl StatementsReply {
         self.has_written |= reads_data(&statement) && statement.changes();
         let database = self.context.database.as_deref();
         let map = self.options.map.borrow().clone();
-        self.entry = self.options.author.begin_statement(&statement, database, &map);
+        self.audit_entry = self.options.author.begin_statement(&statement, database, &map);
         if let Command::Admin(Admin::User(_, action)) = &statement
             && matches!(action, UserAction::Create { .. } | UserAction::SetPassword(_))
         {
@@ -294,8 +294,8 @@ impl StatementsReply {
     }
 
     fn log(&mut self, error: Option<&str>) {
-        if let Some(entry) = self.entry.take() {
-            entry.end(error);
+        if let Some(audit_entry) = self.audit_entry.take() {
+            audit_entry.end(error);
         }
     }
 
@@ -304,7 +304,7 @@ impl StatementsReply {
     fn fail(&mut self, refusal: HttpRefusal, has_rows: bool) -> StatementPhase {
         self.log(Some(&refusal.text));
         let refusal = if self.has_written { HttpRefusal::invalid(refusal.text) } else { refusal };
-        let has_status = self.sent >= HELD_BYTES;
+        let has_status = self.sent_bytes >= HELD_BYTES;
         let is_temporary = refusal.retry_after().is_some();
 
         // Until the status is sent, an error of the stream replaces the whole answer.

@@ -34,8 +34,8 @@ type TakenSlots = Mutex<HashMap<u64, (PhaseTracker, CancellationToken)>>;
 
 /// The slots of a gateway's connections.
 pub(crate) struct ConnectionSlots {
-    free: Arc<Semaphore>,
-    taken: Arc<TakenSlots>,
+    free_slots: Arc<Semaphore>,
+    taken_slots: Arc<TakenSlots>,
     /// Cancelled when the gateway stops accepting requests.
     stop: CancellationToken,
     last_id: u64,
@@ -48,19 +48,25 @@ pub(crate) struct HttpConnectionSlot {
     /// Cancelled when the connection must take no further request.
     pub(crate) stop: CancellationToken,
     id: u64,
-    taken: Arc<TakenSlots>,
+    taken_slots: Arc<TakenSlots>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl ConnectionSlots {
     pub(crate) fn new(count: usize, stop: CancellationToken) -> Self {
-        let free = Arc::new(Semaphore::new(count));
-        Self { free, taken: Arc::default(), stop, last_id: 0, no_wait_until: Instant::now() }
+        let free_slots = Arc::new(Semaphore::new(count));
+        Self {
+            free_slots,
+            taken_slots: Arc::default(),
+            stop,
+            last_id: 0,
+            no_wait_until: Instant::now(),
+        }
     }
 
     /// Returns a slot for a new connection, or `None` if all connections are in use.
     pub(crate) async fn take(&mut self) -> Option<HttpConnectionSlot> {
-        let permit = match Arc::clone(&self.free).try_acquire_owned() {
+        let permit = match Arc::clone(&self.free_slots).try_acquire_owned() {
             Ok(permit) => permit,
             Err(_) => self.evict_idle().await?,
         };
@@ -68,12 +74,12 @@ impl ConnectionSlots {
         let id = self.last_id;
         let phase_tracker = PhaseTracker::new();
         let stop = self.stop.child_token();
-        self.taken.locked().insert(id, (phase_tracker.clone(), stop.clone()));
+        self.taken_slots.locked().insert(id, (phase_tracker.clone(), stop.clone()));
         Some(HttpConnectionSlot {
             phase_tracker,
             stop,
             id,
-            taken: Arc::clone(&self.taken),
+            taken_slots: Arc::clone(&self.taken_slots),
             _permit: permit,
         })
     }
@@ -105,8 +111,8 @@ impl ConnectionSlots {
     /// Finds the connection that has been idle longest. Returns since when it has been idle, and
     /// the token that closes it.
     fn idle_longest(&self) -> Option<(Instant, CancellationToken)> {
-        let taken = self.taken.locked();
-        let open = taken.iter().filter(|(_, (_, stop))| !stop.is_cancelled());
+        let taken_slots = self.taken_slots.locked();
+        let open = taken_slots.iter().filter(|(_, (_, stop))| !stop.is_cancelled());
         let idle = open.filter_map(|(id, (phase_tracker, stop))| {
             Some((phase_tracker.idle_since()?, id, stop))
         });
@@ -116,12 +122,12 @@ impl ConnectionSlots {
 
     /// Waits until `deadline` for any connection to free its slot.
     async fn freed_by(&self, deadline: Instant) -> Option<OwnedSemaphorePermit> {
-        timeout_at(deadline, Arc::clone(&self.free).acquire_owned()).await.ok()?.ok()
+        timeout_at(deadline, Arc::clone(&self.free_slots).acquire_owned()).await.ok()?.ok()
     }
 }
 
 impl Drop for HttpConnectionSlot {
     fn drop(&mut self) {
-        self.taken.locked().remove(&self.id);
+        self.taken_slots.locked().remove(&self.id);
     }
 }

@@ -61,10 +61,10 @@ impl KeyPairPaths {
     }
 
     /// The certificate with its key, if they belong together.
-    fn certified(&self, texts: &KeyPairPem) -> Result<Arc<CertifiedKey>, TlsError> {
+    fn certified_key(&self, texts: &KeyPairPem) -> Result<Arc<CertifiedKey>, TlsError> {
         let [cert, key] = texts;
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(cert).collect();
-        let chain = chain.map_err(|error| unusable(&self.cert, fault(&error)))?;
+        let chain = chain.map_err(|error| unusable(&self.cert, describe_pem_error(&error)))?;
         let Some(leaf) = chain.first() else {
             return Err(unusable(&self.cert, "no PEM certificate is in it"));
         };
@@ -81,7 +81,7 @@ impl KeyPairPaths {
                     "no PEM private key without a password is in it; --tls-key (tls_key) names the file of the key",
                 )
             }
-            error => unusable(&self.key, fault(&error)),
+            error => unusable(&self.key, describe_pem_error(&error)),
         })?;
 
         match CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider()) {
@@ -111,7 +111,7 @@ fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
 }
 
 /// Describes a PEM error without quoting the file.
-const fn fault(error: &pem::Error) -> &'static str {
+const fn describe_pem_error(error: &pem::Error) -> &'static str {
     match error {
         pem::Error::MissingSectionEnd { .. } => "a PEM section has no end line",
         pem::Error::IllegalSectionStart { .. } => "a PEM section begins with a broken line",
@@ -153,7 +153,7 @@ impl ReloadableKeyPair {
         let files = KeyPairPaths::new(cert, key);
         let found = files.read();
         let loaded_fingerprint = fingerprint(&found);
-        let current = files.certified(&found?)?;
+        let current = files.certified_key(&found?)?;
         Ok(Self { files, current, loaded_fingerprint, unusable: None })
     }
 
@@ -178,7 +178,7 @@ impl ReloadableKeyPair {
             return Ok(None);
         }
 
-        match found.and_then(|texts| self.files.certified(&texts)) {
+        match found.and_then(|texts| self.files.certified_key(&texts)) {
             Ok(new) => {
                 self.loaded_fingerprint = fingerprint;
                 self.unusable = None;

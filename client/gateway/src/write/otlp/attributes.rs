@@ -142,10 +142,10 @@ impl<'a> AttributeValue<'a> {
         }
         match self {
             Self::Nothing => out.extend(b"null"),
-            Self::Text(text) => quote(out, text),
+            Self::Text(text) => append_json_string(out, text),
             Self::Bool(value) => out.extend(value.to_string().as_bytes()),
             Self::Integer(value) => out.extend(value.to_string().as_bytes()),
-            Self::Double(value) => out.extend(double(value).as_bytes()),
+            Self::Double(value) => out.extend(format_json_number(value).as_bytes()),
             Self::List(list) => write_list(out, list, depth)?,
             Self::Map(map) => write_map(out, map, depth)?,
             Self::Bytes(bytes) => {
@@ -195,7 +195,7 @@ fn write_map(out: &mut Vec<u8>, map: &[u8], depth: usize) -> Result<(), Malforme
         if at > 0 {
             out.push(b',');
         }
-        quote(out, key);
+        append_json_string(out, key);
         out.push(b':');
         AttributeValue::read(value)?.write(out, depth - 1)?;
     }
@@ -205,14 +205,14 @@ fn write_map(out: &mut Vec<u8>, map: &[u8], depth: usize) -> Result<(), Malforme
 
 /// Cuts overlong bytes to one byte more than a series key may have. That bounds the work, and the
 /// point is still refused as too long.
-fn bounded(bytes: &[u8]) -> &[u8] {
+fn truncate_overlong(bytes: &[u8]) -> &[u8] {
     &bytes[..bytes.len().min(MAX_KEY_LEN + 1)]
 }
 
 /// Appends a text as JSON, with the escapes that Go writes.
-fn quote(out: &mut Vec<u8>, text: &[u8]) {
+fn append_json_string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
-    for character in String::from_utf8_lossy(bounded(text)).chars() {
+    for character in String::from_utf8_lossy(truncate_overlong(text)).chars() {
         match character {
             '"' => out.extend(b"\\\""),
             '\\' => out.extend(b"\\\\"),
@@ -229,11 +229,11 @@ fn quote(out: &mut Vec<u8>, text: &[u8]) {
 }
 
 fn base64(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.extend(STANDARD.encode(bounded(bytes)).as_bytes());
+    out.extend(STANDARD.encode(truncate_overlong(bytes)).as_bytes());
 }
 
 /// Formats a number as JSON does: with an exponent if it is very large or very small.
-fn double(value: f64) -> String {
+fn format_json_number(value: f64) -> String {
     if value == 0.0 || (1e-6..1e21).contains(&value.abs()) || !value.is_finite() {
         return plain(value);
     }
@@ -260,7 +260,7 @@ mod tests {
         fn doubles_in_tags_and_in_names_of_buckets_read_back_equal(bits in any::<u64>()) {
             let value = f64::from_bits(bits);
             prop_assume!(value.is_finite());
-            for text in [double(value), plain(value)] {
+            for text in [format_json_number(value), plain(value)] {
                 prop_assert_eq!(text.parse().map(f64::to_bits), Ok(bits));
             }
         }
@@ -280,7 +280,7 @@ mod tests {
             (f64::NAN, "NaN", "NaN"),
         ];
         for (value, json, name) in cases {
-            assert_eq!((double(value).as_str(), plain(value).as_str()), (json, name));
+            assert_eq!((format_json_number(value).as_str(), plain(value).as_str()), (json, name));
         }
     }
 

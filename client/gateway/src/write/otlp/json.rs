@@ -29,15 +29,15 @@ const LENGTH_BYTES: usize = 5;
 /// Converts a JSON body into the same request in protobuf.
 pub(super) fn pack(json: &[u8], memory_budget: &MemoryBudget) -> Result<RequestBody, HttpRefusal> {
     let body = RequestBody::empty(memory_budget);
-    let most = memory_budget.max_additional_bytes();
-    let measures = json.len().saturating_mul(MAX_EXPANSION) > most;
+    let max_bytes = memory_budget.max_additional_bytes();
+    let may_exceed_limit = json.len().saturating_mul(MAX_EXPANSION) > max_bytes;
     let mut transcoder = ProtobufTranscoder {
         body,
         bytes: Vec::new(),
         memory_budget,
-        most,
-        measures,
-        skipped: 0,
+        max_bytes,
+        may_exceed_limit,
+        skipped_bytes: 0,
         refusal_for_memory: None,
     };
 
@@ -65,13 +65,13 @@ struct ProtobufTranscoder<'r> {
     bytes: Vec<u8>,
     memory_budget: &'r MemoryBudget,
     /// The most bytes that the protobuf could have in an idle gateway.
-    most: usize,
-    /// Whether the protobuf could exceed `most`. Its size is then measured to the end even if the
+    max_bytes: usize,
+    /// Whether the protobuf could exceed `max_bytes`. Its size is then measured to the end even if the
     /// gateway is busy. Otherwise a gateway that is never idle would answer 503 for ever, instead
     /// of 413.
-    measures: bool,
+    may_exceed_limit: bool,
     /// Bytes that were measured and not kept.
-    skipped: usize,
+    skipped_bytes: usize,
     /// The refusal, once memory could not be reserved.
     refusal_for_memory: Option<HttpRefusal>,
 }
@@ -80,9 +80,9 @@ impl ProtobufTranscoder<'_> {
     /// Writes the key of a field, and reserves memory for a value of up to `follow` bytes. The wire
     /// type is 0 for a varint, 1 for eight bytes, and 2 for a value with a length prefix.
     fn key<E: Error>(&mut self, number: u32, wire_type: u8, follow: usize) -> Result<(), E> {
-        let needed = self.skipped + self.bytes.len() + follow + LENGTH_BYTES;
+        let needed = self.skipped_bytes + self.bytes.len() + follow + LENGTH_BYTES;
         let held = self.body.share.bytes();
-        if needed > self.most {
+        if needed > self.max_bytes {
             self.refusal_for_memory = Some(self.memory_budget.never_fits());
             return Err(E::custom("no room"));
         }
@@ -94,12 +94,12 @@ impl ProtobufTranscoder<'_> {
         }
 
         if self.refusal_for_memory.is_some() {
-            if !self.measures {
+            if !self.may_exceed_limit {
                 return Err(E::custom("no room"));
             }
             // The request will be refused. Discard the output and only count it from here on, to
             // learn whether the refusal is 503 or 413.
-            self.skipped += self.bytes.len();
+            self.skipped_bytes += self.bytes.len();
             self.bytes.clear();
             self.bytes.shrink_to(MIN_RESERVE_BYTES);
             self.body.share.shrink_to(0);

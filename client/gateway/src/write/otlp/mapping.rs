@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// The field names for `DataPoint::totals`, in the same order.
-const TOTALS: [&str; 4] = ["count", "sum", "min", "max"];
+const TOTAL_FIELD_NAMES: [&str; 4] = ["count", "sum", "min", "max"];
 /// The cost of a field that is new to a batch, in bytes.
 const FIELD_COST: usize = 320;
 /// The cost of a value, in bytes.
@@ -77,7 +77,7 @@ pub(super) struct OtlpRowMapping<'a> {
     /// The fields of the policy, for their types.
     schema: Option<Schema<'a>>,
     /// The attributes of the data point that is being read, and its values.
-    own: Vec<AttributeTag<'a>>,
+    point_tags: Vec<AttributeTag<'a>>,
     point: DataPoint,
     names: BucketNames,
     pub(super) intake: BatchIntake,
@@ -88,7 +88,7 @@ impl<'a> OtlpRowMapping<'a> {
         Self {
             walk: OtlpWalk::new(request),
             schema,
-            own: Vec::new(),
+            point_tags: Vec::new(),
             point: DataPoint::default(),
             names: BucketNames::default(),
             intake: BatchIntake::default(),
@@ -100,11 +100,11 @@ impl<'a> OtlpRowMapping<'a> {
         self.intake.count(1);
         let OtlpMetric { name, kind, .. } = self.walk.metric;
         if kind != OtlpMetricKind::Exponential {
-            self.own.clear();
+            self.point_tags.clear();
             // The protobuf field number of the attributes depends on the kind of data point.
             let number = if kind == OtlpMetricKind::Histogram { 9 } else { 7 };
-            attributes::read(&mut self.own, &mut 0, message, number)?;
-            attributes::sort_and_dedup(&mut self.own);
+            attributes::read(&mut self.point_tags, &mut 0, message, number)?;
+            attributes::sort_and_dedup(&mut self.point_tags);
             self.point.read(kind, message)?;
         }
         match self.row(name, kind) {
@@ -135,13 +135,14 @@ impl<'a> OtlpRowMapping<'a> {
         let name = if kind == OtlpMetricKind::Counter { "counter" } else { "gauge" };
         let field = || Some(self.schema?.field(metric, name.as_bytes())?.kind);
         let number = point.number.as_ref().map(|number| fit(number, field())).transpose()?;
-        let tags = tags(&self.walk.tags, &self.own, &mut self.intake)?;
-        self.intake
-            .spend(VALUE_COST * point.bounds.len() + FIELD_COST * self.names.learn(&point.bounds));
+        let tags = tags(&self.walk.tags, &self.point_tags, &mut self.intake)?;
+        self.intake.spend(
+            VALUE_COST * point.bounds.len() + FIELD_COST * self.names.build_names(&point.bounds),
+        );
 
         let measurement = self.intake.batch.measurement(metric)?;
         let row = begin_row(measurement, &tags, point.time, self.names.longest)?;
-        fill(measurement, row, point, name, number, &self.names.all)?;
+        fill(measurement, row, point, name, number, &self.names.field_names)?;
         if self.walk.metric.is_delta {
             set_annotation(measurement, row, DELTA)?;
         }
@@ -153,7 +154,7 @@ impl<'a> OtlpRowMapping<'a> {
         if self.point.time == 0 {
             return Ok(false);
         }
-        let tags = tags(&self.walk.tags, &self.own, &mut self.intake)?;
+        let tags = tags(&self.walk.tags, &self.point_tags, &mut self.intake)?;
         let measurement = self.intake.batch.measurement(metric)?;
         let row = begin_row(measurement, &tags, self.point.time, 0)?;
         set_annotation(measurement, row, STALE)?;
@@ -203,8 +204,8 @@ impl BatchSource for OtlpRowMapping<'_> {
     }
 
     fn kept_bytes(&self) -> usize {
-        let names = self.names.all.len() * (FIELD_COST + self.names.longest);
-        self.walk.memory() + attributes::memory(&self.own) + names
+        let names = self.names.field_names.len() * (FIELD_COST + self.names.longest);
+        self.walk.memory() + attributes::memory(&self.point_tags) + names
     }
 }
 
@@ -215,12 +216,12 @@ type RowTagPairs<'t> = Vec<(&'t [u8], &'t [u8])>;
 /// it does not override. An attribute with an empty value gives no tag.
 fn tags<'t>(
     above: &'t [AttributeTag<'t>],
-    own: &'t [AttributeTag<'t>],
+    point_tags: &'t [AttributeTag<'t>],
     intake: &mut BatchIntake,
 ) -> Result<RowTagPairs<'t>, DataPointFault> {
     let missing =
-        |tag: &&AttributeTag<'_>| own.binary_search_by(|other| other.0.cmp(tag.0)).is_err();
-    let all = above.iter().filter(missing).chain(own);
+        |tag: &&AttributeTag<'_>| point_tags.binary_search_by(|other| other.0.cmp(tag.0)).is_err();
+    let all = above.iter().filter(missing).chain(point_tags);
     let all = all.map(|(key, value)| (*key, &value[..])).filter(|(_, value)| !value.is_empty());
     let tags: Vec<_> = all.collect();
     let bytes: usize = tags.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
@@ -262,7 +263,8 @@ fn fill(
 ) -> Result<(), PointError> {
     let start = i64::try_from(point.start).ok().filter(|start| *start > 0);
     let numbers = [(number_name, number), (START, start.map(Value::Integer))];
-    let totals = TOTALS.into_iter().zip(point.totals.map(|total| total.map(Value::Float)));
+    let totals =
+        TOTAL_FIELD_NAMES.into_iter().zip(point.totals.map(|total| total.map(Value::Float)));
     let buckets =
         names.iter().zip(&point.values).map(|(name, value)| (name.as_str(), (*value).into()));
     let scalars =
@@ -284,21 +286,22 @@ fn is_finite(value: &Value) -> bool {
 #[derive(Debug, Default)]
 struct BucketNames {
     bounds: Vec<u64>,
-    all: Vec<String>,
+    field_names: Vec<String>,
     longest: usize,
 }
 
 impl BucketNames {
     /// Builds the names for these bounds or quantiles, unless they are cached. Returns how many
     /// names were built.
-    fn learn(&mut self, bounds: &[u64]) -> usize {
+    fn build_names(&mut self, bounds: &[u64]) -> usize {
         if self.bounds == bounds {
             return 0;
         }
         self.bounds.clear();
         self.bounds.extend(bounds);
-        self.all = bounds.iter().map(|bits| attributes::plain(f64::from_bits(*bits))).collect();
-        self.longest = self.all.iter().map(String::len).max().unwrap_or(0);
+        self.field_names =
+            bounds.iter().map(|bits| attributes::plain(f64::from_bits(*bits))).collect();
+        self.longest = self.field_names.iter().map(String::len).max().unwrap_or(0);
         bounds.len()
     }
 }

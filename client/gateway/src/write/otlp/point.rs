@@ -12,7 +12,7 @@ use crate::encoding::protobuf::{MalformedBody, ProtobufFields, ProtobufValue as 
 /// The most buckets or quantiles of a data point. Senders have 15 buckets by default.
 pub(super) const MAX_BUCKETS: usize = 1_000;
 /// The number of the field `flags`, whose lowest bit means that the point has no value.
-const FLAGS: u32 = 8;
+const FLAGS_FIELD: u32 = 8;
 const HISTOGRAM_FLAGS: u32 = 10;
 
 /// A data point, without its attributes. Successive points reuse the same memory.
@@ -52,7 +52,7 @@ impl DataPoint {
                 (OtlpMetricKind::Summary, field) => self.read_summary(field)?,
                 (_, (4, Wire::Fixed64(bits))) => self.number = Some(f64::from_bits(bits).into()),
                 (_, (6, Wire::Fixed64(bits))) => self.number = Some(bits.cast_signed().into()),
-                (_, (FLAGS, Wire::Varint(flags))) => self.empty = flags & 1 == 1,
+                (_, (FLAGS_FIELD, Wire::Varint(flags))) => self.empty = flags & 1 == 1,
                 _ => {}
             }
         }
@@ -109,7 +109,7 @@ impl DataPoint {
                 self.bounds.push(bounds);
                 self.values.push(value);
             }
-            (FLAGS, Wire::Varint(flags)) => self.empty = flags & 1 == 1,
+            (FLAGS_FIELD, Wire::Varint(flags)) => self.empty = flags & 1 == 1,
             _ => {}
         }
         Ok(())

@@ -10,15 +10,15 @@ use crate::encoding::protobuf::{self, MalformedBody, ProtobufFields, ProtobufVal
 
 /// The number of the field that holds the next lower level, in a request and in each kind of
 /// metric.
-const RESOURCES: u32 = 1;
+const RESOURCES_FIELD: u32 = 1;
 const DATA_POINTS: u32 = 1;
 /// The same number in a resource and in a scope, where field 1 describes the level itself.
-const SCOPES: u32 = 2;
-const METRICS: u32 = 2;
+const SCOPES_FIELD: u32 = 2;
+const METRICS_FIELD: u32 = 2;
 
 /// The values of `aggregation_temporality`.
-const DELTA: u64 = 1;
-const CUMULATIVE: u64 = 2;
+const TEMPORALITY_DELTA: u64 = 1;
+const TEMPORALITY_CUMULATIVE: u64 = 2;
 
 /// Memory and work for a tag that is copied, in bytes.
 const TAG_COST: usize = 64;
@@ -94,13 +94,13 @@ impl<'a> OtlpWalk<'a> {
         if let Some(point) = self.points.next_bytes(DATA_POINTS)? {
             return Ok(Some(OtlpWalkStep::Point(point)));
         }
-        if let Some(metric) = self.metrics.next_bytes(METRICS)? {
+        if let Some(metric) = self.metrics.next_bytes(METRICS_FIELD)? {
             self.enter_metric(metric)?;
-        } else if let Some(scope) = self.scopes.next_bytes(SCOPES)? {
+        } else if let Some(scope) = self.scopes.next_bytes(SCOPES_FIELD)? {
             self.enter_scope(scope)?;
             let copied: usize = self.tags.iter().map(attributes::own_bytes).sum();
             return Ok(Some(OtlpWalkStep::Entered(TAG_COST * (1 + self.tags.len()) + copied)));
-        } else if let Some(resource) = self.resources.next_bytes(RESOURCES)? {
+        } else if let Some(resource) = self.resources.next_bytes(RESOURCES_FIELD)? {
             self.enter_resource(resource)?;
         } else {
             return Ok(None);
@@ -151,12 +151,12 @@ impl<'a> OtlpWalk<'a> {
                 }
                 (5, ProtobufValue::Bytes(data)) => (OtlpMetricKind::Gauge, false, data),
                 (7, ProtobufValue::Bytes(data)) => match aggregation(data)? {
-                    (CUMULATIVE, true) => (OtlpMetricKind::Counter, false, data),
-                    (DELTA, true) => (OtlpMetricKind::Gauge, true, data),
+                    (TEMPORALITY_CUMULATIVE, true) => (OtlpMetricKind::Counter, false, data),
+                    (TEMPORALITY_DELTA, true) => (OtlpMetricKind::Gauge, true, data),
                     _ => (OtlpMetricKind::Gauge, false, data),
                 },
                 (9, ProtobufValue::Bytes(data)) => {
-                    (OtlpMetricKind::Histogram, aggregation(data)?.0 == DELTA, data)
+                    (OtlpMetricKind::Histogram, aggregation(data)?.0 == TEMPORALITY_DELTA, data)
                 }
                 (10, ProtobufValue::Bytes(data)) => (OtlpMetricKind::Exponential, false, data),
                 (11, ProtobufValue::Bytes(data)) => (OtlpMetricKind::Summary, false, data),

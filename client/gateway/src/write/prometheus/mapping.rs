@@ -43,19 +43,19 @@ pub(super) struct RemoteWriteMapping<'a> {
     raw_labels: Option<&'a [u8]>,
     /// In version 2.0, those labels with each reference replaced by its text from the request's
     /// symbol table. They are then the key of the cache.
-    spelled: Option<Vec<u8>>,
+    resolved_labels: Option<Vec<u8>>,
     /// The raw labels while they have not been parsed into `labels`. A cached series seldom needs
     /// them parsed.
-    unread: Option<&'a [u8]>,
+    unparsed_labels: Option<&'a [u8]>,
     labels: SeriesLabels<'a>,
     samples: RemoteWriteSamples<'a>,
     /// Where the current series is in the batch. It is `None` until the first sample, unless the
     /// series is cached.
     slot: Option<SeriesSlot>,
     /// The series of the batch that is being filled.
-    known: SeriesIndex,
+    series_index: SeriesIndex,
     /// The series of the batch that is being written.
-    lent: SeriesIndex,
+    in_flight_index: SeriesIndex,
     /// Native histograms, all of them refused.
     pub(super) histograms: usize,
     /// Exemplars of version 2.0, all of them dropped.
@@ -87,15 +87,15 @@ impl CacheLookups {
 impl<'a> RemoteWriteMapping<'a> {
     pub(super) fn new(message: RemoteWriteMessage<'a>, cached: CachedBatch) -> Self {
         Self {
-            spelled: message.has_symbols().then(Vec::new),
+            resolved_labels: message.has_symbols().then(Vec::new),
             message,
             raw_labels: None,
-            unread: None,
+            unparsed_labels: None,
             labels: SeriesLabels::default(),
             samples: RemoteWriteSamples::default(),
             slot: None,
-            known: cached.known,
-            lent: SeriesIndex::default(),
+            series_index: cached.series_index,
+            in_flight_index: SeriesIndex::default(),
             histograms: 0,
             exemplars: 0,
             lookups: CacheLookups::default(),
@@ -105,21 +105,24 @@ impl<'a> RemoteWriteMapping<'a> {
 
     /// Takes the batch and its index for the cache.
     pub(super) fn take_cached(&mut self) -> CachedBatch {
-        CachedBatch { batch: self.intake.take(), known: std::mem::take(&mut self.known) }
+        CachedBatch {
+            batch: self.intake.take(),
+            series_index: std::mem::take(&mut self.series_index),
+        }
     }
 
     /// The fast path: adds series as long as each is cached, has labels of the expected length, and
     /// has one storable sample. Returns the first other series, or `None` if the batch is full or
     /// the request has ended.
     fn add_usual(&mut self) -> Result<Option<&'a [u8]>, MalformedBody> {
-        let Self { message, spelled, known, lookups, intake, .. } = self;
+        let Self { message, resolved_labels, series_index, lookups, intake, .. } = self;
         while !intake.is_full()
             && let Some(series) = message.next_series()?
         {
-            let length = known.expected_length().filter(|_| spelled.is_none());
+            let length = series_index.expected_length().filter(|_| resolved_labels.is_none());
             if let Some((labels, rest)) = length.and_then(|length| series.split_at_checked(length))
                 && let Some(sample) = RemoteWriteSample::lone(rest)
-                && let Some(slot) = known.find(labels)
+                && let Some(slot) = series_index.find(labels)
                 && add(&mut intake.batch, slot, sample).is_ok()
             {
                 lookups.hits += 1;
@@ -135,23 +138,23 @@ impl<'a> RemoteWriteMapping<'a> {
     /// Makes a series the current series.
     fn begin(&mut self, message: &'a [u8]) -> Result<(), MalformedBody> {
         // Get the cache key of the series without parsing its labels.
-        let split = match &mut self.spelled {
-            _ if !self.known.is_on() => None,
-            Some(spelled) => self.message.spell(message, spelled),
+        let split = match &mut self.resolved_labels {
+            _ if !self.series_index.is_on() => None,
+            Some(resolved_labels) => self.message.spell(message, resolved_labels),
             None => RemoteWriteMessage::split(message),
         };
 
         self.raw_labels = split.map(|(labels, _)| labels);
-        self.unread = None;
+        self.unparsed_labels = None;
         self.slot = None;
         if let Some((labels, samples)) = split {
-            let key = self.spelled.as_deref().unwrap_or(labels);
-            self.slot = self.known.find(key);
+            let key = self.resolved_labels.as_deref().unwrap_or(labels);
+            self.slot = self.series_index.find(key);
             if self.slot.is_some() {
                 self.lookups.hits += 1;
                 self.intake.spend(batching::SERIES_COST + key.len().max(labels.len()));
                 self.samples = samples;
-                self.unread = Some(labels);
+                self.unparsed_labels = Some(labels);
                 return Ok(());
             }
         }
@@ -183,7 +186,17 @@ impl<'a> RemoteWriteMapping<'a> {
 
     /// Adds samples of the series until there are no more or the batch is full.
     fn add_samples(&mut self) -> Result<(), MalformedBody> {
-        let Self { raw_labels, spelled, labels, samples, slot, known, lookups, intake, .. } = self;
+        let Self {
+            raw_labels,
+            resolved_labels,
+            labels,
+            samples,
+            slot,
+            series_index,
+            lookups,
+            intake,
+            ..
+        } = self;
         let mut seen = 0;
         let mut refused = 0;
         let mut reason = None;
@@ -192,8 +205,9 @@ impl<'a> RemoteWriteMapping<'a> {
         if samples.peek().is_some() {
             let found = slot.map_or_else(|| find(&mut intake.batch, labels), Ok);
             if let (None, Ok(found)) = (&slot, &found) {
-                let key = raw_labels.map(|raw_labels| spelled.as_deref().unwrap_or(raw_labels));
-                if key.is_some_and(|key| known.learn(key, *found)) {
+                let key =
+                    raw_labels.map(|raw_labels| resolved_labels.as_deref().unwrap_or(raw_labels));
+                if key.is_some_and(|key| series_index.learn(key, *found)) {
                     lookups.learned += 1;
                 } else {
                     lookups.bypassed += 1;
@@ -224,7 +238,7 @@ impl<'a> RemoteWriteMapping<'a> {
 
     /// Parses the labels of the current series, if a cache hit has skipped that.
     fn read_labels(&mut self) -> Result<(), MalformedBody> {
-        let Some(raw_labels) = self.unread.take() else { return Ok(()) };
+        let Some(raw_labels) = self.unparsed_labels.take() else { return Ok(()) };
         self.message.read_series(raw_labels, &mut self.labels).map(drop)
     }
 
@@ -232,7 +246,7 @@ impl<'a> RemoteWriteMapping<'a> {
     fn lend(&mut self) -> Result<Batch, MalformedBody> {
         self.slot = None;
         self.read_labels()?;
-        self.lent = std::mem::take(&mut self.known);
+        self.in_flight_index = std::mem::take(&mut self.series_index);
         Ok(self.intake.take())
     }
 }
@@ -254,17 +268,17 @@ impl BatchSource for RemoteWriteMapping<'_> {
     }
 
     fn kept_bytes(&self) -> usize {
-        self.labels.memory() + self.spelled.as_ref().map_or(0, Vec::capacity)
+        self.labels.memory() + self.resolved_labels.as_ref().map_or(0, Vec::capacity)
     }
 
     fn give_back(&mut self, mut batch: Batch) {
-        let mut lent = std::mem::take(&mut self.lent);
+        let mut in_flight_index = std::mem::take(&mut self.in_flight_index);
         // Otherwise a long request would keep all of its series until its end.
-        if lent.recycle(&mut batch) {
+        if in_flight_index.recycle(&mut batch) {
             self.intake.batch = batch;
-            self.known = lent;
+            self.series_index = in_flight_index;
         } else {
-            self.known = lent.emptied();
+            self.series_index = in_flight_index.emptied();
         }
     }
 }

@@ -12,12 +12,12 @@ use super::labels::{LabelFault, SeriesLabels};
 use crate::encoding::protobuf::{self, MalformedBody, ProtobufFields, ProtobufValue};
 
 /// The field of a request that has the symbols of 2.0.
-const SYMBOLS: u32 = 4;
+const SYMBOLS_FIELD: u32 = 4;
 /// The fields of a series that have its labels and its samples.
-const LABELS: u32 = 1;
-const SAMPLES: u32 = 2;
+const LABELS_FIELD: u32 = 1;
+const SAMPLES_FIELD: u32 = 2;
 /// The field of a series of 2.0 that has its exemplars.
-const EXEMPLARS: u32 = 4;
+const EXEMPLARS_FIELD: u32 = 4;
 
 /// The versions of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl RemoteWriteVersion {
     }
 
     /// The field of a series that has its native histograms.
-    const fn histograms(self) -> u32 {
+    const fn histograms_field(self) -> u32 {
         match self {
             Self::V1 => 4,
             Self::V2 => 3,
@@ -94,13 +94,13 @@ impl<'a> RemoteWriteMessage<'a> {
         let samples = loop {
             let here = fields;
             match fields.next()?.ok()? {
-                (LABELS, ProtobufValue::Bytes(_)) => {}
-                (SAMPLES, ProtobufValue::Bytes(_)) => break here,
+                (LABELS_FIELD, ProtobufValue::Bytes(_)) => {}
+                (SAMPLES_FIELD, ProtobufValue::Bytes(_)) => break here,
                 _ => return None,
             }
         };
         let only_samples =
-            fields.all(|field| matches!(field, Ok((SAMPLES, ProtobufValue::Bytes(_)))));
+            fields.all(|field| matches!(field, Ok((SAMPLES_FIELD, ProtobufValue::Bytes(_)))));
         only_samples
             .then(|| (&series[..series.len() - samples.left()], RemoteWriteSamples(samples)))
     }
@@ -114,9 +114,11 @@ impl<'a> RemoteWriteMessage<'a> {
         spelled: &mut Vec<u8>,
     ) -> Option<(&'a [u8], RemoteWriteSamples<'a>)> {
         let mut fields = ProtobufFields::of(series);
-        let (LABELS, ProtobufValue::Bytes(packed)) = fields.next()?.ok()? else { return None };
+        let (LABELS_FIELD, ProtobufValue::Bytes(packed)) = fields.next()?.ok()? else {
+            return None;
+        };
         let split = (&series[..series.len() - fields.left()], RemoteWriteSamples(fields));
-        let unusual = [LABELS, EXEMPLARS, self.version.histograms()];
+        let unusual = [LABELS_FIELD, EXEMPLARS_FIELD, self.version.histograms_field()];
         if !fields.all(|field| field.is_ok_and(|(number, _)| !unusual.contains(&number))) {
             return None;
         }
@@ -134,7 +136,7 @@ impl<'a> RemoteWriteMessage<'a> {
             if spelled.len() + name.len() + value.len() > MAX_KEY_LEN {
                 return None;
             }
-            protobuf::put_pair(spelled, LABELS, name, value);
+            protobuf::put_pair(spelled, LABELS_FIELD, name, value);
         }
         Some(split)
     }
@@ -154,28 +156,30 @@ impl<'a> RemoteWriteMessage<'a> {
             let here = fields;
             let Some(field) = fields.next() else { break };
             match (field?, self.version) {
-                ((LABELS, ProtobufValue::Bytes(label)), RemoteWriteVersion::V1) => {
+                ((LABELS_FIELD, ProtobufValue::Bytes(label)), RemoteWriteVersion::V1) => {
                     let (name, value) = protobuf::pair(label)?;
                     labels.push(name, value);
                 }
-                ((LABELS, ProtobufValue::Bytes(packed)), RemoteWriteVersion::V2) => {
+                ((LABELS_FIELD, ProtobufValue::Bytes(packed)), RemoteWriteVersion::V2) => {
                     for reference in protobuf::varints(packed) {
                         self.add_symbol(reference?, &mut pending_name, labels);
                     }
                 }
-                ((LABELS, ProtobufValue::Varint(reference)), RemoteWriteVersion::V2) => {
+                ((LABELS_FIELD, ProtobufValue::Varint(reference)), RemoteWriteVersion::V2) => {
                     self.add_symbol(reference, &mut pending_name, labels);
                 }
-                ((SAMPLES, ProtobufValue::Bytes(_)), _) => {
+                ((SAMPLES_FIELD, ProtobufValue::Bytes(_)), _) => {
                     if series.sample_count == 0 {
                         series.samples = RemoteWriteSamples(here);
                     }
                     series.sample_count += 1;
                 }
-                ((number, ProtobufValue::Bytes(_)), version) if number == version.histograms() => {
+                ((number, ProtobufValue::Bytes(_)), version)
+                    if number == version.histograms_field() =>
+                {
                     series.histograms += 1;
                 }
-                ((EXEMPLARS, ProtobufValue::Bytes(_)), RemoteWriteVersion::V2) => {
+                ((EXEMPLARS_FIELD, ProtobufValue::Bytes(_)), RemoteWriteVersion::V2) => {
                     series.exemplars += 1
                 }
                 _ => {}
@@ -220,7 +224,7 @@ fn symbols(version: RemoteWriteVersion, body: &[u8]) -> impl Iterator<Item = u32
         loop {
             let offset = body.len() - fields.left();
             // A damaged body is found when its series are read.
-            if let (SYMBOLS, ProtobufValue::Bytes(_)) = fields.next()?.ok()? {
+            if let (SYMBOLS_FIELD, ProtobufValue::Bytes(_)) = fields.next()?.ok()? {
                 return u32::try_from(offset).ok();
             }
         }
@@ -258,7 +262,7 @@ impl Iterator for RemoteWriteSamples<'_> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        let message = self.0.next_bytes(SAMPLES).transpose()?;
+        let message = self.0.next_bytes(SAMPLES_FIELD).transpose()?;
         Some(message.and_then(sample))
     }
 }

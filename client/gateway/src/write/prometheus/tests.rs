@@ -270,7 +270,7 @@ fn series_that_were_learnt_become_the_same_points() {
         let request = Request1 { timeseries: timeseries.clone(), metadata: Vec::new() };
         let body = request.encode_to_vec();
         let cached = kept.take();
-        assert_eq!(cached.known.is_empty(), round == 0);
+        assert_eq!(cached.series_index.is_empty(), round == 0);
         let mut mapping = RemoteWriteMapping::new(
             RemoteWriteMessage::read(RemoteWriteVersion::V1, &body),
             cached,
@@ -292,7 +292,7 @@ fn what_is_learnt_is_bounded() {
     for from in 0..30 {
         let body = request(2_000 * from, 2_000);
         let cached = kept.take();
-        forgotten += usize::from(cached.known.is_empty());
+        forgotten += usize::from(cached.series_index.is_empty());
         assert!(cached.batch.approximate_bytes() < 1 << 20);
         let mut mapping = RemoteWriteMapping::new(
             RemoteWriteMessage::read(RemoteWriteVersion::V1, &body),
@@ -328,7 +328,7 @@ async fn what_is_learnt_is_freed_when_nobody_uses_it() {
         kept.keep(mapping.take_cached());
         tokio::time::sleep(pause).await;
         kept.free_unused();
-        assert_eq!(kept.take().known.is_empty(), is_freed);
+        assert_eq!(kept.take().series_index.is_empty(), is_freed);
     }
 }
 
@@ -405,12 +405,12 @@ fn answers_say_what_is_stored() {
     );
     mapping.intake.stored = 10;
     let written = |answer: &HttpAnswer| {
-        answer.headers().get(SAMPLES).map(|header| header.to_str().unwrap().to_owned())
+        answer.headers().get(SAMPLES_HEADER).map(|header| header.to_str().unwrap().to_owned())
     };
     let good = answer(&mapping, RemoteWriteVersion::V2, Ok(()));
     assert_eq!((good.status().as_u16(), written(&good).as_deref()), (204, Some("10")));
     assert_eq!(
-        (good.headers()[HISTOGRAMS].as_bytes(), good.headers()[EXEMPLARS].as_bytes()),
+        (good.headers()[HISTOGRAMS_HEADER].as_bytes(), good.headers()[EXEMPLARS_HEADER].as_bytes()),
         (&b"0"[..], &b"0"[..])
     );
     assert_eq!(written(&answer(&mapping, RemoteWriteVersion::V1, Ok(()))), None);

@@ -26,7 +26,7 @@ fn write_hosts(cache: &KnownSeries, hosts: &[usize]) -> CacheLookups {
     assert_eq!(read(&mut mapping), map(RemoteWriteVersion::V1, &body));
 
     let cached = mapping.take_cached();
-    assert!(cached.known.bytes() <= CACHE_BYTES);
+    assert!(cached.series_index.bytes() <= CACHE_BYTES);
     cache.keep(cached);
     mapping.lookups
 }

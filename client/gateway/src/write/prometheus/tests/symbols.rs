@@ -22,7 +22,7 @@ fn both_versions_find_the_series_that_either_has_left() {
     let series =
         RemoteWriteMessage::read(RemoteWriteVersion::V1, &plain).next_series().unwrap().unwrap();
     let (labels, _) = RemoteWriteMessage::split(series).unwrap();
-    assert!(mapping.take_cached().known.find(labels).is_some());
+    assert!(mapping.take_cached().series_index.find(labels).is_some());
 }
 
 proptest! {
