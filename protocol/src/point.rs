@@ -76,7 +76,7 @@ pub enum PointError {
     #[error("the value is not a finite number")]
     NotFinite,
     /// The time lies outside [`MIN_TIME`]..=[`MAX_TIME`].
-    #[error("the time {0} lies outside {MIN_TIME}..={MAX_TIME}")]
+    #[error("timestamp {0} ns is outside the supported range {MIN_TIME} to {MAX_TIME}")]
     TimeOutOfRange(i64),
     /// A value of another type than its column's.
     #[error("a value of type {} was given for a column of type {}", .given.name(), .column.name())]

@@ -179,8 +179,11 @@ impl AccessControl {
 
         // A check may take seconds, in which the user can get other rights or another password.
         let now = find().filter(|now| now.rights.hash == user.rights.hash);
-        let now =
-            now.ok_or_else(|| HttpRefusal::temporary("the user has just changed; send it again"))?;
+        let now = now.ok_or_else(|| {
+            HttpRefusal::temporary(
+                "the user's account changed during authentication; retry the request",
+            )
+        })?;
         Ok(CallerIdentity::Holder { token: now.rights, is_user: true, map: self.map.clone() })
     }
 
@@ -202,7 +205,7 @@ impl AccessControl {
         }
 
         let Some(known) = self.known.borrow().clone() else {
-            let text = "the gateway has not loaded the tokens from the cluster yet; send it again";
+            let text = "the gateway has not loaded the tokens from the cluster yet; retry the request shortly";
             return Err(HttpRefusal::temporary(text));
         };
         if !known.any {
@@ -380,7 +383,7 @@ impl CallerIdentity {
         HttpRefusal::forbidden(match self {
             Self::Holder { is_user: true, .. } => {
                 format!(
-                    "authorization failed: user '{name}' may not {what}; an admin allows it with {for_user}, as far as the gateway's certificate does"
+                    "authorization failed: user '{name}' may not {what}; an admin allows it with {for_user}, provided that the gateway's certificate permits it too"
                 )
             }
             _ => format!("authorization failed: token '{name}' may not {what}; {for_token}"),
@@ -419,7 +422,7 @@ impl CallerIdentity {
     pub(crate) fn may_create(&self) -> Result<(), HttpRefusal> {
         match self {
             Self::Holder { token, .. } if !token.admin => {
-                let advice = "that takes a token with role admin, and a gateway whose certificate has it too";
+                let advice = "both the token and the gateway's certificate need the role admin";
                 let what = match self.owner() {
                     Some(_) => "do this without being an admin",
                     None => "create, alter, drop or delete",
@@ -436,7 +439,7 @@ impl CallerIdentity {
     pub(crate) fn may_monitor(&self) -> Result<(), HttpRefusal> {
         match self {
             Self::Holder { token, .. } if !token.admin && !token.all.read => {
-                let advice = "that takes a token that is admin or may read all databases, and a gateway whose certificate allows as much";
+                let advice = "both the token and the gateway's certificate need the role admin or read access to all databases";
                 Err(self.forbidden(
                     "see metrics or the state of the cluster",
                     advice,

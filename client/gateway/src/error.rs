@@ -20,7 +20,7 @@ pub enum GatewayError {
     },
     /// Other machines would send without TLS.
     #[error(
-        "other machines reach {0}, and without TLS everybody on the way could read data and \
+        "{0} is reachable from other machines, and without TLS anyone on the network path could read data and \
          tokens. Set tls_cert and tls_key, or plain = true to allow it"
     )]
     Unprotected(SocketAddr),

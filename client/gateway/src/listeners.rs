@@ -151,7 +151,7 @@ impl ConfiguredListener {
             (None, None) => {}
             _ => {
                 return Err(GatewayError::Contradiction(
-                    "udp and udp_database need each other; set both, or neither",
+                    "udp and udp_database must be used together; set both, or neither",
                 ));
             }
         }
@@ -203,7 +203,7 @@ impl BoundListener {
         let ConfiguredListener { address, format, to, .. } = self.listener;
         let listener = format.setting();
         let database = &to.database;
-        tracing::warn!(listener, addr = %address, database, "taking points without authentication: everybody who reaches the address can write");
+        tracing::warn!(listener, addr = %address, database, "accepting points without authentication: anyone who can reach the address can write");
 
         let losses =
             Arc::new(ListenerLosses::new(listener, address, shared.store.client().clone()));

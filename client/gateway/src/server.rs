@@ -299,7 +299,7 @@ fn load_certificate(
 ) -> Result<Option<ReloadableKeyPair>, GatewayError> {
     match (&config.tls_cert, &config.tls_key) {
         (Some(_), _) if config.plain => {
-            Err(GatewayError::Contradiction("plain = true and tls_cert exclude each other"))
+            Err(GatewayError::Contradiction("plain = true and tls_cert cannot both be set"))
         }
         (Some(cert), key) => Ok(Some(ReloadableKeyPair::open(cert, key.as_deref())?)),
         (None, Some(_)) => {

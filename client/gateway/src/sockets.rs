@@ -55,7 +55,9 @@ impl ListenAddress {
         own.cold_sort();
         own.dedup();
         if own.is_empty() {
-            return Err(failed("the name has no address of this machine".to_owned()));
+            return Err(failed(
+                "the host name does not resolve to an address of this machine".to_owned(),
+            ));
         }
         Ok(own)
     }

@@ -376,7 +376,7 @@ fn unavailable(mut text: String, may_be_stored: bool) -> HttpRefusal {
 }
 
 fn timed_out() -> HttpRefusal {
-    HttpRefusal::temporary("the cluster took longer than timeout_ms; send it again")
+    HttpRefusal::temporary("the cluster took longer than timeout_ms; retry the request")
 }
 
 #[cfg(test)]

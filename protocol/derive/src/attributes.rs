@@ -129,13 +129,16 @@ impl<'a> StructMember<'a> {
             return Err(Error::new(rename.span(), "only tags and fields have names in a point"));
         }
         if let Some(span) = signed.filter(|_| kind != MemberKind::Field) {
-            return Err(Error::new(span, "only a field can be `signed`"));
+            return Err(Error::new(
+                span,
+                "`signed` applies only to fields of the point, not to a tag, the time or a skipped member",
+            ));
         }
         let optional = is_option(&field.ty);
         if optional && kind == MemberKind::Time {
             return Err(Error::new(
                 field.ty.span(),
-                "a point always has a time: make this one `SystemTime`",
+                "a point always has a time: use `SystemTime` for this member",
             ));
         }
 

@@ -16,7 +16,7 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
     let ident = &input.ident;
     let (StructAttributes { measurement, client }, members) = input::read(input)?;
     if !members.iter().any(|member| member.kind == MemberKind::Field) {
-        let text = "a point has at least one field; this struct has none that is not a tag, the time or skipped";
+        let text = "a point needs at least one field, but every member of this struct is a tag, the time or skipped";
         return Err(Error::new(ident.span(), text));
     }
 

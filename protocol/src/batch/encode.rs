@@ -58,7 +58,7 @@ pub enum EncodeError {
         key_bytes: usize,
     },
     /// A selected row is not in the batch, or the row indices do not ascend.
-    #[error("the selection does not fit the batch")]
+    #[error("the row selection does not match the batch")]
     BadSelection,
 }
 

@@ -72,7 +72,7 @@ pub enum DecodeError {
     #[error("the checksum does not match, so the batch is damaged")]
     BadChecksum,
     /// A rule of the format is broken.
-    #[error("the batch breaks a rule of its format: {0}")]
+    #[error("the batch is malformed: {0}")]
     Invalid(&'static str),
     /// The counts exceed [`super::MAX_ROWS`] or [`super::MAX_CELLS`].
     #[error("the batch is too large: {0}")]

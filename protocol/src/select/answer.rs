@@ -189,7 +189,7 @@ impl EncodedAnswer {
             fields.push(FieldWindows::decode_without_key(self.key.clone(), reader.bytes()?)?);
         }
         if !fields.is_sorted_by(|one, next| (one.field, one.kind) < (next.field, next.kind)) {
-            return Err(DecodeError::Invalid("the fields of an answer do not ascend"));
+            return Err(DecodeError::Invalid("the fields of an answer are not sorted"));
         }
         Ok(fields)
     }

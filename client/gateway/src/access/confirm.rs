@@ -38,7 +38,7 @@ impl AccessControl {
             // A cluster that contains a node of an earlier version cannot have tokens.
             Err(error) if error.code() == Code::Unsupported => Ok(caller.clone()),
             Err(error) => Err(HttpRefusal::temporary(format!(
-                "the cluster cannot confirm the sender's rights ({}); send it again",
+                "the cluster cannot confirm the sender's rights ({}); retry the request",
                 explain(&error, &error.advice())
             ))),
         }

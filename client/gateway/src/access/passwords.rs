@@ -193,7 +193,9 @@ impl PasswordVerifier {
         }
         let answer = answer.borrow().clone();
         answer.unwrap_or_else(|| {
-            Err(HttpRefusal::temporary("the password is still being checked; send it again"))
+            Err(HttpRefusal::temporary(
+                "the password is still being checked; retry the request shortly",
+            ))
         })
     }
 }
@@ -255,7 +257,7 @@ impl SharedPasswordChecker {
 
         let answer = match (self.nodes)(login.clone(), claim.since).await {
             Ok(Some(found)) if found != *stamp => {
-                Err(HttpRefusal::temporary("the password has just changed; send it again"))
+                Err(HttpRefusal::temporary("the password has just changed; retry the request"))
             }
             Ok(found) => Ok(found.is_some()),
             Err(why) => {
@@ -332,7 +334,7 @@ impl PasswordCheckState {
         let most = if is_first { MAX_QUEUED_LOGINS } else { MAX_QUEUED_LOGINS / 2 };
         if all >= most || queue.len() >= MAX_QUEUED_PER_ADDRESS {
             return Err(HttpRefusal::temporary(
-                "too many passwords wait for their check; send it again",
+                "too many logins are queued; retry the request shortly",
             ));
         }
         queue.push_back(login);

@@ -158,7 +158,7 @@ pub(super) async fn follow(client: Client, publish: watch::Sender<Option<TokenCa
             }
             Err(error) if !replace(&mut failing, true) => {
                 let error = format!("{error:#}");
-                tracing::warn!(%error, "cannot refresh the tokens, so the known tokens stay valid");
+                tracing::warn!(%error, "cannot refresh the tokens, so the gateway keeps using its cached tokens");
             }
             Err(_) => {}
         }

@@ -53,7 +53,9 @@ pub(crate) async fn read(
     let end = loop {
         match stream.read(&mut piece).await {
             Ok(0) | Err(_) => {
-                return Err(HttpRefusal::invalid("the head of the request ended early"));
+                return Err(HttpRefusal::invalid(
+                    "the request ended before its headers were complete",
+                ));
             }
             Ok(length) => buffer.push(&piece[..length])?,
         }

@@ -131,7 +131,9 @@ impl MemoryBudgetShare {
         }
 
         if !self.of_all.grow(bytes) {
-            return Err(HttpRefusal::busy("too many bytes of requests at once (buffer_bytes)"));
+            return Err(HttpRefusal::busy(
+                "concurrent requests have used up the gateway's request memory (buffer_bytes)",
+            ));
         }
         let fits = |then| is_short || then <= request_usage.limit();
         if *purpose == Purpose::Query && !self.of_queries.grow_if(bytes, fits) {

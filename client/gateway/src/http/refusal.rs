@@ -104,7 +104,8 @@ impl HttpRefusal {
         let text = text.into();
         let lower = text.to_lowercase();
         let harmful = FORBIDDEN.iter().any(|words| lower.contains(words));
-        let text = if harmful { "not possible now; send it again".to_owned() } else { text };
+        let text =
+            if harmful { "temporarily unavailable; retry the request".to_owned() } else { text };
         Self::new(StatusCode::SERVICE_UNAVAILABLE, text)
     }
 

@@ -139,8 +139,9 @@ impl ContinuousQueryJob {
         let state = state.cloned().unwrap_or_default();
         let progress = progress.cloned().unwrap_or_default();
         let left_alone = progress.left_alone();
-        let error =
-            progress.error.unwrap_or_else(|| "a run has failed, and is tried again".to_owned());
+        let error = progress
+            .error
+            .unwrap_or_else(|| "a run of a continuous query failed and will be retried".to_owned());
         let tally = |id| if state.backfill.0 == id { state.backfill.1 } else { Tally::default() };
 
         let backlog = WindowBacklog {
@@ -331,7 +332,9 @@ impl WindowBacklog {
     fn error(&self) -> Option<String> {
         let lasting = self.failed.values().next().map(|(_, error)| match self.failed.len() {
             1 => truncated_error(error),
-            _ => truncated_error(&format_args!("several measurements fail, among them {error}")),
+            _ => truncated_error(&format_args!(
+                "the query fails for several measurements, including {error}"
+            )),
         });
         self.temporary_error.clone().or(lasting)
     }

@@ -375,7 +375,7 @@ impl SubscriptionForwarder {
         if dropped > 0 {
             tracing::warn!(
                 batches = dropped,
-                "dropped batches that the destinations of subscriptions had not taken within stop_timeout_ms"
+                "dropped batches that could not be delivered to subscription destinations within stop_timeout_ms"
             );
         }
 

@@ -58,7 +58,7 @@ impl ListenerDelivery {
         let working = async {
             let mut unwritten = None;
             end.run_until_cancelled(self.deliver(&mut chunks, &mut unwritten)).await;
-            let why = "the cluster has not confirmed them within stop_timeout_ms";
+            let why = "the cluster did not acknowledge the points within stop_timeout_ms";
             if let Some((sender, points)) = unwritten {
                 self.losses.count(ListenerLossKind::Busy, points as u64, sender, why);
             }

@@ -399,7 +399,7 @@ fn reason_with_series(code: Code, point: &Point) -> Option<String> {
     match code {
         Code::SeriesLimit => Some(format!("{code} (max_series_per_database): '{}'", series())),
         Code::Deleted => Some(format!(
-            "{code}: '{}' at {} ns was written before a deletion of it; send it again if it is wanted",
+            "{code}: '{}' at {} ns was written before a deletion that covers it; write the point again to keep it",
             series(),
             point.time()
         )),

@@ -320,7 +320,8 @@ fn check_values(reader: &mut Reader<'_>, kind: FieldType, count: usize) -> Resul
     }
 }
 
-const WRONG_ENCODING: DecodeError = DecodeError::Invalid("an encoding does not suit its type");
+const WRONG_ENCODING: DecodeError =
+    DecodeError::Invalid("a column's encoding is not valid for its type");
 
 /// Reads `count` floats of eight bytes each, and checks that they are finite.
 fn read_floats<'a>(

@@ -35,7 +35,7 @@ impl CollectdTypesDb {
             // Packages leave dangling links behind, and the other files may still have every type
             // that is sent.
             if path.is_symlink() && !path.exists() {
-                tracing::warn!(path = %path.display(), "collectd_typesdb has a link that leads nowhere, so it is skipped");
+                tracing::warn!(path = %path.display(), "collectd_typesdb contains a broken symbolic link, which is skipped");
             } else {
                 self.add_files(&path)?;
             }

@@ -75,17 +75,13 @@ fn check_tag(key: &str, value: &str) -> Result<(), String> {
 impl GraphiteTemplate {
     /// Reads `[FILTER] PATTERN [TAGS]`, and returns the filter too.
     fn read(text: &str) -> Result<(Option<&str>, Self), String> {
-        let (filter, pattern, pairs) =
-            match text.split_whitespace().collect::<Vec<_>>()[..] {
-                [pattern] => (None, pattern, None),
-                [pattern, pairs] if pairs.contains('=') => (None, pattern, Some(pairs)),
-                [filter, pattern] => (Some(filter), pattern, None),
-                [filter, pattern, pairs] => (Some(filter), pattern, Some(pairs)),
-                _ => return Err(
-                    "expected a filter, a pattern and tags, of which only the pattern is needed"
-                        .into(),
-                ),
-            };
+        let (filter, pattern, pairs) = match text.split_whitespace().collect::<Vec<_>>()[..] {
+            [pattern] => (None, pattern, None),
+            [pattern, pairs] if pairs.contains('=') => (None, pattern, Some(pairs)),
+            [filter, pattern] => (Some(filter), pattern, None),
+            [filter, pattern, pairs] => (Some(filter), pattern, Some(pairs)),
+            _ => return Err("expected a template of the form [filter] pattern [tags]".into()),
+        };
 
         let is_wrong = |part: &str| part.is_empty() || (part.contains('*') && part != "*");
         if filter.is_some_and(|filter| filter.split('.').any(is_wrong)) {

@@ -106,12 +106,12 @@ pub(super) fn check_method(
     }
     if statement.needs_post() {
         return Err(HttpRefusal::needs_post(
-            "INTO, DELETE, DROP and ALTER need a POST request from a browser; send it again with POST",
+            "INTO, DELETE, DROP and ALTER need a POST request from a browser; retry with POST",
         ));
     }
     if replaces_default_policy(statement) {
         return Err(HttpRefusal::needs_post(
-            "a policy that replaces the default one needs a POST request; send it again with POST",
+            "a policy that replaces the default one needs a POST request; retry with POST",
         ));
     }
     Ok(())

@@ -43,7 +43,7 @@ use crate::{
     read::query_metrics::metered,
 };
 
-const TIMED_OUT: &str = "the cluster took longer than timeout_ms; send the query again";
+const TIMED_OUT: &str = "the cluster took longer than timeout_ms; retry the query";
 /// The time that is added to the deadline of a statement that hashes a password, such as
 /// `CREATE USER`. On a small, busy machine, hashing takes seconds, and a retry would take just as
 /// long.

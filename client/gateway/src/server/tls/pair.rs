@@ -66,10 +66,10 @@ impl KeyPairPaths {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(cert).collect();
         let chain = chain.map_err(|error| unusable(&self.cert, describe_pem_error(&error)))?;
         let Some(leaf) = chain.first() else {
-            return Err(unusable(&self.cert, "no PEM certificate is in it"));
+            return Err(unusable(&self.cert, "the file contains no PEM certificate"));
         };
         if info(leaf).is_some_and(|info| info.kind == "client") {
-            let why = "senders refuse it, because it is made for a client of the cluster; 'quorate certs node' makes \
+            let why = "HTTPS clients reject this certificate, because it was issued for a client of the cluster; 'quorate certs node' makes \
                        one for a host";
             return Err(unusable(&self.cert, why));
         }
@@ -78,7 +78,7 @@ impl KeyPairPaths {
             pem::Error::NoItemsFound => {
                 unusable(
                     &self.key,
-                    "no PEM private key without a password is in it; --tls-key (tls_key) names the file of the key",
+                    "the file contains no unencrypted PEM private key; --tls-key (tls_key) names the file of the key",
                 )
             }
             error => unusable(&self.key, describe_pem_error(&error)),
@@ -90,7 +90,7 @@ impl KeyPairPaths {
                 let cert = self.cert.display();
                 Err(unusable(
                     &self.key,
-                    format!("it is not the key of the first certificate in {cert}"),
+                    format!("the private key does not match the first certificate in {cert}"),
                 ))
             }
             Err(error @ rustls::Error::InvalidCertificate(_)) => Err(unusable(&self.cert, error)),
@@ -105,7 +105,7 @@ fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
         File::open(file).and_then(|opened| opened.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
     read.map_err(|source| TlsError::Unreadable { file: file.to_owned(), source })?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(unusable(file, "it is larger than 1 MiB"));
+        return Err(unusable(file, "the file is larger than 1 MiB"));
     }
     Ok(bytes)
 }
@@ -114,7 +114,7 @@ fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
 const fn describe_pem_error(error: &pem::Error) -> &'static str {
     match error {
         pem::Error::MissingSectionEnd { .. } => "a PEM section has no end line",
-        pem::Error::IllegalSectionStart { .. } => "a PEM section begins with a broken line",
+        pem::Error::IllegalSectionStart { .. } => "a PEM section has a malformed BEGIN line",
         pem::Error::Base64Decode(_) => "a PEM section is not base64",
         _ => "it is not PEM",
     }

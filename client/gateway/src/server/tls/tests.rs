@@ -115,7 +115,7 @@ fn half_of_a_renewal_changes_nothing_and_is_told_once() {
     assert!(pair.changed().unwrap().is_none());
     assert!(pair.in_doubt());
     let told = pair.changed().unwrap_err().to_string();
-    assert!(told.contains("tls.key") && told.contains("not the key"), "{told}");
+    assert!(told.contains("tls.key") && told.contains("key does not match"), "{told}");
     assert!(pair.changed().unwrap().is_none(), "told once");
     assert!(!pair.in_doubt());
     assert_eq!(pair.current().cert, old.cert);
@@ -137,7 +137,7 @@ fn a_certificate_is_taken_from_a_directory_from_two_files_or_from_one() {
         in_directory.cert
     );
     let alone = ReloadableKeyPair::open(&cert, None).unwrap_err().to_string();
-    assert!(alone.contains("no PEM private key"), "{alone}");
+    assert!(alone.contains("no unencrypted PEM private key"), "{alone}");
     let both = [fs::read(&cert).unwrap(), fs::read(&key).unwrap()].concat();
     fs::write(&cert, both).unwrap();
     assert_eq!(ReloadableKeyPair::open(&cert, None).unwrap().current().cert, in_directory.cert);

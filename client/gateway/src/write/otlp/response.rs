@@ -62,7 +62,8 @@ pub(super) fn of(encoding: OtlpEncoding, outcome: Result<BatchIntake, HttpRefusa
             rejected += intake.left_out;
             reasons = format!("{} data points have no finite value\n{reasons}", intake.left_out);
         } else if rejected == 0 {
-            reasons = "the request has no data points under resourceMetrics".to_owned();
+            reasons =
+                "the OTLP request contains no data points in its field resourceMetrics".to_owned();
         }
         reasons = format!("nothing is stored: {}", reasons.trim_end());
     }

@@ -213,7 +213,7 @@ fn a_data_point_that_cannot_be_stored_is_named_and_costs_no_other() {
         ),
         (
             gauge("bad", NumberPoint { time: u64::MAX, ..number(1.0) }),
-            "metric bad: the time 9223372036854775807 lies outside",
+            "metric bad: timestamp 9223372036854775807 ns is outside",
         ),
         (
             gauge("bad", NumberPoint { as_double: None, as_int: Some(i64::MAX), ..number(0.0) }),

@@ -180,7 +180,7 @@ fn samples_without_a_number_are_kept_as_bits_and_bad_times_are_refused_one_by_on
         ]
     );
     assert_eq!(outcome.refused, 2);
-    assert!(outcome.reasons.contains("{a=\"1\"}: the time 9223372036854775807 lies outside"));
+    assert!(outcome.reasons.contains("{a=\"1\"}: timestamp 9223372036854775807 ns is outside"));
 }
 
 #[test]

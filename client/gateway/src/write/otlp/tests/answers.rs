@@ -66,7 +66,8 @@ fn a_request_from_which_nothing_is_stored_says_so() {
     let empty = "nothing is stored: 3 data points have no finite value";
     assert_eq!(told(0, 0, 3), Some((3, empty.to_owned())));
     assert_eq!(told(0, 2, 3), Some((5, format!("{empty}\nmetric m: why"))));
-    let none = "nothing is stored: the request has no data points under resourceMetrics";
+    let none =
+        "nothing is stored: the OTLP request contains no data points in its field resourceMetrics";
     assert_eq!((told(0, 0, 0), told(1, 0, 3)), (Some((0, none.to_owned())), None));
 }
 
