@@ -73,7 +73,7 @@ impl Engine {
                     .queries()
                     .any(|query| query.name == name)
                 {
-                    define(self.cluster()?, Edit::DropQuery { name, database }).await?;
+                    edit_definitions(self.cluster()?, Edit::DropQuery { name, database }).await?;
                 }
             }
             Admin::CreateSubscription { place, to_all, destinations } => {
@@ -88,7 +88,7 @@ impl Engine {
                     to_all: *to_all,
                     destinations: destinations.clone(),
                 };
-                define(self.cluster()?, edit).await?;
+                edit_definitions(self.cluster()?, edit).await?;
             }
             Admin::DropSubscription(place) => {
                 let SubscriptionName { name, database, policy } =
@@ -104,7 +104,11 @@ impl Engine {
                 {
                     return Err(Error::statement("subscription not found"));
                 }
-                define(self.cluster()?, Edit::DropSubscription { database, policy, name }).await?;
+                edit_definitions(
+                    self.cluster()?,
+                    Edit::DropSubscription { database, policy, name },
+                )
+                .await?;
             }
             Admin::User(name, action) => self.change_user(name, action).await?,
             Admin::KillQuery(id) => self.running.kill(*id)?,
@@ -117,8 +121,8 @@ impl Engine {
 
 /// Applies an edit to the cluster's definitions. The cluster refuses some edits in InfluxDB's
 /// words, which clients match on, so those texts are passed on unchanged.
-async fn define(client: &Client, edit: Edit) -> Result<(), Error> {
-    client.admin().define(edit).await.map_err(|error| match error {
+async fn edit_definitions(client: &Client, edit: Edit) -> Result<(), Error> {
+    client.admin().edit_definitions(edit).await.map_err(|error| match error {
         quorate_client::Error::Refused { code: Code::AlreadyExists | Code::Invalid, detail } => {
             Error::Statement(detail)
         }

@@ -79,7 +79,7 @@ const MARK_BITS: u32 = 20;
 
 /// The reason why a query with `holt_winters` is not recomputed for late points. Each late point
 /// would need a new fit for every run that has read its window.
-const FORECASTS: &str = "it makes forecasts";
+const FORECAST_REASON: &str = "it makes forecasts";
 
 /// The names of a database and a policy.
 pub type Place = (String, String);
@@ -122,10 +122,10 @@ impl Query {
             select.into.clone().ok_or_else(|| Error::statement("a continuous query needs INTO"))?;
         let unrepeatable = if schedule.is_aligned_to_now() {
             Some("its windows have now() as their offset")
-        } else if calls(select, &["top", "bottom", "distinct"]) || samples(select) {
+        } else if calls(select, &["top", "bottom", "distinct"]) || calls_sample(select) {
             Some("it chooses its own rows")
         } else {
-            schedule.has_forecasts().then_some(FORECASTS)
+            schedule.has_forecasts().then_some(FORECAST_REASON)
         };
         Ok(Self {
             schedule,
@@ -268,9 +268,9 @@ impl Query {
             gone.map(|tombstone| tombstone.end)
                 .chain((policy.duration > 0).then(|| now.saturating_sub_unsigned(policy.duration)))
         });
-        edges
-            .max()
-            .map_or(i64::MIN, |edge| self.schedule.affected(moment(edge.saturating_sub(1))).end)
+        edges.max().map_or(i64::MIN, |edge| {
+            self.schedule.affected(single_time_range(edge.saturating_sub(1))).end
+        })
     }
 
     /// Returns a warning if the source's points expire before their last run reads them, or if a
@@ -301,11 +301,14 @@ impl Query {
     /// later. Groups that concern only windows before `from` do not count.
     #[must_use]
     pub fn first_window(&self, map: &ClusterMap, from: i64) -> i64 {
-        let read = self.schedule.source_range(moment(from), true).start;
+        let read = self.schedule.source_range(single_time_range(from), true).start;
         let starts = self.sources().filter_map(|place| {
             Some(find(map, place)?.1.groups.iter().find(|group| group.end > read)?.start)
         });
-        starts.min().map_or(i64::MAX, |start| self.schedule.affected(moment(start)).start).max(from)
+        starts
+            .min()
+            .map_or(i64::MAX, |start| self.schedule.affected(single_time_range(start)).start)
+            .max(from)
     }
 
     /// Whether a value with this version is a result of a query with this text.
@@ -373,7 +376,7 @@ pub fn find<'m>(map: &'m ClusterMap, place: &Place) -> Option<(&'m Database, &'m
 }
 
 /// Returns the range that contains only `time`.
-const fn moment(time: i64) -> Range<i64> {
+const fn single_time_range(time: i64) -> Range<i64> {
     time..time.saturating_add(1)
 }
 
@@ -396,10 +399,13 @@ fn calls(select: &Select, names: &[&str]) -> bool {
 }
 
 /// Whether a statement or one of its subqueries calls `sample()`.
-fn samples(select: &Select) -> bool {
+fn calls_sample(select: &Select) -> bool {
     let is_sample = |expr: &Expr| matches!(expr, Expr::Call { name, .. } if name == "sample");
     select.fields.iter().any(|field| field.expr.find(&is_sample).is_some())
-        || select.from.iter().any(|input| matches!(input, Input::Subquery(inner) if samples(inner)))
+        || select
+            .from
+            .iter()
+            .any(|input| matches!(input, Input::Subquery(inner) if calls_sample(inner)))
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ struct CheckedDeletion {
     /// The names of the measurements, ascending. `None` stands for all.
     names: Option<Vec<Bytes>>,
     /// Whether the statement drops the measurements.
-    drops: bool,
+    drops_measurements: bool,
 }
 
 impl CheckedDeletion {
@@ -67,7 +67,7 @@ pub(crate) async fn run(
         }
     }
     for query in deletion.queries() {
-        match query.measurement.as_ref().filter(|_| deletion.drops) {
+        match query.measurement.as_ref().filter(|_| deletion.drops_measurements) {
             Some(name) => client.admin().drop_measurement(&query.database, name).await?,
             None => client.admin().delete(&query).await?,
         };
@@ -85,7 +85,11 @@ pub(crate) async fn loss(
 ) -> Result<Option<Loss>, Error> {
     Ok(check(client, statement, context, policy).await?.map(|deletion| {
         let queries = deletion.queries().collect();
-        if deletion.drops { Loss::Measurements(queries) } else { Loss::Values(queries) }
+        if deletion.drops_measurements {
+            Loss::Measurements(queries)
+        } else {
+            Loss::Values(queries)
+        }
     }))
 }
 
@@ -117,11 +121,11 @@ async fn check(
         return Ok(None);
     }
 
-    let drops = statement.condition.is_none() && policy.is_none();
-    let has_names = drops || !measurements::is_all(&statement.from);
+    let drops_measurements = statement.condition.is_none() && policy.is_none();
+    let has_names = drops_measurements || !measurements::is_all(&statement.from);
     let names = has_names
         .then(|| measurements.iter().map(|measurement| measurement.name.clone()).collect());
-    let deletion = CheckedDeletion { query, names, drops };
+    let deletion = CheckedDeletion { query, names, drops_measurements };
 
     let condition = statement.condition.as_ref();
     if let Some(time) = condition.and_then(|condition| plan::doubtful_time(condition, context.now))

@@ -123,7 +123,7 @@ pub struct Engine {
     /// Whether `ALTER RETENTION POLICY` may shorten a retention to under an hour.
     short_retentions: ShortRetentions,
     /// The permit to parse a long text.
-    parsing: Arc<Semaphore>,
+    parse_permit: Arc<Semaphore>,
     /// The statements that are running or waiting.
     pub(crate) running: QueryRegistry,
     pub(crate) started: SystemTime,
@@ -147,7 +147,7 @@ impl Engine {
     #[must_use]
     pub fn over(source: Arc<dyn Source>, limits: Limits) -> Self {
         let governor = Governor::new(limits);
-        let parsing = Arc::new(Semaphore::new(1));
+        let parse_permit = Arc::new(Semaphore::new(1));
         let running = QueryRegistry::default();
         let started = SystemTime::now();
         Self {
@@ -157,7 +157,7 @@ impl Engine {
             governor,
             deletes_in_policy: false,
             short_retentions: ShortRetentions::Allowed,
-            parsing,
+            parse_permit,
             running,
             started,
             is_open: false,
@@ -267,7 +267,7 @@ impl Engine {
         let budget = self.governor.budget();
         let permit = match bytes {
             ..LONG_BYTES => None,
-            _ => Arc::clone(&self.parsing).acquire_owned().await.ok(),
+            _ => Arc::clone(&self.parse_permit).acquire_owned().await.ok(),
         };
         let copies = budget.reserve(bytes).await?;
         // A blocking thread keeps running after its caller is cancelled, so it owns the permit and

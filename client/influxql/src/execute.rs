@@ -159,7 +159,7 @@ impl AnswerProducer {
         context: &Context,
     ) -> Result<Self, Error> {
         let map = execution.source.map();
-        let attempt = Self::attempt(execution, &map, select, context).await;
+        let attempt = Self::plan_and_start(execution, &map, select, context).await;
         if let Err(Error::Statement(_) | Error::Limit { .. }) = attempt {
             return attempt;
         }
@@ -175,18 +175,18 @@ impl AnswerProducer {
         drop(attempt);
         // The first attempt may have blamed a measurement that only the old map lacks.
         _ = execution.messages.take();
-        Self::attempt(execution, &current, select, context).await
+        Self::plan_and_start(execution, &current, select, context).await
     }
 
     /// Plans the statement with `map`, and computes its first chunk.
-    async fn attempt(
+    async fn plan_and_start(
         execution: &Arc<QueryExecution>,
         map: &ClusterMap,
         select: &Select,
         context: &Context,
     ) -> Result<Self, Error> {
         let kinds = FieldTypesByName::new();
-        let setting = setting(execution, map, context, &kinds);
+        let setting = plan_context(execution, map, context, &kinds);
         let plan =
             Arc::new(plan(execution, select, setting, &mut PlannerLookups::default()).await?);
         let measurements = plan.measurements().clone();
@@ -286,7 +286,7 @@ impl AnswerProducer {
 }
 
 /// Gathers the map and the request's settings for the planner.
-fn setting<'a>(
+fn plan_context<'a>(
     execution: &'a QueryExecution,
     map: &'a ClusterMap,
     context: &'a Context,

@@ -105,7 +105,7 @@ pub struct Encoder {
     /// The first row of `chunk` that has not been written.
     row: usize,
     /// A chunk may hold several series. This counts those after the first that have begun.
-    begun: usize,
+    series_begun: usize,
     out: Vec<u8>,
 }
 
@@ -146,7 +146,7 @@ impl Encoder {
             indenter,
             chunk: Chunk::default(),
             row: 0,
-            begun: 0,
+            series_begun: 0,
             out: Vec::new(),
         }
     }
@@ -252,7 +252,7 @@ impl Encoder {
                 }
                 self.chunk = chunk;
                 self.row = 0;
-                self.begun = 0;
+                self.series_begun = 0;
             }
             AnswerItem::End { warning, error } => {
                 self.writer.end_statement(&mut self.out, warning.as_deref(), error.as_deref());
@@ -277,11 +277,11 @@ impl Encoder {
     fn write_rows(&mut self, bytes: usize) {
         let rows = self.chunk.len();
         while self.row < rows && self.out.len() < bytes {
-            if self.chunk.later.start(self.begun) == Some(self.row) {
+            if self.chunk.later.start(self.series_begun) == Some(self.row) {
                 let series = Arc::make_mut(&mut self.chunk.series);
-                self.chunk.later.describe(self.begun, series);
+                self.chunk.later.describe(self.series_begun, series);
                 self.writer.begin_series(&mut self.out, series);
-                self.begun += 1;
+                self.series_begun += 1;
             }
             self.writer.row(&mut self.out, &self.chunk, self.row);
             self.row += 1;

@@ -42,9 +42,9 @@ pub(crate) struct IntoBatchWriter {
     /// The size of `batch`.
     bytes: usize,
     /// The size at which the batch is returned for writing.
-    full: usize,
+    full_batch_bytes: usize,
     /// The size of the batch when it was last measured. Its growth since then is estimated.
-    measured: usize,
+    measured_bytes: usize,
     /// The number of rows that were added to all batches so far.
     written: usize,
 }
@@ -58,8 +58,8 @@ impl IntoBatchWriter {
             measurement,
             batch: Batch::new(),
             bytes: 0,
-            full: batch_bytes,
-            measured: 0,
+            full_batch_bytes: batch_bytes,
+            measured_bytes: 0,
             written: 0,
         }
     }
@@ -92,14 +92,15 @@ impl IntoBatchWriter {
                 + name.len()
                 + 16 * chunk.len()
                 + tags.chain(columns).sum::<usize>());
-        let is_near = self.bytes < self.full.min(self.measured + self.measured / 8);
+        let is_near =
+            self.bytes < self.full_batch_bytes.min(self.measured_bytes + self.measured_bytes / 8);
         if is_near && self.batch.measurements().len() > FEW_MEASUREMENTS {
             return Ok(None);
         }
         let bytes = self.batch.approximate_bytes();
-        let is_full = bytes >= self.full;
+        let is_full = bytes >= self.full_batch_bytes;
         self.bytes = if is_full { 0 } else { bytes };
-        self.measured = self.bytes;
+        self.measured_bytes = self.bytes;
         Ok(is_full.then(|| std::mem::replace(&mut self.batch, Batch::new())))
     }
 

@@ -47,10 +47,10 @@ pub(crate) async fn run(
         Action::AlterPolicy(change) => {
             alter_policy(client, database, change, short_retentions, in_minutes).await
         }
-        Action::DropDatabase => dropped(admin.drop_database(database).await),
+        Action::DropDatabase => ignore_not_found(admin.drop_database(database).await),
         // Here `autogen` never stands for the default policy, so that nothing is dropped under
         // another name.
-        Action::DropPolicy(policy) => dropped(admin.drop_policy(database, policy).await),
+        Action::DropPolicy(policy) => ignore_not_found(admin.drop_policy(database, policy).await),
     };
     if done.is_ok() {
         note_stated_copies(client, statement).await?;
@@ -131,7 +131,7 @@ async fn create_database(
     options: &PolicyOptions,
 ) -> Result<(), Error> {
     if let Some(policy) = policy.filter(|policy| *policy != FIRST_POLICY) {
-        create_with_policy(client, name, policy, &copies(options)).await?;
+        create_with_policy(client, name, policy, &replication_factor(options)).await?;
     }
 
     let options = as_imported(client, name, None, options).await?;
@@ -157,7 +157,7 @@ async fn as_imported(
     policy: Option<&str>,
     options: &PolicyOptions,
 ) -> Result<PolicyOptions, Error> {
-    let mut options = copies(options);
+    let mut options = replication_factor(options);
     let has_two_copies = options.replication == Some(2);
     let has_short_groups =
         options.shard_duration.is_some_and(|duration| duration < INFLUXDB_MIN_DURATION);
@@ -264,7 +264,7 @@ async fn alter_policy(
     let policy = source::policy(source::database(&map, Some(database))?, Some(&change.name))?;
     shortening::check(client, database, policy, change, short_retentions, in_minutes).await?;
 
-    let options = copies(&change.options);
+    let options = replication_factor(&change.options);
     if options != PolicyOptions::default() {
         client.admin().alter_policy(database, &policy.name, &options).await?;
     }
@@ -275,7 +275,7 @@ async fn alter_policy(
 }
 
 /// Treats dropping a database or policy that does not exist as a success.
-fn dropped(outcome: Result<(), quorate_client::Error>) -> Result<(), Error> {
+fn ignore_not_found(outcome: Result<(), quorate_client::Error>) -> Result<(), Error> {
     match outcome {
         Err(error) if matches!(error.code(), Code::DatabaseNotFound | Code::PolicyNotFound) => {
             Ok(())
@@ -287,7 +287,7 @@ fn dropped(outcome: Result<(), quorate_client::Error>) -> Result<(), Error> {
 /// Clients write `REPLICATION 1` because the syntax requires a number, which a single InfluxDB node
 /// ignores. Points must not lose their copies for that reason, so 1 counts as not given.
 /// `quorate rp` makes policies with one copy.
-fn copies(options: &PolicyOptions) -> PolicyOptions {
+fn replication_factor(options: &PolicyOptions) -> PolicyOptions {
     PolicyOptions {
         replication: options.replication.filter(|copies| *copies > 1),
         ..options.clone()

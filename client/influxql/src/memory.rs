@@ -38,7 +38,7 @@ use crate::{
 const PIECE_ROWS: usize = 3;
 
 /// The length of a shard group, in nanoseconds.
-const DAY: u64 = 86_400_000_000_000;
+const DAY_NANOS: u64 = 86_400_000_000_000;
 
 /// One database in memory. Clones share their points.
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ impl Memory {
                 id: PolicyId(id),
                 name: (*name).to_owned(),
                 duration: 0,
-                group_duration: DAY,
+                group_duration: DAY_NANOS,
                 replication: 1,
                 groups: Vec::new(),
                 deleted: Vec::new(),
@@ -242,7 +242,7 @@ impl InMemoryPoints {
         }
         columns.sort_by_key(|column| column.field);
         self.points += 1;
-        self.cover(policy, point.time());
+        self.ensure_shard_group(policy, point.time());
         let point_row =
             Rows { times: vec![point.time()], versions: vec![Version(self.points)], columns };
         self.series.entry((policy, point.key().clone())).or_default().push(point_row);
@@ -251,7 +251,7 @@ impl InMemoryPoints {
 
     /// Adds a shard group for a time, unless there is one. Planning looks at the groups to see
     /// where data may be.
-    fn cover(&mut self, policy: PolicyId, time: i64) {
+    fn ensure_shard_group(&mut self, policy: PolicyId, time: i64) {
         if let Some(policy) =
             self.map.policy_mut(policy).filter(|policy| policy.group_at(time).is_none())
         {

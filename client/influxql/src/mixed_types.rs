@@ -33,7 +33,7 @@ pub struct Targets {
     /// One target field for each type. The first has the field's own name.
     pub all: Vec<(FieldType, String)>,
     /// Whether integers go into the first target, which then has the type float.
-    converts: bool,
+    converts_integers: bool,
 }
 
 impl Targets {
@@ -53,20 +53,20 @@ impl Targets {
         for kind in kinds.iter().filter(|kind| **kind != main) {
             all.push((*kind, unused(format!("{name}_{}", kind.name()))));
         }
-        Self { all, converts: wants_float && main == FieldType::Float }
+        Self { all, converts_integers: wants_float && main == FieldType::Float }
     }
 
     /// Returns the targets that are sure to be needed. If integers are converted to floats, their
     /// own targets are left out, because those only get integers that no float can hold exactly.
     pub fn certain(&self) -> impl Iterator<Item = &(FieldType, String)> {
-        self.all.iter().filter(|(kind, _)| !(self.converts && is_whole(kind)))
+        self.all.iter().filter(|(kind, _)| !(self.converts_integers && is_whole(kind)))
     }
 
     /// Describes where the values go.
     #[must_use]
     pub fn solution(&self) -> String {
         let targets = self.all.iter().map(|(kind, name)| match kind.name() {
-            word if self.converts && is_whole(kind) => {
+            word if self.converts_integers && is_whole(kind) => {
                 format!("{word} values become floats, or go into {name:?} if they are too large")
             }
             word => format!("{word} values go into {name:?}"),
@@ -80,7 +80,7 @@ impl Targets {
     #[inline]
     pub fn place(&self, value: Value) -> Option<(usize, Value)> {
         let value = match value.as_ref().convert_to(FieldType::Float) {
-            Some(float) if self.converts => float.to_value(),
+            Some(float) if self.converts_integers => float.to_value(),
             _ => value,
         };
         Some((self.all.iter().position(|target| target.0 == value.field_type())?, value))

@@ -170,7 +170,7 @@ pub(crate) fn without_times(select: &Select) -> Result<Vec<Expr>, Error> {
 /// Finds a time that a `WHERE` gives as a number without a unit, or as a negative duration. The
 /// author may not have meant nanoseconds since 1970.
 pub(crate) fn doubtful_time(condition: &Expr, now: i64) -> Option<&Expr> {
-    StatementClock { now, zone: None }.doubtful(condition)
+    StatementClock { now, zone: None }.find_time_near_epoch(condition)
 }
 
 /// Returns an [`Error::Statement`](crate::Error::Statement) from the current function, with

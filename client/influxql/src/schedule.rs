@@ -138,7 +138,7 @@ impl Schedule {
             )));
         }
 
-        let transform_lookback = reach::behind(&select)?;
+        let transform_lookback = reach::look_back_nanos(&select)?;
         let forecast_horizon = reach::ahead(&select)?;
         let is_aligned_to_now = reach::follows_now(&select);
         let fill_lookback = reach::fill_reach(&select);
@@ -433,10 +433,11 @@ impl Schedule {
     /// The run produces at most `max_results` results per series, and replaces only runs that are
     /// due by `until`. Returns `windows.start` if runs cannot be joined.
     pub(crate) fn joined_run_end(&self, windows: Range<i64>, max_results: i64, until: i64) -> i64 {
-        let Some(RunJoinRules { warm_up, finest, .. }) = self.join_rules else {
+        let Some(RunJoinRules { warm_up, shortest_window_nanos, .. }) = self.join_rules else {
             return windows.start;
         };
-        let max_length = finest.saturating_mul(max_results.min(MAX_JOINED_RUN_WINDOWS));
+        let max_length =
+            shortest_window_nanos.saturating_mul(max_results.min(MAX_JOINED_RUN_WINDOWS));
         let end = self.window(windows.start.saturating_add(max_length).min(windows.end)).start;
         if warm_up == 0 {
             return end;

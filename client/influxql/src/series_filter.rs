@@ -108,7 +108,7 @@ impl SeriesFilter {
             sublists.push(TagValueSublist {
                 key: key.clone(),
                 values: Arc::clone(values),
-                own: start..end,
+                value_range: start..end,
             });
             start = end;
         }
@@ -133,13 +133,13 @@ impl fmt::Debug for SeriesFilter {
 pub(crate) struct TagValueSublist {
     key: Bytes,
     values: Arc<[Bytes]>,
-    own: Range<usize>,
+    value_range: Range<usize>,
 }
 
 impl TagValueSublist {
     /// The query for the series that have one of these values.
     pub(crate) fn narrow(&self, query: &Query) -> Query {
-        let values = self.values[self.own.clone()].to_vec();
+        let values = self.values[self.value_range.clone()].to_vec();
         narrowed(query, Condition::TagIn { key: self.key.clone(), values })
     }
 }
@@ -190,7 +190,7 @@ impl FilteredSource {
     ) -> Result<Items<T>, Error> {
         let share = self.share(&query).await?;
         if share == FilterSelectivity::Most {
-            return Ok(self.only(
+            return Ok(self.drop_rejected(
                 read(&*self.source, query),
                 key,
                 Arc::clone(&self.filter.accepts),
@@ -211,7 +211,7 @@ impl FilteredSource {
         let answers = batches.map_ok(move |batch: KeyBatch| {
             let items = read(&*self.source, narrowed(&query, batch.condition()));
             let has = move |key: &[u8]| batch.has(key);
-            self.only(items, key, Arc::new(has))
+            self.drop_rejected(items, key, Arc::new(has))
         });
         Ok(answers.try_flatten().boxed())
     }
@@ -273,7 +273,11 @@ impl FilteredSource {
         match (share, self.filter.sublists()) {
             (FilterSelectivity::None, _) => stream::empty().boxed(),
             (FilterSelectivity::Few, Some(sublists)) => merge::keys(self, query, sublists),
-            _ => self.only(self.all_keys(query), |key| key, Arc::clone(&self.filter.accepts)),
+            _ => self.drop_rejected(
+                self.all_keys(query),
+                |key| key,
+                Arc::clone(&self.filter.accepts),
+            ),
         }
     }
 
@@ -283,7 +287,7 @@ impl FilteredSource {
 
     /// Drops the items of rejected series. There may be many in a row, so this yields to other
     /// tasks between them.
-    fn only<T: Send + 'static>(
+    fn drop_rejected<T: Send + 'static>(
         &self,
         items: Items<T>,
         key: fn(&T) -> &Bytes,

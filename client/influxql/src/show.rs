@@ -64,12 +64,12 @@ pub(crate) fn run(
 ) -> Chunks {
     let show = show.into();
     let source = budget.reading(source);
-    let chunks = confirmed(source, show, context, budget.clone()).try_flatten_stream();
-    limited(chunks.boxed(), budget)
+    let chunks = run_with_confirmed_map(source, show, context, budget.clone()).try_flatten_stream();
+    enforce_limits(chunks.boxed(), budget)
 }
 
 /// Counts the series and rows of an answer against the limits of its query.
-fn limited(chunks: Chunks, budget: Budget) -> Chunks {
+fn enforce_limits(chunks: Chunks, budget: Budget) -> Chunks {
     let counted = move |chunk: Chunk| {
         ready(budget.count(usize::from(!chunk.continues), chunk.len()).map(|()| chunk))
     };
@@ -78,7 +78,7 @@ fn limited(chunks: Chunks, budget: Budget) -> Chunks {
 
 /// Starts the statement with the cached map while that is being confirmed, and starts again if the
 /// map was out of date.
-async fn confirmed(
+async fn run_with_confirmed_map(
     source: Arc<dyn Source>,
     show: Arc<Show>,
     context: Context,
@@ -120,7 +120,7 @@ async fn start(
             let keys = show.subject == Subject::TagKeys;
             let most =
                 show.rows.limit.map_or(usize::MAX, |limit| limit.saturating_add(show.rows.offset));
-            let lists = tags(&scope, listed(&show.subject), most, &mut held).await?;
+            let lists = tags(&scope, name_kind_to_list(&show.subject), most, &mut held).await?;
             let columns: &[&str] = if keys { &["tagKey"] } else { &["key", "value"] };
             by_measurement(show.series.of(lists), columns, show.rows)
         }
@@ -137,7 +137,7 @@ async fn start(
 }
 
 /// Returns the kind of names that the index must list for a subject.
-fn listed(subject: &Subject) -> Listed {
+fn name_kind_to_list(subject: &Subject) -> Listed {
     let name = |key: &Matcher| match key {
         Matcher::Name(name) => Some(Bytes::from(name.clone())),
         Matcher::Regex(_) => None,

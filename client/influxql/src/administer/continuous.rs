@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use quorate_protocol::{boxed, change::Change, definition::Edit, id::Version, map::ClusterMap};
 
-use super::{define, stale_flags};
+use super::{edit_definitions, stale_flags};
 use crate::{
     Bound, Command, Owner, Schedule,
     admin::{Admin, ContinuousQuery},
@@ -197,7 +197,7 @@ impl Engine {
             }
         }
 
-        match define(self.cluster()?, edit).await {
+        match edit_definitions(self.cluster()?, edit).await {
             Err(Error::Statement(_)) if self.runs_already(&query).await? => Ok(()),
             created => created,
         }

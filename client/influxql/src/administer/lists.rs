@@ -31,12 +31,14 @@ impl Engine {
         match wanted {
             List::Queries => return Ok(vec![self.list_running()]),
             List::Stats(module) => {
-                return Ok(only(
+                return Ok(filter_by_module(
                     module,
                     self.statistics().await?.iter().map(super::Statistic::chunk),
                 ));
             }
-            List::Diagnostics(module) => return Ok(only(module, self.diagnostics().into_iter())),
+            List::Diagnostics(module) => {
+                return Ok(filter_by_module(module, self.diagnostics().into_iter()));
+            }
             _ => {}
         }
 
@@ -119,7 +121,7 @@ impl Engine {
 }
 
 /// Applies the `FOR 'module'` clause of `SHOW STATS` and `SHOW DIAGNOSTICS`.
-fn only(module: &Option<String>, all: impl Iterator<Item = Chunk>) -> Vec<Chunk> {
+fn filter_by_module(module: &Option<String>, all: impl Iterator<Item = Chunk>) -> Vec<Chunk> {
     all.filter(|chunk| module.is_none() || chunk.series.name == *module).collect()
 }
 
@@ -159,7 +161,10 @@ fn shards(database: &Database, all: &[ShardPlace<'_>]) -> Chunk {
         ("shard_group", numbers(all.iter().map(|place| place.group.id.0))),
         ("start_time", texts(all.iter().map(|place| date(place.group.start)))),
         ("end_time", texts(all.iter().map(|place| date(place.group.end)))),
-        ("expiry_time", texts(all.iter().map(|place| expiry(place.policy, place.group)))),
+        (
+            "expiry_time",
+            texts(all.iter().map(|place| group_expiry_time(place.policy, place.group))),
+        ),
         ("owners", texts(all.iter().map(owners))),
     ];
     list(Some(database.name.as_bytes()), columns)
@@ -178,14 +183,17 @@ fn groups<'m>(databases: impl Iterator<Item = &'m Arc<Database>>) -> Chunk {
         ("retention_policy", texts(all.iter().map(|(_, policy, _)| policy.name.clone()))),
         ("start_time", texts(all.iter().map(|(.., group)| date(group.start)))),
         ("end_time", texts(all.iter().map(|(.., group)| date(group.end)))),
-        ("expiry_time", texts(all.iter().map(|(_, policy, group)| expiry(policy, group)))),
+        (
+            "expiry_time",
+            texts(all.iter().map(|(_, policy, group)| group_expiry_time(policy, group))),
+        ),
     ];
     list(Some(b"shard groups"), columns)
 }
 
 /// Returns the expiry time of a shard group. As in InfluxDB, a policy that keeps points for ever
 /// shows the end of the group.
-fn expiry(policy: &Policy, group: &Group) -> String {
+fn group_expiry_time(policy: &Policy, group: &Group) -> String {
     date(group.end.saturating_add_unsigned(policy.duration))
 }
 

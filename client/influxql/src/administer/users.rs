@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_client::admin::Definitions;
 use quorate_protocol::{definition::Edit, grant::Access};
 
-use super::define;
+use super::edit_definitions;
 use crate::{admin::UserAction, engine::Engine, error::Error, manage::fresh_map, source};
 
 /// How long a node may take to list the tokens.
@@ -77,7 +77,7 @@ impl Engine {
             (UserAction::Drop, _) => Edit::DropUser { name },
         };
 
-        define(client, edit).await
+        edit_definitions(client, edit).await
     }
 
     /// Refuses a first password if it would turn on authentication while no admin can log in.

@@ -181,7 +181,7 @@ impl QueryLineage {
             _ => false,
         };
         name.is_none_or(|name| self.may_read(origin, name, result))
-            && decide(condition, &tags) != Some(false)
+            && evaluate_deletion(condition, &tags) != Some(false)
             && !operands.iter().any(is_unread)
     }
 
@@ -285,10 +285,11 @@ fn may_hold(condition: &Expr, tags: TagLookupFn<'_>) -> bool {
 
 /// Evaluates the condition of a deletion. Returns `None` if the outcome depends on an unknown tag
 /// or on a field.
-fn decide(condition: &Condition, tags: TagLookupFn<'_>) -> Option<bool> {
+fn evaluate_deletion(condition: &Condition, tags: TagLookupFn<'_>) -> Option<bool> {
     // A single operand with the `decisive` verdict decides the whole list.
     let list = |operands: &[Condition], decisive: bool| {
-        let verdicts: Vec<_> = operands.iter().map(|operand| decide(operand, tags)).collect();
+        let verdicts: Vec<_> =
+            operands.iter().map(|operand| evaluate_deletion(operand, tags)).collect();
         if verdicts.contains(&Some(decisive)) {
             return Some(decisive);
         }
@@ -297,7 +298,7 @@ fn decide(condition: &Condition, tags: TagLookupFn<'_>) -> Option<bool> {
     match condition {
         Condition::All(operands) => list(operands, false),
         Condition::Any(operands) => list(operands, true),
-        Condition::Not(inner) => decide(inner, tags).map(|verdict| !verdict),
+        Condition::Not(inner) => evaluate_deletion(inner, tags).map(|verdict| !verdict),
         Condition::TagIn(key, values) => {
             tags(key).map(|value| values.binary_search_by(|known| known[..].cmp(value)).is_ok())
         }

@@ -24,7 +24,7 @@ use quorate_protocol::{
 
 use super::{
     LineageOrigin, MARK_BITS, Place, Purpose, Query, find, history::EXPIRY_GRACE_NS, is_ahead,
-    moment, signed,
+    signed, single_time_range,
 };
 use crate::schedule::LookBackCut;
 
@@ -66,7 +66,7 @@ pub(super) struct WindowLosses<'a> {
 #[derive(Clone, Copy)]
 struct SourceExpiry {
     /// Points before this time are older than the source's retention.
-    edge: i64,
+    expired_before: i64,
     /// The source has lost no shard group since any result with this or a higher version was
     /// written.
     lossless_from: Version,
@@ -95,7 +95,7 @@ impl SourceExpiry {
             .saturating_add_unsigned(MAX_CLOCK_SKEW_NS)
             .max(defined.saturating_sub(1 << MARK_BITS));
         let lossless_from = Version(quiet.max(0).unsigned_abs());
-        Some(Self { edge: now.saturating_sub_unsigned(kept), lossless_from })
+        Some(Self { expired_before: now.saturating_sub_unsigned(kept), lossless_from })
     }
 }
 
@@ -318,7 +318,7 @@ impl SeriesLosses<'_> {
             // The source has lost no shard group since the stored result was written. So ignore the
             // look-back before the retention, but still check the window's own points.
             Some(expiry) if stored >= expiry.lossless_from => {
-                all.start.max(expiry.edge).min(own.start)..all.end
+                all.start.max(expiry.expired_before).min(own.start)..all.end
             }
             _ => all,
         };
@@ -349,7 +349,7 @@ impl SeriesLosses<'_> {
 
     /// Whether the results of this time may have gone with their shard group or policy.
     fn is_erased(&self, time: i64) -> bool {
-        self.all.history.erased.overlaps(&moment(time))
+        self.all.history.erased.overlaps(&single_time_range(time))
     }
 
     /// The deletions that may have taken a field's result at this time of a window.
@@ -361,7 +361,7 @@ impl SeriesLosses<'_> {
     ) -> impl Iterator<Item = &Deletion> {
         let has_taken = move |deletion: &&Deletion| {
             window.end <= self.all.present.made_at(deletion)
-                && overlaps(deletion, &moment(time))
+                && overlaps(deletion, &single_time_range(time))
                 && deletion
                     .predicate()
                     .field

@@ -42,7 +42,7 @@ use quorate_protocol::{
 use self::running::ContinuousRunSource;
 pub(super) use self::{cache::ReadThroughCache, probe::TimestampProbe};
 use super::{
-    FORECASTS, Finding, MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
+    FORECAST_REASON, Finding, MARK_BITS, Purpose, Query, Relations, find, history, is_ahead,
     losses::{DeletionsByDatabase, MAX_FLOORS, PresentTimes, RunScope, WindowLosses},
     mode::ComputeMode,
     signed,
@@ -249,7 +249,7 @@ impl Executor {
     /// whatever has been written meanwhile.
     fn has_stable_rows(&self) -> bool {
         let relations = self.relations.locked();
-        relations.unrepeatable.is_none_or(|why| why == FORECASTS && !relations.reads_itself)
+        relations.unrepeatable.is_none_or(|why| why == FORECAST_REASON && !relations.reads_itself)
     }
 
     /// Whether the query reads the results of a continuous query.
@@ -421,7 +421,8 @@ impl Executor {
             || !floors.is_empty()
             || !substeps.is_empty()
         {
-            pass.decided = Some(Mutex::new((HashSet::new(), engine.governor().budget().hold())));
+            pass.checked_results =
+                Some(Mutex::new((HashSet::new(), engine.governor().budget().hold())));
         }
 
         let pass = Arc::new(pass);
@@ -532,7 +533,7 @@ struct ComputePass {
     writes: bool,
     /// Hashes of the results that were already checked against the write rule. It is set only if a
     /// result may be computed twice.
-    decided: Option<Mutex<(HashSet<u64>, Held)>>,
+    checked_results: Option<Mutex<(HashSet<u64>, Held)>>,
     outcome: Mutex<Outcome>,
 }
 
@@ -545,7 +546,7 @@ impl ComputePass {
             kept,
             only: None,
             writes: true,
-            decided: None,
+            checked_results: None,
             outcome: Mutex::default(),
         }
     }
@@ -572,7 +573,7 @@ impl ComputePass {
     /// Returns the times within `windows` at which a run may write. If a subquery's windows
     /// straddle the outer ones, the run also gets a row before its own times, computed from only
     /// some of that window's points. That row is excluded.
-    fn writable(&self, run: &Run, windows: &Range<i64>) -> Range<i64> {
+    fn writable_times(&self, run: &Run, windows: &Range<i64>) -> Range<i64> {
         let own = self.executor.query.schedule.written_by(run);
         own.start.max(windows.start)..own.end.min(windows.end)
     }
@@ -580,13 +581,13 @@ impl ComputePass {
     /// Returns the results of a run's batch that still have to be checked against the write rule,
     /// by series. Results that are not selected, or that the run may not write within `windows`,
     /// are left out.
-    fn undecided(
+    fn unchecked_results(
         &self,
         batch: &Batch,
         run: &Run,
         windows: &Range<i64>,
     ) -> Result<BTreeMap<Bytes, ResultCells>, Error> {
-        let writable = self.writable(run, windows);
+        let writable = self.writable_times(run, windows);
         let filter = self.executor.computer.mode.filter();
         let is_wanted = |point: &Point| {
             writable.contains(&point.time())
@@ -606,8 +607,8 @@ impl ComputePass {
         }
         all.retain(|_, cells| !cells.is_empty());
 
-        if let Some(decided) = &self.decided {
-            let (known, held) = &mut *decided.locked();
+        if let Some(checked_results) = &self.checked_results {
+            let (known, held) = &mut *checked_results.locked();
             let count = known.len() + all.values().map(ResultCells::len).sum::<usize>();
             held.set(3 * size_of::<u64>() * count)?;
             all.retain(|key, cells| {

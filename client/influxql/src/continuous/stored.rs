@@ -160,7 +160,7 @@ impl TargetComparison<'_> {
             let windows =
                 if is_read { BTreeMap::new() } else { self.read_target(name, some).await? };
 
-            let conversions = self.conversions(some).await?;
+            let conversions = self.type_change_drops(some).await?;
             for series in &*some {
                 let mut losses = self.losses_of(series);
                 losses.ignore_deletions(&conversions);
@@ -180,7 +180,7 @@ impl TargetComparison<'_> {
 
     /// Returns the field drops that only changed the field's type. They would otherwise keep a
     /// missing result from being added.
-    async fn conversions(&self, all: &[ComputedSeries]) -> Result<Vec<DeletionId>, Error> {
+    async fn type_change_drops(&self, all: &[ComputedSeries]) -> Result<Vec<DeletionId>, Error> {
         let mut drops = BTreeMap::new();
         for series in all {
             let (.., cells) = series;
@@ -305,7 +305,7 @@ impl TargetComparison<'_> {
 
     /// Whether the query adopts the value with this version as its own result. An overwrite adopts
     /// any value, and an import adopts the results of InfluxDB and of earlier queries.
-    fn adopts(&self, version: Version) -> bool {
+    fn adopts_version(&self, version: Version) -> bool {
         let is_earlier_result = match self.mode {
             ComputeMode::Import(is_imported) => {
                 is_imported(version) || self.query.has_marked(version)
@@ -318,7 +318,7 @@ impl TargetComparison<'_> {
     fn stored(&self, time: i64, version: Version, equals_computed: bool) -> StoredValue {
         StoredValue {
             equals_computed,
-            is_from_this_query: self.is_own(version) || self.adopts(version),
+            is_from_this_query: self.is_own(version) || self.adopts_version(version),
             is_rolled_back: self.history.is_rolled_back(version),
             may_be_from_later_run: time >= self.pending && self.may_have_written(version),
         }
@@ -376,7 +376,7 @@ impl TargetComparison<'_> {
                 let stored = cell.stored.map(|(version, _)| version).unwrap_or_default();
                 // Rewrite an adopted result even if it is equal, so that the query may update it
                 // for late points.
-                if verdict == WriteRuleVerdict::Keep && self.adopts(stored) {
+                if verdict == WriteRuleVerdict::Keep && self.adopts_version(stored) {
                     verdict = WriteRuleVerdict::Replace;
                 }
 
@@ -400,7 +400,7 @@ impl TargetComparison<'_> {
                 let writes = verdict.writes();
                 verdict.add_to_tally(if writes { &mut written } else { &mut selected.left_out });
                 if writes {
-                    if !self.mode.is_import() || self.adopts(stored) {
+                    if !self.mode.is_import() || self.adopts_version(stored) {
                         selected.replaced = selected.replaced.max(stored);
                     }
                     values.push((field, cell.value.clone()));

@@ -96,7 +96,7 @@ struct KnownPoints {
     points: BTreeSet<i64>,
     /// The points whose value `fill(previous, 30d)` may still be repeating when they leave the
     /// look-back. A joined run must end before that happens.
-    lasting: BTreeSet<i64>,
+    carried_forward: BTreeSet<i64>,
     /// The number of distinct pairs of series and field.
     columns: usize,
     /// Whether a joined run with a look-back may have points in its windows.
@@ -119,7 +119,7 @@ impl KnownPoints {
         Self {
             end,
             points: values.iter().map(|&(_, time)| time).collect(),
-            lasting: values.iter().filter(lasts).map(|&(_, time)| time).collect(),
+            carried_forward: values.iter().filter(lasts).map(|&(_, time)| time).collect(),
             columns: values.iter().map(|&(column, _)| column).collect::<BTreeSet<_>>().len(),
             crosses_points: !has_losses && joining.is_some_and(|joining| joining.crosses_points),
         }
@@ -134,7 +134,8 @@ impl KnownPoints {
         windows: Range<i64>,
         until: i64,
     ) -> i64 {
-        let leaving = self.lasting.range(start.saturating_sub(schedule.read_margins().0)..).next();
+        let leaving =
+            self.carried_forward.range(start.saturating_sub(schedule.read_margins().0)..).next();
         let mut end =
             leaving.map_or(i64::MAX, |point| schedule.fill_carries_until(*point)).min(self.end);
         if !self.crosses_points {
@@ -155,7 +156,7 @@ pub struct Stride {
     /// How far the next probe looks, in ns.
     length: i64,
     /// The outcome of the last probe.
-    known: Option<KnownPoints>,
+    known_points: Option<KnownPoints>,
     /// How many more steps are taken before the next probe.
     steps_until_probe: u32,
     /// The full length of the current back-off, in steps.
@@ -179,7 +180,9 @@ impl Stride {
         let Some(first) = first_run(start) else { return step(end, Vec::new()) };
 
         // No probe covers `start`. Probe now, unless probes are backing off or one step remains.
-        let Some(known) = self.known.take().filter(|known| known.end > start) else {
+        let Some(known_points) =
+            self.known_points.take().filter(|known_points| known_points.end > start)
+        else {
             if self.steps_until_probe > 0 || usual.end >= end {
                 self.steps_until_probe = self.steps_until_probe.saturating_sub(1);
                 return BackfillAction::Step(Step::of(schedule, usual, until));
@@ -195,12 +198,12 @@ impl Stride {
 
         let (before, after) = schedule.read_margins();
         let oldest = first.times.start.saturating_sub(before);
-        let seen = known.end;
-        let point = known.points.range(oldest..).next().copied();
+        let seen = known_points.end;
+        let point = known_points.points.range(oldest..).next().copied();
 
         // One run from the first known point to the last covers the whole probed range.
         if schedule.has_independent_windows() {
-            let ends = point.zip(known.points.last());
+            let ends = point.zip(known_points.points.last());
             let windows =
                 ends.map(|(one, other)| schedule.window(one).start..schedule.window(*other).end);
             return step(
@@ -216,13 +219,13 @@ impl Stride {
 
         // The range before that run has no points, and becomes a step without runs.
         if from > start || from == end {
-            self.known = point.map(|_| known);
+            self.known_points = point.map(|_| known_points);
             return step(from, Vec::new());
         }
 
         // Use one joined run if it gets further than the usual step.
-        let last = known.joined_until(schedule, first.times.start, start..end, until);
-        self.known = point.map(|_| known);
+        let last = known_points.joined_until(schedule, first.times.start, start..end, until);
+        self.known_points = point.map(|_| known_points);
         if last > usual.end {
             return step(last, Vec::from_iter(schedule.joined_run(first.times.start..last, until)));
         }
@@ -246,14 +249,14 @@ impl Stride {
         let mut runs = 0;
         let mut rows = 0_u64;
 
-        while let Some((known, last)) = self.known.as_ref().zip(substeps.last()) {
+        while let Some((known_points, last)) = self.known_points.as_ref().zip(substeps.last()) {
             runs += last.runs.len();
             let written = last.runs.iter().map(|run| schedule.written_by(run));
             rows +=
                 written.map(|times| times.end.abs_diff(times.start).div_ceil(length)).sum::<u64>();
             let is_full = runs >= GATHERED_RUNS
-                || rows.saturating_mul(2 * known.columns as u64) > FEW_POINTS as u64;
-            if is_full || windows.end >= end.min(known.end) {
+                || rows.saturating_mul(2 * known_points.columns as u64) > FEW_POINTS as u64;
+            if is_full || windows.end >= end.min(known_points.end) {
                 break;
             }
 
@@ -286,7 +289,7 @@ impl Stride {
         if found.values.len() <= FEW_POINTS / PROBE_GROWTH as usize {
             self.length = self.length.saturating_mul(PROBE_GROWTH);
         }
-        self.known = Some(KnownPoints::new(schedule, end, &found));
+        self.known_points = Some(KnownPoints::new(schedule, end, &found));
         self.backoff = 0;
     }
 }

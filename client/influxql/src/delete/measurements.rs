@@ -70,7 +70,7 @@ pub(super) async fn delete_together(
     names: &[Bytes],
     from: &[Matcher],
 ) -> Result<(), quorate_client::Error> {
-    if !deletion.drops {
+    if !deletion.drops_measurements {
         let query = deletion.query.clone().condition(condition(names, from, &deletion.query));
         return client.admin().delete(&query).await.map(drop);
     }

@@ -131,7 +131,7 @@ pub(super) struct WindowFiller {
     rows: RowFrame,
     bytes: usize,
     /// How many of the rows were returned.
-    returned: usize,
+    returned_rows: usize,
     /// The start of the latest window that was returned.
     cursor: Option<i64>,
     /// How many windows were filled.
@@ -163,9 +163,9 @@ impl WindowFiller {
         }
 
         if !frame.is_empty() {
-            let needed = self.returned.saturating_sub(1);
+            let needed = self.returned_rows.saturating_sub(1);
             self.rows = self.rows.slice(needed..self.rows.len());
-            self.returned -= needed;
+            self.returned_rows -= needed;
             self.rows.append(frame);
             self.bytes = self.rows.bytes();
         }
@@ -175,11 +175,11 @@ impl WindowFiller {
         }
 
         // Include the latest returned row again, because the windows after it are filled from it.
-        let first = self.returned.saturating_sub(1);
-        let mut starts = self.rows.times[first..self.returned].to_vec();
+        let first = self.returned_rows.saturating_sub(1);
+        let mut starts = self.rows.times[first..self.returned_rows].to_vec();
         let repeated = starts.len();
         let _line = self.advance(fill_step, &mut starts, position, budget)?;
-        let filled = fill_windows(fill_step, self.rows.slice(first..self.returned), &starts);
+        let filled = fill_windows(fill_step, self.rows.slice(first..self.returned_rows), &starts);
 
         // Leave out the first row if it only served as a source for filling: it is the repeated
         // row, or the seed that `fill(previous, 30d)` found before the time range.
@@ -205,7 +205,7 @@ impl WindowFiller {
         loop {
             // `row` is the time of the next result, and `empty` the start of an empty window before
             // it.
-            let row = self.rows.times.get(self.returned).copied();
+            let row = self.rows.times.get(self.returned_rows).copied();
             let follows = |(at, row)| are_neighbours(&fill_step.grid, at, row);
             let empty = if self.cursor.zip(row).is_some_and(follows) {
                 None
@@ -237,10 +237,10 @@ impl WindowFiller {
             // A gap between two results must be returned together with the result that ends it,
             // because interpolation needs both.
             is_interpolating = fill_step.fill == FillStrategy::Linear
-                && self.returned > 0
+                && self.returned_rows > 0
                 && empty.and(row).is_some();
             self.filled += u64::from(empty.is_some());
-            self.returned += usize::from(empty.is_none());
+            self.returned_rows += usize::from(empty.is_none());
             self.cursor = Some(start);
             starts.push(start);
             budget.limits().check(Limit::Windows, self.filled)?;

@@ -14,7 +14,7 @@ use quorate_protocol::select::Listed;
 use tokio::time::Instant;
 
 use self::{reads::ExplainedRead, tally::TallyingSource};
-use super::{begin, plan, setting};
+use super::{begin, plan, plan_context};
 use crate::{
     Context,
     admin::Explain,
@@ -39,17 +39,17 @@ pub(crate) async fn explain(
     context: Context,
     budget: Budget,
 ) -> Result<Chunk, Error> {
-    let mut lines = planned(Arc::clone(&source), &explain.select, &context, &budget).await?;
+    let mut lines = describe_plan(Arc::clone(&source), &explain.select, &context, &budget).await?;
     if explain.analyze {
         lines.push(String::new());
-        lines.extend(measured(source, Arc::clone(&explain.select), context, budget).await?);
+        lines.extend(run_and_measure(source, Arc::clone(&explain.select), context, budget).await?);
     }
     let column = if explain.analyze { "EXPLAIN ANALYZE" } else { "QUERY PLAN" };
     Ok(list(None, [(column, texts(lines.into_iter()))]))
 }
 
 /// Describes the reads of a statement.
-async fn planned(
+async fn describe_plan(
     source: Arc<dyn Source>,
     select: &Select,
     context: &Context,
@@ -61,7 +61,8 @@ async fn planned(
     let kinds = FieldTypesByName::new();
     let mut lookups = PlannerLookups::default();
     let plan =
-        plan(&execution, select, setting(&execution, &map, context, &kinds), &mut lookups).await?;
+        plan(&execution, select, plan_context(&execution, &map, context, &kinds), &mut lookups)
+            .await?;
 
     let mut lines = vec![format!("NUMBER OF MEASUREMENTS: {}", plan.measurements().len())];
     if let Some(ranking) = &select.ranking {
@@ -111,7 +112,7 @@ async fn planned(
 }
 
 /// Runs a statement, discards its rows, and describes its cost.
-async fn measured(
+async fn run_and_measure(
     source: Arc<dyn Source>,
     select: Arc<Select>,
     context: Context,

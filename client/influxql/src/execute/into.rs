@@ -14,7 +14,7 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-use super::{AnswerProducer, piece::QueryExecution, plan, setting, text};
+use super::{AnswerProducer, piece::QueryExecution, plan, plan_context, text};
 use crate::{
     Context, WriteCounter,
     ast::{Expr, Input, Select, Target},
@@ -49,13 +49,14 @@ pub(super) async fn write(
     let mut lookups = PlannerLookups::default();
     let none = FieldTypesByName::new();
     let shared = Arc::new(
-        plan(execution, select, setting(execution, &map, context, &none), &mut lookups).await?,
+        plan(execution, select, plan_context(execution, &map, context, &none), &mut lookups)
+            .await?,
     );
 
     let database =
         source::database(&map, target.database.as_deref().or(context.database.as_deref()))?;
     let policy = source::policy(database, target.policy.as_deref().or(context.policy.as_deref()))?;
-    counter.lock().reads_target = reads(select, policy.id, target, &map, context);
+    counter.lock().reads_target = reads_measurement(select, policy.id, target, &map, context);
 
     // With `:MEASUREMENT`, group the measurements by the types of their fields, so that each is
     // copied in its own types.
@@ -77,7 +78,7 @@ pub(super) async fn write(
     // types, such as strings in `mean(value)`, use the plan of a plain `SELECT`.
     let mut plan_for = |kinds: &FieldTypesByName| {
         let own = (!kinds.is_empty()).then(|| {
-            SelectPlan::new(select, setting(execution, &map, context, kinds), &mut lookups)
+            SelectPlan::new(select, plan_context(execution, &map, context, kinds), &mut lookups)
         });
         own.and_then(Result::ok).map_or_else(|| Arc::clone(&shared), Arc::new)
     };
@@ -114,7 +115,7 @@ pub(super) async fn write(
                 let full = if tags.is_empty() {
                     writer.push(&origin, &chunk)?
                 } else {
-                    let (origin, chunk) = tagged(&origin, &chunk, row, tags);
+                    let (origin, chunk) = row_with_tags(&origin, &chunk, row, tags);
                     writer.push(&origin, &chunk)?
                 };
                 if let Some(batch) = full {
@@ -166,7 +167,7 @@ pub(super) async fn write(
 
 /// Whether a statement or one of its subqueries reads a measurement of the target. `policy` is the
 /// target's policy.
-fn reads(
+fn reads_measurement(
     select: &Select,
     policy: PolicyId,
     target: &Target,
@@ -180,7 +181,7 @@ fn reads(
     };
 
     select.from.iter().any(|input| match input {
-        Input::Subquery(inner) => reads(inner, policy, target, map, context),
+        Input::Subquery(inner) => reads_measurement(inner, policy, target, map, context),
         Input::Measurement(read) => {
             let found =
                 source::database(map, read.database.as_deref().or(context.database.as_deref()))
@@ -238,7 +239,7 @@ fn keep_floats(chunk: &mut Chunk, floats: &BTreeSet<&String>, target: &Measureme
 
 /// Returns one row as a chunk of its own, with `tag_columns` turned into tags. This keeps `host` a
 /// tag in `top(value, host, 3)`, so that rows with the same time do not overwrite each other.
-fn tagged(
+fn row_with_tags(
     origin: &OriginSeries,
     chunk: &Chunk,
     row: usize,

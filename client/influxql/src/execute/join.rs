@@ -32,7 +32,7 @@ pub(super) struct TimeMergeJoin {
 struct JoinInputQueue {
     rows: RowFrame,
     /// How many of the rows have been joined.
-    taken: usize,
+    joined_rows: usize,
     bytes: usize,
     /// The number of columns that the pipeline produces.
     width: usize,
@@ -81,7 +81,7 @@ impl TimeMergeJoin {
 
     /// Returns the maximum number of rows that one pipeline adds to the next joined frame. It is
     /// lower if the pipelines have different times, because each then adds rows of its own.
-    fn step(&self) -> usize {
+    fn max_rows_per_step(&self) -> usize {
         let ahead =
             self.queues.iter().map(|queue| queue.times().get(..self.rows).unwrap_or(queue.times()));
         let longest = ahead.clone().max_by_key(|times| times.len()).unwrap_or_default();
@@ -107,9 +107,9 @@ impl TimeMergeJoin {
         }
 
         // Discard the joined rows once they are half of the buffer, so that copying stays cheap.
-        if queue.taken > 0 && queue.taken * 2 >= queue.rows.len() {
-            queue.rows = queue.rows.slice(queue.taken..queue.rows.len());
-            queue.taken = 0;
+        if queue.joined_rows > 0 && queue.joined_rows * 2 >= queue.rows.len() {
+            queue.rows = queue.rows.slice(queue.joined_rows..queue.rows.len());
+            queue.joined_rows = 0;
             queue.bytes = queue.rows.bytes();
         }
         queue.bytes += frame.bytes();
@@ -145,7 +145,7 @@ impl TimeMergeJoin {
 
         // Join up to the first time at which a queue has given `step` rows or runs out. A queue
         // that has ended cannot run out, because no later row will come.
-        let step = self.step();
+        let step = self.max_rows_per_step();
         let reached = self.queues.iter().filter_map(|queue| {
             queue.times().get(step - 1).or(queue.times().last().filter(|_| !queue.has_ended))
         });
@@ -216,7 +216,7 @@ impl TimeMergeJoin {
 
 impl JoinInputQueue {
     fn times(&self) -> &[i64] {
-        self.rows.times.get(self.taken..).unwrap_or_default()
+        self.rows.times.get(self.joined_rows..).unwrap_or_default()
     }
 
     /// Removes and returns the next `count` rows.
@@ -227,12 +227,12 @@ impl JoinInputQueue {
                 columns: vec![Column::new(FieldType::Float); self.width],
             };
         }
-        let rows = self.taken..self.taken + count;
+        let rows = self.joined_rows..self.joined_rows + count;
         if rows.end < self.rows.len() {
-            self.taken = rows.end;
+            self.joined_rows = rows.end;
             return self.rows.slice(rows);
         }
-        self.taken = 0;
+        self.joined_rows = 0;
         self.bytes = 0;
         let all = std::mem::take(&mut self.rows);
         if rows.start == 0 { all } else { all.slice(rows) }

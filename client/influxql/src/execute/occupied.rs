@@ -22,7 +22,7 @@ pub(super) struct OccupiedRows {
     /// Has a row in each window with points.
     occupancy: PeekablePieces,
     /// How many rows of the current piece of `occupancy` lie in earlier windows.
-    passed: usize,
+    passed_rows: usize,
     windows: Grid,
 }
 
@@ -61,7 +61,7 @@ impl OccupiedRows {
         execution: &Arc<QueryExecution>,
     ) -> Self {
         let occupancy = PeekablePieces::new(StageOperator::new(occupancy, 0, false, execution));
-        Self { execution: Arc::clone(execution), rows, occupancy, passed: 0, windows }
+        Self { execution: Arc::clone(execution), rows, occupancy, passed_rows: 0, windows }
     }
 
     /// Whether a group has points in the window of `time`. It passes over all earlier windows.
@@ -70,16 +70,16 @@ impl OccupiedRows {
         loop {
             self.occupancy.load().await?;
             let Some(head) = &self.occupancy.head else { return Ok(false) };
-            let Some(next) = head.times().get(self.passed) else {
+            let Some(next) = head.times().get(self.passed_rows) else {
                 self.occupancy.head = None;
-                self.passed = 0;
+                self.passed_rows = 0;
                 continue;
             };
 
             let (next_window, _) = self.windows.bounds(*next);
             let order = head.group.cmp(group).then(next_window.cmp(&window));
             match if self.execution.descending { order.reverse() } else { order } {
-                Ordering::Less => self.passed += 1,
+                Ordering::Less => self.passed_rows += 1,
                 order => return Ok(order == Ordering::Equal),
             }
         }

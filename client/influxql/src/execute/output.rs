@@ -23,7 +23,7 @@ pub(super) struct GroupOutput {
     frames: Vec<RowFrame>,
     order: OutputRowOrder,
     /// The positions in that order that have not been returned yet.
-    rest: Range<usize>,
+    remaining_positions: Range<usize>,
     /// The memory of the frames.
     bytes: usize,
     /// The share of that memory that strings take.
@@ -39,7 +39,7 @@ impl GroupOutput {
         let listed =
             if let OutputRowOrder::Listed(rows) = &order { size_of_val(&rows[..]) } else { 0 };
         let bytes = frames.iter().map(RowFrame::slot_bytes).sum::<usize>() + text_bytes + listed;
-        Self { frames, order, rest: 0..rows, bytes, text_bytes }
+        Self { frames, order, remaining_positions: 0..rows, bytes, text_bytes }
     }
 
     pub(super) const fn bytes(&self) -> usize {
@@ -47,13 +47,16 @@ impl GroupOutput {
     }
 
     pub(super) fn has_ended(&self) -> bool {
-        self.rest.is_empty()
+        self.remaining_positions.is_empty()
     }
 
     /// The next rows of each frame.
     pub(super) fn next(&mut self, execution: &QueryExecution) -> Vec<RowFrame> {
         let columns = self.frames.iter().map(|frame| frame.columns.len()).sum();
-        let mut end = self.rest.end.min(self.rest.start + execution.rows_at_once(columns));
+        let mut end = self
+            .remaining_positions
+            .end
+            .min(self.remaining_positions.start + execution.rows_at_once(columns));
         let has_much_text = self.text_bytes > execution.text_at_once();
 
         // End the piece early, with the row at which its strings reach the limit of one step.
@@ -63,10 +66,10 @@ impl GroupOutput {
                 text += self.text_at(*position);
                 text >= execution.text_at_once()
             };
-            end = (self.rest.start..end).find(is_full).map_or(end, |last| last + 1);
+            end = (self.remaining_positions.start..end).find(is_full).map_or(end, |last| last + 1);
         }
 
-        let positions = std::mem::replace(&mut self.rest.start, end)..end;
+        let positions = std::mem::replace(&mut self.remaining_positions.start, end)..end;
         let is_all = positions.start == 0 && self.frames.iter().all(|frame| frame.len() <= end);
 
         // If everything fits into one piece and needs no reordering, return it without a copy.

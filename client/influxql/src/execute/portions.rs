@@ -51,14 +51,15 @@ pub(super) struct ScanPortion {
     pub(super) values: Vec<Vec<Bytes>>,
     pub(super) times: Range<i64>,
     /// The windows at whose boundaries the time range may be split further. `None` if it may not.
-    cuts: Option<Grid>,
+    split_grid: Option<Grid>,
 }
 
 impl ScanPortion {
     /// Whether a smaller portion would leave out some of the rows read so far, which lie between
     /// `earliest` and `latest`.
     pub(super) fn is_divisible(&self, earliest: i64, latest: i64) -> bool {
-        self.count > 1 || self.cuts.as_ref().is_some_and(|grid| grid.bounds(earliest).1 <= latest)
+        self.count > 1
+            || self.split_grid.as_ref().is_some_and(|grid| grid.bounds(earliest).1 <= latest)
     }
 }
 
@@ -88,7 +89,7 @@ pub(super) struct RemainingPortions {
 /// The progress through a group that is too large for memory, and is read a few windows at a time.
 struct GroupTimeSplit {
     /// The times that remain.
-    rest: Range<i64>,
+    remaining_times: Range<i64>,
     /// The next portion ends with the window that holds the time `width` after `anchor`.
     anchor: i64,
     width: u64,
@@ -152,7 +153,13 @@ impl RemainingPortions {
             self.grid.every() > 0 && !self.cut.as_ref().is_some_and(|cut| cut.is_shortest);
         let ends = [first.min(last), first.max(last)].map(EncodedGroupKey::clone);
         let times = self.current_times();
-        Some(ScanPortion { count, ends, values, times, cuts: can_cut.then(|| self.grid.clone()) })
+        Some(ScanPortion {
+            count,
+            ends,
+            values,
+            times,
+            split_grid: can_cut.then(|| self.grid.clone()),
+        })
     }
 
     /// Whether the first group is being read in portions of time.
@@ -162,7 +169,11 @@ impl RemainingPortions {
 
     /// Makes the next portion smaller than the one that has overflowed, or than a read of all
     /// groups.
-    pub(super) fn overflowed(&mut self, portion: Option<&ScanPortion>, extent: OverflowExtent) {
+    pub(super) fn shrink_after_overflow(
+        &mut self,
+        portion: Option<&ScanPortion>,
+        extent: OverflowExtent,
+    ) {
         let count =
             portion.map_or(self.listing.groups.len().max(extent.groups), |portion| portion.count);
         let tried = self.current_times();
@@ -170,10 +181,11 @@ impl RemainingPortions {
 
         // A single group can only be split by time.
         if count == 1 {
-            let rest = self.cut.take().map_or(self.times.clone(), |cut| cut.rest);
+            let remaining_times =
+                self.cut.take().map_or(self.times.clone(), |cut| cut.remaining_times);
             let anchor = if self.descending { extent.latest } else { extent.earliest };
             let width = extent.latest.abs_diff(extent.earliest) / RESIZE_FACTOR as u64;
-            let mut cut = GroupTimeSplit { rest, anchor, width, is_shortest: false };
+            let mut cut = GroupTimeSplit { remaining_times, anchor, width, is_shortest: false };
             cut.is_shortest = self.times_of(&cut) == tried;
             self.cut = Some(cut);
         }
@@ -189,28 +201,29 @@ impl RemainingPortions {
         let count = portion.count;
         let read = &portion.times;
 
-        let Some(GroupTimeSplit { rest, anchor, .. }) = self.cut.take() else {
+        let Some(GroupTimeSplit { remaining_times, anchor, .. }) = self.cut.take() else {
             (0..count).for_each(|_| self.pass_group());
             self.max_groups = (count * factor).clamp(self.max_groups, MAX_GROUPS);
             return;
         };
 
-        let (rest, next) = if self.descending {
-            (rest.start..read.start, read.start.saturating_sub(1))
+        let (remaining_times, next) = if self.descending {
+            (remaining_times.start..read.start, read.start.saturating_sub(1))
         } else {
-            (read.end..rest.end, read.end)
+            (read.end..remaining_times.end, read.end)
         };
-        if rest.is_empty() {
+        if remaining_times.is_empty() {
             self.pass_group();
         } else {
             let width = next.abs_diff(anchor).saturating_mul(factor as u64).saturating_sub(1);
-            self.cut = Some(GroupTimeSplit { rest, anchor: next, width, is_shortest: false });
+            self.cut =
+                Some(GroupTimeSplit { remaining_times, anchor: next, width, is_shortest: false });
         }
     }
 
     /// Moves past the groups and times that a collector has kept after it dropped the end of a
     /// read. The next portion is a little smaller than what was kept.
-    pub(super) fn shortened(&mut self, collector: &GroupCollector) {
+    pub(super) fn advance_past_kept(&mut self, collector: &GroupCollector) {
         while self.groups().next().is_some_and(|group| !collector.has_dropped(group)) {
             self.pass_group();
         }
@@ -219,13 +232,14 @@ impl RemainingPortions {
         let Some(KeptTimes { range, width }) = collector.kept_times() else { return };
         // The dropped group may have been created after the groups were listed.
         self.listing.groups.extend(collector.first_dropped().cloned());
-        let all = self.cut.take().map_or(self.times.clone(), |cut| cut.rest);
-        let (rest, anchor) = if self.descending {
+        let all = self.cut.take().map_or(self.times.clone(), |cut| cut.remaining_times);
+        let (remaining_times, anchor) = if self.descending {
             (all.start..range.start, range.start - 1)
         } else {
             (range.end..all.end, range.end)
         };
-        self.cut = Some(GroupTimeSplit { rest, anchor, width: *width, is_shortest: false });
+        self.cut =
+            Some(GroupTimeSplit { remaining_times, anchor, width: *width, is_shortest: false });
     }
 
     /// Skips the remaining times of the group that is being read, if its key begins with `key`.
@@ -252,11 +266,20 @@ impl RemainingPortions {
     }
 
     /// Returns the time range of the next portion of a group that is split by time.
-    fn times_of(&self, GroupTimeSplit { rest, anchor, width, .. }: &GroupTimeSplit) -> Range<i64> {
+    fn times_of(
+        &self,
+        GroupTimeSplit { remaining_times, anchor, width, .. }: &GroupTimeSplit,
+    ) -> Range<i64> {
         if self.descending {
-            self.grid.bounds(anchor.saturating_sub_unsigned(*width)).0.max(rest.start)..rest.end
+            self.grid.bounds(anchor.saturating_sub_unsigned(*width)).0.max(remaining_times.start)
+                ..remaining_times.end
         } else {
-            rest.start..self.grid.bounds(anchor.saturating_add_unsigned(*width)).1.min(rest.end)
+            remaining_times.start
+                ..self
+                    .grid
+                    .bounds(anchor.saturating_add_unsigned(*width))
+                    .1
+                    .min(remaining_times.end)
         }
     }
 }

@@ -91,7 +91,7 @@ impl RankedOutput {
                 Some(KeptSeriesRows::Own(rows)) => rows,
                 Some(KeptSeriesRows::Shared(first)) => {
                     let mut rows = SeriesChunks::new(&self.budget);
-                    rows.push(self.gather(&first)).await?;
+                    rows.push(self.merge_short_series(&first)).await?;
                     rows
                 }
             };
@@ -102,7 +102,7 @@ impl RankedOutput {
 
     /// Builds a chunk from one short series and those that follow it in the ranking, as far as they
     /// can share a chunk.
-    fn gather(&mut self, first: &SharedSeries) -> Chunk {
+    fn merge_short_series(&mut self, first: &SharedSeries) -> Chunk {
         let mut chunk = series_of(&first.source.chunk, first.number, first.rows.clone());
         let mut series = Series::clone(&chunk.series);
 
@@ -271,25 +271,29 @@ fn bytes_of(chunk: &Chunk) -> usize {
 struct ExactNumber {
     rounded: f64,
     /// The exact integer, which breaks ties between equal floats.
-    whole: i128,
+    exact_integer: i128,
 }
 
 impl ExactNumber {
     fn of(value: ValueRef<'_>) -> Option<Self> {
-        let whole = match value {
+        let exact_integer = match value {
             ValueRef::Integer(value) => value.into(),
             ValueRef::Unsigned(value) => value.into(),
-            _ => return value.as_f64().map(|rounded| Self { rounded, whole: rounded as i128 }),
+            _ => {
+                return value
+                    .as_f64()
+                    .map(|rounded| Self { rounded, exact_integer: rounded as i128 });
+            }
         };
-        Some(Self::whole(whole))
+        Some(Self::whole(exact_integer))
     }
 
-    const fn whole(whole: i128) -> Self {
-        Self { rounded: whole as f64, whole }
+    const fn whole(exact_integer: i128) -> Self {
+        Self { rounded: exact_integer as f64, exact_integer }
     }
 
     const fn negated(self) -> Self {
-        Self { rounded: -self.rounded, whole: self.whole.saturating_neg() }
+        Self { rounded: -self.rounded, exact_integer: self.exact_integer.saturating_neg() }
     }
 }
 
@@ -298,11 +302,11 @@ impl ExactNumber {
 struct RankAccumulator {
     count: usize,
     /// The sum of the integers.
-    integers: i128,
+    integer_sum: i128,
     /// The sum of the floats.
-    floats: f64,
+    float_sum: f64,
     /// The value that a selector has picked.
-    picked: ExactNumber,
+    selected_value: ExactNumber,
 }
 
 impl RankAccumulator {
@@ -312,7 +316,7 @@ impl RankAccumulator {
         for value in rows.filter_map(|row| column.get(row)) {
             match (ranking.function, value) {
                 (AggregateFunction::Sum | AggregateFunction::Mean, ValueRef::Float(value)) => {
-                    self.floats += value
+                    self.float_sum += value
                 }
                 (function, value) => {
                     let Some(number) = ExactNumber::of(value) else { continue };
@@ -325,21 +329,25 @@ impl RankAccumulator {
 
     fn add_number(&mut self, function: AggregateFunction, number: ExactNumber) {
         match function {
-            AggregateFunction::Sum | AggregateFunction::Mean => self.integers += number.whole,
-            _ if self.count == 0 => self.picked = number,
-            AggregateFunction::Min if number < self.picked => self.picked = number,
-            AggregateFunction::Max if number > self.picked => self.picked = number,
-            AggregateFunction::Last => self.picked = number,
+            AggregateFunction::Sum | AggregateFunction::Mean => {
+                self.integer_sum += number.exact_integer
+            }
+            _ if self.count == 0 => self.selected_value = number,
+            AggregateFunction::Min if number < self.selected_value => self.selected_value = number,
+            AggregateFunction::Max if number > self.selected_value => self.selected_value = number,
+            AggregateFunction::Last => self.selected_value = number,
             _ => {}
         }
     }
 
     fn result(&self, function: AggregateFunction) -> Option<ExactNumber> {
-        let sum = self.integers as f64 + self.floats;
+        let sum = self.integer_sum as f64 + self.float_sum;
         (self.count > 0).then(|| match function {
-            AggregateFunction::Sum => ExactNumber { rounded: sum, whole: self.integers },
-            AggregateFunction::Mean => ExactNumber { rounded: sum / self.count as f64, whole: 0 },
-            _ => self.picked,
+            AggregateFunction::Sum => ExactNumber { rounded: sum, exact_integer: self.integer_sum },
+            AggregateFunction::Mean => {
+                ExactNumber { rounded: sum / self.count as f64, exact_integer: 0 }
+            }
+            _ => self.selected_value,
         })
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct RegroupOperator {
     dimensions: usize,
     /// Whether the inputs already have the new groups and their rows are not aggregated, so that
     /// they can be merged by time without collecting a whole group.
-    merges: bool,
+    can_merge_inputs: bool,
     collector: GroupCollector,
 }
 
@@ -52,7 +52,11 @@ impl PieceStream for RegroupOperator {
                     .execution
                     .first(heads.filter_map(|head| head.group.get(..self.dimensions)));
                 let Some(group) = first.map(GroupTagValues::from) else { return Ok(None) };
-                if self.merges { self.merge(&group).await? } else { self.collect(&group).await? }
+                if self.can_merge_inputs {
+                    self.merge(&group).await?
+                } else {
+                    self.collect(&group).await?
+                }
             }
         })
     }
@@ -81,12 +85,12 @@ impl RegroupOperator {
             }),
         });
         let feeds = feeds.map(|feed| (feed, 0)).collect();
-        let merges = keeps_groups && matches!(work, PerGroupWork::Sort { .. });
+        let can_merge_inputs = keeps_groups && matches!(work, PerGroupWork::Sort { .. });
         Self {
             execution: Arc::clone(execution),
             feeds,
             dimensions,
-            merges,
+            can_merge_inputs,
             collector: GroupCollector::new(work, execution),
         }
     }

@@ -39,7 +39,7 @@ pub(super) struct BranchRepeater {
     /// The positions of the statement's dimensions by which the branch is grouped.
     kept_dimensions: Vec<usize>,
     /// How many of those come before the first ignored one.
-    leading: usize,
+    leading_tag_count: usize,
     /// If the branch delivers raw rows, the input and the reduction of each of its calls.
     reductions: Vec<(BranchOutput, PipelineStep)>,
     /// The groups of the branch that have the current values in the leading dimensions.
@@ -64,13 +64,13 @@ impl BranchRepeater {
             }
         }
 
-        let leading =
+        let leading_tag_count =
             kept_dimensions.iter().enumerate().take_while(|(at, kept)| at == *kept).count();
         Self {
             execution: Arc::clone(execution),
             input,
             kept_dimensions,
-            leading,
+            leading_tag_count,
             reductions,
             groups: BTreeMap::new(),
             held: execution.budget.hold(),
@@ -92,7 +92,7 @@ impl BranchRepeater {
     pub(super) async fn replay(&mut self, group: &GroupTagValues) -> Result<PeekablePieces, Error> {
         let wanted: GroupTagValues =
             self.kept_dimensions.iter().map(|at| group[*at].clone()).collect();
-        let prefix = &wanted[..self.leading];
+        let prefix = &wanted[..self.leading_tag_count];
         if self.groups.keys().next().is_none_or(|known| !known.starts_with(prefix)) {
             self.read_groups(prefix).await?;
         }
@@ -144,7 +144,7 @@ impl BranchRepeater {
             let is_last = piece.as_ref().is_none_or(|piece| piece.ends_group);
             let (frames, _held) = piece.map(|piece| (piece.frames, piece.held)).unzip();
 
-            let mut frames = self.reduced(frames.unwrap_or_default(), &mut states, is_last)?;
+            let mut frames = self.reduce_piece(frames.unwrap_or_default(), &mut states, is_last)?;
             states_held.reserve(2 * states.iter().map(PipelineState::bytes).sum::<usize>()).await?;
             if !frames.iter().all(RowFrame::is_empty) {
                 frames.iter_mut().for_each(RowFrame::detach);
@@ -161,7 +161,7 @@ impl BranchRepeater {
     }
 
     /// Returns the results of the calls for the frames of one piece.
-    fn reduced(
+    fn reduce_piece(
         &self,
         mut frames: Vec<RowFrame>,
         states: &mut [PipelineState],

@@ -65,7 +65,7 @@ pub(super) struct ScanOperator {
     execution: Arc<QueryExecution>,
     scan: Box<ScanNode>,
     /// The source without the scan's series filter.
-    unfiltered: Arc<dyn Source>,
+    unfiltered_source: Arc<dyn Source>,
     /// The source with that filter.
     source: Arc<dyn Source>,
     grouper: Grouper,
@@ -122,7 +122,7 @@ impl ScanOperator {
     ) -> Self {
         Self {
             execution: Arc::clone(execution),
-            unfiltered: Arc::clone(&execution.source),
+            unfiltered_source: Arc::clone(&execution.source),
             source: scan.source(Arc::clone(&execution.source), &execution.budget),
             grouper: Grouper::new(&scan.dimensions),
             collector: GroupCollector::for_scan(&scan, execution),
@@ -176,11 +176,11 @@ impl ScanOperator {
             return Ok(self.portions_of(GroupListing::default()));
         }
 
-        let listing = self.unfinished(series.as_deref()).await?;
+        let listing = self.list_unfinished_groups(series.as_deref()).await?;
         let mut portions = self.portions_of(listing);
         match overflow {
-            Some(seen) => portions.overflowed(None, seen),
-            None => portions.shortened(&self.collector),
+            Some(seen) => portions.shrink_after_overflow(None, seen),
+            None => portions.advance_past_kept(&self.collector),
         }
         Ok(portions)
     }
@@ -214,7 +214,10 @@ impl ScanOperator {
 
     /// Lists the groups that remain after a read has dropped some, or has stopped at the key
     /// `series`. The collector keeps the groups before them.
-    async fn unfinished(&mut self, series: Option<&[u8]>) -> Result<GroupListing, Error> {
+    async fn list_unfinished_groups(
+        &mut self,
+        series: Option<&[u8]>,
+    ) -> Result<GroupListing, Error> {
         let mut groups = BTreeSet::new();
         match series {
             // The read stopped before its last stretch, or in the first table of a shard, so no
@@ -353,9 +356,9 @@ impl ScanOperator {
         let Some(portions) = &mut self.portions else { return Ok(()) };
         if let Some((seen, _)) = overflow {
             self.collector.clear();
-            portions.overflowed(Some(portion), seen);
+            portions.shrink_after_overflow(Some(portion), seen);
         } else if self.collector.first_dropped().is_some() {
-            portions.shortened(&self.collector);
+            portions.advance_past_kept(&self.collector);
         } else {
             portions.completed(portion, self.collector.bytes(), self.execution.budget.fair_bytes());
         }
@@ -385,7 +388,9 @@ impl ScanOperator {
         let whole = TimeSlicedRead::new(&self.scan, query, kept, &self.execution);
         let grouping = self.scan.grouping.clone().filter(|_| !whole.may_stop() && !tests_keys);
         let (source, reads) = match sublists {
-            Some(sublists) => (&self.unfiltered, stream::iter(whole.divide(sublists)).boxed()),
+            Some(sublists) => {
+                (&self.unfiltered_source, stream::iter(whole.divide(sublists)).boxed())
+            }
             None => (&self.source, stream::iter([whole]).boxed()),
         };
 
@@ -453,9 +458,10 @@ impl ScanOperator {
     fn leave_out_new_tags(&mut self) {
         if let Some(known) = self.scan.known_tags.take() {
             let filter = SeriesFilter::new(move |series| has_only(&known, series));
-            self.unfiltered =
+            self.unfiltered_source =
                 filter.over(Arc::clone(&self.execution.source), self.execution.budget.clone());
-            self.source = self.scan.source(Arc::clone(&self.unfiltered), &self.execution.budget);
+            self.source =
+                self.scan.source(Arc::clone(&self.unfiltered_source), &self.execution.budget);
         }
     }
 
@@ -529,7 +535,7 @@ impl ScanOperator {
                 series = next.clone();
                 limits.check(Limit::Series, ascending)?;
                 key = grouper.of(&series);
-                is_wanted = seen.wants(key)
+                is_wanted = seen.includes_group(key)
                     && shape::selects(&scan.selector, &series, &execution.budget).await?;
             }
 
@@ -640,7 +646,7 @@ struct ScanProgress<'a> {
 impl ScanProgress<'_> {
     /// Whether a group belongs to the portion. A series that was created after the listing can
     /// belong to a group that an earlier portion has passed.
-    fn wants(&self, group: &[u8]) -> bool {
+    fn includes_group(&self, group: &[u8]) -> bool {
         self.portion.is_none_or(|portion| *portion.ends[0] <= *group && *group <= *portion.ends[1])
     }
 
@@ -671,7 +677,7 @@ impl ScanProgress<'_> {
             let has_value =
                 |cell: &usize| table.fields().iter().any(|field| field.count(*cell) > 0);
             let ends = cells.clone().find(has_value).zip(cells.clone().rfind(has_value));
-            let Some((first, last)) = ends.filter(|_| self.wants(group)) else { continue };
+            let Some((first, last)) = ends.filter(|_| self.includes_group(group)) else { continue };
             let when_full = self.when_full(table.starts()[first], table.starts()[last]);
             if !collector
                 .add(group, CollectorInput::Table(slots, table, first..last + 1), when_full)

@@ -35,7 +35,7 @@ pub(super) async fn stored(
 ) -> Result<RowFrame, Error> {
     let mut frame = columns(shape, key, rows);
     if shape.filter.is_some() {
-        frame = existing(shape, filtered(shape, frame, budget).await?);
+        frame = rows_with_fields(shape, apply_filter(shape, frame, budget).await?);
     }
     let slots = frame.columns.iter_mut().zip(&shape.slots);
     slots
@@ -45,7 +45,7 @@ pub(super) async fn stored(
 }
 
 /// The rows that have one of the selected fields.
-fn existing(shape: &RowShape, frame: RowFrame) -> RowFrame {
+fn rows_with_fields(shape: &RowShape, frame: RowFrame) -> RowFrame {
     let mut exists = Presence::none(frame.len());
     let fields = frame
         .columns
@@ -87,7 +87,7 @@ fn columns(shape: &RowShape, key: &Bytes, rows: Rows) -> RowFrame {
                 |value| Column::constant(&value, len),
             )
         }
-        other => fixed(other, len),
+        other => constant_column(other, len),
     });
 
     RowFrame { columns: columns.collect(), times: rows.times }
@@ -137,10 +137,10 @@ pub(super) async fn computed(
             }
             _ => None,
         };
-        column.unwrap_or_else(|| fixed(slot, len))
+        column.unwrap_or_else(|| constant_column(slot, len))
     });
     let frame = RowFrame { columns: columns.collect(), times: frame.times };
-    let mut frame = filtered(shape, frame, budget).await?;
+    let mut frame = apply_filter(shape, frame, budget).await?;
     // Copy the strings after filtering, so that a few rows do not keep the strings of all rows
     // alive.
     frame.columns.iter_mut().filter(|_| shape.filter.is_some()).for_each(Column::detach);
@@ -148,7 +148,7 @@ pub(super) async fn computed(
 }
 
 /// The column of a slot that does not depend on the source.
-fn fixed(slot: &ColumnSlot, len: usize) -> Column {
+fn constant_column(slot: &ColumnSlot, len: usize) -> Column {
     match slot {
         ColumnSlot::Text(text) => Column::constant(&Value::String(text.clone()), len),
         _ => Column::nulls(FieldType::Float, len),
@@ -156,7 +156,7 @@ fn fixed(slot: &ColumnSlot, len: usize) -> Column {
 }
 
 /// Keeps the rows that pass the shape's filter, and drops the columns that only the filter reads.
-async fn filtered(
+async fn apply_filter(
     shape: &RowShape,
     mut frame: RowFrame,
     budget: &Budget,

@@ -57,7 +57,7 @@ pub(super) struct StageOperator {
     columns: Arc<[ColumnExpression]>,
     /// Set if those read tags of `GROUP BY`: the expressions before the current group's values were
     /// put in, and the keys of those values.
-    unbound: Option<(Arc<[ColumnExpression]>, Vec<String>)>,
+    unbound_expressions: Option<(Arc<[ColumnExpression]>, Vec<String>)>,
     /// The `LIMIT` and `OFFSET` with which each group begins.
     rows: Page,
     /// The remaining `SLIMIT` and `SOFFSET`.
@@ -79,7 +79,7 @@ impl PieceStream for StageOperator {
                 }
 
                 if let Some(ZippedGroups { group, frame, later }) = self.load().await? {
-                    return self.shared(group, frame, Some(later)).await.map(Some);
+                    return self.compute_shared_piece(group, frame, Some(later)).await.map(Some);
                 }
 
                 // A piece of many whole groups needs no filling or joining, so it skips the
@@ -89,7 +89,10 @@ impl PieceStream for StageOperator {
                     head.and_then(|branch| branch.head.take_if(|piece| piece.later.is_some()))
                 {
                     let frame = RowFrame::join(many.frames, false);
-                    return self.shared(many.group, frame, many.later).await.map(Some);
+                    return self
+                        .compute_shared_piece(many.group, frame, many.later)
+                        .await
+                        .map(Some);
                 }
 
                 if !self.advance().await? {
@@ -140,7 +143,7 @@ impl StageOperator {
             execution.messages.put(message.to_owned());
         }
         let call_matches = CallMatchTracker::new(&clauses, &pipelines);
-        let unbound = reads_tags.then(|| (Arc::clone(&columns), dimensions));
+        let unbound_expressions = reads_tags.then(|| (Arc::clone(&columns), dimensions));
 
         let branches = branches.into_iter().map(|branch| start(branch, sharing.clone(), execution));
         let mut branches: Vec<_> = branches.collect();
@@ -168,7 +171,7 @@ impl StageOperator {
             call_matches,
             held,
             columns,
-            unbound,
+            unbound_expressions,
             rows,
             series,
             current: None,
@@ -198,14 +201,14 @@ impl StageOperator {
     }
 
     /// Computes the columns of many whole groups.
-    async fn shared(
+    async fn compute_shared_piece(
         &mut self,
         group: GroupTagValues,
         frame: RowFrame,
         later: Option<LaterSeries>,
     ) -> Result<GroupPiece, Error> {
         self.call_matches.note_complete_groups();
-        let mut piece = self.computed(group, frame).await?;
+        let mut piece = self.compute_columns(group, frame).await?;
         let bytes = later.as_ref().map_or(0, LaterSeries::bytes);
         piece.held.reserve(piece.held.bytes() + bytes).await?;
         Ok(GroupPiece { later, ..piece })
@@ -270,7 +273,7 @@ impl StageOperator {
         }
 
         // A group that `SOFFSET` skips gets a limit of zero rows, so that its pieces are discarded.
-        let is_wanted = !paged(&mut self.series, 1).is_empty();
+        let is_wanted = !advance_page(&mut self.series, 1).is_empty();
         if !is_wanted {
             self.current = Some((group, Page { limit: Some(0), offset: 0 }));
             return Ok(true);
@@ -281,7 +284,7 @@ impl StageOperator {
                 *branch = Box::pin(repeater.replay(&group)).await?;
             }
         }
-        if let Some((columns, keys)) = &self.unbound {
+        if let Some((columns, keys)) = &self.unbound_expressions {
             let mut columns = columns.to_vec();
             for column in &mut columns {
                 column.bind_tags(keys, &group);
@@ -332,7 +335,7 @@ impl StageOperator {
     async fn output(&mut self, frame: RowFrame) -> Result<Option<GroupPiece>, Error> {
         let Some((group, page)) = &mut self.current else { return Ok(None) };
         let group = Arc::clone(group);
-        let rows = paged(page, frame.len());
+        let rows = advance_page(page, frame.len());
         if page.limit == Some(0) {
             self.join.reset();
             self.skip(&group);
@@ -341,11 +344,11 @@ impl StageOperator {
             return Ok(None);
         }
         let frame = if rows.len() == frame.len() { frame } else { frame.slice(rows) };
-        self.computed(group, frame).await.map(Some)
+        self.compute_columns(group, frame).await.map(Some)
     }
 
     /// Computes the columns of the statement from joined rows.
-    async fn computed(
+    async fn compute_columns(
         &mut self,
         group: GroupTagValues,
         frame: RowFrame,
@@ -408,7 +411,7 @@ fn sharing(stage: &SelectStage, replaces_nulls: bool) -> Option<PieceSharingRule
 
 /// Advances `page` past `len` entries of a list, and returns the range of those entries that lies
 /// in the page.
-fn paged(page: &mut Page, len: usize) -> std::ops::Range<usize> {
+fn advance_page(page: &mut Page, len: usize) -> std::ops::Range<usize> {
     let skipped = page.offset.min(len);
     let kept = page.limit.unwrap_or(usize::MAX).min(len - skipped);
     *page = Page { offset: page.offset - skipped, limit: page.limit.map(|limit| limit - kept) };

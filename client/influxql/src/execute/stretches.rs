@@ -86,7 +86,7 @@ enum EarlyStopGoal {
 impl EarlyStopGoal {
     /// Crosses off the fields for which `rows` has a value. Wanted rows are counted through `kept`
     /// instead.
-    fn note(&mut self, rows: &Rows) {
+    fn record(&mut self, rows: &Rows) {
         match self {
             Self::Rows(_) => {}
             Self::Values(fields) => {
@@ -146,7 +146,7 @@ impl TimeSlicedRead {
         kept: Arc<AtomicUsize>,
         execution: &Arc<QueryExecution>,
     ) -> Self {
-        let (missing, newest_first) = need(scan, execution.descending).unzip();
+        let (missing, newest_first) = early_stop_goal(scan, execution.descending).unzip();
         let is_limited = query.limit_per_series.is_some() && scan.selector.filter.is_none();
         let probed_field = scan.probed_field.clone().filter(|_| is_limited);
 
@@ -204,7 +204,7 @@ impl TimeSlicedRead {
         let items = stream::try_unfold(state, |(mut rest, read, mut items)| async move {
             loop {
                 if let Some((key, item)) = items.try_next().await? {
-                    rest.note(&item);
+                    rest.record(&item);
                     let key = if rest.has_ended && rest.is_final { key } else { Bytes::new() };
                     return Ok::<_, Error>(Some(((key, item), (rest, read, items))));
                 }
@@ -219,9 +219,9 @@ impl TimeSlicedRead {
     }
 
     /// Records the values and the size of an item that has arrived.
-    fn note(&mut self, item: &Reduced) {
+    fn record(&mut self, item: &Reduced) {
         if let (Some(missing), Reduced::Rows(_, rows)) = (&mut self.missing, item) {
-            missing.note(rows);
+            missing.record(rows);
         }
         if let Some((_, bytes)) = self.last.as_mut().filter(|_| !self.has_ended) {
             *bytes += item.bytes();
@@ -256,7 +256,8 @@ impl TimeSlicedRead {
         let Query { from, to, .. } = self.query;
 
         // End the stretch at the nearest of these limits, or earlier if a probe finds enough rows.
-        let cuts = cut.into_iter().chain(self.furthest()).filter(|at| from < *at && *at < to);
+        let cuts =
+            cut.into_iter().chain(self.furthest_read_end()).filter(|at| from < *at && *at < to);
         let cut = if self.newest_first { cuts.max() } else { cuts.min() };
         let cut = self.bound(cut, read).await?.or(cut);
 
@@ -299,7 +300,7 @@ impl TimeSlicedRead {
     /// Returns the time at which the next read must end, so that its request describes at most
     /// `MAX_OFFSET_CHANGES` changes of the UTC offset. Returns `None` if the whole remaining time
     /// range fits into one request.
-    fn furthest(&self) -> Option<i64> {
+    fn furthest_read_end(&self) -> Option<i64> {
         let mut changes = self.grid.as_ref()?.changes(self.query.from..self.query.to).iter();
         let change = if self.newest_first {
             changes.nth_back(MAX_OFFSET_CHANGES)
@@ -326,7 +327,7 @@ impl TimeSlicedRead {
         // within the allowed number.
         let most =
             (self.execution.budget.most_bytes() / REPLICA_BYTES).clamp(MIN_REPLICAS, MAX_REPLICAS);
-        let wanted = self.wanted(nearest).min(most);
+        let wanted = self.replicas_to_read(nearest).min(most);
         // A few more shards cost less than another round trip.
         let allowed = (wanted + (wanted / 2).max(INITIAL_GROUPS * nearest)).min(most);
         let mut sum = nearest;
@@ -345,7 +346,7 @@ impl TimeSlicedRead {
 
     /// Returns how many shard replicas the next read should cover. `nearest` is the number of
     /// replicas to ask in its first shard group.
-    fn wanted(&self, nearest: usize) -> usize {
+    fn replicas_to_read(&self, nearest: usize) -> usize {
         let may_stop = self.may_stop();
         let budget = &self.execution.budget;
         let few = if self.takes_all_rows {
@@ -367,10 +368,11 @@ impl TimeSlicedRead {
 /// Checks whether a scan can stop early, because it keeps only the first or last rows of a single
 /// `GROUP BY` group. If so, returns the data that it needs, and whether it reads the newest data
 /// first.
-fn need(scan: &ScanNode, descending: bool) -> Option<(EarlyStopGoal, bool)> {
+fn early_stop_goal(scan: &ScanNode, descending: bool) -> Option<(EarlyStopGoal, bool)> {
     let ScanNode { query, dimensions, selector, shape, work, .. } = scan;
-    let is_fixed =
-        |tag: &String| query.condition.as_ref().is_some_and(|condition| fixes(condition, tag));
+    let is_fixed = |tag: &String| {
+        query.condition.as_ref().is_some_and(|condition| fixes_tag_value(condition, tag))
+    };
     if !dimensions.iter().all(is_fixed) {
         return None;
     }
@@ -399,9 +401,9 @@ fn need(scan: &ScanNode, descending: bool) -> Option<(EarlyStopGoal, bool)> {
 }
 
 /// Whether a condition allows only one value of a tag.
-fn fixes(condition: &Condition, tag: &str) -> bool {
+fn fixes_tag_value(condition: &Condition, tag: &str) -> bool {
     match condition {
-        Condition::All(parts) => parts.iter().any(|part| fixes(part, tag)),
+        Condition::All(parts) => parts.iter().any(|part| fixes_tag_value(part, tag)),
         Condition::TagIn { key, values } => key == tag.as_bytes() && values.len() == 1,
         _ => false,
     }

@@ -85,10 +85,10 @@ struct RepeatedQuestion {
     /// The windows of the read. They are not part of `text`, which many months would make too long.
     grid: Option<Grid>,
     /// How often the question was asked.
-    asked: usize,
+    times_asked: usize,
     /// The step of the last measurement that has asked the question, or for which it was read
     /// ahead. A *step* is the position of a measurement in the order of the statement's answer.
-    reached: usize,
+    last_step: usize,
     /// The buffered answers, by step.
     answers: BTreeMap<usize, PrefetchedAnswer>,
     /// The memory of the text and the buffered answers.
@@ -209,7 +209,7 @@ impl ReadAheadSource {
                 Some(PrefetchedAnswer { items, bytes }) => {
                     let mut held = shared.budget.hold();
                     held.force(bytes);
-                    counted(items.into_iter().filter_map(open), held)
+                    charged_stream(items.into_iter().filter_map(open), held)
                 }
                 None => alone(&*shared.source, query, grid.unwrap_or(Grid::WHOLE)),
             }
@@ -239,7 +239,7 @@ impl SharedReadAhead {
         grid: Option<&Grid>,
     ) -> Result<Option<PrefetchedAnswer>, Error> {
         let Some(at) = state.directory.position(query) else { return Ok(None) };
-        let step = self.mirrored(state, at);
+        let step = self.step_of_position(state, at);
 
         for field in &query.fields {
             if !state.fields.contains(field) {
@@ -249,7 +249,7 @@ impl SharedReadAhead {
         }
         let map = self.source.map();
         let name = &state.directory.names()[at];
-        let own = named(schema_of(&map, query)?, name, &state.fields);
+        let own = fields_among(schema_of(&map, query)?, name, &state.fields);
 
         // The debug form serves as the key, because it has every field of a query, including future
         // ones, and its size can be bounded.
@@ -264,13 +264,13 @@ impl SharedReadAhead {
         let is_same =
             |question: &RepeatedQuestion| question.text == text.0 && question.grid.as_ref() == grid;
         let Some(known) = state.questions.iter().rposition(is_same) else {
-            return self.note(state, text.0, grid.cloned(), step).map(|()| None);
+            return self.record_question(state, text.0, grid.cloned(), step).map(|()| None);
         };
 
         let mut question = state.questions.remove(known);
-        question.asked += 1;
-        if step > question.reached {
-            question.reached = step;
+        question.times_asked += 1;
+        if step > question.last_step {
+            question.last_step = step;
             Box::pin(self.read_ahead(state, &mut question, wide, grid)).await?;
         }
 
@@ -281,12 +281,12 @@ impl SharedReadAhead {
 
     /// Converts a measurement's position among the ascending names to its step, or a step to its
     /// position.
-    fn mirrored(&self, state: &ReadAheadState, at: usize) -> usize {
+    fn step_of_position(&self, state: &ReadAheadState, at: usize) -> usize {
         if self.descending { state.directory.names().len() - 1 - at } else { at }
     }
 
     /// Remembers a new question.
-    fn note(
+    fn record_question(
         &self,
         state: &mut ReadAheadState,
         text: String,
@@ -303,8 +303,8 @@ impl SharedReadAhead {
         state.questions.push(RepeatedQuestion {
             text,
             grid,
-            asked: 1,
-            reached: step,
+            times_asked: 1,
+            last_step: step,
             answers,
             held,
         });
@@ -320,7 +320,7 @@ impl SharedReadAhead {
         query: Query,
         grid: Option<&Grid>,
     ) -> Result<(), Error> {
-        let (series, steps) = self.choose(state, question, &query).await?;
+        let (series, steps) = self.choose_read_ahead(state, question, &query).await?;
         let mut items = if series.is_empty() {
             // These shards have none of the measurements, so their answers are empty without a
             // read.
@@ -341,10 +341,10 @@ impl SharedReadAhead {
                 // The answers are larger than expected. Discard the incomplete ones, which will be
                 // read again, at first without sharing.
                 series.range(key..).for_each(|(_, step)| _ = question.take(*step..=*step));
-                question.asked = question.answers.len() / READ_AHEAD_FACTOR;
+                question.times_asked = question.answers.len() / READ_AHEAD_FACTOR;
                 let whole = question.answers.keys().next_back().copied();
                 let count = series.len().min(READ_AHEAD_FACTOR);
-                question.reached = whole.unwrap_or(question.reached + count);
+                question.last_step = whole.unwrap_or(question.last_step + count);
                 return Ok(());
             }
             if let Some(step) = series.get(&key) {
@@ -353,22 +353,23 @@ impl SharedReadAhead {
             self.budget.pause().await;
         }
 
-        question.reached = question.answers.keys().next_back().copied().unwrap_or(question.reached);
+        question.last_step =
+            question.answers.keys().next_back().copied().unwrap_or(question.last_step);
         Ok(())
     }
 
     /// Chooses the series to read ahead. Returns each with the step of its measurement, and also
     /// the steps of all chosen measurements.
-    async fn choose(
+    async fn choose_read_ahead(
         &self,
         state: &mut ReadAheadState,
         question: &RepeatedQuestion,
         query: &Query,
     ) -> Result<(BTreeMap<Bytes, usize>, Vec<usize>), Error> {
         let map = self.source.map();
-        let first = question.reached;
+        let first = question.last_step;
         let schema = schema_of(&map, query)?;
-        let at = self.mirrored(state, first);
+        let at = self.step_of_position(state, first);
         state.directory.load(&*self.source, query, at).await?;
 
         let mut series = BTreeMap::new();
@@ -378,15 +379,15 @@ impl SharedReadAhead {
         if directory.keys(query, at).is_none() {
             return Ok((series, steps));
         }
-        let own = named(schema, &directory.names()[at], fields);
+        let own = fields_among(schema, &directory.names()[at], fields);
 
         // Bound the search, so that a question that few measurements ask does not scan all the
         // others each time.
-        let most = question.asked.saturating_mul(READ_AHEAD_FACTOR);
+        let most = question.times_asked.saturating_mul(READ_AHEAD_FACTOR);
         for step in (first..directory.names().len()).take(most.saturating_mul(READ_AHEAD_FACTOR)) {
-            let at = self.mirrored(state, step);
+            let at = self.step_of_position(state, step);
             let Some(keys) = directory.keys(query, at) else { continue };
-            if named(schema, &directory.names()[at], fields) != own {
+            if fields_among(schema, &directory.names()[at], fields) != own {
                 continue;
             }
 
@@ -414,7 +415,7 @@ impl SharedReadAhead {
             listed.names(key, |name| _ = names.insert(Bytes::copy_from_slice(name)));
         }
         held.set(names.iter().map(|name| ALLOCATION_OVERHEAD + name.len()).sum())?;
-        Ok(Some(counted(names.into_iter(), held)))
+        Ok(Some(charged_stream(names.into_iter(), held)))
     }
 }
 
@@ -425,7 +426,7 @@ pub(super) fn schema_of<'m>(map: &'m ClusterMap, query: &Query) -> Result<Schema
 
 /// Returns the fields in `among` that a measurement has, with their types. Measurements that agree
 /// in these get the same questions.
-fn named<'a>(
+fn fields_among<'a>(
     schema: Schema<'a>,
     measurement: &[u8],
     among: &BTreeSet<Bytes>,
@@ -441,7 +442,7 @@ fn named<'a>(
 }
 
 /// Returns a stream of `items` whose memory stays charged until the stream is dropped.
-fn counted<T: Send + 'static>(
+fn charged_stream<T: Send + 'static>(
     items: impl Iterator<Item = T> + Send + 'static,
     held: Held,
 ) -> Items<T> {

@@ -47,7 +47,7 @@ struct MultiGroupBatch {
     /// The times of the piece's rows, after the branch's shift.
     times: Vec<i64>,
     /// How many of its groups have been taken.
-    taken: usize,
+    taken_groups: usize,
 }
 
 /// Consecutive groups, with the columns of all pipelines.
@@ -104,7 +104,7 @@ impl GroupZipper {
                     *time = shift_step.later(*time);
                 }
             }
-            branch.batch = Some(MultiGroupBatch { piece, times, taken: 0 });
+            branch.batch = Some(MultiGroupBatch { piece, times, taken_groups: 0 });
         }
         Ok(())
     }
@@ -129,7 +129,7 @@ impl GroupZipper {
 
         let rows = first.rows(0..count);
         let mut later = LaterSeries::default();
-        for (key, start) in &first.piece.keys[first.taken + 1..first.taken + count] {
+        for (key, start) in &first.piece.keys[first.taken_groups + 1..first.taken_groups + count] {
             later.push(start - rows.start, group::texts(key));
         }
 
@@ -143,7 +143,7 @@ impl GroupZipper {
         let zipped = ZippedGroups { group: group::values_of(key.clone()), frame, later };
 
         for branch in &mut self.branches {
-            branch.pass(count);
+            branch.consume_groups(count);
         }
         Some(zipped)
     }
@@ -165,7 +165,7 @@ impl GroupZipper {
             let piece =
                 GroupPiece::new(group::values_of(key.clone()), frames.collect(), &execution.budget);
             node.head = Some(GroupPiece { ends_group: true, ..piece.await? });
-            branch.pass(1);
+            branch.consume_groups(1);
         }
         Ok(())
     }
@@ -173,10 +173,10 @@ impl GroupZipper {
 
 impl ZipperBranch {
     /// Marks the next `groups` groups as taken, and drops the batch once all are.
-    fn pass(&mut self, groups: usize) {
+    fn consume_groups(&mut self, groups: usize) {
         self.batch.take_if(|batch| {
-            batch.taken += groups;
-            batch.taken == batch.piece.keys.len()
+            batch.taken_groups += groups;
+            batch.taken_groups == batch.piece.keys.len()
         });
     }
 }
@@ -185,14 +185,17 @@ impl MultiGroupBatch {
     /// Returns the key and the times of a buffered group. `ahead` is the number of buffered groups
     /// before it.
     fn group(&self, ahead: usize) -> Option<(&EncodedGroupKey, &[i64])> {
-        let (key, _) = self.piece.keys.get(self.taken + ahead)?;
+        let (key, _) = self.piece.keys.get(self.taken_groups + ahead)?;
         Some((key, &self.times[self.rows(ahead..ahead + 1)]))
     }
 
     /// Returns the row range of these buffered groups.
     fn rows(&self, groups: Range<usize>) -> Range<usize> {
         let start = |ahead: usize| {
-            self.piece.keys.get(self.taken + ahead).map_or(self.times.len(), |(_, start)| *start)
+            self.piece
+                .keys
+                .get(self.taken_groups + ahead)
+                .map_or(self.times.len(), |(_, start)| *start)
         };
         start(groups.start)..start(groups.end)
     }

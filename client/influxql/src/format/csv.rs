@@ -20,7 +20,7 @@ pub(super) struct CsvAnswerWriter {
     epoch: Option<Epoch>,
     zone: Option<Tz>,
     /// Whether a text that a spreadsheet would run as a formula gets a leading apostrophe.
-    guards: bool,
+    escapes_formulas: bool,
     /// The columns of the present table, if the present statement has one.
     columns: Option<Arc<[String]>>,
     /// The name and the tags of the present series, with which each of its rows begins.
@@ -30,8 +30,15 @@ pub(super) struct CsvAnswerWriter {
 }
 
 impl CsvAnswerWriter {
-    pub(super) const fn new(epoch: Option<Epoch>, guards: bool) -> Self {
-        Self { epoch, zone: None, guards, columns: None, prefix: Vec::new(), has_table: false }
+    pub(super) const fn new(epoch: Option<Epoch>, escapes_formulas: bool) -> Self {
+        Self {
+            epoch,
+            zone: None,
+            escapes_formulas,
+            columns: None,
+            prefix: Vec::new(),
+            has_table: false,
+        }
     }
 
     fn begin_table(&mut self, out: &mut Vec<u8>) {
@@ -49,15 +56,19 @@ impl FormatWriter for CsvAnswerWriter {
             out.extend_from_slice(b"name,tags");
             for name in series.columns.iter() {
                 out.push(b',');
-                write_text(out, name, self.guards);
+                write_text(out, name, self.escapes_formulas);
             }
             out.push(b'\n');
         }
         self.zone = series.zone;
         self.prefix.clear();
-        write_text(&mut self.prefix, series.name.as_deref().unwrap_or_default(), self.guards);
+        write_text(
+            &mut self.prefix,
+            series.name.as_deref().unwrap_or_default(),
+            self.escapes_formulas,
+        );
         self.prefix.push(b',');
-        write_text(&mut self.prefix, &tags(series), self.guards);
+        write_text(&mut self.prefix, &tags(series), self.escapes_formulas);
     }
 
     fn row(&mut self, out: &mut Vec<u8>, chunk: &Chunk, row: usize) {
@@ -78,7 +89,7 @@ impl FormatWriter for CsvAnswerWriter {
                 Some(ValueRef::Boolean(true)) => out.extend_from_slice(b"true"),
                 Some(ValueRef::Boolean(false)) => out.extend_from_slice(b"false"),
                 Some(ValueRef::String(bytes)) => {
-                    write_text(out, &String::from_utf8_lossy(bytes), self.guards)
+                    write_text(out, &String::from_utf8_lossy(bytes), self.escapes_formulas)
                 }
                 None => {}
             }
@@ -91,7 +102,7 @@ impl FormatWriter for CsvAnswerWriter {
         if let Some(error) = error {
             self.begin_table(out);
             out.extend_from_slice(b"error\n");
-            write_text(out, error, self.guards);
+            write_text(out, error, self.escapes_formulas);
             out.push(b'\n');
         }
     }
@@ -108,8 +119,8 @@ fn tags(series: &Series) -> String {
 }
 
 /// Writes a field, in quotes if it needs them.
-fn write_text(out: &mut Vec<u8>, text: &str, guards: bool) {
-    let text = if guards { guard(text) } else { text.into() };
+fn write_text(out: &mut Vec<u8>, text: &str, escapes_formulas: bool) {
+    let text = if escapes_formulas { guard(text) } else { text.into() };
     // Readers such as `quorate write` trim a field that has no quotes.
     if text.trim().len() < text.len() || text.contains([',', '"', '\n', '\r']) {
         out.push(b'"');

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::result::{Chunk, DESTINATIONS, Series};
 
-const PARTIAL: &[u8] = br#","partial":true"#;
+const PARTIAL_MEMBER: &[u8] = br#","partial":true"#;
 
 #[derive(Debug)]
 pub(super) struct JsonAnswerWriter {
@@ -53,7 +53,7 @@ impl JsonAnswerWriter {
             out.push(b']');
         }
         if is_partial {
-            out.extend_from_slice(PARTIAL);
+            out.extend_from_slice(PARTIAL_MEMBER);
         }
         out.push(b'}');
         true
@@ -70,7 +70,7 @@ impl JsonAnswerWriter {
         } else {
             if follows {
                 out.push(b']');
-                out.extend_from_slice(PARTIAL);
+                out.extend_from_slice(PARTIAL_MEMBER);
                 self.close_result(out);
             }
             self.open_result(out);

@@ -14,7 +14,7 @@ use crate::result::{Chunk, DESTINATIONS, Series};
 
 /// InfluxDB's extension for times, which has 8 bytes of seconds and 4 of nanoseconds.
 const TIME_EXTENSION: i8 = 5;
-const SECOND: i64 = 1_000_000_000;
+const SECOND_NANOS: i64 = 1_000_000_000;
 /// A chunk ends with the first row that makes it this long, however many rows the client has
 /// allowed.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -31,9 +31,9 @@ pub fn message_pack_error(error: &str) -> Vec<u8> {
 pub(super) struct MessagePack {
     style: Style,
     /// For each statement that has not begun, the encoded bytes that precede its first series.
-    heads: VecDeque<Vec<u8>>,
+    statement_headers: VecDeque<Vec<u8>>,
     /// For each series that has not begun, the number of its rows.
-    lengths: VecDeque<usize>,
+    series_row_counts: VecDeque<usize>,
     /// Whether the head of the present statement has been written.
     has_begun: bool,
 }
@@ -42,46 +42,52 @@ impl MessagePack {
     /// Creates a writer that must then be given exactly these items. A failed statement among them
     /// must have no chunks.
     pub(super) fn new(style: Style, items: &VecDeque<AnswerItem>) -> Self {
-        let mut heads = VecDeque::new();
-        let mut lengths = VecDeque::new();
+        let mut statement_headers = VecDeque::new();
+        let mut series_row_counts = VecDeque::new();
         let mut earlier_series = 0;
         for item in items {
             match item {
-                AnswerItem::Chunk(chunk) => measure(chunk, &mut lengths),
+                AnswerItem::Chunk(chunk) => count_series_rows(chunk, &mut series_row_counts),
                 AnswerItem::End { error: Some(error), .. } => {
-                    heads.push_back(message_pack_error(error))
+                    statement_headers.push_back(message_pack_error(error))
                 }
                 AnswerItem::End { warning, error: None } => {
-                    let series = lengths.len() - replace(&mut earlier_series, lengths.len());
-                    heads.push_back(head(heads.len(), warning.as_deref(), series, false));
+                    let series = series_row_counts.len()
+                        - replace(&mut earlier_series, series_row_counts.len());
+                    statement_headers.push_back(head(
+                        statement_headers.len(),
+                        warning.as_deref(),
+                        series,
+                        false,
+                    ));
                 }
             }
         }
         let mut start = Vec::new();
-        write_results(&mut start, heads.len());
-        if let Some(first) = heads.front_mut() {
+        write_results(&mut start, statement_headers.len());
+        if let Some(first) = statement_headers.front_mut() {
             first.splice(..0, start);
         }
-        Self { style, heads, lengths, has_begun: false }
+        Self { style, statement_headers, series_row_counts, has_begun: false }
     }
 
     fn begin_statement(&mut self, out: &mut Vec<u8>) {
         if !replace(&mut self.has_begun, true) {
-            out.extend(self.heads.pop_front().unwrap_or_default());
+            out.extend(self.statement_headers.pop_front().unwrap_or_default());
         }
     }
 }
 
 /// Adds the rows of a chunk to the lengths of the series.
-fn measure(chunk: &Chunk, lengths: &mut VecDeque<usize>) {
+fn count_series_rows(chunk: &Chunk, series_row_counts: &mut VecDeque<usize>) {
     let ends = (0..).map_while(|number| chunk.later.start(number)).chain([chunk.len()]);
     let mut start = 0;
     let mut continues = chunk.continues;
     for end in ends {
         let rows = end - replace(&mut start, end);
-        match lengths.back_mut() {
+        match series_row_counts.back_mut() {
             Some(length) if continues => *length += rows,
-            _ => lengths.push_back(rows),
+            _ => series_row_counts.push_back(rows),
         }
         continues = false;
     }
@@ -107,7 +113,7 @@ fn head(statement: usize, warning: Option<&str>, series: usize, is_partial: bool
 impl FormatWriter for MessagePack {
     fn begin_series(&mut self, out: &mut Vec<u8>, series: &Series) {
         self.begin_statement(out);
-        write_series(out, series, self.lengths.pop_front().unwrap_or(0), false);
+        write_series(out, series, self.series_row_counts.pop_front().unwrap_or(0), false);
     }
 
     fn row(&mut self, out: &mut Vec<u8>, chunk: &Chunk, row: usize) {
@@ -256,8 +262,8 @@ fn write_row(out: &mut Vec<u8>, chunk: &Chunk, row: usize, style: Style) {
         (Some(time), Some(epoch)) => write_integer(out, epoch.count(*time)),
         (Some(time), None) => {
             let _ = pack::write_ext_meta(out, 12, TIME_EXTENSION);
-            out.extend(time.div_euclid(SECOND).to_be_bytes());
-            out.extend((time.rem_euclid(SECOND) as u32).to_be_bytes());
+            out.extend(time.div_euclid(SECOND_NANOS).to_be_bytes());
+            out.extend((time.rem_euclid(SECOND_NANOS) as u32).to_be_bytes());
         }
         (None, _) => {}
     }

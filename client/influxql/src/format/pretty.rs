@@ -5,7 +5,7 @@
 
 use std::iter::repeat_n;
 
-const INDENT: usize = 4;
+const INDENT_SPACES: usize = 4;
 
 /// The indentation state at the end of the last piece of JSON.
 #[derive(Debug, Default)]
@@ -48,6 +48,6 @@ impl JsonIndenter {
 
     fn break_line(&self, out: &mut Vec<u8>) {
         out.push(b'\n');
-        out.extend(repeat_n(b' ', INDENT * self.depth));
+        out.extend(repeat_n(b' ', INDENT_SPACES * self.depth));
     }
 }

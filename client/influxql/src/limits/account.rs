@@ -51,11 +51,11 @@ pub(super) struct MemoryAccount {
     pub(super) class: PoolClass,
     pub(super) bytes: u64,
     /// The highest usage so far. Lowering the grant lowers it too.
-    peak: u64,
+    peak_bytes: u64,
     /// The bytes that the pool has reserved for this account.
     grant: u64,
     /// The largest total size that the account asked for and was refused.
-    lacked: u64,
+    largest_refused_bytes: u64,
     /// Whether the query started with the largest grant that it can get.
     had_largest_grant: bool,
     /// Whether the process as a whole, and not just a pool, was short of memory for this query.
@@ -71,9 +71,9 @@ impl MemoryAccount {
             phase: AccountPhase::Idle,
             class: PoolClass::Small,
             bytes: 0,
-            peak: 0,
+            peak_bytes: 0,
             grant: 0,
-            lacked: 0,
+            largest_refused_bytes: 0,
             had_largest_grant: false,
             is_short: false,
         }
@@ -110,15 +110,15 @@ impl MemoryAccount {
         }
 
         // Only a new peak above the starting allowance is checked against the process's memory.
-        let is_large = bytes > self.peak.max(self.pools.allowance());
-        let is_short = is_large && !can_allocate(Purpose::Query, bytes - self.peak);
+        let is_large = bytes > self.peak_bytes.max(self.pools.allowance());
+        let is_short = is_large && !can_allocate(Purpose::Query, bytes - self.peak_bytes);
         if is_short || (bytes > self.grant && !self.raise_grant(bytes)) {
-            self.lacked = self.lacked.max(bytes);
+            self.largest_refused_bytes = self.largest_refused_bytes.max(bytes);
             self.is_short |= is_short;
             return Err(self.pools.limits.exceeded(Limit::TotalMemory));
         }
         self.bytes = bytes;
-        self.peak = self.peak.max(bytes);
+        self.peak_bytes = self.peak_bytes.max(bytes);
         Ok(())
     }
 
@@ -132,7 +132,7 @@ impl MemoryAccount {
             self.pool().take_back(self.grant, is_query);
             self.class = PoolClass::Large;
             self.grant = self.bytes;
-            self.peak = self.bytes;
+            self.peak_bytes = self.bytes;
         }
     }
 
@@ -149,7 +149,7 @@ impl MemoryAccount {
     }
 
     /// Returns how many more bytes the query can use without asking a pool.
-    pub(super) const fn spare(&self) -> u64 {
+    pub(super) const fn spare_bytes(&self) -> u64 {
         self.grant - self.bytes
     }
 
@@ -158,7 +158,7 @@ impl MemoryAccount {
     pub(super) fn make_way(&mut self) -> bool {
         self.class != PoolClass::Starting
             || self.move_to(PoolClass::Small, self.bytes)
-            || self.move_to(PoolClass::Large, self.peak)
+            || self.move_to(PoolClass::Large, self.peak_bytes)
     }
 
     /// Prepares for the first item or write, after which the query may take long. Returns false if
@@ -166,7 +166,7 @@ impl MemoryAccount {
     pub(super) fn commit(&mut self) -> bool {
         if self.make_way() && self.phase == AccountPhase::Repeatable {
             self.phase = AccountPhase::Committed;
-            self.trim(self.peak);
+            self.trim(self.peak_bytes);
         }
         self.phase != AccountPhase::Repeatable
     }
@@ -174,19 +174,21 @@ impl MemoryAccount {
     /// Returns the memory with which the query should restart after it ran short, or `None` if a
     /// restart cannot help.
     pub(super) fn next_need(&self) -> Option<InitialGrant> {
-        let lacked = self.lacked.max(self.peak);
+        let largest_refused_bytes = self.largest_refused_bytes.max(self.peak_bytes);
         let allowance = self.pools.allowance();
         // If the query lacked no memory, it was dropped for staying too long in the starting pool,
         // and goes to the large pool.
         let (class, most) = match self.class {
-            PoolClass::Starting if self.lacked > 0 && lacked <= allowance => {
+            PoolClass::Starting
+                if self.largest_refused_bytes > 0 && largest_refused_bytes <= allowance =>
+            {
                 (PoolClass::Starting, allowance)
             }
             _ => (PoolClass::Large, self.pools.most()),
         };
         // A query that asks for everything must wait until the pool is empty, so each restart goes
         // only halfway to that maximum.
-        let known = lacked.max(self.grant);
+        let known = largest_refused_bytes.max(self.grant);
         let halfway = if known > most / 4 * 3 { most } else { known.midpoint(most) };
         let bytes = known.saturating_mul(RESTART_GROWTH).min(halfway);
         let helps = self.phase == AccountPhase::Repeatable && !self.had_largest_grant;
@@ -240,7 +242,7 @@ impl MemoryAccount {
         if grant < self.grant {
             self.pool().take_back(self.grant - grant, false);
             self.grant = grant;
-            self.peak = self.peak.min(grant);
+            self.peak_bytes = self.peak_bytes.min(grant);
         }
     }
 

@@ -49,7 +49,7 @@ struct SharedGovernorState {
     /// One permit for each query that runs or waits.
     admitted: Arc<Semaphore>,
     /// The total number of those permits.
-    admissions: usize,
+    max_admitted: usize,
     scheduler: Scheduler,
 }
 
@@ -59,10 +59,10 @@ impl Governor {
     pub fn new(limits: Limits) -> Self {
         let permits = |count: u64| count.min(Semaphore::MAX_PERMITS as u64) as usize;
         let running = limits.max_running.max(1);
-        let admissions = permits(running.saturating_add(limits.max_waiting));
+        let max_admitted = permits(running.saturating_add(limits.max_waiting));
         Self(Arc::new(SharedGovernorState {
-            admitted: Arc::new(Semaphore::new(admissions)),
-            admissions,
+            admitted: Arc::new(Semaphore::new(max_admitted)),
+            max_admitted,
             scheduler: Scheduler::new(permits(running)),
             pools: Arc::new(QueryMemoryPools::new(limits)),
         }))
@@ -138,13 +138,13 @@ impl SharedGovernorState {
         let limits = self.pools.limits.clone();
         let admission = Arc::clone(&self.admitted).try_acquire_owned();
         let admission = admission.map_err(|_| limits.exceeded(Limit::Waiting))?;
-        let awaited = Arc::new(Mutex::new(Limit::TotalMemory));
-        let items = self.start(query, Arc::clone(&awaited)).flatten_stream().boxed();
+        let limit_on_timeout = Arc::new(Mutex::new(Limit::TotalMemory));
+        let items = self.start(query, Arc::clone(&limit_on_timeout)).flatten_stream().boxed();
         let query = Arc::new(Mutex::new(GovernedQueryState::Open { items, _admission: admission }));
         let watched = Arc::clone(&query);
         let watchdog = tokio::spawn(async move {
             sleep(Duration::from_millis(limits.timeout_ms)).await;
-            let late = limits.exceeded(*awaited.locked());
+            let late = limits.exceeded(*limit_on_timeout.locked());
             if let query @ GovernedQueryState::Open { .. } = &mut *watched.locked() {
                 *query = GovernedQueryState::Ended(Some(late));
             }
@@ -157,7 +157,7 @@ impl SharedGovernorState {
     async fn start<T: Send + 'static>(
         self: Arc<Self>,
         mut query: impl FnMut(Budget) -> Items<T>,
-        awaited: Arc<Mutex<Limit>>,
+        limit_on_timeout: Arc<Mutex<Limit>>,
     ) -> Items<T> {
         let arrival = Instant::now();
         let pools = &self.pools;
@@ -167,13 +167,13 @@ impl SharedGovernorState {
         loop {
             let account = MemoryAccount::admitted(Arc::clone(pools), initial_grant, arrival).await;
             let budget = Budget::new(Arc::clone(pools), account);
-            *awaited.locked() = Limit::Time;
+            *limit_on_timeout.locked() = Limit::Time;
             let mut attempt = QueryAttempt {
                 items: stream::empty().boxed(),
                 budget: budget.clone(),
                 scheduler: self.scheduler.clone(),
                 lease: CpuSlotLease::new(),
-                awaited: Arc::clone(&awaited),
+                limit_on_timeout: Arc::clone(&limit_on_timeout),
             };
             attempt.items = query(budget.clone());
 
@@ -193,7 +193,7 @@ impl SharedGovernorState {
                 let Some(mut first) = first else { return stream::empty().boxed() };
                 // If no other query is open, only this query's own request can hold the rest of the
                 // memory. Sending it again would not help, so report a permanent error.
-                let is_alone = self.admitted.available_permits() + 1 == self.admissions;
+                let is_alone = self.admitted.available_permits() + 1 == self.max_admitted;
                 if lacks_memory && is_alone && budget.account().has_outgrown_pool() {
                     first = Err(Error::Limit { limit: Limit::Memory, most: pools.most() });
                 }
@@ -232,19 +232,19 @@ struct QueryAttempt<T> {
     scheduler: Scheduler,
     lease: CpuSlotLease,
     /// The limit that the watchdog reports if the query times out now.
-    awaited: Arc<Mutex<Limit>>,
+    limit_on_timeout: Arc<Mutex<Limit>>,
 }
 
 impl<T> QueryAttempt<T> {
     async fn next(&mut self) -> Option<Result<T, Error>> {
         self.budget.pause().await;
-        self.scheduler.next(&mut self.items, &mut self.lease, &self.awaited).await
+        self.scheduler.next(&mut self.items, &mut self.lease, &self.limit_on_timeout).await
     }
 }
 
 impl<T> Drop for QueryAttempt<T> {
     fn drop(&mut self) {
-        *self.awaited.locked() = Limit::TotalMemory;
+        *self.limit_on_timeout.locked() = Limit::TotalMemory;
         self.budget.account().close();
     }
 }

@@ -26,7 +26,7 @@ const MAX_OVERTAKING_TIME: Duration = Duration::from_secs(10);
 
 /// A holder in the small pool must leave this many times its size free, so that a smaller holder
 /// always fits.
-const HEADROOM: u64 = 4;
+const HEADROOM_FACTOR: u64 = 4;
 
 /// Names a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,8 +52,12 @@ impl QueryMemoryPools {
     pub(super) fn new(limits: Limits) -> Self {
         let eighth = limits.total_memory_bytes / 8;
         let large = limits.total_memory_bytes - 2 * eighth;
-        let pool = |size, headroom| QueryMemoryPool { size, headroom, state: Mutex::default() };
-        Self { limits, pools: [pool(eighth, 0), pool(eighth, HEADROOM), pool(large, 0)] }
+        let pool = |size, headroom_factor| QueryMemoryPool {
+            size,
+            headroom_factor,
+            state: Mutex::default(),
+        };
+        Self { limits, pools: [pool(eighth, 0), pool(eighth, HEADROOM_FACTOR), pool(large, 0)] }
     }
 
     pub(super) const fn of(&self, class: PoolClass) -> &QueryMemoryPool {
@@ -75,14 +79,14 @@ impl QueryMemoryPools {
 pub(super) struct QueryMemoryPool {
     size: u64,
     /// How many times its own size a holder must leave free.
-    headroom: u64,
+    headroom_factor: u64,
     state: Mutex<MemoryPoolState>,
 }
 
 #[derive(Debug, Default)]
 struct MemoryPoolState {
     /// The sum of all grants, in bytes.
-    granted: u64,
+    granted_bytes: u64,
     /// The number of running queries that have a grant. The other holders cannot release their
     /// memory by themselves.
     queries: u64,
@@ -92,7 +96,7 @@ struct MemoryPoolState {
     /// The queries that wait to start, by their rank and then by their arrival.
     queue: BTreeMap<(Instant, u64), Option<Waker>>,
     /// Counts the queries that have queued, to break ties between equal ranks.
-    arrivals: u64,
+    arrival_count: u64,
 }
 
 impl QueryMemoryPool {
@@ -107,8 +111,8 @@ impl QueryMemoryPool {
     pub(super) async fn admit(&self, bytes: u64, arrival: Instant) -> u64 {
         let key = {
             let mut state = self.state.locked();
-            state.arrivals += 1;
-            let key = (self.rank(arrival, bytes), state.arrivals);
+            state.arrival_count += 1;
+            let key = (self.rank(arrival, bytes), state.arrival_count);
             state.queue.insert(key, None);
             key
         };
@@ -116,13 +120,13 @@ impl QueryMemoryPool {
         let _leaves = UndoOnDrop(|| self.change(|state| drop(state.queue.remove(&key))));
         poll_fn(|context| {
             let mut state = self.state.locked();
-            let free = self.size.saturating_sub(state.granted);
+            let free = self.size.saturating_sub(state.granted_bytes);
             let is_next = state.stalled.0 == 0 && state.queue.keys().next() == Some(&key);
             if !is_next || !self.can_admit(&state, bytes) {
                 state.queue.insert(key, Some(context.waker().clone()));
                 return Poll::Pending;
             }
-            state.granted += bytes.min(free);
+            state.granted_bytes += bytes.min(free);
             state.queries += 1;
             Poll::Ready(bytes.min(free))
         })
@@ -150,7 +154,7 @@ impl QueryMemoryPool {
     /// Grants bytes whether they are free or not.
     pub(super) fn overdraw(&self, bytes: u64, query_enters: bool) {
         let mut state = self.state.locked();
-        state.granted += bytes;
+        state.granted_bytes += bytes;
         state.queries += u64::from(query_enters);
     }
 
@@ -158,7 +162,7 @@ impl QueryMemoryPool {
     /// with that.
     pub(super) fn take_back(&self, bytes: u64, query_leaves: bool) {
         self.change(|state| {
-            state.granted -= bytes;
+            state.granted_bytes -= bytes;
             state.queries -= u64::from(query_leaves);
         });
     }
@@ -182,7 +186,7 @@ impl QueryMemoryPool {
     }
 
     pub(super) fn free(&self) -> u64 {
-        self.size.saturating_sub(self.state.locked().granted)
+        self.size.saturating_sub(self.state.locked().granted_bytes)
     }
 
     pub(super) fn has_queue(&self) -> bool {
@@ -198,14 +202,15 @@ impl QueryMemoryPool {
     /// Whether another query with `bytes` may enter. The current holders keep enough free memory to
     /// grow by a third.
     fn can_admit(&self, state: &MemoryPoolState, bytes: u64) -> bool {
-        state.queries == 0 || (state.granted + state.granted / 3).saturating_add(bytes) <= self.size
+        state.queries == 0
+            || (state.granted_bytes + state.granted_bytes / 3).saturating_add(bytes) <= self.size
     }
 
     /// Raises a grant from `from` to `to` bytes, if the increase and the headroom are free.
     fn grant(&self, state: &mut MemoryPoolState, from: u64, to: u64) -> bool {
-        let needed = (to - from).saturating_add(to.saturating_mul(self.headroom));
-        let fits = needed <= self.size.saturating_sub(state.granted);
-        state.granted += if fits { to - from } else { 0 };
+        let needed = (to - from).saturating_add(to.saturating_mul(self.headroom_factor));
+        let fits = needed <= self.size.saturating_sub(state.granted_bytes);
+        state.granted_bytes += if fits { to - from } else { 0 };
         fits
     }
 

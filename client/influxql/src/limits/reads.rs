@@ -49,7 +49,7 @@ impl Budget {
     fn buffer_bytes(&self, wanted: impl FnOnce(u64) -> u64) -> usize {
         let pools = self.pools();
         let account = self.account();
-        let free = |class| pools.of(class).free().saturating_add(account.spare());
+        let free = |class| pools.of(class).free().saturating_add(account.spare_bytes());
         let bytes = match account.class {
             PoolClass::Large => free(PoolClass::Large) / 16,
             own => (free(own) / 6).min(free(PoolClass::Large) / 32),

@@ -52,7 +52,7 @@ pub type Turns = Scheduler;
 #[derive(Debug)]
 struct CpuSemaphores {
     slots: Arc<Semaphore>,
-    expensive: Semaphore,
+    expensive_slots: Semaphore,
     threads: Semaphore,
 }
 
@@ -60,13 +60,13 @@ struct CpuSemaphores {
 pub(super) struct CpuSlotLease {
     end: Instant,
     /// The task that holds the slot until `end`. Dropping it releases the slot at once.
-    keeper: JoinSet<()>,
+    slot_holder: JoinSet<()>,
 }
 
 impl CpuSlotLease {
     /// The lease of a query that starts now.
     pub(super) fn new() -> Self {
-        Self { end: Instant::now() + SLOT_FREE_TIME, keeper: JoinSet::new() }
+        Self { end: Instant::now() + SLOT_FREE_TIME, slot_holder: JoinSet::new() }
     }
 }
 
@@ -74,8 +74,12 @@ impl Scheduler {
     /// A scheduler for the current runtime.
     pub(super) fn new(slots: usize) -> Self {
         let threads = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
-        let [expensive, threads] = [threads.saturating_sub(1).max(1); 2].map(Semaphore::new);
-        Self(Arc::new(CpuSemaphores { slots: Arc::new(Semaphore::new(slots)), expensive, threads }))
+        let [expensive_slots, threads] = [threads.saturating_sub(1).max(1); 2].map(Semaphore::new);
+        Self(Arc::new(CpuSemaphores {
+            slots: Arc::new(Semaphore::new(slots)),
+            expensive_slots,
+            threads,
+        }))
     }
 
     /// Runs `work` step by step. A server runs all work of a request in this way, including the
@@ -105,7 +109,7 @@ impl Scheduler {
         let mut work = pin!(work);
         loop {
             let first = if *spent > MAX_CHEAP_CPU_TIME {
-                Some(self.0.expensive.acquire().await)
+                Some(self.0.expensive_slots.acquire().await)
             } else {
                 None
             };
@@ -145,12 +149,12 @@ impl Scheduler {
                 return item;
             }
             *awaited.locked() = Limit::Running;
-            lease.keeper = JoinSet::new();
+            lease.slot_holder = JoinSet::new();
             // The keeper task also does the waiting for the slot, because a reader that cancels
             // this call may not poll again for a long time.
             let slots = Arc::clone(&self.0.slots);
             let (granted, grant) = oneshot::channel();
-            lease.keeper.spawn(async move {
+            lease.slot_holder.spawn(async move {
                 let _slot = slots.acquire_owned().await;
                 let _ = granted.send(());
                 sleep(SLOT_LEASE).await;

@@ -5,7 +5,7 @@
 use chrono::{DateTime, Datelike, Timelike};
 use chrono_tz::Tz;
 
-const SECOND: i64 = 1_000_000_000;
+const SECOND_NANOS: i64 = 1_000_000_000;
 
 /// A part of a date or of the time of day.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,9 +68,9 @@ impl DatePart {
             Self::Minute => local.minute().into(),
             Self::Second => local.second().into(),
             Self::Fraction(unit) => {
-                (i64::from(local.second()) * SECOND + i64::from(local.nanosecond())) / unit
+                (i64::from(local.second()) * SECOND_NANOS + i64::from(local.nanosecond())) / unit
             }
-            Self::Epoch => time.div_euclid(SECOND),
+            Self::Epoch => time.div_euclid(SECOND_NANOS),
         }
     }
 }

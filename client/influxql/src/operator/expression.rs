@@ -273,11 +273,11 @@ impl ColumnExpression {
         Box::pin(async move {
             let column = match self {
                 Self::Binary(operator, left, right) => {
-                    let (left, right) = Self::both(left, right, frame, budget).await?;
+                    let (left, right) = Self::compute_operands(left, right, frame, budget).await?;
                     binary::apply(*operator, &left, &right)?
                 }
-                Self::All(parts) => Self::connect(parts, frame, true, budget).await?,
-                Self::Any(parts) => Self::connect(parts, frame, false, budget).await?,
+                Self::All(parts) => Self::compute_logical(parts, frame, true, budget).await?,
+                Self::Any(parts) => Self::compute_logical(parts, frame, false, budget).await?,
                 Self::Math(math, arguments) => match &arguments[..] {
                     [] => Column::nulls(FieldType::Float, frame.len()),
                     [only] => {
@@ -285,7 +285,8 @@ impl ColumnExpression {
                         math.apply(&only, &only)
                     }
                     [first, .., last] => {
-                        let (first, last) = Self::both(first, last, frame, budget).await?;
+                        let (first, last) =
+                            Self::compute_operands(first, last, frame, budget).await?;
                         math.apply(&first, &last)
                     }
                 },
@@ -343,7 +344,7 @@ impl ColumnExpression {
 
     /// Computes two operands. The first result is charged to the budget while a second one that has
     /// subexpressions is computed.
-    async fn both<'a>(
+    async fn compute_operands<'a>(
         first: &'a Self,
         second: &'a Self,
         frame: &'a RowFrame,
@@ -362,7 +363,7 @@ impl ColumnExpression {
 
     /// Computes `AND` or `OR`: a row keeps the value `neutral` unless an operand has the opposite
     /// value. Null counts as false.
-    async fn connect(
+    async fn compute_logical(
         parts: &[Self],
         frame: &RowFrame,
         neutral: bool,

@@ -86,7 +86,7 @@ fn linear(column: &Column, rows: &[usize]) -> Column {
         let steps = window - filled.len() + 1;
         for step in 1..steps {
             let ends = before.as_ref().zip(after.as_ref());
-            filled.push(ends.and_then(|(from, to)| between(from, to, step, steps)));
+            filled.push(ends.and_then(|(from, to)| interpolate(from, to, step, steps)));
         }
         filled.push(after.clone());
         before = after;
@@ -96,7 +96,7 @@ fn linear(column: &Column, rows: &[usize]) -> Column {
 }
 
 /// The value after `step` of `steps` equal steps. For integers, the fraction is cut off.
-fn between(from: &Value, to: &Value, step: usize, steps: usize) -> Option<Value> {
+fn interpolate(from: &Value, to: &Value, step: usize, steps: usize) -> Option<Value> {
     let value = distance(from, to) / steps as f64 * step as f64 + from.as_f64()?;
     match from {
         Value::Integer(_) => Some(Value::Integer(value as i64)),

@@ -47,7 +47,7 @@ pub(crate) struct ForecastArguments {
 pub(crate) struct HoltWintersModel {
     weights: SmoothingWeights,
     /// Whether the season multiplies the level, instead of being added to it.
-    multiplies: bool,
+    is_multiplicative: bool,
     level: f64,
     trend: f64,
     /// The seasonal effect at each position in the season.
@@ -55,13 +55,13 @@ pub(crate) struct HoltWintersModel {
     /// The number of the next window.
     window: usize,
     /// The index of the next observation.
-    seen: usize,
+    next_index: usize,
 }
 
 impl HoltWintersModel {
     /// Estimates the state before the first window. The trend is the common slope of the values at
     /// each position in the season.
-    fn new(values: &[WindowObservation], season: usize, multiplies: bool) -> Self {
+    fn new(values: &[WindowObservation], season: usize, is_multiplicative: bool) -> Self {
         let first = &values[..values.len().min((FIRST_SEASONS * season).max(FIRST_VALUES))];
 
         // For each position in the season: the number of its values, the mean of their window
@@ -89,12 +89,20 @@ impl HoltWintersModel {
         let effect = |&(count, middle, mean): &(f64, f64, f64)| {
             let line = start + trend * middle;
             let mean = if count > 0.0 { mean } else { line };
-            if multiplies { mean / line } else { mean - line }
+            if is_multiplicative { mean / line } else { mean - line }
         };
         let season = positions.iter().map(effect).collect();
         let level = start - trend;
 
-        Self { weights: FIRST_WEIGHTS, multiplies, level, trend, season, window: 0, seen: 0 }
+        Self {
+            weights: FIRST_WEIGHTS,
+            is_multiplicative,
+            level,
+            trend,
+            season,
+            window: 0,
+            next_index: 0,
+        }
     }
 
     /// The number of the next window.
@@ -110,11 +118,13 @@ impl HoltWintersModel {
         let effect = &mut self.season[position];
         self.trend *= damping;
         self.level += self.trend;
-        let forecast = if self.multiplies { self.level * *effect } else { self.level + *effect };
-        if let Some((_, value)) = values.get(self.seen).filter(|(window, _)| *window == self.window)
+        let forecast =
+            if self.is_multiplicative { self.level * *effect } else { self.level + *effect };
+        if let Some((_, value)) =
+            values.get(self.next_index).filter(|(window, _)| *window == self.window)
         {
             let error = value - forecast;
-            let (of_level, of_season) = if self.multiplies {
+            let (of_level, of_season) = if self.is_multiplicative {
                 (error / *effect, error / self.level)
             } else {
                 (error, error)
@@ -122,7 +132,7 @@ impl HoltWintersModel {
             self.level += for_level * of_level;
             self.trend += for_level * for_trend * of_level;
             *effect += (1.0 - for_level) * for_season * of_season;
-            self.seen += 1;
+            self.next_index += 1;
         }
         self.window += 1;
         forecast
@@ -132,7 +142,7 @@ impl HoltWintersModel {
     /// the way.
     pub(crate) fn learn(&mut self, values: &[WindowObservation]) -> f64 {
         let mut sum = 0.0;
-        while let Some(&(window, value)) = values.get(self.seen) {
+        while let Some(&(window, value)) = values.get(self.next_index) {
             let error = value - self.step(values);
             // Only a step that has reached the value's window counts. The others cross empty
             // windows.
@@ -154,16 +164,16 @@ struct WeightSearch {
     step: f64,
     passes: usize,
     /// How many passes in a row have found nothing better with this step.
-    failures: usize,
+    failed_passes: usize,
 }
 
 impl WeightSearch {
     /// Tries one weight a step higher or lower. The step is halved when all such moves have failed.
     fn pass(&mut self, values: &[WindowObservation]) {
-        const MOVES: usize = 2 * FIRST_WEIGHTS.len();
+        const MOVES_PER_ROUND: usize = 2 * FIRST_WEIGHTS.len();
         let mut trial = self.best.clone();
         // The first pass changes nothing, and measures the initial weights.
-        if let Some(number) = self.passes.checked_sub(1).map(|pass| pass % MOVES) {
+        if let Some(number) = self.passes.checked_sub(1).map(|pass| pass % MOVES_PER_ROUND) {
             let weight = &mut trial.weights[number / 2];
             let least = LEAST_WEIGHTS[number / 2];
             let step = if number.is_multiple_of(2) { self.step } else { -self.step };
@@ -175,14 +185,14 @@ impl WeightSearch {
         }
         let error = trial.learn(values);
         self.passes += 1;
-        self.failures += 1;
+        self.failed_passes += 1;
         if error < self.error {
             self.best.weights = trial.weights;
             self.error = error;
-            self.failures = 0;
-        } else if self.failures == MOVES {
+            self.failed_passes = 0;
+        } else if self.failed_passes == MOVES_PER_ROUND {
             self.step /= 2.0;
-            self.failures = 0;
+            self.failed_passes = 0;
         }
     }
 }
@@ -200,12 +210,12 @@ impl ModelFit {
     pub(crate) fn new(values: &[WindowObservation], season: usize) -> Option<Self> {
         let (last, _) = values.last().filter(|_| values.len() >= season.max(2))?;
         let may_multiply = season > 1 && values.iter().all(|(_, value)| *value > 0.0);
-        let search = |multiplies| WeightSearch {
-            best: HoltWintersModel::new(values, season, multiplies),
+        let search = |is_multiplicative| WeightSearch {
+            best: HoltWintersModel::new(values, season, is_multiplicative),
             error: f64::INFINITY,
             step: STEP_BOUNDS.0,
             passes: 0,
-            failures: 0,
+            failed_passes: 0,
         };
         let kinds = [false].into_iter().chain(may_multiply.then_some(true));
         let most_passes =

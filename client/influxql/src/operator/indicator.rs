@@ -11,8 +11,8 @@ use quorate_protocol::aggregate::Sum;
 
 /// The weights of a new value in Kaufman's average, which are those of exponential averages over 2
 /// and 30 values.
-const FASTEST: f64 = 2.0 / 3.0;
-const SLOWEST: f64 = 2.0 / 31.0;
+const FASTEST_WEIGHT: f64 = 2.0 / 3.0;
+const SLOWEST_WEIGHT: f64 = 2.0 / 31.0;
 
 /// What a [`TechnicalIndicator`] computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,13 +72,13 @@ impl TechnicalIndicator {
     /// How many of the first values give no row.
     pub(super) fn held(self) -> usize {
         let filling = self.period.saturating_sub(1);
-        let nested =
+        let nested_warmup =
             |depth| filling.saturating_mul(if self.warm_up == WarmUp::Simple { depth } else { 1 });
         self.hold.unwrap_or_else(|| match self.formula {
             IndicatorFormula::Average => filling,
-            IndicatorFormula::DoubleAverage => nested(2),
-            IndicatorFormula::TripleAverage => nested(3),
-            IndicatorFormula::TripleDerivative => nested(3).saturating_add(1),
+            IndicatorFormula::DoubleAverage => nested_warmup(2),
+            IndicatorFormula::TripleAverage => nested_warmup(3),
+            IndicatorFormula::TripleDerivative => nested_warmup(3).saturating_add(1),
             IndicatorFormula::Momentum if self.warm_up == WarmUp::None => filling,
             _ => self.period,
         })
@@ -146,17 +146,17 @@ impl IndicatorState {
     pub(super) fn step(&mut self, value: f64) -> Option<f64> {
         let TechnicalIndicator { formula, period, warm_up, .. } = self.indicator;
         let result = match formula {
-            IndicatorFormula::Average => self.nested(value)[0],
+            IndicatorFormula::Average => self.nested_averages(value)[0],
             IndicatorFormula::DoubleAverage => {
-                let [once, twice, _] = self.nested(value);
+                let [once, twice, _] = self.nested_averages(value);
                 2.0 * once - twice
             }
             IndicatorFormula::TripleAverage => {
-                let [once, twice, thrice] = self.nested(value);
+                let [once, twice, thrice] = self.nested_averages(value);
                 3.0 * once - 3.0 * twice + thrice
             }
             IndicatorFormula::TripleDerivative => {
-                let [.., thrice] = self.nested(value);
+                let [.., thrice] = self.nested_averages(value);
                 (thrice / std::mem::replace(&mut self.last_average, thrice) - 1.0) * 100.0
             }
             IndicatorFormula::RelativeStrength => {
@@ -169,10 +169,13 @@ impl IndicatorState {
             }
             // This is the only function that does not count the change from 0 to the first value.
             IndicatorFormula::Momentum if self.count == 0 => 0.0,
-            IndicatorFormula::Momentum => 100.0 * self.efficiency(value),
-            IndicatorFormula::Efficiency => self.efficiency(value).abs(),
+            IndicatorFormula::Momentum => 100.0 * self.efficiency_ratio(value),
+            IndicatorFormula::Efficiency => self.efficiency_ratio(value).abs(),
             IndicatorFormula::AdaptiveAverage => {
-                let weight = (self.efficiency(value).abs() * (FASTEST - SLOWEST) + SLOWEST).powi(2);
+                let weight = (self.efficiency_ratio(value).abs()
+                    * (FASTEST_WEIGHT - SLOWEST_WEIGHT)
+                    + SLOWEST_WEIGHT)
+                    .powi(2);
                 let from = if self.count > period { self.last_average } else { self.previous };
                 self.last_average = from + weight * (value - from);
                 self.last_average
@@ -185,7 +188,7 @@ impl IndicatorState {
     }
 
     /// The average of the values, the average of that, and the average of that in turn.
-    fn nested(&mut self, mut value: f64) -> [f64; 3] {
+    fn nested_averages(&mut self, mut value: f64) -> [f64; 3] {
         let TechnicalIndicator { period, warm_up, .. } = self.indicator;
         let weight = 2.0 / (period as f64 + 1.0);
         let mut is_fed = true;
@@ -213,7 +216,7 @@ impl IndicatorState {
 
     /// Returns the net change over the last period, divided by the sum of the absolute changes
     /// within it.
-    fn efficiency(&mut self, value: f64) -> f64 {
+    fn efficiency_ratio(&mut self, value: f64) -> f64 {
         if self.changes.len() == self.indicator.period
             && let Some((_, size)) = self.changes.pop_front()
         {

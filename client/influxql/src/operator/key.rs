@@ -10,7 +10,7 @@ use quorate_protocol::{batch::Values, point::Value, schema::FieldType};
 
 use super::{ArithmeticOverflow, finite, fitted};
 
-const SIGN: u64 = 1 << 63;
+const SIGN_BIT: u64 = 1 << 63;
 
 /// A value without its type.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,9 +26,15 @@ impl ValueSortKey {
         match (self, kind) {
             (Self::Text(text), _) => Value::String(text),
             (Self::Rank(rank), FieldType::Float) => {
-                Value::Float(f64::from_bits(if rank & SIGN == 0 { !rank } else { rank ^ SIGN }))
+                Value::Float(f64::from_bits(if rank & SIGN_BIT == 0 {
+                    !rank
+                } else {
+                    rank ^ SIGN_BIT
+                }))
             }
-            (Self::Rank(rank), FieldType::Integer) => Value::Integer((rank ^ SIGN).cast_signed()),
+            (Self::Rank(rank), FieldType::Integer) => {
+                Value::Integer((rank ^ SIGN_BIT).cast_signed())
+            }
             (Self::Rank(rank), FieldType::Boolean) => Value::Boolean(rank != 0),
             (Self::Rank(rank), _) => Value::Unsigned(rank),
         }
@@ -39,7 +45,7 @@ impl From<Value> for ValueSortKey {
     fn from(value: Value) -> Self {
         Self::Rank(match value {
             Value::Float(value) => float_rank(value),
-            Value::Integer(value) => value.cast_unsigned() ^ SIGN,
+            Value::Integer(value) => value.cast_unsigned() ^ SIGN_BIT,
             Value::Unsigned(value) => value,
             Value::Boolean(value) => value.into(),
             Value::String(text) => return Self::Text(text),
@@ -50,7 +56,7 @@ impl From<Value> for ValueSortKey {
 /// Maps a float to a `u64` with the same order: a negative float has all bits inverted, and any
 /// other has its sign bit set.
 fn float_rank(value: f64) -> u64 {
-    if value.is_sign_negative() { !value.to_bits() } else { value.to_bits() ^ SIGN }
+    if value.is_sign_negative() { !value.to_bits() } else { value.to_bits() ^ SIGN_BIT }
 }
 
 /// Calls `visit` with the number and the rank of each row, in a loop for the column's type. Strings
@@ -59,7 +65,7 @@ pub(super) fn each_rank(values: &Values, rows: Range<usize>, mut visit: impl FnM
     match values {
         Values::Float(slots) => rows.for_each(|row| visit(row, float_rank(slots[row]))),
         Values::Integer(slots) => {
-            rows.for_each(|row| visit(row, slots[row].cast_unsigned() ^ SIGN))
+            rows.for_each(|row| visit(row, slots[row].cast_unsigned() ^ SIGN_BIT))
         }
         Values::Unsigned(slots) => rows.for_each(|row| visit(row, slots[row])),
         Values::Boolean(slots) => rows.for_each(|row| visit(row, slots[row].into())),
@@ -82,7 +88,7 @@ pub(super) fn each_float(values: &Values, rows: Range<usize>, mut visit: impl Fn
 pub(super) fn distance(earlier: &Value, later: &Value) -> f64 {
     match (earlier, later) {
         (Value::Float(a), Value::Float(b)) => b - a,
-        _ => (exact(later) - exact(earlier)) as f64,
+        _ => (integer_value(later) - integer_value(earlier)) as f64,
     }
 }
 
@@ -94,12 +100,13 @@ pub(super) fn difference(
 ) -> Result<Option<Value>, ArithmeticOverflow> {
     match (earlier, later) {
         (Value::Float(a), Value::Float(b)) => Ok(finite(b - a)),
-        _ => fitted(exact(later) - exact(earlier), later.field_type(), function).map(Some),
+        _ => fitted(integer_value(later) - integer_value(earlier), later.field_type(), function)
+            .map(Some),
     }
 }
 
 /// The value of an integer of either type, and 0 for all other values.
-fn exact(value: &Value) -> i128 {
+fn integer_value(value: &Value) -> i128 {
     match value {
         Value::Integer(value) => (*value).into(),
         Value::Unsigned(value) => (*value).into(),

@@ -105,10 +105,10 @@ impl ValueTime {
 pub(crate) struct SeriesTransformer {
     transform: SeriesTransform,
     previous: Option<(ValueTime, Value)>,
-    /// The sum of all values, or of those in `recent`.
+    /// The sum of all values, or of those in `recent_values`.
     sum: Option<Sum>,
     /// The values of a moving average.
-    recent: VecDeque<Sum>,
+    recent_values: VecDeque<Sum>,
     analysis: Option<Box<IndicatorState>>,
 }
 
@@ -120,7 +120,7 @@ impl SeriesTransformer {
             SeriesTransform::Indicator(indicator) => Some(Box::new(IndicatorState::new(indicator))),
             _ => None,
         };
-        Self { transform, previous: None, sum: None, recent: VecDeque::new(), analysis }
+        Self { transform, previous: None, sum: None, recent_values: VecDeque::new(), analysis }
     }
 
     /// Adds the next rows, and returns a frame of one column with the rows that have a result. If
@@ -155,7 +155,7 @@ impl SeriesTransformer {
     #[must_use]
     pub(crate) fn bytes(&self) -> usize {
         let analysis = self.analysis.as_deref().map_or(0, IndicatorState::bytes);
-        size_of::<Self>() + self.recent.capacity() * size_of::<Sum>() + analysis
+        size_of::<Self>() + self.recent_values.capacity() * size_of::<Sum>() + analysis
     }
 
     fn step(
@@ -217,16 +217,16 @@ impl SeriesTransformer {
     }
 
     fn average(&mut self, newest: Sum, count: usize) -> Option<Value> {
-        if self.recent.len() == count {
-            let negated = match self.recent.pop_front()? {
+        if self.recent_values.len() == count {
+            let negated = match self.recent_values.pop_front()? {
                 Sum::Float { high, low } => Sum::float(-high, -low),
                 Sum::Integer(oldest) => Sum::Integer(-oldest),
                 Sum::None => Sum::None,
             };
             self.add(negated);
         }
-        self.recent.push_back(newest);
-        let sum = self.add(newest).to_f64().filter(|_| self.recent.len() == count)?;
+        self.recent_values.push_back(newest);
+        let sum = self.add(newest).to_f64().filter(|_| self.recent_values.len() == count)?;
         finite(sum / count as f64)
     }
 }

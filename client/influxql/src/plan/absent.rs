@@ -18,16 +18,16 @@ pub(super) fn resolved(
     scope: &SelectScope,
     allowance: &PlanningAllowance,
 ) -> Result<Arc<WhereConjunct>, Error> {
-    if conjunct.expr.find(&|expr| absent(expr, scope).is_some()).is_none() {
+    if conjunct.expr.find(&|expr| absent_field_name(expr, scope).is_some()).is_none() {
         return Ok(conjunct);
     }
     // A comparison becomes at most three.
     allowance.hold(3 * WhereConjunct::most_bytes(&conjunct.expr))?;
-    WhereConjunct::new(rewritten(&conjunct.expr, scope))
+    WhereConjunct::new(rewrite_comparison(&conjunct.expr, scope))
 }
 
 /// Returns the field's name if the expression is `name::field` and no source has that field.
-fn absent<'e>(expr: &'e Expr, scope: &SelectScope) -> Option<&'e String> {
+fn absent_field_name<'e>(expr: &'e Expr, scope: &SelectScope) -> Option<&'e String> {
     match expr {
         Expr::Name { name, cast: Some(Cast::Field) } if scope.column(name).is_none() => Some(name),
         _ => None,
@@ -35,9 +35,9 @@ fn absent<'e>(expr: &'e Expr, scope: &SelectScope) -> Option<&'e String> {
 }
 
 /// Turns a comparison such as `x::field != 'a'` into `x::tag = '' AND x::tag != 'a'`.
-fn rewritten(expr: &Expr, scope: &SelectScope) -> Expr {
+fn rewrite_comparison(expr: &Expr, scope: &SelectScope) -> Expr {
     let each = |conjuncts: &[Expr]| {
-        conjuncts.iter().map(|conjunct| rewritten(conjunct, scope)).collect::<Vec<_>>()
+        conjuncts.iter().map(|conjunct| rewrite_comparison(conjunct, scope)).collect::<Vec<_>>()
     };
     match expr {
         Expr::And(conjuncts) => Expr::And(each(conjuncts)),
@@ -45,7 +45,7 @@ fn rewritten(expr: &Expr, scope: &SelectScope) -> Expr {
         Expr::Binary { op, left, right } => {
             let mut all = Vec::new();
             let [left, right] = [&**left, &**right].map(|side| {
-                let Some(name) = absent(side, scope) else { return side.clone() };
+                let Some(name) = absent_field_name(side, scope) else { return side.clone() };
                 let tag = Expr::Name { name: name.clone(), cast: Some(Cast::Tag) };
                 all.push(Expr::binary(Operator::Equal, tag.clone(), Expr::Text(String::new())));
                 tag

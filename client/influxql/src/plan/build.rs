@@ -99,8 +99,11 @@ impl SelectPlan {
         demand.rows = None;
 
         let needs = self.needs();
-        let (mut branches, pipelines) =
-            if needs.is_empty() { self.raw(&demand)? } else { self.computed(&needs, &demand)? };
+        let (mut branches, pipelines) = if needs.is_empty() {
+            self.build_raw_branch(&demand)?
+        } else {
+            self.build_call_branches(&needs, &demand)?
+        };
         let mut clauses = Vec::new();
         if !self.call_rows.is_empty() {
             clauses.extend(needs.iter().map(|need| {
@@ -123,7 +126,7 @@ impl SelectPlan {
         }
 
         let fill = self
-            .filler()
+            .fill_strategy()
             .filter(|fill| *fill != FillStrategy::Linear)
             .unwrap_or(FillStrategy::Null);
         let columns = Arc::clone(&self.outputs.expressions);
@@ -150,7 +153,10 @@ impl SelectPlan {
     }
 
     /// Builds the single branch and pipeline of a statement without calls.
-    fn raw(&self, demand: &RowDemand<'_>) -> Result<(Vec<PlanNode>, Vec<CallPipeline>), Error> {
+    fn build_raw_branch(
+        &self,
+        demand: &RowDemand<'_>,
+    ) -> Result<(Vec<PlanNode>, Vec<CallPipeline>), Error> {
         let demand = self.demand_of(None, demand);
         let keep = self.rows.limit.map(|limit| limit.saturating_add(self.rows.offset));
         let variables = &self.outputs.variables.list[..];
@@ -195,7 +201,7 @@ impl SelectPlan {
     }
 
     /// Builds one branch for each need, and the pipelines in the order of their calls.
-    fn computed(
+    fn build_call_branches(
         &self,
         needs: &[CallInputNeed<'_>],
         demand: &RowDemand<'_>,
@@ -412,7 +418,7 @@ impl SelectPlan {
         call.aggregate.filter(|aggregate| aggregate.is_filled() && !call.gives_times)?;
 
         // The statement's fill applies to the windows that the call's own has left empty.
-        let leading = self.filler().map(|fill| match fill {
+        let leading = self.fill_strategy().map(|fill| match fill {
             FillStrategy::Null if call.is_count() => FillStrategy::Value(Value::Integer(0)),
             fill => fill,
         });
@@ -432,7 +438,7 @@ impl SelectPlan {
     }
 
     /// Converts the statement's `fill()` to the operator's form. `fill(none)` gives `None`.
-    const fn filler(&self) -> Option<FillStrategy> {
+    const fn fill_strategy(&self) -> Option<FillStrategy> {
         Some(match self.fill {
             ast::Fill::None => return None,
             ast::Fill::Null => FillStrategy::Null,

@@ -16,9 +16,9 @@ use crate::{
     error::Error,
 };
 
-const SECOND: i64 = 1_000_000_000;
+const SECOND_NANOS: i64 = 1_000_000_000;
 const DAY_SECONDS: i64 = 86_400;
-const DAY: i64 = DAY_SECONDS * SECOND;
+const DAY_NANOS: i64 = DAY_SECONDS * SECOND_NANOS;
 
 /// The windows of a valid [`Calendar`]. They are numbered from the one that belongs to
 /// January 1970.
@@ -42,7 +42,7 @@ impl MonthWindows {
             CalendarOffset::Months(months) => {
                 Ok(Self { count, offset_months: i64::from(months) % count, offset: 0 })
             }
-            CalendarOffset::Duration(offset) if offset / DAY / 28 == 0 => {
+            CalendarOffset::Duration(offset) if offset / DAY_NANOS / 28 == 0 => {
                 Ok(Self { count, offset_months: 0, offset })
             }
             CalendarOffset::Duration(_) => refuse!(
@@ -58,12 +58,12 @@ impl MonthWindows {
 
     /// Returns a lower bound on the length of a window in ns, ignoring daylight saving changes.
     pub(crate) const fn shortest(self) -> i64 {
-        (self.count / 12 * 365 + self.count % 12 * 28) * DAY
+        (self.count / 12 * 365 + self.count % 12 * 28) * DAY_NANOS
     }
 
     /// Returns an upper bound on the length of a window in ns, ignoring daylight saving changes.
     pub(crate) const fn longest(self) -> i64 {
-        (self.count / 12 * 366 + self.count % 12 * 31) * DAY
+        (self.count / 12 * 366 + self.count % 12 * 31) * DAY_NANOS
     }
 
     /// The window that holds a time. Its ends saturate.
@@ -82,7 +82,7 @@ impl MonthWindows {
             [times.start, times.end.max(times.start)].map(|time| self.number(zone, time));
         let starts: Vec<_> =
             (first - 1..=last + 2).map(|number| self.start(zone, number)).collect();
-        Grid::beginning_at(&starts, self.offset.rem_euclid(SECOND))
+        Grid::beginning_at(&starts, self.offset.rem_euclid(SECOND_NANOS))
     }
 
     /// The number of the window that holds a time.
@@ -109,18 +109,19 @@ impl MonthWindows {
         let month = 1 + month.rem_euclid(12);
         let first = NaiveDate::from_ymd_opt(year as i32, month as u32, 1).unwrap_or_default();
         let midnight = first.and_time(NaiveTime::MIN).and_utc().timestamp();
-        let local = midnight + self.offset.div_euclid(SECOND);
-        zone.map_or(local, |zone| reached(zone, local))
+        let local = midnight + self.offset.div_euclid(SECOND_NANOS);
+        zone.map_or(local, |zone| first_second_at(zone, local))
     }
 
     /// The start of a window in ns, given its second.
     fn in_nanos(self, second: i64) -> i128 {
-        i128::from(second) * i128::from(SECOND) + i128::from(self.offset.rem_euclid(SECOND))
+        i128::from(second) * i128::from(SECOND_NANOS)
+            + i128::from(self.offset.rem_euclid(SECOND_NANOS))
     }
 }
 
 /// Returns the first Unix second at which the zone's clock shows the second `local` or a later one.
-fn reached(zone: Tz, local: i64) -> i64 {
+fn first_second_at(zone: Tz, local: i64) -> i64 {
     // `ahead` gives the zone's UTC offset at an instant. Try the offset of the day before, and if
     // the clock has changed since, the offset after that change.
     let ahead = |second| {
@@ -157,7 +158,7 @@ mod tests {
     #[test]
     fn windows_follow_the_calendar_and_the_local_clock() {
         let none = Duration(0);
-        let hour = DAY / 24;
+        let hour = DAY_NANOS / 24;
         let january = CalendarOffset::Months(-12);
         let april = CalendarOffset::Months(3);
 
@@ -176,7 +177,7 @@ mod tests {
             ),
             (
                 1,
-                Duration(14 * DAY),
+                Duration(14 * DAY_NANOS),
                 "Europe/Berlin",
                 "2024-03-15T00:00:00+01:00",
                 "2024-04-15T00:00:00+02:00",
@@ -187,7 +188,7 @@ mod tests {
             (1, none, "America/Havana", "2020-11-01T00:00:00-04:00", "2020-12-01T00:00:00-05:00"),
             (
                 1,
-                Duration(25 * DAY + 5 * hour / 2),
+                Duration(25 * DAY_NANOS + 5 * hour / 2),
                 "Europe/Berlin",
                 "2023-03-26T03:00:00+02:00",
                 "2023-04-26T02:30:00+02:00",

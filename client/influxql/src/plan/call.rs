@@ -25,10 +25,10 @@ use crate::{
     },
 };
 
-const SECOND: i64 = 1_000_000_000;
+const SECOND_NANOS: i64 = 1_000_000_000;
 
 /// Functions of InfluxDB that Quorate does not have.
-const UNSUPPORTED: [&str; 3] = ["count_hll", "merge_hll", "sum_hll"];
+const UNSUPPORTED_FUNCTIONS: [&str; 3] = ["count_hll", "merge_hll", "sum_hll"];
 
 /// A call, together with the calls inside it.
 #[derive(Clone, Debug)]
@@ -85,10 +85,10 @@ impl PlannedCall {
         // inherits them. Months have no length that could be a unit.
         let unit = match windows {
             Some(GroupByWindows { every, months: None, .. }) => every,
-            _ => SECOND,
+            _ => SECOND_NANOS,
         };
         let Some(transform) = transform(name, arguments, unit)? else {
-            return Self::reducing(name, arguments, scope);
+            return Self::aggregate_call(name, arguments, scope);
         };
 
         let mut call = match (arguments.first(), windows) {
@@ -108,7 +108,7 @@ impl PlannedCall {
                 )
             }
             (field, _) => {
-                Self::reading(variable(name, field, scope)?, |kind| transform.result(kind))
+                Self::raw_call(variable(name, field, scope)?, |kind| transform.result(kind))
             }
         };
 
@@ -128,7 +128,7 @@ impl PlannedCall {
             );
         }
 
-        call.result = typed(name, call.result, transform.result(call.result))?;
+        call.result = require_type(name, call.result, transform.result(call.result))?;
         call.transforms.push(transform);
         Ok(call)
     }
@@ -189,7 +189,7 @@ impl PlannedCall {
 
     /// Creates a call that only reads its argument. A name that is not a field can only hold
     /// strings, so it gives no values to a numeric function.
-    fn reading(
+    fn raw_call(
         argument: ResolvedVariable,
         result: impl Fn(FieldType) -> Option<FieldType>,
     ) -> Self {
@@ -213,7 +213,7 @@ impl PlannedCall {
     }
 
     /// Creates the call of an aggregate or a selector.
-    fn reducing(name: &str, arguments: &[Expr], scope: &SelectScope) -> Result<Self, Error> {
+    fn aggregate_call(name: &str, arguments: &[Expr], scope: &SelectScope) -> Result<Self, Error> {
         let (arguments, _) = CallClauses::split(arguments);
         let (aggregate, arguments) = match arguments {
             [Expr::Call { name: inner, arguments }] if name == "count" && inner == "distinct" => {
@@ -223,7 +223,7 @@ impl PlannedCall {
             _ => (aggregate(name, arguments)?, arguments),
         };
         let argument = variable(name, arguments.first(), scope)?;
-        let mut call = Self::reading(argument, |kind| aggregate.result(kind));
+        let mut call = Self::raw_call(argument, |kind| aggregate.result(kind));
         if let AggregateFunction::Top { keys, .. } | AggregateFunction::Bottom { keys, .. } =
             aggregate
         {
@@ -231,7 +231,7 @@ impl PlannedCall {
             call.keys =
                 keys.map(|key| variable(name, Some(key), scope)).collect::<Result<_, _>>()?;
         }
-        call.result = typed(name, call.input, aggregate.result(call.input))?;
+        call.result = require_type(name, call.input, aggregate.result(call.input))?;
         call.aggregate = Some(aggregate);
         Ok(call)
     }
@@ -239,7 +239,11 @@ impl PlannedCall {
 
 /// Returns `result`, or an error if it is `None`, which means that the function does not take the
 /// type `input`.
-fn typed(function: &str, input: FieldType, result: Option<FieldType>) -> Result<FieldType, Error> {
+fn require_type(
+    function: &str,
+    input: FieldType,
+    result: Option<FieldType>,
+) -> Result<FieldType, Error> {
     let Some(result) = result else {
         refuse!(
             "{function}() does not take a field of type {}; use count(), first() or last()",
@@ -332,7 +336,9 @@ fn aggregate(name: &str, arguments: &[Expr]) -> Result<AggregateFunction, Error>
         "median" => plain(AggregateFunction::Median),
         "mode" => plain(AggregateFunction::Mode),
         "distinct" => plain(AggregateFunction::Distinct),
-        "integral" => Ok(AggregateFunction::Integral { unit: duration(name, arguments, SECOND)? }),
+        "integral" => {
+            Ok(AggregateFunction::Integral { unit: duration(name, arguments, SECOND_NANOS)? })
+        }
         "percentile" => {
             arity(name, arguments, 2, 2)?;
             let Some(percent) =
@@ -356,7 +362,9 @@ fn aggregate(name: &str, arguments: &[Expr]) -> Result<AggregateFunction, Error>
                 AggregateFunction::Bottom { count, keys }
             })
         }
-        _ if UNSUPPORTED.contains(&name) => refuse!("the function {name}() is not supported"),
+        _ if UNSUPPORTED_FUNCTIONS.contains(&name) => {
+            refuse!("the function {name}() is not supported")
+        }
         "not" => refuse!("undefined function not(); {INSTEAD_OF_NOT}"),
         "now" => refuse!(
             "undefined function now(); only WHERE can have it, as in WHERE time > now() - 1h. In a column, \

@@ -139,9 +139,9 @@ pub(super) fn pushed(
             }
             (Some((name, role)), None) => test(name, role, *op, right),
             (None, Some((name, role))) => test(name, role, mirrored(*op), left),
-            (None, None) => truth(expr),
+            (None, None) => constant_condition(expr),
         },
-        _ => truth(expr),
+        _ => constant_condition(expr),
     }
 }
 
@@ -219,7 +219,7 @@ fn headroom_after(
 }
 
 /// Returns the condition that always or never holds, if the expression is a constant boolean.
-fn truth(expr: &Expr) -> Option<Condition> {
+fn constant_condition(expr: &Expr) -> Option<Condition> {
     Some(if constant(expr)?.as_bool()? { ALWAYS } else { NEVER })
 }
 

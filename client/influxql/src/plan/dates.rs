@@ -14,7 +14,8 @@ use crate::{
     syntax::additions::CallClauses,
 };
 
-const NUMBERS: &str = "date_part() gives a number, as in date_part('dow', time) = 1 for Monday";
+const DATE_PART_HINT: &str =
+    "date_part() gives a number, as in date_part('dow', time) = 1 for Monday";
 
 /// Whether an expression is `date_part()`, or arithmetic with it.
 pub(super) fn is_date_number(expr: &Expr) -> bool {
@@ -51,9 +52,9 @@ pub(crate) fn check_date_parts(select: &Select) -> Result<(), Error> {
     let comparison = select.find(&|expr| mismatched_sides(expr).is_some());
     match comparison.and_then(mismatched_sides) {
         Some((date, pattern @ Expr::Regex(_))) => {
-            refuse!("{date} can never match {pattern}; {NUMBERS}")
+            refuse!("{date} can never match {pattern}; {DATE_PART_HINT}")
         }
-        Some((date, text)) => refuse!("{date} cannot be compared with {text}; {NUMBERS}"),
+        Some((date, text)) => refuse!("{date} cannot be compared with {text}; {DATE_PART_HINT}"),
         None => check_integrals(select),
     }
 }

@@ -29,7 +29,7 @@ const UNFILLED_WINDOW_FACTOR: u64 = 1_000;
 
 /// The shortest default duration of a shard group. A policy without groups is checked as if it had
 /// one group of this length.
-const HOUR: i64 = 3_600_000_000_000;
+const HOUR_NANOS: i64 = 3_600_000_000_000;
 
 /// The windows of `GROUP BY time()`.
 #[derive(Clone, Copy, Debug)]
@@ -127,7 +127,7 @@ impl GroupByWindows {
         /// The time zone database has changes for about this many days.
         const MAX_ZONE_DAYS: u64 = 100_000;
         let more = self.every.unsigned_abs().saturating_mul(2 * lookback as u64 + 2);
-        let days = times.end.abs_diff(times.start).saturating_add(more) / (24 * HOUR as u64);
+        let days = times.end.abs_diff(times.start).saturating_add(more) / (24 * HOUR_NANOS as u64);
         if self.months.is_some() {
             return days as usize / 30;
         }
@@ -194,7 +194,8 @@ impl GroupByWindows {
         is_filled: bool,
         limits: &Limits,
     ) -> Result<(), Error> {
-        let extent = scope.extent.clone().unwrap_or(times.end.saturating_sub(HOUR)..times.end);
+        let extent =
+            scope.extent.clone().unwrap_or(times.end.saturating_sub(HOUR_NANOS)..times.end);
         let spanned = if is_filled { span(times, &extent) } else { intersect(times, &extent) };
         if spanned.is_empty() {
             return Ok(());

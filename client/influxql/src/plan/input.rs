@@ -182,7 +182,8 @@ impl BranchInput<'_> {
             return Ok(None);
         }
 
-        let PushdownSplit { pushed: condition, filter, rest } = self.divide(measurement, scope)?;
+        let PushdownSplit { pushed: condition, filter, rest } =
+            self.split_conditions(measurement, scope)?;
         let is_field = |expr: &Expr| matches!(expr, Expr::Name { name, cast } if matches!(scope.role(name, *cast), NameRole::Field(_)));
         let reads_row = |expr: &Expr| is_field(expr) || expr.is_date_part();
 
@@ -235,7 +236,7 @@ impl BranchInput<'_> {
 
     /// Divides `WHERE` into the condition for the nodes, and the conjuncts that they cannot
     /// evaluate or that do not fit.
-    fn divide(
+    fn split_conditions(
         &self,
         measurement: &Measurement,
         scope: &SelectScope,

@@ -23,15 +23,15 @@ impl SelectPlan {
     /// Partitions the measurements by their fields that this plan reads in another type. The key of
     /// each set has the stored types of those fields.
     pub(crate) fn by_stored_kinds(&self) -> BTreeMap<FieldTypesByName, BTreeSet<Bytes>> {
-        let stored = self.stored();
-        let winners = winners(&stored);
+        let stored = self.stored_measurements();
+        let winners = winning_field_types(&stored);
         let mut by_name = BTreeMap::<_, Vec<_>>::new();
         for measurement in stored {
             by_name.entry(&measurement.name).or_default().push(measurement);
         }
         let mut partitions = BTreeMap::<_, BTreeSet<_>>::new();
         for (name, measurements) in by_name {
-            let mut own = self::winners(&measurements);
+            let mut own = self::winning_field_types(&measurements);
             own.retain(|field, kind| winners.get(field) != Some(kind));
             partitions.entry(own).or_default().insert(name.clone());
         }
@@ -86,19 +86,19 @@ impl SelectPlan {
     }
 
     /// The stored measurements of the statement and of its subqueries.
-    fn stored(&self) -> Vec<&Measurement> {
+    fn stored_measurements(&self) -> Vec<&Measurement> {
         let each = self.scope.origins.iter().flat_map(|origin| match origin {
             RowOrigin::Stored(_, measurements) => {
                 measurements.iter().map(|measurement| &**measurement).collect()
             }
-            RowOrigin::Subquery(inner) => inner.stored(),
+            RowOrigin::Subquery(inner) => inner.stored_measurements(),
         });
         each.collect()
     }
 }
 
 /// The type in which each field of these measurements is read if they are read together.
-fn winners(measurements: &[&Measurement]) -> FieldTypesByName {
+fn winning_field_types(measurements: &[&Measurement]) -> FieldTypesByName {
     let mut kinds = FieldTypesByName::new();
     for field in measurements.iter().flat_map(|measurement| &measurement.fields) {
         let known = kinds.entry(text(&field.name)).or_insert(field.kind);

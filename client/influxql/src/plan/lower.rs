@@ -43,7 +43,7 @@ pub(super) fn lower(
     let mut all = |parts: &[Expr]| -> Result<Vec<_>, Error> {
         parts.iter().map(|part| lower(part, leaf)).collect()
     };
-    folded(match expr {
+    fold_constants(match expr {
         Expr::Integer(value) => ColumnExpression::Literal(Value::Integer(*value)),
         Expr::Unsigned(value) => ColumnExpression::Literal(Value::Unsigned(*value)),
         Expr::Float(value) => ColumnExpression::Literal(Value::Float(*value)),
@@ -58,7 +58,7 @@ pub(super) fn lower(
         Expr::And(parts) => joined(all(parts)?, false),
         Expr::Or(parts) => joined(all(parts)?, true),
         Expr::Name { .. } => leaf(expr)?,
-        Expr::Call { name, arguments } if is_choice(name) => choice(name, arguments, leaf)?,
+        Expr::Call { name, arguments } if is_choice(name) => lower_case(name, arguments, leaf)?,
         Expr::Call { name, arguments } => match MathFunction::named(name) {
             Some(math) => {
                 arity(name, arguments, math.arguments(), math.arguments())?;
@@ -77,8 +77,12 @@ pub(super) fn lower(
                 }
             }
             _ if op.compares() => {
-                let one = compared(left, right, leaf)?;
-                ColumnExpression::Binary(*op, Box::new(one), Box::new(compared(right, left, leaf)?))
+                let one = lower_compared(left, right, leaf)?;
+                ColumnExpression::Binary(
+                    *op,
+                    Box::new(one),
+                    Box::new(lower_compared(right, left, leaf)?),
+                )
             }
             _ => ColumnExpression::Binary(
                 *op,
@@ -90,7 +94,7 @@ pub(super) fn lower(
 }
 
 /// Lowers one side of a comparison with `other`.
-fn compared(
+fn lower_compared(
     side: &Expr,
     other: &Expr,
     leaf: &mut impl FnMut(&Expr) -> Result<ColumnExpression, Error>,
@@ -104,7 +108,7 @@ fn compared(
 }
 
 /// Lowers `CASE` or `coalesce`.
-fn choice(
+fn lower_case(
     name: &str,
     arguments: &[Expr],
     leaf: &mut impl FnMut(&Expr) -> Result<ColumnExpression, Error>,
@@ -238,7 +242,7 @@ pub(super) fn arity(
 }
 
 /// Replaces an operation whose operands are all literals with its value.
-fn folded(expression: ColumnExpression) -> Result<ColumnExpression, Error> {
+fn fold_constants(expression: ColumnExpression) -> Result<ColumnExpression, Error> {
     let is_literal = |part: &ColumnExpression| matches!(part, ColumnExpression::Literal(_));
     let is_constant = match &expression {
         ColumnExpression::Binary(_, left, right) => is_literal(left) && is_literal(right),

@@ -320,7 +320,8 @@ impl SelectPlan {
         for rows in call_rows.iter_mut() {
             rows.resolve(&mut scope, expansion)?;
         }
-        scope.add_offsets(call_rows.iter().filter_map(|rows| Some(rows.shift?.roughly())));
+        scope
+            .add_offsets(call_rows.iter().filter_map(|rows| Some(rows.shift?.approximate_nanos())));
         Ok(scope)
     }
 }

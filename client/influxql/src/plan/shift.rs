@@ -14,10 +14,10 @@ use quorate_protocol::select::Grid;
 use super::{grouping::GroupByWindows, refuse, time::instant};
 use crate::{error::Error, syntax::additions::CallOffset};
 
-const DAY: i64 = 86_400_000_000_000;
+const DAY_NANOS: i64 = 86_400_000_000_000;
 /// The mean length of a month. Any number of months differs from its mean length by only a few
 /// days.
-const MONTH: i64 = DAY / 4_800 * 146_097;
+const MEAN_MONTH_NANOS: i64 = DAY_NANOS / 4_800 * 146_097;
 
 /// An offset, and how it applies to the windows of its statement.
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +57,7 @@ impl TimeShift {
             // A duration follows the calendar only in a time zone, because in UTC every day has the
             // same length.
             (CallOffset::Nanoseconds(ns), None) => windows.filter(|windows| {
-                windows.zone.is_some() && windows.every % DAY == 0 && ns % windows.every == 0
+                windows.zone.is_some() && windows.every % DAY_NANOS == 0 && ns % windows.every == 0
             }),
         };
         Ok(Self { offset, calendar, now })
@@ -66,14 +66,14 @@ impl TimeShift {
     /// Returns how much earlier the call's windows begin than those of the statement, or 0 if they
     /// follow the calendar.
     pub(super) const fn lead(self) -> i64 {
-        if self.calendar.is_some() { 0 } else { self.roughly() }
+        if self.calendar.is_some() { 0 } else { self.approximate_nanos() }
     }
 
     /// The length of the offset in ns, apart from changes of the clock and the lengths of months.
-    pub(super) const fn roughly(self) -> i64 {
+    pub(super) const fn approximate_nanos(self) -> i64 {
         match self.offset {
             CallOffset::Nanoseconds(ns) => ns,
-            CallOffset::Months(months) => months.saturating_mul(MONTH),
+            CallOffset::Months(months) => months.saturating_mul(MEAN_MONTH_NANOS),
         }
     }
 
@@ -89,12 +89,15 @@ impl TimeShift {
 
     /// Moves one time back by the offset.
     pub(super) fn earlier_time(self, time: i64) -> i64 {
-        let roughly = time.saturating_sub(self.roughly());
+        let roughly = time.saturating_sub(self.approximate_nanos());
         match self.calendar {
             _ if time == i64::MIN => time,
-            Some(windows) => {
-                self.moved(time, -1, &windows.grid(time..time), &windows.grid(roughly..roughly))
-            }
+            Some(windows) => self.move_between_grids(
+                time,
+                -1,
+                &windows.grid(time..time),
+                &windows.grid(roughly..roughly),
+            ),
             None => roughly,
         }
     }
@@ -107,11 +110,12 @@ impl TimeShift {
 
     /// Moves a time on the calendar, from its window of one grid into the corresponding window of
     /// another.
-    fn moved(self, time: i64, sign: i64, from: &Grid, to: &Grid) -> i64 {
+    fn move_between_grids(self, time: i64, sign: i64, from: &Grid, to: &Grid) -> i64 {
         // Find the corresponding window by the middle of this one, because the offset in ns is only
         // approximate.
         let (start, end) = from.bounds(time);
-        let middle = start.midpoint(end).saturating_add(self.roughly().saturating_mul(sign));
+        let middle =
+            start.midpoint(end).saturating_add(self.approximate_nanos().saturating_mul(sign));
         let (new_start, new_end) = to.bounds(middle);
         let new_last = new_end.saturating_sub(1);
 
@@ -146,8 +150,8 @@ impl ShiftStep {
     /// Converts the time of a call's result to the time of its statement.
     pub(crate) fn later(&self, time: i64) -> i64 {
         match &self.grids {
-            Some((read, shown)) => self.shift.moved(time, 1, read, shown),
-            None => time.saturating_add(self.shift.roughly()),
+            Some((read, shown)) => self.shift.move_between_grids(time, 1, read, shown),
+            None => time.saturating_add(self.shift.approximate_nanos()),
         }
     }
 }

@@ -50,7 +50,7 @@ struct IndexedAlternatives {
     /// index of its alternative.
     demanded: Vec<(Bytes, usize)>,
     /// The alternatives that demand no value of the key.
-    others: Vec<usize>,
+    unindexed: Vec<usize>,
 }
 
 impl SeriesKeyTest {
@@ -102,7 +102,7 @@ impl TagPredicate {
     fn holds(&self, series: &[u8]) -> bool {
         match self {
             Self::All(tests) => tests.iter().all(|test| test.holds(series)),
-            Self::Any(IndexedAlternatives { tests, key, demanded, others }) => {
+            Self::Any(IndexedAlternatives { tests, key, demanded, unindexed }) => {
                 let value = tag(series, key);
                 let from = &demanded
                     [demanded.partition_point(|(demanded_value, _)| demanded_value[..] < *value)..];
@@ -110,7 +110,7 @@ impl TagPredicate {
                     .iter()
                     .take_while(|(demanded_value, _)| demanded_value[..] == *value)
                     .map(|(_, at)| at);
-                own.chain(others).any(|at| tests[*at].holds(series))
+                own.chain(unindexed).any(|at| tests[*at].holds(series))
             }
             Self::Matches { key, pattern, wanted } => pattern.finds(&tag(series, key)) == *wanted,
             Self::Plain(matcher) => matcher.decide(series) == Some(true),
@@ -119,9 +119,12 @@ impl TagPredicate {
 
     /// Calls `each` with every list of values that this test requires, except those within
     /// alternatives.
-    fn demands(&self, each: &mut impl FnMut(&Bytes, &mut dyn Iterator<Item = Bytes>)) {
+    fn for_each_required_list(
+        &self,
+        each: &mut impl FnMut(&Bytes, &mut dyn Iterator<Item = Bytes>),
+    ) {
         match self {
-            Self::All(tests) => tests.iter().for_each(|test| test.demands(each)),
+            Self::All(tests) => tests.iter().for_each(|test| test.for_each_required_list(each)),
             Self::Matches { key, pattern, wanted: true } => {
                 pattern.values().into_iter().for_each(|mut values| each(key, &mut values));
             }
@@ -135,13 +138,13 @@ impl TagPredicate {
     fn among(&self) -> Option<RequiredTagValues> {
         match self {
             Self::All(tests) => shortest(tests.iter().filter_map(Self::among)),
-            Self::Any(IndexedAlternatives { key, demanded, others, .. }) => {
+            Self::Any(IndexedAlternatives { key, demanded, unindexed, .. }) => {
                 let values = distinct(demanded).cloned();
-                others.is_empty().then(|| (key.clone(), values.collect()))
+                unindexed.is_empty().then(|| (key.clone(), values.collect()))
             }
             _ => {
                 let mut required_values = None;
-                self.demands(&mut |key, values| {
+                self.for_each_required_list(&mut |key, values| {
                     required_values = Some((key.clone(), values.collect()))
                 });
                 required_values
@@ -155,7 +158,7 @@ impl IndexedAlternatives {
     fn new(tests: Vec<TagPredicate>) -> Self {
         let mut by_key = BTreeMap::<Bytes, Vec<_>>::new();
         for (at, test) in tests.iter().enumerate() {
-            test.demands(&mut |key, values| {
+            test.for_each_required_list(&mut |key, values| {
                 by_key.entry(key.clone()).or_default().extend(values.map(|value| (value, at)));
             });
         }
@@ -168,8 +171,8 @@ impl IndexedAlternatives {
         for (_, at) in &demanded {
             is_other[*at] = false;
         }
-        let others = (0..tests.len()).filter(|at| is_other[*at]).collect();
-        Self { tests, key, demanded, others }
+        let unindexed = (0..tests.len()).filter(|at| is_other[*at]).collect();
+        Self { tests, key, demanded, unindexed }
     }
 }
 

@@ -102,11 +102,11 @@ impl StatementClock {
 
     /// Finds the first time in a condition that is close to the Unix epoch, although it is not
     /// clearly meant that way. Zero, a date, and a positive number with a unit count as clear.
-    pub(super) fn doubtful(self, expr: &Expr) -> Option<&Expr> {
+    pub(super) fn find_time_near_epoch(self, expr: &Expr) -> Option<&Expr> {
         let time = match expr {
             Expr::Binary { left, right, .. } if is_time(left) => right,
             Expr::Binary { left, right, .. } if is_time(right) => left,
-            _ => return expr.children().find_map(|part| self.doubtful(part)),
+            _ => return expr.children().find_map(|part| self.find_time_near_epoch(part)),
         };
         let has = |test: fn(&Expr) -> bool| time.find(&test).is_some();
         let is_explicit = matches!(**time, Expr::Integer(0) | Expr::Float(0.0))
@@ -121,17 +121,19 @@ impl StatementClock {
         let value = match expr {
             Expr::Integer(value) | Expr::Duration(value) => Some(*value),
             Expr::Unsigned(_) => None,
-            Expr::Float(value) => whole(*value),
-            Expr::Text(text) => self.date(text)?,
+            Expr::Float(value) => truncate_to_integer(*value),
+            Expr::Text(text) => self.parse_date(text)?,
             Expr::Call { name, arguments } if name == "now" && arguments.is_empty() => {
                 Some(self.now)
             }
             Expr::Binary { op, left, right } => match (op, &**left, &**right) {
                 (Operator::Multiply, other, Expr::Float(factor))
                 | (Operator::Multiply, Expr::Float(factor), other) => {
-                    whole(self.nanos(other)? as f64 * factor)
+                    truncate_to_integer(self.nanos(other)? as f64 * factor)
                 }
-                (Operator::Divide, _, Expr::Float(by)) => whole(self.nanos(left)? as f64 / by),
+                (Operator::Divide, _, Expr::Float(by)) => {
+                    truncate_to_integer(self.nanos(left)? as f64 / by)
+                }
                 (Operator::Add, ..) => self.nanos(left)?.checked_add(self.nanos(right)?),
                 (Operator::Subtract, ..) => self.nanos(left)?.checked_sub(self.nanos(right)?),
                 (Operator::Multiply, ..) => self.nanos(left)?.checked_mul(self.nanos(right)?),
@@ -148,7 +150,7 @@ impl StatementClock {
     }
 
     /// Reads a date. Returns `None` if nanoseconds cannot count that far.
-    fn date(self, text: &str) -> Result<Option<i64>, Error> {
+    fn parse_date(self, text: &str) -> Result<Option<i64>, Error> {
         if let Ok(time) = DateTime::parse_from_rfc3339(text) {
             return Ok(time.timestamp_nanos_opt());
         }
@@ -179,7 +181,7 @@ pub(super) fn instant(local: NaiveDateTime, zone: Tz) -> Option<i64> {
 }
 
 /// Truncates a float to an integer, or returns `None` if it does not fit.
-fn whole(value: f64) -> Option<i64> {
+fn truncate_to_integer(value: f64) -> Option<i64> {
     (value.abs() < i64::MAX as f64).then_some(value as i64)
 }
 

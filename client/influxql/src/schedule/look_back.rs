@@ -47,7 +47,7 @@ pub(crate) struct RunJoinRules {
     /// How many windows at the start of a run may get no result.
     pub(super) warm_up: i64,
     /// The length of the shortest windows of the statement and its subqueries.
-    pub(super) finest: i64,
+    pub(super) shortest_window_nanos: i64,
 }
 
 /// A statement and its nested subqueries, called *levels*. Each level has at most one subquery, and
@@ -59,7 +59,7 @@ pub(super) struct SubqueryChain<'a> {
     /// The position of the level that looks back.
     at: usize,
     /// The shortest window length of any level, in ns.
-    finest: i64,
+    shortest_window_nanos: i64,
 }
 
 impl<'a> SubqueryChain<'a> {
@@ -102,7 +102,7 @@ impl<'a> SubqueryChain<'a> {
             && !levels[at + 1..].iter().any(looks_back)
             && levels.iter().all(|level| level.series == Page::default())
             && !follows_now(top);
-        is_chain.then_some(Self { levels, at, finest: windows.0 })
+        is_chain.then_some(Self { levels, at, shortest_window_nanos: windows.0 })
     }
 
     /// Returns the levels around the one that looks back, that level itself, and the levels within
@@ -150,7 +150,7 @@ impl<'a> SubqueryChain<'a> {
             crosses_points: is_dense(own) && above.iter().chain(below).copied().all(is_plain),
             repeats_latest: below.is_empty() && (own.from.len() == 1 || is_dense(own)),
             warm_up: i64::try_from(warm_up(self.levels[0])).unwrap_or(i64::MAX),
-            finest: self.finest,
+            shortest_window_nanos: self.shortest_window_nanos,
         })
     }
 }

@@ -68,7 +68,7 @@ fn earlier_windows(name: &str, arguments: &[Expr]) -> i64 {
 }
 
 /// How long before its range a statement may read for its transformations.
-pub(super) fn behind(select: &Select) -> Result<i64, Error> {
+pub(super) fn look_back_nanos(select: &Select) -> Result<i64, Error> {
     let (count, length) = windows(select, earlier_windows)?;
     Ok(count.saturating_mul(length))
 }

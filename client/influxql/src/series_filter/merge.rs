@@ -28,13 +28,13 @@ pub(super) fn keys(
     sublists: Vec<TagValueSublist>,
 ) -> Items<Bytes> {
     let most = LISTED_BYTES.min(filtered.budget.limits().memory_bytes as usize / 8);
-    let share = most / sublists.len().max(1);
+    let buffer_bytes = most / sublists.len().max(1);
     let query = Arc::new(for_keys(query));
     let of_sublist = |sublist| {
         let filtered = filtered.clone();
         let query = Arc::clone(&query);
         let after = Some(Bytes::new());
-        let cursor = SublistCursor { filtered, query, sublist, share, after };
+        let cursor = SublistCursor { filtered, query, sublist, buffer_bytes, after };
         stream::try_unfold(cursor, SublistCursor::advance).try_flatten().boxed()
     };
     union(sublists.into_iter().map(of_sublist).collect())
@@ -46,7 +46,7 @@ struct SublistCursor {
     query: Arc<Query>,
     sublist: TagValueSublist,
     /// The memory for this sublist's buffered keys, in bytes.
-    share: usize,
+    buffer_bytes: usize,
     /// The last key that was listed, which is empty at the start. `None` after the end.
     after: Option<Bytes>,
 }
@@ -60,7 +60,7 @@ impl SublistCursor {
             (!after.is_empty()).then(|| source.narrowed(Keys::After(after.clone()))).flatten();
         // A limit keeps the pages small. Set none if the source cannot resume after a key, because
         // the earlier keys would use it up.
-        let limit = later.is_some().then_some(self.share / KEY_BYTES + 1);
+        let limit = later.is_some().then_some(self.buffer_bytes / KEY_BYTES + 1);
         let query = Query { limit, ..self.sublist.narrow(&self.query) };
         let mut keys = later.as_ref().unwrap_or(source).list(query, Listed::Series);
         let mut found = BudgetedNameSet::new(budget);
@@ -71,7 +71,7 @@ impl SublistCursor {
                 found.insert(&key)?;
             }
             count += 1;
-            if found.held.bytes() > self.share || limit == Some(count) {
+            if found.held.bytes() > self.buffer_bytes || limit == Some(count) {
                 self.after = Some(Bytes::copy_from_slice(&key));
                 break;
             }

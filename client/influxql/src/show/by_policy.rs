@@ -14,7 +14,7 @@ use quorate_protocol::{
     map::{ClusterMap, Database, Policy},
 };
 
-use super::{LIST_ROWS, heading, limited, measurement_names, scope::ShowScope};
+use super::{LIST_ROWS, enforce_limits, heading, measurement_names, scope::ShowScope};
 use crate::{
     admin::PolicyMeasurements,
     ast::{Page, Show},
@@ -39,7 +39,7 @@ pub(crate) fn run(
 ) -> Chunks {
     let source = budget.reading(source);
     let chunks = start(source, statement, context, budget.clone()).try_flatten_stream();
-    limited(chunks.boxed(), budget)
+    enforce_limits(chunks.boxed(), budget)
 }
 
 async fn start(

@@ -11,7 +11,7 @@ use std::{
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_protocol::{batch::Values, point::key::SeriesName, select::Listed};
 
-use super::{ENTRY_BYTES, heading, listed, scope::ShowScope};
+use super::{ENTRY_BYTES, heading, name_kind_to_list, scope::ShowScope};
 use crate::{
     ast::{Cardinality, Expr, Page, Show, Subject},
     error::Error,
@@ -26,7 +26,7 @@ type CardinalityGroup = (Option<Vec<u8>>, Vec<(String, String)>);
 struct CardinalityTally {
     count: usize,
     /// The names that were counted, if a name can come twice.
-    seen: BTreeSet<Vec<u8>>,
+    counted_names: BTreeSet<Vec<u8>>,
 }
 
 /// Whether InfluxDB answers with one estimate for the whole database, instead of a count for each
@@ -71,7 +71,7 @@ async fn tally(
     held: &mut Held,
 ) -> Result<BTreeMap<CardinalityGroup, CardinalityTally>, Error> {
     let dimensions = dimensions(show)?;
-    let counted = listed(&show.subject);
+    let counted = name_kind_to_list(&show.subject);
     let named = show.subject != Subject::Measurements && !is_estimate(show);
 
     // With `GROUP BY`, list whole series keys, because only those show the group. Several series
@@ -92,7 +92,7 @@ async fn tally(
                 bytes += ENTRY_BYTES * (2 + dimensions.len()) + key.len();
                 CardinalityTally::default()
             });
-            if !repeats || tally.seen.insert(name.to_vec()) {
+            if !repeats || tally.counted_names.insert(name.to_vec()) {
                 tally.count += weight;
                 bytes += usize::from(repeats) * (ENTRY_BYTES + name.len());
             }

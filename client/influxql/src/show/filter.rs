@@ -23,9 +23,9 @@ use crate::{
     syntax::{SyntaxTreeSize, shorten},
 };
 
-const MEASUREMENT: &str = "_name";
-const KEY: &str = "_tagKey";
-const VALUE: &str = "value";
+const MEASUREMENT_NAME: &str = "_name";
+const TAG_KEY_NAME: &str = "_tagKey";
+const TAG_VALUE_NAME: &str = "value";
 
 /// Selects the times, measurements, series and tags that a `SHOW` statement covers.
 pub(super) struct ShowFilter {
@@ -49,8 +49,8 @@ impl ShowFilter {
     pub(super) fn new(show: &Show, now: i64) -> Result<Self, Error> {
         // `of_tags` has the special names by which this statement can test the tags that it lists.
         let (of_tags, keys): (&[&str], _) = match &show.subject {
-            Subject::TagKeys => (&[KEY], None),
-            Subject::TagValues(keys) => (&[KEY, VALUE], Some(as_set(keys))),
+            Subject::TagKeys => (&[TAG_KEY_NAME], None),
+            Subject::TagValues(keys) => (&[TAG_KEY_NAME, TAG_VALUE_NAME], Some(as_set(keys))),
             _ => (&[], None),
         };
 
@@ -75,7 +75,7 @@ impl ShowFilter {
         let mut tags = Vec::new();
         let mut rest = Vec::new();
         for conjunct in condition.into_iter().flat_map(conjuncts) {
-            if names_only(&conjunct, &[MEASUREMENT]) {
+            if names_only(&conjunct, &[MEASUREMENT_NAME]) {
                 measurements.push(ShowPredicate::new(&conjunct)?);
             } else if names_only(&conjunct, of_tags) {
                 tags.push(ShowPredicate::new(&conjunct)?);
@@ -88,7 +88,7 @@ impl ShowFilter {
         // `SHOW MEASUREMENTS` applies the rest to whole measurements, and other statements apply it
         // to series. A special name that is still in it cannot be tested on a series.
         let (whole, rest) = if lists_names { (rest, None) } else { (None, rest) };
-        let special = |expr: &Expr| is_among(expr, &[MEASUREMENT]) || is_among(expr, of_tags);
+        let special = |expr: &Expr| is_among(expr, &[MEASUREMENT_NAME]) || is_among(expr, of_tags);
         if let Some(name) = rest.as_ref().and_then(|rest| rest.find(&special)) {
             return Err(Error::statement(format!(
                 "a condition on {name} can be joined to others only with AND; if it is a tag, write {name}::tag"
@@ -122,7 +122,7 @@ impl ShowFilter {
     /// Whether the statement lists or counts this tag.
     pub(super) fn shows(&self, key: &[u8], value: &[u8]) -> bool {
         let found = |name: &str, matcher: &Matcher| {
-            Some(matches(matcher, if name == KEY { key } else { value }))
+            Some(matches(matcher, if name == TAG_KEY_NAME { key } else { value }))
         };
         self.keys.as_ref().is_none_or(|keys| keys.matches(&String::from_utf8_lossy(key)))
             && self.tags.iter().all(|test| test.holds(&found))
@@ -161,7 +161,7 @@ fn on_index(expr: &Expr, lists_tags: bool) -> Result<Expr, Error> {
         Expr::And(list) => each(list).map(Expr::And),
         Expr::Or(list) => each(list).map(Expr::Or),
         Expr::Binary { op, right, .. } if op.compares() && expr.find(&is_time).is_none() => {
-            match (wanted(*op), &**right) {
+            match (expects_match(*op), &**right) {
                 (None, _) => Err(invalid(expr)),
                 (_, Boolean(_) | Float(_) | Integer(_) | Unsigned(_)) => Ok(Boolean(true)),
                 _ if lists_tags && expr.find(&is_field).is_some() => Ok(Boolean(true)),
@@ -181,7 +181,7 @@ fn invalid(expr: &Expr) -> Error {
 
 /// Returns whether an operator asks for a match or for a mismatch, or `None` if it cannot compare
 /// tags.
-const fn wanted(op: Operator) -> Option<bool> {
+const fn expects_match(op: Operator) -> Option<bool> {
     match op {
         Operator::Equal | Operator::Matches => Some(true),
         Operator::NotEqual | Operator::MatchesNot => Some(false),
@@ -228,7 +228,7 @@ impl ShowPredicate {
                     Expr::Regex(pattern) => Matcher::Regex(pattern.clone()),
                     _ => return Err(invalid(expr)),
                 };
-                match (&**left, wanted(*op)) {
+                match (&**left, expects_match(*op)) {
                     (Expr::Name { name, .. }, Some(wanted)) => {
                         Ok(Self::Compare { name: name.clone(), matcher, wanted })
                     }
@@ -257,7 +257,7 @@ impl ShowPredicate {
         tags: Option<&BTreeSet<ShowRow>>,
     ) -> bool {
         self.holds(&|key, matcher| {
-            if key == MEASUREMENT {
+            if key == MEASUREMENT_NAME {
                 return Some(matches(matcher, name));
             }
             // `tags` has sorted pairs of key and value, so the values of one key are adjacent.
@@ -278,7 +278,7 @@ impl ShowPredicate {
     /// because in a series that stands for a missing tag.
     pub(super) fn on_series(&self) -> Option<Condition> {
         let Self::Compare { name, matcher, wanted: true } = self else { return None };
-        if name == MEASUREMENT || matcher.matches("") {
+        if name == MEASUREMENT_NAME || matcher.matches("") {
             return None;
         }
 

@@ -142,8 +142,8 @@ fn token(value: Value) -> (TokenKind, String) {
         Value::Bool(true) => (Keyword::True.into(), String::new()),
         Value::Bool(false) => (Keyword::False.into(), String::new()),
         Value::Object(typed) => typed_token(typed),
-        Value::Null => wrong("unable to bind parameter with type null"),
-        Value::Array(_) => wrong("unable to bind parameter with type array"),
+        Value::Null => invalid_token("unable to bind parameter with type null"),
+        Value::Array(_) => invalid_token("unable to bind parameter with type array"),
     }
 }
 
@@ -152,27 +152,27 @@ fn typed_token(typed: Map<String, Value>) -> (TokenKind, String) {
     let mut entries = typed.into_iter();
     let has_one_entry = entries.len() == 1;
     let Some((name, value)) = entries.next().filter(|_| has_one_entry) else {
-        return wrong("bound object parameter value must have exactly one entry");
+        return invalid_token("bound object parameter value must have exactly one entry");
     };
     match (name.as_str(), value) {
         ("ident" | "identifier", Value::String(text)) => (TokenKind::Name, text),
-        ("ident" | "identifier", _) => wrong("identifier must be a string value"),
+        ("ident" | "identifier", _) => invalid_token("identifier must be a string value"),
         ("regex", Value::String(text)) => (TokenKind::Regex, text),
-        ("regex", _) => wrong("regex literal must be a string value"),
+        ("regex", _) => invalid_token("regex literal must be a string value"),
         ("string", Value::String(text)) => (TokenKind::Text, text),
-        ("string", _) => wrong("string literal must be a string value"),
+        ("string", _) => invalid_token("string literal must be a string value"),
         ("float" | "number", Value::Number(number)) => (TokenKind::Number, number.to_string()),
-        ("float" | "number", _) => wrong("number literal must be a float value"),
+        ("float" | "number", _) => invalid_token("number literal must be a float value"),
         ("int" | "integer", Value::Number(number)) if kind(&number) == TokenKind::Integer => {
             (TokenKind::Integer, number.to_string())
         }
-        ("int" | "integer", _) => wrong("integer literal must be an integer value"),
+        ("int" | "integer", _) => invalid_token("integer literal must be an integer value"),
         ("duration", Value::String(text)) => (TokenKind::Duration, text),
         ("duration", Value::Number(ns)) if kind(&ns) == TokenKind::Integer => {
             (TokenKind::Duration, format!("{ns}ns"))
         }
-        ("duration", _) => wrong("duration literal must be a string or integer value"),
-        _ => wrong("unknown bind object type"),
+        ("duration", _) => invalid_token("duration literal must be a string or integer value"),
+        _ => invalid_token("unknown bind object type"),
     }
 }
 
@@ -181,7 +181,7 @@ fn kind(number: &Number) -> TokenKind {
 }
 
 /// Returns a token for an unusable value. The parser reports `why` only if the query uses it.
-fn wrong(why: &str) -> (TokenKind, String) {
+fn invalid_token(why: &str) -> (TokenKind, String) {
     (TokenKind::Unbound, why.to_owned())
 }
 

@@ -50,7 +50,7 @@ impl Expr {
             }
         }
         operands.iter_mut().for_each(Self::gather_chains);
-        gather(operands, is_or);
+        merge_into_sets(operands, is_or);
         operands.shrink_to_fit();
         if operands.len() == 1 {
             *self = operands.remove(0);
@@ -76,14 +76,14 @@ impl Expr {
 
 /// Replaces the tests of each name by one set test, if the chain has enough of them. `is_or` says
 /// whether the operands are joined by `OR` or by `AND`.
-fn gather(operands: &mut Vec<Expr>, is_or: bool) {
+fn merge_into_sets(operands: &mut Vec<Expr>, is_or: bool) {
     if operands.len() < MIN_CHAIN_TESTS {
         return;
     }
 
     let mut by_name = HashMap::<_, Vec<usize>>::new();
     for (at, operand) in operands.iter().enumerate() {
-        if let Some((name, _)) = member(operand, is_or) {
+        if let Some((name, _)) = set_member(operand, is_or) {
             by_name.entry(name).or_default().push(at);
         }
     }
@@ -98,7 +98,7 @@ fn gather(operands: &mut Vec<Expr>, is_or: bool) {
         for at in &members {
             is_gathered[*at] = true;
         }
-        let values = members.iter().filter_map(|at| member(&operands[*at], is_or));
+        let values = members.iter().filter_map(|at| set_member(&operands[*at], is_or));
         let values = values.flat_map(|(_, value)| {
             let (text, list) = match value {
                 Expr::Text(text) => (Some(text.as_str()), None),
@@ -118,7 +118,7 @@ fn gather(operands: &mut Vec<Expr>, is_or: bool) {
 }
 
 /// If an operand of a chain can join a set, returns the name that it tests, and its text or list.
-fn member(operand: &Expr, is_or: bool) -> Option<((&str, Option<Cast>), &Expr)> {
+fn set_member(operand: &Expr, is_or: bool) -> Option<((&str, Option<Cast>), &Expr)> {
     let Expr::Binary { op, left, right } = operand else { return None };
     let ((Expr::Name { name, cast }, value) | (value, Expr::Name { name, cast })) =
         (&**left, &**right)

@@ -38,8 +38,9 @@ pub struct DestinationUrl<'a> {
 #[error("invalid subscription URL: {0}")]
 pub struct InvalidUrl(&'static str);
 
-const FORM: InvalidUrl = InvalidUrl("use http://HOST:PORT, https://HOST:PORT or udp://HOST:PORT");
-const PORT: InvalidUrl = InvalidUrl("the port must be a number from 1 to 65535");
+const INVALID_FORM: InvalidUrl =
+    InvalidUrl("use http://HOST:PORT, https://HOST:PORT or udp://HOST:PORT");
+const INVALID_PORT: InvalidUrl = InvalidUrl("the port must be a number from 1 to 65535");
 const IPV6: InvalidUrl = InvalidUrl("write an IPv6 address in brackets, as in http://[::1]:9092");
 
 impl<'a> DestinationUrl<'a> {
@@ -48,19 +49,19 @@ impl<'a> DestinationUrl<'a> {
     /// # Errors
     /// The scheme is unknown, or the host or the port is impossible.
     pub fn parse(url: &'a str) -> Result<Self, InvalidUrl> {
-        let (scheme, rest) = url.split_once("://").ok_or(FORM)?;
+        let (scheme, rest) = url.split_once("://").ok_or(INVALID_FORM)?;
         let default_port = match scheme {
             "http" => Some(80),
             "https" => Some(443),
             "udp" => None,
-            _ => return Err(FORM),
+            _ => return Err(INVALID_FORM),
         };
         let (login, rest) = split_login(rest)?;
         let rest = rest.split_once('#').map_or(rest, |(sent, _)| sent);
         let (place, parameters) = rest.split_once('?').unwrap_or((rest, ""));
         let authority = authority_of(place);
         let (host, port) = host_and_port(authority)?;
-        let port = port.or(default_port).ok_or(FORM)?;
+        let port = port.or(default_port).ok_or(INVALID_FORM)?;
         let path = &place[authority.len()..];
         Ok(Self {
             scheme,
@@ -118,7 +119,7 @@ fn host_and_port(authority: &str) -> Result<(&str, Option<u16>), InvalidUrl> {
         }
         let (host, rest) = authority.split_at(authority.find(':').unwrap_or(authority.len()));
         if host.is_empty() || !host.chars().all(is_plain) {
-            return Err(FORM);
+            return Err(INVALID_FORM);
         }
         (host, rest)
     };
@@ -128,7 +129,7 @@ fn host_and_port(authority: &str) -> Result<(&str, Option<u16>), InvalidUrl> {
     let digits =
         rest.strip_prefix(':').filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
     let port = digits.and_then(|digits| digits.parse().ok()).filter(|port| *port > 0);
-    Ok((host, Some(port.ok_or(PORT)?)))
+    Ok((host, Some(port.ok_or(INVALID_PORT)?)))
 }
 
 /// Returns a URL with any credentials redacted, whether they stand before the `@` or among its

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-const SECOND: u64 = 1_000_000_000;
+const SECOND_NANOS: u64 = 1_000_000_000;
 
 /// The units with their lengths in ns, from the shortest to the longest. No unit is a prefix of a
 /// later one.
@@ -14,11 +14,11 @@ const UNITS: [(&str, u64); 9] = [
     ("µ", 1_000),
     ("u", 1_000),
     ("ms", 1_000_000),
-    ("s", SECOND),
-    ("m", 60 * SECOND),
-    ("h", 3_600 * SECOND),
-    ("d", 86_400 * SECOND),
-    ("w", 7 * 86_400 * SECOND),
+    ("s", SECOND_NANOS),
+    ("m", 60 * SECOND_NANOS),
+    ("h", 3_600 * SECOND_NANOS),
+    ("d", 86_400 * SECOND_NANOS),
+    ("w", 7 * 86_400 * SECOND_NANOS),
 ];
 
 /// Why a text is not a duration.
@@ -45,7 +45,7 @@ pub(crate) fn is_like_months(text: &str) -> bool {
 
 /// Returns the number of days to suggest in place of a text of months or years. It is at least the
 /// length of the shortest window of that many months.
-fn days(text: &str) -> u32 {
+fn suggested_days(text: &str) -> u32 {
     let (count, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
     let each = if unit.starts_with(['y', 'Y']) { 12 } else { 1 };
     let meant = months(text).or_else(|| count.parse::<u32>().ok()?.checked_mul(each));
@@ -73,7 +73,7 @@ pub(crate) fn parse(text: &str) -> Result<Duration, DurationError> {
         return Err(DurationError::Invalid);
     }
     if is_like_months(text) {
-        return Err(DurationError::Calendar(days(text)));
+        return Err(DurationError::Calendar(suggested_days(text)));
     }
     let mut rest = text;
     let mut total = 0;
@@ -125,11 +125,11 @@ mod tests {
     fn durations_are_sums_of_integers_with_units() {
         let cases = [
             ("0s", 0),
-            ("1h30m", 5_400 * SECOND),
-            ("2w", 14 * 86_400 * SECOND),
-            ("1w1d1h1m1s", 694_861 * SECOND),
+            ("1h30m", 5_400 * SECOND_NANOS),
+            ("2w", 14 * 86_400 * SECOND_NANOS),
+            ("1w1d1h1m1s", 694_861 * SECOND_NANOS),
             ("3ms2u2µ1ns", 3_004_001),
-            ("106751d", 106_751 * 86_400 * SECOND),
+            ("106751d", 106_751 * 86_400 * SECOND_NANOS),
         ];
         for (text, ns) in cases {
             assert_eq!(parse(text), Ok(Duration::from_nanos(ns)), "{text}");

@@ -70,7 +70,7 @@ impl<'a> Lexer<'a> {
             Some('\'') => self.quoted(TokenKind::Text),
             Some('$') => self.parameter(),
             // A comment here is unclosed, because a closed one would have been skipped.
-            Some('/') if second == Some('*') => self.unclosed("/*"),
+            Some('/') if second == Some('*') => self.unclosed_token("/*"),
             Some('/') if !self.after_value => self.regex(),
             Some(other) => self.symbol(other),
         }
@@ -122,7 +122,7 @@ impl<'a> Lexer<'a> {
                 let escape = &self.rest[end - 1..end + character.len_utf8()];
                 self.take(end);
                 self.bad_escape = Some(self.at);
-                self.unclosed(escape)
+                self.unclosed_token(escape)
             }
             (Some(end), None) if self.rest[end..].starts_with(quote) => {
                 let text = self.take(end);
@@ -131,7 +131,7 @@ impl<'a> Lexer<'a> {
             }
             (end, _) => {
                 let text = &self.rest[..end.unwrap_or(self.rest.len())];
-                self.unclosed(text)
+                self.unclosed_token(text)
             }
         }
     }
@@ -154,7 +154,7 @@ impl<'a> Lexer<'a> {
                     if escapes { regex.replace("\\/", "/").into() } else { regex.into() },
                 )
             }
-            _ => self.unclosed("/"),
+            _ => self.unclosed_token("/"),
         }
     }
 
@@ -191,7 +191,7 @@ impl<'a> Lexer<'a> {
 
     /// Returns a bad token for a string, regex or comment that is not closed. It consumes the rest
     /// of the query, so that nothing in it is read as something else.
-    fn unclosed(&mut self, found: &'a str) -> (TokenKind, Cow<'a, str>) {
+    fn unclosed_token(&mut self, found: &'a str) -> (TokenKind, Cow<'a, str>) {
         self.take(self.rest.len());
         (TokenKind::Bad, found.into())
     }

@@ -161,7 +161,7 @@ struct StatementParser<'a, 'h> {
     /// How many more bytes of token text are allowed. Only parameters can exhaust this.
     text_left: usize,
     /// The error that has ended the tokens before the end of the text, if any.
-    cut: Option<ParseError>,
+    limit_error: Option<ParseError>,
 }
 
 impl<'a, 'h> StatementParser<'a, 'h> {
@@ -181,7 +181,7 @@ impl<'a, 'h> StatementParser<'a, 'h> {
             depth: 0,
             meter,
             text_left,
-            cut: None,
+            limit_error: None,
         };
         parser.take();
         parser
@@ -189,7 +189,7 @@ impl<'a, 'h> StatementParser<'a, 'h> {
 
     fn query(mut self) -> ParseResult<Vec<Command>> {
         let statements = self.statements();
-        self.cut.map_or(statements, Err)
+        self.limit_error.map_or(statements, Err)
     }
 
     fn statements(&mut self) -> ParseResult<Vec<Command>> {
@@ -200,7 +200,9 @@ impl<'a, 'h> StatementParser<'a, 'h> {
                 return Ok(statements);
             }
             if statements.len() == MAX_STATEMENTS {
-                return Err(self.wrong(&format!("more than {MAX_STATEMENTS} statements")));
+                return Err(
+                    self.error_at_next_token(&format!("more than {MAX_STATEMENTS} statements"))
+                );
             }
             statements.push(self.command()?);
             if !self.is_after_statement() {
@@ -237,7 +239,9 @@ impl<'a, 'h> StatementParser<'a, 'h> {
             StatementGrammar::Explain => {
                 let analyze = self.accept(Keyword::Analyze);
                 if self.is_at_word("VERBOSE") {
-                    return Err(self.wrong("EXPLAIN VERBOSE is not supported; leave out VERBOSE"));
+                    return Err(self.error_at_next_token(
+                        "EXPLAIN VERBOSE is not supported; leave out VERBOSE",
+                    ));
                 }
                 self.expect(Keyword::Select)?;
                 return Ok(Command::Explain(Explain { select: self.select(0)?.into(), analyze }));
@@ -343,16 +347,16 @@ impl<'a, 'h> StatementParser<'a, 'h> {
     }
 
     /// Consumes the next token. Once a limit is exceeded, all further tokens are `End`, so the
-    /// parser stops, and `query` reports the error in `cut`.
+    /// parser stops, and `query` reports the error in `limit_error`.
     fn take(&mut self) -> QueryToken<'a> {
         self.secret |= self.next.kind == TokenKind::Keyword(Keyword::Password);
         self.follows_not = self.is_at_word("NOT");
 
         let mut next = self.lexer.token();
-        if let Some(why) = self.charge(&next).err().filter(|_| self.cut.is_none()) {
-            self.cut = Some(ParseError(format!("{why} at {}", next.at)));
+        if let Some(why) = self.charge(&next).err().filter(|_| self.limit_error.is_none()) {
+            self.limit_error = Some(ParseError(format!("{why} at {}", next.at)));
         }
-        if self.cut.is_some() {
+        if self.limit_error.is_some() {
             next.kind = TokenKind::End;
         }
         std::mem::replace(&mut self.next, next)
@@ -360,19 +364,21 @@ impl<'a, 'h> StatementParser<'a, 'h> {
 
     /// Charges the memory that a token can take in the tree. Vectors double as they grow.
     fn charge(&mut self, token: &QueryToken<'_>) -> Result<(), &'static str> {
-        const BOXED: usize = block(size_of::<Expr>());
+        const BOXED_BYTES: usize = block(size_of::<Expr>());
         self.text_left = (self.text_left.checked_sub(token.text.len()))
             .ok_or("the parameters insert more than 32 MiB; use long ones less often")?;
         let bytes = match token.kind {
             TokenKind::Keyword(Keyword::And | Keyword::Or) => 2 * size_of::<Expr>(),
             TokenKind::Keyword(Keyword::Select | Keyword::Show) => 2 * size_of::<Select>(),
-            TokenKind::Keyword(_) => 3 * BOXED,
+            TokenKind::Keyword(_) => 3 * BOXED_BYTES,
             TokenKind::Symbol(Symbol::Comma) => 2 * size_of::<Input>(),
-            TokenKind::Symbol(Symbol::Open | Symbol::Plus | Symbol::Minus | Symbol::Times) => BOXED,
+            TokenKind::Symbol(Symbol::Open | Symbol::Plus | Symbol::Minus | Symbol::Times) => {
+                BOXED_BYTES
+            }
             TokenKind::Symbol(_) | TokenKind::End => 0,
             // A pattern charges its own memory when it is compiled.
-            TokenKind::Regex => BOXED,
-            _ => BOXED + block(token.text.len()),
+            TokenKind::Regex => BOXED_BYTES,
+            _ => BOXED_BYTES + block(token.text.len()),
         };
         self.meter.take(bytes).ok_or("the query is too large; split it")
     }
@@ -384,13 +390,15 @@ impl<'a, 'h> StatementParser<'a, 'h> {
     fn unexpected(&self, expected: &str) -> ParseError {
         let ends_select = matches!(expected, ";" | ")" | "END") && !self.secret;
         match ends_select.then(|| self.advice_for_sql()).flatten() {
-            Some(advice) => self.advised(expected, advice),
-            None => self.wrong(&format!("found {}, expected {expected}", self.found())),
+            Some(advice) => self.unexpected_with_advice(expected, advice),
+            None => {
+                self.error_at_next_token(&format!("found {}, expected {expected}", self.found()))
+            }
         }
     }
 
     /// Like [`Self::unexpected`], and also says what to write.
-    fn advised(&self, expected: &str, advice: &str) -> ParseError {
+    fn unexpected_with_advice(&self, expected: &str, advice: &str) -> ParseError {
         let found = self.found();
         ParseError(format!("found {found}, expected {expected} at {}; {advice}", self.next.at))
     }
@@ -401,7 +409,7 @@ impl<'a, 'h> StatementParser<'a, 'h> {
     }
 
     /// An error at the next token. Its text quotes the query only through [`Self::found`].
-    fn wrong(&self, text: &str) -> ParseError {
+    fn error_at_next_token(&self, text: &str) -> ParseError {
         ParseError(format!("{text} at {}", self.next.at))
     }
 
@@ -409,7 +417,7 @@ impl<'a, 'h> StatementParser<'a, 'h> {
     /// message is replaced.
     fn refuse(&self, message: impl Into<String>) -> ParseError {
         if self.secret {
-            return self.wrong("invalid statement after a password");
+            return self.error_at_next_token("invalid statement after a password");
         }
         ParseError(shorten(format_args!("{}", message.into())))
     }

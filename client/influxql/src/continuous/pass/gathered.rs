@@ -53,7 +53,7 @@ struct BufferingRunSource {
     kept: Range<i64>,
     cache: ReadThroughCache,
     budget: Budget,
-    waiting: Arc<Mutex<PendingResults>>,
+    pending_results: Arc<Mutex<PendingResults>>,
 }
 
 /// Computes the substeps of a gathered step. `has_floors` says whether any of them may have to cut
@@ -79,8 +79,13 @@ pub(super) async fn run(
         substeps,
         &budget,
     );
-    let mut source =
-        BufferingRunSource { run_source, kept: 0..0, cache, budget, waiting: Arc::default() };
+    let mut source = BufferingRunSource {
+        run_source,
+        kept: 0..0,
+        cache,
+        budget,
+        pending_results: Arc::default(),
+    };
 
     for Step { windows, runs, .. } in substeps {
         source.kept = windows.start.max(pass.kept.start)..windows.end.min(pass.kept.end);
@@ -112,14 +117,17 @@ impl BufferingRunSource {
     /// Buffers a run's results. It flushes first if the buffer would grow too large.
     async fn add(&self, batch: &Batch) -> Result<(), Error> {
         let bytes = batch.approximate_bytes();
-        if self.waiting.locked().bytes + bytes > BATCH_BYTES.min(self.budget.most_bytes() / 64) {
+        if self.pending_results.locked().bytes + bytes
+            > BATCH_BYTES.min(self.budget.most_bytes() / 64)
+        {
             self.flush().await?;
         }
         let held = self.budget.reserve(COMPARISON_MEMORY_FACTOR * bytes).await?;
-        let undecided = self.run_source.pass.undecided(batch, &self.run_source.run, &self.kept)?;
-        let waiting = &mut *self.waiting.locked();
+        let undecided =
+            self.run_source.pass.unchecked_results(batch, &self.run_source.run, &self.kept)?;
+        let pending_results = &mut *self.pending_results.locked();
         for (key, cells) in undecided {
-            waiting
+            pending_results
                 .results
                 .entry(self.run_source.floor)
                 .or_default()
@@ -127,14 +135,14 @@ impl BufferingRunSource {
                 .or_default()
                 .extend(cells);
         }
-        waiting.bytes += bytes;
-        waiting.held.push(held);
+        pending_results.bytes += bytes;
+        pending_results.held.push(held);
         Ok(())
     }
 
     /// Checks the buffered results against the write rule, and writes those that it allows.
     async fn flush(&self) -> Result<(), Error> {
-        let PendingResults { results, held: _held, .. } = take(&mut *self.waiting.locked());
+        let PendingResults { results, held: _held, .. } = take(&mut *self.pending_results.locked());
         for (floor, results) in results {
             let run_source = ContinuousRunSource { floor, ..self.run_source.clone() };
             Box::pin(run_source.store(Level::Quorum, UncheckedResults::Gathered(results))).await?;

@@ -53,12 +53,12 @@ impl TimestampProbe {
     }
 
     /// Returns a probe of another source that shares this probe's records.
-    fn over(&self, source: Arc<dyn Source>) -> Arc<dyn Source> {
+    fn with_source(&self, source: Arc<dyn Source>) -> Arc<dyn Source> {
         Arc::new(Self { source, ..self.clone() })
     }
 
     /// Returns a stream that records the query's points when it is polled, and yields no items.
-    fn note<T: Send + 'static>(&self, query: Query) -> Items<T> {
+    fn record_points<T: Send + 'static>(&self, query: Query) -> Items<T> {
         let probe = self.clone();
         let read = async move {
             probe.read(query).await?;
@@ -110,19 +110,19 @@ impl Source for TimestampProbe {
     forward!(|probe| &*probe.source => map, confirm, list);
 
     fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
-        self.note(query)
+        self.record_points(query)
     }
 
     fn windows(&self, query: Query, _: Grid) -> Items<SeriesWindows> {
-        self.note(query)
+        self.record_points(query)
     }
 
     fn within(&self, query: &Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)> {
-        self.source.within(query, bytes).map(|(source, bytes)| (self.over(source), bytes))
+        self.source.within(query, bytes).map(|(source, bytes)| (self.with_source(source), bytes))
     }
 
     fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
-        self.source.narrowed(keys).map(|source| self.over(source))
+        self.source.narrowed(keys).map(|source| self.with_source(source))
     }
 
     fn write<'a>(

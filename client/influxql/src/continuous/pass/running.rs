@@ -132,7 +132,7 @@ impl ContinuousRunSource {
         if let UncheckedResults::Batch(batch) = results
             && matches!(*purpose, Purpose::Punctual(open) if !must_compare && !losses.concern_source(open))
         {
-            let writable = self.pass.writable(&self.run, kept);
+            let writable = self.pass.writable_times(&self.run, kept);
             if batch.rows_iter().all(|(.., time)| writable.contains(&time)) {
                 return self.send(level, batch, self.version).await.map(drop);
             }
@@ -147,7 +147,7 @@ impl ContinuousRunSource {
         let (_held, all) = match results {
             UncheckedResults::Batch(batch) => (
                 budget.reserve(COMPARISON_MEMORY_FACTOR * batch.approximate_bytes()).await?,
-                self.pass.undecided(batch, &self.run, kept)?,
+                self.pass.unchecked_results(batch, &self.run, kept)?,
             ),
             UncheckedResults::Gathered(all) => (budget.hold(), all),
         };

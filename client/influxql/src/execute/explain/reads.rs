@@ -138,14 +138,16 @@ fn work(scan: &ScanNode, reader: RowConsumer) -> Vec<String> {
     };
     let mut lines = vec![format!("NODES COMPUTE: {computed}")];
     lines.extend(
-        obstacles(scan, reader).iter().map(|obstacle| format!("PUSHDOWN LIMITED BY: {obstacle}")),
+        pushdown_obstacles(scan, reader)
+            .iter()
+            .map(|obstacle| format!("PUSHDOWN LIMITED BY: {obstacle}")),
     );
     lines
 }
 
 /// Lists the reasons why the nodes cannot compute more. This mirrors the choices of `plan::input`
 /// and `plan::tables`.
-fn obstacles(scan: &ScanNode, reader: RowConsumer) -> Vec<String> {
+fn pushdown_obstacles(scan: &ScanNode, reader: RowConsumer) -> Vec<String> {
     const ON_ROWS: &str =
         "a condition on fields that has arithmetic, a cast or two names, or is very long";
     const ON_TAGS: &str = "a condition on tags that is very long, or that nodes cannot test";

@@ -48,7 +48,7 @@ impl TallyingSource {
     }
 
     /// Wraps another source, whose requests add to the same counts.
-    fn beside(&self, source: Arc<dyn Source>) -> Arc<dyn Source> {
+    fn wrap_source(&self, source: Arc<dyn Source>) -> Arc<dyn Source> {
         Arc::new(Self { source, tally: Arc::clone(&self.tally) })
     }
 
@@ -93,11 +93,11 @@ impl Source for TallyingSource {
     }
 
     fn within(&self, query: &Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)> {
-        self.source.within(query, bytes).map(|(source, bytes)| (self.beside(source), bytes))
+        self.source.within(query, bytes).map(|(source, bytes)| (self.wrap_source(source), bytes))
     }
 
     fn narrowed(&self, keys: Keys) -> Option<Arc<dyn Source>> {
-        self.source.narrowed(keys).map(|source| self.beside(source))
+        self.source.narrowed(keys).map(|source| self.wrap_source(source))
     }
 }
 

@@ -80,7 +80,7 @@ impl LookBackCredit {
     }
 
     /// Subtracts the work that reading a whole look-back has taken.
-    fn pay(&self, work: i64) {
+    fn charge_work(&self, work: i64) {
         self.0.fetch_sub(work, Relaxed);
     }
 }
@@ -116,7 +116,7 @@ pub(super) async fn reduce(
     {
         execution
             .look_back_credit
-            .pay(read(batch, &wanted, Box::new(scan.clone()), execution).await?);
+            .charge_work(read(batch, &wanted, Box::new(scan.clone()), execution).await?);
         return Ok(());
     }
 
@@ -129,7 +129,7 @@ pub(super) async fn reduce(
         (some, rest) = rest.split_at(count);
         let groups: Vec<_> = some.iter().map(|result| &batch[result.group].group[..]).collect();
         let (start, end) = times;
-        let narrow = narrowed(scan, start, end, &groups);
+        let narrow = narrowed_scan(scan, start, end, &groups);
         let work = read(batch, some, narrow, execution).await?;
 
         // Shrink the area after an expensive request. Grow it after a cheap one that it has
@@ -230,7 +230,7 @@ async fn read(
 
 /// Returns the scan restricted to a time range and to some groups. It also reads the other
 /// combinations of their tag values.
-fn narrowed(scan: &ScanNode, start: i64, end: i64, groups: &[&[Bytes]]) -> Box<ScanNode> {
+fn narrowed_scan(scan: &ScanNode, start: i64, end: i64, groups: &[&[Bytes]]) -> Box<ScanNode> {
     let mut narrow = Box::new(scan.clone());
     let query = &mut narrow.query;
     query.from = query.from.max(start);

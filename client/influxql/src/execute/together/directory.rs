@@ -30,7 +30,7 @@ const FREE_REQUESTS: usize = 3;
 /// For each further request, a listing must have found this many more measurements.
 const FOUND_PER_REQUEST: usize = 8;
 /// The maximum number of measurements in a page, and the bytes that each is expected to take.
-const PAGE: (usize, usize) = (4_096, 512);
+const PAGE_LIMITS: (usize, usize) = (4_096, 512);
 /// The maximum number of pages that are kept. Each is for a different policy or time range.
 const MAX_PAGES: usize = 12;
 
@@ -122,7 +122,7 @@ impl SeriesKeyDirectory {
             return Ok(());
         }
         let share = self.budget.most_bytes() / MEMORY_DIVISOR;
-        let length = (share / PAGE.1).clamp(1, PAGE.0);
+        let length = (share / PAGE_LIMITS.1).clamp(1, PAGE_LIMITS.0);
         let start = at / length * length;
         let Query { database, policy, level, from, to, .. } = query.clone();
         let mut page = KeyDirectoryPage {
@@ -169,7 +169,8 @@ impl SeriesKeyDirectory {
         {
             // Continue after the last key, or jump ahead to the next measurement that is still
             // open.
-            let Some(source) = source.narrowed(Keys::After(last.clone().max(before(least)))) else {
+            let Some(source) = source.narrowed(Keys::After(last.clone().max(key_before(least))))
+            else {
                 break;
             };
             let limit = (2 * open.len()).clamp(REQUEST_KEY_BOUNDS.0, REQUEST_KEY_BOUNDS.1);
@@ -221,7 +222,7 @@ fn escaped(name: &[u8]) -> Vec<u8> {
 }
 
 /// Returns a key that sorts just before all series keys of the measurement with this escaped name.
-fn before(name: &[u8]) -> Bytes {
+fn key_before(name: &[u8]) -> Bytes {
     match name.split_last() {
         Some((last @ 1.., rest)) => [rest, &[last - 1, u8::MAX]].concat().into(),
         Some((_, rest)) => Bytes::copy_from_slice(rest),

@@ -23,7 +23,7 @@ struct ValueOccurrences {
 }
 
 impl ValueOccurrences {
-    const NEVER: Self = Self { count: 0, first: i64::MAX };
+    const NO_OCCURRENCES: Self = Self { count: 0, first: i64::MAX };
 
     fn again(&mut self, time: i64) {
         *self = Self { count: self.count + 1, first: self.first.min(time) };
@@ -67,7 +67,10 @@ impl WindowAccumulator for FrequencyAccumulator {
             run.rows.clone().for_each(|row| self.count_text(&texts[row], run.times[row]));
         }
         each_rank(&run.column.values, run.rows.clone(), |row, rank| {
-            self.ranks.entry(rank).or_insert(ValueOccurrences::NEVER).again(run.times[row]);
+            self.ranks
+                .entry(rank)
+                .or_insert(ValueOccurrences::NO_OCCURRENCES)
+                .again(run.times[row]);
         });
     }
 

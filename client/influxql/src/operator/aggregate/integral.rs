@@ -22,12 +22,12 @@ pub(super) struct IntegralReducer {
     area: f64,
     latest: Option<(i64, f64)>,
     /// The start and the area of the windows that have ended.
-    ended: Vec<(i64, f64)>,
+    ended_windows: Vec<(i64, f64)>,
 }
 
 impl IntegralReducer {
     pub(super) const fn new(unit: i64) -> Self {
-        Self { unit: unit as f64, window: 0..0, area: 0.0, latest: None, ended: Vec::new() }
+        Self { unit: unit as f64, window: 0..0, area: 0.0, latest: None, ended_windows: Vec::new() }
     }
 
     /// Adds the trapezoid between the latest point and this one, which becomes the latest.
@@ -42,7 +42,7 @@ impl IntegralReducer {
         let Some((since, from)) = self.latest else { return };
         let slope = (value - from) / time.abs_diff(since) as f64;
         self.draw_to(self.window.end, slope * self.window.end.abs_diff(since) as f64 + from);
-        self.ended.push((self.window.start, std::mem::take(&mut self.area)));
+        self.ended_windows.push((self.window.start, std::mem::take(&mut self.area)));
     }
 }
 
@@ -58,19 +58,19 @@ impl WindowReducer for IntegralReducer {
     }
 
     fn bytes(&self) -> usize {
-        size_of::<Self>() + capacity_bytes(&self.ended)
+        size_of::<Self>() + capacity_bytes(&self.ended_windows)
     }
 
     fn growth(&self, windows: usize, _: &mut dyn Iterator<Item = (i64, usize)>) -> usize {
-        growth(&self.ended, windows)
+        growth(&self.ended_windows, windows)
     }
 
     fn results(&self) -> (usize, usize) {
-        (self.ended.len() + 1, 0)
+        (self.ended_windows.len() + 1, 0)
     }
 
     fn retain(&mut self, starts: &Range<i64>) {
-        self.ended.retain(|(start, _)| starts.contains(start));
+        self.ended_windows.retain(|(start, _)| starts.contains(start));
         if !starts.contains(&self.window.start) {
             self.area = 0.0;
             self.latest = None;
@@ -81,9 +81,9 @@ impl WindowReducer for IntegralReducer {
         // A last point at the very start of its window encloses no area there, so that window has
         // no row.
         if before.is_none() && self.latest.is_some_and(|(time, _)| time != self.window.start) {
-            self.ended.push((self.window.start, self.area));
+            self.ended_windows.push((self.window.start, self.area));
         }
-        for (start, area) in self.ended.drain(..) {
+        for (start, area) in self.ended_windows.drain(..) {
             output.start = start;
             output.computed(finite(area));
         }

@@ -180,7 +180,7 @@ pub(super) struct BestRows {
     kept: BTreeMap<KeptRowPriority, SelectedRow>,
     /// The priority of each kept row by its key, if the selector has keys.
     priorities: HashMap<Vec<Option<ValueSortKey>>, KeptRowPriority>,
-    arrivals: u64,
+    arrival_count: u64,
     row_bytes: usize,
 }
 
@@ -192,7 +192,7 @@ impl BestRows {
             keys,
             kept: BTreeMap::new(),
             priorities: HashMap::new(),
-            arrivals: 0,
+            arrival_count: 0,
             row_bytes: 0,
         }
     }
@@ -217,7 +217,7 @@ impl BestRows {
             return;
         }
         let row = SelectedRow::of(run, row);
-        let priority = (score, Reverse(self.arrivals));
+        let priority = (score, Reverse(self.arrival_count));
         if self.keys > 0 {
             let key = self.key(&row);
             match self.priorities.get(&key) {
@@ -227,7 +227,7 @@ impl BestRows {
             }
             self.priorities.insert(key, priority);
         }
-        self.arrivals += 1;
+        self.arrival_count += 1;
         self.row_bytes += row.bytes();
         self.kept.insert(priority, row);
         if self.kept.len() > self.count

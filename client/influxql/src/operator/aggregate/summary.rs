@@ -114,7 +114,7 @@ pub(super) struct StddevAccumulator {
     count: f64,
     mean: f64,
     /// The sum of the squared distances from the mean.
-    squares: f64,
+    squared_deviations: f64,
 }
 
 impl WindowAccumulator for StddevAccumulator {
@@ -123,11 +123,11 @@ impl WindowAccumulator for StddevAccumulator {
             let step = value - self.mean;
             self.count += 1.0;
             self.mean += step / self.count;
-            self.squares += step * (value - self.mean);
+            self.squared_deviations += step * (value - self.mean);
         });
     }
 
     fn emit(self, output: &mut AggregateOutput) {
-        output.computed(finite((self.squares / (self.count - 1.0)).sqrt()));
+        output.computed(finite((self.squared_deviations / (self.count - 1.0)).sqrt()));
     }
 }

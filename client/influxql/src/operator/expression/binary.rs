@@ -72,10 +72,10 @@ fn checked(
     };
     let sides = BinaryOperands(left, right);
     let (column, fits) = match (&left.values, &right.values) {
-        (Integer(a), Integer(b)) => sides.exact::<_, _, i64>(a, b, exact),
-        (Integer(a), Unsigned(b)) => sides.exact::<_, _, u64>(a, b, exact),
-        (Unsigned(a), Integer(b)) => sides.exact::<_, _, u64>(a, b, exact),
-        (Unsigned(a), Unsigned(b)) => sides.exact::<_, _, u64>(a, b, exact),
+        (Integer(a), Integer(b)) => sides.compute_wide::<_, _, i64>(a, b, exact),
+        (Integer(a), Unsigned(b)) => sides.compute_wide::<_, _, u64>(a, b, exact),
+        (Unsigned(a), Integer(b)) => sides.compute_wide::<_, _, u64>(a, b, exact),
+        (Unsigned(a), Unsigned(b)) => sides.compute_wide::<_, _, u64>(a, b, exact),
         _ => return None,
     };
     Some(if fits { Ok(column) } else { Err(ArithmeticOverflow { operation, kind: column.kind() }) })
@@ -153,7 +153,11 @@ impl BinaryOperands<'_> {
     }
 
     /// Computes with wide integers, and also says whether all results fit the type `T`.
-    fn exact<A: Copy + Into<i128>, B: Copy + Into<i128>, T: ColumnElement + TryFrom<i128>>(
+    fn compute_wide<
+        A: Copy + Into<i128>,
+        B: Copy + Into<i128>,
+        T: ColumnElement + TryFrom<i128>,
+    >(
         &self,
         a: &[A],
         b: &[B],

@@ -94,7 +94,7 @@ impl CaseExpression {
                 }
             }
 
-            let column = self.converted(at_rows(value, frame, &rows, budget).await?)?;
+            let column = self.cast_to_result(at_rows(value, frame, &rows, budget).await?)?;
             let mut place = values.len();
             for (position, row) in rows.into_iter().enumerate() {
                 if column.present.get(position) {
@@ -110,7 +110,7 @@ impl CaseExpression {
     }
 
     /// The values of an arm in the type of the result.
-    fn converted<'a>(&self, column: Cow<'a, Column>) -> Result<Cow<'a, Column>, Error> {
+    fn cast_to_result<'a>(&self, column: Cow<'a, Column>) -> Result<Cow<'a, Column>, Error> {
         match (self.kind, column.kind()) {
             // This type error shows only now, because the planner does not know whether a name that
             // is not a field is a tag.

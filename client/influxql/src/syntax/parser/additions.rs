@@ -51,7 +51,7 @@ impl StatementParser<'_, '_> {
 
         let is_value = self.is_at_word("THEN") || self.is_at_word("ELSE");
         if !is_value && is_word(&self.lexer.clone().token(), "WHEN") {
-            return Err(self.advised("WHEN", CASE_FORM));
+            return Err(self.unexpected_with_advice("WHEN", CASE_FORM));
         }
         Ok(false)
     }
@@ -62,10 +62,14 @@ impl StatementParser<'_, '_> {
         while self.accept_word("WHEN") {
             operands.push(self.tree()?);
             if self.is_at_word("IS") {
-                return Err(self.advised("THEN", "instead of IS NULL, write coalesce(v, 0)"));
+                return Err(
+                    self.unexpected_with_advice("THEN", "instead of IS NULL, write coalesce(v, 0)")
+                );
             }
             if !self.accept_word("THEN") {
-                return Err(self.advised("THEN", self.advice_for_not().unwrap_or(CASE_FORM)));
+                return Err(
+                    self.unexpected_with_advice("THEN", self.advice_for_not().unwrap_or(CASE_FORM))
+                );
             }
             operands.push(self.tree()?);
         }
@@ -74,7 +78,7 @@ impl StatementParser<'_, '_> {
             operands.push(self.tree()?);
         }
         if !self.accept(Keyword::End) {
-            return Err(self.advised("END", CASE_FORM));
+            return Err(self.unexpected_with_advice("END", CASE_FORM));
         }
         self.call_of(CASE.to_owned(), operands)
     }
@@ -114,7 +118,7 @@ impl StatementParser<'_, '_> {
         }
 
         if self.is_before_argument() {
-            return Err(self.advised(
+            return Err(self.unexpected_with_advice(
                 ")",
                 "the clauses of a call come after its last argument, as in integral(v, 1h OFFSET 1w)",
             ));
@@ -122,7 +126,7 @@ impl StatementParser<'_, '_> {
         if let Some(advice) =
             self.advice_for_not().filter(|_| self.next.kind != TokenKind::Symbol(Symbol::Close))
         {
-            return Err(self.advised(")", advice));
+            return Err(self.unexpected_with_advice(")", advice));
         }
         if !self.accept(Symbol::Close) {
             return Err(unclosed);
@@ -149,16 +153,17 @@ impl StatementParser<'_, '_> {
 
     /// Parses the tags after `IGNORING`.
     fn ignored_tags(&mut self) -> ParseResult<Vec<String>> {
-        const FORM: &str = "IGNORING takes the names of tags, as in sum(kwh IGNORING room, floor)";
+        const SYNTAX_HINT: &str =
+            "IGNORING takes the names of tags, as in sum(kwh IGNORING room, floor)";
 
         let mut tags = Vec::new();
         loop {
             if self.next.kind != TokenKind::Name || self.is_at_word("time") {
-                return Err(self.advised("identifier", FORM));
+                return Err(self.unexpected_with_advice("identifier", SYNTAX_HINT));
             }
             let name = self.name()?;
             let Expr::Name { name, cast: None | Some(Cast::Tag) } = self.reference(name)? else {
-                return Err(self.refuse(FORM));
+                return Err(self.refuse(SYNTAX_HINT));
             };
             tags.push(name);
 
@@ -230,23 +235,24 @@ impl StatementParser<'_, '_> {
 
     /// Parses the value of `OFFSET` in a call.
     fn offset(&mut self) -> ParseResult<CallOffset> {
-        const FORM: &str = "write OFFSET 1w, or with windows of months OFFSET 1mo or OFFSET 1y";
+        const SYNTAX_HINT: &str =
+            "write OFFSET 1w, or with windows of months OFFSET 1mo or OFFSET 1y";
 
         let sign: i8 = if self.accept(Symbol::Minus) { -1 } else { 1 };
         if self.next.kind != TokenKind::Duration {
-            return Err(self.advised("duration", FORM));
+            return Err(self.unexpected_with_advice("duration", SYNTAX_HINT));
         }
 
         if duration::is_like_months(&self.next.text) {
             let months = duration::months(&self.next.text)
                 .filter(|months| *months <= MAX_OFFSET_MONTHS)
-                .ok_or_else(|| self.advised("at most 100y", FORM))?;
+                .ok_or_else(|| self.unexpected_with_advice("at most 100y", SYNTAX_HINT))?;
             self.take();
             return Ok(CallOffset::Months(i64::from(sign) * i64::from(months)));
         }
         match self.number(sign)? {
             Expr::Duration(ns) => Ok(CallOffset::Nanoseconds(ns)),
-            _ => Err(self.advised("duration", FORM)),
+            _ => Err(self.unexpected_with_advice("duration", SYNTAX_HINT)),
         }
     }
 
@@ -261,7 +267,7 @@ impl StatementParser<'_, '_> {
         }
         self.expect(Keyword::By)?;
         if self.next.kind == TokenKind::Integer {
-            return Err(self.advised(
+            return Err(self.unexpected_with_advice(
                 "identifier, ASC, DESC",
                 "name the key instead of its position, as in ORDER BY time DESC or ORDER BY mean(used) DESC",
             ));

@@ -68,7 +68,7 @@ impl StatementParser<'_, '_> {
         self.expect(Keyword::Select)?;
         let select = self.select(0)?;
         if select.into.is_none() {
-            return Err(self.wrong("a continuous query needs INTO"));
+            return Err(self.error_at_next_token("a continuous query needs INTO"));
         }
         self.expect(Keyword::End)?;
         // As in InfluxDB, a duration of 0 is the same as none.

@@ -30,10 +30,12 @@ impl StatementParser<'_, '_> {
 
     fn plain_measurement(&mut self) -> ParseResult<Matcher> {
         match self.measurement()? {
-            Measurement { policy: Some(_), .. } => Err(self.wrong(
+            Measurement { policy: Some(_), .. } => Err(self.error_at_next_token(
                 "retention policy not supported ('quorate delete --rp' deletes in one policy)",
             )),
-            Measurement { database: Some(_), .. } => Err(self.wrong("database not supported")),
+            Measurement { database: Some(_), .. } => {
+                Err(self.error_at_next_token("database not supported"))
+            }
             Measurement { name, .. } => Ok(name),
         }
     }

@@ -168,7 +168,7 @@ impl StatementParser<'_, '_> {
     }
 
     fn too_deep(&self) -> ParseError {
-        self.wrong(&format!(
+        self.error_at_next_token(&format!(
             "the expression has more than {MAX_HEIGHT} levels of parentheses, calls and arithmetic"
         ))
     }
@@ -314,7 +314,8 @@ impl StatementParser<'_, '_> {
             }
             _ => {
                 let value = text.parse().ok().filter(|value: &f64| value.is_finite());
-                let value = value.ok_or_else(|| self.wrong("unable to parse number"))?;
+                let value =
+                    value.ok_or_else(|| self.error_at_next_token("unable to parse number"))?;
                 Expr::Float(f64::from(sign) * value)
             }
         };
@@ -323,7 +324,8 @@ impl StatementParser<'_, '_> {
     }
 
     fn integer(&self, sign: i8, digits: &str) -> ParseResult<Expr> {
-        let size: u64 = digits.parse().map_err(|_| self.wrong("unable to parse integer"))?;
+        let size: u64 =
+            digits.parse().map_err(|_| self.error_at_next_token("unable to parse integer"))?;
         match i64::try_from(i128::from(sign) * i128::from(size)) {
             Ok(value) => Ok(Expr::Integer(value)),
             Err(_) if sign > 0 => Ok(Expr::Unsigned(size)),

@@ -78,7 +78,9 @@ impl StatementParser<'_, '_> {
             clauses.into_iter().find(|keyword| self.next.kind == TokenKind::Keyword(*keyword))
         {
             if given.contains(&word) {
-                return Err(self.wrong(&format!("found duplicate {} option", word.text())));
+                return Err(
+                    self.error_at_next_token(&format!("found duplicate {} option", word.text()))
+                );
             }
             given.push(word);
             self.take();
@@ -100,7 +102,7 @@ impl StatementParser<'_, '_> {
     /// Refuses `FUTURE LIMIT` or `PAST LIMIT`, if one of them comes next.
     fn refuse_write_limit(&self) -> ParseResult<()> {
         match ["FUTURE", "PAST"].into_iter().find(|word| self.is_at_word(word)) {
-            Some(word) => Err(self.wrong(&format!(
+            Some(word) => Err(self.error_at_next_token(&format!(
                 "{word} LIMIT is not supported, because a policy has no write limits; leave out the clause"
             ))),
             None => Ok(()),
@@ -117,7 +119,7 @@ impl StatementParser<'_, '_> {
     fn shard_duration(&mut self) -> ParseResult<Duration> {
         self.expect(Keyword::Duration)?;
         if self.next.kind == TokenKind::Keyword(Keyword::Inf) {
-            return Err(self.wrong("invalid duration INF for shard duration"));
+            return Err(self.error_at_next_token("invalid duration INF for shard duration"));
         }
         self.duration()
     }
@@ -128,7 +130,7 @@ impl StatementParser<'_, '_> {
         if self.next.kind == TokenKind::Duration
             && duration::parse(&self.next.text).as_ref() == Err(&too_long)
         {
-            return Err(self.wrong(&format!("{too_long} or INF")));
+            return Err(self.error_at_next_token(&format!("{too_long} or INF")));
         }
         self.duration()
     }
@@ -137,9 +139,8 @@ impl StatementParser<'_, '_> {
     pub(super) fn duration(&mut self) -> ParseResult<Duration> {
         let duration = match self.next.kind {
             TokenKind::Keyword(Keyword::Inf) => Duration::ZERO,
-            TokenKind::Duration => {
-                duration::parse(&self.next.text).map_err(|error| self.wrong(&error.to_string()))?
-            }
+            TokenKind::Duration => duration::parse(&self.next.text)
+                .map_err(|error| self.error_at_next_token(&error.to_string()))?,
             _ => return Err(self.unexpected("duration")),
         };
         self.take();
@@ -154,7 +155,7 @@ impl StatementParser<'_, '_> {
         let most = i32::MAX.unsigned_abs();
         let copies = self.next.text.parse().ok().filter(|copies| (1..=most).contains(copies));
         let found = || format!("invalid value {}: must be 1 <= n <= {most}", self.found());
-        let copies = copies.ok_or_else(|| self.wrong(&found()))?;
+        let copies = copies.ok_or_else(|| self.error_at_next_token(&found()))?;
         self.take();
         Ok(copies)
     }

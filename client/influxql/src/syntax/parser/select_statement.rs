@@ -30,7 +30,7 @@ impl StatementParser<'_, '_> {
     pub(super) fn select(&mut self, nesting: usize) -> ParseResult<Select> {
         let fields = self.list(Self::field)?;
         if nesting > 0 && self.next.kind == TokenKind::Keyword(Keyword::Into) {
-            return Err(self.wrong("a subquery cannot have INTO"));
+            return Err(self.error_at_next_token("a subquery cannot have INTO"));
         }
         let into = self.after_keyword(Keyword::Into, Self::target)?;
         self.expect(Keyword::From)?;
@@ -60,7 +60,9 @@ impl StatementParser<'_, '_> {
     fn field(&mut self) -> ParseResult<Field> {
         let at = self.next.at;
         let expr = self.item()?;
-        if let Some(op) = expr.find_in_values(&|node| logic(node).is_some()).and_then(logic) {
+        if let Some(op) =
+            expr.find_in_values(&|node| logical_operator(node).is_some()).and_then(logical_operator)
+        {
             return Err(self.refuse(format!(
                 "invalid operator {op} in SELECT clause at {at}; operator is intended for WHERE clause"
             )));
@@ -73,7 +75,8 @@ impl StatementParser<'_, '_> {
             return self.measurement().map(Input::Measurement);
         }
         if nesting == MAX_SUBQUERIES {
-            return Err(self.wrong(&format!("more than {MAX_SUBQUERIES} levels of subqueries")));
+            return Err(self
+                .error_at_next_token(&format!("more than {MAX_SUBQUERIES} levels of subqueries")));
         }
         self.expect(Keyword::Select)?;
         let select = self.select(nesting + 1)?;
@@ -115,7 +118,9 @@ impl StatementParser<'_, '_> {
                 break Some(name);
             }
             if before.len() == 2 {
-                return Err(self.wrong("too many segments in database.policy.measurement"));
+                return Err(
+                    self.error_at_next_token("too many segments in database.policy.measurement")
+                );
             }
             self.take();
             before.push(name);
@@ -220,13 +225,13 @@ impl StatementParser<'_, '_> {
 
     pub(super) fn page(&mut self, limit: Keyword, offset: Keyword) -> ParseResult<Page> {
         Ok(Page {
-            limit: self.after_keyword(limit, Self::amount)?.filter(|limit| *limit > 0),
-            offset: self.after_keyword(offset, Self::amount)?.unwrap_or(0),
+            limit: self.after_keyword(limit, Self::limit_or_offset)?.filter(|limit| *limit > 0),
+            offset: self.after_keyword(offset, Self::limit_or_offset)?.unwrap_or(0),
         })
     }
 
     /// A limit or an offset. It saturates at half of the range, so that their sum cannot overflow.
-    fn amount(&mut self) -> ParseResult<usize> {
+    fn limit_or_offset(&mut self) -> ParseResult<usize> {
         if self.next.kind != TokenKind::Integer || self.next.text.starts_with('-') {
             return Err(self.unexpected("integer"));
         }
@@ -235,7 +240,7 @@ impl StatementParser<'_, '_> {
 }
 
 /// The operator of an expression that compares or joins conditions.
-fn logic(expr: &Expr) -> Option<String> {
+fn logical_operator(expr: &Expr) -> Option<String> {
     match expr {
         Expr::Binary { op, .. } if op.compares() => Some(op.to_string()),
         Expr::And(_) => Some("AND".to_owned()),

@@ -99,7 +99,7 @@ impl<'a> GoRegexTranslator<'a> {
         if !fits(least) || !(most.is_empty() || fits(most)) {
             return Err(self.fault("invalid repeat count", start));
         }
-        self.push(self.since(start));
+        self.push(self.consumed_since(start));
         Ok(())
     }
 
@@ -171,7 +171,7 @@ impl<'a> GoRegexTranslator<'a> {
                 .is_empty()
             && self.accept(":]");
         if named {
-            self.push(self.since(start));
+            self.push(self.consumed_since(start));
         } else {
             self.rest = start;
         }
@@ -280,7 +280,7 @@ impl<'a> GoRegexTranslator<'a> {
     fn take_while(&mut self, wanted: impl Fn(char) -> bool) -> &'a str {
         let start = self.rest;
         self.rest = start.trim_start_matches(wanted);
-        self.since(start)
+        self.consumed_since(start)
     }
 
     fn accept(&mut self, prefix: &str) -> bool {
@@ -290,11 +290,11 @@ impl<'a> GoRegexTranslator<'a> {
     }
 
     /// Returns the text that was consumed since `rest` was `start`.
-    fn since(&self, start: &'a str) -> &'a str {
+    fn consumed_since(&self, start: &'a str) -> &'a str {
         &start[..start.len() - self.rest.len()]
     }
 
     fn fault(&self, why: &str, start: &'a str) -> String {
-        fault(why, self.since(start))
+        fault(why, self.consumed_since(start))
     }
 }

@@ -25,8 +25,8 @@ pub(crate) struct LiteralList {
     bytes: Bytes,
     /// The range of each value in `bytes`. The values are sorted, and have no duplicates.
     values: Vec<Range<u32>>,
-    before: AllowedGap,
-    behind: AllowedGap,
+    gap_before: AllowedGap,
+    gap_after: AllowedGap,
 }
 
 /// The characters that a matching string may have before or after the listed value. For example,
@@ -43,16 +43,17 @@ enum AllowedGap {
 impl LiteralList {
     /// An upper bound on the memory that [`Self::read`] needs for `pattern`, in bytes.
     pub(super) fn most_bytes(pattern: &str) -> usize {
-        2 * headroom(pattern) + values(pattern) * size_of::<Range<u32>>()
+        2 * max_expansion_bytes(pattern) + values(pattern) * size_of::<Range<u32>>()
     }
 
     /// Parses a regular expression. Returns `None` if it is more than a list of alternative
     /// strings.
     pub(super) fn read(pattern: &str) -> Option<Self> {
-        let headroom = u32::try_from(headroom(pattern)).ok()? as usize;
+        let max_expansion_bytes = u32::try_from(max_expansion_bytes(pattern)).ok()? as usize;
         let bytes = Vec::with_capacity(pattern.len());
         let values = Vec::with_capacity(values(pattern));
-        let mut reader = LiteralListParser { rest: pattern.as_bytes(), bytes, values, headroom };
+        let mut reader =
+            LiteralListParser { rest: pattern.as_bytes(), bytes, values, max_expansion_bytes };
         let (start, end) = reader.alternatives(AllowedGap::Line, 0)?;
         let gap =
             |edge: AlternativeEdge| if edge.is_anchored { edge.gap } else { AllowedGap::Anything };
@@ -73,18 +74,18 @@ impl LiteralList {
     fn new(
         bytes: Vec<u8>,
         mut values: Vec<Range<u32>>,
-        before: AllowedGap,
-        behind: AllowedGap,
+        gap_before: AllowedGap,
+        gap_after: AllowedGap,
     ) -> Self {
-        values.sort_unstable_by_key(|value| &bytes[wide(value)]);
-        values.dedup_by_key(|value| &bytes[wide(value)]);
+        values.sort_unstable_by_key(|value| &bytes[usize_range(value)]);
+        values.dedup_by_key(|value| &bytes[usize_range(value)]);
         values.shrink_to_fit();
-        Self { bytes: bytes.into_boxed_slice().into(), values, before, behind }
+        Self { bytes: bytes.into_boxed_slice().into(), values, gap_before, gap_after }
     }
 
     /// Whether a text matches only if it equals a value.
     pub(super) fn is_exact(&self) -> bool {
-        (self.before, self.behind) == (AllowedGap::Nothing, AllowedGap::Nothing)
+        (self.gap_before, self.gap_after) == (AllowedGap::Nothing, AllowedGap::Nothing)
     }
 
     pub(crate) const fn len(&self) -> usize {
@@ -102,24 +103,27 @@ impl LiteralList {
 
     /// The values, in ascending order.
     pub(crate) fn values(&self) -> impl Iterator<Item = Bytes> {
-        self.values.iter().map(|value| self.bytes.slice(wide(value)))
+        self.values.iter().map(|value| self.bytes.slice(usize_range(value)))
     }
 
     pub(crate) fn texts(&self) -> impl Iterator<Item = &str> {
-        self.values.iter().filter_map(|value| str::from_utf8(&self.bytes[wide(value)]).ok())
+        self.values.iter().filter_map(|value| str::from_utf8(&self.bytes[usize_range(value)]).ok())
     }
 
     pub(super) fn finds(&self, text: &[u8]) -> bool {
         if self.is_exact() {
-            return self.values.binary_search_by_key(&text, |span| &self.bytes[wide(span)]).is_ok();
+            return self
+                .values
+                .binary_search_by_key(&text, |span| &self.bytes[usize_range(span)])
+                .is_ok();
         }
         let is_break = |byte: &u8| *byte == b'\n';
-        let latest_start = match self.before {
+        let latest_start = match self.gap_before {
             AllowedGap::Nothing => 0,
             AllowedGap::Line => text.iter().position(is_break).unwrap_or(text.len()),
             AllowedGap::Anything => text.len(),
         };
-        let earliest_end = match self.behind {
+        let earliest_end = match self.gap_after {
             AllowedGap::Nothing => text.len(),
             AllowedGap::Line => text.iter().rposition(is_break).map_or(0, |at| at + 1),
             AllowedGap::Anything => 0,
@@ -134,10 +138,10 @@ impl LiteralList {
         // is the longest such value. Otherwise any value that is a prefix lies within the bytes
         // that the two have in common, so shorten `text` to those and repeat.
         loop {
-            let above = self.values.partition_point(|span| &self.bytes[wide(span)] <= text);
+            let above = self.values.partition_point(|span| &self.bytes[usize_range(span)] <= text);
             let Some(value) = self.values[..above].last() else { return false };
             let shared =
-                self.bytes[wide(value)].iter().zip(text).take_while(|(a, b)| a == b).count();
+                self.bytes[usize_range(value)].iter().zip(text).take_while(|(a, b)| a == b).count();
             if shared < least || shared == value.len() {
                 return shared >= least;
             }
@@ -146,13 +150,13 @@ impl LiteralList {
     }
 }
 
-const fn wide(range: &Range<u32>) -> Range<usize> {
+const fn usize_range(range: &Range<u32>) -> Range<usize> {
     range.start as usize..range.end as usize
 }
 
 /// The maximum number of bytes for all values of `pattern`. They can be longer than the pattern,
 /// because `x(a|b)` expands to `xa` and `xb`.
-const fn headroom(pattern: &str) -> usize {
+const fn max_expansion_bytes(pattern: &str) -> usize {
     3 * pattern.len() + 1_024
 }
 
@@ -187,7 +191,7 @@ struct LiteralListParser<'a> {
     bytes: Vec<u8>,
     values: Vec<Range<u32>>,
     /// The maximum length of `bytes`.
-    headroom: usize,
+    max_expansion_bytes: usize,
 }
 
 impl LiteralListParser<'_> {
@@ -236,11 +240,11 @@ impl LiteralListParser<'_> {
             for value in &mut self.values[first..] {
                 let from = self.bytes.len();
                 let to = from + prefix.len() + value.len() + suffix.len();
-                if to + self.rest.len() > self.headroom {
+                if to + self.rest.len() > self.max_expansion_bytes {
                     return None;
                 }
                 [&prefix, &*value, &suffix]
-                    .map(wide)
+                    .map(usize_range)
                     .into_iter()
                     .for_each(|part| self.bytes.extend_from_within(part));
                 *value = from as u32..to as u32;
