@@ -136,7 +136,7 @@ fn statements_that_are_repeated_at_each_start_match_an_imported_policy() {
             "CREATE RETENTION POLICY q ON metrics DURATION 1d REPLICATION 2 SHARD DURATION 30m";
         for text in [two, two, "ALTER RETENTION POLICY p ON metrics REPLICATION 2"] {
             let result = send(addr, text).await;
-            assert!(result.contains("keeps two copies") && !result.contains("error"), "{result}");
+            assert!(result.contains("has two replicas") && !result.contains("error"), "{result}");
         }
         let listed = policies(&client).await;
         assert!(listed.ends_with("p 720h0m0s 1h0m0s 2 false\nq 24h0m0s 30m0s 2 false"), "{listed}");

@@ -150,8 +150,9 @@ async fn drop_shard(client: &Client, shard: ShardId) -> Result<(), Error> {
     let shards = place.group.shards.len();
     if shards > 1 {
         return Err(Error::statement(format!(
-            "shard {shard} is one of {shards} in group {group}, which can only be deleted together; \
-             'quorate rp delete-group {}' does that",
+            "shard {shard} cannot be dropped alone, because shard group {group} has {shards} \
+             shards; \
+             'quorate rp delete-group {}' deletes the whole shard group",
             shell::arguments(&[&place.database.name, &group.to_string()], "")
         )));
     }

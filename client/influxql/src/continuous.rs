@@ -121,7 +121,7 @@ impl Query {
         let target =
             select.into.clone().ok_or_else(|| Error::statement("a continuous query needs INTO"))?;
         let unrepeatable = if schedule.is_aligned_to_now() {
-            Some("its windows have now() as their offset")
+            Some("its GROUP BY time() uses now() as the offset")
         } else if calls(select, &["top", "bottom", "distinct"]) || calls_sample(select) {
             Some("it chooses its own rows")
         } else {

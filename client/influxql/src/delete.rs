@@ -142,7 +142,8 @@ fn check_policy(database: &Database, policy: &str, kind: DeleteKind) -> Result<(
     database.policy_named(Some(policy)).ok_or_else(|| Error::PolicyNotFound(policy.to_owned()))?;
     if kind == DeleteKind::Measurement {
         return Err(Error::statement(format!(
-            "DROP MEASUREMENT applies to all retention policies, but {policy:?} is chosen. DELETE \
+            "DROP MEASUREMENT applies to all retention policies, but the request selects the \
+             policy {policy:?}. DELETE \
              FROM empties the measurement in that policy alone, and 'quorate drop-measurement' \
              drops it in all"
         )));

@@ -65,7 +65,7 @@ pub enum Error {
     PolicyConflict(String),
 }
 
-const LIMIT_TIME_RANGE: &str = "limit its time range to what the target keeps";
+const LIMIT_TIME_RANGE: &str = "limit the statement's time range to the target policy's retention";
 const SEND_AGAIN: &str = "send it again";
 
 fn write_limit(limit: &Limit, most: &u64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -271,7 +271,7 @@ impl Limit {
             Self::TotalMemory => "all running queries together need too much memory",
             Self::Time => "the query took too long",
             Self::Running => {
-                "the query took too long, because it had to share its time with too many others"
+                "the query took too long, because too many other queries were competing for the CPU"
             }
             Self::Waiting => "too many queries are waiting to run",
         }

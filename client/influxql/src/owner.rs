@@ -74,14 +74,16 @@ impl Owner {
             )));
         };
         needs.iter().try_for_each(|Need { role, database }| {
-            let access = map.database_named(database).map_or(user.all, |database| user.access(database.id));
+            let access =
+                map.database_named(database).map_or(user.all, |database| user.access(database.id));
             let (may, what) = match role {
                 Role::Read => (access.read, "read"),
                 _ => (access.write, "write to"),
             };
             may.then_some(()).ok_or_else(|| {
                 Error::statement(format!(
-                    "its owner, user {name:?}, may no longer {what} database {database:?}; grant that again, or drop the query"
+                    "its owner, user {name:?}, may no longer {what} database {database:?}; grant \
+                     the privilege again, or drop the query"
                 ))
             })
         })

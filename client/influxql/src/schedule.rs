@@ -321,7 +321,11 @@ impl Schedule {
     /// fix.
     pub(crate) fn no_results_reason(&self) -> Option<String> {
         if reach::forecasts_in_vain(&self.select) {
-            return Some("holt_winters gives no rows with ORDER BY time DESC; remove that".into());
+            return Some(
+                "holt_winters gives no rows with ORDER BY time DESC; remove the ORDER BY \
+                clause"
+                    .into(),
+            );
         }
         self.short_range_reason(i64::min).and_then(|_| self.empty_column_reason())
     }

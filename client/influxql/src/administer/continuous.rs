@@ -154,8 +154,9 @@ impl Engine {
             && Duration::from_nanos(policy.duration) <= schedule.first_result_after()
         {
             return Err(Error::statement(format!(
-                "the target policy {:?} keeps points for no longer than one window lasts, so it \
-                 would keep no result. Lengthen its retention, or write into another policy",
+                "the target policy {:?} has a retention of at most one GROUP BY interval, so \
+                 every result would expire at once. Lengthen its retention, or write into another \
+                 policy",
                 policy.name
             )));
         }

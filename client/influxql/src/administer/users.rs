@@ -94,8 +94,8 @@ impl Engine {
             return Ok(());
         }
         Err(Error::statement(
-            "create admin user first: the first password closes the gateways to callers without \
-             credentials, so its user needs WITH ALL PRIVILEGES",
+            "create admin user first: the first password turns on authentication at the gateways, \
+             so the first user needs WITH ALL PRIVILEGES",
         ))
     }
 }

@@ -24,10 +24,10 @@ const FLOAT_TOLERANCE: f64 = 256.0 * f64::EPSILON;
 /// The messages that explain why a computed result was not written. Their order matches
 /// [`left_alone`] and the protocol's `SkipReason`.
 pub const REASONS: [&str; 4] = [
-    "its source has lost points, by a deletion, its retention or a restore",
-    "results of its time were deleted",
+    "source points were removed by a deletion, retention or a restore",
+    "results in that time range were deleted",
     "the target has a value that this query has not written",
-    "its window has results, and the query cannot be computed twice",
+    "the window already has results, and the query cannot be recomputed",
 ];
 
 /// Returns the number of results that were not written, for each of the [`REASONS`].

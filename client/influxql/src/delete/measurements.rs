@@ -137,7 +137,8 @@ pub(super) fn check_one_by_one(query: &DeleteQuery, measurements: usize) -> Resu
         return Ok(());
     }
     Err(Error::statement(format!(
-        "nothing was deleted: while a node runs an earlier version, this statement can delete from {most} measurements, and \
-         FROM selects {measurements}; upgrade all nodes, or select fewer measurements"
+        "nothing was deleted: while a node runs an earlier version, this statement can delete \
+         from at most {most} measurements, but FROM selects {measurements}; upgrade all nodes, or \
+         select fewer measurements"
     )))
 }

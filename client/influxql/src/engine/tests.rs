@@ -46,7 +46,10 @@ async fn a_short_text_that_stands_for_much_memory_is_refused() {
         assert!(error.to_string().contains("query.memory_bytes"), "{text:.40}: {error}");
     }
     let error = parse(&with("host = $a", 2_000), &Bound::read(&value).unwrap()).unwrap_err();
-    assert!(error.to_string().starts_with("the parameters insert more than 32 MiB"), "{error}");
+    assert!(
+        error.to_string().starts_with("the bound parameters expand to more than 32 MiB"),
+        "{error}"
+    );
 }
 
 #[tokio::test]

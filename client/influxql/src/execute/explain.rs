@@ -72,7 +72,7 @@ async fn describe_plan(
         };
         let key = &ranking.key;
         lines.push(shorten(format_args!(
-            "SERIES ORDERED BY: {key}, which reads all and holds {held}"
+            "SERIES ORDERED BY: {key}, which reads all series and buffers {held}"
         )));
     }
 

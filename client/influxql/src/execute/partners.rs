@@ -26,7 +26,8 @@ use crate::{
 /// The most calls that one message explains.
 const MAX_EXPLAINED_CALLS: usize = 3;
 
-const UNEQUAL_TAGS: &str = "because series meet only where all tags of GROUP BY are equal; group by tags that both sides \
+const UNEQUAL_TAGS: &str = "because series are joined only where all GROUP BY tags are equal; \
+    group by tags that both sides \
      have, or name the others in the call, as in sum(kwh IGNORING room)";
 
 /// Tracks which calls of a stage have had values, and which branches have had rows in the same

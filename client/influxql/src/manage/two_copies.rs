@@ -15,9 +15,9 @@ use crate::{Command, Statement, admin::Admin, ast::Manage, source};
 pub fn two_copies_warning(database: &str, policy: &str) -> String {
     let arguments = shell::arguments(&[database, policy], "--replication 3 --existing");
     format!(
-        "policy {policy:?} of database {database:?} keeps two copies, and a quorum needs both, so \
-         its writes and reads stop while a node with a copy is down. On three or more nodes, \
-         'quorate rp alter {arguments}' gives it three"
+        "policy {policy:?} of database {database:?} has two replicas, and a quorum needs both, so \
+         its writes and reads stop while either replica is down. On three or more nodes, \
+         'quorate rp alter {arguments}' raises the replication factor to 3"
     )
 }
 

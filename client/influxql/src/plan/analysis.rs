@@ -102,7 +102,7 @@ impl SelectPlan {
                     let count = forecast.count;
                     if self.budget.limits().check(Limit::Windows, count as u64).is_err() {
                         refuse!(
-                            "holt_winters cannot forecast {count} windows, which exceeds {}",
+                            "holt_winters cannot forecast {count} windows: the maximum is {}",
                             Limit::Windows.setting()
                         );
                     }

@@ -36,7 +36,7 @@ impl MonthWindows {
     pub(crate) fn new(calendar: Calendar) -> Result<Self, Error> {
         let count = i64::from(calendar.months);
         if !(1..=1_200).contains(&count) {
-            refuse!("calendar windows must last from 1mo to 100y, unlike {calendar}");
+            refuse!("calendar windows must last from 1mo to 100y, but got {calendar}");
         }
         match calendar.offset {
             CalendarOffset::Months(months) => {
@@ -46,7 +46,8 @@ impl MonthWindows {
                 Ok(Self { count, offset_months: 0, offset })
             }
             CalendarOffset::Duration(_) => refuse!(
-                "the offset of {calendar} must be below 28d, which every month has, or be in months, as in time(1y, 3mo)"
+                "the offset of {calendar} must be less than 28d (the shortest month) or a number \
+                 of months, as in time(1y, 3mo)"
             ),
         }
     }

@@ -91,8 +91,9 @@ impl CallRows {
     ) -> Result<Self, Error> {
         if clauses.condition.is_some_and(|all| all.find_outside_dates(&is_time).is_some()) {
             refuse!(
-                "the WHERE of a call can have time only as in date_part('hour', time) >= 22; put the range into the \
-                 statement's WHERE, and read an earlier one as in sum(v OFFSET 1w)"
+                "the WHERE inside a function call can use time only through date_part(), as in \
+                 date_part('hour', time) >= 22; put the range into the \
+                 statement's WHERE, and read an earlier range with OFFSET, as in sum(v OFFSET 1w)"
             );
         }
 

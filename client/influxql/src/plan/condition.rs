@@ -80,7 +80,7 @@ fn check(expr: &Expr) -> Result<(), Error> {
         Expr::And(operands) | Expr::Or(operands) => operands.iter().try_for_each(check),
         Expr::Binary { op, .. } if op.compares() => match expr.find(&is_foreign) {
             Some(Expr::Call { name, .. }) if name == "now" => {
-                refuse!("now() can only be compared with time, unlike in {expr}")
+                refuse!("now() can only be compared with time, but got {expr}")
             }
             Some(call) => refuse!(
                 "invalid function call in condition: {call}; compute it in a subquery, and filter the result"

@@ -18,8 +18,9 @@ use super::{
 };
 use crate::{ast::Expr, error::Error, operator::ColumnExpression};
 
-const ONLY_IGNORING: &str = "the statement has no series, because a call with IGNORING makes \
-    none. Add a call without it, as in sum(kwh) / sum(kwh IGNORING room), or take the tag out of \
+const ONLY_IGNORING: &str = "the statement has no series, because a call with IGNORING creates no \
+    series by itself. Add a call without IGNORING, as in sum(kwh) / sum(kwh IGNORING room), or \
+    take the tag out of \
     WHERE and GROUP BY instead";
 
 const ONLY_TAGS: &str = "the statement has no rows, because its CASE or coalesce() reads no field; select a field beside it, \

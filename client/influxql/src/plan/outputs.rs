@@ -100,7 +100,8 @@ impl SelectOutputs {
             if field.expr.find(&reads).is_none() {
                 let expr = &field.expr;
                 refuse!(
-                    "field must contain at least one variable, unlike {expr}; names take double quotes"
+                    "field must contain at least one variable, but got {expr}; names take double \
+                     quotes"
                 );
             }
             outputs.add_calls(&field.expr, &mut numbers, context)?;
@@ -115,7 +116,8 @@ impl SelectOutputs {
         let mut leaf = |expr: &Expr, has_choice: bool| match expr {
             Expr::Name { name, .. } if has_choice && name == "time" => {
                 refuse!(
-                    "CASE and coalesce() can have time only as in date_part('hour', time) >= 22 or \
+                    "CASE and coalesce() can use time only through date_part(), as in \
+                     date_part('hour', time) >= 22 or \
                      date_part('epoch', time) >= 1700000000"
                 )
             }
@@ -191,14 +193,16 @@ impl SelectOutputs {
             && exprs().all(|expr| expr.find(&reads_data).is_none())
         {
             refuse!(
-                "date_part() makes no rows; select a field beside it, as in SELECT v, date_part('hour', time)"
+                "date_part() alone returns no rows; also select a field, as in SELECT v, \
+                 date_part('hour', time)"
             );
         }
 
         let has_variables = !self.variables.list.is_empty();
         if has_variables && self.calls.iter().any(|call| call.rows.is_some()) {
             refuse!(
-                "a call with clauses cannot stand beside a plain field or tag; put tags into GROUP BY, \
+                "a call with its own FROM, WHERE, OFFSET, IGNORING or fill() cannot be selected \
+                 with a plain field or tag; put tags into GROUP BY, \
                  and fields into calls such as last(field)"
             );
         }

@@ -61,7 +61,8 @@ impl SeriesRanking {
         }
         if candidates.has_one_row() && select.rows != Page::default() {
             refuse!(
-                "LIMIT and OFFSET count the rows of each series, and each has only one; count series with SLIMIT and \
+                "LIMIT and OFFSET count the rows of each series, and each series has only one \
+                 row; count series with SLIMIT and \
                  SOFFSET, as in ORDER BY {} DESC SLIMIT {}",
                 ranking.key,
                 select.rows.limit.unwrap_or(5)

@@ -43,7 +43,8 @@ pub(super) fn check(
         && outputs.calls.iter().all(|call| call.aggregate.is_none());
     if windows.is_none() || is_raw {
         refuse!(
-            "fill(previous) looks before the range only for windows, as in SELECT last(field) ... GROUP BY time(1m) fill(previous, 30d)"
+            "fill(previous) can look back before the time range only with GROUP BY time(), as in \
+             SELECT last(field) ... GROUP BY time(1m) fill(previous, 30d)"
         );
     }
     Ok(())

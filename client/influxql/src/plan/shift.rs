@@ -51,7 +51,8 @@ impl TimeShift {
                  otherwise write days or weeks, as in OFFSET 30d or OFFSET 52w"
             ),
             (_, Some(months)) => refuse!(
-                "with windows of months, OFFSET must be a whole number of windows, as in OFFSET {}mo",
+                "with GROUP BY time() in months, OFFSET must be a whole number of windows, as in \
+                 OFFSET {}mo",
                 months.count()
             ),
             // A duration follows the calendar only in a time zone, because in UTC every day has the

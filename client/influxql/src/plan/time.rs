@@ -74,7 +74,7 @@ impl StatementClock {
                 Ok((range(mirrored(*op), self.nanos(left)?)?, Vec::new()))
             }
             _ if expr.find_outside_dates(&is_time).is_some() => {
-                refuse!("time must stand alone on one side of a comparison, unlike in {expr}")
+                refuse!("time must stand alone on one side of a comparison, but got {expr}")
             }
             _ => Ok((ALWAYS, vec![expr.clone()])),
         }
@@ -138,7 +138,7 @@ impl StatementClock {
                 (Operator::Subtract, ..) => self.nanos(left)?.checked_sub(self.nanos(right)?),
                 (Operator::Multiply, ..) => self.nanos(left)?.checked_mul(self.nanos(right)?),
                 (Operator::Divide, ..) => self.nanos(left)?.checked_div(self.nanos(right)?),
-                _ => refuse!("the operator {op} does not take times"),
+                _ => refuse!("the operator {op} cannot be applied to timestamps"),
             },
             _ => refuse!("{expr} is not a time; write now() - 1h or '2024-03-31T12:00:00Z'"),
         };

@@ -365,8 +365,10 @@ impl<'a, 'h> StatementParser<'a, 'h> {
     /// Charges the memory that a token can take in the tree. Vectors double as they grow.
     fn charge(&mut self, token: &QueryToken<'_>) -> Result<(), &'static str> {
         const BOXED_BYTES: usize = block(size_of::<Expr>());
-        self.text_left = (self.text_left.checked_sub(token.text.len()))
-            .ok_or("the parameters insert more than 32 MiB; use long ones less often")?;
+        self.text_left = (self.text_left.checked_sub(token.text.len())).ok_or(
+            "the bound parameters expand to more than 32 MiB; reference long parameters \
+                fewer times",
+        )?;
         let bytes = match token.kind {
             TokenKind::Keyword(Keyword::And | Keyword::Or) => 2 * size_of::<Expr>(),
             TokenKind::Keyword(Keyword::Select | Keyword::Show) => 2 * size_of::<Select>(),

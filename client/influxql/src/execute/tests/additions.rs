@@ -282,7 +282,7 @@ async fn explain_shows_that_nodes_aggregate_the_rows_of_each_call() {
 
     assert_eq!(plan.matches("NODES COMPUTE: the aggregates of each group").count(), 2, "{plan}");
     for line in [
-        "SERIES ORDERED BY: max(c), which reads all and holds the best 2",
+        "SERIES ORDERED BY: max(c), which reads all series and buffers the best 2",
         "READ: db.autogen.price; FOR CALLS WITH: FROM price OFFSET 1m IGNORING host fill(previous)",
         "PUSHDOWN LIMITED BY: date_part() in a condition",
     ] {

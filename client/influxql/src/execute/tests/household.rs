@@ -310,7 +310,7 @@ async fn a_message_names_the_call_without_a_value_and_the_cause() {
     }
 
     for (text, cause) in [
-        ("SELECT sum(kwh IGNORING room) FROM meter GROUP BY room", "makes none"),
+        ("SELECT sum(kwh IGNORING room) FROM meter GROUP BY room", "creates no series"),
         (
             "SELECT sum(x) FROM (SELECT CASE WHEN room = 'hall' THEN 1 ELSE 0 END AS x FROM meter)",
             "reads no field",

@@ -191,7 +191,7 @@ async fn a_wrong_use_of_months_says_what_to_write() {
     let source = days(0..1).await;
     for (rest, advice) in [
         ("derivative(sum(v)) FROM m GROUP BY time(1y)", "needs a unit"),
-        ("sum(v) FROM m GROUP BY time(1mo, 28d)", "below 28d"),
+        ("sum(v) FROM m GROUP BY time(1mo, 28d)", "less than 28d"),
         ("sum(v) FROM m GROUP BY time(0mo)", "from 1mo to 100y"),
         ("sum(v) FROM m GROUP BY time(99999999999y)", "from 1mo to 100y"),
         ("sum(v) FROM m GROUP BY time(1d), time(1mo)", "multiple time dimensions"),

@@ -120,7 +120,7 @@ async fn looking_back_needs_ascending_windows() {
             format!("SELECT last(v) FROM m {REST} fill(previous, 1d) ORDER BY time DESC"),
             "the later window",
         ),
-        ("SELECT last(v) FROM m fill(previous, 1d)".to_owned(), "only for windows"),
+        ("SELECT last(v) FROM m fill(previous, 1d)".to_owned(), "only with GROUP BY time()"),
     ] {
         let error = ask(&source, Limits::default(), &text).await.unwrap_err();
         assert!(error.to_string().contains(why), "{text}: {error}");

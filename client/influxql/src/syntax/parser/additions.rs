@@ -183,12 +183,13 @@ impl StatementParser<'_, '_> {
         if fill != Fill::Previous {
             return Err(self.refuse(
                 "a call takes only fill(previous), as in last(eur fill(previous, 30d)); for a number, \
-                 write coalesce(sum(kwh), 0), and put any other fill() behind GROUP BY",
+                 write coalesce(sum(kwh), 0), and put any other fill() after GROUP BY",
             ));
         }
         if function == "integral" {
             return Err(self.refuse(
-                "integral() is never filled; fill the values in a subquery, as in SELECT integral(w) FROM \
+                "integral() does not support fill(); fill the values in a subquery, as in SELECT \
+                 integral(w) FROM \
                  (SELECT last(w) AS w FROM lamp GROUP BY time(10s) fill(previous, 1d)) WHERE time > now() - 1d",
             ));
         }
@@ -217,7 +218,8 @@ impl StatementParser<'_, '_> {
         let is_pattern = |expr: &Expr| matches!(expr, Expr::Wildcard(_) | Expr::Regex(_));
         if arguments.iter().any(|argument| argument.expr.find_in_values(&is_pattern).is_some()) {
             return Err(self.refuse(
-                "a call with clauses takes no wildcard; name each field, as in mean(v WHERE v > 0)",
+                "a call with its own FROM, WHERE, OFFSET, IGNORING or fill() cannot take a \
+                 wildcard; name each field, as in mean(v WHERE v > 0)",
             ));
         }
         Ok(())
@@ -288,7 +290,8 @@ impl StatementParser<'_, '_> {
         }
         if self.accept(Symbol::Comma) {
             return Err(self.refuse(
-                "ORDER BY takes one key, as in ORDER BY mean(used) DESC; the rows of such series ascend by time",
+                "ORDER BY takes one key, as in ORDER BY mean(used) DESC; the rows within each \
+                 series stay in ascending time order",
             ));
         }
         Ok((None, Some(Box::new(Ranking { key, descending }))))

@@ -172,7 +172,8 @@ impl StatementParser<'_, '_> {
             {
                 let Expr::Duration(ns @ 1..) = look_back else {
                     return Err(self.refuse(
-                        "fill(previous) looks back by a positive duration, as in fill(previous, 30d)",
+                        "the look-back of fill(previous) must be a positive duration, as in \
+                         fill(previous, 30d)",
                     ));
                 };
                 return Ok((Fill::Previous, Some(Duration::from_nanos(ns.unsigned_abs()))));
