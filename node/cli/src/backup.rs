@@ -152,7 +152,7 @@ fn report(snapshot: &Snapshot, seconds: f64, json: bool) -> Result<(), Fail> {
     warn_of_lost(snapshot.number, &snapshot.lost);
     let mut out = Output::new();
     if json {
-        let mut document = document(snapshot);
+        let mut document = snapshot_json(snapshot);
         document["dropped_databases"] = json!(snapshot.dropped_databases);
         document["seconds"] = json!(seconds);
         out.json(&document)?;
@@ -195,7 +195,7 @@ pub(crate) fn began(snapshot: &Snapshot) -> String {
     format_time((snapshot.began_ns - snapshot.began_ns % 1_000_000_000).cast_signed())
 }
 
-fn document(snapshot: &Snapshot) -> Value {
+fn snapshot_json(snapshot: &Snapshot) -> Value {
     let lost = |LostShard { shard, database, policy, times, .. }: &LostShard| {
         let from = format_time(times.start);
         let to = format_time(times.end);

@@ -187,7 +187,7 @@ impl CertOutputFlags {
     }
 
     /// Reports the files that were created.
-    fn made(&self, kind: &str, name: &str, dir: &std::path::Path) -> Result<(), Fail> {
+    fn report_created(&self, kind: &str, name: &str, dir: &std::path::Path) -> Result<(), Fail> {
         let mut out = Output::new();
         if self.json {
             out.json(&json!({"made": kind, "name": name, "dir": dir.to_string_lossy()}))?;
@@ -216,12 +216,12 @@ pub(crate) fn run(command: &CertsCommand, env: &Env) -> Result<(), Fail> {
             let config = Config { ca_validity_days: ca.days, ..Config::default() };
             Authority::create(&ca.dir, &ca.cluster, config, now, ca.common.existing())
                 .map_err(Fail::failed)?;
-            ca.common.made("CA of cluster", &ca.cluster, &ca.dir)
+            ca.common.report_created("CA of cluster", &ca.cluster, &ca.dir)
         }
         CertsCommand::Node(NodeCertArgs { leaf, san }) => {
             let existing = leaf.common.existing();
             let made = leaf.authority()?.issue_node(&leaf.dir, &leaf.name, san, now, existing);
-            leaf.common.made("node", &leaf.name, &made.map_err(Fail::failed)?)
+            leaf.common.report_created("node", &leaf.name, &made.map_err(Fail::failed)?)
         }
         CertsCommand::Client(ClientCertArgs { leaf, role, san }) => {
             if !san.is_empty() {
@@ -232,12 +232,12 @@ pub(crate) fn run(command: &CertsCommand, env: &Env) -> Result<(), Fail> {
             let roles = roles(role);
             let existing = leaf.common.existing();
             let made = leaf.authority()?.issue_client(&leaf.dir, &leaf.name, roles, now, existing);
-            leaf.common.made("client", &leaf.name, &made.map_err(Fail::failed)?)
+            leaf.common.report_created("client", &leaf.name, &made.map_err(Fail::failed)?)
         }
         CertsCommand::Extend(args) => extend::run(args),
         CertsCommand::Request(asked) => {
             let made = request(&asked.dir, &asked.name, &asked.san, asked.common.existing());
-            asked.common.made("request of", &asked.name, &made.map_err(Fail::failed)?)
+            asked.common.report_created("request of", &asked.name, &made.map_err(Fail::failed)?)
         }
         CertsCommand::Sign(sign) => {
             if sign.kind == CertHolderKind::Node && !sign.role.is_empty() {
@@ -255,7 +255,7 @@ pub(crate) fn run(command: &CertsCommand, env: &Env) -> Result<(), Fail> {
             let made = authority.sign_request(&sign.dir, &sign.file, bearer, now, existing);
             let made = made.map_err(Fail::failed)?;
             let name = made.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            sign.common.made("certificate of", &name, &made)
+            sign.common.report_created("certificate of", &name, &made)
         }
         CertsCommand::Renew(renew) => renew::run(renew, now),
         CertsCommand::Revoke(revoke) => revoke::run(revoke, env),

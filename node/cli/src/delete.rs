@@ -240,7 +240,7 @@ impl ExecutionFlags {
             affected.iter().try_for_each(|affected| out.json(&described(affected)))?;
         } else {
             out.line(&format!("this would delete {what}; nothing was changed"))?;
-            out.line(&counts(affected))?;
+            out.line(&counts_table(affected))?;
         }
         out.flush()
     }
@@ -323,12 +323,12 @@ pub(crate) async fn show_counts(client: &Client, queries: &[DeleteQuery]) -> Res
             Err(error) => return Err(error.into()),
         }
     }
-    tell(&counts(&affected));
+    tell(&counts_table(&affected));
     Ok(())
 }
 
 /// A table of the counts, without a final newline.
-fn counts(affected: &[Affected]) -> String {
+fn counts_table(affected: &[Affected]) -> String {
     if affected.is_empty() {
         return "no stored value is selected".to_owned();
     }

@@ -49,7 +49,7 @@ Examples:
   quorate demo --json | jq .points_missing";
 
 /// Three nodes, one client that may do everything and two that may write.
-const SETUP: ChildClusterSpec<'_> = ChildClusterSpec {
+const CLUSTER_SPEC: ChildClusterSpec<'_> = ChildClusterSpec {
     name: "demo",
     nodes: 3,
     clients: &[("admin", &[Role::Admin]), ("live", &[Role::Write]), ("fleet", &[Role::Write])],
@@ -81,7 +81,7 @@ pub(crate) async fn run(args: DemoArgs, env: Env) -> Result<(), Fail> {
         Some(dir) => own_directory(dir)?,
         None => temporary_directory(&env)?,
     };
-    let ended = perform(&args, &dir, &env, pin!(stop)).await;
+    let ended = run_demo(&args, &dir, &env, pin!(stop)).await;
     if let Err(fail @ Fail::Failed(_)) = ended {
         let dir = dir.display();
         return Err(
@@ -101,7 +101,7 @@ pub(crate) async fn run(args: DemoArgs, env: Env) -> Result<(), Fail> {
 
 /// Starts the nodes, runs the scenario, reports on it, and stops the nodes. Returns the commands
 /// that start the nodes again, or none if the user interrupts the scenario.
-async fn perform(
+async fn run_demo(
     args: &DemoArgs,
     dir: &Path,
     env: &Env,
@@ -111,7 +111,7 @@ async fn perform(
     let mut screen = DemoScreen::new();
     let mut cluster = tokio::select! {
         biased;
-        started = ChildCluster::start(dir, &SETUP, unix_time(env)) => started?,
+        started = ChildCluster::start(dir, &CLUSTER_SPEC, unix_time(env)) => started?,
         () = &mut stop => return Ok(None),
     };
 
@@ -128,7 +128,7 @@ async fn perform(
     };
     let told = tokio::select! {
         biased;
-        told = scenario.tell() => Some(told),
+        told = scenario.run() => Some(told),
         () = &mut stop => None,
     };
     screen.clear();
@@ -165,7 +165,7 @@ fn report(results: &DemoResults, seconds: f64, json: bool) -> Result<(), Fail> {
     Err(Fail::Failed(format!("the demo failed: {}", complaints.join("; "))))
 }
 
-/// Connects as one of the clients of [`SETUP`].
+/// Connects as one of the clients of [`CLUSTER_SPEC`].
 async fn connect(cluster: &ChildCluster, name: &str, env: &Env) -> Result<Client, Fail> {
     let credentials = cluster.credentials(name, unix_time(env))?;
     let client = Client::builder().seeds(cluster.seeds()).credentials(credentials);

@@ -129,7 +129,7 @@ pub(crate) async fn run(args: DevArgs, env: Env) -> Result<(), Fail> {
     };
     let started = tokio::select! {
         biased;
-        () = stop.wanted() => Ok(None),
+        () = stop.requested() => Ok(None),
         started = start => started.map(Some),
     };
 
@@ -141,7 +141,7 @@ pub(crate) async fn run(args: DevArgs, env: Env) -> Result<(), Fail> {
                 supervise(&mut cluster, &dir, addresses.len(), &env).await
             };
             let ended = tokio::select! {
-                () = stop.wanted() => Ok(()),
+                () = stop.requested() => Ok(()),
                 ended = serve => ended,
             };
             stop.waits_for("the gateway");

@@ -19,7 +19,8 @@ pub(crate) fn limit_connections(config: &mut GatewayConfig) {
     let limit = getrlimit(Resource::Nofile).current;
     let wanted = config.max_connections;
     let [_, graphite, _] = config.listener_addresses();
-    let (allowed, for_graphite) = divide(room(limit), wanted, graphite.is_some());
+    let (allowed, for_graphite) =
+        split_descriptors(descriptors_for_connections(limit), wanted, graphite.is_some());
     config.max_connections = allowed;
     config.graphite_files = Some(for_graphite);
     if allowed < wanted {
@@ -32,13 +33,13 @@ pub(crate) fn limit_connections(config: &mut GatewayConfig) {
 }
 
 /// The descriptors of HTTP and of Graphite. HTTP comes first, but leaves Graphite half.
-fn divide(room: u32, for_http: u32, has_graphite: bool) -> (u32, u32) {
+fn split_descriptors(room: u32, for_http: u32, has_graphite: bool) -> (u32, u32) {
     let for_http = for_http.min(if has_graphite { room / 2 } else { room });
     (for_http, room - for_http)
 }
 
 /// The descriptors that all connections may take.
-fn room(limit: Option<u64>) -> u32 {
+fn descriptors_for_connections(limit: Option<u64>) -> u32 {
     let own = RESERVED_DESCRIPTORS + further_shard_files(limit);
     let room = limit.map(|limit| limit.saturating_sub(own).max(limit / 2));
     room.and_then(|room| u32::try_from(room).ok()).unwrap_or(u32::MAX)
@@ -60,11 +61,21 @@ mod tests {
             (Some(1_024), 4_096, 512),
             (Some(1_024), 100, 100),
         ] {
-            assert_eq!(divide(room(limit), wanted, false).0, allowed, "{limit:?}");
+            assert_eq!(
+                split_descriptors(descriptors_for_connections(limit), wanted, false).0,
+                allowed,
+                "{limit:?}"
+            );
         }
-        assert_eq!(divide(room(Some(16_384)), 4_096, true), (4_096, 9_856));
-        assert_eq!(room(Some(1 << 20)), (1 << 20) - 1_024 - 8_192);
-        assert_eq!(divide(room(Some(4_096)), 4_096, true), (1_536, 1_536));
+        assert_eq!(
+            split_descriptors(descriptors_for_connections(Some(16_384)), 4_096, true),
+            (4_096, 9_856)
+        );
+        assert_eq!(descriptors_for_connections(Some(1 << 20)), (1 << 20) - 1_024 - 8_192);
+        assert_eq!(
+            split_descriptors(descriptors_for_connections(Some(4_096)), 4_096, true),
+            (1_536, 1_536)
+        );
     }
 
     #[test]

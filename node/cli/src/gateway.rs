@@ -242,7 +242,7 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
     };
     let ended = tokio::select! {
         biased;
-        () = stop.wanted() => Ok(()),
+        () = stop.requested() => Ok(()),
         () = outdated => Ok(()),
         Err(why) = serve(&gateway, &client, ready, &mut hangups) => Err(why),
     };

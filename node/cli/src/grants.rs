@@ -73,7 +73,7 @@ async fn change(
     changes: Vec<Change>,
 ) -> Result<(), Fail> {
     let client = connect.open(env).await?;
-    let done = make(&client, changes).await;
+    let done = apply_changes(&client, changes).await;
     let map = client.map();
     client.close().await;
     let grants = done?;
@@ -86,14 +86,14 @@ async fn change(
         })?;
     } else {
         out.line(&match entry {
-            Some(entry) => sentence(&map, entry),
+            Some(entry) => describe_grants(&map, entry),
             None => by_certificate(name, &grants),
         })?;
     }
     out.flush()
 }
 
-async fn make(client: &Client, changes: Vec<Change>) -> Result<Vec<ClientGrants>, Fail> {
+async fn apply_changes(client: &Client, changes: Vec<Change>) -> Result<Vec<ClientGrants>, Fail> {
     for change in changes {
         client.admin().change_metadata(change).await?;
     }
@@ -133,7 +133,7 @@ fn subject(client: &str) -> String {
     }
 }
 
-fn sentence(map: &ClusterMap, entry: &ClientGrants) -> String {
+fn describe_grants(map: &ClusterMap, entry: &ClientGrants) -> String {
     let mut parts = Vec::new();
     if !entry.all.is_none() {
         parts.push(format!("{} all databases", roles(entry.all).join(" and ")));
@@ -167,11 +167,14 @@ mod tests {
     fn an_entry_is_told_in_words() {
         let map = ClusterMap::default();
         let mut entry = ClientGrants::nothing("app");
-        assert_eq!(sentence(&map, &entry), "client 'app' may neither read nor write any database");
+        assert_eq!(
+            describe_grants(&map, &entry),
+            "client 'app' may neither read nor write any database"
+        );
         entry.all = Access::READ;
         entry.set(DatabaseId(3), Access::ALL);
         let said = "client 'app' may read all databases, read and write '3', and nothing else";
-        assert_eq!(sentence(&map, &entry), said);
+        assert_eq!(describe_grants(&map, &entry), said);
         let others = [ClientGrants::nothing(OTHERS)];
         assert!(by_certificate("app", &others).contains("granted to '*'"));
         assert!(by_certificate("app", &[]).contains("the certificate"));

@@ -19,13 +19,13 @@ const MIN_WIDTH: usize = 40;
 const MAX_WIDTH: usize = 100;
 
 /// The subcommands that the help describes, in the order in which a new user needs them.
-const COMMON: &[&str] = &[
+const COMMON_COMMANDS: &[&str] = &[
     "dev", "demo", "write", "ql", "query", "db", "status", "init", "invite", "join", "backup",
     "import",
 ];
 
 /// The other subcommands, which the help only names.
-const GROUPS: &[(&str, &[&str])] = &[
+const OTHER_COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Run a cluster", &["node", "gateway", "node-ctl", "container", "pods", "reset", "take-over"]),
     ("Manage databases", &["rp", "cq", "schema", "series", "usage"]),
     ("Fix and delete", &["rewrite", "delete", "drop-field", "drop-measurement", "deletions"]),
@@ -52,7 +52,7 @@ pub(crate) fn grouped(command: Command) -> Command {
 /// One line for each common subcommand, with its description.
 fn common_lines(root: &Command) -> String {
     let literal = *root.get_styles().get_literal();
-    let width = COMMON.iter().map(|name| name.len()).max().unwrap_or(0);
+    let width = COMMON_COMMANDS.iter().map(|name| name.len()).max().unwrap_or(0);
 
     let line = |name: &&str| {
         let about = root.find_subcommand(name).and_then(Command::get_about);
@@ -61,20 +61,20 @@ fn common_lines(root: &Command) -> String {
         let padding = " ".repeat(width - name.len());
         format!("  {literal}{name}{literal:#}{padding}  {about}\n")
     };
-    COMMON.iter().map(line).collect()
+    COMMON_COMMANDS.iter().map(line).collect()
 }
 
 /// One line for each group, with the names of its subcommands.
 fn group_lines(root: &Command) -> String {
     let literal = *root.get_styles().get_literal();
-    let width = GROUPS.iter().map(|(title, _)| title.len()).max().unwrap_or(0);
+    let width = OTHER_COMMAND_GROUPS.iter().map(|(title, _)| title.len()).max().unwrap_or(0);
 
     let line = |(title, names): &(&str, &[&str])| {
         let names: Vec<_> =
             names.iter().map(|name| format!("{literal}{name}{literal:#}")).collect();
         format!("  {title:width$}  {}\n", names.join(", "))
     };
-    GROUPS.iter().map(line).collect()
+    OTHER_COMMAND_GROUPS.iter().map(line).collect()
 }
 
 /// Wraps the help, which clap returns as an error. Any other error stays as it is.
@@ -147,7 +147,9 @@ mod tests {
     #[test]
     fn each_entry_takes_one_line_and_each_list_has_one_second_column() {
         let help = top_level_help();
-        for (heading, entries) in [("Commands:", COMMON.len()), ("More commands:", GROUPS.len())] {
+        for (heading, entries) in
+            [("Commands:", COMMON_COMMANDS.len()), ("More commands:", OTHER_COMMAND_GROUPS.len())]
+        {
             let lines = list(&help, heading);
             assert_eq!(lines.len(), entries, "{help}");
 

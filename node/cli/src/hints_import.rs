@@ -135,7 +135,7 @@ async fn import(
         unread: 0,
     };
 
-    let ended = importer.all(found).await;
+    let ended = importer.import_queues(found).await;
     importer.bar.finish_and_clear();
     let report = importer.loader.report();
     importer.print(&report)?;
@@ -188,12 +188,12 @@ struct LegacyHintImporter<'a> {
 }
 
 impl LegacyHintImporter<'_> {
-    async fn all(&mut self, found: &Found) -> Result<(), Fail> {
+    async fn import_queues(&mut self, found: &Found) -> Result<(), Fail> {
         for path in &found.strangers {
             self.tell_unread(path, "not a hint segment, ignored");
         }
         for queue in &found.queues {
-            self.queue(queue).await?;
+            self.import_queue(queue).await?;
         }
         Ok(self.loader.finish().await?)
     }
@@ -204,10 +204,10 @@ impl LegacyHintImporter<'_> {
         if let Some((_, counts)) = self.queues.last_mut() {
             counts.unread += 1;
         }
-        self.console.tell(&format!("{}: {reason}", path.display()));
+        self.console.print_line(&format!("{}: {reason}", path.display()));
     }
 
-    async fn queue(&mut self, queue: &Queue) -> Result<(), Fail> {
+    async fn import_queue(&mut self, queue: &Queue) -> Result<(), Fail> {
         self.queues.push((queue.node, LegacyQueueCounts::default()));
         for file in &queue.files {
             let name = match queue.node {
@@ -215,7 +215,7 @@ impl LegacyHintImporter<'_> {
                 None => file.number.to_string(),
             };
             match read(file) {
-                Ok(bytes) => self.segment(file, &name, &bytes).await?,
+                Ok(bytes) => self.import_segment(file, &name, &bytes).await?,
                 Err(error) => self.tell_unread(&file.path, error),
             }
             self.bar.inc(file.bytes);
@@ -223,7 +223,7 @@ impl LegacyHintImporter<'_> {
         Ok(())
     }
 
-    async fn segment(&mut self, file: &File, name: &str, bytes: &[u8]) -> Result<(), Fail> {
+    async fn import_segment(&mut self, file: &File, name: &str, bytes: &[u8]) -> Result<(), Fail> {
         let segment = legacy::parse(bytes);
         if let Some(broken) = segment.broken {
             self.tell_unread(&file.path, format!("{broken}; everything before that is imported"));

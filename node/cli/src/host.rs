@@ -65,9 +65,9 @@ use crate::{
 const DIR_VARIABLE: &str = "QUORATE_DIR";
 /// The directory that the systemd unit reads.
 const SYSTEM_DIR: &str = "/etc/quorate";
-const RECORD: &str = "host.json";
+const RECORD_FILE: &str = "host.json";
 /// In an empty container, this file has the address of a member that has dialled it.
-const DIALLED: &str = "dialled-by";
+const DIALLED_BY_FILE: &str = "dialled-by";
 /// The id of a user follows, because the users that enter a container may not write each other's
 /// files.
 const IMPORT_STATE: &str = "import-state-";
@@ -75,7 +75,7 @@ const IMPORT_STATE: &str = "import-state-";
 const ADMIN: &str = "admin";
 
 /// The certificates of these commands last ten years, unless their CA ends earlier.
-fn lasting() -> Config {
+fn ten_year_config() -> Config {
     let config = Config::default();
     Config { leaf_validity_days: config.ca_validity_days, ..config }
 }
@@ -233,7 +233,7 @@ impl HostDirectory {
     }
 
     fn record(&self) -> Result<Option<HostRecord>, Fail> {
-        let file = self.dir.join(RECORD);
+        let file = self.dir.join(RECORD_FILE);
         match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -252,7 +252,7 @@ impl HostDirectory {
             record
         };
         let record = with_place(record.clone());
-        let file = self.dir.join(RECORD);
+        let file = self.dir.join(RECORD_FILE);
         let text = serde_json::to_string_pretty(&record).map_err(Fail::failed)?;
         let written = disk::replace(&SystemDisk, &file, text.as_bytes());
         // The place that an earlier release has not recorded can wait until the disk has space.
@@ -294,7 +294,7 @@ impl HostDirectory {
             return Err(Fail::failed(
                 "the node of this host has left its cluster, and its name cannot be used again",
             )
-            .help(self.afresh()));
+            .help(self.reset_advice()));
         }
         if record.is_some() {
             return Ok((lock, record));
@@ -320,7 +320,7 @@ impl HostDirectory {
                 "start that node as before, move its files away, or choose another directory with \
                  --dir",
             )
-            .help(self.afresh())),
+            .help(self.reset_advice())),
         }
     }
 

@@ -77,12 +77,12 @@ impl MonitoringSource {
             subject.publish();
         }
         crate::memory::publish();
-        self.tidy();
+        self.run_metrics_upkeep();
         self.metrics.render() + &self.transient.page(help::meaning) + &process::page()
     }
 
     /// Bounds the memory of the metrics, also while nobody reads them.
-    fn tidy(&self) {
+    fn run_metrics_upkeep(&self) {
         self.metrics.run_upkeep();
         let subject = self.subject.load_full();
         self.transient.forget(&|label, value| {
@@ -181,7 +181,7 @@ async fn accept_all(listener: Option<TcpListener>, source: Arc<MonitoringSource>
     upkeep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = upkeep.tick() => source.tidy(),
+            _ = upkeep.tick() => source.run_metrics_upkeep(),
             Some(_) = connections.join_next() => {}
             accepted = accept(listener.as_ref(), &slots) => if let Some((stream, slot)) = accepted {
                 connections.spawn(serve_one(stream, slot, Arc::clone(&source)));

@@ -15,7 +15,7 @@ use quorate_node::NodeConfig;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use toml::{Table, Value};
 
-const LEAST: u64 = 128 << 20;
+const MIN_LIMIT_BYTES: u64 = 128 << 20;
 /// The largest default outside a cgroup, where other programs may share the machine.
 const MOST_BY_DEFAULT: u64 = 1_280 << 20;
 /// The node's share, in percent, if it has a gateway in its process.
@@ -23,7 +23,7 @@ const NODE_PERCENT: u64 = 58;
 
 /// Settings that limit a share of another one, by table. A share that is set by name raises its
 /// derived whole to four thirds of the share, so that it has an effect and leaves room for others.
-const SHARES: [(&str, &str, &str); 4] = [
+const SHARE_SETTINGS: [(&str, &str, &str); 4] = [
     ("query", "memory_bytes", "total_memory_bytes"),
     ("limits", "peer_request_bytes", "request_bytes"),
     ("limits", "peer_answer_bytes", "answer_bytes"),
@@ -51,10 +51,10 @@ impl TryFrom<ByteSize> for MemorySize {
     type Error = String;
 
     fn try_from(ByteSize(bytes): ByteSize) -> Result<Self, String> {
-        if (LEAST..=1 << 50).contains(&bytes) {
+        if (MIN_LIMIT_BYTES..=1 << 50).contains(&bytes) {
             return Ok(Self(bytes >> 20 << 20));
         }
-        let least = format_size(LEAST);
+        let least = format_size(MIN_LIMIT_BYTES);
         Err(format!(
             "{bytes} bytes is not a valid memory limit: give at least {least}, as in \"256MiB\""
         ))
@@ -96,29 +96,29 @@ impl MemoryAllowance {
     fn bytes(self) -> u64 {
         match (self.setting.memory, self.machine) {
             (Some(MemorySize(bytes)), _) => bytes,
-            (None, Some(machine)) if machine.is_cgroup => machine.share().max(LEAST),
-            (None, Some(machine)) => machine.share().clamp(LEAST, MOST_BY_DEFAULT),
+            (None, Some(machine)) if machine.is_cgroup => machine.share().max(MIN_LIMIT_BYTES),
+            (None, Some(machine)) => machine.share().clamp(MIN_LIMIT_BYTES, MOST_BY_DEFAULT),
             (None, None) => MOST_BY_DEFAULT,
         }
     }
 
     /// The bytes for budgets. The rest is for stacks, the cluster map, metrics, 2 MiB of packets
     /// between a node and its gateway, and the waste of the allocator.
-    fn divisible(self) -> u64 {
+    fn bytes_for_budgets(self) -> u64 {
         self.bytes() - (32 << 20) - self.bytes() / 16
     }
 
     /// The derived settings of a node.
     pub(crate) fn for_node(self, has_gateway: bool) -> NodeConfig {
         NodeConfig::for_memory(
-            self.divisible() / 100 * if has_gateway { NODE_PERCENT } else { 100 },
+            self.bytes_for_budgets() / 100 * if has_gateway { NODE_PERCENT } else { 100 },
         )
     }
 
     /// The derived settings of a gateway.
     pub(crate) fn for_gateway(self, has_node: bool) -> GatewayConfig {
         let percent = if has_node { 100 - NODE_PERCENT } else { 100 };
-        GatewayConfig::for_memory(self.divisible() / 100 * percent)
+        GatewayConfig::for_memory(self.bytes_for_budgets() / 100 * percent)
     }
 
     /// The limit of a process with these settings, and its budgets.
@@ -188,7 +188,7 @@ pub(crate) fn overlay<T: Serialize + DeserializeOwned>(
 }
 
 fn merge(name: &str, derived: &mut Table, written: Table) {
-    for (_, share, whole) in SHARES.into_iter().filter(|(table, ..)| *table == name) {
+    for (_, share, whole) in SHARE_SETTINGS.into_iter().filter(|(table, ..)| *table == name) {
         let share = written.get(share).and_then(Value::as_integer);
         if let (Some(share), Some(Value::Integer(whole))) = (share, derived.get_mut(whole)) {
             *whole = share.saturating_add(share / 3).max(*whole);

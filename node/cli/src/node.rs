@@ -286,7 +286,7 @@ async fn run_once(
     let start = Node::start_reporting(config, credentials, world, args.mode(), obstacle);
     let node = tokio::select! {
         biased;
-        () = stop.wanted() => return Ok(None),
+        () = stop.requested() => return Ok(None),
         started = start => started.map_err(|error| advised(&error, error.advice()))?,
     };
 
@@ -334,7 +334,7 @@ async fn run_once(
     tokio::select! {
         biased;
         () = node.superseded(), if gateway.is_some() => is_twin = true,
-        () = stop.wanted() => {}
+        () = stop.requested() => {}
         () = node.left() => {}
         () = node.outlived() => again = true,
         why = node.broken() => broken = Some(why),
@@ -350,7 +350,7 @@ async fn run_once(
         gateway = None;
         tracing::error!("the gateway is closed while another process serves as this node");
         tokio::select! {
-            () = stop.wanted() => {}
+            () = stop.requested() => {}
             () = node.outlived() => again = true,
         }
     }

@@ -37,14 +37,14 @@ pub(crate) fn animate(bar: &ProgressBar, template: &str) {
 
 /// Keeps lines of one kind apart in time.
 pub(crate) struct LineThrottle {
-    gap: Duration,
+    min_interval: Duration,
     next: Mutex<Instant>,
 }
 
 impl LineThrottle {
-    /// Allows the first line after `first`, and then one in each `gap`.
-    pub(crate) fn new(first: Duration, gap: Duration) -> Self {
-        Self { gap, next: Mutex::new(Instant::now() + first) }
+    /// Allows the first line after `first`, and then one in each `min_interval`.
+    pub(crate) fn new(first: Duration, min_interval: Duration) -> Self {
+        Self { min_interval, next: Mutex::new(Instant::now() + first) }
     }
 
     /// Whether a line may be written now. If so, the next one has to wait.
@@ -53,7 +53,7 @@ impl LineThrottle {
         let now = Instant::now();
         let is_due = *next <= now;
         if is_due {
-            *next = now + self.gap;
+            *next = now + self.min_interval;
         }
         is_due
     }
@@ -62,21 +62,21 @@ impl LineThrottle {
 /// Says now and then what a command waits for.
 pub(crate) struct WaitReminder {
     throttle: LineThrottle,
-    told: String,
+    last_reason: String,
 }
 
 impl WaitReminder {
     pub(crate) fn new() -> Self {
         Self {
             throttle: LineThrottle::new(REMINDER_INTERVAL, REMINDER_INTERVAL),
-            told: String::new(),
+            last_reason: String::new(),
         }
     }
 
     pub(crate) fn waits_for(&mut self, reason: &str) {
-        if self.told != reason && self.throttle.allows() {
+        if self.last_reason != reason && self.throttle.allows() {
             tell(&format!("note: still waiting: {reason}"));
-            reason.clone_into(&mut self.told);
+            reason.clone_into(&mut self.last_reason);
         }
     }
 }

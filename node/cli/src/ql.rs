@@ -127,8 +127,8 @@ pub(crate) async fn run(mut args: QlArgs, env: Env) -> Result<(), Fail> {
     let statements = match &args.text {
         Some(text) => Some(read(text, &bound)?),
         None if stdin().is_terminal() => None,
-        None if args.start_up.is_some() => Some(script::steps(&input()?, &bound)?),
-        None => Some(read(&input()?, &bound)?),
+        None if args.start_up.is_some() => Some(script::steps(&read_stdin()?, &bound)?),
+        None => Some(read(&read_stdin()?, &bound)?),
     };
 
     let context = Context {
@@ -141,14 +141,14 @@ pub(crate) async fn run(mut args: QlArgs, env: Env) -> Result<(), Fail> {
     let work = async |client: &Client| {
         let engine = Engine::new(client.clone(), limits).deleting_in_policy();
         let engine = engine.open(args.start_up == Some(true));
-        let asks = !args.yes && stdin().is_terminal();
+        let needs_confirmation = !args.yes && stdin().is_terminal();
         let mut session = QlSession {
             client: client.clone(),
             engine,
             context,
             bound,
             look,
-            asks,
+            needs_confirmation,
             env: env.clone(),
             counter: WriteCounter::default(),
             has_deleted: false,
@@ -181,7 +181,7 @@ fn limits(changes: &[String]) -> Result<Limits, Fail> {
 }
 
 /// The text on standard input, in any encoding that a byte order mark names.
-fn input() -> Result<String, Fail> {
+fn read_stdin() -> Result<String, Fail> {
     let mut bytes = Vec::new();
     let read = stdin().take(MAX_INPUT + 1).read_to_end(&mut bytes);
     let length =
@@ -203,7 +203,7 @@ struct QlSession {
     bound: Bound,
     look: Look,
     /// Whether the user must agree before a statement destroys data.
-    asks: bool,
+    needs_confirmation: bool,
     env: Env,
     /// What the running statement has written.
     counter: WriteCounter,
@@ -220,7 +220,7 @@ impl QlSession {
         };
         // A question blocks this thread, so only the default action of a signal ends it.
         if !has(Command::has_into)
-            || (self.asks && has(|command| command.changes() && !command.has_into()))
+            || (self.needs_confirmation && has(|command| command.changes() && !command.has_into()))
         {
             return self.run(steps, || confirm("yes")).await;
         }
@@ -261,7 +261,7 @@ impl QlSession {
                 },
             };
 
-            if let Err(mut fail) = self.agree(statement, &mut confirm).await {
+            if let Err(mut fail) = self.confirm_if_destructive(statement, &mut confirm).await {
                 if number > 0 && matches!(fail, Fail::Failed(_)) {
                     fail = fail.map_facts(|facts| {
                         format!("statement {}: {facts}; those before it have run", number + 1)
@@ -316,12 +316,12 @@ impl QlSession {
     }
 
     /// Goes on only if the statement destroys nothing, or if the user agrees or need not be asked.
-    async fn agree(
+    async fn confirm_if_destructive(
         &self,
         statement: &Command,
         confirm: impl FnOnce() -> Result<(), Fail>,
     ) -> Result<(), Fail> {
-        if !self.asks {
+        if !self.needs_confirmation {
             return Ok(());
         }
         let loss = self.engine.loss_of(statement, &self.context).await;

@@ -113,9 +113,9 @@ async fn repair(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
             biased;
             () = signals.next() => {
                 report.bar.finish_and_clear();
-                return interrupted(client, &shards[at..], range).await;
+                return hand_over_after_interrupt(client, &shards[at..], range).await;
             }
-            ended = owners(client, shard, range, &report) => ended,
+            ended = repair_replicas(client, shard, range, &report) => ended,
         };
         report.add(shard, ended)?;
     }
@@ -180,7 +180,7 @@ fn node(map: &ClusterMap, name: &str) -> Result<NodeId, Fail> {
 }
 
 /// Lets all owners of a shard repair their replicas concurrently.
-async fn owners(
+async fn repair_replicas(
     client: &Client,
     shard: &SelectedShard,
     range: RepairRange,
@@ -215,7 +215,7 @@ async fn owners(
 }
 
 /// After Ctrl-C, asks the owners to repair the remaining shards by themselves.
-async fn interrupted(
+async fn hand_over_after_interrupt(
     client: &Client,
     rest: &[SelectedShard],
     range: RepairRange,
@@ -276,11 +276,11 @@ struct RepairReporter<'a> {
     shards: usize,
     /// For each node: the number of shards in which it lacked values, and the totals of those
     /// repairs.
-    lacked: BTreeMap<NodeId, (u64, Repaired)>,
+    missing_by_node: BTreeMap<NodeId, (u64, Repaired)>,
     total: Repaired,
     /// For each pair of nodes that could not be compared: the reason, and the number of affected
     /// shards.
-    unheard: BTreeMap<(NodeId, NodeId), (String, usize)>,
+    uncompared_pairs: BTreeMap<(NodeId, NodeId), (String, usize)>,
 }
 
 impl<'a> RepairReporter<'a> {
@@ -292,9 +292,9 @@ impl<'a> RepairReporter<'a> {
             out: Output::new(),
             bar: progress_bar(shards),
             shards,
-            lacked: BTreeMap::new(),
+            missing_by_node: BTreeMap::new(),
             total: Repaired::default(),
-            unheard: BTreeMap::new(),
+            uncompared_pairs: BTreeMap::new(),
         }
     }
 
@@ -316,7 +316,7 @@ impl<'a> RepairReporter<'a> {
 
             sum(&mut self.total, &done);
             if done.lacking > 0 {
-                let (shards, all) = self.lacked.entry(owner).or_default();
+                let (shards, all) = self.missing_by_node.entry(owner).or_default();
                 *shards += 1;
                 sum(all, &done);
             }
@@ -333,7 +333,7 @@ impl<'a> RepairReporter<'a> {
                 }))?;
             }
             for (other, why) in unheard {
-                self.unheard.entry((owner, other)).or_insert((why, 0)).1 += 1;
+                self.uncompared_pairs.entry((owner, other)).or_insert((why, 0)).1 += 1;
             }
         }
 
@@ -347,7 +347,7 @@ impl<'a> RepairReporter<'a> {
         if !self.json {
             let mut table =
                 Table::new(&["node", ">shards", ">values missing", ">rows copied", ">bytes"]);
-            for (node, (shards, done)) in &self.lacked {
+            for (node, (shards, done)) in &self.missing_by_node {
                 table.row([
                     name_of(self.map, *node),
                     grouped(*shards),
@@ -356,13 +356,13 @@ impl<'a> RepairReporter<'a> {
                     bytes(done.bytes),
                 ]);
             }
-            if !self.lacked.is_empty() {
+            if !self.missing_by_node.is_empty() {
                 self.out.table(&table)?;
             }
 
             let shards = count(self.shards, "shard", "shards");
-            let what = match (self.lacked.is_empty(), self.dry_run) {
-                (true, _) if self.unheard.is_empty() => "nothing is missing",
+            let what = match (self.missing_by_node.is_empty(), self.dry_run) {
+                (true, _) if self.uncompared_pairs.is_empty() => "nothing is missing",
                 (true, _) => "nothing is missing in the copies that could be compared",
                 (false, true) => {
                     "these values are missing; run it without --dry-run to repair them"
@@ -375,10 +375,10 @@ impl<'a> RepairReporter<'a> {
         }
         self.out.flush()?;
 
-        if self.unheard.is_empty() {
+        if self.uncompared_pairs.is_empty() {
             return Ok(());
         }
-        let lines = self.unheard.iter().map(|((node, other), (why, shards))| {
+        let lines = self.uncompared_pairs.iter().map(|((node, other), (why, shards))| {
             let node = name_of(self.map, *node);
             let other = name_of(self.map, *other);
             let pair = if node == other { node } else { format!("{node} with {other}") };

@@ -131,7 +131,7 @@ fn report(connect: &ConnectFlags, database: &str, what: &str, name: &str) -> Res
     out.flush()
 }
 
-async fn make(client: &Client, database: &str, changes: Vec<Change>) -> Result<(), Fail> {
+async fn apply_changes(client: &Client, database: &str, changes: Vec<Change>) -> Result<(), Fail> {
     map_with(client, database).await?;
     for change in changes {
         client.admin().change_metadata(change).await?;

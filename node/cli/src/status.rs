@@ -67,7 +67,7 @@ with 1 and says what was missing.
               'quorate node-ctl drain' is empty, or has left if it was to leave.";
 
 /// The meaning of the keys of `--json`. A test checks that it covers every key of the output.
-const KEYS: &str = "\
+const JSON_KEYS_HELP: &str = "\
 --json prints one object on one line (with --watch, one each time). Later versions may
 add keys. While a node is down, values that only the node itself knows are null.
   cluster     the cluster's name
@@ -171,7 +171,7 @@ pub(crate) struct StatusArgs {
 }
 
 fn long_help() -> String {
-    format!("{EXAMPLES}\n\n{KEYS}")
+    format!("{EXAMPLES}\n\n{JSON_KEYS_HELP}")
 }
 
 pub(crate) async fn run(args: StatusArgs, env: Env) -> Result<(), Fail> {

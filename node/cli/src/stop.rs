@@ -45,7 +45,7 @@ impl StopDeadline {
     }
 
     /// Waits until the process is to stop.
-    pub(crate) async fn wanted(&self) {
+    pub(crate) async fn requested(&self) {
         self.begun.cancelled().await;
     }
 

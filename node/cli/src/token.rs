@@ -33,7 +33,7 @@ machine; note that a reverse proxy on that machine can make any sender look loca
 on, every sender needs one. That stays so after the last one is revoked, until 'quorate token open'.";
 
 /// The note for a cluster whose tokens are all revoked.
-const CLOSED: &str = "note: no token is left, so gateways refuse every sender; 'quorate token create' makes one, \
+const NO_TOKEN_LEFT_NOTE: &str = "note: no token is left, so gateways refuse every sender; 'quorate token create' makes one, \
                       and 'quorate token open' lets in local programs without one";
 
 /// Manage the tokens that HTTP senders use at a gateway

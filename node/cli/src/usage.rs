@@ -31,7 +31,7 @@ Nodes count from their indexes, in one copy of each shard. A series counts once,
 have it. '~' marks an estimate. The size of a measurement is its share of the shards' files, index
 included. The exit code is 1 if some shards could not be measured.";
 
-const KEYS: &str = "\
+const JSON_KEYS_HELP: &str = "\
 --json prints one object for each database, with all measurements and tags. Later versions may add keys.
   database           its name
   bytes              the size of one copy: the sum of the measurements
@@ -49,14 +49,14 @@ const KEYS: &str = "\
   advice             [{text, command}]: tags that make very many series";
 
 /// The measurements of a database, and the tags of a measurement, that are shown without `--all`.
-const MEASUREMENTS: usize = 20;
-const TAGS: usize = 3;
+const MAX_SHOWN_MEASUREMENTS: usize = 20;
+const MAX_SHOWN_TAGS: usize = 3;
 /// Tag keys are cut to this many characters, so that their numbers stay visible.
 const KEY_WIDTH: usize = 24;
 
 /// Show what uses disk space: series, values and bytes by measurement, and the largest tags
 #[derive(Args, Debug)]
-#[command(after_help = EXAMPLES, after_long_help = format!("{EXAMPLES}\n\n{KEYS}"))]
+#[command(after_help = EXAMPLES, after_long_help = format!("{EXAMPLES}\n\n{JSON_KEYS_HELP}"))]
 pub(crate) struct UsageArgs {
     /// The database [default: all that you may read]
     #[arg(value_name = "DB")]
@@ -129,8 +129,11 @@ async fn measure(client: &Client, database: &str) -> Result<DatabaseUsage, Error
 fn show(out: &mut Output, usage: &DatabaseUsage, all: bool) -> Result<(), Fail> {
     out.styled(HEADING, &title(usage))?;
 
-    let (shown, tags, width) =
-        if all { (usize::MAX, usize::MAX, usize::MAX) } else { (MEASUREMENTS, TAGS, 100) };
+    let (shown, tags, width) = if all {
+        (usize::MAX, usize::MAX, usize::MAX)
+    } else {
+        (MAX_SHOWN_MEASUREMENTS, MAX_SHOWN_TAGS, 100)
+    };
     let header = ["measurement", ">series", ">values", ">size", "tags with the most values"];
     let mut table = Table::new(&header).with_max_width(width);
     for measurement in usage.measurements.iter().take(shown) {

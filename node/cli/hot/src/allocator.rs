@@ -33,7 +33,7 @@ const TIDY_EVERY: Duration = Duration::from_secs(10);
 /// again.
 const FASTEST_GROWTH: u64 = 1_000;
 /// The shortest and the longest pause between two measurements, in microseconds.
-const PAUSES: (u64, u64) = (20_000, 2_000_000);
+const PAUSE_RANGE_MICROS: (u64, u64) = (20_000, 2_000_000);
 
 /// The number of releases so far.
 static RELEASES: AtomicU64 = AtomicU64::new(0);
@@ -168,7 +168,7 @@ pub fn watch(limit: u64) {
                 released = Instant::now();
             }
             thread::sleep(Duration::from_micros(
-                (headroom / FASTEST_GROWTH).clamp(PAUSES.0, PAUSES.1),
+                (headroom / FASTEST_GROWTH).clamp(PAUSE_RANGE_MICROS.0, PAUSE_RANGE_MICROS.1),
             ));
         }
     };

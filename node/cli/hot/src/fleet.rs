@@ -58,7 +58,7 @@ const REGIONS: [(&str, &[&str]); 9] = [
     ("ap-northeast-1", &["a", "c"]),
     ("sa-east-1", &["a", "b", "c"]),
 ];
-const SYSTEMS: [&str; 3] = ["Ubuntu16.10", "Ubuntu16.04LTS", "Ubuntu15.10"];
+const OPERATING_SYSTEMS: [&str; 3] = ["Ubuntu16.10", "Ubuntu16.04LTS", "Ubuntu15.10"];
 const TEAMS: [&str; 4] = ["SF", "NYC", "LON", "CHI"];
 const ENVIRONMENTS: [&str; 3] = ["production", "staging", "test"];
 
@@ -167,7 +167,7 @@ pub fn tags(seed: u64, host: usize) -> [(&'static str, String); 10] {
         region.to_owned(),
         format!("{region}{}", rng.pick(letters)),
         rng.below(100).to_string(),
-        rng.pick(&SYSTEMS).to_owned(),
+        rng.pick(&OPERATING_SYSTEMS).to_owned(),
         rng.pick(&["x64", "x86"]).to_owned(),
         rng.pick(&TEAMS).to_owned(),
         rng.below(20).to_string(),
@@ -266,7 +266,7 @@ impl Iterator for Rows {
 }
 
 /// Measurement and tags of a host, as a line begins.
-fn head(seed: u64, host: usize) -> Vec<u8> {
+fn series_key(seed: u64, host: usize) -> Vec<u8> {
     let mut head = MEASUREMENT.as_bytes().to_vec();
     for (key, value) in tags(seed, host) {
         head.extend_from_slice(format!(",{key}={value}").as_bytes());
@@ -297,7 +297,7 @@ impl Lines {
     pub fn new(shape: Shape) -> Self {
         Self {
             rows: Rows::new(shape),
-            heads: (0..shape.hosts).map(|host| head(shape.seed, host)).collect(),
+            heads: (0..shape.hosts).map(|host| series_key(shape.seed, host)).collect(),
         }
     }
 

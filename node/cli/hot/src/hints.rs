@@ -37,7 +37,7 @@ impl Lines {
         let Some(batch) = &info.batch else {
             return self.damaged(info, origin);
         };
-        let heading = comment(batch, named);
+        let heading = policy_comment(batch, named);
         if self.heading != heading {
             self.out.line(&heading)?;
             self.heading = heading;
@@ -69,7 +69,7 @@ impl Lines {
 }
 
 /// The comment that names the database and policy of the following lines.
-fn comment(batch: &HintBatch, named: Option<(String, String)>) -> String {
+fn policy_comment(batch: &HintBatch, named: Option<(String, String)>) -> String {
     match named {
         Some((database, policy)) => format!("# db={database} rp={policy}"),
         None => format!("# db_id={} rp_id={}", batch.database, batch.policy),

@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use quorate_backup::{Damage, Error, Verified};
 use serde_json::{Value, json};
 
-use super::{began, document, explain, progress::TransferProgressBar};
+use super::{began, explain, progress::TransferProgressBar, snapshot_json};
 use crate::{
     fail::Fail,
     output::Output,
@@ -75,7 +75,7 @@ fn list(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
 
     for snapshot in snapshots.values().flatten() {
         if json {
-            out.json(&document(snapshot))?;
+            out.json(&snapshot_json(snapshot))?;
         }
 
         let names = first_few(&snapshot.databases, 3);

@@ -54,13 +54,13 @@ pub(super) fn measure(
     let bytes: Vec<u8> = (0..size).map(|at| (at * 167 % 251) as u8).collect();
     let mut samples = Samples::of(size);
     let mut took = Duration::ZERO;
-    let mut file = ready(&path, state, &bytes)?;
+    let mut file = prepare_file(&path, state, &bytes)?;
     let mut offset = 0;
     while took < time {
         if offset + size as u64 > FILE_BYTES {
             offset = 0;
             if state != FileState::Recycled {
-                file = ready(&path, state, &bytes)?;
+                file = prepare_file(&path, state, &bytes)?;
             }
         }
         let begun = Instant::now();
@@ -75,7 +75,7 @@ pub(super) fn measure(
 }
 
 /// A file in this state, durable; new unless it is recycled.
-fn ready(path: &Path, state: FileState, bytes: &[u8]) -> io::Result<Arc<dyn DiskFile>> {
+fn prepare_file(path: &Path, state: FileState, bytes: &[u8]) -> io::Result<Arc<dyn DiskFile>> {
     let missing = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
     if state == FileState::Recycled {
         match SystemDisk.open(path, Open::Existing) {

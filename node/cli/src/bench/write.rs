@@ -226,7 +226,7 @@ impl BenchWriteArgs {
         BenchPlan { rows, distinct, batch, tasks, rate: self.rate, input: self.input, options }
     }
 
-    const fn spread(&self) -> BenchPlacement {
+    const fn placement(&self) -> BenchPlacement {
         BenchPlacement { replication: self.replication, shard_duration: self.shard_duration }
     }
 
@@ -258,12 +258,13 @@ pub(super) async fn run(args: &BenchWriteArgs, env: &Env) -> Result<(), Fail> {
     let start = async {
         match args.own_nodes() {
             Some(nodes) => {
-                BenchTarget::start(args.dir.as_deref(), nodes, args.spread(), args.fault, env).await
+                BenchTarget::start(args.dir.as_deref(), nodes, args.placement(), args.fault, env)
+                    .await
             }
             None if args.fault != BenchFault::None => Err(Fail::usage(
                 "--fault needs --nodes, because the benchmark kills only nodes that it has started",
             )),
-            None => BenchTarget::connect(&args.connect, args.spread(), env).await,
+            None => BenchTarget::connect(&args.connect, args.placement(), env).await,
         }
     };
 
@@ -322,18 +323,19 @@ async fn measure(
     let made = MADE_ROWS.min(args.rows).div_ceil(args.hosts);
     let table = Arc::new(Table::new(shape, usize::try_from(made).map_err(Fail::failed)?));
     let feeds = submit::feeds(&plan, &table, &target.client, &target.database)?;
-    fault::before(args.fault, target).await?;
+    fault::inject_before_load(args.fault, target).await?;
 
     bar.set_message("writing");
     let sampler = ResourceSampler::start(target);
     let driving = drive::start(&plan, &target.client, &target.database, feeds, bar);
-    let node_return = fault::amid(args.fault, target, &driving, &sampler).await?;
+    let node_return = fault::inject_during_load(args.fault, target, &driving, &sampler).await?;
     let driven = driving.ended().await?;
     let usage = sampler.so_far();
-    let timeline = sampler.line();
+    let timeline = sampler.timeline();
 
     bar.set_message("waiting for every copy");
-    let hint_drain = fault::after(args.fault, target, &driven, &sampler, node_return).await?;
+    let hint_drain =
+        fault::recover_after_load(args.fault, target, &driven, &sampler, node_return).await?;
     if let Some(rest) = args.read_after {
         bar.set_message("resting");
         tokio::time::sleep(Duration::from_nanos(rest)).await;

@@ -92,7 +92,7 @@ pub(super) async fn run(client: &Client, args: &BackfillArgs) -> Result<(), Fail
     let known = client.admin().definitions().await?;
     let id = database(&map, &args.database)?.id;
     let query = known.queries().find(|query| query.database == id && query.name == args.name);
-    let query = query.ok_or_else(|| args.missing())?;
+    let query = query.ok_or_else(|| args.unknown_query_error())?;
     let times = args.times(&known, query, &map)?;
 
     let BackfillSummary { tally, pruned, failure, advice, undo } = if args.overwrite {
@@ -132,7 +132,7 @@ pub(super) async fn run(client: &Client, args: &BackfillArgs) -> Result<(), Fail
     }
     out.flush()?;
 
-    args.explain(tally);
+    args.explain_skipped(tally);
     for conversion in advice.conversions.iter().map(conversion_command) {
         tell(&format!(
             "another query stores nothing until its results are converted: {conversion}"
@@ -181,7 +181,7 @@ impl BackfillArgs {
         Ok(())
     }
 
-    fn missing(&self) -> Fail {
+    fn unknown_query_error(&self) -> Fail {
         let Self { database, name, .. } = self;
         Fail::failed(format!("database {database:?} has no continuous query {name:?}"))
             .help("'quorate cq ls' lists the continuous queries")
@@ -214,7 +214,7 @@ impl BackfillArgs {
     }
 
     /// Says what was left out, and how to get it.
-    fn explain(&self, tally: Option<Tally>) {
+    fn explain_skipped(&self, tally: Option<Tally>) {
         let Some(Tally { incomplete, deleted, foreign, unrepeatable, .. }) = tally else {
             return tell(
                 "warning: the backfill cannot report skipped results until all nodes and gateways \
@@ -300,7 +300,7 @@ impl<'a> PercentageBar<'a> {
     }
 
     /// Takes the bar away after a step, and words the step's error.
-    fn ended<T>(&self, result: Result<T, mend::Error>) -> Result<T, Fail> {
+    fn finish_step<T>(&self, result: Result<T, mend::Error>) -> Result<T, Fail> {
         self.clear();
         result.map_err(|error| explain_mend(&error))
     }
@@ -412,8 +412,8 @@ async fn overwrite(
     let percentage = PercentageBar::new(args);
     let progress = |step, done, total| percentage.show(step, done, total);
     let roots = args.roots();
-    let mut run =
-        percentage.ended(Mend::open(client, job, &roots, Choices::default(), &progress).await)?;
+    let mut run = percentage
+        .finish_step(Mend::open(client, job, &roots, Choices::default(), &progress).await)?;
     if !run.is_new() {
         tell(&format!(
             "continuing an unfinished run, whose old results are saved in {}",
@@ -421,7 +421,7 @@ async fn overwrite(
         ));
     }
 
-    let planned = percentage.ended(run.survey_backfill().await)?;
+    let planned = percentage.finish_step(run.survey_backfill().await)?;
     explain_spared(&planned);
     let Tally { added, replaced, .. } = planned.outcome.tally;
     let deleted = if args.prune { format!(", delete {}", planned.pruned) } else { String::new() };
@@ -443,7 +443,7 @@ async fn overwrite(
     }
 
     let Overwritten { outcome, pruned, advice, .. } =
-        percentage.ended(run.apply_backfill().await)?;
+        percentage.finish_step(run.apply_backfill().await)?;
     let undo = Some(run.undo_command() + &connection());
     Ok(BackfillSummary { pruned, advice, undo, ..BackfillSummary::of(outcome) })
 }
@@ -465,7 +465,10 @@ async fn have_computed(
     let bar = args.bar("computing {wide_bar} {pos}%");
     let [lines, warnings] = [(); 2].map(|()| LineThrottle::new(LINE_GAP, LINE_GAP));
     loop {
-        let query = known.queries().find(|query| query.id == id).ok_or_else(|| args.missing())?;
+        let query = known
+            .queries()
+            .find(|query| query.id == id)
+            .ok_or_else(|| args.unknown_query_error())?;
         let asked = query.backfill.filter(|backfill| (backfill.from, backfill.to) == (from, to));
         let (asked, done) = asked
             .zip(known.runs.backfilled(query))

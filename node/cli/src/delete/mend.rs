@@ -147,7 +147,7 @@ impl<'a> RewriteConsole<'a> {
 
         let work = async |client: &Client| {
             let mut mend =
-                self.ended(Mend::open(client, job, &roots, self.choices, &progress).await)?;
+                self.finish_step(Mend::open(client, job, &roots, self.choices, &progress).await)?;
             if mend.is_new() {
                 check_names(&client.map(), &query)?;
                 for field in selectors.filter.iter().flat_map(Condition::fields) {
@@ -161,12 +161,14 @@ impl<'a> RewriteConsole<'a> {
                 ));
             }
 
-            let preview = self.ended(mend.survey().await)?;
-            let Some(shown) = self.ask(&mend, &preview, &format!("{verb} {what}")).await? else {
+            let preview = self.finish_step(mend.survey().await)?;
+            let Some(shown) =
+                self.preview_and_confirm(&mend, &preview, &format!("{verb} {what}")).await?
+            else {
                 return Ok(());
             };
 
-            self.ended(mend.begin(&preview).await)?;
+            self.finish_step(mend.begin(&preview).await)?;
             let undo = mend.undo_command() + &connection();
             tell_with_help(
                 &format!("the old values are saved in {}", mend.directory().display()),
@@ -175,7 +177,7 @@ impl<'a> RewriteConsole<'a> {
                     &format!("to undo the change, run: {undo}"),
                 ],
             );
-            let outcome = self.ended(mend.apply().await)?;
+            let outcome = self.finish_step(mend.apply().await)?;
             self.show_done(&mend, done, &outcome, shown, Some(undo))
         };
 
@@ -186,23 +188,24 @@ impl<'a> RewriteConsole<'a> {
         let progress = |step, done, total| self.progress(step, done, total);
         let work = async |client: &Client| {
             let usual = usual_roots();
-            let mut mend =
-                self.ended(Mend::reopen(client, directory, &usual, self.choices, &progress).await)?;
+            let mut mend = self.finish_step(
+                Mend::reopen(client, directory, &usual, self.choices, &progress).await,
+            )?;
             let what = format!(
                 "restore {} of {:?}, and remove those that were written for them",
                 if mend.job().backfill.is_some() { "results" } else { "values" },
                 mend.job().database
             );
             let mut preview = Preview::default();
-            preview.results = self.ended(mend.plan_undo().await)?;
+            preview.results = self.finish_step(mend.plan_undo().await)?;
             if self.choices.dry_run {
                 preview.obstacles.extend(mend.check_undo().await.err());
             }
-            let Some(shown) = self.ask(&mend, &preview, &what).await? else {
+            let Some(shown) = self.preview_and_confirm(&mend, &preview, &what).await? else {
                 return Ok(());
             };
             tell("after an interruption, the same command continues the undo");
-            let outcome = self.ended(mend.undo().await)?;
+            let outcome = self.finish_step(mend.undo().await)?;
             self.show_done(&mend, "restored", &outcome, shown, None)
         };
         self.procedure.connect.with(self.env, work).await
@@ -223,29 +226,29 @@ impl<'a> RewriteConsole<'a> {
     }
 
     /// Takes the bar away, so that text can follow.
-    fn ended<T>(&self, result: Result<T, Error>) -> Result<T, Fail> {
+    fn finish_step<T>(&self, result: Result<T, Error>) -> Result<T, Fail> {
         self.bar.finish_and_clear();
         result.map_err(|error| explain_mend(&error))
     }
 
     /// Shows what would happen. If the command goes on, returns the same as JSON.
-    async fn ask(
+    async fn preview_and_confirm(
         &self,
         mend: &Mend<'_>,
         preview: &Preview,
         what: &str,
     ) -> Result<Option<Value>, Fail> {
-        let followers = self.ended(mend.followers().await)?;
+        let followers = self.finish_step(mend.followers().await)?;
         let text = in_words(mend, preview, &followers, what);
         let json = as_json(mend, preview, &followers);
 
         let has_nothing_to_do = mend.is_empty() && preview.obstacles.is_empty();
         if self.choices.dry_run || has_nothing_to_do {
             self.print(&json, &[text, "nothing was changed".to_owned()])?;
-            return self.ended(preview.check()).map(|()| None);
+            return self.finish_step(preview.check()).map(|()| None);
         }
 
-        self.ended(preview.check())?;
+        self.finish_step(preview.check())?;
         if !self.procedure.yes && std::io::stdin().is_terminal() {
             tell(&text);
             confirm("yes")?;

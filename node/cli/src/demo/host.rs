@@ -16,11 +16,12 @@ pub(super) const SOURCE: &str = if HAS_HOST_METRICS { "this machine" } else { "a
 
 /// Ticks of one CPU since boot, in the order of `/proc/stat`.
 type CpuTicks = [i64; 8];
-const TICKS: [&str; 8] = ["user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal"];
+const CPU_TICK_NAMES: [&str; 8] =
+    ["user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal"];
 /// Positions of the ticks in which a CPU did nothing.
-const IDLE: [usize; 2] = [3, 4];
+const IDLE_TICK_INDEXES: [usize; 2] = [3, 4];
 /// Sectors of `/proc/diskstats` are of this size, whatever the disk's are.
-const SECTOR: i64 = 512;
+const SECTOR_BYTES: i64 = 512;
 
 /// Samples this host; remembers the last ticks of each CPU for its usage in between.
 pub(super) struct HostMetricsSampler {
@@ -63,9 +64,9 @@ impl HostMetricsSampler {
         let read = |name: &str| fs::read_to_string(format!("/proc/{name}"));
         let mut points = Vec::new();
 
-        for (cpu, ticks) in cpus(&read("stat")?) {
+        for (cpu, ticks) in parse_cpu_ticks(&read("stat")?) {
             let mut point = self.start("host_cpu").tag("cpu", &cpu);
-            for (name, count) in TICKS.iter().zip(ticks) {
+            for (name, count) in CPU_TICK_NAMES.iter().zip(ticks) {
                 point = point.field(name, count);
             }
             if let Some(percent) = self.last.get(&cpu).and_then(|last| usage(last, &ticks)) {
@@ -77,10 +78,10 @@ impl HostMetricsSampler {
 
         let memory = memory(&read("meminfo")?);
         points.push(with(self.start("host_memory"), memory));
-        for (disk, counts) in disks(&read("diskstats")?) {
+        for (disk, counts) in parse_diskstats(&read("diskstats")?) {
             points.push(with(self.start("host_disk").tag("disk", disk), counts));
         }
-        for (interface, counts) in interfaces(&read("net/dev")?) {
+        for (interface, counts) in parse_net_dev(&read("net/dev")?) {
             points.push(with(self.start("host_net").tag("interface", interface), counts));
         }
 
@@ -108,7 +109,7 @@ fn with(mut point: PointBuilder, fields: Vec<(&'static str, i64)>) -> PointBuild
 }
 
 /// `/proc/stat`: each CPU with its ticks, without the line of all together.
-fn cpus(text: &str) -> Vec<(String, CpuTicks)> {
+fn parse_cpu_ticks(text: &str) -> Vec<(String, CpuTicks)> {
     let cpu = |line: &str| {
         let mut words = line.split_ascii_whitespace();
         let name = words.next()?;
@@ -127,13 +128,13 @@ fn cpus(text: &str) -> Vec<(String, CpuTicks)> {
 /// Percent of the time between two samples in which a CPU was busy.
 fn usage(before: &CpuTicks, now: &CpuTicks) -> Option<f64> {
     let spent: i64 = now.iter().zip(before).map(|(now, before)| now - before).sum();
-    let idle: i64 = IDLE.iter().map(|at| now[*at] - before[*at]).sum();
+    let idle: i64 = IDLE_TICK_INDEXES.iter().map(|at| now[*at] - before[*at]).sum();
     (spent > 0).then(|| 100.0 * (spent - idle) as f64 / spent as f64)
 }
 
 /// `/proc/meminfo`, in bytes.
 fn memory(text: &str) -> Vec<(&'static str, i64)> {
-    const WANTED: [(&str, &str); 6] = [
+    const REPORTED_FIELDS: [(&str, &str); 6] = [
         ("MemTotal", "total"),
         ("MemFree", "free"),
         ("MemAvailable", "available"),
@@ -143,7 +144,7 @@ fn memory(text: &str) -> Vec<(&'static str, i64)> {
     ];
     let entry = |line: &str| {
         let (name, rest) = line.split_once(':')?;
-        let (_, field) = WANTED.iter().find(|(wanted, _)| *wanted == name)?;
+        let (_, field) = REPORTED_FIELDS.iter().find(|(wanted, _)| *wanted == name)?;
         let kib: i64 = rest.split_ascii_whitespace().next()?.parse().ok()?;
         Some((*field, kib.checked_mul(1024)?))
     };
@@ -151,7 +152,7 @@ fn memory(text: &str) -> Vec<(&'static str, i64)> {
 }
 
 /// `/proc/diskstats`: disks and partitions that have been used; no RAM disks, no loop devices.
-fn disks(text: &str) -> Vec<(&str, Vec<(&'static str, i64)>)> {
+fn parse_diskstats(text: &str) -> Vec<(&str, Vec<(&'static str, i64)>)> {
     let disk = |line| {
         let words: Vec<&str> = str::split_ascii_whitespace(line).collect();
         let name = *words.get(2)?;
@@ -168,9 +169,9 @@ fn disks(text: &str) -> Vec<(&str, Vec<(&'static str, i64)>)> {
             name,
             vec![
                 ("reads", reads),
-                ("read_bytes", number(5)?.checked_mul(SECTOR)?),
+                ("read_bytes", number(5)?.checked_mul(SECTOR_BYTES)?),
                 ("writes", writes),
-                ("written_bytes", number(9)?.checked_mul(SECTOR)?),
+                ("written_bytes", number(9)?.checked_mul(SECTOR_BYTES)?),
                 ("io_ms", number(12)?),
             ],
         ))
@@ -179,8 +180,8 @@ fn disks(text: &str) -> Vec<(&str, Vec<(&'static str, i64)>)> {
 }
 
 /// `/proc/net/dev`: interfaces and what went through them.
-fn interfaces(text: &str) -> Vec<(&str, Vec<(&'static str, i64)>)> {
-    const WANTED: [(usize, &str); 6] = [
+fn parse_net_dev(text: &str) -> Vec<(&str, Vec<(&'static str, i64)>)> {
+    const REPORTED_FIELDS: [(usize, &str); 6] = [
         (0, "received_bytes"),
         (1, "received_packets"),
         (2, "receive_errors"),
@@ -192,7 +193,7 @@ fn interfaces(text: &str) -> Vec<(&str, Vec<(&'static str, i64)>)> {
         let (name, counts) = str::split_once(line, ':')?;
         let counts: Vec<i64> =
             counts.split_ascii_whitespace().map_while(|n| n.parse().ok()).collect();
-        let fields = WANTED.iter().map(|(at, field)| Some((*field, *counts.get(*at)?)));
+        let fields = REPORTED_FIELDS.iter().map(|(at, field)| Some((*field, *counts.get(*at)?)));
         Some((name.trim(), fields.collect::<Option<Vec<_>>>()?))
     };
     text.lines().filter_map(interface).collect()
@@ -216,7 +217,7 @@ mod tests {
     #[test]
     fn cpus_and_their_usage() {
         let text = "cpu  10 20 30 40 0 0 0 0 0 0\ncpu0 1 2 3 4 5 6 7 8 9 10\ncpu1 1 2\nintr 5 0\n";
-        let found = cpus(text);
+        let found = parse_cpu_ticks(text);
         assert_eq!(found, [("cpu0".to_owned(), [1, 2, 3, 4, 5, 6, 7, 8])]);
         let later = [4, 2, 3, 5, 5, 6, 7, 8];
         assert_eq!(usage(&found[0].1, &later), Some(75.0));
@@ -240,7 +241,7 @@ mod tests {
             ("written_bytes", 160 * 512),
             ("io_ms", 9),
         ];
-        assert_eq!(disks(text), [("vda", expected)]);
+        assert_eq!(parse_diskstats(text), [("vda", expected)]);
     }
 
     #[test]
@@ -255,7 +256,7 @@ mod tests {
             ("sent_packets", 4),
             ("send_errors", 1),
         ];
-        assert_eq!(interfaces(text), [("lo", expected)]);
+        assert_eq!(parse_net_dev(text), [("lo", expected)]);
         assert_eq!(load("0.51 0.94 1.19 2/91 12944\n"), Some(([0.51, 0.94, 1.19], 2, 91)));
         assert_eq!(load("?"), None);
     }

@@ -42,7 +42,7 @@ use crate::{
 
 /// The points to acknowledge before the leader is killed, while it is dead, and in total. The
 /// numbers are for the default length, and shrink with a shorter demo.
-const POINTS: [u64; 3] = [220_000, 160_000, 540_000];
+const MIN_POINTS_PER_PHASE: [u64; 3] = [220_000, 160_000, 540_000];
 /// How much longer than planned a part may take on a slow machine.
 const MAX_SLOWDOWN: u32 = 6;
 /// Timeout for a change of the cluster.
@@ -61,12 +61,12 @@ pub(super) struct StoryPlan {
 pub(super) const DEFAULT_SECONDS: u64 = 28;
 
 impl StoryPlan {
-    fn part(self, share: f64) -> Duration {
+    fn phase_duration(self, share: f64) -> Duration {
         Duration::from_secs_f64(self.seconds as f64 * share)
     }
 
     fn points(self, at: usize) -> u64 {
-        let points = POINTS.get(at).copied().unwrap_or(0);
+        let points = MIN_POINTS_PER_PHASE.get(at).copied().unwrap_or(0);
         points * self.seconds.min(DEFAULT_SECONDS) / DEFAULT_SECONDS
     }
 }
@@ -81,7 +81,7 @@ pub(super) struct DemoScenario<'a> {
 
 impl DemoScenario<'_> {
     /// Runs the scenario, from the creation of the database to the comparison of the replicas.
-    pub(super) async fn tell(&mut self) -> Result<(DemoResults, Arc<Ledger>), Fail> {
+    pub(super) async fn run(&mut self) -> Result<(DemoResults, Arc<Ledger>), Fail> {
         let admin = connect(self.cluster, "admin", &self.env).await?;
         self.create_database(&admin).await?;
         let now = i64::try_from(self.env.clock.wall_ns()).unwrap_or(0);
@@ -106,7 +106,7 @@ impl DemoScenario<'_> {
         let source = super::host::SOURCE;
         self.screen.say(&format!("writing the metrics of {source} and of 1,000 generated hosts"));
 
-        let act = self.disaster(&admin, &progress).await;
+        let act = self.kill_and_restart_leader(&admin, &progress).await;
         stop.cancel();
         let live = live.await;
         let fleet = generated.await;
@@ -120,7 +120,7 @@ impl DemoScenario<'_> {
             "stopped writing after {} acknowledged points",
             grouped(ledger.points())
         ));
-        let hints = self.drained(&admin, &progress).await?;
+        let hints = self.wait_until_drained(&admin, &progress).await?;
 
         self.screen.say("comparing every acknowledged value with each node's own copy");
         let compared = Instant::now();
@@ -160,12 +160,13 @@ impl DemoScenario<'_> {
     }
 
     /// Kills the leader, lets the writers continue, and starts the killed node again.
-    async fn disaster(
+    async fn kill_and_restart_leader(
         &mut self,
         admin: &Client,
         progress: &DemoProgress,
     ) -> Result<OutageSummary, Fail> {
-        self.watch(admin, progress, self.plan.part(0.36), self.plan.points(0)).await?;
+        self.wait_for_writes(admin, progress, self.plan.phase_duration(0.36), self.plan.points(0))
+            .await?;
         let survey = Survey::take(admin).await;
         let victim = survey.leader().ok_or_else(|| Fail::failed("the nodes have no leader"))?;
         let pid = self.cluster.kill(victim).await?;
@@ -188,8 +189,8 @@ impl DemoScenario<'_> {
         let leader = survey.name(leader);
         self.screen
             .say(&format!("{leader} is the new leader, {:.1} s later", election.as_secs_f64()));
-        let rest = self.plan.part(0.36).saturating_sub(killed.elapsed());
-        self.watch(admin, progress, rest, before + self.plan.points(1)).await?;
+        let rest = self.plan.phase_duration(0.36).saturating_sub(killed.elapsed());
+        self.wait_for_writes(admin, progress, rest, before + self.plan.points(1)).await?;
         let waiting = Survey::take(admin).await.hints().pending;
         self.screen.say(&format!(
             "the others keep {} writes for {name} as hints; starting it again",
@@ -201,18 +202,18 @@ impl DemoScenario<'_> {
         let down = killed.elapsed();
         self.screen.say(&format!("{name} is back after {:.1} s", down.as_secs_f64()));
         let back = Instant::now();
-        self.drained(admin, progress).await?;
+        self.wait_until_drained(admin, progress).await?;
         let drain = back.elapsed();
         let seconds = drain.as_secs_f64();
         self.screen
             .say(&format!("{name} has received the writes that it missed, {seconds:.1} s later"));
-        let rest = self.plan.part(0.28).saturating_sub(drain);
-        self.watch(admin, progress, rest, self.plan.points(2)).await?;
+        let rest = self.plan.phase_duration(0.28).saturating_sub(drain);
+        self.wait_for_writes(admin, progress, rest, self.plan.points(2)).await?;
         Ok(OutageSummary { victim: name, new_leader: leader, election, down, drain, waiting })
     }
 
     /// Lets the writers write for this long and until this many points are acknowledged.
-    async fn watch(
+    async fn wait_for_writes(
         &mut self,
         admin: &Client,
         progress: &DemoProgress,
@@ -228,14 +229,14 @@ impl DemoScenario<'_> {
                     began.elapsed().as_secs_f64()
                 )));
             }
-            self.look(admin, progress).await;
+            self.poll_nodes(admin, progress).await;
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Surveys the nodes and updates the progress lines.
-    async fn look(&mut self, admin: &Client, progress: &DemoProgress) -> Survey {
+    async fn poll_nodes(&mut self, admin: &Client, progress: &DemoProgress) -> Survey {
         let survey = Survey::take(admin).await;
         let QueueStatus { accepted, delivered, pending, .. } = survey.hints();
         let hints = format!(
@@ -249,14 +250,14 @@ impl DemoScenario<'_> {
     }
 
     /// Waits until all nodes answer and no hint is pending.
-    async fn drained(
+    async fn wait_until_drained(
         &mut self,
         admin: &Client,
         progress: &DemoProgress,
     ) -> Result<QueueStatus, Fail> {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
-            let survey = self.look(admin, progress).await;
+            let survey = self.poll_nodes(admin, progress).await;
             let missing = survey.undrained();
             if missing.is_empty() {
                 return Ok(survey.hints());
@@ -304,7 +305,9 @@ impl DemoScenario<'_> {
             let id = member.id;
             let name = member.name.clone();
             let read = Arc::clone(&read);
-            tasks.spawn(async move { replica(&client, id, name, &ledger, &hosts, &read).await });
+            tasks.spawn(
+                async move { verify_replica(&client, id, name, &ledger, &hosts, &read).await },
+            );
         }
         let points = ledger.points() * self.cluster.members.len() as u64;
         let replicas = self.screen.show_comparison(tasks.join_all(), &read, points).await;
@@ -347,7 +350,7 @@ impl ReplicaContents {
 }
 
 /// Compares the copy of one node with the ledger, and adds the points that it has read to `read`.
-async fn replica(
+async fn verify_replica(
     client: &Client,
     id: NodeId,
     name: String,

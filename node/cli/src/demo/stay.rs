@@ -35,7 +35,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a killed node stays down.
 const RESTART_DELAY: Duration = Duration::from_secs(20);
 /// The query with which the page opens.
-const QUERY: &str = "#db=demo&m=cpu&field=usage_user&by=region&tag.team=NYC&range=1h&refresh=5s";
+const INITIAL_PAGE_QUERY: &str =
+    "#db=demo&m=cpu&field=usage_user&by=region&tag.team=NYC&range=1h&refresh=5s";
 
 /// Serves the page until `stop` resolves.
 pub(super) async fn run(
@@ -50,12 +51,16 @@ pub(super) async fn run(
     let gateway = Gateway::start(client.clone(), listen, GatewayConfig::default()).await;
     let gateway = gateway.map_err(Fail::failed)?;
     let serve = async {
-        invite(cluster, &format!("http://{}/{QUERY}", gateway.addr()), json)?;
+        print_page_address(
+            cluster,
+            &format!("http://{}/{INITIAL_PAGE_QUERY}", gateway.addr()),
+            json,
+        )?;
         tokio::select! {
             () = stop => Ok(()),
             failed = write_fleet(&client, generator, env) => failed,
             failed = write_host(&client, env) => failed,
-            failed = revive(cluster) => failed,
+            failed = restart_ended_nodes(cluster) => failed,
         }
     };
     let ended = serve.await;
@@ -66,7 +71,7 @@ pub(super) async fn run(
 }
 
 /// Prints the address of the page, and how to see a node fail there.
-fn invite(cluster: &ChildCluster, page: &str, json: bool) -> Result<(), Fail> {
+fn print_page_address(cluster: &ChildCluster, page: &str, json: bool) -> Result<(), Fail> {
     let pids: Vec<u32> = cluster.members.iter().filter_map(|member| member.pid()).collect();
     if json {
         return announce(&json!({ "ready": true, "page": page, "pids": pids }));
@@ -118,7 +123,7 @@ async fn write(client: &Client, batch: &Batch) {
 }
 
 /// Starts nodes again some time after they have ended.
-async fn revive(cluster: &mut ChildCluster) -> Result<(), Fail> {
+async fn restart_ended_nodes(cluster: &mut ChildCluster) -> Result<(), Fail> {
     loop {
         sleep(SAMPLE_INTERVAL).await;
         let Some(ended) = cluster.reap() else { continue };

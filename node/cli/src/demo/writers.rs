@@ -37,7 +37,7 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(125);
 /// Batches of the fleet under way at the same time.
 const IN_FLIGHT: usize = 4;
 /// How often a batch is sent before it is given up.
-const ATTEMPTS: u32 = 20;
+const MAX_ATTEMPTS: u32 = 20;
 /// The pause between two attempts to send a batch.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -126,7 +126,7 @@ impl DemoWriterContext {
         let started = Instant::now();
         let mut attempt =
             DemoBatchOutcome { acked: false, node_down, micros: 0, errors: 0, error: None };
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let result: Result<Receipt, WriteError> =
                 self.client.write(DATABASE, batch, &options).await;
             match result {

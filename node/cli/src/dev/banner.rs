@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The point that the first command writes.
-const POINT: &str = "'room,floor=2 temperature=21.5'";
+const EXAMPLE_POINT: &str = "'room,floor=2 temperature=21.5'";
 
 /// The facts to print.
 pub(super) struct StartupBanner<'a> {
@@ -39,7 +39,7 @@ impl StartupBanner<'_> {
         json!({
             "ready": true,
             "addr": self.gateway.to_string(),
-            "page": self.page(),
+            "page": self.page_url(),
             "dir": self.dir.path().to_string_lossy(),
             "connect": self.cluster.seeds().join(","),
             "certs": self.dir.admin_certs().to_string_lossy(),
@@ -58,7 +58,7 @@ impl StartupBanner<'_> {
     fn write(&self, out: &mut Output) -> Result<(), Fail> {
         out.styled(GOOD, "Quorate is ready.")?;
         out.line(&format!("  InfluxDB API  http://{}", self.gateway))?;
-        out.line(&format!("  web page      {}", self.page()))?;
+        out.line(&format!("  web page      {}", self.page_url()))?;
         for node in &self.cluster.members {
             let pid = node.pid().unwrap_or_default();
             out.line(&format!("  node {:<7}  {} (process {pid})", node.name, node.addr))?;
@@ -75,7 +75,7 @@ impl StartupBanner<'_> {
     }
 
     /// The address of the web page, as a browser on this machine reaches it.
-    fn page(&self) -> String {
+    fn page_url(&self) -> String {
         format!("http://{}/", local_address(self.gateway))
     }
 
@@ -83,13 +83,13 @@ impl StartupBanner<'_> {
         let quorate = shell_word(&program()).into_owned();
         let flags = self.cluster_flags();
         let write = if self.needs_token {
-            format!("echo {POINT} | {quorate} write metrics{flags}")
+            format!("echo {EXAMPLE_POINT} | {quorate} write metrics{flags}")
         } else {
             // curl sends even requests for this machine to a proxy.
             let has_proxy = ["http_proxy", "all_proxy", "ALL_PROXY"].into_iter().any(is_set);
             let direct = if has_proxy { " --noproxy '*'" } else { "" };
             let addr = local_address(self.gateway);
-            format!("curl -i{direct} 'http://{addr}/write?db=metrics' -d {POINT}")
+            format!("curl -i{direct} 'http://{addr}/write?db=metrics' -d {EXAMPLE_POINT}")
         };
         let read = format!("{quorate} ql metrics 'SELECT * FROM room'{flags}");
         [write, read, format!("{quorate} status{flags}")]

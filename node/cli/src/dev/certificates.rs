@@ -17,7 +17,7 @@ use crate::{children::node_name, fail::Fail};
 /// The name of the client that the gateway and other commands act as.
 pub(super) const ADMIN: &str = "admin";
 /// The name of the cluster.
-const CLUSTER: &str = "dev";
+const CLUSTER_NAME: &str = "dev";
 /// A certificate is renewed this long before it expires, which is well before nodes and clients
 /// warn about it.
 const RENEW_BEFORE: Duration = Duration::from_secs(90 * 86_400);
@@ -42,7 +42,7 @@ fn issue_missing(pki: &Path, nodes: usize, now: UnixTime) -> Result<(), IssueErr
     let ca_file = pki.join(CA_CERT);
     // The certificates of an expired CA have expired with it, so a new CA locks nobody out.
     if !ca_file.exists() || show(&ca_file, now)?.iter().all(|ca| ca.status == "expired") {
-        Authority::create(pki, CLUSTER, Config::default(), now, Existing::Replace)?;
+        Authority::create(pki, CLUSTER_NAME, Config::default(), now, Existing::Replace)?;
     }
     for name in (0..nodes).map(node_name).chain([ADMIN.to_owned()]) {
         if is_current(pki, &name, now) {

@@ -36,11 +36,11 @@ pub(super) fn wrap(help: &str, width: usize) -> String {
     let mut lines = help.lines().peekable();
     while let Some(line) = lines.next() {
         if line.trim().is_empty() {
-            out.whole("");
+            out.push_unbroken("");
         } else if is_heading(line) {
             section =
                 if line.contains("Usage:") { HelpTextKind::Usage } else { HelpTextKind::List };
-            out.whole(line);
+            out.push_unbroken(line);
         } else if is_prose(line) {
             section = HelpTextKind::Text;
             let mut paragraph = line.to_owned();
@@ -51,7 +51,7 @@ pub(super) fn wrap(help: &str, width: usize) -> String {
         } else {
             match section {
                 HelpTextKind::Text => out.example_or_row(line),
-                HelpTextKind::Usage => out.whole(line),
+                HelpTextKind::Usage => out.push_unbroken(line),
                 HelpTextKind::List => out.entry(line),
             }
         }
@@ -61,7 +61,7 @@ pub(super) fn wrap(help: &str, width: usize) -> String {
 }
 
 /// The number of columns that a text takes, without its escape sequences.
-fn columns(text: &str) -> usize {
+fn display_width(text: &str) -> usize {
     StyledStr::from(text.to_owned()).to_string().chars().count()
 }
 
@@ -95,31 +95,31 @@ struct WrappedText {
 
 impl WrappedText {
     /// Adds a line without breaking it.
-    fn whole(&mut self, line: &str) {
+    fn push_unbroken(&mut self, line: &str) {
         self.text.push_str(line.trim_end());
         self.text.push('\n');
     }
 
     /// Adds `head` and then `text`. Further lines of the text begin below its first word.
-    fn hanging(&mut self, head: &str, text: &str) {
+    fn push_hanging(&mut self, head: &str, text: &str) {
         let mut line = head.to_owned();
         for (index, piece) in unbreakable_pieces(text).enumerate() {
-            if index > 0 && columns(&line) + 1 + columns(piece) > self.width {
-                self.whole(&line);
-                line = " ".repeat(columns(head));
+            if index > 0 && display_width(&line) + 1 + display_width(piece) > self.width {
+                self.push_unbroken(&line);
+                line = " ".repeat(display_width(head));
             } else if index > 0 {
                 line.push(' ');
             }
             line.push_str(piece);
         }
-        self.whole(&line);
+        self.push_unbroken(&line);
     }
 
     /// Adds a paragraph, or an item of a bulleted list.
     fn paragraph(&mut self, text: &str) {
         match text.strip_prefix("- ") {
-            Some(item) => self.hanging("- ", item),
-            None => self.hanging("", text),
+            Some(item) => self.push_hanging("- ", item),
+            None => self.push_hanging("", text),
         }
     }
 
@@ -127,12 +127,12 @@ impl WrappedText {
     fn example_or_row(&mut self, line: &str) {
         match split_columns(line) {
             Some((command, explanation))
-                if command.contains(" quorate ") && columns(line) > self.width =>
+                if command.contains(" quorate ") && display_width(line) > self.width =>
             {
-                self.whole(command);
-                self.hanging(&" ".repeat(EXPLANATION_INDENT), explanation);
+                self.push_unbroken(command);
+                self.push_hanging(&" ".repeat(EXPLANATION_INDENT), explanation);
             }
-            _ => self.whole(line),
+            _ => self.push_unbroken(line),
         }
     }
 
@@ -143,16 +143,18 @@ impl WrappedText {
             // The long help lists the possible values of an option as `- value: meaning`.
             let value = text.strip_prefix("- ").and_then(|value| value.split_once(": "));
             let text = value.map_or(text, |(_, meaning)| meaning.trim_start());
-            return self.hanging(&line[..line.len() - text.len()], text);
+            return self.push_hanging(&line[..line.len() - text.len()], text);
         }
 
-        let Some((name, description)) = split_columns(line) else { return self.whole(line) };
-        let column = columns(name);
+        let Some((name, description)) = split_columns(line) else {
+            return self.push_unbroken(line);
+        };
+        let column = display_width(name);
         if column > BELOW_NAME_INDENT && column + MIN_DESCRIPTION_WIDTH > self.width {
-            self.whole(name);
-            self.hanging(&" ".repeat(BELOW_NAME_INDENT), description);
+            self.push_unbroken(name);
+            self.push_hanging(&" ".repeat(BELOW_NAME_INDENT), description);
         } else {
-            self.hanging(name, description);
+            self.push_hanging(name, description);
         }
     }
 }

@@ -73,7 +73,7 @@ async fn drop(client: &Client, args: &DropArgs) -> Result<(), Fail> {
     let mut damaged = 0;
 
     let action = if args.quarantined { HintAction::DropQuarantined } else { HintAction::Drop };
-    let (all, failed) = holders.act(client, action, args.shard, args.force_any).await;
+    let (all, failed) = holders.apply_action(client, action, args.shard, args.force_any).await;
     for (node, target, done) in all {
         any += done.any;
         damaged += done.damaged;

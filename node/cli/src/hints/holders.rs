@@ -60,7 +60,7 @@ impl SelectedHintQueues {
 
     /// Applies an action to every selected queue. Returns the holder, target and result of each,
     /// and the first error. If one holder fails, the others are still asked.
-    pub(super) async fn act(
+    pub(super) async fn apply_action(
         &self,
         client: &Client,
         action: HintAction,

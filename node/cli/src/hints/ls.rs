@@ -178,8 +178,8 @@ fn list_marks(survey: &Survey, marks: &[(NodeId, MarkInfo)], json: bool) -> Resu
             mark.shard.to_string(),
             survey.name(mark.owner),
             reason.map_or_else(|| mark.reason.to_string(), |reason| reason.to_string()),
-            edge(mark.from),
-            edge(mark.to),
+            format_mark_time(mark.from),
+            format_mark_time(mark.to),
             survey.name(*node),
         ]);
     }
@@ -191,6 +191,6 @@ fn list_marks(survey: &Survey, marks: &[(NodeId, MarkInfo)], json: bool) -> Resu
 }
 
 /// Formats the start or end of a mark. A mark whose times are unknown covers all times.
-fn edge(time: i64) -> String {
+fn format_mark_time(time: i64) -> String {
     if matches!(time, i64::MIN | i64::MAX) { "any".to_owned() } else { format_time(time) }
 }

@@ -52,7 +52,7 @@ async fn retry(client: &Client, args: &RetryArgs) -> Result<(), Fail> {
     let mut table = Table::new(&["on", "for", ">retried", ">damaged"]);
     let mut damaged = 0;
 
-    let (all, failed) = holders.act(client, HintAction::Retry, args.shard, false).await;
+    let (all, failed) = holders.apply_action(client, HintAction::Retry, args.shard, false).await;
     for (node, target, done) in all {
         damaged += done.damaged;
         let on = holders.name(node);

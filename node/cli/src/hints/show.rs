@@ -76,9 +76,9 @@ async fn show(client: &Client, args: &ShowArgs) -> Result<(), Fail> {
             }
             shown += 1;
             if args.connect.json {
-                out.json(&object(&holders, holder, target, &info))?;
+                out.json(&hint_json(&holders, holder, target, &info))?;
             } else {
-                out.bytes(paragraph(&holders, holder, target, &info).as_bytes())?;
+                out.bytes(describe_hint(&holders, holder, target, &info).as_bytes())?;
             }
         }
     }
@@ -86,7 +86,7 @@ async fn show(client: &Client, args: &ShowArgs) -> Result<(), Fail> {
     holders.complete()
 }
 
-fn object(holders: &SelectedHintQueues, node: NodeId, target: NodeId, info: &HintInfo) -> Value {
+fn hint_json(holders: &SelectedHintQueues, node: NodeId, target: NodeId, info: &HintInfo) -> Value {
     let batch = info.batch.as_ref();
     let names_in_map = batch.and_then(|batch| policy_names(holders.map(), batch));
     let names = batch.map(|batch| {
@@ -121,7 +121,7 @@ fn object(holders: &SelectedHintQueues, node: NodeId, target: NodeId, info: &Hin
 }
 
 /// Describes a hint for people, in two lines or more.
-fn paragraph(
+fn describe_hint(
     holders: &SelectedHintQueues,
     node: NodeId,
     target: NodeId,

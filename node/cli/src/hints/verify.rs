@@ -122,7 +122,7 @@ fn add(
         Some((_, on)) => format!("{on} for {target}"),
         None => format!("for {target}"),
     };
-    reporter.problems(&location, queue.found, queue.problems.iter().cloned(), ADVICE);
+    reporter.problems(&location, queue.found, queue.problems.iter().cloned(), DAMAGE_ADVICE);
 
     let line = json!({
         "node": on.map(|(node, _)| node), "node_name": on.map(|(_, name)| name),
@@ -162,5 +162,5 @@ const HEADER: [&str; 10] = [
 ];
 
 /// The advice for damage. Another owner has the points that a damaged hint would have delivered.
-const ADVICE: &str = "unreadable hints are quarantined when their delivery is due; their target gets the points \
+const DAMAGE_ADVICE: &str = "unreadable hints are quarantined when their delivery is due; their target gets the points \
      from other replicas, if there are any";

@@ -144,7 +144,7 @@ impl NodeSetupFlags {
                     "to change the address, edit advertise in {} and restart the node",
                     host.config().display()
                 ))
-                .help(host.afresh()));
+                .help(host.reset_advice()));
         }
 
         let listen = self

@@ -44,7 +44,7 @@ use self::{
     variables::{ContainerVariables, InitialSetup},
 };
 use super::{
-    DIALLED, DIR_VARIABLE, HostDirectory, HostRecord,
+    DIALLED_BY_FILE, DIR_VARIABLE, HostDirectory, HostRecord,
     addresses::{AdvertisedAddress, GATEWAY_PORT, are_families_apart, is_own},
     init,
     join::InvitedNode,
@@ -182,7 +182,7 @@ pub(crate) async fn run(args: ContainerArgs, env: Env) -> Result<(), Fail> {
         let variables = ContainerVariables::read(&args, &host)?;
         let mut import = FirstImport::new(&host, &variables)?;
         let record = tokio::select! {
-            () = stop.wanted() => return Ok(()),
+            () = stop.requested() => return Ok(()),
             record = prepare(&args, &host, &variables, &mut import, &env) => record?,
         };
 
@@ -303,7 +303,7 @@ async fn found(
         let time = Duration::from_secs(load(None, None)?.node.found_after_s);
         // Outside a stack with shared invitations, the packet may be a stranger's, and must not
         // block the volume for good.
-        let memory = args.invitations.as_ref().map(|_| host.dir.join(DIALLED));
+        let memory = args.invitations.as_ref().map(|_| host.dir.join(DIALLED_BY_FILE));
         earlier_cluster::listen(listen_address(host, advertised), time, memory.as_deref()).await?;
     }
     let record = init::founder(host, earlier, "n1")?;

@@ -19,8 +19,9 @@ use quorate_certs::{
 use rustix::{fs::Mode, process::umask};
 
 use super::{
-    ADMIN, DIR_VARIABLE, HostDirectory, lasting,
+    ADMIN, DIR_VARIABLE, HostDirectory,
     service::{PUBLIC_CA, publish_ca},
+    ten_year_config,
 };
 use crate::{fail::Fail, output::Output, tell};
 
@@ -93,7 +94,7 @@ impl HostDirectory {
             return Ok(None);
         };
         let holders = [(record.name, self.certs()), (ADMIN.to_owned(), self.dir.join(ADMIN))];
-        let has_changed = Authority::open(&pki, lasting())
+        let has_changed = Authority::open(&pki, ten_year_config())
             .and_then(|ca| ca.extend(&pki, &holders))
             .map_err(Fail::failed)?;
         // A power cut soon after the `init` of an earlier release has left the copy empty.

@@ -20,7 +20,7 @@ use super::{
     ADMIN, HostDirectory, HostRecord,
     addresses::{AdvertisedAddress, NodeSetupFlags},
     invite::record_certificate,
-    lasting,
+    ten_year_config,
 };
 use crate::{fail::Fail, output::Output};
 
@@ -121,7 +121,7 @@ pub(super) fn founder(
                     "to return to its cluster, invite the host again and run 'quorate join FILE \
                      --replace'",
                 )
-                .help(host.afresh()))
+                .help(host.reset_advice()))
         }
         None if name == ADMIN => Err(Fail::usage("the name admin is reserved for the first admin")
             .help("choose another --name")),
@@ -132,7 +132,7 @@ pub(super) fn founder(
             record.name
         ))
         .help("'quorate status' shows the state of the nodes")
-        .help(host.afresh())),
+        .help(host.reset_advice())),
     }
 }
 
@@ -152,9 +152,9 @@ pub(super) fn certify(
     }
     let pki = host.pki();
     let ca = if pki.join(CA_CERT).exists() {
-        Authority::open(&pki, lasting())
+        Authority::open(&pki, ten_year_config())
     } else {
-        Authority::create(&pki, cluster, lasting(), now, Existing::Replace)
+        Authority::create(&pki, cluster, ten_year_config(), now, Existing::Replace)
     };
     let ca = ca.map_err(Fail::failed)?;
     let issue = |name, holder, dir: &Path| ca.invite(&pki, name, holder, now)?.install(dir);

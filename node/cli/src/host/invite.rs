@@ -12,7 +12,9 @@ use quorate_protocol::definition::{Certificate, Edit};
 use rustix::fs::{FileType, Mode, fchmod, fstat};
 use serde_json::json;
 
-use super::{HostDirectory, addresses::AdvertisedAddress, init::plain_name, lasting, loopback};
+use super::{
+    HostDirectory, addresses::AdvertisedAddress, init::plain_name, loopback, ten_year_config,
+};
 use crate::{
     certs::roles, connect::ConnectFlags, fail::Fail, output::Output, tell, tell_with_help,
 };
@@ -73,7 +75,7 @@ pub(crate) async fn run(args: InviteArgs, env: Env) -> Result<(), Fail> {
             ));
     }
 
-    let ca = Authority::open(&pki, lasting()).map_err(Fail::failed)?;
+    let ca = Authority::open(&pki, ten_year_config()).map_err(Fail::failed)?;
     let name = &args.name;
     let now = env.unix_time();
     let invite = async |client: &Client| {

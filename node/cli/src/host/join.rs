@@ -133,7 +133,7 @@ impl InvitedNode {
     /// Gives the host the certificate of this invitation.
     pub(super) fn install(&self, host: &HostDirectory) -> Result<(), Fail> {
         self.invitation.install(&host.certs()).map_err(|error| match error {
-            IssueError::OtherAuthority(_) => Fail::failed(error).help(host.afresh()),
+            IssueError::OtherAuthority(_) => Fail::failed(error).help(host.reset_advice()),
             other => Fail::failed(other),
         })
     }
@@ -164,7 +164,7 @@ impl InvitedNode {
                  changed",
                 record.name, self.name
             ))
-            .help(host.afresh()));
+            .help(host.reset_advice()));
         }
 
         let mut invitation = self.invitation.clone();

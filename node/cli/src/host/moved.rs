@@ -25,15 +25,20 @@ use quorate_protocol::shell;
 use serde_json::json;
 use toml::de::DeTable;
 
-use super::{HostDirectory, HostRecord, RECORD, script, unusable};
+use super::{HostDirectory, HostRecord, RECORD_FILE, script, unusable};
 use crate::{fail::Fail, node::directories::IDENTITY, tell};
 
-const DATA: &str = "data";
-const MEMBERS: &str = "cluster_file";
-const CERTIFICATE: &str = "gateway_settings.tls_cert";
+const DATA_SETTING: &str = "data";
+const MEMBERS_SETTING: &str = "cluster_file";
+const CERTIFICATE_SETTING: &str = "gateway_settings.tls_cert";
 /// The settings that are paths.
-const PATHS: [&str; 5] =
-    [DATA, MEMBERS, CERTIFICATE, "gateway_settings.tls_key", "gateway_settings.collectd_typesdb"];
+const PATH_SETTINGS: [&str; 5] = [
+    DATA_SETTING,
+    MEMBERS_SETTING,
+    CERTIFICATE_SETTING,
+    "gateway_settings.tls_key",
+    "gateway_settings.collectd_typesdb",
+];
 
 /// An absolute path in `node.toml`.
 struct ConfiguredPath {
@@ -53,16 +58,16 @@ fn absolute_paths(text: &str) -> Vec<ConfiguredPath> {
         let path = PathBuf::from(value.get_ref().as_str()?);
         path.is_absolute().then(|| ConfiguredPath { setting, place: value.span(), path })
     };
-    PATHS.into_iter().filter_map(configured).collect()
+    PATH_SETTINGS.into_iter().filter_map(configured).collect()
 }
 
 pub(super) fn is_host(dir: &Path) -> bool {
-    dir.join(RECORD).exists()
+    dir.join(RECORD_FILE).exists()
 }
 
 /// Whether the path of a setting leads to anything. A data directory counts only with an identity.
 fn is_there(setting: &str, path: &Path) -> bool {
-    if setting == DATA { path.join(IDENTITY).exists() } else { path.exists() }
+    if setting == DATA_SETTING { path.join(IDENTITY).exists() } else { path.exists() }
 }
 
 /// What the files of a directory say about where it comes from.
@@ -114,7 +119,7 @@ impl<'h> DirectoryMove<'h> {
     /// The directory for which `cluster_file` has its default, unless the user has chosen that
     /// path.
     fn origin_of_cluster_file(&self, has_script: bool) -> Option<PathBuf> {
-        let path = self.path(MEMBERS).filter(|path| path.ends_with(CLUSTER_FILE))?;
+        let path = self.path(MEMBERS_SETTING).filter(|path| path.ends_with(CLUSTER_FILE))?;
         let origin = path.parent()?;
         let is_in = |setting: &str, dir: &Path| {
             self.path(setting).is_some_and(|path| path.starts_with(dir))
@@ -122,20 +127,25 @@ impl<'h> DirectoryMove<'h> {
         // A chosen disk that is not mounted looks like a directory that has moved, but leaves the
         // other paths here.
         let is_gone = !path.exists() && self.dir.join(CLUSTER_FILE).exists();
-        let is_foreign = !is_in(DATA, self.dir) && !is_in(MEMBERS, self.dir);
-        let has_moved = is_gone && is_foreign && (!has_script || is_in(CERTIFICATE, origin));
+        let is_foreign = !is_in(DATA_SETTING, self.dir) && !is_in(MEMBERS_SETTING, self.dir);
+        let has_moved =
+            is_gone && is_foreign && (!has_script || is_in(CERTIFICATE_SETTING, origin));
         (is_host(origin) || has_moved).then(|| origin.to_owned())
     }
 
     /// The directory of the certificate for HTTPS, if it has the same data. Two nodes on one
     /// machine may share that certificate.
     fn origin_of_certificate(&self) -> Option<PathBuf> {
-        let origin = self.path(CERTIFICATE).filter(|path| path.ends_with("certs"))?.parent()?;
-        shared_with(origin, self.path(DATA)?).map(|_| origin.to_owned())
+        let origin =
+            self.path(CERTIFICATE_SETTING).filter(|path| path.ends_with("certs"))?.parent()?;
+        shared_with(origin, self.path(DATA_SETTING)?).map(|_| origin.to_owned())
     }
 
     /// The path in this directory that takes the place of one in an origin.
-    fn own(&self, ConfiguredPath { setting, path, .. }: &ConfiguredPath) -> Option<PathBuf> {
+    fn relocated_path(
+        &self,
+        ConfiguredPath { setting, path, .. }: &ConfiguredPath,
+    ) -> Option<PathBuf> {
         let holds = |origin: &&PathBuf| {
             // A copy may lie inside its origin.
             path.starts_with(origin)
@@ -146,14 +156,14 @@ impl<'h> DirectoryMove<'h> {
         // What the user has left behind stays in use. Data that is still the origin's is refused
         // later, with the reason.
         let is_left = is_there(setting, path) && !is_there(setting, &own);
-        (!is_left || (*setting != DATA && is_host(origin))).then_some(own)
+        (!is_left || (*setting != DATA_SETTING && is_host(origin))).then_some(own)
     }
 }
 
 /// The data directory of the host in `dir`.
 fn data_of(dir: &Path) -> Option<PathBuf> {
     let file: toml::Table = fs::read_to_string(dir.join("node.toml")).ok()?.parse().ok()?;
-    Some(dir.join(file.get(DATA)?.as_str()?)).filter(|_| is_host(dir))
+    Some(dir.join(file.get(DATA_SETTING)?.as_str()?)).filter(|_| is_host(dir))
 }
 
 /// A store in `data` that the host in `dir` uses too.
@@ -177,7 +187,7 @@ impl HostDirectory {
         }
         let found = DirectoryMove::of(self);
         let configured = found.paths.iter().find(|configured| configured.setting == setting);
-        configured.and_then(|configured| found.own(configured)).unwrap_or(path)
+        configured.and_then(|configured| found.relocated_path(configured)).unwrap_or(path)
     }
 
     /// The original of a copy whose node has never started. A directory with only settings and
@@ -216,8 +226,10 @@ impl HostDirectory {
     /// Refuses a copy whose origin has later writes. Under 0.1.6 or earlier, the copy's own node
     /// may have put them there.
     fn check_newest(&self, found: &DirectoryMove<'_>, data: &Path) -> Result<(), Fail> {
-        let of_origins =
-            found.origins.iter().flat_map(|origin| [data_of(origin), Some(origin.join(DATA))]);
+        let of_origins = found
+            .origins
+            .iter()
+            .flat_map(|origin| [data_of(origin), Some(origin.join(DATA_SETTING))]);
         let Some(newer) = of_origins.flatten().find(|other| copies::has_later_writes(other, data))
         else {
             return Ok(());
@@ -255,7 +267,9 @@ impl HostDirectory {
         let mut edits: Vec<_> = found
             .paths
             .iter()
-            .filter_map(|configured| Some((configured.place.clone(), found.own(configured)?)))
+            .filter_map(|configured| {
+                Some((configured.place.clone(), found.relocated_path(configured)?))
+            })
             .collect();
         edits.sort_by_key(|(place, _)| place.start);
         let mut text = found.text.clone();

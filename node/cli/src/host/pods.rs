@@ -24,7 +24,7 @@ use crate::{fail::Fail, output::Output};
 /// How long `found` waits for the pods to answer, and then for them to join.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 
-const FOUND: &str = "\
+const FOUND_HELP: &str = "\
 Examples:
   kubectl exec quorate-0 -- quorate pods found
 
@@ -40,7 +40,7 @@ pub(crate) enum PodsCommand {
 
 /// Create the cluster that the pods are waiting for
 #[derive(Args, Debug)]
-#[command(after_help = FOUND)]
+#[command(after_help = FOUND_HELP)]
 pub(crate) struct FoundClusterArgs {
     /// Directory of this pod's node
     #[arg(long, env = DIR_VARIABLE, value_name = "DIR")]
@@ -61,13 +61,13 @@ pub(crate) async fn run(command: PodsCommand, env: Env) -> Result<(), Fail> {
 }
 
 async fn found(args: FoundClusterArgs, env: &Env) -> Result<String, Fail> {
-    const EXISTS: &str =
+    const CLUSTER_EXISTS: &str =
         "The cluster exists, so nothing was changed. Empty pods join it by themselves.";
     let host = HostDirectory::at(Some(args.dir))?;
     let all = PodInvitations::read(&args.invitations, env)?;
     host.check_namespace()?;
     if host.has_run() {
-        return Ok(EXISTS.to_owned());
+        return Ok(CLUSTER_EXISTS.to_owned());
     }
 
     let first = all.first_pod().map_err(Fail::failed)?;
@@ -80,7 +80,7 @@ async fn found(args: FoundClusterArgs, env: &Env) -> Result<String, Fail> {
     loop {
         let answers = all.ask_others(env).await?;
         if answers.iter().any(|(_, answer)| *answer == PodProbeAnswer::Member) {
-            return Ok(EXISTS.to_owned());
+            return Ok(CLUSTER_EXISTS.to_owned());
         }
         let Some(why) = answers.iter().find_map(|(_, answer)| answer.silence()) else { break };
         let silent = answers.iter().filter(|(_, answer)| answer.silence().is_some());

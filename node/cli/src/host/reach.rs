@@ -26,7 +26,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Repeats a check until it finds nothing, or the time is up. The error has all that it has found
 /// last.
-async fn insist(limit: Duration, check: impl AsyncFn() -> Vec<String>) -> Result<(), String> {
+async fn retry_until_clear(
+    limit: Duration,
+    check: impl AsyncFn() -> Vec<String>,
+) -> Result<(), String> {
     let end = Instant::now() + limit;
     loop {
         let failures = check().await;
@@ -67,8 +70,10 @@ pub(super) async fn before_joining(
         Err(error) => return Err(crate::node::advised(&error, error.advice())),
     };
 
-    let checked =
-        insist(TIMEOUT_BEFORE_JOIN, async || rehearse(client, &name, advertised).await).await;
+    let checked = retry_until_clear(TIMEOUT_BEFORE_JOIN, async || {
+        probe_both_directions(client, &name, advertised).await
+    })
+    .await;
     if let Some(stand_in) = stand_in {
         stand_in.close().await;
     }
@@ -97,7 +102,7 @@ pub(super) async fn before_joining(
 
 /// The directions that fail between the living members and the node `name`, which is to be at
 /// `addr`.
-async fn rehearse(client: &Client, name: &str, addr: &str) -> Vec<String> {
+async fn probe_both_directions(client: &Client, name: &str, addr: &str) -> Vec<String> {
     let survey = Survey::take(client).await;
     let is_living = |node: &&Node| node.name != name && survey.answer(node.id).is_some();
     let living: Vec<_> = survey.map.active_nodes().filter(is_living).collect();
@@ -152,7 +157,7 @@ pub(super) async fn after_joining(client: &Client, name: &str) -> Result<(), Fai
         return Ok(());
     }
     tell(&format!("note: waiting until {name} and all members reach each other"));
-    insist(TIMEOUT_AFTER_JOIN, check).await.map_err(|why| {
+    retry_until_clear(TIMEOUT_AFTER_JOIN, check).await.map_err(|why| {
         Fail::failed(format!("{name} is a member, but {why}"))
             .help("'quorate status' shows which nodes reach each other")
     })

@@ -21,7 +21,7 @@ use quorate_node::tools::{CLUSTER_FILE, DataError, Files, Inventory, Owner, fina
 use quorate_protocol::{name::shell_word, shell};
 
 use super::{
-    ADMIN, DIALLED, DIR_VARIABLE, HostDirectory, HostRecord, IMPORT_STATE, RECORD,
+    ADMIN, DIALLED_BY_FILE, DIR_VARIABLE, HostDirectory, HostRecord, IMPORT_STATE, RECORD_FILE,
     container::{LAST_START, first_import},
     service::PUBLIC_CA,
 };
@@ -88,7 +88,7 @@ pub(crate) fn run(args: &ResetArgs) -> Result<(), Fail> {
     files.append(host.files(record.is_some())?);
 
     let name = record.as_ref().map_or("NAME", |record| &record.name);
-    let losses = host.losses(&inventory, &files, record.as_ref(), name);
+    let losses = host.possible_losses(&inventory, &files, record.as_ref(), name);
     if !losses.is_empty() && !args.accept_loss {
         let lines: String = losses.iter().map(|loss| format!("\n  {loss}")).collect();
         return Err(Fail::failed(format!(
@@ -97,7 +97,7 @@ pub(crate) fn run(args: &ResetArgs) -> Result<(), Fail> {
     }
 
     files.own.append(&mut inventory.last);
-    files.own.sort_by_key(|path| (path.ends_with(RECORD), path.ends_with("node.toml")));
+    files.own.sort_by_key(|path| (path.ends_with(RECORD_FILE), path.ends_with("node.toml")));
     files.check_deletable().map_err(|error| {
         Fail::failed(format!("this user cannot change {error}, so nothing was deleted"))
             .help("correct the permissions, or run this command as root")
@@ -121,7 +121,7 @@ pub(crate) fn run(args: &ResetArgs) -> Result<(), Fail> {
     }
     out.flush()?;
 
-    warn(&host, &inventory, &files, name);
+    warn_of_losses(&host, &inventory, &files, name);
     if !args.yes {
         confirm("yes")?;
     }
@@ -141,7 +141,7 @@ pub(crate) fn run(args: &ResetArgs) -> Result<(), Fail> {
     out.flush()
 }
 
-const fn held(inventory: &Inventory) -> &'static str {
+const fn describe_stored_data(inventory: &Inventory) -> &'static str {
     match (inventory.has_points, inventory.has_hints) {
         (true, true) => "points, and hints for other nodes",
         (true, false) => "points",
@@ -150,9 +150,12 @@ const fn held(inventory: &Inventory) -> &'static str {
 }
 
 /// Names what cannot be had back.
-fn warn(host: &HostDirectory, inventory: &Inventory, files: &Files, name: &str) {
+fn warn_of_losses(host: &HostDirectory, inventory: &Inventory, files: &Files, name: &str) {
     if inventory.may_lose_writes() {
-        tell(&format!("warning: this deletes {}, which may exist nowhere else", held(inventory)));
+        tell(&format!(
+            "warning: this deletes {}, which may exist nowhere else",
+            describe_stored_data(inventory)
+        ));
     }
     if !inventory.has_left && !host.members().is_empty() {
         let first = if host.is_one_of_two() {
@@ -184,7 +187,7 @@ fn warn(host: &HostDirectory, inventory: &Inventory, files: &Files, name: &str) 
 
 impl HostDirectory {
     /// The advice with which refusals end. It names `reset` only if that cannot lose a point.
-    pub(super) fn afresh(&self) -> String {
+    pub(super) fn reset_advice(&self) -> String {
         let data = self.data();
         if Inventory::may_hold_writes(&data) {
             return format!(
@@ -225,7 +228,7 @@ impl HostDirectory {
     }
 
     /// What the deletion may lose, each with the way to avoid that.
-    fn losses(
+    fn possible_losses(
         &self,
         inventory: &Inventory,
         files: &Files,
@@ -254,7 +257,7 @@ impl HostDirectory {
         if inventory.may_lose_writes() {
             losses.push(format!(
                 "{data} holds {}, and its node has not left its cluster; {leave}, which moves them to other nodes",
-                held(inventory)
+                describe_stored_data(inventory)
             ));
         }
 
@@ -303,7 +306,9 @@ impl HostDirectory {
             _ if path.is_symlink() => Owner::Other,
             "certs" | ADMIN => Owner::Mixed(of_holder),
             "pki" => Owner::Mixed(of_authority),
-            RECORD | DIALLED | "node.toml" | CLUSTER_FILE | first_import::REPORT => Owner::Quorate,
+            RECORD_FILE | DIALLED_BY_FILE | "node.toml" | CLUSTER_FILE | first_import::REPORT => {
+                Owner::Quorate
+            }
             LAST_START => Owner::Quorate,
             "node.pid" | "node.log" => Owner::own_if(was_set_up),
             name if name.starts_with(IMPORT_STATE) => Owner::Quorate,

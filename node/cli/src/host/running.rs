@@ -41,7 +41,7 @@ impl NodeProcessPaths {
 
     /// Where this process finds that directory. Another container has other files under the same
     /// path, and a sandbox may have the same files.
-    fn seen(&self) -> PathBuf {
+    fn visible_directory(&self) -> PathBuf {
         match self.dir.strip_prefix("/") {
             Ok(dir) => self.process.join("root").join(dir),
             Err(_) => self.process.join("cwd").join(&self.dir),
@@ -49,8 +49,8 @@ impl NodeProcessPaths {
     }
 
     fn is_of(&self, host: &HostDirectory) -> bool {
-        match fs::metadata(self.seen()) {
-            Ok(_) => is_same(&self.seen(), &host.dir),
+        match fs::metadata(self.visible_directory()) {
+            Ok(_) => is_same(&self.visible_directory(), &host.dir),
             Err(error) => error.kind() == io::ErrorKind::PermissionDenied && self.dir == host.dir,
         }
     }
@@ -65,7 +65,7 @@ impl NodeProcessPaths {
     }
 
     /// Whether the process is known not to have this file open.
-    fn lacks(&self, file: &Path) -> bool {
+    fn is_known_not_to_hold(&self, file: &Path) -> bool {
         let descriptors = fs::read_dir(self.process.join("fd"));
         descriptors.is_ok_and(|all| !all.flatten().any(|open| is_same(&open.path(), file)))
     }
@@ -73,7 +73,7 @@ impl NodeProcessPaths {
     /// Whether the commands of a host would take this node for their own, although it has other
     /// data.
     fn stands_in_for(&self, host: &HostDirectory) -> bool {
-        let other = HostDirectory { dir: self.seen(), is_named: true };
+        let other = HostDirectory { dir: self.visible_directory(), is_named: true };
         is_same(&self.process.join("ns/net"), Path::new("/proc/self/ns/net"))
             && other.has_authority_of(host)
             && other.setting("advertise") == host.setting("advertise")
@@ -97,7 +97,9 @@ impl HostDirectory {
     /// Whether the node of this host runs with other data, which a flag or a variable has given it.
     pub(super) fn runs_without(&self, data: &Path) -> bool {
         NodeProcessPaths::all().any(|node| {
-            node.is_of(self) && node.is_told_its_data() && node.lacks(&data.join("LOCK"))
+            node.is_of(self)
+                && node.is_told_its_data()
+                && node.is_known_not_to_hold(&data.join("LOCK"))
         })
     }
 

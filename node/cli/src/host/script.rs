@@ -13,11 +13,11 @@ use std::{
 
 use quorate_protocol::name::shell_word;
 
-const FIND: &str = "dir=$(dirname \"$(readlink -f \"$0\")\")\n";
+const FIND_DIR: &str = "dir=$(dirname \"$(readlink -f \"$0\")\")\n";
 /// The start of the line that names the directory for which the script was written.
 const FALLBACK: &str = "[ -e \"$dir/host.json\" ] || dir=";
 /// The `=` tells the node that this is no script of 0.1.6 or earlier.
-const FILES: &str = "--config \"$dir/node.toml\" --certs=\"$dir/certs\"";
+const FILE_FLAGS: &str = "--config \"$dir/node.toml\" --certs=\"$dir/certs\"";
 
 pub(super) fn quoted(path: &Path) -> String {
     shell_word(&path.to_string_lossy()).into_owned()
@@ -29,7 +29,7 @@ pub(super) fn text(program: &Path, dir: &Path, flags: &[String]) -> String {
     let program = quoted(program);
     let dir = quoted(dir);
     format!(
-        "#!/bin/sh\n# Runs the node in the foreground.\n{FIND}{FALLBACK}{dir}\nexec {program} node {FILES} {flags}\n"
+        "#!/bin/sh\n# Runs the node in the foreground.\n{FIND_DIR}{FALLBACK}{dir}\nexec {program} node {FILE_FLAGS} {flags}\n"
     )
 }
 
@@ -54,7 +54,7 @@ pub(super) fn moved(script: &str, to: &Path) -> String {
     let is_comment = |line: &&str| line.starts_with('#');
     let comments = script.split_inclusive('\n').take_while(is_comment).map(str::len).sum();
     let (head, commands) = script.split_at(comments);
-    format!("{head}{FIND}{}{}", fallback(to), commands.replace(&fixed_files(&from), FILES))
+    format!("{head}{FIND_DIR}{}{}", fallback(to), commands.replace(&fixed_files(&from), FILE_FLAGS))
 }
 
 /// The flags with which 0.1.6 and earlier releases name the files.

@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const TELL_EVERY: Duration = Duration::from_secs(10);
 
 /// Runs a tool of the system to its end.
-fn tool(program: &str, arguments: &[&str]) -> Result<(), Fail> {
+fn run_system_tool(program: &str, arguments: &[&str]) -> Result<(), Fail> {
     let ended = Command::new(program).args(arguments).stdin(Stdio::null()).output();
     match ended.map_err(unusable(Path::new(program)))? {
         ended if ended.status.success() => Ok(()),
@@ -70,8 +70,8 @@ impl HostDirectory {
             Fail::failed("systemd does not run here")
         } else if !rustix::process::geteuid().is_root() {
             Fail::failed("only root can set up the service").help("use sudo")
-        } else if tool("systemctl", &["cat", "quorate"])
-            .and_then(|()| tool("id", &["quorate"]))
+        } else if run_system_tool("systemctl", &["cat", "quorate"])
+            .and_then(|()| run_system_tool("id", &["quorate"]))
             .is_err()
         {
             Fail::failed("the unit quorate.service or the user quorate is missing")
@@ -157,13 +157,13 @@ impl HostDirectory {
 
         let [dir, certs, config] =
             [&self.dir, &self.certs(), &self.config()].map(|path| path.display().to_string());
-        tool("chown", &["root:quorate", &dir, &config])?;
-        tool("chmod", &["u=rwX,g=rX,o=", &dir, &config])?;
-        tool("chown", &["-R", "quorate:", &certs])?;
+        run_system_tool("chown", &["root:quorate", &dir, &config])?;
+        run_system_tool("chmod", &["u=rwX,g=rX,o=", &dir, &config])?;
+        run_system_tool("chown", &["-R", "quorate:", &certs])?;
         publish_ca(&self.certs())?;
         // A node that runs already loads the certificates at once. A plain `reload` would log an
         // error for any other.
-        let _ = tool("systemctl", &["try-reload-or-restart", "--no-block", "quorate"]);
+        let _ = run_system_tool("systemctl", &["try-reload-or-restart", "--no-block", "quorate"]);
         let mut command = Command::new("systemctl");
         command.args(["enable", "--now", "--quiet", "quorate"]).stdin(Stdio::null());
         command.spawn().map_err(unusable(Path::new("systemctl")))

@@ -9,21 +9,23 @@ use hyper::{
 
 use super::{MonitoringSource, subject};
 
-const METRICS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
-const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+const METRICS_CONTENT_TYPE: HeaderValue =
+    HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+const JSON_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/json");
+const TEXT_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
 type MonitoringResponse = Response<Full<Bytes>>;
 
 /// hyper leaves the body away where the method is HEAD.
 pub(super) fn answer(source: &MonitoringSource, method: &Method, path: &str) -> MonitoringResponse {
     if method != Method::GET && method != Method::HEAD {
-        let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, TEXT, "use GET\n".to_owned());
+        let mut answer =
+            text(StatusCode::METHOD_NOT_ALLOWED, TEXT_CONTENT_TYPE, "use GET\n".to_owned());
         answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
         return answer;
     }
     match path {
-        "/metrics" => text(StatusCode::OK, METRICS, source.page()),
+        "/metrics" => text(StatusCode::OK, METRICS_CONTENT_TYPE, source.page()),
         "/health" => {
             let subject = source.subject.load_full();
             let (is_ok, body) = subject.map_or_else(subject::starting, |subject| subject.health());
@@ -35,16 +37,18 @@ pub(super) fn answer(source: &MonitoringSource, method: &Method, path: &str) -> 
                 subject.map_or_else(subject::starting, |subject| subject.readiness());
             health(is_ok, body)
         }
-        _ => {
-            text(StatusCode::NOT_FOUND, TEXT, "there are /metrics, /health and /ready\n".to_owned())
-        }
+        _ => text(
+            StatusCode::NOT_FOUND,
+            TEXT_CONTENT_TYPE,
+            "there are /metrics, /health and /ready\n".to_owned(),
+        ),
     }
 }
 
 /// Builds the answer to `/health` or `/ready` from the result of the check and its JSON body.
 fn health(is_ok: bool, body: String) -> MonitoringResponse {
     let status = if is_ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let mut answer = text(status, JSON, body + "\n");
+    let mut answer = text(status, JSON_CONTENT_TYPE, body + "\n");
     answer.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     answer
 }

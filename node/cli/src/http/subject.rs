@@ -26,10 +26,10 @@ impl HealthSubject {
     pub(super) fn health(&self) -> (bool, String) {
         match self {
             Self::Starting(obstacle) => {
-                told(&obstacle.reason().map_or_else(Health::starting, Health::held_back))
+                status_and_json(&obstacle.reason().map_or_else(Health::starting, Health::held_back))
             }
-            Self::Importing(progress) => told(&Health::importing(&progress.locked())),
-            Self::Node(node) => told(&node.health()),
+            Self::Importing(progress) => status_and_json(&Health::importing(&progress.locked())),
+            Self::Node(node) => status_and_json(&node.health()),
             Self::Gateway(client, level) => {
                 let health = of_client(client, *level);
                 (health["status"] == "ok", health.to_string())
@@ -67,10 +67,10 @@ impl HealthSubject {
 
 /// The health of a process whose node or gateway does not serve yet.
 pub(super) fn starting() -> (bool, String) {
-    told(&Health::starting())
+    status_and_json(&Health::starting())
 }
 
-fn told(health: &Health) -> (bool, String) {
+fn status_and_json(health: &Health) -> (bool, String) {
     (health.is_ok(), health.to_json())
 }
 

@@ -37,7 +37,7 @@ fn the_derived_budgets_fit_into_every_size() {
             let (limit, parts) = memory.divide(node.as_ref(), gateway.as_ref());
             assert_eq!(limit, mib * MIB);
             let sum: u64 = parts.iter().map(|part| part.bytes).sum();
-            assert!(sum <= memory.divisible(), "{mib} MiB: {parts:?}");
+            assert!(sum <= memory.bytes_for_budgets(), "{mib} MiB: {parts:?}");
         }
     }
 }

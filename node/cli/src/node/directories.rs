@@ -16,7 +16,7 @@ use quorate_protocol::message::Notice;
 use crate::fail::Fail;
 
 /// The types of network file systems.
-const NETWORK: [&str; 14] = [
+const NETWORK_FILE_SYSTEMS: [&str; 14] = [
     "afs",
     "beegfs",
     "ceph",
@@ -61,7 +61,7 @@ pub(super) fn check(data: &Path, certs: &Path) -> Result<Option<Notice>, Fail> {
 /// there gets a notice.
 pub(crate) fn check_disk(data: &Path, advice: &str) -> Result<Option<Notice>, Fail> {
     let mounts = mounts();
-    let Some(kind) = network(&existing(data), &mounts) else { return Ok(None) };
+    let Some(kind) = network_file_system(&existing(data), &mounts) else { return Ok(None) };
     let why = format!(
         "{} is on a network file system ({kind}), which can corrupt a database",
         data.display()
@@ -126,8 +126,10 @@ impl<'m> MountEntry<'m> {
 }
 
 /// The type of the file system that `path` is on, if that is a network file system.
-fn network<'m>(path: &Path, mounts: &'m str) -> Option<&'m str> {
-    MountEntry::of(path, mounts).map(|mount| mount.kind).filter(|kind| NETWORK.contains(kind))
+fn network_file_system<'m>(path: &Path, mounts: &'m str) -> Option<&'m str> {
+    MountEntry::of(path, mounts)
+        .map(|mount| mount.kind)
+        .filter(|kind| NETWORK_FILE_SYSTEMS.contains(kind))
 }
 
 #[cfg(test)]
@@ -141,7 +143,7 @@ mod tests {
 23 22 0:40 / /mnt rw,relatime shared:7 - nfs4 server:/home rw
 24 23 8:2 / /mnt/local\\040disk rw - xfs /dev/sdb rw
 25 22 0:41 / /srv rw - fuse.sshfs ops@host: rw";
-        let on = |path: &str| network(Path::new(path), mounts);
+        let on = |path: &str| network_file_system(Path::new(path), mounts);
         assert_eq!(on("/var/lib/quorate"), None);
         assert_eq!(on("/mnt/quorate"), Some("nfs4"));
         assert_eq!(on("/mnt/local disk/quorate"), None);

@@ -13,7 +13,7 @@ use toml::{Table, Value};
 use super::{reference::sections, settings::NodeFileSettings};
 use crate::{fail::Fail, memory::MemoryAllowance};
 
-const HEAD: &str = "\
+const NODE_FILE_HEADER: &str = "\
 # Settings of a Quorate node, for 'quorate node --config FILE'.
 #
 # Each line such as '#zone = \"a\"' shows a setting with its default, or with an example if it has
@@ -39,7 +39,7 @@ const GATEWAY_HEAD: &str = "\
 ";
 
 /// The settings that operators change, in this order.
-const COMMON: [&str; 23] = [
+const COMMON_SETTINGS: [&str; 23] = [
     "data",
     "listen",
     "advertise",
@@ -66,7 +66,7 @@ const COMMON: [&str; 23] = [
 ];
 
 /// The heading of the other settings.
-const RARE: &str = "
+const RARE_SETTINGS_HEADING: &str = "
 
 # ---------------------------------------------------------------------------------------------
 # Rarely changed. The defaults suit clusters of any size. A default that is derived from 'memory'
@@ -75,7 +75,7 @@ const RARE: &str = "
 ";
 
 /// The end of a file without the other settings.
-const MORE: &str =
+const MORE_SETTINGS_FOOTER: &str =
     "\n# The other settings are rarely changed. '--print-config --all' shows them.\n";
 
 /// Columns of a line of text.
@@ -124,7 +124,8 @@ pub(super) fn print(settings: &NodeFileSettings, all: bool) -> Result<String, Fa
     let values = table(settings)?;
     let mut defaults = table(&derived)?;
     defaults.remove("memory");
-    Ok(ConfigFilePrinter { values, defaults, name_of: |full| Some(full) }.print(HEAD, all))
+    Ok(ConfigFilePrinter { values, defaults, name_of: |full| Some(full) }
+        .print(NODE_FILE_HEADER, all))
 }
 
 /// Gives the name that a setting of a node's file has in another file, or `None` if that file lacks
@@ -142,7 +143,7 @@ impl ConfigFilePrinter {
     fn print(&self, head: &str, all: bool) -> String {
         let mut out = head.to_owned();
         let sections = sections();
-        for common in COMMON {
+        for common in COMMON_SETTINGS {
             let settings = sections.iter().flat_map(|section| &section.settings);
             out.extend(
                 settings
@@ -151,10 +152,13 @@ impl ConfigFilePrinter {
             );
         }
         if all {
-            out.push_str(RARE);
+            out.push_str(RARE_SETTINGS_HEADING);
         }
         for section in &sections {
-            let rare = section.settings.iter().filter(|(name, _)| !COMMON.contains(&name.as_str()));
+            let rare = section
+                .settings
+                .iter()
+                .filter(|(name, _)| !COMMON_SETTINGS.contains(&name.as_str()));
             let rare: String = rare.map(|setting| self.setting(setting, all)).collect();
             if let Some(table) =
                 (self.name_of)(section.table).filter(|table| all && !table.is_empty())
@@ -164,7 +168,7 @@ impl ConfigFilePrinter {
             }
             out.push_str(&rare);
         }
-        out + if all { "" } else { MORE }
+        out + if all { "" } else { MORE_SETTINGS_FOOTER }
     }
 
     /// A setting with its meaning. One that has its default is a comment, or is left out.
@@ -172,8 +176,8 @@ impl ConfigFilePrinter {
         let (full, meaning) = setting;
         let mut out = String::new();
         let Some(name) = (self.name_of)(full) else { return out };
-        let value = at(&self.values, name);
-        let is_set = value != at(&self.defaults, name);
+        let value = value_at(&self.values, name);
+        let is_set = value != value_at(&self.defaults, name);
         if is_set || shows_default {
             out.push('\n');
             text(&mut out, meaning);
@@ -187,9 +191,9 @@ impl ConfigFilePrinter {
 }
 
 /// The value of a setting or a table, by its name with dots.
-fn at<'t>(all: &'t Table, name: &str) -> Option<&'t Value> {
+fn value_at<'t>(all: &'t Table, name: &str) -> Option<&'t Value> {
     match name.split_once('.') {
-        Some((table, inner)) => at(all.get(table)?.as_table()?, inner),
+        Some((table, inner)) => value_at(all.get(table)?.as_table()?, inner),
         None => all.get(name),
     }
 }

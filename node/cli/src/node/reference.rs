@@ -32,8 +32,9 @@ impl SettingsSection {
         let dot = if table.is_empty() { "" } else { "." };
         let fields = T::FIELD_NAMES.iter().zip(T::FIELD_DOCS);
         let fields = fields.filter(|(_, docs)| !docs.starts_with("Not a setting"));
-        let settings = fields.map(|(name, docs)| (format!("{table}{dot}{name}"), unlinked(docs)));
-        Self { table, about: unlinked(T::DOCS), settings: settings.collect() }
+        let settings =
+            fields.map(|(name, docs)| (format!("{table}{dot}{name}"), without_doc_links(docs)));
+        Self { table, about: without_doc_links(T::DOCS), settings: settings.collect() }
     }
 }
 
@@ -67,7 +68,7 @@ pub(super) fn sections() -> Vec<SettingsSection> {
 }
 
 /// A comment in one line, without the links of rustdoc.
-fn unlinked(docs: &str) -> String {
+fn without_doc_links(docs: &str) -> String {
     let text = docs.split_whitespace().collect::<Vec<_>>().join(" ");
     text.replace("[`", "`").replace("`]", "`").replace("crate::", "").replace("Self::", "")
 }

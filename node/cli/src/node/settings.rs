@@ -60,7 +60,7 @@ fn rename(table: &mut Table, from: &str, to: &str) {
 pub(super) const UNITS: [(&str, u128); 3] =
     [("_ms", 1_000_000), ("_s", 1_000_000_000), ("_seconds", 1_000_000_000)];
 /// The suffix of a rate, which ends like a duration but is none.
-const RATE: &str = "_per_s";
+const RATE_SUFFIX: &str = "_per_s";
 
 /// What is wrong with a file.
 #[derive(Debug, PartialEq, Eq)]
@@ -199,11 +199,11 @@ fn in_units(
             (None, DeValue::String(time)) => {
                 let full = |(end, _): &&(&str, u128)| known.contains_key(&format!("{name}{end}"));
                 let Some((end, unit)) = UNITS.iter().find(full) else { continue };
-                if format!("{name}{end}").ends_with(RATE) {
+                if format!("{name}{end}").ends_with(RATE_SUFFIX) {
                     continue;
                 }
 
-                let number = whole(time, *unit).map_err(|why| {
+                let number = to_whole_units(time, *unit).map_err(|why| {
                     let line = line(text, value.span().start);
                     ConfigFileProblem { line, message: format!("{name} = {time:?}: {why}") }
                 })?;
@@ -217,7 +217,7 @@ fn in_units(
 }
 
 /// Converts a duration to a whole number of units.
-fn whole(time: &str, unit: u128) -> Result<u128, String> {
+fn to_whole_units(time: &str, unit: u128) -> Result<u128, String> {
     let parsed: Duration = humantime::parse_duration(time)
         .map_err(|error| format!("{error}; write for example \"250ms\", \"5s\" or \"7days\""))?;
     if parsed.as_nanos().is_multiple_of(unit) {

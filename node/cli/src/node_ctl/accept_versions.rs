@@ -1,5 +1,5 @@
-//! `quorate node-ctl accept-versions`: raises the floor of versions to what one node has stored
-//! under a wrong clock.
+//! `quorate node-ctl accept-versions`: raises the minimum version of new writes above the versions
+//! that one node has stored while its clock was ahead.
 //!
 //! Invariant: the command names no version itself, so it changes nothing unless the node has a
 //! disputed one.

@@ -26,7 +26,7 @@ pub(super) const PLAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between two requests for the plan.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-const DRAIN: &str = "\
+const DRAIN_HELP: &str = "\
 The cluster copies each shard of the node to another node, a few at a time, and only then removes it
 from this one. Writes and reads go on, and every shard keeps all its copies meanwhile.
   quorate node-ctl drain n3 --dry-run    shows the moves, their time and the free disk afterwards
@@ -36,7 +36,7 @@ from this one. Writes and reads go on, and every shard keeps all its copies mean
 The command returns at once; 'quorate node-ctl moves --watch' waits for the end. It is refused if the
 other nodes are too few or too full for the copies. Needs a certificate with role admin.";
 
-const REBALANCE: &str = "\
+const REBALANCE_HELP: &str = "\
 The cluster spreads the copies of each shard over the zones, and the bytes evenly over the nodes. Use
 this after you have added nodes or changed zones. The rebalance ends by itself.
   quorate node-ctl rebalance --dry-run   shows the moves, their time and the free disk afterwards
@@ -45,7 +45,7 @@ this after you have added nodes or changed zones. The rebalance ends by itself.
 The command returns at once; 'quorate node-ctl moves --watch' waits for the end. Needs a certificate
 with role admin.";
 
-const MOVES: &str = "\
+const MOVES_HELP: &str = "\
 A move has up to three steps:
   filling     the new replica copies the shard, and does not count yet
   counting    the new replica takes writes, and fetches what it still lacks
@@ -57,7 +57,7 @@ the others finish or are rolled back. The cluster still replaces missing copies.
 
 /// Move all shards off a node
 #[derive(Args, Debug)]
-#[command(after_help = DRAIN)]
+#[command(after_help = DRAIN_HELP)]
 pub(crate) struct DrainArgs {
     /// The node: its name or id
     #[arg(value_name = "NODE")]
@@ -74,7 +74,7 @@ pub(crate) struct DrainArgs {
 
 /// Spread shards evenly over the nodes and zones
 #[derive(Args, Debug)]
-#[command(after_help = REBALANCE)]
+#[command(after_help = REBALANCE_HELP)]
 pub(crate) struct RebalanceArgs {
     /// End the rebalance; shards that have moved stay where they are
     #[arg(long)]
@@ -85,7 +85,7 @@ pub(crate) struct RebalanceArgs {
 
 /// Show the moves of shards, and what they wait for
 #[derive(Args, Debug)]
-#[command(after_help = MOVES)]
+#[command(after_help = MOVES_HELP)]
 pub(crate) struct MovesArgs {
     /// Keep showing the moves, and exit when none is left
     #[arg(long, conflicts_with = "dry_run")]

@@ -56,7 +56,7 @@ pub(super) fn text(plan: &MovePlan, map: &ClusterMap, occasion: PlanOccasion<'_>
         lines.extend([moves_table(plan, map), nodes_table(plan, map)]);
     }
     if matches!(occasion, PlanOccasion::State) {
-        lines.extend(wishes(plan, map));
+        lines.extend(describe_requests(plan, map));
     }
     lines.extend(waits(plan));
     match occasion {
@@ -89,7 +89,7 @@ pub(crate) fn waits(plan: &MovePlan) -> Vec<String> {
     waiting.take(MAX_LISTED_MOVES).chain(plan.obstacles.iter().cloned()).collect()
 }
 
-fn wishes(plan: &MovePlan, map: &ClusterMap) -> Vec<String> {
+fn describe_requests(plan: &MovePlan, map: &ClusterMap) -> Vec<String> {
     let draining = plan.draining.iter().map(|draining| {
         let name = map.name_of(draining.node);
         if draining.leave {

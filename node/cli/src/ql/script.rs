@@ -72,11 +72,11 @@ pub(super) fn steps(text: &str, bound: &Bound) -> Result<Vec<ScriptStep>, Fail> 
         let mut pending = String::new();
         let mut before = 0;
         for (at, line) in text.split_inclusive('\n').enumerate() {
-            let step = if let Some(rest) = after(line, "insert") {
+            let step = if let Some(rest) = strip_keyword(line, "insert") {
                 let insert = InsertStatement::new(rest);
                 insert.batch(0)?;
                 ScriptStep::Insert(insert)
-            } else if let Some(name) = after(line, "use") {
+            } else if let Some(name) = strip_keyword(line, "use") {
                 ScriptStep::Use(name.trim_end_matches(';').to_owned())
             } else {
                 // The files of InfluxDB's shell have comments that begin with `#`.
@@ -100,7 +100,7 @@ fn position(error: &str) -> Option<(usize, usize)> {
 }
 
 /// The rest of a text whose first word is this one, in any case.
-fn after<'t>(text: &'t str, word: &str) -> Option<&'t str> {
+fn strip_keyword<'t>(text: &'t str, word: &str) -> Option<&'t str> {
     let (first, rest) = text.trim().split_once(char::is_whitespace)?;
     first.eq_ignore_ascii_case(word).then(|| rest.trim_start())
 }
@@ -115,7 +115,7 @@ fn name(text: &str) -> (String, &str) {
 
 impl InsertStatement {
     fn new(text: &str) -> Self {
-        let Some(place) = after(text, "into") else {
+        let Some(place) = strip_keyword(text, "into") else {
             return Self { line: text.to_owned(), ..Self::default() };
         };
         let (first, rest) = name(place);

@@ -12,7 +12,9 @@ use quorate_protocol::{
     placement::default_group_duration,
 };
 
-use super::{followers::LeftBehindWarnings, make, overstay, parse_shard_duration, policy, report};
+use super::{
+    apply_changes, followers::LeftBehindWarnings, overstay, parse_shard_duration, policy, report,
+};
 use crate::{
     connect::{ConnectFlags, database, map_with},
     deletion::{ReportedShardSizes, delete},
@@ -24,7 +26,7 @@ use crate::{
 /// How long the nodes may take to tell the time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The retentions that nodes take besides 0, in ns.
-const RETENTIONS: RangeInclusive<u64> = 60_000_000_000..=i64::MAX.cast_unsigned();
+const RETENTION_RANGE_NS: RangeInclusive<u64> = 60_000_000_000..=i64::MAX.cast_unsigned();
 
 /// Change settings of a policy; existing shard groups keep theirs, unless --existing says otherwise
 #[derive(Args, Debug)]
@@ -63,7 +65,10 @@ pub(crate) struct AlterPolicyArgs {
 
 pub(super) async fn run(args: AlterPolicyArgs, env: Env) -> Result<(), Fail> {
     if let Some(copies) = args.replication.filter(|_| args.existing) {
-        return args.connect.with(&env, async |client| recopy(client, &args, copies).await).await;
+        return args
+            .connect
+            .with(&env, async |client| set_replication(client, &args, copies).await)
+            .await;
     }
 
     let alter = PolicyChange {
@@ -101,7 +106,7 @@ pub(super) async fn run(args: AlterPolicyArgs, env: Env) -> Result<(), Fail> {
 }
 
 /// Sets the number of copies of new and existing groups.
-async fn recopy(client: &Client, args: &AlterPolicyArgs, copies: u32) -> Result<(), Fail> {
+async fn set_replication(client: &Client, args: &AlterPolicyArgs, copies: u32) -> Result<(), Fail> {
     let AlterPolicyArgs { database, name, .. } = args;
     let map = map_with(client, database).await?;
     let wish = Wish::Copies { policy: policy(&map, database, Some(name))?.id, copies };
@@ -119,7 +124,7 @@ async fn apply(client: &Client, args: &AlterPolicyArgs, changes: Vec<Change>) ->
         // the retention.
         let is_valid = args
             .retention
-            .is_none_or(|retention| retention == 0 || RETENTIONS.contains(&retention));
+            .is_none_or(|retention| retention == 0 || RETENTION_RANGE_NS.contains(&retention));
         if is_auto && is_valid && !client.admin().let_groups_grow(old.id).await? {
             return Err(Fail::failed(
                 "shard groups can grow only when every node runs 0.1.6 or later",
@@ -131,7 +136,7 @@ async fn apply(client: &Client, args: &AlterPolicyArgs, changes: Vec<Change>) ->
         } else {
             LeftBehindWarnings::default()
         };
-        make(client, &args.database, changes).await.map(|()| warnings.tell())
+        apply_changes(client, &args.database, changes).await.map(|()| warnings.print())
     };
 
     // A retention of 0 keeps points forever.

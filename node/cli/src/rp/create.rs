@@ -4,7 +4,9 @@ use clap::Args;
 use quorate_client::Env;
 use quorate_protocol::change::{Change, PolicySpec};
 
-use super::{followers::LeftBehindWarnings, make, parse_shard_duration, report, tell_of_growth};
+use super::{
+    apply_changes, followers::LeftBehindWarnings, parse_shard_duration, report, tell_of_growth,
+};
 use crate::{
     connect::{self, ConnectFlags, map_with},
     fail::Fail,
@@ -55,8 +57,8 @@ pub(super) async fn run(args: CreatePolicyArgs, env: Env) -> Result<(), Fail> {
         } else {
             LeftBehindWarnings::default()
         };
-        make(client, &args.database, vec![create]).await?;
-        warnings.tell();
+        apply_changes(client, &args.database, vec![create]).await?;
+        warnings.print();
         tell_of_growth(client, &args.database, &args.name).await;
         Ok(())
     });

@@ -5,7 +5,7 @@ use quorate_client::{Client, Env};
 use quorate_protocol::{change::Change, id::GroupId, shell};
 use serde_json::json;
 
-use super::make;
+use super::apply_changes;
 use crate::{
     connect::{ConnectFlags, database, map_with},
     deletion::{self, ReportedShardSizes},
@@ -65,6 +65,6 @@ async fn delete(args: &DeleteGroupArgs, client: &Client) -> Result<(), Fail> {
     };
     let effect =
         format!("this deletes {}", ReportedShardSizes::ask(client).await.describe([found]));
-    let change = make(client, &args.database, vec![Change::DeleteGroup { group }]);
+    let change = apply_changes(client, &args.database, vec![Change::DeleteGroup { group }]);
     deletion::delete(&effect, args.yes, change).await
 }

@@ -4,7 +4,7 @@ use clap::Args;
 use quorate_client::Env;
 use quorate_protocol::change::Change;
 
-use super::{followers::LeftBehindWarnings, make, policy, report};
+use super::{apply_changes, followers::LeftBehindWarnings, policy, report};
 use crate::{
     connect::{self, ConnectFlags, map_with},
     deletion::{ReportedShardSizes, delete},
@@ -44,8 +44,8 @@ pub(super) async fn run(args: DropPolicyArgs, env: Env) -> Result<(), Fail> {
         let database = connect::database(&map, &args.database)?;
         let warnings = LeftBehindWarnings::of_dropped(client, database, old).await;
         let effect = format!("dropping policy '{}' deletes {data}", args.name);
-        delete(&effect, args.yes, make(client, &args.database, vec![drop])).await?;
-        warnings.tell();
+        delete(&effect, args.yes, apply_changes(client, &args.database, vec![drop])).await?;
+        warnings.print();
         Ok::<_, Fail>(())
     });
     dropped.await?;

@@ -76,7 +76,7 @@ impl LeftBehindWarnings {
         )
     }
 
-    pub(super) fn tell(self) {
+    pub(super) fn print(self) {
         for text in &self.0 {
             tell(&format!("warning: {text}"));
         }

@@ -42,8 +42,8 @@ pub(super) async fn run(args: ListGroupsArgs, env: Env) -> Result<(), Fail> {
 
     let mut out = Output::new();
     match (args.deleted, args.connect.json) {
-        (false, false) => out.table(&live(policy))?,
-        (true, false) => out.table(&deleted(policy))?,
+        (false, false) => out.table(&live_groups_table(policy))?,
+        (true, false) => out.table(&deleted_groups_table(policy))?,
         (false, true) => {
             for group in &policy.groups {
                 out.json(&json!({
@@ -73,7 +73,7 @@ pub(super) async fn run(args: ListGroupsArgs, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-fn live(policy: &Policy) -> Table {
+fn live_groups_table(policy: &Policy) -> Table {
     let mut table = Table::new(&[">group", "from", "to", ">shards", "nodes", "truncation"]);
     for group in &policy.groups {
         let nodes: Vec<String> = nodes(group).iter().map(ToString::to_string).collect();
@@ -89,7 +89,7 @@ fn live(policy: &Policy) -> Table {
     table
 }
 
-fn deleted(policy: &Policy) -> Table {
+fn deleted_groups_table(policy: &Policy) -> Table {
     let mut table = Table::new(&[">group", "from", "to", "deleted", "reason"]);
     for tombstone in &policy.deleted {
         table.row([

@@ -18,7 +18,7 @@ use crate::{table::counted, tell_with_help, time::format_time};
 
 /// How long the nodes may take to find the points after the wanted end of a group.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-const SECOND: i64 = 1_000_000_000;
+const SECOND_NS: i64 = 1_000_000_000;
 
 /// Says so if the groups of a policy may grow, and then keep points for longer than InfluxDB would.
 pub(crate) async fn tell_of_growth(client: &Client, database: &str, name: &str) {
@@ -146,5 +146,5 @@ pub(super) fn describe(database: &str, policy: &Policy, now: i64) -> String {
 
 /// Rounds a time down, which keeps its text short.
 const fn whole_seconds(time: i64) -> i64 {
-    time.saturating_sub(time.rem_euclid(SECOND))
+    time.saturating_sub(time.rem_euclid(SECOND_NS))
 }

@@ -112,11 +112,11 @@ async fn truncate(args: &TruncateArgs, env: &Env, client: &Client) -> Result<(),
     }
 
     for group in &before {
-        let ending = ending(group, &map);
+        let ending = truncation_outcome(group, &map);
         if args.connect.json {
             out.json(&describe(group, &ending))?;
         } else {
-            out.line(&sentence(group, &ending, &map))?;
+            out.line(&describe_outcome(group, &ending, &map))?;
         }
         if let TruncationOutcome::Reopened(nodes) | TruncationOutcome::Waiting(nodes) = ending {
             failed.extend(nodes.iter().filter(|node| !failed.contains(node)).collect::<Vec<_>>());
@@ -140,7 +140,7 @@ async fn truncate(args: &TruncateArgs, env: &Env, client: &Client) -> Result<(),
 }
 
 /// Reads the outcome for one group from the map.
-fn ending(before: &Group, map: &ClusterMap) -> TruncationOutcome {
+fn truncation_outcome(before: &Group, map: &ClusterMap) -> TruncationOutcome {
     let Some((_, group)) = map.group(before.id) else {
         let stones = map.policies().flat_map(|policy| &policy.deleted);
         let emptied = stones.filter(|stone| stone.reason == DeleteReason::Emptied);
@@ -172,7 +172,7 @@ fn names(nodes: &[NodeId], map: &ClusterMap) -> String {
     nodes.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-fn sentence(group: &Group, ending: &TruncationOutcome, map: &ClusterMap) -> String {
+fn describe_outcome(group: &Group, ending: &TruncationOutcome, map: &ClusterMap) -> String {
     let id = group.id;
     let end = format_time(group.end);
     match ending {
@@ -285,7 +285,7 @@ mod tests {
         let said: Vec<String> = (1..=6)
             .map(|id| {
                 let before = group(id, 100, None);
-                sentence(&before, &ending(&before, &map), &map)
+                describe_outcome(&before, &truncation_outcome(&before, &map), &map)
             })
             .collect();
 

@@ -27,7 +27,7 @@ use crate::{
 /// sooner.
 const CONVERT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// How often a copy that is busy is asked for, and the pause in between.
-const TRIES: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Without a terminal, the progress is a line in each such time.
 const LOG_GAP: Duration = Duration::from_secs(10);
@@ -121,7 +121,7 @@ async fn convert_copies(
 }
 
 async fn convert_copy(client: &Client, shard: ShardId, owner: NodeId) -> Result<Conversion, Error> {
-    for _ in 1..TRIES {
+    for _ in 1..MAX_ATTEMPTS {
         match client.admin().convert_shard(shard, owner, CONVERT_TIMEOUT).await? {
             Conversion::Postponed => sleep(RETRY_DELAY).await,
             outcome => return Ok(outcome),

@@ -33,7 +33,7 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRIES: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(700);
 /// Digits of a digest in tables.
-const DIGITS: usize = 8;
+const DIGEST_DIGITS: usize = 8;
 
 const ABOUT: &str = "\
 A digest is a number computed from all values that a node holds in a range of time. Replicas with the
@@ -104,16 +104,16 @@ async fn compare(client: &Client, args: &DigestArgs, mut range: DigestRange) -> 
     let mut report = DigestReporter::new(&map, &shards, args.connect.json);
     let mut unequal = Vec::new();
     for shard in &shards {
-        let mut answers = ask(client, shard, range).await;
+        let mut answers = fetch_digests(client, shard, range).await;
         for _ in 0..RETRIES {
-            if agree(&answers) {
+            if digests_agree(&answers) {
                 break;
             }
             sleep(RETRY_DELAY).await;
-            answers = ask(client, shard, range).await;
+            answers = fetch_digests(client, shard, range).await;
         }
         report.add(shard, &answers)?;
-        if !agree(&answers) {
+        if !digests_agree(&answers) {
             unequal.push(shard);
         }
     }
@@ -164,7 +164,11 @@ fn policy(map: &ClusterMap, args: &DigestArgs) -> Result<Option<PolicyId>, Fail>
 }
 
 /// Asks all owners at the same time.
-async fn ask(client: &Client, shard: &SelectedShard, range: DigestRange) -> DigestsByReplica {
+async fn fetch_digests(
+    client: &Client,
+    shard: &SelectedShard,
+    range: DigestRange,
+) -> DigestsByReplica {
     let mut asked = JoinSet::new();
     for owner in shard.owners.iter().copied() {
         let client = client.clone();
@@ -197,7 +201,7 @@ async fn read(
 }
 
 /// Whether all owners that answered have the same digests.
-fn agree(answers: &DigestsByReplica) -> bool {
+fn digests_agree(answers: &DigestsByReplica) -> bool {
     let mut good = answers.values().flatten();
     let first = good.next();
     good.all(|other| Some(other) == first)
@@ -307,7 +311,9 @@ impl<'a> DigestReporter<'a> {
                 None => String::new(),
                 Some((_, None)) => "?".to_owned(),
                 Some((_, Some(bucket))) if bucket.values == 0 => "-".to_owned(),
-                Some((_, Some(bucket))) => format!("{:032x}", bucket.digest)[..DIGITS].to_owned(),
+                Some((_, Some(bucket))) => {
+                    format!("{:032x}", bucket.digest)[..DIGEST_DIGITS].to_owned()
+                }
             };
             cells.push(cell);
         }

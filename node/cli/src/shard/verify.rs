@@ -161,7 +161,7 @@ fn add(
 
     let texts =
         report.problems.iter().map(|problem| format!("{}: {}", problem.kind, problem.detail));
-    reporter.problems(&location, report.found, texts, ADVICE);
+    reporter.problems(&location, report.found, texts, DAMAGE_ADVICE);
 
     let problems = report.problems.iter();
     let problems: Vec<_> =
@@ -191,5 +191,5 @@ const HEADER: [&str; 9] =
     [">shard", "node", ">series", ">runs", ">blocks", ">size", ">rows", ">values", ">problems"];
 
 /// The advice for damage. The only remedy is a sound owner that still has the points.
-const ADVICE: &str = "the running node repairs the shard by itself once its other replicas are up; 'quorate repair \
+const DAMAGE_ADVICE: &str = "the running node repairs the shard by itself once its other replicas are up; 'quorate repair \
      SHARD' compares the copies afterwards";

@@ -20,10 +20,12 @@ const MAX_LISTED: usize = 10;
 
 pub(super) fn report(status: &Snapshot) -> String {
     let late = late_syncs(status).map(|(node, ms)| {
-        fit(&format!("note: {node} acknowledges before it syncs, which it does every {ms} ms"))
+        truncate_line(&format!(
+            "note: {node} acknowledges before it syncs, which it does every {ms} ms"
+        ))
     });
     let last = [protocol_line(status), memory_line(status), expiry_line(status)];
-    let notes: String = late.chain(last.iter().flatten().map(|line| fit(line))).collect();
+    let notes: String = late.chain(last.iter().flatten().map(|line| truncate_line(line))).collect();
     let title = title(status);
     let nodes = nodes(status);
     let shards = shards(status);
@@ -54,7 +56,7 @@ fn shards(status: &Snapshot) -> String {
     }
     let mut text = policy_table(&policies).render();
     let unsound = status.unsound_shards();
-    text.extend(unsound.iter().take(MAX_LISTED).map(|line| fit(line)));
+    text.extend(unsound.iter().take(MAX_LISTED).map(|line| truncate_line(line)));
     text += &more(unsound.len(), "quorate shard ls");
     text += &missing_copies(status);
     text.extend(status.uncompared_line().as_deref().map(paragraph));
@@ -118,6 +120,6 @@ fn paragraph(text: &str) -> String {
 }
 
 /// One line, cut if it is too wide.
-fn fit(line: &str) -> String {
+fn truncate_line(line: &str) -> String {
     cut(line, WIDTH) + "\n"
 }

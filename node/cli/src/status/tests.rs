@@ -14,7 +14,7 @@ use quorate_status::{Replicas, Snapshot, Survey, describe};
 use serde_json::Value;
 
 use super::{
-    KEYS,
+    JSON_KEYS_HELP,
     overview::{ScreenSize, overview},
     report::report,
 };
@@ -158,7 +158,9 @@ fn no_line_is_wider_than_a_terminal() {
     ] {
         assert!(text.contains(part), "{part:?} not in\n{text}");
     }
-    assert!(KEYS.lines().chain(super::EXAMPLES.lines()).all(|line| line.len() <= WIDTH + 10));
+    assert!(
+        JSON_KEYS_HELP.lines().chain(super::EXAMPLES.lines()).all(|line| line.len() <= WIDTH + 10)
+    );
 }
 
 #[test]
@@ -391,7 +393,8 @@ fn every_key_of_the_json_is_explained() {
     let object = describe(&example());
     let mut all = Vec::new();
     keys(&object, &mut all);
-    let words: Vec<&str> = KEYS.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
+    let words: Vec<&str> =
+        JSON_KEYS_HELP.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
     for key in all {
         assert!(words.contains(&&key[..]), "{key} is not in the help");
     }

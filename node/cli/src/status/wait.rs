@@ -36,7 +36,7 @@ pub(super) enum WaitCondition {
 
 impl WaitCondition {
     /// Takes a snapshot, and returns it with the conditions of this state that are not met yet.
-    async fn look(self, client: &Client, timeout: Duration) -> (Snapshot, Vec<String>) {
+    async fn check_once(self, client: &Client, timeout: Duration) -> (Snapshot, Vec<String>) {
         let moves = async {
             if self == Self::Healthy { Ok(None) } else { current_moves(client, timeout).await }
         };
@@ -77,7 +77,9 @@ pub(super) async fn run(wait: WaitCondition, args: &StatusArgs, env: &Env) -> Re
         args.connect.seeds.check(env)?;
     }
     let mut missing = "no node has answered".to_owned();
-    if let Ok(reached) = timeout_at(deadline, reach(wait, args, env, &mut missing)).await {
+    if let Ok(reached) =
+        timeout_at(deadline, poll_until_reached(wait, args, env, &mut missing)).await
+    {
         let (client, status) = reached?;
         client.close().await;
         return show(&status, args, &mut Output::new());
@@ -89,7 +91,7 @@ pub(super) async fn run(wait: WaitCondition, args: &StatusArgs, env: &Env) -> Re
 
 /// Asks until the state is reached. `missing` keeps the latest reason why it is not, for the error
 /// after a timeout.
-async fn reach(
+async fn poll_until_reached(
     wait: WaitCondition,
     args: &StatusArgs,
     env: &Env,
@@ -113,7 +115,7 @@ async fn reach(
     let mut reminder = WaitReminder::new();
     let mut marks = None;
     loop {
-        let (status, mut unmet) = wait.look(&client, timeout).await;
+        let (status, mut unmet) = wait.check_once(&client, timeout).await;
         let up = status.survey.answers().count();
         if let Some(members) = args.members.filter(|members| up < *members) {
             unmet.insert(0, format!("{up} of {members} members answer"));

@@ -15,7 +15,7 @@ use super::{Snapshot, StatusArgs, show, text};
 use crate::{fail::Fail, output::Output, time::format_duration};
 
 /// Moves the cursor to the top left corner.
-const HOME: &str = "\x1b[H";
+const CURSOR_HOME: &str = "\x1b[H";
 /// Clears the rest of the line.
 const CLEAR_LINE: &str = "\x1b[K";
 /// Clears the rest of the screen.
@@ -52,7 +52,7 @@ pub(crate) fn redraw(text: &str) -> String {
     // Each line is cleared first: after a line of full width, clearing would erase its last
     // character.
     let lines: String = text.lines().map(|line| format!("{CLEAR_LINE}{line}\r\n")).collect();
-    format!("{HOME}{lines}{CLEAR_BELOW}")
+    format!("{CURSOR_HOME}{lines}{CLEAR_BELOW}")
 }
 
 #[cfg(test)]

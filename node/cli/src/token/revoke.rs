@@ -4,7 +4,7 @@ use clap::Args;
 use quorate_client::Env;
 use serde_json::json;
 
-use super::{CLOSED, LIST_TIMEOUT, fail};
+use super::{LIST_TIMEOUT, NO_TOKEN_LEFT_NOTE, fail};
 use crate::{connect::ConnectFlags, fail::Fail, output::Output};
 
 const HELP: &str = "\
@@ -40,7 +40,7 @@ pub(super) async fn run(
     }
     out.flush()?;
     if last {
-        crate::tell(CLOSED);
+        crate::tell(NO_TOKEN_LEFT_NOTE);
     }
     Ok(())
 }

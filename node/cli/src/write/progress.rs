@@ -64,7 +64,7 @@ impl LoadConsole {
     }
 
     /// Prints a line above the bar.
-    pub(crate) fn tell(&self, line: &str) {
+    pub(crate) fn print_line(&self, line: &str) {
         match self.bar.get() {
             Some(bar) => bar.suspend(|| tell(line)),
             None => tell(line),
@@ -82,21 +82,21 @@ impl LoadConsole {
                 let rate = points / progress.elapsed.as_secs_f64().max(0.001);
                 bar.set_message(format!("{} points {}/s", short(points), short(rate)));
             }
-            Event::Resumed { line, points } => self.tell(&format!(
+            Event::Resumed { line, points } => self.print_line(&format!(
                 "{}: continuing at line {line}, {} written before",
                 self.state.display(),
                 count(points, "point was", "points were"),
             )),
-            Event::Warning(text) => self.tell(text),
+            Event::Warning(text) => self.print_line(text),
             Event::Rejected(line) if !self.has_rejects_file => self.show_rejected(line),
             Event::Retrying { error, limit } => {
                 let limit = format_duration(u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX));
                 let facts = format!("{error}; trying again for up to {limit}");
-                self.tell(&with_help_lines(&Advice::attach(&facts, error.advice())));
+                self.print_line(&with_help_lines(&Advice::attach(&facts, error.advice())));
             }
             Event::Trace { batch, failed, history } => {
                 let what = if failed { "failed" } else { "was slow" };
-                self.tell(&format!("batch {batch} {what}: {history}"));
+                self.print_line(&format!("batch {batch} {what}: {history}"));
             }
             _ => {}
         }
@@ -104,10 +104,10 @@ impl LoadConsole {
 
     fn show_rejected(&self, line: RejectedLine<'_>) {
         match self.rejected.fetch_add(1, Ordering::Relaxed) {
-            0 => self.tell(&with_help_lines(&line.to_string())),
-            1..MAX_SHOWN => self.tell(&without_help(&line.to_string())),
+            0 => self.print_line(&with_help_lines(&line.to_string())),
+            1..MAX_SHOWN => self.print_line(&without_help(&line.to_string())),
             MAX_SHOWN => {
-                self.tell(
+                self.print_line(
                     "more lines were not written; --rejects FILE keeps them all, with reasons",
                 );
             }

@@ -67,7 +67,7 @@ impl BenchPlan {
     }
 
     /// When a batch is due, after the start.
-    fn due(&self, number: u64) -> Option<Duration> {
+    fn due_after_start(&self, number: u64) -> Option<Duration> {
         let nanos = u128::from(number * self.batch) * 1_000_000_000 / u128::from(self.rate?.max(1));
         u64::try_from(nanos).ok().map(Duration::from_nanos)
     }
@@ -192,7 +192,7 @@ async fn write(
         feed.fill(number, rows)?;
 
         let mut began = Instant::now();
-        if let Some(due) = plan.due(number) {
+        if let Some(due) = plan.due_after_start(number) {
             began = shared.began + due;
             sleep_until(began).await;
         }
@@ -203,7 +203,7 @@ async fn write(
             Ok(parts) => {
                 let micros = u64::try_from((now - began).as_micros()).unwrap_or(MAX_LATENCY_US);
                 latencies.saturating_record(micros);
-                shared.acked(number, count, parts as u64, now, micros);
+                shared.record_ack(number, count, parts as u64, now, micros);
                 bar.inc(count);
             }
             Err(error) => {
@@ -218,7 +218,7 @@ async fn write(
 }
 
 impl SharedBenchState {
-    fn acked(&self, number: u64, rows: u64, parts: u64, now: Instant, micros: u64) {
+    fn record_ack(&self, number: u64, rows: u64, parts: u64, now: Instant, micros: u64) {
         if let Some(acked) = usize::try_from(number).ok().and_then(|at| self.acked.get(at)) {
             acked.store(true, Ordering::Relaxed);
         }
@@ -291,9 +291,9 @@ mod tests {
         };
         let all: Vec<u64> = (0..plan.batches()).flat_map(|number| plan.range(number)).collect();
         assert_eq!(all, (0..23).collect::<Vec<_>>());
-        assert_eq!(plan.due(0), Some(Duration::ZERO));
-        assert_eq!(plan.due(3), Some(Duration::from_millis(1500)));
-        assert_eq!(BenchPlan { rate: None, ..plan }.due(3), None);
+        assert_eq!(plan.due_after_start(0), Some(Duration::ZERO));
+        assert_eq!(plan.due_after_start(3), Some(Duration::from_millis(1500)));
+        assert_eq!(BenchPlan { rate: None, ..plan }.due_after_start(3), None);
     }
 
     #[test]

@@ -8,9 +8,9 @@ use std::{
 };
 
 /// More than the caches hold.
-const MEMORY: usize = 64 << 20;
+const UNCACHED_BYTES: usize = 64 << 20;
 /// About an encoded batch; caches hold it.
-const CACHE: usize = 64 << 10;
+const CACHED_BYTES: usize = 64 << 10;
 
 /// What is measured, in bytes/s.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -23,17 +23,19 @@ pub struct Memory {
 
 /// Measures each for about `time`.
 pub fn measure(time: Duration) -> Memory {
-    let from: Vec<u8> = (0..MEMORY).map(|at| (at * 167 % 251) as u8).collect();
-    let mut to = vec![1; MEMORY];
-    let some = &from[..CACHE];
-    let mut room = vec![1; CACHE];
+    let from: Vec<u8> = (0..UNCACHED_BYTES).map(|at| (at * 167 % 251) as u8).collect();
+    let mut to = vec![1; UNCACHED_BYTES];
+    let some = &from[..CACHED_BYTES];
+    let mut room = vec![1; CACHED_BYTES];
     Memory {
-        copy: rate(time, MEMORY, || black_box(&mut to).copy_from_slice(black_box(&from))),
-        copy_cached: rate(time, CACHE, || black_box(&mut room).copy_from_slice(black_box(some))),
-        crc32: rate(time, MEMORY, || {
+        copy: rate(time, UNCACHED_BYTES, || black_box(&mut to).copy_from_slice(black_box(&from))),
+        copy_cached: rate(time, CACHED_BYTES, || {
+            black_box(&mut room).copy_from_slice(black_box(some))
+        }),
+        crc32: rate(time, UNCACHED_BYTES, || {
             black_box(crc32fast::hash(black_box(&from)));
         }),
-        crc32_cached: rate(time, CACHE, || {
+        crc32_cached: rate(time, CACHED_BYTES, || {
             black_box(crc32fast::hash(black_box(some)));
         }),
     }

@@ -83,7 +83,7 @@ pub fn feeds(
     };
     let feed = |_| {
         let mut feed = Feed { table: Arc::clone(table), kind: kind.clone(), batch: Batch::new() };
-        feed.meet(plan)?;
+        feed.register_all_series(plan)?;
         Ok(feed)
     };
     (0..plan.tasks).map(feed).collect()
@@ -123,7 +123,7 @@ pub fn place(table: &Table, row: u64) -> (usize, usize) {
 impl Feed {
     /// Makes a batch that keeps its series know all of them, so that its memory is there before the
     /// load begins and is not taken for the client's.
-    fn meet(&mut self, plan: &BenchPlan) -> Result<(), Fail> {
+    fn register_all_series(&mut self, plan: &BenchPlan) -> Result<(), Fail> {
         if matches!(self.kind, SubmitMode::Columns(..)) {
             let all = (self.table.shape().hosts as u64).min(plan.distinct);
             for number in 0..all.div_ceil(plan.batch) {

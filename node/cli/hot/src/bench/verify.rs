@@ -64,8 +64,8 @@ pub fn verify<'a>(
             while let Some(next) = stream.next().await {
                 let (key, rows) = next?;
                 let Some(host) = hosts.get(&key) else { continue };
-                advance(&mut seen[*host], &rows.times)?;
-                let good = good(table, plan.distinct, &is_acked, *host, &rows);
+                advance_in_order(&mut seen[*host], &rows.times)?;
+                let good = count_intact_rows(table, plan.distinct, &is_acked, *host, &rows);
                 verified += good;
                 bar.inc(good);
             }
@@ -79,7 +79,7 @@ pub fn verify<'a>(
 }
 
 /// Advances `seen` to the last of these times. Fails unless all of them come after `seen`.
-fn advance(seen: &mut i64, times: &[i64]) -> Result<(), Fail> {
+fn advance_in_order(seen: &mut i64, times: &[i64]) -> Result<(), Fail> {
     for time in times {
         if *time <= *seen {
             return Err(Fail::failed(format!(
@@ -93,7 +93,13 @@ fn advance(seen: &mut i64, times: &[i64]) -> Result<(), Fail> {
 
 /// Counts the acknowledged rows of one host that were read back unchanged. `written` is the number
 /// of rows of all hosts.
-fn good(table: &Table, written: u64, acked: &dyn Fn(u64) -> bool, host: usize, rows: &Rows) -> u64 {
+fn count_intact_rows(
+    table: &Table,
+    written: u64,
+    acked: &dyn Fn(u64) -> bool,
+    host: usize,
+    rows: &Rows,
+) -> u64 {
     let floats = |field| {
         let column = rows.column_named(field)?;
         let Values::Float(values) = &column.values else { return None };
@@ -150,21 +156,23 @@ mod tests {
     #[test]
     fn nothing_is_counted_twice() {
         let mut seen = i64::MIN;
-        advance(&mut seen, &[1, 2]).unwrap();
-        advance(&mut seen, &[5]).unwrap();
-        assert!(advance(&mut seen, &[5, 6]).is_err());
-        assert!(advance(&mut seen, &[7, 6]).is_err());
+        advance_in_order(&mut seen, &[1, 2]).unwrap();
+        advance_in_order(&mut seen, &[5]).unwrap();
+        assert!(advance_in_order(&mut seen, &[5, 6]).is_err());
+        assert!(advance_in_order(&mut seen, &[7, 6]).is_err());
     }
 
     #[test]
     fn only_acknowledged_rows_with_all_their_values_count() {
         let table = Table::new(Shape { hosts: 3, ..Shape::default() }, 10);
         let whole = rows(&table, 1, 10);
-        let count = |rows: &Rows, acked: &dyn Fn(u64) -> bool| good(&table, 30, acked, 1, rows);
+        let count = |rows: &Rows, acked: &dyn Fn(u64) -> bool| {
+            count_intact_rows(&table, 30, acked, 1, rows)
+        };
         assert_eq!(count(&whole, &|_| true), 10);
         // Host 1 has rows 1, 4, 7 and so on.
         assert_eq!(count(&whole, &|row| row != 4 && row != 5), 9);
-        assert_eq!(good(&table, 28, &|_| true, 1, &whole), 9);
+        assert_eq!(count_intact_rows(&table, 28, &|_| true, 1, &whole), 9);
         let mut other = whole.clone();
         if let Values::Float(values) = &mut other.columns[9].values {
             values[3] += 1.0;
@@ -176,6 +184,6 @@ mod tests {
         let less = Rows { columns: whole.columns[..9].to_vec(), ..whole.clone() };
         assert_eq!(count(&less, &|_| true), 0);
         assert_eq!(count(&rows(&table, 1, 6), &|_| true), 6);
-        assert_eq!(good(&table, 30, &|_| true, 2, &whole), 0);
+        assert_eq!(count_intact_rows(&table, 30, &|_| true, 2, &whole), 0);
     }
 }

@@ -163,7 +163,7 @@ fn host_row(
             column.get(row).map(|read| read.to_bits()) == Some(value.to_bits())
         })
     });
-    judge(found, same, fleet.fate(tick), FIELDS.len());
+    count_comparison(found, same, fleet.fate(tick), FIELDS.len());
 }
 
 fn live_row(
@@ -186,10 +186,15 @@ fn live_row(
     let there = columns.iter().filter_map(|c| c.get(row).map(|value| (c.name.as_ref(), value)));
     let sent = point.fields.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
     let same = there.eq(sent);
-    judge(found, same, Some(point.ack_state), point.fields.len());
+    count_comparison(found, same, Some(point.ack_state), point.fields.len());
 }
 
-fn judge(found: &mut Found, same: bool, ack_state: Option<WriteAckState>, values: usize) {
+fn count_comparison(
+    found: &mut Found,
+    same: bool,
+    ack_state: Option<WriteAckState>,
+    values: usize,
+) {
     if !same {
         found.wrong += 1;
     } else {

@@ -6,7 +6,7 @@ use quorate_client::{Advice, transport::translation::VARIABLE};
 use quorate_protocol::shell;
 
 /// The beginning of each line of help.
-const HELP: &str = "\n  help: ";
+const HELP_PREFIX: &str = "\n  help: ";
 
 /// Words advice for the user of a command.
 pub(super) fn word(advice: &Advice) -> String {
@@ -36,15 +36,15 @@ pub(super) fn word(advice: &Advice) -> String {
 
 /// Appends a line of help, unless the text has it already.
 pub(super) fn add_line(text: &mut String, remedy: &str) {
-    if !text.split(HELP).skip(1).any(|line| line == remedy) {
-        text.push_str(HELP);
+    if !text.split(HELP_PREFIX).skip(1).any(|line| line == remedy) {
+        text.push_str(HELP_PREFIX);
         text.push_str(remedy);
     }
 }
 
 /// Splits a text into its facts and its lines of help.
 pub(super) fn split(text: &str) -> (&str, &str) {
-    text.split_at(text.find(HELP).unwrap_or(text.len()))
+    text.split_at(text.find(HELP_PREFIX).unwrap_or(text.len()))
 }
 
 /// Lays out the one-line form of an error, which is its `{:#}` or the detail of failed rows.
@@ -64,7 +64,7 @@ pub fn without_help(text: &str) -> String {
 
 /// The text of an error with its advice on the same line, for JSON or a log.
 pub fn in_one_line(text: &str) -> String {
-    with_help_lines(text).replace(HELP, "; ")
+    with_help_lines(text).replace(HELP_PREFIX, "; ")
 }
 
 #[cfg(test)]

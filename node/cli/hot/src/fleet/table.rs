@@ -5,7 +5,7 @@
 //! the computed values, without end and without jumps. Rounded values take as little memory as
 //! possible, because the client's memory is measured too.
 
-use super::{FIELDS, INTERVAL, Rows, Shape, Values, append_line, head};
+use super::{FIELDS, INTERVAL, Rows, Shape, Values, append_line, series_key};
 
 /// The values of some steps of all hosts.
 pub struct Table {
@@ -67,7 +67,7 @@ impl Table {
     /// What every line of each host begins with.
     #[must_use]
     pub fn heads(&self) -> Vec<Vec<u8>> {
-        (0..self.shape.hosts).map(|host| head(self.shape.seed, host)).collect()
+        (0..self.shape.hosts).map(|host| series_key(self.shape.seed, host)).collect()
     }
 
     /// Appends one report as a line; `heads` are this table's.

@@ -21,7 +21,7 @@ pub struct Csv {
     /// The names of the fields that a row has, sorted.
     fields: Vec<Bytes>,
     /// Whether formulas are guarded.
-    guards: bool,
+    guards_formulas: bool,
     /// The zone in which times are written as dates. Without one, they are nanoseconds.
     pub dates: Option<Zone>,
     /// The first text that was written as it is, although it looks like a formula.
@@ -29,8 +29,8 @@ pub struct Csv {
 }
 
 impl Csv {
-    pub const fn new(fields: Vec<Bytes>, guards: bool) -> Self {
-        Self { fields, guards, dates: None, formula: None }
+    pub const fn new(fields: Vec<Bytes>, guards_formulas: bool) -> Self {
+        Self { fields, guards_formulas, dates: None, formula: None }
     }
 
     /// The header, with its newline.
@@ -73,7 +73,8 @@ impl Csv {
 
     fn cell(&mut self, text: &[u8], write: fn(&str) -> String) -> String {
         let text = String::from_utf8_lossy(text);
-        let text = if self.guards { query_output::guard(&text) } else { Cow::Borrowed(&*text) };
+        let text =
+            if self.guards_formulas { query_output::guard(&text) } else { Cow::Borrowed(&*text) };
         if self.formula.is_none() && query_output::is_formula(&text) {
             self.formula = Some(text.to_string());
         }

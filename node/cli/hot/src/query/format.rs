@@ -81,7 +81,7 @@ impl Formatter {
             Format::Json => self.json(series),
             Format::Csv => {
                 let rows = self.csv.rows(series);
-                self.warn();
+                self.warn_of_formula();
                 self.out.data(rows.as_bytes())
             }
             Format::Table => self.add_to_table(series),
@@ -90,14 +90,14 @@ impl Formatter {
 
     /// Prints any buffered output. No rows may follow.
     pub fn finish(mut self) -> Result<(), Fail> {
-        self.warn();
+        self.warn_of_formula();
         self.end_table()?;
         self.out.flush()
     }
 
     /// Warns of the first formula at once, because the query may still fail after it has written
     /// it.
-    fn warn(&mut self) {
+    fn warn_of_formula(&mut self) {
         if let Some(text) = self.csv.formula.as_ref().filter(|_| !self.has_warned) {
             tell_with_help(
                 &format!(

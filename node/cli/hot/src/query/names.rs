@@ -20,7 +20,7 @@ pub fn print(
         while let Some(name) = names.next().await.transpose()? {
             is_empty = false;
             if json {
-                out.json(&described(&name, &listed))?;
+                out.json(&name_with_parts(&name, &listed))?;
             } else {
                 out.line(&printable(&String::from_utf8_lossy(&name)))?;
             }
@@ -31,7 +31,7 @@ pub fn print(
 }
 
 /// A name with its parts, unescaped.
-fn described(name: &[u8], listed: &Listed) -> Value {
+fn name_with_parts(name: &[u8], listed: &Listed) -> Value {
     let parts = Tags::parse(name);
     let measurement = parts.measurement();
     let (tag, value) = parts.iter().next().unwrap_or_default();

@@ -28,7 +28,7 @@ use crate::{
     tell,
 };
 
-const CLIENT: &str = "bench";
+const CLIENT_NAME: &str = "bench";
 /// Timeout for the nodes to find each other.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a node to report its status.
@@ -105,10 +105,14 @@ impl BenchTarget {
         fs::create_dir(&path).map_err(cannot)?;
         let directory = TempDirectory(path);
 
-        let setup = ChildClusterSpec { name: CLIENT, nodes, clients: &[(CLIENT, &[Role::Admin])] };
+        let setup = ChildClusterSpec {
+            name: CLIENT_NAME,
+            nodes,
+            clients: &[(CLIENT_NAME, &[Role::Admin])],
+        };
         let now = unix_time(env);
         let cluster = ChildCluster::start(&directory.0, &setup, now).await?;
-        let credentials = cluster.credentials(CLIENT, now)?;
+        let credentials = cluster.credentials(CLIENT_NAME, now)?;
         let client = Client::builder()
             .seeds(cluster.seeds())
             .credentials(credentials)

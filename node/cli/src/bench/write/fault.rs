@@ -70,7 +70,10 @@ struct QueuesEmptied {
 }
 
 /// Causes the part of a fault that comes before the load.
-pub(super) async fn before(fault: BenchFault, target: &mut BenchTarget) -> Result<(), Fail> {
+pub(super) async fn inject_before_load(
+    fault: BenchFault,
+    target: &mut BenchTarget,
+) -> Result<(), Fail> {
     if matches!(fault, BenchFault::NodeDown | BenchFault::Drain) {
         let (cluster, victim) = target.victim()?;
         cluster.kill(victim).await?;
@@ -79,7 +82,7 @@ pub(super) async fn before(fault: BenchFault, target: &mut BenchTarget) -> Resul
 }
 
 /// Causes the part of a fault that comes during the load.
-pub(super) async fn amid(
+pub(super) async fn inject_during_load(
     fault: BenchFault,
     target: &mut BenchTarget,
     driving: &Driving,
@@ -95,13 +98,13 @@ pub(super) async fn amid(
         }
         BenchFault::Drain => {
             driving.reached(1.0 / 3.0).await;
-            back(target, sampler).await.map(Some)
+            restart_node(target, sampler).await.map(Some)
         }
     }
 }
 
 /// Ends the fault after the load: all nodes run again, and nothing is left to deliver.
-pub(super) async fn after(
+pub(super) async fn recover_after_load(
     fault: BenchFault,
     target: &mut BenchTarget,
     driven: &Driven,
@@ -110,11 +113,11 @@ pub(super) async fn after(
 ) -> Result<HintDrainResult, Fail> {
     match fault {
         BenchFault::None | BenchFault::Drain => {}
-        BenchFault::NodeDown => came = Some(back(target, sampler).await?),
+        BenchFault::NodeDown => came = Some(restart_node(target, sampler).await?),
         BenchFault::NodeStopped => {
             let (cluster, victim) = target.victim()?;
             cluster.freeze(victim, false)?;
-            came = Some(follow(target));
+            came = Some(watch_hint_drain(target));
         }
     }
 
@@ -145,14 +148,17 @@ pub(super) async fn after(
 }
 
 /// Starts the node again.
-async fn back(target: &mut BenchTarget, sampler: &ResourceSampler) -> Result<NodeReturn, Fail> {
+async fn restart_node(
+    target: &mut BenchTarget,
+    sampler: &ResourceSampler,
+) -> Result<NodeReturn, Fail> {
     let (cluster, victim) = target.victim()?;
     cluster.restart(victim).await?;
     sampler.follow(target);
-    Ok(follow(target))
+    Ok(watch_hint_drain(target))
 }
 
-fn follow(target: &BenchTarget) -> NodeReturn {
+fn watch_hint_drain(target: &BenchTarget) -> NodeReturn {
     let client = target.client.clone();
     let empty = async move { empty_queues(&client).await };
     NodeReturn { at: Instant::now(), empty: tokio::spawn(empty) }

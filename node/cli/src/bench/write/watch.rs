@@ -31,14 +31,14 @@ pub(super) struct ResourceSampler {
 
 #[derive(Default)]
 struct WatchState {
-    own: ProcessUsage,
+    client_process: ProcessUsage,
     nodes: BTreeMap<NodeId, Vec<ProcessUsage>>,
     /// Bytes sent, by connection.
-    sent: BTreeMap<u64, u64>,
+    sent_bytes: BTreeMap<u64, u64>,
     /// The part of those bytes that was sent before the load.
-    before: u64,
-    own_before_mb: f64,
-    line: ResourceTimeline,
+    sent_before_load: u64,
+    client_before_load_mb: f64,
+    timeline: ResourceTimeline,
 }
 
 /// The memory and disk in use at the beginning of each step of the timeline.
@@ -91,8 +91,8 @@ impl ProcessUsage {
 
 impl ResourceSampler {
     pub(super) fn start(target: &BenchTarget) -> Self {
-        let own = ProcessUsage::new(std::process::id());
-        let state = Arc::new(Mutex::new(WatchState { own, ..WatchState::default() }));
+        let client_process = ProcessUsage::new(std::process::id());
+        let state = Arc::new(Mutex::new(WatchState { client_process, ..WatchState::default() }));
         let stop = CancellationToken::new();
         let sampler = Self {
             state: Arc::clone(&state),
@@ -103,8 +103,8 @@ impl ResourceSampler {
         sampler.follow(target);
         sample(&state, &sampler.client);
         let mut first = state.locked();
-        first.before = first.sent.values().sum();
-        first.own_before_mb = first.own.rss_anon_mb;
+        first.sent_before_load = first.sent_bytes.values().sum();
+        first.client_before_load_mb = first.client_process.rss_anon_mb;
         drop(first);
 
         let client = target.client.clone();
@@ -113,11 +113,11 @@ impl ResourceSampler {
         tokio::spawn(async move {
             while stop.run_until_cancelled(tokio::time::sleep(SAMPLE_INTERVAL)).await.is_some() {
                 sample(&state, &client);
-                let known = state.locked().line.client_rss_anon_mb.len() as u128;
-                if began.elapsed().as_nanos() / STEP.as_nanos() >= known {
+                let recorded_steps = state.locked().timeline.client_rss_anon_mb.len() as u128;
+                if began.elapsed().as_nanos() / STEP.as_nanos() >= recorded_steps {
                     let disk =
                         directories.as_deref().map(|of| of.iter().map(|data| disk_bytes(data)));
-                    state.locked().step(disk.map(Iterator::sum));
+                    state.locked().extend_timeline(disk.map(Iterator::sum));
                 }
             }
         });
@@ -129,16 +129,16 @@ impl ResourceSampler {
     pub(super) fn follow(&self, target: &BenchTarget) {
         let mut state = self.state.locked();
         for (node, pid) in target.processes() {
-            let known = state.nodes.entry(node).or_default();
-            if known.iter().all(|process| process.pid != pid) {
-                known.push(ProcessUsage::new(pid));
+            let processes = state.nodes.entry(node).or_default();
+            if processes.iter().all(|process| process.pid != pid) {
+                processes.push(ProcessUsage::new(pid));
             }
         }
     }
 
     /// The memory and disk in use over time.
-    pub(super) fn line(&self) -> ResourceTimeline {
-        self.state.locked().line.clone()
+    pub(super) fn timeline(&self) -> ResourceTimeline {
+        self.state.locked().timeline.clone()
     }
 
     pub(super) fn so_far(&self) -> ResourceUsage {
@@ -148,31 +148,31 @@ impl ResourceSampler {
         let rss =
             |runs: &Vec<ProcessUsage>| runs.iter().map(|run| run.rss_anon_mb).fold(0.0, f64::max);
         ResourceUsage {
-            client_cpu_s: state.own.cpu_s(),
-            client_rss_anon_before_mb: state.own_before_mb,
-            client_rss_anon_mb: state.own.rss_anon_mb,
+            client_cpu_s: state.client_process.cpu_s(),
+            client_rss_anon_before_mb: state.client_before_load_mb,
+            client_rss_anon_mb: state.client_process.rss_anon_mb,
             node_cpu_s: state.nodes.values().map(cpu).collect(),
             node_rss_anon_mb: state.nodes.values().map(rss).collect(),
-            sent_bytes: state.sent.values().sum::<u64>() - state.before,
+            sent_bytes: state.sent_bytes.values().sum::<u64>() - state.sent_before_load,
         }
     }
 }
 
 impl WatchState {
-    fn step(&mut self, disk: Option<u64>) {
-        let held = |process: &ProcessUsage| rss_anon_mb(process.pid).unwrap_or(0.0);
-        self.line.client_rss_anon_mb.push(held(&self.own));
-        self.line.nodes_rss_anon_mb.push(self.nodes.values().flatten().map(held).sum());
-        self.line.disk_mb.extend(disk.map(|bytes| bytes as f64 / 1e6));
+    fn extend_timeline(&mut self, disk: Option<u64>) {
+        let rss_mb = |process: &ProcessUsage| rss_anon_mb(process.pid).unwrap_or(0.0);
+        self.timeline.client_rss_anon_mb.push(rss_mb(&self.client_process));
+        self.timeline.nodes_rss_anon_mb.push(self.nodes.values().flatten().map(rss_mb).sum());
+        self.timeline.disk_mb.extend(disk.map(|bytes| bytes as f64 / 1e6));
     }
 }
 
 fn sample(state: &Mutex<WatchState>, client: &Client) {
     let traffic = client.admin().traffic();
     let mut state = state.locked();
-    state.own.sample();
+    state.client_process.sample();
     state.nodes.values_mut().flatten().for_each(ProcessUsage::sample);
     for connection in traffic {
-        state.sent.insert(connection.connection, connection.sent_bytes);
+        state.sent_bytes.insert(connection.connection, connection.sent_bytes);
     }
 }

@@ -93,7 +93,7 @@ impl SettingsLayer {
     /// Whether it changes the gateway.
     pub(super) fn has_effect(&self) -> bool {
         let part = self.followed().filtered(|name| !name.ends_with("_DIR"));
-        part.settings.iter().any(|(name, setting)| counts(name, setting))
+        part.settings.iter().any(|(name, setting)| counts_as_set(name, setting))
     }
 
     /// Adds the settings of another layer, which win.
@@ -173,7 +173,7 @@ impl InfluxConfiguration {
                     secret::from_env(name)?;
                 }
                 if let Some(setting) = layer.settings.get(name) {
-                    return Ok(counts(name, setting).then(|| setting.clone()));
+                    return Ok(counts_as_set(name, setting).then(|| setting.clone()));
                 }
             }
         }
@@ -219,7 +219,7 @@ impl InfluxConfiguration {
 }
 
 /// Whether a setting counts as set.
-fn counts(name: &str, setting: &InfluxSetting) -> bool {
+fn counts_as_set(name: &str, setting: &InfluxSetting) -> bool {
     let is_default = setting.value.is_empty() || keys::is_default(name, &setting.value);
     !setting.is_from_file || !is_default || name == AUTHENTICATION
 }

@@ -1,5 +1,5 @@
 //! Turns InfluxDB's configuration into the address, the scheme and the listeners of the gateway,
-//! and finds the needed keys that Quorate cannot follow.
+//! and finds the unsupported keys that Quorate cannot follow.
 //!
 //! Invariant: Quorate's own variables win, also where they contradict InfluxDB's settings.
 
@@ -15,7 +15,7 @@ use serde_json::json;
 use super::{
     configuration::{
         InfluxConfiguration, InfluxSetting,
-        keys::{self, HTTP_SWITCH, NeededCondition, USUAL_CERTIFICATE},
+        keys::{self, HTTP_SWITCH, USUAL_CERTIFICATE, UnsupportedWhen},
     },
     listeners::TranslatedListeners,
 };
@@ -26,12 +26,13 @@ use crate::{
     node::{hosted::HostedGatewayConfig, settings},
 };
 
-const ADDRESS: &str = "INFLUXDB_HTTP_BIND_ADDRESS";
+const ADDRESS_VARIABLE: &str = "INFLUXDB_HTTP_BIND_ADDRESS";
 const HTTPS: &str = "INFLUXDB_HTTP_HTTPS_ENABLED";
-const CERTIFICATE: &str = "INFLUXDB_HTTP_HTTPS_CERTIFICATE";
-const KEY: &str = "INFLUXDB_HTTP_HTTPS_PRIVATE_KEY";
+const CERTIFICATE_VARIABLE: &str = "INFLUXDB_HTTP_HTTPS_CERTIFICATE";
+const KEY_VARIABLE: &str = "INFLUXDB_HTTP_HTTPS_PRIVATE_KEY";
 /// The variables that releases up to 0.1.9 have ignored.
-pub(super) const HTTP_VARIABLES: [&str; 5] = [HTTP_SWITCH, ADDRESS, HTTPS, CERTIFICATE, KEY];
+pub(super) const HTTP_VARIABLES: [&str; 5] =
+    [HTTP_SWITCH, ADDRESS_VARIABLE, HTTPS, CERTIFICATE_VARIABLE, KEY_VARIABLE];
 
 enum GatewayScheme {
     Plain,
@@ -54,7 +55,8 @@ pub(super) struct GatewayEndpoints {
 
 impl GatewayEndpoints {
     pub(super) fn read(config: &mut InfluxConfiguration) -> Result<Self, Fail> {
-        let mut address = config.take(ADDRESS)?.as_ref().map(InfluxSetting::address).transpose()?;
+        let mut address =
+            config.take(ADDRESS_VARIABLE)?.as_ref().map(InfluxSetting::address).transpose()?;
         address.take_if(|address| address.to_string() == format!(":{GATEWAY_PORT}"));
 
         // A gateway has no listeners without HTTP, but other machines need not reach that.
@@ -115,7 +117,7 @@ impl GatewayEndpoints {
         })
     }
 
-    /// A sentence for each needed key that Quorate does not follow. None has the value of a secret.
+    /// A sentence for each unsupported key that Quorate does not follow. None has the value of a secret.
     pub(super) fn differences(
         &self,
         config: &mut InfluxConfiguration,
@@ -123,18 +125,18 @@ impl GatewayEndpoints {
     ) -> Result<Vec<String>, Fail> {
         let has_https = !matches!(self.scheme, GatewayScheme::Plain);
         let mut differences = self.listeners.differences.clone();
-        for (name, condition, instead) in keys::needed() {
-            let settings = if let NeededCondition::Section(kind) = condition {
+        for (name, condition, instead) in keys::unsupported_keys() {
+            let settings = if let UnsupportedWhen::Section(kind) = condition {
                 config.enabled(kind)?.into_iter().map(|(_, setting)| setting).collect()
             } else {
                 // The items of a list have numbers.
                 let names = [name.clone(), format!("{name}_0")];
                 let matters = |setting: &InfluxSetting| match condition {
-                    NeededCondition::Always | NeededCondition::Section(_) => true,
-                    NeededCondition::Public => !is_loopback(&setting.value),
-                    NeededCondition::Logins => !is_open,
-                    NeededCondition::Https => has_https,
-                    NeededCondition::HttpsUnless(own) => {
+                    UnsupportedWhen::Always | UnsupportedWhen::Section(_) => true,
+                    UnsupportedWhen::Public => !is_loopback(&setting.value),
+                    UnsupportedWhen::Logins => !is_open,
+                    UnsupportedWhen::Https => has_https,
+                    UnsupportedWhen::HttpsUnless(own) => {
                         has_https && !setting.value.eq_ignore_ascii_case(own)
                     }
                 };
@@ -163,10 +165,10 @@ fn scheme(config: &mut InfluxConfiguration) -> Result<GatewayScheme, Fail> {
         return Ok(GatewayScheme::OwnHttps);
     }
 
-    let certificate = config.take(CERTIFICATE)?;
+    let certificate = config.take(CERTIFICATE_VARIABLE)?;
     Ok(GatewayScheme::Https {
         certificate: certificate.map_or(USUAL_CERTIFICATE.to_owned(), |setting| setting.value),
-        key: config.take(KEY)?.map(|setting| setting.value),
+        key: config.take(KEY_VARIABLE)?.map(|setting| setting.value),
     })
 }
 

@@ -57,7 +57,7 @@ use crate::{
 };
 
 /// The variable that turns the import off.
-const SWITCH: &str = "QUORATE_FIRST_START_IMPORT";
+const IMPORT_SWITCH: &str = "QUORATE_FIRST_START_IMPORT";
 /// How often the import measures the free space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A compaction may fill the disk for a moment, so the import ends only after this many
@@ -104,7 +104,8 @@ impl FirstImport {
         host: &HostDirectory,
         directories: &InfluxDirectories,
     ) -> bool {
-        let may_read = if host.has_run() { FirstImportLedger::exists(host) } else { founds(args) };
+        let may_read =
+            if host.has_run() { FirstImportLedger::exists(host) } else { founds_cluster(args) };
         may_read && directories.exist()
     }
 
@@ -128,7 +129,7 @@ impl FirstImport {
         variables: &ContainerVariables,
         env: &Env,
     ) -> Result<(), Fail> {
-        let is_on = own_switch(SWITCH)?.unwrap_or(true);
+        let is_on = own_switch(IMPORT_SWITCH)?.unwrap_or(true);
         self.directories.warn_of_version_2();
 
         // The checks that follow explain a directory that this user cannot read.
@@ -150,7 +151,7 @@ impl FirstImport {
         match self.ledger.as_ref().map(|ledger| ledger.stage) {
             // Only a release without the import can have finished the first start meanwhile.
             Some(FirstImportStage::Pending) if is_finished => self.record_abandoned(Vec::new()),
-            Some(FirstImportStage::Pending) if joins(args) => Err(Fail::failed(
+            Some(FirstImportStage::Pending) if joins_cluster(args) => Err(Fail::failed(
                 "this node has not finished the import of InfluxDB's files, so it cannot join a \
                  cluster",
             )
@@ -168,22 +169,26 @@ impl FirstImport {
                 Ok(())
             }
             Some(FirstImportStage::Abandoned) => Ok(()),
-            Some(FirstImportStage::Reset) => self.decline("'quorate reset' has emptied this node"),
+            Some(FirstImportStage::Reset) => {
+                self.warn_not_imported("'quorate reset' has emptied this node")
+            }
             None if !self.directories.exist() => {
                 self.directories.warn_of_missing_meta();
                 Ok(())
             }
-            None if self.host.has_run() || is_finished => self.decline("this node has run before"),
-            None if has_joined || !founds(args) => {
-                self.decline("this node is a pod, or joins a cluster")
+            None if self.host.has_run() || is_finished => {
+                self.warn_not_imported("this node has run before")
             }
-            None if !is_on => self.decline(&format!("{SWITCH} is false")),
+            None if has_joined || !founds_cluster(args) => {
+                self.warn_not_imported("this node is a pod, or joins a cluster")
+            }
+            None if !is_on => self.warn_not_imported(&format!("{IMPORT_SWITCH} is false")),
             None => self.check(args, variables).await,
         }
     }
 
     /// Says why the files are not imported, and names the command that imports them.
-    fn decline(&self, why: &str) -> Result<(), Fail> {
+    fn warn_not_imported(&self, why: &str) -> Result<(), Fail> {
         if self.directories.exist() {
             tell_with_help(
                 &format!(
@@ -263,7 +268,7 @@ impl FirstImport {
         );
         notices::raise(&self.host, ContainerNoticeKind::Newer, &text)?;
 
-        ledger.saw(&now, env);
+        ledger.record_files(&now, env);
         ledger.save(&self.host)
     }
 
@@ -352,7 +357,7 @@ impl FirstImport {
 
         let mut ledger =
             FirstImportLedger { users, ..FirstImportLedger::at(FirstImportStage::Finished) };
-        ledger.saw(&outcome.files, env);
+        ledger.record_files(&outcome.files, env);
         self.end(ledger)
     }
 
@@ -398,7 +403,7 @@ impl FirstImport {
                 bytes(free)
             ),
             None => format!(
-                "{why}. The next start continues the import. To serve without the rest of the history, set {SWITCH}=false"
+                "{why}. The next start continues the import. To serve without the rest of the history, set {IMPORT_SWITCH}=false"
             ),
         };
         Fail::failed(format!("the import of InfluxDB's files has stopped: {rest}"))
@@ -437,17 +442,17 @@ pub(crate) fn record_gateway(config: Option<&Path>) -> Result<(), Fail> {
 }
 
 /// Whether the container is told to join a cluster, or is a pod.
-const fn joins(args: &ContainerArgs) -> bool {
+const fn joins_cluster(args: &ContainerArgs) -> bool {
     args.join.is_some() || (args.invitations.is_some() && args.advertise.is_none())
 }
 
 /// Whether the container founds a cluster if its volume has no node.
-fn founds(args: &ContainerArgs) -> bool {
+fn founds_cluster(args: &ContainerArgs) -> bool {
     let returns = match (&args.invitations, &args.advertise) {
         (Some(dir), Some(advertised)) => earlier_cluster::has_invited_others(dir, advertised),
         _ => false,
     };
-    !joins(args) && !returns
+    !joins_cluster(args) && !returns
 }
 
 /// Returns once the disk of `data` has stayed too full for a write. The node would wait for space

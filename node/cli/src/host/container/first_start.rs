@@ -35,7 +35,7 @@ use crate::{
 
 /// The first user must be an admin unless an admin's token exists, so this token exists while the
 /// users are created.
-const TOKEN: &str = "first-start";
+const TEMPORARY_TOKEN_NAME: &str = "first-start";
 
 /// The scripts that have still to run, in the order of their names.
 pub(super) fn scripts(dir: &Path, record: &HostRecord) -> Result<Vec<PathBuf>, Fail> {
@@ -216,7 +216,7 @@ async fn create(
         return Ok(notes);
     }
 
-    init::admin_token(client, TOKEN).await?;
+    init::admin_token(client, TEMPORARY_TOKEN_NAME).await?;
     for InitialUser { name, password: (variable, given), access } in users {
         let password =
             given.clone().unwrap_or_else(|| format!("{:032x}", client.env().next_u128()));
@@ -255,7 +255,7 @@ async fn create(
         }
     }
 
-    admin.revoke_token(TOKEN).await?;
+    admin.revoke_token(TEMPORARY_TOKEN_NAME).await?;
     Ok(notes)
 }
 

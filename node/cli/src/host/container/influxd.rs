@@ -8,9 +8,9 @@ use std::{env, ffi::OsString, path::Path};
 use crate::fail::Fail;
 
 /// The flags of InfluxDB's server, each of which takes a path.
-const FLAGS: [&str; 4] = ["config", "pidfile", "cpuprofile", "memprofile"];
+const SERVER_FLAGS: [&str; 4] = ["config", "pidfile", "cpuprofile", "memprofile"];
 /// Its other commands, and those that do their work here.
-const OTHERS: [(&str, &str); 5] = [
+const COMMAND_EQUIVALENTS: [(&str, &str); 5] = [
     ("backup", "backup"),
     ("restore", "restore"),
     ("config", "node --print-config"),
@@ -27,7 +27,7 @@ pub(crate) fn command_line() -> Result<Vec<OsString>, Fail> {
 fn flag(word: &OsString) -> Option<&str> {
     let word = word.to_str()?.strip_prefix('-')?.trim_start_matches('-');
     let name = word.split_once('=').map_or(word, |(name, _)| name);
-    FLAGS.contains(&name).then_some(name)
+    SERVER_FLAGS.contains(&name).then_some(name)
 }
 
 fn translate(line: Vec<OsString>) -> Result<Vec<OsString>, Fail> {
@@ -41,7 +41,7 @@ fn translate(line: Vec<OsString>) -> Result<Vec<OsString>, Fail> {
     let mut words = line.into_iter().skip(start).peekable();
     let first = words.peek();
     if let Some((theirs, ours)) =
-        OTHERS.iter().find(|(command, _)| first.is_some_and(|word| word == command))
+        COMMAND_EQUIVALENTS.iter().find(|(command, _)| first.is_some_and(|word| word == command))
     {
         return Err(Fail::usage(format!("there is no 'influxd {theirs}'"))
             .help(format!("use 'quorate {ours}'")));

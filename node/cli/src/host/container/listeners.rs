@@ -11,7 +11,7 @@ use crate::fail::Fail;
 
 /// The section of each listener, its default address, and its settings that are texts in both
 /// programs.
-const KINDS: [(&str, &str, &[&str]); 3] = [
+const LISTENER_KINDS: [(&str, &str, &[&str]); 3] = [
     ("udp", ":8089", &["precision"]),
     ("graphite", ":2003", &["separator"]),
     ("collectd", ":25826", &["typesdb", "parse_multivalue_plugin"]),
@@ -31,7 +31,7 @@ impl TranslatedListeners {
     pub(super) fn read(config: &mut InfluxConfiguration) -> Result<Self, Fail> {
         let mut all = Self::default();
         let mut read_buffer = None;
-        for (kind, address, texts) in KINDS {
+        for (kind, address, texts) in LISTENER_KINDS {
             let Some(section) = all.choose(config, kind)? else { continue };
             all.enabled.push(section);
 

@@ -22,10 +22,10 @@ use crate::{
     fail::Fail, host::HostDirectory, node::hosted::HostedGatewayConfig, tell, tell_with_help,
 };
 
-/// The variable that accepts the needed keys which Quorate does not follow.
-const ACCEPT: &str = "QUORATE_ACCEPT_CONFIG_DIFFERENCES";
+/// The variable that accepts the unsupported keys which Quorate does not follow.
+const ACCEPT_VARIABLE: &str = "QUORATE_ACCEPT_CONFIG_DIFFERENCES";
 /// The variable that lets a volume of a release up to 0.1.9 follow the whole configuration.
-const ADOPT: &str = "QUORATE_ADOPT_INFLUXDB_CONFIG";
+const ADOPT_VARIABLE: &str = "QUORATE_ADOPT_INFLUXDB_CONFIG";
 
 /// What this start makes of InfluxDB's configuration.
 pub(super) struct ServicePlan {
@@ -54,7 +54,7 @@ struct SettingSources {
     /// See [`ServicePlan::memory`].
     memory: Option<LastStart>,
     /// Why the file cannot be read, with the remedy.
-    trouble: Option<String>,
+    file_error: Option<String>,
 }
 
 impl SettingSources {
@@ -68,25 +68,25 @@ impl SettingSources {
             (read, _) => read.and_then(|file| checked(path, &variables, file.unwrap_or_default())),
         };
 
-        if let (Err(trouble), VolumeHistory::Followed(last)) = (&file, history) {
+        if let (Err(file_error), VolumeHistory::Followed(last)) = (&file, history) {
             let mut memory = last.clone();
             memory.variables.extend(variables.followed());
             let layers = vec![variables, last.variables.clone(), last.file.clone()];
-            let trouble = Some(trouble.clone());
+            let file_error = Some(file_error.clone());
             return Self {
                 config: InfluxConfiguration::new(layers),
                 memory: Some(memory),
-                trouble,
+                file_error,
             };
         }
 
-        let trouble = file.as_ref().err().cloned();
+        let file_error = file.as_ref().err().cloned();
         let file = file.unwrap_or_default();
         let has_required_logins = match history {
             VolumeHistory::New => Some(false),
             VolumeHistory::Followed(last) => Some(last.has_required_logins),
             VolumeHistory::Ignored { has_required_logins } => {
-                (adopts && trouble.is_none()).then_some(*has_required_logins)
+                (adopts && file_error.is_none()).then_some(*has_required_logins)
             }
         };
         let memory = has_required_logins.map(|has_required_logins| LastStart {
@@ -94,7 +94,7 @@ impl SettingSources {
             file: file.followed(),
             has_required_logins,
         });
-        Self { config: InfluxConfiguration::new(vec![variables, file]), memory, trouble }
+        Self { config: InfluxConfiguration::new(vec![variables, file]), memory, file_error }
     }
 }
 
@@ -132,9 +132,9 @@ impl ServicePlan {
             Err(fail) => return volume::check(host).and(Err(fail)),
         };
         let is_first = matches!(history, VolumeHistory::New);
-        let adopts = own_switch(ADOPT)?;
+        let adopts = own_switch(ADOPT_VARIABLE)?;
         let path = file::path(args.influxdb_config.as_deref());
-        let SettingSources { mut config, memory, trouble } =
+        let SettingSources { mut config, memory, file_error } =
             SettingSources::read(&path, &history, adopts == Some(true));
 
         let directories = InfluxDirectories::take(host, &mut config)?;
@@ -171,13 +171,13 @@ impl ServicePlan {
             directories,
             is_open,
             has_chosen_logins: is_on.is_some(),
-            lacks_file: trouble.is_some(),
+            lacks_file: file_error.is_some(),
             findings: StartupObstacles::default(),
             remarks,
             memory,
             is_opened_by_influxdb,
         };
-        service.add_trouble(trouble, is_first);
+        service.add_file_error(file_error, is_first);
         if is_first || service.endpoints.has_influxdb_certificate() {
             service.findings.obstacles.extend(service.endpoints.obstacle(&gateway));
         }
@@ -199,8 +199,8 @@ impl ServicePlan {
         Ok(service)
     }
 
-    fn add_trouble(&mut self, trouble: Option<String>, is_first: bool) {
-        match trouble {
+    fn add_file_error(&mut self, file_error: Option<String>, is_first: bool) {
+        match file_error {
             Some(why) if is_first => self.findings.obstacles.push(why),
             Some(why) => self.remarks.push(format!(
                 "{why}. Until then, the container keeps the address, scheme, authentication and listeners of its last start"
@@ -209,24 +209,24 @@ impl ServicePlan {
         }
     }
 
-    /// A needed key stops a first start, and raises the notice at a later one, unless the user has
+    /// A unsupported key stops a first start, and raises the notice at a later one, unless the user has
     /// accepted the difference.
     fn add_differences(&mut self, differences: Vec<String>, is_first: bool) -> Result<(), Fail> {
         if differences.is_empty() {
             return Ok(());
         }
 
-        if own_switch(ACCEPT)? == Some(true) {
+        if own_switch(ACCEPT_VARIABLE)? == Some(true) {
             tell(&format!("warning: {}", differences.join(". ")));
         } else if is_first {
             self.findings.obstacles.extend(differences);
             self.findings.obstacles.push(format!(
-                "change those settings, or accept with {ACCEPT} that Quorate does not follow them"
+                "change those settings, or accept with {ACCEPT_VARIABLE} that Quorate does not follow them"
             ));
-            self.findings.variables.push(format!("{ACCEPT}=true"));
+            self.findings.variables.push(format!("{ACCEPT_VARIABLE}=true"));
         } else {
             self.remarks.push(format!(
-                "{}. To accept that, add the line {ACCEPT}=true to the service's environment",
+                "{}. To accept that, add the line {ACCEPT_VARIABLE}=true to the service's environment",
                 differences.join(". ")
             ));
         }
@@ -273,7 +273,7 @@ impl ServicePlan {
     }
 }
 
-/// The endpoints that a release up to 0.1.9 would have, and the needed keys of the whole
+/// The endpoints that a release up to 0.1.9 would have, and the unsupported keys of the whole
 /// configuration. Adds a remark if that configuration would give another gateway.
 fn as_released(
     config: &mut InfluxConfiguration,
@@ -292,7 +292,7 @@ fn as_released(
         remarks.push(format!(
             "InfluxDB's configuration asks for {asked}, but this volume has served under version \
              0.1.9 or earlier, which ignored that, so it keeps {}. To follow the configuration, \
-             add the line {ADOPT}=true to the service's environment. To go on as before, set that \
+             add the line {ADOPT_VARIABLE}=true to the service's environment. To go on as before, set that \
              variable to false",
             describe(&present)
         ));

@@ -11,10 +11,10 @@ use quorate_client::Access;
 use super::{ContainerArgs, configuration::keys::AUTHENTICATION, service::ServicePlan};
 use crate::{fail::Fail, host::HostDirectory, secret, tell, tell_with_help};
 
-const DATABASE: &str = "INFLUXDB_DB";
+const DB_VARIABLE: &str = "INFLUXDB_DB";
 /// The variables of each user's name and password, and its rights in the database. The admin comes
 /// first, and has all rights.
-const USERS: [(&str, &str, Option<Access>); 4] = [
+const USER_VARIABLES: [(&str, &str, Option<Access>); 4] = [
     ("INFLUXDB_ADMIN_USER", "INFLUXDB_ADMIN_PASSWORD", None),
     ("INFLUXDB_USER", "INFLUXDB_USER_PASSWORD", Some(Access::ALL)),
     ("INFLUXDB_READ_USER", "INFLUXDB_READ_USER_PASSWORD", Some(Access::READ)),
@@ -44,7 +44,7 @@ pub(super) struct InitialUser {
 impl InitialSetup {
     pub(super) fn read() -> Result<Self, Fail> {
         let mut users = Vec::new();
-        for (name, password, access) in USERS {
+        for (name, password, access) in USER_VARIABLES {
             if let Some(name) = secret::from_env(name)? {
                 let password = (password, secret::from_env(password)?);
                 users.push(InitialUser { name, password, access });
@@ -56,13 +56,13 @@ impl InitialSetup {
             let inner = name.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
             inner.map(str::to_owned).unwrap_or(name)
         };
-        Ok(Self { database: secret::from_env(DATABASE)?.map(unquote), users })
+        Ok(Self { database: secret::from_env(DB_VARIABLE)?.map(unquote), users })
     }
 }
 
 impl ContainerVariables {
     pub(super) fn read(args: &ContainerArgs, host: &HostDirectory) -> Result<Self, Fail> {
-        for (name, password, _) in USERS {
+        for (name, password, _) in USER_VARIABLES {
             // A stored password stays as it is, because senders that share the variable may send
             // the line break too.
             let has_line_break =
@@ -82,9 +82,9 @@ impl ContainerVariables {
             }
         }
 
-        let has_users = USERS.iter().any(|(name, ..)| secret::is_set(name));
-        let known = USERS.iter().flat_map(|(name, password, _)| [*name, *password]);
-        let known: Vec<_> = known.chain([DATABASE]).collect();
+        let has_users = USER_VARIABLES.iter().any(|(name, ..)| secret::is_set(name));
+        let known = USER_VARIABLES.iter().flat_map(|(name, password, _)| [*name, *password]);
+        let known: Vec<_> = known.chain([DB_VARIABLE]).collect();
         let service =
             ServicePlan::read(args, host, |name| known.contains(&name.trim_end_matches("_FILE")))?;
         if has_users && !service.has_chosen_logins {
@@ -98,10 +98,10 @@ impl ContainerVariables {
 
     /// Says why this start creates nothing that the variables name.
     pub(super) fn note_that_they_are_unused(&self, why: &str) {
-        if self.has_users || secret::is_set(DATABASE) {
+        if self.has_users || secret::is_set(DB_VARIABLE) {
             tell_with_help(
                 &format!(
-                    "note: {why}, so {DATABASE} and the variables of users and passwords change \
+                    "note: {why}, so {DB_VARIABLE} and the variables of users and passwords change \
                      nothing"
                 ),
                 &["use CREATE DATABASE, CREATE USER or SET PASSWORD in 'quorate ql'"],

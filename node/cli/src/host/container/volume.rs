@@ -22,7 +22,7 @@ use rustix::{
 use super::LAST_START;
 use crate::{
     fail::Fail,
-    host::{ADMIN, HostDirectory, RECORD},
+    host::{ADMIN, HostDirectory, RECORD_FILE},
     node::directories,
     tell,
 };
@@ -77,7 +77,7 @@ pub(super) fn hand_over(dir: &Path, uid: u32) -> Result<(), Fail> {
     };
     // The content of a directory without the record is not Quorate's.
     let content =
-        |real: PathBuf| if real.join(RECORD).exists() { walk(&real, &give) } else { Ok(()) };
+        |real: PathBuf| if real.join(RECORD_FILE).exists() { walk(&real, &give) } else { Ok(()) };
 
     let given = top().map_err(|error| (dir.to_owned(), error)).and_then(content);
     let volume = dir.parent().unwrap_or(dir);
@@ -160,7 +160,7 @@ pub(super) fn obstacle(host: &HostDirectory) -> Option<VolumeObstacle> {
     let checked = access(nearest, all | Access::EXEC_OK)
         .map_err(|error| (nearest.to_owned(), error.into()))
         .and_then(|()| {
-            [RECORD, LAST_START, "node.toml", "cluster.json", "certs", ADMIN]
+            [RECORD_FILE, LAST_START, "node.toml", "cluster.json", "certs", ADMIN]
                 .iter()
                 .try_for_each(read)
         })

@@ -22,7 +22,7 @@ use quorate_node::disk;
 use super::invitations::{in_directory, is_first};
 use crate::{
     fail::Fail,
-    host::{ADMIN, addresses::AdvertisedAddress, lasting, unusable},
+    host::{ADMIN, addresses::AdvertisedAddress, ten_year_config, unusable},
 };
 
 const EXAMPLES: &str = "\
@@ -271,9 +271,9 @@ pub(super) fn run(args: &InvitePodsArgs, env: &Env) -> Result<String, Fail> {
     DirBuilder::new().recursive(true).mode(0o700).create(&out).map_err(unusable(&out))?;
     let now = env.unix_time();
     let ca = if is_new {
-        Authority::create(&pki, DEFAULT_CLUSTER, lasting(), now, Existing::Replace)
+        Authority::create(&pki, DEFAULT_CLUSTER, ten_year_config(), now, Existing::Replace)
     } else {
-        Authority::open(&pki, lasting())
+        Authority::open(&pki, ten_year_config())
     };
     let issuer = InvitationIssuer { ca: ca.map_err(Fail::failed)?, pki, out, seeds, now };
 

@@ -10,7 +10,7 @@ use std::{env, fs};
 use crate::{fail::Fail, host::HostDirectory};
 
 /// The manifest sets this variable to the pod's namespace.
-const VARIABLE: &str = "POD_NAMESPACE";
+const NAMESPACE_VARIABLE: &str = "POD_NAMESPACE";
 
 /// The namespace in an address of the form `POD.SET-nodes.NAMESPACE.svc:PORT`.
 fn namespace_of(address: &str) -> Option<&str> {
@@ -23,7 +23,7 @@ fn namespace_of(address: &str) -> Option<&str> {
 
 /// Names both namespaces if an address belongs to another one than this pod.
 fn mismatch(address: &str) -> Option<String> {
-    let own = env::var(VARIABLE).ok().filter(|own| !own.is_empty())?;
+    let own = env::var(NAMESPACE_VARIABLE).ok().filter(|own| !own.is_empty())?;
     let other = namespace_of(address).filter(|other| *other != own)?;
     Some(format!("belongs to the namespace {other}, and this pod runs in {own}"))
 }

@@ -75,7 +75,7 @@ fn same(one: &NodeFileSettings, other: &NodeFileSettings) -> bool {
 fn what_is_printed_is_what_is_read() {
     let default = defaults();
     let printed = print(&default, true).unwrap();
-    for name in COMMON {
+    for name in COMMON_SETTINGS {
         let found = printed.matches(&format!("\n#{name} = ")).count();
         assert_eq!(found, 1, "{name}");
     }
@@ -166,7 +166,7 @@ fn without_default(meaning: &str, default: &str) -> String {
 fn page_table(settings: &[&(String, String)], defaults: &Table) -> String {
     let mut table = "\n| setting | default | meaning |\n|---|---|---|\n".to_owned();
     for (name, meaning) in settings {
-        let default = at(defaults, name).map(|value| format!("`{}`", literal(value)));
+        let default = value_at(defaults, name).map(|value| format!("`{}`", literal(value)));
         // The page on memory has these sizes, together with the machine that they are for.
         let is_derived = meaning.contains("derived from `memory`");
         let default = if is_derived { Some("derived".to_owned()) } else { default };
@@ -184,13 +184,14 @@ fn page() -> String {
     let mut page = PAGE_HEAD.replace("docs/", "../");
 
     let all: Vec<_> = sections.iter().flat_map(|section| &section.settings).collect();
-    let common = COMMON.map(|wanted| *all.iter().find(|(name, _)| name == wanted).unwrap());
+    let common =
+        COMMON_SETTINGS.map(|wanted| *all.iter().find(|(name, _)| name == wanted).unwrap());
     page += "\n## Common settings\n\nMost clusters need no others.\n";
     page += &page_table(&common, &defaults);
 
     for section in &sections {
         let (common, rare): (Vec<&_>, Vec<&_>) =
-            section.settings.iter().partition(|(name, _)| COMMON.contains(&name.as_str()));
+            section.settings.iter().partition(|(name, _)| COMMON_SETTINGS.contains(&name.as_str()));
 
         page += &match section.table {
             "" => "\n## General\n".to_owned(),
@@ -212,7 +213,7 @@ fn the_page_begins_with_the_common_settings_and_has_each_setting_once() {
     let page = page();
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
     let mut listed: Vec<&str> = rows.map(|(name, _)| name).collect();
-    assert_eq!(listed[..COMMON.len()], COMMON);
+    assert_eq!(listed[..COMMON_SETTINGS.len()], COMMON_SETTINGS);
 
     let settings = sections().into_iter().flat_map(|section| section.settings);
     let mut all: Vec<String> = settings.map(|(name, _)| name).collect();

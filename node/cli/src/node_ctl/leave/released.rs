@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// How often the other owners of a shard are asked, and the pause in between.
-const TRIES: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Has the other owners of a node's shards fetch what only the node has.
@@ -32,7 +32,7 @@ pub(super) async fn spread(
     name: &str,
     up: &BTreeSet<NodeId>,
 ) -> Result<(), Fail> {
-    let shards = shared(&client.map(), node);
+    let shards = shards_with_other_replicas(&client.map(), node);
     let bar = progress_bar(shards.len());
     for (shard, mut others) in shards {
         others.retain(|other| up.contains(other));
@@ -54,7 +54,7 @@ pub(super) async fn spread(
 }
 
 /// The shards of a node, each with its other owners.
-fn shared(map: &ClusterMap, node: NodeId) -> Vec<(ShardId, Vec<NodeId>)> {
+fn shards_with_other_replicas(map: &ClusterMap, node: NodeId) -> Vec<(ShardId, Vec<NodeId>)> {
     let own = map.shards().filter(|place| place.shard.owners.contains(&node));
     let others = own.map(|place| {
         let others = place.shard.owners.iter().copied().filter(|owner| *owner != node);
@@ -78,7 +78,7 @@ async fn fetch(
 
     let range = RepairRange { with: Some(from), ..RepairRange::default() };
     let mut why = String::new();
-    for attempt in 0..TRIES {
+    for attempt in 0..MAX_ATTEMPTS {
         if attempt > 0 {
             sleep(RETRY_DELAY).await;
         }
@@ -142,7 +142,7 @@ mod tests {
         };
         let map = ClusterMap { databases: vec![database.into()], ..ClusterMap::default() };
 
-        let all = |node| shared(&map, NodeId(node));
+        let all = |node| shards_with_other_replicas(&map, NodeId(node));
         let others = [(ShardId(4), vec![NodeId(2)]), (ShardId(5), vec![NodeId(3), NodeId(2)])];
         assert_eq!(all(1), others);
         assert_eq!(all(3), [(ShardId(5), vec![NodeId(1), NodeId(2)])]);

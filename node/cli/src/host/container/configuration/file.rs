@@ -14,7 +14,7 @@ use toml::{Table, Value};
 
 use super::{
     InfluxSetting, SettingsLayer,
-    keys::{PREFIX, REPEATED},
+    keys::{PREFIX, REPEATED_SECTIONS},
 };
 
 /// The variable that names the file.
@@ -65,7 +65,7 @@ pub(in crate::host::container) fn parse(text: &str) -> Result<SettingsLayer, Str
 
     let mut layer = SettingsLayer::default();
     for (name, value) in table {
-        let is_repeated = REPEATED.contains(&name.to_lowercase().as_str());
+        let is_repeated = REPEATED_SECTIONS.contains(&name.to_lowercase().as_str());
         match value {
             Value::Array(sections) if is_repeated => add_sections(&mut layer, &name, sections),
             // Early versions had only one section of each kind.

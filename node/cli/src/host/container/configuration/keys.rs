@@ -1,15 +1,15 @@
 //! The keys of InfluxDB's configuration, each with its default in InfluxDB's image and its class.
 //!
-//! Invariant: the file and the variables use this one table. A key that it lacks is tuning.
+//! Invariant: the file and the variables use this one table. An unlisted key has no effect.
 
-use self::ConfigKeyClass::{Followed, Needed, Tuning};
+use self::ConfigKeyClass::{Followed, Tuning, Unsupported};
 
 pub(in crate::host::container) const PREFIX: &str = "INFLUXDB_";
 pub(in crate::host::container) const AUTHENTICATION: &str = "INFLUXDB_HTTP_AUTH_ENABLED";
 pub(in crate::host::container) const HTTP_SWITCH: &str = "INFLUXDB_HTTP_ENABLED";
 pub(in crate::host::container) const USUAL_CERTIFICATE: &str = "/etc/ssl/influxdb.pem";
 /// The sections that a file may have several times.
-pub(super) const REPEATED: [&str; 4] = ["udp", "graphite", "collectd", "opentsdb"];
+pub(super) const REPEATED_SECTIONS: [&str; 4] = ["udp", "graphite", "collectd", "opentsdb"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::host::container) enum ConfigKeyClass {
@@ -17,14 +17,14 @@ pub(in crate::host::container) enum ConfigKeyClass {
     Followed,
     /// The key decides who can connect, or where points come from. The text says what Quorate does
     /// instead.
-    Needed(NeededCondition, &'static str),
+    Unsupported(UnsupportedWhen, &'static str),
     /// The key has no effect.
     Tuning,
 }
 
-/// When a needed key that has not its default makes a difference. Otherwise it is tuning.
+/// When an unsupported key that has not its default makes a difference. Otherwise it is tuning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::host::container) enum NeededCondition {
+pub(in crate::host::container) enum UnsupportedWhen {
     Always,
     /// It is an address that other machines reach.
     Public,
@@ -74,41 +74,45 @@ const KEYS: &[(&str, &str, ConfigKeyClass)] = &[
     (
         "BIND_ADDRESS",
         "127.0.0.1:8088",
-        Needed(NeededCondition::Public, "Quorate has no port for 'influxd backup'"),
+        Unsupported(UnsupportedWhen::Public, "Quorate has no port for 'influxd backup'"),
     ),
     (
         "HTTP_ENABLED",
         "true",
-        Needed(NeededCondition::Always, "Quorate serves HTTP on the loopback address"),
+        Unsupported(UnsupportedWhen::Always, "Quorate serves HTTP on the loopback address"),
     ),
     (
         "HTTP_UNIX_SOCKET_ENABLED",
         "false",
-        Needed(NeededCondition::Always, "Quorate has no Unix socket"),
+        Unsupported(UnsupportedWhen::Always, "Quorate has no Unix socket"),
     ),
-    ("HTTP_SHARED_SECRET", "", Needed(NeededCondition::Logins, "Quorate takes no JSON web tokens")),
+    (
+        "HTTP_SHARED_SECRET",
+        "",
+        Unsupported(UnsupportedWhen::Logins, "Quorate takes no JSON web tokens"),
+    ),
     (
         "HTTP_PING_AUTH_ENABLED",
         "false",
-        Needed(NeededCondition::Logins, "Quorate answers /ping without a login"),
+        Unsupported(UnsupportedWhen::Logins, "Quorate answers /ping without a login"),
     ),
-    ("TLS_CIPHERS", "", Needed(NeededCondition::Https, "Quorate chooses its own ciphers")),
+    ("TLS_CIPHERS", "", Unsupported(UnsupportedWhen::Https, "Quorate chooses its own ciphers")),
     (
         "TLS_MIN_VERSION",
         "",
-        Needed(NeededCondition::HttpsUnless("tls1.2"), "Quorate speaks TLS 1.2 and 1.3"),
+        Unsupported(UnsupportedWhen::HttpsUnless("tls1.2"), "Quorate speaks TLS 1.2 and 1.3"),
     ),
     (
         "TLS_MAX_VERSION",
         "",
-        Needed(NeededCondition::HttpsUnless("tls1.3"), "Quorate speaks TLS 1.2 and 1.3"),
+        Unsupported(UnsupportedWhen::HttpsUnless("tls1.3"), "Quorate speaks TLS 1.2 and 1.3"),
     ),
     (
         "OPENTSDB_ENABLED",
         "false",
-        Needed(NeededCondition::Section("opentsdb"), "Quorate has no OpenTSDB listener"),
+        Unsupported(UnsupportedWhen::Section("opentsdb"), "Quorate has no OpenTSDB listener"),
     ),
-    ("IFQL_ENABLED", "false", Needed(NeededCondition::Always, "Quorate has no port for IFQL")),
+    ("IFQL_ENABLED", "false", Unsupported(UnsupportedWhen::Always, "Quorate has no port for IFQL")),
     ("REPORTING_DISABLED", "false", Tuning),
     ("REPORTING_ENABLED", "false", Tuning),
     ("META_RETENTION_AUTOCREATE", "true", Tuning),
@@ -202,7 +206,7 @@ const KEYS: &[(&str, &str, ConfigKeyClass)] = &[
 ];
 
 /// The default and the class of a variable.
-fn find(variable: &str) -> Option<(&'static str, ConfigKeyClass)> {
+fn default_and_class(variable: &str) -> Option<(&'static str, ConfigKeyClass)> {
     let words = variable.strip_prefix(PREFIX)?.split('_');
     let words: Vec<_> = words.filter(|word| word.parse::<usize>().is_err()).collect();
     let name = words.join("_");
@@ -211,21 +215,21 @@ fn find(variable: &str) -> Option<(&'static str, ConfigKeyClass)> {
 }
 
 pub(in crate::host::container) fn class(variable: &str) -> ConfigKeyClass {
-    find(variable).map_or(Tuning, |(_, class)| class)
+    default_and_class(variable).map_or(Tuning, |(_, class)| class)
 }
 
-/// The variables of the needed keys, each with its condition and with what Quorate does instead.
-pub(in crate::host::container) fn needed()
--> impl Iterator<Item = (String, NeededCondition, &'static str)> {
+/// The variables of the unsupported keys, each with its condition and with what Quorate does instead.
+pub(in crate::host::container) fn unsupported_keys()
+-> impl Iterator<Item = (String, UnsupportedWhen, &'static str)> {
     KEYS.iter().filter_map(|&(key, _, class)| match class {
-        Needed(when, instead) => Some((format!("{PREFIX}{key}"), when, instead)),
+        Unsupported(when, instead) => Some((format!("{PREFIX}{key}"), when, instead)),
         Followed | Tuning => None,
     })
 }
 
 /// Whether a value is the default, in any of the forms that InfluxDB reads.
 pub(super) fn is_default(variable: &str, value: &str) -> bool {
-    let Some((default, _)) = find(variable) else { return false };
+    let Some((default, _)) = default_and_class(variable) else { return false };
     if value == default {
         return true;
     }
@@ -234,9 +238,10 @@ pub(super) fn is_default(variable: &str, value: &str) -> bool {
         "true" | "false" => boolean(value) == boolean(default),
         _ if variable.ends_with("_DIR") => value.trim_end_matches('/') == default,
         _ => {
-            let is_same_size = bytes(default).is_some_and(|size| bytes(value) == Some(size));
+            let is_same_size =
+                parse_size(default).is_some_and(|size| parse_size(value) == Some(size));
             let is_same_time =
-                nanoseconds(default).is_some_and(|ns| nanoseconds(value) == Some(ns));
+                parse_duration_ns(default).is_some_and(|ns| parse_duration_ns(value) == Some(ns));
             is_same_size || is_same_time
         }
     }
@@ -251,7 +256,7 @@ pub(super) fn boolean(value: &str) -> Option<bool> {
 }
 
 /// Reads a size such as `25m`.
-fn bytes(value: &str) -> Option<u64> {
+fn parse_size(value: &str) -> Option<u64> {
     let value = value.to_lowercase();
     let units = [("k", 1 << 10), ("m", 1 << 20), ("g", 1 << 30), ("", 1)];
     let (number, unit) =
@@ -260,7 +265,7 @@ fn bytes(value: &str) -> Option<u64> {
 }
 
 /// Reads a duration such as `10m0s`, or a number of nanoseconds.
-fn nanoseconds(value: &str) -> Option<u128> {
+fn parse_duration_ns(value: &str) -> Option<u128> {
     let with_unit = || Some(humantime::parse_duration(value).ok()?.as_nanos());
     value.parse().ok().or_else(with_unit)
 }

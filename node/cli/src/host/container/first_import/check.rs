@@ -10,7 +10,7 @@ use bytesize::ByteSize;
 use rustix::{fs::statvfs, process::geteuid};
 
 use super::{
-    SWITCH,
+    IMPORT_SWITCH,
     files::InfluxDirectories,
     link::{InfluxFilesSurvey, InfluxUserKinds},
     reader::accounts,
@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// The variable that replaces the estimate of the space that the import needs.
-const SPACE: &str = "QUORATE_FIRST_START_IMPORT_SPACE";
+const SPACE_VARIABLE: &str = "QUORATE_FIRST_START_IMPORT_SPACE";
 /// The space for the node's journal and metadata. Its shards take less than InfluxDB's files.
 const NODE_BYTES: u64 = 256 << 20;
 /// The capabilities with which root hands the directory over, reads the node's certificate and
@@ -78,7 +78,7 @@ pub(super) fn everything(
         "{directories} has the files of an InfluxDB, and this container cannot import them yet"
     );
     let tail = format!(
-        "InfluxDB's files are unchanged. To start without importing them, set {SWITCH}=false."
+        "InfluxDB's files are unchanged. To start without importing them, set {IMPORT_SWITCH}=false."
     );
     Err(Fail::failed(findings.message(&head, &tail)))
 }
@@ -141,9 +141,10 @@ impl StartupObstacles {
         host: &HostDirectory,
         survey: &InfluxFilesSurvey,
     ) -> Result<(), Fail> {
-        let needed = match (secret::from_env(SPACE)?, survey) {
+        let needed = match (secret::from_env(SPACE_VARIABLE)?, survey) {
             (Some(size), _) => {
-                let wrong = |_| Fail::usage(format!("{SPACE} is {size:?}; write it as in 500MiB"));
+                let wrong =
+                    |_| Fail::usage(format!("{SPACE_VARIABLE} is {size:?}; write it as in 500MiB"));
                 size.parse::<ByteSize>().map_err(wrong)?.as_u64()
             }
             (None, InfluxFilesSurvey::Stopped(files)) => {
@@ -156,7 +157,7 @@ impl StartupObstacles {
         if let Some(free) = free_bytes(&data).filter(|free| *free < needed) {
             self.obstacles.push(format!(
                 "the import may need {} of free space, and the disk of {} has {}. Enlarge it, \
-                 remove files (but not InfluxDB's), or set {SPACE} to a lower estimate",
+                 remove files (but not InfluxDB's), or set {SPACE_VARIABLE} to a lower estimate",
                 bytes(needed),
                 data.display(),
                 bytes(free)

@@ -19,7 +19,7 @@ use crate::{
     host::{HostDirectory, IMPORT_STATE, unusable, write},
 };
 
-const LEDGER: &str = "first-start-import.json";
+const LEDGER_FILE: &str = "first-start-import.json";
 pub(in crate::host) const REPORT: &str = "first-start-import.txt";
 /// How long before InfluxDB's last write a point may have been measured that a sender delivers at
 /// its next start.
@@ -79,17 +79,17 @@ impl FirstImportLedger {
     }
 
     pub(super) fn exists(host: &HostDirectory) -> bool {
-        host.dir.join(LEDGER).exists()
+        host.dir.join(LEDGER_FILE).exists()
     }
 
     /// When the file was written, in seconds since the Unix epoch.
     pub(super) fn saved_s(host: &HostDirectory) -> Option<u64> {
-        let modified = fs::metadata(host.dir.join(LEDGER)).ok()?.modified().ok()?;
+        let modified = fs::metadata(host.dir.join(LEDGER_FILE)).ok()?.modified().ok()?;
         Some(modified.duration_since(UNIX_EPOCH).ok()?.as_secs())
     }
 
     pub(super) fn load(host: &HostDirectory) -> Result<Option<Self>, Fail> {
-        let file = host.dir.join(LEDGER);
+        let file = host.dir.join(LEDGER_FILE);
         match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             read => read.map(Some).map_err(unusable(&file)),
@@ -98,13 +98,13 @@ impl FirstImportLedger {
 
     pub(super) fn save(&self, host: &HostDirectory) -> Result<(), Fail> {
         let text = serde_json::to_string_pretty(self).map_err(Fail::failed)?;
-        let file = host.dir.join(LEDGER);
+        let file = host.dir.join(LEDGER_FILE);
         write(&file, &text)?;
         host.give_to_owner(&file)
     }
 
     /// Remembers the present files, to notice when InfluxDB writes again.
-    pub(super) fn saw(&mut self, files: &InfluxFileListing, env: &Env) {
+    pub(super) fn record_files(&mut self, files: &InfluxFileListing, env: &Env) {
         self.digest = files.digest;
         self.meta_digest = Some(files.meta_digest);
         self.logins = Some(files.logins.clone());
@@ -112,7 +112,7 @@ impl FirstImportLedger {
         self.modified_s = files.modified_s.min(env.unix_time().as_secs());
     }
 
-    /// The earliest time that a point is likely to have which InfluxDB has got since [`Self::saw`].
+    /// The likely earliest time of a point that InfluxDB has got since [`Self::record_files`].
     pub(super) const fn earliest_new_point_s(&self) -> u64 {
         self.modified_s.saturating_sub(SENDER_DELAY_S)
     }

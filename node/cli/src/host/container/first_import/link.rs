@@ -147,7 +147,9 @@ impl InfluxReaderHandle {
     ) -> Result<Self, Fail> {
         let pid = env::var(READER_PID).ok().and_then(|pid| Pid::from_raw(pid.parse().ok()?));
         let process = match pid {
-            Some(pid) => Some(ReaderProcess { pid, socket: stdin_socket().map_err(broken)? }),
+            Some(pid) => {
+                Some(ReaderProcess { pid, socket: stdin_socket().map_err(reader_failure)? })
+            }
             None => None,
         };
         Ok(Self { dir: host.dir.clone(), directories: directories.clone(), owner: None, process })
@@ -170,7 +172,7 @@ impl InfluxReaderHandle {
 
     /// Starts the reader now, for the program that replaces this process.
     pub(in crate::host::container) fn pass_on(self, next: &mut Command) -> Result<(), Fail> {
-        let ReaderProcess { pid, socket } = self.spawn().map_err(broken)?;
+        let ReaderProcess { pid, socket } = self.spawn().map_err(reader_failure)?;
         next.env(READER_PID, pid.as_raw_nonzero().to_string()).stdin(OwnedFd::from(socket));
         Ok(())
     }
@@ -208,8 +210,8 @@ impl InfluxReaderHandle {
     }
 
     pub(super) async fn survey(&mut self) -> Result<InfluxFilesSurvey, Fail> {
-        let mut channel = self.ask(&ReaderRequest::Survey).await.map_err(broken)?;
-        channel.receive().await.map_err(broken)
+        let mut channel = self.ask(&ReaderRequest::Survey).await.map_err(reader_failure)?;
+        channel.receive().await.map_err(reader_failure)
     }
 
     /// Copies the files into the node at this address, and calls `show` with each new text of the
@@ -219,9 +221,9 @@ impl InfluxReaderHandle {
         node: SocketAddr,
         show: impl Fn(String),
     ) -> Result<FirstImportOutcome, Fail> {
-        let mut channel = self.ask(&ReaderRequest::Import(node)).await.map_err(broken)?;
+        let mut channel = self.ask(&ReaderRequest::Import(node)).await.map_err(reader_failure)?;
         loop {
-            match channel.receive().await.map_err(broken)? {
+            match channel.receive().await.map_err(reader_failure)? {
                 ImportUpdate::Progress(text) => show(text),
                 ImportUpdate::Failed(why) => return Err(Fail::Failed(why)),
                 ImportUpdate::Finished(outcome) => return Ok(outcome),
@@ -239,7 +241,7 @@ impl InfluxReaderHandle {
     }
 }
 
-fn broken(error: io::Error) -> Fail {
+fn reader_failure(error: io::Error) -> Fail {
     match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
             Fail::failed("the process that reads InfluxDB's files has ended")
