@@ -369,7 +369,7 @@ fn node_ctl_lets_nodes_leave_and_says_what_to_do_otherwise() {
         done(&cluster, &["node-ctl", "zone", "n2", "rack-b"], "rack-b").await;
         done(&cluster, &["node-ctl", "demote", "n2"], "no longer has a vote").await;
         done(&cluster, &["node-ctl", "ls"], "non-voter").await;
-        done(&cluster, &["node-ctl", "promote", "n2"], "may vote").await;
+        done(&cluster, &["node-ctl", "promote", "n2"], "becomes a voter").await;
 
         wait_healthy(&client, &cluster.ids()).await;
         done(&cluster, &["node-ctl", "leave", "n3"], "has left").await;

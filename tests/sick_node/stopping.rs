@@ -107,7 +107,7 @@ async fn one_node_of_three_amid_writes() {
     node.wait_until_hung().await;
     let log = node.terminate(1).await;
     assert!(log.contains("the shutdown is waiting for") && !log.contains(CRASHED), "{log}");
-    assert!(log.contains("cut short after 25s, while the process waits for the node"), "{log}");
+    assert!(log.contains("shutdown timed out after 25s while waiting for the node"), "{log}");
 
     cluster.restart(ONE).await;
     wait_for("equal replicas", CONVERGENCE, async || equal(&client).await).await;

@@ -159,7 +159,7 @@ impl ConnectFlags {
                     "warning: {} belongs to another cluster of the same name and is not used",
                     foreign.join(",")
                 ),
-                &["'quorate status --connect' with that address alone tells more"],
+                &["'quorate status --connect' with only that address shows details"],
             );
         }
         Ok(client)
@@ -441,8 +441,10 @@ pub(crate) async fn resolve<T>(
     let current = client.current_map(ClientConfig::default().connect_timeout).await;
     match (look(), current) {
         (Err(Fail::Failed(_)), Err(doubt)) => Err(Fail::from(doubt)
-            .map_facts(|doubt| format!("{doubt}, and it lacks a name that this query uses"))
-            .help("--consistency one reads with the metadata that is known")),
+            .map_facts(|doubt| {
+                format!("{doubt}, and the known metadata lacks a name in this query")
+            })
+            .help("--consistency one reads with possibly stale metadata")),
         (found, _) => found,
     }
 }

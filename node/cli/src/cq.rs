@@ -14,8 +14,8 @@ use crate::{
     time::format_duration,
 };
 
-const NO_RUNNER: &str = "no gateway runs continuous queries, which needs one whose certificate has \
-                         the role admin, and whose clock is right";
+const NO_RUNNER: &str = "no gateway runs continuous queries, because that needs a gateway with an \
+    admin certificate and a correct clock";
 
 /// Show continuous queries, and backfill them
 #[derive(Debug, Subcommand)]

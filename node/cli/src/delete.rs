@@ -260,8 +260,8 @@ impl ExecutionFlags {
             out.line(&format!("nothing matches; the command looked for {what}"))?;
             if deleted.is_some() {
                 out.line(
-                    "the deletion is still recorded, so that it covers points that are on their \
-                     way in hints or in writers' spools",
+                    "the deletion is still recorded, so that it also applies to points still \
+                     queued in hints or in writers' spools",
                 )?;
             }
         } else {

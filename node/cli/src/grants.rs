@@ -154,7 +154,7 @@ fn by_certificate(client: &str, grants: &[ClientGrants]) -> String {
     if client != OTHERS && grants.iter().any(|entry| entry.client == OTHERS) {
         return format!("{who} may do what is granted to '*': 'quorate grants' shows it");
     }
-    format!("{who} may do in every database what the certificate says")
+    format!("{who} may use every database with the roles in the certificate")
 }
 
 #[cfg(test)]

@@ -356,7 +356,7 @@ async fn run_once(
     }
 
     if again && copies::held_back(&settings.node.data).is_some() {
-        tracing::info!("closing the stores, because another process serves as this node");
+        tracing::info!("closing storage, because another process serves as this node");
     } else if again {
         tracing::info!("starting again");
     } else {

@@ -78,7 +78,7 @@ impl StopDeadline {
         // The log may be what hangs.
         let _ = thread::Builder::new().spawn(move || {
             tracing::error!(
-                "the stop is cut short after {limit:?}, while the process waits for {awaited}. \
+                "shutdown timed out after {limit:?} while waiting for {awaited}. \
                  This counts as a crash, so check the disk before the next start"
             );
         });

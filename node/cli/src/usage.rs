@@ -151,7 +151,7 @@ fn show(out: &mut Output, usage: &DatabaseUsage, all: bool) -> Result<(), Fail> 
     if usage.fresh_bytes > 0 {
         let size = bytes(usage.fresh_bytes);
         out.line(&format!(
-            "{size} of one copy are recent writes, which are only in journals so far."
+            "{size} per replica are recent writes that are not yet flushed from the journal."
         ))?;
     }
     if usage.unpurged_shards > 0 {
@@ -192,5 +192,5 @@ fn to_be_freed(usage: &DatabaseUsage) -> String {
         0 => "deleted data".to_owned(),
         known => format!("about {}", bytes(known)),
     };
-    format!("Still to be freed: {amount} in {shards}. It counts above until then.")
+    format!("Still to be freed: {amount} in {shards}. The figures above still include this data.")
 }

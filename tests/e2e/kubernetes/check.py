@@ -218,7 +218,7 @@ def starting_alone(sender: Sender) -> None:
     sh(f"{stop}; kubectl delete pvc/data-quorate-0; kubectl scale sts/quorate --replicas=1")
     wait_until("a waiting pod", lambda: succeeds("kubectl logs quorate-0 | grep 'no other pod answers as a member'"))
     refusal = sh("! kubectl exec quorate-0 -- timeout 40 quorate pods found 2>&1")
-    assert "a silent pod may have the data" in refusal, refusal
+    assert "an unresponsive pod may hold an existing cluster's data" in refusal, refusal
     assert not sh("kubectl exec quorate-0 -- ls -A /var/lib/influxdb/quorate")
     state = get("pod/quorate-0")["status"]["containerStatuses"][0]
     assert not state["ready"] and not state["restartCount"], state

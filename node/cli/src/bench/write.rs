@@ -198,10 +198,13 @@ impl BenchWriteArgs {
         }
         let distinct = self.distinct.unwrap_or(self.rows).min(self.rows);
         if distinct < self.rows && !distinct.is_multiple_of(u64::from(self.batch)) {
-            return Err(Fail::usage(format!("--distinct must be whole batches of {}", self.batch)));
+            return Err(Fail::usage(format!(
+                "--distinct must be a multiple of the batch size {}",
+                self.batch
+            )));
         }
         if self.rows / u64::from(self.batch) > MOST_BATCHES {
-            return Err(Fail::usage(format!("--rows is {MOST_BATCHES} batches at most")));
+            return Err(Fail::usage(format!("--rows must not exceed {MOST_BATCHES} batches")));
         }
         let text = distinct.saturating_mul(MAX_LINE_BYTES);
         if self.input == Input::Lines && text > MADE_TEXT {

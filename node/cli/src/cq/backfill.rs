@@ -174,9 +174,7 @@ impl BackfillArgs {
                 "this query does not group by {:?}",
                 String::from_utf8_lossy(&tag.key)
             ))
-            .help(
-                "leave --tag out, because it selects results, and not the points of the source",
-            ));
+            .help("omit --tag, which filters the query's results and not its source points"));
         }
         Ok(())
     }
@@ -241,7 +239,8 @@ impl BackfillArgs {
             let flags = format!("--overwrite --from T --to T{}", connection());
             let arguments = shell::arguments(&[&self.database, &self.name], &flags);
             tell(&format!(
-                "to write them all the same, with an undo: quorate cq backfill {arguments}"
+                "to write the skipped results anyway (this can be undone): quorate cq backfill \
+                 {arguments}"
             ));
         }
     }

@@ -192,7 +192,7 @@ impl<'a> RewriteConsole<'a> {
                 Mend::reopen(client, directory, &usual, self.choices, &progress).await,
             )?;
             let what = format!(
-                "restore {} of {:?}, and remove those that were written for them",
+                "restore {} of {:?}, and remove the values that replaced them",
                 if mend.job().backfill.is_some() { "results" } else { "values" },
                 mend.job().database
             );

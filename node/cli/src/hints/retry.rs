@@ -75,8 +75,8 @@ async fn retry(client: &Client, args: &RetryArgs) -> Result<(), Fail> {
     match failed {
         Some(error) if error.code() == Code::QueueFull => {
             return Err(Fail::failed(error).help(format!(
-                "the hints that fit into the queue are pending again, so repeat this command when \
-                 {} has received them",
+                "only the hints that fit were requeued, so repeat this command when {} has \
+                 received them",
                 args.target
             )));
         }

@@ -223,8 +223,8 @@ impl InvitedNode {
         let stand_in = StandIn::start(env, self.listen?, self.credentials(env).ok()?).ok()?;
         let time = Duration::from_secs(NodeConfig::default().found_after_s);
         tell(&format!(
-            "note: the nodes of the invitation do not let this host in, so it listens for \
-             {time:?} for members that look for {}",
+            "note: the nodes in the invitation did not admit this host, so it waits {time:?} for \
+             members to connect to {}",
             self.name
         ));
 

@@ -86,9 +86,9 @@ async fn found(args: FoundClusterArgs, env: &Env) -> Result<String, Fail> {
         let silent = answers.iter().filter(|(_, answer)| answer.silence().is_some());
         let names: Vec<&str> = silent.flat_map(|(address, _)| all.names_at(address)).collect();
         let why = format!(
-            "no cluster is founded until all invited pods answer ({why}), because a silent pod \
-             may have the data of one. If a pod is gone because the cluster has shrunk, remove \
-             its invitation from the Secret. The silent ones are: {}",
+            "no cluster is founded until all invited pods answer ({why}), because an unresponsive \
+             pod may hold an existing cluster's data. If a pod is gone because the cluster has \
+             shrunk, remove its invitation from the Secret. Unresponsive pods: {}",
             names.join(", ")
         );
         pacer.pause(&why).await?;

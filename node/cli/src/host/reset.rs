@@ -92,7 +92,8 @@ pub(crate) fn run(args: &ResetArgs) -> Result<(), Fail> {
     if !losses.is_empty() && !args.accept_loss {
         let lines: String = losses.iter().map(|loss| format!("\n  {loss}")).collect();
         return Err(Fail::failed(format!(
-            "nothing was deleted; do as follows, or add --accept-loss to continue anyway:{lines}"
+            "nothing was deleted; resolve the following, or add --accept-loss to continue \
+             anyway:{lines}"
         )));
     }
 

@@ -58,7 +58,8 @@ pub(crate) fn run(args: &TakeOverArgs) -> Result<(), Fail> {
     out.line(&if had_twin {
         format!("{data} may take over now. Its node serves unless the other process still answers, so keep that one stopped.")
     } else {
-        format!("Nothing holds {data} back. Its node serves unless another process of it answers.")
+        format!("{data} is not blocked. Its node serves unless another process answers as the \
+            same node.")
     })?;
     out.flush()
 }

@@ -40,7 +40,7 @@ pub(super) fn answer(source: &MonitoringSource, method: &Method, path: &str) -> 
         _ => text(
             StatusCode::NOT_FOUND,
             TEXT_CONTENT_TYPE,
-            "there are /metrics, /health and /ready\n".to_owned(),
+            "the available paths are /metrics, /health and /ready\n".to_owned(),
         ),
     }
 }

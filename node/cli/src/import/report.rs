@@ -223,8 +223,8 @@ fn tell_obstacles(report: &Report) {
     }
     if report.account.as_ref().is_some_and(|account| account.has_remains) {
         tell(
-            "note: InfluxDB does not show some of these files either. If they are old remains, \
-             --accept-remains accepts that they are left out",
+            "note: InfluxDB does not show some of these files either. If they are stale \
+             leftovers, --accept-remains skips them without an error",
         );
     }
 }

@@ -49,8 +49,9 @@ pub(super) fn advice(settings: &NodeFileSettings, certs: Option<&Path>) -> Optio
 
     (!blocked.is_empty()).then(|| {
         format!(
-            "The sandbox of the systemd unit keeps the node from using {}. Make sure that this exists for the user \
-             quorate, add these lines with 'systemctl edit quorate', and restart the node:\n[Service]\n{}",
+            "The sandbox of the systemd unit keeps the node from using {}. Make sure that each \
+             path exists and that the user quorate can access it, add these lines with 'systemctl \
+             edit quorate', and restart the node:\n[Service]\n{}",
             blocked.join(", "),
             lines.into_iter().collect::<Vec<_>>().join("\n")
         )

@@ -50,7 +50,7 @@ pub(super) async fn run(args: AcceptVersionsArgs, env: Env) -> Result<(), Fail> 
     if args.connect.json {
         out.json(&json!({"node": name, "version": accepted}))?;
     } else if accepted.is_some() {
-        out.line(&format!("later writes and deletions now win over all values of {name}"))?;
+        out.line(&format!("new writes and deletions now override all values stored on {name}"))?;
     } else {
         out.line(&format!(
             "{name} has no values with versions from the future, so nothing was changed"

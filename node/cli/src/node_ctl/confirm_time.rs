@@ -45,7 +45,7 @@ pub(super) async fn run(args: ConfirmTimeArgs, env: Env) -> Result<(), Fail> {
     if waits {
         if !args.yes {
             eprintln!("The cluster's clocks say {now}, and it trusts {}.", date(time.trusted_ns));
-            eprintln!("Shard groups that the later time deletes for good: {groups}");
+            eprintln!("Shard groups that are permanently deleted if you confirm: {groups}");
             confirm("yes")?;
         }
         let confirmed = args.connect.with(&env, async |client| {
@@ -59,7 +59,7 @@ pub(super) async fn run(args: ConfirmTimeArgs, env: Env) -> Result<(), Fail> {
     if args.connect.json {
         out.json(&json!({"time_ns": time.now_ns, "confirmed": waits, "expired_groups": groups}))?;
     } else if waits {
-        out.line(&format!("confirmed {now}; data expires by this time"))?;
+        out.line(&format!("confirmed {now} as the current time, which retention now uses"))?;
     } else {
         out.line(&format!("the cluster already trusts its time, {now}"))?;
     }

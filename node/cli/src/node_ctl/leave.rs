@@ -288,7 +288,8 @@ async fn wait_until_vote_is_dropped(client: &Client, node: NodeId) -> Result<(),
          without its vote"
     ))
     .help(
-        "stop no node, start those that 'quorate status' shows as down, and run this command again",
+        "keep all nodes running, start those that 'quorate status' shows as down, and run this \
+         command again",
     ))
 }
 

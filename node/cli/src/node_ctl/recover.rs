@@ -137,8 +137,8 @@ fn summary(map: &ClusterMap, standings: &[Standing], newest: NodeId) -> String {
     }
     text.push_str(&format!(
         "\n  - the last changes of databases, policies, grants and fields, if {newest} had not received them\n  \
-         - the last revocations, likewise: revoked certificates, tokens, users and passwords may work again. Revoke them \
-         again now\n\n"
+         - recent revocations that {newest} had not received: revoked certificates, tokens, users \
+         and passwords may work again. Revoke them again now\n\n"
     ));
     text
 }

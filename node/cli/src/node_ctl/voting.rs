@@ -29,7 +29,7 @@ pub(super) async fn run(args: VotingArgs, votes: bool, env: Env) -> Result<(), F
         out.json(&json!({ "node": node, "votes": votes }))?;
     } else if votes {
         out.line(&format!(
-            "node {} may vote, and does once it has caught up and a seat among the voters is free",
+            "node {} becomes a voter once it has caught up and the cluster needs another voter",
             args.node
         ))?;
     } else {

@@ -188,6 +188,9 @@ impl ConversionTally {
     fn summary(&self) -> String {
         let Self { not_needed, unfinished, .. } = self;
         let converted = self.converted();
-        format!("{converted}; not needed for {not_needed}; {unfinished} will follow once finished")
+        format!(
+            "{converted}; not needed for {not_needed}; {unfinished} will be converted \
+            automatically once finished"
+        )
     }
 }

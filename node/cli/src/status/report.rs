@@ -21,7 +21,7 @@ const MAX_LISTED: usize = 10;
 pub(super) fn report(status: &Snapshot) -> String {
     let late = late_syncs(status).map(|(node, ms)| {
         truncate_line(&format!(
-            "note: {node} acknowledges before it syncs, which it does every {ms} ms"
+            "note: {node} acknowledges writes before fsync, which runs every {ms} ms"
         ))
     });
     let last = [protocol_line(status), memory_line(status), expiry_line(status)];
@@ -52,7 +52,7 @@ fn nodes(status: &Snapshot) -> String {
 fn shards(status: &Snapshot) -> String {
     let policies = status.policy_totals();
     if policies.is_empty() {
-        return "no shards yet: they come with the first writes\n".to_owned();
+        return "no shards yet: the first writes create them\n".to_owned();
     }
     let mut text = policy_table(&policies).render();
     let unsound = status.unsound_shards();

@@ -153,7 +153,7 @@ fn no_line_is_wider_than_a_terminal() {
         "storage-2  storage-4  1,000,000            0  5.0 GiB  2023-11-14T22:13:20Z\n",
         "hints: 3,000,000 pending, 6,000,000 delivered of 9,000,000 accepted\n",
         "note: nodes that are down may keep more hints\n",
-        "note: storage-1 acknowledges before it syncs, which it does every 50 ms\n",
+        "note: storage-1 acknowledges writes before fsync, which runs every 50 ms\n",
         "certificates: the next one expires on 2027-01-16T08:00:00Z (node storage-1)\n",
     ] {
         assert!(text.contains(part), "{part:?} not in\n{text}");

@@ -185,7 +185,10 @@ pub(super) fn rights(
         return Err(Fail::usage("--role admin is for all databases: leave --database out"));
     }
     if !admin && !all && databases.is_empty() {
-        return Err(Fail::usage("say which databases: --database DB, or --all-databases"));
+        return Err(Fail::usage(
+            "select the token's databases with --database DB or \
+            --all-databases",
+        ));
     }
     let read = admin || role.contains(&TokenRole::Read);
     let write = admin || role.is_empty() || role.contains(&TokenRole::Write);

@@ -109,7 +109,7 @@ pub(super) fn warnings(report: &Report) -> Vec<String> {
     } else if report.times_near_epoch {
         warnings.push(
             "warning: all times lie within a year of 1970-01-01; if the column has durations or \
-             counts, --time names another one, and --time-format says how it is written"
+             counts, choose another column with --time, or set its format with --time-format"
                 .to_owned(),
         );
     }

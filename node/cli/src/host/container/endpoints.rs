@@ -117,7 +117,7 @@ impl GatewayEndpoints {
         })
     }
 
-    /// A sentence for each unsupported key that Quorate does not follow. None has the value of a secret.
+    /// A sentence for each unsupported key. None has the value of a secret.
     pub(super) fn differences(
         &self,
         config: &mut InfluxConfiguration,

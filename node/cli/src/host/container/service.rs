@@ -209,7 +209,7 @@ impl ServicePlan {
         }
     }
 
-    /// A unsupported key stops a first start, and raises the notice at a later one, unless the user has
+    /// An unsupported key stops a first start, and raises the notice at a later one, unless the user has
     /// accepted the difference.
     fn add_differences(&mut self, differences: Vec<String>, is_first: bool) -> Result<(), Fail> {
         if differences.is_empty() {

@@ -127,7 +127,7 @@ pub(super) fn check(host: &HostDirectory) -> Result<(), Fail> {
 
     let as_root = format!(
         "start the container once as root ('--user 0', or 'user: root' in a Compose file) with QUORATE_UID={}, and it \
-         gives {} to that user and gives up root",
+         gives {} to that user and drops root privileges",
         geteuid().as_raw(),
         host.dir.display()
     );

@@ -134,7 +134,7 @@ impl PodInvitations {
             let unused =
                 self.own().find(|invited| map.nodes.iter().all(|node| node.name != invited.name));
             return unused.ok_or_else(|| {
-                self.invite_it("the node of this pod has left, and its name cannot return")
+                self.invite_it("the node of this pod has left, and its name cannot be reused")
             });
         };
         let name = &member.name;

@@ -11,13 +11,13 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_client_breakers_opened_total",
         Counter,
-        "Times that the circuit breaker of a node opened, so that it got few writes, because the node \
-         was silent, unstable or could not store.",
+        "Times that a node's circuit breaker opened and throttled writes to it. The node was \
+         unresponsive, unstable or unable to store data.",
     ),
     (
         "quorate_client_budget_used_bytes",
         Gauge,
-        "Encoded bytes of writes in progress, of all clients of this process.",
+        "Encoded bytes of in-flight writes, summed over all clients in this process.",
     ),
     (
         "quorate_client_budget_wait_seconds",
@@ -33,29 +33,30 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_client_converted_values_total",
         Counter,
-        "Integers of line protocol that were sent with the type of their field. A value that is sent again counts again.",
+        "Line-protocol integers that were converted to their field's type. Retries count again.",
     ),
     (
         "quorate_client_copies_abandoned_total",
         Counter,
-        "Copies that were given up: no node took the copy, a hint or a repair mark.",
+        "Replica writes that were abandoned because no node accepted the write, a hint or a \
+         repair mark.",
     ),
     (
         "quorate_client_copies_let_go_total",
         Counter,
-        "Copies to slow replicas that were given up after the write had reached its level, by the \
-         limit that was full, or because the replica was failing when the client closed.",
+        "Writes to slow replicas that were abandoned after the consistency level was met, by \
+         cause: the limit that was reached, or a replica that was failing when the client closed.",
     ),
     (
         "quorate_client_copies_total",
         Counter,
-        "Copies for replicas by outcome: stored, buffered, refused, failed, lost, hinted or \
-         marked. One copy may have several outcomes in turn.",
+        "Replica writes by outcome: stored, buffered, refused, failed, lost, hinted or \
+         marked. One write may count under several outcomes.",
     ),
     (
         "quorate_client_copy_retries_total",
         Counter,
-        "Times that a copy was sent again because its replica had answered busy.",
+        "Replica writes that were retried because the replica was busy.",
     ),
     (
         "quorate_client_credit_waits_total",
@@ -70,7 +71,8 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_client_hedges_total",
         Counter,
-        "Hedged requests, which also went to another node because the first one was late or had stalled.",
+        "Hedged requests: duplicates sent to another node because the first node was slow or had \
+         stalled.",
     ),
     (
         "quorate_client_hints_total",
@@ -100,7 +102,8 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_client_new_versions_total",
         Counter,
-        "Parts that were sent a second time with a new version, because versions were ahead of this client's clock.",
+        "Per-shard writes that were retried with a new version, because existing versions were \
+         ahead of this client's clock.",
     ),
     (
         "quorate_client_peers",
@@ -125,7 +128,8 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_client_query_fallbacks_total",
         Counter,
-        "Reads of a shard that the client evaluated itself, because the replicas were too old.",
+        "Reads of a shard that the client evaluated itself, because the replicas run an older \
+         version.",
     ),
     (
         "quorate_client_query_owners_given_up_total",
@@ -143,7 +147,8 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_client_requests_total",
         Counter,
-        "Copies, pages and requests for metadata that this client sent, with hedges but without probes.",
+        "Replica writes, page reads and metadata requests that this client sent, including hedged \
+         requests and excluding health probes.",
     ),
     (
         "quorate_client_rerouted_total",
@@ -175,7 +180,7 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_client_spool_sent_points_total",
         Counter,
-        "Points from writers' spool directories that the cluster has taken.",
+        "Points from writers' spool directories that the cluster has accepted.",
     ),
     (
         "quorate_client_write_seconds",
@@ -186,29 +191,29 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_client_writer_dropped_points_total",
         Counter,
-        "Points given to writers that were older than the retention.",
+        "Points that writers dropped because they were older than the retention period.",
     ),
     (
         "quorate_client_writer_failed_points_total",
         Counter,
-        "Points given to writers that failed permanently or ran out of time.",
+        "Points that writers could not store because of a permanent error or a timeout.",
     ),
     (
         "quorate_client_writer_given_up_points_total",
         Counter,
-        "Points given to writers that had no outcome when the runtime stopped.",
+        "Points that were still pending in writers when the async runtime shut down.",
     ),
     ("quorate_client_writer_points_total", Counter, "Points given to writers."),
-    ("quorate_client_writer_retried_points_total", Counter, "Points that writers have sent again."),
+    ("quorate_client_writer_retried_points_total", Counter, "Points that writers have retried."),
     (
         "quorate_client_writer_spooled_points_total",
         Counter,
-        "Points given to writers that were synced in their spool directory, to be sent from there.",
+        "Points that writers synced to their spool directory for later delivery.",
     ),
     (
         "quorate_client_writer_written_points_total",
         Counter,
-        "Points given to writers that reached their consistency level.",
+        "Points that writers stored at the requested consistency level.",
     ),
     ("quorate_client_writes_total", Counter, "Writes by consistency level and outcome."),
     (
@@ -219,6 +224,6 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_recorder_refused_total",
         Counter,
-        "Uses of a metric that a recorder ignored because it had max_series series.",
+        "Metric updates that a recorder ignored because it had reached max_series.",
     ),
 ];

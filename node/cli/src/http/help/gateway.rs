@@ -26,7 +26,8 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_gateway_continuous_query_lag_seconds",
         Gauge,
-        "How long the first unfinished run of a continuous query has been due, by database and name.",
+        "How long the oldest unfinished run of a continuous query is overdue, by database and \
+         name.",
     ),
     (
         "quorate_gateway_continuous_runs_failed_total",
@@ -36,12 +37,13 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_gateway_continuous_runs_total",
         Counter,
-        "Runs of continuous queries that began, also for late points and backfills.",
+        "Continuous query runs started, including runs for late points and backfills.",
     ),
     (
         "quorate_gateway_full_total",
         Counter,
-        "Requests to the gateway that were told to retry later because there were too many bytes or connections at once.",
+        "Requests that the gateway asked to retry later because it had reached its limit on \
+         in-flight bytes or connections.",
     ),
     (
         "quorate_gateway_left_out_total",
@@ -51,7 +53,8 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_gateway_logins_limited_total",
         Counter,
-        "Logins that were not checked, because their address had sent too many wrong passwords.",
+        "Logins that were throttled because their source address had sent too many wrong \
+         passwords.",
     ),
     (
         "quorate_gateway_open_queries",
@@ -86,7 +89,8 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_gateway_refused_points_total",
         Counter,
-        "Points that the gateway or the cluster refused permanently, by reason, also lines that do not parse and points of OTLP requests that were answered 200.",
+        "Points that the gateway or the cluster refused permanently, by reason. Includes \
+         unparsable lines, and points rejected from OTLP requests that got status 200.",
     ),
     (
         "quorate_gateway_request_seconds",
@@ -111,12 +115,13 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_gateway_subscription_gap_seconds_total",
         Counter,
-        "Seconds for which forwarding paused before this gateway took it over.",
+        "Seconds that subscription forwarding was paused before this gateway took it over.",
     ),
     (
         "quorate_gateway_subscription_gaps_total",
         Counter,
-        "Gaps in following a policy, in which subscriptions may have missed writes.",
+        "Interruptions of a retention policy's write stream, during which subscriptions may have \
+         missed writes.",
     ),
     (
         "quorate_gateway_tls_expiry_timestamp_seconds",
@@ -131,7 +136,7 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_gateway_tls_reloads_total",
         Counter,
-        "Changes of the gateway's certificate for HTTPS, by whether it took the new one.",
+        "Reloads of the gateway's HTTPS certificate, by whether the new certificate was accepted.",
     ),
     (
         "quorate_gateway_udp_dropped_total",

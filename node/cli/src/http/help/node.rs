@@ -21,18 +21,19 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_clock_unconfirmed_seconds",
         Gauge,
-        "Seconds by which retention lags, because this node does not trust a jump of the clocks yet.",
+        "Seconds by which retention enforcement is delayed after an unconfirmed clock jump.",
     ),
     (
         "quorate_compare_hurried_total",
         Counter,
-        "Times that another replica has asked this node to compare a shard sooner, because a read \
-         waits for that.",
+        "Requests from other replicas to prioritise a shard's anti-entropy comparison, because a \
+         read is waiting for it.",
     ),
     (
         "quorate_compare_pending_shards",
         Gauge,
-        "Shards of this node whose comparison after a start is outstanding, or keeps failing.",
+        "Shards on this node whose anti-entropy comparison after startup is pending or keeps \
+         failing.",
     ),
     (
         "quorate_compare_proved_timestamp_seconds",
@@ -43,7 +44,7 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_compare_pulled_rows_total",
         Counter,
-        "Rows that comparisons have pulled from other replicas.",
+        "Rows that anti-entropy has pulled from other replicas.",
     ),
     (
         "quorate_compare_rounds_total",
@@ -53,7 +54,8 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_compare_values_total",
         Counter,
-        "Comparisons of a shard with one other replica by values, by cause and outcome.",
+        "Anti-entropy comparisons of a shard's values with one other replica, by cause and \
+         outcome.",
     ),
     (
         "quorate_deletions",
@@ -68,36 +70,39 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_disk_blocked_read_seconds",
         Gauge,
-        "The longest time that a running read has waited for the disk or the map without advancing.",
+        "The longest time that a running read has waited for the disk or the cluster map without \
+         progress.",
     ),
     ("quorate_disk_free_bytes", Gauge, "Free bytes on the disk of the data directory."),
     (
         "quorate_disk_oldest_sync_seconds",
         Gauge,
-        "The age of the oldest sync or other disk call that has not returned, also of shards.",
+        "The age of the oldest pending fsync or other disk operation, including those on shard \
+         files.",
     ),
     (
         "quorate_disk_sync_seconds",
         Gauge,
-        "The current duration of a small sync; 0 if there was none for ten seconds.",
+        "The current latency of a small fsync; 0 if there was none in the last ten seconds.",
     ),
     ("quorate_feed_followers", Gauge, "Subscriptions that follow shards of this node."),
     (
         "quorate_feed_kept_bytes",
         Gauge,
-        "Bytes of batches that are kept for followers (clients that subscribe to writes).",
+        "Bytes of batches buffered for clients that subscribe to writes.",
     ),
     (
         "quorate_feed_missed_batches_total",
         Counter,
-        "Batches that followers missed because they read too slowly.",
+        "Batches that subscribers missed because they read too slowly.",
     ),
-    ("quorate_feed_sent_bytes_total", Counter, "Bytes of batches sent to followers."),
+    ("quorate_feed_sent_bytes_total", Counter, "Bytes of batches sent to subscribers."),
     ("quorate_feed_told_batches_total", Counter, "Batches announced to followers."),
     (
         "quorate_groups_ended_early_total",
         Counter,
-        "Shard groups that this node ended early, because they were large or too long, or its disk was nearly full.",
+        "Shard groups that this node truncated because of their size, their duration or a nearly \
+         full disk.",
     ),
     (
         "quorate_hints_accepted_total",
@@ -135,12 +140,12 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_information",
         Gauge,
-        "1 while this node has a notice that asks nothing of an operator, by kind.",
+        "1 while this node has an informational notice that needs no action, by kind.",
     ),
     (
         "quorate_journal_failures_total",
         Counter,
-        "Groups of records that the journal could not write or sync.",
+        "Group commits that the journal could not write or sync.",
     ),
     ("quorate_journal_records_total", Counter, "Records appended to the journal."),
     ("quorate_journal_segments", Gauge, "Segment files of the journal."),
@@ -167,14 +172,19 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_meta_applied_index",
         Gauge,
-        "The last entry of the metadata's log that this node's map includes.",
+        "The index of the last metadata log entry that this node has applied.",
     ),
     (
         "quorate_meta_has_leader",
         Gauge,
         "1 if this node knows a metadata leader or is the leader, else 0.",
     ),
-    ("quorate_meta_log_index", Gauge, "The last entry of the metadata's log that this node has."),
+    (
+        "quorate_meta_log_index",
+        Gauge,
+        "The index of the last metadata log entry that this node \
+        has stored.",
+    ),
     (
         "quorate_meta_news_bytes_total",
         Counter,
@@ -190,18 +200,23 @@ pub(super) const METRICS: &[MetricDescription] = &[
         Gauge,
         "The Raft term of this node. It grows with every election of a metadata leader.",
     ),
-    ("quorate_meta_watchers", Gauge, "Clients that follow the cluster map on this node."),
+    (
+        "quorate_meta_watchers",
+        Gauge,
+        "Clients that subscribe to cluster map updates from this \
+        node.",
+    ),
     ("quorate_moves", Gauge, "Moves of shards in the cluster, by step."),
     (
         "quorate_moves_copied_bytes_total",
         Counter,
-        "Bytes that this node has fetched before it became a replica.",
+        "Bytes that this node fetched for shard moves before it became a replica.",
     ),
     (
         "quorate_moves_offered_bytes_total",
         Counter,
-        "Bytes of rows that this node sent to replicas that lacked them, before it gave up its \
-         copy.",
+        "Bytes of missing rows that this node sent to other replicas before it released a moved \
+         shard.",
     ),
     (
         "quorate_moves_surplus_shards",
@@ -212,7 +227,7 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_node_withdrawn",
         Gauge,
-        "1 while this node leaves its work to the others because of its disk, else 0.",
+        "1 while a disk problem makes this node leave its work to other nodes, else 0.",
     ),
     ("quorate_notice", Gauge, "1 while something on this node needs attention, by kind."),
     ("quorate_session_answer_bytes", Gauge, "Bytes of answers to clients that are not sent yet."),
@@ -251,7 +266,7 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_session_retries_total",
         Counter,
-        "Times that a peer had to prove its address before its handshake.",
+        "Times that a peer had to pass QUIC address validation before its handshake.",
     ),
     (
         "quorate_tls_certificate_expiry_timestamp_seconds",
@@ -261,22 +276,18 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_tls_reloads_total",
         Counter,
-        "Changes of the certificate directory, by whether the process accepted them.",
+        "Reloads of the certificate directory, by whether the new files were accepted.",
     ),
     (
         "quorate_tls_sessions_revoked_total",
         Counter,
         "Connections closed because the peer's certificate was revoked or its CA is no longer trusted.",
     ),
-    (
-        "quorate_write_copies_total",
-        Counter,
-        "Copies that this node was asked to store, by outcome.",
-    ),
+    ("quorate_write_copies_total", Counter, "Replica writes that this node received, by outcome."),
     (
         "quorate_write_covered_parts_total",
         Counter,
-        "Writes and delivered hints that had values which a deletion covers.",
+        "Writes and delivered hints that contained values covered by a deletion.",
     ),
     (
         "quorate_write_deliveries_total",

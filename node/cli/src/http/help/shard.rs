@@ -12,15 +12,15 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_shard_copies_missing",
         Gauge,
-        "Shards of this node that have fewer copies than their policy wants.",
+        "Shards of this node that have fewer replicas than their replication factor.",
     ),
     ("quorate_shard_decoded_blocks_total", Counter, "Blocks of single series that reads decoded."),
     (
         "quorate_shard_dense_passes_total",
         Counter,
-        "Dense passes: final rewrites of shards whose time range is over.",
+        "Dense passes: final compactions of shards whose time range has ended.",
     ),
-    ("quorate_shard_digested_values_total", Counter, "Values that were read to compare copies."),
+    ("quorate_shard_digested_values_total", Counter, "Values that were read to compare replicas."),
     (
         "quorate_shard_failed_folds_total",
         Counter,
@@ -45,8 +45,8 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_shard_healing_jobs_total",
         Counter,
-        "Jobs that restore a lost copy, by priority. They get normal priority while they have had \
-         less than their share of time.",
+        "Jobs that rebuild a lost replica, by priority. They run at normal priority until they \
+         have used their share of time.",
     ),
     (
         "quorate_shard_images_installed_total",
@@ -56,7 +56,7 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_shard_index_selections_total",
         Counter,
-        "Selections of series from the tag index; the pages of a read share one.",
+        "Tag-index lookups; a paginated read counts once.",
     ),
     (
         "quorate_shard_ingests_total",
@@ -72,7 +72,7 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_shard_name_cache_hits_total",
         Counter,
-        "Shards whose names a listing took from the cache, counted for each page.",
+        "Cache hits when listing measurements, tag keys or tag values, counted per shard and page.",
     ),
     (
         "quorate_shard_opened_total",
@@ -84,12 +84,17 @@ pub(super) const METRICS: &[MetricDescription] = &[
         Counter,
         "Shards that stopped taking writes after a failed sync.",
     ),
-    ("quorate_shard_pruned_runs_total", Counter, "Runs rewritten without their overwritten rows."),
-    ("quorate_shard_purges_total", Counter, "Shards rewritten without their deleted values."),
+    (
+        "quorate_shard_pruned_runs_total",
+        Counter,
+        "Sorted runs that were compacted to remove \
+        overwritten rows.",
+    ),
+    ("quorate_shard_purges_total", Counter, "Shards that were compacted to purge deleted values."),
     (
         "quorate_shard_quarantined_batches_total",
         Counter,
-        "Batches in quarantine, because they could not be folded.",
+        "Batches in quarantine, because they could not be flushed to a shard file.",
     ),
     (
         "quorate_shard_run_bytes",
@@ -124,11 +129,11 @@ pub(super) const METRICS: &[MetricDescription] = &[
     (
         "quorate_shard_window_cache_bytes",
         Gauge,
-        "Memory of the node's cache of windows that aggregations have computed from blocks.",
+        "Memory used by the node's cache of per-window aggregates.",
     ),
     (
         "quorate_shard_window_cache_hits_total",
         Counter,
-        "Blocks that reads did not decode, because their windows were cached.",
+        "Blocks that reads did not decode, because their per-window aggregates were cached.",
     ),
 ];

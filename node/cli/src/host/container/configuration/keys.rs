@@ -89,7 +89,7 @@ const KEYS: &[(&str, &str, ConfigKeyClass)] = &[
     (
         "HTTP_SHARED_SECRET",
         "",
-        Unsupported(UnsupportedWhen::Logins, "Quorate takes no JSON web tokens"),
+        Unsupported(UnsupportedWhen::Logins, "Quorate does not support JSON web tokens"),
     ),
     (
         "HTTP_PING_AUTH_ENABLED",
@@ -218,7 +218,7 @@ pub(in crate::host::container) fn class(variable: &str) -> ConfigKeyClass {
     default_and_class(variable).map_or(Tuning, |(_, class)| class)
 }
 
-/// The variables of the unsupported keys, each with its condition and with what Quorate does instead.
+/// The variables of the unsupported keys, with their conditions and what Quorate does instead.
 pub(in crate::host::container) fn unsupported_keys()
 -> impl Iterator<Item = (String, UnsupportedWhen, &'static str)> {
     KEYS.iter().filter_map(|&(key, _, class)| match class {

@@ -204,7 +204,8 @@ impl StartupObstacles {
              before. To require logins instead, set INFLUXDB_ADMIN_USER and \
              INFLUXDB_ADMIN_PASSWORD"
         } else if !self.obstacles.is_empty() {
-            "InfluxDB had no admin, so it checked no passwords. The line below keeps it so. Leave \
+            "InfluxDB had no admin, so it checked no passwords. The line below keeps \
+             authentication off. Leave \
              that line out if all senders and dashboards have the passwords of your variables"
         } else {
             return;

@@ -118,7 +118,7 @@ fn refusal(error: &FileError) -> InfluxFilesSurvey {
     clauses.extend(error.advice());
     if matches!(error, FileError::MissingDirectory { .. }) {
         let [_, data, wal] = VARIABLES;
-        clauses.push(format!("the variables for that are {data} and {wal}"));
+        clauses.push(format!("set {data} and {wal} to the paths of InfluxDB's directories"));
     }
     InfluxFilesSurvey::Unusable(clauses.join("; "))
 }

@@ -58,7 +58,10 @@ fn losses(report: &Report) -> Vec<String> {
         report.measurements.iter().filter(|measurement| measurement.counts.missing > 0)
     {
         let counts = &measurement.counts;
-        let why = counts.refusal.as_deref().unwrap_or("the comparison has not found them");
+        let why = counts.refusal.as_deref().unwrap_or(
+            "the final verification did not find these \
+            values",
+        );
         losses.push(format!(
             "{} lacks values ({}): {why}",
             name(measurement),
