@@ -96,8 +96,8 @@ pub async fn backup(
 
     // A complete outage leaves no snapshot, because that snapshot would only displace a better one
     // in a prune.
-    if copies.values().all(|copy| copy.unread.is_some())
-        && let Some(error) = copies.values_mut().find_map(|copy| copy.unread.take())
+    if copies.values().all(|copy| copy.read_failure.is_some())
+        && let Some(error) = copies.values_mut().find_map(|copy| copy.read_failure.take())
     {
         return Err(error.into());
     }
@@ -108,8 +108,8 @@ pub async fn backup(
     let number = target.number;
     let mut snapshot = Snapshot { dropped_databases, ..Snapshot::of(number, &manifest) };
     for lost in &mut snapshot.lost {
-        let unread = copies.get(&lost.shard).and_then(|copy| copy.unread.as_ref());
-        lost.unread = unread.map(ToString::to_string);
+        let unread = copies.get(&lost.shard).and_then(|copy| copy.read_failure.as_ref());
+        lost.read_failure = unread.map(ToString::to_string);
     }
 
     target.directory.run(move |directory| directory.write_manifest(number, &manifest)).await?;
@@ -150,7 +150,7 @@ async fn copy_all(
     due: &[ShardId],
     copies: &mut BTreeMap<ShardId, CopiedShard>,
 ) -> Result<(), Error> {
-    run.reached(Phase::Copying, 0, due.len());
+    run.report_progress(Phase::Copying, 0, due.len());
     let earlier: Vec<_> = due.iter().map(|id| (*id, copies.remove(id))).collect();
     let work = stream::iter(earlier).map(|(id, earlier)| shard::copy(run, target, id, earlier));
     let mut work = work.buffer_unordered(SHARDS_AT_ONCE);

@@ -30,21 +30,21 @@ pub(crate) use self::draft::DraftFile;
 use self::lock::BackupLock;
 use crate::{
     error::Error,
-    format::{FileName, MISMATCH, ShardFileIndex, SnapshotManifest},
+    format::{CHECKSUM_MISMATCH, FileName, ShardFileIndex, SnapshotManifest},
 };
 
-const SNAPSHOTS: &str = "snapshots";
-const DATA: &str = "data";
+const SNAPSHOTS_DIR: &str = "snapshots";
+const DATA_DIR: &str = "data";
 /// The subdirectory for files that are being written.
-const PARTIAL: &str = "partial";
-const LOCK: &str = "lock";
+const PARTIAL_DIR: &str = "partial";
+const LOCK_FILE: &str = "lock";
 /// Exists while a process writes to a directory whose file system has no locks.
-const HELD: &str = "lock.held";
+const LOCK_MARKER_FILE: &str = "lock.held";
 /// The extensions of the manifests of complete and of incomplete snapshots.
-const COMPLETE: &str = "manifest";
-const INCOMPLETE: &str = "incomplete";
+const COMPLETE_EXTENSION: &str = "manifest";
+const INCOMPLETE_EXTENSION: &str = "incomplete";
 /// The prefix of the empty marker file that names the cluster of this backup.
-const CLUSTER: &str = "cluster-";
+const CLUSTER_MARKER_PREFIX: &str = "cluster-";
 /// Files are read in pieces of this size.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 
@@ -53,7 +53,7 @@ pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 pub(crate) struct BackupDirectory {
     root: PathBuf,
     /// The number of drafts so far.
-    drafts: AtomicU64,
+    draft_count: AtomicU64,
     _locks: Vec<BackupLock>,
 }
 
@@ -66,7 +66,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
 impl BackupDirectory {
     fn new(root: &Path, locks: Vec<BackupLock>) -> Arc<Self> {
-        Arc::new(Self { root: root.to_owned(), drafts: AtomicU64::new(0), _locks: locks })
+        Arc::new(Self { root: root.to_owned(), draft_count: AtomicU64::new(0), _locks: locks })
     }
 
     /// Opens a backup without writing to it, so it may be on a read-only medium.
@@ -83,7 +83,7 @@ impl BackupDirectory {
 
     /// Opens the backup of a cluster. A missing or empty directory becomes a new backup.
     pub(crate) fn for_backup(root: &Path, cluster: ClusterId) -> Result<Arc<Self>, Error> {
-        let marker = format!("{CLUSTER}{:032x}", cluster.0);
+        let marker = format!("{CLUSTER_MARKER_PREFIX}{:032x}", cluster.0);
         create(root)?;
         // The first check keeps the lock file out of a foreign directory. The second one, under the
         // lock, is authoritative.
@@ -98,7 +98,9 @@ impl BackupDirectory {
         lock::open_or_create(&marker)?;
         sync(root)?;
 
-        [DATA, PARTIAL, SNAPSHOTS].into_iter().try_for_each(|name| create(&root.join(name)))?;
+        [DATA_DIR, PARTIAL_DIR, SNAPSHOTS_DIR]
+            .into_iter()
+            .try_for_each(|name| create(&root.join(name)))?;
         sync(root)?;
         directory.clear_partial()?;
         Ok(directory)
@@ -115,17 +117,18 @@ impl BackupDirectory {
     }
 
     pub(crate) fn path(&self, name: FileName) -> PathBuf {
-        self.root.join(DATA).join(name.to_string())
+        self.root.join(DATA_DIR).join(name.to_string())
     }
 
     fn manifest_path(&self, number: u64, extension: &str) -> PathBuf {
-        self.root.join(SNAPSHOTS).join(manifest_name(number, extension))
+        self.root.join(SNAPSHOTS_DIR).join(manifest_name(number, extension))
     }
 
     /// Both files exist if an earlier version has reused the number of an incomplete snapshot. The
     /// first path takes precedence.
     fn manifest_paths(&self, number: u64) -> [PathBuf; 2] {
-        [COMPLETE, INCOMPLETE].map(|extension| self.manifest_path(number, extension))
+        [COMPLETE_EXTENSION, INCOMPLETE_EXTENSION]
+            .map(|extension| self.manifest_path(number, extension))
     }
 
     /// The numbers of the snapshots, ascending.
@@ -133,16 +136,19 @@ impl BackupDirectory {
         let number = |name: String| {
             let number = name.split_once('.')?.0.parse().ok()?;
             let is_named = |extension| manifest_name(number, extension) == name;
-            (is_named(COMPLETE) || is_named(INCOMPLETE)).then_some(number)
+            (is_named(COMPLETE_EXTENSION) || is_named(INCOMPLETE_EXTENSION)).then_some(number)
         };
-        let numbers = names(&self.root.join(SNAPSHOTS))?.into_iter().filter_map(number);
+        let numbers = names(&self.root.join(SNAPSHOTS_DIR))?.into_iter().filter_map(number);
         let sorted: BTreeSet<_> = numbers.collect();
         Ok(sorted.into_iter().collect())
     }
 
     /// All images, rows files and indexes.
     pub(crate) fn files(&self) -> Result<BTreeSet<FileName>, Error> {
-        Ok(names(&self.root.join(DATA))?.iter().filter_map(|name| FileName::parse(name)).collect())
+        Ok(names(&self.root.join(DATA_DIR))?
+            .iter()
+            .filter_map(|name| FileName::parse(name))
+            .collect())
     }
 
     pub(crate) fn manifest(&self, number: u64) -> Result<SnapshotManifest, Error> {
@@ -157,7 +163,7 @@ impl BackupDirectory {
     pub(crate) fn index(&self, name: FileName) -> Result<ShardFileIndex, Error> {
         let path = self.path(name);
         let file = fs::read(&path).map_err(Error::reading(&path))?;
-        self.confirm(name, xxh3_128(&file))?;
+        self.verify_checksum(name, xxh3_128(&file))?;
         ShardFileIndex::unseal(&file, &path)
     }
 
@@ -198,7 +204,7 @@ impl BackupDirectory {
         loop {
             let chunk = self.chunk(name, &file)?;
             if chunk.is_empty() {
-                return self.confirm(name, hash.digest128());
+                return self.verify_checksum(name, hash.digest128());
             }
             hash.update(&chunk);
             read(chunk.len() as u64);
@@ -213,11 +219,11 @@ impl BackupDirectory {
     }
 
     /// Fails unless the checksum of what was read is the one in the name.
-    pub(crate) fn confirm(&self, name: FileName, checksum: u128) -> Result<(), Error> {
+    pub(crate) fn verify_checksum(&self, name: FileName, checksum: u128) -> Result<(), Error> {
         if checksum == name.checksum {
             Ok(())
         } else {
-            Err(Error::damaged(&self.path(name), MISMATCH))
+            Err(Error::damaged(&self.path(name), CHECKSUM_MISMATCH))
         }
     }
 
@@ -231,12 +237,12 @@ impl BackupDirectory {
         paths
             .filter(|path| !matches!(path.try_exists(), Ok(false)))
             .try_for_each(|path| remove(&path))?;
-        sync(&self.root.join(SNAPSHOTS))
+        sync(&self.root.join(SNAPSHOTS_DIR))
     }
 
     /// Removes the drafts of a run that was killed.
     fn clear_partial(&self) -> Result<(), Error> {
-        let partial = self.root.join(PARTIAL);
+        let partial = self.root.join(PARTIAL_DIR);
         let drafts = names(&partial)?.into_iter().filter(|name| name.parse::<u64>().is_ok());
         drafts.map(|name| partial.join(name)).try_for_each(|path| remove(&path))
     }
@@ -249,11 +255,15 @@ fn manifest_name(number: u64, extension: &str) -> String {
 /// Fails unless a directory is empty, or has this marker.
 fn check_owner(root: &Path, marker: &str) -> Result<(), Error> {
     let names = names(root)?;
-    let is_marker = |name: &&String| name.starts_with(CLUSTER) && name.len() == marker.len();
+    let is_marker =
+        |name: &&String| name.starts_with(CLUSTER_MARKER_PREFIX) && name.len() == marker.len();
     match names.iter().find(is_marker) {
         Some(found) if found == marker => Ok(()),
         Some(_) => Err(Error::OtherCluster(root.to_owned())),
-        None if names.iter().all(|name| [LOCK, HELD, "lost+found"].contains(&name.as_str())) => {
+        None if names
+            .iter()
+            .all(|name| [LOCK_FILE, LOCK_MARKER_FILE, "lost+found"].contains(&name.as_str())) =>
+        {
             Ok(())
         }
         None => Err(Error::Foreign(root.to_owned())),

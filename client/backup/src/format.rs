@@ -43,7 +43,7 @@ const FORMAT_WITH_STATES: u32 = 3;
 /// that no earlier version builds a snapshot on it.
 const FORMAT_NEWEST: u32 = 4;
 /// The problem of a file whose bytes have changed.
-pub(crate) const MISMATCH: &str = "does not match its checksum";
+pub(crate) const CHECKSUM_MISMATCH: &str = "does not match its checksum";
 
 /// One snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -348,7 +348,7 @@ fn open<'f>(file: &'f [u8], path: &Path) -> Result<(u32, &'f [u8]), Error> {
     let body = file.split_last_chunk().filter(is_intact).map(|(body, _)| body);
     let (format, record) = body
         .and_then(|body| body.strip_prefix(MAGIC)?.split_first_chunk())
-        .ok_or_else(|| Error::damaged(path, MISMATCH))?;
+        .ok_or_else(|| Error::damaged(path, CHECKSUM_MISMATCH))?;
     Ok((u32::from_le_bytes(*format), record))
 }
 

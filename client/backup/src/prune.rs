@@ -71,7 +71,10 @@ pub fn prune(dir: &Path, keep: NonZeroUsize, dry_run: bool) -> Result<Pruned, Er
             pruned.last_complete.insert(0, number);
         }
         pruned.kept.insert(0, number);
-        manifest.shards.iter().try_for_each(|entry| mark(&directory, entry.index(), &mut used))?;
+        manifest
+            .shards
+            .iter()
+            .try_for_each(|entry| mark_used(&directory, entry.index(), &mut used))?;
     }
 
     // An index with a higher number than the newest snapshot belongs to an interrupted backup.
@@ -82,7 +85,7 @@ pub fn prune(dir: &Path, keep: NonZeroUsize, dry_run: bool) -> Result<Pruned, Er
         .filter(|name| matches!(name.kind, DataFileKind::Index(number) if number > newest))
     {
         // No snapshot needs these files, so damaged ones may go.
-        let _ = or_damage(mark(&directory, *name, &mut used))?;
+        let _ = or_damage(mark_used(&directory, *name, &mut used))?;
     }
 
     if !dry_run {
@@ -138,7 +141,7 @@ impl CompletenessScope {
 }
 
 /// Adds an index and its files to `used`, if they are all there.
-fn mark(
+fn mark_used(
     directory: &BackupDirectory,
     name: FileName,
     used: &mut BTreeSet<FileName>,

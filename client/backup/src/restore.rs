@@ -299,7 +299,7 @@ impl Restore {
         let loads: Vec<_> = due
             .map(|(shard, stored)| load::load(run, &selection.directory, *shard, &stored.index))
             .collect();
-        run.reached(Phase::Copying, shards.len() - loads.len(), shards.len());
+        run.report_progress(Phase::Copying, shards.len() - loads.len(), shards.len());
         let batch = loads.len().div_ceil(MARKED_BATCHES);
 
         let mut ended = stream::iter(loads).buffer_unordered(SHARDS_AT_ONCE);

@@ -111,7 +111,7 @@ pub(crate) struct TransferRun {
 struct TransferRunState {
     progress: Progress,
     /// The time at which the bytes transferred so far are within the rate limit.
-    due: Instant,
+    throttled_until: Instant,
     /// How long a backup waits for the next shard that it cannot read.
     shard_patience: Duration,
 }
@@ -121,7 +121,7 @@ impl TransferRun {
         let progress = Progress { phase: Phase::Copying, done: 0, total: 0, bytes: 0 };
         let state = Mutex::new(TransferRunState {
             progress,
-            due: Instant::now(),
+            throttled_until: Instant::now(),
             shard_patience: transfer.patience,
         });
         Self { client: client.clone(), transfer: transfer.clone(), state }
@@ -136,7 +136,7 @@ impl TransferRun {
     }
 
     /// Reports that `done` of `total` shards have passed a phase.
-    pub(crate) fn reached(&self, phase: Phase, done: usize, total: usize) {
+    pub(crate) fn report_progress(&self, phase: Phase, done: usize, total: usize) {
         let done = done as u64;
         let total = total as u64;
         self.report(|progress| *progress = Progress { phase, done, total, ..*progress });
@@ -147,15 +147,16 @@ impl TransferRun {
     }
 
     /// Counts transferred bytes, and waits until the rate allows them.
-    pub(crate) async fn moved(&self, bytes: usize) {
+    pub(crate) async fn count_and_throttle(&self, bytes: usize) {
         self.report(|progress| progress.bytes += bytes as u64);
         let Some(rate) = self.transfer.rate else { return };
         let due = {
             let mut state = self.state.locked();
             let now = Instant::now();
-            state.due = state.due.max(now.checked_sub(MAX_BURST_TIME).unwrap_or(now))
-                + Duration::from_secs_f64(bytes as f64 / rate.get() as f64);
-            state.due
+            state.throttled_until =
+                state.throttled_until.max(now.checked_sub(MAX_BURST_TIME).unwrap_or(now))
+                    + Duration::from_secs_f64(bytes as f64 / rate.get() as f64);
+            state.throttled_until
         };
         sleep_until(due).await;
     }

@@ -55,7 +55,7 @@ fn verify_all(dir: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<Verif
     let mut progress = Progress { phase: Phase::Verifying, done: 0, total, bytes: 0 };
     let mut verifier = BackupVerifier {
         directory: &directory,
-        verdicts: BTreeMap::new(),
+        intact_by_file: BTreeMap::new(),
         report: Verified::default(),
     };
     for name in &files {
@@ -79,13 +79,13 @@ fn verify_all(dir: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<Verif
 struct BackupVerifier<'a> {
     directory: &'a BackupDirectory,
     /// Whether each file is intact.
-    verdicts: BTreeMap<FileName, bool>,
+    intact_by_file: BTreeMap<FileName, bool>,
     report: Verified,
 }
 
 impl BackupVerifier<'_> {
     /// Returns the value of a result, or records its damage.
-    fn note<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Error> {
+    fn ok_or_record_damage<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Error> {
         Ok(or_damage(result)?.map_err(|damage| self.report.damage.push(damage)).ok())
     }
 
@@ -94,15 +94,15 @@ impl BackupVerifier<'_> {
         // A running backup removes the indexes that it has superseded.
         let is_index = matches!(name.kind, DataFileKind::Index(_));
         if !(read.is_err() && is_index && !self.directory.path(name).exists()) {
-            let is_intact = self.note(read)?.is_some();
-            self.verdicts.insert(name, is_intact);
+            let is_intact = self.ok_or_record_damage(read)?.is_some();
+            self.intact_by_file.insert(name, is_intact);
         }
         Ok(())
     }
 
     /// Whether a file that a snapshot needs is intact.
-    fn needs(&mut self, name: FileName) -> bool {
-        *self.verdicts.entry(name).or_insert_with(|| {
+    fn is_file_intact(&mut self, name: FileName) -> bool {
+        *self.intact_by_file.entry(name).or_insert_with(|| {
             let path = self.directory.path(name);
             self.report.damage.push(Damage { path, problem: "is missing".to_owned() });
             false
@@ -111,7 +111,9 @@ impl BackupVerifier<'_> {
 
     /// Whether a snapshot is intact. `complete` has the indexes whose files were all found intact.
     fn snapshot(&mut self, number: u64, complete: &mut BTreeSet<FileName>) -> Result<bool, Error> {
-        let Some(manifest) = self.note(self.directory.manifest(number))? else { return Ok(false) };
+        let Some(manifest) = self.ok_or_record_damage(self.directory.manifest(number))? else {
+            return Ok(false);
+        };
         if !manifest.lost.is_empty() {
             self.report.incomplete.push(number);
         }
@@ -128,13 +130,15 @@ impl BackupVerifier<'_> {
 
     /// Whether an index and all files that it names are intact.
     fn shard(&mut self, name: FileName) -> Result<bool, Error> {
-        if !self.needs(name) {
+        if !self.is_file_intact(name) {
             return Ok(false);
         }
-        let Some(index) = self.note(self.directory.index(name))? else { return Ok(false) };
+        let Some(index) = self.ok_or_record_damage(self.directory.index(name))? else {
+            return Ok(false);
+        };
         let files = index.files(name.shard);
 
         // `count` visits every file, so that each missing file is reported.
-        Ok(files.iter().filter(|(file, _)| !self.needs(*file)).count() == 0)
+        Ok(files.iter().filter(|(file, _)| !self.is_file_intact(*file)).count() == 0)
     }
 }

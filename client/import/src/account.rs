@@ -16,7 +16,7 @@ const MAX_NAMED_ENTRIES: usize = 100;
 
 /// Classifies all that the import does not copy from these files. `damage` has the places that the
 /// survey could not read.
-pub(crate) fn settle(
+pub(crate) fn classify_uncopied(
     context: &ImportContext,
     files: &SourceFiles,
     plan: &ImportPlan,
@@ -96,5 +96,7 @@ fn is_expired(context: &ImportContext, plan: &ImportPlan, entry: &Unread) -> boo
     };
 
     let planned = schema.policies.iter().find(|planned| planned.source == *policy);
-    planned.is_some_and(|planned| *entry.times.end() < context.horizon(planned.retention))
+    planned.is_some_and(|planned| {
+        *entry.times.end() < context.earliest_retained_time(planned.retention)
+    })
 }

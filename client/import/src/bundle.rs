@@ -32,7 +32,7 @@ pub(crate) struct SeriesRouter<'a> {
     /// The position of each measurement's portion.
     positions: HashMap<&'a [u8], usize>,
     /// How many more values of other measurements and times the read may get.
-    allowance: u64,
+    extra_value_budget: u64,
 }
 
 /// Bundles portions that are ordered by policy and time, and keeps that order of their sets.
@@ -142,7 +142,7 @@ impl PortionBundle {
     pub(crate) fn router(&self) -> SeriesRouter<'_> {
         let names = self.portions.iter().map(|portion| &portion.table.measurement[..]);
         let allowance = 2 * REQUEST_VALUES * self.portions.len() as u64;
-        SeriesRouter { positions: names.zip(0..).collect(), allowance }
+        SeriesRouter { positions: names.zip(0..).collect(), extra_value_budget: allowance }
     }
 }
 
@@ -155,7 +155,7 @@ impl SeriesRouter<'_> {
     /// Counts values that belong to no portion. Returns false once they make the read more
     /// expensive than a request for each portion.
     pub(crate) const fn allows(&mut self, values: u64) -> bool {
-        self.allowance = self.allowance.saturating_sub(values);
-        self.allowance > 0
+        self.extra_value_budget = self.extra_value_budget.saturating_sub(values);
+        self.extra_value_budget > 0
     }
 }

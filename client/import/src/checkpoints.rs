@@ -28,7 +28,7 @@ use crate::error::Error;
 pub(crate) struct StepCheckpoints {
     path: Option<PathBuf>,
     /// The encoded results, by the keys of their steps.
-    earlier: HashMap<u64, Vec<u8>>,
+    results_by_step: HashMap<u64, Vec<u8>>,
     /// The file is created with its first record, so that a dry run leaves none.
     file: Mutex<Option<File>>,
 }
@@ -41,14 +41,16 @@ impl StepCheckpoints {
         let path = PathBuf::from(path);
 
         match read_records(&path) {
-            Ok(earlier) => Ok(Self { path: Some(path), earlier, file: Mutex::default() }),
+            Ok(earlier) => {
+                Ok(Self { path: Some(path), results_by_step: earlier, file: Mutex::default() })
+            }
             Err(source) => Err(Error::State { path, source }),
         }
     }
 
     /// The result that an earlier run has recorded for a step.
     pub(crate) fn get<T: DeserializeOwned>(&self, key: u64) -> Option<T> {
-        postcard::from_bytes(self.earlier.get(&key)?).ok()
+        postcard::from_bytes(self.results_by_step.get(&key)?).ok()
     }
 
     /// Records the result of a step for later runs.

@@ -21,7 +21,7 @@ pub(crate) struct KeyRangeColumns {
     /// The key of the series of the latest column.
     series: Vec<u8>,
     /// A column that was read ahead, and is returned by the next call.
-    returned: Option<Column>,
+    read_ahead: Option<Column>,
 }
 
 impl KeyRangeColumns {
@@ -31,7 +31,7 @@ impl KeyRangeColumns {
         last: Option<&[u8]>,
     ) -> Result<Self, FileError> {
         let keys = open.keys(first)?;
-        Ok(Self { keys, last: last.map(Box::from), series: Vec::new(), returned: None })
+        Ok(Self { keys, last: last.map(Box::from), series: Vec::new(), read_ahead: None })
     }
 
     /// The next column, with the name of its series if that differs from the one before.
@@ -48,12 +48,12 @@ impl KeyRangeColumns {
 
     /// The next column, unless it belongs to another series.
     pub(crate) fn next_of_series(&mut self) -> Result<Option<Column>, FileError> {
-        self.returned = self.take()?;
-        Ok(self.returned.take_if(|column| column.series() == self.series))
+        self.read_ahead = self.take()?;
+        Ok(self.read_ahead.take_if(|column| column.series() == self.series))
     }
 
     fn take(&mut self) -> Result<Option<Column>, FileError> {
-        if let Some(column) = self.returned.take() {
+        if let Some(column) = self.read_ahead.take() {
             return Ok(Some(column));
         }
         let column = self.keys.next_column()?;

@@ -49,7 +49,7 @@ impl ClusterCounts {
     }
 
     /// Compares the count of each column with InfluxDB's count in `expected`.
-    fn against(&self, expected: &ColumnTally) -> Counts {
+    fn compare_with_source(&self, expected: &ColumnTally) -> Counts {
         let found = |column| self.tally.get(column).copied().unwrap_or(0);
         let lacks = expected.iter().map(|(column, count)| count.saturating_sub(found(column)));
         let influx = expected.values().sum();
@@ -110,7 +110,7 @@ pub(crate) async fn compare(
 
     // Overlapping shards make InfluxDB count a point twice, so count again without duplicates.
     let expected = portions::tally_distinct(context, portion, span).await?;
-    Ok(find_columns(context, portion, &expected).await?.against(&expected))
+    Ok(find_columns(context, portion, &expected).await?.compare_with_source(&expected))
 }
 
 /// Compares the count of each column within a span of a portion.
@@ -122,7 +122,8 @@ async fn compare_columns(
     let mut total = Counts::default();
     for partition in portion.shares() {
         let expected = portions::tally(context, portion, span, partition).await?;
-        let counts = find_columns(context, portion, &expected).await?.against(&expected);
+        let counts =
+            find_columns(context, portion, &expected).await?.compare_with_source(&expected);
         total.influx += counts.influx;
         total.missing += counts.missing;
         total.quorate = counts.quorate;
@@ -141,8 +142,8 @@ pub(crate) async fn compare_after(
     if let PortionSource::Files(_) = portion.selection {
         let copied = copy.await?;
         let mut counts = compare(context, portion, &find(context, portion).await?).await?;
-        if counts.missing > 0 && retained(context, portion) != Some(portion.span) {
-            counts = compare_columns(context, portion, retained(context, portion)).await?;
+        if counts.missing > 0 && retained_span(context, portion) != Some(portion.span) {
+            counts = compare_columns(context, portion, retained_span(context, portion)).await?;
         }
         counts.add(copied);
         return Ok(counts);
@@ -154,24 +155,25 @@ pub(crate) async fn compare_after(
         portions::tally(context, portion, Some(portion.span), ColumnPartition::ALL).await?;
     let copied = copy.await?;
     let found = find_columns(context, portion, &expected).await?;
-    if found.against(&expected).missing > 0 {
-        let left = portions::tally_distinct(context, portion, retained(context, portion)).await?;
+    if found.compare_with_source(&expected).missing > 0 {
+        let left =
+            portions::tally_distinct(context, portion, retained_span(context, portion)).await?;
         for (column, count) in &mut expected {
             *count = left.get(column).map_or(0, |left| *left.min(count));
         }
     }
 
-    let mut counts = found.against(&expected);
+    let mut counts = found.compare_with_source(&expected);
     counts.add(copied);
     Ok(counts)
 }
 
 /// Returns the range within a portion's span whose values the cluster certainly still retains.
-fn retained(
+fn retained_span(
     context: &ImportContext,
     TablePortion { table, span, .. }: &TablePortion,
 ) -> Option<TimeSpan> {
-    let horizon = context.horizon(table.retention);
+    let horizon = context.earliest_retained_time(table.retention);
     let first = if table.retention == 0 { horizon } else { horizon + CLOCK_MARGIN };
     span.clip(first, i64::MAX)
 }
@@ -297,7 +299,7 @@ mod tests {
     fn a_surplus_of_one_column_hides_no_lack_of_another() {
         let found =
             ClusterCounts { values: 9, tally: [(1, 5), (2, 1)].into(), ..ClusterCounts::default() };
-        let counts = found.against(&[(1, 2), (2, 2), (3, 2)].into());
+        let counts = found.compare_with_source(&[(1, 2), (2, 2), (3, 2)].into());
         assert_eq!((counts.influx, counts.quorate, counts.missing), (6, 9, 3));
     }
 }

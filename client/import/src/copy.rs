@@ -26,7 +26,7 @@ use crate::{
     dry_run,
     error::Error,
     extent::ShardSetExtent,
-    filling::{ADVICE, ImportBatchBuilder},
+    filling::{INVALID_VALUE_ADVICE, ImportBatchBuilder},
     influx::MsgpackToken,
     options::Event,
     plan::{PlannedField, PlannedTable},
@@ -206,7 +206,7 @@ impl PortionCopyAttempt<'_> {
         while let Some(mut answer) = read.next(context).await? {
             let fields = answer.columns.clone();
             while let Some(row) = answer.next().await? {
-                let (time, cells) = row.timed()?;
+                let (time, cells) = row.split_time()?;
                 if cells.len() != fields.len() {
                     return Err(Error::malformed());
                 }
@@ -346,7 +346,7 @@ async fn write(
     builder: ImportBatchBuilder,
     precedence: Option<Arc<WritePrecedence>>,
 ) -> Result<Counts, Error> {
-    let ImportBatchBuilder { mut batch, mut counts, latest, .. } = builder;
+    let ImportBatchBuilder { mut batch, mut counts, latest_time: latest, .. } = builder;
     if counts.copied == 0 {
         return Ok(counts);
     }
@@ -371,7 +371,7 @@ async fn write(
         return Ok(counts);
     };
 
-    let refusals = error.failed.iter().map(refusal);
+    let refusals = error.failed.iter().map(data_refusal_reason);
 
     // Any other kind of failure makes the whole write an error.
     match refusals.collect::<Option<Vec<String>>>().and_then(|mut all| all.pop()) {
@@ -381,12 +381,12 @@ async fn write(
 }
 
 /// The reason for a refusal that concerns the data, which the report gives with its measurement.
-fn refusal(rows: &FailedRows) -> Option<String> {
+fn data_refusal_reason(rows: &FailedRows) -> Option<String> {
     match rows.code {
         Code::FutureTime => Some(FUTURE_TIME_MESSAGE.to_owned()),
         Code::SeriesLimit => Some(SERIES_LIMIT_MESSAGE.to_owned()),
         Code::LimitExceeded | Code::TooLarge | Code::TypeConflict => {
-            Some(format!("{}: {}; {ADVICE}", rows.code.text(), rows.detail))
+            Some(format!("{}: {}; {INVALID_VALUE_ADVICE}", rows.code.text(), rows.detail))
         }
         _ => None,
     }
@@ -394,5 +394,5 @@ fn refusal(rows: &FailedRows) -> Option<String> {
 
 /// Whether the rows have failed for a reason that the copy of a single portion deals with.
 fn concerns_data(rows: &FailedRows) -> bool {
-    rows.code == Code::Deleted || refusal(rows).is_some()
+    rows.code == Code::Deleted || data_refusal_reason(rows).is_some()
 }

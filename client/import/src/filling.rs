@@ -17,7 +17,7 @@ use crate::{error::Error, names::fix_tag, plan::PlannedTable, report::Counts};
 /// The size at which a batch is written, counting eight bytes for each cell, and the bytes of
 /// strings and tags.
 const BATCH_BYTES: usize = 1 << 20;
-pub(crate) const ADVICE: &str =
+pub(crate) const INVALID_VALUE_ADVICE: &str =
     "correct that in InfluxDB, or leave the measurement out with --exclude";
 
 /// One value of a row. It has the index of its field in the table, and then the index of its target
@@ -34,31 +34,31 @@ pub(crate) struct ImportBatchBuilder {
     /// The batch's column for each target of each field, once it has a value.
     columns: Vec<Vec<Option<ColumnRef>>>,
     /// The number of the present table's rows, and of its columns.
-    rows: usize,
-    width: usize,
+    row_count: usize,
+    column_count: usize,
     /// The bytes of its strings and tags.
-    text: usize,
+    text_bytes: usize,
     /// The size of the earlier tables, without their strings and tags.
     earlier_bytes: usize,
     /// The latest time of any row.
-    pub(crate) latest: Option<i64>,
+    pub(crate) latest_time: Option<i64>,
     pub(crate) counts: Counts,
 }
 
 impl ImportBatchBuilder {
     pub(crate) const fn is_full(&self) -> bool {
-        self.earlier_bytes + self.cell_bytes() + self.text >= BATCH_BYTES
+        self.earlier_bytes + self.cell_bytes() + self.text_bytes >= BATCH_BYTES
     }
 
     const fn cell_bytes(&self) -> usize {
-        8 * self.rows * (1 + self.width)
+        8 * self.row_count * (1 + self.column_count)
     }
 
     /// Marks the end of a table's rows, and takes their counts.
     pub(crate) fn end_table(&mut self) -> Counts {
         self.earlier_bytes += self.cell_bytes();
-        self.rows = 0;
-        self.width = 0;
+        self.row_count = 0;
+        self.column_count = 0;
         self.columns.clear();
         self.series = None;
         mem::take(&mut self.counts)
@@ -83,33 +83,34 @@ impl ImportBatchBuilder {
         }
         if self.series.is_none() {
             let series = self.begin_series(table, tags, fix_names);
-            self.series = note(&mut self.counts, series);
+            self.series = ok_or_record_refusal(&mut self.counts, series);
         }
 
         let Some((position, series)) = self.series else { return Ok(()) };
         let measurement = self.batch.measurement_mut(position);
-        let Some(row) = note(&mut self.counts, measurement.row(series, time)) else {
+        let Some(row) = ok_or_record_refusal(&mut self.counts, measurement.row(series, time))
+        else {
             return Ok(());
         };
-        self.latest = self.latest.max(Some(time));
-        self.rows += 1;
+        self.latest_time = self.latest_time.max(Some(time));
+        self.row_count += 1;
 
         for (position, placed) in cells {
             let field = &table.fields[position];
             let changed = || Error::TypeChanged(format!("{:?} of {}", field.source, table.source));
             let (target, value) = placed.ok_or_else(changed)?;
             if let Value::String(text) = &value {
-                self.text += text.len();
+                self.text_bytes += text.len();
             }
 
             // The batch gets a column at its first value, which also widens every row.
             let known = &mut self.columns[position][target];
             let add_column = || measurement.column(&field.names[target], value.field_type());
             let set = known.map_or_else(add_column, Ok).and_then(|column| {
-                self.width += usize::from(known.replace(column).is_none());
+                self.column_count += usize::from(known.replace(column).is_none());
                 measurement.set(row, column, value)
             });
-            if note(&mut self.counts, set).is_some() {
+            if ok_or_record_refusal(&mut self.counts, set).is_some() {
                 self.counts.copied += 1;
             }
         }
@@ -123,7 +124,7 @@ impl ImportBatchBuilder {
         fix_names: bool,
     ) -> Result<(usize, SeriesRef), PointError> {
         let size = |(key, value): &(T, T)| key.as_ref().len() + value.as_ref().len();
-        self.text += tags.iter().map(size).sum::<usize>();
+        self.text_bytes += tags.iter().map(size).sum::<usize>();
 
         let position = self.batch.measurement_index(&table.measurement)?;
         let measurement = self.batch.measurement_mut(position);
@@ -140,9 +141,9 @@ impl ImportBatchBuilder {
 
 /// Returns the value of `result`. For an error, it records why a value cannot be stored, unless a
 /// reason is recorded already.
-fn note<T>(counts: &mut Counts, result: Result<T, PointError>) -> Option<T> {
+fn ok_or_record_refusal<T>(counts: &mut Counts, result: Result<T, PointError>) -> Option<T> {
     let record = |error| {
-        counts.refusal.get_or_insert_with(|| format!("{error}; {ADVICE}"));
+        counts.refusal.get_or_insert_with(|| format!("{error}; {INVALID_VALUE_ADVICE}"));
     };
     result.map_err(record).ok()
 }

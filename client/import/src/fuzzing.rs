@@ -25,7 +25,7 @@ pub async fn answer(pieces: Vec<Bytes>, mut each: impl FnMut(&dyn Debug)) -> Res
         let kinds = [Float, Integer, Unsigned, Boolean, Text];
         let kinds: Vec<_> = row.cells.iter().map(|cell| cell.kind(&kinds)).collect();
         let series = row.begins_series.then_some((&row.name, &row.tags));
-        each(&(series, &row.cells, kinds, row.timed().is_ok(), row.text(0).is_ok()));
+        each(&(series, &row.cells, kinds, row.split_time().is_ok(), row.text(0).is_ok()));
     }
     Ok(())
 }

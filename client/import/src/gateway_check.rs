@@ -10,7 +10,8 @@ use serde_json::Value;
 use crate::{error::Error, influx::Influx, listeners::items, options::Event, tasks::ImportContext};
 
 /// The prefixes of a gateway's authorisation errors. InfluxDB words its errors differently.
-const REFUSALS: [&str; 2] = ["authorization failed: token '", "authorization failed: user '"];
+const AUTH_ERROR_PREFIXES: [&str; 2] =
+    ["authorization failed: token '", "authorization failed: user '"];
 
 /// Whether the source's answer to `SHOW DIAGNOSTICS` comes from a gateway. Fails if that gateway
 /// belongs to the target cluster.
@@ -36,7 +37,7 @@ pub(crate) fn check(
             first_cell(answer, "build").is_some_and(|build| build.starts_with("quorate "))
         }
         Err(Error::Denied(message) | Error::Statement(message)) => {
-            REFUSALS.iter().any(|start| message.starts_with(start))
+            AUTH_ERROR_PREFIXES.iter().any(|start| message.starts_with(start))
         }
         Err(_) => false,
     };

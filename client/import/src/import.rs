@@ -126,7 +126,7 @@ impl Import {
         }
 
         let mut import = Self::new(context, databases).await?;
-        let account = account::settle(&import.context, &files, &import.plan, damage);
+        let account = account::classify_uncopied(&import.context, &files, &import.plan, damage);
         for entry in account.dropped.iter().chain(&account.accepted) {
             import.context.options.emit(Event::Note(entry));
         }
@@ -285,7 +285,7 @@ impl Import {
         if !rest.is_empty() {
             let later = transfer(&self.context, &rest, &state).await?;
             if later.iter().any(|(_, counts)| counts.copied > 0) {
-                obstacles.extend(work.follow(&failed).await?);
+                obstacles.extend(work.recompute_dependents(&failed).await?);
             }
             partials.extend(later);
         }

@@ -41,8 +41,8 @@ pub(crate) use self::{
 };
 use crate::error::Error;
 
-const MSGPACK: &str = "application/x-msgpack";
-const JSON: &str = "application/json";
+const MSGPACK_MEDIA_TYPE: &str = "application/x-msgpack";
+const JSON_MEDIA_TYPE: &str = "application/json";
 /// The maximum size of an answer in JSON, in bytes.
 const MAX_JSON: usize = 16 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,7 +55,7 @@ pub struct Influx {
     address: InfluxAddress,
     trust: Option<Trust>,
     /// The idle connections. There are at most as many as there have been concurrent statements.
-    idle: Arc<Mutex<Vec<HttpConnection>>>,
+    idle_connections: Arc<Mutex<Vec<HttpConnection>>>,
 }
 
 impl Influx {
@@ -74,7 +74,7 @@ impl Influx {
         }
         let trust = address.is_https.then(|| trust(&address.host, authority));
         let trust = trust.transpose().map_err(Error::Options)?;
-        Ok(Self { address, trust, idle: Arc::default() })
+        Ok(Self { address, trust, idle_connections: Arc::default() })
     }
 
     /// Logs in as this user, unless the URL names one. A URL that has a user without a password
@@ -92,12 +92,14 @@ impl Influx {
         database: &str,
         statement: &str,
     ) -> Result<InfluxAnswer, Error> {
-        Ok(InfluxAnswer::new(self.send(self.request(database, statement)?, MSGPACK).await?))
+        Ok(InfluxAnswer::new(
+            self.send(self.request(database, statement)?, MSGPACK_MEDIA_TYPE).await?,
+        ))
     }
 
     /// Sends a statement that has a short answer, and reads that as JSON.
     pub(crate) async fn query_json(&self, statement: &str) -> Result<serde_json::Value, Error> {
-        let mut pieces = self.send(self.request("", statement)?, JSON).await?;
+        let mut pieces = self.send(self.request("", statement)?, JSON_MEDIA_TYPE).await?;
         let mut text = Vec::new();
         while let Some(piece) = pieces.try_next().await? {
             text.extend_from_slice(&piece);
@@ -131,7 +133,7 @@ impl Influx {
         check(&response, format)?;
 
         // The stream owns the connection, and returns it to the idle list at the end of the body.
-        let state = (response.into_body(), connection, Arc::clone(&self.idle));
+        let state = (response.into_body(), connection, Arc::clone(&self.idle_connections));
         let pieces = stream::try_unfold(state, |(mut body, connection, idle)| async move {
             let Some(frame) =
                 within(RESPONSE_IDLE_TIMEOUT, async { body.frame().await.transpose() }).await?
@@ -163,7 +165,7 @@ impl Influx {
 
     /// Returns an idle connection that is still usable, or else opens a new one.
     async fn connection(&self) -> Result<HttpConnection, Error> {
-        let take_idle = || self.idle.locked().pop();
+        let take_idle = || self.idle_connections.locked().pop();
         while let Some(mut connection) = take_idle() {
             if within(CONNECT_TIMEOUT, connection.sender.ready()).await.is_ok() {
                 return Ok(connection);
@@ -207,13 +209,13 @@ async fn within<T>(
     wait: impl Future<Output = hyper::Result<T>>,
 ) -> Result<T, Error> {
     match timeout(limit, wait).await {
-        Ok(ended) => ended.map_err(|error| Error::Connection(causes(&error))),
+        Ok(ended) => ended.map_err(|error| Error::Connection(error_with_cause(&error))),
         Err(_) => Err(Error::Connection(format!("it was silent for {} s", limit.as_secs()))),
     }
 }
 
 /// The error with its cause, which hyper does not print.
-fn causes(error: &hyper::Error) -> String {
+fn error_with_cause(error: &hyper::Error) -> String {
     match std::error::Error::source(error) {
         Some(cause) => format!("{error}: {cause}"),
         None => error.to_string(),
@@ -234,7 +236,7 @@ fn check(response: &Response<Incoming>, format: &str) -> Result<(), Error> {
         {
             return Ok(());
         }
-        (StatusCode::OK, _) if format == JSON => Error::malformed(),
+        (StatusCode::OK, _) if format == JSON_MEDIA_TYPE => Error::malformed(),
         (StatusCode::OK, _) => Error::Unexpected("the server does not send MessagePack".to_owned()),
         (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, message) => {
             Error::Denied(message.unwrap_or_else(|| status.to_string()))

@@ -17,16 +17,21 @@ struct InfluxListenerKind {
     address: &'static str,
     database: &'static str,
     /// Further advice for the switch. It is `None` if the gateway has no such listener.
-    further: Option<&'static str>,
+    extra_advice: Option<&'static str>,
 }
 
-const KINDS: [InfluxListenerKind; 4] = [
-    InfluxListenerKind { section: "udp", address: ":8089", database: "udp", further: Some("") },
+const LISTENER_KINDS: [InfluxListenerKind; 4] = [
+    InfluxListenerKind {
+        section: "udp",
+        address: ":8089",
+        database: "udp",
+        extra_advice: Some(""),
+    },
     InfluxListenerKind {
         section: "graphite",
         address: ":2003",
         database: "graphite",
-        further: Some(
+        extra_advice: Some(
             ", and take graphite_templates, graphite_tags and graphite_separator from InfluxDB's \
              configuration",
         ),
@@ -35,7 +40,7 @@ const KINDS: [InfluxListenerKind; 4] = [
         section: "collectd",
         address: ":25826",
         database: "collectd",
-        further: Some(
+        extra_advice: Some(
             ", and take collectd_typesdb and collectd_parse_multivalue_plugin from InfluxDB's \
              configuration. Quorate drops encrypted packets, so set the SecurityLevel of such \
              senders to Sign or None first; it does not check signatures",
@@ -45,7 +50,7 @@ const KINDS: [InfluxListenerKind; 4] = [
         section: "opentsdb",
         address: ":4242",
         database: "opentsdb",
-        further: None,
+        extra_advice: None,
     },
 ];
 
@@ -70,7 +75,7 @@ pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
 
 fn describe(answer: &Value, plan: &ImportPlan) -> Vec<String> {
     let mut warnings = Vec::new();
-    for kind in &KINDS {
+    for kind in &LISTENER_KINDS {
         let name = format!("config-{}", kind.section);
         let all = items(&answer["results"]).flat_map(|result| items(&result["series"]));
         for series in all.filter(|series| series["name"] == name) {
@@ -99,7 +104,7 @@ impl InfluxListenerKind {
         let database = cell("database").unwrap_or_else(|| self.database.to_owned());
         let head = format!("InfluxDB listens for {section} at {address}");
 
-        let Some(further) = self.further else {
+        let Some(further) = self.extra_advice else {
             return format!(
                 "{head}, for database {database:?}. Quorate has no such listener, so give those \
                  senders another protocol before the switch"

@@ -14,7 +14,7 @@ use quorate_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{options::INTERNAL, passwords};
+use crate::{options::INTERNAL_DATABASE, passwords};
 
 /// The users of an InfluxDB, without their passwords.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -40,7 +40,7 @@ impl Logins {
     #[must_use]
     pub fn of_files(meta: &Meta) -> Self {
         let names = meta.databases.iter().map(|database| &database.name);
-        let names = names.filter(|name| *name != INTERNAL && name::is_valid(name));
+        let names = names.filter(|name| *name != INTERNAL_DATABASE && name::is_valid(name));
         let databases: Vec<_> = names.map(|name| (name.as_str(), name.as_str())).collect();
         Self::new(&meta.users, &databases, true)
     }

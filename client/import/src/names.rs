@@ -23,7 +23,7 @@ impl TakenNames {
     }
 
     /// Appends `_` to `name` until it is unique, and then records and returns it.
-    pub(crate) fn unused(&mut self, mut name: String) -> String {
+    pub(crate) fn claim_unique_name(&mut self, mut name: String) -> String {
         while !self.0.insert(name.clone().into_bytes()) {
             name.push('_');
         }

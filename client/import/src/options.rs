@@ -10,7 +10,7 @@ use quorate_influxql::mixed_types::MixedTypes;
 use crate::{error::Error, span::TimeSpan};
 
 /// The database of InfluxDB's own statistics.
-pub(crate) const INTERNAL: &str = "_internal";
+pub(crate) const INTERNAL_DATABASE: &str = "_internal";
 
 /// A phase of an import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -229,7 +229,7 @@ impl ImportOptions {
     /// Whether the import copies the database with this name in InfluxDB.
     pub(crate) fn selects(&self, database: &str) -> bool {
         if self.databases.is_empty() {
-            return database != INTERNAL;
+            return database != INTERNAL_DATABASE;
         }
         self.databases.iter().any(|name| name == database)
     }

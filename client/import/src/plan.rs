@@ -38,9 +38,9 @@ use crate::{
 
 const FIX_NAMES: &str = "--fix-names gives them the names shown; --database DB --as NAME chooses \
                          the name of a database";
-const UNREADABLE: &str = "--exclude MEASUREMENT leaves a measurement out; an import of InfluxDB's \
+const UNREADABLE_NAME_ADVICE: &str = "--exclude MEASUREMENT leaves a measurement out; an import of InfluxDB's \
                           directory or of a backup can copy it";
-const RETENTION: &str = "'quorate rp alter DB POLICY --retention D' keeps points longer; \
+const RETENTION_ADVICE: &str = "'quorate rp alter DB POLICY --retention D' keeps points longer; \
                          --from T copies only the newer points";
 /// InfluxDB refuses queries for measurements of these names.
 const SYSTEM_MEASUREMENTS: [&str; 5] =
@@ -103,7 +103,7 @@ impl PlannedTable {
 pub(crate) struct SupersededResults {
     pub(crate) query: Arc<continuous::Query>,
     /// Only results before this time may be replaced.
-    pub(crate) before: i64,
+    pub(crate) replace_before: i64,
 }
 
 /// A database as the cluster needs it.
@@ -173,7 +173,7 @@ impl ImportPlanner<'_> {
         for policy in &source.policies {
             let policy_name = self.name(&mut names, &policy.spec.name, fix_label, &what);
             let mut spec = PolicySpec { name: policy_name, ..policy.spec.clone() };
-            spec.replication = self.copies(&name, &spec, known);
+            spec.replication = self.replication_factor(&name, &spec, known);
             let retention = self.retention(&name, &spec, known);
 
             let present = map.schema_named(&name, Some(&spec.name)).unwrap_or_default();
@@ -232,7 +232,8 @@ impl ImportPlanner<'_> {
         let what = format!("in database {:?}, measurement", source.name);
         let mut planned = BTreeMap::new();
         for (key, found) in all {
-            let Some(name) = self.readable(key, &found.origin, &SYSTEM_MEASUREMENTS, &what) else {
+            let Some(name) = self.readable_name(key, &found.origin, &SYSTEM_MEASUREMENTS, &what)
+            else {
                 continue;
             };
             let target = self.name(&mut names, &name, fix_measurement, &what);
@@ -252,7 +253,9 @@ impl ImportPlanner<'_> {
         let mut names = TakenNames::new(fields.keys().map(|name| &name[..]));
         let mut planned = Vec::new();
         for (key, kinds) in fields {
-            let Some(name) = self.readable(key, origin, &SYSTEM_FIELDS, what) else { continue };
+            let Some(name) = self.readable_name(key, origin, &SYSTEM_FIELDS, what) else {
+                continue;
+            };
             let target = self.name(&mut names, &name, fix_field, what);
             let known = known.and_then(|known| known.field(&with_bytes_of(key, &target)));
             let known = known.map(|field| field.kind);
@@ -284,7 +287,7 @@ impl ImportPlanner<'_> {
                 .map(|value| (format!("{of}, tag {:?}, value", lossy(key)), value));
             for (what, name) in value.chain([(format!("{of}, tag"), key)]) {
                 if *name != fix_tag(name) {
-                    self.renamed(&what, &lossy(name), &lossy(&fix_tag(name)));
+                    self.report_rename(&what, &lossy(name), &lossy(&fix_tag(name)));
                 }
             }
         }
@@ -292,7 +295,12 @@ impl ImportPlanner<'_> {
 
     /// Returns the replication factor of a new policy. `REPLICATION 2` becomes three copies: a
     /// single InfluxDB ignores that setting, but in Quorate a quorum would need both copies.
-    fn copies(&mut self, name: &str, spec: &PolicySpec, known: Option<&map::Database>) -> u32 {
+    fn replication_factor(
+        &mut self,
+        name: &str,
+        spec: &PolicySpec,
+        known: Option<&map::Database>,
+    ) -> u32 {
         let exists = known.is_some_and(|known| known.policy_named(Some(&spec.name)).is_some());
         if spec.replication != 2 || exists {
             return spec.replication;
@@ -328,7 +336,7 @@ impl ImportPlanner<'_> {
             // `--from`.
             let is_shorter = retention != 0 && (wanted == 0 || retention < wanted);
             if is_shorter && self.options.span.first == TimeSpan::ALL.first {
-                self.plan.problems.push(Problem { text, remedy: RETENTION });
+                self.plan.problems.push(Problem { text, remedy: RETENTION_ADVICE });
             } else {
                 self.plan.warnings.push(text);
             }
@@ -366,14 +374,14 @@ impl ImportPlanner<'_> {
         if fixed == name {
             return fixed;
         }
-        let fixed = names.unused(fixed);
-        self.renamed(what, name, &fixed);
+        let fixed = names.claim_unique_name(fixed);
+        self.report_rename(what, name, &fixed);
         fixed
     }
 
     /// Reports a name that must change: as a warning with `--fix-names`, and otherwise as a
     /// problem.
-    fn renamed(&mut self, what: &str, name: &str, fixed: &str) {
+    fn report_rename(&mut self, what: &str, name: &str, fixed: &str) {
         let text = format!("{what} {name:?} is not allowed in Quorate");
         if self.options.fix_names {
             self.plan.warnings.push(format!("{text}, and becomes {fixed:?}"));
@@ -385,7 +393,7 @@ impl ImportPlanner<'_> {
 
     /// Returns a name as text if its values can be read, and otherwise records a problem.
     /// InfluxDB's queries cannot read the `reserved` names, whereas files have no such limits.
-    fn readable(
+    fn readable_name(
         &mut self,
         key: &[u8],
         origin: &MeasurementOrigin,
@@ -399,7 +407,7 @@ impl ImportPlanner<'_> {
         }
 
         let text = format!("{what} {name:?} has a name that InfluxDB's queries cannot read");
-        self.plan.problems.push(Problem { text, remedy: UNREADABLE });
+        self.plan.problems.push(Problem { text, remedy: UNREADABLE_NAME_ADVICE });
         None
     }
 }

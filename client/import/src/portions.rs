@@ -103,7 +103,7 @@ impl TablePortion {
 
     /// Whether it may replace results that a continuous query has computed in the cluster.
     pub(crate) fn supersedes(&self) -> bool {
-        self.table.superseded.iter().any(|superseded| self.span.first < superseded.before)
+        self.table.superseded.iter().any(|superseded| self.span.first < superseded.replace_before)
     }
 
     /// The shares that together have all columns.
@@ -151,7 +151,7 @@ pub(crate) async fn find(
     table: &Arc<PlannedTable>,
     span: TimeSpan,
 ) -> Result<(Vec<TablePortion>, u64), Error> {
-    let horizon = context.horizon(table.retention);
+    let horizon = context.earliest_retained_time(table.retention);
     let extent = match &table.origin {
         MeasurementOrigin::Server(reader) => {
             return find_in_server(context, reader, table, span, horizon).await;
@@ -269,7 +269,7 @@ async fn tally_rows(
                 series = series_of(table, row);
             }
 
-            let (time, cells) = row.timed()?;
+            let (time, cells) = row.split_time()?;
             for ((field, cell), latest) in fields.iter().zip(cells).zip(&mut latest) {
                 if *cell != MsgpackToken::Nil
                     && latest.replace((series, time)) != Some((series, time))
@@ -289,7 +289,8 @@ async fn tally_once(
     scope: &PeriodScope,
     span: TimeSpan,
 ) -> Result<ColumnTally, Error> {
-    let calls: Vec<_> = table.fields.iter().flat_map(calls).filter(|call| call.is_count).collect();
+    let calls: Vec<_> =
+        table.fields.iter().flat_map(aggregate_calls).filter(|call| call.is_count).collect();
     let columns = columns(&calls);
     let mut tally = ColumnTally::new();
     let mut read = scope.read(&columns, span, "*");
@@ -297,7 +298,7 @@ async fn tally_once(
         let calls = &calls[answer.columns.clone()];
         while let Some(row) = answer.next().await? {
             let series = series_of(table, row);
-            for (call, cell) in calls.iter().zip(row.timed()?.1) {
+            for (call, cell) in calls.iter().zip(row.split_time()?.1) {
                 if let MsgpackToken::Integer(count @ 1..) = *cell {
                     *tally.entry(column(series, call.field.as_bytes())).or_default() +=
                         count as u64;
@@ -315,7 +316,7 @@ async fn count_once(
     scope: &PeriodScope,
     span: TimeSpan,
 ) -> Result<Vec<TablePortion>, Error> {
-    let calls: Vec<CountOrSumCall<'_>> = table.fields.iter().flat_map(calls).collect();
+    let calls: Vec<CountOrSumCall<'_>> = table.fields.iter().flat_map(aggregate_calls).collect();
     let groups = if is_edge(span) { "*" } else { "time(1h), * fill(none)" };
     let columns = columns(&calls);
     let mut hours = BTreeMap::<TimeSpan, TablePortion>::new();
@@ -327,7 +328,7 @@ async fn count_once(
             if row.begins_series {
                 series = series_of(table, row);
             }
-            let hour = hour(table, scope, span, calls, series, row)?;
+            let hour = hour_portion(table, scope, span, calls, series, row)?;
             hours.entry(hour.span).and_modify(|others| others.add(&hour)).or_insert(hour);
         }
     }
@@ -350,7 +351,7 @@ fn is_edge(span: TimeSpan) -> bool {
 /// Returns the calls that count and sum a field. Each call names a type, because InfluxDB would
 /// otherwise ignore the shards in which the field has another type. InfluxDB casts between numeric
 /// types, so one call covers all of those.
-fn calls(field: &PlannedField) -> Vec<CountOrSumCall<'_>> {
+fn aggregate_calls(field: &PlannedField) -> Vec<CountOrSumCall<'_>> {
     let is_number = |kind: &FieldType| !matches!(kind, FieldType::Boolean | FieldType::String);
     let call = |name, kind: FieldType| CountOrSumCall {
         text: format!("{name}({}::{})", quote(&field.source), kind.name()),
@@ -366,7 +367,7 @@ fn calls(field: &PlannedField) -> Vec<CountOrSumCall<'_>> {
 }
 
 /// Converts one row of the counts, which covers one hour of one series, into a portion.
-fn hour(
+fn hour_portion(
     table: &Arc<PlannedTable>,
     scope: &PeriodScope,
     within: TimeSpan,
@@ -374,7 +375,7 @@ fn hour(
     series: u64,
     row: &AnswerRow,
 ) -> Result<TablePortion, Error> {
-    let (time, cells) = row.timed()?;
+    let (time, cells) = row.split_time()?;
     let span = if is_edge(within) {
         Some(within)
     } else {
@@ -466,7 +467,7 @@ mod tests {
             };
             append(
                 &mut portions,
-                hour(&table, &scope, TimeSpan::ALL, &calls, series, &row).unwrap(),
+                hour_portion(&table, &scope, TimeSpan::ALL, &calls, series, &row).unwrap(),
             );
         }
         portions

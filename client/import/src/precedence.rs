@@ -45,7 +45,7 @@ pub(crate) struct WritePrecedence {
     /// The version of all writes of the attempt.
     pub(crate) version: Version,
     /// For each series, the time range of its values that must not be replaced.
-    guarded: HashMap<u64, TimeSpan>,
+    protected_spans: HashMap<u64, TimeSpan>,
 }
 
 /// The values of InfluxDB, by series, time and field. The flag is `Some` if the cluster has a value
@@ -70,7 +70,11 @@ impl WritePrecedence {
         let mut lowest = lowest_version(context, is_current || portion.supersedes());
         let mut guarded = HashMap::<u64, TimeSpan>::new();
         if has_only_imported_values(context, table) {
-            return Ok(Self { table: Arc::clone(table), version: version_from(lowest), guarded });
+            return Ok(Self {
+                table: Arc::clone(table),
+                version: version_from(lowest),
+                protected_spans: guarded,
+            });
         }
 
         let targets = table.fields.iter().flat_map(|field| &field.names);
@@ -93,12 +97,18 @@ impl WritePrecedence {
                 }
             }
         }
-        Ok(Self { table: Arc::clone(table), version: version_from(lowest), guarded })
+        Ok(Self {
+            table: Arc::clone(table),
+            version: version_from(lowest),
+            protected_spans: guarded,
+        })
     }
 
     /// Whether a time lies within the range in which a series has values that must stay.
     fn is_guarded(&self, key: &[u8], time: i64) -> bool {
-        self.guarded.get(&ids::series(key)).is_some_and(|span| span.clip(time, time).is_some())
+        self.protected_spans
+            .get(&ids::series(key))
+            .is_some_and(|span| span.clip(time, time).is_some())
     }
 
     /// Removes the values that would replace a protected value of the cluster, and returns the
@@ -109,7 +119,7 @@ impl WritePrecedence {
         client: &Client,
         batch: &Batch,
     ) -> Result<Option<(Batch, Counts)>, Error> {
-        let may_meet = !self.guarded.is_empty()
+        let may_meet = !self.protected_spans.is_empty()
             && batch.measurements().iter().any(|all| {
                 all.rows().any(|(_, series, time)| self.is_guarded(all.series_key(series), time))
             });
@@ -258,10 +268,9 @@ pub(crate) const fn is_imported(version: Version) -> bool {
 /// Whether a copy may replace a value of the cluster.
 fn is_replaceable(table: &PlannedTable, time: i64, version: Version) -> bool {
     is_imported(version)
-        || table
-            .superseded
-            .iter()
-            .any(|superseded| time < superseded.before && superseded.query.has_marked(version))
+        || table.superseded.iter().any(|superseded| {
+            time < superseded.replace_before && superseded.query.has_marked(version)
+        })
 }
 
 /// The lowest version of an import that is at least `lowest`.

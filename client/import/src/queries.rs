@@ -39,7 +39,7 @@ pub(crate) struct ImportedQuery {
 pub(crate) struct ExistingQueries {
     /// For each query of the import, the start of its first window in the cluster, if the cluster
     /// had that query.
-    pub(crate) starts: Vec<Option<i64>>,
+    pub(crate) first_window_starts: Vec<Option<i64>>,
     /// Whether this run has dropped those queries, to create them again with a later start.
     pub(crate) are_dropped: bool,
 }
@@ -50,7 +50,7 @@ impl ImportedQuery {
     }
 
     /// Finds the same query among the cluster's definitions.
-    pub(crate) fn among<'k>(
+    pub(crate) fn find_among<'k>(
         &self,
         known: &'k Definitions,
     ) -> Option<&'k definition::ContinuousQuery> {
@@ -213,7 +213,7 @@ pub(crate) async fn prepare(
 ) -> Result<ExistingQueries, Error> {
     let admin = context.client.admin();
     let known = context.retry(|| async { Ok(admin.definitions().await?) }).await?;
-    let starts: Vec<_> = queries.iter().map(|query| Some(query.among(&known)?.from)).collect();
+    let starts: Vec<_> = queries.iter().map(|query| Some(query.find_among(&known)?.from)).collect();
     let are_dropped = known.is_admin
         && starts.iter().zip(takeovers).any(|(from, takeover)| from.is_some() && takeover > from);
     if are_dropped {
@@ -229,7 +229,7 @@ pub(crate) async fn prepare(
         }
         sleep(DROP_PROPAGATION_WAIT).await;
     }
-    Ok(ExistingQueries { starts, are_dropped })
+    Ok(ExistingQueries { first_window_starts: starts, are_dropped })
 }
 
 /// Creates the queries, and returns for each whether the cluster now has it. A refused query causes

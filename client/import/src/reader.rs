@@ -77,7 +77,7 @@ pub(crate) struct MeasurementReader {
     source: String,
     shards: KnownShardLayout,
     /// The weights of all fields together.
-    width: usize,
+    total_field_weight: usize,
     sizes: SeriesGroupSizes,
     /// The number of series in all shards.
     series: usize,
@@ -141,15 +141,25 @@ impl MeasurementReader {
         let weights: Vec<_> = fields.map(weight).collect();
         let width = weights.iter().sum::<usize>().max(1);
         let sizes = SeriesGroupSizes {
-            usual: (STATEMENT_CURSORS / width)
+            target_series: (STATEMENT_CURSORS / width)
                 .saturating_sub(CHUNK_OVERHEAD_SERIES)
                 .max(SMALLEST_GROUP),
-            most: MAX_CURSORS / weights.into_iter().max().unwrap_or(1) - CHUNK_OVERHEAD_SERIES,
+            max_series: MAX_CURSORS / weights.into_iter().max().unwrap_or(1)
+                - CHUNK_OVERHEAD_SERIES,
         };
         let database = database.to_owned();
         let groups = groups::divide(keys, sizes).into();
         let influx = Arc::clone(influx);
-        Self { influx, database, source, shards, width, sizes, series: keys.len(), groups }
+        Self {
+            influx,
+            database,
+            source,
+            shards,
+            total_field_weight: width,
+            sizes,
+            series: keys.len(),
+            groups,
+        }
     }
 
     /// Divides a span of the policy into periods that have one shard each, or few enough for one
@@ -161,12 +171,17 @@ impl MeasurementReader {
 
         // `few` is the number of shards that fit into one statement. A span with more is halved,
         // and neighbouring spans with few shards are joined again.
-        let few = (STATEMENT_CURSORS / (self.width * (self.series + CHUNK_OVERHEAD_SERIES))).max(1);
+        let few = (STATEMENT_CURSORS
+            / (self.total_field_weight * (self.series + CHUNK_OVERHEAD_SERIES)))
+            .max(1);
         let mut periods = Vec::<ShardPeriod>::new();
         let mut open = vec![span];
         while let Some(span) = open.pop() {
             let shards = self.count_shards(span).await?;
-            match (halves(span, duration).filter(|_| shards > few), periods.last_mut()) {
+            match (
+                split_at_group_boundary(span, duration).filter(|_| shards > few),
+                periods.last_mut(),
+            ) {
                 (Some([early, late]), _) => open.extend([late, early]),
                 (None, Some(last)) if last.shards + shards <= few.max(last.shards).max(shards) => {
                     last.span.last = span.last;
@@ -260,7 +275,7 @@ impl MeasurementReader {
 
 /// Divides a span near its middle, where a shard group of this duration begins. None if it lies
 /// within one such group.
-fn halves(span: TimeSpan, duration: u64) -> Option<[TimeSpan; 2]> {
+fn split_at_group_boundary(span: TimeSpan, duration: u64) -> Option<[TimeSpan; 2]> {
     let (start, end) = group_bounds(span.first.midpoint(span.last), duration);
     let cut = if start > span.first { start } else { end };
     Some([span.clip(i64::MIN, cut - 1)?, span.clip(cut, i64::MAX)?])
@@ -380,7 +395,7 @@ mod tests {
         const HOUR: i64 = 3_600_000_000_000;
         for time in [TimeSpan::ALL.first, -1, 0, TimeSpan::ALL.last] {
             let mut span = TimeSpan::ALL;
-            while let Some([early, late]) = halves(span, HOUR.cast_unsigned()) {
+            while let Some([early, late]) = split_at_group_boundary(span, HOUR.cast_unsigned()) {
                 assert_eq!((early.last + 1, late.first % HOUR), (late.first, 0));
                 span = if time <= early.last { early } else { late };
             }

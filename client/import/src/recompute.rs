@@ -68,7 +68,7 @@ impl WindowRecomputation<'_> {
 
             // `ran_from` is the start of the query in the cluster, if an earlier import has created
             // it.
-            let ran_from = self.earlier.starts[at];
+            let ran_from = self.earlier.first_window_starts[at];
             let (tally, mut failure) = self.compute(at, times.clone()).await?;
             if failure.is_none() {
                 let deleted = context.retry(|| deleted_from(context, query, windows.end)).await?;
@@ -83,13 +83,13 @@ impl WindowRecomputation<'_> {
             findings.obstacles.extend(failure);
 
             if tally.incomplete > 0 {
-                let Saving { save, load } = saving(context, query, &times);
+                let Saving { save, load } = save_and_load_commands(context, query, &times);
                 findings.obstacles.push(format!(
                     "{query} keeps results at the switch that may come from a part of their points, \
                      because points of its source were deleted in Quorate or have expired. To compute \
                      them from the points that are left, save them with '{save}', and run {} and the \
                      import again; '{load}' loads the saved results back",
-                    backfill(query, &times)
+                    backfill_command(query, &times)
                 ));
             }
 
@@ -108,7 +108,7 @@ impl WindowRecomputation<'_> {
                 let own = context.retry(|| first_result(context, query, start)).await?;
                 let first = own.into_iter().chain(ran_from).fold(start, i64::min);
                 if first < start || tally.unrepeatable > 0 {
-                    let text = unrepeatable(context, query, why, &(first..windows.end));
+                    let text = unrepeatable_warning(context, query, why, &(first..windows.end));
                     context.options.emit(Event::Warning(&text));
                 }
             }
@@ -120,7 +120,10 @@ impl WindowRecomputation<'_> {
 
     /// Recomputes the queries that read the results of other queries, after more of those results
     /// were copied. Returns the new failures.
-    pub(crate) async fn follow(&self, failed: &[usize]) -> Result<Vec<String>, Error> {
+    pub(crate) async fn recompute_dependents(
+        &self,
+        failed: &[usize],
+    ) -> Result<Vec<String>, Error> {
         let mut failures = Vec::new();
         for DueQuery { at, times, .. } in self.due() {
             if !self.queries[at].relations.upstream.is_empty() && !failed.contains(&at) {
@@ -138,7 +141,7 @@ impl WindowRecomputation<'_> {
             let start = self.switches[at].start?;
             // Before the switch, only an earlier run of the query can have left a wrong result. The
             // gateway computes missing results by itself.
-            let has_run = self.earlier.starts[at].is_some();
+            let has_run = self.earlier.first_window_starts[at].is_some();
             let first = if has_run { start } else { start.max(windows.start) };
             let first = first.min(self.switches[at].shared_from.unwrap_or(first));
             Some(DueQuery { at, times: first..windows.end, windows, start })
@@ -156,7 +159,8 @@ impl WindowRecomputation<'_> {
     ) -> Result<(Tally, Option<String>), Error> {
         let context = self.context;
         let query = &self.queries[at];
-        let has_history = self.earlier.starts[at].is_some() && !self.earlier.are_dropped;
+        let has_history =
+            self.earlier.first_window_starts[at].is_some() && !self.earlier.are_dropped;
         let outcome = context.retry(|| compute(context, query, times.clone(), has_history)).await?;
         let (tally, why) = match outcome {
             Ok(Outcome { tally, failures }) => (tally, failures.into_values().next()),
@@ -233,7 +237,7 @@ async fn compute(
     let client = &context.client;
     let mut history = None;
     let known = client.admin().definitions().await?;
-    let Some(stored) = query.among(&known) else { return Ok(Ok(Outcome::default())) };
+    let Some(stored) = query.find_among(&known) else { return Ok(Ok(Outcome::default())) };
     if has_history {
         let answer = client.admin().checkpoints(client.options().timeout).next().await;
         history = answer.and_then(|(_, all)| Some(all.of(stored.id)?.history.clone()));
@@ -248,7 +252,7 @@ async fn compute(
 }
 
 /// Builds the warning for a query whose windows cannot be computed a second time.
-fn unrepeatable(
+fn unrepeatable_warning(
     context: &ImportContext,
     query: &ImportedQuery,
     why: &str,
@@ -256,23 +260,27 @@ fn unrepeatable(
 ) -> String {
     let from = date(times.start);
     let to = date(times.end);
-    let Saving { save, load } = saving(context, query, times);
+    let Saving { save, load } = save_and_load_commands(context, query, times);
     format!(
         "{query} cannot be computed twice, because {why}. Its results from {from} to {to} may come \
          from a part of their points. After the last import, save them with '{save}', delete them, and \
          run {}; '{load}' loads the saved results back",
-        backfill(query, times)
+        backfill_command(query, times)
     )
 }
 
 /// The commands that save the results of these windows, and load them back.
-fn saving(context: &ImportContext, query: &ImportedQuery, times: &Range<i64>) -> Saving {
+fn save_and_load_commands(
+    context: &ImportContext,
+    query: &ImportedQuery,
+    times: &Range<i64>,
+) -> Saving {
     let options = format!("--from {} --to {}", date(times.start), date(times.end));
     query.parsed.saving(&options, "", context.client.env().clock.wall_ns())
 }
 
 /// Returns the command that recomputes these windows from the points that their source has now.
-fn backfill(query: &ImportedQuery, times: &Range<i64>) -> String {
+fn backfill_command(query: &ImportedQuery, times: &Range<i64>) -> String {
     let from = date(times.start);
     let to = date(times.end);
     let database = &query.statement.database;

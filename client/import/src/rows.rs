@@ -33,7 +33,7 @@ pub(crate) struct CopyStepRows {
     /// The columns of the current series that have values left.
     cursors: Vec<ColumnCursor>,
     /// Blocks whose memory can be used again.
-    spare: Vec<Block>,
+    spare_blocks: Vec<Block>,
 }
 
 /// A cursor on the next value of a column.
@@ -63,7 +63,7 @@ impl CopyStepRows {
             columns: None,
             tags: Vec::new(),
             cursors: Vec::new(),
-            spare: Vec::new(),
+            spare_blocks: Vec::new(),
         }
     }
 
@@ -125,11 +125,11 @@ impl CopyStepRows {
         let Some(field) = self.table.position_of(column.field()) else { return Ok(()) };
         column.restrict(self.span.first..=self.span.last);
 
-        let mut block = self.spare.pop().unwrap_or_default();
+        let mut block = self.spare_blocks.pop().unwrap_or_default();
         if column.next_block(&mut block)? {
             self.cursors.push(ColumnCursor { field, column, block, index: 0 });
         } else {
-            self.spare.push(block);
+            self.spare_blocks.push(block);
         }
         Ok(())
     }
@@ -149,7 +149,7 @@ impl CopyStepRows {
             if cursor.time() != time || cursor.advance()? {
                 position += 1;
             } else {
-                self.spare.push(self.cursors.swap_remove(position).block);
+                self.spare_blocks.push(self.cursors.swap_remove(position).block);
             }
         }
         Ok(())

@@ -185,7 +185,8 @@ async fn with_start(
     let mut complete = i64::MIN;
     for table in &plan.tables {
         if table.retention > 0 && query.reads(table) {
-            complete = complete.max(schedule.window(context.horizon(table.retention)).end);
+            complete =
+                complete.max(schedule.window(context.earliest_retained_time(table.retention)).end);
         }
     }
 
@@ -276,7 +277,7 @@ async fn last_time_in_server(
             let mut read = scope.read(&columns, period.span, "* ORDER BY time DESC LIMIT 1");
             while let Some(mut answer) = read.next(context).await? {
                 while let Some(row) = answer.next().await? {
-                    last = last.max(Some(row.timed()?.0));
+                    last = last.max(Some(row.split_time()?.0));
                 }
             }
             if last.is_some() {
@@ -357,7 +358,10 @@ fn superseded(
     let all = queries.iter().zip(switches);
     let own = all.filter(|(query, _)| table.fields.iter().any(|field| query.writes(table, field)));
     own.filter_map(|(query, switch)| {
-        Some(SupersededResults { query: Arc::clone(&query.parsed), before: switch.whole_before? })
+        Some(SupersededResults {
+            query: Arc::clone(&query.parsed),
+            replace_before: switch.whole_before?,
+        })
     })
     .collect()
 }
@@ -411,7 +415,7 @@ async fn count_rows_if_all(
         let mut read = scope.read(&columns, period.span, "*");
         while let Some(mut answer) = read.next(context).await? {
             while let Some(row) = answer.next().await? {
-                let (time, cells) = row.timed()?;
+                let (time, cells) = row.split_time()?;
                 if !test(time) {
                     return Ok(None);
                 }

@@ -44,9 +44,9 @@ pub(crate) struct ImportContext {
     /// The cursors that InfluxDB may still open for this import.
     pub(crate) cursors: Semaphore,
     /// How far the cluster's clock is ahead of this process, in ns.
-    pub(crate) skew: i64,
+    pub(crate) clock_skew_ns: i64,
     /// How far the clock of this process is ahead of the cluster's trusted time, in ns.
-    pub(crate) lead: u64,
+    pub(crate) trusted_time_lead_ns: u64,
 }
 
 impl ImportContext {
@@ -79,20 +79,21 @@ impl ImportContext {
             options,
             checkpoints: Arc::new(checkpoints),
             cursors: Semaphore::new(MAX_CURSORS),
-            skew,
-            lead,
+            clock_skew_ns: skew,
+            trusted_time_lead_ns: lead,
         })
     }
 
     /// The earliest time that a policy with this retention keeps now.
-    pub(crate) fn horizon(&self, retention: u64) -> i64 {
-        let now = self.options.now().saturating_sub_unsigned(self.lead);
+    pub(crate) fn earliest_retained_time(&self, retention: u64) -> i64 {
+        let now = self.options.now().saturating_sub_unsigned(self.trusted_time_lead_ns);
         if retention == 0 { i64::MIN } else { now.saturating_sub_unsigned(retention) }
     }
 
     /// The version that stands for the cluster's present time.
     pub(crate) fn version(&self) -> Version {
-        self.client.version_at(self.options.env.clock.wall_ns().saturating_add_signed(self.skew))
+        self.client
+            .version_at(self.options.env.clock.wall_ns().saturating_add_signed(self.clock_skew_ns))
     }
 
     /// Repeats an attempt until it succeeds, or has failed for too long.

@@ -320,7 +320,7 @@ async fn replace(context: &ImportContext, users: &InfluxUsers, name: &str) -> Re
 
 /// Applies edits that must succeed, and then says so.
 async fn apply(context: &ImportContext, edits: &[Edit], note: &str) -> Result<(), Error> {
-    if let Some(refusal) = context.retry(|| define(context, edits)).await? {
+    if let Some(refusal) = context.retry(|| apply_until_refused(context, edits)).await? {
         return Err(refusal.into());
     }
     context.options.emit(Event::Note(note));
@@ -352,7 +352,7 @@ async fn create_missing(context: &ImportContext, users: &[ImportedUser]) -> Resu
         let password = password_of(context, user, is_admin_here).await?;
         let is_locked = password.is_none();
         let edits = edits(user, present.is_none(), password);
-        match context.retry(|| define(context, &edits)).await? {
+        match context.retry(|| apply_until_refused(context, &edits)).await? {
             Some(error) => {
                 let warning = format!("the user {:?} is not copied: {error}", user.name);
                 context.options.emit(Event::Warning(&warning));
@@ -413,7 +413,7 @@ fn edits(user: &ImportedUser, is_new: bool, password: Option<PasswordHash>) -> V
 }
 
 /// Applies edits, and returns the first final refusal.
-async fn define(
+async fn apply_until_refused(
     context: &ImportContext,
     edits: &[Edit],
 ) -> Result<Option<quorate_client::Error>, Error> {

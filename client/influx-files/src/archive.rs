@@ -21,7 +21,7 @@ use tar::EntryType;
 
 use crate::{
     Error, PolicyName,
-    error::poll,
+    error::fail_if_stopped,
     report::{DamageReport, PrintableBytes},
     scratch::ScratchFile,
     set::{NamedPlace, TsmFile},
@@ -118,7 +118,7 @@ struct TsmFileCopies {
     tsm: Vec<ArchiveMember>,
     tombstones: Vec<ArchiveMember>,
     /// The age of the oldest run that has the TSM file.
-    oldest: usize,
+    oldest_run_age: usize,
 }
 
 /// A file of an archive.
@@ -226,7 +226,7 @@ impl<'a> ArchiveUnpacker<'a> {
     /// A shard that was emptied or restored begins its numbers again. A run from then on wins over
     /// all earlier runs.
     pub(crate) fn finish(self) -> Vec<TsmFile> {
-        let restarts = self.restarts();
+        let restarts = self.numbering_restarts();
         let mut ranked = Vec::new();
 
         for (number, found) in &self.files {
@@ -243,15 +243,15 @@ impl<'a> ArchiveUnpacker<'a> {
 
     /// The ages of the runs that have a new file with a lower number than a file of an older run.
     /// The output of a compaction does not count, because it takes the number of its inputs.
-    fn restarts(&self) -> BTreeSet<usize> {
+    fn numbering_restarts(&self) -> BTreeSet<usize> {
         let mut restarts = BTreeSet::new();
         let mut oldest_above = 0;
 
         for (number, found) in self.files.iter().rev().filter(|(_, found)| !found.tsm.is_empty()) {
-            if !number.is_compacted() && found.oldest < oldest_above {
-                restarts.insert(found.oldest);
+            if !number.is_compacted() && found.oldest_run_age < oldest_above {
+                restarts.insert(found.oldest_run_age);
             }
-            oldest_above = oldest_above.max(found.oldest);
+            oldest_above = oldest_above.max(found.oldest_run_age);
         }
         restarts
     }
@@ -267,7 +267,7 @@ impl<'a> ArchiveUnpacker<'a> {
 
         // In raw mode the library does not read extension headers, whose size it would not limit.
         for entry in archive.entries()?.raw(true) {
-            poll(self.stop)?;
+            fail_if_stopped(self.stop)?;
             let mut entry = entry?;
             has_entries = true;
 
@@ -304,7 +304,7 @@ impl<'a> ArchiveUnpacker<'a> {
         let mut has_end = false;
 
         loop {
-            poll(self.stop)?;
+            fail_if_stopped(self.stop)?;
 
             let length = rest.read(&mut self.buffer)?;
             if length == 0 {
@@ -363,7 +363,7 @@ impl<'a> ArchiveUnpacker<'a> {
         }
 
         // A file that is cut off may still have a part of its index.
-        found.oldest = age;
+        found.oldest_run_age = age;
         if !is_duplicate {
             found.tsm.push(member);
         }
@@ -381,7 +381,7 @@ impl<'a> ArchiveUnpacker<'a> {
         let mut copied = 0;
 
         while copied < size {
-            poll(self.stop)?;
+            fail_if_stopped(self.stop)?;
 
             let length = content.read(&mut self.buffer)?;
             if length == 0 {
@@ -410,7 +410,7 @@ impl<'a> ArchiveUnpacker<'a> {
         let mut buffer = vec![0; BUFFER_BYTES];
 
         for offset in bytes.clone().step_by(BUFFER_BYTES) {
-            poll(self.stop)?;
+            fail_if_stopped(self.stop)?;
             buffer.truncate((bytes.end - offset).min(BUFFER_BYTES as u64) as usize);
             self.scratch.read_at(offset, &mut buffer)?;
             self.scratch.append(&buffer)?;

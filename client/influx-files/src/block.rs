@@ -207,7 +207,7 @@ impl Block {
     }
 
     /// About how much memory the values take.
-    pub(crate) fn weight(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         match &self.values {
             Values::String(strings) => self.times.len() * 24 + strings.bytes.len(),
             _ => self.times.len() * 16,

@@ -53,7 +53,7 @@ pub struct Column {
     deleted: DeletedRanges,
     pending: BinaryHeap<PendingBlock>,
     /// The time of the last value that was returned.
-    reached: Option<i64>,
+    last_returned_time: Option<i64>,
     report: DamageReport,
 }
 
@@ -68,7 +68,7 @@ impl Column {
             has_begun: false,
             deleted: DeletedRanges::default(),
             pending: BinaryHeap::new(),
-            reached: None,
+            last_returned_time: None,
             report: DamageReport::default(),
         }
     }
@@ -89,7 +89,7 @@ impl Column {
     /// The name of the field. It has no escapes.
     #[must_use]
     pub fn field(&self) -> &[u8] {
-        self.key.get(self.series_bytes + series::SEPARATOR.len()..).unwrap_or_default()
+        self.key.get(self.series_bytes + series::FIELD_SEPARATOR.len()..).unwrap_or_default()
     }
 
     /// Leaves out all values outside `times`, and does not read their blocks. Call it before the
@@ -119,15 +119,15 @@ impl Column {
                 // never copied.
                 None if block.times.is_empty() => {
                     if self.decode(&next, block)? && self.is_alone(block) {
-                        self.reached = block.times.last().copied();
+                        self.last_returned_time = block.times.last().copied();
                         return Ok(true);
                     }
-                    self.hold(next, std::mem::take(block));
+                    self.push_decoded(next, std::mem::take(block));
                 }
                 None => {
                     let mut decoded = Block::default();
                     self.decode(&next, &mut decoded)?;
-                    self.hold(next, decoded);
+                    self.push_decoded(next, decoded);
                 }
                 Some(held) => {
                     if !self.merge(next, held, block) {
@@ -139,7 +139,7 @@ impl Column {
                         .pending
                         .peek()
                         .is_some_and(|next| next.held.is_none() && next.is_first_visit);
-                    if is_next_encoded && block.weight() >= MERGED_BYTES / 4 {
+                    if is_next_encoded && block.memory_bytes() >= MERGED_BYTES / 4 {
                         break;
                     }
                 }
@@ -199,7 +199,7 @@ impl Column {
         let record = &self.records[pending.record];
         let table = &self.set.tables[record.table];
         let mut result = load::load(&self.set, record, pending.entry, block)?;
-        if self.reached.is_some_and(|reached| reached >= pending.time) {
+        if self.last_returned_time.is_some_and(|reached| reached >= pending.time) {
             result = result.and(Err(MalformedBytes("the index has it out of order")));
         }
 
@@ -239,7 +239,7 @@ impl Column {
     }
 
     /// Puts a decoded block back into the heap.
-    fn hold(&mut self, pending: PendingBlock, mut block: Block) {
+    fn push_decoded(&mut self, pending: PendingBlock, mut block: Block) {
         let Some(&time) = block.times.first() else { return };
 
         let mut length = block.times.len();
@@ -263,7 +263,7 @@ impl Column {
             block = slice;
         }
 
-        self.set.held_bytes.fetch_add(block.weight(), Ordering::Relaxed);
+        self.set.held_bytes.fetch_add(block.memory_bytes(), Ordering::Relaxed);
         self.pending.push(PendingBlock {
             time,
             held: Some(Box::new(HeldBlock { block, position: 0 })),
@@ -284,8 +284,8 @@ impl Column {
             output.reset(value_type);
         }
 
-        let is_overwritten = self.reached.is_some_and(|reached| reached >= pending.time);
-        let fits = output.values.value_type() == value_type && output.weight() < MERGED_BYTES;
+        let is_overwritten = self.last_returned_time.is_some_and(|reached| reached >= pending.time);
+        let fits = output.values.value_type() == value_type && output.memory_bytes() < MERGED_BYTES;
 
         if is_overwritten {
             held.position += 1;
@@ -301,7 +301,7 @@ impl Column {
             let end = held.position + 1 + count;
             output.extend_from(&held.block, held.position..end);
             held.position = end;
-            self.reached = output.times.last().copied();
+            self.last_returned_time = output.times.last().copied();
         }
 
         if let Some(&time) = held.block.times.get(held.position) {
@@ -309,7 +309,7 @@ impl Column {
             pending.held = Some(held);
             self.pending.push(pending);
         } else {
-            self.set.held_bytes.fetch_sub(held.block.weight(), Ordering::Relaxed);
+            self.set.held_bytes.fetch_sub(held.block.memory_bytes(), Ordering::Relaxed);
         }
 
         is_overwritten || fits
@@ -319,7 +319,7 @@ impl Column {
 impl Drop for Column {
     fn drop(&mut self) {
         for held in self.pending.iter().filter_map(|pending| pending.held.as_ref()) {
-            self.set.held_bytes.fetch_sub(held.block.weight(), Ordering::Relaxed);
+            self.set.held_bytes.fetch_sub(held.block.memory_bytes(), Ordering::Relaxed);
         }
     }
 }

@@ -63,7 +63,7 @@ pub enum Error {
         instead: Option<PathBuf>,
     },
     /// The path holds several sources, such as one backup for each night.
-    #[error("{} has {} directories or backups of InfluxDB{}", path.display(), sources.len(), ages(sources))]
+    #[error("{} has {} directories or backups of InfluxDB{}", path.display(), sources.len(), describe_age_order(sources))]
     SeveralSources {
         /// The path that was given.
         path: PathBuf,
@@ -140,7 +140,7 @@ impl Error {
     /// What the user can do about this error, with one remedy in each entry.
     #[must_use]
     pub fn advice(&self) -> Vec<String> {
-        const RECOVER: &str = "or import the shards without it with --recover-shards";
+        const RECOVER_SHARDS_ADVICE: &str = "or import the shards without it with --recover-shards";
 
         let advice: &[&str] = match self {
             Self::Io { source, .. } => return vec![io_advice(source).to_owned()],
@@ -178,8 +178,8 @@ impl Error {
                 "if it is lost for good, name an empty directory",
             ],
             Self::SwappedDirectories { .. } => &["name each directory in its place"],
-            Self::Metadata { .. } => &["use another copy of that file", RECOVER],
-            Self::NoMetadata { .. } => &["copy or name that file too", RECOVER],
+            Self::Metadata { .. } => &["use another copy of that file", RECOVER_SHARDS_ADVICE],
+            Self::NoMetadata { .. } => &["copy or name that file too", RECOVER_SHARDS_ADVICE],
             Self::MixedBackups { .. } => &["move each backup into a directory of its own"],
         };
         advice.iter().copied().map(str::to_owned).collect()
@@ -210,7 +210,7 @@ impl Error {
 }
 
 /// Fails if the caller has asked to stop.
-pub(crate) fn poll(stop: &AtomicBool) -> Result<(), Error> {
+pub(crate) fn fail_if_stopped(stop: &AtomicBool) -> Result<(), Error> {
     if stop.load(Ordering::Relaxed) { Err(Error::Stopped) } else { Ok(()) }
 }
 
@@ -226,7 +226,7 @@ fn io_advice(error: &io::Error) -> &'static str {
 }
 
 /// Names the newest source and those before it, as the end of a sentence.
-fn ages(sources: &[PathBuf]) -> String {
+fn describe_age_order(sources: &[PathBuf]) -> String {
     let names: Vec<_> = sources.iter().map(|source| source.display().to_string()).collect();
     let Some((newest, older)) = names.split_last() else { return String::new() };
 

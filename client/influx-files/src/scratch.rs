@@ -71,13 +71,13 @@ impl ScratchFile {
 
         let start = offset.saturating_sub(self.file_bytes) as usize;
         let bytes =
-            self.tail.get(start..start + from_tail.len()).ok_or_else(|| self.corrupted())?;
+            self.tail.get(start..start + from_tail.len()).ok_or_else(|| self.corruption_error())?;
         from_tail.copy_from_slice(bytes);
         Ok(())
     }
 
     /// The error for bytes that are not those which were appended.
-    pub(crate) fn corrupted(&self) -> Error {
+    pub(crate) fn corruption_error(&self) -> Error {
         self.error(io::Error::new(
             io::ErrorKind::InvalidData,
             "the file does not have what was written to it",

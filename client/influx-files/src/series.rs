@@ -3,23 +3,23 @@
 //!
 //! A backslash escapes only the few bytes that need it, and never another backslash.
 
-pub(crate) const SEPARATOR: &[u8] = b"#!~#";
+pub(crate) const FIELD_SEPARATOR: &[u8] = b"#!~#";
 
 /// The position of the first separator. The name of a field may contain further ones.
 pub(crate) fn find_separator(key: &[u8]) -> Option<usize> {
-    key.windows(SEPARATOR.len()).position(|window| window == SEPARATOR)
+    key.windows(FIELD_SEPARATOR.len()).position(|window| window == FIELD_SEPARATOR)
 }
 
 /// Whether bytes can be a key. The search begins at the end, because the name of the field is
 /// short.
 pub(crate) fn is_key(bytes: &[u8]) -> bool {
-    bytes.windows(SEPARATOR.len()).rev().any(|window| window == SEPARATOR)
+    bytes.windows(FIELD_SEPARATOR.len()).rev().any(|window| window == FIELD_SEPARATOR)
 }
 
 /// Splits a key into its series and its field.
 pub(crate) fn split(key: &[u8]) -> (&[u8], &[u8]) {
     match find_separator(key) {
-        Some(position) => (&key[..position], &key[position + SEPARATOR.len()..]),
+        Some(position) => (&key[..position], &key[position + FIELD_SEPARATOR.len()..]),
         None => (key, &[]),
     }
 }

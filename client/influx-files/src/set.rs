@@ -16,7 +16,7 @@ use crate::{
     Damage, Error, Keys, Remark,
     archive::{self, ShardArchive},
     digest::StableHasher,
-    error::poll,
+    error::fail_if_stopped,
     pages::FilePageCache,
     report::{DamageReport, DisplayTimeRange},
     scratch::ScratchFile,
@@ -197,7 +197,7 @@ impl ShardSet {
         scratch: &Path,
         stop: &AtomicBool,
     ) -> Result<Arc<OpenSet>, Error> {
-        poll(stop)?;
+        fail_if_stopped(stop)?;
         let mut opener = ShardSetOpener::new(ScratchFile::new(scratch), limits, stop);
 
         for shard in self.shards.iter() {
@@ -320,7 +320,7 @@ impl<'a> ShardSetOpener<'a> {
         let mut index_bytes = 0_u64;
 
         for table in self.tables.iter_mut().filter(|table| table.content == TableContentKind::Tsm) {
-            poll(self.stop)?;
+            fail_if_stopped(self.stop)?;
 
             let index = index::locate(&self.store, &table.place)?;
             index_bytes = index_bytes.saturating_add(

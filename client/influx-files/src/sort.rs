@@ -118,7 +118,7 @@ impl KeyTimeSorter {
         drop(self);
 
         while runs.len() > fan_in {
-            runs = shorten(scratch, &runs, fan_in, stop)?;
+            runs = merge_down_to_fan_in(scratch, &runs, fan_in, stop)?;
         }
         run::merge(scratch, &runs, sink, stop)
     }
@@ -171,7 +171,7 @@ impl KeyTimeSorter {
 
 /// Merges neighbouring runs, but no more of them than it takes to leave `fan_in`. A few more runs
 /// thus cost only a little more.
-fn shorten(
+fn merge_down_to_fan_in(
     scratch: &mut ScratchFile,
     mut runs: &[Range<u64>],
     fan_in: usize,

@@ -22,7 +22,7 @@ use std::{
 };
 
 pub use self::listing::UnknownShards;
-use self::listing::{INTERNAL, LiveShard, SourceListing, UnknownShard};
+use self::listing::{INTERNAL_DATABASE, LiveShard, SourceListing, UnknownShard};
 use crate::{
     Error, Meta, PolicyName, Remark, ShardSet, Unread, running, set::SourceShard, store::ListedFile,
 };
@@ -175,7 +175,9 @@ impl Source {
             }
         }
 
-        listing.unknown.retain(|shard| shard.owner.database != INTERNAL && !shard.files.is_empty());
+        listing
+            .unknown
+            .retain(|shard| shard.owner.database != INTERNAL_DATABASE && !shard.files.is_empty());
         if unknown == UnknownShards::Recover {
             listing.report.warn(format_args!(
                 "shards that no metadata lists are imported too, so data that was dropped in \
@@ -232,7 +234,7 @@ impl Source {
                 if is_recovered {
                     unknown::add_policy(&mut self.meta, &shard.owner);
                 }
-                unread.push(shard.unwanted());
+                unread.push(shard.unselected_entry());
                 continue;
             }
 
@@ -260,7 +262,9 @@ impl Source {
         let unexamined = self.unexamined.iter().map(UnknownShard::left_out);
         let mut all: Vec<_> = self.unread.iter().cloned().chain(unexamined).collect();
 
-        all.retain(|entry| entry.owner.as_ref().is_none_or(|owner| owner.database != INTERNAL));
+        all.retain(|entry| {
+            entry.owner.as_ref().is_none_or(|owner| owner.database != INTERNAL_DATABASE)
+        });
         all
     }
 
@@ -311,7 +315,7 @@ impl Source {
     /// The size of the files with values, without those of `_internal`.
     #[must_use]
     pub fn value_bytes(&self) -> u64 {
-        let databases = self.sets.iter().filter(|(name, _)| *name != INTERNAL);
+        let databases = self.sets.iter().filter(|(name, _)| *name != INTERNAL_DATABASE);
         databases
             .flat_map(|(_, policies)| policies.values().flatten())
             .map(ShardSet::bytes)

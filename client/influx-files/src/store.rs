@@ -69,10 +69,10 @@ impl FileStore {
     }
 
     /// The error for bytes that were sound when they were first read, and are not now.
-    pub(crate) fn changed(&self, place: &ByteLocation) -> Error {
+    pub(crate) fn changed_error(&self, place: &ByteLocation) -> Error {
         match place {
             ByteLocation::Source(listed) => Error::Changed { path: listed.path.clone() },
-            ByteLocation::Scratch(_) => self.scratch.corrupted(),
+            ByteLocation::Scratch(_) => self.scratch.corruption_error(),
         }
     }
 

@@ -14,7 +14,7 @@ use flate2::bufread::MultiGzDecoder;
 
 use crate::{
     Error,
-    error::poll,
+    error::fail_if_stopped,
     input::ByteInput,
     scratch::ScratchFile,
     series,
@@ -23,7 +23,7 @@ use crate::{
     table::{BlockIndexEntry, IndexTable, TableContentKind, writer::TableWriter},
 };
 
-const PLAIN: [u8; 4] = [0, 0, 0x15, 2];
+const UNCOMPRESSED_HEADER: [u8; 4] = [0, 0, 0x15, 2];
 const ONE_GZIP_MEMBER: [u8; 4] = [0, 0, 0x15, 3];
 const GZIP_MEMBERS: [u8; 4] = [0, 0, 0x15, 4];
 
@@ -53,7 +53,7 @@ impl TombstoneCollector {
             store.read_at(place, 0, &mut header)?;
         }
 
-        let has_header = matches!(header, PLAIN | ONE_GZIP_MEMBER | GZIP_MEMBERS);
+        let has_header = matches!(header, UNCOMPRESSED_HEADER | ONE_GZIP_MEMBER | GZIP_MEMBERS);
         if has_header && place.len() == 4 {
             return Ok(true);
         }
@@ -77,7 +77,7 @@ impl TombstoneCollector {
 
         let mut key = Vec::new();
         let is_sound = loop {
-            poll(stop)?;
+            fail_if_stopped(stop)?;
 
             let (first, last) = match read_next(&mut content, &mut key) {
                 Ok(Some(range)) => range,
@@ -185,8 +185,8 @@ impl SortedItemSink for DeletionWriter {
 
     fn item(&mut self, scratch: &mut ScratchFile, first: i64, payload: &[u8]) -> Result<(), Error> {
         let mut input = ByteInput(payload);
-        let last = input.i64().map_err(|_| scratch.corrupted())?;
-        let table = input.u64().map_err(|_| scratch.corrupted())?;
+        let last = input.i64().map_err(|_| scratch.corruption_error())?;
+        let table = input.u64().map_err(|_| scratch.corruption_error())?;
 
         self.0.add(scratch, 0, BlockIndexEntry { first, last, offset: table, size: 0 })
     }

@@ -18,7 +18,7 @@ use self::{
 };
 use crate::{
     Error,
-    error::poll,
+    error::fail_if_stopped,
     input::{ByteInput, TOO_SHORT},
     report::DamageReport,
     scratch::ScratchFile,
@@ -75,7 +75,7 @@ impl<'a> WalSegmentReader<'a> {
         let mut has_skipped_data = false;
 
         while position < self.place.len() {
-            poll(self.stop)?;
+            fail_if_stopped(self.stop)?;
 
             let Some(entry) = self.check_entry(position, position > valid_end)? else {
                 has_skipped_data |= self.window.get(self.store, self.place, position, 1)? != [0];
@@ -96,7 +96,7 @@ impl<'a> WalSegmentReader<'a> {
 
             self.content.rewind();
             if !self.parse(entry.kind, |scratch, operation| replay.apply(scratch, operation))? {
-                return Err(self.store.changed(self.place));
+                return Err(self.store.changed_error(self.place));
             }
 
             valid_end = entry.end;
@@ -181,7 +181,7 @@ impl<'a> WalSegmentReader<'a> {
                 return Ok(parser.is_at_boundary());
             }
 
-            poll(self.stop)?;
+            fail_if_stopped(self.stop)?;
             self.content.consume(available.len() - rest.0.len());
             if self.content.extend(&mut self.window, self.store, self.place)?.is_err() {
                 return Ok(false);

@@ -30,7 +30,7 @@ pub struct BlockLoader {
     /// The number of lines at which a batch is sent.
     lines: usize,
     /// The batch that is being filled, and the bytes of its text.
-    filling: (ParsedBatch, usize),
+    open_batch: (ParsedBatch, usize),
 }
 
 impl BlockLoader {
@@ -42,12 +42,12 @@ impl BlockLoader {
     pub fn open(client: Option<&Client>, options: &LoadOptions) -> Result<Self, Error> {
         let mut sender = LoadSender::new(
             options,
-            options.parsing(),
+            options.parser_options(),
             RejectsWriter::open(options)?,
             InFlight::One,
         );
         sender.start(client);
-        Ok(Self { lines: sender.batch_size.get(), sender, filling: Default::default() })
+        Ok(Self { lines: sender.batch_size.get(), sender, open_batch: Default::default() })
     }
 
     /// Adds a block, and sends the batches that it fills. Reports of rejected lines call the block
@@ -69,7 +69,7 @@ impl BlockLoader {
                 break;
             }
         }
-        match cutter.rest() {
+        match cutter.take_unterminated_line() {
             Some(chunk) => self.add(chunk).await,
             None => Ok(()),
         }
@@ -93,9 +93,9 @@ impl BlockLoader {
     }
 
     async fn add(&mut self, chunk: LineChunk) -> Result<(), Error> {
-        let (parsed, bytes) = &mut self.filling;
+        let (parsed, bytes) = &mut self.open_batch;
         *bytes += chunk.text.len();
-        parsed.add(chunk, self.sender.parsing);
+        parsed.add(chunk, self.sender.parser_options);
         if parsed.points + parsed.errors.len() >= self.lines || *bytes >= BATCH_BYTES {
             self.flush().await?;
         }
@@ -103,7 +103,7 @@ impl BlockLoader {
     }
 
     async fn flush(&mut self) -> Result<(), Error> {
-        let (parsed, _) = std::mem::take(&mut self.filling);
+        let (parsed, _) = std::mem::take(&mut self.open_batch);
         self.sender.send(parsed).await
     }
 }

@@ -23,7 +23,7 @@ use crate::{
     event::Event,
     input::OpenInput,
     options::LoadOptions,
-    parse::contexts::{INTERNAL, is_statement},
+    parse::contexts::{INTERNAL_DATABASE, is_statement},
 };
 
 /// The maximum size of an export's *head*, which is the statements before its first point. An
@@ -168,7 +168,7 @@ const fn policy(name: String, options: PolicyOptions) -> PolicyChange {
 /// else the export's only database apart from `_internal`.
 fn choose_database(declared: &[DeclaredPolicy], target: &str) -> Result<String, String> {
     let names: BTreeSet<&str> = declared.iter().map(|(database, _)| database.as_str()).collect();
-    let mut others = names.iter().filter(|name| **name != INTERNAL);
+    let mut others = names.iter().filter(|name| **name != INTERNAL_DATABASE);
     match (others.next(), others.next()) {
         _ if names.contains(target) => Ok(target.to_owned()),
         (Some(only), None) => Ok((*only).to_owned()),

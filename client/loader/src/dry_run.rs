@@ -54,7 +54,7 @@ pub async fn dry_run(
 ) -> Result<Report, Error> {
     let input = OpenInput::open(source, &options.reading)?;
     let started = Instant::now();
-    let parsing = options.parsing();
+    let parsing = options.parser_options();
     let guesses_times = input.reading.guesses_times();
     let mut rejects = RejectsWriter::open(options)?;
     let mut tally = Tally::default();
@@ -73,7 +73,7 @@ pub async fn dry_run(
             survey.add(&parsed);
         }
 
-        rejects.unreadable(&parsed)?;
+        rejects.record_unparsed(&parsed)?;
         tally.count_parsed(&parsed);
         tally.count_unsent(parsed.points);
         next_line = parsed.end.map_or(next_line, |(checkpoint, _)| checkpoint.line);

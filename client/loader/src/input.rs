@@ -117,7 +117,8 @@ impl OpenInput {
         }
 
         let (source, raw_bytes) = DecompressingReader::new(source);
-        let source = Box::new(DecodingReader::new(source, reading.decoder(), reading.returns()));
+        let source =
+            Box::new(DecodingReader::new(source, reading.decoder(), reading.carriage_returns()));
         let checkpoint = InputCheckpoint::start();
         let hash = Xxh3::new();
         Ok(Self { source, name, path, size, raw_bytes, checkpoint, hash, reading, selector })

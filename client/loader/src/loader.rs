@@ -76,7 +76,7 @@ impl Loader {
         let new_policies =
             options.reading.create.then(|| PoliciesToCreate::read(&mut input, options));
         let new_policies = new_policies.transpose()?;
-        let parsing = options.parsing();
+        let parsing = options.parser_options();
         let (checkpointer, rejects, finished) = match &options.state {
             None => (None, RejectsWriter::open(options)?, false),
             Some(path) => {
@@ -167,7 +167,7 @@ impl Loader {
             // several types, and to choose the lengths of new shard groups.
             let survey_input = input.for_survey()?;
             let history_input = input.reopen();
-            let parsing = sender.parsing;
+            let parsing = sender.parser_options;
             let prepared = async {
                 let mut moves = MixedTypeMoves::default();
                 if let Some(mut survey_input) = survey_input {
@@ -245,7 +245,7 @@ async fn run(
     mut hidden_tags: HiddenTags,
     interrupts: &Notify,
 ) -> Result<(), Error> {
-    let mut batches = read::start(input, sender.batch_size.clone(), sender.parsing)?;
+    let mut batches = read::start(input, sender.batch_size.clone(), sender.parser_options)?;
     let mut read_error = None;
     let mut interrupted = false;
     while !interrupted {

@@ -234,7 +234,7 @@ impl<'a> Mend<'a> {
         if mend.state.stage == RewriteStage::Undone {
             stop!("this run was already undone at {}", date(mend.state.at));
         }
-        mend.others = runs::around(mend.directory(), usual);
+        mend.others = runs::list_beside(mend.directory(), usual);
         Ok(mend)
     }
 

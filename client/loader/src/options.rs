@@ -192,7 +192,7 @@ impl LoadOptions {
     }
 
     /// The options of the parser. The default time is read from the clock, unless it was given.
-    pub(crate) fn parsing(&self) -> Options {
+    pub(crate) fn parser_options(&self) -> Options {
         let now = || i64::try_from(self.env.clock.wall_ns()).unwrap_or(i64::MAX);
         Options { precision: self.precision, default_time: self.default_time.unwrap_or_else(now) }
     }

@@ -216,7 +216,7 @@ impl BatchParser {
                 break;
             }
         }
-        if let Some(chunk) = self.cutter.rest() {
+        if let Some(chunk) = self.cutter.take_unterminated_line() {
             self.send(chunk, true)?;
         }
         let reason = self.selector.missing()?;

@@ -35,7 +35,7 @@ const MAX_WARNINGS: usize = 10;
 pub(crate) struct RejectsWriter {
     file: Option<(PathBuf, BufWriter<File>)>,
     /// The warnings that were reported, because many batches may have the same warning.
-    noted: Vec<String>,
+    reported_warnings: Vec<String>,
     /// The table whose header was last written to the file.
     table: Option<CsvRowFormat>,
     database: String,
@@ -73,7 +73,7 @@ impl RejectsWriter {
         });
         Ok(Self {
             file: file.transpose()?,
-            noted: Vec::new(),
+            reported_warnings: Vec::new(),
             table: None,
             database: options.database.clone(),
             policy: None,
@@ -142,17 +142,19 @@ impl RejectsWriter {
     }
 
     fn warn(&mut self, note: &str) {
-        if self.noted.len() > MAX_WARNINGS || self.noted.iter().any(|noted| noted == note) {
+        if self.reported_warnings.len() > MAX_WARNINGS
+            || self.reported_warnings.iter().any(|noted| noted == note)
+        {
             return;
         }
-        self.noted.push(note.to_owned());
-        let is_last = self.noted.len() > MAX_WARNINGS;
+        self.reported_warnings.push(note.to_owned());
+        let is_last = self.reported_warnings.len() > MAX_WARNINGS;
         let note = if is_last { "more notes about the input are not shown" } else { note };
         self.observer.emit(Event::Warning(note));
     }
 
     /// Reports the warnings of a batch, and records its lines that could not be parsed.
-    pub(crate) fn unreadable(&mut self, parsed: &ParsedBatch) -> Result<(), Error> {
+    pub(crate) fn record_unparsed(&mut self, parsed: &ParsedBatch) -> Result<(), Error> {
         self.policy.clone_from(&parsed.policy);
         for note in &parsed.notes {
             self.warn(note);
@@ -265,7 +267,7 @@ mod tests {
             };
             parsed.add(chunk, Options::default());
         }
-        rejects.unreadable(&parsed).unwrap();
+        rejects.record_unparsed(&parsed).unwrap();
         rejects.finish().unwrap();
         let mut decoder = Decoder::new(Encoding::Latin1);
         let mut text = Vec::new();

@@ -62,7 +62,7 @@ pub(crate) struct LoadSender {
     trace: Option<Duration>,
     observer: LoadObserver,
     /// How the text is parsed. The lines of failed points are found by parsing it again.
-    pub(crate) parsing: Options,
+    pub(crate) parser_options: Options,
     /// The number of lines in the next batches.
     pub(crate) batch_size: BatchSize,
     pub(crate) rejects: RejectsWriter,
@@ -77,11 +77,11 @@ pub(crate) struct LoadSender {
     started: Option<Instant>,
     tasks: JoinSet<AnsweredBatch>,
     /// Number of batches that have begun.
-    begun: u64,
+    batches_begun: u64,
     /// Number of batches that have been counted, which are always the first batches.
-    counted: u64,
+    batches_counted: u64,
     /// Answered batches that wait for an earlier batch to be counted.
-    held: BTreeMap<u64, AnsweredBatch>,
+    answered_out_of_order: BTreeMap<u64, AnsweredBatch>,
 }
 
 impl LoadSender {
@@ -110,7 +110,7 @@ impl LoadSender {
             limiter: RateLimiter::new(BURST_DURATION),
             trace: options.trace,
             observer: options.observer.clone(),
-            parsing,
+            parser_options: parsing,
             batch_size,
             rejects,
             tally: Tally::default(),
@@ -120,9 +120,9 @@ impl LoadSender {
             raw_bytes: None,
             started: None,
             tasks: JoinSet::new(),
-            begun: 0,
-            counted: 0,
-            held: BTreeMap::new(),
+            batches_begun: 0,
+            batches_counted: 0,
+            answered_out_of_order: BTreeMap::new(),
         }
     }
 
@@ -132,7 +132,7 @@ impl LoadSender {
         let state = checkpointer.state();
         self.tally = state.tally.clone();
         self.checkpoint = state.checkpoint.clone();
-        self.parsing.default_time = state.default_time;
+        self.parser_options.default_time = state.default_time;
         self.points_before = self.tally.points;
         self.checkpointer = Some(checkpointer);
     }
@@ -158,7 +158,7 @@ impl LoadSender {
         let elapsed = self.elapsed();
         let seconds = saved.map_or(elapsed.as_secs_f64(), |saved| saved.seconds(elapsed));
         let tally = self.tally.clone();
-        let precision = self.parsing.precision;
+        let precision = self.parser_options.precision;
         Report {
             state: saved.map(LoadCheckpointer::describe),
             ..Report::new(tally, seconds, self.next_line(), precision, guesses_times)
@@ -173,7 +173,7 @@ impl LoadSender {
     fn is_full(&self) -> bool {
         let limit = self.in_flight.limit(self.batch_size.get());
         self.tasks.len() >= limit
-            || self.begun - self.counted >= limit as u64 * MAX_UNCOUNTED_FACTOR
+            || self.batches_begun - self.batches_counted >= limit as u64 * MAX_UNCOUNTED_FACTOR
     }
 
     /// Waits until another batch may be in flight, and sends it. If this is cancelled, the batch
@@ -197,8 +197,8 @@ impl LoadSender {
             self.limiter.reserve(parsed.points, rate.max(1) as f64, Instant::now());
         }
 
-        let number = self.begun;
-        self.begun += 1;
+        let number = self.batches_begun;
+        self.batches_begun += 1;
         let Some(client) = self.client.clone().filter(|_| !parsed.batch.is_empty()) else {
             return self.answered(Some(Ok(AnsweredBatch { number, parsed, outcome: None })));
         };
@@ -256,19 +256,19 @@ impl LoadSender {
             self.in_flight.answered(Instant::now(), farthest.unwrap_or_default());
         }
 
-        self.held.insert(next.number, next);
-        let before = self.counted;
+        self.answered_out_of_order.insert(next.number, next);
+        let before = self.batches_counted;
         let mut stopped = None;
-        while let Some(mut next) = self.held.remove(&self.counted) {
+        while let Some(mut next) = self.answered_out_of_order.remove(&self.batches_counted) {
             stopped = self.stop_at(&mut next);
             if stopped.is_some() {
                 break;
             }
-            self.counted += 1;
+            self.batches_counted += 1;
             self.count(next)?;
         }
 
-        if self.counted > before {
+        if self.batches_counted > before {
             let points = self.tally.points - self.points_before;
             let elapsed = self.elapsed();
             self.observer.emit(Event::Progress(Progress {
@@ -304,7 +304,7 @@ impl LoadSender {
             self.observer.emit(event);
         }
 
-        self.rejects.unreadable(&parsed)?;
+        self.rejects.record_unparsed(&parsed)?;
         self.tally.count_parsed(&parsed);
         match outcome {
             None => self.tally.count_unsent(parsed.points),
@@ -313,7 +313,7 @@ impl LoadSender {
                 self.batch_size.adapt(parsed.points, parts);
                 self.tally.count_sent(parsed.points, &receipts, error.as_ref());
                 if let Some(error) = error {
-                    self.rejects.failed(parsed.chunks, self.parsing, &error.failed)?;
+                    self.rejects.failed(parsed.chunks, self.parser_options, &error.failed)?;
                 }
             }
         }

@@ -31,7 +31,7 @@ pub(crate) struct LoadCheckpointer {
     store: LoadStateStore,
     state: LoadState,
     /// The line at which this run began, if it is not the first run.
-    resumed: Option<usize>,
+    resumed_at_line: Option<usize>,
     /// The seconds that earlier runs took.
     seconds_before: f64,
     _lock: StateFileLock,
@@ -82,7 +82,7 @@ impl LoadCheckpointer {
             };
             let rejects = RejectsWriter::open(options)?;
             let checkpointer =
-                Self { store, state, resumed: None, seconds_before: 0.0, _lock: lock };
+                Self { store, state, resumed_at_line: None, seconds_before: 0.0, _lock: lock };
             checkpointer.save()?;
             return Ok(OpenedLoadState { checkpointer, rejects, finished: false });
         };
@@ -112,7 +112,8 @@ impl LoadCheckpointer {
 
         let rejects = RejectsWriter::reopen(options, state.rejects_length)?;
         let seconds_before = state.seconds;
-        let checkpointer = Self { store, state, resumed: Some(line), seconds_before, _lock: lock };
+        let checkpointer =
+            Self { store, state, resumed_at_line: Some(line), seconds_before, _lock: lock };
         Ok(OpenedLoadState { checkpointer, rejects, finished })
     }
 
@@ -158,7 +159,7 @@ impl LoadCheckpointer {
             finished: self.state.finished,
             line: self.state.checkpoint.line,
             offset: self.state.checkpoint.offset,
-            resumed_at_line: self.resumed,
+            resumed_at_line: self.resumed_at_line,
         }
     }
 }

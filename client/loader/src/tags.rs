@@ -41,7 +41,7 @@ pub(crate) struct StoredTags {
     keys: HashMap<Vec<u8>, OnceCell<TagKeySet>>,
     /// Why a lookup has failed. No further measurement is tried, because each could take the whole
     /// timeout.
-    failure: OnceLock<String>,
+    lookup_failure: OnceLock<String>,
 }
 
 impl StoredTags {
@@ -59,7 +59,7 @@ impl StoredTags {
                 _ => Level::Quorum,
             },
             keys: names.map(|name| (name, OnceCell::new())).collect(),
-            failure: OnceLock::new(),
+            lookup_failure: OnceLock::new(),
         })
     }
 
@@ -91,7 +91,7 @@ impl StoredTags {
 
     async fn look_up(&self, measurement: &[u8]) -> TagKeySet {
         let mut keys = TagKeySet::new();
-        if self.failure.get().is_none() {
+        if self.lookup_failure.get().is_none() {
             for policy in &self.database.policies {
                 let query = Query {
                     policy: Some(policy.name.clone()),
@@ -100,7 +100,7 @@ impl StoredTags {
                     ..Query::all(&self.database.name)
                 };
                 if let Err(error) = self.list(query, &mut keys).await {
-                    self.failure.get_or_init(|| error.to_string());
+                    self.lookup_failure.get_or_init(|| error.to_string());
                 }
             }
         }
@@ -169,7 +169,7 @@ impl HiddenTags {
             }
         }
         // Line protocol marks its tags itself, so a failed lookup affects only CSV.
-        if let Some(failure) = stored.failure.get()
+        if let Some(failure) = stored.lookup_failure.get()
             && parsed.chunks.iter().any(|chunk| matches!(chunk.format, ChunkFormat::Rows(_)))
         {
             self.warn(format!(

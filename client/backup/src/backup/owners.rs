@@ -29,7 +29,7 @@ use crate::{
 
 /// The reason of a repair mark for data that was damaged or gone (`docs/spec/segments.md`, "Repair
 /// marks").
-const DAMAGED: u32 = 4;
+const DAMAGED_REPAIR_REASON: u32 = 4;
 /// How long members have to report their missing data. A member that is down delays every attempt
 /// by this much.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,7 +59,7 @@ impl<'a> ShardReplicas<'a> {
     /// node of 0.1.4 answers in either case.
     pub(super) async fn answers_despite_loss(&self) -> Result<bool, Error> {
         match self.shard.owners[..] {
-            [only] => Ok(self.own_marks(only).await?.contains(&DAMAGED)),
+            [only] => Ok(self.own_marks(only).await?.contains(&DAMAGED_REPAIR_REASON)),
             _ => Ok(false),
         }
     }
@@ -92,7 +92,7 @@ impl<'a> ShardReplicas<'a> {
         };
 
         let is_unsound = |(node, marks): &&(NodeId, Vec<u32>)| {
-            marks.contains(&DAMAGED) || reported(*node) > marks.len() as u64
+            marks.contains(&DAMAGED_REPAIR_REASON) || reported(*node) > marks.len() as u64
         };
         up.iter().filter(is_unsound).count() >= self.quorum()
     }
@@ -107,7 +107,7 @@ impl<'a> ShardReplicas<'a> {
     /// The time range in which the owners have rows.
     pub(super) async fn span(&self) -> Result<Range<i64>, Error> {
         let spans = self
-            .ask(|node| self.client.admin().shard_span(self.shard.id, node, CALL_TIMEOUT))
+            .ask_replicas(|node| self.client.admin().shard_span(self.shard.id, node, CALL_TIMEOUT))
             .await?;
         let from = spans.iter().map(|(_, span)| span.from).fold(i64::MAX, i64::min);
         let to = spans.iter().map(|(_, span)| span.to).fold(i64::MIN, i64::max);
@@ -122,7 +122,7 @@ impl<'a> ShardReplicas<'a> {
         let admin = self.client.admin();
         let range = DigestRange::default().bucket(grid.every());
         let answers = self
-            .ask(|node| admin.quorum_digest(self.shard.id, node, range, DIGEST_TIMEOUT))
+            .ask_replicas(|node| admin.quorum_digest(self.shard.id, node, range, DIGEST_TIMEOUT))
             .await?;
         let bucket = |bucket: BucketDigest| {
             (bucket.start, Sum { values: bucket.values, digest: bucket.digest })
@@ -135,7 +135,7 @@ impl<'a> ShardReplicas<'a> {
 
     /// The digest of the whole shard on which a quorum agrees, and those owners. Each has every
     /// acknowledged value.
-    pub(super) async fn agreed(&self) -> Result<Option<(Sum, Vec<NodeId>)>, Error> {
+    pub(super) async fn agreed_digest(&self) -> Result<Option<(Sum, Vec<NodeId>)>, Error> {
         let answers = self.digests(Windows::new(0)).await?;
         let sums: Vec<_> =
             answers.into_iter().map(|(node, all)| (node, total(all.into_values()))).collect();
@@ -151,7 +151,10 @@ impl<'a> ShardReplicas<'a> {
 
     /// Asks all owners at once, and returns the answers of those that do not fail. Once a quorum
     /// has answered, it waits for no owner that has stalled.
-    async fn ask<T, F>(&self, call: impl Fn(NodeId) -> F) -> Result<Vec<(NodeId, T)>, Error>
+    async fn ask_replicas<T, F>(
+        &self,
+        call: impl Fn(NodeId) -> F,
+    ) -> Result<Vec<(NodeId, T)>, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
@@ -197,7 +200,7 @@ impl<'a> ShardReplicas<'a> {
         let is_final = |code: &Code| matches!(code, Code::Unsupported | Code::Unauthorised);
         let lasting = errors.iter().map(Error::code).filter(is_final).collect::<Vec<_>>();
         let is_hopeless = owners.len() - lasting.len() < self.quorum();
-        let facts = format!("quorum needs {} ({})", self.quorum(), joined(&errors));
+        let facts = format!("quorum needs {} ({})", self.quorum(), join_errors(&errors));
         Err(Error::ReadLevel {
             shard: *id,
             answered: answers.len(),
@@ -209,7 +212,7 @@ impl<'a> ShardReplicas<'a> {
 }
 
 /// Joins the errors of several owners. An error that they share appears once.
-fn joined(errors: &[Error]) -> String {
+fn join_errors(errors: &[Error]) -> String {
     let mut texts = Vec::new();
     for text in errors.iter().map(Error::to_string) {
         if !texts.contains(&text) {

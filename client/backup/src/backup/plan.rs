@@ -27,7 +27,7 @@ const MAX_PIECE_VALUES: u64 = 16 << 20;
 pub(super) type DigestsByBucket = BTreeMap<i64, Sum>;
 
 /// The buckets for a shard with rows at these times. They are no shorter than those of any piece.
-pub(super) fn grid(span: &Range<i64>, pieces: &[RowsFileEntry]) -> Windows {
+pub(super) fn bucket_grid(span: &Range<i64>, pieces: &[RowsFileEntry]) -> Windows {
     let length = if span.is_empty() { 0 } else { span.end.abs_diff(span.start) };
     let bucket = length.div_ceil(TARGET_BUCKETS).next_power_of_two();
     Windows::new(pieces.iter().map(|piece| piece.bucket).fold(bucket, u64::max))
@@ -148,8 +148,10 @@ mod tests {
         fn run(&mut self, owners: [&Replica; 2]) -> usize {
             let merged: Replica = owners.into_iter().flat_map(Replica::clone).collect();
             let first = merged.keys().next().map_or(0, |time| *time);
-            let grid =
-                grid(&(first..merged.keys().last().map_or(0, |time| time + 1)), &self.pieces);
+            let grid = bucket_grid(
+                &(first..merged.keys().last().map_or(0, |time| time + 1)),
+                &self.pieces,
+            );
             let mut copied = 0;
             for range in plan(&mut self.pieces, grid, &owners.map(|owner| buckets(owner, grid)), 2)
             {
@@ -214,7 +216,7 @@ mod tests {
         let buckets =
             [half(0), half(5), half(6), None, Some((8, 0)), half(9), Some((10, u64::MAX))];
         assert_eq!(ranges(grid, buckets.into_iter()), [0..6, 6..7, 9..10, 10..11]);
-        assert_eq!(super::grid(&(i64::MIN..i64::MAX), &[]).every(), 1 << 56);
+        assert_eq!(super::bucket_grid(&(i64::MIN..i64::MAX), &[]).every(), 1 << 56);
     }
 
     proptest! {

@@ -40,7 +40,7 @@ pub(super) struct BackupTarget {
     /// The number of the new snapshot.
     pub(super) number: u64,
     /// The newest index of each shard when the run began. An interrupted run may have written it.
-    newest: BTreeMap<ShardId, ShardEntry>,
+    newest_indexes: BTreeMap<ShardId, ShardEntry>,
 }
 
 impl BackupTarget {
@@ -56,7 +56,7 @@ impl BackupTarget {
         // If manifests were removed by hand, a snapshot must still never name an index with a
         // higher number than its own.
         let number = newest.values().map(|entry| entry.number).fold(next, u64::max);
-        Ok(Self { directory, number, newest })
+        Ok(Self { directory, number, newest_indexes: newest })
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) struct CopiedShard {
     /// be read.
     pub(super) is_lost: bool,
     /// The last failure, if the run has given up reading the shard.
-    pub(super) unread: Option<quorate_client::Error>,
+    pub(super) read_failure: Option<quorate_client::Error>,
 }
 
 /// Copies the changes of a shard. `earlier` is the result of an earlier pass. Returns `None` if the
@@ -82,7 +82,8 @@ pub(super) async fn copy(
     shard: ShardId,
     earlier: Option<CopiedShard>,
 ) -> Result<Option<CopiedShard>, Error> {
-    let entry = earlier.map(|copied| copied.entry).or_else(|| target.newest.get(&shard).copied());
+    let entry =
+        earlier.map(|copied| copied.entry).or_else(|| target.newest_indexes.get(&shard).copied());
     let (saved, index) = target.directory.run(move |directory| load(directory, entry)).await?;
     let before = index.clone();
     let mut retries = run.retries_of_shard();
@@ -114,7 +115,14 @@ pub(super) async fn copy(
         let entry = copy.save().await?;
         let values = copy.index.sum().values;
         let shard_format = copy.index.shard_format();
-        return Ok(Some(CopiedShard { entry, values, bytes, shard_format, is_lost, unread }));
+        return Ok(Some(CopiedShard {
+            entry,
+            values,
+            bytes,
+            shard_format,
+            is_lost,
+            read_failure: unread,
+        }));
     }
     Ok(None)
 }
@@ -175,7 +183,7 @@ impl ShardCopy<'_> {
         // read of all values.
         let has_ended = replicas.times.end <= self.run.now_ns().cast_signed();
         if (has_ended || matches!(self.index, ShardFileIndex::Image { .. }))
-            && let Some((sum, holders)) = replicas.agreed().await?
+            && let Some((sum, holders)) = replicas.agreed_digest().await?
             && (sum == self.index.sum() || self.copy_image(sum, holders).await?)
         {
             return Ok(());
@@ -225,7 +233,7 @@ impl ShardCopy<'_> {
         while let Some(chunk) = download.next().await? {
             let bytes = chunk.len();
             draft = blocking(move || draft.write(&chunk).map(|()| draft)).await?;
-            self.run.moved(bytes).await;
+            self.run.count_and_throttle(bytes).await;
             position += bytes as u64;
             self.progress.reach(position);
         }
@@ -239,7 +247,7 @@ impl ShardCopy<'_> {
             ShardFileIndex::Rows(pieces) => pieces.clone(),
             ShardFileIndex::Image { .. } => Vec::new(),
         };
-        let grid = plan::grid(&replicas.span().await?, &pieces);
+        let grid = plan::bucket_grid(&replicas.span().await?, &pieces);
         let digests: Vec<_> =
             replicas.digests(grid).await?.into_iter().map(|(_, buckets)| buckets).collect();
         for times in plan::plan(&mut pieces, grid, &digests, replicas.quorum()) {
@@ -269,7 +277,7 @@ impl ShardCopy<'_> {
         while let Some(batch) = next_batch(&mut rows).await? {
             let bytes;
             (bytes, file) = blocking(move || Ok((file.append(&batch)?, file))).await?;
-            self.run.moved(bytes).await;
+            self.run.count_and_throttle(bytes).await;
             position += bytes as u64;
             self.progress.reach(position);
         }

@@ -16,8 +16,8 @@ use quorate_protocol::id::ShardId;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{
-    BackupDirectory, COMPLETE, DATA, INCOMPLETE, PARTIAL, SNAPSHOTS, is_unsupported,
-    lock::open_or_create, sync,
+    BackupDirectory, COMPLETE_EXTENSION, DATA_DIR, INCOMPLETE_EXTENSION, PARTIAL_DIR,
+    SNAPSHOTS_DIR, is_unsupported, lock::open_or_create, sync,
 };
 use crate::{
     error::Error,
@@ -86,8 +86,8 @@ impl Drop for DraftFile {
 
 impl BackupDirectory {
     pub(crate) fn draft(self: &Arc<Self>) -> Result<DraftFile, Error> {
-        let number = self.drafts.fetch_add(1, Ordering::Relaxed);
-        let path = self.root.join(PARTIAL).join(number.to_string());
+        let number = self.draft_count.fetch_add(1, Ordering::Relaxed);
+        let path = self.root.join(PARTIAL_DIR).join(number.to_string());
         let file = open_or_create(&path)?;
         Ok(DraftFile {
             directory: Arc::clone(self),
@@ -114,11 +114,12 @@ impl BackupDirectory {
         number: u64,
         manifest: &SnapshotManifest,
     ) -> Result<(), Error> {
-        sync(&self.root.join(DATA))?;
-        let extension = if manifest.lost.is_empty() { COMPLETE } else { INCOMPLETE };
+        sync(&self.root.join(DATA_DIR))?;
+        let extension =
+            if manifest.lost.is_empty() { COMPLETE_EXTENSION } else { INCOMPLETE_EXTENSION };
         let draft = self.draft_of(manifest.seal())?;
         draft.rename(&self.manifest_path(number, extension))?;
-        sync(&self.root.join(SNAPSHOTS))
+        sync(&self.root.join(SNAPSHOTS_DIR))
     }
 
     fn draft_of(self: &Arc<Self>, sealed: std::io::Result<Vec<u8>>) -> Result<DraftFile, Error> {

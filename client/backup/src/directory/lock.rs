@@ -14,7 +14,7 @@ use std::{
 
 use quorate_segment::lock::{self, Sharing};
 
-use super::{HELD, LOCK, SNAPSHOTS, is_unsupported};
+use super::{LOCK_FILE, LOCK_MARKER_FILE, SNAPSHOTS_DIR, is_unsupported};
 use crate::error::Error;
 
 #[derive(Debug)]
@@ -31,8 +31,8 @@ impl BackupLock {
     /// Excludes other writers. It locks a file, because only those locks reach other hosts over
     /// NFS.
     pub(super) fn writer(root: &Path) -> Result<Self, Error> {
-        let file = open_or_create(&root.join(LOCK))?;
-        let held = root.join(HELD);
+        let file = open_or_create(&root.join(LOCK_FILE))?;
+        let held = root.join(LOCK_MARKER_FILE);
         let how = Sharing::Exclusive;
         match Self::take(root, file, how, "a backup or a prune")? {
             Self::Unavailable => {
@@ -80,7 +80,7 @@ impl Drop for BackupLock {
 }
 
 fn snapshots(root: &Path) -> Result<File, Error> {
-    File::open(root.join(SNAPSHOTS)).map_err(|error| match error.kind() {
+    File::open(root.join(SNAPSHOTS_DIR)).map_err(|error| match error.kind() {
         ErrorKind::NotFound | ErrorKind::NotADirectory => Error::NoBackup(root.to_owned()),
         _ => Error::at(root)(error),
     })

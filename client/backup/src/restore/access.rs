@@ -28,7 +28,7 @@ pub(super) struct SnapshotRights {
     databases: BTreeMap<DatabaseId, String>,
     /// The database to which the snapshot was limited. It still has the rights in all other
     /// databases.
-    only: Option<String>,
+    only_database: Option<String>,
     clients: BTreeMap<String, Arc<ClientGrants>>,
     tokens: BTreeMap<TokenHash, Arc<Token>>,
     users: BTreeMap<String, User>,
@@ -43,7 +43,7 @@ impl SnapshotRights {
                 .iter()
                 .map(|database| (database.id, database.name.clone()))
                 .collect(),
-            only,
+            only_database: only,
             clients: metadata
                 .grants
                 .iter()
@@ -63,7 +63,7 @@ impl SnapshotRights {
     /// Whether the snapshot shows that a database was dropped before it.
     fn shows_drop_of(&self, database: &Database) -> bool {
         !self.databases.contains_key(&database.id)
-            && self.only.as_ref().is_none_or(|name| *name == database.name)
+            && self.only_database.as_ref().is_none_or(|name| *name == database.name)
     }
 
     /// The entry that limits a client.
@@ -96,7 +96,7 @@ pub(super) fn limit(restored: &mut Metadata, newer: &[SnapshotRights]) {
     let limiter = RightsLimiter {
         old: &old,
         newest,
-        last: restored.databases.iter().map(last_with).collect(),
+        last_snapshots: restored.databases.iter().map(last_with).collect(),
     };
 
     let mut clients: Vec<_> = old.clients.keys().chain(newest.clients.keys()).collect();
@@ -107,7 +107,7 @@ pub(super) fn limit(restored: &mut Metadata, newer: &[SnapshotRights]) {
     restored.tokens = newest
         .tokens
         .values()
-        .map(|token| Arc::new(limiter.holder(token, SnapshotRights::token)))
+        .map(|token| Arc::new(limiter.remaining_rights(token, SnapshotRights::token)))
         .collect();
     restored.tokens.cold_sort_by(|one, other| one.name.cmp(&other.name));
     // Earlier releases revoked the last token without leaving the lock, which keeps the gateways
@@ -118,7 +118,7 @@ pub(super) fn limit(restored: &mut Metadata, newer: &[SnapshotRights]) {
 
     restored.definitions.retain(|definition| definition.as_user().is_none());
     for user in newest.users.values() {
-        let rights = limiter.holder(&user.rights, SnapshotRights::user);
+        let rights = limiter.remaining_rights(&user.rights, SnapshotRights::user);
         restored.definitions.push(Arc::new(Definition::User(User { rights, ..user.clone() })));
     }
 }
@@ -128,20 +128,20 @@ struct RightsLimiter<'a> {
     old: &'a SnapshotRights,
     newest: &'a SnapshotRights,
     /// Each restored database, with the last snapshot from before it was dropped.
-    last: Vec<(DatabaseId, &'a SnapshotRights)>,
+    last_snapshots: Vec<(DatabaseId, &'a SnapshotRights)>,
 }
 
 impl<'a> RightsLimiter<'a> {
     /// Computes the remaining rights of a token or a user of the newest snapshot. `find` looks up
     /// the same token or user in another snapshot.
-    fn holder(
+    fn remaining_rights(
         &self,
         newest: &Token,
         find: fn(&'a SnapshotRights, &Token) -> Option<&'a Token>,
     ) -> Token {
         let old = find(self.old, newest);
         let mut left = Token { databases: Vec::new(), ..newest.clone() };
-        for (id, last) in &self.last {
+        for (id, last) in &self.last_snapshots {
             let named =
                 find(last, newest).map_or(Access::NONE, |token| granted(&token.databases, *id));
             left.set(*id, named.and(old.map_or(Access::ALL, |token| token.access(*id))));
@@ -157,7 +157,7 @@ impl<'a> RightsLimiter<'a> {
         let newest = self.newest.limits(client);
         let mut left =
             ClientGrants { all: all(old).and(all(newest)), ..ClientGrants::nothing(client) };
-        for (id, last) in &self.last {
+        for (id, last) in &self.last_snapshots {
             let last = newest.and_then(|newest| last.clients.get(&newest.client));
             let old_single = old.map(|grants| grants.single(*id));
             let last_single = last.map(|grants| grants.single(*id));

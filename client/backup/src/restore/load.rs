@@ -74,7 +74,7 @@ async fn upload(
         (chunk, source) = directory.run(read).await?;
 
         if chunk.is_empty() {
-            directory.confirm(name, source.1.digest128())?;
+            directory.verify_checksum(name, source.1.digest128())?;
             return match upload.finish().await {
                 // The node has meanwhile installed the upload of a run that was killed.
                 Err(error) if error.code() == Code::AlreadyExists => Ok(()),
@@ -84,7 +84,7 @@ async fn upload(
 
         let bytes = chunk.len();
         upload.write(chunk.into()).await?;
-        run.moved(bytes).await;
+        run.count_and_throttle(bytes).await;
         position += bytes as u64;
         progress.reach(position);
     }
@@ -116,6 +116,7 @@ async fn ingest(
             return Ok(());
         }
         run.retry(|| run.client.admin().ingest_rows(shard.id, shard.owner, &entries)).await?;
-        run.moved(entries.iter().map(|(key, block)| key.len() + block.len()).sum()).await;
+        run.count_and_throttle(entries.iter().map(|(key, block)| key.len() + block.len()).sum())
+            .await;
     }
 }

@@ -36,7 +36,7 @@ pub(super) async fn wait(
     loop {
         let left =
             run.retry(|| run.client.admin().unreplicated_shards(restores, CALL_TIMEOUT)).await?;
-        run.reached(Phase::Replicating, shards.saturating_sub(left), shards);
+        run.report_progress(Phase::Replicating, shards.saturating_sub(left), shards);
         if left == 0 {
             return Ok(());
         } else if left < fewest {
@@ -63,7 +63,7 @@ pub(super) async fn compare_all(
     run: &TransferRun,
     shards: &[(RestoredShard, &StoredShard)],
 ) -> Result<ReplicaComparison, Error> {
-    run.reached(Phase::Comparing, 0, shards.len());
+    run.report_progress(Phase::Comparing, 0, shards.len());
     let mut comparisons = Vec::new();
     for &(shard, stored) in shards {
         comparisons.push(run.retry(move || compare(run, shard.id, stored)));

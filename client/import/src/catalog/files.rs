@@ -49,7 +49,7 @@ struct CollectedMeasurement {
     series: usize,
     tags: TagKeyFindings,
     /// The time of the latest value of each field and type.
-    newest: BTreeMap<(Arc<[u8]>, FieldType), i64>,
+    latest_times: BTreeMap<(Arc<[u8]>, FieldType), i64>,
 }
 
 /// Collects the stages of the survey, one policy at a time.
@@ -258,7 +258,7 @@ impl CollectedMeasurement {
             piece.counts.shrink_to_fit();
             for count in &mut piece.counts {
                 // All counts of a field share one copy of its name.
-                let newest = self.newest.entry((Arc::clone(&count.field), count.kind));
+                let newest = self.latest_times.entry((Arc::clone(&count.field), count.kind));
                 count.field = Arc::clone(&newest.key().0);
                 let last = newest.or_insert(count.last);
                 *last = count.last.max(*last);
@@ -278,7 +278,7 @@ impl CollectedMeasurement {
 
     /// Returns the types of each field, with the type of its latest value first.
     fn fields(&self) -> TypesByField {
-        let mut kinds: Vec<_> = self.newest.iter().collect();
+        let mut kinds: Vec<_> = self.latest_times.iter().collect();
         kinds.cold_sort_by_key(|(_, last)| Reverse(**last));
 
         let mut fields = TypesByField::new();

@@ -83,7 +83,7 @@ async fn read_policy(
         Some(groups) => (groups, KnownShardLayout::One),
         None => (vec![TimeSpan::ALL], KnownShardLayout::Hidden(spec.group_duration)),
     };
-    let spans: Arc<[TimeSpan]> = disjoint(groups, options.span).into();
+    let spans: Arc<[TimeSpan]> = clip_to_disjoint(groups, options.span).into();
 
     let name = database.name.clone();
     let all = field_types(influx, options, &name, &spec.name).await?;
@@ -176,7 +176,7 @@ fn have_overlap(groups: &[TimeSpan]) -> bool {
 
 /// Clips the groups to the range `within`, and removes their overlaps. Groups can overlap after
 /// their duration was changed.
-fn disjoint(mut groups: Vec<TimeSpan>, within: TimeSpan) -> Vec<TimeSpan> {
+fn clip_to_disjoint(mut groups: Vec<TimeSpan>, within: TimeSpan) -> Vec<TimeSpan> {
     groups.cold_sort();
     let mut spans: Vec<TimeSpan> = Vec::new();
     for group in groups {
@@ -200,8 +200,8 @@ async fn policy_specs(
         else {
             return Err(Error::malformed());
         };
-        let duration = nanoseconds(&row.text(1)?)?;
-        let group_duration = nanoseconds(&row.text(2)?)?;
+        let duration = parse_duration_ns(&row.text(1)?)?;
+        let group_duration = parse_duration_ns(&row.text(2)?)?;
         let copies = u32::try_from(copies).unwrap_or(0);
         let spec = policy_spec(row.text(0)?, duration, group_duration, copies);
         if let Some(limits) = write_limits(row) {
@@ -230,7 +230,7 @@ fn write_limits(row: &AnswerRow) -> Option<String> {
 }
 
 /// Reads a duration such as `168h0m0s`.
-fn nanoseconds(text: &str) -> Result<u64, Error> {
+fn parse_duration_ns(text: &str) -> Result<u64, Error> {
     let duration = humantime::parse_duration(text).map_err(|_| Error::malformed())?;
     u64::try_from(duration.as_nanos()).map_err(|_| Error::malformed())
 }
@@ -393,7 +393,7 @@ async fn last_in(
     let mut read = scope.read(&columns, span, "*");
     while let Some(mut answer) = read.next(context).await? {
         while let Some(row) = answer.next().await? {
-            let (time, cells) = row.timed()?;
+            let (time, cells) = row.split_time()?;
             if last.as_ref().is_none_or(|(latest, _)| time > *latest) {
                 last = Some((time, cells.first().cloned().ok_or_else(Error::malformed)?));
             }
@@ -409,7 +409,7 @@ mod tests {
     #[test]
     fn groups_reach_both_ends_of_time() {
         let within_all =
-            |start, end| disjoint(vec![group_span(start, end).unwrap()], TimeSpan::ALL)[0];
+            |start, end| clip_to_disjoint(vec![group_span(start, end).unwrap()], TimeSpan::ALL)[0];
         for start in ["1677-09-20T00:00:00Z", "2262-04-10T23:34:33Z"] {
             assert_eq!(within_all(start, "1677-09-27T00:00:00Z").first, TimeSpan::ALL.first);
         }
@@ -442,6 +442,6 @@ mod tests {
     fn overlapping_groups_are_read_once() {
         let span = |(first, last)| TimeSpan { first, last };
         let groups = [(20, 29), (0, 9), (0, 4), (5, 7), (40, 49)].map(span).into();
-        assert_eq!(disjoint(groups, span((2, 24))), [(2, 4), (5, 9), (20, 24)].map(span));
+        assert_eq!(clip_to_disjoint(groups, span((2, 24))), [(2, 4), (5, 9), (20, 24)].map(span));
     }
 }

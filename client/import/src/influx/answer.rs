@@ -151,7 +151,7 @@ fn bounded(width: u32) -> Result<u32, Error> {
 
 impl AnswerRow {
     /// The time of a row of `SELECT`, and its other cells.
-    pub(crate) fn timed(&self) -> Result<(i64, &[MsgpackToken]), Error> {
+    pub(crate) fn split_time(&self) -> Result<(i64, &[MsgpackToken]), Error> {
         let [MsgpackToken::Integer(time), cells @ ..] = &self.cells[..] else {
             return Err(Error::malformed());
         };

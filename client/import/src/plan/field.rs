@@ -42,8 +42,9 @@ impl PlannedField {
         names: &mut TakenNames,
     ) -> Self {
         let prefers_floats = way == Some(MixedTypes::Float);
-        let targets =
-            Targets::new(kinds, (&name, known), prefers_floats, &mut |wanted| names.unused(wanted));
+        let targets = Targets::new(kinds, (&name, known), prefers_floats, &mut |wanted| {
+            names.claim_unique_name(wanted)
+        });
         let names = targets.all.iter().map(|(_, name)| with_bytes_of(key, name)).collect();
         let source = String::from_utf8_lossy(key).into_owned();
         Self { key: key.clone(), source, kinds: kinds.to_vec(), targets, names }

@@ -17,9 +17,9 @@ const MAX_POLICIES: usize = 100;
 /// A problem names at most this many of the items that do not fit.
 const MAX_NAMED_ITEMS: usize = 10;
 
-pub(super) const EXCLUDE: &str = "--exclude MEASUREMENT leaves a measurement out; SELECT INTO can divide it, or move it \
+pub(super) const EXCLUDE_ADVICE: &str = "--exclude MEASUREMENT leaves a measurement out; SELECT INTO can divide it, or move it \
                                   to another database, in InfluxDB first";
-pub(super) const POLICIES: &str =
+pub(super) const TOO_MANY_POLICIES_ADVICE: &str =
     "drop the policies that are not needed, in InfluxDB or with 'quorate rp drop'";
 
 /// Returns a problem if a measurement would have too many fields in its policy.
@@ -32,7 +32,7 @@ pub(super) fn fields(
     let fields: BTreeSet<_> = table.new_fields().map(|new| new.field).chain(present).collect();
     let count = fields.len();
     let text = || format!("{what} would have {count} fields, and Quorate allows {MAX_FIELDS}");
-    (count > MAX_FIELDS).then(|| Problem { text: text(), remedy: EXCLUDE })
+    (count > MAX_FIELDS).then(|| Problem { text: text(), remedy: EXCLUDE_ADVICE })
 }
 
 /// Returns problems if a database would have too many measurements or policies. `measurements` has
@@ -51,14 +51,14 @@ pub(super) fn database<'a>(
         .map(|(source, _)| source.as_str())
         .collect();
     let present = known.map_or(0, |known| known.measurements.len());
-    let text = excess(name, "measurements", present, &new, MAX_MEASUREMENTS);
-    problems.extend(text.map(|text| Problem { text, remedy: EXCLUDE }));
+    let text = describe_excess(name, "measurements", present, &new, MAX_MEASUREMENTS);
+    problems.extend(text.map(|text| Problem { text, remedy: EXCLUDE_ADVICE }));
 
     let mut new: Vec<_> = schema.policies.iter().map(|policy| policy.spec.name.as_str()).collect();
     new.retain(|name| known.is_none_or(|known| known.policy_named(Some(name)).is_none()));
     let present = known.map_or(0, |known| known.policies.len());
-    let text = excess(name, "policies", present, &new, MAX_POLICIES);
-    problems.extend(text.map(|text| Problem { text, remedy: POLICIES }));
+    let text = describe_excess(name, "policies", present, &new, MAX_POLICIES);
+    problems.extend(text.map(|text| Problem { text, remedy: TOO_MANY_POLICIES_ADVICE }));
     problems
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn cut_to_fit(databases: &mut [CatalogDatabase]) -> Vec<String> {
     let mut left_out = Vec::new();
     for CatalogDatabase { name, policies, .. } in databases {
         let names: Vec<_> = policies.iter().map(|policy| policy.spec.name.as_str()).collect();
-        left_out.extend(excess(name, "policies", 0, &names, MAX_POLICIES));
+        left_out.extend(describe_excess(name, "policies", 0, &names, MAX_POLICIES));
         policies.truncate(MAX_POLICIES);
 
         let all = policies.iter().flat_map(|policy| policy.measurements.keys().cloned());
@@ -76,7 +76,7 @@ pub(crate) fn cut_to_fit(databases: &mut [CatalogDatabase]) -> Vec<String> {
         if let Some(first) = all.iter().nth(MAX_MEASUREMENTS) {
             let texts: Vec<_> = all.iter().map(|name| String::from_utf8_lossy(name)).collect();
             let names: Vec<_> = texts.iter().map(|name| &**name).collect();
-            left_out.extend(excess(name, "measurements", 0, &names, MAX_MEASUREMENTS));
+            left_out.extend(describe_excess(name, "measurements", 0, &names, MAX_MEASUREMENTS));
             for policy in policies.iter_mut() {
                 policy.measurements.retain(|measurement, _| measurement < first);
             }
@@ -104,7 +104,7 @@ pub(crate) fn cut_to_fit(databases: &mut [CatalogDatabase]) -> Vec<String> {
 
 /// Describes the `new` items that would take a database beyond `limit`, if there are any. The
 /// database has `present` items already.
-fn excess(
+fn describe_excess(
     database: &str,
     what: &str,
     present: usize,

@@ -109,7 +109,7 @@ fn what_the_cluster_has_already_decides() {
     assert_eq!((longer.problems.len(), longer.warnings.len()), (0, 1));
 
     let other = cluster(Integer, DAY);
-    assert_eq!(remedies(&plan(&source, &other, &options())), [RETENTION, MIXED_TYPES]);
+    assert_eq!(remedies(&plan(&source, &other, &options())), [RETENTION_ADVICE, MIXED_TYPES]);
     let solved = plan(&source, &other, &options().mixed_types(MixedTypes::Float).from(0));
     assert_eq!((solved.problems.len(), solved.tables[0].retention), (0, DAY));
     assert_eq!(place(&solved, MsgpackToken::Float(1.5)), Some(("f_float", Value::Float(1.5))));
@@ -132,7 +132,7 @@ fn fixed_names_merge_nothing() {
 fn a_name_that_no_query_can_read_is_a_problem() {
     let source = [database("db", vec![policy("p", &[("a\rb", &[Float]), ("_name", &[Float])])])];
     let plan = plan(&source, &ClusterMap::default(), &ImportOptions::default().fix_names(true));
-    assert_eq!(remedies(&plan), [UNREADABLE; 2]);
+    assert_eq!(remedies(&plan), [UNREADABLE_NAME_ADVICE; 2]);
 }
 
 #[test]
@@ -153,7 +153,10 @@ fn limits_are_problems_that_count_what_the_cluster_has() {
     };
     assert_eq!(check(16_383, 99_999, 99).problems, []);
     let over = check(16_384, 100_000, 100);
-    assert_eq!(remedies(&over), [limits::EXCLUDE, limits::EXCLUDE, limits::POLICIES]);
+    assert_eq!(
+        remedies(&over),
+        [limits::EXCLUDE_ADVICE, limits::EXCLUDE_ADVICE, limits::TOO_MANY_POLICIES_ADVICE]
+    );
     for (problem, name) in over.problems.iter().zip(["\"m\"", "\"n99999\"", "\"p99\""]) {
         assert!(problem.text.contains(name), "{}", problem.text);
     }

@@ -36,9 +36,9 @@ pub(super) struct SeriesGroup {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SeriesGroupSizes {
     /// A group is filled up to this size.
-    pub(super) usual: usize,
+    pub(super) target_series: usize,
     /// The series that share a tag value stay together up to this size.
-    pub(super) most: usize,
+    pub(super) max_series: usize,
 }
 
 /// The number of series for each value of each tag key.
@@ -46,12 +46,12 @@ type TagValueCounts<'a> = BTreeMap<&'a [u8], BTreeMap<&'a [u8], usize>>;
 
 /// Divides the series with these keys into groups.
 pub(super) fn divide(keys: &[Bytes], sizes: SeriesGroupSizes) -> Vec<SeriesGroup> {
-    if keys.len() <= sizes.usual {
+    if keys.len() <= sizes.target_series {
         return vec![SeriesGroup { series: keys.len(), ..SeriesGroup::default() }];
     }
     let tags: Vec<_> = keys.iter().map(|key| ParsedTags::of(key)).collect();
     let all: Vec<_> = tags.iter().collect();
-    let mut divider = SeriesDivider { sizes, all: census(&all), groups: Vec::new() };
+    let mut divider = SeriesDivider { sizes, measurement_counts: census(&all), groups: Vec::new() };
     if tags.iter().any(|tags| tags.is_ambiguous) {
         divider.pages(all.len(), "");
     } else {
@@ -63,7 +63,7 @@ pub(super) fn divide(keys: &[Bytes], sizes: SeriesGroupSizes) -> Vec<SeriesGroup
 struct SeriesDivider<'a> {
     sizes: SeriesGroupSizes,
     /// The counts for all series of the measurement.
-    all: TagValueCounts<'a>,
+    measurement_counts: TagValueCounts<'a>,
     groups: Vec<SeriesGroup>,
 }
 
@@ -84,12 +84,12 @@ impl SeriesDivider<'_> {
         let mut count = 0;
         let mut bytes = 0;
         for (value, series) in by_value {
-            if series.len() > self.sizes.most {
+            if series.len() > self.sizes.max_series {
                 let within = self.condition(within, key, &[value], series.len());
                 self.divide(&series, &within, depth + 1);
                 continue;
             }
-            if count + series.len() > self.sizes.usual || bytes > MAX_BYTES {
+            if count + series.len() > self.sizes.target_series || bytes > MAX_BYTES {
                 self.group(within, key, &values, count);
                 values = Vec::new();
                 count = 0;
@@ -114,7 +114,8 @@ impl SeriesDivider<'_> {
     fn condition(&self, within: &str, key: &[u8], values: &[&[u8]], count: usize) -> String {
         // InfluxDB walks through all series of `within`, so it is left out where no other series
         // has these values.
-        let in_all = values.iter().map(|value| self.all.get(key)?.get(*value).copied());
+        let in_all =
+            values.iter().map(|value| self.measurement_counts.get(key)?.get(*value).copied());
         let within = if in_all.sum::<Option<usize>>() == Some(count) { "" } else { within };
         format!("{within} AND {}", any_of(&quote(&String::from_utf8_lossy(key)), values))
     }
@@ -122,7 +123,7 @@ impl SeriesDivider<'_> {
     /// Divides `count` series that no condition can distinguish into pages, with `SLIMIT` and
     /// `SOFFSET`.
     fn pages(&mut self, count: usize, within: &str) {
-        let most = self.sizes.most;
+        let most = self.sizes.max_series;
         self.groups.extend((0..count).step_by(most).map(|offset| {
             // The last page has no end, because a shard may have got more series since they were
             // listed.
@@ -179,7 +180,7 @@ mod tests {
     /// The groups for series with these tags, of usually two series and at most three.
     fn groups(series: &str) -> Vec<String> {
         let keys: Vec<_> = series.split(' ').map(|tags| Bytes::from(format!("m,{tags}"))).collect();
-        let groups = divide(&keys, SeriesGroupSizes { usual: 2, most: 3 });
+        let groups = divide(&keys, SeriesGroupSizes { target_series: 2, max_series: 3 });
         assert_eq!(groups.iter().map(|group| group.series).sum::<usize>(), keys.len());
         let text = |group: &SeriesGroup| format!("{}{}", group.condition, group.page);
         groups.iter().map(|group| text(group).replace("::tag", "").replace('"', "")).collect()

@@ -18,16 +18,16 @@ pub(crate) struct ParsedTags<'a> {
 
 impl<'a> ParsedTags<'a> {
     pub(crate) fn of(key: &'a [u8]) -> Self {
-        let mut rest = cut(key, b',').1;
+        let mut rest = split_at_unescaped(key, b',').1;
         let mut tags = Self { pairs: Vec::new(), is_ambiguous: false };
         while let Some(text) = rest {
-            let (name, after) = cut(text, b'=');
-            let (value, after) = cut(after.unwrap_or_default(), b',');
+            let (name, after) = split_at_unescaped(text, b'=');
+            let (value, after) = split_at_unescaped(after.unwrap_or_default(), b',');
 
             // An empty value or a stray separator shows that a final backslash was read as an
             // escape.
-            tags.is_ambiguous |=
-                value.is_empty() || cut(name, b',').1.or(cut(value, b'=').1).is_some();
+            tags.is_ambiguous |= value.is_empty()
+                || split_at_unescaped(name, b',').1.or(split_at_unescaped(value, b'=').1).is_some();
             if !value.is_empty() {
                 tags.pairs.push((unescape(name, b",= "), unescape(value, b",= ")));
             }
@@ -43,11 +43,11 @@ impl<'a> ParsedTags<'a> {
 }
 
 pub(crate) fn measurement(key: &[u8]) -> UnescapedName<'_> {
-    unescape(cut(key, b',').0, b", ")
+    unescape(split_at_unescaped(key, b',').0, b", ")
 }
 
 /// The text before the first separator that is not escaped, and the text after it.
-fn cut(text: &[u8], separator: u8) -> (&[u8], Option<&[u8]>) {
+fn split_at_unescaped(text: &[u8], separator: u8) -> (&[u8], Option<&[u8]>) {
     let is_separator = |at: &usize| text[*at] == separator && !text[..*at].ends_with(b"\\");
     match (0..text.len()).find(is_separator) {
         Some(at) => (&text[..at], Some(&text[at + 1..])),

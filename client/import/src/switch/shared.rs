@@ -73,7 +73,9 @@ fn first_complete_window(
 
     let retentions = [table.retention, policy.map_or(0, |policy| policy.spec.duration)];
     let shortest = retentions.into_iter().filter(|retention| *retention > 0).min();
-    shortest.map_or(i64::MIN, |retention| query.schedule().window(context.horizon(retention)).end)
+    shortest.map_or(i64::MIN, |retention| {
+        query.schedule().window(context.earliest_retained_time(retention)).end
+    })
 }
 
 /// The time of the first point before `end` that a sender has written into Quorate, among the

@@ -14,7 +14,7 @@ use crate::{
 /// A block above this size gets memory only after its checksum was verified in pieces.
 const MAX_UNVERIFIED_BYTES: usize = 1 << 20;
 
-const CONTRADICTION: MalformedBytes = MalformedBytes("it contradicts the index");
+const INDEX_MISMATCH: MalformedBytes = MalformedBytes("it contradicts the index");
 
 /// Replaces `block` with the values of `entry`. The inner error is damage, after which `block` has
 /// any content.
@@ -28,7 +28,7 @@ pub(super) fn load(
     let table = &set.tables[record.table];
 
     let Some(value_type) = TsmValueType::from_number(record.entries.type_number) else {
-        return Ok(Err(CONTRADICTION));
+        return Ok(Err(INDEX_MISMATCH));
     };
     if entry.offset.saturating_add(entry.size.into()) > table.place.len() {
         return Ok(Err(MalformedBytes("the index puts it outside the file")));
@@ -53,7 +53,7 @@ pub(super) fn load(
     let agrees = block.values.value_type() == value_type
         && block.times.first() == Some(&entry.first)
         && block.times.last() == Some(&entry.last);
-    Ok(decoded.and(if agrees { Ok(()) } else { Err(CONTRADICTION) }))
+    Ok(decoded.and(if agrees { Ok(()) } else { Err(INDEX_MISMATCH) }))
 }
 
 fn has_right_checksum(

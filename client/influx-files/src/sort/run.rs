@@ -15,7 +15,7 @@ use std::{
 use super::SortedItemSink;
 use crate::{
     Error,
-    error::poll,
+    error::fail_if_stopped,
     input::{self, ByteInput, MalformedBytes, put_counted_bytes, put_varint, unzigzag, zigzag},
     scratch::ScratchFile,
 };
@@ -54,7 +54,7 @@ impl RunWriter {
         let length = self
             .encoder
             .compress(&self.page, &mut self.compressed)
-            .map_err(|_| scratch.corrupted())?;
+            .map_err(|_| scratch.corruption_error())?;
 
         scratch.append(&(length as u32).to_be_bytes())?;
         scratch.append(&self.compressed[..length])?;
@@ -115,7 +115,7 @@ impl SortedRunReader {
             self.read_page(scratch, compressed)?;
         }
 
-        self.parse_record().map_err(|_| scratch.corrupted())
+        self.parse_record().map_err(|_| scratch.corruption_error())
     }
 
     fn read_page(&mut self, scratch: &ScratchFile, compressed: &mut Vec<u8>) -> Result<(), Error> {
@@ -126,13 +126,13 @@ impl SortedRunReader {
         let start = self.unread.start + 4;
         self.unread.start = start + u64::from(length);
         if self.unread.start > self.unread.end {
-            return Err(scratch.corrupted());
+            return Err(scratch.corruption_error());
         }
 
         compressed.resize(length as usize, 0);
         scratch.read_at(start, compressed)?;
         self.content = 0..0;
-        input::decompress(compressed, &mut self.page).map_err(|_| scratch.corrupted())
+        input::decompress(compressed, &mut self.page).map_err(|_| scratch.corruption_error())
     }
 
     fn parse_record(&mut self) -> Result<RunRecordKind, MalformedBytes> {
@@ -191,7 +191,7 @@ pub(super) fn merge(
         }
 
         while let Some(mut earliest) = by_time.peek_mut() {
-            poll(stop)?;
+            fail_if_stopped(stop)?;
 
             let Reverse((time, number)) = *earliest;
             let reader = &mut readers[number];

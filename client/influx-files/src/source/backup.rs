@@ -13,7 +13,9 @@ use std::{
 use super::{
     files::{self, DirectoryChild},
     legacy,
-    listing::{INTERNAL, LiveShard, SourceListing, UnknownShard, UnknownShards, dropped_shards},
+    listing::{
+        INTERNAL_DATABASE, LiveShard, SourceListing, UnknownShard, UnknownShards, dropped_shards,
+    },
     strays,
 };
 use crate::{Error, Meta, PolicyName, Reason, Unread, archive::ShardArchive, set::ShardFiles};
@@ -232,7 +234,7 @@ impl BackupRuns {
                     self.listing.unread.push(missing_archive(&claim.path, &format!("shard {id}")));
                 }
                 (Err(error), _) if is_recovered => return Err(error),
-                (Err(error), _) => self.listing.unread.push(strays::unreadable(&error)),
+                (Err(error), _) => self.listing.unread.push(strays::unreadable_entry(&error)),
             }
         }
 
@@ -241,7 +243,8 @@ impl BackupRuns {
             let Some(path) = archives.first().map(|archive| archive.file.path.clone()) else {
                 continue;
             };
-            has_several_runs |= is_recovered && archives.len() > 1 && owner.database != INTERNAL;
+            has_several_runs |=
+                is_recovered && archives.len() > 1 && owner.database != INTERNAL_DATABASE;
 
             let files = ShardFiles { archives, ..ShardFiles::default() };
             self.listing.unknown.push(UnknownShard { id, path, owner, files, live_times: None });

@@ -17,7 +17,9 @@ use std::{
 
 use super::{
     files::{self, DirectoryChild},
-    listing::{INTERNAL, LiveShard, SourceListing, UnknownShard, UnknownShards, dropped_shards},
+    listing::{
+        INTERNAL_DATABASE, LiveShard, SourceListing, UnknownShard, UnknownShards, dropped_shards,
+    },
     strays,
 };
 use crate::{
@@ -187,7 +189,7 @@ impl DataDirectoryLister<'_> {
         let mut found = UnclassifiedShards::new();
 
         for database in self.subdirectories(root, false) {
-            let is_internal = database.name == INTERNAL;
+            let is_internal = database.name == INTERNAL_DATABASE;
             for policy in self.subdirectories(&database.path, is_internal) {
                 for child in self.subdirectories(&policy.path, is_internal) {
                     if let Some(id) = shard_id(&child) {
@@ -197,7 +199,7 @@ impl DataDirectoryLister<'_> {
                             .or_default()
                             .push(ShardDirectory { path: child.path, owner });
                     } else if !is_internal {
-                        self.listing.unread.extend(strays::elsewhere(&child));
+                        self.listing.unread.extend(strays::strays_outside_shards(&child));
                     }
                 }
             }
@@ -211,7 +213,7 @@ impl DataDirectoryLister<'_> {
     fn subdirectories(&mut self, directory: &Path, is_internal: bool) -> Vec<DirectoryChild> {
         let mut strays = Vec::new();
         let children = files::children(directory).unwrap_or_else(|error| {
-            strays.push(strays::unreadable(&error));
+            strays.push(strays::unreadable_entry(&error));
             None
         });
 
@@ -220,7 +222,7 @@ impl DataDirectoryLister<'_> {
             // Only root may list `lost+found`, which the root of a file system always has.
             let is_special = ["_series", "lost+found"].contains(&child.name.as_str());
             if is_special || strays::is_clutter(&child.name) || child.path.is_file() {
-                strays.extend(strays::elsewhere(&child));
+                strays.extend(strays::strays_outside_shards(&child));
             } else if !self.is_root(&child.path) {
                 subdirectories.push(child);
             }
@@ -243,7 +245,7 @@ impl DataDirectoryLister<'_> {
         for child in children {
             let path = files::resolve(&child.path);
             if !self.roots.iter().any(|root| root.starts_with(&path)) {
-                self.listing.unread.extend(strays::elsewhere(&child));
+                self.listing.unread.extend(strays::strays_outside_shards(&child));
             }
         }
     }
@@ -293,7 +295,7 @@ impl DataDirectoryLister<'_> {
 
         let dropped = dropped_shards(&self.listing.meta);
         for ((owner, id), pair) in pairs {
-            if owner.database == INTERNAL {
+            if owner.database == INTERNAL_DATABASE {
                 continue;
             }
 
@@ -325,7 +327,7 @@ impl DataDirectoryLister<'_> {
                 live_times: None,
             }),
             Err(error) if is_recovered => return Err(error),
-            Err(error) => unread.push(strays::unreadable(&error)),
+            Err(error) => unread.push(strays::unreadable_entry(&error)),
         }
 
         if is_recovered {

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The database in which InfluxDB keeps statistics about itself.
-pub(super) const INTERNAL: &str = "_internal";
+pub(super) const INTERNAL_DATABASE: &str = "_internal";
 
 /// What becomes of the shards that no metadata knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -175,7 +175,7 @@ impl LiveShard {
     }
 
     pub(super) fn is_internal(&self) -> bool {
-        self.owner.database == INTERNAL
+        self.owner.database == INTERNAL_DATABASE
     }
 
     /// Gives an entry the policy and the times of this shard.

@@ -24,7 +24,7 @@ const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const TAR_HEADER_BYTES: u64 = 512;
 
 /// The names of thumbnails, attributes, snapshots and deleted files on macOS, Windows and a NAS.
-const CLUTTER: [&str; 26] = [
+const OS_CLUTTER_NAMES: [&str; 26] = [
     "#recycle",
     "#snapshot",
     "$RECYCLE.BIN",
@@ -55,7 +55,7 @@ const CLUTTER: [&str; 26] = [
 const CLUTTER_PREFIXES: [&str; 6] = ["._", ".@", ".Trash", ".fuse_hidden", ".nfs", ".smbdelete"];
 
 /// The indexes and markers that InfluxDB keeps in a shard's directory. They have no values.
-const INDEXES: [&str; 7] = [
+const INDEX_FILE_NAMES: [&str; 7] = [
     ".index",
     "digest.manifest",
     "digest.tsd",
@@ -67,7 +67,8 @@ const INDEXES: [&str; 7] = [
 
 /// Whether an operating system or a NAS has added a file or directory of this name.
 pub(super) fn is_clutter(name: &str) -> bool {
-    CLUTTER.contains(&name) || CLUTTER_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    OS_CLUTTER_NAMES.contains(&name)
+        || CLUTTER_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Whether a file or directory of this name has no values of its own, wherever it lies.
@@ -79,7 +80,7 @@ fn is_expendable(name: &str) -> bool {
 /// unknown file counts unless it is empty.
 pub(super) fn in_shard(child: &DirectoryChild) -> Vec<Unread> {
     let mut strays = Vec::new();
-    if !INDEXES.contains(&child.name.as_str()) {
+    if !INDEX_FILE_NAMES.contains(&child.name.as_str()) {
         search(child, true, usize::MAX, &mut strays);
     }
     strays
@@ -87,13 +88,13 @@ pub(super) fn in_shard(child: &DirectoryChild) -> Vec<Unread> {
 
 /// The strays at or below `child`, which lies outside all shards. There, a file counts only if it
 /// is seen to begin like one with values.
-pub(super) fn elsewhere(child: &DirectoryChild) -> Vec<Unread> {
+pub(super) fn strays_outside_shards(child: &DirectoryChild) -> Vec<Unread> {
     let mut strays = Vec::new();
     search(child, false, usize::MAX, &mut strays);
     strays
 }
 
-/// Like [`elsewhere`], for a file or directory that lies beside the archives of a backup.
+/// Like [`strays_outside_shards`], for a file or directory that lies beside the archives of a backup.
 pub(super) fn beside_backup(child: &DirectoryChild) -> Vec<Unread> {
     let mut strays = Vec::new();
     search(child, false, MAX_BACKUP_DEPTH, &mut strays);
@@ -101,7 +102,7 @@ pub(super) fn beside_backup(child: &DirectoryChild) -> Vec<Unread> {
 }
 
 /// The entry for a file or directory that may have values, and cannot be examined.
-pub(super) fn unreadable(error: &Error) -> Unread {
+pub(super) fn unreadable_entry(error: &Error) -> Unread {
     Unread::new(Reason::Remains, error)
 }
 
@@ -119,7 +120,7 @@ fn search(child: &DirectoryChild, is_in_shard: bool, depth: usize, strays: &mut 
                     search(inner, is_in_shard, depth - 1, strays);
                 }
             }
-            Err(error) if is_in_shard => strays.push(unreadable(&error)),
+            Err(error) if is_in_shard => strays.push(unreadable_entry(&error)),
             Err(_) => {}
         }
     }

@@ -8,8 +8,8 @@ use std::{ops::RangeInclusive, path::Path, sync::atomic::AtomicBool};
 
 use super::listing::UnknownShard;
 use crate::{
-    Block, Database, Error, Meta, Policy, PolicyName, Reason, ShardSet, Unread, error::poll,
-    report::DisplayTimeRange, set::SourceShard,
+    Block, Database, Error, Meta, Policy, PolicyName, Reason, ShardSet, Unread,
+    error::fail_if_stopped, report::DisplayTimeRange, set::SourceShard,
 };
 
 /// The name and the group duration of the policy that InfluxDB gives to a new database.
@@ -45,7 +45,7 @@ impl UnknownShard {
     }
 
     /// The entry for this shard if the caller does not want its database.
-    pub(super) fn unwanted(&self) -> Unread {
+    pub(super) fn unselected_entry(&self) -> Unread {
         Unread::new(Reason::Remains, self.path.display()).of(&self.owner)
     }
 
@@ -112,11 +112,11 @@ impl UnknownShard {
         let mut keys = set.keys(b"")?;
         let mut block = Block::default();
         while let Some(mut column) = keys.next_column()? {
-            poll(stop)?;
+            fail_if_stopped(stop)?;
             column.restrict(times.clone());
 
             while column.next_block(&mut block)? {
-                poll(stop)?;
+                fail_if_stopped(stop)?;
                 content.add(&block);
                 if !reads_all {
                     return Ok(content);

@@ -99,7 +99,7 @@ impl RecordReader {
         self.unread.start += (IndexRecordHead::size(head.key.len() as u16)
             + usize::from(head.count) * ENTRY_BYTES) as u64;
         if self.unread.start > self.unread.end {
-            return Err(store.changed(&table.place));
+            return Err(store.changed_error(&table.place));
         }
         Ok(true)
     }
@@ -178,5 +178,5 @@ fn read_head<'a>(
         ByteInput(window.get(store, &table.place, position, 2)?).u16().unwrap_or_default();
     let bytes = window.get(store, &table.place, position, IndexRecordHead::size(key_bytes))?;
 
-    IndexRecordHead::read(&mut ByteInput(bytes)).map_err(|_| store.changed(&table.place))
+    IndexRecordHead::read(&mut ByteInput(bytes)).map_err(|_| store.changed_error(&table.place))
 }

@@ -5,7 +5,7 @@ use super::{UNKNOWN_ENCODING, WRONG_COUNT};
 use crate::input::{ByteInput, MalformedBytes, TOO_SHORT};
 
 /// The NaN that ends the stream.
-const END: u64 = 0x7FF8_0000_0000_0001;
+const END_MARKER: u64 = 0x7FF8_0000_0000_0001;
 
 /// Fills the empty `values` with at most `count` values.
 pub(super) fn decode(
@@ -23,7 +23,7 @@ pub(super) fn decode(
     let mut trailing_zeros = 0;
 
     values.reserve(count);
-    while value != END {
+    while value != END_MARKER {
         if values.len() == count {
             return Err(WRONG_COUNT);
         }

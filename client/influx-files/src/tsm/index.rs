@@ -10,7 +10,7 @@ use super::{CHECKSUM_BYTES, HEADER};
 use crate::{
     Error,
     block::TsmValueType,
-    error::poll,
+    error::fail_if_stopped,
     input::ByteInput,
     report::{DamageReport, KeyName},
     series,
@@ -79,10 +79,10 @@ impl<'a> TsmIndexScan<'a> {
         let mut position = self.find_start(index, &mut record, report)?;
 
         while position < self.end {
-            poll(self.stop)?;
+            fail_if_stopped(self.stop)?;
 
             if !self.read_record(position, &mut record)? {
-                position = self.search(position + 1, &mut record)?;
+                position = self.find_plausible_record(position + 1, &mut record)?;
                 match spans.last_key() {
                     Some(key) => report.damage(format_args!(
                         "the index of {} is damaged after {}, so the values of one or more keys are left out",
@@ -122,7 +122,7 @@ impl<'a> TsmIndexScan<'a> {
             }
         }
 
-        let start = self.search(HEADER.len() as u64, record)?;
+        let start = self.find_plausible_record(HEADER.len() as u64, record)?;
         if start < self.end {
             report.damage(format_args!(
                 "the index of {} is damaged or cut off, so the values of some keys may be left out",
@@ -138,9 +138,13 @@ impl<'a> TsmIndexScan<'a> {
     }
 
     /// Returns the position of the next plausible record, or the end.
-    fn search(&mut self, from: u64, record: &mut PlausibleRecord) -> Result<u64, Error> {
+    fn find_plausible_record(
+        &mut self,
+        from: u64,
+        record: &mut PlausibleRecord,
+    ) -> Result<u64, Error> {
         for position in from..self.end {
-            poll(self.stop)?;
+            fail_if_stopped(self.stop)?;
 
             // A random length often ends where a real key ends. Such a key would include offsets,
             // which have zero bytes.
@@ -234,12 +238,12 @@ struct IndexSpanBuilder {
     /// The last key in the spans. No real key is empty.
     accepted_key: Vec<u8>,
     /// Its key is empty if no record waits.
-    waiting: PlausibleRecord,
+    pending_record: PlausibleRecord,
 }
 
 impl IndexSpanBuilder {
     fn last_key(&self) -> Option<&[u8]> {
-        [&self.waiting.key, &self.accepted_key]
+        [&self.pending_record.key, &self.accepted_key]
             .into_iter()
             .find(|key| !key.is_empty())
             .map(Vec::as_slice)
@@ -249,30 +253,30 @@ impl IndexSpanBuilder {
     fn add(&mut self, record: &mut PlausibleRecord, reject: &mut dyn FnMut(&[u8])) {
         if record.key <= self.accepted_key {
             reject(&record.key);
-        } else if record.key <= self.waiting.key {
+        } else if record.key <= self.pending_record.key {
             // Either key may be the damaged one, and values must not appear under a wrong name.
-            reject(&self.waiting.key);
+            reject(&self.pending_record.key);
             reject(&record.key);
-            self.waiting.key.clear();
+            self.pending_record.key.clear();
         } else {
             self.accept_waiting();
-            std::mem::swap(&mut self.waiting, record);
+            std::mem::swap(&mut self.pending_record, record);
         }
     }
 
     fn accept_waiting(&mut self) {
-        if self.waiting.key.is_empty() {
+        if self.pending_record.key.is_empty() {
             return;
         }
 
-        let bytes = self.waiting.bytes.clone();
+        let bytes = self.pending_record.bytes.clone();
         match self.spans.last_mut() {
             Some(span) if span.end == bytes.start && span.end - span.start < self.span_bytes => {
                 span.end = bytes.end
             }
             _ => self.spans.push(bytes),
         }
-        std::mem::swap(&mut self.accepted_key, &mut self.waiting.key);
+        std::mem::swap(&mut self.accepted_key, &mut self.pending_record.key);
     }
 
     fn finish(mut self) -> Vec<Range<u64>> {

@@ -19,7 +19,7 @@ use crate::{
 
 /// A payload begins with the number of its value's type, or with one of these tags. Its epoch
 /// follows.
-const DELETION: u8 = 0xFF;
+const DELETION_TAG: u8 = 0xFF;
 const LONG_STRING: u8 = 0xFE;
 
 /// A longer string goes into the temporary file at once, and only its position is sorted.
@@ -65,7 +65,7 @@ impl WalReplay {
             WalOperation::Delete { key, first, last } => {
                 self.epoch += 1;
 
-                self.begin_payload(DELETION);
+                self.begin_payload(DELETION_TAG);
                 self.payload.extend_from_slice(&last.to_be_bytes());
                 self.sorter.push(scratch, key, first, &self.payload)
             }
@@ -131,7 +131,7 @@ impl SortedItemSink for ReplaySweep {
             self.settle_candidate(scratch)?;
         }
 
-        self.take_item(time, ByteInput(payload)).map_err(|_| scratch.corrupted())
+        self.take_item(time, ByteInput(payload)).map_err(|_| scratch.corruption_error())
     }
 }
 
@@ -140,7 +140,7 @@ impl ReplaySweep {
         let tag = payload.u8()?;
         let epoch = payload.varint()?;
 
-        if tag == DELETION {
+        if tag == DELETION_TAG {
             self.deletions.push(ActiveDeletion { epoch, last: payload.i64()? });
         } else {
             self.candidate = Some(CandidateWrite { time, tag, epoch });
@@ -172,10 +172,10 @@ impl ReplaySweep {
 
     fn fetch_long_string(&mut self, scratch: &ScratchFile) -> Result<(), Error> {
         let mut input = ByteInput(&self.candidate_value);
-        let offset = input.varint().map_err(|_| scratch.corrupted())?;
-        let length = input.varint().map_err(|_| scratch.corrupted())?;
+        let offset = input.varint().map_err(|_| scratch.corruption_error())?;
+        let length = input.varint().map_err(|_| scratch.corruption_error())?;
         if length > scratch.len() {
-            return Err(scratch.corrupted());
+            return Err(scratch.corruption_error());
         }
 
         self.candidate_value.resize(length as usize, 0);

@@ -55,7 +55,7 @@ pub(crate) struct DecodingReader<R> {
     block: Vec<u8>,
     text: Vec<u8>,
     /// Number of bytes of `text` that the caller has read.
-    delivered: usize,
+    delivered_bytes: usize,
     has_begun: bool,
 }
 
@@ -68,14 +68,14 @@ impl<R: Read> DecodingReader<R> {
             returns,
             block,
             text: Vec::new(),
-            delivered: 0,
+            delivered_bytes: 0,
             has_begun: false,
         }
     }
 
     /// Reads until some text is available or the source has ended.
     fn fill(&mut self) -> io::Result<()> {
-        while self.delivered == self.text.len()
+        while self.delivered_bytes == self.text.len()
             && let Some(decoder) = &mut self.decoder
         {
             let length = read(&mut self.source, &mut self.block)?;
@@ -88,7 +88,7 @@ impl<R: Read> DecodingReader<R> {
             }
 
             self.text.clear();
-            self.delivered = 0;
+            self.delivered_bytes = 0;
             if length == 0 {
                 decoder.finish(&mut self.text);
                 self.decoder = None;
@@ -110,9 +110,9 @@ impl<R: Read> DecodingReader<R> {
 impl<R: Read> Read for DecodingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.fill()?;
-        let mut rest = self.text.get(self.delivered..).unwrap_or_default();
+        let mut rest = self.text.get(self.delivered_bytes..).unwrap_or_default();
         let length = rest.read(buffer)?;
-        self.delivered += length;
+        self.delivered_bytes += length;
         Ok(length)
     }
 }

@@ -17,8 +17,8 @@ use flate2::bufread::MultiGzDecoder;
 /// Size of one read, in bytes.
 pub(crate) const BLOCK_BYTES: usize = 256 << 10;
 
-const GZIP: &[u8] = &[0x1f, 0x8b];
-const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
+const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 
 /// Counts the raw bytes of the input that have been read, before decompression.
 #[derive(Clone, Debug, Default)]
@@ -75,7 +75,10 @@ impl DecompressingReader {
 /// for now.
 fn detect(mut source: BufferedSource) -> io::Result<DetectedCodec> {
     let mut head = Vec::new();
-    while [GZIP, ZSTD].iter().any(|magic| magic.len() > head.len() && magic.starts_with(&head)) {
+    while [GZIP_MAGIC, ZSTD_MAGIC]
+        .iter()
+        .any(|magic| magic.len() > head.len() && magic.starts_with(&head))
+    {
         let mut next = [0];
         match source.read(&mut next) {
             Ok(0) => break,
@@ -84,8 +87,8 @@ fn detect(mut source: BufferedSource) -> io::Result<DetectedCodec> {
             Err(error) => return Err(error),
         }
     }
-    let gzip = head == GZIP;
-    let zstd = head == ZSTD;
+    let gzip = head == GZIP_MAGIC;
+    let zstd = head == ZSTD_MAGIC;
     let all: BufferedSource = Box::new(Cursor::new(head).chain(source));
     Ok(if gzip {
         DetectedCodec::Gzip(Box::new(MultiGzDecoder::new(all)))

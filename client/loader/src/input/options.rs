@@ -71,7 +71,7 @@ impl ReadOptions {
     }
 
     /// What a carriage return without a newline may mean.
-    pub(crate) fn returns(&self) -> CarriageReturns {
+    pub(crate) fn carriage_returns(&self) -> CarriageReturns {
         match self.encoding {
             _ if self.is_csv() => CarriageReturns::MayEndRows,
             Encoding::Bytes => CarriageReturns::AreText,

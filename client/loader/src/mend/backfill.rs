@@ -227,8 +227,8 @@ impl<'a> Mend<'a> {
         let mut pruning = None;
         if backfill.prunes {
             let (database, policy) = query.target();
-            let horizon =
-                StorageLocation { client: self.client, database, policy, field: None }.horizon();
+            let horizon = StorageLocation { client: self.client, database, policy, field: None }
+                .earliest_accepted_time();
             let unexpired = query.first_unexpired(&self.client.map(), now).max(horizon);
             let evidence =
                 DeletionEvidence::collect(self.client, query, &windows, &self.others).await?;

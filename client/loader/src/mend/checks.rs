@@ -128,14 +128,14 @@ impl Mend<'_> {
     /// Adds an obstacle if the deletion records do not fit, and a note if those of the undo would
     /// not.
     pub(super) async fn check_deletion_capacity(&self, preview: &mut Preview) -> Result<()> {
-        if preview.weight == 0 {
+        if preview.deletion_record_bytes == 0 {
             return Ok(());
         }
         let capacity = self.deletion_capacity().await?;
         let undo_weight: usize = self.state.pieces.iter().map(|piece| piece.undo_weight).sum();
-        if preview.weight > capacity {
-            preview.obstacles.push(self.capacity_error(preview.weight, capacity));
-        } else if preview.weight + undo_weight > capacity {
+        if preview.deletion_record_bytes > capacity {
+            preview.obstacles.push(self.capacity_error(preview.deletion_record_bytes, capacity));
+        } else if preview.deletion_record_bytes + undo_weight > capacity {
             let note = "--undo will not work, because the cluster has no capacity for the deletion \
                  records that it would need";
             preview.notes.push(note.to_owned());

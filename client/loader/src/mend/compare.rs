@@ -79,14 +79,14 @@ pub(super) struct ResultFilter<'a> {
     /// The verdicts on the fields so far.
     fields: BTreeMap<Bytes, bool>,
     /// The last series, and its key with only the tags that the query keeps.
-    projected: (Bytes, Bytes),
+    last_projection: (Bytes, Bytes),
 }
 
 impl<'a> ResultFilter<'a> {
     pub(super) fn selected(defined: &'a ClusterQuery, selection: Selection) -> Self {
         let fields = BTreeMap::new();
         let projected = Default::default();
-        Self { defined, selection, impact: None, results: None, fields, projected }
+        Self { defined, selection, impact: None, results: None, fields, last_projection: projected }
     }
 
     /// Passes these results, in the fields that `impact` concerns.
@@ -116,10 +116,10 @@ impl<'a> ResultFilter<'a> {
             return false;
         }
 
-        if self.projected.0 != track.series {
-            self.projected = (track.series.clone(), self.defined.project(&track.series));
+        if self.last_projection.0 != track.series {
+            self.last_projection = (track.series.clone(), self.defined.project(&track.series));
         }
-        let (_, series) = &self.projected;
+        let (_, series) = &self.last_projection;
 
         // Only a query that chooses its own rows, as with `top`, writes further tags or other
         // times than the start of a window. Otherwise such a value belongs to another writer.

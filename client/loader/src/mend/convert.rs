@@ -150,11 +150,11 @@ impl ConversionNumber {
 /// continuous query that computes a result from scaled values rounds differently than a scaling of
 /// the result does.
 pub(super) fn is_close(one: &Value, other: &Value) -> bool {
-    const ROUNDING: f64 = 1e-12;
+    const ROUNDING_TOLERANCE: f64 = 1e-12;
     let has_float = matches!(one, Value::Float(_)) || matches!(other, Value::Float(_));
     match one.as_f64().zip(other.as_f64()) {
         Some((one, other)) if has_float => {
-            (one - other).abs() <= ROUNDING * one.abs().max(other.abs())
+            (one - other).abs() <= ROUNDING_TOLERANCE * one.abs().max(other.abs())
         }
         Some((first, second)) if one.field_type() != other.field_type() => first == second,
         _ => one == other,

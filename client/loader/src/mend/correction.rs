@@ -374,7 +374,9 @@ impl Mend<'_> {
 
     /// Whether the job itself writes or deletes values among the results of a query.
     pub(super) fn writes_results_of(&self, query: &Query) -> bool {
-        self.touched().iter().any(|side| query.writes(&side.place, side.measurement, side.field))
+        self.touched_measurements()
+            .iter()
+            .any(|side| query.writes(&side.place, side.measurement, side.field))
     }
 
     /// Returns the lowest version for new results. It must be taken before their points are read,
@@ -498,7 +500,7 @@ impl Mend<'_> {
                 |time: i64| defined.map_or(time..time + 1, |own| own.query.schedule.window(time));
             let mut skipped: WindowSet =
                 changed.tracks.values().flatten().map(|timed| window(timed.time)).collect();
-            skipped.add(i64::MIN..side.horizon());
+            skipped.add(i64::MIN..side.earliest_accepted_time());
             let is_restored = |_: &SeriesField, time| !skipped.contains(time);
 
             // The old values get no mark, because they may be corrections by hand.

@@ -100,7 +100,7 @@ pub(super) struct DeletionEvidence<'e> {
     query: &'e Query,
     records: Vec<SourceDeletion<'e>>,
     /// The positions of the records that concern each track.
-    concerning: BTreeMap<SeriesField, Vec<usize>>,
+    records_by_field: BTreeMap<SeriesField, Vec<usize>>,
 }
 
 impl<'e> DeletionEvidence<'e> {
@@ -127,7 +127,7 @@ impl<'e> DeletionEvidence<'e> {
                 }
             }
         }
-        Ok(Self { query, records, concerning: BTreeMap::new() })
+        Ok(Self { query, records, records_by_field: BTreeMap::new() })
     }
 
     /// Whether a deletion has removed source points of a result since it was written.
@@ -137,7 +137,7 @@ impl<'e> DeletionEvidence<'e> {
         time: i64,
         version: Version,
     ) -> bool {
-        let Self { query, records, concerning } = self;
+        let Self { query, records, records_by_field: concerning } = self;
         let window = query.schedule.window(time);
         let positions = concerning.entry(track.clone()).or_insert_with(|| {
             (0..records.len()).filter(|at| records[*at].concerns(query, track)).collect()

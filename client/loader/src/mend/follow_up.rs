@@ -57,7 +57,7 @@ impl Mend<'_> {
                 continue;
             }
 
-            let query = job.unfiltered(&policy);
+            let query = job.unfiltered_query(&policy);
             let series = self
                 .series(Query { from: query.from.max(now - INTERVAL_LOOKBACK), ..query })
                 .await?;

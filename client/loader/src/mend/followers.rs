@@ -172,7 +172,7 @@ impl Mend<'_> {
     /// Lists the continuous queries and subscriptions that the saved values concern.
     #[boxed]
     pub async fn followers(&self) -> Result<Followers> {
-        let touched = self.touched();
+        let touched = self.touched_measurements();
         let mut followers = Followers::default();
         for defined in self.queries().await? {
             let query = &defined.query;
@@ -206,7 +206,7 @@ impl Mend<'_> {
     }
 
     /// Returns the old and the new location of each measurement with saved values.
-    pub(super) fn touched(&self) -> Vec<ValueLocation<'_>> {
+    pub(super) fn touched_measurements(&self) -> Vec<ValueLocation<'_>> {
         let job = self.job();
         let mut all = Vec::new();
         for counts in self.counts() {

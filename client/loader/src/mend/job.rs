@@ -229,7 +229,7 @@ impl Job {
     }
 
     /// Like [`Self::query`], but without the condition on fields.
-    pub(super) fn unfiltered(&self, policy: &str) -> Query {
+    pub(super) fn unfiltered_query(&self, policy: &str) -> Query {
         Query { condition: self.tags.iter().cloned().reduce(Condition::and), ..self.query(policy) }
     }
 

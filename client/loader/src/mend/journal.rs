@@ -30,7 +30,7 @@ use super::{
 };
 use crate::state::lock::StateFileLock;
 
-const STATE: &str = "state.json";
+const STATE_FILE: &str = "state.json";
 const RESULT_FILES: [&str; 2] = ["results-before.lp.zst", "results-after.lp.zst"];
 
 const fn plans_file(direction: RunDirection) -> &'static str {
@@ -93,11 +93,11 @@ pub(super) struct SavedRunFiles {
 
 impl SavedRunFiles {
     pub(super) fn has_state(&self) -> bool {
-        self.directory.join(STATE).try_exists().unwrap_or(true)
+        self.directory.join(STATE_FILE).try_exists().unwrap_or(true)
     }
 
     pub(super) fn state(&self) -> Result<RewriteState> {
-        let path = self.directory.join(STATE);
+        let path = self.directory.join(STATE_FILE);
         let read = || Ok(serde_json::from_slice(&fs::read(&path)?)?);
         read().map_err(failed("read", &path))
     }
@@ -260,7 +260,7 @@ impl RewriteJournal {
     }
 
     pub(super) fn store(&self, state: &RewriteState) -> Result<()> {
-        let path = self.files.directory.join(STATE);
+        let path = self.files.directory.join(STATE_FILE);
         let store = || disk::replace(&SystemDisk, &path, &serde_json::to_vec(state)?);
         store().map_err(failed("write", &path))
     }

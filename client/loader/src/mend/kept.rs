@@ -22,7 +22,7 @@ use super::{
     evidence::tests_only_kept_tags,
     followers::ClusterQuery,
     impact::{ChangedField, QueryImpact, WindowsBySeries},
-    points::{SeriesField, hull, measurement_name},
+    points::{SeriesField, covering_range, measurement_name},
     senders::EARLIEST_ROUNDED_WRITE,
     side::StorageLocation,
 };
@@ -259,8 +259,8 @@ impl Mend<'_> {
         let measurements = names.map(str::to_owned).collect();
         let selection = Selection { measurements, ..Selection::default() };
         let (database, policy) = query.target();
-        let horizon =
-            StorageLocation { client: self.client, database, policy, field: None }.horizon();
+        let horizon = StorageLocation { client: self.client, database, policy, field: None }
+            .earliest_accepted_time();
         let times = job.times.start.max(horizon)..job.times.end.min(self.now());
         let mut filter = ResultFilter::selected(defined, selection).concerning(impact);
         filter.read_stored(self.client, &times, &mut visit).await?;
@@ -301,9 +301,11 @@ impl Mend<'_> {
                 let Some(result) = query.result_key(place, &found.key, None) else { continue };
                 let windows = found.fields.iter().flat_map(|field| &field.windows);
                 let all = windows.map(|(_, window)| window.first.0..window.last.0 + 1);
-                if let Some(span) = all.reduce(hull).map(|times| query.schedule.affected(times)) {
+                if let Some(span) =
+                    all.reduce(covering_range).map(|times| query.schedule.affected(times))
+                {
                     let known = spans.entry(result.into()).or_insert_with(|| span.clone());
-                    *known = hull(known.clone(), span);
+                    *known = covering_range(known.clone(), span);
                 }
             }
         }
@@ -319,7 +321,7 @@ impl Mend<'_> {
         dependent: &WindowsBySeries,
         kept: &mut KeptByReason,
     ) -> Result<()> {
-        let times = dependent.windows().iter().reduce(hull);
+        let times = dependent.windows().iter().reduce(covering_range);
         let Some(times) = times.filter(|_| !self.is_irrelevant_to(defined)) else { return Ok(()) };
 
         let query = &defined.query;

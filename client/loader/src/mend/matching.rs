@@ -168,7 +168,7 @@ impl Mend<'_> {
         }
 
         // The state of an interrupted undo of 0.1.7 does not record how many pieces it began with.
-        let undone_since = (direction == RunDirection::Undo).then(|| self.state.moment());
+        let undone_since = (direction == RunDirection::Undo).then(|| self.state.ordering_time());
         let pieces = match undone_since.and(self.state.began) {
             Some(_) => self.state.begun_pieces(),
             None => &self.state.pieces,
@@ -196,8 +196,8 @@ impl Mend<'_> {
 
         // The target accepts no write before its horizon, and drops those results soon.
         let (database, policy) = query.target();
-        let horizon =
-            StorageLocation { client: self.client, database, policy, field: None }.horizon();
+        let horizon = StorageLocation { client: self.client, database, policy, field: None }
+            .earliest_accepted_time();
         let writable = std::iter::once(horizon..i64::MAX).collect();
         impact.results = impact.results.within(&writable);
 

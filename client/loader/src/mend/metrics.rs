@@ -20,7 +20,7 @@ use quorate_protocol::{
 
 use super::{
     Error, Job, Mend, Preview, Result,
-    points::{PointSet, SeriesField, hull},
+    points::{PointSet, SeriesField, covering_range},
     survey::{PieceValues, SurveyedSeries},
 };
 
@@ -56,7 +56,7 @@ impl Job {
 
     /// Whether this field is a companion that moves unchanged with the selected values. A job for
     /// whole points treats a marker like any other point.
-    pub(super) fn carries(&self, field: &[u8]) -> bool {
+    pub(super) fn moves_companion(&self, field: &[u8]) -> bool {
         (is_annotation(field) || (self.field.is_some() && is_marker(field)))
             && self.keeps_metrics_whole()
     }
@@ -291,7 +291,7 @@ impl Mend<'_> {
         if !is_known {
             return Ok(Vec::new());
         }
-        let query = job.unfiltered(policy);
+        let query = job.unfiltered_query(policy);
         let condition = query.condition.clone().into_iter().chain(filter).reduce(Condition::and);
         self.series(Query { fields: vec![field.into()], condition, ..query }).await
     }
@@ -408,7 +408,7 @@ fn include(selected: &mut Vec<SurveyedSeries>, markers: impl Iterator<Item = Sur
     for series in selected.drain(..).chain(markers) {
         if let Some(known) = all.get_mut(&series.key) {
             known.values += series.values;
-            known.times = hull(known.times.clone(), series.times);
+            known.times = covering_range(known.times.clone(), series.times);
         } else {
             all.insert(series.key.clone(), series);
         }

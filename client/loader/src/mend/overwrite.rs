@@ -44,7 +44,7 @@ impl Mend<'_> {
         let mut stored = 0;
         for policy in self.policies()? {
             // The condition on fields is left out, because a scaled value may no longer meet it.
-            stored += self.count(self.job().unfiltered(&policy)).await?;
+            stored += self.count(self.job().unfiltered_query(&policy)).await?;
         }
 
         // `spared` counts the values that the run has left unchanged on purpose.

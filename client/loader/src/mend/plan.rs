@@ -33,7 +33,7 @@ pub(super) struct PiecePlanner<'a> {
     pub(super) choices: Choices,
     pub(super) policy: &'a str,
     /// The first time that the target accepts.
-    pub(super) horizon: i64,
+    pub(super) earliest_accepted_time: i64,
     /// The values that the target already stores.
     pub(super) taken: &'a PointSet,
     /// The values that may be scaled already.
@@ -62,7 +62,7 @@ impl PiecePlanner<'_> {
             for timed in values {
                 let value = self.convert(track, timed).filter(|value| {
                     // The annotations of two merged points do not count as a separate conflict.
-                    if filled.contains(&timed.time) && !self.job.carries(&track.field) {
+                    if filled.contains(&timed.time) && !self.job.moves_companion(&track.field) {
                         self.overwrites(ValueProblem::Merged, track, timed)
                     } else if stored.at(timed.time).is_some_and(|other| other != value) {
                         self.overwrites(ValueProblem::Taken, track, timed)
@@ -92,7 +92,7 @@ impl PiecePlanner<'_> {
         let job = self.job;
         let mut scale = job.scale();
         if let Some(problem) = self.suspects.of(track, timed.time) {
-            self.preview.note(problem, track, timed);
+            self.preview.record_problem(problem, track, timed);
             match (problem, job.procedure()) {
                 (ValueProblem::Corrected, RewriteProcedure::Overwrite) => return None,
                 // The value has the new unit already, but it still needs its new name or type.
@@ -103,15 +103,15 @@ impl PiecePlanner<'_> {
             }
         }
 
-        if timed.time < self.horizon {
+        if timed.time < self.earliest_accepted_time {
             let stays_in_policy = job.target_policy(self.policy) == self.policy;
             let is_rename = job.procedure() == RewriteProcedure::Relocate && stays_in_policy;
             let problem = if is_rename { ValueProblem::Outlived } else { ValueProblem::Expired };
-            self.preview.note(problem, track, timed);
+            self.preview.record_problem(problem, track, timed);
             return None;
         }
 
-        if job.carries(&track.field) {
+        if job.moves_companion(&track.field) {
             return Some(timed.value.clone());
         }
 
@@ -123,11 +123,11 @@ impl PiecePlanner<'_> {
         match convert(&timed.value, scale, kind, false) {
             Ok(value) => Some(value),
             Err(ConversionError::Invalid) => {
-                self.preview.note(ValueProblem::Invalid, track, timed);
+                self.preview.record_problem(ValueProblem::Invalid, track, timed);
                 None
             }
             Err(ConversionError::Inexact) => {
-                self.preview.note(ValueProblem::Inexact, track, timed);
+                self.preview.record_problem(ValueProblem::Inexact, track, timed);
                 convert(&timed.value, scale, kind, self.choices.round).ok()
             }
         }
@@ -140,7 +140,7 @@ impl PiecePlanner<'_> {
         track: &SeriesField,
         timed: &TimedValue,
     ) -> bool {
-        self.preview.note(problem, track, timed);
+        self.preview.record_problem(problem, track, timed);
         self.choices.on_conflict == Some(OnConflict::Overwrite)
     }
 }

@@ -129,7 +129,7 @@ impl PointSet {
 
     /// Returns the smallest half-open range that includes the times of all values.
     pub(super) fn times(&self) -> Range<i64> {
-        self.tracks.values().map(|values| span(values)).reduce(hull).unwrap_or_default()
+        self.tracks.values().map(|values| span(values)).reduce(covering_range).unwrap_or_default()
     }
 
     /// Adds values in ascending order of time, which replace any values at the same times. To merge
@@ -220,7 +220,7 @@ impl PointSet {
 
     /// Counts the values of `all` that fall into the gaps of this set: their time lies within the
     /// span of the same track here, but that track has no value at it.
-    pub(super) fn between(&self, all: &Self) -> u64 {
+    pub(super) fn count_in_gaps(&self, all: &Self) -> u64 {
         let mut count = 0;
         for (track, values) in &self.tracks {
             let times = span(values);
@@ -323,7 +323,7 @@ impl PointSetSummary {
         let seed = xxh3_64(policy.as_bytes());
         for (track, values) in &points.tracks {
             self.series.insert(xxh3_64_with_seed(&track.series, seed));
-            self.times = self.times.take().into_iter().chain([span(values)]).reduce(hull);
+            self.times = self.times.take().into_iter().chain([span(values)]).reduce(covering_range);
         }
     }
 
@@ -341,7 +341,7 @@ pub(super) fn span(values: &[TimedValue]) -> Range<i64> {
 }
 
 /// The shortest range that includes both.
-pub(super) fn hull(one: Range<i64>, other: Range<i64>) -> Range<i64> {
+pub(super) fn covering_range(one: Range<i64>, other: Range<i64>) -> Range<i64> {
     one.start.min(other.start)..one.end.max(other.end)
 }
 

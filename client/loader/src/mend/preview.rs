@@ -29,11 +29,11 @@ pub struct Preview {
     /// What happens to the results of continuous queries.
     pub results: Vec<QueryReport>,
     /// The total size of the expected deletion records, in bytes.
-    pub(super) weight: usize,
+    pub(super) deletion_record_bytes: usize,
     pub(super) is_resumed: bool,
     findings: BTreeMap<ValueProblem, ProblemTally>,
     /// The kinds of the obstacles that are listed once, however many series have them.
-    kinds: BTreeSet<&'static str>,
+    listed_obstacle_kinds: BTreeSet<&'static str>,
 }
 
 /// A value as a line, before and after.
@@ -120,7 +120,12 @@ impl ValueProblem {
 
 impl Preview {
     /// Records that a value has this problem.
-    pub(super) fn note(&mut self, problem: ValueProblem, track: &SeriesField, timed: &TimedValue) {
+    pub(super) fn record_problem(
+        &mut self,
+        problem: ValueProblem,
+        track: &SeriesField,
+        timed: &TimedValue,
+    ) {
         let time = timed.time;
         let new = || ProblemTally { count: 0, example: track.show(timed), first: time, last: time };
         let finding = self.findings.entry(problem).or_insert_with(new);
@@ -135,7 +140,7 @@ impl Preview {
 
     /// Adds an obstacle, unless an obstacle of the same kind is listed already.
     pub(super) fn add_obstacle(&mut self, kind: &'static str, why: Error) {
-        if self.kinds.insert(kind) {
+        if self.listed_obstacle_kinds.insert(kind) {
             self.obstacles.push(why);
         }
     }

@@ -64,7 +64,7 @@ pub(super) struct DerivedResults {
     /// counts with any version.
     versions: Range<u64>,
     /// The start of the windows whose runs may have been under way when the scaling began.
-    pending: i64,
+    pending_windows_start: i64,
     /// The problem that the preview reports for these results.
     problem: ValueProblem,
     /// The lowest version of a result that is skipped without a flag if it has the query's mark.
@@ -90,7 +90,7 @@ impl DerivedResults {
             RewriteStage::Undone => {
                 (state.undo_began.unwrap_or(state.at).max(0).cast_unsigned(), i64::MAX)
             }
-            _ => (u64::MAX, defined.query.schedule.pending_after(state.moment() - MINUTE)),
+            _ => (u64::MAX, defined.query.schedule.pending_after(state.ordering_time() - MINUTE)),
         };
 
         // `--again=N` scales results once more, unless their points have had that scaling too.
@@ -101,7 +101,7 @@ impl DerivedResults {
             policy: column.policy().to_owned(),
             results: projected,
             versions: since..until,
-            pending,
+            pending_windows_start: pending,
             problem: ValueProblem::Recomputed,
             corrected_from: state.began.filter(|_| is_in_effect).map(i64::cast_unsigned),
         }
@@ -128,7 +128,8 @@ impl Mend<'_> {
         let mut derived = Vec::new();
         // If a scaling has reached the present, its senders have been corrected since or will be.
         // All later results then count as scaled too.
-        let is_open = state.job.times.end >= state.moment() && state.stage != RewriteStage::Undone;
+        let is_open =
+            state.job.times.end >= state.ordering_time() && state.stage != RewriteStage::Undone;
 
         for feeder in feeders {
             for (column, mut results) in self.results_of(scaling, feeder, &footprints) {
@@ -260,7 +261,7 @@ impl SuspectResults {
 
                 for time in values.iter().map(|timed| timed.time) {
                     let version = versions.get(&track.series).and_then(|all| all.get(&time));
-                    let is_later = time >= derived.pending
+                    let is_later = time >= derived.pending_windows_start
                         || version.is_none_or(|own| derived.versions.contains(own));
 
                     let is_corrected =

@@ -28,7 +28,7 @@ use quorate_protocol::{
 use super::{
     Error, Result,
     points::{PointSet, TimedValue},
-    side::{PIECE_BYTES, StorageLocation, portions, scan},
+    side::{PIECE_BYTES, StorageLocation, scan, split_into_requests},
 };
 
 /// With up to this many series, the time range of each deletion record ends with the last value to
@@ -44,8 +44,8 @@ pub(super) struct PlannedDeletion {
 }
 
 impl PlannedDeletion {
-    pub(super) fn weight(&self, tag_keys: &BTreeSet<Vec<u8>>) -> usize {
-        weight(
+    pub(super) fn record_bytes(&self, tag_keys: &BTreeSet<Vec<u8>>) -> usize {
+        record_bytes(
             SeriesName::parse(&self.series[0]).measurement.into(),
             self.field.clone(),
             condition(&self.series, tag_keys),
@@ -73,7 +73,7 @@ fn condition(series: &[Bytes], tag_keys: &BTreeSet<Vec<u8>>) -> Condition {
 
 /// Returns the size of a deletion record, as it counts against the cluster's limit on the total
 /// size of such records.
-pub(super) fn weight(measurement: Bytes, field: Option<Bytes>, tags: Condition) -> usize {
+pub(super) fn record_bytes(measurement: Bytes, field: Option<Bytes>, tags: Condition) -> usize {
     let predicate =
         Predicate { measurement: Some(measurement), field, tags, ..Predicate::default() };
     let deletion = Deletion {
@@ -270,7 +270,7 @@ fn shared_records(
 
     let mut records = Vec::new();
     for (DeletedFieldRange { field, from, to }, series) in shared {
-        records.extend(portions(&series).into_iter().map(|series| PlannedDeletion {
+        records.extend(split_into_requests(&series).into_iter().map(|series| PlannedDeletion {
             series: series.to_vec(),
             field: field.clone(),
             times: from..to,

@@ -48,7 +48,7 @@ impl Mend<'_> {
 
         // More values in the gaps than the survey saw mean that a sender writes past timestamps.
         if !piece.is_recent
-            && to_delete.between(&self.without_planned(source, &stored)) > piece.between
+            && to_delete.count_in_gaps(&self.without_planned(source, &stored)) > piece.between
         {
             let first = to_delete.example().unwrap_or_default();
             self.check_change_is_kept(&format!(
@@ -65,7 +65,7 @@ impl Mend<'_> {
 
         // A killed process may have deleted some values, and others may have expired.
         let may_lack_before =
-            if attempt == PieceAttempt::First { source.horizon() } else { i64::MAX };
+            if attempt == PieceAttempt::First { source.earliest_accepted_time() } else { i64::MAX };
         self.keep_only_stored(source, &mut to_delete, &stored, may_lack_before)?;
 
         // A metric's annotations stay in every row that keeps a value.
@@ -163,7 +163,7 @@ impl Mend<'_> {
 
         // A value has vanished if it is gone from the source, and absent from the target although
         // it cannot have expired there.
-        let horizon = target.horizon();
+        let horizon = target.earliest_accepted_time();
         let gone =
             self.job().at_targets(&before.select(&stored.source, |_, found| found.is_none()))?;
         let absent =

@@ -134,7 +134,7 @@ impl Mend<'_> {
     /// Drops the field in each policy in which its type is not `kind`. Fails if the field there
     /// does not hold exactly the values that were saved from its id.
     pub(super) async fn drop_old_type(&self, kind: FieldType) -> Result<()> {
-        for PolicyField { policy, field } in self.registered().await? {
+        for PolicyField { policy, field } in self.registered_fields().await? {
             if field.kind == kind {
                 continue;
             }
@@ -170,7 +170,7 @@ impl Mend<'_> {
     /// Refuses an undo before it begins, if its drop would delete values that senders have written
     /// since, or if the field has a third type by now.
     pub(super) async fn check_undo_of_retype(&self, kind: FieldType) -> Result<()> {
-        for PolicyField { policy, field } in self.registered().await? {
+        for PolicyField { policy, field } in self.registered_fields().await? {
             if field.kind == kind {
                 // The undo restores these results before it drops the field.
                 let restored = self.count_stored_deferred(&policy).await?;
@@ -188,7 +188,7 @@ impl Mend<'_> {
     /// Drops the field in each policy in which it has the type `kind`. Fails if the field there has
     /// values other than the converted values.
     pub(super) async fn drop_new_type(&self, kind: FieldType) -> Result<()> {
-        for PolicyField { policy, field } in self.registered().await? {
+        for PolicyField { policy, field } in self.registered_fields().await? {
             if field.kind == kind {
                 self.check_only_converted(&policy, 0).await?;
                 self.drop_field(&policy).await?;
@@ -204,7 +204,7 @@ impl Mend<'_> {
     }
 
     /// The field as it is now in each policy with saved values.
-    async fn registered(&self) -> Result<Vec<PolicyField>> {
+    async fn registered_fields(&self) -> Result<Vec<PolicyField>> {
         let map = self.map().await?;
         let mut all = Vec::<PolicyField>::new();
         for policy in self.state.counts.iter().map(|counts| &counts.policy) {

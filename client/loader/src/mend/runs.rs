@@ -83,7 +83,7 @@ pub(super) fn list(root: &Path, usual: &[PathBuf]) -> Result<Vec<Arc<SavedRun>>>
 
 /// Lists the readable runs beside `directory` and below all known roots, in the order in which they
 /// began.
-pub(super) fn around(directory: &Path, usual: &[PathBuf]) -> Vec<Arc<SavedRun>> {
+pub(super) fn list_beside(directory: &Path, usual: &[PathBuf]) -> Vec<Arc<SavedRun>> {
     let mut roots = known_roots(usual);
     roots.insert(disk::directory_of(directory).to_owned());
     in_order(readable(&roots).filter(|run| run.files.directory != directory))
@@ -103,7 +103,7 @@ fn number(directory: &Path) -> Option<u32> {
 
 fn in_order(runs: impl Iterator<Item = SavedRun>) -> Vec<Arc<SavedRun>> {
     let mut runs: Vec<Arc<SavedRun>> = runs.map(Arc::new).collect();
-    runs.sort_by_key(|run| (run.state.moment(), number(&run.files.directory)));
+    runs.sort_by_key(|run| (run.state.ordering_time(), number(&run.files.directory)));
     runs
 }
 
@@ -190,7 +190,7 @@ impl Mend<'_> {
         let theirs = &run.files.directory;
         match number(self.directory()).filter(|_| self.directory().parent() == theirs.parent()) {
             Some(own) => number(theirs) > Some(own),
-            None => run.state.moment() > self.state.moment(),
+            None => run.state.ordering_time() > self.state.ordering_time(),
         }
     }
 
@@ -223,7 +223,7 @@ impl Mend<'_> {
                     if let Some(line) = shared_value(&own_changes(piece)?, &theirs) {
                         return Err(Error::new(format!(
                             "a later command, at {}, has changed the same values, such as {line}",
-                            date(run.state.moment())
+                            date(run.state.ordering_time())
                         ))
                         .help(format!("undo it first, with '{}'", run.undo_command())));
                     }

@@ -239,7 +239,7 @@ impl EarlierScaling {
 
         let mut traces = BTreeMap::<_, OldAndNewValues>::new();
         for (track, new) in
-            saved.after.points.tracks.iter().filter(|(track, _)| !job.carries(&track.field))
+            saved.after.points.tracks.iter().filter(|(track, _)| !job.moves_companion(&track.field))
         {
             let policy = job.target_policy(&piece.policy).to_owned();
             let mut aliases = vec![ScaledValueAlias {

@@ -13,7 +13,7 @@ use std::{
 use quorate_client::Bytes;
 use quorate_protocol::{message::TagMatch, point::key::SeriesName};
 
-use super::side::portions;
+use super::side::split_into_requests;
 
 /// Up to this many values of a tag are listed even if no other series exists, because another
 /// series may appear before the command is run.
@@ -44,7 +44,9 @@ pub(super) fn select(wanted: &[&SeriesName], others: &[&SeriesName]) -> Vec<Vec<
             }
         }
     }
-    lists.extend(portions(&listed).into_iter().map(|values| vec![condition(values.to_vec())]));
+    lists.extend(
+        split_into_requests(&listed).into_iter().map(|values| vec![condition(values.to_vec())]),
+    );
     lists
 }
 

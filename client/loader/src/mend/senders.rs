@@ -57,14 +57,15 @@ impl UnsettledPoints {
 
 impl Mend<'_> {
     /// Finds the newest selected points of a policy that their senders may still replace.
-    pub(super) async fn unsettled(&self, policy: &str) -> Result<UnsettledPoints> {
+    pub(super) async fn find_unsettled(&self, policy: &str) -> Result<UnsettledPoints> {
         let now = self.now();
         let mut unsettled = UnsettledPoints::default();
         let from = now + EARLIEST_ROUNDED_WRITE;
         if self.job().times.end <= from {
             return Ok(unsettled);
         }
-        let query = Query { from, to: now + LIVE_WRITE_RANGE.end, ..self.job().unfiltered(policy) };
+        let query =
+            Query { from, to: now + LIVE_WRITE_RANGE.end, ..self.job().unfiltered_query(policy) };
         let mut stream = self.client.aggregate_by(query, Grid::WHOLE).await?;
         while let Some(found) = stream.next().await.transpose()? {
             for (_, window) in found.fields.iter().flat_map(|field| &field.windows) {

@@ -25,7 +25,7 @@ pub(super) const PIECE_BYTES: usize = 32 << 20;
 const READ_BYTES: usize = 32 << 20;
 
 /// Splits keys into lists that each fit into one request.
-pub(super) fn portions(keys: &[Bytes]) -> Vec<&[Bytes]> {
+pub(super) fn split_into_requests(keys: &[Bytes]) -> Vec<&[Bytes]> {
     let mut bytes = 0;
 
     // A list ends with the key that passes the limit, and `take` resets the count for the next.
@@ -47,7 +47,7 @@ pub(super) async fn scan(
 ) -> Result<bool> {
     let client = client.with_read_bytes(READ_BYTES.max(*client.read_bytes(query).start()));
     let mut bytes = 0;
-    for keys in if series.is_empty() { vec![series] } else { portions(series) } {
+    for keys in if series.is_empty() { vec![series] } else { split_into_requests(series) } {
         let mut stream = client.with_series(keys.to_vec()).query(query.clone()).await?;
         while let Some((key, rows)) = stream.next().await.transpose()? {
             bytes += rows.approximate_bytes() + rows.len() * key.len();
@@ -131,7 +131,7 @@ impl StorageLocation<'_> {
     }
 
     /// The first time that the policy will still accept in a minute.
-    pub(super) fn horizon(self) -> i64 {
+    pub(super) fn earliest_accepted_time(self) -> i64 {
         let map = self.client.map();
         let now = self.client.env().clock.wall_ns().cast_signed();
         let database = map.database_named(self.database);

@@ -94,7 +94,7 @@ impl RewriteState {
     }
 
     /// The time by which runs are ordered.
-    pub(super) fn moment(&self) -> i64 {
+    pub(super) fn ordering_time(&self) -> i64 {
         self.began.unwrap_or(self.at)
     }
 
@@ -103,7 +103,7 @@ impl RewriteState {
         // An interrupted process may have made deletions after it last stored the state.
         let is_over = matches!(self.stage, RewriteStage::Finished | RewriteStage::Undone);
         let last = if is_over { self.at + MINUTE } else { i64::MAX };
-        let applied = self.moment()..=self.ended.unwrap_or(last);
+        let applied = self.ordering_time()..=self.ended.unwrap_or(last);
         let undone = self.undo_began.map(|began| began..=self.undo_ended.unwrap_or(last));
         applied.contains(&time) || undone.is_some_and(|times| times.contains(&time))
     }

@@ -33,9 +33,9 @@ use super::{
     metrics::{self, CompanionSchema},
     overlap,
     plan::{PiecePlan, PiecePlanner},
-    points::{PointSet, TimedValue, hull, measurement_name},
+    points::{PointSet, TimedValue, covering_range, measurement_name},
     preview::ValueProblem,
-    records::weight,
+    records::record_bytes,
     scaled::{EarlierScalings, SuspectValues},
     senders::{LIVE_WRITE_RANGE, UnsettledPoints},
     side::{KEY_BYTES, PIECE_BYTES, StorageLocation, scan},
@@ -187,7 +187,8 @@ impl Mend<'_> {
             }
             let windows = found.fields.iter().flat_map(|field| &field.windows);
             let values = windows.clone().map(|(_, window)| window.count).sum();
-            let times = windows.map(|(_, window)| window.first.0..window.last.0 + 1).reduce(hull);
+            let times =
+                windows.map(|(_, window)| window.first.0..window.last.0 + 1).reduce(covering_range);
             if let Some(times) = times.filter(|_| values > 0) {
                 all.push(SurveyedSeries { key: Bytes::copy_from_slice(&found.key), values, times });
             }
@@ -270,13 +271,13 @@ impl Mend<'_> {
         let sources = self.sources(policy, all, preview);
         let total = sources.iter().map(|source| source.series.values).sum();
         if procedure == RewriteProcedure::Overwrite && self.job().filter.is_some() {
-            let unfiltered = self.count(self.job().unfiltered(policy)).await?;
+            let unfiltered = self.count(self.job().unfiltered_query(policy)).await?;
             self.state.spared += unfiltered.saturating_sub(total);
         }
 
         let mut unsettled = UnsettledPoints::default();
         if !sources.is_empty() && !matches!(procedure, RewriteProcedure::Retype(_)) {
-            unsettled = self.unsettled(policy).await?;
+            unsettled = self.find_unsettled(policy).await?;
         }
         tokio::time::sleep(unsettled.wait).await;
 
@@ -354,7 +355,7 @@ impl Mend<'_> {
                     policy: policy.to_owned(),
                     field: counts.field,
                     values: found.selected.count(),
-                    between: found.selected.between(&found.others),
+                    between: found.selected.count_in_gaps(&found.others),
                     is_recent: policy_survey.recent.contains(&times.start),
                     undo_weight: 0,
                     frames: Vec::new(),
@@ -377,7 +378,8 @@ impl Mend<'_> {
             let measurement = SeriesName::parse(first).measurement.into();
             let field = self.job().field.clone().map(Bytes::from);
             survey.preview.records += 1;
-            survey.preview.weight += weight(measurement, field, Condition::default());
+            survey.preview.deletion_record_bytes +=
+                record_bytes(measurement, field, Condition::default());
         }
         if counts.values > 0 {
             self.state.counts.push(counts);
@@ -479,7 +481,7 @@ impl Mend<'_> {
             job,
             choices: self.choices,
             policy: policy_survey.policy,
-            horizon: self.target(policy_survey.policy).horizon(),
+            earliest_accepted_time: self.target(policy_survey.policy).earliest_accepted_time(),
             taken: &found.taken,
             suspects,
             preview,
@@ -551,12 +553,13 @@ impl Mend<'_> {
             target.check_types(&after, preview);
             let records = source.records(&found.selected, &found.others, piece.is_recent);
             preview.records += records.len();
-            preview.weight += records.iter().map(|record| record.weight(tag_keys)).sum::<usize>();
+            preview.deletion_record_bytes +=
+                records.iter().map(|record| record.record_bytes(tag_keys)).sum::<usize>();
 
             // An undo deletes the new values, except where it restores a replaced value.
             after.subtract(&replaced);
             let records = target.records(&after, &found.taken, piece.is_recent);
-            piece.undo_weight = records.iter().map(|record| record.weight(tag_keys)).sum();
+            piece.undo_weight = records.iter().map(|record| record.record_bytes(tag_keys)).sum();
         }
         Ok(())
     }
@@ -592,7 +595,7 @@ fn groups(sources: &[SourceSeries]) -> Vec<&[SourceSeries]> {
 /// first. Each range lies completely inside or completely outside `recent`.
 fn windows(group: &[SourceSeries], recent: &Range<i64>) -> Vec<Range<i64>> {
     let spans = group.iter().map(|source| source.series.times.clone());
-    let Range { start, end } = spans.reduce(hull).unwrap_or_default();
+    let Range { start, end } = spans.reduce(covering_range).unwrap_or_default();
     let pieces =
         group.iter().map(|source| source.series.values).sum::<u64>().div_ceil(PIECE_VALUES);
     let even =

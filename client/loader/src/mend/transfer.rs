@@ -28,7 +28,7 @@ struct BlockedValues {
     values: PointSet,
     /// An example of a blocked value where another writer has changed the stored value. If there is
     /// none, all blocked values have expired or will be computed again.
-    changed: Option<String>,
+    changed_example: Option<String>,
 }
 
 impl Mend<'_> {
@@ -42,7 +42,7 @@ impl Mend<'_> {
     ) -> Result<PointSet> {
         self.announce_write(&new.points);
         let blocked = self.find_blocked(location, &new.points, expected).await?;
-        if let Some(line) = &blocked.changed {
+        if let Some(line) = &blocked.changed_example {
             self.check_change_is_kept(&format!(
                 "the value stored in place of {line} has changed since it was saved"
             ))?;
@@ -73,7 +73,7 @@ impl Mend<'_> {
         expected: &PointSet,
     ) -> Result<PointSet> {
         let blocked = self.find_blocked(location, old, expected).await?;
-        if let Some(line) = &blocked.changed {
+        if let Some(line) = &blocked.changed_example {
             self.check_undo_keeps(&format!("the value stored in place of {line}"))?;
         }
         location.check_old_types(old)?;
@@ -109,7 +109,7 @@ impl Mend<'_> {
         expected: &PointSet,
     ) -> Result<BlockedValues> {
         let stored = location.read_stored(new).await?;
-        let horizon = location.horizon();
+        let horizon = location.earliest_accepted_time();
         let mut values = PointSet::default();
         for (track, own) in &new.tracks {
             let mut stored = stored.cursor(track);
@@ -130,7 +130,7 @@ impl Mend<'_> {
         }
         let unexpired = values.filter(&|_, time| time >= horizon);
         let changed = self.without_planned(location, &unexpired).example();
-        Ok(BlockedValues { values, changed })
+        Ok(BlockedValues { values, changed_example: changed })
     }
 
     /// Writes the values of `new` except `left_out`, and reads them back.

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use serde::{Deserialize, Serialize};
 
-use super::{overlap, points::hull};
+use super::{overlap, points::covering_range};
 
 /// The end of each range by its start. The ranges neither overlap nor touch.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ impl WindowSet {
             && end >= new.start
         {
             self.0.remove(&start);
-            new = hull(new, start..end);
+            new = covering_range(new, start..end);
         }
         self.0.insert(new.start, new.end);
     }

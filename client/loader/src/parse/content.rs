@@ -123,7 +123,7 @@ impl LineSelector {
     pub(crate) fn before(&self) -> Option<ParserContext> {
         match self {
             Self::Lines(contexts) => contexts.position().cloned().map(ParserContext::Context),
-            Self::Rows(tables) => tables.heading().cloned().map(ParserContext::Heading),
+            Self::Rows(tables) => tables.checkpoint_context().cloned().map(ParserContext::Heading),
         }
     }
 

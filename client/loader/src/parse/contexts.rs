@@ -14,12 +14,12 @@ use super::{
     content::{LoadStop, SelectedLines},
 };
 
-const DATABASE: &[u8] = b"# CONTEXT-DATABASE:";
-const POLICY: &[u8] = b"# CONTEXT-RETENTION-POLICY:";
+const DATABASE_HEADER: &[u8] = b"# CONTEXT-DATABASE:";
+const POLICY_HEADER: &[u8] = b"# CONTEXT-RETENTION-POLICY:";
 /// The common prefix of both headers.
-const HEADER: &[u8] = b"# CONTEXT-";
+const HEADER_PREFIX: &[u8] = b"# CONTEXT-";
 /// The database of InfluxDB's own statistics, which is part of every complete export.
-pub(crate) const INTERNAL: &str = "_internal";
+pub(crate) const INTERNAL_DATABASE: &str = "_internal";
 /// Maximum number of skipped contexts that messages name.
 const MAX_NAMED: usize = 20;
 
@@ -46,7 +46,7 @@ impl ExportContext {
     }
 
     /// Whether `chosen`, written as DB or DB:POLICY, names this context.
-    fn is(&self, chosen: &str) -> bool {
+    fn is_named_by(&self, chosen: &str) -> bool {
         self.database == chosen || self.name() == chosen
     }
 }
@@ -126,8 +126,8 @@ impl ExportContexts {
         if !matches!(self.destination, DestinationPolicy::Own) {
             return None;
         }
-        memmem::find(&chunk.text, HEADER)?;
-        let is_header = |text: &[u8]| text.starts_with(HEADER);
+        memmem::find(&chunk.text, HEADER_PREFIX)?;
+        let is_header = |text: &[u8]| text.starts_with(HEADER_PREFIX);
         let (range, line) = chunk
             .lines()
             .skip(1)
@@ -139,7 +139,7 @@ impl ExportContexts {
 
     /// The lines of a chunk that are to be loaded.
     pub(crate) fn select(&mut self, chunk: LineChunk) -> SelectedLines {
-        if memmem::find(&chunk.text, HEADER).is_some() {
+        if memmem::find(&chunk.text, HEADER_PREFIX).is_some() {
             self.divide(&chunk)
         } else {
             self.select_in_context(chunk)
@@ -207,8 +207,8 @@ impl ExportContexts {
         };
 
         let wanted = match &self.chosen {
-            Some(chosen) => now.is(chosen),
-            None => now.database != INTERNAL,
+            Some(chosen) => now.is_named_by(chosen),
+            None => now.database != INTERNAL_DATABASE,
         };
         if !wanted {
             let name = now.name();
@@ -269,15 +269,15 @@ fn mixed_contexts_message(now: &ExportContext, other: &str) -> String {
 
 fn header(line: &[u8]) -> Option<ContextHeader> {
     let text = |name: &[u8]| String::from_utf8_lossy(name.trim_ascii()).into_owned();
-    if let Some(name) = line.strip_prefix(DATABASE) {
+    if let Some(name) = line.strip_prefix(DATABASE_HEADER) {
         return Some(ContextHeader::Database(text(name)));
     }
-    line.strip_prefix(POLICY).map(|name| ContextHeader::Policy(text(name)))
+    line.strip_prefix(POLICY_HEADER).map(|name| ContextHeader::Policy(text(name)))
 }
 
 /// The lines that begin the points of a policy.
 pub(crate) fn headers(database: &str, policy: &str) -> Vec<u8> {
-    [DATABASE, database.as_bytes(), b"\n", POLICY, policy.as_bytes(), b"\n"].concat()
+    [DATABASE_HEADER, database.as_bytes(), b"\n", POLICY_HEADER, policy.as_bytes(), b"\n"].concat()
 }
 
 /// Whether a line that could not be parsed is a statement, such as an export has below `# DDL`.

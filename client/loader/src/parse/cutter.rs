@@ -25,16 +25,16 @@ const OVERLONG_PREFIX_BYTES: usize = 60;
 pub(crate) struct ChunkCutter {
     buffer: Vec<u8>,
     /// The number of bytes of `buffer` that the scanner has seen.
-    scanned: usize,
+    scanned_bytes: usize,
     scanner: LineEndScanner,
     /// The offset after each newline that ends a line.
-    ends: Vec<usize>,
+    line_ends: Vec<usize>,
     /// The ends of lines that need a chunk of their own, with the form of that chunk. The form is
     /// none for a line with an unclosed string, which would swallow the following lines if the
     /// parser saw them together.
-    alone: Vec<(usize, Option<ChunkFormat>)>,
+    standalone_lines: Vec<(usize, Option<ChunkFormat>)>,
     /// The first bytes of the current line, if that line exceeds the length limit.
-    overlong: Option<Vec<u8>>,
+    overlong_line_start: Option<Vec<u8>>,
     /// The number of the first line in `buffer`.
     line: usize,
     source: Option<Arc<str>>,
@@ -51,11 +51,11 @@ impl ChunkCutter {
     pub(crate) const fn new(scanner: LineEndScanner) -> Self {
         Self {
             buffer: Vec::new(),
-            scanned: 0,
+            scanned_bytes: 0,
             scanner,
-            ends: Vec::new(),
-            alone: Vec::new(),
-            overlong: None,
+            line_ends: Vec::new(),
+            standalone_lines: Vec::new(),
+            overlong_line_start: None,
             line: 1,
             source: None,
             format: ChunkFormat::Bytes,
@@ -81,18 +81,18 @@ impl ChunkCutter {
     /// The line ends in the text of a chunk that was cut before.
     pub(crate) fn ends_of(mut self, text: &[u8]) -> Vec<usize> {
         self.push(text);
-        self.ends
+        self.line_ends
     }
 
     fn scan(&mut self) {
         self.skip_overlong();
-        while let Some(byte) = self.buffer.get(self.scanned) {
-            self.scanned += 1;
+        while let Some(byte) = self.buffer.get(self.scanned_bytes) {
+            self.scanned_bytes += 1;
             if self.scanner.ends(*byte) {
-                self.ends.push(self.scanned);
+                self.line_ends.push(self.scanned_bytes);
             }
-            let begin = self.ends.last().copied().unwrap_or(0);
-            if self.scanned - begin > MAX_LINE || self.scanner.is_stray() {
+            let begin = self.line_ends.last().copied().unwrap_or(0);
+            if self.scanned_bytes - begin > MAX_LINE || self.scanner.is_stray() {
                 self.end_unclosed_line(begin);
             }
         }
@@ -101,35 +101,36 @@ impl ChunkCutter {
     /// Ends the line that began at `begin` at its first newline. A line without a newline is
     /// overlong.
     fn end_unclosed_line(&mut self, begin: usize) {
-        let line = self.buffer.get(begin..self.scanned).unwrap_or_default();
+        let line = self.buffer.get(begin..self.scanned_bytes).unwrap_or_default();
         self.scanner.restart();
         if let Some(newline) = line.iter().position(|byte| *byte == b'\n') {
-            self.scanned = begin + newline + 1;
-            self.ends.push(self.scanned);
-            self.alone.push((self.scanned, None));
+            self.scanned_bytes = begin + newline + 1;
+            self.line_ends.push(self.scanned_bytes);
+            self.standalone_lines.push((self.scanned_bytes, None));
         } else {
-            self.overlong = Some(line.get(..OVERLONG_PREFIX_BYTES).unwrap_or(line).to_vec());
-            self.scanned = begin;
+            self.overlong_line_start =
+                Some(line.get(..OVERLONG_PREFIX_BYTES).unwrap_or(line).to_vec());
+            self.scanned_bytes = begin;
             self.skip_overlong();
         }
     }
 
     /// Skips to the end of an overlong line, or to the end of the buffer if the line continues.
     fn skip_overlong(&mut self) {
-        let Some(beginning) = self.overlong.take() else { return };
-        let rest = self.buffer.get(self.scanned..).unwrap_or_default();
+        let Some(beginning) = self.overlong_line_start.take() else { return };
+        let rest = self.buffer.get(self.scanned_bytes..).unwrap_or_default();
         let newline = rest.iter().position(|byte| *byte == b'\n');
         let length = newline.map_or(rest.len(), |newline| newline + 1);
-        self.scanned += length;
+        self.scanned_bytes += length;
         let format = if newline.is_some() {
             ChunkFormat::OverlongEnd(beginning)
         } else {
-            self.overlong = Some(beginning);
+            self.overlong_line_start = Some(beginning);
             ChunkFormat::OverlongPiece
         };
         if length > 0 {
-            self.ends.push(self.scanned);
-            self.alone.push((self.scanned, Some(format)));
+            self.line_ends.push(self.scanned_bytes);
+            self.standalone_lines.push((self.scanned_bytes, Some(format)));
         }
     }
 
@@ -137,7 +138,8 @@ impl ChunkCutter {
     /// stream, after all whole lines were taken. Returns true if there was such a line; then there
     /// are lines to take again.
     pub(crate) fn end_unclosed(&mut self) -> bool {
-        let open = self.ends.is_empty() && self.scanner.is_quoted() && self.buffer.contains(&b'\n');
+        let open =
+            self.line_ends.is_empty() && self.scanner.is_quoted() && self.buffer.contains(&b'\n');
         if open {
             self.end_unclosed_line(0);
             self.scan();
@@ -152,37 +154,39 @@ impl ChunkCutter {
 
     /// Whether `lines` whole lines are ready, or enough bytes for a full chunk.
     pub(crate) fn is_full(&self, lines: usize) -> bool {
-        self.ends.len() >= lines || self.ends.last().is_some_and(|end| *end > MAX_CHUNK)
+        self.line_ends.len() >= lines || self.line_ends.last().is_some_and(|end| *end > MAX_CHUNK)
     }
 
     /// Takes a chunk of at most `lines` lines; none if there is no whole line.
     pub(crate) fn take(&mut self, lines: usize) -> Option<LineChunk> {
-        let mut count = self.ends.partition_point(|end| *end <= MAX_CHUNK).min(lines);
-        if let Some((alone, _)) = self.alone.first() {
-            count = count.min(self.ends.partition_point(|end| end < alone));
+        let mut count = self.line_ends.partition_point(|end| *end <= MAX_CHUNK).min(lines);
+        if let Some((alone, _)) = self.standalone_lines.first() {
+            count = count.min(self.line_ends.partition_point(|end| end < alone));
         }
         // The first line is always taken, however long or broken it is.
-        let end = *self.ends.get(count.max(1) - 1)?;
-        self.ends.drain(..count.max(1));
-        let alone = self.alone.first().is_some_and(|(position, _)| *position == end);
-        let format = if alone { self.alone.remove(0).1 } else { None };
+        let end = *self.line_ends.get(count.max(1) - 1)?;
+        self.line_ends.drain(..count.max(1));
+        let alone = self.standalone_lines.first().is_some_and(|(position, _)| *position == end);
+        let format = if alone { self.standalone_lines.remove(0).1 } else { None };
 
         // The chunk leaves the buffer, so all offsets move back by its length.
-        for position in self.ends.iter_mut().chain(self.alone.iter_mut().map(|(at, _)| at)) {
+        for position in
+            self.line_ends.iter_mut().chain(self.standalone_lines.iter_mut().map(|(at, _)| at))
+        {
             *position -= end;
         }
-        self.scanned -= end;
+        self.scanned_bytes -= end;
         Some(self.cut(end, format))
     }
 
     /// Takes the last line of the stream if it has no newline.
-    pub(crate) fn rest(&mut self) -> Option<LineChunk> {
+    pub(crate) fn take_unterminated_line(&mut self) -> Option<LineChunk> {
         let end = self.buffer.len();
-        self.ends.clear();
-        self.alone.clear();
-        self.scanned = 0;
+        self.line_ends.clear();
+        self.standalone_lines.clear();
+        self.scanned_bytes = 0;
         self.scanner.restart();
-        let format = self.overlong.take().map(ChunkFormat::OverlongEnd);
+        let format = self.overlong_line_start.take().map(ChunkFormat::OverlongEnd);
         (end > 0 || format.is_some()).then(|| self.cut(end, format))
     }
 
@@ -245,7 +249,7 @@ mod tests {
                 break;
             }
         }
-        assert_eq!((points, errors, cutter.rest()), (3, 1, None));
+        assert_eq!((points, errors, cutter.take_unterminated_line()), (3, 1, None));
 
         let mut cutter = ChunkCutter::default();
         cutter.push(b"a v=1\nb s=\"x\n");
@@ -272,7 +276,7 @@ mod tests {
                 }
             }
             taken.extend(std::iter::from_fn(|| cutter.take(2)));
-            taken.extend(cutter.rest());
+            taken.extend(cutter.take_unterminated_line());
             let whole: Vec<u8> = taken.iter().flat_map(|chunk| chunk.text.clone()).collect();
             assert!(whole == text.as_bytes());
             taken.retain(|chunk| chunk.format != ChunkFormat::OverlongPiece);
@@ -322,7 +326,7 @@ mod tests {
             while let Some(chunk) = cutter.take(take) {
                 out.extend(chunk.into_lines());
             }
-            out.extend(cutter.rest());
+            out.extend(cutter.take_unterminated_line());
             prop_assert_eq!(out.iter().flat_map(|c| c.text.clone()).collect::<Vec<_>>(), text.into_bytes());
             prop_assert_eq!(out, expected);
         }

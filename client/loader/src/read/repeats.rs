@@ -25,14 +25,14 @@ type RowHashSet = HashSet<u64, BuildHasherDefault<IdentityHasher>>;
 pub(crate) struct RepeatedRowDetector {
     sample: RowHashSet,
     /// How often the sample was halved.
-    halved: u32,
+    sample_halvings: u32,
     most: usize,
 }
 
 impl RepeatedRowDetector {
     /// Remembers at most `most` rows.
     pub(crate) fn new(most: usize) -> Self {
-        Self { sample: RowHashSet::default(), halved: 0, most }
+        Self { sample: RowHashSet::default(), sample_halvings: 0, most }
     }
 
     /// Counts the rows of the next batch that are known to repeat another row.
@@ -66,14 +66,14 @@ impl RepeatedRowDetector {
     /// outside the sample.
     fn is_repeat(&mut self, key: u64, time: i64, others: &mut RowHashSet) -> bool {
         if self.sample.len() >= self.most {
-            self.halved += 1;
+            self.sample_halvings += 1;
             let (kept, left): (RowHashSet, RowHashSet) =
-                self.sample.iter().partition(|hash| is_sampled(**hash, self.halved));
+                self.sample.iter().partition(|hash| is_sampled(**hash, self.sample_halvings));
             self.sample = kept;
             others.extend(left);
         }
         let hash = xxh3_64([key.to_le_bytes(), time.to_le_bytes()].as_flattened());
-        let seen = if is_sampled(hash, self.halved) { &mut self.sample } else { others };
+        let seen = if is_sampled(hash, self.sample_halvings) { &mut self.sample } else { others };
         !seen.insert(hash)
     }
 }

@@ -41,7 +41,7 @@ pub(crate) struct RetryPolicy {
     /// Cancelled when the load is interrupted, which ends all retries.
     pub(crate) stop: CancellationToken,
     /// When an outage was last reported, if no batch has been written since.
-    reported: Arc<Mutex<Option<Instant>>>,
+    outage_reported_at: Arc<Mutex<Option<Instant>>>,
 }
 
 /// The result of all attempts to write a batch.
@@ -59,7 +59,7 @@ impl RetryPolicy {
             env: options.env.clone(),
             observer: options.observer.clone(),
             stop: CancellationToken::new(),
-            reported: Arc::default(),
+            outage_reported_at: Arc::default(),
         }
     }
 
@@ -81,7 +81,7 @@ impl RetryPolicy {
         loop {
             let error = match result {
                 Ok(receipt) => {
-                    *self.reported.locked() = None;
+                    *self.outage_reported_at.locked() = None;
                     receipts.push(receipt);
                     return BatchSendOutcome { receipts, error: None };
                 }
@@ -126,7 +126,7 @@ impl RetryPolicy {
     fn report(&self, error: &WriteError, until: Option<Instant>) {
         let now = Instant::now();
         let earlier = {
-            let mut reported = self.reported.locked();
+            let mut reported = self.outage_reported_at.locked();
             if reported.is_some_and(|at| now - at < REPORT_INTERVAL) {
                 return;
             }

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{cells::cells, header::ColumnRole, pattern::of_layout};
 
-const KNOWN: [&str; 3] = ["#datatype", "#group", "#default"];
+const SUPPORTED_ANNOTATIONS: [&str; 3] = ["#datatype", "#group", "#default"];
 /// Unsupported annotations, each with its alternative.
-const REFUSED: [(&str, &str); 3] = [
+const UNSUPPORTED_ANNOTATIONS: [(&str, &str); 3] = [
     (
         "#constant",
         "--measurement sets the measurement, and NAME|TYPE|DEFAULT in the header sets a value",
@@ -97,11 +97,11 @@ impl CsvAnnotations {
     /// If the row is an annotation that the loader does not support.
     pub(super) fn is_annotation(row: &str) -> Result<bool, String> {
         let row = row.trim_start_matches('"');
-        match REFUSED.iter().find(|(name, _)| row.starts_with(name)) {
+        match UNSUPPORTED_ANNOTATIONS.iter().find(|(name, _)| row.starts_with(name)) {
             Some((name, instead)) => {
                 Err(format!("the annotation {name} is not supported, so remove it; {instead}"))
             }
-            None => Ok(KNOWN.iter().any(|name| row.starts_with(name))),
+            None => Ok(SUPPORTED_ANNOTATIONS.iter().any(|name| row.starts_with(name))),
         }
     }
 

@@ -32,10 +32,10 @@ struct ColumnSamples {
     /// A cell that can be read as two different numbers.
     ambiguous: Option<(String, usize)>,
     /// A cell with digits that a float would lose.
-    long: Option<(String, usize)>,
+    too_long_for_float: Option<(String, usize)>,
     /// The first number that counts as text because of a symbol such as `$`. The next two fields
     /// count such cells, and the cells with other text.
-    decorated: Option<String>,
+    number_with_symbol: Option<String>,
     decorated_cells: usize,
     word_cells: usize,
     /// Whether some number is not a valid signed integer, and whether some number is not a valid
@@ -43,7 +43,7 @@ struct ColumnSamples {
     not_integer: bool,
     not_unsigned: bool,
     /// The type that the field has in the database, for the measurement of some row.
-    known: Option<FieldType>,
+    stored_type: Option<FieldType>,
 }
 
 /// Returns the table with the types and the decimal mark that the rows of `chunk` show, or `None`
@@ -88,15 +88,15 @@ pub(super) fn complete(
     }
 
     let mut seen: Vec<ColumnSamples> = open.iter().map(|_| ColumnSamples::default()).collect();
-    let marks = settings.marks(table.comma);
+    let marks = settings.decimal_mark(table.comma);
     for (row, line) in all {
         // A row that cannot be split into cells is skipped here, and rejected later.
         let _ = rows.with_entries(row, |entries| {
             let measurement = rows.measurement(entries).unwrap_or_default();
             for (entry, seen) in open.iter().filter_map(|at| entries.get(*at)).zip(&mut seen) {
                 match rows.stored(measurement, entries, entry) {
-                    CellMeaning::Field(kind) => seen.known = Some(kind),
-                    CellMeaning::New => seen.note(entry, line, marks),
+                    CellMeaning::Field(kind) => seen.stored_type = Some(kind),
+                    CellMeaning::New => seen.record_cell(entry, line, marks),
                     CellMeaning::Tag(_) | CellMeaning::RepeatedTag => {}
                 }
             }
@@ -107,9 +107,10 @@ pub(super) fn complete(
     let mut decorated = Vec::new();
     for (at, seen) in open.into_iter().zip(seen) {
         if let Some(column) = table.columns.get_mut(at) {
-            column.guess = seen.kind(&column.name, marks, table.is_query_output)?.or(seen.known);
+            column.guess =
+                seen.kind(&column.name, marks, table.is_query_output)?.or(seen.stored_type);
             if let Some(example) =
-                seen.decorated.filter(|_| seen.decorated_cells >= seen.word_cells)
+                seen.number_with_symbol.filter(|_| seen.decorated_cells >= seen.word_cells)
             {
                 decorated.push((column.name.clone(), example));
             }
@@ -285,7 +286,7 @@ fn has_comma(table: &CsvTable, all: &[(&str, usize)]) -> bool {
 
 impl ColumnSamples {
     /// Classifies one cell, and keeps it if it is the first of its kind.
-    fn note(&mut self, entry: &ColumnEntry<'_>, line: usize, marks: DecimalMark) {
+    fn record_cell(&mut self, entry: &ColumnEntry<'_>, line: usize, marks: DecimalMark) {
         let text = entry.text;
         // Digits with spaces may be a telephone number, so they count as text unless they have a
         // decimal mark or `--decimal` was given.
@@ -298,7 +299,7 @@ impl ColumnSamples {
         }
 
         if number == ParsedNumber::Not && is_decorated(text, marks) {
-            self.decorated.get_or_insert_with(|| text.to_owned());
+            self.number_with_symbol.get_or_insert_with(|| text.to_owned());
             self.decorated_cells += 1;
         } else if number == ParsedNumber::Not {
             self.word_cells += 1;
@@ -310,7 +311,7 @@ impl ColumnSamples {
             ParsedNumber::Is(value)
                 if has_leading_zero(text) || is_too_long(text, value, marks) =>
             {
-                &mut self.long
+                &mut self.too_long_for_float
             }
             ParsedNumber::Is(_) => &mut self.number,
             ParsedNumber::Ambiguous => &mut self.ambiguous,
@@ -329,7 +330,8 @@ impl ColumnSamples {
         marks: DecimalMark,
         is_query_output: bool,
     ) -> Result<Option<FieldType>, String> {
-        let numbers = self.number.as_ref().or(self.ambiguous.as_ref()).or(self.long.as_ref());
+        let numbers =
+            self.number.as_ref().or(self.ambiguous.as_ref()).or(self.too_long_for_float.as_ref());
         let others = self.text.as_ref().or(self.boolean.as_ref());
 
         match (numbers, others) {
@@ -342,7 +344,7 @@ impl ColumnSamples {
             (None, Some(_)) if self.text.is_some() => Ok(Some(FieldType::String)),
             (None, Some(_)) => Ok(Some(FieldType::Boolean)),
             (None, None) => Ok(None),
-            (Some(_), None) => match (&self.ambiguous, &self.long) {
+            (Some(_), None) => match (&self.ambiguous, &self.too_long_for_float) {
                 (Some((text, line)), _) => Err(format!(
                     "column {name:?} has {text:?} in line {line}, which {}",
                     ambiguity(marks)

@@ -77,7 +77,7 @@ pub(super) fn columns(
     annotations: &CsvAnnotations,
     settings: &CsvSettings,
 ) -> Result<Option<Vec<CsvColumn>>, String> {
-    let heads = heads(row, separator, annotations, settings);
+    let heads = header_cells(row, separator, annotations, settings);
     // The results of queries have their time at a fixed place among the first three columns.
     let fixed_time = if query_output::is_header(row) {
         Some(0)
@@ -141,7 +141,7 @@ pub(super) fn columns(
 }
 
 /// The cells of a header, merged with the options and the annotations.
-fn heads(
+fn header_cells(
     row: &str,
     separator: u8,
     annotations: &CsvAnnotations,
@@ -270,7 +270,7 @@ fn check(columns: &[CsvColumn], settings: &CsvSettings) -> Result<(), String> {
             time.name
         ));
     }
-    if let Some(name) = settings.unknown(columns) {
+    if let Some(name) = settings.unknown_column(columns) {
         return Err(format!("there is no column {name:?}; the columns are {}", names()));
     }
 

@@ -19,7 +19,7 @@ pub(super) enum ParsedNumber {
 /// A float represents every whole number below this value, which is 2^53, exactly.
 pub(super) const MAX_EXACT_FLOAT: f64 = 9_007_199_254_740_992.0;
 /// The placeholders that programs write for a missing value.
-const MISSING: [&str; 8] = ["", "nan", "na", "n/a", "#n/a", "null", "none", "-"];
+const MISSING_VALUE_MARKERS: [&str; 8] = ["", "nan", "na", "n/a", "#n/a", "null", "none", "-"];
 
 const SIGNS: [char; 3] = ['-', '+', '\u{2212}'];
 /// Characters that can only separate thousands.
@@ -43,15 +43,15 @@ impl DecimalMark {
 
 /// Reads a cell.
 pub(super) fn number(text: &str, marks: DecimalMark) -> ParsedNumber {
-    if let Some(value) = plain(text).filter(|_| !marks.comma || !text.contains('.')) {
+    if let Some(value) = parse_plain(text).filter(|_| !marks.comma || !text.contains('.')) {
         return ParsedNumber::Is(value);
     }
-    if MISSING.iter().any(|missing| text.eq_ignore_ascii_case(missing)) {
+    if MISSING_VALUE_MARKERS.iter().any(|missing| text.eq_ignore_ascii_case(missing)) {
         return ParsedNumber::Missing;
     }
 
     // The text is a number once its separators are removed. It remains to check their positions.
-    let Some(value) = plain(&normalised(text, marks)) else { return ParsedNumber::Not };
+    let Some(value) = parse_plain(&normalised(text, marks)) else { return ParsedNumber::Not };
     let (mark, group) = marks.chars();
     let digits = text.trim_matches(['\u{a0}', '\u{202f}']).trim_start_matches(SIGNS);
     let (whole, decimals) = digits.split_once(mark).unwrap_or((digits, ""));
@@ -100,7 +100,7 @@ fn is_grouped<'t>(
 }
 
 /// Parses a finite decimal number that has no separators apart from a decimal point.
-fn plain(text: &str) -> Option<f64> {
+fn parse_plain(text: &str) -> Option<f64> {
     let allowed = |byte: u8| matches!(byte, b'0'..=b'9' | b'.' | b'-' | b'+' | b'e' | b'E');
     let value: f64 = text.bytes().all(allowed).then(|| text.parse().ok())??;
     value.is_finite().then_some(value)

@@ -29,7 +29,7 @@ impl RepeatedHourOrder {
             chosen.extend(self.choose(series, instants).map(|time| (line, time)));
         }
         if let ChunkFormat::Rows(rows) = &mut chunk.format {
-            rows.chosen = Arc::new(chosen);
+            rows.repeated_hour_times = Arc::new(chosen);
         }
     }
 

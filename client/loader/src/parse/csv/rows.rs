@@ -59,7 +59,7 @@ pub(crate) struct CsvRowFormat {
     pub(super) settings: Arc<CsvSettings>,
     /// For `--repeated-hour order`: the times of the rows in that hour, by the numbers of their
     /// lines.
-    pub(super) chosen: Arc<BTreeMap<usize, i64>>,
+    pub(super) repeated_hour_times: Arc<BTreeMap<usize, i64>>,
 }
 
 /// The reason why a row is rejected, and the byte offset of the fault.
@@ -83,40 +83,41 @@ pub(super) struct ColumnEntry<'r> {
 #[derive(Default)]
 struct RowWarnings {
     /// The indexes of columns that have values but no name.
-    unnamed: BTreeSet<usize>,
+    unnamed_columns: BTreeSet<usize>,
     /// Whether a row has no value in any field.
-    empty: bool,
+    has_empty_row: bool,
     /// The first row with a quoted cell whose lines look like rows.
-    swallowing: Option<usize>,
+    multiline_quote_row: Option<usize>,
     /// Whether a query result seems to have been escaped for a spreadsheet, although
     /// `--spreadsheet` was not given.
-    guarded: bool,
+    has_spreadsheet_escapes: bool,
     /// A column that `--measurement` replaces, although it may hold values.
-    replaced: Option<String>,
+    replaced_column: Option<String>,
 }
 
 impl RowWarnings {
     fn notes(self) -> impl Iterator<Item = String> {
-        let unnamed = self.unnamed.into_iter().map(|at| {
+        let unnamed = self.unnamed_columns.into_iter().map(|at| {
             format!(
                 "warning: column {} has no name in the header, so its values are left out",
                 at + 1
             )
         });
-        let empty =
-            self.empty.then(|| "rows without a value in any field give no point".to_owned());
-        let swallowing = self.swallowing.map(|line| {
+        let empty = self
+            .has_empty_row
+            .then(|| "rows without a value in any field give no point".to_owned());
+        let swallowing = self.multiline_quote_row.map(|line| {
             format!(
                 "warning: a quote in line {line} makes one cell of several lines that look like \
                  rows; if they are rows, remove the quote and load the file again"
             )
         });
-        let guarded = self.guarded.then(|| {
+        let guarded = self.has_spreadsheet_escapes.then(|| {
             "warning: some text has an apostrophe before =, +, - or @, which is stored with it; \
              CSV from the web page or for a spreadsheet needs --spreadsheet"
                 .to_owned()
         });
-        let replaced = self.replaced.map(|name| {
+        let replaced = self.replaced_column.map(|name| {
             format!(
                 "--measurement replaces column {name:?}; if that column has values, {} stores them",
                 declare(&name, "field")
@@ -143,7 +144,7 @@ impl CsvTable {
 
 impl CsvRowFormat {
     pub(super) fn new(table: Arc<CsvTable>, settings: &Arc<CsvSettings>) -> Self {
-        Self { table, settings: Arc::clone(settings), chosen: Arc::default() }
+        Self { table, settings: Arc::clone(settings), repeated_hour_times: Arc::default() }
     }
 
     /// A scanner that finds the same row ends as the scanner that cut the input.
@@ -192,8 +193,8 @@ impl CsvRowFormat {
                 Ok(Some(point)) => {
                     batch.push(&point);
                     found.points += 1;
-                    if warnings.swallowing.is_none() && self.swallows_rows(row) {
-                        warnings.swallowing = Some(line);
+                    if warnings.multiline_quote_row.is_none() && self.swallows_rows(row) {
+                        warnings.multiline_quote_row = Some(line);
                     }
                 }
                 Err(CsvRowError { at, reason }) => {
@@ -239,7 +240,7 @@ impl CsvRowFormat {
             let measurement = self.measurement(entries)?;
             let mut builder = Point::builder(measurement);
             let mut fields = 0;
-            warnings.guarded |= self.has_guards(entries);
+            warnings.has_spreadsheet_escapes |= self.has_guards(entries);
 
             for (at, entry) in entries.iter().enumerate() {
                 // Only the arms for fields give a name and types. All other roles continue the
@@ -264,7 +265,7 @@ impl CsvRowFormat {
                         if entry.text != measurement
                             && self.settings.lacks_measurement(entry.text) =>
                     {
-                        warnings.replaced.get_or_insert_with(|| entry.column.name.clone());
+                        warnings.replaced_column.get_or_insert_with(|| entry.column.name.clone());
                         continue;
                     }
                     ColumnRole::Tag => {
@@ -276,7 +277,7 @@ impl CsvRowFormat {
                         continue;
                     }
                     ColumnRole::Ignored if entry.column.name.is_empty() => {
-                        warnings.unnamed.insert(at);
+                        warnings.unnamed_columns.insert(at);
                         continue;
                     }
                     ColumnRole::Ignored
@@ -292,7 +293,7 @@ impl CsvRowFormat {
             }
 
             if fields == 0 {
-                warnings.empty = true;
+                warnings.has_empty_row = true;
                 return Ok(None);
             }
             let time = self.time(entries, line, unit)?;
@@ -322,7 +323,7 @@ impl CsvRowFormat {
         known: Option<FieldType>,
     ) -> Result<Option<Value>, CsvRowError> {
         let ColumnEntry { column, text, .. } = *entry;
-        let marks = self.settings.marks(self.table.comma);
+        let marks = self.settings.decimal_mark(self.table.comma);
         let infer = || if entry.is_text { FieldType::String } else { type_of(text, marks) };
         let kind = known.or(column.guess).unwrap_or_else(infer);
         let read = match column.format.as_str() {
@@ -418,7 +419,7 @@ impl CsvRowFormat {
         unit: Precision,
     ) -> Result<i64, CsvRowError> {
         let [first, second] = self.instants(entries, unit)?;
-        let advice = match (self.settings.repeated_hour(), &*self.chosen) {
+        let advice = match (self.settings.repeated_hour(), &*self.repeated_hour_times) {
             _ if first == second => return Ok(first),
             (Some(RepeatedHour::First), _) => return Ok(first),
             (Some(RepeatedHour::Second), _) => return Ok(second),
@@ -452,8 +453,12 @@ impl CsvRowFormat {
             return Err(CsvRowError { at, reason: "the row has no time".to_owned() });
         }
         let read = |time_cells: &[&ColumnEntry<'_>]| {
-            let layout = joined(time_cells, |entry| &entry.column.format);
-            self.settings.times.read(&joined(time_cells, |entry| entry.text), layout.trim(), unit)
+            let layout = join_time_columns(time_cells, |entry| &entry.column.format);
+            self.settings.times.read(
+                &join_time_columns(time_cells, |entry| entry.text),
+                layout.trim(),
+                unit,
+            )
         };
         // The clock time may come before the date in the row, and a pattern may expect either
         // order.
@@ -470,7 +475,7 @@ impl CsvRowFormat {
 }
 
 /// Joins one text from each time column, with spaces between them.
-fn joined<'r>(
+fn join_time_columns<'r>(
     time_cells: &[&ColumnEntry<'r>],
     text: impl Fn(&ColumnEntry<'r>) -> &'r str,
 ) -> Cow<'r, str> {

@@ -72,7 +72,7 @@ impl CsvSettings {
     }
 
     /// The decimal mark of a table. `comma` is what its rows have shown, if they have been read.
-    pub(super) fn marks(&self, comma: Option<bool>) -> DecimalMark {
+    pub(super) fn decimal_mark(&self, comma: Option<bool>) -> DecimalMark {
         DecimalMark { comma: comma.unwrap_or_default(), is_given: self.comma.is_some() }
     }
 
@@ -107,7 +107,7 @@ impl CsvSettings {
     }
 
     /// The name of a column that the options mention and the table lacks.
-    pub(super) fn unknown(&self, columns: &[CsvColumn]) -> Option<&str> {
+    pub(super) fn unknown_column(&self, columns: &[CsvColumn]) -> Option<&str> {
         let is_there =
             |name: &str| columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
         self.roles.iter().map(|(name, _)| name.as_str()).find(|name| !is_there(name))

@@ -60,12 +60,12 @@ pub(crate) struct CsvTables {
     settings: Arc<CsvSettings>,
     heading: TableContext,
     /// The number of rows before the first header, and the first of those rows.
-    above: usize,
+    rows_before_header: usize,
     first: Option<String>,
     /// The first of those rows that begins with a date, until a warning has named it.
-    dated: Option<String>,
+    dated_row_before_header: Option<String>,
     /// The warning about numbers that become text. An input gets only one.
-    decorated: Option<String>,
+    symbol_warning: Option<String>,
 }
 
 impl CsvTables {
@@ -99,7 +99,7 @@ impl CsvTables {
     }
 
     /// The context for a checkpoint; none while no header or annotation has been read.
-    pub(crate) fn heading(&self) -> Option<&TableContext> {
+    pub(crate) fn checkpoint_context(&self) -> Option<&TableContext> {
         (self.heading != TableContext::default()).then_some(&self.heading)
     }
 
@@ -135,12 +135,12 @@ impl CsvTables {
                         self.heading.order.follow(chunk);
                     }
                 }
-                let dated = self.dated.take_if(|_| self.heading.table.is_some());
+                let dated = self.dated_row_before_header.take_if(|_| self.heading.table.is_some());
                 let note =
                     |row| format!("warning: {row:?} comes before the header, and is left out");
                 let mut notes: Vec<String> = dated.into_iter().map(note).collect();
-                if before.decorated.is_none() {
-                    notes.extend(self.decorated.clone());
+                if before.symbol_warning.is_none() {
+                    notes.extend(self.symbol_warning.clone());
                 }
                 SelectedLines { chunks, notes, stop: None }
             }
@@ -211,7 +211,7 @@ impl CsvTables {
     ) -> Result<Arc<CsvTable>, String> {
         let mut rows = CsvRowFormat::new(table, &self.settings);
         chunk.format = ChunkFormat::Rows(rows.clone());
-        if let Some(table) = complete(&rows, chunk, &mut self.decorated)? {
+        if let Some(table) = complete(&rows, chunk, &mut self.symbol_warning)? {
             rows.table = Arc::new(table);
             chunk.format = ChunkFormat::Rows(rows.clone());
         }
@@ -301,15 +301,15 @@ impl CsvTables {
     /// Counts a row that is not a header, and fails if too many come before the first header.
     fn skip_above_header(&mut self, row: &str) -> Result<(), String> {
         if !row.trim().is_empty() {
-            self.above += 1;
+            self.rows_before_header += 1;
             let beginning = || row.trim_end().chars().take(100).collect();
             self.first.get_or_insert_with(beginning);
             let cell = row.split_once(SEPARATORS.map(char::from)).map(|(cell, _)| cell);
             if cell.is_some_and(|cell| is_plain_date(cell.trim_matches('"'))) {
-                self.dated.get_or_insert_with(beginning);
+                self.dated_row_before_header.get_or_insert_with(beginning);
             }
         }
-        match self.missing().filter(|_| self.above > MAX_ABOVE_HEADER) {
+        match self.missing().filter(|_| self.rows_before_header > MAX_ABOVE_HEADER) {
             Some(reason) => Err(reason),
             None => Ok(()),
         }

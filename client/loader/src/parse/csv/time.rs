@@ -79,9 +79,13 @@ impl CsvTimeParser {
     ) -> Result<[i64; 2], String> {
         let [first, second] = match &self.format {
             Some(CsvTimeFormat::Pattern(pattern)) => pattern::read(text, pattern, self.zone)?,
-            Some(CsvTimeFormat::Days) => self.zone.at(days(text).ok_or_else(|| {
-                format!("the time {text:?} is not a day as spreadsheets count them, like 45292.25")
-            })?)?,
+            Some(CsvTimeFormat::Days) => {
+                self.zone.at(parse_spreadsheet_days(text).ok_or_else(|| {
+                    format!(
+                        "the time {text:?} is not a day as spreadsheets count them, like 45292.25"
+                    )
+                })?)?
+            }
             None if !layout.is_empty() => {
                 pattern::read(text, layout, self.zone).map_err(|message| {
                     format!(
@@ -125,7 +129,7 @@ impl CsvTimeParser {
         let clock_text = rest.strip_suffix(zone).unwrap_or_default();
         let zone = zone.trim_start();
         let is_half = ["am", "pm"].iter().any(|half| zone.eq_ignore_ascii_case(half));
-        let local = clock(day, clock_text).filter(|_| !is_half).ok_or_else(unclear)?;
+        let local = parse_time_of_day(day, clock_text).filter(|_| !is_half).ok_or_else(unclear)?;
         self.zone.named(local, zone)
     }
 }
@@ -137,7 +141,7 @@ pub(super) fn is_plain_date(text: &str) -> bool {
 
 /// Parses a spreadsheet's day number. The result is rounded to milliseconds, because the decimals
 /// are no more precise.
-fn days(text: &str) -> Option<NaiveDateTime> {
+fn parse_spreadsheet_days(text: &str) -> Option<NaiveDateTime> {
     // Before March 1900 spreadsheets disagree, and such a number is more likely a duration.
     let days = text.replace(',', ".").parse().ok().filter(|days| (61.0..1e6).contains(days));
     let milliseconds = days.map(|days: f64| (days * 86_400_000.0).round() as i64)?;
@@ -210,12 +214,12 @@ fn month(text: &str) -> Option<NaiveDate> {
 
 /// Parses hours, minutes and optional seconds with decimals. An empty text is midnight, and 24:00
 /// is the end of the day.
-fn clock(day: NaiveDate, text: &str) -> Option<NaiveDateTime> {
+fn parse_time_of_day(day: NaiveDate, text: &str) -> Option<NaiveDateTime> {
     if text.is_empty() {
         return Some(day.and_time(NaiveTime::MIN));
     }
     if let Some(rest) = text.strip_prefix("24:") {
-        return end_of_day(clock(day, &format!("00:{rest}"))?);
+        return end_of_day(parse_time_of_day(day, &format!("00:{rest}"))?);
     }
     let text = text.replace(',', ".");
     let read = |form: &&str| NaiveTime::parse_from_str(&text, form).ok();

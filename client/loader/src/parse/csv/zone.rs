@@ -65,7 +65,7 @@ impl DefaultTimeZone {
             "Z" | "z" | "UTC" | "GMT" => return Ok([local.and_utc(); 2]),
             _ => {}
         }
-        if let Some(zone) = stated(name) {
+        if let Some(zone) = parse_explicit_zone(name) {
             return zone.at(local);
         }
         if !name.chars().all(char::is_alphabetic) {
@@ -75,9 +75,12 @@ impl DefaultTimeZone {
             ));
         }
         let time = match self {
-            Self::Named(zone) => abbreviated(zone, local, name).map(|time| time.to_utc()),
+            Self::Named(zone) => {
+                instant_with_abbreviation(zone, local, name).map(|time| time.to_utc())
+            }
             Self::Offset(offset) => {
-                let mut times = TZ_VARIANTS.iter().filter_map(|tz| abbreviated(*tz, local, name));
+                let mut times =
+                    TZ_VARIANTS.iter().filter_map(|tz| instant_with_abbreviation(*tz, local, name));
                 times.find(|time| time.offset().fix() == offset).map(|time| time.to_utc())
             }
         };
@@ -91,14 +94,14 @@ impl DefaultTimeZone {
 }
 
 /// The instant at which the clocks of a zone showed this time with this abbreviation.
-fn abbreviated(zone: Tz, local: NaiveDateTime, name: &str) -> Option<DateTime<Tz>> {
+fn instant_with_abbreviation(zone: Tz, local: NaiveDateTime, name: &str) -> Option<DateTime<Tz>> {
     let found = zone.from_local_datetime(&local);
     let mut times = found.earliest().into_iter().chain(found.latest());
     times.find(|time| time.offset().abbreviation() == Some(name))
 }
 
 /// Reads an unambiguous zone: `+02:00`, `+0200 CEST`, `UTC+2` or `Europe/Berlin`.
-fn stated(name: &str) -> Option<DefaultTimeZone> {
+fn parse_explicit_zone(name: &str) -> Option<DefaultTimeZone> {
     if name.contains('/') {
         return name.parse().ok().map(DefaultTimeZone::Named);
     }

@@ -23,7 +23,7 @@ fn read_in(
     let mut cutter = ChunkCutter::new(tables.form().scan()).at(1, tables.form());
     cutter.push(text.as_bytes());
 
-    while let Some(chunk) = cutter.take(lines).or_else(|| cutter.rest()) {
+    while let Some(chunk) = cutter.take(lines).or_else(|| cutter.take_unterminated_line()) {
         let mut tables = tables.clone();
         tables.resume(&heading);
         let selection = tables.select(chunk);
@@ -41,7 +41,7 @@ fn read_in(
         if let Some(stop) = selection.stop {
             return (points, errors, Some(stop.reason));
         }
-        heading = tables.heading().cloned().unwrap_or_default();
+        heading = tables.checkpoint_context().cloned().unwrap_or_default();
     }
     (points, errors, None)
 }
