@@ -99,8 +99,8 @@ pub enum Error {
     Unreplicated(usize),
     /// A restored replica does not have the digest that the snapshot records.
     #[error(
-        "node {node} has {found} values of shard {shard}, and their digest is not that of the \
-         {expected} values in the snapshot"
+        "node {node} has {found} values of shard {shard}, whose digest differs from the digest of \
+         the {expected} values in the snapshot"
     )]
     Differs {
         /// The shard, by its id in the new database.
@@ -118,7 +118,8 @@ pub enum Error {
     Incomplete(Box<Snapshot>),
     /// This file stands in for a lock, and a running or killed process has created it.
     #[error(
-        "{} says that a backup or a prune is running, on a file system without locks",
+        "the lock file {} shows that a backup or a prune is running (its file system has no file \
+         locks)",
         .0.display()
     )]
     Held(PathBuf),
@@ -170,19 +171,21 @@ impl Error {
             Self::NeedsUpgrade { .. } => &["restore again once all nodes are upgraded"],
             Self::Foreign(_) | Self::OtherCluster(_) => &["name a new or empty directory"],
             Self::NoBackup(_) => &["name the directory that 'quorate backup' has written"],
-            Self::InUse { .. } => &["try again when that has ended"],
+            Self::InUse { .. } => &["retry when the other command has finished"],
             Self::NoSnapshot { .. } => &["'quorate backup ls' lists the snapshots"],
             Self::NoDatabase(_) => &["'quorate db ls' lists databases"],
             Self::Exists(_) => &[
                 "restore the database beside the existing one with --database and --as",
-                "if you drop it first instead, you lose all points that were written since the \
-                 snapshot",
+                "if you drop the existing database first instead, you lose all points that were \
+                 written since the snapshot",
             ],
             Self::Reserved { working_name, .. } => {
                 let working_name = shell::operand(working_name);
                 return vec![
                     "continue with that --snapshot".to_owned(),
-                    format!("or give that restore up with 'quorate db drop {working_name}'"),
+                    format!(
+                        "or abandon the unfinished restore with 'quorate db drop {working_name}'"
+                    ),
                 ];
             }
             Self::Unreplicated(_) => &[SEE_STATUS, "run the restore again to continue"],
@@ -200,7 +203,8 @@ impl Error {
                 "backups are complete again after 'quorate repair SHARD --accept-loss'",
             ],
             Self::Held(_) => {
-                &["try again when that has ended, or delete the file if it was interrupted"]
+                &["retry when the other command has finished, or delete the file if it was \
+                    interrupted"]
             }
             Self::NoSync { .. } => {
                 &["back up into another file system, and copy the directory there"]

@@ -53,7 +53,9 @@ pub(crate) fn classify_uncopied(
     for class in [dropped, not_selected, accepted, left_out] {
         if class.len() > MAX_NAMED_ENTRIES {
             let unnamed = class.split_off(MAX_NAMED_ENTRIES).len();
-            class.push(format!("further files and shards of this kind are not listed ({unnamed})"));
+            class.push(format!(
+                "further files and shards with the same problem are not listed ({unnamed})"
+            ));
         }
     }
 

@@ -50,7 +50,7 @@ pub enum Error {
         known: Vec<String>,
     },
     /// A field got another type in InfluxDB after the check.
-    #[error("{0} got another type in InfluxDB during the import")]
+    #[error("{0} changed its type in InfluxDB during the import")]
     TypeChanged(String),
     /// The cluster cannot hold all measurements or fields. No point was copied.
     #[error("{0}")]
@@ -101,7 +101,7 @@ impl Error {
                 "set INFLUX_USERNAME and INFLUX_PASSWORD to a user who may read the databases"
             }
             Self::Statement(_) => {
-                "change InfluxDB's limits if it names one, or leave the measurement out with \
+                "raise InfluxDB's limit if the error names one, or leave the measurement out with \
                  --exclude"
             }
             Self::Unexpected(_) => {

@@ -18,7 +18,7 @@ use crate::{error::Error, names::fix_tag, plan::PlannedTable, report::Counts};
 /// strings and tags.
 const BATCH_BYTES: usize = 1 << 20;
 pub(crate) const INVALID_VALUE_ADVICE: &str =
-    "correct that in InfluxDB, or leave the measurement out with --exclude";
+    "correct the data in InfluxDB, or leave the measurement out with --exclude";
 
 /// One value of a row. It has the index of its field in the table, and then the index of its target
 /// field with the converted value. The second element is `None` if the field does not have the

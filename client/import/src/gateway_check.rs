@@ -44,7 +44,7 @@ pub(crate) fn check(
 
     if is_gateway {
         context.options.emit(Event::Warning(&format!(
-            "{url} is a gateway of Quorate, so this run says nothing about what an InfluxDB has. \
+            "{url} is a gateway of Quorate, so this run has not checked the data of any InfluxDB. \
              If the gateway has taken InfluxDB's port, run the import again with InfluxDB's new \
              port"
         )));

@@ -321,8 +321,8 @@ impl Import {
         if left_out > 0 {
             self.context.options.emit(Event::Note(&format!(
                 "InfluxDB's results from the window of its last point on ({left_out}) are not \
-                 copied where a query chooses its own rows, because Quorate computes those windows \
-                 from all points"
+                 copied for queries that select individual points, because Quorate computes those \
+                 windows from all points"
             )));
         }
         rest

@@ -210,7 +210,9 @@ async fn within<T>(
 ) -> Result<T, Error> {
     match timeout(limit, wait).await {
         Ok(ended) => ended.map_err(|error| Error::Connection(error_with_cause(&error))),
-        Err(_) => Err(Error::Connection(format!("it was silent for {} s", limit.as_secs()))),
+        Err(_) => {
+            Err(Error::Connection(format!("timed out after {} s without data", limit.as_secs())))
+        }
     }
 }
 

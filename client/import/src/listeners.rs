@@ -107,7 +107,7 @@ impl InfluxListenerKind {
         let Some(further) = self.extra_advice else {
             return format!(
                 "{head}, for database {database:?}. Quorate has no such listener, so give those \
-                 senders another protocol before the switch"
+                 senders another protocol before the switchover"
             );
         };
 
@@ -124,7 +124,7 @@ impl InfluxListenerKind {
         }
 
         let gateway = if is_further { "a further gateway" } else { "the gateway" };
-        format!("{head}; at the switch, give {gateway} the settings {settings}{further}")
+        format!("{head}; at the switchover, give {gateway} the settings {settings}{further}")
     }
 }
 

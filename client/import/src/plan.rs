@@ -36,10 +36,10 @@ use crate::{
     span::TimeSpan,
 };
 
-const FIX_NAMES: &str = "--fix-names gives them the names shown; --database DB --as NAME chooses \
-                         the name of a database";
-const UNREADABLE_NAME_ADVICE: &str = "--exclude MEASUREMENT leaves a measurement out; an import of InfluxDB's \
-                          directory or of a backup can copy it";
+const FIX_NAMES: &str = "--fix-names applies the replacement names shown; --database DB --as NAME \
+    chooses the name of a database";
+const UNREADABLE_NAME_ADVICE: &str = "--exclude MEASUREMENT leaves a measurement out; an import of \
+    InfluxDB's directory or of a backup can copy it";
 const RETENTION_ADVICE: &str = "'quorate rp alter DB POLICY --retention D' keeps points longer; \
                          --from T copies only the newer points";
 /// InfluxDB refuses queries for measurements of these names.

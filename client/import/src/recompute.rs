@@ -85,10 +85,11 @@ impl WindowRecomputation<'_> {
             if tally.incomplete > 0 {
                 let Saving { save, load } = save_and_load_commands(context, query, &times);
                 findings.obstacles.push(format!(
-                    "{query} keeps results at the switch that may come from a part of their points, \
-                     because points of its source were deleted in Quorate or have expired. To compute \
-                     them from the points that are left, save them with '{save}', and run {} and the \
-                     import again; '{load}' loads the saved results back",
+                    "{query} keeps results from the time of the switchover that may be based on \
+                     incomplete data, because points of its source were deleted in Quorate or have \
+                     expired. To compute them from the points that are left, save them with \
+                     '{save}', and run {} and the import again; '{load}' loads the saved results \
+                     back",
                     backfill_command(query, &times)
                 ));
             }
@@ -168,8 +169,8 @@ impl WindowRecomputation<'_> {
         };
         let failure = why.map(|why| {
             format!(
-                "{query} fails at the switch: {why}; remove the cause, or drop the query on both \
-                 sides, and run the import again"
+                "{query} fails at the switchover: {why}; remove the cause, or drop the query on \
+                 both sides, and run the import again"
             )
         });
         Ok((tally, failure))
@@ -262,9 +263,9 @@ fn unrepeatable_warning(
     let to = date(times.end);
     let Saving { save, load } = save_and_load_commands(context, query, times);
     format!(
-        "{query} cannot be computed twice, because {why}. Its results from {from} to {to} may come \
-         from a part of their points. After the last import, save them with '{save}', delete them, and \
-         run {}; '{load}' loads the saved results back",
+        "{query} cannot be computed twice, because {why}. Its results from {from} to {to} may be \
+         based on incomplete data. After the last import, save them with '{save}', delete them, \
+         and run {}; '{load}' loads the saved results back",
         backfill_command(query, times)
     )
 }

@@ -117,9 +117,9 @@ async fn check_replaced(context: &ImportContext, logins: &Logins) -> Result<(), 
         };
         if !is_droppable {
             let why = if logins.is_whole {
-                "Quorate has imported none; check the name"
+                "Quorate has imported no user of that name; check the name"
             } else {
-                "an import with --database drops none; leave that flag out"
+                "an import with --database drops no users; leave that flag out"
             };
             return Err(Error::Options(format!(
                 "--replace-user {name:?}: InfluxDB has no such user, and {why}, or use DROP USER in 'quorate ql'"
@@ -170,7 +170,8 @@ pub(crate) async fn warn_of_differences(
             "Use GRANT, REVOKE or DROP USER in 'quorate ql' to follow InfluxDB"
         }
         InfluxSource::Files(_) => {
-            "Add --replace-user NAME for each one who is to get InfluxDB's password and grants, or to be dropped as there"
+            "Add --replace-user NAME for each user who should get InfluxDB's password and grants, \
+             or be dropped as in InfluxDB"
         }
     };
     context.options.emit(Event::Warning(&format!(
@@ -448,6 +449,7 @@ fn tell_how_to_unlock(context: &ImportContext, locked: &[&ImportedUser]) {
         |user: &&ImportedUser| format!("\n  SET PASSWORD FOR {} = <password>", Name(&user.name));
     let statements: String = locked.iter().map(statement).collect();
     context.options.emit(Event::Note(&format!(
-        "{lead}. After the first one, gateways without --open ask every sender to log in:{statements}"
+        "{lead}. Once the first password is set, gateways without --open ask every sender to log \
+         in:{statements}"
     )));
 }

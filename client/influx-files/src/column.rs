@@ -200,7 +200,7 @@ impl Column {
         let table = &self.set.tables[record.table];
         let mut result = load::load(&self.set, record, pending.entry, block)?;
         if self.last_returned_time.is_some_and(|reached| reached >= pending.time) {
-            result = result.and(Err(MalformedBytes("the index has it out of order")));
+            result = result.and(Err(MalformedBytes("the index lists the block out of order")));
         }
 
         if let Err(MalformedBytes(reason)) = result {

@@ -63,7 +63,12 @@ pub enum Error {
         instead: Option<PathBuf>,
     },
     /// The path holds several sources, such as one backup for each night.
-    #[error("{} has {} directories or backups of InfluxDB{}", path.display(), sources.len(), describe_age_order(sources))]
+    #[error(
+        "{} has {} directories or backups of InfluxDB{}",
+        path.display(),
+        sources.len(),
+        describe_age_order(sources)
+    )]
     SeveralSources {
         /// The path that was given.
         path: PathBuf,
@@ -140,7 +145,8 @@ impl Error {
     /// What the user can do about this error, with one remedy in each entry.
     #[must_use]
     pub fn advice(&self) -> Vec<String> {
-        const RECOVER_SHARDS_ADVICE: &str = "or import the shards without it with --recover-shards";
+        const RECOVER_SHARDS_ADVICE: &str = "or import the shards without the metadata, with \
+            --recover-shards";
 
         let advice: &[&str] = match self {
             Self::Io { source, .. } => return vec![io_advice(source).to_owned()],
@@ -158,7 +164,7 @@ impl Error {
             Self::Unrecognised { instead: None, .. } => &[
                 "give the directory that has meta/meta.db, data and wal, or the directory that \
                  'influxd backup' has written",
-                "if meta, data and wal lie apart, name each of them",
+                "if meta, data and wal are in different places, give the path of each",
             ],
             Self::SeveralSources { .. } => &[
                 "give the path of one directory or backup",
@@ -167,8 +173,8 @@ impl Error {
             Self::OtherVersion { version: 2, .. } => &[
                 "an import with --recover-shards reads the shards in its directory engine, as \
                  docs/start/from-influxdb-2.md describes",
-                "or start that InfluxDB, or load a backup into one with 'influx restore', and \
-                 import from its URL, with a token as the password",
+                "or import from the URL of a running InfluxDB 2, with a token as the password \
+                 ('influx restore' loads a backup into a server)",
             ],
             Self::OtherVersion { .. } => {
                 &["export its points as line protocol, and load them with 'quorate write'"]
@@ -177,7 +183,7 @@ impl Error {
                 "if the directory is configured or mounted elsewhere, name that place",
                 "if it is lost for good, name an empty directory",
             ],
-            Self::SwappedDirectories { .. } => &["name each directory in its place"],
+            Self::SwappedDirectories { .. } => &["swap the paths of the data and wal directories"],
             Self::Metadata { .. } => &["use another copy of that file", RECOVER_SHARDS_ADVICE],
             Self::NoMetadata { .. } => &["copy or name that file too", RECOVER_SHARDS_ADVICE],
             Self::MixedBackups { .. } => &["move each backup into a directory of its own"],

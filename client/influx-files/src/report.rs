@@ -92,7 +92,7 @@ impl DamageReport {
     pub(crate) fn into_remarks(mut self) -> Vec<Remark> {
         if self.unlisted_remarks > 0 {
             let text =
-                format!("{} more remarks of this kind are not listed", self.unlisted_remarks);
+                format!("{} more warnings of this kind are not listed", self.unlisted_remarks);
             self.remarks.push(Remark::new(text));
         }
 

@@ -80,7 +80,7 @@ impl ScratchFile {
     pub(crate) fn corruption_error(&self) -> Error {
         self.error(io::Error::new(
             io::ErrorKind::InvalidData,
-            "the file does not have what was written to it",
+            "the file's content differs from what was written",
         ))
     }
 

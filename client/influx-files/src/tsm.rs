@@ -23,7 +23,7 @@ pub(crate) const WRONG_CHECKSUM: MalformedBytes = MalformedBytes("its checksum i
 const MAX_VALUES: usize = 1 << 16;
 
 const UNKNOWN_ENCODING: MalformedBytes = MalformedBytes("its encoding is unknown");
-const WRONG_COUNT: MalformedBytes = MalformedBytes("it does not have one value for each time");
+const WRONG_COUNT: MalformedBytes = MalformedBytes("its numbers of values and timestamps differ");
 
 /// The position of a file among those of its shard. A later file wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -111,7 +111,7 @@ impl<'a> WalSegmentReader<'a> {
             && first_byte.and_then(WalEntryKind::from_number).is_none()
         {
             report.damage(format_args!(
-                "{name} is no segment of a WAL, so the writes that it should have are left out"
+                "{name} is not a valid WAL segment, so its writes are left out"
             ));
         } else if position > valid_end {
             report.remark(format_args!(

@@ -65,8 +65,10 @@ impl PoliciesToCreate {
         };
         // A wrong context must not leave an empty database behind.
         if !declared.is_empty() && !declared.iter().any(is_chosen) {
-            let reason =
-                format!("--context {chosen} is not in its head; {}", context_advice(&declared));
+            let reason = format!(
+                "--context {chosen} is not in the export's header; {}",
+                context_advice(&declared)
+            );
             return Err(Error::Content { name: input.name.clone(), reason });
         }
 

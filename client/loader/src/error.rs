@@ -56,7 +56,10 @@ pub enum Error {
     #[error("{} is in use by another load", .0.display())]
     StateInUse(PathBuf),
     /// The state file belongs to a load with another input or other options.
-    #[error("{} is the state of a load of {input} into {database}, but {reason}", path.display())]
+    #[error(
+        "{} is the state file of a load of {input} into {database}, but {reason}",
+        path.display()
+    )]
     StateMismatch {
         /// The state file.
         path: PathBuf,
@@ -92,7 +95,7 @@ pub enum Error {
     },
     /// The load was interrupted while it waited for its last answers. Those batches may or may not
     /// be stored.
-    #[error("interrupted twice: some batches have no answer yet")]
+    #[error("interrupted twice: some batches are still unacknowledged")]
     Abandoned,
     /// A thread for reading the input cannot be started.
     #[error("cannot start a thread: {0}")]

@@ -146,7 +146,12 @@ impl OpenInput {
             let most = usize::try_from(left).unwrap_or(BLOCK_BYTES).min(BLOCK_BYTES);
             let some = read(&mut self.source, block.get_mut(..most).unwrap_or_default());
             match some.map_err(failed)? {
-                0 => return Err(format!("{} has fewer lines than were loaded", self.name)),
+                0 => {
+                    return Err(format!(
+                        "{} has fewer lines than the earlier run loaded",
+                        self.name
+                    ));
+                }
                 length => {
                     self.hash.update(block.get(..length).unwrap_or_default());
                     left -= length as u64;
@@ -155,7 +160,7 @@ impl OpenInput {
         }
 
         if self.hash.digest() != to.hash {
-            return Err(format!("{} is not what was loaded", self.name));
+            return Err(format!("{} differs from the input that was already loaded", self.name));
         }
         self.checkpoint = to.clone();
 

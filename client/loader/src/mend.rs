@@ -172,7 +172,7 @@ impl<'a> Mend<'a> {
                 Some(lock) => break lock,
                 None if job.backfill.is_none() => return Err(journal::in_use(&root)),
                 // Scripts run backfills side by side, so those wait for their turn.
-                None => progress("waiting for another command that saves values", 0, 100),
+                None => progress("waiting for another command to finish saving values", 0, 100),
             }
             tokio::time::sleep(LOCK_POLL_INTERVAL).await;
         };

@@ -89,7 +89,9 @@ impl RejectsWriter {
         Self::open_with(options, |path| {
             let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
             if file.metadata()?.len() < length {
-                return Err(io::Error::other("it has lost lines that the interrupted load wrote"));
+                return Err(io::Error::other(
+                    "the file lacks lines that the interrupted load wrote to it",
+                ));
             }
             file.set_len(length)?;
             file.seek(SeekFrom::End(0))?;
@@ -149,7 +151,7 @@ impl RejectsWriter {
         }
         self.reported_warnings.push(note.to_owned());
         let is_last = self.reported_warnings.len() > MAX_WARNINGS;
-        let note = if is_last { "more notes about the input are not shown" } else { note };
+        let note = if is_last { "further warnings about the input are not shown" } else { note };
         self.observer.emit(Event::Warning(note));
     }
 

@@ -269,9 +269,9 @@ fn describe_unclear(
         _ => ("s", &b"FIELD"[..]),
     };
     format!(
-        "warning: this load creates the field{plural} {} in {:?}, but a result does not say which \
-         columns were tags. Name all that were, also those with numbers, as in '{as_tags}'. A \
-         field hides the tag of its name from queries until 'quorate drop-field {}' deletes the \
+        "warning: this load creates the field{plural} {} in {:?}, but a query result does not mark \
+         which columns were tags. Name all tag columns, including numeric ones, as in '{as_tags}'. \
+         A field hides the tag of its name from queries until 'quorate drop-field {}' deletes the \
          field with its values. If all are fields, '{as_fields}' says so",
         names.join(", "),
         String::from_utf8_lossy(measurement),

@@ -70,9 +70,9 @@ fn a_delta_takes_its_temporality_its_start_and_its_end_along() {
         undoes_to(scene, &before).await;
 
         let rename = rewrite(Some("gauge"), |change| change.field = Some("bytes".into()));
-        stops(scene.mend(&rename, none).await, "deltas of OTLP");
+        stops(scene.mend(&rename, none).await, "holds OTLP delta values");
         scene.put("n,pod=a count=1 1").await;
-        stops(scene.mend(&job, none).await, "only one is a delta");
+        stops(scene.mend(&job, none).await, "only one of the two series holds OTLP deltas");
     });
 }
 

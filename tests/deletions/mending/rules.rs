@@ -120,7 +120,9 @@ fn numbers_neither_overflow_nor_round_by_surprise() {
 
 #[test]
 fn a_change_of_the_source_stops_its_deletion() {
-    for (line, words) in [("m v=7 2\n", "have arrived"), ("m v=7 3\n", "has changed")] {
+    for (line, words) in
+        [("m v=7 2\n", "were written among the selected values"), ("m v=7 3\n", "has changed")]
+    {
         on_one_node(async |scene, none| {
             scene.put("m v=1 1\nm v=3 3").await;
             stops(scene.disturbed(&to_n(), "verifying", line).await, words);
@@ -156,7 +158,7 @@ fn no_value_is_scaled_twice_by_a_similar_or_repeated_command() {
         stops(scene.mend(&job, none).await, "another command");
         put(&scene.client, "b", "m v=5 1").await.unwrap();
         mend.begin(&preview).await.unwrap();
-        stops(mend.apply().await, "at least 2 of 3 values are done");
+        stops(mend.apply().await, "at least 2 of 3 values are processed");
         drop(mend);
         stops(scene.mend(&Job { policy: Some("a".into()), ..job.clone() }, none).await, "half-way");
         assert_eq!(
@@ -254,7 +256,7 @@ fn a_type_changes_only_for_a_whole_and_quiet_field_and_loses_no_point_of_a_sende
         stops(scene.disturbed(&job, "comparing", "m v=3i 3").await, "has changed");
         stops(
             scene.disturbed(&job, "writing", "m v=3i 3\nm v=4i 4").await,
-            "registered the dropped type again",
+            "recreated the field with its old type",
         );
         stops(scene.mend(&to_n(), none).await, "half-way");
         scene.mend(&job, none).await.unwrap();

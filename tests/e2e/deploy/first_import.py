@@ -185,7 +185,7 @@ class FirstImport(unittest.TestCase):
         ask(host, "GRANT WRITE ON own TO sender")
 
         command = "quorate import influx volume --mixed-types float --database home"
-        host.refuses(f"{command} --replace-user gone", "an import with --database drops none")
+        host.refuses(f"{command} --replace-user gone", "an import with --database drops no users")
         said = host.run(f"{command} --replace-user sender --dry-run 2>&1")
         self.assertIn('"former" has other grants', said)
         self.assertNotIn('"sender" has', said)

@@ -49,7 +49,7 @@ pub(crate) async fn read(
     let options = &context.options;
     let names = database_names(influx, options).await?;
     if names.is_empty() {
-        options.emit(Event::Warning("InfluxDB shows this user no database to copy"));
+        options.emit(Event::Warning("InfluxDB lists no database that this user can import"));
     }
 
     let groups = shard_groups(influx, options).await?;
@@ -136,7 +136,7 @@ async fn shard_groups(
              or listeners"
         }
         Err(error) if error.is_not_implemented() => {
-            "this server answers as InfluxDB 2 does, so the import sees only the buckets that are \
+            "this server appears to be InfluxDB 2, so the import sees only the buckets that are \
              mapped to a database and that the token may read. It copies no users or tasks, so \
              check the retentions afterwards"
         }

@@ -17,8 +17,8 @@ const MAX_POLICIES: usize = 100;
 /// A problem names at most this many of the items that do not fit.
 const MAX_NAMED_ITEMS: usize = 10;
 
-pub(super) const EXCLUDE_ADVICE: &str = "--exclude MEASUREMENT leaves a measurement out; SELECT INTO can divide it, or move it \
-                                  to another database, in InfluxDB first";
+pub(super) const EXCLUDE_ADVICE: &str = "--exclude MEASUREMENT leaves a measurement out; SELECT \
+    INTO can divide it, or move it to another database, in InfluxDB first";
 pub(super) const TOO_MANY_POLICIES_ADVICE: &str =
     "drop the policies that are not needed, in InfluxDB or with 'quorate rp drop'";
 

@@ -31,7 +31,7 @@ pub(super) fn load(
         return Ok(Err(INDEX_MISMATCH));
     };
     if entry.offset.saturating_add(entry.size.into()) > table.place.len() {
-        return Ok(Err(MalformedBytes("the index puts it outside the file")));
+        return Ok(Err(MalformedBytes("the index places the block outside the file")));
     }
 
     let size = entry.size as usize;

@@ -94,7 +94,7 @@ pub(super) fn strays_outside_shards(child: &DirectoryChild) -> Vec<Unread> {
     strays
 }
 
-/// Like [`strays_outside_shards`], for a file or directory that lies beside the archives of a backup.
+/// Like [`strays_outside_shards`], for a file or directory beside the archives of a backup.
 pub(super) fn beside_backup(child: &DirectoryChild) -> Vec<Unread> {
     let mut strays = Vec::new();
     search(child, false, MAX_BACKUP_DEPTH, &mut strays);
@@ -140,8 +140,8 @@ fn describe(child: &DirectoryChild) -> Unread {
     let text = match original.filter(|name| FileNumber::parse(name, ".tsm").is_some()) {
         Some(name) => format!(
             "{path} is left out, because InfluxDB has set it aside as damaged, which it also does \
-             with an intact file when it runs out of memory. To try it, import a copy of the \
-             directory in which that file has the name {name}"
+             with an intact file when it runs out of memory. To try reading the file, import a \
+             copy of the directory in which that file has the name {name}"
         ),
         None => format!(
             "{path} is left out, because InfluxDB keeps no such file there. If it has values, \

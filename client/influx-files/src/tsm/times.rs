@@ -4,7 +4,7 @@
 use super::{MAX_VALUES, UNKNOWN_ENCODING, simple8b};
 use crate::input::{ByteInput, MalformedBytes};
 
-const IMPOSSIBLE_COUNT: MalformedBytes = MalformedBytes("it has an impossible number of times");
+const IMPOSSIBLE_COUNT: MalformedBytes = MalformedBytes("its timestamp count is invalid");
 
 /// Fills the empty `times` with at least one time.
 pub(super) fn decode(bytes: &[u8], times: &mut Vec<i64>) -> Result<(), MalformedBytes> {

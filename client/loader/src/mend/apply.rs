@@ -71,7 +71,7 @@ impl Mend<'_> {
         }
         self.apply_pieces().await.map_err(|why| {
             why.with_progress(format!(
-                "at least {} of {} values are done, and all are saved",
+                "at least {} of {} values are processed, and all original values are saved",
                 self.applied_values(),
                 self.saved_values()
             ))

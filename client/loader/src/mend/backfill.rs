@@ -85,7 +85,10 @@ impl BackfillPass<'_> {
             return Ok(None);
         };
         if let Some(why) = outcome.failures.values().next().filter(|_| self.pruning.is_some()) {
-            stop!("--prune needs all selected results computed, and some have failed: {why}");
+            stop!(
+                "--prune requires that all selected results are computed, but some computations \
+                 failed: {why}"
+            );
         }
         self.summary.outcome.tally += outcome.tally;
         self.summary.outcome.failures.extend(outcome.failures);
@@ -183,7 +186,7 @@ impl<'a> Mend<'a> {
 
         let known = self.client.admin().definitions().await?;
         let Some(stored) = known.queries().find(|stored| stored.id == defined.id) else {
-            stop!("the query was dropped just now");
+            stop!("the continuous query was dropped during this command");
         };
         let times = self.job().times.clone();
         let selection = backfill.selection();
@@ -205,7 +208,7 @@ impl<'a> Mend<'a> {
         };
         let mut queries = self.queries().await?.into_iter();
         let Some(defined) = queries.find(|defined| defined.id == backfill.query) else {
-            stop!("the query was dropped just now");
+            stop!("the continuous query was dropped during this command");
         };
         Ok((backfill, defined))
     }

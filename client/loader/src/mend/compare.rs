@@ -202,7 +202,7 @@ impl<'a> ResultComparison<'a> {
     ) -> Result<Self> {
         let known = client.admin().definitions().await?;
         let Some(stored) = known.queries().find(|stored| stored.id == filter.defined.id) else {
-            stop!("the continuous query {:?} was dropped just now", filter.defined.name);
+            stop!("the continuous query {:?} was dropped during this command", filter.defined.name);
         };
 
         // Scattered windows are computed apart from each other, but in a few ranges only.

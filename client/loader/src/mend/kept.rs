@@ -48,15 +48,20 @@ impl KeptResultReason {
         let text = match self {
             Self::Unmatched => "a result of the window did not match its points",
             Self::Expiring => "the points of the window have begun to expire",
-            Self::Older => "the results are older than their points, or have none left",
+            Self::Older => {
+                "the results are older than their source points, or those points no longer exist"
+            }
             Self::MovedOut => "points have moved to a place that the query does not read",
             Self::Partial => "only a part of the window has the new name",
             Self::ReadsItself => "the query reads its own results",
             Self::OtherType => {
-                "the type of the field cannot hold the new results, which its conversion will store"
+                "the field's current type cannot hold the new results, which are stored when the \
+                 field is converted"
             }
             Self::Failed(why) => return format!("the query fails: {why}"),
-            Self::Emptied => "the window now has other results, and no points for these",
+            Self::Emptied => {
+                "the window now has other results, and the old results have no source points"
+            }
             Self::Dependent => {
                 "they are computed from results of another query that were not computed again"
             }

@@ -145,8 +145,8 @@ pub(super) fn check_temporality(
         if job.leaves_series(policy, series) && shared.any(|time| own.at(*time) != theirs.at(*time))
         {
             let why = Error::new(format!(
-                "{:?} and its target have points at the same times, of which only one is a delta \
-                 of OTLP",
+                "{:?} and its target have points with the same timestamps, but only one of the two \
+                 series holds OTLP deltas",
                 String::from_utf8_lossy(series)
             ))
             .help("leave those times out");
@@ -369,8 +369,8 @@ impl Mend<'_> {
             preview.add_obstacle(
                 "delta",
                 Error::new(format!(
-                    "{:?} has deltas of OTLP, which are added up only in the fields gauge, count, \
-                     sum and the buckets",
+                    "series {:?} holds OTLP delta values, which are accumulated only in fields \
+                     named gauge, count or sum, and in histogram buckets",
                     String::from_utf8_lossy(&series.key)
                 ))
                 .help("leave out --to-field"),
@@ -388,8 +388,8 @@ fn check_marked_samples(job: &Job, key: &Bytes, preview: &mut Preview) {
         preview.add_obstacle(
             "markers",
             Error::new(format!(
-                "{:?} has staleness markers or samples that are not finite, which Prometheus gets \
-                 only for the field {SAMPLE} of a series with {NAME_TAG}",
+                "{:?} has staleness markers or samples that are not finite, which are returned to \
+                 Prometheus only for the field {SAMPLE} of a series with {NAME_TAG}",
                 String::from_utf8_lossy(key)
             ))
             .help("rename a metric with --to-measurement"),

@@ -100,20 +100,24 @@ impl ValueProblem {
         match self {
             Self::Scaled => "came from an earlier command that has scaled them",
             Self::Unclear => {
-                "may be scaled already, because an earlier command has scaled them or their source before a rename or a restore"
+                "may be scaled already, because an earlier command scaled the same data or its \
+                 source before a rename or a restore"
             }
             Self::Recomputed => {
                 "came from a continuous query after an earlier command had scaled its source"
             }
             Self::Corrected => {
-                "will not be scaled, because their continuous query has computed them again from scaled points"
+                "will not be scaled, because their continuous query has recomputed them from \
+                 scaled points"
             }
-            Self::Expired => "would be dropped by the retention of the target",
+            Self::Expired => "would be dropped by the target's retention policy",
             Self::Outlived => "outlived the retention, and will expire under the old name",
             Self::Invalid => "cannot be converted",
             Self::Inexact => "would lose digits in the type of the target, which --as sets",
             Self::Merged => "would collide with a value of another series that has the same target",
-            Self::Taken => "would collide with another value that the target has at that time",
+            Self::Taken => {
+                "would collide with a different value that the target has at the same timestamp"
+            }
         }
     }
 }
@@ -213,7 +217,7 @@ impl Mend<'_> {
         if !lacking.is_empty() {
             let flags: Vec<String> = lacking.into_iter().collect();
             preview.obstacles.push(
-                Error::new(format!("this run was begun with {}", flags.join(" and "))).help(
+                Error::new(format!("this run was started with {}", flags.join(" and "))).help(
                     format!(
                         "continue with the same choice, or undo the run with '{}' and begin again",
                         self.undo_command()

@@ -178,7 +178,7 @@ impl StorageLocation<'_> {
                 }
                 Some(line) if series.len() == 1 => {
                     return Err(Error::new(format!("a sender has just written {line}"))
-                        .help("stop the programs that write past timestamps"));
+                        .help("stop the clients that write points with old timestamps"));
                 }
                 _ => {
                     // The condition also matches other values, or too many to check. Try each half

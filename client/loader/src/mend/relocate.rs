@@ -52,7 +52,7 @@ impl Mend<'_> {
         {
             let first = to_delete.example().unwrap_or_default();
             self.check_change_is_kept(&format!(
-                "new values have arrived among those from {first} on"
+                "new values were written among the selected values, from {first} on"
             ))?;
         }
 
@@ -176,7 +176,7 @@ impl Mend<'_> {
                  or deleted it"
             ))
             .help("undo that command first")
-            .help("or add --keep-changed to write the saved values all the same"));
+            .help("or add --keep-changed to write the saved values anyway"));
         }
         Ok(stored)
     }

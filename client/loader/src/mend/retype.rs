@@ -277,7 +277,7 @@ impl Mend<'_> {
         let is_conflict = error.failed.iter().any(|failed| failed.code == Code::TypeConflict);
         match self.job().procedure() {
             RewriteProcedure::Retype(_) if is_conflict => {
-                Error::new("a sender has registered the dropped type again")
+                Error::new("a sender has recreated the field with its old type")
                     .help("stop or correct that sender, and leave its values as they are")
             }
             _ => Error::of_write(error),

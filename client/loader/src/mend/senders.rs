@@ -135,8 +135,8 @@ impl Mend<'_> {
                 preview.add_obstacle(
                     "due",
                     Error::new(format!(
-                        "series {:?} gets a value about every {} s, the last for {}, and a sender \
-                         of the old type would lose its next ones",
+                        "series {:?} gets a value about every {} s, the last for {}, and further \
+                         writes with the old type would be rejected",
                         String::from_utf8_lossy(&key),
                         (gap / SECOND).max(1),
                         date(last)

@@ -160,8 +160,8 @@ impl Mend<'_> {
         self.step("verifying");
         let missing = new.points.missing_in(&location.read_stored(&new.points).await?);
         if let Some(line) = self.without_planned(location, &missing).example() {
-            return Err(Error::new(format!("{line} was written, but a read does not show it"))
-                .help("stop the programs that write past timestamps"));
+            return Err(Error::new(format!("{line} was written, but could not be read back"))
+                .help("stop the clients that write points with old timestamps"));
         }
         Ok(())
     }
@@ -176,8 +176,8 @@ impl Mend<'_> {
     pub(super) fn check_change_is_kept(&self, change: &str) -> Result<()> {
         if !self.choices.keep_changed {
             return Err(Error::new(change).help(
-                "stop the programs that write past timestamps, and add --keep-changed to leave \
-                 such values as they are now",
+                "stop the clients that write points with old timestamps, and add --keep-changed to \
+                 leave such values as they are now",
             ));
         }
         Ok(())

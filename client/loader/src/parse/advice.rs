@@ -50,7 +50,8 @@ pub(crate) fn advice(reason: Reason, line: &[u8]) -> Option<&'static str> {
         }
         Reason::TimeOutOfRange => "is --precision right?",
         Reason::UnbalancedQuotes if has("\\\"") => {
-            "a backslash before a quote escapes it, so text that ends in one needs two"
+            "a backslash before a quote escapes it, so a string that ends in a backslash needs two \
+             backslashes"
         }
         _ => return None,
     })

@@ -103,9 +103,8 @@ impl RowWarnings {
                 at + 1
             )
         });
-        let empty = self
-            .has_empty_row
-            .then(|| "rows without a value in any field give no point".to_owned());
+        let empty =
+            self.has_empty_row.then(|| "rows without a value in any field are skipped".to_owned());
         let swallowing = self.multiline_quote_row.map(|line| {
             format!(
                 "warning: a quote in line {line} makes one cell of several lines that look like \
@@ -436,7 +435,12 @@ impl CsvRowFormat {
         };
         let at =
             entries.iter().find(|entry| entry.column.role == ColumnRole::Time).map_or(0, |p| p.at);
-        Err(CsvRowError { at, reason: format!("clocks showed this time twice that day; {advice}") })
+        Err(CsvRowError {
+            at,
+            reason: format!(
+                "this local time occurred twice that day, because of a clock change; {advice}"
+            ),
+        })
     }
 
     /// The earlier and the later instant that a row's time may mean.

@@ -118,8 +118,8 @@ impl CsvTimeParser {
     fn infer(&self, text: &str) -> Result<PossibleInstants, String> {
         let unclear = || {
             format!(
-                "the time {text:?} can be read in more than one way, or in none; --time-format \
-                 '%d/%m/%Y %H:%M' or the like says how"
+                "the time {text:?} is ambiguous or in an unknown format; --time-format '%d/%m/%Y \
+                 %H:%M' or the like says how"
             )
         };
         let (day, rest) = text.split_once(['T', 't', ' ']).unwrap_or((text, ""));

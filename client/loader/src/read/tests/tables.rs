@@ -115,7 +115,11 @@ fn the_order_of_the_rows_tells_the_two_passes_of_the_repeated_hour_apart() {
     };
     let refused = read("", &rows);
     assert_eq!((refused.points.len(), refused.errors.len()), (4, 8));
-    assert!(refused.errors[0].contains("twice that day; --repeated-hour order"), "{refused:?}");
+    assert!(
+        refused.errors[0]
+            .contains("twice that day, because of a clock change; --repeated-hour order"),
+        "{refused:?}"
+    );
     assert_eq!(read("--repeated-hour first", &rows[2..3]), points(&[&rows[2].1]));
     assert_eq!(read("--repeated-hour second", &rows[6..7]), points(&[&rows[6].1]));
     let thrice = [&rows[..10], &rows[6..7]].concat();
