@@ -26,7 +26,7 @@ use crate::{
     dry_run,
     error::Error,
     extent::ShardSetExtent,
-    filling::{INVALID_VALUE_ADVICE, ImportBatchBuilder},
+    filling::{ConvertedCell, INVALID_VALUE_ADVICE, ImportBatchBuilder},
     influx::MsgpackToken,
     options::Event,
     plan::{PlannedField, PlannedTable},
@@ -216,7 +216,10 @@ impl PortionCopyAttempt<'_> {
 
                 let cells =
                     fields.clone().zip(cells).filter(|(_, cell)| **cell != MsgpackToken::Nil);
-                let placed = cells.map(|(field, cell)| (field, table.fields[field].place(cell)));
+                let placed = cells.map(|(field, cell)| ConvertedCell {
+                    field_index: field,
+                    target_and_value: table.fields[field].place(cell),
+                });
                 builder.push(table, &row.tags, time, placed, context.options.fix_names)?;
                 if builder.is_full() {
                     self.send(mem::take(&mut builder)).await?;

@@ -20,10 +20,14 @@ const BATCH_BYTES: usize = 1 << 20;
 pub(crate) const INVALID_VALUE_ADVICE: &str =
     "correct the data in InfluxDB, or leave the measurement out with --exclude";
 
-/// One value of a row. It has the index of its field in the table, and then the index of its target
-/// field with the converted value. The second element is `None` if the field does not have the
-/// value's type.
-pub(crate) type ConvertedCell = (usize, Option<(usize, Value)>);
+/// One value of a row.
+pub(crate) struct ConvertedCell {
+    /// The index of its field in the table.
+    pub(crate) field_index: usize,
+    /// The index of its target field, and the converted value. It is `None` if the field does not
+    /// have the value's type.
+    pub(crate) target_and_value: Option<(usize, Value)>,
+}
 
 /// A batch that is being filled.
 #[derive(Default)]
@@ -95,16 +99,16 @@ impl ImportBatchBuilder {
         self.latest_time = self.latest_time.max(Some(time));
         self.row_count += 1;
 
-        for (position, placed) in cells {
-            let field = &table.fields[position];
+        for ConvertedCell { field_index, target_and_value } in cells {
+            let field = &table.fields[field_index];
             let changed = || Error::TypeChanged(format!("{:?} of {}", field.source, table.source));
-            let (target, value) = placed.ok_or_else(changed)?;
+            let (target, value) = target_and_value.ok_or_else(changed)?;
             if let Value::String(text) = &value {
                 self.text_bytes += text.len();
             }
 
             // The batch gets a column at its first value, which also widens every row.
-            let known = &mut self.columns[position][target];
+            let known = &mut self.columns[field_index][target];
             let add_column = || measurement.column(&field.names[target], value.field_type());
             let set = known.map_or_else(add_column, Ok).and_then(|column| {
                 self.column_count += usize::from(known.replace(column).is_none());

@@ -11,8 +11,14 @@ use quorate_influx_files::{Block, Column, Error as FileError, Values};
 use quorate_protocol::point::Value;
 
 use crate::{
-    columns::KeyRangeColumns, error::Error, extent::ShardSetExtent, files::check_stop,
-    filling::ImportBatchBuilder, plan::PlannedTable, portions::files::CopyStep, span::TimeSpan,
+    columns::KeyRangeColumns,
+    error::Error,
+    extent::ShardSetExtent,
+    files::check_stop,
+    filling::{ConvertedCell, ImportBatchBuilder},
+    plan::PlannedTable,
+    portions::files::CopyStep,
+    span::TimeSpan,
 };
 
 /// The maximum number of fields that are joined into one row.
@@ -139,8 +145,10 @@ impl CopyStepRows {
         let Some(time) = self.cursors.iter().map(ColumnCursor::time).min() else { return Ok(()) };
         let fields = &self.table.fields;
         let cursors = self.cursors.iter().filter(|cursor| cursor.time() == time);
-        let cells = cursors
-            .map(|cursor| (cursor.field, fields[cursor.field].targets.place(cursor.value())));
+        let cells = cursors.map(|cursor| ConvertedCell {
+            field_index: cursor.field,
+            target_and_value: fields[cursor.field].targets.place(cursor.value()),
+        });
         builder.push(&self.table, &self.tags, time, cells, self.fix_names)?;
 
         // Advance the cursors of this row, and remove those that have reached their end.
