@@ -267,8 +267,8 @@ impl<R: PagedRequest> QuorumReader<R> {
             core.note_detour();
             self.stall_timeout = core.patience().max(self.stall_timeout * 2);
             // Give the owners that failed earlier another chance, by putting them back into
-            // `untried_replicas`. Clear `retries` too, because it could otherwise add one of them to `untried_replicas`
-            // a second time.
+            // `untried_replicas`. Clear `retries` too, because it could otherwise add one of them
+            // to `untried_replicas` a second time.
             self.retries = OwnerRetries::default();
             self.untried_replicas.clone_from(&self.shard.owners);
             self.untried_replicas

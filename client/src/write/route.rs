@@ -325,8 +325,8 @@ impl RowRouter<'_> {
         true
     }
 
-    /// Finds the shard for a series hash in the shard group `self.last_group_index`, and returns its index in
-    /// [`RoutedRows::shards`].
+    /// Finds the shard for a series hash in the shard group `self.last_group_index`, and returns
+    /// its index in [`RoutedRows::shards`].
     fn shard(&mut self, hash: u64) -> usize {
         let DestinationGroup { group, shards } = &mut self.groups[self.last_group_index];
         // The remainder is below the number of shards, so it fits into a usize.

@@ -50,8 +50,8 @@ pub(super) struct StartupService {
 }
 
 impl StartupService {
-    /// Creates the service of a node that has no cluster yet (`has_no_cluster`), or of a member that is
-    /// not open yet.
+    /// Creates the service of a node that has no cluster yet (`has_no_cluster`), or of a member
+    /// that is not open yet.
     pub(super) fn new(dialer: Arc<Dialer>, has_no_cluster: bool) -> Self {
         Self {
             dialer,

@@ -101,8 +101,8 @@ fn anonymous_bytes() -> Option<u64> {
     Some(number_in(Path::new("/proc/self/status"), "RssAnon:")? << 10)
 }
 
-/// The same as [`anonymous_bytes`] for a tenth of its cost, which counts on a small machine that measures
-/// at every write.
+/// The same as [`anonymous_bytes`] for a tenth of its cost, which counts on a small machine that
+/// measures at every write.
 #[cfg(target_os = "linux")]
 fn resident_less_shared() -> Option<u64> {
     use std::{os::unix::fs::FileExt, sync::LazyLock};

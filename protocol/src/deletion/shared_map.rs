@@ -5,7 +5,8 @@
 //! therefore copy all earlier ones. This map is a list of reference-counted chunks, and a change
 //! copies only the chunk that it touches.
 //!
-//! Invariants: no chunk is empty or longer than [`CHUNK_LEN`], and the keys ascend through all chunks.
+//! Invariants: no chunk is empty or longer than [`CHUNK_LEN`], and the keys ascend through all
+//! chunks.
 
 use std::{
     ops::Deref,

@@ -229,8 +229,8 @@ struct RowMergePlan<'a> {
     times: Vec<i64>,
     versions: Vec<Version>,
     copied: Vec<CopiedRowRange>,
-    /// For each column of the result, its winning values, ascending by row. This and `best_values` stay
-    /// empty until a time has to be resolved field by field.
+    /// For each column of the result, its winning values, ascending by row. This and `best_values`
+    /// stay empty until a time has to be resolved field by field.
     winners: Vec<Vec<WinningValue<'a>>>,
     /// For each column of the result, the best value so far for the time that is being resolved.
     best_values: Vec<Option<(RowMergeCursor, &'a Column)>>,

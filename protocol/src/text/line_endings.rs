@@ -182,8 +182,8 @@ pub(super) fn is_from_windows(text: &[u8]) -> Option<bool> {
     }
 }
 
-/// Decides what to do with a possible byte-order mark at the start of `rest`. `at_line_start` says whether
-/// a line begins there.
+/// Decides what to do with a possible byte-order mark at the start of `rest`. `at_line_start` says
+/// whether a line begins there.
 fn byte_order_mark_action(rest: &[u8], at_line_start: bool) -> LineEndingAction {
     if at_line_start && rest.starts_with(BYTE_ORDER_MARK) {
         LineEndingAction::Replace(BYTE_ORDER_MARK.len(), b"")

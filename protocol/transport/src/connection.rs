@@ -86,7 +86,8 @@ pub struct Connection {
     /// The identity in that certificate.
     own_identity: Identity,
     lanes: [Arc<MultiplexedLane>; LANES.len()],
-    /// Payload bytes that the peer still accepts. Together with `small_write_credit` they are at most `credit_limit`.
+    /// Payload bytes that the peer still accepts. Together with `small_write_credit` they are at
+    /// most `credit_limit`.
     credit: Arc<Semaphore>,
     /// The part of the credit that is kept for small writes beside a bulk load.
     small_write_credit: Arc<Semaphore>,

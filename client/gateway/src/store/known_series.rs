@@ -62,8 +62,8 @@ pub(crate) struct KnownSeries {
 }
 
 impl KnownSeries {
-    /// A cache of `batch_limit` batches. If `batch_limit` is 0, the number of CPU cores decides, and falls if
-    /// the series do not fit.
+    /// A cache of `batch_limit` batches. If `batch_limit` is 0, the number of CPU cores decides,
+    /// and falls if the series do not fit.
     pub(crate) fn new(allowance: impl Into<CacheAllowance>, batch_limit: u16) -> Self {
         if batch_limit > 0 {
             return Self::with_copies(allowance, batch_limit, batch_limit);

@@ -4,7 +4,8 @@
 //!
 //! Invariants:
 //!
-//! - `held_bytes` is the total size of all parts, and `leaving_bytes` is the total size of the released parts.
+//! - `held_bytes` is the total size of all parts, and `leaving_bytes` is the total size of the
+//!   released parts.
 //! - `ready` lists the parts that have reached their level, still wait for an owner and were not
 //!   released. `nodes` has the total size of these parts for each node that they wait for.
 //! - Ids grow with time, so the oldest parts come first.

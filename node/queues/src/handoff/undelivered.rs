@@ -5,9 +5,9 @@
 //! as expired or discarded.
 //!
 //! Invariant: ranges ascend and do not overlap. A hint was delivered if it is no longer pending,
-//! its sequence number is at least `forgotten_below`, and no range contains it. The size is bounded,
-//! because the ranges with the lowest sequence numbers are forgotten first. [`super::accounts`]
-//! counts all hints in any case.
+//! its sequence number is at least `forgotten_below`, and no range contains it. The size is
+//! bounded, because the ranges with the lowest sequence numbers are forgotten first.
+//! [`super::accounts`] counts all hints in any case.
 
 use std::collections::BTreeMap;
 

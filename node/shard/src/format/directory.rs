@@ -151,8 +151,8 @@ const HAS_ROWS_BYTE: u8 = b'+';
 /// The offset of the note in the marker.
 const NOTE_AT: usize = MAGIC.len() + 4;
 
-/// The end of the marker once the shard has rows: [`HAS_ROWS_BYTE`], and the checksum of the bytes before
-/// it.
+/// The end of the marker once the shard has rows: [`HAS_ROWS_BYTE`], and the checksum of the bytes
+/// before it.
 fn filled_note(format: u32) -> Vec<u8> {
     let checksum = crc32fast::hash(&[&MAGIC[..], &format.to_le_bytes()].concat());
     [&[HAS_ROWS_BYTE][..], &checksum.to_le_bytes()].concat()

@@ -121,8 +121,8 @@ pub fn condition_bytes(condition: &Condition) -> usize {
                 values.iter().map(|value| TERM_BYTES / 2 + 2 * value.len()).sum()
             }
             Condition::TagMatches { pattern, .. } | Condition::FieldMatches { pattern, .. } => {
-                // The automata of a pattern and their caches take at most 1 MiB. Even a short pattern
-                // reaches that if it has repetitions or classes of Unicode.
+                // The automata of a pattern and their caches take at most 1 MiB. Even a short
+                // pattern reaches that if it has repetitions or classes of Unicode.
                 let is_large = ["{", r"\p", r"\P", r"\w", r"\W", "(?i"]
                     .iter()
                     .any(|syntax| pattern.contains(syntax));

@@ -438,7 +438,8 @@ impl OpenShards {
         }
     }
 
-    /// Closes shards until the rest fit into their memory; see [`OpenShardRegistry::shard_over_limit`].
+    /// Closes shards until the rest fit into their memory; see
+    /// [`OpenShardRegistry::shard_over_limit`].
     pub(crate) fn close_surplus(&self) {
         loop {
             let mut registry = self.lock();

@@ -167,7 +167,8 @@ impl OpenShardRegistry {
         }
     }
 
-    /// Moves the shards that are read-only and no longer in use from `active` to `inactive_by_last_use`.
+    /// Moves the shards that are read-only and no longer in use from `active` to
+    /// `inactive_by_last_use`.
     pub(super) fn settle(&mut self) {
         self.active.retain(|id| {
             let Some(entry) = self.open.get(id).filter(|entry| !entry.is_pinned()) else {

@@ -54,8 +54,8 @@ fn whole(values: &[f64], out: &mut Vec<i64>) -> bool {
         let start = out.len();
         let mut wrong = 0;
         out.extend(chunk.iter().map(|value| {
-            // If the value is within 2^51, the low bits of `value + ROUNDING_OFFSET` are the value as an
-            // integer. That saves a conversion from float to integer.
+            // If the value is within 2^51, the low bits of `value + ROUNDING_OFFSET` are the value
+            // as an integer. That saves a conversion from float to integer.
             let sum = value + ROUNDING_OFFSET;
             let integer = sum.to_bits().wrapping_sub(ROUNDING_OFFSET.to_bits()).cast_signed();
             wrong |= (sum - ROUNDING_OFFSET).to_bits() ^ value.to_bits();

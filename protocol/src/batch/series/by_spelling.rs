@@ -32,8 +32,8 @@ const MAX_MISSES: u8 = 3;
 
 impl LineTagShape {
     /// Locates the tags in `spelling`, a line's series key, and stores their offsets in
-    /// `self.tag_offsets`. `name` is the length of the measurement name. Returns false if the line's tag
-    /// keys differ from `self.tags`.
+    /// `self.tag_offsets`. `name` is the length of the measurement name. Returns false if the
+    /// line's tag keys differ from `self.tags`.
     fn find(&mut self, spelling: &[u8], name: usize) -> bool {
         self.tag_offsets.clear();
         let mut at = name;

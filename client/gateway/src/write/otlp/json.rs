@@ -66,9 +66,9 @@ struct ProtobufTranscoder<'r> {
     memory_budget: &'r MemoryBudget,
     /// The most bytes that the protobuf could have in an idle gateway.
     max_bytes: usize,
-    /// Whether the protobuf could exceed `max_bytes`. Its size is then measured to the end even if the
-    /// gateway is busy. Otherwise a gateway that is never idle would answer 503 for ever, instead
-    /// of 413.
+    /// Whether the protobuf could exceed `max_bytes`. Its size is then measured to the end even if
+    /// the gateway is busy. Otherwise a gateway that is never idle would answer 503 for ever,
+    /// instead of 413.
     may_exceed_limit: bool,
     /// Bytes that were measured and not kept.
     skipped_bytes: usize,

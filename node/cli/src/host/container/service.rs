@@ -209,8 +209,8 @@ impl ServicePlan {
         }
     }
 
-    /// An unsupported key stops a first start, and raises the notice at a later one, unless the user has
-    /// accepted the difference.
+    /// An unsupported key stops a first start, and raises the notice at a later one, unless the
+    /// user has accepted the difference.
     fn add_differences(&mut self, differences: Vec<String>, is_first: bool) -> Result<(), Fail> {
         if differences.is_empty() {
             return Ok(());

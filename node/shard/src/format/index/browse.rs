@@ -159,8 +159,8 @@ impl IndexBrowser {
                     is_from_page,
                 };
 
-                // To skip all lists of a name, replace its end mark with `TRUNCATED_NAME_END`, which is the next
-                // mark in sort order.
+                // To skip all lists of a name, replace its end mark with `TRUNCATED_NAME_END`,
+                // which is the next mark in sort order.
                 self.from = match visit(&chunk)? {
                     BrowseStep::Chunk => continue,
                     BrowseStep::End => return Ok(true),
