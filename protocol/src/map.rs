@@ -15,6 +15,7 @@ mod delta;
 mod differences;
 mod forgetting;
 mod moves;
+mod schema_cursor;
 mod schemas;
 mod whole;
 mod wishes;
@@ -40,6 +41,8 @@ pub use differences::GroupDifferences;
 #[doc(hidden)]
 pub use forgetting::{ForgetStep, Forgetting};
 pub use moves::{Move, MoveReason, MoveStep, NewMove};
+#[doc(hidden)]
+pub use schema_cursor::SchemaCursor;
 pub use schemas::{FieldInventory, PolicySchema, Schema, add_fields};
 pub use whole::{NotWhole, may_lack};
 pub use wishes::{Draining, GroupCopies, Wish, Wishes};

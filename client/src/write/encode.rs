@@ -13,7 +13,7 @@ use quorate_protocol::{
     code::Code,
     frame::MAX_PAYLOAD,
     id::{DatabaseId, PolicyId},
-    map::{ClusterMap, Schema},
+    map::{ClusterMap, Schema, SchemaCursor},
 };
 
 use super::{
@@ -175,8 +175,9 @@ fn encode(
     drops: &DroppedNames,
 ) -> Result<Bytes, EncodeError> {
     let selection = batch::Selection::Rows(selection);
+    let cursor = SchemaCursor::new(schema);
     encode_converted_part(batch, conversions, header, selection, &|measurement, field, kind| {
-        let known = schema.field(measurement, field)?;
+        let known = cursor.measurement(measurement)?.field(field)?;
         (known.kind == kind && !drops.has(measurement, field)).then_some(known.id)
     })
 }

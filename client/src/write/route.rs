@@ -19,7 +19,7 @@ use quorate_protocol::{
     change::NewField,
     code::Code,
     id::{Epoch, GroupId, NodeId, ShardId},
-    map::{Database, Group, Policy, Schema},
+    map::{Database, Group, Policy, Schema, SchemaCursor},
 };
 
 use super::{
@@ -102,12 +102,14 @@ pub(crate) fn route(
         routed: RoutedRows { waiting: vec![Vec::new(); measurements], ..RoutedRows::default() },
     };
 
+    let cursor = SchemaCursor::new(schema);
+
     // Skip empty measurements, which a reused batch keeps from its earlier rows.
     for (index, measurement) in
         batch.measurements().iter().enumerate().filter(|(_, measurement)| !measurement.is_empty())
     {
         let dispositions =
-            classify_rows(database, schema, measurement, index, rules, only, &mut router);
+            classify_rows(database, &cursor, measurement, index, rules, only, &mut router);
         if dispositions.is_none() && only.is_none() && router.all_rows(index, measurement) {
             continue;
         }
@@ -135,14 +137,15 @@ pub(crate) fn route(
 /// Returns `None` if all rows can be sent.
 fn classify_rows(
     database: &Database,
-    schema: Schema<'_>,
+    cursor: &SchemaCursor<'_>,
     measurement: &MeasurementBuilder,
     index: usize,
     rules: FieldRules<'_>,
     only: Option<&RowSelection>,
     router: &mut RowRouter<'_>,
 ) -> Option<Vec<RowDisposition>> {
-    let known = schema.measurement(measurement.name());
+    let schema = cursor.schema;
+    let known = cursor.measurement(measurement.name());
     let is_wanted =
         |row: usize| only.is_none_or(|only| only[index].binary_search(&(row as u32)).is_ok());
     let id = |row: usize| RowId { measurement: index as u32, row: row as u32 };

@@ -45,6 +45,14 @@ impl Batch {
             measurement.clear_rows();
         }
     }
+
+    /// Removes all rows, and frees the memory that the batch keeps only to be filled faster.
+    #[doc(hidden)]
+    pub fn free_buffers(&mut self) {
+        for at in 0..self.measurements().len() {
+            self.measurement_mut(at).free_buffers();
+        }
+    }
 }
 
 #[cfg(test)]

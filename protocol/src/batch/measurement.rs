@@ -438,6 +438,15 @@ impl MeasurementBuilder {
         }
     }
 
+    pub(super) fn free_buffers(&mut self) {
+        self.rows = Vec::new();
+        self.encoded = None;
+        self.string_bytes = 0;
+        for column in &mut self.columns {
+            column.store = FieldValueStore::new(column.kind);
+        }
+    }
+
     pub(super) fn approximate_bytes(&self) -> usize {
         // Count capacity instead of length, because cleared rows keep their allocation.
         let headroom = |column: &FieldColumn| 64 + 8 * column.store.capacity();

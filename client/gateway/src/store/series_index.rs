@@ -55,7 +55,8 @@ pub(crate) struct SeriesIndex {
     positions: HashTable<u32>,
     /// The position of the series that is expected next: the one after the last one found.
     next: usize,
-    /// The series of the batch when it last fitted, and how many of them this index had.
+    /// The series of the batch when it was last within the limit, and how many of them this index
+    /// had.
     checkpoint: SeriesCheckpoint,
     series_at_checkpoint: usize,
     /// The bytes of this index and its batch after their last use.
@@ -166,6 +167,10 @@ impl SeriesIndex {
         let is_current = self.active_series.is_current_with(batch, &self.checkpoint);
         batch.roll_back(&self.checkpoint);
         if self.is_full {
+            self.bytes = self.measure_bytes(batch);
+        }
+        if self.bytes > self.max_bytes {
+            batch.free_buffers();
             self.bytes = self.measure_bytes(batch);
         }
         is_current && self.bytes <= self.max_bytes

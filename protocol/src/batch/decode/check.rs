@@ -19,7 +19,7 @@ use crate::{
         DecodeError, Presence,
         codec::{Reader, column},
     },
-    map::{Database, Measurement, Schema},
+    map::{Database, Measurement, Schema, SchemaCursor},
     point::key,
 };
 
@@ -94,6 +94,8 @@ impl EncodedBatch {
         home: Option<(&Home<'_>, Schema<'_>)>,
         known: &KnownSeries,
     ) -> Result<(), PartError> {
+        let cursor = home.map(|(home, schema)| (home, SchemaCursor::new(schema)));
+        let home = cursor.as_ref().map(|(home, cursor)| (*home, cursor));
         let mut buffers = PartCheckBuffers::default();
         self.walk(|block, budget| measurement(block, budget, home, known, &mut buffers))
     }
@@ -110,7 +112,7 @@ struct PartCheckBuffers<'a> {
 fn measurement<'a>(
     block: &'a [u8],
     budget: &mut DecodeBudget,
-    home: Option<(&Home<'_>, Schema<'_>)>,
+    home: Option<(&Home<'_>, &SchemaCursor<'_>)>,
     known: &KnownSeries,
     buffers: &mut PartCheckBuffers<'a>,
 ) -> Result<MeasurementExtent<'a>, PartError> {
