@@ -109,7 +109,7 @@ pub async fn backup(
     let mut snapshot = Snapshot { dropped_databases, ..Snapshot::of(number, &manifest) };
     for lost in &mut snapshot.lost {
         let unread = copies.get(&lost.shard).and_then(|copy| copy.read_failure.as_ref());
-        lost.read_failure = unread.map(ToString::to_string);
+        lost.unread = unread.map(ToString::to_string);
     }
 
     target.directory.run(move |directory| directory.write_manifest(number, &manifest)).await?;

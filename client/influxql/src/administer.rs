@@ -122,7 +122,7 @@ impl Engine {
 /// Applies an edit to the cluster's definitions. The cluster refuses some edits in InfluxDB's
 /// words, which clients match on, so those texts are passed on unchanged.
 async fn edit_definitions(client: &Client, edit: Edit) -> Result<(), Error> {
-    client.admin().edit_definitions(edit).await.map_err(|error| match error {
+    client.admin().define(edit).await.map_err(|error| match error {
         quorate_client::Error::Refused { code: Code::AlreadyExists | Code::Invalid, detail } => {
             Error::Statement(detail)
         }

@@ -80,13 +80,13 @@ pub(super) async fn dispatch(
                 .end_if(work.confirm_time(body).await, |confirmed| {
                     confirmed.trusted_ns == confirmed.median_ns
                 })
-                .map(bare)
+                .map(without_payload)
         }),
         AcceptVersions::OP => answer!(AcceptVersions, |_body| async move {
             let entry = AuditEntry::begin(peer, Some("accept disputed versions".to_owned()));
             entry
                 .end_if(work.accept_versions().await, |accepted| accepted.version.is_some())
-                .map(bare)
+                .map(without_payload)
         }),
         ReportLoss::OP => match frame.message_with_more::<ReportLoss, bool>() {
             Ok((body, is_refusal)) => {
@@ -119,7 +119,7 @@ pub(super) async fn dispatch(
             let task = Arc::clone(&work);
             finish(&work, work.cx.tasks.spawn(async move { Ok(task.mark(body).await) })).await
         }),
-        Recheck::OP => answer!(Recheck, |body| work.recheck(peer, body).map_ok(bare)),
+        Recheck::OP => answer!(Recheck, |body| work.recheck(peer, body).map_ok(without_payload)),
         Arrivals::OP => {
             answer!(Arrivals, |body| async move {
                 anti_entropy::answer(&work.anti_entropy, asker, body, &payload)
@@ -283,7 +283,9 @@ pub(super) async fn dispatch(
         WriteImage::OP => answer!(WriteImage, |body| work.write_image(body, payload)),
         InstallImage::OP => answer!(InstallImage, |body| work.install_image(body)),
         Ingest::OP => answer!(Ingest, |body| work.ingest(body, payload)),
-        ConvertShard::OP => answer!(ConvertShard, |body| Box::pin(work.convert(body)).map_ok(bare)),
+        ConvertShard::OP => {
+            answer!(ConvertShard, |body| Box::pin(work.convert(body)).map_ok(without_payload))
+        }
         CheckFormat::OP => answer!(CheckFormat, |body| async move {
             work.cx.check_format(body.format).map(|()| without_payload(FormatChecked {}))
         }),
@@ -324,9 +326,10 @@ pub(super) async fn dispatch(
         Relay::OP => answer!(Relay, |body| {
             directions::relay(&work.cx, body, payload).map_ok(|answer| (Relayed {}, answer))
         }),
-        Probe::OP => answer!(Probe, |body| work.membership.probe(body).map_ok(bare)),
+        Probe::OP => answer!(Probe, |body| work.membership.probe(body).map_ok(without_payload)),
         DialBack::OP => {
-            answer!(DialBack, |body| Box::pin(work.membership.dial_back(peer, body)).map_ok(bare))
+            answer!(DialBack, |body| Box::pin(work.membership.dial_back(peer, body))
+                .map_ok(without_payload))
         }
         RaftStand::OP => answer!(RaftStand, |body| async move {
             let stands = work.cx.meta.stand(peer.node, body.term).await;

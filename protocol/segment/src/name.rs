@@ -10,7 +10,7 @@ const MAX_DIGITS: usize = 20;
 /// The file name of a segment.
 #[must_use]
 pub fn of(number: u64) -> String {
-    format!("{number:0DIGITS$}")
+    format!("{number:0MAX_DIGITS$}")
 }
 
 /// The number in a file name, if it is one that [`of`] makes.

@@ -216,7 +216,7 @@ mod tests {
         let buckets =
             [half(0), half(5), half(6), None, Some((8, 0)), half(9), Some((10, u64::MAX))];
         assert_eq!(ranges(grid, buckets.into_iter()), [0..6, 6..7, 9..10, 10..11]);
-        assert_eq!(super::bucket_grid(&(i64::MIN..i64::MAX), &[]).every(), 1 << 56);
+        assert_eq!(bucket_grid(&(i64::MIN..i64::MAX), &[]).every(), 1 << 56);
     }
 
     proptest! {

@@ -31,7 +31,7 @@ impl SelectPlan {
         }
         let mut partitions = BTreeMap::<_, BTreeSet<_>>::new();
         for (name, measurements) in by_name {
-            let mut own = self::winning_field_types(&measurements);
+            let mut own = winning_field_types(&measurements);
             own.retain(|field, kind| winners.get(field) != Some(kind));
             partitions.entry(own).or_default().insert(name.clone());
         }

@@ -237,10 +237,8 @@ impl JournalLog {
         let file = self.disk.open(path, Open::Existing)?;
         let tail = Tail::read(&*file, header, synced.saturating_add(1))?;
         let directory = &self.home.directory.join(QUARANTINE_DIRECTORY);
-        let intact = tail.clear_unfinished_write(
-            &*file,
-            Quarantine { disk: &*self.disk, directory, max_bytes: u64::MAX },
-        )?;
+        let intact =
+            tail.settle(&*file, Quarantine { disk: &*self.disk, directory, max_bytes: u64::MAX })?;
         self.disk.sync_directory(&self.home.directory)?;
         Ok((tail, intact))
     }
