@@ -198,7 +198,7 @@ fn a_state_of_something_else_is_refused() {
         let changed = scene.file("changed.lp", lines(1, 21).as_bytes());
         let shorter = scene.file("shorter.lp", lines(0, 19).as_bytes());
         let cases: [(&str, &Path, &[&str], &str); 5] = [
-            ("db", &changed, &[], "is not what was loaded"),
+            ("db", &changed, &[], "differs from the input that was already loaded"),
             ("db", &shorter, &[], "has fewer lines"),
             ("other", &input, &[], "the database"),
             ("db", &input, &["--precision", "s"], "--precision"),

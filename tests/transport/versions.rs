@@ -116,7 +116,10 @@ fn a_minor_version_above_the_one_that_was_offered_is_refused_and_both_ends_say_w
         });
 
         let error = sim_dialer(&net).dial(&on(2).to_string(), NodeId(0)).await.unwrap_err();
-        let expected = format!("it chose minor version {}, we speak up to {MINOR}", MINOR + 1);
+        let expected = format!(
+            "it chose minor version {} of the protocol, and we speak only up to {MINOR}",
+            MINOR + 1
+        );
         assert!(matches!(error, ConnectError::Garbled { .. }), "{error:?}");
         assert!(error.to_string().contains(&expected), "{error}");
 

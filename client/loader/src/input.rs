@@ -242,8 +242,11 @@ mod tests {
     #[test]
     fn another_input_is_refused() {
         let refused = |text: &str, loaded: &str| input(text).skip(&checkpoint(loaded)).unwrap_err();
-        assert_eq!(refused("a v=2\nb v=2\n", "a v=1\n"), "x is not what was loaded");
-        assert_eq!(refused("a v=", "a v=1\n"), "x has fewer lines than were loaded");
+        assert_eq!(
+            refused("a v=2\nb v=2\n", "a v=1\n"),
+            "x differs from the input that was already loaded"
+        );
+        assert_eq!(refused("a v=", "a v=1\n"), "x has fewer lines than the earlier run loaded");
         assert!(refused("a v=12\n", "a v=1").contains("has grown within"));
     }
 }

@@ -173,7 +173,9 @@ impl ShardError {
 #[non_exhaustive]
 pub enum AdmitError {
     /// Too much fresh data is waiting to be folded.
-    #[error("too much data is waiting to be flushed to disk; retry in {retry_after_ms} ms")]
+    #[error(
+        "too much data is waiting to be written to the shards' files; retry in {retry_after_ms} ms"
+    )]
     Busy {
         /// How long to wait before a retry, in milliseconds.
         retry_after_ms: u32,
@@ -187,7 +189,7 @@ pub enum AdmitError {
         retry_after_ms: u32,
     },
     /// Folds of a shard fail or hang, so its fresh data cannot leave memory.
-    #[error("shard {shard} cannot be flushed to disk; 'quorate status' says why")]
+    #[error("shard {shard} cannot be written to its file; 'quorate status' says why")]
     Stalled {
         /// The shard that cannot be folded.
         shard: ShardId,
