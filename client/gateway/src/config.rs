@@ -162,8 +162,9 @@ pub struct GatewayConfig {
     /// protocol. The gateway need not parse the labels of a cached series again. Each cache may
     /// also use what the other leaves free. Default: derived from `memory`. A series takes about
     /// 150 bytes and the text of its labels in each copy; 0 turns the caches off. A full cache of
-    /// Prometheus series keeps them, and learns no others until a quarter of them have ended. A
-    /// cache that is not used for 30 s is freed.
+    /// Prometheus series keeps them, and learns no others until a quarter of them have ended, which
+    /// it notices within 16 samples for each cached series. A cache that is not used for 30 s is
+    /// freed.
     pub known_series_bytes: u32,
     /// Copies of the cache of Prometheus series, which share `known_series_bytes`. A request uses
     /// one copy exclusively while its samples are encoded. Default 0: one for every two CPU cores,

@@ -25,6 +25,10 @@ const BUSY_FOLDS: u64 = 2;
 /// forward. That would wear out flash storage such as an SD card.
 const MIN_EARLY_BYTES: u64 = 256 << 10;
 
+/// A read pays for every fresh batch, so this many are folded early. They come from many small
+/// senders, whose folds cost little beside their requests.
+const MANY_BATCHES: usize = 256;
+
 /// The delays of the shards that were folded before. A shard's first fold is not delayed, because
 /// it follows a restart or stores the shard's series.
 #[derive(Default)]
@@ -90,6 +94,8 @@ pub(super) fn is_wanted_early(fresh: &Memtable, stored_series: u64, config: &Con
     // Series count towards their limit only once they are folded.
     let may_pass_limit = stored_series + fresh.rows() > config.max_series_per_database;
 
-    // Each read pays for every fresh batch, and a dashboard will read again.
-    fresh.bytes() >= MIN_EARLY_BYTES && (fresh.was_read() || has_chosen_age || may_pass_limit)
+    // A dashboard that has read the batches will read them again.
+    let slows_reads = fresh.was_read() || fresh.batches() >= MANY_BATCHES;
+
+    fresh.bytes() >= MIN_EARLY_BYTES && (slows_reads || has_chosen_age || may_pass_limit)
 }

@@ -403,6 +403,10 @@ impl Memtable {
         self.bytes
     }
 
+    pub(crate) fn batches(&self) -> usize {
+        self.entries.len()
+    }
+
     pub(crate) const fn rows(&self) -> u64 {
         self.rows
     }

@@ -343,6 +343,20 @@ async fn a_chosen_age_and_a_near_limit_of_series_end_the_delay() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_batches_of_many_small_senders_end_the_delay() {
+    for (senders, folded_at) in [(200, &[20][..]), (300, &[20, 50])] {
+        let dir = scratch();
+        let mut shard = ScrapedShard::new(Config::default(), dir.path());
+        shard.scrape_regularly(3).await;
+        for sender in 0..senders {
+            shard.journal.append(&shard.store, SHARD, batch(SHARD, 1, &[cell(sender, 1, 0, 1)]));
+        }
+        shard.wait(15).await;
+        assert_eq!(shard.folded_at, folded_at);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_read_ends_the_delay_of_one_fold() {
     let dir = scratch();
     let mut shard = ScrapedShard::new(Config::default(), dir.path());
