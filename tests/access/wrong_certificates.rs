@@ -153,7 +153,7 @@ fn clients_of_another_ca_or_cluster_are_refused_with_a_reason() {
         for name in ["elsewhere", NAME] {
             let begun = Instant::now();
             let error = cluster.client_of_other_ca(name).await.unwrap_err();
-            let text = error.to_string();
+            let text = format!("{error:#}");
             assert!(text.contains("certificate") && text.contains("of another CA"), "{text}");
             assert!(text.contains("ca.crt") || text.contains("quorate certs"), "{text}");
             assert!(!text.contains('\n'), "{text}");

@@ -53,7 +53,7 @@ fn a_backup_syncs_its_parents_and_works_without_syncs_of_directories_or_locks() 
         }
         fs::File::create_new(path.join("lock.held")).unwrap();
         let (works, said) = traced(&nodes, "flock", "ENOLCK", &[dir]).await;
-        assert!(!works && said.contains("lock.held says"), "{said}");
+        assert!(!works && said.contains("lock.held shows"), "{said}");
         assert_eq!(nodes.quorate(&["backup", dir]).await.code, Some(1));
     });
 }

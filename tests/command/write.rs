@@ -396,7 +396,10 @@ fn an_interrupted_load_says_how_to_go_on() {
             let ended = child.wait_with_output().await.unwrap();
             assert_eq!(ended.status.code(), Some(1));
             let stderr = String::from_utf8_lossy(&ended.stderr);
-            assert!(stderr.contains("interrupted before line 11; with --state FILE"), "{stderr}");
+            assert!(
+                stderr.contains("interrupted before line 11\n  help: with --state FILE"),
+                "{stderr}"
+            );
             assert!(String::from_utf8_lossy(&ended.stdout).starts_with("10 points"));
             drop(stdin);
         }

@@ -267,7 +267,10 @@ fn nothing_is_deleted_while_a_shard_has_too_few_owners() {
         write(&client, &[point("a", 1_i64, 1)], Level::All).await;
         cluster.stop(THREE).await;
         let error = client.admin().delete(&DeleteQuery::all("db")).await.unwrap_err().to_string();
-        assert!(error.contains("nothing was deleted") && error.contains("not n3"), "{error}");
+        assert!(
+            error.contains("nothing was deleted") && error.contains("no answer from n3"),
+            "{error}"
+        );
         assert_eq!(client.admin().deletions("db").await.unwrap(), []);
         // No shard has these times.
         client.admin().delete(&DeleteQuery::all("db").range(i64::MAX / 2..)).await.unwrap();

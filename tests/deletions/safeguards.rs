@@ -66,7 +66,8 @@ fn commands_say_what_they_delete_and_ask_only_on_a_terminal() {
             terminal(&cluster, "rp alter m autogen --retention 200y", "yes").await;
         assert!(is_done && said.contains("deletes no points"), "{said}");
         let (is_done, said) = terminal(&cluster, "rp alter m autogen --retention 250y", "no").await;
-        assert!(is_done && said.lines().all(|line| line.contains("may outlive")), "{said}");
+        let is_note = |line: &str| line.contains("may outlive") || line.contains("help: ");
+        assert!(is_done && said.lines().all(is_note), "{said}");
         let (out, said) = script(&cluster, "rp alter m autogen --retention 6m").await;
         assert_eq!(out, "policy 'autogen' of 'm' is altered\n");
         assert!(said.contains(amount) && said.contains("not months"), "{said}");

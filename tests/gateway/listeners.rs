@@ -215,7 +215,7 @@ fn graphite_reads_all_of_its_connections_and_closes_further_ones() {
         let all = format!("0 {most}");
         let count = async || try_ql(&client, "SELECT count(value) FROM load").await;
         wait_until("every host", async || count().await.is_ok_and(|answer| answer == all)).await;
-        let words = format!("from 127.0.0.1: it serves {most} connections");
+        let words = format!("from 127.0.0.1: the listener is at its limit of {most} connections");
         wait_until(&words, async || notices(&client, "listener_loss").await.contains(&words)).await;
     });
 }

@@ -419,7 +419,11 @@ fn a_node_that_leaves_takes_no_last_copy_with_it() {
         assert!(client.settle(TIME_LIMIT).await);
         let refused = cluster.quorate(&["node-ctl", "leave", "n3"]).await;
         assert_eq!(refused.code, Some(1), "{}", refused.stdout);
-        assert!(refused.stderr.contains("none of its other replicas is up"), "{}", refused.stderr);
+        assert!(
+            refused.stderr.contains("no other replica of the shard is up"),
+            "{}",
+            refused.stderr
+        );
         // An operator has dropped the hints that would bring the points to the other owners.
         for target in [ONE, TWO] {
             let drop = HintsDo { target, action: HintAction::Drop, shard: None, force_any: false };
@@ -495,7 +499,7 @@ fn a_library_user_cannot_make_a_node_leave_with_the_last_copy() {
         assert!(client.settle(TIME_LIMIT).await);
 
         let refused = client.change(Change::LeaveNode { node: THREE }).await.unwrap_err();
-        assert!(refused.to_string().contains("none of its other replicas is up"), "{refused}");
+        assert!(refused.to_string().contains("no other replica of the shard is up"), "{refused}");
 
         for target in [ONE, TWO] {
             let drop = HintsDo { target, action: HintAction::Drop, shard: None, force_any: false };

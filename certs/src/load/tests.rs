@@ -71,7 +71,7 @@ fn a_missing_file_says_which_and_how_to_make_it() {
                 dir.display()
             ),
         };
-        assert_eq!(error.to_string(), format!("missing {}/{name}: {advice}", node.display()));
+        assert_eq!(error.to_string(), format!("missing {}/{name}; help: {advice}", node.display()));
     }
     let host = tempfile::tempdir().unwrap();
     let requested = crate::request(host.path(), "ops", &[], Existing::Refuse).unwrap();

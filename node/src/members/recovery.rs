@@ -408,7 +408,7 @@ mod tests {
     fn a_leader_or_a_member_that_cannot_tell_holds_it_up() {
         let three: &[&[u64]] = &[&[1, 2, 3]];
         let led = Standing { leader: Some(NodeId(1)), ..standing(3, 1, 5, three).standing }.into();
-        assert!(judged(&[down(1), down(2), led]).1.unwrap().contains("node 1 leads"));
+        assert!(judged(&[down(1), down(2), led]).1.unwrap().contains("node 1 is the leader"));
         let all = [down(1), cannot_report(NodeId(2), "it is old"), standing(3, 1, 5, three)];
         assert_eq!(judged(&all), (3, Some("node 2 is up, but it is old".to_owned())));
         assert!(judged(&[down(1), cannot_report(NodeId(2), "it is old")]).1.is_some());

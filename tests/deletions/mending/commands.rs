@@ -144,7 +144,7 @@ fn a_command_shows_first_and_then_corrects_its_results_and_prints_its_undo() {
             "1 deletion record",
             "query \"it's\"",
             "1 result would be computed again",
-            "old timestamps",
+            "past timestamps",
         ] {
             assert!(shown.contains(part), "{shown}");
         }

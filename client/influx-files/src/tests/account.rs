@@ -39,7 +39,10 @@ fn examine(path: &Path, unknown: UnknownShards) -> Result<Source, Error> {
 fn import(path: &Path, unknown: UnknownShards) -> Outcome {
     let source = match examine(path, unknown) {
         Ok(source) => source,
-        Err(error) => return Outcome { objections: vec![error.to_string()], ..Outcome::default() },
+        Err(error) => {
+            let objection = format!("{error}: {}", error.advice().join(", "));
+            return Outcome { objections: vec![objection], ..Outcome::default() };
+        }
     };
 
     let mut outcome = Outcome::default();

@@ -301,7 +301,7 @@ fn what_is_learnt_is_bounded() {
         assert_eq!(read(&mut mapping).unwrap().lines.len(), 2_000);
         kept.keep(mapping.take_cached());
     }
-    assert!((2..10).contains(&forgotten), "{forgotten}");
+    assert_eq!(forgotten, 1, "a full cache is kept");
     // A long request does not keep all of its series either.
     let body = request(0, 60_000);
     let mut mapping = RemoteWriteMapping::new(
