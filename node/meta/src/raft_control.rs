@@ -57,7 +57,7 @@ impl Meta {
     pub(super) async fn refusal(&self, change: &Change, deadline: Instant) -> Option<String> {
         self.leads()?;
         let why = self.restore_refusal(change, deadline).await;
-        match why.or_else(|| removal_advice::last_taker(&self.map(), change)) {
+        match why.or_else(|| removal_advice::last_undrained_node(&self.map(), change)) {
             None => self.vote_refusal(change, deadline).await,
             why => why,
         }
@@ -99,14 +99,14 @@ impl Meta {
             return;
         }
         let configs = now.membership_config.membership().get_joint_config();
-        let spared = |up: &_| handover::has_majority_without(configs, id.0, up);
+        let has_majority_without_me = |up: &_| handover::has_majority_without(configs, id.0, up);
 
         // With fewer than three voters, the others have no majority without this node.
         if configs.iter().all(|voters| voters.len() < 3) {
             return;
         }
-        let up = control.up(spared).await;
-        if spared(&up) {
+        let up = control.up(has_majority_without_me).await;
+        if has_majority_without_me(&up) {
             let ended = control.hand_over(&self.map(), &up).await;
             let outcome = match ended {
                 handover::HandoverOutcome::Done => "has transferred its leadership",

@@ -67,7 +67,7 @@ pub fn if_gone_for_good(map: &ClusterMap, node: NodeId) -> String {
 
 /// The reason, if any, to refuse a removal because all other members are being drained. The state
 /// machine would accept the removal, and silently end all drains.
-pub(super) fn last_taker(map: &ClusterMap, change: &Change) -> Option<String> {
+pub(super) fn last_undrained_node(map: &ClusterMap, change: &Change) -> Option<String> {
     let (Change::Leave { node } | Change::LeaveNode { node } | Change::RemoveNode { node }) =
         change
     else {

@@ -35,7 +35,7 @@ struct HintEntry {
 impl NodeServices {
     /// Lists hints.
     pub(crate) async fn hints(&self, request: Hints, mut reply: ReplySink) {
-        let Some(mut look) = self.handoff.look(request.target, request.quarantined) else {
+        let Some(mut cursor) = self.handoff.look(request.target, request.quarantined) else {
             return reply.send(&HintList {}, Bytes::new()).await;
         };
 
@@ -43,7 +43,7 @@ impl NodeServices {
         let mut payload = BytesMut::new();
         loop {
             let content = request.content;
-            let page = match look.next(move |seen| HintEntry::new(seen, content)).await {
+            let page = match cursor.next(move |seen| HintEntry::new(seen, content)).await {
                 Ok(page) => page,
                 Err(error) => return reply.fail(self.hint_failure(&error)).await,
             };

@@ -473,7 +473,7 @@ impl Mend<'_> {
                 "results",
                 Error::new(format!(
                     "--where also matches results of the continuous query {name:?} in policy \
-                     {target:?}, and a limit for points may not fit their results"
+                     {target:?}, and a threshold for raw points may be wrong for aggregates"
                 ))
                 .help(way),
             );

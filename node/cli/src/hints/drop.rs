@@ -102,7 +102,7 @@ async fn drop(client: &Client, args: &DropArgs) -> Result<(), Fail> {
     };
     if any > 0 {
         return Err(Fail::failed(format!(
-            "{}: they may be the only copy of writes at level 'any'",
+            "{}: such hints may be the only copy of writes at level 'any'",
             hints(any)
         ))
         .help("--force-any drops such hints too"));

@@ -212,7 +212,7 @@ impl HostDirectory {
         let (store, remedy) = if store.ends_with(IDENTITY) {
             (data, format!("copy that data too, and name the copy as 'data' in {dir}/node.toml"))
         } else {
-            (store.as_path(), "put a copy of that store in its place".to_owned())
+            (store.as_path(), format!("give {dir} its own copy of {}", store.display()))
         };
         Err(Fail::failed(format!(
             "{dir} is a copy of {origin}, and both would use the data in {}, so nothing was \

@@ -173,7 +173,7 @@ async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), S
             plan.obstacles.first().map(|obstacle| format!("; {obstacle}")).unwrap_or_default();
         let state = plan::summary(&plan) + &obstacle;
         if begun.elapsed() >= timeout {
-            break Some(format!("--timeout has passed, and there are still {state}"));
+            break Some(format!("--timeout has passed before the drain finished: {state}"));
         }
         spinner.waits_for(&format!("the drain continues until --timeout, with {state}"));
         sleep(POLL_INTERVAL).await;

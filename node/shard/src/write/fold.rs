@@ -21,7 +21,7 @@ use super::{
     memory::CELL_BYTES,
     publish::{begin_run, make_live},
     series_cache::SeriesCache,
-    sort_by_series::{self, NamedRows, UnsortedRows},
+    sort_by_series::{self, RowsWithSeriesIds, UnsortedRows},
 };
 use crate::{
     StoreState,
@@ -186,7 +186,7 @@ fn gather_rows<'a>(
             _ => sort_by_series::read(&entry.batch, deletions.as_deref(), stripped, resolver)
                 .map_err(|error| error.to_string()),
         };
-        let count: usize = rows.iter().flatten().map(NamedRows::cells).sum();
+        let count: usize = rows.iter().flatten().map(RowsWithSeriesIds::cells).sum();
         cells.fetch_add(count as u64, Relaxed);
         (entry, rows)
     };

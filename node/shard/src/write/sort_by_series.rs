@@ -59,14 +59,14 @@ pub(crate) struct UnsortedRows {
 }
 
 /// The rows of one batch, each of whose series has an id or a temporary number.
-pub(crate) struct NamedRows<'a> {
+pub(crate) struct RowsWithSeriesIds<'a> {
     measurements: Vec<BatchMeasurement>,
     samples: Samples<'a>,
     /// The ids or temporary numbers of the series, for each field in `samples`.
     names: Vec<SeriesNumbers>,
 }
 
-impl NamedRows<'_> {
+impl RowsWithSeriesIds<'_> {
     /// The number of cells that the values take in a fold.
     pub(crate) fn cells(&self) -> usize {
         self.measurements.iter().map(BatchMeasurement::cells).sum::<usize>()
@@ -108,13 +108,13 @@ pub(super) fn measurements<'a>(
 }
 
 /// Validates a batch as [`measurements`] does, and gives each of its series an id or a temporary
-/// number. Returns `None` if the batch does not fit into the memory that the identifier has left.
+/// number. Returns `None` if the batch does not fit into the memory that the resolver has left.
 pub(crate) fn read<'a>(
     batch: &'a EncodedBatch,
     deletions: Option<&Deletions>,
     stripped: &'a OnceLock<EncodedBatch>,
     resolver: &SeriesIdResolver<'a>,
-) -> Result<Option<NamedRows<'a>>, StripError> {
+) -> Result<Option<RowsWithSeriesIds<'a>>, StripError> {
     let header = batch.header();
     if !resolver.spend(ROW_BYTES * header.rows as usize) {
         return Ok(None);
@@ -144,7 +144,7 @@ pub(crate) fn read<'a>(
     };
     let measurements =
         measurements.into_iter().zip(names.drain(samples.fields.len()..)).map(with_names).collect();
-    Ok(Some(NamedRows { measurements, samples, names }))
+    Ok(Some(RowsWithSeriesIds { measurements, samples, names }))
 }
 
 impl UnsortedRows {
@@ -165,7 +165,7 @@ impl UnsortedRows {
     }
 
     /// Adds the rows of a batch, as [`read`] has returned them.
-    pub(crate) fn add_batch(&mut self, version: Version, rows: NamedRows<'_>) {
+    pub(crate) fn add_batch(&mut self, version: Version, rows: RowsWithSeriesIds<'_>) {
         self.samples.add(version, &rows.samples, &rows.names);
         self.add(version, rows.measurements);
     }

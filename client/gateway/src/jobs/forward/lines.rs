@@ -18,7 +18,7 @@ pub(super) enum UnsignedFormat {
     Signed,
     /// As they are, but in a body of their own. This is for UDP, where a receiver drops a whole
     /// datagram and does not say so.
-    Apart,
+    InSeparateBody,
 }
 
 /// The lines of some batches.
@@ -110,7 +110,8 @@ impl RenderedBodies {
                     let start = text.len();
                     write_line(text, &key, fields.drain(..), time);
                     text.push(b'\n');
-                    let is_apart = has_unsigned && unsigned_format == UnsignedFormat::Apart;
+                    let is_apart =
+                        has_unsigned && unsigned_format == UnsignedFormat::InSeparateBody;
                     lines.push(RenderedLine { time, text: start..text.len(), is_apart });
                 }
             }

@@ -83,7 +83,7 @@ impl SenderLimits {
         let link = |url: &String| DestinationLink {
             url: url.clone(),
             unsigned_format: if url.starts_with("udp:") {
-                UnsignedFormat::Apart
+                UnsignedFormat::InSeparateBody
             } else {
                 UnsignedFormat::Unsigned
             },
