@@ -499,7 +499,7 @@ fn a_library_user_cannot_make_a_node_leave_with_the_last_copy() {
         assert!(client.settle(TIME_LIMIT).await);
 
         let refused = client.change(Change::LeaveNode { node: THREE }).await.unwrap_err();
-        assert!(refused.to_string().contains("no other replica of the shard is up"), "{refused}");
+        assert!(refused.to_string().contains("none of its other replicas is up"), "{refused}");
 
         for target in [ONE, TWO] {
             let drop = HintsDo { target, action: HintAction::Drop, shard: None, force_any: false };
