@@ -63,7 +63,12 @@ pub(crate) struct SeedFlags {
     invite: Option<PathBuf>,
     /// Where to dial nodes that are behind a NAT or published ports; each side is HOST:PORT
     #[arg(long, env = translation::VARIABLE, value_name = "ADVERTISED=REACHABLE,...")]
+    #[arg(value_parser = parse_translation)]
     translate: Option<Translation>,
+}
+
+fn parse_translation(text: &str) -> Result<Translation, String> {
+    text.parse::<Translation>().map_err(|error| in_one_line(&error.to_string()))
 }
 
 /// The flags of a command that talks to a cluster and prints a result.

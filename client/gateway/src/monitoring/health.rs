@@ -3,10 +3,12 @@
 //! Invariant: these endpoints need no credentials, and send no request to the cluster.
 
 use hyper::StatusCode;
+use quorate_client::Advice;
 use serde_json::json;
 
 use crate::{
     http::{
+        advice::explain,
         answer::{self, HttpAnswer, INFLUXDB},
         parameters::RequestParameters,
     },
@@ -28,6 +30,7 @@ pub(crate) fn ping(parameters: &RequestParameters) -> HttpAnswer {
 /// this process has withdrawn from service, as it does when its disk fails.
 pub(crate) fn health(shared: &SharedGatewayState) -> HttpAnswer {
     let trouble = shared.store.client().cannot_write(shared.config.consistency);
+    let trouble = trouble.as_deref().map(for_operator);
     let trouble = trouble.as_deref().or((!shared.access.is_ready()).then_some(STARTING));
     let trouble = shared.host_trouble.get().and_then(|cause| cause()).or(trouble);
     let (status, name, message) = match trouble {
@@ -40,6 +43,17 @@ pub(crate) fn health(shared: &SharedGatewayState) -> HttpAnswer {
     answer::json(status, &value)
 }
 
+/// Words the advice in the client's reason for an operator, who has the command at hand.
+fn for_operator(reason: &str) -> String {
+    let (facts, advice) = Advice::detach(reason);
+    let reword = |advice: Advice| match advice {
+        Advice::CheckNodes => Advice::Other("see 'quorate status'".to_owned()),
+        other => other,
+    };
+    let advice: Vec<Advice> = advice.into_iter().map(reword).collect();
+    explain(&facts, &advice)
+}
+
 /// Reports when the gateway started, and its uptime.
 pub(crate) fn ready(shared: &SharedGatewayState) -> HttpAnswer {
     let (wall, since) = shared.started;
@@ -47,4 +61,15 @@ pub(crate) fn ready(shared: &SharedGatewayState) -> HttpAnswer {
     let up = format!("{}h{}m{}s", seconds / 3_600, seconds / 60 % 60, seconds % 60);
     let started = humantime::format_rfc3339_seconds(wall).to_string();
     answer::json(StatusCode::OK, &json!({ "status": "ready", "started": started, "up": up }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_health_message_names_the_command_that_shows_the_nodes() {
+        let reason = Advice::attach("writes fail", [Advice::CheckNodes]);
+        assert_eq!(for_operator(&reason), "writes fail; see 'quorate status'");
+    }
 }

@@ -15,7 +15,7 @@ use std::{
 
 use clap::Args;
 use indicatif::ProgressBar;
-use quorate_client::{Client, Env, read::Condition};
+use quorate_client::{Advice, Client, Env, read::Condition};
 use quorate_loader::mend::{Change, Choices, Error, Followers, Job, Mend, Outcome, Preview, Roots};
 use quorate_memory::MutexExt;
 use rustix::fs::{Access, access};
@@ -385,7 +385,9 @@ fn in_words(mend: &Mend<'_>, preview: &Preview, followers: &Followers, what: &st
 
 /// The failure of a rewrite, a deletion with `--where` or a backfill, with its advice.
 pub(crate) fn explain_mend(error: &Error) -> Fail {
-    error.advice().iter().fold(Fail::failed(error), Fail::help)
+    // The client's advice arrives as text. In this form the command recognises and rewords it.
+    let advice = error.advice().iter().cloned().map(Advice::Other);
+    Fail::failed(Advice::attach(&error.to_string(), advice))
 }
 
 fn as_json(mend: &Mend<'_>, preview: &Preview, followers: &Followers) -> Value {

@@ -10,6 +10,8 @@ use quorate_memory::MutexExt;
 use quorate_node::tools::{Health, Obstacle, View};
 use serde_json::{Value, json};
 
+use crate::fail::in_one_line;
+
 /// The node or gateway whose health is reported.
 pub(crate) enum HealthSubject {
     /// A node that does not serve yet.
@@ -84,7 +86,7 @@ fn of_client(client: &Client, level: Level) -> Value {
         let detail = "no node of the cluster answers; senders are told to retry later";
         ("unavailable", trouble("no_node", detail.to_owned()), json!([]))
     } else if let Some(why) = client.cannot_write(level) {
-        ("unavailable", trouble("cannot_write", why), json!([]))
+        ("unavailable", trouble("cannot_write", in_one_line(&why)), json!([]))
     } else if down.is_empty() {
         ("ok", json!([]), json!([]))
     } else {

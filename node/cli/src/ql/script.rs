@@ -152,7 +152,7 @@ impl InsertStatement {
         match client.write(database, &self.batch(context.now)?, &options).await {
             Ok(_) => Ok(()),
             Err(error) if error.retryable() => Err(quorate_client::Error::from(error).into()),
-            Err(error) => Err(error.advice().into_iter().fold(Fail::failed(&error), Fail::help)),
+            Err(error) => Err(Fail::facts_of(&error).advise(error.advice())),
         }
     }
 }
