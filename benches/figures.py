@@ -3,10 +3,10 @@
 
     benches/figures.py [--tiny] WORKDIR [PART]...
 
-The parts are scrapes, remote-write, prometheus, lines, disk, queries, panels and native; all of them take about 50 minutes. Needs `influxd` and
-`victoria-metrics`. Every finished part is saved in benches/results/figures.json, so the same command continues an interrupted one.
-Delete that file to begin anew. QUORATE_BIN names a directory with quorate, fleet, http_load and plots of this commit; otherwise they
-are built. With --tiny, the command only shows that it runs, and writes its results and copies of the pages into WORKDIR.
+The parts are scrapes, remote-write, prometheus, lines, disk, queries, panels and native; all of them take about an hour. Needs
+`influxd` and `victoria-metrics`. Every finished part is saved in benches/results/figures.json, so the same command continues an
+interrupted one. Delete that file to begin anew. QUORATE_BIN names a directory with quorate, fleet, http_load and plots of this commit;
+otherwise they are built. With --tiny, the command only shows that it runs, and writes its results and copies of the pages into WORKDIR.
 
 Invariant: all saved runs come from one commit, one kind of machine and one version of each peer.
 """

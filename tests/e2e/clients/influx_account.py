@@ -185,7 +185,7 @@ def the_recipe_for_influxdb_2_works(root: Path, gateway: str) -> None:
     assert not any(secret in output or "meta.db" in output for output in outputs), outputs
 
     twin = quorate("token", "create", "twin", "--database", "bucket", "--secret-file", str(root / "telegraf.token"), code=1)
-    assert b"token telegraf has this secret" in twin.stderr, twin
+    assert b"token telegraf already has this secret" in twin.stderr, twin
 
     def write_status(token: str) -> int:
         request = urllib.request.Request(f"{gateway}/api/v2/write?org=any&bucket=bucket", b"new v=1 1", {"Authorization": f"Token {token}"})
