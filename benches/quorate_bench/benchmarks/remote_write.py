@@ -44,7 +44,7 @@ def paced_costs(setup: Setup, names: list[str], targets: Targets) -> dict[str, f
     """The microseconds for a sample, by system. The time ends when Quorate has folded the last sample."""
     interval = setup.pick(15, 0.1)
     rounds = WARM_UP_ROUNDS + setup.pick(MEASURED_ROUNDS, 2)
-    settings = PRIORITIES | (setup.compaction(60_000) if setup.is_tiny else {})
+    settings = {**PRIORITIES, **(setup.compaction(60_000) if setup.is_tiny else {})}
 
     with ExitStack() as running:
         systems: dict[str, System] = {name: running.enter_context(setup.system(name, settings)) for name in names}
