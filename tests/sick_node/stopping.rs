@@ -132,7 +132,7 @@ async fn a_node_that_starts() {
     let node = Patient::first_of(&mut cluster, &["syncs"]).await;
     node.wait_until_hung().await;
     let log = node.terminate(1).await;
-    assert!(log.contains("waits for its start"), "{log}");
+    assert!(log.contains("waiting for its start"), "{log}");
     cluster.restart(ONE).await;
 }
 

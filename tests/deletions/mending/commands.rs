@@ -89,14 +89,16 @@ fn a_command_that_is_killed_at_each_step_continues_and_its_printed_undo_works() 
             for step in steps.split(' ') {
                 let mut child = shell.cluster.spawn_quorate(&shell.words(command), Stdio::null());
                 let mut said = BufReader::new(child.stderr.take().unwrap()).lines();
-                let mut has_named_undo = false;
+                let mut said_before = String::new();
                 loop {
                     let line = said.next_line().await.unwrap().expect(step);
-                    has_named_undo |= line.contains("same command") && line.contains("--undo");
+                    said_before += &line;
                     if line.starts_with(step) {
                         break;
                     }
                 }
+                let has_named_undo =
+                    said_before.contains("same command") && said_before.contains("--undo");
                 assert_eq!(has_named_undo, step != "saving", "{command} at {step}");
 
                 child.kill().await.unwrap();
