@@ -28,7 +28,7 @@ changes nothing, and deliveries go on.
   quorate hints verify                             all nodes
   quorate hints verify --data /var/lib/quorate     a stopped node
 
-The column 'counters' says whether accepted = delivered + pending + quarantined + expired + discarded.
+The column 'totals' says whether accepted = delivered + pending + quarantined + expired + discarded.
 A torn tail (an incomplete last record) is normal after a crash: that hint was never accepted.
 Foreign files are ignored.
 
@@ -158,7 +158,7 @@ const HEADER: [&str; 10] = [
     ">damaged",
     ">unknown",
     "tail",
-    "counters",
+    "totals",
 ];
 
 /// The advice for damage. Another owner has the points that a damaged hint would have delivered.
